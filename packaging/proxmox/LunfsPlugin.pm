@@ -39,7 +39,7 @@ my $BASE_SNAPSHOT = '__base__';
 my $TPM_BYTES = 4 << 20;
 # Streams are copied, and searched for zeroes, in these units.
 my $CHUNK_BYTES = 64 << 10;
-# Longer than the command's own timeout, whose message says more.
+# Longer than a command waits for a hung daemon: its message says more.
 my $COMMAND_SECONDS = 150;
 # The values of `disk create --format` by the storage's `preallocation`.
 my %ALLOCATION = (falloc => 'lazy', full => 'eager');
@@ -52,11 +52,13 @@ our $BUSY_ATTEMPTS = 30;
 my sub run {
     my (@command) = @_;
     my ($output, $errors) = ('', '');
+    # Preallocation takes as long as it takes, and its job would outlive a killed command.
+    my $is_job = "@command" =~ /^\S+ disk create .* --format (?:lazy|eager)\b/;
     my $status = PVE::Tools::run_command(
         \@command,
         outfunc => sub { $output .= "$_[0]\n" },
         errfunc => sub { $errors .= "$_[0]\n" },
-        timeout => $COMMAND_SECONDS,
+        timeout => $is_job ? undef : $COMMAND_SECONDS,
         noerr => 1,
     );
     return ($output, $status ? $errors || "'@command' failed with status $status\n" : undef);

@@ -279,9 +279,56 @@ requests! {
     } -> Status,
     /// Make everything durable.
     Sync -> reply::Done,
+    /// Start a job that creates a disk owned by the caller.
+    StartCreate {
+        /// Its path below the mount point.
+        path: String,
+        /// Bytes.
+        size: u64,
+        /// When its space is allocated.
+        provisioning: Provisioning,
+    } -> reply::Job,
+    /// Start a job that merges the layers of a disk's deleted snapshots.
+    StartMerge {
+        /// The disk.
+        path: String,
+    } -> reply::Job,
+    /// List the running jobs and the last ones that have ended, oldest first.
+    Jobs -> Vec<reply::Job>,
+    /// Describe a job.
+    Job {
+        /// Its ID.
+        id: String,
+    } -> reply::Job,
+    /// Ask a job to stop, without waiting for that.
+    CancelJob {
+        /// Its ID.
+        id: String,
+    } -> reply::Job,
 }
 
 impl Request {
+    /// Whether the request may take long, because it waits for locks or durability. A client waits
+    /// for it as long as the daemon sends keepalives.
+    pub fn may_take_long(&self) -> bool {
+        // Reporting the space of disks needs their locks from the hosts that use them.
+        self.changes_files()
+            || matches!(
+                self,
+                Request::Sync
+                    | Request::Unmount { force: false, .. }
+                    | Request::Restart { .. }
+                    | Request::Fence { .. }
+                    | Request::Export { .. }
+                    | Request::Unexport { .. }
+                    | Request::Serial { .. }
+                    | Request::Changes { .. }
+                    | Request::Map { .. }
+                    | Request::Disk { .. }
+                    | Request::Disks { .. }
+            )
+    }
+
     /// Whether a read-only mount must refuse the request. The match has no wildcard, so that a new
     /// request must be classified.
     pub fn changes_files(&self) -> bool {
@@ -295,7 +342,9 @@ impl Request {
             | Request::CloneDisk { .. }
             | Request::CreateSnapshots { .. }
             | Request::Rollback { .. }
-            | Request::DeleteSnapshot { .. } => true,
+            | Request::DeleteSnapshot { .. }
+            | Request::StartCreate { .. }
+            | Request::StartMerge { .. } => true,
             Request::Info
             | Request::ForgetKeys
             | Request::Hosts
@@ -316,9 +365,27 @@ impl Request {
             | Request::Map { .. }
             | Request::Counters
             | Request::Watch { .. }
-            | Request::Sync => false,
+            | Request::Sync
+            | Request::Jobs
+            | Request::Job { .. }
+            | Request::CancelJob { .. } => false,
         }
     }
+}
+
+/// Follows the name of a new disk until that is complete.
+pub const PARTIAL_SUFFIX: &str = ".partial";
+
+/// When the space of a new disk is allocated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Provisioning {
+    /// When a guest writes.
+    Thin,
+    /// At creation, as unwritten blocks.
+    Lazy,
+    /// At creation, filled with zeroes.
+    Eager,
 }
 
 /// A snapshot of a disk.

@@ -5,7 +5,8 @@
 //!  {"op":"disk","path":"a","error_kind":true}   the same, or {"error":"..","kind":"not_a_disk"}
 //! ```
 //!
-//! Released clients reject a response with a second key, so a client has to ask for the kind.
+//! Released clients reject a response with a second key, so a client has to ask for the kind. With
+//! `"keepalive":true` it also asks for spaces before the response, while the daemon works on it.
 
 use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
@@ -91,6 +92,15 @@ pub enum Response {
 pub struct Dialect {
     /// An error may have the key `kind`.
     error_kind: bool,
+    /// Spaces may precede the response.
+    keepalive: bool,
+}
+
+impl Dialect {
+    /// The bytes that restart the client's timeout, if it has asked for them.
+    pub fn keepalive(self) -> Option<&'static [u8]> {
+        self.keepalive.then_some(b" ")
+    }
 }
 
 impl Request {
@@ -103,7 +113,8 @@ impl Request {
             #[serde(flatten)]
             dialect: Dialect,
         }
-        line(&Line { request: self, dialect: Dialect { error_kind: true } })
+        let dialect = Dialect { error_kind: true, keepalive: self.may_take_long() };
+        line(&Line { request: self, dialect })
     }
 
     /// The request in a line, and how to encode the response.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::event::LogEntry;
-use crate::reply::{self, Counters, Fullness, HostState};
+use crate::reply::{self, Counters, Fullness, HostState, Job, JobKind, JobState};
 
 /// The upper bounds of the buckets in microseconds. One more bucket has no bound.
 pub const BOUNDS_US: [u64; 18] = [
@@ -58,10 +58,26 @@ pub struct Status {
     pub io_now: Option<Sample>,
     /// This host's exports.
     pub exports: Vec<Export>,
+    /// The running jobs, then the last ones that have ended recently.
+    pub jobs: Vec<Job>,
+    /// The jobs that this daemon has ended; `None` if it is too old for jobs.
+    pub jobs_ended: Option<Vec<JobCount>>,
     /// Events in the hook queues of this machine.
     pub hook_events_pending: Option<u64>,
     /// What is new since the cursor of the request, if it had one.
     pub updates: Option<Updates>,
+}
+
+/// The number of jobs of one kind that have ended alike.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct JobCount {
+    /// Their kind.
+    pub kind: JobKind,
+    /// Their final state.
+    pub state: JobState,
+    /// Their number.
+    pub count: u64,
 }
 
 /// Space in bytes.

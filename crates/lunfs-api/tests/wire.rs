@@ -112,6 +112,13 @@ fn only_a_client_that_asks_gets_the_kind_of_an_error() {
 }
 
 #[test]
+fn only_a_client_that_asks_gets_keepalives() {
+    let gets = |line: &str| Request::decode(line).1.keepalive().is_some();
+    assert!(gets(&text(Request::Sync.encode())));
+    assert!(!gets(r#"{"op":"sync"}"#) && !gets(&text(Request::Info.encode())));
+}
+
+#[test]
 fn the_text_of_an_error_counts_only_without_a_kind() {
     let not_a_disk = "/m/a is a plain file, not a disk; nothing was done. Disks are made by";
     for (response, kind) in [

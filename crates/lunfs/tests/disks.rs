@@ -8,7 +8,6 @@ use std::process::{Command, Stdio};
 use lunfs_harness::{Fixture, json, open, run_ok, stderr_of, wait_until};
 use lunfs_needs::test_needs;
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 const MIB: u64 = 1 << 20;
@@ -315,46 +314,10 @@ fn allocation_follows_the_provisioning_mode() {
     assert_eq!(allocated("eager"), (16, true));
     let message = fixture.refused(&["disk", "create", "a/d", "--size", "1G", "--format", "lazy"]);
     assert!(
-        message.contains("it needs 1 GiB") && message.contains("the partial copy was deleted"),
+        message.contains("it needs 1 GiB") && message.contains("nothing was done"),
         "{message}"
     );
     assert!(!fixture.0.join("a/d").exists());
-}
-
-/// A partial disk must never pass for a complete one.
-#[test_needs(fuse)]
-fn interrupted_create_publishes_no_disk() {
-    let fixture = Fixture::new("disk-signal");
-    let _a = fixture.mount("a");
-    let (disk, partial) = (fixture.0.join("a/d"), fixture.0.join("a/d.partial"));
-    let eager = ["disk", "create", "a/d", "--size", "200M", "--format", "eager"];
-    let begin = |signal| {
-        let mut command = fixture.command(&eager);
-        let mut child = command.stderr(Stdio::piped()).stdout(Stdio::null()).spawn().expect("runs");
-        wait_until("the new disk", || partial.exists());
-        assert!(!disk.exists(), "it has no name yet");
-        kill_process(Pid::from_child(&child), signal).expect("it runs");
-        wait_until("the command exits", || child.try_wait().expect("a child").is_some());
-        child.wait_with_output().expect("it has ended")
-    };
-    for signal in [Signal::TERM, Signal::INT] {
-        let output = begin(signal);
-        assert!(stderr_of(&output).contains("interrupted by a signal"), "{}", stderr_of(&output));
-        assert_eq!(
-            (output.status.code(), disk.exists(), partial.exists()),
-            (Some(1), false, false)
-        );
-    }
-    begin(Signal::KILL);
-    assert!(!disk.exists() && partial.exists(), "the leftover has the partial name");
-    let message = fixture.refused(&eager);
-    assert!(
-        message.contains("d.partial exists") && message.contains("nothing was done"),
-        "{message}"
-    );
-    run_ok(&fixture, &["disk", "delete", "a/d.partial"]);
-    run_ok(&fixture, &["disk", "create", "a/d", "--size", "1M", "--format", "eager"]);
-    assert!(disk.exists() && !partial.exists());
 }
 
 #[test_needs(fuse)]

@@ -7,6 +7,7 @@ mod counters;
 mod disks;
 mod exports;
 mod hosts;
+mod jobs;
 mod mount;
 
 use serde::de::IgnoredAny;
@@ -16,6 +17,7 @@ pub use self::counters::*;
 pub use self::disks::*;
 pub use self::exports::*;
 pub use self::hosts::*;
+pub use self::jobs::*;
 pub use self::mount::*;
 
 /// A reply without content: null, or whatever a later version sends instead.

@@ -21,8 +21,8 @@ use crate::sys::trusted_path;
 
 /// Timeout of a query, and of a path lookup.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout of requests that wait for locks or durability, on top of any deadline they carry.
-const UPDATE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a daemon may be silent during long work. Each keepalive restarts it.
+pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for connecting to a daemon whose listen backlog is full.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Most symbolic links followed from a path to a mount point.
@@ -307,7 +307,10 @@ impl Connection {
             .set_read_timeout(Some(timeout))
             .and_then(|()| self.stream.read_line(&mut line));
         match read {
-            Ok(0) => Err(HostError::new(format!("{}: it exited", self.error_context()))),
+            // Keepalives at most.
+            Ok(_) if line.trim().is_empty() => {
+                Err(HostError::new(format!("{}: it exited", self.error_context())))
+            }
             Ok(_) => Response::decode(&line)
                 .map_err(|e| HostError::new(format!("{}: {e}", self.error_context()))),
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
@@ -357,19 +360,10 @@ fn unreachable_server(mount: &Mount, error: io::Error) -> HostError {
 fn timeout_for(request: &Request) -> Duration {
     match request {
         Request::Unmount { deadline_ms, .. } => {
-            UPDATE_TIMEOUT + Duration::from_millis(*deadline_ms)
+            SILENCE_TIMEOUT + Duration::from_millis(*deadline_ms)
         }
-        // A modification waits for earlier writes.
-        request if request.changes_files() => UPDATE_TIMEOUT,
-        // Reporting the space of disks needs their locks from the hosts that use them.
-        Request::Sync
-        | Request::Restart { .. }
-        | Request::Fence { .. }
-        | Request::Serial { .. }
-        | Request::Changes { .. }
-        | Request::Map { .. }
-        | Request::Disk { .. }
-        | Request::Disks { .. } => UPDATE_TIMEOUT,
+        Request::Export { .. } | Request::Unexport { .. } => QUERY_TIMEOUT,
+        request if request.may_take_long() => SILENCE_TIMEOUT,
         _ => QUERY_TIMEOUT,
     }
 }

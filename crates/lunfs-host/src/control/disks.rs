@@ -373,6 +373,7 @@ impl Server {
     /// Deletes a snapshot.
     pub(super) async fn delete_snapshot(&self, path: &str, name: &str) -> Outcome<Done> {
         let disk = self.find_disk(path).await?.id;
+        self.disk_names.remember(disk, path);
         let deleted = self.volume.disks.delete_snapshot(disk, name.as_bytes()).await;
         deleted.map_err(|e| self.with_context(path, e))?;
         self.volume.data.fsync(disk).await?;
@@ -409,7 +410,7 @@ impl Server {
 
     /// Like `parent`, but the name must not exist. The core checks again, but by then a clone has
     /// frozen its source needlessly.
-    async fn new_name(&self, path: &str) -> Result<(Attr, Vec<u8>)> {
+    pub(super) async fn new_name(&self, path: &str) -> Result<(Attr, Vec<u8>)> {
         let (dir, name) = self.parent(path).await?;
         match self.volume.dirs.lookup(dir.id, &name).await {
             Err(e) if e.kind == Kind::NotFound => Ok((dir, name)),
@@ -421,7 +422,7 @@ impl Server {
         }
     }
 
-    fn new_disk(dir: &Attr, Owner { uid, gid }: Owner) -> NewFile {
+    pub(super) fn new_disk(dir: &Attr, Owner { uid, gid }: Owner) -> NewFile {
         let gid = if dir.mode & SET_GROUP_ID != 0 { dir.gid } else { gid };
         NewFile {
             kind: FileKind::File,

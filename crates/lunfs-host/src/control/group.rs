@@ -12,13 +12,14 @@
 //! - Members have connections of their own, and a bounded share of the core thread (pace.rs).
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use lunfs_api::reply::{DiskBatch, Export};
+use lunfs_api::reply::{DiskBatch, Export, Job};
 use lunfs_api::watch::{Cursor, Status};
 use lunfs_api::{ErrorKind, Failure, Request, Response, request};
 use lunfs_core::{AclKind, Attr, Kind, Result, SurveyedDirectory};
@@ -29,6 +30,7 @@ use tokio::task;
 
 use super::disks::Detail;
 use super::error::{Outcome, respond};
+use super::keepalive;
 use super::pace::Pace;
 use super::permission::{Caller, Permissions, READ, SEARCH};
 use super::server::{Listening, Server, accept_one, read_request, reject, write_response};
@@ -60,6 +62,8 @@ pub(super) fn is_open_to_group(request: &Request) -> bool {
         | Request::Locks { path: None }
         | Request::RangeLocks { path: None }
         | Request::Exports
+        | Request::Jobs
+        | Request::Job { .. }
         | Request::Disk { .. }
         | Request::Disks { .. } => true,
         // These change nothing, but take the locks of a file from the host that uses it.
@@ -84,7 +88,10 @@ pub(super) fn is_open_to_group(request: &Request) -> bool {
         | Request::CloneDisk { .. }
         | Request::CreateSnapshots { .. }
         | Request::Rollback { .. }
-        | Request::DeleteSnapshot { .. } => false,
+        | Request::DeleteSnapshot { .. }
+        | Request::StartCreate { .. }
+        | Request::StartMerge { .. }
+        | Request::CancelJob { .. } => false,
     }
 }
 
@@ -183,7 +190,8 @@ async fn serve(mut stream: UnixStream, server: &Server, limits: &Limits) -> io::
                 Request::Info => Some(limits.array.lock().await),
                 _ => None,
             };
-            server.answer_member(request, &caller).await
+            let work = server.answer_member(request, &caller);
+            keepalive::during(&stream, dialect, || server.heartbeats(), work).await
         }
         Err(invalid) => Response::Error(invalid),
     };
@@ -217,6 +225,10 @@ fn without_secrets(response: Response, secrets: &[String]) -> Response {
     }
 }
 
+fn directory_of(path: &str) -> &str {
+    path.rsplit_once('/').map_or("", |(dir, _)| dir)
+}
+
 impl Server {
     async fn answer_member(&self, request: Request, caller: &Caller) -> Response {
         if !is_open_to_group(&request) {
@@ -231,6 +243,10 @@ impl Server {
                 respond::<request::Disks>(self.disks_for(caller, &path, after).await)
             }
             Request::Disk { path } => self.disk_for(caller, &path).await,
+            Request::Jobs => {
+                Response::ok::<request::Jobs>(&self.jobs_for(caller, self.jobs.list()).await)
+            }
+            Request::Job { id } => respond::<request::Job>(self.job_for(caller, &id).await),
             nameless => self.dispatch(nameless, Owner { uid: caller.uid, gid: caller.gid }).await.0,
         }
     }
@@ -250,16 +266,37 @@ impl Server {
     async fn exports_for(&self, caller: &Caller) -> Vec<Export> {
         let mut exports = self.exports.check_and_list().await;
         for export in &mut exports {
-            let path = export.path.as_deref().unwrap_or_default();
-            let dir = path.rsplit_once('/').map_or("", |(dir, _)| dir);
-            // Without a lease, the lookup would wait.
-            let is_visible = !self.volume.is_lease_expired()
-                && matches!(self.readable_dir(caller, dir, READ | SEARCH).await, Ok(Some(_)));
-            if !is_visible {
+            let dir = directory_of(export.path.as_deref().unwrap_or_default());
+            if !self.may_list_down_to(caller, dir).await {
                 export.path = None;
             }
         }
         exports
+    }
+
+    /// Like `exports_for`, for jobs.
+    async fn jobs_for(&self, caller: &Caller, mut jobs: Vec<Job>) -> Vec<Job> {
+        let mut visible = BTreeMap::new();
+        for job in &mut jobs {
+            let dir = self.jobs.path_of(&job.id).map(|path| directory_of(&path).to_owned());
+            if let Some(dir) = dir.as_ref().filter(|dir| !visible.contains_key(*dir)) {
+                visible.insert(dir.clone(), self.may_list_down_to(caller, dir).await);
+            }
+            if !dir.is_some_and(|dir| visible[&dir]) {
+                job.hide_names();
+            }
+        }
+        jobs
+    }
+
+    async fn job_for(&self, caller: &Caller, id: &str) -> Outcome<Job> {
+        Ok(self.jobs_for(caller, vec![self.jobs.get(id)?]).await.remove(0))
+    }
+
+    async fn may_list_down_to(&self, caller: &Caller, dir: &str) -> bool {
+        // Without a lease, the lookup would wait.
+        !self.volume.is_lease_expired()
+            && matches!(self.readable_dir(caller, dir, READ | SEARCH).await, Ok(Some(_)))
     }
 
     /// Reading ACLs may take locks. The stored mode grants no more than an ACL does.
@@ -270,7 +307,7 @@ impl Server {
         let may_list = |&SurveyedDirectory { uid, gid, mode, .. }: &SurveyedDirectory| {
             can_reach && caller.may(READ | SEARCH, &Permissions { uid, gid, mode, acl: None })
         };
-        self.watch.reply(since, self.exports.list(), Viewer::Member(&may_list)).await
+        self.status(since, Viewer::Member(&may_list)).await
     }
 
     async fn disks_for(&self, caller: &Caller, path: &str, after: u64) -> Outcome<DiskBatch> {

@@ -10,6 +10,8 @@ pub mod describe;
 mod disks;
 mod error;
 mod group;
+mod jobs;
+mod keepalive;
 mod maps;
 mod pace;
 mod permission;
@@ -20,10 +22,12 @@ use std::path::PathBuf;
 
 pub(crate) use client::{Connection, reply_of};
 pub use client::{
-    call, call_within, containing_mount, enclosing_mounts, file_on_mount, file_to_change,
-    find_mount, lunfs_mounts, mount_at, mounts_from,
+    SILENCE_TIMEOUT, call, call_within, containing_mount, enclosing_mounts, file_on_mount,
+    file_to_change, find_mount, lunfs_mounts, mount_at, mounts_from,
 };
 pub use group::GROUP;
+pub(crate) use jobs::Jobs;
+pub use jobs::saved::{saved_job, saved_jobs};
 pub use lunfs_api::Request;
 pub use poll::poll;
 pub(crate) use server::{Control, Ending, Unmount};

@@ -4,14 +4,15 @@ use crate::config::MountConfig;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_api::reply::{
-    Done, Fenced, Host, KeysForgotten, Lock, MountState, Overview, RangeLock, Reservation,
+    Done, Fenced, Host, Job, KeysForgotten, Lock, MountState, Overview, RangeLock, Reservation,
     Unexported,
 };
+use lunfs_api::watch::{Cursor, Status};
 use lunfs_api::{Dialect, ErrorKind, Failure, Request, Response, request};
 use lunfs_core::{Error, FileId, FileKind, Kind, LockStatus, StopReason, Volume};
 use lunfs_format::BlockNo;
@@ -21,7 +22,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task;
 
 use super::error::{Outcome, respond};
-use super::{describe, group, socket_path};
+use super::jobs::saved::{self, SavedJobs};
+use super::jobs::{DiskNames, Jobs};
+use super::{describe, group, keepalive, socket_path};
 use crate::array::{Array, Firmware};
 use crate::error::{HostError, Result};
 use crate::export::{ExportOptions, ExportSelector, Exports};
@@ -58,6 +61,8 @@ pub struct Unmount {
 
 /// The listening sockets of a mount.
 pub struct Control {
+    /// Its jobs, which must end before the volume is unmounted.
+    pub jobs: Rc<Jobs>,
     _root: Listening,
     _group: Option<Listening>,
 }
@@ -70,12 +75,15 @@ pub(super) struct Listening {
 }
 
 pub(super) struct Server {
+    weak: Weak<Server>,
     pub(super) volume: Rc<Volume>,
     config: MountConfig,
     pub(super) mount: Mount,
     pub(super) exports: Rc<Exports>,
     unmounts: mpsc::UnboundedSender<Unmount>,
-    pub(super) watch: Rc<Watch>,
+    watch: Rc<Watch>,
+    pub(super) jobs: Rc<Jobs>,
+    pub(super) disk_names: DiskNames,
 }
 
 impl Control {
@@ -93,10 +101,23 @@ impl Control {
         let (volume, exports) = (Rc::clone(volume), Rc::clone(exports));
         let mount = mount.clone();
         let watch = Watch::start(&volume, &config);
-        let server = Rc::new(Server { volume, config, mount, exports, unmounts, watch });
+        let identity = volume.superblock().identity.to_string();
+        let jobs = Jobs::new(SavedJobs::new(Path::new(saved::DIRECTORY), &identity, &mount.point));
+        let server = Rc::new_cyclic(|weak| Server {
+            weak: weak.clone(),
+            volume,
+            config,
+            mount,
+            exports,
+            unmounts,
+            watch,
+            jobs: Rc::clone(&jobs),
+            disk_names: DiskNames::default(),
+        });
+        server.follow_merges();
         let group = group::start(&server);
         let accepting = task::spawn_local(accept(listener, server));
-        Ok((Control { _root: Listening { socket, accepting }, _group: group }, receiver))
+        Ok((Control { jobs, _root: Listening { socket, accepting }, _group: group }, receiver))
     }
 }
 
@@ -165,7 +186,10 @@ async fn serve_connection(mut stream: UnixStream, server: &Server) -> io::Result
     let owner = Owner { uid: caller.uid(), gid: caller.gid() };
     let (request, dialect) = read_request(&mut stream).await?;
     let (response, _sent) = match request {
-        Ok(request) => server.dispatch(request, owner).await,
+        Ok(request) => {
+            let work = server.dispatch(request, owner);
+            keepalive::during(&stream, dialect, || server.heartbeats(), work).await
+        }
         Err(invalid) => (Response::Error(invalid), None),
     };
     write_response(&mut stream, response, dialect).await
@@ -213,9 +237,9 @@ impl Server {
                 respond::<request::RangeLocks>(self.range_locks(path.as_deref()).await)
             }
             Request::Counters => Response::ok::<request::Counters>(&watch::counters(&self.volume)),
-            Request::Watch { since } => Response::ok::<request::Watch>(
-                &self.watch.reply(since, self.exports.list(), Viewer::Root).await,
-            ),
+            Request::Watch { since } => {
+                Response::ok::<request::Watch>(&self.status(since, Viewer::Root).await)
+            }
             Request::Sync => respond::<request::Sync>(self.sync().await),
             Request::Exports => {
                 Response::ok::<request::Exports>(&self.exports.check_and_list().await)
@@ -291,6 +315,15 @@ impl Server {
                 };
                 self.export(order).await
             }
+            Request::StartCreate { path, size, provisioning } => respond::<request::StartCreate>(
+                self.start_creation(path, (size, provisioning), owner),
+            ),
+            Request::StartMerge { path } => {
+                respond::<request::StartMerge>(self.start_merge(path).await)
+            }
+            Request::Jobs => Response::ok::<request::Jobs>(&self.jobs.list()),
+            Request::Job { id } => respond::<request::Job>(self.jobs.get(&id)),
+            Request::CancelJob { id } => respond::<request::CancelJob>(self.jobs.cancel(&id)),
             Request::Unexport { socket, path, force } => self.unexport(socket, path, force).await,
             Request::Unmount { force, deadline_ms } => {
                 let deadline = Duration::from_millis(deadline_ms);
@@ -301,6 +334,24 @@ impl Server {
             }
         };
         (response, None)
+    }
+
+    /// A handle for work that outlives its request.
+    pub(super) fn shared(&self) -> Rc<Server> {
+        self.weak.upgrade().expect("a request borrows the server")
+    }
+
+    pub(super) fn heartbeats(&self) -> u64 {
+        self.volume.counters().pulses
+    }
+
+    pub(super) async fn status(&self, since: Option<Cursor>, viewer: Viewer<'_>) -> Status {
+        let status = self.watch.reply(since, self.exports.list(), viewer).await;
+        let (mut jobs, ended) = self.jobs.watched();
+        if let Viewer::Member(_) = viewer {
+            jobs.iter_mut().for_each(Job::hide_names);
+        }
+        Status { jobs, jobs_ended: Some(ended), ..status }
     }
 
     fn forget_keys(&self) -> KeysForgotten {

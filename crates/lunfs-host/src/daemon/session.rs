@@ -9,9 +9,9 @@
 //!        the process exits; the mount returns ENOTCONN            slot freed, exit 0
 //! ```
 //!
-//! A clean shutdown first removes the FUSE mount and the exports, so that no new request can
-//! arrive. It then unmounts the volume, which syncs everything and frees the slot. A crash before
-//! the slot is free is recovered like any other.
+//! A clean shutdown first removes the FUSE mount, the jobs and the exports, so that no new request
+//! can arrive. It then unmounts the volume, which syncs everything and frees the slot. A crash
+//! before the slot is free is recovered like any other.
 
 mod restart;
 
@@ -28,7 +28,7 @@ use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 use tokio::task::{self, JoinHandle};
 
-use crate::control::{Control, Ending, Unmount};
+use crate::control::{Control, Ending, Jobs, Unmount};
 use crate::error::Result;
 use crate::export::{Exports, SavedList};
 use crate::fuse::{FuseMount, FuseOptions};
@@ -117,6 +117,7 @@ struct Session {
     unmounts: tokio::sync::mpsc::UnboundedReceiver<Unmount>,
     signals: Signals,
     exports: Rc<Exports>,
+    jobs: Rc<Jobs>,
     device: Option<ExclusiveOpen>,
     succession: Succession,
     saved: SavedList,
@@ -144,6 +145,7 @@ fn start(
                 unmounts,
                 signals,
                 exports,
+                jobs: Rc::clone(&control.jobs),
                 device,
                 succession,
                 saved,
@@ -201,7 +203,7 @@ impl Session {
             let detached = tokio::select! {
                 biased;
                 reason = &mut *serving => return Ok(MountExit::Stopped(stop_message(reason))),
-                detached = detach(mount, &self.exports, force, timeout) => detached,
+                detached = detach(mount, || self.daemon_users(), force, timeout) => detached,
             };
             let may_leave = detached.is_ok() && self.wait_for_session_end(force).await;
             let outcome = match may_leave {
@@ -226,6 +228,11 @@ impl Session {
         }
     }
 
+    /// The users of the mount that the kernel does not know.
+    fn daemon_users(&self) -> Vec<String> {
+        [self.exports.in_use(), self.jobs.in_use()].concat()
+    }
+
     async fn next_event(&mut self, serving: &mut JoinHandle<StopReason>) -> Event {
         tokio::select! {
             biased;
@@ -247,6 +254,8 @@ impl Session {
         &mut self,
         serving: &mut JoinHandle<StopReason>,
     ) -> Result<MountExit> {
+        // Without the mount, no command could follow or cancel them.
+        self.jobs.close().await;
         let clients = self.exports.in_use();
         if !clients.is_empty() {
             let clients = clients.join("; ");
@@ -277,7 +286,7 @@ impl Session {
     /// or appeared after the scan.
     async fn in_use_elsewhere(&self) -> String {
         let mount = self.kernel.mount();
-        let mut names = scan(mount, &self.exports).await.unwrap_or_default().names();
+        let mut names = scan(mount, || self.daemon_users()).await.unwrap_or_default().names();
         if names.is_empty() {
             names.push("no user is visible here".to_owned());
         }
@@ -306,6 +315,7 @@ impl Session {
     /// Ends the mount for good: no later daemon continues its exports.
     async fn finish(&mut self, serving: &mut JoinHandle<StopReason>) -> Result<MountExit> {
         self.saved.remove();
+        self.jobs.close().await;
         // A VM that is cut off keeps reconnecting. Its log shows the next mount whether it may.
         let has_clients = !self.exports.in_use().is_empty();
         if !has_clients {
@@ -376,7 +386,7 @@ enum DetachError {
 /// Returns the users that lost it.
 async fn detach(
     mount: Mount,
-    exports: &Exports,
+    daemon_users: impl Fn() -> Vec<String>,
     force: bool,
     timeout: Duration,
 ) -> Result<Busy, DetachError> {
@@ -387,9 +397,9 @@ async fn detach(
             true if started.elapsed() < timeout => UnmountMode::Force,
             true => UnmountMode::ForceNow,
         };
-        let scanned = scan(&mount, exports).await;
+        let scanned = scan(&mount, &daemon_users).await;
         let is_known = scanned.is_some();
-        let busy = scanned.unwrap_or_else(|| Busy::default().with_exports(exports.in_use()));
+        let busy = scanned.unwrap_or_else(|| Busy::default().with_daemon_users(daemon_users()));
         let flags = match busy.verdict(mode) {
             // Between fork and exec, a process briefly holds all files of its parent.
             Verdict::Refuse if busy.may_be_transient() && started.elapsed() < TRANSIENT_WAIT => {
@@ -416,7 +426,9 @@ async fn detach(
             Err(Errno::BUSY) if !is_known => return Err(DetachError::Busy(busy)),
             // A user appeared after the scan, or is invisible to us.
             Err(Errno::BUSY) if !force && started.elapsed() >= TRANSIENT_WAIT => {
-                return Err(DetachError::Busy(scan(&mount, exports).await.unwrap_or_default()));
+                return Err(DetachError::Busy(
+                    scan(&mount, &daemon_users).await.unwrap_or_default(),
+                ));
             }
             Err(Errno::BUSY) => tokio::time::sleep(BUSY_PAUSE).await,
             Err(e) => return Err(DetachError::Failed(e.into())),
@@ -439,11 +451,11 @@ async fn unmount(mount: &Mount, flags: UnmountFlags) -> Result<(), Errno> {
 
 /// Scans for users on a separate thread. Returns `None` on a timeout, which an exiting process can
 /// cause.
-async fn scan(mount: &Mount, exports: &Exports) -> Option<Busy> {
+async fn scan(mount: &Mount, daemon_users: impl Fn() -> Vec<String>) -> Option<Busy> {
     let mount = mount.clone();
     let scanning = task::spawn_blocking(move || Busy::scan(&mount));
     let busy = tokio::time::timeout(SCAN_TIMEOUT, scanning).await.ok()?.ok()?;
-    Some(busy.with_exports(exports.in_use()))
+    Some(busy.with_daemon_users(daemon_users()))
 }
 
 fn response(detached: &Result<Busy, DetachError>, outcome: Option<&Result<MountExit>>) -> Response {

@@ -21,8 +21,8 @@ pub struct Busy {
     mounted: Vec<Mount>,
     /// Other mounts of the file system that would survive the unmount.
     copies: Vec<VisibleMount>,
-    /// Descriptions of exports with clients. The kernel does not know about them.
-    exports: Vec<String>,
+    /// Descriptions of exports with clients, and of jobs. The kernel does not know about them.
+    in_daemon: Vec<String>,
 }
 
 /// The next step of an unmount.
@@ -60,13 +60,13 @@ impl Busy {
             mounted: mounted_on(mount, &loops, &all),
             copies: surviving(mount, &all).into_iter().cloned().collect(),
             loops,
-            exports: Vec::new(),
+            in_daemon: Vec::new(),
         }
     }
 
-    /// Adds the exports that have clients, which only the daemon knows.
-    pub fn with_exports(self, exports: Vec<String>) -> Busy {
-        Busy { exports, ..self }
+    /// Adds the users that only the daemon knows.
+    pub fn with_daemon_users(self, in_daemon: Vec<String>) -> Busy {
+        Busy { in_daemon, ..self }
     }
 
     /// Whether the scan found nothing.
@@ -85,7 +85,7 @@ impl Busy {
         names.extend(self.mounted.iter().map(describe_mount));
         names.extend(self.loops.iter().map(describe_loop));
         names.extend(self.copies.iter().map(describe_copy));
-        names.extend(self.exports.iter().cloned());
+        names.extend(self.in_daemon.iter().cloned());
         names
     }
 
@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn clients_of_exports_are_users_like_others() {
-        let busy = Busy::default().with_exports(vec!["a client of the export of vm".into()]);
+        let busy = Busy::default().with_daemon_users(vec!["a client of the export of vm".into()]);
         assert_eq!(busy.verdict(UnmountMode::IfIdle), Verdict::Refuse);
         assert_eq!(busy.verdict(UnmountMode::Force), Verdict::Wait);
         assert_eq!(busy.verdict(UnmountMode::ForceNow), Verdict::Detach);

@@ -56,7 +56,15 @@ impl Signals {
     /// Installs the handlers for a command, replacing the default actions. SIGHUP stays ignored if
     /// it was ignored at startup (`nohup`).
     pub fn listen() -> Result<Signals> {
-        let hang_up = (!*IGNORES_HANG_UP).then(|| listen(SignalKind::hangup())).transpose()?;
+        Signals::with((!*IGNORES_HANG_UP).then(|| listen(SignalKind::hangup())).transpose()?)
+    }
+
+    /// Like `listen`, but SIGHUP keeps its action.
+    pub fn listen_without_hang_up() -> Result<Signals> {
+        Signals::with(None)
+    }
+
+    fn with(hang_up: Option<Signal>) -> Result<Signals> {
         Ok(Signals {
             terminate: listen(SignalKind::terminate())?,
             interrupt: listen(SignalKind::interrupt())?,

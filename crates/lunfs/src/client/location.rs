@@ -43,7 +43,7 @@ impl Location {
     }
 }
 
-/// Sends a request to the mount's daemon. A timeout yields exit code 2: the outcome is unknown.
+/// Sends a request to the mount's daemon. A hung one yields exit code 2: the outcome is unknown.
 pub fn call<C: Call>(mount: &Mount, request: C) -> Result<C::Reply> {
     waits::show_during(mount, || control::call(mount, request)).map_err(map_timeout)
 }

@@ -4,6 +4,7 @@ mod create;
 mod fill;
 mod import;
 mod map;
+mod merge;
 mod qemu_img;
 mod source;
 mod target;
@@ -54,6 +55,8 @@ enum Command {
     Info(Describe),
     /// Show the layer and volume offset of each range of a disk
     Map(map::Options),
+    /// Return the space of deleted snapshots now; otherwise that happens in the background
+    Merge(merge::Options),
     /// Grow or shrink a disk
     Resize(Resize),
     /// Show or change the serial number that a guest sees
@@ -146,6 +149,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Command::List(options) => list(options),
         Command::Info(options) => describe(options),
         Command::Map(options) => map::run(options),
+        Command::Merge(options) => merge::run(options),
         Command::Resize(options) => resize(options),
         Command::Serial(options) => serial(options),
         Command::Delete(options) => delete(options),
@@ -192,12 +196,11 @@ fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
         format!("{shown} has {}: the new size is out of range; nothing was done", Size(now))
     })?;
     let size = checked_size(size)?;
+    let [old, new] = Size::contrasted(now, size);
     if size < now && !shrink {
         bail!(
-            "{shown} has {}: data beyond {} would be lost; nothing was done. Shrink its file \
-             systems and partitions first, then add --shrink",
-            Size(now),
-            Size(size)
+            "{shown} has {old}: data beyond {new} would be lost; nothing was done. Shrink its file \
+             systems and partitions first, then add --shrink"
         );
     }
     location::call(&mount, request::ResizeDisk { path, size })?;
@@ -205,7 +208,7 @@ fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
         true => out::json(
             json!({ "path": location::absolute(disk)?, "size": size, "previous_size": now }),
         ),
-        false => outln!("{shown} has {} now, it had {}", Size(size), Size(now)),
+        false => outln!("{shown} has {new} now, it had {old}"),
     }
     Ok(ExitCode::SUCCESS)
 }

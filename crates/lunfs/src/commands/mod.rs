@@ -17,6 +17,7 @@ mod hooks;
 mod hosts;
 mod info;
 mod inspect;
+mod job;
 mod locks;
 mod metrics;
 pub mod mount;
@@ -85,6 +86,8 @@ enum Command {
     Clone(clone::Options),
     /// List the ranges of a disk that may have changed since a snapshot
     Diff(diff::Options),
+    /// List, follow and cancel long work, such as creating and merging disks
+    Job(job::Options),
     /// Export a file over NBD or vhost-user-blk
     Export(export::Options),
     /// List the exports
@@ -140,6 +143,7 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Snapshot(options) => snapshot::run(&options),
         Command::Clone(options) => clone::run(&options),
         Command::Diff(options) => diff::run(&options),
+        Command::Job(options) => job::run(&options),
         Command::Export(options) => export::run(&options),
         Command::Exports(options) => exports::run(&options),
         Command::Unexport(options) => unexport::run(&options),

@@ -33,6 +33,7 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     reply::DeletedDisk,
     reply::Disk,
     reply::Fenced,
+    reply::Job,
     reply::ListedDisk,
     reply::Lock,
     reply::MappedRun,
@@ -208,6 +209,10 @@ mod tests {
             if !command.is_subcommand_required_set() {
                 let has_json = command.get_arguments().any(|it| it.get_long() == Some("json"));
                 found.insert(name.into(), has_json);
+                // It prints the job instead of its result.
+                if command.get_arguments().any(|it| it.get_long() == Some("no-wait")) {
+                    found.insert(format!("{name} --no-wait"), has_json);
+                }
             }
             for below in command.get_subcommands().filter(|it| it.get_name() != "help") {
                 walk(below, format!("{name} {}", below.get_name()).trim_start(), found);

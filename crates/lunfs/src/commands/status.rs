@@ -15,12 +15,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
-use lunfs_api::reply::{Host, HostState};
+use lunfs_api::reply::{Host, HostState, Job};
 use lunfs_format::BLOCK;
 use lunfs_host::sys::text::encode;
 use serde_json::{Value, json};
 
-use crate::client::location;
+use crate::client::{job, location};
 use crate::output::out::{self, or_dash, outln};
 use crate::output::size::Size;
 use diagnose::{Level, Problem, diagnose};
@@ -110,7 +110,15 @@ impl Report {
             "mountpoint": self.point,
             "status": self.level().name(),
             "problems": problems.collect::<Value>(),
+            "jobs": self.jobs(),
         })
+    }
+
+    fn jobs(&self) -> &[Job] {
+        match &self.observation {
+            Observation::Answered(facts) => &facts.watch.jobs,
+            _ => &[],
+        }
     }
 
     fn print(&self) {
@@ -155,6 +163,10 @@ fn print_facts(Facts { info, hosts, exports, paths, watch, counters, source, .. 
     if !exports.is_empty() {
         let used = exports.iter().filter(|export| export.clients != 0).count();
         line("exports", format!("{}, {used} in use", exports.len()));
+    }
+    for job in &watch.jobs {
+        let path = job.path.as_ref().map(|path| format!(" {path}")).unwrap_or_default();
+        line("job", format!("{} {}{path}: {}", job.id, job.kind, job::state(job)));
     }
 }
 

@@ -23,6 +23,8 @@ use crate::output::out::errln;
 
 /// How long a daemon may take to name its waits.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// A little over `LONG`, so that a wait that began with the request is long too.
+const ASK_INTERVAL: Duration = LONG.saturating_add(Duration::from_millis(500));
 
 /// The layer that lists the waits of the core.
 pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
@@ -69,13 +71,10 @@ pub fn log(is_log_hidden: bool) {
 
 /// Runs `call`, a request to the daemon of `mount`, and prints that daemon's long waits meanwhile.
 pub fn show_during<T>(mount: &Mount, call: impl FnOnce() -> T) -> T {
-    let (began, (calling, ended)) = (Instant::now(), channel::<()>());
+    let (mut stall, (calling, ended)) = (Stall::default(), channel::<()>());
     let report = move || {
-        let mut reported = Reported::default();
-        // A little longer, so that a wait that began with the request is long too.
-        while ended.recv_timeout(LONG + LONG / 10) == Err(RecvTimeoutError::Timeout) {
-            let long = of_daemon(mount, began.elapsed());
-            reported.due(long, Instant::now()).iter().for_each(|wait| errln!("{wait}"));
+        while ended.recv_timeout(ASK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            stall.due(mount).iter().for_each(|wait| errln!("{wait}"));
         }
     };
     std::thread::scope(|scope| {
@@ -84,6 +83,30 @@ pub fn show_during<T>(mount: &Mount, call: impl FnOnce() -> T) -> T {
         let _calling = calling;
         call()
     })
+}
+
+/// Finds what a daemon waits for while its work makes no progress.
+pub struct Stall {
+    began: Instant,
+    asked: Instant,
+    reported: Reported,
+}
+
+impl Default for Stall {
+    fn default() -> Stall {
+        Stall { began: Instant::now(), asked: Instant::now(), reported: Reported::default() }
+    }
+}
+
+impl Stall {
+    /// The waits to print now.
+    pub fn due(&mut self, mount: &Mount) -> Vec<LongWait> {
+        if self.asked.elapsed() < ASK_INTERVAL {
+            return Vec::new();
+        }
+        self.asked = Instant::now();
+        self.reported.due(of_daemon(mount, self.began.elapsed()), Instant::now())
+    }
 }
 
 fn of_daemon(mount: &Mount, waited: Duration) -> Vec<LongWait> {

@@ -78,7 +78,7 @@ fn query_as_member(fixture: &Fixture) {
     {
         fs::create_dir(host.point.join(dir)).unwrap();
         chmod(host.point.join(dir), mode);
-        run_ok(fixture, &words(&format!("disk create a/{dir}/{dir}.raw --size 1M")));
+        run_ok(fixture, &words(&format!("disk create a/{dir}/{dir}.raw --size 1M --format lazy")));
         run_ok(fixture, &words(&format!("export nbd a/{dir}/{dir}.raw --socket {dir}")));
     }
     chown(host.point.join("team"), None, Some(TEAM)).unwrap();
@@ -88,6 +88,7 @@ fn query_as_member(fixture: &Fixture) {
 
     queries_work_and_hide_the_identity(fixture);
     names_follow_the_permissions();
+    jobs_hide_names_like_exports(&host);
     changes_are_refused(fixture, &host);
     idle_members_do_not_keep_others_out(fixture, &host);
 
@@ -102,6 +103,20 @@ fn query_as_member(fixture: &Fixture) {
 
     run_ok(fixture, &["unmount", "a"]);
     wait_until("the socket is removed", || fs::read_dir("/run/lunfs-group").unwrap().count() == 0);
+}
+
+fn jobs_hide_names_like_exports(host: &Host) {
+    let jobs = member_json("job list")["jobs"].as_array().unwrap().clone();
+    let is_visible: Vec<bool> = jobs.iter().map(|job| job.to_string().contains(".raw")).collect();
+    assert_eq!(is_visible, [true, true, false, false, true, false]);
+    for job in &jobs {
+        let id = job["id"].as_str().unwrap();
+        assert_eq!(&member_json(&format!("job wait {id}")), job);
+        assert!(send(host, &json!({ "op": "cancel_job", "id": id })).contains("only root"));
+    }
+    assert!(send(host, &json!({ "op": "start_merge", "path": "d" })).contains("only root"));
+    let watched = &member_json("status")["mounts"][0]["jobs"];
+    assert!(watched[0]["state"] == "done" && !watched.to_string().contains(".raw"), "{watched}");
 }
 
 fn queries_work_and_hide_the_identity(fixture: &Fixture) {

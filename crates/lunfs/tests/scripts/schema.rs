@@ -245,7 +245,17 @@ fn run_disk_commands(all: &mut Comparison<'_>) {
         "snapshot create a/c@s a/plain@s",
         "disk delete a/c",
         "rm a/plain",
+        "disk merge a/d",
+        "disk merge --no-wait a/d",
+        "disk create --no-wait a/n --size 1M",
+        "job list",
     ]);
+    let jobs = lunfs_harness::json(fixture, &["job", "list", "a"]);
+    for job in jobs["jobs"].as_array().unwrap() {
+        let id = job["id"].as_str().unwrap();
+        all.run(&[&format!("job show {id}"), &format!("job wait {id}")]);
+        all.run_with_code(&format!("job cancel {id}"), 1);
+    }
 }
 
 fn run_monitoring_commands(all: &mut Comparison<'_>) {

@@ -84,6 +84,7 @@ impl Session {
         if !self.wait_for_session_end(false).await {
             return (Response::error(ErrorKind::Busy, self.in_use_elsewhere().await), None);
         }
+        self.jobs.close().await;
         tracing::info!(event = "restart", exports = saved.len(), "the daemon makes way");
         let sockets: Vec<_> = saved.into_iter().map(|export| export.socket).collect();
         let exit = match self.leave_volume(serving).await {
@@ -133,6 +134,7 @@ impl Session {
         let examined = self.exports.fingerprint();
         let (mut obstacles, saved) = self.examine_exports(assume_reconnect).await?;
         obstacles.extend(users_of(self.kernel.mount()).await?);
+        obstacles.extend(self.jobs.in_use());
         if self.exports.fingerprint() != examined {
             obstacles.push("exports or their clients keep changing".to_owned());
         }

@@ -1,8 +1,11 @@
 //! `lunfs disk create`: creates an empty disk or imports an image.
 //!
+//! The daemon allocates an empty disk, as a job. An import runs in this process, because it reads
+//! untrusted images, with the caller's access to files and the network.
+//!
 //! Invariant: a disk gets its name only when it is complete and durable, so no VM starts from half
 //! a disk. Until then it is called `NAME.partial`. That file is deleted on failure, and remains
-//! only if this process or its host is killed.
+//! only if the process that fills it, or its host, is killed.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -11,7 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
-use lunfs_api::request;
+use lunfs_api::reply::Disk;
+use lunfs_api::{ErrorKind, request};
 use lunfs_format::SIZE_MAX;
 use lunfs_host::{Mount, Signals};
 use lunfs_image::detect::driver_of;
@@ -20,6 +24,7 @@ use super::checked_size;
 use super::fill::{Fill, Format, ensure_room};
 use super::import::{Image, ImportOptions, Opened, Pending, advice};
 use super::target::{Partial, Target};
+use crate::client::job::{self, Waiting};
 use crate::client::location;
 use crate::output::out::{self, outln};
 use crate::output::size::Size;
@@ -28,8 +33,8 @@ use crate::runtime;
 /// Command-line arguments.
 #[derive(Args)]
 pub struct Create {
-    /// Path of the new disk, on a mounted volume. It is called PATH.partial until it is complete; a
-    /// signal cancels the command and deletes it
+    /// Path of the new disk, on a mounted volume. It is called PATH.partial until it is complete;
+    /// Ctrl-C or SIGTERM cancels the creation and deletes it
     path: PathBuf,
     /// Size, as in 20G or 1.5TiB; K, M, G, T and P are powers of 1024 [default with --from: the
     /// size of the image]
@@ -41,7 +46,7 @@ pub struct Create {
     /// Import this image: raw, qcow2, vmdk or another format of qemu-img, optionally compressed
     /// (gz, xz, zst, bz2) or in an archive (ova, tar, zip). URLs: http, https, nbd, nbd+unix or
     /// another protocol of qemu-img
-    #[arg(long, value_name = "FILE|URL")]
+    #[arg(long, value_name = "FILE|URL", conflicts_with = "no_wait")]
     from: Option<PathBuf>,
     /// Format of the image, instead of detecting it: raw, qcow2, qcow, qed, vmdk, vhd, vhdx, vdi,
     /// parallels, dmg, bochs or cloop
@@ -54,6 +59,8 @@ pub struct Create {
     /// Use only for your own images
     #[arg(long, requires = "from")]
     from_trusted: bool,
+    #[command(flatten)]
+    waiting: Waiting,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -67,15 +74,18 @@ pub fn run(options: &Create) -> Result<ExitCode> {
     options.ensure_within_limits(&target)?;
     let from = options.from.as_deref();
     let image = from.map(|from| Opened::of(from, &options.import_options()?)).transpose()?;
-    let mut reply = match (image, options.size) {
-        (None, Some(Size(size))) if options.format == Format::Thin => {
-            location::call(&mount, request::CreateDisk { path, size })?
+    let reply = match (image, options.size) {
+        (None, Some(Size(size))) => {
+            // Its open directory would keep the mount busy.
+            drop(target);
+            create_empty(&mount, path, size, options)?
         }
         (image, _) => {
             runtime::block_on(create_and_fill(&mount, Arc::new(target), options, image))?;
-            location::call(&mount, request::Disk { path })?
+            Some(location::call(&mount, request::Disk { path })?)
         }
     };
+    let Some(mut reply) = reply else { return Ok(ExitCode::SUCCESS) };
     if options.json {
         reply.path = location::absolute(&options.path)?;
         out::json(reply);
@@ -86,12 +96,33 @@ pub fn run(options: &Create) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// `None` if the command does not wait for the disk.
+fn create_empty(mount: &Mount, path: String, size: u64, options: &Create) -> Result<Option<Disk>> {
+    let Create { format, waiting, json, .. } = options;
+    if *format == Format::Thin && !waiting.no_wait {
+        return location::call(mount, request::CreateDisk { path, size }).map(Some);
+    }
+    let start = request::StartCreate { path: path.clone(), size, provisioning: (*format).into() };
+    match waiting.run(mount, start, *json) {
+        Ok(Some(_)) => {}
+        Ok(None) => return Ok(None),
+        Err(e) if location::is_reply(&e, &ErrorKind::UnknownRequest) && !waiting.no_wait => {
+            let target = Arc::new(Target::new(&options.path, path.clone())?);
+            runtime::block_on(create_and_fill(mount, target, options, None))?;
+        }
+        Err(e) => return Err(job::explain_if_too_old(mount, e)),
+    }
+    location::call(mount, request::Disk { path }).map(Some)
+}
+
 impl Create {
-    /// Refuses an impossible `--size` before an image is fetched or unpacked.
+    /// Refuses an impossible `--size` before a job starts, or an image is fetched or unpacked.
     fn ensure_within_limits(&self, target: &Target) -> Result<()> {
         let Some(Size(size)) = self.size else { return Ok(()) };
         possible_size(size)?;
-        if self.from.is_some() && self.format != Format::Thin {
+        if self.format != Format::Thin {
+            // A leftover may have taken the room.
+            target.ensure_no_partial()?;
             let refused = || format!("cannot create {}; nothing was done", target.shown());
             ensure_room(size, &target.space()?).with_context(refused)?;
         }

@@ -1,4 +1,5 @@
-//! Fills a new disk before it gets its name: preallocation, zeroes, image contents.
+//! Fills a new disk through the mount before it gets its name: preallocation, zeroes, image
+//! contents. Without an image, this is needed only for a daemon that is too old for jobs.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -7,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::ValueEnum;
+use lunfs_api::request::Provisioning;
 use rustix::fs::{FallocateFlags, StatVfs, fallocate, fstatvfs};
 
 use super::import::Image;
@@ -32,6 +34,16 @@ pub enum Format {
     Lazy,
     /// At creation, filled with zeroes
     Eager,
+}
+
+impl From<Format> for Provisioning {
+    fn from(format: Format) -> Provisioning {
+        match format {
+            Format::Thin => Provisioning::Thin,
+            Format::Lazy => Provisioning::Lazy,
+            Format::Eager => Provisioning::Eager,
+        }
+    }
 }
 
 /// The initial contents of a disk.

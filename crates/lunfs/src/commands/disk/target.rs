@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_api::request;
+use lunfs_api::request::{self, PARTIAL_SUFFIX};
 use lunfs_host::Mount;
 use lunfs_host::sys::trusted_path::PinnedPath;
 use rustix::fs::{
@@ -23,8 +23,6 @@ use rustix::io::Errno;
 
 use crate::client::location;
 
-/// Suffix of an incomplete disk.
-const PARTIAL: &str = ".partial";
 /// Maximum lag of file timestamps relative to the system clock.
 const TICK: Duration = Duration::from_millis(20);
 
@@ -60,7 +58,7 @@ impl Target {
 
     /// Display name of the partial disk.
     pub fn partial_shown(&self) -> String {
-        location::shown(self.dir.name().join(self.with_suffix(PARTIAL)))
+        location::shown(self.dir.name().join(self.with_suffix(PARTIAL_SUFFIX)))
     }
 
     fn with_suffix(&self, end: &str) -> OsString {
@@ -86,11 +84,12 @@ impl Target {
 
     /// Refuses to fill a disk twice.
     pub fn ensure_no_partial(&self) -> Result<()> {
-        if self.is_taken(&self.with_suffix(PARTIAL))? {
+        if self.is_taken(&self.with_suffix(PARTIAL_SUFFIX))? {
             let shown = self.partial_shown();
             bail!(
-                "{shown} exists: another `lunfs disk create` is filling it, or was killed; nothing \
-                 was done. If none runs on any host, `lunfs disk delete {shown}` and try again"
+                "{shown} exists: a job or an import is filling it, or was killed; nothing was \
+                 done. If none runs on any host (`lunfs job list`), `lunfs disk delete {shown}` \
+                 and try again"
             );
         }
         Ok(())
@@ -115,10 +114,10 @@ impl Target {
     /// Creates the partial disk through the daemon and opens it.
     pub fn create_partial(&self, mount: &Mount, size: u64) -> Result<Partial> {
         let began = SystemTime::now();
-        let path = format!("{}{PARTIAL}", self.path);
+        let path = format!("{}{PARTIAL_SUFFIX}", self.path);
         location::call(mount, request::CreateDisk { path, size })?;
         let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let file = openat(&self.dir, self.with_suffix(PARTIAL), flags, Mode::empty());
+        let file = openat(&self.dir, self.with_suffix(PARTIAL_SUFFIX), flags, Mode::empty());
         let file = File::from(file.with_context(|| self.replaced_error())?);
         ensure!(is_new(&file, size, began)?, "{}", self.replaced_error());
         let handle = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into();
@@ -138,7 +137,7 @@ impl Target {
 
     /// Deletes a disk that could not be filled.
     pub fn delete(&self, disk: Arc<Partial>) -> Result<()> {
-        let (name, inode) = (self.with_suffix(PARTIAL), disk.inode);
+        let (name, inode) = (self.with_suffix(PARTIAL_SUFFIX), disk.inode);
         // The space is freed only after the last close.
         drop(disk);
         self.ensure_inode(inode, &name)?;
@@ -148,7 +147,7 @@ impl Target {
 
     /// Renames the complete disk, unless its name was taken in the meantime.
     pub fn publish(&self, disk: &Partial) -> Result<()> {
-        let partial = self.with_suffix(PARTIAL);
+        let partial = self.with_suffix(PARTIAL_SUFFIX);
         self.ensure_inode(disk.inode, &partial)?;
         let renamed =
             renameat_with(&self.dir, &partial, &self.dir, &self.name, RenameFlags::NOREPLACE);

@@ -1,8 +1,8 @@
 //! The metrics. Their names and labels are a released interface, which the alert rules and the
 //! dashboard in packaging/monitoring use.
 
-use lunfs_api::reply::HostState;
-use lunfs_api::watch::{BOUNDS_US, Export, Histogram, Host, Status};
+use lunfs_api::reply::{HostState, JobKind, JobState};
+use lunfs_api::watch::{BOUNDS_US, Export, Histogram, Host, JobCount, Status};
 use lunfs_host::sys::text::{encode, printable};
 
 use self::Kind::{Counter, Gauge};
@@ -169,6 +169,29 @@ const DEFINITIONS: &[Definition] = &[
         };
         it.exports.iter().map(of).collect()
     }),
+    ("lunfs_jobs_running", Gauge, "Jobs that have not ended.", |it| {
+        let of = |kind: JobKind| {
+            let running = it.jobs.iter().filter(|job| job.kind == kind && !job.has_ended());
+            Sample::count(running.count() as u64).with("kind", kind.as_str())
+        };
+        it.jobs_ended.iter().flat_map(|_| JobKind::ALL.map(of)).collect()
+    }),
+    (
+        "lunfs_jobs_remaining_bytes",
+        Gauge,
+        "What the current steps of jobs have left to do.",
+        |it| {
+            let of = |kind: JobKind| {
+                let running = it.jobs.iter().filter(|job| job.kind == kind && !job.has_ended());
+                let left = running.map(|job| job.total.saturating_sub(job.done) as f64);
+                Sample::of(left.fold(0.0, |sum, left| sum + left)).with("kind", kind.as_str())
+            };
+            it.jobs_ended.iter().flat_map(|_| JobKind::ALL.map(of)).collect()
+        },
+    ),
+    ("lunfs_jobs_ended", Counter, "Jobs that have ended, by their final state.", |it| {
+        it.jobs_ended.iter().flat_map(|counts| ended_jobs(counts)).collect()
+    }),
     ("lunfs_hook_events_pending", Gauge, "Events that this machine's hooks still owe.", |it| {
         it.hook_events_pending.map(Sample::count).into_iter().collect()
     }),
@@ -176,6 +199,16 @@ const DEFINITIONS: &[Definition] = &[
 
 fn one(count: u64) -> Vec<Sample> {
     vec![Sample::count(count)]
+}
+
+/// Includes the zeroes, so that the first failure is an increase.
+fn ended_jobs(counts: &[JobCount]) -> Vec<Sample> {
+    let of = |kind: &JobKind, state: JobState| {
+        let found = counts.iter().find(|it| it.kind == *kind && it.state == state);
+        let sample = Sample::count(found.map_or(0, |it| it.count));
+        sample.with("kind", kind.as_str()).with("state", state.as_str())
+    };
+    JobKind::ALL.iter().flat_map(|kind| JobState::ENDED.map(|state| of(kind, state))).collect()
 }
 
 fn histogram(io: &Histogram) -> Vec<Sample> {

@@ -69,6 +69,8 @@ function render() {
   show("space", [status.space, model.surveyText], views.space);
   show("latency", [second, status.started_ms, model.pointed], () => views.latency(model, point));
   show("machines", users, views.machines);
+  byId("jobs").parentElement.hidden = !status.jobs?.length;
+  show("jobs", status.jobs, views.jobs);
   show("disks", users, views.disks);
   show("events", [status.started_ms, model.cursor.events], views.events);
 }

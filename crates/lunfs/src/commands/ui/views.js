@@ -200,6 +200,21 @@ export function disks(model) {
   ];
 }
 
+function jobProgress({ step, done, total }) {
+  const fill = el("i");
+  fill.style.width = `${total ? (100 * done) / total : 0}%`;
+  return [el("span", "dim", name(step), total > 0 && `: ${bytes(done)} of ${bytes(total)}`), el("div", "bar info", fill)];
+}
+
+export function jobs({ status }) {
+  const tones = { running: "info", cancelling: "info", done: "good", cancelled: "idle" };
+  return [el("table", "", (status.jobs ?? []).map((job) => el("tr", "job",
+    cell("fit", pill(tones[job.state] ?? "bad", job.state)),
+    cell("fit dim", job.id),
+    cell("", job.kind, " ", job.path && name(job.path)),
+    cell("text", job.ended_ms ? [`${clock(job.ended_ms)} `, job.result && name(job.result)] : jobProgress(job)))))];
+}
+
 export function events({ status, events }) {
   if (events.length === 0) return [empty(status.started_ms ? "None." : OLD_DAEMON)];
   return [el("table", "", events.toReversed().map(({ time_ms, level, event, message, fields }) => {

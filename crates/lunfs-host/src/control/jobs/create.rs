@@ -1,0 +1,178 @@
+//! The job that creates a disk and allocates its space.
+//!
+//! Invariant: a disk gets its name only when it is complete and durable, so no VM starts from half
+//! a disk. Until then it is called `NAME.partial`, which also keeps other hosts from creating the
+//! same disk. That file is deleted on failure, and remains only if the daemon dies.
+
+use lunfs_api::reply::{Job, JobKind};
+use lunfs_api::request::{PARTIAL_SUFFIX, Provisioning};
+use lunfs_core::{Access, Error, Fallocate, FileId, Kind, Progress, Result};
+use tokio::task::yield_now;
+
+use super::{End, Plan};
+use crate::control::error::Outcome;
+use crate::control::server::Server;
+use crate::sys::socket::Owner;
+
+/// Bytes per allocation and per write of zeroes. Other work runs in between.
+const ALLOCATE: u64 = 64 << 20;
+const ZEROES: u64 = 1 << 20;
+
+/// A disk to create.
+struct Order {
+    /// Below the mount point.
+    path: String,
+    size: u64,
+    provisioning: Provisioning,
+    owner: Owner,
+}
+
+/// A disk under its temporary name.
+struct Partial {
+    id: FileId,
+    dir: FileId,
+    name: Vec<u8>,
+    final_name: Vec<u8>,
+}
+
+impl Server {
+    /// Starts the job.
+    pub(in crate::control) fn start_creation(
+        &self,
+        path: String,
+        (size, provisioning): (u64, Provisioning),
+        owner: Owner,
+    ) -> Outcome<Job> {
+        let shown = self.display_path(&path);
+        let plan = Plan {
+            kind: JobKind::Create,
+            path: Some(path.clone()),
+            keeps_mount_busy: true,
+            if_lost: format!(
+                "if {shown} exists, it is complete. Otherwise create it again, after `lunfs disk \
+                 delete {shown}{PARTIAL_SUFFIX}` if that exists. No other file is affected"
+            ),
+        };
+        let (server, order) = (self.shared(), Order { path, size, provisioning, owner });
+        self.jobs.start(plan, async move |progress| server.create(&order, progress).await)
+    }
+
+    async fn create(&self, order: &Order, progress: &Progress) -> End {
+        let Order { path, size, provisioning, owner } = order;
+        let done = End::Done(format!("{} is created", self.display_path(path)));
+        if *provisioning == Provisioning::Thin {
+            return self.create_disk(path, *size, *owner).await.map_or_else(End::Failed, |_| done);
+        }
+        let partial = match self.create_partial(order).await {
+            Ok(partial) => partial,
+            Err(e) => return End::Failed(e.into()),
+        };
+        if let Err(e) = self.fill_and_rename(&partial, order, progress).await {
+            return self.clean_up(&partial, path, e).await;
+        }
+        match self.volume.data.fsync(partial.dir).await {
+            Ok(()) => done,
+            Err(e) => End::Failed(self.with_context(path, e).into()),
+        }
+    }
+
+    async fn create_partial(&self, Order { path, size, owner, .. }: &Order) -> Result<Partial> {
+        let (dir, final_name) = self.new_name(path).await?;
+        let name = [&final_name, PARTIAL_SUFFIX.as_bytes()].concat();
+        let new = Self::new_disk(&dir, *owner);
+        let created = self.volume.disks.create_disk(dir.id, &name, new, *size).await;
+        let id = created.map_err(|e| self.with_context(&format!("{path}{PARTIAL_SUFFIX}"), e))?.id;
+        self.exports.serials.assign_new(id).await;
+        Ok(Partial { id, dir: dir.id, name, final_name })
+    }
+
+    async fn fill_and_rename(
+        &self,
+        partial: &Partial,
+        order: &Order,
+        progress: &Progress,
+    ) -> Result<()> {
+        // While it is open, no command deletes it and no other host writes it.
+        self.volume.files.open(partial.id, Access::Write).await?;
+        let filled = self.fill(partial.id, order, progress).await;
+        self.volume.files.close(partial.id, Access::Write);
+        filled?;
+        progress.ensure_not_cancelled()?;
+        self.ensure_in_place(partial).await?;
+        // The contents are durable: a crash now leaves a complete disk under either name.
+        let Partial { id, dir, name, final_name } = partial;
+        let renamed = self.volume.dirs.rename_uncached(*dir, name, final_name).await?;
+        if renamed == *id { Ok(()) } else { Err(displaced()) }
+    }
+
+    async fn fill(&self, disk: FileId, order: &Order, progress: &Progress) -> Result<()> {
+        let data = &self.volume.data;
+        progress.begin("allocating", order.size);
+        let mode = Fallocate::Allocate { keep_size: true };
+        let allocate = async |at, len| data.fallocate(disk, at, len, mode).await;
+        self.in_steps(disk, progress, ALLOCATE, allocate).await?;
+        if order.provisioning == Provisioning::Eager {
+            progress.begin("writing zeroes", order.size);
+            let write = async |at, len| data.write(disk, at, vec![0; len as usize]).await;
+            self.in_steps(disk, progress, ZEROES, write).await?;
+        }
+        data.fsync(disk).await
+    }
+
+    /// Calls `step` with the offset and length of each piece of the disk.
+    async fn in_steps(
+        &self,
+        disk: FileId,
+        progress: &Progress,
+        piece: u64,
+        step: impl AsyncFn(u64, u64) -> Result<()>,
+    ) -> Result<()> {
+        let (_, size) = progress.bytes();
+        for at in (0..size).step_by(piece as usize) {
+            progress.ensure_not_cancelled()?;
+            // `rm` does not refuse an open disk.
+            if at.is_multiple_of(ALLOCATE) && self.volume.files.getattr(disk).await?.nlink == 0 {
+                return Err(displaced());
+            }
+            let len = piece.min(size - at);
+            step(at, len).await?;
+            progress.reach(at + len);
+            yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// The owner of the directory can rename and replace its entries at any time.
+    async fn ensure_in_place(&self, Partial { id, dir, name, .. }: &Partial) -> Result<()> {
+        match self.volume.dirs.lookup(*dir, name).await {
+            Ok(found) if found.id == *id => Ok(()),
+            Err(e) if !matches!(e.kind, Kind::NotFound | Kind::Stale) => Err(e),
+            Ok(_) | Err(_) => Err(displaced()),
+        }
+    }
+
+    async fn clean_up(&self, partial: &Partial, path: &str, why: Error) -> End {
+        let shown = self.display_path(path);
+        let left = match self.delete_partial(partial).await {
+            Ok(()) if why.kind == Kind::Interrupted => {
+                return End::Cancelled(DELETED.into());
+            }
+            Ok(()) => DELETED.into(),
+            Err(e) if e.kind == Kind::NotFound => "if it has another name, delete it".into(),
+            Err(e) => format!("{shown}{PARTIAL_SUFFIX} must be deleted manually: {e}"),
+        };
+        End::Failed(Error::new(why.kind, format!("cannot create {shown}: {why}; {left}")).into())
+    }
+
+    async fn delete_partial(&self, partial: &Partial) -> Result<()> {
+        self.ensure_in_place(partial).await?;
+        self.volume.dirs.delete_disk(partial.dir, &partial.name, false).await?;
+        self.volume.data.fsync(partial.dir).await
+    }
+}
+
+const DELETED: &str = "the partial copy was deleted, and nothing else changed";
+
+fn displaced() -> Error {
+    Error::new(Kind::NotFound, "another process has deleted or renamed the partial copy")
+}

@@ -1,0 +1,242 @@
+//! Starts, finds and follows the jobs of daemons.
+//!
+//! A job is polled, so that a waiting command holds no connection of the daemon. If no daemon knows
+//! it any more, its result is read from the file that its daemon has left.
+
+use std::io::ErrorKind::{ConnectionRefused, NotFound};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow, bail};
+use clap::Args;
+use lunfs_api::reply::{Job, JobState};
+use lunfs_api::{Call, ErrorKind, request};
+use lunfs_host::control::{self, SILENCE_TIMEOUT};
+use lunfs_host::sys::text::encode;
+use lunfs_host::{HostError, Mount, Signals};
+
+use crate::client::location;
+use crate::error::CouldNotRun;
+use crate::logging::waits::Stall;
+use crate::output::out::{self, errln, outln};
+use crate::output::progress::Progress;
+use crate::runtime;
+
+/// The pause between two polls doubles from the first to the second.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Signals within this time count as one: timeout(1) signals the process and its group.
+const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
+
+/// The option of all commands that start a job.
+#[derive(Args)]
+pub struct Waiting {
+    /// Print the ID of the job and return at once; see `lunfs job`
+    #[arg(long)]
+    pub no_wait: bool,
+}
+
+impl Waiting {
+    /// Starts a job, and waits until it has succeeded. SIGINT and SIGTERM cancel it meanwhile.
+    /// `None`: the job is printed instead, and the command has nothing more to do.
+    pub fn run(
+        &self,
+        mount: &Mount,
+        start: impl Call<Reply = Job>,
+        json: bool,
+    ) -> Result<Option<Job>> {
+        if self.no_wait {
+            match location::call(mount, start)? {
+                job if json => out::json(job),
+                job => outln!("{}", job.id),
+            }
+            return Ok(None);
+        }
+        let signalled = catch_signals()?;
+        let found = Found { job: location::call(mount, start)?, mount: Some(mount.clone()) };
+        let job = found.follow(|| signalled.get().is_some(), None)?;
+        match (&job.state, &job.result) {
+            (JobState::Done, _) => Ok(Some(job)),
+            (JobState::Cancelled, Some(left)) if signalled.get().is_some() => {
+                bail!("{job} was interrupted by a signal; {left}")
+            }
+            _ => bail!("{}", outcome(&job)),
+        }
+    }
+}
+
+/// Explains the failure to start a job on a daemon that has none.
+pub fn explain_if_too_old(mount: &Mount, error: anyhow::Error) -> anyhow::Error {
+    if !location::is_reply(&error, &ErrorKind::UnknownRequest) {
+        return error;
+    }
+    let point = location::shown(&mount.point);
+    anyhow!(
+        "the daemon of {point} is too old for this job; nothing was done. `lunfs restart {point}` \
+         replaces it"
+    )
+}
+
+/// Notes the first signal, and exits at a later one, as long as the result is kept.
+fn catch_signals() -> Result<Arc<OnceLock<Instant>>> {
+    let first = Arc::new(OnceLock::new());
+    let shared = Arc::downgrade(&first);
+    runtime::on_signals(Signals::listen_without_hang_up, move || {
+        let since_first = shared.upgrade().map(|first| first.get_or_init(Instant::now).elapsed());
+        if since_first > Some(SIGNAL_DEBOUNCE) {
+            errln!("the job may still run; `lunfs job list` shows it");
+            std::process::exit(2);
+        }
+    })?;
+    Ok(first)
+}
+
+/// One sentence about a job that has ended.
+pub fn outcome(job: &Job) -> String {
+    let verb = match job.state {
+        JobState::Failed => "has",
+        JobState::Cancelled => "was",
+        _ => "is",
+    };
+    let result = job.result.as_ref().map(|result| format!(": {result}")).unwrap_or_default();
+    format!("{job} {verb} {}{result}", job.state)
+}
+
+/// The state of a job, with the progress of a running one.
+pub fn state(job: &Job) -> String {
+    match (&job.state, job.percent()) {
+        (JobState::Running, Some(percent)) => format!("{} {percent}%", job.step),
+        (JobState::Running, None) if !job.step.is_empty() => job.step.clone(),
+        (state, _) => state.to_string(),
+    }
+}
+
+/// A job as last seen.
+pub struct Found {
+    /// The job.
+    pub job: Job,
+    /// The mount that knows it; `None` if it was read from its file.
+    mount: Option<Mount>,
+}
+
+/// Finds a job among all mounts of this machine.
+pub fn find(id: &str) -> Result<Found> {
+    let saved = control::saved_job(id);
+    if let Some(job) = saved.clone().filter(Job::has_ended) {
+        return Ok(Found { job, mount: None });
+    }
+    let mut mounts = control::lunfs_mounts()?;
+    // Its own mount first, so that a hung daemon of another does not delay the answer.
+    let point = saved.map(|job| job.mountpoint);
+    mounts.sort_by_key(|mount| Some(encode(&mount.point)) != point);
+    let mut failures = Vec::new();
+    for mount in mounts {
+        match location::call(&mount, request::Job { id: id.into() }) {
+            Ok(job) => return Ok(Found { job, mount: Some(mount) }),
+            Err(e) if location::is_reply(&e, &ErrorKind::NotFound) => {}
+            Err(e) if location::is_reply(&e, &ErrorKind::UnknownRequest) => {}
+            Err(e) => failures.push(e),
+        }
+    }
+    let missing = match control::saved_job(id) {
+        Some(job) if job.has_ended() => return Ok(Found { job, mount: None }),
+        Some(job) => format!("{job} runs, but the daemon of {} is out of reach", job.mountpoint),
+        None => format!(
+            "no job {id} is known on this machine; `lunfs job list` shows the running jobs and the \
+             last ones since the boot"
+        ),
+    };
+    failures.iter().for_each(|failure| errln!("{failure:#}"));
+    match failures.iter().any(anyhow::Error::is::<CouldNotRun>) {
+        true => bail!(CouldNotRun(missing)),
+        false => bail!(missing),
+    }
+}
+
+impl Found {
+    /// Asks the daemon to stop the job.
+    pub fn cancel(self) -> Result<Found> {
+        let Some(mount) = &self.mount else { return Ok(self) };
+        Ok(Found { job: location::call(mount, request::CancelJob { id: self.job.id })?, ..self })
+    }
+
+    /// Shows the progress of the job until it ends, and cancels it once `is_cancelled`.
+    pub fn follow(self, is_cancelled: impl Fn() -> bool, limit: Option<Duration>) -> Result<Job> {
+        let Found { mut job, mount: Some(mount) } = self else { return Ok(self.job) };
+        let (began, mut answered, mut pause) = (Instant::now(), Instant::now(), PAUSE_MIN);
+        let mut display = Display::default();
+        while !job.has_ended() {
+            if limit.is_some_and(|limit| began.elapsed() >= limit) {
+                bail!(CouldNotRun(format!("{job} has not ended yet: {}", state(&job))));
+            }
+            std::thread::sleep(pause);
+            pause = PAUSE_MAX.min(pause * 2);
+            match poll(&mount, &job, is_cancelled()) {
+                Ok(now) => (job, answered) = (now, Instant::now()),
+                Err(e) => job = after_failure(&mount, job, &e, answered.elapsed())?,
+            }
+            display.show(&mount, &job);
+        }
+        Ok(job)
+    }
+}
+
+fn poll(mount: &Mount, job: &Job, is_cancelled: bool) -> lunfs_host::Result<Job> {
+    let id = job.id.clone();
+    match is_cancelled {
+        true => control::poll(mount, request::CancelJob { id }, POLL_TIMEOUT),
+        false => control::poll(mount, request::Job { id }, POLL_TIMEOUT),
+    }
+}
+
+/// The job after a failed poll: as it has ended, or unchanged if another poll is worth a try.
+fn after_failure(mount: &Mount, job: Job, error: &HostError, silence: Duration) -> Result<Job> {
+    let is_gone = matches!(error.kind(), Some(ConnectionRefused | NotFound))
+        || error.is_reply(&ErrorKind::NotFound)
+        || matches!(mount.is_mounted(), Ok(false));
+    let (id, point) = (&job.id, &job.mountpoint);
+    match control::saved_job(id) {
+        Some(saved) if saved.has_ended() => Ok(saved),
+        None if is_gone => bail!(CouldNotRun(format!(
+            "the daemon of {job} has ended; `lunfs job show {id}` as root tells its outcome"
+        ))),
+        _ if silence < SILENCE_TIMEOUT => Ok(job),
+        _ => bail!(CouldNotRun(format!(
+            "the daemon of {point} has not responded for {} s; its log shows what it waits for, \
+             and `lunfs unmount --force {point}` ends it. `lunfs job wait {id}` waits again",
+            silence.as_secs()
+        ))),
+    }
+}
+
+/// A bar for each step, and the daemon's waits while the job stands still.
+#[derive(Default)]
+struct Display {
+    seen: (String, u64, u64),
+    bar: Option<Progress>,
+    stall: Stall,
+}
+
+impl Display {
+    fn show(&mut self, mount: &Mount, job: &Job) {
+        let now = (job.step.clone(), job.total, job.done);
+        let before = std::mem::replace(&mut self.seen, now);
+        if (&before.0, before.1) != (&job.step, job.total) {
+            self.bar = None;
+        }
+        if before != self.seen {
+            self.stall = Stall::default();
+        }
+        for wait in self.stall.due(mount) {
+            self.bar = None;
+            errln!("{wait}");
+        }
+        if job.total > 0 && !job.has_ended() {
+            self.bar.get_or_insert_with(|| Progress::new(&job.step, job.total));
+        }
+        if let Some(bar) = &mut self.bar {
+            bar.reach(job.done);
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! `lunfs disk merge`: returns the space of deleted snapshots now, instead of in the background.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::Args;
+use lunfs_api::request;
+
+use crate::client::job::{self, Waiting};
+use crate::client::location;
+use crate::output::out::{self, outln};
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Disk on a mounted volume that no other host uses
+    disk: PathBuf,
+    #[command(flatten)]
+    waiting: Waiting,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Starts the job, and waits for it.
+pub fn run(Options { disk, waiting, json }: &Options) -> Result<ExitCode> {
+    let (mount, path) = location::file_to_change(disk)?;
+    let merged = waiting.run(&mount, request::StartMerge { path }, *json);
+    match merged.map_err(|e| job::explain_if_too_old(&mount, e))? {
+        Some(job) if *json => out::json(job),
+        Some(_) => outln!("{} has nothing left to merge", location::shown(disk)),
+        None => {}
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,169 @@
+//! `lunfs job`: lists, follows and cancels the long work of this machine's daemons.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use lunfs_api::reply::{Job, JobState};
+use lunfs_api::{ErrorKind, request};
+use lunfs_host::{control, now_ms};
+use serde_json::json;
+
+use crate::client::{job, location};
+use crate::error::CouldNotRun;
+use crate::output::out::{self, errln, or_dash, outln};
+use crate::output::progress::duration;
+use crate::output::size::Size;
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// List the running jobs, and the last ones that have ended
+    #[command(visible_alias = "ls")]
+    List(List),
+    /// Show the progress or the result of a job
+    Show(Named),
+    /// Follow a job until it ends: exit code 0 if it has succeeded. A signal ends only this command
+    Wait(Wait),
+    /// Stop a job, and wait until it has cleaned up
+    Cancel(Named),
+}
+
+#[derive(Args)]
+struct List {
+    /// Mount point [default: all mounts of this machine]
+    dir: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Args)]
+struct Named {
+    /// ID of the job
+    id: String,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Args)]
+struct Wait {
+    #[command(flatten)]
+    job: Named,
+    /// Exit with 2 after this time; the job continues
+    #[arg(long, value_name = "SECONDS")]
+    timeout: Option<u64>,
+}
+
+/// Runs a subcommand.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    match &options.command {
+        Command::List(options) => list(options),
+        Command::Show(options) => show(options),
+        Command::Wait(Wait { job: Named { id, json }, timeout }) => {
+            let job = job::find(id)?.follow(|| false, timeout.map(Duration::from_secs))?;
+            Ok(report(&job, &JobState::Done, *json))
+        }
+        Command::Cancel(Named { id, json }) => {
+            let job = job::find(id)?.cancel()?.follow(|| false, None)?;
+            Ok(report(&job, &JobState::Cancelled, *json))
+        }
+    }
+}
+
+/// Prints how a job has ended. Any other state than `wanted` is a failure.
+fn report(job: &Job, wanted: &JobState, json: bool) -> ExitCode {
+    if json {
+        out::json(job);
+    }
+    if job.state != *wanted {
+        errln!("{}", job::outcome(job));
+        return ExitCode::FAILURE;
+    }
+    if !json {
+        outln!("{}", job::outcome(job));
+    }
+    ExitCode::SUCCESS
+}
+
+fn list(List { dir, json }: &List) -> Result<ExitCode> {
+    let mounts = match dir {
+        Some(dir) => vec![location::mount_around(dir)?],
+        None => control::lunfs_mounts()?,
+    };
+    let (mut jobs, mut status) = (Vec::new(), ExitCode::SUCCESS);
+    for mount in mounts {
+        match location::call(&mount, request::Jobs) {
+            Ok(found) => jobs.extend(found),
+            // An older daemon has none.
+            Err(e) if location::is_reply(&e, &ErrorKind::UnknownRequest) => {}
+            Err(e) if dir.is_some() && e.is::<CouldNotRun>() => return Err(e),
+            // A dead or hung mount must hide neither its own jobs nor those of others.
+            Err(e) => {
+                errln!("{e:#}");
+                jobs.extend(control::saved_jobs(&mount.point));
+                status = ExitCode::FAILURE;
+            }
+        }
+    }
+    jobs.sort_by_key(|job| job.started_ms);
+    match json {
+        true => out::json(json!({ "jobs": jobs })),
+        false => print_table(&jobs),
+    }
+    Ok(status)
+}
+
+fn print_table(jobs: &[Job]) {
+    outln!("{:12}  {:6}  {:19}  {:>14}  {:>10}  disk", "job", "kind", "state", "started", "time");
+    for job in jobs {
+        let (Job { id, kind, .. }, state) = (job, job::state(job));
+        let (started, time) = (started(job), or_dash(time(job)));
+        let disk = job.path.clone().unwrap_or_else(|| format!("(on {})", job.mountpoint));
+        outln!("{id:12}  {kind:6}  {state:19}  {started:>14}  {time:>10}  {disk}");
+    }
+}
+
+fn show(Named { id, json }: &Named) -> Result<ExitCode> {
+    let job = job::find(id)?.job;
+    if *json {
+        out::json(job);
+        return Ok(ExitCode::SUCCESS);
+    }
+    let progress = |percent| format!("{percent}%, {} of {}", Size(job.done), Size(job.total));
+    let lines = [
+        ("job", Some(job.id.clone())),
+        ("kind", Some(job.kind.to_string())),
+        ("mount", Some(job.mountpoint.clone())),
+        ("disk", job.path.clone()),
+        ("state", Some(job.state.to_string())),
+        ("step", Some(job.step.clone()).filter(|step| !step.is_empty())),
+        ("progress", job.percent().map(progress)),
+        ("started", Some(started(&job))),
+        ("time", time(&job)),
+        ("result", job.result.clone()),
+    ];
+    for (title, text) in lines.iter().filter_map(|(title, text)| Some((title, text.as_ref()?))) {
+        outln!("{title:10}{text}");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn started(job: &Job) -> String {
+    format!("{} ago", duration(now_ms().saturating_sub(job.started_ms) / 1000))
+}
+
+/// How long it has run. The end of a lost job is unknown.
+fn time(job: &Job) -> Option<String> {
+    let ms = job.ended_ms.unwrap_or_else(now_ms).saturating_sub(job.started_ms);
+    (job.state != JobState::Lost).then(|| duration(ms / 1000))
+}
