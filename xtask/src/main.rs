@@ -12,6 +12,7 @@ mod mutants;
 mod package;
 mod packages;
 mod prove;
+mod released;
 mod san;
 mod shell;
 mod soak;

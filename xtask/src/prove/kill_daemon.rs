@@ -67,6 +67,17 @@ fn run_round(world: &World, b: &Host, round: u32, rng: &mut Rng) -> Result<Durat
     Ok(waited)
 }
 
+/// Kills only the daemon and removes its mount. Other processes of the host keep running.
+pub fn kill_and_clear(world: &World, host: &mut Host) -> Result<()> {
+    rustix::process::kill_process(daemon_of(world, host)?, Signal::KILL)?;
+    let parent = host.parent().as_raw_nonzero().get().unsigned_abs();
+    wait_until("the parent's end", || {
+        host.reap();
+        Ok(!host.running().contains(&parent))
+    })?;
+    world.clear_mount(host)
+}
+
 /// The process that serves a mount.
 pub fn daemon_of(world: &World, host: &Host) -> Result<Pid> {
     let info = world.json(["info"], &host.dir)?;

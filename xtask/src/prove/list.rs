@@ -4,10 +4,11 @@ use anyhow::Result;
 
 use super::{
     MOUNTS, Measurement, Params, Prerequisite, callers, copy_tree, demo, disk_many, disk_sizes,
-    disk_speed, disk_verify, disks, enumerate, fuzz, guest, kill_daemon, kill_group, locks, model,
-    mutations, nbd, package, qemu, readme, reports, san, simulator, stop, suites, tools, torture,
-    watch,
+    disk_speed, disk_verify, disks, enumerate, fuzz, guest, kill_daemon, kill_group, last_release,
+    locks, model, mutations, nbd, package, qemu, readme, reports, san, simulator, stop, suites,
+    tools, torture, watch,
 };
+use crate::released::LAST;
 
 /// An entry of [`SCENARIOS`].
 pub struct Scenario {
@@ -189,6 +190,18 @@ pub const SCENARIOS: &[Scenario] = &[
         about: "on Debian 12 and 13, guests survive an upgrade of the package and a shutdown",
         needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Loop, Prerequisite::Guest],
         run: package::run,
+    },
+    Scenario {
+        name: "last-release",
+        about: "hosts of the last release and of today share a volume, its guests and commands",
+        needs: &[
+            Prerequisite::Root,
+            Prerequisite::Fuse,
+            Prerequisite::Qemu,
+            Prerequisite::Guest,
+            Prerequisite::Program(&LAST),
+        ],
+        run: last_release::run,
     },
     Scenario {
         name: "monitoring",

@@ -19,6 +19,7 @@ pub mod guest;
 mod holes;
 mod kill_daemon;
 mod kill_group;
+mod last_release;
 mod ledger;
 mod list;
 mod locks;
@@ -51,6 +52,7 @@ use lunfs_harness::needs;
 pub use lunfs_harness::{LIMIT as TIMEOUT, try_wait_until as wait_until, wait_within};
 
 use crate::TaskResult;
+use crate::released::Released;
 use crate::vm::kernel;
 
 /// Which scenario to run, and how often.
@@ -68,13 +70,13 @@ pub struct Options {
     /// Random seed; printed at the start of every run
     #[arg(long)]
     seed: Option<u64>,
-    /// Filter by name for `enumerate` (comma-separated), `reports` and the guest scenarios
+    /// Filter by name for `enumerate` (comma-separated), `reports`, `package`, `tutorial`, guests
     #[arg(long)]
     only: Option<String>,
     /// Run the short slice of `cargo xtask test --deep`, with the debug binaries
     #[arg(long)]
     slice: bool,
-    /// For `package`: use this build of lunfs instead of making a release build
+    /// For `package`, `tutorial` and `last-release`: use this lunfs instead of a release build
     #[arg(long)]
     binary: Option<std::path::PathBuf>,
     #[command(flatten)]
@@ -91,7 +93,7 @@ pub struct Params {
     pub seed: u64,
     /// Runs only the parts whose names contain this.
     pub only: Option<String>,
-    /// The program to package.
+    /// Today's program, instead of a release build.
     pub binary: Option<std::path::PathBuf>,
     /// Options of the SAN scenarios.
     pub san: san::Options,
@@ -134,6 +136,8 @@ pub enum Prerequisite {
     Suites,
     /// Programs that all tests need.
     Tools,
+    /// The program of a released version.
+    Program(&'static Released),
 }
 
 const MOUNTS: &[Prerequisite] = &[Prerequisite::Root, Prerequisite::Fuse];
@@ -207,6 +211,7 @@ fn provide(need: Prerequisite) -> Option<String> {
         Prerequisite::Tools => crate::tools::install().err(),
         Prerequisite::Fio => crate::tools::install_fio().err(),
         Prerequisite::Guest => kernel::get(kernel::Release::Stable).context("no kernel").err(),
+        Prerequisite::Program(of) => of.build().err(),
     };
     failure.map(|why| format!("{why:#}"))
 }

@@ -16,7 +16,7 @@ pub mod migration;
 mod records;
 pub mod restarts;
 pub mod vm;
-mod workers;
+pub mod workers;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -33,7 +33,7 @@ use vm::{Attachment, Disk, Vm};
 
 use super::world::{Host, World};
 use super::writer::Rng;
-use super::{Measurement, Params, TIMEOUT, format_duration, kill_daemon, wait_until};
+use super::{Measurement, Params, TIMEOUT, format_duration, kill_daemon};
 use crate::shell;
 use crate::vm::{BOOT_LIMIT, Boot};
 
@@ -213,14 +213,7 @@ impl Fixture {
 
     /// Kills only the daemon, then mounts and exports again while the VM keeps running.
     fn restart_daemon(&self, disk: &Disk, host: &mut Host) -> Result<Host> {
-        let daemon = kill_daemon::daemon_of(&self.world, host)?;
-        rustix::process::kill_process(daemon, rustix::process::Signal::KILL)?;
-        let parent = host.parent().as_raw_nonzero().get().unsigned_abs();
-        wait_until("the parent's end", || {
-            host.reap();
-            Ok(!host.running().contains(&parent))
-        })?;
-        self.world.clear_mount(host)?;
+        kill_daemon::kill_and_clear(&self.world, host)?;
         let restarted = self.world.mount(&host.name)?;
         disk.export(&self.world)?;
         Ok(restarted)

@@ -1,0 +1,54 @@
+//! Released versions, checked out of this repository's history and built once under `target/tools`.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+
+use crate::{packages, shell};
+
+/// A released version.
+#[derive(PartialEq, Eq)]
+pub struct Released {
+    /// Its number in the changelog. The program may call itself 0.0.0.
+    pub version: &'static str,
+    /// Its commit.
+    pub commit: &'static str,
+}
+
+/// The last release, whose hosts share a volume with today's.
+pub const LAST: Released = Released { version: "0.2.0", commit: "b7e6b8f" };
+
+impl Released {
+    /// Its checkout, after [`Released::build`].
+    pub fn source(&self) -> PathBuf {
+        packages::dir(&format!("lunfs-{}", self.version))
+    }
+
+    /// Its program, after [`Released::build`].
+    pub fn program(&self) -> PathBuf {
+        self.source().join("lunfs")
+    }
+
+    /// Builds the program without optimisation, unless that was done before.
+    pub fn build(&self) -> Result<()> {
+        let (Released { version, commit }, source) = (self, self.source());
+        if self.program().exists() {
+            return Ok(());
+        }
+        shell::output(&mut shell::command("git", ["cat-file", "-e", commit])).ok().with_context(
+            || format!("this clone lacks {version}, commit {commit}: `git fetch --unshallow`"),
+        )?;
+        if source.exists() {
+            fs::remove_dir_all(&source)?;
+        }
+        shell::run(shell::command("git", ["clone", "-q", "--no-checkout", "."]).arg(&source))?;
+        shell::run(shell::command("git", ["checkout", "-q", commit]).current_dir(&source))?;
+        let mut cargo = shell::cargo(["build", "-q", "--locked", "--package=lunfs", "--bin=lunfs"]);
+        // These flags override the profile of every package.
+        cargo.env("RUSTFLAGS", "-Copt-level=0 -Cdebuginfo=0").arg("--target-dir=target");
+        shell::run(cargo.current_dir(&source))?;
+        fs::rename(source.join("target/debug/lunfs"), self.program())?;
+        Ok(fs::remove_dir_all(source.join("target"))?)
+    }
+}
