@@ -54,7 +54,7 @@ pub fn run(options: &Options) -> Result<TaskResult> {
     if dir.exists() {
         fs::remove_dir_all(&dir)?;
     }
-    println!("{}", build(&binary, options.revision, &dir)?.display());
+    println!("{}", build(&root(), &binary, options.revision, &dir)?.display());
     Ok(TaskResult::Passed)
 }
 
@@ -67,24 +67,24 @@ pub fn binary(given: Option<&Path>) -> Result<PathBuf> {
     Ok(target_dir().join("release/lunfs"))
 }
 
-/// Builds the package in `dir` and returns its path.
-pub fn build(binary: &Path, revision: u32, dir: &Path) -> Result<PathBuf> {
+/// Builds the package of the checkout `source` in `dir` and returns its path.
+pub fn build(source: &Path, binary: &Path, revision: u32, dir: &Path) -> Result<PathBuf> {
     let tree = Tree(dir.join("tree"));
     if tree.0.exists() {
         fs::remove_dir_all(&tree.0)?;
     }
     shell::output(shell::command("strip", ["-o"]).arg(tree.new_path(PROGRAM)?).arg(binary))?;
     tree.add_generated(&dir.join("generated"))?;
-    tree.add_packaging()?;
-    tree.add_documents()?;
+    tree.add_packaging(source)?;
+    tree.add_documents(source)?;
     for (name, target) in LINKS {
         symlink(target, tree.new_path(name)?)?;
     }
     EMPTY_DIRECTORIES.iter().try_for_each(|name| fs::create_dir_all(tree.0.join(name)))?;
-    let time = output("git", &["log", "-1", "--format=%ct"])?;
+    let time = output("git", &["-C", &source.to_string_lossy(), "log", "-1", "--format=%ct"])?;
     let version = format!("{}-{revision}", tree.upstream_version(&time)?);
     let architecture = output("dpkg", &["--print-architecture"])?;
-    tree.add_control(&version, &architecture)?;
+    tree.add_control(source, &version, &architecture)?;
     // Whatever the umask is.
     shell::output(shell::command("chmod", ["-R", "u=rwX,go=rX"]).arg(&tree.0))?;
     let package = dir.join(format!("lunfs_{version}_{architecture}.deb"));
@@ -126,8 +126,8 @@ impl Tree {
         Ok(fs::remove_dir_all(scratch)?)
     }
 
-    fn add_packaging(&self) -> Result<()> {
-        for (name, path) in entries(&root().join("packaging"))? {
+    fn add_packaging(&self, source: &Path) -> Result<()> {
+        for (name, path) in entries(&source.join("packaging"))? {
             match DESTINATIONS.iter().find(|(known, _)| *known == name) {
                 Some((_, destination)) => self.copy(&path, destination)?,
                 None if name == "debian" => {}
@@ -143,11 +143,11 @@ impl Tree {
     }
 
     /// In the layout of the repository, so that their links work.
-    fn add_documents(&self) -> Result<()> {
+    fn add_documents(&self, source: &Path) -> Result<()> {
         for name in ["README.md", "CHANGELOG.md", "LICENSE-MIT", "LICENSE-APACHE", "docs"] {
-            self.copy(&root().join(name), format!("{DOCUMENTS}/{name}"))?;
+            self.copy(&source.join(name), format!("{DOCUMENTS}/{name}"))?;
         }
-        self.copy(&root().join("packaging/debian/copyright"), format!("{DOCUMENTS}/copyright"))
+        self.copy(&source.join("packaging/debian/copyright"), format!("{DOCUMENTS}/copyright"))
     }
 
     /// The program's version and commit, with the time of the last commit so that later ones sort
@@ -161,14 +161,14 @@ impl Tree {
         Ok(format!("{version}+git{date}.{}", commit.trim_matches(['(', ')'])))
     }
 
-    fn add_control(&self, version: &str, architecture: &str) -> Result<()> {
+    fn add_control(&self, source: &Path, version: &str, architecture: &str) -> Result<()> {
         let run =
             |script: &str| shell::output(shell::command("sh", ["-c", script]).current_dir(&self.0));
         let sums = run("find usr -type f -print0 | LC_ALL=C sort -z | xargs -0 md5sum")?;
         let configuration = run("find etc -type f -printf '/%p\\n' | LC_ALL=C sort")?;
         let size = run("du -sk --apparent-size . | cut -f1")?;
         let symbols = shell::output(shell::command("objdump", ["-p"]).arg(self.0.join(PROGRAM)))?;
-        let templates = root().join("packaging/debian");
+        let templates = source.join("packaging/debian");
         let control = fs::read_to_string(templates.join("control"))?
             .replace("@VERSION@", version)
             .replace("@ARCHITECTURE@", architecture)

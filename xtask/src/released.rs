@@ -16,6 +16,8 @@ pub struct Released {
     pub commit: &'static str,
 }
 
+/// The first release. It had no package.
+pub const FIRST: Released = Released { version: "0.1.0", commit: "3d66919" };
 /// The last release, whose hosts share a volume with today's.
 pub const LAST: Released = Released { version: "0.2.0", commit: "b7e6b8f" };
 

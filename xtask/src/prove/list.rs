@@ -8,7 +8,7 @@ use super::{
     locks, model, mutations, nbd, package, qemu, readme, reports, san, simulator, stop, suites,
     tools, torture, watch,
 };
-use crate::released::LAST;
+use crate::released::{FIRST, LAST};
 
 /// An entry of [`SCENARIOS`].
 pub struct Scenario {
@@ -187,9 +187,22 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "package",
-        about: "on Debian 12 and 13, guests survive an upgrade of the package and a shutdown",
-        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Loop, Prerequisite::Guest],
+        about: "on Debian 12 and 13, guests survive shutdowns and upgrades, also from each release",
+        needs: &[
+            Prerequisite::Root,
+            Prerequisite::Fuse,
+            Prerequisite::Loop,
+            Prerequisite::Guest,
+            Prerequisite::Program(&FIRST),
+            Prerequisite::Program(&LAST),
+        ],
         run: package::run,
+    },
+    Scenario {
+        name: "tutorial",
+        about: "on Debian 12 and 13, the tutorial leads from the package to a VM on another host",
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Loop],
+        run: package::tutorial::run,
     },
     Scenario {
         name: "last-release",

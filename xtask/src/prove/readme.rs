@@ -9,7 +9,7 @@ use super::{Measurement, Params};
 use crate::{root, shell};
 
 /// Clones the workspace and runs the `sh` blocks of README there, in order, then the examples of
-/// the task pages and the tutorial.
+/// the task pages. The tutorial has its own scenario.
 ///
 /// `cargo xtask test` is skipped: it takes long and runs separately.
 pub fn run(_: &Params) -> Result<Measurement> {
@@ -29,11 +29,9 @@ pub fn run(_: &Params) -> Result<Measurement> {
     run_all(&clone, &commands)?;
     let examples = examples(&clone)?;
     run_all(&clone, &relocate(&examples, &scratch))?;
-    let tutorial = tutorial(&page(&clone, "tutorial.md")?);
-    run_all(&clone, &relocate_tutorial(&tutorial, &scratch))?;
     fs::remove_dir_all(&scratch)?;
     let count = commands.lines().count();
-    let more = examples.lines().count() + tutorial.lines().count();
+    let more = examples.lines().count();
     Ok(Measurement {
         measured: format!("{count} lines of README and {more} of the manual run in a clean clone"),
         bound: "all exit with 0".into(),
@@ -97,32 +95,23 @@ fn examples(clone: &Path) -> Result<String> {
 /// The lunfs commands between `heading` and the next section.
 fn section(page: &str, heading: &str) -> Result<String> {
     let rest = page.lines().skip_while(|line| *line != heading).skip(1);
-    let commands = indented(rest.take_while(|line| !line.starts_with("## ")), is_lunfs);
+    let commands = indented(rest.take_while(|line| !line.starts_with("## ")));
     if commands.is_empty() {
         bail!("the manual has no example under {heading:?}");
     }
     Ok(commands)
 }
 
-/// The tutorial without installation, download and VM; the scenario `guest` has a real VM.
-fn tutorial(page: &str) -> String {
-    indented(page.lines(), is_host_step)
-}
-
-/// The indented commands among `lines` that `is_wanted` accepts.
-fn indented<'a>(lines: impl Iterator<Item = &'a str>, is_wanted: fn(&str) -> bool) -> String {
+/// The indented lunfs commands among `lines`.
+fn indented<'a>(lines: impl Iterator<Item = &'a str>) -> String {
     let mut commands = String::new();
     for command in lines.filter_map(|line| line.strip_prefix("    ")) {
-        if is_wanted(command) {
+        if is_lunfs(command) {
             commands.push_str(command);
             commands.push('\n');
         }
     }
     commands
-}
-
-fn is_host_step(line: &str) -> bool {
-    ["lunfs ", "mkdir ", "kill ", "rm "].iter().any(|it| line.starts_with(it))
 }
 
 /// Whether `line` is a lunfs command without external dependencies.
@@ -160,24 +149,6 @@ fn relocate(examples: &str, scratch: &Path) -> String {
     )
 }
 
-/// Redirects the tutorial's paths to `scratch`, replaces its download and `jq`, and unmounts on
-/// exit. It pauses after the kill, as a reader does, so that the daemon's socket is closed.
-fn relocate_tutorial(tutorial: &str, scratch: &Path) -> String {
-    let commands = tutorial
-        .replace("/var/tmp/", "$scratch/")
-        .replace("/mnt/", "$scratch/")
-        .replace("/run/", "$scratch/")
-        .replace("jq .pid)", "grep -oP '\"pid\": *\\K[0-9]+'); sleep 2");
-    let scratch = scratch.display();
-    format!(
-        "lunfs() {{ target/release/lunfs \"$@\"; }}\n\
-         scratch={scratch}/tutorial\n\
-         mkdir $scratch\n\
-         trap 'umount $scratch/a $scratch/b 2> /dev/null || true' EXIT\n\
-         qemu-img create -q -f qcow2 debian.qcow2 1G\n{commands}"
-    )
-}
-
 #[cfg(test)]
 mod tests {
     #[test]
@@ -193,12 +164,6 @@ mod tests {
         let examples = super::examples(&crate::root()).unwrap();
         let (mounted, _) = examples.split_once("lunfs unmount").unwrap();
         assert!(mounted.contains("lunfs locks DIR"), "{examples}");
-    }
-
-    #[test]
-    fn the_tutorial_runs_without_its_vm() {
-        let page = "    apt install x\n    lunfs a\n    pkill qemu\n    kill 1\nlunfs b\n";
-        assert_eq!(super::tutorial(page), "lunfs a\nkill 1\n");
     }
 
     #[test]

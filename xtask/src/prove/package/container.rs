@@ -1,16 +1,19 @@
 //! Boots a Debian tree with its own systemd, in new namespaces and a cgroup of its own.
 //!
 //! Changes go to an overlay. Of this machine it sees `/dev/fuse`, one loop device, and the
-//! directory `shared` as `/shared`; `/sys` and `/proc/sys` are read-only, and there is no network.
+//! directory `shared` as `/shared`; `/sys` and `/proc/sys` are read-only, and there is no network,
+//! except in a [`Container::terminal`].
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
 use crate::prove::{TIMEOUT, wait_until};
 use crate::shell;
+use crate::vm::BOOT_LIMIT;
 
 /// Runs as PID 1 of the new namespaces, with the tree and the loop device as arguments.
 const BOOT: &str = r#"
@@ -84,17 +87,28 @@ impl Container {
 
     /// Runs a shell script that must succeed, and returns stdout and stderr.
     pub fn run(&self, script: &str) -> Result<String> {
-        let output = shell::command("timeout", ["--signal=KILL", &TIMEOUT.as_secs().to_string()])
-            .args(["nsenter", "--all", "--target", &self.init, "sh", "-ec"])
-            .arg(format!("exec 2>&1\n{script}"))
-            .env_clear()
-            .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
-            .env("DEBIAN_FRONTEND", "noninteractive")
-            .stdin(Stdio::null())
-            .output()?;
+        let output = self.shell(&["--all"], TIMEOUT, &format!("exec 2>&1\n{script}")).output()?;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().into();
         ensure!(output.status.success(), "{}: {script}\n{text}", output.status);
         Ok(text)
+    }
+
+    /// A script in `/shared`, with the network of this machine so that apt reaches its mirror.
+    pub fn terminal(&self, script: &str) -> Command {
+        let namespaces = ["--mount", "--pid", "--cgroup", "--uts", "--ipc"];
+        self.shell(&namespaces, 2 * BOOT_LIMIT, &format!("cd /shared\n{script}"))
+    }
+
+    fn shell(&self, namespaces: &[&str], limit: Duration, script: &str) -> Command {
+        let mut sh = shell::command("timeout", ["--signal=KILL", &limit.as_secs().to_string()]);
+        sh.args(["nsenter", "--target", &self.init])
+            .args(namespaces)
+            .args(["sh", "-ec", script])
+            .env_clear()
+            .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
+            .env("DEBIAN_FRONTEND", "noninteractive")
+            .stdin(Stdio::null());
+        sh
     }
 
     /// Runs a script whose output must contain `wanted`.

@@ -4,7 +4,6 @@ use anyhow::{Result, ensure};
 
 use super::Bed;
 use super::container::Container;
-use crate::shell;
 
 /// Makes the stand-ins. Proxmox VE is not in Debian, so its one has no order.
 const STAND_INS: &str = r#"
@@ -101,25 +100,28 @@ pub fn mount_by_hand(system: &Container, bed: &Bed) -> Result<()> {
 }
 
 /// A command that fails unless all hosts have left the volume cleanly.
-fn clean(source: &impl std::fmt::Display) -> String {
+pub fn clean(source: &impl std::fmt::Display) -> String {
     format!("lunfs info --json {source} | grep '\"slots_in_use\":0'; lunfs check {source}")
 }
 
 /// Sets up the next boot. The volume stays mounted by hand, so the shutdown must order that too.
 pub fn configure(system: &Container, bed: &Bed) -> Result<()> {
-    shell::output(shell::command("mke2fs", ["-q", "-F", "-t", "ext4"]).arg(bed.device.path()))?;
-    let device = bed.device.path().display();
+    bed.mount_device(system, "/srv")?;
     system.run(STAND_INS)?;
-    system.run(&format!(
+    system.run(
         "systemctl start iscsid open-iscsi multipathd
-         mount {device} /srv
          mkdir /mnt/ds1
          lunfs format --label ds1 --size 1G /srv/ds1.img
          mount -t lunfs /srv/ds1.img /mnt/ds1
          for name in vhost nbd file; do lunfs disk create /mnt/ds1/$name.raw --size 64M; done
-         systemctl start libvirtd libvirt-guests pve-guests"
-    ))?;
-    system.run(&format!("device={device}{CONFIGURE}")).map(drop)
+         systemctl start libvirtd libvirt-guests pve-guests",
+    )?;
+    configure_boot(system, bed)
+}
+
+/// Puts the volume in fstab, and its exports in their list.
+pub fn configure_boot(system: &Container, bed: &Bed) -> Result<()> {
+    system.run(&format!("device={}{CONFIGURE}", bed.device.0.display())).map(drop)
 }
 
 /// Removal is refused while a volume is mounted. A purge leaves no file.

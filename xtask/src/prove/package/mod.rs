@@ -7,12 +7,16 @@
 //!
 //! iSCSI, multipath and libvirt are stand-ins with the order of the release's own units. Each notes
 //! whether the volume was mounted when it started and stopped.
+//!
+//! Two more systems of each release are upgraded from the released versions of lunfs.
 
 mod container;
 mod guest;
 mod install;
 mod running;
 mod tree;
+pub mod tutorial;
+mod upgrades;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,11 +26,15 @@ use anyhow::{Result, ensure};
 use lunfs_harness::LoopDevice;
 
 use super::{Measurement, Params};
-use crate::{package, target_dir};
+use crate::released::LAST;
+use crate::{package, root, shell, target_dir};
 use container::Container;
 
 const RELEASES: [&str; 2] = ["bookworm", "trixie"];
 const STALL_MAX: Duration = Duration::from_secs(2);
+
+/// How long guests stalled in upgrades, by protocol.
+type Stalls = Vec<(&'static str, Duration)>;
 
 /// One release with its storage.
 struct Bed {
@@ -38,51 +46,74 @@ struct Bed {
 }
 
 impl Bed {
+    fn new(release: &str, dir: &Path, seed: u64) -> Result<Bed> {
+        let shared = dir.join("shared");
+        fs::create_dir_all(&shared)?;
+        let image = dir.join("device.img");
+        fs::File::create(&image)?.set_len(2 << 30)?;
+        let device = LoopDevice::over(&image)?;
+        Ok(Bed { tree: tree::get(release)?, dir: dir.to_owned(), shared, device, seed })
+    }
+
     fn boot(&self) -> Result<Container> {
         Container::boot(&self.tree, &self.dir, self.device.path())
     }
+
+    /// Mounts a new file system for images at `dir`.
+    fn mount_device(&self, system: &Container, dir: &str) -> Result<()> {
+        shell::output(shell::command("mke2fs", ["-q", "-F", "-t", "ext4"]).arg(self.device.path()))?;
+        system.run(&format!("mount {} {dir}", self.device.path().display())).map(drop)
+    }
 }
 
-/// Runs the scenario on each release, or on the one that `--only` names.
+/// Runs each part on each release, or those whose names contain `--only`, such as `trixie-life`.
 pub fn run(params: &Params) -> Result<Measurement> {
     let binary = package::binary(params.binary.as_deref())?;
-    let scratch = target_dir().join("prove/package");
-    if scratch.exists() {
-        fs::remove_dir_all(&scratch)?;
-    }
-    let packages = [package::build(&binary, 1, &scratch)?, package::build(&binary, 2, &scratch)?];
+    let scratch = new_scratch("package")?;
+    let today = |revision| package::build(&root(), &binary, revision, &scratch);
+    let (same, new) = (today(1)?, today(2)?);
+    let last = package::build(&LAST.source(), &LAST.program(), 1, &scratch)?;
+    let parts: [(_, _, fn(&Bed) -> Result<Stalls>); 3] = [
+        ("life", &same, life_cycle),
+        ("from-last", &last, upgrades::from_last),
+        ("from-first", &last, upgrades::from_first),
+    ];
     let (mut figures, mut passed) = (Vec::new(), true);
-    for release in RELEASES.iter().filter(|it| it.contains(params.only.as_deref().unwrap_or(""))) {
-        println!("== {release}");
-        let bed = prepare(release, &scratch.join(release), &packages, params.seed)?;
-        let stalls = run_on(&bed)?;
+    for (release, (part, old, run)) in RELEASES.iter().flat_map(|it| parts.map(|part| (it, part))) {
+        let name = format!("{release}-{part}");
+        if !name.contains(params.only.as_deref().unwrap_or("")) {
+            continue;
+        }
+        println!("== {name}");
+        let bed = Bed::new(release, &scratch.join(&name), params.seed)?;
+        fs::copy(old, bed.shared.join("old.deb"))?;
+        fs::copy(&new, bed.shared.join("new.deb"))?;
+        guest::prepare(&bed.shared)?;
+        let stalls = run(&bed)?;
         passed &= stalls.iter().all(|(_, stall)| *stall < STALL_MAX);
-        let shown = stalls.map(|(name, stall)| format!("{name} {:.2} s", stall.as_secs_f64()));
-        figures.push(format!("{release} {}", shown.join(", ")));
+        let shown = stalls.iter().map(|(of, stall)| format!(", {of} {:.2} s", stall.as_secs_f64()));
+        figures.push(name + &shown.collect::<String>());
     }
-    ensure!(!figures.is_empty(), "the releases are {RELEASES:?}");
+    ensure!(!figures.is_empty(), "the parts are {:?} of {RELEASES:?}", parts.map(|part| part.0));
     fs::remove_dir_all(scratch)?;
     Ok(Measurement {
-        measured: format!("no I/O error in a guest; stall in an upgrade: {}", figures.join("; ")),
+        measured: format!("no I/O error in a guest; parts and stalls: {}", figures.join("; ")),
         bound: format!("stall below {} s", STALL_MAX.as_secs()),
         passed,
     })
 }
 
-fn prepare(release: &str, dir: &Path, packages: &[PathBuf; 2], seed: u64) -> Result<Bed> {
-    let shared = dir.join("shared");
-    fs::create_dir_all(&shared)?;
-    fs::copy(&packages[0], shared.join("old.deb"))?;
-    fs::copy(&packages[1], shared.join("new.deb"))?;
-    guest::prepare(&shared)?;
-    let image = dir.join("device.img");
-    fs::File::create(&image)?.set_len(2 << 30)?;
-    let device = LoopDevice::over(&image)?;
-    Ok(Bed { tree: tree::get(release)?, dir: dir.to_owned(), shared, device, seed })
+/// The path for the files of `scenario`, without those of an earlier run.
+fn new_scratch(scenario: &str) -> Result<PathBuf> {
+    let scratch = target_dir().join("prove").join(scenario);
+    if scratch.exists() {
+        fs::remove_dir_all(&scratch)?;
+    }
+    Ok(scratch)
 }
 
 /// Returns the stalls in upgrades.
-fn run_on(bed: &Bed) -> Result<[(&'static str, Duration); 2]> {
+fn life_cycle(bed: &Bed) -> Result<Stalls> {
     let system = bed.boot()?;
     install::install(&system)?;
     install::mount_by_hand(&system, bed)?;
@@ -103,8 +134,8 @@ fn run_on(bed: &Bed) -> Result<[(&'static str, Duration); 2]> {
 
     let system = bed.boot()?;
     running::ensure_booted(&system)?;
-    running::ensure_records(&system, bed, durable)?;
+    running::ensure_records(&system, bed, "vhost", durable)?;
     install::remove(&system)?;
     system.power_off()?;
-    Ok([("vhost-user-blk", vhost), ("NBD", nbd)])
+    Ok(vec![("vhost-user-blk", vhost), ("NBD", nbd)])
 }

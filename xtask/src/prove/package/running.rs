@@ -50,16 +50,17 @@ pub fn ensure_order(bed: &Bed, more: &[&str]) -> Result<()> {
     Ok(())
 }
 
-fn daemon(system: &Container) -> Result<u64> {
+/// The PID of the daemon.
+pub fn daemon(system: &Container) -> Result<u64> {
     let info: Value = serde_json::from_str(&system.run("lunfs info --json /mnt/ds1")?)?;
     info["pid"].as_u64().context("no PID")
 }
 
-/// Upgrades the package, and returns the guest's stall.
-fn upgrade(system: &Container, guest: &Guest) -> Result<Duration> {
+/// Upgrades the package with `command`, and returns the guest's stall.
+pub fn upgrade(system: &Container, guest: &Guest, command: &str) -> Result<Duration> {
     let old = daemon(system)?;
     let stall =
-        guest.stall_during(|| system.expect(UPGRADE, "restarted the daemon of /mnt/ds1"))?;
+        guest.stall_during(|| system.expect(command, "restarted the daemon of /mnt/ds1"))?;
     let new = daemon(system)?;
     let program = system.run(&format!("readlink /proc/{new}/exe"))?;
     ensure!(new != old && program == "/usr/bin/lunfs", "process {new} runs {program}");
@@ -72,7 +73,7 @@ fn upgrade(system: &Container, guest: &Guest) -> Result<Duration> {
 /// Returns the stall of a guest on NBD.
 pub fn upgrade_under_nbd(system: &Container, bed: &Bed) -> Result<Duration> {
     let guest = Guest::start(system, &bed.shared, "nbd", bed.seed)?;
-    let stall = upgrade(system, &guest)?;
+    let stall = upgrade(system, &guest, UPGRADE)?;
     guest.kill(system)?;
     Ok(stall)
 }
@@ -80,7 +81,7 @@ pub fn upgrade_under_nbd(system: &Container, bed: &Bed) -> Result<Duration> {
 /// Returns a guest on vhost-user-blk, and its stall.
 pub fn upgrade_under_vhost(system: &Container, bed: &Bed) -> Result<(Guest, Duration)> {
     let guest = Guest::start(system, &bed.shared, "vhost", bed.seed)?;
-    let stall = upgrade(system, &guest)?;
+    let stall = upgrade(system, &guest, UPGRADE)?;
     Ok((guest, stall))
 }
 
@@ -117,10 +118,15 @@ pub fn defer_under_file(system: &Container, bed: &Bed, other: &Guest) -> Result<
 }
 
 /// After the reboot the volume needed no recovery, and the guest finds all its records.
-pub fn ensure_records(system: &Container, bed: &Bed, durable: u64) -> Result<()> {
+pub fn ensure_records(
+    system: &Container,
+    bed: &Bed,
+    name: &'static str,
+    durable: u64,
+) -> Result<()> {
     let log = system.run("cat /run/lunfs/log/*.jsonl")?;
     ensure!(!log.contains("\"recovered\""), "the shutdown was not clean");
-    let guest = Guest::start(system, &bed.shared, "vhost", bed.seed)?;
+    let guest = Guest::start(system, &bed.shared, name, bed.seed)?;
     let found = guest.found()?;
     ensure!(found >= durable, "record {durable} was durable, but the disk ends with {found}");
     println!("after the reboot the guest finds {found} records; {durable} were reported durable");

@@ -1,4 +1,4 @@
-//! A minimal Debian system with systemd and QEMU, installed once under `target/tools`.
+//! A minimal Debian system with systemd, QEMU and a kernel, installed once under `target/tools`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ const FETCH: &str = r#"
 export DEBIAN_FRONTEND=noninteractive
 apt-get update -qq
 apt-get install -y -qq --no-install-recommends -o Dpkg::Options::=--force-unsafe-io \
-    qemu-system-x86 man-db
+    qemu-system-x86 man-db linux-image-cloud-amd64
 mkdir -p /opt/units/packages && cd /opt/units/packages
 for package in open-iscsi multipath-tools libvirt-daemon libvirt-daemon-system \
         libvirt-daemon-common; do
