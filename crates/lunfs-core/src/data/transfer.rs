@@ -99,7 +99,7 @@ impl DataPath {
             (DirectGrant::Mapped(direct), end) => direct.end(end),
             // While the grant lives: its end lets the file's lock go.
             (DirectGrant::Cached(_write), DirectEnd::InDoubt(why)) => {
-                drop(self.device.self_fence(why))
+                self.device.self_fence(why);
             }
             (DirectGrant::Cached(_), _) => {}
         }

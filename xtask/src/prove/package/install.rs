@@ -121,7 +121,7 @@ pub fn configure(system: &Container, bed: &Bed) -> Result<()> {
 
 /// Puts the volume in fstab, and its exports in their list.
 pub fn configure_boot(system: &Container, bed: &Bed) -> Result<()> {
-    system.run(&format!("device={}{CONFIGURE}", bed.device.0.display())).map(drop)
+    system.run(&format!("device={}{CONFIGURE}", bed.device.path().display())).map(drop)
 }
 
 /// Removal is refused while a volume is mounted. A purge leaves no file.

@@ -61,7 +61,9 @@ impl Bed {
 
     /// Mounts a new file system for images at `dir`.
     fn mount_device(&self, system: &Container, dir: &str) -> Result<()> {
-        shell::output(shell::command("mke2fs", ["-q", "-F", "-t", "ext4"]).arg(self.device.path()))?;
+        shell::output(
+            shell::command("mke2fs", ["-q", "-F", "-t", "ext4"]).arg(self.device.path()),
+        )?;
         system.run(&format!("mount {} {dir}", self.device.path().display())).map(drop)
     }
 }

@@ -333,7 +333,7 @@ impl Grants {
                 direct.into_iter().for_each(|it| it.end(&end));
             }
             Op::EndCached(write, end) => {
-                file.volume.data.end_direct(DirectGrant::Cached(write), &end)
+                file.volume.data.end_direct(DirectGrant::Cached(write), &end);
             }
             _ => return Some(command),
         }
