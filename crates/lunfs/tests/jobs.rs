@@ -173,16 +173,23 @@ fn a_creation_that_runs_out_of_space_leaves_nothing() {
     unmount_and_check(&fixture);
 }
 
+/// A job outlives its command. It would have zeroed what a VM wrote to the renamed file.
 #[test_needs(fuse)]
-fn a_creation_fails_if_its_file_is_removed_and_leaves_a_replacement_alone() {
-    let fixture = large("removed");
+fn a_partial_disk_keeps_its_name_and_is_not_deleted_once_it_has_a_snapshot() {
+    let fixture = large("protected");
     let a = fixture.mount("a");
     let id = start_endless(&fixture);
-    fs::write(a.point.join("other"), "other").unwrap();
-    fs::rename(a.point.join("other"), a.point.join("d.partial")).unwrap();
-    assert!(fixture.refused(&["job", "wait", &id]).contains("deleted or renamed"));
-    assert_eq!(json(&fixture, &format!("job show {id}"))["error"], "not_found");
-    assert_eq!(fs::read(a.point.join("d.partial")).unwrap(), b"other");
+    running_beyond(&fixture, 0);
+    let (partial, other) = (a.point.join("d.partial"), a.point.join("other"));
+    fs::write(&other, "other").unwrap();
+    let renames = [fs::rename(&other, &partial), fs::rename(&partial, a.point.join("d"))];
+    for result in renames.into_iter().chain([fs::remove_file(&partial)]) {
+        assert_eq!(result.unwrap_err().kind(), std::io::ErrorKind::ResourceBusy);
+    }
+    run_ok(&fixture, "snapshot create a/d.partial@s");
+    fixture.lunfs(&["job", "cancel", &id]);
+    let message = fixture.refused(&["job", "wait", &id]);
+    assert!(message.contains("d.partial is left") && partial.exists(), "{message}");
 }
 
 #[test_needs(fuse)]

@@ -51,6 +51,25 @@ pub async fn lock(volume: &Volume, file: FileId, using: &ImageUse) -> Result<()>
     }
 }
 
+/// Runs `work` with the image locks and the writer lock, under two unused export numbers.
+pub async fn while_locked(
+    volume: &Volume,
+    file: FileId,
+    [image, writer]: [u64; 2],
+    work: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    let writer_use = ImageUse { is_writer_lock: true, ..image_use(writer, true, false) };
+    let locked_work = async {
+        lock(volume, file, &image_use(image, true, false)).await?;
+        lock(volume, file, &writer_use).await?;
+        work.await
+    };
+    let result = locked_work.await;
+    volume.file_locks.unlock_image(file, writer).await;
+    volume.file_locks.unlock_image(file, image).await;
+    result
+}
+
 /// Names the holders of these locks by process and, if remote, by host.
 pub async fn holders(volume: &Volume, locks: &[RangeLock]) -> String {
     lunfs_core::export::holders(volume, locks, process_name).await

@@ -292,6 +292,16 @@ impl Exports {
         self.held.lock_all(&self.log_paths, || self.next_number()).await;
     }
 
+    /// Runs work that writes a file, with the image locks and the writer lock of an export.
+    pub async fn while_locked(
+        &self,
+        file: FileId,
+        work: impl Future<Output = lunfs_core::Result<()>>,
+    ) -> lunfs_core::Result<()> {
+        locks::while_locked(&self.volume, file, [self.next_number(), self.next_number()], work)
+            .await
+    }
+
     /// Allocates an export number.
     fn next_number(&self) -> u64 {
         self.last_number.set(self.last_number.get() + 1);

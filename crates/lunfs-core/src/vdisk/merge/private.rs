@@ -94,8 +94,9 @@ impl Disks {
                 let name = named.get(id).cloned();
                 let blocks = match inode {
                     Ok(inode) if is_private(&inode.layer, above, name.is_some()) => inode.blocks,
-                    // The disk is unlocked, so the layer may be gone. Real errors surface when it
-                    // is read.
+                    // A requested merge must not pass for complete.
+                    Err(e) if matches!(e.kind, Kind::Io | Kind::Stopped) => return Err(e),
+                    // The disk is unlocked, so the layer may be gone, and its blocks reused.
                     Ok(_) | Err(_) => return Ok(Some(private)),
                 };
                 let bytes = blocks.saturating_mul(BLOCK as u64);

@@ -2,15 +2,18 @@
 //!
 //! Invariant: a disk gets its name only when it is complete and durable, so no VM starts from half
 //! a disk. Until then it is called `NAME.partial`, which also keeps other hosts from creating the
-//! same disk. That file is deleted on failure, and remains only if the daemon dies.
+//! same disk. That file is deleted on failure, and remains only if the daemon dies or
+//! somebody has begun to use it. While it is filled it has an export's locks, which keep its name in
+//! place and VMs away from it.
 
+use lunfs_api::ErrorKind;
 use lunfs_api::reply::{Job, JobKind};
 use lunfs_api::request::{PARTIAL_SUFFIX, Provisioning};
 use lunfs_core::{Access, Error, Fallocate, FileId, Kind, Progress, Result};
 use tokio::task::yield_now;
 
 use super::{End, Plan};
-use crate::control::error::Outcome;
+use crate::control::error::{Outcome, RequestError};
 use crate::control::server::Server;
 use crate::sys::socket::Owner;
 
@@ -67,8 +70,17 @@ impl Server {
             Ok(partial) => partial,
             Err(e) => return End::Failed(e.into()),
         };
-        if let Err(e) = self.fill_and_rename(&partial, order, progress).await {
-            return self.clean_up(&partial, path, e).await;
+        match self.fill_and_rename(&partial, order, progress).await {
+            Ok(()) => {}
+            Err(e) if e.kind == Kind::Exists => {
+                let shown = self.display_path(path);
+                let why = format!(
+                    "the new disk is complete, but {shown} exists by now: `mv` \
+                     {shown}{PARTIAL_SUFFIX} to another name"
+                );
+                return End::Failed(Error::new(e.kind, why).into());
+            }
+            Err(e) => return self.clean_up(&partial, path, e).await,
         }
         match self.volume.data.fsync(partial.dir).await {
             Ok(()) => done,
@@ -92,9 +104,9 @@ impl Server {
         order: &Order,
         progress: &Progress,
     ) -> Result<()> {
-        // While it is open, no command deletes it and no other host writes it.
         self.volume.files.open(partial.id, Access::Write).await?;
-        let filled = self.fill(partial.id, order, progress).await;
+        let filling = self.fill(partial.id, order, progress);
+        let filled = self.exports.while_locked(partial.id, filling).await;
         self.volume.files.close(partial.id, Access::Write);
         filled?;
         progress.ensure_not_cancelled()?;
@@ -130,7 +142,7 @@ impl Server {
         let (_, size) = progress.bytes();
         for at in (0..size).step_by(piece as usize) {
             progress.ensure_not_cancelled()?;
-            // `rm` does not refuse an open disk.
+            // Hosts of older versions do not protect the name of a locked file.
             if at.is_multiple_of(ALLOCATE) && self.volume.files.getattr(disk).await?.nlink == 0 {
                 return Err(displaced());
             }
@@ -153,21 +165,23 @@ impl Server {
 
     async fn clean_up(&self, partial: &Partial, path: &str, why: Error) -> End {
         let shown = self.display_path(path);
-        let left = match self.delete_partial(partial).await {
+        let left = match self.delete_partial(partial, path).await {
             Ok(()) if why.kind == Kind::Interrupted => {
                 return End::Cancelled(DELETED.into());
             }
             Ok(()) => DELETED.into(),
-            Err(e) if e.kind == Kind::NotFound => "if it has another name, delete it".into(),
-            Err(e) => format!("{shown}{PARTIAL_SUFFIX} must be deleted manually: {e}"),
+            Err(RequestError(e)) if e.kind == ErrorKind::NotFound => {
+                "if it has another name, delete it".into()
+            }
+            Err(RequestError(e)) => format!("{shown}{PARTIAL_SUFFIX} is left: {}", e.message),
         };
         End::Failed(Error::new(why.kind, format!("cannot create {shown}: {why}; {left}")).into())
     }
 
-    async fn delete_partial(&self, partial: &Partial) -> Result<()> {
+    /// Spares a disk that is open or locked, or has snapshots.
+    async fn delete_partial(&self, partial: &Partial, path: &str) -> Outcome<()> {
         self.ensure_in_place(partial).await?;
-        self.volume.dirs.delete_disk(partial.dir, &partial.name, false).await?;
-        self.volume.data.fsync(partial.dir).await
+        self.delete_disk(&format!("{path}{PARTIAL_SUFFIX}"), true).await.map(drop)
     }
 }
 

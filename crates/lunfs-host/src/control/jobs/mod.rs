@@ -44,8 +44,9 @@ const HISTORY_MAX: usize = 50;
 /// Monitoring shows this many ended jobs, for this long.
 const RECENT_MAX: usize = 5;
 const RECENT_MS: u64 = 600_000;
-/// How long the end of a mount waits for cancelled jobs to clean up.
-const END_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the end of a mount waits for cancelled jobs to clean up. A forced unmount kills the
+/// daemon 10 s after its deadline, and the last sync needs part of that.
+const END_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The description of a new job.
 pub(super) struct Plan {
