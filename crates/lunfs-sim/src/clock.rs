@@ -14,6 +14,8 @@ use crate::rng::SeededRng;
 const BILLION: u64 = 1_000_000_000;
 /// Largest deviation of a clock in parts per million.
 const DRIFT_MAX: u64 = 200;
+/// The true time of day at world time zero, in seconds.
+const EPOCH: i64 = 1_700_000_000;
 
 /// The clock of one host.
 #[derive(Clone)]
@@ -24,7 +26,7 @@ pub struct HostClock {
     /// Its nanoseconds per billion nanoseconds of the world.
     rate: u64,
     /// The wall-clock time at world time zero, in seconds.
-    epoch: i64,
+    epoch: Rc<Cell<i64>>,
     /// The world time until which it stands still, and for how long it will have by then.
     frozen: Rc<Cell<(u64, u64)>>,
 }
@@ -37,7 +39,7 @@ impl HostClock {
             executor: Rc::clone(executor),
             offset: rng.between(BILLION, 1_000_000 * BILLION),
             rate: BILLION - DRIFT_MAX * 1_000 + drift * 1_000,
-            epoch: 1_700_000_000 + i64::try_from(rng.below(10_000)).unwrap_or(0),
+            epoch: Rc::new(Cell::new(EPOCH + i64::try_from(rng.below(10_000)).unwrap_or(0))),
             frozen: Rc::default(),
         }
     }
@@ -45,7 +47,12 @@ impl HostClock {
     /// A clock that shows world time.
     pub fn exact(executor: &Rc<Executor>) -> HostClock {
         let (executor, frozen) = (Rc::clone(executor), Rc::default());
-        HostClock { executor, offset: 0, rate: BILLION, epoch: 1_700_000_000, frozen }
+        HostClock { executor, offset: 0, rate: BILLION, epoch: Rc::new(Cell::new(EPOCH)), frozen }
+    }
+
+    /// Sets its time of day, and that of its clones, to the true one.
+    pub fn synchronise(&self) {
+        self.epoch.set(EPOCH);
     }
 
     /// Stops the clock and all its clones until world time `until`.
@@ -98,7 +105,7 @@ impl Clock for HostClock {
     fn wall(&self) -> Timestamp {
         let since = Duration::from_nanos(self.executor.now());
         Timestamp {
-            seconds: self.epoch + i64::try_from(since.as_secs()).unwrap_or(0),
+            seconds: self.epoch.get() + i64::try_from(since.as_secs()).unwrap_or(0),
             nanos: since.subsec_nanos(),
         }
     }

@@ -130,6 +130,10 @@ impl Run<'_> {
         world.pace.set(self.parameters.pace);
         world.kinds.borrow_mut().clone_from(&self.parameters.kinds);
         world.guests.options.set(self.parameters.guests);
+        if self.parameters.guests.is_some() {
+            // A change time that goes back looks like a restored volume, and refuses a guest.
+            (0..world.options.hosts).for_each(|host| world.clock(host).synchronise());
+        }
         world.corrupts_reads.set(self.parameters.mode == Mode::Corrupting);
         if !format(world, self.parameters.timing, self.parameters.slots) {
             return false;
