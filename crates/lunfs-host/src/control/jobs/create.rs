@@ -3,8 +3,8 @@
 //! Invariant: a disk gets its name only when it is complete and durable, so no VM starts from half
 //! a disk. Until then it is called `NAME.partial`, which also keeps other hosts from creating the
 //! same disk. That file is deleted on failure, and remains only if the daemon dies or
-//! somebody has begun to use it. While it is filled it has an export's locks, which keep its name in
-//! place and VMs away from it.
+//! somebody has begun to use it. While it is filled it has an export's locks, which keep its name
+//! in place and VMs away from it.
 
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::{Job, JobKind};
