@@ -118,6 +118,11 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
     fs::create_dir(all.path("%mnt/dir%")).expect("a directory");
     all.run_ok("disk create --size 1M %mnt/dir%/a%");
     all.run_ok("disk create --size 1M --format lazy %mnt/dir%/lazy%");
+    let job = all.json("job list %mnt")["jobs"][0].take();
+    assert_eq!(bytes_of(&job, "path"), all.path("%mnt/dir%/lazy%").as_os_str().as_bytes());
+    assert!(all.run_ok("job list %mnt").contains("\\xff"));
+    all.run_ok(&format!("job show {}", job["id"].as_str().expect("an ID")));
+    all.run_ok("disk merge %mnt/dir%/a%");
     all.run_ok("disk resize %mnt/dir%/a% 2M");
     let disk = all.json("disk info %mnt/dir%/a%");
     let path = all.path("%mnt/dir%/a%");
@@ -178,6 +183,9 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
         "disk map %",
         "disk resize % 1M",
         "disk delete %",
+        "disk merge %",
+        "job list %",
+        "job show %",
         "snapshot create %@a",
         "snapshot create a@%",
         "snapshot list %",

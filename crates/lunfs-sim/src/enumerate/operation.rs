@@ -379,7 +379,7 @@ mod tests {
     use super::*;
 
     /// Operations of `Volume` that change nothing, or that every case contains, as a takeover.
-    const OTHERS: [&str; 39] = [
+    const OTHERS: [&str; 40] = [
         "begin_uncached_writes",
         "changes",
         "disk_space",
@@ -399,6 +399,7 @@ mod tests {
         "mount",
         "range_locks",
         "read",
+        "read_direct",
         "read_snapshot",
         "read_for_cache",
         "readdir",

@@ -34,7 +34,8 @@ pub enum Step {
     Unlink(Path),
     /// `Directories::rmdir`.
     Rmdir(Path),
-    /// `Directories::rename`, and so `Directories::rename_files`.
+    /// `Directories::rename`, and so `Directories::rename_files` and
+    /// `Directories::rename_uncached`.
     Rename {
         /// From.
         from: Path,
@@ -58,7 +59,7 @@ pub enum Step {
         /// Distinguishes this data from that of other steps.
         salt: u8,
     },
-    /// `DataPath::map_direct_write`: direct I/O to the LUN.
+    /// `DataPath::map_direct_write`, and direct I/O to the LUN as in `DataPath::write_direct`.
     DirectWrite {
         /// The file.
         path: Path,
