@@ -1,11 +1,9 @@
 //! The probe against honest and lying units.
 
-use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use futures_util::future::{Either, select};
 use lunfs_array::Lie;
 use lunfs_format::Locking;
-use tokio::sync::Notify;
 
 use super::*;
 use crate::array::probe::{Findings, Grade, Machines, Options, Subject};
@@ -212,19 +210,13 @@ fn an_interrupted_probe_cleans_up_and_has_no_verdict() {
 fn only_the_machine_of_a_killed_probe_removes_its_remains() {
     for last_step in ["testing FUA", "racing COMPARE", "preempting a path", "cleaning up"] {
         let san = San::new(Config::default());
-        let (kill, is_killed) = (Notify::new(), Cell::new(false));
-        let on_step = |step: &str| {
-            if step.starts_with(last_step) && !is_killed.replace(true) {
-                kill.notify_one();
-            }
-            true
-        };
-        block_on(async {
-            let (machine, options) =
-                (san.machine("a").await, Options { provoke: false, on_step: &on_step });
-            let probe = Box::pin(machine.probe(None, &options));
-            assert!(matches!(select(Box::pin(kill.notified()), probe).await, Either::Left(_)));
-        });
+        // At once: by its next wait, a probe whose commands complete quickly may have ended.
+        let on_step =
+            |step: &str| !step.starts_with(last_step) || resume_unwind(Box::new("killed"));
+        let options = Options { provoke: false, on_step: &on_step };
+        let probe = || block_on(async { san.machine("a").await.probe(None, &options).await.error });
+        let killed = catch_unwind(AssertUnwindSafe(probe)).expect_err(last_step);
+        assert_eq!(killed.downcast_ref(), Some(&"killed"));
         let left = san.unit.state().registrations;
         let findings = block_on(async { examine(&san.machine("b").await, false).await });
         assert!(findings.in_use.unwrap().contains("was killed"), "{last_step}");
