@@ -48,6 +48,8 @@ impl Workload {
 
     fn start(world: &World, host: &Host, paths: Paths, seed: u64) -> Result<Workload> {
         let Paths { number, subdir, prefix, ledger } = paths;
+        // Otherwise a kill before the writer's first fsync would lose the directory.
+        fs::File::open(&host.dir)?.sync_all().context("fsync of a writer's directory")?;
         let writer = world.writer(&host.dir.join(&subdir), &ledger, seed, &prefix)?;
         Ok(Workload { number, subdir, prefix, ledger, writer })
     }
