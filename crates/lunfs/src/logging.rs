@@ -18,9 +18,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
-use tracing_subscriber::{EnvFilter, Layer as _, fmt};
+use tracing_subscriber::{Layer as _, fmt};
 
 pub use file::Keep;
 use file::LogFile;
@@ -82,6 +83,7 @@ pub fn finish() {
     SINKS.get().into_iter().flatten().for_each(|sink| sink.finish(end));
 }
 
-fn filter() -> EnvFilter {
-    EnvFilter::try_from_env("LUNFS_LOG").unwrap_or_else(|_| EnvFilter::new("info"))
+fn filter() -> Targets {
+    let chosen = std::env::var("LUNFS_LOG").ok().and_then(|text| text.parse().ok());
+    chosen.unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO))
 }
