@@ -160,8 +160,7 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
     all.run_ok("inspect %.img");
     all.run_ok("inspect %.img slot 0");
     all.run_ok("unmount %.img");
-    // On a loaded machine, the liveness lock may outlast the unmount for a moment.
-    wait_until("an unused volume", || all.run("tune --timing calm %.img").status.success());
+    all.run_ok("tune --timing calm %.img");
     all.run_ok("resignature %.img");
     all.run_ok("check --offline %.img");
 

@@ -37,6 +37,8 @@ use crate::sys::mount_table::{Mount, mounted_at};
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a killed process may take to exit unless it is blocked on a device.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a daemon may take to exit after a clean unmount.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long `statfs` may take before the daemon counts as unresponsive.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a killed daemon may keep its FUSE connection while its I/O drains.
@@ -122,7 +124,7 @@ pub fn unmount(mount: &Mount, deadline: Duration) -> Result<ForcedUnmount> {
             if !is_gone {
                 target.abort_and_detach()?;
             }
-            return Ok(clean(response));
+            return Ok(daemon.clean(response));
         }
         Ok(Response::Error(why)) if is_gone => return Ok(ForcedUnmount::Unclean(why.message)),
         Ok(Response::Refused(why)) => return Err(HostError::of_daemon(why)),
@@ -132,15 +134,19 @@ pub fn unmount(mount: &Mount, deadline: Duration) -> Result<ForcedUnmount> {
     target.abort_and_detach()?;
     // Without its users, the daemon may still finish.
     Ok(match daemon.connection.receive(LEAVE_TIMEOUT) {
-        Ok(response @ Response::Ok(_)) => clean(response),
+        Ok(response @ Response::Ok(_)) => daemon.clean(response),
         Ok(Response::Error(why) | Response::Refused(why)) => ForcedUnmount::Unclean(why.message),
         Err(_) => ForcedUnmount::Detached(daemon.kill()?),
     })
 }
 
-/// The unmount has succeeded even if its reply is invalid.
-fn clean(response: Response) -> ForcedUnmount {
-    ForcedUnmount::Clean(reply_of::<request::Unmount>(response).unwrap_or_default().taken_from)
+/// Runs an ordinary `unmount`, and after its success waits a moment for the daemon to exit. Only
+/// that frees its liveness lock, which `tune`, `format` and `check --repair` need.
+pub fn until_exit<T>(mount: &Mount, unmount: impl FnOnce() -> Result<T>) -> Result<T> {
+    let process = ConnectedDaemon::of(mount).map(|daemon| daemon.process);
+    let done = unmount()?;
+    drop(process.and_then(|process| has_ended_within(&process, EXIT_TIMEOUT)));
+    Ok(done)
 }
 
 /// A connection to a daemon, and its process.
@@ -159,6 +165,12 @@ impl ConnectedDaemon {
             .map_err(|e| HostError::io(format!("cannot open process {pid:?}"), e))?;
         connection.ensure_open()?;
         Ok(ConnectedDaemon { connection, pid, process })
+    }
+
+    /// The unmount has succeeded even if its reply is invalid, or the daemon is slow to exit.
+    fn clean(&self, response: Response) -> ForcedUnmount {
+        drop(has_ended_within(&self.process, EXIT_TIMEOUT));
+        ForcedUnmount::Clean(reply_of::<request::Unmount>(response).unwrap_or_default().taken_from)
     }
 
     /// Kills the daemon unless it has exited.

@@ -48,7 +48,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         return force_unmount(&mount, options);
     }
     let request = request::Unmount { force: false, deadline_ms: 0 };
-    waits::show_during(&mount, || control::call(&mount, request))?;
+    force::until_exit(&mount, || waits::show_during(&mount, || control::call(&mount, request)))?;
     report_unmounted(&mount, &[], options)
 }
 
