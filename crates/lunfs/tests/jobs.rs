@@ -175,7 +175,7 @@ fn a_creation_that_runs_out_of_space_leaves_nothing() {
 
 /// A job outlives its command. It would have zeroed what a VM wrote to the renamed file.
 #[test_needs(fuse)]
-fn a_partial_disk_keeps_its_name_and_is_not_deleted_once_it_has_a_snapshot() {
+fn a_partial_disk_keeps_its_name_and_cannot_be_used() {
     let fixture = large("protected");
     let a = fixture.mount("a");
     let id = start_endless(&fixture);
@@ -186,10 +186,18 @@ fn a_partial_disk_keeps_its_name_and_is_not_deleted_once_it_has_a_snapshot() {
     for result in renames.into_iter().chain([fs::remove_file(&partial)]) {
         assert_eq!(result.unwrap_err().kind(), std::io::ErrorKind::ResourceBusy);
     }
-    run_ok(&fixture, "snapshot create a/d.partial@s");
-    fixture.lunfs(&["job", "cancel", &id]);
-    let message = fixture.refused(&["job", "wait", &id]);
-    assert!(message.contains("d.partial is left") && partial.exists(), "{message}");
+    for line in [
+        "snapshot create a/d.partial@s",
+        "clone a/d.partial a/c",
+        "disk resize a/d.partial 100T",
+        "disk delete a/d.partial",
+        "export nbd a/d.partial --shared --socket s",
+    ] {
+        let message = fixture.refused(&words(line));
+        assert!(message.contains(&format!("lunfs job cancel {id}")), "{line}: {message}");
+    }
+    run_ok(&fixture, &format!("job cancel {id}"));
+    assert_eq!(names(&fixture), ["other"]);
 }
 
 #[test_needs(fuse)]
@@ -211,6 +219,7 @@ fn a_job_whose_daemon_died_is_lost_and_says_what_to_do() {
 
     let _a = fixture.mount("a");
     assert_eq!([&jobs(&fixture)[0]["id"], &jobs(&fixture)[0]["state"]], [id_of(&job), "lost"]);
+    assert!(lunfs_harness::problems(&fixture, "a").contains(&"job_failed".into()));
     assert!(!names(&fixture).contains(&"d".into()));
     if !names(&fixture).is_empty() {
         run_ok(&fixture, "disk delete a/d.partial");

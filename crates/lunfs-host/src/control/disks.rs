@@ -63,7 +63,7 @@ impl Server {
         path: &str,
         owner: Owner,
     ) -> Outcome<Disk> {
-        let disk = self.find_disk(source).await?.id;
+        let disk = self.find_complete_disk(source).await?.id;
         let (dir, name) = self.new_name(path).await?;
         let new = Self::new_disk(&dir, owner);
         let from = (disk, snapshot.map(str::as_bytes));
@@ -223,7 +223,7 @@ impl Server {
 
     /// Grows or shrinks a disk, whichever host uses it.
     pub(super) async fn resize_disk(&self, path: &str, size: u64) -> Outcome<ResizedDisk> {
-        let disk = self.find_disk(path).await?.id;
+        let disk = self.find_complete_disk(path).await?.id;
         self.volume.disks.resize_disk(disk, size).await.map_err(|e| self.with_context(path, e))?;
         let Attr { size, blocks, .. } = self.volume.files.getattr(disk).await?;
         Ok(ResizedDisk { path: path.into(), size, allocated: bytes(blocks), snapshots: None })
@@ -235,7 +235,7 @@ impl Server {
         path: &str,
         if_no_snapshots: bool,
     ) -> Outcome<DeletedDisk> {
-        let disk = self.find_disk(path).await?;
+        let disk = self.find_complete_disk(path).await?;
         let (dir, name) = self.parent(path).await?;
         let elsewhere = self.volume.disks.ensure_no_other_user(disk.id).await;
         elsewhere.map_err(|e| self.with_context(path, e))?;
@@ -315,7 +315,7 @@ impl Server {
     pub(super) async fn create_snapshots(&self, all: &[SnapshotName]) -> Outcome<Vec<NewSnapshot>> {
         let mut disks = Vec::new();
         for SnapshotName { path, name } in all {
-            let disk = self.find_disk(path).await?.id;
+            let disk = self.find_complete_disk(path).await?.id;
             if self.find_snapshot(disk, name).await?.is_some() {
                 let why = format!(
                     "{} has a snapshot \"{name}\" already; nothing was done: give another name, or \
@@ -382,6 +382,12 @@ impl Server {
 
     pub(super) async fn find_disk(&self, path: &str) -> Outcome<Attr> {
         self.ensure_disk(path, self.volume.files.getattr(self.find(path).await?).await?)
+    }
+
+    /// Like `find_disk`, but refuses a disk that a job is still creating.
+    async fn find_complete_disk(&self, path: &str) -> Outcome<Attr> {
+        let disk = self.find_disk(path).await?;
+        self.jobs.ensure_not_reserved(disk.id).map(|()| disk)
     }
 
     fn ensure_disk(&self, path: &str, attr: Attr) -> Outcome<Attr> {

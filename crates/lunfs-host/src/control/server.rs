@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_api::reply::{
-    Done, Fenced, Host, Job, KeysForgotten, Lock, MountState, Overview, RangeLock, Reservation,
-    Unexported,
+    Done, Fenced, Host, Job, KeysForgotten, Lock, MountState, NewExport, Overview, RangeLock,
+    Reservation, Unexported,
 };
 use lunfs_api::watch::{Cursor, Status};
 use lunfs_api::{Dialect, ErrorKind, Failure, Request, Response, request};
@@ -313,7 +313,7 @@ impl Server {
                     owner: Owner { uid: uid.unwrap_or(owner.uid), gid: gid.unwrap_or(owner.gid) },
                     mode: mode.unwrap_or(0o600),
                 };
-                self.export(order).await
+                respond::<request::Export>(self.export(order).await)
             }
             Request::StartCreate { path, size, provisioning } => respond::<request::StartCreate>(
                 self.start_creation(path, (size, provisioning), owner),
@@ -385,11 +385,10 @@ impl Server {
         (replied.await.unwrap_or_else(|_| ending()), Some(sent))
     }
 
-    async fn export(&self, order: ExportOptions) -> Response {
-        respond::<request::Export>(match self.find_regular(&order.path).await {
-            Ok(file) => self.exports.start(file, order).await.map_err(Into::into),
-            Err(e) => Err(e.into()),
-        })
+    async fn export(&self, order: ExportOptions) -> Outcome<NewExport> {
+        let file = self.find_regular(&order.path).await?;
+        self.jobs.ensure_not_reserved(file)?;
+        Ok(self.exports.start(file, order).await?)
     }
 
     async fn unexport(

@@ -4,7 +4,7 @@
 //! a disk. Until then it is called `NAME.partial`, which also keeps other hosts from creating the
 //! same disk. That file is deleted on failure, and remains only if the daemon dies or
 //! somebody has begun to use it. While it is filled it has an export's locks, which keep its name
-//! in place and VMs away from it.
+//! in place and VMs away from it, and this daemon refuses requests that would use it.
 
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::{Job, JobKind};
@@ -70,7 +70,10 @@ impl Server {
             Ok(partial) => partial,
             Err(e) => return End::Failed(e.into()),
         };
-        match self.fill_and_rename(&partial, order, progress).await {
+        self.jobs.reserve(progress, Some(partial.id));
+        let filled = self.fill_and_rename(&partial, order, progress).await;
+        self.jobs.reserve(progress, None);
+        match filled {
             Ok(()) => {}
             Err(e) if e.kind == Kind::Exists => {
                 let shown = self.display_path(path);

@@ -26,7 +26,7 @@ use std::time::Duration;
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::{Job, JobKind, JobState};
 use lunfs_api::watch::JobCount;
-use lunfs_core::Progress;
+use lunfs_core::{FileId, Progress};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
@@ -84,6 +84,8 @@ struct Entry {
 struct Running {
     progress: Rc<Progress>,
     keeps_mount_busy: bool,
+    /// The file that no request may use meanwhile.
+    reserved: Option<FileId>,
     _lock: Option<Lock>,
 }
 
@@ -152,7 +154,8 @@ impl Jobs {
             ..Job::default()
         };
         let saved = Saved { job, below_mount: path, if_lost };
-        let running = Running { progress, keeps_mount_busy, _lock: self.files.save(&saved) };
+        let _lock = self.files.save(&saved);
+        let running = Running { progress, keeps_mount_busy, reserved: None, _lock };
         let entry = Entry { saved, running: Some(running) };
         let job = entry.job();
         self.entries.borrow_mut().push(entry);
@@ -230,6 +233,28 @@ impl Jobs {
     /// this daemon has ended.
     pub(super) fn watched(&self) -> (Vec<Job>, Vec<JobCount>) {
         (current(self.list(), now_ms()), self.counts.borrow().clone())
+    }
+
+    /// Reserves a file for the job that reports to `progress`, or with `None` releases it.
+    fn reserve(&self, progress: &Progress, file: Option<FileId>) {
+        let mut entries = self.entries.borrow_mut();
+        let mut all = entries.iter_mut().filter_map(|entry| entry.running.as_mut());
+        let own = all.find(|running| std::ptr::eq(&*running.progress, progress));
+        own.expect("a running job stays listed").reserved = file;
+    }
+
+    /// Refuses a file that a job has reserved.
+    pub(super) fn ensure_not_reserved(&self, file: FileId) -> Outcome<()> {
+        let has_it = |it: &&Entry| it.running.as_ref().is_some_and(|it| it.reserved == Some(file));
+        let Some(job) = self.entries.borrow().iter().find(has_it).map(Entry::job) else {
+            return Ok(());
+        };
+        let id = &job.id;
+        let why = format!(
+            "{job} is still writing this disk; nothing was done. `lunfs job wait {id}` waits for \
+             it, and `lunfs job cancel {id}` ends it"
+        );
+        Err(RequestError::new(ErrorKind::Busy, why))
     }
 
     /// Descriptions of the jobs that keep the mount busy.

@@ -4,9 +4,10 @@
 
 use std::cmp::Reverse;
 
+use lunfs_api::ErrorKind;
 use lunfs_api::reply::{
-    ClaimFailure, Counters, Export, Fullness, Host, HostState, MountState, Overview, Properties,
-    Reserved,
+    ClaimFailure, Counters, Export, Fullness, Host, HostState, Job, JobKind, JobState, MountState,
+    Overview, Properties, Reserved,
 };
 use lunfs_api::watch::Status;
 
@@ -115,6 +116,7 @@ fn of_facts(point: &str, facts: &Facts) -> Vec<Problem> {
     if problems.is_empty() {
         problems.extend(of_waits(&facts.watch));
     }
+    problems.extend(facts.watch.jobs.iter().filter_map(of_job));
     problems.extend(of_settings(facts));
     problems.extend(info.and_then(|info| of_space(point, &info.mount)));
     problems.extend(info.and_then(|info| of_version(point, &info.mount)));
@@ -130,6 +132,18 @@ fn of_pool(watch: &Status) -> Option<Problem> {
             "extend the pool on the array: the VMs resume by themselves. Deleting files of this \
              volume frees no space there",
         )
+    })
+}
+
+/// A recent job that the volume has failed, or that has left half a disk. A mistaken or overtaken
+/// request concerns only its sender, and a lost merge resumes by itself.
+fn of_job(job: &Job) -> Option<Problem> {
+    let is_lost = job.state == JobState::Lost && job.kind == JobKind::Create;
+    let has_failed =
+        matches!(job.error, Some(ErrorKind::NoSpace | ErrorKind::Corrupt | ErrorKind::Io));
+    (is_lost || has_failed).then(|| {
+        let advice = format!("`lunfs job show {}` says what is left, and what to do", job.id);
+        Level::Warning.problem("job_failed", format!("{job} has ended as {}", job.state), advice)
     })
 }
 

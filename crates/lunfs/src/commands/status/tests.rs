@@ -80,6 +80,11 @@ fn other_host(state: &str, silence_ms: u64, failure: &str) -> Observation {
     })
 }
 
+fn job(kind: &str, state: &str, error: Value) -> Observation {
+    let jobs = json!([{ "id": "j1", "kind": kind, "state": state, "error": error }]);
+    changed(|facts| facts.watch["jobs"] = jobs)
+}
+
 #[test]
 fn ordinary_states_are_no_problem() {
     for observation in [
@@ -90,6 +95,8 @@ fn ordinary_states_are_no_problem() {
         other_host("live", 3000, "none"),
         other_host("joining", 0, "none"),
         other_host("live", 0, "fence"),
+        job("merge", "lost", Value::Null),
+        job("create", "failed", "exists".into()),
     ] {
         let problems = diagnose("/m", &observation);
         assert!(problems.is_empty(), "{problems:?}");
@@ -114,6 +121,8 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
     };
     let wait = json!([{ "what": "a lock", "seconds": 7 }]);
     let table = [
+        (job("merge", "failed", "no_space".into()), Warning, "job_failed", "job show j1"),
+        (job("create", "lost", Value::Null), Warning, "job_failed", "ended as lost"),
         (
             changed(|it| it.watch["unsound_locking"] = "LIO".into()),
             Warning,
