@@ -100,18 +100,3 @@ pub struct LogEntry {
     /// Its other fields.
     pub fields: Object,
 }
-
-impl LogEntry {
-    /// The step of a takeover that this line reports. The core has no other way to report one.
-    pub fn takeover(&self) -> Option<(Step, Takeover)> {
-        let step = match self.event.as_str() {
-            "claim" => Step::Claimed,
-            "recovered" => Step::Recovered,
-            "claim_handed_back" => Step::HandedBack,
-            "claim_kept" => Step::Kept,
-            _ => return None,
-        };
-        // A hook must run even if a field is malformed.
-        Some((step, Takeover::take(&mut self.fields.clone()).unwrap_or_default()))
-    }
-}

@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
-use lunfs_api::event::{LogEntry, Step};
 use lunfs_api::record::Record as _;
 use lunfs_api::reply::*;
 use lunfs_api::request::{Protocol, SnapshotName};
@@ -208,20 +207,4 @@ fn contiguous_equal_runs_are_joined() {
     assert_eq!(run(0, 5, true).joined(&run(5, 7, true)), Some(run(0, 12, true)));
     assert_eq!(run(0, 5, true).joined(&run(5, 7, false)), None);
     assert_eq!(run(0, 5, true).joined(&run(6, 7, true)), None);
-}
-
-#[test]
-fn the_steps_of_a_takeover_keep_all_fields_of_the_log() {
-    let fields = json!({ "slot": 3, "name": "b", "records": 2 });
-    for (name, step) in [
-        ("claim", Some(Step::Claimed)),
-        ("recovered", Some(Step::Recovered)),
-        ("claim_handed_back", Some(Step::HandedBack)),
-        ("claim_kept", Some(Step::Kept)),
-        ("space", None),
-    ] {
-        let entry: LogEntry = from_value(json!({ "event": name, "fields": fields })).unwrap();
-        let found = entry.takeover().map(|(step, takeover)| (step, takeover.slot, json!(takeover)));
-        assert_eq!(found, step.map(|step| (step, 3, fields.clone())));
-    }
 }

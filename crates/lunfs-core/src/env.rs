@@ -326,6 +326,50 @@ pub trait Rng {
     fn next(&self) -> u64;
 }
 
+/// Statistics of a replay.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReplayStats {
+    /// Records found.
+    pub records: u64,
+    /// Images written.
+    pub applied: u64,
+    /// Images skipped because their lock had changed.
+    pub refused: u64,
+    /// Images that were already checkpointed.
+    pub in_place: u64,
+    /// Images cancelled by a revoke.
+    pub revoked: u64,
+}
+
+/// A step in the takeover of a dead host. A claim is followed by one of the others, unless this
+/// host dies.
+#[derive(Clone, Copy, Debug)]
+pub enum TakeoverStep<'a> {
+    /// Its slot is claimed.
+    Claimed,
+    /// It is fenced, its journal replayed and its slot free.
+    Recovered(ReplayStats),
+    /// The takeover has failed with this error, and any host may try again.
+    HandedBack(&'a str),
+    /// It has failed with this error, and no host can try again until this one unmounts.
+    Kept(&'a str),
+}
+
+impl TakeoverStep<'_> {
+    /// A sentence for people.
+    pub fn message(self) -> &'static str {
+        match self {
+            TakeoverStep::Claimed => "dead host claimed",
+            TakeoverStep::Recovered(_) => "dead host recovered",
+            TakeoverStep::HandedBack(_) => "the dead host could not be recovered by this host",
+            TakeoverStep::Kept(_) => {
+                "the dead host cannot be recovered: its locks stay held; once the storage is \
+                 repaired, unmount this host, and another one recovers both"
+            }
+        }
+    }
+}
+
 /// The environment of one host.
 #[derive(Clone)]
 pub struct Env {
@@ -337,4 +381,6 @@ pub struct Env {
     pub clock: Rc<dyn Clock>,
     /// The random number generator.
     pub rng: Rc<dyn Rng>,
+    /// Learns each step of a takeover, with the dead host's heartbeat. It must not block.
+    pub on_takeover: Option<fn(&Heartbeat, TakeoverStep<'_>)>,
 }

@@ -55,6 +55,13 @@ pub(crate) fn are_aligned(segments: &[Segment], unit: u64) -> bool {
     segments.iter().all(|it| it.len.is_multiple_of(unit) && it.at.unwrap_or(0).is_multiple_of(unit))
 }
 
+/// Whether all segments end within a LUN of `size` bytes. A write to a corrupt address beyond it
+/// would grow an image file; the copying path reports that address instead.
+pub(crate) fn are_inside(segments: &[Segment], size: u64) -> bool {
+    let is_inside = |at: u64, len| at.checked_add(len).is_some_and(|end| end <= size);
+    segments.iter().all(|it| it.at.is_none_or(|at| is_inside(at, it.len)))
+}
+
 /// A cached part of one extent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Run {

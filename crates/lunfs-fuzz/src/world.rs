@@ -75,6 +75,7 @@ impl World {
             fence: self.fence.clone(),
             clock: Rc::new(self.time.clone()),
             rng: self.rng.clone(),
+            on_takeover: None,
         }
     }
 

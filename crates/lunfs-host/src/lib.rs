@@ -16,7 +16,7 @@
 //! A daemon is assembled on one thread, inside a `LocalSet`:
 //!
 //! ```text
-//! UringLun::open -> ImageFence::new(lun.source(), ..) -> Env { lun, fence, clock, rng }
+//! UringLun::open -> ImageFence::new(lun.source(), ..) -> Env { lun, fence, clock, .. }
 //!   -> Volume::mount -> parent::announce -> serve_mount -> process::exit
 //! ```
 //!

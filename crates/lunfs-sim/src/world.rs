@@ -316,6 +316,7 @@ impl World {
             fence: Rc::new(HostFence::new(self, owner)),
             clock: Rc::new(clock.clone()) as Rc<dyn Clock>,
             rng: Rc::new(self.rng.fork()),
+            on_takeover: None,
         }
     }
 

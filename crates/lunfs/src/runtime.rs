@@ -74,6 +74,7 @@ pub fn env(lun: UringLun, fence: ImageFence, array: Option<&Array>) -> Env {
         fence: Rc::new(fence),
         clock: Rc::new(HostClock),
         rng: Rc::new(HostRng::default()),
+        on_takeover: Some(lunfs_host::observe::takeovers::record),
     }
 }
 

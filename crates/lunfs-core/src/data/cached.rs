@@ -18,7 +18,7 @@ use crate::chain::lookup::Chain;
 use crate::error::Result;
 use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, extent_bytes};
 use crate::inode::state::InodeState;
-use crate::map_cache::{MapCache, Run, Segment};
+use crate::map_cache::{MapCache, Run, Segment, are_inside};
 use crate::types::{Boxed, FileId};
 
 /// Extents that are cached together, for guests that read or write sequentially.
@@ -95,9 +95,7 @@ impl DataPath {
         let mut segments = Vec::new();
         add_visible(&mut segments, self.visible_runs(chain, &entry, &part).await?, &part);
         let has_changed = self.pending_entry(state.id, index).is_some_and(|now| now != entry);
-        // A write beyond the end would grow an image file. The copying path reports the address.
-        let lun_size = self.device.env.lun.capabilities().size;
-        let is_outside = segments.iter().any(|it| it.at.is_some_and(|at| at + it.len > lun_size));
+        let is_outside = !are_inside(&segments, self.device.env.lun.capabilities().size);
         if has_changed || is_outside || state.extent_guards.is_excluded(index) {
             return Ok(());
         }

@@ -21,7 +21,7 @@ use lunfs_format::{Access, Content, Inode, MapEntry};
 
 use super::DataPath;
 use super::read::own_runs;
-use super::transfer::DirectEnd;
+use super::transfer::{DirectEnd, is_whole_blocks};
 use crate::chain::SharedContents;
 use crate::chain::lookup::{BlockRun, Chain};
 use crate::device::InFlight;
@@ -134,8 +134,8 @@ impl DataPath {
     ) -> Boxed<'_, Result<Option<DirectIo>>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
-            let is_whole = len > 0 && [at, len].iter().all(|n| n.is_multiple_of(BLOCK_SIZE));
-            let Some(end) = at.checked_add(len).filter(|_| is_whole) else { return Ok(None) };
+            let end = at.checked_add(len).filter(|end| is_whole_blocks(&(at..*end)));
+            let Some(end) = end else { return Ok(None) };
             // `share_for_writing` may write pending extents back, which needs space.
             self.store
                 .with_space(async || {

@@ -8,7 +8,7 @@
 //! | `plan` | allocation, read-modify-write and copy-up for one extent |
 //! | `direct` | map lookup for direct I/O by the caller |
 //! | `cached` | filling the map cache of a caller that does direct I/O |
-//! | `transfer` | direct I/O from its permit to its end |
+//! | `transfer` | direct I/O from its grant to its end |
 //! | `sync` | `fsync` and `fdatasync` |
 //! | `truncate` | changing the size |
 //! | `holes` | `fallocate`, seeking data and holes |

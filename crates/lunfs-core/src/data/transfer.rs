@@ -14,7 +14,7 @@ use crate::device::policy::{Action, Failed, Origin, Request, decide};
 use crate::env::{Instant, IoError};
 use crate::error::{Error, Kind, Result};
 use crate::inode::map::BLOCK_SIZE;
-use crate::map_cache::{CachedIo, Segment};
+use crate::map_cache::{CachedIo, Segment, are_aligned};
 
 /// Requests to the LUN that bypass the core, with the caller's buffers.
 pub trait DirectLun {
@@ -112,8 +112,7 @@ impl DataPath {
         grant: DirectGrant,
     ) -> Result<Option<Vec<L::Buffer>>> {
         let (segments, until) = grant.parts();
-        let is_whole = |it: &Segment| (it.at.unwrap_or(0) | it.len).is_multiple_of(L::UNIT);
-        if !segments.iter().all(is_whole) {
+        if !are_aligned(segments, L::UNIT) {
             return Ok(None);
         }
         let reads = segments.iter().map(async |&Segment { at, len }| match at {

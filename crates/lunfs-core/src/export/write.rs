@@ -20,7 +20,7 @@ use crate::data::direct::DirectIo;
 use crate::data::transfer::{DirectGrant, DirectLun, is_whole_blocks};
 use crate::env::Bytes;
 use crate::error::Result;
-use crate::map_cache::MapCache;
+use crate::map_cache::{MapCache, are_inside};
 use crate::types::{Boxed, Fallocate};
 
 /// After this many logged writes in a row, only one in `LOOKUP_INTERVAL` tries the direct path.
@@ -141,12 +141,8 @@ impl BlockFile {
             if is_write && !direct.is_committed {
                 return Ok(None);
             }
-            // A corrupt address would grow an image file. The copying path reports it instead.
             let size = self.volume.device.env.lun.capabilities().size;
-            let is_inside = |at: u64, len| at.checked_add(len).is_some_and(|end| end <= size);
-            let segments = &direct.segments;
-            let are_inside = segments.iter().all(|it| it.at.is_none_or(|at| is_inside(at, it.len)));
-            Ok(are_inside.then_some(direct))
+            Ok(are_inside(&direct.segments, size).then_some(direct))
         })
     }
 

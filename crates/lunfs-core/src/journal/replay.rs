@@ -23,6 +23,7 @@ use super::headers::{Headers, JournalLocation, UNREADABLE, read_ring};
 use super::salvage::{self, Ring};
 use crate::device::Device;
 use crate::device::policy::Origin;
+use crate::env::ReplayStats;
 use crate::error::{Error, Kind, Result};
 
 /// Concurrent reads and writes.
@@ -35,21 +36,6 @@ const READ_BLOCKS: u64 = 256;
 
 /// Reads blocks: through the lease gate in a takeover, directly in the checker.
 pub type Source<'s> = dyn Fn(BlockNo, usize) -> LocalBoxFuture<'s, Result<Vec<u8>>> + 's;
-
-/// Statistics of a replay.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReplayStats {
-    /// Records found.
-    pub records: u64,
-    /// Images written.
-    pub applied: u64,
-    /// Images skipped because their lock had changed.
-    pub refused: u64,
-    /// Images that were already checkpointed.
-    pub in_place: u64,
-    /// Images cancelled by a revoke.
-    pub revoked: u64,
-}
 
 /// A logged block image.
 #[derive(Clone, Debug)]

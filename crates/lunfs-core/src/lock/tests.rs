@@ -155,8 +155,13 @@ impl Recovered for Stub {
 
 fn fixture() -> (Rc<Stub>, Rc<Locks>) {
     let stub = Rc::new(Stub::default());
-    let env =
-        Env { lun: stub.clone(), fence: stub.clone(), clock: stub.clone(), rng: stub.clone() };
+    let env = Env {
+        lun: stub.clone(),
+        fence: stub.clone(),
+        clock: stub.clone(),
+        rng: stub.clone(),
+        on_takeover: None,
+    };
     let (device, lifecycle) = (Rc::new(Device::new(env, 512)), Lifecycle::new());
     device.set_lease(Instant::FAR);
     let sb = Rc::new(Superblock {

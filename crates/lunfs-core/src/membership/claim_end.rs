@@ -12,8 +12,8 @@ use super::claim::{
 use super::manual::LONG_PAUSE;
 use super::takeover::FENCE_PAUSE;
 use crate::device::Settled;
+use crate::env::{ReplayStats, TakeoverStep};
 use crate::error::{Error, Kind, Result};
-use crate::journal::replay::ReplayStats;
 
 impl Membership {
     /// Frees the slot, hands the claim back, or keeps it. `inherited`: an earlier claimer died
@@ -69,26 +69,11 @@ impl Membership {
             c.images_in_place += done.in_place;
             c.revokes_used += done.revoked;
         });
-        tracing::warn!(
-            event = "recovered",
-            slot = dead.slot.0,
-            name = dead.name,
-            records = done.records,
-            applied = done.applied,
-            refused = done.refused,
-            in_place = done.in_place,
-            revoked = done.revoked,
-            "dead host recovered"
-        );
+        self.report(dead, TakeoverStep::Recovered(done));
     }
 
     async fn hand_back(&self, claim: &Heartbeat, failure: &Failure) -> Result<()> {
-        tracing::error!(
-            event = "claim_handed_back",
-            slot = claim.slot.0,
-            error = %failure,
-            "the dead host could not be recovered by this host"
-        );
+        self.report(claim, TakeoverStep::HandedBack(&failure.to_string()));
         let back = handed_back(claim, failure.code(), self.device.nonce());
         // Back off, so that another host can try.
         let pause = Duration::from_millis(500) * (1 << claim.claim_attempts.min(6));
@@ -149,15 +134,7 @@ impl Membership {
     /// Keeps the claim for the rest of this incarnation. A failed replay write may still land, so
     /// no host may replay the journal or take the dead host's locks until this one is fenced.
     fn keep_claim(&self, claim: &Heartbeat, failed: &Failure) {
-        let slot = claim.slot.0;
-        tracing::error!(
-            event = "claim_kept",
-            slot,
-            name = claim.name,
-            error = %failed,
-            "the dead host cannot be recovered: its locks stay held; once the storage is repaired, \
-             unmount this host, and another one recovers both"
-        );
+        self.report(claim, TakeoverStep::Kept(&failed.to_string()));
         let why = format!("{failed}; repair the storage, then unmount this host");
         self.note_failure(claim, Retry::ClaimKept, Error::new(Kind::Io, why));
         self.device.count(|c| c.claims_kept += 1);

@@ -10,6 +10,7 @@
 //! | `monitor` | the observed state of other slots, and failed recoveries |
 //! | `peers` | finding the other hosts |
 //! | `takeover`, `claim_end` | claim, fence, replay; then free the slot or give up |
+//! | `report` | the steps of a takeover, for the log and the environment |
 //! | `manual` | takeovers by order, and of hosts that claimed each other |
 //! | `array` | keys and fencing on a LUN with persistent reservations (R15..R17) |
 //! | `blocked` | fencing a process that blocks our heartbeat |
@@ -33,6 +34,7 @@ mod manual;
 mod monitor;
 mod offline;
 mod peers;
+mod report;
 mod requests;
 mod slotless;
 mod slots;

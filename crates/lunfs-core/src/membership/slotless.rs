@@ -22,8 +22,8 @@ use super::claim_end::Failure;
 use super::offline::wait_for_silence;
 use super::offline::{LivenessLocks, exclude_hosts};
 use crate::device::Settled;
+use crate::env::ReplayStats;
 use crate::error::{Error, Kind, Result};
-use crate::journal::replay::ReplayStats;
 
 impl Membership {
     /// Recovers one slot of a volume that has no free slot and is not mounted. `false`: it may be

@@ -23,10 +23,10 @@ use super::claim_end::Failure;
 use super::monitor::POLL_INTERVAL;
 use super::slots::SlotReading;
 use crate::device::{CancelGuard, Settled};
-use crate::env::FenceError;
+use crate::env::{FenceError, ReplayStats, TakeoverStep};
 use crate::error::{Error, Kind, Result};
 use crate::journal::headers::JournalLocation;
-use crate::journal::replay::{self, ReplayError, ReplayStats};
+use crate::journal::replay::{self, ReplayError};
 use crate::membership::liveness::{claim_wait, interval, lease};
 use crate::waits::waiting_for;
 
@@ -212,7 +212,6 @@ impl Membership {
 
     /// Claims and recovers a host. The caller holds `recovering`.
     pub(super) async fn take_over(&self, victim: &Heartbeat, verdict: Verdict) -> Result<()> {
-        let slot = victim.slot.0;
         let may_run = verdict == Verdict::FenceThenClaim;
         // A key is preempted only after the claim, or its host would register again.
         if may_run && self.array.is_none() && !self.fence_silent(victim).await {
@@ -236,14 +235,7 @@ impl Membership {
         if inherited {
             self.device.count(|c| c.claims_after_claimer += 1);
         }
-        tracing::warn!(
-            event = "claim",
-            slot,
-            incarnation = victim.incarnation.0,
-            name = victim.name,
-            last_word = victim.state == HeartbeatState::Dead,
-            "dead host claimed"
-        );
+        self.report(victim, TakeoverStep::Claimed);
         let _wait = waiting_for(format_args!("the fence and the replay of host {:?}", victim.name));
         // A crash in any step: the slot is still claimed, and the next claimer repeats all of them.
         let work = self.run_steps(&claim, async || self.fence(&claim, may_have_lease).await);

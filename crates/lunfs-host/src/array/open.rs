@@ -11,7 +11,7 @@ use lunfs_format::Locking;
 
 use super::path::Path;
 use super::paths::{Paths, TIMEOUT};
-use super::protocol::{Firmware, Probed, Properties};
+use super::protocol::{Firmware, Probed, Properties, Unfit};
 use super::topology::{Sysfs, Topology};
 use super::{Array, multipath, nvme, scsi};
 use crate::error::{HostError, Result};
@@ -51,10 +51,7 @@ impl Array {
             it.device_identity.is_some() && it.locking() == Locking::CompareAndWrite
         });
         let probe = if may_compare { scsi::probe_unless_scst } else { scsi::probe };
-        match Array::open_by(source, probe).await? {
-            Support::Lacking(why) if why == scsi::SCST_AT_RISK => Err(HostError::new(why)),
-            support => Ok(support),
-        }
+        Array::open_by(source, probe).await
     }
 
     async fn open_by(source: &Arc<Source>, scsi: ScsiProbe) -> Result<Support> {
@@ -111,7 +108,8 @@ impl Array {
             for (path, answer) in all.iter().zip(answers) {
                 match answer {
                     Err(e) => error = e.to_string(),
-                    Ok(Err(why)) => lacking = Some(why),
+                    Ok(Err(Unfit::Lacks(why))) => lacking = Some(why),
+                    Ok(Err(Unfit::AtRisk(why))) => return Err(HostError::new(why)),
                     Ok(Ok(properties)) => {
                         let identity = properties.identity.clone();
                         let first = &found.get_or_insert(properties).identity;

@@ -160,5 +160,20 @@ pub struct Properties {
     pub detection: Duration,
 }
 
-/// The properties of a LUN, or what it lacks.
-pub type Probed = Result<Properties, String>;
+/// The properties of a LUN, or why it has none.
+pub type Probed = Result<Properties, Unfit>;
+
+/// Why a probe has found no properties.
+pub enum Unfit {
+    /// The LUN cannot fence, for this reason.
+    Lacks(String),
+    /// The probe could harm the array, for this reason, and was not completed.
+    AtRisk(&'static str),
+}
+
+impl Unfit {
+    /// The result of a probe that has found a defect.
+    pub fn lacks<E>(why: impl Into<String>) -> Result<Probed, E> {
+        Ok(Err(Unfit::Lacks(why.into())))
+    }
+}

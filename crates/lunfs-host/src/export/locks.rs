@@ -6,7 +6,7 @@ use lunfs_core::range_lock::{ImageUse, writable_export};
 use lunfs_core::{Error, FileId, Kind, Result, Volume};
 use lunfs_format::RangeLock;
 
-use super::machine::process_name;
+use crate::sys::identity::process_name;
 
 /// How long the locks of an exited process may linger, and the retry interval.
 const CLOSE_MAX: Duration = Duration::from_secs(1);

@@ -18,7 +18,7 @@ use tokio::net::UnixStream;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::lun::UringLun;
-use crate::sys::identity::{boot_id, process_start};
+use crate::sys::identity::{boot_id, process_name, process_start};
 
 /// The directory of the redo logs. It is in memory and shared by all daemons of one boot.
 pub const REDO_LOGS: &str = "/run/lunfs/unflushed";
@@ -167,12 +167,6 @@ fn write_batch(file: &File, batch: &Batch) -> io::Result<()> {
     let parts = Vec::from_iter(batch.parts().map(IoSlice::new));
     let written = rustix::io::pwritev(file, &parts, batch.at)?;
     if written as u64 == batch.len { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
-}
-
-/// `None` if the process has exited.
-pub fn process_name(pid: u64) -> Option<String> {
-    let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
-    Some(name.trim_end().to_owned()).filter(|name| !name.is_empty())
 }
 
 /// `None` if the peer process cannot be identified.

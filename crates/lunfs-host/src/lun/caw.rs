@@ -43,6 +43,7 @@ use tokio::sync::oneshot;
 
 use super::arena::ALIGNMENT;
 use super::buffer::AlignedBuffer;
+use super::errno::explain;
 use super::source::Source;
 use super::unit::Window;
 use crate::sys::clock::boottime;
@@ -277,7 +278,7 @@ fn exchange_one(
             Ok(count) if count == whole.len() => Ok(Compared::Written),
             Ok(count) => Err(stray(exchange, whole, &format!("only {count} bytes were written"))),
             Err(Errno::INTR) => continue,
-            Err(e) => Err(stray(exchange, whole, &e.to_string())),
+            Err(e) => Err(stray(exchange, whole, &explain(&e.into()))),
         };
     }
 }

@@ -43,18 +43,30 @@ impl Storage {
 
 /// The meaning of `errno` for the request that `what` describes.
 pub fn translate(errno: i32, (op, what): (Op, &str), storage: Storage) -> IoError {
-    let why = format!("{what}: {}", io::Error::from_raw_os_error(errno));
+    let error = io::Error::from_raw_os_error(errno);
+    let why = format!("{what}: {}", explain(&error));
     match (op, errno) {
         // The block layer tries no other path after either of these two.
         (_, libc::EBADE) => IoError::Refused(what.into()),
         (Op::Write { fua, .. }, libc::ENOSPC)
             if storage.is_device && (!fua || storage.has_plain_fua) =>
         {
-            IoError::PoolFull(why)
+            IoError::PoolFull(format!("{what}: {error}"))
         }
         (Op::Read, _) => IoError::Failed(why),
         (Op::Write { fua: false, .. }, _) => IoError::InDoubt(why),
         (Op::Write { fua: true, .. } | Op::Flush, _) => IoError::Unflushed(why),
+    }
+}
+
+/// The text of an error that ends the mount, with its cure if there is one.
+pub fn explain(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::StorageFull => format!(
+            "{error}: the storage below the volume is full, and synced data is safe. Free some \
+             space there, then mount again"
+        ),
+        _ => error.to_string(),
     }
 }
 

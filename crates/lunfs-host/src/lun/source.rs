@@ -13,6 +13,7 @@ use lunfs_core::env::{Capabilities, IoError};
 use rustix::io::Errno;
 
 use super::buffer::AlignedBuffer;
+use super::errno::explain;
 use super::unit::{self, Units, Window};
 use crate::error::{HostError, Result};
 use crate::sys::{device_name, mount_table, ofd, waits};
@@ -192,7 +193,7 @@ impl Source {
     /// Flushes synchronously.
     pub(super) fn flush_blocking(&self) -> FlushResult {
         let result = rustix::io::retry_on_intr(|| rustix::fs::fdatasync(&self.file));
-        self.latch_flush(result.map_err(|e| IoError::Unflushed(e.to_string())))
+        self.latch_flush(result.map_err(|e| IoError::Unflushed(explain(&e.into()))))
     }
 
     /// Latches a flush error and returns the result to report. The kernel reports an error only

@@ -71,6 +71,7 @@ pub async fn open_copy(source: Source, identity: &Identity) -> Result<OpenCopy> 
         fence: Rc::new(OverlayFence::default()),
         clock: Rc::new(HostClock),
         rng: Rc::new(HostRng::default()),
+        on_takeover: None,
     };
     lunfs_core::mark_slots_dead(&env, identity).await.map_err(|e| HostError::new(e.to_string()))?;
     Ok(OpenCopy { env, source, engine, heartbeats })

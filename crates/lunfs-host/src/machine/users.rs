@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 
+use crate::sys::identity::process_name;
 use crate::sys::mount_table::Mount;
 use crate::sys::text::encode;
 
@@ -41,8 +42,7 @@ pub fn processes() -> impl Iterator<Item = u32> {
 
 /// The name of a process; empty if it has exited.
 pub fn name_of(pid: u32) -> String {
-    let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    name.trim_end().to_owned()
+    process_name(pid.into()).unwrap_or_default()
 }
 
 fn user(pid: u32, mount: &Mount) -> Option<User> {

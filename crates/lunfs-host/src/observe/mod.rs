@@ -4,8 +4,10 @@
 //! |---|---|
 //! | `watch` | the state for `status`, the metrics and the page |
 //! | `fullness` | low-space warnings |
+//! | `takeovers` | the takeovers by this host, for hooks and `watch` |
 //! | `hooks` | programs that run on events |
 
 pub(crate) mod fullness;
 pub mod hooks;
+pub mod takeovers;
 pub mod watch;

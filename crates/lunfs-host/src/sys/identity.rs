@@ -52,6 +52,12 @@ pub(crate) fn process_start(pid: u32) -> std::io::Result<Option<u64>> {
     Ok(parse_start_time(&fs::read_to_string(format!("/proc/{pid}/stat"))?))
 }
 
+/// The name of a process; `None` if it has exited.
+pub(crate) fn process_name(pid: u64) -> Option<String> {
+    let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
+    Some(name.trim_end().to_owned()).filter(|name| !name.is_empty())
+}
+
 /// Field 22. The name in field 2 may contain spaces and parentheses, so count from its end.
 fn parse_start_time(stat: &str) -> Option<u64> {
     let (_, after_name) = stat.rsplit_once(')')?;

@@ -73,7 +73,7 @@ pub fn open_env(image: &Path) -> (Env, lunfs_core::Identity, Arc<Source>) {
     let source = disk.source();
     let fence = Rc::new(ImageFence::new(Arc::clone(&source), process.clone(), Vec::new()));
     let (clock, rng) = (Rc::new(HostClock), Rc::new(HostRng::default()));
-    (Env { lun: Rc::new(disk), fence, clock, rng }, process, source)
+    (Env { lun: Rc::new(disk), fence, clock, rng, on_takeover: None }, process, source)
 }
 
 /// One mount, served by a thread.

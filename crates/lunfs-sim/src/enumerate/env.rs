@@ -14,6 +14,7 @@ pub fn environment(lun: Rc<dyn Lun>, time: &Time, seed: u64) -> Env {
         fence: Rc::new(MemoryFence::without_kill()),
         clock: Rc::new(time.clone()),
         rng: Rc::new(SeededRng::new(seed)),
+        on_takeover: None,
     }
 }
 

@@ -120,6 +120,7 @@ impl MemoryLun {
             fence: Rc::new(MemoryFence::default()),
             clock: Rc::new(self.target().time.clone()),
             rng: Rc::new(XorShift::default()),
+            on_takeover: None,
         }
     }
 

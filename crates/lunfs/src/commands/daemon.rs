@@ -23,7 +23,6 @@ use lunfs_host::machine::signature;
 use lunfs_host::sys::text::encode;
 use lunfs_host::sys::waits;
 use lunfs_host::{ImageFence, MountExit, Succession, identity, open_copy, serve_in_succession};
-use rustix::io::Errno;
 use rustix::mount::MountFlags;
 use tokio::task::spawn_local;
 
@@ -91,10 +90,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             tracing::error!(event = "unwritten", why, "unmounted, but some data was not written");
             Ok(ExitCode::FAILURE)
         }
-        Ok(MountExit::Stopped(why)) => {
-            let advice = if is_storage_full(&why) { STORAGE_FULL } else { "other hosts take over" };
-            exit_now(&why, advice)
-        }
+        Ok(MountExit::Stopped(why)) => exit_now(&why, "other hosts take over"),
         Err(error) => {
             tracing::error!(event = "failed", why = format!("{error:#}"), "the daemon exits");
             Err(error)
@@ -209,7 +205,7 @@ async fn serve(options: &Options) -> Result<MountExit> {
         Err(error) if error.kind == Kind::Unsupported && array.is_none() && !options.copy => {
             bail!("{error}{}", sharing::why_one_machine(&opened).await)
         }
-        Err(error) => return Err(with_advice(error)),
+        Err(error) => return Err(error.into()),
     };
     announce(std::io::stdout(), &announcement(&volume, identity.run))?;
     let previous_flags = match options.resume {
@@ -284,20 +280,6 @@ fn open(options: &Options, access: Access) -> Result<Source> {
         }
         error
     })
-}
-
-/// Whether the LUN returned ENOSPC, as a sparse image on a full file system does.
-fn is_storage_full(why: &str) -> bool {
-    why.contains(&Errno::NOSPC.to_string())
-}
-
-const STORAGE_FULL: &str = "the storage below the volume is full: synced data is safe. Free some \
-     space there, then mount again";
-
-fn with_advice(error: lunfs_core::Error) -> anyhow::Error {
-    let is_full = is_storage_full(&error.to_string());
-    let error = anyhow::Error::from(error);
-    if is_full { error.context(STORAGE_FULL) } else { error }
 }
 
 fn announcement(volume: &Rc<Volume>, run: [u8; 16]) -> Announcement {

@@ -1,4 +1,4 @@
-//! Passes the log to `lunfs ui`, and takeovers to the hooks, whatever `LUNFS_LOG` says.
+//! Passes the log to `lunfs ui`, whatever `LUNFS_LOG` says.
 
 use lunfs_api::event::LogEntry;
 use lunfs_host::now_ms;

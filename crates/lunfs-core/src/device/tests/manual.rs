@@ -50,7 +50,13 @@ pub struct ManualEnv {
 /// A device whose lease is open for `LEASE`.
 pub fn leased_device() -> (Device, Rc<ManualEnv>) {
     let env = Rc::new(ManualEnv::default());
-    let traits = Env { lun: env.clone(), fence: env.clone(), clock: env.clone(), rng: env.clone() };
+    let traits = Env {
+        lun: env.clone(),
+        fence: env.clone(),
+        clock: env.clone(),
+        rng: env.clone(),
+        on_takeover: None,
+    };
     let device = Device::new(traits, 512);
     device.set_lease(device.now() + LEASE);
     (device, env)

@@ -26,7 +26,7 @@ use lunfs_format::ReservationKey;
 
 use super::path::Path;
 use super::protocol::{
-    Blocks, Command, Firmware, Preemption, Probed, Properties, Protocol, Registrant,
+    Blocks, Command, Firmware, Preemption, Probed, Properties, Protocol, Registrant, Unfit,
 };
 use command::{Commands, Identify, Register};
 pub use ioctl::Namespace;
@@ -64,17 +64,18 @@ impl Connection {
             return Err(IoError::Failed(format!("{} does not identify itself", path.name.device)));
         };
         if !namespace.has_reservations {
-            return Ok(Err("the namespace has no NVMe reservations (on a Linux target, since \
-                           6.13: set `resv_enable` before `enable`)"
-                .into()));
+            return Unfit::lacks(
+                "the namespace has no NVMe reservations (on a Linux target, since \
+                           6.13: set `resv_enable` before `enable`)",
+            );
         }
         if namespace.has_metadata {
-            return Ok(Err("the blocks of the namespace carry metadata".into()));
+            return Unfit::lacks("the blocks of the namespace carry metadata");
         }
         let pages::Namespace { block_size, can_persist, .. } = namespace;
         let nvme = Nvme { connection: self.clone(), commands, block_size, can_persist };
         let Some(identity) = nvme.identify(path)? else {
-            return Ok(Err("the namespace reports no identifier".into()));
+            return Unfit::lacks("the namespace reports no identifier");
         };
         // Only for the health of the path.
         path.send(&nvme.ping());

@@ -215,8 +215,13 @@ fn an_offline_tool_removes_all_other_keys_under_any_reservation() {
             let source = Arc::clone(&array.source);
             let fence = Rc::new(ImageFence::new(Arc::clone(&source), identity.clone(), Vec::new()));
             let lun = Rc::new(ArrayLun::new(UringLun::start(source).unwrap(), array.clone()));
-            let env =
-                Env { lun, fence, clock: Rc::new(HostClock), rng: Rc::new(HostRng::default()) };
+            let env = Env {
+                lun,
+                fence,
+                clock: Rc::new(HostClock),
+                rng: Rc::new(HostRng::default()),
+                on_takeover: None,
+            };
             let exclusion = exclude_hosts(&env, &identity, true).await.unwrap();
             assert_eq!(array.test_preempt().await, Ok(None));
             let found = subsystem.target().holder;

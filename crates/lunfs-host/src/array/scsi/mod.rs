@@ -20,7 +20,7 @@ use lunfs_format::ReservationKey;
 use super::outcome::Outcome;
 use super::path::Path;
 use super::protocol::{
-    Blocks, Command, Firmware, Preemption, Probed, Properties, Protocol, Registrant,
+    Blocks, Command, Firmware, Preemption, Probed, Properties, Protocol, Registrant, Unfit,
 };
 use command::{Query, VpdPage};
 
@@ -35,7 +35,7 @@ struct Scsi {
 }
 
 /// Why `probe_unless_scst` has refused.
-pub(super) const SCST_AT_RISK: &str = "the array runs SCST, and its volume locks by \
+const SCST_AT_RISK: &str = "the array runs SCST, and its volume locks by \
      compare-and-write: a query for its keys could deadlock it, so nothing was tested. Unmount \
      everywhere, and run `lunfs tune --locking intents`";
 
@@ -43,7 +43,7 @@ pub(super) const SCST_AT_RISK: &str = "the array runs SCST, and its volume locks
 pub(super) fn probe_unless_scst(path: &Path) -> Result<Probed, IoError> {
     let names = optional(path, command::vpd(VpdPage::DeviceIdentification))?;
     match firmware::recognise(&path.call(&command::inquiry())?, &names) {
-        Firmware::Scst => Ok(Err(SCST_AT_RISK.into())),
+        Firmware::Scst => Ok(Err(Unfit::AtRisk(SCST_AT_RISK))),
         _ => probe(path),
     }
 }
@@ -53,18 +53,18 @@ pub(super) fn probe(path: &Path) -> Result<Probed, IoError> {
     let command = command::query(Query::Keys, 8);
     match path.send(&command) {
         Outcome::Unsupported(why) => {
-            return Ok(Err(format!("the LUN has no SCSI-3 persistent reservations: {why}")));
+            return Unfit::lacks(format!("the LUN has no SCSI-3 persistent reservations: {why}"));
         }
         other => drop(path.result(&command, other)?),
     }
     let capabilities =
         pages::capabilities(&optional(path, command::query(Query::Capabilities, 8))?);
     if capabilities.is_some_and(|capabilities| !capabilities.has_types) {
-        return Ok(Err("the LUN has no write exclusive reservations for registrants".into()));
+        return Unfit::lacks("the LUN has no write exclusive reservations for registrants");
     }
     let names = optional(path, command::vpd(VpdPage::DeviceIdentification))?;
     let Some(identity) = pages::device_identity(&names) else {
-        return Ok(Err("the LUN reports no identifier".into()));
+        return Unfit::lacks("the LUN reports no identifier");
     };
     let limits = optional(path, command::vpd(VpdPage::BlockLimits))?;
     let (mode, inquiry) = (optional(path, command::mode_sense())?, path.call(&command::inquiry())?);

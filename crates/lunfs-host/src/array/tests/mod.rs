@@ -447,7 +447,7 @@ fn the_core_formats_and_mounts_under_a_reservation_that_outlives_the_mount() {
         let fence = ImageFence::new(Arc::clone(&source), identity.clone(), Vec::new());
         let lun = Rc::new(ArrayLun::new(UringLun::start(source).unwrap(), array));
         let (clock, rng) = (Rc::new(HostClock), Rc::new(HostRng::default()));
-        (Env { lun, fence: Rc::new(fence), clock, rng }, identity)
+        (Env { lun, fence: Rc::new(fence), clock, rng, on_takeover: None }, identity)
     };
     block_on(async {
         let (env, identity) = process().await;

@@ -173,6 +173,7 @@ fn a_volume_is_tested_without_unmap_unless_a_host_has_a_slot() {
             lun: Rc::new(lun),
             clock: Rc::new(HostClock),
             rng: Rc::new(HostRng::default()),
+            on_takeover: None,
         };
         let sizes = Sizes { group_blocks: None, slot_count: Some(64), logical_block: None };
         let format = FormatOptions {

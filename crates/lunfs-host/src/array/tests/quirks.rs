@@ -73,6 +73,20 @@ fn only_a_known_array_is_trusted_with_compare_and_write() {
 }
 
 #[test]
+fn the_harmless_probe_sends_scst_no_reservation_command() {
+    for (vendor, is_at_risk) in [("SCST_BIO", true), ("LUNFS", false)] {
+        let san = San::new(Config { vendor: vendor.into(), ..Config::default() });
+        let source = Arc::new(Source::open(san.image.path(), Access::ReadOnly).unwrap());
+        let open = Array::over(Box::new(san.cables("a")), &source, scsi::probe_unless_scst);
+        let (support, log) = block_on(san.log(open));
+        let asks = |it: &Record| it.operation != Operation::Inquiry;
+        assert_eq!(log.iter().any(asks), !is_at_risk, "{vendor}");
+        let advice = support.err().map(|e| e.to_string().contains("--locking intents"));
+        assert_eq!(advice, is_at_risk.then_some(true), "{vendor}");
+    }
+}
+
+#[test]
 fn a_lun_without_compare_and_write_is_never_sent_one() {
     let san = San::new(Config { compare_and_write_blocks: 0, ..Config::default() });
     block_on(async {

@@ -2,10 +2,9 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use lunfs_api::event::{Event, LogEntry, Step};
+use lunfs_api::event::LogEntry;
 
 use super::ring::Ring;
-use crate::observe::hooks;
 
 const EVENTS_MAX: usize = 200;
 
@@ -51,11 +50,8 @@ fn events() -> MutexGuard<'static, Ring<LogEntry, EVENTS_MAX>> {
     EVENTS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Keeps a line, and passes the step of a takeover to the hooks. Does no I/O.
+/// Keeps a line. Does no I/O.
 pub fn record(entry: LogEntry) {
-    if let Some((step, dead)) = entry.takeover() {
-        hooks::offer(Event::Takeover(step, dead), &entry.message);
-    }
     events().push(entry);
 }
 
@@ -71,11 +67,4 @@ pub(super) fn hide_names(event: &mut LogEntry) {
         event.message = "only root sees the details".into();
         event.fields.clear();
     }
-}
-
-/// Whether this host has recently claimed that incarnation of a slot.
-pub(super) fn has_claimed(slot: u32, incarnation: u64) -> bool {
-    events().after(0).filter_map(LogEntry::takeover).any(|(step, dead)| {
-        (step, dead.slot, dead.incarnation) == (Step::Claimed, slot, Some(incarnation))
-    })
 }

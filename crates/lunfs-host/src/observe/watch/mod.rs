@@ -143,7 +143,7 @@ impl Watch {
             return;
         }
         let reading = Reading { hosts, at, time_ms: now_ms() };
-        let changes = self.hosts.borrow_mut().update(&reading, events::has_claimed);
+        let changes = self.hosts.borrow_mut().update(&reading, super::takeovers::has_claimed);
         for (change, host) in changes.iter().filter(|(_, host)| !host.is_self) {
             self.log_host(*change, host);
         }
