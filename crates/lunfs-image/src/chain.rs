@@ -23,6 +23,7 @@ use serde_json::{Value, json};
 use crate::detect::{self, HEAD, Kind, format_name, kind};
 use crate::file::{ImageFile, IsDisk, find, memory};
 use crate::parts::{Naming, ensure_not_part};
+use crate::refusal::Reason;
 use crate::vmdk::{Descriptor, Extent, TITLE};
 use crate::{parallels, qcow, raw, vdi, vhd, vhdx, vmdk};
 
@@ -32,8 +33,6 @@ const LAYERS_MAX: usize = 200;
 const FILES_MAX: usize = 800;
 /// The largest qcow2 cluster, which contains the header. VMDK headers are shorter.
 const HEADER_MAX: usize = 2 << 20;
-/// Error for a remote or unpacked image that refers to other files.
-pub const EXTERNAL_FILES: &str = "refers to other files, which could be any file on this server";
 
 /// Where the other files of an image may be.
 #[derive(Clone)]
@@ -122,7 +121,9 @@ impl Graph {
     /// file itself, so it still sees the image locks of other processes.
     fn with_header(&mut self, file: &ImageFile, header: &[u8]) -> Result<Value> {
         let (shown, copied) = (&file.shown, header.len() as u64 / 512);
-        ensure!(file.len > header.len() as u64, "{shown} is truncated: it has only a header");
+        if file.len <= header.len() as u64 {
+            bail!(Reason::Truncated.error(format!("{shown} is truncated: it has only a header")));
+        }
         let rest = file.len.div_ceil(512) - copied;
         let copy = in_memory(header, file)?;
         let text = format!(
@@ -307,7 +308,10 @@ impl Graph {
         let shown = encode(OsStr::from_bytes(name));
         let owner_shown = &owner.shown;
         if owner.dirs.is_empty() || matches!(self.scope, Scope::SelfContained) {
-            bail!("{owner_shown} {EXTERNAL_FILES} ({role} {shown})");
+            bail!(Reason::ExternalFiles.error(format!(
+                "{owner_shown} refers to other files, which could be any file on this server \
+                 ({role} {shown})"
+            )));
         }
         let is_trusted = matches!(self.scope, Scope::Trusted);
         if owner.is_guessed && owner_shown.to_ascii_lowercase().ends_with(".raw") && !is_trusted {

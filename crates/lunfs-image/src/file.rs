@@ -16,6 +16,8 @@ use rustix::fs::{
 use rustix::io::Errno;
 use serde_json::{Value, json};
 
+use crate::refusal::Reason;
+
 /// Changes are detected by ctime, which advances in ticks of up to 10 ms.
 const TICK: Duration = Duration::from_millis(20);
 /// Attribute by which lunfs reports a file as raw regardless of its contents: a disk, or a file to
@@ -129,10 +131,10 @@ impl ImageFile {
     pub fn ensure_len(&self, end: u64, what: &str) -> Result<()> {
         let Self { shown, len, .. } = self;
         if end > *len {
-            bail!(
+            bail!(Reason::Truncated.error(format!(
                 "{shown} is truncated or damaged: its {what} ends at byte {end}, but the file has \
                  {len}"
-            );
+            )));
         }
         Ok(())
     }
@@ -155,7 +157,9 @@ impl ImageFile {
         let metadata = self.file.metadata()?;
         let is_same = (metadata.ctime(), metadata.ctime_nsec()) == self.changed;
         let shown = &self.shown;
-        ensure!(self.is_device || is_same, "{shown} has changed while it was read");
+        if !self.is_device && !is_same {
+            bail!(Reason::Changed.error(format!("{shown} has changed while it was read")));
+        }
         Ok(())
     }
 }

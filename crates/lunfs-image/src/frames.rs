@@ -9,6 +9,7 @@ use lzma_rust2::XzReader;
 use ruzstd::decoding::{FrameDecoder, StreamingDecoder};
 
 use crate::detect::{CompressionFormat, HEAD, Kind, is_skippable, kind};
+use crate::refusal::Reason;
 use crate::tables::Number;
 
 /// Trailing bytes searched for metadata.
@@ -147,7 +148,7 @@ fn skip_padding(packed: &mut Input<'_>) -> io::Result<()> {
 }
 
 fn trailing_data() -> io::Error {
-    io::Error::other("there is other data after its end")
+    io::Error::other(Reason::TrailingData.fixed_error("there is other data after its end"))
 }
 
 fn ensure_end(mut packed: Input<'_>) -> io::Result<State<'_>> {
@@ -257,7 +258,7 @@ mod tests {
         let two = [gzip(b"one "), gzip(b"two"), vec![0; 700]].concat();
         assert_eq!(unpacked(&two).expect("it is whole"), b"one two");
         let more = unpacked(&[gzip(b"one"), b"more".to_vec()].concat());
-        assert!(more.is_err_and(|why| why.to_string().contains("after its end")));
+        assert!(more.is_err_and(|why| Reason::of(&why.into()) == Some(Reason::TrailingData)));
     }
 
     /// Published OpenWrt images have such trailers.

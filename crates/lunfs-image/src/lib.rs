@@ -6,6 +6,7 @@
 //! chain    backing files and extents: each is opened once, and only in permitted directories
 //! qcow, vmdk, vdi, vhd, ...    headers; every table entry must point into the file
 //! raw      completeness of a raw disk, by its partitions (layout) and sibling files (parts)
+//! refusal  the reasons by which a caller tells errors apart
 //! ```
 //!
 //! The crate starts no process, prints nothing and asks no daemon; `lunfs disk create` does. Of the
@@ -30,6 +31,7 @@ mod parallels;
 pub mod parts;
 mod qcow;
 pub mod raw;
+pub mod refusal;
 mod tables;
 pub mod unpack;
 mod vdi;

@@ -5,6 +5,7 @@ use anyhow::{Result, bail};
 
 use crate::layout::{Layout, layout};
 use crate::parts::Start;
+use crate::refusal::{Reason, Refusal};
 
 /// Extensions of compressed files and archives.
 const PACKED: &[&str] = &[".gz", ".xz", ".zst", ".bz2", ".zip", ".7z", ".ova", ".tar", ".tgz"];
@@ -17,8 +18,8 @@ const UNFINISHED: &[&str] = &[".part", ".partial", ".crdownload", ".filepart", "
 const SECTOR: u64 = 512;
 
 /// Error for a file whose extension promises compression that its contents lack.
-pub const NOT_PACKED: &str =
-    "it is damaged or its name is wrong: the extension implies that it is packed";
+pub(crate) const NOT_PACKED: Refusal = Reason::NotPacked
+    .fixed_error("it is damaged or its name is wrong: the extension implies that it is packed");
 
 /// Whether the extension is that of a compressed file or archive.
 pub fn has_packed_extension(name: &str) -> bool {
@@ -69,19 +70,20 @@ pub fn check(name: &str, head: &[u8], len: u64, advice: &str) -> Result<()> {
     if has_packed_extension(name) {
         bail!(NOT_PACKED);
     }
+    let truncated =
+        |how: &str| Reason::Truncated.error(format!("{name} is truncated: {how}. {advice}"));
     if has_extension(name, WITH_FOOTER) {
-        bail!("{name} is truncated: its footer is missing. {advice}");
+        bail!(truncated("its footer is missing"));
     }
     if !len.is_multiple_of(SECTOR) {
-        bail!(
-            "{name} is truncated: a disk has whole sectors of {SECTOR} bytes, but the file has \
-             {len} bytes. {advice}"
-        );
+        bail!(truncated(&format!(
+            "a disk has whole sectors of {SECTOR} bytes, but the file has {len} bytes"
+        )));
     }
     match layout(head) {
-        Some(Layout { name: what, end, .. }) if end > len => bail!(
-            "{name} is truncated: its {what} ends at byte {end}, but the file has {len}. {advice}"
-        ),
+        Some(Layout { name: what, end, .. }) if end > len => {
+            bail!(truncated(&format!("its {what} ends at byte {end}, but the file has {len}")))
+        }
         _ => Ok(()),
     }
 }

@@ -15,6 +15,7 @@ use crate::frames::{Frames, Input};
 use crate::holes::{Holes, Sparse};
 use crate::member::{Choice, DEPTH_MAX, Rank, rank};
 use crate::parts::Start;
+use crate::refusal::{Reason, Refusal};
 
 /// Maximum number of archive members.
 const MEMBERS_MAX: usize = 100_000;
@@ -180,10 +181,11 @@ impl Unpack<'_> {
             self.stream(&mut member, output, None, depth + 1)?;
             drop(member);
             let len = file.len;
-            ensure!(
-                len == stored,
-                "it is truncated: {len} of {stored} bytes of {name} are present"
-            );
+            if len != stored {
+                bail!(Reason::Truncated.error(format!(
+                    "it is truncated: {len} of {stored} bytes of {name} are present"
+                )));
+            }
         }
         choice.end().map_err(|why| anyhow!(why))
     }
@@ -216,7 +218,7 @@ impl Unpack<'_> {
     }
 }
 
-const DAMAGED: &str = "it is truncated or damaged";
+const DAMAGED: Refusal = Reason::Truncated.fixed_error("it is truncated or damaged");
 
 /// A cancellable reader that reports progress.
 struct ProgressReader<'a, R> {

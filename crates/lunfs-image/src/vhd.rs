@@ -8,6 +8,7 @@ use lunfs_host::sys::image_format::is_vhd_footer;
 use serde_json::{Value, json};
 
 use crate::file::ImageFile;
+use crate::refusal::Reason;
 use crate::tables::{Number, Table};
 
 const SECTOR: u64 = 512;
@@ -62,12 +63,13 @@ fn padded_footer(file: &ImageFile) -> Result<Option<Footer>> {
 fn ensure_zero_padding(file: &ImageFile, footer: &Footer) -> Result<()> {
     let end = file.len.min(footer.at + SECTOR);
     let rest = file.bytes_up_to(end, usize::try_from(PADDING_MAX)?)?;
-    ensure!(
-        rest.iter().all(|byte| *byte == 0),
-        "{} is a VHD, and has other data after its end. If it is a raw disk that was enlarged, add \
-         --from-format raw",
-        file.shown
-    );
+    if rest.iter().any(|byte| *byte != 0) {
+        bail!(Reason::TrailingData.error(format!(
+            "{} is a VHD, and has other data after its end. If it is a raw disk that was enlarged, \
+             add --from-format raw",
+            file.shown
+        )));
+    }
     Ok(())
 }
 
@@ -75,15 +77,17 @@ fn ensure_zero_padding(file: &ImageFile, footer: &Footer) -> Result<()> {
 pub fn node(file: &ImageFile) -> Result<Value> {
     let shown = &file.shown;
     let Some(footer) = footer(file)? else {
-        bail!("{shown} is truncated: it is a VHD, and has no footer at its end");
+        let message = format!("{shown} is truncated: it is a VHD, and has no footer at its end");
+        bail!(Reason::Truncated.error(message));
     };
     match footer.kind {
         FIXED => {
             let Footer { at, size, .. } = footer;
-            ensure!(
-                at == size,
-                "{shown} is truncated or damaged: its footer says {size} bytes, and it has {at}"
-            );
+            if at != size {
+                bail!(Reason::Truncated.error(format!(
+                    "{shown} is truncated or damaged: its footer says {size} bytes, and it has {at}"
+                )));
+            }
             ensure_zero_padding(file, &footer)?;
             // Without the size, QEMU would include the footer in the disk.
             Ok(json!({ "driver": "raw", "size": size, "file": file.node() }))

@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::file::ImageFile;
+use crate::refusal::Reason;
 use crate::tables::{Number, Table, Tree};
 
 const SECTOR: u64 = 512;
@@ -265,11 +266,10 @@ fn sparse(file: &ImageFile, head: &[u8]) -> Result<Sparse> {
         // The end-of-stream marker follows the footer.
         let at = file.len.saturating_sub(2 * SECTOR);
         head = file.bytes(at, 512, "footer")?;
-        ensure!(
-            head.starts_with(b"KDMV"),
-            "{} is truncated: it has no footer at its end",
-            file.shown
-        );
+        if !head.starts_with(b"KDMV") {
+            let message = format!("{} is truncated: it has no footer at its end", file.shown);
+            bail!(Reason::Truncated.error(message));
+        }
     }
     let le64 = |at| Number::Le64.at(&head, at);
     let (capacity, grain, entries) = (le64(12), le64(20), Number::Le32.at(&head, 44));

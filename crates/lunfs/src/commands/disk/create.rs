@@ -202,9 +202,10 @@ async fn read(
     let read =
         until_signal(signals, move |cancelled| image.read(&import, &target, size, cancelled));
     read.await.map_err(|why| {
-        let message = format!("cannot read {shown}: {why:#}");
-        let next = advice(&message);
-        anyhow!("{message}; nothing was done, and the partial copy was deleted{next}")
+        let next = advice(&why);
+        anyhow!(
+            "cannot read {shown}: {why:#}; nothing was done, and the partial copy was deleted{next}"
+        )
     })
 }
 
@@ -224,15 +225,14 @@ async fn until_signal<T: Send + 'static>(
 }
 
 fn clean_up(target: &Target, disk: Arc<Partial>, why: &anyhow::Error) -> anyhow::Error {
-    let why = format!("{why:#}");
     match target.delete(disk) {
         Ok(()) => {
-            let next = advice(&why);
-            anyhow!("{why}; the partial copy was deleted, and nothing else changed{next}")
+            let next = advice(why);
+            anyhow!("{why:#}; the partial copy was deleted, and nothing else changed{next}")
         }
         Err(e) => {
             let shown = target.partial_shown();
-            anyhow!("{why}; {shown} is incomplete and must be deleted manually: {e:#}")
+            anyhow!("{why:#}; {shown} is incomplete and must be deleted manually: {e:#}")
         }
     }
 }

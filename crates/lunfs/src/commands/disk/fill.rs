@@ -10,8 +10,10 @@ use anyhow::{Context, Result, anyhow, bail};
 use clap::ValueEnum;
 use lunfs_api::request::Provisioning;
 use rustix::fs::{FallocateFlags, StatVfs, fallocate, fstatvfs};
+use rustix::io::Errno;
 
 use super::import::Image;
+use super::qemu_img;
 use super::target::Partial;
 use crate::output::out::errln;
 use crate::output::progress::Progress;
@@ -22,7 +24,7 @@ const ALLOCATE: u64 = 64 << 20;
 /// Bytes per write of zeroes: the size of a FUSE request.
 const ZEROES: usize = 1 << 20;
 
-/// The text of ENOSPC, from system calls and from qemu-img.
+/// The text of ENOSPC in the output of qemu-img.
 const NO_SPACE: &str = "No space left on device";
 
 /// Provisioning mode of a disk.
@@ -72,7 +74,7 @@ impl Fill {
                  only if much of that is zeroes"
             );
         }
-        self.fill(cancelled).map_err(|why| match format!("{why:#}").contains(NO_SPACE) {
+        self.fill(cancelled).map_err(|why| match is_out_of_space(&why) {
             true => anyhow!("{why:#}: it needs up to {needed_shown}, {free_shown} were free"),
             false => why,
         })
@@ -144,6 +146,12 @@ pub fn ensure_room(needed: u64, volume: &StatVfs) -> Result<()> {
         );
     }
     Ok(())
+}
+
+fn is_out_of_space(error: &anyhow::Error) -> bool {
+    let errno = error.downcast_ref().and_then(Errno::from_io_error);
+    let errno = errno.or_else(|| error.downcast_ref().copied());
+    errno == Some(Errno::NOSPC) || qemu_img::has_printed(error, NO_SPACE)
 }
 
 /// Includes the root reserve, since root fills the disk.

@@ -18,40 +18,32 @@ use std::sync::atomic::AtomicBool;
 use anyhow::{Context, Result, anyhow, ensure};
 use lunfs_host::sys::text::decode;
 use lunfs_host::sys::trusted_path::PinnedPath;
-use lunfs_image::chain::{EXTERNAL_FILES, Graph, Scope, format_of};
+use lunfs_image::chain::{Graph, Scope, format_of};
 use lunfs_image::detect::{HEAD, Kind, kind};
 use lunfs_image::file::{ImageFile, memory};
 use lunfs_image::parts::{self, Naming, Piece, Start, ensure_not_packed_part, ensure_not_part};
 use lunfs_image::raw;
+use lunfs_image::refusal::Reason;
 use lunfs_image::unpack::{self, Exceeded, Limits, Unpack};
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 
-use super::qemu_img;
-use super::source::Source;
+use super::qemu_img::{self, Info, Measure};
+use super::source::{NbdkitMissing, Source};
 use super::target::Target;
 use crate::client::location;
 use crate::output::name::DiskAt;
 use crate::output::progress::Progress;
 use crate::output::size::Size;
 
-/// Fragments of error messages and the advice to append.
+/// Fragments of the errors of qemu-img and nbdkit, and the advice to append.
 const ADVICE: &[(&str, &str)] = &[
     ("\" lock", "Stop the VM that uses the image, or import a copy of it"),
     ("'range'", DOWNLOAD),
     ("SSL certificate", "Add the certificate to this server's trust store, or download the image"),
-    ("nbdkit is not installed", INSTALL_CURL),
     ("cannot open plugin 'curl'", INSTALL_CURL),
     ("Unknown protocol 'ssh'", INSTALL_SSH),
     ("Unable to load module ssh", INSTALL_SSH),
     ("Unknown protocol", DOWNLOAD),
-    (EXTERNAL_FILES, "Download the image with all its files, and import it locally"),
-    ("after its end", "Unpack it manually and import its contents"),
-    ("is truncated", "Copy or download it again"),
-    (
-        raw::NOT_PACKED,
-        "Unpack it manually to see which. If it is a raw disk, add --from-format raw",
-    ),
-    ("has changed while", "Import it again when nothing writes to it"),
 ];
 const DOWNLOAD: &str = "Download the image, and import the file";
 const INSTALL_CURL: &str = "Install the qemu-img driver (Debian: qemu-block-extra, Fedora: \
@@ -123,8 +115,7 @@ impl Opened {
             None => local_image(from, &resolve(from)?, declared),
         };
         opened.map_err(|why| {
-            let output = format!("cannot read {shown}: {why:#}; nothing was done");
-            anyhow!("{output}{}", advice(&output))
+            anyhow!("cannot read {shown}: {why:#}; nothing was done{}", advice(&why))
         })
     }
 }
@@ -183,8 +174,7 @@ fn remote_image(source: Source, declared: &ImportOptions) -> Result<Opened> {
         raw::ensure_finished(&source.shown, |_| false)?;
     }
     let (source, info) = remote_info(source)?;
-    let size = info["virtual-size"].as_u64().context("qemu-img reports no size")?;
-    let driver = info["format"].as_str().unwrap_or_default();
+    let (size, driver) = (info.size()?, info.format.as_str());
     let is_plain = PLAIN.contains(&driver);
     // A protocol node takes no format. Otherwise force raw: a second probe could differ.
     let is_protocol = source.is_described() && is_plain && driver != "raw";
@@ -217,7 +207,7 @@ fn remote_image(source: Source, declared: &ImportOptions) -> Result<Opened> {
         format => {
             // The header reveals references to other files, but not whether the image is complete.
             match Graph::of(file, format, Scope::SelfContained, location::is_disk) {
-                Err(why) if why.to_string().contains(EXTERNAL_FILES) => Err(why),
+                Err(why) if Reason::of(&why) == Some(Reason::ExternalFiles) => Err(why),
                 _ => unread(raw),
             }
         }
@@ -233,7 +223,7 @@ fn ensure_not_remote_part(source: &Source, piece: Piece) -> Result<()> {
     let (name, query) = url.split_at(url.find(['?', '#']).unwrap_or(url.len()));
     let probe = |other: &str| {
         let other = Source::by_protocol(Path::new(&format!("{other}{query}")))?;
-        let len = remote_info(other).ok()?.1["virtual-size"].as_u64()?;
+        let len = remote_info(other).ok()?.1.size().ok()?;
         (len >= PART_MIN).then_some(Piece { len, start: Start::Unknown })
     };
     match parts::other_part(name, piece, Naming::Split, probe) {
@@ -243,20 +233,28 @@ fn ensure_not_remote_part(source: &Source, piece: Piece) -> Result<()> {
 }
 
 /// Runs `qemu-img info` on a remote image, falling back to nbdkit.
-fn remote_info(source: Source) -> Result<(Source, Value)> {
-    let query = |source: &Source| {
+fn remote_info(source: Source) -> Result<(Source, Info)> {
+    let info_of = |source: &Source| {
         let format: &[&str] = if source.is_described() { &[] } else { &["-f", "raw"] };
-        let options = [&["info", "--output=json"], format].concat();
-        let output = source.call(&options, None).and_then(qemu_img::run_json);
-        output.map_err(|why| anyhow!("{}", source.with_display_names(&format!("{why:#}"))))
+        query::<Info>(source, &[&["info", "--output=json"], format].concat())
     };
-    match (query(&source), source.by_nbdkit()) {
-        (Err(why), Some(source)) if why.to_string().contains(NO_CURL) => {
-            let info = query(&source)?;
+    match (info_of(&source), source.by_nbdkit()) {
+        (Err(why), Some(source)) if qemu_img::has_printed(&why, NO_CURL) => {
+            let info = info_of(&source)?;
             Ok((source, info))
         }
         (info, _) => Ok((source, info?)),
     }
+}
+
+/// Runs a command of qemu-img that prints JSON.
+fn query<T: DeserializeOwned>(source: &Source, options: &[&str]) -> Result<T> {
+    let output = source.call(options, None).and_then(qemu_img::run_json);
+    output.map_err(|why| with_display_names(why, source))
+}
+
+fn with_display_names(error: anyhow::Error, source: &Source) -> anyhow::Error {
+    qemu_img::reword(error, |message| source.with_display_names(message))
 }
 
 impl Pending {
@@ -334,9 +332,9 @@ fn fetch(
     let path = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
     let options = [&["convert", "-p"], format, &["-O", "raw"]].concat();
     let fetched = source.call(&options, Some(Path::new(&path)));
-    fetched.and_then(|call| qemu_img::copy("fetching", call, cancelled)).map_err(|why| {
-        anyhow!("cannot fetch it to the volume: {}", source.with_display_names(&format!("{why:#}")))
-    })?;
+    let fetched = fetched.and_then(|call| qemu_img::copy("fetching", call, cancelled));
+    fetched
+        .map_err(|why| with_display_names(why, source).context("cannot fetch it to the volume"))?;
     ImageFile::new(file, source.shown.clone(), Vec::new())
 }
 
@@ -359,21 +357,16 @@ impl Image {
         }
         let graph = Graph::of(file, format, scope, location::is_disk)?;
         let source = Source::of_graph(&shown, &graph);
-        let query = |source: &Source, options: &[&str]| {
-            let output = source.call(options, None).and_then(qemu_img::run_json);
-            output.map_err(|why| anyhow!("{}", source.with_display_names(&format!("{why:#}"))))
-        };
-        let info = query(&source.of_node(&graph.top()), &["info", "--output=json"])?;
-        let size = info["virtual-size"].as_u64().context("qemu-img reports no size")?;
+        let info: Info = query(&source.of_node(&graph.top()), &["info", "--output=json"])?;
+        let size = info.size()?;
         graph.check()?;
         for node in &graph.counted {
             qemu_img::check(source.of_node(node).call(&["check", "--output=json"], None)?)
                 .with_context(|| shown.clone())?;
         }
         // `measure` reports allocated data only for qcow2 output, and overestimates slightly.
-        let needed = query(&source, &["measure", "--output=json", "-O", "qcow2"]);
-        let needed = needed.ok().and_then(|all| all["required"].as_u64());
-        let data_max = needed.unwrap_or(size).min(size);
+        let measure = query::<Measure>(&source, &["measure", "--output=json", "-O", "qcow2"]);
+        let data_max = measure.map_or(size, |measure| measure.required.min(size));
         Ok(Image { source, graph: Some(graph), format: &[], size, data_max })
     }
 
@@ -432,7 +425,7 @@ impl Image {
         let options = [self.format, &[&block, which, "-O", "raw"]].concat();
         let call = self.source.call_dd(&options, &file.handle())?;
         let done = qemu_img::copy("reading", call, &AtomicBool::new(false));
-        done.map_err(|why| anyhow!("{}", self.source.with_display_names(&format!("{why:#}"))))?;
+        done.map_err(|why| with_display_names(why, &self.source))?;
         let file = ImageFile::new(file.reader().try_clone()?, file.shown, Vec::new())?;
         file.bytes_up_to(0, usize::try_from(file.len)?)
     }
@@ -448,8 +441,8 @@ impl Image {
         let call = self.source.call(&options, Some(target));
         let done = call.and_then(|call| qemu_img::copy("copying", call, cancelled));
         let done = done.map_err(|why| {
-            let output = self.source.with_display_names(&format!("{why:#}"));
-            anyhow!("{}", output.replace(&*target.to_string_lossy(), "the new disk"))
+            let why = with_display_names(why, &self.source);
+            qemu_img::reword(why, |it| it.replace(&*target.to_string_lossy(), "the new disk"))
         });
         // The disk gets its name only if the copied data is the data that was checked.
         let done = done.and_then(|()| self.graph.as_ref().map_or(Ok(()), Graph::ensure_unchanged));
@@ -457,10 +450,29 @@ impl Image {
     }
 }
 
-/// A sentence of advice for an error message; empty if there is none.
-pub fn advice(output: &str) -> String {
-    let known = ADVICE.iter().find(|(fragment, _)| output.contains(fragment));
-    known.map(|(_, advice)| format!(". {advice}")).unwrap_or_default()
+/// A sentence of advice for an error; empty if there is none.
+pub fn advice(error: &anyhow::Error) -> String {
+    let advice = match Reason::of(error) {
+        Some(reason) => Some(advice_for(reason)),
+        None if error.is::<NbdkitMissing>() => Some(INSTALL_CURL),
+        None => {
+            let known = ADVICE.iter().find(|(fragment, _)| qemu_img::has_printed(error, fragment));
+            known.map(|(_, advice)| *advice)
+        }
+    };
+    advice.map(|advice| format!(". {advice}")).unwrap_or_default()
+}
+
+fn advice_for(reason: Reason) -> &'static str {
+    match reason {
+        Reason::ExternalFiles => "Download the image with all its files, and import it locally",
+        Reason::TrailingData => "Unpack it manually and import its contents",
+        Reason::Truncated => "Copy or download it again",
+        Reason::NotPacked => {
+            "Unpack it manually to see which. If it is a raw disk, add --from-format raw"
+        }
+        Reason::Changed => "Import it again when nothing writes to it",
+    }
 }
 
 /// Available since QEMU 5.1. Without it, the image's zeroes are written too.

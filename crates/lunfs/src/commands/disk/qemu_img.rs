@@ -1,5 +1,6 @@
 //! Runs qemu-img and collects its output, progress and errors.
 
+use std::fmt;
 use std::io::{BufReader, PipeReader, Read as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, ExitStatus};
@@ -10,7 +11,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use lunfs_host::kill_on_parent_exit;
 use rustix::process::{Pid, Signal, kill_process_group};
-use serde_json::Value;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use super::source::{Call, Nbdkit, missing};
 use crate::output::progress::Progress;
@@ -21,13 +23,78 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Trailing output lines kept for the error message.
 const LINES_MAX: usize = 6;
 
+/// The output of `qemu-img info`.
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct Info {
+    virtual_size: Option<u64>,
+    /// The driver of the top node.
+    #[serde(default)]
+    pub format: String,
+}
+
+impl Info {
+    /// Virtual size in bytes.
+    pub fn size(&self) -> Result<u64> {
+        self.virtual_size.context("qemu-img reports no size")
+    }
+}
+
+/// The output of `qemu-img measure`.
+#[derive(Deserialize)]
+pub struct Measure {
+    /// Bytes that the converted image needs.
+    pub required: u64,
+}
+
+/// The error for a qemu-img that has failed.
+#[derive(Debug)]
+pub struct Failure {
+    /// The error lines of qemu-img and nbdkit, as printed.
+    stderr: String,
+    message: String,
+}
+
+impl Failure {
+    /// Joins the error lines. Those of nbdkit are more specific and come last.
+    fn new(mut lines: Vec<String>, nbdkit: Option<Nbdkit>) -> Failure {
+        lines.extend(nbdkit.map(|mut nbdkit| nbdkit.kill_and_read_errors()).unwrap_or_default());
+        let stderr = lines.join("; ");
+        Failure { message: stderr.clone(), stderr }
+    }
+
+    fn of_stderr(stderr: &[u8], nbdkit: Option<Nbdkit>) -> Failure {
+        let stderr = String::from_utf8_lossy(stderr);
+        Failure::new(stderr.lines().map(|line| line.trim().to_owned()).collect(), nbdkit)
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for Failure {}
+
+/// Whether the error is a `Failure` for which qemu-img or nbdkit printed `fragment`.
+pub fn has_printed(error: &anyhow::Error, fragment: &str) -> bool {
+    error.downcast_ref::<Failure>().is_some_and(|failure| failure.stderr.contains(fragment))
+}
+
+/// Edits the message of a `Failure`. Other errors are unchanged.
+pub fn reword(mut error: anyhow::Error, edit: impl FnOnce(&str) -> String) -> anyhow::Error {
+    if let Some(failure) = error.downcast_mut::<Failure>() {
+        failure.message = edit(&failure.message);
+    }
+    error
+}
+
 /// Runs a command and parses its JSON output.
-pub fn run_json(Call { mut command, nbdkit }: Call) -> Result<Value> {
+pub fn run_json<T: DeserializeOwned>(Call { mut command, nbdkit }: Call) -> Result<T> {
     let output = kill_on_parent_exit(&mut command).output().map_err(|e| missing(&command, &e))?;
     if !output.status.success() {
-        let messages = String::from_utf8_lossy(&output.stderr);
-        let lines = messages.lines().map(|line| line.trim().to_owned()).collect();
-        bail!("{}", error_text(lines, nbdkit));
+        bail!(Failure::of_stderr(&output.stderr, nbdkit));
     }
     serde_json::from_slice(&output.stdout).context("qemu-img printed invalid JSON")
 }
@@ -48,11 +115,7 @@ pub fn check(Call { mut command, nbdkit }: Call) -> Result<()> {
     match output.status.code() {
         Some(code) if GOOD.contains(&code) => Ok(()),
         Some(CORRUPT) => bail!("`qemu-img check` finds it damaged"),
-        _ => {
-            let messages = String::from_utf8_lossy(&output.stderr);
-            let lines = messages.lines().map(|line| line.trim().to_owned()).collect();
-            bail!("{}", error_text(lines, nbdkit));
-        }
+        _ => bail!(Failure::of_stderr(&output.stderr, nbdkit)),
     }
 }
 
@@ -81,15 +144,10 @@ pub fn copy(
     }
     let status = status?;
     if !status.success() {
-        bail!("{} ({status})", error_text(lines, nbdkit));
+        let failure = Failure::new(lines, nbdkit);
+        bail!(Failure { message: format!("{failure} ({status})"), ..failure });
     }
     Ok(())
-}
-
-/// Joins the error lines. Those of nbdkit are more specific and come last.
-fn error_text(mut lines: Vec<String>, nbdkit: Option<Nbdkit>) -> String {
-    lines.extend(nbdkit.map(|mut nbdkit| nbdkit.kill_and_read_errors()).unwrap_or_default());
-    lines.join("; ")
 }
 
 /// Waits for the child, killing it if any of the `reasons` is set.

@@ -8,6 +8,7 @@
 //! ```
 
 use std::ffi::OsString;
+use std::fmt;
 use std::io::{ErrorKind, Read as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -194,12 +195,26 @@ fn scheme(name: &str) -> Option<&str> {
     (is_word && (rest.starts_with("//") || has_short_form)).then_some(scheme)
 }
 
+/// The error for an nbdkit that is not installed.
+#[derive(Debug)]
+pub struct NbdkitMissing;
+
+impl fmt::Display for NbdkitMissing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("nbdkit is not installed")
+    }
+}
+
+impl std::error::Error for NbdkitMissing {}
+
 /// The error for a command that cannot be started.
 pub fn missing(command: &Command, error: &std::io::Error) -> anyhow::Error {
     let name = command.get_program().to_string_lossy();
-    let packages = if name == "qemu-img" { " (Debian: qemu-utils, Fedora: qemu-img)" } else { "" };
     match error.kind() {
-        ErrorKind::NotFound => anyhow!("{name} is not installed{packages}"),
+        ErrorKind::NotFound if name == "nbdkit" => NbdkitMissing.into(),
+        ErrorKind::NotFound => {
+            anyhow!("{name} is not installed (Debian: qemu-utils, Fedora: qemu-img)")
+        }
         _ => anyhow!("{name} cannot be started: {error}"),
     }
 }
