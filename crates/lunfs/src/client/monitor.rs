@@ -14,6 +14,7 @@ use lunfs_format::BLOCK;
 use lunfs_host::control;
 use lunfs_host::now_ms;
 use lunfs_host::{HostError, Mount};
+use serde::Serialize;
 
 /// A daemon that does not answer in this time counts as hung. Prometheus waits for 10 s.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -30,6 +31,7 @@ pub struct Target {
 }
 
 /// Why there is no status.
+#[derive(Serialize)]
 pub struct Failure {
     /// One of `STATES`.
     pub state: &'static str,

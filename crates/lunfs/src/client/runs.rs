@@ -5,32 +5,48 @@
 use std::path::Path;
 
 use anyhow::{Result, bail};
+use lunfs_api::record;
+use lunfs_api::record::Record;
 use lunfs_api::reply::{Page, Run};
 use serde::Serialize;
-use serde_json::json;
 
-use crate::output::out::outln;
+use crate::output::out::{self, outln};
+
+record! {
+    /// The disk that a list of runs describes.
+    pub struct Origin {
+        /// Size of the disk.
+        #[unit(bytes)]
+        pub size: u64,
+        /// The snapshots that were read.
+        #[each("the `id` of a snapshot")]
+        pub snapshots: Vec<String>,
+    }
+}
 
 /// The output format of a list of runs.
-pub struct RunList<'l, R> {
+pub struct RunList<'l, R, O> {
     /// Prints the table header.
     pub head: fn(),
-    /// Key of the list in JSON; `None` for text output.
-    pub json: Option<&'static str>,
+    /// Print JSON instead of a table.
+    pub json: bool,
+    /// The JSON output without any runs. Its last field is their list.
+    pub output: fn(Origin) -> O,
     /// Prints a table row.
     pub line: &'l dyn Fn(&R),
 }
 
-impl<R: Run + Default + Serialize> RunList<'_, R> {
+impl<R: Run + Default + Serialize, O: Record> RunList<'_, R, O> {
     /// Prints all runs. `fetch` fetches the page that starts at an offset.
     pub fn print_all(&self, disk: &Path, fetch: impl Fn(u64) -> Result<Page<R>>) -> Result<()> {
         let mut page = fetch(0)?;
         let snapshots = page.snapshots.clone();
         match self.json {
-            Some(list) => {
-                outln!("{{\"size\":{},\"snapshots\":{},\"{list}\":[", page.size, json!(snapshots));
+            true => {
+                let origin = Origin { size: page.size, snapshots: snapshots.clone() };
+                outln!("{}", opening(&(self.output)(origin)));
             }
-            None => (self.head)(),
+            false => (self.head)(),
         }
         let (mut last, mut is_first): (Option<R>, bool) = (None, true);
         loop {
@@ -57,7 +73,7 @@ impl<R: Run + Default + Serialize> RunList<'_, R> {
         if let Some(run) = &last {
             self.print(run, is_first);
         }
-        if self.json.is_some() {
+        if self.json {
             outln!("]}}");
         }
         Ok(())
@@ -65,8 +81,16 @@ impl<R: Run + Default + Serialize> RunList<'_, R> {
 
     fn print(&self, run: &R, is_first: bool) {
         match self.json {
-            Some(_) => outln!("{}{}", if is_first { "" } else { "," }, json!(run)),
-            None => (self.line)(run),
+            true => outln!("{}{}", if is_first { "" } else { "," }, out::to_value(run)),
+            false => (self.line)(run),
         }
     }
+}
+
+/// The text of a record in the order of its fields, with the last one, a list, left open.
+fn opening<O: Record>(output: &O) -> String {
+    let object = output.to_object();
+    let field = |name: &str| object.get(name).map(|value| format!("\"{name}\":{value}"));
+    let fields: Vec<String> = O::keys().iter().filter_map(|key| field(&key.path)).collect();
+    format!("{{{}", fields.join(",").strip_suffix(']').expect("the last field is a list"))
 }

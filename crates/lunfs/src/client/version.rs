@@ -1,7 +1,7 @@
 //! The version and commit of this program, and of the daemon that it talks to.
 
+use lunfs_api::record;
 use lunfs_api::reply::MountState;
-use serde_json::Value;
 
 use crate::output::out::outln;
 
@@ -12,10 +12,19 @@ pub const COMMIT: &str = env!("LUNFS_COMMIT");
 /// Both, as `--version` prints them.
 pub const BOTH: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("LUNFS_COMMIT"), ")");
 
-/// Adds this program's version to the output of `lunfs info`.
-pub fn add_to(info: &mut Value) {
-    info["version"] = VERSION.into();
-    info["commit"] = COMMIT.into();
+record! {
+    /// The version of a program.
+    pub struct Program {
+        /// Version of this command.
+        pub version: String,
+        /// Commit that it was built from, or `unknown`.
+        pub commit: String,
+    }
+}
+
+/// The version of this program.
+pub fn of_command() -> Program {
+    Program { version: VERSION.into(), commit: COMMIT.into() }
 }
 
 /// The daemon's version in the format of [`BOTH`]. That of 0.1.0 does not report it.

@@ -6,13 +6,13 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::Args;
+use lunfs_api::record;
 use lunfs_core::check::{self, GivenUp, Repair, Report};
 use lunfs_format::BLOCK;
 use lunfs_host::lun::{Access, UringLun};
 use lunfs_host::machine::format_guard;
 use lunfs_host::sys::trusted_path::PinnedPath;
 use lunfs_host::{Presence, identity};
-use serde_json::json;
 
 use crate::client::location::{self, Location};
 use crate::commands::hosts;
@@ -51,6 +51,91 @@ pub struct Options {
     json: bool,
 }
 
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// Why the check could not run; all other keys are then absent.
+        #[key(optional)]
+        pub error: Option<String>,
+        /// The result, if it could.
+        #[key(flatten)]
+        pub summary: Option<Summary>,
+    }
+
+    /// The result of a check.
+    pub struct Summary {
+        /// No errors were found.
+        pub clean: bool,
+        /// Everything that was found.
+        pub findings: Vec<FindingRow>,
+        /// What --repair would fix.
+        #[each("for people")]
+        pub can_mend: Vec<String>,
+        /// What --repair has fixed.
+        #[each("for people")]
+        pub mended: Vec<String>,
+        /// The journals that --give-up-journals has discarded.
+        pub given_up: Vec<JournalRow>,
+        /// Regular files and disks.
+        #[unit(count)]
+        pub files: u64,
+        /// Directories, with the root.
+        #[unit(count)]
+        pub directories: u64,
+        /// Symbolic links.
+        #[unit(count)]
+        pub symlinks: u64,
+        /// FIFOs, sockets and device nodes.
+        #[unit(count)]
+        pub others: u64,
+        /// Space in use.
+        #[unit(blocks)]
+        pub blocks_used: u64,
+        /// Free space.
+        #[unit(blocks)]
+        pub blocks_free: u64,
+        /// Initialised allocation groups.
+        #[unit(count)]
+        pub clusters: u64,
+        /// Deleted files and runs of blocks that are not freed yet.
+        #[unit(count)]
+        pub orphans: u64,
+        /// The slots of hosts that may be running.
+        #[unit(id)]
+        #[each("number of a slot")]
+        pub live_slots: Vec<u32>,
+        /// The slots whose journals may need replay.
+        #[unit(id)]
+        #[each("number of a slot")]
+        pub pending_journals: Vec<u32>,
+    }
+
+    /// A finding in the output.
+    pub struct FindingRow {
+        /// `error` or `note`.
+        pub severity: String,
+        /// Number of the block.
+        #[unit(id)]
+        pub block: Option<u64>,
+        /// For people.
+        pub what: String,
+    }
+
+    /// A discarded journal in the output.
+    pub struct JournalRow {
+        /// Slot of the dead host.
+        #[unit(id)]
+        pub slot: u32,
+        /// Its name.
+        pub host: String,
+        /// The damage.
+        pub why: String,
+        /// Files that may have lost synced changes.
+        #[each("a path from the volume's root")]
+        pub in_doubt: Vec<String>,
+    }
+}
+
 /// The changes made by `--repair`.
 #[derive(Default)]
 struct Changes {
@@ -72,7 +157,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Err(error) => return could_not_run(options, &error),
     };
     if options.json {
-        out::json(as_json(&changes, &report));
+        out::json(Output { error: None, summary: Some(summary(&changes, &report)) });
     } else {
         print(&changes, &report);
         print_unrepairable(options, &changes, &report);
@@ -84,7 +169,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 fn could_not_run(options: &Options, error: &anyhow::Error) -> Result<ExitCode> {
     let why = format!("{error:#}; nothing is known about the volume");
     if options.json {
-        out::json(json!({ "error": why }));
+        out::json(Output { error: Some(why.clone()), summary: None });
     }
     Err(CouldNotRun(why).into())
 }
@@ -201,42 +286,34 @@ fn print_given_up(journal: &GivenUp) {
     }
 }
 
-fn as_json(changes: &Changes, report: &Report) -> serde_json::Value {
-    let texts = |repairs: &[Repair]| repairs.iter().map(Repair::to_string).collect::<Vec<_>>();
-    let findings: Vec<_> = report
-        .findings
-        .iter()
-        .map(|finding| {
-            json!({
-                "severity": format!("{:?}", finding.severity).to_lowercase(),
-                "block": finding.at.map(|at| at.0),
-                "what": finding.what,
-            })
-        })
-        .collect();
-    let given_up = changes.given_up.iter().map(|journal| {
-        json!({
-            "slot": journal.slot.0,
-            "host": journal.host,
-            "why": journal.why,
-            "in_doubt": journal.in_doubt,
-        })
+fn summary(changes: &Changes, report: &Report) -> Summary {
+    let texts = |repairs: &[Repair]| repairs.iter().map(Repair::to_string).collect();
+    let findings = report.findings.iter().map(|finding| FindingRow {
+        severity: format!("{:?}", finding.severity).to_lowercase(),
+        block: finding.at.map(|at| at.0),
+        what: finding.what.clone(),
     });
-    json!({
-        "clean": report.is_clean(),
-        "mended": texts(&changes.repaired),
-        "given_up": given_up.collect::<Vec<_>>(),
-        "can_mend": texts(&report.repairs),
-        "findings": findings,
-        "files": report.files,
-        "directories": report.directories,
-        "symlinks": report.symlinks,
-        "others": report.others,
-        "blocks_used": report.blocks_used,
-        "blocks_free": report.blocks_free,
-        "clusters": report.groups,
-        "orphans": report.orphans,
-        "live_slots": report.live_slots.iter().map(|slot| slot.0).collect::<Vec<_>>(),
-        "pending_journals": report.pending_journals.iter().map(|slot| slot.0).collect::<Vec<_>>(),
-    })
+    let given_up = changes.given_up.iter().map(|journal| JournalRow {
+        slot: journal.slot.0,
+        host: journal.host.clone(),
+        why: journal.why.clone(),
+        in_doubt: journal.in_doubt.clone(),
+    });
+    Summary {
+        clean: report.is_clean(),
+        findings: findings.collect(),
+        can_mend: texts(&report.repairs),
+        mended: texts(&changes.repaired),
+        given_up: given_up.collect(),
+        files: report.files,
+        directories: report.directories,
+        symlinks: report.symlinks,
+        others: report.others,
+        blocks_used: report.blocks_used,
+        blocks_free: report.blocks_free,
+        clusters: report.groups,
+        orphans: report.orphans,
+        live_slots: report.live_slots.iter().map(|slot| slot.0).collect(),
+        pending_journals: report.pending_journals.iter().map(|slot| slot.0).collect(),
+    }
 }

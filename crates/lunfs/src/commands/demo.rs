@@ -13,7 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use serde_json::{Value, json};
+use lunfs_api::record;
 
 use crate::error::CouldNotRun;
 use crate::output::out::outln;
@@ -35,6 +35,21 @@ pub struct Options {
     json: bool,
 }
 
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// Files that the killed host had synced.
+        #[unit(count)]
+        pub synced: usize,
+        /// Its files that are intact on the survivor.
+        #[unit(count)]
+        pub intact: usize,
+        /// From the kill until the survivor had written to the same directory.
+        #[unit(ms)]
+        pub waited_ms: u64,
+    }
+}
+
 /// Runs the demonstration.
 pub fn run(options: &Options) -> Result<ExitCode> {
     check_requirements()?;
@@ -50,7 +65,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 }
 
 /// Runs and prints the steps, and returns the result of the takeover.
-fn narrate(options: &Options) -> Result<Value> {
+fn narrate(options: &Options) -> Result<Output> {
     let started = Instant::now();
     let mut sandbox = Sandbox::new()?;
     outln!("lunfs demo: two hosts share one volume; one of them dies while it writes.");
@@ -157,7 +172,7 @@ fn compare_through_both(sandbox: &Sandbox, alpha: &Host, beta: &Host) -> Result<
 }
 
 /// Kills alpha while it writes, verifies the recovery, and returns beta and the result.
-fn kill_and_recover(sandbox: &mut Sandbox, alpha: Host, beta: Host) -> Result<(Host, Value)> {
+fn kill_and_recover(sandbox: &mut Sandbox, alpha: Host, beta: Host) -> Result<(Host, Output)> {
     let writing = alpha.dir.join("durable");
     std::fs::create_dir(&writing)?;
     let expected = sandbox.path("expected");
@@ -188,7 +203,7 @@ fn kill_and_recover(sandbox: &mut Sandbox, alpha: Host, beta: Host) -> Result<(H
     if good < durable {
         bail!("{} durable files were lost", durable - good);
     }
-    Ok((beta, json!({ "synced": durable, "intact": good, "waited_ms": waited.as_millis() })))
+    Ok((beta, Output { synced: durable, intact: good, waited_ms: waited.as_millis().try_into()? }))
 }
 
 /// Counts the synced files that are intact on the survivor.

@@ -9,7 +9,6 @@ use lunfs_api::reply::{Fullness, MountState, Overview};
 use lunfs_api::{record, request};
 use lunfs_format::BLOCK;
 use lunfs_host::control;
-use serde_json::json;
 
 use crate::client::location;
 use crate::output::out::{self, errln, or_dash, outln};
@@ -26,6 +25,12 @@ pub struct Options {
 }
 
 record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// One per mounted volume and host.
+        pub mounts: Vec<Row>,
+    }
+
     /// The space of a mount, with the meanings of df(1).
     pub struct Row {
         /// Absolute path.
@@ -74,7 +79,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         }
     }
     if options.json {
-        out::json(json!({ "mounts": rows }));
+        out::json(Output { mounts: rows });
         return Ok(code);
     }
     print(["label", "size", "used", "available", "use", "space", "mounted on"]);
@@ -116,6 +121,8 @@ fn row(Overview { properties, mount, .. }: Overview) -> Row {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

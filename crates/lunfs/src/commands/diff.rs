@@ -4,11 +4,12 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::Args;
+use lunfs_api::record;
 use lunfs_api::reply::ChangedRun;
 use lunfs_api::request;
 
 use crate::client::location;
-use crate::client::runs::RunList;
+use crate::client::runs::{Origin, RunList};
 use crate::output::name::{DiskAt, SnapshotAt};
 use crate::output::out::outln;
 
@@ -26,6 +27,17 @@ pub struct Options {
     json: bool,
 }
 
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// The disk.
+        #[key(flatten)]
+        pub origin: Origin,
+        /// Ranges that may differ. After a failure the output is cut off.
+        pub changes: Vec<ChangedRun>,
+    }
+}
+
 /// Prints a line per range. The ranges cover all differences and exclude unwritten blocks.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let SnapshotAt(old, since) = &options.since;
@@ -41,8 +53,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         let (since, snapshot) = (since.clone(), snapshot.clone());
         location::call(&mount, request::Changes { since_path, since, path, snapshot, from })
     };
-    let json = options.json.then_some("changes");
-    RunList { head, json, line: &line }.print_all(disk, fetch)?;
+    let output = |origin| Output { origin, changes: Vec::new() };
+    RunList { head, json: options.json, output, line: &line }.print_all(disk, fetch)?;
     Ok(ExitCode::SUCCESS)
 }
 

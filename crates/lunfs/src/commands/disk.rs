@@ -3,7 +3,7 @@
 mod create;
 mod fill;
 mod import;
-mod map;
+pub mod map;
 mod merge;
 mod qemu_img;
 mod source;
@@ -15,11 +15,10 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use lunfs_api::reply::{DiskUsage, ListedDisk};
-use lunfs_api::request;
+use lunfs_api::{record, request};
 use lunfs_host::Mount;
 use lunfs_host::control;
 use lunfs_host::sys::text::{decode, encode};
-use serde_json::json;
 
 use crate::client::location;
 use crate::client::location::shown;
@@ -141,6 +140,26 @@ pub struct Delete {
     json: bool,
 }
 
+record! {
+    /// The output of `disk list --json`.
+    pub struct Disks {
+        /// The disks, by path.
+        pub disks: Vec<ListedDisk>,
+    }
+
+    /// The output of `disk resize --json`.
+    pub struct Resized {
+        /// Absolute path of the disk.
+        pub path: String,
+        /// The new size.
+        #[unit(bytes)]
+        pub size: u64,
+        /// The size before.
+        #[unit(bytes)]
+        pub previous_size: u64,
+    }
+}
+
 /// Runs a subcommand against the mount's daemon.
 pub fn run(options: &Options) -> Result<ExitCode> {
     match &options.command {
@@ -205,9 +224,7 @@ fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
     }
     location::call(&mount, request::ResizeDisk { path, size })?;
     match json {
-        true => out::json(
-            json!({ "path": location::absolute(disk)?, "size": size, "previous_size": now }),
-        ),
+        true => out::json(Resized { path: location::absolute(disk)?, size, previous_size: now }),
         false => outln!("{shown} has {new} now, it had {old}"),
     }
     Ok(ExitCode::SUCCESS)
@@ -295,7 +312,7 @@ pub fn list(List { dir, json }: &List) -> Result<ExitCode> {
     let (disks, mut is_complete) = find_all(dir.as_deref())?;
     is_complete &= disks.iter().all(|disk| disk.error.is_none());
     if *json {
-        out::json(json!({ "disks": disks }));
+        out::json(Disks { disks });
     } else {
         outln!(
             "{:>10}  {:>10}  {:>13}  {:>10}  {:>9}  disk",

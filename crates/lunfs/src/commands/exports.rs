@@ -10,7 +10,6 @@ use lunfs_api::{record, request};
 use lunfs_host::Mount;
 use lunfs_host::control;
 use lunfs_host::sys::text::{decode, encode};
-use serde_json::json;
 
 use crate::client::location;
 use crate::output::out::{self, errln, outln};
@@ -26,6 +25,12 @@ pub struct Options {
 }
 
 record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// The exports.
+        pub exports: Vec<Served>,
+    }
+
     /// An export of this server.
     pub struct Served {
         /// The mount that serves it.
@@ -55,7 +60,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         }
     }
     if options.json {
-        out::json(json!({ "exports": exports }));
+        out::json(Output { exports });
         return Ok(status);
     }
     outln!("{:14} {:10} {:>7}  {:40} file", "protocol", "access", "clients", "socket");

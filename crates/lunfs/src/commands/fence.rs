@@ -5,10 +5,10 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use lunfs_api::request;
+use lunfs_api::reply::Fenced;
+use lunfs_api::{record, request};
 use lunfs_host::Mount;
 use lunfs_host::control;
-use serde_json::json;
 
 use crate::client::location;
 use crate::output::name;
@@ -27,6 +27,17 @@ pub struct Options {
     json: bool,
 }
 
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// The given name.
+        pub host: String,
+        /// The reply of the daemon.
+        #[key(flatten)]
+        pub reply: Fenced,
+    }
+}
+
 /// Returns when the host can no longer write and its journal is replayed.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let mount = match &options.dir {
@@ -35,7 +46,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     };
     let reply = location::call(&mount, request::Fence { host: options.host.clone() })?;
     if options.json {
-        out::json(json!({ "host": options.host, "fenced": reply.fenced }));
+        out::json(Output { host: options.host.clone(), reply });
     } else {
         outln!("{} is fenced and recovered; to rejoin, it must unmount and mount", options.host);
     }

@@ -9,7 +9,6 @@ use clap::{Args, Subcommand};
 use lunfs_api::record;
 use lunfs_host::observe::hooks::{self, Directories, Hook, Notice, Origin};
 use lunfs_host::sys::text::encode;
-use serde_json::json;
 
 use crate::output::out::{self, outln};
 
@@ -45,6 +44,14 @@ struct Selection {
 }
 
 record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// Where the hooks are.
+        pub directory: String,
+        /// Its files, or the one that was named.
+        pub hooks: Vec<Row>,
+    }
+
     /// The state of a hook.
     pub struct Row {
         /// Name of the file.
@@ -87,7 +94,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let rows = hooks.iter().map(row).collect::<Result<Vec<_>>>()?;
     let has_failed = has_run && rows.iter().any(|row| row.failure.is_some());
     match options.json {
-        true => out::json(json!({ "directory": encode(&directories.hooks), "hooks": rows })),
+        true => out::json(Output { directory: encode(&directories.hooks), hooks: rows }),
         false if rows.is_empty() => outln!("no hooks in {}", directories.hooks.display()),
         false => print(&rows),
     }

@@ -14,7 +14,6 @@ use lunfs_host::Mount;
 use lunfs_host::control::describe;
 use lunfs_host::lun::IoEngine;
 use lunfs_host::sys::text::encode;
-use serde_json::json;
 
 use crate::client::location::{self, Location};
 use crate::client::version;
@@ -34,8 +33,11 @@ pub struct Options {
 }
 
 record! {
-    /// The output of `--json`, without the version of this command.
+    /// The output of `--json`.
     pub struct Description {
+        /// This command.
+        #[key(flatten)]
+        pub program: version::Program,
         /// The volume.
         #[key(flatten)]
         pub properties: Properties,
@@ -66,8 +68,6 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Location::Mount(mount) => of_mount(&mount)?,
     };
     if options.json {
-        let mut info = json!(info);
-        version::add_to(&mut info);
         out::json(info);
     } else {
         print(&info);
@@ -79,8 +79,16 @@ fn of_mount(mount: &Mount) -> Result<Description> {
     let info = location::current_info(mount)?;
     let counters = Some(location::call(mount, request::Counters)?);
     let Overview { properties, fence, reservation, mount, unknown } = info;
-    let mount = Some(mount);
-    Ok(Description { properties, fence, reservation, slots_in_use: None, mount, counters, unknown })
+    Ok(Description {
+        program: version::of_command(),
+        properties,
+        fence,
+        reservation,
+        slots_in_use: None,
+        mount: Some(mount),
+        counters,
+        unknown,
+    })
 }
 
 /// The properties that can be read without mounting.
@@ -90,6 +98,7 @@ fn of_source(source: &Path) -> Result<Description> {
     let slots = reader.heartbeats()?;
     let (fence, reservation) = sharing::fence_of(&reader, &slots);
     Ok(Description {
+        program: version::of_command(),
         properties: describe::properties(encode(source), reader.superblock()),
         fence: fence.into(),
         reservation,

@@ -8,12 +8,13 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
+use lunfs_api::record;
 use lunfs_format::{
     BlockNo, Doorbell, Group, Inode, JOURNAL_HEADERS, JOURNAL_RING, JournalHeader, Lock, NodeBlock,
     RecordHead, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock, is_blank, kind, kind_of,
 };
-use serde_json::{Value, json};
 
+use crate::output::fields::{Any, Keywords};
 use crate::output::out::{self, fields, outln};
 use crate::source::reader::Reader;
 
@@ -75,6 +76,35 @@ enum Structure {
     },
 }
 
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// In the order of the text output.
+        pub structures: Vec<Row>,
+    }
+
+    /// A location on the volume.
+    pub struct Row {
+        /// Where it was read.
+        pub title: String,
+        /// The structure, if there is one.
+        #[key(flatten)]
+        pub decoded: Option<Keywords<Decoded>>,
+        /// Why there is no structure; `type` and `fields` are then absent.
+        #[key(optional)]
+        pub note: Option<String>,
+    }
+
+    /// A structure.
+    pub struct Decoded {
+        /// Name of the structure.
+        pub r#type: String,
+        /// Its fields, some under older names than in the text output; they follow the on-disk
+        /// format. Integers have up to 64 bits.
+        pub fields: Any,
+    }
+}
+
 /// Prints the requested structure, by default the superblock.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let reader = Reader::open(&options.source)?;
@@ -87,7 +117,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Structure::Journal { slot } => journal(&reader, &mut dump, SlotNo(*slot))?,
     }
     if let Some(structures) = dump.json {
-        out::json(json!({ "structures": structures }));
+        out::json(Output { structures });
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -172,7 +202,7 @@ fn journal(reader: &Reader, dump: &mut Dump, slot: SlotNo) -> Result<()> {
 
 /// Prints structures as text, or collects them for `--json`.
 struct Dump {
-    json: Option<Vec<Value>>,
+    json: Option<Vec<Row>>,
 }
 
 impl Dump {
@@ -184,8 +214,9 @@ impl Dump {
         match &mut self.json {
             Some(all) => {
                 let debug = with_released_names(&debug);
-                let kind = debug.split([' ', '(']).next();
-                all.push(json!({ "title": title, "type": kind, "fields": json::value(&debug) }));
+                let r#type = debug.split([' ', '(']).next().unwrap_or_default().into();
+                let decoded = Some(Keywords(Decoded { r#type, fields: Any(json::value(&debug)) }));
+                all.push(Row { title: title.into(), decoded, note: None });
             }
             None => format!("{title}: {}", fields(&debug)).lines().for_each(|it| outln!("{it}")),
         }
@@ -193,7 +224,9 @@ impl Dump {
 
     fn note(&mut self, title: &str, note: &str) {
         match &mut self.json {
-            Some(all) => all.push(json!({ "title": title, "note": note })),
+            Some(all) => {
+                all.push(Row { title: title.into(), decoded: None, note: Some(note.into()) });
+            }
             None => outln!("{title}: {note}"),
         }
     }

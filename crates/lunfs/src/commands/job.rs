@@ -7,9 +7,8 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use lunfs_api::reply::{Job, JobState};
-use lunfs_api::{ErrorKind, request};
+use lunfs_api::{ErrorKind, record, request};
 use lunfs_host::{control, now_ms};
-use serde_json::json;
 
 use crate::client::{job, location};
 use crate::error::CouldNotRun;
@@ -62,6 +61,14 @@ struct Wait {
     /// Exit with 2 after this time; the job continues
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<u64>,
+}
+
+record! {
+    /// The output of `job list --json`.
+    pub struct Listing {
+        /// The running jobs and the last ones that have ended, oldest first.
+        pub jobs: Vec<Job>,
+    }
 }
 
 /// Runs a subcommand.
@@ -117,7 +124,7 @@ fn list(List { dir, json }: &List) -> Result<ExitCode> {
     }
     jobs.sort_by_key(|job| job.started_ms);
     match json {
-        true => out::json(json!({ "jobs": jobs })),
+        true => out::json(Listing { jobs }),
         false => print_table(&jobs),
     }
     Ok(status)

@@ -6,10 +6,9 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::{Lock, RangeLock};
-use lunfs_api::request;
+use lunfs_api::{record, request};
 use lunfs_host::Mount;
 use lunfs_host::sys::text::encode;
-use serde_json::json;
 
 use crate::client::location;
 use crate::output::out::{self, or_dash, outln};
@@ -26,6 +25,16 @@ pub struct Options {
     json: bool,
 }
 
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// The locks on the volume that this host holds.
+        pub locks: Vec<Lock>,
+        /// fcntl and flock locks of this host; with PATH, those of all hosts.
+        pub range_locks: Vec<RangeLock>,
+    }
+}
+
 /// Prints the host's locks, then the byte-range locks.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let mount = location::mount_around(&options.dir)?;
@@ -33,7 +42,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let locks = location::call(&mount, request::Locks { path: path.clone() })?;
     let range_locks = location::call(&mount, request::RangeLocks { path })?;
     if options.json {
-        out::json(json!({ "locks": locks, "range_locks": range_locks }));
+        out::json(Output { locks, range_locks });
         return Ok(ExitCode::SUCCESS);
     }
     outln!("{:>12}  {:14} {:>10}  generation", "block", "mode", "holder");

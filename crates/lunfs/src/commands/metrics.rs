@@ -11,13 +11,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use serde_json::{Map, Value, json};
+use lunfs_api::record;
 
 use self::series::Family;
 use self::text::Format;
 use crate::client::monitor;
 use crate::error::CouldNotRun;
 use crate::http::{Address, Listener, Request, Response};
+use crate::output::fields::Any;
 use crate::output::out::{self, outln};
 
 /// The least time between two queries of the daemons, however many clients ask.
@@ -43,6 +44,28 @@ pub struct Options {
     json: bool,
 }
 
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// Without --listen: the samples; monitoring.md describes the metrics.
+        #[key(optional)]
+        pub metrics: Option<Vec<Row>>,
+        /// With --listen: where it serves, or `unix:` and the path of the socket.
+        #[key(optional)]
+        pub url: Option<String>,
+    }
+
+    /// A sample in the output.
+    pub struct Row {
+        /// Name of the series, which ends in its unit.
+        pub name: String,
+        /// An object with the value of each label.
+        pub labels: Any,
+        /// A number, which may have a fraction.
+        pub value: Any,
+    }
+}
+
 /// Prints the metrics once, or serves them until the process is ended.
 pub fn run(options: &Options) -> Result<ExitCode> {
     if let Some(address) = &options.listen {
@@ -50,7 +73,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     }
     let families = collect(&options.dirs)?;
     match options.json {
-        true => out::json(json!({ "metrics": samples(&families) })),
+        true => out::json(Output { metrics: Some(samples(&families)), url: None }),
         false => text::lines(&families, Format::Prometheus).iter().for_each(|it| outln!("{it}")),
     }
     Ok(ExitCode::SUCCESS)
@@ -65,7 +88,7 @@ fn serve(options: &Options, address: &Address) -> Result<ExitCode> {
     let (listener, url) = Listener::bind(address)?;
     let url = if let Address::Port(_) = address { url + "/metrics" } else { url };
     match options.json {
-        true => out::json(json!({ "url": url })),
+        true => out::json(Output { metrics: None, url: Some(url) }),
         false => outln!("serving metrics at {url}"),
     }
     let latest: Latest = Mutex::new((Instant::now(), Ok(Vec::new())));
@@ -106,11 +129,11 @@ fn collect(dirs: &[PathBuf]) -> Result<Vec<Family>> {
     Ok(series::families(&targets, &statuses.context("a query has panicked")?))
 }
 
-fn samples(families: &[Family]) -> Value {
-    let sample = |family: &Family, sample: &series::Sample| {
-        let labels = sample.labels.iter().map(|(key, value)| ((*key).into(), value.clone().into()));
-        let name = format!("{}{}", family.name, sample.suffix);
-        json!({ "name": name, "labels": labels.collect::<Map<_, _>>(), "value": sample.value })
+fn samples(families: &[Family]) -> Vec<Row> {
+    let sample = |family: &Family, sample: &series::Sample| Row {
+        name: format!("{}{}", family.name, sample.suffix),
+        labels: Any(sample.labels.iter().cloned().collect()),
+        value: Any(sample.value.into()),
     };
     families.iter().flat_map(|family| family.samples.iter().map(|it| sample(family, it))).collect()
 }

@@ -28,6 +28,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use lunfs_api::record;
 use lunfs_format::{Heartbeat, Holder};
 use lunfs_host::daemon::parent::{self, DaemonExit};
 use lunfs_host::lun::{Access, FileKey, Source};
@@ -39,7 +40,6 @@ use rustix::process::{
     Pid, PidfdFlags, Resource, Rlimit, Signal, getpid, getrlimit, pidfd_open, pidfd_send_signal,
     setrlimit,
 };
-use serde_json::json;
 
 use crate::client::location;
 use crate::commands::export;
@@ -109,6 +109,29 @@ pub struct Options {
     supervised: bool,
 }
 
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// Canonical path of the image or device.
+        pub source: String,
+        /// Absolute path of the mount point.
+        pub mountpoint: String,
+        /// The host, unless this is a remount.
+        #[key(flatten)]
+        pub host: Option<NewHost>,
+    }
+
+    /// The host that a mount has started.
+    pub struct NewHost {
+        /// Name of this host; absent after a remount, like the following keys.
+        pub name: String,
+        /// Path of the log.
+        pub log: String,
+        /// The source is a copy of a volume, and mounted read-only.
+        pub copy: bool,
+    }
+}
+
 /// A signal has asked this parent to unmount.
 static IS_TERMINATING: AtomicBool = AtomicBool::new(false);
 
@@ -152,7 +175,7 @@ fn remount(options: &Options, wanted: &MountOptions) -> Result<ExitCode> {
         .with_context(|| format!("no lunfs volume is mounted at {}", dir.display()))?;
     options::remount(&mount, wanted)?;
     if options.json {
-        out::json(json!({ "source": mount.source, "mountpoint": encode(&mount.point) }));
+        out::json(Output { source: mount.source, mountpoint: encode(&mount.point), host: None });
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -308,13 +331,11 @@ fn status_line(
 ) -> String {
     let dir = options.dir();
     let line = match options.json {
-        true => out::json_line(json!({
-            "source": encode(source),
-            "mountpoint": encode(std::path::absolute(dir).unwrap_or_else(|_| dir.into())),
-            "name": host,
-            "log": encode(log),
-            "copy": is_copy,
-        })),
+        true => out::json_line(Output {
+            source: encode(source),
+            mountpoint: encode(std::path::absolute(dir).unwrap_or_else(|_| dir.into())),
+            host: Some(NewHost { name: host.into(), log: encode(log), copy: is_copy }),
+        }),
         false => {
             let source = location::source_shown(&encode(source));
             format!("mounted {source} on {} as {host}, log {}", dir.display(), log.display())

@@ -9,15 +9,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Result;
 use clap::Args;
-use lunfs_format::Locking;
+use lunfs_api::record;
 use lunfs_host::Signals;
-use lunfs_host::array::probe::{self, Findings, Machines, Verdict};
+use lunfs_host::array::probe::{self, Finding, Findings, Machines, Verdict};
 use lunfs_host::sys::device_name;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::client::location::shown;
 use crate::client::version;
 use crate::error::CouldNotRun;
+use crate::output::fields::Any;
 use crate::output::out::{self, errln, outln};
 use crate::runtime;
 
@@ -35,13 +36,55 @@ pub struct Options {
     json: bool,
 }
 
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// The image or device, as named.
+        pub source: String,
+        /// Of lunfs, with its commit.
+        pub version: String,
+        /// Release of this machine's kernel.
+        pub kernel: String,
+        /// Vendor and product; null without reservations.
+        pub array: Option<String>,
+        /// Identifier of the LUN; null without reservations.
+        pub lun: Option<String>,
+        /// One line, for people.
+        pub verdict: String,
+        /// `one`, `several`, or `unknown` if the tests ended early.
+        pub machines: String,
+        /// For several machines: `compare-and-write` or `intents`.
+        pub locking: Option<String>,
+        /// A preempted path was seen to be refused.
+        pub fence_tested: bool,
+        /// Why the LUN was only read.
+        pub in_use: Option<String>,
+        /// Why the tests ended early.
+        pub error: Option<String>,
+        /// One for each subject.
+        pub findings: Vec<Row>,
+        /// An object with the array's raw answers, in hexadecimal.
+        pub pages: Any,
+    }
+
+    /// A finding in the output.
+    pub struct Row {
+        /// As in probe.md, with underscores: `race`, `preempt`, `write_cache`.
+        pub subject: String,
+        /// `ok`, `info` (only read), `skipped`, `warning` or `failed`.
+        pub result: String,
+        /// For people.
+        pub detail: String,
+    }
+}
+
 /// Probes the source, and prints the findings and the verdict.
 pub fn run(options: &Options) -> Result<ExitCode> {
     device_name::remember(&options.source);
     let findings = examine(options).map_err(|e| CouldNotRun(format!("{e:#}")))?;
     let verdict = findings.verdict();
     if options.json {
-        out::json(to_json(options, &findings, &verdict));
+        out::json(output(options, &findings, &verdict));
     } else {
         print(options, &findings, &verdict);
     }
@@ -80,22 +123,31 @@ fn kernel() -> String {
     std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim_end().into()
 }
 
-fn to_json(options: &Options, findings: &Findings, verdict: &Verdict) -> Value {
-    json!({
-        "source": shown(&options.source),
-        "version": version::BOTH,
-        "kernel": kernel(),
-        "array": findings.array,
-        "lun": findings.lun,
-        "verdict": verdict.text,
-        "machines": verdict.machines,
-        "locking": verdict.locking.map(Locking::name),
-        "fence_tested": verdict.is_fence_tested,
-        "in_use": findings.in_use,
-        "error": findings.error,
-        "findings": findings.list().collect::<Vec<_>>(),
-        "pages": findings.pages,
-    })
+fn output(options: &Options, findings: &Findings, verdict: &Verdict) -> Output {
+    Output {
+        source: shown(&options.source),
+        version: version::BOTH.into(),
+        kernel: kernel(),
+        array: findings.array.clone(),
+        lun: findings.lun.clone(),
+        verdict: verdict.text.clone(),
+        machines: name_of(verdict.machines),
+        locking: verdict.locking.map(|locking| locking.name().into()),
+        fence_tested: verdict.is_fence_tested,
+        in_use: findings.in_use.clone(),
+        error: findings.error.clone(),
+        findings: findings.list().map(row).collect(),
+        pages: Any(out::to_value(&findings.pages)),
+    }
+}
+
+fn row(Finding { subject, result, detail }: &Finding) -> Row {
+    Row { subject: name_of(subject), result: name_of(result), detail: detail.clone() }
+}
+
+/// The name of an enum's variant in JSON.
+fn name_of(variant: impl Serialize) -> String {
+    out::to_value(variant).as_str().expect("the variant has no fields").into()
 }
 
 fn print(options: &Options, findings: &Findings, verdict: &Verdict) {
@@ -104,9 +156,8 @@ fn print(options: &Options, findings: &Findings, verdict: &Verdict) {
         Some((lun, array)) => outln!("{source}: {lun} of {array}"),
         None => outln!("{source}"),
     }
-    let name = |value: Value| value.as_str().unwrap_or_default().replace('_', " ");
-    for it in findings.list() {
-        outln!("  {:20}{:9}{}", name(json!(it.subject)), name(json!(it.result)), it.detail);
+    for Row { subject, result, detail } in findings.list().map(row) {
+        outln!("  {:20}{:9}{detail}", subject.replace('_', " "), result.replace('_', " "));
     }
     if let Some(why) = &findings.in_use {
         outln!("only read, because {why}. For the skipped tests, probe an empty LUN of this array");

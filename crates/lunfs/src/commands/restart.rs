@@ -8,11 +8,10 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_api::reply::{MountState, Restarted};
-use lunfs_api::request;
+use lunfs_api::{record, request};
 use lunfs_host::Mount;
 use lunfs_host::control;
 use lunfs_host::sys::text::encode;
-use serde_json::json;
 
 use crate::client::{location, version};
 use crate::error::CouldNotRun;
@@ -37,6 +36,23 @@ pub struct Options {
     json: bool,
 }
 
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// The mounts that have a new daemon.
+        pub restarted: Vec<Row>,
+    }
+
+    /// A mount with a new daemon.
+    pub struct Row {
+        /// Absolute path.
+        pub mountpoint: String,
+        /// Process ID of the new daemon.
+        #[unit(id)]
+        pub pid: u32,
+    }
+}
+
 /// Restarts one daemon after the other. A refusal does not affect the rest. A failure of the new
 /// daemon ends the command, since the same program would fail on the other mounts too.
 pub fn run(options: &Options) -> Result<ExitCode> {
@@ -59,7 +75,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
                         version::of_daemon(&info)
                     );
                 }
-                restarted.push(json!({ "mountpoint": encode(&mount.point), "pid": info.pid }));
+                restarted.push(Row { mountpoint: encode(&mount.point), pid: info.pid });
             }
             Err(error) if options.dir.is_some() => return Err(error),
             Err(error) => {
@@ -73,7 +89,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         }
     }
     if options.json {
-        out::json(json!({ "restarted": restarted }));
+        out::json(Output { restarted });
     }
     Ok(status)
 }

@@ -1,25 +1,29 @@
 //! `lunfs schema`: describes the JSON keys and exit codes of each command.
 //!
 //! Keys come from the records that a command prints. `schema.txt`, whose header explains its
-//! format, names these records, and has the exit codes and all other keys. The tests here compare
-//! it with the command line, and `tests/scripts/schema.rs` with the real output of each command.
+//! format, names these records, and has the exit codes. The tests here compare it with the command
+//! line, and `tests/scripts/schema.rs` with the real output of each command.
 
 use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Args, CommandFactory as _};
 use lunfs_api::record::Record as _;
-use lunfs_api::reply;
 use lunfs_api::schema::Key;
-use serde_json::{Value, json};
+use lunfs_api::{record, reply};
 
-use crate::commands::{Arguments, df, export, exports, format, hooks, hosts, info, snapshot};
+use crate::commands::{
+    Arguments, check, demo, df, diff, disk, export, exports, fence, format, hooks, hosts, info,
+    inspect, job, locks, metrics, mount, probe, restart, schema, snapshot, status, ui, unexport,
+    unmount,
+};
 use crate::error::CouldNotRun;
+use crate::output::fields::Keywords;
 use crate::output::out::{self, outln};
 use crate::source::sharing;
 
 /// The description.
-pub const TEXT: &str = include_str!("schema.txt");
+const TEXT: &str = include_str!("schema.txt");
 /// The section whose exit codes apply unless a command has its own.
 const DEFAULTS: &str = "@defaults";
 
@@ -29,30 +33,42 @@ macro_rules! by_name {
 
 /// The records that `schema.txt` may name.
 const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
-    reply::ChangedRun,
-    reply::DeletedDisk,
-    reply::Disk,
-    reply::Fenced,
-    reply::Job,
-    reply::ListedDisk,
-    reply::Lock,
-    reply::MappedRun,
-    reply::NewSnapshot,
-    reply::Properties,
-    reply::RangeLock,
-    reply::Serial,
-    reply::Unexported,
-    reply::Unmounted,
-    df::Row,
+    check::Output,
+    demo::Output,
+    df::Output,
+    diff::Output,
+    disk::Disks,
+    disk::Resized,
+    disk::map::Output,
     export::Started,
-    exports::Served,
+    export::configured::Output,
+    exports::Output,
+    fence::Output,
     format::NewVolume,
-    hooks::Row,
+    hooks::Output,
     hosts::Listing,
     info::Description,
+    inspect::Output,
+    job::Listing,
+    locks::Output,
+    metrics::Output,
+    mount::Output,
+    probe::Output,
+    reply::DeletedDisk,
+    reply::Disk,
+    reply::Job,
+    reply::Properties,
+    reply::Serial,
+    restart::Output,
+    schema::Output,
     sharing::Settings,
+    snapshot::Creation,
     snapshot::Deletion,
-    snapshot::Row,
+    snapshot::Listing,
+    status::Output,
+    ui::Output,
+    unexport::Output,
+    unmount::Output,
 ];
 
 const LEGEND: &str = "\
@@ -72,6 +88,56 @@ pub struct Options {
     json: bool,
 }
 
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// The commands.
+        pub commands: Vec<CommandRow>,
+    }
+
+    /// A command in the output.
+    pub struct CommandRow {
+        /// Its words, such as `disk list`.
+        pub command: String,
+        /// Its keys; none if it has no --json.
+        pub keys: Vec<KeyRow>,
+        /// Its exit codes.
+        pub exit_codes: Vec<ExitCodeRow>,
+    }
+
+    /// A key in the output.
+    pub struct KeyRow {
+        /// a.b is the key b in the object a, and a[] each element of the array a.
+        pub key: String,
+        /// Its type.
+        #[key(flatten)]
+        pub kind: Keywords<Kind>,
+        /// Of an integer: `bytes`, `blocks` (of 4096 bytes), `ms`, `percent`, `count` or `id`.
+        pub unit: Option<String>,
+        /// The key may be absent.
+        pub optional: bool,
+        /// Its value may be null.
+        pub nullable: bool,
+        /// For people.
+        pub meaning: String,
+    }
+
+    /// The type of a key.
+    pub struct Kind {
+        /// `string`, `integer`, `boolean`, `array`, `object` or `any`.
+        pub r#type: String,
+    }
+
+    /// An exit code in the output.
+    pub struct ExitCodeRow {
+        /// The exit code.
+        #[unit(id)]
+        pub code: u32,
+        /// For people.
+        pub meaning: String,
+    }
+}
+
 /// The output of one command.
 #[derive(Default)]
 struct Section {
@@ -85,7 +151,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let mut names: Vec<&str> = TEXT.lines().flat_map(names_in).collect();
     names.retain(|name| !name.starts_with('@') && format!("{name} ").starts_with(&wanted));
     if options.json {
-        out::json(json!({ "commands": names.into_iter().map(to_json).collect::<Value>() }));
+        out::json(Output { commands: names.into_iter().map(to_row).collect() });
     } else {
         LEGEND.lines().for_each(|line| outln!("{line}"));
         names.into_iter().for_each(print);
@@ -132,18 +198,7 @@ impl Section {
                 }
                 ["use", shared] => self.read(shared),
                 ["record", record] => self.keys.extend(keys_of(record)),
-                ["record", record, path] => {
-                    self.keys.extend(keys_of(record).into_iter().map(|key| key.within(path)));
-                }
                 ["omit", prefix] => self.keys.retain(|key| !key.path.starts_with(prefix)),
-                [path, kind, unit, meaning] => self.keys.push(Key {
-                    path: path.trim_end_matches('?').into(),
-                    kind: kind.trim_end_matches('?'),
-                    unit,
-                    is_optional: path.ends_with('?'),
-                    is_nullable: kind.ends_with('?'),
-                    meaning: meaning.into(),
-                }),
                 _ => panic!("malformed line in schema.txt: {line}"),
             }
         }
@@ -151,28 +206,26 @@ impl Section {
 }
 
 fn keys_of(record: &str) -> Vec<Key> {
-    RECORDS.iter().find(|(name, _)| *name == record).expect(record).1()
+    let mut keys = RECORDS.iter().find(|(name, _)| *name == record).expect(record).1();
+    // The unit of a field that is an array belongs to its elements.
+    keys.iter_mut().filter(|key| key.kind == "array").for_each(|key| key.unit = "");
+    keys
 }
 
-fn to_json(name: &str) -> Value {
+fn to_row(name: &str) -> CommandRow {
     let Section { keys, exit_codes } = Section::of(name);
-    let keys = keys.iter().map(|Key { path, kind, unit, is_optional, is_nullable, meaning }| {
-        json!({
-            "key": path,
-            "type": kind,
-            "unit": Some(unit).filter(|unit| !unit.is_empty()),
-            "optional": is_optional,
-            "nullable": is_nullable,
-            "meaning": meaning,
-        })
+    let keys = keys.into_iter().map(|key| KeyRow {
+        key: key.path,
+        kind: Keywords(Kind { r#type: key.kind.into() }),
+        unit: (!key.unit.is_empty()).then(|| key.unit.into()),
+        optional: key.is_optional,
+        nullable: key.is_nullable,
+        meaning: key.meaning,
     });
-    let codes =
-        exit_codes.iter().map(|(code, meaning)| json!({ "code": code, "meaning": meaning }));
-    json!({
-        "command": name,
-        "keys": keys.collect::<Value>(),
-        "exit_codes": codes.collect::<Value>(),
-    })
+    let codes = exit_codes
+        .into_iter()
+        .map(|(code, meaning)| ExitCodeRow { code: code.into(), meaning: meaning.into() });
+    CommandRow { command: name.into(), keys: keys.collect(), exit_codes: codes.collect() }
 }
 
 fn print(name: &str) {

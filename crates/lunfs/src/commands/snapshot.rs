@@ -5,13 +5,12 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use lunfs_api::reply::{Disk, ListedDisk, ListedSnapshot, Snapshot, SnapshotSpace};
+use lunfs_api::reply::{Disk, ListedDisk, ListedSnapshot, NewSnapshot, Snapshot, SnapshotSpace};
 use lunfs_api::request::{self, SnapshotName};
 use lunfs_api::{ErrorKind, record};
 use lunfs_core::DISKS_AT_ONCE_MAX;
 use lunfs_host::Mount;
 use lunfs_host::sys::text::decode;
-use serde_json::json;
 
 use crate::client::location;
 use crate::commands::disk;
@@ -74,6 +73,18 @@ struct List {
 }
 
 record! {
+    /// The output of `snapshot create --json`.
+    pub struct Creation {
+        /// The new snapshots, in the order of the arguments.
+        pub snapshots: Vec<NewSnapshot>,
+    }
+
+    /// The output of `snapshot list --json`.
+    pub struct Listing {
+        /// The snapshots of the disk, by name; of a directory, by path and name.
+        pub snapshots: Vec<Row>,
+    }
+
     /// A snapshot in a list.
     pub struct Row {
         /// Absolute path of its disk.
@@ -126,7 +137,7 @@ fn create(Several { snapshots, json }: &Several) -> Result<ExitCode> {
         for (made, SnapshotAt(disk, _)) in reply.iter_mut().zip(snapshots) {
             made.path = location::absolute(disk)?;
         }
-        out::json(json!({ "snapshots": reply }));
+        out::json(Creation { snapshots: reply });
         return Ok(ExitCode::SUCCESS);
     }
     for SnapshotAt(disk, name) in snapshots {
@@ -207,7 +218,7 @@ fn print_all(List { path, json }: &List) -> Result<ExitCode> {
         disk => disk?.snapshots,
     };
     match json {
-        true => out::json(json!({ "snapshots": rows(&location::absolute(path)?, snapshots) })),
+        true => out::json(Listing { snapshots: rows(&location::absolute(path)?, snapshots) }),
         false => print(&snapshots),
     }
     Ok(ExitCode::SUCCESS)
@@ -228,7 +239,7 @@ fn print_directory(dir: &Path, json: bool) -> Result<ExitCode> {
         }
     }
     if json {
-        out::json(json!({ "snapshots": all }));
+        out::json(Listing { snapshots: all });
     } else {
         print_head();
         all.iter().for_each(|row| print_row(&format!("{}@", row.path), &row.listed));

@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
+use lunfs_api::record;
 use lunfs_api::reply::{Host, HostState, Job};
 use lunfs_format::BLOCK;
 use lunfs_host::sys::text::encode;
-use serde_json::{Value, json};
 
 use crate::client::{job, location};
 use crate::output::out::{self, or_dash, outln};
@@ -38,6 +38,49 @@ pub struct Options {
     /// Print JSON
     #[arg(long)]
     json: bool,
+}
+
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// The worst level: `ok`, `unknown`, `warning` or `critical`, in rising order.
+        pub status: String,
+        /// One line about the worst problem.
+        pub summary: String,
+        /// The mounts, and the mount points that lack one.
+        pub mounts: Vec<MountRow>,
+    }
+
+    /// A mount point in the output.
+    pub struct MountRow {
+        /// Absolute path.
+        pub mountpoint: String,
+        /// The level of its worst problem, or `ok`.
+        pub status: String,
+        /// The worst first.
+        pub problems: Vec<ProblemRow>,
+        /// The running jobs, then up to 5 that ended in the last 10 minutes.
+        pub jobs: Vec<Job>,
+    }
+
+    /// A problem in the output.
+    pub struct ProblemRow {
+        /// `unknown`, `warning` or `critical`.
+        pub level: String,
+        /// Mount: `not_mounted`, `dead_mount`, `daemon_hung`, `daemon_outdated`, `stopped`,
+        /// `unreachable`, `query_failed`; storage: `lease_expired`, `storage_stalled`, `waiting`,
+        /// `pool_full`, `no_queueing`, `locking_unsound`, `paths_lost`, `reservation_lost`,
+        /// `reservation_unknown`; hosts: `host_silent`, `host_dead`, `takeover`,
+        /// `takeover_overdue`, `takeover_failed`, `takeover_stuck`, `slot_damaged`; space:
+        /// `space_low`, `space_critical`, `space_unknown`, `exports_waiting`; exports:
+        /// `export_moved`, `export_replaced`, `export_deleted`, `export_locked`, `export_missing`,
+        /// `export_unchecked`, `guest_waits`, `guest_refused`; jobs: `job_failed`.
+        pub code: String,
+        /// What is wrong, for people.
+        pub what: String,
+        /// What to do, for people.
+        pub advice: String,
+    }
 }
 
 /// A mount and what is wrong with it.
@@ -60,8 +103,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Err(e) => (Vec::new(), (Level::Unknown, format!("{e:#}"))),
     };
     if options.json {
-        let mounts: Value = reports.iter().map(Report::to_json).collect();
-        out::json(json!({ "status": level.name(), "summary": summary, "mounts": mounts }));
+        let mounts = reports.iter().map(Report::to_row).collect();
+        out::json(Output { status: level.name().into(), summary, mounts });
     } else {
         // Nagios takes what follows a bar for performance data.
         outln!("{}: {}", level.name().to_uppercase(), summary.replace('|', "/"));
@@ -102,16 +145,19 @@ impl Report {
         self.problems.first().map_or(Level::Ok, |worst| worst.level)
     }
 
-    fn to_json(&self) -> Value {
-        let problems = self.problems.iter().map(|Problem { level, code, what, advice }| {
-            json!({ "level": level.name(), "code": code, "what": what, "advice": advice })
-        });
-        json!({
-            "mountpoint": self.point,
-            "status": self.level().name(),
-            "problems": problems.collect::<Value>(),
-            "jobs": self.jobs(),
-        })
+    fn to_row(&self) -> MountRow {
+        let row = |problem: &Problem| ProblemRow {
+            level: problem.level.name().into(),
+            code: problem.code.into(),
+            what: problem.what.clone(),
+            advice: problem.advice.clone(),
+        };
+        MountRow {
+            mountpoint: self.point.clone(),
+            status: self.level().name().into(),
+            problems: self.problems.iter().map(row).collect(),
+            jobs: self.jobs().to_vec(),
+        }
     }
 
     fn jobs(&self) -> &[Job] {

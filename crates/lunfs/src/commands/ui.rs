@@ -13,12 +13,14 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use lunfs_api::watch::Cursor;
+use lunfs_api::record;
+use lunfs_api::watch::{Cursor, Status};
 use lunfs_host::random_bytes;
 use lunfs_host::sys::text::{encode, hex, printable};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 
-use crate::client::monitor::{self, Target};
+use crate::client::monitor::{self, Failure, Target};
 use crate::error::CouldNotRun;
 use crate::http::{Address, Listener, Request, Response};
 use crate::output::out::{self, outln};
@@ -52,6 +54,49 @@ pub struct Options {
     json: bool,
 }
 
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// Address of the page, or `unix:` and the path of the socket.
+        pub url: String,
+        /// Admits to the data of the page; null with --token-file.
+        pub token: Option<String>,
+    }
+}
+
+/// The answer to `/state`, which `page.js` reads.
+#[derive(Serialize)]
+struct State<'t> {
+    mounts: Vec<Choice>,
+    /// Absent if there is no mount.
+    #[serde(flatten)]
+    chosen: Option<Chosen<'t>>,
+}
+
+/// A mount point that the page offers.
+#[derive(Serialize)]
+struct Choice {
+    key: String,
+    point: String,
+}
+
+/// The mount point that the page shows.
+#[derive(Serialize)]
+struct Chosen<'t> {
+    /// Its key.
+    mount: String,
+    source: Option<&'t str>,
+    #[serde(flatten)]
+    answer: Answer,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Answer {
+    Status(Box<Status>),
+    Failure(Failure),
+}
+
 /// Serves the page until the process is ended.
 pub fn run(options: &Options) -> Result<ExitCode> {
     if options.listen.is_remote() {
@@ -76,7 +121,7 @@ fn announce(options: &Options, url: String, token: &str) {
         _ => url,
     };
     match (&options.token_file, &options.listen) {
-        _ if options.json => out::json(json!({ "url": url, "token": shown })),
+        _ if options.json => out::json(Output { url, token: shown.map(str::to_owned) }),
         (Some(file), _) => outln!("serving the page at {url}; the token is in {}", file.display()),
         (None, Address::Port(_)) => outln!("serving the page at {url}"),
         (None, Address::Socket(_)) => outln!("serving the page at {url}; the token is {token}"),
@@ -131,19 +176,17 @@ fn is_same_secret(a: &str, b: &str) -> bool {
 /// The list of mounts, and the state of the chosen one.
 fn state(request: &Request<'_>, targets: &[Target]) -> Value {
     let key = |target: &Target| hex(target.point.as_os_str().as_bytes());
-    let mounts = targets.iter().map(|it| json!({ "key": key(it), "point": encode(&it.point) }));
-    let mut state = json!({ "mounts": mounts.collect::<Value>() });
+    let mounts = targets.iter().map(|it| Choice { key: key(it), point: encode(&it.point) });
     let chosen = targets.iter().find(|target| key(target) == request.parameter("mount"));
-    if let Some(target) = chosen.or(targets.first()) {
-        state["mount"] = key(target).into();
-        state["source"] = target.mount.as_ref().map(|mount| &*mount.source).into();
-        match target.status(Some(cursor(request))) {
-            Ok(status) => state["status"] = json!(status),
-            Err(failure) => {
-                state["failure"] = json!({ "state": failure.state, "why": failure.why });
-            }
-        }
-    }
+    let chosen = chosen.or(targets.first()).map(|target| Chosen {
+        mount: key(target),
+        source: target.mount.as_ref().map(|mount| &*mount.source),
+        answer: match target.status(Some(cursor(request))) {
+            Ok(status) => Answer::Status(Box::new(status)),
+            Err(failure) => Answer::Failure(failure),
+        },
+    });
+    let mut state = out::to_value(State { mounts: mounts.collect(), chosen });
     make_printable(&mut state);
     state
 }

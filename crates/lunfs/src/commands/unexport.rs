@@ -5,11 +5,11 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use lunfs_api::request;
+use lunfs_api::reply::Unexported;
+use lunfs_api::{record, request};
 use lunfs_host::Mount;
 use lunfs_host::control;
 use lunfs_host::sys::text::encode;
-use serde_json::json;
 
 use crate::client::location;
 use crate::output::out::{self, outln};
@@ -25,6 +25,17 @@ pub struct Options {
     /// Print JSON
     #[arg(long)]
     json: bool,
+}
+
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// The mount that served it.
+        pub mountpoint: String,
+        /// The reply of the daemon.
+        #[key(flatten)]
+        pub reply: Unexported,
+    }
 }
 
 /// Stops the export and returns when no client request is in flight.
@@ -44,7 +55,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     };
     let reply = location::call(&mount, request)?;
     match options.json {
-        true => out::json(json!({ "mountpoint": encode(&mount.point), "ended": reply.ended })),
+        true => out::json(Output { mountpoint: encode(&mount.point), reply }),
         false => outln!("{} is not exported any more", options.target.display()),
     }
     Ok(ExitCode::SUCCESS)

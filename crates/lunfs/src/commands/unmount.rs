@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use lunfs_api::request;
+use lunfs_api::reply::Unmounted;
+use lunfs_api::{record, request};
 use lunfs_host::Mount;
 use lunfs_host::control;
 use lunfs_host::daemon::force::{self, DaemonFate, ForcedUnmount};
 use lunfs_host::sys::text::encode;
 use rustix::mount::UnmountFlags;
-use serde_json::json;
 
 use crate::logging::waits;
 use crate::output::out::{self, errln, outln};
@@ -36,6 +36,19 @@ pub struct Options {
     /// Print nothing on success, as umount(8) does.
     #[arg(skip)]
     is_quiet: bool,
+}
+
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// The former mount point.
+        pub mountpoint: String,
+        /// Its daemon was dead: only synced data is on the volume.
+        pub was_dead: bool,
+        /// The effect on its users.
+        #[key(flatten)]
+        pub unmounted: Unmounted,
+    }
 }
 
 /// Unmounts; a mount whose daemon is dead is removed from the kernel.
@@ -65,8 +78,8 @@ fn report_unmounted(mount: &Mount, taken_from: &[String], options: &Options) -> 
 }
 
 fn print_json(mount: &Mount, was_dead: bool, taken_from: &[String]) {
-    let point = encode(&mount.point);
-    out::json(json!({ "mountpoint": point, "was_dead": was_dead, "taken_from": taken_from }));
+    let unmounted = Unmounted { taken_from: taken_from.to_vec() };
+    out::json(Output { mountpoint: encode(&mount.point), was_dead, unmounted });
 }
 
 /// Finds the mount. A path inside a mount is refused: a file does not stand for the whole volume.

@@ -56,13 +56,17 @@ pub fn or_dash(value: Option<impl Display>) -> String {
 
 /// Prints a JSON value.
 pub fn json(value: impl Serialize) {
-    let value = serde_json::to_value(value).expect("output is plain data");
     line(format_args!("{}", json_line(value)));
 }
 
 /// The text that `json` prints, before escaping.
-pub fn json_line(value: Value) -> String {
-    with_bytes(value).to_string()
+pub fn json_line(value: impl Serialize) -> String {
+    with_bytes(to_value(value)).to_string()
+}
+
+/// Converts output to JSON.
+pub fn to_value(value: impl Serialize) -> Value {
+    serde_json::to_value(value).expect("output is plain data")
 }
 
 /// JSON has no byte strings. A non-UTF-8 name is converted lossily, and its exact bytes are added

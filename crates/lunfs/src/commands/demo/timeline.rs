@@ -4,11 +4,28 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
+use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use crate::output::out::outln;
 
 const SECONDS_OF_A_DAY: f64 = 86_400.0;
+
+/// A line of a host's log.
+#[derive(Deserialize)]
+struct LogLine {
+    timestamp: String,
+    fields: Fields,
+}
+
+#[derive(Deserialize)]
+struct Fields {
+    event: Option<String>,
+    message: Option<String>,
+    /// They differ from event to event.
+    #[serde(flatten)]
+    details: Map<String, Value>,
+}
 
 /// One line of the timeline.
 pub struct Event {
@@ -33,7 +50,7 @@ pub fn read(log: &Path, since: SystemTime) -> Result<Vec<Event>> {
     let start = second_of_day(since);
     Ok(text
         .lines()
-        .filter_map(|line| serde_json::from_str::<Value>(line).ok())
+        .filter_map(|line| serde_json::from_str::<LogLine>(line).ok())
         .filter_map(|line| Some((seconds_between(start, time_of(&line)?), describe(&line)?)))
         .filter(|(at, _)| *at >= 0.0)
         .map(|(at, description)| Event::new(at, &host, description))
@@ -49,10 +66,9 @@ pub fn print(mut events: Vec<Event>) {
 }
 
 /// Formats a log line for the timeline.
-fn describe(line: &Value) -> Option<String> {
-    let fields = line["fields"].as_object()?;
-    let event = fields.get("event").and_then(Value::as_str).unwrap_or_default();
-    match event {
+fn describe(line: &LogLine) -> Option<String> {
+    let fields = &line.fields.details;
+    match line.fields.event.as_deref().unwrap_or_default() {
         "claim" => Some(substitute("claims slot {slot} of {name}", fields)),
         "fenced" => Some(substitute("fence: no write of slot {slot} can land any more", fields)),
         "recovered" => Some(substitute(
@@ -60,7 +76,7 @@ fn describe(line: &Value) -> Option<String> {
              checkpointed; slot {slot} is free",
             fields,
         )),
-        _ => with_fields(fields),
+        _ => line.fields.message.as_ref().map(|message| with_fields(message, fields)),
     }
 }
 
@@ -76,19 +92,15 @@ fn plain(value: &Value) -> String {
 }
 
 /// The logged message, followed by its fields.
-fn with_fields(fields: &Map<String, Value>) -> Option<String> {
-    let message = fields.get("message")?.as_str()?;
-    let rest: Vec<String> = fields
-        .iter()
-        .filter(|(name, _)| !["message", "event"].contains(&name.as_str()))
-        .map(|(name, value)| format!("{name} {}", plain(value)))
-        .collect();
-    Some(if rest.is_empty() { message.into() } else { format!("{message} ({})", rest.join(", ")) })
+fn with_fields(message: &str, fields: &Map<String, Value>) -> String {
+    let rest: Vec<String> =
+        fields.iter().map(|(name, value)| format!("{name} {}", plain(value))).collect();
+    if rest.is_empty() { message.into() } else { format!("{message} ({})", rest.join(", ")) }
 }
 
 /// Second of the day in `"timestamp":"2026-11-22T16:03:08.123456Z"`.
-fn time_of(line: &Value) -> Option<f64> {
-    let (_, time) = line["timestamp"].as_str()?.split_once('T')?;
+fn time_of(line: &LogLine) -> Option<f64> {
+    let (_, time) = line.timestamp.split_once('T')?;
     let mut parts = time.trim_end_matches('Z').split(':');
     let hours: f64 = parts.next()?.parse().ok()?;
     let minutes: f64 = parts.next()?.parse().ok()?;
@@ -111,21 +123,26 @@ fn seconds_between(from: f64, to: f64) -> f64 {
 mod tests {
     use super::*;
 
+    fn parsed(line: Value) -> LogLine {
+        serde_json::from_value(line).unwrap()
+    }
+
     #[test]
     fn unknown_event_is_shown_with_its_fields() {
-        let line = serde_json::json!({
+        let line = parsed(serde_json::json!({
             "timestamp": "2026-11-22T16:03:08.500000Z",
             "fields": {"message": "replayed", "event": "new", "images": 12, "slot": "0"},
-        });
+        }));
         assert_eq!(describe(&line).expect("a message"), "replayed (images 12, slot 0)");
         assert_eq!(time_of(&line), Some(57_788.5));
     }
 
     #[test]
     fn known_event_uses_its_template() {
-        let line = serde_json::json!({
+        let line = parsed(serde_json::json!({
+            "timestamp": "2026-11-22T16:03:08.500000Z",
             "fields": {"message": "m", "event": "claim", "slot": 3, "name": "alpha"},
-        });
+        }));
         assert_eq!(describe(&line).expect("a sentence"), "claims slot 3 of alpha");
     }
 

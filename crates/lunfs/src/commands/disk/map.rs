@@ -4,11 +4,12 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
+use lunfs_api::record;
 use lunfs_api::reply::MappedRun;
 use lunfs_api::request;
 
 use crate::client::location;
-use crate::client::runs::RunList;
+use crate::client::runs::{Origin, RunList};
 use crate::output::name::DiskAt;
 use crate::output::out::{or_dash, outln};
 
@@ -23,6 +24,18 @@ pub struct Options {
     json: bool,
 }
 
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// The disk.
+        #[key(flatten)]
+        pub origin: Origin,
+        /// Ranges that cover the disk, as `qemu-img map` prints them. After a failure the output is
+        /// cut off.
+        pub map: Vec<MappedRun>,
+    }
+}
+
 /// Prints a line per range. The text output omits ranges without data.
 pub fn run(Options { disk: DiskAt { disk, snapshot }, json }: &Options) -> Result<ExitCode> {
     let (mount, path) = location::file(disk)?;
@@ -30,8 +43,8 @@ pub fn run(Options { disk: DiskAt { disk, snapshot }, json }: &Options) -> Resul
         let (path, snapshot) = (path.clone(), snapshot.clone());
         location::call(&mount, request::Map { path, snapshot, from })
     };
-    let json = json.then_some("map");
-    RunList { head, json, line: &line }.print_all(disk, fetch)?;
+    let output = |origin| Output { origin, map: Vec::new() };
+    RunList { head, json: *json, output, line: &line }.print_all(disk, fetch)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -13,11 +13,10 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, Parser};
 use lunfs_api::reply::{Export, ExportState};
-use lunfs_api::request;
+use lunfs_api::{record, request};
 use lunfs_host::Mount;
 use lunfs_host::control;
 use lunfs_host::sys::text::encode;
-use serde_json::json;
 
 use super::{Single, Started, words};
 use crate::client::location;
@@ -51,6 +50,14 @@ struct Entry {
     export: Result<Single>,
 }
 
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// The exports that were started now.
+        pub exports: Vec<Started>,
+    }
+}
+
 /// `lunfs export all`: starts the listed exports that do not exist yet.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let (mut started, mut status) = (Vec::new(), ExitCode::SUCCESS);
@@ -72,7 +79,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         link_for_status(&options.config, mounts, status == ExitCode::FAILURE)?;
     }
     if options.json {
-        out::json(json!({ "exports": started }));
+        out::json(Output { exports: started });
     }
     Ok(status)
 }

@@ -90,6 +90,7 @@ fn of_lists(missing: &[String]) -> Option<Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::status::tests::is_in_schema;
 
     #[test]
     fn every_state_but_ok_is_a_problem_that_the_schema_lists() {
@@ -100,8 +101,7 @@ mod tests {
                       guest_refused unknown of_a_later_version";
         let problems = states.split(' ').map(|state| of(Some(state.into())).expect(state));
         for Problem { level, code, .. } in problems.chain(of_lists(&["exports:1".into()])) {
-            let is_listed = include_str!("../schema.txt").contains(&format!("`{code}`"));
-            assert!(level != Level::Ok && is_listed, "{code}");
+            assert!(level != Level::Ok && is_in_schema(code), "{code}");
         }
     }
 }

@@ -3,11 +3,18 @@
 use std::fs;
 use std::path::Path;
 
+use lunfs_api::record::Record as _;
 use lunfs_host::HostError;
-use serde_json::from_value;
+use serde_json::{Value, from_value, json};
 
 use super::*;
 use Level::{Critical, Unknown, Warning};
+
+/// Whether `lunfs schema status` lists the code of a problem.
+pub fn is_in_schema(code: &str) -> bool {
+    let quoted = format!("`{code}`");
+    ProblemRow::keys().iter().any(|key| key.path == "code" && key.meaning.contains(&quoted))
+}
 
 /// The facts, with the replies as they are on the wire.
 struct Replies {
@@ -179,7 +186,7 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
         let [problem] = &problems[..] else { panic!("{code}: {problems:?}") };
         assert_eq!((problem.level, problem.code), (level, code));
         assert!(format!("{} {}", problem.what, problem.advice).contains(words), "{problem:?}");
-        assert!(crate::commands::schema::TEXT.contains(&format!("`{code}`")), "{code}");
+        assert!(is_in_schema(code), "{code}");
     }
 }
 
