@@ -281,10 +281,15 @@ impl Registration {
             if decide_need(&status, (self.key(), 1), kind) != Need::Nothing {
                 continue;
             }
-            let Some(other) = status.keys.iter().find(|key| **key != self.key()) else {
+            let is_other = |key: &ReservationKey| *key != self.key();
+            if let Some(other) = status.keys.into_iter().find(is_other) {
+                error = self.preempt(other, kind).await.err().unwrap_or(error);
+            } else if self.is_listed_on_any_path(is_other).await {
+                error = Error::new(Kind::Io, "a controller still lists a key that was preempted");
+                self.clock.sleep(removal::CONTROLLER_LAG).await;
+            } else {
                 return Ok(());
-            };
-            error = self.preempt(*other, kind).await.err().unwrap_or(error);
+            }
         }
         Err(error)
     }

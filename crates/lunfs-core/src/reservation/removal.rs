@@ -15,7 +15,7 @@ use crate::error::{Error, Kind, Result};
 /// Keys that are remembered as aborted. Forgetting one only causes a wait.
 const ABORTED_MAX: usize = 1024;
 /// The time that a controller gets to learn of a preemption if it cannot be asked.
-const CONTROLLER_LAG: Duration = Duration::from_secs(1);
+pub(super) const CONTROLLER_LAG: Duration = Duration::from_secs(1);
 
 impl Registration {
     /// Records that no command under this key can take effect, unless it is registered again.

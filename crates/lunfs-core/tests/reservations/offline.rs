@@ -41,6 +41,20 @@ async fn run_tool(name: &str, env: &Env, me: &Identity) -> Result<()> {
 }
 
 #[test]
+fn no_tool_writes_while_one_controller_still_lists_a_paused_host() {
+    for tool in ["format", "tune", "resignature", "repair"] {
+        with_san(async move |san| {
+            san.host(1).await.is_paused.set(true);
+            san.lagging.replace(Some((Nexus(21), san.array.borrow().status())));
+            let machine = san.machine(2);
+            let work = machine.run(async |env, me| run_tool(tool, env, me).await);
+            let error = work.await.expect_err(tool);
+            assert!(error.what.contains("a controller still lists"), "{tool}: {error}");
+        });
+    }
+}
+
+#[test]
 fn each_tool_writes_under_its_own_reservation_and_a_paused_host_does_not_continue() {
     for tool in ["format", "tune", "resignature", "repair"] {
         with_san(async move |san| {
