@@ -44,14 +44,9 @@ impl Array {
         Array::open_by(source, scsi::probe).await
     }
 
-    /// Like `open`, but fails before its first reservation command if that could deadlock the array
-    /// under the hosts of the volume.
-    pub(super) async fn open_harmlessly(source: &Arc<Source>) -> Result<Support> {
-        let may_compare = superblock(source).is_some_and(|it| {
-            it.device_identity.is_some() && it.locking() == Locking::CompareAndWrite
-        });
-        let probe = if may_compare { scsi::probe_unless_scst } else { scsi::probe };
-        Array::open_by(source, probe).await
+    /// Like `open`, but fails on SCST before its first reservation command.
+    pub(super) async fn open_unless_scst(source: &Arc<Source>) -> Result<Support> {
+        Array::open_by(source, scsi::probe_unless_scst).await
     }
 
     async fn open_by(source: &Arc<Source>, scsi: ScsiProbe) -> Result<Support> {

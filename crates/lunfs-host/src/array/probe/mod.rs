@@ -50,7 +50,10 @@ pub async fn run(path: &Path, options: &Options<'_>) -> Result<Findings> {
     (options.on_step)("asking the device what it is");
     let mut source = Arc::new(Source::open(path, Access::ReadOnly)?);
     let mut user = format_guard::user_of(&source)?.map(|user| format!("it is {user}"));
-    let mut support = Array::open_harmlessly(&source).await?;
+    let mut support = match usage::may_get_compares(&source) {
+        true => Array::open_unless_scst(&source).await?,
+        false => Array::open(&source).await?,
+    };
     // Not earlier: closing a device that was open for writing makes udev examine it.
     if user.is_none() && matches!(support, Support::Array(_)) {
         match Source::open(path, Access::ReadWrite) {

@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use lunfs_core::env::{IoError, Reservations as _};
-use lunfs_format::{BLOCK, HeartbeatState, ReservationKey, SUPERBLOCK_COPIES, Superblock};
+use lunfs_format::{BLOCK, HeartbeatState, Locking, ReservationKey, SUPERBLOCK_COPIES, Superblock};
 
 use super::scratch::{is_stamp, is_zero};
 use crate::array::Array;
 use crate::array::path::Path;
 use crate::array::self_test::SCRATCH_BLOCK;
+use crate::lun::{Source, SourceKind};
 use crate::machine::format_guard;
-use crate::machine::heartbeats::Heartbeats;
+use crate::machine::heartbeats::{Heartbeats, superblock};
 use crate::sys::rng::random_bytes;
 
 /// The start of a probe's keys.
@@ -26,6 +27,18 @@ pub fn keys() -> [ReservationKey; 2] {
 
 fn is_of_probe(key: &ReservationKey) -> bool {
     key.0.get().to_be_bytes().starts_with(KEY_MARK)
+}
+
+/// Whether other machines may be sending the LUN COMPARE AND WRITE, as those of VMFS do too. A
+/// reservation command could then deadlock SCST.
+pub fn may_get_compares(source: &Source) -> bool {
+    if let Some(it) = superblock(source) {
+        return it.device_identity.is_some() && it.locking() == Locking::CompareAndWrite;
+    }
+    let scratch = source.read_blocking(SCRATCH_BLOCK.offset(), BLOCK);
+    source.kind() == SourceKind::BlockDevice
+        && !scratch.is_ok_and(|block| is_stamp(&block))
+        && !matches!(format_guard::data_on_device(source), Ok(None))
 }
 
 impl Array {

@@ -35,9 +35,9 @@ struct Scsi {
 }
 
 /// Why `probe_unless_scst` has refused.
-const SCST_AT_RISK: &str = "the array runs SCST, and its volume locks by \
-     compare-and-write: a query for its keys could deadlock it, so nothing was tested. Unmount \
-     everywhere, and run `lunfs tune --locking intents`";
+const SCST_AT_RISK: &str = "the array runs SCST, and hosts may use this LUN with \
+     compare-and-write: a query for its keys could deadlock it, so nothing was tested. Probe an \
+     empty LUN instead. A lunfs volume is safe after `lunfs tune --locking intents`";
 
 /// Like `probe`, but sends SCST no reservation command.
 pub(super) fn probe_unless_scst(path: &Path) -> Result<Probed, IoError> {
