@@ -156,6 +156,16 @@ fn examine_array(array: &Array, superblock: &Superblock, is_log_hidden: bool) ->
         tracing::warn!(event = "no_queueing", "{warning}");
         show(&warning);
     }
+    if array.is_unsound(superblock.locking())
+        && let Some(why) = array.doubt_about_compare_and_write()
+    {
+        let warning = format!(
+            "the volume locks by compare-and-write, but {why}: upgrade all machines, unmount \
+             everywhere and run `lunfs tune --locking intents`"
+        );
+        tracing::warn!(event = "locking_unsound", "{warning}");
+        show(&warning);
+    }
     let least = array.least_silence().as_millis();
     if least > superblock.timing.claim_ms.into() {
         let warning = format!(

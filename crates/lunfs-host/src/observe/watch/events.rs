@@ -24,6 +24,7 @@ const NAMELESS: &[&str] = &[
     "joining",
     "kill",
     "live",
+    "locking_unsound",
     "lun_gone",
     "mounted",
     "no_queueing",
