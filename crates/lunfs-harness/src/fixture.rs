@@ -3,21 +3,15 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 
-use rustix::process::{Pid, Signal};
+use rustix::process::Pid;
 use serde_json::Value;
 
-use crate::{mounts, needs, process, wait_until};
+use crate::{Host, needs, scratch, wait_until};
 
 /// A test's directory, with a formatted image and mount points.
 pub struct Fixture(pub PathBuf);
-
-/// A host: the process group led by `lunfs mount --foreground`.
-pub struct Host {
-    pub point: PathBuf,
-    pub leader: Child,
-}
 
 impl Fixture {
     /// Waits for a line in a host's log, which is written asynchronously.
@@ -31,11 +25,20 @@ impl Fixture {
     /// A directory with a formatted `volume.img`. Needs `fuse`.
     #[track_caller]
     pub fn new(test: &str) -> Fixture {
+        Fixture::empty(test).formatted("256M")
+    }
+
+    /// Like `new`, with 1 GiB, in a directory that all users can reach.
+    pub fn public() -> Fixture {
+        let dir = scratch::unique_path("public");
+        fs::create_dir(&dir).expect("a directory for the test");
+        Fixture(dir).formatted("1G")
+    }
+
+    fn formatted(self, size: &str) -> Fixture {
         assert_eq!(needs::unmet("fuse"), None);
-        let fixture = Fixture::empty(test);
-        let made = fixture.lunfs(&["format", "--size", "256M", "volume.img"]);
-        assert!(made.status.success(), "{}", stderr_of(&made));
-        fixture
+        run_ok(&self, &["format", "--size", size, "volume.img"]);
+        self
     }
 
     /// A directory without an image.
@@ -81,16 +84,19 @@ impl Fixture {
 
     /// Mounts with these variables in the environment.
     pub fn mount_with(&self, name: &str, variables: &[(&str, &str)]) -> Host {
-        let point = self.0.join(name);
-        fs::create_dir_all(&point).expect("a mount point");
+        let mut lunfs = self.command(&[]);
+        lunfs.envs(variables.iter().copied()).stderr(Stdio::null());
         let log = self.0.join(format!("{name}.log"));
-        let mut command =
-            self.command(&["mount", "--foreground", "--host", name, "volume.img", name, "--log"]);
-        command.arg(log).envs(variables.iter().copied()).stderr(Stdio::null());
-        let mut leader = process::start_group(&mut command).expect("lunfs starts");
-        let line = process::first_line(&mut leader).expect("a line");
-        assert!(line.starts_with("mounted"), "{line}");
-        Host { point, leader }
+        let paths = [Path::new("volume.img"), Path::new(name), &log];
+        let mut host = Host::begin(lunfs, name, paths).expect("lunfs starts");
+        host.wait_for_mount().expect("the mount works");
+        host
+    }
+
+    /// Unmounts a host, which must end cleanly.
+    pub fn unmount(&self, mut host: Host) {
+        run_ok(self, &["unmount", host.point.to_str().expect("UTF-8")]);
+        assert!(host.wait_for_exit().success());
     }
 
     /// Overwrites a slot's heartbeat (docs/format.md: 8 logical blocks per slot, from block 1024).
@@ -107,32 +113,6 @@ impl Fixture {
 impl Drop for Fixture {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
-    }
-}
-
-impl Host {
-    pub fn signal(&self, signal: Signal) {
-        process::signal_group(&self.leader, signal);
-    }
-
-    pub fn kill(&mut self) {
-        process::kill_group(&mut self.leader);
-    }
-
-    pub fn is_mounted(&self) -> bool {
-        mounts::is_mounted(&self.point)
-    }
-
-    /// Waits for the parent, which also exits after its daemon was killed.
-    pub fn wait_for_exit(&mut self) {
-        wait_until("the parent exits", || self.leader.try_wait().expect("succeeds").is_some());
-    }
-}
-
-impl Drop for Host {
-    fn drop(&mut self) {
-        self.kill();
-        mounts::detach(&self.point);
     }
 }
 

@@ -6,6 +6,7 @@
 //! | `wait` | polling, and the time after which anything counts as hung |
 //! | `scratch`, `loop_device`, [`mounts`] | temporary files, devices and mounts, removed on drop |
 //! | [`process`] | starting, signalling and observing the processes of a host |
+//! | `host` | a mount with its processes |
 //! | `fixture` | a test's directory with a volume, its hosts, and the `lunfs` commands on it |
 //! | [`nbd`], [`guest`] | clients of the exports |
 //! | [`images`], [`python`], [`web`] | images to import, scripts, and a web server |
@@ -17,6 +18,7 @@
 
 mod fixture;
 pub mod guest;
+mod host;
 pub mod images;
 mod loop_device;
 pub mod mounts;
@@ -29,9 +31,10 @@ mod wait;
 pub mod web;
 
 pub use fixture::{
-    Fixture, Host, Mount, daemon_of, json, number_after, open, problems, program, run_ok, slot_of,
+    Fixture, Mount, daemon_of, json, number_after, open, problems, program, run_ok, slot_of,
     stderr_of,
 };
+pub use host::Host;
 pub use loop_device::LoopDevice;
 pub use mounts::{Mounted, is_mounted};
 pub use process::{is_blocked_in_fuse, is_blocked_on_socket, is_running, parent_of};

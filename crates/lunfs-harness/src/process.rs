@@ -50,6 +50,14 @@ pub fn is_running(process: Pid) -> bool {
     stat(process).is_some_and(|stat| !stat.is_zombie)
 }
 
+/// Whether a signal has stopped all threads of the process.
+pub fn is_stopped(process: Pid) -> bool {
+    let mut threads = fs::read_dir(format!("/proc/{process}/task")).expect("it runs").flatten();
+    threads.all(|thread| {
+        fs::read_to_string(thread.path().join("stat")).is_ok_and(|stat| stat.contains(") T "))
+    })
+}
+
 /// Whether the process is blocked in a FUSE request.
 pub fn is_blocked_in_fuse(process: &Child) -> bool {
     let function = wait_channel(process);
@@ -75,9 +83,8 @@ fn stat(pid: impl std::fmt::Display) -> Option<Stat> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
     let is_zombie = fields.next()? == "Z";
-    Some(Stat {
-        is_zombie,
-        parent: fields.next()?.parse().ok()?,
-        group: fields.next()?.parse().ok()?,
-    })
+    let (parent, group) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+    // The state is that of the first thread. Another may still keep the files open.
+    let is_last_thread = fields.nth(14)?.parse::<u32>().ok()? <= 1;
+    Some(Stat { is_zombie: is_zombie && is_last_thread, parent, group })
 }

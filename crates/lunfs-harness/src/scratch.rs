@@ -43,7 +43,7 @@ impl Drop for Scratch {
 }
 
 /// Includes the time, because a killed test leaves its files and its PID is reused.
-fn unique_path(name: &str) -> PathBuf {
+pub(crate) fn unique_path(name: &str) -> PathBuf {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let dir = std::env::var_os("LUNFS_TEST_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
     let (pid, count) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));

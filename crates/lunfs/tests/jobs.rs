@@ -128,7 +128,6 @@ fn a_job_outlives_its_command_and_a_cancellation_frees_its_space() {
         let id = id_of(&job);
         assert_eq!(names(&fixture), ["d.partial"]);
         assert!(fixture.refused(&words(ENDLESS)).contains("d.partial exists"));
-        assert!(fixture.refused(&words("disk delete a/d.partial")).contains("uses the disk"));
         assert_eq!(fixture.lunfs(&["job", "wait", id, "--timeout", "0"]).status.code(), Some(2));
         let waiter = spawn(&fixture, &format!("job wait {id}"));
         assert_eq!(json(&fixture, &format!("job cancel {id}"))["state"], "cancelled");
@@ -198,6 +197,18 @@ fn a_partial_disk_keeps_its_name_and_cannot_be_used() {
     }
     run_ok(&fixture, &format!("job cancel {id}"));
     assert_eq!(names(&fixture), ["other"]);
+}
+
+#[test_needs(fuse)]
+fn a_cancelled_creation_spares_a_disk_that_another_host_has_snapshotted() {
+    let fixture = large("spared");
+    let (a, _b) = (fixture.mount("a"), fixture.mount("b"));
+    let id = start_endless(&fixture);
+    running_beyond(&fixture, 0);
+    run_ok(&fixture, "snapshot create b/d.partial@s");
+    fixture.lunfs(&["job", "cancel", &id]);
+    let message = fixture.refused(&["job", "wait", &id]);
+    assert!(message.contains("d.partial is left") && a.path("d.partial").exists(), "{message}");
 }
 
 #[test_needs(fuse)]

@@ -206,7 +206,7 @@ fn a_mount_ends_when_its_terminal_closes_and_not_when_logs_are_rotated() {
         script.args(["--quiet", "--command", &mount, "/dev/null"]);
         script.current_dir(&fixture.0).process_group(0);
         script.stdin(Stdio::null()).stdout(Stdio::null());
-        let mut a = Host { point: point.clone(), leader: script.spawn().expect("script starts") };
+        let mut a = Host::of(point.clone(), script.spawn().expect("script starts"));
         wait_until("the mount", || a.is_mounted());
         let daemon = daemon_of(&fixture, &a);
         let parent = parent_of(daemon);
@@ -239,7 +239,7 @@ fn stalled_terminal_does_not_block_the_host() {
     let mount = ["mount", "--foreground", "--host", "a", "--log", "a.log", "volume.img", "a"];
     let mut command = fixture.command(&mount);
     command.process_group(0).stdout(Stdio::null()).stderr(terminal);
-    let mut a = Host { point, leader: command.spawn().expect("lunfs starts") };
+    let mut a = Host::of(point, command.spawn().expect("lunfs starts"));
     wait_until("the mount", || a.is_mounted());
     fs::write(a.point.join("alive"), "yes").expect("it serves");
     assert!(fixture.lunfs(&["unmount", "a"]).status.success());

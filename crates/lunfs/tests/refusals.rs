@@ -69,7 +69,7 @@ fn full_storage_is_reported_and_loses_nothing() {
     let mount = ["mount", "--host", "a", "--log", log, "low/v.img", "a"];
     let message = fixture.refused(&mount);
     assert!(message.contains("the storage below the volume is full"), "{message}");
-    assert!(message.contains("mount again"), "{message}");
+    assert!(message.contains("try again"), "{message}");
 
     drop(fill);
     fs::remove_file(low.0.join("fill")).expect("room");

@@ -24,7 +24,7 @@ pub struct Subject<'a> {
 impl Subject<'_> {
     /// The mount point.
     pub fn dir(&self) -> PathBuf {
-        self.host.as_ref().map_or_else(|| self.world.path("bindfs"), |host| host.dir.clone())
+        self.host.as_ref().map_or_else(|| self.world.path("bindfs"), |host| host.point.clone())
     }
 
     /// Records a rate, then waits for background work, so that it does not slow the next workload.
@@ -53,7 +53,7 @@ impl Subject<'_> {
 
 /// Waits until a host stops committing, as it does while it frees deleted files.
 pub fn wait_until_idle(world: &World, host: &Host) -> Result<()> {
-    let commits = || anyhow::Ok(world.json(["info"], &host.dir)?["counters"]["commits"].take());
+    let commits = || anyhow::Ok(world.json(["info"], &host.point)?["counters"]["commits"].take());
     let is_idle = || {
         let before = commits()?;
         std::thread::sleep(IDLE);

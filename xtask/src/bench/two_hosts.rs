@@ -22,7 +22,7 @@ pub fn run(world: &World, round: u32, table: &mut Table) -> Result<()> {
     let hosts = [world.mount("a")?, world.mount("b")?];
     let settle = || hosts.iter().try_for_each(|host| wait_until_idle(world, host));
     let new_dir = |host: usize, name: &str| -> Result<[PathBuf; 2]> {
-        let paths = hosts.each_ref().map(|host| host.dir.join(format!("{name}-{round}")));
+        let paths = hosts.each_ref().map(|host| host.point.join(format!("{name}-{round}")));
         fs::create_dir(&paths[host])?;
         Ok(paths)
     };

@@ -114,10 +114,10 @@ pub fn run(params: &Params) -> Result<Measurement> {
 
 /// Creates a file and a disk with a snapshot, exports the file and returns the socket.
 fn prepare(world: &World, host: &Host) -> Result<PathBuf> {
-    fs::create_dir(host.dir.join("dir"))?;
-    let file = host.dir.join("dir/file");
+    fs::create_dir(host.point.join("dir"))?;
+    let file = host.point.join("dir/file");
     fs::File::create(&file)?.set_len(64 << 20)?;
-    let disk = host.dir.join("disk");
+    let disk = host.point.join("disk");
     shell::run(world.lunfs(["disk", "create", "--size", "16M"]).arg(&disk))?;
     shell::run(world.lunfs(["snapshot", "create"]).arg(format!("{}@s1", disk.display())))?;
     let socket = world.path("file.sock");
@@ -127,7 +127,7 @@ fn prepare(world: &World, host: &Host) -> Result<PathBuf> {
 
 fn control_socket(host: &Host) -> Result<PathBuf> {
     use std::os::unix::fs::MetadataExt as _;
-    let device = fs::metadata(&host.dir)?.dev();
+    let device = fs::metadata(&host.point)?.dev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     Ok(format!("/run/lunfs/{major}-{minor}.sock").into())
 }
@@ -147,12 +147,12 @@ fn send(socket: &Path, bytes: &[u8]) {
 /// Checks that the mount serves a valid request and a write within its memory limit.
 fn check_health(world: &World, host: &Host) -> Result<Duration> {
     let started = Instant::now();
-    let info = world.json(["info"], &host.dir)?;
+    let info = world.json(["info"], &host.point)?;
     let took = started.elapsed();
     if !info["stopped"].is_null() || took > TIMEOUT {
         bail!("info after {} ms: {info}", took.as_millis());
     }
-    fs::write(host.dir.join("alive"), b"yes")?;
+    fs::write(host.point.join("alive"), b"yes")?;
     let daemon = host.daemon().context("the daemon is gone")?.as_raw_nonzero();
     let status = fs::read_to_string(format!("/proc/{daemon}/status"))?;
     let memory = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));

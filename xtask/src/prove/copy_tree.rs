@@ -22,13 +22,13 @@ pub fn run(params: &Params) -> Result<Measurement> {
     make_source(&source, &if params.is_slice { small_trees() } else { real_trees()? })?;
     world.format_image(if params.is_slice { "2G" } else { "8G" })?;
     let a = world.mount("a")?;
-    copy(&source, &a.dir.join("from-a"))?;
+    copy(&source, &a.point.join("from-a"))?;
     // B mounts while A still caches the locks of everything it wrote.
     let b = world.mount("b")?;
     ensure_cached_locks(&world, &a)?;
-    let forth = compare_copy(&source, &b.dir.join("from-a"), "b reads what a wrote")?;
-    copy(&source, &b.dir.join("from-b"))?;
-    let back = compare_copy(&source, &a.dir.join("from-b"), "a reads what b wrote")?;
+    let forth = compare_copy(&source, &b.point.join("from-a"), "b reads what a wrote")?;
+    copy(&source, &b.point.join("from-b"))?;
+    let back = compare_copy(&source, &a.point.join("from-b"), "a reads what b wrote")?;
     world.unmount(a)?;
     world.unmount(b)?;
     world.check()?;
@@ -60,7 +60,7 @@ pub fn copy(from: &Path, to: &Path) -> Result<()> {
 }
 
 fn ensure_cached_locks(world: &World, host: &Host) -> Result<()> {
-    let locks = world.json(["locks"], &host.dir)?;
+    let locks = world.json(["locks"], &host.point)?;
     let count = locks["locks"].as_array().map_or(0, Vec::len);
     if count == 0 {
         bail!("{} holds no locks, but the scenario needs cached locks", host.name);

@@ -35,7 +35,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     // Allocate the second host's journal before measuring: it is never freed.
     let other = world.mount("b")?;
     world.unmount(other)?;
-    let base = host.dir.join("base");
+    let base = host.point.join("base");
     create(&world, &base)?;
     let empty = free(&host)?;
 
@@ -43,7 +43,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     wait_for_free("clones", &host, empty)?;
     println!("{many} clones: deleting them freed all their space");
 
-    let disk = host.dir.join("disk");
+    let disk = host.point.join("disk");
     create(&world, &disk)?;
     let mut contents = vec![vec![0; usize::try_from(SIZE)?]];
     let mut summary = Vec::new();
@@ -62,7 +62,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let mut left: Vec<u64> = (1..=many).collect();
     for deleted in 0..many / 2 {
         if [many / 6, many / 3].contains(&deleted) {
-            host.kill_group();
+            host.kill();
             world.clear_mount(&host)?;
             host = world.mount("a")?;
             println!("killed after {deleted} deletions, mounted again");
@@ -72,7 +72,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     }
     for _ in 0..20 {
         let number = left[usize::try_from(rng.below(left.len() as u64))?];
-        let clone = host.dir.join("clone");
+        let clone = host.point.join("clone");
         shell::output(world.lunfs(["clone"]).arg(at(&disk, number)).arg(&clone))?;
         if std::fs::read(&clone)? != contents[usize::try_from(number)?] {
             bail!("snapshot {number} has changed");
@@ -112,13 +112,13 @@ fn at(disk: &Path, number: u64) -> String {
 /// Creates and writes `many` clones, checks that deleting one frees its space, then deletes the
 /// rest.
 fn clones(world: &World, host: &Host, many: u64) -> Result<()> {
-    let name = |number: u64| host.dir.join(format!("clone-{number}"));
+    let name = |number: u64| host.point.join(format!("clone-{number}"));
     let mut before = 0;
     for number in 0..many {
         if number + 1 == many {
             before = stable_free(host)?;
         }
-        shell::output(world.lunfs(["clone"]).args([&host.dir.join("base"), &name(number)]))?;
+        shell::output(world.lunfs(["clone"]).args([&host.point.join("base"), &name(number)]))?;
         let clone = File::options().write(true).open(name(number))?;
         clone.write_all_at(&[9; BLOCK], number % 1000 * BLOCK as u64)?;
     }
@@ -146,7 +146,7 @@ fn write_some(disk: &Path, model: &mut [u8], rng: &mut Rng) -> Result<()> {
 fn read_latency(world: &World, disk: &Path, depth: u64, rng: &mut Rng) -> Result<String> {
     let other = world.mount("b")?;
     let started = Instant::now();
-    let file = File::open(other.dir.join(disk.file_name().context("no file name")?))?;
+    let file = File::open(other.point.join(disk.file_name().context("no file name")?))?;
     let mut block = [0; BLOCK];
     file.read_exact_at(&mut block, 0)?;
     let first = started.elapsed().as_secs_f64() * 1e3;
@@ -167,8 +167,8 @@ fn read_latency(world: &World, disk: &Path, depth: u64, rng: &mut Rng) -> Result
 
 /// Free blocks of the volume as this host sees them now.
 fn free(host: &Host) -> Result<u64> {
-    shell::run_quietly(shell::command("sync", ["--file-system"]).arg(&host.dir))?;
-    Ok(rustix::fs::statvfs(&host.dir)?.f_bfree)
+    shell::run_quietly(shell::command("sync", ["--file-system"]).arg(&host.point))?;
+    Ok(rustix::fs::statvfs(&host.point)?.f_bfree)
 }
 
 /// The free block count once it has been stable for five seconds.

@@ -31,7 +31,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let host = world.mount("a")?;
     let mut disks = Vec::new();
     for (name, size) in SIZES {
-        let path = host.dir.join(name);
+        let path = host.point.join(name);
         shell::run(world.lunfs(["disk", "create", "--size", name]).arg(&path))?;
         write_spread(&path, size, 0, WRITTEN)?;
         disks.push(Disk { path, size, snapshots: Vec::new(), clones: Vec::new() });

@@ -75,7 +75,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
 
 /// Creates a fully written disk and qcow2 image.
 fn make_bases(world: &World, host: &Host) -> Result<()> {
-    let base = host.dir.join("base");
+    let base = host.point.join("base");
     shell::run(world.lunfs(["disk", "create", "--size", SIZE]).arg(&base))?;
     let image = world.path("base.qcow2");
     create_qcow2(&image, None)?;
@@ -88,20 +88,20 @@ fn make_bases(world: &World, host: &Host) -> Result<()> {
 }
 
 fn on_lunfs(world: &World, host: &Host, initial: Initial, round: u32) -> Result<Run> {
-    let disk = host.dir.join("disk");
+    let disk = host.point.join("disk");
     match initial {
         Initial::Empty => {
             shell::output(world.lunfs(["disk", "create", "--size", SIZE]).arg(&disk))?;
         }
         Initial::AsClone => {
-            shell::output(world.lunfs(["clone"]).args([&host.dir.join("base"), &disk]))?;
+            shell::output(world.lunfs(["clone"]).args([&host.point.join("base"), &disk]))?;
         }
     }
     let export = Export::of_lunfs(world, &disk)?;
     let daemon = host.daemon().context("the host has no daemon")?;
     let run = measured(&export, daemon, round, || {
         // Include the maps and bitmaps that are not checkpointed yet.
-        shell::run_quietly(shell::command("sync", ["--file-system"]).arg(&host.dir))
+        shell::run_quietly(shell::command("sync", ["--file-system"]).arg(&host.point))
     })?;
     export.end(world)?;
     shell::output(world.lunfs(["disk", "delete"]).arg(&disk))?;

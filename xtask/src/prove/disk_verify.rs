@@ -104,7 +104,7 @@ impl Fixture {
         let boot = boot_images(&world, &["/usr/bin/fio"])?;
         world.format_image("16G")?;
         let (a, b) = (world.mount("a")?, world.mount("b")?);
-        let file = a.dir.join("disk");
+        let file = a.point.join("disk");
         shell::run(world.lunfs(["disk", "create", "--size", SIZE]).arg(&file))?;
         let mut fill = fio::verifying(1);
         fill.args(["--name=fill", "--rw=write", "--bs=1M", "--direct=1"]).args(VERIFIED_REGION);
@@ -209,7 +209,7 @@ impl Fixture {
     /// A path on a random host: snapshots can be managed from any host.
     fn on_some_host(&mut self, name: &str) -> PathBuf {
         let host = if self.rng.below(2) == 0 { &self.a } else { &self.b };
-        host.dir.join(name)
+        host.point.join(name)
     }
 
     /// Clones a snapshot and verifies the clone. The clone is then written and may outlive the
@@ -222,9 +222,9 @@ impl Fixture {
             shell::output(self.world.lunfs(["disk", "delete"]).arg(&old))?;
         }
         self.counts.clones += 1;
-        let clone = self.b.dir.join(format!("clone-{}", self.counts.clones));
+        let clone = self.b.point.join(format!("clone-{}", self.counts.clones));
         shell::output(
-            self.world.lunfs(["clone"]).args([&self.b.dir.join(&snapshot.name), &clone]),
+            self.world.lunfs(["clone"]).args([&self.b.point.join(&snapshot.name), &clone]),
         )?;
         self.verify(&clone).with_context(|| format!("a new clone of {}", snapshot.name))?;
         let actual = Content::of_file(&clone, None)?;

@@ -37,9 +37,9 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let mut a = world.mount("a")?;
     let b = world.mount("b")?;
     let create = &mut world.lunfs(["disk", "create", "--size", "64M"]);
-    shell::run(create.arg(a.dir.join("disk")))?;
+    shell::run(create.arg(a.point.join("disk")))?;
     let acknowledged = Acknowledged::default();
-    let disk = File::options().write(true).open(a.dir.join("disk"))?;
+    let disk = File::options().write(true).open(a.point.join("disk"))?;
     let last = thread::scope(|scope| {
         for (index, count) in acknowledged.counts.iter().enumerate() {
             let (disk, stop) = (&disk, &acknowledged.stop);
@@ -49,7 +49,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
             run_round(&world, (&a, &b), round, &acknowledged)
                 .with_context(|| format!("round {round}"))
         });
-        a.kill_group();
+        a.kill();
         acknowledged.stop.store(true, Ordering::Relaxed);
         last
     })?;
@@ -60,8 +60,8 @@ pub fn run(params: &Params) -> Result<Measurement> {
         bail!("a clone made after the death of the first host differs");
     }
     println!("the first host is dead: its snapshots are unchanged");
-    shell::run(world.lunfs(["snapshot", "create"]).arg(b.dir.join("disk@after")))?;
-    shell::run(world.lunfs(["disk", "delete"]).arg(b.dir.join("disk")))?;
+    shell::run(world.lunfs(["snapshot", "create"]).arg(b.point.join("disk@after")))?;
+    shell::run(world.lunfs(["disk", "delete"]).arg(b.point.join("disk")))?;
     world.unmount(b)?;
     world.check()?;
     world.done();
@@ -97,7 +97,7 @@ fn run_round(
     let now = || acknowledged.counts.each_ref().map(|count| count.load(Ordering::Acquire));
     let before = now();
     let snapshot = format!("disk@{round}");
-    shell::output(world.lunfs(["snapshot", "create"]).arg(a.dir.join(&snapshot)))?;
+    shell::output(world.lunfs(["snapshot", "create"]).arg(a.point.join(&snapshot)))?;
     let after = now();
     let bytes = clone(world, b, &snapshot)?;
     for (index, (before, after)) in before.into_iter().zip(after).enumerate() {
@@ -116,8 +116,8 @@ fn run_round(
 
 /// Reads a snapshot through a temporary clone.
 fn clone(world: &World, host: &Host, snapshot: &str) -> Result<Vec<u8>> {
-    let path = host.dir.join("clone");
-    shell::output(world.lunfs(["clone"]).args([&host.dir.join(snapshot), &path]))?;
+    let path = host.point.join("clone");
+    shell::output(world.lunfs(["clone"]).args([&host.point.join(snapshot), &path]))?;
     let bytes = read(&path)?;
     shell::output(world.lunfs(["disk", "delete"]).arg(&path))?;
     Ok(bytes)

@@ -46,24 +46,24 @@ pub fn run(params: &Params) -> Result<Measurement> {
 fn run_round(world: &World, b: &Host, round: u32, rng: &mut Rng) -> Result<Duration> {
     let a = world.mount("a")?;
     let name = format!("round{round}");
-    fs::create_dir(a.dir.join(&name))?;
+    fs::create_dir(a.point.join(&name))?;
     let log = world.path(&format!("logs/{name}.ledger"));
-    let mut writer = world.writer(&a.dir.join(&name), &log, rng.below(u64::MAX), "")?;
+    let mut writer = world.writer(&a.point.join(&name), &log, rng.below(u64::MAX), "")?;
     wait_until("the first durable files", || Ok(log.exists() && ledger::count_done(&log)? >= 5))?;
     std::thread::sleep(Duration::from_millis(rng.below(400)));
 
     let daemon = daemon_of(world, &a)?;
     let killed = Instant::now();
     rustix::process::kill_process(daemon, Signal::KILL)?;
-    let waited = touch_everywhere(&b.dir, round, killed)?.took;
+    let waited = touch_everywhere(&b.point, round, killed)?.took;
 
     let _ = writer.kill();
     writer.wait()?;
-    ledger::verify(&b.dir.join(&name), &log).context("seen by b")?;
+    ledger::verify(&b.point.join(&name), &log).context("seen by b")?;
     wait_until("the parent's exit record", || Ok(has_exit_record(&a.log_lines()?)))?;
     world.clear_mount(&a)?;
     wait_for_parent(a)?;
-    fs::remove_dir_all(b.dir.join(&name))?;
+    fs::remove_dir_all(b.point.join(&name))?;
     Ok(waited)
 }
 
@@ -80,7 +80,7 @@ pub fn kill_and_clear(world: &World, host: &mut Host) -> Result<()> {
 
 /// The process that serves a mount.
 pub fn daemon_of(world: &World, host: &Host) -> Result<Pid> {
-    let info = world.json(["info"], &host.dir)?;
+    let info = world.json(["info"], &host.point)?;
     let pid = info["pid"].as_i64().and_then(|pid| i32::try_from(pid).ok());
     pid.and_then(Pid::from_raw).context("info without pid")
 }
@@ -96,7 +96,7 @@ fn wait_for_parent(mut host: Host) -> Result<()> {
         Ok(host.running().is_empty())
     });
     if ended.is_err() {
-        host.kill_group();
+        host.kill();
         bail!("the parent did not end after its daemon was killed");
     }
     Ok(())

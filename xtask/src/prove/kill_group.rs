@@ -111,9 +111,9 @@ impl Fixture {
         self.wait_for_progress(index)?;
         let mut victim = self.workers.remove(index);
         let before = self.images_replayed()?;
-        let killed = victim.host.kill_group();
+        let killed = victim.host.kill();
         let survivor = &self.workers[index % (HOSTS - 1)].host;
-        let takeover = touch_everywhere(&survivor.dir, round, killed)?;
+        let takeover = touch_everywhere(&survivor.point, round, killed)?;
         let images = self.images_replayed()? - before;
         self.verify_and_clean_up(victim)?;
         let worker = self.worker(index)?;
@@ -172,7 +172,7 @@ impl Fixture {
     fn images_replayed(&self) -> Result<u64> {
         let mut images = 0;
         for worker in &self.workers {
-            let info = self.world.json(["info"], &worker.host.dir)?;
+            let info = self.world.json(["info"], &worker.host.point)?;
             let applied = info["counters"]["images_applied"].as_u64();
             images += applied.context("info without counters.images_applied")?;
         }

@@ -137,7 +137,7 @@ fn cross_commands(one: &Version, other: &Version) -> Result<()> {
     let output = fs::File::create(&log)?;
     let mut bash = shell::command("timeout", ["600", "bash", "-euxo", "pipefail", "-c", &script]);
     bash.arg(other.world.lunfs([]).get_program()).env("name", one.name);
-    bash.env("here", &here.dir).env("there", &there.dir).env("socket", one.world.path("sock"));
+    bash.env("here", &here.point).env("there", &there.point).env("socket", one.world.path("sock"));
     here.add_to_group(bash.stdout(output.try_clone()?).stderr(output));
     ensure!(bash.status()?.success(), "see the end of {}", log.display());
     other.world.unmount(here)?;
@@ -155,8 +155,8 @@ fn kill_and_recover(victim: &Version, survivor: &Version, number: u32, seed: u64
     let mut continuing = Workload::shared(&survivor.world, &living, 2 * number + 1, seed ^ 2)?;
     wait_for_operations(&mut cut)?;
     wait_for_operations(&mut continuing)?;
-    let killed = dying.kill_group();
-    kill_group::touch_everywhere(&living.dir.join("shared"), number, killed)?;
+    let killed = dying.kill();
+    kill_group::touch_everywhere(&living.point.join("shared"), number, killed)?;
     wait_until("the recovery", || {
         Ok(living.log_lines()?.iter().any(|line| line["fields"]["event"] == "recovered"))
     })?;
@@ -190,7 +190,7 @@ fn swap_under_guest(versions: [&Version; 2], protocol: &'static str, seed: u64) 
     let boot = vm::boot_images(&first.world, &[])?;
     let mut host = first.mount()?;
     let (attachment, log) = (Attachment::Export(protocol), first.world.path("logs/console"));
-    let mut disk = Disk { file: host.dir.join("guest"), attachment, log };
+    let mut disk = Disk { file: host.point.join("guest"), attachment, log };
     shell::output(first.world.lunfs(["disk", "create", "--size=512M"]).arg(&disk.file))?;
     disk.export(&first.world)?;
     let mut vm =
@@ -202,7 +202,7 @@ fn swap_under_guest(versions: [&Version; 2], protocol: &'static str, seed: u64) 
         for (sum, (from, to)) in replayed.iter_mut().zip([(first, second), (second, first)]) {
             kill_daemon::kill_and_clear(&from.world, &mut host)?;
             host = to.mount()?;
-            disk.file = host.dir.join("guest");
+            disk.file = host.point.join("guest");
             disk.export(&to.world)?;
             workers::wait_for_steps(&mut vm, 20).with_context(|| format!("on {}", to.name))?;
             let count = replayed_changes(&host)?;

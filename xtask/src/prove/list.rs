@@ -338,7 +338,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "simulator",
-        about: "400 seeds without a finding, each twice with the same trace",
+        about: "2,000 seeds without a finding, each twice with the same trace",
         needs: &[],
         run: simulator::run,
     },

@@ -122,7 +122,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     timed("nbdcopy in", shell::command("nbdcopy", ["--flush"]).arg(&source).arg(&disk.uri))?;
     let back = world.path("back.raw");
     timed("nbdcopy out", shell::command("nbdcopy", ["--"]).arg(&disk.uri).arg(&back))?;
-    for copy in [&back, &disk.file, &b.dir.join("nbdcopy")] {
+    for copy in [&back, &disk.file, &b.point.join("nbdcopy")] {
         ensure_equal(&source, copy)?;
         compared += 1;
         sparse &= is_sparse(&source, copy)?;
@@ -138,7 +138,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let out = ["convert", "-f", "raw", "-O", "qcow2"];
     timed("qemu-img out", shell::command("qemu-img", out).arg(&disk.uri).arg(&qcow2))?;
     shell::run(shell::command("qemu-img", ["compare"]).args([&source, &qcow2]))?;
-    ensure_equal(&source, &b.dir.join("qemu"))?;
+    ensure_equal(&source, &b.point.join("qemu"))?;
     compared += 3;
     sparse &= is_sparse(&source, &disk.file)?;
     disk.end(&world)?;
@@ -152,7 +152,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     python.env("MODEL_URI", &disk.uri).env("MODEL_OUT", &model);
     python.env("MODEL_SEED", params.seed.to_string()).env("MODEL_ROUNDS", rounds.to_string());
     timed("libnbd", &mut python)?;
-    for copy in [&disk.file, &b.dir.join("model")] {
+    for copy in [&disk.file, &b.point.join("model")] {
         ensure_equal(&model, copy)?;
         compared += 1;
     }
@@ -181,7 +181,7 @@ struct Disk {
 
 impl Disk {
     fn export(world: &World, host: &Host, name: &str, size: u64) -> Result<Disk> {
-        let file = host.dir.join(name);
+        let file = host.point.join(name);
         File::create(&file)?.set_len(size)?;
         let socket = world.path(&format!("{name}.sock"));
         let exporting = &mut world.lunfs(["export", "nbd"]);

@@ -81,7 +81,7 @@ impl Fixture<'_> {
 
     /// Imports an image and returns the disk's contents, or `None` if it is refused.
     fn import(&self, image: &str) -> Result<Option<Vec<u8>>> {
-        let disk = self.host.dir.join("imported");
+        let disk = self.host.point.join("imported");
         let mut create = self.world.lunfs(["disk", "create", "--from"]);
         let created = create.arg(self.images.join(image)).arg(&disk).output()?;
         if !created.status.success() {
@@ -140,7 +140,7 @@ for value in range(1, 41):
 sys.exit(lost and '%d of 40 writes are lost' % lost)
 ";
     let mut program = shell::command("python3", ["-c", PROGRAM]);
-    shell::output(program.arg(fixture.host.dir.join("shared"))).map(drop)
+    shell::output(program.arg(fixture.host.point.join("shared"))).map(drop)
 }
 
 /// Appliances ship compressed disks inside archives, with unreliable file names.
@@ -196,7 +196,7 @@ fn import_text(fixture: &Fixture<'_>) -> Result<()> {
 
 /// Restores a deleted file from a storage snapshot of the mounted volume.
 fn mount_copy(fixture: &Fixture<'_>) -> Result<()> {
-    let letter = fixture.host.dir.join("letter");
+    let letter = fixture.host.point.join("letter");
     fs::write(&letter, "precious")?;
     File::open(&letter)?.sync_all()?;
     let copy = fixture.world.path("copy.img");

@@ -29,32 +29,32 @@ pub fn run(params: &Params) -> Result<Measurement> {
     world.format_image("1G")?;
     let mut a = world.mount("a")?;
     let b = world.mount("b")?;
-    fs::create_dir(a.dir.join("writing"))?;
+    fs::create_dir(a.point.join("writing"))?;
     let log = world.path("logs/writing.ledger");
-    let mut writer = world.writer(&a.dir.join("writing"), &log, params.seed, "")?;
+    let mut writer = world.writer(&a.point.join("writing"), &log, params.seed, "")?;
     wait_until("the first durable files", || Ok(log.exists() && ledger::count_done(&log)? >= 20))?;
 
     println!("stopping a in the middle of writing");
     let stopped = Instant::now();
-    a.signal_group(Signal::STOP);
-    let takeover = touch_everywhere(&b.dir, 1, stopped)?.took;
+    a.signal(Signal::STOP);
+    let takeover = touch_everywhere(&b.point, 1, stopped)?.took;
     println!("b wrote everywhere after {:.2} s", takeover.as_secs_f64());
-    let then = contents(&b.dir.join("writing"))?;
+    let then = contents(&b.point.join("writing"))?;
 
     std::thread::sleep(STOPPED_FOR.saturating_sub(stopped.elapsed()));
-    a.signal_group(Signal::CONT);
+    a.signal(Signal::CONT);
     println!("a may run again");
     wait_for_exit(&mut a)?;
-    ensure_disconnected(&a.dir)?;
+    ensure_disconnected(&a.point)?;
     std::thread::sleep(WATCHED_FOR);
     let _ = writer.kill();
     writer.wait()?;
 
-    let differences = differences(&then, &contents(&b.dir.join("writing"))?);
-    ledger::verify(&b.dir.join("writing"), &log).context("seen by b")?;
+    let differences = differences(&then, &contents(&b.point.join("writing"))?);
+    ledger::verify(&b.point.join("writing"), &log).context("seen by b")?;
     world.clear_mount(&a)?;
     let fresh = world.mount("c")?;
-    let seen_fresh = contents(&fresh.dir.join("writing"))?;
+    let seen_fresh = contents(&fresh.point.join("writing"))?;
     let differences = differences + self::differences(&then, &seen_fresh);
     world.unmount(fresh)?;
     world.unmount(b)?;

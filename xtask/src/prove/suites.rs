@@ -44,7 +44,7 @@ pub fn posix(params: &Params) -> Result<Measurement> {
     let settings = world.path("settings.toml");
     fs::write(&settings, POSIX)?;
     let mut suite = shell::command(program, ["--configuration-file"]);
-    suite.arg(&settings).arg("--path").arg(&host.dir).env("NO_COLOR", "1");
+    suite.arg(&settings).arg("--path").arg(&host.point).env("NO_COLOR", "1");
     println!("$ {}", shell::line(&suite));
     let output = suite.output().context("cannot start pjdfstest")?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -79,9 +79,9 @@ pub fn fsx(params: &Params) -> Result<Measurement> {
         let seed = params.seed.wrapping_add(round.into()) & u64::from(u32::MAX);
         for (what, weights) in FSX {
             let settings = format!("flen = 1048576\n[weights]\n{weights}\n{FSX_ALSO}");
-            run(what, &settings, &host.dir.join(what.replace(' ', "-")), seed)?;
+            run(what, &settings, &host.point.join(what.replace(' ', "-")), seed)?;
         }
-        let backing = host.dir.join("direct");
+        let backing = host.point.join("direct");
         File::create(&backing)?.set_len(1 << 20)?;
         let device = LoopDevice::over(&backing)?;
         let settings = "blockmode = true\n[opsize]\nalign = 4096\n[weights]\ntruncate = 0.0\n";
@@ -159,7 +159,7 @@ pub fn holetest(params: &Params) -> Result<Measurement> {
     let mut bad_pages = 0;
     for round in 0..rounds {
         let mut test = shell::command("python3", ["-c", HOLETEST]);
-        let text = shell::output(test.arg(host.dir.join(format!("sparse-{round}"))))?;
+        let text = shell::output(test.arg(host.point.join(format!("sparse-{round}"))))?;
         bad_pages += text.trim().parse::<u64>().context("holetest printed no number")?;
     }
     world.unmount(host)?;

@@ -23,21 +23,21 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let with_slash = format!("{}/", source.display());
     // Without `--modify-window=-1`, rsync ignores sub-second differences.
     let rsync = ["-aHAX", "--sparse", "--numeric-ids", "--modify-window=-1"];
-    shell::run(shell::command("rsync", rsync).arg(&with_slash).arg(a.dir.join("rsync")))?;
-    let archive = b.dir.join("source.tar");
+    shell::run(shell::command("rsync", rsync).arg(&with_slash).arg(a.point.join("rsync")))?;
+    let archive = b.point.join("source.tar");
     let flags = ["--xattrs", "--xattrs-include=*", "--sparse", "--numeric-owner", "-C"];
     shell::run(shell::command("tar", flags).arg(&source).arg("-cf").arg(&archive).arg("."))?;
-    std::fs::create_dir(a.dir.join("tar"))?;
-    let seen = a.dir.join("source.tar");
-    shell::run(shell::command("tar", flags).arg(a.dir.join("tar")).arg("-xpf").arg(&seen))?;
+    std::fs::create_dir(a.point.join("tar"))?;
+    let seen = a.point.join("source.tar");
+    shell::run(shell::command("tar", flags).arg(a.point.join("tar")).arg("-xpf").arg(&seen))?;
     let mut differences = 0;
     for copy in ["rsync", "tar"] {
         println!("{copy}, seen by b:");
-        let comparison = compare(&source, &b.dir.join(copy))?;
+        let comparison = compare(&source, &b.point.join(copy))?;
         comparison.print();
         differences += comparison.differences.len();
     }
-    git(&a.dir, &b.dir)?;
+    git(&a.point, &b.point)?;
     world.unmount(a)?;
     world.unmount(b)?;
     world.check()?;

@@ -29,14 +29,14 @@ impl Workload {
     /// Starts a writer in a directory of its own.
     pub fn private(world: &World, host: &Host, number: u32, seed: u64) -> Result<Workload> {
         let subdir = PathBuf::from(format!("writer{number}"));
-        fs::create_dir(host.dir.join(&subdir)).context("a directory for a writer")?;
+        fs::create_dir(host.point.join(&subdir)).context("a directory for a writer")?;
         Workload::start(world, host, Workload::paths(world, number, subdir, ""), seed)
     }
 
     /// Starts a writer in directories shared with writers on other hosts.
     pub fn shared(world: &World, host: &Host, number: u32, seed: u64) -> Result<Workload> {
         let subdir = PathBuf::from(SHARED);
-        fs::create_dir_all(host.dir.join(&subdir)).context("a directory for writers")?;
+        fs::create_dir_all(host.point.join(&subdir)).context("a directory for writers")?;
         let paths = Workload::paths(world, number, subdir, &format!("writer{number}-"));
         Workload::start(world, host, paths, seed)
     }
@@ -49,8 +49,8 @@ impl Workload {
     fn start(world: &World, host: &Host, paths: Paths, seed: u64) -> Result<Workload> {
         let Paths { number, subdir, prefix, ledger } = paths;
         // Otherwise a kill before the writer's first fsync would lose the directory.
-        fs::File::open(&host.dir)?.sync_all().context("fsync of a writer's directory")?;
-        let writer = world.writer(&host.dir.join(&subdir), &ledger, seed, &prefix)?;
+        fs::File::open(&host.point)?.sync_all().context("fsync of a writer's directory")?;
+        let writer = world.writer(&host.point.join(&subdir), &ledger, seed, &prefix)?;
         Ok(Workload { number, subdir, prefix, ledger, writer })
     }
 
@@ -84,13 +84,13 @@ impl Workload {
 
     /// Verifies its durable files through `host`.
     pub fn verify(&self, host: &Host) -> Result<Verified> {
-        ledger::verify(&host.dir.join(&self.subdir), &self.ledger)
+        ledger::verify(&host.point.join(&self.subdir), &self.ledger)
             .with_context(|| format!("writer{}, seen by {}", self.number, host.name))
     }
 
     /// Removes its files through `host`.
     pub fn remove(&self, host: &Host) -> Result<()> {
-        let subdir = host.dir.join(&self.subdir);
+        let subdir = host.point.join(&self.subdir);
         if self.prefix.is_empty() {
             return fs::remove_dir_all(&subdir).context(subdir.display().to_string());
         }

@@ -7,12 +7,12 @@
 use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
+pub use lunfs_harness::Host;
 use lunfs_harness::{LoopDevice, mounts, process};
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
@@ -27,17 +27,6 @@ pub struct World {
     source: PathBuf,
     loop_device: Option<LoopDevice>,
     is_done: bool,
-}
-
-/// One host: a mount whose processes form a process group.
-pub struct Host {
-    /// Its name on the volume.
-    pub name: String,
-    /// Where it is mounted.
-    pub dir: PathBuf,
-    /// Its log, one JSON object a line.
-    pub log: PathBuf,
-    leader: Child,
 }
 
 impl World {
@@ -99,36 +88,35 @@ impl World {
     pub fn mount(&self, name: &str) -> Result<Host> {
         let started = Instant::now();
         let mut host = self.begin_mount(name)?;
-        let line = process::first_line(&mut host.leader)?;
-        if !line.starts_with("mounted") || started.elapsed() > TIMEOUT {
+        let mounted = host.wait_for_mount();
+        if mounted.is_err() || started.elapsed() > TIMEOUT {
             let text = fs::read_to_string(host.log.with_extension("stderr")).unwrap_or_default();
-            host.kill_group();
-            bail!("{name} did not mount: {line} {text}");
+            host.kill();
+            bail!("{name} did not mount: {mounted:?} {text}");
         }
         Ok(host)
     }
 
     /// Starts to mount the volume as `name`, and does not wait for it.
     pub fn begin_mount(&self, name: &str) -> Result<Host> {
-        let dir = self.path(&format!("mnt-{name}"));
-        fs::create_dir_all(&dir)?;
+        let point = self.path(&format!("mnt-{name}"));
         let log = self.path(&format!("logs/{name}-{}.jsonl", unique()));
-        let text = fs::File::create(log.with_extension("stderr"))?;
-        let mut mount = self.lunfs(["mount", "--foreground", "--host", name, "--log"]);
-        mount.args([&log, &self.source, &dir]).stderr(text);
-        let leader = process::start_group(&mut mount).context("cannot start lunfs mount")?;
-        self.register_group(leader.id())?;
-        Ok(Host { name: name.into(), dir, log, leader })
+        let mut lunfs = self.lunfs([]);
+        lunfs.stderr(fs::File::create(log.with_extension("stderr"))?);
+        let host = Host::begin(lunfs, name, [&self.source, &point, &log]);
+        let host = host.context("cannot start lunfs mount")?;
+        self.register_group(host.leader.id())?;
+        Ok(host.without_clean_up())
     }
 
     /// Removes the mount point that a dead host left behind.
     pub fn clear_mount(&self, host: &Host) -> Result<()> {
-        shell::output(self.lunfs(["unmount", "--force"]).arg(&host.dir)).map(drop)
+        shell::output(self.lunfs(["unmount", "--force"]).arg(&host.point)).map(drop)
     }
 
     /// Unmounts cleanly and waits for the host's processes.
     pub fn unmount(&self, mut host: Host) -> Result<()> {
-        shell::output(self.lunfs(["unmount"]).arg(&host.dir))?;
+        shell::output(self.lunfs(["unmount"]).arg(&host.point))?;
         let status = host.leader.wait()?;
         if !status.success() {
             bail!("{}: unmounted, but its parent ended with {status}", host.name);
@@ -180,57 +168,6 @@ impl Drop for World {
         } else {
             println!("kept for inspection: {}", self.dir.display());
         }
-    }
-}
-
-impl Host {
-    /// Kills all processes of this host at once. Returns the time just before the kill.
-    pub fn kill_group(&mut self) -> Instant {
-        let at = Instant::now();
-        process::kill_group(&mut self.leader);
-        at
-    }
-
-    /// Makes `command` start in this host's process group, so that it dies with the host.
-    pub fn add_to_group(&self, command: &mut Command) {
-        command.process_group(self.parent().as_raw_nonzero().get());
-    }
-
-    /// Sends a signal to every process of this host.
-    pub fn signal_group(&self, signal: Signal) {
-        process::signal_group(&self.leader, signal);
-    }
-
-    /// The processes of this host that are still running, zombies not counted.
-    pub fn running(&self) -> Vec<u32> {
-        process::members(self.leader.id())
-    }
-
-    /// The daemon: the process of this host that is not its leader.
-    pub fn daemon(&self) -> Option<Pid> {
-        let pid = self.running().into_iter().find(|pid| *pid != self.leader.id())?;
-        Pid::from_raw(i32::try_from(pid).ok()?)
-    }
-
-    /// The daemon's parent: the `lunfs mount` process.
-    pub fn parent(&self) -> Pid {
-        Pid::from_child(&self.leader)
-    }
-
-    /// Whether its mount point has a mount, of a live host or a dead one.
-    pub fn is_mounted(&self) -> bool {
-        mounts::is_mounted(&self.dir)
-    }
-
-    /// Reaps the leader if it has ended.
-    pub fn reap(&mut self) {
-        let _ = self.leader.try_wait();
-    }
-
-    /// The parsed lines of this host's log.
-    pub fn log_lines(&self) -> Result<Vec<Value>> {
-        let text = fs::read_to_string(&self.log)?;
-        Ok(text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect())
     }
 }
 

@@ -12,7 +12,7 @@ use crate::shell;
 
 /// Started first, so that they do not end up running alone.
 const LONGEST: &[&str] =
-    &["lunfs-core all", "lunfs images", "lunfs-host all", "lunfs-core lunfs_core"];
+    &["lunfs-core all", "lunfs images", "lunfs files", "lunfs-core lunfs_core"];
 
 /// Tests counted over all programs.
 #[derive(Default)]

@@ -44,6 +44,10 @@ fn a_takeover_reaches_each_hook_despite_failures_and_a_crash_of_the_daemon() {
         assert_eq!(calls("good"), [format!("takeover recovered a b {DIR}/b")]);
         let event: Value = serde_json::from_str(&calls("stdin")[0]).unwrap();
         assert!(calls("late").iter().all(|id| event["id"] == **id), "{event}");
+        let mut fields: Vec<_> = event["fields"].as_object().unwrap().keys().cloned().collect();
+        fields.sort();
+        let released = "applied in_place incarnation last_word name records refused revoked slot";
+        assert_eq!(fields.join(" "), released);
         b.kill();
         // This waits for a runner that has outlived the daemon.
         let (code, rows) = hooks(fixture, "hooks run");

@@ -98,7 +98,7 @@ fn status_reports_a_failed_takeover_and_a_replaced_program() {
         let mut mount = Command::new(&program);
         mount.args(words("mount --foreground --host a volume.img a")).current_dir(&fixture.0);
         mount.process_group(0).stdout(Stdio::null()).stderr(Stdio::null());
-        let _a = Host { point, leader: mount.spawn().unwrap() };
+        let _a = Host::of(point, mount.spawn().unwrap());
         expect(fixture, "a", 0, &[]);
         fs::remove_file(program).unwrap();
         expect(fixture, "a", 1, &["daemon_outdated"]);

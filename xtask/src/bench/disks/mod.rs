@@ -204,7 +204,7 @@ impl Bench<'_> {
 
     fn path(&self, side: Side, name: &str) -> PathBuf {
         let name = format!("{name}-{side:?}.raw");
-        if side.is_raw_file() { self.world.path(&name) } else { self.host.dir.join(name) }
+        if side.is_raw_file() { self.world.path(&name) } else { self.host.point.join(name) }
     }
 
     /// Creates a sparse file or a thin disk.

@@ -71,7 +71,7 @@ impl Fixture {
         let name = format!("{attachment}-{}", round + 1);
         let clone_name = format!("{name}-clone");
         let disk = |host: &Host, name: &str, log: &str| Disk {
-            file: host.dir.join(name),
+            file: host.point.join(name),
             attachment,
             log: self.log(round, log),
         };
@@ -80,10 +80,10 @@ impl Fixture {
         let mut vm = self.start(&original, &a, Layout::Ext4, "make write")?;
         // Any host can take the snapshot.
         let requester = if round.is_multiple_of(2) { &a } else { &self.survivor };
-        let durable = self.take_snapshot(&requester.dir.join(&name), &mut vm)?;
+        let durable = self.take_snapshot(&requester.point.join(&name), &mut vm)?;
 
         let clone = disk(&self.survivor, &clone_name, "clone");
-        let snapshot = self.survivor.dir.join(format!("{name}@kept"));
+        let snapshot = self.survivor.point.join(format!("{name}@kept"));
         shell::output(self.world.lunfs(["clone"]).args([&snapshot, &clone.file]))?;
         let mut other = self.start(&clone, &self.survivor, Layout::Ext4, "verify clone-write")?;
         let begun = other.wait_for_number("highest", BOOT_LIMIT)?;
@@ -92,7 +92,7 @@ impl Fixture {
         wait_for(&mut vm, begun + DURABLE_MIN)?;
         wait_for(&mut other, DURABLE_MIN)?;
 
-        a.kill_group();
+        a.kill();
         let durable = vm.last_durable()?;
         let [found] =
             self.verify_in_guest(&disk(&self.survivor, &name, "b"), Layout::Ext4, ["verify"])?;
@@ -107,7 +107,7 @@ impl Fixture {
         ensure!(same == begun, "the clone had {begun} records of its disk, and now {same}");
         ensure!(own >= durable, "{durable} records were durable, the clone has {own}");
         self.verify_snapshot(round, snapshot, begun)?;
-        for disk in [&clone.file, &self.survivor.dir.join(&name)] {
+        for disk in [&clone.file, &self.survivor.point.join(&name)] {
             shell::output(self.world.lunfs(["disk", "delete"]).arg(disk))?;
         }
         Ok(Found { begun, own, disk: found })

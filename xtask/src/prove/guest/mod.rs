@@ -141,7 +141,7 @@ impl Fixture {
 
     /// Creates an empty disk on `host`, to be exported over vhost-user-blk.
     fn create_vhost_user_disk(&self, host: &Host, bytes: u64) -> Result<Disk> {
-        let file = host.dir.join("disk");
+        let file = host.point.join("disk");
         let size = format!("{}M", bytes >> 20);
         shell::output(self.world.lunfs(["disk", "create", "--size", &size]).arg(&file))?;
         let attachment = Attachment::Export("vhost-user-blk");
@@ -174,7 +174,7 @@ impl Fixture {
     fn round(&mut self, round: &Round) -> Result<Kill> {
         let mut victim = self.world.mount("a")?;
         let name = format!("{}-{:?}.raw", round.attachment, round.layout);
-        let file = victim.dir.join(&name);
+        let file = victim.point.join(&name);
         let mut actions = "write";
         if self.made.insert(name.clone()) {
             File::create(&file)?.set_len(DISK_BYTES)?;
@@ -198,9 +198,9 @@ impl Fixture {
         while vm.wait_for_number("durable", BOOT_LIMIT)? < before + DURABLE_MIN {}
         std::thread::sleep(Duration::from_millis(self.rng.below(2_000)));
         // The VM is still in the process group of the host's first mount.
-        let killed = restarted.as_mut().map(Host::kill_group);
-        let killed = killed.unwrap_or_else(Instant::now).min(victim.kill_group());
-        let file = self.survivor.dir.join(&name);
+        let killed = restarted.as_mut().map(Host::kill);
+        let killed = killed.unwrap_or_else(Instant::now).min(victim.kill());
+        let file = self.survivor.point.join(&name);
         let takeover = take_over(&file, killed).context("seen by b")?;
         let durable = vm.last_durable()?;
         let log = self.log(round.number, "b");

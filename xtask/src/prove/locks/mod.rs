@@ -62,13 +62,13 @@ pub fn run(params: &Params) -> Result<Measurement> {
 /// Sends the same requests to processes on two hosts and to local ones; counts differing results.
 fn compare(world: &World, hosts: [&Host; 2], rng: &mut Rng) -> Result<u32> {
     let (local, name) = (world.path("local"), "file");
-    for path in [&local, &hosts[0].dir.join(name)] {
+    for path in [&local, &hosts[0].point.join(name)] {
         std::fs::write(path, "")?;
     }
     let start = |on: &dyn Fn(usize) -> std::path::PathBuf| -> Result<Vec<LockProcess>> {
         (0..4).map(|number| LockProcess::start(&on(number))).collect()
     };
-    let mut on_hosts = start(&|number| hosts[number % 2].dir.join(name))?;
+    let mut on_hosts = start(&|number| hosts[number % 2].point.join(name))?;
     let mut here = start(&|_| local.clone())?;
     let mut differences = 0;
     for number in 0..REQUESTS {
@@ -110,9 +110,9 @@ fn request(rng: &mut Rng) -> String {
 fn kill_holder(world: &World, b: &Host, rng: &mut Rng) -> Result<Duration> {
     let mut a = world.mount("a")?;
     let name = "waited-for";
-    std::fs::write(a.dir.join(name), "")?;
-    let mut holder = LockProcess::start(&a.dir.join(name))?;
-    let mut waiter = LockProcess::start(&b.dir.join(name))?;
+    std::fs::write(a.point.join(name), "")?;
+    let mut holder = LockProcess::start(&a.point.join(name))?;
+    let mut waiter = LockProcess::start(&b.point.join(name))?;
     for (process, call) in [(&mut holder, "set"), (&mut waiter, "wait")] {
         ensure!(process.call("open 0")? == "ok", "cannot open the file");
         process.send(&format!("{call} 0 w 0 0"))?;
@@ -121,15 +121,15 @@ fn kill_holder(world: &World, b: &Host, rng: &mut Rng) -> Result<Duration> {
         }
     }
     std::thread::sleep(Duration::from_millis(300 + rng.below(500)));
-    ensure!(is_refused(&b.dir.join(name))?, "a conflicting lock was granted");
+    ensure!(is_refused(&b.point.join(name))?, "a conflicting lock was granted");
     let began = Instant::now();
-    a.kill_group();
+    a.kill();
     let reply = waiter.receive()?;
     let waited = began.elapsed();
     ensure!(reply == "ok", "the waiting process got {reply}");
     drop((holder, waiter));
     world.clear_mount(&a)?;
-    wait_until("release of the locks", || Ok(!is_refused(&b.dir.join(name))?))?;
+    wait_until("release of the locks", || Ok(!is_refused(&b.point.join(name))?))?;
     Ok(waited)
 }
 

@@ -33,7 +33,7 @@ pub fn check(world: &World, a: &Host, b: &Host) -> Result<Duration> {
     let mut longest = Duration::ZERO;
     for format in ["raw", "qcow2"] {
         let name = format!("locked.{format}");
-        let (image, from_b) = (a.dir.join(&name), b.dir.join(&name));
+        let (image, from_b) = (a.point.join(&name), b.point.join(&name));
         shell::output(
             shell::command("qemu-img", ["create", "-q", "-f", format]).arg(&image).arg("64M"),
         )?;
@@ -58,9 +58,9 @@ pub fn check(world: &World, a: &Host, b: &Host) -> Result<Duration> {
 fn after_a_kill(world: &World, image: &Path, format: &str) -> Result<Duration> {
     let mut c = world.mount("c")?;
     let name = image.file_name().context("an image has a name")?;
-    let mut vm = start(world, &c, &c.dir.join(name), format)?;
+    let mut vm = start(world, &c, &c.point.join(name), format)?;
     ensure_locked(image, format, "another")?;
-    let killed = c.kill_group();
+    let killed = c.kill();
     vm.wait()?;
     let free = wait_until("the image of a dead host", || Ok(run(CHANGES, image, format)?.is_ok()));
     let waited = killed.elapsed();

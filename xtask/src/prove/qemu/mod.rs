@@ -27,10 +27,10 @@ pub fn run(params: &Params) -> Result<Measurement> {
     world.format_image("8G")?;
     let a = world.mount("a")?;
     let b = world.mount("b")?;
-    let (local, on_mount) = (world.path("local"), a.dir.join("images"));
+    let (local, on_mount) = (world.path("local"), a.point.join("images"));
     fs::create_dir(&local)?;
     fs::create_dir(&on_mount).context("a directory on the mount")?;
-    let mut dir_pair = DirPair::new(local, on_mount, b.dir.join("images"));
+    let mut dir_pair = DirPair::new(local, on_mount, b.point.join("images"));
 
     images::commands(&mut dir_pair)?;
     images::preallocation(&mut dir_pair)?;

@@ -1,15 +1,15 @@
 //! Runs the rounds of a scenario, and tells a hang of LIO from one of lunfs.
 //!
-//! The hang is recognised without lunfs, by the iSCSI sessions of the machines. The bed is then
-//! replaced and the round repeated. Any other failure ends the scenario.
+//! The hang is recognised without lunfs, by the iSCSI sessions of the machines. Under
+//! compare-and-write, the bed is then replaced and the round repeated. Any other failure ends the scenario.
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-use super::Options;
 use super::cluster::Cluster;
+use super::{Locking, Options};
 use crate::root;
 use crate::san::{Bed, Layout, Machine};
 
@@ -51,6 +51,8 @@ pub fn rounds(
             let saved = root().join(format!("target/prove/{scenario}-hang-{hangs}.log"));
             std::fs::write(&saved, cluster.bed.lio_console())?;
             println!("round {number}: LIO has hung; its stacks: {}", saved.display());
+            let is_expected = options.locking == Some(Locking::CompareAndWrite);
+            ensure!(is_expected, "round {number} has hung LIO without any COMPARE AND WRITE");
             ensure!(attempts < ATTEMPTS, "round {number} has hung LIO {attempts} times");
             cluster.discard()?;
             continue;

@@ -57,8 +57,10 @@ impl Takeover {
         let late = of_victim.iter().find(|write| write.sequence > preempt);
         ensure!(late.is_none(), "the victim wrote after the preempt at {preempt}: {late:?}");
 
-        let claim = self.slot_changes(log).first().context("no claim")?.sequence;
-        ensure!(claim < preempt, "the preempt at {preempt} precedes the claim at {claim}");
+        let claim = *self.slot_changes(log).first().context("no claim")?;
+        // Under intents, a victim that stopped within a heartbeat is preempted first (R21).
+        let (claim, has_intents) = (claim.sequence, claim.operation == Operation::Write);
+        ensure!(has_intents || claim < preempt, "the preempt at {preempt} precedes the claim");
 
         let is_replay = |write: &&Record| {
             write.sequence > claim
@@ -135,11 +137,11 @@ mod tests {
 
     #[test]
     fn only_claim_then_preempt_then_replay_passes() {
-        for right in ["wcpr", "wcwprx", "wocpr", "wsCspr"] {
+        for right in ["wcpr", "wcwprx", "wocpr", "wsCspr", "wpCr"] {
             assert!(judge(right).is_ok(), "{right}");
         }
         for wrong in [
-            "wcprw", "wpcr", "wcrp", "wcopr", "wrcpr", "wcr", "wpr", "wcp", "cpr", "wpCr", "wCrp",
+            "wcprw", "wpcr", "wcrp", "wcopr", "wrcpr", "wcr", "wpr", "wcp", "cpr", "wpCrw", "wCrp",
             "wCps",
         ] {
             assert!(judge(wrong).is_err(), "{wrong}");

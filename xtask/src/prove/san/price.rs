@@ -17,6 +17,8 @@ use crate::prove::{Measurement, Params};
 use crate::san::{self, COMMAND_LIMIT, Machine};
 
 const IDLE: Duration = Duration::from_secs(10);
+/// Lock changes that opening a file may cost.
+const OPENING_MAX: u64 = 20;
 
 /// The name of a figure, and its value.
 type Row = (&'static str, f64);
@@ -87,17 +89,21 @@ impl<'a> Meter<'a> {
         let (touch, seconds) = self.workload("touch", dir)?;
         let changes = cluster::lock_changes(machine)?.0 - before;
         cluster::take_over(machine, 1, Instant::now())?;
+        let (before, _) = cluster::lock_changes(machine)?;
+        let (write, _) = self.workload("write-blocks", HELD)?;
+        let (read, _) = self.workload("read-blocks", HELD)?;
+        // The methods differ only in lock changes and heartbeats.
+        let of_io = cluster::lock_changes(machine)?.0 - before;
+        ensure!(of_io <= OPENING_MAX, "direct I/O has changed locks {of_io} times");
         Ok(vec![
             ("commands a second of an idle host", self.idle_per_second),
             ("lock changes a second, one at a time", changes as f64 / seconds),
             ("commands per create", create),
             ("commands per first open and read", open),
             ("commands per first change of a file's times", touch),
-            (
-                "commands per direct write to an allocated block",
-                self.workload("write-blocks", HELD)?.0,
-            ),
-            ("commands per direct read", self.workload("read-blocks", HELD)?.0),
+            ("commands per direct write to an allocated block", write),
+            ("commands per direct read", read),
+            ("lock changes in all of that direct I/O", of_io as f64),
         ])
     }
 

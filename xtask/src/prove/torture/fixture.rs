@@ -176,7 +176,7 @@ impl Fixture {
     /// Kills `count` hosts at once, every process of each.
     fn kill(&mut self, count: usize) -> Result<()> {
         let victims: Vec<Member> = (0..count).map(|_| self.take()).collect();
-        victims.iter().for_each(|victim| victim.host.signal_group(Signal::KILL));
+        victims.iter().for_each(|victim| victim.host.signal(Signal::KILL));
         self.stats.kills += count as u64;
         victims.into_iter().try_for_each(|victim| self.verify_and_clean_up(victim))
     }
@@ -203,7 +203,7 @@ impl Fixture {
         let victim = self.take();
         let hosts: Vec<&Host> = self.members.iter().map(|member| &member.host).collect();
         let mut watch = LogWatch::new(&hosts)?;
-        victim.host.signal_group(Signal::KILL);
+        victim.host.signal(Signal::KILL);
         self.stats.kills += 1;
         watch.request_locks(&hosts)?;
         let Some(claimer) = watch.first_claim()? else {
@@ -212,7 +212,7 @@ impl Fixture {
         };
         let claimer = self.members.remove(claimer);
         std::thread::sleep(Duration::from_micros(self.rng.below(20_000)));
-        claimer.host.signal_group(Signal::KILL);
+        claimer.host.signal(Signal::KILL);
         self.stats.kills += 1;
         if !watch.has_recovered(&claimer.host)? {
             self.stats.killed_recovering += 1;
@@ -225,8 +225,9 @@ impl Fixture {
         let name = self.free_name();
         let mut host = self.world.begin_mount(name)?;
         std::thread::sleep(Duration::from_millis(self.rng.below(250)));
-        host.kill_group();
+        host.kill();
         self.stats.kills += 1;
+        self.wait_for_exit(&mut host)?;
         self.clear(&host)
     }
 
@@ -234,9 +235,9 @@ impl Fixture {
     fn stop(&mut self, (least, most): (u64, u64)) -> Result<usize> {
         let index = index(&mut self.rng, self.members.len());
         let stopped = Duration::from_millis(least + self.rng.below(most - least));
-        self.members[index].host.signal_group(Signal::STOP);
+        self.members[index].host.signal(Signal::STOP);
         std::thread::sleep(stopped);
-        self.members[index].host.signal_group(Signal::CONT);
+        self.members[index].host.signal(Signal::CONT);
         Ok(index)
     }
 
@@ -270,7 +271,7 @@ impl Fixture {
 
     fn run_unmount(&self, host: &Host, arguments: &[&str]) -> Result<()> {
         let mut unmount = self.world.lunfs([]);
-        crate::shell::output(unmount.args(arguments).arg(&host.dir)).map(drop)
+        crate::shell::output(unmount.args(arguments).arg(&host.point)).map(drop)
     }
 
     /// Waits until all processes of the host have exited.
@@ -379,6 +380,11 @@ impl Fixture {
         for workload in self.finished.drain(..too_many) {
             workload.remove(&self.members[0].host)?;
         }
+        // Nobody has needed the locks of a host that died while it joined.
+        wait_until("the takeover of all dead hosts", || {
+            let listed = self.world.json(["hosts"], &self.members[0].host.point)?;
+            Ok(listed["hosts"].as_array().context("no hosts")?.len() == self.members.len())
+        })?;
         println!("  {:4} s: all hosts unmount", self.began.elapsed().as_secs());
         for mut member in std::mem::take(&mut self.members) {
             self.run_unmount(&member.host, &["unmount"])?;

@@ -28,6 +28,8 @@ use stats::Stats;
 
 const MINUTES: u32 = 5;
 const SLICE: Duration = Duration::from_secs(60);
+/// Rounds after which a run ends although nothing was replayed.
+const ROUNDS_FOR_REPLAY: u32 = 20;
 const LOOP_BYTES: u64 = 2 << 30;
 
 /// Options of `cargo xtask torture`.
@@ -123,7 +125,9 @@ impl Plan {
         let until = Instant::now() + self.length;
         let mut round = 0;
         let mut outcome = Ok(());
-        while outcome.is_ok() && (round == 0 || Instant::now() < until) {
+        // Not every fault leaves a journal to replay.
+        let needs_more = |stats: &Stats, round| stats.images() == 0 && round < ROUNDS_FOR_REPLAY;
+        while outcome.is_ok() && (Instant::now() < until || needs_more(&fixture.stats, round)) {
             round += 1;
             let drawn = 2 + u32::try_from(rng.below(3)).unwrap_or_default();
             let hosts = self.hosts.unwrap_or(drawn);

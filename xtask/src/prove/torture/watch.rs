@@ -32,7 +32,7 @@ impl LogWatch {
         for host in hosts {
             let list = Command::new("ls")
                 .arg("-lR")
-                .arg(&host.dir)
+                .arg(&host.point)
                 .stdout(Stdio::null())
                 .stderr(Stdio::null())
                 .spawn()

@@ -34,7 +34,7 @@ impl Drop for Process {
 /// Starts `lunfs metrics` or `lunfs ui` on a free port, and returns its URL.
 fn serve(world: &World, command: &str, hosts: &[&Host]) -> Result<(Process, String)> {
     let mut command = world.lunfs([command, "--listen", "0", "--json"]);
-    command.args(hosts.iter().map(|host| &host.dir)).stdout(Stdio::piped());
+    command.args(hosts.iter().map(|host| &host.point)).stdout(Stdio::piped());
     let (mut server, mut line) = (Process(command.spawn()?), String::new());
     BufReader::new(server.0.stdout.take().context("stdout is piped")?).read_line(&mut line)?;
     let url = serde_json::from_str::<Value>(&line)?["url"].as_str().context("no URL")?.to_owned();
@@ -44,17 +44,17 @@ fn serve(world: &World, command: &str, hosts: &[&Host]) -> Result<(Process, Stri
 /// Runs a `lunfs` command in a host's mount point.
 fn lunfs_in(world: &World, host: &Host, line: &str) -> Result<()> {
     let mut command: Command = world.lunfs([]);
-    shell::output(command.args(line.split(' ')).current_dir(&host.dir)).map(drop)
+    shell::output(command.args(line.split(' ')).current_dir(&host.point)).map(drop)
 }
 
 /// Creates a template with two clones, and a disk with snapshots and a clone that `host` exports.
 fn create_disks(world: &World, host: &Host) -> Result<()> {
     let lunfs = |line: &str| lunfs_in(world, host, line);
     let fill = |name: &str, mib: u64| {
-        let disk = File::options().write(true).open(host.dir.join(name))?;
+        let disk = File::options().write(true).open(host.point.join(name))?;
         (0..mib).try_for_each(|at| disk.write_all_at(&vec![1; MIB as usize], at * MIB))
     };
-    ["templates", "vms"].iter().try_for_each(|dir| fs::create_dir(host.dir.join(dir)))?;
+    ["templates", "vms"].iter().try_for_each(|dir| fs::create_dir(host.point.join(dir)))?;
     lunfs("disk create templates/debian.raw --size 4G")?;
     fill("templates/debian.raw", 48)?;
     lunfs("snapshot create templates/debian.raw@base")?;
@@ -69,7 +69,7 @@ fn create_disks(world: &World, host: &Host) -> Result<()> {
     lunfs("disk create vms/archive.raw --size 3G --format lazy")?;
     let socket = world.path("export.sock");
     let mut export = world.lunfs(["export", "vhost-user-blk", "--socket"]);
-    shell::output(export.arg(socket).arg(host.dir.join("vms/db-test.raw"))).map(drop)
+    shell::output(export.arg(socket).arg(host.point.join("vms/db-test.raw"))).map(drop)
 }
 
 /// Light I/O on a disk, as of a virtual machine, until it is dropped or its host dies.
@@ -77,7 +77,7 @@ struct Load(Arc<AtomicBool>, Option<std::thread::JoinHandle<std::io::Result<()>>
 
 impl Load {
     fn start(host: &Host, disk: &str, seed: u64) -> Result<Load> {
-        let disk = File::options().read(true).write(true).open(host.dir.join(disk))?;
+        let disk = File::options().read(true).write(true).open(host.point.join(disk))?;
         let is_over = Arc::new(AtomicBool::new(false));
         let (shared, mut rng) = (Arc::clone(&is_over), Rng(seed | 1));
         let thread = std::thread::spawn(move || {

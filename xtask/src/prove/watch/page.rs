@@ -89,7 +89,7 @@ fn check_disks(browser: &mut Browser, own: &Host) -> Result<()> {
     browser.wait_for("#disks", "@tuesday")?;
     let tree = browser.evaluate(TREE)?;
     ensure!(tree == EXPECTED_TREE, "the tree of disks is {tree}");
-    let hostile = own.dir.join(OsStr::from_bytes(HOSTILE));
+    let hostile = own.point.join(OsStr::from_bytes(HOSTILE));
     File::create(&hostile)?.set_len(100 * MIB)?;
     browser.wait_for("#disks", HOSTILE_SHOWN)?;
     ensure!(browser.evaluate("document.images.length")? == 1, "a name has become markup");
@@ -117,7 +117,7 @@ fn kill_other_host(
         browser.wait_for("#machines", "node2")?;
     }
     std::thread::sleep(Duration::from_millis(Rng((seed << 8) + u64::from(round)).below(1000)));
-    let killed = other.kill_group();
+    let killed = other.kill();
     wait_until("the takeover", || Ok(recovered()? == round as usize))?;
     let ended = Instant::now();
     browser.wait_for("[data-host=node2]", "taken over")?;
@@ -142,9 +142,9 @@ fn take_pictures(browser: &mut Browser) -> Result<()> {
 }
 
 fn check_failures(browser: &mut Browser, own: &Host) -> Result<()> {
-    own.signal_group(Signal::STOP);
+    own.signal(Signal::STOP);
     let shown = browser.wait_for("#notices", "The daemon of this mount does not answer");
-    own.signal_group(Signal::CONT);
+    own.signal(Signal::CONT);
     shown?;
     browser.wait_for("main:not(.stale) [data-host=node1]", "live").map(drop)
 }

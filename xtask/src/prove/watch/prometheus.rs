@@ -41,7 +41,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     prometheus.wait_for("count(count_over_time(lunfs_takeovers_total[1m]) > 3) == 2")?;
     let early = prometheus.query("ALERTS")?;
     ensure!(early.is_empty(), "a healthy volume raises alerts: {early:?}");
-    b.kill_group();
+    b.kill();
     prometheus.wait_for(r#"lunfs_mount_state{state="dead"} == 1"#)?;
     prometheus.wait_for(r#"ALERTS{alertname="LunfsMountDown",alertstate="firing"}"#)?;
     let raised = prometheus.query("ALERTS")?;

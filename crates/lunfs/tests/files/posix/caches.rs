@@ -8,11 +8,11 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use lunfs_core::CACHE_TIME;
+use lunfs_harness::process::is_stopped;
+use lunfs_harness::{Fixture, wait_until};
 use lunfs_needs::test_needs;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
-
-use crate::hosts::{HostProcess, TestVolume};
+use rustix::process::{Signal, kill_process};
 
 /// The names in a directory with their sizes and modes, as `ls -l` gets them.
 fn long_listing(dir: &Path) -> Vec<(PathBuf, u64, u32)> {
@@ -55,7 +55,7 @@ fn exchange(one: &Path, other: &Path) -> std::io::Result<()> {
 
 #[test_needs(fuse)]
 fn a_change_on_one_host_is_seen_at_once_by_the_host_that_had_cached_it() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     for (index, (local, remote)) in CASES.iter().cycle().take(2 * CASES.len()).enumerate() {
         let [on_a, on_b] = [&a, &b].map(|host| host.path(&index.to_string()));
@@ -77,8 +77,8 @@ fn a_change_on_one_host_is_seen_at_once_by_the_host_that_had_cached_it() {
         assert_ne!(after, before, "case {index}");
         assert_eq!((after, long_listing(&on_a)), (sizes(&on_b), long_listing(&on_b)), "{index}");
     }
-    a.unmount();
-    b.unmount();
+    fixture.unmount(a);
+    fixture.unmount(b);
 }
 
 /// Whether the first page of the file is in memory.
@@ -96,7 +96,7 @@ fn is_cached(file: &File) -> bool {
 
 #[test_needs(fuse)]
 fn pages_outlive_a_close_only_until_the_file_may_have_changed() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     for (index, writer) in [&a, &b].into_iter().enumerate() {
         let path = a.path(&index.to_string());
@@ -115,8 +115,8 @@ fn pages_outlive_a_close_only_until_the_file_may_have_changed() {
         drop(file);
         assert_eq!(fs::read(&path).unwrap(), [2; 8192]);
     }
-    a.unmount();
-    b.unmount();
+    fixture.unmount(a);
+    fixture.unmount(b);
 }
 
 /// Runs `call` on a thread; the receiver gets a message when it has returned.
@@ -131,17 +131,14 @@ fn spawn(call: impl FnOnce() + Send + 'static) -> Receiver<()> {
 
 #[test_needs(fuse)]
 fn a_stopped_daemon_is_not_needed_for_a_cached_stat_until_the_grant_expires() {
-    const NAME: &str =
-        "posix::caches::a_stopped_daemon_is_not_needed_for_a_cached_stat_until_the_grant_expires";
-    HostProcess::run_if_child();
-    let fixture = TestVolume::new();
-    let host = HostProcess::start(&fixture, NAME, "a");
-    let (daemon, dir) = (Pid::from_child(&host.process), host.point.join("dir"));
+    let fixture = Fixture::public();
+    let host = fixture.mount("a");
+    let (daemon, dir) = (host.daemon().unwrap(), host.point.join("dir"));
     fs::create_dir(&dir).unwrap();
     ["f", "open"].into_iter().for_each(|name| fs::write(dir.join(name), "data").unwrap());
     let stop = || {
         kill_process(daemon, Signal::STOP).unwrap();
-        waitpid(Some(daemon), WaitOptions::UNTRACED).unwrap();
+        wait_until("the daemon stops", || is_stopped(daemon));
     };
     let spawn_stat = || {
         let dir = dir.clone();

@@ -4,12 +4,10 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use lunfs_harness::wait_until;
+use lunfs_harness::{Fixture, Host, wait_until};
 use lunfs_needs::test_needs;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
-
-use crate::hosts::{Host, TestVolume};
 
 fn open(host: &Host, name: &str) -> File {
     OpenOptions::new()
@@ -31,7 +29,7 @@ fn is_locked(file: &File) -> bool {
 
 #[test_needs(fuse)]
 fn flock_holds_between_hosts_until_the_last_close() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let (here, there) = (open(&a, "f"), open(&b, "f"));
     here.lock_shared().unwrap();
@@ -46,14 +44,14 @@ fn flock_holds_between_hosts_until_the_last_close() {
     drop(second);
     wait_until("the lock is free", || !is_locked(&there));
     drop(there);
-    a.unmount();
-    b.unmount();
+    fixture.unmount(a);
+    fixture.unmount(b);
 }
 
 /// `fcntl` locks belong to a process. This process is a separate lock owner on each host.
 #[test_needs(fuse)]
 fn fcntl_locks_hold_between_hosts_until_any_close() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let (here, there) = (open(&a, "f"), open(&b, "f"));
     let lock = FlockOperation::NonBlockingLockExclusive;
@@ -68,8 +66,8 @@ fn fcntl_locks_hold_between_hosts_until_any_close() {
     fcntl_lock(&there, FlockOperation::Unlock).unwrap();
     fcntl_lock(&here, lock).unwrap();
     drop((here, there));
-    a.unmount();
-    b.unmount();
+    fixture.unmount(a);
+    fixture.unmount(b);
 }
 
 /// `flock` of util-linux, which waits for the lock and then runs `sleep`.
@@ -82,7 +80,7 @@ fn spawn_waiter(host: &Host) -> Child {
 /// The kernel delivers no signal, not even SIGKILL, while it waits for our reply.
 #[test_needs(fuse)]
 fn a_process_that_waits_for_a_lock_can_be_killed() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let here = open(&a, "f");
     here.lock().unwrap();
@@ -97,6 +95,6 @@ fn a_process_that_waits_for_a_lock_can_be_killed() {
     let there = open(&b, "f");
     wait_until("the lock is free", || !is_locked(&there));
     drop((here, there));
-    a.unmount();
-    b.unmount();
+    fixture.unmount(a);
+    fixture.unmount(b);
 }

@@ -6,14 +6,13 @@ use std::net::Shutdown;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 
-use lunfs_harness::LIMIT;
-use lunfs_host::MountExit;
+use lunfs_harness::{Fixture, Host, LIMIT};
 use lunfs_host::control::Request;
 use lunfs_needs::test_needs;
 use lunfs_testkit::XorShift;
 use serde_json::Value;
 
-use crate::hosts::{Host, TestVolume, send_request};
+use crate::send_request;
 
 /// The connection limit of control/server.rs.
 const CALLERS_MAX: usize = 64;
@@ -48,7 +47,7 @@ fn assert_alive(host: &Host) {
 
 #[test_needs(fuse)]
 fn a_mount_survives_malformed_requests() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let host = fixture.mount("a");
     let deep = [b"[".repeat(50_000), b"\n".to_vec()].concat();
     let long = [b"x".repeat(3 << 20), b"\n".to_vec()].concat();
@@ -79,13 +78,13 @@ fn a_mount_survives_malformed_requests() {
         send_raw(&host, &[line, b"\n".to_vec()].concat());
     }
     assert_alive(&host);
-    assert_eq!(host.unmount(), MountExit::Unmounted);
+    fixture.unmount(host);
 }
 
 /// Each client used a descriptor and a buffer, forever if it never read its response.
 #[test_needs(fuse)]
 fn idle_clients_are_limited_and_release_their_connections() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let host = fixture.mount("a");
     let mut idle: Vec<UnixStream> = (0..CALLERS_MAX).map(|_| connect(&host)).collect();
     for stream in idle.iter_mut().take(20) {
@@ -100,5 +99,5 @@ fn idle_clients_are_limited_and_release_their_connections() {
         response = send_raw(&host, b"{\"op\":\"info\"}\n");
     }
     assert_alive(&host);
-    assert_eq!(host.unmount(), MountExit::Unmounted);
+    fixture.unmount(host);
 }

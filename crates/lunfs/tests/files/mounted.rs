@@ -6,35 +6,35 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, sy
 use std::path::Path;
 use std::time::Duration;
 
-use lunfs_core::{MountOptions, Volume};
-use lunfs_host::MountConfig;
+use lunfs_harness::{Fixture, Host};
 use lunfs_host::control::{Request, call, find_mount};
-use lunfs_host::fuse::FuseOptions;
-use lunfs_host::{MountExit, serve_mount};
 use lunfs_needs::test_needs;
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::hosts::{
-    Host, HostProcess, TestVolume, on_core_thread, open_env, pattern, send_request,
-};
+use crate::send_request;
+
+fn pattern(seed: u64, len: usize) -> Vec<u8> {
+    (0..len as u64).map(|i| (i.wrapping_mul(31) ^ (i >> 9) ^ seed) as u8).collect()
+}
 
 /// Such a request was delivered to the enclosing mount.
 #[test_needs(fuse)]
 fn a_request_for_a_mount_that_is_gone_reaches_no_other() {
-    let fixture = TestVolume::new();
-    let (outer, other) = (fixture.mount("a"), TestVolume::new());
-    fs::create_dir(outer.path("inner")).unwrap();
-    let inner = Host::start(&other.image(), "b", outer.path("inner"));
+    let fixture = Fixture::public();
+    let (outer, other) = (fixture.mount("a"), Fixture::public());
+    let paths = [Path::new("volume.img"), &outer.path("inner"), Path::new("b.log")];
+    let mut inner = Host::begin(other.command(&[]), "b", paths).unwrap();
+    inner.wait_for_mount().unwrap();
     let mount = find_mount(&inner.point).unwrap();
     assert_eq!(call(&mount, &Request::Info).unwrap()["name"], "b");
-    inner.unmount();
+    fixture.unmount(inner);
     call(&mount, &Request::Info).unwrap_err();
     assert_eq!(send_request(&outer.path("inner"), &Request::Info).unwrap()["name"], "a");
 }
 
 #[test_needs(fuse)]
 fn files_survive_an_unmount() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let host = fixture.mount("a");
     fs::create_dir(host.path("dir")).unwrap();
     let data = pattern(7, 5 << 20);
@@ -42,7 +42,7 @@ fn files_survive_an_unmount() {
     fs::write(host.path("small"), b"hello").unwrap();
     symlink("dir/big", host.path("link")).unwrap();
     fs::hard_link(host.path("small"), host.path("dir/second")).unwrap();
-    assert_eq!(host.unmount(), MountExit::Unmounted);
+    fixture.unmount(host);
 
     let host = fixture.mount("a");
     assert!(fs::read(host.path("link")).unwrap() == data);
@@ -55,12 +55,12 @@ fn files_survive_an_unmount() {
     fs::remove_file(host.path("link")).unwrap();
     fs::remove_dir_all(host.path("dir")).unwrap();
     assert!(!host.path("dir").exists());
-    assert_eq!(host.unmount(), MountExit::Unmounted);
+    fixture.unmount(host);
 }
 
 #[test_needs(fuse)]
 fn two_mounts_of_one_image_see_each_other_at_once() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     for round in 0..5_u32 {
         let (here, there) = if round % 2 == 0 { (&a, &b) } else { (&b, &a) };
@@ -82,13 +82,13 @@ fn two_mounts_of_one_image_see_each_other_at_once() {
         append(&b);
     }
     assert_eq!(fs::read(a.path("log")).unwrap().len(), 8 * 5);
-    assert_eq!(a.unmount(), MountExit::Unmounted);
-    assert_eq!(b.unmount(), MountExit::Unmounted);
+    fixture.unmount(a);
+    fixture.unmount(b);
 }
 
 #[test_needs(fuse)]
 fn an_open_append_handle_follows_remote_appends() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let open =
         |host: &Host| OpenOptions::new().append(true).create(true).open(host.path("log")).unwrap();
@@ -99,15 +99,15 @@ fn an_open_append_handle_follows_remote_appends() {
     }
     assert_eq!(fs::read_to_string(a.path("log")).unwrap(), "a0\nb0\na1\nb1\na2\nb2\n");
     drop((first, second));
-    a.unmount();
-    b.unmount();
+    fixture.unmount(a);
+    fixture.unmount(b);
 }
 
 /// A name that another host creates between the kernel's lookup and create must open normally, and
 /// O_EXCL must succeed on only one host.
 #[test_needs(fuse)]
 fn hosts_that_create_the_same_name_at_once_agree() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let race = |exclusive: bool| {
         let start = std::sync::Barrier::new(2);
@@ -134,13 +134,13 @@ fn hosts_that_create_the_same_name_at_once_agree() {
     assert!(here.iter().chain(&there).all(|made| *made), "open-or-create never fails");
     let (here, there) = race(true);
     assert!(here.iter().zip(&there).all(|(a, b)| a != b), "each name was made by exactly one");
-    a.unmount();
-    b.unmount();
+    fixture.unmount(a);
+    fixture.unmount(b);
 }
 
 #[test_needs(fuse)]
 fn basic_system_calls_follow_posix() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let host = fixture.mount("a");
     let name = host.path("file");
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(&name).unwrap();
@@ -182,12 +182,12 @@ fn basic_system_calls_follow_posix() {
     assert_eq!(fs::remove_dir(&dir).unwrap_err().raw_os_error(), Some(libc::ENOTEMPTY));
     let long = host.path(&"n".repeat(256));
     assert_eq!(fs::metadata(long).unwrap_err().kind(), std::io::ErrorKind::InvalidFilename);
-    host.unmount();
+    fixture.unmount(host);
 }
 
 #[test_needs(fuse)]
 fn copy_file_range_keeps_holes_and_sees_remote_writes() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let open = |host: &Host, name: &str| {
         let mut options = OpenOptions::new();
@@ -223,13 +223,13 @@ fn copy_file_range_keeps_holes_and_sees_remote_writes() {
     to.read_exact_at(&mut found, 2000).unwrap();
     assert_eq!(found, pattern(3, 5000));
     drop((from, to));
-    a.unmount();
-    b.unmount();
+    fixture.unmount(a);
+    fixture.unmount(b);
 }
 
 #[test_needs(fuse)]
 fn extended_attributes_keep_their_sizes() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let host = fixture.mount("a");
     let name = host.path("file");
     fs::write(&name, b"x").unwrap();
@@ -257,13 +257,13 @@ fn extended_attributes_keep_their_sizes() {
     }
     set("trusted.mine", b"1").unwrap();
     set("security.mine", b"1").unwrap();
-    host.unmount();
+    fixture.unmount(host);
 }
 
 /// As docs/guarantees.md lists it.
 #[test_needs(fuse)]
 fn unsupported_fallocate_modes_are_refused() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let host = fixture.mount("a");
     let file = File::create(host.path("file")).unwrap();
     file.write_all_at(&[1; 8192], 0).unwrap();
@@ -276,30 +276,30 @@ fn unsupported_fallocate_modes_are_refused() {
         assert_eq!(rustix::fs::fallocate(&file, flags, 0, 4096), unsupported, "{flags:?}");
     }
     drop(file);
-    host.unmount();
+    fixture.unmount(host);
 }
 
 #[test_needs(fuse)]
 fn a_writer_without_privileges_loses_set_id_bits() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let host = fixture.mount("a");
     let name = host.path("program");
     fs::write(&name, b"x").unwrap();
     fs::set_permissions(&name, fs::Permissions::from_mode(0o6777)).unwrap();
     fs::set_permissions(&host.point, fs::Permissions::from_mode(0o777)).unwrap();
-    fs::set_permissions(fixture.path(""), fs::Permissions::from_mode(0o755)).unwrap();
+    fs::set_permissions(fixture.0.join(""), fs::Permissions::from_mode(0o755)).unwrap();
     let script = format!("printf y >> {}", name.display());
     let mut command = std::process::Command::new("sh");
     std::os::unix::process::CommandExt::uid(&mut command, 65534);
     assert!(command.args(["-c", &script]).status().unwrap().success());
     assert_eq!(fs::metadata(&name).unwrap().mode() & 0o7777, 0o777);
     assert_eq!(fs::read(&name).unwrap(), b"xy");
-    host.unmount();
+    fixture.unmount(host);
 }
 
 #[test_needs(fuse, python)]
 fn shared_memory_maps_reach_the_volume() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let host = fixture.mount("a");
     fs::write(host.path("mapped"), vec![b'.'; 8192]).unwrap();
     let script = "import mmap,sys\nf=open(sys.argv[1],'r+b')\nm=mmap.mmap(f.fileno(),8192)\n\
@@ -308,12 +308,12 @@ fn shared_memory_maps_reach_the_volume() {
     let status = std::process::Command::new("python3").args(["-c", script]).arg(&path).status();
     assert!(status.unwrap().success());
     assert_eq!(&fs::read(&path).unwrap()[4096..4100], b"mmap");
-    host.unmount();
+    fixture.unmount(host);
 }
 
 #[test_needs(fuse)]
 fn a_busy_mount_names_its_user_and_can_be_forced() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let host = fixture.mount("a");
     fs::write(host.path("held"), b"x").unwrap();
     let mut user = std::process::Command::new("sleep").arg("60").current_dir(&host.point).spawn();
@@ -326,32 +326,32 @@ fn a_busy_mount_names_its_user_and_can_be_forced() {
     let mut host = host;
     let force = Request::Unmount { force: true, deadline_ms: 200 };
     send_request(&host.point, &force).unwrap();
-    assert_eq!(host.thread.take().unwrap().join().unwrap(), MountExit::Unmounted);
+    assert!(host.wait_for_exit().success());
     user.kill().unwrap();
     user.wait().unwrap();
 }
 
 #[test_needs(fuse)]
 fn umount_by_the_administrator_frees_the_slot() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let mut host = fixture.mount("a");
     fs::write(host.path("kept"), b"x").unwrap();
     let status = std::process::Command::new("umount").arg(&host.point).status().unwrap();
     assert!(status.success());
-    assert_eq!(host.thread.take().unwrap().join().unwrap(), MountExit::Unmounted);
+    assert!(host.wait_for_exit().success());
+    drop(host);
     let host = fixture.mount("a");
     assert_eq!(fs::read(host.path("kept")).unwrap(), b"x");
-    host.unmount();
+    fixture.unmount(host);
 }
 
 #[test_needs(fuse)]
 fn the_control_socket_serves_queries() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     fs::create_dir(a.path("dir")).unwrap();
     fs::write(a.path("dir/file"), b"x").unwrap();
     let info = send_request(&a.path("dir"), &Request::Info).unwrap();
-    assert_eq!(info["label"], "test");
     assert_eq!(info["name"], "a");
     assert_eq!(info["fence"], "image file");
     assert_eq!(info["stopped"], serde_json::Value::Null);
@@ -366,13 +366,13 @@ fn the_control_socket_serves_queries() {
     send_request(&b.point, &Request::Sync).unwrap();
     let elsewhere = send_request(Path::new("/proc"), &Request::Info).unwrap_err().to_string();
     assert!(elsewhere.contains("not on a mounted lunfs volume"), "{elsewhere}");
-    a.unmount();
-    b.unmount();
+    fixture.unmount(a);
+    fixture.unmount(b);
 }
 
 #[test_needs(fuse)]
 fn many_files_are_listed_once_each() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let host = fixture.mount("a");
     for index in 0..500 {
         File::create(host.path(&format!("a rather long name of a file, number {index:04}")))
@@ -384,48 +384,21 @@ fn many_files_are_listed_once_each() {
     names.sort();
     names.dedup();
     assert_eq!(names.len(), 500);
-    host.unmount();
+    fixture.unmount(host);
 }
 
 #[test_needs(fuse)]
 fn a_second_mount_on_a_mount_point_is_refused() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let host = fixture.mount("a");
-    let image = fixture.image();
-    let point = host.point.clone();
-    let refused = on_core_thread(async move {
-        let (env, identity, disk) = open_env(&image);
-        let options = MountOptions { name: "z".into(), read_only: false, identity };
-        let volume = Volume::mount(env, options).await.unwrap();
-        let fuse = FuseOptions {
-            mountpoint: point,
-            source: "z".into(),
-            flags: rustix::mount::MountFlags::empty(),
-            labels: Vec::new(),
-        };
-        let (name, source) = ("z".into(), "z".into());
-        let engine = lunfs_host::lun::IoEngine::IoUring;
-        let config = MountConfig {
-            name,
-            source,
-            lun: disk,
-            direct: None,
-            engine,
-            fence: "",
-            array: None,
-            read_only: false,
-            build: ("", ""),
-        };
-        serve_mount(volume, &fuse, config, |_| ()).await.unwrap_err().to_string()
-    });
-    assert!(refused.contains("mounted at"), "{refused}");
-    std::thread::sleep(Duration::from_millis(10));
-    host.unmount();
+    let refused = fixture.refused(&["mount", "--host", "z", "--log", "z.log", "volume.img", "a"]);
+    assert!(refused.contains("is mounted at"), "{refused}");
+    fixture.unmount(host);
 }
 
 #[test_needs(fuse)]
 fn files_support_o_direct() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let host = fixture.mount("a");
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create(true).custom_flags(0x4000);
@@ -434,16 +407,15 @@ fn files_support_o_direct() {
     file.sync_data().unwrap();
     assert!(fs::read(host.path("direct")).unwrap() == pattern(3, 1 << 20));
     drop(file);
-    host.unmount();
+    fixture.unmount(host);
 }
 
 /// After SIGKILL during writes, the other host continues and sees all durable data, and the dead
 /// mount returns ENOTCONN.
 #[test_needs(fuse)]
 fn a_killed_host_is_taken_over() {
-    HostProcess::run_if_child();
-    let fixture = TestVolume::new();
-    let mut victim = HostProcess::start(&fixture, "mounted::a_killed_host_is_taken_over", "victim");
+    let fixture = Fixture::public();
+    let mut victim = fixture.mount("victim");
     let survivor = fixture.mount("survivor");
     fs::create_dir(victim.point.join("dir")).unwrap();
     let durable = File::create(victim.point.join("dir/durable")).unwrap();
@@ -457,7 +429,7 @@ fn a_killed_host_is_taken_over() {
         }
     });
     std::thread::sleep(Duration::from_millis(200));
-    victim.process.kill().unwrap();
+    victim.kill();
     let killed = std::time::Instant::now();
     assert!(fs::read(survivor.path("dir/durable")).unwrap() == pattern(5, 1 << 20));
     fs::write(survivor.path("dir/new"), b"after").unwrap();
@@ -470,26 +442,24 @@ fn a_killed_host_is_taken_over() {
     assert!(refused.contains("lunfs unmount"), "{refused}");
     drop(durable);
     drop(victim);
-    assert_eq!(survivor.unmount(), MountExit::Unmounted);
+    fixture.unmount(survivor);
 }
 
 /// The daemon must implement O_SYNC and O_DSYNC: the kernel only passes the flags on.
 #[test_needs(fuse)]
 fn a_synchronous_write_survives_a_kill() {
-    HostProcess::run_if_child();
-    let fixture = TestVolume::new();
-    let mut victim =
-        HostProcess::start(&fixture, "mounted::a_synchronous_write_survives_a_kill", "victim");
+    let fixture = Fixture::public();
+    let mut victim = fixture.mount("victim");
     let survivor = fixture.mount("survivor");
     let mut options = OpenOptions::new();
     options.write(true).create(true).custom_flags(libc::O_DSYNC);
     let file = options.open(victim.point.join("log")).unwrap();
     file.write_all_at(&pattern(8, 20_000), 0).unwrap();
-    victim.process.kill().unwrap();
+    victim.kill();
     assert!(fs::read(survivor.path("log")).unwrap() == pattern(8, 20_000));
     drop(file);
     drop(victim);
-    assert_eq!(survivor.unmount(), MountExit::Unmounted);
+    fixture.unmount(survivor);
 }
 
 /// After a failed asynchronous extending write, the kernel truncates the file to the size it knows.
@@ -506,7 +476,7 @@ fn a_failed_write_preserves_remote_appends() {
 }
 
 fn an_asynchronous_write_that_fails(flags: i32) {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     fs::write(a.path("log"), [1; 4096]).unwrap();
     let mut options = OpenOptions::new();
@@ -520,8 +490,8 @@ fn an_asynchronous_write_that_fails(flags: i32) {
     file.set_len(100).unwrap();
     assert_eq!(fs::metadata(b.path("log")).unwrap().len(), 100, "an explicit truncate works");
     drop((file, fill));
-    assert_eq!(a.unmount(), MountExit::Unmounted);
-    assert_eq!(b.unmount(), MountExit::Unmounted);
+    fixture.unmount(a);
+    fixture.unmount(b);
 }
 
 /// Creates a file that takes all free space.
@@ -541,7 +511,7 @@ fn filled(path: &Path) -> File {
 /// was mistaken for the kernel's, and succeeded without effect.
 #[test_needs(fuse)]
 fn an_explicit_truncate_after_a_failed_write_takes_effect() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let a = fixture.mount("a");
     fs::write(a.path("log"), [1; 4096]).unwrap();
     let file = OpenOptions::new().write(true).open(a.path("log")).unwrap();
@@ -554,7 +524,7 @@ fn an_explicit_truncate_after_a_failed_write_takes_effect() {
     file.set_len(4096).unwrap();
     assert_eq!(fs::metadata(a.path("log")).unwrap().len(), 4096);
     drop((file, fill));
-    assert_eq!(a.unmount(), MountExit::Unmounted);
+    fixture.unmount(a);
 }
 
 /// Writes a block as QEMU does with `aio=io_uring`, and returns the completion result.

@@ -6,9 +6,8 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
+use lunfs_harness::{Fixture, Host};
 use lunfs_needs::test_needs;
-
-use crate::hosts::{Host, TestVolume};
 
 /// Maximum size of a file handle.
 const LEN: usize = 128;
@@ -54,7 +53,7 @@ fn contents(host: &Host, handle: Handle) -> String {
 /// An NFS client got ESTALE for files that exist, as soon as its server had forgotten them.
 #[test_needs(fuse)]
 fn a_handle_finds_its_file_after_a_remount_and_on_another_host() {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let host = fixture.mount("a");
     fs::create_dir_all(host.path("dir/below")).unwrap();
     fs::write(host.path("dir/below/file"), "contents").unwrap();
@@ -62,7 +61,7 @@ fn a_handle_finds_its_file_after_a_remount_and_on_another_host() {
     assert_eq!(contents(&host, file), "contents");
     let other = fixture.mount("b");
     assert_eq!(contents(&other, file), "contents");
-    host.unmount();
+    fixture.unmount(host);
 
     let host = fixture.mount("a");
     assert_eq!(contents(&host, file), "contents");
@@ -80,6 +79,6 @@ fn a_handle_finds_its_file_after_a_remount_and_on_another_host() {
     fs::write(other.path("dir/below/file"), "another").unwrap();
     assert_eq!(open(&host, file).unwrap_err().raw_os_error(), Some(libc::ESTALE));
     drop(below);
-    host.unmount();
-    other.unmount();
+    fixture.unmount(host);
+    fixture.unmount(other);
 }

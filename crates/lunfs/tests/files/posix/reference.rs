@@ -4,12 +4,10 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
-use lunfs_harness::Mounted;
+use lunfs_harness::{Fixture, Mounted};
 use rustix::fs::{Gid, Uid};
 use rustix::io::Errno;
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
-
-use crate::hosts::TestVolume;
 
 /// One step that is tried on both file systems, in an empty directory of its own.
 pub struct Case {
@@ -24,7 +22,7 @@ pub fn case(name: impl Into<String>, run: impl Fn(&Path) -> String + 'static) ->
 
 /// Runs all cases on both file systems, and panics with those whose outcomes differ.
 pub fn compare(cases: &[Case]) {
-    let fixture = TestVolume::new();
+    let fixture = Fixture::public();
     let ext4 = mount_ext4(&fixture);
     let host = fixture.mount("a");
     let mut different = Vec::new();
@@ -38,7 +36,7 @@ pub fn compare(cases: &[Case]) {
             different.push(format!("{}: {here}; on ext4: {there}", case.name));
         }
     }
-    host.unmount();
+    fixture.unmount(host);
     assert!(
         different.is_empty(),
         "{} of {}:\n{}",
@@ -49,8 +47,8 @@ pub fn compare(cases: &[Case]) {
 }
 
 /// A file system in an image, mounted through a loop device.
-fn mount_ext4(fixture: &TestVolume) -> Mounted {
-    let (image, point) = (fixture.path("ext4.img"), fixture.path("ext4"));
+fn mount_ext4(fixture: &Fixture) -> Mounted {
+    let (image, point) = (fixture.0.join("ext4.img"), fixture.0.join("ext4"));
     File::create(&image).unwrap().set_len(256 << 20).unwrap();
     fs::create_dir(&point).unwrap();
     let made = Command::new("mkfs.ext4").args(["-q", "-b", "4096"]).arg(&image).status();
