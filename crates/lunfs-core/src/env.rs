@@ -1,4 +1,4 @@
-//! The environment traits: LUN, reservations, fence, clock and RNG.
+//! The environment traits: LUN, reservations, fence, clock and RNG; and reports of takeovers.
 //!
 //! The core runs on one thread and has no other access to the outside, so the simulator runs
 //! exactly the code that ships. Implementations contain no policy.

@@ -64,11 +64,11 @@ fn ensure_zero_padding(file: &ImageFile, footer: &Footer) -> Result<()> {
     let end = file.len.min(footer.at + SECTOR);
     let rest = file.bytes_up_to(end, usize::try_from(PADDING_MAX)?)?;
     if rest.iter().any(|byte| *byte != 0) {
-        bail!(Reason::TrailingData.error(format!(
+        bail!(
             "{} is a VHD, and has other data after its end. If it is a raw disk that was enlarged, \
              add --from-format raw",
             file.shown
-        )));
+        );
     }
     Ok(())
 }

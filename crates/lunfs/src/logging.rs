@@ -84,6 +84,9 @@ pub fn finish() {
 }
 
 fn filter() -> Targets {
-    let chosen = std::env::var("LUNFS_LOG").ok().and_then(|text| text.parse().ok());
+    let text = std::env::var("LUNFS_LOG").unwrap_or_default();
+    // An empty part would mean `error`.
+    let parts: Vec<&str> = text.split(',').filter(|part| !part.is_empty()).collect();
+    let chosen = parts.join(",").parse().ok().filter(|_| !parts.is_empty());
     chosen.unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO))
 }

@@ -141,7 +141,7 @@ pub fn unmount(mount: &Mount, deadline: Duration) -> Result<ForcedUnmount> {
 }
 
 /// Runs an ordinary `unmount`, and after its success waits a moment for the daemon to exit. Only
-/// that frees its liveness lock, which `tune`, `format` and `check --repair` need.
+/// that frees its image, and its liveness lock for `tune`, `format` and `check --repair`.
 pub fn until_exit<T>(mount: &Mount, unmount: impl FnOnce() -> Result<T>) -> Result<T> {
     let process = ConnectedDaemon::of(mount).map(|daemon| daemon.process);
     let done = unmount()?;

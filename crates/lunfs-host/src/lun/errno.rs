@@ -59,12 +59,12 @@ pub fn translate(errno: i32, (op, what): (Op, &str), storage: Storage) -> IoErro
     }
 }
 
-/// The text of an error that ends the mount, with its cure if there is one.
+/// The text of an error of the storage, with its cure if there is one.
 pub fn explain(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::StorageFull => format!(
             "{error}: the storage below the volume is full, and synced data is safe. Free some \
-             space there, then mount again"
+             space there, then try again"
         ),
         _ => error.to_string(),
     }

@@ -235,7 +235,7 @@ fn not_zero(image: &File, start: u64, end: u64) -> io::Result<Option<String>> {
 }
 
 /// Uses direct I/O: the page cache of a shared device may be stale.
-fn data_on_device(source: &Source) -> io::Result<Option<String>> {
+pub(crate) fn data_on_device(source: &Source) -> io::Result<Option<String>> {
     let size = source.capabilities().size;
     let part = usize::try_from(size.min(END)).unwrap_or_default();
     let (head, tail) =

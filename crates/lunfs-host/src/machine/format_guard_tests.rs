@@ -192,9 +192,7 @@ fn mkfs_refuses_the_device_of_a_mounted_volume() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         let second = ExclusiveOpen::start(two);
-        if Command::new("mkfs.ext4").arg("-V").output().is_ok() {
-            assert!(!mkfs(), "it is busy");
-        }
+        assert!(!mkfs(), "it is busy");
         // The liveness lock distinguishes a host from a foreign user.
         assert!(in_use(device.path()).unwrap().unwrap().contains("something else uses"));
         assert!(ofd::try_lock(&*one, ofd::LIVENESS_BASE).unwrap());

@@ -71,6 +71,7 @@ impl Server {
             Err(e) => return End::Failed(e.into()),
         };
         self.jobs.reserve(progress, Some(partial.id));
+        self.exports.serials.assign_new(partial.id).await;
         let filled = self.fill_and_rename(&partial, order, progress).await;
         self.jobs.reserve(progress, None);
         match filled {
@@ -97,7 +98,6 @@ impl Server {
         let new = Self::new_disk(&dir, *owner);
         let created = self.volume.disks.create_disk(dir.id, &name, new, *size).await;
         let id = created.map_err(|e| self.with_context(&format!("{path}{PARTIAL_SUFFIX}"), e))?.id;
-        self.exports.serials.assign_new(id).await;
         Ok(Partial { id, dir: dir.id, name, final_name })
     }
 

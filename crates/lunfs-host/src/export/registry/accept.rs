@@ -49,6 +49,7 @@ pub(super) async fn accept(export: Rc<Export>, file: Rc<ExportedFile>) {
     }
 }
 
+/// Neither async nor generic, or the program would compile it with less optimisation.
 fn serve(export: Rc<Export>, file: Rc<ExportedFile>, mut stream: UnixStream) {
     let client = Connected::new(export, &stream);
     task::spawn_local(async move {

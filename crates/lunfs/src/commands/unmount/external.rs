@@ -1,7 +1,7 @@
 //! `umount.fuse.lunfs`, which umount(8) runs. It returns when everything is durable.
 
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
@@ -14,15 +14,12 @@ use lunfs_host::daemon::force;
 use lunfs_host::sys::text::encode;
 
 use crate::client::version;
-use crate::runtime::poll;
 use crate::systemd;
 
 /// How long `umount -f` waits for users.
 const FORCE_DEADLINE: Duration = Duration::from_secs(10);
 /// The same at shutdown. With the 20 s of a forced unmount, it is within systemd's 90 s.
 const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(60);
-/// How long the daemon may take to exit after its response.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Unmount a lunfs volume; run by umount(8)
 ///
@@ -50,8 +47,8 @@ pub struct Options {
 
 /// The relation of a mount to its daemon.
 enum Role {
-    /// The daemon with this PID has made it.
-    Original(u64),
+    /// The daemon has made it.
+    Original,
     /// A bind mount or a copy in another namespace, or its daemon is dead or out of reach.
     Other,
     /// The daemon does not respond.
@@ -71,16 +68,14 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         (Role::Unknown(error), None) => Err(error),
         // The query has used a part of the time.
         (Role::Unknown(_), Some(deadline)) => force_unmount(&mount, deadline / 2),
-        (Role::Original(pid), deadline) => {
+        (Role::Original, deadline) => {
             match deadline {
                 Some(deadline) => drop(force_unmount(&mount, deadline)?),
                 None => {
-                    control::call(&mount, request::Unmount { force: false, deadline_ms: 0 })?;
+                    let request = request::Unmount { force: false, deadline_ms: 0 };
+                    force::until_exit(&mount, || control::call(&mount, request))?;
                 }
             }
-            // The file system of an image can be unmounted only after that.
-            let program = format!("/proc/{pid}/exe");
-            poll(EXIT_TIMEOUT, || Path::new(&program).read_link().err());
             Ok(ExitCode::SUCCESS)
         }
     }
@@ -98,7 +93,7 @@ fn role_of(mount: &Mount) -> Role {
             let pid = info.mount.pid.into();
             let is_original =
                 info.mount.mountpoint == encode(&mount.point) && systemd::shares_mounts_with(pid);
-            if is_original { Role::Original(pid) } else { Role::Other }
+            if is_original { Role::Original } else { Role::Other }
         }
         Err(error) if force::has_listener(mount) => Role::Unknown(error.into()),
         Err(_) => Role::Other,
