@@ -83,6 +83,18 @@ impl<R: Record> Record for Option<R> {
     }
 }
 
+/// The key of a field: `r#type` is `type`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! key {
+    (r#type) => {
+        "type"
+    };
+    ($field:ident) => {
+        stringify!($field)
+    };
+}
+
 /// Declares structs that implement [`Record`], `Serialize` and `Deserialize`.
 #[macro_export]
 macro_rules! record {
@@ -105,19 +117,19 @@ macro_rules! record {
         impl $crate::record::Record for $name {
             fn take(object: &mut $crate::record::Object) -> $crate::record::Decoded<$name> {
                 Ok($name {
-                    $($field: $crate::record$(::$mode)?::take(object, stringify!($field))?,)*
+                    $($field: $crate::record$(::$mode)?::take(object, $crate::key!($field))?,)*
                 })
             }
 
             fn put(&self, object: &mut $crate::record::Object) {
-                $($crate::record$(::$mode)?::put(object, stringify!($field), &self.$field);)*
+                $($crate::record$(::$mode)?::put(object, $crate::key!($field), &self.$field);)*
             }
 
             fn keys() -> Vec<$crate::schema::Key> {
                 let mut keys = Vec::new();
                 $(keys.extend($crate::record$(::$mode)?::keys(
                     &$crate::schema::Notes {
-                        name: stringify!($field),
+                        name: $crate::key!($field),
                         doc: concat!($($meaning),*),
                         unit: stringify!($($unit)?),
                         each: concat!($($each)?),

@@ -31,7 +31,8 @@ impl Key {
         Key {
             path: notes.name.into(),
             kind: T::KIND,
-            unit: notes.unit,
+            // That of an array belongs to its elements.
+            unit: if T::KIND == "array" { "" } else { notes.unit },
             is_optional: false,
             is_nullable: T::IS_NULLABLE,
             meaning: phrase(notes.doc),
@@ -74,6 +75,10 @@ pub trait Shape {
 
 impl Shape for String {
     const KIND: &str = "string";
+}
+
+impl Shape for serde_json::Value {
+    const KIND: &str = "any";
 }
 
 impl Shape for bool {

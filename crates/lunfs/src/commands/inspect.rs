@@ -14,7 +14,6 @@ use lunfs_format::{
     RecordHead, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock, is_blank, kind, kind_of,
 };
 
-use crate::output::fields::{Any, Keywords};
 use crate::output::out::{self, fields, outln};
 use crate::source::reader::Reader;
 
@@ -89,7 +88,7 @@ record! {
         pub title: String,
         /// The structure, if there is one.
         #[key(flatten)]
-        pub decoded: Option<Keywords<Decoded>>,
+        pub decoded: Option<Decoded>,
         /// Why there is no structure; `type` and `fields` are then absent.
         #[key(optional)]
         pub note: Option<String>,
@@ -101,7 +100,7 @@ record! {
         pub r#type: String,
         /// Its fields, some under older names than in the text output; they follow the on-disk
         /// format. Integers have up to 64 bits.
-        pub fields: Any,
+        pub fields: serde_json::Value,
     }
 }
 
@@ -215,7 +214,7 @@ impl Dump {
             Some(all) => {
                 let debug = with_released_names(&debug);
                 let r#type = debug.split([' ', '(']).next().unwrap_or_default().into();
-                let decoded = Some(Keywords(Decoded { r#type, fields: Any(json::value(&debug)) }));
+                let decoded = Some(Decoded { r#type, fields: json::value(&debug) });
                 all.push(Row { title: title.into(), decoded, note: None });
             }
             None => format!("{title}: {}", fields(&debug)).lines().for_each(|it| outln!("{it}")),

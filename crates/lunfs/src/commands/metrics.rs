@@ -18,7 +18,6 @@ use self::text::Format;
 use crate::client::monitor;
 use crate::error::CouldNotRun;
 use crate::http::{Address, Listener, Request, Response};
-use crate::output::fields::Any;
 use crate::output::out::{self, outln};
 
 /// The least time between two queries of the daemons, however many clients ask.
@@ -60,9 +59,9 @@ record! {
         /// Name of the series, which ends in its unit.
         pub name: String,
         /// An object with the value of each label.
-        pub labels: Any,
+        pub labels: serde_json::Value,
         /// A number, which may have a fraction.
-        pub value: Any,
+        pub value: serde_json::Value,
     }
 }
 
@@ -132,8 +131,8 @@ fn collect(dirs: &[PathBuf]) -> Result<Vec<Family>> {
 fn samples(families: &[Family]) -> Vec<Row> {
     let sample = |family: &Family, sample: &series::Sample| Row {
         name: format!("{}{}", family.name, sample.suffix),
-        labels: Any(sample.labels.iter().cloned().collect()),
-        value: Any(sample.value.into()),
+        labels: sample.labels.iter().cloned().collect(),
+        value: sample.value.into(),
     };
     families.iter().flat_map(|family| family.samples.iter().map(|it| sample(family, it))).collect()
 }

@@ -18,7 +18,6 @@ use serde::Serialize;
 use crate::client::location::shown;
 use crate::client::version;
 use crate::error::CouldNotRun;
-use crate::output::fields::Any;
 use crate::output::out::{self, errln, outln};
 use crate::runtime;
 
@@ -64,7 +63,7 @@ record! {
         /// One for each subject.
         pub findings: Vec<Row>,
         /// An object with the array's raw answers, in hexadecimal.
-        pub pages: Any,
+        pub pages: serde_json::Value,
     }
 
     /// A finding in the output.
@@ -137,7 +136,7 @@ fn output(options: &Options, findings: &Findings, verdict: &Verdict) -> Output {
         in_use: findings.in_use.clone(),
         error: findings.error.clone(),
         findings: findings.list().map(row).collect(),
-        pages: Any(out::to_value(&findings.pages)),
+        pages: out::to_value(&findings.pages),
     }
 }
 

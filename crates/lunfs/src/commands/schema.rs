@@ -18,7 +18,6 @@ use crate::commands::{
     unmount,
 };
 use crate::error::CouldNotRun;
-use crate::output::fields::Keywords;
 use crate::output::out::{self, outln};
 use crate::source::sharing;
 
@@ -109,9 +108,8 @@ record! {
     pub struct KeyRow {
         /// a.b is the key b in the object a, and a[] each element of the array a.
         pub key: String,
-        /// Its type.
-        #[key(flatten)]
-        pub kind: Keywords<Kind>,
+        /// `string`, `integer`, `boolean`, `array`, `object` or `any`.
+        pub r#type: String,
         /// Of an integer: `bytes`, `blocks` (of 4096 bytes), `ms`, `percent`, `count` or `id`.
         pub unit: Option<String>,
         /// The key may be absent.
@@ -120,12 +118,6 @@ record! {
         pub nullable: bool,
         /// For people.
         pub meaning: String,
-    }
-
-    /// The type of a key.
-    pub struct Kind {
-        /// `string`, `integer`, `boolean`, `array`, `object` or `any`.
-        pub r#type: String,
     }
 
     /// An exit code in the output.
@@ -206,17 +198,14 @@ impl Section {
 }
 
 fn keys_of(record: &str) -> Vec<Key> {
-    let mut keys = RECORDS.iter().find(|(name, _)| *name == record).expect(record).1();
-    // The unit of a field that is an array belongs to its elements.
-    keys.iter_mut().filter(|key| key.kind == "array").for_each(|key| key.unit = "");
-    keys
+    RECORDS.iter().find(|(name, _)| *name == record).expect(record).1()
 }
 
 fn to_row(name: &str) -> CommandRow {
     let Section { keys, exit_codes } = Section::of(name);
     let keys = keys.into_iter().map(|key| KeyRow {
         key: key.path,
-        kind: Keywords(Kind { r#type: key.kind.into() }),
+        r#type: key.kind.into(),
         unit: (!key.unit.is_empty()).then(|| key.unit.into()),
         optional: key.is_optional,
         nullable: key.is_nullable,

@@ -1,6 +1,5 @@
 //! Text for people: printing, progress, and the forms of sizes and names.
 
-pub mod fields;
 pub mod name;
 pub mod out;
 pub mod progress;

@@ -1,6 +1,6 @@
 //! Compares `lunfs schema` with the real output of every command, in both directions.
 //!
-//! For a new key, add a field to its record or a line to `schema.txt`. If no step of
+//! For a new key, add a field to its record. If no step of
 //! `run_all_commands` makes a command print it, add one, or a reason to `NOT_SHOWN`.
 
 use std::collections::{BTreeMap, BTreeSet};
