@@ -1,7 +1,8 @@
 //! Runs the rounds of a scenario, and tells a hang of LIO from one of lunfs.
 //!
 //! The hang is recognised without lunfs, by the iSCSI sessions of the machines. Under
-//! compare-and-write, the bed is then replaced and the round repeated. Any other failure ends the scenario.
+//! compare-and-write, the bed is then replaced and the round repeated. Any other failure ends the
+//! scenario.
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};

@@ -27,7 +27,7 @@ use lunfs_image::refusal::Reason;
 use lunfs_image::unpack::{self, Exceeded, Limits, Unpack};
 use serde::de::DeserializeOwned;
 
-use super::qemu_img::{self, Info, Measure};
+use super::qemu_img::{self, Described, Measure};
 use super::source::{NbdkitMissing, Source};
 use super::target::Target;
 use crate::client::location;
@@ -233,10 +233,10 @@ fn ensure_not_remote_part(source: &Source, piece: Piece) -> Result<()> {
 }
 
 /// Runs `qemu-img info` on a remote image, falling back to nbdkit.
-fn remote_info(source: Source) -> Result<(Source, Info)> {
+fn remote_info(source: Source) -> Result<(Source, Described)> {
     let info_of = |source: &Source| {
         let format: &[&str] = if source.is_described() { &[] } else { &["-f", "raw"] };
-        query::<Info>(source, &[&["info", "--output=json"], format].concat())
+        query::<Described>(source, &[&["info", "--output=json"], format].concat())
     };
     match (info_of(&source), source.by_nbdkit()) {
         (Err(why), Some(source)) if qemu_img::has_printed(&why, NO_CURL) => {
@@ -357,7 +357,7 @@ impl Image {
         }
         let graph = Graph::of(file, format, scope, location::is_disk)?;
         let source = Source::of_graph(&shown, &graph);
-        let info: Info = query(&source.of_node(&graph.top()), &["info", "--output=json"])?;
+        let info: Described = query(&source.of_node(&graph.top()), &["info", "--output=json"])?;
         let size = info.size()?;
         graph.check()?;
         for node in &graph.counted {

@@ -26,14 +26,14 @@ const LINES_MAX: usize = 6;
 /// The output of `qemu-img info`.
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub struct Info {
+pub struct Described {
     virtual_size: Option<u64>,
     /// The driver of the top node.
     #[serde(default)]
     pub format: String,
 }
 
-impl Info {
+impl Described {
     /// Virtual size in bytes.
     pub fn size(&self) -> Result<u64> {
         self.virtual_size.context("qemu-img reports no size")
