@@ -5,11 +5,10 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::Path;
 
 use rustix::fs::{
-    CWD, FileType, Mode, OFlags, XattrFlags, getxattr, listxattr, mknodat, open, removexattr,
-    setxattr,
+    CWD, FileType, Mode, OFlags, XattrFlags, getxattr, listxattr, mknodat, removexattr, setxattr,
 };
 
-use super::reference::{Caller, Case, OTHER, OWNER, ROOT, case, outcome};
+use super::reference::{Caller, Case, OTHER, OWNER, ROOT, case, open, outcome};
 
 const ACCESS: &str = "system.posix_acl_access";
 const DEFAULT: &str = "system.posix_acl_default";

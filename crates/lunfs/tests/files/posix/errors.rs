@@ -9,11 +9,11 @@ use std::path::Path;
 
 use rustix::fs::{
     AtFlags, CWD, FallocateFlags, FileType, Mode, OFlags, RenameFlags, SeekFrom, XattrFlags,
-    copy_file_range, fallocate, ftruncate, getxattr, linkat, listxattr, mkdirat, mknodat, open,
+    copy_file_range, fallocate, ftruncate, getxattr, linkat, listxattr, mkdirat, mknodat,
     readlinkat, removexattr, renameat, renameat_with, seek, setxattr, unlinkat,
 };
 
-use super::reference::{Case, OTHER, OWNER, case, outcome};
+use super::reference::{Case, OTHER, OWNER, case, open, outcome};
 
 /// An offset beyond the maximum file size.
 const FAR: u64 = 1 << 62;

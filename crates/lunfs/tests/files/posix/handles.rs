@@ -36,7 +36,7 @@ fn open(host: &Host, mut handle: Handle) -> io::Result<File> {
     let mount = File::open(&host.point)?;
     let at = (&raw mut handle).cast::<libc::file_handle>();
     // SAFETY: the handle's buffer has at least the declared size.
-    let file = unsafe { libc::open_by_handle_at(mount.as_raw_fd(), at, libc::O_RDONLY) };
+    let file = unsafe { libc::open_by_handle_at(mount.as_raw_fd(), at, libc::O_CLOEXEC) };
     if file < 0 {
         return Err(io::Error::last_os_error());
     }

@@ -35,7 +35,7 @@ const CHANGES: &[Change] = &[
     ("store into a map", store),
     ("truncate", |path| {
         outcome(
-            rustix::fs::open(path, rustix::fs::OFlags::WRONLY, 0.into())
+            super::reference::open(path, rustix::fs::OFlags::WRONLY, 0.into())
                 .and_then(|file| rustix::fs::ftruncate(file, 5)),
         )
     }),

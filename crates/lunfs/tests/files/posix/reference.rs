@@ -1,11 +1,12 @@
 //! Runs cases on both a volume and a reference ext4 file system.
 
 use std::fs::{self, File};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::Command;
 
 use lunfs_harness::{Fixture, Mounted};
-use rustix::fs::{Gid, Uid};
+use rustix::fs::{Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
@@ -82,6 +83,11 @@ impl Caller {
         };
         std::thread::scope(|scope| scope.spawn(body).join().unwrap())
     }
+}
+
+/// open(2). The daemon of another test must not inherit the file, or this mount would stay busy.
+pub fn open(path: impl AsRef<Path>, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno> {
+    rustix::fs::open(path.as_ref(), flags | OFlags::CLOEXEC, mode)
 }
 
 /// Describes the result of a call.

@@ -5,10 +5,10 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, RenameFlags, linkat, open, renameat_with};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, RenameFlags, linkat, renameat_with};
 use rustix::io::Result;
 
-use super::reference::{Case, case, outcome};
+use super::reference::{Case, case, open, outcome};
 
 type Step = (&'static str, fn(&Path) -> String);
 
