@@ -1,11 +1,14 @@
-//! Passes the commit to the compiler as `LUNFS_COMMIT`. A build without git can set that variable.
+//! Passes the commit of a release build to the compiler as `LUNFS_COMMIT`. A debug build, or one
+//! without git, can set that variable.
 
 use std::path::Path;
 use std::process::Command;
 
 fn main() {
     println!("cargo::rerun-if-env-changed=LUNFS_COMMIT");
-    let commit = std::env::var("LUNFS_COMMIT").ok().or_else(commit);
+    // Otherwise each commit would rebuild the program and all its tests.
+    let is_release = std::env::var("PROFILE").is_ok_and(|profile| profile == "release");
+    let commit = std::env::var("LUNFS_COMMIT").ok().or_else(|| is_release.then(commit)?);
     println!("cargo::rustc-env=LUNFS_COMMIT={}", commit.as_deref().unwrap_or("unknown"));
 }
 

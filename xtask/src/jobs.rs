@@ -1,8 +1,6 @@
-//! Runs processes in parallel, isolated from each other.
+//! Runs processes in parallel.
 //!
 //! Tests mostly wait for I/O, timers and other processes, so more jobs run than there are cores.
-//! Some tests change or enumerate mounts, so each job gets a private mount namespace and
-//! `/run/lunfs`.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -19,10 +17,6 @@ use crate::root;
 
 /// A job that runs longer is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(1800);
-
-/// Mounts a private `/run/lunfs` and executes the job.
-const ISOLATE: &str = "mkdir -p /run/lunfs && mount -t tmpfs -o mode=755 tmpfs /run/lunfs && \
-                     exec \"$@\"";
 
 /// A program to run.
 pub struct Job {
@@ -86,7 +80,7 @@ impl Job {
     fn run_into(&self, log: &Path) -> Result<ExitStatus> {
         fs::create_dir_all(log.parent().context("the log path has no parent")?)?;
         let output = File::create(log)?;
-        let mut child = isolated(&self.program)
+        let mut child = Command::new(&self.program)
             .args(&self.arguments)
             .current_dir(&self.dir)
             .env("CARGO_MANIFEST_DIR", &self.dir)
@@ -107,16 +101,6 @@ impl Job {
         }
         status.context("no exit status")
     }
-}
-
-/// Isolation needs root. Without it, the tests that mount are ignored anyway.
-fn isolated(program: &Path) -> Command {
-    if !rustix::process::geteuid().is_root() {
-        return Command::new(program);
-    }
-    let mut command = Command::new("unshare");
-    command.args(["--mount", "--propagation", "private", "sh", "-c", ISOLATE, "sh"]).arg(program);
-    command
 }
 
 #[cfg(test)]

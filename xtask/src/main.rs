@@ -1,8 +1,8 @@
 //! Development and CI tasks of the workspace.
 //!
-//! `test` runs everything a change must pass, `tidy` checks project conventions, `prove` runs
-//! scenarios on real mounts, `san` controls a SAN of virtual machines, `bench` measures speed, and
-//! `fuzz` runs libFuzzer. See docs/testing.md.
+//! `test` runs everything a change must pass and `quick` its nearest part, `tidy` checks project
+//! conventions, `prove` runs scenarios on real mounts, `san` controls a SAN of virtual machines,
+//! `bench` measures speed, and `fuzz` runs libFuzzer. See docs/testing.md.
 
 mod bench;
 mod deny;
@@ -38,6 +38,8 @@ struct Arguments {
 enum Task {
     /// Run everything a change must pass, as CI does
     Test(test::Options),
+    /// Check a change before its commit: format, tidy, clippy and the nearest tests
+    Quick(test::quick::Options),
     /// Check the rules of CONTRIBUTING.md that no other tool checks
     Tidy,
     /// Build the Debian package
@@ -85,6 +87,7 @@ fn main() -> ExitCode {
     }
     let result = match Arguments::parse().task {
         Task::Test(options) => test::run(&options),
+        Task::Quick(options) => test::quick::run(&options),
         Task::Tidy => tidy::run(),
         Task::Package(options) => package::run(&options),
         Task::Fuzz(options) => fuzz::run(&options),

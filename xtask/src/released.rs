@@ -19,7 +19,7 @@ pub struct Released {
 /// The first release. It had no package.
 pub const FIRST: Released = Released { version: "0.1.0", commit: "3d66919" };
 /// The last release, whose hosts share a volume with today's.
-pub const LAST: Released = Released { version: "0.2.0", commit: "b7e6b8f" };
+pub const LAST: Released = Released { version: "0.3.0", commit: "ed7a2464" };
 
 impl Released {
     /// Its checkout, after [`Released::build`].
@@ -49,7 +49,7 @@ impl Released {
         let mut cargo = shell::cargo(["build", "-q", "--locked", "--package=lunfs", "--bin=lunfs"]);
         // These flags override the profile of every package.
         cargo.env("RUSTFLAGS", "-Copt-level=0 -Cdebuginfo=0").arg("--target-dir=target");
-        shell::run(cargo.current_dir(&source))?;
+        shell::run(cargo.env("LUNFS_COMMIT", commit).current_dir(&source))?;
         fs::rename(source.join("target/debug/lunfs"), self.program())?;
         Ok(fs::remove_dir_all(source.join("target"))?)
     }

@@ -2,7 +2,11 @@
 //!
 //! `--deep` runs short slices of the searches and scenarios that take hours in full.
 
+#[cfg(test)]
+mod features;
+mod nearest;
 mod programs;
+pub mod quick;
 
 use std::time::{Duration, Instant};
 
@@ -45,8 +49,12 @@ const PARTS: &[Part] = &[
     Part { name: "typos", planned: 10, run: typos },
     Part { name: "deny", planned: 10, run: || deny::check().map(|()| String::new()) },
     Part { name: "clippy", planned: 110, run: clippy },
-    Part { name: "build tests", planned: 450, run: || programs::build().map(|_| String::new()) },
-    Part { name: "run tests", planned: 280, run: programs::run },
+    Part {
+        name: "build tests",
+        planned: 450,
+        run: || programs::build_all().map(|_| String::new()),
+    },
+    Part { name: "run tests", planned: 280, run: programs::run_all },
 ];
 
 /// The parts that `--deep` runs before the slices.
@@ -98,10 +106,7 @@ pub fn run(options: &Options) -> Result<TaskResult> {
     let mut summary = Summary::default();
     let began = Instant::now();
     for part in parts {
-        println!("\n== {}", part.name);
-        let started = Instant::now();
-        let outcome = (part.run)().map_err(|error| format!("{error:#}"));
-        summary.add(part.name, &outcome, started.elapsed(), part.planned);
+        summary.run(part.name, part.planned, part.run);
     }
     for together in slices.chunk_by(|_, next| next.scenario != LAST_SLICE.scenario) {
         let jobs: Vec<Job> = together.iter().map(|slice| slice.job()).collect();
@@ -112,16 +117,7 @@ pub fn run(options: &Options) -> Result<TaskResult> {
             summary.add(&done.name, &outcome(done), done.took, planned);
         });
     }
-    println!("\n{:24}{:>8}{:>8}", "part", "seconds", "planned");
-    summary.rows.iter().for_each(|row| println!("{row}"));
-    let planned = if options.deep { PLANNED_DEEP } else { PLANNED };
-    println!("{:24}{:8.1}{planned:8}  for all parts", "sum", began.elapsed().as_secs_f64());
-    let (verdict, result) = match summary.failed {
-        0 => ("PASS".into(), TaskResult::Passed),
-        failed => (format!("FAIL: {failed} parts"), TaskResult::Failed),
-    };
-    println!("xtask test: {verdict}");
-    Ok(result)
+    Ok(summary.print("test", began, if options.deep { PLANNED_DEEP } else { PLANNED }))
 }
 
 /// Selects the parts to run. A filter that matches nothing is an error, not an empty pass.
@@ -181,6 +177,27 @@ fn outcome(done: &Finished) -> Result<String, String> {
 }
 
 impl Summary {
+    /// Runs a part, and returns whether it passed.
+    fn run(&mut self, name: &str, planned: u64, part: impl FnOnce() -> Result<String>) -> bool {
+        println!("\n== {name}");
+        let started = Instant::now();
+        let outcome = part().map_err(|error| format!("{error:#}"));
+        self.add(name, &outcome, started.elapsed(), planned);
+        outcome.is_ok()
+    }
+
+    fn print(&self, task: &str, began: Instant, planned: u64) -> TaskResult {
+        println!("\n{:24}{:>8}{:>8}", "part", "seconds", "planned");
+        self.rows.iter().for_each(|row| println!("{row}"));
+        println!("{:24}{:8.1}{planned:8}  for all parts", "sum", began.elapsed().as_secs_f64());
+        let (verdict, result) = match self.failed {
+            0 => ("PASS".into(), TaskResult::Passed),
+            failed => (format!("FAIL: {failed} parts"), TaskResult::Failed),
+        };
+        println!("xtask {task}: {verdict}");
+        result
+    }
+
     fn add(&mut self, name: &str, outcome: &Result<String, String>, took: Duration, planned: u64) {
         let verdict = format_verdict(outcome, took, planned);
         println!("== {name}: {verdict}");

@@ -3,6 +3,7 @@
 //! | module | owns |
 //! |---|---|
 //! | [`needs`] | probes for root, devices and programs |
+//! | [`isolation`] | a mount namespace without the lunfs mounts and state of the machine |
 //! | `wait` | polling, and the time after which anything counts as hung |
 //! | `scratch`, `loop_device`, [`mounts`] | temporary files, devices and mounts, removed on drop |
 //! | [`process`] | starting, signalling and observing the processes of a host |
@@ -20,6 +21,7 @@ mod fixture;
 pub mod guest;
 mod host;
 pub mod images;
+pub mod isolation;
 mod loop_device;
 pub mod mounts;
 pub mod nbd;

@@ -1,6 +1,8 @@
 //! The mount table, and mounts that are removed at the end of a test.
 
+use std::ffi::OsString;
 use std::fs;
+use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -38,8 +40,30 @@ pub fn detach_below(dir: &Path) {
     points().iter().filter(|point| point.starts_with(dir)).for_each(|point| detach(point));
 }
 
+/// The mount points of all lunfs mounts, alive or dead, oldest first.
+pub fn of_lunfs() -> Vec<PathBuf> {
+    points_where(|line| line.contains(" - fuse.lunfs "))
+}
+
 fn points() -> Vec<PathBuf> {
+    points_where(|_| true)
+}
+
+fn points_where(is_wanted: fn(&str) -> bool) -> Vec<PathBuf> {
     let table = fs::read("/proc/self/mountinfo").expect("the mount table");
-    let table = String::from_utf8_lossy(&table);
-    table.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from).collect()
+    let lines = table.split(|byte| *byte == b'\n');
+    let lines = lines.filter(|line| is_wanted(&String::from_utf8_lossy(line)));
+    lines.filter_map(|line| line.split(|byte| *byte == b' ').nth(4)).map(unescape).collect()
+}
+
+/// The kernel writes blanks and backslashes as a backslash and three octal digits.
+fn unescape(field: &[u8]) -> PathBuf {
+    let mut pieces = field.split(|byte| *byte == b'\\');
+    let mut path = pieces.next().unwrap_or_default().to_vec();
+    for piece in pieces {
+        let (digits, rest) = piece.split_at(3);
+        path.push(digits.iter().fold(0, |byte, digit| byte * 8 + (digit - b'0')));
+        path.extend(rest);
+    }
+    OsString::from_vec(path).into()
 }

@@ -3,6 +3,7 @@
 use std::io;
 
 use lunfs_api::{ErrorKind, Failure};
+use lunfs_local::trusted_path::PathError;
 
 /// A failed operation on the host.
 #[derive(Debug, thiserror::Error)]
@@ -16,6 +17,12 @@ pub struct HostError {
 
 /// Result of this crate.
 pub type Result<T, E = HostError> = std::result::Result<T, E>;
+
+impl From<PathError> for HostError {
+    fn from(error: PathError) -> HostError {
+        HostError { source: error.source, ..HostError::new(error.message) }
+    }
+}
 
 impl HostError {
     /// An error that no system call caused.

@@ -17,7 +17,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_host::sys::text::encode;
+use lunfs_local::text::encode;
 use serde_json::{Value, json};
 
 use crate::detect::{self, HEAD, Kind, format_name, kind};

@@ -3,8 +3,8 @@
 //! A raw disk can contain anything, so every other match must be certain. Unknown content is raw.
 
 use anyhow::{Context, Result};
-pub use lunfs_host::sys::image_format::{CompressionFormat, is_skippable};
-use lunfs_host::sys::image_format::{Content, content};
+pub use lunfs_local::image_format::{CompressionFormat, is_skippable};
+use lunfs_local::image_format::{Content, content};
 
 use crate::tables::Number;
 use crate::vmdk::TITLE;

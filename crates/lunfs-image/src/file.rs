@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_host::sys::text::encode;
-use lunfs_host::sys::trusted_path::{PinnedPath, is_trusted};
+use lunfs_local::text::encode;
+use lunfs_local::trusted_path::{PinnedPath, is_trusted};
 use rustix::fs::{
     CWD, MemfdFlags, Mode, OFlags, SeekFrom, fgetxattr, fstatfs, memfd_create, openat, seek,
 };

@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use anyhow::{Error, Result, anyhow, bail};
-use lunfs_host::sys::text::decode;
+use lunfs_local::text::decode;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 

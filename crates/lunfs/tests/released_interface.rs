@@ -1,7 +1,7 @@
 //! Commands, options, exit codes and JSON keys of released versions, which all later versions must
 //! keep. Releases add to these tables and never remove from them.
 //!
-//! `released_schema.rs` has the options and keys that 0.2.0 added.
+//! `released_schema.rs` has all options and keys of the last release.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -218,16 +218,16 @@ fn compare(fixture: &Fixture, volume: &Path) {
 
 #[test_needs(fuse, packers)]
 fn released_volumes_keep_their_contents() {
-    let fixture = Fixture::new("released");
     // A concurrent run would mount a second copy of the same volume, which is refused.
     let one_run = File::create(std::env::temp_dir().join("lunfs-released-volumes.lock"));
     let one_run = one_run.expect("a file");
     one_run.lock().expect("a lock");
     let all = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/volumes");
-    for entry in fs::read_dir(all).expect("the volumes") {
-        let volume = entry.expect("an entry").path();
-        if volume.is_dir() {
-            compare(&fixture, &volume);
+    let volumes = fs::read_dir(all).expect("the volumes").map(|it| it.expect("an entry").path());
+    // At once, since each mount waits for the silence of its dead hosts.
+    std::thread::scope(|scope| {
+        for (number, volume) in volumes.filter(|volume| volume.is_dir()).enumerate() {
+            scope.spawn(move || compare(&Fixture::new(&number.to_string()), &volume));
         }
-    }
+    });
 }

@@ -205,12 +205,14 @@ fn fill_holes(path: &Path) -> Result<()> {
 /// the release build.
 pub fn build(program: &str, is_slice: bool) -> Result<PathBuf> {
     let (profile, folder) = if is_slice { ("dev", "debug") } else { ("release", "release") };
-    // Without `--workspace`, dependency features would differ from those of the test build and
-    // cargo would recompile the core.
-    let build = ["build", "--quiet", "--workspace", "--profile", profile, "--bin", program];
-    // So it would without xtask, which shares crates with the procedural macros in that build.
-    let like_tests = is_slice.then_some(["--bin", "xtask"]).into_iter().flatten();
-    shell::run(shell::cargo(build).args(like_tests))?;
+    shell::run(&mut shell::cargo([
+        "build",
+        "--quiet",
+        "--profile",
+        profile,
+        "--package",
+        program,
+    ]))?;
     Ok(crate::target_dir().join(folder).join(program))
 }
 

@@ -7,12 +7,14 @@ use std::process::Stdio;
 use anyhow::{Result, bail, ensure};
 use serde_json::Value;
 
+use super::nearest::Plan;
 use crate::jobs::{self, Job};
 use crate::shell;
 
 /// Started first, so that they do not end up running alone.
-const LONGEST: &[&str] =
-    &["lunfs-core all", "lunfs images", "lunfs files", "lunfs-core lunfs_core"];
+const LONGEST: &[&str] = &[ON_MOUNTS, "lunfs-core all", "lunfs-core lunfs_core"];
+/// The program's tests on real mounts. They mostly wait, so more run at once than there are cores.
+const ON_MOUNTS: &str = "lunfs all";
 
 /// Tests counted over all programs.
 #[derive(Default)]
@@ -27,8 +29,13 @@ struct Count {
 }
 
 /// Builds all test programs.
-pub fn build() -> Result<Vec<Job>> {
-    let mut build = shell::cargo(["test", "--workspace", "--no-run"]);
+pub fn build_all() -> Result<Vec<Job>> {
+    build(&["--workspace".into()])
+}
+
+fn build(selection: &[String]) -> Result<Vec<Job>> {
+    let mut build = shell::cargo(["test", "--no-run"]);
+    build.args(selection);
     build.args(["--message-format", "json-render-diagnostics"]).stderr(Stdio::inherit());
     let messages = shell::output(&mut build)?;
     let mut programs: Vec<Job> = messages.lines().filter_map(program).collect();
@@ -49,13 +56,39 @@ fn program(message: &str) -> Option<Job> {
     // The core's tests are a package in its directory.
     let package = dir.iter().rfind(|name| *name != "tests")?.to_str()?;
     let name = format!("{package} {}", artifact["target"]["name"].as_str()?);
-    Some(Job { name, program, arguments: Vec::new(), dir })
+    let threads = 2 * std::thread::available_parallelism().map_or(1, usize::from);
+    let arguments =
+        Vec::from_iter((name == ON_MOUNTS).then(|| format!("--test-threads={threads}")));
+    Some(Job { name, program, arguments, dir })
 }
 
 /// Runs all tests and prints the failures.
-pub fn run() -> Result<String> {
+pub fn run_all() -> Result<String> {
+    run(&build_all()?)
+}
+
+/// Builds and runs only the tests of `plan`.
+pub fn run_nearest(plan: &Plan) -> Result<String> {
+    let mut packages = plan.packages.clone();
+    packages.extend((!plan.modules.is_empty()).then(|| "lunfs".to_owned()));
+    let mut jobs = build(&Vec::from_iter(packages.iter().map(|name| format!("--package={name}"))))?;
+    jobs.retain(|job| job.name != "lunfs lunfs" || plan.packages.contains("lunfs"));
+    if let Some(job) = jobs.iter_mut().find(|job| job.name == ON_MOUNTS) {
+        // A filter of the test runner would match anywhere in a name.
+        let listed =
+            shell::output(&mut shell::command(&job.program, ["--list", "--format=terse"]))?;
+        let tests = listed.lines().filter_map(|line| line.strip_suffix(": test"));
+        let is_near =
+            |test: &&str| plan.modules.iter().any(|it| test.starts_with(&format!("{it}::")));
+        job.arguments
+            .extend(["--exact", "none"].into_iter().chain(tests.filter(is_near)).map(Into::into));
+    }
+    run(&jobs)
+}
+
+fn run(jobs: &[Job]) -> Result<String> {
     let mut count = Count::default();
-    let done = jobs::run(&build()?, |done| {
+    let done = jobs::run(jobs, |done| {
         let before = count.passed;
         done.output.lines().for_each(|line| count.add(line));
         let seconds = done.took.as_secs_f64();

@@ -33,6 +33,7 @@ pub fn check(files: &[File]) -> Vec<Finding> {
                 open_work(line),
                 vague_name(line),
                 vague_verb(line),
+                runtime_in_core(file, line),
             ];
             let violations = violations.into_iter().flatten();
             findings.extend(violations.map(|what| file.finding(number, what)));
@@ -73,14 +74,15 @@ fn stale(exceptions: &[(&str, usize, &str)], files: &[File]) -> Vec<Finding> {
 
 /// A file without a `mod` declaration is silently left out of the build.
 fn unbuilt_file(file: &File, files: &[File], findings: &mut Vec<Finding>) {
-    let Some((package, inside)) = file.path.split_once("/src/") else { return };
+    let folder = if file.path.starts_with("crates/lunfs/tests/") { "/tests/" } else { "/src/" };
+    let Some((package, inside)) = file.path.split_once(folder) else { return };
     let stem = inside.trim_end_matches(".rs");
     let name = stem.trim_end_matches("/mod").rsplit('/').next().unwrap_or(stem);
     if stem == "main" || stem == "lib" || inside.starts_with("bin/") {
         return;
     }
     let declaration = format!("mod {name};");
-    let prefix = format!("{package}/src/");
+    let prefix = format!("{package}{folder}");
     let by_path = format!("#[path = \"{name}.rs\"]");
     let named = files
         .iter()
@@ -89,6 +91,13 @@ fn unbuilt_file(file: &File, files: &[File], findings: &mut Vec<Finding>) {
     if !named {
         findings.push(file.finding(1, format!("is not built: no `{declaration}`")));
     }
+}
+
+/// `lunfs-features` gives the core all of tokio, of which only `sync` has no clock and no threads.
+fn runtime_in_core(file: &File, line: &str) -> Option<String> {
+    let is_runtime = line.split("tokio::").skip(1).any(|path| !path.starts_with("sync"));
+    (is_runtime && file.path.starts_with("crates/lunfs-core/src/"))
+        .then(|| "the core uses only `tokio::sync`: time and tasks come from `env`".into())
 }
 
 fn wide(line: &str) -> Option<String> {

@@ -37,7 +37,8 @@ impl LogFile {
         if self.path.parent() == Some(Path::new(LOG_DIR)) {
             make_log_dir()?;
         }
-        trusted_path::append(&self.path).map_err(|e| io::Error::other(e.full_message()))
+        trusted_path::append(&self.path)
+            .map_err(|e| io::Error::other(lunfs_host::HostError::from(e).full_message()))
     }
 }
 

@@ -12,7 +12,7 @@ use lunfs_needs::test_needs;
 use lunfs_testkit::XorShift;
 use serde_json::Value;
 
-use crate::send_request;
+use super::send_request;
 
 /// The connection limit of control/server.rs.
 const CALLERS_MAX: usize = 64;

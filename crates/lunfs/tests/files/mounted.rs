@@ -11,7 +11,7 @@ use lunfs_host::control::{Request, call, find_mount};
 use lunfs_needs::test_needs;
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::send_request;
+use super::send_request;
 
 fn pattern(seed: u64, len: usize) -> Vec<u8> {
     (0..len as u64).map(|i| (i.wrapping_mul(31) ^ (i >> 9) ^ seed) as u8).collect()

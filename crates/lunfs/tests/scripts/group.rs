@@ -12,8 +12,8 @@ use lunfs_needs::test_needs;
 use rustix::fs::XattrFlags;
 use serde_json::{Value, json};
 
-use crate::namespace::{DIR, GROUP, PROGRAM, isolated};
-use crate::words;
+use super::namespace::{DIR, GROUP, PROGRAM, with_group};
+use super::words;
 
 const USER: u32 = 61_234;
 /// Another supplementary group of the member.
@@ -67,7 +67,7 @@ fn set_acl(path: &Path, user: u16, others: u16) {
 
 #[test_needs(fuse)]
 fn members_see_what_they_may_read_and_change_nothing() {
-    isolated(query_as_member);
+    with_group(query_as_member);
 }
 
 fn query_as_member(fixture: &Fixture) {

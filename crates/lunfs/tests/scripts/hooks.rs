@@ -7,8 +7,8 @@ use lunfs_harness::{Fixture, run_ok, wait_until};
 use lunfs_needs::test_needs;
 use serde_json::Value;
 
-use crate::namespace::{DIR, isolated};
-use crate::words;
+use super::namespace::{DIR, with_group};
+use super::words;
 
 /// Hooks do not depend on the level of the log.
 const QUIET: [(&str, &str); 1] = [("LUNFS_LOG", "error")];
@@ -35,7 +35,7 @@ fn calls(name: &str) -> Vec<String> {
 
 #[test_needs(fuse)]
 fn a_takeover_reaches_each_hook_despite_failures_and_a_crash_of_the_daemon() {
-    isolated(|fixture| {
+    with_group(|fixture| {
         install("good", 0o755, "cat > stdin; echo $* $LUNFS_HOST $LUNFS_MOUNTPOINT >> good");
         install("late", 0o755, "echo $LUNFS_ID >> late; echo not yet; test -e mended");
         let (mut a, mut b) = (fixture.mount("a"), fixture.mount_with("b", &QUIET));
@@ -70,7 +70,7 @@ fn a_takeover_reaches_each_hook_despite_failures_and_a_crash_of_the_daemon() {
 
 #[test_needs(fuse)]
 fn low_space_reaches_a_hook_while_another_one_hangs() {
-    isolated(|fixture| {
+    with_group(|fixture| {
         install("1-hangs", 0o755, "echo $1 >> hangs; while test -e hangs; do sleep 0.2; done");
         install("2-good", 0o755, "echo $1 $2 >> good");
         let _a = fixture.mount_with("a", &QUIET);
@@ -93,7 +93,7 @@ fn low_space_reaches_a_hook_while_another_one_hangs() {
 
 #[test_needs(fuse)]
 fn a_slow_hook_is_killed_and_an_unsafe_one_is_ignored() {
-    isolated(|fixture| {
+    with_group(|fixture| {
         install("plain", 0o644, "echo >> called");
         install("shared", 0o775, "echo >> called");
         install("slow~", 0o755, "echo >> called");
@@ -108,7 +108,7 @@ fn a_slow_hook_is_killed_and_an_unsafe_one_is_ignored() {
 
 #[test_needs(fuse)]
 fn a_hook_that_others_can_replace_on_its_path_is_ignored() {
-    isolated(|fixture| {
+    with_group(|fixture| {
         let chmod = |path: &str, mode| {
             fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
         };

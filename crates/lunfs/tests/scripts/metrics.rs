@@ -8,9 +8,9 @@ use lunfs_harness::{Fixture, run_ok, wait_until};
 use lunfs_needs::test_needs;
 use rustix::process::Signal;
 
-use crate::namespace::{DIR, isolated};
-use crate::server::Server;
-use crate::words;
+use super::namespace::{DIR, with_group};
+use super::server::Server;
+use super::words;
 
 const ALERTS: &str = include_str!("../../../../packaging/monitoring/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../../packaging/monitoring/dashboard.json");
@@ -33,7 +33,7 @@ fn names_in(text: &str) -> BTreeSet<&str> {
 
 #[test_needs(fuse)]
 fn alerts_dashboard_and_manual_name_only_series_that_exist() {
-    isolated(|fixture| {
+    with_group(|fixture| {
         let _a = fixture.mount("a");
         let mut printed = String::new();
         wait_until("an answer", || {
@@ -52,7 +52,7 @@ fn alerts_dashboard_and_manual_name_only_series_that_exist() {
 
 #[test_needs(fuse)]
 fn a_hung_or_dead_daemon_is_reported_with_the_waits_and_the_takeover_of_the_other_host() {
-    isolated(|fixture| {
+    with_group(|fixture| {
         let (mut a, b) = (fixture.mount("a"), fixture.mount("b"));
         let reaches = |host, name, label, value| {
             wait_until(name, || metric(fixture, host, name, label) >= value);
@@ -85,7 +85,7 @@ fn a_hung_or_dead_daemon_is_reported_with_the_waits_and_the_takeover_of_the_othe
 
 #[test_needs(fuse)]
 fn direct_io_of_a_guest_is_counted() {
-    isolated(|fixture| {
+    with_group(|fixture| {
         let _a = fixture.mount("a");
         guest::create_disk(fixture, "a/disk");
         let mut guest = Guest::connect(&guest::export(fixture, "a/disk", &[]));
@@ -101,7 +101,7 @@ fn direct_io_of_a_guest_is_counted() {
 
 #[test_needs(fuse)]
 fn the_endpoint_serves_both_formats_and_escapes_names() {
-    isolated(|fixture| {
+    with_group(|fixture| {
         let line = format!("metrics --listen {DIR}/metrics.sock \"\\\n");
         // The second server replaces the socket that the first has left.
         drop(Server::start(fixture.command(&words(&line))));

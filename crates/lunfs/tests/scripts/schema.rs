@@ -13,9 +13,9 @@ use lunfs_harness::{Fixture, stderr_of};
 use lunfs_needs::test_needs;
 use serde_json::{Value, json};
 
-use crate::namespace::isolated;
-use crate::server::Server;
-use crate::{Detached, hooks, kill_with_damaged_journal, overwrite_block, words};
+use super::namespace::with_group;
+use super::server::Server;
+use super::{Detached, hooks, kill_with_damaged_journal, overwrite_block, words};
 
 /// Keys that an image file cannot show: command, key, and why.
 const NOT_SHOWN: &[(&str, &str, &str)] = &[
@@ -166,7 +166,7 @@ impl Comparison<'_> {
 
 #[test_needs(fuse)]
 fn the_schema_matches_the_output_of_every_command() {
-    isolated(|fixture| {
+    with_group(|fixture| {
         // More than fits into the pipe of `Fixture::lunfs`.
         let schema = fixture.command(&["schema", "--json"]).output().unwrap().stdout;
         let schema: Value = serde_json::from_slice(&schema).unwrap();

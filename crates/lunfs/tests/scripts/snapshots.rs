@@ -6,7 +6,7 @@ use lunfs_harness::{Fixture, json, run_ok, stderr_of};
 use lunfs_needs::test_needs;
 use serde_json::Value;
 
-use crate::words;
+use super::words;
 
 /// Each snapshot in the output as `DISK@NAME`, relative to the test's directory.
 fn names(fixture: &Fixture, printed: &Value) -> Vec<String> {

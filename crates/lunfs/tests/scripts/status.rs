@@ -12,8 +12,8 @@ use rustix::fs::FallocateFlags;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::namespace::isolated;
-use crate::{Detached, kill_with_damaged_journal, words};
+use super::namespace::with_group;
+use super::{Detached, kill_with_damaged_journal, words};
 
 /// Waits until `status` exits with `exit_code` and reports exactly these problems.
 fn expect(fixture: &Fixture, arguments: &str, exit_code: i32, codes: &[&str]) {
@@ -35,7 +35,7 @@ fn expect(fixture: &Fixture, arguments: &str, exit_code: i32, codes: &[&str]) {
 
 #[test_needs(fuse)]
 fn status_follows_a_mount_from_healthy_to_dead() {
-    isolated(|fixture| {
+    with_group(|fixture| {
         expect(fixture, "--timeout 60", 3, &[]);
         expect(fixture, "a", 2, &["not_mounted"]);
         if Path::new("/etc/fstab").exists() {
@@ -88,7 +88,7 @@ fn run_out_of_space(fixture: &Fixture, a: &Host) {
 
 #[test_needs(fuse)]
 fn status_reports_a_failed_takeover_and_a_replaced_program() {
-    isolated(|fixture| {
+    with_group(|fixture| {
         // A second name for the program, which is removed as an upgrade would.
         let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join("scripts-replaced-program");
         let _absent = fs::remove_file(&program);
@@ -110,7 +110,7 @@ fn status_reports_a_failed_takeover_and_a_replaced_program() {
 
 #[test_needs(fuse, loop_device)]
 fn messages_name_a_device_as_the_user_did() {
-    isolated(|fixture| {
+    with_group(|fixture| {
         // Other tests have the same path in their namespaces, and would find it behind the device.
         fs::rename(fixture.0.join("volume.img"), fixture.0.join("device.img")).unwrap();
         let device = LoopDevice::new(fixture, "device.img", 512);

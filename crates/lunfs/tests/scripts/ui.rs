@@ -8,9 +8,9 @@ use lunfs_harness::{Fixture, run_ok, wait_until};
 use lunfs_needs::test_needs;
 use serde_json::{Value, json};
 
-use crate::namespace::{DIR, GROUP, PROGRAM, isolated};
-use crate::server::Server;
-use crate::words;
+use super::namespace::{DIR, GROUP, PROGRAM, with_group};
+use super::server::Server;
+use super::words;
 
 /// Asks as a page that was just opened, until the status satisfies `is_wanted`.
 fn status_when(server: &Server, is_wanted: impl Fn(&Value) -> bool) -> Value {
@@ -36,7 +36,7 @@ fn run_all(fixture: &Fixture, lines: &[&str]) {
 
 #[test_needs(fuse)]
 fn disks_of_another_host_are_shown_without_a_lock_or_a_request_to_it() {
-    isolated(|fixture| {
+    with_group(|fixture| {
         let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
         fs::create_dir(fixture.0.join("a/vms")).unwrap();
         run_all(
@@ -75,7 +75,7 @@ fn disks_of_another_host_are_shown_without_a_lock_or_a_request_to_it() {
 
 #[test_needs(fuse)]
 fn data_needs_the_token_and_nothing_can_be_changed() {
-    isolated(|fixture| {
+    with_group(|fixture| {
         let start = || Server::start(fixture.command(&words("ui --listen 0 --token-file token")));
         drop(start());
         let (token, path) = (fs::read_to_string("token").unwrap(), fixture.0.join("token"));
@@ -105,7 +105,7 @@ fn data_needs_the_token_and_nothing_can_be_changed() {
 
 #[test_needs(fuse)]
 fn members_of_the_group_see_only_names_that_they_could_list() {
-    isolated(|fixture| {
+    with_group(|fixture| {
         let a = fixture.mount("a");
         for (dir, mode) in [("open", 0o755), ("closed", 0o711), ("closed/below", 0o755)] {
             fs::create_dir(a.point.join(dir)).unwrap();

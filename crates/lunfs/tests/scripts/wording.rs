@@ -3,7 +3,7 @@
 use lunfs_harness::{Fixture, json, run_ok};
 use lunfs_needs::test_needs;
 
-use crate::words;
+use super::words;
 
 const RETIRED: [&str; 6] = ["pulse", "pulses", "life", "rings", "cluster", "clusters"];
 

@@ -128,7 +128,7 @@ fn resolve(from: &Path) -> Result<PinnedPath> {
     };
     let missing = match PinnedPath::find(from) {
         Ok(found) => return Ok(found),
-        Err(missing) => anyhow!("{}", missing.full_message()),
+        Err(missing) => anyhow!("{}", lunfs_host::HostError::from(missing).full_message()),
     };
     Err(match from.to_str().is_some_and(is_snapshot) {
         true => missing.context("use `lunfs clone` to create a disk from a snapshot"),

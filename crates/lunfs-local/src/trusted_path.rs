@@ -20,9 +20,8 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use crate::error::{HostError, Result};
-use crate::sys::device_name;
-use crate::sys::text::encode;
+use crate::device_name;
+use crate::text::encode;
 
 /// Most links on one path, as in the kernel.
 const LINKS_MAX: usize = 40;
@@ -30,6 +29,28 @@ const LINKS_MAX: usize = 40;
 const LOG_MODE: u32 = 0o644;
 /// Attempts to open a name that is being created and removed concurrently.
 const ATTEMPTS_MAX: usize = 10;
+
+/// A path that cannot be resolved, or is not trusted.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct PathError {
+    /// What failed, for the operator.
+    pub message: String,
+    /// The error of the system call, if one failed.
+    pub source: Option<io::Error>,
+}
+
+type Result<T> = std::result::Result<T, PathError>;
+
+impl PathError {
+    fn new(message: String) -> PathError {
+        PathError { message, source: None }
+    }
+
+    fn io(message: String, cause: impl Into<io::Error>) -> PathError {
+        PathError { message, source: Some(cause.into()) }
+    }
+}
 
 /// The result of resolving a path.
 #[derive(Debug)]
@@ -58,7 +79,7 @@ impl Target {
 
     /// Like `find`, and also returns whether the path contains an untrusted user's link.
     fn walk(path: &Path) -> Result<(Target, bool)> {
-        let failed = |e| HostError::io(format!("cannot find {}", encode(path)), e);
+        let failed = |e| PathError::io(format!("cannot find {}", encode(path)), e);
         let mut walk = Walk::start(path).map_err(failed)?;
         let target = walk.run().map_err(failed)?;
         walk.check_links(path, &target)?;
@@ -90,7 +111,7 @@ pub struct PinnedPath {
 impl PinnedPath {
     /// Resolves and pins a path.
     pub fn find(path: &Path) -> Result<PinnedPath> {
-        let failed = |e| HostError::io(format!("cannot find {}", encode(path)), e);
+        let failed = |e| PathError::io(format!("cannot find {}", encode(path)), e);
         match Target::walk(path)? {
             (Target::Found { file, .. }, has_user_links) => {
                 let held = PinnedPath::new(file).map_err(failed)?;
@@ -144,7 +165,8 @@ impl AsFd for PinnedPath {
 }
 
 /// A directory opened without following links.
-pub(crate) struct Directory {
+pub struct Directory {
+    /// Opened with `O_PATH`.
     pub file: OwnedFd,
     /// Only trusted users can replace its path components, or their own entries in it.
     pub is_stable: bool,
@@ -166,7 +188,7 @@ impl Directory {
 
 /// Opens a file for appending, and creates it if its name is free.
 pub fn append(path: &Path) -> Result<File> {
-    let failed = |e: io::Error| HostError::io(format!("cannot open {}", encode(path)), e);
+    let failed = |e: io::Error| PathError::io(format!("cannot open {}", encode(path)), e);
     for _ in 0..ATTEMPTS_MAX {
         let opened = match Target::find(path)? {
             Target::Found { file, dir } => {
@@ -198,12 +220,12 @@ fn reopen(file: &OwnedFd) -> rustix::io::Result<OwnedFd> {
 
 /// A hard link in a directory writable by others may refer to any file.
 fn check_hard_links(path: &Path, file: &OwnedFd, dir: &OwnedFd) -> Result<()> {
-    let failed = |e: Errno| HostError::io(format!("cannot open {}", encode(path)), e);
+    let failed = |e: Errno| PathError::io(format!("cannot open {}", encode(path)), e);
     let (stat, dir_stat) = (fstat(file).map_err(failed)?, fstat(dir).map_err(failed)?);
     let is_file = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
     let is_open_to_others = !is_trusted(dir_stat.st_uid) || dir_stat.st_mode & 0o022 != 0;
     if is_file && stat.st_nlink > 1 && is_open_to_others && stat.st_uid != dir_stat.st_uid {
-        return Err(HostError::new(format!(
+        return Err(PathError::new(format!(
             "{} is a hard link in a directory that others may write, and may be any file; nothing \
              was done: give another name",
             encode(path)
@@ -284,11 +306,11 @@ impl Walk {
 
     fn check_links(&self, path: &Path, target: &Target) -> Result<()> {
         let shown = encode(path);
-        let owner = target.owner().map_err(|e| HostError::io(format!("cannot open {shown}"), e))?;
+        let owner = target.owner().map_err(|e| PathError::io(format!("cannot open {shown}"), e))?;
         let Some((link, maker)) = self.user_links.iter().find(|(_, maker)| *maker != owner) else {
             return Ok(());
         };
-        Err(HostError::new(format!(
+        Err(PathError::new(format!(
             "{shown} is reached by {}, a symbolic link that user {maker} made to a file of \
              user {owner}; nothing was done: if this is intended, give the path without the link",
             encode(link)

@@ -1,0 +1,73 @@
+//! A mount namespace in which the machine seems to have no lunfs mounts, state or configuration.
+//!
+//! Commands such as `status` and `exports` look at all mounts, and a daemon runs the machine's
+//! hooks. A namespace belongs to a process, so each test that needs root runs in one of its own.
+
+use std::ffi::OsStr;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::{fs, io};
+
+use rustix::mount::{MountFlags, UnmountFlags};
+
+use crate::mounts;
+
+/// Names the namespace of the process that called [`command`].
+const OUTER: &str = "LUNFS_TEST_OUTER_NAMESPACE";
+/// Exists in a namespace that [`enter`] has prepared.
+const PREPARED: &str = "/run/lunfs/.isolated";
+/// Made if missing: a daemon would make them, and share them with all others.
+const STATE: [&str; 2] = ["/run/lunfs", "/run/lunfs-group"];
+const CONFIGURATION: [&str; 3] = ["/etc/lunfs", "/var/lib/lunfs", "/run/mount"];
+
+/// A command that starts `program` in a new namespace. The program calls [`enter`] first.
+pub fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "--propagation=private"]).arg(program);
+    command.env(OUTER, fs::read_link("/proc/self/ns/mnt").unwrap_or_default());
+    command
+}
+
+/// Prepares the namespace, once. Returns false if no ancestor was started by [`command`].
+pub fn enter() -> io::Result<bool> {
+    let Some(outer) = std::env::var_os(OUTER) else { return Ok(false) };
+    assert_ne!(fs::read_link("/proc/self/ns/mnt")?, outer, "this is the machine's namespace");
+    if fs::read(PREPARED).is_ok_and(|of| of == outer.as_encoded_bytes()) {
+        return Ok(true);
+    }
+    // Only our copies go. With `FORCE`, the machine's daemons would lose their connections.
+    while let Some(point) = mounts::of_lunfs().pop() {
+        rustix::mount::unmount(&point, UnmountFlags::DETACH)?;
+    }
+    STATE.iter().try_for_each(fs::create_dir_all)?;
+    for dir in STATE.into_iter().chain(CONFIGURATION).filter(|dir| Path::new(dir).is_dir()) {
+        rustix::mount::mount("tmpfs", dir, "tmpfs", MountFlags::empty(), c"mode=755")?;
+    }
+    if Path::new("/etc/fstab").exists() {
+        fs::write("/run/lunfs/.fstab", "")?;
+        rustix::mount::mount_bind("/run/lunfs/.fstab", "/etc/fstab")?;
+    }
+    fs::write(PREPARED, outer.as_encoded_bytes()).map(|()| true)
+}
+
+/// Runs the calling test again in a new namespace, and panics if it fails there. Returns whether
+/// that was done: if not, this is the new process. `#[test_needs(..)]` calls this.
+pub fn has_run_test() -> bool {
+    if enter().expect("a namespace for the test") {
+        return false;
+    }
+    let thread = std::thread::current();
+    let test = thread.name().expect("the thread has the name of its test");
+    // A file, because a daemon that outlives a failed test would keep a pipe open.
+    let log = crate::Scratch::image("report", 0);
+    let output = log.open();
+    let mut again = command(std::env::current_exe().expect("a test has a program"));
+    again.args(["--exact", "--include-ignored", "--nocapture", test]).stdin(Stdio::null());
+    again.stdout(output.try_clone().expect("a descriptor")).stderr(output);
+    let status = again.status().expect("unshare starts");
+    let report = fs::read(log.path()).expect("the report");
+    let report = String::from_utf8_lossy(&report);
+    print!("{report}");
+    assert!(status.success() && report.contains("ok. 1 passed"), "see above: {status}");
+    true
+}
