@@ -4,6 +4,7 @@
 //! conventions, `prove` runs scenarios on real mounts, `san` controls a SAN of virtual machines,
 //! `bench` measures speed, and `fuzz` runs libFuzzer. See docs/testing.md.
 
+mod apt;
 mod bench;
 mod deny;
 mod fuzz;

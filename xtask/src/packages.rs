@@ -10,7 +10,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::{root, shell};
+use crate::{apt, root, shell};
 
 /// Where packages keep shared libraries.
 const LIBRARY_DIRS: [&str; 3] = ["lib", "lib/x86_64-linux-gnu", "usr/lib/x86_64-linux-gnu"];
@@ -87,15 +87,14 @@ pub fn unpack_from(
 
 /// The mirror from which this machine gets its packages.
 pub fn mirror() -> Result<String> {
-    let line =
-        shell::output(&mut shell::command("apt-get", ["download", "--print-uris", "hello"]))?;
+    let line = apt::output(&mut shell::command("apt-get", ["download", "--print-uris", "hello"]))?;
     let (mirror, _) = line.trim_start_matches('\'').split_once("/pool/").context("no mirror")?;
     Ok(mirror.to_owned())
 }
 
 /// Refreshes apt's package lists.
 pub fn update_lists() -> Result<()> {
-    shell::run(&mut shell::command("apt-get", ["update", "-qq"]))
+    apt::output(&mut shell::command("apt-get", ["update", "-qq"])).map(drop)
 }
 
 /// `packages`, and those of their dependencies that are not installed.
@@ -119,7 +118,7 @@ pub fn library_path(dir: &Path) -> OsString {
 
 fn simulate(packages: &[&str]) -> Result<String> {
     let options = ["install", "--simulate", "--no-install-recommends"];
-    shell::output(shell::command("apt-get", options).args(packages))
+    apt::output(shell::command("apt-get", options).args(packages))
 }
 
 /// Parses `Inst NAME (VERSION ...)`. An upgrade has `[OLD]` after the name.
@@ -135,8 +134,8 @@ fn download(lists: &Lists, dir: &Path, packages: &[String]) -> Result<()> {
     let new = dir.with_extension(format!("new-{}", std::process::id()));
     let archives = new.join("archives");
     fs::create_dir_all(&archives)?;
-    let mut apt = lists.apt("apt-get");
-    shell::output(apt.args(["download", "-q"]).args(packages).current_dir(&archives))?;
+    let mut apt_get = lists.apt("apt-get");
+    apt::output(apt_get.args(["download", "-q"]).args(packages).current_dir(&archives))?;
     for archive in fs::read_dir(&archives)? {
         shell::output(shell::command("dpkg-deb", ["-x"]).arg(archive?.path()).arg(&new))?;
     }

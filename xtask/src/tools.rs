@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
 
-use crate::{packages, root, shell};
+use crate::{apt, packages, root, shell};
 
 /// A program and the Debian package that has it.
 const DEBIAN: &[(&str, &str)] = &[
@@ -180,17 +180,13 @@ fn install_packages(packages: &[&str]) -> Result<String> {
     if !shell::exists("apt-get") || !rustix::process::geteuid().is_root() {
         anyhow::bail!("missing: {missing}; install them, or run this as root on Debian");
     }
-    let apt = |arguments: &[&str]| {
-        shell::run(
-            shell::command("apt-get", arguments)
-                .env("DEBIAN_FRONTEND", "noninteractive")
-                .stdout(Stdio::null()),
-        )
-    };
-    apt(&["update", "-qq"])?;
+    println!("installing {missing}");
+    packages::update_lists()?;
     // On a conflict, fail rather than remove an installed package.
     let install = ["install", "-y", "-qq", "--no-install-recommends", "--no-remove"];
-    apt(&[&install, packages].concat()).with_context(|| format!("missing: {missing}"))?;
+    let mut apt_get = shell::command("apt-get", install);
+    apt_get.args(packages).env("DEBIAN_FRONTEND", "noninteractive");
+    apt::output(&mut apt_get).with_context(|| format!("missing: {missing}"))?;
     Ok(format!("installed {missing}"))
 }
 
