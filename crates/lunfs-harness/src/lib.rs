@@ -5,6 +5,7 @@
 //! | [`needs`] | probes for root, devices and programs |
 //! | [`isolation`] | a mount namespace without the lunfs mounts and state of the machine |
 //! | `wait` | polling, and the time after which anything counts as hung |
+//! | [`notes`] | what a scenario tells its supervisor |
 //! | `scratch`, `loop_device`, [`mounts`] | temporary files, devices and mounts, removed on drop |
 //! | [`process`] | starting, signalling and observing the processes of a host |
 //! | `host` | a mount with its processes |
@@ -26,6 +27,7 @@ mod loop_device;
 pub mod mounts;
 pub mod nbd;
 pub mod needs;
+pub mod notes;
 pub mod process;
 pub mod python;
 mod scratch;

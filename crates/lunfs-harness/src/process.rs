@@ -42,6 +42,21 @@ pub fn members(group: u32) -> Vec<u32> {
         .collect()
 }
 
+/// The descendants of this process, parents first and zombies included, without the processes in
+/// `except` and theirs.
+pub fn descendants(except: &[Pid]) -> Vec<Pid> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
+    let pids = pids.filter(|pid| !except.contains(pid));
+    let mut others: Vec<_> = pids.filter_map(|pid| Some((pid, stat(pid)?.parent))).collect();
+    let (mut found, mut next) = (vec![rustix::process::getpid()], 0);
+    while let Some(parent) = found.get(next).map(|pid| pid.as_raw_pid()) {
+        found.extend(others.extract_if(.., |other| other.1 == parent).map(|(pid, _)| pid));
+        next += 1;
+    }
+    found.split_off(1)
+}
+
 pub fn parent_of(process: Pid) -> Pid {
     Pid::from_raw(stat(process).expect("it runs").parent).expect("it has a parent")
 }
@@ -80,7 +95,8 @@ struct Stat {
 }
 
 fn stat(pid: impl std::fmt::Display) -> Option<Stat> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
+    let stat = String::from_utf8_lossy(&stat);
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
     let is_zombie = fields.next()? == "Z";
     let (parent, group) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);

@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
+use crate::notes::{self, Kind};
+
 /// An operation that takes longer is considered hung. Generous, because the machine may be busy.
 pub const LIMIT: Duration = Duration::from_secs(120);
 
@@ -13,6 +15,7 @@ pub fn wait_within(
     limit: Duration,
     mut condition: impl FnMut() -> Result<bool>,
 ) -> Result<Duration> {
+    let _note = notes::Temporary(notes::add(Kind::Wait, what));
     let started = Instant::now();
     while !condition()? {
         ensure!(started.elapsed() <= limit, "{what}: not within {} s", limit.as_secs());

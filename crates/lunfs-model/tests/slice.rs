@@ -21,7 +21,7 @@ fn every_order_of_events_keeps_the_rules() {
     explore(|case| names.contains(&case.name));
 }
 
-/// Safety only; `cargo xtask prove model-whole` also checks the goals.
+/// Safety only; `cargo xtask prove model --whole` also checks the goals.
 #[test]
 fn a_kept_claim_excludes_other_replays() {
     let mut selected = cases().into_iter().filter(|case| case.name == "kept claims");

@@ -23,7 +23,8 @@ use crate::shell;
 const CALLERS: u64 = 4;
 /// Length of a round. The default run takes ten minutes.
 const ROUND: Duration = Duration::from_secs(10);
-const ROUNDS: u32 = 60;
+/// The default of `--rounds`.
+pub const ROUNDS: u32 = 60;
 /// Planned latency of a valid request under this load.
 const REPLY_PLANNED: Duration = Duration::from_secs(10);
 /// How long a client waits for a reply, which may never come.

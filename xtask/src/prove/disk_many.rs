@@ -14,20 +14,21 @@ use super::writer::Rng;
 use super::{Measurement, Params, wait_within};
 use crate::shell;
 
-const MANY: u64 = 1000;
+/// The default of `--rounds`.
+pub const MANY: u32 = 400;
 /// Bytes of each disk.
 const SIZE: u64 = 16 << 20;
 const BLOCK: usize = 4096;
 /// Random reads at each depth.
 const READS: u64 = 2000;
 /// Snapshot counts at which read latency is measured.
-const DEPTHS: [u64; 4] = [0, 10, 100, MANY];
+const DEPTHS: [u64; 4] = [0, 10, 100, 1000];
 /// How long the merging of hundreds of layers may take.
 const MERGED_WITHIN: Duration = Duration::from_secs(600);
 
 /// Makes many clones and snapshots, deletes some, then all.
 pub fn run(params: &Params) -> Result<Measurement> {
-    let many = params.rounds.map_or(MANY, u64::from);
+    let many = u64::from(params.rounds.unwrap_or(MANY));
     let mut rng = Rng(params.seed | 1);
     let mut world = World::new("disk-many", params.is_slice)?;
     world.format_image("8G")?;

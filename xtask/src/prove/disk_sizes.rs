@@ -18,7 +18,8 @@ const WRITTEN: u64 = 4000;
 /// Blocks written between two snapshots.
 const BETWEEN: u64 = 20;
 const BLOCK: u64 = 4096;
-const ROUNDS: u32 = 21;
+/// The default of `--rounds`.
+pub const ROUNDS: u32 = 21;
 /// Limit for the ratio of slowest to fastest median, while sizes differ by a factor of 16384. It
 /// allows for noise: an idle machine stays below 2.
 const RATIO_MAX: f64 = 20.0;

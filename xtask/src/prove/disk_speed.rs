@@ -9,11 +9,12 @@ use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal};
 
 use super::disk_sizes::median;
-use super::world::{Host, World, keep_redo_logs_in_memory};
+use super::world::{Host, World};
 use super::{Measurement, Params, fio, wait_until};
 use crate::shell;
 
-const ROUNDS: u32 = 7;
+/// The default of `--rounds`.
+pub const ROUNDS: u32 = 7;
 /// Size of each disk. The base of the clones is fully written.
 const SIZE: &str = "1G";
 /// Bytes that are written in blocks of 4 KiB, none twice.
@@ -37,7 +38,6 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let rounds = params.rounds.unwrap_or(ROUNDS);
     let mut world = World::new("disk-speed", params.is_slice)?;
     world.format_image("24G")?;
-    keep_redo_logs_in_memory()?;
     let host = world.mount("a")?;
     make_bases(&world, &host)?;
     let (mut summary, mut passed) = (Vec::new(), true);

@@ -32,7 +32,7 @@ use crate::shell;
 use crate::vm::{BOOT_LIMIT, Boot};
 
 /// No new round starts after this time.
-const DURATION: Duration = Duration::from_secs(600);
+pub const MINUTES: u32 = 10;
 /// Far more than a round takes, also with a guest under emulation on a loaded machine.
 const ROUND_MAX: Duration = Duration::from_secs(1800);
 const SIZE: &str = "144M";
@@ -82,9 +82,10 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let disk = File::options().read(true).write(true).open(&fixture.nbd.file)?;
     let mut holes = Holes::new(disk, HOLES, params.seed);
     let (started, rounds) = (Instant::now(), params.rounds.or(params.is_slice.then_some(1)));
+    let length = super::minutes(params.minutes.unwrap_or(MINUTES));
     for round in 1.. {
         fixture.round(round, &mut holes).with_context(|| format!("round {round}"))?;
-        if rounds.map_or(started.elapsed() >= DURATION, |rounds| round >= rounds) {
+        if rounds.map_or(started.elapsed() >= length, |rounds| round >= rounds) {
             break;
         }
     }

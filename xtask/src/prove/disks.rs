@@ -14,7 +14,8 @@ use super::{Measurement, Params};
 use crate::shell;
 
 const WRITERS: usize = 8;
-const ROUNDS: u32 = 40;
+/// The default of `--rounds`.
+pub const ROUNDS: u32 = 40;
 /// Each block is filled with copies of one counter value.
 const BLOCK: usize = 4096;
 /// Distance between two writers' blocks, and between a writer's first and second block.

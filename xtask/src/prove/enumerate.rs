@@ -1,4 +1,4 @@
-//! `enumerate`: every operation, crashed at every write, and its recovery crashed as well.
+//! `enumerate`: operations, crashed at every write, and their recoveries crashed as well.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
@@ -13,14 +13,21 @@ const SLICE: &[&[&str]] = &[
     &["enumerate", "--every", "23", "--second-bound", "2"],
     &["enumerate", "--pairs", "--every", "379"],
 ];
-/// Arguments for a full run.
-const FULL: &[&[&str]] = &[&["enumerate"], &["enumerate", "--pairs"]];
+/// Arguments for the default run.
+const SAMPLE: &[&[&str]] = &[&["enumerate", "--every", "3"], SLICE[1]];
+/// Arguments for all cases, or all that `--only` selects.
+const WHOLE: &[&[&str]] = &[&["enumerate"], &["enumerate", "--pairs"]];
 
 /// Runs `lunfs-sim enumerate`, which fails at the first violation.
 pub fn run(params: &Params) -> Result<Measurement> {
     let simulator = world::build("lunfs-sim", false)?;
     let mut counted = Vec::new();
-    for arguments in if params.is_slice { SLICE } else { FULL } {
+    let runs = match params {
+        Params { is_slice: true, .. } => SLICE,
+        Params { is_whole: false, only: None, .. } => SAMPLE,
+        _ => WHOLE,
+    };
+    for arguments in runs {
         let mut command = shell::command(&simulator, arguments.iter().copied());
         if let Some(only) = &params.only {
             command.args(["--only", only]);

@@ -13,7 +13,8 @@ use super::world::{Host, World};
 use super::writer::Rng;
 use super::{Measurement, Params, TIMEOUT, format_duration, ledger, wait_until};
 
-const ROUNDS: u32 = 20;
+/// The default of `--rounds`.
+pub const ROUNDS: u32 = 20;
 const WAIT_PLANNED: Duration = Duration::from_secs(2);
 
 /// Repeatedly kills the daemon of one host, leaving its parent alive.

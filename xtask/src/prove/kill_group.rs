@@ -19,7 +19,8 @@ use super::writer::Rng;
 use super::{Measurement, Params, TIMEOUT, format_duration, wait_until};
 
 const HOSTS: usize = 3;
-const ROUNDS: u32 = 50;
+/// The default of `--rounds`.
+pub const ROUNDS: u32 = 50;
 /// From the kill until the survivor has listed and written everywhere.
 const TAKEOVER_PLANNED: Duration = Duration::from_secs(2);
 const CHECK_EVERY: u32 = 10;

@@ -1,7 +1,7 @@
 //! Named scenarios that test the project's guarantees with real processes, mounts and files.
 //!
 //! A scenario logs its steps and ends with a line of measurement, bound and verdict. Each has its
-//! own module; `world` is the shared setup.
+//! own module; `world` is the shared setup. `supervisor` enforces the time limit and cleans up.
 
 mod callers;
 mod compare;
@@ -27,6 +27,7 @@ mod model;
 mod mutations;
 mod nbd;
 mod package;
+mod plan;
 mod qemu;
 mod readme;
 mod reports;
@@ -34,6 +35,7 @@ pub mod san;
 mod simulator;
 mod stop;
 mod suites;
+mod supervisor;
 mod tools;
 pub mod torture;
 mod watch;
@@ -43,6 +45,7 @@ pub mod writer;
 
 pub use disk_sizes::median;
 use list::SCENARIOS;
+use plan::Length;
 
 use std::time::{Duration, Instant};
 
@@ -61,12 +64,21 @@ pub struct Options {
     /// Name of the scenario
     #[arg(required_unless_present = "list")]
     name: Option<String>,
-    /// List the scenarios
+    /// List the scenarios and how long each is planned to take
     #[arg(long)]
     list: bool,
     /// Number of rounds, for scenarios that repeat
     #[arg(long)]
     rounds: Option<u32>,
+    /// Length in minutes, for scenarios that run for a time
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    minutes: Option<u32>,
+    /// Run all cases, for scenarios that run a sample
+    #[arg(long, conflicts_with = "slice")]
+    whole: bool,
+    /// Fail after this time, building not counted [default: 20, more with the options above]
+    #[arg(long, value_name = "MINUTES", value_parser = clap::value_parser!(u32).range(1..))]
+    limit: Option<u32>,
     /// Random seed; printed at the start of every run
     #[arg(long)]
     seed: Option<u64>,
@@ -87,6 +99,10 @@ pub struct Options {
 pub struct Params {
     /// Overrides the scenario's default number of rounds.
     pub rounds: Option<u32>,
+    /// Overrides the scenario's default length.
+    pub minutes: Option<u32>,
+    /// Whether to run all cases instead of a sample.
+    pub is_whole: bool,
     /// Whether to run only a short slice.
     pub is_slice: bool,
     /// Random seed.
@@ -144,36 +160,69 @@ const MOUNTS: &[Prerequisite] = &[Prerequisite::Root, Prerequisite::Fuse];
 
 /// Runs the selected scenario, or lists all.
 pub fn run(options: &Options) -> Result<TaskResult> {
-    if options.list {
-        for scenario in SCENARIOS {
-            println!("{:16} {}", scenario.name, scenario.about);
-        }
+    let Some(name) = options.name.as_deref().filter(|_| !options.list) else {
+        print_list();
         return Ok(TaskResult::Passed);
-    }
-    let params = Params {
-        rounds: options.rounds,
-        is_slice: options.slice,
-        seed: options.seed.unwrap_or_else(writer::seed_from_clock),
-        only: options.only.clone(),
-        binary: options.binary.clone(),
-        san: options.san.clone(),
     };
-    scenario(options.name.as_deref().unwrap_or_default(), &params)
-}
-
-/// Runs one scenario by name and prints its last line.
-fn scenario(name: &str, params: &Params) -> Result<TaskResult> {
     let Some(scenario) = SCENARIOS.iter().find(|scenario| scenario.name == name) else {
         bail!("no scenario {name}; `cargo xtask prove --list` names them");
     };
-    println!("prove {name}: {} (seed {})", scenario.about, params.seed);
-    if let Some(why) = missing(scenario.needs) {
-        println!("prove {name}: SKIPPED: {why}");
+    let what = format!("prove {name}");
+    if !supervisor::enter()? {
+        let limit = scenario.plan.limit(options.length())?;
+        return supervise(&what, scenario.needs, options.limit.map_or(limit, minutes));
+    }
+    let params = options.params();
+    println!("{what}: {} (seed {})", scenario.about, params.seed);
+    let started = Instant::now();
+    Ok(print_verdict(&what, started, (scenario.run)(&params)))
+}
+
+impl Options {
+    fn length(&self) -> Length {
+        let Options { rounds, minutes, whole, .. } = *self;
+        Length { rounds, minutes, tree_mb: self.san.tree_mb, is_whole: whole }
+    }
+
+    fn params(&self) -> Params {
+        Params {
+            rounds: self.rounds,
+            minutes: self.minutes,
+            is_slice: self.slice,
+            is_whole: self.whole,
+            seed: self.seed.unwrap_or_else(writer::seed_from_clock),
+            only: self.only.clone(),
+            binary: self.binary.clone(),
+            san: self.san.clone(),
+        }
+    }
+}
+
+fn print_list() {
+    println!("{:16} {:>7}  {:24} shows", "scenario", "planned", "length");
+    for scenario in SCENARIOS {
+        let (planned, options) = scenario.plan.columns();
+        println!("{:16} {planned:>7}  {options:24} {}", scenario.name, scenario.about);
+    }
+    println!(
+        "\nPlanned for two cores, without building. A scenario fails after {} minutes; that limit \
+         grows with the options under \"length\", or is set by --limit.",
+        plan::LIMIT_MINUTES
+    );
+}
+
+/// Provides `needs`, then runs this command again under the supervisor. In that order, because the
+/// supervisor must not kill dpkg.
+fn supervise(what: &str, needs: &[Prerequisite], limit: Duration) -> Result<TaskResult> {
+    if let Some(why) = missing(needs) {
+        println!("{what}: SKIPPED: {why}");
         return Ok(TaskResult::CouldNotRun);
     }
-    let started = Instant::now();
-    let measurement = (scenario.run)(params);
-    Ok(print_verdict(&format!("prove {name}"), started, measurement))
+    supervisor::supervise(what, limit)
+}
+
+fn minutes(count: u32) -> Duration {
+    Duration::from_secs(60) * count
 }
 
 /// Prints the last line of a scenario.

@@ -6,14 +6,14 @@ use super::{Measurement, Params};
 use crate::shell;
 
 /// Arguments of `cargo xtask mutants`, and the percentage that must be caught.
-const FULL: (&str, u32) = ("--sample 320 --seed 1 --slowest 3", 95);
+const WHOLE: (&str, u32) = ("--sample 320 --seed 1 --slowest 3", 95);
 /// A subset of the same sample. It skips the slower tests, and a change of the core draws some new
 /// mutations, so its bound is lower.
-const SLICE: (&str, u32) = ("--sample 30 --seed 1 --slowest 1 --seeds 40 --stop-early", 75);
+const SAMPLE: (&str, u32) = ("--sample 30 --seed 1 --slowest 1 --seeds 40 --stop-early", 75);
 
 /// Runs `cargo xtask mutants`, which fails below the bound.
 pub fn run(params: &Params) -> Result<Measurement> {
-    let (arguments, percent) = if params.is_slice { SLICE } else { FULL };
+    let (arguments, percent) = if params.is_whole { WHOLE } else { SAMPLE };
     // Not by its path: a build may have replaced the file since this process started.
     let xtask = format!("/proc/{}/exe", std::process::id());
     let mut mutants = shell::command(xtask, ["mutants", "--jobs", "2", "--at-least"]);

@@ -15,6 +15,9 @@ use super::world::{Host, World};
 use super::{Measurement, Params};
 use crate::shell;
 
+/// The default of `--rounds`.
+pub const ROUNDS: u32 = 2000;
+
 /// The interpreter for which Debian ships the libnbd module.
 const PYTHON: &str = "/usr/bin/python3";
 
@@ -144,7 +147,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     disk.end(&world)?;
 
     let disk = Disk::export(&world, &a, "model", 64 << 20)?;
-    let rounds = params.rounds.unwrap_or(if params.is_slice { 200 } else { 2000 });
+    let rounds = params.rounds.unwrap_or(if params.is_slice { 200 } else { ROUNDS });
     let model = world.path("model.raw");
     let script = world.path("model.py");
     fs::write(&script, MODEL)?;

@@ -5,7 +5,8 @@ use anyhow::Result;
 use super::{Measurement, Params, world};
 use crate::shell;
 
-const SEEDS: u32 = 2000;
+/// The default of `--rounds`.
+pub const SEEDS: u32 = 2000;
 const SEEDS_OF_A_SLICE: u32 = 100;
 /// Seeds run in parallel.
 const JOBS: &str = "2";

@@ -34,6 +34,8 @@ const FSX_ALSO: &str = "close_open = 0.5\nfsync = 0.5\nposix_fallocate = 1.0\npu
 /// Operations of fsx on each file.
 const OPERATIONS: u64 = 100_000;
 const OPERATIONS_OF_SLICE: u64 = 2000;
+/// The default of `--rounds` for `holetest`.
+pub const HOLETEST_ROUNDS: u32 = 20;
 
 /// Runs pjdfstest.
 pub fn posix(params: &Params) -> Result<Measurement> {
@@ -152,7 +154,7 @@ with open(path, 'rb') as file:
 
 /// Runs holetest in a few files, one after the other.
 pub fn holetest(params: &Params) -> Result<Measurement> {
-    let rounds = params.rounds.unwrap_or(if params.is_slice { 3 } else { 20 });
+    let rounds = params.rounds.unwrap_or(if params.is_slice { 3 } else { HOLETEST_ROUNDS });
     let mut world = World::new("holetest", params.is_slice)?;
     world.format_image("1G")?;
     let host = world.mount("a")?;

@@ -23,7 +23,8 @@ use crate::prove::{Measurement, Params};
 use crate::shell;
 use crate::vm::BOOT_LIMIT;
 
-const ROUNDS: u32 = 10;
+/// The default of `--rounds`.
+pub const ROUNDS: u32 = 10;
 const SIZE: &str = "256M";
 
 /// The highest record numbers found.

@@ -23,7 +23,8 @@ use crate::prove::{Measurement, Params, wait_until};
 use crate::vm::BOOT_LIMIT;
 use crate::vm::qmp::Qmp;
 
-const ROUNDS: u32 = 3;
+/// The default of `--rounds`.
+pub const ROUNDS: u32 = 3;
 const DISK_BYTES: u64 = 32 << 20;
 /// In bytes a second. Slow enough for the guest to read into buffers that are already copied.
 const BANDWIDTH: u64 = 64 << 20;

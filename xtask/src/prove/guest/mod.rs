@@ -37,7 +37,8 @@ use super::{Measurement, Params, TIMEOUT, format_duration, kill_daemon};
 use crate::shell;
 use crate::vm::{BOOT_LIMIT, Boot};
 
-const ROUNDS: u32 = 20;
+/// The default of `--rounds`.
+pub const ROUNDS: u32 = 20;
 const ROUNDS_SLICE: u32 = 3;
 /// Records made durable before each kill.
 const DURABLE_MIN: u64 = 40;

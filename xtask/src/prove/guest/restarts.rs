@@ -16,7 +16,8 @@ use crate::prove::{Measurement, Params};
 use crate::shell;
 use crate::vm::BOOT_LIMIT;
 
-const ROUNDS: u32 = 20;
+/// The default of `--rounds`.
+pub const ROUNDS: u32 = 20;
 const ROUNDS_SLICE: u32 = 3;
 const DISK_BYTES: u64 = 512 << 20;
 /// The volume has space for this many full copies of the disk, and for a merge.

@@ -20,7 +20,8 @@ use process::LockProcess;
 
 /// Random requests per file.
 const REQUESTS: u32 = 600;
-const ROUNDS: u32 = 10;
+/// The default of `--rounds`.
+pub const ROUNDS: u32 = 10;
 /// From the death of a host until others have its locks.
 const WAIT_PLANNED: Duration = Duration::from_secs(2);
 /// FUSE delivers the release of an open file asynchronously, after `close` returns.

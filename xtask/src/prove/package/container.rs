@@ -10,7 +10,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use lunfs_harness::notes::{self, Kind};
 
+use crate::prove::supervisor;
 use crate::prove::{TIMEOUT, wait_until};
 use crate::shell;
 use crate::vm::BOOT_LIMIT;
@@ -135,9 +137,7 @@ impl Drop for Container {
     fn drop(&mut self) {
         let _ = self.unshare.kill();
         let _ = self.unshare.wait();
-        let mut remove = shell::command("find", [&self.cgroup]);
-        remove.args(["-depth", "-type", "d", "-delete"]);
-        let _ = wait_until("its processes exit", || Ok(shell::output(&mut remove).is_ok()));
+        let _ = supervisor::remove_cgroup(&self.cgroup);
     }
 }
 
@@ -148,6 +148,7 @@ fn new_cgroup() -> Result<PathBuf> {
     let groups = fs::read_to_string("/proc/self/cgroup")?;
     let own = groups.lines().find_map(|line| line.strip_prefix("0::/")).context("no cgroup2")?;
     let dir = Path::new(mount.trim()).join(own).join(format!("lunfs-prove-{}", std::process::id()));
+    notes::add(Kind::Cgroup, &dir.to_string_lossy());
     fs::create_dir(&dir).with_context(|| dir.display().to_string())?;
     Ok(dir)
 }

@@ -13,7 +13,8 @@ use super::{lio, median_and_maximum};
 use crate::prove::{Measurement, Params};
 use crate::san::{COMMAND_LIMIT, Machine};
 
-const ROUNDS: u32 = 100;
+/// The default of `--rounds`.
+pub const ROUNDS: u32 = 30;
 const MACHINE_KILL_EVERY: u32 = 10;
 
 /// Kills one of three machines in each round.

@@ -42,7 +42,7 @@ pub fn settings(options: &Options, machines: u8) -> Settings {
         layout: options.array,
         kernel: options.kernel,
         machines,
-        lun_bytes: (2 << 30) * (1 + options.tree_mb / 500),
+        lun_bytes: (2 << 30) * (1 + options.tree_mb.unwrap_or(0) / 500),
         has_reservations: true,
         is_disguised: false,
         lunfs: options.lunfs.clone(),

@@ -10,7 +10,8 @@ use crate::prove::writer::Rng;
 use crate::prove::{Measurement, Params};
 use crate::san::Machine;
 
-const ROUNDS: u32 = 4;
+/// The default of `--rounds`.
+pub const ROUNDS: u32 = 4;
 const DISK_MB: u64 = 256;
 /// The kill comes after this many writes, or up to twice as many.
 const WRITES: u64 = 100;

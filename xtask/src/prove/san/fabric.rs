@@ -16,10 +16,13 @@ use crate::san::{MULTIPATH_CONF, PATHS, Settings};
 use crate::vm::kernel::Release;
 
 const DISK_MB: u64 = 32;
-const FAILOVERS: u32 = 20;
+/// The default of `--rounds` for `san-failover`.
+pub const FAILOVERS: u32 = 10;
 const FAILOVER_SECONDS: [u64; 2] = [10, 60];
-const FLAPS: u32 = 50;
-const OUTAGE_MINUTES: u64 = 10;
+/// The default of `--rounds` for `san-flap`.
+pub const FLAPS: u32 = 20;
+/// The default of `--minutes` for `san-outage`.
+pub const OUTAGE_MINUTES: u32 = 10;
 /// After an outage, the second machine's paths return this much later.
 const OUTAGE_SPREAD: Duration = Duration::from_secs(20);
 
@@ -68,11 +71,11 @@ pub fn flap(params: &Params) -> Result<Measurement> {
 
 /// Cuts all paths of all machines.
 pub fn outage(params: &Params) -> Result<Measurement> {
-    let minutes = params.san.minutes.unwrap_or(OUTAGE_MINUTES);
+    let minutes = params.minutes.unwrap_or(OUTAGE_MINUTES);
     let cluster = Cluster::mounted("san-outage", &params.san, 2)?;
     endure(cluster, params.rounds.unwrap_or(1), |cluster, _| {
         cluster.bed.on_all(|machine| machine.cut(&PATHS))?;
-        std::thread::sleep(Duration::from_secs(60 * minutes));
+        std::thread::sleep(Duration::from_secs(60) * minutes);
         cluster.bed.machine(1).restore(&PATHS)?;
         std::thread::sleep(OUTAGE_SPREAD);
         cluster.bed.machine(2).restore(&PATHS)?;

@@ -14,6 +14,8 @@ use crate::san::Machine;
 
 const MACHINE_PLANNED: Duration = Duration::from_secs(8);
 const DAEMON_PLANNED: Duration = Duration::from_secs(2);
+/// The default of `--tree-mb`.
+pub const TREE_MB: u64 = 60;
 const SURVIVOR_TREE_MB: u64 = 2;
 
 /// What is killed.
@@ -29,7 +31,7 @@ pub enum Victim {
 pub fn run(params: &Params) -> Result<Measurement> {
     let cluster = Cluster::mounted("san-kill", &params.san, 2)?;
     let pair = [cluster.bed.machine(1), cluster.bed.machine(2)];
-    let mb = params.san.tree_mb;
+    let mb = params.san.tree_mb.unwrap_or(TREE_MB);
     let machine = round(pair, Victim::Machine, params.seed, mb)?;
     let daemon = round(pair, Victim::Daemon, params.seed + 2, mb)?;
     cluster.finish()?;

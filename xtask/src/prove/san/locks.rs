@@ -13,7 +13,8 @@ use super::contention::Contention;
 use crate::prove::{Measurement, Params};
 use crate::san::{Bed, COMMAND_LIMIT, Layout, Machine, Settings};
 
-const LOCK_CHANGES: u32 = 10_000;
+/// The default of `--rounds`.
+pub const LOCK_CHANGES: u32 = 5000;
 const REFUSALS: u32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -14,7 +14,8 @@ use super::cluster::{self, Cluster};
 use super::contention::Contention;
 use crate::prove::{Measurement, Params};
 
-const COMPARE_AND_WRITES: u32 = 10_000;
+/// The default of `--rounds`.
+pub const COMPARE_AND_WRITES: u32 = 2000;
 const LOST_SHARE: f64 = 0.05;
 const PROGRESS_EVERY: u32 = 1000;
 

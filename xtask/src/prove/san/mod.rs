@@ -54,12 +54,9 @@ pub struct Options {
     /// Passed to `lunfs format` [default: its choice for the array]
     #[arg(long)]
     locking: Option<Locking>,
-    /// Length of `san-steady` [default: 60] or of the outage of `san-outage` [default: 10]
-    #[arg(long)]
-    minutes: Option<u64>,
     /// Size of the tree of `san-kill` in MB
-    #[arg(long, default_value_t = 300)]
-    tree_mb: u64,
+    #[arg(long)]
+    pub tree_mb: Option<u64>,
 }
 
 /// How the hosts of a volume exclude each other.

@@ -12,17 +12,19 @@ use super::contention::Contention;
 use super::guest::{self, Guest};
 use crate::prove::{Measurement, Params};
 
-const MINUTES: u64 = 60;
+/// The default of `--minutes`.
+pub const MINUTES: u32 = 10;
 const DISK_MB: u64 = 32;
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
-/// The share of those intervals in which an overloaded test machine may cause a stall.
+/// The share of those intervals in which an overloaded test machine may cause a stall. A short
+/// run may have one.
 const STALLED_PERCENT_MAX: u64 = 2;
 /// A mount makes the other hosts read the keys.
 const SETTLING: Duration = Duration::from_secs(15);
 
 /// Watches two machines on an array with SCST's rule.
 pub fn run(params: &Params) -> Result<Measurement> {
-    let minutes = params.san.minutes.unwrap_or(MINUTES);
+    let minutes = u64::from(params.minutes.unwrap_or(MINUTES));
     let half = Duration::from_secs(30 * minutes);
     let settings = cluster::own_settings(&params.san, &["--scst-deadlock", "2"])?;
     let cluster = Cluster::mounted_on("san-steady", &params.san, &settings)?;
@@ -36,6 +38,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let contention = Contention::start(&cluster.bed)?;
     queried += watch(&cluster, half, &mut guests)?;
     let intervals = 60 * minutes / SCRAPE_INTERVAL.as_secs();
+    let allowed = (intervals * STALLED_PERCENT_MAX / 100).max(1);
     let commands = array.state()?.next_sequence - before.next_sequence;
 
     contention.finish(&cluster.bed)?;
@@ -46,8 +49,8 @@ pub fn run(params: &Params) -> Result<Measurement> {
             "{minutes} min, {commands} commands, PERSISTENT RESERVE IN in {queried} of {intervals} \
              intervals; {summary}"
         ),
-        bound: format!("no deadlock, such queries in at most {STALLED_PERCENT_MAX} %, clean"),
-        passed: commands > 0 && queried * 100 <= intervals * STALLED_PERCENT_MAX,
+        bound: format!("no deadlock, such queries in at most {allowed} of them, clean"),
+        passed: commands > 0 && queried <= allowed,
     })
 }
 

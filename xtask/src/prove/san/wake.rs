@@ -18,10 +18,10 @@ use super::order::Takeover;
 use super::{cluster, lio, median_and_maximum};
 use crate::prove::writer::Rng;
 use crate::prove::{Measurement, Params, TIMEOUT};
-use crate::san::{Bed, Layout, Machine, PATHS};
+use crate::san::{Bed, Machine, PATHS};
 
-const ROUNDS_OWN: u32 = 50;
-const ROUNDS_OTHER: u32 = 20;
+/// The default of `--rounds`.
+pub const ROUNDS: u32 = 12;
 const CUT: Duration = Duration::from_secs(30);
 /// The fault comes at a random point of the writer's pass.
 const DELAY_MS_MAX: u64 = 1000;
@@ -58,8 +58,7 @@ pub fn cut(params: &Params) -> Result<Measurement> {
 }
 
 fn run(scenario: &str, outage: Outage, params: &Params) -> Result<Measurement> {
-    let default = if params.san.array == Layout::Own { ROUNDS_OWN } else { ROUNDS_OTHER };
-    let rounds = params.rounds.unwrap_or(default);
+    let rounds = params.rounds.unwrap_or(ROUNDS);
     let mut takeovers = Vec::new();
     let hangs = lio::rounds((scenario, &params.san, 2), rounds, |bed, number| {
         let hold = HOLDS[(number as usize - 1) % HOLDS.len()];

@@ -19,14 +19,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use clap::Args;
 
+use super::plan::LIMIT_MINUTES;
 use super::world::World;
 use super::writer::{Rng, seed_from_clock};
-use super::{MOUNTS, Measurement, Params, Prerequisite, missing, print_verdict};
+use super::{
+    MOUNTS, Measurement, Params, Prerequisite, minutes, print_verdict, supervise, supervisor,
+};
 use crate::TaskResult;
 use fixture::Fixture;
 use stats::Stats;
 
-const MINUTES: u32 = 5;
+/// The default of `--minutes`.
+pub const MINUTES: u32 = 5;
 const SLICE: Duration = Duration::from_secs(60);
 /// Rounds after which a run ends although nothing was replayed.
 const ROUNDS_FOR_REPLAY: u32 = 20;
@@ -38,6 +42,9 @@ pub struct Options {
     /// Duration in minutes; the last round is completed
     #[arg(long, default_value_t = MINUTES)]
     minutes: u32,
+    /// Fail after this time, building not counted [default: 20 more than --minutes]
+    #[arg(long, value_name = "MINUTES", value_parser = clap::value_parser!(u32).range(1..))]
+    limit: Option<u32>,
     /// Hosts of the volume [default: 2 to 4, drawn for each round]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=4))]
     hosts: Option<u32>,
@@ -70,13 +77,13 @@ pub fn task(options: &Options) -> Result<TaskResult> {
     } else {
         MOUNTS
     };
-    if let Some(why) = missing(needs) {
-        println!("{name}: SKIPPED: {why}");
-        return Ok(TaskResult::CouldNotRun);
+    if !supervisor::enter()? {
+        let limit = minutes(options.minutes) + minutes(LIMIT_MINUTES);
+        return supervise(name, needs, options.limit.map_or(limit, minutes));
     }
     let plan = Plan {
         name,
-        length: Duration::from_secs(60) * options.minutes,
+        length: minutes(options.minutes),
         hosts: options.hosts,
         seed: options.seed.unwrap_or_else(seed_from_clock),
         on_loop: options.on_loop,
@@ -106,9 +113,8 @@ pub fn on_loop(params: &Params) -> Result<Measurement> {
 
 impl Plan {
     fn of(params: &Params, name: &'static str, on_loop: bool) -> Plan {
-        let minutes = params.rounds.unwrap_or(MINUTES);
         let Params { is_slice, seed, .. } = *params;
-        let length = if is_slice { SLICE } else { Duration::from_secs(60) * minutes };
+        let length = if is_slice { SLICE } else { minutes(params.minutes.unwrap_or(MINUTES)) };
         Plan { name, length, hosts: None, seed, on_loop, is_slice }
     }
 

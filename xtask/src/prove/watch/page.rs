@@ -16,7 +16,8 @@ use crate::prove::writer::Rng;
 use crate::prove::{Measurement, Params, median, wait_until};
 use crate::root;
 
-const ROUNDS: u32 = 10;
+/// The default of `--rounds`.
+pub const ROUNDS: u32 = 10;
 /// Seconds.
 const SHOWN_WITHIN: f64 = 3.0;
 /// Markup, a right-to-left override, and a byte that is not UTF-8; and how that must be shown.
