@@ -95,6 +95,10 @@ impl Job {
             Ok(status.is_some())
         });
         if let Err(error) = ended {
+            // A scenario cleans up after this signal.
+            let pid = rustix::process::Pid::from_child(&child);
+            rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
+            let _ = lunfs_harness::try_wait_until("cleanup", || Ok(child.try_wait()?.is_some()));
             child.kill()?;
             child.wait()?;
             return Err(error);
