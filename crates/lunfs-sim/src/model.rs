@@ -24,7 +24,7 @@ use linear::{Linear, NameReply};
 use names::{Names, Tree};
 use ranges::Ranges;
 use register::{ChangeNo, Deaths, Register};
-use snapshots::{Frozen, Snapshots};
+use snapshots::{Frozen, Listed, Snapshots};
 
 /// Dead processes with their ticks of death, and the observations in progress.
 #[derive(Debug, Default)]
@@ -359,7 +359,7 @@ impl Model {
     }
 
     /// Checks the listed snapshots of a disk.
-    pub fn check_snapshots(&self, number: u64, found: &[String], by: Owner) -> bool {
+    pub fn check_snapshots(&self, number: u64, found: &[Listed], by: Owner) -> bool {
         let result = self.with_snapshots(|all| all.check(number, found, &self.dead));
         self.report(by, result)
     }

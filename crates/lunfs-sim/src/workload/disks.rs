@@ -72,7 +72,7 @@ impl Worker {
         match self.volume.disks.snapshots(id).await {
             Ok(found) => {
                 let name = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
-                let found: Vec<String> = found.iter().map(|s| name(&s.name)).collect();
+                let found: Vec<_> = found.iter().map(|s| (name(&s.name), s.created)).collect();
                 self.world.model.check_snapshots(number, &found, self.owner);
                 Ok(())
             }
