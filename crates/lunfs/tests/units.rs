@@ -6,10 +6,14 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use lunfs_harness::guest::{FLUSH, Guest, READ, WRITE, bytes, create_disk, export};
 use lunfs_harness::{Fixture, Host, daemon_of, is_mounted, json, run_ok, stderr_of, wait_until};
 use lunfs_needs::test_needs;
+use rustix::fs::{
+    AtFlags, CWD, IFlags, StatxFlags, ioctl_getflags, ioctl_setflags, makedev, statx,
+};
 
 const LUNFS: &str = env!("CARGO_BIN_EXE_lunfs");
 /// The pages of the manual whose examples are tested.
@@ -186,6 +190,56 @@ fn restart_is_refused_while_it_would_take_a_disk_away() {
     assert_eq!(lunfs_harness::problems(&fixture, "a"), ["export_deleted"]);
     assert_eq!(daemon_of(&fixture, &a), old);
     guest.execute(WRITE, 0, &bytes(512), 0).expect("it still has its disk");
+}
+
+/// Regression: a file that was created between an unmount and the next mount landed in the
+/// directory below, and vanished.
+#[test_needs(fuse)]
+fn nothing_is_created_below_the_mount_point_during_a_restart() {
+    let fixture = Fixture::new("sealed");
+    let a = fixture.mount("a");
+    let (is_over, below) = (AtomicBool::new(false), fs::metadata(&fixture.0).unwrap().dev());
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) {
+                // A request to the daemon would keep the mount busy.
+                let flags = AtFlags::STATX_DONT_SYNC;
+                let found = statx(CWD, &a.point, flags, StatxFlags::empty());
+                if found.is_ok_and(|it| makedev(it.stx_dev_major, it.stx_dev_minor) == below) {
+                    drop(fs::create_dir(a.point.join("lost")));
+                }
+            }
+        });
+        let restarts = (0..8).filter(|_| fixture.lunfs(&RESTART).status.success()).count();
+        is_over.store(true, Ordering::Relaxed);
+        assert!(restarts > 0);
+    });
+    run_ok(&fixture, &["unmount", "a"]);
+    fs::remove_dir(&a.point).expect("it is empty, and not immutable");
+}
+
+#[test_needs(fuse)]
+fn only_the_flag_of_an_interrupted_restart_is_reported_and_cleared() {
+    for is_of_restart in [true, false] {
+        let fixture = Fixture::new("immutable");
+        let point = fixture.0.join("a");
+        fs::create_dir(&point).expect("a mount point");
+        let dir = fs::File::open(&point).expect("it exists");
+        let flags = ioctl_getflags(&dir).expect("it has flags");
+        match is_of_restart {
+            true => _ = std::mem::ManuallyDrop::new(lunfs_host::daemon::seal::Seal::new(&point)),
+            false => ioctl_setflags(&dir, flags | IFlags::IMMUTABLE).expect("as chattr does"),
+        }
+        let is_refused = fs::write(point.join("lost"), "").is_err();
+        let status = String::from_utf8(fixture.lunfs(&["status", "a"]).stdout).expect("text");
+        let _a = fixture.mount("a");
+        run_ok(&fixture, &RESTART);
+        run_ok(&fixture, &["unmount", "a"]);
+        let is_left = ioctl_getflags(&dir).expect("it has flags").contains(IFlags::IMMUTABLE);
+        ioctl_setflags(&dir, flags).expect("it is cleared");
+        assert!(is_refused);
+        assert_eq!((status.contains("chattr -i"), is_left), (is_of_restart, !is_of_restart));
+    }
 }
 
 /// Regression: `umount` removed the dead mount and succeeded, and the next daemon mounted again.

@@ -93,6 +93,9 @@ pub async fn serve_in_succession(
         Ok(mut session) => {
             session.exports.hold_for_waiting_vms().await;
             session.take_over_exports().await;
+            if let Some(seal) = session.succession.seal.take() {
+                seal.end().await;
+            }
             ready(session.kernel.mount());
             session.run(&mut serving).await
         }

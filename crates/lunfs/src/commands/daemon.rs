@@ -17,6 +17,7 @@ use lunfs_format::{Locking, Superblock};
 use lunfs_host::MountConfig;
 use lunfs_host::array::{self, Array};
 use lunfs_host::daemon::parent::{Announcement, announce};
+use lunfs_host::daemon::seal::Seal;
 use lunfs_host::fuse::FuseOptions;
 use lunfs_host::lun::{Access, FileKey, Source, UringLun};
 use lunfs_host::machine::signature;
@@ -218,9 +219,9 @@ async fn serve(options: &Options) -> Result<MountExit> {
         Err(error) => return Err(error.into()),
     };
     announce(std::io::stdout(), &announcement(&volume, identity.run))?;
-    let previous_flags = match options.resume {
-        true => Some(remove_dead_mount(&volume, &options.dir).await?),
-        false => None,
+    let (previous_flags, seal) = match options.resume {
+        true => Some(remove_dead_mount(&volume, &options.dir).await?).unzip(),
+        false => (None, None),
     };
     if !read_only {
         drop(spawn_local(signature::refresh_after_mount(lun, volume.superblock().clone())));
@@ -244,16 +245,20 @@ async fn serve(options: &Options) -> Result<MountExit> {
             exit_now(&heartbeats.changed().await, "unmount it, and mount the volume without --copy")
         }));
     }
-    Ok(serve_in_succession(volume, &fuse, (config, succession_of(options)), ready).await?)
+    Ok(serve_in_succession(volume, &fuse, (config, succession_of(options, seal)), ready).await?)
 }
 
 /// Removes the dead mount that this one replaces, and returns its flags. Until now it has covered
-/// the directory. If an unmount has removed it, that unmount stands, and this host leaves again.
-async fn remove_dead_mount(volume: &Rc<Volume>, dir: &Path) -> Result<MountFlags> {
+/// the directory, and now the seal does. If an unmount has removed it, that unmount stands, and
+/// this host leaves again.
+async fn remove_dead_mount(volume: &Rc<Volume>, dir: &Path) -> Result<(MountFlags, Seal)> {
     let owned = dir.to_owned();
-    let removing = tokio::task::spawn_blocking(move || succession::remove_dead_mount(&owned));
-    if let Some(flags) = removing.await?? {
-        return Ok(flags);
+    let removing = tokio::task::spawn_blocking(move || {
+        let seal = Seal::new(&owned);
+        succession::remove_dead_mount(&owned).map(|flags| flags.map(|flags| (flags, seal)))
+    });
+    if let Some(removed) = removing.await?? {
+        return Ok(removed);
     }
     let serving = Rc::clone(volume);
     drop(spawn_local(async move { serving.serve().await }));
@@ -261,13 +266,13 @@ async fn remove_dead_mount(volume: &Rc<Volume>, dir: &Path) -> Result<MountFlags
     bail!("{} was unmounted while its daemon was being replaced", dir.display())
 }
 
-fn succession_of(options: &Options) -> Succession {
+fn succession_of(options: &Options, seal: Option<Seal>) -> Succession {
     let is_copy = options.copy;
     let obstacle = Box::new(move || match IS_PARENT_GONE.load(Ordering::SeqCst) {
         true => Some("its parent has died, so only a new mount replaces it"),
         false => is_copy.then_some("it serves a copy, so only a new mount replaces it"),
     });
-    Succession { resumes: options.resume, is_supervised: options.supervised, obstacle }
+    Succession { resumes: options.resume, seal, is_supervised: options.supervised, obstacle }
 }
 
 fn open(options: &Options, access: Access) -> Result<Source> {

@@ -245,6 +245,7 @@ fn run_parent(options: &Options) -> Result<ExitCode> {
         false => point::ensure_log_visible(options.dir(), &log)?,
     };
     logging::start(&log, Keep::Closed, options.foreground)?;
+    succession::lift_seal(&point);
     raise_limits();
     let mut daemon = start_daemon(options, (&source, file), (&host, &log), is_copy)?;
     // The parent outlives the daemon, whose PID may then be reused.
@@ -297,6 +298,9 @@ fn run_parent(options: &Options) -> Result<ExitCode> {
         }
     }
     let status = daemon.wait().context("cannot wait for the daemon")?;
+    if !status.success() {
+        succession::lift_seal(&point);
+    }
     if options.foreground {
         notify::daemon_ended();
     }

@@ -11,6 +11,7 @@ use lunfs_api::reply::{MountState, Restarted};
 use lunfs_api::{record, request};
 use lunfs_host::Mount;
 use lunfs_host::control;
+use lunfs_host::daemon::seal;
 use lunfs_host::sys::text::encode;
 
 use crate::client::{location, version};
@@ -127,6 +128,8 @@ fn wait_for_successor(mount: &Mount, (old, reply): &(MountState, Restarted)) -> 
             missing().join(", ")
         );
     }
+    // The daemon answers a moment before it has cleaned up.
+    poll(EXPORTS_TIMEOUT, || (!seal::is_sealed(&mount.point)).then_some(()));
     Ok(new)
 }
 

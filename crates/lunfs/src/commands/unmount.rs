@@ -13,6 +13,7 @@ use lunfs_api::{record, request};
 use lunfs_host::Mount;
 use lunfs_host::control;
 use lunfs_host::daemon::force::{self, DaemonFate, ForcedUnmount};
+use lunfs_host::daemon::seal;
 use lunfs_host::sys::text::encode;
 use rustix::mount::UnmountFlags;
 
@@ -117,6 +118,7 @@ fn remove(mount: &Mount, options: &Options) -> Result<ExitCode> {
     }
     rustix::mount::unmount(&mount.point, UnmountFlags::DETACH)
         .with_context(|| format!("cannot remove the dead mount at {point}"))?;
+    seal::lift(&mount.point);
     report_removed(mount, &below, options)
 }
 

@@ -12,6 +12,7 @@
 //! Open files belong to the FUSE connection and to this incarnation, and cannot be passed on. So
 //! any user of the mount prevents a restart, which the kernel confirms by a plain unmount. A dead
 //! mount then covers the directory, so that nothing is written to the file system below it.
+//! While nothing is mounted there, the directory is immutable (seal.rs).
 
 use std::fs::File;
 use std::io;
@@ -28,6 +29,7 @@ use tokio::task::{self, JoinHandle};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{BUSY_PAUSE, MountExit, SCAN_TIMEOUT, Session, TRANSIENT_WAIT, stop_message};
+use crate::daemon::seal::Seal;
 use crate::error::Result;
 use crate::export::SavedExport;
 use crate::machine::busy::Busy;
@@ -39,10 +41,15 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for examining the exports.
 const EXAMINE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The exports that were saved, and the seal under which the mount was replaced.
+type Detached = (Vec<SavedExport>, Seal);
+
 /// How a daemon relates to the one before it and the one after it.
 pub struct Succession {
     /// It replaces a dead mount, and restores the exports of that one.
     pub resumes: bool,
+    /// The seal under which that mount was removed.
+    pub seal: Option<Seal>,
     /// A service manager starts another daemon if this one crashes.
     pub is_supervised: bool,
     /// Why no daemon would follow a restart now, if so.
@@ -53,7 +60,7 @@ impl Succession {
     /// For a mount without a parent.
     pub fn none() -> Succession {
         let obstacle = Box::new(|| Some("it has no parent to start another daemon"));
-        Succession { resumes: false, is_supervised: false, obstacle }
+        Succession { resumes: false, seal: None, is_supervised: false, obstacle }
     }
 }
 
@@ -65,22 +72,31 @@ impl Session {
         assume_reconnect: bool,
     ) -> (Response, Option<Result<MountExit>>) {
         let detached = tokio::select! {
-                   biased;
-                   reason = &mut *serving => {
-                       let why = stop_message(reason);
-                       let response = Response::error(ErrorKind::Stopped, &why);
-        return (response, Some(Ok(MountExit::Stopped(why))));
-                   }
-                   detached = self.detach_for_restart(assume_reconnect) => detached,
-               };
-        let saved = match detached {
-            Ok(saved) => saved,
+            biased;
+            reason = &mut *serving => {
+                let why = stop_message(reason);
+                let response = Response::error(ErrorKind::Stopped, &why);
+                return (response, Some(Ok(MountExit::Stopped(why))));
+            }
+            detached = self.detach_for_restart(assume_reconnect) => detached,
+        };
+        let (saved, seal) = match detached {
+            Ok(detached) => detached,
             Err(why) => {
                 tracing::warn!(event = "restart", why, "the daemon is not restarted");
                 let why = format!("{why}; nothing was done");
                 return (Response::refused(ErrorKind::Failed, why), None);
             }
         };
+        tokio::join!(self.make_way(serving, saved), seal.end()).0
+    }
+
+    /// Leaves the volume, once the mount is gone.
+    async fn make_way(
+        &mut self,
+        serving: &mut JoinHandle<StopReason>,
+        saved: Vec<SavedExport>,
+    ) -> (Response, Option<Result<MountExit>>) {
         if !self.wait_for_session_end(false).await {
             return (Response::error(ErrorKind::Busy, self.in_use_elsewhere().await), None);
         }
@@ -104,7 +120,7 @@ impl Session {
     }
 
     /// Saves the exports and replaces the mount by a dead one, or tells why not.
-    async fn detach_for_restart(&self, assume_reconnect: bool) -> Result<Vec<SavedExport>, String> {
+    async fn detach_for_restart(&self, assume_reconnect: bool) -> Result<Detached, String> {
         if let Some(why) = (self.succession.obstacle)() {
             return Err(why.to_owned());
         }
@@ -130,7 +146,7 @@ impl Session {
         }
     }
 
-    async fn try_detach(&self, assume_reconnect: bool) -> Result<Vec<SavedExport>, String> {
+    async fn try_detach(&self, assume_reconnect: bool) -> Result<Detached, String> {
         let examined = self.exports.fingerprint();
         let (mut obstacles, saved) = self.examine_exports(assume_reconnect).await?;
         obstacles.extend(users_of(self.kernel.mount()).await?);
@@ -145,7 +161,7 @@ impl Session {
         let mount = self.kernel.mount().clone();
         // On another thread, since unmounting may call this daemon.
         match task::spawn_blocking(move || unmount_and_cover(&mount)).await {
-            Ok(Ok(())) => Ok(saved),
+            Ok(Ok(seal)) => Ok((saved, seal)),
             Ok(Err(e)) => Err(format!("cannot unmount: {e}")),
             Err(e) => Err(format!("cannot unmount: {e}")),
         }
@@ -171,7 +187,7 @@ async fn users_of(mount: &Mount) -> Result<Vec<String>, String> {
     busy.map(|busy| busy.names()).ok_or_else(|| "the users of the mount are unknown".to_owned())
 }
 
-fn unmount_and_cover(mount: &Mount) -> io::Result<()> {
+fn unmount_and_cover(mount: &Mount) -> io::Result<Seal> {
     // Read again for the current options. Another mount may also have replaced ours.
     let now = mounted_at(&mount.point).ok().flatten().filter(|top| mount.is(top));
     let now = now.ok_or(Errno::INVAL)?;
@@ -179,11 +195,12 @@ fn unmount_and_cover(mount: &Mount) -> io::Result<()> {
     let device = File::options().read(true).write(true).open("/dev/fuse")?;
     let data = format!("fd={},rootmode=40000,user_id=0,group_id=0,allow_other", device.as_raw_fd());
     let data = std::ffi::CString::new(data)?;
+    let seal = Seal::new(&now.point);
     rustix::mount::unmount(&now.point, UnmountFlags::empty())?;
     let covered =
         rustix::mount::mount(now.source_path(), &now.point, FILE_SYSTEM, now.flags(), &*data);
     if let Err(error) = covered {
         tracing::error!(event = "restart", %error, "cannot cover the mount point: mount again");
     }
-    Ok(())
+    Ok(seal)
 }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, ensure};
-use lunfs_host::daemon::force;
+use lunfs_host::daemon::{force, seal};
 use lunfs_host::{control, ignore_sighup, sighup_unmounts};
 use rustix::mount::{MountFlags, UnmountFlags};
 
@@ -64,4 +64,13 @@ pub fn remove_dead_mount(dir: &Path) -> Result<Option<MountFlags>> {
     rustix::mount::unmount(&mount.point, UnmountFlags::DETACH)
         .with_context(|| format!("cannot remove the dead mount at {}", dir.display()))?;
     Ok(Some(mount.flags()))
+}
+
+/// Cleans up after a daemon that has died while it replaced a mount.
+pub fn lift_seal(point: &Path) {
+    if seal::lift(point) {
+        let what = "an interrupted restart had left the directory below the mount immutable; it is \
+                    writable again";
+        tracing::warn!(event = "restart", dir = %point.display(), "{what}");
+    }
 }

@@ -83,6 +83,12 @@ pub fn diagnose(point: &str, observation: &Observation) -> Vec<Problem> {
             "no lunfs volume is mounted there",
             format!("mount it; if it is in /etc/fstab, with `mount {point}`"),
         ),
+        Observation::Sealed => Level::Critical.problem(
+            "not_mounted",
+            "no lunfs volume is mounted there, and an interrupted restart has left the directory \
+             immutable",
+            format!("mount it, which ends that; or run `chattr -i {point}`"),
+        ),
         Observation::Dead => Level::Critical.problem(
             "dead_mount",
             "its daemon has died, has fenced itself, or was taken over; synced data is safe",

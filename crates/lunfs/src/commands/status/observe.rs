@@ -14,7 +14,7 @@ use lunfs_api::request;
 use lunfs_api::watch::Status;
 use lunfs_host::array::Sysfs;
 use lunfs_host::control;
-use lunfs_host::daemon::force;
+use lunfs_host::daemon::{force, seal};
 use lunfs_host::sys::text::decode;
 use lunfs_host::{HostError, Mount};
 
@@ -22,6 +22,8 @@ use lunfs_host::{HostError, Mount};
 pub enum Observation {
     /// A volume should be mounted there, but is not.
     NotMounted,
+    /// The same, and an interrupted restart has left the directory immutable.
+    Sealed,
     /// The kernel has lost its daemon.
     Dead,
     /// The daemon does not even answer a request that needs no I/O.
@@ -80,7 +82,10 @@ pub fn all(dir: Option<&Path>, timeout: Duration) -> Result<Vec<(PathBuf, Observ
         let results = threads.into_iter().map(|thread| thread.join().expect("it does not panic"));
         mounts.iter().map(|mount| mount.point.clone()).zip(results).collect()
     });
-    observed.extend(missing.into_iter().map(|point| (point, Observation::NotMounted)));
+    observed.extend(missing.into_iter().map(|point| match seal::is_sealed(&point) {
+        true => (point, Observation::Sealed),
+        false => (point, Observation::NotMounted),
+    }));
     Ok(observed)
 }
 

@@ -143,6 +143,7 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
         (delayed(87_000), Warning, "host_silent", "only after 75 s"),
         (delayed(87_001), Critical, "takeover_overdue", "87 s"),
         (Observation::NotMounted, Critical, "not_mounted", "mount /m"),
+        (Observation::Sealed, Critical, "not_mounted", "chattr -i /m"),
         (Observation::Dead, Critical, "dead_mount", "lunfs unmount /m"),
         (Observation::Hung, Critical, "daemon_hung", "--force /m"),
         (Observation::Unreachable("denied".into()), Unknown, "unreachable", "denied"),
