@@ -5,8 +5,10 @@
 //! | `session` | the life cycle of a mount, with restarts |
 //! | `parent` | the process that outlives the daemon and writes its exit record |
 //! | `seal` | keeps files out of the directory below a mount that is being replaced |
+//! | `cause` | why the daemon of a dead mount has ended |
 //! | `force` | forced unmount of an unresponsive daemon |
 
+pub mod cause;
 pub mod force;
 pub mod parent;
 pub mod seal;

@@ -28,6 +28,7 @@ use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 use tokio::task::{self, JoinHandle};
 
+use super::cause;
 use crate::control::{Control, Ending, Jobs, Unmount};
 use crate::error::Result;
 use crate::export::{Exports, SavedList};
@@ -97,7 +98,11 @@ pub async fn serve_in_succession(
                 seal.end().await;
             }
             ready(session.kernel.mount());
-            session.run(&mut serving).await
+            let exit = session.run(&mut serving).await;
+            if let Ok(MountExit::Stopped(why)) = &exit {
+                cause::store(session.kernel.mount(), format!("its daemon has stopped: {why}"));
+            }
+            exit
         }
         Err(e) => {
             // Leave cleanly, so that no recovery is needed.
@@ -135,6 +140,7 @@ fn start(
 ) -> Result<Session> {
     let signals = Signals::listen_for_mount()?;
     let kernel = FuseMount::start(volume, fuse, config.direct.clone())?;
+    cause::forget(kernel.mount());
     let exports =
         Exports::new(volume, (Arc::clone(&config.lun), config.direct.clone()), config.read_only);
     let device = Some(ExclusiveOpen::start(Arc::clone(&config.lun)));

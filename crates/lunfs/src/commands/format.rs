@@ -12,7 +12,7 @@ use clap::Args;
 use lunfs_api::record;
 use lunfs_core::env::{Env, Instant};
 use lunfs_core::{FormatOptions, exclude_hosts, exclude_hosts_without_fence, format_volume};
-use lunfs_format::{Geometry, Locking, PlanError, Sizes, Superblock};
+use lunfs_format::{Geometry, Locking, POSITIONS, PlanError, Sizes, Superblock};
 use lunfs_host::array::{self, Array};
 use lunfs_host::identity;
 use lunfs_host::lun::{Access, Source, UringLun};
@@ -353,9 +353,15 @@ fn print_summary(source: &PinnedPath, superblock: &Superblock) {
         "" => "without a label".into(),
         label => format!("\"{label}\""),
     };
+    let limit = match superblock.locking() {
+        Locking::Intents if geometry.slot_count > POSITIONS => {
+            format!("; intent records admit {POSITIONS} machines")
+        }
+        _ => String::new(),
+    };
     outln!("{}: volume {} {label}, {size}", source.display(), superblock.volume);
     outln!(
-        "{} allocation groups of {} blocks, logical block {}, slots for {} hosts",
+        "{} allocation groups of {} blocks, logical block {}, slots for {} hosts{limit}",
         geometry.group_count,
         geometry.group_blocks,
         geometry.logical_block,

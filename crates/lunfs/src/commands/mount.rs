@@ -30,6 +30,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_api::record;
 use lunfs_format::{Heartbeat, Holder};
+use lunfs_host::daemon::cause;
 use lunfs_host::daemon::parent::{self, DaemonExit};
 use lunfs_host::lun::{Access, FileKey, Source};
 use lunfs_host::machine::format_guard;
@@ -271,6 +272,7 @@ fn run_parent(options: &Options) -> Result<ExitCode> {
     drop(opened);
     output.read_line(&mut ready)?;
     let was_mounted = ready.trim() == READY;
+    let mount = was_mounted.then(|| control::mount_at(&point).ok().flatten()).flatten();
     if was_mounted {
         let pipe = alive.as_fd().try_clone_to_owned()?;
         if let Err(error) = parent::abort_fuse_on_exit(pipe, &point) {
@@ -298,6 +300,9 @@ fn run_parent(options: &Options) -> Result<ExitCode> {
         }
     }
     let status = daemon.wait().context("cannot wait for the daemon")?;
+    if let Some((mount, signal)) = mount.zip(status.signal()) {
+        cause::store(&mount, format!("its daemon was killed by signal {signal}"));
+    }
     if !status.success() {
         succession::lift_seal(&point);
     }

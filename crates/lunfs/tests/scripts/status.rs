@@ -57,12 +57,26 @@ fn status_follows_a_mount_from_healthy_to_dead() {
         rustix::process::kill_process(daemon, Signal::KILL).unwrap();
         a.wait_for_exit();
         expect(fixture, "a", 2, &["dead_mount"]);
+        let screen = String::from_utf8(fixture.lunfs(&["status", "a"]).stdout).unwrap();
+        assert!(screen.contains("killed by signal 9"), "{screen}");
         fixture.wait_for_log("a", |line| {
             let fields = &serde_json::from_str::<Value>(line).unwrap_or_default()["fields"];
             fields["event"] == "daemon_died"
                 && fields["pid"] == daemon.as_raw_pid()
                 && !line.contains("Announcement")
         });
+    });
+}
+
+#[test_needs(fuse)]
+fn status_says_why_a_host_has_fenced_itself() {
+    with_group(|fixture| {
+        let mut a = fixture.mount("a");
+        fixture.corrupt_heartbeat(lunfs_harness::slot_of(fixture, "a"));
+        a.wait_for_exit();
+        expect(fixture, "a", 2, &["dead_mount"]);
+        let screen = String::from_utf8(fixture.lunfs(&["status", "a"]).stdout).unwrap();
+        assert!(screen.contains("its daemon has stopped: ") && screen.contains("slot"), "{screen}");
     });
 }
 

@@ -29,6 +29,7 @@ use tokio::task::{self, JoinHandle};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{BUSY_PAUSE, MountExit, SCAN_TIMEOUT, Session, TRANSIENT_WAIT, stop_message};
+use crate::daemon::cause;
 use crate::daemon::seal::Seal;
 use crate::error::Result;
 use crate::export::SavedExport;
@@ -201,6 +202,11 @@ fn unmount_and_cover(mount: &Mount) -> io::Result<Seal> {
         rustix::mount::mount(now.source_path(), &now.point, FILE_SYSTEM, now.flags(), &*data);
     if let Err(error) = covered {
         tracing::error!(event = "restart", %error, "cannot cover the mount point: mount again");
+    } else if let Ok(Some(cover)) = mounted_at(&now.point) {
+        cause::store(
+            &cover,
+            "its daemon has left for a restart, and no other has followed yet".into(),
+        );
     }
     Ok(seal)
 }

@@ -19,6 +19,7 @@ const MISSED_HEARTBEATS_MAX: u64 = 3;
 const OVERDUE: u64 = 2;
 
 const LOG: &str = "the log (in the journal or /run/lunfs/log)";
+const UNKNOWN_CAUSE: &str = "its daemon has died, has fenced itself, or was taken over";
 const CHECK_STORAGE: &str = "check the storage and its network (`multipath -ll`, `dmesg`)";
 
 /// How urgent a problem is, from least to most.
@@ -89,9 +90,9 @@ pub fn diagnose(point: &str, observation: &Observation) -> Vec<Problem> {
              immutable",
             format!("mount it, which ends that; or run `chattr -i {point}`"),
         ),
-        Observation::Dead => Level::Critical.problem(
+        Observation::Dead(cause) => Level::Critical.problem(
             "dead_mount",
-            "its daemon has died, has fenced itself, or was taken over; synced data is safe",
+            format!("{}; synced data is safe", cause.as_deref().unwrap_or(UNKNOWN_CAUSE)),
             format!("read {LOG}, run `lunfs unmount {point}`, then mount and export again"),
         ),
         Observation::Hung => Level::Critical.problem(

@@ -14,7 +14,7 @@ use lunfs_api::request;
 use lunfs_api::watch::Status;
 use lunfs_host::array::Sysfs;
 use lunfs_host::control;
-use lunfs_host::daemon::{force, seal};
+use lunfs_host::daemon::{cause, force, seal};
 use lunfs_host::sys::text::decode;
 use lunfs_host::{HostError, Mount};
 
@@ -24,8 +24,8 @@ pub enum Observation {
     NotMounted,
     /// The same, and an interrupted restart has left the directory immutable.
     Sealed,
-    /// The kernel has lost its daemon.
-    Dead,
+    /// The kernel has lost its daemon, for this cause if it is known.
+    Dead(Option<String>),
     /// The daemon does not even answer a request that needs no I/O.
     Hung,
     /// The daemon cannot be asked, for this reason.
@@ -93,7 +93,9 @@ fn observe(mount: &Mount, deadline: Instant) -> Observation {
     let counters = match control::call_within(mount, request::Counters, time_left(deadline)) {
         Ok(counters) => counters,
         Err(e) if e.is_timeout() => return Observation::Hung,
-        Err(e) if is_gone(&e) && force::is_dead(mount) => return Observation::Dead,
+        Err(e) if is_gone(&e) && force::is_dead(mount) => {
+            return Observation::Dead(cause::of(mount));
+        }
         Err(e) => return Observation::Unreachable(e.full_message()),
     };
     let source = mount.source_path();
