@@ -28,6 +28,11 @@ pub struct Config {
     /// Reports every unit attention before a reservation conflict, as LIO does. SAM-5 puts only
     /// those for resets and nexus loss (ASC 29h) first.
     pub attention_before_conflict: bool,
+    /// How long PREEMPT AND ABORT waits for writes in the backing store. Then it answers ABORTED
+    /// COMMAND, with the key removed and the writes still running, as SPDK does.
+    pub abort_limit: Option<Duration>,
+    /// To whom a registration gives access.
+    pub admission: Admission,
     /// Reports asymmetric access (ALUA). Odd portals belong to controller 1, even ones to 2.
     pub alua: bool,
     /// How much later the other controller learns of a preemption. Until then it lists the
@@ -64,6 +69,22 @@ pub enum Persistence {
     Forgotten,
 }
 
+/// To whom a registration gives access under a reservation that admits registrants.
+///
+/// LIO keeps one flag for each initiator and portal group. Any new registration there sets it, any
+/// removal clears it, and a change of key does neither. Its exception for the initiator that
+/// created the reservation is not imitated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Admission {
+    /// Its own I_T nexus, as the standard says.
+    Nexus,
+    /// LIO with one portal group.
+    Initiator,
+    /// LIO with a portal group for each portal.
+    InitiatorAndPortal,
+}
+
 /// A difference between what the unit announces or answers, and what it does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -79,7 +100,7 @@ pub enum Lie {
     CompareAndWriteRacesAfterRefusal,
     /// A preemption succeeds and changes nothing.
     PreemptKeepsKey,
-    /// PREEMPT AND ABORT only preempts.
+    /// PREEMPT AND ABORT only preempts: it aborts nothing and awaits nothing, as in LIO.
     PreemptDoesNotAbort,
     /// No reservation refuses a write.
     UnregisteredWrites,
@@ -107,6 +128,8 @@ impl Default for Config {
             persistence: Persistence::Kept,
             task_aborted_status: true,
             attention_before_conflict: false,
+            abort_limit: None,
+            admission: Admission::Nexus,
             alua: false,
             late_preempt: None,
             scst_deadlock: None,

@@ -33,6 +33,10 @@ serve: serves IMAGE as LUN 0 on 127.0.0.1 until it is killed. When it is ready, 
                                what a power loss does to reservations with APTPL (kept)
   --no-task-aborted-status     does not answer commands that another initiator aborts
   --attention-before-conflict  reports every unit attention before a conflict, as LIO does
+  --abort-limit MS             PREEMPT AND ABORT fails if a write stays in the store for longer
+  --admission nexus|initiator|initiator_and_portal
+                               whose writes a registration admits; the last two are LIO's, with
+                               one portal group and with one for each portal (nexus)
   --alua                       two controllers: 1 has the odd portals, 2 the even ones
   --late-preempt MS            the other controller learns of a preemption this much later
   --scst-deadlock MS           PERSISTENT RESERVE IN takes this long and parks READs; a COMPARE AND
@@ -57,6 +61,7 @@ control: sends one request and prints the response. Examples of REQUEST:
   end_failover  {"set_access":{"controller":2,"state":"standby"}}  sync_controllers
   {"set_pool_free":0}  {"limit_registrations":2}  {"unmap_lun":{"portal":1}}  {"map_lun":{}}
   {"inject":{"fault":"lose_answer","operations":["compare_and_write"],"probability":0.05}}
+  {"inject":{"fault":"hold_in_store","operations":["write"],"count":1}}
   {"inject":{"fault":{"delay":{"milliseconds":500}},"paths":{"portal":2},"count":1}}"#;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -169,6 +174,8 @@ impl Options {
             "--persistence" => self.unit.persistence = persistence(value()?)?,
             "--no-task-aborted-status" => self.unit.task_aborted_status = false,
             "--attention-before-conflict" => self.unit.attention_before_conflict = true,
+            "--abort-limit" => self.unit.abort_limit = Some(milliseconds(value()?)?),
+            "--admission" => self.unit.admission = serde_json::from_value(json!(value()?))?,
             "--vendor" => self.unit.vendor = value()?.into(),
             "--product" => self.unit.product = value()?.into(),
             "--naa" => self.unit.naa_prefix = value()?.into(),

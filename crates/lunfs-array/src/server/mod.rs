@@ -4,6 +4,7 @@
 //! conflicts; [`DeviceServer::execute`] does not check again. Other commands may run between the
 //! two, which is why a fence needs PREEMPT AND ABORT.
 
+mod admission;
 mod attention;
 mod block;
 mod controllers;
@@ -22,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::scsi::{Command, Completion, Nexus, Operation, Paths, Sense, Status};
 use crate::{Config, Lie, Persistence};
+use admission::Flags;
 use attention::Attentions;
 pub(crate) use controllers::PORTALS_MAX;
 pub use controllers::{AccessState, Failover};
@@ -64,6 +66,7 @@ pub(crate) struct DeviceServer {
     pub statistics: Statistics,
     /// A COMPARE AND WRITE has met a conflict or a unit attention since the power on.
     has_refused: bool,
+    flags: Flags,
     state_file: StateFile,
 }
 
@@ -91,6 +94,7 @@ impl DeviceServer {
             statistics: Statistics::default(),
             has_refused: false,
             medium: Medium::new(file, &config)?,
+            flags: Flags::new(config.admission, &Reservations::default()),
             config,
             reservations: Reservations::default(),
             attentions: Attentions::default(),
@@ -110,6 +114,7 @@ impl DeviceServer {
             return self.forget_reservations();
         }
         self.reservations = self.state_file.load()?;
+        self.flags = Flags::new(self.config.admission, &self.reservations);
         Ok(())
     }
 
@@ -117,6 +122,7 @@ impl DeviceServer {
         self.state_file.remove()?;
         self.controllers.stale.clear();
         self.reservations = Reservations::default();
+        self.flags = Flags::new(self.config.admission, &self.reservations);
         Ok(())
     }
 
@@ -156,7 +162,8 @@ impl DeviceServer {
             Operation::Unmap => self.config.tells(Lie::UnregisteredUnmap),
             _ => false,
         };
-        is_unchecked || self.seen_by(nexus).allows(nexus, operation.access())
+        is_unchecked
+            || self.seen_by(nexus).allows(nexus, operation.access(), self.flags.admit(nexus))
     }
 
     /// The reservations as the controller of `nexus` knows them.
@@ -281,6 +288,7 @@ impl DeviceServer {
         let aborts = command.operation == Operation::PreemptAndAbort
             && !self.config.tells(Lie::PreemptDoesNotAbort);
         self.delay_preemption(nexus, aborts, &mut effects);
+        self.flags.follow(&self.reservations, &next);
         self.reservations = next;
         for (nexus, sense) in &effects.attentions {
             self.attentions.establish(nexus, *sense);

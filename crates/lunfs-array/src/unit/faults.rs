@@ -23,6 +23,9 @@ pub enum Fault {
     /// Waits before the reservation check until the held commands are released, like a command
     /// that is still in the network: PREEMPT AND ABORT does not abort it.
     HoldInTransit,
+    /// Like `Hold`, but in the backing store: once the command has its data, only a power loss
+    /// stops it. PREEMPT AND ABORT removes the key and then waits for it; other aborts do not wait.
+    HoldInStore,
     /// Executes and never answers, so that the initiator times out.
     LoseAnswer,
     /// Executes, then drops the connection instead of answering.

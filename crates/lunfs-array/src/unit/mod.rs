@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use crate::Config;
-use crate::scsi::{Command, Completion, Nexus, Sense};
+use crate::scsi::{Command, Completion, Nexus, Operation, Sense};
 use crate::server::{DeviceServer, Pool, PoolUsage, Registration, Reservation, Statistics};
 pub use faults::{Fault, Rule};
 use log::Log;
@@ -137,10 +137,10 @@ impl Unit {
     }
 
     /// Loses power and starts again: all commands, the write cache and reservations that do not
-    /// persist are gone. Fault rules and the log stay.
+    /// persist are gone, and PRgeneration is zero. Fault rules and the log stay.
     pub fn power_loss(&self) -> io::Result<()> {
         self.change(|tasks| {
-            tasks.abort_silently(|_| true);
+            tasks.lose_all();
             tasks.deadlocked.clear();
             tasks.server.power_on()
         })
@@ -217,7 +217,7 @@ impl Unit {
         self.lock().server.config.block_size
     }
 
-    /// ABORT TASK. On return the command has finished or will never execute.
+    /// ABORT TASK. On return the command has finished, is in the store, or will never execute.
     pub(crate) fn abort_task(&self, id: TaskId) {
         self.change(|tasks| tasks.abort(id, false));
     }
@@ -250,8 +250,9 @@ impl Task {
     /// Whether [`Task::run`] may block.
     pub fn may_block(&self) -> bool {
         let tasks = self.unit.lock();
-        // A deadlock can form at any moment.
-        let may_hang = tasks.server.config.scst_deadlock.is_some();
+        // A deadlock can form, and a write enter the backing store, at any moment.
+        let may_hang = tasks.server.config.scst_deadlock.is_some()
+            || tasks.entries[&self.id].command.operation == Operation::PreemptAndAbort;
         may_hang || !tasks.duration(self.id).is_zero() || tasks.obstacle(self.id).is_some()
     }
 
@@ -268,13 +269,16 @@ impl Task {
             tasks = changed.wait_timeout_while(tasks, duration, is_live).expect(POISONED).0;
             tasks.advance(Instant::now());
         }
-        while let Some(left) = tasks.obstacle(self.id) {
-            tasks = changed.wait_timeout(tasks, left).expect(POISONED).0;
-            tasks.advance(Instant::now());
+        loop {
+            while let Some(left) = tasks.obstacle(self.id) {
+                tasks = changed.wait_timeout(tasks, left).expect(POISONED).0;
+                tasks.advance(Instant::now());
+            }
+            changed.notify_all();
+            if let Some(result) = tasks.finish(self.id, data_out) {
+                return result;
+            }
         }
-        let result = tasks.finish(self.id, data_out);
-        changed.notify_all();
-        result
     }
 
     pub(crate) fn id(&self) -> TaskId {

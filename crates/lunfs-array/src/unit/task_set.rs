@@ -1,7 +1,8 @@
 //! The task set: every command between its arrival and its end. Nothing here blocks.
 //!
 //! The unit's lock covers each function whole. An abort therefore finds a command either finished
-//! or not started, and an aborted command never executes. Each command is logged exactly once.
+//! or not started, and an aborted command never executes. A command in the backing store cannot be
+//! aborted. Each command is logged exactly once.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,6 +22,7 @@ const RACE_WINDOW: Duration = Duration::from_millis(2);
 ///             ┌─→ InTransit ─┐ released
 /// arrival ────┤              ↓
 ///             └────────────→ Admitted or Refused ─→ finished (removed)
+///                               └─→ Draining ───────┘
 ///
 /// each of them ─→ Aborted ─→ finished (removed)
 /// ```
@@ -28,6 +30,11 @@ enum Stage {
     InTransit,
     Admitted,
     Refused(Completion),
+    /// A PREEMPT AND ABORT that has removed the keys, and waits for the backing store.
+    Draining {
+        record: Box<Record>,
+        deadline: Option<Instant>,
+    },
     /// `answered`: the command ends with TASK ABORTED instead of silently.
     Aborted {
         answered: bool,
@@ -61,6 +68,10 @@ impl Entry {
 
     pub fn is_refused(&self) -> bool {
         matches!(self.stage, Stage::Refused(_))
+    }
+
+    fn is_in_store(&self) -> bool {
+        self.fault == Some(Fault::HoldInStore) && self.is_admitted() && self.is_running
     }
 }
 
@@ -109,7 +120,7 @@ impl TaskSet {
         let entry = Entry {
             nexus: nexus.clone(),
             fault,
-            is_held: matches!(fault, Some(Fault::Hold | Fault::HoldInTransit)),
+            is_held: matches!(fault, Some(Fault::Hold | Fault::HoldInTransit | Fault::HoldInStore)),
             is_running: false,
             parked_by: if is_admitted { self.serialize(&command) } else { Vec::new() },
             has_compared: false,
@@ -142,6 +153,10 @@ impl TaskSet {
     /// How long the command must still wait, unless something changes.
     pub fn obstacle(&self, id: TaskId) -> Option<Duration> {
         let entry = self.entries.get(&id).filter(|entry| !entry.is_aborted())?;
+        if let Stage::Draining { deadline: Some(deadline), .. } = entry.stage {
+            let left = deadline.checked_duration_since(self.server.controllers.now);
+            return left.filter(|_| self.is_parked(entry));
+        }
         let hangs = entry.is_admitted() && self.is_deadlocked(&entry.command);
         if entry.is_held || hangs || self.is_parked(entry) {
             return Some(Duration::MAX);
@@ -167,18 +182,24 @@ impl TaskSet {
         self.entries.entry(id).and_modify(|it| (it.is_running, it.has_compared) = (true, compared));
     }
 
-    /// Executes the command unless it was refused or aborted, and removes it.
-    pub fn finish(&mut self, id: TaskId, data_out: &[u8]) -> Result<Completion, Lost> {
+    /// Executes the command unless it was refused or aborted, and removes it. `None`: it has met a
+    /// new obstacle, and must be finished after that.
+    pub fn finish(&mut self, id: TaskId, data_out: &[u8]) -> Option<Result<Completion, Lost>> {
         let mut entry = self.entries.remove(&id).expect("a task finishes once");
         if matches!(entry.stage, Stage::InTransit) {
             entry.stage = self.admit(&entry.nexus, &entry.command);
         }
-        let record = self.describe(&entry, data_out);
+        let mut record = self.describe(&entry, data_out);
+        let is_parked = self.is_parked(&entry);
         let completion = match entry.stage {
             Stage::InTransit => unreachable!("the command has arrived"),
-            Stage::Aborted { answered: true } => return Ok(Status::TaskAborted.into()),
-            Stage::Aborted { answered: false } => return Err(Lost::Aborted),
+            Stage::Aborted { answered: true } => return Some(Ok(Status::TaskAborted.into())),
+            Stage::Aborted { answered: false } => return Some(Err(Lost::Aborted)),
             Stage::Refused(completion) => completion,
+            Stage::Draining { record: earlier, .. } => {
+                record = *earlier;
+                if is_parked { Sense::ABORTED_COMMAND.into() } else { Status::Good.into() }
+            }
             Stage::Admitted if entry.has_compared => {
                 self.server.execute_compared(&entry.command, data_out)
             }
@@ -186,23 +207,36 @@ impl TaskSet {
                 let Executed { completion, abort } =
                     self.server.execute(&entry.nexus, &entry.command, data_out);
                 self.abort_for(&entry.nexus, |victim| abort.contains(victim));
+                entry.parked_by = self.select(|it| it.is_in_store() && abort.contains(&it.nexus));
+                if !entry.parked_by.is_empty() {
+                    self.drain(id, entry, record);
+                    return None;
+                }
                 completion
             }
         };
         self.append(record, &completion);
-        match entry.fault {
+        Some(match entry.fault {
             Some(Fault::LoseAnswer) => Err(Lost::Answer),
             Some(Fault::DropConnection) => Err(Lost::Connection),
             Some(Fault::FailAfterExecution) => Ok(Sense::ABORTED_COMMAND.into()),
             _ => Ok(completion),
-        }
+        })
+    }
+
+    fn drain(&mut self, id: TaskId, entry: Entry, record: Record) {
+        let now = self.server.controllers.now;
+        let deadline = self.server.config.abort_limit.and_then(|limit| now.checked_add(limit));
+        let stage = Stage::Draining { record: Box::new(record), deadline };
+        self.entries.insert(id, Entry { stage, ..entry });
     }
 
     /// Aborts the commands that have arrived from the nexuses `is_victim` selects, on behalf of
     /// `sender`. Other nexuses are told as the TAS bit says.
     pub fn abort_for(&mut self, sender: &Nexus, is_victim: impl Fn(&Nexus) -> bool) {
         let has_arrived = |entry: &Entry| !matches!(entry.stage, Stage::InTransit);
-        for id in self.select(|entry| has_arrived(entry) && is_victim(&entry.nexus)) {
+        let is_abortable = |entry: &Entry| has_arrived(entry) && !entry.is_in_store();
+        for id in self.select(|entry| is_abortable(entry) && is_victim(&entry.nexus)) {
             let victim = &self.entries[&id].nexus;
             let is_other = victim != sender;
             let answered = is_other && self.server.config.task_aborted_status;
@@ -221,8 +255,21 @@ impl TaskSet {
         }
     }
 
-    /// Does nothing if the command has finished or was aborted before.
+    /// Ends all commands without an answer, those in the backing store too.
+    pub fn lose_all(&mut self) {
+        for id in self.select(|_| true) {
+            self.cancel(id, false);
+        }
+    }
+
+    /// Does nothing if the command has finished, is in the backing store, or was aborted before.
     pub fn abort(&mut self, id: TaskId, answered: bool) {
+        if !self.entries.get(&id).is_some_and(Entry::is_in_store) {
+            self.cancel(id, answered);
+        }
+    }
+
+    fn cancel(&mut self, id: TaskId, answered: bool) {
         let Some(entry) = self.entries.get_mut(&id).filter(|entry| !entry.is_aborted()) else {
             return;
         };

@@ -4,6 +4,7 @@
 #![cfg(test)]
 
 mod aborts;
+mod admission;
 mod block;
 mod cdb;
 mod controllers;
@@ -18,3 +19,4 @@ mod limits;
 mod persistence;
 mod program;
 mod reservations;
+mod store;

@@ -82,13 +82,14 @@ impl Reservations {
         self.reservation.as_ref().map(|reservation| reservation.kind)
     }
 
-    pub fn allows(&self, nexus: &Nexus, access: Access) -> bool {
+    /// `flag` decides instead of the registration whether the reservation admits `nexus`.
+    pub fn allows(&self, nexus: &Nexus, access: Access, flag: Option<bool>) -> bool {
         let is_registered = self.key_of(nexus).is_some();
         match (access, self.kind()) {
             (Access::Registrant, _) => is_registered,
             (Access::Unrestricted, _) | (_, None) => true,
             (Access::Read, Some(kind)) if kind.is_write_exclusive() => true,
-            (_, Some(kind)) if kind.admits_registrants() => is_registered,
+            (_, Some(kind)) if kind.admits_registrants() => flag.unwrap_or(is_registered),
             _ => self.is_holder(nexus),
         }
     }
