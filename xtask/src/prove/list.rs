@@ -283,6 +283,27 @@ pub const SCENARIOS: &[Scenario] = &[
         run: san::wake::cut,
     },
     Scenario {
+        name: "san-return",
+        about: "on LIO, a paused or cut machine that returns before its claim continues",
+        plan: Plan::takes(4),
+        needs: SAN_QEMU,
+        run: san::returns::run,
+    },
+    Scenario {
+        name: "san-held-write",
+        about: "a dead machine's write, held below the target, replaces no newer data",
+        plan: Plan::takes(5),
+        needs: SAN,
+        run: san::held_write::run,
+    },
+    Scenario {
+        name: "san-relogin",
+        about: "paths log out of LIO and in again; no machine is refused or fenced",
+        plan: Plan::takes(10),
+        needs: SAN,
+        run: san::relogin::run,
+    },
+    Scenario {
         name: "san-lost-answers",
         about: "lost answers to compare-and-writes cause no fence and no second owner",
         plan: Plan::takes(10).rounds(san::lost_answers::COMPARE_AND_WRITES),

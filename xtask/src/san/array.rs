@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::guests::{ARRAY, Guest};
 use super::job::Shell;
-use super::{Bed, LUN_IMAGE, Layout, PATHS, Settings, build, iscsi, nvme, processes, setup};
+use super::{Bed, LUN_IMAGE, Layout, PATHS, Settings, build, hold, iscsi, nvme, processes, setup};
 use crate::shell;
 
 const PROGRAM: &str = "lunfs-array";
@@ -45,6 +45,14 @@ impl Bed {
     /// The console of LIO's guest, which has the warnings of its kernel.
     pub fn lio_console(&self) -> String {
         Guest::new(self, ARRAY).console()
+    }
+
+    /// Fails if the kernel of the array's guest has crashed.
+    pub fn ensure_no_oops(&self) -> Result<()> {
+        let console = Guest::new(self, ARRAY).console();
+        let place = console.lines().find(|line| line.contains("RIP: ")).unwrap_or_default();
+        ensure!(!console.contains("Oops"), "the array's kernel has crashed: {place}");
+        Ok(())
     }
 
     /// Lets the disk of the array's guest take this many writes a second; 0 lifts the limit.
@@ -97,6 +105,9 @@ impl Bed {
         Guest::new(self, ARRAY).wait_for_agent()?;
         let guest = self.array_guest()?;
         guest.check(&setup::array(layout, self.machines))?;
+        if settings.can_hold_writes {
+            guest.check(&hold::stack())?;
+        }
         scripts.iter().try_for_each(|script| guest.check(script).map(drop))
     }
 

@@ -137,6 +137,7 @@ fn start(dir: &Path, up: &Up) -> Result<()> {
         machines: up.machines.unwrap_or(if layout.is_solo() { 3 } else { 2 }),
         kernel: up.kernel,
         is_disguised: up.disguised,
+        can_hold_writes: false,
         lun_bytes: up.gib << 30,
         has_reservations: !up.no_reservations,
         lunfs: up.lunfs.clone(),

@@ -102,6 +102,9 @@ impl Contents {
                 Layout::Own | Layout::Lio | Layout::Solo => all.add(LIO_MODULES, BASE, &[]),
             }
         }
+        if role == Role::Array {
+            all.add(&["dm_switch"], BASE, &["sbin/dmsetup"]);
+        }
         if role != Role::Array {
             all.add(&["fuse"], BASE, &[]);
             match layout.is_nvme() {

@@ -1,6 +1,6 @@
 //! The shell scripts that set up iSCSI targets, open-iscsi and dm-multipath in guests.
 
-use super::setup::{links, portal};
+use super::setup::portal;
 use super::{Layout, PATHS, Settings};
 
 /// The iSCSI name of the array.
@@ -45,38 +45,33 @@ pub fn initiator(number: u8) -> String {
     format!("iqn.2026-01.test.lunfs:m{number}")
 }
 
-/// Exports `/dev/vda` through LIO, with a portal group for each path.
+/// Exports the store through LIO as docs/san.md does: one portal group on all addresses, with an
+/// ACL for each machine.
 pub fn lio(settings: &Settings) -> String {
-    let Settings { layout, machines, .. } = *settings;
-    let mut script = format!(
+    let initiators: Vec<_> = (1..=settings.machines).map(initiator).collect();
+    format!(
         "store=/sys/kernel/config/target/core/iblock_0/lun
         mkdir -p $store
-        echo udev_path=/dev/vda > $store/control
+        echo udev_path={device} > $store/control
         echo 6c756e66-7300-4000-8000-000000000000 > $store/wwn/vpd_unit_serial
         echo 1 > $store/enable
-        {}
+        {disguise}
         echo 1 > $store/attrib/emulate_tpu
-        echo {} > $store/attrib/emulate_pr\n",
-        if settings.is_disguised { DISGUISE } else { "" },
-        u8::from(settings.has_reservations)
-    );
-    for (number, path) in links(machines) {
-        let portal = portal(layout, number, path);
-        script += &format!("mkdir -p {}/np/{portal}:{ISCSI_PORT}\n", portal_group(path));
-    }
-    for group in PATHS.map(portal_group) {
-        script += &format!(
-            "cd {group}
-            mkdir lun/lun_0
-            ln -s $store lun/lun_0/store
-            echo 0 > attrib/authentication
-            echo 0 > attrib/demo_mode_write_protect
-            echo 1 > attrib/generate_node_acls
-            echo 1 > attrib/cache_dynamic_acls
-            echo 1 > enable\n"
-        );
-    }
-    script
+        echo {reservations} > $store/attrib/emulate_pr
+        group=/sys/kernel/config/target/iscsi/{TARGET}/tpgt_1
+        mkdir -p $group/np/0.0.0.0:{ISCSI_PORT} $group/lun/lun_0
+        ln -s $store $group/lun/lun_0/store
+        for initiator in {initiators}; do
+            mkdir -p $group/acls/$initiator/lun_0
+            ln -s $group/lun/lun_0 $group/acls/$initiator/lun_0/lun
+        done
+        echo 0 > $group/attrib/authentication
+        echo 1 > $group/enable",
+        device = settings.store(),
+        disguise = if settings.is_disguised { DISGUISE } else { "" },
+        reservations = u8::from(settings.has_reservations),
+        initiators = initiators.join(" "),
+    )
 }
 
 /// Exports `/dev/vda` through tgt, as a thin LUN on all addresses.
@@ -103,6 +98,20 @@ pub fn multipath_login(layout: Layout, number: u8, ports: [u16; 2]) -> String {
         {WAIT_FOR_PATHS}",
         iscsid(number),
         login(layout, number, ports, "default")
+    )
+}
+
+/// Ends the sessions through `portals`, and starts new ones after udev has seen their end.
+pub fn log_in_again(portals: &[String]) -> String {
+    format!(
+        "for action in logout login; do
+            for portal in {}; do iscsiadm -m node -T {TARGET} -p $portal --$action; done
+            udevadm settle
+            sleep 1
+        done
+        until [ -b {LUN} ]; do sleep 0.2; done
+        {WAIT_FOR_PATHS}",
+        portals.join(" ")
     )
 }
 
@@ -140,10 +149,6 @@ fn solo_paths(number: u8) -> String {
         }}",
         initiator(number)
     )
-}
-
-fn portal_group(path: u8) -> String {
-    format!("/sys/kernel/config/target/iscsi/{TARGET}/tpgt_{path}")
 }
 
 /// Starts iscsid with the name of machine `number`.

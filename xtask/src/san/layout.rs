@@ -31,6 +31,11 @@ impl Layout {
         matches!(self, Layout::Solo | Layout::NvmeSolo)
     }
 
+    /// Whether the target is LIO.
+    pub fn is_lio(self) -> bool {
+        matches!(self, Layout::Lio | Layout::Solo)
+    }
+
     /// Whether the LUN is an NVMe namespace.
     pub fn is_nvme(self) -> bool {
         matches!(self, Layout::Nvme | Layout::NvmeSolo)

@@ -86,6 +86,18 @@ impl<'a> Machine<'a> {
         paths.iter().try_for_each(|path| self.set_link(*path, true))
     }
 
+    /// Replaces the iSCSI sessions of `paths` by new ones. Returns when both paths work.
+    pub fn log_in_again(self, paths: &[u8]) -> Result<()> {
+        let (layout, ports) = (self.bed.layout, self.bed.portal_ports()?);
+        ensure!(!layout.is_solo() && !layout.is_nvme(), "this layout has no multipathd");
+        let portal = |path: &u8| {
+            let port = ports[usize::from(path - 1)];
+            format!("{}:{port}", setup::portal(layout, self.number, *path))
+        };
+        let portals: Vec<_> = paths.iter().map(portal).collect();
+        self.shell().check(&iscsi::log_in_again(&portals)).map(drop)
+    }
+
     /// Waits until both paths work again.
     pub fn wait_for_paths(self) -> Result<()> {
         let script = match self.bed.layout.is_nvme() {

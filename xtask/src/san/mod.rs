@@ -7,6 +7,7 @@ pub mod agent;
 mod array;
 pub mod commands;
 mod guests;
+mod hold;
 mod image;
 mod iscsi;
 mod job;
@@ -58,11 +59,20 @@ pub struct Settings {
     pub has_reservations: bool,
     /// Whether LIO has the vendor, product and WWID of another array.
     pub is_disguised: bool,
+    /// Whether the array's guest can hold writes below its target. The LUN then has no discard.
+    pub can_hold_writes: bool,
     /// The `lunfs` binary for the guests; by default it is built. A `lunfs-array` beside it is
     /// used, too.
     pub lunfs: Option<PathBuf>,
     /// Further options of `lunfs-array serve`.
     pub array_options: Vec<String>,
+}
+
+impl Settings {
+    /// The device that the target in the array's guest exports.
+    fn store(&self) -> &'static str {
+        if self.can_hold_writes { hold::SWITCH } else { "/dev/vda" }
+    }
 }
 
 /// A running array and its machines.
@@ -88,6 +98,8 @@ impl Bed {
         ensure!((1..=MACHINES_MAX).contains(&machines), "a bed has 1 to {MACHINES_MAX} machines");
         let has_options = !settings.array_options.is_empty();
         ensure!(layout == Layout::Own || !has_options, "only lunfs-array takes options");
+        let has_store = matches!(layout, Layout::Lio | Layout::Nvme);
+        ensure!(has_store || !settings.can_hold_writes, "only lio and nvme can hold writes");
         let lunfs = lunfs_binary(settings.lunfs.as_deref())?;
         install()?;
         remove(dir)?;

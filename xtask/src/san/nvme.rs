@@ -18,16 +18,17 @@ pub fn lun(layout: Layout, number: u8) -> String {
     format!("/dev/nvme{}n1", if layout.is_solo() { number - 1 } else { 0 })
 }
 
-/// Exports `/dev/vda` as a namespace, with a port for each path.
+/// Exports the store as a namespace, with a port for each path.
 pub fn target(settings: &Settings) -> String {
     let mut script = format!(
         "subsystem=/sys/kernel/config/nvmet/subsystems/{SUBSYSTEM}
         mkdir -p $subsystem/namespaces/1
         echo 1 > $subsystem/attr_allow_any_host
         cd $subsystem/namespaces/1
-        echo -n /dev/vda > device_path
+        echo -n {} > device_path
         echo {} > resv_enable
         echo 1 > enable\n",
+        settings.store(),
         u8::from(settings.has_reservations)
     );
     for path in PATHS {

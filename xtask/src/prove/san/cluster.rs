@@ -45,6 +45,7 @@ pub fn settings(options: &Options, machines: u8) -> Settings {
         lun_bytes: (2 << 30) * (1 + options.tree_mb.unwrap_or(0) / 500),
         has_reservations: true,
         is_disguised: false,
+        can_hold_writes: false,
         lunfs: options.lunfs.clone(),
         array_options: Vec::new(),
     }
@@ -193,13 +194,15 @@ pub fn events(machine: Machine, event: &str) -> Result<Vec<Value>> {
 
 /// Fails if a machine has logged a takeover or a self-fence since it mounted.
 pub fn ensure_nobody_fenced(bed: &Bed) -> Result<()> {
+    bed.on_all(ensure_no_fence_logged).map(drop)
+}
+
+/// The same for one machine.
+pub fn ensure_no_fence_logged(machine: Machine) -> Result<()> {
     let search = format!(r#"grep -E '"event": ?"(claim|fenced|stop)"' {LOG} || [ $? = 1 ]"#);
-    let quiet = |machine: Machine| {
-        let found = machine.shell().check(&search)?;
-        ensure!(found.is_empty(), "{} logged {found}", machine.name());
-        Ok(())
-    };
-    bed.on_all(quiet).map(drop)
+    let found = machine.shell().check(&search)?;
+    ensure!(found.is_empty(), "{} logged {found}", machine.name());
+    Ok(())
 }
 
 /// The output of `lunfs COMMAND --json`.

@@ -35,12 +35,13 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let machine = round(pair, Victim::Machine, params.seed, mb)?;
     let daemon = round(pair, Victim::Daemon, params.seed + 2, mb)?;
     cluster.finish()?;
+    let wait = params.san.takeover_wait();
     Ok(Measurement {
         measured: format!(
             "{mb} MB there after each kill; first write {} after the machine's, {} after the \
              daemon's",
-            format_duration(machine, MACHINE_PLANNED),
-            format_duration(daemon, DAEMON_PLANNED)
+            format_duration(machine, MACHINE_PLANNED + wait),
+            format_duration(daemon, DAEMON_PLANNED + wait)
         ),
         bound: "all synced data, clean".into(),
         passed: true,

@@ -10,6 +10,7 @@ mod contention;
 pub mod disk;
 pub mod fabric;
 mod guest;
+pub mod held_write;
 pub mod kill;
 mod lio;
 pub mod locks;
@@ -20,6 +21,8 @@ pub mod price;
 pub mod probe;
 mod qemu_io;
 pub mod refusals;
+pub mod relogin;
+pub mod returns;
 pub mod solo;
 pub mod steady;
 pub mod thin;
@@ -33,6 +36,9 @@ use clap::{Args, ValueEnum};
 
 use crate::san::Layout;
 use crate::vm::kernel::Release;
+
+/// The bound on late writes of a new volume, in seconds.
+const LATE_WRITES_DEFAULT: u16 = 40;
 
 /// Options of the SAN scenarios.
 #[derive(Args, Clone)]
@@ -57,6 +63,14 @@ pub struct Options {
     /// Size of the tree of `san-kill` in MB
     #[arg(long)]
     pub tree_mb: Option<u64>,
+}
+
+impl Options {
+    /// How long a takeover waits for late writes. Only LIO's preemption proves nothing.
+    fn takeover_wait(&self) -> Duration {
+        let seconds = LATE_WRITES_DEFAULT;
+        Duration::from_secs(if self.array.is_lio() { seconds.into() } else { 0 })
+    }
 }
 
 /// How the hosts of a volume exclude each other.

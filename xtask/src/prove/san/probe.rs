@@ -29,12 +29,13 @@ pub fn run(params: &Params) -> Result<Measurement> {
         let report: Value = serde_json::from_str(&output.stdout).context(output.stderr)?;
         findings(&report).for_each(|finding| println!("{finding}"));
         ensure!(judge(&report), "wrong report on {name}: {}", report["verdict"]);
+        ensure!(layout != Layout::Lio || output.code == 0, "exit code {} on LIO", output.code);
         verdicts.push(format!("{name}: {}", report["verdict"]));
         cluster.discard()?;
     }
     Ok(Measurement {
         measured: verdicts.join("; "),
-        bound: "LIO named as such, tgt's two faults, NVMe with intents".into(),
+        bound: "LIO named as such and passed, tgt's two faults, NVMe with intents".into(),
         passed: !verdicts.is_empty(),
     })
 }

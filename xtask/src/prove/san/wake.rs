@@ -37,6 +37,24 @@ pub enum Outage {
     Cut,
 }
 
+impl Outage {
+    /// Silences `machine`.
+    pub fn begin(self, machine: Machine) -> Result<()> {
+        match self {
+            Outage::Stop => machine.stop(),
+            Outage::Cut => machine.cut(&PATHS),
+        }
+    }
+
+    /// Lets it return.
+    pub fn end(self, machine: Machine) -> Result<()> {
+        match self {
+            Outage::Stop => machine.wake(),
+            Outage::Cut => machine.restore(&PATHS),
+        }
+    }
+}
+
 /// The parameters of a round.
 pub struct Round {
     /// How the victim falls silent.
@@ -74,7 +92,7 @@ fn run(scenario: &str, outage: Outage, params: &Params) -> Result<Measurement> {
             "{rounds} rounds, 0 stale bytes, every victim self-fenced; takeover {}{hangs}",
             median_and_maximum(&takeovers)
         ),
-        bound: "0 stale bytes, claim before preempt before replay, clean".into(),
+        bound: "0 stale bytes, claim and preempt before replay, clean".into(),
         passed: rounds > 0,
     })
 }
@@ -109,19 +127,15 @@ impl Round {
             ensure!(array.wait_for_held(1, TIMEOUT)?, "the victim sent no write");
         }
         let now = Instant::now();
-        match self.outage {
-            Outage::Stop => victim.stop()?,
-            Outage::Cut => victim.cut(&PATHS)?,
-        }
+        self.outage.begin(victim)?;
         array.map(Client::clear_faults).transpose()?;
         Ok(now)
     }
 
     fn resume(&self, victim: Machine, silent_since: Instant) -> Result<()> {
-        if self.outage == Outage::Stop {
-            return victim.wake();
+        if self.outage == Outage::Cut {
+            std::thread::sleep(CUT.saturating_sub(silent_since.elapsed()));
         }
-        std::thread::sleep(CUT.saturating_sub(silent_since.elapsed()));
-        victim.restore(&PATHS)
+        self.outage.end(victim)
     }
 }
