@@ -203,6 +203,20 @@ pub struct Fabric {
     pub is_gone: bool,
 }
 
+/// What the answers of an array prove. Where they prove nothing, the core waits for late writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Assurances {
+    /// A preemption succeeds only once the victim's commands have ended.
+    pub awaits_aborts: bool,
+    /// A path answers only once the commands of the machine's earlier boots have ended there.
+    pub awaits_old_sessions: bool,
+}
+
+impl Assurances {
+    /// Those of the SCSI standards.
+    pub const ALL: Assurances = Assurances { awaits_aborts: true, awaits_old_sessions: true };
+}
+
 /// The reservations of a SCSI LUN or an NVMe namespace. Every command ends within a bounded time; a
 /// reservation conflict is `Refused`.
 ///
@@ -212,6 +226,8 @@ pub struct Fabric {
 pub trait Reservations {
     /// The identifier of the LUN, which is the same on every machine.
     fn device_identity(&self) -> String;
+    /// What its answers prove.
+    fn assurances(&self) -> Assurances;
     /// Reserves the paths of this machine for this process, until it has exited and its last
     /// request has completed. `false`: another process has them.
     fn lock_paths(&self) -> Result<bool, FenceError>;
@@ -238,6 +254,9 @@ pub trait Reservations {
     fn fabric(&self) -> Fabric;
     /// The key under which a path is registered.
     fn registered_key(&self, path: PathId) -> IoFuture<Result<Option<ReservationKey>, IoError>>;
+    /// The keys of all sessions of this machine, past ones too, if the array admits writes by the
+    /// name of the initiator instead of by path. Otherwise none.
+    fn keys_of_initiator(&self) -> IoFuture<Result<Vec<ReservationKey>, IoError>>;
     /// Registers a path, replacing its key if it has one.
     fn register(&self, path: PathId, key: ReservationKey) -> IoFuture<Result<(), IoError>>;
     /// Removes the registration of a path, if it is under this key.
@@ -247,12 +266,17 @@ pub trait Reservations {
     /// PREEMPT AND ABORT, over a path that is registered under `key`: removes the registrations of
     /// `victim` and aborts their commands. If `victim` is the holder of the reservation, it becomes
     /// ours, of type `kind`; with `None`, all registrations but that of the path used are removed.
+    /// The registrations go first: other commands may miss them while the abort still runs, and
+    /// after `InDoubt` it may never end.
     fn preempt(
         &self,
         key: ReservationKey,
         victim: Option<ReservationKey>,
         kind: ReservationType,
     ) -> IoFuture<Result<(), IoError>>;
+    /// Replaces `key` by itself, over a path that has it. An array that executes reservation
+    /// commands one at a time answers only after the aborts that it has begun.
+    fn await_aborts(&self, key: ReservationKey) -> IoFuture<Result<(), IoError>>;
 }
 
 /// The state of a slot's process, as far as it is known without waiting.

@@ -45,8 +45,12 @@ impl Volume {
                 return Err(Error::new(Kind::Invalid, "a host name has 1 to 64 bytes"));
             }
             let (mut unfit, mut races) = (UnusableSlots::new(), 0);
+            let mut earlier: Option<Rc<Volume>> = None;
             loop {
                 let volume = Volume::open(env.clone(), options.clone()).await?;
+                if let Some(earlier) = earlier.replace(volume.clone()) {
+                    volume.members.inherit(&earlier.members).await;
+                }
                 let join = pin!(volume.join(&mut unfit));
                 let joined = match select(join, pin!(volume.members.run_intents())).await {
                     Either::Left((joined, _)) => joined,

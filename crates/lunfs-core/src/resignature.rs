@@ -67,6 +67,8 @@ pub struct Tuning {
     pub timing: Option<Timing>,
     /// How hosts change locks, if the array fences them.
     pub locking: Option<Locking>,
+    /// The bound on late writes in seconds; zero is the default.
+    pub late_writes: Option<u16>,
 }
 
 /// Changes the settings of an unmounted volume. Arguments and errors: as for [`resignature`].
@@ -95,6 +97,7 @@ pub fn tune<'a>(
             let locking = tuning.locking.unwrap_or(before.locking());
             let after =
                 Superblock { timing, ..before.with_device_identity(lun).with_locking(locking) };
+            let after = tuning.late_writes.map_or(after.clone(), |it| after.with_late_writes(it));
             ensure_locking_fits(env, &after)?;
             // First, so that after a crash no slot needs a fence that the volume no longer has.
             // Equivalent mutation (before the statement above): that writes nothing.

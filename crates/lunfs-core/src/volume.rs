@@ -226,6 +226,11 @@ impl Volume {
         self.members.key()
     }
 
+    /// How long ago this host last found that the array had dropped the reservation.
+    pub fn reservation_lost(&self) -> Option<std::time::Duration> {
+        self.members.reservation_lost()
+    }
+
     /// Fences and recovers the other hosts of this name, even if they are alive, and returns them.
     pub fn fence_host<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Vec<Holder>>> {
         Box::pin(async move {

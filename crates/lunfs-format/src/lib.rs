@@ -61,7 +61,8 @@ pub use opener::{Access, Opener};
 pub use range_lock::{LOCK_LAST, LockCall, LockOwner, RangeLock, RangeMode, RangeState};
 pub use signature::SIGNATURE;
 pub use superblock::{
-    COMPAT_SERIALS, DEVICE_IDENTITY_MAX, Locking, SUPERBLOCK_COPIES, Superblock, Timing,
+    COMPAT_SERIALS, DEVICE_IDENTITY_MAX, LATE_WRITES_DEFAULT, Locking, SUPERBLOCK_COPIES,
+    Superblock, Timing,
 };
 pub use units::{
     BLOCK, Block, BlockNo, Holder, Incarnation, ReservationKey, SECTOR, SIZE_MAX, Sector, SlotNo,

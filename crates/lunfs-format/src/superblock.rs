@@ -2,6 +2,8 @@
 //!
 //! Layout: docs/format.md#superblock.
 
+use std::time::Duration;
+
 use zerocopy::little_endian::{U32, U64};
 
 use crate::error::{DecodeError, assert_valid, require};
@@ -17,6 +19,10 @@ pub const SUPERBLOCK_COPIES: [BlockNo; 2] = [BlockNo(0), BlockNo(256)];
 /// `compat` bit: the volume was not formatted by version 0.1.0. That version gave exported files
 /// serials that repeat between volumes, and files on its volumes keep them.
 pub const COMPAT_SERIALS: u64 = 1;
+/// `compat` bits 16 to 31: the bound on late writes in seconds, or zero for the default.
+const LATE_WRITES_SHIFT: u32 = 16;
+/// The default. Linux gives up a command to a disk after 30 s, on a target too.
+pub const LATE_WRITES_DEFAULT: Duration = Duration::from_secs(40);
 /// The supported `incompat` bits.
 const INCOMPAT_KNOWN: u64 = INCOMPAT_IDENTITY | INCOMPAT_RESERVATION | INCOMPAT_INTENTS;
 /// The volume is a resignatured copy: its identity differs from the id in its block headers.
@@ -277,6 +283,21 @@ impl Superblock {
         Superblock { incompat: self.incompat & !INCOMPAT_INTENTS | feature, ..self.clone() }
     }
 
+    /// How long the array may take to execute a write that it has accepted. A fence waits so long
+    /// unless the array proves that the writes have ended.
+    pub fn late_writes(&self) -> Duration {
+        match (self.compat >> LATE_WRITES_SHIFT) as u16 {
+            0 => LATE_WRITES_DEFAULT,
+            seconds => Duration::from_secs(seconds.into()),
+        }
+    }
+
+    /// Returns the superblock with this bound on late writes; zero is the default.
+    pub fn with_late_writes(&self, seconds: u16) -> Superblock {
+        let others = self.compat & !(u64::from(u16::MAX) << LATE_WRITES_SHIFT);
+        Superblock { compat: others | u64::from(seconds) << LATE_WRITES_SHIFT, ..self.clone() }
+    }
+
     /// The layout of the volume.
     pub fn geometry(&self) -> Geometry {
         Geometry {
@@ -393,6 +414,17 @@ mod tests {
         let shared = samples::superblock().with_device_identity(Some("naa.6".into()));
         assert_eq!(shared.incompat, 2);
         assert_eq!(shared.with_device_identity(None), samples::superblock());
+    }
+
+    /// Version 0.3.0 refuses a reserved byte that is not zero, but keeps `compat` as it is.
+    #[test]
+    fn the_bound_on_late_writes_is_stored_in_bytes_66_and_67() {
+        let before = samples::superblock();
+        let bytes = before.with_late_writes(7).with_late_writes(300).encode(BlockNo(0));
+        assert_eq!(bytes[64..72], (before.compat | 300 << 16).to_le_bytes());
+        let after = Superblock::decode(bytes.as_slice(), BlockNo(0)).unwrap();
+        assert_eq!([&before, &after].map(|it| it.late_writes().as_secs()), [40, 300]);
+        assert_eq!(after.with_late_writes(0), before);
     }
 
     #[test]

@@ -82,7 +82,10 @@ pub fn explain(parameters: &Parameters, about: &[String]) -> (Outcome, Vec<Strin
 
 fn run_in(parameters: &Parameters, world: &Rc<World>) -> Outcome {
     match &parameters.array {
-        Some(array) => world.use_array(&array.paths, array.uses_intents),
+        Some(array) => {
+            world.use_array(&array.paths, array.uses_intents);
+            world.lun.set_aborts(array.aborts);
+        }
         None => world.lun.draw_units(parameters.world.seed),
     }
     let run =

@@ -67,6 +67,8 @@ stats! {
     writes_aborted,
     /// Reservation commands that executed after they had failed.
     late_commands,
+    /// Preemptions that left writes inside the array.
+    slow_aborts,
     /// Keys removed or replaced by other software, or lost by the array.
     keys_disturbed,
     /// Pauses during which a machine's clock stood still.

@@ -236,7 +236,7 @@ impl World {
         stats.bytes_checked = self.model.bytes_checked();
         stats.corrupted_reads = self.lun.corrupted_reads();
         stats.failed_flushes = self.lun.unflushed();
-        [stats.requests_refused, stats.writes_aborted, stats.late_commands] =
+        [stats.requests_refused, stats.writes_aborted, stats.late_commands, stats.slow_aborts] =
             self.lun.array_counts();
         stats.requests = self.lun.requests();
         stats

@@ -1,7 +1,7 @@
 //! The registrations and the persistent reservation of one LUN, as SPC-4 defines them for the two
 //! types that lunfs uses. No I/O and no time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lunfs_core::env::{IoError, Reservation, ReservationStatus, ReservationType};
 use lunfs_format::ReservationKey;
@@ -16,9 +16,26 @@ pub struct Registrations {
     keys: BTreeMap<Nexus, ReservationKey>,
     /// The type, and the nexus that created it.
     reservation: Option<(ReservationType, Nexus)>,
+    /// Set if writes are admitted by initiator, as LIO does: the initiator of each nexus.
+    initiator_of: Option<fn(Nexus) -> u32>,
+    /// The initiators that have gained a registration since they last lost one.
+    admitted: BTreeSet<u32>,
 }
 
 impl Registrations {
+    /// From now on any new registration admits all paths of its initiator, and any removal ends
+    /// that, unless the initiator has the nexus that created the reservation.
+    pub fn admit_by_initiator(&mut self, initiator_of: fn(Nexus) -> u32) {
+        self.initiator_of = Some(initiator_of);
+        self.admitted = self.keys.keys().copied().map(initiator_of).collect();
+    }
+
+    /// The keys of all nexuses with the initiator of `nexus`, if that decides about writes.
+    pub fn keys_of_initiator(&self, nexus: Nexus) -> Vec<ReservationKey> {
+        let is_same = |other: Nexus| self.initiator_of.is_some_and(|of| of(other) == of(nexus));
+        self.keys.iter().filter(|(other, _)| is_same(**other)).map(|(_, key)| *key).collect()
+    }
+
     /// READ KEYS and READ RESERVATION.
     pub fn status(&self) -> ReservationStatus {
         let reservation = self.reservation.map(|(kind, _)| Reservation {
@@ -49,13 +66,18 @@ impl Registrations {
         match self.reservation {
             None => true,
             Some((ReservationType::Other(_), holder)) => nexus == holder,
-            Some(_) => self.keys.contains_key(&nexus),
+            Some((_, creator)) => match self.initiator_of {
+                Some(of) => self.admitted.contains(&of(nexus)) || of(creator) == of(nexus),
+                None => self.keys.contains_key(&nexus),
+            },
         }
     }
 
     /// REGISTER AND IGNORE EXISTING KEY. Aborts nothing, and a holder stays the holder.
     pub fn register(&mut self, nexus: Nexus, key: ReservationKey) {
-        self.keys.insert(nexus, key);
+        if self.keys.insert(nexus, key).is_none() {
+            self.admitted.extend(self.initiator_of.map(|of| of(nexus)));
+        }
     }
 
     /// REGISTER with a new key of zero, if the nexus has `key`. The reservation ends with its
@@ -109,6 +131,15 @@ impl Registrations {
         self.keys.retain(|nexus, _| !nexuses.contains(nexus));
         if self.keys.is_empty() || self.holder().is_some_and(|holder| nexuses.contains(&holder)) {
             self.reservation = None;
+        }
+        if let Some(of) = self.initiator_of {
+            self.admitted.retain(|initiator| !nexuses.iter().any(|gone| of(*gone) == *initiator));
+        }
+        // A reservation of all registrants passes to another one.
+        if let (Some((_, creator)), Some(next)) = (&mut self.reservation, self.keys.keys().next())
+            && nexuses.contains(creator)
+        {
+            *creator = *next;
         }
     }
 

@@ -44,6 +44,8 @@ pub fn wait_end(began: Instant, limit: Duration, outage: Option<Instant>) -> Ins
 #[derive(Default)]
 pub(super) struct Outages {
     last: Cell<Option<Instant>>,
+    /// Until when a takeover waits for late writes.
+    late_writes: Cell<Instant>,
     /// `Fabric::outages` when it was last read.
     counted: Cell<u64>,
     /// Present while the gate is closed.
@@ -79,7 +81,13 @@ impl Device {
 
     /// Whether a wait for another host is over, which would usually last from `began` for `limit`.
     pub fn is_wait_over(&self, began: Instant, limit: Duration) -> bool {
-        self.now() >= wait_end(began, limit, self.last_outage())
+        let late_writes = self.outages.late_writes.get().min(began + EXTENSION_MAX);
+        self.now() >= wait_end(began, limit, self.last_outage()).max(late_writes + limit)
+    }
+
+    /// Records that a takeover waits for late writes until `end`, and with it those who need it.
+    pub fn note_late_writes(&self, end: Instant) {
+        self.outages.late_writes.set(self.outages.late_writes.get().max(end));
     }
 
     /// Runs once per heartbeat interval. Self-fences if the LUN is gone or a service hangs.

@@ -27,8 +27,8 @@ pub(super) struct Doubt {
     path: PathId,
     subject: Subject,
     since: Instant,
-    /// When its path was seen without a key.
-    aborted: Option<Instant>,
+    /// When its path was seen without a key, and whether the array confirmed the abort.
+    aborted: Option<(Instant, bool)>,
 }
 
 impl Intents {
@@ -37,12 +37,15 @@ impl Intents {
         let (number, since) = (self.number(), self.now());
         self.doubts.borrow_mut().insert(number, Doubt { path, subject, since, aborted: None });
         self.count(|c| c.intent_writes_in_doubt += 1);
-        // One lease, as after any abort that may still be running (R16).
-        let is_aborted = || {
-            self.doubts.borrow()[&number].aborted.is_some_and(|at| at + self.lease <= self.now())
+        let is_aborted = async || {
+            let aborted = self.doubts.borrow()[&number].aborted;
+            let Some((at, is_confirmed)) = aborted else { return false };
+            let is_due = at + self.registration.late_writes() <= self.now();
+            // As for the key of another host (R16).
+            is_confirmed || (is_due && self.registration.outlast_removal(at).await.is_ok())
         };
         let mut pause = RETRY_PAUSE;
-        while !is_aborted() && !self.registration.answers(path).await {
+        while !is_aborted().await && !self.registration.answers(path).await {
             self.env.clock.sleep(pause).await;
             pause = PAUSE_MAX.min(2 * pause);
         }
@@ -70,10 +73,11 @@ impl Intents {
         }
         let (earlier, known) = (self.number(), self.known_keys());
         let spare = self.position().key(self.env.rng.next());
-        self.registration.abort_own_commands(&paths, spare, |key| !known.contains(&key)).await?;
+        let is_foreign = |key| !known.contains(&key);
+        let is_confirmed = self.registration.abort_own_commands(&paths, spare, is_foreign).await?;
         tracing::warn!(event = "writes_aborted", "a path with a write in doubt was unregistered");
         for (_, doubt) in self.doubts.borrow_mut().range_mut(..earlier) {
-            doubt.aborted.get_or_insert(self.now());
+            doubt.aborted.get_or_insert((self.now(), is_confirmed));
         }
         Ok(())
     }

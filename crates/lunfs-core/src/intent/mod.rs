@@ -10,8 +10,9 @@
 //! Invariants:
 //! - R20: a sector is written only while our record names it, after a read that found no other
 //!   record naming it. Our record names it until that write can no longer land.
-//! - R21: another record is ignored only if its host's key was removed after the record was read.
-//!   A host that registers again announces and reads anew, so the two never both write.
+//! - R21: another record is ignored only if its host's key was removed after the record was read,
+//!   and the writes under that key have ended. A host that registers again announces and reads
+//!   anew, so the two never both write.
 //! - A copy of our record is not rewritten while an earlier write of it may land.
 //!
 //! | module | contents |
@@ -49,6 +50,7 @@ use crate::env::{Compared, Env, Instant, IoError, IoFuture};
 use crate::reservation::Registration;
 use doubt::Doubt;
 use record::OwnRecord;
+pub use record::busy_keys;
 use rivals::Rival;
 pub use section::OVERLAP_MAX;
 use section::Section;

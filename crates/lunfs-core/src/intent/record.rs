@@ -10,16 +10,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::{Either, select, try_join_all};
+use futures_util::future::{Either, join_all, select, try_join_all};
 use futures_util::stream::FuturesUnordered;
-use lunfs_format::{INTENT_COPIES, IntentRecord, POSITIONS, Position};
+use lunfs_format::{INTENT_COPIES, IntentRecord, POSITIONS, Position, ReservationKey, Superblock};
 use tokio::sync::oneshot;
 
 use super::Intents;
 use super::doubt::Subject;
 use super::rules::Entry;
-use crate::env::{Instant, IoError};
+use crate::env::{Env, Instant, IoError};
 use crate::reservation::Generation;
+use crate::waits::waiting_for;
 
 /// After this time without an answer, the record is also written to another copy.
 const REPEAT_AFTER: Duration = Duration::from_millis(500);
@@ -79,7 +80,38 @@ impl OwnRecord {
     }
 }
 
+/// The keys of the records that name a sector, for a process that has excluded all hosts. Blocks
+/// that cannot be read are left out: the repair that heals them must go on.
+pub async fn busy_keys(env: &Env, sb: &Superblock) -> Vec<ReservationKey> {
+    let len = (INTENT_COPIES * sb.logical_block) as usize;
+    let read = async |position: Position| {
+        let bytes = env.lun.read(position.offset(0, sb.logical_block), len).await.ok()?;
+        let entry = Entry::decode(&bytes, sb.volume, position);
+        entry.record.as_ref().filter(|_| entry.is_busy()).map(|record| record.key)
+    };
+    join_all((0..POSITIONS).map(Position).map(read)).await.into_iter().flatten().collect()
+}
+
 impl Intents {
+    /// Waits out the late writes that the last record at our position announces, and returns
+    /// whether there were any. Other hosts may remove our key meanwhile, since no slot names it.
+    pub async fn sleep_for_position(&self) -> Result<bool, IoError> {
+        let area = self.read_area().await?;
+        let entry = area.get(self.position().0 as usize).cloned().unwrap_or_default();
+        self.observe(area);
+        if !entry.is_busy() {
+            return Ok(false);
+        }
+        let (writer, others) = self.remove_writers_of((self.position(), &entry), true).await?;
+        let others = others.map(|since| since + self.registration.late_writes());
+        let Some(end) = self.registration.late_writes_end(writer).max(others) else {
+            return Ok(false);
+        };
+        let _wait = waiting_for("the late writes of a host that died while it changed a lock");
+        self.env.clock.sleep_until(end).await;
+        Ok(true)
+    }
+
     /// Continues the record at our position, once no write of its last host can land. No other
     /// host may have the position.
     pub async fn take_position(&self) -> Result<(), IoError> {

@@ -4,16 +4,18 @@
 //! its changes anew. Only a takeover ends a host.
 
 use std::collections::BTreeSet;
+use std::hash::Hasher as _;
 use std::rc::Rc;
 use std::time::Duration;
 
 use lunfs_format::{Position, ReservationKey};
+use siphasher::sip::SipHasher13;
 
 use super::Intents;
 use super::rules::Entry;
 use crate::env::{Instant, IoError};
 use crate::error::Error;
-use crate::reservation::RETRY_PAUSE;
+use crate::reservation::{Finding, RETRY_PAUSE, Writes};
 
 /// Bounds of the pause between two reads while a record blocks us.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -39,14 +41,28 @@ impl Intents {
         for (position, entry) in (0..).map(Position).zip(area) {
             let rival = rivals.entry(position).or_default();
             if rival.entry != entry {
-                if let Some(key) = host_of(&entry).filter(|key| host_of(&rival.entry) == Some(*key))
+                if let Some(key) = entry.record.as_ref().map(|record| record.key)
+                    && !rival.entry.is_blank()
                 {
                     // It may have registered again since its last abort.
-                    self.registration.forget_aborted(key);
+                    self.registration.note(key, Finding::Used);
                 }
                 *rival = Rival { entry, ..Rival::default() };
             }
         }
+    }
+
+    /// Takes over the records that an earlier attempt to join has read, so that a change shows.
+    pub fn inherit(&self, earlier: &Intents) {
+        let rivals = earlier.rivals.take().into_iter();
+        let unblocked = |(at, Rival { entry, .. })| (at, Rival { entry, ..Rival::default() });
+        self.rivals.replace(rivals.map(unblocked).collect());
+    }
+
+    /// Whether one of these has blocked us for half the time after which its host is preempted.
+    pub(super) fn is_any_stalled(&self, positions: &[Position]) -> bool {
+        let rivals = self.rivals.borrow();
+        positions.iter().filter_map(|at| rivals.get(at)).any(|it| it.blocked >= self.lease / 4)
     }
 
     /// The other positions that may be changing a sector, lowest first.
@@ -66,7 +82,7 @@ impl Intents {
             let gap = rival.last_blocked.replace(now).map(|last| now.since(last).min(GAP_MAX));
             rival.blocked += gap.unwrap_or_default();
             let may_preempt = rival.blocked >= self.lease / 2;
-            if !rival.is_being_ended && (may_preempt || self.was_aborted(&rival.entry)) {
+            if !rival.is_being_ended && (may_preempt || self.was_removed(&rival.entry)) {
                 rival.is_being_ended = true;
                 self.spawn(self.clone().end_rival(*position, rival.entry.clone(), may_preempt));
             }
@@ -89,26 +105,54 @@ impl Intents {
         self.changed.notify_waiters();
     }
 
+    /// How much longer a change of this sector may have to wait for the late writes of a rival.
+    pub fn late_writes_at(&self, at: u64) -> Option<Duration> {
+        let rivals = self.rivals.borrow();
+        let mut ending = rivals.values().filter(|rival| rival.is_being_ended);
+        ending.any(|rival| rival.entry.may_change(at)).then(|| self.registration.late_writes())
+    }
+
     /// Makes sure that no write which `entry` announces can land. It was read before this call.
     pub(super) async fn end_writes_of(
         &self,
-        (position, entry): (Position, &Entry),
+        rival: (Position, &Entry),
         may_preempt: bool,
     ) -> Result<(), IoError> {
+        let (writer, others) = self.remove_writers_of(rival, may_preempt).await?;
+        if let Some(since) = others {
+            self.registration.outlast_removal(since).await.map_err(failed)?;
+        }
+        self.registration.outlast(writer).await.map_err(failed)
+    }
+
+    /// Removes the keys under which the host of `entry` may write. Returns its own, and the time
+    /// of the last removal of another that has proven nothing.
+    pub(super) async fn remove_writers_of(
+        &self,
+        (position, entry): (Position, &Entry),
+        may_preempt: bool,
+    ) -> Result<(ReservationKey, Option<Instant>), IoError> {
         let (host, known) = (host_of(entry), self.known_keys());
         let is_writer = |key| host.map_or(Position::of(key) == position, |host| host == key);
-        let failed = |e: Error| IoError::Failed(e.what);
         if !may_preempt {
             let status = self.registration.status().await.map_err(failed)?;
             if status.keys.into_iter().any(is_writer) {
                 return Err(IoError::Failed("the host has registered again".into()));
             }
         }
+        let busy: Vec<ReservationKey> = {
+            let rivals = self.rivals.borrow();
+            rivals
+                .values()
+                .filter(|it| it.entry.is_busy())
+                .filter_map(|it| host_of(&it.entry))
+                .collect()
+        };
         // Other software may have put its key on a path of that host.
         let is_suspect = |key| is_writer(key) || !known.contains(&key);
         let removed = self.registration.remove_keys(is_suspect).await.map_err(failed)?;
-        self.count(|c| c.keys_preempted += removed.len() as u64);
-        if let Some(key) = removed.into_iter().find(|key| is_writer(*key)) {
+        self.count(|c| c.keys_preempted += removed.preempted.len() as u64);
+        if let Some(key) = removed.preempted.iter().find(|key| is_writer(**key)) {
             self.count(|c| c.intents_preempted += 1);
             tracing::warn!(
                 event = "intent_preempted",
@@ -116,11 +160,14 @@ impl Intents {
                 "a host stalled while changing a lock; if it is alive, it registers again"
             );
         }
-        if !self.was_aborted(entry) {
-            // The key vanished without an abort that we saw confirmed (R16).
-            self.env.clock.sleep(self.lease).await;
+        // A damaged copy names no key, so one that stands for this image takes the wait.
+        let writer = host.unwrap_or_else(|| stand_in(position, entry));
+        // All at once, so that the waits for several dead hosts overlap.
+        for key in busy.into_iter().chain([writer]).filter(|key| !removed.left.contains(key)) {
+            self.registration.note_answer(key, Finding::Absent, removed.confirmed);
         }
-        Ok(())
+        let others = removed.listed.into_iter().filter(|key| *key != writer);
+        Ok((writer, others.filter_map(|key| self.registration.unproven_since(key)).max()))
     }
 
     /// The keys of all records that were last read.
@@ -129,9 +176,21 @@ impl Intents {
         rivals.values().filter_map(|rival| Some(rival.entry.record.as_ref()?.key)).collect()
     }
 
-    fn was_aborted(&self, entry: &Entry) -> bool {
-        host_of(entry).is_some_and(|key| self.registration.was_aborted(key))
+    fn was_removed(&self, entry: &Entry) -> bool {
+        let writes = host_of(entry).map(|key| self.registration.writes_of(key));
+        matches!(writes, Some(Writes::Missing(_) | Writes::Drained(_)))
     }
+}
+
+fn failed(error: Error) -> IoError {
+    IoError::Failed(error.what)
+}
+
+/// A key of the position that differs for each image of a damaged entry.
+fn stand_in(position: Position, entry: &Entry) -> ReservationKey {
+    let mut hasher = SipHasher13::new_with_keys(entry.sequence(), 0);
+    hasher.write(&entry.damage);
+    position.key(hasher.finish())
 }
 
 /// The key of the host that wrote an entry. `None`: any key of its position.

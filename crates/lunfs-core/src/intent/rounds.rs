@@ -110,7 +110,9 @@ impl Intents {
                 self.enter(generation, request);
                 continue;
             }
-            request.is_withdrawn = step == Step::Withdraw;
+            // A joining host has no heartbeats that change its record. If it kept naming the
+            // sector, the next host to wait for it would take it for stalled, too.
+            request.is_withdrawn = step == Step::Withdraw || self.is_any_stalled(&rivals);
             blocked.extend(rivals);
             self.waiting.borrow_mut().push(request);
         }

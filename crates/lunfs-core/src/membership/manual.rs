@@ -6,7 +6,7 @@ use std::time::Duration;
 use lunfs_format::{Heartbeat, HeartbeatState, Holder, SlotNo};
 
 use super::Membership;
-use super::claim::{CLAIM_DEADLINE, Verdict, holder_of};
+use super::claim::{Verdict, holder_of};
 use super::join::heartbeats;
 use super::monitor::POLL_INTERVAL;
 use super::slots::is_running;
@@ -41,6 +41,8 @@ impl Membership {
             let serialised = self.recovering.lock().await;
             // Equivalent mutation (before the statement above): the claim compares the image.
             let victim = self.region.heartbeat(&self.device, host.slot).await?;
+            // Now, or its last heartbeat would later count as a use of the preempted key.
+            self.observe(&victim, self.device.now());
             // Equivalent mutation (is_due(&victim)` with true): a failed claim is repeated sooner.
             if holder_of(&victim) == host && is_running(&victim) && self.is_due(&victim) {
                 // The claim fails if a heartbeat lands first.
@@ -55,7 +57,7 @@ impl Membership {
             }
             // Equivalent mutation (> with >=): one nanosecond.
             // Equivalent mutation (has_ended(host)` with true): matters only at the deadline.
-            if !self.has_ended(host) && self.device.now().since(began) > CLAIM_DEADLINE {
+            if !self.has_ended(host) && self.device.now().since(began) > self.claim_limit() {
                 let why = "its takeover has not ended, so it may not be fenced; see `lunfs hosts`";
                 return Err(Error::new(Kind::Busy, why));
             }

@@ -119,8 +119,7 @@ pub struct Membership {
     unrecovered: RefCell<BTreeMap<Holder, Unrecovered>>,
     /// Journal chunks read plus images processed; distinguishes a slow replay from a hung one.
     replay_progress: Cell<u64>,
-    /// The current replay has started writing.
-    replay_is_writing: Cell<bool>,
+    stage: Cell<takeover::Stage>,
     /// Slots whose heartbeat cannot be decoded, and since when.
     damaged: RefCell<BTreeMap<SlotNo, Instant>>,
     /// Held during a takeover.
@@ -163,7 +162,7 @@ impl Membership {
             monitored: RefCell::default(),
             unrecovered: RefCell::default(),
             replay_progress: Cell::new(0),
-            replay_is_writing: Cell::new(false),
+            stage: Cell::new(takeover::Stage::Fencing),
             damaged: RefCell::default(),
             recovering: Mutex::new(()),
             unblocking: Mutex::new(()),

@@ -7,15 +7,14 @@ use std::time::Duration;
 use lunfs_format::{Heartbeat, HeartbeatState, Holder, ReservationKey, SlotNo};
 
 use super::Membership;
-use super::claim::{
-    CLAIM_DEADLINE, EXIT_RECORD_GRACE, Evidence, Retry, holder_of, is_claimer_over, is_due,
-};
+use super::claim::{EXIT_RECORD_GRACE, Evidence, Retry, holder_of, is_claimer_over, is_due};
 use super::liveness::{Observation, claim_wait, lease};
 use super::slots::is_running;
 use crate::device::{silence_timeout, wait_end};
 use crate::env::{Instant, ProcessState};
 use crate::error::{Error, Kind};
 use crate::intent::OVERLAP_MAX;
+use crate::reservation::Finding;
 use crate::types::Identity;
 
 /// Poll interval for a slot that an operation is waiting for.
@@ -177,13 +176,13 @@ impl Membership {
         peer.declared_dead.filter(|_| has_same_heartbeat(peer.observation.seen(), host))
     }
 
-    /// Key and heartbeat counter of each host that will not write under a new registration unless
-    /// that counter changes: it would find its slot claimed, or has no lease.
-    pub(super) fn keys_of_inactive_hosts(&self) -> Vec<(ReservationKey, u64)> {
+    /// The keys of hosts that will not write under a new registration without a new heartbeat:
+    /// they would find their slots claimed, or have no lease.
+    pub(super) fn keys_of_inactive_hosts(&self) -> Vec<ReservationKey> {
         let monitored = self.monitored.borrow();
         let observations = monitored.values().map(|peer| &peer.observation);
         let inactive = observations.filter(|it| is_declared_dead(it.seen()) || it.is_silent());
-        inactive.filter_map(|it| Some((it.seen().fence_key?, it.seen().counter))).collect()
+        inactive.filter_map(|it| it.seen().fence_key).collect()
     }
 
     /// Whether this incarnation has ended, which makes its locks stale.
@@ -212,7 +211,7 @@ impl Membership {
 
     /// Whether a claim on `dead` has outlasted the takeover deadline, and so may be a kept claim.
     pub(crate) fn is_claim_stuck(&self, dead: Holder) -> bool {
-        self.is_claimed_for(dead, CLAIM_DEADLINE)
+        self.is_claimed_for(dead, self.claim_limit())
     }
 
     /// Whether a claim on `dead` has been observed for longer than `time`.
@@ -273,17 +272,12 @@ impl Membership {
         let mut first_images = [Default::default(); OVERLAP_MAX + 2];
         first_images[OVERLAP_MAX + 1] = image;
         let declared_dead = is_declared_dead(heartbeat).then_some(now);
+        self.note_keys(self.last_seen(heartbeat.slot), heartbeat);
         let mut monitored = self.monitored.borrow_mut();
         match monitored.get_mut(&heartbeat.slot) {
             Some(peer) => {
                 let seen = peer.observation.seen();
                 let is_new_incarnation = seen.incarnation != heartbeat.incarnation;
-                if let (true, Some(array), Some(key)) =
-                    (is_new_incarnation, &self.array, seen.fence_key)
-                {
-                    // It has left, or the host that recovered it has confirmed the fence.
-                    array.registration.note_aborted(key);
-                }
                 // A claim that was only in the array's cache may be lost, and its host continue.
                 let earlier = peer.declared_dead.filter(|_| has_same_heartbeat(seen, heartbeat));
                 peer.declared_dead = earlier.or(declared_dead);
@@ -326,6 +320,21 @@ impl Membership {
                     },
                 );
             }
+        }
+    }
+
+    /// Records what the change of a slot shows about the keys of its hosts.
+    fn note_keys(&self, before: Option<Heartbeat>, now: &Heartbeat) {
+        let Some(array) = &self.array else { return };
+        let ended = before.as_ref().filter(|before| before.incarnation != now.incarnation);
+        // It has left, or the host that recovered it has confirmed the fence.
+        ended
+            .and_then(|it| it.fence_key)
+            .inspect(|key| array.registration.note(*key, Finding::Ended));
+        let has_written = before.is_none_or(|before| !has_same_heartbeat(&before, now));
+        // Intent records show the same, and are read more often.
+        if has_written && self.device.intents.get().is_none() {
+            now.fence_key.inspect(|key| array.registration.note(*key, Finding::Used));
         }
     }
 
@@ -455,7 +464,7 @@ impl Membership {
             return failed.recovery_error(began, self.device.now(), end.since(failed.since));
         }
         // Allow two deadlines: the other host's takeover may have restarted.
-        self.is_claimed_for(holder, 2 * CLAIM_DEADLINE).then(|| {
+        self.is_claimed_for(holder, 2 * self.claim_limit()).then(|| {
             let why = "the host that recovers it is not finishing; find it with `lunfs hosts`, \
                        check its log and its storage, then unmount it";
             Error::new(Kind::Io, why)

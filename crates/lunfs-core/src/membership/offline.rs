@@ -4,7 +4,8 @@
 //! all liveness locks -> have all local processes exited?                   no: refused
 //!                    -> are all slots silent for the silence timeout?      no: refused
 //!                    -> are hosts of other machines confirmed to be gone?  no: refused
-//! with reservations  -> take the LUN -> are the slots unchanged?           no: refused
+//! with reservations  -> take the LUN -> wait for late writes
+//!                    -> are the slots unchanged?                           no: refused
 //!                    -> mark them dead
 //! ```
 //!
@@ -14,8 +15,8 @@
 //! reservation.
 
 use lunfs_format::{
-    BLOCK, ClaimFailure, Heartbeat, HeartbeatState, Locking, SLOT_COUNT_MAX, SUPERBLOCK_COPIES,
-    SlotNo, Superblock, Timing,
+    BLOCK, ClaimFailure, Heartbeat, HeartbeatState, LATE_WRITES_DEFAULT, Locking, SLOT_COUNT_MAX,
+    SUPERBLOCK_COPIES, SlotNo, Superblock, Timing,
 };
 
 use super::array::exclusive::ExclusiveReservation;
@@ -26,6 +27,7 @@ use crate::device::Device;
 use crate::env::{Env, Fence, FenceError, Instant};
 use crate::error::{Error, Kind, Result};
 use crate::format::{erase_intents, read_superblock};
+use crate::intent::busy_keys;
 use crate::types::{Boxed, Identity};
 use crate::waits::waiting_for;
 
@@ -155,12 +157,9 @@ fn exclude<'a>(
         }
         let _wait = waiting_for("the array to reserve the LUN for this machine");
         reservation.acquire().await.map_err(still_reserved)?;
-        if let Some((superblock, seen)) = &before
-            && heartbeats(seen).any(is_in_use)
-        {
-            // If a host's key was already gone, nothing has aborted its last writes.
-            env.clock.sleep(lease(superblock.timing)).await;
-        }
+        outlast_hosts((env, identity), reservation, before.as_ref())
+            .await
+            .map_err(still_reserved)?;
         if read_volume(env).await? != before {
             // A live host registers again once the reservation admits it.
             return exclusion
@@ -178,6 +177,27 @@ fn exclude<'a>(
         }
         Ok(exclusion)
     })
+}
+
+/// Waits until the processes whose keys are gone can neither write nor serve reads.
+async fn outlast_hosts(
+    (env, identity): (&Env, &Identity),
+    reservation: &ExclusiveReservation,
+    volume: Option<&(Superblock, Vec<SlotReading>)>,
+) -> Result<()> {
+    let (mut hosts, mut joiners, mut bound) = (Vec::new(), Vec::new(), LATE_WRITES_DEFAULT);
+    let mut lease_end = env.clock.now();
+    if let Some((superblock, seen)) = volume {
+        hosts.extend(heartbeats(seen).filter(|host| is_in_use(host)));
+        lease_end = if hosts.is_empty() { lease_end } else { lease_end + lease(superblock.timing) };
+        bound = superblock.late_writes();
+        if superblock.locking() == Locking::Intents {
+            joiners = busy_keys(env, superblock).await;
+        }
+    }
+    reservation.outlast((&hosts, joiners), (identity.boot, bound)).await?;
+    env.clock.sleep_until(lease_end).await;
+    Ok(())
 }
 
 impl Exclusion<'_> {

@@ -171,7 +171,14 @@ impl Region {
         new: &Heartbeat,
     ) -> Result<Option<Settled>> {
         let limit = if device.env.lun.reservations().is_some() { ARRAY_SWAP_MAX } else { SWAP_MAX };
-        self.swap_until(device, (expect, new), device.now() + limit).await
+        let settled = self.swap_until(device, (expect, new), device.now() + limit).await?;
+        let at = self.geometry.slot_offset(expect.slot);
+        match device.intents.get().and_then(|intents| intents.late_writes_at(at)) {
+            Some(late) if settled.is_none() => {
+                self.swap_until(device, (expect, new), device.now() + late + limit).await
+            }
+            _ => Ok(settled),
+        }
     }
 
     async fn swap_until(

@@ -36,6 +36,14 @@ pub(super) const FENCE_PAUSE: Duration = Duration::from_secs(2);
 /// A scan of more slots than this reads the whole heartbeat region.
 const PARTIAL_SCAN_MAX: u32 = 64;
 
+/// How far the current takeover has come.
+#[derive(Clone, Copy)]
+pub(super) enum Stage {
+    Fencing,
+    Reading,
+    Writing,
+}
+
 impl Membership {
     /// Reads the given slots and all overdue ones, and takes over dead hosts.
     pub(crate) async fn scan_and_recover(&self, first: SlotNo, count: u32) -> Result<()> {
@@ -183,13 +191,14 @@ impl Membership {
     }
 
     async fn take_over_if_due(&self, heartbeat: &Heartbeat) -> Result<()> {
+        self.allow_for_claim(heartbeat);
         let verdict = decide_takeover(heartbeat, self.evidence(heartbeat));
         if verdict == Verdict::Ignore || !self.device.has_lease() || !self.is_due(heartbeat) {
             return Ok(());
         }
         // The claim would block on the process that has the slot's write unit locked. That process
         // would go unmonitored meanwhile, so its silence would never accumulate.
-        if self.is_blocked(heartbeat) {
+        if self.is_blocked(heartbeat) || self.postpone_claim(heartbeat) {
             return Ok(());
         }
         self.take_over_if_unchanged(heartbeat, verdict).await
@@ -204,7 +213,7 @@ impl Membership {
         let fresh = self.region.heartbeat(&self.device, heartbeat.slot).await?;
         // The previous holder of the mutex may have failed on this slot, and on disk a kept claim
         // is indistinguishable from an abandoned one.
-        if fresh != *heartbeat || !self.is_due(heartbeat) {
+        if fresh != *heartbeat || !self.is_due(heartbeat) || self.begin_late_writes(&fresh).await {
             return Ok(());
         }
         self.take_over(&fresh, verdict).await
@@ -213,7 +222,7 @@ impl Membership {
     /// Claims and recovers a host. The caller holds `recovering`.
     pub(super) async fn take_over(&self, victim: &Heartbeat, verdict: Verdict) -> Result<()> {
         let may_run = verdict == Verdict::FenceThenClaim;
-        // A key is preempted only after the claim, or its host would register again.
+        // A key is preempted after the claim, or its host would register again.
         if may_run && self.array.is_none() && !self.fence_silent(victim).await {
             return Ok(());
         }
@@ -270,7 +279,8 @@ impl Membership {
     /// is then stalled for other hosts too.
     pub(crate) async fn deadline(&self) {
         let step = Duration::from_secs(1);
-        let (mut left, mut seen) = (CLAIM_DEADLINE, self.replay_progress.get());
+        // The fence comes first, and may wait for late writes.
+        let (mut left, mut seen) = (self.claim_limit(), self.replay_progress.get());
         while !left.is_zero() {
             self.device.sleep(step).await;
             let now = self.replay_progress.get();
@@ -282,13 +292,19 @@ impl Membership {
         }
     }
 
+    /// How long a takeover may take before its replay makes progress.
+    pub(super) fn claim_limit(&self) -> Duration {
+        CLAIM_DEADLINE + self.late_writes()
+    }
+
     /// The failure of a takeover that missed its deadline.
     pub(crate) fn overrun(&self) -> Failure {
         let why = Error::new(Kind::Io, "the claim overran its deadline");
-        match self.replay_is_writing.get() {
+        match self.stage.get() {
+            Stage::Fencing => Failure::Fence(why.what),
+            Stage::Reading => Failure::Io(why),
             // Writes in flight may still land: no host may replay until this one is fenced.
-            true => Failure::Write(why),
-            false => Failure::Io(why),
+            Stage::Writing => Failure::Write(why),
         }
     }
 
@@ -316,11 +332,14 @@ impl Membership {
         claim: &Heartbeat,
         fenced: impl AsyncFn() -> std::result::Result<(), FenceError>,
     ) -> std::result::Result<ReplayStats, Failure> {
-        self.replay_is_writing.set(false);
+        self.stage.set(Stage::Fencing);
         let mut done = ReplayStats::default();
         for step in STEPS {
             match step {
-                Step::Fence => fenced().await.map_err(|e| Failure::Fence(e.to_string()))?,
+                Step::Fence => {
+                    fenced().await.map_err(|e| Failure::Fence(e.to_string()))?;
+                    self.stage.set(Stage::Reading);
+                }
                 Step::Replay => done = self.replay_claimed(claim).await?,
                 Step::Flush => self.device.flush().await.map_err(Failure::of)?,
             }
@@ -343,7 +362,7 @@ impl Membership {
         let replay_set =
             replay::read(&source, &location, (dead, began), &self.replay_progress).await;
         let Some(replay_set) = replay_set.map_err(Failure::of)? else { return nothing };
-        self.replay_is_writing.set(true);
+        self.stage.set(Stage::Writing);
         let done =
             replay::apply(&self.device, (self.sb.volume, dead), &replay_set, &self.replay_progress)
                 .await;

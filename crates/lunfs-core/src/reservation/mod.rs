@@ -9,11 +9,15 @@
 //! | module | contents |
 //! |---|---|
 //! | `rules` | the meaning of keys and reservation: pure decisions |
-//! | `removal` | preempting keys, also our own, and which aborts are confirmed (R16) |
+//! | `enforcement` | test writes: a path without a key is refused, and one with ours is not |
+//! | `removal` | preempting keys, also our own (R16) |
+//! | `late_writes` | for which keys no write can land any more (R16) |
 //! | `writes` | writes over single paths, which end with the registration (R21) |
 //!
 //! The rules: docs/protocol.md#reservations.
 
+mod enforcement;
+mod late_writes;
 mod removal;
 pub mod rules;
 mod writes;
@@ -28,11 +32,13 @@ use futures_util::future::join_all;
 use lunfs_format::ReservationKey;
 
 use crate::env::{
-    Clock, Env, Fabric, IoError, PathId, Reservation, ReservationStatus, ReservationType,
-    Reservations,
+    Assurances, Clock, Env, Fabric, IoError, PathId, Reservation, ReservationStatus,
+    ReservationType, Reservations,
 };
 use crate::error::{Error, Kind, Result};
 use crate::waits::waiting_for;
+use late_writes::LateWrites;
+pub use late_writes::{Finding, Writes};
 use rules::{Need, decide_need, describe, registrations};
 pub use writes::Generation;
 use writes::Permit;
@@ -41,21 +47,6 @@ use writes::Permit;
 pub const ATTEMPTS: u32 = 12;
 /// Pause after a failed attempt.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(250);
-
-const NOT_ENFORCED: &str = "the array admits writes of this machine before it has registered, so \
-     it cannot fence a machine; nothing was changed. Run `lunfs probe` and send its report to the \
-     vendor, or use `lunfs tune --fence local` for one machine";
-
-/// What became of a write on a path without a key.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum TestWrite {
-    Refused,
-    /// Under an unchanged reservation.
-    Admitted,
-    /// None was sent, since the LUN has no reservation.
-    Unreserved,
-    Unknown,
-}
 
 /// The paths that answered, each with the key under which it is registered.
 pub type PathKeys = Vec<(PathId, Option<ReservationKey>)>;
@@ -72,8 +63,8 @@ pub struct Registration {
     in_doubt: RefCell<BTreeSet<PathId>>,
     /// How often the array listed `key` when the registration was last completed.
     listed: Cell<usize>,
-    /// Keys whose commands are known to have ended, and that were not listed since.
-    aborted: RefCell<BTreeSet<ReservationKey>>,
+    late: LateWrites,
+    has_reserved: Cell<bool>,
     generation: Cell<Generation>,
     permit: Cell<Permit>,
 }
@@ -90,7 +81,8 @@ impl Registration {
             registered: RefCell::default(),
             in_doubt: RefCell::default(),
             listed: Cell::new(0),
-            aborted: RefCell::default(),
+            late: LateWrites::default(),
+            has_reserved: Cell::default(),
             generation: Cell::default(),
             permit: Cell::default(),
         })
@@ -106,6 +98,17 @@ impl Registration {
         let _change = self.begin_key_change();
         self.registered.take();
         self.key.set(key);
+    }
+
+    /// What the answers of the array prove.
+    pub fn assurances(&self) -> Assurances {
+        self.array.assurances()
+    }
+
+    /// Whether this process has found the LUN without a reservation, and tried to create one,
+    /// since the last call.
+    pub fn take_has_reserved(&self) -> bool {
+        self.has_reserved.take()
     }
 
     /// What has happened to the paths so far.
@@ -131,57 +134,10 @@ impl Registration {
 
     /// Reads the keys and the reservation once.
     pub async fn status(&self) -> Result<ReservationStatus> {
-        let earlier = self.aborted.borrow().clone();
+        let submitted = self.clock.now();
         let status = self.array.status().await?;
-        let is_back = |key: &_| earlier.contains(key) && status.keys.contains(key);
-        self.aborted.borrow_mut().retain(|key| !is_back(key));
+        self.note_status(&status, submitted);
         Ok(status)
-    }
-
-    /// Fails if the array admits a write on a path without a key, although the LUN is reserved. A
-    /// fence would not hold there. A machine without any key must see a refusal. `paths`: as found
-    /// by `survey`.
-    pub async fn ensure_enforced(&self, paths: &PathKeys) -> Result<()> {
-        let is_stranger = paths.iter().all(|(_, key)| key.is_none());
-        for _ in 0..ATTEMPTS {
-            let (mut is_tested, mut is_suspect) = (!is_stranger, false);
-            for (path, _) in paths.iter().filter(|(_, key)| key.is_none()) {
-                let mut result = self.test_write(*path).await;
-                // Twice: the reservation may have been missing for a moment.
-                if result == TestWrite::Admitted {
-                    result = self.test_write(*path).await;
-                    is_suspect |= result == TestWrite::Unknown;
-                }
-                if result == TestWrite::Admitted {
-                    return Err(Error::new(Kind::Unsupported, NOT_ENFORCED));
-                }
-                is_tested |= result != TestWrite::Unknown;
-            }
-            if is_tested && !is_suspect {
-                return Ok(());
-            }
-            self.clock.sleep(RETRY_PAUSE).await;
-        }
-        let why = "the array neither admits nor refuses a test write, so its fence is untested; \
-                   nothing was changed. Check the paths, and try again";
-        Err(Error::new(Kind::Io, why))
-    }
-
-    async fn test_write(&self, path: PathId) -> TestWrite {
-        let Ok(before) = self.status().await else { return TestWrite::Unknown };
-        if before.reservation.is_none() {
-            return TestWrite::Unreserved;
-        }
-        match self.array.test_write(path).await {
-            Err(IoError::Refused(_)) => TestWrite::Refused,
-            Ok(())
-                if self.array.registered_key(path).await == Ok(None)
-                    && self.status().await.is_ok_and(|after| after == before) =>
-            {
-                TestWrite::Admitted
-            }
-            Ok(()) | Err(_) => TestWrite::Unknown,
-        }
     }
 
     /// The next step towards the reservation that hosts use.
@@ -240,8 +196,8 @@ impl Registration {
         !self.in_doubt.borrow().is_empty()
     }
 
-    /// Registers all paths that answer, and makes sure of a reservation of type `kind`. The caller
-    /// has no write in flight. `preemptible`: a reservation that may be taken from its holder.
+    /// Registers all paths that answer, and makes sure of a reservation of type `kind` that admits
+    /// them. The caller has no write in flight. `preemptible`: a reservation that may be taken.
     /// `may_replace` approves each other key that is found on one of our paths.
     pub async fn establish(
         &self,
@@ -306,16 +262,24 @@ impl Registration {
         self.register(&paths).await?;
         let status = self.status().await?;
         match decide_need(&status, (self.key(), 1), kind) {
+            Need::Nothing if self.unregister_refused_path().await? => {
+                return Err(Error::new(Kind::Io, "it lists our key, but refuses our writes"));
+            }
             Need::Nothing => {
                 self.listed.set(registrations(&status, self.key()));
                 return Ok(true);
             }
             Need::Register => {}
             // A conflict means that another machine was faster.
-            Need::Reserve => self.array.reserve(self.key(), kind).await?,
+            Need::Reserve => {
+                self.has_reserved.set(true);
+                self.array.reserve(self.key(), kind).await?;
+            }
             Need::Convert => self.array.preempt(self.key(), Some(self.key()), kind).await?,
             Need::Wait(other) if Some(other) == preemptible => {
-                self.array.preempt(self.key(), other.holder, kind).await?;
+                let is_hit = |key: &_| other.holder.is_none_or(|holder| holder == *key);
+                let victims: Vec<_> = status.keys.into_iter().filter(is_hit).collect();
+                self.preempt_as((self.key(), kind), other.holder, &victims).await?;
             }
             Need::Wait(other) => return Err(Error::new(Kind::Busy, describe(other))),
         }
@@ -358,12 +322,6 @@ impl Registration {
         Ok(registered?)
     }
 
-    /// Removes the registrations of `victim` and aborts its commands, under a reservation of type
-    /// `kind`. An error leaves open whether that happened.
-    pub async fn preempt(&self, victim: ReservationKey, kind: ReservationType) -> Result<()> {
-        Ok(self.array.preempt(self.key(), Some(victim), kind).await?)
-    }
-
     /// Removes our registrations, and with the last key the reservation. Tries every path.
     pub async fn unregister(&self) -> Result<()> {
         let mut result = Ok(());
@@ -378,6 +336,15 @@ impl Registration {
 pub fn ensure_known(key: ReservationKey, local: &[ReservationKey]) -> Result<()> {
     let why = "a path of this machine changed its key just now; try again";
     if local.contains(&key) { Ok(()) } else { Err(Error::new(Kind::Busy, why)) }
+}
+
+/// The keys that the array lists, and only for paths that have answered. No command under them is
+/// left on a path that is down.
+pub fn covered_keys(status: &ReservationStatus, paths: &PathKeys) -> Vec<ReservationKey> {
+    let answered = |key| paths.iter().filter(|(_, found)| *found == Some(key)).count();
+    let is_covered =
+        |key: &ReservationKey| (1..=answered(*key)).contains(&registrations(status, *key));
+    keys_of(paths).into_iter().filter(is_covered).collect()
 }
 
 /// The distinct keys on these paths.

@@ -1,4 +1,4 @@
-//! Removes keys with their commands, and remembers for which that is confirmed (R16).
+//! Removes keys, and records what each removal proves (R16).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,34 +7,46 @@ use futures_util::future::join_all;
 use lunfs_format::ReservationKey;
 
 use super::rules::{Need, decide_need};
-use super::{ATTEMPTS, PathKeys, RETRY_PAUSE, Registration};
-use crate::env::PathId;
+use super::{ATTEMPTS, Finding, PathKeys, RETRY_PAUSE, Registration};
 use crate::env::ReservationType::AllRegistrants;
+use crate::env::{Instant, PathId, ReservationType};
 use crate::error::{Error, Kind, Result};
 
-/// Keys that are remembered as aborted. Forgetting one only causes a wait.
-const ABORTED_MAX: usize = 1024;
 /// The time that a controller gets to learn of a preemption if it cannot be asked.
 pub(super) const CONTROLLER_LAG: Duration = Duration::from_secs(1);
 
+/// The result of a removal.
+pub struct Removed {
+    /// The keys that were listed, whoever has removed them.
+    pub listed: BTreeSet<ReservationKey>,
+    /// Those among them that this host has preempted.
+    pub preempted: BTreeSet<ReservationKey>,
+    /// The keys that are left.
+    pub left: Vec<ReservationKey>,
+    /// The start of the read that showed those.
+    pub confirmed: Instant,
+}
+
 impl Registration {
-    /// Records that no command under this key can take effect, unless it is registered again.
-    pub fn note_aborted(&self, key: ReservationKey) {
-        let mut aborted = self.aborted.borrow_mut();
-        if aborted.len() >= ABORTED_MAX {
-            aborted.clear();
-        }
-        aborted.insert(key);
+    /// Removes the registrations of `victim`, under a reservation of type `kind`. An error leaves
+    /// open whether that happened.
+    pub async fn preempt(&self, victim: ReservationKey, kind: ReservationType) -> Result<()> {
+        self.preempt_as((self.key(), kind), Some(victim), &[victim]).await
     }
 
-    /// Records that this key may be in use again.
-    pub fn forget_aborted(&self, key: ReservationKey) {
-        self.aborted.borrow_mut().remove(&key);
-    }
-
-    /// Whether the commands of this key are known to have ended, and it was not listed since.
-    pub fn was_aborted(&self, key: ReservationKey) -> bool {
-        self.aborted.borrow().contains(&key)
+    /// Sends one preemption, which removes the keys `hit`.
+    pub(super) async fn preempt_as(
+        &self,
+        (own, kind): (ReservationKey, ReservationType),
+        victim: Option<ReservationKey>,
+        hit: &[ReservationKey],
+    ) -> Result<()> {
+        let submitted = self.clock.now();
+        self.array.preempt(own, victim, kind).await?;
+        let is_proof = self.assurances().awaits_aborts;
+        let finding = if is_proof { Finding::Ended } else { Finding::Removed };
+        hit.iter().for_each(|key| self.note_answer(*key, finding, submitted));
+        Ok(())
     }
 
     /// Whether a path still lists a victim.
@@ -55,15 +67,15 @@ impl Registration {
             self.clock.sleep(CONTROLLER_LAG).await;
             answers = ask().await;
         }
-        answers.iter().flatten().any(|status| status.keys.iter().any(&is_victim))
+        let listed = answers.iter().flatten().flat_map(|status| &status.keys);
+        let victims: Vec<_> = listed.filter(|key| is_victim(key)).collect();
+        victims.iter().for_each(|key| self.note(**key, Finding::Used));
+        !victims.is_empty()
     }
 
     /// Preempts the other keys that are `unwanted`, until none is listed while our key and the
-    /// reservation are in place. Returns those that it preempted.
-    pub async fn remove_keys(
-        &self,
-        unwanted: impl Fn(ReservationKey) -> bool,
-    ) -> Result<BTreeSet<ReservationKey>> {
+    /// reservation are in place. Their writes may still land: see `outlast`.
+    pub async fn remove_keys(&self, unwanted: impl Fn(ReservationKey) -> bool) -> Result<Removed> {
         self.remove_keys_as(self.key(), &self.array.paths(), unwanted).await
     }
 
@@ -72,9 +84,10 @@ impl Registration {
         own: ReservationKey,
         paths: &[PathId],
         unwanted: impl Fn(ReservationKey) -> bool,
-    ) -> Result<BTreeSet<ReservationKey>> {
-        let mut removed = BTreeSet::new();
+    ) -> Result<Removed> {
+        let (mut listed, mut preempted) = (BTreeSet::new(), BTreeSet::new());
         for _ in 0..ATTEMPTS {
+            let confirmed = self.clock.now();
             let status = self.status().await?;
             if decide_need(&status, (own, 1), AllRegistrants) != Need::Nothing {
                 return Err(Error::new(
@@ -83,18 +96,17 @@ impl Registration {
                 ));
             }
             let is_victim = |key: &ReservationKey| *key != own && unwanted(*key);
-            let victims: BTreeSet<_> = status.keys.into_iter().filter(is_victim).collect();
+            let victims: BTreeSet<_> = status.keys.iter().copied().filter(is_victim).collect();
             if victims.is_empty() && !self.is_listed_on(paths, is_victim).await {
-                return Ok(removed);
+                listed.iter().for_each(|key| self.note_answer(*key, Finding::Absent, confirmed));
+                return Ok(Removed { listed, preempted, left: status.keys, confirmed });
             }
+            listed.extend(&victims);
             let mut is_done = !victims.is_empty();
             for victim in victims {
                 // A conflict means that either key is gone, which the next status shows.
-                match self.array.preempt(own, Some(victim), AllRegistrants).await {
-                    Ok(()) => {
-                        self.note_aborted(victim);
-                        removed.insert(victim);
-                    }
+                match self.preempt_as((own, AllRegistrants), Some(victim), &[victim]).await {
+                    Ok(()) => drop(preempted.insert(victim)),
                     Err(_) => is_done = false,
                 }
             }
@@ -107,24 +119,27 @@ impl Registration {
 
     /// Aborts the commands of this process on all paths, and registers those in `paths` again. One
     /// of them has the key `spare` meanwhile, so the reservation stays. The caller may register
-    /// (R15). `is_foreign`: other keys that may be on our paths.
+    /// (R15). `is_foreign`: other keys that may be on our paths. Returns whether the array has
+    /// confirmed the end of the commands.
     pub async fn abort_own_commands(
         &self,
         paths: &PathKeys,
         spare: ReservationKey,
         is_foreign: impl Fn(ReservationKey) -> bool,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let Some((first, _)) = paths.iter().find(|(_, key)| *key == Some(self.key())) else {
             return Err(Error::new(Kind::Io, "no registered path answers"));
         };
-        {
+        let removed = {
             let _change = self.begin_key_change();
             self.registered.take();
             self.register_path(*first, spare).await?;
             let answering: Vec<_> = paths.iter().map(|(path, _)| *path).collect();
             self.remove_keys_as(spare, &answering, |key| key == self.key() || is_foreign(key))
-                .await?;
-        }
-        self.register(&paths.iter().map(|(path, _)| (*path, None)).collect()).await
+                .await?
+        };
+        self.register(&paths.iter().map(|(path, _)| (*path, None)).collect()).await?;
+        let is_confirmed = !removed.listed.is_empty() && removed.listed == removed.preempted;
+        Ok(is_confirmed && self.assurances().awaits_aborts)
     }
 }

@@ -17,7 +17,8 @@ fn each_machine_registers_all_its_paths_under_the_key_in_its_slot() {
         assert_eq!([0, 1].map(|slot| san.get(slot).fence_key), [Some(a.key()), Some(b.key())]);
         assert_eq!(san.kind(), Some(AllRegistrants));
         san.sleep(20_000).await;
-        assert_eq!(logged("registered") + logged("reservation_lost") + logged("stray_key"), 0);
+        assert_eq!(logged("registered") + logged("stray_key"), 0);
+        assert_eq!(logged("reservation_lost"), 1, "the first host has found none");
     });
 }
 
@@ -190,7 +191,12 @@ fn a_mount_notices_that_the_fence_was_changed_while_it_joined() {
     with_san(async |san| {
         let (machine, other) = (san.machine(1), san.machine(2));
         machine.once("key", || Some(Mishap::Wait(1000)));
-        let local = Tuning { uses_reservations: Some(false), timing: None, locking: None };
+        let local = Tuning {
+            uses_reservations: Some(false),
+            timing: None,
+            locking: None,
+            late_writes: None,
+        };
         let (mounted, tuned) = join(machine.mount(), other.tune(local, false)).await;
         assert_outcome(tuned, Ok(()));
         assert_outcome(mounted, Err("was just changed"));

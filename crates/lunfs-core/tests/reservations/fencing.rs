@@ -61,14 +61,13 @@ fn a_silent_host_is_claimed_then_preempted_then_replayed() {
 }
 
 #[test]
-fn a_key_that_vanished_without_an_abort_costs_one_lease_unless_its_process_exited() {
-    for (has_exited, ms) in [(false, 3980..4500), (true, 0..500)] {
+fn a_key_that_vanished_costs_the_bound_on_late_writes_even_if_its_process_exited() {
+    for has_exited in [false, true] {
         with_san(async move |san| {
             let (survivor, victim) = survivor_and_victim(san).await;
             san.remove(victim.key());
             san.edit(1, |slot| (slot.state, slot.io_clean) = (Dead, has_exited));
-            san.until(0..2000, &|| san.get(1).state != Dead).await;
-            survivor.recovers(1, ms).await;
+            survivor.recovers(1, 40_000..44_000).await;
         });
     }
 }
@@ -88,7 +87,7 @@ fn the_absence_of_a_key_counts_only_under_an_intact_reservation() {
             _ => None,
         });
         report_exit(san).await;
-        san.until(0..3000, &|| san.get(1).state == Free).await;
+        san.until(40_000..50_000, &|| san.get(1).state == Free).await;
         assert_eq!(san.kind(), Some(AllRegistrants));
     });
 }
@@ -103,7 +102,7 @@ fn a_claim_is_handed_back_if_the_key_cannot_be_removed() {
             survivor.machine.always(name, mishap);
             san.edit(1, |slot| slot.state = Dead);
             let least = if matches!(mishap, Mishap::Ignore) { 0 } else { 3000 };
-            san.until(least..5000, &|| survivor.counters().claims_handed_back == 1).await;
+            san.until(least..8500, &|| survivor.counters().claims_handed_back == 1).await;
             assert_eq!(san.get(1).claim_failure, ClaimFailure::Fence);
             survivor.machine.once(name, move || Some(mishap));
             survivor.recovers(1, 0..4000).await;
@@ -179,8 +178,8 @@ fn a_fence_fails_while_a_stray_key_cannot_be_removed() {
         san.remove(victim.key());
         san.register(Nexus(21), key(5));
         survivor.machine.always("preempt", Mishap::Fail);
-        report_exit(san).await;
-        san.until(6000..8000, &|| survivor.counters().claims_handed_back == 1).await;
+        san.edit(1, |slot| slot.state = Dead);
+        san.until(43_000..52_000, &|| survivor.counters().claims_handed_back == 1).await;
     });
 }
 
@@ -190,7 +189,7 @@ fn a_claimer_that_has_lost_its_key_registers_before_it_preempts() {
         let (survivor, _) = survivor_and_victim(san).await;
         let (inside, key) = (san.clone(), survivor.key());
         survivor.machine.set_rule(move |name| {
-            if name == "status" && inside.get(1).state == Claimed && logged("reservation_lost") == 0
+            if name == "status" && inside.get(1).state == Claimed && logged("reservation_lost") == 1
             {
                 inside.remove(key);
             }
@@ -310,7 +309,7 @@ fn a_fence_by_order_reports_why_it_does_not_end() {
             claim_by(slot, 10);
         });
         san.crashed(10, |_| {});
-        let order = san.takes(60_000..62_000, c.fence_host("stuck"));
+        let order = san.takes(100_000..102_000, c.fence_host("stuck"));
         let ordered = crate::support::while_serving(san.keep_alive(10), order).await;
         assert_outcome(ordered, Err("has not ended"));
     });

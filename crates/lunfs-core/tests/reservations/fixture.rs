@@ -11,7 +11,7 @@ use std::rc::Rc;
 use futures_util::future::LocalBoxFuture;
 pub use lunfs_core::env::ReservationType::{AllRegistrants, Other, RegistrantsOnly};
 use lunfs_core::env::{
-    Env, Fabric, Instant, IoError, IoFuture, Lun, ReservationStatus, ReservationType,
+    Assurances, Env, Fabric, Instant, IoError, IoFuture, Lun, ReservationStatus, ReservationType,
 };
 use lunfs_core::{FileId, Identity, MountOptions, StopReason, Tuning, Volume, tune};
 pub use lunfs_format::HeartbeatState::{Claimed, Dead, Free, Live};
@@ -46,6 +46,8 @@ pub enum Mishap {
     PoolFull,
     /// It succeeds without effect.
     Ignore,
+    /// A reservation command takes effect, and fails in doubt.
+    LoseAnswer,
     /// It waits in the kernel for this long first.
     Wait(u64),
 }
@@ -58,6 +60,7 @@ type Rule = Rc<dyn Fn(&str) -> Option<Mishap>>;
 pub struct San {
     rig: Rig,
     pub array: RefCell<Registrations>,
+    pub assurances: Cell<Assurances>,
     hosts: RefCell<Vec<Rc<Host>>>,
     /// Single-path writes that have failed, and are still in the array.
     pub late: RefCell<Vec<(Nexus, u64, Vec<u8>)>>,
@@ -85,9 +88,13 @@ pub fn with_san_of(slots: u32, scenario: impl AsyncFnOnce(&Rc<San>) + 'static) {
 fn run(slots: u32, scenario: Box<dyn FnOnce(Rc<San>) -> LocalBoxFuture<'static, ()>>) {
     with_slots(slots, async |rig| {
         let (array, hosts, late, lagging) = Default::default();
-        let san = Rc::new(San { rig: rig.clone(), array, hosts, late, lagging });
-        let tuning =
-            Tuning { uses_reservations: Some(true), timing: Some(Timing::QUICK), locking: None };
+        let assurances = Cell::new(Assurances::ALL);
+        let san = Rc::new(San { rig: rig.clone(), array, assurances, hosts, late, lagging });
+        let tuning = Tuning {
+            uses_reservations: Some(true),
+            timing: Some(Timing::QUICK),
+            ..Tuning::default()
+        };
         san.machine(8).tune(tuning, false).await.expect("tune");
         san.array.take();
         let mut scenario = pin!(scenario(san.clone()));
@@ -327,8 +334,9 @@ impl Machine {
         }))
     }
 
-    /// Passes a request or command through the kernel. `None`: it is to be ignored.
-    fn send(self: &Rc<Self>, name: &'static str) -> IoFuture<Result<Option<()>, IoError>> {
+    /// Passes a request or command through the kernel. `None`: it is to be ignored. Otherwise
+    /// whether it is answered.
+    fn send(self: &Rc<Self>, name: &'static str) -> IoFuture<Result<Option<bool>, IoError>> {
         self.log.borrow_mut().push(name);
         let (rule, san) = (self.rule.borrow().clone(), self.san.clone());
         let (mishap, machine) = (rule(name), self.clone());
@@ -341,9 +349,10 @@ impl Machine {
                 Some(Mishap::PoolFull) => return Err(IoError::PoolFull("no space".into())),
                 Some(Mishap::Ignore) => return Ok(None),
                 Some(Mishap::Wait(ms)) => san.sleep(ms).await,
+                Some(Mishap::LoseAnswer) => return Ok(Some(false)),
                 None => {}
             }
-            Ok(Some(()))
+            Ok(Some(true))
         })
     }
 

@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{Either, join, join_all, select};
 use lunfs_core::env::{Instant, Lun};
 use lunfs_core::{FileId, Tuning, read_superblock};
-use lunfs_format::{INTENTS_START, Locking, Position};
+use lunfs_format::{INTENTS_START, IntentRecord, Locking, Position};
 
 use super::fixture::*;
 
@@ -15,7 +15,7 @@ fn locking(locking: Locking) -> Tuning {
     Tuning { locking: Some(locking), ..Tuning::default() }
 }
 
-fn with_intents(scenario: impl AsyncFnOnce(&Rc<San>) + 'static) {
+pub fn with_intents(scenario: impl AsyncFnOnce(&Rc<San>) + 'static) {
     with_san(async |san| {
         // The area may hold anything before its first use.
         let old = vec![0xa5; 1 << 16];
@@ -26,26 +26,34 @@ fn with_intents(scenario: impl AsyncFnOnce(&Rc<San>) + 'static) {
     });
 }
 
-async fn first_byte(host: &Host, id: FileId) -> u8 {
+pub async fn first_byte(host: &Host, id: FileId) -> u8 {
     host.data.read(id, 0, 1).await.expect("read")[0]
 }
 
-async fn write(host: &Host, id: FileId, byte: u8) {
+pub async fn write(host: &Host, id: FileId, byte: u8) {
     host.data.write(id, 0, vec![byte; 4096]).await.expect("write");
     host.data.fsync(id).await.expect("fsync");
 }
 
 /// A file whose lock is free, and two hosts. The next change of a lock by the first times out.
-async fn lock_in_doubt(san: &Rc<San>) -> (FileId, Rc<Host>, Rc<Host>) {
+pub async fn lock_in_doubt(san: &Rc<San>) -> (FileId, Rc<Host>, Rc<Host>) {
     let creator = san.host(3).await;
     let id = creator.create().await;
     creator.leave().await;
     let (a, b) = (san.host(1).await, san.host(2).await);
     a.machine.once("sector", || Some(Mishap::TimeOut));
     let attempt = Box::pin(write(&a, id, 2));
-    futures_util::future::select(attempt, std::pin::pin!(san.sleep(500))).await;
+    select(attempt, std::pin::pin!(san.sleep(500))).await;
     assert_eq!(san.late.borrow().len(), 1);
     (id, a, b)
+}
+
+/// Writes the last record of a host whose key is gone.
+async fn leave_record(san: &San, position: u32, sectors: &[u64]) {
+    let position = Position(position);
+    let record = IntentRecord { key: position.key(1000), sequence: 1, sectors: sectors.to_vec() };
+    let bytes = record.encode(san.sb.volume, 0).to_vec();
+    san.lun.write(position.offset(0, 512), bytes, true, Instant::FAR).await.expect("write");
 }
 
 #[test]
@@ -74,6 +82,61 @@ fn hosts_that_join_at_once_get_positions_of_their_own() {
         assert_eq!(positions.len(), hosts.len());
         san.sleep(20_000).await;
         assert!(hosts.iter().all(|host| host.stopped().is_none()));
+    });
+}
+
+#[test]
+fn hosts_that_join_at_once_over_the_busy_records_of_dead_hosts_all_mount() {
+    with_intents(async |san| {
+        for position in 0..2 {
+            leave_record(san, position, &[san.offset(0)]).await;
+        }
+        let hosts =
+            san.takes(4_000..200_000, join_all((1..8).map(|number| san.host(number)))).await;
+        let positions: BTreeSet<_> = hosts.iter().map(|host| Position::of(host.key())).collect();
+        assert_eq!(positions.len(), hosts.len());
+    });
+}
+
+#[test]
+fn a_joining_host_that_loses_its_key_waits_only_once_for_a_dead_hosts_record() {
+    with_intents(async |san| {
+        let first = san.host(1).await;
+        leave_record(san, 1, &[san.offset(63)]).await;
+        let second = san.machine(2);
+        // As other joining hosts do, or a sweep. Sooner than the wait for the record ends.
+        let remove_other_keys = Box::pin(async {
+            loop {
+                let other = san.status().keys.into_iter().find(|key| *key != first.key());
+                san.sleep(if other.is_some() { 3_000 } else { 10 }).await;
+                other.into_iter().for_each(|key| san.remove(key));
+            }
+        });
+        let mount = async {
+            match select(second.mount(), remove_other_keys).await {
+                Either::Left((mounted, _)) => mounted.expect("mount"),
+                Either::Right(((), _)) => unreachable!("it never ends"),
+            }
+        };
+        let host = san.takes(4_000..60_000, mount).await;
+        assert_eq!(Position::of(host.key()), Position(1));
+        assert_eq!(second.sent("register"), 4, "two attempts on two paths");
+    });
+}
+
+#[test]
+fn a_joining_host_that_waits_for_a_dead_hosts_record_is_not_preempted_by_the_next() {
+    with_intents(async |san| {
+        leave_record(san, 0, &[]).await;
+        leave_record(san, 1, &[]).await;
+        leave_record(san, 2, &[san.offset(0)]).await;
+        let later = async {
+            san.sleep(500).await;
+            san.host(2).await
+        };
+        let (a, b) = san.takes(6_000..60_000, join(san.host(1), later)).await;
+        assert_eq!(a.counters().intents_preempted + b.counters().intents_preempted, 0);
+        assert_eq!(a.machine.sent("preempt") + b.machine.sent("preempt"), 0);
     });
 }
 

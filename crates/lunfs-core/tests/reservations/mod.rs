@@ -3,7 +3,9 @@
 mod admission;
 mod fencing;
 mod fixture;
+mod initiators;
 mod intents;
+mod late_writes;
 mod offline;
 mod outages;
 mod registration;

@@ -51,7 +51,7 @@ fn an_idle_host_restores_its_registration_within_half_a_lease() {
             san.until(1800..2100, &|| host.counters().registrations_restored == 1).await;
             assert_eq!(san.status().keys, vec![host.key(); host.machine.paths.borrow().len()]);
             assert_eq!(san.kind(), Some(AllRegistrants));
-            assert_eq!(logged("reservation_lost"), usize::from(index < 2));
+            assert_eq!(logged("reservation_lost"), 1 + usize::from(index < 2));
         });
     }
 }

@@ -22,13 +22,13 @@ async fn claimed_for(san: &San, ms: u64, edit: impl FnOnce(&mut Heartbeat)) {
 async fn inherit(san: &San, heir: &Host) {
     san.edit(2, |slot| *slot = Heartbeat::free(slot.slot, lunfs_format::Incarnation(2), 1));
     let is_claimed = || san.get(1).claimer == Some(heir.me()) || san.get(1).state == Free;
-    san.until(0..2000, &is_claimed).await;
+    san.until(0..50_000, &is_claimed).await;
 }
 
 /// Each takeover waited one lease of its own. Behind 30 hosts that had died as claimers, operations
 /// on locks of the first one failed after two minutes, although recovery was progressing.
 #[test]
-fn a_chain_of_dead_claimers_costs_one_lease() {
+fn a_chain_of_dead_claimers_costs_one_wait() {
     with_san(async |san| {
         let heir = san.host(1).await;
         for slot in 1..=10 {
@@ -36,17 +36,17 @@ fn a_chain_of_dead_claimers_costs_one_lease() {
             san.edit(slot, |it| claim_by(it, slot + 1));
         }
         san.mark_used(11);
-        heir.recovers(1, 4000..6000).await;
+        heir.recovers(1, 40_000..44_000).await;
         heir.recovers(10, 0..500).await;
     });
 }
 
 /// As after a power loss of the array and all machines.
 #[test]
-fn silent_hosts_whose_keys_vanished_cost_one_lease_together() {
+fn silent_hosts_whose_keys_vanished_cost_one_wait_together() {
     with_san(async |san| {
         (1..=10).for_each(|slot| without_key(san, slot));
-        let survivor = san.takes(10_000..20_000, san.host(1)).await;
+        let survivor = san.takes(46_000..60_000, san.host(1)).await;
         survivor.recovers(10, 0..500).await;
     });
 }
@@ -79,17 +79,16 @@ fn the_wait_for_a_lease_counts_from_the_claim_after_the_last_heartbeat() {
 fn a_heartbeat_or_a_lost_reservation_restarts_the_wait_for_a_vanished_key() {
     type Event = fn(&San);
     let cases: [(Event, _); 3] = [
-        (|_| {}, 0..500),
-        (|san| san.edit(1, |slot| slot.counter += 1), 3900..4500),
-        (|san| drop(san.array.take()), 2000..4500),
+        (|_| {}, 0..2500),
+        (|san| san.edit(1, |slot| slot.counter += 1), 40_000..48_000),
+        (|san| drop(san.array.take()), 40_000..48_000),
     ];
     for (event, ms) in cases {
         with_san(async move |san| {
             let heir = san.host(1).await;
-            claimed_for(san, 20_000, |slot| slot.fence_key = Some(key(1))).await;
+            claimed_for(san, 60_000, |slot| slot.fence_key = Some(key(1))).await;
             event(san);
-            inherit(san, &heir).await;
-            heir.recovers(1, ms).await;
+            futures_util::future::join(inherit(san, &heir), heir.recovers(1, ms)).await;
         });
     }
 }
@@ -104,7 +103,6 @@ fn the_missing_key_of_a_live_host_does_not_start_the_wait() {
         });
         san.sleep(14_000).await;
         san.edit(1, |slot| slot.state = Dead);
-        san.until(0..2000, &|| san.get(1).state == Claimed).await;
-        survivor.recovers(1, 3900..4500).await;
+        survivor.recovers(1, 40_000..44_000).await;
     });
 }

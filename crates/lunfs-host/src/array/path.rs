@@ -146,7 +146,10 @@ impl Path {
 
     /// Sends a command once. Blocks.
     pub fn send_once(&self, command: &Command) -> Outcome {
-        let outcome = self.transport.execute(command);
+        let outcome = match self.transport.execute(command) {
+            Outcome::Again(why) if command.may_end_halfway => Outcome::InDoubt(why),
+            outcome => outcome,
+        };
         let (mut health, now) = (self.health(), boottime());
         self.shared.count(health.check_jobs(now));
         self.shared.count(health.record(&outcome, command.needs_medium, now));

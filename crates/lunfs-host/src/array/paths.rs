@@ -89,6 +89,11 @@ impl Paths {
         paths.iter().flat_map(|path| self.topology.ports(&path.name)).map(|it| it.name).collect()
     }
 
+    /// The iSCSI names under which the present paths have logged in.
+    pub fn initiator_names(&self) -> Vec<String> {
+        self.refresh().iter().filter_map(|path| self.topology.initiator_name(&path.name)).collect()
+    }
+
     pub fn fabric(&self) -> Fabric {
         let paths = self.refresh();
         if !paths.is_empty() {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lunfs_core::env::{IoError, ReservationStatus, ReservationType};
+use lunfs_core::env::{Assurances, IoError, ReservationStatus, ReservationType};
 use lunfs_format::ReservationKey;
 
 use super::outcome::Outcome;
@@ -40,13 +40,17 @@ pub struct Command {
     pub timeout: Duration,
     /// A standby port rejects it, so its success shows that the path carries data.
     pub needs_medium: bool,
+    /// An array that asks for it to be repeated may have executed a part. SPDK does so after it has
+    /// removed a key, and has waited 10 s for its commands.
+    pub may_end_halfway: bool,
 }
 
 impl Command {
     /// A command with the usual timeout.
     pub fn new(name: &'static str, bytes: &[u8], transfer: Transfer) -> Command {
         let bytes = bytes.to_vec();
-        Command { name, bytes, transfer, timeout: KERNEL_TIMEOUT, needs_medium: false }
+        let (needs_medium, may_end_halfway) = (false, false);
+        Command { name, bytes, transfer, timeout: KERNEL_TIMEOUT, needs_medium, may_end_halfway }
     }
 
     pub(super) fn on_medium(self) -> Command {
@@ -86,6 +90,14 @@ pub struct Registrant {
     pub name: String,
 }
 
+impl Registrant {
+    /// Whether it is a session of this iSCSI initiator. Such names ignore case.
+    pub fn is_of_initiator(&self, initiator: &str) -> bool {
+        let name = self.name.split([',', ' ']).next().unwrap_or_default();
+        name.eq_ignore_ascii_case(initiator)
+    }
+}
+
 /// A preemption that also aborts the victim's commands.
 #[derive(Clone, Copy, Debug)]
 pub struct Preemption {
@@ -117,6 +129,8 @@ pub trait Protocol: Send + Sync {
     fn unregister(&self, key: ReservationKey) -> Command;
     fn reserve(&self, key: ReservationKey, kind: ReservationType) -> Command;
     fn preempt(&self, preemption: Preemption) -> Command;
+    /// Replaces the key of a path by itself. Gets a conflict unless the path has it.
+    fn reregister(&self, key: ReservationKey) -> Command;
     /// Completes a successful preemption on arrays that have not removed the victim.
     fn complete_preempt(&self, _path: &Path, _preemption: Preemption) -> Result<(), IoError> {
         Ok(())
@@ -127,7 +141,8 @@ pub trait Protocol: Send + Sync {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Firmware {
     /// Linux's SCSI target, which many small arrays run under their own name. After one refused
-    /// COMPARE AND WRITE it executes later ones concurrently.
+    /// COMPARE AND WRITE it executes later ones concurrently. It admits writes by initiator, and a
+    /// preemption does not wait for those of the victim.
     Lio,
     /// SCST, which can deadlock on a COMPARE AND WRITE.
     Scst,
@@ -137,6 +152,18 @@ pub enum Firmware {
     Unknown,
     /// Any NVMe target.
     Nvme,
+}
+
+impl Firmware {
+    /// What the answers of such an array prove. Only one that is known to await its aborts is
+    /// believed: no test can hold a write inside it.
+    pub fn assurances(self) -> Assurances {
+        Assurances {
+            awaits_aborts: matches!(self, Firmware::Scst | Firmware::Known | Firmware::Nvme),
+            // A new NVMe controller knows nothing of the commands of an old one.
+            awaits_old_sessions: self != Firmware::Nvme,
+        }
+    }
 }
 
 /// What a LUN says about itself.

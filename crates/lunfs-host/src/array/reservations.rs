@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lunfs_core::env::{
-    Fabric, FenceError, Instant, IoError, IoFuture, PathId, ReservationStatus, ReservationType,
-    Reservations,
+    Assurances, Fabric, FenceError, Instant, IoError, IoFuture, PathId, ReservationStatus,
+    ReservationType, Reservations,
 };
 use lunfs_format::ReservationKey;
 
@@ -15,7 +15,9 @@ use super::lun::read_blocks;
 use super::outcome::without_effect;
 use super::path::Path;
 use super::paths::{Needs, TIMEOUT, no_path};
-use super::protocol::{Blocks, PREEMPT_TIMEOUT, Preemption, Properties, Protocol};
+use super::protocol::{
+    Blocks, Firmware, PREEMPT_TIMEOUT, Preemption, Properties, Protocol, Registrant,
+};
 use super::self_test::SCRATCH_BLOCK;
 use crate::sys::clock::boottime;
 use crate::sys::{ofd, waits};
@@ -100,6 +102,10 @@ impl Reservations for Array {
         self.properties.identity.clone()
     }
 
+    fn assurances(&self) -> Assurances {
+        self.firmware().assurances()
+    }
+
     fn lock_paths(&self) -> Result<bool, FenceError> {
         ofd::try_lock(&*self.source, ofd::PATHS)
             .map_err(|e| FenceError(format!("cannot lock the paths of this machine: {e}")))
@@ -168,6 +174,19 @@ impl Reservations for Array {
         Box::pin(async { found.await.map_err(without_effect) })
     }
 
+    fn keys_of_initiator(&self) -> IoFuture<Result<Vec<ReservationKey>, IoError>> {
+        let (array, properties) = (self.clone(), Arc::clone(&self.properties));
+        Box::pin(async move {
+            let names = array.paths.initiator_names();
+            if array.firmware() != Firmware::Lio || names.is_empty() {
+                return Ok(Vec::new());
+            }
+            let all = array.query(move |path| properties.protocol.registrants(path)).await?;
+            let is_ours = |it: &Registrant| names.iter().any(|name| it.is_of_initiator(name));
+            Ok(all.into_iter().filter(is_ours).map(|registrant| registrant.key).collect())
+        })
+    }
+
     fn register(&self, path: PathId, key: ReservationKey) -> IoFuture<Result<(), IoError>> {
         self.forget_keys();
         self.after_earlier((path, TIMEOUT), move |path, properties| {
@@ -201,6 +220,12 @@ impl Reservations for Array {
         self.as_registrant((key, PREEMPT_TIMEOUT), move |path, protocol| {
             path.call(&protocol.preempt(preemption))?;
             protocol.complete_preempt(path, preemption)
+        })
+    }
+
+    fn await_aborts(&self, key: ReservationKey) -> IoFuture<Result<(), IoError>> {
+        self.as_registrant((key, PREEMPT_TIMEOUT), move |path, protocol| {
+            path.call(&protocol.reregister(key)).map(drop)
         })
     }
 }

@@ -17,6 +17,10 @@ pub trait Topology {
     fn transport(&self, path: &PathName) -> Box<dyn Transport>;
     /// Its connections to the array.
     fn ports(&self, path: &PathName) -> Vec<Port>;
+    /// The name of its initiator, if it is an iSCSI session.
+    fn initiator_name(&self, _path: &PathName) -> Option<String> {
+        None
+    }
     /// Whether the kernel has removed the whole device.
     fn is_removed(&self) -> bool;
 }
@@ -160,6 +164,11 @@ impl Sysfs {
         is_nvme(&self.dir).then_some(&self.dir)
     }
 
+    fn disk(&self, path: &PathName) -> PathBuf {
+        let slave = self.dir.join("slaves").join(&path.device);
+        if slave.exists() { slave } else { self.dir.clone() }
+    }
+
     fn disks(&self) -> Vec<PathBuf> {
         if wwid(&self.dir).is_none() {
             return vec![self.dir.clone()];
@@ -189,8 +198,14 @@ impl Topology for Sysfs {
     }
 
     fn ports(&self, path: &PathName) -> Vec<Port> {
-        let slave = self.dir.join("slaves").join(&path.device);
-        ports_of(if slave.exists() { &slave } else { &self.dir })
+        ports_of(&self.disk(path))
+    }
+
+    fn initiator_name(&self, path: &PathName) -> Option<String> {
+        // The disk is `sessionN/targetH:C:T/H:C:T:L`.
+        let device = fs::canonicalize(self.disk(path).join("device")).ok()?;
+        let session = device.ancestors().nth(2)?;
+        attribute(&session.join("iscsi_session").join(session.file_name()?), "initiatorname")
     }
 
     fn is_removed(&self) -> bool {

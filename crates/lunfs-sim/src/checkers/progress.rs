@@ -9,8 +9,10 @@ use crate::lun::faults::SECOND;
 
 /// Virtual time within which every operation must complete in the absence of faults.
 pub const BOUND: u64 = 120 * SECOND;
-/// What the last outage adds to that on an array, where silent hosts then get more time.
-pub const AFTER_OUTAGE: u64 = lunfs_core::OUTAGE_SILENCE.as_secs() * SECOND;
+/// What the last outage adds to that on an array, where silent hosts then get more time, and
+/// their takeovers may wait for late writes.
+pub const AFTER_OUTAGE: u64 =
+    (lunfs_core::OUTAGE_SILENCE.as_secs() + lunfs_format::LATE_WRITES_DEFAULT.as_secs()) * SECOND;
 
 #[derive(Clone, Debug)]
 struct Running {

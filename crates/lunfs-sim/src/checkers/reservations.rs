@@ -27,7 +27,7 @@ use lunfs_format::{
 
 use super::{Layout, Region};
 use crate::executor::Owner;
-use crate::lun::array::{CommandEvent, ReservationCommand};
+use crate::lun::array::{Aborts, CommandEvent, ReservationCommand};
 use crate::lun::faults::{Request, SECOND};
 use crate::lun::observer::{Landing, Submission};
 use crate::world::World;
@@ -291,8 +291,9 @@ impl Fencing {
         let is_known = world.executor.now() > it.joined_at + ESTABLISHED;
         let is_current = world.checkers.has_slot(by) && is_healthy(world, by, it.joined_at);
         // The fence of another host spares only those that show that they are alive.
-        let is_fencing =
-            incarnations.values().any(|it| it.claimed_at.is_some() && !it.is_in_recovery);
+        // Where no preemption awaits writes, a fence begins before the claim.
+        let is_fencing = world.lun.abort_kind() == Aborts::Never
+            || incarnations.values().any(|it| it.claimed_at.is_some() && !it.is_in_recovery);
         let is_spared = !is_fencing || is_healthy(world, victim, it.joined_at);
         let recently = world.executor.now().saturating_sub(ESTABLISHED);
         let may_block =

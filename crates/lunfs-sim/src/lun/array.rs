@@ -7,8 +7,9 @@
 //!
 //! Invariants:
 //! - A request is admitted or refused once, by the registration of its path when it arrives.
-//! - Only PREEMPT AND ABORT ends a request inside the array. One that its kernel has given up also
-//!   ends when its path answers a command about its key, as `Reservations` promises.
+//! - Only PREEMPT AND ABORT ends a request inside the array, and on most arrays not even that: see
+//!   `Aborts`. One that its kernel has given up also ends when its path answers a command about its
+//!   key, as `Reservations` promises.
 //!
 //! No host can protect a LUN whose array has dropped the reservation (docs/known-issues.md). Two
 //! rules keep that limit out of the findings: a path that was refused stays refused until the next
@@ -18,8 +19,10 @@
 //! |---|---|
 //! | `routing` | requests on their way to the array, and their abortion |
 //! | `commands` | reservation commands |
+//! | `aborts` | what a preemption does about the writes inside the array |
 //! | `faults` | changes of paths, machines and keys |
 
+mod aborts;
 mod commands;
 mod faults;
 mod routing;
@@ -35,6 +38,7 @@ use lunfs_testkit::{Nexus, Registrations};
 use super::SharedLun;
 use super::faults::{MILLISECOND, SECOND};
 use crate::executor::Owner;
+pub use aborts::Aborts;
 pub use commands::{CommandEvent, HostReservations, ReservationCommand};
 use commands::{Pending, Trigger};
 pub use routing::StuckWrite;
@@ -72,6 +76,9 @@ struct Machine {
 #[derive(Default)]
 pub(super) struct Array {
     registrations: Registrations,
+    abort_kind: Aborts,
+    /// The writes for which preemptions wait.
+    awaited: BTreeSet<u64>,
     machines: Vec<Machine>,
     machine_of: BTreeMap<Owner, usize>,
     exited: BTreeSet<Owner>,
@@ -93,6 +100,8 @@ pub(super) struct Array {
     refusals: u64,
     aborts: u64,
     late_commands: u64,
+    slow_aborts: u64,
+    given_up: u64,
 }
 
 impl Array {
@@ -138,6 +147,16 @@ impl SharedLun {
             array.machines.push(Machine { paths, ..Machine::default() });
         }
         *self.array.borrow_mut() = Some(array);
+    }
+
+    /// What a preemption does about the writes inside the array.
+    pub fn abort_kind(&self) -> Aborts {
+        self.array().abort_kind
+    }
+
+    /// Sets what a preemption does about the writes inside the array.
+    pub fn set_aborts(&self, kind: Aborts) {
+        self.array_mut().abort_kind = kind;
     }
 
     /// Whether the LUN has persistent reservations.
@@ -237,9 +256,12 @@ impl SharedLun {
             || array.pending.values().any(|command| is_slow(command.owner, command.began))
     }
 
-    /// Requests that were refused and aborted, and commands that executed after their failure.
-    pub fn array_counts(&self) -> [u64; 3] {
+    /// Requests that were refused and aborted, commands that executed after their failure, and
+    /// preemptions that left writes inside the array.
+    pub fn array_counts(&self) -> [u64; 4] {
         let array = self.array.borrow();
-        array.as_ref().map_or([0; 3], |array| [array.refusals, array.aborts, array.late_commands])
+        array
+            .as_ref()
+            .map_or([0; 4], |it| [it.refusals, it.aborts, it.late_commands, it.slow_aborts])
     }
 }

@@ -10,7 +10,7 @@ use super::parameters::{Fault, GROUP, Mode, Parameters, Tempo};
 use super::{QUIET_BOUND, Run, crash};
 use crate::executor::Owner;
 use crate::host::{Supervision, identity};
-use crate::lun::array::{PATHS_MAX, ReservationCommand};
+use crate::lun::array::{Aborts, PATHS_MAX, ReservationCommand};
 use crate::lun::faults::{Execution, Fate, MILLISECOND, Request, SECOND};
 use crate::rng::SeededRng;
 use crate::workload::kinds::Kind;
@@ -30,6 +30,8 @@ pub struct ArrayParameters {
     pub disturb_fences: u32,
     /// Locks use intent records.
     pub uses_intents: bool,
+    /// What a preemption does about the writes inside the array.
+    pub aborts: Aborts,
 }
 
 /// An event that the schedule injects on an array.
@@ -127,11 +129,15 @@ impl Parameters {
             }
         }
         let weighted = |event| vec![event; *rng.pick(&[0, 0, 1, 3])];
+        let aborts = *rng.pick(&[Aborts::Instant, Aborts::Awaited, Aborts::GivenUp, Aborts::Never]);
+        // Only a write that is still inside the array shows the difference.
+        let stuck = vec![ArrayEvent::StuckWrite; if aborts == Aborts::Instant { 0 } else { 4 }];
         self.array = Some(ArrayParameters {
             paths: (0..self.world.hosts).map(|_| 1 + rng.index(PATHS_MAX)).collect(),
-            events: ArrayEvent::ALL.into_iter().flat_map(weighted).collect(),
+            events: ArrayEvent::ALL.into_iter().flat_map(weighted).chain(stuck).collect(),
             disturb_fences: *rng.pick(&[0, 0, 30, 60]),
             uses_intents: rng.percent(50),
+            aborts,
         });
         self
     }
@@ -158,7 +164,11 @@ impl Run<'_> {
             ArrayEvent::CutOff => world.cut_off(machine, length),
             ArrayEvent::PoolFull => world.fill_pool(length),
             ArrayEvent::StuckWrite => {
-                world.stick_write(victim, length);
+                let is_slow = world.lun.abort_kind() != Aborts::Instant && rng.percent(50);
+                world.stick_write(
+                    victim,
+                    if is_slow { rng.between(10, 70) * SECOND } else { length },
+                );
                 if rng.percent(30) {
                     world.run(world.executor.now() + 100 * MILLISECOND, || false);
                     world.reboot(machine);

@@ -97,6 +97,7 @@ impl Totals {
             ("requests refused by a reservation", stats.requests_refused),
             ("writes aborted inside an array", stats.writes_aborted),
             ("reservation commands that executed late", stats.late_commands),
+            ("preemptions that left writes inside the array", stats.slow_aborts),
             ("keys changed by other software or lost", stats.keys_disturbed),
             ("frozen clocks", stats.freezes),
             ("reboots of single machines", stats.reboots),

@@ -94,7 +94,7 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
         .filter(|_| is_default)
         .map(|uses| TimingPreset::default_on(array.as_ref().ok().filter(|_| uses)));
     let timing = options.timing.or(default).map(TimingPreset::timing);
-    let tuning = Tuning { uses_reservations, timing, locking };
+    let tuning = Tuning { uses_reservations, timing, locking, late_writes: None };
     let after = lunfs_core::tune(&env, &identity, options.others_are_gone, tuning).await?;
     Ok((after, array))
 }

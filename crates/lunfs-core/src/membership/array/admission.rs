@@ -14,7 +14,6 @@ use futures_util::future::join_all;
 use lunfs_format::{Heartbeat, HeartbeatState, ReservationKey, SlotNo};
 
 use super::ArrayFence;
-use crate::env::ReservationType;
 use crate::error::{Error, Kind, Result};
 use crate::format::ensure_same_locking;
 use crate::membership::Membership;
@@ -23,12 +22,15 @@ use crate::membership::join::{SILENCES_MAX, heartbeats};
 use crate::membership::liveness::{claim_wait, interval};
 use crate::membership::slots::{SlotReading, is_running, name_conflict};
 use crate::reservation::rules::{describe, obstacle};
-use crate::reservation::{ensure_known, keys_of};
+use crate::reservation::{Finding, covered_keys, ensure_known, keys_of};
+
+/// How often a joining host waits for the late writes of the last host at its position.
+const WAITS_MAX: u32 = 4;
 
 /// How the host in a slot is related to a joining process.
 #[derive(Clone, Copy, Debug, Default)]
 struct Relation {
-    /// Its key is on one of our paths.
+    /// Its key is on one of our paths, or admits them.
     shares_path: bool,
     is_of_this_boot: bool,
     is_of_this_machine: bool,
@@ -81,19 +83,78 @@ impl Membership {
         &self,
         array: &ArrayFence,
     ) -> Result<Vec<SlotReading>> {
+        array.registration.lock_paths()?;
+        for _ in 0..WAITS_MAX {
+            if let Some(seen) = self.try_to_admit(array).await? {
+                return Ok(seen);
+            }
+        }
+        Err(refuse("other hosts keep dying while they change locks; try again"))
+    }
+
+    /// `None`: it has waited for late writes, so long that all must be examined again.
+    async fn try_to_admit(&self, array: &ArrayFence) -> Result<Option<Vec<SlotReading>>> {
         let registration = &array.registration;
-        registration.lock_paths()?;
         let (status, paths) = registration.survey().await?;
-        let local = keys_of(&paths);
+        let (local, covered) = (keys_of(&paths), covered_keys(&status, &paths));
         if let Some(reservation) = obstacle(&status, &local) {
             return Err(refuse(&describe(reservation)));
         }
-        registration.ensure_enforced(&paths).await?;
-        let (seen, hosts) = self.watch_hosts(&local).await?;
+        let mut admitting = registration.keys_of_initiator().await?;
+        if admitting.is_empty() {
+            registration.ensure_enforced(&paths).await?;
+        }
+        admitting.extend(&local);
+        let (seen, hosts) = self.watch_hosts(&admitting).await?;
+        let earlier = self.earlier_hosts(array, (hosts, &admitting)).await?;
+        if heartbeats(&seen).all(|slot| slot.state != HeartbeatState::Free) {
+            return Ok(Some(seen));
+        }
+        let intents = self.device.intents.get();
+        if let Some(intents) = intents {
+            match self.key_for_free_position((array, intents), &local).await? {
+                Some(key) => registration.set_key(key),
+                None => return Ok(Some(Vec::new())),
+            }
+        }
+        if let Some(tool) = status.reservation.and_then(|found| found.holder) {
+            // Before any host is admitted: a failed write of the interrupted repair may still wait
+            // on a path that is down.
+            registration.establish_alone(None, &local).await?;
+            match covered.contains(&tool) {
+                true => registration.note_replaced(tool, false),
+                false => registration.note(tool, Finding::Absent),
+            }
+            registration.outlast(tool).await?;
+        }
+        self.establish(array, |key| ensure_known(key, &local)).await?;
+        for key in covered.into_iter().filter(|key| *key != registration.key()) {
+            registration.note_replaced(key, earlier.contains(&(key, true)));
+        }
+        for (key, _) in earlier {
+            // Before our first write. If a path returned with an earlier key, and this host hung,
+            // its writes would pass there after our own key was preempted.
+            self.remove_key(array, key).await?;
+        }
+        // After registering, before the first write: a later `lunfs tune` preempts us.
+        ensure_same_locking(&self.device.env, &self.sb).await?;
+        match intents {
+            Some(intents) => Ok(self.secure_position(array, intents).await?.then_some(seen)),
+            None => Ok(Some(seen)),
+        }
+    }
+
+    /// Fails if a host keeps this one out. Otherwise returns the keys of this machine's earlier
+    /// hosts, and for each whether it ran in this boot.
+    async fn earlier_hosts(
+        &self,
+        array: &ArrayFence,
+        (hosts, local): (Vec<(Heartbeat, Admission)>, &[ReservationKey]),
+    ) -> Result<Vec<(ReservationKey, bool)>> {
         let mut earlier = Vec::new();
         for (host, admission) in &hosts {
             match admission {
-                Admission::Refuse => return Err(refuse(&inseparable(host, &local))),
+                Admission::Refuse => return Err(refuse(&inseparable(host, local))),
                 Admission::Watch | Admission::Peer => {
                     name_conflict(host, &self.options.name)
                         .map_or(Ok(()), |why| Err(refuse(&why)))?;
@@ -102,41 +163,15 @@ impl Membership {
                     self.ensure_exited(host).await?;
                     // Equivalent mutation (before the statement above): an error ends the mount.
                     array.predecessors.borrow_mut().insert(holder_of(host));
-                    host.fence_key.inspect(|key| registration.note_aborted(*key));
-                    earlier.extend(host.fence_key);
                 }
-                Admission::Preempt => earlier.extend(host.fence_key),
-                Admission::Ignore => {}
+                Admission::Preempt | Admission::Ignore => {}
+            }
+            if let Admission::Replace | Admission::Preempt = admission {
+                let is_of_this_boot = host.boot == self.options.identity.boot;
+                earlier.extend(host.fence_key.map(|key| (key, is_of_this_boot)));
             }
         }
-        if heartbeats(&seen).all(|slot| slot.state != HeartbeatState::Free) {
-            return Ok(seen);
-        }
-        let intents = self.device.intents.get();
-        if let Some(intents) = intents {
-            match self.key_for_free_position((array, intents), &local).await? {
-                Some(key) => registration.set_key(key),
-                None => return Ok(Vec::new()),
-            }
-        }
-        if status.reservation.is_some_and(|found| found.kind == ReservationType::RegistrantsOnly) {
-            // Before any host is admitted: a failed write of the interrupted repair may still wait
-            // on a path that is down.
-            registration.establish_alone(None, &local).await?;
-        }
-        let may_replace = |key| ensure_known(key, &local);
-        registration.establish((ReservationType::AllRegistrants, None), may_replace).await?;
-        // Before our first write. If a path returned with an earlier key, and this host hung, its
-        // writes would pass there after our own key was preempted.
-        for key in earlier {
-            self.remove_key(array, key).await?;
-        }
-        // After registering, before the first write: a later `lunfs tune` preempts us.
-        ensure_same_locking(&self.device.env, &self.sb).await?;
-        if let Some(intents) = intents {
-            self.secure_position(array, intents).await?;
-        }
-        Ok(seen)
+        Ok(earlier)
     }
 
     /// Reads all slots, and watches those in use until each host is known to be alive or silent.

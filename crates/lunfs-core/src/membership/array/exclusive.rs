@@ -7,18 +7,22 @@
 //! No host opens its gate under a reservation of the second type. After a crash it stays, and with
 //! it the proof that the work is unfinished, until this machine mounts or the command is repeated.
 
+use std::time::Duration;
+
 use lunfs_format::{Heartbeat, ReservationKey};
 
 use crate::env::{Env, ReservationStatus, ReservationType};
 use crate::error::Result;
 use crate::reservation::rules::{describe, obstacle};
-use crate::reservation::{Registration, keys_of};
+use crate::reservation::{Finding, Registration, covered_keys, keys_of};
 
 /// The paths of this machine, and the state of the LUN before anything was changed.
 pub struct ExclusiveReservation {
     registration: Registration,
     before: ReservationStatus,
     local: Vec<ReservationKey>,
+    /// Those among them that were on no other path.
+    covered: Vec<ReservationKey>,
 }
 
 impl ExclusiveReservation {
@@ -27,7 +31,8 @@ impl ExclusiveReservation {
         let Some(registration) = Registration::new(env) else { return Ok(None) };
         registration.lock_paths()?;
         let (before, paths) = registration.survey().await?;
-        Ok(Some(ExclusiveReservation { registration, before, local: keys_of(&paths) }))
+        let (local, covered) = (keys_of(&paths), covered_keys(&before, &paths));
+        Ok(Some(ExclusiveReservation { registration, before, local, covered }))
     }
 
     /// Whether `acquire` fences this host: it has a key, which is not on our paths.
@@ -49,9 +54,34 @@ impl ExclusiveReservation {
         ))
     }
 
-    /// Takes the reservation, and removes all other keys with their commands.
+    /// Takes the reservation, and removes all other keys.
     pub async fn acquire(&self) -> Result<()> {
         self.registration.establish_alone(self.before.reservation, &self.local).await
+    }
+
+    /// Waits until no write can land of the `hosts` of a volume, of processes with the `keys`, or
+    /// of a tool whose reservation was taken. `boot` is ours.
+    pub async fn outlast(
+        &self,
+        (hosts, keys): (&[&Heartbeat], Vec<ReservationKey>),
+        (boot, bound): ([u8; 16], Duration),
+    ) -> Result<()> {
+        self.registration.set_late_writes(bound);
+        let tool = self.before.reservation.and_then(|reservation| reservation.holder);
+        let keys = hosts.iter().filter_map(|host| host.fence_key).chain(keys).chain(tool);
+        let keys: Vec<ReservationKey> = keys.collect();
+        for key in &keys {
+            let is_of_this_boot =
+                |host: &&Heartbeat| host.fence_key == Some(*key) && host.boot == boot;
+            match self.covered.contains(key) {
+                true => self.registration.note_replaced(*key, hosts.iter().any(is_of_this_boot)),
+                false => self.registration.note(*key, Finding::Absent),
+            }
+        }
+        for key in keys {
+            self.registration.outlast(key).await?;
+        }
+        Ok(())
     }
 
     /// Admits hosts again. Our key stays: with it the reservation would go, and a fenced machine

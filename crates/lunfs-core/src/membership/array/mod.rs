@@ -5,7 +5,8 @@
 //!   gate only if its slot is still its own afterwards. A takeover claims before it preempts, so
 //!   either the host sees the claim, or the preemption removes the new registration.
 //! - R16: a fence is confirmed only while the reservation is in place, the victim's key is gone,
-//!   and every other key belongs to a host that was alive beside the victim.
+//!   every other key belongs to a host that was alive beside the victim, and the writes under the
+//!   removed keys have ended.
 //! - R17: a key on a path is replaced only if its process has ended, and the last host to leave
 //!   stays registered.
 //! - R22: a position in the intent area has one writer.
@@ -16,11 +17,13 @@
 //! | `position` | a joining host's position in the intent area (R22) |
 //! | `registration` | checking, restoring and ending our registration (R15, R17) |
 //! | `preempt` | the fence, and the removal of stray keys (R16) |
+//! | `postpone` | waiting for late writes before the claim |
 //! | `exclusive` | the reservation of format and repair |
 
 mod admission;
 pub(super) mod exclusive;
 mod position;
+mod postpone;
 mod preempt;
 mod registration;
 
@@ -53,10 +56,15 @@ pub(super) struct ArrayFence {
     sweep_until: Cell<Instant>,
     /// Earlier hosts of this machine whose processes have ended.
     pub predecessors: RefCell<BTreeSet<Holder>>,
-    /// Keys of inactive hosts, each with its heartbeat counter, and when each was first missing.
-    vanished: RefCell<BTreeMap<(ReservationKey, u64), Instant>>,
+    /// Dead hosts whose claim has been postponed, each with its heartbeat counter and since when.
+    postponed: RefCell<BTreeMap<Holder, (u64, Instant)>>,
+    /// When this host last found that the array had dropped the reservation.
+    lost_at: Cell<Option<Instant>>,
+    is_loss_logged: Cell<bool>,
     /// Registered keys that no slot names, and when each was first seen.
     strays: RefCell<BTreeMap<ReservationKey, Instant>>,
+    /// The last removal of such a key that has proven nothing. It may have been on any path.
+    unproven_stray: Cell<Option<Instant>>,
     /// Since when attempts to restore the registration have failed although the array answers.
     failing_since: Cell<Option<Instant>>,
     /// Names the first of these failures.
@@ -67,6 +75,7 @@ impl ArrayFence {
     /// `None`: the LUN is used without reservations.
     pub fn new(device: &Device, sb: &Superblock) -> Option<ArrayFence> {
         let registration = Rc::new(Registration::new(&device.env)?);
+        registration.set_late_writes(sb.late_writes());
         let intents_task = (sb.locking() == Locking::Intents).then(|| {
             let (intents, task) = Intents::new(&device.env, sb, &registration, &device.counters);
             device.intents.get_or_init(|| intents);
@@ -80,14 +89,29 @@ impl ArrayFence {
             sweep_until: Cell::default(),
             predecessors: RefCell::default(),
             failing: RefCell::default(),
-            vanished: RefCell::default(),
+            postponed: RefCell::default(),
+            lost_at: Cell::default(),
+            is_loss_logged: Cell::default(),
             strays: RefCell::default(),
+            unproven_stray: Cell::default(),
             failing_since: Cell::new(None),
         })
     }
 }
 
 impl Membership {
+    /// Continues the waits for late writes that an earlier attempt to join has begun.
+    pub(crate) async fn inherit(&self, earlier: &Membership) {
+        let intents = self.device.intents.get().zip(earlier.device.intents.get());
+        // Without them, nothing would show that a key has been in use since.
+        if let (Some((own, old)), Some(array), Some(before)) =
+            (intents, &self.array, &earlier.array)
+        {
+            own.inherit(old);
+            array.registration.inherit(&before.registration).await;
+        }
+    }
+
     /// Does the I/O of intent records, if the volume has them. Never returns. It may be cancelled
     /// and resumed, but must be polled whenever a sector is changed.
     pub(crate) async fn run_intents(&self) {

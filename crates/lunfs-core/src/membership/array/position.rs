@@ -49,12 +49,12 @@ impl Membership {
     }
 
     /// Makes sure that the position of our registered key is ours alone. If that fails, the gate is
-    /// held, and the mount starts again.
+    /// held, and the mount starts again. `false`: it has only waited for late writes.
     pub(super) async fn secure_position(
         &self,
         array: &ArrayFence,
         intents: &Intents,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let registration = &array.registration;
         let (position, generation) = (Position::of(registration.key()), registration.generation());
         let ensure_unnamed =
@@ -66,13 +66,16 @@ impl Membership {
             // Spares a host that has joined since the choice.
             ensure_unnamed().await?;
             registration.remove_keys(|key| Position::of(key) == position).await?;
+            if intents.sleep_for_position().await? {
+                return Ok(false);
+            }
             intents.take_position().await?;
             // Last: a host that was preempted above may have taken a slot until now.
-            ensure_unnamed().await
+            ensure_unnamed().await?;
+            registration.confirm(generation);
+            Ok(true)
         };
-        secured.await.inspect_err(|_| self.device.hold())?;
-        registration.confirm(generation);
-        Ok(())
+        secured.await.inspect_err(|_: &Error| self.device.hold())
     }
 }
 

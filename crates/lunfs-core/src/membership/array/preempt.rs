@@ -18,7 +18,7 @@ use crate::membership::claim::holder_of;
 use crate::membership::join::heartbeats;
 use crate::membership::liveness::{claim_wait, lease};
 use crate::membership::slots::is_running;
-use crate::reservation::{ATTEMPTS, RETRY_PAUSE};
+use crate::reservation::{ATTEMPTS, Finding, RETRY_PAUSE};
 
 /// A fenced host may still register, before it reads its slot. The array reports that to no host.
 const SWEEP_AFTER_FENCE: Duration = Duration::from_secs(120);
@@ -30,32 +30,44 @@ impl Membership {
         array: &ArrayFence,
         victim: &Heartbeat,
     ) -> Result<()> {
-        array.sweep_until.set(self.device.now() + SWEEP_AFTER_FENCE);
-        // A slot with our key holds a first image that this process abandoned. No write followed.
-        if let Some(key) = victim.fence_key.filter(|key| *key != array.registration.key()) {
-            self.remove_key(array, key).await?;
-            if !array.registration.was_aborted(key) && !victim.io_clean {
-                // The key vanished without a confirmed abort. SCSI makes the command that removed
-                // it indivisible, but an array may list keys while that abort is still running.
-                let since = array.vanished.borrow().get(&(key, victim.counter)).copied();
-                let end = since.unwrap_or(self.device.now()) + lease(self.sb.timing);
-                self.device.sleep_until(end).await;
-            }
+        self.remove_keys_of(array, victim).await?;
+        // After all removals, so that the waits overlap.
+        if let Some(since) = array.unproven_stray.get() {
+            array.registration.outlast_removal(since).await?;
+            array.unproven_stray.set(array.unproven_stray.get().filter(|last| *last > since));
         }
-        // Equivalent mutation (before the statement above): both only remove keys.
-        self.remove_other_keys(array, victim).await?;
+        if let Some(key) = array.awaited_key(victim) {
+            array.registration.outlast(key).await?;
+        }
         // Equivalent mutation (before the statement above): only for the log.
         let key = victim.fence_key.map(|key| key.to_string());
         tracing::info!(event = "fenced", slot = %victim.slot, key, "the array refuses its writes");
         Ok(())
     }
 
+    /// Removes the key of `victim`, and every other that may be on one of its paths.
+    pub(super) async fn remove_keys_of(
+        &self,
+        array: &ArrayFence,
+        victim: &Heartbeat,
+    ) -> Result<()> {
+        array.sweep_until.set(self.device.now() + SWEEP_AFTER_FENCE);
+        // A slot with our key holds a first image that this process abandoned. No write followed.
+        if let Some(key) = victim.fence_key.filter(|key| *key != array.registration.key()) {
+            self.remove_key(array, key).await?;
+        }
+        // Equivalent mutation (before the statement above): both only remove keys.
+        self.remove_other_keys(array, victim).await
+    }
+
     /// Preempts `key` until it is absent under an intact reservation, on every path that answers.
     pub(super) async fn remove_key(&self, array: &ArrayFence, key: ReservationKey) -> Result<()> {
         let mut error = Error::new(Kind::Io, "it is registered again each time");
         for _ in 0..ATTEMPTS {
+            let submitted = self.device.now();
             if !self.intact_status(array).await?.keys.contains(&key) {
                 if !array.registration.is_listed_on_any_path(|listed| *listed == key).await {
+                    array.registration.note_answer(key, Finding::Absent, submitted);
                     return Ok(());
                 }
                 error = Error::new(Kind::Io, "one controller of the array still lists it");
@@ -64,10 +76,7 @@ impl Membership {
             }
             // A conflict means that either key is gone, which the next status shows.
             match array.registration.preempt(key, ReservationType::AllRegistrants).await {
-                Ok(()) => {
-                    self.device.count(|c| c.keys_preempted += 1);
-                    array.registration.note_aborted(key);
-                }
+                Ok(()) => self.device.count(|c| c.keys_preempted += 1),
                 Err(e) => {
                     error = e;
                     // Equivalent mutation (before the statement above): independent.
@@ -80,16 +89,20 @@ impl Membership {
 
     /// Reads the keys at a time when our own key and the reservation are in place. Otherwise the
     /// absence of a key would prove nothing.
-    async fn intact_status(&self, array: &ArrayFence) -> Result<ReservationStatus> {
+    pub(super) async fn intact_status(&self, array: &ArrayFence) -> Result<ReservationStatus> {
         let mut error = Error::new(Kind::Io, "the reservation keeps disappearing");
         for _ in 0..ATTEMPTS {
             // Equivalent mutation (ignore the error): every later step passes the gate.
             self.device.wait_for_lease().await?;
             // Before the read: a host that was active during it may have registered and written.
-            let inactive = self.keys_of_inactive_hosts();
+            let (submitted, mut inactive) = (self.device.now(), self.keys_of_inactive_hosts());
             match array.registration.status().await {
                 Ok(status) if self.hold_unless_intact(array, &status) => {
-                    self.note_vanished(array, inactive, &status);
+                    // All at once: after an array has lost its keys, the waits overlap.
+                    inactive.retain(|key| !status.keys.contains(key));
+                    for key in inactive {
+                        array.registration.note_answer(key, Finding::Absent, submitted);
+                    }
                     return Ok(status);
                 }
                 Ok(_) => {}
@@ -101,20 +114,6 @@ impl Membership {
             }
         }
         Err(error)
-    }
-
-    /// Starts the wait for unconfirmed aborts for all `inactive` hosts at once. After an array has
-    /// lost all keys, each takeover would otherwise take one lease.
-    fn note_vanished(
-        &self,
-        array: &ArrayFence,
-        inactive: Vec<(ReservationKey, u64)>,
-        status: &ReservationStatus,
-    ) {
-        let earlier = array.vanished.take();
-        let missing = inactive.into_iter().filter(|(key, _)| !status.keys.contains(key));
-        let since = |key| earlier.get(&key).copied().unwrap_or(self.device.now());
-        array.vanished.replace(missing.map(|key| (key, since(key))).collect());
     }
 
     /// Removes every key that may be on a path of `victim`. A host that is joining or has just
@@ -184,7 +183,10 @@ impl Membership {
 
     async fn remove_stray(&self, array: &ArrayFence, key: ReservationKey) -> Result<()> {
         tracing::info!(event = "stray_key", %key, "removing a key that belongs to no live host");
-        self.remove_key(array, key).await
+        self.remove_key(array, key).await?;
+        let since = array.registration.unproven_since(key);
+        array.unproven_stray.set(array.unproven_stray.get().max(since));
+        Ok(())
     }
 }
 

@@ -85,21 +85,51 @@ impl Membership {
     ) -> bool {
         let why = match array.registration.need(status) {
             Need::Nothing => return true,
-            // Equivalent mutation (is_some()): only the text in the log differs.
-            Need::Register if status.reservation.is_some() => "this host's key is missing".into(),
-            Need::Register | Need::Reserve => {
-                "the array has dropped the reservation, perhaps in a \
-                 restart; until it is renewed, a fenced machine can write"
-                    .into()
-            }
-            Need::Convert => "the reservation has changed its type".into(),
-            Need::Wait(reservation) => describe(reservation),
+            Need::Register | Need::Reserve if status.reservation.is_none() => None,
+            Need::Register | Need::Reserve => Some("this host's key is missing".into()),
+            Need::Convert => Some("the reservation has changed its type".into()),
+            Need::Wait(reservation) => Some(describe(reservation)),
         };
-        if !self.device.is_held() {
-            tracing::warn!(event = "reservation_lost", key = %array.registration.key(), why);
+        // Another host may have renewed a lost reservation already.
+        array.registration.restart_waits();
+        match why {
+            None => self.note_lost_reservation(array),
+            Some(_) if self.device.is_held() => {}
+            Some(why) => {
+                tracing::warn!(event = "reservation_lost", key = %array.registration.key(), why);
+            }
         }
         self.device.hold();
         false
+    }
+
+    /// Logs that the LUN has no reservation, once for each loss.
+    fn note_lost_reservation(&self, array: &ArrayFence) {
+        if !array.is_loss_logged.replace(true) {
+            array.lost_at.set(Some(self.device.now()));
+            let why = "the array has dropped the reservation, perhaps in a restart; until it is \
+                       renewed, a fenced machine can write";
+            tracing::warn!(event = "reservation_lost", key = %array.registration.key(), why);
+        }
+    }
+
+    /// Registers, and renews the reservation if it is missing.
+    pub(super) async fn establish(
+        &self,
+        array: &ArrayFence,
+        may_replace: impl Fn(ReservationKey) -> Result<()>,
+    ) -> Result<()> {
+        let kind = (ReservationType::AllRegistrants, None);
+        let established = array.registration.establish(kind, may_replace).await;
+        if array.registration.take_has_reserved() {
+            self.note_lost_reservation(array);
+        }
+        established.inspect(|()| array.is_loss_logged.set(false))
+    }
+
+    /// How long ago this host last found the LUN without a reservation.
+    pub fn reservation_lost(&self) -> Option<Duration> {
+        Some(self.device.now().since(self.array.as_ref()?.lost_at.get()?))
     }
 
     /// Until when a heartbeat may be submitted; `None`: not now. This host may have been fenced,
@@ -137,8 +167,6 @@ impl Membership {
         } else {
             array.failing_since.set(None);
             array.failing.take();
-            // While the reservation was missing, the array accepted writes without a key.
-            array.vanished.take();
             self.device.count(|c| c.registrations_restored += 1);
             let key = array.registration.key();
             tracing::info!(event = "registered", %key, "writes continue");
@@ -150,7 +178,9 @@ impl Membership {
     }
 
     async fn restore(&self, array: &ArrayFence) -> Result<()> {
-        if let Need::Wait(other) = array.registration.need(&array.registration.status().await?) {
+        let status = array.registration.status().await?;
+        let was_intact = self.hold_unless_intact(array, &status);
+        if let Need::Wait(other) = array.registration.need(&status) {
             return Err(Error::new(Kind::Busy, describe(other)));
         }
         // A takeover may have ended while this host was paused. A write still queued in the kernel
@@ -159,8 +189,11 @@ impl Membership {
             Either::Left((drained, _)) => drained?,
             Either::Right(_) => return Err(Error::new(Kind::Io, "a write does not complete")),
         }
-        let kind = (ReservationType::AllRegistrants, None);
-        array.registration.establish(kind, |key| self.ensure_unowned(key)).await?;
+        self.establish(array, |key| self.ensure_unowned(key)).await?;
+        if !was_intact {
+            // Until now the array may have admitted writes without a key.
+            array.registration.restart_waits();
+        }
         // After registering: a claim that this read misses is followed by a preemption of the new
         // registration.
         self.confirm_slot().await?;
@@ -169,7 +202,7 @@ impl Membership {
             // Heartbeats go on while the array's list of keys is checked.
             self.confirm_slot().await?;
             self.heartbeat_now.notify_one();
-            array.registration.establish(kind, |key| self.ensure_unowned(key)).await?;
+            self.establish(array, |key| self.ensure_unowned(key)).await?;
             self.confirm_slot().await?;
         }
         Ok(())

@@ -13,6 +13,7 @@ const READ: u8 = 0x02;
 const RESERVATION_REGISTER: u8 = 0x0d;
 const RESERVATION_REPORT: u8 = 0x0e;
 const RESERVATION_ACQUIRE: u8 = 0x11;
+const RESERVATION_RELEASE: u8 = 0x15;
 
 const FUA: u32 = 1 << 30;
 const IGNORE_EXISTING_KEY: u32 = 1 << 3;
@@ -36,6 +37,8 @@ pub enum Register {
     Remove,
     /// Whatever the key is now.
     Replace,
+    /// Replaces the key by itself.
+    Same,
 }
 
 /// NVMe's code of a reservation type that lunfs uses.
@@ -116,6 +119,7 @@ impl Commands {
             Register::New => (0, [None, Some(key)]),
             Register::Remove => (1, [Some(key), None]),
             Register::Replace => (2 | IGNORE_EXISTING_KEY, [None, Some(key)]),
+            Register::Same => (2, [Some(key); 2]),
         };
         let flags = if persist { PERSIST_THROUGH_POWER_LOSS } else { 0 };
         let entry = self.entry(RESERVATION_REGISTER, [action | flags, 0, 0]);
@@ -127,11 +131,16 @@ impl Commands {
         entry.command("Reservation Acquire", keys([Some(key), None]))
     }
 
+    pub fn release(self, key: ReservationKey, kind: ReservationType) -> Command {
+        let entry = self.entry(RESERVATION_RELEASE, [u32::from(type_code(kind)) << 8, 0, 0]);
+        entry.command("Reservation Release", Transfer::Out(key.0.get().to_le_bytes().into()))
+    }
+
     pub fn preempt_and_abort(self, Preemption { key, victim, kind }: Preemption) -> Command {
         let action = PREEMPT_AND_ABORT | u32::from(type_code(kind)) << 8;
         let entry = self.entry(RESERVATION_ACQUIRE, [action, 0, 0]);
         let command = entry.command("Preempt and Abort", keys([Some(key), victim]));
-        Command { timeout: PREEMPT_TIMEOUT, ..command }
+        Command { timeout: PREEMPT_TIMEOUT, may_end_halfway: true, ..command }
     }
 }
 

@@ -26,7 +26,8 @@ use lunfs_format::ReservationKey;
 
 use super::path::Path;
 use super::protocol::{
-    Blocks, Command, Firmware, Preemption, Probed, Properties, Protocol, Registrant, Unfit,
+    Blocks, Command, Firmware, PREEMPT_TIMEOUT, Preemption, Probed, Properties, Protocol,
+    Registrant, Unfit,
 };
 use command::{Commands, Identify, Register};
 pub use ioctl::Namespace;
@@ -35,6 +36,9 @@ use pages::{HostId, ReservationReport};
 /// The first size of the buffer for a reservation report, and attempts with a larger one.
 const REPORT_SIZE: usize = 4096;
 const REPORT_ATTEMPTS: u32 = 3;
+
+/// SPDK answers a further registration with an internal error.
+const SPDK_REGISTRANTS: usize = 16;
 
 /// How this machine is connected to a namespace.
 #[derive(Clone, Debug)]
@@ -163,10 +167,18 @@ impl Protocol for Nvme {
     /// Register conflicts with another key of this host, and Replace may conflict without one.
     fn register(&self, path: &Path, key: ReservationKey) -> Result<(), IoError> {
         let command = |action| self.commands.register(action, key, self.can_persist);
-        if !path.is_accepted(&command(Register::New))? {
-            path.call(&command(Register::Replace))?;
+        match path.is_accepted(&command(Register::New)) {
+            Ok(true) => Ok(()),
+            Ok(false) => path.call(&command(Register::Replace)).map(drop),
+            Err(IoError::InDoubt(why))
+                if self.report(path).is_ok_and(|it| it.hosts.len() == SPDK_REGISTRANTS) =>
+            {
+                Err(IoError::InDoubt(format!(
+                    "{why}; {SPDK_REGISTRANTS} machines are registered, and SPDK admits no more"
+                )))
+            }
+            Err(e) => Err(e),
         }
-        Ok(())
     }
 
     fn unregister(&self, key: ReservationKey) -> Command {
@@ -181,13 +193,43 @@ impl Protocol for Nvme {
         self.commands.preempt_and_abort(preemption)
     }
 
+    fn reregister(&self, key: ReservationKey) -> Command {
+        let command = self.commands.register(Register::Same, key, self.can_persist);
+        Command { timeout: PREEMPT_TIMEOUT, ..command }
+    }
+
+    fn complete_preempt(&self, path: &Path, preemption: Preemption) -> Result<(), IoError> {
+        let Preemption { key, victim, kind: RegistrantsOnly } = preemption else { return Ok(()) };
+        // Whatever the error of a later command, the preemption has had an effect.
+        let in_doubt = |e: IoError| IoError::InDoubt(e.to_string());
+        match victim {
+            Some(victim) => self.remove_as_sole_holder(path, (key, victim)).map_err(in_doubt),
+            None => self.become_sole_holder(path, key).map_err(in_doubt),
+        }
+    }
+}
+
+impl Nvme {
+    /// SPDK removes all other hosts, but keeps the type of the reservation, and has no command that
+    /// changes it. Between the two here it admits every machine, as it does after a crash between
+    /// them; the caller has written nothing yet.
+    fn become_sole_holder(&self, path: &Path, key: ReservationKey) -> Result<(), IoError> {
+        let ReservationStatus { keys, reservation } = self.status(path)?;
+        if keys == [key] && reservation.is_some_and(|found| found.kind == AllRegistrants) {
+            path.call(&self.commands.release(key, AllRegistrants))?;
+            path.call(&self.reserve(key, RegistrantsOnly))?;
+        }
+        Ok(())
+    }
+
     /// Linux's target takes any preemption by the sole holder for a change of type, and removes no
     /// key. As one of all registrants, we can remove all others and become the sole holder in one
     /// command. Both types refuse the same writes, so there is no gap.
-    fn complete_preempt(&self, path: &Path, preemption: Preemption) -> Result<(), IoError> {
-        let Preemption { key, victim: Some(victim), kind: RegistrantsOnly } = preemption else {
-            return Ok(());
-        };
+    fn remove_as_sole_holder(
+        &self,
+        path: &Path,
+        (key, victim): (ReservationKey, ReservationKey),
+    ) -> Result<(), IoError> {
         let status = self.status(path)?;
         let ours = Reservation { kind: RegistrantsOnly, holder: Some(key) };
         if victim == key || status.reservation != Some(ours) || !status.keys.contains(&victim) {
@@ -197,7 +239,6 @@ impl Protocol for Nvme {
         // yet, but that of an interrupted repair no longer keeps them out.
         path.call(&self.preempt(Preemption { key, victim: Some(key), kind: AllRegistrants }))?;
         let all_others = self.preempt(Preemption { key, victim: None, kind: RegistrantsOnly });
-        // Whatever its error, the first command has had an effect.
-        path.call(&all_others).map(drop).map_err(|e| IoError::InDoubt(e.to_string()))
+        path.call(&all_others).map(drop)
     }
 }

@@ -19,6 +19,7 @@ pub fn outcome(status: u32, data: Vec<u8>) -> Outcome {
         0x080 => Outcome::Rejected(text("beyond the end of the namespace")),
         0x082 => Outcome::Rejected(text("not ready")),
         0x301..=0x303 => Outcome::Rejected(text("the controller does not serve the namespace")),
+        0x006 => Outcome::InDoubt(text("internal error of the array")),
         0x081 => Outcome::PoolFull(text("capacity exceeded")),
         0x200..=0x2ff => Outcome::StorageError(text("storage error")),
         0x300..=0x3ff => Outcome::InDoubt(text("timeout or transport error")),

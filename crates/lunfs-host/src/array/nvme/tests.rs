@@ -37,6 +37,10 @@ struct Target {
     holder: Option<(u8, u128)>,
     /// The next write loses its controller.
     is_failing: bool,
+    /// As in SPDK, a preemption of all others keeps the type.
+    keeps_type: bool,
+    /// The next preemption removes its keys, and ends as Command Interrupted.
+    interrupts: bool,
 }
 
 impl Target {
@@ -70,6 +74,10 @@ impl Target {
             _ if self.key_of(host) != Some(own) => return CONFLICT,
             (0, Some(_)) if self.holder != wanted => return CONFLICT,
             (0, _) => {}
+            (_, Some((ALL, _))) if victim == 0 && self.keeps_type => {
+                self.remove(|id, _| id != host);
+                return 0;
+            }
             (_, Some((ALL, _))) if victim == 0 => drop(self.remove(|id, _| id != host)),
             (_, Some((SOLE, holder))) if holder == host => {}
             (_, Some((SOLE, holder))) if self.key_of(holder) == Some(victim) => {
@@ -96,7 +104,11 @@ impl Target {
             0x02 => self.image.read_exact_at(&mut data, at).unwrap(),
             0x06 => (data[31], data[104], data[130]) = (self.capabilities, 1, 9),
             0x0d => status = self.register(host, first, keys()),
-            0x11 => status = self.acquire(host, first, keys()),
+            0x11 => {
+                status = self.acquire(host, first, keys());
+                status = if std::mem::take(&mut self.interrupts) { 0x21 } else { status };
+            }
+            0x15 => self.holder = None,
             _ => {
                 let (kind, holder) = self.holder.unwrap_or_default();
                 let entry = |(id, key): &(u128, u64)| (*id, *key, kind == ALL || *id == holder);
@@ -143,7 +155,9 @@ impl Subsystem {
     fn new(hosts: &[(u128, u64)], holder: Option<(u8, u128)>) -> Subsystem {
         let scratch = Scratch::image("nvme", 64 << 20);
         let (image, hosts) = (scratch.open(), hosts.to_vec());
-        let target = Target { image, capabilities: 0x7e, hosts, holder, is_failing: false };
+        let (is_failing, keeps_type, interrupts) = Default::default();
+        let target =
+            Target { image, capabilities: 0x7e, hosts, holder, is_failing, keeps_type, interrupts };
         Subsystem(scratch, Arc::new(Mutex::new(target)))
     }
 

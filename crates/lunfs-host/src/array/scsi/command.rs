@@ -102,6 +102,10 @@ pub fn reserve(key: ReservationKey, kind: ReservationType) -> Command {
     reserve_out("RESERVE", [1, type_code(kind)], [Some(key), None], false)
 }
 
+pub fn preempt(Preemption { key, victim, kind }: Preemption) -> Command {
+    reserve_out("PREEMPT", [4, type_code(kind)], [Some(key), victim], false)
+}
+
 pub fn preempt_and_abort(Preemption { key, victim, kind }: Preemption) -> Command {
     let command =
         reserve_out("PREEMPT AND ABORT", [5, type_code(kind)], [Some(key), victim], false);

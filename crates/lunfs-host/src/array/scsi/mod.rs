@@ -20,7 +20,8 @@ use lunfs_format::ReservationKey;
 use super::outcome::Outcome;
 use super::path::Path;
 use super::protocol::{
-    Blocks, Command, Firmware, Preemption, Probed, Properties, Protocol, Registrant, Unfit,
+    Blocks, Command, Firmware, PREEMPT_TIMEOUT, Preemption, Probed, Properties, Protocol,
+    Registrant, Unfit,
 };
 use command::{Query, VpdPage};
 
@@ -32,6 +33,7 @@ const LIST_ATTEMPTS: u32 = 6;
 
 struct Scsi {
     can_persist: bool,
+    firmware: Firmware,
 }
 
 /// Why `probe_unless_scst` has refused.
@@ -69,13 +71,14 @@ pub(super) fn probe(path: &Path) -> Result<Probed, IoError> {
     let limits = optional(path, command::vpd(VpdPage::BlockLimits))?;
     let (mode, inquiry) = (optional(path, command::mode_sense())?, path.call(&command::inquiry())?);
     let can_persist = capabilities.is_some_and(|capabilities| capabilities.can_persist);
+    let firmware = firmware::recognise(&inquiry, &names);
     // Only for the health of the path.
     path.send(&command::test_unit_ready());
     Ok(Ok(Properties {
-        protocol: Box::new(Scsi { can_persist }),
+        protocol: Box::new(Scsi { can_persist, firmware }),
         identity,
         model: pages::model(&inquiry).unwrap_or_default(),
-        firmware: firmware::recognise(&inquiry, &names),
+        firmware,
         has_compare_and_write: pages::has_compare_and_write(&limits),
         has_fua: pages::has_fua(&mode),
         has_cache: pages::has_write_cache(&mode).unwrap_or(true),
@@ -172,8 +175,17 @@ impl Protocol for Scsi {
         command::reserve(key, kind)
     }
 
+    /// LIO's abort misses the victim's commands, unless the victim created the reservation. Then it
+    /// hits those of all machines, and blocks our path until they have ended.
     fn preempt(&self, preemption: Preemption) -> Command {
-        command::preempt_and_abort(preemption)
+        match self.firmware {
+            Firmware::Lio => command::preempt(preemption),
+            _ => command::preempt_and_abort(preemption),
+        }
+    }
+
+    fn reregister(&self, key: ReservationKey) -> Command {
+        Command { timeout: PREEMPT_TIMEOUT, ..command::register([Some(key); 2], self.can_persist) }
     }
 }
 

@@ -4,13 +4,13 @@
 use std::rc::Rc;
 
 use lunfs_core::env::{
-    Clock, Fabric, FenceError, Instant, IoError, IoFuture, PathId, ReservationStatus,
+    Assurances, Clock, Fabric, FenceError, Instant, IoError, IoFuture, PathId, ReservationStatus,
     ReservationType, Reservations,
 };
 use lunfs_format::ReservationKey;
 use lunfs_testkit::Nexus;
 
-use super::{PATH_CHECK, PROMPT};
+use super::{Aborts, PATH_CHECK, PROMPT};
 use crate::clock::HostClock;
 use crate::executor::Owner;
 use crate::lun::faults::{Execution, Fate, MILLISECOND, SECOND};
@@ -30,6 +30,7 @@ pub enum ReservationCommand {
     Unregister(PathId, ReservationKey),
     Reserve(ReservationKey, ReservationType),
     Preempt(ReservationKey, Option<ReservationKey>, ReservationType),
+    AwaitAborts(ReservationKey),
 }
 
 /// What the checkers learn about a command.
@@ -76,7 +77,7 @@ impl ReservationCommand {
             Self::ReadKey(path) | Self::Register(path, _) | Self::Unregister(path, _) => {
                 Some(path.0 as usize)
             }
-            Self::Status | Self::Reserve(..) | Self::Preempt(..) => None,
+            Self::Status | Self::Reserve(..) | Self::Preempt(..) | Self::AwaitAborts(_) => None,
         }
     }
 }
@@ -167,6 +168,19 @@ impl HostReservations {
 impl Reservations for HostReservations {
     fn device_identity(&self) -> String {
         "naa.simulated".into()
+    }
+
+    fn assurances(&self) -> Assurances {
+        let awaits_aborts = self.lun.array().abort_kind != Aborts::Never;
+        Assurances { awaits_aborts, ..Assurances::ALL }
+    }
+
+    fn keys_of_initiator(&self) -> IoFuture<Result<Vec<ReservationKey>, IoError>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    fn await_aborts(&self, key: ReservationKey) -> IoFuture<Result<(), IoError>> {
+        self.change(ReservationCommand::AwaitAborts(key))
     }
 
     fn lock_paths(&self) -> Result<bool, FenceError> {
@@ -298,6 +312,13 @@ impl Task {
             _ => {
                 self.command.path().inspect(|_| lun.abort_failed(nexus));
                 let mut answer = self.execute(nexus);
+                if let (
+                    ReservationCommand::Preempt(..) | ReservationCommand::AwaitAborts(_),
+                    Ok(_),
+                ) = (self.command, &answer)
+                {
+                    answer = lun.await_aborts().await.and(answer);
+                }
                 self.travel().await?;
                 // The reservation is read by a second command.
                 if let Ok((status, _)) = &mut answer {
@@ -357,7 +378,9 @@ impl Task {
             None => lun.rng.shuffle(&mut paths),
         }
         let key = match self.command {
-            ReservationCommand::Reserve(key, _) | ReservationCommand::Preempt(key, ..) => Some(key),
+            ReservationCommand::Reserve(key, _)
+            | ReservationCommand::Preempt(key, ..)
+            | ReservationCommand::AwaitAborts(key) => Some(key),
             _ => None,
         };
         let up = paths.iter().filter(|path| !path.down.contains(&lun.executor.now()));
@@ -389,7 +412,9 @@ impl Task {
     }
 
     fn execute(&self, nexus: Nexus) -> Answer {
-        use ReservationCommand::{Preempt, ReadKey, Register, Reserve, Status, Unregister};
+        use ReservationCommand::{
+            AwaitAborts, Preempt, ReadKey, Register, Reserve, Status, Unregister,
+        };
         let HostReservations { lun, owner, machine, .. } = &self.host;
         let (now, mut array) = (lun.executor.now(), lun.array_mut());
         if let Status | ReadKey(_) = self.command {
@@ -401,7 +426,10 @@ impl Task {
             Unregister(_, key) => array.unregister(nexus, key),
             Reserve(key, kind) => removed = array.reserve((nexus, key), kind).map(|()| Vec::new()),
             Preempt(key, victim, kind) => removed = array.preempt((nexus, key), victim, kind),
-            Status | ReadKey(_) => {}
+            AwaitAborts(key) if array.key_of(nexus) != Some(key) => {
+                removed = Err(IoError::Refused("the path has another key".into()));
+            }
+            Status | ReadKey(_) | AwaitAborts(_) => {}
         });
         if let Register(path, _) = self.command {
             array.machines[*machine].paths[path.0 as usize].registered_at = now;
@@ -421,7 +449,7 @@ impl Task {
         if has_ended {
             self.host.report(CommandEvent::ReservationEnded);
         }
-        lun.abort_writes(&removed?);
+        lun.begin_abort(&removed?);
         Ok(Default::default())
     }
 }

@@ -102,10 +102,12 @@ impl SharedLun {
     }
 
     /// Ends the writes inside the array that `is_hit` selects.
-    fn abort(self: &Rc<Self>, is_hit: impl Fn(&Op) -> bool) {
+    fn abort(self: &Rc<Self>, is_hit: impl Fn(u64, &Op) -> bool) {
         let mut aborted = Vec::new();
         let mut inner = self.inner.borrow_mut();
-        for (&number, op) in inner.ops.iter_mut().filter(|(_, op)| op.may_land() && is_hit(op)) {
+        for (&number, op) in
+            inner.ops.iter_mut().filter(|(number, op)| op.may_land() && is_hit(**number, op))
+        {
             // The kernel repeats an aborted write, and then reports the conflict.
             let is_repeated = !op.command.is_scsi && self.rng.percent(70);
             let verdict = if is_repeated { Verdict::Refused } else { Verdict::InDoubt };
@@ -124,12 +126,23 @@ impl SharedLun {
 
     /// Ends all writes that came over these paths.
     pub(super) fn abort_writes(self: &Rc<Self>, nexuses: &[Nexus]) {
-        self.abort(|op| op.nexus.is_some_and(|nexus| nexuses.contains(&nexus)));
+        self.abort(|_, op| op.nexus.is_some_and(|nexus| nexuses.contains(&nexus)));
+    }
+
+    /// The numbers of the writes inside the array that came over these paths.
+    pub(super) fn writes_over(&self, nexuses: &[Nexus]) -> Vec<u64> {
+        let is_hit = |op: &Op| op.may_land() && op.nexus.is_some_and(|it| nexuses.contains(&it));
+        self.inner.borrow().ops.iter().filter(|(_, op)| is_hit(op)).map(|(at, _)| *at).collect()
+    }
+
+    /// Ends those of these writes that have not landed.
+    pub(super) fn abort_numbered(self: &Rc<Self>, numbers: &[u64]) {
+        self.abort(|number, _| numbers.contains(&number));
     }
 
     /// Ends the requests and commands of a path that its kernel has given up.
     pub(super) fn abort_failed(self: &Rc<Self>, nexus: Nexus) {
-        self.abort(|op| op.nexus == Some(nexus) && op.reply.is_none());
+        self.abort(|_, op| op.nexus == Some(nexus) && op.reply.is_none());
         let pending = &mut self.array_mut().pending;
         pending.retain(|_, command| command.nexus != Some(nexus) || command.is_in_kernel);
     }
