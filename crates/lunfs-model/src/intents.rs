@@ -11,6 +11,7 @@
 //!
 //! The assumptions are those of `reservations`, which also covers lost reservations and the
 //! registration of several paths. Heartbeats that overtake each other are left to the simulator.
+//! Aborts take time only in `sector`, so `position` has no late writes of records.
 
 mod position;
 mod sector;
@@ -18,6 +19,8 @@ mod sector;
 pub use position::Positions;
 pub use sector::Sector;
 
+use crate::aborts::Aborts::{Awaited, GivenUp, Instant, Never};
+use crate::aborts::Wait;
 use crate::cases::{Case, Expect, Protocol};
 
 /// A rule that a case can take out.
@@ -33,6 +36,8 @@ pub enum Rule {
     SpareCopy,
     /// A record is ignored only after its host was preempted.
     PreemptFirst,
+    /// And only after its writes have ended.
+    Wait(Wait),
     /// Keys that no record names are preempted with it.
     RemoveUnnamedKeys,
     /// Only the record that was read before the preemption is ignored.
@@ -53,8 +58,60 @@ pub enum Rule {
 
 /// The configurations that hold, and one for each rule that fails without it.
 pub fn cases() -> Vec<Case> {
+    [instant_aborts(), slow_aborts()].concat()
+}
+
+fn sector(hosts: u8, changes: u8, faults: u8) -> Sector {
+    Sector { hosts, changes, faults, aborts: Instant, is_stalled: false, without: None }
+}
+
+/// The wait for late writes on each kind of array, and each of its parts taken out.
+fn slow_aborts() -> Vec<Case> {
+    let case = |name, model, expect, is_slice| Case {
+        name,
+        protocol: Protocol::Sector(model),
+        expect,
+        is_slice,
+    };
+    let holds = |name, model, is_slice| case(name, model, Expect::Holds, is_slice);
+    let lands_late = |name, part, model| {
+        let model = Sector { without: Some(Rule::Wait(part)), ..model };
+        case(name, model, Expect::Violates(sector::ATOMIC), true)
+    };
+    let two = |aborts| Sector { aborts, is_stalled: true, ..sector(2, 1, 2) };
+    let twice = |aborts| Sector { changes: 2, ..two(aborts) };
+    // Its one fault stops the first host, so no answer is lost.
+    let three = |aborts| Sector { hosts: 3, faults: 1, ..two(aborts) };
+    let any = |aborts| Sector { is_stalled: false, ..two(aborts) };
+    vec![
+        holds("intents, aborts awaited: a stalled host", two(Awaited), true),
+        holds("intents, aborts given up: a stalled host", two(GivenUp), true),
+        holds("intents, no aborts: a stalled host", two(Never), true),
+        holds("intents, aborts awaited: it writes again", twice(Awaited), false),
+        holds("intents, aborts given up: it writes again", twice(GivenUp), false),
+        holds("intents, no aborts: it writes again", twice(Never), false),
+        holds("intents, aborts awaited: three hosts", three(Awaited), false),
+        holds("intents, aborts given up: three hosts", three(GivenUp), false),
+        holds("intents, no aborts: three hosts", three(Never), false),
+        holds("intents, aborts awaited: any two faults", any(Awaited), false),
+        holds("intents, aborts given up: any two faults", any(GivenUp), false),
+        holds("intents, no aborts: any two faults", any(Never), false),
+        lands_late("intents, aborts awaited: only one lease", Wait::Whole, three(Awaited)),
+        lands_late("intents, aborts given up: only one lease", Wait::Whole, two(GivenUp)),
+        lands_late("intents, no aborts: only one lease", Wait::Whole, two(Never)),
+        lands_late("intents, no aborts: without the bound", Wait::Bound, two(Never)),
+        lands_late(
+            "intents, aborts awaited: without awaiting them",
+            Wait::AwaitAborts,
+            two(Awaited),
+        ),
+        lands_late("intents, no aborts: believing the answer", Wait::Assurance, two(Never)),
+        lands_late("intents, aborts given up: without restarting", Wait::Restart, twice(GivenUp)),
+    ]
+}
+
+fn instant_aborts() -> Vec<Case> {
     let case = |name, protocol, expect, is_slice| Case { name, protocol, expect, is_slice };
-    let sector = |hosts, changes, faults| Sector { hosts, changes, faults, without: None };
     let holds =
         |name, model, is_slice| case(name, Protocol::Sector(model), Expect::Holds, is_slice);
     let lands_late = |name, rule| {

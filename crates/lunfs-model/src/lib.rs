@@ -6,6 +6,7 @@
 //! | `explore` | the search: safety with stateright, goals on the full state graph |
 //! | `hosts` | locks, takeovers, replay, exit records, kept claims; untimed |
 //! | `timing` | leases, silence, and the assumptions of each fencing method |
+//! | `aborts` | kinds of arrays, and the wait for late writes, for the next two |
 //! | `reservations` | keys, paths, preemption and registering again; untimed |
 //! | `intents` | locking by intent records, late writes of live hosts, positions; untimed |
 //! | `cases` | the configurations and their expected results |
@@ -14,6 +15,7 @@
 //! abstractions.
 #![forbid(unsafe_code)]
 
+pub mod aborts;
 pub mod cases;
 pub mod explore;
 pub mod hosts;

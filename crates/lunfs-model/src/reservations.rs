@@ -13,6 +13,7 @@
 //! | `array` | keys, reservation and paths, as SPC-4 defines them | |
 //! | `writes` | writes and faults | `device/hold.rs` |
 //! | `registration` | registering, and restoring a registration | `array/registration.rs` |
+//! | `late_writes` | preemptions that take time, and the wait | `reservation/late_writes.rs` |
 //! | `takeover` | claim, fence, stray keys, cycles of claims | `array/preempt.rs`, `manual.rs` |
 //! | `mount` | joining and leaving | `array/admission.rs` |
 //! | `offline` | format and repair | `array/exclusive.rs`, `offline.rs` |
@@ -27,20 +28,22 @@
 //!   and never uses the key of a host. No two machines share a path.
 //! - A REGISTER in doubt does not outlast the start of the machine's next process
 //!   (`Fault::OrphanedRegister`). That process cannot wait for a path that may never return.
-//! - PREEMPT AND ABORT is indivisible, and a path that answers has no failed command left.
-//! - A write that the array held while it had no reservation ends within one lease. Nothing can
-//!   abort it, since its path has no key. Takeovers and the offline tool wait that long.
+//! - A path that answers has no failed command left, also of an earlier boot.
+//! - A write that no abort awaits lands within the bound on late writes, or never: see `aborts`.
+//!   That includes one that the array held while it had no reservation.
 //!
 //! Abstractions:
 //! - A process has one write in flight at a time, and a slot of its own that is never reused.
 //! - A compare-and-write is one step. `hosts` covers lost completions, heartbeats, exit records and
 //!   claims that are handed back.
 //! - Keys and reservation are read in one step, and so are all slots.
+//! - Stray keys are awaited one after the other, and only by the host that has listed them.
 //! - Retries are unbounded. Checks that only end a process are left out, since it may die anyway.
 
 mod array;
 pub(crate) mod cases;
 mod config;
+mod late_writes;
 mod mount;
 mod offline;
 mod registration;
@@ -48,6 +51,7 @@ mod state;
 mod takeover;
 mod writes;
 
+use lunfs_core::reservation::Finding;
 use stateright::{Model, Property};
 
 use crate::explore::{Goal, Goals};
@@ -90,6 +94,12 @@ impl Model for Reservations {
                 self.begin_takeover(state, id, victim);
             }
             Action::BreakCycle(id, victim) => self.break_cycle(state, id, victim),
+            Action::PreemptEarly(id, victim) => state.begin_early_removal(id, victim),
+            Action::Answer(id) => self.answer(state, id),
+            Action::GiveUp(id) => state.process_mut(id).preemption = None,
+            Action::ReadKey(id, key) => drop(self.read_key(state, id, key)),
+            Action::Outlast(id, key) => self.note(state, (id, key), Finding::Ended),
+            Action::Abort(id) => state.abort_write(id),
             Action::Sweep(id) => state.begin_sweep(id),
             Action::Leave(id) => state.free_own_slot(id),
             Action::Withdraw(id) => state.share(id),
@@ -101,6 +111,7 @@ impl Model for Reservations {
             Action::RegisterLands(path) => state.array.land_register(path),
             Action::Fault(fault, target) => self.inject(state, fault, target),
         }
+        state.update_waits();
         (next != *last).then_some(next)
     }
 
@@ -124,7 +135,9 @@ impl Reservations {
         if process.work == Work::Ended || state.paths_up(id).is_empty() {
             return;
         }
+        self.wait_actions(state, id, actions);
         match process.work {
+            _ if process.preemption.is_some() => {}
             Work::Idle => self.idle_actions(state, id, actions),
             work => actions.push(Action::Work(id, work)),
         }
@@ -151,6 +164,8 @@ impl Reservations {
             return;
         }
         actions.extend(role.takes_over.iter().filter_map(|v| self.takeover_action(state, id, v)));
+        let unclaimed = role.preempts.filter(|victim| state.slot(victim) == Slot::Live);
+        actions.extend(unclaimed.iter().map(|victim| Action::PreemptEarly(id, victim)));
         if role.sweeps {
             actions.push(Action::Sweep(id));
         }
@@ -199,6 +214,8 @@ impl Goals for Reservations {
             Action::Fault(..)
                 | Action::Die(_)
                 | Action::ClaimAlive(..)
+                | Action::PreemptEarly(..)
+                | Action::GiveUp(_)
                 | Action::Leave(_)
                 | Action::RegisterLands(_)
                 // The offline tool would reach both goals by ending all hosts.

@@ -1,5 +1,6 @@
 //! The explorations that are fast enough for every test run.
 
+use lunfs_model::aborts::Aborts;
 use lunfs_model::cases::{Case, Expect, Protocol, cases};
 use lunfs_model::explore::safety;
 use lunfs_model::reservations::Reservations;
@@ -57,7 +58,16 @@ fn a_write_lands_late_if_an_assumption_of_reservations_is_broken() {
 
 #[test]
 fn intent_records_make_a_change_atomic_and_each_of_their_rules_is_necessary() {
-    explore(|case| case.name.starts_with("intents") && case.is_slice);
+    explore(|case| case.name.starts_with("intents") && !has_slow_aborts(case) && case.is_slice);
+}
+
+#[test]
+fn intent_records_outlast_late_writes_and_each_part_of_the_wait_is_necessary() {
+    explore(|case| has_slow_aborts(case) && case.is_slice);
+}
+
+fn has_slow_aborts(case: &Case) -> bool {
+    matches!(&case.protocol, Protocol::Sector(model) if model.aborts != Aborts::Instant)
 }
 
 fn with_keys(case: &Case) -> Option<&Reservations> {

@@ -1,14 +1,19 @@
 //! Hosts change one sector under intent records (R20, R21).
 //!
 //! Faults: a write of a record or of the sector ends in doubt, and may land until its path answers;
-//! a host that stands in the way is preempted; other software replaces a host's key; a host dies.
+//! a host that stands in the way is preempted; other software replaces a host's key; a host dies;
+//! the answer to a preemption is lost.
+
+mod removal;
 
 use lunfs_core::intent::rules::{Step, decide_step};
 use lunfs_format::Position;
 use stateright::{Model, Property};
 
 use super::Rule;
+use crate::aborts::{Aborts, Known};
 use crate::explore::{Goal, Goals};
+use removal::{Removal, Stage};
 
 pub(super) const ATOMIC: &str = "a write lands only on the image that it compared";
 
@@ -21,6 +26,10 @@ pub struct Sector {
     pub changes: u8,
     /// The most faults.
     pub faults: u8,
+    /// The kind of array.
+    pub aborts: Aborts,
+    /// The first host begins with its write of the sector in the array, and no other one fails.
+    pub is_stalled: bool,
     /// The rule that is taken out.
     pub without: Option<Rule>,
 }
@@ -67,16 +76,6 @@ enum Key {
     None,
 }
 
-/// What a host has done about the record of another one that blocks it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-enum Removal {
-    #[default]
-    None,
-    /// It has read the record with this sequence number.
-    Due(u8),
-    Done(u8),
-}
-
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Host {
     phase: Phase,
@@ -91,7 +90,11 @@ struct Host {
     late: Option<Write>,
     /// The sector as read before the records, without `Rule::CompareLast`.
     early_read: u8,
-    removals: [Removal; 3],
+    removals: [Option<Removal>; 3],
+    /// What it knows of the writes of each host.
+    known: [Known; 3],
+    /// A preemption has begun to abort its write of the sector.
+    is_aborting: bool,
 }
 
 impl Host {
@@ -123,6 +126,14 @@ pub enum Action {
     EndDoubt(usize),
     /// The first host preempts the second, whose record it has read.
     Preempt(usize, usize),
+    /// The next step of the first host after that: the answer, or the end of the wait.
+    Await(usize, usize),
+    /// The array gives up the abort, and the preemption fails.
+    GiveUp(usize, usize),
+    /// The answer to the preemption is lost.
+    LoseAnswer(usize, usize),
+    /// A running abort ends its write of the sector.
+    Abort(usize),
     /// Its write ends in doubt.
     Doubt(usize),
     /// Other software registers its path.
@@ -184,15 +195,7 @@ impl Sector {
     fn read_record(&self, state: &mut State, id: usize, (next, mut rival): (u8, Option<u8>)) {
         let other = usize::from(next);
         let (record, host) = (state.hosts[other].record(), &mut state.hosts[id]);
-        let is_void = match host.removals[other] {
-            Removal::Done(sequence) => {
-                sequence == record.sequence || !self.has(Rule::IgnoreOneImage)
-            }
-            Removal::None | Removal::Due(_) => false,
-        };
-        if other != id && !is_void {
-            host.removals[other] =
-                if record.names { Removal::Due(record.sequence) } else { Removal::None };
+        if other != id && !self.is_void(host, other, record) {
             rival = rival.or(record.names.then_some(next));
         }
         if next + 1 < self.hosts {
@@ -207,19 +210,6 @@ impl Sector {
             Step::Withdraw if host.record().names => Phase::Publishing(false),
             Step::Withdraw => READ,
         };
-    }
-
-    fn preempt(&self, state: &mut State, (id, victim): (usize, usize)) {
-        let Removal::Due(sequence) = state.hosts[id].removals[victim] else { return };
-        state.hosts[id].removals[victim] = Removal::Done(sequence);
-        let victim = &mut state.hosts[victim];
-        let is_spared = victim.key == Key::Foreign && !self.has(Rule::RemoveUnnamedKeys);
-        if self.has(Rule::PreemptFirst) && !is_spared {
-            (victim.key, victim.late) = (Key::None, None);
-            if matches!(victim.phase, Phase::InArray(_)) {
-                fail(victim);
-            }
-        }
     }
 
     fn register(&self, host: &mut Host) {
@@ -270,9 +260,7 @@ impl State {
     fn sequence_numbers(&mut self, id: usize) -> Vec<&mut u8> {
         let mut numbers = Vec::new();
         for (at, host) in self.hosts.iter_mut().enumerate() {
-            if let Removal::Due(number) | Removal::Done(number) = &mut host.removals[id] {
-                numbers.push(number);
-            }
+            numbers.extend(host.removals[id].as_mut().map(|removal| &mut removal.sequence));
             if at != id {
                 continue;
             }
@@ -297,26 +285,29 @@ impl Model for Sector {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        vec![State { hosts: vec![Host::default(); self.hosts.into()], ..State::default() }]
+        let mut hosts = vec![Host::default(); self.hosts.into()];
+        if self.is_stalled {
+            let host = &mut hosts[0];
+            (host.copies[0], host.sequence) = (Record { sequence: 1, names: true }, 1);
+            (host.is_announced, host.wants_change, host.attempts) = (true, true, 1);
+            host.phase = Phase::InArray(Write::Sector { compared: 0 });
+        }
+        vec![State { hosts, ..State::default() }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         let may_fail = state.faults < self.faults;
         for (id, host) in state.hosts.iter().enumerate().filter(|_| !state.is_broken) {
             actions.extend(host.late.map(|_| Action::LandLate(id)));
+            actions.extend(host.is_aborting.then_some(Action::Abort(id)));
             if host.phase == Phase::Dead {
                 continue;
             }
             actions.push(Action::Work(id));
             actions.extend((host.key == Key::None).then_some(Action::Register(id)));
             actions.extend(host.late.map(|_| Action::EndDoubt(id)));
-            for (victim, other) in state.hosts.iter().enumerate() {
-                let is_due =
-                    host.key != Key::None && matches!(host.removals[victim], Removal::Due(_));
-                let is_allowed = may_fail || other.phase == Phase::Dead || other.key == Key::None;
-                actions.extend((is_due && is_allowed).then_some(Action::Preempt(id, victim)));
-            }
-            if may_fail {
+            self.removal_actions(state, id, actions);
+            if may_fail && (id == 0 || !self.is_stalled) {
                 let is_admitted = matches!(host.phase, Phase::InArray(_)) && host.late.is_none();
                 actions.extend(is_admitted.then_some(Action::Doubt(id)));
                 actions.extend((host.key == Key::Own).then_some(Action::ForeignKey(id)));
@@ -341,6 +332,11 @@ impl Model for Sector {
                 state.faults += u8::from(other.phase != Phase::Dead && other.key != Key::None);
                 self.preempt(&mut state, (id, victim));
             }
+            Action::Await(id, victim) => self.await_writes(&mut state, (id, victim)),
+            Action::GiveUp(id, victim) | Action::LoseAnswer(id, victim) => {
+                state.hosts[id].set_stage(victim, Stage::Checking);
+            }
+            Action::Abort(id) => state.hosts[id].abort_sector_write(),
             Action::Doubt(id) | Action::Die(id) => {
                 let host = &mut state.hosts[id];
                 if let Phase::InArray(write) = host.phase {
@@ -353,6 +349,7 @@ impl Model for Sector {
             }
             Action::ForeignKey(id) => state.hosts[id].key = Key::Foreign,
         }
+        state.update_waits();
         state.normalise();
         (state != *last).then_some(state)
     }
@@ -367,7 +364,10 @@ impl Model for Sector {
 
 impl Goals for Sector {
     fn is_fault(&self, action: &Action) -> bool {
-        matches!(action, Action::Doubt(_) | Action::ForeignKey(_) | Action::Die(_))
+        matches!(
+            action,
+            Action::Doubt(_) | Action::ForeignKey(_) | Action::Die(_) | Action::LoseAnswer(..)
+        )
     }
 
     fn goals(&self) -> Vec<Goal<State>> {

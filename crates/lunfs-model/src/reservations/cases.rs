@@ -2,11 +2,13 @@
 //! an assumption.
 
 use super::Fault::{
-    FirstImageInDoubt, ForeignKey, LateForeignKey, LostReservation, OrphanedRegister, PathFails,
-    RegisterInDoubt, SlowWatch,
+    FirstImageInDoubt, ForeignKey, LateForeignKey, LostAnswer, LostReservation, OrphanedRegister,
+    PathFails, RegisterInDoubt, SlowWatch,
 };
 use super::state::Set;
 use super::{Fault, NO_LATE_WRITE, Reservations, Role, Rule, Start};
+use crate::aborts::Aborts::{self, Awaited, GivenUp, Never};
+use crate::aborts::Wait;
 use crate::cases::{Case, Expect, Protocol};
 
 impl Reservations {
@@ -21,6 +23,10 @@ impl Reservations {
     /// Machine 0 has two paths, of which the second has never been up.
     fn new_path(self) -> Reservations {
         Reservations { new_paths: Set::of(&[1]), ..self.multipath(&[0]) }
+    }
+
+    fn on(self, aborts: Aborts) -> Reservations {
+        Reservations { aborts, ..self }
     }
 
     fn faults(self, faults_max: u8, faults: &'static [Fault]) -> Reservations {
@@ -109,13 +115,38 @@ fn overlooked() -> [Reservations; 3] {
     ]
 }
 
+/// The key may be preempted before the claim, and its host may wake, register and write.
+fn postponed() -> Reservations {
+    let survivor = Role::on(1).takes_over(&[0]).preempts(&[0]);
+    Reservations::of(&[Role::on(0).writes().dies(), survivor]).faults(1, &[LostAnswer])
+}
+
+fn early_loss() -> Reservations {
+    postponed().faults(1, &[LostReservation])
+}
+
+/// A third host preempts too, so the claimer may only ever see the key missing.
+fn third_host() -> Reservations {
+    let mut model = postponed();
+    model.roles.push(Role::on(2).preempts(&[0]));
+    model
+}
+
+/// A host takes over its predecessor, whose key another host may preempt meanwhile.
+fn successor() -> Reservations {
+    let second = Role::on(0).starts(Start::Joins).takes_over(&[0]);
+    Reservations::of(&[Role::on(0).writes().dies(), second, Role::on(1).preempts(&[0])])
+        .multipath(&[0])
+        .faults(1, &[PathFails])
+}
+
 fn case(name: &'static str, model: Reservations, expect: Expect) -> Case {
     Case { name, protocol: Protocol::Reservations(model), expect, is_slice: true }
 }
 
 /// All explorations of this model.
 pub fn cases() -> Vec<Case> {
-    [holding(), mutated(), beyond_assumptions(), large()].concat()
+    [holding(), mutated(), slow_aborts(), mutated_waits(), beyond_assumptions(), large()].concat()
 }
 
 fn holding() -> Vec<Case> {
@@ -156,7 +187,7 @@ fn mutated() -> Vec<Case> {
         late("keys without claiming first", Rule::ClaimBeforePreempt, takeover()),
         late("keys without abort", Rule::Abort, takeover()),
         late("keys without checking our own", Rule::CheckOwnRegistration, lost_reservation()),
-        late("keys without waiting a lease", Rule::WaitIfKeyVanished, lost_reservation()),
+        late("keys without waiting", Rule::Wait(Wait::Bound), lost_reservation()),
         late("keys without removing strays", Rule::RemoveStrays, foreign_keys()),
         late("keys without fencing the claimer", Rule::FenceClaimer, cycle()),
         case("keys without breaking cycles", without(Rule::BreakCycle, cycle()), stuck),
@@ -165,7 +196,7 @@ fn mutated() -> Vec<Case> {
         late("keys without doubting slots", Rule::SpareOnlyPeers, rebooted(Start::NewMachineId)),
         late(
             "keys without waiting offline",
-            Rule::WaitIfKeyVanished,
+            Rule::Wait(Wait::Bound),
             offline().faults(1, &[LostReservation]),
         ),
         late(
@@ -174,6 +205,69 @@ fn mutated() -> Vec<Case> {
             offline().faults(1, &[LostReservation]),
         ),
         late("keys without marking slots dead", Rule::MarkSlotsDead, offline()),
+    ]
+}
+
+/// The whole wait for late writes, on each kind of array.
+fn slow_aborts() -> Vec<Case> {
+    let holds = |name, model| case(name, model, Expect::Holds);
+    let tool = || {
+        let roles = [Role::on(0).writes(), Role::on(1).starts(Start::Offline)];
+        Reservations::of(&roles).faults(1, &[LostAnswer])
+    };
+    vec![
+        holds("keys, aborts awaited: three hosts", third_host().on(Awaited)),
+        holds("keys, aborts given up: three hosts", third_host().on(GivenUp)),
+        holds("keys, no aborts: three hosts", third_host().on(Never)),
+        holds("keys, aborts awaited: offline tool", tool().on(Awaited)),
+        holds("keys, aborts given up: offline tool", tool().on(GivenUp)),
+        holds("keys, no aborts: offline tool", tool().on(Never)),
+        holds("keys, aborts awaited: lost reservation", early_loss().on(Awaited)),
+        holds("keys, no aborts: lost reservation", early_loss().on(Never)),
+        holds("keys, no aborts: other software", takeover().faults(1, &[ForeignKey]).on(Never)),
+        holds("keys, no aborts: restart", successor().on(Never)),
+        holds("keys, no aborts: mutual fence", mutual().on(Never)),
+    ]
+}
+
+/// Each part of that wait, on an array that needs it.
+fn mutated_waits() -> Vec<Case> {
+    let late = |name, rule, model| {
+        case(name, Reservations { without: Some(rule), ..model }, Expect::Violates(NO_LATE_WRITE))
+    };
+    let [whole, bound, await_aborts, assurance, restart] =
+        [Wait::Whole, Wait::Bound, Wait::AwaitAborts, Wait::Assurance, Wait::Restart]
+            .map(Rule::Wait);
+    let unanswered = || takeover().faults(1, &[LostAnswer]).on(Awaited);
+    let (heartbeat, stale) = (Rule::HeartbeatAfterRegister, Rule::DropStaleAnswers);
+    vec![
+        late("keys, aborts awaited: only one lease", whole, unanswered()),
+        late("keys, aborts given up: only one lease", whole, takeover().on(GivenUp)),
+        late("keys, no aborts: only one lease", whole, takeover().on(Never)),
+        late("keys, aborts given up: without the bound", bound, takeover().on(GivenUp)),
+        late("keys, no aborts: without the bound", bound, takeover().on(Never)),
+        late("keys, no aborts: without the bound offline", bound, offline().on(Never)),
+        late("keys, aborts awaited: without awaiting them", await_aborts, unanswered()),
+        late("keys, no aborts: believing the answer", assurance, takeover().on(Never)),
+        late("keys, no aborts: without restarting the wait", restart, postponed().on(Never)),
+        late(
+            "keys, no aborts: without restarting after a loss",
+            Rule::RestartAfterLoss,
+            early_loss().on(Never),
+        ),
+        late("keys, no aborts: without the first heartbeat", heartbeat, third_host().on(Never)),
+        late("keys, aborts awaited: without that heartbeat", heartbeat, third_host().on(Awaited)),
+        late("keys, aborts given up: believing a stale answer", stale, third_host().on(GivenUp)),
+        late(
+            "keys, aborts given up: without waiting after an exit",
+            Rule::WaitAfterExit,
+            takeover().on(GivenUp),
+        ),
+        late(
+            "keys, no aborts: without asking all paths",
+            Rule::AllPathsAnswer,
+            successor().on(Never),
+        ),
     ]
 }
 

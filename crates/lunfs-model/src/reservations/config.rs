@@ -1,6 +1,7 @@
 //! The parameters of an exploration: processes, faults, and the rule that is taken out.
 
 use super::state::{Id, Set};
+use crate::aborts::{Aborts, Wait};
 
 /// A rule of the protocol. Taking out any one of them must lead to a counterexample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,14 +12,25 @@ pub enum Rule {
     ReadSlotAfterRegister,
     /// An unanswered REGISTER keeps the gate closed until its path answers (R15).
     HoldWhileInDoubt,
-    /// A takeover claims the slot before it preempts the key (R15).
+    /// A takeover checks the key after its claim, whatever it has preempted before (R15).
     ClaimBeforePreempt,
     /// The command is PREEMPT AND ABORT, not PREEMPT (R16).
     Abort,
     /// A key counts as absent only if our own key and the reservation are in place (R16).
     CheckOwnRegistration,
-    /// A takeover or the offline tool waits one lease if it has not seen the key aborted (R16).
-    WaitIfKeyVanished,
+    /// Without proof, a takeover or the offline tool waits for late writes (R16).
+    Wait(Wait),
+    /// After a REGISTER, a heartbeat lands before any other write is submitted (R15).
+    HeartbeatAfterRegister,
+    /// A host that misses its key or the reservation drops all waits and proofs, and does so again
+    /// once it has restored them (R16).
+    RestartAfterLoss,
+    /// An answer proves nothing if the key was seen in use after its command was sent (R16).
+    DropStaleAnswers,
+    /// The wait also applies to a host whose requests have left the kernel (R16).
+    WaitAfterExit,
+    /// Replacing the key of a predecessor is proof only if all paths with it have answered (R16).
+    AllPathsAnswer,
     /// A fence also removes the keys that no slot names (R16).
     RemoveStrays,
     /// A third host ends a cycle of claims.
@@ -54,6 +66,8 @@ pub enum Fault {
     SlowWatch,
     /// A path goes down with the compare-and-write that takes a slot, and the mount fails.
     FirstImageInDoubt,
+    /// A preemption has removed its keys, and is never answered.
+    LostAnswer,
 }
 
 /// How a process begins. All but the first wait for the earlier processes of their machine.
@@ -83,6 +97,8 @@ pub struct Role {
     pub writes: bool,
     /// The processes that it takes over, dead or alive.
     pub takes_over: Set,
+    /// The hosts that it preempts without a claim: to postpone one, or for their intent records.
+    pub preempts: Set,
     /// It removes stray keys outside of a takeover.
     pub sweeps: bool,
     /// It may unmount.
@@ -112,6 +128,11 @@ impl Role {
         Role { takes_over: victims.iter().copied().collect(), ..self }
     }
 
+    /// Sets `preempts`.
+    pub fn preempts(self, victims: &[Id]) -> Role {
+        Role { preempts: Set::of(victims), ..self }
+    }
+
     /// Sets `sweeps`.
     pub fn sweeps(self) -> Role {
         Role { sweeps: true, ..self }
@@ -137,6 +158,8 @@ pub struct Reservations {
     pub multipath: Set,
     /// Paths that are down and unregistered at first.
     pub new_paths: Set,
+    /// The kind of array.
+    pub aborts: Aborts,
     /// The faults that may occur.
     pub faults: &'static [Fault],
     /// How many of them occur in one run.

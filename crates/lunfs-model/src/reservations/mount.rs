@@ -89,7 +89,9 @@ impl Reservations {
         let local = state.process_of(id).surveyed.0;
         match step {
             Join::Ask => {
-                state.process_mut(id).surveyed.0 = state.ask_paths(id);
+                let keys = state.ask_paths(id);
+                state.process_mut(id).surveyed.0 = keys;
+                self.note_replaced(state, id, keys);
                 state.continue_with(id, Work::Join(Join::ReadReservation));
             }
             Join::ReadReservation => self.read_reservation(state, id),
@@ -134,8 +136,7 @@ impl Reservations {
             match decide_admission(self.role(id).start, local.contains(host), seems_alive) {
                 Admission::Refuse => return state.end(id),
                 Admission::Ignore => continue,
-                Admission::Replace => self.note_aborted(state, id, host),
-                Admission::Preempt => {}
+                Admission::Replace | Admission::Preempt => {}
             }
             state.process_mut(id).earlier.insert(host);
         }

@@ -15,6 +15,7 @@ use super::config::{Reservations, Rule, Start};
 use super::registration::{Establish, Progress, Wanted};
 use super::state::{Id, Set, Slot, State, Work};
 use super::writes::Target;
+use crate::aborts::Wait;
 
 const KIND: ReservationType = ReservationType::RegistrantsOnly;
 
@@ -48,8 +49,8 @@ impl Reservations {
     pub(super) fn offline(&self, state: &mut State, id: Id, step: Offline) {
         let is_unreserved =
             |id| state.process_of(id).write.is_some_and(|write| write.is_unreserved);
-        let is_waiting = self.follows(Rule::WaitIfKeyVanished) && self.ids().any(is_unreserved);
-        if step == Offline::Scan && is_waiting {
+        let is_waiting = self.follows(Rule::Wait(Wait::Bound)) && self.ids().any(is_unreserved);
+        if step == Offline::Scan && (!self.outlast_hosts(state, id) || is_waiting) {
             return;
         }
         if let Some(next) = self.offline_step(state, id, step) {

@@ -112,6 +112,10 @@ impl State {
 impl Reservations {
     /// Executes the next step of a host whose gate is held.
     pub(super) fn restore(&self, state: &mut State, id: Id, gate: Gate) {
+        if !state.array.keys().contains(id) || state.array.held() == Held::Nobody {
+            state.process_mut(id).was_unregistered = !self.role(id).takes_over.is_empty();
+            self.restart_waits(state, id);
+        }
         let is_taken = state.slot(id) != Slot::Live;
         let is_writing = state.process_of(id).write.is_some();
         state.process_mut(id).gate = match gate {
@@ -133,7 +137,13 @@ impl Reservations {
                 Progress::Done => Gate::Reopen,
                 Progress::Busy => Gate::ReadSlot,
             },
-            Gate::ReadSlotAgain => Gate::Reopen,
+            Gate::ReadSlotAgain => {
+                if std::mem::take(&mut state.process_mut(id).was_unregistered) {
+                    self.restart_waits(state, id);
+                }
+                self.show_heartbeat(state, id);
+                Gate::Reopen
+            }
             Gate::Reopen | Gate::Open => Gate::Open,
         };
     }
@@ -168,7 +178,7 @@ impl Reservations {
                     state.array.reserve(path, wanted.kind);
                 }
             }
-            Establish::Preempt(holder) => drop(self.preempt(state, id, (holder, wanted.kind))),
+            Establish::Preempt(holder) => self.preempt(state, id, (holder, wanted.kind)),
         }
         Progress::Next(Establish::Ask)
     }
@@ -180,21 +190,6 @@ impl Reservations {
             true if is_in_doubt && self.follows(Rule::HoldWhileInDoubt) => Establish::Ask,
             true => Establish::ReadKeys,
         })
-    }
-
-    /// Sends PREEMPT AND ABORT, and returns whether it removed a key.
-    pub(super) fn preempt(
-        &self,
-        state: &mut State,
-        id: Id,
-        (victim, kind): (Option<Id>, ReservationType),
-    ) -> bool {
-        let Some(path) = state.own_path(id) else { return false };
-        let removed = state.array.preempt(path, victim, kind);
-        if self.follows(Rule::Abort) {
-            state.abort(removed);
-        }
-        !removed.is_empty()
     }
 }
 

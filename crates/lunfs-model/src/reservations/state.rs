@@ -4,18 +4,20 @@ use std::fmt;
 
 use super::array::{Array, Held};
 use super::config::{Fault, Reservations, Start};
+use super::late_writes::Preemption;
 use super::mount::{Join, Leave};
 use super::offline::Offline;
 pub(super) use super::registration::Gate;
 use super::takeover::Fence;
 use super::writes::{Target, Write};
+use crate::aborts::Known;
 
 /// The number of a process, which is also that of its key and of its slot.
 pub type Id = u8;
 /// The number of a path.
 pub type Path = u8;
 
-const PROCESSES_MAX: usize = 4;
+pub const PROCESSES_MAX: usize = 4;
 
 /// A set of numbers below eight: processes, keys, paths or machines.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -28,6 +30,10 @@ impl Set {
 
     pub(super) fn contains(self, member: u8) -> bool {
         self.0 & 1 << member != 0
+    }
+
+    pub(super) fn bits(self) -> u8 {
+        self.0
     }
 
     pub(super) fn is_empty(self) -> bool {
@@ -121,8 +127,12 @@ pub struct Process {
     pub in_doubt: Set,
     /// How often the array listed its key after the last registration.
     pub listed: u8,
-    /// Keys that it has preempted or replaced.
-    pub aborted: Set,
+    /// What it knows of the writes under the key of each process, and under a stray key.
+    pub(super) known: [Known; PROCESSES_MAX + 1],
+    /// It has missed its key or the reservation since its gate was held.
+    pub was_unregistered: bool,
+    /// Its main task waits for this.
+    pub preemption: Option<Preemption>,
     /// The keys on its paths, and the reservation, before its first registration.
     pub surveyed: (Set, Held),
     /// The keys of its predecessors, which it has yet to preempt.
@@ -156,6 +166,18 @@ pub enum Action {
     /// The victim is only paused, or is fenced by order.
     ClaimAlive(Id, Id),
     BreakCycle(Id, Id),
+    /// It preempts a host whose slot is not claimed.
+    PreemptEarly(Id, Id),
+    /// Its preemption succeeds.
+    Answer(Id),
+    /// The array gives up the abort, and its preemption fails.
+    GiveUp(Id),
+    /// Another task reads whether this key is listed.
+    ReadKey(Id, Id),
+    /// Its wait for the late writes under this key ends.
+    Outlast(Id, Id),
+    /// A running abort ends its write.
+    Abort(Id),
     Sweep(Id),
     Leave(Id),
     /// The offline tool finds that a slot has changed, and admits hosts again.

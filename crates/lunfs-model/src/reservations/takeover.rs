@@ -2,21 +2,25 @@
 //!
 //! ```text
 //!  claim -> Check <-> Preempt      the victim's key, until it is absent
-//!        -> Wait                   only if it vanished without our abort
-//!        -> List -> Scan -> Check <-> Preempt      each key that no slot names
+//!        -> Wait                   for its late writes, unless there is proof
+//!        -> List -> Scan -> Check <-> Preempt -> Wait      each key that no slot names
 //!        -> replay -> free
 //! ```
 //!
-//! A sweep begins at `List`. A joining host only checks and preempts the keys of its predecessors.
+//! A sweep begins at `List`. A joining host only checks and preempts the keys of its predecessors,
+//! and so does a host that preempts before any claim.
 
 use lunfs_core::claim::{Evidence, Verdict, decide_takeover, is_claimer_over};
 use lunfs_core::env::ReservationType;
+use lunfs_core::reservation::Finding;
 use lunfs_core::reservation::rules::Need;
 
 use super::config::{Reservations, Rule};
+use super::late_writes::STRAY;
 use super::mount::Join;
 use super::state::{Action, Id, Set, Slot, State, Work};
-use super::writes::Target;
+use super::writes::{Target, Write};
+use crate::aborts::Known;
 use crate::image::{HostId, SlotImage, SlotState};
 
 /// A removal of keys in progress.
@@ -26,7 +30,7 @@ pub struct Fence {
     /// The keys that are left; the step concerns the first.
     keys: Set,
     /// They are stray keys, and the victim's is gone.
-    are_strays: bool,
+    pub are_strays: bool,
     then: Then,
 }
 
@@ -61,6 +65,13 @@ impl Fence {
     fn begin(step: Step, keys: Set, then: Then) -> Work {
         Work::Fence(Fence { step, keys, are_strays: false, then })
     }
+
+    /// What is left once no write under the first key can land.
+    fn after_key(self, state: &mut State, id: Id) -> Fence {
+        state.forget(id, STRAY);
+        let step = if self.are_strays { Step::Scan } else { Step::List };
+        Fence { step, keys: self.keys.iter().skip(1).collect(), ..self }
+    }
 }
 
 fn host(id: Id) -> HostId {
@@ -72,11 +83,15 @@ impl State {
         self.continue_with(id, Fence::begin(Step::List, Set::default(), Then::Idle));
     }
 
+    pub fn begin_early_removal(&mut self, id: Id, victim: Id) {
+        self.continue_with(id, Fence::begin(Step::Check, Set::of(&[victim]), Then::Idle));
+    }
+
     pub fn free_claimed_slot(&mut self, id: Id, victim: Id) {
         match self.can_swap(id) {
             true if self.slot(victim) == Slot::Claimed(id) => {
                 self.set_slot(victim, Slot::Freed);
-                self.process_mut(id).aborted.remove(victim);
+                self.forget(id, victim);
                 self.continue_with(id, Work::Idle);
             }
             true => self.end(id),
@@ -170,6 +185,7 @@ impl Reservations {
         let reads_keys = matches!(fence.step, Step::Check | Step::List);
         if reads_keys && self.follows(Rule::CheckOwnRegistration) && state.need(id) != Need::Nothing
         {
+            self.restart_waits(state, id);
             return state.hold(id);
         }
         let Some(next) = self.fence_step(state, id, fence) else { return };
@@ -192,18 +208,23 @@ impl Reservations {
             return Some(Fence { step: Step::Scan, keys, are_strays: true, ..fence });
         };
         let rest = fence.keys.without(key);
+        let awaited = if fence.are_strays { STRAY } else { key };
         match fence.step {
-            Step::Check if state.array.keys().contains(key) => go(Step::Preempt, fence.keys),
-            Step::Check if fence.are_strays => go(Step::Scan, rest),
-            Step::Check if fence.then == Then::TakeSlot => go(Step::Check, rest),
-            Step::Check if state.process_of(id).aborted.contains(key) => go(Step::List, rest),
-            Step::Check if self.follows(Rule::WaitIfKeyVanished) => go(Step::Wait, fence.keys),
-            Step::Wait if state.process_of(key).write.is_some_and(|w| w.is_unreserved) => None,
-            Step::Check | Step::Wait => go(Step::List, rest),
-            Step::Preempt => {
-                if self.preempt(state, id, (Some(key), ReservationType::AllRegistrants)) {
-                    self.note_aborted(state, id, key);
+            Step::Check => {
+                let finding = self.read_key(state, id, key);
+                self.note(state, (id, awaited), finding);
+                match fence.then {
+                    _ if finding == Finding::Used => go(Step::Preempt, fence.keys),
+                    Then::TakeSlot | Then::Idle if !fence.are_strays => go(Step::Check, rest),
+                    _ if self.is_fenced(state, id, awaited) => Some(fence.after_key(state, id)),
+                    _ => go(Step::Wait, fence.keys),
                 }
+            }
+            Step::Wait if self.is_fenced(state, id, awaited) => Some(fence.after_key(state, id)),
+            Step::Wait if state.known(id, awaited) == Known::InUse => go(Step::Check, fence.keys),
+            Step::Wait => None,
+            Step::Preempt => {
+                self.preempt(state, id, (Some(key), ReservationType::AllRegistrants));
                 go(Step::Check, fence.keys)
             }
             Step::Scan => {
@@ -213,11 +234,14 @@ impl Reservations {
         }
     }
 
-    /// Remembers an abort, unless no takeover will ask for it.
-    pub(super) fn note_aborted(&self, state: &mut State, id: Id, key: Id) {
-        if self.role(id).takes_over.contains(key) {
-            state.process_mut(id).aborted.insert(key);
-        }
+    /// Whether a process need not wait for the writes under a key that is absent.
+    fn is_fenced(&self, state: &State, id: Id, key: Id) -> bool {
+        let has_exited = || {
+            let host = state.process_of(key);
+            host.work == Work::Ended && !host.write.is_some_and(Write::is_in_kernel)
+        };
+        state.known(id, key) == Known::Drained
+            || (!self.follows(Rule::WaitAfterExit) && key != STRAY && has_exited())
     }
 
     /// The most that the core spares: every host but a predecessor may have been alive beside the

@@ -13,6 +13,7 @@ use super::mount::Join;
 use super::offline::Offline;
 use super::registration::Establish;
 use super::state::{Action, Gate, Id, Path, Set, Slot, State, Work};
+use crate::aborts;
 
 /// What a write changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -42,11 +43,25 @@ pub struct Write {
     pub place: Place,
     /// The array held it while there was no reservation.
     pub is_unreserved: bool,
+    /// A preemption has begun to abort it.
+    pub is_aborting: bool,
 }
 
 impl Write {
     fn new(data: Target, place: Place) -> Write {
-        Write { data, place, is_unreserved: false }
+        Write { data, place, is_unreserved: false, is_aborting: false }
+    }
+
+    /// The path that has admitted it, if it is in the array.
+    pub fn path(self) -> Option<Path> {
+        match self.place {
+            Place::Kernel => None,
+            Place::Array(path) | Place::Orphan(path) => Some(path),
+        }
+    }
+
+    pub(super) fn held(self) -> aborts::Held {
+        aborts::Held { is_aborting: self.is_aborting, is_unreserved: self.is_unreserved }
     }
 
     /// Whether it still holds the lock of the paths.
@@ -95,17 +110,20 @@ impl State {
         });
     }
 
-    /// Aborts the commands of these paths. The kernel retries those that it still has.
+    /// Aborts the commands of these paths.
     pub fn abort(&mut self, paths: Set) {
-        for write in self.processes.iter_mut().map(|process| &mut process.write) {
-            *write = write.and_then(|write| match write.place {
-                Place::Array(path) if paths.contains(path) => {
-                    Some(Write::new(write.data, Place::Kernel))
-                }
-                Place::Orphan(path) if paths.contains(path) => None,
-                _ => Some(write),
-            });
+        for id in (0..).take(self.processes.len()) {
+            if self.process_of(id).write.and_then(Write::path).is_some_and(|it| paths.contains(it))
+            {
+                self.abort_write(id);
+            }
         }
+    }
+
+    /// Ends a write in the array. The kernel retries it if it still has it.
+    pub fn abort_write(&mut self, id: Id) {
+        let write = &mut self.process_mut(id).write;
+        *write = write.filter(|it| it.is_in_kernel()).map(|it| Write::new(it.data, Place::Kernel));
     }
 
     /// Ends the failed commands of a path that has answered.
@@ -181,6 +199,7 @@ impl Reservations {
             }
             Place::Array(_) | Place::Orphan(_) => actions.push(Action::Land(id)),
         }
+        actions.extend(write.is_aborting.then_some(Action::Abort(id)));
         if process.work == Work::Ended && write.is_in_kernel() {
             actions.push(Action::FailWrite(id));
         }
@@ -219,6 +238,7 @@ impl Reservations {
             Fault::LostReservation => Set::of(&[0]),
             Fault::SlowWatch => at(Join::Watch),
             Fault::FirstImageInDoubt => at(Join::TakeSlot),
+            Fault::LostAnswer => all.filter(|id| state.process_of(id).preemption.is_some()),
         }
     }
 
@@ -231,6 +251,7 @@ impl Reservations {
             Fault::LostReservation => state.lose_reservation(),
             Fault::SlowWatch => self.watch(state, target, false),
             Fault::FirstImageInDoubt => state.lose_first_image(target),
+            Fault::LostAnswer => state.process_mut(target).preemption = None,
         }
     }
 }
