@@ -17,12 +17,14 @@ mod nvme;
 mod processes;
 mod setup;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::ValueEnum;
 use serde_json::{Value, json};
 
@@ -41,6 +43,7 @@ pub const PATHS: [u8; 2] = [1, 2];
 pub const COMMAND_LIMIT: Duration = Duration::from_secs(600);
 
 const MACHINES_MAX: u8 = 3;
+const PORT_ATTEMPTS: u32 = 100;
 const SETTINGS: &str = "bed.json";
 /// The contents of the LUN.
 const LUN_IMAGE: &str = "lun.img";
@@ -226,7 +229,15 @@ fn build(package: &str) -> Result<PathBuf> {
     Ok(crate::target_dir().join("release").join(package))
 }
 
-/// A TCP port of the loopback that is unused now.
+/// A TCP port of the loopback that is unused now. None is returned twice: the guest that got it
+/// first may not have bound it yet.
 fn free_port() -> Result<u16> {
-    Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port())
+    static RETURNED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    for _ in 0..PORT_ATTEMPTS {
+        let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
+        if RETURNED.lock().unwrap_or_else(PoisonError::into_inner).insert(port) {
+            return Ok(port);
+        }
+    }
+    bail!("no free TCP port")
 }
