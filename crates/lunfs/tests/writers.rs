@@ -60,6 +60,7 @@ fn an_exported_file_keeps_its_name_on_every_host() {
     run_ok(&fixture, &["unexport", "plain.sock"]);
     fs::rename(b.point.join("new"), b.point.join("plain")).expect("it is not exported");
     a.kill();
+    wait_until("its daemon has exited too", || a.running().is_empty());
     fs::remove_file(b.point.join("disk")).expect("the export has ended with its host");
 }
 

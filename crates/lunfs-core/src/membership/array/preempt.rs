@@ -56,7 +56,6 @@ impl Membership {
         if let Some(key) = victim.fence_key.filter(|key| *key != array.registration.key()) {
             self.remove_key(array, key).await?;
         }
-        // Equivalent mutation (before the statement above): both only remove keys.
         self.remove_other_keys(array, victim).await
     }
 
