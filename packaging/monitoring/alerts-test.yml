@@ -104,6 +104,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="LunfsLockingUnsound"}', value: 1}
 
+  - name: the reservation was lost
+    interval: 1m
+    input_series:
+      - {series: 'lunfs_reservation_lost{mountpoint="/m",volume="v"}', values: 0 1}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 0m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="LunfsReservationLost"}', value: 1}
+
   - name: the array's pool is full
     interval: 1m
     input_series:

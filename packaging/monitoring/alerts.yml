@@ -41,6 +41,13 @@ groups:
           summary: "{{ $labels.volume }} locks by compare-and-write on LIO or SCST"
           description: "Two hosts can get one lock, or the array can hang. Unmount everywhere and run lunfs tune --locking intents."
 
+      - alert: LunfsReservationLost
+        expr: lunfs_reservation_lost == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The array of {{ $labels.volume }} has lost its reservation in the last hour"
+          description: "If a fenced machine was still running, power it off and run lunfs check."
+
       - alert: LunfsPoolFull
         expr: lunfs_pool_full == 1
         labels: {severity: critical}
@@ -96,9 +103,9 @@ groups:
           summary: "A dead host of {{ $labels.volume }} is not recovered"
           description: "Its files are unavailable. Look for `claim_handed_back`, `claim_kept` and `fence_failed` in the logs."
 
-      # After an outage, a silent host gets 75 s.
+      # After an outage, a silent host gets 75 s, and then the wait for its late writes may follow.
       - alert: LunfsHostSilent
-        expr: lunfs_heartbeat_age_seconds > 90
+        expr: lunfs_heartbeat_age_seconds > 90 unless ignoring(peer, slot) lunfs_late_writes_seconds > 0
         labels: {severity: critical}
         annotations:
           summary: "Host {{ $labels.peer }} of {{ $labels.volume }} sends no heartbeats, and is not taken over"

@@ -40,6 +40,8 @@ pub struct Status {
     pub lease_expired: Option<bool>,
     /// Whether writes wait for space in the array's pool.
     pub pool_full: Option<bool>,
+    /// How long ago the array had dropped the reservation, if that was in the last hour.
+    pub reservation_lost_ms: Option<u64>,
     /// What the daemon has been waiting for for longer than 5 s.
     pub waits: Vec<LongWait>,
     /// The space as last polled.
@@ -114,6 +116,8 @@ pub struct Host {
     pub silence_ms: Option<u64>,
     /// The silence after which this mount would take it over.
     pub timeout_ms: Option<u64>,
+    /// How much longer its takeover waits for late writes.
+    pub late_writes_ms: Option<u64>,
     /// Whether several heartbeats are missing.
     pub is_silent: bool,
     /// The host that has claimed it, if known.

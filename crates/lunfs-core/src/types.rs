@@ -291,6 +291,8 @@ pub struct MountOptions {
     pub name: String,
     /// Operations that change anything are refused.
     pub read_only: bool,
+    /// Do not join beside a live host of another machine, even if the array could fence it.
+    pub one_machine: bool,
     /// The mounting process.
     pub identity: Identity,
 }
@@ -327,6 +329,8 @@ pub struct HostStatus {
     pub silence_ms: Option<u64>,
     /// The silence after which this host would take it over. It is longer after an outage.
     pub timeout_ms: Option<u64>,
+    /// How much longer its takeover waits for its late writes.
+    pub late_writes_ms: Option<u64>,
 }
 
 /// A lock this host holds.

@@ -212,6 +212,10 @@ impl Volume {
             is_self: slot == self.members.slot(),
             silence_ms: self.members.silence_of(slot).map(ms),
             timeout_ms: self.members.silence_timeout_of(slot).map(ms),
+            late_writes_ms: heartbeat
+                .as_ref()
+                .and_then(|it| self.members.late_writes_left(it))
+                .map(ms),
             heartbeat,
         })
     }

@@ -168,6 +168,7 @@ pub async fn mount(
     let options = MountOptions {
         name: format!("host{}", process.host),
         read_only: false,
+        one_machine: false,
         identity: identity(process, owner, has_parent),
     };
     let _step = world.progress.begin(owner, "mount");

@@ -106,6 +106,10 @@ record! {
         /// The silence after which this host takes it over; longer than `claim_ms` after an outage.
         #[unit(ms)]
         pub timeout_ms: Option<u64>,
+        /// How much longer its takeover waits for writes that the array may still hold.
+        #[key(optional)]
+        #[unit(ms)]
+        pub late_writes_ms: Option<u64>,
         /// Boot ID of its machine, in hexadecimal.
         pub boot: String,
         /// Identifies its machine on this volume.

@@ -63,6 +63,10 @@ record! {
         /// How hosts change locks: `compare-and-write` or `intents`.
         #[key(optional)]
         pub locking: Option<String>,
+        /// How long a takeover waits for late writes, unless the array proves their end.
+        #[key(optional)]
+        #[unit(ms)]
+        pub late_writes_ms: Option<u64>,
     }
 
     /// The state of a mounted host.
@@ -134,6 +138,9 @@ record! {
         pub locking: String,
         /// What speaks for or against the array's COMPARE AND WRITE.
         pub why_locking: String,
+        /// Why no write of a fenced machine lands after its takeover; absent with older daemons.
+        #[key(optional)]
+        pub rests_on: Option<String>,
         /// The registered keys.
         pub machines: Vec<Machine>,
         /// A slot could not be read, so a key without a host may have one.

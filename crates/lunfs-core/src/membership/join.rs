@@ -178,14 +178,17 @@ impl Membership {
                 && !self.is_proven_gone(heartbeat)
                 && (is_probed || !self.is_silent(heartbeat))
         };
-        let conflict = |other: &Heartbeat| {
-            let machine = machine_conflict(other, boot).filter(|_| is_local);
-            let name = || name_conflict(other, &self.options.name);
-            let machine = machine.map(|why| Error::new(Kind::Unsupported, why));
-            machine.or_else(|| name().map(|why| Error::new(Kind::Busy, why)))
-        };
         let alive: Vec<&Heartbeat> = others.filter(may_live).collect();
-        alive.into_iter().find_map(conflict).map_or(Ok(()), Err)
+        alive.into_iter().try_for_each(|other| self.ensure_may_join_beside(other))
+    }
+
+    /// Like `ensure_no_conflict`, for one host that is taken to be alive.
+    pub(super) fn ensure_may_join_beside(&self, other: &Heartbeat) -> Result<()> {
+        let admits_one = self.array.is_none() || self.options.one_machine;
+        let machine = machine_conflict(other, self.options.identity.boot).filter(|_| admits_one);
+        let name = || name_conflict(other, &self.options.name);
+        let machine = machine.map(|why| Error::new(Kind::Unsupported, why));
+        machine.or_else(|| name().map(|why| Error::new(Kind::Busy, why))).map_or(Ok(()), Err)
     }
 
     fn unwritable(&self, slot: SlotNo) -> Error {

@@ -84,7 +84,12 @@ fn a_read_only_mount_refuses_all_writes() {
     on_volume(32 * MIB, async |env, _| {
         let id = mounted(env, async |v| create(env, v, &[Write(0, B)]).await).await;
         let identity = lunfs_core::Identity::default();
-        let options = lunfs_core::MountOptions { name: "r".into(), read_only: true, identity };
+        let options = lunfs_core::MountOptions {
+            name: "r".into(),
+            read_only: true,
+            one_machine: false,
+            identity,
+        };
         let v = Volume::mount(env.clone(), options).await.expect("mount");
         then_unmount(&v, async {
             v.data.read_for_cache(id, 0, 1).await.expect("read");

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use futures_util::future::join;
-use lunfs_core::Tuning;
+use lunfs_core::{Kind, Tuning};
 use lunfs_format::Timing;
 
 use super::fixture::*;
@@ -313,5 +313,18 @@ fn a_slot_that_is_freed_meanwhile_is_taken_without_a_recovery() {
             None
         });
         assert_eq!(machine.mount().await.expect("mount").counters().takeovers_alone, 0);
+    });
+}
+
+#[test]
+fn a_mount_for_one_machine_is_refused_beside_a_live_host_but_not_a_dead_one() {
+    with_san(async |san| {
+        san.admits_one.set(true);
+        let first = san.host(1).await;
+        let refused = san.machine(2).mount().await.err().expect("a second machine");
+        assert_eq!(refused.kind, Kind::Unsupported, "{refused}");
+        assert_eq!(san.status().keys.len(), 2, "it has not registered");
+        first.kill();
+        san.host(2).await.recovers(1, 0..10_000).await;
     });
 }

@@ -61,6 +61,8 @@ pub struct San {
     rig: Rig,
     pub array: RefCell<Registrations>,
     pub assurances: Cell<Assurances>,
+    /// Hosts mount with `one_machine`.
+    pub admits_one: Cell<bool>,
     hosts: RefCell<Vec<Rc<Host>>>,
     /// Single-path writes that have failed, and are still in the array.
     pub late: RefCell<Vec<(Nexus, u64, Vec<u8>)>>,
@@ -87,9 +89,10 @@ pub fn with_san_of(slots: u32, scenario: impl AsyncFnOnce(&Rc<San>) + 'static) {
 /// Not generic, so that it is compiled once.
 fn run(slots: u32, scenario: Box<dyn FnOnce(Rc<San>) -> LocalBoxFuture<'static, ()>>) {
     with_slots(slots, async |rig| {
-        let (array, hosts, late, lagging) = Default::default();
+        let (array, admits_one, hosts, late, lagging) = Default::default();
         let assurances = Cell::new(Assurances::ALL);
-        let san = Rc::new(San { rig: rig.clone(), array, assurances, hosts, late, lagging });
+        let san =
+            Rc::new(San { rig: rig.clone(), array, assurances, admits_one, hosts, late, lagging });
         let tuning = Tuning {
             uses_reservations: Some(true),
             timing: Some(Timing::QUICK),
@@ -323,7 +326,12 @@ impl Machine {
     pub fn mount_as<'a>(self: &'a Rc<Self>, name: u8) -> LocalBoxFuture<'a, Result<Rc<Host>>> {
         Box::pin(self.start(false, async move |env, identity| {
             let (name, identity) = (format!("host{name}"), identity.clone());
-            let options = MountOptions { name, read_only: false, identity };
+            let options = MountOptions {
+                name,
+                read_only: false,
+                one_machine: self.san.admits_one.get(),
+                identity,
+            };
             let volume = Volume::mount(env.clone(), options).await?;
             let served = volume.clone();
             let serve = RefCell::new(Some(Box::pin(async move { served.serve().await }) as _));

@@ -173,3 +173,21 @@ fn an_offline_tool_waits_for_the_late_writes_of_a_dead_host_as_long_as_the_volum
         });
     }
 }
+
+/// Its key could come back, carry a write and go again without a trace in its slot or its record.
+#[test]
+fn a_host_that_has_registered_again_writes_only_after_a_heartbeat() {
+    with_san(async |san| {
+        let host = san.host(1).await;
+        let (_other, file) = (san.host(2).await, host.create().await);
+        write(&host, file, 1).await;
+        host.machine.always("compare", Mishap::Fail);
+        san.remove(host.key());
+        let heartbeats = async {
+            san.sleep(1500).await;
+            assert_eq!(san.listed(host.key()), 2);
+            host.machine.set_rule(|_| None);
+        };
+        join(san.takes(1500..3000, write(&host, file, 2)), heartbeats).await;
+    });
+}

@@ -58,7 +58,11 @@ impl Lun for ArrayLun {
     }
 
     fn flush(&self) -> IoFuture<Result<(), IoError>> {
-        self.data.flush()
+        if !self.array.properties.has_cache {
+            return self.data.flush();
+        }
+        let (array, data) = (self.array.clone(), self.data.clone());
+        Box::pin(async move { array.flush_cache(&data).await })
     }
 
     fn compare_and_write(

@@ -21,10 +21,12 @@
 //! | `open`, `self_test` | what a LUN supports |
 //! | `probe` | what it really does, for `lunfs probe` |
 //! | `lun`, `write`, `reservations` | the core's traits |
+//! | `cache` | writes that a restart of the array has lost |
 //! | `report` | keys, paths and caveats for `lunfs info` and `hosts` |
 //!
 //! The rules: docs/protocol.md#reservations.
 
+mod cache;
 mod health;
 mod lun;
 mod multipath;
@@ -67,6 +69,7 @@ pub struct Array {
     /// The same in sysfs.
     device: Option<Sysfs>,
     seen: Rc<report::Seen>,
+    cache: Rc<cache::Cache>,
 }
 
 impl std::fmt::Debug for Array {

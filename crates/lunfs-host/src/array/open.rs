@@ -120,8 +120,15 @@ impl Array {
                 }
             }
             if let Some(properties) = found.map(Arc::new) {
-                let (source, seen) = (Arc::clone(source), Rc::default());
-                return Ok(Support::Array(Array { paths, properties, source, device: None, seen }));
+                let (source, (device, seen, cache)) = (Arc::clone(source), Default::default());
+                return Ok(Support::Array(Array {
+                    paths,
+                    properties,
+                    source,
+                    device,
+                    seen,
+                    cache,
+                }));
             }
             if let Some(why) = lacking {
                 return Ok(Support::Lacking(why));

@@ -42,6 +42,7 @@ impl Shared {
 pub struct Path {
     pub id: PathId,
     pub name: PathName,
+    pub found_at: Instant,
     transport: Box<dyn Transport>,
     health: Mutex<Health>,
     registration: Mutex<Registration>,
@@ -73,7 +74,7 @@ impl Path {
         shared: Arc<Shared>,
     ) -> Path {
         let (health, registration) = Default::default();
-        Path { id, name, transport, health, registration, shared }
+        Path { id, name, found_at: boottime(), transport, health, registration, shared }
     }
 
     pub fn health(&self) -> MutexGuard<'_, Health> {

@@ -116,6 +116,8 @@ pub trait Protocol: Send + Sync {
     fn write(&self, blocks: Blocks, data: Vec<u8>, fua: bool) -> Command;
     fn flush(&self) -> Command;
     fn status(&self, path: &Path) -> Result<ReservationStatus, IoError>;
+    /// The array's count of changes to its keys, which a restart sets to zero, and those keys.
+    fn generation(&self, path: &Path) -> Result<(u32, Vec<ReservationKey>), IoError>;
     fn registrants(&self, path: &Path) -> Result<Vec<Registrant>, IoError>;
     /// The key of a path. `likely`: keys that this machine is known to have.
     fn find_key(
@@ -173,6 +175,7 @@ pub struct Properties {
     /// Vendor and product.
     pub model: String,
     pub firmware: Firmware,
+    pub assurances: Assurances,
     pub has_compare_and_write: bool,
     pub has_fua: bool,
     /// It has a volatile write cache, or does not say.

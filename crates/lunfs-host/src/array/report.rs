@@ -6,6 +6,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use lunfs_api::reply::{Machine, Reservation};
 use lunfs_core::env::{IoError, ReservationStatus, ReservationType, Reservations as _};
@@ -42,7 +43,11 @@ impl Array {
     }
 
     /// Describes the LUN. `slots` gives the keys their names; `None` is an unreadable slot.
-    pub async fn report(&self, slots: &[Option<Heartbeat>], locking: Locking) -> Reservation {
+    pub async fn report(
+        &self,
+        slots: &[Option<Heartbeat>],
+        (locking, late_writes): (Locking, Duration),
+    ) -> Reservation {
         let has_unread_slots = slots.contains(&None);
         let hosts = slots.iter().flatten().filter(|host| host.state != HeartbeatState::Free);
         let mut names: BTreeMap<_, _> =
@@ -73,6 +78,7 @@ impl Array {
             state,
             locking: locking.name().into(),
             why_locking: self.why_locking(locking),
+            rests_on: Some(self.fence_rests_on(late_writes)),
             machines,
             has_unread_slots,
             unproven: self.unproven(locking),
@@ -106,6 +112,26 @@ impl Array {
             self.seen.registrants.replace((keys.to_vec(), found.unwrap_or_default()));
         }
         self.seen.registrants.borrow().1.clone()
+    }
+
+    /// Why no write of a fenced machine lands after its takeover, given the bound on late writes.
+    pub fn fence_rests_on(&self, late_writes: Duration) -> String {
+        let seconds = late_writes.as_secs();
+        let why = match self.firmware() {
+            _ if self.assurances().awaits_aborts => {
+                return format!(
+                    "the array's abort of running writes; where that does not complete, on a wait \
+                     of {seconds} s"
+                );
+            }
+            Firmware::Lio => "LIO does not abort the writes of a fenced machine",
+            Firmware::Nvme => "an abort can crash Linux's NVMe target",
+            _ => "this array is not known to await the writes of a fenced machine",
+        };
+        format!(
+            "time: {why}, so a takeover waits {seconds} s for them. If the array's disks can hold \
+             a write for longer, raise that with `lunfs tune --late-writes`"
+        )
     }
 
     /// The reason for a method on this array, as a clause.

@@ -71,7 +71,7 @@ impl Array {
     }
 
     /// Runs a job that changes nothing on one path.
-    async fn query_on<T: Send + 'static>(
+    pub(super) async fn query_on<T: Send + 'static>(
         &self,
         path: PathId,
         job: impl Fn(&Path) -> Result<T, IoError> + Clone + Send + 'static,
@@ -103,7 +103,7 @@ impl Reservations for Array {
     }
 
     fn assurances(&self) -> Assurances {
-        self.firmware().assurances()
+        self.properties.assurances
     }
 
     fn lock_paths(&self) -> Result<bool, FenceError> {
@@ -118,6 +118,10 @@ impl Reservations for Array {
     fn status(&self) -> IoFuture<Result<ReservationStatus, IoError>> {
         let (array, properties) = (self.clone(), Arc::clone(&self.properties));
         Box::pin(async move {
+            if array.properties.has_cache {
+                // Before the caller registers again, which would hide a restart.
+                array.check_cache().await?;
+            }
             // From before the read: a later sign may be of a later change.
             let attentions = array.paths.attentions();
             let status = array.query(move |path| properties.protocol.status(path)).await;
@@ -189,6 +193,7 @@ impl Reservations for Array {
 
     fn register(&self, path: PathId, key: ReservationKey) -> IoFuture<Result<(), IoError>> {
         self.forget_keys();
+        self.cache.key.set(Some(key));
         self.after_earlier((path, TIMEOUT), move |path, properties| {
             properties.protocol.register(path, key)?;
             path.set_key(Some(key));

@@ -20,6 +20,7 @@ pub fn properties(source: String, superblock: &Superblock) -> Properties {
         lease_ms: superblock.timing.lease_ms,
         claim_ms: superblock.timing.claim_ms,
         locking: Some(superblock.locking().name().into()),
+        late_writes_ms: Some(superblock.late_writes().as_secs() * 1000),
     }
 }
 
@@ -46,6 +47,7 @@ pub(super) fn host(status: &HostStatus) -> Host {
         claim_failure: name(heartbeat.claim_failure).as_str().into(),
         silence_ms: status.silence_ms,
         timeout_ms: status.timeout_ms,
+        late_writes_ms: status.late_writes_ms,
         boot: hex(&heartbeat.boot),
         machine: hex(&heartbeat.machine),
     });

@@ -476,7 +476,8 @@ impl Server {
             Ok(Ok(hosts)) => hosts.into_iter().map(|host| host.heartbeat).collect(),
             Ok(Err(_)) | Err(_) => vec![None],
         };
-        Some(array.report(&slots, self.volume.superblock().locking()).await)
+        let superblock = self.volume.superblock();
+        Some(array.report(&slots, (superblock.locking(), superblock.late_writes())).await)
     }
 
     async fn fence(&self, host: &str) -> Outcome<Fenced> {

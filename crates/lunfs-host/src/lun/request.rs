@@ -53,6 +53,9 @@ impl Request {
 
     /// Sends the reply.
     pub fn complete(self, source: &Source, outcome: Result<(), IoError>) {
+        if let (Op::Write { fua: false, .. }, Ok(())) = (self.op, &outcome) {
+            source.count_cached_write();
+        }
         let outcome = match self.op {
             // The kernel reports a failed flush within a FUA write only here, so latch it.
             Op::Write { .. } if matches!(outcome, Err(IoError::Unflushed(_))) => {

@@ -8,6 +8,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use lunfs_core::env::{Capabilities, IoError};
 use rustix::io::Errno;
@@ -81,6 +82,8 @@ pub struct Source {
     size: u64,
     /// The error of the first failed flush.
     unflushed: OnceLock<IoError>,
+    /// Completed writes that may have gone only to the cache of the storage.
+    cached_writes: AtomicU64,
 }
 
 impl Source {
@@ -206,6 +209,16 @@ impl Source {
         self.ensure_no_flush_error()
     }
 
+    /// Counts a write without FUA, before its caller learns that it has completed.
+    pub(super) fn count_cached_write(&self) {
+        self.cached_writes.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// How many there have been.
+    pub(crate) fn cached_writes(&self) -> u64 {
+        self.cached_writes.load(Ordering::SeqCst)
+    }
+
     /// Fails if any flush has failed.
     pub(crate) fn ensure_no_flush_error(&self) -> FlushResult {
         self.unflushed.get().map_or(Ok(()), |e| Err(e.clone()))
@@ -276,7 +289,15 @@ fn image(file: File, path: &Path) -> Result<Source> {
     // A volume uses whole 4 KiB blocks, and a direct read cannot end inside one.
     let size = metadata.len() / u64::from(unit::LARGE) * u64::from(unit::LARGE);
     let path = path.to_owned();
-    Ok(Source { file, path, kind: SourceKind::Image, units, size, unflushed: OnceLock::new() })
+    Ok(Source {
+        file,
+        path,
+        kind: SourceKind::Image,
+        units,
+        size,
+        unflushed: OnceLock::new(),
+        cached_writes: AtomicU64::new(0),
+    })
 }
 
 /// Names file systems that other machines can, or might, access.
@@ -328,6 +349,7 @@ fn open_device(path: &Path, number: u64, access: Access) -> Result<Source> {
         units,
         size,
         unflushed: OnceLock::new(),
+        cached_writes: AtomicU64::new(0),
     })
 }
 

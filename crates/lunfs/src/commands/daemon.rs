@@ -33,12 +33,15 @@ use crate::commands::mount::succession;
 use crate::logging::Keep;
 use crate::output::name;
 use crate::output::out::errln;
-use crate::source::sharing;
+use crate::source::{locking, sharing};
 use crate::systemd::notify;
 use crate::{logging, runtime};
 
 /// Time allowed for reporting a panic before the process aborts.
 const PANIC_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// `TimeoutStartSec` of the service.
+const JOIN_TIME: Duration = Duration::from_secs(80);
 
 const JOINING: &str = "this host to join the volume. That takes until each host in its slots has \
      sent a heartbeat or has been silent for the timeout; `lunfs hosts SOURCE` lists them";
@@ -66,6 +69,8 @@ pub struct Options {
     copy: bool,
     #[arg(long, value_parser = name::holder)]
     gone: Vec<Holder>,
+    #[command(flatten)]
+    flag: locking::Override,
     /// Detach from the terminal once the mount is ready
     #[arg(long)]
     detached: bool,
@@ -199,14 +204,22 @@ async fn serve(options: &Options) -> Result<MountExit> {
     };
     let read_only = options.read_only || options.copy;
     let fence = if array.is_some() { array::FENCE } else { env.fence.method() };
-    let mount_options =
-        MountOptions { name: options.host.clone(), read_only, identity: identity.clone() };
-    let lun = Rc::clone(&env.lun);
+    let (lun, mut doubt) = (Rc::clone(&env.lun), None);
     if !options.copy {
         let superblock = read_superblock(&env).await?;
         ensure_may_write(&superblock)?;
+        if array.is_some() && !options.detached {
+            // A join may wait for the late writes of a dead host, and then for those of its record.
+            notify::extend_start(JOIN_TIME + 2 * superblock.late_writes());
+        }
         array.iter().try_for_each(|array| examine_array(array, &superblock, options.detached))?;
+        let faulty = array.as_ref().filter(|array| array.is_unsound(superblock.locking()));
+        doubt = faulty.and_then(Array::doubt_about_compare_and_write);
     }
+    // A restart adds no machine, and its VMs wait for it.
+    let doubt = doubt.filter(|_| !options.flag.allow_unsafe_locking && !options.resume);
+    let (name, one_machine) = (options.host.clone(), doubt.is_some());
+    let mount_options = MountOptions { name, read_only, one_machine, identity: identity.clone() };
     let wait = waits::begin(JOINING);
     let joined = Volume::mount(env, mount_options).await;
     drop(wait);
@@ -216,6 +229,12 @@ async fn serve(options: &Options) -> Result<MountExit> {
         Err(error) if error.kind == Kind::Unsupported && array.is_none() && !options.copy => {
             bail!("{error}{}", sharing::why_one_machine(&opened).await)
         }
+        Err(error) if error.kind == Kind::Unsupported && one_machine => bail!(
+            "{error}. The volume locks by compare-and-write, but {}. To admit several machines, \
+             unmount everywhere and run `lunfs tune --locking intents`; or accept the risk with \
+             --allow-unsafe-locking",
+            doubt.unwrap_or_default()
+        ),
         Err(error) => return Err(error.into()),
     };
     announce(std::io::stdout(), &announcement(&volume, identity.run))?;

@@ -69,6 +69,8 @@ pub struct Options {
     /// known to execute it atomically, else intents]
     #[arg(long, value_enum)]
     locking: Option<LockingMethod>,
+    #[command(flatten)]
+    flag: locking::Override,
     /// How soon a silent host is taken over: after 6, 12 or 16 s, or as given
     /// [default: quick on SCSI arrays, by the keep-alive on NVMe, else fast]
     #[arg(long, value_name = "quick|fast|calm|SECONDS")]
@@ -263,7 +265,7 @@ fn write(source: &PinnedPath, options: &Options) -> Result<Formatted> {
         let wanted = options.fence.or(is_fencing.then_some(FenceMethod::Reservation));
         let tested = async {
             let array = sharing::self_test(array, wanted).await?;
-            let locking = locking::choose(&array, options.locking).await?;
+            let locking = locking::choose(&array, options.locking, options.flag).await?;
             let block = opened.capabilities().logical_block;
             if locking == Locking::Intents && sizes(&opened, options).logical_block < Some(block) {
                 bail!("intent records need --logical-block {block} here; no data was changed");

@@ -128,8 +128,12 @@ fn row(slot: SlotNo, heartbeat: &Result<Heartbeat, DecodeError>, known: Option<&
 
 fn print(host: &Host, claim_ms: u64) {
     let times = host.monitored.as_ref().map(|it| (it.silence_ms, it.timeout_ms));
+    let late_writes = host.monitored.as_ref().and_then(|it| it.late_writes_ms);
     let silent = match times.unwrap_or_default() {
         _ if host.is_self == Some(true) => "this mount".into(),
+        (Some(silence), _) if let Some(left) = late_writes => {
+            format!("{silence} ms; fenced, and its late writes are awaited for {left} ms more")
+        }
         (None, _) => or_dash(host.known_by.clone().flatten()),
         (Some(silence), Some(timeout)) if timeout > claim_ms => {
             format!("{silence} ms, of {timeout} ms allowed after an outage")

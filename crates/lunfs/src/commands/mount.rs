@@ -48,6 +48,7 @@ use crate::error::CouldNotRun;
 use crate::logging::Keep;
 use crate::output::name;
 use crate::output::out::{self, errln, outln};
+use crate::source::locking;
 use crate::systemd::notify;
 use crate::{logging, runtime};
 
@@ -69,7 +70,8 @@ pub struct Options {
     /// Empty directory (see --nonempty), outside of other mounts of this volume
     dir: Option<PathBuf>,
     /// Options as in mount(8): nosuid, nodev, noexec, ro, ...; `remount` changes an existing mount.
-    /// Also host=NAME, log=FILE, gone=SLOT/INCARNATION, nonempty and copy, for the flags below
+    /// Also host=NAME, log=FILE, gone=SLOT/INCARNATION, nonempty, copy and allow-unsafe-locking,
+    /// for the flags below
     #[arg(short, long, value_name = "LIST")]
     options: Vec<String>,
     /// Name of this host on the volume [default: the hostname]
@@ -90,6 +92,8 @@ pub struct Options {
     /// rebooted and can no longer write. The refused mount prints the value
     #[arg(long, value_name = "SLOT/INCARNATION", value_parser = name::holder)]
     gone: Vec<Holder>,
+    #[command(flatten)]
+    flag: locking::Override,
     /// Allow a non-empty directory; its contents are hidden until the unmount
     #[arg(long)]
     nonempty: bool,
@@ -420,6 +424,7 @@ fn start_daemon(
         daemon.arg("--copy");
     }
     daemon.args(options.gone());
+    daemon.args(options.flag.allow_unsafe_locking.then_some("--allow-unsafe-locking"));
     daemon.args(options.resume.then_some("--resume"));
     daemon.args(options.supervised.then_some("--supervised"));
     if options.detached {
@@ -492,12 +497,14 @@ impl Options {
     /// Adds the flags that were given as mount options.
     fn with(&self, listed: MountOptions) -> Options {
         let own = self.clone();
+        let allow_unsafe_locking = own.flag.allow_unsafe_locking || listed.allow_unsafe_locking;
         Options {
             host: own.host.or(listed.host),
             log: own.log.or(listed.log),
             gone: [own.gone, listed.gone].concat(),
             nonempty: own.nonempty || listed.nonempty,
             copy: own.copy || listed.copy,
+            flag: locking::Override { allow_unsafe_locking },
             ..own
         }
     }
@@ -532,6 +539,7 @@ impl Options {
         if self.nonempty {
             arguments.push("--nonempty".into());
         }
+        arguments.extend(self.flag.allow_unsafe_locking.then(|| "--allow-unsafe-locking".into()));
         for list in &self.options {
             arguments.extend(["--options".into(), list.into()]);
         }

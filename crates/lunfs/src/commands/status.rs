@@ -70,8 +70,9 @@ record! {
         /// Mount: `not_mounted`, `dead_mount`, `daemon_hung`, `daemon_outdated`, `stopped`,
         /// `unreachable`, `query_failed`; storage: `lease_expired`, `storage_stalled`, `waiting`,
         /// `pool_full`, `no_queueing`, `locking_unsound`, `paths_lost`, `reservation_lost`,
-        /// `reservation_unknown`; hosts: `host_silent`, `host_dead`, `takeover`,
-        /// `takeover_overdue`, `takeover_failed`, `takeover_stuck`, `slot_damaged`; space:
+        /// `reservation_renewed`, `reservation_unknown`; hosts: `host_silent`, `host_dead`,
+        /// `late_writes`, `takeover`, `takeover_overdue`, `takeover_failed`, `takeover_stuck`,
+        /// `slot_damaged`; space:
         /// `space_low`, `space_critical`, `space_unknown`, `exports_waiting`; exports:
         /// `export_moved`, `export_replaced`, `export_deleted`, `export_locked`, `export_missing`,
         /// `export_unchecked`, `guest_waits`, `guest_refused`; jobs: `job_failed`.

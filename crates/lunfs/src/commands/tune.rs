@@ -1,4 +1,4 @@
-//! `lunfs tune`: changes the fence, the locking or the timing of an unmounted volume.
+//! `lunfs tune`: changes the fence, the locking or the times of an unmounted volume.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -17,7 +17,7 @@ use crate::runtime;
 use crate::source::locking::{self, LockingMethod};
 use crate::source::sharing::{self, FenceMethod, MaybeArray, TimingPreset};
 
-const SETTINGS: [&str; 3] = ["fence", "locking", "timing"];
+const SETTINGS: [&str; 4] = ["fence", "locking", "timing", "late_writes"];
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -33,11 +33,17 @@ pub struct Options {
     /// intents unless the array is known to execute compare-and-write atomically]
     #[arg(long, value_enum)]
     locking: Option<LockingMethod>,
+    #[command(flatten)]
+    flag: locking::Override,
     /// How soon a silent host is taken over: after 6, 12 or 16 s, or as given
     /// [default: unchanged; with --fence, a default timing
     /// becomes that of the new fence]
     #[arg(long, value_name = "quick|fast|calm|SECONDS")]
     timing: Option<TimingPreset>,
+    /// How long the array may hold a write that it has accepted: a takeover waits so long, unless
+    /// the array proves that the writes have ended [default: unchanged; 40 on a new volume]
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(1..=600))]
+    late_writes: Option<u16>,
     /// Confirm that the machines of silent hosts were powered off or rebooted. Also takes the LUN
     /// from any other software that has reserved it
     #[arg(long)]
@@ -84,7 +90,8 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
         // Before the superblock changes: a failed test or a crash leaves the fence as it was.
         let exclusion = exclude_hosts(&env, &identity, options.others_are_gone).await?;
         let tested = async {
-            locking::choose(&sharing::self_test(array.clone(), options.fence).await?, wanted).await
+            let array = sharing::self_test(array.clone(), options.fence).await?;
+            locking::choose(&array, wanted, options.flag).await
         };
         locking = Some(exclusion.end(Ok(tested.await)).await??);
     }
@@ -94,7 +101,7 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
         .filter(|_| is_default)
         .map(|uses| TimingPreset::default_on(array.as_ref().ok().filter(|_| uses)));
     let timing = options.timing.or(default).map(TimingPreset::timing);
-    let tuning = Tuning { uses_reservations, timing, locking, late_writes: None };
+    let tuning = Tuning { uses_reservations, timing, locking, late_writes: options.late_writes };
     let after = lunfs_core::tune(&env, &identity, options.others_are_gone, tuning).await?;
     Ok((after, array))
 }

@@ -1,7 +1,7 @@
 //! How the hosts of a volume change locks: the option of `format` and `tune`, and its default.
 
 use anyhow::{Result, bail};
-use clap::ValueEnum;
+use clap::{Args, ValueEnum};
 use lunfs_format::Locking;
 
 use crate::output::out::errln;
@@ -17,9 +17,22 @@ pub enum LockingMethod {
     Intents,
 }
 
+/// The flag that overrides the refusal of a locking that is known to fail.
+#[derive(Args, Clone, Copy, Default)]
+pub struct Override {
+    /// Let several machines lock by compare-and-write on LIO or SCST, although two of them can then
+    /// get one lock, or the array can hang
+    #[arg(long)]
+    pub allow_unsafe_locking: bool,
+}
+
 /// Chooses intent records unless the array's COMPARE AND WRITE is known to be sound and passes its
 /// tests. All hosts are excluded.
-pub async fn choose(array: &MaybeArray, wanted: Option<LockingMethod>) -> Result<Locking> {
+pub async fn choose(
+    array: &MaybeArray,
+    wanted: Option<LockingMethod>,
+    flag: Override,
+) -> Result<Locking> {
     let array = match (array, wanted) {
         (Err(why), Some(LockingMethod::Intents)) => bail!(
             "intent records need a volume that is fenced by reservations, but {why}; no data was \
@@ -32,6 +45,15 @@ pub async fn choose(array: &MaybeArray, wanted: Option<LockingMethod>) -> Result
         }
         (Ok(array), _) => array,
     };
+    if array.is_unsound(Locking::CompareAndWrite)
+        && !flag.allow_unsafe_locking
+        && let Some(why) = array.doubt_about_compare_and_write()
+    {
+        bail!(
+            "{why}; no data was changed. Use `--locking intents`, or accept the risk with \
+             --allow-unsafe-locking"
+        );
+    }
     let _wait =
         lunfs_host::sys::waits::begin("the array to pass the test of its COMPARE AND WRITE");
     let fault = match array.test_compare_and_write().await? {

@@ -170,6 +170,7 @@ pub fn print_fence(superblock: &Superblock, array: &MaybeArray) {
     if let (Some(_), Ok(array)) = (&superblock.device_identity, array) {
         let locking = superblock.locking();
         outln!("locking: {}; {}", locking.name(), array.why_locking(locking));
+        outln!("the fence rests on {}", array.fence_rests_on(superblock.late_writes()));
     }
     unproven(superblock, array).iter().for_each(|caveat| errln!("not proven: {caveat}"));
 }
@@ -191,6 +192,8 @@ record! {
         pub shared: bool,
         /// Why it does not.
         pub why_not_shared: Option<String>,
+        /// Why no write of a fenced machine lands after its takeover; null for one machine.
+        pub rests_on: Option<String>,
         /// What safety depends on, but lunfs cannot verify about the array.
         #[each("a sentence")]
         pub unproven: Vec<String>,
@@ -199,10 +202,12 @@ record! {
 
 /// Collects the settings.
 pub fn settings(source: &PinnedPath, superblock: &Superblock, array: &MaybeArray) -> Settings {
+    let fencing = array.as_ref().ok().filter(|_| superblock.device_identity.is_some());
     Settings {
         properties: describe::properties(encode(source.name()), superblock),
         shared: superblock.device_identity.is_some(),
         why_not_shared: array.clone().err(),
+        rests_on: fencing.map(|array| array.fence_rests_on(superblock.late_writes())),
         unproven: unproven(superblock, array),
     }
 }
@@ -214,9 +219,10 @@ pub fn fence_of(reader: &Reader, slots: &[Slot]) -> (&'static str, Option<Reserv
         return (ImageFence::method_on(source.kind()), None);
     }
     let hosts: Vec<_> = slots.iter().map(|(_, host)| host.clone().ok()).collect();
+    let settings = (reader.superblock().locking(), reader.superblock().late_writes());
     let report = runtime::block_on(async {
         match Array::open(source).await? {
-            Support::Array(array) => Ok(array.report(&hosts, reader.superblock().locking()).await),
+            Support::Array(array) => Ok(array.report(&hosts, settings).await),
             Support::Lacking(why) => bail!(why),
         }
     });
@@ -230,6 +236,7 @@ pub fn print_report(report: &Reservation) {
     if !report.locking.is_empty() {
         outln!("{:14}{}; {}", "locking", report.locking, report.why_locking);
     }
+    report.rests_on.iter().for_each(|proof| outln!("{:14}{proof}", "rests on"));
     for machine in &report.machines {
         let nameless =
             if report.has_unread_slots { "unknown: a slot is unread" } else { "no host" };

@@ -21,6 +21,11 @@ pub fn ready(status: &str) {
     send(&format!("READY=1\nSTATUS={status}"));
 }
 
+/// Lets the start of the service take so much longer.
+pub fn extend_start(by: Duration) {
+    send(&format!("EXTEND_TIMEOUT_USEC={}", by.as_micros()));
+}
+
 /// Disables the watchdog while there is no daemon. The next one may have to wait for its storage.
 pub fn daemon_ended() {
     send("WATCHDOG_USEC=0\nSTATUS=the daemon has exited");

@@ -122,6 +122,7 @@ impl Comparison<'_> {
         let report = Reservation {
             locking: "intents".into(),
             why_locking: "the LUN has no COMPARE AND WRITE".into(),
+            rests_on: Some(text()),
             lun: text(),
             array: text(),
             devices: list(),

@@ -16,6 +16,8 @@ use crate::prove::wait_within;
 use crate::root;
 use crate::san::{self, Bed, COMMAND_LIMIT, Job, Layout, Machine, Output, Settings};
 
+/// Lets `--locking compare-and-write` show the faults of LIO. It changes nothing elsewhere.
+const UNSAFE: &str = "--allow-unsafe-locking";
 /// The mount point on every machine.
 pub const DIR: &str = "/mnt/san";
 /// The directory that `overwrite` uses.
@@ -94,7 +96,9 @@ impl Cluster {
         let first = self.bed.machine(1);
         let mut format = format!("lunfs format --label san {}", first.lun());
         format.extend(options.timing.iter().map(|timing| format!(" --timing {timing}")));
-        format.extend(options.locking.iter().map(|it| format!(" --locking {}", san::name(it))));
+        format.extend(
+            options.locking.iter().map(|it| format!(" --locking {} {UNSAFE}", san::name(it))),
+        );
         print!("{}", first.shell().check(&format)?);
         Ok(())
     }
@@ -142,7 +146,7 @@ pub fn mount(machine: Machine) -> Result<()> {
 pub fn try_mount(machine: Machine) -> Result<Output> {
     let command = format!(
         "mkdir -p {DIR}; [ ! -e {LOG} ] || mv {LOG} {LOG}.old
-        lunfs mount {} {DIR} --host {} --log {LOG}",
+        lunfs mount {} {DIR} --host {} --log {LOG} {UNSAFE}",
         machine.lun(),
         machine.name()
     );

@@ -20,7 +20,7 @@ use crate::membership::Membership;
 use crate::membership::claim::holder_of;
 use crate::membership::join::{SILENCES_MAX, heartbeats};
 use crate::membership::liveness::{claim_wait, interval};
-use crate::membership::slots::{SlotReading, is_running, name_conflict};
+use crate::membership::slots::{SlotReading, is_running};
 use crate::reservation::rules::{describe, obstacle};
 use crate::reservation::{Finding, covered_keys, ensure_known, keys_of};
 
@@ -156,8 +156,9 @@ impl Membership {
             match admission {
                 Admission::Refuse => return Err(refuse(&inseparable(host, local))),
                 Admission::Watch | Admission::Peer => {
-                    name_conflict(host, &self.options.name)
-                        .map_or(Ok(()), |why| Err(refuse(&why)))?;
+                    let unchanged =
+                        |e: Error| Error::new(e.kind, format!("{e}; nothing was changed"));
+                    self.ensure_may_join_beside(host).map_err(unchanged)?;
                 }
                 Admission::Replace => {
                     self.ensure_exited(host).await?;

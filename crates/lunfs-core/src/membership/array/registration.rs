@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  a request is refused, our key or the reservation is missing, a path is new
-//!   -> hold the gate -> slot ours? -> drain writes -> register, reserve -> slot ours? -> reopen
+//!   -> hold the gate -> slot ours? -> drain writes -> register, reserve -> slot ours? -> heartbeat
 //!                           | no                                               | no
 //!                           +------------------> self-fence <------------------+
 //! ```
@@ -20,6 +20,7 @@ use super::ArrayFence;
 use crate::device::HANG_MAX;
 use crate::env::{Instant, ReservationStatus, ReservationType};
 use crate::error::{Error, Kind, Result};
+use crate::lifecycle::Phase;
 use crate::membership::Membership;
 use crate::membership::claim::holder_of;
 use crate::membership::liveness::{foreign, lease};
@@ -31,6 +32,7 @@ use crate::waits::waiting_for;
 /// A host self-fences if the array answers for this long without its registration being restored.
 /// It may be sending heartbeats, so no other host would take over its locks.
 const RESTORE_MAX: Duration = Duration::from_secs(120);
+const RENEWAL_POLL: Duration = Duration::from_millis(5);
 
 impl Membership {
     /// Keeps this host registered. Never returns, and may be cancelled at any time.
@@ -171,7 +173,6 @@ impl Membership {
             let key = array.registration.key();
             tracing::info!(event = "registered", %key, "writes continue");
             self.device.end_hold();
-            self.heartbeat_now.notify_one();
         }
         // Also after a success: the next request may be refused again.
         self.device.sleep(RETRY_PAUSE).await;
@@ -204,6 +205,22 @@ impl Membership {
             self.heartbeat_now.notify_one();
             self.establish(array, |key| self.ensure_unowned(key)).await?;
             self.confirm_slot().await?;
+        }
+        // Before the first write. If this host died after one, and its key were removed again, no
+        // other host would know that the key had been back, nor wait for that write (R16).
+        self.renew_lease().await
+    }
+
+    /// Waits for a heartbeat that is submitted from now on. A host that is leaving sends none, and
+    /// writes only its slot.
+    async fn renew_lease(&self) -> Result<()> {
+        let renewed = self.device.now() + lease(self.sb.timing);
+        self.heartbeat_now.notify_one();
+        while self.device.lease_until() < renewed && self.lifecycle.phase.get() < Phase::Leaving {
+            if self.device.now() >= renewed {
+                return Err(Error::new(Kind::Io, "no heartbeat succeeds under its key"));
+            }
+            self.device.sleep(RENEWAL_POLL).await;
         }
         Ok(())
     }

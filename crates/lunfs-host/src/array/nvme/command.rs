@@ -18,6 +18,7 @@ const RESERVATION_RELEASE: u8 = 0x15;
 const FUA: u32 = 1 << 30;
 const IGNORE_EXISTING_KEY: u32 = 1 << 3;
 const PERSIST_THROUGH_POWER_LOSS: u32 = 0b11 << 30;
+const PREEMPT: u32 = 1;
 const PREEMPT_AND_ABORT: u32 = 2;
 /// With host IDs of 128 bits, as every fabric has.
 const EXTENDED_REPORT: u32 = 1;
@@ -136,10 +137,12 @@ impl Commands {
         entry.command("Reservation Release", Transfer::Out(key.0.get().to_le_bytes().into()))
     }
 
-    pub fn preempt_and_abort(self, Preemption { key, victim, kind }: Preemption) -> Command {
-        let action = PREEMPT_AND_ABORT | u32::from(type_code(kind)) << 8;
-        let entry = self.entry(RESERVATION_ACQUIRE, [action, 0, 0]);
-        let command = entry.command("Preempt and Abort", keys([Some(key), victim]));
+    pub fn preempt(self, Preemption { key, victim, kind }: Preemption, aborts: bool) -> Command {
+        let (action, name) =
+            if aborts { (PREEMPT_AND_ABORT, "Preempt and Abort") } else { (PREEMPT, "Preempt") };
+        let entry =
+            self.entry(RESERVATION_ACQUIRE, [action | u32::from(type_code(kind)) << 8, 0, 0]);
+        let command = entry.command(name, keys([Some(key), victim]));
         Command { timeout: PREEMPT_TIMEOUT, may_end_halfway: true, ..command }
     }
 }
@@ -162,7 +165,7 @@ mod tests {
         let (commands, key) = (Commands { nsid: 7 }, ReservationKey::new(0x0102).unwrap());
         let (blocks, kind) =
             (Blocks::of((3 << 41) + 1024, 4096, 512), ReservationType::AllRegistrants);
-        let preempt = commands.preempt_and_abort(Preemption { key, victim: None, kind });
+        let preempt = commands.preempt(Preemption { key, victim: None, kind }, true);
         assert_eq!(preempt.transfer, Transfer::Out([&[2, 1][..], &[0; 14]].concat()));
         for (command, opcode, nsid, dwords) in [
             (commands.identify(Identify::Controller), 0x06, 0, [1, 0, 0]),

@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use lunfs_core::env::ReservationType::{AllRegistrants, RegistrantsOnly};
-use lunfs_core::env::{IoError, Reservation, ReservationStatus, ReservationType};
+use lunfs_core::env::{Assurances, IoError, Reservation, ReservationStatus, ReservationType};
 use lunfs_format::ReservationKey;
 
 use super::path::Path;
@@ -36,6 +36,10 @@ use pages::{HostId, ReservationReport};
 /// The first size of the buffer for a reservation report, and attempts with a larger one.
 const REPORT_SIZE: usize = 4096;
 const REPORT_ATTEMPTS: u32 = 3;
+
+/// The model of Linux's target. Its kernel (7.3) can crash when it aborts a slow write of a machine
+/// whose controller has expired.
+const LINUX_TARGET: &str = "Linux";
 
 /// SPDK answers a further registration with an internal error.
 const SPDK_REGISTRANTS: usize = 16;
@@ -56,6 +60,8 @@ struct Nvme {
     commands: Commands,
     block_size: usize,
     can_persist: bool,
+    /// Whether a preemption asks for an abort.
+    aborts: bool,
 }
 
 impl Connection {
@@ -77,7 +83,8 @@ impl Connection {
             return Unfit::lacks("the blocks of the namespace carry metadata");
         }
         let pages::Namespace { block_size, can_persist, .. } = namespace;
-        let nvme = Nvme { connection: self.clone(), commands, block_size, can_persist };
+        let aborts = controller.model != LINUX_TARGET;
+        let nvme = Nvme { connection: self.clone(), commands, block_size, can_persist, aborts };
         let Some(identity) = nvme.identify(path)? else {
             return Unfit::lacks("the namespace reports no identifier");
         };
@@ -90,6 +97,7 @@ impl Connection {
             protocol: Box::new(nvme),
             identity,
             firmware: Firmware::Nvme,
+            assurances: Assurances { awaits_aborts: aborts, ..Firmware::Nvme.assurances() },
             has_compare_and_write: false,
             has_fua: true,
             has_cache: controller.has_cache,
@@ -144,8 +152,13 @@ impl Protocol for Nvme {
     }
 
     fn status(&self, path: &Path) -> Result<ReservationStatus, IoError> {
-        let ReservationReport { hosts, reservation } = self.report(path)?;
+        let ReservationReport { hosts, reservation, .. } = self.report(path)?;
         Ok(ReservationStatus { keys: hosts.iter().map(|(_, key)| *key).collect(), reservation })
+    }
+
+    fn generation(&self, path: &Path) -> Result<(u32, Vec<ReservationKey>), IoError> {
+        let ReservationReport { generation, hosts, .. } = self.report(path)?;
+        Ok((generation, hosts.iter().map(|(_, key)| *key).collect()))
     }
 
     fn registrants(&self, path: &Path) -> Result<Vec<Registrant>, IoError> {
@@ -190,7 +203,7 @@ impl Protocol for Nvme {
     }
 
     fn preempt(&self, preemption: Preemption) -> Command {
-        self.commands.preempt_and_abort(preemption)
+        self.commands.preempt(preemption, self.aborts)
     }
 
     fn reregister(&self, key: ReservationKey) -> Command {

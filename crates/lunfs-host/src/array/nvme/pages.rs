@@ -63,6 +63,7 @@ impl Controller {
 /// From Reservation Report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReservationReport {
+    pub generation: u32,
     /// Each registered host once, however many controllers it has.
     pub hosts: Vec<(HostId, ReservationKey)>,
     pub reservation: Option<Reservation>,
@@ -132,7 +133,8 @@ pub fn reservation_report(data: &[u8]) -> Option<ReservationReport> {
     }
     hosts.sort();
     hosts.dedup();
-    Some(ReservationReport { hosts, reservation: reservation(data[4], holder) })
+    let generation = u32::from_le_bytes(bytes(data, 0)?);
+    Some(ReservationReport { generation, hosts, reservation: reservation(data[4], holder) })
 }
 
 fn reservation(code: u8, holder: Option<ReservationKey>) -> Option<Reservation> {
@@ -170,7 +172,7 @@ pub(super) mod tests {
     #[test]
     fn a_host_is_listed_once_and_a_truncated_report_is_no_result() {
         let data = report(3, &[(1, 10, false), (2, 20, true), (1, 10, false)]);
-        let ReservationReport { hosts, reservation } = reservation_report(&data).unwrap();
+        let ReservationReport { hosts, reservation, .. } = reservation_report(&data).unwrap();
         let [first, second] = [10, 20].map(|key| ReservationKey::new(key).unwrap());
         assert_eq!(hosts, [(HostId(1), first), (HostId(2), second)]);
         let kind = ReservationType::RegistrantsOnly;

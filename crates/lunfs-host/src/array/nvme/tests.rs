@@ -41,6 +41,9 @@ struct Target {
     keeps_type: bool,
     /// The next preemption removes its keys, and ends as Command Interrupted.
     interrupts: bool,
+    model: &'static str,
+    /// How often it was asked for an abort.
+    aborts: u32,
 }
 
 impl Target {
@@ -102,9 +105,13 @@ impl Target {
             0x01 if std::mem::take(&mut self.is_failing) => status = 0x370,
             0x00 | 0x01 => self.image.write_all_at(out, at).unwrap(),
             0x02 => self.image.read_exact_at(&mut data, at).unwrap(),
+            0x06 if first == 1 => {
+                data[24..][..self.model.len()].copy_from_slice(self.model.as_bytes())
+            }
             0x06 => (data[31], data[104], data[130]) = (self.capabilities, 1, 9),
             0x0d => status = self.register(host, first, keys()),
             0x11 => {
+                self.aborts += u32::from(first & 7 == 2);
                 status = self.acquire(host, first, keys());
                 status = if std::mem::take(&mut self.interrupts) { 0x21 } else { status };
             }
@@ -155,9 +162,18 @@ impl Subsystem {
     fn new(hosts: &[(u128, u64)], holder: Option<(u8, u128)>) -> Subsystem {
         let scratch = Scratch::image("nvme", 64 << 20);
         let (image, hosts) = (scratch.open(), hosts.to_vec());
-        let (is_failing, keeps_type, interrupts) = Default::default();
-        let target =
-            Target { image, capabilities: 0x7e, hosts, holder, is_failing, keeps_type, interrupts };
+        let (is_failing, keeps_type, interrupts, model, aborts) = Default::default();
+        let target = Target {
+            image,
+            capabilities: 0x7e,
+            hosts,
+            holder,
+            is_failing,
+            keeps_type,
+            interrupts,
+            model,
+            aborts,
+        };
         Subsystem(scratch, Arc::new(Mutex::new(target)))
     }
 
@@ -219,11 +235,13 @@ fn a_machine_writes_under_its_latest_key_until_that_is_preempted() {
     });
 }
 
-/// Linux's target ignores the victim when the sole holder preempts.
+/// Linux's target ignores the victim when the sole holder preempts, and SPDK keeps the type.
 #[test]
 fn an_offline_tool_removes_all_other_keys_under_any_reservation() {
-    for holder in [None, Some((ALL, 2)), Some((SOLE, 1)), Some((SOLE, 2))] {
+    let holders = [None, Some((ALL, 2)), Some((SOLE, 1)), Some((SOLE, 2))];
+    for (holder, keeps_type) in holders.into_iter().flat_map(|it| [(it, false), (it, true)]) {
         let subsystem = Subsystem::new(&[(1, 10), (2, 20), (3, 30)], holder);
+        subsystem.target().keeps_type = keeps_type;
         block_on(async {
             let (array, identity) = (subsystem.machine(1).await, identity(false).unwrap());
             let source = Arc::clone(&array.source);
@@ -257,4 +275,37 @@ fn the_key_is_named_only_once_a_write_in_doubt_can_no_longer_land() {
         assert!(boottime() >= start + a.properties.linger && !a.properties.linger.is_zero());
         assert!(a.least_silence() > a.properties.linger);
     });
+}
+
+/// SPDK gives up an abort after 10 s, with the key removed and its write still running.
+#[test]
+fn an_interrupted_preemption_is_in_doubt_and_not_repeated() {
+    let subsystem = Subsystem::new(&[(1, 10), (2, 20)], Some((ALL, 1)));
+    block_on(async {
+        let a = subsystem.machine(1).await;
+        a.find_keys().await.unwrap();
+        subsystem.target().interrupts = true;
+        let result = a.preempt(key(10), Some(key(20)), AllRegistrants).await;
+        assert!(matches!(result, Err(IoError::InDoubt(_))), "{result:?}");
+        assert_eq!(subsystem.target().aborts, 1);
+    });
+}
+
+#[test]
+fn the_target_of_linux_gets_no_abort_and_its_fence_rests_on_time() {
+    for (model, aborts) in [("Linux", false), ("SPDK bdev Controller", true)] {
+        let subsystem = Subsystem::new(&[(1, 10), (2, 20)], Some((ALL, 1)));
+        subsystem.target().model = model;
+        block_on(async {
+            let a = subsystem.machine(1).await;
+            a.find_keys().await.unwrap();
+            a.preempt(key(10), Some(key(20)), AllRegistrants).await.unwrap();
+            assert_eq!(a.status().await.unwrap().keys, [key(10)]);
+            assert_eq!(
+                (subsystem.target().aborts == 1, a.assurances().awaits_aborts),
+                (aborts, aborts)
+            );
+            assert_eq!(a.fence_rests_on(Duration::from_secs(40)).starts_with("time"), !aborts);
+        });
+    }
 }

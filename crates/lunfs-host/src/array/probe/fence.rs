@@ -38,6 +38,11 @@ impl Trial<'_> {
             return Ok(());
         }
         for path in strangers {
+            if self.array.firmware() == Firmware::Lio {
+                // It admits all paths of the holder's initiator, until it removes a key of that.
+                self.array.register(path.id, self.keys[1]).await?;
+                self.array.unregister(path.id, self.keys[1]).await?;
+            }
             self.expect_refusal(path).await?;
         }
         self.findings.set(UnregisteredWrite, Grade::Ok, "refused on every path");
@@ -140,6 +145,11 @@ impl Trial<'_> {
 
     async fn test_abort(&mut self, victim: &Arc<Path>) -> Result {
         if self.findings.grade(UnregisteredWrite) == Some(Failed) {
+            return Ok(());
+        }
+        if self.array.firmware() == Firmware::Lio {
+            let detail = "LIO aborts no write of a fenced machine, so the fence rests on time";
+            self.findings.set(Abort, Grade::Info, detail);
             return Ok(());
         }
         // Linux would wait 30 s for them, and may then reset the session with its other LUNs.

@@ -79,6 +79,7 @@ pub(super) fn probe(path: &Path) -> Result<Probed, IoError> {
         identity,
         model: pages::model(&inquiry).unwrap_or_default(),
         firmware,
+        assurances: firmware.assurances(),
         has_compare_and_write: pages::has_compare_and_write(&limits),
         has_fua: pages::has_fua(&mode),
         has_cache: pages::has_write_cache(&mode).unwrap_or(true),
@@ -126,6 +127,10 @@ impl Protocol for Scsi {
         Ok(ReservationStatus { keys, reservation })
     }
 
+    fn generation(&self, path: &Path) -> Result<(u32, Vec<ReservationKey>), IoError> {
+        read_list(path, Query::Keys, |data| pages::generation(data).zip(pages::keys(data)))
+    }
+
     fn registrants(&self, path: &Path) -> Result<Vec<Registrant>, IoError> {
         read_list(path, Query::FullStatus, pages::registrants)
     }
@@ -144,8 +149,7 @@ impl Protocol for Scsi {
                 return Ok(key);
             }
         }
-        let listed = |data: &[u8]| pages::generation(data).zip(pages::keys(data));
-        let before = read_list(path, Query::Keys, listed)?;
+        let before = self.generation(path)?;
         let mut keys = before.1.clone();
         keys.sort_by_key(|key| (!likely.contains(key), *key));
         keys.dedup();
@@ -154,7 +158,7 @@ impl Protocol for Scsi {
                 return Ok(Some(key));
             }
         }
-        if read_list(path, Query::Keys, listed)? == before {
+        if self.generation(path)? == before {
             return Ok(None);
         }
         Err(IoError::Failed(format!(

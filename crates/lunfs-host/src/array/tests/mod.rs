@@ -1,5 +1,6 @@
 //! The array against the logical unit of `lunfs-array`, without a kernel in between.
 
+mod cache;
 mod fabric;
 mod probe;
 mod quirks;
@@ -386,7 +387,8 @@ fn more_keys_than_the_usual_buffer_holds_are_all_read() {
         for number in 1..=130 {
             san.host(&format!("m{number}"), number).await;
         }
-        let report = san.machine("a").await.report(&[], Locking::CompareAndWrite).await;
+        let report =
+            san.machine("a").await.report(&[], (Locking::CompareAndWrite, Duration::ZERO)).await;
         assert_eq!(report.machines.len(), 130);
         assert_eq!(report.state, "write exclusive, all registrants");
         let paths = &report.machines[0].paths;
@@ -460,7 +462,8 @@ fn the_core_formats_and_mounts_under_a_reservation_that_outlives_the_mount() {
         };
         let superblock = exclusion.end(format_volume(&env, &options).await).await.unwrap();
         assert!(superblock.device_identity.unwrap().starts_with("naa."));
-        let options = MountOptions { name: "a".into(), read_only: false, identity };
+        let options =
+            MountOptions { name: "a".into(), read_only: false, one_machine: false, identity };
         let volume = Volume::mount(env, options.clone()).await.unwrap();
         let second = Volume::mount(process().await.0, options).await.err().unwrap();
         assert!(second.what.contains("each may mount the volume once"), "{second}");

@@ -188,10 +188,12 @@ fn a_volume_is_tested_without_unmap_unless_a_host_has_a_slot() {
         assert!(findings.verdict().is_fence_tested);
         assert_eq!(findings.grade(Subject::Unmap), Some(Grade::Skipped));
         assert!(before == std::fs::read(san.image.path()).unwrap());
-        let _mounted =
-            Volume::mount(env, MountOptions { name: "a".into(), read_only: false, identity })
-                .await
-                .unwrap();
+        let _mounted = Volume::mount(
+            env,
+            MountOptions { name: "a".into(), read_only: false, one_machine: false, identity },
+        )
+        .await
+        .unwrap();
         let (findings, log) = san.log(examine(&san.machine("b").await, true)).await;
         assert!(findings.in_use.unwrap().contains("has a slot") && only_reads(&log));
     });
@@ -251,4 +253,13 @@ fn the_race_of_format_finds_a_racy_array_and_restores_its_block() {
         let fault = block_on(async { san.host("a", 1).await.race_compare_and_write().await });
         assert_eq!((fault.unwrap().is_some(), san.byte(SCRATCH)), (!lies.is_empty(), 9));
     }
+}
+
+/// With one portal group, the holder's key admitted its other path, and that counted as a fault.
+#[test]
+fn lio_passes_although_it_admits_writes_by_initiator() {
+    let (vendor, admission) = ("LIO-ORG".into(), lunfs_array::Admission::Initiator);
+    let findings = findings_of(&San::new(Config { vendor, admission, ..thin(&[]) }), false);
+    assert_eq!((faults(&findings), findings.grade(Subject::Abort)), (vec![], Some(Grade::Info)));
+    assert!(findings.verdict().is_fence_tested);
 }

@@ -104,7 +104,14 @@ impl Hosts {
             false => (Change::Left, HostState::Left),
         };
         let left_ms = Some(time_ms);
-        let host = Host { state, left_ms, silence_ms: None, is_silent: false, ..host };
+        let host = Host {
+            state,
+            left_ms,
+            silence_ms: None,
+            late_writes_ms: None,
+            is_silent: false,
+            ..host
+        };
         self.departed.insert(0, host.clone());
         (change, host)
     }
@@ -119,8 +126,8 @@ impl Hosts {
 }
 
 fn describe(status: &HostStatus, all: &[HostStatus]) -> Host {
-    let HostStatus { is_self, timeout_ms, .. } = *status;
-    let host = Host { slot: status.slot.0, is_self, timeout_ms, ..Host::default() };
+    let HostStatus { is_self, timeout_ms, late_writes_ms, .. } = *status;
+    let host = Host { slot: status.slot.0, is_self, timeout_ms, late_writes_ms, ..Host::default() };
     let Some(heartbeat) = &status.heartbeat else {
         return Host { state: HostState::Corrupt, ..host };
     };
@@ -147,8 +154,15 @@ mod tests {
             let free = Heartbeat::free(SlotNo(slot), Incarnation(1), 0);
             let (state, name) = (HeartbeatState::Live, name.into());
             let heartbeat = Some(Heartbeat { state, name, counter, ..free });
-            let (silence_ms, timeout_ms) = (None, None);
-            HostStatus { slot: SlotNo(slot), heartbeat, is_self: slot == 0, silence_ms, timeout_ms }
+            let [silence_ms, timeout_ms, late_writes_ms] = [None; 3];
+            HostStatus {
+                slot: SlotNo(slot),
+                heartbeat,
+                is_self: slot == 0,
+                silence_ms,
+                timeout_ms,
+                late_writes_ms,
+            }
         };
         let all = [Some(host(0, "a", second)), b.map(|counter| host(1, "b", counter))];
         let (at, time_ms) = (Instant(second * 1_000_000_000), second * 1000);

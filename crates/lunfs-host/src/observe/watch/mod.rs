@@ -49,6 +49,8 @@ use crate::sys::{latency, waits};
 /// Intervals at which the slots and the paths are read.
 const HOSTS_INTERVAL: Duration = Duration::from_millis(500);
 const PATHS_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a reservation that was lost stays in the status.
+const LOSS_SHOWN: Duration = Duration::from_secs(3600);
 /// How long a request waits for the slots to be read after a takeover.
 const HOSTS_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -191,6 +193,7 @@ impl Watch {
     fn status(&self) -> Status {
         let (volume, bytes) = (&self.volume, |blocks: u64| blocks.saturating_mul(BLOCK as u64));
         let (long, waits) = (waits::long(), volume.lock_waits());
+        let lost = volume.reservation_lost().filter(|ago| *ago < LOSS_SHOWN);
         Status {
             label: volume.superblock().label.clone(),
             name: self.name.clone(),
@@ -202,6 +205,7 @@ impl Watch {
             heartbeat_ms: volume.superblock().timing.heartbeat_ms.into(),
             lease_expired: Some(volume.is_lease_expired()),
             pool_full: Some(volume.is_pool_full()),
+            reservation_lost_ms: lost.and_then(|ago| ago.as_millis().try_into().ok()),
             waits: long,
             space: self.space.get().map(|(space, fullness)| Space {
                 total: bytes(space.total),

@@ -72,6 +72,16 @@ const DEFINITIONS: &[Definition] = &[
         let of = |method| Sample::of(it.unsound_locking.is_some()).with("locking", method);
         (!it.locking.is_empty()).then(|| of(&it.locking)).into_iter().collect()
     }),
+    (
+        "lunfs_reservation_lost",
+        Gauge,
+        "1 for an hour after the array lost the reservation.",
+        |it| vec![Sample::of(it.reservation_lost_ms.is_some())],
+    ),
+    ("lunfs_late_writes_seconds", Gauge, "How much longer a takeover waits for writes.", |it| {
+        let longest = it.hosts.iter().filter_map(|host| host.late_writes_ms).max();
+        vec![Sample::of(longest.unwrap_or(0) as f64 / 1e3)]
+    }),
     ("lunfs_intents_preempted", Counter, "Hosts preempted while they changed a lock.", |it| {
         one(it.counters.intents_preempted.unwrap_or(0))
     }),

@@ -73,6 +73,7 @@ pub struct MountOptions {
     pub gone: Vec<Holder>,
     pub nonempty: bool,
     pub copy: bool,
+    pub allow_unsafe_locking: bool,
 }
 
 impl MountOptions {
@@ -89,6 +90,7 @@ impl MountOptions {
             gone: Vec::new(),
             nonempty: false,
             copy: false,
+            allow_unsafe_locking: false,
         };
         for option in lists.into_iter().flat_map(|list| split(list)) {
             options.add(option)?;
@@ -108,6 +110,8 @@ impl MountOptions {
             self.nonempty = true;
         } else if option == "copy" {
             self.copy = true;
+        } else if option == "allow-unsafe-locking" {
+            self.allow_unsafe_locking = true;
         } else if let Some(host) = value("host=") {
             self.host = Some(name::host(host).with_context(invalid)?);
         } else if let Some(holder) = value("gone=") {
@@ -125,7 +129,7 @@ impl MountOptions {
             let known: Vec<&str> = FLAGS.iter().map(|(name, ..)| *name).collect();
             bail!(
                 "the mount option {option:?} is not known; nothing was done. Known options: \
-                 host=, log=, gone=, nonempty, copy, remount, {}",
+                 host=, log=, gone=, nonempty, copy, allow-unsafe-locking, remount, {}",
                 known.join(", ")
             );
         }

@@ -115,7 +115,7 @@ fn of_facts(point: &str, facts: &Facts) -> Vec<Problem> {
     let mut problems = Vec::new();
     problems.extend(of_pool(&facts.watch));
     problems.extend(of_daemon(point, facts));
-    problems.extend(info.and_then(of_reservation));
+    problems.extend(info.and_then(of_reservation).or_else(|| of_earlier_loss(&facts.watch)));
     problems.extend(of_paths(facts));
     problems.extend(of_kept_claims(point, &facts.counters));
     problems.extend(facts.hosts.iter().filter_map(|host| of_host(host, &info?.properties)));
@@ -248,6 +248,16 @@ fn of_reservation(info: &Overview) -> Option<Problem> {
     Some(Level::Critical.problem("reservation_lost", what, advice))
 }
 
+fn of_earlier_loss(watch: &Status) -> Option<Problem> {
+    let minutes = watch.reservation_lost_ms? / 60_000;
+    Some(Level::Warning.problem(
+        "reservation_renewed",
+        format!("the array lost its reservation {minutes} min ago; it has been renewed"),
+        "find out whether the array has restarted. If a fenced machine was still running then, \
+         power it off and run `lunfs check`. This is shown for an hour",
+    ))
+}
+
 fn of_paths(Facts { info, paths, .. }: &Facts) -> Option<Problem> {
     let failed = paths.iter().filter(|(_, state)| !is_working(state));
     let mut lost: Vec<String> = failed.map(|(name, state)| format!("{name} is {state}")).collect();
@@ -298,6 +308,17 @@ fn of_host(host: &Host, volume: &Properties) -> Option<Problem> {
     if let Some((why, advice)) = takeover_failure(&monitored.claim_failure) {
         let what = format!("the takeover of {name} has failed: {why}; its files are unavailable");
         return Some(Level::Critical.problem("takeover_failed", what, advice));
+    }
+    if let Some(left) = monitored.late_writes_ms {
+        return Some(Level::Warning.problem(
+            "late_writes",
+            format!(
+                "{name} is fenced; its takeover waits {} s more for writes that the array may \
+                 still hold",
+                left.div_ceil(1000)
+            ),
+            "wait; only its files are unavailable meanwhile",
+        ));
     }
     let (seconds, claim_ms) = (silence / 1000, u64::from(volume.claim_ms));
     let timeout_ms = monitored.timeout_ms.unwrap_or(0).max(claim_ms);

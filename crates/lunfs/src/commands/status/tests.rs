@@ -160,6 +160,21 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
         (info("/reservation/state", "none"), Critical, "reservation_lost", "fenced machines can"),
         (info("/key", "c3"), Critical, "reservation_lost", "refuses its writes"),
         (info("/reservation/state", "unknown: EIO"), Warning, "reservation_unknown", "EIO"),
+        (
+            changed(|it| it.watch["reservation_lost_ms"] = 120_000.into()),
+            Warning,
+            "reservation_renewed",
+            "2 min ago",
+        ),
+        (
+            changed(|it| {
+                (it.hosts[1]["silence_ms"], it.hosts[1]["late_writes_ms"]) =
+                    (40_000.into(), 5001.into());
+            }),
+            Warning,
+            "late_writes",
+            "6 s more",
+        ),
         (offline(1), Warning, "paths_lost", "1 of 2 paths to the LUN work: sdb is offline"),
         (offline(2), Critical, "paths_lost", "no path"),
         (changed(|it| it.paths.truncate(1)), Warning, "paths_lost", "1 removed"),

@@ -26,10 +26,12 @@ export function problems({ status, failure }) {
   if (status.pool_full) all.push(["bad", "The array's thin pool is full: writes that need space wait. Extend the pool."]);
   if (status.lease_expired) all.push(["bad", "This host lacks a heartbeat or its key: all I/O waits. lunfs status says where to look."]);
   for (const wait of status.waits ?? []) all.push(["warn", `This host has waited ${wait.seconds} s for `, name(wait.what), "."]);
+  if (Number.isFinite(status.reservation_lost_ms)) all.push(["warn", `The array lost its reservation at ${clock(status.now_ms - status.reservation_lost_ms)}. If a fenced machine was still running, power it off and run lunfs check.`]);
   if (status.unsound_locking) all.push(["warn", `The volume locks by compare-and-write, but ${status.unsound_locking}. Unmount everywhere and run lunfs tune --locking intents.`]);
   for (const host of status.hosts) {
     const who = el("b", "", "Host ", hostName(host));
     if (host.state === "corrupt") all.push(["bad", `Slot ${host.slot} is damaged: unmount everywhere and run lunfs check --repair.`]);
+    else if (host.late_writes_ms) all.push(["warn", who, ` is fenced; its takeover waits ${Math.ceil(host.late_writes_ms / 1000)} s more for writes that the array may still hold.`]);
     else if (host.state === "claimed") all.push(["bad", who, " is dead and being taken over; its files wait."]);
     else if (host.state === "dead") all.push(["bad", who, " is dead and not taken over yet; its files wait."]);
     else if (host.is_silent) all.push(["warn", who, ` sends no heartbeats; it is taken over unless they resume${host.timeout_ms ? ` within ${Math.round(host.timeout_ms / 1000)} s of its last` : ""}.`]);
