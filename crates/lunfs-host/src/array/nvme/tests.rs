@@ -106,7 +106,7 @@ impl Target {
             0x00 | 0x01 => self.image.write_all_at(out, at).unwrap(),
             0x02 => self.image.read_exact_at(&mut data, at).unwrap(),
             0x06 if first == 1 => {
-                data[24..][..self.model.len()].copy_from_slice(self.model.as_bytes())
+                data[24..][..self.model.len()].copy_from_slice(self.model.as_bytes());
             }
             0x06 => (data[31], data[104], data[130]) = (self.capabilities, 1, 9),
             0x0d => status = self.register(host, first, keys()),
