@@ -246,7 +246,12 @@ impl Membership {
             .map(|heartbeat| Holder { slot: heartbeat.slot, incarnation: heartbeat.incarnation })
             .collect();
         let is_done = |host: &Holder| self.has_ended(*host) || self.is_unrecovered(*host);
-        self.recover_until(async || Ok(hosts.iter().all(is_done))).await.map(drop)
+        self.recover_until(async || Ok(hosts.iter().all(is_done))).await?;
+        if self.options.one_machine {
+            // A silent host may have returned while its late writes were awaited.
+            self.resolve_concurrent_join(&self.region.scan(&self.device).await?)?;
+        }
+        Ok(())
     }
 
     /// Resolves concurrent joins with the same name or from two machines: the higher slot yields.

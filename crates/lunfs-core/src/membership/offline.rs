@@ -195,6 +195,10 @@ async fn outlast_hosts(
             joiners = busy_keys(env, superblock).await;
         }
     }
+    if volume.is_none_or(|(_, seen)| seen.iter().any(|slot| slot.heartbeat.is_none())) {
+        // No slot shows which of them were in use.
+        joiners.extend(reservation.foreign_keys());
+    }
     reservation.outlast((&hosts, joiners), (identity.boot, bound)).await?;
     env.clock.sleep_until(lease_end).await;
     Ok(())

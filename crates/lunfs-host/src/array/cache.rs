@@ -6,6 +6,7 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use lunfs_core::env::{Fabric, Instant, IoError, Lun, Reservations as _};
@@ -17,7 +18,8 @@ use super::path::Path;
 use crate::sys::clock::boottime;
 
 /// Flushes after which the array still does not list its keys.
-const ATTEMPTS: u32 = 10;
+const ATTEMPTS: u32 = 120;
+const PAUSE: Duration = Duration::from_secs(1);
 
 /// What is known of the array's cache.
 #[derive(Default)]
@@ -29,6 +31,14 @@ pub(super) struct Cache {
     flushed: Cell<u64>,
     /// The key that this process has registered.
     pub key: Cell<Option<ReservationKey>>,
+}
+
+/// When the array is asked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Asked {
+    Always,
+    /// Only if the paths have shown a sign of a break since its last answer.
+    AfterBreak,
 }
 
 /// What the array has answered, and the state of the paths before it was asked.
@@ -45,7 +55,10 @@ impl Check {
     /// again before we look, but only an array that forgets keys gives them much cause.
     fn shows_restart(self, before: Check, has_lost_all_paths: bool) -> bool {
         let has_fallen = self.generation.wrapping_sub(before.generation).cast_signed() < 0;
-        has_fallen || (has_lost_all_paths && before.has_our_key && !self.has_our_key)
+        // After a restart that has kept the keys, the next one leaves no trace in either.
+        let cannot_fall = before.generation == 0;
+        has_fallen
+            || (has_lost_all_paths && before.has_our_key && (!self.has_our_key || cannot_fall))
     }
 }
 
@@ -56,12 +69,11 @@ impl Array {
         for _ in 0..ATTEMPTS {
             // Again after a failed check: unlike that, it waits for a path.
             data.flush().await?;
-            let is_unbroken = || self.cache.last.get().is_some_and(|it| it.fabric == self.fabric());
             if self.cache.flushed.get() < written
-                && !is_unbroken()
-                && let Err(e) = self.check_cache().await
+                && let Err(e) = self.check_cache(Asked::AfterBreak).await
             {
                 why = e.to_string();
+                tokio::time::sleep(PAUSE).await;
                 continue;
             }
             self.cache.flushed.set(self.cache.flushed.get().max(written));
@@ -73,9 +85,13 @@ impl Array {
 
     /// Fails all later flushes and heartbeats if the array has restarted over unflushed writes. An
     /// error means that it does not answer.
-    pub(super) async fn check_cache(&self) -> Result<(), IoError> {
+    pub(super) async fn check_cache(&self, asked: Asked) -> Result<(), IoError> {
         let _checking = self.cache.checking.lock().await;
         let (at, fabric, properties) = (boottime(), self.fabric(), Arc::clone(&self.properties));
+        if asked == Asked::AfterBreak && self.cache.last.get().is_some_and(|it| it.fabric == fabric)
+        {
+            return Ok(());
+        }
         let ours = self.cache.key.get();
         let ask = move |path: &Path| {
             let (generation, keys) = properties.protocol.generation(path)?;
@@ -101,12 +117,8 @@ impl Array {
         Ok(())
     }
 
-    /// Whether each path has been disconnected, or is new, since then.
     fn has_lost_all_paths(&self, since: Instant) -> bool {
-        let is_lost = |path: &Arc<Path>| {
-            path.found_at > since || path.health().last_doubt.is_some_and(|at| at > since)
-        };
-        self.paths.refresh().iter().all(is_lost)
+        self.paths.refresh().iter().all(|path| path.health().has_lost_all_ports(since))
     }
 }
 
@@ -127,6 +139,7 @@ mod tests {
             (check(9, true), check(8, true), [true, true]),
             (check(9, true), check(10, false), [false, true]),
             (check(9, false), check(10, false), [false, false]),
+            (check(0, true), check(0, true), [false, true]),
             (check(u32::MAX, true), check(1, true), [false, false]),
         ] {
             assert_eq!([false, true].map(|is_lost| after.shows_restart(before, is_lost)), expected);

@@ -42,6 +42,8 @@ pub struct Health {
     /// When a command last ended in doubt, or a connection was found lost.
     pub last_doubt: Option<Instant>,
     ports: Vec<Port>,
+    /// When each of them was new, or last seen down.
+    lost: BTreeMap<String, Instant>,
     /// Our commands that did not succeed, and the kernel's count of all others.
     own_errors: i64,
     other_errors: Option<i64>,
@@ -162,7 +164,19 @@ impl Health {
                 self.last_doubt = Some(now);
             }
         }
+        self.lost.retain(|name, _| self.ports.iter().any(|port| port.name == *name));
+        for Port { name, access, .. } in &self.ports {
+            if *access == Access::Down || !self.lost.contains_key(name) {
+                self.lost.insert(name.clone(), now);
+            }
+        }
         signs
+    }
+
+    /// Whether none of its connections has lasted since then.
+    pub fn has_lost_all_ports(&self, since: Instant) -> bool {
+        let has_failed = self.ports.len() == 1 && self.last_doubt >= Some(since);
+        has_failed || self.lost.values().all(|at| *at >= since)
     }
 
     /// The kernel consumes the unit attentions that data I/O meets, but counts them among the
@@ -250,6 +264,22 @@ mod tests {
         }
         assert_eq!(health.observe(Vec::new(), at(2)), OUTAGE);
         assert_eq!(health.last_doubt, Some(at(2)));
+    }
+
+    #[test]
+    fn a_port_that_stays_down_is_lost_and_one_of_two_is_not_all() {
+        let mut health = Health::default();
+        for (second, accesses, expected) in [
+            (0, [Optimized, Optimized], true),
+            (1, [Optimized, Down], false),
+            (2, [Optimized, Down], false),
+            (3, [Down, Down], true),
+        ] {
+            let named =
+                |(name, access): (&str, _)| Port { name: name.into(), ..port(access, 0).remove(0) };
+            health.observe(["a", "b"].into_iter().zip(accesses).map(named).collect(), at(second));
+            assert_eq!(health.has_lost_all_ports(at(second)), expected, "{second}");
+        }
     }
 
     #[test]

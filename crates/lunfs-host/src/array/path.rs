@@ -42,7 +42,6 @@ impl Shared {
 pub struct Path {
     pub id: PathId,
     pub name: PathName,
-    pub found_at: Instant,
     transport: Box<dyn Transport>,
     health: Mutex<Health>,
     registration: Mutex<Registration>,
@@ -74,7 +73,7 @@ impl Path {
         shared: Arc<Shared>,
     ) -> Path {
         let (health, registration) = Default::default();
-        Path { id, name, found_at: boottime(), transport, health, registration, shared }
+        Path { id, name, transport, health, registration, shared }
     }
 
     pub fn health(&self) -> MutexGuard<'_, Health> {

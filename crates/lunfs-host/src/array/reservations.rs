@@ -11,6 +11,7 @@ use lunfs_core::env::{
 use lunfs_format::ReservationKey;
 
 use super::Array;
+use super::cache::Asked;
 use super::lun::read_blocks;
 use super::outcome::without_effect;
 use super::path::Path;
@@ -120,7 +121,7 @@ impl Reservations for Array {
         Box::pin(async move {
             if array.properties.has_cache {
                 // Before the caller registers again, which would hide a restart.
-                array.check_cache().await?;
+                array.check_cache(Asked::Always).await?;
             }
             // From before the read: a later sign may be of a later change.
             let attentions = array.paths.attentions();

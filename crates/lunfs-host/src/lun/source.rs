@@ -210,7 +210,7 @@ impl Source {
     }
 
     /// Counts a write without FUA, before its caller learns that it has completed.
-    pub(super) fn count_cached_write(&self) {
+    pub(crate) fn count_cached_write(&self) {
         self.cached_writes.fetch_add(1, Ordering::SeqCst);
     }
 

@@ -22,6 +22,7 @@ const NOT_SHOWN: &[(&str, &str, &str)] = &[
     ("format", "unproven[]", "needs an array"),
     ("tune", "unproven[]", "needs an array"),
     ("hosts", "fence", "needs an array"),
+    ("hosts", "hosts[].late_writes_ms", "needs an array"),
     ("hosts", "hosts[].paths[]", "needs an array"),
 ];
 

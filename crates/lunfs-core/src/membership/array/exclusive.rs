@@ -54,6 +54,11 @@ impl ExclusiveReservation {
         ))
     }
 
+    /// The keys of other machines that `acquire` removes.
+    pub fn foreign_keys(&self) -> impl Iterator<Item = ReservationKey> {
+        self.before.keys.iter().copied().filter(|key| !self.local.contains(key))
+    }
+
     /// Takes the reservation, and removes all other keys.
     pub async fn acquire(&self) -> Result<()> {
         self.registration.establish_alone(self.before.reservation, &self.local).await

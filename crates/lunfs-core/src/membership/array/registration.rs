@@ -169,10 +169,14 @@ impl Membership {
         } else {
             array.failing_since.set(None);
             array.failing.take();
-            self.device.count(|c| c.registrations_restored += 1);
-            let key = array.registration.key();
-            tracing::info!(event = "registered", %key, "writes continue");
-            self.device.end_hold();
+            // Before the first write. If this host died after one, and its key were removed again,
+            // no other host would know that the key had been back, nor wait for that write (R16).
+            if self.renew_lease().await {
+                self.device.count(|c| c.registrations_restored += 1);
+                let key = array.registration.key();
+                tracing::info!(event = "registered", %key, "writes continue");
+                self.device.end_hold();
+            }
         }
         // Also after a success: the next request may be refused again.
         self.device.sleep(RETRY_PAUSE).await;
@@ -206,23 +210,21 @@ impl Membership {
             self.establish(array, |key| self.ensure_unowned(key)).await?;
             self.confirm_slot().await?;
         }
-        // Before the first write. If this host died after one, and its key were removed again, no
-        // other host would know that the key had been back, nor wait for that write (R16).
-        self.renew_lease().await
+        Ok(())
     }
 
     /// Waits for a heartbeat that is submitted from now on. A host that is leaving sends none, and
     /// writes only its slot.
-    async fn renew_lease(&self) -> Result<()> {
+    async fn renew_lease(&self) -> bool {
         let renewed = self.device.now() + lease(self.sb.timing);
         self.heartbeat_now.notify_one();
         while self.device.lease_until() < renewed && self.lifecycle.phase.get() < Phase::Leaving {
             if self.device.now() >= renewed {
-                return Err(Error::new(Kind::Io, "no heartbeat succeeds under its key"));
+                return false;
             }
             self.device.sleep(RENEWAL_POLL).await;
         }
-        Ok(())
+        true
     }
 
     /// Refuses to replace the key of another host: that host could no longer be fenced.

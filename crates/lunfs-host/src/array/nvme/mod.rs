@@ -252,6 +252,7 @@ impl Nvme {
         // yet, but that of an interrupted repair no longer keeps them out.
         path.call(&self.preempt(Preemption { key, victim: Some(key), kind: AllRegistrants }))?;
         let all_others = self.preempt(Preemption { key, victim: None, kind: RegistrantsOnly });
-        path.call(&all_others).map(drop)
+        path.call(&all_others)?;
+        self.become_sole_holder(path, key)
     }
 }

@@ -254,12 +254,3 @@ fn the_race_of_format_finds_a_racy_array_and_restores_its_block() {
         assert_eq!((fault.unwrap().is_some(), san.byte(SCRATCH)), (!lies.is_empty(), 9));
     }
 }
-
-/// With one portal group, the holder's key admitted its other path, and that counted as a fault.
-#[test]
-fn lio_passes_although_it_admits_writes_by_initiator() {
-    let (vendor, admission) = ("LIO-ORG".into(), lunfs_array::Admission::Initiator);
-    let findings = findings_of(&San::new(Config { vendor, admission, ..thin(&[]) }), false);
-    assert_eq!((faults(&findings), findings.grade(Subject::Abort)), (vec![], Some(Grade::Info)));
-    assert!(findings.verdict().is_fence_tested);
-}

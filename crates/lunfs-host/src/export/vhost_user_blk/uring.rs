@@ -179,6 +179,9 @@ impl GuestUring {
             let submission = self.submissions.remove(&completion.user_data());
             let submission = submission.expect("each submission completes once");
             submission.timer.finish(u64::try_from(completion.result()).ok());
+            if submission.is_write {
+                self.source.count_cached_write();
+            }
             self.end(submission.tag, submission.error(completion.result(), &self.source));
         }
         std::mem::take(&mut self.ended)
