@@ -145,7 +145,16 @@ requests! {
         /// Its permission bits, instead of 0600.
         #[serde(default)]
         mode: Option<u32>,
+        /// The ID of the mount through which the file was named. While that is read-only, so is the
+        /// export.
+        #[serde(default)]
+        mount_id: Option<u64>,
     } -> reply::NewExport,
+    /// Create the socket of an export again, after it was removed. Its clients stay.
+    ListenAgain {
+        /// The socket, as listed by `Exports`.
+        socket: String,
+    } -> reply::Done,
     /// List the exports.
     Exports -> Vec<reply::Export>,
     /// Remove the export at a socket, or all exports of a file.
@@ -173,6 +182,11 @@ requests! {
         #[serde(default)]
         after: u64,
     } -> reply::DiskBatch,
+    /// Find the current path of a directory below the mount point.
+    DirectoryPath {
+        /// Its inode number.
+        inode: u64,
+    } -> String,
     /// Create a disk owned by the caller.
     CreateDisk {
         /// Its path below the mount point.
@@ -203,6 +217,15 @@ requests! {
         /// Bytes.
         size: u64,
     } -> reply::ResizedDisk,
+    /// Resize a disk if it has the size `from`, in one step. Otherwise the reply is null.
+    ResizeDiskFrom {
+        /// The disk.
+        path: String,
+        /// Bytes.
+        from: u64,
+        /// Bytes.
+        size: u64,
+    } -> Option<reply::ResizedDisk>,
     /// Delete a disk with its snapshots.
     DeleteDisk {
         /// The disk.
@@ -288,6 +311,22 @@ requests! {
         /// When its space is allocated.
         provisioning: Provisioning,
     } -> reply::Job,
+    /// Like `StartCreate`, for a disk whose contents the caller writes through the mount.
+    StartImport {
+        /// Its path below the mount point.
+        path: String,
+        /// Bytes.
+        size: u64,
+        /// When its space is allocated.
+        provisioning: Provisioning,
+    } -> reply::Job,
+    /// Tell an import how far the caller is.
+    ReportImport {
+        /// The ID of the job.
+        id: String,
+        /// What the caller does.
+        report: ImportReport,
+    } -> reply::Import,
     /// Start a job that merges the layers of a disk's deleted snapshots.
     StartMerge {
         /// The disk.
@@ -321,6 +360,7 @@ impl Request {
                     | Request::Fence { .. }
                     | Request::Export { .. }
                     | Request::Unexport { .. }
+                    | Request::ListenAgain { .. }
                     | Request::Serial { .. }
                     | Request::Changes { .. }
                     | Request::Map { .. }
@@ -344,6 +384,8 @@ impl Request {
             | Request::Rollback { .. }
             | Request::DeleteSnapshot { .. }
             | Request::StartCreate { .. }
+            | Request::StartImport { .. }
+            | Request::ResizeDiskFrom { .. }
             | Request::StartMerge { .. } => true,
             Request::Info
             | Request::ForgetKeys
@@ -357,6 +399,9 @@ impl Request {
             // A read-only mount makes the export read-only.
             | Request::Export { .. }
             | Request::Exports
+            | Request::ListenAgain { .. }
+            | Request::DirectoryPath { .. }
+            | Request::ReportImport { .. }
             | Request::Unexport { .. }
             | Request::Disk { .. }
             | Request::Disks { .. }
@@ -386,6 +431,28 @@ pub enum Provisioning {
     Lazy,
     /// At creation, filled with zeroes.
     Eager,
+}
+
+/// What the command of an import does.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ImportReport {
+    /// It waits for the partial disk.
+    #[default]
+    Waiting,
+    /// It has that open, and has copied so many bytes.
+    Copying(u64),
+    /// It has written and synced everything.
+    Copied,
+    /// It was interrupted, and writes no more.
+    Interrupted,
+    /// It has failed for this reason, and writes no more.
+    Failed {
+        /// For people.
+        why: String,
+        /// The volume was full.
+        is_out_of_space: bool,
+    },
 }
 
 /// A snapshot of a disk.

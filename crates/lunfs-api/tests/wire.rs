@@ -64,6 +64,7 @@ fn requests_are_plain_json() {
                 uid: None,
                 gid: None,
                 mode: None,
+                mount_id: None,
             },
         ),
         (r#"{"op":"exports"}"#, Request::Exports),

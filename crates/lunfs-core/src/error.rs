@@ -39,6 +39,8 @@ pub enum Kind {
     NoAttribute,
     /// Another process holds a conflicting lock.
     Locked,
+    /// A job is still filling the disk.
+    Incomplete,
     /// The file has the maximum number of byte-range locks.
     NoLocks,
     /// Waiting would deadlock.
@@ -133,6 +135,7 @@ impl Kind {
             Kind::TooManyLinks => "too many links",
             Kind::NoAttribute => "there is no such extended attribute",
             Kind::Locked => "another process has locked it",
+            Kind::Incomplete => "a job is still writing it",
             Kind::NoLocks => "the file has too many locks",
             Kind::Deadlock => "waiting would deadlock",
             Kind::Interrupted => "interrupted by a signal",

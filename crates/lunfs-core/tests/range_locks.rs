@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use crate::support::*;
 use futures_util::future::{join, join_all};
-use lunfs_core::range_lock::{ClosedOwner, ImageUse};
+use lunfs_core::range_lock::{ClosedOwner, ImagePart, ImageUse};
 use lunfs_core::{FileId, Kind, LockWaiter, RangeRequest, Result, Volume, XattrMode};
 use lunfs_format::{LOCK_LAST, LockCall, RangeLock, RangeMode};
 
@@ -79,7 +79,7 @@ fn a_locked_range_is_refused_on_every_host() {
 }
 
 fn using(export: u64) -> ImageUse {
-    ImageUse { export, pid: 9, writes: true, shared: false, is_writer_lock: false }
+    ImageUse { export, pid: 9, writes: true, shared: false, part: ImagePart::Permissions }
 }
 
 /// Tries to lock an image for an export. An empty result means success.

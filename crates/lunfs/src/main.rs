@@ -12,8 +12,9 @@
 //! | `programs` | the other names of this program, such as `mount.lunfs` |
 //!
 //! Exit codes: 0 success; 1 failed, refused, or errors found; 2 could not run: invalid arguments,
-//! `check` cannot read the volume, `demo` lacks a requirement, or stdout is closed. `status` and
-//! `probe` have their own. `commands/schema.txt` lists them, and names the type of each output.
+//! `check` cannot read the volume, `demo` lacks a requirement, or a listing cannot be written.
+//! `status` and `probe` have their own. `commands/schema.txt` lists them, and names the type of
+//! each output.
 
 // The print macros panic on a closed pipe and do not escape names. Use `out` instead.
 #![deny(clippy::print_stdout, clippy::print_stderr)]

@@ -154,13 +154,13 @@ fn replacing_the_partial_disk_does_not_redirect_writes() {
     lchown(fixture.0.join("a/alice"), Some(ALICE), Some(ALICE)).expect("owned by the user");
     let path = with_qemu_img(
         &fixture,
-        "mv a/alice/x.raw.partial a/alice/old; ln -s ../../victim a/alice/x.raw.partial",
+        "mv a/alice/x.raw.partial a/alice/old && ln -s ../../victim a/alice/x.raw.partial",
     );
     let mut create = fixture.command(&["disk", "create", "a/alice/x.raw", "--from", "image.raw"]);
     let output = create.env("PATH", path).output().expect("lunfs starts");
-    assert_eq!(output.status.code(), Some(1));
-    assert!(stderr_of(&output).contains("another process replaced it"), "{}", stderr_of(&output));
+    assert!(output.status.success(), "{}", stderr_of(&output));
     assert!(is_precious(&read(&fixture, "victim")));
+    assert!(read(&fixture, "a/alice/x.raw") == read(&fixture, "image.raw"));
 }
 
 /// Replaces `new.img` with a symlink once it has been opened or created `after` times.

@@ -391,18 +391,46 @@ fn an_import_that_is_interrupted_leaves_nothing() {
     assert_volume_empty(&fixture);
 }
 
-/// The disk cannot be cleaned up, but keeps its partial name and is no longer written.
 #[test_needs(fuse, qemu)]
-fn an_import_that_is_killed_leaves_a_partial_disk() {
+fn an_import_that_is_killed_leaves_nothing() {
     let (fixture, _a) = setup("import-killed");
     let (child, tool) = start_hung_import(&fixture);
     signal_and_wait(child, Signal::KILL);
     wait_until("the end of qemu-img", || test_kill_process(tool).is_err());
-    assert!(!fixture.0.join("a/d").exists());
-    let import = ["disk", "create", "a/d", "--from", "image.raw"];
-    let message = fixture.refused(&import);
-    assert!(message.contains("`lunfs disk delete "), "{message}");
-    run_ok(&fixture, &["disk", "delete", "a/d.partial"]);
-    run_ok(&fixture, &import);
-    assert!(read(&fixture, "a/d") == read(&fixture, "image.raw"));
+    let message = fixture.refused(&["job", "wait", &id_of_import(&fixture)]);
+    assert!(message.contains("its command has ended; the partial copy was deleted"), "{message}");
+    assert_volume_empty(&fixture);
+}
+
+fn id_of_import(fixture: &Fixture) -> String {
+    let job = &json(fixture, &["job", "list", "a"])["jobs"][0];
+    assert_eq!(job["kind"], "import");
+    job["id"].as_str().expect("an ID").to_owned()
+}
+
+/// Half a disk could be cloned, and one that was cut short meanwhile got its name.
+#[test_needs(fuse, qemu)]
+fn an_import_is_a_job_whose_disk_nobody_can_use() {
+    let (fixture, _a) = setup("import-job");
+    let _b = fixture.mount("b");
+    let (child, tool) = start_hung_import(&fixture);
+    let id = id_of_import(&fixture);
+    crate::jobs::assert_is_protected(&fixture, &id);
+    run_ok(&fixture, &["job", "cancel", &id]);
+    let output = child.wait_with_output().expect("it ends");
+    assert!(stderr_of(&output).contains("was cancelled"), "{output:?}");
+    assert!(test_kill_process(tool).is_err(), "qemu-img has ended, too");
+    assert_volume_empty(&fixture);
+}
+
+#[test_needs(fuse, qemu)]
+fn an_import_follows_its_directory() {
+    let (fixture, _a) = setup("import-renamed");
+    let _b = fixture.mount("b");
+    shell(&fixture, "mkdir a/old");
+    let path = with_qemu_img(&fixture, "[ \"$1 $2\" != 'convert -p' ] || mv b/old b/new");
+    let mut import = fixture.command(&["disk", "create", "a/old/d", "--from", "image.raw"]);
+    let output = import.env("PATH", path).output().expect("lunfs starts");
+    assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+    assert!(read(&fixture, "a/new/d") == read(&fixture, "image.raw"));
 }

@@ -14,6 +14,8 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use crate::lines;
+
 const MIB: u64 = 1 << 20;
 /// Takes many minutes and writes little, so each test ends it long before it is complete.
 const ENDLESS: &str = "disk create a/d --size 7T --format lazy";
@@ -172,43 +174,45 @@ fn a_creation_that_runs_out_of_space_leaves_nothing() {
     unmount_and_check(&fixture);
 }
 
+/// Tries to use `d.partial`, which the job `id` of host `a` fills, on that host and on `b`.
+pub fn assert_is_protected(fixture: &Fixture, id: &str) {
+    for (host, advice) in [("a", format!("lunfs job cancel {id}")), ("b", "on that host".into())] {
+        let refused = |line, why| lines::refused(fixture, &format!("cd {host}; {line}"), why);
+        for line in [
+            "lunfs snapshot create d.partial@s",
+            "lunfs clone d.partial c",
+            "lunfs disk resize d.partial 100T",
+            "lunfs disk resize d.partial 1M --shrink",
+            "lunfs disk delete d.partial",
+            "lunfs export nbd d.partial --shared --socket ../s",
+        ] {
+            refused(line, &advice);
+        }
+        for line in [
+            "LC_ALL=C truncate -s 0 d.partial",
+            "LC_ALL=C ln d.partial c",
+            "LC_ALL=C mv d.partial c",
+        ] {
+            refused(line, "busy");
+        }
+    }
+}
+
 /// A job outlives its command. It would have zeroed what a VM wrote to the renamed file.
 #[test_needs(fuse)]
 fn a_partial_disk_keeps_its_name_and_cannot_be_used() {
     let fixture = large("protected");
-    let a = fixture.mount("a");
+    let (a, _b) = (fixture.mount("a"), fixture.mount("b"));
     let id = start_endless(&fixture);
-    running_beyond(&fixture, 0);
     let (partial, other) = (a.point.join("d.partial"), a.point.join("other"));
     fs::write(&other, "other").unwrap();
     let renames = [fs::rename(&other, &partial), fs::rename(&partial, a.point.join("d"))];
     for result in renames.into_iter().chain([fs::remove_file(&partial)]) {
         assert_eq!(result.unwrap_err().kind(), std::io::ErrorKind::ResourceBusy);
     }
-    for line in [
-        "snapshot create a/d.partial@s",
-        "clone a/d.partial a/c",
-        "disk resize a/d.partial 100T",
-        "disk delete a/d.partial",
-        "export nbd a/d.partial --shared --socket s",
-    ] {
-        let message = fixture.refused(&words(line));
-        assert!(message.contains(&format!("lunfs job cancel {id}")), "{line}: {message}");
-    }
+    assert_is_protected(&fixture, &id);
     run_ok(&fixture, &format!("job cancel {id}"));
     assert_eq!(names(&fixture), ["other"]);
-}
-
-#[test_needs(fuse)]
-fn a_cancelled_creation_spares_a_disk_that_another_host_has_snapshotted() {
-    let fixture = large("spared");
-    let (a, _b) = (fixture.mount("a"), fixture.mount("b"));
-    let id = start_endless(&fixture);
-    running_beyond(&fixture, 0);
-    run_ok(&fixture, "snapshot create b/d.partial@s");
-    fixture.lunfs(&["job", "cancel", &id]);
-    let message = fixture.refused(&["job", "wait", &id]);
-    assert!(message.contains("d.partial is left") && a.path("d.partial").exists(), "{message}");
 }
 
 #[test_needs(fuse)]

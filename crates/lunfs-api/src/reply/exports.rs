@@ -25,6 +25,10 @@ names! {
         GuestWaits = "guest_waits",
         /// Its guest's memory does not match the disk.
         GuestRefused = "guest_refused",
+        /// Its socket was removed or replaced.
+        SocketLost = "socket_lost",
+        /// It was writable, and its mount has become read-only.
+        WriteProtected = "write_protected",
     }
 }
 
@@ -57,8 +61,8 @@ record! {
         #[key(optional)]
         pub waits_for_space: Option<bool>,
         /// `ok`; the name leads nowhere or to another file: `moved`, `replaced`, `deleted`;
-        /// `snapshot_deleted`, `awaits_reader`, `guest_waits`, `guest_refused`, `unknown`; absent
-        /// with older daemons.
+        /// `snapshot_deleted`, `awaits_reader`, `guest_waits`, `guest_refused`, `socket_lost`,
+        /// `write_protected`, `unknown`; absent with older daemons.
         #[key(optional)]
         pub state: Option<ExportState>,
         /// Identity of the volume; null for the group lunfs.
@@ -67,9 +71,36 @@ record! {
         pub storage: String,
         /// Identifies the file in the volume.
         pub file: String,
+        /// The rest of what it was started with; absent with older daemons, and if `path` is null.
+        #[key(optional)]
+        pub settings: Option<ExportSettings>,
         /// Keys of a later version.
         #[key(flatten)]
         pub unknown: Unknown,
+    }
+
+    /// The options of an export.
+    pub struct ExportSettings {
+        /// Inode number of the file.
+        #[unit(id)]
+        pub inode: u64,
+        /// The snapshot that it serves.
+        pub snapshot: Option<String>,
+        /// As given with --since.
+        pub since: Option<String>,
+        /// As given with --queues.
+        #[unit(count)]
+        pub queues: Option<u32>,
+        /// Exported with --format raw.
+        pub raw: bool,
+        /// Owner of the socket.
+        #[unit(id)]
+        pub uid: u32,
+        /// Its group.
+        #[unit(id)]
+        pub gid: u32,
+        /// Its permissions, in octal.
+        pub mode: String,
     }
 
     /// An export that was just started.

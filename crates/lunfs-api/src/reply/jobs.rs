@@ -9,6 +9,8 @@ names! {
     pub enum JobKind {
         /// Creates a disk.
         Create = "create",
+        /// Creates a disk from an image.
+        Import = "import",
         /// Merges the layers of a disk's deleted snapshots.
         Merge = "merge",
     }
@@ -40,7 +42,7 @@ names! {
 
 impl JobKind {
     /// The kinds of this version.
-    pub const ALL: [JobKind; 2] = [JobKind::Create, JobKind::Merge];
+    pub const ALL: [JobKind; 3] = [JobKind::Create, JobKind::Import, JobKind::Merge];
 }
 
 impl JobState {
@@ -53,7 +55,7 @@ record! {
     pub struct Job {
         /// Random, and so unique among all mounts and daemons.
         pub id: String,
-        /// `create` or `merge`.
+        /// `create`, `import` or `merge`.
         pub kind: JobKind,
         /// `running` or `cancelling`; at the end `done`, `failed`, `cancelled`, or `lost` if its
         /// daemon has died.
@@ -83,6 +85,17 @@ record! {
         /// Keys of a later version.
         #[key(flatten)]
         pub unknown: Unknown,
+    }
+}
+
+record! {
+    /// An import, for its command.
+    pub struct Import {
+        /// The job.
+        pub job: Job,
+        /// The inode number of the partial disk, once the command may write it.
+        #[unit(id)]
+        pub inode: Option<u64>,
     }
 }
 

@@ -61,7 +61,9 @@ enum Removal {
     File,
     /// An empty directory.
     Directory,
-    /// A disk without snapshots, or one that has other names.
+    /// A disk that is not locked, or one that has other names.
+    Disk,
+    /// The same, and it has no snapshots.
     WithoutSnapshots,
 }
 
@@ -303,6 +305,7 @@ impl Directories {
                     if inode.nlink >= LINKS_MAX {
                         return Err(Kind::TooManyLinks.into());
                     }
+                    self.files.ensure_complete(file).await?;
                     let mut parent = self.open_dir(dir)?;
                     if self.find_held(dir, name).await?.is_some() {
                         return Err(Kind::Exists.into());
@@ -345,7 +348,7 @@ impl Directories {
         name: &'a [u8],
         if_no_snapshots: bool,
     ) -> Boxed<'a, Result<Vec<Vec<u8>>>> {
-        let removal = if if_no_snapshots { Removal::WithoutSnapshots } else { Removal::File };
+        let removal = if if_no_snapshots { Removal::WithoutSnapshots } else { Removal::Disk };
         Box::pin(async move {
             let _revoked = self.locks.revoke_files(&[dir]).await;
             self.remove_name(dir, name, removal).await
@@ -379,15 +382,26 @@ impl Directories {
                     self.inodes.write_back_all(&guards).await?;
                     if self.find_held(dir, name).await? == Some(id) {
                         self.chains.ensure_no_other_user(&self.inodes.current_ref(id)).await?;
-                        if removal != Removal::Directory {
-                            self.files.ensure_name_may_change(id).await?;
-                        }
+                        self.ensure_removable(id, removal).await?;
                         return self.remove_entry(dir, name, id, removal).await;
                     }
                 }
                 Err(Error::starved("the file"))
             })
             .await
+    }
+
+    /// The caller holds the file's guard.
+    async fn ensure_removable(&self, id: FileId, removal: Removal) -> Result<()> {
+        match removal {
+            Removal::Directory => Ok(()),
+            Removal::File => self.files.ensure_name_may_change(id, true).await,
+            _ if self.inodes.current_ref(id).nlink > 1 => Ok(()),
+            Removal::Disk | Removal::WithoutSnapshots => {
+                self.files.ensure_unlocked(id).await?;
+                self.files.ensure_unread(id, None).await
+            }
+        }
     }
 
     async fn resolves_to(&self, dir: FileId, name: &[u8], id: Option<FileId>) -> Result<bool> {
@@ -412,7 +426,7 @@ impl Directories {
         }
         let snapshots = match self.snapshots_of_last_name(id).await {
             // A damaged snapshot table must not prevent deletion.
-            Err(_) if removal == Removal::File => Vec::new(),
+            Err(_) if matches!(removal, Removal::File | Removal::Disk) => Vec::new(),
             found => found?,
         };
         if removal == Removal::WithoutSnapshots && !snapshots.is_empty() {

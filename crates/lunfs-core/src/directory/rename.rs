@@ -146,7 +146,8 @@ impl Directories {
         }
         if op.to.is_none() || op.mode.replaces() || op.mode == RenameMode::Exchange {
             for file in [op.from].into_iter().chain(op.to).filter(|_| op.to != Some(op.from)) {
-                self.files.ensure_name_may_change(file).await?;
+                let is_removed = file != op.from && op.mode.replaces();
+                self.files.ensure_name_may_change(file, is_removed).await?;
             }
         }
         self.rename_held(op).await?;

@@ -58,6 +58,8 @@ pub struct BlockFile {
     pub(super) entering: Cell<usize>,
     /// Its handle is writable, and marked as idle.
     is_idle: Cell<bool>,
+    /// Its mount has become read-only.
+    is_write_protected: Cell<bool>,
 }
 
 impl BlockFile {
@@ -83,6 +85,7 @@ impl BlockFile {
             admitted: RefCell::default(),
             entering: Cell::new(0),
             is_idle: Cell::new(false),
+            is_write_protected: Cell::new(false),
         }
     }
 
@@ -110,6 +113,18 @@ impl BlockFile {
     /// Whether clients may only read.
     pub fn is_read_only(&self) -> bool {
         self.writable.is_none()
+    }
+
+    /// Whether writes are refused now, also if the export is writable.
+    pub fn refuses_writes(&self) -> bool {
+        self.is_read_only() || self.is_write_protected.get()
+    }
+
+    /// Refuses new writes, or admits them again. The caller must clear the caches that it has had
+    /// filled. Acknowledged writes are still replayed and flushed.
+    pub fn set_write_protected(&self, is_protected: bool) {
+        self.is_write_protected.set(is_protected);
+        self.cache.clear();
     }
 
     /// The export number that owns its writer lock. `None`: it is read-only or shared.

@@ -19,7 +19,7 @@ use super::redo_log::{Change, RedoLog};
 use crate::data::direct::DirectIo;
 use crate::data::transfer::{DirectGrant, DirectLun, is_whole_blocks};
 use crate::env::Bytes;
-use crate::error::Result;
+use crate::error::{Error, Kind, Result};
 use crate::map_cache::{MapCache, are_inside};
 use crate::types::{Boxed, Fallocate};
 
@@ -122,7 +122,8 @@ impl BlockFile {
             let (at, len) = (range.start, range.end - range.start);
             let needs_log = || is_write && self.log().divert_direct_write(at, len);
             let is_probed = || is_write && self.touches_probed_sector(at, len);
-            if self.access.is_none() || needs_log() || is_probed() {
+            let is_refused = is_write && self.refuses_writes();
+            if self.access.is_none() || is_refused || needs_log() || is_probed() {
                 return Ok(None);
             }
             self.write_back_mappings(at, len).await;
@@ -157,6 +158,7 @@ impl BlockFile {
             let Some(log) = self.redo_log() else { return };
             let may_write = |Range { start, end }| {
                 log.owns_file()
+                    && !self.refuses_writes()
                     && log.is_range_durable(start, end - start)
                     && !self.touches_probed_sector(start, end - start)
             };
@@ -177,6 +179,9 @@ impl BlockFile {
     /// Applies a change. When this returns, it is in the log or durable.
     async fn change_logged(&self, change: Change) -> Result<()> {
         let (log, (at, len)) = (self.log(), change.range());
+        if self.refuses_writes() {
+            return Err(Error::new(Kind::ReadOnly, "its mount has become read-only"));
+        }
         if let Change::Write { bytes, .. } = &change
             && self.touches_probed_sector(at, len)
         {

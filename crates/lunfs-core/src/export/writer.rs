@@ -17,7 +17,7 @@ use lunfs_format::RangeLock;
 use super::BlockFile;
 use super::machine::Client;
 use crate::error::{Error, Kind, Result};
-use crate::range_lock::ImageUse;
+use crate::range_lock::{ImagePart, ImageUse};
 use crate::types::Boxed;
 use crate::volume::Volume;
 
@@ -104,7 +104,7 @@ impl BlockFile {
         let Some(number) = self.writer_lock() else { return Ok(()) };
         let pid = self.volume.members.options.identity.pid;
         let using =
-            ImageUse { export: number, pid, writes: true, shared: false, is_writer_lock: true };
+            ImageUse { export: number, pid, writes: true, shared: false, part: ImagePart::Writer };
         let others = self.volume.file_locks.lock_image(self.id, &using).await?;
         if others.is_empty() {
             return Ok(());

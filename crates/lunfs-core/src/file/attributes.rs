@@ -138,6 +138,9 @@ impl Files {
                 .with_space(async || {
                     let guard = self.locks.acquire(LockId::from(file)).await?;
                     ensure_file(&self.inodes.current(file))?;
+                    if set.size.is_some() {
+                        self.ensure_complete(file).await?;
+                    }
                     let mut set = set.clone();
                     if let Some(mode) = set.mode
                         && self.chmod_with_acl(&guard, file, mode).await?

@@ -18,6 +18,7 @@
 use lunfs_format::{LockCall, RangeLock, RangeMode};
 
 pub(crate) use crate::file::exported::EXPORT;
+use crate::file::exported::{FILLING, pin_of};
 
 /// Also set in the handle by versions that know the writer lock.
 const KNOWS_WRITER: u64 = 1 << 62;
@@ -42,8 +43,29 @@ pub struct ImageUse {
     pub writes: bool,
     /// Others may use the image at the same time.
     pub shared: bool,
-    /// Takes only the writer lock, under an ID of its own.
-    pub is_writer_lock: bool,
+    /// What it locks. Each part has an ID of its own.
+    pub part: ImagePart,
+}
+
+/// The locks of an export or a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ImagePart {
+    /// Those of QEMU's convention.
+    Permissions,
+    /// The writer lock.
+    Writer,
+    /// A byte that conflicts with nothing, and that changes of the disk look for.
+    Marker(u64),
+}
+
+impl ImagePart {
+    /// Marks a disk that a job is filling.
+    pub const FILLING: ImagePart = ImagePart::Marker(FILLING);
+
+    /// Keeps a snapshot from being deleted.
+    pub fn pin(snapshot: &[u8]) -> ImagePart {
+        ImagePart::Marker(pin_of(snapshot))
+    }
 }
 
 /// The handle and owner ID of an export's locks.
@@ -69,8 +91,10 @@ fn covers(lock: &RangeLock, byte: u64) -> bool {
 impl ImageUse {
     /// The ranges to lock: used permissions and unshared permissions.
     pub(crate) fn ranges(&self) -> Vec<(u64, u64)> {
-        if self.is_writer_lock {
-            return vec![(WRITER, WRITER)];
+        match self.part {
+            ImagePart::Permissions => {}
+            ImagePart::Writer => return vec![(WRITER, WRITER)],
+            ImagePart::Marker(byte) => return vec![(byte, byte)],
         }
         let last = if self.writes { WRITE } else { READ };
         let mut ranges = vec![(USED + READ, USED + last)];
@@ -83,8 +107,8 @@ impl ImageUse {
     /// Whether `lock` conflicts with this export, taken as unshared.
     pub(crate) fn conflicts_with(&self, lock: &RangeLock) -> bool {
         let is_export = lock.handle & EXPORT != 0;
-        if is_export || self.is_writer_lock {
-            return is_export && self.is_writer_lock && covers(lock, WRITER);
+        if is_export || self.part != ImagePart::Permissions {
+            return is_export && self.part == ImagePart::Writer && covers(lock, WRITER);
         }
         if lock.mode == RangeMode::Write {
             return true;
@@ -116,12 +140,12 @@ mod tests {
     #[test]
     fn the_writer_lock_conflicts_only_with_itself() {
         let writer =
-            ImageUse { export: 1, pid: 1, writes: true, shared: false, is_writer_lock: true };
+            ImageUse { export: 1, pid: 1, writes: true, shared: false, part: ImagePart::Writer };
         let held = |range, handle| lock(LockCall::Fcntl, range, RangeMode::Read, handle);
         assert!(writer.conflicts_with(&held((199, 199), handle_of(2))));
         assert!(!writer.conflicts_with(&held((100, 101), handle_of(2))));
         assert!(!writer.conflicts_with(&held((0, LOCK_LAST), 5)), "the lock of a process");
-        let export = ImageUse { is_writer_lock: false, ..writer };
+        let export = ImageUse { part: ImagePart::Permissions, ..writer };
         assert!(!export.conflicts_with(&held((199, 199), handle_of(2))));
         for (range, handle, id, is_older) in [
             ((100, 101), handle_of(2), Some(2), false),
@@ -154,8 +178,13 @@ mod tests {
         ];
         for ((call, range, mode), writer, reader) in table {
             for (writes, expected) in [(true, writer), (false, reader)] {
-                let usage =
-                    ImageUse { export: 1, pid: 1, writes, shared: false, is_writer_lock: false };
+                let usage = ImageUse {
+                    export: 1,
+                    pid: 1,
+                    writes,
+                    shared: false,
+                    part: ImagePart::Permissions,
+                };
                 let conflicts = |handle| usage.conflicts_with(&lock(call, range, mode, handle));
                 assert_eq!(conflicts(5), expected, "{call:?} {range:?} {mode:?}, writes: {writes}");
                 assert!(!conflicts(EXPORT | 5), "exports must not conflict");

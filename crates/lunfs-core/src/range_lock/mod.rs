@@ -33,7 +33,7 @@ use futures_util::future::{Either, select};
 use lunfs_format::{Holder, LockCall, LockOwner, RangeLock, RangeMode, RangeState, Request};
 use tokio::sync::oneshot;
 
-pub use self::image_rules::{ImageUse, ignores_writer_lock, writable_export};
+pub use self::image_rules::{ImagePart, ImageUse, ignores_writer_lock, writable_export};
 use self::owners::{LockOwners, LockWaiter};
 pub use self::table::ClosedOwner;
 use self::table::RangeLocks;
@@ -42,6 +42,7 @@ use crate::device::Device;
 use crate::error::{Error, Kind, Result};
 use crate::file::Files;
 use crate::file::attributes::Edit;
+pub use crate::file::exported::{is_of_daemon, is_pin};
 use crate::inode::{Inodes, ensure_file};
 use crate::lifecycle::Lifecycle;
 use crate::lock::Locks;

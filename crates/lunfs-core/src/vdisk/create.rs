@@ -112,9 +112,7 @@ impl Disks {
         new: &NewFile,
     ) -> Result<FileId> {
         let (mut guards, top) = self.chains.lock_disk_and(source, Some(dir)).await?;
-        if self.inodes.current(source).nlink == 0 {
-            return Err(Error::new(Kind::NotFound, "the disk was deleted"));
-        }
+        self.ensure_named_and_complete(source).await?;
         self.inodes.write_back_all(&guards).await?;
         let mut tx = self.store.begin(2 * IMAGES, Purpose::New).await?;
         let switch = self.freeze_in(&mut tx, source, top, None).await?;

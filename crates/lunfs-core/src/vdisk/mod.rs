@@ -55,7 +55,7 @@ use crate::chain::Chains;
 use crate::data::DataPath;
 use crate::device::Device;
 use crate::directory::Directories;
-use crate::error::Result;
+use crate::error::{Error, Kind, Result};
 use crate::file::Files;
 use crate::inode::Inodes;
 use crate::lifecycle::Lifecycle;
@@ -159,6 +159,22 @@ impl Disks {
             self.data.fsync(disk).await?;
             Ok(true)
         })
+    }
+
+    /// Fails if the file has no name any more, or with `Incomplete` while a job fills it.
+    pub fn ensure_usable(&self, file: FileId) -> Boxed<'_, Result<()>> {
+        Box::pin(async move {
+            let _guard = self.locks.acquire(file).await?;
+            self.ensure_named_and_complete(file).await
+        })
+    }
+
+    /// The same for a caller that holds the guard.
+    async fn ensure_named_and_complete(&self, disk: FileId) -> Result<()> {
+        if self.inodes.current(disk).nlink == 0 {
+            return Err(Error::new(Kind::NotFound, "the disk was deleted"));
+        }
+        self.files.ensure_complete(disk).await
     }
 
     /// Fails with `Busy` if another host uses the disk.

@@ -11,6 +11,8 @@
 //! - The disk's user field is unchanged, so no other host does I/O meanwhile.
 //! - The user's guests stall while the locks are away, so the locks are released at once.
 
+use std::cell::Cell;
+
 use super::Disks;
 use crate::error::{Error, Kind, Result};
 use crate::lock::table::WriteGuard;
@@ -19,26 +21,51 @@ use crate::types::{Boxed, FileId};
 impl Disks {
     /// Grows or shrinks a disk, even one that another host uses. Durable on return.
     pub fn resize_disk(&self, disk: FileId, size: u64) -> Boxed<'_, Result<()>> {
+        Box::pin(async move { self.resize_disk_from(disk, None, size).await.map(drop) })
+    }
+
+    /// Like `resize_disk`, but does nothing and returns `false` unless the disk has the size `from`.
+    pub fn resize_disk_from(
+        &self,
+        disk: FileId,
+        from: Option<u64>,
+        size: u64,
+    ) -> Boxed<'_, Result<bool>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
-            self.store
-                .with_space(async || {
-                    loop {
-                        let (guard, id, top) = self.chains.lock_disk(disk).await?;
-                        if self.inodes.current(disk).nlink == 0 {
-                            return Err(Error::new(Kind::NotFound, "the disk was deleted"));
-                        }
-                        let is_done = self.data.truncate(&top, id, size).await?;
-                        self.inodes.write_back(&top).await?;
-                        drop(top);
-                        self.release_borrowed(vec![guard]).await?;
-                        if is_done {
-                            return Ok(());
-                        }
+            // The size that our last batch has left. Others may resize between two batches.
+            let left = Cell::new(None);
+            let batches = async || {
+                loop {
+                    let (guard, id, top) = self.chains.lock_disk(disk).await?;
+                    self.ensure_named_and_complete(disk).await?;
+                    let now = self.inodes.current(id).size;
+                    if left.get().is_some_and(|left| left != now) {
+                        let why = "another resize has interrupted the shrinking: check its size";
+                        return Err(Error::new(Kind::Interrupted, why));
                     }
-                })
-                .await?;
-            self.data.fsync(disk).await
+                    if left.get().or(from).is_some_and(|expected| expected != now) {
+                        drop(top);
+                        return self.release_borrowed(vec![guard]).await.map(|()| false);
+                    }
+                    let is_done = self.data.truncate(&top, id, size).await;
+                    let after = self.inodes.current(id).size;
+                    left.set(left.get().or((after != now).then_some(after)).map(|_| after));
+                    let is_done = is_done?;
+                    self.inodes.write_back(&top).await?;
+                    drop(top);
+                    self.release_borrowed(vec![guard]).await?;
+                    if is_done {
+                        return Ok(true);
+                    }
+                }
+            };
+            let is_resized = self.store.with_space(batches).await?;
+            match self.data.fsync(disk).await {
+                // It was deleted afterwards.
+                Err(e) if e.kind == Kind::Stale => Ok(is_resized),
+                synced => synced.map(|()| is_resized),
+            }
         })
     }
 

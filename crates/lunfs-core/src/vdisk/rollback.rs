@@ -40,6 +40,7 @@ impl Disks {
         if inode.nlink == 0 {
             return Err(Error::new(Kind::NotFound, "the disk was deleted"));
         }
+        self.files.ensure_unlocked(disk).await?;
         self.chains.ensure_no_other_user(&inode).await?;
         self.ensure_closed(disk)?;
         // Pending changes of the disk or layer would later overwrite this transaction. Those of the

@@ -95,9 +95,7 @@ impl Disks {
         let old: Result<Vec<_>> = tops.iter().map(|top| take_guard(&mut guards, *top)).collect();
         let old = old?;
         for (disk, name) in all {
-            if self.inodes.current(*disk).nlink == 0 {
-                return Err(Error::new(Kind::NotFound, "the disk was deleted"));
-            }
+            self.ensure_named_and_complete(*disk).await?;
             if self.find_snapshot(*disk, name).await?.is_some() {
                 return Err(Kind::Exists.into());
             }
@@ -207,7 +205,8 @@ impl Disks {
         })
     }
 
-    /// Deletes a snapshot. Its space is free once nothing above needs it.
+    /// Deletes a snapshot, or fails with `Locked` while a client reads it. Its space is free once
+    /// nothing above needs it.
     pub fn delete_snapshot<'a>(&'a self, disk: FileId, name: &'a [u8]) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
@@ -244,6 +243,9 @@ impl Disks {
             return Ok(false);
         }
         let (mut inode, mut frozen) = (self.inodes.current(disk), self.inodes.current(id));
+        if inode.nlink > 0 {
+            self.files.ensure_unread(disk, Some(name)).await?;
+        }
         let mut tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
         let mut table = snapshot_table(&mut inode);
         let mut store = tx.tree(disk.addr);

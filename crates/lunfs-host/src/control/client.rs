@@ -130,12 +130,15 @@ fn resolved_on_mount(
     })
 }
 
-/// All lunfs mounts in this namespace, one per file system.
+/// All lunfs mounts in this namespace, one per file system: the oldest of its root, if any.
 pub fn lunfs_mounts() -> Result<Vec<Mount>> {
     let mut found: Vec<Mount> = Vec::new();
+    let is_whole = |mount: &Mount| mount.root == Path::new("/");
     for mount in mounts()?.into_iter().filter(|mount| mount.kind == FILE_SYSTEM) {
-        if !found.iter().any(|other| other.device == mount.device) {
-            found.push(mount);
+        match found.iter_mut().find(|other| other.device == mount.device) {
+            Some(other) if is_whole(&mount) && !is_whole(other) => *other = mount,
+            Some(_) => {}
+            None => found.push(mount),
         }
     }
     Ok(found)

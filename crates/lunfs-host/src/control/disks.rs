@@ -12,11 +12,11 @@ use lunfs_api::reply::{
     ResizedDisk, Serial, Snapshot,
 };
 use lunfs_api::request::SnapshotName;
+use lunfs_core::range_lock::is_pin;
 use lunfs_core::{
-    Attr, DirEntry, Error, FileId, FileKind, Kind, NewFile, RangeRequest, Result, SnapshotSpace,
-    SnapshotStatus,
+    Attr, DirEntry, Error, FileId, FileKind, Kind, NewFile, Result, SnapshotSpace, SnapshotStatus,
 };
-use lunfs_format::{BLOCK, LOCK_LAST, LockCall, RangeLock, RangeMode, Timestamp};
+use lunfs_format::{BLOCK, RangeLock, Timestamp};
 
 use super::error::{Outcome, RequestError};
 use super::server::Server;
@@ -52,8 +52,7 @@ impl Server {
         let created = self.volume.disks.create_disk(dir.id, &name, new, size).await;
         let created = created.map_err(|e| self.with_context(path, e))?;
         self.exports.serials.assign_new(created.id).await;
-        self.volume.data.fsync(created.id).await?;
-        self.disk(path).await
+        self.sync_and_describe(path, created).await
     }
 
     /// Clones a snapshot of a disk, or its current state.
@@ -63,15 +62,14 @@ impl Server {
         path: &str,
         owner: Owner,
     ) -> Outcome<Disk> {
-        let disk = self.find_complete_disk(source).await?.id;
+        let disk = self.find_disk(source).await?.id;
         let (dir, name) = self.new_name(path).await?;
         let new = Self::new_disk(&dir, owner);
         let from = (disk, snapshot.map(str::as_bytes));
         let created = self.volume.disks.clone_disk(from, dir.id, &name, new).await;
         let created = created.map_err(|e| self.with_context(source, e))?;
         self.exports.serials.assign_new(created.id).await;
-        self.volume.data.fsync(created.id).await?;
-        self.disk(path).await
+        self.sync_and_describe(path, created).await
     }
 
     /// Converts a regular file to a disk.
@@ -96,8 +94,28 @@ impl Server {
             }
             created => created.map_err(|e| self.with_context(path, e))?,
         };
-        self.volume.data.fsync(created.id).await?;
-        self.disk(path).await
+        self.sync_and_describe(path, created).await
+    }
+
+    /// Makes a change durable. It has succeeded, even if the file was deleted afterwards.
+    pub(super) async fn sync_change(&self, file: FileId) -> Result<()> {
+        match self.volume.data.fsync(file).await {
+            Err(e) if e.kind == Kind::Stale => self.volume.sync().await,
+            synced => synced,
+        }
+    }
+
+    /// The same for a disk, which is then described as far as it is still possible.
+    async fn sync_and_describe(&self, path: &str, disk: Attr) -> Outcome<Disk> {
+        self.sync_change(disk.id).await?;
+        let known = Disk {
+            path: path.into(),
+            size: disk.size,
+            allocated: bytes(disk.blocks),
+            ..Disk::default()
+        };
+        let Ok(now) = self.volume.files.getattr(disk.id).await else { return Ok(known) };
+        Ok(self.describe_disk(path, now, Detail::WithSpace).await.unwrap_or(known))
     }
 
     async fn in_use_error(&self, path: &str, file: FileId, error: Error) -> Error {
@@ -221,12 +239,18 @@ impl Server {
         Ok(Some(DiskUsage { size, allocated, kept, shared_max, snapshots }))
     }
 
-    /// Grows or shrinks a disk, whichever host uses it.
-    pub(super) async fn resize_disk(&self, path: &str, size: u64) -> Outcome<ResizedDisk> {
-        let disk = self.find_complete_disk(path).await?.id;
-        self.volume.disks.resize_disk(disk, size).await.map_err(|e| self.with_context(path, e))?;
-        let Attr { size, blocks, .. } = self.volume.files.getattr(disk).await?;
-        Ok(ResizedDisk { path: path.into(), size, allocated: bytes(blocks), snapshots: None })
+    /// Grows or shrinks a disk, whichever host uses it. `None`: its size is not `from`.
+    pub(super) async fn resize_disk(
+        &self,
+        path: &str,
+        from: Option<u64>,
+        size: u64,
+    ) -> Outcome<Option<ResizedDisk>> {
+        let disk = self.find_disk(path).await?;
+        let is_resized = self.volume.disks.resize_disk_from(disk.id, from, size).await;
+        let is_resized = is_resized.map_err(|e| self.with_context(path, e))?;
+        let allocated = bytes(self.volume.files.getattr(disk.id).await.unwrap_or(disk).blocks);
+        Ok(is_resized.then(|| ResizedDisk { path: path.into(), size, allocated, snapshots: None }))
     }
 
     /// Unlinks a disk. Removing the last link deletes the disk and its snapshots.
@@ -235,8 +259,9 @@ impl Server {
         path: &str,
         if_no_snapshots: bool,
     ) -> Outcome<DeletedDisk> {
-        let disk = self.find_complete_disk(path).await?;
+        let disk = self.find_disk(path).await?;
         let (dir, name) = self.parent(path).await?;
+        self.volume.disks.ensure_usable(disk.id).await.map_err(|e| self.with_context(path, e))?;
         let elsewhere = self.volume.disks.ensure_no_other_user(disk.id).await;
         elsewhere.map_err(|e| self.with_context(path, e))?;
         let started = Instant::now();
@@ -251,14 +276,15 @@ impl Server {
             tokio::time::sleep(CLOSE_POLL).await;
         }
         if disk.nlink <= 1 {
-            self.ensure_unlocked(disk.id).await.map_err(|e| self.with_context(path, e))?;
+            self.ensure_no_guest_waits(disk.id).await.map_err(|e| self.with_context(path, e))?;
         }
-        let deleted = self.volume.dirs.delete_disk(dir.id, &name, if_no_snapshots).await;
+        let delete = async || self.volume.dirs.delete_disk(dir.id, &name, if_no_snapshots).await;
+        let deleted = self.once_unlocked(disk.id, |_| true, delete).await;
         let deleted = deleted.map_err(|e| match e.kind {
             Kind::NotEmpty => self.has_snapshots_error(path),
             _ => self.with_context(path, e),
         })?;
-        self.volume.data.fsync(dir.id).await?;
+        self.sync_change(dir.id).await?;
         let names = deleted.iter().map(|name| String::from_utf8_lossy(name).into_owned());
         Ok(DeletedDisk {
             path: path.into(),
@@ -269,37 +295,38 @@ impl Server {
         })
     }
 
-    /// Refuses a disk that a process or export on any host has locked. QEMU locks its disks on
-    /// open, but a host owns a disk only from the first I/O on.
-    async fn ensure_unlocked(&self, disk: FileId) -> Result<()> {
+    async fn ensure_no_guest_waits(&self, disk: FileId) -> Result<()> {
         if let Some(guest) = self.exports.held.waiting_for(disk) {
             let why = format!("{guest} waits for the disk since its daemon died");
             return Err(Error::new(Kind::Busy, why));
         }
         self.exports.held.release(disk).await;
-        let started = Instant::now();
-        while let Some(lock) = self.any_lock(disk).await? {
-            // The locks of an exited process are released with a short delay.
-            if started.elapsed() > CLOSE_TIMEOUT {
-                let why = format!("the disk is locked by {}", holders(&self.volume, &[lock]).await);
-                return Err(Error::new(Kind::Busy, why));
-            }
-            tokio::time::sleep(CLOSE_POLL).await;
-        }
         Ok(())
     }
 
-    /// Any byte-range lock that a process on a live host holds on the file.
-    async fn any_lock(&self, file: FileId) -> Result<Option<RangeLock>> {
-        for call in [LockCall::Fcntl, LockCall::Flock] {
-            let (first, last, mode) = (0, LOCK_LAST, RangeMode::Write);
-            let request = RangeRequest { first, last, id: 0, handle: 0, pid: 0, call, mode };
-            let found = self.volume.file_locks.find_range_lock(file, &request).await?;
-            if found.is_some() {
-                return Ok(found);
+    /// Runs a change that the core refuses while certain locks are held, and names their holders.
+    /// Those of a process that has exited are released with a short delay.
+    async fn once_unlocked<T>(
+        &self,
+        disk: FileId,
+        is_in_the_way: impl Fn(&RangeLock) -> bool,
+        change: impl AsyncFn() -> Result<T>,
+    ) -> Result<T> {
+        let started = Instant::now();
+        loop {
+            match change().await {
+                Err(e) if e.kind == Kind::Locked && started.elapsed() > CLOSE_TIMEOUT => break,
+                Err(e) if e.kind == Kind::Locked => tokio::time::sleep(CLOSE_POLL).await,
+                done => return done,
             }
         }
-        Ok(None)
+        let mut locks = self.volume.file_locks.range_locks(disk).await?;
+        locks.retain(is_in_the_way);
+        let by = holders(&self.volume, &locks).await;
+        Err(match locks.first().is_some_and(is_pin) {
+            true => Error::new(Kind::Locked, format!("a client reads a snapshot through {by}")),
+            false => Error::new(Kind::Busy, format!("the disk is locked by {by}")),
+        })
     }
 
     fn has_snapshots_error(&self, path: &str) -> Error {
@@ -315,7 +342,7 @@ impl Server {
     pub(super) async fn create_snapshots(&self, all: &[SnapshotName]) -> Outcome<Vec<NewSnapshot>> {
         let mut disks = Vec::new();
         for SnapshotName { path, name } in all {
-            let disk = self.find_complete_disk(path).await?.id;
+            let disk = self.find_disk(path).await?.id;
             if self.find_snapshot(disk, name).await?.is_some() {
                 let why = format!(
                     "{} has a snapshot \"{name}\" already; nothing was done: give another name, or \
@@ -330,8 +357,8 @@ impl Server {
         self.volume.disks.snapshot_all(&disks).await.map_err(|e| self.with_context(first, e))?;
         let mut created = Vec::new();
         for (SnapshotName { path, name }, (disk, _)) in all.iter().zip(disks) {
-            let found = self.find_snapshot(disk, name).await?;
-            // It may have been deleted concurrently.
+            // It may have been deleted concurrently, or its disk.
+            let found = self.find_snapshot(disk, name).await.unwrap_or_default();
             let gone = || Snapshot { name: name.clone(), ..Snapshot::default() };
             let snapshot = found.as_ref().map_or_else(gone, snapshot);
             created.push(NewSnapshot { path: path.clone(), snapshot, ..NewSnapshot::default() });
@@ -346,10 +373,12 @@ impl Server {
 
     /// Rolls an unused disk back to a snapshot.
     pub(super) async fn roll_back(&self, path: &str, name: &str) -> Outcome<Disk> {
-        let disk = self.find_disk(path).await?.id;
-        let done = match self.ensure_unlocked(disk).await {
-            Ok(()) => self.volume.disks.rollback(disk, name.as_bytes()).await,
-            locked => locked,
+        let found = self.find_disk(path).await?;
+        let disk = found.id;
+        let roll_back = async || self.volume.disks.rollback(disk, name.as_bytes()).await;
+        let done = match self.ensure_no_guest_waits(disk).await {
+            Ok(()) => self.once_unlocked(disk, |lock| !is_pin(lock), roll_back).await,
+            awaited => awaited,
         };
         done.map_err(|e| match e.kind {
             Kind::Busy => Error::new(
@@ -365,29 +394,24 @@ impl Server {
         })?;
         // After the rollback: a crash in between only refuses a guest that was saved with the
         // snapshot.
-        forget_guest(&self.volume, disk).await.map_err(|e| self.with_context(path, e))?;
-        self.volume.data.fsync(disk).await?;
-        self.disk(path).await
+        match forget_guest(&self.volume, disk).await {
+            Err(e) if e.kind != Kind::Stale => Err(self.with_context(path, e).into()),
+            Ok(()) | Err(_) => self.sync_and_describe(path, found).await,
+        }
     }
 
     /// Deletes a snapshot.
     pub(super) async fn delete_snapshot(&self, path: &str, name: &str) -> Outcome<Done> {
         let disk = self.find_disk(path).await?.id;
         self.disk_names.remember(disk, path);
-        let deleted = self.volume.disks.delete_snapshot(disk, name.as_bytes()).await;
-        deleted.map_err(|e| self.with_context(path, e))?;
-        self.volume.data.fsync(disk).await?;
+        let delete = async || self.volume.disks.delete_snapshot(disk, name.as_bytes()).await;
+        self.once_unlocked(disk, is_pin, delete).await.map_err(|e| self.with_context(path, e))?;
+        self.sync_change(disk).await?;
         Ok(Done)
     }
 
     pub(super) async fn find_disk(&self, path: &str) -> Outcome<Attr> {
         self.ensure_disk(path, self.volume.files.getattr(self.find(path).await?).await?)
-    }
-
-    /// Like `find_disk`, but refuses a disk that a job is still creating.
-    async fn find_complete_disk(&self, path: &str) -> Outcome<Attr> {
-        let disk = self.find_disk(path).await?;
-        self.jobs.ensure_not_reserved(disk.id).map(|()| disk)
     }
 
     fn ensure_disk(&self, path: &str, attr: Attr) -> Outcome<Attr> {
@@ -456,6 +480,18 @@ impl Server {
                 "; nothing was done: do it there, or close the disk there first. \
                  `lunfs hosts {point}` describes that host"
             ),
+            Kind::Locked => {
+                "; nothing was done: wait for that client, or end it with `lunfs unexport --force` \
+                 on that host"
+                    .into()
+            }
+            Kind::Incomplete => match self.jobs.filling(path) {
+                Some(id) => format!(
+                    "; nothing was done. `lunfs job wait {id}` waits for it, and `lunfs job cancel \
+                     {id}` ends it"
+                ),
+                None => "; nothing was done. `lunfs job list` on that host shows it".into(),
+            },
             Kind::NotFound => {
                 format!("; nothing was done. `lunfs snapshot list {shown}` lists its snapshots")
             }

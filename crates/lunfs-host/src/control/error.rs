@@ -49,7 +49,7 @@ fn kind_of(kind: Kind) -> ErrorKind {
         | Kind::TooLong
         | Kind::TooLarge
         | Kind::TooManyLinks => ErrorKind::Invalid,
-        Kind::Busy | Kind::Locked | Kind::Deadlock => ErrorKind::Busy,
+        Kind::Busy | Kind::Locked | Kind::Incomplete | Kind::Deadlock => ErrorKind::Busy,
         Kind::NoSpace => ErrorKind::NoSpace,
         Kind::ReadOnly => ErrorKind::ReadOnly,
         Kind::Unsupported => ErrorKind::Unsupported,

@@ -90,6 +90,11 @@ pub(super) fn is_open_to_group(request: &Request) -> bool {
         | Request::Rollback { .. }
         | Request::DeleteSnapshot { .. }
         | Request::StartCreate { .. }
+        | Request::StartImport { .. }
+        | Request::ReportImport { .. }
+        | Request::ResizeDiskFrom { .. }
+        | Request::ListenAgain { .. }
+        | Request::DirectoryPath { .. }
         | Request::StartMerge { .. }
         | Request::CancelJob { .. } => false,
     }
@@ -268,7 +273,7 @@ impl Server {
         for export in &mut exports {
             let dir = directory_of(export.path.as_deref().unwrap_or_default());
             if !self.may_list_down_to(caller, dir).await {
-                export.path = None;
+                (export.path, export.settings) = (None, None);
             }
         }
         exports

@@ -9,12 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_api::reply::{
-    Done, Fenced, Host, Job, KeysForgotten, Lock, MountState, NewExport, Overview, RangeLock,
-    Reservation, Unexported,
+    Done, Fenced, Host, Job, KeysForgotten, Lock, MountState, Overview, RangeLock, Reservation,
 };
 use lunfs_api::watch::{Cursor, Status};
 use lunfs_api::{Dialect, ErrorKind, Failure, Request, Response, request};
-use lunfs_core::{Error, FileId, FileKind, Kind, LockStatus, StopReason, Volume};
+use lunfs_core::{LockStatus, StopReason, Volume};
 use lunfs_format::BlockNo;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
@@ -23,11 +22,11 @@ use tokio::task;
 
 use super::error::{Outcome, respond};
 use super::jobs::saved::{self, SavedJobs};
-use super::jobs::{DiskNames, Jobs};
+use super::jobs::{DiskNames, Imports, Jobs, Order};
 use super::{describe, group, keepalive, socket_path};
 use crate::array::{Array, Firmware};
 use crate::error::{HostError, Result};
-use crate::export::{ExportOptions, ExportSelector, Exports};
+use crate::export::{ExportOptions, Exports};
 use crate::observe::fullness::Level;
 use crate::observe::watch::{self, Viewer, Watch};
 use crate::sys::mount_table::{self, Mount};
@@ -84,6 +83,7 @@ pub(super) struct Server {
     watch: Rc<Watch>,
     pub(super) jobs: Rc<Jobs>,
     pub(super) disk_names: DiskNames,
+    pub(super) imports: Imports,
 }
 
 impl Control {
@@ -96,6 +96,9 @@ impl Control {
         exports: &Rc<Exports>,
     ) -> Result<(Control, mpsc::UnboundedReceiver<Unmount>)> {
         let socket = listen(&socket_path(mount.device))?;
+        exports
+            .follow_mounts(mount)
+            .map_err(|e| HostError::io("cannot watch the mount table", e))?;
         let listener = Rc::clone(&socket.listener);
         let (unmounts, receiver) = mpsc::unbounded_channel();
         let (volume, exports) = (Rc::clone(volume), Rc::clone(exports));
@@ -113,6 +116,7 @@ impl Control {
             watch,
             jobs: Rc::clone(&jobs),
             disk_names: DiskNames::default(),
+            imports: Imports::default(),
         });
         server.follow_merges();
         let group = group::start(&server);
@@ -258,7 +262,17 @@ impl Server {
                 respond::<request::Serial>(self.serial(&path, change.as_deref()).await)
             }
             Request::ResizeDisk { path, size } => {
-                respond::<request::ResizeDisk>(self.resize_disk(&path, size).await)
+                let resized = self.resize_disk(&path, None, size).await;
+                respond::<request::ResizeDisk>(resized.map(Option::unwrap_or_default))
+            }
+            Request::ResizeDiskFrom { path, from, size } => {
+                respond::<request::ResizeDiskFrom>(self.resize_disk(&path, Some(from), size).await)
+            }
+            Request::DirectoryPath { inode } => {
+                respond::<request::DirectoryPath>(self.directory_path(inode).await)
+            }
+            Request::ListenAgain { socket } => {
+                respond::<request::ListenAgain>(self.listen_again(&socket).await)
             }
             Request::DeleteDisk { path } => {
                 respond::<request::DeleteDisk>(self.delete_disk(&path, false).await)
@@ -299,6 +313,7 @@ impl Server {
                 uid,
                 gid,
                 mode,
+                mount_id,
             } => {
                 let order = ExportOptions {
                     protocol,
@@ -312,12 +327,24 @@ impl Server {
                     raw,
                     owner: Owner { uid: uid.unwrap_or(owner.uid), gid: gid.unwrap_or(owner.gid) },
                     mode: mode.unwrap_or(0o600),
+                    through: self.mount_with(mount_id),
                 };
                 respond::<request::Export>(self.export(order).await)
             }
             Request::StartCreate { path, size, provisioning } => respond::<request::StartCreate>(
-                self.start_creation(path, (size, provisioning), owner),
+                self.start_creation(Order { path, size, provisioning, owner }, None),
             ),
+            Request::StartImport { path, size, provisioning } => {
+                respond::<request::StartImport>(self.start_import(Order {
+                    path,
+                    size,
+                    provisioning,
+                    owner,
+                }))
+            }
+            Request::ReportImport { id, report } => {
+                respond::<request::ReportImport>(self.report_import(&id, report))
+            }
             Request::StartMerge { path } => {
                 respond::<request::StartMerge>(self.start_merge(path).await)
             }
@@ -383,53 +410,6 @@ impl Server {
         drop(self.unmounts.send(Unmount { ending, reply, delivered }));
         let ending = || Response::error(ErrorKind::Busy, "an unmount is already in progress");
         (replied.await.unwrap_or_else(|_| ending()), Some(sent))
-    }
-
-    async fn export(&self, order: ExportOptions) -> Outcome<NewExport> {
-        let file = self.find_regular(&order.path).await?;
-        self.jobs.ensure_not_reserved(file)?;
-        Ok(self.exports.start(file, order).await?)
-    }
-
-    async fn unexport(
-        &self,
-        socket: Option<String>,
-        path: Option<String>,
-        force: bool,
-    ) -> Response {
-        let wanted = match (socket, path) {
-            (Some(socket), None) => ExportSelector::Socket(decode(&socket).into()),
-            // An export outlives the name of its file.
-            (None, Some(path)) => {
-                let now = self.find(&path).await.ok();
-                ExportSelector::File(path, now)
-            }
-            _ => {
-                return Response::error(
-                    ErrorKind::Invalid,
-                    "specify the export by either socket or path",
-                );
-            }
-        };
-        match self.exports.end(&wanted, force).await {
-            Ok(0) => Response::error(ErrorKind::NotFound, self.not_exported(&wanted)),
-            Ok(ended) => Response::ok::<request::Unexport>(&Unexported { ended }),
-            Err(e) => Response::refused(ErrorKind::Busy, e.full_message()),
-        }
-    }
-
-    fn not_exported(&self, wanted: &ExportSelector) -> String {
-        let file = match wanted {
-            ExportSelector::File(_, file) => *file,
-            ExportSelector::Socket(_) => None,
-        };
-        match file.and_then(|file| self.exports.held.waiting_for(file)) {
-            Some(guest) => format!(
-                "this is not exported, but locked for {guest}, which waits for it since its \
-                 daemon died: stop that VM, or export the file to it again"
-            ),
-            None => "this is not exported".to_owned(),
-        }
     }
 
     async fn info(&self) -> Outcome<Overview> {
@@ -515,29 +495,6 @@ impl Server {
         let hosts = self.volume.hosts().await?;
         let rows = locks.iter().map(|(file, lock)| describe::range_lock(*file, lock, &hosts));
         Ok(rows.collect())
-    }
-
-    pub(super) async fn find_regular(&self, path: &str) -> lunfs_core::Result<FileId> {
-        let file = self.find(path).await?;
-        match self.volume.files.getattr(file).await?.kind {
-            FileKind::File => Ok(file),
-            _ => Err(Error::new(Kind::Invalid, format!("{path} is not a regular file"))),
-        }
-    }
-
-    /// Walks a path below the mount point; links are not followed.
-    pub(super) async fn find(&self, path: &str) -> lunfs_core::Result<FileId> {
-        let mut file = self.volume.root();
-        for name in path.split('/').filter(|name| !name.is_empty() && *name != ".") {
-            let found = self.volume.dirs.lookup(file, decode(name).as_bytes()).await;
-            file = found.map_err(|e| self.lookup_error(path, name, e))?.id;
-        }
-        Ok(file)
-    }
-
-    pub(super) fn lookup_error(&self, path: &str, name: &str, error: Error) -> Error {
-        let point = self.mount.point.display();
-        Error::new(error.kind, format!("{path} below {point}, at {name:?}: {}", error.what))
     }
 }
 

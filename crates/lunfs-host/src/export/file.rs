@@ -14,7 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use lunfs_core::export::{Admission, BlockFile};
+use lunfs_core::range_lock::ImagePart;
 use lunfs_core::{DiskVersion, Error, FileId, Kind, Result, Seek, SnapshotStatus, Volume};
+use tokio::sync::watch;
 
 use super::connections::Connections;
 use crate::lun::{Buffer, Source, UringLun};
@@ -52,6 +54,8 @@ pub struct ExportedFile {
     pub locked: Cell<Option<u64>>,
     /// The last answer to the connected guest.
     pub guest: Cell<Option<Admission>>,
+    /// Tells guests that writes are refused now, or admitted again.
+    pub protection_changed: watch::Sender<()>,
 }
 
 /// The LUN as guest threads and as the core thread reach it.
@@ -128,6 +132,7 @@ impl ExportedFile {
             serial: String::new(),
             locked: Cell::new(None),
             guest: Cell::new(None),
+            protection_changed: watch::Sender::new(()),
         })
     }
 
@@ -144,6 +149,11 @@ impl ExportedFile {
     /// The identities of the snapshot and of the base snapshot, as far as it has them.
     pub fn origins(&self) -> Vec<FileId> {
         self.snapshot.iter().chain(&self.since).map(|found| found.origin).collect()
+    }
+
+    /// The locks that keep them while a client is connected.
+    pub fn pins(&self) -> Vec<ImagePart> {
+        self.snapshot.iter().chain(&self.since).map(|found| ImagePart::pin(&found.name)).collect()
     }
 
     /// Whether the snapshot or the base snapshot is gone, even if another has its name.

@@ -1,8 +1,9 @@
 //! Acquires the image locks of exports, and names conflicting holders.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use lunfs_core::range_lock::{ImageUse, writable_export};
+use lunfs_core::range_lock::{ImagePart, ImageUse, writable_export};
 use lunfs_core::{Error, FileId, Kind, Result, Volume};
 use lunfs_format::RangeLock;
 
@@ -12,9 +13,15 @@ use crate::sys::identity::process_name;
 const CLOSE_MAX: Duration = Duration::from_secs(1);
 const CLOSE_PAUSE: Duration = Duration::from_millis(20);
 
+/// Allocates an export number, which owns locks.
+pub fn next_number() -> u64 {
+    static LAST: AtomicU64 = AtomicU64::new(0);
+    LAST.fetch_add(1, Ordering::Relaxed) + 1
+}
+
 /// How an export of this process uses an image.
 pub fn image_use(export: u64, writes: bool, shared: bool) -> ImageUse {
-    ImageUse { export, pid: std::process::id(), writes, shared, is_writer_lock: false }
+    ImageUse { export, pid: std::process::id(), writes, shared, part: ImagePart::Permissions }
 }
 
 /// Names the daemons that export a file for writing, except this host's exports in `own`.
@@ -51,22 +58,25 @@ pub async fn lock(volume: &Volume, file: FileId, using: &ImageUse) -> Result<()>
     }
 }
 
-/// Runs `work` with the image locks and the writer lock, under two unused export numbers.
-pub async fn while_locked(
-    volume: &Volume,
-    file: FileId,
-    [image, writer]: [u64; 2],
-    work: impl Future<Output = Result<()>>,
-) -> Result<()> {
-    let writer_use = ImageUse { is_writer_lock: true, ..image_use(writer, true, false) };
+/// Runs `work` with these locks of a writable export.
+pub async fn while_locked<T>(
+    (volume, file): (&Volume, FileId),
+    parts: &[ImagePart],
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let using =
+        |part: &ImagePart| ImageUse { part: *part, ..image_use(next_number(), true, false) };
+    let uses: Vec<ImageUse> = parts.iter().map(using).collect();
     let locked_work = async {
-        lock(volume, file, &image_use(image, true, false)).await?;
-        lock(volume, file, &writer_use).await?;
+        for using in &uses {
+            lock(volume, file, using).await?;
+        }
         work.await
     };
     let result = locked_work.await;
-    volume.file_locks.unlock_image(file, writer).await;
-    volume.file_locks.unlock_image(file, image).await;
+    for using in uses.iter().rev() {
+        volume.file_locks.unlock_image(file, using.export).await;
+    }
     result
 }
 

@@ -33,7 +33,7 @@ mod serials;
 mod sockets;
 mod vhost_user_blk;
 
-pub(crate) use locks::holders;
+pub(crate) use locks::{holders, while_locked};
 pub(crate) use lunfs_core::export::forget_guest;
 pub(crate) use raw::{ensure_convertible, ensure_raw};
 pub(crate) use registry::{ExportOptions, ExportSelector, Exports, SavedExport, SavedList};

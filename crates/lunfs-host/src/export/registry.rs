@@ -19,10 +19,12 @@
 
 mod accept;
 mod clients;
+mod end;
+mod read_only;
 mod saved;
 mod state;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
@@ -39,16 +41,19 @@ use tokio::task;
 
 use super::file::{ExportedFile, IoCounts, Luns};
 use super::held::HeldFiles;
+use super::locks::next_number;
 use super::log_paths::LogPaths;
 use super::machine::REDO_LOGS;
 use super::raw::resembles_image;
 use super::serials::{Serials, legacy_serial};
-use super::sockets::{REMOVE_MAX, bind, remove, remove_now};
+use super::sockets::{bind, remove};
 use super::{ensure_raw, locks, vhost_user_blk};
 use crate::error::{HostError, Result};
-use crate::sys::socket::{Owner, Socket};
+use crate::sys::mount_table::Mount;
+use crate::sys::socket::{Owner, Socket, SocketName};
 use crate::sys::text::encode;
 use accept::accept;
+pub(crate) use end::ExportSelector;
 pub(crate) use saved::{SavedExport, SavedList};
 
 /// Exports per mount, so that they and their clients cannot exhaust file descriptors.
@@ -57,8 +62,6 @@ const EXPORTS_MAX: usize = 32;
 const CLIENTS_MAX: usize = 16;
 /// How long to wait for the requests of forcibly disconnected clients.
 const END_MAX: Duration = Duration::from_secs(5);
-/// How long to wait for the disconnect of a client that has just exited.
-const LEAVE_MAX: Duration = Duration::from_secs(1);
 /// How long a new client waits for the previous one to drain and flush.
 const ROOM_MAX: Duration = Duration::from_secs(5);
 
@@ -90,14 +93,8 @@ pub(crate) struct ExportOptions {
     pub owner: Owner,
     /// Permission bits of the socket.
     pub mode: u32,
-}
-
-/// Selects exports.
-pub(crate) enum ExportSelector {
-    /// The export at this socket.
-    Socket(PathBuf),
-    /// All exports of a file, by its path at export time or by its current ID.
-    File(String, Option<FileId>),
+    /// The mount through which the file was named, if this daemon sees it.
+    pub through: Option<Mount>,
 }
 
 /// All exports of one mount.
@@ -110,8 +107,8 @@ pub(crate) struct Exports {
     redo_log: RefCell<BTreeMap<FileId, Rc<RedoLog>>>,
     pub serials: Serials,
     pub held: Rc<HeldFiles>,
-    /// The most recently allocated export number.
-    last_number: Cell<u64>,
+    /// The mount of this daemon, once it is known.
+    mount: OnceCell<Mount>,
     /// Ended exports that may still have requests in flight.
     ended: RefCell<Vec<Rc<Export>>>,
     is_closed: Cell<bool>,
@@ -128,7 +125,9 @@ struct Export {
     path: String,
     read_only: bool,
     queues: u16,
-    socket: Socket,
+    /// Replaced if its name was removed.
+    socket: watch::Sender<Rc<Socket>>,
+    through: Option<Mount>,
     clients: Cell<usize>,
     pids: RefCell<Vec<i32>>,
     client_left: Notify,
@@ -158,7 +157,7 @@ impl Exports {
             redo_log: RefCell::default(),
             serials: Serials::new(volume),
             held: HeldFiles::new(volume),
-            last_number: Cell::new(0),
+            mount: OnceCell::new(),
             ended: RefCell::default(),
             is_closed: Cell::new(false),
             saved_in: RefCell::default(),
@@ -187,9 +186,15 @@ impl Exports {
             )));
         }
         self.ensure_socket_free(&options.socket)?;
-        let number = self.next_number();
+        let number = next_number();
         let locking = self.lock(&file, number, (options.shared, is_restored));
         let awaits_reader = !locking.await.map_err(cannot)?;
+        // With the locks, which keep its name in place from now on.
+        if !is_restored
+            && state::resolve(&self.volume, &options.path).await.map_err(cannot)? != Some(id)
+        {
+            return Err(HostError::new("it has just been renamed or deleted; nothing was done"));
+        }
         let saved = SavedExport::of(&file, &options);
         let socket = match bind(options.socket, options.owner, options.mode).await {
             Ok(socket) => socket,
@@ -214,7 +219,8 @@ impl Exports {
             },
             read_only: file.is_read_only(),
             queues,
-            socket,
+            socket: watch::Sender::new(Rc::new(socket)),
+            through: options.through,
             clients: Cell::new(0),
             pids: RefCell::default(),
             client_left: Notify::new(),
@@ -227,6 +233,7 @@ impl Exports {
         });
         tracing::info!(event = "export", "{} is exported", export.label());
         self.list.borrow_mut().push(Rc::clone(&export));
+        self.protect_from_writes();
         self.save();
         let entry = reply::Export { state: Some(ExportState::Ok), ..self.describe(&export) };
         let not_yet = match file.is_read_only() {
@@ -289,23 +296,7 @@ impl Exports {
             return;
         }
         self.log_paths.rename_served_by(|incarnation| self.volume.has_had_incarnation(incarnation));
-        self.held.lock_all(&self.log_paths, || self.next_number()).await;
-    }
-
-    /// Runs work that writes a file, with the image locks and the writer lock of an export.
-    pub async fn while_locked(
-        &self,
-        file: FileId,
-        work: impl Future<Output = lunfs_core::Result<()>>,
-    ) -> lunfs_core::Result<()> {
-        locks::while_locked(&self.volume, file, [self.next_number(), self.next_number()], work)
-            .await
-    }
-
-    /// Allocates an export number.
-    fn next_number(&self) -> u64 {
-        self.last_number.set(self.last_number.get() + 1);
-        self.last_number.get()
+        self.held.lock_all(&self.log_paths, next_number).await;
     }
 
     fn ensure_drained(&self, id: FileId) -> Result<()> {
@@ -323,7 +314,7 @@ impl Exports {
     /// Refuses a socket path that an export of this mount listens on.
     fn ensure_socket_free(&self, socket: &Path) -> Result<()> {
         let list = self.list.borrow();
-        let Some(export) = list.iter().find(|export| export.socket.name.path() == socket) else {
+        let Some(export) = list.iter().find(|export| export.socket_name().path() == socket) else {
             return Ok(());
         };
         Err(HostError::new(format!(
@@ -373,7 +364,7 @@ impl Exports {
         let is_writable = !options.read_only && !self.read_only;
         let writable = || Writable {
             redo_log: self.redo_log(id),
-            writer_lock: (!options.shared).then(|| self.next_number()),
+            writer_lock: (!options.shared).then(next_number),
         };
         let mut block = match options.snapshot {
             Some(_) => BlockFile::of_snapshot(volume, machine, id),
@@ -417,8 +408,8 @@ impl Exports {
         reply::Export {
             protocol: export.protocol.name().to_lowercase(),
             path: Some(export.path.clone()),
-            socket: encode(export.socket.name.path()),
-            read_only: export.read_only,
+            socket: encode(export.socket_name().path()),
+            read_only: export.file.upgrade().is_none_or(|file| file.refuses_writes()),
             shared: export.shared,
             serial: export.serial.clone(),
             clients: export.clients.get() as u64,
@@ -430,6 +421,7 @@ impl Exports {
             volume: Some(self.volume.superblock().identity.to_string()),
             storage: self.log_paths.storage().into(),
             file: legacy_serial(export.id),
+            settings: Some(export.saved.settings()),
             ..reply::Export::default()
         }
     }
@@ -440,80 +432,6 @@ impl Exports {
         let used = list.iter().filter(|export| export.clients.get() > 0);
         used.map(|export| export.busy_label()).collect()
     }
-
-    /// Ends exports, and with `force` also those that have clients; returns how many.
-    pub async fn end(&self, selector: &ExportSelector, force: bool) -> Result<usize> {
-        if !force {
-            let leaving = async {
-                for export in self.matching(selector) {
-                    export.until_unused().await;
-                }
-            };
-            drop(tokio::time::timeout(LEAVE_MAX, leaving).await);
-        }
-        let matching = self.matching(selector);
-        if let Some(used) = matching.iter().find(|export| export.clients.get() > 0 && !force) {
-            let what = used.busy_label();
-            return Err(HostError::new(format!(
-                "{what}; nothing was done: end them, or use --force"
-            )));
-        }
-        self.list.borrow_mut().retain(|export| !matching.iter().any(|it| Rc::ptr_eq(it, export)));
-        self.save();
-        // Unlink before the listener closes, so that an existing socket always has one.
-        remove(matching.iter().map(|export| export.socket.name.clone()).collect()).await;
-        for export in &matching {
-            export.end();
-        }
-        self.ended.borrow_mut().extend(matching.iter().cloned());
-        for export in &matching {
-            if tokio::time::timeout(END_MAX, export.until_unused()).await.is_err() {
-                return Err(HostError::new(format!(
-                    "{} is not exported any more, but requests of its clients wait for the \
-                     storage; they end with it",
-                    export.path
-                )));
-            }
-            // Unlock before returning, so that the next open succeeds.
-            self.volume.file_locks.unlock_image(export.id, export.number).await;
-        }
-        Ok(matching.len())
-    }
-
-    fn matching(&self, selector: &ExportSelector) -> Vec<Rc<Export>> {
-        self.list.borrow().iter().filter(|export| export.matches(selector)).cloned().collect()
-    }
-
-    /// Stops accepting clients and waits until the last one has disconnected.
-    pub async fn until_unused(&self) {
-        self.is_closed.set(true);
-        let all = self.list.borrow().clone();
-        remove(all.iter().map(|export| export.socket.name.clone()).collect()).await;
-        for export in all {
-            export.until_unused().await;
-        }
-    }
-
-    /// Ends all exports and disconnects their clients. Requests may still be in flight.
-    pub fn end_all(&self) {
-        self.is_closed.set(true);
-        let all = self.list.take();
-        if all.is_empty() {
-            return;
-        }
-        let names = all.iter().map(|export| export.socket.name.clone()).collect();
-        let (done, finished) = std::sync::mpsc::channel();
-        std::thread::spawn(move || {
-            remove_now(names);
-            done.send(())
-        });
-        if finished.recv_timeout(REMOVE_MAX).is_err() {
-            tracing::warn!(event = "export", "cannot remove sockets: their file system hangs");
-        }
-        for export in all {
-            export.end();
-        }
-    }
 }
 
 impl Drop for Exports {
@@ -523,16 +441,13 @@ impl Drop for Exports {
 }
 
 impl Export {
-    fn matches(&self, selector: &ExportSelector) -> bool {
-        match selector {
-            ExportSelector::Socket(path) => self.socket.name.path() == path,
-            ExportSelector::File(path, id) => self.path == *path || *id == Some(self.id),
-        }
+    fn socket_name(&self) -> SocketName {
+        self.socket.borrow().name.clone()
     }
 
     fn label(&self) -> String {
         let (path, protocol) = (&self.path, self.protocol.name());
-        format!("{path} over {protocol} at {}", self.socket.name.path().display())
+        format!("{path} over {protocol} at {}", self.socket_name().path().display())
     }
 
     fn busy_label(&self) -> String {

@@ -78,17 +78,29 @@ impl Serials {
             Some(serial) => checked(serial)?.to_owned(),
             None => format_serial(u64::from_le_bytes(random_bytes())),
         };
+        self.store(file, &serial, XattrMode::Any).await?;
+        Ok(serial)
+    }
+
+    async fn store(&self, file: FileId, serial: &str, mode: XattrMode) -> Result<()> {
         // This changes the ctime without the kernel's knowledge.
         let _revoked = self.volume.inodes.revoke_grants(file).await;
-        self.volume.files.set_xattr(file, SERIAL_XATTR, serial.as_bytes(), XattrMode::Any).await?;
-        self.volume.data.fsync(file).await?;
-        Ok(serial)
+        self.volume.files.set_xattr(file, SERIAL_XATTR, serial.as_bytes(), mode).await?;
+        match self.volume.data.fsync(file).await {
+            // It was deleted afterwards.
+            Err(e) if e.kind == Kind::Stale => Ok(()),
+            synced => synced,
+        }
     }
 
     /// Assigns a random serial to a new disk. After a crash before this, or a failure, which is
     /// logged, the disk has the serial of version 0.1.0.
     pub async fn assign_new(&self, disk: FileId) {
-        if let Err(e) = self.assign(disk, None).await {
+        // Another command may have been quicker.
+        let serial = format_serial(u64::from_le_bytes(random_bytes()));
+        if let Err(e) = self.store(disk, &serial, XattrMode::Create).await
+            && !matches!(e.kind, Kind::Exists | Kind::Stale)
+        {
             tracing::warn!(
                 event = "disk",
                 "disks of other volumes may have the serial of a new disk: {e}"

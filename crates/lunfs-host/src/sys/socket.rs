@@ -141,6 +141,14 @@ impl SocketName {
         Ok(stat.map(|stat| (Owner { uid: stat.st_uid, gid: stat.st_gid }, stat.st_mode & 0o777)))
     }
 
+    /// Whether clients no longer find our socket by its path.
+    pub fn is_lost(&self) -> bool {
+        match rustix::fs::stat(self.path()) {
+            Ok(found) => !is_socket(&found) || found.st_ino != self.inode,
+            Err(error) => matches!(error, Errno::NOENT | Errno::NOTDIR),
+        }
+    }
+
     /// Unlinks the name if it still refers to our socket.
     pub fn remove(&self) -> io::Result<()> {
         let _lock = lock_names(self.lock)?;

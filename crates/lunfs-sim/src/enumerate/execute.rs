@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use lunfs_core::env::Env;
-use lunfs_core::range_lock::{ClosedOwner, ImageUse};
+use lunfs_core::range_lock::{ClosedOwner, ImagePart, ImageUse};
 use lunfs_core::{
     Access, AclKind, Attr, Error, FileId, FileKind, Kind, LockWaiter, NewFile, RangeRequest,
     Result, SetAttr, Volume, Writer, XattrMode,
@@ -227,7 +227,7 @@ impl Host {
                     pid: 1,
                     writes: true,
                     shared: false,
-                    is_writer_lock: false,
+                    part: ImagePart::Permissions,
                 };
                 match v.file_locks.lock_image(self.find(path).await?, &using).await?.first() {
                     None => Ok(()),

@@ -54,7 +54,7 @@ impl Waiting {
             return Ok(None);
         }
         let signalled = catch_signals()?;
-        let found = Found { job: location::call(mount, start)?, mount: Some(mount.clone()) };
+        let found = Found::on(mount, location::call(mount, start)?);
         let job = found.follow(|| signalled.get().is_some(), None)?;
         match (&job.state, &job.result) {
             (JobState::Done, _) => Ok(Some(job)),
@@ -155,6 +155,11 @@ pub fn find(id: &str) -> Result<Found> {
 }
 
 impl Found {
+    /// A job of the daemon of `mount`.
+    pub fn on(mount: &Mount, job: Job) -> Found {
+        Found { job, mount: Some(mount.clone()) }
+    }
+
     /// Asks the daemon to stop the job.
     pub fn cancel(self) -> Result<Found> {
         let Some(mount) = &self.mount else { return Ok(self) };
@@ -191,7 +196,7 @@ fn poll(mount: &Mount, job: &Job, is_cancelled: bool) -> lunfs_host::Result<Job>
 }
 
 /// The job after a failed poll: as it has ended, or unchanged if another poll is worth a try.
-fn after_failure(mount: &Mount, job: Job, error: &HostError, silence: Duration) -> Result<Job> {
+pub fn after_failure(mount: &Mount, job: Job, error: &HostError, silence: Duration) -> Result<Job> {
     let is_gone = matches!(error.kind(), Some(ConnectionRefused | NotFound))
         || error.is_reply(&ErrorKind::NotFound)
         || matches!(mount.is_mounted(), Ok(false));
@@ -212,14 +217,15 @@ fn after_failure(mount: &Mount, job: Job, error: &HostError, silence: Duration) 
 
 /// A bar for each step, and the daemon's waits while the job stands still.
 #[derive(Default)]
-struct Display {
+pub struct Display {
     seen: (String, u64, u64),
     bar: Option<Progress>,
     stall: Stall,
 }
 
 impl Display {
-    fn show(&mut self, mount: &Mount, job: &Job) {
+    /// Shows the job as it is now.
+    pub fn show(&mut self, mount: &Mount, job: &Job) {
         let now = (job.step.clone(), job.total, job.done);
         let before = std::mem::replace(&mut self.seen, now);
         if (&before.0, before.1) != (&job.step, job.total) {

@@ -1,10 +1,12 @@
 //! Resolves path arguments to sources, mounts and paths within a volume.
 
+use std::ffi::OsStr;
 use std::fs;
-use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use lunfs_api::reply::Overview;
 use lunfs_api::{Call, ErrorKind, request};
 use lunfs_host::control;
@@ -83,8 +85,8 @@ pub fn shown(path: impl AsRef<Path>) -> String {
 }
 
 /// An absolute path for JSON output. Links are not resolved.
-pub fn absolute(path: &Path) -> Result<String> {
-    Ok(encode(std::path::absolute(path)?))
+pub fn absolute(path: &Path) -> String {
+    encode(std::path::absolute(path).unwrap_or_else(|_| path.into()))
 }
 
 /// The encoded, canonical path of a source for messages: `/dev/mapper/ds1`, not `/dev/dm-0`.
@@ -94,14 +96,54 @@ pub fn source_shown(source: &str) -> String {
 
 /// Resolves a file to its mount and its path relative to the volume root.
 pub fn file(path: &Path) -> Result<(Mount, String)> {
-    let (mount, inside) = look_up(path, control::file_on_mount)?;
-    Ok((mount, below_root(&inside)))
+    resolve(path, control::file_on_mount)
 }
 
 /// Like `file`, but follows a user's symlink only to that user's own files.
+pub fn trusted_file(path: &Path) -> Result<(Mount, String)> {
+    resolve(path, control::file_to_change)
+}
+
+/// Like `trusted_file`, but refuses a path through a read-only mount. The daemon does not learn
+/// through which of its mounts a file was named.
 pub fn file_to_change(path: &Path) -> Result<(Mount, String)> {
-    let (mount, inside) = look_up(path, control::file_to_change)?;
+    let (mount, inside) = trusted_file(path)?;
+    ensure!(
+        !mount.is_read_only(),
+        "{} is mounted read-only; nothing was done",
+        shown(&mount.point)
+    );
+    Ok((mount, inside))
+}
+
+fn resolve(
+    path: &Path,
+    lookup: fn(&Path) -> lunfs_host::Result<(Mount, PathBuf)>,
+) -> Result<(Mount, String)> {
+    let (mount, inside) = look_up(path, lookup).or_else(|error| {
+        let may_help = path.is_relative() && !error.is::<CouldNotRun>();
+        match may_help.then(renamed_working_directory).flatten() {
+            Some(dir) => look_up(&dir.join(path), lookup),
+            None => Err(error),
+        }
+    })?;
     Ok((mount, below_root(&inside)))
+}
+
+/// The name of the working directory, if another host has renamed it or a directory above it. The
+/// kernel keeps the old one.
+fn renamed_working_directory() -> Option<PathBuf> {
+    let old = fs::read_link("/proc/self/cwd").ok()?;
+    let mount = control::containing_mount(&old).ok()??;
+    let inode = fs::metadata(".").ok()?.ino();
+    let inside = Path::new("/").join(decode(&call(&mount, request::DirectoryPath { inode }).ok()?));
+    Some(mount.point.join(inside.strip_prefix(&mount.root).ok()?)).filter(|new| *new != old)
+}
+
+/// The mount of the whole volume of which `mount` may show a part.
+pub fn whole_mount(mount: &Mount) -> Mount {
+    let mut all = control::lunfs_mounts().unwrap_or_default().into_iter();
+    all.find(|it| it.device == mount.device).unwrap_or_else(|| mount.clone())
 }
 
 /// Whether a file is a disk of a mounted volume.
@@ -116,13 +158,23 @@ pub fn is_disk(path: &Path) -> Result<bool> {
 /// Resolves a name that need not exist, in a directory that does. The last component is not
 /// followed; the directory is resolved as by `file_to_change`.
 pub fn name_on_mount(path: &Path) -> Result<(Mount, String)> {
-    let shown = encode(path);
-    let name = path.file_name().with_context(|| format!("{shown} is not a file name"))?;
-    let name = encode(name);
+    let name = file_name(path)?;
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let (mount, inside) = file_to_change(dir)?;
-    let is_in_root = inside.is_empty();
-    Ok((mount, if is_in_root { name } else { format!("{inside}/{name}") }))
+    let inside = Path::new("/").join(decode(&inside)).join(name);
+    let here = mount.point.join(inside.strip_prefix(&mount.root)?);
+    let is_covered = control::containing_mount(&here)?.is_none_or(|it| it.id != mount.id);
+    ensure!(!is_covered, "{} is a mount point; nothing was done", shown(path));
+    Ok((mount, below_root(&inside)))
+}
+
+/// The last component. As for open(2), `new/` and `new/.` name a directory.
+fn file_name(path: &Path) -> Result<&OsStr> {
+    let is_last = |name: &&OsStr| {
+        path.as_os_str().as_bytes().rsplit(|it| *it == b'/').next() == Some(name.as_bytes())
+    };
+    let name = path.file_name().filter(is_last);
+    name.with_context(|| format!("{} is not a file name; nothing was done", shown(path)))
 }
 
 /// Resolves a path lexically: the file may be deleted, or its daemon hung.
@@ -139,7 +191,7 @@ fn below_root(inside: &Path) -> String {
 /// working directory. The last component need not exist.
 pub fn free_name(path: &Path) -> Result<PathBuf> {
     let shown = encode(path);
-    let name = path.file_name().with_context(|| format!("{shown} is not a file name"))?;
+    let name = file_name(path)?;
     let dir = std::path::absolute(path)?;
     let dir = dir.parent().with_context(|| format!("{shown} is not a file name"))?;
     Ok(trusted_path::resolve(dir)?.join(name))

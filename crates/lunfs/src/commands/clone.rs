@@ -28,7 +28,7 @@ pub struct Options {
 pub fn run(options: &Options) -> Result<ExitCode> {
     let DiskAt { disk, snapshot } = &options.source;
     // Restrict symlinks in the source too: the owner of the clone's directory could read it.
-    let (from, source) = location::file_to_change(disk)?;
+    let (from, source) = location::trusted_file(disk)?;
     let (mount, path) = location::name_on_mount(&options.path)?;
     if from.device != mount.device {
         bail!(
@@ -41,7 +41,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let request = request::CloneDisk { source, snapshot: snapshot.clone(), path };
     let mut reply = location::call(&mount, request)?;
     if options.json {
-        reply.path = location::absolute(&options.path)?;
+        reply.path = location::absolute(&options.path);
         out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }

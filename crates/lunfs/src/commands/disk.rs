@@ -15,7 +15,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use lunfs_api::reply::{DiskUsage, ListedDisk};
-use lunfs_api::{record, request};
+use lunfs_api::{ErrorKind, record, request};
 use lunfs_host::Mount;
 use lunfs_host::control;
 use lunfs_host::sys::text::{decode, encode};
@@ -29,6 +29,8 @@ use crate::output::size::{Change, Size};
 
 /// Maximum directory depth of `list`. Symlinks are not followed.
 const DEPTH_MAX: usize = 256;
+/// Each attempt at a resize fails only because another one has succeeded.
+const RESIZE_ATTEMPTS: u32 = 1000;
 /// Sector size seen by guests.
 const SECTOR: u64 = 512;
 
@@ -160,6 +162,19 @@ record! {
     }
 }
 
+impl Options {
+    /// Whether the output is its only result.
+    pub fn only_prints(&self) -> bool {
+        matches!(
+            self.command,
+            Command::List(_)
+                | Command::Info(_)
+                | Command::Map(_)
+                | Command::Serial(Serial { serial: None, new: false, .. })
+        )
+    }
+}
+
 /// Runs a subcommand against the mount's daemon.
 pub fn run(options: &Options) -> Result<ExitCode> {
     match &options.command {
@@ -186,7 +201,7 @@ fn checked_size(size: u64) -> Result<u64> {
 fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
     let mut reply = snapshot::of_disk(disk)?;
     if *json {
-        reply.path = location::absolute(disk)?;
+        reply.path = location::absolute(disk);
         out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }
@@ -209,25 +224,40 @@ fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
 
 fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
     let (mount, path) = location::file_to_change(disk)?;
-    let now = location::call(&mount, request::Disk { path: path.clone() })?.size;
     let shown = shown(disk);
-    let size = size.of(now).with_context(|| {
-        format!("{shown} has {}: the new size is out of range; nothing was done", Size(now))
-    })?;
-    let size = checked_size(size)?;
-    let [old, new] = Size::contrasted(now, size);
-    if size < now && !shrink {
-        bail!(
-            "{shown} has {old}: data beyond {new} would be lost; nothing was done. Shrink its file \
-             systems and partitions first, then add --shrink"
-        );
+    for _ in 0..RESIZE_ATTEMPTS {
+        let now = location::call(&mount, request::Disk { path: path.clone() })?.size;
+        let size = size.of(now).with_context(|| {
+            format!("{shown} has {}: the new size is out of range; nothing was done", Size(now))
+        })?;
+        let [old, new] = Size::contrasted(now, checked_size(size)?);
+        if size < now && !shrink {
+            bail!(
+                "{shown} has {old}: data beyond {new} would be lost; nothing was done. Shrink its \
+                 file systems and partitions first, then add --shrink"
+            );
+        }
+        if resize_from(&mount, &path, now, size)? {
+            match json {
+                true => {
+                    out::json(Resized { path: location::absolute(disk), size, previous_size: now });
+                }
+                false => outln!("{shown} has {new} now, it had {old}"),
+            }
+            return Ok(ExitCode::SUCCESS);
+        }
     }
-    location::call(&mount, request::ResizeDisk { path, size })?;
-    match json {
-        true => out::json(Resized { path: location::absolute(disk)?, size, previous_size: now }),
-        false => outln!("{shown} has {new} now, it had {old}"),
+    bail!("other commands keep resizing {shown}; nothing was done")
+}
+
+/// `false`: the disk no longer has the size `from`, on which the decision rests.
+fn resize_from(mount: &Mount, path: &str, from: u64, size: u64) -> Result<bool> {
+    match location::call(mount, request::ResizeDiskFrom { path: path.into(), from, size }) {
+        Err(e) if location::is_reply(&e, &ErrorKind::UnknownRequest) => {
+            location::call(mount, request::ResizeDisk { path: path.into(), size }).map(|_| true)
+        }
+        resized => Ok(resized?.is_some()),
     }
-    Ok(ExitCode::SUCCESS)
 }
 
 fn serial(Serial { disk, serial, new, json }: &Serial) -> Result<ExitCode> {
@@ -241,7 +271,7 @@ fn serial(Serial { disk, serial, new, json }: &Serial) -> Result<ExitCode> {
         if is_change { location::file_to_change(disk)? } else { location::file(disk)? };
     let mut reply = location::call(&mount, request::Serial { path, change })?;
     if *json {
-        reply.path = location::absolute(disk)?;
+        reply.path = location::absolute(disk);
         out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }
@@ -263,7 +293,7 @@ fn convert(Convert { file, format, json }: &Convert) -> Result<ExitCode> {
     checked_size(metadata.len())?;
     let mut reply = location::call(&mount, request::AdoptDisk { path, raw: format.is_some() })?;
     if *json {
-        reply.path = location::absolute(file)?;
+        reply.path = location::absolute(file);
         out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }
@@ -290,7 +320,7 @@ pub fn delete(Delete { disk, if_no_snapshots, json }: &Delete) -> Result<ExitCod
         false => location::call(&mount, request::DeleteDisk { path })?,
     };
     if *json {
-        reply.path = location::absolute(disk)?;
+        reply.path = location::absolute(disk);
         out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }

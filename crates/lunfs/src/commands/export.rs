@@ -1,6 +1,7 @@
 //! `lunfs export`: serves a file as a block device, with one subcommand per protocol.
 
 mod access;
+mod compare;
 pub mod configured;
 mod words;
 
@@ -34,8 +35,9 @@ enum Command {
     /// Start the exports that /etc/lunfs lists, as each mount does for its own files
     ///
     /// Each line of /etc/lunfs/exports and /etc/lunfs/exports.d/*.conf has the arguments of one
-    /// `lunfs export`, with absolute paths. Quotes protect spaces, and # starts a comment. Existing
-    /// exports stay as they are. A missing directory of a socket is created.
+    /// `lunfs export`, with absolute paths. Quotes protect spaces, and # starts a comment. An export
+    /// whose line has other options is replaced unless it has clients. A missing socket is created,
+    /// with its directory.
     All(configured::Options),
 }
 
@@ -134,14 +136,14 @@ impl Single {
         };
         let export = self.common();
         let DiskAt { disk, snapshot } = &export.path;
-        let (mount, path) = location::file_to_change(disk)?;
+        let (mount, path) = location::trusted_file(disk)?;
         let socket = location::free_name(&export.socket)?;
         let access = export.access.resolve()?;
         let request = request::Export {
             protocol,
             path,
             socket: encode(&socket),
-            read_only: export.read_only,
+            read_only: export.read_only || mount.is_read_only(),
             snapshot: snapshot.clone(),
             since,
             queues,
@@ -150,6 +152,7 @@ impl Single {
             uid: access.uid,
             gid: access.gid,
             mode: access.mode,
+            mount_id: Some(mount.id),
         };
         let new = location::call(&mount, request)?;
         access.ensure_applied(&socket)?;

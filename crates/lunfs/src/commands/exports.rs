@@ -72,7 +72,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 
 /// The exports of a mount, each with the mount point.
 pub fn served_by(mount: &Mount) -> Result<Vec<Served>> {
-    let served = |export| Served { mountpoint: encode(&mount.point), export };
+    // Their paths begin at the root of the volume.
+    let point = encode(location::whole_mount(mount).point);
+    let served = |export| Served { mountpoint: point.clone(), export };
     Ok(location::call(mount, request::Exports)?.into_iter().map(served).collect())
 }
 

@@ -22,6 +22,13 @@ pub struct Options {
     json: bool,
 }
 
+impl Options {
+    /// Whether the output is its only result.
+    pub fn only_prints(&self) -> bool {
+        matches!(self.action, None | Some(Action::List))
+    }
+}
+
 #[derive(Subcommand)]
 enum Action {
     /// List the hooks, their pending events and their last failure (the default)

@@ -23,6 +23,13 @@ pub struct Options {
     command: Command,
 }
 
+impl Options {
+    /// Whether the output is its only result.
+    pub fn only_prints(&self) -> bool {
+        matches!(self.command, Command::List(_) | Command::Show(_))
+    }
+}
+
 #[derive(Subcommand)]
 enum Command {
     /// List the running jobs, and the last ones that have ended

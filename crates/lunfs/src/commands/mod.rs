@@ -38,6 +38,7 @@ use anyhow::Result;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use crate::client::version;
+use crate::output::out;
 use crate::systemd;
 
 /// A clustered file system for virtual machine disks: one volume, mounted by many hosts at once.
@@ -123,8 +124,36 @@ enum Command {
     Generate(generate::Options),
 }
 
+impl Command {
+    /// Whether it changes nothing, and its exit code tells nothing about what it has read.
+    fn only_prints(&self) -> bool {
+        match self {
+            Command::Disk(options) => options.only_prints(),
+            Command::Snapshot(options) => options.only_prints(),
+            Command::Job(options) => options.only_prints(),
+            Command::Hooks(options) => options.only_prints(),
+            Command::Df(_)
+            | Command::Info(_)
+            | Command::Hosts(_)
+            | Command::Locks(_)
+            | Command::Ls(_)
+            | Command::Diff(_)
+            | Command::Exports(_)
+            | Command::Metrics(_)
+            | Command::Ui(_)
+            | Command::Inspect(_)
+            | Command::Schema(_)
+            | Command::Demo(_) => true,
+            _ => false,
+        }
+    }
+}
+
 /// Runs the subcommand.
 pub fn run(arguments: Arguments) -> Result<ExitCode> {
+    if arguments.command.only_prints() {
+        out::is_only_result();
+    }
     match arguments.command {
         Command::Probe(options) => probe::run(&options),
         Command::Format(options) => format::run(&options),

@@ -290,7 +290,9 @@ fn run_parent(options: &Options) -> Result<ExitCode> {
         if options.foreground {
             notify::ready(&status_line);
         }
-        if !options.resume
+        if options.foreground && !options.resume {
+            outln!("{}", status_line.trim_end());
+        } else if !options.resume
             && let Err(error) = std::io::stdout().write_all(status_line.as_bytes())
         {
             tracing::warn!(event = "unmount", %error, "the mount command is gone; unmounting");

@@ -113,6 +113,13 @@ record! {
     }
 }
 
+impl Options {
+    /// Whether the output is its only result.
+    pub fn only_prints(&self) -> bool {
+        matches!(self.command, Command::List(_))
+    }
+}
+
 /// Runs a subcommand against the mount's daemon.
 pub fn run(options: &Options) -> Result<ExitCode> {
     match &options.command {
@@ -135,7 +142,7 @@ fn create(Several { snapshots, json }: &Several) -> Result<ExitCode> {
     let mut reply = location::call(&mount, request::CreateSnapshots { all })?;
     if *json {
         for (made, SnapshotAt(disk, _)) in reply.iter_mut().zip(snapshots) {
-            made.path = location::absolute(disk)?;
+            made.path = location::absolute(disk);
         }
         out::json(Creation { snapshots: reply });
         return Ok(ExitCode::SUCCESS);
@@ -170,7 +177,7 @@ fn roll_back(Named { snapshot: SnapshotAt(disk, name), json }: &Named) -> Result
     let (mount, path) = location::file_to_change(disk)?;
     let mut reply = location::call(&mount, request::Rollback { path, name: name.clone() })?;
     if *json {
-        reply.path = location::absolute(disk)?;
+        reply.path = location::absolute(disk);
         out::json(reply);
         return Ok(ExitCode::SUCCESS);
     }
@@ -181,12 +188,15 @@ fn roll_back(Named { snapshot: SnapshotAt(disk, name), json }: &Named) -> Result
 
 /// As with rm(1), a name that fails does not keep the others from being deleted.
 fn delete(Several { snapshots, json }: &Several) -> Result<ExitCode> {
-    let mut deleted = Vec::new();
+    let (mut deleted, mut stopped) = (Vec::new(), None);
     for snapshot @ SnapshotAt(disk, name) in snapshots {
         match delete_one(snapshot) {
             Ok(one) => deleted.push(one),
             // After a timeout, each further name would wait as long.
-            Err(e) if snapshots.len() == 1 || e.is::<CouldNotRun>() => return Err(e),
+            Err(e) if snapshots.len() == 1 || e.is::<CouldNotRun>() => {
+                stopped = Some(e);
+                break;
+            }
             Err(e) => {
                 errln!("cannot delete {}@{name}: {e:#}", location::shown(disk));
                 continue;
@@ -200,11 +210,12 @@ fn delete(Several { snapshots, json }: &Several) -> Result<ExitCode> {
     if let Some(first) = deleted.first().cloned().filter(|_| *json) {
         out::json(Deletion { first, snapshots: deleted });
     }
+    stopped.map_or(Ok(()), Err)?;
     Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn delete_one(SnapshotAt(disk, name): &SnapshotAt) -> Result<Deleted> {
-    let deleted = Deleted { path: location::absolute(disk)?, name: name.clone() };
+    let deleted = Deleted { path: location::absolute(disk), name: name.clone() };
     let (mount, path) = location::file_to_change(disk)?;
     location::call(&mount, request::DeleteSnapshot { path, name: name.clone() })?;
     Ok(deleted)
@@ -218,7 +229,7 @@ fn print_all(List { path, json }: &List) -> Result<ExitCode> {
         disk => disk?.snapshots,
     };
     match json {
-        true => out::json(Listing { snapshots: rows(&location::absolute(path)?, snapshots) }),
+        true => out::json(Listing { snapshots: rows(&location::absolute(path), snapshots) }),
         false => print(&snapshots),
     }
     Ok(ExitCode::SUCCESS)

@@ -12,6 +12,8 @@ use lunfs_host::control;
 use lunfs_host::sys::text::encode;
 
 use crate::client::location;
+use crate::error::CouldNotRun;
+use crate::output::name::DiskAt;
 use crate::output::out::{self, outln};
 
 /// Command-line arguments.
@@ -41,14 +43,9 @@ record! {
 /// Stops the export and returns when no client request is in flight.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let force = options.force;
-    let of_file = match control::containing_mount(&options.target)? {
-        // Resolve lexically: the file may have been deleted.
-        Some(mount) => location::path_on(&mount, &options.target).map(|path| (mount, path)),
-        None => location::file(&options.target),
-    };
-    let (mount, request) = match of_file {
-        Ok((mount, path)) => (mount, request::Unexport { socket: None, path: Some(path), force }),
-        Err(_) => {
+    let (mount, request) = match of_file(&options.target)? {
+        Some((mount, path)) => (mount, request::Unexport { socket: None, path: Some(path), force }),
+        None => {
             let (mount, socket) = at_socket(&options.target)?;
             (mount, request::Unexport { socket: Some(socket), path: None, force })
         }
@@ -61,9 +58,29 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Resolves a file or a snapshot as `export` does, or else by its name: it may have been deleted.
+fn of_file(target: &Path) -> Result<Option<(Mount, String)>> {
+    let of_snapshot = || {
+        let DiskAt { disk, snapshot } = target.to_str()?.parse().ok()?;
+        let (mount, path) = location::file(&disk).ok()?;
+        Some((mount, snapshot.map_or(path.clone(), |name| format!("{path}@{name}"))))
+    };
+    let found = match location::file(target) {
+        Err(e) if e.is::<CouldNotRun>() => None,
+        found => found.ok().or_else(of_snapshot),
+    };
+    match (found, control::containing_mount(target)?) {
+        (None, Some(mount)) => {
+            Ok(Some(location::path_on(&mount, target).map(|path| (mount, path))?))
+        }
+        (found, _) => Ok(found),
+    }
+}
+
 /// Finds the mount that exports at a socket.
 fn at_socket(path: &Path) -> Result<(Mount, String)> {
-    let socket = location::free_name(path)?;
+    // Its directory may have been removed.
+    let socket = location::free_name(path).or_else(|_| std::path::absolute(path))?;
     let socket = encode(socket);
     let mut errors = Vec::new();
     for mount in control::lunfs_mounts()? {

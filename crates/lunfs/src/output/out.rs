@@ -8,6 +8,7 @@ use std::fmt::{Arguments, Display};
 use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use lunfs_host::sys::text::{decode, printable};
 use serde::Serialize;
@@ -28,12 +29,30 @@ pub(crate) use errln;
 /// Cleanup to run before exiting because stdout is closed.
 pub static ON_BROKEN_PIPE: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
 
-/// Prints a line, and exits if stdout is closed.
+static IS_ONLY_RESULT: AtomicBool = AtomicBool::new(false);
+static HAS_FAILED: AtomicBool = AtomicBool::new(false);
+
+/// Declares that the output is all that this command is for, so that it ends if that fails. Any
+/// other finishes its work, and its exit code is that of the work.
+pub fn is_only_result() {
+    IS_ONLY_RESULT.store(true, Ordering::Relaxed);
+}
+
+/// Prints a line. The first failure is named on stderr, and no line follows the gap.
 pub fn line(args: Arguments<'_>) {
-    if writeln!(std::io::stdout().lock(), "{}", printable(&args.to_string())).is_err() {
-        ON_BROKEN_PIPE.get().inspect(|last| last());
-        std::process::exit(2);
+    if HAS_FAILED.load(Ordering::Relaxed) {
+        return;
     }
+    let Err(error) = writeln!(std::io::stdout().lock(), "{}", printable(&args.to_string())) else {
+        return;
+    };
+    HAS_FAILED.store(true, Ordering::Relaxed);
+    if !IS_ONLY_RESULT.load(Ordering::Relaxed) {
+        return errln!("cannot write the output: {error}; the command goes on without it");
+    }
+    errln!("cannot write the output: {error}");
+    ON_BROKEN_PIPE.get().inspect(|last| last());
+    std::process::exit(2);
 }
 
 /// Prints a line to stderr in one write: parent and daemon share the terminal.

@@ -85,6 +85,7 @@ impl FromStr for Change {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> anyhow::Result<Change> {
+        let text = text.trim();
         Ok(match (text.strip_prefix('+'), text.strip_prefix('-')) {
             (Some(more), _) => Change::Up(unsigned(more)?),
             (_, Some(less)) => Change::Down(unsigned(less)?),

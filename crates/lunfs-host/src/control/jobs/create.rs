@@ -2,32 +2,38 @@
 //!
 //! Invariant: a disk gets its name only when it is complete and durable, so no VM starts from half
 //! a disk. Until then it is called `NAME.partial`, which also keeps other hosts from creating the
-//! same disk. That file is deleted on failure, and remains only if the daemon dies or
-//! somebody has begun to use it. While it is filled it has an export's locks, which keep its name
-//! in place and VMs away from it, and this daemon refuses requests that would use it.
+//! same disk. That file is deleted on failure, and remains only if the daemon dies. While it is
+//! filled it has an export's locks, which keep its name in place and VMs away from it, and a marker
+//! for which every host refuses to resize, snapshot, clone, link or export it.
 
-use lunfs_api::ErrorKind;
+use std::rc::Rc;
+
 use lunfs_api::reply::{Job, JobKind};
 use lunfs_api::request::{PARTIAL_SUFFIX, Provisioning};
+use lunfs_core::range_lock::ImagePart;
 use lunfs_core::{Access, Error, Fallocate, FileId, Kind, Progress, Result};
 use tokio::task::yield_now;
 
+use super::import::Import;
 use super::{End, Plan};
-use crate::control::error::{Outcome, RequestError};
+use crate::control::error::Outcome;
 use crate::control::server::Server;
+use crate::export::while_locked;
 use crate::sys::socket::Owner;
 
 /// Bytes per allocation and per write of zeroes. Other work runs in between.
 const ALLOCATE: u64 = 64 << 20;
 const ZEROES: u64 = 1 << 20;
+/// The marker comes first and goes last.
+const LOCKS: [ImagePart; 3] = [ImagePart::FILLING, ImagePart::Permissions, ImagePart::Writer];
 
 /// A disk to create.
-struct Order {
+pub(in crate::control) struct Order {
     /// Below the mount point.
-    path: String,
-    size: u64,
-    provisioning: Provisioning,
-    owner: Owner,
+    pub path: String,
+    pub size: u64,
+    pub provisioning: Provisioning,
+    pub owner: Owner,
 }
 
 /// A disk under its temporary name.
@@ -39,41 +45,43 @@ struct Partial {
 }
 
 impl Server {
-    /// Starts the job.
+    /// Starts the job. With `import`, a command writes the contents.
     pub(in crate::control) fn start_creation(
         &self,
-        path: String,
-        (size, provisioning): (u64, Provisioning),
-        owner: Owner,
+        order: Order,
+        import: Option<Rc<Import>>,
     ) -> Outcome<Job> {
-        let shown = self.display_path(&path);
+        let shown = self.display_path(&order.path);
         let plan = Plan {
-            kind: JobKind::Create,
-            path: Some(path.clone()),
+            kind: if import.is_some() { JobKind::Import } else { JobKind::Create },
+            path: Some(order.path.clone()),
             keeps_mount_busy: true,
             if_lost: format!(
                 "if {shown} exists, it is complete. Otherwise create it again, after `lunfs disk \
                  delete {shown}{PARTIAL_SUFFIX}` if that exists. No other file is affected"
             ),
         };
-        let (server, order) = (self.shared(), Order { path, size, provisioning, owner });
-        self.jobs.start(plan, async move |progress| server.create(&order, progress).await)
+        let server = self.shared();
+        self.jobs.start(plan, async move |progress| {
+            server.create(&order, import.as_deref(), progress).await
+        })
     }
 
-    async fn create(&self, order: &Order, progress: &Progress) -> End {
+    async fn create(&self, order: &Order, import: Option<&Import>, progress: &Progress) -> End {
         let Order { path, size, provisioning, owner } = order;
         let done = End::Done(format!("{} is created", self.display_path(path)));
-        if *provisioning == Provisioning::Thin {
+        if *provisioning == Provisioning::Thin && import.is_none() {
             return self.create_disk(path, *size, *owner).await.map_or_else(End::Failed, |_| done);
         }
         let partial = match self.create_partial(order).await {
             Ok(partial) => partial,
             Err(e) => return End::Failed(e.into()),
         };
-        self.jobs.reserve(progress, Some(partial.id));
-        self.exports.serials.assign_new(partial.id).await;
-        let filled = self.fill_and_rename(&partial, order, progress).await;
-        self.jobs.reserve(progress, None);
+        let filling = self.fill(partial.id, (order, import), progress);
+        let filled = match while_locked((&self.volume, partial.id), &LOCKS, filling).await {
+            Ok(()) => self.rename(&partial, progress).await,
+            failed => failed,
+        };
         match filled {
             Ok(()) => {}
             Err(e) if e.kind == Kind::Exists => {
@@ -86,7 +94,7 @@ impl Server {
             }
             Err(e) => return self.clean_up(&partial, path, e).await,
         }
-        match self.volume.data.fsync(partial.dir).await {
+        match self.sync_change(partial.dir).await {
             Ok(()) => done,
             Err(e) => End::Failed(self.with_context(path, e).into()),
         }
@@ -101,17 +109,7 @@ impl Server {
         Ok(Partial { id, dir: dir.id, name, final_name })
     }
 
-    async fn fill_and_rename(
-        &self,
-        partial: &Partial,
-        order: &Order,
-        progress: &Progress,
-    ) -> Result<()> {
-        self.volume.files.open(partial.id, Access::Write).await?;
-        let filling = self.fill(partial.id, order, progress);
-        let filled = self.exports.while_locked(partial.id, filling).await;
-        self.volume.files.close(partial.id, Access::Write);
-        filled?;
+    async fn rename(&self, partial: &Partial, progress: &Progress) -> Result<()> {
         progress.ensure_not_cancelled()?;
         self.ensure_in_place(partial).await?;
         // The contents are durable: a crash now leaves a complete disk under either name.
@@ -120,18 +118,54 @@ impl Server {
         if renamed == *id { Ok(()) } else { Err(displaced()) }
     }
 
-    async fn fill(&self, disk: FileId, order: &Order, progress: &Progress) -> Result<()> {
-        let data = &self.volume.data;
-        progress.begin("allocating", order.size);
-        let mode = Fallocate::Allocate { keep_size: true };
-        let allocate = async |at, len| data.fallocate(disk, at, len, mode).await;
-        self.in_steps(disk, progress, ALLOCATE, allocate).await?;
-        if order.provisioning == Provisioning::Eager {
-            progress.begin("writing zeroes", order.size);
-            let write = async |at, len| data.write(disk, at, vec![0; len as usize]).await;
-            self.in_steps(disk, progress, ZEROES, write).await?;
+    async fn fill(
+        &self,
+        disk: FileId,
+        (order, import): (&Order, Option<&Import>),
+        progress: &Progress,
+    ) -> Result<()> {
+        self.exports.serials.assign_new(disk).await;
+        self.provision(disk, (order.size, order.provisioning), progress).await?;
+        if let Some(import) = import {
+            import.follow((&self.volume, disk), order.size, progress).await?;
+            if order.provisioning != Provisioning::Thin {
+                // Old versions of qemu-img punch holes.
+                self.provision(disk, (order.size, Provisioning::Lazy), progress).await?;
+            }
         }
-        data.fsync(disk).await
+        // Hosts of older versions do not know the marker.
+        if self.volume.files.getattr(disk).await?.size != order.size {
+            return Err(Error::new(Kind::Invalid, "another process has resized the partial copy"));
+        }
+        self.volume.data.fsync(disk).await
+    }
+
+    async fn provision(
+        &self,
+        disk: FileId,
+        (size, provisioning): (u64, Provisioning),
+        progress: &Progress,
+    ) -> Result<()> {
+        if provisioning == Provisioning::Thin {
+            return Ok(());
+        }
+        let data = &self.volume.data;
+        let steps = async {
+            progress.begin("allocating", size);
+            let mode = Fallocate::Allocate { keep_size: true };
+            let allocate = async |at, len| data.fallocate(disk, at, len, mode).await;
+            self.in_steps(disk, progress, ALLOCATE, allocate).await?;
+            if provisioning == Provisioning::Eager {
+                progress.begin("writing zeroes", size);
+                let write = async |at, len| data.write(disk, at, vec![0; len as usize]).await;
+                self.in_steps(disk, progress, ZEROES, write).await?;
+            }
+            Ok(())
+        };
+        self.volume.files.open(disk, Access::Write).await?;
+        let result = steps.await;
+        self.volume.files.close(disk, Access::Write);
+        result
     }
 
     /// Calls `step` with the offset and length of each piece of the disk.
@@ -168,23 +202,22 @@ impl Server {
 
     async fn clean_up(&self, partial: &Partial, path: &str, why: Error) -> End {
         let shown = self.display_path(path);
-        let left = match self.delete_partial(partial, path).await {
+        let left = match self.delete_partial(partial).await {
             Ok(()) if why.kind == Kind::Interrupted => {
                 return End::Cancelled(DELETED.into());
             }
             Ok(()) => DELETED.into(),
-            Err(RequestError(e)) if e.kind == ErrorKind::NotFound => {
-                "if it has another name, delete it".into()
-            }
-            Err(RequestError(e)) => format!("{shown}{PARTIAL_SUFFIX} is left: {}", e.message),
+            Err(e) if e.kind == Kind::NotFound => "if it has another name, delete it".into(),
+            Err(e) => format!("{shown}{PARTIAL_SUFFIX} is left: {e}"),
         };
         End::Failed(Error::new(why.kind, format!("cannot create {shown}: {why}; {left}")).into())
     }
 
-    /// Spares a disk that is open or locked, or has snapshots.
-    async fn delete_partial(&self, partial: &Partial, path: &str) -> Outcome<()> {
+    /// Spares a disk that is locked, or that an older host has snapshotted.
+    async fn delete_partial(&self, partial: &Partial) -> Result<()> {
         self.ensure_in_place(partial).await?;
-        self.delete_disk(&format!("{path}{PARTIAL_SUFFIX}"), true).await.map(drop)
+        self.volume.dirs.delete_disk(partial.dir, &partial.name, true).await?;
+        self.sync_change(partial.dir).await
     }
 }
 

@@ -3,7 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `saved` | the files in `/run` by which a job's result outlives the daemon |
-//! | `create`, `merge` | the kinds of job |
+//! | `create`, `import`, `merge` | the kinds of job |
 //!
 //! **A new kind** is a name in `JobKind` and its `ALL`, a request that replies with a `Job`, and a
 //! file here that passes a [`Plan`] and its work to [`Jobs::start`]. The work reports to its
@@ -16,6 +16,7 @@
 //! - Root's requests about jobs are answered from memory, also while the storage hangs.
 
 mod create;
+mod import;
 mod merge;
 pub(super) mod saved;
 
@@ -25,11 +26,14 @@ use std::time::Duration;
 
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::{Job, JobKind, JobState};
+use lunfs_api::request::PARTIAL_SUFFIX;
 use lunfs_api::watch::JobCount;
-use lunfs_core::{FileId, Progress};
+use lunfs_core::Progress;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
+pub(super) use self::create::Order;
+pub(super) use self::import::Imports;
 pub(super) use self::merge::DiskNames;
 use self::saved::{Lock, Saved, SavedJobs};
 use super::error::{Outcome, RequestError};
@@ -39,8 +43,9 @@ use crate::sys::text::hex;
 
 /// Jobs that requests may have running at once.
 const RUNNING_MAX: usize = 128;
-/// Ended jobs that are kept of each kind, so that merges do not displace the others.
-const HISTORY_MAX: usize = 50;
+/// Ended jobs that are kept of each kind, so that merges do not displace the others. More than
+/// can end at once, so that each waiting command still finds its result.
+const HISTORY_MAX: usize = 150;
 /// Monitoring shows this many ended jobs, for this long.
 const RECENT_MAX: usize = 5;
 const RECENT_MS: u64 = 600_000;
@@ -84,8 +89,6 @@ struct Entry {
 struct Running {
     progress: Rc<Progress>,
     keeps_mount_busy: bool,
-    /// The file that no request may use meanwhile.
-    reserved: Option<FileId>,
     _lock: Option<Lock>,
 }
 
@@ -155,7 +158,7 @@ impl Jobs {
         };
         let saved = Saved { job, below_mount: path, if_lost };
         let _lock = self.files.save(&saved);
-        let running = Running { progress, keeps_mount_busy, reserved: None, _lock };
+        let running = Running { progress, keeps_mount_busy, _lock };
         let entry = Entry { saved, running: Some(running) };
         let job = entry.job();
         self.entries.borrow_mut().push(entry);
@@ -235,26 +238,12 @@ impl Jobs {
         (current(self.list(), now_ms()), self.counts.borrow().clone())
     }
 
-    /// Reserves a file for the job that reports to `progress`, or with `None` releases it.
-    fn reserve(&self, progress: &Progress, file: Option<FileId>) {
-        let mut entries = self.entries.borrow_mut();
-        let mut all = entries.iter_mut().filter_map(|entry| entry.running.as_mut());
-        let own = all.find(|running| std::ptr::eq(&*running.progress, progress));
-        own.expect("a running job stays listed").reserved = file;
-    }
-
-    /// Refuses a file that a job has reserved.
-    pub(super) fn ensure_not_reserved(&self, file: FileId) -> Outcome<()> {
-        let has_it = |it: &&Entry| it.running.as_ref().is_some_and(|it| it.reserved == Some(file));
-        let Some(job) = self.entries.borrow().iter().find(has_it).map(Entry::job) else {
-            return Ok(());
-        };
-        let id = &job.id;
-        let why = format!(
-            "{job} is still writing this disk; nothing was done. `lunfs job wait {id}` waits for \
-             it, and `lunfs job cancel {id}` ends it"
-        );
-        Err(RequestError::new(ErrorKind::Busy, why))
+    /// The ID of the running job whose partial disk has this path.
+    pub(super) fn filling(&self, path: &str) -> Option<String> {
+        let (entries, path) = (self.entries.borrow(), path.strip_suffix(PARTIAL_SUFFIX)?);
+        let has_it =
+            |it: &&Entry| it.running.is_some() && it.saved.below_mount.as_deref() == Some(path);
+        entries.iter().find(has_it).map(|entry| entry.saved.job.id.clone())
     }
 
     /// Descriptions of the jobs that keep the mount busy.

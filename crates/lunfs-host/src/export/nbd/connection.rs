@@ -160,7 +160,7 @@ async fn negotiate(
         // Reread, so that a new client sees a file that has grown.
         let size = size(&file).await?;
         let offer =
-            Offer { name: &file.name, size, read_only: file.is_read_only(), since: file.since() };
+            Offer { name: &file.name, size, read_only: file.refuses_writes(), since: file.since() };
         match options::respond(option, &data, &offer, &mut negotiated) {
             Step::Continue(bytes) => writer.write_all(&bytes).await?,
             Step::Transmit(bytes) => {
@@ -312,6 +312,7 @@ fn refusal(error: Error) -> Refusal {
         | Kind::TooManyLinks
         | Kind::NoAttribute
         | Kind::Locked
+        | Kind::Incomplete
         | Kind::NoLocks
         | Kind::Deadlock
         | Kind::Interrupted

@@ -13,6 +13,7 @@ use tokio::task;
 use super::clients::Connected;
 use super::{Export, Protocol};
 use crate::export::file::ExportedFile;
+use crate::export::locks::while_locked;
 use crate::export::machine::client_of;
 use crate::export::sockets::wait_for_first_byte;
 use crate::export::{nbd, vhost_user_blk};
@@ -23,11 +24,13 @@ const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 /// Accepts clients until the export ends.
 pub(super) async fn accept(export: Rc<Export>, file: Rc<ExportedFile>) {
     let mut ending = export.ending.subscribe();
-    let listener = Rc::clone(&export.socket.listener);
+    let mut socket = export.socket.subscribe();
     loop {
+        let listener = Rc::clone(&socket.borrow_and_update().listener);
         let accepted = tokio::select! {
             biased;
             _ = ending.wait_for(|it| *it) => return,
+            _ = socket.changed() => continue,
             accepted = listener.accept() => accepted,
         };
         match accepted {
@@ -63,35 +66,15 @@ fn serve(export: Rc<Export>, file: Rc<ExportedFile>, mut stream: UnixStream) {
         if !is_client {
             return;
         }
-        let peer = client_of(&stream);
-        let admitting = async {
-            client.0.ensure_admissible(&file, peer).await?;
-            let attachment = match client.0.protocol {
-                Protocol::Nbd => Attachment::Client,
-                Protocol::VhostUserBlk => Attachment::Guest,
-            };
-            file.enter(peer, attachment).await
-        };
-        match admitting.await {
-            Ok(()) => {}
+        let served = match admit_and_serve(&client.0, &file, stream, ended).await {
+            Ok(served) => served,
             // The client reconnects repeatedly, and its refusal was logged already.
             Err(e) if e.kind == Kind::Stale => return,
             Err(e) => {
-                tracing::error!(
-                    event = "export",
-                    "{}: a client was refused: {e}",
-                    client.0.label()
-                );
-                return;
-            }
-        }
-        let served = match client.0.protocol {
-            Protocol::Nbd => nbd::serve(stream, Rc::clone(&file), ended).await,
-            Protocol::VhostUserBlk => {
-                vhost_user_blk::serve(stream, Rc::clone(&file), client.0.queues, ended).await
+                let label = client.0.label();
+                return tracing::error!(event = "export", "{label}: a client was refused: {e}");
             }
         };
-        file.exit(peer).await;
         let label = client.0.label();
         match served {
             Ok(()) => tracing::debug!(event = "export", "{label}: a client left"),
@@ -101,4 +84,32 @@ fn serve(export: Rc<Export>, file: Rc<ExportedFile>, mut stream: UnixStream) {
             Err(e) => tracing::debug!(event = "export", "{label}: a client was lost: {e}"),
         }
     });
+}
+
+/// Fails if the client is refused. Otherwise returns how its connection has ended.
+async fn admit_and_serve(
+    export: &Export,
+    file: &Rc<ExportedFile>,
+    stream: UnixStream,
+    ended: impl Future<Output = ()>,
+) -> lunfs_core::Result<io::Result<()>> {
+    let peer = client_of(&stream);
+    let session = async {
+        export.ensure_admissible(file, peer).await?;
+        let attachment = match export.protocol {
+            Protocol::Nbd => Attachment::Client,
+            Protocol::VhostUserBlk => Attachment::Guest,
+        };
+        file.enter(peer, attachment).await?;
+        let served = match export.protocol {
+            Protocol::Nbd => nbd::serve(stream, Rc::clone(file), ended).await,
+            Protocol::VhostUserBlk => {
+                vhost_user_blk::serve(stream, Rc::clone(file), export.queues, ended).await
+            }
+        };
+        file.exit(peer).await;
+        Ok(served)
+    };
+    // Before the admission, which finds a snapshot that was deleted earlier.
+    while_locked((&file.volume, file.id), &file.pins(), session).await
 }

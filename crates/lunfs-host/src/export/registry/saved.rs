@@ -14,6 +14,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use lunfs_api::reply::ExportSettings;
 use lunfs_core::FileId;
 use lunfs_format::BlockNo;
 use serde::{Deserialize, Serialize};
@@ -68,6 +69,24 @@ impl SavedExport {
         }
     }
 
+    /// The owner and mode of its socket.
+    pub(super) fn access(&self) -> (Owner, u32) {
+        (Owner { uid: self.owner.0, gid: self.owner.1 }, self.mode)
+    }
+
+    pub(super) fn settings(&self) -> ExportSettings {
+        ExportSettings {
+            inode: self.file.0,
+            snapshot: self.snapshot.clone(),
+            since: self.since.clone(),
+            queues: self.queues.map(Into::into),
+            raw: self.raw,
+            uid: self.owner.0,
+            gid: self.owner.1,
+            mode: format!("{:04o}", self.mode),
+        }
+    }
+
     fn into_options(self) -> (FileId, ExportOptions) {
         let options = ExportOptions {
             protocol: self.protocol,
@@ -81,6 +100,7 @@ impl SavedExport {
             raw: self.raw,
             owner: Owner { uid: self.owner.0, gid: self.owner.1 },
             mode: self.mode,
+            through: None,
         };
         (FileId { addr: BlockNo(self.file.0), birth: self.file.1 }, options)
     }
@@ -171,7 +191,7 @@ impl Exports {
         let all = self.list.borrow().clone();
         let mut saved = Vec::new();
         for export in all {
-            let (mut one, name) = (export.saved.clone(), export.socket.name.clone());
+            let (mut one, name) = (export.saved.clone(), export.socket_name());
             if let Ok(Ok(Some((owner, mode)))) = task::spawn_blocking(move || name.access()).await {
                 (one.owner, one.mode) = ((owner.uid, owner.gid), mode);
             }
@@ -215,7 +235,7 @@ impl Exports {
         } else if assume_reconnect {
             return None;
         } else {
-            let socket = export.socket.name.path().to_owned();
+            let socket = export.socket_name().path().to_owned();
             let find = move || pids.into_iter().find(|pid| !reconnects(*pid, &socket));
             let pid = task::spawn_blocking(find).await.unwrap_or(Some(0))?;
             return Some(format!(

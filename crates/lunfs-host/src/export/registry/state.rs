@@ -6,6 +6,7 @@
 //! each listing.
 
 use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -17,8 +18,10 @@ use lunfs_core::{Error, FileId, Kind, Result, Volume};
 use tokio::task;
 
 use super::{Export, Exports};
+use crate::error::HostError;
 use crate::export::file::ExportedFile;
 use crate::export::locks::{holders, image_use};
+use crate::export::sockets::{bind, remove};
 use crate::sys::text::decode;
 
 /// How long a listing waits for the checks.
@@ -48,6 +51,24 @@ impl Exports {
         });
         join_all(entries).await
     }
+
+    /// Binds the socket of an export again, if it was removed.
+    pub async fn listen_again(&self, path: &Path) -> crate::Result<()> {
+        let found = self.list.borrow().iter().find(|it| it.socket_name().path() == path).cloned();
+        let export = found.ok_or_else(|| HostError::new("nothing is exported there"))?;
+        if export.has_lost_socket().await {
+            let (owner, mode) = export.saved.access();
+            let socket = bind(path.into(), owner, mode).await?;
+            if self.is_closed.get() || !self.list.borrow().iter().any(|it| Rc::ptr_eq(it, &export))
+            {
+                remove(vec![socket.name]).await;
+                return Err(HostError::new("the export has just ended"));
+            }
+            export.socket.send_replace(Rc::new(socket));
+            tracing::info!(event = "export", "{} has its socket again", export.label());
+        }
+        Ok(())
+    }
 }
 
 impl Export {
@@ -68,12 +89,20 @@ impl Export {
         let of_name = self.state_of_name(&file.volume).await?;
         Ok(match file.guest.get() {
             _ if refusal(&of_name).is_some() => of_name,
+            _ if self.has_lost_socket().await => State::SocketLost,
             Some(Admission::Waits) => State::GuestWaits,
             Some(Admission::Refused) => State::GuestRefused,
             _ if file.has_lost_snapshot().await? => State::SnapshotDeleted,
             _ if self.complete_locks(&file.volume).await?.is_some() => State::AwaitsReader,
+            _ if file.refuses_writes() && !self.read_only => State::WriteProtected,
             _ => of_name,
         })
+    }
+
+    /// On another thread, since the socket's file system may hang.
+    async fn has_lost_socket(&self) -> bool {
+        let name = self.socket_name();
+        task::spawn_blocking(move || name.is_lost()).await.unwrap_or(false)
     }
 
     async fn state_of_name(&self, volume: &Volume) -> Result<State> {
@@ -135,7 +164,7 @@ impl Export {
 }
 
 /// The file at a path below the root, if any.
-async fn resolve(volume: &Volume, path: &str) -> Result<Option<FileId>> {
+pub(super) async fn resolve(volume: &Volume, path: &str) -> Result<Option<FileId>> {
     let mut file = volume.root();
     for name in path.split('/').filter(|name| !name.is_empty() && *name != ".") {
         file = match volume.dirs.resolve(file, decode(name).as_bytes()).await {

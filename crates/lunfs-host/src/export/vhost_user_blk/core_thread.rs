@@ -144,6 +144,7 @@ pub async fn serve(
     let mut ticks = tokio::time::interval(TICK);
     let (mut is_polling_size, mut size) = (false, size);
     let mut ended = pin!(ended);
+    let mut protection = file.protection_changed.subscribe();
     let has_grants = || !grants.is_empty() || mailbox.cache.is_in_use();
     let outcome = loop {
         // A disconnected client assumes that guest memory is no longer in use, so the socket stays
@@ -155,6 +156,7 @@ pub async fn serve(
             biased;
             outcome = &mut exited => break outcome,
             () = &mut ended, if !mailbox.is_closed() => mailbox.close(),
+            Ok(()) = protection.changed() => mailbox.cache.clear(),
             _ = ticks.tick() => {
                 if has_grants() {
                     thread.interrupt();

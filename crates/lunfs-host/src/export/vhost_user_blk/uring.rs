@@ -323,6 +323,7 @@ mod tests {
         assert_eq!(reap_all(&mut uring), [(7, DirectEnd::Complete)], "one result for both runs");
         let found = [8192, 12288, 65536].map(|at| bytes_at(&image.open(), at)[9]);
         assert_eq!(found, [2, 1, 1]);
+        assert_eq!(uring.source.cached_writes(), 2, "a restart of the array can lose them");
         assert!(
             submit(&mut uring, 8, false, vec![run(12288, &span, &[(8192, 4096)])], FAR).unwrap()
         );

@@ -1,11 +1,7 @@
 //! `lunfs disk create`: creates an empty disk or imports an image.
 //!
-//! The daemon allocates an empty disk, as a job. An import runs in this process, because it reads
-//! untrusted images, with the caller's access to files and the network.
-//!
-//! Invariant: a disk gets its name only when it is complete and durable, so no VM starts from half
-//! a disk. Until then it is called `NAME.partial`. That file is deleted on failure, and remains
-//! only if the process that fills it, or its host, is killed.
+//! The daemon creates, allocates and names the disk, as a job. This process reads the image of an
+//! import, because that is untrusted, and needs the caller's access to files and the network.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -15,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use lunfs_api::reply::Disk;
-use lunfs_api::{ErrorKind, request};
+use lunfs_api::request;
 use lunfs_format::SIZE_MAX;
 use lunfs_host::{Mount, Signals};
 use lunfs_image::detect::driver_of;
@@ -23,10 +19,10 @@ use lunfs_image::detect::driver_of;
 use super::checked_size;
 use super::fill::{Fill, Format, ensure_room};
 use super::import::{Image, ImportOptions, Opened, Pending, advice};
-use super::target::{Partial, Target};
+use super::target::Target;
 use crate::client::job::{self, Waiting};
 use crate::client::location;
-use crate::output::out::{self, outln};
+use crate::output::out::{self, errln, outln};
 use crate::output::size::Size;
 use crate::runtime;
 
@@ -69,25 +65,36 @@ pub struct Create {
 /// Creates, fills and syncs the disk.
 pub fn run(options: &Create) -> Result<ExitCode> {
     let (mount, path) = location::name_on_mount(&options.path)?;
-    let target = Target::new(&options.path, path.clone())?;
+    let target = Target::new(&options.path, &mount, path.clone())?;
     target.ensure_free()?;
     options.ensure_within_limits(&target)?;
-    let from = options.from.as_deref();
-    let image = from.map(|from| Opened::of(from, &options.import_options()?)).transpose()?;
-    let reply = match (image, options.size) {
+    let (dir, Create { format, waiting, json, .. }) = (target.directory()?, options);
+    let mut reply = match (&options.from, options.size) {
+        (Some(from), _) => {
+            let image = Opened::of(from, &options.import_options()?)?;
+            let size = runtime::block_on(import(&mount, Arc::new(target), options, image))?;
+            describe(&mount, (dir, &path), size)
+        }
+        (None, Some(Size(size))) if *format == Format::Thin && !waiting.no_wait => {
+            location::call(&mount, request::CreateDisk { path, size })?
+        }
         (None, Some(Size(size))) => {
             // Its open directory would keep the mount busy.
             drop(target);
-            create_empty(&mount, path, size, options)?
+            let start =
+                request::StartCreate { path: path.clone(), size, provisioning: (*format).into() };
+            match waiting
+                .run(&mount, start, *json)
+                .map_err(|e| job::explain_if_too_old(&mount, e))?
+            {
+                Some(_) => describe(&mount, (dir, &path), size),
+                None => return Ok(ExitCode::SUCCESS),
+            }
         }
-        (image, _) => {
-            runtime::block_on(create_and_fill(&mount, Arc::new(target), options, image))?;
-            Some(location::call(&mount, request::Disk { path })?)
-        }
+        (None, None) => bail!("a new disk needs --size"),
     };
-    let Some(mut reply) = reply else { return Ok(ExitCode::SUCCESS) };
     if options.json {
-        reply.path = location::absolute(&options.path)?;
+        reply.path = location::absolute(&options.path);
         out::json(reply);
     } else {
         let (size, allocated) = (Size(reply.size), Size(reply.allocated));
@@ -96,23 +103,16 @@ pub fn run(options: &Create) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// `None` if the command does not wait for the disk.
-fn create_empty(mount: &Mount, path: String, size: u64, options: &Create) -> Result<Option<Disk>> {
-    let Create { format, waiting, json, .. } = options;
-    if *format == Format::Thin && !waiting.no_wait {
-        return location::call(mount, request::CreateDisk { path, size }).map(Some);
-    }
-    let start = request::StartCreate { path: path.clone(), size, provisioning: (*format).into() };
-    match waiting.run(mount, start, *json) {
-        Ok(Some(_)) => {}
-        Ok(None) => return Ok(None),
-        Err(e) if location::is_reply(&e, &ErrorKind::UnknownRequest) && !waiting.no_wait => {
-            let target = Arc::new(Target::new(&options.path, path.clone())?);
-            runtime::block_on(create_and_fill(mount, target, options, None))?;
-        }
-        Err(e) => return Err(job::explain_if_too_old(mount, e)),
-    }
-    location::call(mount, request::Disk { path }).map(Some)
+/// Describes the disk that a job has created at `path`, in the directory with that inode number.
+/// The creation has succeeded, whatever became of both since.
+fn describe(mount: &Mount, (inode, path): (u64, &str), size: u64) -> Disk {
+    let name = path.rsplit('/').next().unwrap_or(path);
+    let dir = location::call(mount, request::DirectoryPath { inode });
+    let path = dir.map_or_else(|_| path.to_owned(), |dir| format!("{dir}/{name}"));
+    location::call(mount, request::Disk { path }).unwrap_or_else(|why| {
+        errln!("the disk was created, but only its size is known now: {why:#}");
+        Disk { size, ..Disk::default() }
+    })
 }
 
 impl Create {
@@ -147,47 +147,35 @@ fn possible_size(size: u64) -> Result<u64> {
     checked_size(size)
 }
 
-fn size_of(options: &Create, image: Option<&Image>) -> Result<u64> {
-    let wanted = options.size.map(|Size(size)| size);
-    match (wanted, image.map(Image::size)) {
-        (Some(wanted), Some(needed)) if wanted < needed => {
-            let [needed, wanted] = Size::contrasted(needed, wanted);
-            bail!(
-                "the image has {needed}, more than {wanted}; nothing was done: omit --size, or \
-                 shrink the disk afterwards"
-            )
-        }
-        (Some(size), _) | (None, Some(size)) => Ok(size),
-        (None, None) => bail!("a new disk needs --size"),
+fn size_of(options: &Create, image: &Image) -> Result<u64> {
+    let (wanted, needed) = (options.size.map_or(image.size(), |Size(size)| size), image.size());
+    if wanted < needed {
+        let [needed, wanted] = Size::contrasted(needed, wanted);
+        bail!(
+            "the image has {needed}, more than {wanted}; nothing was done: omit --size, or shrink \
+             the disk afterwards"
+        );
     }
+    possible_size(wanted)
 }
 
-/// Creates and fills the partial disk, then renames it.
-async fn create_and_fill(
+/// Imports the image, and returns the size of the disk.
+async fn import(
     mount: &Mount,
     target: Arc<Target>,
     options: &Create,
-    image: Option<Opened>,
-) -> Result<()> {
+    image: Opened,
+) -> Result<u64> {
     target.ensure_no_partial()?;
-    // From here on signals are caught, so they leave no partial disk.
+    // From here on signals are caught, so that the command can say what is left.
     let mut signals = Signals::listen()?;
     let image = match image {
-        Some(Opened::Pending(image)) => {
-            Some(read(image, options, Arc::clone(&target), &mut signals).await?)
-        }
-        Some(Opened::Ready(image)) => Some(image),
-        None => None,
+        Opened::Pending(image) => read(image, options, Arc::clone(&target), &mut signals).await?,
+        Opened::Ready(image) => image,
     };
-    let size = possible_size(size_of(options, image.as_ref())?)?;
-    let disk = Arc::new(target.create_partial(mount, size)?);
-    let fill = Fill { disk: Arc::clone(&disk), size, format: options.format, image };
-    if let Err(error) = until_signal(&mut signals, move |cancelled| fill.run(cancelled)).await {
-        let error = error.context(format!("cannot create {}", target.shown()));
-        return Err(clean_up(&target, disk, &error));
-    }
-    // The contents are durable: a crash now leaves a complete disk under either name.
-    target.publish(&disk)
+    let size = size_of(options, &image)?;
+    let fill = Fill { mount: mount.clone(), target, size, format: options.format, image };
+    until_signal(&mut signals, move |signalled| fill.run(signalled)).await.map(|()| size)
 }
 
 /// Fetches and unpacks an image.
@@ -222,17 +210,4 @@ async fn until_signal<T: Send + 'static>(
         () = signals.recv() => cancelled.store(true, Ordering::Relaxed),
     }
     work.await?
-}
-
-fn clean_up(target: &Target, disk: Arc<Partial>, why: &anyhow::Error) -> anyhow::Error {
-    match target.delete(disk) {
-        Ok(()) => {
-            let next = advice(why);
-            anyhow!("{why:#}; the partial copy was deleted, and nothing else changed{next}")
-        }
-        Err(e) => {
-            let shown = target.partial_shown();
-            anyhow!("{why:#}; {shown} is incomplete and must be deleted manually: {e:#}")
-        }
-    }
 }

@@ -1,28 +1,31 @@
-//! Fills a new disk through the mount before it gets its name: preallocation, zeroes, image
-//! contents. Without an image, this is needed only for a daemon that is too old for jobs.
+//! The command's part of an import job: it copies the image onto the partial disk that the daemon
+//! has made, and reports how far it is. The daemon names the disk, or deletes it.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::ValueEnum;
-use lunfs_api::request::Provisioning;
-use rustix::fs::{FallocateFlags, StatVfs, fallocate, fstatvfs};
+use lunfs_api::reply::{Job, JobState};
+use lunfs_api::request::{self, ImportReport, Provisioning};
+use lunfs_host::{Mount, control};
+use rustix::fs::StatVfs;
 use rustix::io::Errno;
 
-use super::import::Image;
+use super::import::{Image, advice};
 use super::qemu_img;
-use super::target::Partial;
+use super::target::{Partial, Target};
+use crate::client::job::{self, Display, Found};
+use crate::client::location;
 use crate::output::out::errln;
-use crate::output::progress::Progress;
 use crate::output::size::Size;
 
-/// Bytes per `fallocate`, bounded so that other requests can run in between.
-const ALLOCATE: u64 = 64 << 20;
-/// Bytes per write of zeroes: the size of a FUSE request.
-const ZEROES: usize = 1 << 20;
+/// The pause between two reports before and during the copy, and how long one may take.
+const WAIT_PAUSE: Duration = Duration::from_millis(20);
+const COPY_PAUSE: Duration = Duration::from_millis(200);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The text of ENOSPC in the output of qemu-img.
 const NO_SPACE: &str = "No space left on device";
@@ -48,89 +51,160 @@ impl From<Format> for Provisioning {
     }
 }
 
-/// The initial contents of a disk.
+/// An import.
 pub struct Fill {
-    /// The disk.
-    pub disk: Arc<Partial>,
+    /// The mount of the new disk.
+    pub mount: Mount,
+    /// Its name.
+    pub target: Arc<Target>,
     /// Size in bytes.
     pub size: u64,
     /// Provisioning mode.
     pub format: Format,
     /// Image to copy.
-    pub image: Option<Image>,
+    pub image: Image,
 }
 
 impl Fill {
-    /// Fills and syncs the disk.
-    pub fn run(&self, cancelled: &AtomicBool) -> Result<()> {
-        let stats = fstatvfs(self.disk.file()).context("cannot determine the free space")?;
-        let (needed, free) = (self.needed(), free_space(&stats));
-        let [needed_shown, free_shown] = Size::contrasted(needed, free);
+    /// Starts the job, and returns when it has ended. It is interrupted once `signalled`.
+    pub fn run(&self, signalled: &AtomicBool) -> Result<()> {
+        let room = self.check_room()?;
+        let (path, size) = (self.target.path().to_owned(), self.size);
+        let start = request::StartImport { path, size, provisioning: self.format.into() };
+        let job = location::call(&self.mount, start);
+        let job = job.map_err(|e| job::explain_if_too_old(&self.mount, e))?;
+        let mut reporter = Reporter {
+            mount: &self.mount,
+            job,
+            answered: Instant::now(),
+            display: Display::default(),
+        };
+        // The disk stays open until the job knows the result: it takes a close for our death.
+        let (mut disk, mut next) = (None, String::new());
+        if let Some(inode) = reporter.wait_for_disk(signalled)? {
+            let copied = self
+                .target
+                .open_partial(inode)
+                .and_then(|opened| self.copy(disk.insert(opened), &mut reporter, signalled));
+            next = copied.as_ref().err().map(advice).unwrap_or_default();
+            reporter.deliver(&match copied {
+                _ if signalled.load(Ordering::Relaxed) => ImportReport::Interrupted,
+                Ok(()) => ImportReport::Copied,
+                Err(why) => failure(&why, &room),
+            })?;
+        }
+        drop((disk, reporter.display));
+        let is_signalled = || signalled.load(Ordering::Relaxed);
+        let job = Found::on(&self.mount, reporter.job).follow(is_signalled, None)?;
+        match (&job.state, &job.result) {
+            (JobState::Done, _) => Ok(()),
+            (JobState::Cancelled, Some(left)) if is_signalled() => {
+                bail!("{job} was interrupted by a signal; {left}")
+            }
+            (JobState::Failed, Some(why)) => bail!("{why}{next}"),
+            _ => bail!("{}", job::outcome(&job)),
+        }
+    }
+
+    /// Refuses or warns if the disk may not fit. Returns both sizes, for a later error.
+    fn check_room(&self) -> Result<String> {
+        let stats = self.target.space()?;
+        let needed = if self.format == Format::Thin { self.image.data_max() } else { self.size };
+        let [needed_shown, free_shown] = Size::contrasted(needed, free_space(&stats));
         if self.format != Format::Thin {
-            ensure_room(needed, &stats)?;
-        } else if needed > free {
+            let refused = || format!("cannot create {}; nothing was done", self.target.shown());
+            ensure_room(needed, &stats).with_context(refused)?;
+        } else if needed > free_space(&stats) {
             errln!(
                 "the image has up to {needed_shown} of data, and {free_shown} are free: it fits \
                  only if much of that is zeroes"
             );
         }
-        self.fill(cancelled).map_err(|why| match is_out_of_space(&why) {
-            true => anyhow!("{why:#}: it needs up to {needed_shown}, {free_shown} were free"),
-            false => why,
+        Ok(format!("it needs up to {needed_shown}, {free_shown} were free"))
+    }
+
+    /// Copies and syncs on another thread, while this one reports.
+    fn copy(
+        &self,
+        disk: &Partial,
+        reporter: &mut Reporter<'_>,
+        signalled: &AtomicBool,
+    ) -> Result<()> {
+        let (cancelled, percent, (copying, ended)) =
+            (AtomicBool::new(false), AtomicU64::new(0), channel::<()>());
+        reporter.deliver(&ImportReport::Copying(0))?;
+        std::thread::scope(|scope| {
+            let copy = scope.spawn(|| {
+                let _copying = copying;
+                self.image.copy_to(disk.handle(), &cancelled, &percent)?;
+                disk.file().sync_all().context("cannot sync the disk")
+            });
+            while ended.recv_timeout(COPY_PAUSE) == Err(RecvTimeoutError::Timeout) {
+                let done = self.size / 100 * percent.load(Ordering::Relaxed);
+                let is_running =
+                    reporter.send(&ImportReport::Copying(done)).is_ok() && reporter.is_running();
+                cancelled
+                    .fetch_or(!is_running || signalled.load(Ordering::Relaxed), Ordering::Relaxed);
+            }
+            copy.join().unwrap_or_else(|_| Err(anyhow!("the copy has panicked")))
         })
     }
+}
 
-    /// Upper bound of the space needed, in bytes.
-    fn needed(&self) -> u64 {
-        match (&self.image, self.format) {
-            (Some(image), Format::Thin) => image.data_max(),
-            _ => self.size,
-        }
+fn failure(why: &anyhow::Error, room: &str) -> ImportReport {
+    let errno = why.downcast_ref().and_then(Errno::from_io_error);
+    let is_out_of_space = errno == Some(Errno::NOSPC) || qemu_img::has_printed(why, NO_SPACE);
+    let why = if is_out_of_space { format!("{why:#}: {room}") } else { format!("{why:#}") };
+    ImportReport::Failed { why, is_out_of_space }
+}
+
+/// Reports to a job, and shows its progress.
+struct Reporter<'a> {
+    mount: &'a Mount,
+    job: Job,
+    answered: Instant,
+    display: Display,
+}
+
+impl Reporter<'_> {
+    fn is_running(&self) -> bool {
+        self.job.state == JobState::Running
     }
 
-    fn fill(&self, cancelled: &AtomicBool) -> Result<()> {
-        let disk = self.disk.file();
-        if self.format != Format::Thin {
-            self.allocate(disk, cancelled)?;
-        }
-        if self.format == Format::Eager {
-            self.write_zeroes(disk, cancelled)?;
-        }
-        if let Some(image) = &self.image {
-            image.copy_to(self.disk.handle(), cancelled)?;
-            if self.format != Format::Thin {
-                // Old versions of qemu-img punch holes.
-                self.allocate(disk, cancelled)?;
+    /// Returns the reply's inode number, or `None` if the daemon has not answered yet.
+    fn send(&mut self, report: &ImportReport) -> Result<Option<Option<u64>>> {
+        let report = request::ReportImport { id: self.job.id.clone(), report: report.clone() };
+        let mut inode = None;
+        match control::poll(self.mount, report, REPORT_TIMEOUT) {
+            Ok(reply) => {
+                (self.job, self.answered, inode) = (reply.job, Instant::now(), Some(reply.inode));
+            }
+            Err(e) => {
+                self.job =
+                    job::after_failure(self.mount, self.job.clone(), &e, self.answered.elapsed())?;
             }
         }
-        disk.sync_all().context("cannot sync the disk")
+        self.display.show(self.mount, &self.job);
+        Ok(inode)
     }
 
-    fn allocate(&self, disk: &File, cancelled: &AtomicBool) -> Result<()> {
-        let mut progress = Progress::new("allocating", self.size);
-        for at in (0..self.size).step_by(ALLOCATE as usize) {
-            ensure_not_cancelled(cancelled)?;
-            let len = ALLOCATE.min(self.size - at);
-            let done = fallocate(disk, FallocateFlags::KEEP_SIZE, at, len);
-            done.context("cannot allocate space")?;
-            progress.reach(at + len);
+    /// Repeats a report until the job has it, or no longer needs it.
+    fn deliver(&mut self, report: &ImportReport) -> Result<()> {
+        while self.is_running() && self.send(report)?.is_none() {
+            std::thread::sleep(COPY_PAUSE);
         }
         Ok(())
     }
 
-    fn write_zeroes(&self, disk: &File, cancelled: &AtomicBool) -> Result<()> {
-        let zeroes = vec![0; ZEROES];
-        let mut progress = Progress::new("writing zeroes", self.size);
-        let mut at = 0;
-        while at < self.size {
-            ensure_not_cancelled(cancelled)?;
-            let rest = usize::try_from(self.size - at).unwrap_or(ZEROES);
-            let piece = &zeroes[..rest.min(ZEROES)];
-            disk.write_all_at(piece, at).context("cannot write zeroes")?;
-            at += piece.len() as u64;
-            progress.reach(at);
+    /// The inode number of the partial disk. `None`: the job ends without our copy.
+    fn wait_for_disk(&mut self, signalled: &AtomicBool) -> Result<Option<u64>> {
+        while self.is_running() && !signalled.load(Ordering::Relaxed) {
+            if let Some(inode) = self.send(&ImportReport::Waiting)?.flatten() {
+                return Ok(Some(inode));
+            }
+            std::thread::sleep(WAIT_PAUSE);
         }
-        Ok(())
+        Ok(None)
     }
 }
 
@@ -148,20 +222,7 @@ pub fn ensure_room(needed: u64, volume: &StatVfs) -> Result<()> {
     Ok(())
 }
 
-fn is_out_of_space(error: &anyhow::Error) -> bool {
-    let errno = error.downcast_ref().and_then(Errno::from_io_error);
-    let errno = errno.or_else(|| error.downcast_ref().copied());
-    errno == Some(Errno::NOSPC) || qemu_img::has_printed(error, NO_SPACE)
-}
-
 /// Includes the root reserve, since root fills the disk.
 fn free_space(volume: &StatVfs) -> u64 {
     volume.f_bfree.saturating_mul(volume.f_frsize)
-}
-
-fn ensure_not_cancelled(cancelled: &AtomicBool) -> Result<()> {
-    if cancelled.load(Ordering::Relaxed) {
-        bail!("interrupted by a signal");
-    }
-    Ok(())
 }

@@ -13,7 +13,7 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use lunfs_host::sys::text::decode;
@@ -26,6 +26,7 @@ use lunfs_image::raw;
 use lunfs_image::refusal::Reason;
 use lunfs_image::unpack::{self, Exceeded, Limits, Unpack};
 use serde::de::DeserializeOwned;
+use serde_json::json;
 
 use super::qemu_img::{self, Described, Measure};
 use super::source::{NbdkitMissing, Source};
@@ -332,7 +333,8 @@ fn fetch(
     let path = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
     let options = [&["convert", "-p"], format, &["-O", "raw"]].concat();
     let fetched = source.call(&options, Some(Path::new(&path)));
-    let fetched = fetched.and_then(|call| qemu_img::copy("fetching", call, cancelled));
+    let mut bar = Progress::new("fetching", 100);
+    let fetched = fetched.and_then(|call| qemu_img::copy(call, cancelled, |done| bar.reach(done)));
     fetched
         .map_err(|why| with_display_names(why, source).context("cannot fetch it to the volume"))?;
     ImageFile::new(file, source.shown.clone(), Vec::new())
@@ -424,14 +426,17 @@ impl Image {
         let block = format!("bs={BLOCK}");
         let options = [self.format, &[&block, which, "-O", "raw"]].concat();
         let call = self.source.call_dd(&options, &file.handle())?;
-        let done = qemu_img::copy("reading", call, &AtomicBool::new(false));
+        let done = qemu_img::copy(call, &AtomicBool::new(false), drop);
         done.map_err(|why| with_display_names(why, &self.source))?;
         let file = ImageFile::new(file.reader().try_clone()?, file.shown, Vec::new())?;
         file.bytes_up_to(0, usize::try_from(file.len)?)
     }
 
-    /// Copies the image onto a zeroed disk of sufficient size.
-    pub fn copy_to(&self, target: &Path, cancelled: &AtomicBool) -> Result<()> {
+    /// Copies the image onto a zeroed disk of sufficient size, and keeps `percent` current.
+    pub fn copy_to(&self, disk: &Path, cancelled: &AtomicBool, percent: &AtomicU64) -> Result<()> {
+        // The job has the image locks.
+        let node = json!({ "file": { "driver": "file", "filename": disk, "locking": "off" } });
+        let target = &PathBuf::from(format!("json:{node}"));
         let mut options = vec!["convert", "-p", "-n"];
         options.extend(self.format);
         options.extend(["-O", "raw"]);
@@ -439,10 +444,13 @@ impl Image {
             options.push("--target-is-zero");
         }
         let call = self.source.call(&options, Some(target));
-        let done = call.and_then(|call| qemu_img::copy("copying", call, cancelled));
+        let report = |done| percent.store(done, Ordering::Relaxed);
+        let done = call.and_then(|call| qemu_img::copy(call, cancelled, report));
         let done = done.map_err(|why| {
             let why = with_display_names(why, &self.source);
-            qemu_img::reword(why, |it| it.replace(&*target.to_string_lossy(), "the new disk"))
+            let named =
+                |text: &str, name: &Path| text.replace(&*name.to_string_lossy(), "the new disk");
+            qemu_img::reword(why, |it| named(&named(it, target), disk))
         });
         // The disk gets its name only if the copied data is the data that was checked.
         let done = done.and_then(|()| self.graph.as_ref().map_or(Ok(()), Graph::ensure_unchanged));

@@ -15,7 +15,6 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::source::{Call, Nbdkit, missing};
-use crate::output::progress::Progress;
 
 /// Interval for polling the child. There is no timeout: a copy takes as long as the image requires,
 /// and the user can cancel it.
@@ -119,11 +118,11 @@ pub fn check(Call { mut command, nbdkit }: Call) -> Result<()> {
     }
 }
 
-/// Runs a copy and shows its progress.
+/// Runs a copy, and reports its progress in percent.
 pub fn copy(
-    what: &'static str,
     Call { mut command, nbdkit }: Call,
     cancelled: &AtomicBool,
+    report: impl FnMut(u64) + Send,
 ) -> Result<()> {
     let (messages, pipe) = std::io::pipe()?;
     command.stdout(pipe.try_clone()?).stderr(pipe);
@@ -135,7 +134,7 @@ pub fn copy(
     drop(command);
     let has_failed = AtomicBool::new(false);
     let (status, lines) = thread::scope(|scope| {
-        let listener = scope.spawn(|| read_output(what, messages, &has_failed));
+        let listener = scope.spawn(|| read_output(report, messages, &has_failed));
         let status = wait_or_kill(&mut child, &[cancelled, &has_failed]);
         (status, listener.join().unwrap_or_default())
     });
@@ -164,9 +163,12 @@ fn wait_or_kill(child: &mut Child, reasons: &[&AtomicBool]) -> std::io::Result<E
     }
 }
 
-/// Displays progress lines and returns the last other lines.
-fn read_output(what: &'static str, messages: PipeReader, has_failed: &AtomicBool) -> Vec<String> {
-    let mut progress = Progress::new(what, 100);
+/// Reports progress lines and returns the last other lines.
+fn read_output(
+    mut report: impl FnMut(u64),
+    messages: PipeReader,
+    has_failed: &AtomicBool,
+) -> Vec<String> {
     let (mut lines, mut line) = (Vec::new(), Vec::new());
     for byte in BufReader::new(messages).bytes().map_while(Result::ok) {
         if !matches!(byte, b'\r' | b'\n') {
@@ -176,7 +178,7 @@ fn read_output(what: &'static str, messages: PipeReader, has_failed: &AtomicBool
         let text = String::from_utf8_lossy(&line).trim().to_owned();
         line.clear();
         if let Some(percent) = percent(&text) {
-            progress.reach(percent);
+            report(percent);
         } else if !text.is_empty() {
             // Version 7.2 hangs after reporting a network error.
             has_failed.fetch_or(text.contains(": error while "), Ordering::Relaxed);

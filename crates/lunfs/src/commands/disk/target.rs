@@ -9,22 +9,15 @@ use std::fs::File;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_api::request::{self, PARTIAL_SUFFIX};
+use lunfs_api::request::PARTIAL_SUFFIX;
 use lunfs_host::Mount;
 use lunfs_host::sys::trusted_path::PinnedPath;
-use rustix::fs::{
-    AtFlags, Mode, OFlags, RenameFlags, StatVfs, fstatvfs, openat, renameat_with, statat, unlinkat,
-};
+use rustix::fs::{AtFlags, Mode, OFlags, StatVfs, fstat, fstatvfs, openat, statat, unlinkat};
 use rustix::io::Errno;
 
 use crate::client::location;
-
-/// Maximum lag of file timestamps relative to the system clock.
-const TICK: Duration = Duration::from_millis(20);
 
 /// A free name for a disk.
 pub struct Target {
@@ -32,23 +25,34 @@ pub struct Target {
     name: OsString,
     /// Relative to the volume root.
     path: String,
+    /// Where the whole volume is mounted.
+    root: PathBuf,
 }
 
 /// A disk that is being filled under its temporary name.
 pub struct Partial {
     file: File,
-    inode: u64,
     handle: PathBuf,
 }
 
 impl Target {
     /// Opens the directory. `path` is relative to the volume root.
-    pub fn new(name: &Path, path: String) -> Result<Target> {
+    pub fn new(name: &Path, mount: &Mount, path: String) -> Result<Target> {
         let shown = location::shown(name);
         let dir = name.parent().filter(|dir| !dir.as_os_str().is_empty());
         let dir = PinnedPath::find(dir.unwrap_or(Path::new(".")))?;
         let name = name.file_name().with_context(|| format!("{shown} is not a file name"))?;
-        Ok(Target { dir, name: name.to_owned(), path })
+        Ok(Target { dir, name: name.to_owned(), path, root: location::whole_mount(mount).point })
+    }
+
+    /// Its path below the root of the volume when the command began.
+    pub fn path(&self) -> &str {
+        &self.path
+    }
+
+    /// The inode number of its directory.
+    pub fn directory(&self) -> Result<u64> {
+        Ok(fstat(&self.dir)?.st_ino)
     }
 
     /// Display name of the disk.
@@ -57,7 +61,7 @@ impl Target {
     }
 
     /// Display name of the partial disk.
-    pub fn partial_shown(&self) -> String {
+    fn partial_shown(&self) -> String {
         location::shown(self.dir.name().join(self.with_suffix(PARTIAL_SUFFIX)))
     }
 
@@ -87,7 +91,7 @@ impl Target {
         if self.is_taken(&self.with_suffix(PARTIAL_SUFFIX))? {
             let shown = self.partial_shown();
             bail!(
-                "{shown} exists: a job or an import is filling it, or was killed; nothing was \
+                "{shown} exists: a job is filling it, or has lost its daemon; nothing was \
                  done. If none runs on any host (`lunfs job list`), `lunfs disk delete {shown}` \
                  and try again"
             );
@@ -105,62 +109,30 @@ impl Target {
         let name = self.with_suffix(".partial.image");
         let flags =
             OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file = openat(&self.dir, &name, flags, Mode::RUSR | Mode::WUSR);
-        let file = file.context("cannot create a temporary file on the volume")?;
-        unlinkat(&self.dir, &name, AtFlags::empty())?;
-        Ok(file.into())
+        let (mode, unnamed) =
+            (Mode::RUSR | Mode::WUSR, OFlags::RDWR | OFlags::TMPFILE | OFlags::CLOEXEC);
+        let file = match openat(&self.dir, &name, flags, mode) {
+            Ok(file) => unlinkat(&self.dir, &name, AtFlags::empty()).map(|()| file),
+            // An ID-mapped mount may have no mapping for the caller.
+            Err(Errno::OVERFLOW) => rustix::fs::open(&self.root, unnamed, mode),
+            Err(error) => Err(error),
+        };
+        Ok(file.context("cannot create a temporary file on the volume")?.into())
     }
 
-    /// Creates the partial disk through the daemon and opens it.
-    pub fn create_partial(&self, mount: &Mount, size: u64) -> Result<Partial> {
-        let began = SystemTime::now();
-        let path = format!("{}{PARTIAL_SUFFIX}", self.path);
-        location::call(mount, request::CreateDisk { path, size })?;
+    /// Opens the partial disk that the daemon has created with this inode number.
+    pub fn open_partial(&self, inode: u64) -> Result<Partial> {
         let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let file = openat(&self.dir, self.with_suffix(PARTIAL_SUFFIX), flags, Mode::empty());
-        let file = File::from(file.with_context(|| self.replaced_error())?);
-        ensure!(is_new(&file, size, began)?, "{}", self.replaced_error());
+        let (name, shown) = (self.with_suffix(PARTIAL_SUFFIX), self.partial_shown());
+        let file = openat(&self.dir, name, flags, Mode::empty());
+        let file = File::from(file.with_context(|| format!("cannot open {shown}"))?);
+        let found = file.metadata()?;
+        ensure!(
+            (found.dev(), found.ino()) == (fstat(&self.dir)?.st_dev, inode),
+            "{shown} is not the disk that was just created: another process replaced it"
+        );
         let handle = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into();
-        Ok(Partial { inode: file.metadata()?.ino(), file, handle })
-    }
-
-    fn replaced_error(&self) -> String {
-        let shown = self.partial_shown();
-        format!("{shown} is not the disk that was just created: another process replaced it")
-    }
-
-    fn ensure_inode(&self, inode: u64, name: &OsStr) -> Result<()> {
-        let found = statat(&self.dir, name, AtFlags::SYMLINK_NOFOLLOW).map(|it| it.st_ino);
-        ensure!(found == Ok(inode), "{}", self.replaced_error());
-        Ok(())
-    }
-
-    /// Deletes a disk that could not be filled.
-    pub fn delete(&self, disk: Arc<Partial>) -> Result<()> {
-        let (name, inode) = (self.with_suffix(PARTIAL_SUFFIX), disk.inode);
-        // The space is freed only after the last close.
-        drop(disk);
-        self.ensure_inode(inode, &name)?;
-        unlinkat(&self.dir, &name, AtFlags::empty())?;
-        Ok(())
-    }
-
-    /// Renames the complete disk, unless its name was taken in the meantime.
-    pub fn publish(&self, disk: &Partial) -> Result<()> {
-        let partial = self.with_suffix(PARTIAL_SUFFIX);
-        self.ensure_inode(disk.inode, &partial)?;
-        let renamed =
-            renameat_with(&self.dir, &partial, &self.dir, &self.name, RenameFlags::NOREPLACE);
-        renamed.with_context(|| {
-            let (partial, name) = (self.partial_shown(), self.shown());
-            format!(
-                "the new disk is complete but cannot be renamed to {name}: `mv` {partial} to \
-                 another name"
-            )
-        })?;
-        let durable = File::open(&self.dir).and_then(|dir| dir.sync_all());
-        durable.with_context(|| format!("cannot sync the directory of {}", self.shown()))?;
-        self.ensure_inode(disk.inode, &self.name)
+        Ok(Partial { file, handle })
     }
 }
 
@@ -174,15 +146,4 @@ impl Partial {
     pub fn handle(&self) -> &Path {
         &self.handle
     }
-}
-
-/// Other users can neither create files owned by this user nor set their times, so an older or
-/// non-empty file cannot pass.
-fn is_new(file: &File, size: u64, began: SystemTime) -> Result<bool> {
-    let metadata = file.metadata()?;
-    let began = began.duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(TICK);
-    let (seconds, nanos) = (metadata.mtime().try_into()?, metadata.mtime_nsec().try_into()?);
-    let is_ours = metadata.uid() == rustix::process::geteuid().as_raw() && metadata.nlink() == 1;
-    let is_empty = metadata.is_file() && metadata.len() == size && metadata.blocks() == 0;
-    Ok(is_ours && is_empty && Duration::new(seconds, nanos) >= began)
 }

@@ -3,6 +3,7 @@
 //! A bad line affects no other, and never fails a mount. `lunfs status` compares the lists with the
 //! exports that exist.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::ErrorKind;
@@ -58,12 +59,20 @@ record! {
     }
 }
 
-/// `lunfs export all`: starts the listed exports that do not exist yet.
+/// `lunfs export all`: makes the exports what their lines say.
 pub fn run(options: &Options) -> Result<ExitCode> {
+    if options.config != Path::new(DIRECTORY) {
+        let unreadable = || format!("cannot read {}; nothing was done", options.config.display());
+        fs::read_dir(&options.config).with_context(unreadable)?;
+    }
     let (mut started, mut status) = (Vec::new(), ExitCode::SUCCESS);
     let entries = entries(&options.config);
-    let mounts: Vec<Mount> =
-        entries.iter().flat_map(|it| &it.export).filter_map(mount_of).collect();
+    let mounts: Vec<Mount> = entries
+        .iter()
+        .flat_map(|it| &it.export)
+        .filter_map(mount_of)
+        .map(|it| location::whole_mount(&it))
+        .collect();
     for Entry { place, export } in entries {
         match export.and_then(|export| Ok((start(&export)?, export))) {
             Ok((None, _)) => {}
@@ -75,8 +84,10 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             }
         }
     }
-    if options.config != Path::new(DIRECTORY) {
-        link_for_status(&options.config, mounts, status == ExitCode::FAILURE)?;
+    if options.config != Path::new(DIRECTORY)
+        && let Err(error) = link_for_status(&options.config, mounts, status == ExitCode::FAILURE)
+    {
+        errln!("`lunfs status` may report an earlier result of these lists: {error:#}");
     }
     if options.json {
         out::json(Output { exports: started });
@@ -112,51 +123,55 @@ fn link_of(point: &Path) -> PathBuf {
     Path::new(FAILED_LISTS).join(format!("{:016x}", hasher.finish()))
 }
 
-/// The lines that should have an export among `exports` of the mount at `point`, and have none.
-/// A line that belongs to no mount concerns all.
-pub fn missing_on(point: &Path, exports: &[Export]) -> Vec<String> {
-    let dirs = [PathBuf::from(DIRECTORY)].into_iter().chain(fs::read_link(link_of(point)));
-    let missing = |Entry { place, export }| match export {
-        Ok(export) => is_missing(&export, point, exports).then_some(place),
-        // A member of the group lunfs may be unable to read a list.
-        Err(e) if e.downcast_ref().is_some_and(is_denied) => None,
-        Err(e) => Some(format!("{place} ({e:#})")),
-    };
-    dirs.flat_map(|dir| entries(&dir)).filter_map(missing).collect()
+/// Where the lists and the exports of a mount disagree.
+#[derive(Default)]
+pub struct Disagreements {
+    /// The lines that have no export. One that belongs to no mount concerns all.
+    pub missing: Vec<String>,
+    /// The lines whose export has other options, with those.
+    pub differing: Vec<String>,
+}
+
+/// Compares the lists with the `exports` of the mount at `point`.
+pub fn compare(point: &Path, exports: &[Export]) -> Disagreements {
+    let mut found = Disagreements::default();
+    let Ok(Some(mount)) = control::containing_mount(point) else { return found };
+    let mount = location::whole_mount(&mount);
+    let dirs = [PathBuf::from(DIRECTORY)].into_iter().chain(fs::read_link(link_of(&mount.point)));
+    for Entry { place, export } in dirs.flat_map(|dir| entries(&dir)) {
+        match export.map(|line| (at_socket(&line, exports), line)) {
+            Ok((Some(export), line)) if line.is_served_by(&mount, export) => {
+                let options = line.differences(&mount, export).join(", ");
+                found
+                    .differing
+                    .extend((!options.is_empty()).then(|| format!("{place} ({options})")));
+            }
+            Ok((None, line)) if !is_expected_on(&line, &mount) => {}
+            Ok(_) => found.missing.push(place),
+            // A member of the group lunfs may be unable to read a list.
+            Err(e) if e.downcast_ref().is_some_and(is_denied) => {}
+            Err(e) => found.missing.push(format!("{place} ({e:#})")),
+        }
+    }
+    found
 }
 
 fn is_denied(error: &std::io::Error) -> bool {
     error.kind() == ErrorKind::PermissionDenied
 }
 
-/// Accesses a mount only if the path as written does not match.
-fn is_missing(export: &Single, point: &Path, exports: &[Export]) -> bool {
-    let common = export.common();
-    let mount = control::containing_mount(&common.path.disk).ok().flatten();
-    let Some(mount) = mount else {
-        // A link into a mount, a typing error, or a volume that is not mounted.
-        return fs::symlink_metadata(&common.socket).is_err_and(|e| !is_denied(&e));
-    };
-    if mount.point != point {
-        return false;
-    }
-    let sockets = [Some(common.socket.clone()), location::free_name(&common.socket).ok()];
-    let sockets: Vec<String> = sockets.iter().flatten().map(encode).collect();
-    let found = exports.iter().find(|it| sockets.contains(&it.socket));
-    found.is_none_or(|found| {
-        let disk = &common.path.disk;
-        let is_it = |path: String| found.path == Some(with_snapshot(&path, export));
-        // Other users may not see the path, or be unable to resolve it.
-        !(found.path.is_none()
-            || location::path_on(&mount, disk).is_ok_and(is_it)
-            || location::file(disk).is_ok_and(|(_, path)| is_it(path)))
-    })
+fn at_socket<'a>(line: &Single, exports: &'a [Export]) -> Option<&'a Export> {
+    let socket = &line.common().socket;
+    let find = |path: &Path| exports.iter().find(|export| export.socket == encode(path));
+    find(socket).or_else(|| find(&location::free_name(socket).ok()?))
 }
 
-fn with_snapshot(path: &str, export: &Single) -> String {
-    match &export.common().path.snapshot {
-        Some(name) => format!("{path}@{name}"),
-        None => path.to_owned(),
+fn is_expected_on(line: &Single, mount: &Mount) -> bool {
+    let common = line.common();
+    match control::containing_mount(&common.path.disk).ok().flatten() {
+        Some(on) => on.device == mount.device,
+        // A link into a mount, a typing error, or a volume that is not mounted.
+        None => fs::symlink_metadata(&common.socket).is_err_and(|e| !is_denied(&e)),
     }
 }
 
@@ -185,27 +200,40 @@ fn mount_of(export: &Single) -> Option<Mount> {
     control::containing_mount(disk).ok()?.or_else(|| Some(location::file(disk).ok()?.0))
 }
 
-/// Returns `None` if the file is exported at this socket already.
-fn start(export: &Single) -> Result<Option<Started>> {
-    let common = export.common();
-    let (mount, path) = location::file_to_change(&common.path.disk)?;
+/// Returns `None` if the file is exported at this socket already, as the line says.
+fn start(line: &Single) -> Result<Option<Started>> {
+    let common = line.common();
+    let (mount, _) = location::trusted_file(&common.path.disk)?;
     // Directories in /run do not survive a reboot.
     if let Some(dir) = common.socket.parent() {
         let created = DirBuilder::new().recursive(true).mode(0o755).create(dir);
         created.with_context(|| format!("cannot create {}", dir.display()))?;
     }
-    let socket = encode(location::free_name(&common.socket)?);
-    let path = Some(with_snapshot(&path, export));
-    let is_same = |it: &Export| it.socket == socket && it.path == path;
-    let Some(found) = location::call(&mount, request::Exports)?.into_iter().find(is_same) else {
-        return export.start().map(Some);
+    let exports = location::call(&mount, request::Exports)?;
+    let Some(found) = at_socket(line, &exports).filter(|it| line.is_served_by(&mount, it)) else {
+        return line.start().map(Some);
     };
-    if let Some(ExportState::Replaced | ExportState::Deleted | ExportState::SnapshotDeleted) =
-        found.state
-    {
-        bail!("the export at {socket} serves what had this name before: `lunfs unexport` it first");
+    let (socket, mut differences) = (found.socket.clone(), line.differences(&mount, found));
+    match found.state {
+        Some(ExportState::Replaced | ExportState::Deleted | ExportState::SnapshotDeleted) => bail!(
+            "the export at {socket} serves what had this name before: `lunfs unexport` it first"
+        ),
+        Some(ExportState::SocketLost) => {
+            location::call(&mount, request::ListenAgain { socket: socket.clone() })?;
+            errln!("{socket} was missing, and is back");
+        }
+        Some(ExportState::Moved) => differences.push("the name of its file"),
+        _ => {}
     }
-    Ok(None)
+    if differences.is_empty() {
+        return Ok(None);
+    }
+    // First what would fail the new export, since the old one is gone by then.
+    common.access.resolve()?;
+    let differs = format!("the export at {socket} differs in {}", differences.join(", "));
+    let end = request::Unexport { socket: Some(socket), path: None, force: false };
+    location::call(&mount, end).with_context(|| format!("{differs}, and cannot be replaced"))?;
+    line.start().map(Some).with_context(|| format!("{differs}, and has ended"))
 }
 
 fn entries(dir: &Path) -> Vec<Entry> {
@@ -218,7 +246,18 @@ fn entries(dir: &Path) -> Vec<Entry> {
     files.retain(|path| path.extension().is_some_and(|extension| extension == "conf"));
     files.sort();
     files.insert(0, dir.join("exports"));
-    files.iter().flat_map(|path| entries_of(path)).chain(failed).collect()
+    let mut all: Vec<Entry> =
+        files.iter().flat_map(|path| entries_of(path)).chain(failed).collect();
+    // Otherwise two lines would replace each other's export.
+    let mut sockets = BTreeMap::new();
+    for Entry { place, export } in &mut all {
+        let Ok(socket) = export.as_ref().map(|line| line.common().socket.clone()) else { continue };
+        let first = sockets.entry(socket).or_insert_with(|| place.clone());
+        if first != place {
+            *export = Err(anyhow!("{first} has the same socket"));
+        }
+    }
+    all
 }
 
 fn unreadable(path: &Path, error: std::io::Error) -> Option<Entry> {

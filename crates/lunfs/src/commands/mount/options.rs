@@ -3,10 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use lunfs_api::reply::JobKind;
+use lunfs_api::request;
 use lunfs_format::Holder;
 use lunfs_host::Mount;
 use rustix::mount::MountFlags;
 
+use crate::client::location;
 use crate::output::name;
 
 /// Option name, flags set, flags cleared.
@@ -156,9 +159,25 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
     let times = MountFlags::NOATIME | MountFlags::RELATIME | MountFlags::STRICTATIME;
     let kept = if options.flags.intersects(times) { now - times } else { now };
     let flags = (kept - options.cleared) | options.flags;
+    if flags.contains(MountFlags::RDONLY) && !mount.is_read_only() {
+        ensure_no_writer(mount)?;
+    }
     let point: &Path = &mount.point;
     rustix::mount::mount_remount(point, flags, "")
         .with_context(|| format!("cannot remount {}; nothing was done", point.display()))
+}
+
+/// The kernel refuses a read-only remount while a process writes, but knows no exports and jobs.
+fn ensure_no_writer(mount: &Mount) -> Result<()> {
+    let exports = location::call(mount, request::Exports).unwrap_or_default();
+    let exports = exports.iter().filter(|export| export.clients > 0 && !export.read_only);
+    let mut writers: Vec<String> = exports.map(|it| format!("a client of {}", it.socket)).collect();
+    let jobs = location::call(mount, request::Jobs).unwrap_or_default();
+    let jobs = jobs.iter().filter(|job| !job.has_ended() && job.kind != JobKind::Merge);
+    writers.extend(jobs.map(ToString::to_string));
+    let (point, all) = (mount.point.display(), writers.join(", "));
+    ensure!(writers.is_empty(), "{point} is being written by {all}; nothing was done");
+    Ok(())
 }
 
 #[cfg(test)]

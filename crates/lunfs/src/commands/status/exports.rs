@@ -7,7 +7,7 @@ use lunfs_host::sys::text::decode;
 
 use super::diagnose::{Level, Problem};
 use super::observe::Observation;
-use crate::commands::export::configured;
+use crate::commands::export::configured::{self, Disagreements};
 
 /// Examines the exports of the mount at `point`. Reads the lists.
 pub fn examine(point: &str, observation: &Observation) -> Vec<Problem> {
@@ -16,8 +16,8 @@ pub fn examine(point: &str, observation: &Observation) -> Vec<Problem> {
     if facts.failure.is_some() || facts.is_lease_expired() {
         return Vec::new();
     }
-    let missing = configured::missing_on(Path::new(&decode(point)), &facts.exports);
-    facts.exports.iter().filter_map(of_state).chain(of_lists(&missing)).collect()
+    let lists = configured::compare(Path::new(&decode(point)), &facts.exports);
+    facts.exports.iter().filter_map(of_state).chain(of_lists(&lists)).collect()
 }
 
 fn of_state(export: &Export) -> Option<Problem> {
@@ -67,6 +67,18 @@ fn of_state(export: &Export) -> Option<Problem> {
             "has a guest whose memory does not match the disk after a migration",
             "stop that VM; the log says why. If the source still exists, it may continue".into(),
         ),
+        ExportState::SocketLost => (
+            Level::Critical,
+            "export_socket_lost",
+            "has lost its socket, so no client can connect or reconnect",
+            format!("run `lunfs export all` if it is listed; otherwise {again}"),
+        ),
+        ExportState::WriteProtected => (
+            if export.clients > 0 { Level::Critical } else { Level::Warning },
+            "export_write_protected",
+            "refuses writes, since its mount has become read-only",
+            "remount it with `rw`".into(),
+        ),
         ExportState::Unknown | ExportState::Other(_) => (
             Level::Unknown,
             "export_unchecked",
@@ -78,13 +90,20 @@ fn of_state(export: &Export) -> Option<Problem> {
     Some(Problem { level, code, what: format!("the export{of} at {socket} {what}"), advice })
 }
 
-fn of_lists(missing: &[String]) -> Option<Problem> {
-    (!missing.is_empty()).then(|| Problem {
+fn of_lists(Disagreements { missing, differing }: &Disagreements) -> Vec<Problem> {
+    let missing = (!missing.is_empty()).then(|| Problem {
         level: Level::Warning,
         code: "export_missing",
         what: format!("listed, but not exported: {}", missing.join(", ")),
         advice: "run `lunfs export all`, which says why a line fails; or remove the line".into(),
-    })
+    });
+    let differing = (!differing.is_empty()).then(|| Problem {
+        level: Level::Warning,
+        code: "export_differs",
+        what: format!("listed with other options than it is exported: {}", differing.join(", ")),
+        advice: "stop its clients, and run `lunfs export all`".into(),
+    });
+    missing.into_iter().chain(differing).collect()
 }
 
 #[cfg(test)]
@@ -96,11 +115,12 @@ mod tests {
     fn every_state_but_ok_is_a_problem_that_the_schema_lists() {
         let of = |state| of_state(&Export { state, ..Export::default() });
         assert!(of(Some(ExportState::Ok)).is_none() && of(None).is_none());
-        assert!(of_lists(&[]).is_none());
+        assert!(of_lists(&Disagreements::default()).is_empty());
+        let lists = Disagreements { missing: vec!["a:1".into()], differing: vec!["a:2".into()] };
         let states = "moved replaced deleted snapshot_deleted awaits_reader guest_waits \
-                      guest_refused unknown of_a_later_version";
+                      guest_refused socket_lost write_protected unknown of_a_later_version";
         let problems = states.split(' ').map(|state| of(Some(state.into())).expect(state));
-        for Problem { level, code, .. } in problems.chain(of_lists(&["exports:1".into()])) {
+        for Problem { level, code, .. } in problems.chain(of_lists(&lists)) {
             assert!(level != Level::Ok && is_in_schema(code), "{code}");
         }
     }

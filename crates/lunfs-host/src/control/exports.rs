@@ -1,0 +1,84 @@
+//! Control requests that start and end exports.
+
+use std::path::Path;
+
+use lunfs_api::reply::{Done, NewExport, Unexported};
+use lunfs_api::{ErrorKind, Response, request};
+use lunfs_core::range_lock::is_of_daemon;
+use lunfs_core::{FileId, Kind};
+
+use super::error::Outcome;
+use super::server::Server;
+use crate::export::{ExportOptions, ExportSelector, holders};
+use crate::sys::mount_table::{self, Mount};
+use crate::sys::text::decode;
+
+impl Server {
+    pub(super) async fn export(&self, order: ExportOptions) -> Outcome<NewExport> {
+        let file = self.find_regular(&order.path).await?;
+        if order.snapshot.is_none()
+            && let Err(e) = self.volume.disks.ensure_usable(file).await
+            && e.kind == Kind::Incomplete
+        {
+            return Err(self.with_context(&order.path, e).into());
+        }
+        Ok(self.exports.start(file, order).await?)
+    }
+
+    /// The mount of this volume with that ID, unless it is in another namespace.
+    pub(super) fn mount_with(&self, id: Option<u64>) -> Option<Mount> {
+        let mut mounts = mount_table::mounts().ok()?.into_iter();
+        mounts.find(|mount| Some(mount.id) == id && mount.device == self.mount.device)
+    }
+
+    pub(super) async fn listen_again(&self, socket: &str) -> Outcome<Done> {
+        self.exports.listen_again(Path::new(&decode(socket))).await?;
+        Ok(Done)
+    }
+
+    pub(super) async fn unexport(
+        &self,
+        socket: Option<String>,
+        path: Option<String>,
+        force: bool,
+    ) -> Response {
+        let wanted = match (socket, path) {
+            (Some(socket), None) => ExportSelector::Socket(decode(&socket).into()),
+            // An export outlives the name of its file.
+            (None, Some(path)) => {
+                let now = self.find(&path).await.ok();
+                ExportSelector::File(path, now)
+            }
+            _ => {
+                let why = "specify the export by either socket or path";
+                return Response::error(ErrorKind::Invalid, why);
+            }
+        };
+        match (self.exports.end(&wanted, force).await, wanted) {
+            (Ok(0), ExportSelector::File(_, Some(file))) => {
+                Response::error(ErrorKind::NotFound, self.not_exported(file).await)
+            }
+            (Ok(0), _) => Response::error(ErrorKind::NotFound, NOT_EXPORTED),
+            (Ok(ended), _) => Response::ok::<request::Unexport>(&Unexported { ended }),
+            (Err(e), _) => Response::refused(ErrorKind::Busy, e.full_message()),
+        }
+    }
+
+    async fn not_exported(&self, file: FileId) -> String {
+        if let Some(guest) = self.exports.held.waiting_for(file) {
+            return format!(
+                "{NOT_EXPORTED}, but locked for {guest}, which waits for it since its daemon died: \
+                 stop that VM, or export the file to it again"
+            );
+        }
+        let mut locks = self.volume.file_locks.range_locks(file).await.unwrap_or_default();
+        locks.retain(|lock| is_of_daemon(lock) && lock.lock_owner.host != self.volume.me());
+        if locks.is_empty() {
+            return NOT_EXPORTED.into();
+        }
+        let by = holders(&self.volume, &locks).await;
+        format!("{NOT_EXPORTED} here, but by {by}: run `lunfs unexport` on that host")
+    }
+}
+
+const NOT_EXPORTED: &str = "this is not exported";

@@ -1,0 +1,67 @@
+//! Compares a line of the lists with the export that runs at its socket.
+
+use std::os::unix::fs::MetadataExt as _;
+
+use lunfs_api::reply::Export;
+use lunfs_host::Mount;
+use lunfs_host::control;
+
+use super::Single;
+use crate::client::location;
+
+impl Single {
+    /// Whether an export of `mount` serves the file of this line. Accesses a mount only if the path
+    /// as written does not match.
+    pub(super) fn is_served_by(&self, mount: &Mount, export: &Export) -> bool {
+        // Other users may not see the path, or be unable to resolve it.
+        let Some(served) = &export.path else { return true };
+        let (disk, snapshot) = (&self.common().path.disk, &self.common().path.snapshot);
+        let at = snapshot.as_ref().map(|name| format!("@{name}")).unwrap_or_default();
+        let is_named = |(on, path): &(Mount, String)| {
+            on.device == mount.device && *served == format!("{path}{at}")
+        };
+        let around = control::containing_mount(disk).ok().flatten();
+        let written =
+            around.and_then(|on| location::path_on(&on, disk).ok().map(|path| (on, path)));
+        if written.as_ref().is_some_and(is_named) {
+            return true;
+        }
+        let Ok(found) = location::file(disk) else { return false };
+        let inode = std::fs::metadata(disk)
+            .ok()
+            .filter(|_| found.0.device == mount.device)
+            .map(|it| it.ino());
+        let settings = export.settings.as_ref();
+        is_named(&found)
+            || settings.is_some_and(|it| Some(it.inode) == inode && it.snapshot == *snapshot)
+    }
+
+    /// The options in which the line differs from the export of its file.
+    pub(super) fn differences(&self, mount: &Mount, export: &Export) -> Vec<&'static str> {
+        let line = self.common();
+        let (protocol, since, queues) = match self {
+            Single::Nbd { since, .. } => ("nbd", since.as_ref(), None),
+            Single::VhostUserBlk { queues, .. } => ("vhost-user-blk", None, queues.map(u32::from)),
+        };
+        let through = control::containing_mount(&line.path.disk).ok().flatten();
+        let is_forced =
+            line.path.snapshot.is_some() || through.iter().chain([mount]).any(Mount::is_read_only);
+        let mut all = vec![
+            ("the protocol", export.protocol != protocol),
+            ("--read-only", export.read_only != line.read_only && !(is_forced && export.read_only)),
+            ("--shared", export.shared != line.shared),
+        ];
+        if let (Some(running), Ok(access)) = (&export.settings, line.access.resolve()) {
+            all.extend([
+                ("--since", running.since.as_ref() != since),
+                ("--queues", running.queues != queues),
+                ("--format", running.raw != line.format.is_some()),
+                // An owner that was set by hand is no difference.
+                ("--owner", access.uid.is_some_and(|uid| uid != running.uid)),
+                ("--group", access.gid.is_some_and(|gid| gid != running.gid)),
+                ("--mode", running.mode != format!("{:04o}", access.mode.unwrap_or(0o600))),
+            ]);
+        }
+        all.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name).collect()
+    }
+}
