@@ -11,7 +11,8 @@ fn the_exit_code_is_that_of_the_work_unless_the_output_is_all() {
     let _a = fixture.mount("a");
     ok(
         &fixture,
-        "mkdir conf; for n in 1 2; do echo nbd $PWD/a/d --shared --socket $PWD/$n; done > conf/exports",
+        "mkdir conf
+        for n in 1 2; do echo nbd $PWD/a/d --shared --socket $PWD/$n; done > conf/exports",
     );
     // A full file, and a pipe whose reader has left.
     for redirection in ["exec 3>/dev/full", "mkfifo pipe; exec 4<>pipe 3>pipe 4<&-; rm pipe"] {

@@ -96,7 +96,9 @@ fn concurrent_resizes_all_count_and_none_shrinks() {
     for (sizes, mib) in [("+1M +1M +1M +1M +1M +1M", 13), ("90M 80M 70M 60M 50M 40M", 90)] {
         let line = format!(
             "lunfs disk create a/d --size 1M >&2
-            for size in {sizes}; do for host in a b; do lunfs disk resize $host/d $size >&2 & done; done
+            for size in {sizes}; do
+                for host in a b; do lunfs disk resize $host/d $size >&2 & done
+            done
             wait; stat -c %s a/d; rm a/d"
         );
         assert_eq!(ok(&fixture, &line), (mib << 20).to_string(), "{sizes}");

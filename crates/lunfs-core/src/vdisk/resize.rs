@@ -24,7 +24,7 @@ impl Disks {
         Box::pin(async move { self.resize_disk_from(disk, None, size).await.map(drop) })
     }
 
-    /// Like `resize_disk`, but does nothing and returns `false` unless the disk has the size `from`.
+    /// Like `resize_disk`, but only if the disk has the size `from`. Returns whether it had.
     pub fn resize_disk_from(
         &self,
         disk: FileId,

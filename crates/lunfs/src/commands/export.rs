@@ -36,8 +36,8 @@ enum Command {
     ///
     /// Each line of /etc/lunfs/exports and /etc/lunfs/exports.d/*.conf has the arguments of one
     /// `lunfs export`, with absolute paths. Quotes protect spaces, and # starts a comment. An export
-    /// whose line has other options is replaced unless it has clients. A missing socket is created,
-    /// with its directory.
+    /// whose line has other options is replaced unless it has clients. A missing socket is
+    /// created, with its directory.
     All(configured::Options),
 }
 

@@ -38,12 +38,10 @@ impl Trial<'_> {
             return Ok(());
         }
         for path in strangers {
-            if self.array.firmware() == Firmware::Lio {
-                // It admits all paths of the holder's initiator, until it removes a key of that.
-                self.array.register(path.id, self.keys[1]).await?;
-                self.array.unregister(path.id, self.keys[1]).await?;
-            }
             self.expect_refusal(path).await?;
+        }
+        if self.findings.grade(UnregisteredWrite) == Some(Skipped) {
+            return Ok(());
         }
         self.findings.set(UnregisteredWrite, Grade::Ok, "refused on every path");
         self.test_unmap_of(&strangers[0]).await
@@ -69,7 +67,19 @@ impl Trial<'_> {
     /// Sends a write over a path without a key.
     async fn expect_refusal(&mut self, path: &Arc<Path>) -> Result {
         let (array, device) = (self.array, &path.name.device);
-        if is_accepted(path, array.scratch_write(array.stamp(), false)).await? {
+        if !is_accepted(path, array.scratch_write(array.stamp(), false)).await? {
+            return Ok(());
+        }
+        // LIO takes all sessions of the holder's initiator in a portal group for the holder. It
+        // tells them apart only in reservation commands.
+        let is_by_initiator = array.firmware() == Firmware::Lio
+            && !array.paths.initiator_names().is_empty()
+            && !is_accepted(path, array.properties.protocol.reregister(self.keys[1])).await?;
+        if is_by_initiator {
+            let detail =
+                "LIO admits all paths of one initiator; the mount of a second machine tests it";
+            self.findings.set(UnregisteredWrite, Skipped, detail);
+        } else {
             let detail = format!("the reservation admits a write from {device}, which has no key");
             self.findings.set(UnregisteredWrite, Failed, detail);
         }

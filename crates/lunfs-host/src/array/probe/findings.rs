@@ -160,6 +160,10 @@ impl Findings {
         let caveat = match &self.in_use {
             Some(_) => "; the LUN is in use, so this is only what the array announces",
             None if !is_fence_tested => "; the fence was not tested",
+            None if self.grade(Subject::UnregisteredWrite) == Some(Grade::Skipped) => {
+                "; a preempted path was refused a reservation command, but only a second machine \
+                 can test its writes"
+            }
             None if self.grade(Subject::Abort) == Some(Grade::Skipped) => {
                 "; the abort of running writes was not tested"
             }

@@ -53,7 +53,7 @@ impl Exports {
     }
 
     /// Binds the socket of an export again, if it was removed.
-    pub async fn listen_again(&self, path: &Path) -> crate::Result<()> {
+    pub async fn listen_again(&self, path: &Path) -> crate::error::Result<()> {
         let found = self.list.borrow().iter().find(|it| it.socket_name().path() == path).cloned();
         let export = found.ok_or_else(|| HostError::new("nothing is exported there"))?;
         if export.has_lost_socket().await {
