@@ -11,6 +11,7 @@
 mod acl;
 mod checksum;
 mod content;
+mod damage;
 mod doorbell;
 mod entry_bytes;
 mod error;
@@ -40,6 +41,7 @@ mod units;
 pub use acl::{Acl, AclEntry, AclTag};
 pub use checksum::{is_blank, stored_checksum};
 pub use content::{Content, Tree};
+pub use damage::{Damage, Part};
 pub use doorbell::{BellState, DOORBELL_LOCKS, Doorbell, Request};
 pub use entry_bytes::EntryBytes;
 pub use error::DecodeError;
@@ -75,7 +77,7 @@ pub mod layout {
     pub use crate::schema::{Field, Layout};
 
     /// All structures, in the order of docs/format.md.
-    pub const ALL: [Layout; 18] = [
+    pub const ALL: [Layout; 19] = [
         crate::header::LAYOUT,
         crate::superblock::LAYOUT,
         crate::heartbeat::LAYOUT,
@@ -87,6 +89,7 @@ pub mod layout {
         crate::layer::SNAPSHOT_LAYOUT,
         crate::range_lock::LAYOUT,
         crate::opener::LAYOUT,
+        crate::damage::LAYOUT,
         crate::acl::LAYOUT,
         crate::node::LAYOUT,
         crate::journal::HEADER_LAYOUT,

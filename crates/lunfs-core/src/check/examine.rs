@@ -9,6 +9,7 @@ use super::content::{self, Faults, Orphan, escaped};
 use super::layers::Referrer;
 use super::media::LockedBlock;
 use super::references::{Purpose, Reference};
+use super::remains;
 use super::rules;
 use super::suspects::Basis;
 use super::tree::{self, Entry, TreeScan};
@@ -120,6 +121,9 @@ impl Walk<'_, '_> {
             Content::Empty | Content::Bytes(_) => Default::default(),
         };
         let xattrs = self.tree(at, &inode.xattrs).await?;
+        if at == self.media.superblock.root {
+            self.deleted = remains::deletions(&xattrs.entries);
+        }
         if inode.kind != FileKind::Layer {
             self.report(at, content::attributes(&xattrs.entries));
             if !xattrs.is_partial {

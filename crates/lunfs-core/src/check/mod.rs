@@ -24,6 +24,7 @@
 //! | `walk`, `examine`, `tree` | traversal of objects and their trees |
 //! | `space` | every used block has exactly one reference, and the bitmaps agree (R12) |
 //! | `nameless` | unreachable inodes in leaked space |
+//! | `remains` | what the deletion of damaged files has left |
 //! | `confirm` | the errors that hold on a mounted volume |
 //! | `plan` | the possible repairs |
 //! | `run` | one check from start to end |
@@ -46,6 +47,7 @@ mod media;
 mod nameless;
 mod plan;
 mod references;
+mod remains;
 mod repair;
 mod report;
 mod rules;

@@ -3,7 +3,7 @@
 //! If the storage loses all recent writes to a directory, the old directory is self-consistent. The
 //! files missing from it can only be found by scanning.
 
-use lunfs_format::{BLOCK, BlockNo, FileKind, Inode};
+use lunfs_format::{BLOCK, BlockNo, Content, FileKind, Inode, Tree};
 
 use super::media::Media;
 use super::space;
@@ -18,25 +18,34 @@ impl Walk<'_, '_> {
     /// Reports inodes in unreferenced blocks. Requires an idle volume, where no file is being
     /// created.
     pub async fn find_nameless(&mut self) -> Result<()> {
+        for (at, inode) in self.unreachable_inodes().await? {
+            let what = format!(
+                "no directory entry refers to this inode ({:?}, {} bytes), and it was never \
+                 deleted: a directory has lost it",
+                inode.kind, inode.size
+            );
+            self.suspects.error(at, Basis::Volume, what);
+        }
+        Ok(())
+    }
+
+    /// The inodes in unreferenced blocks, without their trees.
+    pub async fn unreachable_inodes(&self) -> Result<Vec<(BlockNo, Inode)>> {
         let runs: Vec<(u64, u64)> =
             space::mismatches(self).flat_map(|found| found.leaked(&self.media.geometry)).collect();
+        let mut found = Vec::new();
         for (start, len) in runs {
             let blocks: Vec<BlockNo> = (start..start + len).map(BlockNo).collect();
             for piece in blocks.chunks(READ_BLOCKS) {
                 let bytes = self.media.blocks(piece[0], piece.len()).await?;
                 for (at, block) in piece.iter().zip(bytes.chunks_exact(BLOCK)) {
-                    if let Some(inode) = undeleted_inode(self.media, *at, block) {
-                        let what = format!(
-                            "no directory entry refers to this inode ({:?}, {} bytes), and it was \
-                             never deleted: a directory has lost it",
-                            inode.kind, inode.size
-                        );
-                        self.suspects.error(*at, Basis::Volume, what);
-                    }
+                    let inode = undeleted_inode(self.media, *at, block);
+                    let bare = |it| Inode { content: Content::Empty, xattrs: Tree::Empty, ..it };
+                    found.extend(inode.map(|inode| (*at, bare(inode))));
                 }
             }
         }
-        Ok(())
+        Ok(found)
     }
 }
 

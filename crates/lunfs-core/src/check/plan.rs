@@ -3,6 +3,7 @@
 //! These cover the shared structures (superblock, slots, doorbells, journal locks and headers) and
 //! group bitmaps. Files and directories are not repaired, since their correct contents are unknown,
 //! and no block is freed that might belong to a file whose directory entry was lost.
+//! `remains` plans what must precede freeing the blocks of deleted damaged files.
 
 use lunfs_format::{Bitmap, HeartbeatState, Incarnation, JournalHeader, SlotNo, Version};
 

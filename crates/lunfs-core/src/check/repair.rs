@@ -6,8 +6,9 @@
 //! - Each repair stands alone. After a crash, the next run completes the rest.
 
 use lunfs_format::{
-    Bitmap, BlockNo, Doorbell, Group, Heartbeat, HeartbeatState, JOURNAL_HEADERS, JournalHeader,
-    Lock, LockMode, LockObject, Lvb, SECTOR, Version, stored_checksum,
+    BLOCK, Bitmap, BlockNo, Doorbell, Group, Heartbeat, HeartbeatState, Holder, Incarnation, Inode,
+    JOURNAL_HEADERS, JournalHeader, Layer, Lock, LockMode, LockObject, Lvb, SECTOR, SlotNo,
+    Version, stored_checksum,
 };
 
 use super::media::Media;
@@ -98,10 +99,41 @@ impl Repairer<'_> {
                 let at = geometry.doorbell_offset(*slot, *entry);
                 self.write(at, self.padded(&bell[..])).await
             }
+            Repair::LayerCounts { at, layer } => self.recount_layer(*at, *layer).await,
+            // Before the bitmaps: after a crash, a stale reference must not find a valid inode in
+            // free space.
+            Repair::Remains { at } => self.write(at.offset(), vec![0; 2 * BLOCK]).await,
             Repair::Space { group, stored, is } => {
                 self.rebuild_group(*group, stored.as_ref(), is).await
             }
         }
+    }
+
+    async fn recount_layer(&self, at: BlockNo, layer: Layer) -> Result<()> {
+        let (volume, pair) = (self.media.volume(), self.media.pair(at).await?);
+        let inode = Inode::decode(&pair.protected, volume, at.plus(1));
+        let (Ok(lock), Ok(inode)) = (pair.lock, inode) else {
+            let why = format!("the layer {at} changed while the volume was repaired");
+            return Err(Error::new(Kind::Busy, why));
+        };
+        // The lock first: after a crash, the inode may be newer than the value block only if the
+        // lock is stale. Incarnation 0 is stale in every slot.
+        let stale = Lock {
+            mode: LockMode::Exclusive,
+            holder: Some(Holder { slot: SlotNo(0), incarnation: Incarnation(0) }),
+            generation: lock.generation.next(),
+            nonce: self.env.rng.next(),
+            giver: None,
+            ..lock
+        };
+        self.write(at.offset(), self.padded(&stale.encode(volume, at)[..])).await?;
+        let block = Inode { layer, version: inode.version.next(), ..inode };
+        let block = block.encode(volume, at.plus(1));
+        // No journal covers this write, but a crash cannot tear it: it changes only one sector.
+        if block[SECTOR..] != pair.protected[SECTOR..] {
+            return Err(Error::damaged(at.plus(1), "its counts cannot be changed atomically"));
+        }
+        self.write(at.plus(1).offset(), block.to_vec()).await
     }
 
     async fn rebuild_group(&self, group: u64, stored: Option<&Bitmap>, is: &Bitmap) -> Result<()> {

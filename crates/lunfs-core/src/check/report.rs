@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use lunfs_format::{Bitmap, BlockNo, Incarnation, JournalHeader, SlotNo};
+use lunfs_format::{Bitmap, BlockNo, Incarnation, JournalHeader, Layer, SlotNo};
 
 /// Options of a check.
 #[derive(Clone, Copy, Default)]
@@ -142,6 +142,18 @@ pub enum Repair {
         /// The index of the entry.
         entry: u32,
     },
+    /// Drops the references of deleted damaged disks from the counts of a shared layer.
+    LayerCounts {
+        /// The layer's lock.
+        at: BlockNo,
+        /// Its new fields.
+        layer: Layer,
+    },
+    /// Erases a lock and inode that the deletion of a damaged file has left.
+    Remains {
+        /// The lock.
+        at: BlockNo,
+    },
     /// Rebuilds the bitmap, header and lock of a group.
     Space {
         /// Which group.
@@ -172,6 +184,8 @@ impl fmt::Display for Repair {
             }
             Repair::Heartbeat { slot, .. } => write!(f, "the heartbeat of slot {slot}: it is free"),
             Repair::Doorbell { slot, entry } => write!(f, "doorbell entry {entry} of slot {slot}"),
+            Repair::LayerCounts { at, .. } => write!(f, "the reference counts of the layer {at}"),
+            Repair::Remains { at } => write!(f, "the inode {at} of a deleted damaged file: erased"),
             Repair::Space { group, stored: Some(stored), is } => {
                 let (before, after) = (stored.count_free(), is.count_free());
                 write!(f, "the bitmap of group {group}: {after} blocks are free, not {before}")

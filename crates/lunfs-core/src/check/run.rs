@@ -9,7 +9,7 @@ use super::confirm::confirm;
 use super::groups::{Groups, RESERVED_BLOCKS};
 use super::media::Media;
 use super::plan::plan;
-use super::report::{Options, Report};
+use super::report::{Options, Repair, Report};
 use super::rules;
 use super::slots::Slots;
 use super::space;
@@ -47,17 +47,14 @@ pub(super) fn check_with<'a, T: 'a>(
         })
         .await?;
         walk.check_links();
-        walk.check_layers();
         // Read last, to include every incarnation that began during the walk.
         let after = Slots::read(&media).await?;
         let is_idle = before.is_idle_until(&after);
         check_holders(&mut walk, &after);
         let pending_journals = groups.check_journals(&media, &after, &mut walk.suspects);
         unreplayed::validate(&media, &after, &pending_journals, &mut walk.suspects).await?;
-        if is_idle && walk.is_intact() {
-            walk.find_nameless().await?;
-        }
-        let repairs = plan(&media, &after, &walk, is_idle);
+        let mut repairs = check_unreachable(&mut walk, is_idle).await?;
+        repairs.extend(plan(&media, &after, &walk, is_idle));
         let inspected = inspect(&walk);
         let mut others = Suspects::default();
         after.validate(options.offline, &mut others);
@@ -93,6 +90,24 @@ pub(super) fn check_with<'a, T: 'a>(
         };
         Ok((report, inspected))
     })
+}
+
+/// Checks the counts of layers and looks for unreachable inodes. If deletions of damaged files
+/// explain all their faults, returns the repairs instead.
+async fn check_unreachable(walk: &mut Walk<'_, '_>, is_idle: bool) -> Result<Vec<Repair>> {
+    let is_explicable = is_idle && walk.is_intact() && walk.groups.is_complete;
+    if is_explicable
+        && !walk.deleted.is_empty()
+        && let Some(repairs) = walk.plan_remains().await?
+    {
+        walk.suspects.note(None, "damaged files were deleted, and their space is not freed yet");
+        return Ok(repairs);
+    }
+    walk.check_layers();
+    if is_idle && walk.is_intact() {
+        walk.find_nameless().await?;
+    }
+    Ok(Vec::new())
 }
 
 /// Reports locks with impossible holders.

@@ -2,10 +2,10 @@
 //!
 //! Invariant: an object is queued once, at its first reference.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use futures_util::future::join_all;
-use lunfs_format::{BlockNo, FileKind, INIT_LIMIT_LOCK, Lock, SlotNo};
+use lunfs_format::{BlockNo, FileKind, INIT_LIMIT_LOCK, LayerRef, Lock, SlotNo};
 
 use super::content::escaped;
 use super::groups::Groups;
@@ -73,6 +73,8 @@ pub(super) struct Walk<'a, 'd> {
     pub clashes: Vec<(BlockNo, BlockNo)>,
     /// References to layers.
     pub layers: Layers,
+    /// The objects that the damage list names as deleted.
+    pub deleted: BTreeSet<LayerRef>,
     pub tally: Tally,
     queue: VecDeque<BlockNo>,
 }
@@ -89,6 +91,7 @@ impl<'a, 'd> Walk<'a, 'd> {
             references: References::default(),
             clashes: Vec::new(),
             layers: Layers::default(),
+            deleted: BTreeSet::new(),
             tally: Tally::default(),
             queue: VecDeque::new(),
         }
