@@ -117,6 +117,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="LunfsReservationLost"}', value: 1}
 
+  - name: a block is damaged
+    interval: 1m
+    input_series:
+      - {series: 'lunfs_damaged_blocks{mountpoint="/m",volume="v"}', values: 0 2}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 0m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="LunfsDamaged"}', value: 1}
+
   - name: the array's pool is full
     interval: 1m
     input_series:

@@ -48,6 +48,13 @@ groups:
           summary: "The array of {{ $labels.volume }} has lost its reservation in the last hour"
           description: "If a fenced machine was still running, power it off and run lunfs check."
 
+      - alert: LunfsDamaged
+        expr: lunfs_damaged_blocks > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.volume }} has damaged metadata"
+          description: "Run lunfs status as root on {{ $labels.instance }}: it names the files and says what to do."
+
       - alert: LunfsPoolFull
         expr: lunfs_pool_full == 1
         labels: {severity: critical}

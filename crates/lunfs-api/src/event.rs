@@ -15,6 +15,8 @@ pub enum Event {
     Space(SpaceChange),
     /// A path to the LUN was lost or restored.
     Path(PathChange),
+    /// A damaged block was found, or is gone.
+    Damage(DamageChange),
 }
 
 /// A step of a takeover. A claim is followed by one of the others, unless the daemon dies.
@@ -72,6 +74,19 @@ record! {
         /// The number of paths that can.
         pub up: usize,
     }
+
+    /// A damaged block that was found, or is gone.
+    pub struct DamageChange {
+        /// `found` or `gone`.
+        pub state: String,
+        /// The number of the block.
+        pub block: u64,
+        /// `lock`, `inode`, `node` or `group`.
+        pub part: String,
+        /// The path from the volume's root of a file that needs it.
+        #[key(optional)]
+        pub path: Option<String>,
+    }
 }
 
 impl Event {
@@ -81,6 +96,7 @@ impl Event {
             Event::Takeover(_, takeover) => takeover.to_object(),
             Event::Space(change) => change.to_object(),
             Event::Path(change) => change.to_object(),
+            Event::Damage(change) => change.to_object(),
         }
     }
 }

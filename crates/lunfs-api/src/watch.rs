@@ -42,6 +42,8 @@ pub struct Status {
     pub pool_full: Option<bool>,
     /// How long ago the array had dropped the reservation, if that was in the last hour.
     pub reservation_lost_ms: Option<u64>,
+    /// The damaged blocks of the volume, once for each path; `None` if the daemon is too old.
+    pub damage: Option<Vec<Damage>>,
     /// What the daemon has been waiting for for longer than 5 s.
     pub waits: Vec<LongWait>,
     /// The space as last polled.
@@ -68,6 +70,46 @@ pub struct Status {
     pub hook_events_pending: Option<u64>,
     /// What is new since the cursor of the request, if it had one.
     pub updates: Option<Updates>,
+}
+
+/// A damaged block, and a file that needs it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Damage {
+    /// The number of the block.
+    pub block: u64,
+    /// What it should hold: `lock`, `inode`, `node` or `group`.
+    pub part: String,
+    /// What needs it: `file`, `directory`, `volume`, or `unknown` if no name was found.
+    pub owner: String,
+    /// The path from the volume's root; `None` if there is none, or the caller may not see it.
+    pub path: Option<String>,
+}
+
+impl Damage {
+    /// A sentence about it. `path`: as it is to be shown.
+    pub fn describe(&self, path: Option<&str>) -> String {
+        let subject = match (path, self.owner.as_str()) {
+            (Some(path), _) => path,
+            (None, "file") => "a file whose name only root sees",
+            (None, "directory") => "a directory whose name only root sees",
+            (None, "volume") => "the volume's own metadata",
+            (None, _) => "a file whose name was not found",
+        };
+        format!("{subject} is damaged ({} in block {})", self.part, self.block)
+    }
+
+    /// What to do about it.
+    pub fn advice(&self) -> &'static str {
+        match self.owner.as_str() {
+            "file" => {
+                "copy what is readable, delete the file and restore it from a backup. `lunfs \
+                 check` finds further damage"
+            }
+            "volume" => "unmount everywhere, save an image and run `lunfs check --repair`",
+            _ => "run `lunfs check`, copy what is readable and restore the rest from a backup",
+        }
+    }
 }
 
 /// The number of jobs of one kind that have ended alike.

@@ -1,6 +1,6 @@
 //! Errors of the core: a kind for callers and a message for users.
 
-use lunfs_format::{BlockNo, DecodeError};
+use lunfs_format::{BlockNo, Damage, DecodeError};
 
 use crate::env::IoError;
 
@@ -70,6 +70,8 @@ pub struct Error {
     pub kind: Kind,
     /// The message.
     pub what: String,
+    /// The block whose read has caused it, if that may be damaged.
+    pub(crate) suspect: Option<Box<Damage>>,
 }
 
 /// Result of the core.
@@ -78,7 +80,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 impl Error {
     /// Creates an error with a message.
     pub fn new(kind: Kind, what: impl Into<String>) -> Error {
-        Error { kind, what: what.into() }
+        Error { kind, what: what.into(), suspect: None }
     }
 
     /// Neither copy of the superblock is usable.

@@ -24,6 +24,7 @@
 //! | `vdisk` | snapshots, clones, merging |
 //! | `volume`, `join`, `leave`, `tasks`, `upcalls` | one mount, which connects the layers |
 //! | `survey` | hosts and disks for display, read without locks |
+//! | `damage` | the damage that a host shows, and upkeep of the damage list |
 //! | `export` | the redo log, flush and admission of exports (R23..R26) |
 //!
 //! Three modules work without a mount: `format` creates a volume, `resignature` changes its
@@ -37,6 +38,7 @@ mod base;
 mod chain;
 pub mod check;
 mod counters;
+mod damage;
 mod data;
 mod device;
 mod directory;
@@ -69,6 +71,7 @@ mod volume;
 mod waits;
 
 pub use counters::Counters;
+pub use damage::{DamageMonitor, ShownDamage};
 pub use data::DataPath;
 pub use data::direct::DirectIo;
 pub use data::transfer::{DirectEnd, DirectGrant, DirectLun, is_whole_blocks};
@@ -97,6 +100,7 @@ pub use range_lock::RangeRequest;
 pub use range_lock::owners::LockWaiter;
 pub use resignature::{Tuning, resignature, tune};
 pub use store::Store;
+pub use survey::locate::DamagedPath;
 pub use survey::{ImageHolder, Survey, SurveyedDirectory, SurveyedFile, SurveyedSnapshot};
 pub use types::{
     AclKind, Attr, Boxed, DirEntry, Fallocate, FileId, FileKind, HostStatus, Identity, LockStatus,

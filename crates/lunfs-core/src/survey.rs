@@ -7,6 +7,8 @@
 //!   A block that does not fit its reference is skipped.
 //! - One read is in flight at a time, and their number is bounded.
 
+pub(crate) mod locate;
+
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -141,7 +143,7 @@ impl Volume {
 
     /// Walks the directories, breadth first.
     pub fn survey(&self) -> Boxed<'_, Survey> {
-        let reader = Reader { volume: self, blocks: Cell::new(0) };
+        let reader = Reader::new(self);
         Box::pin(Walk { reader, found: Survey::default(), rows: 0, layers: BTreeMap::new() }.run())
     }
 }
@@ -150,9 +152,15 @@ impl Volume {
 struct Reader<'v> {
     volume: &'v Volume,
     blocks: Cell<u32>,
+    /// The last node that could not be decoded.
+    invalid_node: Cell<Option<BlockNo>>,
 }
 
 impl Reader<'_> {
+    fn new(volume: &Volume) -> Reader<'_> {
+        Reader { volume, blocks: Cell::new(0), invalid_node: Cell::new(None) }
+    }
+
     fn is_exhausted(&self) -> bool {
         self.blocks.get() >= BLOCKS_MAX || self.volume.lifecycle.is_closing()
     }
@@ -216,7 +224,13 @@ impl NodeStore for Nodes<'_> {
         reader.count_block().await?;
         match reader.cached(lock, at) {
             Some(Cached { meta: Meta::Node(node), .. }) => Ok(node),
-            _ => Ok(Rc::new(reader.volume.store.read_node(lock, at).await?.node)),
+            _ => {
+                let block = reader.volume.store.read_node(lock, at).await;
+                if block.as_ref().is_err_and(|e| e.kind == Kind::Corrupt) {
+                    reader.invalid_node.set(Some(at));
+                }
+                Ok(Rc::new(block?.node))
+            }
         }
     }
 }

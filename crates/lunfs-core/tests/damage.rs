@@ -107,7 +107,7 @@ fn a_damaged_lock_is_corruption_not_a_stale_handle() {
             let found = b.dirs.lookup(b.root(), b"f").await.expect_err("damaged");
             assert_eq!(found.kind, Kind::Corrupt);
             assert!(found.what.contains(&id.addr.to_string()), "{found}");
-            let removed = b.dirs.unlink(b.root(), b"f").await.expect_err("damaged");
+            let removed = b.dirs.delete_disk(b.root(), b"f", true).await.expect_err("damaged");
             assert_eq!(removed.kind, Kind::Corrupt);
         };
         while_serving(b.serve(), scenario).await;

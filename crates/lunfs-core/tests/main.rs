@@ -13,6 +13,7 @@ mod concurrent_writes;
 mod contention;
 mod convert;
 mod damage;
+mod damage_list;
 mod data_path;
 mod data_sync;
 mod deleted;

@@ -31,6 +31,7 @@ const CORE: Layers = &[
     &["range_lock"],
     &["vdisk"],
     &["volume", "upcalls", "tasks", "join", "leave", "survey"],
+    &["damage"],
     &["export"],
     &["lib"],
 ];

@@ -20,6 +20,7 @@ use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
 use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, decode_entry, mask_of};
 use crate::lock::lvb_matches;
+use crate::lock::suspects::inode_of;
 use crate::store::cache::{Cached, Meta};
 use crate::store::transaction::content_tree;
 use crate::store::tree::{self, NodeStore};
@@ -226,7 +227,7 @@ impl NodeStore for FrozenTree<'_> {
         if let Some(node) = self.chain.nodes.borrow().get(&key) {
             return Ok(node.clone());
         }
-        let node = Rc::new(self.chains.store.read_node(self.id.addr, at).await?.node);
+        let node = Rc::new(self.chains.store.read_needed_node(self.id.addr, at).await?.node);
         let mut nodes = self.chain.nodes.borrow_mut();
         if nodes.len() >= NODES_MAX {
             nodes.clear();
@@ -470,10 +471,10 @@ impl Chains {
         let mut attempts = 0;
         let mut seen: Option<(Lock, Instant)> = None;
         loop {
-            let (lock, bytes) = self.locks.read_inode_lock(layer.addr).await?;
+            let (lock, bytes) = self.locks.read_lock_of(id).await?;
             let lock = lock.filter(|lock| lock.generation.birth == layer.birth);
             let gone = || Error::damaged(layer.addr, "a referenced layer is gone");
-            let lock = lock.ok_or_else(gone)?;
+            let lock = lock.ok_or_else(|| self.locks.blame_lock(id, gone()))?;
             if let Some(inode) = self.decode_layer(layer, &lock, &bytes)? {
                 return Ok(inode);
             }
@@ -488,7 +489,8 @@ impl Chains {
                 seen = Some((lock, since));
                 let at = layer.addr.plus(1);
                 if self.device.now().since(since) > TORN_MAX {
-                    return Err(Error::damaged(at, "a layer's inode remains torn"));
+                    let torn = Error::damaged(at, "a layer's inode remains torn");
+                    return Err(self.locks.suspects.blame(inode_of(id), torn));
                 }
                 if let Some(holder) = lock.holder.filter(|holder| *holder != self.members.me()) {
                     self.members.recover_holder_if_dead(holder).await?;

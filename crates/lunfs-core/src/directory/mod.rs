@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `mod` | directory entries; lookup, readdir, link, unlink, rmdir |
 //! | `create` | new inodes |
+//! | `damaged` | removing the name of a damaged file |
 //! | `prefetch` | acquiring the locks of listed files in batches |
 //! | `rename` | rename in all its modes |
 //! | `symlink` | targets of symbolic links |
@@ -14,6 +15,7 @@
 //! - The size of a directory is its number of entries.
 
 mod create;
+mod damaged;
 mod prefetch;
 mod rename;
 mod symlink;
@@ -35,6 +37,7 @@ use crate::inode::view::View;
 use crate::inode::{Inodes, tree_of};
 use crate::lifecycle::Lifecycle;
 use crate::lock::Locks;
+use crate::lock::table::WriteGuard;
 use crate::membership::Membership;
 use crate::store::allocate::Purpose;
 use crate::store::load::HeldTree;
@@ -184,7 +187,7 @@ impl Directories {
                     // The file may have been deleted between the two reads: retry.
                     Err(e) if e.kind == Kind::Stale => {
                         if self.resolves_to(dir, name, Some(id)).await? {
-                            return Err(dangling_entry(dir, id));
+                            return Err(self.dangling_entry(dir, id));
                         }
                     }
                     other => return other,
@@ -369,14 +372,14 @@ impl Directories {
                     let found =
                         self.inodes.with_view(dir, async |v| self.find(v, name).await).await?;
                     let id = found.ok_or(Kind::NotFound)?;
-                    let guards = match self.locks.acquire_all(&[dir.into(), id.into()]).await {
-                        Err(e)
-                            if e.kind == Kind::Stale
-                                && self.resolves_to(dir, name, Some(id)).await? =>
-                        {
-                            return Err(dangling_entry(dir, id));
-                        }
+                    let guards = match self.lock_named(dir, name, id).await {
                         Err(e) if e.kind == Kind::Stale => continue,
+                        Err(e) if e.kind == Kind::Corrupt => {
+                            match Box::pin(self.remove_damaged((dir, name), removal, e)).await? {
+                                true => return Ok(Vec::new()),
+                                false => continue,
+                            }
+                        }
                         other => other?,
                     };
                     self.inodes.write_back_all(&guards).await?;
@@ -402,6 +405,26 @@ impl Directories {
                 self.files.ensure_unread(id, None).await
             }
         }
+    }
+
+    /// Locks a directory and the file of one of its names. `Stale`: the name has changed.
+    async fn lock_named(&self, dir: FileId, name: &[u8], id: FileId) -> Result<Vec<WriteGuard>> {
+        match self.locks.acquire_all(&[dir.into(), id.into()]).await {
+            Err(e) if e.kind == Kind::Stale && self.resolves_to(dir, name, Some(id)).await? => {
+                Err(self.dangling_entry(dir, id))
+            }
+            guards => guards,
+        }
+    }
+
+    /// A file is freed only after its last entry is removed, so a dangling entry is corruption.
+    fn dangling_entry(&self, dir: FileId, id: FileId) -> Error {
+        let error = Error::damage(format!(
+            "an entry of directory {} names block {}, where the lock of its file is damaged or \
+             gone; nothing was changed",
+            dir.addr, id.addr
+        ));
+        self.locks.blame_lock(id, error)
     }
 
     async fn resolves_to(&self, dir: FileId, name: &[u8], id: Option<FileId>) -> Result<bool> {
@@ -504,15 +527,6 @@ fn log_deleted_snapshots(disk: &[u8], snapshots: &[Vec<u8>]) {
         event = "disk",
         "the disk {disk} was deleted, and its snapshots with it: {names}"
     );
-}
-
-/// A file is freed only after its last entry is removed, so a dangling entry is corruption.
-fn dangling_entry(dir: FileId, id: FileId) -> Error {
-    Error::damage(format!(
-        "an entry of directory {} names block {}, where the lock of its file is damaged or gone; \
-         nothing was changed",
-        dir.addr, id.addr
-    ))
 }
 
 /// Decrements the link count of a directory that loses a subdirectory.

@@ -7,7 +7,7 @@
 
 use lunfs_format::{Inode, Lock, RENAME_LOCK};
 
-use super::{Dir, Directories, LINKS_MAX, dangling_entry, drop_subdir_link, log_deleted_snapshots};
+use super::{Dir, Directories, LINKS_MAX, drop_subdir_link, log_deleted_snapshots};
 use crate::error::{Error, Kind, RACES_MAX, Result};
 use crate::lock::table::{LockId, LockKind};
 use crate::store::allocate::Purpose;
@@ -156,8 +156,8 @@ impl Directories {
 
     async fn find_dangling_entry(&self, op: &Rename<'_>) -> Error {
         match (self.files.getattr(op.from).await, op.to) {
-            (Ok(_), Some(to)) => dangling_entry(op.to_dir, to),
-            _ => dangling_entry(op.dir, op.from),
+            (Ok(_), Some(to)) => self.dangling_entry(op.to_dir, to),
+            _ => self.dangling_entry(op.dir, op.from),
         }
     }
 

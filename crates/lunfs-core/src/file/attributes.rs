@@ -104,7 +104,8 @@ impl Files {
         match self.inodes.with_view(top, async |view| Ok(self.attr_of(top, &view.inode))).await {
             Err(e) if e.kind == Kind::Stale && !self.has_top(disk, top).await? => Ok(None),
             Err(e) if e.kind == Kind::Stale => {
-                Err(Error::damaged(disk.addr.plus(1), "the top layer is missing"))
+                let missing = Error::damaged(disk.addr.plus(1), "the top layer is missing");
+                Err(self.locks.blame_lock(top, missing))
             }
             attr => attr.map(Some),
         }
@@ -415,7 +416,11 @@ fn apply(inode: &mut Inode, set: &SetAttr) {
 }
 
 /// Returns the edits that replace the `old` chunks of an attribute with `value`.
-fn replacement_edits(old: Vec<tree::Entry>, name: &[u8], value: Option<&[u8]>) -> Vec<Edit> {
+pub(super) fn replacement_edits(
+    old: Vec<tree::Entry>,
+    name: &[u8],
+    value: Option<&[u8]>,
+) -> Vec<Edit> {
     let new: Vec<&[u8]> = match value {
         Some([]) => vec![&[]],
         Some(value) => value.chunks(CHUNK).collect(),
@@ -431,7 +436,7 @@ fn chunk_key(name: &[u8], chunk: u8) -> Vec<u8> {
     [name, &[0, chunk]].concat()
 }
 
-async fn read_chunks(
+pub(super) async fn read_chunks(
     store: &impl NodeStore,
     xattrs: &Tree,
     name: &[u8],
@@ -443,7 +448,11 @@ async fn read_chunks(
     Ok(found)
 }
 
-async fn read_value(store: &impl NodeStore, xattrs: &Tree, name: &[u8]) -> Result<Option<Vec<u8>>> {
+pub(crate) async fn read_value(
+    store: &impl NodeStore,
+    xattrs: &Tree,
+    name: &[u8],
+) -> Result<Option<Vec<u8>>> {
     let chunks = read_chunks(store, xattrs, name).await?;
     if chunks.is_empty() {
         return Ok(None);

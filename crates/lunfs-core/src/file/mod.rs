@@ -12,6 +12,7 @@
 //! | `exported` | protecting the name of an exported file |
 //! | `orphans` | freeing orphans and adopting those of other slots |
 //! | `backlog` | when deleted files are freed |
+//! | `damage` | the damage list; deleted files that cannot be freed |
 //! | `by_handle` | lookup by persistent file handle |
 //!
 //! Invariants (each file has the details):
@@ -23,6 +24,7 @@ mod acl;
 pub(crate) mod attributes;
 mod backlog;
 mod by_handle;
+pub(crate) mod damage;
 pub(crate) mod exported;
 pub(crate) mod openers;
 mod orphans;

@@ -189,8 +189,16 @@ impl Files {
         if closed.is_empty() { Ok(()) } else { self.reap(id).await }
     }
 
-    /// Frees a file without links: contents, attributes, then the inode itself.
+    /// Frees a file without links, or as much of it as damage permits.
     async fn reap(&self, id: FileId) -> Result<()> {
+        match self.free_file(id).await {
+            Err(e) if e.kind == Kind::Corrupt => Box::pin(self.abandon_if_damaged(id, e)).await,
+            freed => freed,
+        }
+    }
+
+    /// Frees the contents, the attributes, then the inode itself.
+    async fn free_file(&self, id: FileId) -> Result<()> {
         match upcall(&self.layers).release_layers(id).await {
             // The disk is already freed, or another task just released its layers. Acquiring the
             // lock below distinguishes the two.
@@ -207,8 +215,9 @@ impl Files {
             Err(e) => return Err(e),
         };
         let inode = self.store.cached_inode(id.addr);
-        if inode.top.is_some() {
-            return Err(Error::damaged(id.addr, "an orphaned disk still has a top layer"));
+        if let Some(top) = inode.top {
+            let error = Error::damaged(id.addr, "an orphaned disk still has a top layer");
+            return Err(self.locks.blame_lock(top, error));
         }
         if inode.layer.names > 0 || inode.layer.children > 0 {
             return Err(Error::damaged(id.addr, "an orphaned layer is still referenced"));
@@ -335,7 +344,11 @@ impl Files {
 
     /// Ignores a failure to free an orphan that is no longer listed. Unlisting and freeing are one
     /// transaction, so it was freed concurrently, and its reused blocks may appear corrupt.
-    async fn ignore_if_unlisted(&self, orphan: Orphan, result: Result<()>) -> Result<()> {
+    pub(super) async fn ignore_if_unlisted(
+        &self,
+        orphan: Orphan,
+        result: Result<()>,
+    ) -> Result<()> {
         let Err(error) = result else { return Ok(()) };
         if error.kind == Kind::Stopped {
             return Err(error);

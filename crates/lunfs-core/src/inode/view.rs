@@ -125,7 +125,9 @@ impl NodeStore for View<'_> {
             Protection::Held { .. } => self.inodes.store.load_node(self.id.addr, at).await,
             Protection::Optimistic { has_read_node, .. } => {
                 has_read_node.set(true);
-                Ok(Rc::new(Box::pin(self.inodes.store.read_node(self.id.addr, at)).await?.node))
+                Ok(Rc::new(
+                    Box::pin(self.inodes.store.read_needed_node(self.id.addr, at)).await?.node,
+                ))
             }
         }
     }
@@ -191,7 +193,7 @@ impl Inodes {
     async fn read_unlocked(&self, id: FileId, reads: Reads) -> Result<UnlockedRead> {
         let (lock, bytes) = loop {
             let began = self.members.incarnation_epoch.get();
-            let (lock, bytes) = self.locks.read_inode_lock(id.addr).await?;
+            let (lock, bytes) = self.locks.read_lock_of(id).await?;
             let holder = lock.and_then(|lock| lock.holder);
             // A read that began before the holder was recovered may predate the journal replay.
             if holder.is_none_or(|holder| !self.members.incarnation_rose_since(holder.slot, began))

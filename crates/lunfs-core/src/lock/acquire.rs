@@ -14,6 +14,7 @@ use lunfs_format::{
 };
 
 use super::state::{LockState, acquired, classify, deleted, follows_release, restored};
+use super::suspects::{group_at, inode_of};
 use super::table::{Entry, LockId, LockKind, ReadGuard, WriteGuard};
 use super::{Locks, lvb_matches};
 use crate::device::Settled;
@@ -284,13 +285,19 @@ impl Locks {
 
     async fn attempt(&self, entry: &Rc<Entry>) -> Result<Attempt> {
         let (lock, block) = match entry.object {
-            LockObject::Inode => self.read_inode_lock(entry.addr).await?,
+            LockObject::Inode => self.read_lock_of(entry.file()).await?,
             _ => match self.read_lock(entry.addr).await? {
-                (None, _) => return Err(Error::damaged(entry.addr, "a permanent lock is missing")),
+                (None, _) => {
+                    let missing = Error::damaged(entry.addr, "a permanent lock is missing");
+                    return Err(self.suspects.blame(group_at(entry.addr), missing));
+                }
                 found => found,
             },
         };
-        self.attempt_on(entry, lock, &block).await
+        self.attempt_on(entry, lock, &block).await.map_err(|e| match entry.object {
+            LockObject::Inode => self.suspects.blame(inode_of(entry.file()), e),
+            _ => self.suspects.blame(group_at(entry.addr), e),
+        })
     }
 
     /// Acts on a lock and its protected block, as one request has read them.

@@ -15,12 +15,14 @@
 //! | `release` | releasing and transferring |
 //! | `grant` | letting the kernel cache what a lock covers |
 //! | `sharing` | hints about the objects that other hosts use |
+//! | `suspects` | blocks that may be damaged |
 
 mod acquire;
 pub(crate) mod grant;
 mod release;
 pub(crate) mod sharing;
 pub(crate) mod state;
+pub(crate) mod suspects;
 pub(crate) mod table;
 #[cfg(test)]
 mod tests;
@@ -37,6 +39,7 @@ use lunfs_format::{
 
 use self::grant::KernelCache;
 pub use self::state::*;
+use self::suspects::{Suspects, lock_of};
 use self::table::{Entry, Table, WriteGuard};
 use crate::base::Base;
 use crate::device::{Device, Settled};
@@ -44,7 +47,7 @@ use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
 use crate::lifecycle::{Lifecycle, upcall};
 use crate::membership::Membership;
-use crate::types::Boxed;
+use crate::types::{Boxed, FileId};
 
 /// The cached state that locks protect. It belongs to higher layers, which load it when a lock is
 /// acquired and make it durable before the lock is released (R6).
@@ -87,6 +90,8 @@ pub(crate) struct Locks {
     callbacks: Weak<dyn LockCallbacks>,
     /// The in-memory entries.
     pub(crate) table: Table,
+    /// Blocks that this or a higher layer could not decode.
+    pub(crate) suspects: Suspects,
     /// The lock of this host's orphan list.
     orphan_list: Cell<Option<BlockNo>>,
     kernel_cache: OnceCell<Weak<dyn KernelCache>>,
@@ -103,6 +108,7 @@ impl Locks {
             members: base.members.clone(),
             callbacks,
             table: Table::default(),
+            suspects: Suspects::default(),
             orphan_list: Cell::default(),
             kernel_cache: OnceCell::default(),
             last_request: Cell::default(),
@@ -156,6 +162,16 @@ impl Locks {
             Err(_) => None,
         };
         Ok((lock, bytes[BLOCK..].to_vec()))
+    }
+
+    /// Like `read_inode_lock`, and makes a damaged lock a suspect.
+    pub(crate) async fn read_lock_of(&self, id: FileId) -> Result<(Option<Lock>, Vec<u8>)> {
+        self.read_inode_lock(id.addr).await.map_err(|e| self.blame_lock(id, e))
+    }
+
+    /// Makes the lock of an inode that is still referenced a suspect, if `error` is corruption.
+    pub(crate) fn blame_lock(&self, id: impl Into<FileId>, error: Error) -> Error {
+        self.suspects.blame(lock_of(id.into()), error)
     }
 
     pub(crate) async fn swap_lock(&self, addr: BlockNo, old: &Lock, new: &Lock) -> Result<Settled> {

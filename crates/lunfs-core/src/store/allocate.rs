@@ -33,6 +33,7 @@ use self::summary::{GroupSpace, RunRequest, Summary, Totals};
 use super::Store;
 use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
+use crate::lock::suspects::group_at;
 use crate::lock::table::{LockId, LockKind, ReadGuard};
 
 /// Groups read per search, and concurrently.
@@ -461,7 +462,11 @@ impl Store {
         let start = self.members.geometry().group_start(index);
         let (lock, block) = self.locks.read_lock(start).await?;
         let header = || Group::decode(&block, self.sb.volume, start.plus(1)).ok();
-        Ok(lock.filter(|lock| lock.object == LockObject::Group).map(|lock| (lock, header())))
+        let seen = lock.filter(|lock| lock.object == LockObject::Group).map(|it| (it, header()));
+        if lock.is_none() || matches!(seen, Some((_, None))) {
+            self.locks.suspects.add(group_at(start));
+        }
+        Ok(seen)
     }
 
     /// Reads the initialised limit: the number of initialised groups.
@@ -469,7 +474,7 @@ impl Store {
         let at = lunfs_format::INIT_LIMIT_LOCK;
         let bytes = self.device.read_sector(at.offset()).await?;
         let lock = Lock::decode(&bytes[..SECTOR], self.sb.volume, at)
-            .map_err(|e| Error::corrupt(at, &e))?;
+            .map_err(|e| self.locks.suspects.blame(group_at(at), Error::corrupt(at, &e)))?;
         if lock.payload > self.sb.group_count {
             let why = format!("the initialised limit {} is beyond the last group", lock.payload);
             return Err(Error::damaged(at, why));

@@ -11,6 +11,7 @@ use super::Store;
 use super::cache::{Cached, Meta};
 use super::tree::{NodeStore, check_node};
 use crate::error::{Error, Kind, Result};
+use crate::lock::suspects::node_of;
 use crate::lock::table::Entry;
 use crate::types::FileId;
 
@@ -128,7 +129,7 @@ impl Store {
         {
             return Ok(node.clone());
         }
-        let block = Box::pin(self.read_node(lock, at)).await?;
+        let block = Box::pin(self.read_needed_node(lock, at)).await?;
         let node = Rc::new(block.node);
         let mut cache = self.cache.borrow_mut();
         if cache.get(at).is_some_and(|known| known.lock != lock) {
@@ -159,6 +160,11 @@ impl Store {
             Some(Meta::Group(header)) => header,
             Some(_) | None => panic!("the header of the held group {lock} is not cached"),
         }
+    }
+
+    /// Like `read_node`, and makes an invalid node a suspect.
+    pub(crate) async fn read_needed_node(&self, lock: BlockNo, at: BlockNo) -> Result<NodeBlock> {
+        self.read_node(lock, at).await.map_err(|e| self.locks.suspects.blame(node_of(lock, at), e))
     }
 
     /// Reads a node from the LUN, bypassing the cache.

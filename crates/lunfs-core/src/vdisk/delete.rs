@@ -90,7 +90,10 @@ impl Disks {
             Err(e) if e.kind == Kind::Stale => {
                 let _guard = self.locks.acquire(id).await?;
                 return match self.inodes.current(id).layer.below == Some(below.into()) {
-                    true => Err(Error::damaged(id.addr.plus(1), "the layer below it is gone")),
+                    true => {
+                        let gone = Error::damaged(id.addr.plus(1), "the layer below it is gone");
+                        Err(self.locks.blame_lock(below, gone))
+                    }
                     false => Ok(()),
                 };
             }

@@ -286,7 +286,8 @@ impl Disks {
         if self.find_snapshot(disk, name).await?.map(|found| found.layer) != Some(layer) {
             return Ok(false);
         }
-        Err(Error::damaged(disk.addr.plus(1), "a snapshot names a layer that is gone"))
+        let gone = Error::damaged(disk.addr.plus(1), "a snapshot names a layer that is gone");
+        Err(self.locks.blame_lock(layer, gone))
     }
 
     /// Looks up a snapshot. The caller holds the disk's guard.

@@ -259,6 +259,15 @@ impl Server {
         path: &str,
         if_no_snapshots: bool,
     ) -> Outcome<DeletedDisk> {
+        match self.delete_sound_disk(path, if_no_snapshots).await {
+            Err(RequestError(e)) if e.kind == ErrorKind::Corrupt => {
+                self.delete_damaged_disk(path, if_no_snapshots).await
+            }
+            deleted => deleted,
+        }
+    }
+
+    async fn delete_sound_disk(&self, path: &str, if_no_snapshots: bool) -> Outcome<DeletedDisk> {
         let disk = self.find_disk(path).await?;
         let (dir, name) = self.parent(path).await?;
         self.volume.disks.ensure_usable(disk.id).await.map_err(|e| self.with_context(path, e))?;
@@ -295,7 +304,7 @@ impl Server {
         })
     }
 
-    async fn ensure_no_guest_waits(&self, disk: FileId) -> Result<()> {
+    pub(super) async fn ensure_no_guest_waits(&self, disk: FileId) -> Result<()> {
         if let Some(guest) = self.exports.held.waiting_for(disk) {
             let why = format!("{guest} waits for the disk since its daemon died");
             return Err(Error::new(Kind::Busy, why));
@@ -433,7 +442,7 @@ impl Server {
     }
 
     /// The parent directory and last component of a path.
-    async fn parent(&self, path: &str) -> Result<(Attr, Vec<u8>)> {
+    pub(super) async fn parent(&self, path: &str) -> Result<(Attr, Vec<u8>)> {
         let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
         Ok((self.volume.files.getattr(self.find(dir).await?).await?, decode(name).into_vec()))
     }
@@ -473,7 +482,7 @@ impl Server {
     }
 
     /// Adds the path to an error, and advice where the operator can act.
-    pub(super) fn with_context(&self, path: &str, Error { kind, what }: Error) -> Error {
+    pub(super) fn with_context(&self, path: &str, Error { kind, what, .. }: Error) -> Error {
         let (shown, point) = (self.display_path(path), self.mount.point.display());
         let next = match kind {
             Kind::Busy => format!(

@@ -6,6 +6,7 @@
 //! queries (group.rs).
 
 mod client;
+mod damaged;
 pub mod describe;
 mod disks;
 mod error;

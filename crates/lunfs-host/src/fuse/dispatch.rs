@@ -84,7 +84,7 @@ impl Context<'_> {
         if let (Effect::Changes, Ok(file)) = (effect, self.server.file(self.node)) {
             self.server.note_changed(file);
         }
-        result
+        result.map_err(|error| self.server.error_of(self.node, error))
     }
 
     async fn lookup(&self, name: Vec<u8>) -> FuseResult<Vec<u8>> {
@@ -96,6 +96,9 @@ impl Context<'_> {
                 Duration::ZERO => Err(Errno::NOENT),
                 time => Ok(encode::no_entry(time)),
             },
+            Err(Errno::UCLEAN) => {
+                Ok(encode::entry(&Box::pin(server.lookup_damaged(node, &name)).await?))
+            }
             Err(error) => Err(error),
         }
     }

@@ -24,6 +24,7 @@ mod caching;
 mod codec;
 mod copy;
 mod credentials;
+mod damaged;
 mod device;
 mod dispatch;
 mod encode;

@@ -36,11 +36,21 @@ struct Node {
     /// Its attributes must not be cached. The kernel may still have an ACL of it, or it has had
     /// several links, which the kernel counts down by itself and possibly after a newer reply.
     is_uncacheable: bool,
+    /// Its last lookup has met corruption.
+    is_damaged: bool,
 }
 
 impl Node {
     fn new(file: FileId) -> Node {
-        Node { file, lookups: 0, size: 0, largest_size: 0, is_disk: false, is_uncacheable: false }
+        Node {
+            file,
+            lookups: 0,
+            size: 0,
+            largest_size: 0,
+            is_disk: false,
+            is_uncacheable: false,
+            is_damaged: false,
+        }
     }
 }
 
@@ -64,7 +74,7 @@ impl Nodes {
     pub fn remember(&mut self, file: FileId) -> u64 {
         let number = self.number(file);
         let node = self.known.entry(number).or_insert_with(|| Node::new(file));
-        node.file = file;
+        (node.file, node.is_damaged) = (file, false);
         node.lookups += 1;
         number
     }
@@ -94,6 +104,16 @@ impl Nodes {
     pub fn mark_uncacheable(&mut self, number: u64) {
         if let Some(node) = self.known.get_mut(&number) {
             node.is_uncacheable = true;
+        }
+    }
+
+    pub fn is_damaged(&self, number: u64) -> bool {
+        self.known.get(&number).is_some_and(|node| node.is_damaged)
+    }
+
+    pub fn mark_damaged(&mut self, number: u64) {
+        if let Some(node) = self.known.get_mut(&number) {
+            node.is_damaged = true;
         }
     }
 

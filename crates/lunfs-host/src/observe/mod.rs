@@ -4,9 +4,11 @@
 //! |---|---|
 //! | `watch` | the state for `status`, the metrics and the page |
 //! | `fullness` | low-space warnings |
+//! | `damage` | damaged blocks, for the log, hooks and `watch` |
 //! | `takeovers` | the takeovers by this host, for hooks and `watch` |
 //! | `hooks` | programs that run on events |
 
+mod damage;
 pub(crate) mod fullness;
 pub mod hooks;
 pub mod takeovers;

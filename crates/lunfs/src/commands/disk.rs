@@ -306,7 +306,9 @@ pub fn delete(Delete { disk, if_no_snapshots, json }: &Delete) -> Result<ExitCod
     // A symlink is not followed: it would be left dangling.
     let (mount, path) = location::name_on_mount(disk)?;
     let shown = shown(disk);
-    if let Err(e) = std::fs::symlink_metadata(disk) {
+    if let Err(e) = std::fs::symlink_metadata(disk)
+        && rustix::io::Errno::from_io_error(&e) != Some(rustix::io::Errno::UCLEAN)
+    {
         let hint = match disk.to_str().and_then(|text| text.rsplit_once('@')) {
             Some((of, _)) if Path::new(of).exists() => {
                 ". `lunfs snapshot delete` deletes a snapshot"

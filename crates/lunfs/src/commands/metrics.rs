@@ -70,7 +70,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     if let Some(address) = &options.listen {
         return serve(options, address);
     }
-    let families = collect(&options.dirs)?;
+    let families = collect(options)?;
     match options.json {
         true => out::json(Output { metrics: Some(samples(&families)), url: None }),
         false => text::lines(&families, Format::Prometheus).iter().for_each(|it| outln!("{it}")),
@@ -110,7 +110,7 @@ fn respond(request: &Request<'_>, options: &Options, latest: &Latest) -> Respons
     let mut latest = latest.lock().unwrap_or_else(PoisonError::into_inner);
     if latest.0 <= asked {
         std::thread::sleep(INTERVAL.saturating_sub(latest.0.elapsed()));
-        *latest = (Instant::now(), collect(&options.dirs));
+        *latest = (Instant::now(), collect(options));
     }
     match &latest.1 {
         Ok(all) => Response::ok(format.content_type(), text::lines(all, format).join("\n") + "\n"),
@@ -119,13 +119,19 @@ fn respond(request: &Request<'_>, options: &Options, latest: &Latest) -> Respons
 }
 
 /// Asks all daemons at once, so that hung ones do not add up.
-fn collect(dirs: &[PathBuf]) -> Result<Vec<Family>> {
-    let targets = monitor::targets(dirs)?;
+fn collect(options: &Options) -> Result<Vec<Family>> {
+    let targets = monitor::targets(&options.dirs)?;
     let statuses: Option<Vec<_>> = std::thread::scope(|scope| {
         let threads: Vec<_> = targets.iter().map(|it| scope.spawn(|| it.status(None))).collect();
         threads.into_iter().map(|thread| thread.join().ok()).collect()
     });
-    Ok(series::families(&targets, &statuses.context("a query has panicked")?))
+    let mut statuses = statuses.context("a query has panicked")?;
+    if options.listen.is_some() {
+        // Clients are anonymous, and must not learn names through a server that runs as root.
+        let damage = statuses.iter_mut().flatten().flat_map(|it| it.damage.iter_mut().flatten());
+        damage.for_each(|damage| damage.path = None);
+    }
+    Ok(series::families(&targets, &statuses))
 }
 
 fn samples(families: &[Family]) -> Vec<Row> {

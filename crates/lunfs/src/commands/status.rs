@@ -3,6 +3,7 @@
 //! `observe` collects facts, `diagnose` judges them, and this file prints the result. The first
 //! line and the exit code follow the convention of Nagios plugins.
 
+mod damage;
 mod diagnose;
 mod exports;
 mod observe;
@@ -76,7 +77,8 @@ record! {
         /// `space_low`, `space_critical`, `space_unknown`, `exports_waiting`; exports:
         /// `export_moved`, `export_replaced`, `export_deleted`, `export_locked`, `export_missing`,
         /// `export_differs`, `export_socket_lost`, `export_write_protected`,
-        /// `export_unchecked`, `guest_waits`, `guest_refused`; jobs: `job_failed`.
+        /// `export_unchecked`, `guest_waits`, `guest_refused`; jobs: `job_failed`; metadata:
+        /// `damaged`.
         pub code: String,
         /// What is wrong, for people.
         pub what: String,
@@ -139,6 +141,7 @@ impl Report {
         let point = encode(point);
         let mut problems = diagnose(&point, &observation);
         problems.extend(exports::examine(&point, &observation));
+        problems.extend(damage::examine(&point, &observation));
         problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
         Report { point, observation, problems }
     }

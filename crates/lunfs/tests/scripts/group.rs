@@ -25,7 +25,7 @@ fn as_user(groups: &str, line: &str) -> Output {
     command.arg(PROGRAM).args(words(line)).current_dir(DIR).output().unwrap()
 }
 
-fn as_member(line: &str) -> Output {
+pub fn as_member(line: &str) -> Output {
     as_user(&format!("--groups={GROUP},{TEAM}"), line)
 }
 

@@ -28,7 +28,7 @@ fn hooks(fixture: &Fixture, line: &str) -> (i32, Value) {
     (output.status.code().unwrap(), printed["hooks"].take())
 }
 
-fn calls(name: &str) -> Vec<String> {
+pub fn calls(name: &str) -> Vec<String> {
     let text = fs::read_to_string(format!("{DIR}/{name}")).unwrap_or_default();
     text.lines().map(String::from).collect()
 }

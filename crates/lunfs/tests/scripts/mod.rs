@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
+mod damage;
 mod group;
 mod hooks;
 mod metrics;

@@ -129,7 +129,10 @@ impl Files {
                 Err(e) if e.kind == Kind::Stale => closed.push(file),
                 Err(e) if e.kind == Kind::Stopped => return Err(e),
                 Err(e) => {
-                    let error = &e;
+                    let Err(error) = Box::pin(self.abandon_if_damaged(file, e)).await else {
+                        self.deleted.borrow_mut().deferred.remove(&file);
+                        continue;
+                    };
                     tracing::warn!(event = "reap", file = %file.addr, %error, "freeing deferred");
                     self.defer(file, Vec::new());
                 }

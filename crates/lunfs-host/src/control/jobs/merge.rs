@@ -90,6 +90,6 @@ fn plan(path: Option<String>) -> Plan {
     Plan { kind: JobKind::Merge, path, keeps_mount_busy: false, if_lost: RESUMES.into() }
 }
 
-fn failed(Error { kind, what }: Error) -> End {
+fn failed(Error { kind, what, .. }: Error) -> End {
     End::Failed(Error::new(kind, format!("cannot merge: {what}; it is tried again later")).into())
 }

@@ -130,7 +130,7 @@ impl Dispatcher {
         match event {
             Event::Takeover(Step::Claimed, dead) => self.begin_takeover(hooks, dead, notice),
             Event::Takeover(step, dead) => self.end_takeover(hooks, (*step, dead.slot), notice),
-            Event::Space(_) | Event::Path(_) => self.enqueue(hooks, notice),
+            Event::Space(_) | Event::Path(_) | Event::Damage(_) => self.enqueue(hooks, notice),
         }
     }
 
@@ -213,6 +213,11 @@ fn notice_of(event: &Event, origin: &Origin) -> Notice {
         Event::Space(change) => Notice::new("space", change.fullness.as_str(), &origin.mountpoint),
         Event::Path(path) => {
             Notice::new("path", if path.is_up { "restored" } else { "lost" }, &path.device)
+        }
+        Event::Damage(damage) => {
+            let path = damage.path.as_deref().unwrap_or_default();
+            let subject = format!("{}/{path}", origin.mountpoint);
+            Notice::new("damage", &damage.state, subject.trim_end_matches('/'))
         }
     }
 }

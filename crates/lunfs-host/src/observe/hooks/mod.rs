@@ -1,5 +1,5 @@
 //! Runs the administrator's programs at least once for each takeover, change of the space level,
-//! and lost or restored path.
+//! lost or restored path, and damaged block.
 //!
 //! ```text
 //!  `Event` --> memory --thread of the daemon--> queue of each hook --`lunfs hooks run`--> hook
@@ -91,11 +91,11 @@ pub struct Notice {
     pub id: String,
     /// Milliseconds since 1970.
     pub time_ms: u64,
-    /// `takeover`, `space`, `path` or `test`.
+    /// `takeover`, `space`, `path`, `damage` or `test`.
     pub event: String,
     /// The outcome or new state.
     pub state: String,
-    /// The dead host, the mount point, or the device of the path.
+    /// The dead host, the mount point, the device of the path, or the damaged file.
     pub subject: String,
     /// A sentence for people.
     pub message: String,

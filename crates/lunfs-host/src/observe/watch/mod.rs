@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A request is answered from memory, also while the storage hangs. Background tasks read the
 //!   LUN, at a rate that does not grow with the number of clients.
-//! - Nothing here takes a lock of the volume.
+//! - Nothing here takes a lock of the volume, except to confirm and list damage.
 //!
 //! | file | contents |
 //! |---|---|
@@ -28,7 +28,7 @@ use lunfs_api::event::{Event, PathChange};
 use lunfs_api::record::Record as _;
 use lunfs_api::reply::{self, Counters};
 use lunfs_api::watch::{Cursor, Export, Host, Locks, Path, Space, Status, Updates};
-use lunfs_core::{SurveyedDirectory, Volume};
+use lunfs_core::{DamageMonitor, SurveyedDirectory, Volume};
 use lunfs_format::{BLOCK, Heartbeat};
 use tokio::sync::Mutex;
 use tokio::task::{spawn_blocking, spawn_local};
@@ -42,7 +42,7 @@ use self::paths::Paths;
 use crate::array::Sysfs;
 use crate::config::MountConfig;
 use crate::observe::fullness::{self, Polled};
-use crate::observe::hooks;
+use crate::observe::{damage, hooks};
 use crate::sys::clock::boottime;
 use crate::sys::{latency, waits};
 
@@ -79,6 +79,7 @@ pub(crate) struct Watch {
     unsound_locking: Option<String>,
     started_ms: u64,
     space: Rc<Polled>,
+    damage: Rc<DamageMonitor>,
     hosts: RefCell<Hosts>,
     /// Held while the slots are read, so that readings are applied in order.
     reading_hosts: Mutex<()>,
@@ -102,6 +103,7 @@ impl Watch {
             unsound_locking: faulty.and_then(crate::array::Array::doubt_about_compare_and_write),
             started_ms: now_ms(),
             space: Rc::default(),
+            damage: Rc::new(DamageMonitor::new(volume)),
             hosts: RefCell::new(Hosts::new(heartbeat)),
             reading_hosts: Mutex::default(),
             takeovers_seen: Cell::default(),
@@ -110,6 +112,7 @@ impl Watch {
             disks: Rc::default(),
         });
         spawn_local(fullness::watch(Rc::clone(volume), Rc::clone(&watch.space)));
+        spawn_local(damage::watch(Rc::clone(volume), Rc::clone(&watch.damage)));
         watch.repeat(HOSTS_INTERVAL, async |watch| watch.read_hosts().await);
         watch.repeat(history::TICK, async |watch| {
             watch.history.borrow_mut().tick(boottime(), now_ms(), latency::histograms());
@@ -182,12 +185,14 @@ impl Watch {
         if self.takeovers_seen.get() != Some(self.volume.counters().takeovers) {
             drop(timeout(HOSTS_TIMEOUT, self.read_hosts()).await);
         }
+        damage::catch_up(&self.damage).await;
         let mut exports: Vec<Export> = exports.into_iter().map(Export::from).collect();
         if let Viewer::Member(_) = viewer {
             exports.iter_mut().for_each(|export| export.path = None);
         }
         let updates = since.map(|since| self.updates(since, viewer));
-        Status { exports, updates, ..self.status() }
+        let damage = Some(damage::list(&self.damage, &|dir| viewer.may_list(dir)));
+        Status { exports, updates, damage, ..self.status() }
     }
 
     fn status(&self) -> Status {

@@ -1,8 +1,10 @@
 //! The metrics. Their names and labels are a released interface, which the alert rules and the
 //! dashboard in packaging/monitoring use.
 
+use std::collections::BTreeSet;
+
 use lunfs_api::reply::{HostState, JobKind, JobState};
-use lunfs_api::watch::{BOUNDS_US, Export, Histogram, Host, JobCount, Status};
+use lunfs_api::watch::{BOUNDS_US, Damage, Export, Histogram, Host, JobCount, Status};
 use lunfs_host::sys::text::{encode, printable};
 
 use self::Kind::{Counter, Gauge};
@@ -119,6 +121,19 @@ const DEFINITIONS: &[Definition] = &[
     }),
     ("lunfs_lease_resumes", Counter, "Times that an expired lease was renewed.", |it| {
         one(it.counters.resumes)
+    }),
+    ("lunfs_damaged_blocks", Gauge, "Damaged blocks of metadata that hosts have met.", |it| {
+        let blocks = |all: &Vec<Damage>| all.iter().map(|it| it.block).collect::<BTreeSet<_>>();
+        it.damage.iter().map(|all| Sample::count(blocks(all).len() as u64)).collect()
+    }),
+    ("lunfs_damage_info", Gauge, "A damaged block and a file that needs it; always 1.", |it| {
+        let labels = |it: &Damage| (it.block, it.part.clone(), it.path.as_deref().map(printable));
+        let all: BTreeSet<_> = it.damage.iter().flatten().map(labels).collect();
+        let of = |(block, part, path): (u64, String, Option<String>)| {
+            let sample = Sample::of(1).with("block", &block.to_string()).with("part", &part);
+            sample.with("path", &path.unwrap_or_default())
+        };
+        all.into_iter().map(of).collect()
     }),
     ("lunfs_pool_full", Gauge, "1 while writes wait for space in the array's thin pool.", |it| {
         it.pool_full.map(Sample::of).into_iter().collect()

@@ -24,6 +24,10 @@ export function problems({ status, failure }) {
   if (failure) return [["bad", el("b", "", `${failure.title}. `), failure.why]];
   const all = [];
   if (status.pool_full) all.push(["bad", "The array's thin pool is full: writes that need space wait. Extend the pool."]);
+  for (const { path, owner, part, block } of status.damage ?? []) {
+    const what = typeof path === "string" ? name(path || "/") : { volume: "The volume's own metadata", directory: "A directory" }[owner] ?? "A file";
+    all.push(["bad", el("b", "", what, " is damaged"), ` (${part} in block ${block}). lunfs status says what to do.`]);
+  }
   if (status.lease_expired) all.push(["bad", "This host lacks a heartbeat or its key: all I/O waits. lunfs status says where to look."]);
   for (const wait of status.waits ?? []) all.push(["warn", `This host has waited ${wait.seconds} s for `, name(wait.what), "."]);
   if (Number.isFinite(status.reservation_lost_ms)) all.push(["warn", `The array lost its reservation at ${clock(status.now_ms - status.reservation_lost_ms)}. If a fenced machine was still running, power it off and run lunfs check.`]);

@@ -1,0 +1,56 @@
+//! Looking up a damaged file. The kernel unlinks only a name that it could look up.
+
+use lunfs_core::{Attr, FileKind};
+use lunfs_format::Timestamp;
+use rustix::io::Errno;
+
+use super::encode::Entry;
+use super::server::{FuseResult, Server};
+use super::translate::OrErrno as _;
+
+impl Server {
+    /// An entry with made-up attributes, for a name whose lookup has met corruption. They grant
+    /// nothing and expire at once, so `stat` and `open` ask again, and fail.
+    pub(super) async fn lookup_damaged(&self, dir: u64, name: &[u8]) -> FuseResult<Entry> {
+        let parent = self.file(dir)?;
+        let found = self.volume.dirs.entry(parent, name).await.or_errno()?;
+        let (id, kind) =
+            found.filter(|(_, kind)| *kind != FileKind::Directory).ok_or(Errno::UCLEAN)?;
+        // If the file is open, another size would make the kernel drop its pages.
+        let (size, is_disk) = {
+            let nodes = self.nodes.borrow();
+            let node = Some(nodes.number(id)).filter(|node| nodes.file(*node) == Ok(id));
+            (node.and_then(|node| nodes.size(node)), node.is_some_and(|node| nodes.is_disk(node)))
+        };
+        let never = Timestamp::default();
+        let entry = self.entry(Attr {
+            id,
+            kind,
+            mode: 0,
+            uid: 0,
+            gid: 0,
+            nlink: 1,
+            rdev: 0,
+            size: size.unwrap_or(0),
+            blocks: 0,
+            atime: never,
+            mtime: never,
+            ctime: never,
+            btime: never,
+            parent,
+            is_disk,
+            has_backing: false,
+        });
+        self.nodes.borrow_mut().mark_damaged(entry.node);
+        Ok(entry)
+    }
+
+    /// The error of an operation on `node`. Without its name, a file whose lock is destroyed
+    /// appears deleted.
+    pub(super) fn error_of(&self, node: u64, error: Errno) -> Errno {
+        match error {
+            Errno::STALE if self.nodes.borrow().is_damaged(node) => Errno::UCLEAN,
+            error => error,
+        }
+    }
+}
