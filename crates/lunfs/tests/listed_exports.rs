@@ -50,6 +50,19 @@ fn a_changed_line_is_applied_or_named() {
 }
 
 #[test_needs(fuse)]
+fn a_bad_change_leaves_the_export_running() {
+    let fixture = Fixture::new("bad");
+    let _a = fixture.mount("a");
+    setup(&fixture);
+    for options in ["--owner mistyped", "--group mistyped", "--since mistyped"] {
+        list(&fixture, "nbd", options);
+        refused(&fixture, APPLY, "mistyped");
+        assert!(problems(&fixture, "a").contains(&"export_differs".into()), "{options}");
+        assert_eq!(Client::connect(&fixture.0.join("run/s")).read(0, 512), Ok(vec![0; 512]));
+    }
+}
+
+#[test_needs(fuse)]
 fn a_lost_socket_is_reported_and_comes_back_under_its_clients() {
     let fixture = Fixture::new("socket");
     let _a = fixture.mount("a");

@@ -64,10 +64,12 @@ enum Removal {
     File,
     /// An empty directory.
     Directory,
-    /// A disk that is not locked, or one that has other names.
+    /// A disk that is neither locked nor open, or one that has other names.
     Disk,
     /// The same, and it has no snapshots.
     WithoutSnapshots,
+    /// A disk without snapshots that the caller has locked to fill it.
+    Partial,
 }
 
 /// Working copy of a directory during a transaction.
@@ -358,6 +360,14 @@ impl Directories {
         })
     }
 
+    /// Unlinks a disk that the caller has failed to fill, and still has locked.
+    pub fn delete_partial_disk<'a>(&'a self, dir: FileId, name: &'a [u8]) -> Boxed<'a, Result<()>> {
+        Box::pin(async move {
+            let _revoked = self.locks.revoke_files(&[dir]).await;
+            self.remove_name(dir, name, Removal::Partial).await.map(drop)
+        })
+    }
+
     async fn remove_name(
         &self,
         dir: FileId,
@@ -397,9 +407,13 @@ impl Directories {
     /// The caller holds the file's guard.
     async fn ensure_removable(&self, id: FileId, removal: Removal) -> Result<()> {
         match removal {
-            Removal::Directory => Ok(()),
+            Removal::Directory | Removal::Partial => Ok(()),
             Removal::File => self.files.ensure_name_may_change(id, true).await,
+            _ if self.inodes.current_ref(id).top.is_none() => {
+                Err(Error::new(Kind::Invalid, "it is not a disk"))
+            }
             _ if self.inodes.current_ref(id).nlink > 1 => Ok(()),
+            _ if self.inodes.is_open(id) => Err(Kind::Locked.into()),
             Removal::Disk | Removal::WithoutSnapshots => {
                 self.files.ensure_unlocked(id).await?;
                 self.files.ensure_unread(id, None).await
@@ -452,7 +466,8 @@ impl Directories {
             Err(_) if matches!(removal, Removal::File | Removal::Disk) => Vec::new(),
             found => found?,
         };
-        if removal == Removal::WithoutSnapshots && !snapshots.is_empty() {
+        if matches!(removal, Removal::WithoutSnapshots | Removal::Partial) && !snapshots.is_empty()
+        {
             return Err(Error::new(Kind::NotEmpty, "the disk has snapshots"));
         }
         let mut tx = self.store.begin(16, Purpose::Metadata).await?;

@@ -23,7 +23,7 @@ pub(crate) const FILLING: u64 = 198;
 const PINS: u64 = 1 << 48;
 
 /// The byte that is locked while a client reads the snapshot of this name.
-pub(crate) fn pin_of(snapshot: &[u8]) -> u64 {
+pub fn pin_of(snapshot: &[u8]) -> u64 {
     let mut hasher = SipHasher24::new();
     hasher.write(snapshot);
     PINS + hasher.finish() % PINS
@@ -77,14 +77,33 @@ impl Files {
         }
     }
 
-    /// Fails with `Locked` while a client reads this snapshot, or any.
+    /// Fails with `Locked` while a client may read this snapshot, or any. Recovers no dead host,
+    /// since the disk's guest would wait for that: see `FileLocks::live_range_locks`.
     pub(crate) async fn ensure_unread(&self, disk: FileId, snapshot: Option<&[u8]>) -> Result<()> {
         let byte = snapshot.map(pin_of);
         let is_wanted = |lock: &RangeLock| is_pin(lock) && byte.is_none_or(|it| it == lock.first);
-        match self.live_holder(disk, &is_wanted).await? {
-            Some(_) => Err(Kind::Locked.into()),
-            None => Ok(()),
+        let hosts = self.holders(disk, &is_wanted).await?;
+        match hosts.into_iter().all(|host| self.members.has_ended(host)) {
+            true => Ok(()),
+            false => Err(Kind::Locked.into()),
         }
+    }
+
+    /// The hosts that have such a lock, dead ones too.
+    pub(crate) fn holders<'a>(
+        &'a self,
+        file: FileId,
+        is_wanted: &'a dyn Fn(&RangeLock) -> bool,
+    ) -> Boxed<'a, Result<BTreeSet<Holder>>> {
+        Box::pin(async move {
+            let entries = match self.range_lock_entries(file).await {
+                // A damaged lock table must not prevent deletion.
+                Err(e) if e.kind == Kind::Corrupt => Vec::new(),
+                entries => entries?,
+            };
+            let locks = entries.iter().filter_map(|(_, value)| RangeLock::decode(value).ok());
+            Ok(locks.filter(is_wanted).map(|lock| lock.lock_owner.host).collect())
+        })
     }
 
     /// The slot of a live host that has such a lock.
@@ -94,15 +113,7 @@ impl Files {
         is_wanted: &'a dyn Fn(&RangeLock) -> bool,
     ) -> Boxed<'a, Result<Option<SlotNo>>> {
         Box::pin(async move {
-            let entries = match self.range_lock_entries(file).await {
-                // A damaged lock table must not prevent deletion.
-                Err(e) if e.kind == Kind::Corrupt => Vec::new(),
-                entries => entries?,
-            };
-            let locks = entries.iter().filter_map(|(_, value)| RangeLock::decode(value).ok());
-            let hosts: BTreeSet<Holder> =
-                locks.filter(is_wanted).map(|lock| lock.lock_owner.host).collect();
-            for host in hosts {
+            for host in self.holders(file, is_wanted).await? {
                 if host == self.members.me() || self.members.confirm_alive_or_recover(host).await? {
                     return Ok(Some(host.slot));
                 }

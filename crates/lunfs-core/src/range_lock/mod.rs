@@ -42,7 +42,7 @@ use crate::device::Device;
 use crate::error::{Error, Kind, Result};
 use crate::file::Files;
 use crate::file::attributes::Edit;
-pub use crate::file::exported::{is_of_daemon, is_pin};
+pub use crate::file::exported::{is_of_daemon, is_pin, pin_of};
 use crate::inode::{Inodes, ensure_file};
 use crate::lifecycle::Lifecycle;
 use crate::lock::Locks;
@@ -336,6 +336,15 @@ impl FileLocks {
         Box::pin(async move {
             let all = |table: &mut RangeLocks| table.iter().map(|(_, lock)| *lock).collect();
             self.update_table(file, all).await
+        })
+    }
+
+    /// The same, after recovering the dead among their hosts.
+    pub fn live_range_locks(&self, file: FileId) -> Boxed<'_, Result<Vec<RangeLock>>> {
+        Box::pin(async move {
+            let hosts = self.range_locks(file).await?.into_iter().map(|lock| lock.lock_owner.host);
+            self.probe_holders(hosts.collect(), &mut BTreeSet::new()).await?;
+            self.range_locks(file).await
         })
     }
 

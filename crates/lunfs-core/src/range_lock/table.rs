@@ -53,6 +53,7 @@ pub fn conflict(a: &RangeLock, b: &RangeLock) -> bool {
     a.call == b.call
         && a.lock_owner != b.lock_owner
         && overlap(a, b)
+        && !(super::is_pin(a) || super::is_pin(b))
         && (a.mode, b.mode) != (RangeMode::Read, RangeMode::Read)
 }
 

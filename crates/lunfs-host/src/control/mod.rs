@@ -20,6 +20,7 @@ mod paths;
 mod permission;
 mod poll;
 mod server;
+mod timestamp;
 
 use std::path::PathBuf;
 

@@ -481,7 +481,7 @@ impl Server {
     }
 
     async fn range_locks(&self, path: Option<&str>) -> Outcome<Vec<RangeLock>> {
-        let locks = match path {
+        let mut locks = match path {
             None => self.volume.file_locks.local_range_locks(),
             Some(path) => {
                 let file = self.find(path).await?;
@@ -489,6 +489,8 @@ impl Server {
                 all.into_iter().map(|lock| (file, lock)).collect()
             }
         };
+        // Scripts take any lock for a user of the disk's current state.
+        locks.retain(|(_, lock)| !lunfs_core::range_lock::is_pin(lock));
         if locks.is_empty() {
             return Ok(Vec::new());
         }

@@ -189,11 +189,16 @@ impl Exports {
         let number = next_number();
         let locking = self.lock(&file, number, (options.shared, is_restored));
         let awaits_reader = !locking.await.map_err(cannot)?;
-        // With the locks, which keep its name in place from now on.
-        if !is_restored
-            && state::resolve(&self.volume, &options.path).await.map_err(cannot)? != Some(id)
-        {
-            return Err(HostError::new("it has just been renamed or deleted; nothing was done"));
+        // With the locks, which keep its name in place and jobs away from now on.
+        if !is_restored {
+            if state::resolve(&self.volume, &options.path).await.map_err(cannot)? != Some(id) {
+                return Err(HostError::new(
+                    "it has just been renamed or deleted; nothing was done",
+                ));
+            }
+            if options.snapshot.is_none() {
+                self.volume.disks.ensure_usable(id).await.map_err(cannot)?;
+            }
         }
         let saved = SavedExport::of(&file, &options);
         let socket = match bind(options.socket, options.owner, options.mode).await {

@@ -35,8 +35,8 @@ enum Command {
     /// Start the exports that /etc/lunfs lists, as each mount does for its own files
     ///
     /// Each line of /etc/lunfs/exports and /etc/lunfs/exports.d/*.conf has the arguments of one
-    /// `lunfs export`, with absolute paths. Quotes protect spaces, and # starts a comment. An export
-    /// whose line has other options is replaced unless it has clients. A missing socket is
+    /// `lunfs export`, with absolute paths. Quotes protect spaces, and # starts a comment. An
+    /// export whose line has other options is replaced unless it has clients. A missing socket is
     /// created, with its directory.
     All(configured::Options),
 }

@@ -41,7 +41,8 @@ pub struct Options {
     #[arg(long, value_name = "quick|fast|calm|SECONDS")]
     timing: Option<TimingPreset>,
     /// How long the array may hold a write that it has accepted: a takeover waits so long, unless
-    /// the array proves that the writes have ended [default: unchanged; 40 on a new volume]
+    /// the array proves that the writes have ended. From 1 to 600; Linux itself waits 30. It has no
+    /// effect on an image [default: unchanged; 40 on a new volume]
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(1..=600))]
     late_writes: Option<u16>,
     /// Confirm that the machines of silent hosts were powered off or rebooted. Also takes the LUN

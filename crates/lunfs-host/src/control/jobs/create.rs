@@ -77,10 +77,17 @@ impl Server {
             Ok(partial) => partial,
             Err(e) => return End::Failed(e.into()),
         };
-        let filling = self.fill(partial.id, (order, import), progress);
+        let filling = async {
+            // With the locks, so that nobody takes what is left for a complete disk.
+            Ok(match self.fill(partial.id, (order, import), progress).await {
+                Ok(()) => None,
+                Err(e) => Some(self.clean_up(&partial, path, e).await),
+            })
+        };
         let filled = match while_locked((&self.volume, partial.id), &LOCKS, filling).await {
-            Ok(()) => self.rename(&partial, progress).await,
-            failed => failed,
+            Ok(None) => self.rename(&partial, progress).await,
+            Ok(Some(end)) => return end,
+            Err(e) => Err(e),
         };
         match filled {
             Ok(()) => {}
@@ -213,10 +220,10 @@ impl Server {
         End::Failed(Error::new(why.kind, format!("cannot create {shown}: {why}; {left}")).into())
     }
 
-    /// Spares a disk that is locked, or that an older host has snapshotted.
+    /// Spares a disk that an older host has snapshotted.
     async fn delete_partial(&self, partial: &Partial) -> Result<()> {
         self.ensure_in_place(partial).await?;
-        self.volume.dirs.delete_disk(partial.dir, &partial.name, true).await?;
+        self.volume.dirs.delete_partial_disk(partial.dir, &partial.name).await?;
         self.sync_change(partial.dir).await
     }
 }

@@ -51,15 +51,16 @@ impl Single {
             ("--read-only", export.read_only != line.read_only && !(is_forced && export.read_only)),
             ("--shared", export.shared != line.shared),
         ];
+        all.push(("an unknown --owner or --group", line.access.resolve().is_err()));
         if let (Some(running), Ok(access)) = (&export.settings, line.access.resolve()) {
             all.extend([
                 ("--since", running.since.as_ref() != since),
                 ("--queues", running.queues != queues),
                 ("--format", running.raw != line.format.is_some()),
-                // An owner that was set by hand is no difference.
+                // What was set by hand, where the line is silent, is no difference.
                 ("--owner", access.uid.is_some_and(|uid| uid != running.uid)),
                 ("--group", access.gid.is_some_and(|gid| gid != running.gid)),
-                ("--mode", running.mode != format!("{:04o}", access.mode.unwrap_or(0o600))),
+                ("--mode", access.mode.is_some_and(|mode| running.mode != format!("{mode:04o}"))),
             ]);
         }
         all.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name).collect()

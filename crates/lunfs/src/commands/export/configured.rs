@@ -14,7 +14,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, Parser};
 use lunfs_api::reply::{Export, ExportState};
-use lunfs_api::{record, request};
+use lunfs_api::{ErrorKind as ApiError, record, request};
 use lunfs_host::Mount;
 use lunfs_host::control;
 use lunfs_host::sys::text::encode;
@@ -48,6 +48,7 @@ struct Line {
 /// A line, or an unreadable file, with its location.
 struct Entry {
     place: String,
+    words: Vec<String>,
     export: Result<Single>,
 }
 
@@ -73,7 +74,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         .filter_map(mount_of)
         .map(|it| location::whole_mount(&it))
         .collect();
-    for Entry { place, export } in entries {
+    for Entry { place, export, .. } in entries {
         match export.and_then(|export| Ok((start(&export)?, export))) {
             Ok((None, _)) => {}
             Ok((Some(reply), _)) if options.json => started.push(reply),
@@ -138,7 +139,7 @@ pub fn compare(point: &Path, exports: &[Export]) -> Disagreements {
     let Ok(Some(mount)) = control::containing_mount(point) else { return found };
     let mount = location::whole_mount(&mount);
     let dirs = [PathBuf::from(DIRECTORY)].into_iter().chain(fs::read_link(link_of(&mount.point)));
-    for Entry { place, export } in dirs.flat_map(|dir| entries(&dir)) {
+    for Entry { place, export, .. } in dirs.flat_map(|dir| entries(&dir)) {
         match export.map(|line| (at_socket(&line, exports), line)) {
             Ok((Some(export), line)) if line.is_served_by(&mount, export) => {
                 let options = line.differences(&mount, export).join(", ");
@@ -179,7 +180,7 @@ fn is_expected_on(line: &Single, mount: &Mount) -> bool {
 pub fn start_on(point: &Path) {
     // It exists only after a failure on an earlier mount.
     drop(fs::remove_file(link_of(point)));
-    for Entry { place, export } in entries(Path::new(DIRECTORY)) {
+    for Entry { place, export, .. } in entries(Path::new(DIRECTORY)) {
         let started = export.and_then(|export| match mount_of(&export) {
             Some(mount) if mount.point == point => start(&export),
             _ => Ok(None),
@@ -203,7 +204,7 @@ fn mount_of(export: &Single) -> Option<Mount> {
 /// Returns `None` if the file is exported at this socket already, as the line says.
 fn start(line: &Single) -> Result<Option<Started>> {
     let common = line.common();
-    let (mount, _) = location::trusted_file(&common.path.disk)?;
+    let (mount, path) = location::trusted_file(&common.path.disk)?;
     // Directories in /run do not survive a reboot.
     if let Some(dir) = common.socket.parent() {
         let created = DirBuilder::new().recursive(true).mode(0o755).create(dir);
@@ -230,9 +231,17 @@ fn start(line: &Single) -> Result<Option<Started>> {
     }
     // First what would fail the new export, since the old one is gone by then.
     common.access.resolve()?;
+    if let Single::Nbd { since: Some(since), .. } = line {
+        let disk = location::call(&mount, request::Disk { path })?;
+        let exists = disk.snapshots.iter().any(|it| it.snapshot.name == *since);
+        ensure!(exists, "the disk has no snapshot {since:?}; the export at {socket} stays");
+    }
     let differs = format!("the export at {socket} differs in {}", differences.join(", "));
     let end = request::Unexport { socket: Some(socket), path: None, force: false };
-    location::call(&mount, end).with_context(|| format!("{differs}, and cannot be replaced"))?;
+    location::call(&mount, end).map_err(|e| match location::is_reply(&e, &ApiError::Busy) {
+        true => anyhow!("{differs}, and stays while it has clients: stop them first"),
+        false => e.context(format!("{differs}, and cannot be replaced")),
+    })?;
     line.start().map(Some).with_context(|| format!("{differs}, and has ended"))
 }
 
@@ -250,10 +259,11 @@ fn entries(dir: &Path) -> Vec<Entry> {
         files.iter().flat_map(|path| entries_of(path)).chain(failed).collect();
     // Otherwise two lines would replace each other's export.
     let mut sockets = BTreeMap::new();
-    for Entry { place, export } in &mut all {
-        let Ok(socket) = export.as_ref().map(|line| line.common().socket.clone()) else { continue };
-        let first = sockets.entry(socket).or_insert_with(|| place.clone());
-        if first != place {
+    for Entry { place, words, export } in &mut all {
+        let Ok(line) = export.as_ref() else { continue };
+        let (socket, this) = (line.common().socket.clone(), (place.clone(), words.clone()));
+        let (first, its_words) = sockets.entry(socket).or_insert(this);
+        if its_words != words {
             *export = Err(anyhow!("{first} has the same socket"));
         }
     }
@@ -262,7 +272,11 @@ fn entries(dir: &Path) -> Vec<Entry> {
 
 fn unreadable(path: &Path, error: std::io::Error) -> Option<Entry> {
     let is_there = error.kind() != ErrorKind::NotFound;
-    is_there.then(|| Entry { place: path.display().to_string(), export: Err(error.into()) })
+    is_there.then(|| Entry {
+        place: path.display().to_string(),
+        words: Vec::new(),
+        export: Err(error.into()),
+    })
 }
 
 fn entries_of(path: &Path) -> Vec<Entry> {
@@ -272,7 +286,8 @@ fn entries_of(path: &Path) -> Vec<Entry> {
         Err(error) => return unreadable(path, error).into_iter().collect(),
     };
     let entry = |(number, line): (u64, &String)| {
-        Some(Entry { place: format!("{shown}:{number}"), export: parse(line).transpose()? })
+        let words = line.split_whitespace().map(String::from).collect();
+        Some(Entry { place: format!("{shown}:{number}"), words, export: parse(line).transpose()? })
     };
     (1..).zip(&lines).filter_map(entry).collect()
 }

@@ -162,6 +162,11 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
     if flags.contains(MountFlags::RDONLY) && !mount.is_read_only() {
         ensure_no_writer(mount)?;
     }
+    if options.cleared.contains(MountFlags::RDONLY)
+        && location::call(mount, request::Info).is_ok_and(|info| info.mount.read_only)
+    {
+        bail!("it was mounted with --read-only; nothing was done: unmount it, and mount it again");
+    }
     let point: &Path = &mount.point;
     rustix::mount::mount_remount(point, flags, "")
         .with_context(|| format!("cannot remount {}; nothing was done", point.display()))
@@ -169,7 +174,11 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
 
 /// The kernel refuses a read-only remount while a process writes, but knows no exports and jobs.
 fn ensure_no_writer(mount: &Mount) -> Result<()> {
-    let exports = location::call(mount, request::Exports).unwrap_or_default();
+    let exports = match lunfs_host::control::call(mount, request::Exports) {
+        Err(e) if e.is_timeout() => bail!("{e}; nothing was done, since exports may be writing"),
+        // A dead daemon has none.
+        reply => reply.unwrap_or_default(),
+    };
     let exports = exports.iter().filter(|export| export.clients > 0 && !export.read_only);
     let mut writers: Vec<String> = exports.map(|it| format!("a client of {}", it.socket)).collect();
     let jobs = location::call(mount, request::Jobs).unwrap_or_default();
