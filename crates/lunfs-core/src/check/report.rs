@@ -185,7 +185,7 @@ impl fmt::Display for Repair {
             Repair::Heartbeat { slot, .. } => write!(f, "the heartbeat of slot {slot}: it is free"),
             Repair::Doorbell { slot, entry } => write!(f, "doorbell entry {entry} of slot {slot}"),
             Repair::LayerCounts { at, .. } => write!(f, "the reference counts of the layer {at}"),
-            Repair::Remains { at } => write!(f, "the inode {at} of a deleted damaged file: erased"),
+            Repair::Remains { at } => write!(f, "the remains of a deleted damaged file at {at}"),
             Repair::Space { group, stored: Some(stored), is } => {
                 let (before, after) = (stored.count_free(), is.count_free());
                 write!(f, "the bitmap of group {group}: {after} blocks are free, not {before}")
