@@ -37,10 +37,11 @@ impl Trial<'_> {
             }
             return Ok(());
         }
+        let mut is_tested = true;
         for path in strangers {
-            self.expect_refusal(path).await?;
+            is_tested &= self.expect_refusal(path).await?;
         }
-        if self.findings.grade(UnregisteredWrite) == Some(Skipped) {
+        if !is_tested {
             return Ok(());
         }
         self.findings.set(UnregisteredWrite, Grade::Ok, "refused on every path");
@@ -64,11 +65,11 @@ impl Trial<'_> {
         Ok(())
     }
 
-    /// Sends a write over a path without a key.
-    async fn expect_refusal(&mut self, path: &Arc<Path>) -> Result {
+    /// Sends a write over a path without a key. Returns whether that tests anything.
+    async fn expect_refusal(&mut self, path: &Arc<Path>) -> Result<bool> {
         let (array, device) = (self.array, &path.name.device);
         if !is_accepted(path, array.scratch_write(array.stamp(), false)).await? {
-            return Ok(());
+            return Ok(true);
         }
         // LIO takes all sessions of the holder's initiator in a portal group for the holder. It
         // tells them apart only in reservation commands.
@@ -83,7 +84,7 @@ impl Trial<'_> {
             let detail = format!("the reservation admits a write from {device}, which has no key");
             self.findings.set(UnregisteredWrite, Failed, detail);
         }
-        Ok(())
+        Ok(!is_by_initiator)
     }
 
     /// The holder has registered with APTPL, if the array offers it.

@@ -162,14 +162,20 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
     if flags.contains(MountFlags::RDONLY) && !mount.is_read_only() {
         ensure_no_writer(mount)?;
     }
+    let point: &Path = &mount.point;
+    let apply = |flags| {
+        rustix::mount::mount_remount(point, flags, "")
+            .with_context(|| format!("cannot remount {}; nothing was done", point.display()))
+    };
+    apply(flags)?;
     if options.cleared.contains(MountFlags::RDONLY)
+        && location::whole_mount(mount).point == point
         && location::call(mount, request::Info).is_ok_and(|info| info.mount.read_only)
     {
+        apply(now)?;
         bail!("it was mounted with --read-only; nothing was done: unmount it, and mount it again");
     }
-    let point: &Path = &mount.point;
-    rustix::mount::mount_remount(point, flags, "")
-        .with_context(|| format!("cannot remount {}; nothing was done", point.display()))
+    Ok(())
 }
 
 /// The kernel refuses a read-only remount while a process writes, but knows no exports and jobs.
