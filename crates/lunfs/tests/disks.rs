@@ -430,8 +430,8 @@ fn renamed_working_directory_is_not_confused_with_its_replacement() {
     assert!(fixture.lunfs(&["disk", "convert", "b/vms/db"]).status.success());
     shell.stdin.take().expect("piped").write_all(b"go\n").expect("it reads");
     let message = shell.wait_with_output().expect("it ends").stdout;
-    assert_eq!(message, b"1\n", "refused");
-    assert!(b.point.join("vms/db").exists() && b.point.join("old/db").exists());
+    assert_eq!(message, b"db is deleted\n0\n");
+    assert!(b.point.join("vms/db").exists() && !b.point.join("old/db").exists());
 }
 
 /// Regression: `disk resize --shrink` followed a user's symlink and truncated another user's disk.

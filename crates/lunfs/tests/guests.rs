@@ -157,11 +157,8 @@ fn snapshot_export_is_read_only() {
     assert!(client.read(4096, 8192).expect("a read") == bytes(8192));
     assert_eq!(client.write(0, 0, b"no"), Err(1));
 
-    // A new snapshot with the same name is a different snapshot.
-    expect_success(&["snapshot", "delete", "a/db.raw@monday"]);
-    expect_success(&["snapshot", "create", "a/db.raw@monday"]);
-    assert_eq!(client.read(4096, 8192), Err(5));
-    assert_eq!(guest.execute(READ, 8, b"", 8192), Err(FAILED));
+    let message = fixture.refused(&["snapshot", "delete", "a/db.raw@monday"]);
+    assert!(message.contains("a client reads"), "{message}");
     let message = fixture.refused(&["export", "nbd", "a/db.raw@tuesday", "--socket", "t.sock"]);
     assert!(message.contains("no snapshot \"tuesday\""), "{message}");
     drop((guest, client));

@@ -110,10 +110,9 @@ fn nbd_dirty_bitmap_lists_changed_ranges() {
     let starts: Vec<_> = dirty.map(|run| run["start"].as_u64()).collect();
     assert_eq!(starts, [Some(MIB), Some(8 * MIB)], "{}", stderr_of(&output));
 
-    // A new snapshot with the same name is a different snapshot.
-    run_ok(&fixture, &["snapshot", "delete", "a/d@monday"]);
-    run_ok(&fixture, &["snapshot", "create", "a/d@monday"]);
-    assert_eq!(client.status(0, 1 << 20), Err(5));
+    let message = fixture.refused(&["snapshot", "delete", "a/d@monday"]);
+    assert!(message.contains("a client reads"), "{message}");
+    assert!(client.status(0, 1 << 20).is_ok());
     run_ok(&fixture, &["unexport", "--force", "a/d"]);
     fs::remove_file(fixture.0.join("a/d")).expect("it is removed");
 }

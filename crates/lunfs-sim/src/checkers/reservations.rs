@@ -202,6 +202,10 @@ impl Fencing {
         else {
             return Ok(());
         };
+        if (before.state, after.state) == (HeartbeatState::Free, HeartbeatState::Joining) {
+            // A process that has abandoned a slot registers before it takes this one.
+            self.conduct.borrow_mut().entry(landing.owner).or_default().registered_after = None;
+        }
         let holder = Holder { slot, incarnation: before.incarnation };
         let mut incarnations = self.incarnations.borrow_mut();
         let it = incarnations.entry(holder).or_insert(Incarnation {

@@ -379,7 +379,7 @@ mod tests {
     use super::*;
 
     /// Operations of `Volume` that change nothing, or that every case contains, as a takeover.
-    const OTHERS: [&str; 40] = [
+    const OTHERS: &[&str] = &[
         "begin_uncached_writes",
         "changes",
         "disk_space",
@@ -393,6 +393,9 @@ mod tests {
         "hosts",
         "interruptible",
         "ensure_no_other_user",
+        "ensure_usable",
+        "entry",
+        "live_range_locks",
         "list_xattrs",
         "lookup",
         "map",

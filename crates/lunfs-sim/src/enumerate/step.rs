@@ -119,7 +119,7 @@ pub enum Step {
     CreateDisk(Path, u64),
     /// `Disks::convert_to_disk`.
     ConvertToDisk(Path),
-    /// `Directories::delete_disk`.
+    /// `Directories::delete_disk`, which writes what `Directories::delete_partial_disk` does.
     DeleteDisk {
         /// The disk.
         path: Path,
@@ -130,7 +130,7 @@ pub enum Step {
     Snapshot(Path, &'static str),
     /// `Disks::snapshot_all` of these disks, under one name.
     SnapshotAll(Vec<Path>, &'static str),
-    /// `Disks::resize_disk`.
+    /// `Disks::resize_disk`, which is `Disks::resize_disk_from` any size.
     ResizeDisk(Path, u64),
     /// `Disks::delete_snapshot`.
     DeleteSnapshot(Path, &'static str),
