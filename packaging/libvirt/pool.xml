@@ -1,5 +1,4 @@
-<!-- A directory pool on a lunfs volume that is mounted at /mnt/ds1. See docs/libvirt.md.
-     Keep lunfs disks out of this directory: libvirt reads every file in it, on every host. -->
+<!-- A directory pool on a lunfs volume that is mounted at /mnt/ds1. See docs/libvirt.md. -->
 <pool type='dir'>
   <name>ds1</name>
   <target>

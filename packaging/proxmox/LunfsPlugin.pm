@@ -245,34 +245,14 @@ my sub refresh_base_snapshot {
 
 # Users of a disk
 
-# Why a disk cannot be used here, or undef. QEMU holds its image locks from open to exit.
-my sub locked_elsewhere {
+# A node of lunfs 0.3.0 keeps a disk until its VM has exited. The mount then refuses to open the
+# disk for writing, and this ends the migration before it starts.
+my sub assert_may_move_here {
     my ($disk) = @_;
-    my $locks = lunfs_json('locks', dirname($disk), $disk)->{range_locks};
-    return undef if !@$locks;
-    my $slot = lunfs_json('info', dirname($disk))->{slot};
-    my ($lock) = grep { $_->{slot} != $slot } @$locks or return undef;
-    return "process $lock->{pid} on host '" . ($lock->{host} // '?') . "' has it open";
-}
-
-# The same for users without locks. A read through a writable handle makes this host the disk's
-# user for a moment.
-my sub read_refused {
-    my ($disk) = @_;
-    sysopen(my $handle, $disk, O_RDWR) or die "cannot open '$disk': $!\n";
-    return undef if defined(sysread($handle, my $sector, 512));
-    return 'another host uses it' if $! == EBUSY;
-    die "cannot read '$disk': $!\n";
-}
-
-# QEMU would complete a live migration, and the guest would then get I/O errors until the source
-# has exited. This refusal ends the migration before it starts.
-my sub assert_no_other_user {
-    my ($disk, $probe) = @_;
     retry_while_busy(sub {
-        my $reason = $probe->($disk) // return undef;
-        return "cannot use '$disk' here: $reason. A lunfs disk serves one host at a time, so "
-            . "its VM cannot migrate live: shut it down first, or move the disk to qcow2\n";
+        return undef if sysopen(my $handle, $disk, O_RDWR) || $! != EBUSY;
+        return "cannot use '$disk' here: its VM runs on a node with an older lunfs, and cannot "
+            . "migrate live from there: shut it down first\n";
     });
 }
 
@@ -428,7 +408,7 @@ sub alloc_image {
     assert_mounted($scfg);
     $kib = number(sprintf('%.0f', ceil($kib)));
     my ($volname, $path) = prepare_image($class, $storeid, $scfg, $vmid, $format, $name);
-    # These never get snapshots, and as plain files they do not prevent a live migration.
+    # These never get snapshots.
     if ($format ne 'raw' || $volname =~ m!/vm-\d+-(?:cloudinit\.|state-)!) {
         $class->SUPER::alloc_image($storeid, $scfg, $vmid, $format, basename($path), $kib);
         sync_path($path);
@@ -529,7 +509,7 @@ sub activate_volume {
     my ($class, $storeid, $scfg, $volname, $snap, @more) = @_;
     my $disk = disk_path($class, $scfg, $volname)
         // return $class->SUPER::activate_volume($storeid, $scfg, $volname, $snap, @more);
-    $snap ? create_view($disk, $snap) : assert_no_other_user($disk, \&locked_elsewhere);
+    $snap ? create_view($disk, $snap) : assert_may_move_here($disk);
     return 1;
 }
 
@@ -551,7 +531,8 @@ sub map_volume {
     create_view($disk, $snap) if $disk && $snap;
     return scalar($class->filesystem_path($scfg, $volname, $snap))
         if !$disk || $snap || !is_tpm_sized($disk);
-    assert_no_other_user($disk, \&read_refused);
+    # During a migration, both nodes have a loop device.
+    lunfs_when_unused('disk', 'share', $disk);
     run_or_die('losetup', '--find', '--show', '--nooverlap', $disk) =~ m!^(/dev/loop\d+)$!
         or die "losetup printed no device for '$disk'\n";
     return "$1";

@@ -149,6 +149,10 @@ requests! {
         /// export.
         #[serde(default)]
         mount_id: Option<u64>,
+        /// The first NBD client is the destination of a migration: it may connect while the source
+        /// has the disk.
+        #[serde(default)]
+        incoming: bool,
     } -> reply::NewExport,
     /// Create the socket of an export again, after it was removed. Its clients stay.
     ListenAgain {
@@ -210,6 +214,21 @@ requests! {
         #[serde(default)]
         change: Option<String>,
     } -> reply::Serial,
+    /// Let several hosts write a disk, or end that.
+    ShareDisk {
+        /// The disk.
+        path: String,
+        /// The new state.
+        shared: bool,
+    } -> reply::Done,
+    /// Make the files that are created in a directory disks, or end that.
+    MarkDirectory {
+        /// The directory.
+        path: String,
+        /// The new state; absent to ask for it.
+        #[serde(default)]
+        marked: Option<bool>,
+    } -> bool,
     /// Grow or shrink a disk.
     ResizeDisk {
         /// The disk.
@@ -376,6 +395,8 @@ impl Request {
             Request::CreateDisk { .. }
             | Request::AdoptDisk { .. }
             | Request::Serial { change: Some(_), .. }
+            | Request::ShareDisk { .. }
+            | Request::MarkDirectory { marked: Some(_), .. }
             | Request::ResizeDisk { .. }
             | Request::DeleteDisk { .. }
             | Request::DeleteDiskIfNoSnapshots { .. }
@@ -388,6 +409,7 @@ impl Request {
             | Request::ResizeDiskFrom { .. }
             | Request::StartMerge { .. } => true,
             Request::Info
+            | Request::MarkDirectory { marked: None, .. }
             | Request::ForgetKeys
             | Request::Hosts
             // Read-only mounts recover other hosts, too.

@@ -65,6 +65,7 @@ fn requests_are_plain_json() {
                 gid: None,
                 mode: None,
                 mount_id: None,
+                incoming: false,
             },
         ),
         (r#"{"op":"exports"}"#, Request::Exports),

@@ -70,6 +70,7 @@ mod vdisk;
 mod volume;
 mod waits;
 
+pub use chain::user::SHARED_XATTR;
 pub use counters::Counters;
 pub use damage::{DamageMonitor, ShownDamage};
 pub use data::DataPath;
@@ -79,7 +80,7 @@ pub use device::{OUTAGE_SILENCE, policy, settle};
 pub use directory::Directories;
 pub use error::{Error, Kind, Result};
 pub use file::Files;
-pub use file::attributes::{GUEST_XATTR, RAW_XATTR, SERVED_XATTR};
+pub use file::attributes::{DISKS_XATTR, GUEST_XATTR, RAW_XATTR, SERVED_XATTR};
 pub use file::openers::Sharing;
 pub use file::privileges::Writer;
 pub use format::{FormatOptions, ensure_may_write, format_volume, read_superblock};

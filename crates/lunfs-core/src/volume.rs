@@ -80,8 +80,8 @@ impl Volume {
             let chains = Chains::new(&base, &locks, &store, &inodes);
             let data = DataPath::new(&base, &locks, &store, &inodes, &chains);
             let files = Files::new(&base, &locks, &store, &inodes, &chains, &data, weak.clone());
-            let dirs = Directories::new(&base, &locks, &store, &inodes, &chains, &files);
-            let file_locks = FileLocks::new(&base, &locks, &store, &inodes, &files);
+            let dirs = Directories::new(&base, &locks, &store, &inodes, &files);
+            let file_locks = FileLocks::new(&base, &locks, &store, &inodes, &chains, &files);
             let disks = Disks::new(
                 &base,
                 &locks,
@@ -201,6 +201,15 @@ impl Volume {
         Box::pin(async move {
             let seen = self.members.region.scan(&self.device).await?;
             Ok(seen.into_iter().filter_map(|it| self.host_in(it.slot, it.heartbeat)).collect())
+        })
+    }
+
+    /// The heartbeat of a host, read now. `None`: it is not mounted any more.
+    pub fn heartbeat_of(&self, host: Holder) -> Boxed<'_, Result<Option<Heartbeat>>> {
+        Box::pin(async move {
+            let found = self.members.region.heartbeat(&self.device, host.slot).await?;
+            let is_mounted = found.state != HeartbeatState::Free;
+            Ok((is_mounted && found.incarnation == host.incarnation).then_some(found))
         })
     }
 

@@ -116,7 +116,6 @@ fn a_disk_in_use_is_refused_to_others_until_its_last_close() {
             let busy = |done: Result<(), lunfs_core::Error>| {
                 assert_eq!(done.expect_err("it is in use").kind, Kind::Busy);
             };
-            busy(b.data.read(d, 0, 4).await.map(drop));
             busy(b.data.write(d, 0, b"yours".to_vec()).await);
             busy(b.dirs.unlink(b.root(), b"d").await);
             put(a, d, 4, b" still").await;
@@ -185,7 +184,7 @@ fn a_returning_user_waits_for_a_user_that_has_only_read() {
         on_two_hosts(&env, async |b, c| {
             let last = [a.me()];
             b.files.open(d, Access::Write).await.expect("open");
-            b.data.read(d, 0, 1).await.expect("read");
+            assert_eq!(b.disks.acquire_disk(d, None).await, Ok(true));
             c.files.open(d, Access::Write).await.expect("open");
             let early = c.disks.acquire_disk(d, Some(&last)).await;
             assert_eq!(early.map_err(|e| e.kind), Err(Kind::Busy));
@@ -406,9 +405,10 @@ fn a_disk_with_a_wrong_top_or_user_is_an_error() {
             let a = mount(&env, "a").await;
             damage(&lun, &a, d, |inode| change(inode, d, plain));
             then_unmount(&a, async {
+                // A read needs no user, and must not return the other file.
+                assert!(a.data.read(d, 0, 4096).await.map_or(true, |read| read == [0; 4096]));
                 let kinds = [
                     a.data.write(d, 0, vec![9; 4096]).await.expect_err("it is damaged"),
-                    a.data.read(d, 0, 4096).await.expect_err("it is damaged"),
                     a.data
                         .fallocate(d, 0, 4096, Fallocate::PunchHole)
                         .await

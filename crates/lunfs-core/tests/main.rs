@@ -34,6 +34,7 @@ mod map_cache;
 mod membership;
 mod merge_steps;
 mod merging;
+mod migration;
 mod mount_steps;
 mod multi_snapshot;
 mod no_free_slot;

@@ -10,18 +10,20 @@
 //! - R23: a guest reads anything but its last acknowledged write, or a new guest anything older
 //!   than the last flush. Breaches of R24, and early migrations, end this way too.
 //! - R25: a guest resumes although another has written, or is refused without a reason.
-//! - R26: a guest is admitted beside a writer, or refused after a clean migration.
+//! - R26: a guest is admitted beside a writer, or refused after a clean migration; the end of a
+//!   migration that was left behind is admitted after the other end has written.
 
 mod connection;
 mod contents;
 mod daemon;
+mod migration;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use lunfs_core::export::machine::Client;
-use lunfs_core::export::{Attachment, Origin};
+use lunfs_core::export::{Attachment, Origin, Position, Rings};
 use lunfs_core::{FileId, FileKind, Result, SetAttr, Volume};
 use lunfs_testkit::MemoryMachine;
 
@@ -89,6 +91,8 @@ struct Disk {
     contents: Contents,
     /// Those that run, connected or not.
     vms: RefCell<Vec<Rc<Vm>>>,
+    /// Sources of completed migrations, and destinations of cancelled ones.
+    left_behind: RefCell<Vec<Rc<Vm>>>,
     /// The daemon with a connection. Only one guest at a time tries to connect.
     served_by: Cell<Option<Owner>>,
     /// That daemon and a number, while the connection has the writer lock and submits requests.
@@ -107,6 +111,8 @@ struct Vm {
     boot: Cell<Option<[u8; 16]>>,
     attachment: Attachment,
     origin: Cell<Origin>,
+    /// The time of its last request, which stands for the indices of its rings.
+    progress: Cell<u64>,
     /// Its source has stopped without an error, and it has not asked for admission yet.
     is_handed_over: Cell<bool>,
     /// A redo log lists it, so it must resume intact or not at all.
@@ -117,6 +123,13 @@ struct Vm {
     has_rival: Cell<bool>,
     /// That guest has an acknowledged write.
     is_stale: Cell<bool>,
+}
+
+impl Vm {
+    fn rings(&self, has_requests: bool) -> Rings {
+        let parts = (0..4).map(|ring| (ring, (self.progress.get() >> (16 * ring)) as u16));
+        Rings { origin: self.origin.get(), position: Position::of(parts), has_requests }
+    }
 }
 
 impl Guests {
@@ -155,6 +168,7 @@ impl Disk {
             boot: Cell::new(None),
             attachment: source.map_or(drawn, |source| source.attachment),
             origin: Cell::new(source.map_or(Origin::Boot, |_| Origin::Migration)),
+            progress: Cell::new(source.map_or(pid, |source| source.progress.get())),
             is_handed_over: Cell::new(false),
             is_logged: Cell::new(false),
             is_listed: Cell::new(false),
@@ -184,11 +198,12 @@ pub async fn set_up(world: &World, volume: &Volume) -> Result<()> {
                 .await?;
             id
         };
-        let (contents, vms, served_by, writer, contested_by) = Default::default();
+        let (contents, vms, left_behind, served_by, writer, contested_by) = Default::default();
         world.guests.disks.borrow_mut().push(Rc::new(Disk {
             id,
             contents,
             vms,
+            left_behind,
             served_by,
             writer,
             contested_by,

@@ -141,6 +141,10 @@ stats! {
     guests_migrated,
     /// Guests that were refused after one.
     migrations_refused,
+    /// Migrations after which the source went on.
+    migrations_cancelled,
+    /// Ends of migrations that were refused because the other end had written.
+    stale_guests_refused,
     /// Bytes compared with the model.
     bytes_checked,
 }

@@ -266,8 +266,6 @@ subtest 'a running VM is snapshotted and resized, and keeps its disk' => sub {
     my $volid = alloc(140);
     pve('activate_volumes', [$volid]);
     my $vm = start_vm($volid);
-    # Before the VM's first I/O, only its image locks tell that it runs.
-    refused_at_once(qr/on host '.+'.*cannot migrate live/, 'activate_volumes', [on_n2($volid)]);
     like($vm->('write -P 0x31 0 4k'), qr/wrote 4096/, 'the VM writes');
     pve('activate_volumes', [$volid]);
     is(pve('vdisk_list', 'n2', 140)->{n2}[0]{size}, $MIB, 'the other node lists it');
@@ -293,6 +291,27 @@ subtest 'a running VM is snapshotted and resized, and keeps its disk' => sub {
     pve('vdisk_free', $volid);
 };
 
+subtest 'a running VM migrates with its disk and its EFI store' => sub {
+    my @volids = (alloc(145), pve('vdisk_alloc', 'n1', 145, 'raw', undef, 528));
+    pve('activate_volumes', \@volids);
+    my @sources = map { start_vm($_) } @volids;
+    like($_->('write -P 0x31 0 4k'), qr/wrote 4096/, 'the source writes') for @sources;
+    pve('activate_volumes', [map { on_n2($_) } @volids]);
+    for my $volid (@volids) {
+        my $source = shift @sources;
+        sysopen(my $target, path_of(on_n2($volid)), Fcntl::O_RDWR()) or die "cannot open: $!";
+        is(sysread($target, my $sector, 512), 512, 'the target reads while the source runs');
+        $source->('reopen -r');
+        my $vm = start_vm(on_n2($volid));
+        unlike($vm->('read -P 0x31 0 4k'), qr/fail/, 'the target has the last write');
+        like($vm->('write -P 0x32 0 4k'), qr/wrote 4096/, 'and writes before the source exits');
+        close($target);
+        $_->() for $vm, $source;
+    }
+    pve('deactivate_volumes', \@volids);
+    pve('vdisk_free', $_) for @volids;
+};
+
 subtest 'the state of a TPM gets a block device' => sub {
     plan skip_all => 'no loop devices' if !-w '/dev/loop-control';
     my ($tpm, $other) = (pve('vdisk_alloc', 'n1', 150, 'raw', undef, 4096), alloc(150));
@@ -301,7 +320,12 @@ subtest 'the state of a TPM gets a block device' => sub {
     eval {
         ok(-b $device && pve('map_volume', $tpm) eq $device, 'one device');
         put($device, 'key');
-        refused_at_once(qr/another host uses it/, 'map_volume', on_n2($tpm));
+        # A migration: the target maps the state and writes it while the source still has it.
+        my $target = pve('map_volume', on_n2($tpm));
+        put($target, 'key');
+        pve('volume_snapshot', $tpm, 'one');
+        refused_at_once(qr/in use/, 'vdisk_free', $tpm);
+        pve('unmap_volume', on_n2($tpm));
     };
     is($@, '', 'it works');
     pve('deactivate_volumes', [$tpm]);

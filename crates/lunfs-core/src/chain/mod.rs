@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `lookup` | loading chains and resolving extents |
 //! | `ancestors` | read-ahead hints |
-//! | `user` | exclusive use of a disk by one host |
+//! | `user` | the one host that writes a disk, and the hand-over to the next |
 //! | `schedule` | when chains are next examined for merging |
 //!
 //! Invariants:
@@ -15,7 +15,7 @@
 pub(crate) mod ancestors;
 pub(crate) mod lookup;
 pub(crate) mod schedule;
-mod user;
+pub(crate) mod user;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -193,8 +193,9 @@ impl Chains {
             return Ok(shared);
         }
         let (guard, id, top) = self.lock_disk(disk).await?;
-        if !self.may_access(disk, Access::Read) {
-            self.become_user(disk).await?;
+        if self.inodes.state(disk).handles.writing.get() > 0 {
+            // The destination of a migration probes the disk.
+            self.release_borrowed_soon(disk);
         }
         Ok(SharedContents { id, guard: top.downgrade(), disk: Some(guard.downgrade()) })
     }

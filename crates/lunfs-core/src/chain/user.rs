@@ -1,31 +1,50 @@
-//! Exclusive use of a disk by one host, from its first I/O while it has a writer until its last
-//! writer is gone. A writer is a handle that is open for writing, or a client of a writable export.
+//! A disk has one writing host, its user, which gives the disk up or dies (R26).
 //!
-//! A host that has a read-only handle reads without being the user, under the locks of the disk and
-//! its top. So a reader excludes no writer, and no writer makes its reads fail.
+//! | writer | takes the disk | gives it up |
+//! |---|---|---|
+//! | a handle that is open for writing | at its first write | at the host's last close |
+//! | QEMU, on such a handle | when it locks its write byte | when it unlocks that |
+//! | a client of a writable export | at its admission | when it leaves or migrates |
+//!
+//! Any host reads, under the locks of the disk and its top. So a reader excludes no writer, and no
+//! writer makes its reads fail. A disk with `SHARED_XATTR` has no user, like a plain file.
 //!
 //! The user is stored in the disk's inode. Other hosts see it only under the disk's lock, so it
 //! needs no commit of its own. As with locks, an ended incarnation excludes no host; it only
 //! identifies the last user. A user that has not written restores the previous value.
 
+use std::time::Duration;
+
 use lunfs_format::{Access, Inode};
 
 use super::Chains;
 use crate::error::{Error, Kind, Result};
+use crate::lock::table::WriteGuard;
+use crate::store::load::HeldTree;
+use crate::store::tree;
 use crate::types::FileId;
 
+/// Set on a disk that several hosts may write.
+pub const SHARED_XATTR: &[u8] = b"trusted.lunfs-shared";
+/// How long a host keeps the locks of another's disk, in case it needs them again.
+const BORROW_TIME: Duration = Duration::from_millis(20);
 /// Attempts to clear the user field, and the initial pause between them.
 const CLEAR_ATTEMPTS: u32 = 16;
-const CLEAR_PAUSE: std::time::Duration = std::time::Duration::from_secs(1);
+const CLEAR_PAUSE: Duration = Duration::from_secs(1);
 
 impl Chains {
     /// Whether this host may do such I/O without `become_user`. The caller holds the guard.
     pub(super) fn may_access(&self, disk: FileId, access: Access) -> bool {
-        let has_reader = || self.inodes.state(disk).handles.has_reader();
-        self.is_used_by_us(disk) || (access == Access::Read && has_reader())
+        access == Access::Read || self.is_used_by_us(disk)
     }
 
-    fn has_writer(&self, disk: FileId) -> bool {
+    /// The caller holds the guard.
+    pub(crate) async fn is_shared(&self, disk: FileId) -> Result<bool> {
+        let (store, inode) = (HeldTree { store: &self.store, id: disk }, self.inodes.current(disk));
+        Ok(tree::get(&store, &inode.xattrs, &[SHARED_XATTR, &[0, 0]].concat()).await?.is_some())
+    }
+
+    pub(crate) fn has_writer(&self, disk: FileId) -> bool {
         self.inodes.state(disk).handles.has_writer()
     }
 
@@ -42,7 +61,7 @@ impl Chains {
         }
         let inode = self.inodes.current(disk);
         self.ensure_no_other_user(&inode).await?;
-        if self.inodes.is_open(disk) {
+        if self.inodes.is_open(disk) && !Box::pin(self.is_shared(disk)).await? {
             let (state, user) = (self.inodes.state(disk), Some(self.members.me()));
             state.previous_user.set(inode.user);
             state.change(|| self.store.cached_inode(disk.addr), |p| p.inode.user = user);
@@ -92,12 +111,81 @@ impl Chains {
 
     async fn try_clear_user(&self, disk: FileId) -> Result<()> {
         let _guard = self.locks.acquire(disk).await?;
-        if !self.has_writer(disk) && self.inodes.current(disk).user == Some(self.members.me()) {
+        if !self.has_writer(disk) {
+            self.give_up(disk);
+        }
+        Ok(())
+    }
+
+    /// Ends this host's use of a disk, if any. The caller holds the write guard.
+    pub(crate) fn give_up(&self, disk: FileId) {
+        if self.inodes.current_ref(disk).user == Some(self.members.me()) {
             let state = self.inodes.state(disk);
             let user = state.previous_user.take();
             state.change(|| self.store.cached_inode(disk.addr), |p| p.inode.user = user);
             self.inodes.wake_write_back();
         }
-        Ok(())
     }
+
+    /// Releases the locks of a file unless this host is its user. The destination of a migration
+    /// then neither waits for this host's doorbell, nor for a takeover if this host dies.
+    pub(crate) async fn hand_over(&self, file: FileId) -> Result<()> {
+        let guard = self.locks.acquire(file).await?;
+        if !self.has_writer(file) {
+            self.give_up(file);
+        }
+        if self.inodes.current_ref(file).user == Some(self.members.me()) {
+            return Ok(());
+        }
+        self.release_with_tops(vec![guard]).await
+    }
+
+    /// Releases the locks of those disks that another host uses, and of their tops.
+    pub(crate) async fn release_borrowed(&self, mut disks: Vec<WriteGuard>) -> Result<()> {
+        disks.retain(|guard| self.has_other_user(file_of(guard)));
+        self.release_with_tops(disks).await
+    }
+
+    /// The same in the background, so that the user need not ring. The caller holds the guard.
+    pub(crate) fn release_borrowed_soon(&self, disk: FileId) {
+        if !self.has_other_user(disk) {
+            return;
+        }
+        let state = self.inodes.state(disk);
+        if state.is_release_due.replace(true) {
+            return;
+        }
+        self.lifecycle.spawn(&self.weak, move |chains| async move {
+            chains.device.sleep(BORROW_TIME).await;
+            state.is_release_due.set(false);
+            let entry = chains.locks.table.find_exact(disk.into());
+            if entry.is_some_and(|entry| entry.held().is_some())
+                && let Ok(guard) = chains.locks.acquire(disk).await
+            {
+                // After a failure the user asks for the locks.
+                drop(chains.release_borrowed(vec![guard]).await);
+            }
+        });
+    }
+
+    fn has_other_user(&self, disk: FileId) -> bool {
+        let user = self.inodes.current_ref(disk).user;
+        user.is_some_and(|user| user != self.members.me() && !self.members.has_ended(user))
+    }
+
+    async fn release_with_tops(&self, mut guards: Vec<WriteGuard>) -> Result<()> {
+        let top = |guard| {
+            let top = FileId::from(self.inodes.current_ref(file_of(guard)).top?);
+            // Do not wait for the top's guard: its holder may be waiting for the disk.
+            let entry = self.locks.table.find_exact(top.into())?;
+            entry.held().and_then(|_| entry.try_write())
+        };
+        let tops: Vec<WriteGuard> = guards.iter().filter_map(top).collect();
+        guards.splice(..0, tops);
+        if guards.is_empty() { Ok(()) } else { self.locks.release_held(guards).await }
+    }
+}
+
+fn file_of(guard: &WriteGuard) -> FileId {
+    FileId { addr: guard.entry.addr, birth: guard.entry.birth }
 }

@@ -11,7 +11,7 @@ use lunfs_format::{Content, Inode, Lock, Tree, Version};
 use super::symlink::{self, TARGET_MAX};
 use super::{Directories, LINKS_MAX};
 use crate::error::{Error, Kind, Result};
-use crate::file::attributes::edit_xattrs;
+use crate::file::attributes::{DISKS_XATTR, edit_xattrs, flag};
 use crate::format::lock_block;
 use crate::lock::state::prepared;
 use crate::lock::table::{LockId, WriteGuard};
@@ -112,7 +112,10 @@ impl Directories {
         if new.kind == FileKind::Directory && parent.inode.nlink >= LINKS_MAX {
             return Err(Kind::TooManyLinks.into());
         }
-        let inherited = self.files.inherited(dir, new).await?;
+        let mut inherited = self.files.inherited(dir, new).await?;
+        if new.kind == FileKind::Directory && self.files.has_flag_held(dir, DISKS_XATTR).await? {
+            inherited.attributes.push(flag(DISKS_XATTR));
+        }
         self.inodes.write_back(guard).await?;
         let mut tx = self.store.begin(20, Purpose::New).await?;
         let reserved = self.store.reserve(2, Purpose::New).await?;

@@ -29,7 +29,7 @@ use lunfs_format::{Content, EntryValue, Inode, Superblock, Tree};
 
 use self::prefetch::Listings;
 use crate::base::Base;
-use crate::chain::{Chains, snapshot_table};
+use crate::chain::snapshot_table;
 use crate::device::Device;
 use crate::error::{Error, Kind, RACES_MAX, Result};
 use crate::file::Files;
@@ -95,7 +95,6 @@ pub struct Directories {
     locks: Rc<Locks>,
     store: Rc<Store>,
     inodes: Rc<Inodes>,
-    chains: Rc<Chains>,
     files: Rc<Files>,
     listings: RefCell<Listings>,
     /// A task is about to write the queued locks of new inodes.
@@ -108,7 +107,6 @@ impl Directories {
         locks: &Rc<Locks>,
         store: &Rc<Store>,
         inodes: &Rc<Inodes>,
-        chains: &Rc<Chains>,
         files: &Rc<Files>,
     ) -> Rc<Directories> {
         Rc::new(Directories {
@@ -120,7 +118,6 @@ impl Directories {
             locks: locks.clone(),
             store: store.clone(),
             inodes: inodes.clone(),
-            chains: chains.clone(),
             files: files.clone(),
             listings: RefCell::default(),
             is_lock_write_due: Rc::default(),
@@ -394,7 +391,7 @@ impl Directories {
                     };
                     self.inodes.write_back_all(&guards).await?;
                     if self.find_held(dir, name).await? == Some(id) {
-                        self.chains.ensure_no_other_user(&self.inodes.current_ref(id)).await?;
+                        Box::pin(self.files.ensure_unused_elsewhere(id)).await?;
                         self.ensure_removable(id, removal).await?;
                         return self.remove_entry(dir, name, id, removal).await;
                     }

@@ -142,7 +142,7 @@ impl Directories {
             return Ok(false);
         }
         if let Some(to) = op.to.filter(|_| op.mode.replaces()) {
-            self.chains.ensure_no_other_user(&self.inodes.current(to)).await?;
+            Box::pin(self.files.ensure_unused_elsewhere(to)).await?;
         }
         if op.to.is_none() || op.mode.replaces() || op.mode == RenameMode::Exchange {
             for file in [op.from].into_iter().chain(op.to).filter(|_| op.to != Some(op.from)) {

@@ -43,7 +43,7 @@ impl BlockFile {
     /// A VM whose daemon died may find another file at its socket, because its own was restored or
     /// converted to a disk. Its acknowledged writes would be missing, yet its next flush would
     /// succeed.
-    fn ensure_same_file(&self, client: Option<Client>) -> Result<()> {
+    pub(super) fn ensure_same_file(&self, client: Option<Client>) -> Result<()> {
         let log = self.redo_log().map(|log| log.location.path.as_path());
         if client.is_some_and(|client| had_another_file(&self.machine, log, client)) {
             let why = "when its daemon died, it had another file or write access at this socket: \

@@ -11,6 +11,7 @@ use lunfs_format::{Access, SECTOR};
 
 use super::machine::{Client, Machine};
 use super::redo_log::RedoLog;
+use super::standby::Incoming;
 use crate::env::Instant;
 use crate::error::Result;
 use crate::file::attributes::RAW_XATTR;
@@ -56,6 +57,10 @@ pub struct BlockFile {
     /// The connections that are admitted, and how many more are being admitted.
     pub(super) admitted: RefCell<Vec<Option<Client>>>,
     pub(super) entering: Cell<usize>,
+    /// The connections that wait for the file without holding anything of it.
+    pub(super) standbys: RefCell<Vec<Option<Client>>>,
+    /// See `expect_migration`.
+    pub(super) incoming: Incoming,
     /// Its handle is writable, and marked as idle.
     is_idle: Cell<bool>,
     /// Its mount has become read-only.
@@ -84,6 +89,8 @@ impl BlockFile {
             first_writes: Cell::new(0),
             admitted: RefCell::default(),
             entering: Cell::new(0),
+            standbys: RefCell::default(),
+            incoming: Incoming::default(),
             is_idle: Cell::new(false),
             is_write_protected: Cell::new(false),
         }

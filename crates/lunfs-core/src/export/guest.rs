@@ -5,23 +5,42 @@
 //! the writer lock, and an attribute of the file says whether its writes are durable:
 //!
 //! ```text
-//!  none --rings start--> running --rings stop, flush--> stopped --disconnect--> none
-//!                           ^------------rings start-------'
+//!  any --rings start--> running --rings stop, flush--> stopped, or handed over
+//!                          ^-----------rings start--------'
 //! ```
 //!
 //! Invariants:
-//! - The attribute changes only under the writer lock.
+//! - The attribute changes only under the writer lock, and stays until a rollback.
 //! - `running` is durable before the guest's first request, and `stopped` after its last write.
-//! - A pause keeps the writer lock. A migration gives it up before QEMU sends the rings' state.
+//! - A pause keeps the file. A migration gives it up before QEMU sends the rings' state.
 
 use std::cell::Cell;
+use std::hash::Hasher as _;
+
+use siphasher::sip::SipHasher24;
 
 use super::BlockFile;
+use super::machine::Client;
 use crate::error::{Error, Kind, Result};
 use crate::file::attributes::GUEST_XATTR;
 use crate::range_lock::ignores_writer_lock;
 use crate::types::{FileId, XattrMode};
 use crate::volume::Volume;
+
+/// How far a guest has come in its rings. Its memory and its disk match if they agree on that.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Position(u64);
+
+impl Position {
+    /// From the index of each ring, and that of its next request.
+    pub fn of(rings: impl IntoIterator<Item = (usize, u16)>) -> Position {
+        let mut hasher = SipHasher24::new();
+        for (ring, next) in rings.into_iter().filter(|(_, next)| *next != 0) {
+            hasher.write(&((ring as u64) << 16 | u64::from(next)).to_le_bytes());
+        }
+        Position(hasher.finish())
+    }
+}
 
 /// Where a guest comes from, judging by its rings. With several rings the greatest value counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,6 +56,17 @@ pub enum Origin {
     MigrationWithoutRequests,
 }
 
+/// What the rings of a guest show when they start.
+#[derive(Clone, Copy, Debug)]
+pub struct Rings {
+    /// Where the guest comes from.
+    pub origin: Origin,
+    /// How far it has come.
+    pub position: Position,
+    /// A request waits.
+    pub has_requests: bool,
+}
+
 /// The answer to a guest whose rings start. Unless it is admitted, its requests wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
@@ -44,31 +74,51 @@ pub enum Admission {
     Admitted,
     /// Another export has the writer lock.
     Waits,
+    /// It was stopped when its last daemon ended, and may still be. It must ask again.
+    Sleeps,
     /// Its memory does not match the disk. Only a reset of the device ends this.
     Refused,
 }
 
-/// The attribute, with the ID of the connection that wrote it.
+/// The attribute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Record {
-    Running(u64),
-    Stopped(u64),
+struct Record {
+    is_running: bool,
+    /// The connection that wrote it.
+    connection: u64,
+    /// Absent if version 0.3.0 wrote it.
+    detail: Option<Detail>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Detail {
+    /// Identifies the client on its machine; 0 if it is unknown.
+    process: u64,
+    position: Position,
+    /// It has stopped for a migration.
+    is_handed_over: bool,
 }
 
 impl Record {
     fn encode(self) -> Vec<u8> {
-        let (state, id) = match self {
-            Record::Running(id) => (1, id),
-            Record::Stopped(id) => (2, id),
-        };
-        [state].into_iter().chain(id.to_le_bytes()).collect()
+        let mut value = vec![if self.is_running { 1 } else { 2 }];
+        value.extend(self.connection.to_le_bytes());
+        if let Some(Detail { process, position, is_handed_over }) = self.detail {
+            value.extend([process, position.0].into_iter().flat_map(u64::to_le_bytes));
+            value.push(is_handed_over.into());
+        }
+        value
     }
 
     /// `setxattr` may have stored anything.
     fn decode(value: &[u8]) -> Option<Record> {
-        let (state, id) = value.split_first()?;
-        let id = u64::from_le_bytes(*id.first_chunk()?);
-        [Record::Running(id), Record::Stopped(id)].get(usize::from(*state).checked_sub(1)?).copied()
+        let (state, rest) = value.split_first().filter(|(state, _)| matches!(state, 1 | 2))?;
+        let number = |at: usize| Some(u64::from_le_bytes(*rest.get(at..)?.first_chunk()?));
+        let detail = || {
+            let is_handed_over = *rest.get(24)? != 0;
+            Some(Detail { process: number(8)?, position: Position(number(16)?), is_handed_over })
+        };
+        Some(Record { is_running: *state == 1, connection: number(0)?, detail: detail() })
     }
 }
 
@@ -78,7 +128,7 @@ enum Phase {
     New,
     /// It has the writer lock.
     Writer,
-    /// It gave the lock up for a migration.
+    /// It gave the file up for a migration.
     Migrated,
     Refused,
 }
@@ -86,45 +136,79 @@ enum Phase {
 /// The guest of one connection.
 pub struct Guest {
     id: u64,
+    client: Option<Client>,
+    process: u64,
     phase: Cell<Phase>,
     /// The last one that it got.
     answer: Cell<Option<Admission>>,
 }
 
 impl Guest {
-    fn new(id: u64) -> Guest {
-        Guest { id, phase: Cell::new(Phase::New), answer: Cell::new(None) }
+    fn record(&self, is_running: bool, position: Position, is_handed_over: bool) -> Record {
+        let detail = Detail { process: self.process, position, is_handed_over };
+        Record { is_running, connection: self.id, detail: Some(detail) }
     }
 
     /// Why the guest's memory does not match the disk, if so.
-    fn mismatch(&self, origin: Origin, record: Option<Record>) -> Option<&'static str> {
+    fn mismatch(
+        &self,
+        (origin, position): (Origin, Position),
+        record: Option<Record>,
+    ) -> Option<&'static str> {
+        let process = record.and_then(|it| it.detail).map(|it| it.process).filter(|it| *it != 0);
+        let is_own =
+            record.is_some_and(|it| it.connection == self.id) || process == Some(self.process);
         match (self.phase.get(), origin, record) {
             (_, Origin::Boot, _) => None,
             (Phase::Refused, ..) => Some("it was refused before"),
             (_, Origin::MigrationWithoutRequests, _) => {
                 Some("it was migrated while it was paused with requests that waited for space")
             }
-            (Phase::Migrated, ..) if record != Some(Record::Stopped(self.id)) => {
+            _ if is_own => None,
+            (Phase::Migrated, ..) => {
                 Some("it was migrated, and another guest has used the disk since")
             }
-            (Phase::New, Origin::Migration, Some(Record::Running(id))) if id != self.id => Some(
+            (Phase::New, Origin::Migration, Some(Record { is_running: true, .. })) => Some(
                 "it was migrated, but the source did not hand the disk over, or another guest has \
                  used it since, so acknowledged writes may be missing",
             ),
+            (Phase::New, Origin::Migration, Some(Record { detail: Some(left), .. }))
+                if left.position != position =>
+            {
+                Some("it was migrated or saved, and a guest has used the disk since")
+            }
+            (Phase::New, Origin::SameProcess, _) if process.is_some() && self.process != 0 => {
+                Some("another guest has used the disk while it was disconnected")
+            }
             _ => None,
         }
     }
 }
 
 impl BlockFile {
-    /// The guest of a new connection.
-    pub fn new_guest(&self) -> Guest {
-        Guest::new(self.volume.device.env.rng.next())
+    /// The guest of a connection that has entered.
+    pub fn new_guest(&self, client: Option<Client>) -> Guest {
+        let identify = |client: Client| {
+            let mut hasher = SipHasher24::new_with_key(&self.machine.boot_id().ok()?);
+            hasher.write(&[client.pid, client.start].map(u64::to_le_bytes).concat());
+            Some(hasher.finish())
+        };
+        Guest {
+            id: self.volume.device.env.rng.next(),
+            client,
+            process: client.and_then(identify).unwrap_or(0),
+            phase: Cell::new(Phase::New),
+            answer: Cell::new(None),
+        }
     }
 
     /// Decides whether a guest's requests may start.
-    pub async fn start_guest(&self, guest: &Guest, origin: Origin) -> Result<Admission> {
-        let (admission, why) = match self.try_start_guest(guest, origin).await {
+    pub async fn start_guest(&self, guest: &Guest, rings: Rings) -> Result<Admission> {
+        if self.may_be_paused(guest, rings).await {
+            return Ok(Admission::Sleeps);
+        }
+        let rings = (rings.origin, rings.position);
+        let (admission, why) = match self.try_start_guest(guest, rings).await {
             Ok(None) => (Admission::Admitted, None),
             Ok(Some(why)) => (Admission::Refused, Some(format!("is refused: {why}: stop this VM"))),
             Err(e) if e.kind == Kind::Stopped => return Err(e),
@@ -138,32 +222,63 @@ impl BlockFile {
         Ok(admission)
     }
 
+    /// QEMU starts the rings of a paused guest when it reconnects, and never stops them. Such a
+    /// guest must stay `stopped`, or it could not migrate, or would take the disk back.
+    async fn may_be_paused(&self, guest: &Guest, rings: Rings) -> bool {
+        let is_own = |it: Record| it.detail.is_some_and(|it| it.process == guest.process);
+        let is_idle = (guest.phase.get(), rings.origin) == (Phase::New, Origin::SameProcess)
+            && !rings.has_requests;
+        is_idle && self.record().await.ok().flatten().is_some_and(|it| !it.is_running && is_own(it))
+    }
+
     /// Returns the reason for a refusal.
-    async fn try_start_guest(&self, guest: &Guest, origin: Origin) -> Result<Option<&'static str>> {
+    async fn try_start_guest(
+        &self,
+        guest: &Guest,
+        rings @ (origin, position): (Origin, Position),
+    ) -> Result<Option<&'static str>> {
         let is_decided = guest.phase.get() == Phase::Refused && origin != Origin::Boot;
         if is_decided || self.writer_lock().is_none() {
-            return Ok(guest.mismatch(origin, None));
+            return Ok(guest.mismatch(rings, None));
         }
         let locked = self.lock_writer().await;
+        let has_waited = guest.answer.get() == Some(Admission::Waits);
         // Only at the second attempt: a guest that is refused has the lock for a moment.
-        let has_rival = guest.answer.get() == Some(Admission::Waits)
-            && locked.as_ref().is_err_and(|e| e.kind == Kind::Locked);
+        let has_rival = has_waited && locked.as_ref().is_err_and(|e| e.kind == Kind::Locked);
         let rival = (has_rival && origin == Origin::SameProcess)
             .then_some("another guest has taken the disk while it was disconnected");
-        if let Some(why) = guest.mismatch(origin, self.trusted_record().await?).or(rival) {
+        let is_standby = self.is_standby(guest.client);
+        // The redo log vouches for a process that it has served.
+        let is_judged = is_standby || origin != Origin::SameProcess;
+        let record = self.trusted_record().await?.filter(|_| is_judged);
+        if let Some(why) = guest.mismatch(rings, record).or(rival) {
             guest.phase.set(Phase::Refused);
             self.unlock_writer().await;
             return Ok(Some(why));
         }
         locked?;
+        let is_handed_over = record.and_then(|it| it.detail).is_some_and(|it| it.is_handed_over);
+        if origin == Origin::Boot && has_waited && is_handed_over {
+            self.unlock_writer().await;
+            let why = "the guest that it waits for has migrated or was saved: stop this VM";
+            return Err(Error::new(Kind::Locked, why));
+        }
+        if is_standby {
+            self.promote(guest.client).await?;
+        }
         // After a crash with `stopped` and later writes, a destination would resume without them.
-        self.store_record(Record::Running(guest.id)).await?;
+        self.store_record(guest.record(true, position, false)).await?;
         guest.phase.set(Phase::Writer);
         Ok(None)
     }
 
     /// Makes the writes of an admitted guest durable after its last ring has drained.
-    pub async fn stop_guest(&self, guest: &Guest, is_migrating: bool) -> Result<()> {
+    pub async fn stop_guest(
+        &self,
+        guest: &Guest,
+        position: Position,
+        is_migrating: bool,
+    ) -> Result<()> {
         let Some(log) = self.redo_log() else { return Ok(()) };
         self.flush().await?;
         if log.take_lost_writes() {
@@ -174,32 +289,25 @@ impl BlockFile {
         if guest.phase.get() != Phase::Writer {
             return Ok(());
         }
+        if is_migrating {
+            // First: after a crash in between, the log would vouch for a guest that runs elsewhere.
+            self.demote(guest.client).await?;
+        }
         // After the flush: a crash in between leaves `running`, which refuses the destination.
-        self.store_record(Record::Stopped(guest.id)).await?;
+        self.store_record(guest.record(false, position, is_migrating)).await?;
         if is_migrating {
             guest.phase.set(Phase::Migrated);
-            self.unlock_writer().await;
+            self.give_up_if_unused(None).await;
+            // After a failure the destination asks for the locks.
+            drop(self.volume.chains.hand_over(self.id).await);
         }
         Ok(())
     }
 
-    /// Removes the attribute if it says that this guest, which has disconnected, had stopped.
-    pub async fn end_guest(&self, guest: &Guest) {
-        let is_ours = async || self.record().await == Ok(Some(Record::Stopped(guest.id)));
-        if matches!(guest.phase.get(), Phase::Writer | Phase::Migrated)
-            && is_ours().await
-            && self.lock_writer().await.is_ok()
-            && is_ours().await
-        {
-            // If it stays, it admits the same guests.
-            drop(forget_guest(&self.volume, self.id).await);
-        }
-    }
-
-    /// An older version may have served the source, and then `running` is of an earlier guest.
+    /// An older version may have served the source, and then the record is of an earlier guest.
     async fn trusted_record(&self) -> Result<Option<Record>> {
         let record = self.record().await?;
-        let is_outdated = matches!(record, Some(Record::Running(_)))
+        let is_outdated = record.is_some()
             && self.volume.file_locks.range_locks(self.id).await?.iter().any(ignores_writer_lock);
         Ok(record.filter(|_| !is_outdated))
     }
@@ -233,25 +341,43 @@ mod tests {
     #[test]
     fn a_guest_resumes_only_on_the_disk_that_it_remembers() {
         use Origin::{Boot, Migration, MigrationWithoutRequests, SameProcess};
-        use Record::{Running, Stopped};
+        let guest = |id, process, phase| Guest {
+            id,
+            client: None,
+            process,
+            phase: Cell::new(phase),
+            answer: Cell::new(None),
+        };
+        let (here, later) = (Position::of([(0, 5), (1, 0)]), Position::of([(0, 4), (1, 1)]));
+        assert_eq!(here, Position::of([(0, 5)]));
+        let running = |id, process| Some(guest(id, process, Phase::New).record(true, here, false));
+        let stopped =
+            |id, process, at| Some(guest(id, process, Phase::New).record(false, at, true));
+        let older = |is_running| Some(Record { is_running, connection: 2, detail: None });
         for (phase, origin, record, matches) in [
-            (Phase::New, Boot, Some(Running(2)), true),
-            (Phase::New, SameProcess, Some(Running(2)), true),
+            (Phase::New, Boot, running(2, 20), true),
+            (Phase::New, SameProcess, running(2, 10), true),
+            (Phase::New, SameProcess, stopped(2, 10, here), true),
+            (Phase::New, SameProcess, running(2, 20), false),
+            (Phase::New, SameProcess, stopped(2, 20, here), false),
+            (Phase::New, SameProcess, older(true), true),
             (Phase::New, Migration, None, true),
-            (Phase::New, Migration, Some(Stopped(2)), true),
-            (Phase::New, Migration, Some(Running(2)), false),
-            (Phase::New, Migration, Some(Running(1)), true),
-            (Phase::New, MigrationWithoutRequests, Some(Stopped(2)), false),
-            (Phase::Writer, SameProcess, Some(Stopped(1)), true),
-            (Phase::Migrated, SameProcess, Some(Stopped(1)), true),
-            (Phase::Migrated, SameProcess, Some(Stopped(2)), false),
-            (Phase::Migrated, SameProcess, Some(Running(2)), false),
+            (Phase::New, Migration, stopped(2, 20, here), true),
+            (Phase::New, Migration, stopped(2, 20, later), false),
+            (Phase::New, Migration, running(2, 20), false),
+            (Phase::New, Migration, running(2, 10), true),
+            (Phase::New, Migration, older(false), true),
+            (Phase::New, Migration, older(true), false),
+            (Phase::New, MigrationWithoutRequests, stopped(2, 20, here), false),
+            (Phase::Writer, SameProcess, stopped(1, 10, here), true),
+            (Phase::Migrated, SameProcess, stopped(1, 0, here), true),
+            (Phase::Migrated, SameProcess, stopped(2, 20, here), false),
+            (Phase::Migrated, SameProcess, running(2, 20), false),
             (Phase::Migrated, SameProcess, None, false),
             (Phase::Refused, Migration, None, false),
             (Phase::Refused, Boot, None, true),
         ] {
-            let guest = Guest { phase: Cell::new(phase), ..Guest::new(1) };
-            let found = guest.mismatch(origin, record);
+            let found = guest(1, 10, phase).mismatch((origin, here), record);
             assert_eq!(found.is_none(), matches, "{phase:?} {origin:?} {record:?}");
             assert_eq!(record.and_then(|it| Record::decode(&it.encode())), record);
         }

@@ -25,7 +25,7 @@
 //! | `write` | the choice between the two paths, and logged changes (R23) |
 //! | `flush` | a client's flush (R24) |
 //! | `admission`, `served` | replay or refusal when a client connects (R25) |
-//! | `writer`, `guest` | the writer lock, and migration (R26) |
+//! | `writer`, `standby`, `guest` | the writer lock, and migration (R26) |
 
 mod admission;
 mod file;
@@ -34,10 +34,11 @@ mod guest;
 pub mod machine;
 pub mod redo_log;
 mod served;
+mod standby;
 mod write;
 mod writer;
 
 pub use file::{BlockFile, ImageProbe, Writable};
-pub use guest::{Admission, Guest, Origin, forget_guest};
+pub use guest::{Admission, Guest, Origin, Position, Rings, forget_guest};
 pub use served::unlist_all;
 pub use writer::{Attachment, holders};

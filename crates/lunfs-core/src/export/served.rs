@@ -87,7 +87,7 @@ impl BlockFile {
         Ok(())
     }
 
-    async fn served(&self, log: &RedoLog) -> Result<Vec<Client>> {
+    pub(super) async fn served(&self, log: &RedoLog) -> Result<Vec<Client>> {
         match self.volume.files.get_xattr(self.id, SERVED_XATTR).await {
             Err(e) if e.kind == Kind::NoAttribute => Ok(Vec::new()),
             value => Ok(decode(&value?, log_key(log)?)),

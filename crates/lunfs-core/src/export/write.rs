@@ -43,6 +43,9 @@ impl BlockFile {
         at: u64,
         mut data: L::Buffer,
     ) -> Result<bool> {
+        if self.incoming.is_expected() {
+            self.take_over().await?;
+        }
         let range = at..at.saturating_add(data.as_ref().len() as u64);
         if let Some(lun) = lun.filter(|_| is_whole_blocks(&range))
             && let Some(grant) = self.grant_overwrite(&range).await?
@@ -60,7 +63,10 @@ impl BlockFile {
     /// Zeroes a range and frees its space where possible. With `allocate` it is allocated instead,
     /// so that a later write there cannot run out of space.
     pub fn zero(&self, at: u64, len: u64, allocate: bool) -> Boxed<'_, Result<()>> {
-        Box::pin(self.change_logged(Change::Zero { at, len, allocate }))
+        Box::pin(async move {
+            self.take_over().await?;
+            self.change_logged(Change::Zero { at, len, allocate }).await
+        })
     }
 
     /// Reads a buffer for each segment. `None`: the caller must read through the volume.

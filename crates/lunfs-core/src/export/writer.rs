@@ -2,7 +2,7 @@
 //!
 //! | client | has the writer lock |
 //! |---|---|
-//! | NBD, on a disk | while any client of the export is connected |
+//! | NBD, on a disk | while any client of the export is connected, except as a standby |
 //! | NBD, on a plain file | never: scripts write one file through several exports |
 //! | vhost-user-blk | from the start of its rings until it migrates or disconnects (`guest`) |
 //! | of a read-only or shared export | never |
@@ -10,6 +10,7 @@
 //! Invariant: both are given up only after the client's writes are durable, or this host has
 //! stopped.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use lunfs_format::RangeLock;
@@ -37,9 +38,13 @@ pub enum Attachment {
 }
 
 impl BlockFile {
-    /// Admits a connection. After success the caller must call `exit`.
+    /// Admits a connection, or makes it a standby. After success the caller must call `exit`.
     pub fn enter(&self, client: Option<Client>, attachment: Attachment) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
+            if self.may_stand_by(client, attachment).await? {
+                self.standbys.borrow_mut().push(client);
+                return Ok(());
+            }
             self.entering.set(self.entering.get() + 1);
             let device = &self.volume.device;
             let end = device.now() + LEAVE_MAX;
@@ -58,7 +63,11 @@ impl BlockFile {
         })
     }
 
-    async fn try_enter(&self, client: Option<Client>, attachment: Attachment) -> Result<()> {
+    pub(super) async fn try_enter(
+        &self,
+        client: Option<Client>,
+        attachment: Attachment,
+    ) -> Result<()> {
         if attachment == Attachment::Client && self.is_disk {
             self.lock_writer().await?;
         }
@@ -69,22 +78,25 @@ impl BlockFile {
     /// Ends a connection that has no request in flight.
     pub fn exit(&self, client: Option<Client>) -> Boxed<'_, ()> {
         Box::pin(async move {
-            self.leave(client).await;
-            let at = self.admitted.borrow().iter().position(|it| *it == client);
-            self.admitted.borrow_mut().swap_remove(at.expect("it has entered"));
+            if !remove(&self.standbys, client) {
+                self.leave(client).await;
+                assert!(remove(&self.admitted, client), "it has entered");
+            }
             self.give_up_if_unused(client).await;
         })
     }
 
     /// The disk stays in use while the redo log waits for a process at the socket of `client`: the
     /// user field tells at its return whether another host has written.
-    async fn give_up_if_unused(&self, client: Option<Client>) {
+    pub(super) async fn give_up_if_unused(&self, client: Option<Client>) {
         if self.entering.get() > 0 || !self.admitted.borrow().is_empty() {
             return;
         }
         let is_awaited = |it: &Client| client.is_some_and(|ours| ours.socket == it.socket);
         if !self.logged_clients().iter().any(|it| is_awaited(it) && self.machine.is_alive(it)) {
             self.set_idle(true);
+            // Another mount of this machine may serve the next client.
+            self.redo_log().into_iter().for_each(|log| log.close());
         }
         self.unlock_writer().await;
     }
@@ -95,7 +107,7 @@ impl BlockFile {
         logged.iter().chain(admitted.iter().flatten()).any(|it| Some(*it) == client)
     }
 
-    fn logged_clients(&self) -> Vec<Client> {
+    pub(super) fn logged_clients(&self) -> Vec<Client> {
         self.redo_log().map(|log| log.clients()).unwrap_or_default()
     }
 
@@ -124,8 +136,14 @@ impl BlockFile {
     }
 }
 
+/// Removes one connection of a client, if it has any.
+pub(super) fn remove(all: &RefCell<Vec<Option<Client>>>, client: Option<Client>) -> bool {
+    let at = all.borrow().iter().position(|it| *it == client);
+    at.map(|at| all.borrow_mut().swap_remove(at)).is_some()
+}
+
 /// Whether another export or host has the file, so that nothing was acquired.
-fn is_taken(error: &Error) -> bool {
+pub(super) fn is_taken(error: &Error) -> bool {
     matches!(error.kind, Kind::Busy | Kind::Locked)
 }
 

@@ -46,6 +46,10 @@ pub const SERVED_XATTR: &[u8] = b"trusted.lunfs-served";
 pub const GUEST_XATTR: &[u8] = b"trusted.lunfs-guest";
 /// Set on a raw file whose client wrote data that resembles an image header or footer.
 pub const RAW_XATTR: &[u8] = b"trusted.lunfs-raw";
+/// Set on a directory whose new files are disks. New subdirectories inherit it.
+pub const DISKS_XATTR: &[u8] = b"trusted.lunfs-disks";
+/// Set on a disk that was created there, and so may have been filled with an image of any format.
+pub const ANY_FORMAT_XATTR: &[u8] = b"trusted.lunfs-any-format";
 
 impl Files {
     pub(crate) fn attr_of(&self, id: FileId, inode: &Inode) -> Attr {
@@ -257,6 +261,37 @@ impl Files {
         })
     }
 
+    /// Whether a file has this attribute.
+    pub async fn has_flag(&self, file: FileId, name: &[u8]) -> Result<bool> {
+        match self.get_xattr(file, name).await {
+            Err(e) if e.kind == Kind::NoAttribute => Ok(false),
+            value => value.map(|_| true),
+        }
+    }
+
+    /// Sets or removes an attribute whose value means nothing.
+    pub async fn set_flag(&self, file: FileId, name: &[u8], is_set: bool) -> Result<()> {
+        let changing = match is_set {
+            true => self.set_xattr(file, name, b"1", XattrMode::Any),
+            false => self.remove_xattr(file, name),
+        };
+        changing.await.or_else(|e| if e.kind == Kind::NoAttribute { Ok(()) } else { Err(e) })
+    }
+
+    /// Whether a file is known to hold a guest's bytes, whatever they resemble.
+    pub async fn is_raw(&self, file: FileId) -> Result<bool> {
+        Ok(self.has_flag(file, RAW_XATTR).await?
+            || (self.getattr(file).await?.is_disk
+                && !self.has_flag(file, ANY_FORMAT_XATTR).await?))
+    }
+
+    /// `has_flag` for a caller that holds the guard.
+    pub(crate) async fn has_flag_held(&self, file: FileId, name: &[u8]) -> Result<bool> {
+        let (store, inode) =
+            (HeldTree { store: &self.store, id: file }, self.inodes.current_ref(file));
+        Ok(tree::get(&store, &inode.xattrs, &chunk_key(name, 0)).await?.is_some())
+    }
+
     async fn change_xattr(
         &self,
         file: FileId,
@@ -430,6 +465,11 @@ pub(super) fn replacement_edits(
     let chunks = (0u8..).zip(&new);
     let put = chunks.map(|(i, chunk)| (chunk_key(name, i), Some(chunk.to_vec())));
     removed.chain(put).collect()
+}
+
+/// The edit that gives a new file a flag.
+pub(crate) fn flag(name: &[u8]) -> Edit {
+    (chunk_key(name, 0), Some(b"1".to_vec()))
 }
 
 fn chunk_key(name: &[u8], chunk: u8) -> Vec<u8> {

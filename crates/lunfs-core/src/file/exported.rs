@@ -17,6 +17,10 @@ use crate::types::{Boxed, FileId};
 
 /// Set in the handle of an export's locks. Handles of open files count up from 1.
 pub(crate) const EXPORT: u64 = 1 << 63;
+/// Set in the handle of a process's image locks by versions that give a disk up with `WRITE_BYTE`.
+pub(crate) const GIVES_UP: u64 = 1 << 61;
+/// The byte that QEMU locks while it may write.
+pub(crate) const WRITE_BYTE: u64 = 101;
 /// The byte that a job locks while it fills a disk. QEMU has no permission with its number.
 pub(crate) const FILLING: u64 = 198;
 /// The first of the bytes that stand for snapshots, and their number.
@@ -55,6 +59,21 @@ impl Files {
         let Some(slot) = self.live_holder(file, &is_wanted).await? else { return Ok(()) };
         let why = format!("the host in slot {slot} exports it (`lunfs unexport` ends that)");
         Err(Error::new(Kind::Busy, why))
+    }
+
+    /// Fails with `Busy` if a VM of an older version has the disk: it could not migrate to here.
+    pub(super) async fn ensure_user_gives_up(&self, disk: FileId) -> Result<()> {
+        let inode = self.inodes.current(disk);
+        let Some(user) = inode.user.filter(|user| *user != self.members.me()) else {
+            return Ok(());
+        };
+        let keeps_disk = |lock: &RangeLock| {
+            lock.handle & (EXPORT | GIVES_UP) == 0 && lock.last == WRITE_BYTE && lock.first > 0
+        };
+        if !self.holders(disk, &keeps_disk).await?.contains(&user) {
+            return Ok(());
+        }
+        self.chains.ensure_no_other_user(&inode).await
     }
 
     /// Fails with `Incomplete` while a job fills the disk.

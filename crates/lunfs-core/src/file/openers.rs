@@ -26,7 +26,7 @@ use lunfs_format::{Access, Holder, Opener, Tree};
 
 use super::Files;
 use super::attributes::Edit;
-use crate::error::{Kind, Result};
+use crate::error::{Error, Kind, Result};
 use crate::inode::ensure_file;
 use crate::inode::handles::{decode_openers, inline_openers};
 use crate::lock::table::WriteGuard;
@@ -152,6 +152,8 @@ impl Files {
         self.device.wait_for_lease().await?;
         let inode = self.inodes.current(file);
         ensure_file(&inode)?;
+        self.chains.release_borrowed_soon(file);
+        Box::pin(self.ensure_user_gives_up(file)).await?;
         let store = HeldTree { store: &self.store, id: file };
         let openers = decode_openers(&read_opener_entries(&store, &inode.xattrs).await?);
         let state = self.inodes.state(file);
@@ -204,6 +206,27 @@ impl Files {
                 .await?;
             Ok(self.probe_writers(file, decode_openers(&found)).await)
         })
+    }
+
+    /// Fails with `Busy` if another host writes a disk, or may write a shared one. The caller holds
+    /// the guard.
+    pub(crate) async fn ensure_unused_elsewhere(&self, disk: FileId) -> Result<()> {
+        let inode = self.inodes.current(disk);
+        self.chains.ensure_no_other_user(&inode).await?;
+        // A damaged attribute must not prevent deletion.
+        if inode.top.is_none() || self.chains.is_shared(disk).await != Ok(true) {
+            return Ok(());
+        }
+        let store = HeldTree { store: &self.store, id: disk };
+        let openers = decode_openers(&read_opener_entries(&store, &inode.xattrs).await?);
+        match self.probe_writers(disk, openers).await {
+            Sharing::Alone => Ok(()),
+            Sharing::SharedWith(hosts) => {
+                let why =
+                    format!("the shared disk is in use on the host in slot {}", hosts[0].slot);
+                Err(Error::new(Kind::Busy, why))
+            }
+        }
     }
 
     /// The openers known without I/O: from the inode if its lock is held, otherwise from the last
@@ -319,6 +342,7 @@ impl Files {
         let is_unused = {
             let guard = self.locks.acquire(file).await?;
             self.publish_opener(&guard).await?;
+            self.chains.release_borrowed_soon(file);
             self.inodes.current(file).nlink == 0 && !self.inodes.is_open(file)
         };
         if is_unused {

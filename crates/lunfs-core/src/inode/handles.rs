@@ -37,11 +37,6 @@ impl Handles {
         self.writing.get() > self.idle.get()
     }
 
-    /// Whether any handle cannot write.
-    pub fn has_reader(&self) -> bool {
-        self.all.get() + self.idle.get() > self.writing.get()
-    }
-
     pub fn remove(&self, access: Access) {
         self.all.set(self.all.get().saturating_sub(1));
         let writing = u32::from(access == Access::Write);

@@ -107,6 +107,7 @@ impl Inodes {
                     mapped: Cell::new(None),
                     top: Cell::new(None),
                     previous_user: Cell::new(None),
+                    is_release_due: Cell::new(false),
                     unlinked: Cell::new(false),
                     unnamed: Cell::new(false),
                     pending: RefCell::new(None),

@@ -70,8 +70,10 @@ pub struct InodeState {
     pub mapped: Cell<Option<u64>>,
     /// For a disk: the top that this host last used.
     pub top: Cell<Option<FileId>>,
-    /// For a disk only read here so far: its previous user, an ended incarnation.
+    /// For a disk that is not written here yet: its previous user, an ended incarnation.
     pub previous_user: Cell<Option<Holder>>,
+    /// For a disk that another host uses: a task will release its locks.
+    pub is_release_due: Cell<bool>,
     /// The last link is gone; the last close frees the file.
     pub unlinked: Cell<bool>,
     /// Created without a name (`O_TMPFILE`) and may still be linked.

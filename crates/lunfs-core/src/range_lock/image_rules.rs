@@ -35,7 +35,7 @@ const WRITE: u64 = 1;
 /// How an export uses an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ImageUse {
-    /// Export ID, unique on this host and below 2^62.
+    /// Export ID, unique on this host and below 2^61.
     pub export: u64,
     /// The process that serves it.
     pub pid: u32,
@@ -82,6 +82,16 @@ pub fn writable_export(lock: &RangeLock) -> Option<u64> {
 /// Whether the lock is that of a writable export whose version takes no writer lock.
 pub fn ignores_writer_lock(lock: &RangeLock) -> bool {
     writable_export(lock).is_some() && lock.handle & KNOWS_WRITER == 0
+}
+
+/// Whether the lock says that its owner may write.
+pub(super) fn may_write(lock: &RangeLock) -> bool {
+    is_qemu_lock(lock) && covers(lock, USED + WRITE)
+}
+
+/// Whether the lock says that nobody else may write.
+pub(super) fn excludes_writers(lock: &RangeLock) -> bool {
+    is_qemu_lock(lock) && covers(lock, UNSHARED + WRITE)
 }
 
 fn covers(lock: &RangeLock, byte: u64) -> bool {

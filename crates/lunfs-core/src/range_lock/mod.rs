@@ -10,6 +10,7 @@
 //! | `owners` | this host's locks, waiters and pending releases |
 //! | `image` | locking an image for an export |
 //! | `image_rules` | QEMU's locking convention, without I/O |
+//! | `hand_over` | how a disk follows QEMU's locks from host to host |
 //!
 //! Invariants:
 //! - A table is read and changed only under the file's lock. A request completes before its change
@@ -18,6 +19,7 @@
 //! - Only a live host itself adds or removes its entries. Other hosts only mark waiters as granted.
 //! - This host's next update of a table removes its cancelled requests and closed owners' locks.
 
+mod hand_over;
 mod image;
 pub(crate) mod image_rules;
 pub(crate) mod owners;
@@ -38,10 +40,12 @@ use self::owners::{LockOwners, LockWaiter};
 pub use self::table::ClosedOwner;
 use self::table::RangeLocks;
 use crate::base::Base;
+use crate::chain::Chains;
 use crate::device::Device;
 use crate::error::{Error, Kind, Result};
 use crate::file::Files;
 use crate::file::attributes::Edit;
+use crate::file::exported::GIVES_UP;
 pub use crate::file::exported::{is_of_daemon, is_pin, pin_of};
 use crate::inode::{Inodes, ensure_file};
 use crate::lifecycle::Lifecycle;
@@ -106,6 +110,7 @@ pub struct FileLocks {
     locks: Rc<Locks>,
     store: Rc<Store>,
     inodes: Rc<Inodes>,
+    chains: Rc<Chains>,
     files: Rc<Files>,
     /// Lock owners of this host.
     lock_owners: RefCell<LockOwners>,
@@ -117,6 +122,7 @@ impl FileLocks {
         locks: &Rc<Locks>,
         store: &Rc<Store>,
         inodes: &Rc<Inodes>,
+        chains: &Rc<Chains>,
         files: &Rc<Files>,
     ) -> Rc<FileLocks> {
         Rc::new_cyclic(|weak| FileLocks {
@@ -127,13 +133,14 @@ impl FileLocks {
             locks: locks.clone(),
             store: store.clone(),
             inodes: inodes.clone(),
+            chains: chains.clone(),
             files: files.clone(),
             lock_owners: RefCell::default(),
         })
     }
 
     fn range_lock(&self, request: &RangeRequest) -> RangeLock {
-        RangeLock {
+        let lock = RangeLock {
             first: request.first,
             last: request.last,
             lock_owner: LockOwner { host: self.members.me(), id: request.id },
@@ -142,7 +149,9 @@ impl FileLocks {
             call: request.call,
             mode: request.mode,
             state: RangeState::Held,
-        }
+        };
+        let handle = lock.handle | if image_rules::is_qemu_lock(&lock) { GIVES_UP } else { 0 };
+        RangeLock { handle, ..lock }
     }
 
     /// Locks a byte range, replacing the owner's previous locks in that range.
@@ -160,7 +169,8 @@ impl FileLocks {
                 // The failed request left an entry in the table that would block others.
                 self.spawn_clean_up(file);
             }
-            done.map_err(no_space_to_no_locks)
+            done.map_err(no_space_to_no_locks)?;
+            self.take_disk_with(file, &lock).await
         })
     }
 
@@ -283,7 +293,7 @@ impl FileLocks {
             if !self.lock_owners.borrow().holds_any(file, request.id, request.call) {
                 return Ok(());
             }
-            match self.update_table(file, |table| table.unlock(&range)).await {
+            match self.unlock_and_hand_over(file, &range).await {
                 // The file was freed together with its locks.
                 Err(e) if e.kind == Kind::Stale => Ok(()),
                 other => other.map_err(no_space_to_no_locks),
@@ -386,6 +396,7 @@ impl FileLocks {
                 }
                 self.lock_owners.borrow_mut().mirror(file, self.members.me(), &new);
                 self.notify_granted(file, &new, &granted);
+                self.follow_write_byte(file, (&old, &new));
                 Ok(done)
             })
             .await

@@ -36,7 +36,7 @@ impl ClosedOwner {
     pub fn releases(self, lock: &RangeLock) -> bool {
         let matches = match self {
             ClosedOwner::Process(id) => (lock.lock_owner.id, lock.call) == (id, LockCall::Fcntl),
-            ClosedOwner::Handle(handle) => lock.handle == handle,
+            ClosedOwner::Handle(handle) => lock.handle & !super::GIVES_UP == handle,
         };
         matches && lock.state == RangeState::Held
     }

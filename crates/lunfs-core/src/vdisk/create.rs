@@ -11,7 +11,7 @@ use super::snapshot::no_snapshot;
 use crate::chain::take_guard;
 use crate::directory::Directories;
 use crate::error::{Error, Kind, Result};
-use crate::file::attributes::edit_xattrs;
+use crate::file::attributes::{ANY_FORMAT_XATTR, RAW_XATTR, edit_xattrs, flag};
 use crate::lock::table::LockId;
 use crate::store::allocate::Purpose;
 use crate::store::transaction::Transaction;
@@ -19,6 +19,12 @@ use crate::types::{Attr, Boxed, FileId, FileKind, NewFile};
 
 /// Journal images: the disk and its attributes, top, backing layer, directory and its tree path.
 const IMAGES: u64 = 18;
+
+struct NewDisk<'a> {
+    file: &'a NewFile,
+    /// Otherwise it gets `ANY_FORMAT_XATTR`.
+    is_raw: bool,
+}
 
 impl Disks {
     /// Creates a sparse disk of `size` bytes.
@@ -30,20 +36,49 @@ impl Disks {
         size: u64,
     ) -> Boxed<'a, Result<Attr>> {
         Box::pin(async move {
-            self.options.ensure_writable()?;
-            Directories::validate_name(name)?;
-            Self::validate_disk(&new, size)?;
             let _revoked = self.locks.revoke_files(&[dir]).await;
-            let made = self
-                .store
-                .with_space(async || {
-                    let guard = self.locks.acquire(LockId::from(dir)).await?;
-                    self.inodes.write_back(&guard).await?;
-                    self.make_disk(dir, name, &new, (size, None)).await
-                })
-                .await?;
-            self.files.getattr(made).await
+            self.create_empty(dir, name, &NewDisk { file: &new, is_raw: true }, size).await
         })
+    }
+
+    /// Creates a disk in place of a plain file, for a caller that updates the kernel's caches.
+    pub fn create_as_file<'a>(
+        &'a self,
+        dir: FileId,
+        name: &'a [u8],
+        new: NewFile,
+    ) -> Boxed<'a, Result<Attr>> {
+        Box::pin(async move {
+            self.create_empty(dir, name, &NewDisk { file: &new, is_raw: false }, 0).await
+        })
+    }
+
+    async fn create_empty(
+        &self,
+        dir: FileId,
+        name: &[u8],
+        new: &NewDisk<'_>,
+        size: u64,
+    ) -> Result<Attr> {
+        self.options.ensure_writable()?;
+        Directories::validate_name(name)?;
+        Self::validate_disk(new.file, size)?;
+        let made = self
+            .store
+            .with_space(async || {
+                let guard = self.locks.acquire(LockId::from(dir)).await?;
+                self.inodes.write_back(&guard).await?;
+                self.make_disk(dir, name, new, (size, None)).await
+            })
+            .await?;
+        self.files.getattr(made).await
+    }
+
+    /// A clone is as raw as its source, whose guard the caller holds.
+    async fn clone_of<'a>(&self, source: FileId, file: &'a NewFile) -> Result<NewDisk<'a>> {
+        let is_raw = !self.files.has_flag_held(source, ANY_FORMAT_XATTR).await?
+            || self.files.has_flag_held(source, RAW_XATTR).await?;
+        Ok(NewDisk { file, is_raw })
     }
 
     /// Clones a snapshot of `source`, or its current state.
@@ -95,7 +130,8 @@ impl Disks {
             self.inodes.write_back_all(&guards).await?;
             if self.names_layer(source, snapshot, below).await? {
                 let below = (self.inodes.current(below).size, Some(below));
-                let clone = self.make_disk(dir, name, new, below).await?;
+                let new = self.clone_of(source, new).await?;
+                let clone = self.make_disk(dir, name, &new, below).await?;
                 self.share_merged(source, clone);
                 return Ok(clone);
             }
@@ -113,6 +149,7 @@ impl Disks {
     ) -> Result<FileId> {
         let (mut guards, top) = self.chains.lock_disk_and(source, Some(dir)).await?;
         self.ensure_named_and_complete(source).await?;
+        let new = &self.clone_of(source, new).await?;
         self.inodes.write_back_all(&guards).await?;
         let mut tx = self.store.begin(2 * IMAGES, Purpose::New).await?;
         let switch = self.freeze_in(&mut tx, source, top, None).await?;
@@ -127,7 +164,7 @@ impl Disks {
         // As for a snapshot, the release checkpoints the frozen layer for unlocked readers.
         let old = take_guard(&mut guards, top)?;
         self.locks.release_held(vec![old]).await?;
-        self.release_borrowed(vec![take_guard(&mut guards, source)?]).await?;
+        self.chains.release_borrowed(vec![take_guard(&mut guards, source)?]).await?;
         Ok(clone[0].0)
     }
 
@@ -156,7 +193,7 @@ impl Disks {
         &self,
         dir: FileId,
         name: &[u8],
-        new: &NewFile,
+        new: &NewDisk<'_>,
         (size, below): (u64, Option<FileId>),
     ) -> Result<FileId> {
         let mut tx = self.store.begin(IMAGES, Purpose::New).await?;
@@ -176,7 +213,7 @@ impl Disks {
         &self,
         tx: &mut Transaction<'_>,
         (dir, name): (FileId, &[u8]),
-        new: &NewFile,
+        new: &NewDisk<'_>,
         (size, mut below): (u64, Option<(FileId, Inode)>),
     ) -> Result<[(FileId, Lock); 2]> {
         let mut parent = self.dirs.open_dir(dir)?;
@@ -190,13 +227,14 @@ impl Disks {
         let [id, top_id] = [&file, &top].map(|made| FileId { addr: made.start, birth: made.birth });
         let made =
             [(id, self.dirs.init_lock(&file).await?), (top_id, self.dirs.init_lock(&top).await?)];
-        let inherited = self.files.inherited(dir, new).await?;
+        let mut inherited = self.files.inherited(dir, new.file).await?;
+        inherited.attributes.extend((!new.is_raw).then(|| flag(ANY_FORMAT_XATTR)));
         let mut inode = Inode {
             mode: inherited.mode,
             top: Some(top_id.into()),
             size: 0,
             content: Content::Empty,
-            ..self.dirs.new_inode(dir, new)
+            ..self.dirs.new_inode(dir, new.file)
         };
         let mut store = tx.tree(id.addr);
         edit_xattrs(&mut store, &mut inode.xattrs, &inherited.attributes).await?;

@@ -52,6 +52,7 @@ use tokio::sync::{Mutex, mpsc};
 use self::merge::RunningMerge;
 use crate::base::Base;
 use crate::chain::Chains;
+use crate::chain::user::SHARED_XATTR;
 use crate::data::DataPath;
 use crate::device::Device;
 use crate::directory::Directories;
@@ -123,9 +124,39 @@ impl Disks {
         })
     }
 
+    /// Lets several hosts write a disk, or ends that. Fails while another host writes it.
+    pub fn set_shared(&self, disk: FileId, is_shared: bool) -> Boxed<'_, Result<()>> {
+        Box::pin(async move {
+            {
+                let _guard = self.locks.acquire(disk).await?;
+                self.chains.top_of(disk)?;
+                if self.chains.is_shared(disk).await? == is_shared {
+                    return Ok(());
+                }
+                self.files.ensure_unused_elsewhere(disk).await?;
+            }
+            // A host that takes the disk meanwhile stays its user until it closes the disk.
+            self.files.set_flag(disk, SHARED_XATTR, is_shared).await?;
+            let _guard = self.locks.acquire(disk).await?;
+            if is_shared {
+                self.chains.give_up(disk);
+            }
+            Ok(())
+        })
+    }
+
+    /// The live host that writes a disk. Takes no lock, so the answer may be a moment old.
+    pub fn writer_of(&self, disk: FileId) -> Boxed<'_, Result<Option<Holder>>> {
+        Box::pin(async move {
+            let user = self.inodes.with_view(disk, async |view| Ok(view.inode.user)).await?;
+            Ok(user.filter(|user| !self.members.has_ended(*user)))
+        })
+    }
+
     /// Makes this host the user of an open disk, durably. With `last`, returns `false` and does
-    /// nothing if an incarnation outside `last` may have changed the disk since. Plain files track
-    /// no user, so they pass only if all hosts are on this machine, whose redo logs show writers.
+    /// nothing if an incarnation outside `last` may have changed the disk since. Plain files and
+    /// shared disks have no user, so they pass only if all hosts are on this machine, whose redo
+    /// logs show writers.
     pub fn acquire_disk<'a>(
         &'a self,
         disk: FileId,
@@ -134,7 +165,8 @@ impl Disks {
         Box::pin(async move {
             let _operation = self.lifecycle.operation()?;
             let guard = self.locks.acquire(disk).await?;
-            if self.inodes.current(disk).top.is_none() {
+            if self.inodes.current(disk).top.is_none() || self.chains.is_shared(disk).await? {
+                self.chains.ensure_no_other_user(&self.inodes.current(disk)).await?;
                 return Ok(last.is_none() || self.members.key().is_none());
             }
             drop(guard);

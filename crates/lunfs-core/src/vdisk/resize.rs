@@ -15,7 +15,6 @@ use std::cell::Cell;
 
 use super::Disks;
 use crate::error::{Error, Kind, Result};
-use crate::lock::table::WriteGuard;
 use crate::types::{Boxed, FileId};
 
 impl Disks {
@@ -46,7 +45,7 @@ impl Disks {
                     }
                     if left.get().or(from).is_some_and(|expected| expected != now) {
                         drop(top);
-                        return self.release_borrowed(vec![guard]).await.map(|()| false);
+                        return self.chains.release_borrowed(vec![guard]).await.map(|()| false);
                     }
                     let is_done = self.data.truncate(&top, id, size).await;
                     let after = self.inodes.current(id).size;
@@ -54,7 +53,7 @@ impl Disks {
                     let is_done = is_done?;
                     self.inodes.write_back(&top).await?;
                     drop(top);
-                    self.release_borrowed(vec![guard]).await?;
+                    self.chains.release_borrowed(vec![guard]).await?;
                     if is_done {
                         return Ok(true);
                     }
@@ -67,22 +66,5 @@ impl Disks {
                 synced => synced.map(|()| is_resized),
             }
         })
-    }
-
-    /// Releases the locks of those disks that another host uses, and of their tops.
-    pub(super) async fn release_borrowed(&self, disks: Vec<WriteGuard>) -> Result<()> {
-        let mut borrowed = Vec::new();
-        for guard in disks {
-            let inode =
-                self.inodes.current(FileId { addr: guard.entry.addr, birth: guard.entry.birth });
-            if inode.user.is_some_and(|user| user != self.members.me()) {
-                // Do not wait for the top's guard: its holder may be waiting for the disk.
-                let top =
-                    inode.top.and_then(|top| self.locks.table.find_exact(FileId::from(top).into()));
-                borrowed.extend(top.and_then(|top| top.try_write()));
-                borrowed.push(guard);
-            }
-        }
-        if borrowed.is_empty() { Ok(()) } else { self.locks.release_held(borrowed).await }
     }
 }

@@ -41,7 +41,7 @@ impl Disks {
             return Err(Error::new(Kind::NotFound, "the disk was deleted"));
         }
         self.files.ensure_unlocked(disk).await?;
-        self.chains.ensure_no_other_user(&inode).await?;
+        self.files.ensure_unused_elsewhere(disk).await?;
         self.ensure_closed(disk)?;
         // Pending changes of the disk or layer would later overwrite this transaction. Those of the
         // old top are discarded, since writing them back could fail for lack of space.

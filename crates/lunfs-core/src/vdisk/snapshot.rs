@@ -107,7 +107,7 @@ impl Disks {
         // After a crash before this release, this host still holds all locks and replay creates all
         // snapshots or none. After it, no journal image applies to the old tops.
         self.locks.release_held(old).await?;
-        self.release_borrowed(guards).await
+        self.chains.release_borrowed(guards).await
     }
 
     /// The caller holds the guards of the disks and tops and has written them back.
@@ -141,6 +141,7 @@ impl Disks {
         // old top, which a later `fsync` no longer sees and a crash would lose.
         let lock = self.dirs.init_lock(&made).await?;
         let mut top = self.new_layer(frozen.size, Some((old, &frozen)))?;
+        top.mtime = frozen.mtime;
         if let Some((_, chain)) = self.chains.cached.borrow().get(&old) {
             // The cached chain is more recent than the old top's hints.
             let below = [old].into_iter().chain(chain.ids()).map(LayerRef::from);

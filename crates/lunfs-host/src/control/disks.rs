@@ -14,7 +14,8 @@ use lunfs_api::reply::{
 use lunfs_api::request::SnapshotName;
 use lunfs_core::range_lock::{is_pin, pin_of};
 use lunfs_core::{
-    Attr, DirEntry, Error, FileId, FileKind, Kind, NewFile, Result, SnapshotSpace, SnapshotStatus,
+    Attr, DirEntry, Error, FileId, FileKind, Kind, NewFile, Result, SHARED_XATTR, SnapshotSpace,
+    SnapshotStatus,
 };
 use lunfs_format::{BLOCK, RangeLock};
 
@@ -173,6 +174,8 @@ impl Server {
             shared_max: space.as_ref().map(|space| bytes(space.shared)),
             serial: self.exports.serials.of(disk.id).await?,
             snapshots: snapshots.iter().map(listed).collect(),
+            writer: Some(self.writer_of(disk.id).await?),
+            multi_writer: Some(self.volume.files.has_flag(disk.id, SHARED_XATTR).await?),
             ..Disk::default()
         })
     }
@@ -237,7 +240,9 @@ impl Server {
             }
         };
         let (size, allocated) = (attr.size, bytes(attr.blocks));
-        Ok(Some(DiskUsage { size, allocated, kept, shared_max, snapshots }))
+        let writer = Some(self.writer_of(file).await?);
+        let multi_writer = Some(self.volume.files.has_flag(file, SHARED_XATTR).await?);
+        Ok(Some(DiskUsage { size, allocated, kept, shared_max, snapshots, writer, multi_writer }))
     }
 
     /// Grows or shrinks a disk, whichever host uses it. `None`: its size is not `from`.

@@ -7,7 +7,7 @@ use lunfs_api::{ErrorKind, Response, request};
 use lunfs_core::range_lock::is_of_daemon;
 use lunfs_core::{FileId, Kind};
 
-use super::error::Outcome;
+use super::error::{Outcome, RequestError};
 use super::server::Server;
 use crate::export::{ExportOptions, ExportSelector, holders};
 use crate::sys::mount_table::{self, Mount};
@@ -21,6 +21,15 @@ impl Server {
             && e.kind == Kind::Incomplete
         {
             return Err(self.with_context(&order.path, e).into());
+        }
+        if order.incoming && (order.snapshot.is_some() || order.read_only) {
+            return Err(RequestError::new(
+                ErrorKind::Invalid,
+                "--incoming needs a writable export".into(),
+            ));
+        }
+        if order.incoming {
+            self.find_disk(&order.path).await?;
         }
         Ok(self.exports.start(file, order).await?)
     }

@@ -21,6 +21,7 @@ mod permission;
 mod poll;
 mod server;
 mod timestamp;
+mod writers;
 
 use std::path::PathBuf;
 

@@ -261,6 +261,12 @@ impl Server {
             Request::Serial { path, change } => {
                 respond::<request::Serial>(self.serial(&path, change.as_deref()).await)
             }
+            Request::ShareDisk { path, shared } => {
+                respond::<request::ShareDisk>(self.share_disk(&path, shared).await)
+            }
+            Request::MarkDirectory { path, marked } => {
+                respond::<request::MarkDirectory>(self.mark_directory(&path, marked).await)
+            }
             Request::ResizeDisk { path, size } => {
                 let resized = self.resize_disk(&path, None, size).await;
                 respond::<request::ResizeDisk>(resized.map(Option::unwrap_or_default))
@@ -314,6 +320,7 @@ impl Server {
                 gid,
                 mode,
                 mount_id,
+                incoming,
             } => {
                 let order = ExportOptions {
                     protocol,
@@ -325,6 +332,7 @@ impl Server {
                     read_only: read_only || is_read_only,
                     shared,
                     raw,
+                    incoming,
                     owner: Owner { uid: uid.unwrap_or(owner.uid), gid: gid.unwrap_or(owner.gid) },
                     mode: mode.unwrap_or(0o600),
                     through: self.mount_with(mount_id),

@@ -5,7 +5,8 @@
 //! that trusted the header would open the backing files that it names.
 //!
 //! Invariants:
-//! - A disk is raw. So is a plain file with `RAW_XATTR`, whatever it contains.
+//! - A disk is raw, unless a program created it like a plain file. So is a file with
+//!   `RAW_XATTR`, whatever it contains.
 //! - The attribute is durable before a client's write makes a file resemble an image.
 
 use lunfs_core::{Error, FileId, Kind, RAW_XATTR, Result, Volume};
@@ -16,7 +17,7 @@ use crate::sys::image_format::{
 
 /// Refuses a file in an image format other than raw.
 pub async fn ensure_raw(volume: &Volume, file: FileId) -> Result<()> {
-    if volume.files.getattr(file).await?.is_disk {
+    if volume.files.is_raw(file).await? {
         return Ok(());
     }
     let (head, tail) = first_and_last_sector(volume, file).await?;

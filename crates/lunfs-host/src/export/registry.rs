@@ -90,6 +90,8 @@ pub(crate) struct ExportOptions {
     pub shared: bool,
     /// Skip format probing.
     pub raw: bool,
+    /// Its first NBD client is the destination of a migration.
+    pub incoming: bool,
     pub owner: Owner,
     /// Permission bits of the socket.
     pub mode: u32,
@@ -241,7 +243,7 @@ impl Exports {
         self.protect_from_writes();
         self.save();
         let entry = reply::Export { state: Some(ExportState::Ok), ..self.describe(&export) };
-        let not_yet = match file.is_read_only() {
+        let not_yet = match file.is_read_only() || options.incoming {
             true => None,
             false => self.volume.disks.ensure_no_other_user(id).await.err().map(|e| e.what),
         };
@@ -341,7 +343,7 @@ impl Exports {
         }
         if snapshot.is_none() && !options.raw {
             ensure_raw(&self.volume, id).await?;
-            if !file.is_read_only() && !file.is_disk {
+            if !file.is_read_only() && !self.volume.files.is_raw(id).await? {
                 file.probe.set(Some(resembles_image));
             }
         }
@@ -377,6 +379,9 @@ impl Exports {
         };
         let name = options.snapshot.as_deref().or(options.path.rsplit('/').next());
         block.name = name.unwrap_or_default().to_owned();
+        if options.incoming {
+            block.expect_migration();
+        }
         Ok(block)
     }
 

@@ -155,8 +155,13 @@ impl Server {
     /// Creates a file of any type.
     pub async fn create_node(&self, dir: u64, name: &[u8], new: NewFile) -> FuseResult<Entry> {
         let (dir, new) = self.inherit_group(dir, new).await?;
-        let attr = self.volume.dirs.create_buffered(dir, name, new).await.or_errno()?;
-        Ok(self.entry(attr))
+        let is_disk = new.kind == FileKind::File
+            && self.volume.files.has_flag(dir, lunfs_core::DISKS_XATTR).await.or_errno()?;
+        let creating = match is_disk {
+            true => self.volume.disks.create_as_file(dir, name, new),
+            false => self.volume.dirs.create_buffered(dir, name, new),
+        };
+        Ok(self.entry(creating.await.or_errno()?))
     }
 
     /// Creates and opens an `O_TMPFILE`.

@@ -16,9 +16,7 @@ impl Server {
                 acl.inspect(|_| self.nodes.borrow_mut().mark_uncacheable(node))
             }
             // Lets a process identify a disk by descriptor, since its path may have been replaced.
-            None if name == RAW_XATTR
-                && self.volume.files.getattr(file).await.or_errno()?.is_disk =>
-            {
+            None if name == RAW_XATTR && self.volume.files.is_raw(file).await.or_errno()? => {
                 Ok(b"1".to_vec())
             }
             None => self.volume.files.get_xattr(file, &name).await,

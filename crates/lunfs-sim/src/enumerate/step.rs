@@ -90,7 +90,7 @@ pub enum Step {
         /// The mode.
         mode: Fallocate,
     },
-    /// `Files::set_xattr`.
+    /// `Files::set_xattr`, as in `Files::set_flag` and `Disks::set_shared`.
     SetXattr {
         /// The file.
         path: Path,
@@ -115,7 +115,7 @@ pub enum Step {
     LockImage(Path),
     /// `FileLocks::unlock_image`.
     UnlockImage(Path),
-    /// `Disks::create_disk`.
+    /// `Disks::create_disk`, as in `Disks::create_as_file`.
     CreateDisk(Path, u64),
     /// `Disks::convert_to_disk`.
     ConvertToDisk(Path),

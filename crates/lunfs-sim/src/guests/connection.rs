@@ -46,6 +46,7 @@ impl<'a> Connection<'a> {
         let queue = async || {
             while self.left.get() > 0 && !self.export.is_ending() {
                 self.left.set(self.left.get() - 1);
+                self.vm.progress.set(world.model.tick());
                 self.request().await;
                 world.count(|stats| stats.operations += 1);
                 world.executor.sleep(rng.around(options.think)).await;
@@ -103,6 +104,8 @@ impl<'a> Connection<'a> {
             world.log(*owner, || format!("guest {guest} has written {value} to {range:?}"));
             disk.contents.acknowledge(range, world.model.tick());
             disk.others(self.vm).iter().for_each(|other| other.is_stale.set(true));
+            let left_behind = disk.left_behind.borrow();
+            left_behind.iter().filter(|it| it.guest == guest).for_each(|it| it.is_stale.set(true));
             self.vm.is_logged.set(self.log.owns_file());
         }
     }

@@ -76,7 +76,7 @@ pub(super) struct Export {
     pub disk: Rc<Disk>,
     pub rng: SeededRng,
     pub options: GuestOptions,
-    process: Rc<Process>,
+    pub process: Rc<Process>,
     faults: Rc<LogFaults>,
     location: LogLocation,
 }
@@ -111,7 +111,11 @@ impl Export {
                 if let Some(vm) = self.next_vm() {
                     self.disk.served_by.set(Some(self.owner));
                     self.connect((file, &redo_log), &vm).await;
-                    self.disk.served_by.set(None);
+                    self.disk
+                        .served_by
+                        .set(self.disk.served_by.get().filter(|by| *by != self.owner));
+                } else if self.rng.percent(10) {
+                    self.continue_left_behind(file).await;
                 } else if self.rng.hits(self.options.rivals) {
                     self.contest(file).await;
                 }
@@ -139,17 +143,17 @@ impl Export {
             return;
         }
         disk.contested_by.set(Some(self.owner));
-        let (vm, guest) = (disk.start_vm(world, self.process.host, None), file.new_guest());
+        let vm = disk.start_vm(world, self.process.host, None);
+        let guest = file.new_guest(Some(vm.client));
         vm.has_rival.set(true);
         self.announce(&vm);
         if self.attempt("enter", file.enter(Some(vm.client), Attachment::Guest)).await.is_some() {
             let admission =
-                self.attempt("start_guest", file.start_guest(&guest, Origin::Boot)).await;
+                self.attempt("start_guest", file.start_guest(&guest, vm.rings(true))).await;
             if admission == Some(Admission::Admitted) && is_writing() {
                 self.report(26, &vm, "is admitted beside a writer");
             }
             world.count(|stats| stats.guests_kept_out += u64::from(is_writing()));
-            file.end_guest(&guest).await;
             file.exit(Some(vm.client)).await;
         }
         world.guests.kill(disk, &vm);
@@ -188,40 +192,25 @@ impl Export {
         (!(self.rng.percent(5) && self.migrate(&vm, false))).then_some(vm)
     }
 
-    fn may_migrate(&self, vm: &Vm) -> bool {
-        let is_alone = !vm.has_rival.get() && self.disk.others(vm).is_empty();
-        is_alone && vm.attachment == Attachment::Guest && vm.origin.get() == Origin::SameProcess
-    }
-
-    /// Moves the guest to a new process on any host, if it may.
-    fn migrate(&self, vm: &Vm, is_handed_over: bool) -> bool {
-        let may_migrate = self.may_migrate(vm);
-        if may_migrate {
-            self.world.guests.kill(&self.disk, vm);
-            let host = self.rng.index(self.world.options.hosts);
-            self.disk.start_vm(&self.world, host, Some(vm)).is_handed_over.set(is_handed_over);
-        }
-        may_migrate
-    }
-
     /// Serves one connection.
-    async fn connect(&self, (file, log): (&BlockFile, &RedoLog), vm: &Vm) {
+    async fn connect(&self, (file, log): (&BlockFile, &RedoLog), vm: &Rc<Vm>) {
         if !self.enter(file, vm).await {
             return;
         }
-        vm.is_logged.set(log.owns_file());
-        vm.is_listed.set(log.owns_file());
-        let guest = file.new_guest();
-        if vm.attachment == Attachment::Client || self.start(file, &guest, vm).await {
+        let guest = file.new_guest(Some(vm.client));
+        while vm.attachment == Attachment::Client || self.start(file, &guest, vm).await {
+            vm.is_logged.set(log.owns_file());
+            vm.is_listed.set(log.owns_file());
             vm.origin.set(Origin::SameProcess);
             vm.has_rival.set(false);
             let has_lock = file.is_disk || vm.attachment == Attachment::Guest;
             self.disk.writer.set(has_lock.then(|| (self.owner, self.world.model.tick())));
             Connection::new(self, (file, log), vm).run().await;
             self.disk.writer.set(None);
-            self.stop(file, &guest, vm).await;
+            if !self.stop(file, &guest, vm).await {
+                break;
+            }
         }
-        file.end_guest(&guest).await;
         self.confirm_alive().await;
         vm.is_logged.set(false);
         vm.is_listed.set(false);
@@ -271,14 +260,15 @@ impl Export {
         self.world.guests.kill(&self.disk, vm);
     }
 
-    fn report(&self, rule: u32, vm: &Vm, what: &str) {
+    pub fn report(&self, rule: u32, vm: &Vm, what: &str) {
         self.world.findings.add(self.owner, format!("R{rule}: guest {} {what}", vm.guest));
     }
 
     /// Returns whether the guest's requests may start.
     async fn start(&self, file: &BlockFile, guest: &Guest, vm: &Vm) -> bool {
         let (origin, is_handed_over) = (vm.origin.get(), vm.is_handed_over.take());
-        let admission = self.attempt("start_guest", file.start_guest(guest, origin)).await;
+        let rings = vm.rings(self.rng.percent(70));
+        let admission = self.attempt("start_guest", file.start_guest(guest, rings)).await;
         self.world.log(self.owner, || format!("guest {}, {origin:?}: {admission:?}", vm.guest));
         match (admission, origin) {
             (Some(Admission::Refused), _) if is_handed_over => {
@@ -295,19 +285,6 @@ impl Export {
             _ => {}
         }
         admission == Some(Admission::Admitted)
-    }
-
-    /// Stops the rings of a guest, as before a pause or a migration.
-    async fn stop(&self, file: &BlockFile, guest: &Guest, vm: &Vm) {
-        if !self.may_migrate(vm) || self.rng.percent(30) {
-            return;
-        }
-        let is_migrating = self.rng.percent(70);
-        // QEMU does not learn of a failure.
-        let stopped = self.attempt("stop_guest", file.stop_guest(guest, is_migrating)).await;
-        if is_migrating {
-            self.migrate(vm, stopped.is_some());
-        }
     }
 
     /// Runs an operation that faults may fail. Never returns in a daemon that has ended.

@@ -124,6 +124,8 @@ impl Totals {
             ("guests kept out by the writer lock", stats.guests_kept_out),
             ("guests migrated", stats.guests_migrated),
             ("migrations refused", stats.migrations_refused),
+            ("migrations cancelled", stats.migrations_cancelled),
+            ("stale guests refused", stats.stale_guests_refused),
             ("ranges locked", stats.ranges_locked),
             ("byte-range locks of dead hosts", stats.stale_range_locks),
             ("nodes evicted", counters.nodes_forgotten),

@@ -4,6 +4,7 @@ mod create;
 mod fill;
 mod import;
 pub mod map;
+pub mod marks;
 mod merge;
 mod qemu_img;
 mod source;
@@ -14,7 +15,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use lunfs_api::reply::{DiskUsage, ListedDisk};
+use lunfs_api::reply::{DiskUsage, DiskWriter, ListedDisk};
 use lunfs_api::{ErrorKind, record, request};
 use lunfs_host::Mount;
 use lunfs_host::control;
@@ -62,6 +63,15 @@ enum Command {
     Resize(Resize),
     /// Show or change the serial number that a guest sees
     Serial(Serial),
+    /// Let several hosts write a disk at once, for a cluster file system or the state of a TPM
+    ///
+    /// The disk then behaves like a plain file: all hosts see each other's writes, each change of
+    /// the writing host is slow, and only image locks keep a second VM out.
+    Share(marks::Share),
+    /// Make every file that is created in a directory a disk, as by qemu-img, cp or libvirt
+    ///
+    /// New subdirectories inherit the mark. Files that exist stay as they are: see `disk convert`.
+    Mark(marks::Mark),
     /// Delete a disk with its snapshots
     #[command(visible_alias = "rm")]
     Delete(Delete),
@@ -171,6 +181,7 @@ impl Options {
                 | Command::Info(_)
                 | Command::Map(_)
                 | Command::Serial(Serial { serial: None, new: false, .. })
+                | Command::Mark(marks::Mark { show: true, .. })
         )
     }
 }
@@ -186,6 +197,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Command::Merge(options) => merge::run(options),
         Command::Resize(options) => resize(options),
         Command::Serial(options) => serial(options),
+        Command::Share(options) => marks::share(options),
+        Command::Mark(options) => marks::mark(options),
         Command::Delete(options) => delete(options),
     }
 }
@@ -215,6 +228,7 @@ fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
     if !reply.serial.is_empty() {
         outln!("{:14}{}", "serial", reply.serial);
     }
+    outln!("{:14}{}", "writer", writer(reply.writer.flatten().as_ref(), reply.multi_writer));
     outln!("{:14}{}", "snapshots", reply.snapshots.len());
     if !reply.snapshots.is_empty() {
         snapshot::print(&reply.snapshots);
@@ -347,12 +361,13 @@ pub fn list(List { dir, json }: &List) -> Result<ExitCode> {
         out::json(Disks { disks });
     } else {
         outln!(
-            "{:>10}  {:>10}  {:>13}  {:>10}  {:>9}  disk",
+            "{:>10}  {:>10}  {:>13}  {:>10}  {:>9}  {:12}  disk",
             "size",
             "allocated",
             "for snapshots",
             "shared <=",
-            "snapshots"
+            "snapshots",
+            "writer"
         );
         disks.iter().for_each(print);
     }
@@ -447,11 +462,22 @@ impl Directory {
 }
 
 fn print(ListedDisk { path, error, usage, .. }: &ListedDisk) {
-    let Some(DiskUsage { size, allocated, kept, shared_max, snapshots }) = *usage else {
+    let Some(usage) = usage else {
         errln!("{path}: {}", or_dash(error.as_ref()));
         return;
     };
+    let DiskUsage { size, allocated, kept, shared_max, snapshots, multi_writer, .. } = *usage;
+    let by = writer(usage.writer.as_ref().and_then(Option::as_ref), multi_writer);
     let [size, allocated, kept, shared] =
         [Some(size), Some(allocated), kept, shared_max].map(|bytes| or_dash(bytes.map(Size)));
-    outln!("{size:>10}  {allocated:>10}  {kept:>13}  {shared:>10}  {snapshots:>9}  {path}");
+    outln!(
+        "{size:>10}  {allocated:>10}  {kept:>13}  {shared:>10}  {snapshots:>9}  {by:12}  {path}"
+    );
+}
+
+fn writer(writer: Option<&DiskWriter>, is_shared: Option<bool>) -> String {
+    match writer {
+        None if is_shared == Some(true) => "(any)".into(),
+        _ => or_dash(writer.map(|it| encode(&it.host))),
+    }
 }

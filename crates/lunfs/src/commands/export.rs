@@ -51,6 +51,10 @@ enum Single {
         /// qemu:dirty-bitmap:SNAPSHOT
         #[arg(long, value_name = "SNAPSHOT")]
         since: Option<String>,
+        /// The next VM is the destination of a live migration: it may connect while the source has
+        /// the disk, and its first write waits until the source has quit
+        #[arg(long, conflicts_with_all = ["read_only", "shared"])]
+        incoming: bool,
     },
     /// Export to a VM with shared memory (fastest)
     VhostUserBlk {
@@ -153,6 +157,7 @@ impl Single {
             gid: access.gid,
             mode: access.mode,
             mount_id: Some(mount.id),
+            incoming: matches!(self, Single::Nbd { incoming: true, .. }),
         };
         let new = location::call(&mount, request)?;
         access.ensure_applied(&socket)?;
@@ -185,7 +190,7 @@ impl Single {
             }
         }
         if let Some(why) = &new.not_yet {
-            errln!("{why}: clients are refused until it is closed there");
+            errln!("{why}: clients are refused or wait until it is free there");
         }
     }
 }

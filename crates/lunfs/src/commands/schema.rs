@@ -38,6 +38,8 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     diff::Output,
     disk::Disks,
     disk::Resized,
+    disk::marks::Shared,
+    disk::marks::Marked,
     disk::map::Output,
     export::Started,
     export::configured::Output,

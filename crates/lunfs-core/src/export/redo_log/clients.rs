@@ -114,8 +114,8 @@ impl RedoLog {
         has_lost
     }
 
-    /// Called when the export ends. Removes the log unless it has unflushed entries or names a
-    /// client.
+    /// Called when an export's last client has left. Removes the log unless it has unflushed
+    /// entries or names a client.
     pub fn close(&self) {
         let (mut state, location) = (self.state.borrow_mut(), &self.location);
         if state.file.is_none() {

@@ -104,7 +104,7 @@ async fn admit_and_serve(
         let served = match export.protocol {
             Protocol::Nbd => nbd::serve(stream, Rc::clone(file), ended).await,
             Protocol::VhostUserBlk => {
-                vhost_user_blk::serve(stream, Rc::clone(file), export.queues, ended).await
+                vhost_user_blk::serve((stream, peer), Rc::clone(file), export.queues, ended).await
             }
         };
         file.exit(peer).await;

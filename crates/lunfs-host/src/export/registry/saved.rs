@@ -98,6 +98,7 @@ impl SavedExport {
             read_only: self.read_only,
             shared: self.shared,
             raw: self.raw,
+            incoming: false,
             owner: Owner { uid: self.owner.0, gid: self.owner.1 },
             mode: self.mode,
             through: None,

@@ -20,7 +20,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use lunfs_core::export::{Admission, Guest, Origin};
+use lunfs_core::export::machine::Client;
+use lunfs_core::export::{Admission, Guest, Position, Rings};
 use lunfs_core::{CachedIo, DirectEnd, DirectGrant, DirectIo, Kind, MapCache};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
@@ -71,9 +72,10 @@ pub enum Op {
         is_durable: bool,
     },
     /// The first ring has started.
-    StartGuest(Origin),
+    StartGuest(Rings),
     /// The last ring has drained.
     StopGuest {
+        position: Position,
         is_migrating: bool,
     },
 }
@@ -117,7 +119,7 @@ type Access = (Range<u64>, bool);
 /// Serves a client until it disconnects or `ended` resolves. Returns once none of its requests is
 /// in flight.
 pub async fn serve(
-    client: UnixStream,
+    (client, peer): (UnixStream, Option<Client>),
     file: Rc<ExportedFile>,
     queues: u16,
     ended: impl Future<Output = ()>,
@@ -139,7 +141,7 @@ pub async fn serve(
     let thread = std::thread::Builder::new().name("lunfs-guest".into()).spawn(body)?;
     let thread = Interruptible::new(thread);
 
-    let (grants, guest) = (Grants::default(), file.new_guest());
+    let (grants, guest) = (Grants::default(), file.new_guest(peer));
     let (mut pending, mut fills) = (FuturesUnordered::new(), FuturesUnordered::new());
     let mut ticks = tokio::time::interval(TICK);
     let (mut is_polling_size, mut size) = (false, size);
@@ -199,7 +201,6 @@ pub async fn serve(
     };
     tokio::join!(finishing, fills.count());
     file.guest.set(None);
-    file.end_guest(&guest).await;
     outcome.map_err(|_| io::Error::other("the guest thread panicked"))?
 }
 
@@ -228,9 +229,9 @@ async fn execute(
                 Err(error) => Err(error),
             }
         }
-        Op::StartGuest(origin) => return (Box::pin(start_guest(file, guest, origin)).await, None),
-        Op::StopGuest { is_migrating } => {
-            return (Box::pin(stop_guest(file, guest, is_migrating)).await, None);
+        Op::StartGuest(rings) => return (Box::pin(start_guest(file, guest, rings)).await, None),
+        Op::StopGuest { position, is_migrating } => {
+            return (Box::pin(stop_guest(file, guest, position, is_migrating)).await, None);
         }
         op => execute_forwarded(file, op, &mut missed).await,
     };
@@ -240,8 +241,8 @@ async fn execute(
     (Reply::Done(tag, to_outcome(result)), missed)
 }
 
-async fn start_guest(file: &ExportedFile, guest: &Guest, origin: Origin) -> Reply {
-    let admission = file.start_guest(guest, origin).await.inspect(|it| file.guest.set(Some(*it)));
+async fn start_guest(file: &ExportedFile, guest: &Guest, rings: Rings) -> Reply {
+    let admission = file.start_guest(guest, rings).await.inspect(|it| file.guest.set(Some(*it)));
     let admitted = admission.map(|it| it == Admission::Admitted);
     if admitted == Ok(false) {
         tokio::time::sleep(TICK).await;
@@ -250,8 +251,8 @@ async fn start_guest(file: &ExportedFile, guest: &Guest, origin: Origin) -> Repl
 }
 
 /// The ring stops even after a failure. The guest then keeps the disk, and cannot migrate.
-async fn stop_guest(file: &ExportedFile, guest: &Guest, is_migrating: bool) -> Reply {
-    match file.stop_guest(guest, is_migrating).await {
+async fn stop_guest(file: &ExportedFile, guest: &Guest, at: Position, is_migrating: bool) -> Reply {
+    match file.stop_guest(guest, at, is_migrating).await {
         Err(e) if e.kind == Kind::Stopped => return Reply::Gate(Err(Failure::Stopped)),
         Err(e) => tracing::error!(event = "export", "{}: a guest cannot migrate: {e}", file.name),
         Ok(()) => {}

@@ -13,7 +13,7 @@
 
 use std::io;
 
-use lunfs_core::export::Origin;
+use lunfs_core::export::{Origin, Position, Rings};
 
 use super::core_thread::Op;
 use super::guest_thread::GuestThread;
@@ -42,7 +42,13 @@ impl GuestThread {
             _ => return,
         };
         self.gate = Gate::Asking(origin);
-        self.send_to_core(0, Op::StartGuest(origin));
+        let (position, has_requests) =
+            (self.position(), self.queues.iter().any(Queue::has_pending));
+        self.send_to_core(0, Op::StartGuest(Rings { origin, position, has_requests }));
+    }
+
+    fn position(&self) -> Position {
+        Position::of(self.queues.iter().map(Queue::position).enumerate())
     }
 
     /// Takes the core thread's reply to `StartGuest` or `StopGuest`.
@@ -53,8 +59,11 @@ impl GuestThread {
             Gate::Closing => Gate::Closed,
             other => unreachable!("{other:?} has asked nothing"),
         };
-        if self.gate == Gate::Open {
-            self.queues.iter_mut().try_for_each(Queue::release)?;
+        match self.gate {
+            Gate::Open => self.queues.iter_mut().try_for_each(Queue::release)?,
+            // The next driver may use fewer rings.
+            Gate::Closed => self.queues.iter_mut().for_each(|queue| queue.stopped_at = 0),
+            _ => {}
         }
         Ok(())
     }
@@ -63,11 +72,15 @@ impl GuestThread {
     pub(super) fn close_gate_before(&mut self, index: usize) -> bool {
         let is_other = |(other, queue): (usize, &Queue)| other != index && queue.is_running();
         if self.queues.iter().enumerate().any(is_other) {
+            if self.gate == Gate::Open {
+                self.queues[index].stopped_at = self.queues[index].position();
+            }
             return true;
         }
         self.gate = match self.gate {
             Gate::Open => {
-                self.send_to_core(0, Op::StopGuest { is_migrating: self.dirty_log.is_enabled });
+                let (position, is_migrating) = (self.position(), self.dirty_log.is_enabled);
+                self.send_to_core(0, Op::StopGuest { position, is_migrating });
                 Gate::Closing
             }
             Gate::Denied(_) => Gate::Closed,

@@ -39,6 +39,8 @@ pub struct Queue {
     pub is_held: bool,
     /// What the ring showed when it started.
     pub origin: Origin,
+    /// Where it has stopped, while the guest's other rings follow.
+    pub stopped_at: u16,
     pub kick: Option<File>,
     pub call: Option<File>,
     pub log: Option<InflightLog>,
@@ -101,6 +103,16 @@ impl Queue {
     pub fn drain_parked(&mut self) -> Vec<u16> {
         let parked = std::mem::take(&mut self.parked).into_iter().chain(self.resubmit.drain(..));
         if self.log.is_some() && !self.is_migrating { Vec::new() } else { parked.collect() }
+    }
+
+    /// Whether a request waits, even if it may not start.
+    pub fn has_pending(&self) -> bool {
+        !self.resubmit.is_empty() || self.ring.as_ref().is_some_and(Ring::has_available)
+    }
+
+    /// The index of its next request.
+    pub fn position(&self) -> u16 {
+        self.ring.as_ref().map_or(self.stopped_at, Ring::next_available)
     }
 
     /// Stops the queue and returns its next available index.

@@ -308,6 +308,10 @@ fn parse(line: &str) -> Result<Option<Single>> {
         common.path.disk.is_absolute() && common.socket.is_absolute(),
         "the file and the socket need absolute paths"
     );
+    ensure!(
+        !matches!(export, Single::Nbd { incoming: true, .. }),
+        "--incoming announces one migration, and belongs in no list"
+    );
     Ok(Some(export))
 }
 

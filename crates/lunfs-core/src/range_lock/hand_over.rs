@@ -1,0 +1,92 @@
+//! A disk follows QEMU's image locks from host to host (R26).
+//!
+//! ```text
+//!  source        flush, unlock 101 (gives the disk up), unlock 201 (releases the file's locks)
+//!  destination                          lock 101 (takes the disk), lock 201, test for conflicts
+//! ```
+//!
+//! The locks only say when. Whether a host may write is decided by the disk's user field alone.
+
+use std::time::Duration;
+
+use lunfs_format::{RangeLock, RangeState};
+
+use super::FileLocks;
+use super::image_rules::{excludes_writers, is_qemu_lock, may_write};
+use super::table::RangeLocks;
+use crate::error::{Kind, Result};
+use crate::file::exported::{WRITE_BYTE, is_of_daemon};
+use crate::types::FileId;
+
+/// How long a lock waits for a user that may just have closed the disk, and the retry interval.
+const LEAVE_MAX: Duration = Duration::from_secs(1);
+const LEAVE_PAUSE: Duration = Duration::from_millis(100);
+
+impl FileLocks {
+    /// Takes the disk if `lock` is on the write byte. If another host keeps the disk, undoes the
+    /// lock, so that QEMU leaves its guest paused instead of giving it I/O errors.
+    pub(super) async fn take_disk_with(&self, file: FileId, lock: &RangeLock) -> Result<()> {
+        if !is_qemu_lock(lock) || (lock.first, lock.last) != (WRITE_BYTE, WRITE_BYTE) {
+            return Ok(());
+        }
+        let end = self.device.now() + LEAVE_MAX;
+        let error = loop {
+            match self.try_take_disk(file).await {
+                Ok(()) => return Ok(()),
+                Err(e) if e.kind == Kind::Busy && self.device.now() < end => {}
+                Err(e) => break e,
+            }
+            self.device.sleep(LEAVE_PAUSE).await;
+        };
+        self.update_table(file, |table| table.unlock(lock)).await?;
+        Err(if error.kind == Kind::Busy { Kind::Locked.into() } else { error })
+    }
+
+    async fn try_take_disk(&self, file: FileId) -> Result<()> {
+        // QEMU finds this conflict itself, and names it.
+        let is_excluded = |table: &mut RangeLocks| {
+            held(table).any(|it| it.lock_owner.host != self.members.me() && excludes_writers(it))
+                || self.inodes.current_ref(file).top.is_none()
+        };
+        if !self.chains.has_writer(file) || self.update_table(file, is_excluded).await? {
+            return Ok(());
+        }
+        let _guards = self.chains.lock_disk(file).await?;
+        self.chains.release_borrowed_soon(file);
+        self.chains.become_user(file).await
+    }
+
+    /// Gives a disk up if this host's last process has unlocked the write byte. The caller holds
+    /// the guard.
+    pub(super) fn follow_write_byte(&self, file: FileId, (old, new): (&RangeLocks, &RangeLocks)) {
+        let is_ours =
+            |lock: &RangeLock| lock.lock_owner.host == self.members.me() && may_write(lock);
+        if held(old).any(|it| is_ours(it) && !is_of_daemon(it)) && !held(new).any(is_ours) {
+            self.chains.give_up(file);
+        }
+        self.chains.release_borrowed_soon(file);
+    }
+
+    /// Unlocks a range. After the last byte of a QEMU that stops, the file is free for any host.
+    pub(super) async fn unlock_and_hand_over(&self, file: FileId, range: &RangeLock) -> Result<()> {
+        let is_ours = |lock: &RangeLock| {
+            lock.lock_owner.host == self.members.me()
+                && is_qemu_lock(lock)
+                && lock.last >= WRITE_BYTE
+        };
+        let unlock = |table: &mut RangeLocks| {
+            let was_locked = held(table).any(is_ours);
+            table.unlock(range);
+            was_locked && !held(table).any(is_ours)
+        };
+        if self.update_table(file, unlock).await? {
+            // After a failure the next host asks for the locks.
+            drop(Box::pin(self.chains.hand_over(file)).await);
+        }
+        Ok(())
+    }
+}
+
+fn held(table: &RangeLocks) -> impl Iterator<Item = &RangeLock> {
+    table.iter().map(|(_, lock)| lock).filter(|lock| lock.state == RangeState::Held)
+}

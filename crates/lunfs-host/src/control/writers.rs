@@ -1,0 +1,45 @@
+//! Control requests about who writes a disk, and about what new files are.
+
+use lunfs_api::ErrorKind;
+use lunfs_api::reply::{DiskWriter, Done};
+use lunfs_core::{DISKS_XATTR, FileId, FileKind, Result};
+
+use super::error::{Outcome, RequestError};
+use super::server::Server;
+
+impl Server {
+    pub(super) async fn share_disk(&self, path: &str, is_shared: bool) -> Outcome<Done> {
+        let disk = self.find_disk(path).await?.id;
+        // This changes the ctime without the kernel's knowledge.
+        let _revoked = self.volume.inodes.revoke_grants(disk).await;
+        let sharing = self.volume.disks.set_shared(disk, is_shared);
+        sharing.await.map_err(|e| self.with_context(path, e))?;
+        self.sync_change(disk).await?;
+        Ok(Done)
+    }
+
+    /// Returns whether the directory is marked, after changing that if requested.
+    pub(super) async fn mark_directory(&self, path: &str, change: Option<bool>) -> Outcome<bool> {
+        let (files, dir) = (&self.volume.files, self.find(path).await?);
+        if files.getattr(dir).await?.kind != FileKind::Directory {
+            let why = format!("{} is not a directory; nothing was done", self.display_path(path));
+            return Err(RequestError::new(ErrorKind::Invalid, why));
+        }
+        let Some(is_marked) = change else { return Ok(files.has_flag(dir, DISKS_XATTR).await?) };
+        let _revoked = self.volume.inodes.revoke_grants(dir).await;
+        files.set_flag(dir, DISKS_XATTR, is_marked).await?;
+        self.sync_change(dir).await?;
+        Ok(is_marked)
+    }
+
+    /// The mounted host that writes a disk.
+    pub(super) async fn writer_of(&self, disk: FileId) -> Result<Option<DiskWriter>> {
+        let Some(user) = self.volume.disks.writer_of(disk).await? else { return Ok(None) };
+        let heartbeat = self.volume.heartbeat_of(user).await?;
+        Ok(heartbeat.map(|it| DiskWriter {
+            host: it.name,
+            slot: user.slot.0,
+            ..DiskWriter::default()
+        }))
+    }
+}

@@ -1,0 +1,79 @@
+//! `lunfs disk share` and `lunfs disk mark`.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::Args;
+use lunfs_api::{record, request};
+
+use crate::client::location::{self, shown};
+use crate::output::out::{self, outln};
+
+#[derive(Args)]
+pub struct Share {
+    /// Disk on a mounted volume
+    disk: PathBuf,
+    /// Allow one writing host at a time again
+    #[arg(long)]
+    off: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Args)]
+pub struct Mark {
+    /// Directory on a mounted volume
+    dir: PathBuf,
+    /// Remove the mark; disks stay disks
+    #[arg(long)]
+    off: bool,
+    /// Only say whether it is marked
+    #[arg(long, conflicts_with = "off")]
+    pub show: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+record! {
+    /// The output of `disk share --json`.
+    pub struct Shared {
+        /// Absolute path of the disk.
+        pub path: String,
+        /// Several hosts may write it.
+        pub multi_writer: bool,
+    }
+
+    /// The output of `disk mark --json`.
+    pub struct Marked {
+        /// Absolute path of the directory.
+        pub path: String,
+        /// Its new files are disks.
+        pub marked: bool,
+    }
+}
+
+pub fn share(Share { disk, off, json }: &Share) -> Result<ExitCode> {
+    let (mount, path) = location::file_to_change(disk)?;
+    location::call(&mount, request::ShareDisk { path, shared: !off })?;
+    match (json, off) {
+        (true, _) => out::json(Shared { path: location::absolute(disk), multi_writer: !off }),
+        (false, true) => outln!("one host at a time may write {}", shown(disk)),
+        (false, false) => outln!("several hosts may write {} at once", shown(disk)),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub fn mark(Mark { dir, off, show, json }: &Mark) -> Result<ExitCode> {
+    let (mount, path) = if *show { location::file(dir)? } else { location::file_to_change(dir)? };
+    let change = (!show).then_some(!off);
+    let marked = location::call(&mount, request::MarkDirectory { path, marked: change })?;
+    match json {
+        true => out::json(Marked { path: location::absolute(dir), marked }),
+        false if marked => outln!("new files in {} are disks", shown(dir)),
+        false => outln!("new files in {} are plain files", shown(dir)),
+    }
+    Ok(ExitCode::SUCCESS)
+}
