@@ -23,6 +23,7 @@ mod listed_exports;
 mod logs;
 mod mappings;
 mod maps;
+mod marks;
 mod media;
 mod mounts;
 mod moved;

@@ -19,7 +19,7 @@ pub(crate) mod identity;
 pub mod latency;
 pub(crate) mod loop_devices;
 pub(crate) mod mount_table;
-pub(crate) mod ofd;
+pub mod ofd;
 pub(crate) mod polling;
 pub(crate) mod rng;
 pub(crate) mod signals;

@@ -3,6 +3,7 @@
 //! Two hosts (two process groups, two FUSE mounts) share one volume. One is killed while it writes,
 //! and the other recovers it. `sha256sum` verifies the contents; times come from the logs.
 
+mod migration;
 mod sandbox;
 mod timeline;
 
@@ -85,11 +86,15 @@ fn narrate(options: &Options) -> Result<Output> {
     compare_through_both(&sandbox, &alpha, &beta)?;
 
     outln!("");
-    outln!("4. alpha keeps writing and syncing, and is killed with -9");
+    outln!("4. A client that writes a disk moves from alpha to beta, as a VM does");
+    migration::move_client(&sandbox, &alpha, &beta)?;
+
+    outln!("");
+    outln!("5. alpha keeps writing and syncing, and is killed with -9");
     let (survivor, result) = kill_and_recover(&mut sandbox, alpha, beta)?;
 
     outln!("");
-    outln!("5. Check the volume");
+    outln!("6. Check the volume");
     let image = sandbox.image();
     if options.keep {
         sandbox.run_echoed(&["check"], &[&survivor.dir])?;
