@@ -21,22 +21,39 @@ const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 pub struct Lists(Vec<String>);
 
 impl Lists {
-    /// Fetches the lists of `suite` from this machine's mirror, without changing its sources.
-    fn of_suite(suite: &str) -> Result<Lists> {
+    /// Fetches the lists of `suites` from this machine's mirror, without changing its sources. The
+    /// first is preferred.
+    fn of_suites(suites: &[&str]) -> Result<Lists> {
+        let suite = suites.first().context("no suite")?;
         let dir = dir(&format!("apt-{suite}"));
         fs::create_dir_all(dir.join("lists/partial"))?;
         let mirror = mirror().or_else(|_| update_lists().and_then(|()| mirror()))?;
-        let source = format!("deb [signed-by={KEYRING}] {mirror} {suite} main\n");
-        fs::write(dir.join("sources.list"), source)?;
+        let source = |suite| format!("deb [signed-by={KEYRING}] {mirror} {suite} main\n");
+        fs::write(dir.join("sources.list"), suites.iter().map(source).collect::<String>())?;
         let dir = dir.display();
-        let lists = Lists(vec![
+        let mut lists = Lists(vec![
             format!("-oDir::Etc::SourceList={dir}/sources.list"),
             "-oDir::Etc::SourceParts=-".into(),
             format!("-oDir::State::Lists={dir}/lists"),
             format!("-oDir::Cache={dir}"),
         ]);
         shell::output(lists.apt("apt-get").args(["update", "-qq"]))?;
+        lists.0.push(format!("-oAPT::Default-Release={suite}"));
         Ok(lists)
+    }
+
+    /// `packages`, and those of their dependencies that are not installed.
+    pub fn with_dependencies(&self, packages: &[&str]) -> Result<Vec<String>> {
+        let mut all: Vec<_> = packages.iter().map(|&package| package.to_owned()).collect();
+        all.extend(newly_installed(&self.simulate(packages)?).map(Into::into));
+        all.sort();
+        all.dedup();
+        Ok(all)
+    }
+
+    fn simulate(&self, packages: &[&str]) -> Result<String> {
+        let options = ["install", "--simulate", "--no-install-recommends"];
+        apt::output(self.apt("apt-get").args(options).args(packages))
     }
 
     /// The direct dependencies of `package` whose names begin with one of `prefixes`.
@@ -71,15 +88,15 @@ pub fn unpack(name: &str, select: impl Fn() -> Result<Vec<String>>) -> Result<Pa
     Ok(dir)
 }
 
-/// Like [`unpack`], for packages of a `suite` that this machine does not use.
+/// Like [`unpack`], for packages of `suites` that this machine need not use.
 pub fn unpack_from(
-    suite: &str,
+    suites: &[&str],
     name: &str,
     select: impl Fn(&Lists) -> Result<Vec<String>>,
 ) -> Result<PathBuf> {
     let dir = dir(name);
     if !dir.exists() {
-        let lists = Lists::of_suite(suite)?;
+        let lists = Lists::of_suites(suites)?;
         download(&lists, &dir, &select(&lists)?)?;
     }
     Ok(dir)
@@ -97,28 +114,19 @@ pub fn update_lists() -> Result<()> {
     apt::output(&mut shell::command("apt-get", ["update", "-qq"])).map(drop)
 }
 
-/// `packages`, and those of their dependencies that are not installed.
+/// [`Lists::with_dependencies`] by the lists of this machine.
 pub fn with_dependencies(packages: &[&str]) -> Result<Vec<String>> {
-    let mut all: Vec<_> = packages.iter().map(|&package| package.to_owned()).collect();
-    all.extend(newly_installed(&simulate(packages)?).map(Into::into));
-    all.sort();
-    all.dedup();
-    Ok(all)
+    Lists::default().with_dependencies(packages)
 }
 
 /// Whether the installation of `packages` would remove another one.
 pub fn conflict(packages: &[&str]) -> Result<bool> {
-    Ok(simulate(packages)?.lines().any(|line| line.starts_with("Remv ")))
+    Ok(Lists::default().simulate(packages)?.lines().any(|line| line.starts_with("Remv ")))
 }
 
 /// The `LD_LIBRARY_PATH` for the programs of the set in `dir`.
 pub fn library_path(dir: &Path) -> OsString {
     std::env::join_paths(LIBRARY_DIRS.map(|libraries| dir.join(libraries))).unwrap_or_default()
-}
-
-fn simulate(packages: &[&str]) -> Result<String> {
-    let options = ["install", "--simulate", "--no-install-recommends"];
-    apt::output(shell::command("apt-get", options).args(packages))
 }
 
 /// Parses `Inst NAME (VERSION ...)`. An upgrade has `[OLD]` after the name.

@@ -1,9 +1,9 @@
 //! Installs the external tools that tests need.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::{apt, packages, root, shell};
 
@@ -34,6 +34,10 @@ const DEBIAN: &[(&str, &str)] = &[
 
 /// The emulator and its package.
 const EMULATOR: (&str, &str) = ("qemu-system-x86_64", "qemu-system-x86");
+/// The directory of QEMU 10 on Debian 12, and the suites that it comes from.
+const QEMU_10: (&str, &[&str]) = ("qemu-10", &["bookworm-backports", "bookworm"]);
+/// Where the packages of the emulator keep firmware.
+const FIRMWARE: [&str; 3] = ["usr/share/qemu", "usr/share/seabios", "usr/lib/ipxe/qemu"];
 
 /// Needed only by scenarios with QEMU.
 const QEMU: &[(&str, &str)] = &[
@@ -96,18 +100,44 @@ pub fn install_emulator() -> Result<()> {
     }
 }
 
+/// Provides [`qemu_system_10`]. Under emulation, QEMU 7.2 loses guest memory in a migration.
+pub fn install_emulator_10() -> Result<()> {
+    install_emulator()?;
+    if major_version(qemu_system())? < 10 {
+        let (name, suites) = QEMU_10;
+        packages::unpack_from(suites, name, |lists| lists.with_dependencies(&[EMULATOR.1]))?;
+    }
+    let version = major_version(qemu_system_10())?;
+    ensure!(version >= 10, "QEMU has version {version}; install version 10 or later");
+    Ok(())
+}
+
+fn major_version(mut qemu: Command) -> Result<u32> {
+    let text = shell::output(qemu.arg("--version"))?;
+    let number = text.split_once("version ").and_then(|(_, rest)| rest.split('.').next());
+    number.and_then(|number| number.parse().ok()).with_context(|| format!("no version: {text}"))
+}
+
 /// A command for the emulator, without KVM.
 pub fn qemu_system() -> Command {
     let (program, package) = EMULATOR;
-    let accelerator = ["-accel", "tcg"];
     if shell::exists(program) {
-        return shell::command(program, accelerator);
+        return shell::command(program, ["-accel", "tcg"]);
     }
-    let dir = packages::dir(package);
-    let mut qemu = shell::command(dir.join("usr/bin").join(program), accelerator);
-    qemu.env("LD_LIBRARY_PATH", packages::library_path(&dir))
+    unpacked_emulator(&packages::dir(package))
+}
+
+/// Like [`qemu_system`], of version 10 or later.
+pub fn qemu_system_10() -> Command {
+    let dir = packages::dir(QEMU_10.0);
+    if dir.exists() { unpacked_emulator(&dir) } else { qemu_system() }
+}
+
+fn unpacked_emulator(dir: &Path) -> Command {
+    let mut qemu = shell::command(dir.join("usr/bin").join(EMULATOR.0), ["-accel", "tcg"]);
+    qemu.env("LD_LIBRARY_PATH", packages::library_path(dir))
         .env("QEMU_MODULE_DIR", dir.join("usr/lib/x86_64-linux-gnu/qemu"));
-    for firmware in ["usr/share/qemu", "usr/share/seabios", "usr/lib/ipxe/qemu"] {
+    for firmware in FIRMWARE {
         qemu.arg("-L").arg(dir.join(firmware));
     }
     qemu

@@ -29,6 +29,8 @@ const SAN: &[Prerequisite] = &[Prerequisite::San];
 const SAN_QEMU: &[Prerequisite] = &[Prerequisite::San, Prerequisite::Qemu];
 const GUESTS: &[Prerequisite] =
     &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Qemu, Prerequisite::Guest];
+const MIGRATIONS: &[Prerequisite] =
+    &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Qemu10, Prerequisite::Guest];
 
 /// All scenarios, in the order of `--list`.
 pub const SCENARIOS: &[Scenario] = &[
@@ -205,6 +207,13 @@ pub const SCENARIOS: &[Scenario] = &[
         plan: Plan::takes(10).rounds(guest::migration::ROUNDS),
         needs: GUESTS,
         run: guest::migration::run,
+    },
+    Scenario {
+        name: "live-migration",
+        about: "a guest that writes migrates between two hosts on each attachment, with faults",
+        plan: Plan::takes(12).rounds(guest::live::ROUNDS),
+        needs: MIGRATIONS,
+        run: guest::live::run,
     },
     Scenario {
         name: "qemu",

@@ -136,6 +136,8 @@ pub enum Prerequisite {
     Loop,
     /// QEMU and its tools.
     Qemu,
+    /// An emulator of version 10 or later.
+    Qemu10,
     /// A kernel for a guest.
     Guest,
     /// The emulator, and the kernel and programs of the SAN test bed.
@@ -252,6 +254,7 @@ fn provide(need: Prerequisite) -> Option<String> {
         Prerequisite::Fuse => return needs::unmet("fuse"),
         Prerequisite::Loop => return needs::unmet("loop_device"),
         Prerequisite::Qemu => crate::tools::install_qemu().err(),
+        Prerequisite::Qemu10 => crate::tools::install_emulator_10().err(),
         Prerequisite::Nbd => crate::tools::install_nbd().err(),
         Prerequisite::Suites => crate::tools::install_suites().err(),
         Prerequisite::Prometheus => crate::tools::prometheus("promtool").err(),

@@ -42,7 +42,7 @@ pub fn get(release: Release) -> Result<Kernel> {
         Release::Stable => packages::unpack("guest-kernel", || {
             newest_packages(&Lists::default(), "linux-image-cloud-amd64")
         }),
-        Release::Backports => packages::unpack_from(BACKPORTS, "backports-kernel", |lists| {
+        Release::Backports => packages::unpack_from(&[BACKPORTS], "backports-kernel", |lists| {
             newest_packages(lists, "linux-image-amd64")
         }),
     }?;

@@ -38,8 +38,12 @@ pub struct Boot {
 impl Boot {
     /// The command for a VM without devices. `options` are for its kernel, `init` for its xtask.
     pub fn qemu(&self, memory: &str, options: &str, init: &str) -> Command {
+        self.qemu_with(tools::qemu_system(), memory, options, init)
+    }
+
+    /// The same with another emulator.
+    pub fn qemu_with(&self, mut qemu: Command, memory: &str, options: &str, init: &str) -> Command {
         let line = format!("{KERNEL_OPTIONS} {options} {} -- {init}", clock_option());
-        let mut qemu = tools::qemu_system();
         qemu.args(["-m", memory, "-nodefaults", "-display", "none", "-no-reboot"])
             .args(["-append", &line, "-kernel"])
             .arg(&self.kernel)

@@ -12,6 +12,7 @@
 mod blocks;
 pub mod clones;
 mod init;
+pub mod live;
 pub mod migration;
 mod records;
 pub mod restarts;

@@ -161,11 +161,11 @@ impl Vm {
                 }
             };
             self.track(&line);
-            self.ensure_no_failure(&line)?;
             let Some(text) = line.strip_prefix(GUEST_PREFIX) else { continue };
             if let Some(rest) = text.strip_prefix(word) {
                 return Ok(rest.trim().to_owned());
             }
+            self.ensure_no_failure(&line)?;
         }
     }
 
