@@ -267,3 +267,46 @@ fn an_announced_nbd_client_writes_once_the_source_has_left_unless_that_wrote_mea
         });
     }
 }
+
+#[test]
+fn a_paused_guest_that_reconnects_keeps_its_disk_and_can_still_migrate() {
+    with_two_guests(async |(a, source), (b, target)| {
+        a.stop_guest(source, at(5), false).await.unwrap();
+        a.exit(SOURCE).await;
+        let source = connect(a, SOURCE).await;
+        let rings = Rings { origin: Origin::SameProcess, position: at(5), has_requests: false };
+        assert_eq!(a.start_guest(&source, rings).await, Ok(Admission::Sleeps));
+        assert_eq!(b.enter(None, Attachment::Client).await.unwrap_err().kind, Kind::Locked);
+        a.exit(SOURCE).await;
+        assert_eq!(start(b, target, Origin::Migration, 5).await, Admission::Admitted);
+        connect(a, SOURCE).await;
+    });
+}
+
+#[test]
+fn a_saved_guest_is_refused_once_an_nbd_client_has_written() {
+    for (writes, admission) in [(false, Admission::Admitted), (true, Admission::Refused)] {
+        with_two_guests(async |(a, source), (b, target)| {
+            a.stop_guest(source, at(5), true).await.unwrap();
+            b.enter(None, Attachment::Client).await.unwrap();
+            if writes {
+                b.zero(0, 4096, false).await.unwrap();
+            }
+            b.exit(None).await;
+            assert_eq!(start(b, target, Origin::Migration, 5).await, admission);
+        });
+    }
+}
+
+#[test]
+fn a_second_vm_on_another_host_is_refused_for_good() {
+    with_two_guests(async |(a, _), (b, second)| {
+        for _ in 0..5 {
+            assert_eq!(start(b, second, Origin::Boot, 0).await, Admission::Waits);
+        }
+        assert_eq!(start(b, second, Origin::Boot, 0).await, Admission::Refused);
+        a.exit(SOURCE).await;
+        assert_eq!(start(b, second, Origin::Boot, 0).await, Admission::Refused);
+        connect(a, SOURCE).await;
+    });
+}

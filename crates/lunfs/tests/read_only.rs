@@ -6,13 +6,15 @@ use lunfs_needs::test_needs;
 
 use crate::lines::{View, ok, refused, state};
 
-const CHANGES: [&str; 12] = [
+const CHANGES: [&str; 14] = [
     "disk create $dir/new --size 1M",
     "disk create $dir/new --size 1M --format lazy",
     "disk create $dir/new --from volume.img --from-format raw",
     "disk convert $dir/d",
     "disk resize $dir/d +1M",
     "disk serial $dir/d new",
+    "disk share $dir/d",
+    "disk mark $dir",
     "disk merge $dir/d",
     "disk delete $dir/d",
     "clone $dir/d $dir/new",

@@ -61,9 +61,11 @@ impl Chains {
         }
         let inode = self.inodes.current(disk);
         self.ensure_no_other_user(&inode).await?;
-        if self.inodes.is_open(disk) && !Box::pin(self.is_shared(disk)).await? {
-            let (state, user) = (self.inodes.state(disk), Some(self.members.me()));
-            state.previous_user.set(inode.user);
+        // A dead user must not stay in a shared disk, or its redo log would pass for current.
+        let user = (!Box::pin(self.is_shared(disk)).await?).then(|| self.members.me());
+        if self.inodes.is_open(disk) && user != inode.user {
+            let state = self.inodes.state(disk);
+            state.previous_user.set(inode.user.filter(|_| user.is_some()));
             state.change(|| self.store.cached_inode(disk.addr), |p| p.inode.user = user);
             self.inodes.wake_write_back();
             // No close follows a truncation by name.
@@ -134,7 +136,8 @@ impl Chains {
         if !self.has_writer(file) {
             self.give_up(file);
         }
-        if self.inodes.current_ref(file).user == Some(self.members.me()) {
+        let is_ours = self.inodes.current_ref(file).user == Some(self.members.me());
+        if is_ours || self.inodes.has_pages(&guard.entry) {
             return Ok(());
         }
         self.release_with_tops(vec![guard]).await

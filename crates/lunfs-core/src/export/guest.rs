@@ -27,6 +27,12 @@ use crate::range_lock::ignores_writer_lock;
 use crate::types::{FileId, XattrMode};
 use crate::volume::Volume;
 
+/// After this many attempts, a new VM is refused a disk that another host uses. If it went on
+/// waiting, it would take the disk from under the first VM at any restart of that one's daemon.
+const WAITS_MAX: u32 = 5;
+/// Stands for the process in the attribute once an NBD client has written.
+const NO_GUEST: u64 = u64::MAX;
+
 /// How far a guest has come in its rings. Its memory and its disk match if they agree on that.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Position(u64);
@@ -74,11 +80,14 @@ pub enum Admission {
     Admitted,
     /// Another export has the writer lock.
     Waits,
-    /// It was stopped when its last daemon ended, and may still be. It must ask again.
+    /// It was stopped when its last daemon ended, and may still be. It must ask again. Unless it
+    /// had migrated, it has the file.
     Sleeps,
     /// Its memory does not match the disk. Only a reset of the device ends this.
     Refused,
 }
+
+type Verdict = std::result::Result<Admission, &'static str>;
 
 /// The attribute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,6 +109,10 @@ struct Detail {
 }
 
 impl Record {
+    fn is_handed_over(self) -> bool {
+        self.detail.is_some_and(|it| it.is_handed_over)
+    }
+
     fn encode(self) -> Vec<u8> {
         let mut value = vec![if self.is_running { 1 } else { 2 }];
         value.extend(self.connection.to_le_bytes());
@@ -131,6 +144,8 @@ enum Phase {
     /// It gave the file up for a migration.
     Migrated,
     Refused,
+    /// It is a second VM. Not even a reset admits it.
+    Excluded,
 }
 
 /// The guest of one connection.
@@ -141,12 +156,27 @@ pub struct Guest {
     phase: Cell<Phase>,
     /// The last one that it got.
     answer: Cell<Option<Admission>>,
+    /// How often in a row it has found the writer lock taken.
+    waits: Cell<u32>,
 }
 
 impl Guest {
     fn record(&self, is_running: bool, position: Position, is_handed_over: bool) -> Record {
         let detail = Detail { process: self.process, position, is_handed_over };
         Record { is_running, connection: self.id, detail: Some(detail) }
+    }
+
+    fn owns(&self, record: Option<Record>) -> bool {
+        let is_of_process = |it: Detail| it.process == self.process && it.process != 0;
+        record.is_some_and(|it| it.connection == self.id || it.detail.is_some_and(is_of_process))
+    }
+
+    /// QEMU starts the rings of a paused guest when it reconnects, and never stops them. Such a
+    /// guest must stay `stopped`, or it could not migrate, or would take the disk back.
+    fn may_be_paused(&self, rings: Rings, record: Option<Record>) -> bool {
+        (self.phase.get(), rings.origin) == (Phase::New, Origin::SameProcess)
+            && !rings.has_requests
+            && self.owns(record.filter(|it| !it.is_running))
     }
 
     /// Why the guest's memory does not match the disk, if so.
@@ -156,15 +186,14 @@ impl Guest {
         record: Option<Record>,
     ) -> Option<&'static str> {
         let process = record.and_then(|it| it.detail).map(|it| it.process).filter(|it| *it != 0);
-        let is_own =
-            record.is_some_and(|it| it.connection == self.id) || process == Some(self.process);
         match (self.phase.get(), origin, record) {
+            (Phase::Excluded, ..) => Some("a VM on another host has the disk"),
             (_, Origin::Boot, _) => None,
             (Phase::Refused, ..) => Some("it was refused before"),
             (_, Origin::MigrationWithoutRequests, _) => {
                 Some("it was migrated while it was paused with requests that waited for space")
             }
-            _ if is_own => None,
+            _ if self.owns(record) => None,
             (Phase::Migrated, ..) => {
                 Some("it was migrated, and another guest has used the disk since")
             }
@@ -199,21 +228,21 @@ impl BlockFile {
             process: client.and_then(identify).unwrap_or(0),
             phase: Cell::new(Phase::New),
             answer: Cell::new(None),
+            waits: Cell::new(0),
         }
     }
 
     /// Decides whether a guest's requests may start.
     pub async fn start_guest(&self, guest: &Guest, rings: Rings) -> Result<Admission> {
-        if self.may_be_paused(guest, rings).await {
-            return Ok(Admission::Sleeps);
-        }
-        let rings = (rings.origin, rings.position);
         let (admission, why) = match self.try_start_guest(guest, rings).await {
-            Ok(None) => (Admission::Admitted, None),
-            Ok(Some(why)) => (Admission::Refused, Some(format!("is refused: {why}: stop this VM"))),
+            Ok(Ok(admission)) => (admission, None),
+            Ok(Err(why)) => (Admission::Refused, Some(format!("is refused: {why}: stop this VM"))),
             Err(e) if e.kind == Kind::Stopped => return Err(e),
             Err(e) => (Admission::Waits, Some(format!("waits: {e}"))),
         };
+        if admission != Admission::Waits {
+            guest.waits.set(0);
+        }
         if guest.answer.replace(Some(admission)) != Some(admission)
             && let Some(why) = why
         {
@@ -222,43 +251,48 @@ impl BlockFile {
         Ok(admission)
     }
 
-    /// QEMU starts the rings of a paused guest when it reconnects, and never stops them. Such a
-    /// guest must stay `stopped`, or it could not migrate, or would take the disk back.
-    async fn may_be_paused(&self, guest: &Guest, rings: Rings) -> bool {
-        let is_own = |it: Record| it.detail.is_some_and(|it| it.process == guest.process);
-        let is_idle = (guest.phase.get(), rings.origin) == (Phase::New, Origin::SameProcess)
-            && !rings.has_requests;
-        is_idle && self.record().await.ok().flatten().is_some_and(|it| !it.is_running && is_own(it))
-    }
-
-    /// Returns the reason for a refusal.
-    async fn try_start_guest(
-        &self,
-        guest: &Guest,
-        rings @ (origin, position): (Origin, Position),
-    ) -> Result<Option<&'static str>> {
-        let is_decided = guest.phase.get() == Phase::Refused && origin != Origin::Boot;
+    /// The inner error is the reason for a refusal.
+    async fn try_start_guest(&self, guest: &Guest, rings: Rings) -> Result<Verdict> {
+        let Rings { origin, position, .. } = rings;
+        let is_decided = match guest.phase.get() {
+            Phase::Refused => origin != Origin::Boot,
+            phase => phase == Phase::Excluded,
+        };
         if is_decided || self.writer_lock().is_none() {
-            return Ok(guest.mismatch(rings, None));
+            return Ok(guest
+                .mismatch((origin, position), None)
+                .map_or(Ok(Admission::Admitted), Err));
+        }
+        if guest.may_be_paused(rings, self.record().await?.filter(|it| it.is_handed_over())) {
+            return Ok(Ok(Admission::Sleeps));
         }
         let locked = self.lock_writer().await;
-        let has_waited = guest.answer.get() == Some(Admission::Waits);
+        let is_taken = locked.as_ref().is_err_and(|e| e.kind == Kind::Locked);
+        let waits = guest.waits.replace(guest.waits.get().saturating_add(is_taken.into()));
+        let record = self.trusted_record().await?;
+        let is_handed_over = record.is_some_and(Record::is_handed_over);
         // Only at the second attempt: a guest that is refused has the lock for a moment.
-        let has_rival = has_waited && locked.as_ref().is_err_and(|e| e.kind == Kind::Locked);
+        let has_rival = is_taken && waits > 0 && !(is_handed_over && guest.owns(record));
         let rival = (has_rival && origin == Origin::SameProcess)
             .then_some("another guest has taken the disk while it was disconnected");
         let is_standby = self.is_standby(guest.client);
         // The redo log vouches for a process that it has served.
-        let is_judged = is_standby || origin != Origin::SameProcess;
-        let record = self.trusted_record().await?.filter(|_| is_judged);
-        if let Some(why) = guest.mismatch(rings, record).or(rival) {
+        let judged = record.filter(|_| is_standby || origin != Origin::SameProcess);
+        if let Some(why) = guest.mismatch((origin, position), judged).or(rival) {
             guest.phase.set(Phase::Refused);
             self.unlock_writer().await;
-            return Ok(Some(why));
+            return Ok(Err(why));
+        }
+        if origin == Origin::Boot
+            && waits >= WAITS_MAX
+            && self.volume.disks.writer_of(self.id).await?.is_some_and(|it| it != self.volume.me())
+        {
+            guest.phase.set(Phase::Excluded);
+            self.unlock_writer().await;
+            return Ok(guest.mismatch((origin, position), None).map_or(Ok(Admission::Waits), Err));
         }
         locked?;
-        let is_handed_over = record.and_then(|it| it.detail).is_some_and(|it| it.is_handed_over);
-        if origin == Origin::Boot && has_waited && is_handed_over {
+        if origin == Origin::Boot && waits > 0 && is_handed_over && !guest.owns(record) {
             self.unlock_writer().await;
             let why = "the guest that it waits for has migrated or was saved: stop this VM";
             return Err(Error::new(Kind::Locked, why));
@@ -266,10 +300,24 @@ impl BlockFile {
         if is_standby {
             self.promote(guest.client).await?;
         }
+        if guest.may_be_paused(rings, record) {
+            return Ok(Ok(Admission::Sleeps));
+        }
         // After a crash with `stopped` and later writes, a destination would resume without them.
         self.store_record(guest.record(true, position, false)).await?;
         guest.phase.set(Phase::Writer);
-        Ok(None)
+        Ok(Ok(Admission::Admitted))
+    }
+
+    /// Precedes the first write of an NBD client, after which no saved or migrated guest matches
+    /// the disk.
+    pub(super) async fn outdate_record(&self) -> Result<()> {
+        let detail = Detail { process: NO_GUEST, position: Position(0), is_handed_over: false };
+        let outdated = Record { is_running: true, connection: 0, detail: Some(detail) };
+        match self.record().await? {
+            Some(record) if record != outdated => self.store_record(outdated).await,
+            _ => Ok(()),
+        }
     }
 
     /// Makes the writes of an admitted guest durable after its last ring has drained.
@@ -304,10 +352,10 @@ impl BlockFile {
         Ok(())
     }
 
-    /// An older version may have served the source, and then the record is of an earlier guest.
+    /// An older version may have served the source, and then `running` is of an earlier guest.
     async fn trusted_record(&self) -> Result<Option<Record>> {
         let record = self.record().await?;
-        let is_outdated = record.is_some()
+        let is_outdated = record.is_some_and(|it| it.is_running)
             && self.volume.file_locks.range_locks(self.id).await?.iter().any(ignores_writer_lock);
         Ok(record.filter(|_| !is_outdated))
     }
@@ -347,6 +395,7 @@ mod tests {
             process,
             phase: Cell::new(phase),
             answer: Cell::new(None),
+            waits: Cell::new(0),
         };
         let (here, later) = (Position::of([(0, 5), (1, 0)]), Position::of([(0, 4), (1, 1)]));
         assert_eq!(here, Position::of([(0, 5)]));

@@ -34,12 +34,19 @@ pub(super) struct Incoming {
     is_expected: Cell<bool>,
     /// The disk's modification time at the standby's first write.
     seen: Cell<Option<Timestamp>>,
+    /// An NBD client is admitted, and has not written yet.
+    pub is_unwritten: Cell<bool>,
     taking_over: Mutex<()>,
 }
 
 impl Incoming {
-    pub fn is_expected(&self) -> bool {
+    fn is_expected(&self) -> bool {
         self.is_expected.get()
+    }
+
+    /// Whether the next write must wait for `take_over`.
+    pub fn is_due(&self) -> bool {
+        self.is_expected() || self.is_unwritten.get()
     }
 }
 
@@ -62,7 +69,6 @@ impl BlockFile {
         self.ensure_same_file(client)?;
         let is_in = |all: Vec<Client>| all.iter().any(|it| it.is(client));
         if is_in(self.served(log).await?) || is_in(log.clients()) || log.is_refused(client) {
-            self.incoming.is_expected.set(false);
             return Ok(false);
         }
         // Such a source would not say that it has stopped.
@@ -116,12 +122,16 @@ impl BlockFile {
             let _alone = self.incoming.taking_over.lock().await;
             while self.incoming.is_expected() {
                 match self.try_take_over().await {
-                    Ok(()) => self.incoming.is_expected.set(false),
+                    Ok(()) => self.incoming.is_unwritten.set(self.incoming.is_expected.take()),
                     Err(e) if is_taken(&e) && device.now() < end => {
                         device.sleep(SOURCE_PAUSE).await;
                     }
                     Err(e) => return Err(e),
                 }
+            }
+            if self.incoming.is_unwritten.get() {
+                self.outdate_record().await?;
+                self.incoming.is_unwritten.set(false);
             }
             Ok(())
         })
@@ -129,12 +139,18 @@ impl BlockFile {
 
     async fn try_take_over(&self) -> Result<()> {
         self.ensure_unchanged().await?;
+        // Meanwhile no client that leaves may release the writer lock.
+        self.entering.set(self.entering.get() + 1);
+        let promoted = self.promote_all().await;
+        self.entering.set(self.entering.get() - 1);
+        self.give_up_if_unused(None).await;
+        promoted
+    }
+
+    async fn promote_all(&self) -> Result<()> {
         self.lock_writer().await?;
         // Again, now that the source can write no more.
-        if let Err(error) = self.ensure_unchanged().await {
-            self.give_up_if_unused(None).await;
-            return Err(error);
-        }
+        self.ensure_unchanged().await?;
         loop {
             let Some(client) = self.standbys.borrow().first().copied() else { return Ok(()) };
             self.promote(client).await?;

@@ -43,7 +43,7 @@ impl BlockFile {
         at: u64,
         mut data: L::Buffer,
     ) -> Result<bool> {
-        if self.incoming.is_expected() {
+        if self.incoming.is_due() {
             self.take_over().await?;
         }
         let range = at..at.saturating_add(data.as_ref().len() as u64);

@@ -68,9 +68,11 @@ impl BlockFile {
         client: Option<Client>,
         attachment: Attachment,
     ) -> Result<()> {
-        if attachment == Attachment::Client && self.is_disk {
+        let takes_disk = attachment == Attachment::Client && self.is_disk;
+        if takes_disk {
             self.lock_writer().await?;
         }
+        self.incoming.is_unwritten.set(takes_disk && self.writer_lock().is_some());
         self.set_idle(false);
         self.admit(client).await
     }

@@ -171,7 +171,7 @@ fn changes_are_refused(fixture: &Fixture, host: &Host) {
     }
     let operations = "fence unmount export unexport create_disk adopt_disk serial resize_disk \
                       delete_disk delete_disk_if_no_snapshots clone_disk create_snapshots \
-                      rollback delete_snapshot changes map sync locks range_locks";
+                      rollback delete_snapshot changes map sync locks range_locks mark_directory";
     for op in operations.split(' ') {
         let path = "open/open.raw";
         let request = json!({

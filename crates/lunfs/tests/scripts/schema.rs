@@ -239,6 +239,8 @@ fn run_disk_commands(all: &mut Comparison<'_>) {
         "disk list a",
         "ls",
         "disk resize a/d +1M",
+        "disk share a/d --off",
+        "disk mark a --off",
         "disk convert a/plain",
         "clone a/d@s a/c",
         "snapshot list a/d",

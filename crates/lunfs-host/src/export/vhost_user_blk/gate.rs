@@ -59,11 +59,8 @@ impl GuestThread {
             Gate::Closing => Gate::Closed,
             other => unreachable!("{other:?} has asked nothing"),
         };
-        match self.gate {
-            Gate::Open => self.queues.iter_mut().try_for_each(Queue::release)?,
-            // The next driver may use fewer rings.
-            Gate::Closed => self.queues.iter_mut().for_each(|queue| queue.stopped_at = 0),
-            _ => {}
+        if self.gate == Gate::Open {
+            self.queues.iter_mut().try_for_each(Queue::release)?;
         }
         Ok(())
     }
@@ -72,9 +69,7 @@ impl GuestThread {
     pub(super) fn close_gate_before(&mut self, index: usize) -> bool {
         let is_other = |(other, queue): (usize, &Queue)| other != index && queue.is_running();
         if self.queues.iter().enumerate().any(is_other) {
-            if self.gate == Gate::Open {
-                self.queues[index].stopped_at = self.queues[index].position();
-            }
+            self.queues[index].stopped_at = self.queues[index].position();
             return true;
         }
         self.gate = match self.gate {
@@ -86,6 +81,10 @@ impl GuestThread {
             Gate::Denied(_) => Gate::Closed,
             unchanged => unchanged,
         };
+        if self.gate == Gate::Closed {
+            // The next driver may use fewer rings.
+            self.queues.iter_mut().for_each(|queue| queue.stopped_at = 0);
+        }
         self.gate == Gate::Closed
     }
 }
