@@ -22,10 +22,16 @@ fn what_programs_create_in_a_marked_directory_is_a_disk() {
     let paths = list["disks"].as_array().unwrap().iter().map(|it| it["path"].as_str().unwrap());
     let names = Vec::from_iter(paths.filter_map(|path| path.rsplit('/').next()));
     assert_eq!(names, ["qcow2", "raw", "copy"]);
-    for image in ["a/p/qcow2", "a/clone"] {
+    for image in ["a/p/qcow2", "a/p/qcow2@s", "a/clone"] {
         refused(&fixture, &format!("lunfs export nbd {image} --socket s"), "qcow2");
     }
     ok(&fixture, "lunfs export nbd a/p/raw --socket s; lunfs unexport a/p/raw");
+    refused(&fixture, "lunfs disk resize a/p/qcow2 +1G", "qemu-img resize");
+    let vm = File::open(fixture.0.join("a/p/raw")).unwrap();
+    assert!(lunfs_host::sys::ofd::try_share(&vm, 100, 1).unwrap());
+    for line in ["rm a/p/raw", "rm b/p/raw", "mv b/p/after b/p/raw"] {
+        refused(&fixture, line, "busy");
+    }
     refused(&fixture, "lunfs disk mark a/p/raw", "not a directory");
 }
 

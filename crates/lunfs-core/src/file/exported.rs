@@ -12,6 +12,7 @@ use lunfs_format::{FileKind, Holder, RangeLock, SlotNo};
 use siphasher::sip::SipHasher24;
 
 use super::Files;
+use super::attributes::ANY_FORMAT_XATTR;
 use crate::error::{Error, Kind, Result};
 use crate::types::{Boxed, FileId};
 
@@ -45,7 +46,8 @@ pub fn is_pin(lock: &RangeLock) -> bool {
 
 impl Files {
     /// Fails with `Busy` if the file has one name and a live host exports it. Readers of its
-    /// snapshots count only if it `is_removed`.
+    /// snapshots count only if it `is_removed`, and so do VMs on a disk that was created like a
+    /// plain file: its manager will remove it like one.
     pub(crate) async fn ensure_name_may_change(
         &self,
         file: FileId,
@@ -56,9 +58,19 @@ impl Files {
             return Ok(());
         }
         let is_wanted = |lock: &RangeLock| is_of_daemon(lock) && (is_removed || !is_pin(lock));
-        let Some(slot) = self.live_holder(file, &is_wanted).await? else { return Ok(()) };
-        let why = format!("the host in slot {slot} exports it (`lunfs unexport` ends that)");
-        Err(Error::new(Kind::Busy, why))
+        if let Some(slot) = self.live_holder(file, &is_wanted).await? {
+            let why = format!("the host in slot {slot} exports it (`lunfs unexport` ends that)");
+            return Err(Error::new(Kind::Busy, why));
+        }
+        let is_of_vm = |lock: &RangeLock| lock.handle & GIVES_UP != 0;
+        if is_removed
+            && inode.top.is_some()
+            && self.has_flag_held(file, ANY_FORMAT_XATTR).await == Ok(true)
+            && let Some(slot) = self.live_holder(file, &is_of_vm).await?
+        {
+            return Err(Error::new(Kind::Busy, format!("a VM on the host in slot {slot} uses it")));
+        }
+        Ok(())
     }
 
     /// Fails with `Busy` if a VM of an older version has the disk: it could not migrate to here.

@@ -22,7 +22,7 @@ use lunfs_format::{BLOCK, RangeLock};
 use super::error::{Outcome, RequestError};
 use super::server::Server;
 use super::timestamp::rfc3339;
-use crate::export::{ensure_convertible, forget_guest, holders};
+use crate::export::{ensure_convertible, ensure_raw, forget_guest, holders};
 use crate::sys::socket::Owner;
 use crate::sys::text::{decode, encode};
 
@@ -253,6 +253,10 @@ impl Server {
         size: u64,
     ) -> Outcome<Option<ResizedDisk>> {
         let disk = self.find_disk(path).await?;
+        if ensure_raw(&self.volume, disk.id).await.is_err_and(|e| e.kind == Kind::Invalid) {
+            let why = "it holds an image that is not raw; nothing was done: use `qemu-img resize`";
+            return Err(self.with_context(path, Error::new(Kind::Invalid, why)).into());
+        }
         let is_resized = self.volume.disks.resize_disk_from(disk.id, from, size).await;
         let is_resized = is_resized.map_err(|e| self.with_context(path, e))?;
         let allocated = bytes(self.volume.files.getattr(disk.id).await.unwrap_or(disk).blocks);

@@ -341,7 +341,7 @@ impl Exports {
             let client = Writer { keeps_set_ids: false, gid: u32::MAX };
             self.volume.files.clear_privileges(id, client).await?;
         }
-        if snapshot.is_none() && !options.raw {
+        if !options.raw {
             ensure_raw(&self.volume, id).await?;
             if !file.is_read_only() && !self.volume.files.is_raw(id).await? {
                 file.probe.set(Some(resembles_image));
