@@ -113,7 +113,7 @@ fn a_disk_in_use_elsewhere_can_be_snapshotted_cloned_and_resized() {
             a.files.open(d, Access::Write).await.expect("open");
             put(a, d, 0, &pattern(MIB as usize, 1)).await;
             b.disks.snapshot(d, b"s").await.expect("snapshot");
-            let busy = b.data.read(d, 0, 4).await.expect_err("it is in use still");
+            let busy = b.data.write(d, 0, vec![0]).await.expect_err("it is in use still");
             assert_eq!(busy.kind, Kind::Busy);
             put(a, d, 5000, b"later").await;
             let clone =

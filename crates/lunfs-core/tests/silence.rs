@@ -34,7 +34,7 @@ async fn hangs(world: &World) -> Survivor {
         for locked in [a.root(), d, f] {
             c.files.getattr(locked).await.expect("asks for its lock");
         }
-        assert_eq!(c.data.read(d, 0, 7).await.expect_err("it is in use").kind, Kind::Busy);
+        assert_eq!(c.data.write(d, 0, vec![0]).await.expect_err("it is in use").kind, Kind::Busy);
         assert_eq!(flock(&c, f).await.expect_err("it is locked").kind, Kind::Locked);
         (d, f)
     })
@@ -58,7 +58,7 @@ fn disks_and_locks_of_a_silent_host_are_freed_in_time() {
         while_serving(serve, async {
             sleep(&world.env, 40_000).await;
             assert_eq!(c.counters().takeovers, 1, "recovered in the background");
-            c.data.read(d, 0, 7).await.expect("is free");
+            c.data.write(d, 0, vec![0]).await.expect("is free");
             flock(&c, f).await.expect("is free");
         })
         .await;
@@ -74,9 +74,9 @@ fn a_conflict_with_a_silent_host_waits_for_the_verdict() {
         while_serving(serve, async {
             sleep(&world.env, 9_000).await;
             assert_eq!(c.counters().takeovers, 0);
-            let both = join(c.data.read(d, 0, 7), flock(&c, f));
-            let (read, locked) = within(&world.env, 25_000, both).await;
-            read.expect("the holder is recovered");
+            let both = join(c.data.write(d, 0, vec![0]), flock(&c, f));
+            let (written, locked) = within(&world.env, 25_000, both).await;
+            written.expect("the holder is recovered");
             locked.expect("the holder is recovered");
         })
         .await;

@@ -385,6 +385,7 @@ fn a_disk_in_use_is_merged_only_by_its_user() {
         let (d, _) = layered(env, [1]).await;
         on_two_hosts(env, async |a, b| {
             b.files.open(d, Access::Write).await.expect("open");
+            assert_eq!(b.disks.acquire_disk(d, None).await, Ok(true));
             assert_eq!(first_byte(b, d, 0).await, Ok(1));
             sleep(env, 10_000).await;
             a.disks.delete_snapshot(d, b"1").await.expect("delete_snapshot");
