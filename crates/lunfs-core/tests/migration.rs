@@ -30,7 +30,7 @@ fn on_a_disk(scenario: impl AsyncFnOnce(&Env, &Rc<Volume>, &Rc<Volume>, FileId))
 }
 
 async fn first_byte(host: &Volume, disk: FileId) -> u8 {
-    host.data.read(disk, 0, 1).await.unwrap()[0]
+    host.data.read(disk, 0, 1).await.expect("no fault is injected")[0]
 }
 
 async fn write(host: &Volume, disk: FileId, byte: u8) -> Result<(), Kind> {
@@ -53,13 +53,13 @@ async fn activate(host: &Volume, disk: FileId) -> Result<(), Kind> {
 
 async fn inactivate(host: &Volume, disk: FileId) {
     for at in [100, 101, 201] {
-        host.file_locks.unlock_range(disk, &byte(at)).await.unwrap();
+        host.file_locks.unlock_range(disk, &byte(at)).await.expect("no fault is injected");
     }
 }
 
 async fn while_open(hosts: [&Volume; 2], disk: FileId, scenario: impl Future<Output = ()>) {
     for host in hosts {
-        host.files.open(disk, Access::Write).await.unwrap();
+        host.files.open(disk, Access::Write).await.expect("no fault is injected");
     }
     scenario.await;
     for host in hosts {
@@ -148,11 +148,11 @@ async fn export(host: &Rc<Volume>, disk: FileId) -> BlockFile {
     let machine = machine.seen_by(Rc::new(NoTasks));
     let location = LogLocation { machine: Rc::clone(&machine), path: "log".into() };
     let writable = Writable { redo_log: Rc::new(RedoLog::new(location)), writer_lock: Some(1) };
-    BlockFile::open(host, &machine, disk, Some(writable)).await.unwrap()
+    BlockFile::open(host, &machine, disk, Some(writable)).await.expect("no fault is injected")
 }
 
 async fn connect(file: &BlockFile, client: Option<Client>) -> Guest {
-    file.enter(client, Attachment::Guest).await.unwrap();
+    file.enter(client, Attachment::Guest).await.expect("no fault is injected");
     file.new_guest(client)
 }
 
@@ -162,7 +162,7 @@ fn at(index: u16) -> Position {
 
 async fn start(file: &BlockFile, guest: &Guest, origin: Origin, index: u16) -> Admission {
     let rings = Rings { origin, position: at(index), has_requests: true };
-    file.start_guest(guest, rings).await.unwrap()
+    file.start_guest(guest, rings).await.expect("no fault is injected")
 }
 
 /// Runs `scenario` on a source that is at index 5, and a destination that has connected.

@@ -201,7 +201,7 @@ fn a_disk_belongs_to_the_host_that_uses_it() {
         assert_eq!(result.expect_err("it is in use").kind(), ErrorKind::ResourceBusy);
     };
     let other = open(&fixture, "b/d");
-    busy(other.read_exact_at(&mut [0; 4], 0));
+    other.read_exact_at(&mut [0; 4], 0).expect("any host reads");
     busy(other.write_all_at(b"no", 0));
     busy(other.set_len(MIB));
     busy(fallocate(&other, FallocateFlags::KEEP_SIZE, 0, MIB).map_err(Into::into));

@@ -370,18 +370,19 @@ fn a_disk_that_is_locked_on_another_host_is_neither_deleted_nor_rolled_back() {
     run_ok(&fixture, &["disk", "create", "a/vm", "--size", "1M"]);
     run_ok(&fixture, &["snapshot", "create", "a/vm@s"]);
     let commands = [["disk", "delete", "b/vm"], ["snapshot", "rollback", "b/vm@s"]];
-    let assert_refused = |process: u32| {
+    let assert_refused = |how: &str| {
         for command in &commands {
             let message = fixture.refused(command);
-            let why = format!("b/vm: the disk is locked by process {process} on host \"a\"");
+            let why = format!("b/vm: the disk is {how} on host \"a\"");
             assert!(message.contains(&why) && message.contains("nothing was done"), "{message}");
         }
     };
     let vm = QemuIo::open(&a.point.join("vm"));
-    assert_refused(vm.0.id());
+    assert_refused("in use");
     drop(vm);
     run_ok(&fixture, &["export", "nbd", "a/vm", "--socket", "vm.sock"]);
-    assert_refused(lunfs_harness::daemon_of(&fixture, &a).as_raw_nonzero().get().cast_unsigned());
+    let daemon = lunfs_harness::daemon_of(&fixture, &a).as_raw_nonzero();
+    assert_refused(&format!("locked by process {daemon}"));
     run_ok(&fixture, &["unexport", "vm.sock"]);
     for command in commands.iter().rev() {
         run_ok(&fixture, command);

@@ -26,7 +26,7 @@ fn what_programs_create_in_a_marked_directory_is_a_disk() {
         refused(&fixture, &format!("lunfs export nbd {image} --socket s"), "qcow2");
     }
     ok(&fixture, "lunfs export nbd a/p/raw --socket s; lunfs unexport a/p/raw");
-    refused(&fixture, "lunfs disk resize a/p/qcow2 +1G", "qemu-img resize");
+    refused(&fixture, "lunfs disk resize a/p/qcow2 1G", "qemu-img resize");
     let vm = File::open(fixture.0.join("a/p/raw")).unwrap();
     assert!(lunfs_host::sys::ofd::try_share(&vm, 100, 1).unwrap());
     for line in ["rm a/p/raw", "rm b/p/raw", "mv b/p/after b/p/raw"] {
@@ -44,7 +44,7 @@ fn the_writer_of_a_disk_is_shown_until_it_is_shared() {
     assert!(writer().is_null());
     let disk = File::options().write(true).open(a.point.join("d")).unwrap();
     disk.write_all_at(b"a", 0).unwrap();
-    assert_eq!(writer()["host"], "a");
+    assert_eq!(writer(), "a");
     assert!(ok(&fixture, "lunfs disk list b").contains("  a  "));
     refused(&fixture, "lunfs disk share b/d", "in use");
     ok(&fixture, "lunfs disk share a/d; printf b | dd of=b/d seek=1 bs=1 conv=notrunc");

@@ -26,9 +26,9 @@ record! {
         pub serial: String,
         /// The snapshots of the disk, by name.
         pub snapshots: Vec<ListedSnapshot>,
-        /// The host that writes it; null if none does, absent with older daemons.
+        /// The name of the host that writes it; null if none does, absent with older daemons.
         #[key(optional)]
-        pub writer: Option<Option<DiskWriter>>,
+        pub writer: Option<Option<String>>,
         /// Several hosts may write it (`disk share`); absent with older daemons.
         #[key(optional)]
         pub multi_writer: Option<bool>,
@@ -133,24 +133,12 @@ record! {
         /// Its snapshots.
         #[unit(count)]
         pub snapshots: usize,
-        /// The host that writes it; null if none does, absent with older daemons.
+        /// The name of the host that writes it; null if none does, absent with older daemons.
         #[key(optional)]
-        pub writer: Option<Option<DiskWriter>>,
+        pub writer: Option<Option<String>>,
         /// Several hosts may write it (`disk share`); absent with older daemons.
         #[key(optional)]
         pub multi_writer: Option<bool>,
-    }
-
-    /// The host that writes a disk.
-    pub struct DiskWriter {
-        /// Its name.
-        pub host: String,
-        /// Its slot.
-        #[unit(id)]
-        pub slot: u32,
-        /// Keys of a later version.
-        #[key(flatten)]
-        pub unknown: Unknown,
     }
 
     /// A disk whose size was changed.

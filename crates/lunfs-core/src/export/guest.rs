@@ -101,7 +101,7 @@ struct Record {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Detail {
-    /// Identifies the client on its machine; 0 if it is unknown.
+    /// Identifies the client and its socket on their machine; 0 if it is unknown.
     process: u64,
     position: Position,
     /// It has stopped for a migration.
@@ -219,7 +219,7 @@ impl BlockFile {
     pub fn new_guest(&self, client: Option<Client>) -> Guest {
         let identify = |client: Client| {
             let mut hasher = SipHasher24::new_with_key(&self.machine.boot_id().ok()?);
-            hasher.write(&[client.pid, client.start].map(u64::to_le_bytes).concat());
+            hasher.write(&[client.pid, client.start, client.socket].map(u64::to_le_bytes).concat());
             Some(hasher.finish())
         };
         Guest {

@@ -1,7 +1,7 @@
 //! Control requests about who writes a disk, and about what new files are.
 
 use lunfs_api::ErrorKind;
-use lunfs_api::reply::{DiskWriter, Done};
+use lunfs_api::reply::Done;
 use lunfs_core::{DISKS_XATTR, FileId, FileKind, Result};
 
 use super::error::{Outcome, RequestError};
@@ -32,14 +32,9 @@ impl Server {
         Ok(is_marked)
     }
 
-    /// The mounted host that writes a disk.
-    pub(super) async fn writer_of(&self, disk: FileId) -> Result<Option<DiskWriter>> {
+    /// The name of the mounted host that writes a disk.
+    pub(super) async fn writer_of(&self, disk: FileId) -> Result<Option<String>> {
         let Some(user) = self.volume.disks.writer_of(disk).await? else { return Ok(None) };
-        let heartbeat = self.volume.heartbeat_of(user).await?;
-        Ok(heartbeat.map(|it| DiskWriter {
-            host: it.name,
-            slot: user.slot.0,
-            ..DiskWriter::default()
-        }))
+        Ok(self.volume.heartbeat_of(user).await?.map(|it| it.name))
     }
 }

@@ -15,7 +15,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use lunfs_api::reply::{DiskUsage, DiskWriter, ListedDisk};
+use lunfs_api::reply::{DiskUsage, ListedDisk};
 use lunfs_api::{ErrorKind, record, request};
 use lunfs_host::Mount;
 use lunfs_host::control;
@@ -475,9 +475,9 @@ fn print(ListedDisk { path, error, usage, .. }: &ListedDisk) {
     );
 }
 
-fn writer(writer: Option<&DiskWriter>, is_shared: Option<bool>) -> String {
+fn writer(writer: Option<&String>, is_shared: Option<bool>) -> String {
     match writer {
         None if is_shared == Some(true) => "(any)".into(),
-        _ => or_dash(writer.map(|it| encode(&it.host))),
+        _ => or_dash(writer.map(encode)),
     }
 }
