@@ -4,6 +4,7 @@
 mod busy;
 mod commands;
 mod deleted;
+mod direct;
 mod disks;
 mod exported_images;
 mod exports;

@@ -6,14 +6,21 @@
 //!
 //! Invariant: a caller that cannot be identified is unprivileged.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::path::Path;
 use std::sync::LazyLock;
+use std::time::Duration;
+
+use lunfs_core::env::Instant;
 
 use super::interrupts::Effect;
-use super::request::Operation;
+use super::request::{Operation, WriteKind};
 
 /// `FUSE_INVALID_UIDGID`: the request carries no ID. No file has this owner or group.
 const NO_ID: u32 = u32::MAX;
+const REMEMBERED: Duration = Duration::from_millis(10);
 
 /// A user and a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +60,34 @@ impl Credentials {
 
     pub fn is_root(self) -> bool {
         self.uid == 0
+    }
+}
+
+/// The credentials of the threads that have recently written, by thread and handle.
+#[derive(Default)]
+pub struct Writers(RefCell<(Instant, BTreeMap<(u32, u64), Credentials>)>);
+
+impl Writers {
+    /// `Credentials::of_thread`, at most `REMEMBERED` old for direct writes, where the system call
+    /// would cost a tenth of the request.
+    pub fn of_thread(
+        &self,
+        thread: u32,
+        operation: &Operation,
+        now: Instant,
+    ) -> Option<Credentials> {
+        let Operation::Write { handle, kind: WriteKind { is_direct: true, .. }, .. } = operation
+        else {
+            return Credentials::of_thread(thread);
+        };
+        let (since, known) = &mut *self.0.borrow_mut();
+        if now > *since + REMEMBERED {
+            (*since, *known) = (now, BTreeMap::new());
+        }
+        Some(match known.entry((thread, *handle)) {
+            Entry::Occupied(entry) => *entry.get(),
+            Entry::Vacant(entry) => *entry.insert(Credentials::of_thread(thread)?),
+        })
     }
 }
 

@@ -12,6 +12,7 @@ use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
+use lunfs_core::env::Bytes;
 use rustix::io::Errno;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -27,6 +28,8 @@ const WRITE_MAX: u32 = 1 << 20;
 const REQUEST_MAX: usize = WRITE_MAX as usize + 4096;
 /// Asynchronous requests that the kernel may have outstanding.
 const BACKGROUND_MAX: u16 = 64;
+/// Reads and writes that start together, and so reach the LUN in one system call.
+const BATCH_MAX: u32 = 32;
 /// The device reports an unmount as an error.
 const READY: Interest = Interest::READABLE.add(Interest::ERROR);
 /// The implemented protocol version.
@@ -90,7 +93,11 @@ pub struct Reply {
 }
 
 impl Reply {
-    pub fn send(mut self, result: Result<Vec<u8>, Errno>) {
+    pub fn send(self, result: Result<Vec<u8>, Errno>) {
+        self.send_bytes(result.map(Bytes::from));
+    }
+
+    pub fn send_bytes(mut self, result: Result<Bytes, Errno>) {
         self.write(result);
     }
 
@@ -99,11 +106,11 @@ impl Reply {
         self.unique = None;
     }
 
-    fn write(&mut self, result: Result<Vec<u8>, Errno>) {
+    fn write(&mut self, result: Result<Bytes, Errno>) {
         let Some(unique) = self.unique.take() else { return };
         let (error, body) = match result {
             Ok(body) => (0, body),
-            Err(error) => (-error.raw_os_error(), Vec::new()),
+            Err(error) => (-error.raw_os_error(), Bytes::new()),
         };
         let len = u32::try_from(16 + body.len()).expect("a reply is smaller than 4 GiB");
         let head = Encoder::default().u32(len).u32(error.cast_unsigned()).u64(unique).0;
@@ -127,6 +134,9 @@ pub struct Requests {
     device: AsyncFd<Arc<File>>,
     buffer: Vec<u8>,
     polling: Polling,
+    /// The reads and writes since the last yield, and how often one has followed another at once.
+    batch: u32,
+    batching: Polling,
     /// The kernel can expire a cached name without dropping it.
     pub can_expire_names: bool,
 }
@@ -139,7 +149,8 @@ impl Requests {
         rustix::io::ioctl_fionbio(&*device, true)?;
         // SAFETY: the `File` keeps its descriptor open and unchanged while it is shared.
         let device = unsafe { AsyncFd::register_with_interest(device, READY) }?;
-        Ok(Requests { device, buffer, polling: Polling::default(), can_expire_names })
+        let (polling, batching) = Default::default();
+        Ok(Requests { device, buffer, polling, batch: 0, batching, can_expire_names })
     }
 
     /// The next request. `None`: the kernel has unmounted.
@@ -149,12 +160,31 @@ impl Requests {
                 reply.send(Ok(Vec::new()));
                 Ok(None)
             }
-            job => Ok(job),
+            job => {
+                let is_io = matches!(
+                    job.as_ref().map(|(request, _)| &request.operation),
+                    Some(Ok(Operation::Read { .. } | Operation::Write { .. }))
+                );
+                self.batch = if is_io { self.batch + 1 } else { 0 };
+                Ok(job)
+            }
         }
     }
 
     /// Polls for a request for a moment, then sleeps until there is one.
     async fn receive(&mut self) -> io::Result<Option<Job>> {
+        let is_open = (1..BATCH_MAX).contains(&self.batch);
+        if is_open && (self.batch > 1 || self.batching.is_worthwhile()) {
+            match read_request(self.device.get_ref(), &mut self.buffer) {
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock && self.batch > 1 => {}
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => self.batching.note_miss(),
+                read => {
+                    self.batching.note_hit();
+                    return read;
+                }
+            }
+        }
+        self.batch = 0;
         if self.polling.is_worthwhile() {
             let mut deadline = None;
             // Yields first, so that the previous request can complete.

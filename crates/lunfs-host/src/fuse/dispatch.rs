@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use lunfs_core::env::Bytes;
 use lunfs_core::{FileKind, NewFile, RenameMode, Writer};
 use lunfs_format::Timestamp;
 use rustix::io::Errno;
@@ -39,7 +40,8 @@ pub async fn dispatch(server: Rc<Server>, request: Request, reply: Reply) {
         Ok(operation) => {
             let (caller, effect) = (Caller { unique, thread }, Effect::of(&operation));
             let owner = Credentials { uid, gid };
-            let credentials = owner.of_caller(&operation, || Credentials::of_thread(thread));
+            let of_thread = || server.writers.of_thread(thread, &operation, recipient.began);
+            let credentials = owner.of_caller(&operation, of_thread);
             let context = Context { server: &server, node, owner, credentials, recipient };
             // Boxed once: each future around it would hold, and copy, another instance.
             let work = Box::pin(context.execute(operation, effect));
@@ -79,8 +81,22 @@ struct Context<'s> {
 }
 
 impl Context<'_> {
-    async fn execute(&self, operation: Operation, effect: Effect) -> FuseResult<Vec<u8>> {
-        let result = self.dispatch(operation).await;
+    async fn execute(&self, operation: Operation, effect: Effect) -> FuseResult<Bytes> {
+        let result = match operation {
+            Operation::Read { handle, at, len, fills_pages } => {
+                Box::pin(self.server.read(handle, at, len, fills_pages)).await
+            }
+            Operation::Write { handle, at, data, mut kind } => {
+                // The kernel sets FUSE_WRITE_KILL_SUIDGID for direct writes only.
+                kind.writer = kind.writer.map(|flagged| match kind.is_direct {
+                    true => Writer { gid: self.credentials.gid, ..flagged },
+                    false => self.writer(),
+                });
+                let written = Box::pin(self.server.write(handle, at, data, kind)).await;
+                written.map(|len| encode::size(len).into())
+            }
+            other => Box::pin(self.dispatch(other)).await.map(Bytes::from),
+        };
         if let (Effect::Changes, Ok(file)) = (effect, self.server.file(self.node)) {
             self.server.note_changed(file);
         }
@@ -185,19 +201,8 @@ impl Context<'_> {
     async fn dispatch_on_handle(&self, operation: Operation) -> FuseResult<Vec<u8>> {
         let (server, empty) = (self.server, |()| Vec::new());
         match operation {
-            Operation::Read { handle, at, len, fills_pages } => {
-                server.read(handle, at, len, fills_pages).await
-            }
             Operation::Readdir { handle, after, len, is_plus } => {
                 server.list(handle, after, DirBuffer::new(len, is_plus), self.recipient).await
-            }
-            Operation::Write { handle, at, data, mut kind } => {
-                // The kernel sets FUSE_WRITE_KILL_SUIDGID for direct writes only.
-                kind.writer = kind.writer.map(|flagged| match kind.is_direct {
-                    true => Writer { gid: self.credentials.gid, ..flagged },
-                    false => self.writer(),
-                });
-                Box::pin(server.write(handle, at, data, kind)).await.map(encode::size)
             }
             Operation::Fallocate { handle, at, len, mode } => {
                 let writer = self.writer();

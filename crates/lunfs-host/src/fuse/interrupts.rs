@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use lunfs_core::Interrupt;
+use lunfs_core::env::Bytes;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
@@ -60,7 +61,7 @@ impl Server {
         &self,
         caller: Caller,
         effect: Effect,
-        work: impl Future<Output = FuseResult<Vec<u8>>>,
+        work: impl Future<Output = FuseResult<Bytes>>,
         reply: Reply,
     ) {
         let interrupt = Rc::new(Interrupt::default());
@@ -80,12 +81,12 @@ impl Server {
         };
         self.interrupts.0.borrow_mut().remove(&caller.unique);
         if let Some(done) = done {
-            return reply.send(done);
+            return reply.send_bytes(done);
         }
         interrupt.raise();
         if matches!(effect, Effect::Changes | Effect::Handles) {
             // Its effects must not follow its reply.
-            return reply.send(work.await);
+            return reply.send_bytes(work.await);
         }
         reply.send(Err(Errno::INTR));
         // Run it to completion: it may be recovering a host.

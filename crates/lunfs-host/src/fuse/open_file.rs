@@ -7,8 +7,10 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
+use lunfs_core::MapCache;
 use tokio::sync::Mutex;
 use tokio::task;
 use tokio::time::{sleep, timeout};
@@ -55,6 +57,9 @@ pub struct OpenFile {
     pub had_writer: Cell<bool>,
     /// The number of write-backs received.
     pub write_backs: Cell<u64>,
+    /// For the direct I/O of a disk. A plain file has none, since writes through it leave the
+    /// modification time behind for a moment.
+    pub map_cache: Option<Arc<MapCache>>,
 }
 
 /// Keeps the page cache of a file from being filled.
@@ -101,7 +106,12 @@ impl OpenFile {
             has_failed: Cell::default(),
             had_writer: Cell::default(),
             write_backs: Cell::default(),
+            map_cache: None,
         }
+    }
+
+    pub fn with_map_cache(self, is_disk: bool) -> OpenFile {
+        OpenFile { map_cache: is_disk.then(Arc::default), ..self }
     }
 
     /// Tracks a write that bypassed the page cache.
@@ -274,7 +284,6 @@ impl OpenFile {
 #[cfg(test)]
 mod tests {
     use std::fs::File;
-    use std::sync::Arc;
 
     use tokio::task::LocalSet;
 

@@ -62,9 +62,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use lunfs_core::{Boxed, FileId, Kind, PageCache, Result, Volume};
+use lunfs_core::{Boxed, FileId, Kind, MapCache, PageCache, Result, Volume};
 use rustix::io::Errno;
 use tokio::task;
 use tokio::time::timeout;
@@ -186,10 +187,16 @@ impl OpenFiles {
         self.files.borrow().get(&file).cloned()
     }
 
+    pub fn map_cache(&self, file: FileId) -> Option<Arc<MapCache>> {
+        self.files.borrow().get(&file)?.map_cache.clone()
+    }
+
     /// Registers a handle of a file that is already open in the volume.
     pub fn open(&self, file: FileId, node: u64, context: OpenContext) -> HandleMode {
-        let new =
-            || Rc::new(OpenFile::new(node, context.size, self.volume.inodes.remote_changes(file)));
+        let new = || {
+            let open = OpenFile::new(node, context.size, self.volume.inodes.remote_changes(file));
+            Rc::new(open.with_map_cache(context.is_disk))
+        };
         let mut files = self.files.borrow_mut();
         let open = files.entry(file).or_insert_with(new);
         let mode = IoMode::of(&context, open.parallel.get() > 0);

@@ -3,7 +3,10 @@
 //! The layouts are those of linux/fuse.h. Newer kernels send extended structures only if INIT
 //! negotiated them (device.rs).
 
-use lunfs_core::{Fallocate, FileKind, RenameMode, Seek, SetAttr, Writer, XattrMode};
+use lunfs_core::env::Bytes;
+use lunfs_core::{
+    Fallocate, FileKind, RenameMode, Seek, SetAttr, Writer, XattrMode, is_whole_blocks,
+};
 use lunfs_format::{LockCall, RangeMode, Timestamp};
 use rustix::io::Errno;
 
@@ -11,6 +14,7 @@ use super::codec::Decoder;
 use super::translate::{
     MODE_BITS, fallocate_mode, kind_of_mode, rename_mode, seek_mode, xattr_mode,
 };
+use crate::lun::Buffer;
 
 /// Opcodes.
 pub(super) mod op {
@@ -213,7 +217,7 @@ pub enum Operation {
     Write {
         handle: u64,
         at: u64,
-        data: Vec<u8>,
+        data: Bytes,
         kind: WriteKind,
     },
     Fallocate {
@@ -468,7 +472,7 @@ fn rename(opcode: u32, d: &mut Decoder<'_>) -> Option<Result<Operation, Errno>> 
 fn write(d: &mut Decoder<'_>, gid: u32) -> Option<Operation> {
     let (handle, at, size, write_flags) = (d.u64()?, d.u64()?, d.u32()?, d.u32()?);
     let (_, flags, _) = (d.u64()?, d.u32()?, d.u32()?);
-    let data = d.bytes(usize::try_from(size).ok()?)?.to_vec();
+    let data = d.bytes(usize::try_from(size).ok()?)?;
     // A write-back has a fixed offset, whatever the flags of its handle.
     let from_cache = write_flags & WRITE_CACHE != 0;
     let kind = WriteKind {
@@ -478,6 +482,11 @@ fn write(d: &mut Decoder<'_>, gid: u32) -> Option<Operation> {
             .then_some(Writer { keeps_set_ids: write_flags & WRITE_KILL_SUIDGID == 0, gid }),
         // The kernel leaves this to us, for O_SYNC and for RWF_DSYNC of a single write.
         durable: flags & bits(libc::O_DSYNC) != 0,
+    };
+    let data = match kind.is_direct && is_whole_blocks(&(at..at.saturating_add(size.into()))) {
+        // Aligned, so that the LUN can take it as it is.
+        true => Bytes::from_owner(Buffer::copy_of(data)),
+        false => data.to_vec().into(),
     };
     Some(Operation::Write { handle, at, data, kind })
 }

@@ -54,7 +54,7 @@ fn a_truncated_write_is_rejected() {
     let writer = Some(Writer { keeps_set_ids: false, gid: 2 });
     let kind = WriteKind { is_direct: false, append: true, writer, durable: true };
     let (data, at) = (b"bytes".to_vec(), 1 << 40);
-    let expected = Operation::Write { handle: 3, at, data, kind };
+    let expected = Operation::Write { handle: 3, at, data: data.into(), kind };
     assert_eq!(decoded(16, write.bytes(b"bytes")), Ok(expected));
 }
 

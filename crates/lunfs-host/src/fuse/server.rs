@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lunfs_core::env::{Clock, Instant};
+use lunfs_core::env::{Bytes, Clock, Instant};
 use lunfs_core::range_lock::ClosedOwner;
 use lunfs_core::{
     Access, Attr, CHANGING, Fallocate, FileId, FileKind, KernelCache, Kind, NewFile, RenameMode,
@@ -16,6 +16,7 @@ use lunfs_format::BlockNo;
 use rustix::io::Errno;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
+use super::credentials::Writers;
 use super::encode::Entry;
 use super::interrupts::Interrupts;
 use super::locks::PendingLock;
@@ -53,6 +54,7 @@ pub struct Server {
     /// Interruptible lock requests, by request id.
     pub(super) pending_locks: RefCell<BTreeMap<u64, PendingLock>>,
     pub(super) interrupts: Interrupts,
+    pub(super) writers: Writers,
 }
 
 /// A truncate that the kernel may issue by itself after a failed write.
@@ -81,6 +83,7 @@ impl Server {
             appends: RefCell::default(),
             pending_locks: RefCell::default(),
             interrupts: Interrupts::default(),
+            writers: Writers::default(),
             volume,
             direct,
         }
@@ -365,10 +368,10 @@ impl Server {
         at: u64,
         len: u32,
         fills_pages: bool,
-    ) -> FuseResult<Vec<u8>> {
+    ) -> FuseResult<Bytes> {
         let file = self.file_of(0, Some(handle))?;
         if fills_pages {
-            return self.open_files.fill(file, at, len).await.or_errno();
+            return self.open_files.fill(file, at, len).await.or_errno().map(Bytes::from);
         }
         self.open_files.flush_for_direct_read(file, at, len.into()).await;
         self.read_uncached(file, at, len as usize).await.or_errno()
@@ -378,13 +381,13 @@ impl Server {
         &self,
         handle: u64,
         at: u64,
-        data: Vec<u8>,
+        data: Bytes,
         kind: WriteKind,
     ) -> FuseResult<u32> {
         let file = self.file_of(0, Some(handle))?;
         let len = u32::try_from(data.len()).map_err(|_| Errno::INVAL)?;
         if kind.writer.is_none() {
-            return self.open_files.write_back(file, at, data).await.map(|()| len);
+            return self.open_files.write_back(file, at, data.into()).await.map(|()| len);
         }
         // The kernel splits a large write into concurrent requests. One that waits for allocation
         // must not be overtaken by the next.
@@ -432,18 +435,18 @@ impl Server {
         &self,
         file: FileId,
         mut at: u64,
-        data: Vec<u8>,
+        data: Bytes,
         kind: WriteKind,
     ) -> FuseResult<u64> {
         if let Some(writer) = kind.writer {
             self.volume.files.clear_privileges(file, writer).await.or_errno()?;
         }
         if kind.append {
-            at = self.volume.data.append(file, data).await.or_errno()?;
+            at = self.volume.data.append(file, data.into()).await.or_errno()?;
         } else if kind.is_direct {
             self.write_uncached(file, at, data).await.or_errno()?;
         } else {
-            self.volume.data.write(file, at, data).await.or_errno()?;
+            self.volume.data.write(file, at, data.into()).await.or_errno()?;
         }
         Ok(at)
     }

@@ -1,36 +1,77 @@
-//! Reads and writes that bypass the page cache. Whole, mapped blocks bypass the core's copies too.
+//! Reads and writes that bypass the page cache. Whole, mapped blocks bypass the core's copies too,
+//! and those of a disk its lookups.
 
-use lunfs_core::{FileId, Result, is_whole_blocks};
+use std::ops::Range;
+use std::sync::Arc;
+
+use lunfs_core::env::{Bytes, Clock as _};
+use lunfs_core::{DirectGrant, FileId, MapCache, Result, is_whole_blocks};
 
 use super::server::Server;
 use crate::lun::UringLun;
+use crate::sys::clock::HostClock;
 
 impl Server {
-    fn direct_for(&self, at: u64, len: usize) -> Option<&UringLun> {
-        self.direct.as_ref().filter(|_| is_whole_blocks(&(at..at.saturating_add(len as u64))))
+    fn direct_for(&self, range: &Range<u64>) -> Option<&UringLun> {
+        self.direct.as_ref().filter(|_| is_whole_blocks(range))
     }
 
-    pub(super) async fn read_uncached(&self, file: FileId, at: u64, len: usize) -> Result<Vec<u8>> {
-        if let Some(lun) = self.direct_for(at, len)
-            && let Some(direct) = self.volume.data.map_direct_read(file, at, len as u64).await?
-            && let Some(pieces) = Box::pin(self.volume.data.read_direct(lun, direct.into())).await?
-        {
-            return Ok(pieces.concat());
+    /// Also returns the cache that should have had the range.
+    async fn grant_direct(
+        &self,
+        file: FileId,
+        range: &Range<u64>,
+        is_write: bool,
+    ) -> Result<Option<(DirectGrant, Option<Arc<MapCache>>)>> {
+        let cache = self.open_files.map_cache(file);
+        let cached =
+            cache.as_ref().and_then(|it| it.begin(range.clone(), is_write, HostClock.now()));
+        if let Some(cached) = cached {
+            return Ok(Some((DirectGrant::Cached(cached), None)));
         }
-        self.volume.data.read(file, at, len).await
+        let (data, len) = (&self.volume.data, range.end - range.start);
+        let direct = match is_write {
+            true => data.map_direct_write(file, range.start, len).await?,
+            false => data.map_direct_read(file, range.start, len).await?,
+        };
+        // The cache takes no writes to blocks that are not committed.
+        let missed =
+            cache.filter(|_| direct.as_ref().is_some_and(|it| !is_write || it.is_committed));
+        Ok(direct.map(|direct| (direct.into(), missed)))
     }
 
-    pub(super) async fn write_uncached(&self, file: FileId, at: u64, data: Vec<u8>) -> Result<()> {
-        let volume = &self.volume;
-        if let Some(lun) = self.direct_for(at, data.len())
-            && let Some(direct) = volume.data.map_direct_write(file, at, data.len() as u64).await?
-        {
-            return match Box::pin(volume.data.write_direct(lun, direct.into(), data.into())).await?
-            {
-                Some(refused) => volume.data.write(file, at, refused.to_vec()).await,
-                None => Ok(()),
-            };
+    /// Follows the I/O: its grant must not wait for guards that queue behind its own.
+    async fn fill(&self, file: FileId, missed: Option<Arc<MapCache>>, access: (Range<u64>, bool)) {
+        if let Some(cache) = missed {
+            // The next request for the range reports any failure.
+            let _ = self.volume.data.fill_cache((file, &cache), access, &|_| true).await;
         }
-        volume.data.write(file, at, data).await
+    }
+
+    pub(super) async fn read_uncached(&self, file: FileId, at: u64, len: usize) -> Result<Bytes> {
+        let (data, range) = (&self.volume.data, at..at.saturating_add(len as u64));
+        if let Some(lun) = self.direct_for(&range)
+            && let Some((grant, missed)) = self.grant_direct(file, &range, false).await?
+            && let Some(mut pieces) = Box::pin(data.read_direct(lun, grant)).await?
+        {
+            self.fill(file, missed, (range, false)).await;
+            return Ok(match pieces.len() {
+                1 => Bytes::from_owner(pieces.remove(0)),
+                _ => pieces.concat().into(),
+            });
+        }
+        data.read(file, at, len).await.map(Bytes::from)
+    }
+
+    pub(super) async fn write_uncached(&self, file: FileId, at: u64, bytes: Bytes) -> Result<()> {
+        let (data, range) = (&self.volume.data, at..at.saturating_add(bytes.len() as u64));
+        if let Some(lun) = self.direct_for(&range)
+            && let Some((grant, missed)) = self.grant_direct(file, &range, true).await?
+            && Box::pin(data.write_direct(lun, grant, bytes.clone().into())).await?.is_none()
+        {
+            self.fill(file, missed, (range, true)).await;
+            return Ok(());
+        }
+        data.write(file, at, bytes.into()).await
     }
 }
