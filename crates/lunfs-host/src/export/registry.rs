@@ -56,14 +56,19 @@ use accept::accept;
 pub(crate) use end::ExportSelector;
 pub(crate) use saved::{SavedExport, SavedList};
 
-/// Exports per mount, so that they and their clients cannot exhaust file descriptors.
-const EXPORTS_MAX: usize = 32;
 /// Clients per NBD export. Further ones are refused.
 const CLIENTS_MAX: usize = 16;
 /// How long to wait for the requests of forcibly disconnected clients.
 const END_MAX: Duration = Duration::from_secs(5);
 /// How long a new client waits for the previous one to drain and flush.
 const ROOM_MAX: Duration = Duration::from_secs(5);
+
+/// Exports per mount, so that they and their clients cannot exhaust file descriptors.
+fn exports_max() -> usize {
+    let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    let descriptors = descriptors.and_then(|it| usize::try_from(it).ok()).unwrap_or(usize::MAX);
+    (descriptors / (CLIENTS_MAX + 2)).clamp(32, 4096)
+}
 
 /// Concurrent clients. A vhost-user device belongs to a single guest.
 fn clients_max(protocol: Protocol) -> usize {
@@ -182,9 +187,11 @@ impl Exports {
         let cannot = |e| HostError::new(format!("cannot export it: {e}"));
         let file = Rc::new(self.open(id, &options).await.map_err(cannot)?);
         file.size().await.map_err(cannot)?;
-        if self.list.borrow().len() >= EXPORTS_MAX {
+        let max = exports_max();
+        if self.list.borrow().len() >= max {
             return Err(HostError::new(format!(
-                "{EXPORTS_MAX} files of this mount are exported already: end one of them"
+                "{max} files of this mount are exported already: end one of them. A higher limit \
+                 of open files admits up to 4096"
             )));
         }
         self.ensure_socket_free(&options.socket)?;
