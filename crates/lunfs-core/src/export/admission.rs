@@ -3,7 +3,7 @@
 
 use super::BlockFile;
 use super::machine::Client;
-use super::redo_log::{DeadLog, had_another_file, is_restored, nanoseconds};
+use super::redo_log::{Change, DeadLog, had_another_file, is_restored, last_values, nanoseconds};
 use crate::error::{Error, Kind, Result};
 
 /// How many daemons of other mounts may die during one admission.
@@ -137,12 +137,13 @@ impl BlockFile {
 
     async fn replay(&self, dead: &DeadLog) -> Result<()> {
         let size = self.size().await?;
-        for change in &dead.changes {
-            // The file may have been truncated since.
+        // The file may have been truncated since.
+        let fits = |change: &&Change| {
             let (at, len) = change.range();
-            if at.checked_add(len).is_some_and(|end| end <= size) {
-                self.apply(change.clone()).await?;
-            }
+            at.checked_add(len).is_some_and(|end| end <= size)
+        };
+        for change in last_values(dead.changes.iter().filter(fits)) {
+            self.apply(change).await?;
         }
         self.flush().await
     }

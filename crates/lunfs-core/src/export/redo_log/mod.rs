@@ -20,7 +20,7 @@
 //!   where a replay would overwrite them.
 //!
 //! This file has the state and the flush; `append` writes entries, `clients` owns the file and its
-//! `header`, and `recovery` and `waiting` read the logs of dead daemons.
+//! `header`, and `recovery`, `replay` and `waiting` read the logs of dead daemons.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -37,12 +37,14 @@ mod append;
 mod clients;
 mod header;
 mod recovery;
+mod replay;
 mod waiting;
 
 use append::QueuedEntry;
 use header::HEADER_LEN;
 pub use header::Header;
 pub use recovery::{DeadLog, LogLocation, had_another_file, sweep};
+pub(super) use replay::last_values;
 pub use waiting::WaitingVm;
 pub(super) use waiting::{is_restored, nanoseconds};
 
