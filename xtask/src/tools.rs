@@ -133,6 +133,16 @@ pub fn qemu_system_10() -> Command {
     if dir.exists() { unpacked_emulator(&dir) } else { qemu_system() }
 }
 
+/// The directory below which [`qemu_system_10`] has its files.
+pub fn qemu_10_root() -> PathBuf {
+    let is_unpacked = !shell::exists(EMULATOR.0);
+    match packages::dir(QEMU_10.0) {
+        dir if dir.exists() => dir,
+        _ if is_unpacked => packages::dir(EMULATOR.1),
+        _ => "/".into(),
+    }
+}
+
 fn unpacked_emulator(dir: &Path) -> Command {
     let mut qemu = shell::command(dir.join("usr/bin").join(EMULATOR.0), ["-accel", "tcg"]);
     qemu.env("LD_LIBRARY_PATH", packages::library_path(dir))

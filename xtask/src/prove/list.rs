@@ -211,9 +211,16 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "live-migration",
         about: "a guest that writes migrates between two hosts on each attachment, with faults",
-        plan: Plan::takes(12).rounds(guest::live::ROUNDS),
+        plan: Plan::takes(15).rounds(guest::live::ROUNDS),
         needs: MIGRATIONS,
         run: guest::live::run,
+    },
+    Scenario {
+        name: "migration-pause",
+        about: "what lunfs adds to the pause of a migration with four disks, against plain files",
+        plan: Plan::takes(5).rounds(guest::live::pause::ROUNDS),
+        needs: MIGRATIONS,
+        run: guest::live::pause::run,
     },
     Scenario {
         name: "qemu",
@@ -360,6 +367,13 @@ pub const SCENARIOS: &[Scenario] = &[
         plan: Plan::takes(8).rounds(san::disk::ROUNDS),
         needs: SAN_QEMU,
         run: san::disk::run,
+    },
+    Scenario {
+        name: "san-migration",
+        about: "a small guest migrates between two machines and back, on each attachment",
+        plan: Plan::takes(8).rounds(san::migration::ROUNDS),
+        needs: &[Prerequisite::San, Prerequisite::Qemu10],
+        run: san::migration::run,
     },
     Scenario {
         name: "san-steady",

@@ -73,6 +73,11 @@ impl Shell<'_> {
     pub fn install(&self, program: &str) -> Result<()> {
         let mut archive = Archive::default();
         archive.program(&program[1..], Path::new(program))?;
+        self.unpack(&archive)
+    }
+
+    /// Copies those files of `archive` that the guest lacks.
+    pub fn unpack(&self, archive: &Archive) -> Result<()> {
         // cpio keeps the files that exist, since those of the archive are not newer.
         let mut unpack = self.spawn_with_input("cd /; cpio -id 2> /dev/null", &archive.bytes())?;
         unpack.succeed(COMMAND_LIMIT).map(drop)

@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
@@ -12,7 +12,11 @@ use serde_json::{Value, json};
 const REPLY_LIMIT: Duration = Duration::from_secs(120);
 
 /// A monitor that accepts commands.
-pub struct Qmp(BufReader<UnixStream>);
+pub struct Qmp {
+    stream: BufReader<UnixStream>,
+    /// When QEMU last stopped its guest, as of the last reply.
+    pub stopped: Option<SystemTime>,
+}
 
 impl Qmp {
     /// The options that make QEMU listen on `socket`.
@@ -24,18 +28,21 @@ impl Qmp {
     pub fn connect(socket: &Path) -> Result<Qmp> {
         let stream = UnixStream::connect(socket).with_context(|| socket.display().to_string())?;
         stream.set_read_timeout(Some(REPLY_LIMIT))?;
-        let mut qmp = Qmp(BufReader::new(stream));
+        let mut qmp = Qmp { stream: BufReader::new(stream), stopped: None };
         qmp.execute("qmp_capabilities", json!({}))?;
         Ok(qmp)
     }
 
-    /// Executes a command and returns its result. Events are skipped.
+    /// Executes a command and returns its result.
     pub fn execute(&mut self, command: &str, arguments: Value) -> Result<Value> {
         let request = json!({ "execute": command, "arguments": arguments });
         let context = || format!("QMP command {command}");
-        self.0.get_mut().write_all(format!("{request}\n").as_bytes()).with_context(context)?;
-        for line in (&mut self.0).lines() {
+        self.stream.get_mut().write_all(format!("{request}\n").as_bytes()).with_context(context)?;
+        for line in (&mut self.stream).lines() {
             let mut reply: Value = serde_json::from_str(&line.with_context(context)?)?;
+            if reply["event"] == "STOP" {
+                self.stopped = time_of(&reply["timestamp"]);
+            }
             if let Some(why) = reply["error"]["desc"].as_str() {
                 bail!("QEMU refused {command}: {why}");
             }
@@ -45,4 +52,10 @@ impl Qmp {
         }
         bail!("QEMU ended during {command}")
     }
+}
+
+fn time_of(timestamp: &Value) -> Option<SystemTime> {
+    let seconds = Duration::from_secs(timestamp["seconds"].as_u64()?);
+    let rest = Duration::from_micros(timestamp["microseconds"].as_u64()?);
+    Some(SystemTime::UNIX_EPOCH + seconds + rest)
 }

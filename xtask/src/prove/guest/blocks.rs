@@ -124,14 +124,16 @@ fn describe(tag: &[u8]) -> String {
 }
 
 /// Memory that starts at a page boundary.
-struct Pages(Vec<u8>);
+pub struct Pages(Vec<u8>);
 
 impl Pages {
-    fn new(bytes: usize) -> Pages {
+    /// Zeroes.
+    pub fn new(bytes: usize) -> Pages {
         Pages(vec![0; bytes + BLOCK])
     }
 
-    fn slice(&mut self, at: usize, length: usize) -> &mut [u8] {
+    /// `length` bytes from byte `at` on.
+    pub fn slice(&mut self, at: usize, length: usize) -> &mut [u8] {
         let start = self.0.as_ptr().align_offset(BLOCK) + at;
         &mut self.0[start..start + length]
     }

@@ -16,6 +16,7 @@ use rustix::mount::{MountFlags, UnmountFlags};
 use rustix::system::RebootCommand;
 
 use super::blocks::TaggedDisk;
+use super::live::pause;
 use super::records::{Appended, Slots};
 use super::workers;
 use crate::TaskResult;
@@ -65,6 +66,8 @@ pub enum Action {
     WriteBlocks,
     /// Read the tagged blocks of a filled disk and verify them later, until a line is entered
     ReadBlocks,
+    /// For each line that is entered, write a new block of each disk
+    WriteOnRequest,
 }
 
 /// The layout of records on the disk.
@@ -120,6 +123,7 @@ fn act(action: Action, options: &Options) -> Result<()> {
         Action::Small => run_fio(fio::SMALL, options.seed),
         Action::WriteBlocks => workers::run(tagged_disk(options.seed)?.writers()?),
         Action::ReadBlocks => workers::run(tagged_disk(options.seed)?.readers()?),
+        Action::WriteOnRequest => pause::write_on_request(),
     }
 }
 

@@ -4,6 +4,7 @@
 //! on a wrong order of commands, or if a step hangs.
 
 pub mod admin;
+mod boot_sector;
 pub mod claimers;
 mod cluster;
 mod contention;
@@ -15,6 +16,7 @@ pub mod kill;
 mod lio;
 pub mod locks;
 pub mod lost_answers;
+pub mod migration;
 mod order;
 pub mod paths;
 pub mod price;

@@ -14,9 +14,10 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use rustix::fs::OFlags;
 
-use super::qemu_io;
+use super::{boot_sector, qemu_io};
 use crate::TaskResult;
 use crate::prove::writer::Rng;
+use crate::vm::qmp::Qmp;
 
 /// Printed by `overwrite` and `overwrite-once` when the first write is durable.
 pub const FIRST_WRITE: &str = "first write";
@@ -45,6 +46,9 @@ pub struct Options {
     /// Size of a tree or an image in MB
     #[arg(default_value_t = 1)]
     mb: u64,
+    /// For `monitor`: QMP commands, each followed by its arguments in JSON
+    #[arg(last = true)]
+    commands: Vec<String>,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -65,6 +69,10 @@ enum Workload {
     WriteImage,
     /// Fail unless the image DIR has the first SEED writes
     VerifyImage,
+    /// Fail unless the image DIR has the first SEED writes of the boot sector
+    VerifySectors,
+    /// Execute commands on QEMU's monitor DIR, and print the last result
+    Monitor,
     /// Create small files, and sync their directory
     Create,
     /// Open those files, and read them
@@ -89,6 +97,8 @@ pub fn run(options: &Options) -> Result<TaskResult> {
         Workload::Contend => println!("{}", contend(dir, seed)?),
         Workload::WriteImage => qemu_io::write(dir, mb)?,
         Workload::VerifyImage => qemu_io::verify(dir, mb, seed)?,
+        Workload::VerifySectors => boot_sector::verify(dir, seed)?,
+        Workload::Monitor => monitor(dir, &options.commands)?,
         Workload::Create => create(dir)?,
         Workload::Open => on_each_file(dir, |path| fs::read(path).map(drop))?,
         Workload::Touch => on_each_file(dir, |path| File::open(path)?.set_modified(UNIX_EPOCH))?,
@@ -101,6 +111,15 @@ pub fn run(options: &Options) -> Result<TaskResult> {
 /// The name of a record of `contend`, and of its file.
 pub fn record(seed: u64, number: u64) -> String {
     format!("{seed}-{number}")
+}
+
+fn monitor(socket: &Path, commands: &[String]) -> Result<()> {
+    let (mut qmp, mut result) = (Qmp::connect(socket)?, serde_json::Value::Null);
+    for [command, arguments] in commands.as_chunks().0 {
+        result = qmp.execute(command, serde_json::from_str(arguments)?)?;
+    }
+    println!("{result}");
+    Ok(())
 }
 
 fn block(seed: u64, file: u64, index: u64) -> Vec<u8> {

@@ -23,6 +23,11 @@ const CASES: [(&str, Case); 4] = [
 
 /// Runs all cases and ends the guest. Returns the number of its verified writes.
 pub fn run(hosts: &mut Hosts, mut qemu: Qemu) -> Result<u64> {
+    if qemu.guest.attachment == Attachment::Vhost {
+        let name = "a source whose daemon is killed before the hand-over";
+        kill_source_daemon(hosts, &mut qemu).context(name)?;
+        println!("{}: {name}: one end continues", qemu.guest.attachment.name());
+    }
     for (name, case) in CASES {
         let destination = hosts.start_destination(&qemu).context(name)?;
         // QEMU accepts this only before a migration.
@@ -36,6 +41,23 @@ pub fn run(hosts: &mut Hosts, mut qemu: Qemu) -> Result<u64> {
         println!("{}: {name}: one end continues", qemu.guest.attachment.name());
     }
     workers::stop(qemu.vm).context("the final read-back")
+}
+
+/// Over vhost-user-blk QEMU completes this migration, although writes may be left in the redo log.
+fn kill_source_daemon(hosts: &mut Hosts, source: &mut Qemu) -> Result<()> {
+    let mut destination = hosts.start_destination(source)?;
+    source.begin_migration(&destination)?;
+    hosts.kill_daemon_of(source)?;
+    source.lift_bandwidth_limit()?;
+    source.wait_for_migration("completed")?;
+    destination.wait_for_migration("completed")?;
+    destination.resume()?;
+    hosts.wait_for_problem(&destination, "guest_refused")?;
+    hosts.restart_daemon_of(source)?;
+    source.resume()?;
+    wait_for_writes(source)?;
+    ensure_refused(hosts, &mut destination, source)?;
+    hosts.quit(destination)
 }
 
 fn switch_over(source: &mut Qemu, destination: &mut Qemu) -> Result<()> {

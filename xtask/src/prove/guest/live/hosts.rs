@@ -4,6 +4,7 @@
 //! One over NBD expects a single migration, so it ends with its QEMU.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
@@ -11,7 +12,7 @@ use anyhow::Result;
 use super::super::vm;
 use super::qemu::{Attachment, Guest, Qemu};
 use crate::prove::world::{Host, World};
-use crate::prove::{wait_until, world};
+use crate::prove::{kill_daemon, wait_until, world};
 use crate::shell;
 use crate::vm::Boot;
 
@@ -41,9 +42,12 @@ impl Hosts {
         Ok(())
     }
 
-    /// Creates the disks of `guest`.
+    /// Creates the disks of `guest`. Those outside the volume are sparse files.
     pub fn create_disks(&self, guest: &Guest, mb: u64) -> Result<()> {
         guest.disks.iter().try_for_each(|disk| {
+            if disk.is_absolute() {
+                return Ok(File::create(disk)?.set_len(mb << 20)?);
+            }
             let mut create = self.world.lunfs(["disk", "create", "--size", &format!("{mb}M")]);
             shell::output(create.arg(self.mounts[0].point.join(disk))).map(drop)
         })
@@ -100,6 +104,20 @@ impl Hosts {
         self.world.clear_mount(&self.mounts[host])?;
         self.mounts[host] = self.world.mount(&self.mounts[host].name)?;
         Ok(())
+    }
+
+    /// Kills the daemon of `qemu`, which keeps running.
+    pub fn kill_daemon_of(&mut self, qemu: &Qemu) -> Result<()> {
+        self.sockets[qemu.host].clear();
+        kill_daemon::kill_and_clear(&self.world, &mut self.mounts[qemu.host])
+    }
+
+    /// Mounts and exports again after [`Hosts::kill_daemon_of`]. `qemu` is no longer in the
+    /// process group of its host.
+    pub fn restart_daemon_of(&mut self, qemu: &Qemu) -> Result<()> {
+        let (host, Guest { attachment, disks, .. }) = (qemu.host, &qemu.guest);
+        self.mounts[host] = self.world.mount(&self.mounts[host].name)?;
+        disks.iter().try_for_each(|disk| self.export(host, disk, *attachment, false).map(drop))
     }
 
     /// Waits until `lunfs status` on the host of `qemu` reports the problem `code`.

@@ -8,6 +8,7 @@
 
 mod failures;
 mod hosts;
+pub mod pause;
 mod qemu;
 
 use anyhow::{Context, Result, ensure};
@@ -17,7 +18,8 @@ use crate::prove::world::World;
 use crate::prove::{Measurement, Params};
 use crate::vm::BOOT_LIMIT;
 use hosts::Hosts;
-use qemu::{Attachment, Guest, Qemu};
+pub use qemu::Attachment;
+use qemu::{Guest, Qemu};
 
 /// The default of `--rounds`.
 pub const ROUNDS: u32 = 10;
@@ -52,7 +54,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
 }
 
 /// The attachments selected by `--only`.
-fn attachments(params: &Params) -> Result<Vec<Attachment>> {
+pub fn attachments(params: &Params) -> Result<Vec<Attachment>> {
     let only = params.only.as_deref().unwrap_or_default();
     let selected: Vec<_> =
         Attachment::ALL.into_iter().filter(|it| it.name().contains(only)).collect();

@@ -81,7 +81,7 @@ impl Attachment {
 pub struct Guest {
     /// How it reaches its disks.
     pub attachment: Attachment,
-    /// The paths of its disks, relative to a mount point.
+    /// The paths of its disks, relative to a mount point unless they are outside the volume.
     pub disks: Vec<PathBuf>,
     /// The arguments of its init.
     pub init: String,
