@@ -254,7 +254,10 @@ impl Exports {
             true => None,
             false => self.volume.disks.ensure_no_other_user(id).await.err().map(|e| e.what),
         };
-        let warning = Some(self.warn_of_other_writers(&export, &file).await);
+        let warning = Some(match options.incoming {
+            true => None,
+            false => self.warn_of_other_writers(&export, &file).await,
+        });
         task::spawn_local(accept(export, file));
         Ok(NewExport { not_yet, warning, export: entry })
     }
