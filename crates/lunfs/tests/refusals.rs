@@ -12,6 +12,7 @@ fn dead_mount_is_reported() {
     let fixture = Fixture::new("dead");
     let mut a = fixture.mount("a");
     a.kill();
+    lunfs_harness::wait_until("its daemon has exited too", || a.running().is_empty());
     let message = fixture.refused(&["mount", "volume.img", "a"]);
     assert!(message.contains("a dead mount is at a; run `lunfs unmount a`"), "{message}");
     assert!(fixture.lunfs(&["unmount", "a"]).status.success());
