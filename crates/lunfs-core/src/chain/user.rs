@@ -40,7 +40,8 @@ impl Chains {
 
     /// The caller holds the guard.
     pub(crate) async fn is_shared(&self, disk: FileId) -> Result<bool> {
-        let (store, inode) = (HeldTree { store: &self.store, id: disk }, self.inodes.current(disk));
+        let (store, inode) =
+            (HeldTree { store: &self.store, id: disk }, self.inodes.current_ref(disk));
         Ok(tree::get(&store, &inode.xattrs, &[SHARED_XATTR, &[0, 0]].concat()).await?.is_some())
     }
 

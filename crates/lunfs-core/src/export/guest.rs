@@ -30,6 +30,7 @@ use crate::volume::Volume;
 /// After this many attempts, a new VM is refused a disk that another host uses. If it went on
 /// waiting, it would take the disk from under the first VM at any restart of that one's daemon.
 const WAITS_MAX: u32 = 5;
+const EXCLUDED: &str = "a VM on another host has the disk";
 /// Stands for the process in the attribute once an NBD client has written.
 const NO_GUEST: u64 = u64::MAX;
 
@@ -187,7 +188,7 @@ impl Guest {
     ) -> Option<&'static str> {
         let process = record.and_then(|it| it.detail).map(|it| it.process).filter(|it| *it != 0);
         match (self.phase.get(), origin, record) {
-            (Phase::Excluded, ..) => Some("a VM on another host has the disk"),
+            (Phase::Excluded, ..) => Some(EXCLUDED),
             (_, Origin::Boot, _) => None,
             (Phase::Refused, ..) => Some("it was refused before"),
             (_, Origin::MigrationWithoutRequests, _) => {
@@ -289,7 +290,7 @@ impl BlockFile {
         {
             guest.phase.set(Phase::Excluded);
             self.unlock_writer().await;
-            return Ok(guest.mismatch((origin, position), None).map_or(Ok(Admission::Waits), Err));
+            return Ok(Err(EXCLUDED));
         }
         locked?;
         if origin == Origin::Boot && waits > 0 && is_handed_over && !guest.owns(record) {

@@ -64,7 +64,9 @@ impl BlockFile {
     /// so that a later write there cannot run out of space.
     pub fn zero(&self, at: u64, len: u64, allocate: bool) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
-            self.take_over().await?;
+            if self.incoming.is_due() {
+                self.take_over().await?;
+            }
             self.change_logged(Change::Zero { at, len, allocate }).await
         })
     }

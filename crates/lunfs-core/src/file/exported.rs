@@ -121,7 +121,7 @@ impl Files {
     }
 
     /// The hosts that have such a lock, dead ones too.
-    pub(crate) fn holders<'a>(
+    fn holders<'a>(
         &'a self,
         file: FileId,
         is_wanted: &'a dyn Fn(&RangeLock) -> bool,

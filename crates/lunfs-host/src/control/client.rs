@@ -116,9 +116,8 @@ fn resolved_on_mount(
         let mount = containing_mount(&name)?.ok_or_else(not_mounted)?;
         // Another host may have renamed the working directory: the kernel keeps its old name.
         let file = |path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
-        let spelled = fs::metadata(path).map_err(|e| HostError::io(path.display().to_string(), e));
         if file(path) != file(&name) {
-            spelled?;
+            fs::metadata(path).map_err(|e| HostError::io(path.display().to_string(), e))?;
             return Err(HostError::new(format!(
                 "{} and {} differ: a directory was renamed; nothing was done: give the absolute \
                  path",
