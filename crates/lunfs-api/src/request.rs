@@ -116,7 +116,7 @@ requests! {
         protocol: Protocol,
         /// The file, a path below the mount point.
         path: String,
-        /// Absolute path of the socket to listen on.
+        /// Absolute path of the socket to listen on, or of the file to create.
         socket: String,
         /// Refuse writes.
         #[serde(default)]
@@ -153,6 +153,10 @@ requests! {
         /// has the disk.
         #[serde(default)]
         incoming: bool,
+        /// A file export for a VM manager: it ends when it is unused, and is refused where the mount
+        /// serves better.
+        #[serde(default)]
+        managed: bool,
     } -> reply::NewExport,
     /// Create the socket of an export again, after it was removed. Its clients stay.
     ListenAgain {
@@ -161,6 +165,11 @@ requests! {
     } -> reply::Done,
     /// List the exports.
     Exports -> Vec<reply::Export>,
+    /// List the exports that have this serial or socket, without checking their states.
+    FindExports {
+        /// A serial, or an absolute path.
+        key: String,
+    } -> Vec<reply::Export>,
     /// Remove the export at a socket, or all exports of a file.
     Unexport {
         /// The socket, as listed by `Exports`.
@@ -421,7 +430,7 @@ impl Request {
             // A read-only mount makes the export read-only.
             | Request::Export { .. }
             | Request::Exports
-            | Request::ListenAgain { .. }
+            | Request::ListenAgain { .. } | Request::FindExports { .. }
             | Request::DirectoryPath { .. }
             | Request::ReportImport { .. }
             | Request::Unexport { .. }
@@ -494,6 +503,8 @@ pub enum Protocol {
     Nbd,
     /// A virtio block device served through shared guest memory.
     VhostUserBlk,
+    /// A FUSE mount of one file.
+    File,
 }
 
 impl Protocol {
@@ -502,6 +513,7 @@ impl Protocol {
         match self {
             Protocol::Nbd => "NBD",
             Protocol::VhostUserBlk => "vhost-user-blk",
+            Protocol::File => "file",
         }
     }
 }

@@ -200,7 +200,7 @@ pub struct Locks {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Export {
-    /// `nbd` or `vhost-user-blk`.
+    /// `file`, `nbd` or `vhost-user-blk`.
     pub protocol: String,
     /// Its socket.
     pub socket: String,
@@ -212,12 +212,14 @@ pub struct Export {
     pub read_only: bool,
     /// Connected clients.
     pub clients: u64,
+    /// Their requests.
+    pub io: Vec<reply::ExportIo>,
 }
 
 impl From<reply::Export> for Export {
     fn from(export: reply::Export) -> Export {
-        let reply::Export { protocol, socket, path, file, read_only, clients, .. } = export;
-        Export { protocol, socket, path, file, read_only, clients }
+        let reply::Export { protocol, socket, path, file, read_only, clients, io, .. } = export;
+        Export { protocol, socket, path, file, read_only, clients, io: io.unwrap_or_default() }
     }
 }
 

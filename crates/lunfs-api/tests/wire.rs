@@ -66,6 +66,7 @@ fn requests_are_plain_json() {
                 mode: None,
                 mount_id: None,
                 incoming: false,
+                managed: false,
             },
         ),
         (r#"{"op":"exports"}"#, Request::Exports),

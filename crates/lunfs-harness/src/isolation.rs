@@ -17,7 +17,7 @@ const OUTER: &str = "LUNFS_TEST_OUTER_NAMESPACE";
 /// Exists in a namespace that [`enter`] has prepared.
 const PREPARED: &str = "/run/lunfs/.isolated";
 /// Made if missing: a daemon would make them, and share them with all others.
-const STATE: [&str; 2] = ["/run/lunfs", "/run/lunfs-group"];
+const STATE: [&str; 3] = ["/run/lunfs", "/run/lunfs-disks", "/run/lunfs-group"];
 const CONFIGURATION: [&str; 3] = ["/etc/lunfs", "/var/lib/lunfs", "/run/mount"];
 
 /// A command that starts `program` in a new namespace. The program calls [`enter`] first.

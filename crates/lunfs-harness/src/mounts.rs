@@ -42,7 +42,7 @@ pub fn detach_below(dir: &Path) {
 
 /// The mount points of all lunfs mounts, alive or dead, oldest first.
 pub fn of_lunfs() -> Vec<PathBuf> {
-    points_where(|line| line.contains(" - fuse.lunfs "))
+    points_where(|line| line.contains(" - fuse.lunfs"))
 }
 
 fn points() -> Vec<PathBuf> {

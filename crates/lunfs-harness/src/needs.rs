@@ -14,6 +14,7 @@ pub const ALL: &[(&str, &str, fn() -> bool)] = &[
     ("loop_device", "root and loop devices", || is_root() && opens("/dev/loop-control")),
     ("seccomp", "seccomp", || read("/proc/self/status").contains("Seccomp:")),
     ("huge_pages", "huge pages", || read("/proc/filesystems").contains("hugetlbfs")),
+    ("linux_6_9", "Linux 6.9", || kernel_release() >= vec![6, 9]),
     ("linux_6_12", "Linux 6.12", || kernel_release() >= vec![6, 12]),
     ("ext4", "mkfs.ext4", || has("mkfs.ext4")),
     ("xfs", "mkfs.xfs", || has("mkfs.xfs")),

@@ -8,7 +8,8 @@
 //! | `lun` | image files and block devices through io_uring or threads; compare-and-write |
 //! | `machine` | other users of a LUN or a mount on this machine; the local fence |
 //! | `array` | reservations, locks and heartbeats on a SCSI or NVMe LUN of several machines |
-//! | `fuse`, `export` | the POSIX interface; virtual disks over vhost-user-blk and NBD |
+//! | `fuse_wire` | the messages of FUSE |
+//! | `fuse`, `export` | the POSIX interface; disks as files, over vhost-user-blk and NBD |
 //! | `config`, `observe` | the settings of a mount; its state for monitoring, and hooks |
 //! | `control` | the socket for command-line tools |
 //! | `daemon` | the life cycle of a mount, and its parent process |
@@ -29,6 +30,7 @@ pub mod daemon;
 mod error;
 pub mod export;
 pub mod fuse;
+mod fuse_wire;
 pub mod lun;
 pub mod machine;
 pub mod observe;

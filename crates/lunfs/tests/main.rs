@@ -9,6 +9,7 @@ mod disks;
 mod exported_images;
 mod exports;
 mod fence_and_tune;
+mod file_exports;
 mod files;
 mod fullness;
 mod guests;

@@ -42,6 +42,7 @@ const HOST: Layers = &[
     &["lun"],
     &["machine"],
     &["array"],
+    &["fuse_wire"],
     &["fuse", "export"],
     &["config"],
     &["observe"],

@@ -29,18 +29,20 @@ names! {
         SocketLost = "socket_lost",
         /// It was writable, and its mount has become read-only.
         WriteProtected = "write_protected",
+        /// Its clients would not survive the daemon, since no keeper runs.
+        NoKeeper = "no_keeper",
     }
 }
 
 record! {
     /// An export.
     pub struct Export {
-        /// `nbd` or `vhost-user-blk`.
+        /// `file`, `nbd` or `vhost-user-blk`.
         pub protocol: String,
         /// The file below the volume's root at export time, with @SNAPSHOT; null if the user may
         /// not list it.
         pub path: Option<String>,
-        /// Absolute path of the socket.
+        /// Absolute path of the socket, or of the file that clients open.
         pub socket: String,
         /// Writes are refused.
         pub read_only: bool,
@@ -48,21 +50,24 @@ record! {
         pub shared: bool,
         /// Serial number that a guest sees.
         pub serial: String,
-        /// Connected clients.
+        /// Connected clients, or open handles.
         #[unit(count)]
         pub clients: u64,
-        /// Reads and writes that went directly between guest memory and the storage.
+        /// Reads and writes that a guest thread passed directly to the storage.
         #[unit(count)]
         pub moved: u64,
         /// Reads and writes that were copied through the daemon.
         #[unit(count)]
         pub copied: u64,
-        /// A vhost-user-blk write found no space in the last 10 s; absent with older daemons.
+        /// The requests of its clients since the daemon started it; absent with older daemons.
+        #[key(optional)]
+        pub io: Option<Vec<ExportIo>>,
+        /// A guest's write found no space in the last 10 s; absent with older daemons.
         #[key(optional)]
         pub waits_for_space: Option<bool>,
         /// `ok`; the name leads nowhere or to another file: `moved`, `replaced`, `deleted`;
         /// `snapshot_deleted`, `awaits_reader`, `guest_waits`, `guest_refused`, `socket_lost`,
-        /// `write_protected`, `unknown`; absent with older daemons.
+        /// `write_protected`, `no_keeper`, `unknown`; absent with older daemons.
         #[key(optional)]
         pub state: Option<ExportState>,
         /// Identity of the volume; null for the group lunfs.
@@ -77,6 +82,24 @@ record! {
         /// Keys of a later version.
         #[key(flatten)]
         pub unknown: Unknown,
+    }
+
+    /// The requests of one kind.
+    pub struct ExportIo {
+        /// `read`, `write`, `flush`, or `zero`, which includes discards.
+        pub op: String,
+        /// Those that have ended.
+        #[unit(count)]
+        pub requests: u64,
+        /// Those of them that failed.
+        #[unit(count)]
+        pub errors: u64,
+        /// The size of the others.
+        #[unit(bytes)]
+        pub bytes: u64,
+        /// The sum of their times in the daemon.
+        #[unit(us)]
+        pub time_us: u64,
     }
 
     /// The options of an export.

@@ -26,11 +26,13 @@
 //! | `flush` | a client's flush (R24) |
 //! | `admission`, `served` | replay or refusal when a client connects (R25) |
 //! | `writer`, `standby`, `guest` | the writer lock, and migration (R26) |
+//! | `handles/` | the same for processes that open an export as a file |
 
 mod admission;
 mod file;
 mod flush;
 mod guest;
+mod handles;
 pub mod machine;
 pub mod redo_log;
 mod served;
@@ -40,5 +42,6 @@ mod writer;
 
 pub use file::{BlockFile, ImageProbe, Writable};
 pub use guest::{Admission, Guest, Origin, Position, Rings, forget_guest};
+pub use handles::{Handle, HandleTable, Handles, TableStore, handle_id};
 pub use served::unlist_all;
 pub use writer::{Attachment, holders};

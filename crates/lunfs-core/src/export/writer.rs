@@ -5,6 +5,7 @@
 //! | NBD, on a disk | while any client of the export is connected, except as a standby |
 //! | NBD, on a plain file | never: scripts write one file through several exports |
 //! | vhost-user-blk | from the start of its rings until it migrates or disconnects (`guest`) |
+//! | of a file export | like NBD, while it writes or locks for writing (`handles`) |
 //! | of a read-only or shared export | never |
 //!
 //! Invariant: both are given up only after the client's writes are durable, or this host has
@@ -107,6 +108,12 @@ impl BlockFile {
     pub fn has_served(&self, client: Option<Client>) -> bool {
         let (logged, admitted) = (self.logged_clients(), self.admitted.borrow());
         logged.iter().chain(admitted.iter().flatten()).any(|it| Some(*it) == client)
+    }
+
+    /// Whether the next daemon would find this process in the redo log.
+    pub fn is_logged(&self, client: Option<Client>) -> bool {
+        self.redo_log().is_some_and(|log| log.owns_file())
+            && self.logged_clients().iter().any(|it| Some(*it) == client)
     }
 
     pub(super) fn logged_clients(&self) -> Vec<Client> {

@@ -31,6 +31,8 @@ const BYTES_END: u64 = 300;
 /// Permission numbers.
 const READ: u64 = 0;
 const WRITE: u64 = 1;
+/// The byte that QEMU locks while nobody else may write.
+pub(crate) const NO_WRITERS_BYTE: u64 = UNSHARED + WRITE;
 
 /// How an export uses an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +64,9 @@ impl ImagePart {
     /// Marks a disk that a job is filling.
     pub const FILLING: ImagePart = ImagePart::Marker(FILLING);
 
+    /// Marks a file export. It is outside the convention, whose bytes its clients lock.
+    pub const FILE_EXPORT: ImagePart = ImagePart::Marker(BYTES_END);
+
     /// Keeps a snapshot from being deleted.
     pub fn pin(snapshot: &[u8]) -> ImagePart {
         ImagePart::Marker(pin_of(snapshot))
@@ -85,13 +90,13 @@ pub fn ignores_writer_lock(lock: &RangeLock) -> bool {
 }
 
 /// Whether the lock says that its owner may write.
-pub(super) fn may_write(lock: &RangeLock) -> bool {
+pub(crate) fn may_write(lock: &RangeLock) -> bool {
     is_qemu_lock(lock) && covers(lock, USED + WRITE)
 }
 
 /// Whether the lock says that nobody else may write.
-pub(super) fn excludes_writers(lock: &RangeLock) -> bool {
-    is_qemu_lock(lock) && covers(lock, UNSHARED + WRITE)
+pub(crate) fn excludes_writers(lock: &RangeLock) -> bool {
+    is_qemu_lock(lock) && covers(lock, NO_WRITERS_BYTE)
 }
 
 fn covers(lock: &RangeLock, byte: u64) -> bool {
@@ -109,7 +114,7 @@ impl ImageUse {
         let last = if self.writes { WRITE } else { READ };
         let mut ranges = vec![(USED + READ, USED + last)];
         if !self.shared {
-            ranges.push((UNSHARED + WRITE, UNSHARED + WRITE));
+            ranges.push((NO_WRITERS_BYTE, NO_WRITERS_BYTE));
         }
         ranges
     }
@@ -127,7 +132,7 @@ impl ImageUse {
             return self.writes;
         }
         let covers = |byte| covers(lock, byte);
-        covers(USED + WRITE) || covers(UNSHARED + READ) || (self.writes && covers(UNSHARED + WRITE))
+        covers(USED + WRITE) || covers(UNSHARED + READ) || (self.writes && covers(NO_WRITERS_BYTE))
     }
 }
 

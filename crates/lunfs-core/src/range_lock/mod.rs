@@ -363,6 +363,15 @@ impl FileLocks {
         self.lock_owners.borrow().all()
     }
 
+    /// The requests that would take this host's locks on a file again.
+    pub(crate) fn held_here(&self, file: FileId) -> Vec<RangeRequest> {
+        let request = |RangeLock { first, last, lock_owner, handle, pid, call, mode, .. }| {
+            let (id, handle) = (lock_owner.id, handle & !GIVES_UP);
+            RangeRequest { first, last, id, handle, pid, call, mode }
+        };
+        self.lock_owners.borrow().held(file).into_iter().map(request).collect()
+    }
+
     /// Updates a file's lock table and grants unblocked requests. Entries of dead hosts and closed
     /// local owners are removed before `change` runs. It may run more than once.
     async fn update_table<T>(

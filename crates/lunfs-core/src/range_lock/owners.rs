@@ -130,6 +130,14 @@ impl LockOwners {
         has_any
     }
 
+    /// The locks that this host holds on a file, without those of closed owners.
+    pub fn held(&self, file: FileId) -> Vec<RangeLock> {
+        let Some(local) = self.files.get(&file) else { return Vec::new() };
+        let held =
+            local.own.iter().map(|(_, lock)| *lock).filter(|it| it.state == RangeState::Held);
+        held.filter(|lock| !local.closed.iter().any(|closed| closed.releases(lock))).collect()
+    }
+
     /// Whether the owner holds a lock on the file.
     pub fn holds_any(&self, file: FileId, id: u64, call: LockCall) -> bool {
         let matches = |lock: &RangeLock| {

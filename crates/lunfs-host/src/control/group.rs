@@ -95,7 +95,7 @@ pub(super) fn is_open_to_group(request: &Request) -> bool {
         | Request::StartImport { .. }
         | Request::ReportImport { .. }
         | Request::ResizeDiskFrom { .. }
-        | Request::ListenAgain { .. }
+        | Request::ListenAgain { .. } | Request::FindExports { .. }
         | Request::DirectoryPath { .. }
         | Request::StartMerge { .. }
         | Request::CancelJob { .. } => false,

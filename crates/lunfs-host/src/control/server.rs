@@ -245,6 +245,9 @@ impl Server {
                 Response::ok::<request::Watch>(&self.status(since, Viewer::Root).await)
             }
             Request::Sync => respond::<request::Sync>(self.sync().await),
+            Request::FindExports { key } => {
+                Response::ok::<request::FindExports>(&self.exports.find(&key))
+            }
             Request::Exports => {
                 Response::ok::<request::Exports>(&self.exports.check_and_list().await)
             }
@@ -321,6 +324,7 @@ impl Server {
                 mode,
                 mount_id,
                 incoming,
+                managed,
             } => {
                 let order = ExportOptions {
                     protocol,
@@ -333,6 +337,7 @@ impl Server {
                     shared,
                     raw,
                     incoming,
+                    managed,
                     owner: Owner { uid: uid.unwrap_or(owner.uid), gid: gid.unwrap_or(owner.gid) },
                     mode: mode.unwrap_or(0o600),
                     through: self.mount_with(mount_id),

@@ -178,6 +178,7 @@ enum Event {
 
 impl Session {
     async fn take_over_exports(&self) {
+        self.exports.resume_files(&self.saved, self.succession.keeper).await;
         if self.succession.resumes {
             self.exports.restore(&self.saved).await;
         }

@@ -9,9 +9,7 @@
 //! - A snapshot is identified by its origin, so a later snapshot of the same name is never read.
 
 use std::cell::Cell;
-use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use lunfs_core::export::{Admission, BlockFile};
 use lunfs_core::range_lock::ImagePart;
@@ -19,6 +17,7 @@ use lunfs_core::{DiskVersion, Error, FileId, Kind, Result, Seek, SnapshotStatus,
 use tokio::sync::watch;
 
 use super::connections::Connections;
+use super::counts::IoCounts;
 use crate::lun::{Buffer, Source, UringLun};
 
 /// Bytes per read or write of the volume, as with FUSE.
@@ -43,7 +42,7 @@ pub struct ExportedFile {
     /// The base snapshot for changed-block queries.
     since: Option<SnapshotStatus>,
     pub connections: Connections,
-    pub counts: Rc<IoCounts>,
+    pub counts: Arc<IoCounts>,
     /// The LUN for the direct I/O of guest threads.
     pub lun: Arc<Source>,
     /// The same for direct I/O from the daemon's own buffers; `None` disables it.
@@ -54,8 +53,9 @@ pub struct ExportedFile {
     pub locked: Cell<Option<u64>>,
     /// The last answer to the connected guest.
     pub guest: Cell<Option<Admission>>,
-    /// Tells guests that writes are refused now, or admitted again.
-    pub protection_changed: watch::Sender<()>,
+    /// Makes guests clear their map caches.
+    pub caches_outdated: watch::Sender<()>,
+    last_size: Cell<u64>,
 }
 
 /// The LUN as guest threads and as the core thread reach it.
@@ -66,47 +66,6 @@ impl std::ops::Deref for ExportedFile {
 
     fn deref(&self) -> &BlockFile {
         &self.block
-    }
-}
-
-/// Counts client reads and writes by the path that they took.
-#[derive(Debug, Default)]
-pub struct IoCounts {
-    /// Direct I/O between guest memory and the LUN.
-    pub direct: Arc<Counter>,
-    /// Copied through the daemon.
-    pub copied: Cell<u64>,
-    /// When a guest's request last found no space.
-    no_space: Cell<Option<std::time::Instant>>,
-}
-
-/// A count that guest threads raise.
-#[derive(Debug, Default)]
-pub struct Counter(AtomicU64);
-
-impl Counter {
-    pub fn raise(&self) {
-        self.0.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-impl IoCounts {
-    pub fn note_no_space(&self) {
-        self.no_space.set(Some(std::time::Instant::now()));
-    }
-
-    /// Whether a guest waits for space. Its request is retried every few seconds while it does.
-    pub fn waits_for_space(&self) -> bool {
-        const RETRY_MAX: std::time::Duration = std::time::Duration::from_secs(10);
-        self.no_space.get().is_some_and(|at| at.elapsed() < RETRY_MAX)
-    }
-
-    fn count_copied(&self) {
-        self.copied.set(self.copied.get() + 1);
     }
 }
 
@@ -126,13 +85,14 @@ impl ExportedFile {
             snapshot,
             since: None,
             connections: Connections::default(),
-            counts: Rc::default(),
+            counts: Arc::default(),
             lun,
             direct,
             serial: String::new(),
             locked: Cell::new(None),
             guest: Cell::new(None),
-            protection_changed: watch::Sender::new(()),
+            caches_outdated: watch::Sender::new(()),
+            last_size: Cell::new(0),
         })
     }
 
@@ -171,15 +131,20 @@ impl ExportedFile {
     }
 
     pub async fn size(&self) -> Result<u64> {
-        match &self.snapshot {
-            Some(snapshot) => Ok(snapshot.size),
-            None => self.block.size().await,
+        let size = match &self.snapshot {
+            Some(snapshot) => snapshot.size,
+            None => self.block.size().await?,
+        };
+        if self.last_size.replace(size) != size {
+            // Another extent now has the last sector, whose writes may be inspected.
+            self.caches_outdated.send_replace(());
         }
+        Ok(size)
     }
 
     /// Writes consecutive pieces, starting at `at`. Returns whether all were direct overwrites.
     pub async fn write(&self, mut at: u64, pieces: Vec<Buffer>) -> Result<bool> {
-        self.counts.count_copied();
+        self.counts.copied.add(1);
         let mut are_overwrites = true;
         for piece in pieces {
             let len = piece.len() as u64;
@@ -191,7 +156,7 @@ impl ExportedFile {
 
     /// Reads a whole range, in pieces.
     pub async fn read(&self, at: u64, len: u32) -> Result<Vec<Buffer>> {
-        self.counts.count_copied();
+        self.counts.copied.add(1);
         self.write_back_mappings(at, len.into()).await;
         let mut read = Vec::new();
         for (at, len) in pieces(at, len) {

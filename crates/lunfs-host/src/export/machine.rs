@@ -18,7 +18,7 @@ use tokio::net::UnixStream;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::lun::UringLun;
-use crate::sys::identity::{boot_id, process_name, process_start};
+use crate::sys::identity::{boot_id, process_name, process_of, process_start};
 
 /// The directory of the redo logs. It is in memory and shared by all daemons of one boot.
 pub const REDO_LOGS: &str = "/run/lunfs/unflushed";
@@ -174,6 +174,13 @@ pub fn client_of(stream: &UnixStream) -> Option<Client> {
     let pid = u32::try_from(stream.peer_cred().ok()?.pid()?).ok().filter(|pid| *pid > 0)?;
     let (start, address) = (process_start(pid).ok()??, stream.local_addr().ok()?);
     let name = address.as_pathname().map_or(&[][..], |path| path.as_os_str().as_bytes());
+    Some(Client { pid: pid.into(), start, socket: hash_path(name) })
+}
+
+/// The same for a thread that opens the file export at `path`.
+pub fn client_of_thread(thread: u32, path: &Path) -> Option<Client> {
+    let pid = process_of(thread)?;
+    let (start, name) = (process_start(pid).ok()??, path.as_os_str().as_bytes());
     Some(Client { pid: pid.into(), start, socket: hash_path(name) })
 }
 

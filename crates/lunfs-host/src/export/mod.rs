@@ -4,7 +4,8 @@
 //!  lunfs export -> control socket -> registry         sockets, clients, start and end
 //!                                       |
 //!                                    nbd              a task per request
-//!                                    vhost_user_blk   a thread per guest
+//!                                    vhost_user_blk   on the threads of `guest`
+//!                                    one_file         the same; `keeper` outlives the daemon
 //!                                       |
 //!                                    file             buffers, reads, block status
 //!                                       |
@@ -15,25 +16,31 @@
 //! - A file stays open while it is exported, and until the export's last request has completed.
 //! - An operation on the volume is never cancelled. A lost connection loses only the replies.
 //! - An export holds the same image locks as QEMU, from before its socket exists until its last
-//!   request has completed (`locks`).
+//!   request has completed (`locks`). The clients of a file export take them themselves.
 //! - A new protocol needs a module here and a variant of `Protocol` in `lunfs-api`.
 //!
 //! Guarantees to clients: docs/guarantees.md#exports.
 
 mod connections;
+mod counts;
 mod file;
+mod guest;
 mod held;
+mod keeper;
 mod locks;
 mod log_paths;
 mod machine;
 mod nbd;
+mod one_file;
 mod raw;
 mod registry;
 mod serials;
 mod sockets;
 mod vhost_user_blk;
 
+pub use keeper::{KeeperCommand, run_keeper};
 pub(crate) use locks::{holders, while_locked};
 pub(crate) use lunfs_core::export::forget_guest;
+pub use one_file::{abort_file_export, file_exports};
 pub(crate) use raw::{ensure_convertible, ensure_raw};
 pub(crate) use registry::{ExportOptions, ExportSelector, Exports, SavedExport, SavedList};

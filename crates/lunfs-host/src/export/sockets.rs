@@ -1,4 +1,4 @@
-//! The sockets of exports: binding, unlinking, and waiting for a client's first byte.
+//! The sockets and mounts of exports: creating and removing them, and a client's first byte.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,6 +10,7 @@ use tokio::net::UnixStream;
 use tokio::task;
 
 use super::nbd;
+use super::one_file::{FileMount, MountName};
 use super::registry::Protocol;
 use crate::error::{HostError, Result};
 use crate::sys::mount_table::FILE_SYSTEM;
@@ -23,8 +24,39 @@ pub const REMOVE_MAX: Duration = Duration::from_secs(1);
 /// Timeout for a client's first byte.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
+/// Where clients find an export.
+#[derive(Clone)]
+pub enum Name {
+    Socket(SocketName),
+    File(MountName),
+}
+
+impl Name {
+    pub fn path(&self) -> &Path {
+        match self {
+            Name::Socket(name) => name.path(),
+            Name::File(name) => &name.path,
+        }
+    }
+
+    /// Whether the path no longer leads to the export. Blocks if its file system hangs.
+    pub fn is_lost(&self) -> bool {
+        match self {
+            Name::Socket(name) => name.is_lost(),
+            Name::File(name) => name.is_lost(),
+        }
+    }
+
+    fn remove(&self) -> io::Result<()> {
+        match self {
+            Name::Socket(name) => name.remove(),
+            Name::File(name) => name.remove(),
+        }
+    }
+}
+
 /// Unlinks sockets on a separate thread, for the same reason as `bind`.
-pub async fn remove(names: Vec<SocketName>) {
+pub async fn remove(names: Vec<Name>) {
     let removing = task::spawn_blocking(move || remove_now(names));
     if tokio::time::timeout(REMOVE_MAX, removing).await.is_err() {
         tracing::warn!(event = "export", "cannot remove a socket: its file system hangs");
@@ -32,7 +64,7 @@ pub async fn remove(names: Vec<SocketName>) {
 }
 
 /// Unlinks sockets on the calling thread.
-pub fn remove_now(names: Vec<SocketName>) {
+pub fn remove_now(names: Vec<Name>) {
     for name in names {
         if let Err(e) = name.remove() {
             tracing::warn!(event = "export", "cannot remove {}: {e}", name.path().display());
@@ -49,6 +81,24 @@ pub async fn bind(path: PathBuf, owner: Owner, mode: u32) -> Result<Socket> {
     let bound = tokio::time::timeout(BIND_MAX, binding).await.map_err(io::Error::from);
     let bound = bound.and_then(|bound| bound.map_err(io::Error::other)?);
     bound.and_then(Bound::listen).map_err(failed)
+}
+
+/// Mounts a file export of the volume at `source`, on a separate thread too.
+pub async fn mount(path: PathBuf, source: PathBuf, forwards_locks: bool) -> Result<FileMount> {
+    let label = path.display().to_string();
+    ensure_not_on_lunfs(&path)?;
+    let mounting = task::spawn_blocking(move || FileMount::create(path, &source, forwards_locks));
+    let mounted = tokio::time::timeout(BIND_MAX, mounting).await.map_err(io::Error::from);
+    mounted.and_then(|it| it.map_err(io::Error::other)?).map_err(|error| match error.kind() {
+        io::ErrorKind::AlreadyExists => HostError::new(format!(
+            "{label} is there already; nothing was done: choose another path, or remove it"
+        )),
+        io::ErrorKind::TimedOut => HostError::new(format!(
+            "{label} does not respond; if it is the export of a dead daemon, mount its volume \
+             again, or end it with `lunfs unexport --force`"
+        )),
+        _ => HostError::io(format!("cannot mount at {label}"), error),
+    })
 }
 
 fn bind_error(label: &str, error: io::Error) -> HostError {

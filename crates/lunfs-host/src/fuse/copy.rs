@@ -4,7 +4,7 @@ use lunfs_core::{Fallocate, FileId, Kind, Seek, Writer};
 use rustix::io::Errno;
 
 use super::server::{FuseResult, Server};
-use super::translate::OrErrno as _;
+use crate::fuse_wire::translate::OrErrno as _;
 
 /// The chunk size of a copy, and the most data that one request copies.
 const COPY_CHUNK: u64 = 1 << 20;

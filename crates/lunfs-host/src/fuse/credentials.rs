@@ -16,7 +16,7 @@ use std::time::Duration;
 use lunfs_core::env::Instant;
 
 use super::interrupts::Effect;
-use super::request::{Operation, WriteKind};
+use crate::fuse_wire::request::{Operation, WriteKind};
 
 /// `FUSE_INVALID_UIDGID`: the request carries no ID. No file has this owner or group.
 const NO_ID: u32 = u32::MAX;

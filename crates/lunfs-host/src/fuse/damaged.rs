@@ -4,9 +4,9 @@ use lunfs_core::{Attr, FileKind};
 use lunfs_format::Timestamp;
 use rustix::io::Errno;
 
-use super::encode::Entry;
 use super::server::{FuseResult, Server};
-use super::translate::OrErrno as _;
+use crate::fuse_wire::encode::Entry;
+use crate::fuse_wire::translate::OrErrno as _;
 
 impl Server {
     /// An entry with made-up attributes, for a name whose lookup has met corruption. They grant

@@ -17,13 +17,11 @@ use rustix::io::Errno;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::codec::Encoder;
-use super::request::{Operation, Request};
+use crate::fuse_wire::channel::{self, VERSION, WRITE_MAX, flag, init_reply};
+use crate::fuse_wire::request::{Operation, Request};
 use crate::sys::clock::boottime;
 use crate::sys::polling::{POLL_TIME, Polling};
 
-/// Largest read and write of one request.
-const WRITE_MAX: u32 = 1 << 20;
 /// Maximum size of a request.
 const REQUEST_MAX: usize = WRITE_MAX as usize + 4096;
 /// Asynchronous requests that the kernel may have outstanding.
@@ -32,29 +30,6 @@ const BACKGROUND_MAX: u16 = 64;
 const BATCH_MAX: u32 = 32;
 /// The device reports an unmount as an error.
 const READY: Interest = Interest::READABLE.add(Interest::ERROR);
-/// The implemented protocol version.
-const VERSION: (u32, u32) = (7, 38);
-
-/// Feature flags negotiated by INIT.
-mod flag {
-    pub const ASYNC_READ: u64 = 1 << 0;
-    pub const POSIX_LOCKS: u64 = 1 << 1;
-    pub const EXPORT_SUPPORT: u64 = 1 << 4;
-    pub const BIG_WRITES: u64 = 1 << 5;
-    pub const DONT_MASK: u64 = 1 << 6;
-    pub const FLOCK_LOCKS: u64 = 1 << 10;
-    pub const AUTO_INVAL_DATA: u64 = 1 << 12;
-    pub const DO_READDIRPLUS: u64 = 1 << 13;
-    pub const READDIRPLUS_AUTO: u64 = 1 << 14;
-    pub const ASYNC_DIO: u64 = 1 << 15;
-    pub const PARALLEL_DIROPS: u64 = 1 << 18;
-    pub const POSIX_ACL: u64 = 1 << 20;
-    pub const MAX_PAGES: u64 = 1 << 22;
-    pub const SETXATTR_EXT: u64 = 1 << 29;
-    pub const INIT_EXT: u64 = 1 << 30;
-    pub const HAS_EXPIRE_ONLY: u64 = 1 << 35;
-    pub const ALLOW_IDMAP: u64 = 1 << 40;
-}
 
 const WANTED: u64 = flag::ASYNC_READ
     | flag::BIG_WRITES
@@ -108,18 +83,7 @@ impl Reply {
 
     fn write(&mut self, result: Result<Bytes, Errno>) {
         let Some(unique) = self.unique.take() else { return };
-        let (error, body) = match result {
-            Ok(body) => (0, body),
-            Err(error) => (-error.raw_os_error(), Bytes::new()),
-        };
-        let len = u32::try_from(16 + body.len()).expect("a reply is smaller than 4 GiB");
-        let head = Encoder::default().u32(len).u32(error.cast_unsigned()).u64(unique).0;
-        let parts = [io::IoSlice::new(&head), io::IoSlice::new(&body)];
-        match rustix::io::writev(&*self.device, &parts) {
-            // The request or the whole connection was aborted.
-            Ok(_) | Err(Errno::NOENT | Errno::NODEV) => {}
-            Err(e) => tracing::error!(event = "fuse", error = %e, "the kernel rejected a reply"),
-        }
+        channel::reply(&self.device, unique, result.as_deref().map_err(|error| *error));
     }
 }
 
@@ -220,7 +184,7 @@ fn handshake(device: &Arc<File>, buffer: &mut [u8]) -> io::Result<u64> {
             reply.send(Err(Errno::PROTO));
             return Err(io::Error::other(format!("unsupported FUSE version {major}.{minor}")));
         }
-        reply.send(Ok(init_reply(readahead, flags)));
+        reply.send(Ok(init_reply(readahead, (WANTED | OPTIONAL) & flags, BACKGROUND_MAX)));
         if major == VERSION.0 {
             let missing = WANTED & !flags;
             if missing != 0 {
@@ -243,16 +207,6 @@ fn describe_missing(missing: u64) -> String {
     let is_missing = |(bit, _): &&(u32, &str)| missing & (1 << bit) != 0;
     let names: Vec<&str> = NAMES.iter().filter(is_missing).map(|(_, name)| *name).collect();
     if names.is_empty() { "nothing user-visible".into() } else { names.join(", ") }
-}
-
-fn init_reply(readahead: u32, offered: u64) -> Vec<u8> {
-    let flags = (WANTED | OPTIONAL) & offered;
-    let [low, high] = [flags, flags >> 32].map(|half| (half & u64::from(u32::MAX)) as u32);
-    let pages = u16::try_from(WRITE_MAX / 4096).expect("256");
-    let out = Encoder::default().u32(VERSION.0).u32(VERSION.1).u32(readahead).u32(low);
-    let out = out.u16(BACKGROUND_MAX).u16(BACKGROUND_MAX / 4 * 3).u32(WRITE_MAX);
-    // Timestamp granularity: 1 ns.
-    out.u32(1).u16(pages).u16(0).u32(high).bytes(&[0; 28]).0
 }
 
 /// The next request. `None`: the kernel has unmounted.

@@ -11,10 +11,11 @@ use rustix::io::Errno;
 use super::caching::Recipient;
 use super::credentials::Credentials;
 use super::device::Reply;
-use super::encode::{self, DirBuffer};
 use super::interrupts::{Caller, Effect};
-use super::request::{Operation, Request, SetTime};
+use super::page_cache::{HandleMode, IoMode};
 use super::server::{FuseResult, Server};
+use crate::fuse_wire::encode::{self, DirBuffer};
+use crate::fuse_wire::request::{Operation, Request, SetTime};
 use crate::sys::clock::boottime;
 
 /// Executes a request and replies to it.
@@ -157,8 +158,13 @@ impl Context<'_> {
                 server.set_xattr(node, name, value, mode, keeps_set_gid).await.map(empty)
             }
             Operation::Removexattr { name } => server.remove_xattr(node, name).await.map(empty),
-            Operation::Open { flags } => server.open(node, flags).await.map(encode::opened),
-            Operation::Opendir => server.open_directory(node).await.map(encode::opened_directory),
+            Operation::Open { flags } => server
+                .open(node, flags)
+                .await
+                .map(|(handle, mode)| encode::opened(handle, open_flags(mode))),
+            Operation::Opendir => {
+                server.open_directory(node).await.map(|handle| encode::opened(handle, 0))
+            }
             Operation::Statfs => server.space().await.map(|space| encode::space(&space)),
             other => Box::pin(self.dispatch_on_handle(other)).await,
         }
@@ -170,14 +176,16 @@ impl Context<'_> {
             Operation::Tmpfile { mode, umask, flags } => {
                 let new = self.new_file(FileKind::File, mode, umask);
                 let created = server.create_tmpfile(node, new, flags).await;
-                return created.map(|(entry, opened)| encode::created(&entry, opened));
+                return created.map(|(entry, (handle, mode))| {
+                    encode::created(&entry, handle, open_flags(mode))
+                });
             }
             Operation::Create { name, mode, umask, is_exclusive, flags } => {
                 let new = self.new_file(FileKind::File, mode, umask);
                 let (entry, opened) =
                     server.create(node, &name, new, (is_exclusive, flags)).await?;
                 let entry = server.grant_added((node, name), entry, recipient);
-                return Ok(encode::created(&entry, opened));
+                return Ok(encode::created(&entry, opened.0, open_flags(opened.1)));
             }
             Operation::Link { from, name } => {
                 let entry = server.link(from, node, &name).await?;
@@ -249,5 +257,14 @@ fn timestamp(timestamp: SetTime) -> Timestamp {
     match timestamp {
         SetTime::At(timestamp) => timestamp,
         SetTime::Now => Server::now(),
+    }
+}
+
+fn open_flags(handle: HandleMode) -> u32 {
+    match handle.mode {
+        IoMode::Cached if handle.keeps_pages => encode::OPEN_KEEP_CACHE,
+        IoMode::Cached => 0,
+        IoMode::Direct => encode::OPEN_DIRECT_IO,
+        IoMode::Parallel => encode::OPEN_DIRECT_IO | encode::OPEN_PARALLEL_DIRECT_WRITES,
     }
 }

@@ -23,9 +23,9 @@ use rustix::io::Errno;
 use tokio::sync::oneshot;
 
 use super::device::Reply;
-use super::encode;
-use super::request::Operation;
 use super::server::{FuseResult, Server};
+use crate::fuse_wire::encode;
+use crate::fuse_wire::request::Operation;
 
 /// How long an operation runs before a handled signal may interrupt it.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
@@ -70,7 +70,10 @@ impl Server {
         let work = async {
             if effect == Effect::Changes && self.volume.is_lease_expired() {
                 // Nothing has started yet, so this wait can be interrupted safely.
-                self.volume.ready(&interrupt).await.map_err(|e| super::translate::errno(&e))?;
+                self.volume
+                    .ready(&interrupt)
+                    .await
+                    .map_err(|e| crate::fuse_wire::translate::errno(&e))?;
             }
             work.await
         };

@@ -6,9 +6,9 @@
 use lunfs_core::{DirEntry, FileId, FileKind};
 
 use super::caching::Recipient;
-use super::encode::{DirBuffer, Entry};
 use super::server::{FuseResult, Server};
-use super::translate::OrErrno as _;
+use crate::fuse_wire::encode::{DirBuffer, Entry};
+use crate::fuse_wire::translate::OrErrno as _;
 
 /// Cookies of "." and ".."; those of entries are higher.
 const DOT: u64 = 1;

@@ -8,28 +8,20 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use futures_util::future::{Either, select};
-use lunfs_core::{LockWaiter, RangeRequest};
-use lunfs_format::RangeMode;
+use lunfs_core::LockWaiter;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
 use super::device::Reply;
-use super::encode::LockConflict;
-use super::request::Lock;
 use super::server::{FuseResult, Server};
-use super::translate::OrErrno;
+use crate::fuse_wire::encode::LockConflict;
+use crate::fuse_wire::request::Lock;
+use crate::fuse_wire::translate::OrErrno;
 
 /// A lock request that a signal may cancel.
 pub struct PendingLock {
     waiter: Rc<LockWaiter>,
     cancel: oneshot::Sender<()>,
-}
-
-fn range_request(lock: &Lock) -> RangeRequest {
-    let Lock { handle, lock_owner, first, last, mode, pid, call } = *lock;
-    // The mode is irrelevant for an unlock.
-    let mode = mode.unwrap_or(RangeMode::Write);
-    RangeRequest { first, last, id: lock_owner, handle, pid, call, mode }
 }
 
 impl Server {
@@ -40,7 +32,7 @@ impl Server {
             Ok(file) => file,
             Err(error) => return reply.send(Err(error)),
         };
-        let request = range_request(&lock);
+        let request = lock.request();
         let empty = |()| Vec::new();
         if lock.mode.is_none() {
             let done = self.volume.file_locks.unlock_range(file, &request).await.or_errno();
@@ -81,14 +73,7 @@ impl Server {
     pub async fn find_lock(&self, lock: Lock) -> FuseResult<Option<LockConflict>> {
         let file = self.file_of(0, Some(lock.handle))?;
         let found =
-            self.volume.file_locks.find_range_lock(file, &range_request(&lock)).await.or_errno()?;
-        let is_local = |host| host == self.volume.me();
-        Ok(found.map(|found| LockConflict {
-            first: found.first,
-            last: found.last,
-            mode: found.mode,
-            // The pid of another host is meaningless here.
-            pid: if is_local(found.lock_owner.host) { found.pid } else { 0 },
-        }))
+            self.volume.file_locks.find_range_lock(file, &lock.request()).await.or_errno()?;
+        Ok(found.map(|found| LockConflict::of(&found, self.volume.me())))
     }
 }

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!  device     reads requests in order, on the core thread
-//!  request    decodes them
+//!  fuse_wire  decodes them
 //!  dispatch   one local task per request
 //!  server     node id -> FileId, calls the volume
 //!  caching    lets the kernel cache the result; `revocation` takes that back
-//!  encode     encodes the reply
+//!  fuse_wire  encodes the reply
 //! ```
 //!
 //! - A node id is the address of the inode, or 1 for the root. An unguessable generation
@@ -21,13 +21,11 @@
 //! Guarantees to applications: docs/guarantees.md.
 
 mod caching;
-mod codec;
 mod copy;
 mod credentials;
 mod damaged;
 mod device;
 mod dispatch;
-mod encode;
 mod grants;
 mod in_flight;
 mod interrupts;
@@ -39,11 +37,9 @@ mod notify;
 mod open_file;
 mod page_cache;
 mod page_ranges;
-mod request;
 mod revocation;
 mod server;
 mod threads;
-mod translate;
 mod uncached;
 mod xattrs;
 

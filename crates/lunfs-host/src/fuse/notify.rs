@@ -22,8 +22,8 @@ use std::time::Duration;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
-use super::codec::Encoder;
 use super::grants::Name;
+use crate::fuse_wire::codec::Encoder;
 
 const INVAL_INODE: u32 = 2;
 const INVAL_ENTRY: u32 = 3;

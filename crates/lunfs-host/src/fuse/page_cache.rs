@@ -75,7 +75,7 @@ use super::notify::Notifier;
 use super::open_file::{ALL, LOCKED_PAGE_TIMEOUT, OpenFile};
 use super::page_ranges::{STALE, pages_in, pages_of};
 use super::server::FuseResult;
-use super::translate::OrErrno as _;
+use crate::fuse_wire::translate::OrErrno as _;
 
 /// How long a lock release waits for the next write-back of possibly dirty pages, and for how many
 /// such periods in total.

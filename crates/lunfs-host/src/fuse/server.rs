@@ -17,15 +17,15 @@ use rustix::io::Errno;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::credentials::Writers;
-use super::encode::Entry;
 use super::interrupts::Interrupts;
 use super::locks::PendingLock;
 use super::nodes::{Handles, Nodes, OpenHandle};
 use super::notify::Notifier;
 use super::page_cache::{HandleMode, OpenContext, OpenFiles};
-use super::request::WriteKind;
 use super::revocation::Cache;
-use super::translate::{MODE_BITS, OrErrno};
+use crate::fuse_wire::encode::Entry;
+use crate::fuse_wire::request::WriteKind;
+use crate::fuse_wire::translate::{MODE_BITS, OrErrno};
 use crate::lun::UringLun;
 use crate::sys::clock::{HostClock, boottime};
 

@@ -3,9 +3,9 @@
 use lunfs_core::{RAW_XATTR, XattrMode};
 use rustix::io::Errno;
 
-use super::encode;
 use super::server::{FuseResult, Server};
-use super::translate::{OrErrno as _, acl_kind};
+use crate::fuse_wire::encode;
+use crate::fuse_wire::translate::{OrErrno as _, acl_kind};
 
 impl Server {
     pub async fn get_xattr(&self, node: u64, name: Vec<u8>, size: u32) -> FuseResult<Vec<u8>> {

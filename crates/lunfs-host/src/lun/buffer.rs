@@ -108,6 +108,16 @@ impl Buffer {
         buffer
     }
 
+    /// Its first bytes, in the same memory.
+    pub fn truncated(mut self, len: usize) -> Buffer {
+        match &mut self.0 {
+            Memory::Pooled(_, used) => *used = len.min(*used),
+            Memory::Plain(bytes) => bytes.truncate(len),
+            Memory::Shared(bytes) => bytes.truncate(len),
+        }
+        self
+    }
+
     /// The same bytes in aligned memory.
     pub fn into_aligned(self) -> Buffer {
         let is_aligned = self.is_empty() || self.as_ptr().addr().is_multiple_of(ALIGNMENT);

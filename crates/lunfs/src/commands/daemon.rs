@@ -28,8 +28,8 @@ use rustix::mount::MountFlags;
 use tokio::task::spawn_local;
 
 use crate::client::version;
-use crate::commands::mount;
 use crate::commands::mount::succession;
+use crate::commands::{keeper, mount};
 use crate::logging::Keep;
 use crate::output::name;
 use crate::output::out::errln;
@@ -291,7 +291,13 @@ fn succession_of(options: &Options, seal: Option<Seal>) -> Succession {
         true => Some("its parent has died, so only a new mount replaces it"),
         false => is_copy.then_some("it serves a copy, so only a new mount replaces it"),
     });
-    Succession { resumes: options.resume, seal, is_supervised: options.supervised, obstacle }
+    Succession {
+        resumes: options.resume,
+        seal,
+        is_supervised: options.supervised,
+        obstacle,
+        keeper: keeper::command,
+    }
 }
 
 fn open(options: &Options, access: Access) -> Result<Source> {

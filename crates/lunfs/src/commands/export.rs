@@ -5,10 +5,13 @@ mod compare;
 pub mod configured;
 mod words;
 
-use std::path::PathBuf;
+use std::fs::{self, Permissions};
+use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Component, Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use lunfs_api::record;
 use lunfs_api::reply::{self, NewExport};
@@ -20,6 +23,9 @@ use crate::client::location;
 use crate::commands::exports;
 use crate::output::name::DiskAt;
 use crate::output::out::{self, errln, outln};
+
+/// File exports appear below it by default, each under the path of its disk.
+pub const FILE_EXPORTS: &str = "/run/lunfs-disks";
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -43,10 +49,25 @@ enum Command {
 
 #[derive(Subcommand)]
 enum Single {
+    /// Export as a file that outlives the daemon, for any QEMU
+    File {
+        #[command(flatten)]
+        export: Export,
+        /// Where the file appears: a new name [default: PATH below /run/lunfs-disks]
+        #[arg(long, value_name = "FILE")]
+        at: Option<PathBuf>,
+        /// For VM managers: end after two minutes without a client, and refuse where the file on
+        /// the mount serves better (plain files, shared disks, Linux before 6.9)
+        #[arg(long)]
+        managed: bool,
+    },
     /// Export over NBD on a Unix socket
     Nbd {
         #[command(flatten)]
         export: Export,
+        /// Socket path: a new name or a stale socket
+        #[arg(long)]
+        socket: PathBuf,
         /// Report changes since this snapshot to backup clients, as the metadata context
         /// qemu:dirty-bitmap:SNAPSHOT
         #[arg(long, value_name = "SNAPSHOT")]
@@ -60,6 +81,9 @@ enum Single {
     VhostUserBlk {
         #[command(flatten)]
         export: Export,
+        /// Socket path: a new name or a stale socket
+        #[arg(long)]
+        socket: PathBuf,
         /// Maximum number of queues; a VM uses up to one per vCPU
         #[arg(long)]
         queues: Option<u16>,
@@ -72,9 +96,6 @@ struct Export {
     /// File on a mounted volume, or a snapshot of a disk: DISK@NAME
     #[arg(value_name = "PATH[@SNAPSHOT]")]
     path: DiskAt,
-    /// Socket path: a new name or a stale socket
-    #[arg(long)]
-    socket: PathBuf,
     #[command(flatten)]
     access: access::Access,
     /// Refuse writes. Snapshots are always read-only
@@ -128,20 +149,41 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 impl Single {
     fn common(&self) -> &Export {
         match self {
-            Single::Nbd { export, .. } | Single::VhostUserBlk { export, .. } => export,
+            Single::File { export, .. }
+            | Single::Nbd { export, .. }
+            | Single::VhostUserBlk { export, .. } => export,
+        }
+    }
+
+    /// Where clients find the export.
+    fn address(&self) -> PathBuf {
+        match self {
+            Single::Nbd { socket, .. } | Single::VhostUserBlk { socket, .. } => socket.clone(),
+            Single::File { at: Some(at), .. } => at.clone(),
+            Single::File { at: None, export, .. } => {
+                let DiskAt { disk, snapshot } = &export.path;
+                let mut at = std::ffi::OsString::from(FILE_EXPORTS);
+                at.push(std::path::absolute(disk).unwrap_or_else(|_| Path::new("/").join(disk)));
+                at.push(snapshot.as_ref().map(|name| format!("@{name}")).unwrap_or_default());
+                at.into()
+            }
         }
     }
 
     /// Returns the daemon's description of the new export.
     fn start(&self) -> Result<Started> {
         let (protocol, since, queues) = match self {
+            Single::File { .. } => (Protocol::File, None, None),
             Single::Nbd { since, .. } => (Protocol::Nbd, since.clone(), None),
             Single::VhostUserBlk { queues, .. } => (Protocol::VhostUserBlk, None, *queues),
         };
         let export = self.common();
         let DiskAt { disk, snapshot } = &export.path;
         let (mount, path) = location::trusted_file(disk)?;
-        let socket = location::free_name(&export.socket)?;
+        if let Single::File { at: None, .. } = self {
+            create_directories_of(&self.address())?;
+        }
+        let socket = location::free_name(&self.address())?;
         let access = export.access.resolve()?;
         let request = request::Export {
             protocol,
@@ -158,9 +200,13 @@ impl Single {
             mode: access.mode,
             mount_id: Some(mount.id),
             incoming: matches!(self, Single::Nbd { incoming: true, .. }),
+            managed: matches!(self, Single::File { managed: true, .. }),
         };
         let new = location::call(&mount, request)?;
-        access.ensure_applied(&socket)?;
+        match self {
+            Single::File { .. } => ensure_visible(&socket)?,
+            _ => access.ensure_applied(&socket)?,
+        }
         if let Some(Some(warning)) = &new.warning {
             errln!("warning: {warning}");
         }
@@ -184,6 +230,7 @@ impl Single {
         let socket = &new.export.socket;
         let how = if new.export.read_only { ", read-only" } else { "" };
         match self {
+            Single::File { .. } => outln!("{path} is exported as the file {socket}{how}"),
             Single::Nbd { .. } => outln!("{path} is exported at nbd+unix:///?socket={socket}{how}"),
             Single::VhostUserBlk { .. } => {
                 outln!("{path} is exported by vhost-user-blk at {socket}{how}");
@@ -195,6 +242,33 @@ impl Single {
     }
 }
 
+/// Creates the directories of a default path. Any user may search them, whatever the umask.
+pub fn create_directories_of(file: &Path) -> Result<()> {
+    let is_plain = file.components().all(|part| part != Component::ParentDir);
+    ensure!(is_plain, "a path with `..` needs --at; nothing was done");
+    for dir in Vec::from_iter(file.ancestors().skip(1)).into_iter().rev() {
+        let created = match fs::create_dir(dir) {
+            Err(e) if e.kind() == ErrorKind::AlreadyExists => continue,
+            created => {
+                created.and_then(|()| fs::set_permissions(dir, Permissions::from_mode(0o755)))
+            }
+        };
+        created.with_context(|| format!("cannot create {}", dir.display()))?;
+    }
+    Ok(())
+}
+
+/// Without the daemon's mount, a VM would open the empty file below it.
+fn ensure_visible(file: &Path) -> Result<()> {
+    ensure!(
+        lunfs_host::export::file_exports()?.iter().any(|mount| mount.point == file),
+        "it is exported at {}, but only in the mount namespace of its daemon: start the VM there, \
+         or `lunfs unexport` it",
+        file.display()
+    );
+    Ok(())
+}
+
 /// Other files that this server exports with the same serial. Unresponsive mounts are skipped.
 fn same_serial(new: &reply::Export) -> Vec<String> {
     // An older daemon has no serials.
@@ -202,7 +276,7 @@ fn same_serial(new: &reply::Export) -> Vec<String> {
         return Vec::new();
     }
     let mounts = control::lunfs_mounts().unwrap_or_default();
-    let all = mounts.iter().flat_map(|mount| exports::served_by(mount).unwrap_or_default());
+    let all = mounts.iter().flat_map(|mount| exports::find(mount, &new.serial).unwrap_or_default());
     let is_twin = |it: &reply::Export| {
         // Ignore further exports of the same file. A copy of the volume differs in `storage`.
         let is_same_file =

@@ -12,6 +12,7 @@ use lunfs_host::control;
 use lunfs_host::sys::text::{decode, encode};
 
 use crate::client::location;
+use crate::error::CouldNotRun;
 use crate::output::out::{self, errln, outln};
 
 /// Command-line arguments.
@@ -72,10 +73,23 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 
 /// The exports of a mount, each with the mount point.
 pub fn served_by(mount: &Mount) -> Result<Vec<Served>> {
+    Ok(with_mount_point(mount, location::call(mount, request::Exports)?))
+}
+
+/// At least those with this serial or socket, without their states.
+pub fn find(mount: &Mount, key: &str) -> Result<Vec<Served>> {
+    match location::call(mount, request::FindExports { key: key.into() }) {
+        // An older daemon does not know this request.
+        Err(error) if !error.is::<CouldNotRun>() => served_by(mount),
+        found => Ok(with_mount_point(mount, found?)),
+    }
+}
+
+fn with_mount_point(mount: &Mount, exports: Vec<Export>) -> Vec<Served> {
     // Their paths begin at the root of the volume.
     let point = encode(location::whole_mount(mount).point);
     let served = |export| Served { mountpoint: point.clone(), export };
-    Ok(location::call(mount, request::Exports)?.into_iter().map(served).collect())
+    exports.into_iter().map(served).collect()
 }
 
 fn print(served: &Served) {

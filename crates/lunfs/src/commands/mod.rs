@@ -18,6 +18,7 @@ mod hosts;
 mod info;
 mod inspect;
 mod job;
+mod keeper;
 mod locks;
 mod metrics;
 pub mod mount;
@@ -89,7 +90,7 @@ enum Command {
     Diff(diff::Options),
     /// List, follow and cancel long work, such as creating and merging disks
     Job(job::Options),
-    /// Export a file over NBD or vhost-user-blk
+    /// Export a disk as a file, or over vhost-user-blk or NBD
     Export(export::Options),
     /// List the exports
     Exports(exports::Options),
@@ -116,6 +117,9 @@ enum Command {
     /// Serve a mount; started and watched by `lunfs mount`
     #[command(hide = true)]
     Daemon(daemon::Options),
+    /// Keep file exports open between two daemons; started by a daemon
+    #[command(hide = true)]
+    Keeper,
     /// Run the mount of a systemd service; started by `mount.lunfs`
     #[command(hide = true)]
     Service(systemd::service::Options),
@@ -186,6 +190,7 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Schema(options) => schema::run(&options),
         Command::Demo(options) => demo::run(&options),
         Command::Daemon(options) => daemon::run(&options),
+        Command::Keeper => keeper::run(),
         Command::Service(options) => systemd::service::run(&options),
         Command::Generate(options) => generate::run(&options, Arguments::command()),
     }

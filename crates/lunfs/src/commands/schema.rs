@@ -112,7 +112,7 @@ record! {
         pub key: String,
         /// `string`, `integer`, `boolean`, `array`, `object` or `any`.
         pub r#type: String,
-        /// Of an integer: `bytes`, `blocks` (of 4096 bytes), `ms`, `percent`, `count` or `id`.
+        /// Of an integer: `bytes`, `blocks` (of 4096 bytes), `ms`, `us`, `percent`, `count`, `id`.
         pub unit: Option<String>,
         /// The key may be absent.
         pub optional: bool,
@@ -286,7 +286,7 @@ mod tests {
 
     #[test]
     fn every_key_has_a_parent_a_type_and_a_meaning_and_every_number_a_unit() {
-        let units = ["bytes", "blocks", "ms", "percent", "count", "id"];
+        let units = ["bytes", "blocks", "ms", "us", "percent", "count", "id"];
         for (name, has_json) in commands() {
             let Section { keys, exit_codes } = Section::of(&name);
             assert_eq!((!keys.is_empty(), exit_codes[0].0), (has_json, 0), "{name}");

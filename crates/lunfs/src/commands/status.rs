@@ -77,7 +77,8 @@ record! {
         /// `space_low`, `space_critical`, `space_unknown`, `exports_waiting`; exports:
         /// `export_moved`, `export_replaced`, `export_deleted`, `export_locked`, `export_missing`,
         /// `export_differs`, `export_socket_lost`, `export_write_protected`,
-        /// `export_unchecked`, `guest_waits`, `guest_refused`; jobs: `job_failed`; metadata:
+        /// `export_unchecked`, `guest_waits`, `guest_refused`, `export_no_keeper`,
+        /// `export_unserved`; jobs: `job_failed`; metadata:
         /// `damaged`.
         pub code: String,
         /// What is wrong, for people.

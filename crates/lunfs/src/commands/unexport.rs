@@ -3,15 +3,17 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use lunfs_api::reply::Unexported;
 use lunfs_api::{record, request};
 use lunfs_host::Mount;
 use lunfs_host::control;
+use lunfs_host::export::{abort_file_export, file_exports};
 use lunfs_host::sys::text::encode;
 
 use crate::client::location;
+use crate::commands::exports;
 use crate::error::CouldNotRun;
 use crate::output::name::DiskAt;
 use crate::output::out::{self, outln};
@@ -19,7 +21,7 @@ use crate::output::out::{self, outln};
 /// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
-    /// Socket of an export, or an exported file
+    /// Socket or file of an export, or an exported file
     target: PathBuf,
     /// Disconnect any clients
     #[arg(long)]
@@ -42,20 +44,54 @@ record! {
 
 /// Stops the export and returns when no client request is in flight.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let force = options.force;
-    let (mount, request) = match of_file(&options.target)? {
-        Some((mount, path)) => (mount, request::Unexport { socket: None, path: Some(path), force }),
-        None => {
-            let (mount, socket) = at_socket(&options.target)?;
-            (mount, request::Unexport { socket: Some(socket), path: None, force })
-        }
+    let output = match file_export_at(&options.target)? {
+        Some(file) => end_file_export(&file, options.force)?,
+        None => match of_file(&options.target)? {
+            Some((mount, path)) => end(&mount, (None, Some(path)), options.force)?,
+            None => end_at(at_socket(&options.target)?, options.force)?,
+        },
     };
-    let reply = location::call(&mount, request)?;
     match options.json {
-        true => out::json(Output { mountpoint: encode(&mount.point), reply }),
+        true => out::json(output),
         false => outln!("{} is not exported any more", options.target.display()),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn end(
+    mount: &Mount,
+    (socket, path): (Option<String>, Option<String>),
+    force: bool,
+) -> Result<Output> {
+    let reply = location::call(mount, request::Unexport { socket, path, force })?;
+    Ok(Output { mountpoint: encode(&mount.point), reply })
+}
+
+fn end_at((mount, socket): (Mount, String), force: bool) -> Result<Output> {
+    end(&mount, (Some(socket), None), force)
+}
+
+/// Does not access the file, which waits while its daemon is dead.
+fn file_export_at(path: &Path) -> Result<Option<Mount>> {
+    if control::containing_mount(path)?.is_some() {
+        return Ok(None);
+    }
+    let Ok(path) = location::free_name(path) else { return Ok(None) };
+    Ok(file_exports()?.into_iter().rfind(|mount| mount.point == path))
+}
+
+fn end_file_export(file: &Mount, force: bool) -> Result<Output> {
+    if let Ok(found) = at_socket(&file.point) {
+        return end_at(found, force);
+    }
+    let (shown, mountpoint) = (file.point.display(), file.source.clone());
+    ensure!(
+        force,
+        "no daemon serves {shown}; nothing was done. Its clients continue once the volume is \
+         mounted at {mountpoint} again; --force gives them I/O errors instead"
+    );
+    abort_file_export(file).with_context(|| format!("cannot unmount {shown}"))?;
+    Ok(Output { mountpoint, reply: Unexported { ended: 1 } })
 }
 
 /// Resolves a file or a snapshot as `export` does, or else by its name: it may have been deleted.
@@ -84,8 +120,8 @@ fn at_socket(path: &Path) -> Result<(Mount, String)> {
     let socket = encode(socket);
     let mut errors = Vec::new();
     for mount in control::lunfs_mounts()? {
-        match location::call(&mount, request::Exports) {
-            Ok(found) if found.iter().any(|export| export.socket == socket) => {
+        match exports::find(&mount, &socket) {
+            Ok(found) if found.iter().any(|it| it.export.socket == socket) => {
                 return Ok((mount, socket));
             }
             Ok(_) => {}

@@ -96,6 +96,12 @@ fn direct_io_of_a_guest_is_counted() {
         let written = || metric(fixture, "a", "lunfs_io_bytes_total", "write");
         wait_until("all bytes", || written() >= f64::from(33 << 20));
         wait_until("a client", || metric(fixture, "a", "lunfs_export_clients", "") == 1.0);
+        let of_export = |name| metric(fixture, "a", &format!("lunfs_export_{name}_total"), "write");
+        assert_eq!(
+            ["requests", "bytes", "errors"].map(of_export),
+            [33.0, f64::from(33 << 20), 0.0]
+        );
+        assert!(of_export("request_seconds") > 0.0);
     });
 }
 

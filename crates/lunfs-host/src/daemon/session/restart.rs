@@ -32,7 +32,7 @@ use super::{BUSY_PAUSE, MountExit, SCAN_TIMEOUT, Session, TRANSIENT_WAIT, stop_m
 use crate::daemon::cause;
 use crate::daemon::seal::Seal;
 use crate::error::Result;
-use crate::export::SavedExport;
+use crate::export::{KeeperCommand, SavedExport};
 use crate::machine::busy::Busy;
 use crate::sys::mount_table::FILE_SYSTEM;
 use crate::sys::mount_table::{Mount, mounted_at};
@@ -55,13 +55,16 @@ pub struct Succession {
     pub is_supervised: bool,
     /// Why no daemon would follow a restart now, if so.
     pub obstacle: Box<dyn Fn() -> Option<&'static str>>,
+    /// Starts the process that keeps file exports for the next daemon.
+    pub keeper: KeeperCommand,
 }
 
 impl Succession {
     /// For a mount without a parent.
     pub fn none() -> Succession {
         let obstacle = Box::new(|| Some("it has no parent to start another daemon"));
-        Succession { resumes: false, seal: None, is_supervised: false, obstacle }
+        let keeper = || Err(io::ErrorKind::Unsupported.into());
+        Succession { resumes: false, seal: None, is_supervised: false, obstacle, keeper }
     }
 }
 

@@ -33,6 +33,7 @@ use super::contexts::Context;
 use super::options::{self, Negotiated, OPTION_HEADER, Offer, PAYLOAD_MAX, Step};
 use super::reply::{Outcome, encode};
 use super::request::{Action, Code, REQUEST, Refusal, Request};
+use crate::export::counts::IoKind;
 use crate::export::file::{ExportedFile, pieces};
 use crate::lun::Buffer;
 
@@ -244,7 +245,19 @@ impl Transmission {
         }
         let action =
             request.validate(&self.negotiated, self.size.get(), self.file.is_read_only())?;
-        execute(&self.file, action, payload).await.map_err(refusal)
+        let kind = match action {
+            Action::Read { .. } => Some(IoKind::Read),
+            Action::Write { .. } => Some(IoKind::Write),
+            Action::Trim { .. } | Action::Zero { .. } => Some(IoKind::Zero),
+            Action::Flush => Some(IoKind::Flush),
+            Action::Status { .. } => None,
+        };
+        let began = std::time::Instant::now();
+        let outcome = execute(&self.file, action, payload).await;
+        if let Some(kind) = kind {
+            self.file.counts.record(kind, began, outcome.is_ok().then_some(request.len.into()));
+        }
+        outcome.map_err(refusal)
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::net::UnixStream;
 use tokio::task;
 
 use super::clients::Connected;
-use super::{Export, Protocol};
+use super::{Endpoint, Export, Protocol};
 use crate::export::file::ExportedFile;
 use crate::export::locks::while_locked;
 use crate::export::machine::client_of;
@@ -24,7 +24,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 /// Accepts clients until the export ends.
 pub(super) async fn accept(export: Rc<Export>, file: Rc<ExportedFile>) {
     let mut ending = export.ending.subscribe();
-    let mut socket = export.socket.subscribe();
+    let Endpoint::Socket(socket) = &export.endpoint else { return };
+    let mut socket = socket.subscribe();
     loop {
         let listener = Rc::clone(&socket.borrow_and_update().listener);
         let accepted = tokio::select! {
@@ -97,13 +98,13 @@ async fn admit_and_serve(
     let session = async {
         export.ensure_admissible(file, peer).await?;
         let attachment = match export.protocol {
-            Protocol::Nbd => Attachment::Client,
+            Protocol::Nbd | Protocol::File => Attachment::Client,
             Protocol::VhostUserBlk => Attachment::Guest,
         };
         file.enter(peer, attachment).await?;
-        let served = match export.protocol {
-            Protocol::Nbd => nbd::serve(stream, Rc::clone(file), ended).await,
-            Protocol::VhostUserBlk => {
+        let served = match attachment {
+            Attachment::Client => nbd::serve(stream, Rc::clone(file), ended).await,
+            Attachment::Guest => {
                 vhost_user_blk::serve((stream, peer), Rc::clone(file), export.queues, ended).await
             }
         };

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use lunfs_core::FileId;
 
-use super::{END_MAX, Export, Exports};
+use super::{END_MAX, Export, Exports, Protocol};
 use crate::error::{HostError, Result};
-use crate::export::sockets::{REMOVE_MAX, remove, remove_now};
+use crate::export::sockets::{Name, REMOVE_MAX, remove, remove_now};
 
 /// How long to wait for the disconnect of a client that has just exited.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
@@ -19,6 +19,8 @@ pub(crate) enum ExportSelector {
     Socket(PathBuf),
     /// All exports of a file, by its current ID, or else by its path at export time.
     File(String, Option<FileId>),
+    /// The export with this number.
+    Number(u64),
 }
 
 impl Exports {
@@ -68,6 +70,7 @@ impl Exports {
             ExportSelector::File(_, Some(id)) if list.iter().any(|it| it.id == *id) => {
                 export.id == *id
             }
+            ExportSelector::Number(number) => export.number == *number,
             ExportSelector::File(path, _) => export.path == *path,
         };
         list.iter().filter(matches).cloned().collect()
@@ -77,7 +80,7 @@ impl Exports {
     pub async fn until_unused(&self) {
         self.is_closed.set(true);
         let all = self.list.borrow().clone();
-        remove(all.iter().map(|export| export.socket_name()).collect()).await;
+        remove(names_to_remove(&all)).await;
         for export in all {
             export.until_unused().await;
         }
@@ -90,7 +93,7 @@ impl Exports {
         if all.is_empty() {
             return;
         }
-        let names = all.iter().map(|export| export.socket_name()).collect();
+        let names = names_to_remove(&all);
         let (done, finished) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             remove_now(names);
@@ -100,7 +103,14 @@ impl Exports {
             tracing::warn!(event = "export", "cannot remove sockets: their file system hangs");
         }
         for export in all {
+            export.is_left_to_successor.set(true);
             export.end();
         }
     }
+}
+
+/// A file export with clients keeps its name, by which QEMU opens it again at any time.
+fn names_to_remove(all: &[Rc<Export>]) -> Vec<Name> {
+    let unused = all.iter().filter(|it| it.protocol != Protocol::File || it.clients.get() == 0);
+    unused.map(|export| export.socket_name()).collect()
 }

@@ -36,8 +36,9 @@ impl Exports {
         if list.iter().all(|export| export.read_only) {
             return;
         }
-        let Ok(table) = mounts() else { return };
-        let is_read_only = |mount: &Mount| table.iter().any(|it| mount.is(it) && it.is_read_only());
+        let Ok(mut table) = mounts() else { return };
+        table.retain(Mount::is_read_only);
+        let is_read_only = |mount: &Mount| table.iter().any(|it| mount.is(it));
         for export in list.iter().filter(|export| !export.read_only) {
             let is_protected =
                 self.mount.get().into_iter().chain(&export.through).any(is_read_only);
@@ -45,7 +46,7 @@ impl Exports {
                 export.file.upgrade().filter(|it| it.refuses_writes() != is_protected)
             {
                 file.set_write_protected(is_protected);
-                file.protection_changed.send_replace(());
+                file.caches_outdated.send_replace(());
                 let does = if is_protected {
                     "refuses writes: its mount is read-only"
                 } else {

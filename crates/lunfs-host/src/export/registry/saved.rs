@@ -22,9 +22,10 @@ use siphasher::sip::SipHasher;
 use tokio::task;
 
 use super::clients::reconnects;
-use super::{Export, ExportOptions, Exports, Protocol};
+use super::{Export, ExportOptions, Exports, Protocol, Start};
 use crate::error::{HostError, Result};
 use crate::export::file::ExportedFile;
+use crate::export::sockets::Name;
 use crate::sys::socket::Owner;
 use crate::sys::text::{decode, encode};
 
@@ -43,11 +44,13 @@ pub(crate) struct SavedExport {
     origins: Vec<(u64, u64)>,
     queues: Option<u16>,
     pub socket: String,
-    read_only: bool,
+    pub(super) read_only: bool,
     shared: bool,
     raw: bool,
     owner: (u32, u32),
     mode: u32,
+    #[serde(default)]
+    pub(super) managed: bool,
 }
 
 impl SavedExport {
@@ -66,12 +69,24 @@ impl SavedExport {
             raw: options.raw,
             owner: (options.owner.uid, options.owner.gid),
             mode: options.mode,
+            managed: options.managed,
         }
     }
 
     /// The owner and mode of its socket.
-    pub(super) fn access(&self) -> (Owner, u32) {
+    pub fn access(&self) -> (Owner, u32) {
         (Owner { uid: self.owner.0, gid: self.owner.1 }, self.mode)
+    }
+
+    pub fn set_access(&mut self, (owner, mode): (Owner, u32)) {
+        (self.owner, self.mode) = ((owner.uid, owner.gid), mode);
+    }
+
+    /// Whether it serves its file as `options` say. A manager takes any such export as it is.
+    pub(super) fn is(&self, options: &ExportOptions) -> bool {
+        (self.protocol, &self.snapshot) == (options.protocol, &options.snapshot)
+            && (self.read_only, self.shared) == (options.read_only, options.shared)
+            && (options.managed || !self.managed && self.access() == (options.owner, options.mode))
     }
 
     pub(super) fn settings(&self) -> ExportSettings {
@@ -99,6 +114,7 @@ impl SavedExport {
             shared: self.shared,
             raw: self.raw,
             incoming: false,
+            managed: self.managed,
             owner: Owner { uid: self.owner.0, gid: self.owner.1 },
             mode: self.mode,
             through: None,
@@ -130,6 +146,11 @@ impl SavedList {
         }
     }
 
+    /// Where the keeper of the same mount point listens.
+    pub(super) fn keeper_socket(&self) -> PathBuf {
+        self.0.with_extension("sock")
+    }
+
     pub fn remove(&self) {
         // It exists only for supervised mounts, and during a restart.
         drop(fs::remove_file(&self.0));
@@ -151,16 +172,18 @@ impl Exports {
             tracing::error!(event = "export", %error, "the previous exports are not restored");
             Vec::new()
         });
-        for export in saved {
+        // The keeper has had the others.
+        let is_missing = |it: &SavedExport| self.at(Path::new(&decode(&it.socket))).is_none();
+        for export in saved.into_iter().filter(is_missing) {
             let label = format!("{} at {}", export.path, export.socket);
-            if let Err(error) = self.restore_one(export).await {
+            if let Err(error) = self.restore_one(export, Start::Restored).await {
                 let why = error.full_message();
                 tracing::error!(event = "export", why, "{label} is not restored: export it again");
             }
         }
     }
 
-    async fn restore_one(&self, export: SavedExport) -> Result<()> {
+    pub(super) async fn restore_one(&self, export: SavedExport, start: Start) -> Result<()> {
         let origins = export.origins.clone();
         let (file, options) = export.into_options();
         for (name, origin) in options.snapshot.iter().chain(&options.since).zip(origins) {
@@ -170,7 +193,7 @@ impl Exports {
                 return Err(HostError::new(format!("its snapshot {name:?} was deleted")));
             }
         }
-        self.start_or_restore(file, options, true).await.map(drop)
+        self.start_or_restore(file, options, start).await.map(drop)
     }
 
     /// Keeps `list` current from now on, for the daemon that follows a crash.
@@ -192,9 +215,12 @@ impl Exports {
         let all = self.list.borrow().clone();
         let mut saved = Vec::new();
         for export in all {
-            let (mut one, name) = (export.saved.clone(), export.socket_name());
-            if let Ok(Ok(Some((owner, mode)))) = task::spawn_blocking(move || name.access()).await {
-                (one.owner, one.mode) = ((owner.uid, owner.gid), mode);
+            let mut one =
+                export.file_state().map_or(export.saved.clone(), |it| it.export.borrow().clone());
+            if let Name::Socket(name) = export.socket_name()
+                && let Ok(Ok(Some(access))) = task::spawn_blocking(move || name.access()).await
+            {
+                one.set_access(access);
             }
             saved.push(one);
         }
@@ -233,6 +259,8 @@ impl Exports {
             "its name leads to another file, so its client would be refused"
         } else if !attr.is_disk && !export.read_only && self.volume.key().is_some() {
             "a VM cannot resume on a plain file that other machines can write"
+        } else if let Some((state, file)) = export.file_state().zip(export.file.upgrade()) {
+            state.obstacle_to_restart(&file).await?
         } else if assume_reconnect {
             return None;
         } else {

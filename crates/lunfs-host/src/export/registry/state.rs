@@ -15,13 +15,14 @@ use lunfs_api::reply::{self, ExportState as State};
 use lunfs_core::export::Admission;
 use lunfs_core::export::machine::Client;
 use lunfs_core::{Error, FileId, Kind, Result, Volume};
+use tokio::sync::Semaphore;
 use tokio::task;
 
-use super::{Export, Exports};
+use super::{Endpoint, Export, Exports};
 use crate::error::HostError;
 use crate::export::file::ExportedFile;
 use crate::export::locks::{holders, image_use};
-use crate::export::sockets::{bind, remove};
+use crate::export::sockets::{Name, bind, remove};
 use crate::sys::text::decode;
 
 /// How long a listing waits for the checks.
@@ -54,17 +55,19 @@ impl Exports {
 
     /// Binds the socket of an export again, if it was removed.
     pub async fn listen_again(&self, path: &Path) -> crate::error::Result<()> {
-        let found = self.list.borrow().iter().find(|it| it.socket_name().path() == path).cloned();
-        let export = found.ok_or_else(|| HostError::new("nothing is exported there"))?;
+        let export = self.at(path).ok_or_else(|| HostError::new("nothing is exported there"))?;
         if export.has_lost_socket().await {
+            let Endpoint::Socket(current) = &export.endpoint else {
+                return Err(HostError::new("it was unmounted, and ends with its last client"));
+            };
             let (owner, mode) = export.saved.access();
             let socket = bind(path.into(), owner, mode).await?;
             if self.is_closed.get() || !self.list.borrow().iter().any(|it| Rc::ptr_eq(it, &export))
             {
-                remove(vec![socket.name]).await;
+                remove(vec![Name::Socket(socket.name)]).await;
                 return Err(HostError::new("the export has just ended"));
             }
-            export.socket.send_replace(Rc::new(socket));
+            current.send_replace(Rc::new(socket));
             tracing::info!(event = "export", "{} has its socket again", export.label());
         }
         Ok(())
@@ -87,6 +90,10 @@ impl Export {
 
     async fn check(&self, file: &ExportedFile) -> Result<State> {
         let of_name = self.state_of_name(&file.volume).await?;
+        let of_file = match self.file_state() {
+            Some(state) => state.problem().await,
+            None => None,
+        };
         Ok(match file.guest.get() {
             _ if refusal(&of_name).is_some() => of_name,
             _ if self.has_lost_socket().await => State::SocketLost,
@@ -95,12 +102,14 @@ impl Export {
             _ if file.has_lost_snapshot().await? => State::SnapshotDeleted,
             _ if self.complete_locks(&file.volume).await?.is_some() => State::AwaitsReader,
             _ if file.refuses_writes() && !self.read_only => State::WriteProtected,
-            _ => of_name,
+            _ => of_file.unwrap_or(of_name),
         })
     }
 
     /// On another thread, since the socket's file system may hang.
-    async fn has_lost_socket(&self) -> bool {
+    pub(super) async fn has_lost_socket(&self) -> bool {
+        static THREADS: Semaphore = Semaphore::const_new(4);
+        let _thread = THREADS.acquire().await;
         let name = self.socket_name();
         task::spawn_blocking(move || name.is_lost()).await.unwrap_or(false)
     }

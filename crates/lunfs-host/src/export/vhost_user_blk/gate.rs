@@ -15,8 +15,8 @@ use std::io;
 
 use lunfs_core::export::{Origin, Position, Rings};
 
-use super::core_thread::Op;
-use super::guest_thread::GuestThread;
+use super::device::Device;
+use super::session::RingEvent;
 use super::virtqueue::Queue;
 
 /// See the module's diagram. The origin is kept, since rings stop one at a time.
@@ -29,7 +29,7 @@ pub enum Gate {
     Closing,
 }
 
-impl GuestThread {
+impl Device {
     /// Asks for admission if it is due. QEMU starts all rings before it enables the first.
     pub(super) fn ask_for_admission(&mut self) {
         let running = || self.queues[..self.queues_used].iter().filter(|it| it.is_running());
@@ -44,14 +44,14 @@ impl GuestThread {
         self.gate = Gate::Asking(origin);
         let (position, has_requests) =
             (self.position(), self.queues.iter().any(Queue::has_pending));
-        self.send_to_core(0, Op::StartGuest(Rings { origin, position, has_requests }));
+        self.pipeline.ask(RingEvent::Started(Rings { origin, position, has_requests }));
     }
 
     fn position(&self) -> Position {
         Position::of(self.queues.iter().map(Queue::position).enumerate())
     }
 
-    /// Takes the core thread's reply to `StartGuest` or `StopGuest`.
+    /// Takes the core thread's reply to a `RingEvent`.
     pub(super) fn move_gate(&mut self, is_admitted: bool) -> io::Result<()> {
         self.gate = match self.gate {
             Gate::Asking(_) if is_admitted => Gate::Open,
@@ -75,7 +75,7 @@ impl GuestThread {
         self.gate = match self.gate {
             Gate::Open => {
                 let (position, is_migrating) = (self.position(), self.dirty_log.is_enabled);
-                self.send_to_core(0, Op::StopGuest { position, is_migrating });
+                self.pipeline.ask(RingEvent::Stopped { position, is_migrating });
                 Gate::Closing
             }
             Gate::Denied(_) => Gate::Closed,

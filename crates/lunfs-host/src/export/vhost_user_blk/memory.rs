@@ -23,6 +23,8 @@ use std::sync::{Arc, Once};
 use rustix::fs::FileType;
 use rustix::mm::{MapFlags, ProtFlags};
 
+use crate::export::guest::{BUFFERS_MAX, Vector};
+
 /// Memory regions per guest, as many as QEMU has slots for.
 pub const REGIONS_MAX: usize = 32;
 
@@ -134,6 +136,12 @@ impl Backing {
     }
 }
 
+/// Whether the buffers meet the requirements of direct I/O.
+pub fn are_direct(memory: &[Span], unit: usize) -> bool {
+    let is_whole = |span: &Span| span.is_aligned(unit) && span.len().is_multiple_of(unit);
+    memory.len() <= BUFFERS_MAX && memory.iter().all(|span| span.is_direct() && is_whole(span))
+}
+
 /// A range of shared memory.
 #[derive(Clone, Debug)]
 pub struct Span {
@@ -199,8 +207,16 @@ impl Span {
         libc::iovec { iov_base: start.as_ptr().cast(), iov_len: self.len }
     }
 
+    /// The same for a request. The pages of a write are faulted in before its deadline is checked.
+    pub fn vector(&self, is_write: bool) -> Result<Vector, Lost> {
+        if is_write {
+            self.prefault()?;
+        }
+        Ok(Vector(self.iovec()))
+    }
+
     /// Faults all pages in, for example from swap.
-    pub fn prefault(&self) -> Result<(), Lost> {
+    fn prefault(&self) -> Result<(), Lost> {
         for from in (0..self.len).step_by(PAGE).chain(self.len.checked_sub(1)) {
             // SAFETY: as in `read`.
             unsafe { self.at(from, 1).read_volatile() };
@@ -340,7 +356,7 @@ impl Memory {
 }
 
 /// Maximum number of guarded mappings. The table is static because the handler cannot allocate.
-const RANGES_MAX: usize = 1024;
+const RANGES_MAX: usize = 16384;
 
 /// An entry of the SIGBUS handler's table, protected by a sequence lock: it is valid while
 /// `sequence` is even. The handler may run during an update and must not combine the start of one

@@ -2,18 +2,15 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `guest_thread` | the I/O path from request to completion; start reading here |
-//! | `direct` | the part of that path that bypasses the core |
-//! | `events` | polling and sleeping |
+//! | `device` | requests between the rings and the data path of `guest`; start reading here |
+//! | `events` | when the device has work |
 //! | `gate` | admission when the rings start, and the flush when they stop |
-//! | `in_flight` | the requests in flight, and their limits |
-//! | `core_thread` | map lookups, copied I/O and flushes on behalf of the guest thread |
-//! | `uring` | direct I/O between guest memory and the LUN |
+//! | `session` | the core thread's part |
 //! | `virtio_blk` | request format, features and configuration space |
 //! | `virtqueue`, `inflight_log` | rings, and their requests for the next daemon |
 //! | `memory` | safe access to memory that the client can change or remove |
 //! | `dirty_log` | the pages written during a migration |
-//! | `setup` | the vhost-user messages |
+//! | `socket`, `setup` | the vhost-user messages |
 //!
 //! - One client at a time: a client resubmits uncompleted requests on its next connection, and they
 //!   must not start while the previous connection can still write.
@@ -23,23 +20,21 @@
 //!
 //! Why no vhost-user library is used: docs/architecture.md#decisions.
 
-mod core_thread;
-mod direct;
+mod device;
 mod dirty_log;
 mod events;
 mod gate;
-mod guest_thread;
-mod in_flight;
 mod inflight_log;
-mod memory;
+pub(super) mod memory;
+mod session;
 mod setup;
+mod socket;
 #[cfg(test)]
 mod tests;
-mod uring;
 mod virtio_blk;
 mod virtqueue;
 
-pub use core_thread::serve;
+pub use session::serve;
 
 use super::registry::{ExportOptions, Protocol};
 use crate::error::{HostError, Result};

@@ -5,18 +5,13 @@
 //! <https://www.qemu.org/docs/master/interop/vhost-user.html>
 
 use std::fs::File;
-use std::io::{self, ErrorKind, IoSliceMut, Read as _, Write as _};
-use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::net::UnixStream;
+use std::io;
+use std::sync::atomic::Ordering;
 
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
-};
+use rustix::net::SendFlags;
 
+use super::device::Device;
 use super::gate::Gate;
-use super::guest_thread::GuestThread;
 use super::inflight_log::{InflightLayout, create_inflight, open_inflight};
 use super::memory::{Memory, REGIONS_MAX, Region, Span};
 use super::virtio_blk::feature;
@@ -32,17 +27,18 @@ enum Response {
     WithFile(Vec<u8>, File),
 }
 
-impl GuestThread {
-    /// Handles one message. Returns `false` if the client has disconnected.
-    pub(super) fn handle_message(&mut self) -> io::Result<bool> {
-        let Some((header, message)) = self.socket.receive()? else { return Ok(false) };
+impl Device {
+    /// Handles the message that the socket has received.
+    pub(super) fn handle_message(&mut self) -> io::Result<()> {
+        let (header, message) = self.socket.take()?;
         let reply = self.apply_message(&header, message)?;
         // Disabled permanently: memory that can block may stay in use long after it is removed.
         let logs_are_direct =
             self.dirty_log.is_direct() && self.queues.iter().all(Queue::is_direct);
-        self.uring.take_if(|_| !self.memory.is_direct() || !logs_are_direct);
+        if !self.memory.is_direct() || !logs_are_direct {
+            self.pipeline.disable_direct();
+        }
         match reply {
-            Response::Deferred => return Ok(true),
             Response::Body(body) => self.socket.send(&header.reply(&body))?,
             Response::WithFile(body, file) => {
                 self.socket.send_with_file(&header.reply(&body), &file.into())?;
@@ -53,20 +49,20 @@ impl GuestThread {
             {
                 self.socket.send(&header.reply(&0_u64.to_le_bytes()))?;
             }
-            Response::Ack => {}
+            Response::Ack | Response::Deferred => {}
         }
-        Ok(true)
+        Ok(())
     }
 
     fn apply_message(&mut self, header: &Header, message: Message) -> io::Result<Response> {
         let number = |number: u64| Ok(Response::Body(number.to_le_bytes().into()));
         match message {
-            Message::GetFeatures => return number(self.device.features()),
+            Message::GetFeatures => return number(self.disk.features()),
             Message::GetProtocolFeatures => return number(protocol_feature::ALL),
-            Message::GetQueueNum => return number(self.device.rings.into()),
+            Message::GetQueueNum => return number(self.disk.rings.into()),
             Message::GetMaxMemSlots => return number(REGIONS_MAX as u64),
             Message::SetFeatures(negotiated) => {
-                self.device.negotiated = negotiated & self.device.features();
+                self.disk.negotiated = negotiated & self.disk.features();
                 self.dirty_log.is_enabled = negotiated & feature::LOG_ALL != 0;
             }
             Message::SetProtocolFeatures(negotiated) => {
@@ -93,6 +89,7 @@ impl GuestThread {
             Message::SetVringEnable(index, enable) => self.queue(index)?.is_enabled = enable,
             Message::SetVringCall(index, file) => {
                 self.queue(index)?.set_call(file.map(ensure_eventfd).transpose()?);
+                self.socket.has_slow_file |= self.queue(index)?.has_blocked.get();
             }
             Message::SetVringKick(index, file) => self.run_queue(index, file)?,
             Message::GetVringBase(index) => {
@@ -104,8 +101,8 @@ impl GuestThread {
                 return Ok(Response::Deferred);
             }
             Message::GetConfig { at, len } => {
-                self.reported_sectors = Some(self.device.sectors());
-                return Ok(Response::Body(encode_config(at, &self.device.config(at, len))));
+                self.reported_sectors = Some(self.disk.sectors());
+                return Ok(Response::Body(encode_config(at, &self.disk.config(at, len))));
             }
             Message::SetConfig => {
                 return Err(ProtocolError("the configuration space is read-only").into());
@@ -131,8 +128,8 @@ impl GuestThread {
     }
 
     fn run_queue(&mut self, index: usize, kick: File) -> io::Result<()> {
-        let has_event_index = self.device.negotiated & feature::EVENT_INDEX != 0;
-        let starts_enabled = self.device.negotiated & feature::PROTOCOL_FEATURES == 0;
+        let has_event_index = self.disk.negotiated & feature::EVENT_INDEX != 0;
+        let starts_enabled = self.disk.negotiated & feature::PROTOCOL_FEATURES == 0;
         let kick = ensure_eventfd(kick)?;
         let queue = self.queues.get_mut(index).ok_or(ProtocolError("queue index out of range"))?;
         queue.kick = Some(kick);
@@ -143,7 +140,7 @@ impl GuestThread {
             queue.release()?;
         }
         self.queues_used = self.queues_used.max(index + 1);
-        self.mailbox.set_running(true);
+        self.shared.is_running.store(true, Ordering::Relaxed);
         // A reconnected client still has the size that the previous daemon reported.
         if self.reported_sectors.is_none() {
             self.announce_size();
@@ -154,9 +151,8 @@ impl GuestThread {
     /// Replies to `GET_VRING_BASE` once the queue has no request in flight.
     pub(super) fn finish_stopping(&mut self) -> io::Result<()> {
         let Some((index, header)) = self.stopping else { return Ok(()) };
-        // Sending may block on the client, so no grant may be held either.
         let queue = self.queue(index)?;
-        if queue.in_flight > 0 || queue.must_resubmit() || self.in_flight.has_direct() {
+        if queue.in_flight > 0 || queue.must_resubmit() {
             return Ok(());
         }
         for head in self.queue(index)?.drain_parked() {
@@ -170,8 +166,8 @@ impl GuestThread {
         queue.notify_guest();
         let next = queue.stop();
         self.stopping = None;
-        self.mailbox.set_running(self.queues.iter().any(Queue::is_running));
-        if !self.mailbox.is_running() {
+        if !self.queues.iter().any(Queue::is_running) {
+            self.shared.is_running.store(false, Ordering::Relaxed);
             self.dirty_log.drop_bitmap();
         }
         self.socket.send(&header.reply(&encode_ring_state(index, next)))
@@ -179,7 +175,7 @@ impl GuestThread {
 
     /// Takes the file's current size, which may have changed.
     pub(super) fn resize(&mut self, size: u64) {
-        self.device.size = size;
+        self.disk.size = size;
         if self.queues.iter().any(Queue::is_running) {
             self.announce_size();
         }
@@ -187,7 +183,7 @@ impl GuestThread {
 
     /// Sends a configuration change if the client has an outdated size.
     fn announce_size(&mut self) {
-        let sectors = Some(self.device.sectors());
+        let sectors = Some(self.disk.sectors());
         let needed = protocol_feature::BACK_CHANNEL | protocol_feature::CONFIG;
         let Some(channel) = self.back_channel.as_ref() else { return };
         if self.reported_sectors == sectors || self.protocol_features & needed != needed {
@@ -198,65 +194,6 @@ impl GuestThread {
             Ok(_) => self.reported_sectors = sectors,
             Err(e) => tracing::debug!(event = "export", "cannot announce the new size: {e}"),
         }
-    }
-}
-
-/// The vhost-user socket, read and written in whole messages.
-pub struct MessageSocket(pub UnixStream);
-
-fn malformed(what: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, format!("malformed {what}"))
-}
-
-impl MessageSocket {
-    /// The next message; `None` if the client has disconnected.
-    pub fn receive(&mut self) -> io::Result<Option<(Header, Message)>> {
-        let mut start = [0; HEADER];
-        // Descriptors arrive with the first bytes of a message and are lost if more is read at
-        // once.
-        let (read, files) = self.receive_with_files(&mut start)?;
-        if read == 0 {
-            return Ok(None);
-        }
-        self.0.read_exact(&mut start[read..])?;
-        let header = Header::decode(start).ok_or_else(|| malformed("message header"))?;
-        let mut body = vec![0; header.len as usize];
-        self.0.read_exact(&mut body)?;
-        let message = header.message(&body, files);
-        let message = message.ok_or_else(|| malformed(&format!("message ({header:?})")))?;
-        Ok(Some((header, message)))
-    }
-
-    fn receive_with_files(&self, start: &mut [u8]) -> io::Result<(usize, Vec<File>)> {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
-        let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-        let mut parts = [IoSliceMut::new(start)];
-        let flags = RecvFlags::CMSG_CLOEXEC;
-        let received =
-            rustix::io::retry_on_intr(|| recvmsg(&self.0, &mut parts, &mut ancillary, flags))?;
-        let mut files = Vec::new();
-        for message in ancillary.drain() {
-            if let RecvAncillaryMessage::ScmRights(rights) = message {
-                files.extend(rights.map(File::from));
-            }
-        }
-        Ok((received.bytes, files))
-    }
-
-    pub fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_all(bytes)
-    }
-
-    pub fn send_with_file(&mut self, bytes: &[u8], file: &OwnedFd) -> io::Result<()> {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut ancillary = SendAncillaryBuffer::new(&mut space);
-        let files = [file.as_fd()];
-        assert!(ancillary.push(SendAncillaryMessage::ScmRights(&files)), "sized for one file");
-        let parts = [io::IoSlice::new(bytes)];
-        let sent = rustix::io::retry_on_intr(|| {
-            sendmsg(&self.0, &parts, &mut ancillary, SendFlags::NOSIGNAL)
-        })?;
-        self.0.write_all(&bytes[sent..])
     }
 }
 

@@ -12,13 +12,13 @@ use std::time::Instant;
 use rustix::fs::MemfdFlags;
 use tokio::sync::mpsc;
 
-use super::core_thread::{Failure, Mailbox};
-use super::guest_thread::GuestThread;
+use super::device::Device;
 use super::inflight_log::{InflightLayout, InflightLog, create_inflight, open_inflight};
 use super::memory::{Lost, Memory, Region, Span};
 use super::setup::{HEADER, Header, Message};
-use super::virtio_blk::{Action, BlkDevice, Request, Status, feature};
+use super::virtio_blk::{BlkDevice, Request, Status, feature};
 use super::virtqueue::{ProtocolError, Queue, Ring, RingAddresses};
+use crate::export::guest::{Action, Failure, Mailbox, Pipeline};
 
 const ENTRIES: u16 = 8;
 const LEN: usize = 1 << 20;
@@ -201,40 +201,36 @@ fn only_one_parked_request_searches_for_space() {
     }
     put(&file, AVAILABLE, &[0, 4, 0, 2, 4, 6]);
     let (client, _guest) = UnixStream::pair().unwrap();
-    let (commands, mut received) = mpsc::unbounded_channel();
+    let (commands, _received) = mpsc::unbounded_channel();
     let device = (BlkDevice::new(1 << 20, false, 2), "disk".to_owned());
-    let mut server = GuestThread::new(
-        client,
-        Arc::new(Mailbox::new(&Arc::default()).unwrap()),
-        commands,
-        device,
-        None,
-    );
+    let pipeline = Pipeline::new(Mailbox::new(&Arc::default()).unwrap(), commands, None);
+    let mut server = Device::new(client, pipeline, device, Arc::default());
     (server.memory, server.queues_used) = (memory, 2);
     let queue = &mut server.queues[1];
     (queue.size, queue.addresses, queue.is_enabled) = (ENTRIES, addresses(), true);
     queue.run(&server.memory, false).unwrap();
 
-    let mut started = |server: &mut GuestThread| -> Vec<usize> {
+    let started = |server: &mut Device| -> Vec<usize> {
+        server.handle_results().unwrap();
         server.start_requests().unwrap();
-        std::iter::from_fn(|| received.try_recv().ok()).map(|command| command.tag).collect()
+        server.pipeline.requests().map(|(tag, _)| tag).collect()
     };
     let mut numbers = started(&mut server);
     assert_eq!(numbers.len(), 4);
     let mut retried = BTreeSet::new();
     for _ in 0..4 {
         for tag in numbers {
-            server.finish(tag, Err(Failure::NoSpace)).unwrap();
+            server.pipeline.finish(tag, Err(Failure::NoSpace));
         }
         assert!(started(&mut server).is_empty(), "the retry is not due");
         server.retry_at = Some(Instant::now());
         server.retry_parked();
         numbers = started(&mut server);
         assert_eq!(numbers.len(), 1);
-        retried.insert(server.in_flight.get(numbers[0]).head);
+        retried.extend(server.pipeline.requests().map(|(_, started)| started.head));
     }
     assert_eq!(retried, BTreeSet::from([0, 2, 4, 6]), "each request is retried in turn");
-    server.finish(numbers[0], Ok(Vec::new())).unwrap();
+    server.pipeline.finish(numbers[0], Ok(Vec::new()));
     assert_eq!(started(&mut server).len(), 3, "there is space");
 }
 

@@ -11,6 +11,7 @@
 use super::memory::{Lost, Span};
 use super::virtqueue::{Chain, ProtocolError};
 use crate::export::file::BLOCK;
+use crate::export::guest::Action;
 use crate::lun::Buffer;
 
 /// The unit of virtio-blk offsets.
@@ -130,33 +131,6 @@ pub enum Status {
     Unsupported = 2,
 }
 
-/// A validated request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
-    Read {
-        at: u64,
-        len: u32,
-    },
-    Write {
-        at: u64,
-        len: u32,
-    },
-    /// Makes all completed writes durable.
-    Flush,
-    /// Returns the disk's serial.
-    GetId,
-    Discard {
-        at: u64,
-        len: u64,
-    },
-    /// With `allocate`, the zeroed range has space allocated afterwards.
-    Zero {
-        at: u64,
-        len: u64,
-        allocate: bool,
-    },
-}
-
 /// A scatter-gather list.
 #[derive(Debug, Default)]
 struct Spans(Vec<Span>);
@@ -215,6 +189,11 @@ impl Request {
         Ok(Request { kind: le(&header[..4]) as u32, sector: le(&header[8..]), readable, writable })
     }
 
+    /// Whether it asks for the disk's serial, which needs no I/O.
+    pub fn is_get_id(&self) -> bool {
+        self.kind == kind::GET_ID
+    }
+
     /// Checks the request against the device's size and limits.
     pub fn validate(&self, device: &BlkDevice) -> Result<Action, Status> {
         let sector = self.sector;
@@ -229,7 +208,6 @@ impl Request {
                 Action::Write { at, len: checked_len(writes)? }
             }
             kind::FLUSH => Action::Flush,
-            kind::GET_ID => Action::GetId,
             kind @ (kind::DISCARD | kind::WRITE_ZEROES) => {
                 // The device offers one range per request.
                 let mut bytes = [0; RANGE];
@@ -240,7 +218,7 @@ impl Request {
                 let len = count * SECTOR;
                 let at = checked_offset(device, le(&bytes[..8]), len)?;
                 match (kind, flags) {
-                    (kind::DISCARD, 0) => Action::Discard { at, len },
+                    (kind::DISCARD, 0) => Action::Zero { at, len, allocate: false },
                     (kind::WRITE_ZEROES, 0 | MAY_UNMAP) => {
                         Action::Zero { at, len, allocate: flags & MAY_UNMAP == 0 }
                     }
@@ -249,7 +227,7 @@ impl Request {
             }
             _ => return Err(Status::Unsupported),
         };
-        let changes = !matches!(action, Action::Read { .. } | Action::Flush | Action::GetId);
+        let changes = !matches!(action, Action::Read { .. } | Action::Flush);
         if changes && device.read_only { Err(Status::IoError) } else { Ok(action) }
     }
 

@@ -12,6 +12,7 @@
 //!
 //! Layout: Virtual I/O Device 1.2, section 2.7.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
@@ -46,6 +47,8 @@ pub struct Queue {
     pub log: Option<InflightLog>,
     /// Requests that have started and not finished.
     pub in_flight: usize,
+    /// The client has made one of its eventfds block.
+    pub has_blocked: Cell<bool>,
     ring: Option<Ring>,
     /// Popped earlier, to be resubmitted now.
     resubmit: VecDeque<u16>,
@@ -188,7 +191,7 @@ impl Queue {
     pub fn set_call(&mut self, event: Option<File>) {
         self.call = event;
         if let Some(call) = &self.call {
-            let _ = rustix::io::write(call, &1_u64.to_le_bytes());
+            self.note_result(rustix::io::write(call, &1_u64.to_le_bytes()));
         }
     }
 
@@ -198,7 +201,7 @@ impl Queue {
             && ring.needs_notification()
         {
             // Fails only if a notification is already pending or the client has gone.
-            let _ = rustix::io::write(call, &1_u64.to_le_bytes());
+            self.note_result(rustix::io::write(call, &1_u64.to_le_bytes()));
         }
     }
 
@@ -226,17 +229,25 @@ impl Queue {
     pub fn clear_kick(&self) {
         if let Some(kick) = &self.kick {
             // Fails if another reader has drained the eventfd.
-            let _ = rustix::io::read(kick, &mut [0_u8; 8]);
+            self.note_result(rustix::io::read(kick, &mut [0_u8; 8]));
         }
     }
+
+    fn note_result(&self, result: rustix::io::Result<usize>) {
+        self.has_blocked.set(self.has_blocked.get() || result == Err(rustix::io::Errno::INTR));
+    }
+}
+
+pub fn is_eventfd(file: &File) -> bool {
+    use std::os::fd::AsRawFd as _;
+    let name = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
+    name.is_ok_and(|name| name.as_os_str() == "anon_inode:[eventfd]")
 }
 
 /// Accepts only an eventfd. With any other file the client could make the daemon read and write
 /// with privileges that the client lacks.
 pub fn ensure_eventfd(file: File) -> io::Result<File> {
-    use std::os::fd::AsRawFd as _;
-    let name = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-    if name.as_os_str() != "anon_inode:[eventfd]" {
+    if !is_eventfd(&file) {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "descriptor is not an eventfd"));
     }
     rustix::io::ioctl_fionbio(&file, true)?;

@@ -10,13 +10,13 @@ use clap::Args;
 /// Command-line arguments.
 #[derive(Args)]
 pub struct Access {
-    /// User that owns the socket, by name or number [default: root]
+    /// User that owns the socket or file, by name or number [default: root]
     #[arg(long, value_name = "USER")]
     owner: Option<String>,
-    /// Group of the socket, by name or number [default: root]
+    /// Its group, by name or number [default: root]
     #[arg(long)]
     group: Option<String>,
-    /// Permissions of the socket, in octal. Write permission gives full access to the disk
+    /// Its permissions, in octal. Write permission gives full access to the disk
     /// [default: 0600, or 0660 with --group]
     #[arg(long, value_parser = mode)]
     mode: Option<u32>,

@@ -40,6 +40,7 @@ impl Single {
     pub(super) fn differences(&self, mount: &Mount, export: &Export) -> Vec<&'static str> {
         let line = self.common();
         let (protocol, since, queues) = match self {
+            Single::File { .. } => ("file", None, None),
             Single::Nbd { since, .. } => ("nbd", since.as_ref(), None),
             Single::VhostUserBlk { queues, .. } => ("vhost-user-blk", None, queues.map(u32::from)),
         };

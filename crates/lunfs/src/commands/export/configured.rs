@@ -162,7 +162,7 @@ fn is_denied(error: &std::io::Error) -> bool {
 }
 
 fn at_socket<'a>(line: &Single, exports: &'a [Export]) -> Option<&'a Export> {
-    let socket = &line.common().socket;
+    let socket = &line.address();
     let find = |path: &Path| exports.iter().find(|export| export.socket == encode(path));
     find(socket).or_else(|| find(&location::free_name(socket).ok()?))
 }
@@ -172,7 +172,7 @@ fn is_expected_on(line: &Single, mount: &Mount) -> bool {
     match control::containing_mount(&common.path.disk).ok().flatten() {
         Some(on) => on.device == mount.device,
         // A link into a mount, a typing error, or a volume that is not mounted.
-        None => fs::symlink_metadata(&common.socket).is_err_and(|e| !is_denied(&e)),
+        None => fs::symlink_metadata(line.address()).is_err_and(|e| !is_denied(&e)),
     }
 }
 
@@ -206,7 +206,7 @@ fn start(line: &Single) -> Result<Option<Started>> {
     let common = line.common();
     let (mount, path) = location::trusted_file(&common.path.disk)?;
     // Directories in /run do not survive a reboot.
-    if let Some(dir) = common.socket.parent() {
+    if let Some(dir) = line.address().parent() {
         let created = DirBuilder::new().recursive(true).mode(0o755).create(dir);
         created.with_context(|| format!("cannot create {}", dir.display()))?;
     }
@@ -261,7 +261,7 @@ fn entries(dir: &Path) -> Vec<Entry> {
     let mut sockets = BTreeMap::new();
     for Entry { place, words, export } in &mut all {
         let Ok(line) = export.as_ref() else { continue };
-        let (socket, this) = (line.common().socket.clone(), (place.clone(), words.clone()));
+        let (socket, this) = (line.address(), (place.clone(), words.clone()));
         let (first, its_words) = sockets.entry(socket).or_insert(this);
         if its_words != words {
             *export = Err(anyhow!("{first} has the same socket"));
@@ -305,12 +305,16 @@ fn parse(line: &str) -> Result<Option<Single>> {
     })?;
     let common = export.common();
     ensure!(
-        common.path.disk.is_absolute() && common.socket.is_absolute(),
+        common.path.disk.is_absolute() && export.address().is_absolute(),
         "the file and the socket need absolute paths"
     );
     ensure!(
         !matches!(export, Single::Nbd { incoming: true, .. }),
         "--incoming announces one migration, and belongs in no list"
+    );
+    ensure!(
+        !matches!(export, Single::File { managed: true, .. }),
+        "--managed lets an export end by itself, and belongs in no list"
     );
     Ok(Some(export))
 }

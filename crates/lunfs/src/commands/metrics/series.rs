@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use lunfs_api::reply::{HostState, JobKind, JobState};
+use lunfs_api::reply::{ExportIo, HostState, JobKind, JobState};
 use lunfs_api::watch::{BOUNDS_US, Damage, Export, Histogram, Host, JobCount, Status};
 use lunfs_host::sys::text::{encode, printable};
 
@@ -194,6 +194,18 @@ const DEFINITIONS: &[Definition] = &[
         };
         it.exports.iter().map(of).collect()
     }),
+    ("lunfs_export_requests", Counter, "Requests of an export's clients.", |it| {
+        of_exports(it, |io| io.requests as f64)
+    }),
+    ("lunfs_export_errors", Counter, "Requests of an export's clients that failed.", |it| {
+        of_exports(it, |io| io.errors as f64)
+    }),
+    ("lunfs_export_bytes", Counter, "The size of an export's successful requests.", |it| {
+        of_exports(it, |io| io.bytes as f64)
+    }),
+    ("lunfs_export_request_seconds", Counter, "The time of an export's requests.", |it| {
+        of_exports(it, |io| io.time_us as f64 / 1e6)
+    }),
     ("lunfs_jobs_running", Gauge, "Jobs that have not ended.", |it| {
         let of = |kind: JobKind| {
             let running = it.jobs.iter().filter(|job| job.kind == kind && !job.has_ended());
@@ -224,6 +236,16 @@ const DEFINITIONS: &[Definition] = &[
 
 fn one(count: u64) -> Vec<Sample> {
     vec![Sample::count(count)]
+}
+
+/// A sample for each export and kind of request.
+fn of_exports(status: &Status, value: fn(&ExportIo) -> f64) -> Vec<Sample> {
+    let all = status.exports.iter().flat_map(|export| export.io.iter().map(move |io| (export, io)));
+    let sample = |(export, io): (&Export, &ExportIo)| {
+        let sample = Sample::of(value(io)).with("protocol", &export.protocol);
+        sample.with("socket", &export.socket).with("op", &io.op)
+    };
+    all.map(sample).collect()
 }
 
 /// Includes the zeroes, so that the first failure is an increase.

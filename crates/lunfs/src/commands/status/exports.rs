@@ -1,13 +1,20 @@
 //! The problems of exports: their states, and lines of the lists that have no export.
 
 use std::path::Path;
+use std::time::Duration;
 
 use lunfs_api::reply::{Export, ExportState};
-use lunfs_host::sys::text::decode;
+use lunfs_api::request;
+use lunfs_host::control;
+use lunfs_host::export::file_exports;
+use lunfs_host::sys::text::{decode, encode};
 
 use super::diagnose::{Level, Problem};
 use super::observe::Observation;
 use crate::commands::export::configured::{self, Disagreements};
+
+/// How long a file export may be mounted without being listed.
+const SETTLE_TIME: Duration = Duration::from_millis(300);
 
 /// Examines the exports of the mount at `point`. Reads the lists.
 pub fn examine(point: &str, observation: &Observation) -> Vec<Problem> {
@@ -17,7 +24,40 @@ pub fn examine(point: &str, observation: &Observation) -> Vec<Problem> {
         return Vec::new();
     }
     let lists = configured::compare(Path::new(&decode(point)), &facts.exports);
-    facts.exports.iter().filter_map(of_state).chain(of_lists(&lists)).collect()
+    facts
+        .exports
+        .iter()
+        .filter_map(of_state)
+        .chain(of_lists(&lists))
+        .chain(unserved(point, &facts.exports))
+        .collect()
+}
+
+/// The file exports of an earlier daemon that the current one has not continued.
+fn unserved(point: &str, exports: &[Export]) -> Option<Problem> {
+    let missing_in = |exports: &[Export]| {
+        let ours = file_exports().unwrap_or_default().into_iter().filter(|it| it.source == point);
+        let (served, others): (Vec<_>, Vec<_>) =
+            ours.partition(|it| exports.iter().any(|export| decode(&export.socket) == it.point));
+        // A bind mount has another path.
+        let others = others.into_iter().filter(|it| served.iter().all(|of| of.device != it.device));
+        Vec::from_iter(others.map(|mount| encode(mount.point)))
+    };
+    let before = Some(missing_in(exports)).filter(|paths| !paths.is_empty())?;
+    // An export may just have started or ended.
+    std::thread::sleep(SETTLE_TIME);
+    let mount = control::containing_mount(Path::new(&decode(point))).ok()??;
+    let mut paths = missing_in(&control::call(&mount, request::Exports).ok()?);
+    paths.retain(|path| before.contains(path));
+    (!paths.is_empty()).then(|| Problem {
+        level: Level::Critical,
+        code: "export_unserved",
+        what: format!("no daemon serves {}", paths.join(", ")),
+        advice:
+            "the log says why. `lunfs restart DIR` tries again; otherwise stop the VM, and run \
+                 `lunfs unexport --force FILE`"
+                .into(),
+    })
 }
 
 fn of_state(export: &Export) -> Option<Problem> {
@@ -64,7 +104,7 @@ fn of_state(export: &Export) -> Option<Problem> {
         ExportState::GuestRefused => (
             Level::Critical,
             "guest_refused",
-            "has a guest whose memory does not match the disk after a migration",
+            "has a guest whose memory does not match the disk after a migration or a crash",
             "stop that VM; the log says why. If the source still exists, it may continue".into(),
         ),
         ExportState::SocketLost => (
@@ -78,6 +118,12 @@ fn of_state(export: &Export) -> Option<Problem> {
             "export_write_protected",
             "refuses writes, since its mount has become read-only",
             "remount it with `rw`".into(),
+        ),
+        ExportState::NoKeeper => (
+            Level::Warning,
+            "export_no_keeper",
+            "would not survive a crash or restart of its daemon",
+            "the log says why no keeper starts; the daemon keeps trying".into(),
         ),
         ExportState::Unknown | ExportState::Other(_) => (
             Level::Unknown,
@@ -118,7 +164,7 @@ mod tests {
         assert!(of_lists(&Disagreements::default()).is_empty());
         let lists = Disagreements { missing: vec!["a:1".into()], differing: vec!["a:2".into()] };
         let states = "moved replaced deleted snapshot_deleted awaits_reader guest_waits \
-                      guest_refused socket_lost write_protected unknown of_a_later_version";
+                      guest_refused socket_lost write_protected no_keeper unknown of_a_later_version";
         let problems = states.split(' ').map(|state| of(Some(state.into())).expect(state));
         for Problem { level, code, .. } in problems.chain(of_lists(&lists)) {
             assert!(level != Level::Ok && is_in_schema(code), "{code}");

@@ -9,6 +9,8 @@ const SLOW_POLL_MS = 3000;
 const TIMEOUT_MS = 15_000;
 // After a longer pause between two polls, the heartbeats in between are shown as unknown.
 const GAP_SECONDS = 4;
+// The rates of exports are means over at least this time.
+const RATE_MS = 2000;
 const [EVENTS_MAX, SAMPLES_MAX] = [200, 360];
 const FAILURES = {
   hung: "The daemon of this mount does not answer",
@@ -19,7 +21,7 @@ const FAILURES = {
 
 const byId = (id) => document.getElementById(id);
 const main = document.querySelector("main");
-const fresh = (mount) => ({ mount, cursor: {}, events: [], samples: [], beats: new Map(), mounts: [] });
+const fresh = (mount) => ({ mount, cursor: {}, events: [], samples: [], beats: new Map(), traffic: new Map(), mounts: [] });
 const shown = new Map();
 let model = fresh(sessionStorage.mount ?? "");
 let wake = () => {};
@@ -64,11 +66,11 @@ function render() {
   main.classList.toggle("stale", Boolean(failure));
   if (!status) return;
   const second = Math.floor(status.now_ms / 1000);
-  const users = [model.surveyText, status.started_ms, status.exports, status.hosts.map((host) => [views.hostKey(host), host.left_ms])];
+  const users = [model.surveyText, status.started_ms, status.exports.map((it) => ({ ...it, io: null })), status.hosts.map((host) => [views.hostKey(host), host.left_ms])];
   show("hosts", [second, status.hosts, status.paths], views.hosts);
   show("space", [status.space, model.surveyText], views.space);
   show("latency", [second, status.started_ms, model.pointed], () => views.latency(model, point));
-  show("machines", users, views.machines);
+  show("machines", [users, [...model.traffic.values()].map((it) => it.rates)], views.machines);
   byId("jobs").parentElement.hidden = !status.jobs?.length;
   show("jobs", status.jobs, views.jobs);
   show("disks", users, views.disks);
@@ -88,6 +90,20 @@ function noteBeats({ hosts, now_ms, heartbeat_ms }) {
   }));
 }
 
+// The reads and writes of each export since its last sample.
+function noteTraffic({ exports, now_ms }) {
+  model.traffic = new Map(exports.map(({ socket, io = [] }) => {
+    const last = model.traffic.get(socket);
+    if (Math.abs(now_ms - last?.now_ms) < RATE_MS) return [socket, last];
+    const transfers = io.filter(({ op }) => op === "read" || op === "write");
+    const sums = ["requests", "bytes", "time_us"].map((key) => transfers.reduce((sum, it) => sum + it[key], 0));
+    const [requests, bytes, us] = sums.map((sum, index) => sum - last?.sums[index]);
+    const seconds = (now_ms - last?.now_ms) / 1000;
+    const rates = requests > 0 && seconds > 0 && { iops: requests / seconds, bytes: bytes / seconds, us: us / requests };
+    return [socket, { now_ms, sums, rates }];
+  }));
+}
+
 function apply({ mounts, mount, source, status, failure }) {
   const hasRestarted = status && model.status && status.started_ms !== model.status.started_ms;
   if (mount !== model.mount || hasRestarted) model = fresh(mount);
@@ -98,6 +114,7 @@ function apply({ mounts, mount, source, status, failure }) {
   if (!status) return;
   model.status = status;
   noteBeats(status);
+  noteTraffic(status);
   if (!status.updates) return;
   const { cursor, events, samples, survey } = status.updates;
   model.cursor = cursor;

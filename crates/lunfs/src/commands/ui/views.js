@@ -130,7 +130,7 @@ export function latency({ status, samples, events, pointed }, onPoint) {
 }
 
 // Each use of a file: by an export, by a process with QEMU's locks, or by plain I/O.
-function uses({ status, survey }) {
+function uses({ status, survey, traffic }) {
   const self = status.hosts.find((host) => host.is_self) ?? { name: status.name };
   const files = survey?.files ?? [];
   const all = status.exports.map((it) => ({
@@ -139,6 +139,7 @@ function uses({ status, survey }) {
     path: it.path ?? files.find((file) => file.file === it.file)?.path ?? it.socket,
     how: `${it.protocol}, ${count(it.clients, "client")}`,
     isIdle: it.clients === 0,
+    rates: traffic.get(it.socket)?.rates,
   }));
   for (const { file, path, user, locked_by } of files) {
     const add = (host, how) => host && all.push({ file, host, path, how });
@@ -153,11 +154,12 @@ function uses({ status, survey }) {
 }
 
 const usePill = (use) => pill(use.isIdle ? "idle" : "good", hostName(use.host));
+const useRates = ({ rates }) => rates ? el("div", "dim", `${round(rates.iops)} IOPS, ${bytes(rates.bytes)}/s, ${micros(rates.us)}`) : "";
 
 export function machines(model) {
   const all = uses(model).sort((a, b) => a.host.name.localeCompare(b.host.name) || a.path.localeCompare(b.path));
   if (all.length === 0) return [empty("No disk is exported or in use.")];
-  return [el("table", "", all.map((use) => el("tr", "", cell("fit", usePill(use)), cell("", name(use.path)), cell("dim number", use.how))))];
+  return [el("table", "", all.map((use) => el("tr", "", cell("fit", usePill(use)), cell("", name(use.path), useRates(use)), cell("dim number", use.how))))];
 }
 
 // Snapshots are below their disk, and clones below the snapshot or disk that they were made from.

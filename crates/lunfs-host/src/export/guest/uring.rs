@@ -1,4 +1,4 @@
-//! Direct I/O between guest memory and the LUN, on an `io_uring` that the guest thread owns.
+//! Direct I/O between the memory of requests and the LUN, on an `io_uring` for each connection.
 //!
 //! Invariants:
 //! - R1: the clock is read immediately before each batch is submitted. The pages of a write are
@@ -17,7 +17,6 @@ use io_uring::{IoUring, opcode, types};
 use lunfs_core::env::{Instant, IoError};
 use rustix::event::{PollFd, PollFlags, poll};
 
-use super::memory::Span;
 use crate::lun::{Op, Source, Storage, translate};
 use crate::sys::clock::boottime;
 use crate::sys::latency::Timer;
@@ -27,17 +26,25 @@ const SUBMISSIONS_MAX: usize = 256;
 /// Bytes and buffers per submission, which together span at most 256 pages. The kernel splits
 /// larger I/O, and a missing page in one of the parts then looks like an error of the LUN.
 pub const RUN_MAX: u64 = 512 << 10;
-const BUFFERS_MAX: usize = 128;
+pub const BUFFERS_MAX: usize = 128;
 /// `IORING_ENTER_GETEVENTS`.
 const GET_EVENTS: u32 = 1;
 /// The ring's only registered file.
 const LUN: types::Fixed = types::Fixed(0);
 
-/// A contiguous LUN range of at most `RUN_MAX` bytes, and guest memory of the same length.
+/// A range of memory that a request owns.
+#[derive(Debug)]
+#[repr(transparent)]
+pub struct Vector(pub libc::iovec);
+
+// SAFETY: this is only an address range, which no code but the kernel's dereferences.
+unsafe impl Send for Vector {}
+
+/// A contiguous LUN range of at most `RUN_MAX` bytes, and memory of the same length.
 #[derive(Debug)]
 pub struct Run {
     pub at: u64,
-    pub memory: Vec<Span>,
+    pub memory: Vec<Vector>,
 }
 
 struct Submission {
@@ -45,8 +52,6 @@ struct Submission {
     is_write: bool,
     until: Instant,
     run: Run,
-    /// Point into the memory of `run`.
-    vectors: Vec<libc::iovec>,
     timer: Timer,
 }
 
@@ -75,40 +80,31 @@ impl GuestUring {
         Ok(GuestUring { ring, source, queued, submissions, next: 0, ended, requests })
     }
 
-    /// Whether the buffers meet the requirements of direct I/O.
-    pub fn supports(&self, memory: &[Span]) -> bool {
-        let unit = self.source.capabilities().logical_block as usize;
-        let is_whole = |span: &Span| span.is_aligned(unit) && span.len().is_multiple_of(unit);
-        memory.len() <= BUFFERS_MAX && memory.iter().all(|span| span.is_direct() && is_whole(span))
+    /// The alignment that direct I/O requires of addresses and lengths.
+    pub fn unit(&self) -> usize {
+        self.source.capabilities().logical_block as usize
     }
 
     /// Prepares a request for the next `submit`. Returns `false` if the ring is full.
-    pub fn queue(
+    ///
+    /// # Safety
+    ///
+    /// The memory stays valid until `reap` has returned the tag, or the ring is dropped.
+    pub unsafe fn queue(
         &mut self,
         tag: usize,
         is_write: bool,
         runs: Vec<Run>,
         until: Instant,
-    ) -> io::Result<bool> {
+    ) -> bool {
         if runs.len() > SUBMISSIONS_MAX - self.submissions.len() - self.queued.len() {
-            return Ok(false);
-        }
-        if is_write {
-            runs.iter().flat_map(|run| &run.memory).try_for_each(Span::prefault)?;
+            return false;
         }
         self.requests.insert(tag, (runs.len(), Vec::new()));
-        self.queued.extend(runs.into_iter().map(|run| {
-            let vectors = run.memory.iter().map(Span::iovec).collect();
-            Submission {
-                tag,
-                is_write,
-                until,
-                run,
-                vectors,
-                timer: Timer::start_transfer(is_write),
-            }
-        }));
-        Ok(true)
+        let timer = || Timer::start_transfer(is_write);
+        let submission = |run| Submission { tag, is_write, until, run, timer: timer() };
+        self.queued.extend(runs.into_iter().map(submission));
+        true
     }
 
     /// Submits the queued requests in one system call, in which the kernel merges adjacent ones.
@@ -148,8 +144,8 @@ impl GuestUring {
     }
 
     fn entry(submission: &Submission) -> Entry {
-        let (vectors, at) = (submission.vectors.as_ptr(), submission.run.at);
-        let count = u32::try_from(submission.vectors.len()).expect("few buffers");
+        let (vectors, at) = (submission.run.memory.as_ptr().cast(), submission.run.at);
+        let count = u32::try_from(submission.run.memory.len()).expect("few buffers");
         match submission.is_write {
             true => opcode::Writev::new(LUN, vectors, count).offset(at).build(),
             false => opcode::Readv::new(LUN, vectors, count).offset(at).build(),
@@ -159,6 +155,11 @@ impl GuestUring {
     /// The number of requests that have not ended.
     pub fn count(&self) -> usize {
         self.requests.len()
+    }
+
+    /// Whether the kernel has no submission.
+    pub fn is_idle(&self) -> bool {
+        self.submissions.is_empty()
     }
 
     /// Whether `reap` has something to do.
@@ -199,7 +200,7 @@ impl GuestUring {
     }
 
     /// Waits for a completion. Returns `false` if nothing is left to reap.
-    pub fn wait(&self) -> bool {
+    fn wait(&self) -> bool {
         if self.submissions.is_empty() {
             return !self.ended.is_empty();
         }
@@ -229,7 +230,7 @@ impl AsFd for GuestUring {
 
 impl Submission {
     fn error(&self, result: i32, source: &Source) -> Option<IoError> {
-        let len = self.run.memory.iter().map(Span::len).sum();
+        let len = self.run.memory.iter().map(|vector| vector.0.iov_len).sum();
         if usize::try_from(result) == Ok(len) {
             return None;
         }
@@ -256,6 +257,7 @@ mod tests {
     use rustix::fs::{FallocateFlags, MemfdFlags};
 
     use super::*;
+    use crate::export::vhost_user_blk::memory::{Span, are_direct};
     use crate::lun::Access;
     use crate::scratch::Scratch;
 
@@ -273,7 +275,10 @@ mod tests {
     }
 
     fn run(at: u64, memory: &Span, parts: &[(usize, usize)]) -> Run {
-        let memory = parts.iter().map(|(from, len)| memory.part(*from, *len).unwrap()).collect();
+        let memory = parts
+            .iter()
+            .map(|(from, len)| Vector(memory.part(*from, *len).unwrap().iovec()))
+            .collect();
         Run { at, memory }
     }
 
@@ -284,7 +289,8 @@ mod tests {
         runs: Vec<Run>,
         until: Instant,
     ) -> io::Result<bool> {
-        let has_room = uring.queue(tag, is_write, runs, until)?;
+        // SAFETY: each test declares its memory before its ring.
+        let has_room = unsafe { uring.queue(tag, is_write, runs, until) };
         uring.submit().map(|()| has_room)
     }
 
@@ -315,7 +321,6 @@ mod tests {
             let both = run(8192, &span, &[(40960, 4096), (0, 4096)]);
             vec![both, run(65536, &span, &[(0, 4096)])]
         };
-        assert!(uring.supports(&runs()[0].memory));
         assert!(submit(&mut uring, 7, true, runs(), boottime()).unwrap());
         assert_eq!(reap_all(&mut uring), [(7, DirectEnd::Repeat)], "the deadline has passed");
         assert_eq!(bytes_at(&image.open(), 8192), [0; 4096], "nothing was written");
@@ -341,10 +346,9 @@ mod tests {
         let gone = || run(0, &span, &[(8192, 4096)]);
         assert!(submit(&mut uring, 1, false, vec![gone()], FAR).unwrap());
         assert_eq!(reap_all(&mut uring), [(1, DirectEnd::Repeat)], "falls back to copying");
-        assert!(submit(&mut uring, 2, true, vec![gone()], FAR).is_err());
-        assert!(!uring.wait());
+        assert!(span.part(8192, 4096).unwrap().vector(true).is_err());
         // The guarded mapping now holds zeroes, but the direct I/O mapping must not.
-        let iovec = gone().memory[0].iovec();
+        let iovec = gone().memory[0].0;
         let entry = opcode::Writev::new(types::Fd(uring.source.as_fd().as_raw_fd()), &iovec, 1);
         // SAFETY: the vector lives until the completion is reaped.
         unsafe { uring.ring.submission().push(&entry.build()) }.unwrap();
@@ -386,11 +390,12 @@ mod tests {
         let image = Scratch::image("mover-reach", 1 << 20);
         let uring = uring(&image, Access::ReadWrite);
         let (span, _file) = memory();
-        let supports = |from, len| uring.supports(&[span.part(from, len).unwrap()]);
+        let supports_all = |spans: &[Span]| are_direct(spans, uring.unit());
+        let supports = |from, len| supports_all(&[span.part(from, len).unwrap()]);
         assert!(supports(4096, 4096));
         assert!(!supports(4097, 4096) && !supports(4096, 4095));
-        assert!(!uring.supports(&vec![span.part(0, 4096).unwrap(); BUFFERS_MAX + 1]));
+        assert!(!supports_all(&vec![span.part(0, 4096).unwrap(); BUFFERS_MAX + 1]));
         let elsewhere = File::options().read(true).write(true).open("/dev/zero").unwrap();
-        assert!(!uring.supports(&[Span::map(&elsewhere, 0, 4096).unwrap()]));
+        assert!(!supports_all(&[Span::map(&elsewhere, 0, 4096).unwrap()]));
     }
 }

@@ -1,8 +1,8 @@
-//! The direct path of a guest thread: I/O between guest memory and the LUN, without a copy.
+//! The direct path of a guest thread: I/O between a request's memory and the LUN, without a copy.
 //!
 //! ```text
 //!  try_direct --map cache--------------------> queue_direct --> finish_direct --> finish
-//!       +-----miss--> Op::Map (core) --grant------^   |               |
+//!       +-----miss--> Command::Map ----grant------^   |               |
 //!                         | no grant                  | ring full     | late, short I/O
 //!                         +---------------------------+---------------+--> the copying path
 //! ```
@@ -12,11 +12,9 @@ use std::io;
 use lunfs_core::env::{Instant, IoError};
 use lunfs_core::{CachedIo, DirectEnd, Segment};
 
-use super::core_thread::Op;
-use super::guest_thread::GuestThread;
-use super::memory::Span;
+use super::mailbox::{Command, Op};
+use super::pipeline::{Action, GuestRequest, Pipeline};
 use super::uring::{GuestUring, RUN_MAX, Run};
-use super::virtio_blk::{Action, Request};
 use crate::export::file::{BLOCK, DIRECT_MAX};
 use crate::sys::clock::boottime;
 
@@ -27,7 +25,7 @@ const DECLINED_MAX: u32 = 4;
 /// Permission for direct I/O.
 #[derive(Debug)]
 pub enum Grant {
-    /// The core keeps the file's guards until `Op::EndDirect`.
+    /// The core keeps the file's guards until `Command::EndDirect`.
     FromCore {
         segments: Vec<Segment>,
         until: Instant,
@@ -45,18 +43,16 @@ impl Grant {
     }
 }
 
-impl GuestThread {
+impl<R: GuestRequest> Pipeline<R> {
     /// Whether a request qualifies for direct I/O.
-    pub(super) fn qualifies(&self, request: &Request, action: &Action) -> bool {
+    pub(super) fn qualifies(&self, request: &R, action: &Action) -> bool {
         let (Some((at, len, is_write)), Some(uring)) = (io_range(action), &self.uring) else {
             return false;
         };
-        let no_setup_pending = !self.message_pending && self.stopping.is_none();
         let is_whole = [at, len.into()].iter().all(|n| n.is_multiple_of(BLOCK));
-        no_setup_pending
-            && len <= DIRECT_MAX
+        len <= DIRECT_MAX
             && (is_whole || !is_write)
-            && uring.supports(&request.data(is_write, 0, len as usize))
+            && request.is_direct(is_write, len as usize, uring.unit())
     }
 
     /// Starts a request that qualifies.
@@ -68,7 +64,7 @@ impl GuestThread {
                 self.fall_back_to_copying(tag)
             }
             None => {
-                self.send_to_core(tag, Op::Map { at, len, is_write });
+                self.send(Command::Map { tag, at, len, is_write });
                 Ok(())
             }
         }
@@ -82,20 +78,16 @@ impl GuestThread {
             self.declined_writes = grant.as_ref().map_or(self.declined_writes + 1, |_| 0);
         }
         active.grant = grant;
-        if self.mailbox.is_closed() {
-            // The socket may be closed already, and the client then considers guest memory unused.
-            self.return_grant(tag, DirectEnd::Repeat);
-            return Ok(());
-        }
         let Some((segments, until)) = active.grant.as_ref().map(Grant::parts) else {
             return self.fall_back_to_copying(tag);
         };
-        let runs = runs_of(&active.request, is_write, segments)?;
+        let runs = runs_of(&mut active.request, is_write, segments)?;
         if runs.is_empty() {
             return self.finish_direct(tag, &[]);
         }
         let uring = self.uring.as_mut().expect("the ring outlives all grants");
-        if uring.queue(tag, is_write, runs, until)? {
+        // SAFETY: the request stays in `in_flight`, untouched, until the ring has returned its tag.
+        if unsafe { uring.queue(tag, is_write, runs, until) } {
             return Ok(());
         }
         self.return_grant(tag, DirectEnd::Repeat);
@@ -114,14 +106,17 @@ impl GuestThread {
     fn finish_direct(&mut self, tag: usize, errors: &[IoError]) -> io::Result<()> {
         let is_write = matches!(self.in_flight.get(tag).action, Action::Write { .. });
         match self.end_direct(tag, errors) {
-            // Disconnect, as for `Failure::Stopped`.
+            // Disconnect, as for `Reply::Stopped`.
             DirectEnd::InDoubt(_) => Err(io::ErrorKind::ConnectionAborted.into()),
             DirectEnd::Repeat => self.fall_back_to_copying(tag),
-            DirectEnd::Complete if is_write && self.device.is_write_through() => {
-                self.send_to_core(tag, Op::Flush);
+            DirectEnd::Complete if is_write && self.in_flight.get(tag).is_durable => {
+                self.send(Command::Io(tag, Op::Flush));
                 Ok(())
             }
-            DirectEnd::Complete => self.finish(tag, Ok(Vec::new())),
+            DirectEnd::Complete => {
+                self.finish(tag, Ok(Vec::new()));
+                Ok(())
+            }
         }
     }
 
@@ -137,39 +132,45 @@ impl GuestThread {
 
     fn return_grant(&mut self, tag: usize, end: DirectEnd) {
         if end == DirectEnd::Complete {
-            self.mailbox.direct_count.raise();
+            self.mailbox.counts.direct.add(1);
         }
         match (self.in_flight.get_mut(tag).grant.take(), end) {
-            (Some(Grant::FromCore { .. }), end) => self.send_to_core(tag, Op::EndDirect(end)),
+            (Some(Grant::FromCore { .. }), end) => self.send(Command::EndDirect(tag, end)),
             (Some(Grant::FromCache(write)), end @ DirectEnd::InDoubt(_)) => {
-                self.send_to_core(tag, Op::EndCached(write, end));
+                self.send(Command::EndCached(write, end));
             }
             (Some(Grant::FromCache(_)) | None, _) => {}
         }
     }
 
-    /// Waits for the direct I/O in flight and returns its grants, without completing requests.
-    pub(super) fn drain_direct(&mut self) {
-        while self.uring.as_ref().is_some_and(GuestUring::wait) {
-            let completed = self.uring.as_mut().map(GuestUring::reap).unwrap_or_default();
-            for (tag, errors) in completed {
+    /// Returns the grants of completed I/O, without finishing requests, and whether that was all.
+    pub(super) fn drain_direct(&mut self) -> bool {
+        if self.uring.as_mut().is_some_and(GuestUring::has_completions) {
+            for (tag, errors) in self.uring.as_mut().map(GuestUring::reap).unwrap_or_default() {
                 self.end_direct(tag, &errors);
             }
         }
+        self.uring.as_ref().is_none_or(GuestUring::is_idle)
     }
 }
 
 /// Pairs the segments with the request's memory, and zeroes that of holes.
-fn runs_of(request: &Request, is_write: bool, segments: &[Segment]) -> io::Result<Vec<Run>> {
+fn runs_of(
+    request: &mut impl GuestRequest,
+    is_write: bool,
+    segments: &[Segment],
+) -> io::Result<Vec<Run>> {
     let (mut runs, mut from) = (Vec::new(), 0);
     for segment in segments {
         let end = from + segment.len;
         while from < end {
             let len = RUN_MAX.min(end - from);
-            let memory = request.data(is_write, from as usize, len as usize);
             match segment.at {
-                Some(at) => runs.push(Run { at: at + segment.len - (end - from), memory }),
-                None => memory.iter().try_for_each(Span::zero)?,
+                Some(at) => {
+                    let memory = request.vectors(is_write, from as usize, len as usize)?;
+                    runs.push(Run { at: at + segment.len - (end - from), memory });
+                }
+                None => request.zero(from as usize, len as usize)?,
             }
             from += len;
         }

@@ -1,21 +1,22 @@
-//! The requests that a guest thread has started and not completed.
+//! The requests that a connection has started and not completed.
 
 use std::collections::VecDeque;
+use std::time::Instant;
 
 use super::direct::Grant;
-use super::virtio_blk::{Action, BYTES_MAX, Request};
+use super::pipeline::Action;
 
 /// Requests in flight.
 const REQUESTS_MAX: usize = 256;
 /// No request starts while copied data exceeds this. One request may overshoot it.
-pub const COPIED_MAX: usize = 2 * BYTES_MAX;
+pub const COPIED_MAX: usize = 64 << 20;
 
 /// A request in flight.
-pub struct ActiveRequest {
-    pub queue: usize,
-    pub head: u16,
-    pub request: Request,
+pub struct ActiveRequest<R> {
+    pub request: R,
     pub action: Action,
+    pub is_durable: bool,
+    pub began: Instant,
     /// Size of its copied data.
     pub bytes: usize,
     pub is_direct: bool,
@@ -23,8 +24,8 @@ pub struct ActiveRequest {
 }
 
 /// The requests in flight, indexed by tag.
-pub struct InFlight {
-    active: Vec<Option<ActiveRequest>>,
+pub struct InFlight<R> {
+    pub active: Vec<Option<ActiveRequest<R>>>,
     vacant: Vec<usize>,
     /// Size of all copied data.
     pub bytes: usize,
@@ -34,44 +35,41 @@ pub struct InFlight {
     pub waiting: VecDeque<usize>,
 }
 
-impl Default for InFlight {
-    fn default() -> InFlight {
-        let active = (0..REQUESTS_MAX).map(|_| None).collect();
-        let vacant = (0..REQUESTS_MAX).rev().collect();
-        InFlight { active, vacant, bytes: 0, direct: 0, waiting: VecDeque::new() }
+impl<R> Default for InFlight<R> {
+    fn default() -> InFlight<R> {
+        let (active, vacant, waiting) = Default::default();
+        InFlight { active, vacant, bytes: 0, direct: 0, waiting }
     }
 }
 
-impl InFlight {
+impl<R> InFlight<R> {
     pub fn has_room(&self) -> bool {
-        !self.vacant.is_empty() && self.waiting.is_empty() && self.bytes < COPIED_MAX
-    }
-
-    /// Whether a grant may be held or on its way.
-    pub fn has_direct(&self) -> bool {
-        self.direct > 0
+        self.count() < REQUESTS_MAX && self.waiting.is_empty() && self.bytes < COPIED_MAX
     }
 
     pub fn count(&self) -> usize {
-        REQUESTS_MAX - self.vacant.len()
+        self.active.len() - self.vacant.len()
     }
 
-    pub fn get(&self, tag: usize) -> &ActiveRequest {
+    pub fn get(&self, tag: usize) -> &ActiveRequest<R> {
         self.active[tag].as_ref().expect("the tag is in flight")
     }
 
-    pub fn get_mut(&mut self, tag: usize) -> &mut ActiveRequest {
+    pub fn get_mut(&mut self, tag: usize) -> &mut ActiveRequest<R> {
         self.active[tag].as_mut().expect("the tag is in flight")
     }
 
-    pub fn add(&mut self, active: ActiveRequest) -> usize {
-        let tag = self.vacant.pop().expect("the caller has checked has_room");
+    pub fn add(&mut self, active: ActiveRequest<R>) -> usize {
+        let tag = self.vacant.pop().unwrap_or_else(|| {
+            self.active.push(None);
+            self.active.len() - 1
+        });
         self.direct += usize::from(active.is_direct);
         self.active[tag] = Some(active);
         tag
     }
 
-    pub fn remove(&mut self, tag: usize) -> ActiveRequest {
+    pub fn remove(&mut self, tag: usize) -> ActiveRequest<R> {
         let active = self.active[tag].take().expect("each request ends once");
         self.bytes -= active.bytes;
         self.direct -= usize::from(active.is_direct);

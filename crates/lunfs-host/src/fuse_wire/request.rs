@@ -1,11 +1,12 @@
 //! Decodes FUSE requests. Pure.
 //!
 //! The layouts are those of linux/fuse.h. Newer kernels send extended structures only if INIT
-//! negotiated them (device.rs).
+//! negotiated them.
 
 use lunfs_core::env::Bytes;
 use lunfs_core::{
-    Fallocate, FileKind, RenameMode, Seek, SetAttr, Writer, XattrMode, is_whole_blocks,
+    Fallocate, FileKind, RangeRequest, RenameMode, Seek, SetAttr, Writer, XattrMode,
+    is_whole_blocks,
 };
 use lunfs_format::{LockCall, RangeMode, Timestamp};
 use rustix::io::Errno;
@@ -89,7 +90,7 @@ pub struct Request {
     pub unique: u64,
     /// The file or directory.
     pub node: u64,
-    /// The owner of a new file. Other requests may carry no IDs (credentials.rs).
+    /// The owner of a new file. Other requests may carry no IDs (fuse/credentials.rs).
     pub uid: u32,
     pub gid: u32,
     /// The calling thread; 0 if it is outside our pid namespace.
@@ -129,6 +130,37 @@ pub struct Lock {
     pub mode: Option<RangeMode>,
     pub pid: u32,
     pub call: LockCall,
+}
+
+impl Lock {
+    pub fn request(&self) -> RangeRequest {
+        let Lock { handle, lock_owner, first, last, mode, pid, call } = *self;
+        // The mode is irrelevant for an unlock.
+        let mode = mode.unwrap_or(RangeMode::Write);
+        RangeRequest { first, last, id: lock_owner, handle, pid, call, mode }
+    }
+}
+
+/// The bytes of a write before its data.
+pub const WRITE_HEAD: usize = 80;
+
+/// The arguments of a write.
+#[derive(Clone, Copy, Debug)]
+pub struct WriteHead {
+    pub handle: u64,
+    pub at: u64,
+    pub len: u32,
+    pub kind: WriteKind,
+}
+
+impl WriteHead {
+    /// Also returns the request id. `None`: the request is no write.
+    pub fn decode(bytes: &[u8; WRITE_HEAD]) -> Option<(u64, WriteHead)> {
+        let d = &mut Decoder(bytes);
+        let (_len, opcode, unique, _node) = (d.u32()?, d.u32()?, d.u64()?, d.u64()?);
+        let (_uid, gid, _) = (d.u32()?, d.u32()?, d.u64()?);
+        (opcode == op::WRITE).then_some((unique, write_head(d, gid)?))
+    }
 }
 
 /// A decoded operation.
@@ -469,10 +501,9 @@ fn rename(opcode: u32, d: &mut Decoder<'_>) -> Option<Result<Operation, Errno>> 
     Some(rename_mode(flags).map(|mode| Operation::Rename { name, to, to_name, mode }))
 }
 
-fn write(d: &mut Decoder<'_>, gid: u32) -> Option<Operation> {
-    let (handle, at, size, write_flags) = (d.u64()?, d.u64()?, d.u32()?, d.u32()?);
+fn write_head(d: &mut Decoder<'_>, gid: u32) -> Option<WriteHead> {
+    let (handle, at, len, write_flags) = (d.u64()?, d.u64()?, d.u32()?, d.u32()?);
     let (_, flags, _) = (d.u64()?, d.u32()?, d.u32()?);
-    let data = d.bytes(usize::try_from(size).ok()?)?;
     // A write-back has a fixed offset, whatever the flags of its handle.
     let from_cache = write_flags & WRITE_CACHE != 0;
     let kind = WriteKind {
@@ -483,7 +514,13 @@ fn write(d: &mut Decoder<'_>, gid: u32) -> Option<Operation> {
         // The kernel leaves this to us, for O_SYNC and for RWF_DSYNC of a single write.
         durable: flags & bits(libc::O_DSYNC) != 0,
     };
-    let data = match kind.is_direct && is_whole_blocks(&(at..at.saturating_add(size.into()))) {
+    Some(WriteHead { handle, at, len, kind })
+}
+
+fn write(d: &mut Decoder<'_>, gid: u32) -> Option<Operation> {
+    let WriteHead { handle, at, len, kind } = write_head(d, gid)?;
+    let data = d.bytes(usize::try_from(len).ok()?)?;
+    let data = match kind.is_direct && is_whole_blocks(&(at..at.saturating_add(len.into()))) {
         // Aligned, so that the LUN can take it as it is.
         true => Bytes::from_owner(Buffer::copy_of(data)),
         false => data.to_vec().into(),

@@ -3,21 +3,20 @@
 use std::time::Duration;
 
 use lunfs_core::{Attr, DirEntry, Space};
-use lunfs_format::{LOCK_LAST, RangeMode};
+use lunfs_format::{Holder, LOCK_LAST, RangeLock, RangeMode};
 
 use super::codec::{Decoder, Encoder};
-use super::page_cache::{HandleMode, IoMode};
 use super::translate::{NAME_MAX, file_type};
 
 /// The unit of `Space`, and the reported `st_blksize`.
 const BLOCK: u32 = 4096;
 /// The page cache is bypassed.
-const OPEN_DIRECT_IO: u32 = 1 << 0;
+pub const OPEN_DIRECT_IO: u32 = 1 << 0;
 /// The kernel keeps the pages that it has.
-const OPEN_KEEP_CACHE: u32 = 1 << 1;
+pub const OPEN_KEEP_CACHE: u32 = 1 << 1;
 /// Allows concurrent writes within the file size (Linux 6.2). A cached open waits for them
 /// uninterruptibly.
-const OPEN_PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
+pub const OPEN_PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
 /// Size of a directory entry without its name.
 const DIRENT: usize = 24;
 /// Size of the reply to LOOKUP.
@@ -42,6 +41,14 @@ pub struct LockConflict {
     pub mode: RangeMode,
     /// The holder's pid if it runs on this host, else 0.
     pub pid: u32,
+}
+
+impl LockConflict {
+    /// As the host `me` reports it. The pid of another host is meaningless there.
+    pub fn of(lock: &RangeLock, me: Holder) -> LockConflict {
+        let pid = if lock.lock_owner.host == me { lock.pid } else { 0 };
+        LockConflict { first: lock.first, last: lock.last, mode: lock.mode, pid }
+    }
 }
 
 fn attr(out: Encoder, Entry { node, attr, .. }: &Entry) -> Encoder {
@@ -83,25 +90,12 @@ pub fn attributes(entry: &Entry) -> Vec<u8> {
     attr(Encoder::default().u64(time.as_secs()).u32(time.subsec_nanos()).u32(0), entry).0
 }
 
-fn open_flags(handle: HandleMode) -> u32 {
-    match handle.mode {
-        IoMode::Cached if handle.keeps_pages => OPEN_KEEP_CACHE,
-        IoMode::Cached => 0,
-        IoMode::Direct => OPEN_DIRECT_IO,
-        IoMode::Parallel => OPEN_DIRECT_IO | OPEN_PARALLEL_DIRECT_WRITES,
-    }
+pub fn created(entry: &Entry, handle: u64, flags: u32) -> Vec<u8> {
+    entry_out(entry).u64(handle).u32(flags).u32(0).0
 }
 
-pub fn created(entry: &Entry, (handle, mode): (u64, HandleMode)) -> Vec<u8> {
-    entry_out(entry).u64(handle).u32(open_flags(mode)).u32(0).0
-}
-
-pub fn opened((handle, mode): (u64, HandleMode)) -> Vec<u8> {
-    Encoder::default().u64(handle).u32(open_flags(mode)).u32(0).0
-}
-
-pub fn opened_directory(handle: u64) -> Vec<u8> {
-    Encoder::default().u64(handle).u32(0).u32(0).0
+pub fn opened(handle: u64, flags: u32) -> Vec<u8> {
+    Encoder::default().u64(handle).u32(flags).u32(0).0
 }
 
 /// The number of bytes written, or the size of an extended attribute.

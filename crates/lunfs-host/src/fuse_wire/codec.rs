@@ -30,6 +30,16 @@ impl<'a> Decoder<'a> {
     }
 }
 
+/// What precedes a reply of `len` bytes. A notification has its code in place of the error.
+pub fn out_header(len: usize, error: i32, unique: u64) -> [u8; 16] {
+    let mut head = [0; 16];
+    let len = u32::try_from(head.len() + len).expect("a reply is smaller than 4 GiB");
+    head[..4].copy_from_slice(&len.to_ne_bytes());
+    head[4..8].copy_from_slice(&error.to_ne_bytes());
+    head[8..].copy_from_slice(&unique.to_ne_bytes());
+    head
+}
+
 /// Builds a message.
 pub struct Encoder(pub Vec<u8>);
 

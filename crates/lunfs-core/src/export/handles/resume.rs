@@ -1,0 +1,113 @@
+//! Continues for the handles that the previous daemon has saved (R25).
+//!
+//! The kernel keeps them open, so their processes never learn of the new daemon. Each is either
+//! given back its writes and its locks, or refused.
+
+use lunfs_format::RangeLock;
+
+use super::{Handles, Release, covers};
+use crate::error::{Error, Kind, Result};
+use crate::export::Attachment;
+use crate::export::machine::Client;
+use crate::export::writer::is_taken;
+use crate::file::exported::{GIVES_UP, WRITE_BYTE, is_of_daemon};
+use crate::range_lock::image_rules::{NO_WRITERS_BYTE, excludes_writers, may_write};
+use crate::range_lock::owners::LockWaiter;
+use crate::range_lock::{ClosedOwner, RangeRequest};
+use crate::types::Boxed;
+
+impl Handles<'_> {
+    /// Precedes all other calls. After an error, requests must wait for another attempt.
+    pub fn resume(&self) -> Boxed<'_, Result<()>> {
+        Box::pin(async move {
+            let mut clients = Vec::new();
+            for handle in self.table().borrow().handles.values().filter(|it| !it.is_refused) {
+                clients.extend((!clients.contains(&handle.client)).then_some(handle.client));
+            }
+            for client in clients {
+                if let Some(why) = self.resume_process(client).await? {
+                    self.refuse(client, &why).await;
+                }
+            }
+            self.save().await;
+            self.give_up_before(Release::Nothing).await
+        })
+    }
+
+    /// Returns why the process is refused, if so.
+    async fn resume_process(&self, client: Option<Client>) -> Result<Option<String>> {
+        let (locks, others) = self.locks_of(client).await?;
+        let holds = |byte| locks.iter().any(|lock| covers(lock, byte));
+        if holds(NO_WRITERS_BYTE) && others.iter().any(may_write) {
+            return Ok(Some("another VM has locked the disk since its daemon ended".into()));
+        }
+        let is_writer = self.table().borrow().writers.contains(&client);
+        if is_writer && holds(WRITE_BYTE) && others.iter().any(excludes_writers) {
+            return Err(Error::new(Kind::Locked, "a reader has locked the disk: stop that reader"));
+        }
+        let resuming = async {
+            self.resume_writer(client, is_writer).await?;
+            for lock in &locks {
+                let waiter = LockWaiter::new(false);
+                self.file.volume.file_locks.lock_range(self.file.id, lock, &waiter).await?;
+            }
+            Ok(None)
+        };
+        resuming.await.or_else(|e: Error| {
+            let is_final = is_taken(&e) || matches!(e.kind, Kind::Invalid | Kind::Stale);
+            if is_final { Ok(Some(e.to_string())) } else { Err(e) }
+        })
+    }
+
+    /// The saved locks of a process, and the current ones of processes outside this export.
+    async fn locks_of(
+        &self,
+        client: Option<Client>,
+    ) -> Result<(Vec<RangeRequest>, Vec<RangeLock>)> {
+        let table = self.table().borrow().clone();
+        let mut own = table.locks;
+        own.retain(|lock| table.handles.get(&lock.handle).is_some_and(|it| it.client == client));
+        let mut others = match own.is_empty() {
+            true => Vec::new(),
+            false => self.file.volume.file_locks.live_range_locks(self.file.id).await?,
+        };
+        let is_ours = |lock: &RangeLock| table.handles.contains_key(&(lock.handle & !GIVES_UP));
+        others.retain(|lock| !is_of_daemon(lock) && !is_ours(lock));
+        Ok((own, others))
+    }
+
+    /// The log also lists a process whose daemon died while it took the disk or gave it up.
+    async fn resume_writer(&self, client: Option<Client>, is_writer: bool) -> Result<()> {
+        if self.file.admitted.borrow().contains(&client) {
+            return Ok(());
+        }
+        if !self.file.has_served(client) {
+            let why = "the redo log of its daemon is missing, or another writer has used the disk";
+            return if is_writer { Err(Error::new(Kind::Invalid, why)) } else { Ok(()) };
+        }
+        self.file.enter(client, Attachment::Client).await?;
+        self.table().borrow_mut().writers.extend((!is_writer).then_some(client));
+        // The replay for another process has carried this one over already.
+        if self.file.logged_clients().iter().filter(|it| Some(**it) == client).count() > 1 {
+            self.file.redo_log().into_iter().for_each(|log| log.leave(client));
+        }
+        Ok(())
+    }
+
+    async fn refuse(&self, client: Option<Client>, why: &str) {
+        let (name, pid) = (&self.file.name, client.map_or(0, |client| client.pid));
+        tracing::error!(event = "export", "{name}: process {pid} gets I/O errors: {why}");
+        self.table().borrow_mut().writers.retain(|writer| *writer != client);
+        for handle in self.table().borrow_mut().handles_of(client) {
+            (handle.may_write, handle.is_refused) = (false, true);
+        }
+        if self.file.admitted.borrow().contains(&client) {
+            self.file.exit(client).await;
+        }
+        let handles = self.table().borrow().handles.clone();
+        for (id, _) in handles.into_iter().filter(|(_, handle)| handle.client == client) {
+            let closed = ClosedOwner::Handle(id);
+            self.file.volume.file_locks.unlock_on_close(self.file.id, closed).await;
+        }
+    }
+}

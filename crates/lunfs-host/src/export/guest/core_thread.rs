@@ -1,0 +1,200 @@
+//! The core thread's side of a connection: it executes the commands of the guest thread.
+//!
+//! Commands arrive in order on a channel, and replies return through a `Mailbox`. A grant is taken
+//! back as it arrives, so before any later flush. All other commands run concurrently. A request
+//! that missed the map cache fills it after its reply: the grant must not wait for guards that
+//! queue behind its own.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::pin::pin;
+use std::sync::Arc;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use lunfs_core::{DirectGrant, DirectIo, Error, Kind};
+use tokio::sync::{mpsc, oneshot};
+
+use super::direct::Grant;
+use super::frontend::{Frontend, Served};
+use super::mailbox::{Command, Failure, Mailbox, Op, Reply};
+use super::pipeline::{GuestRequest, Pipeline};
+use super::pool::POOL;
+use super::uring::GuestUring;
+use crate::export::file::ExportedFile;
+use crate::lun::Buffer;
+
+/// Cache fills at a time. Further misses leave the cache as it is.
+const FILLS_MAX: usize = 32;
+
+/// A range that a guest has read or overwritten, and whether it wrote.
+type Access = (Range<u64>, bool);
+
+/// Serves a frontend until it ends or `ended` resolves. Returns once none of its requests is in
+/// flight. `answer` handles its messages, and returns `None` if this host has stopped.
+pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
+    (file, mailbox): (&ExportedFile, &Arc<Mailbox<R>>),
+    frontend: impl FnOnce(Pipeline<R>) -> F,
+    answer: impl AsyncFn(R::Message) -> Option<R::Answer>,
+    ended: impl Future<Output = ()>,
+) -> io::Result<()> {
+    let (commands, mut received) = mpsc::unbounded_channel();
+    let (exit, mut exited) = oneshot::channel();
+    let uring = GuestUring::new(Arc::clone(&file.lun)).map_err(warn_no_uring).ok();
+    let frontend = frontend(Pipeline::new(Arc::clone(mailbox), commands, uring));
+    POOL.least_loaded()?.push(Box::new(Served { frontend, result: None, exit }));
+
+    let grants = Grants::default();
+    let (mut pending, mut fills) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let mut ended = pin!(ended);
+    let mut outdated = file.caches_outdated.subscribe();
+    let outcome = loop {
+        tokio::select! {
+            biased;
+            outcome = &mut exited => break outcome,
+            () = &mut ended, if !mailbox.is_closed() => mailbox.close(),
+            Ok(()) = outdated.changed() => mailbox.cache.clear(),
+            Some((reply, missed)) = pending.next() => {
+                mailbox.post(reply);
+                let missed = Option::filter(missed, |_| fills.len() < FILLS_MAX);
+                fills.extend(missed.map(|access| file.fill_cache(&mailbox.cache, access)));
+            }
+            Some(()) = fills.next() => {}
+            Some(command) = received.recv() => {
+                let command = grants.end_or_pass(file, command);
+                pending.extend(command.map(|it| execute(file, (&grants, &answer), it)));
+            }
+        }
+    };
+    // These writes may have been acknowledged already, so the next client's flush must cover them.
+    while let Ok(command) = received.try_recv() {
+        grants.end_or_pass(file, command);
+    }
+    // Pending operations may wait for grants and for fills, and may create new grants.
+    grants.clear();
+    let finishing = async {
+        while pending.next().await.is_some() {
+            grants.clear();
+        }
+    };
+    tokio::join!(finishing, fills.count());
+    outcome.map_err(|_| io::Error::other("no thread could be started"))?
+}
+
+fn warn_no_uring(error: io::Error) {
+    tracing::warn!(event = "export", "no io_uring, so guest I/O is copied: {error}");
+}
+
+/// Executes a command. Also returns the access if the map cache could have served it.
+async fn execute<R: GuestRequest>(
+    file: &ExportedFile,
+    (grants, answer): (&Grants, &impl AsyncFn(R::Message) -> Option<R::Answer>),
+    command: Command<R>,
+) -> (Reply<R>, Option<Access>) {
+    let mut missed = None;
+    let reply = match command {
+        Command::Map { tag, at, len, is_write } => {
+            match Box::pin(grants.begin(file, tag, (at, len, is_write))).await {
+                Ok(grant) => {
+                    missed = grant.as_ref().map(|_| (at..at + u64::from(len), is_write));
+                    Reply::Grant(tag, grant)
+                }
+                Err(error) => failure(file, tag, &error),
+            }
+        }
+        Command::Io(tag, op) => match execute_forwarded(file, op, &mut missed).await {
+            Ok(read) => Reply::Done(tag, Ok(read)),
+            Err(error) => failure(file, tag, &error),
+        },
+        Command::Message(it) => Box::pin(answer(it)).await.map_or(Reply::Stopped, Reply::Answer),
+        Command::EndDirect(..) | Command::EndCached(..) => unreachable!("handled on arrival"),
+    };
+    (reply, missed)
+}
+
+async fn execute_forwarded(
+    file: &ExportedFile,
+    op: Op,
+    missed: &mut Option<Access>,
+) -> lunfs_core::Result<Vec<Buffer>> {
+    // The rarer operations are boxed, since they would bloat the future of every write.
+    let is_durable = match op {
+        Op::Read { at, len } => return Box::pin(file.read(at, len)).await,
+        Op::Write { at, pieces, is_durable } => {
+            let end = at + pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
+            *missed = file.write(at, pieces).await?.then_some((at..end, true));
+            is_durable
+        }
+        Op::Zero { at, len, allocate, is_durable } => {
+            file.zero(at, len, allocate).await?;
+            is_durable
+        }
+        Op::Flush => true,
+    };
+    if is_durable {
+        file.flush_for_client().await?;
+    }
+    Ok(Vec::new())
+}
+
+fn failure<R: GuestRequest>(file: &ExportedFile, tag: usize, error: &Error) -> Reply<R> {
+    match error.kind {
+        Kind::NoSpace => {
+            file.counts.note_no_space();
+            tracing::warn!(event = "export", "a guest waits for space: {error}");
+            Reply::Done(tag, Err(Failure::NoSpace))
+        }
+        Kind::Stopped => Reply::Stopped,
+        _ => {
+            tracing::error!(event = "operation_failed", kind = ?error.kind, "{error}");
+            Reply::Done(tag, Err(Failure::Io))
+        }
+    }
+}
+
+/// The outstanding grants, by tag. Each pins the file's lock and blocks during direct I/O.
+#[derive(Default)]
+struct Grants(RefCell<BTreeMap<usize, DirectIo>>);
+
+impl Grants {
+    /// Grants direct I/O until `end` is called. `None`: the request must take the copying path.
+    pub async fn begin(
+        &self,
+        file: &ExportedFile,
+        tag: usize,
+        (at, len, is_write): (u64, u32, bool),
+    ) -> lunfs_core::Result<Option<Grant>> {
+        let Some(direct) = file.map_direct(at..at + u64::from(len), is_write).await? else {
+            return Ok(None);
+        };
+        let (segments, until) = (direct.segments.clone(), direct.until);
+        self.0.borrow_mut().insert(tag, direct);
+        Ok(Some(Grant::FromCore { segments, until }))
+    }
+
+    /// Executes a command that ends a direct I/O, and returns any other.
+    fn end_or_pass<R: GuestRequest>(
+        &self,
+        file: &ExportedFile,
+        command: Command<R>,
+    ) -> Option<Command<R>> {
+        match command {
+            Command::EndDirect(tag, end) => {
+                let direct = self.0.borrow_mut().remove(&tag);
+                direct.into_iter().for_each(|it| it.end(&end));
+            }
+            Command::EndCached(write, end) => {
+                file.volume.data.end_direct(DirectGrant::Cached(write), &end);
+            }
+            _ => return Some(command),
+        }
+        None
+    }
+
+    /// Releases all grants after the connection has ended. Any of its writes may have landed.
+    pub fn clear(&self) {
+        self.0.take().into_values().for_each(DirectIo::complete_write);
+    }
+}

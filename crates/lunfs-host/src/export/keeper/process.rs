@@ -1,0 +1,118 @@
+//! The keeper's process. It exits once it has neither a daemon nor a connection.
+//!
+//! A process cannot die while a FUSE request of its own is unanswered. So the keeper ends a
+//! connection without a daemon as soon as all its clients were killed.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd, RawFd};
+use std::os::unix::ffi::OsStrExt as _;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::{SocketAddrUnix, accept, getsockname};
+
+use super::{Message, Record, receive, send};
+use crate::export::one_file::is_connected;
+use crate::sys::identity::is_exiting;
+
+/// How often the clients of connections without a daemon are examined.
+const INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
+/// How long such a connection lasts without clients. Any access to its path waits meanwhile.
+const UNUSED_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Owner {
+    /// The daemon at this socket.
+    Daemon(RawFd),
+    NoneSince(Instant),
+}
+
+struct Kept {
+    record: Record,
+    fuse: Arc<File>,
+    owner: Owner,
+}
+
+impl Kept {
+    fn is_abandoned(&self) -> bool {
+        let Owner::NoneSince(since) = self.owner else { return false };
+        let is_unused = match &self.record.pids[..] {
+            [] => since.elapsed() > UNUSED_MAX,
+            pids => pids.iter().copied().all(is_exiting),
+        };
+        is_unused || !is_connected(&self.fuse)
+    }
+}
+
+#[derive(Default)]
+struct Connections(BTreeMap<u64, Kept>);
+
+/// Runs the keeper on a listening socket, to which its first daemon has connected already.
+pub fn run_keeper(listener: BorrowedFd<'_>) -> io::Result<()> {
+    let (mut daemons, mut kept) = (vec![accept(listener)?], Connections::default());
+    while !daemons.is_empty() || !kept.0.is_empty() {
+        let sockets = daemons.iter().map(OwnedFd::as_fd).chain([listener]);
+        let mut polled =
+            Vec::from_iter(sockets.map(|it| PollFd::from_borrowed_fd(it, PollFlags::IN)));
+        let is_alone = kept.0.values().any(|it| matches!(it.owner, Owner::NoneSince(_)));
+        // Exiting on an error would take the disks from the guests.
+        let _ = poll(&mut polled, is_alone.then_some(&INTERVAL));
+        daemons.extend(accept(listener));
+        kept.end_abandoned();
+        // Oldest first, so that a daemon's end is known before its successor's first message.
+        daemons.retain(|daemon| kept.serve(daemon));
+    }
+    let address = SocketAddrUnix::try_from(getsockname(listener)?)?;
+    fs::remove_file(OsStr::from_bytes(address.path_bytes().unwrap_or_default()))
+}
+
+impl Connections {
+    /// Handles all messages of a daemon. Returns `false` if it is gone.
+    fn serve(&mut self, daemon: &OwnedFd) -> bool {
+        let owner = Owner::Daemon(daemon.as_raw_fd());
+        loop {
+            match receive(daemon) {
+                Ok((Message::Keep(record), Some(fuse))) => {
+                    self.0.insert(record.id, Kept { record, fuse: Arc::new(fuse), owner });
+                }
+                // Without a descriptor, the outdated record must go too.
+                Ok((Message::Forget(id) | Message::Keep(Record { id, .. }), _)) => {
+                    self.0.remove(&id);
+                }
+                Ok((Message::Disown(id), _)) => self.disown(|kept| kept.record.id == id),
+                // If it fails, the daemon is gone, which the next call reports.
+                Ok((Message::Hello { claims }, _)) => drop(self.greet(daemon, claims)),
+                Err(e) if e.kind() == ErrorKind::ConnectionReset => {
+                    self.disown(|kept| kept.owner == owner);
+                    return false;
+                }
+                Ok((Message::Ready { .. }, _)) | Err(_) => return true,
+            }
+        }
+    }
+
+    fn greet(&mut self, daemon: &OwnedFd, claims: bool) -> io::Result<()> {
+        let free = self.0.values_mut().filter(|it| matches!(it.owner, Owner::NoneSince(_)));
+        for kept in free.filter(|_| claims) {
+            kept.owner = Owner::Daemon(daemon.as_raw_fd());
+            send(daemon, &Message::Keep(kept.record.clone()), Some(&kept.fuse))?;
+        }
+        send(daemon, &Message::Ready { pid: std::process::id().cast_signed() }, None)
+    }
+
+    fn disown(&mut self, is_wanted: impl Fn(&Kept) -> bool) {
+        let owner = Owner::NoneSince(Instant::now());
+        self.0.values_mut().filter(|kept| is_wanted(kept)).for_each(|kept| kept.owner = owner);
+    }
+
+    fn end_abandoned(&mut self) {
+        for (_, Kept { record, fuse, .. }) in self.0.extract_if(.., |_, kept| kept.is_abandoned()) {
+            // What is left does no harm, and goes with the next export at this path.
+            drop(record.mount(fuse).name().remove());
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! The core thread's part of a file export: it translates the requests that are not I/O into calls
+//! of the core's `Handles`.
+
+use std::cell::Cell;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lunfs_core::export::machine::Client;
+use lunfs_core::export::{HandleTable, Handles, TableStore as _, handle_id};
+use lunfs_core::range_lock::ClosedOwner;
+use lunfs_core::{Attr, Boxed, Error, Fallocate, Kind, Result, Seek, SetAttr};
+use rustix::io::Errno;
+
+use super::frontend::FileFrontend;
+use super::state::FileState;
+use crate::export::file::ExportedFile;
+use crate::export::guest::{self, Mailbox};
+use crate::export::machine::client_of_thread;
+use crate::fuse_wire::encode::{self, Entry, LockConflict};
+use crate::fuse_wire::request::{Lock, Operation, Request};
+use crate::fuse_wire::translate::OrErrno as _;
+use crate::sys::socket::Owner;
+
+/// What the guest thread asks for.
+pub enum Message {
+    Request(Box<Request>),
+    /// I/O needs the current size, which must be at least `size_min`, and may need a writer.
+    Prepare {
+        unique: u64,
+        writer: Option<u64>,
+        size_min: u64,
+    },
+}
+
+/// The reply to a request, and the state after it.
+pub struct Answer {
+    pub unique: u64,
+    pub result: Reply,
+    pub view: View,
+}
+
+type Reply = std::result::Result<Vec<u8>, Errno>;
+
+/// What the guest thread knows of the export.
+pub struct View {
+    pub size: u64,
+    pub table: HandleTable,
+}
+
+impl View {
+    pub fn has_locks(&self, lock_owner: u64) -> bool {
+        self.table.locks.iter().any(|lock| lock.id == lock_owner)
+    }
+}
+
+/// Fails if a process must not open the file.
+type Check<'a> = &'a dyn Fn(Option<Client>) -> Boxed<'a, Result<()>>;
+
+pub struct Session<'a> {
+    file: &'a ExportedFile,
+    state: &'a FileState,
+    pub handles: Handles<'a>,
+    ensure_admissible: Check<'a>,
+    size: Cell<u64>,
+}
+
+impl<'a> Session<'a> {
+    pub fn new(file: &'a ExportedFile, state: &'a FileState, check: Check<'a>) -> Session<'a> {
+        let handles = Handles { file, store: state };
+        Session { file, state, handles, ensure_admissible: check, size: Cell::new(0) }
+    }
+
+    /// Serves until the kernel unmounts or `ended` resolves. Requests may remain unanswered, but
+    /// none is in flight afterwards.
+    pub async fn serve(&self, ended: impl Future<Output = ()>) -> io::Result<()> {
+        let (mailbox, fuse) =
+            (Mailbox::new(&self.file.counts)?, Arc::clone(&self.state.mount.fuse));
+        let answer = async |message| {
+            let (unique, result) = self.execute(message).await;
+            if self.state.table().borrow().writers.is_empty() {
+                // The next writer's first write must recheck the ownership of the redo log.
+                mailbox.cache.clear();
+            }
+            let is_stopped = result.as_ref().is_err_and(|error| error.kind == Kind::Stopped);
+            let result = result.or_errno().flatten();
+            (!is_stopped).then(|| Answer { unique, result, view: self.view() })
+        };
+        let frontend = |pipeline| FileFrontend::new(pipeline, fuse, self.view());
+        guest::serve((self.file, &mailbox), frontend, answer, ended).await
+    }
+
+    fn view(&self) -> View {
+        View { size: self.size.get(), table: self.state.table().borrow().clone() }
+    }
+
+    async fn execute(&self, message: Message) -> (u64, Result<Reply>) {
+        let (unique, result) = match message {
+            Message::Request(request) => (request.unique, self.dispatch(*request).await),
+            Message::Prepare { unique, writer, size_min } => {
+                (unique, self.prepare(writer, size_min).await.map(|()| Ok(Vec::new())))
+            }
+        };
+        // The client gets only a number.
+        if let Some(error) =
+            result.as_ref().err().filter(|e| matches!(e.kind, Kind::Busy | Kind::Invalid))
+        {
+            tracing::warn!(event = "export", "{}: a client was refused: {error}", self.file.name);
+        }
+        (unique, result)
+    }
+
+    async fn dispatch(&self, Request { unique, thread, operation, .. }: Request) -> Result<Reply> {
+        let done = |()| Vec::new();
+        let reply = match operation {
+            Ok(Operation::Open { flags }) => self.open(unique, thread, flags).await,
+            Ok(Operation::Getattr { .. }) => self.attributes().await,
+            Ok(Operation::Setattr { handle, set, .. }) => self.set_attributes(handle, &set).await,
+            Ok(Operation::Lseek { at, whence, .. }) => {
+                return Ok(self.seek(at, whence).await?.map(encode::offset).ok_or(Errno::NXIO));
+            }
+            Ok(Operation::Fallocate {
+                handle,
+                at,
+                len,
+                mode: Fallocate::Allocate { keep_size },
+            }) => {
+                self.prepare(Some(handle), 0).await?;
+                self.handles.allocate(at, len, keep_size).await.map(done)
+            }
+            Ok(Operation::Getlk(lock)) => {
+                let found = self.handles.test_lock(&lock.request()).await?;
+                let found = found.map(|it| LockConflict::of(&it, self.file.volume.me()));
+                Ok(encode::lock(found.as_ref()))
+            }
+            Ok(Operation::Setlk { lock, waits }) => self.set_lock(&lock, waits).await.map(done),
+            Ok(Operation::Flush { lock_owner, .. }) => {
+                self.handles.close(ClosedOwner::Process(lock_owner)).await.map(done)
+            }
+            Ok(Operation::Release { handle }) => {
+                self.handles.close(ClosedOwner::Handle(handle)).await.map(done)
+            }
+            _ => return Ok(Err(Errno::NOSYS)),
+        };
+        reply.map(Ok)
+    }
+
+    async fn open(&self, unique: u64, thread: u32, flags: i32) -> Result<Vec<u8>> {
+        if flags & libc::O_ACCMODE != libc::O_RDONLY && self.file.refuses_writes() {
+            return Err(Kind::ReadOnly.into());
+        }
+        let client = client_of_thread(thread, &self.state.mount.path);
+        (self.ensure_admissible)(client).await?;
+        // The same if the kernel sends the request again, which only sets its highest bit.
+        let id = handle_id(self.state.id.wrapping_add(unique));
+        self.handles.open(id, client).await?;
+        Ok(encode::opened(id, encode::OPEN_DIRECT_IO | encode::OPEN_PARALLEL_DIRECT_WRITES))
+    }
+
+    async fn current_size(&self) -> Result<u64> {
+        self.file.size().await.inspect(|size| self.size.set(*size))
+    }
+
+    async fn prepare(&self, writer: Option<u64>, size_min: u64) -> Result<()> {
+        if let Some(handle) = writer {
+            // A write has no EAGAIN: QEMU would repeat it for ever.
+            let as_busy = |e: Error| match e.kind {
+                Kind::Locked => Error::new(Kind::Busy, e.what),
+                _ => e,
+            };
+            self.handles.prepare_write(handle).await.map_err(as_busy)?;
+        }
+        if self.current_size().await? < size_min {
+            self.handles.resize(size_min).await?;
+            self.current_size().await?;
+        }
+        Ok(())
+    }
+
+    /// The kernel does not cache them: `lunfs disk resize` may run on any host.
+    async fn attributes(&self) -> Result<Vec<u8>> {
+        let attr = self.file.volume.files.getattr(self.file.id).await?;
+        let size = self.current_size().await?;
+        let (Owner { uid, gid }, mode) = self.state.export.borrow().access();
+        let (attr, time) = (Attr { size, uid, gid, mode, nlink: 1, ..attr }, Duration::ZERO);
+        let entry = Entry { node: 1, generation: 0, attr, name_time: time, attributes_time: time };
+        Ok(encode::attributes(&entry))
+    }
+
+    /// Owner and mode belong to the export, like those of a socket. Times cannot be set.
+    async fn set_attributes(&self, handle: Option<u64>, set: &SetAttr) -> Result<Vec<u8>> {
+        if let Some(size) = set.size
+            && size != self.current_size().await?
+        {
+            self.prepare(handle, 0).await?;
+            self.handles.resize(size).await?;
+        }
+        let (Owner { uid, gid }, mode) = self.state.export.borrow().access();
+        let owner = Owner { uid: set.uid.unwrap_or(uid), gid: set.gid.unwrap_or(gid) };
+        self.state.export.borrow_mut().set_access((owner, set.mode.unwrap_or(mode) & 0o777));
+        self.state.save().await;
+        self.attributes().await
+    }
+
+    /// `None`: the rest of the file has no match.
+    async fn seek(&self, mut at: u64, wanted: Seek) -> Result<Option<u64>> {
+        let size = self.current_size().await?;
+        let end = (at < size && wanted == Seek::Hole).then_some(size);
+        while at < size {
+            for run in self.file.extents(at, size - at, 1).await? {
+                if run.is_set == (wanted == Seek::Data) {
+                    return Ok(Some(at));
+                }
+                at += run.len;
+            }
+        }
+        Ok(end)
+    }
+
+    /// A request never waits for a lock, since all I/O would wait with it.
+    async fn set_lock(&self, lock: &Lock, waits: bool) -> Result<()> {
+        if lock.mode.is_none() {
+            return self.handles.unlock(&lock.request()).await;
+        }
+        match self.handles.lock(&lock.request()).await {
+            Err(e) if e.kind == Kind::Locked && waits => Err(Kind::Deadlock.into()),
+            locked => locked,
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! The state of a file export, which the keeper has for the next daemon. That may be of a later
+//! version, so new fields need defaults.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use lunfs_core::export::machine::Client;
+use lunfs_core::export::{Handle, HandleTable, TableStore};
+use lunfs_core::{Boxed, RangeRequest};
+use lunfs_format::{LockCall, RangeMode};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::mount::FileMount;
+use crate::export::keeper::{Keeper, Record};
+use crate::export::registry::SavedExport;
+use crate::sys::text::encode;
+
+/// A file export of this daemon.
+pub struct FileState {
+    /// Random, and the same for all its daemons.
+    pub id: u64,
+    pub mount: FileMount,
+    pub export: RefCell<SavedExport>,
+    /// Tells the LUN from its copies.
+    pub storage: String,
+    pub table: RefCell<HandleTable>,
+    pub keeper: Rc<Keeper>,
+    /// Notified at each change.
+    pub changed: watch::Sender<()>,
+}
+
+impl FileState {
+    /// The process of each handle; 0 if it is unknown.
+    pub fn pids(&self) -> Vec<i32> {
+        let pid = |it: &Handle| it.client.and_then(|it| it.pid.try_into().ok()).unwrap_or(0);
+        self.table.borrow().handles.values().map(pid).collect()
+    }
+
+    fn record(&self) -> Record {
+        let table = self.table.borrow();
+        let state = SavedState {
+            export: self.export.borrow().clone(),
+            storage: self.storage.clone(),
+            handles: table.handles.iter().map(SavedHandle::of).collect(),
+            locks: table.locks.iter().map(SavedLock::of).collect(),
+            writers: table.writers.iter().map(|it| it.map(numbers)).collect(),
+        };
+        Record {
+            id: self.id,
+            path: encode(&self.mount.path),
+            device: self.mount.device,
+            pids: self.pids(),
+            state: serde_json::to_value(state).expect("plain values become JSON"),
+        }
+    }
+}
+
+impl TableStore for FileState {
+    fn table(&self) -> &RefCell<HandleTable> {
+        &self.table
+    }
+
+    fn save(&self) -> Boxed<'_, ()> {
+        Box::pin(async move {
+            self.changed.send_replace(());
+            if self.mount.can_resend {
+                self.keeper.keep(self.record(), &self.mount.fuse).await;
+            }
+        })
+    }
+}
+
+/// The part of a keeper's record that only daemons read.
+#[derive(Serialize, Deserialize)]
+pub struct SavedState {
+    pub export: SavedExport,
+    pub storage: String,
+    handles: Vec<SavedHandle>,
+    locks: Vec<SavedLock>,
+    writers: Vec<Option<[u64; 3]>>,
+}
+
+impl SavedState {
+    pub fn table(&self) -> HandleTable {
+        let handle = |&SavedHandle { id, client: saved, may_write, is_refused }| {
+            (id, Handle { client: saved.map(client), may_write, is_refused })
+        };
+        HandleTable {
+            handles: self.handles.iter().map(handle).collect(),
+            locks: self.locks.iter().map(SavedLock::request).collect(),
+            writers: self.writers.iter().map(|it| it.map(client)).collect(),
+        }
+    }
+}
+
+fn numbers(Client { pid, start, socket }: Client) -> [u64; 3] {
+    [pid, start, socket]
+}
+
+fn client([pid, start, socket]: [u64; 3]) -> Client {
+    Client { pid, start, socket }
+}
+
+#[derive(Serialize, Deserialize)]
+struct SavedHandle {
+    id: u64,
+    client: Option<[u64; 3]>,
+    may_write: bool,
+    is_refused: bool,
+}
+
+impl SavedHandle {
+    fn of((&id, &Handle { client, may_write, is_refused }): (&u64, &Handle)) -> SavedHandle {
+        SavedHandle { id, client: client.map(numbers), may_write, is_refused }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct SavedLock {
+    range: (u64, u64),
+    owner: u64,
+    handle: u64,
+    pid: u32,
+    is_flock: bool,
+    is_write: bool,
+}
+
+impl SavedLock {
+    fn of(&RangeRequest { first, last, id, handle, pid, call, mode }: &RangeRequest) -> SavedLock {
+        let (is_flock, is_write) = (call == LockCall::Flock, mode == RangeMode::Write);
+        SavedLock { range: (first, last), owner: id, handle, pid, is_flock, is_write }
+    }
+
+    fn request(&self) -> RangeRequest {
+        let SavedLock { range: (first, last), owner, handle, pid, is_flock, is_write } = *self;
+        let call = if is_flock { LockCall::Flock } else { LockCall::Fcntl };
+        let mode = if is_write { RangeMode::Write } else { RangeMode::Read };
+        RangeRequest { first, last, id: owner, handle, pid, call, mode }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An upgrade under running VMs depends on it.
+    #[test]
+    fn the_state_of_version_0_4_is_understood() {
+        let text = r#"{"export":{"file":[7,1],"protocol":"file","path":"d","snapshot":null,
+            "since":null,"queues":null,"socket":"/run/d","read_only":false,"shared":false,
+            "raw":false,"owner":[0,0],"mode":384,"managed":true},"storage":"1-2",
+            "handles":[{"id":9,"client":[1,2,3],"may_write":true,"is_refused":false}],
+            "locks":[{"range":[100,101],"owner":5,"handle":9,"pid":1,"is_flock":false,
+            "is_write":false}],"writers":[[1,2,3]]}"#;
+        let table = serde_json::from_str::<SavedState>(text).unwrap().table();
+        let client = Some(Client { pid: 1, start: 2, socket: 3 });
+        assert_eq!(table.handles[&9], Handle { client, may_write: true, is_refused: false });
+        assert_eq!((table.locks[0].last, table.locks[0].id, table.writers), (101, 5, vec![client]));
+    }
+}

@@ -1,0 +1,34 @@
+//! `lunfs keeper`: keeps the file exports of a mount open between two daemons.
+
+use std::io;
+use std::os::fd::AsFd as _;
+use std::process::{Command, ExitCode};
+
+use anyhow::{Context, Result};
+
+use crate::commands::mount::succession;
+use crate::{runtime, systemd};
+
+/// Returns when it has neither a daemon nor an export.
+pub fn run() -> Result<ExitCode> {
+    // `pkill -HUP lunfs` is meant for the logs of daemons.
+    runtime::on_reload(|| ())?;
+    lunfs_host::export::run_keeper(io::stdin().as_fd()).context("only a daemon starts a keeper")?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Under systemd it gets a scope, since all processes of a service end with a crash. Like the
+/// daemon's service, that stops after the VMs.
+pub fn command() -> io::Result<Command> {
+    let mut command = if systemd::manages_mounts() {
+        let mut scope = Command::new("systemd-run");
+        scope.args(["--scope", "--quiet", "--collect", "--slice=system.slice"]);
+        scope.args(["--description=lunfs keeper", "--property=DefaultDependencies=no", "--"]);
+        scope.arg(succession::program_name().map_err(io::Error::other)?);
+        scope
+    } else {
+        succession::own_program().map_err(io::Error::other)?
+    };
+    command.arg("keeper");
+    Ok(command)
+}
