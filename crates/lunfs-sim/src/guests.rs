@@ -16,6 +16,7 @@
 mod connection;
 mod contents;
 mod daemon;
+mod file_export;
 mod migration;
 
 use std::cell::{Cell, RefCell};
@@ -23,7 +24,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use lunfs_core::export::machine::Client;
-use lunfs_core::export::{Attachment, Origin, Position, Rings};
+use lunfs_core::export::{Attachment, HandleTable, Origin, Position, Rings};
 use lunfs_core::{FileId, FileKind, Result, SetAttr, Volume};
 use lunfs_testkit::MemoryMachine;
 
@@ -110,6 +111,8 @@ struct Vm {
     /// Of its machine; unknown before its first connection.
     boot: Cell<Option<[u8; 16]>>,
     attachment: Attachment,
+    /// On a file export: what the keeper has.
+    handles: Option<RefCell<HandleTable>>,
     origin: Cell<Origin>,
     /// The time of its last request, which stands for the indices of its rings.
     progress: Cell<u64>,
@@ -160,13 +163,18 @@ impl Disk {
     /// Starts a process on a host: a new guest, or the destination of `source`.
     fn start_vm(&self, world: &World, host: usize, source: Option<&Vm>) -> Rc<Vm> {
         let pid = world.model.tick();
-        let drawn = *world.rng.pick(&[Attachment::Client, Attachment::Guest]);
+        let kinds =
+            [(Attachment::Client, false), (Attachment::Client, true), (Attachment::Guest, false)];
+        let drawn = *world.rng.pick(&kinds);
+        let (attachment, is_file) =
+            source.map_or(drawn, |it| (it.attachment, it.handles.is_some()));
         let vm = Rc::new(Vm {
             client: Client { pid, start: 1, socket: self.id.addr.0 },
             guest: source.map_or(pid, |source| source.guest),
             host,
             boot: Cell::new(None),
-            attachment: source.map_or(drawn, |source| source.attachment),
+            attachment,
+            handles: is_file.then(RefCell::default),
             origin: Cell::new(source.map_or(Origin::Boot, |_| Origin::Migration)),
             progress: Cell::new(source.map_or(pid, |source| source.progress.get())),
             is_handed_over: Cell::new(false),

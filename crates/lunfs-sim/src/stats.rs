@@ -137,6 +137,10 @@ stats! {
     guests_refused,
     /// Guests that found the writer lock taken.
     guests_kept_out,
+    /// Guests on a file export that continued with another daemon.
+    file_guests_resumed,
+    /// Guests on a file export that continued after a migration.
+    file_guests_migrated,
     /// Guests that were admitted after a migration.
     guests_migrated,
     /// Guests that were refused after one.

@@ -216,6 +216,13 @@ pub const SCENARIOS: &[Scenario] = &[
         run: guest::live::run,
     },
     Scenario {
+        name: "file-export",
+        about: "a guest that writes on a file export outlives its daemons, a resize and migrations",
+        plan: Plan::takes(5).rounds(guest::live::survival::ROUNDS),
+        needs: MIGRATIONS,
+        run: guest::live::survival::run,
+    },
+    Scenario {
         name: "migration-pause",
         about: "what lunfs adds to the pause of a migration with four disks, against plain files",
         plan: Plan::takes(5).rounds(guest::live::pause::ROUNDS),

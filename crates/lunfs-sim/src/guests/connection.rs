@@ -1,4 +1,4 @@
-//! The requests of an admitted guest. An NBD client's run on the core thread. A vhost-user-blk
+//! The requests of an admitted guest. An NBD client's run on the core thread. Any other
 //! guest first tries direct I/O with a map cache of its own, as its thread does.
 
 use std::cell::{Cell, RefCell};
@@ -133,7 +133,8 @@ impl<'a> Connection<'a> {
 
     /// The grant of a guest thread. `None`: the core thread executes the request.
     async fn grant(&self, range: &Range<u64>, is_write: bool) -> Result<Option<DirectGrant>> {
-        if self.vm.attachment == Attachment::Client || !is_whole_blocks(range) {
+        let is_nbd = self.vm.attachment == Attachment::Client && self.vm.handles.is_none();
+        if is_nbd || !is_whole_blocks(range) {
             return Ok(None);
         }
         let now = self.export.world.clock(self.vm.host).now();

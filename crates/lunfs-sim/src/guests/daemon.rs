@@ -194,17 +194,15 @@ impl Export {
 
     /// Serves one connection.
     async fn connect(&self, (file, log): (&BlockFile, &RedoLog), vm: &Rc<Vm>) {
+        if let Some(saved) = &vm.handles {
+            return self.serve_file((file, log), vm, saved).await;
+        }
         if !self.enter(file, vm).await {
             return;
         }
         let guest = file.new_guest(Some(vm.client));
         while vm.attachment == Attachment::Client || self.start(file, &guest, vm).await {
-            vm.is_logged.set(log.owns_file());
-            vm.is_listed.set(log.owns_file());
-            vm.origin.set(Origin::SameProcess);
-            vm.has_rival.set(false);
-            let has_lock = file.is_disk || vm.attachment == Attachment::Guest;
-            self.disk.writer.set(has_lock.then(|| (self.owner, self.world.model.tick())));
+            self.note_admitted((file, log), vm);
             Connection::new(self, (file, log), vm).run().await;
             self.disk.writer.set(None);
             if !self.stop(file, &guest, vm).await {
@@ -222,19 +220,33 @@ impl Export {
         }
     }
 
-    /// Returns whether the guest's process is admitted.
-    async fn enter(&self, file: &BlockFile, vm: &Vm) -> bool {
+    pub fn note_admitted(&self, (file, log): (&BlockFile, &RedoLog), vm: &Vm) {
+        vm.is_logged.set(log.owns_file());
+        vm.is_listed.set(log.owns_file());
+        vm.origin.set(Origin::SameProcess);
+        vm.has_rival.set(false);
+        let has_lock = file.is_disk || vm.attachment == Attachment::Guest;
+        self.disk.writer.set(has_lock.then(|| (self.owner, self.world.model.tick())));
+    }
+
+    /// Announces a process, whose redo log may vanish now.
+    pub fn prepare_admission(&self, vm: &Vm) {
         let (world, machine) = (&self.world, self.world.guests.machine(self.process.boot));
         self.announce(vm);
-        let is_alone = !vm.has_rival.get() && self.disk.others(vm).is_empty();
         let may_lose_log =
-            is_alone && vm.is_listed.get() && !machine.is_locked(&self.location.path);
+            self.is_alone(vm) && vm.is_listed.get() && !machine.is_locked(&self.location.path);
         if may_lose_log && self.rng.percent(4) {
             world.log(self.owner, || format!("the log of guest {} vanishes", vm.guest));
             machine.remove(&self.location.path);
             // It stays refused, but this attempt may not get that far.
             vm.has_rival.set(true);
         }
+    }
+
+    /// Returns whether the guest's process is admitted.
+    async fn enter(&self, file: &BlockFile, vm: &Vm) -> bool {
+        let world = &self.world;
+        self.prepare_admission(vm);
         let _step = world.progress.begin(self.owner, "a guest's admission");
         let entered = file.enter(Some(vm.client), vm.attachment).await;
         self.confirm_alive().await;
@@ -251,7 +263,7 @@ impl Export {
         false
     }
 
-    fn refused(&self, file: &BlockFile, vm: &Vm, error: &Error) {
+    pub fn refused(&self, file: &BlockFile, vm: &Vm, error: &Error) {
         let has_no_user = !file.is_disk && self.world.lun.is_array();
         if vm.is_logged.get() && !vm.has_rival.get() && !has_no_user {
             self.report(25, vm, &format!("is refused without a reason: {error}"));
@@ -300,6 +312,13 @@ impl Export {
             self.check_error(what, error).await;
         }
         result.ok()
+    }
+
+    /// The daemon may die here, and then this never returns.
+    pub async fn pass_crash_point(&self) {
+        if !self.faults.reaches_next_change() {
+            pending::<()>().await;
+        }
     }
 
     async fn confirm_alive(&self) {

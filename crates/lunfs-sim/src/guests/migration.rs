@@ -9,12 +9,17 @@ use super::daemon::Export;
 use crate::lun::faults::MILLISECOND;
 
 impl Export {
-    fn may_migrate(&self, vm: &Vm) -> bool {
-        let is_alone = !vm.has_rival.get() && self.disk.others(vm).is_empty();
-        is_alone && vm.attachment == Attachment::Guest && vm.origin.get() == Origin::SameProcess
+    pub(super) fn is_alone(&self, vm: &Vm) -> bool {
+        !vm.has_rival.get() && self.disk.others(vm).is_empty()
     }
 
-    fn start_destination(&self, source: &Vm) -> Rc<Vm> {
+    fn may_migrate(&self, vm: &Vm) -> bool {
+        self.is_alone(vm)
+            && vm.attachment == Attachment::Guest
+            && vm.origin.get() == Origin::SameProcess
+    }
+
+    pub(super) fn start_destination(&self, source: &Vm) -> Rc<Vm> {
         self.disk.start_vm(&self.world, self.rng.index(self.world.options.hosts), Some(source))
     }
 

@@ -122,6 +122,8 @@ impl Totals {
             ("guests resumed", stats.guests_resumed),
             ("guests refused", stats.guests_refused),
             ("guests kept out by the writer lock", stats.guests_kept_out),
+            ("guests resumed on a file export", stats.file_guests_resumed),
+            ("guests migrated on a file export", stats.file_guests_migrated),
             ("guests migrated", stats.guests_migrated),
             ("migrations refused", stats.migrations_refused),
             ("migrations cancelled", stats.migrations_cancelled),

@@ -19,6 +19,7 @@ use super::{Detached, hooks, kill_with_damaged_journal, overwrite_block, words};
 
 /// Keys that an image file cannot show: command, key, and why.
 const NOT_SHOWN: &[(&str, &str, &str)] = &[
+    ("export file", "not_yet", "image locks tell that to its clients"),
     ("format", "unproven[]", "needs an array"),
     ("tune", "unproven[]", "needs an array"),
     ("hosts", "fence", "needs an array"),
@@ -284,6 +285,8 @@ fn run_export_commands(all: &mut Comparison<'_>) {
     used_elsewhere.write_all_at(&[1; 4096], 0).unwrap();
     all.run(&[
         "export nbd a/d --socket d",
+        "unexport d",
+        "export file a/d --at d",
         "unexport d",
         "export vhost-user-blk a/d --socket d",
         "exports",

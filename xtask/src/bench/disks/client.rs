@@ -27,7 +27,7 @@ pub enum Request {
 }
 
 /// A connection to a disk.
-pub trait Client {
+pub trait Client: Send {
     /// Queues a request.
     fn submit(&mut self, request: Request);
 

@@ -4,6 +4,7 @@
 //! other. In each round, every point is measured on all sides in direct succession.
 
 mod client;
+mod crowd;
 mod nbd;
 mod report;
 mod statistics;
@@ -46,7 +47,8 @@ pub struct Options {
     /// Length of one measurement, in milliseconds
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     millis: u64,
-    /// Run only the protocols whose name contains one of these: vhost-user-blk, nbd, file
+    /// Run only the protocols whose name contains one of these: vhost-user-blk, nbd, file,
+    /// file-export
     #[arg(long, value_delimiter = ',')]
     protocols: Vec<String>,
     /// Run only the points whose name contains one of these, as in "depth 32,first"
@@ -58,6 +60,9 @@ pub struct Options {
     /// Give qemu-storage-daemon an I/O thread, which polls
     #[arg(long)]
     iothread: bool,
+    /// Instead, compare so many busy disks with one
+    #[arg(long, value_name = "DISKS", value_parser = clap::value_parser!(u32).range(2..=128))]
+    crowd: Option<u32>,
     #[command(flatten)]
     binary: Binary,
 }
@@ -81,7 +86,11 @@ pub fn run(options: &Options) -> Result<()> {
     let host = world.mount("a")?;
     let (qemu_has_fuse, report) = (target::qemu_has_fuse()?, Report::default());
     let bench = Bench { options, world: &world, host: &host, qemu_has_fuse, report };
-    println!("\n{}", bench.run(&protocols, &points)?.markdown());
+    let tables = match options.crowd {
+        Some(count) => bench.run_crowd(&protocols, count)?,
+        None => bench.run(&protocols, &points)?.markdown(),
+    };
+    println!("\n{tables}");
     world.unmount(host)?;
     world.check()?;
     world.done();
@@ -192,8 +201,7 @@ impl Bench<'_> {
 
     fn connect_all(&self, protocol: Protocol, points: &[Point], name: &str) -> Result<Vec<Target>> {
         let mut sides = self.sides(points);
-        sides
-            .retain(|side| self.qemu_has_fuse || (*side, protocol) != (Side::Qemu, Protocol::File));
+        sides.retain(|side| self.qemu_has_fuse || *side != Side::Qemu || !protocol.is_fuse());
         let connect = |side| match (side, self.path(side, name)) {
             (Side::Bare, file) => Target::bare(&file),
             (Side::Qemu, file) => Target::of_qemu(&file, protocol, self.options.iothread),

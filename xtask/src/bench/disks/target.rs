@@ -26,17 +26,25 @@ pub enum Protocol {
     Nbd,
     /// `O_DIRECT` on a file of a FUSE mount.
     File,
+    /// The same on a FUSE mount of one file.
+    FileExport,
 }
 
 impl Protocol {
-    pub const ALL: [Protocol; 3] = [Protocol::VhostUserBlk, Protocol::Nbd, Protocol::File];
+    pub const ALL: [Protocol; 4] =
+        [Protocol::VhostUserBlk, Protocol::Nbd, Protocol::File, Protocol::FileExport];
 
     pub fn name(self) -> &'static str {
         match self {
             Protocol::VhostUserBlk => "vhost-user-blk",
             Protocol::Nbd => "nbd",
             Protocol::File => "file",
+            Protocol::FileExport => "file-export",
         }
+    }
+
+    pub fn is_fuse(self) -> bool {
+        matches!(self, Protocol::File | Protocol::FileExport)
     }
 
     /// A client for the socket or file at `path`.
@@ -44,7 +52,7 @@ impl Protocol {
         let client: Box<dyn Client> = match self {
             Protocol::VhostUserBlk => Box::new(BlkioClient::connect(path)?),
             Protocol::Nbd => Box::new(NbdClient::connect(path)?),
-            Protocol::File => Box::new(BlkioClient::open(path)?),
+            Protocol::File | Protocol::FileExport => Box::new(BlkioClient::open(path)?),
         };
         Ok(Load::new(client))
     }
@@ -100,7 +108,7 @@ impl Target {
     pub fn of_qemu(file: &Path, protocol: Protocol, has_iothread: bool) -> Result<Target> {
         let (address, pid_file) =
             (file.with_extension(protocol.name()), file.with_extension("pid"));
-        if protocol == Protocol::File {
+        if protocol.is_fuse() {
             fs::File::create(&address)?;
         }
         let mut command = qemu_command(file, protocol, &address, has_iothread);
@@ -121,16 +129,8 @@ impl Target {
         protocol: Protocol,
     ) -> Result<Target> {
         let process = Some(host.daemon().context("the host has no daemon")?);
-        if protocol == Protocol::File {
-            return Ok(Target { side, load: protocol.connect(disk)?, process, _export: None });
-        }
-        let socket = socket_of(world, disk);
-        let mut command = world.lunfs(["export", protocol.name()]);
-        shell::output(command.arg(disk).arg("--socket").arg(&socket))?;
-        let mut unexport = world.lunfs(["unexport"]);
-        unexport.arg(&socket);
-        let export = Export::Lunfs(Box::new(unexport));
-        Ok(Target { side, load: protocol.connect(&socket)?, process, _export: Some(export) })
+        let (path, export) = Export::start(world, disk, protocol)?;
+        Ok(Target { side, load: protocol.connect(&path)?, process, _export: export })
     }
 
     /// Runs a point. A flush follows writes, outside of the measurement, so that the next one does
@@ -182,7 +182,9 @@ fn qemu_command(file: &Path, protocol: Protocol, address: &Path, has_iothread: b
             command.args(["--nbd-server", &socket]);
             "type=nbd,name=".into()
         }
-        Protocol::File => format!("type=fuse,allow-other=off,mountpoint={address}"),
+        Protocol::File | Protocol::FileExport => {
+            format!("type=fuse,allow-other=off,mountpoint={address}")
+        }
     };
     if has_iothread {
         command.args(["--object", "iothread,id=io"]);
@@ -193,13 +195,31 @@ fn qemu_command(file: &Path, protocol: Protocol, address: &Path, has_iothread: b
 }
 
 /// An export, which ends when it is dropped.
-enum Export {
+pub enum Export {
     /// The command that ends it.
     Lunfs(Box<Command>),
     Qemu(Child),
 }
 
 impl Export {
+    /// Returns the path for a client of a lunfs disk, and the export if it needs one.
+    pub fn start(
+        world: &World,
+        disk: &Path,
+        protocol: Protocol,
+    ) -> Result<(PathBuf, Option<Export>)> {
+        let (name, option) = match protocol {
+            Protocol::File => return Ok((disk.into(), None)),
+            Protocol::FileExport => ("file", "--at"),
+            Protocol::VhostUserBlk | Protocol::Nbd => (protocol.name(), "--socket"),
+        };
+        let socket = socket_of(world, disk);
+        shell::output(world.lunfs(["export", name]).arg(disk).arg(option).arg(&socket))?;
+        let mut unexport = world.lunfs(["unexport"]);
+        unexport.arg(&socket);
+        Ok((socket, Some(Export::Lunfs(Box::new(unexport)))))
+    }
+
     fn ensure_running(&mut self) -> Result<()> {
         if let Export::Qemu(daemon) = self {
             ensure!(daemon.try_wait()?.is_none(), "{QEMU} has exited");

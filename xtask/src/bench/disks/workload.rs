@@ -103,21 +103,28 @@ pub struct Load {
     client: Box<dyn Client>,
     /// The requests so far, by `Access`.
     positions: [usize; 2],
+    /// Requests stay below this offset.
+    span: u64,
     random: Rng,
 }
 
 impl Load {
     pub fn new(client: Box<dyn Client>) -> Load {
         LazyLock::force(&SHUFFLED);
-        Load { client, positions: [0; 2], random: Rng(SEED) }
+        Load { client, positions: [0; 2], span: DISK_SIZE, random: Rng(SEED) }
     }
 
-    /// Submits requests for `duration`, or until the disk is covered once. Returns their number
-    /// when all are complete.
+    /// Uses only the start of the disk.
+    pub fn within(self, span: u64) -> Load {
+        Load { span, ..self }
+    }
+
+    /// Submits requests for `duration`, but first writes only until the disk is covered. Returns
+    /// their number when all are complete.
     pub fn run_for(&mut self, point: Point, duration: Duration) -> Result<usize> {
-        let started = Instant::now();
+        let (started, repeats) = (Instant::now(), point.operation != Operation::FirstWrite);
         self.run_while(point, |count| {
-            count == 0 || count < point.one_pass() && started.elapsed() < duration
+            count == 0 || (repeats || count < point.one_pass()) && started.elapsed() < duration
         })
     }
 
@@ -162,6 +169,7 @@ impl Load {
             Access::Random => (SHUFFLED[index] * BLOCK as u64, BLOCK),
             Access::Sequential => ((index * MIB) as u64, MIB),
         };
+        let at = at % self.span;
         match point.operation {
             Operation::Read => Request::Read { at, len },
             Operation::Mixed if self.random.below(10) < 7 => Request::Read { at, len },

@@ -106,8 +106,8 @@ impl<'a> Qemu<'a> {
         shell.check(&format!("rm -f {MONITOR} {MEMORY}"))?;
         if attachment.is_export() {
             let flag = if is_incoming && attachment == Attachment::Nbd { "--incoming" } else { "" };
-            let protocol = attachment.name();
-            shell.check(&format!("lunfs export {protocol} {path} --socket {SOCKET} {flag}"))?;
+            let [protocol, at] = attachment.export_words();
+            shell.check(&format!("lunfs export {protocol} {path} {at} {SOCKET} {flag}"))?;
             path = SOCKET.into();
         }
         let job = shell.spawn(&format!(

@@ -1,7 +1,7 @@
 //! The two hosts between which guests migrate, and their exports.
 //!
-//! An export over vhost-user-blk stays when its guest leaves, and serves it again on its return.
-//! One over NBD expects a single migration, so it ends with its QEMU.
+//! An export stays when its guest leaves, and serves it again on its return. Only one over NBD
+//! expects a single migration, so it ends with its QEMU.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -53,6 +53,11 @@ impl Hosts {
         })
     }
 
+    /// The first disk of `qemu`, on its host.
+    pub fn disk_of(&self, qemu: &Qemu) -> PathBuf {
+        self.mounts[qemu.host].point.join(&qemu.guest.disks[0])
+    }
+
     /// Runs `lunfs` on the host of `qemu`. The last argument is its first disk with `suffix`.
     pub fn run_on_disk<const N: usize>(
         &self,
@@ -60,7 +65,7 @@ impl Hosts {
         command: [&str; N],
         suffix: &str,
     ) -> Result<()> {
-        let disk = self.mounts[qemu.host].point.join(&qemu.guest.disks[0]);
+        let disk = self.disk_of(qemu);
         shell::output(self.world.lunfs(command).arg(format!("{}{suffix}", disk.display())))
             .map(drop)
     }
@@ -156,8 +161,9 @@ impl Hosts {
     ) -> Result<PathBuf> {
         let socket = self.socket(host, disk);
         if self.sockets[host].insert(socket.clone()) {
-            let mut export = self.world.lunfs(["export", attachment.name()]);
-            export.arg(self.mounts[host].point.join(disk)).arg("--socket").arg(&socket);
+            let [protocol, at] = attachment.export_words();
+            let mut export = self.world.lunfs(["export", protocol]);
+            export.arg(self.mounts[host].point.join(disk)).arg(at).arg(&socket);
             export.args((is_incoming && attachment == Attachment::Nbd).then_some("--incoming"));
             shell::output(&mut export)?;
         }

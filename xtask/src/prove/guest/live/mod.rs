@@ -10,6 +10,7 @@ mod failures;
 mod hosts;
 pub mod pause;
 mod qemu;
+pub mod survival;
 
 use anyhow::{Context, Result, ensure};
 
@@ -64,16 +65,21 @@ pub fn attachments(params: &Params) -> Result<Vec<Attachment>> {
 
 /// Returns the number of verified writes.
 fn migrate_guest(hosts: &mut Hosts, guest: &Guest, rounds: u32) -> Result<u64> {
-    hosts.create_disks(guest, DISK_MB)?;
-    let mut qemu = hosts.boot(guest)?;
-    qemu.vm.wait_for_line("disk of", BOOT_LIMIT)?;
-    wait_for_writes(&mut qemu)?;
+    let mut qemu = boot(hosts, guest)?;
     for number in 1..=rounds {
         qemu = round(hosts, qemu).with_context(|| format!("round {number}"))?;
         let writes = qemu.vm.progress()?;
         println!("{}: round {number:2}: {writes} writes a writer", guest.attachment.name());
     }
     failures::run(hosts, qemu)
+}
+
+fn boot(hosts: &mut Hosts, guest: &Guest) -> Result<Qemu> {
+    hosts.create_disks(guest, DISK_MB)?;
+    let mut qemu = hosts.boot(guest)?;
+    qemu.vm.wait_for_line("disk of", BOOT_LIMIT)?;
+    wait_for_writes(&mut qemu)?;
+    Ok(qemu)
 }
 
 fn round(hosts: &mut Hosts, home: Qemu) -> Result<Qemu> {

@@ -32,6 +32,8 @@ pub enum Attachment {
     File,
     /// The file, open for writing only while the guest may run: the default of `-drive`.
     FileAutoReadOnly,
+    /// A file export, opened in the same way.
+    FileExport,
     /// An export over vhost-user-blk.
     Vhost,
     /// An export over NBD.
@@ -40,22 +42,33 @@ pub enum Attachment {
 
 impl Attachment {
     /// All of them.
-    pub const ALL: [Attachment; 4] =
-        [Attachment::File, Attachment::FileAutoReadOnly, Attachment::Vhost, Attachment::Nbd];
+    pub const ALL: [Attachment; 5] = [
+        Attachment::File,
+        Attachment::FileAutoReadOnly,
+        Attachment::FileExport,
+        Attachment::Vhost,
+        Attachment::Nbd,
+    ];
 
-    /// Its name. That of an export is its protocol.
+    /// Its name.
     pub fn name(self) -> &'static str {
         match self {
             Attachment::File => "file",
             Attachment::FileAutoReadOnly => "file-auto-read-only",
+            Attachment::FileExport => "file-export",
             Attachment::Vhost => "vhost-user-blk",
             Attachment::Nbd => "nbd",
         }
     }
 
-    /// Whether QEMU connects to a socket.
+    /// Whether it needs an export.
     pub fn is_export(self) -> bool {
-        matches!(self, Attachment::Vhost | Attachment::Nbd)
+        matches!(self, Attachment::FileExport | Attachment::Vhost | Attachment::Nbd)
+    }
+
+    /// The subcommand of `lunfs export`, and its option for the path that QEMU opens.
+    pub fn export_words(self) -> [&'static str; 2] {
+        if self == Attachment::FileExport { ["file", "--at"] } else { [self.name(), "--socket"] }
     }
 
     /// QEMU's options for disk `index`, which is the file or socket at `path`.
@@ -63,7 +76,7 @@ impl Attachment {
         let (id, path) = (format!("disk{index}"), path.display());
         let source = match self {
             Attachment::File => format!("file={path},auto-read-only=off"),
-            Attachment::FileAutoReadOnly => format!("file={path}"),
+            Attachment::FileAutoReadOnly | Attachment::FileExport => format!("file={path}"),
             Attachment::Nbd => format!("file=nbd:unix:{path}"),
             Attachment::Vhost => {
                 let socket = format!("socket,id={id},path={path},reconnect-ms=200");
