@@ -9,6 +9,8 @@
 # - A disk is never read to describe it, as qemu-img would: the first read makes this host its
 #   user, and a VM on another host would get I/O errors.
 # - A new or changed name is durable before Proxmox VE records it.
+# - Only a VM gets the path of a file export, which ends by itself when it is unused. Tools and
+#   containers get the file on the mount, and so does a VM whose export cannot start.
 
 package PVE::Storage::Custom::LunfsPlugin;
 
@@ -43,6 +45,11 @@ my $CHUNK_BYTES = 64 << 10;
 my $COMMAND_SECONDS = 150;
 # The values of `disk create --format` by the storage's `preallocation`.
 my %ALLOCATION = (falloc => 'lazy', full => 'eager');
+# A disk's file export is at its path below this directory.
+my $EXPORTS = '/run/lunfs-disks';
+# The functions of qemu-server that pass the result of `path` to a VM.
+my $ATTACHES_DRIVE =
+    qr/\b(?:print_drive_commandline_full|print_ovmf_drive_commandlines|qemu_drive_mirror)\z/;
 
 # A stopped VM's disk is released asynchronously: this often it is tried, 0.1 s apart.
 our $BUSY_ATTEMPTS = 30;
@@ -97,18 +104,20 @@ my sub lunfs_when_unused {
 # The mount and its files
 
 # Reads only the mount table, which cannot hang on unreachable storage.
-my sub is_mounted {
-    my ($scfg) = @_;
+my sub file_system_of {
+    my ($path) = @_;
     open(my $table, '<', '/proc/self/mountinfo') or die "cannot read the mount table: $!\n";
     my ($longest, $type) = (0, '');
     while (my $line = <$table>) {
         my ($point, $found) = $line =~ /^(?:\S+ ){4}(\S+) .*? - (\S+)/ or next;
         $point =~ s!/?$!/!;
-        next if index("$scfg->{path}/", $point) != 0 || length($point) < $longest;
+        next if index("$path/", $point) != 0 || length($point) < $longest;
         ($longest, $type) = (length($point), $found);
     }
-    return $type eq 'fuse.lunfs';
+    return $type;
 }
+
+my sub is_mounted { return file_system_of($_[0]{path}) eq 'fuse.lunfs' }
 
 my sub assert_mounted {
     my ($scfg) = @_;
@@ -269,6 +278,36 @@ my sub detach_loop_devices {
     }
 }
 
+# File exports
+
+# Starts the export of a volume for a VM. Returns its path, or undef if the VM must use the mount.
+my sub start_export {
+    my ($class, $scfg, $volname) = @_;
+    return undef if !($scfg->{'lunfs-export'} // 1);
+    my $disk = disk_path($class, $scfg, $volname) // return undef;
+    my (undef, $error) = run('lunfs', 'export', 'file', "$disk\@", '--managed', '--format', 'raw');
+    return "$EXPORTS$disk" if !$error;
+    warn "'$volname' is attached through the mount: $error";
+    return undef;
+}
+
+my sub is_exported { return file_system_of("$EXPORTS$_[0]") eq 'fuse.lunfs-file' }
+
+# Ends this node's export of a disk. Dies while a VM has it open.
+my sub end_export {
+    my ($disk) = @_;
+    # Each attempt itself waits for clients that are leaving.
+    local $BUSY_ATTEMPTS = ceil($BUSY_ATTEMPTS / 10);
+    retry_while_busy(sub {
+        return undef if !is_exported($disk);
+        my (undef, $error) = run('lunfs', 'unexport', "$EXPORTS$disk");
+        # It may just have ended by itself.
+        return undef if !$error || !is_exported($disk);
+        die $error if $error !~ /end them/;
+        return "'$disk' is in use: $error";
+    });
+}
+
 # Configuration
 
 sub api {
@@ -290,12 +329,15 @@ sub plugindata {
     };
 }
 
-# The directory plugin defines all that are used, and a property has only one definition.
-sub properties { return {} }
+# The directory plugin defines all others, and a property has only one definition.
+sub properties {
+    my $description = 'Attach disks to VMs through file exports instead of the mount.';
+    return { 'lunfs-export' => { description => $description, type => 'boolean', default => 1 } };
+}
 
 sub options {
     my @optional = qw(nodes shared disable content content-dirs create-subdirs format preallocation
-        bwlimit prune-backups max-protected-backups);
+        bwlimit prune-backups max-protected-backups lunfs-export);
     return { path => { fixed => 1 }, map { $_ => { optional => 1 } } @optional };
 }
 
@@ -428,6 +470,7 @@ sub alloc_image {
 sub free_image {
     my ($class, $storeid, $scfg, $volname, $is_base, $format) = @_;
     if (my $disk = disk_path($class, $scfg, $volname)) {
+        end_export($disk);
         detach_loop_devices($disk);
         delete_views($disk);
         lunfs_when_unused('disk', 'delete', $disk);
@@ -450,6 +493,7 @@ my sub move_image {
     my $disk = disk_path($class, $scfg, $volname);
     my $old = $class->filesystem_path($scfg, $volname);
     die "volume '$storeid:$volname' does not exist\n" if !exists_or_die($old);
+    end_export($disk) if $disk;
     my ($moved, $new) = prepare_image($class, $storeid, $scfg, $vmid, $format, $name);
     delete_views($disk) if $disk;
     rename($old, $new) or die "cannot rename '$old' to '$new': $!\n";
@@ -513,9 +557,32 @@ sub activate_volume {
     return 1;
 }
 
+# From machine version 10 on: the start of a VM, hot-plug, and the targets of mirrors and backups.
+sub qemu_blockdev_options {
+    my ($class, $scfg, $storeid, $volname, $machine, $options) = @_;
+    my $export = $options->{'snapshot-name'} ? undef : start_export($class, $scfg, $volname);
+    return { driver => 'file', filename => $export } if $export;
+    return $class->SUPER::qemu_blockdev_options($scfg, $storeid, $volname, $machine, $options);
+}
+
+# Older machine versions ask for a path, as do listings, qemu-img and containers. Only the callers
+# of PVE::Storage::path tell them apart; an unknown one gets the mount, which is always correct.
+sub path {
+    my ($class, $scfg, $volname, $storeid, $snap) = @_;
+    my ($path, @more) = $class->SUPER::path($scfg, $volname, $storeid, $snap);
+    my $is_for_vm = !$snap && grep { ((caller($_))[3] // '') =~ $ATTACHES_DRIVE } 2, 3;
+    $path = start_export($class, $scfg, $volname) // $path if $is_for_vm;
+    return wantarray ? ($path, @more) : $path;
+}
+
 sub deactivate_volume {
     my ($class, $storeid, $scfg, $volname, $snap, $cache) = @_;
-    return $class->unmap_volume($storeid, $scfg, $volname) if !$snap;
+    if (!$snap) {
+        my $path = File::Spec->canonpath(scalar($class->filesystem_path($scfg, $volname)));
+        # An export that is still open ends by itself later.
+        eval { end_export($path); 1 } or warn $@;
+        return $class->unmap_volume($storeid, $scfg, $volname);
+    }
     my $disk = disk_path($class, $scfg, $volname) // return 1;
     my $snapshot = snapshots_of($disk)->{$snap} // return 1;
     # Fails if another task still reads the view. It then goes with its snapshot.
@@ -531,6 +598,7 @@ sub map_volume {
     create_view($disk, $snap) if $disk && $snap;
     return scalar($class->filesystem_path($scfg, $volname, $snap))
         if !$disk || $snap || !is_tpm_sized($disk);
+    end_export($disk);
     # During a migration, both nodes have a loop device.
     lunfs_when_unused('disk', 'share', $disk);
     run_or_die('losetup', '--find', '--show', '--nooverlap', $disk) =~ m!^(/dev/loop\d+)$!
@@ -570,6 +638,7 @@ sub volume_snapshot_rollback {
     my ($class, $scfg, $storeid, $volname, $snap) = @_;
     my $disk = disk_path($class, $scfg, $volname)
         // return $class->SUPER::volume_snapshot_rollback($scfg, $storeid, $volname, $snap);
+    end_export($disk);
     detach_loop_devices($disk);
     lunfs_when_unused('snapshot', 'rollback', snapshot_argument($disk, $snap));
     return undef;

@@ -46,6 +46,11 @@ package PVE::Storage::DirPlugin {
 
     sub path { return $_[0]->filesystem_path(@_[1, 2, 4]) }
 
+    sub qemu_blockdev_options {
+        my $path = $_[0]->path(@_[1, 3, 2], $_[5]{'snapshot-name'});
+        return { driver => 'file', filename => $path };
+    }
+
     sub find_free_diskname {
         my ($class, $storeid, $scfg, $vmid, $format) = @_;
         my $taken = join(' ', map { $_->{volid} } $class->list_images($storeid, $scfg, $vmid)->@*);
@@ -81,7 +86,7 @@ package PVE::Storage {
     # Each function takes the configuration and a volume ID. The arguments of its method are
     # the storage's configuration (c) and ID (s), the volume name (v), and further ones by number.
     my %methods = (
-        path => 'path c v s 0',
+        qemu_blockdev_options => 'qemu_blockdev_options c s v 0 1',
         map_volume => 'map_volume s c v 0',
         unmap_volume => 'unmap_volume s c v 0',
         vdisk_free => 'free_image s c v',
@@ -106,6 +111,12 @@ package PVE::Storage {
     for my $function (keys %methods) {
         no strict 'refs';
         *{$function} = sub { call($methods{$function}, @_) };
+    }
+
+    # Calls the method directly, like the real one: the plugin looks at the call stack.
+    sub path {
+        my ($storeid, $volname) = split(/:/, $_[1], 2);
+        return $plugin->path($_[0]{ids}{$storeid}, $volname, $storeid, $_[2]);
     }
 
     sub activate_storage { call('activate_storage s c', @_) }

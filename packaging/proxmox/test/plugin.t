@@ -77,9 +77,9 @@ sub text_of { return contents(path_of(@_)) =~ s/\0+\z//r }
 
 sub stream_of { my $file = tempfile(); syswrite($file, $_[0]); sysseek($file, 0, 0); return $file }
 
-# QEMU's block layer with a volume open. Returns a function that runs a command, or quits.
-sub start_vm {
-    my $pid = open2(my $output, my $input, 'qemu-io', '-f', 'raw', '-t', 'none', path_of(@_));
+# QEMU's block layer with a file open. Returns a function that runs a command, or quits.
+sub start_vm_on {
+    my $pid = open2(my $output, my $input, 'qemu-io', '-f', 'raw', '-t', 'none', $_[0]);
     my $prompt = sub { local $/ = 'qemu-io> '; return scalar(<$output>) // die 'qemu-io ended' };
     $prompt->();
     return sub {
@@ -88,6 +88,30 @@ sub start_vm {
         return $prompt->();
     };
 }
+
+sub start_vm { return start_vm_on(path_of(@_)) }
+
+# As qemu-server's functions of these names.
+sub get_path_and_format { return scalar(PVE::Storage::path($cfg, @_)) }
+
+sub print_drive_commandline_full { return get_path_and_format(@_) }
+
+# The file that a VM of a machine version before 10 gets.
+sub old_attach { return print_drive_commandline_full(@_) }
+
+# The file that a VM of the newest machine version gets.
+sub attach {
+    my ($volid, $snap) = @_;
+    return old_attach(@_) if !PVE::Storage->can('qemu_blockdev_options');
+    return pve('qemu_blockdev_options', $volid, '10.0', { 'snapshot-name' => $snap })->{filename};
+}
+
+sub exports {
+    return [contents('/proc/self/mounts') =~ m!^\S+ (/run/lunfs-disks\Q$mount_a\E/\S+)!mg];
+}
+
+my ($major, $minor) = contents('/proc/sys/kernel/osrelease') =~ /(\d+)\.(\d+)/;
+my $has_exports = ($major <=> 6 || $minor <=> 9) >= 0;
 
 # A loaded machine may release a disk late. Calls that must be refused need not wait for that.
 $PVE::Storage::Custom::LunfsPlugin::BUSY_ATTEMPTS = 1000;
@@ -103,7 +127,8 @@ subtest 'the plugin declares itself' => sub {
     no warnings 'once';
     ok(grep({ $_ eq $plugin->type() } @PVE::Storage::Plugin::SHARED_STORAGE), 'shared');
     ok($plugin->plugindata()->{content}[0]{$_}, "content $_") for sort keys %content;
-    ok($plugin->options()->{path}{fixed} && !$plugin->properties()->%*, 'options');
+    ok($plugin->options()->{path}{fixed}, 'options');
+    is_deeply([keys $plugin->properties()->%*], ['lunfs-export'], 'its own properties');
 };
 
 subtest 'a mounted storage is active' => sub {
@@ -410,17 +435,87 @@ subtest 'other content is as in a directory' => sub {
     is_deeply(pve('volume_list', 'n1'), [], 'deleted');
 };
 
-subtest 'QEMU gets a file' => sub {
+subtest 'lunfs takes the snapshots of a running VM' => sub {
     plan skip_all => 'needs the real base class of API 12' if $plugin->api() < 12;
     my $volid = alloc(180);
-    is(pve('volume_qemu_snapshot_method', $volid), 'storage', 'lunfs takes the snapshots');
-    pve('volume_snapshot', $volid, 'one');
-    for my $snap (undef, 'one') {
-        pve('activate_volumes', [$volid], $snap);
-        my $options = pve('qemu_blockdev_options', $volid, '10.0', { 'snapshot-name' => $snap });
-        is_deeply($options, { driver => 'file', filename => path_of($volid, $snap) }, 'options');
-    }
+    is(pve('volume_qemu_snapshot_method', $volid), 'storage', 'not QEMU');
     pve('vdisk_free', $volid);
+};
+
+subtest 'a VM gets the mount where it gets no export' => sub {
+    my ($volid, $plain) = (alloc(181), alloc(181, 'vm-181-cloudinit.raw'));
+    my @warnings;
+    local $SIG{__WARN__} = sub { push @warnings, @_ };
+    pve('volume_snapshot', $volid, 'one');
+    pve('activate_volumes', [$volid], $_) for undef, 'one';
+    is(attach($volid, 'one'), path_of($volid, 'one'), 'a snapshot');
+    is(attach($plain), path_of($plain), 'a plain file');
+    {
+        local $cfg->{ids}{n1}{'lunfs-export'} = 0;
+        is($_, path_of($volid), 'turned off') for attach($volid), old_attach($volid);
+    }
+    is_deeply(\@warnings, [], 'these need no warning');
+    lunfs('disk', 'share', path_of($volid)) if $has_exports;
+    is($_, path_of($volid), 'refused') for attach($volid), old_attach($volid);
+    like($warnings[0], qr/attached through the mount: \S/, 'with the reason');
+    is_deeply(exports(), [], 'no export');
+    pve('vdisk_free', $_) for $volid, $plain;
+};
+
+subtest 'a VM runs and migrates on file exports' => sub {
+    plan skip_all => 'needs Linux 6.9' if !$has_exports;
+    my $volid = alloc(182);
+    my $export = '/run/lunfs-disks' . path_of($volid);
+    pve('activate_volumes', [$volid]);
+    is_deeply(exports(), [], 'tools and containers start none');
+    is($_, $export, 'any machine version') for old_attach($volid), attach($volid);
+    my $source = start_vm_on($export);
+    like(path_of($volid), qr/^\Q$mount_a/, 'tools keep the mount');
+    pve('activate_volumes', [$volid]);
+    is(attach($volid), $export, 'qm showcmd');
+    pve('volume_snapshot', $volid, 'one');
+    pve('volume_resize', $volid, 2 * $MIB, 1);
+    $source->('truncate 2M');
+    refused_at_once(qr/in use/, @$_)
+        for ['vdisk_free', $volid], ['rename_volume', $volid, 183],
+        ['volume_snapshot_rollback', $volid, 'one'];
+    {
+        local $PVE::Storage::Custom::LunfsPlugin::BUSY_ATTEMPTS = 1;
+        local $SIG{__WARN__} = sub { like($_[0], qr/in use/, 'a deactivation only warns') };
+        pve('deactivate_volumes', [$volid]);
+    }
+    like($source->('write -P 0x31 1M 4k'), qr/wrote 4096/, 'the VM is undisturbed');
+
+    pve('activate_volumes', [on_n2($volid)]);
+    my $incoming = attach(on_n2($volid));
+    is($incoming, '/run/lunfs-disks' . path_of(on_n2($volid)), 'the target has its own');
+    $source->('reopen -r');
+    my $target = start_vm_on($incoming);
+    unlike($target->('read -P 0x31 1M 4k'), qr/fail/, 'and the last write');
+    $source->();
+    pve('deactivate_volumes', [$volid]);
+    is_deeply(exports(), [], 'the export of the source ends');
+    like($target->('write -P 0x32 0 4k'), qr/wrote 4096/, 'the target writes');
+    $target->();
+    pve('deactivate_volumes', [on_n2($volid)]);
+    pve('vdisk_free', $volid);
+};
+
+# Neither `qm showcmd` nor hot-unplug deactivates a volume.
+subtest 'an unused export hinders nothing on its node' => sub {
+    plan skip_all => 'needs Linux 6.9' if !$has_exports;
+    my $volid = alloc(184);
+    pve('volume_snapshot', $volid, 'one');
+    for (['volume_snapshot_rollback', 'one'], ['rename_volume', 185], ['vdisk_create_base']) {
+        my ($function, @arguments) = @$_;
+        isnt(attach($volid), path_of($volid), 'exported');
+        $volid = pve($function, $volid, @arguments) // $volid;
+        is_deeply(exports(), [], $function);
+    }
+    isnt(attach($volid), path_of($volid), 'a template is exported for its backup');
+    pve('vdisk_free', pve('vdisk_clone', $volid, 186));
+    pve('vdisk_free', $volid);
+    is_deeply(exports(), [], 'vdisk_free');
 };
 
 subtest 'a VM of a dead host starts on another' => sub {
