@@ -14,8 +14,12 @@ const DOCUMENTS: &str = "usr/share/doc/lunfs";
 const SHARED: &str = "usr/share/lunfs";
 
 /// Where the directories of `packaging/` go. Others go below `SHARED`.
-const DESTINATIONS: &[(&str, &str)] =
-    &[("etc", "etc"), ("systemd", "usr/lib/systemd/system"), ("udev", "usr/lib/udev/rules.d")];
+const DESTINATIONS: &[(&str, &str)] = &[
+    ("etc", "etc"),
+    ("systemd", "usr/lib/systemd/system"),
+    ("tmpfiles", "usr/lib/tmpfiles.d"),
+    ("udev", "usr/lib/udev/rules.d"),
+];
 const PERL_MODULES: &str = "usr/share/perl5/PVE/Storage/Custom";
 
 /// Names under which the program does another job, and the link targets.

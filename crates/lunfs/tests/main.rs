@@ -20,6 +20,7 @@ mod images;
 mod images_of_users;
 mod imports;
 mod jobs;
+mod libvirt;
 mod lines;
 mod listed_exports;
 mod logs;

@@ -53,6 +53,7 @@ const MODULES: &[(&str, &str, &[&str])] = &[
     (PROGRAM, "commands/metrics", &["scripts::metrics"]),
     (PROGRAM, "commands/mount", &["options", "refusals"]),
     (PROGRAM, "commands/unmount", &["busy"]),
+    (PROGRAM, "commands/libvirt", &["libvirt"]),
     (PROGRAM, "commands/restart", &["units"]),
     (PROGRAM, "commands/status", &["scripts::status"]),
     (PROGRAM, "commands/ui", &["scripts::ui"]),
@@ -65,6 +66,7 @@ const MODULES: &[(&str, &str, &[&str])] = &[
     ("crates/lunfs-local/", "", &["names"]),
     (MOUNT_TESTS, "volumes/", &["released_volumes"]),
     (MOUNT_TESTS, "released_0", &["released_schema"]),
+    ("packaging/", "etc/libvirt/", &["libvirt"]),
     ("packaging/", "proxmox/", &["disks"]),
     ("packaging/", "", &["units"]),
 ];

@@ -19,6 +19,7 @@ mod info;
 mod inspect;
 mod job;
 mod keeper;
+mod libvirt;
 mod locks;
 mod metrics;
 pub mod mount;
@@ -96,6 +97,15 @@ enum Command {
     Exports(exports::Options),
     /// Stop an export
     Unexport(unexport::Options),
+    /// Switch the disks of a libvirt domain to file exports
+    ///
+    /// Copies the XML of a domain or a disk from stdin to stdout. It switches each raw `<source
+    /// file=...>` that is a disk of a mounted volume, unless that is shareable, transient or has a
+    /// startup policy.
+    LibvirtXml(libvirt::Xml),
+    /// Start and end the file exports of a domain; called by libvirt
+    #[command(hide = true)]
+    LibvirtHook(libvirt::Hook),
     /// Print or serve the metrics of this machine's mounts, for Prometheus
     Metrics(metrics::Options),
     /// Serve a read-only web page about this machine's mounts
@@ -180,6 +190,8 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Export(options) => export::run(&options),
         Command::Exports(options) => exports::run(&options),
         Command::Unexport(options) => unexport::run(&options),
+        Command::LibvirtXml(options) => libvirt::xml(&options),
+        Command::LibvirtHook(options) => libvirt::hook(&options),
         Command::Metrics(options) => metrics::run(&options),
         Command::Ui(options) => ui::run(&options),
         Command::Hooks(options) => hooks::run(&options),

@@ -1,0 +1,86 @@
+//! `lunfs libvirt-hook` and `lunfs libvirt-xml`: file exports for the domains of libvirt.
+//!
+//! A hook cannot change a domain at its start. So the domain names the path of the export, and the
+//! hook puts the export there, or else a link to the file on the mount.
+//!
+//! Invariants of the hook:
+//! - It fails only before a domain starts. A failure on `reconnect` would kill the domain.
+//! - It prints nothing on stdout, which libvirt would take for the domain's new XML.
+
+mod attachment;
+mod domain;
+
+use std::ffi::OsString;
+use std::io::{self, Write as _};
+use std::process::ExitCode;
+
+use anyhow::{Context, Result};
+use clap::Args;
+
+use crate::client::location;
+use crate::output::out::errln;
+
+/// The arguments that libvirt gives to a hook.
+#[derive(Args)]
+pub struct Hook {
+    /// Name of the domain, whose XML is on stdin
+    domain: OsString,
+    /// prepare, migrate and restore start exports, and release ends them. Others do nothing
+    operation: String,
+    /// Ignored
+    more: Vec<OsString>,
+}
+
+/// Command-line arguments of `libvirt-xml`.
+#[derive(Args)]
+pub struct Xml {
+    /// Also start the exports, for `virsh attach-device` and `virsh blockcopy --xml`
+    #[arg(long)]
+    start: bool,
+    /// Switch back to the files on the mount
+    #[arg(long, conflicts_with = "start")]
+    undo: bool,
+}
+
+/// Starts or ends the exports of the domain on stdin.
+pub fn hook(options: &Hook) -> Result<ExitCode> {
+    match options.operation.as_str() {
+        "prepare" | "migrate" | "restore" => start_all(&read_xml()?)?,
+        "release" => read_xml().and_then(|xml| end_all(&xml)).unwrap_or_else(|e| errln!("{e:#}")),
+        _ => {}
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Copies the XML of a domain or a disk from stdin to stdout, with its disks switched.
+pub fn xml(options: &Xml) -> Result<ExitCode> {
+    let old = read_xml()?;
+    let new = match options.undo {
+        true => domain::with_mount(&old)?,
+        false => domain::with_exports(&old, location::is_disk)?,
+    };
+    if options.start {
+        start_all(&new)?;
+    } else if new == old {
+        errln!("no disk was switched; `lunfs libvirt-xml --help` says which ones are");
+    }
+    let mut stdout = io::stdout();
+    let written = stdout.write_all(new.as_bytes()).and_then(|()| stdout.flush());
+    written.context("cannot write the output")?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn read_xml() -> Result<String> {
+    io::read_to_string(io::stdin()).context("cannot read the XML on stdin")
+}
+
+fn start_all(xml: &str) -> Result<()> {
+    domain::attachments(xml)?.iter().try_for_each(attachment::Attachment::start)
+}
+
+fn end_all(xml: &str) -> Result<()> {
+    for attachment in domain::attachments(xml)? {
+        attachment.end().unwrap_or_else(|e| errln!("{e:#}"));
+    }
+    Ok(())
+}

@@ -1,0 +1,120 @@
+//! The packaged hook, called as libvirt calls it.
+
+#![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
+
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use lunfs_harness::{Fixture, program, wait_until};
+use lunfs_needs::test_needs;
+
+use crate::lines::{ok, refused};
+
+const HOOK: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/etc/libvirt/hooks/qemu.d/lunfs");
+
+/// The line that calls the hook for `domain.xml`.
+fn hook(operation: &str) -> String {
+    let dir = program().with_file_name("");
+    format!(
+        "umask 077; PATH='{}':$PATH '{HOOK}' -vm {operation} begin - <domain.xml",
+        dir.display()
+    )
+}
+
+fn export_of(fixture: &Fixture, disk: &str) -> PathBuf {
+    format!("/run/lunfs-disks{}", fixture.0.join(disk).display()).into()
+}
+
+fn define(fixture: &Fixture, source: &Path, more: &str) {
+    let disk = format!("<disk type='file'><source file='{}'/>{more}</disk>", source.display());
+    let xml = format!("<domain><devices>{disk}</devices></domain>");
+    fs::write(fixture.0.join("domain.xml"), xml).unwrap();
+}
+
+#[test_needs(fuse, linux_6_9)]
+fn a_switched_domain_has_an_export_from_its_start_to_its_release() {
+    let fixture = Fixture::new("export");
+    let a = fixture.mount("a");
+    ok(&fixture, "lunfs disk create a/d --size 1M; mv a/d 'a/d @1'");
+    let path = export_of(&fixture, "a/d @1");
+    define(&fixture, &a.path("d @1"), "");
+    ok(&fixture, "mv domain.xml old.xml; lunfs libvirt-xml <old.xml >domain.xml");
+    ok(&fixture, "lunfs libvirt-xml --undo <domain.xml | cmp - old.xml");
+    assert!(!path.exists());
+    let hot_plug = "lunfs libvirt-xml --start <old.xml | cmp - domain.xml".to_owned();
+    for start in [hook("prepare"), hook("migrate"), hook("restore"), hot_plug] {
+        assert_eq!(ok(&fixture, &start), "");
+        assert!(path.is_file() && !path.is_symlink());
+        ok(&fixture, &hook("prepare"));
+        ok(&fixture, &hook("release"));
+        assert!(!path.exists());
+    }
+
+    // A link that was left behind does not keep the domain on the mount.
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    std::os::unix::fs::symlink(a.path("d @1"), &path).unwrap();
+    ok(&fixture, &hook("prepare"));
+    assert!(!path.is_symlink());
+
+    // A second domain with this disk fails to start, and is released.
+    let vm = File::options().write(true).open(&path).unwrap();
+    ok(&fixture, &hook("release"));
+    vm.write_all_at(b"data", 0).unwrap();
+    drop(vm);
+    wait_until("the export ends", || ok(&fixture, &hook("release")).is_empty() && !path.exists());
+    assert_eq!(ok(&fixture, "head -c 4 'a/d @1'; rm 'a/d @1'"), "data");
+}
+
+#[test_needs(fuse)]
+fn a_file_without_an_export_is_linked() {
+    let fixture = Fixture::new("link");
+    let a = fixture.mount("a");
+    ok(&fixture, "truncate -s 1M a/plain");
+    let path = export_of(&fixture, "a/plain");
+    for (more, stays) in [("<readonly/>", true), ("<shareable/>", true), ("", false)] {
+        define(&fixture, &path, more);
+        assert_eq!(ok(&fixture, &hook("migrate")) + &ok(&fixture, &hook("prepare")), "");
+        assert_eq!(fs::read_link(&path).unwrap(), a.path("plain"));
+        assert_eq!(path.parent().unwrap().metadata().unwrap().mode() & 0o777, 0o755);
+        ok(&fixture, &hook("release"));
+        assert_eq!(path.is_symlink(), stays);
+    }
+}
+
+#[test_needs(fuse)]
+fn a_bad_source_fails_only_the_start() {
+    let fixture = Fixture::new("bad");
+    let _a = fixture.mount("a");
+    ok(&fixture, "mkdir a/dir; : >a/file");
+    fs::create_dir_all(export_of(&fixture, "a")).unwrap();
+    fs::write(export_of(&fixture, "a/overlay"), "kept").unwrap();
+    for (disk, why) in [
+        ("a/missing", "cannot find"),
+        ("a/dir", "not a regular file"),
+        ("a/../a/file", "contains `..`"),
+        ("a/overlay", "a reboot deletes it"),
+        ("a/<", "not the XML"),
+        ("volume.img", "not on a mounted lunfs volume"),
+    ] {
+        define(&fixture, &export_of(&fixture, disk), "");
+        refused(&fixture, &hook("prepare"), why);
+        for operation in ["reconnect", "started", "stopped", "release", "unknown"] {
+            ok(&fixture, &hook(operation));
+            ok(&fixture, &format!("lunfs libvirt-hook vm {operation} begin - <domain.xml"));
+        }
+    }
+    assert_eq!(fs::read(export_of(&fixture, "a/overlay")).unwrap(), b"kept");
+}
+
+#[test]
+fn the_hook_is_harmless_after_a_removal_or_a_downgrade() {
+    let fixture = Fixture::empty("removed");
+    let hook = |operation| format!("PATH=$PWD '{HOOK}' vm {operation} begin - <domain.xml");
+    define(&fixture, &export_of(&fixture, "d"), "");
+    ok(&fixture, &format!("ln -s /bin/cat cat; {}", hook("prepare")));
+    ok(&fixture, &format!("ln -s /bin/false lunfs; {}", hook("reconnect")));
+    define(&fixture, Path::new("/srv/other.raw"), "");
+    ok(&fixture, &hook("prepare"));
+}
