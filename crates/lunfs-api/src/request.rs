@@ -153,8 +153,8 @@ requests! {
         /// has the disk.
         #[serde(default)]
         incoming: bool,
-        /// A file export for a VM manager: it ends when it is unused, and is refused where the mount
-        /// serves better.
+        /// A file export for a VM manager: it ends when it is unused, and is refused where the
+        /// mount serves better.
         #[serde(default)]
         managed: bool,
     } -> reply::NewExport,

@@ -25,6 +25,7 @@ mod exclusive_access;
 mod faults;
 mod forged;
 mod give_up_journals;
+mod handles;
 mod joining;
 mod journal_reading;
 mod lock_transfer;

@@ -17,10 +17,10 @@ use lunfs_testkit::{Daemon, MemoryMachine};
 use crate::support::disks::{disk, put};
 use crate::support::{block_on, env, mkfs, on_two_hosts};
 
-const SOURCE: Option<Client> = Some(Client { pid: 1, start: 1, socket: 1 });
-const TARGET: Option<Client> = Some(Client { pid: 2, start: 2, socket: 1 });
+pub const SOURCE: Option<Client> = Some(Client { pid: 1, start: 1, socket: 1 });
+pub const TARGET: Option<Client> = Some(Client { pid: 2, start: 2, socket: 1 });
 
-fn on_a_disk(scenario: impl AsyncFnOnce(&Env, &Rc<Volume>, &Rc<Volume>, FileId)) {
+pub fn on_a_disk(scenario: impl AsyncFnOnce(&Env, &Rc<Volume>, &Rc<Volume>, FileId)) {
     let (env, time) = env(256 << 20);
     block_on(&time, async {
         mkfs(&env).await;
@@ -33,17 +33,17 @@ async fn first_byte(host: &Volume, disk: FileId) -> u8 {
     host.data.read(disk, 0, 1).await.expect("no fault is injected")[0]
 }
 
-async fn write(host: &Volume, disk: FileId, byte: u8) -> Result<(), Kind> {
+pub async fn write(host: &Volume, disk: FileId, byte: u8) -> Result<(), Kind> {
     host.data.write(disk, 0, vec![byte; 4096]).await.map_err(|error| error.kind)
 }
 
-fn byte(at: u64) -> RangeRequest {
+pub fn byte(at: u64) -> RangeRequest {
     let (call, mode) = (LockCall::Fcntl, RangeMode::Read);
     RangeRequest { first: at, last: at, id: 1, handle: 1, pid: 1, call, mode }
 }
 
 /// Locks an image as QEMU does before its guest runs.
-async fn activate(host: &Volume, disk: FileId) -> Result<(), Kind> {
+pub async fn activate(host: &Volume, disk: FileId) -> Result<(), Kind> {
     for at in [100, 101, 201] {
         let (request, waiter) = (byte(at), LockWaiter::new(false));
         host.file_locks.lock_range(disk, &request, &waiter).await.map_err(|error| error.kind)?;
@@ -51,7 +51,7 @@ async fn activate(host: &Volume, disk: FileId) -> Result<(), Kind> {
     Ok(())
 }
 
-async fn inactivate(host: &Volume, disk: FileId) {
+pub async fn inactivate(host: &Volume, disk: FileId) {
     for at in [100, 101, 201] {
         host.file_locks.unlock_range(disk, &byte(at)).await.expect("no fault is injected");
     }
@@ -142,7 +142,7 @@ impl Daemon for NoTasks {
 }
 
 /// An export on a machine of its own.
-async fn export(host: &Rc<Volume>, disk: FileId) -> BlockFile {
+pub async fn export(host: &Rc<Volume>, disk: FileId) -> BlockFile {
     let machine = MemoryMachine::new([host.me().slot.0 as u8; 16], 1 << 20);
     machine.processes.borrow_mut().extend([1, 2]);
     let machine = machine.seen_by(Rc::new(NoTasks));

@@ -138,7 +138,9 @@ fn it_covers_no_file_and_may_be_repeated() {
     assert_eq!(json(&fixture, &["export", "file", "a/disk@s"])["socket"], snapshot);
     assert_eq!(fs::read(&snapshot).unwrap()[..3], *b"old");
     assert!(File::options().write(true).open(&snapshot).is_err());
+    assert!(File::create(format!("{snapshot}.backup")).is_err(), "a reboot would delete it");
     run_ok(&fixture, &["unexport", "--force", &snapshot]);
+    wait_until("its removal", || fs::metadata(&snapshot).is_err());
 
     let flags = rustix::mount::UnmountFlags::DETACH;
     rustix::mount::unmount(fixture.0.join("a.raw"), flags).unwrap();

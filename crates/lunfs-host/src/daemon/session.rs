@@ -178,9 +178,9 @@ enum Event {
 
 impl Session {
     async fn take_over_exports(&self) {
-        self.exports.resume_files(&self.saved, self.succession.keeper).await;
+        let kept = self.exports.resume_files(&self.saved, self.succession.keeper).await;
         if self.succession.resumes {
-            self.exports.restore(&self.saved).await;
+            self.exports.restore(&self.saved, &kept).await;
         }
         match self.succession.is_supervised {
             true => self.exports.keep_saved(self.saved.clone()),

@@ -41,6 +41,6 @@ mod vhost_user_blk;
 pub use keeper::{KeeperCommand, run_keeper};
 pub(crate) use locks::{holders, while_locked};
 pub(crate) use lunfs_core::export::forget_guest;
-pub use one_file::{abort_file_export, file_exports};
+pub use one_file::{FILE_EXPORTS, abort_file_export, change_name, file_exports};
 pub(crate) use raw::{ensure_convertible, ensure_raw};
 pub(crate) use registry::{ExportOptions, ExportSelector, Exports, SavedExport, SavedList};

@@ -119,6 +119,8 @@ pub(crate) struct Exports {
     /// Ended exports that may still have requests in flight.
     ended: RefCell<Vec<Rc<Export>>>,
     is_closed: Cell<bool>,
+    /// The daemon leaves for a restart.
+    pub has_successor: Cell<bool>,
     saved_in: RefCell<Option<SavedList>>,
 }
 
@@ -186,6 +188,7 @@ impl Exports {
             mount: OnceCell::new(),
             ended: RefCell::default(),
             is_closed: Cell::new(false),
+            has_successor: Cell::new(false),
             saved_in: RefCell::default(),
         })
     }

@@ -31,7 +31,7 @@ use crate::sys::trusted_path::Directory;
 pub(crate) const DIRECTORY: &str = "/run/lunfs";
 /// Directories that are locked while a control socket or an export socket changes.
 const CONTROL_LOCK: &str = DIRECTORY;
-const EXPORT_LOCK: &str = "/run/lunfs/exports";
+pub(crate) const EXPORT_LOCK: &str = "/run/lunfs/exports";
 /// The listen backlog.
 const BACKLOG: i32 = 128;
 
@@ -234,7 +234,7 @@ fn new_socket() -> io::Result<OwnedFd> {
 }
 
 /// Names change only while this is held.
-fn lock_names(path: &str) -> io::Result<File> {
+pub(crate) fn lock_names(path: &str) -> io::Result<File> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     let directory = File::open(path)?;
     // Any user who can open the directory could lock it and block all daemons.

@@ -6,7 +6,6 @@ pub mod configured;
 mod words;
 
 use std::fs::{self, Permissions};
-use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Component, Path, PathBuf};
 use std::process::ExitCode;
@@ -17,15 +16,13 @@ use lunfs_api::record;
 use lunfs_api::reply::{self, NewExport};
 use lunfs_api::request::{self, Protocol};
 use lunfs_host::control;
+use lunfs_host::export::{FILE_EXPORTS, change_name, file_exports};
 use lunfs_host::sys::text::encode;
 
 use crate::client::location;
 use crate::commands::exports;
 use crate::output::name::DiskAt;
 use crate::output::out::{self, errln, outln};
-
-/// File exports appear below it by default, each under the path of its disk.
-pub const FILE_EXPORTS: &str = "/run/lunfs-disks";
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -246,13 +243,12 @@ impl Single {
 pub fn create_directories_of(file: &Path) -> Result<()> {
     let is_plain = file.components().all(|part| part != Component::ParentDir);
     ensure!(is_plain, "a path with `..` needs --at; nothing was done");
-    for dir in Vec::from_iter(file.ancestors().skip(1)).into_iter().rev() {
-        let created = match fs::create_dir(dir) {
-            Err(e) if e.kind() == ErrorKind::AlreadyExists => continue,
-            created => {
-                created.and_then(|()| fs::set_permissions(dir, Permissions::from_mode(0o755)))
-            }
-        };
+    let missing = file.ancestors().skip(1).take_while(|dir| !dir.is_dir());
+    for dir in Vec::from_iter(missing).into_iter().rev() {
+        let created = change_name(dir, || {
+            fs::create_dir_all(dir)?;
+            fs::set_permissions(dir, Permissions::from_mode(0o755))
+        });
         created.with_context(|| format!("cannot create {}", dir.display()))?;
     }
     Ok(())
@@ -261,7 +257,7 @@ pub fn create_directories_of(file: &Path) -> Result<()> {
 /// Without the daemon's mount, a VM would open the empty file below it.
 fn ensure_visible(file: &Path) -> Result<()> {
     ensure!(
-        lunfs_host::export::file_exports()?.iter().any(|mount| mount.point == file),
+        file_exports()?.iter().any(|mount| mount.point == file),
         "it is exported at {}, but only in the mount namespace of its daemon: start the VM there, \
          or `lunfs unexport` it",
         file.display()

@@ -244,6 +244,7 @@ mod tests {
     const WITHOUT_JSON: &[(&str, &str)] = &[
         ("daemon", "hidden; it runs as long as its mount, and its log is JSON"),
         ("generate", "hidden; it writes files for the package"),
+        ("keeper", "hidden; it prints nothing"),
         ("libvirt-hook", "hidden; libvirt takes its output for XML"),
         ("libvirt-xml", "it prints XML"),
         ("service", "hidden; systemd runs it as long as its mount"),

@@ -22,6 +22,7 @@ use std::collections::BTreeMap;
 use lunfs_format::{LockCall, RangeLock, RangeMode};
 
 use super::machine::Client;
+use super::redo_log::nanoseconds;
 use super::writer::is_taken;
 use super::{Attachment, BlockFile};
 use crate::error::{Error, Kind, Result};
@@ -61,6 +62,8 @@ pub struct HandleTable {
     pub locks: Vec<RangeRequest>,
     /// The processes that have the disk.
     pub writers: Vec<Option<Client>>,
+    /// The file's modification time in nanoseconds, while a reader's lock excludes all writers.
+    pub locked_mtime: Option<u64>,
 }
 
 fn covers(lock: &RangeRequest, byte: u64) -> bool {
@@ -133,11 +136,26 @@ impl Handles<'_> {
     async fn save(&self) {
         let mut locks = self.file.volume.file_locks.held_here(self.file.id);
         locks.retain(|lock| self.table().borrow().handles.contains_key(&lock.handle));
+        let known = self.table().borrow().locked_mtime;
+        let is_frozen = self.table().borrow().writers.is_empty()
+            && locks.iter().any(|lock| covers(lock, NO_WRITERS_BYTE));
+        let mtime = match known {
+            _ if !is_frozen => None,
+            Some(known) => Some(known),
+            // After a failure the reader does not resume.
+            None => Some(self.mtime().await.unwrap_or(0)),
+        };
         self.table().borrow_mut().locks = locks;
+        self.table().borrow_mut().locked_mtime = mtime;
         self.store.save().await;
     }
 
-    fn client_of(&self, handle: u64) -> Result<Option<Client>> {
+    async fn mtime(&self) -> Result<u64> {
+        Ok(nanoseconds(self.file.volume.files.getattr(self.file.id).await?.mtime))
+    }
+
+    /// The process of a handle, unless it is refused.
+    pub fn client_of(&self, handle: u64) -> Result<Option<Client>> {
         let found = self.table().borrow().handles.get(&handle).copied();
         found.filter(|it| !it.is_refused).map(|it| it.client).ok_or(Kind::Stale.into())
     }
@@ -183,16 +201,28 @@ impl Handles<'_> {
         Ok(())
     }
 
-    /// Changes the size, durably: a replay skips the changes beyond it.
-    pub fn resize(&self, size: u64) -> Boxed<'_, Result<()>> {
+    /// Changes the size for a process, which need not have a handle.
+    pub fn resize(&self, client: Option<Client>, size: u64) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
-            let BlockFile { volume, id, .. } = self.file;
             self.ensure_writable()?;
-            // First: after a crash, a replay would bring back what was cut off and grown again.
-            self.file.flush().await?;
-            volume.files.setattr(*id, SetAttr { size: Some(size), ..SetAttr::default() }).await?;
-            volume.data.fsync(*id).await
+            if self.table().borrow_mut().handles_of(client).any(|it| it.is_refused) {
+                return Err(Kind::Stale.into());
+            }
+            self.take_disk(client).await?;
+            let resized = self.resize_durably(size).await;
+            self.give_up_before(Release::Nothing).await?;
+            resized
         })
+    }
+
+    /// A replay skips the changes beyond the size.
+    async fn resize_durably(&self, size: u64) -> Result<()> {
+        let BlockFile { volume, id, .. } = self.file;
+        self.file.take_over().await?;
+        // First: after a crash, a replay would bring back what was cut off and grown again.
+        self.file.flush().await?;
+        volume.files.setattr(*id, SetAttr { size: Some(size), ..SetAttr::default() }).await?;
+        volume.data.fsync(*id).await
     }
 
     /// Allocates a range, durably: the redo log has no entry for that.

@@ -9,7 +9,6 @@ use super::{Handles, Release, covers};
 use crate::error::{Error, Kind, Result};
 use crate::export::Attachment;
 use crate::export::machine::Client;
-use crate::export::writer::is_taken;
 use crate::file::exported::{GIVES_UP, WRITE_BYTE, is_of_daemon};
 use crate::range_lock::image_rules::{NO_WRITERS_BYTE, excludes_writers, may_write};
 use crate::range_lock::owners::LockWaiter;
@@ -38,23 +37,28 @@ impl Handles<'_> {
     async fn resume_process(&self, client: Option<Client>) -> Result<Option<String>> {
         let (locks, others) = self.locks_of(client).await?;
         let holds = |byte| locks.iter().any(|lock| covers(lock, byte));
-        if holds(NO_WRITERS_BYTE) && others.iter().any(may_write) {
-            return Ok(Some("another VM has locked the disk since its daemon ended".into()));
-        }
         let is_writer = self.table().borrow().writers.contains(&client);
-        if is_writer && holds(WRITE_BYTE) && others.iter().any(excludes_writers) {
-            return Err(Error::new(Kind::Locked, "a reader has locked the disk: stop that reader"));
+        // The other process may leave without writing.
+        if (holds(NO_WRITERS_BYTE) && others.iter().any(may_write))
+            || (is_writer && holds(WRITE_BYTE) && others.iter().any(excludes_writers))
+        {
+            return Err(Error::new(Kind::Locked, "another process has locked the disk: stop one"));
         }
+        let locked_mtime = self.table().borrow().locked_mtime.filter(|_| holds(NO_WRITERS_BYTE));
         let resuming = async {
             self.resume_writer(client, is_writer).await?;
             for lock in &locks {
                 let waiter = LockWaiter::new(false);
                 self.file.volume.file_locks.lock_range(self.file.id, lock, &waiter).await?;
             }
-            Ok(None)
+            let Some(mtime) = locked_mtime else { return Ok(None) };
+            // With the locks, which keep new writers away.
+            self.file.volume.disks.ensure_no_other_user(self.file.id).await?;
+            let why = "the disk was written since its daemon ended";
+            Ok((self.mtime().await? != mtime).then(|| why.into()))
         };
         resuming.await.or_else(|e: Error| {
-            let is_final = is_taken(&e) || matches!(e.kind, Kind::Invalid | Kind::Stale);
+            let is_final = matches!(e.kind, Kind::Invalid | Kind::Stale);
             if is_final { Ok(Some(e.to_string())) } else { Err(e) }
         })
     }

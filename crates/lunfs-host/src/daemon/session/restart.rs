@@ -107,6 +107,7 @@ impl Session {
         self.jobs.close().await;
         tracing::info!(event = "restart", exports = saved.len(), "the daemon makes way");
         let sockets: Vec<_> = saved.into_iter().map(|export| export.socket).collect();
+        self.exports.has_successor.set(true);
         let exit = match self.leave_volume(serving).await {
             // The redo logs report the loss to the clients that it concerns.
             Ok(MountExit::Lossy(why)) => {

@@ -6,17 +6,19 @@
 //! | `receive` | reading a request, with its data in aligned memory |
 //! | `session` | the core thread's part: handles, locks and attributes |
 //! | `state` | what the keeper has for the next daemon |
-//! | `mount` | the mount, and the empty file below it |
+//! | `mount`, `directory` | the mount, and the empty file below it |
 //!
 //! The connection outlives the daemon, because the keeper has its descriptor. The next daemon makes
 //! the kernel send the unanswered requests again. So a daemon that has stopped answers none.
 
+mod directory;
 mod frontend;
 mod mount;
 mod receive;
 mod session;
 mod state;
 
+pub use directory::{FILE_EXPORTS, change_name};
 pub use mount::{FileMount, MountName, abort_file_export, file_exports, is_connected};
 pub use session::Session;
 pub use state::{FileState, SavedState};

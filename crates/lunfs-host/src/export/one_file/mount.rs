@@ -18,6 +18,7 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, Statx, StatxFlags, openat, statx, u
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 
+use super::directory::change_name;
 use crate::error::Result;
 use crate::fuse_wire::channel::{self, flag};
 use crate::fuse_wire::request::{Operation, Request};
@@ -51,6 +52,7 @@ pub struct MountName {
 
 /// A name in a directory that is pinned by a descriptor, so it cannot be swapped.
 struct Entry<'a> {
+    whole: &'a Path,
     dir: OwnedFd,
     name: &'a OsStr,
 }
@@ -67,7 +69,7 @@ fn device_of(stat: &Statx) -> (u32, u32) {
 impl Entry<'_> {
     fn of(path: &Path) -> io::Result<Entry<'_>> {
         let (dir, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::InvalidInput)?;
-        Ok(Entry { dir: Directory::open(dir)?.file, name })
+        Ok(Entry { whole: path, dir: Directory::open(dir)?.file, name })
     }
 
     fn path(&self) -> PathBuf {
@@ -90,11 +92,11 @@ impl Entry<'_> {
         if !stat(&self.dir, self.name).is_ok_and(is_placeholder) {
             return Ok(());
         }
-        match unlinkat(&self.dir, self.name, AtFlags::empty()) {
+        change_name(self.whole, || match unlinkat(&self.dir, self.name, AtFlags::empty()) {
             // EBUSY: it is a mount, whose attributes the kernel has not asked for yet.
             Err(Errno::NOENT | Errno::BUSY) => Ok(()),
             removed => Ok(removed?),
-        }
+        })
     }
 
     /// Removes a file export whose connection has ended.
@@ -116,7 +118,8 @@ impl FileMount {
         entry.remove_placeholder()?;
         let fuse = File::options().read(true).write(true).open("/dev/fuse")?;
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let placeholder = openat(&entry.dir, entry.name, flags, Mode::empty())?;
+        let placeholder =
+            change_name(&path, || Ok(openat(&entry.dir, entry.name, flags, Mode::empty())?))?;
         let features = if forwards_locks { FEATURES | LOCKS } else { FEATURES };
         let mounted = mount(&fuse, source, &placeholder).and_then(|()| {
             let started = handshake(&fuse, features).and_then(|it| Ok((it, entry.device()?)));

@@ -115,7 +115,7 @@ impl<'a> Session<'a> {
         let reply = match operation {
             Ok(Operation::Open { flags }) => self.open(unique, thread, flags).await,
             Ok(Operation::Getattr { .. }) => self.attributes().await,
-            Ok(Operation::Setattr { handle, set, .. }) => self.set_attributes(handle, &set).await,
+            Ok(Operation::Setattr { set, .. }) => self.set_attributes(thread, &set).await,
             Ok(Operation::Lseek { at, whence, .. }) => {
                 return Ok(self.seek(at, whence).await?.map(encode::offset).ok_or(Errno::NXIO));
             }
@@ -163,15 +163,12 @@ impl<'a> Session<'a> {
 
     async fn prepare(&self, writer: Option<u64>, size_min: u64) -> Result<()> {
         if let Some(handle) = writer {
-            // A write has no EAGAIN: QEMU would repeat it for ever.
-            let as_busy = |e: Error| match e.kind {
-                Kind::Locked => Error::new(Kind::Busy, e.what),
-                _ => e,
-            };
             self.handles.prepare_write(handle).await.map_err(as_busy)?;
         }
-        if self.current_size().await? < size_min {
-            self.handles.resize(size_min).await?;
+        if self.current_size().await? < size_min
+            && let Some(handle) = writer
+        {
+            self.handles.resize(self.handles.client_of(handle)?, size_min).await?;
             self.current_size().await?;
         }
         Ok(())
@@ -188,12 +185,12 @@ impl<'a> Session<'a> {
     }
 
     /// Owner and mode belong to the export, like those of a socket. Times cannot be set.
-    async fn set_attributes(&self, handle: Option<u64>, set: &SetAttr) -> Result<Vec<u8>> {
+    async fn set_attributes(&self, thread: u32, set: &SetAttr) -> Result<Vec<u8>> {
         if let Some(size) = set.size
             && size != self.current_size().await?
         {
-            self.prepare(handle, 0).await?;
-            self.handles.resize(size).await?;
+            let client = client_of_thread(thread, &self.state.mount.path);
+            self.handles.resize(client, size).await.map_err(as_busy)?;
         }
         let (Owner { uid, gid }, mode) = self.state.export.borrow().access();
         let owner = Owner { uid: set.uid.unwrap_or(uid), gid: set.gid.unwrap_or(gid) };
@@ -227,4 +224,9 @@ impl<'a> Session<'a> {
             locked => locked,
         }
     }
+}
+
+/// A write has no EAGAIN: QEMU would repeat it for ever.
+fn as_busy(error: Error) -> Error {
+    if error.kind == Kind::Locked { Error::new(Kind::Busy, error.what) } else { error }
 }

@@ -45,6 +45,7 @@ impl FileState {
             handles: table.handles.iter().map(SavedHandle::of).collect(),
             locks: table.locks.iter().map(SavedLock::of).collect(),
             writers: table.writers.iter().map(|it| it.map(numbers)).collect(),
+            locked_mtime: table.locked_mtime,
         };
         Record {
             id: self.id,
@@ -79,6 +80,7 @@ pub struct SavedState {
     handles: Vec<SavedHandle>,
     locks: Vec<SavedLock>,
     writers: Vec<Option<[u64; 3]>>,
+    locked_mtime: Option<u64>,
 }
 
 impl SavedState {
@@ -90,6 +92,7 @@ impl SavedState {
             handles: self.handles.iter().map(handle).collect(),
             locks: self.locks.iter().map(SavedLock::request).collect(),
             writers: self.writers.iter().map(|it| it.map(client)).collect(),
+            locked_mtime: self.locked_mtime,
         }
     }
 }

@@ -80,7 +80,7 @@ impl Exports {
     pub async fn until_unused(&self) {
         self.is_closed.set(true);
         let all = self.list.borrow().clone();
-        remove(names_to_remove(&all)).await;
+        remove(self.names_to_remove(&all)).await;
         for export in all {
             export.until_unused().await;
         }
@@ -93,7 +93,7 @@ impl Exports {
         if all.is_empty() {
             return;
         }
-        let names = names_to_remove(&all);
+        let names = self.names_to_remove(&all);
         let (done, finished) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             remove_now(names);
@@ -107,10 +107,11 @@ impl Exports {
             export.end();
         }
     }
-}
 
-/// A file export with clients keeps its name, by which QEMU opens it again at any time.
-fn names_to_remove(all: &[Rc<Export>]) -> Vec<Name> {
-    let unused = all.iter().filter(|it| it.protocol != Protocol::File || it.clients.get() == 0);
-    unused.map(|export| export.socket_name()).collect()
+    /// A file export that may continue keeps its name, by which QEMU opens it at any time.
+    fn names_to_remove(&self, all: &[Rc<Export>]) -> Vec<Name> {
+        let continues = |it: &Export| self.has_successor.get() || it.clients.get() > 0;
+        let ending = all.iter().filter(|it| it.protocol != Protocol::File || !continues(it));
+        ending.map(|export| export.socket_name()).collect()
+    }
 }

@@ -39,8 +39,10 @@ fn use_the_mount(why: &str) -> HostError {
 }
 
 impl Exports {
-    /// Continues the file exports that earlier daemons of this mount point have left.
-    pub async fn resume_files(&self, list: &SavedList, command: KeeperCommand) {
+    /// Continues the file exports that earlier daemons of this mount point have left. Returns
+    /// their paths.
+    pub async fn resume_files(&self, list: &SavedList, command: KeeperCommand) -> Vec<String> {
+        let mut paths = Vec::new();
         let keeper = self.keeper.get_or_init(|| Keeper::new(list.keeper_socket(), command));
         for (record, fuse) in keeper.claim().await {
             if let Err(error) = self.resume_file(keeper, &record, fuse).await {
@@ -48,7 +50,9 @@ impl Exports {
                 tracing::error!(event = "export", why, "{path} is not restored: its clients wait");
                 keeper.disown(record.id).await;
             }
+            paths.push(record.path);
         }
+        paths
     }
 
     async fn resume_file(
@@ -193,8 +197,8 @@ impl ServedFile {
             }
         }
         self.file.guest.set(None);
-        let has_writer = !self.state.table().borrow().writers.is_empty();
-        if let Some(exports) = self.exports.upgrade().filter(|_| has_writer) {
+        let is_over = |exports: &Rc<Exports>| exports.held.waiting_for(self.file.id).is_none();
+        if let Some(exports) = self.exports.upgrade().filter(is_over) {
             // At once: QEMU would take these locks for those of another VM.
             exports.held.release(self.file.id).await;
         }

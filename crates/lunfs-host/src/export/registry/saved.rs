@@ -166,15 +166,13 @@ impl Exports {
         SavedList(Path::new(DIRECTORY).join(format!("{volume}-{:016x}.json", hasher.finish())))
     }
 
-    /// Starts the exports of the previous daemon.
-    pub async fn restore(&self, list: &SavedList) {
+    /// Starts the exports of the previous daemon, except those that the keeper has `kept`.
+    pub async fn restore(&self, list: &SavedList, kept: &[String]) {
         let saved = list.read().unwrap_or_else(|error| {
             tracing::error!(event = "export", %error, "the previous exports are not restored");
             Vec::new()
         });
-        // The keeper has had the others.
-        let is_missing = |it: &SavedExport| self.at(Path::new(&decode(&it.socket))).is_none();
-        for export in saved.into_iter().filter(is_missing) {
+        for export in saved.into_iter().filter(|it| !kept.contains(&it.socket)) {
             let label = format!("{} at {}", export.path, export.socket);
             if let Err(error) = self.restore_one(export, Start::Restored).await {
                 let why = error.full_message();

@@ -206,7 +206,8 @@ fn start(line: &Single) -> Result<Option<Started>> {
     let common = line.common();
     let (mount, path) = location::trusted_file(&common.path.disk)?;
     // Directories in /run do not survive a reboot.
-    if let Some(dir) = line.address().parent() {
+    let is_default = matches!(line, Single::File { at: None, .. });
+    if let Some(dir) = line.address().parent().filter(|_| !is_default) {
         let created = DirBuilder::new().recursive(true).mode(0o755).create(dir);
         created.with_context(|| format!("cannot create {}", dir.display()))?;
     }

@@ -9,10 +9,10 @@ use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use lunfs_host::export::file_exports;
+use lunfs_host::export::{FILE_EXPORTS, change_name, file_exports};
 
 use crate::client::location;
-use crate::commands::export::{FILE_EXPORTS, create_directories_of};
+use crate::commands::export::create_directories_of;
 use crate::output::out::errln;
 
 /// A source of a domain below [`FILE_EXPORTS`].
@@ -77,7 +77,7 @@ impl Attachment {
         // An export whose command timed out may have started nevertheless.
         ensure!(!is_export(path)?, "it is an export");
         create_directories_of(path)?;
-        match symlink(&self.disk, path) {
+        match change_name(path, || symlink(&self.disk, path)) {
             // The hook of another domain was first.
             Err(_) if self.is_linked(path) => Ok(()),
             result => Ok(result?),
@@ -106,7 +106,8 @@ fn is_export(path: &Path) -> Result<bool> {
 }
 
 fn remove_link(path: &Path) -> Result<()> {
-    fs::remove_file(path).with_context(|| format!("cannot remove {}", path.display()))
+    change_name(path, || fs::remove_file(path))
+        .with_context(|| format!("cannot remove {}", path.display()))
 }
 
 fn lunfs() -> Command {

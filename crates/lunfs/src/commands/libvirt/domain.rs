@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use roxmltree::{Attribute, Document, Node};
 
 use super::attachment::Attachment;
-use crate::commands::export::FILE_EXPORTS;
+use lunfs_host::export::FILE_EXPORTS;
 
 /// A raw disk has no internal snapshots, so with this default libvirt refuses a snapshot that names
 /// no overlay. It would create one beside the export, in memory.

@@ -53,10 +53,9 @@ fn unserved(point: &str, exports: &[Export]) -> Option<Problem> {
         level: Level::Critical,
         code: "export_unserved",
         what: format!("no daemon serves {}", paths.join(", ")),
-        advice:
-            "the log says why. `lunfs restart DIR` tries again; otherwise stop the VM, and run \
-                 `lunfs unexport --force FILE`"
-                .into(),
+        advice: "the log says why. `lunfs restart DIR` tries again; otherwise stop the VM, and \
+                 run `lunfs unexport --force FILE`"
+            .into(),
     })
 }
 

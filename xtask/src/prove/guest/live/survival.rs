@@ -39,8 +39,8 @@ pub fn run(params: &Params) -> Result<Measurement> {
     hosts.end()?;
     Ok(Measurement {
         measured: format!(
-            "{rounds} kills, a restart, a resize and {rounds} migrations; {writes} writes, all read \
-             back"
+            "{rounds} kills, a restart, a resize and {rounds} migrations; {writes} writes, all \
+             read back"
         ),
         bound: "no I/O error, no lost write, equal memory, clean".into(),
         passed: writes > 0,

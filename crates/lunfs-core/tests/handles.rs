@@ -1,0 +1,154 @@
+//! When the processes of a file export have its disk, and which of them resume.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use lunfs_core::export::{HandleTable, Handles, TableStore, handle_id};
+use lunfs_core::range_lock::ClosedOwner;
+use lunfs_core::{Boxed, FileId, Kind, RangeRequest, Volume};
+use lunfs_format::RangeMode;
+
+use crate::migration::{SOURCE, TARGET, activate, byte, export, inactivate, on_a_disk, write};
+
+#[derive(Default)]
+struct Store {
+    table: RefCell<HandleTable>,
+    saved: RefCell<HandleTable>,
+}
+
+impl TableStore for Store {
+    fn table(&self) -> &RefCell<HandleTable> {
+        &self.table
+    }
+
+    fn save(&self) -> Boxed<'_, ()> {
+        Box::pin(async { drop(self.saved.replace(self.table.borrow().clone())) })
+    }
+}
+
+impl Store {
+    /// The numbers of saved handles, locks and writers.
+    fn counts(&self) -> [usize; 3] {
+        let saved = self.saved.borrow();
+        [saved.handles.len(), saved.locks.len(), saved.writers.len()]
+    }
+}
+
+fn lock(handle: u64, at: u64) -> RangeRequest {
+    RangeRequest { id: handle, handle: handle_id(handle), ..byte(at) }
+}
+
+fn closed(handle: u64) -> ClosedOwner {
+    ClosedOwner::Handle(handle_id(handle))
+}
+
+/// Runs `scenario` on an export whose handle 1 is open, and on another host.
+fn with_a_handle(scenario: impl AsyncFnOnce(&Handles<'_>, &Store, &Rc<Volume>, FileId)) {
+    on_a_disk(async |_, a, b, disk| {
+        let (file, store) = (export(a, disk).await, Store::default());
+        let handles = Handles { file: &file, store: &store };
+        handles.open(handle_id(1), SOURCE).await.expect("no fault is injected");
+        assert_eq!(store.counts(), [1, 0, 0]);
+        scenario(&handles, &store, b, disk).await;
+        handles.close_all().await.expect("no fault is injected");
+        assert_eq!(store.counts(), [0; 3]);
+    });
+}
+
+#[test]
+fn a_process_has_the_disk_from_its_first_lock_on_the_write_byte_to_its_last() {
+    with_a_handle(async |handles, store, b, disk| {
+        handles.lock(&lock(1, 100)).await.unwrap();
+        assert_eq!((store.counts(), write(b, disk, 1).await), ([1, 1, 0], Ok(())));
+        handles.lock(&lock(1, 101)).await.unwrap();
+        assert_eq!((store.counts(), write(b, disk, 1).await), ([1, 1, 1], Err(Kind::Busy)));
+        // With `auto-read-only`, QEMU moves its locks to another descriptor.
+        handles.open(handle_id(2), SOURCE).await.unwrap();
+        handles.lock(&lock(2, 101)).await.unwrap();
+        handles.close(closed(1)).await.unwrap();
+        handles.prepare_write(handle_id(2)).await.unwrap();
+        handles.unlock(&lock(2, 100)).await.unwrap();
+        handles.close(ClosedOwner::Process(9)).await.unwrap();
+        assert_eq!((store.counts(), write(b, disk, 1).await), ([1, 1, 1], Err(Kind::Busy)));
+        handles.unlock(&lock(2, 101)).await.unwrap();
+        assert_eq!((store.counts(), write(b, disk, 1).await), ([1, 0, 0], Ok(())));
+        assert!(!store.saved.borrow().handles[&handle_id(2)].may_write);
+    });
+}
+
+#[test]
+fn a_process_without_locks_has_the_disk_until_it_closes_what_it_has_written() {
+    with_a_handle(async |handles, store, _, _| {
+        for (handle, client) in [(2, SOURCE), (3, SOURCE), (4, TARGET)] {
+            handles.open(handle_id(handle), client).await.unwrap();
+            handles.prepare_write(handle_id(handle)).await.unwrap();
+        }
+        assert_eq!(store.counts(), [4, 0, 2]);
+        for (handle, writers) in [(2, 2), (3, 1), (4, 0)] {
+            handles.close(closed(handle)).await.unwrap();
+            assert_eq!(store.counts()[2], writers, "{handle}");
+        }
+    });
+}
+
+#[test]
+fn a_conflict_is_left_to_qemu_which_takes_the_disk_if_it_finds_none() {
+    with_a_handle(async |handles, store, b, disk| {
+        activate(b, disk).await.unwrap();
+        handles.lock(&lock(1, 101)).await.unwrap();
+        let probe = RangeRequest { mode: RangeMode::Write, ..lock(1, 201) };
+        assert!(handles.test_lock(&probe).await.unwrap().is_some() && store.counts()[2] == 0);
+        inactivate(b, disk).await;
+        assert!(handles.test_lock(&probe).await.unwrap().is_none() && store.counts()[2] == 1);
+    });
+}
+
+/// `O_TRUNC` has no handle, and cut off a disk that another export's guest was writing.
+#[test]
+fn a_resize_needs_the_writer_lock() {
+    with_a_handle(async |handles, store, b, disk| {
+        handles.prepare_write(handle_id(1)).await.unwrap();
+        let (file, other) = (export(b, disk).await, Store::default());
+        let other = Handles { file: &file, store: &other };
+        assert_eq!(other.resize(TARGET, 0).await.unwrap_err().kind, Kind::Locked);
+        handles.resize(TARGET, 4096).await.unwrap();
+        assert_eq!((file.size().await, store.counts()), (Ok(4096), [1, 0, 1]));
+    });
+}
+
+/// Gives the export its saved table back without its locks, as the next daemon finds it.
+async fn lose_daemon(handles: &Handles<'_>, store: &Store) {
+    let saved = store.saved.borrow().clone();
+    handles.close_all().await.expect("no fault is injected");
+    store.table.replace(saved);
+}
+
+#[test]
+fn a_reader_that_excludes_writers_resumes_only_on_an_unchanged_disk() {
+    with_a_handle(async |handles, store, b, disk| {
+        handles.lock(&lock(1, 201)).await.unwrap();
+        lose_daemon(handles, store).await;
+        activate(b, disk).await.unwrap();
+        assert_eq!(handles.resume().await.unwrap_err().kind, Kind::Locked);
+        inactivate(b, disk).await;
+        handles.resume().await.unwrap();
+        assert_eq!(store.counts(), [1, 1, 0]);
+        lose_daemon(handles, store).await;
+        write(b, disk, 1).await.unwrap();
+        handles.resume().await.unwrap();
+        assert!(store.saved.borrow().handles[&handle_id(1)].is_refused);
+    });
+}
+
+#[test]
+fn a_writer_without_a_redo_log_is_refused() {
+    with_a_handle(async |handles, store, _, _| {
+        handles.lock(&lock(1, 101)).await.unwrap();
+        lose_daemon(handles, store).await;
+        handles.resume().await.unwrap();
+        assert_eq!(store.counts(), [1, 0, 0]);
+        assert!(handles.prepare_write(handle_id(1)).await.is_err());
+        assert!(handles.open(handle_id(2), SOURCE).await.is_err());
+        handles.open(handle_id(2), TARGET).await.unwrap();
+    });
+}
