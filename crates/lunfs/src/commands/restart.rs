@@ -20,7 +20,7 @@ use crate::output::out::{self, errln, outln};
 
 /// How long the new daemon may take to mount.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long it may take to restore the exports after that.
+/// How long it may take to restore one more export after that.
 const EXPORTS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Command-line arguments.
@@ -120,17 +120,28 @@ fn wait_for_successor(mount: &Mount, (old, reply): &(MountState, Restarted)) -> 
             MOUNT_TIMEOUT.as_secs()
         )));
     };
-    let missing = || missing_sockets(&mount, &reply.sockets);
-    if poll(EXPORTS_TIMEOUT, || missing().is_empty().then_some(())).is_none() {
+    let missing = while_shrinking(EXPORTS_TIMEOUT, || missing_sockets(&mount, &reply.sockets));
+    if !missing.is_empty() {
         bail!(
             "the daemon is restarted, but not the exports at {}; its log shows why. Their VMs \
              wait until you export the same files there",
-            missing().join(", ")
+            missing.join(", ")
         );
     }
     // The daemon answers a moment before it has cleaned up.
     poll(EXPORTS_TIMEOUT, || (!seal::is_sealed(&mount.point)).then_some(()));
     Ok(new)
+}
+
+/// Waits until `missing` is empty or has not shrunk for `patience`, and returns what is left.
+fn while_shrinking(patience: Duration, mut missing: impl FnMut() -> Vec<String>) -> Vec<String> {
+    let mut left = missing();
+    while !left.is_empty()
+        && let Some(fewer) = poll(patience, || Some(missing()).filter(|it| it.len() < left.len()))
+    {
+        left = fewer;
+    }
+    left
 }
 
 fn successor(mount: &Mount, old: &MountState) -> Option<(Mount, MountState)> {
@@ -143,4 +154,21 @@ fn missing_sockets(mount: &Mount, wanted: &[String]) -> Vec<String> {
     let exported = location::call(mount, request::Exports).unwrap_or_default();
     let is_missing = |socket: &&String| !exported.iter().any(|export| export.socket == **socket);
     wanted.iter().filter(is_missing).cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_restored_export_prolongs_the_wait() {
+        for never_restored in [0, 2] {
+            let mut count = 100_usize;
+            let left = while_shrinking(Duration::ZERO, || {
+                count = (count - 1).max(never_restored);
+                vec![String::new(); count]
+            });
+            assert_eq!(left.len(), never_restored);
+        }
+    }
 }

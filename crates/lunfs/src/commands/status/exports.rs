@@ -163,7 +163,8 @@ mod tests {
         assert!(of_lists(&Disagreements::default()).is_empty());
         let lists = Disagreements { missing: vec!["a:1".into()], differing: vec!["a:2".into()] };
         let states = "moved replaced deleted snapshot_deleted awaits_reader guest_waits \
-                      guest_refused socket_lost write_protected no_keeper unknown of_a_later_version";
+                      guest_refused socket_lost write_protected no_keeper unknown \
+                      of_a_later_version";
         let problems = states.split(' ').map(|state| of(Some(state.into())).expect(state));
         for Problem { level, code, .. } in problems.chain(of_lists(&lists)) {
             assert!(level != Level::Ok && is_in_schema(code), "{code}");
