@@ -231,8 +231,9 @@ fn a_client_is_refused_after_another_writer_or_without_its_redo_log() {
             qemu.fail(command, "Input/output error");
         }
         wait_until("the problem", || problems(&fixture, "a").contains(&"guest_refused".into()));
+        let locks = json(&fixture, &["locks", "a", "a/disk"])["range_locks"].take();
+        assert!(locks.as_array().unwrap().iter().all(|it| it["pid"] != qemu.0.id()), "{locks}");
         qemu.kill();
-        wait_until("its locks go", || !run_ok(&fixture, &["locks", "a", "a/disk"]).contains("201"));
         assert_eq!(fs::read(fixture.0.join("a.raw")).unwrap()[..4096], [2; 4096]);
     }
 }

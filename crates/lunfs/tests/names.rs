@@ -148,6 +148,9 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
     assert!(sockets.into_iter().any(|it| OsStr::from_bytes(&it) == socket));
     all.run_ok("exports %mnt");
     all.run_ok("unexport %.sock");
+    all.run_ok("export file %mnt/dir%/a% --at %.raw");
+    all.run_ok("exports %mnt");
+    all.run_ok("unexport %.raw");
     all.run_ok(&format!("snapshot delete %mnt/dir%/a%@{LABEL}"));
     all.run_ok("disk delete %mnt/dir%/a%");
     all.run_ok("check %mnt");
@@ -194,6 +197,8 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
         "clone % %",
         "diff %@a",
         "export nbd % --socket %",
+        "export file % --at %",
+        "libvirt-xml %",
         "exports %",
         "unexport %",
         "check %",
