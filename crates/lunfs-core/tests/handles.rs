@@ -137,6 +137,7 @@ fn a_reader_that_excludes_writers_resumes_only_on_an_unchanged_disk() {
         write(b, disk, 1).await.unwrap();
         handles.resume().await.unwrap();
         assert!(store.saved.borrow().handles[&handle_id(1)].is_refused);
+        assert_eq!(store.counts(), [1, 0, 0], "its lock would keep every writer away");
     });
 }
 
