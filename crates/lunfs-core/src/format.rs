@@ -25,6 +25,8 @@ pub struct FormatOptions {
     pub sizes: Sizes,
     /// How hosts change locks, if the LUN has reservations.
     pub locking: Locking,
+    /// Whether the volume has the feature `subextents`, with which version 0.3.0 refuses it.
+    pub subextents: bool,
 }
 
 fn lock(object: LockObject, birth: u64, lvb: Lvb, payload: u64, nonce: u64) -> Lock {
@@ -142,6 +144,7 @@ fn plan(env: &Env, options: &FormatOptions) -> Result<Superblock> {
     };
     let lun = env.lun.reservations().map(|array| array.device_identity());
     let superblock = superblock.with_device_identity(lun).with_locking(options.locking);
+    let superblock = superblock.with_subextents(options.subextents);
     ensure_locking_fits(env, &superblock)?;
     Ok(superblock)
 }

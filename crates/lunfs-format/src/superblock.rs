@@ -24,7 +24,8 @@ const LATE_WRITES_SHIFT: u32 = 16;
 /// The default. Linux gives up a command to a disk after 30 s, on a target too.
 pub const LATE_WRITES_DEFAULT: Duration = Duration::from_secs(40);
 /// The supported `incompat` bits.
-const INCOMPAT_KNOWN: u64 = INCOMPAT_IDENTITY | INCOMPAT_RESERVATION | INCOMPAT_INTENTS;
+const INCOMPAT_KNOWN: u64 =
+    INCOMPAT_IDENTITY | INCOMPAT_RESERVATION | INCOMPAT_INTENTS | INCOMPAT_SUBEXTENTS;
 /// The volume is a resignatured copy: its identity differs from the id in its block headers.
 const INCOMPAT_IDENTITY: u64 = 1;
 /// Hosts are fenced by persistent reservations on the LUN that `device_identity` names. An older
@@ -32,6 +33,9 @@ const INCOMPAT_IDENTITY: u64 = 1;
 const INCOMPAT_RESERVATION: u64 = 2;
 /// Hosts exclude each other by intent records, which a host that sends COMPARE AND WRITE ignores.
 const INCOMPAT_INTENTS: u64 = 4;
+/// Map entries of disks may have several runs and a mask of zeroed blocks. An older version would
+/// take them for damage.
+const INCOMPAT_SUBEXTENTS: u64 = 8;
 /// Maximum length of a device identity in bytes.
 pub const DEVICE_IDENTITY_MAX: usize = 128;
 
@@ -283,6 +287,17 @@ impl Superblock {
         Superblock { incompat: self.incompat & !INCOMPAT_INTENTS | feature, ..self.clone() }
     }
 
+    /// Whether map entries may have several runs and a mask of zeroed blocks.
+    pub fn has_subextents(&self) -> bool {
+        self.incompat & INCOMPAT_SUBEXTENTS != 0
+    }
+
+    /// Returns the superblock with or without that feature.
+    pub fn with_subextents(&self, is_set: bool) -> Superblock {
+        let feature = if is_set { INCOMPAT_SUBEXTENTS } else { 0 };
+        Superblock { incompat: self.incompat & !INCOMPAT_SUBEXTENTS | feature, ..self.clone() }
+    }
+
     /// How long the array may take to execute a write that it has accepted. A fence waits so long
     /// unless the array proves that the writes have ended.
     pub fn late_writes(&self) -> Duration {
@@ -400,7 +415,7 @@ mod tests {
 
     #[test]
     fn unknown_incompat_features_are_refused() {
-        assert_eq!(refused("incompat", 24), DecodeError::UnknownFeatures { incompat: 24 });
+        assert_eq!(refused("incompat", 56), DecodeError::UnknownFeatures { incompat: 48 });
         assert_eq!(refused("incompat", 1), DecodeError::BadField { field: "incompat", value: 1 });
         let other = refused("identity", 7);
         assert_eq!(other, DecodeError::BadField { field: "incompat", value: 0 });
@@ -425,6 +440,15 @@ mod tests {
         let after = Superblock::decode(bytes.as_slice(), BlockNo(0)).unwrap();
         assert_eq!([&before, &after].map(|it| it.late_writes().as_secs()), [40, 300]);
         assert_eq!(after.with_late_writes(0), before);
+    }
+
+    #[test]
+    fn subextents_are_bit_3_of_incompat_and_outlive_other_changes() {
+        let with = samples::superblock().with_subextents(true);
+        assert_eq!(with.encode(BlockNo(0))[80..88], 8u64.to_le_bytes());
+        let changed = with.with_identity(VolumeId([7; 16])).with_device_identity(None);
+        assert!(changed.with_locking(Locking::Intents).has_subextents());
+        assert_eq!(with.with_subextents(false), samples::superblock());
     }
 
     #[test]

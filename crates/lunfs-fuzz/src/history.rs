@@ -163,6 +163,7 @@ fn structures(last: &Image) -> Vec<Region> {
 async fn scenario(world: &World) -> (Superblock, Vec<Image>) {
     let options = FormatOptions {
         locking: lunfs_format::Locking::CompareAndWrite,
+        subextents: true,
         label: "fuzz".into(),
         timing: Timing::FAST,
         sizes: Sizes {

@@ -104,6 +104,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
         versions.rotate_left(formatter);
         let [a, b] = &versions;
         let mut format = a.world.lunfs(["format", "--label=prove", "--size=4G", "--timing=calm"]);
+        format.args((a.name != LAST.version).then_some("--compat=0.3"));
         println!("== formatted by {}", a.name);
         shell::output(format.arg(a.world.path(IMAGE)))?;
         symlink(a.world.path(IMAGE), b.world.path(IMAGE))?;

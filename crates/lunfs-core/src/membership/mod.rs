@@ -189,6 +189,12 @@ impl Membership {
         self.array.as_ref().map(|array| array.registration.key())
     }
 
+    /// Whether map entries with subextents may be written. Once true, it stays true.
+    #[expect(dead_code, reason = "no map entry has subextents yet")]
+    pub(crate) fn may_write_subextents(&self) -> bool {
+        self.sb.has_subextents()
+    }
+
     pub(crate) fn geometry(&self) -> &Geometry {
         &self.region.geometry
     }

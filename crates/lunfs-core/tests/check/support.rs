@@ -17,6 +17,7 @@ pub fn formatted(logical_block: u32) -> (Rc<MemoryLun>, Superblock) {
     let lun = Rc::new(blank(start + 4 * 1024).with_logical_block(logical_block));
     let options = FormatOptions {
         locking: lunfs_format::Locking::CompareAndWrite,
+        subextents: true,
         label: "sample".into(),
         timing: Timing::FAST,
         sizes: Sizes::default(),

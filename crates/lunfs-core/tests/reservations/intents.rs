@@ -242,7 +242,8 @@ fn a_volume_converts_both_ways_and_loses_the_method_with_the_reservation() {
             host.leave().await;
         }
         san.machine(8).tune(local, false).await.expect("tune");
-        assert_eq!(read_superblock(&san.env).await.expect("superblock").incompat, 0);
+        let superblock = read_superblock(&san.env).await.expect("superblock");
+        assert_eq!(superblock.with_subextents(false).incompat, 0);
     });
 }
 

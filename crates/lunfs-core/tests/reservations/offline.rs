@@ -26,6 +26,7 @@ async fn format(env: &Env, me: &Identity, others_are_gone: bool) -> Result<()> {
     let sizes = Sizes { group_blocks: Some(1024), slot_count: Some(64), ..Sizes::default() };
     let options = FormatOptions {
         locking: lunfs_format::Locking::CompareAndWrite,
+        subextents: true,
         label: "t".into(),
         timing: Timing::QUICK,
         sizes,

@@ -146,6 +146,7 @@ pub async fn mkfs(env: &Env) {
 pub async fn mkfs_with(env: &Env, sizes: Sizes) {
     let options = FormatOptions {
         locking: lunfs_format::Locking::CompareAndWrite,
+        subextents: true,
         label: "t".into(),
         timing: Timing::FAST,
         sizes,

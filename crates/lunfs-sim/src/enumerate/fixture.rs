@@ -165,6 +165,7 @@ impl Fixture {
         let (tree, superblock) = guarded(&time, async {
             let options = FormatOptions {
                 locking: lunfs_format::Locking::CompareAndWrite,
+                subextents: true,
                 label: "enumerated".into(),
                 timing: Timing::FAST,
                 sizes: Sizes {

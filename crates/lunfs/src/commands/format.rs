@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use lunfs_api::record;
 use lunfs_core::env::{Env, Instant};
 use lunfs_core::{FormatOptions, exclude_hosts, exclude_hosts_without_fence, format_volume};
@@ -75,6 +75,9 @@ pub struct Options {
     /// [default: quick on SCSI arrays, by the keep-alive on NVMe, else fast]
     #[arg(long, value_name = "quick|fast|calm|SECONDS")]
     timing: Option<TimingPreset>,
+    /// Omit the features that this older release lacks, so that it can mount the volume
+    #[arg(long, value_enum, value_name = "RELEASE")]
+    compat: Option<Release>,
     /// Overwrite existing data, unless the source is in use
     #[arg(long)]
     force: bool,
@@ -85,6 +88,14 @@ pub struct Options {
     /// Print JSON
     #[arg(long)]
     json: bool,
+}
+
+/// An older release that has to mount the volume.
+#[derive(Clone, Copy, ValueEnum)]
+enum Release {
+    /// Without `subextents`: small writes after a snapshot take more space
+    #[value(name = "0.3", alias = "0.3.0")]
+    V0_3,
 }
 
 /// A new volume.
@@ -284,6 +295,7 @@ fn write(source: &PinnedPath, options: &Options) -> Result<Formatted> {
         }
         let format = FormatOptions {
             locking,
+            subextents: options.compat.is_none(),
             label: options.label.clone(),
             timing: options
                 .timing

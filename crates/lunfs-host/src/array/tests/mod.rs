@@ -456,6 +456,7 @@ fn the_core_formats_and_mounts_under_a_reservation_that_outlives_the_mount() {
         let exclusion = exclude_hosts(&env, &identity, false).await.unwrap();
         let options = FormatOptions {
             locking: lunfs_format::Locking::CompareAndWrite,
+            subextents: true,
             label: "".into(),
             timing: Timing::QUICK,
             sizes: Sizes::default(),

@@ -178,6 +178,7 @@ fn a_volume_is_tested_without_unmap_unless_a_host_has_a_slot() {
         let sizes = Sizes { group_blocks: None, slot_count: Some(64), logical_block: None };
         let format = FormatOptions {
             locking: Locking::CompareAndWrite,
+            subextents: true,
             label: String::new(),
             timing: Timing::QUICK,
             sizes,
