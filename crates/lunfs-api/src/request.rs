@@ -83,6 +83,8 @@ requests! {
         /// Its name.
         host: String,
     } -> reply::Fenced,
+    /// Give the volume the features of this version.
+    Upgrade -> reply::Upgraded,
     /// Locks this host holds.
     Locks {
         /// Only those of this file, a path below the mount point.
@@ -416,6 +418,7 @@ impl Request {
             | Request::StartCreate { .. }
             | Request::StartImport { .. }
             | Request::ResizeDiskFrom { .. }
+            | Request::Upgrade
             | Request::StartMerge { .. } => true,
             Request::Info
             | Request::MarkDirectory { marked: None, .. }

@@ -30,6 +30,8 @@ pub struct Status {
     pub locking: String,
     /// Why the volume should lock by intent records, if it does not.
     pub unsound_locking: Option<String>,
+    /// How far the volume has been upgraded; `None` if the daemon is too old.
+    pub upgrade: Option<reply::UpgradeState>,
     /// When the mount began.
     pub started_ms: Option<u64>,
     /// When this was made.

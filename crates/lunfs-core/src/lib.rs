@@ -23,6 +23,7 @@
 //! | `range_lock` | byte-range locks and image locks |
 //! | `vdisk` | snapshots, clones, merging |
 //! | `volume`, `join`, `leave`, `tasks`, `upcalls` | one mount, which connects the layers |
+//! | `upgrade` | giving a volume a new feature (R27) |
 //! | `survey` | hosts and disks for display, read without locks |
 //! | `damage` | the damage that a host shows, and upkeep of the damage list |
 //! | `export` | the redo log, flush and admission of exports (R23..R26) |
@@ -31,7 +32,7 @@
 //! identity or fence, and `check` is the checker, which shares with the layers only the reading of
 //! a journal without headers.
 //!
-//! Rules R1..R26 and write ordering: docs/protocol.md.
+//! Rules R1..R27 and write ordering: docs/protocol.md.
 #![forbid(unsafe_code)]
 
 mod base;
@@ -66,6 +67,7 @@ mod survey;
 mod tasks;
 mod types;
 mod upcalls;
+mod upgrade;
 mod vdisk;
 mod volume;
 mod waits;
@@ -107,6 +109,7 @@ pub use types::{
     AclKind, Attr, Boxed, DirEntry, Fallocate, FileId, FileKind, HostStatus, Identity, LockStatus,
     MountOptions, NewFile, RenameMode, Seek, SetAttr, Space, StopReason, XattrMode,
 };
+pub use upgrade::upgrade_unmounted;
 pub use vdisk::Disks;
 pub use vdisk::diff::Change;
 pub use vdisk::map::{Mapping, MappingSource};

@@ -73,6 +73,9 @@ impl Volume {
                 v.members.run_intents().await;
                 Ok(())
             })));
+            // Equivalent mutation (before the statement above): likewise.
+            tasks
+                .push(Box::pin(run_or_self_fence(v(), async |v| v.members.follow_upgrade().await)));
             let mut stopped = Box::pin(self.device.until_stopped());
             loop {
                 let ended = self.lifecycle.ending.notified();

@@ -62,3 +62,4 @@ mod support;
 mod truncation;
 mod two_hosts;
 mod unrecovered;
+mod upgrade;

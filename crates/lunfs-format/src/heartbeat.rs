@@ -19,6 +19,11 @@ use crate::units::{
 const HAS_PARENT: u16 = 1;
 const PROGRAM_ONLY: u16 = 2;
 const IO_CLEAN: u16 = 4;
+/// Version 0.3.0 refuses a heartbeat with this flag, as with any that it does not know.
+const SEALED: u16 = 8;
+/// A bit of `fence_progress`: the only field that all older versions accept with any value, keep
+/// when they claim a slot, and zero when they free or take one.
+const KNOWS_SUBEXTENTS: u64 = 1 << 63;
 
 raw! {
     RawHeartbeat, LAYOUT, "Heartbeat" {
@@ -144,6 +149,11 @@ pub struct Heartbeat {
     pub fence_progress: u64,
     /// The geometry epoch that this host uses.
     pub geometry_epoch: u64,
+    /// The host's version supports the feature `subextents`, and follows an upgrade.
+    pub knows_subextents: bool,
+    /// Versions without that feature cannot decode the slot, and so cannot take it. Every later
+    /// image of the slot keeps this.
+    pub is_sealed: bool,
 }
 
 impl Heartbeat {
@@ -174,6 +184,8 @@ impl Heartbeat {
             claim_failure: ClaimFailure::None,
             fence_progress: 0,
             geometry_epoch: 0,
+            knows_subextents: false,
+            is_sealed: false,
         }
     }
 
@@ -185,7 +197,7 @@ impl Heartbeat {
         require(raw.header.birth == raw.incarnation, "birth", raw.header.birth)?;
         require(raw.header.version == raw.counter, "version", raw.header.version)?;
         let flags = raw.flags.get();
-        require(flags & !(HAS_PARENT | PROGRAM_ONLY | IO_CLEAN) == 0, "flags", flags)?;
+        require(flags & !(HAS_PARENT | PROGRAM_ONLY | IO_CLEAN | SEALED) == 0, "flags", flags)?;
         let state = HeartbeatState::from_number(raw.state)?;
         let claimer = match state {
             HeartbeatState::Claimed => Some(Holder {
@@ -226,8 +238,10 @@ impl Heartbeat {
             claimer,
             claim_attempts: raw.claim_attempts.get(),
             claim_failure: ClaimFailure::from_number(raw.claim_failure)?,
-            fence_progress: raw.fence_progress.get(),
+            fence_progress: raw.fence_progress.get() & !KNOWS_SUBEXTENTS,
             geometry_epoch: raw.geometry_epoch.get(),
+            knows_subextents: raw.fence_progress.get() & KNOWS_SUBEXTENTS != 0,
+            is_sealed: flags & SEALED != 0,
         };
         heartbeat.check()?;
         Ok(heartbeat)
@@ -269,7 +283,8 @@ impl Heartbeat {
             raw.claimer_slot = claimer.slot.0.into();
             raw.claim_attempts = self.claim_attempts.into();
             raw.claimer_incarnation = claimer.incarnation.0.into();
-            raw.fence_progress = self.fence_progress.into();
+            let version = if self.knows_subextents { KNOWS_SUBEXTENTS } else { 0 };
+            raw.fence_progress = (self.fence_progress | version).into();
             raw.claim_failure = u32::from(self.claim_failure.number()).into();
             raw.geometry_epoch = self.geometry_epoch.into();
         })
@@ -280,6 +295,7 @@ impl Heartbeat {
         flag(self.has_parent, HAS_PARENT)
             | flag(self.program_only, PROGRAM_ONLY)
             | flag(self.io_clean, IO_CLEAN)
+            | flag(self.is_sealed, SEALED)
     }
 
     fn check(&self) -> Result<(), DecodeError> {
@@ -329,7 +345,7 @@ mod tests {
         for (field, value) in [
             ("state", 0),
             ("state", 6),
-            ("flags", 8),
+            ("flags", 16),
             ("slot", 8),
             ("claimer_slot", 1),
             ("claimer_incarnation", 1),
@@ -354,11 +370,13 @@ mod tests {
 
     #[test]
     fn every_flag_round_trips() {
-        for bits in 0..8 {
+        for bits in 0..32 {
             let heartbeat = Heartbeat {
                 has_parent: bits & 1 != 0,
                 program_only: bits & 2 != 0,
                 io_clean: bits & 4 != 0,
+                is_sealed: bits & 8 != 0,
+                knows_subextents: bits & 16 != 0,
                 ..samples::heartbeat()
             };
             let decoded = Heartbeat::decode(heartbeat.encode(VOLUME).as_slice(), VOLUME, SlotNo(7));

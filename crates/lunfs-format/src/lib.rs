@@ -64,7 +64,7 @@ pub use range_lock::{LOCK_LAST, LockCall, LockOwner, RangeLock, RangeMode, Range
 pub use signature::SIGNATURE;
 pub use superblock::{
     COMPAT_SERIALS, DEVICE_IDENTITY_MAX, LATE_WRITES_DEFAULT, Locking, SUPERBLOCK_COPIES,
-    Superblock, Timing,
+    Superblock, Timing, Upgrade,
 };
 pub use units::{
     BLOCK, Block, BlockNo, Holder, Incarnation, ReservationKey, SECTOR, SIZE_MAX, Sector, SlotNo,

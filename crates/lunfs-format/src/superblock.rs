@@ -25,7 +25,9 @@ const LATE_WRITES_SHIFT: u32 = 16;
 pub const LATE_WRITES_DEFAULT: Duration = Duration::from_secs(40);
 /// The supported `incompat` bits.
 const INCOMPAT_KNOWN: u64 =
-    INCOMPAT_IDENTITY | INCOMPAT_RESERVATION | INCOMPAT_INTENTS | INCOMPAT_SUBEXTENTS;
+    INCOMPAT_IDENTITY | INCOMPAT_RESERVATION | INCOMPAT_INTENTS | INCOMPAT_UPGRADE;
+/// The bits that an upgrade changes. At most one is set.
+const INCOMPAT_UPGRADE: u64 = INCOMPAT_SUBEXTENTS | INCOMPAT_UPGRADING;
 /// The volume is a resignatured copy: its identity differs from the id in its block headers.
 const INCOMPAT_IDENTITY: u64 = 1;
 /// Hosts are fenced by persistent reservations on the LUN that `device_identity` names. An older
@@ -36,6 +38,16 @@ const INCOMPAT_INTENTS: u64 = 4;
 /// Map entries of disks may have several runs and a mask of zeroed blocks. An older version would
 /// take them for damage.
 const INCOMPAT_SUBEXTENTS: u64 = 8;
+/// An upgrade has begun: older versions must stay away, but one of their hosts may be left.
+const INCOMPAT_UPGRADING: u64 = 16;
+/// The names of the `incompat` bits in output.
+const FEATURE_NAMES: [(u64, &str); 5] = [
+    (INCOMPAT_IDENTITY, "identity"),
+    (INCOMPAT_RESERVATION, "reservation"),
+    (INCOMPAT_INTENTS, "intents"),
+    (INCOMPAT_SUBEXTENTS, "subextents"),
+    (INCOMPAT_UPGRADING, "upgrading"),
+];
 /// Maximum length of a device identity in bytes.
 pub const DEVICE_IDENTITY_MAX: usize = 128;
 
@@ -127,6 +139,21 @@ impl Locking {
             Locking::Intents => "intents",
         }
     }
+}
+
+/// How far a volume has been upgraded to the feature `subextents`.
+///
+/// ```text
+///  Available --> Begun --> Complete
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Upgrade {
+    /// Older versions can mount the volume.
+    Available,
+    /// Older versions refuse the superblock, but a host that has read it before may be left.
+    Begun,
+    /// No older host is left, and none can join. New volumes start here.
+    Complete,
 }
 
 /// A decoded superblock.
@@ -294,8 +321,39 @@ impl Superblock {
 
     /// Returns the superblock with or without that feature.
     pub fn with_subextents(&self, is_set: bool) -> Superblock {
-        let feature = if is_set { INCOMPAT_SUBEXTENTS } else { 0 };
-        Superblock { incompat: self.incompat & !INCOMPAT_SUBEXTENTS | feature, ..self.clone() }
+        self.with_upgrade(if is_set { Upgrade::Complete } else { Upgrade::Available })
+    }
+
+    /// How far the volume has been upgraded to that feature.
+    pub fn upgrade(&self) -> Upgrade {
+        match self.incompat & INCOMPAT_UPGRADE {
+            0 => Upgrade::Available,
+            INCOMPAT_SUBEXTENTS => Upgrade::Complete,
+            _ => Upgrade::Begun,
+        }
+    }
+
+    /// Returns the superblock in this state of the upgrade.
+    pub fn with_upgrade(&self, upgrade: Upgrade) -> Superblock {
+        let feature = match upgrade {
+            Upgrade::Available => 0,
+            Upgrade::Begun => INCOMPAT_UPGRADING,
+            Upgrade::Complete => INCOMPAT_SUBEXTENTS,
+        };
+        Superblock { incompat: self.incompat & !INCOMPAT_UPGRADE | feature, ..self.clone() }
+    }
+
+    /// Whether the other copy is equal, or as an upgrade leaves it between its two writes.
+    pub fn agrees_with(&self, other: &Superblock) -> bool {
+        let states = [self.upgrade(), other.upgrade()];
+        let are_apart = states.contains(&Upgrade::Available) && states.contains(&Upgrade::Complete);
+        !are_apart && self.with_upgrade(other.upgrade()) == *other
+    }
+
+    /// The names of the features that every host must know.
+    pub fn features(&self) -> impl Iterator<Item = &'static str> {
+        let set = FEATURE_NAMES.into_iter().filter(|(bit, _)| self.incompat & bit != 0);
+        set.map(|(_, name)| name)
     }
 
     /// How long the array may take to execute a write that it has accepted. A fence waits so long
@@ -329,6 +387,7 @@ impl Superblock {
         check_text("label", &self.label)?;
         let unknown = self.incompat & !INCOMPAT_KNOWN;
         require(unknown == 0, "incompat", unknown)?;
+        require(self.incompat & INCOMPAT_UPGRADE != INCOMPAT_UPGRADE, "incompat", self.incompat)?;
         let has_feature = self.incompat & INCOMPAT_IDENTITY != 0;
         require((self.identity != self.volume) == has_feature, "incompat", self.incompat)?;
         let device = self.device_identity.as_deref().unwrap_or("");
@@ -415,7 +474,8 @@ mod tests {
 
     #[test]
     fn unknown_incompat_features_are_refused() {
-        assert_eq!(refused("incompat", 56), DecodeError::UnknownFeatures { incompat: 48 });
+        assert_eq!(refused("incompat", 104), DecodeError::UnknownFeatures { incompat: 96 });
+        assert_eq!(refused("incompat", 24), DecodeError::BadField { field: "incompat", value: 24 });
         assert_eq!(refused("incompat", 1), DecodeError::BadField { field: "incompat", value: 1 });
         let other = refused("identity", 7);
         assert_eq!(other, DecodeError::BadField { field: "incompat", value: 0 });
@@ -449,6 +509,16 @@ mod tests {
         let changed = with.with_identity(VolumeId([7; 16])).with_device_identity(None);
         assert!(changed.with_locking(Locking::Intents).has_subextents());
         assert_eq!(with.with_subextents(false), samples::superblock());
+    }
+
+    #[test]
+    fn copies_may_be_one_step_of_an_upgrade_apart() {
+        let [available, begun, complete] = [Upgrade::Available, Upgrade::Begun, Upgrade::Complete]
+            .map(|state| samples::superblock().with_upgrade(state));
+        assert_eq!((begun.incompat, begun.has_subextents()), (16, false));
+        assert!(available.agrees_with(&begun) && begun.agrees_with(&complete));
+        assert!(!available.agrees_with(&complete) && !complete.agrees_with(&available));
+        assert!(!begun.agrees_with(&complete.with_late_writes(7)));
     }
 
     #[test]

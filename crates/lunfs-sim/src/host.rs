@@ -16,6 +16,7 @@ use crate::executor::Owner;
 use crate::guests;
 use crate::lun::HostLun;
 use crate::lun::faults::{MILLISECOND, SECOND};
+use crate::upgrade::upgrade;
 use crate::workload::{self, kernel::Kernel};
 use crate::world::{Death, Process, World};
 
@@ -133,6 +134,9 @@ async fn run_process(
             start(Box::pin(guests::export(Rc::clone(&world), owner, Rc::clone(&volume), file)));
         }
     }
+    if world.upgrades.is_pending() {
+        world.executor.spawn(owner, upgrade(Rc::clone(&world), owner, Rc::clone(&volume)));
+    }
     if supervision.visits.get() > 0 {
         supervision.visits.set(supervision.visits.get() - 1);
         world.executor.sleep(world.rng.below(SECOND)).await;
@@ -172,8 +176,12 @@ pub async fn mount(
         identity: identity(process, owner, has_parent),
     };
     let _step = world.progress.begin(owner, "mount");
+    let is_upgraded = world.upgrades.is_done.get();
     match Volume::mount(world.env(owner), options).await {
         Ok(volume) => {
+            if is_upgraded && !volume.superblock().has_subextents() {
+                world.findings.add(owner, "R27: a completed upgrade is lost");
+            }
             if world.rng.percent(50) {
                 // With these limits, small files exercise the paths that otherwise need large
                 // disks.

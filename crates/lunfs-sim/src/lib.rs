@@ -36,5 +36,6 @@ pub mod signal;
 pub mod stats;
 pub mod story;
 pub mod trace;
+pub mod upgrade;
 pub mod workload;
 pub mod world;

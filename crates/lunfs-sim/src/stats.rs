@@ -29,6 +29,8 @@ stats! {
     mounts_refused,
     /// Clean unmounts.
     unmounts,
+    /// Upgrades of the volume that reported success.
+    upgrades,
     /// Processes killed at a random moment.
     crashes,
     /// Of those: processes that were taking over another's slot.

@@ -24,6 +24,7 @@ use crate::rng::SeededRng;
 use crate::signal::Signal;
 use crate::stats::Stats;
 use crate::trace::{Event, Trace};
+use crate::upgrade::Upgrades;
 use crate::workload::kinds::Kind;
 use crate::workload::{Fixture, NAMES_MAX, Pace};
 
@@ -133,6 +134,8 @@ pub struct World {
     liveness_locks: RefCell<BTreeMap<(Option<usize>, SlotNo), Owner>>,
     /// The volume is formatted with intent records.
     pub uses_intents: Cell<bool>,
+    /// When the volume gets the feature `subextents`.
+    pub upgrades: Upgrades,
     /// Incarnations on an array that other hosts have recovered.
     recovered: RefCell<BTreeSet<Holder>>,
     stats: RefCell<Stats>,
@@ -177,6 +180,7 @@ impl World {
         let world = Rc::new(World {
             clocks: clocks.collect(),
             uses_intents: Cell::new(false),
+            upgrades: Upgrades::default(),
             executor,
             trace,
             lun,

@@ -43,5 +43,6 @@ mod scripts;
 mod sizes;
 mod spellings;
 mod units;
+mod upgrades;
 mod waiting;
 mod writers;

@@ -1,4 +1,5 @@
-//! Volumes written by released versions mount with all their contents (volumes/README.md).
+//! Volumes written by released versions mount with all their contents, before and after an upgrade
+//! (volumes/README.md).
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -177,9 +178,26 @@ fn lock_all(root: &Path, lines: &BTreeSet<String>) {
     }
 }
 
-fn compare(fixture: &Fixture, volume: &Path) {
+fn assert_contents(fixture: &Fixture, volume: &Path, point: &Path) {
     let expected = fs::read_to_string(volume.join("expected.txt")).expect("the expected listing");
     let expected: BTreeSet<String> = expected.lines().map(str::to_owned).collect();
+    let mut found = listed(point);
+    lock_all(point, &found);
+    let serials = fs::read_to_string(volume.join("serials.txt")).expect("the serials");
+    for (serial, name) in serials.lines().filter_map(|line| line.split_once(' ')) {
+        let reply = json(fixture, &["disk", "serial", &format!("a/{name}")]);
+        assert_eq!(reply["serial"], serial, "{name}");
+    }
+    let root = fs::metadata(point).and_then(|root| root.modified()).expect("its time");
+    found.extend(snapshots(fixture));
+    // The clones that showed the snapshots have changed it.
+    File::open(point).and_then(|dir| dir.set_modified(root)).expect("its time is set");
+    let missing: Vec<&String> = expected.difference(&found).take(10).collect();
+    let new: Vec<&String> = found.difference(&expected).take(10).collect();
+    assert!(missing.is_empty() && new.is_empty(), "missing: {missing:#?}, new: {new:#?}");
+}
+
+fn compare(fixture: &Fixture, volume: &Path) {
     let image = fixture.0.join("volume.img");
     fs::remove_file(&image).expect("the fixture's image");
     let mut unpack = Command::new("zstd");
@@ -192,18 +210,16 @@ fn compare(fixture: &Fixture, volume: &Path) {
 
     let hosts = json(fixture, &["hosts", "volume.img"]);
     assert!(!hosts["hosts"].as_array().expect("a list").is_empty(), "dead hosts have left it");
-    let mut a = fixture.mount("a");
-    let mut found = listed(&a.point);
-    lock_all(&a.point, &found);
-    let serials = fs::read_to_string(volume.join("serials.txt")).expect("the serials");
-    for (serial, name) in serials.lines().filter_map(|line| line.split_once(' ')) {
-        let reply = json(fixture, &["disk", "serial", &format!("a/{name}")]);
-        assert_eq!(reply["serial"], serial, "{name}");
+    let needs_upgrade = json(fixture, &["info", "volume.img"])["upgrade"] == "available";
+    if needs_upgrade {
+        assert!(fixture.refused(&["upgrade", "volume.img"]).contains("older version"));
     }
-    found.extend(snapshots(fixture));
-    let missing: Vec<&String> = expected.difference(&found).take(10).collect();
-    let new: Vec<&String> = found.difference(&expected).take(10).collect();
-    assert!(missing.is_empty() && new.is_empty(), "missing: {missing:#?}, new: {new:#?}");
+    let a = fixture.mount("a");
+    assert_contents(fixture, volume, &a.point);
+    assert_eq!(json(fixture, &["upgrade", "a"])["changed"], needs_upgrade);
+    fixture.unmount(a);
+    let mut a = fixture.mount("a");
+    assert_contents(fixture, volume, &a.point);
     fs::write(a.point.join("new"), "a later version writes, too").expect("a file");
     run_ok(fixture, &["unmount", "a"]);
     a.wait_for_exit();

@@ -117,6 +117,8 @@ pub fn run(params: &Params) -> Result<Measurement> {
         for version in &versions {
             version.world.check().context(version.name)?;
         }
+        let [old, new] = if formatter == 0 { [a, b] } else { [b, a] };
+        upgrade(old, new).context("the upgrade")?;
         versions.into_iter().for_each(|version| version.world.done());
     }
     Ok(Measurement {
@@ -128,6 +130,22 @@ pub fn run(params: &Params) -> Result<Measurement> {
         bound: "every command works, no data is lost, both checks are clean".into(),
         passed: files > 0,
     })
+}
+
+/// The upgrade is refused beside a host of the last release, and afterwards keeps it away.
+fn upgrade(old: &Version, new: &Version) -> Result<()> {
+    let (there, here) = (old.mount()?, new.mount()?);
+    let upgrade = || new.world.lunfs(["upgrade"]).arg(&here.point).output();
+    let refused = upgrade()?;
+    let names_it = String::from_utf8_lossy(&refused.stderr).contains(old.name);
+    ensure!(!refused.status.success() && names_it, "{refused:?}");
+    old.world.unmount(there)?;
+    let done = upgrade()?;
+    ensure!(done.status.success(), "{done:?}");
+    new.world.unmount(here)?;
+    let info = old.world.lunfs(["info"]).arg(old.world.path(IMAGE)).output()?;
+    ensure!(!info.status.success(), "{} opens an upgraded volume", old.name);
+    new.world.check().map(drop)
 }
 
 /// Runs [`COMMANDS`] and an unmount with the program of `other` against the daemon of `one`.

@@ -30,7 +30,7 @@ const CORE: Layers = &[
     &["directory"],
     &["range_lock"],
     &["vdisk"],
-    &["volume", "upcalls", "tasks", "join", "leave", "survey"],
+    &["volume", "upcalls", "tasks", "join", "leave", "survey", "upgrade"],
     &["damage"],
     &["export"],
     &["lib"],

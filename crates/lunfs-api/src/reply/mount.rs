@@ -16,6 +16,18 @@ names! {
     }
 }
 
+names! {
+    /// How far a volume has been upgraded to the features of this version.
+    pub enum UpgradeState {
+        /// Older versions can mount it.
+        Available = "available",
+        /// An upgrade runs, or was interrupted.
+        Begun = "begun",
+        /// It has all features.
+        Complete = "complete",
+    }
+}
+
 record! {
     /// The configuration and state of a mount.
     pub struct Overview {
@@ -67,6 +79,22 @@ record! {
         #[key(optional)]
         #[unit(ms)]
         pub late_writes_ms: Option<u64>,
+        /// What a version must support to mount the volume; absent with older daemons.
+        #[key(optional)]
+        #[each("`identity`, `reservation`, `intents`, `subextents` or `upgrading`")]
+        pub features: Option<Vec<String>>,
+        /// The state of `lunfs upgrade`: `available`, `begun` or `complete`.
+        #[key(optional)]
+        pub upgrade: Option<UpgradeState>,
+    }
+
+    /// A volume that has all features.
+    pub struct Upgraded {
+        /// This command has upgraded it; false if it was up to date.
+        pub changed: bool,
+        /// The volume.
+        #[key(flatten)]
+        pub properties: Properties,
     }
 
     /// The state of a mounted host.

@@ -160,7 +160,7 @@ fn choose(copies: Copies, suspects: &mut Suspects) -> Result<Superblock> {
         let what = format!("a copy of the superblock is unusable: {}", why.what);
         suspects.error(at, Basis::Fixed, what);
     }
-    if valid.windows(2).any(|pair| pair[0] != pair[1]) {
+    if valid.windows(2).any(|pair| !pair[0].agrees_with(&pair[1])) {
         suspects.error(
             SUPERBLOCK_COPIES[1],
             Basis::Fixed,

@@ -8,7 +8,7 @@
 use lunfs_format::{
     BLOCK, Bitmap, BlockNo, Doorbell, Group, Heartbeat, HeartbeatState, Holder, Incarnation, Inode,
     JOURNAL_HEADERS, JournalHeader, Layer, Lock, LockMode, LockObject, Lvb, SECTOR, SlotNo,
-    Version, stored_checksum,
+    Upgrade, Version, stored_checksum,
 };
 
 use super::media::Media;
@@ -36,10 +36,12 @@ pub fn repair<'a>(
     others_are_gone: bool,
 ) -> Boxed<'a, Result<Vec<Repair>>> {
     Box::pin(async move {
-        let media = Media::open(&*env.lun, &mut Suspects::default()).await?;
-        ensure_may_write(&media.superblock)?;
+        let open = async || Media::open(&*env.lun, &mut Suspects::default()).await;
+        ensure_may_write(&open().await?.superblock)?;
         let exclusion = exclude_hosts(env, identity, others_are_gone).await?;
         let work = async {
+            // Read again: an upgrade may have changed the superblock before the exclusion.
+            let media = open().await?;
             let repairs = check(&*env.lun, &Options::default()).await?.repairs;
             let repairer = Repairer { env, media: &media, identity };
             for repair in &repairs {
@@ -84,6 +86,7 @@ impl Repairer<'_> {
                 let mut heartbeat = Heartbeat::free(*slot, *incarnation, self.env.rng.next());
                 heartbeat.journal = *journal;
                 heartbeat.geometry_epoch = self.media.superblock.geometry_epoch;
+                heartbeat.is_sealed = self.media.superblock.upgrade() > Upgrade::Available;
                 if *has_died {
                     heartbeat.state = HeartbeatState::Dead;
                     heartbeat.timing = self.media.superblock.timing;

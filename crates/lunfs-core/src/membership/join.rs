@@ -1,10 +1,11 @@
 //! Admission checks and slot acquisition for a joining host.
 
-use lunfs_format::{Heartbeat, HeartbeatState, Holder, POSITIONS, SlotNo};
+use lunfs_format::{Heartbeat, HeartbeatState, Holder, POSITIONS, SECTOR, SlotNo};
 
 use super::claim::holder_of;
 use super::liveness::{Liveness, claim_wait, interval, lease};
 use super::slots::{SlotReading, is_running, machine_conflict, name_conflict};
+use super::upgrade::sealed;
 use super::{Intent, Membership};
 use crate::device::Settled;
 use crate::error::{Error, Kind, Result};
@@ -65,9 +66,8 @@ impl Membership {
             if free.state != HeartbeatState::Free || !self.enter(free.slot)? {
                 continue;
             }
-            let joined = self.first_heartbeat(free);
             let began = self.device.now();
-            let taken = self.region.try_swap(&self.device, free, &joined).await?;
+            let (joined, taken) = self.swap_first_heartbeat(free).await?;
             let Some(Settled::Won) = taken else {
                 self.device.env.fence.release_liveness_lock(free.slot);
                 unwritten.extend(taken.is_none().then_some(free.slot));
@@ -89,6 +89,23 @@ impl Membership {
             Some(slot) => Err(self.unwritable(*slot)),
             None => Ok(None),
         }
+    }
+
+    /// Tries to take a free slot, and again if an upgrade has sealed it since it was read.
+    async fn swap_first_heartbeat(&self, free: &Heartbeat) -> Result<(Heartbeat, Option<Settled>)> {
+        let swap = async |free: &Heartbeat| {
+            let joined = self.first_heartbeat(free);
+            let taken = self.region.try_swap(&self.device, free, &joined).await?;
+            Ok::<_, Error>((joined, taken))
+        };
+        let (joined, taken) = swap(free).await?;
+        if let Some(Settled::Lost(found)) = &taken
+            && let Ok(found) = Heartbeat::decode(&found[..SECTOR], self.sb.volume, free.slot)
+            && found == sealed(free, found.nonce)
+        {
+            return swap(&found).await;
+        }
+        Ok((joined, taken))
     }
 
     /// Scans all slots until every host with another boot id is known to be alive or dead. It may
@@ -228,6 +245,8 @@ impl Membership {
             fence_key: self.key(),
             geometry_epoch: self.sb.geometry_epoch,
             journal: free.journal,
+            knows_subextents: true,
+            is_sealed: free.is_sealed,
             ..Heartbeat::free(free.slot, free.incarnation, 0)
         }
     }

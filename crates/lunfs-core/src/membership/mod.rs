@@ -17,6 +17,7 @@
 //! | `join`, `leave` | acquiring and freeing our slot |
 //! | `slotless` | recovery when every slot has a dead host |
 //! | `offline` | excluding all hosts during format and repair |
+//! | `upgrade` | shutting out hosts of older versions (R27) |
 //!
 //! Depends on the device and on journal replay. The layers above adopt a dead host's orphans when
 //! notified through `Recovered`.
@@ -39,6 +40,7 @@ mod requests;
 mod slotless;
 mod slots;
 mod takeover;
+pub mod upgrade;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -126,6 +128,7 @@ pub struct Membership {
     pub recovering: Mutex<()>,
     /// Held while searching for the process that blocks our heartbeat.
     unblocking: Mutex<()>,
+    upgrade: upgrade::Progress,
 }
 
 impl Membership {
@@ -166,6 +169,7 @@ impl Membership {
             damaged: RefCell::default(),
             recovering: Mutex::new(()),
             unblocking: Mutex::new(()),
+            upgrade: upgrade::Progress::new(sb.upgrade()),
         }
     }
 
@@ -187,12 +191,6 @@ impl Membership {
     /// This mount's key, if the array fences the hosts.
     pub fn key(&self) -> Option<ReservationKey> {
         self.array.as_ref().map(|array| array.registration.key())
-    }
-
-    /// Whether map entries with subextents may be written. Once true, it stays true.
-    #[expect(dead_code, reason = "no map entry has subextents yet")]
-    pub(crate) fn may_write_subextents(&self) -> bool {
-        self.sb.has_subextents()
     }
 
     pub(crate) fn geometry(&self) -> &Geometry {

@@ -293,14 +293,14 @@ async fn read_volume(env: &Env) -> Result<Option<(Superblock, Vec<SlotReading>)>
     Ok(Some((superblock, seen)))
 }
 
-async fn scan(env: &Env, superblock: &Superblock) -> Result<Vec<SlotReading>> {
+pub(super) async fn scan(env: &Env, superblock: &Superblock) -> Result<Vec<SlotReading>> {
     let device = Device::new(env.clone(), superblock.logical_block);
     // Reads only, so no lease is needed.
     device.set_lease(Instant::FAR);
     region_of(superblock).scan(&device).await
 }
 
-fn region_of(superblock: &Superblock) -> Region {
+pub(super) fn region_of(superblock: &Superblock) -> Region {
     Region { volume: superblock.volume, geometry: superblock.geometry() }
 }
 

@@ -54,6 +54,8 @@ pub fn heartbeat() -> Heartbeat {
         claim_attempts: 2,
         claim_failure: ClaimFailure::Fence,
         fence_progress: 1,
+        knows_subextents: false,
+        is_sealed: false,
         geometry_epoch: 1,
     }
 }

@@ -5,6 +5,7 @@ use lunfs_api::reply::{self, Host, HostHeartbeat, HostState, Lock, Monitored, Pr
 use lunfs_core::{FileId, HostStatus, LockStatus};
 use lunfs_format::{Heartbeat, LOCK_LAST, RangeLock, SlotNo, Superblock};
 
+use crate::observe::watch::upgrade_state;
 use crate::sys::text::hex;
 
 /// The properties of the volume on `source`, an encoded path.
@@ -21,6 +22,8 @@ pub fn properties(source: String, superblock: &Superblock) -> Properties {
         claim_ms: superblock.timing.claim_ms,
         locking: Some(superblock.locking().name().into()),
         late_writes_ms: Some(superblock.late_writes().as_secs() * 1000),
+        features: Some(superblock.features().map(Into::into).collect()),
+        upgrade: Some(upgrade_state(superblock)),
     }
 }
 

@@ -73,6 +73,7 @@ pub(super) fn is_open_to_group(request: &Request) -> bool {
         | Request::Map { .. }
         | Request::Sync => false,
         Request::Fence { .. }
+        | Request::Upgrade
         // Reading the keys stalls some arrays.
         | Request::ForgetKeys
         | Request::Unmount { .. }

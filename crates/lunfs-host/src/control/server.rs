@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use lunfs_api::reply::{
     Done, Fenced, Host, Job, KeysForgotten, Lock, MountState, Overview, RangeLock, Reservation,
+    Upgraded,
 };
 use lunfs_api::watch::{Cursor, Status};
 use lunfs_api::{Dialect, ErrorKind, Failure, Request, Response, request};
@@ -236,6 +237,7 @@ impl Server {
             Request::ForgetKeys => Response::ok::<request::ForgetKeys>(&self.forget_keys()),
             Request::Hosts => respond::<request::Hosts>(self.hosts().await),
             Request::Fence { host } => respond::<request::Fence>(self.fence(&host).await),
+            Request::Upgrade => respond::<request::Upgrade>(self.upgrade().await),
             Request::Locks { path } => respond::<request::Locks>(self.locks(path.as_deref()).await),
             Request::RangeLocks { path } => {
                 respond::<request::RangeLocks>(self.range_locks(path.as_deref()).await)
@@ -456,7 +458,7 @@ impl Server {
             // Computed without hysteresis, so it may differ from the last log entry.
             fullness: space.map(|space| Level::Enough.next(&space).into()),
         };
-        let properties = describe::properties(config.source.clone(), volume.superblock());
+        let properties = describe::properties(config.source.clone(), &volume.current_superblock());
         let fence = config.fence.into();
         Ok(Overview { properties, fence, reservation, mount, ..Overview::default() })
     }
@@ -476,6 +478,12 @@ impl Server {
     async fn fence(&self, host: &str) -> Outcome<Fenced> {
         let fenced = self.volume.fence_host(host).await?;
         Ok(Fenced { fenced: fenced.iter().map(ToString::to_string).collect() })
+    }
+
+    async fn upgrade(&self) -> Outcome<Upgraded> {
+        let changed = self.volume.upgrade().await?;
+        let (source, superblock) = (self.config.source.clone(), self.volume.current_superblock());
+        Ok(Upgraded { changed, properties: describe::properties(source, &superblock) })
     }
 
     async fn hosts(&self) -> Outcome<Vec<Host>> {

@@ -17,7 +17,7 @@ pub fn format(world: &Rc<World>, timing: Timing, slots: u32) -> bool {
     let sizes = Sizes { group_blocks: Some(1024), slot_count: Some(slots), ..Sizes::default() };
     let options = FormatOptions {
         locking: if world.uses_intents.get() { Locking::Intents } else { Locking::CompareAndWrite },
-        subextents: true,
+        subextents: !world.upgrades.starts_old.get(),
         label: "simulated".to_owned(),
         timing,
         sizes,

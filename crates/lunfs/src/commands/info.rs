@@ -7,7 +7,9 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Args;
 use lunfs_api::record::{Record as _, Unknown};
-use lunfs_api::reply::{Counters, Fullness, MountState, Overview, Properties, Reservation};
+use lunfs_api::reply::{
+    Counters, Fullness, MountState, Overview, Properties, Reservation, UpgradeState,
+};
 use lunfs_api::{record, request};
 use lunfs_format::BLOCK;
 use lunfs_host::Mount;
@@ -115,6 +117,9 @@ fn print(info: &Description) {
     line("slots in use", info.slots_in_use);
     info.mount.iter().for_each(print_host);
     line("fence", Some(&info.fence));
+    let list = |all: &Vec<String>| if all.is_empty() { "none".into() } else { all.join(", ") };
+    line("features", info.properties.features.as_ref().map(list));
+    line("upgrade", upgrade_advice(&info.properties));
     if info.mount.as_ref().is_some_and(|mount| mount.lease_expired) {
         outln!("{:14}expired: I/O waits for the storage", "lease");
     }
@@ -124,6 +129,17 @@ fn print(info: &Description) {
     info.mount.iter().for_each(print_space);
     outln!("{:14}heartbeat {pulse_ms} ms, lease {lease_ms} ms, claim {claim_ms} ms", "timing");
     info.counters.iter().for_each(print_counters);
+}
+
+/// What to say about a volume that lacks a feature.
+pub fn upgrade_advice(properties: &Properties) -> Option<&'static str> {
+    match properties.upgrade.as_ref()? {
+        UpgradeState::Available => Some(
+            "available: after `lunfs upgrade`, snapshots take less space; 0.3.0 cannot mount it",
+        ),
+        UpgradeState::Begun => Some("begun; if it was interrupted, run `lunfs upgrade` again"),
+        _ => None,
+    }
 }
 
 fn print_host(mount: &MountState) {

@@ -33,6 +33,7 @@ mod tune;
 mod ui;
 mod unexport;
 pub mod unmount;
+mod upgrade;
 
 use std::process::ExitCode;
 
@@ -118,6 +119,9 @@ enum Command {
     Resignature(resignature::Options),
     /// Change the fence, locking or timing of an unmounted volume
     Tune(tune::Options),
+    /// Give a volume the features of this version, also under running VMs. This cannot be undone:
+    /// older versions no longer mount it
+    Upgrade(upgrade::Options),
     /// Dump on-disk structures
     Inspect(inspect::Options),
     /// Describe the JSON keys and exit codes of commands
@@ -198,6 +202,7 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Check(options) => check::run(&options),
         Command::Resignature(options) => resignature::run(&options),
         Command::Tune(options) => tune::run(&options),
+        Command::Upgrade(options) => upgrade::run(&options),
         Command::Inspect(options) => inspect::run(&options),
         Command::Schema(options) => schema::run(&options),
         Command::Demo(options) => demo::run(&options),

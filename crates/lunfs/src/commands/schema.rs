@@ -60,6 +60,7 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     reply::Job,
     reply::Properties,
     reply::Serial,
+    reply::Upgraded,
     restart::Output,
     schema::Output,
     sharing::Settings,

@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::Args;
 use lunfs_api::record;
-use lunfs_api::reply::{Host, HostState, Job};
+use lunfs_api::reply::{Host, HostState, Job, UpgradeState};
 use lunfs_format::BLOCK;
 use lunfs_host::sys::text::encode;
 
@@ -62,6 +62,8 @@ record! {
         pub problems: Vec<ProblemRow>,
         /// The running jobs, then up to 5 that ended in the last 10 minutes.
         pub jobs: Vec<Job>,
+        /// The state of `lunfs upgrade`: `available`, `begun` or `complete`; null if unknown.
+        pub upgrade: Option<UpgradeState>,
     }
 
     /// A problem in the output.
@@ -163,6 +165,10 @@ impl Report {
             status: self.level().name().into(),
             problems: self.problems.iter().map(row).collect(),
             jobs: self.jobs().to_vec(),
+            upgrade: match &self.observation {
+                Observation::Answered(facts) => facts.watch.upgrade.clone(),
+                _ => None,
+            },
         }
     }
 
@@ -198,6 +204,9 @@ fn print_facts(Facts { info, hosts, exports, paths, watch, counters, source, .. 
     let size = |blocks: u64| Size(blocks.saturating_mul(BLOCK as u64));
     if let Some((available, total)) = info.mount.blocks_available.zip(info.mount.blocks_total) {
         line("space", format!("{} of {} available", size(available), size(total)));
+    }
+    if let Some(advice) = super::info::upgrade_advice(&info.properties) {
+        line("upgrade", advice.into());
     }
     if !hosts.is_empty() {
         line("hosts", hosts.iter().map(name_and_state).collect::<Vec<_>>().join(", "));

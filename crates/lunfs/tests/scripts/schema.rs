@@ -190,6 +190,7 @@ fn run_all_commands(all: &mut Comparison<'_>) {
         "format --force --slots 64 --label ds1 volume.img",
         "tune --timing calm volume.img",
         "resignature volume.img",
+        "upgrade volume.img",
         "info volume.img",
         "inspect volume.img",
         "inspect volume.img superblock",

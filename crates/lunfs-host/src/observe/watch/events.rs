@@ -40,6 +40,7 @@ const NAMELESS: &[&str] = &[
     "space",
     "suspended",
     "takeover_delayed",
+    "upgraded",
     "waiting",
     "writes_aborted",
 ];

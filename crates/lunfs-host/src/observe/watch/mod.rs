@@ -26,10 +26,11 @@ use std::time::Duration;
 
 use lunfs_api::event::{Event, PathChange};
 use lunfs_api::record::Record as _;
+use lunfs_api::reply::UpgradeState;
 use lunfs_api::reply::{self, Counters};
 use lunfs_api::watch::{Cursor, Export, Host, Locks, Path, Space, Status, Updates};
 use lunfs_core::{DamageMonitor, SurveyedDirectory, Volume};
-use lunfs_format::{BLOCK, Heartbeat};
+use lunfs_format::{BLOCK, Heartbeat, Superblock, Upgrade};
 use tokio::sync::Mutex;
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
@@ -205,6 +206,7 @@ impl Watch {
             fence: self.fence.into(),
             locking: volume.superblock().locking().name().into(),
             unsound_locking: self.unsound_locking.clone(),
+            upgrade: Some(upgrade_state(&volume.current_superblock())),
             started_ms: Some(self.started_ms),
             now_ms: now_ms(),
             heartbeat_ms: volume.superblock().timing.heartbeat_ms.into(),
@@ -265,6 +267,15 @@ fn report_path(Path { device, state, is_up }: Path, up: usize) {
     }
     let change = PathChange { device, state, is_up, up };
     hooks::offer(Event::Path(change), if is_up { RESTORED } else { LOST });
+}
+
+/// How far the volume with this superblock has been upgraded.
+pub fn upgrade_state(superblock: &Superblock) -> UpgradeState {
+    match superblock.upgrade() {
+        Upgrade::Available => UpgradeState::Available,
+        Upgrade::Begun => UpgradeState::Begun,
+        Upgrade::Complete => UpgradeState::Complete,
+    }
 }
 
 /// The core's counters. The test of `lunfs schema` fails for one that `Counters` lacks.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use lunfs_api::reply::{ExportIo, HostState, JobKind, JobState};
+use lunfs_api::reply::{ExportIo, HostState, JobKind, JobState, UpgradeState};
 use lunfs_api::watch::{BOUNDS_US, Damage, Export, Histogram, Host, JobCount, Status};
 use lunfs_host::sys::text::{encode, printable};
 
@@ -80,6 +80,9 @@ const DEFINITIONS: &[Definition] = &[
         "1 for an hour after the array lost the reservation.",
         |it| vec![Sample::of(it.reservation_lost_ms.is_some())],
     ),
+    ("lunfs_upgrade_available", Gauge, "1 until `lunfs upgrade` has completed.", |it| {
+        it.upgrade.iter().map(|state| Sample::of(*state != UpgradeState::Complete)).collect()
+    }),
     ("lunfs_late_writes_seconds", Gauge, "How much longer a takeover waits for writes.", |it| {
         let longest = it.hosts.iter().filter_map(|host| host.late_writes_ms).max();
         vec![Sample::of(longest.unwrap_or(0) as f64 / 1e3)]

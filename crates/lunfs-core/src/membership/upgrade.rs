@@ -1,0 +1,306 @@
+//! Shuts out hosts of older versions during an upgrade (R27), and follows another host's upgrade.
+//!
+//! An older process may have read the superblock before the upgrade began, and take a slot at any
+//! later time. With reservations it then reads the superblock again, and leaves. Without them it
+//! may not, so every slot is *sealed*: it gets a flag that older versions cannot decode.
+//!
+//! Invariants:
+//! - A sealed slot stays sealed: each image is derived from the one before.
+//! - A slot is sealed only after a scan that showed no older host, which would take it for damaged.
+//! - Subextents are written only once the superblock says that the upgrade is complete.
+//!
+//! The steps and their races: docs/protocol.md#upgrade.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+
+use futures_util::future::join_all;
+use lunfs_format::{Heartbeat, HeartbeatState, SUPERBLOCK_COPIES, SlotNo, Superblock, Upgrade};
+use tokio::sync::Mutex;
+
+use super::Membership;
+use super::join::{SILENCES_MAX, heartbeats};
+use super::liveness::{claim_wait, interval};
+use super::offline::{region_of, scan};
+use super::slots::{SlotReading, is_running};
+use crate::env::Env;
+use crate::error::{Error, Kind, Result};
+
+/// Free slots that are sealed at once: heartbeats queue after their compare-and-writes.
+const SEAL_BATCH: usize = 16;
+/// Obstacles that a message names.
+const NAMED_MAX: usize = 16;
+
+/// The upgrade as this host knows it.
+pub(super) struct Progress {
+    /// Never falls.
+    state: Cell<Upgrade>,
+    seals_own_slot: Cell<bool>,
+    /// Held while free slots are sealed: liveness locks do not exclude the tasks of one process.
+    sealing: Mutex<()>,
+    /// Free slots with a failed write that may still land. Their liveness locks stay held.
+    unwritten: RefCell<BTreeSet<SlotNo>>,
+}
+
+impl Progress {
+    pub fn new(state: Upgrade) -> Progress {
+        Progress {
+            state: Cell::new(state),
+            seals_own_slot: Cell::new(false),
+            sealing: Mutex::new(()),
+            unwritten: RefCell::default(),
+        }
+    }
+
+    /// Whether our heartbeats seal our slot.
+    pub fn seals_own_slot(&self) -> bool {
+        self.seals_own_slot.get()
+    }
+}
+
+/// Why a slot keeps an upgrade from completing, from least to most serious.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Obstacle {
+    /// Its host has yet to seal it, or to be recovered.
+    UnsealedHost,
+    /// The upgrading host has yet to seal it.
+    UnsealedFree,
+    /// It may have an older host.
+    Damaged,
+    /// An older host is joining, or dead and not recovered.
+    OlderHost,
+    /// An older host has the volume mounted.
+    OlderLiveHost,
+}
+
+fn obstacle(slot: Option<&Heartbeat>, needs_seal: bool) -> Option<Obstacle> {
+    let Some(slot) = slot else { return Some(Obstacle::Damaged) };
+    match slot.state {
+        HeartbeatState::Free => (needs_seal && !slot.is_sealed).then_some(Obstacle::UnsealedFree),
+        HeartbeatState::Live if !slot.knows_subextents => Some(Obstacle::OlderLiveHost),
+        _ if !slot.knows_subextents => Some(Obstacle::OlderHost),
+        _ => (needs_seal && !slot.is_sealed).then_some(Obstacle::UnsealedHost),
+    }
+}
+
+fn worst_obstacle(seen: &[SlotReading], needs_seals: bool) -> Option<Obstacle> {
+    seen.iter().filter_map(|seen| obstacle(seen.heartbeat.as_ref(), needs_seals)).max()
+}
+
+/// The image that seals a slot.
+pub(super) fn sealed(slot: &Heartbeat, nonce: u64) -> Heartbeat {
+    Heartbeat { is_sealed: true, nonce, ..slot.clone() }
+}
+
+/// Names the obstacles, and says what to do in a volume that is in `state`.
+fn refusal(seen: &[SlotReading], needs_seals: bool, state: Upgrade) -> Error {
+    let describe = |SlotReading { slot, heartbeat }: &SlotReading| {
+        let name = heartbeat.as_ref().map_or("", |host| &host.name);
+        let host = format!("host {name:?} (slot {slot})");
+        Some(match obstacle(heartbeat.as_ref(), needs_seals)? {
+            Obstacle::UnsealedHost => format!("{host} has not confirmed the upgrade"),
+            Obstacle::UnsealedFree => return None,
+            Obstacle::Damaged => format!("slot {slot} is damaged and needs `lunfs check --repair`"),
+            _ if heartbeat.as_ref().is_some_and(is_running) => {
+                format!("{host} runs an older version")
+            }
+            _ => format!("{host} of an older version is dead and not recovered yet"),
+        })
+    };
+    let mut all: Vec<String> = seen.iter().filter_map(describe).take(NAMED_MAX).collect();
+    if all.is_empty() {
+        all.push("some free slots could not be sealed".into());
+    }
+    let done = match state {
+        Upgrade::Available => "nothing was changed",
+        _ => "older versions cannot mount the volume any more, but its upgrade is not complete",
+    };
+    let why = format!(
+        "{}; {done}. Upgrade lunfs on every machine and run `lunfs restart` there, let a mounted \
+         host recover the dead ones, and try again",
+        all.join(", ")
+    );
+    Error::new(Kind::Busy, why)
+}
+
+fn ensure_no_older_host_in(seen: &[SlotReading], state: Upgrade) -> Result<()> {
+    worst_obstacle(seen, false).map_or(Ok(()), |_| Err(refusal(seen, false, state)))
+}
+
+/// Fails, naming them, if slots of the volume have hosts of an older version, dead or alive.
+pub async fn ensure_no_older_host(env: &Env, sb: &Superblock) -> Result<()> {
+    ensure_no_older_host_in(&scan(env, sb).await?, sb.upgrade())
+}
+
+/// Seals all slots durably, unless the array fences the hosts. All hosts are excluded.
+pub async fn seal_unmounted(env: &Env, sb: &Superblock) -> Result<()> {
+    let seen = scan(env, sb).await?;
+    ensure_no_older_host_in(&seen, sb.upgrade())?;
+    if sb.device_identity.is_some() && env.lun.reservations().is_some() {
+        return Ok(());
+    }
+    for slot in heartbeats(&seen).filter(|slot| !slot.is_sealed) {
+        region_of(sb).overwrite(env, &sealed(slot, env.rng.next())).await?;
+    }
+    Ok(())
+}
+
+impl Membership {
+    /// Whether map entries with subextents may be written. Once true, it stays true. Other hosts
+    /// may write them a few seconds earlier.
+    #[expect(dead_code, reason = "no map entry has subextents yet")]
+    pub(crate) fn may_write_subextents(&self) -> bool {
+        self.upgrade_state() == Upgrade::Complete
+    }
+
+    /// How far the volume is known to have been upgraded.
+    pub(crate) fn upgrade_state(&self) -> Upgrade {
+        self.upgrade.state.get()
+    }
+
+    /// Records a state that is durable in the superblock.
+    pub(crate) fn note_upgrade(&self, state: Upgrade) {
+        let before = self.upgrade.state.replace(state.max(self.upgrade_state()));
+        if before < state && state == Upgrade::Complete {
+            tracing::info!(event = "upgraded", "the volume now has the feature subextents");
+        }
+    }
+
+    fn needs_seals(&self) -> bool {
+        self.array.is_none()
+    }
+
+    /// Watches the superblock until the volume is upgraded, and seals our slot when that is due.
+    pub(crate) async fn follow_upgrade(&self) -> Result<()> {
+        while self.upgrade_state() < Upgrade::Complete {
+            self.device.sleep(interval(self.sb.timing) * 2).await;
+            match self.poll_upgrade().await {
+                Err(e) if e.kind == Kind::Io => {}
+                other => other?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn poll_upgrade(&self) -> Result<()> {
+        let state = self.read_upgrade().await?;
+        if state > self.upgrade_state() {
+            // The block may only be cached. No record with subextents may outlive it in a crash.
+            self.device.flush().await?;
+            self.note_upgrade(state);
+        }
+        if state == Upgrade::Begun && self.needs_seals() && !self.upgrade.seals_own_slot() {
+            self.seal_own_slot_if_due(&self.region.scan(&self.device).await?);
+        }
+        Ok(())
+    }
+
+    /// The state in the first valid copy of the superblock.
+    async fn read_upgrade(&self) -> Result<Upgrade> {
+        for at in SUPERBLOCK_COPIES {
+            match self.device.read(at, 1).await.map(|bytes| Superblock::decode(&bytes, at)) {
+                Ok(Ok(copy)) if copy.volume == self.sb.volume => return Ok(copy.upgrade()),
+                Err(e) if e.kind != Kind::Io => return Err(e),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        Err(Error::new(Kind::Io, "no copy of the superblock can be read"))
+    }
+
+    /// Used slots come last. An older host that still finds a free one can then see the others.
+    fn seal_own_slot_if_due(&self, seen: &[SlotReading]) {
+        if worst_obstacle(seen, true) <= Some(Obstacle::UnsealedHost)
+            && !self.upgrade.seals_own_slot.replace(true)
+        {
+            self.heartbeat_now.notify_one();
+        }
+    }
+
+    /// Fails, naming them, if slots have hosts of an older version, dead or alive.
+    pub(crate) async fn ensure_no_older_host(&self) -> Result<()> {
+        ensure_no_older_host_in(&self.region.scan(&self.device).await?, self.upgrade_state())
+    }
+
+    /// Returns once no older host has a slot or can get one. Older versions refuse both copies of
+    /// the superblock by now.
+    pub(crate) async fn shut_out_older_hosts(&self) -> Result<()> {
+        assert!(self.upgrade_state() >= Upgrade::Begun, "older hosts could still mount (R27)");
+        let end = self.device.now() + SILENCES_MAX * claim_wait(self.sb.timing);
+        loop {
+            let seen = self.region.scan(&self.device).await?;
+            let Some(worst) = worst_obstacle(&seen, self.needs_seals()) else { return Ok(()) };
+            let is_over = self.device.now() >= end || self.lifecycle.is_closing();
+            match worst {
+                _ if is_over || worst == Obstacle::OlderLiveHost => {
+                    return Err(refusal(&seen, self.needs_seals(), Upgrade::Begun));
+                }
+                Obstacle::UnsealedFree => self.seal_free_slots(&seen).await?,
+                Obstacle::UnsealedHost => self.seal_own_slot_if_due(&seen),
+                _ => {}
+            }
+            self.device.sleep(interval(self.sb.timing) / 2).await;
+        }
+    }
+
+    async fn seal_free_slots(&self, seen: &[SlotReading]) -> Result<()> {
+        let _sealing = self.upgrade.sealing.lock().await;
+        let is_due = |slot: &&Heartbeat| obstacle(Some(slot), true) == Some(Obstacle::UnsealedFree);
+        let free: Vec<&Heartbeat> = heartbeats(seen).filter(is_due).collect();
+        for batch in free.chunks(SEAL_BATCH) {
+            let sealed = join_all(batch.iter().map(|slot| self.seal_free_slot(slot))).await;
+            sealed.into_iter().collect::<Result<()>>()?;
+        }
+        Ok(())
+    }
+
+    /// Seals a slot unless a host is taking it. The next scan shows the outcome.
+    async fn seal_free_slot(&self, free: &Heartbeat) -> Result<()> {
+        let (fence, unwritten) = (&self.device.env.fence, &self.upgrade.unwritten);
+        let is_kept = unwritten.borrow().contains(&free.slot);
+        if !is_kept && !fence.acquire_liveness_lock(free.slot).unwrap_or(false) {
+            return Ok(());
+        }
+        let image = sealed(free, self.device.nonce());
+        let settled = self.region.try_swap(&self.device, free, &image).await;
+        if let Ok(Some(_)) = settled {
+            if !is_kept {
+                fence.release_liveness_lock(free.slot);
+            }
+            return Ok(());
+        }
+        // If the write landed late, it would free the slot under its next host.
+        unwritten.borrow_mut().insert(free.slot);
+        settled?;
+        Err(Error::new(Kind::Io, format!("the free slot {} cannot be written", free.slot)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use HeartbeatState::{Claimed, Dead, Free, Joining, Live};
+    use Obstacle::{OlderHost, OlderLiveHost, UnsealedFree, UnsealedHost};
+    use lunfs_format::Incarnation;
+
+    use super::*;
+
+    #[test]
+    fn older_hosts_and_unsealed_slots_hold_up_an_upgrade() {
+        // The slot, and its obstacle with and without reservations.
+        for (state, knows_subextents, is_sealed, expected) in [
+            (Free, false, false, [None, Some(UnsealedFree)]),
+            (Free, false, true, [None, None]),
+            (Live, true, false, [None, Some(UnsealedHost)]),
+            (Dead, true, false, [None, Some(UnsealedHost)]),
+            (Live, true, true, [None, None]),
+            (Live, false, false, [Some(OlderLiveHost); 2]),
+            (Joining, false, false, [Some(OlderHost); 2]),
+            (Dead, false, false, [Some(OlderHost); 2]),
+            (Claimed, false, false, [Some(OlderHost); 2]),
+        ] {
+            let free = Heartbeat::free(SlotNo(1), Incarnation(1), 0);
+            let slot = Heartbeat { state, knows_subextents, is_sealed, ..free };
+            assert_eq!([false, true].map(|seals| obstacle(Some(&slot), seals)), expected);
+        }
+        assert_eq!(obstacle(None, false), Some(Obstacle::Damaged));
+    }
+}
