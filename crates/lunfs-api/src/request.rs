@@ -296,6 +296,16 @@ requests! {
         /// The snapshot.
         name: String,
     } -> reply::Done,
+    /// Delete a snapshot, but not a later one of the same name. This is a separate request because
+    /// an older daemon would ignore the ID.
+    DeleteSnapshotWithId {
+        /// The disk.
+        path: String,
+        /// The snapshot.
+        name: String,
+        /// Its ID.
+        id: String,
+    } -> reply::Done,
     /// List the ranges that may differ between a snapshot and a disk.
     Changes {
         /// The disk of the snapshot.
@@ -415,6 +425,7 @@ impl Request {
             | Request::CreateSnapshots { .. }
             | Request::Rollback { .. }
             | Request::DeleteSnapshot { .. }
+            | Request::DeleteSnapshotWithId { .. }
             | Request::StartCreate { .. }
             | Request::StartImport { .. }
             | Request::ResizeDiskFrom { .. }

@@ -45,6 +45,7 @@ mod ordering;
 mod orphans;
 mod overlaps;
 mod page_cache;
+mod prune;
 mod races;
 mod range_locks;
 mod redo_log;

@@ -225,6 +225,29 @@ impl Disks {
         })
     }
 
+    /// Like `delete_snapshot`, but fails with `NotFound` unless the snapshot has this `origin`. So
+    /// it spares a later one of the same name.
+    pub fn delete_snapshot_from<'a>(
+        &'a self,
+        disk: FileId,
+        name: &'a [u8],
+        origin: FileId,
+    ) -> Boxed<'a, Result<()>> {
+        Box::pin(async move {
+            self.options.ensure_writable()?;
+            let delete = async || loop {
+                let found = self.snapshot_named(disk, name).await?;
+                if FileId::from(found.origin) != origin {
+                    return Err(no_snapshot(name));
+                }
+                if self.drop_snapshot(disk, name, found.layer).await? {
+                    return Ok(());
+                }
+            };
+            self.store.with_space(delete).await
+        })
+    }
+
     /// Removes a snapshot. Returns `false` if it no longer names `layer`.
     pub(super) async fn drop_snapshot(
         &self,
@@ -269,10 +292,13 @@ impl Disks {
 
     /// The layer of a snapshot. The guard is dropped on return, so a merge may replace it.
     pub(super) async fn layer_of(&self, disk: FileId, name: &[u8]) -> Result<LayerRef> {
+        Ok(self.snapshot_named(disk, name).await?.layer)
+    }
+
+    async fn snapshot_named(&self, disk: FileId, name: &[u8]) -> Result<Snapshot> {
         let _guard = self.locks.acquire(disk).await?;
         self.chains.top_of(disk)?;
-        let found = self.find_snapshot(disk, name).await?;
-        Ok(found.ok_or_else(|| no_snapshot(name))?.layer)
+        self.find_snapshot(disk, name).await?.ok_or_else(|| no_snapshot(name))
     }
 
     /// Checks that a snapshot no longer names the freed `layer`, and returns `false`. Names are

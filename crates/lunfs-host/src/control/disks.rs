@@ -428,11 +428,20 @@ impl Server {
         }
     }
 
-    /// Deletes a snapshot.
-    pub(super) async fn delete_snapshot(&self, path: &str, name: &str) -> Outcome<Done> {
+    /// Deletes a snapshot; with `id`, only the one that has it.
+    pub(super) async fn delete_snapshot(
+        &self,
+        path: &str,
+        name: &str,
+        id: Option<&str>,
+    ) -> Outcome<Done> {
         let disk = self.find_disk(path).await?.id;
         self.disk_names.remember(disk, path);
-        let delete = async || self.volume.disks.delete_snapshot(disk, name.as_bytes()).await;
+        let (disks, origin) = (&self.volume.disks, id.map(origin_of).transpose()?);
+        let delete = async || match origin {
+            Some(origin) => disks.delete_snapshot_from(disk, name.as_bytes(), origin).await,
+            None => disks.delete_snapshot(disk, name.as_bytes()).await,
+        };
         let is_its_pin = |lock: &RangeLock| is_pin(lock) && lock.first == pin_of(name.as_bytes());
         let deleted = self.once_unlocked(disk, is_its_pin, delete).await;
         deleted.map_err(|e| self.with_context(path, e))?;
@@ -561,4 +570,14 @@ fn snapshot_space(space: &SnapshotSpace) -> reply::SnapshotSpace {
 /// A snapshot id that is unique in the volume, even if the name is reused.
 pub(super) fn id(origin: FileId) -> String {
     format!("{:x}-{:x}", origin.addr.0, origin.birth)
+}
+
+/// The inverse of [`id`].
+fn origin_of(id: &str) -> Result<FileId> {
+    let number = |text| u64::from_str_radix(text, 16).ok();
+    let parse = |(addr, birth)| {
+        Some(FileId { addr: lunfs_format::BlockNo(number(addr)?), birth: number(birth)? })
+    };
+    let origin = id.split_once('-').and_then(parse);
+    origin.ok_or_else(|| Error::new(Kind::Invalid, "not the ID of a snapshot"))
 }

@@ -92,6 +92,7 @@ pub(super) fn is_open_to_group(request: &Request) -> bool {
         | Request::CreateSnapshots { .. }
         | Request::Rollback { .. }
         | Request::DeleteSnapshot { .. }
+        | Request::DeleteSnapshotWithId { .. }
         | Request::StartCreate { .. }
         | Request::StartImport { .. }
         | Request::ReportImport { .. }

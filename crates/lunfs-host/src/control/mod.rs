@@ -36,6 +36,7 @@ pub use jobs::saved::{saved_job, saved_jobs};
 pub use lunfs_api::Request;
 pub use poll::poll;
 pub(crate) use server::{Control, Ending, Unmount};
+pub use timestamp::rfc3339;
 
 use crate::sys::socket::DIRECTORY;
 

@@ -301,7 +301,11 @@ impl Server {
                 respond::<request::Rollback>(self.roll_back(&path, &name).await)
             }
             Request::DeleteSnapshot { path, name } => {
-                respond::<request::DeleteSnapshot>(self.delete_snapshot(&path, &name).await)
+                respond::<request::DeleteSnapshot>(self.delete_snapshot(&path, &name, None).await)
+            }
+            Request::DeleteSnapshotWithId { path, name, id } => {
+                let deleted = self.delete_snapshot(&path, &name, Some(&id)).await;
+                respond::<request::DeleteSnapshotWithId>(deleted)
             }
             Request::Changes { since_path, since, path, snapshot, from } => {
                 respond::<request::Changes>(

@@ -3,7 +3,7 @@
 use lunfs_format::Timestamp;
 
 /// Formats a timestamp per RFC 3339, in UTC with milliseconds.
-pub(super) fn rfc3339(time: Timestamp) -> String {
+pub fn rfc3339(time: Timestamp) -> String {
     const DAY: i64 = 24 * 60 * 60;
     let (year, month, day) = date(time.seconds.div_euclid(DAY));
     let second = time.seconds.rem_euclid(DAY);

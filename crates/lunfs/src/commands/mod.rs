@@ -84,7 +84,7 @@ enum Command {
     Ls(disk::List),
     /// Short for `disk delete`
     Rm(disk::Delete),
-    /// Create, list, roll back and delete snapshots
+    /// Create, list, roll back, delete and prune snapshots
     Snapshot(snapshot::Options),
     /// Clone a disk or snapshot
     Clone(clone::Options),

@@ -67,6 +67,7 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     snapshot::Creation,
     snapshot::Deletion,
     snapshot::Listing,
+    snapshot::prune::Output,
     status::Output,
     ui::Output,
     unexport::Output,

@@ -1,5 +1,8 @@
-//! `lunfs snapshot`: creates, lists, rolls back and deletes snapshots.
+//! `lunfs snapshot`: creates, lists, rolls back, deletes and prunes snapshots.
 
+pub mod prune;
+
+use std::cmp::Ordering;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -31,7 +34,7 @@ enum Command {
     /// Snapshot up to 32 disks atomically, including all acknowledged writes. Their VMs keep
     /// running, on any host
     Create(Several),
-    /// List the snapshots of a disk, or of all disks in a directory and below it
+    /// List the snapshots of a disk, or of all disks in a directory and below it, oldest first
     #[command(visible_aliases = ["ls", "status"])]
     List(List),
     /// Roll an unused disk back to a snapshot. Changes since then are lost; later snapshots remain,
@@ -40,6 +43,8 @@ enum Command {
     /// Delete snapshots, one after the other; their clones remain
     #[command(visible_alias = "rm")]
     Delete(Several),
+    /// Delete the old snapshots of each disk. A snapshot stays if either rule keeps it
+    Prune(prune::Options),
 }
 
 #[derive(Args)]
@@ -127,6 +132,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Command::List(list) => print_all(list),
         Command::Rollback(options) => roll_back(options),
         Command::Delete(options) => delete(options),
+        Command::Prune(options) => prune::run(options),
     }
 }
 
@@ -253,6 +259,7 @@ fn print_directory(dir: &Path, json: bool) -> Result<ExitCode> {
         out::json(Listing { snapshots: all });
     } else {
         print_head();
+        all.sort_by(|a, b| a.path.cmp(&b.path).then_with(|| by_age(&a.listed, &b.listed)));
         all.iter().for_each(|row| print_row(&format!("{}@", row.path), &row.listed));
     }
     Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -286,10 +293,20 @@ pub fn of_disk(path: &Path) -> Result<Disk> {
     location::call(&mount, request::Disk { path: inside })
 }
 
-/// Prints a table of snapshots.
+/// Prints a table of snapshots, oldest first.
 pub fn print(snapshots: &[ListedSnapshot]) {
+    let mut snapshots = Vec::from_iter(snapshots);
+    snapshots.sort_by(|a, b| by_age(a, b));
     print_head();
-    snapshots.iter().for_each(|snapshot| print_row("", snapshot));
+    for snapshot in snapshots {
+        print_row("", snapshot);
+    }
+}
+
+/// Orders snapshots by their times, which sort as text, and within a millisecond by name.
+fn by_age(a: &ListedSnapshot, b: &ListedSnapshot) -> Ordering {
+    let (a, b) = (&a.snapshot, &b.snapshot);
+    (&a.created, &a.name).cmp(&(&b.created, &b.name))
 }
 
 fn print_head() {

@@ -246,6 +246,7 @@ fn run_disk_commands(all: &mut Comparison<'_>) {
         "disk convert a/plain",
         "clone a/d@s a/c",
         "snapshot list a/d",
+        "snapshot prune a --keep-last 1",
         "snapshot rollback a/d@s",
         "snapshot delete a/d@s",
         "snapshot create a/c@s a/plain@s",

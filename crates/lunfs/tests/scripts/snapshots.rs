@@ -65,3 +65,61 @@ fn too_many_new_snapshots_are_refused_before_any_disk_is_looked_up() {
     assert!(refusal(33).contains("32 disks can be frozen together at most"));
     assert!(refusal(32).contains("missing0"));
 }
+
+/// Creates disks with these snapshots, in this order.
+fn create(fixture: &Fixture, disks: &[&str], snapshots: &[&str]) {
+    for disk in disks {
+        run_ok(fixture, &["disk", "create", disk, "--size=1M"]);
+        for name in snapshots {
+            run_ok(fixture, &["snapshot", "create", &format!("{disk}@{name}")]);
+        }
+    }
+}
+
+#[test_needs(fuse)]
+fn text_has_the_oldest_snapshot_first_and_json_keeps_the_order_of_names() {
+    let fixture = Fixture::new("order");
+    let _a = fixture.mount("a");
+    create(&fixture, &["a/d"], &["9", "10", "11"]);
+    for line in ["snapshot list a/d", "snapshot list a", "disk info a/d"] {
+        let text = run_ok(&fixture, &words(line));
+        let last = text.lines().rev().take(3).filter_map(|line| line.rsplit([' ', '@']).next());
+        assert_eq!(Vec::from_iter(last), ["11", "10", "9"], "{text}");
+    }
+    let listed = names(&fixture, &json(&fixture, &["snapshot", "list", "a/d"]));
+    assert_eq!(listed, ["a/d@10", "a/d@11", "a/d@9"]);
+}
+
+#[test_needs(fuse)]
+fn prune_deletes_the_oldest_snapshots_with_the_prefix_and_skips_one_that_is_read() {
+    let fixture = Fixture::new("prune");
+    let _a = fixture.mount("a");
+    create(&fixture, &["a/d", "a/e"], &["mine", "n8", "n9", "n10"]);
+    let listed = || names(&fixture, &json(&fixture, &["snapshot", "list", "a"]));
+    let all = listed();
+    for (line, code) in [
+        ("a", 2),
+        ("a --prefix=n", 2),
+        ("a --keep-last=1 --prefix=", 2),
+        ("a --keep-last=0 --dry-run", 0),
+        ("a --keep-last=1 --keep-within=1h", 0),
+        ("a/missing --keep-last=0", 1),
+    ] {
+        let output = fixture.lunfs(&words(&format!("snapshot prune {line}")));
+        assert_eq!((output.status.code(), listed()), (Some(code), all.clone()), "{output:?}");
+    }
+
+    run_ok(&fixture, &words("export nbd a/d@n8 --socket s"));
+    let reader = lunfs_harness::nbd::Client::connect(&fixture.0.join("s"));
+    let output = fixture.lunfs(&words("snapshot prune a a/e --keep-last=1 --prefix=n --json"));
+    assert_eq!(output.status.code(), Some(1));
+    assert!(stderr_of(&output).contains("d@n8: "), "{output:?}");
+    let printed: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let outcomes = printed["snapshots"].as_array().unwrap().iter().map(|row| &row["outcome"]);
+    assert_eq!(Vec::from_iter(outcomes), words("skipped deleted kept deleted deleted kept"));
+    assert_eq!(listed(), ["a/d@mine", "a/d@n10", "a/d@n8", "a/e@mine", "a/e@n10"]);
+    drop(reader);
+
+    let text = run_ok(&fixture, &words("snapshot prune a/e --keep-within=0s"));
+    assert_eq!(text, "a/e@mine is deleted\na/e@n10 is deleted\n2 deleted, 0 kept, 0 skipped\n");
+}
