@@ -378,7 +378,7 @@ mod tests {
 
     use super::*;
 
-    /// Operations of `Volume` that change nothing, or that every case contains, as a takeover.
+    /// Operations of `Volume` that change no file, or that every case contains, as a takeover.
     const OTHERS: &[&str] = &[
         "begin_uncached_writes",
         "changes",
@@ -426,6 +426,7 @@ mod tests {
         "map_direct_read",
         "fill_cache",
         "unlock_range",
+        "upgrade",
         "write_back_cached",
     ];
 

@@ -132,7 +132,7 @@ pub enum Step {
     SnapshotAll(Vec<Path>, &'static str),
     /// `Disks::resize_disk`, which is `Disks::resize_disk_from` any size.
     ResizeDisk(Path, u64),
-    /// `Disks::delete_snapshot`.
+    /// `Disks::delete_snapshot`, whose transaction is also that of `Disks::delete_snapshot_from`.
     DeleteSnapshot(Path, &'static str),
     /// `Disks::rollback`.
     Rollback(Path, &'static str),
