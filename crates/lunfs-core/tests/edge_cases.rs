@@ -182,9 +182,10 @@ fn a_map_with_an_invalid_address_is_an_error() {
             env.fence.release_liveness_lock(a.slot());
             damage(&lun, &a, id, |inode| {
                 let Content::Tree(Tree::Inline(node)) = &mut inode.content else { panic!("a map") };
-                let entry = lunfs_format::MapEntry::decode(&node.entries[1].1).expect("an entry");
+                let mut entry =
+                    lunfs_format::MapEntry::decode(&node.entries[1].1).expect("an entry");
                 // Cases: outside all groups, across the end of its group, free blocks.
-                let at = entry.block.expect("has one");
+                let at = entry.runs[0].start;
                 let geometry = a.superblock().geometry();
                 let group = geometry.group_of(at).expect("group_of");
                 let end = geometry.group_start(group + 1);
@@ -193,8 +194,8 @@ fn a_map_with_an_invalid_address_is_an_error() {
                     3 => BlockNo(end.0 - 64),
                     outside => BlockNo(outside),
                 };
-                let bad = lunfs_format::MapEntry { block: Some(block), ..entry };
-                node.entries[1].1 = bad.encode()[..].into();
+                entry.runs[0].start = block;
+                node.entries[1].1 = entry.encode()[..].into();
             });
             let a = mount(&env, "a").await;
             served(&[&a], async {

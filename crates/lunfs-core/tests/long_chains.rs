@@ -169,7 +169,7 @@ fn a_read_loads_at_most_twice_the_maps_that_it_needs() {
 fn deleting_half_of_a_thousand_snapshots_keeps_the_rest() {
     let (env, time, lun) = env_with_lun(2048 * MIB);
     block_on(&time, async {
-        mkfs(&env).await;
+        mkfs_as(&env, false).await;
         let a = mount(&env, "a").await;
         // The write that precedes snapshot `n`.
         let write = |n: u64| ((1 + n * 7 % 50) * EXTENT + n % 3 * BLOCK_SIZE, [n as u8; 700]);
@@ -254,8 +254,8 @@ fn deleting_one_of_a_thousand_clones_keeps_the_rest() {
             a.dirs.unlink(dir, b"vm500").await.expect("unlink");
             sleep(&env, 20_000).await;
             a.sync().await.expect("sync");
-            // Two inodes and the run of its own extent.
-            assert_eq!(a.store.space().await.expect("space").free - before, 68);
+            // Two inodes and its own block.
+            assert_eq!(a.store.space().await.expect("space").free - before, 5);
             for n in (0..MANY).step_by(101) {
                 let mut expected = pattern(4 * EXTENT as usize, 1);
                 let at = (EXTENT + BLOCK_SIZE) as usize;

@@ -59,6 +59,7 @@ mod silence;
 mod space;
 mod store;
 mod stray_writes;
+mod subextents;
 mod support;
 mod truncation;
 mod two_hosts;

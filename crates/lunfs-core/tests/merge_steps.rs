@@ -392,7 +392,7 @@ fn a_merge_stops_when_a_clone_shares_its_layers() {
                 apply(if is_remote { b } else { a }, fixture.d, Fork(Some("v")), &mut model).await;
                 lun.release(&copy);
                 sleep(env, 2000).await;
-                assert_eq!(a.counters().merges_copied, 1, "remote: {is_remote}");
+                assert_eq!(a.counters().layers_merged, 0, "remote: {is_remote}");
                 assert!(contents(b).await == model);
             })
             .await;

@@ -166,7 +166,7 @@ fn a_random_history_with_merges_matches_the_model() {
     for seed in 0..seeds.unwrap_or(4) {
         let (env, time) = env(1024 * MIB);
         block_on(&time, async {
-            mkfs(&env).await;
+            mkfs_as(&env, seed % 4 > 0).await;
             on_two_hosts(&env, async |a, b| {
                 let mut rng = Lcg(seed);
                 let id = disk(a, "d", 4 * EXTENT).await;
@@ -229,17 +229,18 @@ fn data_truncated_during_a_merge_does_not_return() {
     });
 }
 
-/// A disk with a fully written snapshot and one overwritten block in each extent.
+/// A disk with a fully written snapshot and over half of each extent overwritten, so that a merge
+/// copies one extent at a time.
 async fn mixed(v: &Volume, blocks: u64) -> (FileId, Vec<u8>) {
     let d = disk(v, "d", blocks * EXTENT).await;
     let mut expected = pattern((blocks * EXTENT) as usize, 1);
     put(v, d, 0, &expected).await;
     v.disks.snapshot(d, b"s").await.expect("snapshot");
     for extent in 0..blocks {
-        let at = extent * EXTENT + extent % 64 * BLOCK_SIZE;
-        let data = pattern(BLOCK_SIZE as usize, extent as u8 ^ 7);
+        let at = extent * EXTENT + extent % 32 * BLOCK_SIZE;
+        let data = pattern(33 * BLOCK_SIZE as usize, extent as u8 ^ 7);
         put(v, d, at, &data).await;
-        expected[at as usize..(at + BLOCK_SIZE) as usize].copy_from_slice(&data);
+        expected[at as usize..][..data.len()].copy_from_slice(&data);
     }
     (d, expected)
 }

@@ -57,7 +57,7 @@ pub use intent::{INTENT_COPIES, INTENT_SECTORS, INTENTS_START, IntentRecord, POS
 pub use journal::{ENTRIES_PER_HEAD, JournalHeader, RecordEntry, RecordHead, chain};
 pub use layer::{Layer, LayerRef, Snapshot};
 pub use lock::{Lock, LockMode, LockObject, Lvb};
-pub use map_entry::{EXTENT_BLOCKS, MapEntry};
+pub use map_entry::{EXTENT_BLOCKS, MapEntry, MapRun, mask_of, ranges_of};
 pub use node::{Entry, INLINE_HEADER, NODE_CAPACITY, Node, NodeBlock};
 pub use opener::{Access, Opener};
 pub use range_lock::{LOCK_LAST, LockCall, LockOwner, RangeLock, RangeMode, RangeState};
@@ -100,5 +100,5 @@ pub mod layout {
     ];
 
     /// The bits of a map entry: name, first bit, end bit (exclusive).
-    pub const MAP_ENTRY: [(&str, u32, u32); 5] = crate::map_entry::BITS;
+    pub const MAP_ENTRY: [(&str, u32, u32); 7] = crate::map_entry::BITS;
 }

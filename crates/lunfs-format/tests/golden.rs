@@ -106,5 +106,6 @@ fn a_journal_is_golden() {
 #[test]
 fn the_values_of_trees_are_golden() {
     assert_golden("map_entry", &samples::map_entry().encode());
+    assert_golden("map_entry_with_subextents", &samples::map_entry_with_subextents().encode());
     assert_golden("entry_value", &samples::entry_value().encode());
 }

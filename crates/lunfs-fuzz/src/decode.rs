@@ -180,12 +180,17 @@ pub fn record_seeds() -> Vec<Vec<u8>> {
 
 pub fn map_entry(input: &[u8]) {
     if let Ok(value) = MapEntry::decode(input) {
-        assert_eq!(value.encode(), input);
+        // The length of an absent run is not kept.
+        assert!(value.runs.is_empty() || value.encode() == input);
+        assert_eq!(MapEntry::decode(&value.encode()), Ok(value));
     }
 }
 
 pub fn map_entry_seeds() -> Vec<Vec<u8>> {
-    vec![include_bytes!("../../lunfs-format/tests/golden/map_entry.bin").to_vec()]
+    vec![
+        include_bytes!("../../lunfs-format/tests/golden/map_entry.bin").to_vec(),
+        include_bytes!("../../lunfs-format/tests/golden/map_entry_with_subextents.bin").to_vec(),
+    ]
 }
 
 pub fn entry_value(input: &[u8]) {

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lunfs_format::{BlockNo, Entry, FileKind, Inode, LayerRef, Lock, MapEntry, Node, Tree};
+use lunfs_format::{BlockNo, Entry, FileKind, Inode, LayerRef, Lock, MapEntry, MapRun, Node, Tree};
 
 use super::ancestors::ReadAhead;
 use super::{Chains, LAYERS_MAX};
@@ -56,9 +56,13 @@ pub(crate) struct BlockRun {
 }
 
 impl BlockRun {
-    /// Splits `mask` into runs. Block 0 of the extent is at `start`.
-    pub fn runs(mask: u64, start: BlockNo, limit: u64) -> impl Iterator<Item = BlockRun> {
-        runs(mask).map(move |(from, to)| BlockRun { from, to, block: start.plus(from), limit })
+    /// The runs of an entry's valid blocks within `mask`.
+    pub fn valid_in(entry: &MapEntry, mask: u64, limit: u64) -> impl Iterator<Item = BlockRun> {
+        entry.parts(entry.mask & mask).map(move |run| BlockRun::of(run, limit))
+    }
+
+    fn of(run: MapRun, limit: u64) -> BlockRun {
+        BlockRun { from: run.first, to: run.first + run.len, block: run.start, limit }
     }
 
     /// Length in blocks.
@@ -68,14 +72,13 @@ impl BlockRun {
 
     /// The run as a block mask.
     pub fn mask(&self) -> u64 {
-        (u64::MAX >> (64 - self.blocks())) << self.from
+        mask_of(self.from..self.to)
     }
 
     /// The parts of the run inside `wanted` and outside the mask `hidden`.
     pub fn without(&self, hidden: u64, wanted: &Range<u64>) -> impl Iterator<Item = BlockRun> {
-        let wanted = mask_of(wanted.clone());
-        let first = BlockNo(self.block.0 - self.from);
-        BlockRun::runs(self.mask() & !hidden & wanted, first, self.limit)
+        let run = MapRun { first: self.from, len: self.blocks(), start: self.block };
+        run.parts(!hidden & mask_of(wanted.clone())).map(|run| BlockRun::of(run, self.limit))
     }
 
     /// The byte range of `part` that the run covers below its limit, relative to the extent.
@@ -168,9 +171,7 @@ pub(crate) trait Collector: Default {
 
 impl Collector for Vec<BlockRun> {
     fn add(&mut self, mask: u64, entry: &MapEntry, limit: u64, _: usize) {
-        if let Some(start) = entry.block {
-            self.extend(BlockRun::runs(entry.mask & mask, start, limit));
-        }
+        self.extend(BlockRun::valid_in(entry, mask, limit));
     }
 }
 
@@ -194,7 +195,7 @@ impl<N: Collector> Resolved<N> {
     }
 
     fn add(&mut self, entry: &MapEntry, limit: u64, depth: usize) {
-        let defined = if entry.zero { self.missing } else { self.missing & entry.mask };
+        let defined = self.missing & entry.defined();
         if defined != 0 {
             self.collector.add(defined, entry, limit, depth);
         }
@@ -533,20 +534,6 @@ pub(crate) fn blocks_below_limit(index: u64, limit: u64) -> u64 {
     }
 }
 
-/// The runs of set bits, as half-open ranges.
-fn runs(mut mask: u64) -> impl Iterator<Item = (u64, u64)> {
-    std::iter::from_fn(move || {
-        let from = mask.trailing_zeros();
-        if from == u64::BITS {
-            return None;
-        }
-        let len = (!(mask >> from)).trailing_zeros();
-        let to = from + len;
-        mask = if to == u64::BITS { 0 } else { mask >> to << to };
-        Some((u64::from(from), u64::from(to)))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -566,7 +553,8 @@ mod tests {
     #[test]
     fn the_cache_of_runs_is_cleared_only_above_its_limit() {
         let mut chain = Chain::default();
-        let runs: Rc<[BlockRun]> = BlockRun::runs(0b1_0101, BlockNo(9), 0).collect();
+        let entry = MapEntry::with_run(BlockNo(9), 64, 0b1_0101);
+        let runs: Rc<[BlockRun]> = BlockRun::valid_in(&entry, u64::MAX, 0).collect();
         // Each extent counts once, and once for each run.
         let full = RUNS_MAX as u64 / 4 + 1;
         (0..full).for_each(|index| chain.cache_runs(index, &runs));
@@ -575,14 +563,5 @@ mod tests {
         assert_eq!(chain.runs.borrow().len() as u64, full);
         (0..2).for_each(|index| chain.cache_runs(index, &runs));
         assert_eq!(chain.runs.borrow().len(), 2);
-    }
-
-    #[test]
-    fn runs_are_the_set_bits_in_order() {
-        let all = |mask| runs(mask).collect::<Vec<_>>();
-        assert_eq!(all(0), []);
-        assert_eq!(all(u64::MAX), [(0, 64)]);
-        assert_eq!(all(1 | 1 << 63), [(0, 1), (63, 64)]);
-        assert_eq!(all(0b0110_1110), [(1, 4), (5, 7)]);
     }
 }

@@ -27,13 +27,13 @@ pub(super) struct DirectoryEntry {
     pub value: EntryValue,
 }
 
-/// Contents of an extent.
+/// A run of an extent.
 pub(super) struct Run {
     /// Which extent.
     pub index: u64,
     pub start: BlockNo,
     pub len: u64,
-    /// Blocks up to the last one that holds data.
+    /// Blocks of the extent up to the last one that holds data in this run.
     pub valid: u64,
 }
 
@@ -126,8 +126,8 @@ fn fault_of_name(name: &[u8]) -> Option<String> {
     }
 }
 
-/// The entries of a file's map.
-pub(super) fn runs(entries: Vec<Entry>) -> (Vec<Run>, Faults) {
+/// The entries of a file's map. `may_split`: the volume has the feature `subextents`.
+pub(super) fn runs(entries: Vec<Entry>, may_split: bool) -> (Vec<Run>, Faults) {
     let mut runs = Vec::new();
     let mut faults = Faults::new();
     for (key, value) in entries {
@@ -135,12 +135,16 @@ pub(super) fn runs(entries: Vec<Entry>) -> (Vec<Run>, Faults) {
             faults.push(format!("a key of {} bytes is not an extent index", key.len()));
             continue;
         };
-        match MapEntry::decode(&value) {
-            Ok(MapEntry { block: Some(start), blocks, mask, .. }) => {
-                let valid = u64::from(u64::BITS - mask.leading_zeros());
-                runs.push(Run { index, start, len: u64::from(blocks), valid });
-            }
-            Ok(_) => {}
+        let entry = MapEntry::decode(&value);
+        if !may_split && entry.as_ref().is_ok_and(MapEntry::has_subextents) {
+            faults
+                .push(format!("extent {index} has subextents, but the volume lacks that feature"));
+        }
+        match entry {
+            Ok(entry) => runs.extend(entry.runs.iter().map(|run| {
+                let valid = u64::from(u64::BITS - (entry.mask & run.mask()).leading_zeros());
+                Run { index, start: run.start, len: run.len, valid }
+            })),
             Err(why) => faults.push(format!(
                 "the map entry of extent {index} is damaged ({why}): {} KiB of contents are lost",
                 EXTENT_BLOCKS * 4

@@ -307,7 +307,7 @@ impl Walk<'_, '_> {
     }
 
     fn add_runs(&mut self, at: BlockNo, size: u64, map: &mut content::Map, leaf: Vec<Entry>) {
-        let (runs, faults) = content::runs(leaf);
+        let (runs, faults) = content::runs(leaf, self.media.superblock.has_subextents());
         map.is_partial |= !faults.is_empty();
         self.report(at, faults);
         for run in runs {

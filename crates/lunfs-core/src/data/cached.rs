@@ -100,15 +100,47 @@ impl DataPath {
             return Ok(());
         }
         let is_writable = self.inodes.is_committed(state, index, end) && may_write(bytes.clone());
-        let own = entry
-            .block
-            .filter(|_| is_writable)
-            .map_or(0..0, |run| run.offset()..run.offset() + u64::from(entry.blocks) * BLOCK_SIZE);
-        let run = |segment: Segment| {
-            let is_own = |at| own.start <= at && at + segment.len <= own.end;
-            Run { segment, is_writable: segment.at.is_some_and(is_own) }
-        };
-        cache.insert(bytes, segments.into_iter().map(run));
+        let own = if is_writable { entry.mask } else { 0 };
+        cache.insert(bytes, split_by_owner(segments, own).into_iter());
         Ok(())
+    }
+}
+
+/// Turns the segments of an extent into runs that are writable if they lie in the blocks `own`. A
+/// segment may continue from this layer into its backing layer, whose blocks follow on the LUN.
+fn split_by_owner(segments: Vec<Segment>, own: u64) -> Vec<Run> {
+    let (mut runs, mut from) = (Vec::with_capacity(segments.len()), 0);
+    for Segment { at, len } in segments {
+        let (start, end) = (from, from + len);
+        while from < end {
+            let (block, rest) = (from / BLOCK_SIZE, own >> (from / BLOCK_SIZE));
+            let is_writable = rest & 1 == 1;
+            let alike = if is_writable { rest.trailing_ones() } else { rest.trailing_zeros() };
+            let to = end.min((block + u64::from(alike)) * BLOCK_SIZE);
+            let segment = Segment { at: at.map(|at| at + from - start), len: to - from };
+            runs.push(Run { segment, is_writable });
+            from = to;
+        }
+    }
+    runs
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backing_block_that_follows_an_own_one_on_the_lun_is_not_writable() {
+        let segment = |at: Option<u64>, len| Segment { at: at.map(|at| at * BLOCK_SIZE), len };
+        let segments = vec![segment(None, BLOCK_SIZE), segment(Some(100), 3 * BLOCK_SIZE + 9)];
+        let runs = split_by_owner(segments, 0b1_0110);
+        let runs: Vec<_> = runs.iter().map(|run| (run.segment, run.is_writable)).collect();
+        let expected = [
+            (segment(None, BLOCK_SIZE), false),
+            (segment(Some(100), 2 * BLOCK_SIZE), true),
+            (segment(Some(102), BLOCK_SIZE), false),
+            (segment(Some(103), 9), true),
+        ];
+        assert_eq!(runs, expected);
     }
 }

@@ -20,7 +20,6 @@ use std::rc::Rc;
 use lunfs_format::{Access, Content, Inode, MapEntry};
 
 use super::DataPath;
-use super::read::own_runs;
 use super::transfer::{DirectEnd, is_whole_blocks};
 use crate::chain::SharedContents;
 use crate::chain::lookup::{BlockRun, Chain};
@@ -139,8 +138,7 @@ impl DataPath {
             // `share_for_writing` may write pending extents back, which needs space.
             self.store
                 .with_space(async || {
-                    let Some((contents, state, _)) = self.share_for_writing(file, end).await?
-                    else {
+                    let Some((contents, state)) = self.share_for_writing(file, end).await? else {
                         return Ok(None);
                     };
                     let (mut segments, mut extent_guards) = (Vec::new(), Vec::new());
@@ -148,8 +146,14 @@ impl DataPath {
                     for part in extent_ranges(at, len) {
                         extent_guards.push(state.extent_guards.shared(part.index).await);
                         let entry = self.current_entry(contents.id, part.index).await?;
-                        let Some(offset) = overwrite_offset(&entry, &part) else { return Ok(None) };
-                        add_segment(&mut segments, Some(offset), part.to - part.from);
+                        let blocks = mask_of(block_range(part.from, part.to));
+                        if blocks & !entry.mask != 0 {
+                            return Ok(None);
+                        }
+                        for run in entry.parts(blocks) {
+                            let (at, len) = (run.start.offset(), run.len * BLOCK_SIZE);
+                            add_segment(&mut segments, Some(at), len);
+                        }
                     }
                     let is_committed = extent_ranges(at, len)
                         .all(|part| self.inodes.is_committed(&state, part.index, end));
@@ -188,11 +192,11 @@ impl DataPath {
         part: &ExtentRange,
     ) -> Result<Vec<BlockRun>> {
         let wanted = block_range(part.from, part.to);
-        let mut runs = own_runs(entry, &wanted);
-        let needs_backing = !entry.zero && mask_of(wanted.clone()) & !entry.mask != 0;
-        if needs_backing && !chain.is_empty() {
+        let mut runs: Vec<_> =
+            BlockRun::valid_in(entry, mask_of(wanted.clone()), u64::MAX).collect();
+        if mask_of(wanted.clone()) & !entry.defined() != 0 && !chain.is_empty() {
             let below = self.chains.backing_runs(chain, part.index).await?;
-            runs.extend(below.iter().flat_map(|run| run.without(entry.mask, &wanted)));
+            runs.extend(below.iter().flat_map(|run| run.without(entry.defined(), &wanted)));
         }
         Ok(runs)
     }
@@ -205,15 +209,6 @@ pub(super) fn has_map(inode: &Inode) -> bool {
         Content::Empty => inode.layer.below.is_some(),
         Content::Bytes(_) => false,
     }
-}
-
-/// The LUN offset of a block-aligned part, if all its blocks are allocated and valid.
-fn overwrite_offset(entry: &MapEntry, part: &ExtentRange) -> Option<u64> {
-    let blocks = block_range(part.from, part.to);
-    let is_allocated = blocks.end <= u64::from(entry.blocks);
-    let is_valid = mask_of(blocks.clone()) & !entry.mask == 0;
-    // Equivalent mutation (`is_allocated` with true): a valid block lies inside its run.
-    entry.block.filter(|_| is_allocated && is_valid).map(|run| run.plus(blocks.start).offset())
 }
 
 /// Appends the visible blocks of a part, and holes between them.

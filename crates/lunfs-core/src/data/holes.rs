@@ -10,17 +10,17 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::rc::Rc;
 
-use lunfs_format::{BLOCK, Content, Entry, MapEntry};
+use lunfs_format::{BLOCK, Content, Entry, MapEntry, MapRun};
 
+use super::place::Layout;
 use super::truncate::STEPS_MAX;
 use super::{DataPath, ENTRIES_MAX, ensure_mutable, to_usize};
 use crate::chain::lookup::Chain;
 use crate::error::{Error, Kind, Result};
 use crate::inode::ensure_file;
 use crate::inode::map::{
-    BLOCK_SIZE, EMPTY_ENTRY, EXTENT, ExtentRange, SIZE_MAX, decode_entry, extent_ranges, mask_of,
+    BLOCK_SIZE, EXTENT, ExtentRange, SIZE_MAX, block_range, decode_entry, extent_ranges, mask_of,
 };
-use crate::inode::pending_extent::PendingExtent;
 use crate::inode::state::InodeState;
 use crate::inode::view::View;
 use crate::lifecycle::yield_now;
@@ -161,35 +161,17 @@ impl DataPath {
                 yield_now().await;
             }
             let old = self.current_entry(id, part.index).await?;
-            if old.block.is_some() {
-                // A short run does not guarantee space for the rest of the extent.
-                if old.blocks < 64 {
-                    self.grow_run(state, id, part.index, &old).await?;
-                }
-                if old.mask != 0 && state.has_moved(part.index) {
-                    // A guest may write directly to the new run next, so a daemon crash must not
-                    // bring back the old one. The move may stem from an earlier attempt that ran
-                    // out of space here.
-                    self.inodes.write_back(guard).await?;
-                    self.store.journal().commit(&self.device).await?;
-                }
-                continue;
-            }
-            let reserved = self.store.reserve(64, Purpose::New).await?;
-            allocated.borrow_mut().push(part.index);
-            let entry = MapEntry { block: Some(reserved.start), blocks: 64, mask: 0, ..old };
-            let flush_epoch = self.device.flushes_begun();
-            let count = state.change(
-                || self.store.cached_inode(id.addr),
-                |p| {
-                    // A pending removal of this extent must still free its old run.
-                    let replaced = p.extents.remove(&part.index).map_or(Vec::new(), |d| d.replaced);
-                    let extent = PendingExtent::new(entry, Some(reserved), flush_epoch);
-                    p.extents.insert(part.index, PendingExtent { replaced, ..extent });
-                    p.extents.len()
-                },
-            );
-            if count > ENTRIES_MAX {
+            let (is_new, has_data) = (old.runs.is_empty(), old.mask != 0);
+            let wanted = mask_of(block_range(part.from, part.to));
+            self.allocate_blocks(state, (part.index, old), wanted).await?;
+            allocated.borrow_mut().extend(is_new.then_some(part.index));
+            if has_data && state.has_moved(part.index) {
+                // A guest may write directly to the new run next, so a daemon crash must not bring
+                // back the old one. The move may stem from an earlier attempt that ran out of space
+                // here.
+                self.inodes.write_back(guard).await?;
+                self.store.journal().commit(&self.device).await?;
+            } else if state.pending_extents() > ENTRIES_MAX {
                 self.inodes.write_back(guard).await?;
             }
         }
@@ -207,8 +189,9 @@ impl DataPath {
                     self.inodes.write_back(guard).await?;
                     for index in batch {
                         let entry = self.current_entry(id, *index).await?;
-                        if entry.block.is_some() && entry.mask == 0 {
-                            self.drop_run(&state, id, *index, &entry, entry.zero);
+                        if !entry.runs.is_empty() && entry.mask == 0 {
+                            let zeroes = entry.zeroes;
+                            self.drop_runs(&state, *index, entry, zeroes);
                         }
                     }
                 }
@@ -246,7 +229,7 @@ impl DataPath {
                 }
                 let (from, to) = (at.max(start) - start, end.min(start + EXTENT) - start);
                 let part = ExtentRange { index, from, to };
-                self.zero_part(guard, state, (&chain, id, size), (part, mode), old).await?;
+                self.zero_part(guard, state, &chain, (part, mode), old).await?;
             }
             self.inodes.write_back(guard).await?;
             if next * EXTENT >= end {
@@ -259,44 +242,43 @@ impl DataPath {
     async fn zero_part(
         &self,
         guard: &WriteGuard,
-        state: &Rc<InodeState>,
-        (chain, id, size): (&Chain, FileId, u64),
+        state: &InodeState,
+        chain: &Chain,
         (part, mode): (ExtentRange, ZeroMode),
         mut old: MapEntry,
     ) -> Result<()> {
-        let below = self.chains.backing_runs(chain, part.index).await?;
-        let visible = if old.zero { 0 } else { below.iter().fold(0, |mask, p| mask | p.mask()) };
-        self.zero_edges(state, id, size, part, old.mask | visible).await?;
+        let (id, index) = (state.id, part.index);
+        let layout =
+            Layout { purpose: Purpose::Trim, ..self.layout_of(&self.inodes.current_ref(id)) };
+        let below = self.chains.backing_runs(chain, index).await?;
+        let visible = below.iter().fold(0, |mask, run| mask | run.mask()) & !old.zeroes;
+        self.zero_edges(state, layout, part, old.mask | visible).await?;
         // Equivalent mutation (before the statement above): this only computes a range.
-        let whole = part.from.div_ceil(BLOCK_SIZE)..part.to / BLOCK_SIZE;
-        if whole.is_empty() {
+        let whole = mask_of(part.from.div_ceil(BLOCK_SIZE)..part.to / BLOCK_SIZE);
+        if whole == 0 {
             return Ok(());
         }
-        if self.pending_entry(id, part.index).is_some() {
+        if self.pending_entry(id, index).is_some() {
             // The edges were copied up from the chain; write that entry back first.
             self.inodes.write_back(guard).await?;
-            old = self.current_entry(id, part.index).await?;
+            old = self.current_entry(id, index).await?;
         }
-        let whole = mask_of(whole);
-        let mask = old.mask & !whole;
-        if visible & whole != 0 && visible & !whole & !mask != 0 {
-            // The zero flag would also hide backing blocks outside the range, so write zeroes
-            // instead. No block beyond EOF may become valid.
-            let end = size.next_multiple_of(BLOCK_SIZE).saturating_sub(part.index * EXTENT);
+        let Some((entry, freed)) = zeroed(&old, (whole, visible), layout.is_by_block(&old), mode)
+        else {
+            // No block beyond EOF may become valid.
+            let end = layout.size.next_multiple_of(BLOCK_SIZE).saturating_sub(index * EXTENT);
             let from = part.from.next_multiple_of(BLOCK_SIZE);
-            let to = (part.to / BLOCK_SIZE * BLOCK_SIZE).min(end);
-            let zeroes = vec![0; to_usize(to - from)];
-            let at = part.index * EXTENT + from;
-            return self.write_mapped(state, id, size, at, &zeroes.into()).await;
+            let zeroes = vec![0; to_usize((part.to / BLOCK_SIZE * BLOCK_SIZE).min(end) - from)];
+            let layout = Layout { purpose: Purpose::New, ..layout };
+            return self.write_with(state, layout, index * EXTENT + from, &zeroes.into()).await;
+        };
+        let stored_len = |entry: &MapEntry| if entry.is_empty() { 0 } else { entry.encoded_len() };
+        if stored_len(&entry) > stored_len(&old) {
+            // The map may grow, which must not take the space that acknowledged writes need.
+            drop(self.store.reserve(1, Purpose::Trim).await?);
         }
-        let zero = old.zero || visible & whole != 0;
-        if mask == 0 && old.block.is_none() && zero == old.zero {
-            // Already a hole.
-        } else if mask == 0 && mode == ZeroMode::Deallocate {
-            self.drop_run(state, id, part.index, &old, zero);
-        } else if (mask, zero) != (old.mask, old.zero) {
-            let entry = MapEntry { mask, zero, ..old };
-            self.change_entry(state, id, part.index, entry, None);
+        if entry != old {
+            self.change_entry(state, index, entry, freed);
         }
         Ok(())
     }
@@ -330,9 +312,8 @@ impl DataPath {
     /// overwritten in place and leave no pending extent.
     async fn zero_edges(
         &self,
-        state: &Rc<InodeState>,
-        id: FileId,
-        size: u64,
+        state: &InodeState,
+        layout: Layout,
         part: ExtentRange,
         visible: u64,
     ) -> Result<()> {
@@ -343,7 +324,7 @@ impl DataPath {
             let valid = from < to && visible >> (from / BLOCK_SIZE) & 1 == 1;
             if valid && to - from < BLOCK_SIZE {
                 let zeroes = vec![0; to_usize(to - from)];
-                self.write_mapped(state, id, size, start + from, &zeroes.into()).await?;
+                self.write_with(state, layout, start + from, &zeroes.into()).await?;
             }
         }
         Ok(())
@@ -476,13 +457,36 @@ impl DataPath {
 
     /// Mask of the blocks of an extent that hold data, in this layer or its chain.
     async fn data_in(&self, chain: &Chain, index: u64, entry: &MapEntry) -> Result<u64> {
-        let own = if entry.block.is_some() { entry.mask } else { 0 };
-        if entry.zero {
-            return Ok(own);
+        if entry.defined() == u64::MAX {
+            return Ok(entry.mask);
         }
         let below = self.chains.backing_runs(chain, index).await?;
-        Ok(below.iter().fold(own, |mask, run| mask | run.mask()))
+        Ok(entry.mask | (below.iter().fold(0, |mask, run| mask | run.mask()) & !entry.zeroes))
     }
+}
+
+/// The entry in which the blocks `whole` read as zeroes, and the runs that it frees. `visible`
+/// masks the data of the backing chain that it does not zero yet. `None`: no entry can express
+/// that, so zeroes must be written.
+fn zeroed(
+    old: &MapEntry,
+    (whole, visible): (u64, u64),
+    is_by_block: bool,
+    mode: ZeroMode,
+) -> Option<(MapEntry, Vec<MapRun>)> {
+    let mask = old.mask & !whole;
+    let zeroes = match (visible & whole, visible & !whole & !mask) {
+        (0, _) => old.zeroes,
+        (_, 0) => u64::MAX,
+        (hidden, _) => is_by_block.then_some(old.zeroes | hidden)?,
+    };
+    let mut entry = MapEntry { mask, zeroes, ..old.clone() };
+    let freed = entry.deallocate(match mode {
+        ZeroMode::Deallocate if mask == 0 => u64::MAX,
+        ZeroMode::Deallocate if is_by_block => whole,
+        ZeroMode::Deallocate | ZeroMode::KeepAllocated => 0,
+    });
+    Some((entry, freed))
 }
 
 /// Merges a layer's entries with the chain's extents, in order. Both scans were limited to `max`,
@@ -495,7 +499,7 @@ fn merge_scans(own: Vec<(u64, MapEntry)>, below: Vec<u64>, max: usize) -> Vec<(u
     let end = end_of(own.len(), own.last().map(|(index, _)| *index));
     let end = end.min(end_of(below.len(), below.last().copied()));
     let mut merge_scans: BTreeMap<u64, MapEntry> =
-        below.into_iter().map(|index| (index, EMPTY_ENTRY)).collect();
+        below.into_iter().map(|index| (index, MapEntry::default())).collect();
     merge_scans.extend(own);
     merge_scans.into_iter().filter(|(index, _)| *index <= end).take(max).collect()
 }

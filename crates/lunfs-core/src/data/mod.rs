@@ -5,7 +5,8 @@
 //! |---|---|
 //! | `read` | copying reads |
 //! | `write` | copying writes and appends |
-//! | `plan` | allocation, read-modify-write and copy-up for one extent |
+//! | `place` | where the blocks of a write go |
+//! | `plan` | read-modify-write and copy-up for one extent |
 //! | `direct` | map lookup for direct I/O by the caller |
 //! | `cached` | filling the map cache of a caller that does direct I/O |
 //! | `transfer` | direct I/O from its grant to its end |
@@ -13,7 +14,7 @@
 //! | `truncate` | changing the size |
 //! | `holes` | `fallocate`, seeking data and holes |
 //!
-//! A file consists of extents of 64 blocks. The map entry of an extent has a run of allocated
+//! A file consists of extents of 64 blocks. The map entry of an extent has runs of allocated
 //! blocks and a mask of those that hold data.
 //!
 //! Invariants:
@@ -27,6 +28,7 @@
 mod cached;
 pub(crate) mod direct;
 mod holes;
+mod place;
 mod plan;
 mod read;
 mod sync;
@@ -36,18 +38,19 @@ mod write;
 
 use std::rc::{Rc, Weak};
 
-use lunfs_format::{BlockNo, Content, FileKind, Inode, MapEntry, Superblock};
+use lunfs_format::{Content, FileKind, Inode, MapEntry, MapRun, Superblock};
 
 use crate::base::Base;
 use crate::chain::Chains;
 use crate::device::Device;
 use crate::error::{Error, Kind, Result};
 use crate::inode::Inodes;
-use crate::inode::map::{EMPTY_ENTRY, lookup_entry};
+use crate::inode::map::lookup_entry;
 use crate::inode::pending_extent::PendingExtent;
 use crate::inode::state::InodeState;
 use crate::lifecycle::Lifecycle;
 use crate::lock::Locks;
+use crate::membership::Membership;
 use crate::store::Store;
 use crate::store::load::HeldTree;
 use crate::types::{FileId, MountOptions};
@@ -64,6 +67,7 @@ pub struct DataPath {
     options: Rc<MountOptions>,
     lifecycle: Rc<Lifecycle>,
     device: Rc<Device>,
+    members: Rc<Membership>,
     locks: Rc<Locks>,
     store: Rc<Store>,
     inodes: Rc<Inodes>,
@@ -84,6 +88,7 @@ impl DataPath {
             options: base.options.clone(),
             lifecycle: base.lifecycle.clone(),
             device: base.device.clone(),
+            members: base.members.clone(),
             locks: locks.clone(),
             store: store.clone(),
             inodes: inodes.clone(),
@@ -94,7 +99,7 @@ impl DataPath {
     fn pending_entry(&self, id: FileId, index: u64) -> Option<MapEntry> {
         let inodes = self.inodes.states.borrow();
         let pending = inodes.get(&id)?.pending.borrow();
-        Some(pending.as_ref()?.extents.get(&index)?.entry)
+        Some(pending.as_ref()?.extents.get(&index)?.entry.clone())
     }
 
     /// The map entry including pending changes. The caller holds the file's guard.
@@ -106,35 +111,26 @@ impl DataPath {
             Content::Tree(map) => self.store.validate_entry(
                 lookup_entry(&HeldTree { store: &self.store, id }, id, map, index).await?,
             ),
-            Content::Empty | Content::Bytes(_) => Ok(EMPTY_ENTRY),
+            Content::Empty | Content::Bytes(_) => Ok(MapEntry::default()),
         }
     }
 
-    /// Frees an entry's run. With `zero`, the entry keeps hiding the backing chain.
-    fn drop_run(&self, state: &InodeState, id: FileId, index: u64, old: &MapEntry, zero: bool) {
-        let entry = MapEntry { zero, ..EMPTY_ENTRY };
-        self.change_entry(state, id, index, entry, old.block.map(|b| (b, old.blocks)));
+    /// Frees an entry's runs, and sets the blocks that hide the backing chain.
+    fn drop_runs(&self, state: &InodeState, index: u64, old: MapEntry, zeroes: u64) {
+        self.change_entry(state, index, MapEntry { zeroes, ..MapEntry::default() }, old.runs);
     }
 
-    /// Makes `entry` pending and frees `run` with it. An earlier reservation for the extent must
-    /// have been written back.
-    fn change_entry(
-        &self,
-        state: &InodeState,
-        id: FileId,
-        index: u64,
-        entry: MapEntry,
-        run: Option<(BlockNo, u8)>,
-    ) {
+    /// Makes `entry` pending and frees `replaced` with it. An earlier reservation for the extent
+    /// must have been written back.
+    fn change_entry(&self, state: &InodeState, index: u64, entry: MapEntry, replaced: Vec<MapRun>) {
         state.change(
-            || self.store.cached_inode(id.addr),
+            || self.store.cached_inode(state.id.addr),
             |p| {
-                let replaced = run.map(|(b, n)| (b, u64::from(n))).into_iter().collect();
                 // The entry exposes no new data, so it needs no further flush.
                 let flush_epoch = p.extents.get(&index).map_or(0, |extent| extent.flush_epoch);
-                let extent = PendingExtent::new(entry, None, flush_epoch);
-                let old = p.extents.insert(index, PendingExtent { replaced, ..extent });
-                assert!(old.is_none_or(|d| d.reserved.is_none() && d.replaced.is_empty()));
+                let extent = PendingExtent { replaced, ..PendingExtent::new(entry, flush_epoch) };
+                let old = p.extents.insert(index, extent);
+                assert!(old.is_none_or(|it| it.changed_runs().next().is_none()));
             },
         );
     }
@@ -164,7 +160,7 @@ fn ensure_mutable(id: FileId, inode: &Inode) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use lunfs_format::{Layer, Timestamp, Tree, Version};
+    use lunfs_format::{BlockNo, Layer, Timestamp, Tree, Version};
 
     use super::*;
 

@@ -1,11 +1,11 @@
-//! Plans the write to one extent: allocates its run and assembles whole blocks.
+//! Plans the write to one extent: gets its space and assembles whole blocks.
 
 use std::ops::Range;
-use std::rc::Rc;
 
 use futures_util::future::join_all;
-use lunfs_format::{BLOCK, BlockNo, Inode, MapEntry};
+use lunfs_format::{BlockNo, Inode, MapEntry, MapRun};
 
+use super::place::{Layout, NewSpace};
 use super::{DataPath, to_usize};
 use crate::chain::lookup::Chain;
 use crate::device::policy::Origin;
@@ -15,102 +15,108 @@ use crate::inode::extent_guards::ExtentGuard;
 use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, block_range, extent_bytes, mask_of};
 use crate::inode::pending_extent::{NewestBlocks, PendingExtent};
 use crate::inode::state::InodeState;
-use crate::store::allocate::{Purpose, Reservation};
-use crate::types::FileId;
+use crate::store::allocate::Purpose;
 
-/// Blocks to allocate for an extent that needs `need`. The run of a small file grows by doubling.
-fn run_len(size: u64, index: u64, need: u64) -> u64 {
-    if size > EXTENT || index > 0 || need > 32 { 64 } else { need.next_power_of_two() }
+/// The blocks that `part` covers completely.
+fn whole_blocks(part: &ExtentRange) -> u64 {
+    mask_of(part.from.div_ceil(BLOCK_SIZE)..part.to / BLOCK_SIZE)
 }
 
-/// Number of blocks up to and including the last valid one.
-fn used(entry: &MapEntry) -> u64 {
-    64 - u64::from(entry.mask.leading_zeros())
+/// The blocks from the first to the last in `mask`, which is not empty.
+fn span(mask: u64) -> Range<u64> {
+    mask.trailing_zeros().into()..(u64::BITS - mask.leading_zeros()).into()
 }
 
-fn is_aligned(part: &ExtentRange) -> bool {
-    [part.from, part.to].iter().all(|at| at.is_multiple_of(BLOCK_SIZE))
-}
-
-/// Whether `part` is block-aligned and lies inside the allocated run.
-fn fits_in_place(entry: &MapEntry, part: &ExtentRange) -> bool {
-    is_aligned(part) && entry.block.is_some() && u64::from(entry.blocks) * BLOCK_SIZE >= part.to
+/// The file or layer that is written.
+pub(super) struct Target<'a> {
+    pub state: &'a InodeState,
+    pub chain: &'a Chain,
+    pub layout: Layout,
 }
 
 /// The whole blocks that are written to an extent.
 enum Payload {
-    /// This part of the caller's data, as it is.
-    Part(Range<usize>),
-    Assembled(Vec<u8>),
+    /// The caller's data from this offset on, as it is.
+    Part(usize),
+    Assembled(Bytes),
 }
 
-/// Takes the writes to the LUN out of consecutive plans for `data`. Parts that are adjacent on the
-/// LUN become one write.
-pub(super) fn take_writes(plans: &mut [ExtentWrite], data: &Bytes) -> Vec<(BlockNo, Bytes)> {
-    let mut writes: Vec<(BlockNo, Payload)> = Vec::with_capacity(plans.len());
-    for plan in plans {
-        let payload = std::mem::replace(&mut plan.payload, Payload::Part(0..0));
-        match (writes.last_mut(), payload) {
-            (Some((at, Payload::Part(last))), Payload::Part(next))
-                if at.offset() + last.len() as u64 == plan.at.offset() =>
-            {
-                last.end = next.end;
-            }
-            (_, payload) => writes.push((plan.at, payload)),
-        }
-    }
-    let bytes = |payload| match payload {
-        Payload::Part(range) => data.slice(range),
-        Payload::Assembled(blocks) => Bytes::from(blocks),
-    };
-    writes.into_iter().map(|(at, payload)| (at, bytes(payload))).collect()
-}
-
-/// A write of whole blocks to one extent, and the resulting map entry.
+/// A write of whole blocks to one extent, and the resulting change of its map entry.
 pub(super) struct ExtentWrite {
     index: u64,
-    /// Target address on the LUN.
-    at: BlockNo,
-    payload: Payload,
-    entry: MapEntry,
-    reserved: Option<Reservation>,
-    replaced: Option<(BlockNo, u64)>,
     /// The entry when the write was planned.
     old: MapEntry,
+    space: NewSpace,
+    /// The blocks that become valid.
+    touched: u64,
+    /// The blocks of the payload.
+    written: Range<u64>,
+    payload: Payload,
     /// Held until the entry is installed.
     _guard: ExtentGuard,
 }
 
+/// The writes to the LUN for consecutive plans for `data`. Parts of it that are adjacent on the LUN
+/// become one write.
+pub(super) fn writes_of(plans: &[ExtentWrite], data: &Bytes) -> Vec<(BlockNo, Bytes)> {
+    let mut writes: Vec<(BlockNo, &Bytes, Range<usize>)> = Vec::with_capacity(plans.len());
+    for plan in plans {
+        let (bytes, offset) = match &plan.payload {
+            Payload::Part(offset) => (data, *offset),
+            Payload::Assembled(blocks) => (blocks, 0),
+        };
+        for run in plan.written_runs() {
+            let from = offset + to_usize((run.first - plan.written.start) * BLOCK_SIZE);
+            let to = from + to_usize(run.len * BLOCK_SIZE);
+            match writes.last_mut() {
+                Some((at, source, last))
+                    if std::ptr::eq(*source, bytes)
+                        && last.end == from
+                        && at.offset() + last.len() as u64 == run.start.offset() =>
+                {
+                    last.end = to;
+                }
+                _ => writes.push((run.start, bytes, from..to)),
+            }
+        }
+    }
+    writes.into_iter().map(|(at, bytes, range)| (at, bytes.slice(range))).collect()
+}
+
 impl ExtentWrite {
+    /// Where the payload goes.
+    fn written_runs(&self) -> impl Iterator<Item = MapRun> {
+        let written = mask_of(self.written.clone());
+        let kept = self.old.parts(if self.space.replaces { 0 } else { written });
+        kept.chain(self.space.runs.iter().flat_map(move |(first, space)| {
+            MapRun { first: *first, len: space.len, start: space.start }.parts(written)
+        }))
+    }
+
     /// Makes the entry pending. `flush_epoch` counts the flushes begun when the write completed.
     pub fn install(self, state: &InodeState, flush_epoch: u64, current: impl FnOnce() -> Inode) {
+        let ExtentWrite { index, old, space, touched, .. } = self;
         // Also after an overwrite: the caller may have logged it, which forbids direct writes.
-        state.extent_guards.map_caches.forget(&extent_bytes(self.index));
-        if self.entry == self.old {
+        state.extent_guards.map_caches.forget(&extent_bytes(index));
+        if space.runs.is_empty() && touched & !old.mask == 0 {
             return;
         }
         state.mapped.set(Some(flush_epoch));
-        state.change(current, |p| match p.extents.get_mut(&self.index) {
-            // Concurrent writes to the same run may have set other bits.
-            Some(pending) if self.reserved.is_none() => {
-                pending.add_blocks(self.entry.mask, flush_epoch);
+        state.change(current, |p| {
+            // Concurrent writes to the same runs may have set other bits.
+            let extent = p.extents.entry(index).or_insert_with(|| PendingExtent {
+                newest: Some(NewestBlocks { mask: 0, earlier_epoch: None }),
+                ..PendingExtent::new(old, flush_epoch)
+            });
+            let has_moved = space.replaces && !extent.entry.runs.is_empty();
+            if has_moved {
+                extent.replace_runs();
             }
-            Some(pending) => {
-                match std::mem::replace(&mut pending.reserved, self.reserved) {
-                    Some(run) => pending.outgrown.push(run),
-                    None => pending.replaced.extend(self.replaced),
-                }
-                (pending.entry, pending.flush_epoch) = (self.entry, flush_epoch);
-                pending.newest = None;
-            }
-            None => {
-                let mask = self.entry.mask & !self.old.mask;
-                let mut extent = PendingExtent::new(self.entry, self.reserved, flush_epoch);
-                match self.replaced {
-                    Some(run) => extent.replaced.push(run),
-                    None => extent.newest = Some(NewestBlocks { mask, earlier_epoch: None }),
-                }
-                p.extents.insert(self.index, extent);
+            space.runs.into_iter().for_each(|(first, space)| extent.add_space(first, space));
+            extent.add_blocks(touched, flush_epoch);
+            if has_moved {
+                // R10: the copies of the older blocks need the next flush too.
+                extent.newest = None;
             }
         });
     }
@@ -121,197 +127,123 @@ impl DataPath {
     /// ascending order, so that extent guards cannot deadlock.
     pub(super) async fn plan(
         &self,
-        state: &InodeState,
-        chain: &Chain,
-        size: u64,
+        target: &Target<'_>,
         part: ExtentRange,
         (data, from): (&[u8], usize),
     ) -> Result<ExtentWrite> {
-        let source = from..from + to_usize(part.to - part.from);
-        let mut guard = state.extent_guards.shared(part.index).await;
-        let mut old = self.current_entry(state.id, part.index).await?;
-        if !fits_in_place(&old, &part) {
+        let (state, index, written) = (target.state, part.index, block_range(part.from, part.to));
+        let touched = mask_of(written.clone());
+        let is_aligned = whole_blocks(&part) == touched;
+        let fits = |entry: &MapEntry| touched & !entry.allocated() == 0;
+        let mut guard = state.extent_guards.shared(index).await;
+        let mut old = self.current_entry(state.id, index).await?;
+        if !is_aligned || !fits(&old) {
             drop(guard);
-            guard = state.extent_guards.exclusive(part.index).await;
-            // Another write may have allocated the run meanwhile.
-            old = self.current_entry(state.id, part.index).await?;
+            guard = state.extent_guards.exclusive(index).await;
+            // Another write may have allocated the blocks meanwhile.
+            old = self.current_entry(state.id, index).await?;
         }
-        let touched = block_range(part.from, part.to);
-        let (run, reserved) = if fits_in_place(&old, &part) {
-            guard = guard.share();
-            (old, None)
-        // Equivalent mutation (`is_aligned(&part)` with false): the slow path reads nothing for
-        // whole blocks without a run, and plans the same write.
-        } else if old.block.is_none() && is_aligned(&part) {
-            let len = run_len(size, part.index, touched.end);
-            let reserved = self.reserve_run(len).await?;
-            let blocks = u8::try_from(len).expect("at most 64");
-            (MapEntry { block: Some(reserved.start), blocks, ..old }, Some(reserved))
-        } else {
-            let slow = self.plan_read_modify_write(chain, old, size, part, &data[source], guard);
+        let space = match fits(&old) {
+            true => NewSpace::default(),
+            false => self.reserve_space(&target.layout, (index, &old), &written).await?,
+        };
+        let _guard = if is_aligned && fits(&old) { guard.share() } else { guard };
+        let payload = Payload::Part(from);
+        let mut plan = ExtentWrite { index, old, space, touched, written, payload, _guard };
+        if !is_aligned || (plan.space.replaces && plan.old.mask != 0) {
+            let bytes = &data[from..from + to_usize(part.to - part.from)];
             // Boxed, since it would bloat the future of every write.
-            return Box::pin(slow).await;
-        };
-        let entry = MapEntry { mask: old.mask | mask_of(touched.clone()), ..run };
-        Ok(ExtentWrite {
-            index: part.index,
-            at: run.block.expect("the run is allocated").plus(touched.start),
-            payload: Payload::Part(source),
-            entry,
-            reserved,
-            replaced: None,
-            old,
-            _guard: guard,
-        })
+            Box::pin(self.assemble(target, &mut plan, &part, bytes)).await?;
+        }
+        Ok(plan)
     }
 
-    async fn reserve_run(&self, blocks: u64) -> Result<Reservation> {
-        self.store.reserve(u32::try_from(blocks).expect("at most 64"), Purpose::New).await
-    }
-
-    /// The slow path: assembles whole blocks for an unaligned write or a run that must grow.
-    async fn plan_read_modify_write(
+    /// The slow path: assembles whole blocks for an unaligned write, or for an extent that moves.
+    async fn assemble(
         &self,
-        chain: &Chain,
-        old: MapEntry,
-        size: u64,
-        part: ExtentRange,
+        target: &Target<'_>,
+        plan: &mut ExtentWrite,
+        part: &ExtentRange,
         bytes: &[u8],
-        guard: ExtentGuard,
-    ) -> Result<ExtentWrite> {
-        let touched = block_range(part.from, part.to);
-        let fits = old.block.is_some() && u64::from(old.blocks) >= touched.end;
-        // Growing relocates the run, so its valid blocks are copied.
-        // Equivalent mutation (is_some()` with true): an entry without a run has no valid block.
-        let grown = old.block.is_some() && !fits;
-        let (first, last) = if grown {
-            (touched.start.min(u64::from(old.mask.trailing_zeros())), touched.end.max(used(&old)))
-        } else {
-            (touched.start, touched.end)
-        };
-        let mut buffer = vec![0; to_usize((last - first) * BLOCK_SIZE)];
-        let keep = (first..last).filter(|b| {
-            let whole = b * BLOCK_SIZE >= part.from && (b + 1) * BLOCK_SIZE <= part.to;
-            old.mask >> b & 1 == 1 && !whole
-        });
-        self.read_blocks(&old, keep.collect(), first, &mut buffer).await?;
-        self.copy_up(chain, &old, &part, (first, &mut buffer)).await?;
-        let extent_start = part.index * EXTENT;
+    ) -> Result<()> {
+        let moved = if plan.space.replaces { plan.old.mask } else { 0 };
+        let (blocks, whole) = (plan.touched | moved, whole_blocks(part));
+        plan.written = span(blocks);
+        let first = plan.written.start;
+        let mut buffer = self.read_blocks(&plan.old, blocks & !whole, &plan.written).await?;
+        let missing = plan.touched & !whole & !plan.old.defined();
+        self.copy_up(target.chain, (part.index, missing), (first, &mut buffer)).await?;
         // Stale bytes beyond EOF must not become visible.
-        let end = size.saturating_sub(extent_start + first * BLOCK_SIZE);
+        let end = target.layout.size.saturating_sub(part.index * EXTENT + first * BLOCK_SIZE);
         if end < buffer.len() as u64 {
             buffer[to_usize(end)..].fill(0);
         }
         let from = to_usize(part.from - first * BLOCK_SIZE);
         buffer[from..from + bytes.len()].copy_from_slice(bytes);
-        let mask = old.mask | mask_of(touched.clone());
-        let (start, len, reserved) = if fits {
-            (old.block.expect("the run is allocated"), u64::from(old.blocks), None)
-        } else {
-            let len =
-                run_len(size, part.index, touched.end.max(if grown { used(&old) } else { 0 }));
-            let reserved = self.reserve_run(len).await?;
-            (reserved.start, len, Some(reserved))
-        };
-        let entry = MapEntry {
-            block: Some(start),
-            zero: old.zero,
-            blocks: u8::try_from(len).expect("at most 64"),
-            mask,
-        };
-        let replaced = old.block.filter(|_| grown).map(|b| (b, u64::from(old.blocks)));
-        let at = start.plus(first);
-        let index = part.index;
-        Ok(ExtentWrite {
-            index,
-            at,
-            payload: Payload::Assembled(buffer),
-            entry,
-            reserved,
-            replaced,
-            old,
-            _guard: guard,
-        })
-    }
-
-    /// Relocates a short run to a full extent.
-    pub(super) async fn grow_run(
-        &self,
-        state: &Rc<InodeState>,
-        id: FileId,
-        index: u64,
-        old: &MapEntry,
-    ) -> Result<()> {
-        let reserved = self.reserve_run(64).await?;
-        let at = reserved.start;
-        let valid: Vec<u64> = (0..used(old)).filter(|b| old.mask >> b & 1 == 1).collect();
-        let mut bytes = vec![0; to_usize(used(old) * BLOCK_SIZE)];
-        self.read_blocks(old, valid, 0, &mut bytes).await?;
-        if !bytes.is_empty() {
-            // Equivalent mutation (ignore the error): the host has self-fenced; no record follows.
-            self.device.write_for(Origin::Guest, at, bytes, false).await?;
-        }
-        let flush_epoch = self.device.flushes_begun();
-        // Equivalent mutation (delete): the pending extent carries the same epoch to write-back.
-        state.written.set(Some(flush_epoch));
-        let entry = MapEntry { block: Some(at), blocks: 64, ..*old };
-        let replaced = old.block.map(|b| (b, u64::from(old.blocks)));
-        let reserved = Some(reserved);
-        let (payload, _guard) = (Payload::Part(0..0), state.extent_guards.exclusive(index).await);
-        let write =
-            ExtentWrite { index, at, payload, entry, reserved, replaced, old: *old, _guard };
-        write.install(state, flush_epoch, || self.store.cached_inode(id.addr));
+        plan.payload = Payload::Assembled(buffer.into());
         Ok(())
     }
 
-    /// Fills partially written blocks from the backing chain. `buffer` starts at block `first`.
+    /// Allocates at least the `wanted` blocks of an extent without making them valid. The caller
+    /// holds the file's write guard.
+    pub(super) async fn allocate_blocks(
+        &self,
+        state: &InodeState,
+        (index, old): (u64, MapEntry),
+        wanted: u64,
+    ) -> Result<()> {
+        let space = match self.layout_of(&self.inodes.current_ref(state.id)).is_by_block(&old) {
+            true => self.reserve_blocks(wanted & !old.allocated(), Purpose::New).await?,
+            // A short run does not guarantee space for the rest of the extent.
+            false if old.allocated() != u64::MAX => self.reserve_whole(64, Purpose::New).await?,
+            false => return Ok(()),
+        };
+        let written = if space.replaces && old.mask != 0 { span(old.mask) } else { 0..0 };
+        let payload = Payload::Assembled(self.read_blocks(&old, old.mask, &written).await?.into());
+        let _guard = state.extent_guards.exclusive(index).await;
+        let plan = [ExtentWrite { index, old, space, touched: 0, written, payload, _guard }];
+        self.write_all(writes_of(&plan, &Bytes::new())).await?;
+        let [plan] = plan;
+        plan.install(state, self.device.flushes_begun(), || self.store.cached_inode(state.id.addr));
+        Ok(())
+    }
+
+    /// Fills the `missing` blocks from the backing chain. `buffer` starts at block `first`.
     async fn copy_up(
         &self,
         chain: &Chain,
-        old: &MapEntry,
-        part: &ExtentRange,
+        (index, missing): (u64, u64),
         (first, buffer): (u64, &mut [u8]),
     ) -> Result<()> {
-        let is_part = |b: &u64| b * BLOCK_SIZE < part.from || (b + 1) * BLOCK_SIZE > part.to;
-        let missing: Vec<u64> = block_range(part.from, part.to)
-            .filter(|b| old.mask >> b & 1 == 0)
-            .filter(is_part)
-            .collect();
-        if missing.is_empty() || old.zero || chain.is_empty() {
+        if missing == 0 || chain.is_empty() {
             return Ok(());
         }
-        let below = self.chains.backing_runs(chain, part.index).await?;
-        for block in missing {
-            let wanted = block..block + 1;
-            for run in below.iter().flat_map(|run| run.without(0, &wanted)) {
-                let data = self.device.read_for(Origin::Guest, run.block, 1).await?;
-                let whole = ExtentRange {
-                    index: part.index,
-                    from: block * BLOCK_SIZE,
-                    to: (block + 1) * BLOCK_SIZE,
-                };
-                let (from, to) = run.bytes_in(&whole);
-                let n = to_usize(to.saturating_sub(from));
-                let at = to_usize((block - first) * BLOCK_SIZE);
-                buffer[at..at + n].copy_from_slice(&data[..n]);
-            }
+        let below = self.chains.backing_runs(chain, index).await?;
+        for run in below.iter().flat_map(|run| run.without(!missing, &(0..64))) {
+            let data =
+                self.device.read_for(Origin::Guest, run.block, to_usize(run.blocks())).await?;
+            let (from, to) = run.bytes_in(&ExtentRange { index, from: 0, to: EXTENT });
+            let (at, n) = (to_usize(from - first * BLOCK_SIZE), to_usize(to.saturating_sub(from)));
+            buffer[at..at + n].copy_from_slice(&data[..n]);
         }
         Ok(())
     }
 
+    /// Returns the `blocks` of an extent: those that are valid and `wanted`, and zeroes otherwise.
     async fn read_blocks(
         &self,
         entry: &MapEntry,
-        wanted: Vec<u64>,
-        first: u64,
-        buffer: &mut [u8],
-    ) -> Result<()> {
-        let Some(start) = entry.block else { return Ok(()) };
-        let reads = wanted.iter().map(|b| self.device.read_for(Origin::Guest, start.plus(*b), 1));
-        for (data, block) in join_all(reads).await.into_iter().zip(&wanted) {
-            let at = to_usize((block - first) * BLOCK_SIZE);
-            buffer[at..at + BLOCK].copy_from_slice(&data?);
+        wanted: u64,
+        blocks: &Range<u64>,
+    ) -> Result<Vec<u8>> {
+        let mut buffer = vec![0; to_usize((blocks.end - blocks.start) * BLOCK_SIZE)];
+        let runs = || entry.parts(entry.mask & wanted & mask_of(blocks.clone()));
+        let reads =
+            runs().map(|it| self.device.read_for(Origin::Guest, it.start, to_usize(it.len)));
+        for (data, run) in join_all(reads).await.into_iter().zip(runs()) {
+            let (at, data) = (to_usize((run.first - blocks.start) * BLOCK_SIZE), data?);
+            buffer[at..at + data.len()].copy_from_slice(&data);
         }
-        Ok(())
+        Ok(buffer)
     }
 }

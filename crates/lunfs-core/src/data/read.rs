@@ -11,17 +11,11 @@ use crate::device::policy::Origin;
 use crate::error::Result;
 use crate::inode::ensure_file;
 use crate::inode::map::{
-    BLOCK_SIZE, EXTENT, ExtentRange, block_range, extent_ranges, lookup_entry, mask_of,
+    BLOCK_SIZE, EXTENT, ExtentRange, block_range, extent_ranges, lookup_entry,
 };
 use crate::inode::view::View;
 use crate::lock::table::LockId;
 use crate::types::{Boxed, FileId};
-
-/// The runs of an entry's valid blocks within `wanted`.
-pub(super) fn own_runs(entry: &MapEntry, wanted: &std::ops::Range<u64>) -> Vec<BlockRun> {
-    let Some(start) = entry.block else { return Vec::new() };
-    BlockRun::runs(entry.mask & mask_of(wanted.clone()), start, u64::MAX).collect()
-}
 
 impl View<'_> {
     async fn entry(&self, data: &DataPath, map: &Tree, index: u64) -> Result<MapEntry> {

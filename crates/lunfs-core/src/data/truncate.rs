@@ -12,7 +12,7 @@ use lunfs_format::{Content, MapEntry};
 
 use super::{DataPath, ENTRIES_MAX, ensure_mutable, to_usize};
 use crate::error::{Error, Kind, Result};
-use crate::inode::map::{BLOCK_SIZE, EXTENT, SIZE_MAX, decode_entry};
+use crate::inode::map::{BLOCK_SIZE, EXTENT, SIZE_MAX, decode_entry, mask_of};
 use crate::inode::state::InodeState;
 use crate::lock::table::WriteGuard;
 use crate::store::load::HeldTree;
@@ -113,7 +113,7 @@ impl DataPath {
         if !size.is_multiple_of(EXTENT) {
             let index = size / EXTENT;
             let old = self.current_entry(id, index).await?;
-            self.shorten(state, id, index, &old, (size % EXTENT).div_ceil(BLOCK_SIZE));
+            self.shorten(state, index, old, (size % EXTENT).div_ceil(BLOCK_SIZE));
         }
         Ok(())
     }
@@ -129,7 +129,7 @@ impl DataPath {
         let Some((lowest, _)) = entries.last() else { return Ok(false) };
         let (state, lowest) = (self.inodes.state(id), *lowest);
         for (index, old) in entries {
-            self.drop_run(&state, id, index, &old, false);
+            self.drop_runs(&state, index, old, 0);
         }
         // Lower `visible` too, so that backing data hidden by these entries stays hidden.
         state.change(
@@ -170,18 +170,11 @@ impl DataPath {
     }
 
     /// Keeps the first `keep` blocks of an extent.
-    fn shorten(&self, state: &InodeState, id: FileId, index: u64, old: &MapEntry, keep: u64) {
-        let Some(start) = old.block else { return };
-        let len = u64::from(old.blocks);
-        let mask = if keep < 64 { old.mask & ((1 << keep) - 1) } else { old.mask };
-        if keep >= len || mask == 0 {
-            if mask == 0 {
-                self.drop_run(state, id, index, old, old.zero);
-            }
-            return;
+    fn shorten(&self, state: &InodeState, index: u64, mut entry: MapEntry, keep: u64) {
+        let kept = mask_of(0..keep);
+        let freed = entry.deallocate(if entry.mask & kept == 0 { u64::MAX } else { !kept });
+        if !freed.is_empty() {
+            self.change_entry(state, index, entry, freed);
         }
-        let entry = MapEntry { blocks: u8::try_from(keep).expect("below 64"), mask, ..*old };
-        let rest = u8::try_from(len - keep).expect("below 64");
-        self.change_entry(state, id, index, entry, Some((start.plus(keep), rest)));
     }
 }

@@ -4,14 +4,15 @@
 //! - R10: an entry references blocks only after they were written, and tracks the flush that
 //!   makes them durable.
 //! - Blocks are written whole, with the part beyond the old EOF zeroed.
-//! - A growing run is relocated with its valid blocks; the same entry frees the old run.
+//! - An extent moves to a new run with its valid blocks; the same entry frees the old runs.
 
 use std::rc::Rc;
 
 use futures_util::future::join_all;
 use lunfs_format::{Access, BlockNo, Content, FileKind, Tree};
 
-use super::plan::take_writes;
+use super::place::Layout;
+use super::plan::{Target, writes_of};
 use super::{DataPath, INLINE_MAX, ensure_mutable, to_usize};
 use crate::chain::SharedContents;
 use crate::device::policy::Origin;
@@ -121,22 +122,21 @@ impl DataPath {
             return Ok(false);
         }
         let end = at + data.len() as u64;
-        let Some((contents, state, size)) = self.share_for_writing(file, end).await? else {
+        let Some((contents, state)) = self.share_for_writing(file, end).await? else {
             return Ok(false);
         };
         self.inodes.ensure_unchanged(file, conditions.unless_changed)?;
-        self.write_mapped(&state, contents.id, size, at, data).await?;
+        self.write_mapped(&state, at, data).await?;
         self.note_written(&state, contents.id, end);
         Ok(true)
     }
 
-    /// Takes shared guards if the file has a map and reaches `end`. Also returns its state and
-    /// size.
+    /// Takes shared guards if the file has a map and reaches `end`. Also returns its state.
     pub(super) async fn share_for_writing(
         &self,
         file: FileId,
         end: u64,
-    ) -> Result<Option<(SharedContents, Rc<InodeState>, u64)>> {
+    ) -> Result<Option<(SharedContents, Rc<InodeState>)>> {
         while let Some(shared) = self.chains.try_lock_contents_shared(file, Access::Write).await {
             let (id, inode) = (shared.id, self.inodes.current_ref(shared.id));
             if end > inode.size || !matches!(inode.content, Content::Tree(_)) {
@@ -147,7 +147,7 @@ impl DataPath {
             self.inodes.state(file).previous_user.set(None);
             if !self.needs_write_back(&state) {
                 self.inodes.start_write_back_if_due(&state);
-                return Ok(Some((shared, state, inode.size)));
+                return Ok(Some((shared, state)));
             }
             drop(shared);
             Box::pin(self.inodes.write_back_id(id)).await?;
@@ -156,7 +156,7 @@ impl DataPath {
     }
 
     fn needs_write_back(&self, state: &InodeState) -> bool {
-        state.pending_extents() > self.inodes.write_back_limits.get().pending
+        state.pending_extents() > self.inodes.pending_max()
     }
 
     /// Updates size and timestamps after a write up to `end`.
@@ -233,9 +233,8 @@ impl DataPath {
             Content::Bytes(bytes) => bytes,
             Content::Empty | Content::Tree(_) => Vec::new(),
         };
-        let size = inode.size;
         if !bytes.is_empty() {
-            self.write_mapped(state, id, size, 0, &bytes.into()).await?;
+            self.write_mapped(state, 0, &bytes.into()).await?;
         }
         state.change(
             || self.store.cached_inode(id.addr),
@@ -258,7 +257,7 @@ impl DataPath {
         if at > size {
             self.zero_tail(state, id, size, at).await?;
         }
-        self.write_mapped(state, id, size, at, data).await
+        self.write_mapped(state, at, data).await
     }
 
     /// Zeroes from the old EOF to the end of its block, or to `to` if that is nearer.
@@ -276,29 +275,34 @@ impl DataPath {
         }
         let entry = self.current_entry(id, size / EXTENT).await?;
         let block = size % EXTENT / BLOCK_SIZE;
-        // Equivalent mutation (is_none()` with false): an entry without a run has no valid block.
-        if entry.block.is_none() || entry.mask >> block & 1 == 0 {
+        if entry.mask >> block & 1 == 0 {
             return Ok(());
         }
         let zeroes = vec![0; to_usize(end - size)];
-        self.write_mapped(state, id, size, size, &zeroes.into()).await
+        self.write_mapped(state, size, &zeroes.into()).await
     }
 
-    pub(super) async fn write_mapped(
+    async fn write_mapped(&self, state: &InodeState, at: u64, data: &Bytes) -> Result<()> {
+        let is_stream = state.streams.borrow_mut().note(at..at + data.len() as u64) >= EXTENT;
+        let layout = Layout { is_stream, ..self.layout_of(&self.inodes.current_ref(state.id)) };
+        self.write_with(state, layout, at, data).await
+    }
+
+    pub(super) async fn write_with(
         &self,
-        state: &Rc<InodeState>,
-        id: FileId,
-        size: u64,
+        state: &InodeState,
+        layout: Layout,
         at: u64,
         data: &Bytes,
     ) -> Result<()> {
-        let chain = self.chains.chain(id).await?;
+        let (id, chain) = (state.id, self.chains.chain(state.id).await?);
+        let target = Target { state, chain: &chain, layout };
         let mut plans = Vec::with_capacity(1);
         for part in extent_ranges(at, data.len() as u64) {
             let from = to_usize(part.index * EXTENT + part.from - at);
-            plans.push(self.plan(state, &chain, size, part, (data, from)).await?);
+            plans.push(self.plan(&target, part, (data, from)).await?);
         }
-        self.write_all(take_writes(&mut plans, data)).await?;
+        self.write_all(writes_of(&plans, data)).await?;
         let flush_epoch = self.device.flushes_begun();
         state.written.set(Some(flush_epoch));
         for plan in plans {
@@ -308,7 +312,7 @@ impl DataPath {
     }
 
     /// Writes concurrently, and returns only when none of the writes is in flight.
-    async fn write_all(&self, writes: Vec<(BlockNo, Bytes)>) -> Result<()> {
+    pub(super) async fn write_all(&self, writes: Vec<(BlockNo, Bytes)>) -> Result<()> {
         let write = |(at, bytes)| self.device.write_for(Origin::Guest, at, bytes, false);
         match <[_; 1]>::try_from(writes) {
             Ok([only]) => write(only).await,

@@ -32,6 +32,8 @@ use crate::types::FileId;
 
 /// Entries processed per step.
 const BATCH: usize = 32;
+/// Runs freed per step: as many as one entry may have.
+const RUNS_MAX: usize = lunfs_format::EXTENT_BLOCKS as usize;
 
 impl Files {
     /// Reads a batch of an orphan list. The caller holds the list's guard.
@@ -245,7 +247,7 @@ impl Files {
     /// Frees one batch of a deleted file's contents or xattrs. Returns `false` if none was left.
     async fn free_batch(&self, id: FileId) -> Result<bool> {
         let mut inode = self.inodes.current(id);
-        let mut tx = self.store.begin(BATCH as u64 + 8, Purpose::Metadata).await?;
+        let mut tx = self.store.begin(RUNS_MAX as u64 + 8, Purpose::Metadata).await?;
         let tree = match std::mem::replace(&mut inode.content, Content::Empty) {
             Content::Tree(tree) => tree,
             Content::Empty | Content::Bytes(_) => Tree::Empty,
@@ -264,7 +266,7 @@ impl Files {
                 tree::remove(&mut store, &mut inode.xattrs, 0, &key).await?;
             }
         } else {
-            let mut tree = tree;
+            let (mut tree, mut runs) = (tree, 0);
             for _ in 0..BATCH {
                 // Read through the transaction, which may already have changed nodes.
                 let last = {
@@ -275,9 +277,12 @@ impl Files {
                 if matches!(inode.kind, FileKind::File | FileKind::Layer) {
                     let damaged = |e| Error::damaged(id.addr, format!("invalid map entry: {e}"));
                     let entry = MapEntry::decode(&value).map_err(damaged)?;
-                    if let Some(start) = entry.block {
-                        tx.free_run(start, u64::from(entry.blocks));
+                    // Each run may lie in another group.
+                    runs += entry.runs.len();
+                    if runs > RUNS_MAX {
+                        break;
                     }
+                    entry.runs.iter().for_each(|run| tx.free_run(run.start, run.len));
                 }
                 let mut store = tx.tree(id.addr);
                 tree::remove(&mut store, &mut tree, 0, &key).await?;

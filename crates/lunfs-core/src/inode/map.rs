@@ -1,9 +1,10 @@
 //! The extent map of a file: its units and entries.
 
+pub(crate) use lunfs_format::mask_of;
 use lunfs_format::{BLOCK, MapEntry, Tree};
 
 use crate::error::{Error, Result};
-use crate::store::tree::{self, NodeStore};
+use crate::store::tree::{self, NodeStore, NodeStoreMut};
 use crate::types::FileId;
 
 /// Extent size in bytes.
@@ -24,8 +25,6 @@ pub(crate) struct ExtentRange {
     pub to: u64,
 }
 
-/// An unmapped extent. Writing it back removes the entry from the map.
-pub const EMPTY_ENTRY: MapEntry = MapEntry { block: None, zero: false, blocks: 1, mask: 0 };
 /// Maximum size of an inline map in bytes.
 pub const MAP_INLINE: usize = 2000;
 
@@ -47,14 +46,6 @@ pub(crate) fn block_range(from: u64, to: u64) -> std::ops::Range<u64> {
     from / BLOCK_SIZE..to.div_ceil(BLOCK_SIZE)
 }
 
-/// The mask of a range of blocks.
-pub(crate) fn mask_of(blocks: std::ops::Range<u64>) -> u64 {
-    match blocks.end.saturating_sub(blocks.start) {
-        0 => 0,
-        len => u64::MAX >> (64 - len) << blocks.start,
-    }
-}
-
 /// Looks up an extent, ignoring pending changes.
 pub(crate) async fn lookup_entry(
     store: &impl NodeStore,
@@ -66,8 +57,23 @@ pub(crate) async fn lookup_entry(
     let key = index.to_be_bytes();
     match tree::get(store, map, &key).await? {
         Some(value) => Ok(decode_entry(id, &key, &value)?.1),
-        None => Ok(EMPTY_ENTRY),
+        None => Ok(MapEntry::default()),
     }
+}
+
+/// Stores the entry of an extent, or removes it if it is empty.
+pub(crate) async fn store_entry(
+    store: &mut impl NodeStoreMut,
+    map: &mut Tree,
+    index: u64,
+    entry: &MapEntry,
+) -> Result<()> {
+    let key = index.to_be_bytes();
+    match entry.is_empty() {
+        true => tree::remove(store, map, MAP_INLINE, &key).await?,
+        false => tree::insert(store, map, MAP_INLINE, &key, &entry.encode()).await?,
+    };
+    Ok(())
 }
 
 /// Decodes a map item into extent number and entry.
@@ -90,10 +96,10 @@ mod tests {
     #[test]
     fn a_key_is_valid_up_to_the_extent_of_the_maximum_size() {
         let id = FileId { addr: BlockNo(9), birth: 1 };
-        let entry = MapEntry { block: Some(BlockNo(5000)), zero: false, blocks: 64, mask: 1 };
+        let entry = MapEntry::with_run(BlockNo(5000), 64, 1);
         let decode = |key: &[u8]| decode_entry(id, key, &entry.encode()).ok();
         let last = SIZE_MAX / EXTENT;
-        assert_eq!(decode(&last.to_be_bytes()), Some((last, entry)));
+        assert_eq!(decode(&last.to_be_bytes()), Some((last, entry.clone())));
         assert_eq!(decode(&(last + 1).to_be_bytes()), None);
         assert_eq!(decode(&[0; 7]), None);
     }

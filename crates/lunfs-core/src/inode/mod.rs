@@ -10,6 +10,7 @@
 //! | `view` | locked and optimistic reads |
 //! | `handles` | open handles, local and remote |
 //! | `extent_guards` | per-extent locks for concurrent writes |
+//! | `streams` | recognising sequential writes |
 //! | `page_cache` | coherence with the kernel's page cache |
 //! | `kernel_cache` | names, attributes and pages that the kernel may cache |
 //!
@@ -25,6 +26,7 @@ pub(crate) mod map;
 pub(crate) mod page_cache;
 pub(crate) mod pending_extent;
 pub(crate) mod state;
+mod streams;
 pub(crate) mod view;
 mod write_back;
 
@@ -113,6 +115,7 @@ impl Inodes {
                     pending: RefCell::new(None),
                     has_background_write_back: Cell::new(false),
                     extent_guards: ExtentGuards::default(),
+                    streams: RefCell::default(),
                     direct_writes: Cell::new(0),
                     has_cached_writes: Cell::new(false),
                     logged: RefCell::default(),

@@ -6,7 +6,7 @@
 //! R10: a block's bit is logged only when its first write is durable. Writes continue during a
 //! flush, so an entry may be logged in two parts: without its newest blocks, and later with them.
 
-use lunfs_format::{BlockNo, MapEntry};
+use lunfs_format::{BlockNo, MapEntry, MapRun};
 
 use crate::store::allocate::Reservation;
 
@@ -14,10 +14,12 @@ use crate::store::allocate::Reservation;
 pub struct PendingExtent {
     /// The new entry.
     pub entry: MapEntry,
-    /// Its run, if no transaction has allocated it yet.
-    pub reserved: Option<Reservation>,
+    /// The space of its runs that no transaction has allocated yet.
+    pub reserved: Vec<Reservation>,
+    /// The blocks of the extent that lie in that space.
+    pub reserved_mask: u64,
     /// Runs to free when the entry is logged.
-    pub replaced: Vec<(BlockNo, u64)>,
+    pub replaced: Vec<MapRun>,
     /// Superseded reservations. A concurrent read may still use them, so they are dropped only
     /// under the write guard.
     pub outgrown: Vec<Reservation>,
@@ -49,12 +51,34 @@ pub enum Loggable {
 
 impl PendingExtent {
     /// An entry that can only be logged as a whole.
-    pub fn new(entry: MapEntry, reserved: Option<Reservation>, flush_epoch: u64) -> PendingExtent {
-        let (replaced, outgrown) = (Vec::new(), Vec::new());
-        PendingExtent { entry, reserved, replaced, outgrown, flush_epoch, newest: None }
+    pub fn new(entry: MapEntry, flush_epoch: u64) -> PendingExtent {
+        let (reserved, replaced, outgrown) = (Vec::new(), Vec::new(), Vec::new());
+        let (reserved_mask, newest) = (0, None);
+        PendingExtent { entry, reserved, reserved_mask, replaced, outgrown, flush_epoch, newest }
     }
 
-    /// Adds blocks that were written to the same run.
+    /// Gives blocks that have no run this reserved space, from block `first` on.
+    pub fn add_space(&mut self, first: u64, space: Reservation) {
+        let run = MapRun { first, len: space.len, start: space.start };
+        self.entry.add_run(run);
+        self.reserved_mask |= run.mask();
+        self.reserved.push(space);
+    }
+
+    /// Gives up all runs. The caller has copied the valid blocks, and adds their new space.
+    pub fn replace_runs(&mut self) {
+        self.replaced.extend(self.entry.parts(!std::mem::take(&mut self.reserved_mask)));
+        self.outgrown.append(&mut self.reserved);
+        self.entry.runs.clear();
+    }
+
+    /// The first blocks of the runs that logging it allocates or frees.
+    pub fn changed_runs(&self) -> impl Iterator<Item = BlockNo> {
+        let reserved = self.reserved.iter().map(|space| space.start);
+        reserved.chain(self.replaced.iter().map(|run| run.start))
+    }
+
+    /// Adds blocks that were written to its runs.
     pub fn add_blocks(&mut self, mask: u64, flush_epoch: u64) {
         let added = mask & !self.entry.mask;
         self.newest = match flush_epoch == self.flush_epoch {
@@ -79,11 +103,11 @@ impl PendingExtent {
     /// The entry to log now, and what then stays pending.
     pub fn split(&self, flushed: u64) -> (MapEntry, Option<PendingExtent>) {
         match self.loggable(flushed) {
-            Loggable::All => (self.entry, None),
+            Loggable::All => (self.entry.clone(), None),
             Loggable::Without(mask) => {
                 let newest = Some(NewestBlocks { mask, earlier_epoch: None });
-                let rest = PendingExtent::new(self.entry, None, self.flush_epoch);
-                let entry = MapEntry { mask: self.entry.mask & !mask, ..self.entry };
+                let rest = PendingExtent::new(self.entry.clone(), self.flush_epoch);
+                let entry = MapEntry { mask: self.entry.mask & !mask, ..self.entry.clone() };
                 (entry, Some(PendingExtent { newest, ..rest }))
             }
             Loggable::Nothing | Loggable::NeedsFlush => panic!("R10: its data is not durable"),
@@ -92,8 +116,8 @@ impl PendingExtent {
 
     /// The change in the file's block count once this extent is logged.
     pub fn growth(&self) -> i64 {
-        let reserved = self.reserved.as_ref().map_or(0, |reserved| reserved.len as i64);
-        reserved - self.replaced.iter().map(|(_, len)| *len as i64).sum::<i64>()
+        let reserved: u64 = self.reserved.iter().map(|space| space.len).sum();
+        reserved as i64 - self.replaced.iter().map(|run| run.len as i64).sum::<i64>()
     }
 }
 
@@ -105,9 +129,9 @@ mod tests {
     /// Block 0 is logged. Block 1 changed in epoch 1, by a write if `is_write`. Block 2 and the
     /// following ones were written in `epochs`.
     fn extent(is_write: bool, epochs: &[u64]) -> PendingExtent {
-        let entry = MapEntry { block: Some(BlockNo(5000)), zero: false, blocks: 64, mask: 0b11 };
+        let entry = MapEntry::with_run(BlockNo(5000), 64, 0b11);
         let newest = is_write.then_some(NewestBlocks { mask: 0b10, earlier_epoch: None });
-        let mut extent = PendingExtent { newest, ..PendingExtent::new(entry, None, 1) };
+        let mut extent = PendingExtent { newest, ..PendingExtent::new(entry, 1) };
         (2..).zip(epochs).for_each(|(block, epoch)| extent.add_blocks(1 | 1 << block, *epoch));
         extent
     }

@@ -10,15 +10,14 @@ use lunfs_format::{BlockNo, Holder, Inode, Lock};
 use super::extent_guards::ExtentGuards;
 use super::handles::Handles;
 use super::pending_extent::PendingExtent;
+use super::streams::Streams;
 use crate::types::FileId;
 
 /// Bounds on the pending extents of one file.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteBackLimits {
     /// Pending extents above which a write waits for write-back. That starts at half of them.
-    ///
-    /// Write-back always has space: a leaf holds about 150 entries, whose runs fill more than half
-    /// a group, and each group reserves more metadata blocks than a leaf can split into.
+    /// A nearly full volume lowers the limit, so that write-back has space for the map.
     pub pending: usize,
     /// Extents per transaction.
     pub per_transaction: usize,
@@ -84,6 +83,8 @@ pub struct InodeState {
     pub has_background_write_back: Cell<bool>,
     /// Locks for concurrent writes.
     pub extent_guards: ExtentGuards,
+    /// The recent sequential writes.
+    pub streams: RefCell<Streams>,
     /// Direct writes in flight, possibly already acknowledged to the guest.
     pub direct_writes: Cell<u32>,
     /// A map cache has accepted writes since the last write-back, so any moment since may have been
@@ -112,11 +113,11 @@ impl InodeState {
         pending.as_ref().map_or(0, |p| p.extents.values().map(PendingExtent::growth).sum())
     }
 
-    /// Whether the extent has a new run that is not logged yet.
+    /// Whether the extent has left runs that are still logged as its own.
     pub fn has_moved(&self, index: u64) -> bool {
         let pending = self.pending.borrow();
         let extent = pending.as_ref().and_then(|p| p.extents.get(&index));
-        extent.is_some_and(|extent| extent.reserved.is_some())
+        extent.is_some_and(|extent| !extent.replaced.is_empty())
     }
 
     /// The number of pending extents.

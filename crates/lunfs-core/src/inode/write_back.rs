@@ -13,7 +13,7 @@ use std::rc::Rc;
 use lunfs_format::{BlockNo, Content, Inode, LockObject, Tree};
 
 use super::Inodes;
-use super::map::{EMPTY_ENTRY, EXTENT, MAP_INLINE};
+use super::map::{EXTENT, store_entry};
 use super::pending_extent::{Loggable, PendingExtent};
 use super::state::{InodeState, WriteBackLimits};
 use crate::error::{Error, Kind, Result};
@@ -50,9 +50,14 @@ impl Inodes {
         }
     }
 
+    /// The pending extents of a file above which a write waits for write-back.
+    pub(crate) fn pending_max(&self) -> usize {
+        self.write_back_limits.get().pending.min(self.store.pending_extents_max())
+    }
+
     /// Starts a write-back in the background if half of the limit of pending extents is reached.
     pub(crate) fn start_write_back_if_due(&self, state: &Rc<InodeState>) {
-        let is_due = state.pending_extents() > self.write_back_limits.get().pending / 2;
+        let is_due = state.pending_extents() > self.pending_max() / 2;
         if !is_due || state.has_background_write_back.replace(true) {
             return;
         }
@@ -175,7 +180,9 @@ impl Inodes {
         flushed: u64,
     ) -> std::result::Result<bool, (Vec<(u64, PendingExtent)>, Error)> {
         let lock = state.id.addr;
-        let images = IMAGES_PER_EXTENT * extents.len() as u64 + 8;
+        // The first extent is logged in any case, and each of its runs may lie in another group.
+        let runs = extents.first().map_or(0, |(_, extent)| extent.changed_runs().count());
+        let images = IMAGES_PER_EXTENT * extents.len() as u64 + 8 + runs.saturating_sub(2) as u64;
         let mut tx = match self.store.begin(images, Purpose::Metadata).await {
             Ok(tx) => tx,
             Err(e) => return Err((extents, e)),
@@ -192,8 +199,7 @@ impl Inodes {
         let mut headers = BTreeSet::new();
         let mut newest = Vec::new();
         for (index, extent) in &extents {
-            let runs = extent.reserved.iter().map(|r| r.start);
-            let runs = runs.chain(extent.replaced.iter().map(|(start, _)| *start));
+            let runs = extent.changed_runs();
             headers.extend(runs.filter_map(|start| self.members.geometry().group_of(start)));
             // Distant entries of a large map each change a separate path.
             let worst = headers.len() as u64 + tree::NODES_TOUCHED_MAX as u64;
@@ -201,15 +207,9 @@ impl Inodes {
                 break;
             }
             let mut store = tx.tree(lock);
-            let key = index.to_be_bytes();
             let (entry, rest) = extent.split(flushed);
             newest.extend(rest.map(|rest| (*index, rest)));
-            let done = if entry == EMPTY_ENTRY {
-                tree::remove(&mut store, &mut map, MAP_INLINE, &key).await
-            } else {
-                let value = entry.encode();
-                tree::insert(&mut store, &mut map, MAP_INLINE, &key, &value).await
-            };
+            let done = store_entry(&mut store, &mut map, *index, &entry).await;
             nodes += store.nodes;
             if let Err(e) = done {
                 return Err((extents, e));
@@ -230,8 +230,8 @@ impl Inodes {
             set_intermediate_size(&self.store.cached_inode(lock), &mut inode, &p.extents);
             (inode, loggable_indices(&p.extents, flushed).next().is_some())
         };
-        for (start, len) in extents.iter().flat_map(|(_, d)| &d.replaced) {
-            tx.free_run(*start, *len);
+        for run in extents.iter().flat_map(|(_, d)| &d.replaced) {
+            tx.free_run(run.start, run.len);
         }
         if let Err(e) = tx.prepare().await {
             return Err((extents, e));
@@ -244,10 +244,8 @@ impl Inodes {
         }
         let indices: Vec<u64> = extents.iter().map(|(index, _)| *index).collect();
         let sizes = [self.store.cached_inode_ref(lock).size, inode.size];
-        for (_, mut extent) in extents {
-            if let Some(reserved) = extent.reserved.take() {
-                tx.use_reserved(reserved);
-            }
+        for reserved in extents.into_iter().flat_map(|(_, extent)| extent.reserved) {
+            tx.use_reserved(reserved);
         }
         tx.put_inode(lock, inode);
         tx.apply();

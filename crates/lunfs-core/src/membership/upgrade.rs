@@ -148,7 +148,6 @@ pub async fn seal_unmounted(env: &Env, sb: &Superblock) -> Result<()> {
 impl Membership {
     /// Whether map entries with subextents may be written. Once true, it stays true. Other hosts
     /// may write them a few seconds earlier.
-    #[expect(dead_code, reason = "no map entry has subextents yet")]
     pub(crate) fn may_write_subextents(&self) -> bool {
         self.upgrade_state() == Upgrade::Complete
     }

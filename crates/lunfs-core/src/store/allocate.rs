@@ -298,6 +298,8 @@ impl Drop for Reservation {
 pub enum Purpose {
     /// Data, files, names and attributes. The request may be refused, and leaves the headroom free.
     New,
+    /// What a trim needs to hide the data of a backing layer. May use half the headroom.
+    Trim,
     /// Metadata for an acknowledged write or a deletion. May use the headroom.
     Metadata,
 }

@@ -185,9 +185,7 @@ impl Store {
 
     /// Validates a map entry from the LUN before its blocks are read, written or freed.
     pub(crate) fn validate_entry(&self, entry: MapEntry) -> Result<MapEntry> {
-        if let Some(start) = entry.block {
-            self.check_run(start, u64::from(entry.blocks))?;
-        }
+        entry.runs.iter().try_for_each(|run| self.check_run(run.start, run.len))?;
         Ok(entry)
     }
 }

@@ -65,8 +65,7 @@ impl Default for BlockSources {
 impl Collector for BlockSources {
     fn add(&mut self, mask: u64, entry: &MapEntry, _: u64, depth: usize) {
         for (block, source) in (0..).zip(&mut self.0).filter(|(block, _)| mask >> block & 1 == 1) {
-            let start = entry.block.filter(|_| entry.mask >> block & 1 == 1);
-            let offset = start.map(|start| start.plus(block).offset());
+            let offset = entry.parts(entry.mask & 1 << block).next().map(|run| run.start.offset());
             *source = Some(MappingSource { depth, offset });
         }
     }

@@ -60,7 +60,7 @@ fn a_corrupt_entry_fails_only_the_reads_that_need_it() {
         mounted(env, async |v| {
             damage(lun, v, lower, |inode| {
                 let Content::Tree(Tree::Inline(map)) = &mut inode.content else { panic!("no map") };
-                let outside = MapEntry { block: Some(BlockNo(1)), zero: false, blocks: 1, mask: 1 };
+                let outside = MapEntry::with_run(BlockNo(1), 1, 1);
                 for entry in &mut map.entries[..2] {
                     entry.1 = outside.encode()[..].into();
                 }

@@ -232,13 +232,15 @@ fn a_small_top_merges_down_and_leaves_no_backing_layer() {
     });
 }
 
-/// Deletes a snapshot whose merge copies one block in each of so many extents. Returns the disk and
+const COPIED: usize = 62 * BLOCK;
+
+/// Deletes a snapshot whose merge copies most of each of so many extents. Returns the disk and
 /// both layers once the first is copied.
 async fn begin_copying(env: &Env, v: &Volume, extents: u64) -> (FileId, Vec<FileId>) {
     let d = disk(v, "d", extents * EXTENT).await;
-    for (at, name) in [(0, b"1"), (BLOCK_SIZE, b"2")] {
+    for (len, name) in [(BLOCK, b"1"), (COPIED, b"2")] {
         for extent in 0..extents {
-            put(v, d, extent * EXTENT + at, &[1; BLOCK]).await;
+            put(v, d, extent * EXTENT, &vec![1; len]).await;
         }
         v.disks.snapshot(d, name).await.expect("snapshot");
     }
@@ -279,7 +281,7 @@ fn tasks_do_not_pile_up_during_a_long_merge() {
         mounted(env, async |v| {
             begin_copying(env, v, 40).await;
             let slow = Fault::Slow(Duration::from_secs(1));
-            lun.set_rule(move |request| (*request.data == [1; BLOCK]).then_some(slow));
+            lun.set_rule(move |request| (*request.data == [1; COPIED]).then_some(slow));
             // Each task holds a reference.
             let before = Rc::strong_count(&v.disks);
             sleep(env, 20_000).await;
@@ -303,7 +305,7 @@ fn merged_layers_are_checkpointed_before_their_disk_is_transferred() {
             sleep(env, 50).await;
             b.files.open(d, Access::Write).await.expect("open");
             assert_eq!(first_byte(&b, d, 0).await, Ok(1));
-            let unmoved = stored(lun, &a, layers[0]).blocks / 64;
+            let unmoved = stored(lun, &a, layers[1]).blocks / 62;
             let copied = a.counters().merges_copied;
             assert!(copied > 1 && unmoved + copied <= 61, "{unmoved} left of {copied} copies");
         })

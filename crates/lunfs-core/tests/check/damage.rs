@@ -262,7 +262,7 @@ fn an_invalid_tree_shape_is_found() {
 #[test]
 fn an_invalid_map_is_found() {
     fn put(s: &Sample, block: u64, blocks: u8) {
-        let entry = MapEntry { block: Some(BlockNo(block)), zero: false, blocks, mask: 0 };
+        let entry = MapEntry::with_run(BlockNo(block), u64::from(blocks), 0);
         s.edit_entries(s.big, |map| map.push((key_of(1000), entry.encode()[..].into())));
         s.edit(s.big, |d| (d.size, d.blocks) = (1 << 40, d.blocks + u64::from(blocks)));
     }
@@ -435,7 +435,7 @@ fn data_beyond_the_end_is_found() {
 #[test]
 fn a_block_that_is_used_twice_is_found() {
     fn share(s: &Sample, block: BlockNo) {
-        let entry = MapEntry { block: Some(block), zero: false, blocks: 2, mask: 0 };
+        let entry = MapEntry::with_run(block, 2, 0);
         s.edit_entries(s.big, |map| map.push((key_of(1000), entry.encode()[..].into())));
         s.edit(s.big, |d| (d.size, d.blocks) = (1 << 40, d.blocks + 2));
     }

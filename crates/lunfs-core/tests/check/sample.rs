@@ -94,7 +94,7 @@ impl Sample {
             d.content = Content::Bytes(b"hello".to_vec());
         });
         self.big = self.make(FileKind::File, |s, d| {
-            let hole = MapEntry { block: None, zero: true, blocks: 1, mask: 0 };
+            let hole = MapEntry { zeroes: u64::MAX, ..MapEntry::default() };
             let map =
                 [s.run(0, 4), (key_of(1), hole.encode()[..].into()), s.run(2, 64), s.ahead(9, 8)];
             (d.size, d.blocks) = (3 << 18, 4 + 64 + 8);
@@ -252,8 +252,8 @@ impl Sample {
     }
 
     fn run_with(&self, index: u64, blocks: u8, mask: u64) -> Entry {
-        let block = Some(self.allocate(blocks.into()));
-        (key_of(index), MapEntry { block, zero: false, blocks, mask }.encode()[..].into())
+        let entry = MapEntry::with_run(self.allocate(blocks.into()), blocks.into(), mask);
+        (key_of(index), entry.encode()[..].into())
     }
 
     /// An entry of a directory.
@@ -505,7 +505,7 @@ impl Sample {
             .iter()
             .find(|(key, _)| *key == key_of(index))
             .expect("the sample is valid");
-        MapEntry::decode(value).expect("the sample is valid").block.expect("the sample is valid")
+        MapEntry::decode(value).expect("the sample is valid").runs[0].start
     }
 
     /// Every block of metadata but journal headers, of which one suffices.

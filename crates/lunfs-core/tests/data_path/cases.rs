@@ -18,6 +18,20 @@ const BACKED: &[Step] = &[Write(0, 4 * B), Snapshot];
 const HIDDEN: &[Step] = &[Write(0, 4 * B), Snapshot, Punch(0, E)];
 /// The top overrides one backing block in each of three extents.
 const COVERED: &[Step] = &[Write(0, 3 * E), Snapshot, THREE[0], THREE[1], THREE[2]];
+/// Two single blocks above backing data.
+const PIECES: &[Step] = &[Write(0, E), Snapshot, Write(3 * B, 4 * B), Write(B, 2 * B)];
+/// Seven runs of two blocks.
+const SCATTERED: &[Step] = &[
+    Write(0, E),
+    Snapshot,
+    Write(0, 2 * B),
+    Write(3 * B, 5 * B),
+    Write(6 * B, 8 * B),
+    Write(9 * B, 11 * B),
+    Write(12 * B, 14 * B),
+    Write(15 * B, 17 * B),
+    Write(18 * B, 20 * B),
+];
 
 const WRITES: &[Case] = &[
     (&[], Write(0, 2048), [0, 0, 2], &[(0, 2048)]),
@@ -49,7 +63,7 @@ const SIZES_AND_HOLES: &[Case] = &[
     (&[Write(0, 9)], Punch(B, E), [0, 1, 1], &[(0, 9)]),
     (TAIL, Allocate(E, E + 1), [1, 1, 66], &[(0, 2 * B)]),
     (TAIL, Reserve(E, E + 1), [0, 0, 66], &[(0, B + 9)]),
-    (GAPS, Allocate(0, B), [2, 4, 64], &[(B, 2 * B), (3 * B, 4 * B)]),
+    (GAPS, Allocate(0, B), [2, 3, 64], &[(B, 2 * B), (3 * B, 4 * B)]),
     (&[Write(0, B)], Zero(0, B), [0, 0, 64], &[]),
     (&[Allocate(0, E)], Punch(1, 9), [0, 0, 64], &[]),
     (&[Write(E, E + B)], Reserve(E, 2 * E), [0, 0, 64], &[(E, E + B)]),
@@ -61,10 +75,17 @@ const SIZES_AND_HOLES: &[Case] = &[
 const LAYERS: &[Case] = &[
     (&[Snapshot], Write(0, 9), [0, 1, 1], &[(0, 9)]),
     (&[Snapshot, Write(0, B)], Write(0, B), [0, 1, 1], &[(0, B)]),
-    (BACKED, Write(B, 2 * B + 1), [1, 2, 4], &[(0, 4 * B)]),
-    (BACKED, Write(B + 1, 3 * B), [1, 2, 4], &[(0, 4 * B)]),
+    (BACKED, Write(B, 2 * B + 1), [1, 2, 2], &[(0, 4 * B)]),
+    (BACKED, Write(B + 1, 3 * B), [1, 2, 2], &[(0, 4 * B)]),
     (BACKED, Punch(0, 4 * B), [0, 0, 0], &[]),
-    (BACKED, Punch(B, E), [0, 3, 4], &[(0, 4 * B)]),
+    (BACKED, Punch(B, E), [0, 0, 0], &[(0, B)]),
+    (BACKED, Punch(B, 2 * B + 1), [1, 1, 1], &[(0, B), (2 * B, 4 * B)]),
+    (BACKED, Zero(B, 2 * B), [0, 0, 1], &[(0, B), (2 * B, 4 * B)]),
+    (PIECES, Write(B, 5 * B), [0, 4, 4], &[(0, E)]),
+    (PIECES, Punch(0, 2 * B), [0, 0, 1], &[(2 * B, E)]),
+    (PIECES, Resize(2 * B), [0, 0, 1], &[(0, 2 * B)]),
+    (SCATTERED, Write(21 * B, 22 * B), [0, 1, 15], &[(0, E)]),
+    (SCATTERED, Write(21 * B, 23 * B - 1), [15, 23, 64], &[(0, E)]),
     (BACKED, Punch(1, E), [1, 1, 1], &[(0, B)]),
     (BACKED, Zero(0, E), [0, 0, 64], &[]),
     (BACKED, Resize(B + 9), [0, 0, 0], &[(0, B + 9)]),
@@ -213,7 +234,8 @@ fn power_loss_above_a_snapshot_leaves_old_or_new_blocks() {
 fn a_failed_read_fails_the_operation_and_a_retry_succeeds() {
     on_host(256 * MIB, async |env, lun, v| {
         for (setup, step, [reads, ..], _) in all() {
-            for nth in 1..=reads {
+            // Adjacent blocks are read together.
+            for nth in 1..=reads.min(2) {
                 let id = create(env, v, setup).await;
                 let (is_data, seen, bad) = (data_filter(lun, v), Cell::new(0), Cell::new(None));
                 lun.set_rule(move |request| {

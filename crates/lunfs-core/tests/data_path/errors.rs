@@ -110,7 +110,7 @@ fn a_full_volume_fails_operations_and_keeps_the_contents() {
             (&[Write(0, B)], Append(E)),
             (&[Write(0, B)], Reserve(0, E)),
             (&[Write(0, B)], Zero(E, 2 * E)),
-            (&[Write(E, E + 2 * B), Snapshot], Punch(E, E + B)),
+            (&[Write(E, E + 2 * B), Snapshot], Reserve(0, 9 * E)),
         ];
         let mut ids = Vec::new();
         for (setup, _) in cases {
@@ -151,7 +151,8 @@ fn undoing_an_allocation_keeps_the_size_holes_and_concurrent_writes() {
 /// once it has to free them.
 fn with_double_free(scenario: impl AsyncFn(&Env, &Volume, FileId)) {
     for first in [Fsync, Snapshot] {
-        on_volume(64 * MIB, async |env, lun| {
+        on_image(Image::used(64 * MIB), async |env, lun| {
+            mkfs_as(env, false).await;
             let (a, b) = (mount(env, "a").await, mount(env, "b").await);
             served(&[&a, &b], async {
                 let id = create(env, &a, &[first, Write(0, B), Write(E, E + 2 * B)]).await;
@@ -160,11 +161,11 @@ fn with_double_free(scenario: impl AsyncFn(&Env, &Volume, FileId)) {
                     let Content::Tree(Tree::Inline(map)) = &mut inode.content else {
                         panic!("no map")
                     };
-                    let entry = MapEntry::decode(&map.entries[1].1).expect("decode");
+                    let mut entry = MapEntry::decode(&map.entries[1].1).expect("decode");
                     let geometry = a.superblock().geometry();
-                    let group = entry.block.and_then(|at| geometry.group_of(at)).expect("group");
-                    let block = Some(BlockNo(geometry.group_start(group + 1).0 - 64));
-                    map.entries[1].1 = MapEntry { block, ..entry }.encode()[..].into();
+                    let group = geometry.group_of(entry.runs[0].start).expect("group");
+                    entry.runs[0].start = BlockNo(geometry.group_start(group + 1).0 - 64);
+                    map.entries[1].1 = entry.encode()[..].into();
                 });
                 scenario(env, &a, id).await;
             })

@@ -39,7 +39,7 @@ fn direct_io_is_granted_for_aligned_ranges_inside_a_mapped_file() {
 fn a_direct_write_blocks_exactly_the_conflicting_operations() {
     let conflicting =
         [Write(0, 1), Write(4 * B, 5 * B), Resize(0), Punch(0, B), Reserve(0, E), Snapshot];
-    let independent = [Write(3 * B, 4 * B), Direct(B, 2 * B), Write(E, E + 1)];
+    let independent = [Write(2 * B, 3 * B), Direct(B, 2 * B), Write(E, E + 1)];
     on_host(32 * MIB, async |env, _, v| {
         for step in conflicting.into_iter().chain(independent) {
             let id = create(env, v, &[Snapshot, Write(0, 3 * B), Resize(300 * E), Fsync]).await;

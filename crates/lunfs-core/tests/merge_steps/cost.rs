@@ -25,7 +25,7 @@ fn a_snapshot_of_another_disk_does_not_restart_a_merge() {
 
 async fn write_extents(v: &Volume, d: FileId, extents: impl IntoIterator<Item = u64>) {
     for extent in extents {
-        put(v, d, extent * EXTENT, &[1; BLOCK_SIZE as usize]).await;
+        put(v, d, extent * EXTENT, &[1; EXTENT as usize]).await;
     }
 }
 

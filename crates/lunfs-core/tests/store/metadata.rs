@@ -14,8 +14,9 @@ async fn truncate(host: &Volume, id: FileId) -> Result<()> {
 /// Points entry `index` of an inline map at `block`.
 fn remap(inode: &mut Inode, index: usize, block: BlockNo) {
     let Content::Tree(Tree::Inline(node)) = &mut inode.content else { panic!("not inline") };
-    let entry = MapEntry::decode(&node.entries[index].1).expect("decode");
-    node.entries[index].1 = MapEntry { block: Some(block), ..entry }.encode()[..].into();
+    let mut entry = MapEntry::decode(&node.entries[index].1).expect("decode");
+    entry.runs[0].start = block;
+    node.entries[index].1 = entry.encode()[..].into();
 }
 
 #[test]

@@ -139,14 +139,23 @@ pub fn pattern(len: usize, salt: u8) -> Vec<u8> {
 
 /// Formats with small groups, so that a test uses several.
 pub async fn mkfs(env: &Env) {
-    mkfs_with(env, Sizes { group_blocks: Some(1024), slot_count: Some(64), ..Sizes::default() })
-        .await;
+    mkfs_as(env, true).await;
+}
+
+/// The same with or without the feature `subextents`.
+pub async fn mkfs_as(env: &Env, subextents: bool) {
+    let sizes = Sizes { group_blocks: Some(1024), slot_count: Some(64), ..Sizes::default() };
+    format(env, sizes, subextents).await;
 }
 
 pub async fn mkfs_with(env: &Env, sizes: Sizes) {
+    format(env, sizes, true).await;
+}
+
+async fn format(env: &Env, sizes: Sizes, subextents: bool) {
     let options = FormatOptions {
         locking: lunfs_format::Locking::CompareAndWrite,
-        subextents: true,
+        subextents,
         label: "t".into(),
         timing: Timing::FAST,
         sizes,

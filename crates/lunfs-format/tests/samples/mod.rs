@@ -242,7 +242,7 @@ pub fn layer() -> Inode {
 }
 
 pub fn leaf() -> NodeBlock {
-    let entry = MapEntry { block: Some(BlockNo(70_000)), zero: true, blocks: 64, mask: u64::MAX };
+    let entry = MapEntry { zeroes: u64::MAX, ..MapEntry::with_run(BlockNo(70_000), 64, u64::MAX) };
     let entry = |key: u64| (key.to_be_bytes()[..].into(), entry.encode()[..].into());
     NodeBlock {
         version: Version { birth: 6, count: 1 },
@@ -293,7 +293,13 @@ pub fn record_head() -> RecordHead {
 }
 
 pub fn map_entry() -> MapEntry {
-    MapEntry { block: Some(BlockNo((1 << 40) - 1)), zero: true, blocks: 48, mask: 0xffff_0000 }
+    MapEntry { zeroes: u64::MAX, ..MapEntry::with_run(BlockNo((1 << 40) - 1), 48, 0xffff_0000) }
+}
+
+pub fn map_entry_with_subextents() -> MapEntry {
+    let runs = [(3, 2, 70_000), (63, 1, 9000)];
+    let runs = runs.map(|(first, len, start)| MapRun { first, len, start: BlockNo(start) });
+    MapEntry { runs: runs.to_vec(), mask: 1 << 63 | 0b1000, zeroes: 0xff00 }
 }
 
 pub fn entry_value() -> EntryValue {

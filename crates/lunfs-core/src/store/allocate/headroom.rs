@@ -2,7 +2,7 @@
 //!
 //! | space | withheld from | for |
 //! |---|---|---|
-//! | 96 blocks per group | all refusable requests | write-back, deletion |
+//! | 96 blocks per group | all refusable requests; from trims only half | write-back, deletion |
 //! | at least 64 blocks per group | unprivileged users | root |
 //! | up to 4 empty groups | all refusable requests | journals of joining hosts |
 //!
@@ -25,6 +25,9 @@ const ROOT_PART: u32 = 64;
 const JOURNAL_PART: u64 = 32;
 /// Hosts that can join a full volume.
 const JOURNALS_MAX: u64 = 4;
+
+/// A nearly full volume has this many free blocks for each pending extent of a file.
+const PENDING_PART: u64 = 4;
 
 /// The space that must remain free after an allocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,9 +79,19 @@ impl Store {
         .await
     }
 
+    /// The extents that a file may have pending, each of which may split a node of its map.
+    pub(crate) fn pending_extents_max(&self) -> usize {
+        let summary = &self.alloc.borrow().summary;
+        match summary.has_spare_groups() {
+            true => usize::MAX,
+            false => usize::try_from(summary.seen().free / PENDING_PART).unwrap_or(usize::MAX),
+        }
+    }
+
     pub(super) fn headroom_for(&self, purpose: Purpose) -> Headroom {
         match purpose {
             Purpose::Metadata => Headroom::NONE,
+            Purpose::Trim => Headroom { blocks: METADATA / 2, groups: 0 },
             Purpose::New if self.is_for_user.get() => Headroom::for_users(self.members.geometry()),
             Purpose::New => Headroom::for_root(self.members.geometry()),
         }

@@ -95,6 +95,11 @@ impl Summary {
         avail.may_satisfy(request) && !is_withheld
     }
 
+    /// Whether a group may be empty besides those for journals.
+    pub fn has_spare_groups(&self) -> bool {
+        self.empty > self.for_root.groups
+    }
+
     /// The last known free space of a group.
     pub fn get(&self, index: u64) -> Option<GroupSpace> {
         self.known.get(usize::try_from(index).ok()?).copied().flatten()

@@ -65,8 +65,8 @@ struct Merge<'a> {
     /// Entries that may still move down. A guest keeps adding entries to its top, so at zero the
     /// direction reverses: the lower layer does not grow.
     down: u64,
-    /// The copy already made for the next batch.
-    copied: Option<BlockCopy>,
+    /// The copies already made for the next batch.
+    copied: Vec<BlockCopy>,
     progress: &'a Progress,
     share: Share,
     /// The blocks of the upper and the lower layer at the start.
@@ -155,7 +155,7 @@ impl Disks {
                 lower: layer.id,
                 name,
                 down: 0,
-                copied: None,
+                copied: Vec::new(),
                 progress,
                 share: Share { start, len: layer.bytes },
                 blocks: [0; 2],

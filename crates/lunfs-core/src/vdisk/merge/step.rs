@@ -14,12 +14,11 @@ use std::ops::Bound;
 use futures_util::future::join_all;
 use lunfs_format::{Content, Inode, MapEntry};
 
-use super::join::{BlockCopy, Joined, allocated, joined};
+use super::join::{BlockCopy, JoinRules, Joined, joined};
 use super::{Merge, Step};
-use crate::chain::lookup::BlockRun;
 use crate::device::policy::Origin;
 use crate::error::{Error, Result};
-use crate::inode::map::{MAP_INLINE, decode_entry, lookup_entry};
+use crate::inode::map::{decode_entry, lookup_entry, store_entry};
 use crate::lock::table::WriteGuard;
 use crate::store::allocate::Purpose;
 use crate::store::load::HeldTree;
@@ -74,19 +73,21 @@ impl Disks {
             drop(guards);
             return self.end_merge(merge).await;
         }
-        let copy = moves.iter().find_map(|m| m.joined.copy);
-        if let Some(copy) = copy.filter(|copy| merge.copied != Some(*copy)) {
+        let copies: Vec<_> = moves.iter().flat_map(|it| it.joined.copies.clone()).collect();
+        if !copies.is_empty() && merge.copied != copies {
             // Frozen layers take no writes, so the guest may run during the copy.
             let is_frozen = upper != top;
             guards
                 .retain(|guard| !is_frozen || [upper.addr, lower.addr].contains(&guard.entry.addr));
-            self.copy_blocks(copy).await?;
+            self.copy_blocks(&copies).await?;
+            let extents = moves.iter().filter(|it| !it.joined.copies.is_empty()).count();
+            self.device.count(|c| c.merges_copied += extents as u64);
             if is_frozen {
-                merge.copied = Some(copy);
+                merge.copied = copies;
                 return Ok(Step::More);
             }
         }
-        merge.copied = None;
+        merge.copied.clear();
         let moved = self.move_entries(merge, moves).await?;
         merge.down = merge.down.saturating_sub(moved);
         if merge.direction().1 == top {
@@ -97,7 +98,7 @@ impl Disks {
         Ok(Step::More)
     }
 
-    /// Plans the next batch, which includes at most one copy.
+    /// Plans the next batch, which copies at most one extent's worth of blocks.
     async fn next_moves(&self, merge: &Merge<'_>) -> Result<Vec<Move>> {
         let (from, to) = merge.direction();
         let has_below = self.inodes.current(merge.lower).layer.below.is_some();
@@ -105,7 +106,7 @@ impl Disks {
         let store = HeldTree { store: &self.store, id: from };
         let found = tree::scan(&store, &source, Bound::Unbounded, MOVES_MAX).await?;
         let mut moves: Vec<Move> = Vec::new();
-        let mut is_copying = false;
+        let mut copied = 0;
         for (key, value) in found {
             let (index, entry) = decode_entry(from, &key, &value)?;
             let store = HeldTree { store: &self.store, id: to };
@@ -115,8 +116,9 @@ impl Disks {
             );
             let (upper, lower) =
                 if merge.direction().0 == merge.upper { (&from, &to) } else { (&to, &from) };
-            let joined = joined(upper, lower, has_below);
-            if joined.copy.is_some() && std::mem::replace(&mut is_copying, true) {
+            let joined = joined(upper, lower, JoinRules { has_below, is_thick: false });
+            copied += joined.copies.iter().map(|copy| copy.len).sum::<u64>();
+            if copied > super::EXTENT_BLOCKS {
                 break;
             }
             moves.push(Move { index, from, to, joined });
@@ -124,19 +126,18 @@ impl Disks {
         Ok(moves)
     }
 
-    async fn copy_blocks(&self, BlockCopy { mask, from, to }: BlockCopy) -> Result<()> {
+    async fn copy_blocks(&self, copies: &[BlockCopy]) -> Result<()> {
         // Commit first: a crash during the copy must not restore a snapshot, child or old entry
         // that exposes the overwritten blocks.
         self.store.journal().commit(&self.device).await?;
-        let copies = BlockRun::runs(mask, from, u64::MAX).map(async |run| {
-            let blocks = usize::try_from(run.blocks()).expect("at most 64");
-            let data = self.device.read_for(Origin::Background, run.block, blocks).await?;
-            self.device.write_for(Origin::Background, to.plus(run.from), data, false).await
+        let copies = copies.iter().map(async |BlockCopy { from, to, len }| {
+            let blocks = usize::try_from(*len).expect("at most 64");
+            let data = self.device.read_for(Origin::Background, *from, blocks).await?;
+            self.device.write_for(Origin::Background, *to, data, false).await
         });
         for copied in join_all(copies).await {
             copied?;
         }
-        self.device.count(|c| c.merges_copied += 1);
         // R10: flush before the entry is logged, or a crash could expose stale blocks.
         self.inodes.flush_data(self.device.flushes_begun()).await
     }
@@ -150,30 +151,20 @@ impl Disks {
         let mut tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
         let (mut headers, mut moved) = (BTreeSet::new(), Vec::new());
         for Move { index, from: old, to: before, joined } in moves {
-            headers.extend(
-                joined.freed.and_then(|(start, _)| self.members.geometry().group_of(start)),
-            );
+            let geometry = self.members.geometry();
+            headers.extend(joined.freed.iter().filter_map(|run| geometry.group_of(run.start)));
             let worst = headers.len() + 2 * tree::NODES_TOUCHED_MAX;
             if !moved.is_empty() && !tx.has_room(worst as u64) {
                 break;
             }
-            // Equivalent mutation (read key again): `index` does not change.
-            let key = index.to_be_bytes();
             let mut store = tx.tree(from.addr);
-            tree::remove(&mut store, &mut source_map, MAP_INLINE, &key).await?;
-            add_blocks(&mut source, store.nodes - allocated(&old));
+            store_entry(&mut store, &mut source_map, index, &MapEntry::default()).await?;
+            add_blocks(&mut source, store.nodes - old.blocks() as i64);
             let mut store = tx.tree(to.addr);
-            let entry = joined.entry;
-            if entry.block.is_none() && !entry.zero {
-                tree::remove(&mut store, &mut target_map, MAP_INLINE, &key).await?;
-            } else {
-                let value = entry.encode();
-                tree::insert(&mut store, &mut target_map, MAP_INLINE, &key, &value).await?;
-            }
-            add_blocks(&mut target, store.nodes + allocated(&entry) - allocated(&before));
-            if let Some((start, len)) = joined.freed {
-                tx.free_run(start, len);
-            }
+            store_entry(&mut store, &mut target_map, index, &joined.entry).await?;
+            let growth = joined.entry.blocks() as i64 - before.blocks() as i64;
+            add_blocks(&mut target, store.nodes + growth);
+            joined.freed.iter().for_each(|run| tx.free_run(run.start, run.len));
             moved.push(index);
         }
         source.content = Content::Tree(source_map.clone());

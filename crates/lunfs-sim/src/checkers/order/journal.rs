@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lunfs_format::{
-    BLOCK, BlockNo, Content, Group, Holder, Inode, MapEntry, Node, NodeBlock, RecordEntry,
+    BLOCK, BlockNo, Content, Group, Holder, Inode, MapEntry, MapRun, Node, NodeBlock, RecordEntry,
     RecordHead, Tree, Version, kind, peek_header,
 };
 
@@ -203,9 +203,9 @@ impl Journal {
 fn check_map(node: &Node, at: BlockNo, volatile: &BTreeSet<BlockNo>) -> Result<(), String> {
     let extents = node.entries.iter().filter(|(key, _)| node.level == 0 && key.len() == 8);
     for entry in extents.filter_map(|(_, value)| MapEntry::decode(value).ok()) {
-        let Some(start) = entry.block else { continue };
-        let is_mapped = |block: &&BlockNo| entry.mask >> (block.0 - start.0) & 1 == 1;
-        if let Some(block) = volatile.range(start..start.plus(64)).find(is_mapped) {
+        let first_volatile =
+            |run: MapRun| volatile.range(run.start..run.start.plus(run.len)).next();
+        if let Some(block) = entry.parts(entry.mask).find_map(first_volatile) {
             return Err(format!("a record maps volatile data: block {block} in block {at}"));
         }
     }

@@ -1,0 +1,38 @@
+//! Recognises sequential writes to a file, which get whole extents in advance.
+
+use std::ops::Range;
+
+/// Streams that are followed at once.
+const STREAMS: usize = 8;
+
+/// The byte ranges that consecutive writes have covered, the most recent first.
+#[derive(Default)]
+pub struct Streams([Range<u64>; STREAMS]);
+
+impl Streams {
+    /// Notes a write. Returns how many bytes were written in sequence up to its start.
+    pub fn note(&mut self, write: Range<u64>) -> u64 {
+        let found = self.0.iter().position(|stream| stream.end == write.start);
+        let start = found.map_or(write.start, |at| self.0[at].start);
+        self.0[..=found.unwrap_or(STREAMS - 1)].rotate_right(1);
+        self.0[0] = start..write.end;
+        write.start - start
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stream_outlasts_a_few_other_writes() {
+        for (others, expected) in [(0, 20), (7, 20), (8, 0)] {
+            let mut streams = Streams::default();
+            assert_eq!([streams.note(100..110), streams.note(110..120)], [0, 10]);
+            for other in 1..=others {
+                assert_eq!(streams.note(other * 1000..other * 1000 + 1), 0);
+            }
+            assert_eq!(streams.note(120..130), expected, "after {others}");
+        }
+    }
+}
