@@ -188,6 +188,9 @@ requests! {
     Disk {
         /// The disk, a path below the mount point.
         path: String,
+        /// Scan its maps for exact figures.
+        #[serde(default)]
+        space: bool,
     } -> reply::Disk,
     /// List a batch of the disks and subdirectories in a directory.
     Disks {
@@ -196,6 +199,9 @@ requests! {
         /// The `next` cookie of the previous response.
         #[serde(default)]
         after: u64,
+        /// Scan their maps for exact figures, and list their snapshots.
+        #[serde(default)]
+        space: bool,
     } -> reply::DiskBatch,
     /// Find the current path of a directory below the mount point.
     DirectoryPath {
@@ -367,6 +373,13 @@ requests! {
         /// What the caller does.
         report: ImportReport,
     } -> reply::Import,
+    /// Start a job that makes a disk thick and allocates it, or makes it thin.
+    StartProvision {
+        /// The disk.
+        path: String,
+        /// Its space is to stay allocated.
+        thick: bool,
+    } -> reply::Job,
     /// Start a job that merges the layers of a disk's deleted snapshots.
     StartMerge {
         /// The disk.
@@ -430,6 +443,7 @@ impl Request {
             | Request::StartImport { .. }
             | Request::ResizeDiskFrom { .. }
             | Request::Upgrade
+            | Request::StartProvision { .. }
             | Request::StartMerge { .. } => true,
             Request::Info
             | Request::MarkDirectory { marked: None, .. }

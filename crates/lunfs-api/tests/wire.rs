@@ -78,7 +78,10 @@ fn requests_are_plain_json() {
             r#"{"op":"create_disk","path":"a/b","size":512}"#,
             Request::CreateDisk { path: "a/b".into(), size: 512 },
         ),
-        (r#"{"op":"disks","path":""}"#, Request::Disks { path: String::new(), after: 0 }),
+        (
+            r#"{"op":"disks","path":""}"#,
+            Request::Disks { path: String::new(), after: 0, space: false },
+        ),
         (
             r#"{"op":"clone_disk","source":"a/b","path":"c"}"#,
             Request::CloneDisk { source: "a/b".into(), snapshot: None, path: "c".into() },

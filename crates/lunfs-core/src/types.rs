@@ -103,8 +103,8 @@ pub struct Attr {
     pub parent: FileId,
     /// Whether it is a disk, which can have snapshots and clones.
     pub is_disk: bool,
-    /// Whether it is a disk that may have data in backing layers, which `blocks` does not count.
-    pub has_backing: bool,
+    /// For a disk: about the further blocks that it shares with its snapshots or its origin.
+    pub backing_blocks: u64,
 }
 
 /// Attributes to change.

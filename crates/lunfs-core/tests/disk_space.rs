@@ -1,11 +1,11 @@
-//! Block maps and space accounting of disks.
+//! Block maps of disks, and merging on a full volume.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
 use crate::support::disks::*;
 use crate::support::*;
-use lunfs_core::{DiskVersion, Mapping, MappingSource, Volume};
+use lunfs_core::{DiskVersion, Mapping, MappingSource};
 
 const BLOCK: u64 = 4096;
 
@@ -38,93 +38,6 @@ fn a_map_reports_the_layer_and_address_of_each_run() {
             let data = page.runs[0];
             assert_eq!((data.at, data.len), (MIB, 3 * BLOCK));
             assert_eq!(lun.get(at(&data), 3 * BLOCK as usize), pattern(3 * BLOCK as usize, 1));
-        })
-        .await;
-    });
-}
-
-#[test]
-fn deleting_a_snapshot_frees_space_within_the_reported_bounds() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let d = disk(a, "d", 16 * MIB).await;
-            a.data.write(d, 0, pattern(4 * MIB as usize, 1)).await.expect("write");
-            a.disks.snapshot(d, b"one").await.expect("snapshot");
-            a.data.write(d, 0, pattern(MIB as usize, 2)).await.expect("write");
-            a.data.write(d, 8 * MIB, pattern(MIB as usize, 2)).await.expect("write");
-            a.disks.snapshot(d, b"two").await.expect("snapshot");
-            a.data.write(d, 0, pattern(MIB as usize, 3)).await.expect("write");
-            let from = (d, Some(&b"one"[..]));
-            b.disks.clone_disk(from, b.root(), b"c", file()).await.expect("clone_disk");
-
-            // Data, plus the layer's inode and map.
-            let about = |blocks: u64, mib: u64| {
-                let contents = mib * MIB / BLOCK;
-                assert!((contents + 2..contents + 5).contains(&blocks), "{blocks}, not {mib} MiB");
-            };
-            let space = b.disks.disk_space(d).await.expect("disk_space");
-            about(space.kept, 2);
-            about(space.shared, 4);
-            let of = |name: &[u8]| space.snapshots[name];
-            about(of(b"one").own, 4);
-            assert_eq!(of(b"one").freed_max, Some(0), "the clone needs it");
-            assert_eq!(of(b"two").freed_max, Some(space.kept));
-
-            b.dirs.unlink(b.root(), b"c").await.expect("unlink");
-            sleep(&env, 10_000).await;
-            for name in [&b"two"[..], b"one"] {
-                let space = a.disks.disk_space(d).await.expect("disk_space");
-                assert_eq!(space.shared, 0);
-                a.sync().await.expect("sync");
-                let before = a.store.space().await.expect("space").free;
-                a.disks.delete_snapshot(d, name).await.expect("delete_snapshot");
-                sleep(&env, 70_000).await;
-                a.sync().await.expect("sync");
-                let freed = a.store.space().await.expect("space").free - before;
-                let bounds = space.snapshots[name];
-                let most = bounds.freed_max.expect("it is known") + 2;
-                assert!((bounds.freed_min..=most).contains(&freed), "{freed}: {bounds:?}");
-                assert!(freed >= MIB / BLOCK, "overlap was not freed");
-            }
-            let space = a.disks.disk_space(d).await.expect("disk_space");
-            assert_eq!((space.kept, space.shared), (0, 0));
-        })
-        .await;
-    });
-}
-
-/// Free blocks after a sync.
-async fn free(v: &Volume) -> u64 {
-    v.sync().await.expect("sync");
-    v.store.space().await.expect("space").free
-}
-
-/// A deleted snapshot could not be merged because a later one had a clone. Deleting the clone did
-/// not retry the merge, so the space leaked.
-#[test]
-fn deleting_a_clone_resumes_blocked_merges() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            for (round, (host, seconds)) in [(a, 15), (b, 660)].into_iter().enumerate() {
-                let d = disk(a, &format!("golden{round}"), 8 * MIB).await;
-                let before = free(a).await;
-                for (salt, name) in [b"v1", b"v2"].into_iter().enumerate() {
-                    put(a, d, 0, &pattern(8 * MIB as usize, salt as u8)).await;
-                    a.disks.snapshot(d, name).await.expect("snapshot");
-                }
-                clone(a, d, Some("v2"), "c").await;
-                a.disks.delete_snapshot(d, b"v1").await.expect("delete_snapshot");
-                sleep(&env, 120_000).await;
-                assert!(before - free(a).await > 16 * MIB / BLOCK, "the clone needs it");
-                host.dirs.unlink(host.root(), b"c").await.expect("unlink");
-                sleep(&env, seconds * 1000).await;
-                assert!(before - free(a).await < 9 * MIB / BLOCK, "round {round}");
-                assert!(bytes(b, d).await == pattern(8 * MIB as usize, 1));
-            }
         })
         .await;
     });

@@ -145,8 +145,6 @@ fn recovered(image: Image) -> Contents {
 struct Fixture {
     image: Image,
     d: FileId,
-    /// The layer of `s`.
-    layer: FileId,
     model: Contents,
 }
 
@@ -156,32 +154,28 @@ impl Fixture {
             mkfs(env).await;
             let v = mount(env, "creator").await;
             let mut model = Contents::from([("d".into(), Rc::new(vec![0; SIZE as usize]))]);
-            let (d, snapshots) = then_unmount(&v, async {
+            let d = then_unmount(&v, async {
                 let d = disk(&v, "d", SIZE).await;
                 for action in history {
                     apply(&v, d, *action, &mut model).await;
                 }
-                (d, v.disks.snapshots(d).await.expect("snapshots"))
+                d
             })
             .await;
-            let layer = snapshots.iter().find(|it| it.name == b"s").expect("it has `s`").layer;
-            Fixture { image: lun.image(), d, layer, model }
+            Fixture { image: lun.image(), d, model }
         })
     }
 
     /// Fills the caches, deletes `s` and returns when the merge is about to scan the disk.
-    async fn begin_merge(&self, lun: &MemoryLun, v: &Volume) -> Contents {
+    async fn begin_merge(&self, v: &Volume) -> Contents {
         let mut model = self.model.clone();
         assert!(contents(v).await == model);
         apply(v, self.d, Delete("s"), &mut model).await;
         let other = v.dirs.create(v.root(), b"other", file()).await.expect("create").id;
         v.sync().await.expect("sync");
-        let at = self.layer.addr.offset();
-        lun.once(Fault::Hold, move |request| request.op == Op::Read && request.at == at);
-        let [read] = lun.wait_held().await;
         // Gives the merge's first commit a record to write.
         v.dirs.link(other, v.root(), b"link").await.expect("link");
-        lun.release(&read);
+        v.disks.start_merge(self.d, Rc::default()).expect("start_merge");
         model
     }
 
@@ -238,10 +232,10 @@ fn race(history: History, actions: &[Action], merged: u64) {
 /// Further reads keep the merge from overtaking an action that takes the guard several times.
 fn race_with_reads(fixture: &Fixture, actions: &[Action], merged: u64, reads: u32) {
     at_every_step(|n| {
-        on_image(fixture.image.clone(), async |env, lun| {
+        on_image(fixture.image.clone(), async |env, _| {
             let v = mount(env, "a").await;
             let is_merging = then_unmount(&v, async {
-                let mut model = fixture.begin_merge(lun, &v).await;
+                let mut model = fixture.begin_merge(&v).await;
                 let is_merging = fixture.advance(env, &v, n).await;
                 let acts = async {
                     for action in actions {
@@ -351,7 +345,7 @@ fn race_with_other_host(history: History, actions: &[Action]) {
         on_image(fixture.image.clone(), async |env, lun| {
             let mut is_merging = false;
             on_two_hosts(env, async |a, b| {
-                let mut model = fixture.begin_merge(lun, a).await;
+                let mut model = fixture.begin_merge(a).await;
                 is_merging = delay_request(env, lun, a, (n, 900)).await;
                 for action in actions {
                     apply(b, fixture.d, *action, &mut model).await;
@@ -377,22 +371,30 @@ fn another_host_can_clone_during_a_merge() {
     race_with_other_host(SNAPSHOT_DOWN, &[Fork(Some("u"))]);
 }
 
-/// A clone reads its backing layers unlocked, so a merge must not move their blocks.
+/// A clone reads its backing layers unlocked, and has cached where their blocks are.
 #[test]
-fn a_merge_stops_when_a_clone_shares_its_layers() {
+fn a_merge_notices_a_clone_that_was_made_during_a_copy() {
     const HISTORY: History =
         &[Write(60, 8, 1), Snapshot("s"), Write(63, 2, 2), Snapshot("u"), Snapshot("v")];
     let fixture = Fixture::new(HISTORY);
     for is_remote in [false, true] {
         on_image(fixture.image.clone(), async |env, lun| {
             on_two_hosts(env, async |a, b| {
-                let mut model = fixture.begin_merge(lun, a).await;
+                let mut model = fixture.begin_merge(a).await;
                 lun.once(Fault::Hold, |request| *request.data == [2; BLOCK_SIZE as usize]);
                 let [copy] = lun.wait_held().await;
                 apply(if is_remote { b } else { a }, fixture.d, Fork(Some("v")), &mut model).await;
+                let clone = b.dirs.lookup(b.root(), b"c").await.expect("lookup").id;
+                bytes(b, clone).await;
                 lun.release(&copy);
-                sleep(env, 2000).await;
-                assert_eq!(a.counters().layers_merged, 0, "remote: {is_remote}");
+                wait_for_merge(env, a).await;
+                sleep(env, 6000).await;
+                let filler = disk(a, "filler", SIZE).await;
+                a.disks.snapshot(filler, b"s").await.expect("snapshot");
+                for block in 0..8 {
+                    put(a, filler, block * 2 * BLOCK_SIZE, &[9; BLOCK_SIZE as usize]).await;
+                }
+                assert!(bytes(b, clone).await == *model["c"], "remote: {is_remote}");
                 assert!(contents(b).await == model);
             })
             .await;
@@ -407,7 +409,7 @@ fn a_merge_stops_when_its_open_disk_is_deleted() {
         let v = mount(env, "a").await;
         served(&[&v], async {
             v.files.open(fixture.d, Access::Read).await.expect("open");
-            let mut model = fixture.begin_merge(lun, &v).await;
+            let mut model = fixture.begin_merge(&v).await;
             lun.once(Fault::Hold, |request| *request.data == [3; BLOCK_SIZE as usize]);
             let [copy] = lun.wait_held().await;
             apply(&v, fixture.d, Unlink, &mut model).await;
@@ -427,7 +429,7 @@ fn crash_throughout(history: History, actions: &[Action]) {
     let states = on_image(fixture.image.clone(), async |env, lun| {
         let v = mount(env, "a").await;
         served(&[&v], async {
-            let mut model = fixture.begin_merge(lun, &v).await;
+            let mut model = fixture.begin_merge(&v).await;
             // The merge commits after its scan, without guards.
             lun.once(Fault::Hold, |request| request.writes(kind::JOURNAL_RECORD));
             let [record] = lun.wait_held().await;
@@ -482,7 +484,7 @@ fn fsync_covers_an_overwrite_in_a_top_that_was_merged_away() {
         let (is_merging, model, image) = on_image(fixture.image.clone(), async |env, lun| {
             let v = mount(env, "a").await;
             served(&[&v], async {
-                let mut model = fixture.begin_merge(lun, &v).await;
+                let mut model = fixture.begin_merge(&v).await;
                 let is_merging = fixture.advance(env, &v, n).await;
                 apply(&v, fixture.d, Write(1, 1, 9), &mut model).await;
                 wait_for_merge(env, &v).await;
@@ -504,7 +506,7 @@ fn an_overwrite_of_a_moved_block_survives_its_host() {
         let (model, image) = on_image(fixture.image.clone(), async |env, lun| {
             let v = mount(env, "a").await;
             served(&[&v], async {
-                let mut model = fixture.begin_merge(lun, &v).await;
+                let mut model = fixture.begin_merge(&v).await;
                 lun.set_rule(|request| {
                     let slow = Fault::Delayed(Duration::from_millis(200));
                     request.writes(kind::JOURNAL_RECORD).then_some(slow)
@@ -526,7 +528,7 @@ fn fail_throughout(histories: &[History]) {
         at_every_step(|n| {
             let (has_failed, model, image) = on_image(fixture.image.clone(), async |env, lun| {
                 let Host { volume: v, mut serve } = mount_host(env, "a").await;
-                let model = while_serving(&mut serve, fixture.begin_merge(lun, &v)).await;
+                let model = while_serving(&mut serve, fixture.begin_merge(&v)).await;
                 let injected = inject(lun, &v, n, Fault::Fail);
                 let survives = async {
                     sleep(env, 300).await;
@@ -562,7 +564,7 @@ fn the_entry_that_hides_a_block_is_durable_before_the_block_is_overwritten() {
         let (model, image) = on_image(fixture.image.clone(), async |env, lun| {
             let v = mount(env, "a").await;
             served(&[&v], async {
-                let mut model = fixture.begin_merge(lun, &v).await;
+                let mut model = fixture.begin_merge(&v).await;
                 if !fixture.advance(env, &v, n).await {
                     return (model, None);
                 }
@@ -583,7 +585,7 @@ fn unmounting_abandons_a_merge_after_the_current_step() {
     on_image(fixture.image.clone(), async |env, lun| {
         let v = mount(env, "a").await;
         let work = async {
-            fixture.begin_merge(lun, &v).await;
+            fixture.begin_merge(&v).await;
             let slow = Fault::Delayed(Duration::from_millis(500));
             lun.once(slow, |request| *request.data == [3; BLOCK_SIZE as usize]);
             sleep(env, 100).await;

@@ -200,7 +200,11 @@ impl Session<'_> {
             self.within("compare with a snapshot", changes).await?;
         }
         self.within("map", self.volume.disks.map(now, 0)).await?;
-        self.within("count the space of a disk", self.volume.disks.disk_space(disk)).await?;
+        self.within(
+            "count the space of a disk",
+            self.volume.disks.disk_status(disk, lunfs_core::Figures::All, &[]),
+        )
+        .await?;
         Ok(())
     }
 

@@ -244,7 +244,7 @@ async fn request(world: &World, v: &lunfs_core::Volume, choices: &mut Choices<'_
                 v.disks.changes((id, b"one"), moment, at).await.map(drop)
             }
             14 => v.disks.map(DiskVersion { disk: id, snapshot: None }, at).await.map(drop),
-            15 => v.disks.disk_space(id).await.map(drop),
+            15 => v.disks.disk_status(id, lunfs_core::Figures::All, &[]).await.map(drop),
             _ => v.data.fsync(id).await,
         }
     };

@@ -92,6 +92,11 @@ impl Sim {
         taken.get() == Some(true)
     }
 
+    /// The seed of the world.
+    pub fn seed(&self) -> u64 {
+        self.seed
+    }
+
     /// Hosts `0..N`, each with its mount.
     pub fn hosts<const N: usize>(&self) -> [Host; N] {
         std::array::from_fn(|number| {

@@ -41,6 +41,7 @@ mod released_schema;
 mod released_volumes;
 mod scripts;
 mod sizes;
+mod space;
 mod spellings;
 mod units;
 mod upgrades;

@@ -16,10 +16,10 @@ record! {
         /// Space written or preallocated since the last snapshot or clone.
         #[unit(bytes)]
         pub allocated: u64,
-        /// Further space that only this disk and its snapshots use; null for the group lunfs.
+        /// Further space that deleting the disk with its snapshots frees; null for the group lunfs.
         #[unit(bytes)]
         pub kept: Option<u64>,
-        /// Upper bound of the space shared with other disks; null for the group lunfs.
+        /// Space below it that stays for other disks; null for the group lunfs.
         #[unit(bytes)]
         pub shared_max: Option<u64>,
         /// Serial number that a guest sees.
@@ -32,6 +32,18 @@ record! {
         /// Several hosts may write it (`disk share`); absent with older daemons.
         #[key(optional)]
         pub multi_writer: Option<bool>,
+        /// Space of all that it reads, whichever snapshot or disk has written it; absent unless
+        /// its maps were scanned.
+        #[key(optional)]
+        #[unit(bytes)]
+        pub referenced: Option<u64>,
+        /// Space below it that nothing can read any more, which merging will free; absent likewise.
+        #[key(optional)]
+        #[unit(bytes)]
+        pub freeing: Option<u64>,
+        /// Its space stays allocated (`disk provision`); absent with older daemons.
+        #[key(optional)]
+        pub thick: Option<bool>,
         /// Keys of a later version.
         #[key(flatten)]
         pub unknown: Unknown,
@@ -68,12 +80,17 @@ record! {
         /// Space written since the previous snapshot; absent for the group lunfs.
         #[unit(bytes)]
         pub allocated: u64,
-        /// Lower bound of the space that deleting it frees.
+        /// Space that deleting it frees: that of the data which only it can read. A lower bound if
+        /// `referenced` is absent.
         #[unit(bytes)]
         pub freed_min: u64,
-        /// Upper bound; null if unknown.
+        /// Upper bound, with the metadata that may go too; null if unknown.
         #[unit(bytes)]
         pub freed_max: Option<u64>,
+        /// Space of all that it reads; absent unless its maps were scanned.
+        #[key(optional)]
+        #[unit(bytes)]
+        pub referenced: Option<u64>,
     }
 
     /// A snapshot that was just created.
@@ -111,6 +128,9 @@ record! {
         /// Absent after an error.
         #[key(flatten)]
         pub usage: Option<DiskUsage>,
+        /// Its snapshots, by name; only with `--space`.
+        #[key(optional)]
+        pub snapshot_list: Option<Vec<ListedSnapshot>>,
         /// Keys of a later version.
         #[key(flatten)]
         pub unknown: Unknown,
@@ -124,10 +144,10 @@ record! {
         /// Space written or preallocated since the last snapshot or clone.
         #[unit(bytes)]
         pub allocated: u64,
-        /// Further space that only this disk and its snapshots use; null for the group lunfs.
+        /// Further space that deleting the disk with its snapshots frees; null for the group lunfs.
         #[unit(bytes)]
         pub kept: Option<u64>,
-        /// Upper bound of the space shared with other disks; null for the group lunfs.
+        /// Space below it that stays for other disks; null for the group lunfs.
         #[unit(bytes)]
         pub shared_max: Option<u64>,
         /// Its snapshots.
@@ -139,6 +159,18 @@ record! {
         /// Several hosts may write it (`disk share`); absent with older daemons.
         #[key(optional)]
         pub multi_writer: Option<bool>,
+        /// Space of all that it reads, whichever snapshot or disk has written it; absent unless
+        /// its maps were scanned.
+        #[key(optional)]
+        #[unit(bytes)]
+        pub referenced: Option<u64>,
+        /// Space below it that nothing can read any more, which merging will free; absent likewise.
+        #[key(optional)]
+        #[unit(bytes)]
+        pub freeing: Option<u64>,
+        /// Its space stays allocated (`disk provision`); absent with older daemons.
+        #[key(optional)]
+        pub thick: Option<bool>,
     }
 
     /// A disk whose size was changed.

@@ -13,6 +13,8 @@ names! {
         Import = "import",
         /// Merges the layers of a disk's deleted snapshots.
         Merge = "merge",
+        /// Makes a disk thick or thin.
+        Provision = "provision",
     }
 }
 
@@ -42,7 +44,8 @@ names! {
 
 impl JobKind {
     /// The kinds of this version.
-    pub const ALL: [JobKind; 3] = [JobKind::Create, JobKind::Import, JobKind::Merge];
+    pub const ALL: [JobKind; 4] =
+        [JobKind::Create, JobKind::Import, JobKind::Merge, JobKind::Provision];
 }
 
 impl JobState {
@@ -55,7 +58,7 @@ record! {
     pub struct Job {
         /// Random, and so unique among all mounts and daemons.
         pub id: String,
-        /// `create`, `import` or `merge`.
+        /// `create`, `import`, `provision` or `merge`.
         pub kind: JobKind,
         /// `running` or `cancelling`; at the end `done`, `failed`, `cancelled`, or `lost` if its
         /// daemon has died.

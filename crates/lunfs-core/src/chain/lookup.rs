@@ -321,9 +321,9 @@ impl Chains {
         self.cached.borrow_mut().retain(|id, (by, _)| *by != addr && id.addr != addr);
     }
 
-    /// Applies a merge to the cached chains of a disk and its snapshots. The caller holds the
-    /// guards of disk and top, which excludes readers.
-    pub(crate) fn update_chains(&self, ids: [FileId; 2], mut change: impl FnMut(&mut Chain)) {
+    /// Applies a merge to the cached chains of disks and their snapshots. The caller holds the
+    /// guards of `ids`, the disks and their tops, which excludes readers.
+    pub(crate) fn update_chains(&self, ids: &[FileId], mut change: impl FnMut(&mut Chain)) {
         self.cached.borrow_mut().retain(|_, (by, chain)| {
             if !ids.iter().any(|id| id.addr == *by) {
                 return true;

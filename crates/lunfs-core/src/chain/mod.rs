@@ -140,15 +140,15 @@ impl Chains {
         disk: FileId,
         other: Option<FileId>,
     ) -> Result<(Vec<WriteGuard>, FileId)> {
-        let (guards, tops) = self.lock_disks(&[disk], other).await?;
+        let (guards, tops) = self.lock_disks(&[disk], other.as_slice()).await?;
         Ok((guards, tops[0]))
     }
 
-    /// Locks several disks, their tops and `other` together. Returns the guards and the tops.
+    /// Locks several disks, their tops and `others` together. Returns the guards and the tops.
     pub(crate) async fn lock_disks(
         &self,
         disks: &[FileId],
-        other: Option<FileId>,
+        others: &[FileId],
     ) -> Result<(Vec<WriteGuard>, Vec<FileId>)> {
         let mut tops = self.tops_of(disks).await?;
         loop {
@@ -157,7 +157,7 @@ impl Chains {
                 // than the sum.
                 join_all(tops.iter().map(async |top| drop(self.locks.acquire(*top).await))).await;
             }
-            let objects = disks.iter().chain(&tops).copied().chain(other);
+            let objects = disks.iter().chain(&tops).chain(others).copied();
             let lock_ids: Vec<LockId> = objects.map(LockId::from).collect();
             let held = self.locks.acquire_all(&lock_ids).await;
             let now = match &held {

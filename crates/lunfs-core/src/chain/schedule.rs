@@ -13,6 +13,8 @@ pub(crate) struct MergeSchedule {
     pub layers: BTreeMap<FileId, Instant>,
     /// The disks whose merge was cancelled, and when it may resume.
     pub postponed: BTreeMap<FileId, Instant>,
+    /// The forks that were scanned for hidden blocks, and when that may be repeated.
+    pub resting: BTreeMap<FileId, Instant>,
 }
 
 impl MergeSchedule {
@@ -30,8 +32,14 @@ impl MergeSchedule {
         self.postponed.get(&disk).map(|until| until.since(now))
     }
 
-    /// A layer is down to one child, so listed layers below it may have become mergeable.
-    pub fn fork_ended(&mut self) {
+    /// Whether the maps above a fork were scanned too recently to do it again.
+    pub fn is_resting(&mut self, fork: FileId, now: Instant) -> bool {
+        self.resting.retain(|_, until| *until > now);
+        self.resting.contains_key(&fork)
+    }
+
+    /// A child of a layer is gone, for which listed layers may have waited.
+    pub fn child_freed(&mut self) {
         self.layers.clear();
     }
 }

@@ -40,9 +40,14 @@ impl Chains {
 
     /// The caller holds the guard.
     pub(crate) async fn is_shared(&self, disk: FileId) -> Result<bool> {
+        self.has_flag(disk, SHARED_XATTR).await
+    }
+
+    /// Whether a file has this extended attribute. The caller holds the guard.
+    pub(crate) async fn has_flag(&self, file: FileId, name: &[u8]) -> Result<bool> {
         let (store, inode) =
-            (HeldTree { store: &self.store, id: disk }, self.inodes.current_ref(disk));
-        Ok(tree::get(&store, &inode.xattrs, &[SHARED_XATTR, &[0, 0]].concat()).await?.is_some())
+            (HeldTree { store: &self.store, id: file }, self.inodes.current_ref(file));
+        Ok(tree::get(&store, &inode.xattrs, &[name, &[0, 0]].concat()).await?.is_some())
     }
 
     pub(crate) fn has_writer(&self, disk: FileId) -> bool {
@@ -113,11 +118,34 @@ impl Chains {
     }
 
     async fn try_clear_user(&self, disk: FileId) -> Result<()> {
-        let _guard = self.locks.acquire(disk).await?;
-        if !self.has_writer(disk) {
-            self.give_up(disk);
+        let guard = self.locks.acquire(disk).await?;
+        if self.has_writer(disk) || self.inodes.current_ref(disk).user != Some(self.members.me()) {
+            return Ok(());
         }
+        self.give_up(disk);
+        drop(guard);
+        // Its last writes may have hidden blocks of a shared layer.
+        let now = self.device.now();
+        self.merge_schedule.borrow_mut().disks.entry(disk).and_modify(|due| *due = now);
+        // After a failure, other hosts only see the old user until the next checkpoint.
+        drop(self.publish(disk).await);
         Ok(())
+    }
+
+    /// Checkpoints a disk and its top if this host holds them, so that a listing on another host
+    /// is current without their locks.
+    pub(crate) async fn publish(&self, disk: FileId) -> Result<()> {
+        if !self.locks.is_held(disk.into()) || self.device.is_metadata_held() {
+            return Ok(());
+        }
+        let top = self.inodes.current_ref(disk).top.map(FileId::from);
+        let both = || [disk].into_iter().chain(top);
+        for id in both() {
+            self.inodes.write_back_earlier(id).await?;
+        }
+        let journal = self.store.journal();
+        journal.commit(&self.device).await?;
+        journal.checkpoint_locks(&self.device, &both().map(|id| id.addr).collect()).await
     }
 
     /// Ends this host's use of a disk, if any. The caller holds the write guard.

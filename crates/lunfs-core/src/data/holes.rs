@@ -61,6 +61,12 @@ impl DataPath {
             let end = end.ok_or_else(|| {
                 Error::new(Kind::TooLarge, "the range ends beyond the largest size of a file")
             })?;
+            if let Fallocate::Allocate { keep_size: false }
+            | Fallocate::ZeroRange { keep_size: false } = mode
+            {
+                let _operation = self.lifecycle.operation()?;
+                self.allocate_growth(file, end).await?;
+            }
             let allocated = RefCell::new(Vec::new());
             let part = GROUPS_PER_STEP * u64::from(self.sb.group_blocks) * BLOCK as u64;
             let mut done = Ok(at);
@@ -100,6 +106,10 @@ impl DataPath {
         self.store
             .with_space(async || {
                 let held = self.chains.lock_contents(file).await?;
+                let punch = match self.is_thick(file).await? {
+                    true => ZeroMode::KeepAllocated,
+                    false => ZeroMode::Deallocate,
+                };
                 let (guard, file) = (&held.guard, held.id);
                 let state = self.inodes.state(file);
                 let inode = self.inodes.current(file);
@@ -116,10 +126,9 @@ impl DataPath {
                             .await?;
                         (at + len, !keep_size)
                     }
-                    Fallocate::PunchHole => (
-                        self.zero(guard, &state, file, (at, len), ZeroMode::Deallocate).await?,
-                        false,
-                    ),
+                    Fallocate::PunchHole => {
+                        (self.zero(guard, &state, file, (at, len), punch).await?, false)
+                    }
                     Fallocate::ZeroRange { keep_size } => {
                         let zeroed = self
                             .zero(guard, &state, file, (at, len), ZeroMode::KeepAllocated)
@@ -148,7 +157,7 @@ impl DataPath {
             .await
     }
 
-    async fn allocate_range(
+    pub(super) async fn allocate_range(
         &self,
         guard: &WriteGuard,
         state: &Rc<InodeState>,

@@ -12,6 +12,7 @@
 //! | `transfer` | direct I/O from its grant to its end |
 //! | `sync` | `fsync` and `fdatasync` |
 //! | `truncate` | changing the size |
+//! | `thick` | keeping a thick disk allocated as it grows |
 //! | `holes` | `fallocate`, seeking data and holes |
 //!
 //! A file consists of extents of 64 blocks. The map entry of an extent has runs of allocated
@@ -32,6 +33,7 @@ mod place;
 mod plan;
 mod read;
 mod sync;
+pub(crate) mod thick;
 pub(crate) mod transfer;
 mod truncate;
 mod write;

@@ -25,19 +25,25 @@ pub(super) const STEPS_MAX: usize = 256;
 
 impl DataPath {
     /// Sets the size of a file. Returns `false` if more remains to be freed; the caller then drops
-    /// the guard and calls again.
-    pub(crate) async fn truncate(&self, guard: &WriteGuard, id: FileId, size: u64) -> Result<bool> {
+    /// the guard and calls again. With `is_thick`, all space below the size stays allocated.
+    pub(crate) async fn truncate(
+        &self,
+        guard: &WriteGuard,
+        id: FileId,
+        size: u64,
+        is_thick: bool,
+    ) -> Result<bool> {
         if size > SIZE_MAX {
             return Err(Error::new(Kind::TooLarge, "beyond the largest size of a file"));
         }
         let inode = self.inodes.current(id);
         ensure_mutable(id, &inode)?;
         if size >= inode.size || matches!(inode.content, Content::Bytes(_)) {
-            return self.resize(guard, id, size).await.map(|()| true);
+            return self.resize(guard, id, size, is_thick).await.map(|()| true);
         }
         // Acknowledged writes must survive a failed truncation.
         self.inodes.write_back(guard).await?;
-        let result = self.truncate_batch(guard, id, size).await;
+        let result = self.truncate_batch(guard, id, size, is_thick).await;
         if result.is_err() {
             // Discard the unlogged part. Otherwise the next write-back would log it, and a retry
             // would see the new size and do nothing.
@@ -50,7 +56,13 @@ impl DataPath {
     }
 
     /// Runs up to `STEPS_MAX` steps. Returns whether the truncation is complete.
-    async fn truncate_batch(&self, guard: &WriteGuard, id: FileId, size: u64) -> Result<bool> {
+    async fn truncate_batch(
+        &self,
+        guard: &WriteGuard,
+        id: FileId,
+        size: u64,
+        is_thick: bool,
+    ) -> Result<bool> {
         let (mut is_more, mut steps) = (true, 0);
         while is_more && steps < STEPS_MAX {
             is_more = self.truncate_step(guard, id, size).await?;
@@ -60,12 +72,18 @@ impl DataPath {
         if is_more && self.inodes.current(id).size > size {
             return Ok(false);
         }
-        self.resize(guard, id, size).await?;
+        self.resize(guard, id, size, is_thick).await?;
         Ok(true)
     }
 
     /// Sets the size in one call. Accepts frozen layers, for merging.
-    pub(crate) async fn resize(&self, guard: &WriteGuard, id: FileId, size: u64) -> Result<()> {
+    pub(crate) async fn resize(
+        &self,
+        guard: &WriteGuard,
+        id: FileId,
+        size: u64,
+        is_thick: bool,
+    ) -> Result<()> {
         let state = self.inodes.state(id);
         let inode = self.inodes.current(id);
         if size > inode.size {
@@ -73,7 +91,7 @@ impl DataPath {
                 self.zero_tail(&state, id, inode.size, size).await?;
             }
         } else if let Content::Tree(_) = inode.content {
-            self.unmap_beyond(guard, &state, id, size).await?;
+            self.unmap_beyond(guard, &state, size, is_thick).await?;
         }
         let now = self.device.wall();
         state.change(
@@ -105,15 +123,21 @@ impl DataPath {
         &self,
         guard: &WriteGuard,
         state: &Rc<InodeState>,
-        id: FileId,
         size: u64,
+        is_thick: bool,
     ) -> Result<()> {
+        let id = state.id;
         self.inodes.write_back(guard).await?;
         while self.truncate_step(guard, id, size).await? {}
         if !size.is_multiple_of(EXTENT) {
             let index = size / EXTENT;
-            let old = self.current_entry(id, index).await?;
-            self.shorten(state, index, old, (size % EXTENT).div_ceil(BLOCK_SIZE));
+            let mut entry = self.current_entry(id, index).await?;
+            let kept = mask_of(0..(size % EXTENT).div_ceil(BLOCK_SIZE));
+            let is_needed = is_thick || entry.mask & kept != 0;
+            let freed = entry.deallocate(if is_needed { !kept } else { u64::MAX });
+            if !freed.is_empty() {
+                self.change_entry(state, index, entry, freed);
+            }
         }
         Ok(())
     }
@@ -167,14 +191,5 @@ impl DataPath {
             }
         }
         Ok(found)
-    }
-
-    /// Keeps the first `keep` blocks of an extent.
-    fn shorten(&self, state: &InodeState, index: u64, mut entry: MapEntry, keep: u64) {
-        let kept = mask_of(0..keep);
-        let freed = entry.deallocate(if entry.mask & kept == 0 { u64::MAX } else { !kept });
-        if !freed.is_empty() {
-            self.change_entry(state, index, entry, freed);
-        }
     }
 }

@@ -14,7 +14,7 @@ use lunfs_format::{Access, BlockNo, Content, FileKind, Tree};
 use super::place::Layout;
 use super::plan::{Target, writes_of};
 use super::{DataPath, INLINE_MAX, ensure_mutable, to_usize};
-use crate::chain::SharedContents;
+use crate::chain::{Contents, SharedContents};
 use crate::device::policy::Origin;
 use crate::env::Bytes;
 use crate::error::{Error, Kind, Result};
@@ -76,7 +76,9 @@ impl DataPath {
                         return Ok(());
                     }
                     // Boxed, since the slow path would bloat the future of every write.
-                    let held = Box::pin(self.chains.lock_contents(file)).await?;
+                    let held =
+                        Box::pin(self.lock_for_write(file, conditions.may_grow.then_some(at)))
+                            .await?;
                     self.inodes.ensure_unchanged(file, conditions.unless_changed)?;
                     if !conditions.may_grow && end > self.inodes.current(held.id).size {
                         return Err(Error::new(Kind::TooLarge, "beyond the end of the disk"));
@@ -85,6 +87,19 @@ impl DataPath {
                 })
                 .await
         })
+    }
+
+    /// Locks a file's data. A thick disk first gets the space up to `gap_end`.
+    async fn lock_for_write(&self, file: FileId, gap_end: Option<u64>) -> Result<Contents> {
+        let held = self.chains.lock_contents(file).await?;
+        match gap_end.filter(|end| *end > self.inodes.current_ref(held.id).size) {
+            Some(end) if self.is_thick(file).await? => {
+                drop(held);
+                self.allocate_growth(file, end).await?;
+                self.chains.lock_contents(file).await
+            }
+            _ => Ok(held),
+        }
     }
 
     /// Appends atomically under the file's lock. Returns the offset written to.

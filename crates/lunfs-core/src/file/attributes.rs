@@ -15,6 +15,7 @@ use lunfs_format::{
 use super::privileges::CAPABILITY;
 use super::{Files, acl};
 use crate::chain::Contents;
+use crate::chain::ancestors::shown_below;
 use crate::error::{Error, Kind, RACES_MAX, Result};
 use crate::inode::ensure_file;
 use crate::lock::table::LockId;
@@ -26,7 +27,7 @@ use crate::types::{Attr, Boxed, FileId, FileKind, SetAttr, XattrMode};
 /// Maximum bytes of extended attributes stored inline in the inode.
 const XATTRS_INLINE: usize = 1000;
 /// Blocks per inode: the lock and the inode itself.
-pub(super) const INODE_BLOCKS: u64 = 2;
+pub(crate) const INODE_BLOCKS: u64 = 2;
 /// Chunk size of a value.
 const CHUNK: usize = 1024;
 /// Maximum value length in bytes.
@@ -53,6 +54,7 @@ pub const ANY_FORMAT_XATTR: &[u8] = b"trusted.lunfs-any-format";
 
 impl Files {
     pub(crate) fn attr_of(&self, id: FileId, inode: &Inode) -> Attr {
+        let blocks = self.blocks_of(id, inode);
         Attr {
             id,
             kind: FileKind::of(inode.kind).unwrap_or(FileKind::File),
@@ -62,14 +64,16 @@ impl Files {
             nlink: inode.nlink,
             rdev: inode.rdev,
             size: inode.size,
-            blocks: self.blocks_of(id, inode),
+            blocks,
             atime: inode.atime,
             mtime: inode.mtime,
             ctime: inode.ctime,
             btime: inode.btime,
             parent: FileId { addr: inode.parent, birth: inode.parent_birth },
             is_disk: inode.top.is_some(),
-            has_backing: inode.layer.below.is_some(),
+            // `tar -S` and others take a file without blocks for one hole, and do not read it.
+            backing_blocks: shown_below(inode, blocks)
+                .max(u64::from(blocks == 0 && inode.layer.below.is_some())),
         }
     }
 
@@ -139,6 +143,10 @@ impl Files {
     pub fn setattr(&self, file: FileId, set: SetAttr) -> Boxed<'_, Result<Attr>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
+            if let Some(size) = set.size {
+                let _operation = self.lifecycle.operation()?;
+                self.data.allocate_growth(file, size).await?;
+            }
             self.store
                 .with_space(async || {
                     let guard = self.locks.acquire(LockId::from(file)).await?;
@@ -163,7 +171,8 @@ impl Files {
                     if let Some(size) = set.size
                         && size != self.inodes.current(held.id).size
                     {
-                        while !self.data.truncate(&held.guard, held.id, size).await? {
+                        let is_thick = self.data.is_thick(file).await?;
+                        while !self.data.truncate(&held.guard, held.id, size, is_thick).await? {
                             drop(held);
                             held = self.chains.lock_contents(file).await?;
                         }
@@ -287,9 +296,7 @@ impl Files {
 
     /// `has_flag` for a caller that holds the guard.
     pub(crate) async fn has_flag_held(&self, file: FileId, name: &[u8]) -> Result<bool> {
-        let (store, inode) =
-            (HeldTree { store: &self.store, id: file }, self.inodes.current_ref(file));
-        Ok(tree::get(&store, &inode.xattrs, &chunk_key(name, 0)).await?.is_some())
+        self.chains.has_flag(file, name).await
     }
 
     async fn change_xattr(
@@ -427,7 +434,7 @@ fn disk_attr(disk: Attr, top: &Attr) -> Attr {
     Attr {
         size: top.size,
         blocks: disk.blocks + top.blocks,
-        has_backing: top.has_backing,
+        backing_blocks: top.backing_blocks,
         mtime: top.mtime,
         ctime: if disk_is_newer { disk.ctime } else { top.ctime },
         ..disk

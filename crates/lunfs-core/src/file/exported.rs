@@ -65,7 +65,7 @@ impl Files {
         let is_of_vm = |lock: &RangeLock| lock.handle & GIVES_UP != 0;
         if is_removed
             && inode.top.is_some()
-            && self.has_flag_held(file, ANY_FORMAT_XATTR).await == Ok(true)
+            && self.chains.has_flag(file, ANY_FORMAT_XATTR).await == Ok(true)
             && let Some(slot) = self.live_holder(file, &is_of_vm).await?
         {
             return Err(Error::new(Kind::Busy, format!("a VM on the host in slot {slot} uses it")));

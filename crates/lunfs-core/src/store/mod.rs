@@ -71,8 +71,6 @@ pub struct Store {
     orphan_list: OnceCell<FileId>,
     /// Held while orphans are being freed.
     pub(crate) reaping: Mutex<()>,
-    /// Counts transactions that gave a layer a further child.
-    pub(crate) layers_shared: Cell<u64>,
     /// The last journal record that removes set-id bits or capabilities; 0: none.
     privileges_lost: Cell<u64>,
     /// The operation being polled must not use root's reserve.
@@ -96,7 +94,6 @@ impl Store {
             journal: OnceCell::default(),
             orphan_list: OnceCell::default(),
             reaping: Mutex::default(),
-            layers_shared: Cell::default(),
             privileges_lost: Cell::default(),
             is_for_user: Cell::default(),
             failed_search: Mutex::default(),

@@ -380,9 +380,6 @@ impl<'v> Transaction<'v> {
                 .table
                 .generation(change.lock)
                 .expect("a transaction changes only what a held lock covers");
-            if gains_shared_child(&change.meta, cache.get(at).map(|known| &known.meta)) {
-                self.store.layers_shared.set(self.store.layers_shared.get() + 1);
-            }
             let version = match self.births.get(&at) {
                 Some(birth) => Version { birth: *birth, count: 0 },
                 None => cache.get(at).expect("changed blocks were read").version,
@@ -392,15 +389,6 @@ impl<'v> Transaction<'v> {
         }
         blocks
     }
-}
-
-/// Whether a layer has gained a child and now has more than one.
-fn gains_shared_child(new: &Meta, old: Option<&Meta>) -> bool {
-    let children = |meta: &Meta| match meta {
-        Meta::Inode(inode) => inode.layer.children,
-        Meta::Group(_) | Meta::Node(_) => 0,
-    };
-    children(new) > old.map_or(0, children).max(1)
 }
 
 fn double_free(run: Run) -> Error {

@@ -4,14 +4,16 @@
 //! commits. One record holds the directory entry, the disk, its top and the backing layer's
 //! reference count.
 
-use lunfs_format::{Content, Inode, Lock};
+use lunfs_format::{Content, Inode, Lock, Tree};
 
 use super::Disks;
+use super::layer::list_if_unnamed;
 use super::snapshot::no_snapshot;
 use crate::chain::take_guard;
 use crate::directory::Directories;
 use crate::error::{Error, Kind, Result};
 use crate::file::attributes::{ANY_FORMAT_XATTR, RAW_XATTR, edit_xattrs, flag};
+use crate::inode::tree_of;
 use crate::lock::table::LockId;
 use crate::store::allocate::Purpose;
 use crate::store::transaction::Transaction;
@@ -76,8 +78,8 @@ impl Disks {
 
     /// A clone is as raw as its source, whose guard the caller holds.
     async fn clone_of<'a>(&self, source: FileId, file: &'a NewFile) -> Result<NewDisk<'a>> {
-        let is_raw = !self.files.has_flag_held(source, ANY_FORMAT_XATTR).await?
-            || self.files.has_flag_held(source, RAW_XATTR).await?;
+        let is_raw = !self.chains.has_flag(source, ANY_FORMAT_XATTR).await?
+            || self.chains.has_flag(source, RAW_XATTR).await?;
         Ok(NewDisk { file, is_raw })
     }
 
@@ -254,6 +256,11 @@ impl Disks {
                 return Err(Error::damaged(below.addr.plus(1), "a snapshot that is not frozen"));
             }
             Self::add_child(&mut inode, top_id)?;
+            self.clones.set(self.clones.get() + 1);
+            if *tree_of(&inode) == Tree::Empty {
+                // A layer of an unchanged disk would only lengthen the chains.
+                list_if_unnamed(tx, below, &inode);
+            }
             tx.put_inode(below.addr, inode);
         }
         Ok(made)

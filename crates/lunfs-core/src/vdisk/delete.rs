@@ -112,9 +112,7 @@ impl Disks {
         tx.put_inode(below.addr, lower.clone());
         tx.finish().await?;
         drop(guards);
-        if lower.layer.children == 1 {
-            self.chains.merge_schedule.borrow_mut().fork_ended();
-        }
+        self.chains.merge_schedule.borrow_mut().child_freed();
         self.reap_if_unused(below, &lower);
         Ok(())
     }

@@ -33,7 +33,10 @@ impl Disks {
         }
         let disk = below.and_then(|(_, inode)| inode.layer.disk);
         let hints = below.map_or(Tree::Empty, |(id, inode)| {
-            ancestors::encode_hints([id.into()].into_iter().chain(ancestors::listed(inode)))
+            ancestors::encode_hints(
+                [id.into()].into_iter().chain(ancestors::listed(inode)),
+                inode.blocks.saturating_add(ancestors::shown_below(inode, inode.blocks)),
+            )
         });
         let below = below.map(|(id, _)| LayerRef::from(id));
         Ok(Inode {
@@ -76,7 +79,7 @@ impl Disks {
         Ok(())
     }
 
-    /// Drops a name reference, and orphans the layer if it is now unreferenced.
+    /// Drops a name reference, and lists the layer for freeing or merging.
     pub(super) fn drop_name(
         &self,
         tx: &mut Transaction<'_>,
@@ -85,11 +88,11 @@ impl Disks {
     ) -> Result<()> {
         let fewer = inode.layer.names.checked_sub(1);
         inode.layer.names = fewer.ok_or_else(|| miscounted(id, "names"))?;
-        list_if_unused(tx, id, inode);
+        list_if_unnamed(tx, id, inode);
         Ok(())
     }
 
-    /// Drops a child reference, and lists the layer for freeing or merging if possible.
+    /// Drops a child reference, and lists the layer for freeing or merging if it has no name.
     pub(super) fn drop_child(
         &self,
         tx: &mut Transaction<'_>,
@@ -104,22 +107,17 @@ impl Disks {
         if inode.layer.children == 0 && rest != (0, 0) {
             return Err(miscounted(id, "children"));
         }
-        list_if_unused(tx, id, inode);
-        list_if_mergeable(tx, id, inode);
+        list_if_unnamed(tx, id, inode);
         Ok(())
     }
 }
 
-fn list_if_unused(tx: &mut Transaction<'_>, id: FileId, inode: &Inode) {
-    if inode.layer.names == 0 && inode.layer.children == 0 {
-        tx.list_orphan(Orphan::File(id));
-    }
-}
-
-/// Lists a layer for merging if a single child is its only reference.
-pub(super) fn list_if_mergeable(tx: &mut Transaction<'_>, id: FileId, inode: &Inode) {
-    if inode.layer.names == 0 && inode.layer.children == 1 {
-        tx.list_orphan(Orphan::Layer(id));
+/// Lists a layer without a name: for freeing, or for merging if it has children.
+pub(super) fn list_if_unnamed(tx: &mut Transaction<'_>, id: FileId, inode: &Inode) {
+    match (inode.layer.names, inode.layer.children) {
+        (0, 0) => tx.list_orphan(Orphan::File(id)),
+        (0, _) => tx.list_orphan(Orphan::Layer(id)),
+        _ => {}
     }
 }
 

@@ -10,12 +10,13 @@
 //! | `rollback` | reverting to a snapshot |
 //! | `resize` | resizing; returning locks to the disk's user |
 //! | `delete` | dropping layer references |
-//! | `merge` | merging the layers of deleted snapshots |
+//! | `family` | the tree of layers that disks share, read without locks |
+//! | `merge` | freeing what deleted snapshots and clones have left |
 //! | `read` | reading a snapshot |
 //! | `version` | locking and paging for `diff` and `map` |
 //! | `diff` | changed ranges between two versions |
 //! | `map` | the location of a disk's data |
-//! | `space` | space accounting |
+//! | `space`, `census` | describing a disk and its space without locks |
 //!
 //! ```text
 //!   name ---> file --top--> T --below--> L2 --below--> L1
@@ -28,10 +29,12 @@
 //!   on the orphan list (R12).
 //! - A host changes a disk that another host uses by acquiring its locks (see `resize`).
 
+pub(crate) mod census;
 mod convert;
 mod create;
 mod delete;
 pub(crate) mod diff;
+mod family;
 mod layer;
 pub(crate) mod map;
 pub(crate) mod merge;
@@ -42,14 +45,16 @@ pub(crate) mod snapshot;
 pub(crate) mod space;
 pub(crate) mod version;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 
 use lunfs_format::{BlockNo, Holder, Superblock};
 use tokio::sync::{Mutex, mpsc};
 
+use self::family::search::ForkIndex;
 use self::merge::RunningMerge;
+use self::space::RecentScan;
 use crate::base::Base;
 use crate::chain::Chains;
 use crate::chain::user::SHARED_XATTR;
@@ -88,6 +93,10 @@ pub struct Disks {
     merge_observer: RefCell<Option<mpsc::UnboundedSender<RunningMerge>>>,
     /// By disk: the layers that merges changed since this host acquired its lock.
     merged: RefCell<BTreeMap<BlockNo, BTreeSet<BlockNo>>>,
+    /// Counts the clones that this host has made.
+    clones: Cell<u64>,
+    forks: ForkIndex,
+    recent_scan: RecentScan,
 }
 
 impl Disks {
@@ -121,6 +130,9 @@ impl Disks {
             merging: Mutex::default(),
             merge_observer: RefCell::default(),
             merged: RefCell::default(),
+            clones: Cell::default(),
+            forks: ForkIndex::default(),
+            recent_scan: RecentScan::default(),
         })
     }
 

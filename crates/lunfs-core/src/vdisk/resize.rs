@@ -32,6 +32,9 @@ impl Disks {
     ) -> Boxed<'_, Result<bool>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
+            let _operation = self.lifecycle.operation()?;
+            self.ensure_usable(disk).await?;
+            self.data.allocate_growth(disk, size).await?;
             // The size that our last batch has left. Others may resize between two batches.
             let left = Cell::new(None);
             let batches = async || {
@@ -47,7 +50,8 @@ impl Disks {
                         drop(top);
                         return self.chains.release_borrowed(vec![guard]).await.map(|()| false);
                     }
-                    let is_done = self.data.truncate(&top, id, size).await;
+                    let is_done =
+                        self.data.truncate(&top, id, size, self.data.is_thick(disk).await?).await;
                     let after = self.inodes.current(id).size;
                     left.set(left.get().or((after != now).then_some(after)).map(|_| after));
                     let is_done = is_done?;

@@ -11,16 +11,15 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use lunfs_format::{Content, Inode, LayerRef, Lock, Snapshot, Timestamp};
+use lunfs_format::{Content, Inode, LayerRef, Lock, Snapshot, Timestamp, Tree};
 
 use super::Disks;
-use super::layer::list_if_mergeable;
 use crate::chain::{ancestors, snapshot_table, take_guard};
 use crate::error::{Error, Kind, Result};
 use crate::store::allocate::Purpose;
 use crate::store::load::HeldTree;
 use crate::store::transaction::Transaction;
-use crate::store::tree;
+use crate::store::tree::{self, NodeStore};
 use crate::types::{Boxed, FileId};
 
 /// Maximum size of an inline snapshot table in bytes.
@@ -91,7 +90,7 @@ impl Disks {
     /// Freezes the tops under their names.
     async fn freeze_all(&self, all: &[(FileId, &[u8])]) -> Result<()> {
         let disks: Vec<FileId> = all.iter().map(|(disk, _)| *disk).collect();
-        let (mut guards, tops) = self.chains.lock_disks(&disks, None).await?;
+        let (mut guards, tops) = self.chains.lock_disks(&disks, &[]).await?;
         let old: Result<Vec<_>> = tops.iter().map(|top| take_guard(&mut guards, *top)).collect();
         let old = old?;
         for (disk, name) in all {
@@ -145,7 +144,7 @@ impl Disks {
         if let Some((_, chain)) = self.chains.cached.borrow().get(&old) {
             // The cached chain is more recent than the old top's hints.
             let below = [old].into_iter().chain(chain.ids()).map(LayerRef::from);
-            top.xattrs = ancestors::encode_hints(below);
+            top.xattrs = ancestors::encode_hints(below, ancestors::inherited(&top));
         }
         tx.put_new_inode(made, top);
         frozen.layer.frozen = true;
@@ -186,21 +185,7 @@ impl Disks {
                     if view.inode.top.is_none() {
                         return Err(Error::new(Kind::Invalid, "it is a plain file, not a disk"));
                     }
-                    let mut snapshots: Vec<SnapshotStatus> = Vec::new();
-                    loop {
-                        let after = snapshots.last().map(|last| last.name.clone());
-                        let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-                        let found = tree::scan(view, view.content_tree(), from, BATCH).await?;
-                        if found.is_empty() {
-                            return Ok(snapshots);
-                        }
-                        for (name, value) in found {
-                            let Snapshot { layer, size, created, origin } = decode(disk, &value)?;
-                            let (layer, origin) = (layer.into(), origin.into());
-                            let name = name.to_vec();
-                            snapshots.push(SnapshotStatus { name, size, created, layer, origin });
-                        }
-                    }
+                    list_snapshots(view, disk, view.content_tree()).await
                 })
                 .await
         })
@@ -277,10 +262,6 @@ impl Disks {
         inode.blocks = inode.blocks.saturating_add_signed(store.nodes);
         inode.content = Content::Tree(table);
         self.drop_name(&mut tx, id, &mut frozen)?;
-        if inode.nlink > 0 {
-            // For a deleted disk, surviving layers are listed as their children are freed.
-            list_if_mergeable(&mut tx, id, &frozen);
-        }
         tx.put_inode(disk.addr, inode);
         tx.put_inode(id.addr, frozen.clone());
         tx.finish().await?;
@@ -329,6 +310,12 @@ impl Disks {
         value.map(|value| decode(disk, &value)).transpose()
     }
 
+    /// All snapshots of a disk whose guard the caller holds.
+    pub(super) async fn held_snapshots(&self, disk: FileId) -> Result<Vec<SnapshotStatus>> {
+        let table = snapshot_table(&mut self.inodes.current(disk));
+        list_snapshots(&HeldTree { store: &self.store, id: disk }, disk, &table).await
+    }
+
     /// The first snapshot by name. The caller holds the disk's guard.
     pub(super) async fn first_snapshot(&self, disk: FileId) -> Result<Option<(Vec<u8>, LayerRef)>> {
         let table = snapshot_table(&mut self.inodes.current(disk));
@@ -336,6 +323,28 @@ impl Disks {
         let found = tree::scan(&store, &table, Bound::Unbounded, 1).await?;
         let first = found.into_iter().next();
         first.map(|(name, value)| Ok((name.to_vec(), decode(disk, &value)?.layer))).transpose()
+    }
+}
+
+/// Reads a disk's snapshot table.
+pub(super) async fn list_snapshots(
+    store: &impl NodeStore,
+    disk: FileId,
+    table: &Tree,
+) -> Result<Vec<SnapshotStatus>> {
+    let mut snapshots: Vec<SnapshotStatus> = Vec::new();
+    loop {
+        let from =
+            snapshots.last().map_or(Bound::Unbounded, |last| Bound::Excluded(&last.name[..]));
+        let found = tree::scan(store, table, from, BATCH).await?;
+        if found.is_empty() {
+            return Ok(snapshots);
+        }
+        for (name, value) in found {
+            let Snapshot { layer, size, created, origin } = decode(disk, &value)?;
+            let (name, layer, origin) = (name.to_vec(), layer.into(), origin.into());
+            snapshots.push(SnapshotStatus { name, size, created, layer, origin });
+        }
     }
 }
 

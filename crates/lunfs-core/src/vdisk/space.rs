@@ -1,127 +1,205 @@
-//! Space accounting for a disk and its snapshots, from the layers' block counts alone.
+//! Describes a disk and the space of it and its snapshots, without taking any lock.
 //!
 //! ```text
-//!   disk --> T --> 3 --> 2 --+--> 1        T is the disk's own, 3 and 2 are kept for its
-//!                            |             snapshots, 1 is shared
-//!   another disk ----> T ----+
+//!   disk --> T --> 3 --> 2 --+--> 1        deleting the disk frees T, 3 and 2, and those blocks
+//!                            |             of 1 that the clone has overwritten
+//!   clone -----------> T ----+
 //! ```
 //!
-//! The overlap of two layers is known only from their maps, so the space that a merge frees is
-//! given as a bound.
+//! Sizes of whole layers are in their inodes. Whatever depends on the overlap of two layers needs a
+//! scan of their maps, which reads about 30 KiB for each GiB of data.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
-use lunfs_format::{Inode, LayerRef};
+use lunfs_format::Holder;
 
 use super::Disks;
-use crate::chain::LAYERS_MAX;
-use crate::chain::ancestors::ReadAhead;
-use crate::error::{Error, Result};
+use super::census::{Account, Census, DiskSpace, SnapshotSpace};
+use super::family::Family;
+use super::family::maps::MapScan;
+use super::family::peek::{Ask, PeekedTree};
+use super::snapshot::SnapshotStatus;
+use crate::env::Instant;
+use crate::error::{Error, Kind, Result};
+use crate::file::attributes::read_value;
 use crate::types::{Boxed, FileId};
 
-/// Blocks used by a disk's backing layers. The disk's attributes count those of the top.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DiskSpace {
-    /// In private layers, freed with the disk.
-    pub kept: u64,
-    /// In layers shared with other disks.
-    pub shared: u64,
-    /// Usage by snapshot name.
-    pub snapshots: BTreeMap<Vec<u8>, SnapshotSpace>,
-}
+/// How the attempts read: the tree may change under each.
+const ATTEMPTS: [Ask; 4] = [Ask::UnlessRunning, Ask::UnlessRunning, Ask::Always, Ask::Always];
+/// A scan of a family serves its other disks for this multiple of its duration.
+const REUSE_FACTOR: u32 = 4;
 
-/// Blocks of a snapshot.
+/// Which figures of a disk are wanted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SnapshotSpace {
-    /// Blocks written since the previous snapshot.
-    pub own: u64,
-    /// Lower bound on the blocks that deleting it frees.
-    pub freed_min: u64,
-    /// Upper bound, apart from a few map blocks; `None` if unknown.
-    pub freed_max: Option<u64>,
+pub enum Figures {
+    /// Those that need no scan. `kept` may then be too low.
+    OfLayers,
+    /// Also an exact `kept`, which needs a scan only if clones share layers that it would free.
+    OfDisk,
+    /// All.
+    All,
 }
 
-/// Blocks of a layer's inode.
-const INODE_BLOCKS: u64 = 2;
-
-/// The usage of one backing layer.
-struct LayerUsage {
-    blocks: u64,
-    /// No other disk references it.
-    is_private: bool,
+/// A disk as its inodes describe it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DiskStatus {
+    /// Its size in bytes.
+    pub size: u64,
+    /// The blocks of its top and its snapshot table.
+    pub blocks: u64,
+    /// The host that writes it, unless that is known to have ended.
+    pub user: Option<Holder>,
+    /// Its space stays allocated.
+    pub is_thick: bool,
+    /// The values of the extended attributes that were asked for.
+    pub attributes: Vec<Option<Vec<u8>>>,
+    /// Its snapshots, in the order of their names.
+    pub snapshots: Vec<(SnapshotStatus, SnapshotSpace)>,
+    /// Its other figures.
+    pub space: DiskSpace,
 }
+
+/// The last scan of a whole family, so that listing its disks does not repeat it for each.
+#[derive(Default)]
+pub(super) struct RecentScan(RefCell<(Instant, BTreeMap<FileId, Rc<Account>>)>);
 
 impl Disks {
-    /// The space used by a disk and its snapshots.
-    pub fn disk_space(&self, disk: FileId) -> Boxed<'_, Result<DiskSpace>> {
+    /// Describes a disk, or returns `None` for another file. If another host uses the disk, its
+    /// size and space may be a few seconds old.
+    pub fn disk_status<'a>(
+        &'a self,
+        disk: FileId,
+        figures: Figures,
+        attributes: &'a [&'a [u8]],
+    ) -> Boxed<'a, Result<Option<DiskStatus>>> {
         Box::pin(async move {
-            self.store
-                .with_space(async || {
-                    let (guard, top, top_guard) = self.chains.lock_disk(disk).await?;
-                    let _guards = (guard.downgrade(), top_guard.downgrade());
-                    self.count_space(disk, top).await
-                })
-                .await
+            let _operation = self.lifecycle.operation()?;
+            let mut status = Err(Kind::Stale.into());
+            for ask in ATTEMPTS {
+                status = self.try_disk_status((disk, ask), figures, attributes).await;
+                if !status.as_ref().is_err_and(|e| matches!(e.kind, Kind::Stale | Kind::Corrupt)) {
+                    break;
+                }
+            }
+            // R1: even cached data is returned only under a valid lease.
+            self.device.wait_for_lease().await?;
+            match status {
+                Err(e) if e.kind == Kind::Invalid => Ok(None),
+                Err(e) if matches!(e.kind, Kind::Stale | Kind::Corrupt) => {
+                    self.explain(disk, e).await
+                }
+                status => status.map(Some),
+            }
         })
     }
 
-    async fn count_space(&self, disk: FileId, top: FileId) -> Result<DiskSpace> {
-        let names = self.named_layers(disk).await?;
-        let layers = self.count_layers(disk, top, &names).await?;
-        let sum = |is_private| {
-            let batch = layers.values().filter(|layer| layer.is_private == is_private);
-            batch.fold(0, |sum: u64, layer| sum.saturating_add(layer.blocks))
-        };
-        let mut snapshots = BTreeMap::new();
-        for (layer, name) in names {
-            let space = match layers.get(&layer) {
-                Some(LayerUsage { blocks, is_private }) => SnapshotSpace {
-                    own: *blocks,
-                    freed_min: 0,
-                    // A shared layer stays whole until one child is left.
-                    freed_max: Some(if *is_private { *blocks } else { 0 }),
-                },
-                None => self.side_branch_space(layer).await?,
-            };
-            snapshots.insert(name, space);
+    /// Tells damage from deletions and other changes, under the locks.
+    async fn explain(&self, disk: FileId, error: Error) -> Result<Option<DiskStatus>> {
+        if !self.files.getattr(disk).await?.is_disk {
+            return Ok(None);
         }
-        Ok(DiskSpace { kept: sum(true), shared: sum(false), snapshots })
+        let (_guard, top, _top) = self.chains.lock_disk(disk).await?;
+        self.chains.chain(top).await?;
+        for snapshot in self.held_snapshots(disk).await? {
+            self.snapshot_chain(disk, snapshot.layer.into(), snapshot.size).await?;
+        }
+        match (self.inodes.current(disk).nlink, error.kind) {
+            (1.., Kind::Stale) => Err(Error::new(Kind::Busy, "its layers keep changing")),
+            _ => Err(error),
+        }
     }
 
-    /// Counts the backing layers of `top`. `names` holds the disk's snapshots by layer.
-    async fn count_layers(
+    async fn try_disk_status(
         &self,
-        disk: FileId,
-        top: FileId,
-        names: &BTreeMap<FileId, Vec<u8>>,
-    ) -> Result<BTreeMap<FileId, LayerUsage>> {
-        let above = self.inodes.current(top);
-        let (mut ahead, mut below) = (ReadAhead::new(&above), above.layer.below);
-        let (mut layers, mut is_private) = (BTreeMap::new(), true);
-        while let Some(layer) = below {
-            if layers.len() > LAYERS_MAX as usize {
-                return Err(Error::damaged(disk.addr.plus(1), "its backing chain has no end"));
-            }
-            let id = FileId::from(layer);
-            let inode = ahead.next(&self.chains, layer).await?;
-            let named = u32::from(names.contains_key(&id));
-            is_private &= (inode.layer.names, inode.layer.children) == (named, 1);
-            layers.insert(id, LayerUsage { blocks: blocks(&inode), is_private });
-            below = inode.layer.below;
+        (disk, ask): (FileId, Ask),
+        figures: Figures,
+        names: &[&[u8]],
+    ) -> Result<DiskStatus> {
+        let top = self.inodes.states.borrow().get(&disk).and_then(|state| state.top.get());
+        if let Some(top) = top.filter(|_| figures != Figures::OfLayers) {
+            // Without space for it, the pending extents are only missing from the overlaps.
+            drop(self.inodes.write_back_earlier(top).await);
         }
-        Ok(layers)
+        let mut family = self.family_of(disk, ask).await?;
+        family.fault.take().map_or(Ok(()), Err)?;
+        if family.top_down().len() < family.layers.len() {
+            return Err(Error::damaged(disk.addr.plus(1), "its backing chain has no end"));
+        }
+        let account = self.account_for(&mut family, disk, figures).await?;
+        let (relative, nodes) = (&family.disks[&disk], PeekedTree::new(self, disk));
+        let mut attributes = Vec::new();
+        for name in names {
+            attributes.push(read_value(&nodes, &relative.inode.xattrs, name).await?);
+        }
+        let top = &family.layers[&relative.top];
+        let pending = self.inodes.states.borrow().get(&relative.top).map_or(0, |it| it.growth());
+        let space_of = |it: &SnapshotStatus| account.1.get(&it.layer).copied().unwrap_or_default();
+        Ok(DiskStatus {
+            size: top.size,
+            blocks: relative.inode.blocks.saturating_add(top.blocks).saturating_add_signed(pending),
+            user: relative.inode.user.filter(|user| !self.members.has_ended(*user)),
+            is_thick: relative.is_thick,
+            attributes,
+            snapshots: relative.snapshots.iter().map(|it| (it.clone(), space_of(it))).collect(),
+            space: account.0,
+        })
     }
 
-    /// The usage of a snapshot outside the disk's current chain.
-    async fn side_branch_space(&self, layer: FileId) -> Result<SnapshotSpace> {
-        let inode = self.chains.read_layer(LayerRef::from(layer)).await?;
-        let own = blocks(&inode);
-        // A childless layer is freed at once, possibly with backing layers.
-        let freed_min = if inode.layer.children == 0 { own } else { 0 };
-        Ok(SnapshotSpace { own, freed_min, freed_max: None })
+    async fn account_for(
+        &self,
+        family: &mut Family,
+        disk: FileId,
+        figures: Figures,
+    ) -> Result<Rc<Account>> {
+        let may_split = self.members.may_write_subextents();
+        let mut census = Census::new(family, [disk], may_split);
+        let reduced = &census.disks[&disk].deletion.reduced;
+        if let [top] = census.needs.layers[..] {
+            let (referenced, freeing) = (Some(family.layers[&top].blocks), Some(0));
+            return Ok(Rc::new((
+                DiskSpace { referenced, freeing, ..DiskSpace::default() },
+                BTreeMap::new(),
+            )));
+        }
+        if figures == Figures::OfLayers || (figures == Figures::OfDisk && reduced.is_empty()) {
+            return Ok(Rc::new(census.account(family, disk)));
+        }
+        let began = self.device.now();
+        if let Some(account) = self.recent_scan.get(&family.disks[&disk].snapshots, disk, began) {
+            return Ok(account);
+        }
+        let is_shared = !reduced.iter().all(|at| census.needs.is_closed(*at));
+        if is_shared {
+            let root = *census.needs.layers.last().expect("a disk has a top");
+            self.add_readers(family, root).await?;
+            census = Census::new(family, family.disks.keys().copied(), may_split);
+        }
+        let layers = census.needs.layers.clone();
+        census.scan(MapScan::new(self, (family, &layers), 0..u64::MAX, false)).await?;
+        let account_of = |id: &FileId| (*id, Rc::new(census.account(family, *id)));
+        let accounts: BTreeMap<_, _> = census.disks.keys().map(account_of).collect();
+        let (account, now) = (accounts[&disk].clone(), self.device.now());
+        if is_shared {
+            self.recent_scan.0.replace((now + now.since(began) * REUSE_FACTOR, accounts));
+        }
+        Ok(account)
+    }
+
+    /// Checkpoints a disk that a command has changed, where other hosts read it without its lock.
+    pub fn publish(&self, disk: FileId) -> Boxed<'_, Result<()>> {
+        self.recent_scan.0.take();
+        Box::pin(self.store.with_space(async move || self.chains.publish(disk).await))
     }
 }
 
-fn blocks(layer: &Inode) -> u64 {
-    layer.blocks.saturating_add(INODE_BLOCKS)
+impl RecentScan {
+    /// The figures of a disk, if they are recent and cover these snapshots.
+    fn get(&self, snapshots: &[SnapshotStatus], disk: FileId, now: Instant) -> Option<Rc<Account>> {
+        let (until, accounts) = &*self.0.borrow();
+        let account = accounts.get(&disk).filter(|_| now < *until)?;
+        let layers: BTreeSet<&FileId> = snapshots.iter().map(|it| &it.layer).collect();
+        layers.into_iter().eq(account.1.keys()).then(|| account.clone())
+    }
 }

@@ -97,17 +97,17 @@ fn a_chain_is_scanned_once_a_minute_while_its_disk_is_open() {
 }
 
 #[test]
-fn a_layer_below_a_fork_is_merged_when_the_fork_ends() {
-    on_volume(async |env, lun| {
-        let (d, [lower, _]) = layered(env, [2, 1]).await;
+fn a_merge_waits_until_a_deleted_clone_above_it_is_closed() {
+    on_volume(async |env, _| {
+        let (d, _) = layered(env, [2, 1]).await;
         mounted(env, async |v| {
-            clone(v, d, Some("2"), "c").await;
-            v.disks.delete_snapshot(d, b"1").await.expect("delete_snapshot");
-            sleep(env, 10_000).await;
-            let later = reads(lun, v, sleep(env, 80_000)).await;
-            assert!(!later.contains(&lower.addr.offset()), "a fork is polled too often");
-            assert_eq!(v.counters().layers_merged, 0);
+            let c = clone(v, d, Some("2"), "c").await;
+            v.files.open(c, Access::Read).await.expect("open");
             v.dirs.unlink(v.root(), b"c").await.expect("unlink");
+            v.disks.delete_snapshot(d, b"1").await.expect("delete_snapshot");
+            sleep(env, 80_000).await;
+            assert_eq!((v.counters().layers_merged, first_byte(v, c, 1).await), (0, Ok(1)));
+            v.files.close(c, Access::Read);
             wait_for_merges(env, v, 1, 15_000).await;
         })
         .await;
@@ -279,7 +279,7 @@ fn a_merge_takes_a_quarter_of_the_time_of_a_volume_in_use() {
 fn tasks_do_not_pile_up_during_a_long_merge() {
     on_volume(async |env, lun| {
         mounted(env, async |v| {
-            begin_copying(env, v, 40).await;
+            begin_copying(env, v, 120).await;
             let slow = Fault::Slow(Duration::from_secs(1));
             lun.set_rule(move |request| (*request.data == [1; COPIED]).then_some(slow));
             // Each task holds a reference.
@@ -342,7 +342,7 @@ fn the_lower_layer_has_grown_when_the_upper_one_exposes_it() {
 }
 
 #[test]
-fn a_scan_reads_each_layer_once_in_batches_that_double() {
+fn a_scan_reads_the_layers_of_all_snapshots_at_once() {
     on_volume(async |env, lun| {
         let (d, layers) = layered(env, [0; 63]).await;
         mounted(env, async |v| {
@@ -356,7 +356,7 @@ fn a_scan_reads_each_layer_once_in_batches_that_double() {
                 log.filter(|event| layers[..56].iter().any(|id| is_of(*id, event.request.at)));
             let times: Vec<_> = log.map(|event| event.time).collect();
             let batches: Vec<_> = times.chunk_by(|a, b| a == b).map(<[_]>::len).collect();
-            assert_eq!(batches, [8, 16, 32]);
+            assert_eq!(batches, [56; 4], "to find the disk, to plan, under its guard, and after");
         })
         .await;
     });

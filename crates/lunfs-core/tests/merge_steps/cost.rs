@@ -11,7 +11,7 @@ fn a_snapshot_of_another_disk_does_not_restart_a_merge() {
         let v = mount(env, "a").await;
         served(&[&v], async {
             let other = disk(&v, "e", SIZE).await;
-            fixture.begin_merge(lun, &v).await;
+            fixture.begin_merge(&v).await;
             lun.once(Fault::Hold, |request| *request.data == [3; BLOCK_SIZE as usize]);
             let [copy] = lun.wait_held().await;
             v.disks.snapshot(other, b"s").await.expect("snapshot");
@@ -58,7 +58,7 @@ fn a_top_keeps_moving_down_until_its_guest_has_more_than_doubled_it() {
     }
 }
 
-/// A step may log 120 images, and the next entry may change 23 nodes in each map.
+/// A step may log 160 images, and the next entry may change 23 nodes in each map.
 #[test]
 fn a_step_that_changes_many_groups_and_nodes_leaves_room_for_two_maps_of_full_depth() {
     const STRIDE: u64 = 64;
@@ -84,7 +84,7 @@ fn a_step_that_changes_many_groups_and_nodes_leaves_room_for_two_maps_of_full_de
             let requests = lun.take_log().into_iter().map(|event| event.request);
             let records = requests.filter(|request| request.writes(kind::JOURNAL_RECORD));
             let blocks = records.map(|record| record.len as u64 / BLOCK_SIZE).max();
-            assert!(matches!(blocks, Some(70..=80)), "{blocks:?} blocks, with inodes and heads");
+            assert!(matches!(blocks, Some(90..=120)), "{blocks:?} blocks, with inodes and heads");
         })
         .await;
     });

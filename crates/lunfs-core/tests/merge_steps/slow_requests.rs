@@ -10,7 +10,7 @@ fn race_with_requests(history: History, actions: &[Action]) {
         on_image(fixture.image.clone(), async |env, lun| {
             let v = mount(env, "a").await;
             let is_merging = then_unmount(&v, async {
-                let mut model = fixture.begin_merge(lun, &v).await;
+                let mut model = fixture.begin_merge(&v).await;
                 let is_merging = delay_request(env, lun, &v, (n, 200)).await;
                 for action in actions {
                     apply(&v, fixture.d, *action, &mut model).await;

@@ -32,18 +32,16 @@ fn merge_with_failing_reads(failures: u32, history: &impl AsyncFn(&Volume, FileI
             put(host, d, 0, &[1; 4 * BLOCK]).await;
             put(host, d, EXTENT, &[2; BLOCK]).await;
             history(host, d).await;
-            (d, host.disks.snapshots(d).await.expect("snapshots")[0].layer, bytes(host, d).await)
+            (d, bytes(host, d).await)
         };
-        let (d, layer, contents) = fx.mounted(populate).await;
+        let (d, contents) = fx.mounted(populate).await;
         let path = fx.path();
         let merge = async |host: &Volume| {
             let list = fx.orphan_list(host);
             host.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
-            path.lun.once(Fault::Hold, move |r| r.op == Op::Read && r.at == layer.addr.offset());
-            let [read] = fx.lun.wait_held().await;
             let reads = fail_reads(&path, list, failures);
             fx.mounted(async |other| other.files.getattr(list).await.expect("getattr")).await;
-            fx.lun.release(&read);
+            host.disks.start_merge(d, Rc::default()).expect("start_merge");
             sleep(&fx.env, 3000).await;
             assert!((1..=20).contains(&reads.get()), "{} reads", reads.get());
             assert_eq!(host.counters().layers_merged, 0);

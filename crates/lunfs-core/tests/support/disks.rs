@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lunfs_core::{FileId, SetAttr, Volume};
+use lunfs_core::{DiskStatus, Figures, FileId, SetAttr, Volume};
 
 use super::file;
 
@@ -34,6 +34,11 @@ pub async fn put(v: &Volume, id: FileId, at: u64, data: &[u8]) {
 pub async fn resize(v: &Volume, id: FileId, size: u64) {
     let set = SetAttr { size: Some(size), ..SetAttr::default() };
     v.files.setattr(id, set).await.expect("setattr");
+}
+
+/// Describes a disk with all figures.
+pub async fn status(v: &Volume, id: FileId) -> DiskStatus {
+    v.disks.disk_status(id, Figures::All, &[]).await.expect("disk_status").expect("a disk")
 }
 
 /// The expected state of a disk.

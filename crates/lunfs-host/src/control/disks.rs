@@ -2,24 +2,18 @@
 //!
 //! Every change is durable before the response: power may fail right after a command returns.
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::ffi::OsStringExt as _;
 use std::time::{Duration, Instant};
 
 use lunfs_api::ErrorKind;
-use lunfs_api::reply::{
-    self, DeletedDisk, Disk, DiskBatch, DiskUsage, Done, ListedDisk, ListedSnapshot, NewSnapshot,
-    ResizedDisk, Serial, Snapshot,
-};
+use lunfs_api::reply::{DeletedDisk, Disk, Done, NewSnapshot, ResizedDisk, Serial, Snapshot};
 use lunfs_api::request::SnapshotName;
 use lunfs_core::range_lock::{is_pin, pin_of};
-use lunfs_core::{
-    Attr, DirEntry, Error, FileId, FileKind, Kind, NewFile, Result, SHARED_XATTR, SnapshotSpace,
-    SnapshotStatus,
-};
+use lunfs_core::{Attr, Error, Figures, FileId, FileKind, Kind, NewFile, Result, SnapshotStatus};
 use lunfs_format::{BLOCK, RangeLock};
 
 use super::error::{Outcome, RequestError};
+use super::listing::Detail;
 use super::server::Server;
 use super::timestamp::rfc3339;
 use crate::export::{ensure_convertible, ensure_raw, forget_guest, holders};
@@ -30,21 +24,10 @@ use crate::sys::text::{decode, encode};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOSE_POLL: Duration = Duration::from_millis(20);
 
-/// Directory entries per response. Each may cost a read from the LUN.
-const ENTRIES_MAX: usize = 100;
 /// A new disk is accessible to its creator only.
 const MODE: u32 = 0o600;
 /// A group is inherited from a directory that has this bit.
 const SET_GROUP_ID: u32 = 0o2000;
-
-/// How much is reported about a disk.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Detail {
-    /// Also the space of its snapshots, which needs its locks from the host that uses it.
-    WithSpace,
-    /// That space is `null`.
-    WithoutLocks,
-}
 
 impl Server {
     /// Creates an empty disk.
@@ -70,6 +53,7 @@ impl Server {
         let from = (disk, snapshot.map(str::as_bytes));
         let created = self.volume.disks.clone_disk(from, dir.id, &name, new).await;
         let created = created.map_err(|e| self.with_context(source, e))?;
+        self.publish(disk).await;
         self.exports.serials.assign_new(created.id).await;
         self.sync_and_describe(path, created).await
     }
@@ -107,9 +91,21 @@ impl Server {
         }
     }
 
-    /// The same for a disk, which is then described as far as it is still possible.
+    /// The same for a disk, whose change then shows in the listings of all hosts.
+    pub(super) async fn sync_disk(&self, disk: FileId) -> Result<()> {
+        self.sync_change(disk).await?;
+        self.publish(disk).await;
+        Ok(())
+    }
+
+    async fn publish(&self, disk: FileId) {
+        // After a failure, the next checkpoint shows the change.
+        drop(self.volume.disks.publish(disk).await);
+    }
+
+    /// Like `sync_disk`, and describes the disk as far as it is still possible.
     async fn sync_and_describe(&self, path: &str, disk: Attr) -> Outcome<Disk> {
-        self.sync_change(disk.id).await?;
+        self.sync_disk(disk.id).await?;
         let known = Disk {
             path: path.into(),
             size: disk.size,
@@ -117,7 +113,7 @@ impl Server {
             ..Disk::default()
         };
         let Ok(now) = self.volume.files.getattr(disk.id).await else { return Ok(known) };
-        Ok(self.describe_disk(path, now, Detail::WithSpace).await.unwrap_or(known))
+        Ok(self.describe_disk(path, now, Detail::Root(Figures::OfLayers)).await.unwrap_or(known))
     }
 
     async fn in_use_error(&self, path: &str, file: FileId, error: Error) -> Error {
@@ -143,108 +139,6 @@ impl Server {
         Ok(Serial { path: path.into(), serial, ..Serial::default() })
     }
 
-    /// Describes a disk and its snapshots.
-    pub(super) async fn disk(&self, path: &str) -> Outcome<Disk> {
-        self.describe_disk(path, self.find_disk(path).await?, Detail::WithSpace).await
-    }
-
-    pub(super) async fn describe_disk(
-        &self,
-        path: &str,
-        file: Attr,
-        detail: Detail,
-    ) -> Outcome<Disk> {
-        let disk = self.ensure_disk(path, file)?;
-        let snapshots = self.volume.disks.snapshots(disk.id).await?;
-        let space = match detail {
-            Detail::WithSpace => Some(self.volume.disks.disk_space(disk.id).await?),
-            Detail::WithoutLocks => None,
-        };
-        let listed = |status: &SnapshotStatus| {
-            // A concurrently deleted snapshot has no space figures.
-            let own = space.as_ref().and_then(|all| all.snapshots.get(&status.name));
-            let (snapshot, space) = (snapshot(status), own.map(snapshot_space));
-            ListedSnapshot { snapshot, space, ..ListedSnapshot::default() }
-        };
-        Ok(Disk {
-            path: path.into(),
-            size: disk.size,
-            allocated: bytes(disk.blocks),
-            kept: space.as_ref().map(|space| bytes(space.kept)),
-            shared_max: space.as_ref().map(|space| bytes(space.shared)),
-            serial: self.exports.serials.of(disk.id).await?,
-            snapshots: snapshots.iter().map(listed).collect(),
-            writer: Some(self.writer_of(disk.id).await?),
-            multi_writer: Some(self.volume.files.has_flag(disk.id, SHARED_XATTR).await?),
-            ..Disk::default()
-        })
-    }
-
-    /// Lists a batch of the disks and subdirectories in a directory. The `next` cookie is `null` at
-    /// the end, and if the directory was removed concurrently.
-    pub(super) async fn disks(&self, path: &str, after: u64) -> Outcome<DiskBatch> {
-        self.disks_in(path, self.find(path).await, after, Detail::WithSpace).await
-    }
-
-    /// Like `disks`, with the result of looking up `path`.
-    pub(super) async fn disks_in(
-        &self,
-        path: &str,
-        dir: Result<FileId>,
-        after: u64,
-        detail: Detail,
-    ) -> Outcome<DiskBatch> {
-        let entries = match self.entries(dir, after).await {
-            Err(e) if matches!(e.kind, Kind::NotFound | Kind::Stale) => Vec::new(),
-            other => other.map_err(|e| self.with_context(path, e))?,
-        };
-        let (mut disks, mut directories) = (Vec::new(), Vec::new());
-        for entry in &entries {
-            let name = encode(OsStr::from_bytes(&entry.name));
-            match entry.kind {
-                FileKind::Directory => directories.push(Some(name)),
-                FileKind::File => disks.extend(self.row_or_error(name, entry.id, detail).await),
-                _ => {}
-            }
-        }
-        let next = entries.last().map(|entry| entry.cookie);
-        Ok(DiskBatch { disks, directories, next, denied: None })
-    }
-
-    async fn entries(&self, dir: Result<FileId>, after: u64) -> Result<Vec<DirEntry>> {
-        self.volume.dirs.readdir(dir?, after, ENTRIES_MAX).await
-    }
-
-    /// Reports a damaged disk in its row, so that the others are still listed.
-    async fn row_or_error(&self, path: String, file: FileId, detail: Detail) -> Option<ListedDisk> {
-        let (usage, error) = match self.usage(file, detail).await {
-            // Deleted concurrently.
-            Err(e) if matches!(e.kind, Kind::NotFound | Kind::Stale) => return None,
-            Err(e) => (None, Some(e.what)),
-            Ok(usage) => (Some(usage?), None),
-        };
-        Some(ListedDisk { path, error, usage, ..ListedDisk::default() })
-    }
-
-    /// `None` for a plain file.
-    async fn usage(&self, file: FileId, detail: Detail) -> Result<Option<DiskUsage>> {
-        let attr = self.volume.files.getattr(file).await?;
-        if !attr.is_disk {
-            return Ok(None);
-        }
-        let (snapshots, kept, shared_max) = match detail {
-            Detail::WithoutLocks => (self.volume.disks.snapshots(file).await?.len(), None, None),
-            Detail::WithSpace => {
-                let space = self.volume.disks.disk_space(file).await?;
-                (space.snapshots.len(), Some(bytes(space.kept)), Some(bytes(space.shared)))
-            }
-        };
-        let (size, allocated) = (attr.size, bytes(attr.blocks));
-        let writer = Some(self.writer_of(file).await?);
-        let multi_writer = Some(self.volume.files.has_flag(file, SHARED_XATTR).await?);
-        Ok(Some(DiskUsage { size, allocated, kept, shared_max, snapshots, writer, multi_writer }))
-    }
-
     /// Grows or shrinks a disk, whichever host uses it. `None`: its size is not `from`.
     pub(super) async fn resize_disk(
         &self,
@@ -259,6 +153,7 @@ impl Server {
         }
         let is_resized = self.volume.disks.resize_disk_from(disk.id, from, size).await;
         let is_resized = is_resized.map_err(|e| self.with_context(path, e))?;
+        self.publish(disk.id).await;
         let allocated = bytes(self.volume.files.getattr(disk.id).await.unwrap_or(disk).blocks);
         Ok(is_resized.then(|| ResizedDisk { path: path.into(), size, allocated, snapshots: None }))
     }
@@ -385,6 +280,7 @@ impl Server {
         self.volume.disks.snapshot_all(&disks).await.map_err(|e| self.with_context(first, e))?;
         let mut created = Vec::new();
         for (SnapshotName { path, name }, (disk, _)) in all.iter().zip(disks) {
+            self.publish(disk).await;
             // It may have been deleted concurrently, or its disk.
             let found = self.find_snapshot(disk, name).await.unwrap_or_default();
             let gone = || Snapshot { name: name.clone(), ..Snapshot::default() };
@@ -445,7 +341,7 @@ impl Server {
         let is_its_pin = |lock: &RangeLock| is_pin(lock) && lock.first == pin_of(name.as_bytes());
         let deleted = self.once_unlocked(disk, is_its_pin, delete).await;
         deleted.map_err(|e| self.with_context(path, e))?;
-        self.sync_change(disk).await?;
+        self.sync_disk(disk).await?;
         Ok(Done)
     }
 
@@ -453,7 +349,7 @@ impl Server {
         self.ensure_disk(path, self.volume.files.getattr(self.find(path).await?).await?)
     }
 
-    fn ensure_disk(&self, path: &str, attr: Attr) -> Outcome<Attr> {
+    pub(super) fn ensure_disk(&self, path: &str, attr: Attr) -> Outcome<Attr> {
         if attr.is_disk {
             return Ok(attr);
         }
@@ -546,24 +442,16 @@ impl Server {
     }
 }
 
-fn bytes(blocks: u64) -> u64 {
+pub(super) fn bytes(blocks: u64) -> u64 {
     blocks.saturating_mul(BLOCK as u64)
 }
 
-fn snapshot(status: &SnapshotStatus) -> Snapshot {
+pub(super) fn snapshot(status: &SnapshotStatus) -> Snapshot {
     Snapshot {
         name: String::from_utf8_lossy(&status.name).into_owned(),
         id: id(status.origin),
         created: rfc3339(status.created),
         size: status.size,
-    }
-}
-
-fn snapshot_space(space: &SnapshotSpace) -> reply::SnapshotSpace {
-    reply::SnapshotSpace {
-        allocated: bytes(space.own),
-        freed_min: bytes(space.freed_min),
-        freed_max: space.freed_max.map(bytes),
     }
 }
 

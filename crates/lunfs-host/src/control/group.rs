@@ -28,9 +28,9 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Mutex;
 use tokio::task;
 
-use super::disks::Detail;
 use super::error::{Outcome, respond};
 use super::keepalive;
+use super::listing::Detail;
 use super::pace::Pace;
 use super::permission::{Caller, Permissions, READ, SEARCH};
 use super::server::{Listening, Server, accept_one, read_request, reject, write_response};
@@ -99,6 +99,7 @@ pub(super) fn is_open_to_group(request: &Request) -> bool {
         | Request::ResizeDiskFrom { .. }
         | Request::ListenAgain { .. } | Request::FindExports { .. }
         | Request::DirectoryPath { .. }
+        | Request::StartProvision { .. }
         | Request::StartMerge { .. }
         | Request::CancelJob { .. } => false,
     }
@@ -248,10 +249,10 @@ impl Server {
             Request::Watch { since } => {
                 Response::ok::<request::Watch>(&self.watch_for(caller, since).await)
             }
-            Request::Disks { path, after } => {
+            Request::Disks { path, after, .. } => {
                 respond::<request::Disks>(self.disks_for(caller, &path, after).await)
             }
-            Request::Disk { path } => self.disk_for(caller, &path).await,
+            Request::Disk { path, .. } => self.disk_for(caller, &path).await,
             Request::Jobs => {
                 Response::ok::<request::Jobs>(&self.jobs_for(caller, self.jobs.list()).await)
             }
@@ -262,7 +263,7 @@ impl Server {
 
     async fn disk_for(&self, caller: &Caller, path: &str) -> Response {
         respond::<request::Disk>(match self.find_as(caller, path, SEARCH).await {
-            Ok(Some(disk)) => self.describe_disk(path, disk, Detail::WithoutLocks).await,
+            Ok(Some(disk)) => self.describe_disk(path, disk, Detail::Group).await,
             Ok(None) => {
                 let why = format!("{}: permission denied", self.display_path(path));
                 return Response::refused(ErrorKind::Denied, why);
@@ -323,7 +324,7 @@ impl Server {
         let Some(dir) = self.readable_dir(caller, path, SEARCH).await.transpose() else {
             return Ok(DiskBatch { denied: Some(true), ..DiskBatch::default() });
         };
-        self.disks_in(path, dir.map(|dir| dir.id), after, Detail::WithoutLocks).await
+        self.disks_in(path, dir.map(|dir| dir.id), after, Detail::Group).await
     }
 
     /// Like `find_as`, for a directory that the caller must be able to list.

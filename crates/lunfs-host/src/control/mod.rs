@@ -14,6 +14,7 @@ mod exports;
 mod group;
 mod jobs;
 mod keepalive;
+mod listing;
 mod maps;
 mod pace;
 mod paths;

@@ -253,9 +253,11 @@ impl Server {
             Request::Exports => {
                 Response::ok::<request::Exports>(&self.exports.check_and_list().await)
             }
-            Request::Disk { path } => respond::<request::Disk>(self.disk(&path).await),
-            Request::Disks { path, after } => {
-                respond::<request::Disks>(self.disks(&path, after).await)
+            Request::Disk { path, space } => {
+                respond::<request::Disk>(self.disk(&path, space).await)
+            }
+            Request::Disks { path, after, space } => {
+                respond::<request::Disks>(self.disks(&path, after, space).await)
             }
             Request::CreateDisk { path, size } => {
                 respond::<request::CreateDisk>(self.create_disk(&path, size, owner).await)
@@ -363,6 +365,9 @@ impl Server {
             }
             Request::ReportImport { id, report } => {
                 respond::<request::ReportImport>(self.report_import(&id, report))
+            }
+            Request::StartProvision { path, thick } => {
+                respond::<request::StartProvision>(self.start_provisioning(path, thick).await)
             }
             Request::StartMerge { path } => {
                 respond::<request::StartMerge>(self.start_merge(path).await)

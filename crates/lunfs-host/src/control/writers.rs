@@ -2,7 +2,7 @@
 
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::Done;
-use lunfs_core::{DISKS_XATTR, FileId, FileKind, Result};
+use lunfs_core::{DISKS_XATTR, FileKind};
 
 use super::error::{Outcome, RequestError};
 use super::server::Server;
@@ -14,7 +14,7 @@ impl Server {
         let _revoked = self.volume.inodes.revoke_grants(disk).await;
         let sharing = self.volume.disks.set_shared(disk, is_shared);
         sharing.await.map_err(|e| self.with_context(path, e))?;
-        self.sync_change(disk).await?;
+        self.sync_disk(disk).await?;
         Ok(Done)
     }
 
@@ -30,11 +30,5 @@ impl Server {
         files.set_flag(dir, DISKS_XATTR, is_marked).await?;
         self.sync_change(dir).await?;
         Ok(is_marked)
-    }
-
-    /// The name of the mounted host that writes a disk.
-    pub(super) async fn writer_of(&self, disk: FileId) -> Result<Option<String>> {
-        let Some(user) = self.volume.disks.writer_of(disk).await? else { return Ok(None) };
-        Ok(self.volume.heartbeat_of(user).await?.map(|it| it.name))
     }
 }

@@ -39,7 +39,7 @@ impl Server {
             btime: never,
             parent,
             is_disk,
-            has_backing: false,
+            backing_blocks: 0,
         });
         self.nodes.borrow_mut().mark_damaged(entry.node);
         Ok(entry)

@@ -53,8 +53,7 @@ impl LockConflict {
 
 fn attr(out: Encoder, Entry { node, attr, .. }: &Entry) -> Encoder {
     let times = [attr.atime, attr.mtime, attr.ctime];
-    // `tar -S` and others take a file without blocks for one hole, and do not read it.
-    let blocks = attr.blocks.max(attr.has_backing.into());
+    let blocks = attr.blocks.saturating_add(attr.backing_blocks);
     // A corrupt block count saturates.
     let out = out.u64(*node).u64(attr.size).u64(blocks.saturating_mul(8));
     let out = times.iter().fold(out, |out, time| out.u64(time.seconds.cast_unsigned()));
@@ -212,7 +211,7 @@ mod tests {
             btime: time,
             parent: id,
             is_disk: false,
-            has_backing: false,
+            backing_blocks: 0,
         };
         Entry {
             node,

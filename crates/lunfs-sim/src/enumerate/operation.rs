@@ -382,7 +382,8 @@ mod tests {
     const OTHERS: &[&str] = &[
         "begin_uncached_writes",
         "changes",
-        "disk_space",
+        "disk_status",
+        "publish",
         "file_at",
         "find_range_lock",
         "flush_pages",

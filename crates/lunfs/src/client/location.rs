@@ -149,7 +149,7 @@ pub fn whole_mount(mount: &Mount) -> Mount {
 /// Whether a file is a disk of a mounted volume.
 pub fn is_disk(path: &Path) -> Result<bool> {
     let Some(mount) = control::containing_mount(path)? else { return Ok(false) };
-    match call(&mount, request::Disk { path: path_on(&mount, path)? }) {
+    match call(&mount, request::Disk { path: path_on(&mount, path)?, space: false }) {
         Err(why) if is_reply(&why, &ErrorKind::NotADisk) => Ok(false),
         reply => reply.map(|_| true),
     }

@@ -3,9 +3,11 @@
 mod create;
 mod fill;
 mod import;
+mod list;
 pub mod map;
 pub mod marks;
 mod merge;
+mod provision;
 mod qemu_img;
 mod source;
 mod target;
@@ -15,21 +17,17 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use lunfs_api::reply::{DiskUsage, ListedDisk};
+use lunfs_api::reply::ListedDisk;
 use lunfs_api::{ErrorKind, record, request};
 use lunfs_host::Mount;
-use lunfs_host::control;
-use lunfs_host::sys::text::{decode, encode};
 
+pub use self::list::{List, find_all, list};
 use crate::client::location;
 use crate::client::location::shown;
 use crate::commands::export::ImageFormat;
-use crate::commands::snapshot;
-use crate::output::out::{self, errln, or_dash, outln};
+use crate::output::out::{self, outln};
 use crate::output::size::{Change, Size};
 
-/// Maximum directory depth of `list`. Symlinks are not followed.
-const DEPTH_MAX: usize = 256;
 /// Each attempt at a resize fails only because another one has succeeded.
 const RESIZE_ATTEMPTS: u32 = 1000;
 /// Sector size seen by guests.
@@ -54,11 +52,13 @@ enum Command {
     List(List),
     /// Show the size, space usage and snapshots of a disk
     #[command(visible_alias = "status")]
-    Info(Describe),
+    Info(list::Describe),
     /// Show the layer and volume offset of each range of a disk
     Map(map::Options),
     /// Return the space of deleted snapshots now; otherwise that happens in the background
     Merge(merge::Options),
+    /// Make a disk thick, so that it cannot run out of space, or thin again
+    Provision(provision::Options),
     /// Grow or shrink a disk
     Resize(Resize),
     /// Show or change the serial number that a guest sees
@@ -75,25 +75,6 @@ enum Command {
     /// Delete a disk with its snapshots
     #[command(visible_alias = "rm")]
     Delete(Delete),
-}
-
-/// Arguments of `disk list`.
-#[derive(Args)]
-pub struct List {
-    /// Directory or mount point [default: all mounts of this machine]
-    dir: Option<PathBuf>,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
-}
-
-#[derive(Args)]
-struct Describe {
-    /// Disk on a mounted volume
-    disk: PathBuf,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
 }
 
 #[derive(Args)]
@@ -192,9 +173,10 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Command::Create(options) => create::run(options),
         Command::Convert(options) => convert(options),
         Command::List(options) => list(options),
-        Command::Info(options) => describe(options),
+        Command::Info(options) => list::describe(options),
         Command::Map(options) => map::run(options),
         Command::Merge(options) => merge::run(options),
+        Command::Provision(options) => provision::run(options),
         Command::Resize(options) => resize(options),
         Command::Serial(options) => serial(options),
         Command::Share(options) => marks::share(options),
@@ -211,36 +193,11 @@ fn checked_size(size: u64) -> Result<u64> {
     Ok(size)
 }
 
-fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
-    let mut reply = snapshot::of_disk(disk)?;
-    if *json {
-        reply.path = location::absolute(disk);
-        out::json(reply);
-        return Ok(ExitCode::SUCCESS);
-    }
-    outln!("{:14}{}", "disk", shown(disk));
-    outln!("{:14}{}", "size", Size(reply.size));
-    outln!("{:14}{}", "allocated", Size(reply.allocated));
-    if let Some(kept) = reply.kept {
-        outln!("{:14}{}", "for snapshots", Size(kept));
-        outln!("{:14}at most {}", "shared", or_dash(reply.shared_max.map(Size)));
-    }
-    if !reply.serial.is_empty() {
-        outln!("{:14}{}", "serial", reply.serial);
-    }
-    outln!("{:14}{}", "writer", writer(reply.writer.flatten().as_ref(), reply.multi_writer));
-    outln!("{:14}{}", "snapshots", reply.snapshots.len());
-    if !reply.snapshots.is_empty() {
-        snapshot::print(&reply.snapshots);
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
 fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
     let (mount, path) = location::file_to_change(disk)?;
     let shown = shown(disk);
     for _ in 0..RESIZE_ATTEMPTS {
-        let now = location::call(&mount, request::Disk { path: path.clone() })?.size;
+        let now = location::call(&mount, request::Disk { path: path.clone(), space: false })?.size;
         let size = size.of(now).with_context(|| {
             format!("{shown} has {}: the new size is out of range; nothing was done", Size(now))
         })?;
@@ -351,133 +308,4 @@ pub fn delete(Delete { disk, if_no_snapshots, json }: &Delete) -> Result<ExitCod
         all => outln!("{shown} is deleted, with its {all} snapshots: {}", names.join(", ")),
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Lists the disks below a directory, or of all mounts.
-pub fn list(List { dir, json }: &List) -> Result<ExitCode> {
-    let (disks, mut is_complete) = find_all(dir.as_deref())?;
-    is_complete &= disks.iter().all(|disk| disk.error.is_none());
-    if *json {
-        out::json(Disks { disks });
-    } else {
-        outln!(
-            "{:>10}  {:>10}  {:>13}  {:>10}  {:>9}  {:12}  disk",
-            "size",
-            "allocated",
-            "for snapshots",
-            "shared <=",
-            "snapshots",
-            "writer"
-        );
-        disks.iter().for_each(print);
-    }
-    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
-}
-
-/// The disks below a directory or of all mounts, and whether none was left out. Those with an
-/// error are among them.
-pub fn find_all(dir: Option<&Path>) -> Result<(Vec<ListedDisk>, bool)> {
-    let roots = match dir {
-        Some(dir) => vec![(std::path::absolute(dir)?, location::file(dir)?)],
-        None => mounts()?,
-    };
-    let (mut disks, mut is_complete) = (Vec::new(), true);
-    for (shown, (mount, path)) in roots {
-        match disks_below(&mount, path, &shown) {
-            Ok(Listing { found, unreadable }) => {
-                disks.extend(found);
-                is_complete &= unreadable.is_empty();
-                for dir in unreadable {
-                    errln!("cannot list {}: permission denied", encode(dir));
-                }
-            }
-            Err(e) if dir.is_some() => return Err(e),
-            // A dead or hung mount must not hide the others.
-            Err(e) => {
-                errln!("{e:#}");
-                is_complete = false;
-            }
-        }
-    }
-    Ok((disks, is_complete))
-}
-
-fn mounts() -> Result<Vec<(PathBuf, (Mount, String))>> {
-    let mounts = control::lunfs_mounts()?;
-    let roots = mounts.into_iter().map(|mount| {
-        let root = location::path_on(&mount, &mount.point)?;
-        Ok((mount.point.clone(), (mount, root)))
-    });
-    roots.collect()
-}
-
-/// The disks below a directory.
-struct Listing {
-    /// Each with its path.
-    found: Vec<ListedDisk>,
-    /// Directories that the user may not read.
-    unreadable: Vec<PathBuf>,
-}
-
-fn disks_below(mount: &Mount, path: String, shown: &Path) -> Result<Listing> {
-    let (mut disks, mut unreadable) = (Vec::new(), Vec::new());
-    let mut open = vec![Directory { path, shown: shown.to_owned(), depth: 0 }];
-    while let Some(dir) = open.pop() {
-        let mut next = Some(0);
-        while let Some(after) = next {
-            let batch = location::call(mount, request::Disks { path: dir.path.clone(), after })?;
-            if batch.denied == Some(true) {
-                unreadable.push(dir.shown.clone());
-            }
-            disks.extend(batch.disks.into_iter().map(|disk| dir.with_full_path(disk)));
-            open.extend(batch.directories.iter().flatten().filter_map(|name| dir.child(name)));
-            next = batch.next;
-        }
-    }
-    disks.sort_by(|one, other| one.path.cmp(&other.path));
-    Ok(Listing { found: disks, unreadable })
-}
-
-/// A directory waiting to be listed.
-struct Directory {
-    /// Relative to the volume root.
-    path: String,
-    /// Path as displayed.
-    shown: PathBuf,
-    depth: usize,
-}
-
-impl Directory {
-    /// Replaces the name in a disk's entry with its full path.
-    fn with_full_path(&self, disk: ListedDisk) -> ListedDisk {
-        ListedDisk { path: encode(self.shown.join(decode(&disk.path))), ..disk }
-    }
-
-    /// A subdirectory, unless it exceeds `DEPTH_MAX`.
-    fn child(&self, name: &str) -> Option<Directory> {
-        let path = format!("{}/{name}", self.path);
-        let child = Directory { path, shown: self.shown.join(decode(name)), depth: self.depth + 1 };
-        (child.depth <= DEPTH_MAX).then_some(child)
-    }
-}
-
-fn print(ListedDisk { path, error, usage, .. }: &ListedDisk) {
-    let Some(usage) = usage else {
-        errln!("{path}: {}", or_dash(error.as_ref()));
-        return;
-    };
-    let DiskUsage { size, allocated, kept, shared_max, snapshots, multi_writer, .. } = *usage;
-    let by = writer(usage.writer.as_ref().and_then(Option::as_ref), multi_writer);
-    let [size, allocated, kept, shared] =
-        [Some(size), Some(allocated), kept, shared_max].map(|bytes| or_dash(bytes.map(Size)));
-    outln!(
-        "{size:>10}  {allocated:>10}  {kept:>13}  {shared:>10}  {snapshots:>9}  {by:12}  {path}"
-    );
-}
-
-fn writer(writer: Option<&String>, is_shared: Option<bool>) -> String {
-    match writer {
-        None if is_shared == Some(true) => "(any)".into(),
-        _ => or_dash(writer.map(encode)),
-    }
 }

@@ -228,7 +228,7 @@ fn delete_one(SnapshotAt(disk, name): &SnapshotAt) -> Result<Deleted> {
 }
 
 fn print_all(List { path, json }: &List) -> Result<ExitCode> {
-    let snapshots = match of_disk(path) {
+    let snapshots = match of_disk(path, true) {
         Err(e) if location::is_reply(&e, &ErrorKind::NotADisk) && path.is_dir() => {
             return print_directory(path, *json);
         }
@@ -242,7 +242,7 @@ fn print_all(List { path, json }: &List) -> Result<ExitCode> {
 }
 
 fn print_directory(dir: &Path, json: bool) -> Result<ExitCode> {
-    let (disks, mut is_complete) = disk::find_all(Some(dir))?;
+    let (disks, mut is_complete) = disk::find_all(Some(dir), true)?;
     let mut all = Vec::new();
     for disk in &disks {
         match snapshots_of(disk) {
@@ -269,12 +269,15 @@ fn snapshots_of(disk: &ListedDisk) -> Result<Vec<ListedSnapshot>> {
     if let Some(why) = &disk.error {
         bail!("{why}");
     }
+    if let Some(snapshots) = &disk.snapshot_list {
+        return Ok(snapshots.clone());
+    }
     // The request takes the disk's locks from the host that uses it.
     if disk.usage.as_ref().is_some_and(|usage| usage.snapshots == 0) {
         return Ok(Vec::new());
     }
     let path = PathBuf::from(decode(&disk.path));
-    match of_disk(&path) {
+    match of_disk(&path, false) {
         // It was deleted after the directory was read.
         Err(e) if !e.is::<CouldNotRun>() && matches!(path.try_exists(), Ok(false)) => {
             Ok(Vec::new())
@@ -287,10 +290,10 @@ fn rows(path: &str, snapshots: Vec<ListedSnapshot>) -> Vec<Row> {
     snapshots.into_iter().map(|listed| Row { path: path.into(), listed }).collect()
 }
 
-/// Fetches the description of a disk from its daemon.
-pub fn of_disk(path: &Path) -> Result<Disk> {
+/// Fetches the description of a disk from its daemon. With `space`, its maps are scanned.
+pub fn of_disk(path: &Path, space: bool) -> Result<Disk> {
     let (mount, inside) = location::file(path)?;
-    location::call(&mount, request::Disk { path: inside })
+    location::call(&mount, request::Disk { path: inside, space })
 }
 
 /// Prints a table of snapshots, oldest first.
@@ -310,21 +313,28 @@ fn by_age(a: &ListedSnapshot, b: &ListedSnapshot) -> Ordering {
 }
 
 fn print_head() {
-    outln!("{:24}  {:>10}  {:>10}  {:21}  snapshot", "created", "size", "allocated", "gives back");
+    outln!(
+        "{:24}  {:>10}  {:>10}  {:>10}  {:>10}  snapshot",
+        "created",
+        "size",
+        "reads",
+        "allocated",
+        "gives back"
+    );
 }
 
 fn print_row(prefix: &str, ListedSnapshot { snapshot, space, .. }: &ListedSnapshot) {
     let Snapshot { name, created, size, .. } = snapshot;
     let (size, freed) = (Size(*size).to_string(), freed(space.as_ref()));
     let own = or_dash(space.as_ref().map(|space| Size(space.allocated)));
-    outln!("{created:24}  {size:>10}  {own:>10}  {freed:21}  {prefix}{name}");
+    let reads = or_dash(space.as_ref().and_then(|space| space.referenced).map(Size));
+    outln!("{created:24}  {size:>10}  {reads:>10}  {own:>10}  {freed:>10}  {prefix}{name}");
 }
 
-/// Bounds on the space that deletion would free, as far as known without a full scan.
+/// The space that deletion would free. Without a scan, only an upper bound is known.
 fn freed(space: Option<&SnapshotSpace>) -> String {
-    match space.map(|space| (space.freed_min, space.freed_max)) {
-        Some((_, Some(most))) => format!("at most {}", Size(most)),
-        Some((least @ 1.., None)) => format!("at least {}", Size(least)),
-        _ => "unknown".into(),
+    match space {
+        Some(SnapshotSpace { referenced: Some(_), freed_min, .. }) => Size(*freed_min).to_string(),
+        _ => or_dash(space.and_then(|it| it.freed_max).map(|most| format!("<= {}", Size(most)))),
     }
 }

@@ -1,12 +1,14 @@
-//! Merges the layer of a deleted snapshot with its only child (docs/protocol.md#disks).
+//! Frees what no disk or snapshot can read any more (docs/protocol.md#disks).
 //!
 //! | file | contents |
 //! |---|---|
 //! | `trigger` | which disks are scanned, and when |
-//! | `private` | the layers reachable through one disk only |
+//! | `round` | what there is to do below one disk, and which host does it |
+//! | `readers` | excluding all readers of a layer |
 //! | `join` | combining two entries of one extent |
-//! | `step` | moving a batch of entries between the maps |
-//! | `end` | replacing both layers by one |
+//! | `step` | moving a batch of entries between two maps |
+//! | `end` | taking an empty layer out of the tree |
+//! | `fork` | freeing the hidden blocks of a layer with several children |
 //! | `report` | progress and result, for an observer |
 //!
 //! ```text
@@ -15,28 +17,30 @@
 //! ```
 //!
 //! Invariants:
-//! - Only the holder of the disk's lock merges, and only layers private to that disk.
-//! - The chain reads the same after every transaction. A merge therefore has no persistent
-//!   state, and any later holder can resume it.
+//! - A map changes only under the guards of all disks that reach its layer.
+//! - Every disk and snapshot reads the same after every transaction. A merge therefore has no
+//!   persistent state, and any host can resume it.
 //! - A copy overwrites only blocks that are durably hidden, so no crash can expose them.
-//! - A guest waits for at most one extent copy, and only if its top is being merged.
+//! - A guest waits for copies only if its top is being merged, and for one extent's worth at most.
 
 mod end;
+mod fork;
 mod join;
-mod private;
+mod readers;
 mod report;
+mod round;
 mod step;
 mod trigger;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use lunfs_format::BlockNo;
+use lunfs_format::{BlockNo, Version};
 
 use self::join::BlockCopy;
-use self::private::PrivateChain;
+use self::readers::Readers;
 pub use self::report::RunningMerge;
-use self::report::{Report, Share};
+use self::report::Share;
 use super::Disks;
 use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
@@ -46,29 +50,40 @@ use crate::types::FileId;
 
 /// How long this host does not merge a disk in the background after a cancellation.
 pub const MERGE_POSTPONEMENT: Duration = Duration::from_secs(3600);
-/// Scans of one disk per round. A concurrent change to its layers forces a rescan.
-const SCANS_MAX: u32 = 4;
 const EXTENT_BLOCKS: u64 = 64;
 /// How often a merge looks whether the array's pool accepts metadata again.
 const POOL_PAUSE: Duration = Duration::from_secs(1);
+/// Children that one transaction links to another layer.
+const CHILDREN_MAX: usize = 16;
+/// The pause after a step that has stalled guests on other hosts, relative to its duration, and
+/// its maximum.
+const BORROW_PAUSE: (u32, Duration) = (9, Duration::from_secs(5));
+
+/// The copies of a batch, for each extent that has any.
+type Copies = Vec<Vec<BlockCopy>>;
+
+/// Work on the layers that some disks share.
+struct Work<'a> {
+    readers: &'a mut Readers,
+    /// Another host uses one of them, so each step borrows its locks.
+    borrows: bool,
+    progress: &'a Progress,
+    share: Share,
+}
 
 /// A merge of two adjacent layers in progress.
 struct Merge<'a> {
-    private: &'a PrivateChain,
-    /// The top of the disk; it may be the upper layer.
-    top: FileId,
+    work: Work<'a>,
     upper: FileId,
     /// It has no name, and the upper layer is its only child.
     lower: FileId,
-    /// The snapshot that names the upper layer.
-    name: Option<&'a [u8]>,
+    /// Zeroed blocks keep their space.
+    is_thick: bool,
     /// Entries that may still move down. A guest keeps adding entries to its top, so at zero the
     /// direction reverses: the lower layer does not grow.
     down: u64,
-    /// The copies already made for the next batch.
-    copied: Vec<BlockCopy>,
-    progress: &'a Progress,
-    share: Share,
+    /// The copies made for the next batch, and the versions of both layers at that time.
+    copied: Option<(Copies, [Version; 2])>,
     /// The blocks of the upper and the lower layer at the start.
     blocks: [u64; 2],
 }
@@ -79,7 +94,7 @@ enum Step {
     More,
     /// This layer has replaced both.
     Done(FileId),
-    /// The disk or its layers changed concurrently and must be rescanned.
+    /// The disks or their layers changed concurrently and must be rescanned.
     Changed,
 }
 
@@ -93,110 +108,53 @@ impl Merge<'_> {
     fn report(&self, left: u64) {
         let [above, below] = self.blocks;
         let initial = if self.direction().0 == self.upper { above } else { below };
-        self.progress.reach(self.share.reached(initial, left));
+        self.work.progress.reach(self.work.share.reached(initial, left));
     }
 }
 
 impl Disks {
-    /// Merges all mergeable layers of a disk, unless another host uses it. Returns the chain
-    /// length.
-    async fn merge_disk(&self, disk: FileId, report: Report) -> Result<usize> {
-        let merged = self.scan_and_merge(disk, &report).await;
-        if merged.as_ref().is_err_and(|e| e.kind == Kind::Interrupted) {
-            self.postpone_merge(disk);
-        }
-        report.end(match &merged {
-            Ok((_, true)) => Ok(()),
-            Ok((_, false)) => Err(Error::new(Kind::Busy, "its layers keep changing")),
-            Err(e) => Err(e.clone()),
-        });
-        merged.map(|(depth, _)| depth)
-    }
-
-    fn postpone_merge(&self, disk: FileId) {
-        let until = self.device.now() + MERGE_POSTPONEMENT;
-        self.chains.merge_schedule.borrow_mut().postponed.insert(disk, until);
-    }
-
-    /// Returns the chain length, and whether nothing is left to merge.
-    async fn scan_and_merge(&self, disk: FileId, report: &Report) -> Result<(usize, bool)> {
-        let mut depth = 0;
-        for _ in 0..SCANS_MAX {
-            let Some(private) = self.private_layers(disk).await? else { return Ok((0, true)) };
-            depth = private.depth;
-            if !private.is_mergeable() {
-                return Ok((depth, true));
-            }
-            report.progress.begin("merging", private.mergeable_bytes());
-            self.announce(report);
-            // The snapshot's deletion may be uncommitted. A crash would then restore the snapshot,
-            // so commit before changing its layer.
-            self.store.journal().commit(&self.device).await?;
-            if self.merge_private(&private, &report.progress).await? {
-                return Ok((depth, true));
-            }
-        }
-        Ok((depth, false))
-    }
-
-    /// Returns `false` after a concurrent change.
-    async fn merge_private(&self, private: &PrivateChain, progress: &Progress) -> Result<bool> {
-        let (mut top, mut upper, mut name) = (private.top, private.top, None);
-        let mut start = 0;
-        for layer in &private.below {
-            if layer.name.is_some() {
-                (upper, name) = (layer.id, layer.name.as_deref());
-                continue;
-            }
-            let merge = Merge {
-                private,
-                top,
-                upper,
-                lower: layer.id,
-                name,
-                down: 0,
-                copied: Vec::new(),
-                progress,
-                share: Share { start, len: layer.bytes },
-                blocks: [0; 2],
-            };
-            let Some(survivor) = self.merge_two(merge).await? else { return Ok(false) };
-            top = if upper == top { survivor } else { top };
-            upper = survivor;
-            start = start.saturating_add(layer.bytes);
-            progress.reach(start);
-        }
-        Ok(true)
-    }
-
     /// Merges two layers and returns the survivor, or `None` after a concurrent change.
-    async fn merge_two(&self, mut merge: Merge<'_>) -> Result<Option<FileId>> {
-        let Merge { private, top, upper, lower, .. } = merge;
+    async fn merge_two(
+        &self,
+        work: Work<'_>,
+        (upper, lower): (FileId, FileId),
+        is_thick: bool,
+    ) -> Result<Option<FileId>> {
         let Some(guards) = self.lock_layers(&[upper, lower]).await? else { return Ok(None) };
-        let [above, below] = [upper, lower].map(|id| self.inodes.current(id).blocks);
+        let [above, below] = [upper, lower].map(|id| self.inodes.current(id));
         drop(guards);
-        merge.blocks = [above, below];
-        merge.down = self.downward_budget(upper == top, above, below).await;
+        let blocks = [above.blocks, below.blocks];
+        let down = match above.layer.children as usize > CHILDREN_MAX {
+            true => 0,
+            false => self.downward_budget(!above.layer.frozen, above.blocks, below.blocks).await,
+        };
+        let mut merge = Merge { work, upper, lower, is_thick, down, copied: None, blocks };
         loop {
-            if self.lifecycle.is_closing() {
-                return Err(Error::new(Kind::Stopped, "the volume is being unmounted"));
-            }
-            merge.progress.ensure_not_cancelled()?;
-            if self.device.is_metadata_held() {
-                // A step would wait for the pool under its guards, and the disk's guest with it.
-                self.device.sleep(POOL_PAUSE).await;
-                self.device.wait_for_lease().await?;
-                continue;
-            }
-            let began = self.device.now();
+            let began = self.begin_step(&merge.work).await?;
             match self.merge_step(&mut merge).await? {
-                Step::More => self.throttle(private.disk, began).await,
+                Step::More => self.throttle(&merge.work, began).await,
                 Step::Changed => return Ok(None),
                 Step::Done(survivor) => {
                     self.device.count(|c| c.layers_merged += 1);
                     return Ok(Some(survivor));
                 }
             }
+        }
+    }
+
+    /// Waits until a step may begin, and returns that time.
+    async fn begin_step(&self, work: &Work<'_>) -> Result<Instant> {
+        loop {
+            if self.lifecycle.is_closing() {
+                return Err(Error::new(Kind::Stopped, "the volume is being unmounted"));
+            }
+            work.progress.ensure_not_cancelled()?;
+            if !self.device.is_metadata_held() {
+                return Ok(self.device.now());
+            }
+            // A step would wait for the pool under its guards, and the disk's guest with it.
+            self.device.sleep(POOL_PAUSE).await;
+            self.device.wait_for_lease().await?;
         }
     }
 
@@ -227,13 +185,6 @@ impl Disks {
         }
     }
 
-    /// Notes layers changed by a merge. The next holder of the disk reads them unlocked, so they
-    /// must be checkpointed before its lock is released. The caller holds the disk's guard.
-    fn note_merged(&self, disk: FileId, layers: impl IntoIterator<Item = FileId>) {
-        let mut merged = self.merged.borrow_mut();
-        merged.entry(disk.addr).or_default().extend(layers.into_iter().map(|id| id.addr));
-    }
-
     /// A clone reads its source's merged layers, and its lock may be released first. That release
     /// must checkpoint them too.
     pub(super) fn share_merged(&self, source: FileId, clone: FileId) {
@@ -256,8 +207,12 @@ impl Disks {
     }
 
     /// Pauses in proportion to the last step, in favour of foreground I/O.
-    async fn throttle(&self, disk: FileId, began: Instant) {
-        let is_used = self.inodes.is_open(disk) || self.lifecycle.operations.get() > 0;
-        self.device.pace(began, is_used).await;
+    async fn throttle(&self, work: &Work<'_>, began: Instant) {
+        if work.borrows {
+            let pause = self.device.now().since(began) * BORROW_PAUSE.0;
+            return self.device.sleep_with_jitter(pause.min(BORROW_PAUSE.1)).await;
+        }
+        let is_open = work.readers.disks.iter().any(|disk| self.inodes.is_open(*disk));
+        self.device.pace(began, is_open || self.lifecycle.operations.get() > 0).await;
     }
 }

@@ -76,6 +76,11 @@ pub(super) struct Share {
 }
 
 impl Share {
+    /// The progress when it is complete.
+    pub fn end(self) -> u64 {
+        self.start.saturating_add(self.len)
+    }
+
     /// The progress when the source layer has `left` of its `initial` blocks. A top may have grown.
     pub fn reached(self, initial: u64, left: u64) -> u64 {
         let moved = u128::from(initial.saturating_sub(left));

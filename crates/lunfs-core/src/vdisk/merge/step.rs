@@ -12,13 +12,15 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use futures_util::future::join_all;
-use lunfs_format::{Content, Inode, MapEntry};
+use lunfs_format::{Content, Inode, MapEntry, MapRun, Version};
 
 use super::join::{BlockCopy, JoinRules, Joined, joined};
-use super::{Merge, Step};
+use super::readers::{Exclusion, Readers};
+use super::{Copies, EXTENT_BLOCKS, Merge, Step};
 use crate::device::policy::Origin;
 use crate::error::{Error, Result};
 use crate::inode::map::{decode_entry, lookup_entry, store_entry};
+use crate::inode::tree_of;
 use crate::lock::table::WriteGuard;
 use crate::store::allocate::Purpose;
 use crate::store::load::HeldTree;
@@ -27,159 +29,240 @@ use crate::store::tree;
 use crate::types::FileId;
 use crate::vdisk::Disks;
 
-/// Maximum number of entries per step.
+/// Entries per step, and if it borrows locks, which takes longer than all of them.
 const MOVES_MAX: usize = 64;
-/// Journal images per step.
-const IMAGES: u64 = 120;
+const BORROWED_MOVES_MAX: usize = 1024;
+/// Blocks copied per step and entry between frozen layers, and the copies in flight.
+const COPIED_PER_MOVE: u64 = 4;
+const COPIES_MAX: usize = 64;
+/// Journal images per transaction: two paths, and a group for each of the most runs that one entry
+/// may free.
+const IMAGES: u64 = 160;
 
-/// An entry that moves.
-struct Move {
-    index: u64,
-    /// The entry in the source layer.
-    from: MapEntry,
-    /// The entry in the target layer.
-    to: MapEntry,
-    joined: Joined,
+/// A new entry for a target layer, which replaces its own and that of a source layer.
+pub(super) struct Rewrite {
+    pub index: u64,
+    /// The blocks of the old entries of target and source.
+    pub old_blocks: [u64; 2],
+    pub entry: MapEntry,
+    pub freed: Vec<MapRun>,
 }
 
 impl Disks {
     /// Moves a batch of entries, or completes the merge if none is left.
     pub(super) async fn merge_step(&self, merge: &mut Merge<'_>) -> Result<Step> {
-        let Merge { private, top, upper, lower, .. } = *merge;
-        let Some(mut guards) = self.lock_layers(&[private.disk, top, upper, lower]).await? else {
-            return Ok(Step::Changed);
-        };
-        if !self.may_merge(private, top, (upper, lower)) {
+        let (upper, lower) = (merge.upper, merge.lower);
+        if !self.copy_ahead(merge).await? {
             return Ok(Step::Changed);
         }
-        merge.report(self.inodes.current(merge.direction().0).blocks);
-        // Bring the guest's pending extents into the map.
-        // Equivalent mutation (before the statement above): write-back changes nothing that
-        // `may_merge` reads, and is due anyway.
-        self.inodes.write_back_all(&guards).await?;
-        match self.match_sizes(&guards, merge).await {
+        let Some(exclusion) = self.exclude(merge.work.readers, lower, &[upper]).await? else {
+            return Ok(Step::Changed);
+        };
+        let step = self.move_batch(merge, &exclusion).await?;
+        self.admit(merge.work.readers, exclusion).await?;
+        match step {
+            Some(step) => Ok(step),
+            None => self.end_merge(merge).await,
+        }
+    }
+
+    /// Whether two layers can be merged. The caller holds their guards.
+    pub(super) fn is_pair(&self, upper: FileId, lower: FileId) -> bool {
+        let [above, below] = [upper, lower].map(|id| self.inodes.current_ref(id).layer);
+        // An unreferenced layer is being freed.
+        above.names + above.children > 0
+            && above.below == Some(lower.into())
+            && (below.frozen, below.names, below.only_child()) == (true, 0, Some(upper.into()))
+    }
+
+    /// Like `is_pair`, and no other host writes the upper layer. Its readers are excluded.
+    pub(super) fn may_merge(&self, merge: &Merge<'_>) -> bool {
+        let is_used = |disk: &FileId| self.is_used_elsewhere(&self.inodes.current_ref(*disk));
+        self.is_pair(merge.upper, merge.lower)
+            && (self.inodes.current_ref(merge.upper).layer.frozen
+                || !merge.work.readers.disks.iter().any(is_used))
+    }
+
+    /// Makes the copies of the next batch between frozen layers. Those take no writes, so guests
+    /// run meanwhile. Returns `false` after a concurrent change.
+    async fn copy_ahead(&self, merge: &mut Merge<'_>) -> Result<bool> {
+        let (upper, lower) = (merge.upper, merge.lower);
+        let is_top =
+            |id: FileId| self.locks.is_held(id.into()) && !self.inodes.current_ref(id).layer.frozen;
+        if is_top(upper) {
+            return Ok(true);
+        }
+        let Some(_guards) = self.lock_layers(&[upper, lower]).await? else { return Ok(false) };
+        if !self.is_pair(upper, lower) {
+            return Ok(false);
+        }
+        if !is_top(upper) && self.sizes_match(upper, lower) {
+            let (_, copies) = self.next_moves(merge).await?;
+            if !copies.is_empty() {
+                self.copy_blocks(&copies).await?;
+                merge.copied = Some((copies, self.versions(merge)));
+            }
+        }
+        Ok(true)
+    }
+
+    /// The versions of both layers. After a commit they rise with the next change by any host.
+    fn versions(&self, merge: &Merge<'_>) -> [Version; 2] {
+        let cache = self.store.cache.borrow();
+        [merge.upper, merge.lower].map(|id| cache.get(id.addr.plus(1)).expect("it is held").version)
+    }
+
+    /// `None`: no entry is left.
+    async fn move_batch(
+        &self,
+        merge: &mut Merge<'_>,
+        exclusion: &Exclusion,
+    ) -> Result<Option<Step>> {
+        if !self.may_merge(merge) {
+            return Ok(Some(Step::Changed));
+        }
+        let (from, to) = merge.direction();
+        merge.report(self.inodes.current(from).blocks);
+        match self.match_sizes(exclusion, merge).await {
             Ok(false) => {}
-            Ok(true) => return Ok(Step::More),
+            Ok(true) => return Ok(Some(Step::More)),
             Err(e) => {
                 // Discard pending changes: a later write-back would modify a frozen layer while
                 // other hosts read it unlocked.
-                self.inodes.state(lower).discard_changes();
-                self.chains.invalidate_chain(lower.addr);
+                self.inodes.state(merge.lower).discard_changes();
+                self.chains.invalidate_chain(merge.lower.addr);
                 return Err(e);
             }
         }
-        let moves = self.next_moves(merge).await?;
-        if moves.is_empty() {
-            drop(guards);
-            return self.end_merge(merge).await;
+        let (rewrites, copies) = self.next_moves(merge).await?;
+        if rewrites.is_empty() {
+            return Ok(None);
         }
-        let copies: Vec<_> = moves.iter().flat_map(|it| it.joined.copies.clone()).collect();
-        if !copies.is_empty() && merge.copied != copies {
-            // Frozen layers take no writes, so the guest may run during the copy.
-            let is_frozen = upper != top;
-            guards
-                .retain(|guard| !is_frozen || [upper.addr, lower.addr].contains(&guard.entry.addr));
-            self.copy_blocks(&copies).await?;
-            let extents = moves.iter().filter(|it| !it.joined.copies.is_empty()).count();
-            self.device.count(|c| c.merges_copied += extents as u64);
-            if is_frozen {
-                merge.copied = copies;
-                return Ok(Step::More);
-            }
+        let is_top = !self.inodes.current_ref(merge.upper).layer.frozen;
+        match merge.copied.take() {
+            _ if copies.is_empty() => {}
+            _ if is_top => self.copy_blocks(&copies).await?,
+            Some(copied) if copied == (copies, self.versions(merge)) => {}
+            // Another host may have merged other data into the same blocks.
+            _ => return Ok(Some(Step::Changed)),
         }
-        merge.copied.clear();
-        let moved = self.move_entries(merge, moves).await?;
-        merge.down = merge.down.saturating_sub(moved);
-        if merge.direction().1 == top {
+        merge.down = merge.down.saturating_sub(rewrites.len() as u64);
+        let moved =
+            self.rewrite((merge.work.readers, exclusion), [Some(to), Some(from)], rewrites).await;
+        if is_top && to == merge.upper {
             // The guest will overwrite these blocks directly. A crash before the commit could map
             // them to their old location and lose those writes.
             self.store.journal().commit(&self.device).await?;
         }
-        Ok(Step::More)
+        moved.map(|()| Some(Step::More))
     }
 
-    /// Plans the next batch, which copies at most one extent's worth of blocks.
-    async fn next_moves(&self, merge: &Merge<'_>) -> Result<Vec<Move>> {
+    /// Plans the next batch and its copies.
+    async fn next_moves(&self, merge: &Merge<'_>) -> Result<(Vec<Rewrite>, Copies)> {
         let (from, to) = merge.direction();
-        let has_below = self.inodes.current(merge.lower).layer.below.is_some();
-        let [source, target] = [from, to].map(|id| content_tree(&mut self.inodes.current(id)));
-        let store = HeldTree { store: &self.store, id: from };
-        let found = tree::scan(&store, &source, Bound::Unbounded, MOVES_MAX).await?;
-        let mut moves: Vec<Move> = Vec::new();
-        let mut copied = 0;
-        for (key, value) in found {
-            let (index, entry) = decode_entry(from, &key, &value)?;
-            let store = HeldTree { store: &self.store, id: to };
-            let (from, to) = (
-                self.store.validate_entry(entry)?,
-                self.store.validate_entry(lookup_entry(&store, to, &target, index).await?)?,
-            );
+        let has_below = self.inodes.current_ref(merge.lower).layer.below.is_some();
+        let rules = JoinRules { has_below, is_thick: merge.is_thick };
+        let max = if merge.work.borrows { BORROWED_MOVES_MAX } else { MOVES_MAX };
+        let mut budget = match self.inodes.current_ref(merge.upper).layer.frozen {
+            true => max as u64 * COPIED_PER_MOVE,
+            false => EXTENT_BLOCKS,
+        };
+        let [source, target] = [from, to].map(|id| self.inodes.current_ref(id));
+        let store = |id| HeldTree { store: &self.store, id };
+        let (mut rewrites, mut all) = (Vec::new(), Vec::new());
+        for (key, value) in
+            tree::scan(&store(from), tree_of(&source), Bound::Unbounded, max).await?
+        {
+            let (index, moved) = decode_entry(from, &key, &value)?;
+            let there = lookup_entry(&store(to), to, tree_of(&target), index).await?;
+            let (moved, there) =
+                (self.store.validate_entry(moved)?, self.store.validate_entry(there)?);
             let (upper, lower) =
-                if merge.direction().0 == merge.upper { (&from, &to) } else { (&to, &from) };
-            let joined = joined(upper, lower, JoinRules { has_below, is_thick: false });
-            copied += joined.copies.iter().map(|copy| copy.len).sum::<u64>();
-            if copied > super::EXTENT_BLOCKS {
+                if from == merge.upper { (&moved, &there) } else { (&there, &moved) };
+            let Joined { entry, copies, freed } = joined(upper, lower, rules);
+            let Some(left) = budget.checked_sub(copies.iter().map(|copy| copy.len).sum()) else {
                 break;
-            }
-            moves.push(Move { index, from, to, joined });
+            };
+            budget = left;
+            all.extend((!copies.is_empty()).then_some(copies));
+            rewrites.push(Rewrite {
+                index,
+                old_blocks: [there.blocks(), moved.blocks()],
+                entry,
+                freed,
+            });
         }
-        Ok(moves)
+        Ok((rewrites, all))
     }
 
-    async fn copy_blocks(&self, copies: &[BlockCopy]) -> Result<()> {
+    async fn copy_blocks(&self, copies: &Copies) -> Result<()> {
         // Commit first: a crash during the copy must not restore a snapshot, child or old entry
         // that exposes the overwritten blocks.
         self.store.journal().commit(&self.device).await?;
-        let copies = copies.iter().map(async |BlockCopy { from, to, len }| {
+        let copy = async |BlockCopy { from, to, len }: &BlockCopy| {
             let blocks = usize::try_from(*len).expect("at most 64");
             let data = self.device.read_for(Origin::Background, *from, blocks).await?;
             self.device.write_for(Origin::Background, *to, data, false).await
-        });
-        for copied in join_all(copies).await {
-            copied?;
+        };
+        for batch in copies.concat().chunks(COPIES_MAX) {
+            join_all(batch.iter().map(copy)).await.into_iter().collect::<Result<()>>()?;
         }
+        self.device.count(|c| c.merges_copied += copies.len() as u64);
         // R10: flush before the entry is logged, or a crash could expose stale blocks.
         self.inodes.flush_data(self.device.flushes_begun()).await
     }
 
-    /// Updates both maps in one transaction. Returns the number of entries that fitted.
-    async fn move_entries(&self, merge: &Merge<'_>, moves: Vec<Move>) -> Result<u64> {
-        let (from, to) = merge.direction();
-        let (mut source, mut target) = (self.inodes.current(from), self.inodes.current(to));
-        let (mut source_map, mut target_map) =
-            (content_tree(&mut source), content_tree(&mut target));
+    /// Applies rewrites to a target layer and, if there is one, a source layer.
+    pub(super) async fn rewrite(
+        &self,
+        (readers, exclusion): (&Readers, &Exclusion),
+        layers: [Option<FileId>; 2],
+        rewrites: Vec<Rewrite>,
+    ) -> Result<()> {
+        let (layers, mut rest): (Vec<FileId>, _) =
+            (layers.into_iter().flatten().collect(), &rewrites[..]);
+        self.note_merged(readers, &layers);
+        while !rest.is_empty() {
+            let (done, left) = rest.split_at(self.rewrite_some(&layers, rest).await?);
+            let indices: Vec<u64> = done.iter().map(|it| it.index).collect();
+            self.chains.update_chains(&exclusion.chain_owners(readers), |chain| {
+                layers
+                    .iter()
+                    .for_each(|id| chain.set_map(*id, tree_of(&self.inodes.current_ref(*id))));
+                chain.invalidate_extents(&indices);
+            });
+            rest = left;
+        }
+        Ok(())
+    }
+
+    /// Changes the maps in one transaction. Returns the number of rewrites that fitted.
+    async fn rewrite_some(&self, layers: &[FileId], rewrites: &[Rewrite]) -> Result<usize> {
+        let mut inodes: Vec<Inode> = layers.iter().map(|id| self.inodes.current(*id)).collect();
         let mut tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
-        let (mut headers, mut moved) = (BTreeSet::new(), Vec::new());
-        for Move { index, from: old, to: before, joined } in moves {
+        let (mut headers, mut count, removed) = (BTreeSet::new(), 0, MapEntry::default());
+        for Rewrite { index, old_blocks, entry, freed } in rewrites {
             let geometry = self.members.geometry();
-            headers.extend(joined.freed.iter().filter_map(|run| geometry.group_of(run.start)));
-            let worst = headers.len() + 2 * tree::NODES_TOUCHED_MAX;
-            if !moved.is_empty() && !tx.has_room(worst as u64) {
+            headers.extend(freed.iter().filter_map(|run| geometry.group_of(run.start)));
+            if count > 0 && !tx.has_room((headers.len() + 2 * tree::NODES_TOUCHED_MAX) as u64) {
                 break;
             }
-            let mut store = tx.tree(from.addr);
-            store_entry(&mut store, &mut source_map, index, &MapEntry::default()).await?;
-            add_blocks(&mut source, store.nodes - old.blocks() as i64);
-            let mut store = tx.tree(to.addr);
-            store_entry(&mut store, &mut target_map, index, &joined.entry).await?;
-            let growth = joined.entry.blocks() as i64 - before.blocks() as i64;
-            add_blocks(&mut target, store.nodes + growth);
-            joined.freed.iter().for_each(|run| tx.free_run(run.start, run.len));
-            moved.push(index);
+            for (at, (inode, entry)) in inodes.iter_mut().zip([entry, &removed]).enumerate() {
+                let (mut map, mut store) = (content_tree(inode), tx.tree(layers[at].addr));
+                store_entry(&mut store, &mut map, *index, entry).await?;
+                let growth = store.nodes + entry.blocks() as i64 - old_blocks[at] as i64;
+                (inode.content, inode.blocks) =
+                    (Content::Tree(map), inode.blocks.saturating_add_signed(growth));
+            }
+            freed.iter().for_each(|run| tx.free_run(run.start, run.len));
+            count += 1;
         }
-        source.content = Content::Tree(source_map.clone());
-        target.content = Content::Tree(target_map.clone());
-        tx.put_inode(from.addr, source);
-        tx.put_inode(to.addr, target);
-        tx.finish().await?;
-        // Equivalent mutation (before the statement above): a needless note only checkpoints more.
-        self.note_merged(merge.private.disk, [from, to]);
-        self.chains.update_chains([merge.private.disk, merge.top], |chain| {
-            chain.set_map(from, &source_map);
-            chain.set_map(to, &target_map);
-            chain.invalidate_extents(&moved);
-        });
-        Ok(moved.len() as u64)
+        layers.iter().zip(inodes).for_each(|(id, inode)| tx.put_inode(id.addr, inode));
+        tx.finish().await.map(|()| count)
+    }
+
+    pub(super) fn invalidate_chains(&self, readers: &Readers, exclusion: &Exclusion) {
+        exclusion.chain_owners(readers).iter().for_each(|id| self.chains.invalidate_chain(id.addr));
     }
 
     /// Whether both layers have the same size and the lower one is fully visible.
@@ -190,26 +273,25 @@ impl Disks {
 
     /// Resizes the lower layer to match the upper one and makes it fully visible, so that an entry
     /// means the same in both. Returns whether there was work to do.
-    async fn match_sizes(&self, guards: &[WriteGuard], merge: &Merge<'_>) -> Result<bool> {
-        let Merge { private, top, upper, lower, .. } = *merge;
+    async fn match_sizes(&self, exclusion: &Exclusion, merge: &Merge<'_>) -> Result<bool> {
+        let Merge { upper, lower, .. } = *merge;
         if self.sizes_match(upper, lower) {
             return Ok(false);
         }
         let mut above = self.inodes.current(upper);
         let visible = above.layer.visible;
-        let guard = guard_of(guards, lower)?;
+        let guard = guard_of(&exclusion.guards, lower)?;
         // Commit the limit that hides the truncated range, or a crash could expose it.
         // Equivalent mutation (before the statement above): `guard_of` has no effect.
         // Equivalent mutation (ignore the error): the host has self-fenced; no record follows.
         self.store.journal().commit(&self.device).await?;
-        self.note_merged(private.disk, [upper, lower]);
-        self.chains.invalidate_chain(private.disk.addr);
-        self.chains.invalidate_chain(top.addr);
+        self.note_merged(merge.work.readers, &[upper, lower]);
+        self.invalidate_chains(merge.work.readers, exclusion);
         if self.data.truncate_step(guard, lower, visible).await? {
             return Ok(true);
         }
-        self.data.resize(guard, lower, visible).await?;
-        self.data.resize(guard, lower, above.size).await?;
+        self.data.resize(guard, lower, visible, merge.is_thick).await?;
+        self.data.resize(guard, lower, above.size, merge.is_thick).await?;
         self.inodes.write_back(guard).await?;
         // Zeroing the tail cached a chain for this frozen layer as if it were a top.
         // Equivalent mutation (delete): `resize` also drops it, after the zeroing.
@@ -235,8 +317,4 @@ impl Disks {
 fn guard_of(guards: &[WriteGuard], id: FileId) -> Result<&WriteGuard> {
     let guard = guards.iter().find(|guard| guard.entry.addr == id.addr);
     guard.ok_or_else(|| Error::damaged(id.addr, "two layers share an address"))
-}
-
-fn add_blocks(inode: &mut Inode, blocks: i64) {
-    inode.blocks = inode.blocks.saturating_add_signed(blocks);
 }

@@ -1,9 +1,10 @@
 //! Starts merges. There are three triggers:
 //!
-//! - A transaction that leaves a layer unnamed with one child puts it on the host's orphan list.
-//!   It is thus merged even if the disk is idle, or by the recovering host after a crash.
+//! - A transaction that takes a name or a child from a layer, and leaves it unnamed, puts it on the
+//!   host's orphan list. It is thus merged even if the disk is idle, or by the recovering host
+//!   after a crash.
 //! - A disk's user scans the chain on first use and then periodically, since another host may have
-//!   deleted a snapshot or the last sibling clone.
+//!   deleted a snapshot or a clone, and its own writes may hide blocks of a shared layer.
 //! - An administrator asks for it.
 
 use std::ops::Bound;
@@ -12,11 +13,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use lunfs_format::{BlockNo, Content, EntryBytes, Lock, LockMode};
+use lunfs_format::{BlockNo, Content, EntryBytes};
 
 use super::MERGE_POSTPONEMENT;
 use super::report::{Report, RunningMerge};
-use crate::chain::LAYERS_MAX;
+use super::round::{Cause, Outcome};
 use crate::error::{Error, Kind, Result};
 use crate::interrupt::Progress;
 use crate::store::allocate::Purpose;
@@ -25,30 +26,17 @@ use crate::store::orphan::Orphan;
 use crate::store::tree;
 use crate::types::FileId;
 use crate::vdisk::Disks;
+use crate::vdisk::family::Family;
+use crate::vdisk::family::peek::Ask;
 
 /// Interval between scans of a disk: a minimum, and a time per layer that keeps the load at about
 /// one read a second.
 const SCAN_INTERVAL_MIN: Duration = Duration::from_secs(60);
 const SCAN_INTERVAL_PER_LAYER: Duration = Duration::from_secs(1);
-/// The interval below a fork, or if another host uses the disk and scans it itself.
+/// The interval after damage, or if another host uses the disk and scans it itself.
 const SCAN_INTERVAL_LONG: Duration = Duration::from_secs(600);
 /// Listed layers examined per round.
 const LISTED_MAX: usize = 64;
-
-/// The result of following a listed layer's children.
-#[derive(PartialEq, Eq)]
-enum Above {
-    /// They lead to exactly one disk.
-    Disk(FileId),
-    /// The layer is freed or named, or the path forks at an unnamed layer. That layer is listed
-    /// itself when its fork ends.
-    Nothing,
-    /// The path forks at a snapshot. A named layer is not listed when its fork ends, so this one
-    /// must be polled.
-    Fork,
-    /// A concurrent change interrupted the walk.
-    Unknown,
-}
 
 impl Disks {
     /// Starts to merge a disk after the merges that are running, even if that was postponed.
@@ -75,7 +63,7 @@ impl Disks {
         progress.begin("scanning", 0);
         self.chains.merge_schedule.borrow_mut().postponed.remove(&disk);
         // The report has the result.
-        drop(self.merge_disk(disk, report).await);
+        drop(self.merge_disk(disk, Cause::Requested, report).await);
     }
 
     /// Starts the merges that are due, unless one is running.
@@ -121,54 +109,68 @@ impl Disks {
         }
         let due = self.chains.merge_schedule.borrow().disks_due(self.device.now());
         for disk in due {
-            self.merge_and_reschedule(disk).await?;
+            self.merge_and_reschedule(disk, Cause::Periodic).await?;
         }
         Ok(())
     }
 
-    /// Merges the disk above a listed layer. Returns the delay until the next scan, or `None` to
+    /// Merges a disk above a listed layer. Returns the delay until the next scan, or `None` to
     /// unlist the layer.
     async fn merge_above(&self, layer: FileId) -> Result<Option<Duration>> {
-        let next = match self.above(layer).await? {
-            Above::Disk(disk) => self.merge_and_reschedule(disk).await?,
-            Above::Nothing | Above::Unknown => SCAN_INTERVAL_MIN,
-            // A fork may last indefinitely.
-            Above::Fork => SCAN_INTERVAL_LONG,
+        let mut family = Family::default();
+        let peeked = match self.peek(layer, Ask::UnlessRunning).await {
+            Err(e) if e.kind == Kind::Stale => return Ok(None),
+            peeked => peeked?.inode.layer,
         };
-        let is_needed = self.above(layer).await? != Above::Nothing;
-        Ok(is_needed.then_some(next))
+        if peeked.names > 0 || peeked.children == 0 {
+            return Ok(None);
+        }
+        let made_for = peeked.disk.map(FileId::from);
+        self.add_disks(&mut family, made_for.as_slice(), Ask::UnlessRunning).await?;
+        self.add_layers(&mut family, vec![(layer, Ask::UnlessRunning)], Ask::UnlessRunning).await?;
+        self.add_readers(&mut family, layer).await?;
+        let Some(readers) = family.readers(layer) else { return Ok(Some(SCAN_INTERVAL_MIN)) };
+        let own = made_for.filter(|disk| readers.contains(disk));
+        self.merge_and_reschedule(own.unwrap_or(readers[0]), Cause::Listed).await
     }
 
-    /// Merges a disk's layers and returns the delay until the next scan. Failures are logged, so
-    /// that they do not block other disks.
-    async fn merge_and_reschedule(&self, disk: FileId) -> Result<Duration> {
+    /// Merges a disk's layers. Returns the delay until the next scan, if work is left. Failures are
+    /// logged, so that they do not block other disks.
+    async fn merge_and_reschedule(&self, disk: FileId, cause: Cause) -> Result<Option<Duration>> {
         if self.lifecycle.is_closing() {
-            return Ok(SCAN_INTERVAL_MIN);
+            return Ok(Some(SCAN_INTERVAL_MIN));
         }
-        let next = self.merge_unless_postponed(disk).await?;
+        let (next, is_done) = self.merge_unless_postponed(disk, cause).await?;
         let mut merge_schedule = self.chains.merge_schedule.borrow_mut();
         merge_schedule.disks.remove(&disk);
-        if self.inodes.is_open(disk) {
+        let is_resting = cause == Cause::Periodic && !is_done && !merge_schedule.resting.is_empty();
+        if self.inodes.is_open(disk) || is_resting {
             merge_schedule.disks.insert(disk, self.device.now() + next);
         }
-        Ok(next)
+        Ok((!is_done).then_some(next))
     }
 
-    async fn merge_unless_postponed(&self, disk: FileId) -> Result<Duration> {
+    /// Returns the delay until the next scan, and whether all is done.
+    async fn merge_unless_postponed(&self, disk: FileId, cause: Cause) -> Result<(Duration, bool)> {
         let now = self.device.now();
         if let Some(left) = self.chains.merge_schedule.borrow_mut().postponement(disk, now) {
-            return Ok(left);
+            return Ok((left, false));
         }
-        Ok(match self.merge_disk(disk, Report::scheduled(disk)).await {
+        Ok(match self.merge_disk(disk, cause, Report::scheduled(disk)).await {
             Err(e) if e.kind == Kind::Stopped => return Err(e),
-            Err(e) if e.kind == Kind::Interrupted => MERGE_POSTPONEMENT,
-            Err(e) if e.kind == Kind::Busy => SCAN_INTERVAL_LONG,
+            Err(e) if e.kind == Kind::Interrupted => (MERGE_POSTPONEMENT, false),
+            Err(e) if e.kind == Kind::Busy => (SCAN_INTERVAL_MIN, false),
             Err(e) => {
                 tracing::warn!(event = "merge", disk = %disk.addr, error = %e, "postponed");
-                SCAN_INTERVAL_MIN
+                (SCAN_INTERVAL_MIN, false)
             }
-            Ok(layers) => SCAN_INTERVAL_MIN
-                .max(SCAN_INTERVAL_PER_LAYER * u32::try_from(layers).unwrap_or(u32::MAX)),
+            Ok(Outcome { is_left: true, .. }) if cause == Cause::Listed => {
+                (SCAN_INTERVAL_LONG, false)
+            }
+            Ok(Outcome { layers, is_deferred, .. }) => {
+                let interval = SCAN_INTERVAL_PER_LAYER * u32::try_from(layers).unwrap_or(u32::MAX);
+                (interval.max(SCAN_INTERVAL_MIN), !is_deferred)
+            }
         })
     }
 
@@ -211,38 +213,5 @@ impl Disks {
             Err(e) if e.kind == Kind::NotFound => Ok(()),
             done => done,
         }
-    }
-
-    /// Follows the children of a listed layer. They are read unlocked, so the result is a hint.
-    async fn above(&self, layer: FileId) -> Result<Above> {
-        let (lock, _) = self.locks.read_inode_lock(layer.addr).await?;
-        let is_there =
-            // Equivalent mutation (layer.birth` with true): the next read finds that the layer is
-            // stale.
-            |lock: &Lock| lock.generation.birth == layer.birth && lock.mode != LockMode::Deleted;
-        if !lock.as_ref().is_some_and(is_there) {
-            return Ok(Above::Nothing);
-        }
-        let mut inode = match self.read_or_acquire_layer(layer).await {
-            Err(e) if e.kind == Kind::Stale => return Ok(Above::Nothing),
-            inode => inode?,
-        };
-        if inode.layer.names > 0 {
-            return Ok(Above::Nothing);
-        }
-        for _ in 0..=LAYERS_MAX {
-            let Some(child) = inode.layer.only_child() else {
-                if inode.layer.names > 0 && inode.layer.children > 1 {
-                    return Ok(Above::Fork);
-                }
-                let disk = inode.layer.disk.filter(|_| inode.layer.children == 0);
-                return Ok(disk.map_or(Above::Nothing, |disk| Above::Disk(disk.into())));
-            };
-            match self.chains.peek_layer(child).await {
-                Some(above) => inode = above,
-                None => return Ok(Above::Unknown),
-            }
-        }
-        Ok(Above::Unknown)
     }
 }

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use lunfs_api::reply::{Job, JobKind};
 use lunfs_api::request::{PARTIAL_SUFFIX, Provisioning};
 use lunfs_core::range_lock::ImagePart;
-use lunfs_core::{Access, Error, Fallocate, FileId, Kind, Progress, Result};
+use lunfs_core::{Access, Error, Fallocate, FileId, Kind, Progress, Result, THICK_XATTR};
 use tokio::task::yield_now;
 
 use super::import::Import;
@@ -135,19 +135,16 @@ impl Server {
         self.provision(disk, (order.size, order.provisioning), progress).await?;
         if let Some(import) = import {
             import.follow((&self.volume, disk), order.size, progress).await?;
-            if order.provisioning != Provisioning::Thin {
-                // Old versions of qemu-img punch holes.
-                self.provision(disk, (order.size, Provisioning::Lazy), progress).await?;
-            }
         }
         // Hosts of older versions do not know the marker.
         if self.volume.files.getattr(disk).await?.size != order.size {
             return Err(Error::new(Kind::Invalid, "another process has resized the partial copy"));
         }
-        self.volume.data.fsync(disk).await
+        self.sync_disk(disk).await
     }
 
-    async fn provision(
+    /// Makes a disk thick, unless it is to be thin.
+    pub(super) async fn provision(
         &self,
         disk: FileId,
         (size, provisioning): (u64, Provisioning),
@@ -158,6 +155,8 @@ impl Server {
         }
         let data = &self.volume.data;
         let steps = async {
+            // First, so that no trim frees what is allocated already.
+            self.volume.files.set_flag(disk, THICK_XATTR, true).await?;
             progress.begin("allocating", size);
             let mode = Fallocate::Allocate { keep_size: true };
             let allocate = async |at, len| data.fallocate(disk, at, len, mode).await;

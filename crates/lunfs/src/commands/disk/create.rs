@@ -109,7 +109,7 @@ fn describe(mount: &Mount, (inode, path): (u64, &str), size: u64) -> Disk {
     let name = path.rsplit('/').next().unwrap_or(path);
     let dir = location::call(mount, request::DirectoryPath { inode });
     let path = dir.map_or_else(|_| path.to_owned(), |dir| format!("{dir}/{name}"));
-    location::call(mount, request::Disk { path }).unwrap_or_else(|why| {
+    location::call(mount, request::Disk { path, space: false }).unwrap_or_else(|why| {
         errln!("the disk was created, but only its size is known now: {why:#}");
         Disk { size, ..Disk::default() }
     })

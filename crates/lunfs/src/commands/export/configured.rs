@@ -233,7 +233,7 @@ fn start(line: &Single) -> Result<Option<Started>> {
     // First what would fail the new export, since the old one is gone by then.
     common.access.resolve()?;
     if let Single::Nbd { since: Some(since), .. } = line {
-        let disk = location::call(&mount, request::Disk { path })?;
+        let disk = location::call(&mount, request::Disk { path, space: false })?;
         let exists = disk.snapshots.iter().any(|it| it.snapshot.name == *since);
         ensure!(exists, "the disk has no snapshot {since:?}; the export at {socket} stays");
     }

@@ -157,11 +157,11 @@ impl Pruning<'_> {
     }
 
     fn prune_path(&mut self, path: &Path) -> Result<()> {
-        match of_disk(path) {
+        match of_disk(path, false) {
             Err(e) if location::is_reply(&e, &ErrorKind::NotADisk) && path.is_dir() => {}
             disk => return self.prune_disk(path, disk?.snapshots),
         }
-        let (disks, is_complete) = disk::find_all(Some(path))?;
+        let (disks, is_complete) = disk::find_all(Some(path), false)?;
         self.is_complete &= is_complete;
         disks.iter().try_for_each(|disk| {
             let path = PathBuf::from(decode(&disk.path));

@@ -1,0 +1,121 @@
+//! Finds the disks above a layer, which stores only the number of its children and their XOR.
+//!
+//! A layer names the disk it was made for, and the XOR reveals the last unknown child. For more,
+//! the directories of the volume are searched. All of this only yields hints: the counts show
+//! whether a family is complete.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::future::join_all;
+use tokio::sync::Mutex;
+
+use super::peek::Ask;
+use super::read::READS_MAX;
+use super::{Family, Member};
+use crate::env::Instant;
+use crate::error::{Kind, Result};
+use crate::types::{FileId, FileKind};
+use crate::vdisk::Disks;
+
+/// The pause after a search, relative to its duration.
+const PAUSE_FACTOR: u32 = 4;
+
+/// The result of the last search.
+#[derive(Default)]
+pub(in crate::vdisk) struct ForkIndex {
+    /// For each layer with several children: the nearest disks above it.
+    disks: RefCell<BTreeMap<FileId, BTreeSet<FileId>>>,
+    not_before: Cell<Instant>,
+    searching: Mutex<()>,
+}
+
+impl Disks {
+    /// Adds the disks that reach `layer`, as far as they can be found.
+    pub(in crate::vdisk) async fn add_readers(
+        &self,
+        family: &mut Family,
+        layer: FileId,
+    ) -> Result<()> {
+        self.follow_hints(family, layer).await?;
+        let has_many_unknown =
+            |id: &FileId| family.layers[id].unknown_children().is_some_and(|it| it.children > 1);
+        if family.above(layer, |_| true).iter().any(has_many_unknown) {
+            Box::pin(self.search_if_due()).await?;
+            self.follow_hints(family, layer).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends because each round looks for an inode that no earlier one did.
+    async fn follow_hints(&self, family: &mut Family, layer: FileId) -> Result<()> {
+        loop {
+            let (visited, mut open) = (family.visited.len(), family.above(layer, |_| true));
+            open.retain(|id| !family.has_all_referrers(*id));
+            let mut disks = Vec::new();
+            for id in &open {
+                disks.extend(family.layers[id].layer.disk.map(FileId::from));
+                disks.extend(self.forks.disks.borrow().get(id).into_iter().flatten());
+            }
+            self.add_disks(family, &disks, Ask::UnlessRunning).await?;
+            let last_child = |id| family.layers[id].unknown_children()?.only_child();
+            // The child may be the top of a running disk.
+            let children = open.iter().filter_map(last_child).map(|it| (it.into(), Ask::Never));
+            let (children, fault) = (children.collect(), family.fault.clone());
+            self.add_layers(family, children, Ask::UnlessRunning).await?;
+            // Counts that were changing may have named no layer.
+            family.fault = fault;
+            if family.visited.len() == visited {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn search_if_due(&self) -> Result<()> {
+        let _searching = self.forks.searching.lock().await;
+        let began = self.device.now();
+        if began >= self.forks.not_before.get() {
+            let found = self.search().await?;
+            self.forks.disks.replace(found);
+            let now = self.device.now();
+            self.forks.not_before.set(now + now.since(began) * PAUSE_FACTOR);
+        }
+        Ok(())
+    }
+
+    /// Reads all directories, and all disks in them.
+    async fn search(&self) -> Result<BTreeMap<FileId, BTreeSet<FileId>>> {
+        let (root, mut index) = (FileId::root(&self.sb), BTreeMap::new());
+        let (mut seen, mut next) = (BTreeSet::from([root]), vec![(root, 0)]);
+        while let Some((dir, after)) = next.pop() {
+            let entries = match self.dirs.readdir(dir, after, READS_MAX).await {
+                Err(e) if e.kind == Kind::Stopped => return Err(e),
+                // The disks in a damaged directory stay unknown.
+                entries => entries.unwrap_or_default(),
+            };
+            next.extend(entries.last().map(|last| (dir, last.cookie)));
+            let of_kind = |kind| entries.iter().filter(move |it| it.kind == kind).map(|it| it.id);
+            next.extend(
+                of_kind(FileKind::Directory).filter(|id| seen.insert(*id)).map(|id| (id, 0)),
+            );
+            let is_disk = async |id| {
+                // A disk is checkpointed when it is made, so no writer of a file is disturbed.
+                self.peek(id, Ask::Never).await.ok()?.inode.top.map(|_| id)
+            };
+            let disks = join_all(of_kind(FileKind::File).map(is_disk)).await;
+            let (disks, mut family): (Vec<_>, _) =
+                (disks.into_iter().flatten().collect(), Family::default());
+            self.add_disks(&mut family, &disks, Ask::UnlessRunning).await?;
+            note_forks(&family, &mut index);
+        }
+        Ok(index)
+    }
+}
+
+fn note_forks(family: &Family, index: &mut BTreeMap<FileId, BTreeSet<FileId>>) {
+    for (id, fork) in family.layers.iter().filter(|(_, member)| member.layer.children > 1) {
+        let nearest = fork.children.iter().flat_map(|id| family.above(*id, Member::is_unnamed));
+        let disks = nearest.filter_map(|id| Some(family.owners.get(&id)?.disk));
+        index.entry(*id).or_default().extend(disks);
+    }
+}

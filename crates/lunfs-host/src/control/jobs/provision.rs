@@ -1,0 +1,67 @@
+//! The job that makes an existing disk thick or thin. Neither changes its contents.
+
+use lunfs_api::reply::{Job, JobKind};
+use lunfs_api::request::Provisioning;
+use lunfs_core::{Attr, Error, Kind, Progress, Result, THICK_XATTR};
+
+use super::{End, Plan};
+use crate::control::disks::bytes;
+use crate::control::error::Outcome;
+use crate::control::server::Server;
+
+const PARTLY: &str = "its contents are unchanged, and a part of it may be allocated";
+
+impl Server {
+    /// Starts the job for a disk that no other host uses.
+    pub(in crate::control) async fn start_provisioning(
+        &self,
+        path: String,
+        is_thick: bool,
+    ) -> Outcome<Job> {
+        let disk = self.find_disk(&path).await?;
+        self.ensure_provisionable(&disk, is_thick)
+            .await
+            .map_err(|e| self.with_context(&path, e))?;
+        let (server, shown) = (self.shared(), self.display_path(&path));
+        let if_lost = format!("{PARTLY}: run `lunfs disk provision` on {shown} again");
+        let plan =
+            Plan { kind: JobKind::Provision, path: Some(path), keeps_mount_busy: true, if_lost };
+        self.jobs.start(plan, async move |progress| {
+            match server.set_thick(&disk, is_thick, progress).await {
+                Ok(()) => {
+                    End::Done(format!("{shown} is {}", if is_thick { "thick" } else { "thin" }))
+                }
+                Err(e) if e.kind == Kind::Interrupted => End::Cancelled(PARTLY.into()),
+                Err(e) => End::Failed(
+                    Error::new(e.kind, format!("cannot provision {shown}: {e}; {PARTLY}")).into(),
+                ),
+            }
+        })
+    }
+
+    async fn ensure_provisionable(&self, disk: &Attr, is_thick: bool) -> Result<()> {
+        self.volume.disks.ensure_usable(disk.id).await?;
+        self.volume.disks.ensure_no_other_user(disk.id).await?;
+        let needed = disk.size.saturating_sub(bytes(disk.blocks));
+        if is_thick && needed > bytes(self.volume.store.space().await?.available_to_root) {
+            return Err(Error::new(
+                Kind::NoSpace,
+                "the volume has less free space than the disk needs",
+            ));
+        }
+        Ok(())
+    }
+
+    async fn set_thick(&self, disk: &Attr, is_thick: bool, progress: &Progress) -> Result<()> {
+        let files = &self.volume.files;
+        let was_thick = files.has_flag(disk.id, THICK_XATTR).await?;
+        let done = match is_thick {
+            true => self.provision(disk.id, (disk.size, Provisioning::Lazy), progress).await,
+            false => files.set_flag(disk.id, THICK_XATTR, false).await,
+        };
+        if done.is_err() && !was_thick {
+            files.set_flag(disk.id, THICK_XATTR, false).await?;
+        }
+        self.sync_disk(disk.id).await.and(done)
+    }
+}

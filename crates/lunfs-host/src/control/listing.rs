@@ -1,0 +1,170 @@
+//! Control requests that describe disks. They take no lock of a disk that another host uses.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+
+use lunfs_api::reply::{self, Disk, DiskBatch, DiskUsage, ListedDisk, ListedSnapshot};
+use lunfs_core::{
+    Attr, DirEntry, DiskStatus, Error, Figures, FileId, FileKind, Kind, Result, SHARED_XATTR,
+    SnapshotSpace, SnapshotStatus,
+};
+
+use super::disks::{bytes, snapshot};
+use super::error::Outcome;
+use super::server::Server;
+use crate::sys::text::encode;
+
+/// Directory entries per response. Each may cost a read from the LUN.
+const ENTRIES_MAX: usize = 100;
+
+/// How much is reported about a disk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Detail {
+    Root(Figures),
+    /// The group lunfs gets no figures that tell of other disks, or that take a scan.
+    Group,
+}
+
+impl Server {
+    /// Describes a disk and its snapshots.
+    pub(super) async fn disk(&self, path: &str, space: bool) -> Outcome<Disk> {
+        let figures = if space { Figures::All } else { Figures::OfLayers };
+        self.describe_disk(path, self.find_disk(path).await?, Detail::Root(figures)).await
+    }
+
+    pub(super) async fn describe_disk(
+        &self,
+        path: &str,
+        file: Attr,
+        detail: Detail,
+    ) -> Outcome<Disk> {
+        let disk = self.ensure_disk(path, file)?.id;
+        let gone = || Error::new(Kind::Stale, "the disk was deleted");
+        let (usage, snapshots) = self.usage(disk, detail).await?.ok_or_else(gone)?;
+        let DiskUsage {
+            size,
+            allocated,
+            kept,
+            shared_max,
+            writer,
+            multi_writer,
+            referenced,
+            freeing,
+            thick,
+            ..
+        } = usage;
+        let (path, serial) = (path.into(), self.exports.serials.of(disk).await?);
+        Ok(Disk {
+            path,
+            size,
+            allocated,
+            kept,
+            shared_max,
+            serial,
+            snapshots,
+            writer,
+            multi_writer,
+            referenced,
+            freeing,
+            thick,
+            ..Disk::default()
+        })
+    }
+
+    /// Lists a batch of the disks and subdirectories in a directory. The `next` cookie is `null` at
+    /// the end, and if the directory was removed concurrently.
+    pub(super) async fn disks(&self, path: &str, after: u64, space: bool) -> Outcome<DiskBatch> {
+        let figures = if space { Figures::All } else { Figures::OfDisk };
+        self.disks_in(path, self.find(path).await, after, Detail::Root(figures)).await
+    }
+
+    /// Like `disks`, with the result of looking up `path`.
+    pub(super) async fn disks_in(
+        &self,
+        path: &str,
+        dir: Result<FileId>,
+        after: u64,
+        detail: Detail,
+    ) -> Outcome<DiskBatch> {
+        let entries = match self.entries(dir, after).await {
+            Err(e) if matches!(e.kind, Kind::NotFound | Kind::Stale) => Vec::new(),
+            other => other.map_err(|e| self.with_context(path, e))?,
+        };
+        let (mut disks, mut directories) = (Vec::new(), Vec::new());
+        for entry in &entries {
+            let name = encode(OsStr::from_bytes(&entry.name));
+            match entry.kind {
+                FileKind::Directory => directories.push(Some(name)),
+                FileKind::File => disks.extend(self.row_or_error(name, entry.id, detail).await),
+                _ => {}
+            }
+        }
+        let next = entries.last().map(|entry| entry.cookie);
+        Ok(DiskBatch { disks, directories, next, denied: None })
+    }
+
+    async fn entries(&self, dir: Result<FileId>, after: u64) -> Result<Vec<DirEntry>> {
+        self.volume.dirs.readdir(dir?, after, ENTRIES_MAX).await
+    }
+
+    /// Reports a damaged disk in its row, so that the others are still listed.
+    async fn row_or_error(&self, path: String, file: FileId, detail: Detail) -> Option<ListedDisk> {
+        let row = ListedDisk { path, ..ListedDisk::default() };
+        match self.usage(file, detail).await {
+            // Deleted concurrently.
+            Err(e) if matches!(e.kind, Kind::NotFound | Kind::Stale) => None,
+            Err(e) => Some(ListedDisk { error: Some(e.what), ..row }),
+            Ok(found) => found.map(|(usage, snapshots)| ListedDisk {
+                usage: Some(usage),
+                snapshot_list: (detail == Detail::Root(Figures::All)).then_some(snapshots),
+                ..row
+            }),
+        }
+    }
+
+    /// `None` for a plain file.
+    async fn usage(
+        &self,
+        file: FileId,
+        detail: Detail,
+    ) -> Result<Option<(DiskUsage, Vec<ListedSnapshot>)>> {
+        let (figures, is_root) = match detail {
+            Detail::Root(figures) => (figures, true),
+            Detail::Group => (Figures::OfLayers, false),
+        };
+        let status = self.volume.disks.disk_status(file, figures, &[SHARED_XATTR]).await?;
+        let Some(DiskStatus { size, blocks, user, is_thick, attributes, snapshots, space }) =
+            status
+        else {
+            return Ok(None);
+        };
+        let writer = match user {
+            Some(user) => self.volume.heartbeat_of(user).await?.map(|it| it.name),
+            None => None,
+        };
+        let is_scanned = figures == Figures::All;
+        let usage = DiskUsage {
+            size,
+            allocated: bytes(blocks),
+            kept: is_root.then(|| bytes(space.kept)),
+            shared_max: is_root.then(|| bytes(space.shared)),
+            snapshots: snapshots.len(),
+            writer: Some(writer),
+            multi_writer: Some(attributes[0].is_some()),
+            referenced: space.referenced.filter(|_| is_scanned).map(bytes),
+            freeing: space.freeing.filter(|_| is_scanned).map(bytes),
+            thick: Some(is_thick),
+        };
+        Ok(Some((usage, snapshots.iter().map(|it| listed(it, is_root)).collect())))
+    }
+}
+
+fn listed((status, space): &(SnapshotStatus, SnapshotSpace), has_space: bool) -> ListedSnapshot {
+    let space = has_space.then(|| reply::SnapshotSpace {
+        allocated: bytes(space.own),
+        freed_min: bytes(space.freed_min),
+        freed_max: space.freed_max.map(bytes),
+        referenced: space.referenced.map(bytes),
+    });
+    ListedSnapshot { snapshot: snapshot(status), space, ..ListedSnapshot::default() }
+}

@@ -1,0 +1,243 @@
+//! `lunfs disk list` and `lunfs disk info`.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::Args;
+use lunfs_api::reply::{DiskUsage, ListedDisk};
+use lunfs_api::request;
+use lunfs_host::sys::text::{decode, encode};
+use lunfs_host::{Mount, control};
+
+use super::Disks;
+use crate::client::location::{self, shown};
+use crate::commands::snapshot;
+use crate::output::out::{self, errln, or_dash, outln};
+use crate::output::size::Size;
+
+/// Maximum directory depth of `list`. Symlinks are not followed.
+const DEPTH_MAX: usize = 256;
+
+/// Arguments of `disk list`.
+#[derive(Args)]
+pub struct List {
+    /// Directory or mount point [default: all mounts of this machine]
+    dir: Option<PathBuf>,
+    /// Also show what each disk reads and what is being freed. This reads the maps of all disks
+    #[arg(long)]
+    space: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Args)]
+pub(super) struct Describe {
+    /// Disk on a mounted volume
+    disk: PathBuf,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
+    let mut reply = snapshot::of_disk(disk, true)?;
+    if *json {
+        reply.path = location::absolute(disk);
+        out::json(reply);
+        return Ok(ExitCode::SUCCESS);
+    }
+    outln!("{:14}{}", "disk", shown(disk));
+    outln!(
+        "{:14}{}{}",
+        "size",
+        Size(reply.size),
+        if reply.thick == Some(true) { ", thick" } else { "" }
+    );
+    for (name, bytes) in [
+        ("reads", reply.referenced),
+        ("used", used(reply.allocated, reply.kept)),
+        ("allocated", Some(reply.allocated)),
+        ("for snapshots", reply.kept),
+        ("shared", reply.shared_max),
+        ("freeing", reply.freeing.filter(|bytes| *bytes > 0)),
+    ] {
+        if let Some(bytes) = bytes {
+            outln!("{name:14}{}", Size(bytes));
+        }
+    }
+    if !reply.serial.is_empty() {
+        outln!("{:14}{}", "serial", reply.serial);
+    }
+    outln!("{:14}{}", "writer", writer(reply.writer.flatten().as_ref(), reply.multi_writer));
+    outln!("{:14}{}", "snapshots", reply.snapshots.len());
+    if !reply.snapshots.is_empty() {
+        snapshot::print(&reply.snapshots);
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// What deleting a disk frees.
+fn used(allocated: u64, kept: Option<u64>) -> Option<u64> {
+    kept.map(|kept| kept.saturating_add(allocated))
+}
+
+/// Lists the disks below a directory, or of all mounts.
+pub fn list(List { dir, space, json }: &List) -> Result<ExitCode> {
+    let (disks, mut is_complete) = find_all(dir.as_deref(), *space)?;
+    is_complete &= disks.iter().all(|disk| disk.error.is_none());
+    if *json {
+        out::json(Disks { disks });
+    } else if *space {
+        print_space(&disks);
+    } else {
+        outln!(
+            "{:>10}  {:>10}  {:>13}  {:>10}  {:>9}  {:12}  disk",
+            "size",
+            "allocated",
+            "for snapshots",
+            "shared",
+            "snapshots",
+            "writer"
+        );
+        disks.iter().for_each(print);
+    }
+    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// The disks below a directory or of all mounts, and whether none was left out. Those with an
+/// error are among them. With `space`, their maps are scanned.
+pub fn find_all(dir: Option<&Path>, space: bool) -> Result<(Vec<ListedDisk>, bool)> {
+    let roots = match dir {
+        Some(dir) => vec![(std::path::absolute(dir)?, location::file(dir)?)],
+        None => mounts()?,
+    };
+    let (mut disks, mut is_complete) = (Vec::new(), true);
+    for (shown, (mount, path)) in roots {
+        match disks_below(&mount, path, &shown, space) {
+            Ok(Listing { found, unreadable }) => {
+                disks.extend(found);
+                is_complete &= unreadable.is_empty();
+                for dir in unreadable {
+                    errln!("cannot list {}: permission denied", encode(dir));
+                }
+            }
+            Err(e) if dir.is_some() => return Err(e),
+            // A dead or hung mount must not hide the others.
+            Err(e) => {
+                errln!("{e:#}");
+                is_complete = false;
+            }
+        }
+    }
+    Ok((disks, is_complete))
+}
+
+fn mounts() -> Result<Vec<(PathBuf, (Mount, String))>> {
+    let mounts = control::lunfs_mounts()?;
+    let roots = mounts.into_iter().map(|mount| {
+        let root = location::path_on(&mount, &mount.point)?;
+        Ok((mount.point.clone(), (mount, root)))
+    });
+    roots.collect()
+}
+
+/// The disks below a directory.
+struct Listing {
+    /// Each with its path.
+    found: Vec<ListedDisk>,
+    /// Directories that the user may not read.
+    unreadable: Vec<PathBuf>,
+}
+
+fn disks_below(mount: &Mount, path: String, shown: &Path, space: bool) -> Result<Listing> {
+    let (mut disks, mut unreadable) = (Vec::new(), Vec::new());
+    let mut open = vec![Directory { path, shown: shown.to_owned(), depth: 0 }];
+    while let Some(dir) = open.pop() {
+        let mut next = Some(0);
+        while let Some(after) = next {
+            let batch =
+                location::call(mount, request::Disks { path: dir.path.clone(), after, space })?;
+            if batch.denied == Some(true) {
+                unreadable.push(dir.shown.clone());
+            }
+            disks.extend(batch.disks.into_iter().map(|disk| dir.with_full_path(disk)));
+            open.extend(batch.directories.iter().flatten().filter_map(|name| dir.child(name)));
+            next = batch.next;
+        }
+    }
+    disks.sort_by(|one, other| one.path.cmp(&other.path));
+    Ok(Listing { found: disks, unreadable })
+}
+
+/// A directory waiting to be listed.
+struct Directory {
+    /// Relative to the volume root.
+    path: String,
+    /// Path as displayed.
+    shown: PathBuf,
+    depth: usize,
+}
+
+impl Directory {
+    /// Replaces the name in a disk's entry with its full path.
+    fn with_full_path(&self, disk: ListedDisk) -> ListedDisk {
+        ListedDisk { path: encode(self.shown.join(decode(&disk.path))), ..disk }
+    }
+
+    /// A subdirectory, unless it exceeds `DEPTH_MAX`.
+    fn child(&self, name: &str) -> Option<Directory> {
+        let path = format!("{}/{name}", self.path);
+        let child = Directory { path, shown: self.shown.join(decode(name)), depth: self.depth + 1 };
+        (child.depth <= DEPTH_MAX).then_some(child)
+    }
+}
+
+fn print(ListedDisk { path, error, usage, .. }: &ListedDisk) {
+    let Some(usage) = usage else {
+        errln!("{path}: {}", or_dash(error.as_ref()));
+        return;
+    };
+    let DiskUsage { size, allocated, kept, shared_max, snapshots, multi_writer, .. } = *usage;
+    let by = writer(usage.writer.as_ref().and_then(Option::as_ref), multi_writer);
+    let [size, allocated, kept, shared] =
+        [Some(size), Some(allocated), kept, shared_max].map(|bytes| or_dash(bytes.map(Size)));
+    outln!(
+        "{size:>10}  {allocated:>10}  {kept:>13}  {shared:>10}  {snapshots:>9}  {by:12}  {path}"
+    );
+}
+
+fn writer(writer: Option<&String>, is_shared: Option<bool>) -> String {
+    match writer {
+        None if is_shared == Some(true) => "(any)".into(),
+        _ => or_dash(writer.map(encode)),
+    }
+}
+
+fn print_space(disks: &[ListedDisk]) {
+    let row =
+        |[size, reads, used, allocated, kept, freeing]: [String; 6], thick: &str, name: &str| {
+            let own = format!("{size:>10}  {reads:>10}  {used:>10}  {allocated:>10}");
+            outln!("{own}  {kept:>13}  {freeing:>10}  {thick:5}  {name}");
+        };
+    row(
+        ["size", "reads", "used", "allocated", "for snapshots", "freeing"].map(Into::into),
+        "thick",
+        "disk",
+    );
+    let mut provisioned: u64 = 0;
+    for ListedDisk { path, error, usage, .. } in disks {
+        let Some(DiskUsage { size, allocated, kept, referenced, freeing, thick, .. }) = *usage
+        else {
+            errln!("{path}: {}", or_dash(error.as_ref()));
+            continue;
+        };
+        let figures =
+            [Some(size), referenced, used(allocated, kept), Some(allocated), kept, freeing];
+        let thick = or_dash(thick.map(|is_thick| if is_thick { "yes" } else { "no" }));
+        row(figures.map(|bytes| or_dash(bytes.map(Size))), &thick, path);
+        provisioned = provisioned.saturating_add(size);
+    }
+    outln!("{:>10}  provisioned", Size(provisioned).to_string());
+}
