@@ -157,12 +157,13 @@ fn a_disk_is_a_file_on_the_mount() {
     let disk = open(&fixture, "a/d");
     disk.write_all_at(&bytes(MIB, 1), MIB).expect("a write");
     let blocks = || disk.metadata().expect("it is open").blocks();
-    assert!(blocks() >= MIB / 512);
+    let before = blocks();
+    assert!(before >= MIB / 512);
     assert_eq!(seek(&disk, SeekFrom::Data(0)), Ok(MIB));
     assert_eq!(seek(&disk, SeekFrom::Hole(MIB)), Ok(2 * MIB));
     run_ok(&fixture, &["snapshot", "create", "a/d@s"]);
     // With no block at all, `tar -S` archived zeroes instead of the data in the snapshot.
-    assert_eq!(blocks(), 8, "nothing is its own yet");
+    assert_eq!(blocks(), before);
     assert_eq!(seek(&disk, SeekFrom::Data(0)), Ok(MIB), "backing data counts as data");
 
     let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
@@ -304,7 +305,8 @@ fn allocation_follows_the_provisioning_mode() {
     let allocated = |format| {
         let path = format!("a/{format}");
         let made = json(&fixture, &["disk", "create", &path, "--size", "16M", "--format", format]);
-        assert_eq!(made, json(&fixture, &["disk", "info", &path]));
+        let info = json(&fixture, &["disk", "info", &path]);
+        assert!(made.as_object().expect("an object").iter().all(|(key, it)| info[key] == *it));
         let file = open(&fixture, &path);
         let data = seek(&file, SeekFrom::Data(0)).is_ok();
         (made["allocated"].as_u64().expect("a number") / MIB, data)

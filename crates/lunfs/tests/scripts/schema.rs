@@ -240,6 +240,8 @@ fn run_disk_commands(all: &mut Comparison<'_>) {
         "disk info a/d",
         "disk list a",
         "ls",
+        "disk list --space a",
+        "ls --space",
         "disk resize a/d +1M",
         "disk share a/d --off",
         "disk mark a --off",
@@ -255,6 +257,8 @@ fn run_disk_commands(all: &mut Comparison<'_>) {
         "disk merge a/d",
         "disk merge --no-wait a/d",
         "disk create --no-wait a/n --size 1M",
+        "disk provision a/d thick",
+        "disk provision --no-wait a/d thin",
         "job list",
     ]);
     let jobs = lunfs_harness::json(fixture, &["job", "list", "a"]);
