@@ -1,9 +1,10 @@
 //! Space comes back wherever its layer is in the tree, and the figures say how much.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use lunfs_core::env::Env;
-use lunfs_core::{Figures, FileId, Volume};
+use lunfs_core::{Fallocate, Figures, FileId, Volume};
 
 use crate::support::disks::*;
 use crate::support::*;
@@ -191,4 +192,43 @@ fn a_snapshot_keeps_the_blocks_that_stat_shows() {
         sleep(env, 30_000).await;
         assert_eq!(shown().await, Ok(BLOCKS));
     });
+}
+
+/// Both merges copy into the same invisible blocks of the middle layer.
+#[test]
+fn two_hosts_merge_adjacent_pairs_at_once() {
+    const LARGE: u64 = 4 * SIZE;
+    for (subextents, delay) in [true, false].into_iter().flat_map(|it| [(it, 130), (it, 520)]) {
+        let (env, time, lun) = env_with_lun(256 * MIB);
+        let env = &env;
+        let test = async |a: &Rc<Volume>, b: &Rc<Volume>| {
+            let d = disk(a, "d", LARGE).await;
+            for (name, first, blocks) in [(b"1", 0, 64), (b"2", 0, 40), (b"3", 50, 1)] {
+                if name == b"2" {
+                    let mode = Fallocate::Allocate { keep_size: true };
+                    a.data.fallocate(d, 0, LARGE, mode).await.expect("fallocate");
+                }
+                for extent in (0..LARGE).step_by(256 << 10) {
+                    put(a, d, extent + first * BLOCK_SIZE, &pattern(blocks << 12, name[0])).await;
+                }
+                a.disks.snapshot(d, name).await.expect("snapshot");
+            }
+            let expected = bytes(a, d).await;
+            // So that `b` pauses between its steps.
+            b.files.open(d, Access::Read).await.expect("open");
+            let slow = Fault::Slow(Duration::from_millis(300));
+            lun.set_rule(move |it| (it.op == Op::Flush).then_some(slow));
+            for (v, name) in [(b, b"1"), (a, b"2")] {
+                v.disks.delete_snapshot(d, name).await.expect("delete_snapshot");
+                v.disks.start_merge(d, Rc::default()).expect("start_merge");
+                sleep(env, delay).await;
+            }
+            sleep(env, 30_000).await;
+            assert!(bytes(a, d).await == expected, "after {delay} ms");
+        };
+        block_on(&time, async {
+            mkfs_as(env, subextents).await;
+            on_two_hosts(env, test).await;
+        });
+    }
 }

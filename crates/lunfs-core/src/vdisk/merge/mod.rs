@@ -61,6 +61,8 @@ const BORROW_PAUSE: (u32, Duration) = (9, Duration::from_secs(5));
 
 /// The copies of a batch, for each extent that has any.
 type Copies = Vec<Vec<BlockCopy>>;
+/// Of the inodes and locks of two layers.
+type Versions = [(Version, Option<Version>); 2];
 
 /// Work on the layers that some disks share.
 struct Work<'a> {
@@ -83,7 +85,7 @@ struct Merge<'a> {
     /// direction reverses: the lower layer does not grow.
     down: u64,
     /// The copies made for the next batch, and the versions of both layers at that time.
-    copied: Option<(Copies, [Version; 2])>,
+    copied: Option<(Copies, Versions)>,
     /// The blocks of the upper and the lower layer at the start.
     blocks: [u64; 2],
 }

@@ -12,11 +12,11 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use futures_util::future::join_all;
-use lunfs_format::{Content, Inode, MapEntry, MapRun, Version};
+use lunfs_format::{Content, Inode, MapEntry, MapRun};
 
 use super::join::{BlockCopy, JoinRules, Joined, joined};
 use super::readers::{Exclusion, Readers};
-use super::{Copies, EXTENT_BLOCKS, Merge, Step};
+use super::{Copies, EXTENT_BLOCKS, Merge, Step, Versions};
 use crate::device::policy::Origin;
 use crate::error::{Error, Result};
 use crate::inode::map::{decode_entry, lookup_entry, store_entry};
@@ -38,6 +38,8 @@ const COPIES_MAX: usize = 64;
 /// Journal images per transaction: two paths, and a group for each of the most runs that one entry
 /// may free.
 const IMAGES: u64 = 160;
+/// Runs freed per transaction. Those in groups of other hosts fill leaves of the orphan list.
+const FREED_MAX: usize = 256;
 
 /// A new entry for a target layer, which replaces its own and that of a source layer.
 pub(super) struct Rewrite {
@@ -92,7 +94,17 @@ impl Disks {
         if is_top(upper) {
             return Ok(true);
         }
-        let Some(_guards) = self.lock_layers(&[upper, lower]).await? else { return Ok(false) };
+        let guards = match self.members.may_write_subextents() {
+            true => self.lock_layers(&[upper, lower]).await?,
+            // A host of 0.3.0 trusts its own copies into these layers while it keeps the disk's
+            // lock, so that lock is taken from it first.
+            false if merge.work.borrows => return Ok(true),
+            false => self.exclude(merge.work.readers, lower, &[upper]).await?.map(|mut it| {
+                it.guards.retain(|guard| [upper.addr, lower.addr].contains(&guard.entry.addr));
+                it.guards
+            }),
+        };
+        let Some(_guards) = guards else { return Ok(false) };
         if !self.is_pair(upper, lower) {
             return Ok(false);
         }
@@ -106,10 +118,14 @@ impl Disks {
         Ok(true)
     }
 
-    /// The versions of both layers. After a commit they rise with the next change by any host.
-    fn versions(&self, merge: &Merge<'_>) -> [Version; 2] {
+    /// The versions of both layers and of their locks. The first rise with a change after a commit.
+    /// The second show that another host may have copied other data into the same blocks.
+    fn versions(&self, merge: &Merge<'_>) -> Versions {
         let cache = self.store.cache.borrow();
-        [merge.upper, merge.lower].map(|id| cache.get(id.addr.plus(1)).expect("it is held").version)
+        [merge.upper, merge.lower].map(|id| {
+            let inode = cache.get(id.addr.plus(1)).expect("it is held");
+            (inode.version, self.locks.table.generation(id.addr))
+        })
     }
 
     /// `None`: no entry is left.
@@ -139,12 +155,11 @@ impl Disks {
             return Ok(None);
         }
         let is_top = !self.inodes.current_ref(merge.upper).layer.frozen;
-        match merge.copied.take() {
-            _ if copies.is_empty() => {}
-            _ if is_top => self.copy_blocks(&copies).await?,
-            Some(copied) if copied == (copies, self.versions(merge)) => {}
-            // Another host may have merged other data into the same blocks.
-            _ => return Ok(Some(Step::Changed)),
+        let is_copied = merge.copied.take().is_some_and(|(copied, versions)| {
+            !is_top && copied == copies && versions == self.versions(merge)
+        });
+        if !copies.is_empty() && !is_copied {
+            self.copy_blocks(&copies).await?;
         }
         merge.down = merge.down.saturating_sub(rewrites.len() as u64);
         let moved =
@@ -241,10 +256,13 @@ impl Disks {
         let mut inodes: Vec<Inode> = layers.iter().map(|id| self.inodes.current(*id)).collect();
         let mut tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
         let (mut headers, mut count, removed) = (BTreeSet::new(), 0, MapEntry::default());
+        let mut runs = 0;
         for Rewrite { index, old_blocks, entry, freed } in rewrites {
+            runs += freed.len();
             let geometry = self.members.geometry();
             headers.extend(freed.iter().filter_map(|run| geometry.group_of(run.start)));
-            if count > 0 && !tx.has_room((headers.len() + 2 * tree::NODES_TOUCHED_MAX) as u64) {
+            let has_room = tx.has_room((headers.len() + 2 * tree::NODES_TOUCHED_MAX) as u64);
+            if count > 0 && (runs > FREED_MAX || !has_room) {
                 break;
             }
             for (at, (inode, entry)) in inodes.iter_mut().zip([entry, &removed]).enumerate() {
