@@ -1,5 +1,7 @@
 //! A thick disk without snapshots never runs out of space.
 
+use std::rc::Rc;
+
 use lunfs_core::{Fallocate, FileId, Kind, THICK_XATTR, Volume};
 
 use crate::support::disks::*;
@@ -74,6 +76,37 @@ fn a_trim_frees_nothing_of_a_thick_disk() {
         put(a, d, 0, &pattern(MIB as usize, 1)).await;
         a.data.fallocate(d, 0, SIZE, Fallocate::PunchHole).await.expect("punch");
         assert!(bytes(a, d).await == vec![0; SIZE as usize]);
+    });
+}
+
+/// The layer that both had trimmed was freed.
+#[test]
+fn a_disk_is_thick_again_once_its_clone_is_deleted() {
+    stays_writable(async |[a, _], d| {
+        put(a, d, 0, &pattern(SIZE as usize, 1)).await;
+        for id in [clone(a, d, None, "c").await, d] {
+            a.data.fallocate(id, 0, SIZE, Fallocate::PunchHole).await.expect("punch");
+        }
+        a.disks
+            .start_merge(d, Rc::default())
+            .expect("start_merge")
+            .ended
+            .await
+            .expect("it ends")
+            .expect("merge");
+        a.dirs.unlink(a.root(), b"c").await.expect("unlink");
+    });
+}
+
+#[test]
+fn a_disk_is_thick_again_after_a_rollback_to_a_thin_state() {
+    stays_writable(async |[a, _], d| {
+        a.files.set_flag(d, THICK_XATTR, false).await.expect("set_flag");
+        a.data.fallocate(d, 0, SIZE, Fallocate::PunchHole).await.expect("punch");
+        a.disks.snapshot(d, b"s").await.expect("snapshot");
+        a.files.set_flag(d, THICK_XATTR, true).await.expect("set_flag");
+        a.disks.rollback(d, b"s").await.expect("rollback");
+        a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
     });
 }
 

@@ -189,7 +189,7 @@ fn a_host_joins_although_all_slots_were_sealed_after_it_read_them() {
 fn no_host_takes_a_slot_whose_seal_may_land_late() {
     with_old_volume(async |old| {
         let a = mount(&old.env, "a").await;
-        then_unmount(&a, async {
+        join(a.serve(), async {
             let at = old.sb.geometry().slot_offset(SlotNo(1));
             old.lun.once(Fault::Stray, move |it| it.op == Op::CompareAndWrite && it.at == at);
             assert_eq!(a.upgrade().await.expect_err("a write fails").kind, Kind::Io);
@@ -197,6 +197,8 @@ fn no_host_takes_a_slot_whose_seal_may_land_late() {
             let b = mount(&old.env, "b").await;
             assert_eq!(b.slot(), SlotNo(2));
             then_unmount(&b, async {}).await;
+            // A free slot would say that none of its writes can land any more.
+            assert_eq!(a.unmount().await.expect_err("it fences itself").kind, Kind::Stopped);
         })
         .await;
     });

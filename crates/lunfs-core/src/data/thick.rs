@@ -33,14 +33,7 @@ impl DataPath {
         let (guard, top, top_guard) = self.chains.lock_disk(file).await?;
         let reached = Cell::new(self.inodes.current_ref(top).size);
         drop((guard, top_guard));
-        let needed = size.saturating_sub(reached.get()) / BLOCK_SIZE;
-        // An attempt would fill the volume for a moment, under the guests of thin disks.
-        if needed > 0 && needed > self.store.space().await?.available_to_root {
-            return Err(Error::new(
-                Kind::NoSpace,
-                "the disk is thick, and the volume has less free space than it would grow by",
-            ));
-        }
+        self.ensure_room(size.saturating_sub(reached.get()) / BLOCK_SIZE).await?;
         while reached.get() < size {
             match self
                 .store
@@ -52,6 +45,35 @@ impl DataPath {
                 }
                 step => step?,
             }
+        }
+        Ok(())
+    }
+
+    /// Allocates the holes of a thick disk that has no backing layer any more. A rollback or a
+    /// clone may have left some.
+    pub(crate) async fn fill_holes(&self, disk: FileId) -> Result<()> {
+        let reached = Cell::new(0);
+        loop {
+            let (guard, top, top_guard) = self.chains.lock_disk(disk).await?;
+            let inode = self.inodes.current(top);
+            if !self.is_thick(disk).await? || inode.layer.below.is_some() {
+                return Ok(());
+            }
+            drop((guard, top_guard));
+            if reached.get() >= inode.size || self.lifecycle.is_closing() {
+                return Ok(());
+            }
+            self.ensure_room((inode.size / BLOCK_SIZE).saturating_sub(inode.blocks)).await?;
+            let step = async || self.allocate_step(disk, &reached, inode.size).await;
+            self.store.with_space(step).await?;
+        }
+    }
+
+    /// An attempt would fill the volume for a moment, under the guests of thin disks.
+    async fn ensure_room(&self, blocks: u64) -> Result<()> {
+        if blocks > 0 && blocks > self.store.space().await?.available_to_root {
+            let why = "the disk is thick, and the volume has less free space than it needs";
+            return Err(Error::new(Kind::NoSpace, why));
         }
         Ok(())
     }

@@ -31,6 +31,10 @@ impl Membership {
 
     /// Frees our slot. All writes must be complete and checkpointed.
     pub(crate) async fn leave_slot(&self) -> Result<()> {
+        if self.upgrade.has_unwritten_seals() {
+            let why = "a write of an upgrade may still land: others have to take this host over";
+            return Err(self.device.self_fence(why));
+        }
         // While heartbeats still renew the lease: one in doubt holds up the write that follows.
         self.until_intents_idle(DOUBT_MAX).await;
         // If this is cancelled, the slot may already be free and in use by another host.

@@ -52,6 +52,10 @@ impl Progress {
         }
     }
 
+    pub fn has_unwritten_seals(&self) -> bool {
+        !self.unwritten.borrow().is_empty()
+    }
+
     /// Whether our heartbeats seal our slot.
     pub fn seals_own_slot(&self) -> bool {
         self.seals_own_slot.get()

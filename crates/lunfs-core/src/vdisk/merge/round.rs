@@ -91,7 +91,7 @@ impl Disks {
     }
 
     async fn scan_and_merge(&self, disk: FileId, cause: Cause, report: &Report) -> Result<Outcome> {
-        let mut scans = 0;
+        let (mut scans, mut has_merged) = (0, false);
         // Each scan that does not count has removed a layer.
         while scans < SCANS_MAX {
             let mut family = match self.family_of(disk, Ask::UnlessRunning).await {
@@ -111,8 +111,11 @@ impl Disks {
                 && !has_removed()
                 && self.reduce_forks(&mut round).await?;
             match fault {
-                _ if has_removed() => {}
+                _ if has_removed() => has_merged = true,
                 None if is_done => {
+                    if has_merged && layers == 1 {
+                        self.restore_thickness(disk, &round.family).await?;
+                    }
                     return self.recount(disk, &round.family).await.map(|()| round.outcome);
                 }
                 // A requested merge must not pass for complete.
@@ -123,7 +126,23 @@ impl Disks {
         Err(Error::new(Kind::Busy, "its layers keep changing"))
     }
 
-    /// Lowers the blocks that `stat` shows for a disk's backing layers to what is left of them.
+    /// Lack of space is no failure of the merge: the disk is listed as short of it.
+    async fn restore_thickness(&self, disk: FileId, family: &Family) -> Result<()> {
+        let top = &family.layers[&family.disks[&disk].top];
+        if !family.is_thick(&top.layer) {
+            return Ok(());
+        }
+        match self.data.fill_holes(disk).await {
+            Err(e) if matches!(e.kind, Kind::NoSpace | Kind::Stale) => {
+                tracing::warn!(event = "merge", disk = %disk.addr, error = %e, "it has holes");
+                Ok(())
+            }
+            filled => filled,
+        }
+    }
+
+    /// Sets the blocks that `stat` shows for a disk's backing layers to what is left of them. Older
+    /// versions do not count them.
     async fn recount(&self, disk: FileId, family: &Family) -> Result<()> {
         let relative = &family.disks[&disk];
         let chain = std::iter::successors(family.layers.get(&relative.top), |it| {
@@ -133,8 +152,8 @@ impl Disks {
             .skip(1)
             .take(family.layers.len())
             .fold(0, |sum: u64, it| sum.saturating_add(it.blocks));
-        if self.is_used_elsewhere(&relative.inode) || family.layers[&relative.top].inherited <= left
-        {
+        let shown = family.layers[&relative.top].inherited;
+        if self.is_used_elsewhere(&relative.inode) || (left.min(1)..=left).contains(&shown) {
             return Ok(());
         }
         let Some(_guards) = self.lock_layers(&[relative.top]).await? else { return Ok(()) };

@@ -49,12 +49,10 @@ pub(super) fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     outln!("{:14}{}", "disk", shown(disk));
-    outln!(
-        "{:14}{}{}",
-        "size",
-        Size(reply.size),
-        if reply.thick == Some(true) { ", thick" } else { "" }
-    );
+    outln!("{:14}{}", "size", Size(reply.size));
+    if reply.thick == Some(true) {
+        outln!("{:14}{}", "thick", thickness(true, reply.size, reply.allocated));
+    }
     for (name, bytes) in [
         ("reads", reply.referenced),
         ("used", used(reply.allocated, reply.kept)),
@@ -215,6 +213,15 @@ fn writer(writer: Option<&String>, is_shared: Option<bool>) -> String {
     }
 }
 
+/// `short`: it is to be thick, but writes may need space.
+fn thickness(is_thick: bool, size: u64, allocated: u64) -> &'static str {
+    match is_thick {
+        true if allocated < size => "short",
+        true => "yes",
+        false => "no",
+    }
+}
+
 fn print_space(disks: &[ListedDisk]) {
     let row =
         |[size, reads, used, allocated, kept, freeing]: [String; 6], thick: &str, name: &str| {
@@ -235,7 +242,7 @@ fn print_space(disks: &[ListedDisk]) {
         };
         let figures =
             [Some(size), referenced, used(allocated, kept), Some(allocated), kept, freeing];
-        let thick = or_dash(thick.map(|is_thick| if is_thick { "yes" } else { "no" }));
+        let thick = or_dash(thick.map(|is_thick| thickness(is_thick, size, allocated)));
         row(figures.map(|bytes| or_dash(bytes.map(Size))), &thick, path);
         provisioned = provisioned.saturating_add(size);
     }

@@ -133,6 +133,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     } else {
         let count =
             |outcome: Outcome| rows.iter().filter(|it| it.outcome == outcome.name()).count();
+        if options.prefix.is_some() && rows.is_empty() {
+            errln!("no snapshot has that prefix");
+        }
         let (kept, deleted) = (count(Outcome::Kept), count(Outcome::Deleted));
         match options.dry_run {
             true => outln!("{} would be deleted, {kept} kept", count(Outcome::WouldDelete)),
