@@ -138,6 +138,8 @@ pub struct Space {
     pub available: u64,
     /// The level.
     pub fullness: Fullness,
+    /// What this host has yet to free; `None` if unknown.
+    pub freeing: Option<u64>,
 }
 
 /// An incarnation of a slot.

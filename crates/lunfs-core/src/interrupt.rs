@@ -57,6 +57,11 @@ impl Progress {
         self.total.set(total);
     }
 
+    /// Adds `bytes` to the size of the step.
+    pub fn extend(&self, bytes: u64) {
+        self.total.update(|total| total.saturating_add(bytes));
+    }
+
     /// Reports that `done` bytes of the step are complete. An estimate never goes back.
     pub fn reach(&self, done: u64) {
         self.done.set(done.clamp(self.done.get(), self.total.get()));
@@ -75,6 +80,11 @@ impl Progress {
     /// Asks the work to stop.
     pub fn cancel(&self) {
         self.cancellation.raise();
+    }
+
+    /// Waits until the work is cancelled.
+    pub async fn until_cancelled(&self) {
+        self.cancellation.wait().await;
     }
 
     /// Fails with `Interrupted` once the work is cancelled.

@@ -84,6 +84,7 @@ pub use directory::Directories;
 pub use error::{Error, Kind, Result};
 pub use file::Files;
 pub use file::attributes::{DISKS_XATTR, GUEST_XATTR, RAW_XATTR, SERVED_XATTR};
+pub use file::freeing::RunningFree;
 pub use file::openers::Sharing;
 pub use file::privileges::Writer;
 pub use format::{FormatOptions, ensure_may_write, format_volume, read_superblock};

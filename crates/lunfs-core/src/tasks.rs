@@ -352,9 +352,10 @@ impl Volume {
         self.inodes_max.set(max);
     }
 
-    /// Releases idle locks while too many inodes are cached. The time is bounded so that write-back
-    /// is not starved.
+    /// Releases idle locks while too many groups or inodes are cached. The time is bounded so that
+    /// write-back is not starved.
     async fn release_excess_locks(&self) -> Result<()> {
+        self.store.release_excess_groups().await?;
         let end = self.device.now() + WRITE_BACK_AGE;
         while self.store.cache.borrow().inodes() > self.inodes_max.get()
             && self.locks.release_idle(RELEASE_BATCH).await? > 0

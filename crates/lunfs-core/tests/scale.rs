@@ -234,8 +234,8 @@ async fn seen_during<T>(
     let observe = async {
         let mut seen = Vec::new();
         while !is_done.get() {
-            sleep(env, 1).await;
             seen.push(host.files.getattr(id).await.expect("getattr"));
+            sleep(env, 1).await;
         }
         seen
     };

@@ -139,6 +139,11 @@ impl Bitmap {
         start.checked_add(len).is_some_and(|end| end <= self.next(start, !used))
     }
 
+    /// The number of consecutive free blocks from `start` on.
+    pub fn free_from(&self, start: u32) -> u32 {
+        self.next(start, true).saturating_sub(start)
+    }
+
     /// Marks the `len` blocks from `start` on as in use or free.
     ///
     /// # Panics

@@ -193,6 +193,7 @@ pub async fn mount(
                     commit_each,
                 });
                 volume.store.limit_nodes(pending / 4);
+                volume.store.limit_groups(1 + pending / 2);
             }
             world.mounted(process.host);
             world.log(owner, || format!("mounted as slot {}", volume.slot()));

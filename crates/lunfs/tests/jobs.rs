@@ -335,3 +335,23 @@ fn a_cancelled_merge_leaves_the_disk_intact_and_can_be_resumed() {
     }
     unmount_and_check(&fixture);
 }
+
+#[test_needs(fuse)]
+fn freeing_a_large_disk_is_a_job_and_shows_in_df() {
+    const SIZE: u64 = 8 << 30;
+    let fixture = large("free");
+    let _a = fixture.mount("a");
+    let df = || json(&fixture, "df a")["mounts"][0].clone();
+    let used = df()["used"].clone();
+    run_ok(&fixture, &format!("disk create a/d --size {SIZE} --format lazy"));
+    let disk = open(&fixture, "a/d");
+    fs::remove_file(fixture.0.join("a/d")).unwrap();
+    assert!(df()["freeing"].as_u64() >= Some(SIZE), "{}", df());
+    drop(disk);
+    wait_until("the job is done", || {
+        let is_done = |job: &Value| job["kind"] == "free" && job["state"] == "done";
+        jobs(&fixture).iter().any(|job| is_done(job) && job["done"].as_u64() >= Some(SIZE))
+    });
+    wait_until("all is free", || df()["freeing"] == 0 && df()["used"] == used);
+    unmount_and_check(&fixture);
+}

@@ -15,6 +15,8 @@ names! {
         Merge = "merge",
         /// Makes a disk thick or thin.
         Provision = "provision",
+        /// Frees the space of large deleted files and disks.
+        Free = "free",
     }
 }
 
@@ -44,8 +46,13 @@ names! {
 
 impl JobKind {
     /// The kinds of this version.
-    pub const ALL: [JobKind; 4] =
-        [JobKind::Create, JobKind::Import, JobKind::Merge, JobKind::Provision];
+    pub const ALL: [JobKind; 5] =
+        [JobKind::Create, JobKind::Import, JobKind::Merge, JobKind::Provision, JobKind::Free];
+
+    /// Whether the work returns space in the background, and any host resumes it by itself.
+    pub fn resumes(&self) -> bool {
+        matches!(self, JobKind::Merge | JobKind::Free)
+    }
 }
 
 impl JobState {
@@ -58,7 +65,7 @@ record! {
     pub struct Job {
         /// Random, and so unique among all mounts and daemons.
         pub id: String,
-        /// `create`, `import`, `provision` or `merge`.
+        /// `create`, `import`, `provision`, `merge` or `free`.
         pub kind: JobKind,
         /// `running` or `cancelling`; at the end `done`, `failed`, `cancelled`, or `lost` if its
         /// daemon has died.

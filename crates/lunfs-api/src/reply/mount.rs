@@ -146,6 +146,9 @@ record! {
         pub blocks_available_to_root: Option<u64>,
         /// `enough`, `low` (below 10 % available) or `critical` (below 3 %).
         pub fullness: Option<Fullness>,
+        /// Used space of deleted files and disks that this host has yet to free; null if unknown.
+        #[unit(blocks)]
+        pub blocks_freeing: Option<u64>,
     }
 
     /// The state of a LUN that several machines share.

@@ -7,7 +7,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::rc::Rc;
 
 use lunfs_format::{BLOCK, Content, Entry, MapEntry, MapRun};
@@ -73,6 +73,9 @@ impl DataPath {
             while let Ok(from) = done
                 && from < end
             {
+                if mode != Fallocate::PunchHole {
+                    self.store.prepare_allocation(end - from).await?;
+                }
                 let next = (from / part + 1) * part;
                 // Only the last step grows the file, since an earlier one may be undone.
                 let (to, step) = match mode {
@@ -101,7 +104,7 @@ impl DataPath {
         file: FileId,
         (at, len, end): (u64, u64, u64),
         mode: Fallocate,
-        allocated: &RefCell<Vec<u64>>,
+        allocated: &RefCell<Vec<Range<u64>>>,
     ) -> Result<u64> {
         self.store
             .with_space(async || {
@@ -162,18 +165,36 @@ impl DataPath {
         guard: &WriteGuard,
         state: &Rc<InodeState>,
         parts: impl Iterator<Item = ExtentRange>,
-        allocated: &RefCell<Vec<u64>>,
+        allocated: &RefCell<Vec<Range<u64>>>,
     ) -> Result<()> {
         let id = state.id;
+        let parts: Vec<ExtentRange> = parts.collect();
+        let whole_end = parts.last().map_or(0, |last| last.index + last.to / EXTENT);
+        let (mut bulk_end, mut next_attempt) = (0, 0);
         for part in parts {
+            if part.index < bulk_end {
+                continue;
+            }
             if part.index.is_multiple_of(YIELD_INTERVAL) {
                 yield_now().await;
             }
             let old = self.current_entry(id, part.index).await?;
+            if old.is_empty() && part.from == 0 && part.index >= next_attempt {
+                let done = Box::pin(self.allocate_unmapped(guard, part.index..whole_end)).await?;
+                if !done.is_empty() {
+                    bulk_end = done.end;
+                    add_extents(&mut allocated.borrow_mut(), done);
+                    continue;
+                }
+                // Each attempt writes the file back.
+                next_attempt = part.index + YIELD_INTERVAL;
+            }
             let (is_new, has_data) = (old.runs.is_empty(), old.mask != 0);
             let wanted = mask_of(block_range(part.from, part.to));
             self.allocate_blocks(state, (part.index, old), wanted).await?;
-            allocated.borrow_mut().extend(is_new.then_some(part.index));
+            if is_new {
+                add_extents(&mut allocated.borrow_mut(), part.index..part.index + 1);
+            }
             if has_data && state.has_moved(part.index) {
                 // A guest may write directly to the new run next, so a daemon crash must not bring
                 // back the old one. The move may stem from an earlier attempt that ran out of space
@@ -188,20 +209,20 @@ impl DataPath {
     }
 
     /// Frees those of the given extents that hold no data.
-    async fn free_unwritten(&self, id: FileId, indices: Vec<u64>) -> Result<()> {
+    async fn free_unwritten(&self, id: FileId, extents: Vec<Range<u64>>) -> Result<()> {
         self.store
             .with_space(async || {
                 let held = self.chains.lock_contents(id).await?;
                 let (guard, id) = (&held.guard, held.id);
                 let state = self.inodes.state(id);
-                for batch in indices.chunks(ENTRIES_MAX) {
-                    self.inodes.write_back(guard).await?;
-                    for index in batch {
-                        let entry = self.current_entry(id, *index).await?;
-                        if !entry.runs.is_empty() && entry.mask == 0 {
-                            let zeroes = entry.zeroes;
-                            self.drop_runs(&state, *index, entry, zeroes);
-                        }
+                for (count, index) in extents.iter().cloned().flatten().enumerate() {
+                    if count.is_multiple_of(ENTRIES_MAX) {
+                        self.inodes.write_back(guard).await?;
+                    }
+                    let entry = self.current_entry(id, index).await?;
+                    if !entry.runs.is_empty() && entry.mask == 0 {
+                        let zeroes = entry.zeroes;
+                        self.drop_runs(&state, index, entry, zeroes);
                     }
                 }
                 self.inodes.write_back(guard).await
@@ -496,6 +517,14 @@ fn zeroed(
         ZeroMode::Deallocate | ZeroMode::KeepAllocated => 0,
     });
     Some((entry, freed))
+}
+
+/// Appends a range of extents, or extends the last one.
+fn add_extents(all: &mut Vec<Range<u64>>, extents: Range<u64>) {
+    match all.last_mut().filter(|last| last.end == extents.start) {
+        Some(last) => last.end = extents.end,
+        None => all.push(extents),
+    }
 }
 
 /// Merges a layer's entries with the chain's extents, in order. Both scans were limited to `max`,

@@ -14,6 +14,7 @@
 //! | `truncate` | changing the size |
 //! | `thick` | keeping a thick disk allocated as it grows |
 //! | `holes` | `fallocate`, seeking data and holes |
+//! | `bulk` | allocating and freeing large ranges |
 //!
 //! A file consists of extents of 64 blocks. The map entry of an extent has runs of allocated
 //! blocks and a mask of those that hold data.
@@ -26,6 +27,7 @@
 //! - Resizing and freeing blocks need the file's write guard. Other writes run concurrently under
 //!   extent guards.
 
+mod bulk;
 mod cached;
 pub(crate) mod direct;
 mod holes;

@@ -35,6 +35,7 @@ impl DataPath {
         drop((guard, top_guard));
         self.ensure_room(size.saturating_sub(reached.get()) / BLOCK_SIZE).await?;
         while reached.get() < size {
+            self.store.prepare_allocation(size - reached.get()).await?;
             match self
                 .store
                 .with_space(async || self.allocate_step(file, &reached, size).await)

@@ -63,6 +63,9 @@ impl DataPath {
         size: u64,
         is_thick: bool,
     ) -> Result<bool> {
+        if Box::pin(self.free_last_leaves(id, size)).await? && self.inodes.current(id).size > size {
+            return Ok(false);
+        }
         let (mut is_more, mut steps) = (true, 0);
         while is_more && steps < STEPS_MAX {
             is_more = self.truncate_step(guard, id, size).await?;

@@ -12,6 +12,7 @@
 //! | `exported` | protecting the name of an exported file |
 //! | `orphans` | freeing orphans and adopting those of other slots |
 //! | `backlog` | when deleted files are freed |
+//! | `freeing` | the space that is yet to be freed, and the progress of that |
 //! | `damage` | the damage list; deleted files that cannot be freed |
 //! | `by_handle` | lookup by persistent file handle |
 //!
@@ -26,6 +27,7 @@ mod backlog;
 mod by_handle;
 pub(crate) mod damage;
 pub(crate) mod exported;
+pub(crate) mod freeing;
 pub(crate) mod openers;
 mod orphans;
 pub(crate) mod privileges;
@@ -37,6 +39,7 @@ use lunfs_format::Superblock;
 use tokio::sync::Mutex;
 
 use self::backlog::Backlog;
+use self::freeing::Freeing;
 use self::openers::deleted::DeletedFiles;
 use crate::base::Base;
 use crate::chain::Chains;
@@ -77,6 +80,7 @@ pub struct Files {
     /// Serialises queries to other hosts about deleted files.
     query_lock: Mutex<()>,
     backlog: Backlog,
+    freeing: Freeing,
 }
 
 impl Files {
@@ -105,6 +109,7 @@ impl Files {
             deleted: RefCell::default(),
             query_lock: Mutex::default(),
             backlog: Backlog::default(),
+            freeing: Freeing::default(),
         })
     }
 }

@@ -11,6 +11,7 @@
 //!   no file at that address.
 //! - A recovering host moves the dead host's orphans to its own list before it frees them.
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use futures_util::future::join_all;
@@ -37,7 +38,11 @@ const RUNS_MAX: usize = lunfs_format::EXTENT_BLOCKS as usize;
 
 impl Files {
     /// Reads a batch of an orphan list. The caller holds the list's guard.
-    async fn orphans_in(&self, directory: FileId, after: Option<&Orphan>) -> Result<Vec<Orphan>> {
+    pub(super) async fn orphans_in(
+        &self,
+        directory: FileId,
+        after: Option<&Orphan>,
+    ) -> Result<Vec<Orphan>> {
         let Content::Tree(tree) = self.inodes.current(directory).content else {
             return Ok(Vec::new());
         };
@@ -104,6 +109,7 @@ impl Files {
             // Files are freed together, so that they share their flushes.
             let files = closed.into_iter().map(|id| self.free_orphan(Orphan::File(id)));
             join_all(files).await.into_iter().collect::<Result<()>>()?;
+            self.acquire_groups_of(&batch).await?;
             for run in batch.into_iter().filter(|orphan| matches!(orphan, Orphan::Run { .. })) {
                 self.free_orphan(run).await?;
             }
@@ -111,6 +117,19 @@ impl Files {
                 return Ok(());
             }
         }
+    }
+
+    /// Acquires the free groups of the listed runs together, if they lie in several.
+    async fn acquire_groups_of(&self, orphans: &[Orphan]) -> Result<()> {
+        let group = |orphan: &Orphan| match orphan {
+            Orphan::Run { start, .. } => self.members.geometry().group_of(*start),
+            Orphan::File(_) | Orphan::Layer(_) => None,
+        };
+        let groups: BTreeSet<u64> = orphans.iter().filter_map(group).collect();
+        if groups.len() < 2 || self.lifecycle.is_closing() {
+            return Ok(());
+        }
+        self.store.acquire_for_freeing(groups).await
     }
 
     /// Frees a run or a closed file, unless unmount has begun. Fails only after a self-fence.
@@ -231,8 +250,10 @@ impl Files {
             // Discard pending changes only now that the file is known to be unreferenced.
             state.discard_changes();
         }
+        let mut report = self.report_freeing(inode.blocks);
         let mut began = self.device.now();
-        while self.free_batch(id).await? {
+        while self.free_leaves(id).await? || self.free_batch(id).await? {
+            report.note_left(self.store.cached_inode_ref(id.addr).blocks);
             if self.lifecycle.is_closing() {
                 return Ok(());
             }
@@ -241,7 +262,18 @@ impl Files {
         }
         self.mark_deleted(&guard, id).await?;
         drop(guard);
-        self.free_inode(id).await
+        self.free_inode(id).await?;
+        report.complete();
+        Ok(())
+    }
+
+    /// Frees many leaves of a large file. One file does so at a time, which bounds the memory.
+    async fn free_leaves(&self, id: FileId) -> Result<bool> {
+        if !self.data.is_freed_by_leaves(id) {
+            return Ok(false);
+        }
+        let _turn = self.freeing.turn.lock().await;
+        Box::pin(self.data.free_last_leaves(id, 0)).await
     }
 
     /// Frees one batch of a deleted file's contents or xattrs. Returns `false` if none was left.
@@ -283,15 +315,16 @@ impl Files {
                         break;
                     }
                     entry.runs.iter().for_each(|run| tx.free_run(run.start, run.len));
+                    inode.blocks = inode.blocks.saturating_sub(entry.blocks());
                 }
                 let mut store = tx.tree(id.addr);
                 tree::remove(&mut store, &mut tree, 0, &key).await?;
+                inode.blocks = inode.blocks.saturating_add_signed(store.nodes);
             }
             inode.content = Content::Tree(tree);
         }
         // Equivalent mutation (before the statement above): that statement does not use the size.
         inode.size = 0;
-        inode.blocks = 0;
         tx.put_inode(id.addr, inode);
         tx.finish().await?;
         Ok(true)

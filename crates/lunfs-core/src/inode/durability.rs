@@ -20,7 +20,7 @@ impl Inodes {
     }
 
     /// Notes the extents and the old and new size of the transaction that was just applied.
-    pub(super) fn note_logged(&self, state: &InodeState, extents: &[u64], [old, new]: [u64; 2]) {
+    pub(crate) fn note_logged(&self, state: &InodeState, extents: &[u64], [old, new]: [u64; 2]) {
         self.forget_committed(state);
         let record = self.store.journal().last_sequence();
         let resized = (old != new).then_some(old.min(new) / EXTENT);

@@ -11,10 +11,12 @@
 //! |---|---|
 //! | `summary` | free block counts per group and in total |
 //! | `ahead` | acquiring the next group before a guest needs it |
+//! | `bulk` | acquiring and releasing many groups at once, and long reservations |
 //! | `headroom` | space withheld for metadata, root and journals |
 //! | `reclaim` | getting space from orphans and other hosts |
 
 mod ahead;
+mod bulk;
 mod headroom;
 pub(super) mod reclaim;
 mod summary;
@@ -22,6 +24,7 @@ mod summary;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::rc::Weak;
 use std::time::Duration;
 
@@ -44,7 +47,7 @@ pub(crate) const PEEK_BATCH: usize = 32;
 const SEARCH_BACKOFF: Duration = Duration::from_secs(1);
 /// Groups of other hosts that each query of the free space rereads.
 const REFRESH_BATCH: u64 = 64;
-/// Groups that one extension of the initialised limit initialises.
+/// Groups that one extension of the initialised limit initialises at least, and at once.
 const INIT_LIMIT_STEP: u64 = 64;
 
 struct HeldGroup {
@@ -95,6 +98,10 @@ pub struct Allocator {
     missed: RunRequest,
     /// The last failed search for a free group: request, initialised limit and time.
     failed_search: Option<(RunRequest, u64, Instant)>,
+    /// Held groups above which idle ones are released.
+    held_max: usize,
+    /// Blocks that were freed, but may not be used yet.
+    quarantined: u64,
 }
 
 impl Allocator {
@@ -112,6 +119,8 @@ impl Allocator {
             home: spread,
             missed: RunRequest { len: 1, headroom: Headroom::NONE },
             failed_search: None,
+            held_max: bulk::HELD_MAX,
+            quarantined: 0,
         }
     }
 
@@ -134,6 +143,12 @@ impl Allocator {
         }
     }
 
+    /// Like `remove_group`. The last header also counts the blocks that are still quarantined.
+    pub fn remove_released(&mut self, header: &Group) {
+        self.remove_group(self.geometry.group_start(header.index));
+        self.summary.set(header.index, GroupSpace::new(header.bitmap.count_free()));
+    }
+
     /// Blocks free as last seen.
     pub fn free_seen(&self) -> Totals {
         self.summary.seen()
@@ -141,6 +156,8 @@ impl Allocator {
 
     /// Free and available blocks, including the groups beyond the initialised limit.
     pub fn space(&self, initialised: u64) -> Totals {
+        // The limit may have risen since it was read. Its new groups must not count twice.
+        let initialised = initialised.max(self.summary.end());
         self.summary.totals(self.geometry.group_count.saturating_sub(initialised))
     }
 
@@ -195,9 +212,15 @@ impl Allocator {
         index.and_then(|i| self.held.get(&i)).map_or(0, |space| space.epoch)
     }
 
+    /// Counts runs that a transaction has freed.
+    pub fn quarantine(&mut self, runs: &[Freed]) {
+        self.quarantined += runs.iter().map(|run| run.len).sum::<u64>();
+    }
+
     /// Ends the quarantine of a run. If the group was released and reacquired meanwhile, its header
     /// already showed the run as free, and it may be in use again.
     pub fn end_quarantine(&mut self, run: Freed) {
+        self.quarantined = self.quarantined.saturating_sub(run.len);
         if self.epoch_of(run.start) == run.epoch {
             self.unreserve(run.start, run.len);
         }
@@ -488,6 +511,10 @@ impl Store {
     /// would overwrite groups that are already in use. Returns `false` if no group is left, or if
     /// another host holds the lock and `wait` is not set.
     pub(crate) async fn extend_init_limit(&self, wait: bool) -> Result<bool> {
+        self.initialise_groups(INIT_LIMIT_STEP, wait).await
+    }
+
+    async fn initialise_groups(&self, count: u64, wait: bool) -> Result<bool> {
         let at = lunfs_format::INIT_LIMIT_LOCK;
         let lock_id = LockId { addr: at, birth: 0, kind: LockKind::System };
         let seen = self.read_init_limit().await?;
@@ -505,14 +532,10 @@ impl Store {
         let lock = guard.entry.held().expect("just taken");
         let from = lock.payload;
         // Equivalent mutation (read to again): neither operand changes.
-        let to = (from + INIT_LIMIT_STEP).min(self.sb.group_count);
+        let to = (from + count).min(self.sb.group_count);
         // Another task or host may have raised the limit meanwhile.
         if from == seen {
-            for index in from..to {
-                for (block, bytes) in crate::format::empty_group(&self.sb, index) {
-                    self.device.write(block, bytes, true).await?;
-                }
-            }
+            self.write_empty_groups(from..to).await?;
         }
         // A crash before this leaves initialised groups beyond the limit. They are unused, and the
         // next host initialises them again.
@@ -528,6 +551,25 @@ impl Store {
         );
         self.locks.swap_held(at, &lock, &new).await?;
         guard.entry.set_held(None);
+        if from == seen {
+            let empty = GroupSpace::new(self.sb.group_blocks - 2);
+            (from..to).for_each(|index| self.alloc.borrow_mut().update_hint(index, empty));
+        }
         Ok(payload > seen)
+    }
+
+    /// Writes groups beyond the initialised limit durably. Nothing reads them before the limit
+    /// rises, so the order of these writes does not matter.
+    async fn write_empty_groups(&self, groups: Range<u64>) -> Result<()> {
+        let write = |index| {
+            let blocks = crate::format::empty_group(&self.sb, index);
+            let bytes: Vec<Vec<u8>> = blocks.into_iter().rev().map(|(_, bytes)| bytes).collect();
+            self.device.write(self.members.geometry().group_start(index), bytes.concat(), false)
+        };
+        for first in groups.clone().step_by(INIT_LIMIT_STEP as usize) {
+            let batch = first..(first + INIT_LIMIT_STEP).min(groups.end);
+            join_all(batch.map(write)).await.into_iter().collect::<Result<()>>()?;
+        }
+        self.device.flush().await
     }
 }

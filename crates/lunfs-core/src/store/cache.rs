@@ -146,6 +146,11 @@ impl Cache {
         large.map(|(lock, _)| *lock).collect()
     }
 
+    /// The number of blocks under a lock.
+    pub(super) fn count_under(&self, lock: BlockNo) -> usize {
+        self.by_lock.get(&lock).map_or(0, BTreeSet::len)
+    }
+
     /// Evicts the nodes under `lock` that the predicate selects; returns how many.
     pub(super) fn evict_nodes(
         &mut self,

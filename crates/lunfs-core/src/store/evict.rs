@@ -8,10 +8,13 @@ use lunfs_format::BlockNo;
 use super::Store;
 use super::cache::PARTS;
 use crate::error::Result;
+use crate::lock::table::WriteGuard;
 
 /// The pause between eviction passes, and how long a pass waits for writers.
 const EVICT_PAUSE: Duration = Duration::from_millis(20);
 const EVICT_WAIT: Duration = Duration::from_secs(1);
+/// Nodes that a file keeps cached while it is preallocated: about 8 MiB, which map 35 GiB.
+const BULK_NODES_MAX: usize = 1024;
 
 impl Store {
     /// Sets the limit of cached tree nodes. Lets tests exercise eviction without disks of many TiB.
@@ -39,6 +42,16 @@ impl Store {
             self.device.sleep(EVICT_PAUSE).await;
             // Equivalent mutation (- with +): either direction rotates through all parts.
             first = (first + PARTS - count) % PARTS;
+        }
+    }
+
+    /// Evicts the checkpointed nodes of a file whose map grows by whole leaves, which nothing reads
+    /// again soon. The caller has no transaction open.
+    pub(crate) fn evict_after_bulk(&self, guard: &WriteGuard) {
+        let (lock, mut cache) = (guard.entry.addr, self.cache.borrow_mut());
+        if cache.count_under(lock) > BULK_NODES_MAX {
+            let evicted = cache.evict_nodes(lock, |at| self.journal().is_checkpointed(at));
+            self.device.count(|c| c.nodes_forgotten += evicted);
         }
     }
 

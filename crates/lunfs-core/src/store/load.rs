@@ -115,10 +115,10 @@ impl Store {
 
     /// Drops everything that is cached under a released lock.
     pub(crate) fn invalidate(&self, entry: &Entry) {
-        self.cache.borrow_mut().forget_lock(entry.addr);
         if entry.object == LockObject::Group {
-            self.alloc.borrow_mut().remove_group(entry.addr);
+            self.alloc.borrow_mut().remove_released(&self.cached_group(entry.addr));
         }
+        self.cache.borrow_mut().forget_lock(entry.addr);
     }
 
     /// The node at this address, covered by `lock`, which this host holds.

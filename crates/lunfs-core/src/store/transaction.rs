@@ -214,6 +214,7 @@ impl<'v> Transaction<'v> {
         if !self.has_only_times {
             self.store.journal().note_needed(blocks.iter().map(|(_, lock, _)| *lock));
         }
+        self.store.alloc.borrow_mut().quarantine(&freed);
         self.store.journal().add(blocks, revokes, freed);
         if loses_set_ids {
             self.store.note_lost_privileges();
@@ -237,8 +238,8 @@ impl<'v> Transaction<'v> {
 
     /// Runs whose group this host holds are freed now; the others are listed as orphans.
     fn classify_freed(&mut self) -> Result<()> {
-        for run in std::mem::take(&mut self.freed) {
-            self.store.check_run(run.start, run.len)?;
+        self.freed.iter().try_for_each(|run| self.store.check_run(run.start, run.len))?;
+        for run in coalesced(std::mem::take(&mut self.freed)) {
             if run.metadata {
                 self.revoked.insert(run.start);
             }
@@ -389,6 +390,17 @@ impl<'v> Transaction<'v> {
         }
         blocks
     }
+}
+
+/// Joins adjacent runs of data. They lie in one group, since each begins with its lock and header.
+fn coalesced(mut runs: Vec<Run>) -> Vec<Run> {
+    runs.sort_by_key(|run| run.start);
+    runs.dedup_by(|next, last| {
+        let follows = next.start == last.start.plus(last.len) && !last.metadata && !next.metadata;
+        last.len += if follows { next.len } else { 0 };
+        follows
+    });
+    runs
 }
 
 fn double_free(run: Run) -> Error {

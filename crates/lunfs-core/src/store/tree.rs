@@ -198,6 +198,26 @@ pub async fn insert(
     edits.finish(tree, planned)
 }
 
+/// Inserts entries that are sorted by key, a leaf at a time. After an error, the first ones may
+/// have been inserted.
+pub async fn insert_all(
+    store: &mut impl NodeStoreMut,
+    tree: &mut Tree,
+    inline_max: usize,
+    mut entries: &[Entry],
+) -> Result<()> {
+    assert!(entries.is_sorted_by(|(a, _), (b, _)| a < b), "a leaf has its keys in order");
+    while let [(key, value), ..] = entries {
+        let mut count = insert::fill_leaf(store, tree, entries).await?;
+        if count == 0 {
+            insert(store, tree, inline_max, key, value).await?;
+            count = 1;
+        }
+        entries = &entries[count..];
+    }
+    Ok(())
+}
+
 /// Removes an entry and returns its value. A root leaf goes back inline when it takes no more
 /// than half of `inline_max`.
 ///
@@ -209,8 +229,36 @@ pub async fn remove(
     key: &[u8],
 ) -> Result<Option<EntryBytes>> {
     let mut edits = Edits::new(store);
-    let planned = remove::plan(&mut edits, tree, inline_max, key).await;
+    let planned = remove::plan(&mut edits, tree, inline_max, (key, 1)).await;
     edits.finish(tree, planned)
+}
+
+/// Like [`remove()`], for `count` entries of one leaf, from `key` on.
+pub async fn remove_in_leaf(
+    store: &mut impl NodeStoreMut,
+    tree: &mut Tree,
+    inline_max: usize,
+    (key, count): (&[u8], usize),
+) -> Result<()> {
+    let mut edits = Edits::new(store);
+    let planned = remove::plan(&mut edits, tree, inline_max, (key, count)).await;
+    edits.finish(tree, planned).map(drop)
+}
+
+/// The last leaf, unless the tree is empty or inline.
+pub async fn last_leaf(store: &impl NodeStore, tree: &Tree) -> Result<Option<Rc<Node>>> {
+    let Tree::Root(root) = tree else { return Ok(None) };
+    Ok(Some(walk::descend(store, *root, None).await?.1.node))
+}
+
+/// The addresses of the last leaf and its siblings, as far as their ranges begin at `from` or
+/// above. None if the root is a leaf.
+pub async fn last_leaves(store: &impl NodeStore, tree: &Tree, from: &[u8]) -> Result<Vec<BlockNo>> {
+    let Tree::Root(root) = tree else { return Ok(Vec::new()) };
+    let (steps, _) = walk::descend(store, *root, None).await?;
+    let Some(parent) = steps.last().map(|step| &step.visit) else { return Ok(Vec::new()) };
+    let beyond = (0..parent.node.entries.len()).filter(|index| parent.lower_of(*index) >= from);
+    Ok(beyond.map(|index| walk::child_address(&parent.node, index)).collect())
 }
 
 /// Lists every block of the tree, for freeing all of it. No block comes twice.

@@ -57,13 +57,14 @@ fn on_large_volume(scenario: impl AsyncFnOnce(&Env, &Volume)) {
 fn a_long_truncation_that_is_abandoned_between_batches_hides_the_backing_data() {
     on_large_volume(async |env, v| {
         let id =
-            create(env, v, &[Write(2 * E, 2 * E + B), Snapshot, Allocate(0, BATCH + 2 * E)]).await;
+            create(env, v, &[Write(200 * E, 200 * E + B), Snapshot, Allocate(0, BATCH + 2 * E)])
+                .await;
         v.data.fsync(id).await.expect("fsync");
-        assert_eq!(v.data.read(id, 2 * E, 9).await, Ok(payload(9, 0)));
+        assert_eq!(v.data.read(id, 200 * E, 9).await, Ok(payload(9, 0)));
         let between = while_serving(resize(v, id, E), size_and_blocks(v, id)).await;
-        assert_eq!((between.0, between.1 / 64), (2 * E, 2));
-        put(v, id, 3 * E, &[1]).await;
-        assert_eq!(v.data.read(id, 2 * E, 9).await, Ok(vec![0; 9]));
+        assert_eq!((between.0, between.1 / 64), (143 * E, 143), "all but the first leaf");
+        put(v, id, 201 * E, &[1]).await;
+        assert_eq!(v.data.read(id, 200 * E, 9).await, Ok(vec![0; 9]));
     });
 }
 

@@ -97,7 +97,11 @@ fn racing_hosts_initialise_each_group_once() {
                 });
                 within(&fx.env, 1500, both).await.0.expect("fallocate");
                 let writes = fx.lun.take_log().into_iter().filter(|event| {
-                    event.stage == lunfs_testkit::Stage::Landed && event.request.writes(kind::GROUP)
+                    let is_group =
+                        event.request.data.get(BLOCK..).and_then(kind_of) == Some(kind::GROUP);
+                    event.stage == lunfs_testkit::Stage::Landed
+                        && event.request.writes(kind::LOCK)
+                        && is_group
                 });
                 assert_eq!((writes.count(), fx.lock(INIT_LIMIT_LOCK).payload), (64, 128), "{n}");
             };

@@ -1,6 +1,7 @@
 //! The store layer and the freeing of orphans, under faults, races and damage.
 
 mod allocation;
+mod bulk;
 mod listing;
 mod metadata;
 mod reaping;

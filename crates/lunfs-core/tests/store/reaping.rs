@@ -143,7 +143,10 @@ async fn list_runs(fx: &Fixture, count: u64) -> FileId {
     let id = fx.mounted(async |host| preallocated(host, "runs", count).await).await;
     fx.mounted(async |host| {
         sleep(&fx.env, 1).await;
-        resize(host, id, 0).await;
+        // One at a time: a transaction joins adjacent runs.
+        for left in (0..count).rev() {
+            resize(host, id, left * EXTENT).await;
+        }
         fx.orphan_list(host)
     })
     .await

@@ -120,6 +120,7 @@ impl Control {
             imports: Imports::default(),
         });
         server.follow_merges();
+        server.follow_freeing();
         let group = group::start(&server);
         let accepting = task::spawn_local(accept(listener, server));
         Ok((Control { jobs, _root: Listening { socket, accepting }, _group: group }, receiver))
@@ -443,8 +444,15 @@ impl Server {
             StopReason::Stopped(why) => why,
         });
         // This blocks while the lease is expired; report the other fields anyway.
-        let space = tokio::time::timeout(Duration::from_secs(1), volume.store.space());
-        let (space, reservation) = tokio::join!(space, self.reservation());
+        let space = async {
+            let end = tokio::time::Instant::now() + Duration::from_secs(1);
+            // In this order, so that space which is freed in between counts as free.
+            let freeing =
+                tokio::time::timeout(Duration::from_millis(300), volume.files.blocks_to_free());
+            let freeing = freeing.await.ok().and_then(Result::ok);
+            (freeing, tokio::time::timeout_at(end, volume.store.space()).await)
+        };
+        let ((blocks_freeing, space), reservation) = tokio::join!(space, self.reservation());
         let space = space.ok().and_then(Result::ok);
         let mount = MountState {
             mountpoint: encode(&self.mount.point),
@@ -466,6 +474,7 @@ impl Server {
             blocks_available_to_root: space.map(|space| space.available_to_root),
             // Computed without hysteresis, so it may differ from the last log entry.
             fullness: space.map(|space| Level::Enough.next(&space).into()),
+            blocks_freeing,
         };
         let properties = describe::properties(config.source.clone(), &volume.current_superblock());
         let fence = config.fence.into();

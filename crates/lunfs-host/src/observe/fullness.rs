@@ -72,8 +72,8 @@ fn is_below(space: &Space, percent: u64) -> bool {
     u128::from(space.available) * 100 < u128::from(space.total) * u128::from(percent)
 }
 
-/// The result of the last poll.
-pub type Polled = Cell<Option<(Space, Level)>>;
+/// The result of the last poll, with the blocks that this host has yet to free.
+pub type Polled = Cell<Option<(Space, Level, Option<u64>)>>;
 
 /// Reports every change of the level until the mount ends.
 pub async fn watch(volume: Rc<Volume>, polled: Rc<Polled>) {
@@ -92,7 +92,7 @@ pub async fn watch(volume: Rc<Volume>, polled: Rc<Polled>) {
             report_relief(next.into(), &space);
         }
         now = next;
-        polled.set(Some((space, now)));
+        polled.set(Some((space, now, volume.files.blocks_to_free().await.ok())));
         sleep(poll_interval(&space)).await;
     }
 }

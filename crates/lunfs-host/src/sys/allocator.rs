@@ -11,3 +11,12 @@ pub fn keep_freed_buffers() {
         unsafe { libc::mallopt(parameter, bytes) };
     }
 }
+
+/// Returns free pages to the kernel, after work that has used many.
+pub(crate) fn return_free_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: it takes no pointer, and is thread-safe.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}

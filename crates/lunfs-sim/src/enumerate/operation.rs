@@ -381,6 +381,7 @@ mod tests {
     /// Operations of `Volume` that change no file, or that every case contains, as a takeover.
     const OTHERS: &[&str] = &[
         "begin_uncached_writes",
+        "blocks_to_free",
         "changes",
         "disk_status",
         "publish",
@@ -405,6 +406,7 @@ mod tests {
         "lookup",
         "map",
         "mount",
+        "prepare_allocation",
         "range_locks",
         "read",
         "read_direct",

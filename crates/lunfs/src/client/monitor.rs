@@ -100,6 +100,7 @@ fn of_older_daemon(mount: &Mount) -> lunfs_host::Result<Status> {
         free: bytes(free),
         available: bytes(state.blocks_available.unwrap_or(free)),
         fullness: state.fullness.unwrap_or_default(),
+        freeing: None,
     });
     Ok(Status {
         label: properties.label,

@@ -57,6 +57,9 @@ record! {
         pub used_percent: Option<u64>,
         /// `enough`, `low` (below 10 % available) or `critical` (below 3 %).
         pub fullness: Option<Fullness>,
+        /// Used space of deleted files and disks that this host has yet to free.
+        #[unit(bytes)]
+        pub freeing: Option<u64>,
     }
 }
 
@@ -82,20 +85,21 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         out::json(Output { mounts: rows });
         return Ok(code);
     }
-    print(["label", "size", "used", "available", "use", "space", "mounted on"]);
+    print(["label", "size", "used", "available", "use", "space", "freeing", "mounted on"]);
     for row in &rows {
-        let [size, used, available] =
-            [row.size, row.used, row.available].map(|bytes| or_dash(bytes.map(Size)));
+        let [size, used, available, freeing] =
+            [row.size, row.used, row.available, row.freeing].map(|bytes| or_dash(bytes.map(Size)));
         let percent = or_dash(row.used_percent.map(|percent| format!("{percent}%")));
         let label = if row.label.is_empty() { "-" } else { &row.label };
         let fullness = or_dash(row.fullness.as_ref());
-        print([label, &size, &used, &available, &percent, &fullness, &row.mountpoint]);
+        print([label, &size, &used, &available, &percent, &fullness, &freeing, &row.mountpoint]);
     }
     Ok(code)
 }
 
-fn print([label, size, used, available, percent, fullness, point]: [&str; 7]) {
-    outln!("{label:16} {size:>10} {used:>10} {available:>10} {percent:>4}  {fullness:8}  {point}");
+fn print([label, size, used, available, percent, fullness, freeing, point]: [&str; 8]) {
+    let space = format!("{size:>10} {used:>10} {available:>10} {percent:>4}  {fullness:8}");
+    outln!("{label:16} {space} {freeing:>10}  {point}");
 }
 
 fn row(Overview { properties, mount, .. }: Overview) -> Row {
@@ -116,6 +120,7 @@ fn row(Overview { properties, mount, .. }: Overview) -> Row {
         available_to_root: bytes(mount.blocks_available_to_root),
         used_percent: percent.and_then(|percent| percent.try_into().ok()),
         fullness,
+        freeing: bytes(mount.blocks_freeing),
     }
 }
 

@@ -154,6 +154,7 @@ fn print_space(mount: &MountState) {
     line("free", mount.blocks_free.map(size));
     line("available", mount.blocks_available.map(size));
     line("to root", mount.blocks_available_to_root.map(size));
+    line("freeing", mount.blocks_freeing.map(size));
     if mount.io.as_deref() == Some(IoEngine::Threads.name()) {
         outln!("{:14}through threads, which is slower: the kernel refuses io_uring", "I/O");
     }

@@ -105,6 +105,11 @@ impl Summary {
         self.known.get(usize::try_from(index).ok()?).copied().flatten()
     }
 
+    /// One more than the highest group that is known.
+    pub fn end(&self) -> u64 {
+        self.known.len() as u64
+    }
+
     /// Updates a group and the totals.
     pub fn set(&mut self, index: u64, avail: GroupSpace) {
         let index = usize::try_from(index).expect("a group index fits in usize");

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use lunfs_format::{BlockNo, EntryBytes, NODE_CAPACITY, Node, Tree};
 
 use super::walk::{self, Step};
-use super::{DEPTH_MAX, Edits, Entry, NodeStoreMut, Planned, entry_len, find};
+use super::{DEPTH_MAX, ENTRY_MAX, Edits, Entry, NodeStoreMut, Planned, entry_len, find};
 use crate::error::{Error, Kind, Result};
 
 /// Plans an insertion.
@@ -41,6 +41,33 @@ pub(super) async fn plan(
     let at = edits.allocate().await?;
     let grown = put_or_split(edits, Vec::new(), at, leaf, index).await?;
     Ok((grown.or(Some(Tree::Root(at))), old))
+}
+
+/// Inserts as many of the first `entries` as fit between two keys of a leaf without a split.
+/// Returns their number.
+pub(super) async fn fill_leaf(
+    store: &mut impl NodeStoreMut,
+    tree: &Tree,
+    entries: &[Entry],
+) -> Result<usize> {
+    let (Tree::Root(root), [(first, _), ..]) = (tree, entries) else { return Ok(0) };
+    let (steps, leaf) = walk::descend(store, *root, Some(first)).await?;
+    let Err(index) = find(&leaf.node, first) else { return Ok(0) };
+    let next = leaf.node.entries.get(index).map(|(key, _)| key.as_slice());
+    let next = next.or_else(|| walk::next_key(&steps));
+    let mut len = leaf.node.encoded_len();
+    let fits = |(key, value): &&Entry| {
+        assert!(entry_len(key, value) <= ENTRY_MAX, "an entry must fit twice in a node");
+        len += entry_len(key, value);
+        len <= NODE_CAPACITY && next.is_none_or(|next| key.as_slice() < next)
+    };
+    let count = entries.iter().take_while(fits).count();
+    if count > 0 {
+        let (before, after) = leaf.node.entries.split_at(index);
+        let entries = [before, &entries[..count], after].concat();
+        store.put(leaf.at, Node { level: 0, entries });
+    }
+    Ok(count)
 }
 
 /// Puts a node that got a new entry at `index`. As long as one is too long, it splits and its

@@ -12,23 +12,23 @@ use crate::error::Result;
 /// a split do not merge again at once.
 const MERGE_BELOW: usize = NODE_CAPACITY / 4;
 
-/// Plans a removal.
+/// Plans the removal of `key` and the entries that follow in its leaf, `count` in all.
 pub(super) async fn plan(
     edits: &mut Edits<'_, impl NodeStoreMut>,
     tree: &Tree,
     inline_max: usize,
-    key: &[u8],
+    (key, count): (&[u8], usize),
 ) -> Result<Planned> {
     let root = match tree {
         Tree::Empty => return Ok((None, None)),
-        Tree::Inline(root) => return plan_inline(root, key),
+        Tree::Inline(root) => return plan_inline(root, key, count),
         Tree::Root(root) => *root,
     };
     let (mut steps, leaf) = walk::descend(edits.store, root, Some(key)).await?;
     let Ok(index) = find(&leaf.node, key) else { return Ok((None, None)) };
     let mut at = leaf.at;
     let mut node = Rc::unwrap_or_clone(leaf.node);
-    let (_, old) = node.entries.remove(index);
+    let old = take(&mut node, index, count);
     while let Some(step) = steps.pop() {
         at = step.visit.at;
         match rebalance(edits, node, step).await? {
@@ -40,11 +40,16 @@ pub(super) async fn plan(
     Ok((Some(root), Some(old)))
 }
 
-fn plan_inline(root: &Node, key: &[u8]) -> Result<Planned> {
+/// Removes entries of a leaf, and returns the value of the first.
+fn take(leaf: &mut Node, index: usize, count: usize) -> EntryBytes {
+    leaf.entries.drain(index..index + count).next().expect("at least one entry").1
+}
+
+fn plan_inline(root: &Node, key: &[u8], count: usize) -> Result<Planned> {
     walk::check_inline(root)?;
     let Ok(index) = find(root, key) else { return Ok((None, None)) };
     let mut root = root.clone();
-    let (_, old) = root.entries.remove(index);
+    let old = take(&mut root, index, count);
     let tree = if root.entries.is_empty() { Tree::Empty } else { Tree::Inline(root) };
     Ok((Some(tree), Some(old)))
 }

@@ -1,5 +1,7 @@
 //! Tests the tree against `BTreeMap` and an independent checker, with failing stores and garbage.
 
+mod bulk;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;

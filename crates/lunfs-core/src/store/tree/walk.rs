@@ -135,6 +135,11 @@ fn corrupt(at: BlockNo, why: impl Display) -> Error {
 }
 
 impl Visit {
+    /// The least key that child `index` of this inner node may have.
+    pub fn lower_of(&self, index: usize) -> &[u8] {
+        if index == 0 { &self.keys.lower } else { &self.node.entries[index].0 }
+    }
+
     fn checked(at: BlockNo, node: Rc<Node>, keys: KeyRange) -> Result<Visit> {
         if node.entries.is_empty() {
             return Err(corrupt(at, "it is empty"));

@@ -19,10 +19,11 @@ use super::{End, Plan};
 use crate::control::error::Outcome;
 use crate::control::server::Server;
 use crate::export::while_locked;
+use crate::sys::allocator;
 use crate::sys::socket::Owner;
 
 /// Bytes per allocation and per write of zeroes. Other work runs in between.
-const ALLOCATE: u64 = 64 << 20;
+const ALLOCATE: u64 = 256 << 20;
 const ZEROES: u64 = 1 << 20;
 /// The marker comes first and goes last.
 const LOCKS: [ImagePart; 3] = [ImagePart::FILLING, ImagePart::Permissions, ImagePart::Writer];
@@ -159,8 +160,12 @@ impl Server {
             self.volume.files.set_flag(disk, THICK_XATTR, true).await?;
             progress.begin("allocating", size);
             let mode = Fallocate::Allocate { keep_size: true };
-            let allocate = async |at, len| data.fallocate(disk, at, len, mode).await;
+            let allocate = async |at, len| {
+                self.volume.store.prepare_allocation(size - at).await?;
+                data.fallocate(disk, at, len, mode).await
+            };
             self.in_steps(disk, progress, ALLOCATE, allocate).await?;
+            allocator::return_free_memory();
             if provisioning == Provisioning::Eager {
                 progress.begin("writing zeroes", size);
                 let write = async |at, len| data.write(disk, at, vec![0; len as usize]).await;

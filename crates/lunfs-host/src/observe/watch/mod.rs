@@ -214,11 +214,12 @@ impl Watch {
             pool_full: Some(volume.is_pool_full()),
             reservation_lost_ms: lost.and_then(|ago| ago.as_millis().try_into().ok()),
             waits: long,
-            space: self.space.get().map(|(space, fullness)| Space {
+            space: self.space.get().map(|(space, fullness, freeing)| Space {
                 total: bytes(space.total),
                 free: bytes(space.free),
                 available: bytes(space.available),
                 fullness: fullness.into(),
+                freeing: freeing.map(bytes),
             }),
             hosts: self.hosts.borrow().list(),
             paths: self.paths.borrow().list(),

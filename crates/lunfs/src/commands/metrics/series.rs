@@ -109,6 +109,9 @@ const DEFINITIONS: &[Definition] = &[
     ("lunfs_available_bytes", Gauge, "Free space without the reserves, as in df.", |it| {
         it.space.iter().map(|space| Sample::count(space.available)).collect()
     }),
+    ("lunfs_freeing_bytes", Gauge, "Deleted data that this host has yet to free.", |it| {
+        it.space.iter().filter_map(|space| space.freeing).map(Sample::count).collect()
+    }),
     ("lunfs_io_duration_seconds", Kind::Histogram, "Latency of requests to the LUN.", |it| {
         it.io.iter().flat_map(histogram).collect()
     }),

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_api::reply::JobKind;
 use lunfs_api::request;
 use lunfs_format::Holder;
 use lunfs_host::Mount;
@@ -188,7 +187,7 @@ fn ensure_no_writer(mount: &Mount) -> Result<()> {
     let exports = exports.iter().filter(|export| export.clients > 0 && !export.read_only);
     let mut writers: Vec<String> = exports.map(|it| format!("a client of {}", it.socket)).collect();
     let jobs = location::call(mount, request::Jobs).unwrap_or_default();
-    let jobs = jobs.iter().filter(|job| !job.has_ended() && job.kind != JobKind::Merge);
+    let jobs = jobs.iter().filter(|job| !job.has_ended() && !job.kind.resumes());
     writers.extend(jobs.map(ToString::to_string));
     let (point, all) = (mount.point.display(), writers.join(", "));
     ensure!(writers.is_empty(), "{point} is being written by {all}; nothing was done");

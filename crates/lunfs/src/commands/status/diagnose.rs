@@ -6,8 +6,8 @@ use std::cmp::Reverse;
 
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::{
-    ClaimFailure, Counters, Export, Fullness, Host, HostState, Job, JobKind, JobState, MountState,
-    Overview, Properties, Reserved,
+    ClaimFailure, Counters, Export, Fullness, Host, HostState, Job, JobState, MountState, Overview,
+    Properties, Reserved,
 };
 use lunfs_api::watch::Status;
 
@@ -145,7 +145,7 @@ fn of_pool(watch: &Status) -> Option<Problem> {
 /// A recent job that the volume has failed, or that has left half a disk. A mistaken or overtaken
 /// request concerns only its sender, and a lost merge resumes by itself.
 fn of_job(job: &Job) -> Option<Problem> {
-    let is_lost = job.state == JobState::Lost && job.kind != JobKind::Merge;
+    let is_lost = job.state == JobState::Lost && !job.kind.resumes();
     let has_failed =
         matches!(job.error, Some(ErrorKind::NoSpace | ErrorKind::Corrupt | ErrorKind::Io));
     (is_lost || has_failed).then(|| {
