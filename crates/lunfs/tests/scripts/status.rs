@@ -83,6 +83,7 @@ fn status_says_why_a_host_has_fenced_itself() {
 fn run_out_of_space(fixture: &Fixture, a: &Host) {
     guest::create_disk(fixture, "a/vm.raw");
     let mut guest = Guest::connect(&guest::export(fixture, "a/vm.raw", &[]));
+    guest::create_disk(fixture, "a/scraps.raw");
     let filler = File::create(a.point.join("filler")).unwrap();
     let allocate = |at, len| rustix::fs::fallocate(&filler, FallocateFlags::empty(), at, len);
     let mut steps = (0..256).map(|step| allocate(step << 20, 1 << 20));
@@ -96,6 +97,9 @@ fn run_out_of_space(fixture: &Fixture, a: &Host) {
     });
     expect(fixture, "a", 1, &["space_low"]);
     assert!(steps.any(|step| step.is_err()));
+    // Unlike a file, a disk also uses the pieces that are smaller than an extent.
+    let scraps = lunfs_harness::open(fixture, "a/scraps.raw");
+    assert!((0..1024).any(|n| rustix::io::pwrite(&scraps, &[1; 1 << 16], n << 16).is_err()));
     guest.begin(0, guest::WRITE, 0, &guest::bytes(2 << 20), 0);
     expect(fixture, "a", 2, &["exports_waiting", "space_critical"]);
 }
