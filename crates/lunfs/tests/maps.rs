@@ -157,9 +157,9 @@ fn disk_reports_its_map_and_space_usage() {
         (&info["kept"], &info["shared_max"])
     );
     let snapshots = json(&fixture, &["snapshot", "list", "a/d"]);
-    assert_eq!(snapshots["snapshots"][0]["freed_max"], 0, "a clone needs it: {snapshots}");
+    assert_eq!(snapshots["snapshots"][0]["freed_min"], 0, "a clone needs it: {snapshots}");
     let message = run_ok(&fixture, &["snapshot", "list", "a/d"]);
-    assert!(message.contains("at most 0 B"), "{message}");
+    assert!(message.contains(" 0 B  monday"), "{message}");
     assert!(run_ok(&fixture, &["disk", "info", "a/d"]).contains("for snapshots"));
 }
 

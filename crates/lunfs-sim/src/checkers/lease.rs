@@ -134,7 +134,7 @@ impl Leases {
 }
 
 /// R4: no write may land after its incarnation has ended. A doorbell reply may, after a clean
-/// unmount: it replaces one request or nothing. So may a failed seal, if its slot is still free.
+/// unmount: it replaces one request or nothing.
 pub(super) fn landed(
     landing: &Landing<'_>,
     me: Option<Holder>,
@@ -147,7 +147,6 @@ pub(super) fn landed(
         // The `intents` checker covers these.
         Region::Intents => return Ok(()),
         Region::Doorbell(_) if has_left => return Ok(()),
-        Region::Heartbeat(slot) if has_left && only_seals(landing, slot, view) => return Ok(()),
         Region::Heartbeat(_) | Region::Doorbell(_) | Region::Block(_) | Region::Outside => {}
     }
     if view.is_stale(me) {
@@ -158,14 +157,4 @@ pub(super) fn landed(
         ));
     }
     Ok(())
-}
-
-/// Whether the write seals a free slot and changes nothing else. The upgrading host has kept the
-/// slot's liveness lock, so no host has joined there (R27).
-fn only_seals(landing: &Landing<'_>, slot: SlotNo, view: &View) -> bool {
-    let decode = |bytes: &[u8]| Heartbeat::decode(&bytes[..SECTOR], view.layout.volume, slot).ok();
-    landing.before.and_then(decode).zip(decode(landing.after)).is_some_and(|(before, after)| {
-        before.state == HeartbeatState::Free
-            && after == Heartbeat { is_sealed: true, nonce: after.nonce, ..before }
-    })
 }
