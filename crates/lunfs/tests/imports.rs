@@ -21,7 +21,8 @@ fn an_image_becomes_a_disk() {
         }
         let disk = format!("a/{format}");
         let made = json(&fixture, &["disk", "create", &disk, "--from", &image]);
-        assert_eq!(made, json(&fixture, &["disk", "info", &disk]));
+        let info = json(&fixture, &["disk", "info", &disk]);
+        assert!(made.as_object().expect("an object").iter().all(|(key, it)| info[key] == *it));
         assert_eq!((&made["size"], &made["allocated"]), (&(8 * MIB).into(), &MIB.into()));
         assert!(read(&fixture, &disk) == raw, "{format}");
     }

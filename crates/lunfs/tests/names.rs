@@ -216,6 +216,7 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
         "metrics --listen %/%",
         "hooks %",
         "probe %",
+        "upgrade %",
     ] {
         all.run_err(line);
     }

@@ -18,7 +18,7 @@ const MIB: u64 = 1 << 20;
 /// Fills the volume with the file `full`.
 fn fill(host: &Host) {
     let (full, mut at) = (disk(host, "full", 0), 0);
-    for len in [1 << 20, 256 << 10] {
+    for len in [1 << 20, 256 << 10, 4096] {
         while full.write_all_at(&bytes(len), at).is_ok() {
             at += len as u64;
         }

@@ -228,9 +228,15 @@ impl Membership {
     /// the superblock by now.
     pub(crate) async fn shut_out_older_hosts(&self) -> Result<()> {
         assert!(self.upgrade_state() >= Upgrade::Begun, "older hosts could still mount (R27)");
-        let end = self.device.now() + SILENCES_MAX * claim_wait(self.sb.timing);
+        let (mut end, mut sealed) = (self.device.now(), None);
         loop {
             let seen = self.region.scan(&self.device).await?;
+            // Sealing a thousand slots may take long on a busy device.
+            let now_sealed = Some(heartbeats(&seen).filter(|slot| slot.is_sealed).count());
+            if now_sealed > sealed {
+                let patience = SILENCES_MAX * claim_wait(self.sb.timing);
+                (end, sealed) = (self.device.now() + patience, now_sealed);
+            }
             let Some(worst) = worst_obstacle(&seen, self.needs_seals()) else { return Ok(()) };
             let is_over = self.device.now() >= end || self.lifecycle.is_closing();
             match worst {
