@@ -18,7 +18,7 @@ const MIB: u64 = 1 << 20;
 /// Fills the volume with the file `full`.
 fn fill(host: &Host) {
     let (full, mut at) = (disk(host, "full", 0), 0);
-    for len in [1 << 20, 256 << 10, 4096] {
+    for len in [1 << 20, 256 << 10] {
         while full.write_all_at(&bytes(len), at).is_ok() {
             at += len as u64;
         }
@@ -219,10 +219,17 @@ fn reconnect_delayed_by_enospc_still_detects_other_writers() {
         let mut guest = Guest::connect(&export(&fixture, path, &[]));
         guest.execute(WRITE, 0, &[1; 4096], 0).expect("a write");
         a = guest.restart_daemon(&fixture, a);
+        create_disk(&fixture, "a/scraps");
         fill(&a);
+        // Unlike a file, a disk also uses the pieces that are smaller than an extent.
+        let scraps = lunfs_harness::open(&fixture, "a/scraps");
+        assert!((0..1 << 14).any(|n| scraps.write_all_at(&[1; 4096], n << 12).is_err()));
+        drop(scraps);
         let socket = export(&fixture, path, &[]);
         guest.assert_refused(&socket);
-        fs::remove_file(a.point.join("full")).expect("there is space");
+        for name in ["full", "scraps"] {
+            fs::remove_file(a.point.join(name)).expect("there is space");
+        }
         if !is_restored {
             guest.reconnect(&socket);
             assert!(
