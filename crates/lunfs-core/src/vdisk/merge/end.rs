@@ -13,7 +13,7 @@ use lunfs_format::{Content, Inode, Layer, Snapshot, Tree};
 use super::readers::{Exclusion, Readers};
 use super::{CHILDREN_MAX, Merge, Step, Work};
 use crate::chain::snapshot_table;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::inode::tree_of;
 use crate::store::allocate::Purpose;
 use crate::store::orphan::Orphan;
@@ -132,6 +132,17 @@ impl Disks {
         };
         let is_complete = now.children as usize == children.len() && children.len() <= CHILDREN_MAX;
         if now.below == layer.below && is_complete && children.iter().all(is_child) {
+            let lacks_it = |parent: &FileId| {
+                let layer = self.inodes.current_ref(*parent).layer;
+                layer.children < 2 && layer.only_child() != Some(gone.into())
+            };
+            if let Some(parent) = parent.filter(lacks_it) {
+                self.admit(readers, exclusion).await?;
+                return Err(Error::damaged(
+                    parent.addr.plus(1),
+                    "a layer does not count its child",
+                ));
+            }
             return Ok(Some(Removal { gone, parent, children, exclusion }));
         }
         self.admit(readers, exclusion).await.map(|()| None)
