@@ -85,6 +85,11 @@ requests! {
     } -> reply::Fenced,
     /// Give the volume the features of this version.
     Upgrade -> reply::Upgraded,
+    /// Extend the volume over its device.
+    Grow {
+        /// Only to this many bytes.
+        size: Option<u64>,
+    } -> reply::Grown,
     /// Locks this host holds.
     Locks {
         /// Only those of this file, a path below the mount point.
@@ -443,6 +448,7 @@ impl Request {
             | Request::StartImport { .. }
             | Request::ResizeDiskFrom { .. }
             | Request::Upgrade
+            | Request::Grow { .. }
             | Request::StartProvision { .. }
             | Request::StartMerge { .. } => true,
             Request::Info

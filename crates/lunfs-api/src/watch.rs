@@ -32,6 +32,9 @@ pub struct Status {
     pub unsound_locking: Option<String>,
     /// How far the volume has been upgraded; `None` if the daemon is too old.
     pub upgrade: Option<reply::UpgradeState>,
+    /// The bytes by which the volume could grow, on the machine that sees the largest device;
+    /// `None` if the daemon is too old.
+    pub room: Option<u64>,
     /// When the mount began.
     pub started_ms: Option<u64>,
     /// When this was made.
@@ -72,6 +75,23 @@ pub struct Status {
     pub hook_events_pending: Option<u64>,
     /// What is new since the cursor of the request, if it had one.
     pub updates: Option<Updates>,
+}
+
+impl Status {
+    /// The running hosts that keep the volume from growing: they see a smaller device than another
+    /// host does, or are too old.
+    pub fn hosts_before_growth(&self) -> impl Iterator<Item = &Host> {
+        let running = self.hosts.iter().filter(|host| host.is_running());
+        let largest = running.clone().filter_map(|host| host.device_size).max();
+        running.filter(move |host| host.device_size < largest && self.room > Some(0))
+    }
+}
+
+impl Host {
+    /// Whether it is joining or live.
+    pub fn is_running(&self) -> bool {
+        matches!(self.state, HostState::Joining | HostState::Live)
+    }
 }
 
 /// A damaged block, and a file that needs it.
@@ -164,6 +184,8 @@ pub struct Host {
     pub timeout_ms: Option<u64>,
     /// How much longer its takeover waits for late writes.
     pub late_writes_ms: Option<u64>,
+    /// The bytes of the device as it sees them; `None` if its version is too old to say.
+    pub device_size: Option<u64>,
     /// Whether several heartbeats are missing.
     pub is_silent: bool,
     /// The host that has claimed it, if known.

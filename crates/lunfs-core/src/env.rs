@@ -90,6 +90,15 @@ pub struct Capabilities {
     pub size: u64,
 }
 
+/// The pages of a thin pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UnmapUnit {
+    /// Bytes of a page.
+    pub size: u64,
+    /// The offset of the first page.
+    pub offset: u64,
+}
+
 /// A future bound to the core's thread.
 pub type IoFuture<T> = LocalBoxFuture<'static, T>;
 
@@ -134,7 +143,16 @@ pub trait Lun {
         new: Vec<u8>,
         until: Instant,
     ) -> IoFuture<Result<Compared, IoError>>;
-    /// Discards a range. Its contents are undefined afterwards.
+    /// Reads the size again, which `capabilities` has from then on.
+    fn measure(&self) -> u64 {
+        self.capabilities().size
+    }
+    /// The unit in which the storage takes space back, or why it takes none.
+    fn unmap_unit(&self) -> Result<UnmapUnit, String> {
+        Err("the storage cannot unmap".into())
+    }
+    /// Discards a range. Its contents are undefined afterwards, also after an error; `Failed` means
+    /// that nothing more will happen.
     fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>>;
     /// A `compare_and_write` that does not queue behind those of locks, and is awaited for longer.
     fn write_heartbeat(

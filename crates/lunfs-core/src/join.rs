@@ -177,6 +177,7 @@ impl Volume {
             let env = &self.device.env;
             ensure_same_fence(env, &read_superblock(env).await?)?;
         }
+        self.members.join_growth().await?;
         let seen = self.members.region.scan(&self.device).await?;
         self.members.resolve_concurrent_join(&seen)?;
         for heartbeat in seen.iter().filter_map(|s| s.heartbeat.as_ref()) {

@@ -76,6 +76,8 @@ impl Volume {
             // Equivalent mutation (before the statement above): likewise.
             tasks
                 .push(Box::pin(run_or_self_fence(v(), async |v| v.members.follow_upgrade().await)));
+            // Equivalent mutation (before the statement above): likewise.
+            tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.members.follow_growth().await)));
             let mut stopped = Box::pin(self.device.until_stopped());
             loop {
                 let ended = self.lifecycle.ending.notified();

@@ -11,39 +11,19 @@
 //! - R27: a copy says complete only after both have said begun, and step 3 has followed.
 //! - The state in a copy never falls, and nothing else in it changes. So the upgrade can be
 //!   repeated from any step, also by two hosts at once.
-//! - The changed bytes lie in one sector, so a torn write leaves a valid copy.
 
-use lunfs_format::{BLOCK, BlockNo, RENAME_LOCK, SUPERBLOCK_COPIES, Superblock, Upgrade};
+use lunfs_format::{BlockNo, SUPERBLOCK_COPIES, Superblock, Upgrade};
 
 use crate::env::{Env, Instant};
-use crate::error::{Error, Kind, Result};
-use crate::format::{ensure_may_write, read_superblock};
-use crate::lock::table::{LockId, LockKind};
+use crate::error::Result;
+use crate::format::read_superblock;
 use crate::membership::exclude_hosts;
 use crate::membership::upgrade::{ensure_no_older_host, seal_unmounted};
+use crate::superblocks::Copies;
 use crate::types::{Boxed, Identity};
 use crate::volume::Volume;
 
-/// Both copies of the superblock, valid and in agreement.
-struct Copies([Superblock; 2]);
-
 impl Copies {
-    /// An upgrade repairs nothing: a write to a bad block would self-fence a host with its guests.
-    fn decode(blocks: [Vec<u8>; 2]) -> Result<Copies> {
-        let decode = |copy: usize| {
-            let at = SUPERBLOCK_COPIES[copy];
-            Superblock::decode(&blocks[copy], at).map_err(|e| Error::corrupt(at, &e))
-        };
-        let [first, second] = [decode(0)?, decode(1)?];
-        ensure_may_write(&first)?;
-        if !first.agrees_with(&second) {
-            let why = "the two copies of the superblock differ; unmount everywhere, and repeat the \
-                       `lunfs tune` or `lunfs resignature` that was interrupted";
-            return Err(Error::new(Kind::Corrupt, why));
-        }
-        Ok(Copies([first, second]))
-    }
-
     fn are_complete(&self) -> bool {
         self.0.iter().all(Superblock::has_subextents)
     }
@@ -57,11 +37,6 @@ impl Copies {
 }
 
 impl Volume {
-    /// The superblock with the features that the volume has gained since the mount.
-    pub fn current_superblock(&self) -> Superblock {
-        self.sb.with_upgrade(self.members.upgrade_state())
-    }
-
     /// Upgrades the volume while other hosts use it. Returns `false` if it was up to date.
     ///
     /// # Errors
@@ -81,19 +56,8 @@ impl Volume {
         })
     }
 
-    async fn read_copies(&self) -> Result<Copies> {
-        let [first, second] = SUPERBLOCK_COPIES;
-        Copies::decode([self.device.read(first, 1).await?, self.device.read(second, 1).await?])
-    }
-
     async fn advance_upgrade(&self, state: Upgrade) -> Result<()> {
-        // A lock orders two upgrades, also after a crash: its holder is fenced before it passes on.
-        // Only moves of directories wait for this one.
-        let lock = LockId { addr: RENAME_LOCK, birth: 0, kind: LockKind::System };
-        let _guard = self.locks.acquire(lock).await?;
-        let copies = self.read_copies().await?;
-        // The copies and seals that were read may only be cached.
-        self.device.flush().await?;
+        let (_guard, copies) = self.lock_copies().await?;
         for (at, block) in copies.writes(state) {
             self.device.write(at, block, true).await?;
         }
@@ -116,7 +80,7 @@ pub fn upgrade_unmounted<'a>(
 ) -> Boxed<'a, Result<bool>> {
     Box::pin(async move {
         let before = read_superblock(env).await?;
-        if read_copies(env).await?.are_complete() {
+        if Copies::read(env).await?.are_complete() {
             env.lun.flush().await?;
             return Ok(false);
         }
@@ -135,13 +99,8 @@ pub fn upgrade_unmounted<'a>(
     })
 }
 
-async fn read_copies(env: &Env) -> Result<Copies> {
-    let [first, second] = SUPERBLOCK_COPIES.map(BlockNo::offset);
-    Copies::decode([env.lun.read(first, BLOCK).await?, env.lun.read(second, BLOCK).await?])
-}
-
 async fn advance(env: &Env, state: Upgrade) -> Result<()> {
-    let copies = read_copies(env).await?;
+    let copies = Copies::read(env).await?;
     // What an interrupted upgrade wrote may only be cached.
     env.lun.flush().await?;
     for (at, block) in copies.writes(state) {

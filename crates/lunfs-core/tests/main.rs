@@ -25,6 +25,7 @@ mod exclusive_access;
 mod faults;
 mod forged;
 mod give_up_journals;
+mod growth;
 mod handles;
 mod joining;
 mod journal_reading;

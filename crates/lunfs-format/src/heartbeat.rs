@@ -145,9 +145,9 @@ pub struct Heartbeat {
     pub claim_attempts: u32,
     /// The reason why the last claim was abandoned.
     pub claim_failure: ClaimFailure,
-    /// One bit per LUN of the volume whose fence is confirmed.
-    pub fence_progress: u64,
-    /// The geometry epoch that this host uses.
+    /// The blocks of the device as this host sees it; zero if its version cannot follow a growth.
+    pub device_blocks: u64,
+    /// The highest geometry epoch whose addresses this host accepts.
     pub geometry_epoch: u64,
     /// The host's version supports the feature `subextents`, and follows an upgrade.
     pub knows_subextents: bool,
@@ -182,7 +182,7 @@ impl Heartbeat {
             claimer: None,
             claim_attempts: 0,
             claim_failure: ClaimFailure::None,
-            fence_progress: 0,
+            device_blocks: 0,
             geometry_epoch: 0,
             knows_subextents: false,
             is_sealed: false,
@@ -238,7 +238,7 @@ impl Heartbeat {
             claimer,
             claim_attempts: raw.claim_attempts.get(),
             claim_failure: ClaimFailure::from_number(raw.claim_failure)?,
-            fence_progress: raw.fence_progress.get() & !KNOWS_SUBEXTENTS,
+            device_blocks: raw.fence_progress.get() & !KNOWS_SUBEXTENTS,
             geometry_epoch: raw.geometry_epoch.get(),
             knows_subextents: raw.fence_progress.get() & KNOWS_SUBEXTENTS != 0,
             is_sealed: flags & SEALED != 0,
@@ -284,7 +284,7 @@ impl Heartbeat {
             raw.claim_attempts = self.claim_attempts.into();
             raw.claimer_incarnation = claimer.incarnation.0.into();
             let version = if self.knows_subextents { KNOWS_SUBEXTENTS } else { 0 };
-            raw.fence_progress = (self.fence_progress | version).into();
+            raw.fence_progress = (self.device_blocks | version).into();
             raw.claim_failure = u32::from(self.claim_failure.number()).into();
             raw.geometry_epoch = self.geometry_epoch.into();
         })

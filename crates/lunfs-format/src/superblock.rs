@@ -347,7 +347,24 @@ impl Superblock {
     pub fn agrees_with(&self, other: &Superblock) -> bool {
         let states = [self.upgrade(), other.upgrade()];
         let are_apart = states.contains(&Upgrade::Available) && states.contains(&Upgrade::Complete);
-        !are_apart && self.with_upgrade(other.upgrade()) == *other
+        let (small, large) = match self.volume_blocks < other.volume_blocks {
+            true => (self, other),
+            false => (other, self),
+        };
+        let small = small.with_upgrade(large.upgrade());
+        let is_grown = || {
+            small.volume_blocks < large.volume_blocks
+                && small.grown(large.volume_blocks).is_ok_and(|grown| grown == *large)
+        };
+        !are_apart && (small == *large || is_grown())
+    }
+
+    /// The same volume with more blocks. The epoch is that number, so a host that names an epoch
+    /// names the addresses that it accepts.
+    pub fn grown(&self, volume_blocks: u64) -> Result<Superblock, PlanError> {
+        let Geometry { group_count, .. } =
+            Geometry::of(volume_blocks, self.logical_block, self.group_blocks, self.slot_count)?;
+        Ok(Superblock { volume_blocks, group_count, geometry_epoch: volume_blocks, ..self.clone() })
     }
 
     /// The names of the features that every host must know.

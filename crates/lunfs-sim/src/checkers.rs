@@ -130,6 +130,16 @@ impl Checkers {
             .set(Some(Layout { volume: superblock.volume, geometry: superblock.geometry() }));
     }
 
+    /// Admits the groups that a growth by `bytes` adds.
+    pub fn extend(&self, bytes: u64) {
+        self.layout.set(self.layout.get().map(|mut layout| {
+            let geometry = &mut layout.geometry;
+            geometry.volume_blocks += bytes / BLOCK as u64;
+            geometry.group_count += bytes / BLOCK as u64 / u64::from(geometry.group_blocks);
+            layout
+        }));
+    }
+
     /// Activates the checks of a world with an array.
     pub fn check_fencing(&self, world: &Rc<World>) {
         self.fencing.get_or_init(|| Fencing::new(Rc::downgrade(world)));

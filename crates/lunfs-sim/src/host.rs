@@ -13,6 +13,7 @@ use lunfs_core::{Identity, MountOptions, StopReason, Volume, WriteBackLimits};
 use lunfs_format::{Heartbeat, SECTOR};
 
 use crate::executor::Owner;
+use crate::growth::grow;
 use crate::guests;
 use crate::lun::HostLun;
 use crate::lun::faults::{MILLISECOND, SECOND};
@@ -134,6 +135,9 @@ async fn run_process(
             start(Box::pin(guests::export(Rc::clone(&world), owner, Rc::clone(&volume), file)));
         }
     }
+    if world.growth.is_pending() {
+        world.executor.spawn(owner, grow(Rc::clone(&world), owner, Rc::clone(&volume)));
+    }
     if world.upgrades.is_pending() {
         world.executor.spawn(owner, upgrade(Rc::clone(&world), owner, Rc::clone(&volume)));
     }
@@ -176,9 +180,12 @@ pub async fn mount(
         identity: identity(process, owner, has_parent),
     };
     let _step = world.progress.begin(owner, "mount");
-    let is_upgraded = world.upgrades.is_done.get();
+    let (is_upgraded, grown) = (world.upgrades.is_done.get(), world.growth.reached.get());
     match Volume::mount(world.env(owner), options).await {
         Ok(volume) => {
+            if volume.superblock().volume_blocks < grown {
+                world.findings.add(owner, "R28: a completed growth is lost");
+            }
             if is_upgraded && !volume.superblock().has_subextents() {
                 world.findings.add(owner, "R27: a completed upgrade is lost");
             }

@@ -25,6 +25,7 @@ pub mod enumerate;
 pub mod executor;
 pub mod fence;
 pub mod finding;
+pub mod growth;
 pub mod guests;
 pub mod host;
 pub mod lun;

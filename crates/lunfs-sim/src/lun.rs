@@ -96,7 +96,7 @@ pub struct SharedLun {
     trace: Rc<Trace>,
     rng: SeededRng,
     unit: u64,
-    size: u64,
+    size: Cell<u64>,
     observer: RefCell<Option<Rc<dyn Observer>>>,
     inner: RefCell<Inner>,
     array: RefCell<Option<Array>>,
@@ -142,7 +142,7 @@ impl SharedLun {
             trace: Rc::clone(trace),
             rng,
             unit: u64::from(model.unit),
-            size: model.size,
+            size: Cell::new(model.size),
             observer: RefCell::new(None),
             inner: RefCell::new(Inner {
                 medium: Medium::new(model.unit as usize, model.before, model.writes_through),
@@ -174,7 +174,12 @@ impl SharedLun {
 
     /// Size in bytes.
     pub fn size(&self) -> u64 {
-        self.size
+        self.size.get()
+    }
+
+    /// Makes the LUN larger. Each host notices that by itself.
+    pub fn extend(&self, bytes: u64) {
+        self.size.set(self.size() + bytes);
     }
 
     /// Logical block in bytes.
@@ -338,7 +343,7 @@ impl SharedLun {
         );
         let single = command.request == Request::Compare;
         assert!(!single || len == self.unit, "compare-and-write of {len} bytes at {at:#x}");
-        let beyond = at.checked_add(len).is_none_or(|end| end > self.size);
+        let beyond = at.checked_add(len).is_none_or(|end| end > self.size());
         beyond.then(|| format!("{at:#x} + {len:#x} is beyond the device"))
     }
 
@@ -486,7 +491,7 @@ impl SharedLun {
                             &mut data,
                             op.command.at,
                             medium,
-                            self.size,
+                            self.size(),
                             &self.rng,
                         );
                     self.corrupted_reads.set(self.corrupted_reads.get() + u64::from(is_corrupt));

@@ -138,6 +138,7 @@ impl Run<'_> {
             (0..world.options.hosts).for_each(|host| world.clock(host).synchronise());
         }
         world.corrupts_reads.set(self.parameters.mode == Mode::Corrupting);
+        world.growth.draw(self.parameters.world.seed, self.parameters.operations_max);
         world.upgrades.draw(self.parameters.world.seed, self.parameters.operations_max);
         if !format(world, self.parameters.timing, self.parameters.slots) {
             return false;

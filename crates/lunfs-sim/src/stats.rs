@@ -31,6 +31,10 @@ stats! {
     unmounts,
     /// Upgrades of the volume that reported success.
     upgrades,
+    /// Growths of the volume that reported success.
+    growths,
+    /// Of those: growths during which their host took another over.
+    growths_with_takeover,
     /// Processes killed at a random moment.
     crashes,
     /// Of those: processes that were taking over another's slot.

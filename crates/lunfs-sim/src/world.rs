@@ -17,6 +17,7 @@ use crate::clock::HostClock;
 use crate::executor::{Ended, Executor, Owner};
 use crate::fence::HostFence;
 use crate::finding::Findings;
+use crate::growth::Growth;
 use crate::guests::Guests;
 use crate::lun::{HostLun, LunModel, SharedLun};
 use crate::model::Model;
@@ -136,6 +137,8 @@ pub struct World {
     pub uses_intents: Cell<bool>,
     /// When the volume gets the feature `subextents`.
     pub upgrades: Upgrades,
+    /// When the volume grows.
+    pub growth: Growth,
     /// Incarnations on an array that other hosts have recovered.
     recovered: RefCell<BTreeSet<Holder>>,
     stats: RefCell<Stats>,
@@ -181,6 +184,7 @@ impl World {
             clocks: clocks.collect(),
             uses_intents: Cell::new(false),
             upgrades: Upgrades::default(),
+            growth: Growth::default(),
             executor,
             trace,
             lun,

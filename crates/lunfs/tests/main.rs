@@ -12,6 +12,7 @@ mod fence_and_tune;
 mod file_exports;
 mod files;
 mod fullness;
+mod growth;
 mod guests;
 mod hosts;
 mod idmapped;

@@ -57,6 +57,7 @@ const MODULES: &[(&str, &str, &[&str])] = &[
     (PROGRAM, "commands/restart", &["units"]),
     (PROGRAM, "commands/status", &["scripts::status"]),
     (PROGRAM, "commands/ui", &["scripts::ui"]),
+    (PROGRAM, "commands/grow", &["growth"]),
     (PROGRAM, "commands/upgrade", &["upgrades"]),
     (PROGRAM, "logging", &["logs"]),
     (PROGRAM, "systemd/", &["units"]),

@@ -97,6 +97,15 @@ record! {
         pub properties: Properties,
     }
 
+    /// A volume that has the size that was asked for.
+    pub struct Grown {
+        /// This command has grown it; false if there was no room.
+        pub changed: bool,
+        /// The volume.
+        #[key(flatten)]
+        pub properties: Properties,
+    }
+
     /// The state of a mounted host.
     pub struct MountState {
         /// Absolute path.

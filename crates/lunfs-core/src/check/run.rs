@@ -17,7 +17,7 @@ use super::suspects::{Basis, Suspects};
 use super::unreplayed;
 use super::walk::Walk;
 use crate::env::Lun;
-use crate::error::Result;
+use crate::error::{Error, Kind, Result};
 use crate::types::Boxed;
 
 /// Checks the whole volume without writing to it.
@@ -50,6 +50,9 @@ pub(super) fn check_with<'a, T: 'a>(
         // Read last, to include every incarnation that began during the walk.
         let after = Slots::read(&media).await?;
         let is_idle = before.is_idle_until(&after);
+        if Media::open(lun, &mut Suspects::default()).await?.geometry != media.geometry {
+            return Err(Error::new(Kind::Busy, "the volume grew meanwhile; check it again"));
+        }
         check_holders(&mut walk, &after);
         let pending_journals = groups.check_journals(&media, &after, &mut walk.suspects);
         unreplayed::validate(&media, &after, &pending_journals, &mut walk.suspects).await?;

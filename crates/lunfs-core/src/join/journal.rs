@@ -53,7 +53,7 @@ impl Volume {
     /// Raises the initialised limit above `seen`. The wait for another holder of the limit's lock
     /// is bounded: it may be dead with a journal that cannot be replayed.
     async fn grow_past(&self, seen: u64) -> Result<bool> {
-        if seen >= self.sb.group_count {
+        if seen >= self.members.group_count() {
             return Ok(false);
         }
         let has_grown = async || {

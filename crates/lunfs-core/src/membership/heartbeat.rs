@@ -91,6 +91,7 @@ impl Membership {
                 heartbeat.journal = intent.journal;
                 heartbeat.progress = progress;
                 heartbeat.machine = machine;
+                self.sizes.publish(heartbeat);
                 heartbeat.is_sealed |= self.upgrade.seals_own_slot();
                 (heartbeat.pid, heartbeat.pid_start) = (identity.pid, identity.pid_start);
             })

@@ -244,6 +244,7 @@ impl Membership {
             pid_namespace: identity.pid_namespace,
             fence_key: self.key(),
             geometry_epoch: self.sb.geometry_epoch,
+            device_blocks: self.device.env.lun.capabilities().size / lunfs_format::BLOCK as u64,
             journal: free.journal,
             knows_subextents: true,
             is_sealed: free.is_sealed,

@@ -17,6 +17,7 @@
 //! | `join`, `leave` | acquiring and freeing our slot |
 //! | `slotless` | recovery when every slot has a dead host |
 //! | `offline` | excluding all hosts during format and repair |
+//! | `growth` | the sizes of device and volume (R28) |
 //! | `upgrade` | shutting out hosts of older versions (R27) |
 //!
 //! Depends on the device and on journal replay. The layers above adopt a dead host's orphans when
@@ -27,6 +28,7 @@ mod blocked;
 pub mod claim;
 mod claim_end;
 pub mod exit_record;
+pub mod growth;
 mod heartbeat;
 mod join;
 mod leave;
@@ -47,7 +49,7 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
 use lunfs_format::{
-    BlockNo, Geometry, HeartbeatState, Holder, Incarnation, ReservationKey, SlotNo, Superblock,
+    BlockNo, HeartbeatState, Holder, Incarnation, ReservationKey, SlotNo, Superblock,
 };
 use tokio::sync::{Mutex, Notify};
 
@@ -129,6 +131,7 @@ pub struct Membership {
     /// Held while searching for the process that blocks our heartbeat.
     unblocking: Mutex<()>,
     upgrade: upgrade::Progress,
+    sizes: growth::Sizes,
 }
 
 impl Membership {
@@ -170,6 +173,7 @@ impl Membership {
             recovering: Mutex::new(()),
             unblocking: Mutex::new(()),
             upgrade: upgrade::Progress::new(sb.upgrade()),
+            sizes: growth::Sizes::new(sb, device.env.lun.capabilities().size),
         }
     }
 
@@ -191,10 +195,6 @@ impl Membership {
     /// This mount's key, if the array fences the hosts.
     pub fn key(&self) -> Option<ReservationKey> {
         self.array.as_ref().map(|array| array.registration.key())
-    }
-
-    pub(crate) fn geometry(&self) -> &Geometry {
-        &self.region.geometry
     }
 
     pub(crate) fn note_incarnation(&self, slot: SlotNo, incarnation: u64) {

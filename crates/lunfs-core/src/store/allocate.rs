@@ -124,8 +124,18 @@ impl Allocator {
         }
     }
 
+    /// Raises the number of groups to at least `count`.
+    fn grow(&mut self, count: u64) {
+        if let added @ 1.. = count.saturating_sub(self.geometry.group_count) {
+            self.geometry.group_count = count;
+            self.summary.grow(&self.geometry, added);
+        }
+    }
+
     /// Adds a group whose lock was acquired.
     pub fn add_group(&mut self, group: &Group) {
+        // Another host may have used a growth that this one has yet to count.
+        self.grow(group.index + 1);
         self.summary.set(group.index, GroupSpace::new(group.bitmap.count_free()));
         self.epochs += 1;
         let space = HeldGroup { epoch: self.epochs, busy: group.bitmap.clone(), next: 0 };
@@ -500,10 +510,14 @@ impl Store {
         let bytes = self.device.read_sector(at.offset()).await?;
         let lock = Lock::decode(&bytes[..SECTOR], self.sb.volume, at)
             .map_err(|e| self.locks.suspects.blame(group_at(at), Error::corrupt(at, &e)))?;
-        if lock.payload > self.sb.group_count {
+        if lock.payload > self.members.group_count() {
+            self.members.read_sizes().await?;
+        }
+        if lock.payload > self.members.geometry().group_count {
             let why = format!("the initialised limit {} is beyond the last group", lock.payload);
             return Err(Error::damaged(at, why));
         }
+        self.alloc.borrow_mut().grow(lock.payload.max(self.members.group_count()));
         Ok(lock.payload)
     }
 
@@ -518,7 +532,8 @@ impl Store {
         let at = lunfs_format::INIT_LIMIT_LOCK;
         let lock_id = LockId { addr: at, birth: 0, kind: LockKind::System };
         let seen = self.read_init_limit().await?;
-        if seen >= self.sb.group_count {
+        let groups = self.alloc.borrow().geometry.group_count;
+        if seen >= groups {
             return Ok(false);
         }
         let guard = if wait {
@@ -532,7 +547,7 @@ impl Store {
         let lock = guard.entry.held().expect("just taken");
         let from = lock.payload;
         // Equivalent mutation (read to again): neither operand changes.
-        let to = (from + count).min(self.sb.group_count);
+        let to = (from + count).min(groups);
         // Another task or host may have raised the limit meanwhile.
         if from == seen {
             self.write_empty_groups(from..to).await?;

@@ -102,7 +102,7 @@ impl Store {
 
     /// Spreads the allocations of hosts over the volume by their slots.
     pub(crate) fn set_slot(&self, slot: SlotNo) {
-        *self.alloc.borrow_mut() = Allocator::new(*self.members.geometry(), slot.0);
+        *self.alloc.borrow_mut() = Allocator::new(self.sb.geometry(), slot.0);
     }
 
     /// Sets this host's orphan list, once, while it joins.

@@ -53,7 +53,7 @@ pub fn heartbeat() -> Heartbeat {
         claimer: Some(Holder { slot: SlotNo(8), incarnation: Incarnation(2) }),
         claim_attempts: 2,
         claim_failure: ClaimFailure::Fence,
-        fence_progress: 1,
+        device_blocks: 1,
         knows_subextents: false,
         is_sealed: false,
         geometry_epoch: 1,

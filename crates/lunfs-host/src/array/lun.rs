@@ -33,6 +33,10 @@ impl Lun for ArrayLun {
         self.data.capabilities()
     }
 
+    fn measure(&self) -> u64 {
+        self.data.measure()
+    }
+
     fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
         self.data.read(at, len)
     }

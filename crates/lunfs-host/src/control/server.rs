@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_api::reply::{
-    Done, Fenced, Host, Job, KeysForgotten, Lock, MountState, Overview, RangeLock, Reservation,
-    Upgraded,
+    Done, Fenced, Grown, Host, Job, KeysForgotten, Lock, MountState, Overview, RangeLock,
+    Reservation, Upgraded,
 };
 use lunfs_api::watch::{Cursor, Status};
 use lunfs_api::{Dialect, ErrorKind, Failure, Request, Response, request};
@@ -238,6 +238,7 @@ impl Server {
             Request::ForgetKeys => Response::ok::<request::ForgetKeys>(&self.forget_keys()),
             Request::Hosts => respond::<request::Hosts>(self.hosts().await),
             Request::Fence { host } => respond::<request::Fence>(self.fence(&host).await),
+            Request::Grow { size } => respond::<request::Grow>(self.grow(size).await),
             Request::Upgrade => respond::<request::Upgrade>(self.upgrade().await),
             Request::Locks { path } => respond::<request::Locks>(self.locks(path.as_deref()).await),
             Request::RangeLocks { path } => {
@@ -502,6 +503,12 @@ impl Server {
         let changed = self.volume.upgrade().await?;
         let (source, superblock) = (self.config.source.clone(), self.volume.current_superblock());
         Ok(Upgraded { changed, properties: describe::properties(source, &superblock) })
+    }
+
+    async fn grow(&self, size: Option<u64>) -> Outcome<Grown> {
+        let changed = self.volume.grow(size).await?;
+        let (source, superblock) = (self.config.source.clone(), self.volume.current_superblock());
+        Ok(Grown { changed, properties: describe::properties(source, &superblock) })
     }
 
     async fn hosts(&self) -> Outcome<Vec<Host>> {

@@ -79,7 +79,8 @@ pub struct Source {
     path: PathBuf,
     kind: SourceKind,
     units: Units,
-    size: u64,
+    /// As last measured.
+    size: AtomicU64,
     /// The error of the first failed flush.
     unflushed: OnceLock<IoError>,
     /// Completed writes that may have gone only to the cache of the storage.
@@ -135,7 +136,18 @@ impl Source {
 
     /// Size, and the unit of direct requests.
     pub fn capabilities(&self) -> Capabilities {
-        Capabilities { logical_block: self.units.direct, size: self.size }
+        Capabilities { logical_block: self.units.direct, size: self.size.load(Ordering::Relaxed) }
+    }
+
+    /// Reads the size again. A device that has lost its paths may show none, which changes nothing.
+    pub fn measure(&self) -> u64 {
+        let end = rustix::fs::seek(&self.file, rustix::fs::SeekFrom::End(0));
+        let size = match self.kind {
+            SourceKind::Image => end.ok().map(|end| end - end % u64::from(unit::LARGE)),
+            SourceKind::BlockDevice => end.ok().filter(|end| *end > 0),
+        };
+        size.inspect(|size| self.size.store(*size, Ordering::Relaxed));
+        self.capabilities().size
     }
 
     /// The logical block that suits a new volume here: 512 or 4096.
@@ -294,7 +306,7 @@ fn image(file: File, path: &Path) -> Result<Source> {
         path,
         kind: SourceKind::Image,
         units,
-        size,
+        size: size.into(),
         unflushed: OnceLock::new(),
         cached_writes: AtomicU64::new(0),
     })
@@ -347,7 +359,7 @@ fn open_device(path: &Path, number: u64, access: Access) -> Result<Source> {
         path,
         kind: SourceKind::BlockDevice,
         units,
-        size,
+        size: size.into(),
         unflushed: OnceLock::new(),
         cached_writes: AtomicU64::new(0),
     })

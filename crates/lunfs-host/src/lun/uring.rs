@@ -298,6 +298,10 @@ impl Lun for UringLun {
         self.source.capabilities()
     }
 
+    fn measure(&self) -> u64 {
+        self.source.measure()
+    }
+
     fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
         let (lun, window) = (self.clone(), self.source.window(at, len));
         Box::pin(async move {

@@ -155,6 +155,7 @@ impl Host {
                 lunfs_testkit::sleep(env, *ms).await;
                 Ok(())
             }
+            Step::Grow => v.grow(None).await.map(|has_grown| assert!(has_grown)),
             Step::Unmount => v.unmount().await,
             Step::PeerScans => scan(v).await.map(drop),
             Step::Peer(step) => Box::pin(self.execute(env, step)).await,

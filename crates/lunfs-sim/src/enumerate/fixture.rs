@@ -174,8 +174,11 @@ impl Fixture {
                     ..Sizes::default()
                 },
             };
+            // Room for a growth, which the next move of the initialised limit uses.
+            lun.hide_end(if kind == Kind::Full { 3 * u64::from(GROUP) * 4096 } else { 0 });
             let superblock =
                 format_volume(&env, &options).await.map_err(|e| format!("format: {e}"))?;
+            lun.hide_end(0);
             if kind == Kind::New {
                 return Ok((Tree::empty(), superblock));
             }

@@ -194,6 +194,7 @@ impl Tree {
             Step::LeaveRanges(_)
             | Step::UnlockImage(_)
             | Step::Sync
+            | Step::Grow
             | Step::Idle(_)
             | Step::PeerScans
             | Step::Unmount => true,

@@ -369,7 +369,11 @@ pub fn of_the_first_host() -> Vec<Operation> {
 pub fn of_a_full_volume() -> Vec<Operation> {
     let keep_size = true;
     let more = fallocate(FILLER, FILLER_END, 1, Fallocate::Allocate { keep_size });
-    vec![operation("init-limit-moves", FILLER, [more])]
+    vec![
+        operation("init-limit-moves", FILLER, [more.clone()]),
+        operation("volume-grows", FILLER, [Step::Grow, more.clone()]),
+        operation("peer-grows-volume", FILLER, [peer(Step::Grow), more]),
+    ]
 }
 
 #[cfg(test)]

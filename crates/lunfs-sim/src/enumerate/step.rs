@@ -154,6 +154,8 @@ pub enum Step {
     Fsync(Path),
     /// `Volume::sync`.
     Sync,
+    /// `Volume::grow`.
+    Grow,
     /// Lets background tasks run for this many milliseconds.
     Idle(u64),
     /// Another host reads everything, which forces the release of all locks.

@@ -79,13 +79,21 @@ pub struct MemoryLun {
     rules: RefCell<Vec<Rule>>,
     latency: Latency,
     logical_block: u32,
+    /// Bytes at the end that this path does not report.
+    hidden: Cell<u64>,
 }
 
 impl MemoryLun {
     /// A healthy LUN with 512-byte logical blocks that durably holds `image`.
     pub fn new(image: Image, time: &Time) -> MemoryLun {
         let target = Rc::new(RefCell::new(Target::new(image, time.clone())));
-        MemoryLun { target, rules: RefCell::default(), latency: Latency::ARRAY, logical_block: 512 }
+        MemoryLun {
+            target,
+            rules: RefCell::default(),
+            latency: Latency::ARRAY,
+            logical_block: 512,
+            hidden: Cell::new(0),
+        }
     }
 
     /// Sets the service times.
@@ -100,10 +108,20 @@ impl MemoryLun {
         MemoryLun { logical_block, ..self }
     }
 
+    /// Makes this path report so many bytes less, like a machine that has not rescanned.
+    pub fn hide_end(&self, bytes: u64) {
+        self.hidden.set(bytes);
+    }
+
     /// Another path to this LUN. It has its own rules and shares everything else.
     #[must_use]
     pub fn path(&self) -> MemoryLun {
-        MemoryLun { target: self.target.clone(), rules: RefCell::default(), ..*self }
+        MemoryLun {
+            target: self.target.clone(),
+            rules: RefCell::default(),
+            hidden: Cell::new(0),
+            ..*self
+        }
     }
 
     /// An independent, healthy LUN with the contents that are visible now.
@@ -265,7 +283,10 @@ fn request(op: Op, at: u64, len: usize) -> Request {
 
 impl Lun for MemoryLun {
     fn capabilities(&self) -> Capabilities {
-        Capabilities { logical_block: self.logical_block, size: self.target().cache.visible.size() }
+        Capabilities {
+            logical_block: self.logical_block,
+            size: self.target().cache.visible.size() - self.hidden.get(),
+        }
     }
 
     fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {

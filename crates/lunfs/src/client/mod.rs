@@ -5,3 +5,4 @@ pub mod location;
 pub mod monitor;
 pub mod runs;
 pub mod version;
+pub mod volume;

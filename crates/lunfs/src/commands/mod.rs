@@ -13,6 +13,7 @@ mod exports;
 mod fence;
 mod format;
 mod generate;
+mod grow;
 mod hooks;
 mod hosts;
 mod info;
@@ -119,6 +120,8 @@ enum Command {
     Resignature(resignature::Options),
     /// Change the fence, locking or timing of an unmounted volume
     Tune(tune::Options),
+    /// Extend a volume over a larger LUN, namespace or image, also under running VMs
+    Grow(grow::Options),
     /// Give a volume the features of this version, also under running VMs. This cannot be undone:
     /// older versions no longer mount it
     Upgrade(upgrade::Options),
@@ -202,6 +205,7 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Check(options) => check::run(&options),
         Command::Resignature(options) => resignature::run(&options),
         Command::Tune(options) => tune::run(&options),
+        Command::Grow(options) => grow::run(&options),
         Command::Upgrade(options) => upgrade::run(&options),
         Command::Inspect(options) => inspect::run(&options),
         Command::Schema(options) => schema::run(&options),

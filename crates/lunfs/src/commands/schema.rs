@@ -57,6 +57,7 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     probe::Output,
     reply::DeletedDisk,
     reply::Disk,
+    reply::Grown,
     reply::Job,
     reply::Properties,
     reply::Serial,

@@ -18,6 +18,7 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::record;
 use lunfs_api::reply::{Host, HostState, Job, UpgradeState};
+use lunfs_api::watch::Status;
 use lunfs_format::BLOCK;
 use lunfs_host::sys::text::encode;
 
@@ -64,6 +65,12 @@ record! {
         pub jobs: Vec<Job>,
         /// The state of `lunfs upgrade`: `available`, `begun` or `complete`; null if unknown.
         pub upgrade: Option<UpgradeState>,
+        /// What `lunfs grow` would add; null if unknown.
+        #[unit(bytes)]
+        pub room: Option<u64>,
+        /// Hosts that `lunfs grow` would wait for.
+        #[each("a name")]
+        pub grow_waits_for: Vec<String>,
     }
 
     /// A problem in the output.
@@ -160,22 +167,22 @@ impl Report {
             what: problem.what.clone(),
             advice: problem.advice.clone(),
         };
+        let waited_for = self.watch().into_iter().flat_map(Status::hosts_before_growth);
         MountRow {
             mountpoint: self.point.clone(),
             status: self.level().name().into(),
             problems: self.problems.iter().map(row).collect(),
-            jobs: self.jobs().to_vec(),
-            upgrade: match &self.observation {
-                Observation::Answered(facts) => facts.watch.upgrade.clone(),
-                _ => None,
-            },
+            jobs: self.watch().map(|watch| watch.jobs.clone()).unwrap_or_default(),
+            upgrade: self.watch().and_then(|watch| watch.upgrade.clone()),
+            room: self.watch().and_then(|watch| watch.room),
+            grow_waits_for: waited_for.map(|host| host.name.clone()).collect(),
         }
     }
 
-    fn jobs(&self) -> &[Job] {
+    fn watch(&self) -> Option<&Status> {
         match &self.observation {
-            Observation::Answered(facts) => &facts.watch.jobs,
-            _ => &[],
+            Observation::Answered(facts) => Some(&facts.watch),
+            _ => None,
         }
     }
 
@@ -183,7 +190,7 @@ impl Report {
         outln!("");
         outln!("{}: {}", self.point, self.level().name());
         if let Observation::Answered(facts) = &self.observation {
-            print_facts(facts);
+            print_facts(&self.point, facts);
         }
         for problem in &self.problems {
             outln!("  {:10}{}", problem.level.name().to_uppercase(), problem.what);
@@ -192,7 +199,10 @@ impl Report {
     }
 }
 
-fn print_facts(Facts { info, hosts, exports, paths, watch, counters, source, .. }: &Facts) {
+fn print_facts(
+    point: &str,
+    Facts { info, hosts, exports, paths, watch, counters, source, .. }: &Facts,
+) {
     let line = |title: &str, text: String| outln!("  {title:10}{text}");
     let source = location::source_shown(source);
     let info = info.clone().unwrap_or_default();
@@ -204,6 +214,9 @@ fn print_facts(Facts { info, hosts, exports, paths, watch, counters, source, .. 
     let size = |blocks: u64| Size(blocks.saturating_mul(BLOCK as u64));
     if let Some((available, total)) = info.mount.blocks_available.zip(info.mount.blocks_total) {
         line("space", format!("{} of {} available", size(available), size(total)));
+    }
+    for advice in super::grow::advice(point, &info.properties.source, watch) {
+        line("grow", advice);
     }
     if let Some(advice) = super::info::upgrade_advice(&info.properties) {
         line("upgrade", advice.into());

@@ -1,25 +1,18 @@
 //! `lunfs upgrade`: gives a volume the features of this version, mounted or not.
 
-use std::fs;
-use std::os::unix::fs::FileTypeExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use clap::Args;
 use lunfs_api::reply::Upgraded;
-use lunfs_api::{ErrorKind, request};
-use lunfs_core::{read_superblock, upgrade_unmounted};
-use lunfs_host::control::{self, describe};
-use lunfs_host::lun::{Access, UringLun};
-use lunfs_host::machine::format_guard;
-use lunfs_host::sys::text::encode;
-use lunfs_host::{Mount, identity};
+use lunfs_api::request;
+use lunfs_core::upgrade_unmounted;
 
-use crate::client::location::{self, shown};
+use crate::client::location::shown;
+use crate::client::volume;
 use crate::output::out::{self, outln};
-use crate::runtime;
-use crate::source::sharing;
+use crate::source::unmounted;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -39,8 +32,8 @@ pub struct Options {
 /// Upgrades the volume unless it is up to date. It can be repeated after an interruption.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let shown = shown(&options.path);
-    let upgraded = match mount_of(&options.path)? {
-        Some(mount) => through_mount(&mount),
+    let upgraded = match volume::mount_of(&options.path)? {
+        Some(mount) => volume::change(&mount, request::Upgrade),
         None => unmounted(options),
     };
     let upgraded = upgraded.with_context(|| format!("cannot upgrade {shown}"))?;
@@ -55,46 +48,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The mount at this path, or of this source. A path on a mount does not stand for that mount, as
-/// it does for other commands: it may be the image of another volume.
-fn mount_of(path: &Path) -> Result<Option<Mount>> {
-    if let Some(mount) = control::mount_at(path)? {
-        return Ok(Some(mount));
-    }
-    let found = fs::metadata(path).with_context(|| format!("cannot find {}", shown(path)))?;
-    ensure!(
-        found.is_file() || found.file_type().is_block_device(),
-        "{} is not a lunfs mount point, an image or a block device; nothing was changed",
-        shown(path)
-    );
-    Ok(control::mounts_from(path)?.into_iter().min_by_key(Mount::is_read_only))
-}
-
-fn through_mount(mount: &Mount) -> Result<Upgraded> {
-    let point = shown(&mount.point);
-    ensure!(!mount.is_read_only(), "{point} is mounted read-only; nothing was changed");
-    match location::call(mount, request::Upgrade) {
-        Err(e) if location::is_reply(&e, &ErrorKind::UnknownRequest) => bail!(
-            "host {:?} on {point} runs an older version; nothing was changed. Run `lunfs restart` \
-             on every machine first",
-            location::call(mount, request::Info)?.mount.name
-        ),
-        reply => reply,
-    }
-}
-
 fn unmounted(options: &Options) -> Result<Upgraded> {
-    crate::logging::waits::show_with_core();
-    let source = location::source_to_change(&options.path)?;
-    if let Some(user) = format_guard::in_use(&source)? {
-        bail!("it is in use: {user}; nothing was changed. Name a mount point of the volume");
-    }
-    let (lun, identity) = (UringLun::open(&source, Access::ReadWrite)?, identity(false)?);
-    runtime::block_on(async {
-        let array = sharing::array_for(&lun.source(), None).await?;
-        let env = runtime::offline_env(lun, &identity, array.as_ref().ok());
-        let changed = upgrade_unmounted(&env, &identity, options.others_are_gone).await?;
-        let properties = describe::properties(encode(source.name()), &read_superblock(&env).await?);
-        Ok(Upgraded { changed, properties })
-    })
+    let (changed, properties) = unmounted::change(&options.path, async |env, identity| {
+        upgrade_unmounted(env, identity, options.others_are_gone).await
+    })?;
+    Ok(Upgraded { changed, properties })
 }

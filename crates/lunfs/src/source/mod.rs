@@ -3,3 +3,4 @@
 pub mod locking;
 pub mod reader;
 pub mod sharing;
+pub mod unmounted;

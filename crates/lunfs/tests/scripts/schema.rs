@@ -191,6 +191,7 @@ fn run_all_commands(all: &mut Comparison<'_>) {
         "tune --timing calm volume.img",
         "resignature volume.img",
         "upgrade volume.img",
+        "grow volume.img",
         "info volume.img",
         "inspect volume.img",
         "inspect volume.img superblock",

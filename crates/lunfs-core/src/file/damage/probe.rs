@@ -103,7 +103,7 @@ impl Files {
     async fn read_suspect(&self, suspect: Damage) -> Result<Reading> {
         let addr = suspect.object.addr;
         // The list comes from the LUN, and may name anything.
-        if addr.0 >= self.sb.volume_blocks - 1 {
+        if addr.0 >= self.members.geometry().volume_blocks - 1 {
             return Ok(Reading::Sound);
         }
         let bytes = self.device.read(addr, 2).await?;

@@ -119,7 +119,7 @@ impl Store {
         if missing > 0 && self.initialise_groups(missing.max(INIT_LIMIT_STEP), false).await? {
             let end = (initialised + missing).min(self.read_init_limit().await?);
             // The last empty groups are withheld for journals.
-            let spare = self.sb.group_count.saturating_sub(request.headroom.groups);
+            let spare = self.members.group_count().saturating_sub(request.headroom.groups);
             self.try_acquire_groups((initialised..end.min(spare)).collect()).await?;
         }
         Ok(())

@@ -92,8 +92,10 @@ impl Store {
         match purpose {
             Purpose::Metadata => Headroom::NONE,
             Purpose::Trim => Headroom { blocks: METADATA / 2, groups: 0 },
-            Purpose::New if self.is_for_user.get() => Headroom::for_users(self.members.geometry()),
-            Purpose::New => Headroom::for_root(self.members.geometry()),
+            Purpose::New if self.is_for_user.get() => {
+                Headroom::for_users(&self.alloc.borrow().geometry)
+            }
+            Purpose::New => Headroom::for_root(&self.alloc.borrow().geometry),
         }
     }
 }

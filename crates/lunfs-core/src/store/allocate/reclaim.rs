@@ -285,7 +285,7 @@ impl Store {
             let per_group = self.sb.group_blocks - 2;
             let totals = self.alloc.borrow().space(initialised);
             Ok(Space {
-                total: self.sb.group_count * u64::from(per_group),
+                total: self.alloc.borrow().geometry.group_count * u64::from(per_group),
                 free: totals.free,
                 available: totals.for_users,
                 available_to_root: totals.for_root,

@@ -89,6 +89,13 @@ impl Summary {
         }
     }
 
+    /// Adds groups that were never read. `geometry` has them.
+    pub fn grow(&mut self, geometry: &Geometry, groups: u64) {
+        self.empty += groups;
+        (self.for_root, self.for_users) =
+            (Headroom::for_root(geometry), Headroom::for_users(geometry));
+    }
+
     /// Whether the request may use this group. The last empty groups are withheld for journals.
     pub fn allows(&self, avail: GroupSpace, request: RunRequest) -> bool {
         let is_withheld = avail.free == self.per_group && self.empty <= request.headroom.groups;

@@ -173,7 +173,7 @@ impl Disks {
         // top moves only with ample space. Allow for one fragmented extent per group and for other
         // allocations.
         let space = self.store.space().await.map_or(0, |space| space.available_to_root);
-        let runs = space.saturating_sub(EXTENT_BLOCKS * self.sb.group_count);
+        let runs = space.saturating_sub(EXTENT_BLOCKS * self.members.group_count());
         // A guest may add entries as fast as they move.
         if runs / 2 > above { 2 * (above / EXTENT_BLOCKS + 1) } else { 0 }
     }

@@ -19,6 +19,7 @@ const NAMELESS: &[&str] = &[
     "fence_refused",
     "fenced",
     "hook",
+    "grown",
     "host",
     "intent_preempted",
     "joining",

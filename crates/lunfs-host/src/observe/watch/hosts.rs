@@ -137,6 +137,8 @@ fn describe(status: &HostStatus, all: &[HostStatus]) -> Host {
         name: heartbeat.name.clone(),
         state: format!("{:?}", heartbeat.state).to_lowercase().as_str().into(),
         counter: heartbeat.counter,
+        device_size: Some(heartbeat.device_blocks.saturating_mul(lunfs_format::BLOCK as u64))
+            .filter(|size| *size > 0),
         claimed_by: claimer.and_then(|by| Some(by.heartbeat.as_ref()?.name.clone())),
         ..host
     }

@@ -207,6 +207,7 @@ impl Watch {
             locking: volume.superblock().locking().name().into(),
             unsound_locking: self.unsound_locking.clone(),
             upgrade: Some(upgrade_state(&volume.current_superblock())),
+            room: Some(self.room()),
             started_ms: Some(self.started_ms),
             now_ms: now_ms(),
             heartbeat_ms: volume.superblock().timing.heartbeat_ms.into(),
@@ -236,6 +237,15 @@ impl Watch {
             hook_events_pending: Some(hooks::pending()),
             ..Status::default()
         }
+    }
+
+    /// The bytes of the whole groups that the largest device would add.
+    fn room(&self) -> u64 {
+        let (hosts, now) = (self.hosts.borrow().list(), self.volume.current_superblock());
+        let running = hosts.iter().filter(|host| host.is_running());
+        let largest = running.filter_map(|host| host.device_size).max().unwrap_or(0);
+        let groups = now.grown(largest / BLOCK as u64).map_or(0, |grown| grown.group_count);
+        groups.saturating_sub(now.group_count) * u64::from(now.group_blocks) * BLOCK as u64
     }
 
     fn updates(&self, since: Cursor, viewer: Viewer<'_>) -> Updates {

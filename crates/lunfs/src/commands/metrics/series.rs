@@ -80,6 +80,9 @@ const DEFINITIONS: &[Definition] = &[
         "1 for an hour after the array lost the reservation.",
         |it| vec![Sample::of(it.reservation_lost_ms.is_some())],
     ),
+    ("lunfs_growth_bytes", Gauge, "What `lunfs grow` would add.", |it| {
+        it.room.iter().map(|room| Sample::of(*room as f64)).collect()
+    }),
     ("lunfs_upgrade_available", Gauge, "1 until `lunfs upgrade` has completed.", |it| {
         it.upgrade.iter().map(|state| Sample::of(*state != UpgradeState::Complete)).collect()
     }),

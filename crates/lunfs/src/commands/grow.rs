@@ -1,0 +1,193 @@
+//! `lunfs grow`: extends a volume over a larger device or image, mounted or not.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use clap::Args;
+use lunfs_api::reply::Grown;
+use lunfs_api::watch::Status;
+use lunfs_api::{ErrorKind, request};
+use lunfs_core::grow_unmounted;
+use lunfs_format::BLOCK;
+use lunfs_host::Mount;
+use lunfs_host::sys::text::decode;
+
+use crate::client::location::{self, shown};
+use crate::client::volume;
+use crate::output::out::{self, errln, outln};
+use crate::output::size::Size;
+use crate::source::reader::Reader;
+use crate::source::unmounted;
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Mount point on any host; or image file or block device, if no other machine has it mounted
+    #[arg(value_name = "MOUNTPOINT|DEVICE")]
+    path: PathBuf,
+    /// New size, such as 4T. An image file is extended to it [default: all of the device]
+    #[arg(long)]
+    size: Option<Size>,
+    /// How long to wait for machines that have not rescanned, and for hosts of an older version
+    #[arg(long, value_name = "SECONDS", default_value_t = 20)]
+    timeout: u64,
+    /// For an unmounted volume: confirm that the machines of silent hosts were powered off or
+    /// rebooted. Also takes the LUN from any other software that has reserved it
+    #[arg(long)]
+    others_are_gone: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Grows the volume if there is room. It can be repeated after an interruption.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    let shown = shown(&options.path);
+    let grown = grow(options).with_context(|| format!("cannot grow {shown}"))?;
+    let size = Size(grown.properties.volume_blocks * BLOCK as u64);
+    if options.json {
+        out::json(grown);
+    } else if grown.changed {
+        outln!("{shown} has grown to {size}");
+    } else {
+        outln!("{shown} has {size}, and no room to grow; nothing was changed");
+        if options.size.is_none() {
+            outln!("after extending the LUN: {}", how_to_rescan(&grown.properties.source, &[]));
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn grow(options: &Options) -> Result<Grown> {
+    let size = options.size.map(|Size(size)| size);
+    let Some(mount) = volume::mount_of(&options.path)? else {
+        extend_image(&options.path, size)?;
+        let (changed, properties) = unmounted::change(&options.path, async |env, identity| {
+            grow_unmounted(env, size, identity, options.others_are_gone).await
+        })?;
+        return Ok(Grown { changed, properties });
+    };
+    if size.is_some() && !mount.is_read_only() {
+        let properties = location::call(&mount, request::Info)?.properties;
+        extend_image(Path::new(&decode(&properties.source)), size)?;
+    }
+    wait_and_grow(&mount, size, Duration::from_secs(options.timeout))
+}
+
+/// Extends the image of a volume to `size`. Does nothing to a device.
+fn extend_image(source: &Path, size: Option<u64>) -> Result<()> {
+    let is_shorter =
+        |size: &u64| fs::metadata(source).is_ok_and(|it| it.is_file() && it.len() < *size);
+    let Some(size) = size.filter(is_shorter) else { return Ok(()) };
+    let superblock = Reader::open(source)?.superblock().clone();
+    // Zeroes would hide that the image has lost its end.
+    anyhow::ensure!(
+        fs::metadata(source)?.len() / BLOCK as u64 >= superblock.volume_blocks,
+        "the image is shorter than its volume; nothing was changed. Restore it"
+    );
+    superblock.grown(size / BLOCK as u64)?;
+    let extended = File::options().write(true).open(source).and_then(|image| {
+        image.set_len(size)?;
+        // Durable before a superblock names the size.
+        image.sync_all()
+    });
+    extended.with_context(|| format!("cannot extend {}", shown(source)))
+}
+
+fn wait_and_grow(mount: &Mount, size: Option<u64>, timeout: Duration) -> Result<Grown> {
+    let (began, mut told) = (Instant::now(), String::new());
+    loop {
+        match volume::change(mount, request::Grow { size }) {
+            Err(e) if location::is_reply(&e, &ErrorKind::Busy) => {
+                let why = format!("{e:#}");
+                anyhow::ensure!(
+                    began.elapsed() < timeout,
+                    "{why}. Nothing was changed; `lunfs status` has the commands"
+                );
+                if why != told {
+                    errln!("waiting: {why}");
+                    told = why;
+                }
+                std::thread::sleep(Duration::from_millis(200));
+            }
+            result => return result,
+        }
+    }
+}
+
+/// What makes a machine see the new size of `source`. `paths`: its disks, if they are known.
+fn how_to_rescan(source: &str, paths: &[&str]) -> String {
+    let disks = if paths.is_empty() { "DISK".into() } else { paths.join(",") };
+    let disks = if paths.len() > 1 { format!("{{{disks}}}") } else { disks };
+    let scsi = format!("`echo 1 | tee /sys/block/{disks}/device/rescan`");
+    match source.strip_prefix("/dev/") {
+        None => "for an image, use `lunfs grow --size`".into(),
+        Some(name) if name.starts_with("loop") => format!("`losetup --set-capacity {source}`"),
+        Some(name) if name.starts_with("nvme") => {
+            "`nvme ns-rescan /dev/nvmeN` for each controller".into()
+        }
+        Some(name) if name.starts_with("mapper/") || name.starts_with("dm-") => {
+            let map = name.trim_start_matches("mapper/");
+            format!("{scsi} for all paths, then `multipathd resize map {map}`")
+        }
+        Some(name) if paths.is_empty() => scsi.replace("DISK", name),
+        Some(_) => scsi,
+    }
+}
+
+/// The lines of `status` about a device that has room.
+pub fn advice(point: &str, source: &str, watch: &Status) -> Vec<String> {
+    let Some(room) = watch.room.filter(|room| *room > 0) else { return Vec::new() };
+    let mut lines = vec![format!("the device has {} more: run `lunfs grow {point}`", Size(room))];
+    let own: Vec<&str> = watch.paths.iter().map(|path| path.device.as_str()).collect();
+    for host in watch.hosts_before_growth() {
+        let why = match host.device_size {
+            Some(size) => {
+                let how = how_to_rescan(source, if host.is_self { &own } else { &[] });
+                format!("still sees {}; on its machine, with the names there: {how}", Size(size))
+            }
+            None => "runs an older version; upgrade lunfs there, and run `lunfs restart`".into(),
+        };
+        lines.push(format!("but first: host {:?} {why}", host.name));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_api::reply::HostState;
+    use lunfs_api::watch::{Host, Path};
+
+    use super::*;
+
+    #[test]
+    fn status_names_each_host_that_keeps_a_volume_from_growing() {
+        let host = |name: &str, state, gibibytes: Option<u64>| Host {
+            name: name.into(),
+            state,
+            is_self: name == "own",
+            device_size: gibibytes.map(|it| it << 30),
+            ..Host::default()
+        };
+        let watch = Status {
+            room: Some(2 << 30),
+            hosts: vec![
+                host("own", HostState::Live, Some(1)),
+                host("ready", HostState::Live, Some(3)),
+                host("old", HostState::Live, None),
+                host("dead", HostState::Dead, Some(1)),
+            ],
+            paths: ["sdb", "sdc"].map(|it| Path { device: it.into(), ..Path::default() }).into(),
+            ..Status::default()
+        };
+        let [room, own, old] = advice("/mnt/ds1", "/dev/mapper/ds1", &watch).try_into().unwrap();
+        assert!(
+            room.contains("2 GiB more") && old.contains("\"old\" runs an older"),
+            "{room}{old}"
+        );
+        assert!(own.contains("/sys/block/{sdb,sdc}/device/rescan") && own.contains("map ds1`"));
+    }
+}
