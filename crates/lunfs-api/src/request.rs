@@ -90,6 +90,8 @@ requests! {
         /// Only to this many bytes.
         size: Option<u64>,
     } -> reply::Grown,
+    /// Start the job that gives all free space back to the storage.
+    StartTrim -> reply::Job,
     /// Locks this host holds.
     Locks {
         /// Only those of this file, a path below the mount point.
@@ -448,6 +450,7 @@ impl Request {
             | Request::StartImport { .. }
             | Request::ResizeDiskFrom { .. }
             | Request::Upgrade
+            | Request::StartTrim
             | Request::Grow { .. }
             | Request::StartProvision { .. }
             | Request::StartMerge { .. } => true,

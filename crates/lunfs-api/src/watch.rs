@@ -35,6 +35,8 @@ pub struct Status {
     /// The bytes by which the volume could grow, on the machine that sees the largest device;
     /// `None` if the daemon is too old.
     pub room: Option<u64>,
+    /// Whether freed space goes back to the storage; `None` if the daemon is too old.
+    pub unmaps: Option<bool>,
     /// When the mount began.
     pub started_ms: Option<u64>,
     /// When this was made.

@@ -94,4 +94,6 @@ counters! {
     layers_merged,
     /// Extents in which a merge copied blocks.
     merges_copied,
+    /// Blocks that were given back to the storage.
+    blocks_unmapped,
 }

@@ -177,7 +177,8 @@ impl Volume {
             let env = &self.device.env;
             ensure_same_fence(env, &read_superblock(env).await?)?;
         }
-        self.members.join_growth().await?;
+        // A growth that has not seen our slot may end at any time.
+        self.members.adopt_all_sizes().await?;
         let seen = self.members.region.scan(&self.device).await?;
         self.members.resolve_concurrent_join(&seen)?;
         for heartbeat in seen.iter().filter_map(|s| s.heartbeat.as_ref()) {

@@ -119,7 +119,15 @@ fn device_identity(env: &Env) -> Option<String> {
 
 /// Steps 1 and 2 of the table above.
 async fn replace_superblock(env: &Env, before: &Superblock, after: &Superblock) -> Result<()> {
+    let second = env.lun.read(SUPERBLOCK_COPIES[1].offset(), BLOCK).await.unwrap_or_default();
+    let announced = Superblock::decode(&second, SUPERBLOCK_COPIES[1]).ok();
+    let announced = announced.filter(|it| it.volume == before.volume).map(|it| it.volume_blocks);
     let write = async |superblock: &Superblock, at: BlockNo| {
+        // The size of an interrupted growth stays: its groups may be in use.
+        let larger =
+            announced.filter(|it| at == SUPERBLOCK_COPIES[1] && *it > before.volume_blocks);
+        let grown = larger.and_then(|blocks| superblock.grown(blocks).ok());
+        let superblock = grown.as_ref().unwrap_or(superblock);
         // Equivalent mutation (true with false): a flush follows.
         env.lun.write(at.offset(), superblock.encode(at).to_vec(), true, Instant::FAR).await?;
         // One at a time, so that a crash tears at most one copy.

@@ -262,6 +262,7 @@ impl Volume {
                     }
                 });
             }
+            self.store.unmap_if_due();
             if round.is_multiple_of(SCAN_PERIOD) {
                 self.disks.merge_if_due();
                 match self.members.sweep_keys().await {

@@ -103,6 +103,7 @@ fn a_host_of_an_older_version_is_named() {
             let at = sb.geometry().slot_offset(SlotNo(9));
             let free =
                 Heartbeat::decode(&lun.get(at, SECTOR), sb.volume, SlotNo(9)).expect("a slot");
+            assert!(bed.envs[0].fence.acquire_liveness_lock(SlotNo(9)).expect("a lock"));
             let (state, name) = (HeartbeatState::Live, "old".to_owned());
             let beat = async {
                 for counter in 1.. {
@@ -152,18 +153,17 @@ fn an_announcement_that_a_host_cannot_read_is_withdrawn() {
 #[test]
 fn the_survivor_of_a_growth_completes_it_and_a_small_device_cannot_join() {
     on_extended_lun(async |bed| {
-        let a = mount(&bed.envs[0], "a").await;
-        let b = served(&[&a], mount(&bed.envs[1], "b")).await;
-        let count = Cell::new(0);
-        bed.paths[0].set_rule(move |it| {
-            (it.writes(kind::SUPERBLOCK) && count.replace(count.get() + 1) == 1)
-                .then_some(Fault::Hang)
-        });
-        drop(served(&[&a, &b], select(a.grow(None), Box::pin(sleep(&bed.envs[0], 8000)))).await);
-        assert_eq!(bed.sizes(), [SMALL, LARGE]);
-        bed.paths[0].clear_rules();
-        bed.envs[0].fence.release_liveness_lock(a.slot());
+        let b = mount(&bed.envs[1], "b").await;
         then_unmount(&b, async {
+            let (a, count) = (mount(&bed.envs[0], "a").await, Cell::new(0));
+            bed.paths[0].set_rule(move |it| {
+                let is_copy = it.writes(kind::SUPERBLOCK);
+                (is_copy && count.replace(count.get() + 1) == 1).then_some(Fault::Hang)
+            });
+            drop(served(&[&a], select(a.grow(None), Box::pin(sleep(&bed.envs[0], 8000)))).await);
+            assert_eq!(bed.sizes(), [SMALL, LARGE]);
+            bed.paths[0].clear_rules();
+            bed.envs[0].fence.release_liveness_lock(a.slot());
             assert!(b.store.space().await.expect("space").total < SMALL / BLOCK_SIZE);
             bed.paths[0].hide_end(LARGE - SMALL);
             let refusal = lunfs_testkit::mount(&bed.envs[0], "c").await.err().expect("refused");

@@ -66,5 +66,6 @@ mod support;
 mod thick;
 mod truncation;
 mod two_hosts;
+mod unmap;
 mod unrecovered;
 mod upgrade;

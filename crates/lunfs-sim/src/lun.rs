@@ -97,6 +97,8 @@ pub struct SharedLun {
     rng: SeededRng,
     unit: u64,
     size: Cell<u64>,
+    /// It takes space back.
+    pub is_thin: Cell<bool>,
     observer: RefCell<Option<Rc<dyn Observer>>>,
     inner: RefCell<Inner>,
     array: RefCell<Option<Array>>,
@@ -143,6 +145,7 @@ impl SharedLun {
             rng,
             unit: u64::from(model.unit),
             size: Cell::new(model.size),
+            is_thin: Cell::new(false),
             observer: RefCell::new(None),
             inner: RefCell::new(Inner {
                 medium: Medium::new(model.unit as usize, model.before, model.writes_through),

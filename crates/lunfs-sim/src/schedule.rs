@@ -139,6 +139,7 @@ impl Run<'_> {
         }
         world.corrupts_reads.set(self.parameters.mode == Mode::Corrupting);
         world.growth.draw(self.parameters.world.seed, self.parameters.operations_max);
+        world.lun.is_thin.set(SeededRng::stream(self.parameters.world.seed, "thin").percent(50));
         world.upgrades.draw(self.parameters.world.seed, self.parameters.operations_max);
         if !format(world, self.parameters.timing, self.parameters.slots) {
             return false;

@@ -28,7 +28,7 @@ mod time;
 pub use fence::MemoryFence;
 pub use host::{mount, sleep};
 pub use image::Image;
-pub use lun::{Event, Fault, Latency, MemoryLun, Op, Request, Stage, Stats};
+pub use lun::{Event, Fault, Latency, MemoryLun, Op, Request, Stage, Stats, UNMAPPED};
 pub use machine::{Daemon, MemoryMachine};
 pub use registrations::{Nexus, Registrations};
 pub use rng::XorShift;

@@ -44,6 +44,7 @@ mod scripts;
 mod sizes;
 mod space;
 mod spellings;
+mod trims;
 mod units;
 mod upgrades;
 mod waiting;

@@ -215,6 +215,8 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
         "ui --listen %/%",
         "metrics --listen %/%",
         "hooks %",
+        "grow %",
+        "trim %",
         "probe %",
         "upgrade %",
     ] {

@@ -58,6 +58,7 @@ const MODULES: &[(&str, &str, &[&str])] = &[
     (PROGRAM, "commands/status", &["scripts::status"]),
     (PROGRAM, "commands/ui", &["scripts::ui"]),
     (PROGRAM, "commands/grow", &["growth"]),
+    (PROGRAM, "commands/trim", &["trims"]),
     (PROGRAM, "commands/upgrade", &["upgrades"]),
     (PROGRAM, "logging", &["logs"]),
     (PROGRAM, "systemd/", &["units"]),

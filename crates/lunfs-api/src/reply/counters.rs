@@ -116,6 +116,11 @@ record! {
         /// Extents in which a merge copied blocks.
         #[unit(count)]
         pub merges_copied: u64,
+        /// Space that was given back to the array or the image's file system; absent with older
+        /// daemons.
+        #[key(optional)]
+        #[unit(blocks)]
+        pub blocks_unmapped: Option<u64>,
         /// Keys of a later version.
         #[key(flatten)]
         pub unknown: Unknown,

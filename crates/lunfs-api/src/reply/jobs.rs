@@ -17,6 +17,8 @@ names! {
         Provision = "provision",
         /// Frees the space of large deleted files and disks.
         Free = "free",
+        /// Gives all free space back to the storage.
+        Trim = "trim",
     }
 }
 
@@ -46,8 +48,14 @@ names! {
 
 impl JobKind {
     /// The kinds of this version.
-    pub const ALL: [JobKind; 5] =
-        [JobKind::Create, JobKind::Import, JobKind::Merge, JobKind::Provision, JobKind::Free];
+    pub const ALL: [JobKind; 6] = [
+        JobKind::Create,
+        JobKind::Import,
+        JobKind::Merge,
+        JobKind::Provision,
+        JobKind::Free,
+        JobKind::Trim,
+    ];
 
     /// Whether the work returns space in the background, and any host resumes it by itself.
     pub fn resumes(&self) -> bool {

@@ -136,6 +136,13 @@ record! {
         /// `io_uring`, or the slower `threads`.
         #[key(optional)]
         pub io: Option<String>,
+        /// The least that goes back to the array or the image's file system when space is freed.
+        #[key(optional)]
+        #[unit(bytes)]
+        pub unmap_unit: Option<u64>,
+        /// Instead: why freed space does not go back.
+        #[key(optional)]
+        pub unmap_refusal: Option<String>,
         /// Why this host has stopped writing.
         pub stopped: Option<String>,
         /// This host cannot write its heartbeat, so its I/O waits.

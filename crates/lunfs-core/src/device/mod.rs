@@ -59,6 +59,9 @@ pub use watchdog::{HANG_MAX, Service};
 /// Pause before a read or an unsettled compare-and-write is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
+/// Blocks of one unmap, which bounds what is in flight when the lease expires.
+const UNMAP_MAX: u64 = 16384;
+
 /// May a write be submitted now under a lease that ends at `until` (R1)?
 pub fn lease_is_open(now: Instant, until: Instant) -> bool {
     now < until
@@ -356,6 +359,33 @@ impl Device {
                 // The write may still land at any time. The recovering host must fence this one
                 // first, and this one cannot assume either outcome.
                 _ => return Err(self.self_fence(why())),
+            }
+        }
+    }
+
+    /// Gives blocks back to the storage. It is a write: a doubt self-fences this host. After any
+    /// other error, nothing more happens to the blocks.
+    pub async fn unmap(&self, at: BlockNo, blocks: u64) -> Result<()> {
+        for done in (0..blocks).step_by(UNMAP_MAX as usize) {
+            self.unmap_once(at.plus(done), UNMAP_MAX.min(blocks - done)).await?;
+        }
+        Ok(())
+    }
+
+    async fn unmap_once(&self, at: BlockNo, blocks: u64) -> Result<()> {
+        let mut attempts = Attempts::new(Origin::Background, Request::Write);
+        loop {
+            let until = self.wait_for_lease().await?;
+            let unmap = self.env.lun.unmap(at.offset(), blocks * BLOCK as u64, until);
+            let e = match self.track(unmap).await {
+                Ok(()) => return Ok(()),
+                Err(IoError::Failed(why) | IoError::PoolFull(why)) => {
+                    return Err(Error::new(Kind::Unsupported, why));
+                }
+                Err(e) => e,
+            };
+            if self.handle_failure(&e, &mut attempts).await? != Action::Repeat {
+                return Err(self.self_fence(format!("an unmap at block {at} failed: {e}")));
             }
         }
     }

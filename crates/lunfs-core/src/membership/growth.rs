@@ -124,8 +124,8 @@ impl Membership {
         }
     }
 
-    /// For a host that has just taken its slot: a growth that has not seen it may end at any time.
-    pub(crate) async fn join_growth(&self) -> Result<()> {
+    /// Like `read_sizes`, but fails if the device lacks an announced size.
+    pub(crate) async fn adopt_all_sizes(&self) -> Result<()> {
         match self.read_sizes().await? {
             Some(announced) => Err(too_small(announced, self.sizes.device_blocks.get())),
             None => Ok(()),

@@ -351,6 +351,10 @@ impl Membership {
     async fn replay_claimed(&self, claim: &Heartbeat) -> std::result::Result<ReplayStats, Failure> {
         let nothing = Ok(ReplayStats::default());
         let Some(group) = claim.journal else { return nothing };
+        // A journal in groups that this host has yet to accept must not pass for none.
+        if self.geometry().group_of(group).is_none() {
+            self.adopt_all_sizes().await.map_err(Failure::of)?;
+        }
         if !self.is_journal_of(group, claim.slot).await.map_err(Failure::of)? {
             return nothing;
         }

@@ -14,6 +14,7 @@
 //! | `bulk` | acquiring and releasing many groups at once, and long reservations |
 //! | `headroom` | space withheld for metadata, root and journals |
 //! | `reclaim` | getting space from orphans and other hosts |
+//! | `unmap` | giving free space back to the storage |
 
 mod ahead;
 mod bulk;
@@ -22,6 +23,7 @@ pub(super) mod reclaim;
 mod summary;
 #[cfg(test)]
 mod tests;
+pub(super) mod unmap;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -345,7 +347,12 @@ impl Store {
             if let Some(reservation) = self.reserve_held(request) {
                 return self.ensure_unused(reservation);
             }
+            let unmap = self.unmap_in_flight();
             if !Box::pin(self.acquire_group(request)).await? {
+                if let Some(unmap) = unmap {
+                    Box::pin(unmap).await;
+                    continue;
+                }
                 self.alloc.borrow_mut().missed = request;
                 return Err(Error::new(Kind::NoSpace, "no run of free blocks is left"));
             }
@@ -356,14 +363,24 @@ impl Store {
     /// then stays reserved while the group is held, so that a retry gets other blocks.
     fn ensure_unused(&self, reserved: Reservation) -> Result<Reservation> {
         let run = reserved.start..reserved.start.plus(reserved.len);
-        let known = self.cache.borrow().first_in(run.clone());
-        let Some(known) = known.or_else(|| self.locks.table.first_held_in(run)) else {
-            return Ok(reserved);
+        match self.ensure_no_object_in(run, reserved.guard.entry.addr) {
+            Ok(()) => Ok(reserved),
+            Err(e) => {
+                reserved.commit();
+                Err(e)
+            }
+        }
+    }
+
+    fn ensure_no_object_in(&self, free: Range<BlockNo>, group: BlockNo) -> Result<()> {
+        let known = self.cache.borrow().first_in(free.clone());
+        let Some(known) = known.or_else(|| self.locks.table.first_held_in(free)) else {
+            return Ok(());
         };
-        let header = reserved.guard.entry.addr.plus(1);
-        reserved.commit();
-        let why = format!("block {known} is in use, but free in the bitmap");
-        Err(Error::damaged(header, why))
+        Err(Error::damaged(
+            group.plus(1),
+            format!("block {known} is in use, but free in the bitmap"),
+        ))
     }
 
     fn reserve_held(&self, request: RunRequest) -> Option<Reservation> {
@@ -510,7 +527,8 @@ impl Store {
         let bytes = self.device.read_sector(at.offset()).await?;
         let lock = Lock::decode(&bytes[..SECTOR], self.sb.volume, at)
             .map_err(|e| self.locks.suspects.blame(group_at(at), Error::corrupt(at, &e)))?;
-        if lock.payload > self.members.group_count() {
+        // A growth that was announced may have ended.
+        if lock.payload.max(self.members.geometry().group_count) > self.members.group_count() {
             self.members.read_sizes().await?;
         }
         if lock.payload > self.members.geometry().group_count {

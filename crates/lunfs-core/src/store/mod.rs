@@ -77,6 +77,7 @@ pub struct Store {
     is_for_user: Cell<bool>,
     /// The last search for space that failed.
     failed_search: Mutex<FailedSearch>,
+    unmapping: allocate::unmap::Unmapping,
 }
 
 impl Store {
@@ -97,6 +98,7 @@ impl Store {
             privileges_lost: Cell::default(),
             is_for_user: Cell::default(),
             failed_search: Mutex::default(),
+            unmapping: allocate::unmap::Unmapping::default(),
         })
     }
 

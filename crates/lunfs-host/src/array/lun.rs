@@ -92,6 +92,10 @@ impl Lun for ArrayLun {
         Box::pin(timed(op, async move { array.compare_and_write(at, expect, new, until).await }))
     }
 
+    fn unmap_unit(&self) -> Result<lunfs_core::env::UnmapUnit, String> {
+        self.data.unmap_unit()
+    }
+
     fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>> {
         self.data.unmap(at, len, until)
     }

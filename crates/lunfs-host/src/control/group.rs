@@ -74,6 +74,7 @@ pub(super) fn is_open_to_group(request: &Request) -> bool {
         | Request::Sync => false,
         Request::Fence { .. }
         | Request::Upgrade
+        | Request::StartTrim
         | Request::Grow { .. }
         // Reading the keys stalls some arrays.
         | Request::ForgetKeys

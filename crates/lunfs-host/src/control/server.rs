@@ -239,6 +239,7 @@ impl Server {
             Request::Hosts => respond::<request::Hosts>(self.hosts().await),
             Request::Fence { host } => respond::<request::Fence>(self.fence(&host).await),
             Request::Grow { size } => respond::<request::Grow>(self.grow(size).await),
+            Request::StartTrim => respond::<request::StartTrim>(self.start_trim()),
             Request::Upgrade => respond::<request::Upgrade>(self.upgrade().await),
             Request::Locks { path } => respond::<request::Locks>(self.locks(path.as_deref()).await),
             Request::RangeLocks { path } => {
@@ -476,6 +477,8 @@ impl Server {
             // Computed without hysteresis, so it may differ from the last log entry.
             fullness: space.map(|space| Level::Enough.next(&space).into()),
             blocks_freeing,
+            unmap_unit: volume.store.unmap_unit().ok(),
+            unmap_refusal: volume.store.unmap_unit().err(),
         };
         let properties = describe::properties(config.source.clone(), &volume.current_superblock());
         let fence = config.fence.into();

@@ -29,16 +29,20 @@ impl Storage {
     /// Reads sysfs, so it is for failures only.
     pub fn of(source: &Source) -> Storage {
         let is_device = source.kind() == SourceKind::BlockDevice;
-        let number = rustix::fs::fstat(source).map_or(0, |stat| stat.st_rdev);
-        let device = format!("/sys/dev/block/{}:{}", libc::major(number), libc::minor(number));
-        let is = |name: &str, value: &str| {
-            let read = |queue: &str| fs::read_to_string(format!("{device}/{queue}/{name}"));
-            // A partition uses the queue of its parent device.
-            read("queue").or_else(|_| read("../queue")).is_ok_and(|text| text.trim() == value)
-        };
-        let has_plain_fua = is_device && (is("fua", "1") || is("write_cache", "write through"));
+        let is = |name, value: &str| device_attribute(source, name).is_some_and(|it| it == value);
+        let has_plain_fua =
+            is_device && (is("queue/fua", "1") || is("queue/write_cache", "write through"));
         Storage { is_device, has_plain_fua }
     }
+}
+
+/// An attribute of a block device in sysfs.
+pub(super) fn device_attribute(source: &Source, name: &str) -> Option<String> {
+    let number = rustix::fs::fstat(source).ok()?.st_rdev;
+    let device = format!("/sys/dev/block/{}:{}", libc::major(number), libc::minor(number));
+    let read = |parent: &str| fs::read_to_string(format!("{device}/{parent}{name}"));
+    // A partition uses the queue of its parent device.
+    Some(read("").or_else(|_| read("../")).ok()?.trim().into())
 }
 
 /// The meaning of `errno` for the request that `what` describes.

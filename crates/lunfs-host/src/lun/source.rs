@@ -69,6 +69,9 @@ impl FromStr for FileKey {
     }
 }
 
+/// `_IOR(0x12, 114, size_t)` of linux/fs.h.
+const BLKGETSIZE64: libc::Ioctl = libc::_IOR::<usize>(0x12, 114);
+
 /// The result of a flush.
 pub(crate) type FlushResult = std::result::Result<(), IoError>;
 
@@ -141,10 +144,18 @@ impl Source {
 
     /// Reads the size again. A device that has lost its paths may show none, which changes nothing.
     pub fn measure(&self) -> u64 {
-        let end = rustix::fs::seek(&self.file, rustix::fs::SeekFrom::End(0));
+        // Not by `lseek`, which waits for a discard of the device.
         let size = match self.kind {
-            SourceKind::Image => end.ok().map(|end| end - end % u64::from(unit::LARGE)),
-            SourceKind::BlockDevice => end.ok().filter(|end| *end > 0),
+            SourceKind::Image => {
+                self.file.metadata().ok().map(|it| it.len() - it.len() % u64::from(unit::LARGE))
+            }
+            SourceKind::BlockDevice => {
+                let mut size = 0u64;
+                // SAFETY: BLKGETSIZE64 writes one u64 to the pointer, which is valid for the call.
+                let status =
+                    unsafe { libc::ioctl(self.file.as_raw_fd(), BLKGETSIZE64, &raw mut size) };
+                (status == 0 && size > 0).then_some(size)
+            }
         };
         size.inspect(|size| self.size.store(*size, Ordering::Relaxed));
         self.capabilities().size

@@ -1,19 +1,17 @@
-//! Discards unused ranges. This is slow and never needed for correctness, so it runs on its own
-//! thread, in chunks, with a lease check before each.
+//! Discards unused ranges. This is slow, so it runs on its own thread.
 
 use std::os::fd::{AsFd, AsRawFd};
 use std::sync::mpsc::Receiver;
 
-use lunfs_core::env::{Instant, IoError};
+use lunfs_core::env::{Instant, IoError, UnmapUnit};
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
+use super::errno::device_attribute;
 use super::source::{Source, SourceKind};
 use crate::sys::clock::boottime;
 
-/// Bytes per system call, which bounds what is still in flight when the lease expires.
-const CHUNK: u64 = 64 << 20;
 /// `_IO(0x12, 119)` of linux/fs.h.
 const BLKDISCARD: libc::Ioctl = 0x1277;
 
@@ -25,51 +23,56 @@ pub struct Request {
     pub reply: oneshot::Sender<Result<(), IoError>>,
 }
 
+/// The pages in which the storage takes space back, or why it takes none.
+pub fn unit(source: &Source) -> Result<UnmapUnit, String> {
+    if source.kind() == SourceKind::Image {
+        return Ok(UnmapUnit { size: lunfs_format::BLOCK as u64, offset: 0 });
+    }
+    let number = |name| device_attribute(source, name).and_then(|text| text.parse::<u64>().ok());
+    match (number("queue/discard_max_bytes"), number("queue/discard_granularity")) {
+        (Some(1..), Some(size)) => {
+            Ok(UnmapUnit { size, offset: number("discard_alignment").unwrap_or(0) })
+        }
+        _ => {
+            Err("the device offers no discard: the LUN is thick, or its array has UNMAP off".into())
+        }
+    }
+}
+
 /// Serves requests until their senders are gone.
 pub fn serve(source: &Source, requests: &Receiver<Request>) {
-    let mut supported = true;
     while let Ok(request) = requests.recv() {
-        let outcome = if supported { unmap(source, &request) } else { Ok(()) };
-        if outcome == Err(UnmapError::Unsupported) {
-            supported = false;
-        }
-        let outcome = match outcome {
-            Ok(()) | Err(UnmapError::Unsupported) => Ok(()),
-            Err(UnmapError::TooLate) => Err(IoError::LeaseExpired),
-            Err(UnmapError::Device(why)) => Err(IoError::InDoubt(why)),
-        };
+        let outcome = unmap(source, &request);
         // The caller may have stopped waiting.
         drop(request.reply.send(outcome));
     }
 }
 
-#[derive(PartialEq)]
-enum UnmapError {
-    Unsupported,
-    TooLate,
-    Device(String),
-}
-
-fn unmap(source: &Source, request: &Request) -> Result<(), UnmapError> {
-    let end = request.at + request.len;
-    let mut at = request.at;
-    while at < end {
-        let len = CHUNK.min(end - at);
-        if boottime() >= request.until {
-            let part =
-                || UnmapError::Device(format!("the lease expired after {} bytes", at - request.at));
-            return Err(if at == request.at { UnmapError::TooLate } else { part() });
+fn unmap(source: &Source, &Request { at, len, until, .. }: &Request) -> Result<(), IoError> {
+    loop {
+        if boottime() >= until {
+            return Err(IoError::LeaseExpired);
         }
         match discard(source, at, len) {
-            Ok(()) => at += len,
+            Ok(()) => return Ok(()),
             Err(Errno::INTR) => {}
-            Err(Errno::OPNOTSUPP | Errno::NOTTY | Errno::INVAL) => {
-                return Err(UnmapError::Unsupported);
+            Err(e) => {
+                let why = format!("unmap of {len} bytes at {at}: {e}");
+                return Err(translate(source.kind(), e, why));
             }
-            Err(e) => return Err(UnmapError::Device(format!("unmap of {len} bytes at {at}: {e}"))),
         }
     }
-    Ok(())
+}
+
+fn translate(kind: SourceKind, errno: Errno, why: String) -> IoError {
+    match (kind, errno) {
+        // It was not sent, or the target has answered; the block layer tries no other path.
+        (SourceKind::Image, _)
+        | (_, Errno::OPNOTSUPP | Errno::NOTTY | Errno::INVAL | Errno::BUSY | Errno::PERM)
+        | (_, Errno::NOSPC | Errno::REMOTEIO) => IoError::Failed(why),
+        (_, Errno::BADE) => IoError::Refused(why),
+        _ => IoError::InDoubt(why),
+    }
 }
 
 fn discard(source: &Source, at: u64, len: u64) -> Result<(), Errno> {

@@ -359,6 +359,10 @@ impl Lun for UringLun {
         })
     }
 
+    fn unmap_unit(&self) -> Result<lunfs_core::env::UnmapUnit, String> {
+        unmap::unit(&self.source)
+    }
+
     fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>> {
         self.submit(Op::Unmap, (at, len), move |channels, reply| {
             drop(channels.unmaps.send(unmap::Request { at, len, until, reply }));

@@ -76,6 +76,9 @@ impl OneWriter {
         by: Author,
         view: &View,
     ) -> Result<(), String> {
+        if landing.request == Request::Unmap {
+            return check_unmap(block, by, view);
+        }
         self.learn_header(landing, block, view);
         let starts_block = landing.at == block.offset();
         let is_lock = lunfs_format::kind_of(landing.after) == Some(kind::LOCK);
@@ -214,6 +217,17 @@ fn peek_header_of(bytes: &[u8], view: &View) -> Result<BlockNo, ()> {
     owner.copy_from_slice(bytes.get(56..64).ok_or(())?);
     let volume = bytes.get(16..32).ok_or(())?;
     if volume == view.layout.volume.0 { Ok(BlockNo(u64::from_le_bytes(owner))) } else { Err(()) }
+}
+
+/// R29: an unmap lands while its host holds the group, and spares the group's lock and header.
+fn check_unmap(block: BlockNo, by: Author, view: &View) -> Result<(), String> {
+    let geometry = &view.layout.geometry;
+    let group = geometry.group_of(block).map(|index| geometry.group_start(index));
+    let holder = group.filter(|start| block > start.plus(1)).and_then(|it| view.lock(it)?.holder);
+    match holder.map(Author::Host) {
+        Some(holder) if holder == by => Ok(()),
+        _ => Err(format!("R29: an unmap of {by:?} lands on block {block} of {holder:?}")),
+    }
 }
 
 /// A process without a slot may write only a dead host's images, under that host's locks.

@@ -432,6 +432,7 @@ mod tests {
         "survey_hosts",
         "map_direct_read",
         "fill_cache",
+        "trim",
         "unlock_range",
         "upgrade",
         "write_back_cached",

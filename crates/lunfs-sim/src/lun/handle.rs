@@ -156,6 +156,11 @@ impl Lun for HostLun {
         })
     }
 
+    fn unmap_unit(&self) -> Result<lunfs_core::env::UnmapUnit, String> {
+        let unit = lunfs_core::env::UnmapUnit { size: self.lun.unit(), offset: 0 };
+        self.lun.is_thin.get().then_some(unit).ok_or_else(|| "the LUN is thick".into())
+    }
+
     fn unmap(&self, at: u64, len: u64, until: Instant) -> Completion<()> {
         let command = self.command(Request::Unmap, at, len, until);
         self.submit(Command { data: Rc::new(self.lun.after_unmap(at, len)), ..command }, done)

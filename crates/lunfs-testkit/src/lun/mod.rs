@@ -52,6 +52,9 @@ pub struct Stats {
     pub in_doubt: u64,
 }
 
+/// The contents of an unmapped range.
+pub const UNMAPPED: u8 = 0xDE;
+
 type Rule = Rc<dyn Fn(&Request) -> Option<Fault>>;
 
 /// A LUN in memory with a volatile write cache, in virtual time.
@@ -81,6 +84,8 @@ pub struct MemoryLun {
     logical_block: u32,
     /// Bytes at the end that this path does not report.
     hidden: Cell<u64>,
+    /// The bytes of a page, if it takes space back.
+    page: Cell<Option<u64>>,
 }
 
 impl MemoryLun {
@@ -93,6 +98,7 @@ impl MemoryLun {
             latency: Latency::ARRAY,
             logical_block: 512,
             hidden: Cell::new(0),
+            page: Cell::new(None),
         }
     }
 
@@ -113,6 +119,11 @@ impl MemoryLun {
         self.hidden.set(bytes);
     }
 
+    /// Makes this path take space back. An unmap is a write of [`UNMAPPED`] bytes.
+    pub fn make_thin(&self, page: u64) {
+        self.page.set(Some(page));
+    }
+
     /// Another path to this LUN. It has its own rules and shares everything else.
     #[must_use]
     pub fn path(&self) -> MemoryLun {
@@ -120,6 +131,7 @@ impl MemoryLun {
             target: self.target.clone(),
             rules: RefCell::default(),
             hidden: Cell::new(0),
+            page: self.page.clone(),
             ..*self
         }
     }
@@ -321,8 +333,12 @@ impl Lun for MemoryLun {
         })
     }
 
-    fn unmap(&self, at: u64, len: u64, _: Instant) -> IoFuture<Result<(), IoError>> {
-        assert!(self.is_valid(at, len), "unmap of {len} bytes at {at}: misaligned or out of range");
-        Box::pin(async { Ok(()) })
+    fn unmap_unit(&self) -> Result<lunfs_core::env::UnmapUnit, String> {
+        let unit = self.page.get().map(|size| lunfs_core::env::UnmapUnit { size, offset: 0 });
+        unit.ok_or_else(|| "the LUN is thick".into())
+    }
+
+    fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>> {
+        self.write(at, vec![UNMAPPED; len as usize], false, until)
     }
 }

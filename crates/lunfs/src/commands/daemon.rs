@@ -247,6 +247,9 @@ async fn serve(options: &Options) -> Result<MountExit> {
     }
     let source = encode(&options.source);
     let kernel = mount::MountOptions::parse(&options.options)?;
+    if !kernel.discards {
+        volume.store.unmap_only_on_request();
+    }
     let flags = previous_flags.unwrap_or(kernel.flags);
     let fuse = FuseOptions {
         mountpoint: options.dir.clone(),

@@ -126,7 +126,7 @@ fn print(info: &Description) {
     version::print(info.mount.as_ref());
     info.reservation.iter().for_each(sharing::print_report);
     line("size", Some(size(info.properties.volume_blocks)));
-    info.mount.iter().for_each(print_space);
+    info.mount.iter().for_each(|mount| print_space(mount, info.counters.as_ref()));
     outln!("{:14}heartbeat {pulse_ms} ms, lease {lease_ms} ms, claim {claim_ms} ms", "timing");
     info.counters.iter().for_each(print_counters);
 }
@@ -150,11 +150,20 @@ fn print_host(mount: &MountState) {
     line("stopped", mount.stopped.as_ref());
 }
 
-fn print_space(mount: &MountState) {
+fn print_space(mount: &MountState, counters: Option<&Counters>) {
     line("free", mount.blocks_free.map(size));
     line("available", mount.blocks_available.map(size));
     line("to root", mount.blocks_available_to_root.map(size));
     line("freeing", mount.blocks_freeing.map(size));
+    let unmaps =
+        mount.unmap_unit.map(|unit| format!("freed space goes back, in pieces of {}", Size(unit)));
+    line("unmap", unmaps.or_else(|| mount.unmap_refusal.clone()));
+    line(
+        "given back",
+        counters
+            .and_then(|it| it.blocks_unmapped)
+            .map(|it| format!("{} since the mount", size(it))),
+    );
     if mount.io.as_deref() == Some(IoEngine::Threads.name()) {
         outln!("{:14}through threads, which is slower: the kernel refuses io_uring", "I/O");
     }

@@ -30,6 +30,7 @@ mod restart;
 mod schema;
 mod snapshot;
 mod status;
+mod trim;
 mod tune;
 mod ui;
 mod unexport;
@@ -122,6 +123,8 @@ enum Command {
     Tune(tune::Options),
     /// Extend a volume over a larger LUN, namespace or image, also under running VMs
     Grow(grow::Options),
+    /// Give all free space back to a thin array, or to the file system of an image
+    Trim(trim::Options),
     /// Give a volume the features of this version, also under running VMs. This cannot be undone:
     /// older versions no longer mount it
     Upgrade(upgrade::Options),
@@ -206,6 +209,7 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Resignature(options) => resignature::run(&options),
         Command::Tune(options) => tune::run(&options),
         Command::Grow(options) => grow::run(&options),
+        Command::Trim(options) => trim::run(&options),
         Command::Upgrade(options) => upgrade::run(&options),
         Command::Inspect(options) => inspect::run(&options),
         Command::Schema(options) => schema::run(&options),

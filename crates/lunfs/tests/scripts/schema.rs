@@ -22,6 +22,8 @@ const NOT_SHOWN: &[(&str, &str, &str)] = &[
     ("export file", "not_yet", "image locks tell that to its clients"),
     ("format", "unproven[]", "needs an array"),
     ("tune", "unproven[]", "needs an array"),
+    ("info", "unmap_refusal", "an image takes space back"),
+    ("status", "mounts[].grow_waits_for[]", "all hosts see the same image"),
     ("hosts", "fence", "needs an array"),
     ("hosts", "hosts[].late_writes_ms", "needs an array"),
     ("hosts", "hosts[].paths[]", "needs an array"),
@@ -259,6 +261,8 @@ fn run_disk_commands(all: &mut Comparison<'_>) {
         "disk merge --no-wait a/d",
         "disk create --no-wait a/n --size 1M",
         "disk provision a/d thick",
+        "trim a",
+        "trim --no-wait a",
         "disk provision --no-wait a/d thin",
         "job list",
     ]);

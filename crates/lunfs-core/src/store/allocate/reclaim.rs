@@ -64,6 +64,7 @@ impl Store {
     pub(crate) async fn reuse_freed(&self) {
         for run in self.journal().take_freed().await {
             self.alloc.borrow_mut().end_quarantine(run);
+            self.note_freed(run);
         }
     }
 

@@ -3,7 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `saved` | the files in `/run` by which a job's result outlives the daemon |
-//! | `create`, `import`, `provision`, `merge`, `free` | the kinds of job |
+//! | `create`, `import`, `provision`, `merge`, `free`, `trim` | the kinds of job |
 //!
 //! **A new kind** is a name in `JobKind` and its `ALL`, a request that replies with a `Job`, and a
 //! file here that passes a [`Plan`] and its work to [`Jobs::start`]. The work reports to its
@@ -21,6 +21,7 @@ mod import;
 mod merge;
 mod provision;
 pub(super) mod saved;
+mod trim;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

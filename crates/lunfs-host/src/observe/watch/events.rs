@@ -41,6 +41,7 @@ const NAMELESS: &[&str] = &[
     "space",
     "suspended",
     "takeover_delayed",
+    "unmap",
     "upgraded",
     "waiting",
     "writes_aborted",

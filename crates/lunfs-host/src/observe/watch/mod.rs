@@ -208,6 +208,7 @@ impl Watch {
             unsound_locking: self.unsound_locking.clone(),
             upgrade: Some(upgrade_state(&volume.current_superblock())),
             room: Some(self.room()),
+            unmaps: Some(volume.store.unmap_unit().is_ok()),
             started_ms: Some(self.started_ms),
             now_ms: now_ms(),
             heartbeat_ms: volume.superblock().timing.heartbeat_ms.into(),

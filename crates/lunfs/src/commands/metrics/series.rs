@@ -83,6 +83,9 @@ const DEFINITIONS: &[Definition] = &[
     ("lunfs_growth_bytes", Gauge, "What `lunfs grow` would add.", |it| {
         it.room.iter().map(|room| Sample::of(*room as f64)).collect()
     }),
+    ("lunfs_unmap_enabled", Gauge, "1 if freed space goes back to the storage.", |it| {
+        it.unmaps.iter().map(|unmaps| Sample::of(*unmaps)).collect()
+    }),
     ("lunfs_upgrade_available", Gauge, "1 until `lunfs upgrade` has completed.", |it| {
         it.upgrade.iter().map(|state| Sample::of(*state != UpgradeState::Complete)).collect()
     }),

@@ -76,6 +76,8 @@ pub struct MountOptions {
     pub nonempty: bool,
     pub copy: bool,
     pub allow_unsafe_locking: bool,
+    /// Freed space goes back to the storage without `lunfs trim`.
+    pub discards: bool,
 }
 
 impl MountOptions {
@@ -93,6 +95,7 @@ impl MountOptions {
             nonempty: false,
             copy: false,
             allow_unsafe_locking: false,
+            discards: true,
         };
         for option in lists.into_iter().flat_map(|list| split(list)) {
             options.add(option)?;
@@ -110,6 +113,8 @@ impl MountOptions {
             self.is_remount = true;
         } else if option == "nonempty" {
             self.nonempty = true;
+        } else if matches!(option, "discard" | "nodiscard") {
+            self.discards = option == "discard";
         } else if option == "copy" {
             self.copy = true;
         } else if option == "allow-unsafe-locking" {
@@ -131,7 +136,7 @@ impl MountOptions {
             let known: Vec<&str> = FLAGS.iter().map(|(name, ..)| *name).collect();
             bail!(
                 "the mount option {option:?} is not known; nothing was done. Known options: \
-                 host=, log=, gone=, nonempty, copy, allow-unsafe-locking, remount, {}",
+                 host=, log=, gone=, nonempty, copy, allow-unsafe-locking, nodiscard, remount, {}",
                 known.join(", ")
             );
         }

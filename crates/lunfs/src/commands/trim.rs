@@ -1,0 +1,64 @@
+//! `lunfs trim`: gives all free space of a volume back to its array or image's file system.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Result, bail};
+use clap::Args;
+use lunfs_api::request;
+use lunfs_host::{Mount, control};
+
+use crate::client::job::{self, Waiting};
+use crate::client::location::{self, shown};
+use crate::output::out::{self, errln, outln};
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Mount point
+    #[arg(required_unless_present = "all", conflicts_with = "all")]
+    dir: Option<PathBuf>,
+    /// Trim each writable mount of this machine whose storage takes space back, unless it has the
+    /// option nodiscard
+    #[arg(long, conflicts_with_all = ["json", "no_wait"])]
+    all: bool,
+    #[command(flatten)]
+    waiting: Waiting,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Starts the job, and waits for it.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    if let Some(dir) = &options.dir {
+        let Some(mount) = control::mount_at(dir)? else {
+            bail!("{} is not a lunfs mount point", shown(dir));
+        };
+        return trim(&mount, options).map(|()| ExitCode::SUCCESS);
+    }
+    let mut code = ExitCode::SUCCESS;
+    for mount in control::lunfs_mounts()?.iter().filter(|mount| !mount.is_read_only()) {
+        let trimmed =
+            location::call(mount, request::Info).and_then(|info| match info.mount.unmap_unit {
+                Some(_) => trim(mount, options),
+                None => Ok(()),
+            });
+        // One mount must not keep the others from being trimmed.
+        if let Err(e) = trimmed {
+            errln!("{}: {e:#}", shown(&mount.point));
+            code = ExitCode::FAILURE;
+        }
+    }
+    Ok(code)
+}
+
+fn trim(mount: &Mount, Options { waiting, json, .. }: &Options) -> Result<()> {
+    let ended = waiting.run(mount, request::StartTrim, *json);
+    match ended.map_err(|e| job::explain_if_too_old(mount, e))? {
+        Some(job) if *json => out::json(job),
+        Some(job) => outln!("{}: {}", shown(&mount.point), job.result.unwrap_or_default()),
+        None => {}
+    }
+    Ok(())
+}
