@@ -289,8 +289,8 @@ fn ensure_fits_lun(env: &Env, sb: Superblock) -> Result<Superblock> {
         return Err(Error::new(
             Kind::Invalid,
             format!(
-                "the volume has {} blocks of 4 KiB, the device only {}; nothing was touched. If the \
-                 LUN was extended, rescan it on this machine; if it has shrunk, restore its size",
+                "the volume has {} blocks of 4 KiB, the device only {}; nothing was touched. If \
+                 the LUN was extended, rescan it on this machine; if it has shrunk, undo that",
                 sb.volume_blocks,
                 device.size / BLOCK as u64
             ),

@@ -463,7 +463,8 @@ mod tests {
             ["Volume", "Store", "Inodes", "DataPath", "Files", "Directories", "FileLocks", "Disks"];
         let is_layer =
             |part: &&str| layers.iter().any(|name| part.starts_with(&format!(" {name} ")));
-        let of_a_volume = core.split("\nimpl").filter(is_layer);
+        let of_a_volume =
+            core.split("\nimpl").filter(is_layer).filter_map(|it| it.split("\n}").next());
         let public: BTreeSet<&str> = of_a_volume
             .flat_map(|part| part.split("\n    pub ").skip(1))
             .filter_map(|item| {
@@ -487,7 +488,7 @@ mod tests {
         let steps = include_str!("step.rs");
         let (_, variants) = steps.split_once("pub enum Step {").expect("the enum");
         let (variants, _) = variants.split_once("\n}").expect("its end");
-        let all: Vec<Operation> = [operations(), of_two_hosts()].concat();
+        let all: Vec<Operation> = [operations(), of_two_hosts(), of_a_full_volume()].concat();
         let mut tried: String =
             all.iter().map(|o| format!("{:?} {:?} ", o.steps, o.sync)).collect();
         // The driver ends each case with it.

@@ -1,4 +1,4 @@
-//! Gives free space back to the storage: soon after this host has freed it, and all of it on request.
+//! Gives free space back to the storage: soon after it was freed, and all of it on request.
 //!
 //! Invariants (R29):
 //! - Only blocks that could be allocated are unmapped: their group is held, and their freeing is
@@ -130,22 +130,21 @@ impl Store {
             return;
         }
         let Ok(pages) = self.pages() else { return self.unmapping.pending.borrow_mut().clear() };
-        self.lifecycle.spawn(&self.weak, move |store| async move {
-            let _working = store.unmapping.working.lock().await;
-            let mut due = store.unmapping.pending.take();
-            while let Some((index, range)) = due.pop_first().filter(|_| !store.lifecycle.is_closing()) {
-                match store.unmap_in_group(index, range, pages).await {
-                    Err(e) if e.kind == Kind::Stopped => break,
-                    Err(e) => {
-                        tracing::warn!(event = "unmap", index, error = %e, "space is not given back");
-                        if e.kind == Kind::Unsupported {
-                            break;
-                        }
-                    }
-                    Ok(_) => {}
-                }
+        self.lifecycle.spawn(&self.weak, move |it| async move { it.unmap_pending(pages).await });
+    }
+
+    async fn unmap_pending(&self, pages: Pages) {
+        let _working = self.unmapping.working.lock().await;
+        for (index, range) in self.unmapping.pending.take() {
+            if self.lifecycle.is_closing() || self.unmapping.refusal.borrow().is_some() {
+                return;
             }
-        });
+            match self.unmap_in_group(index, range, pages).await {
+                Err(e) if e.kind == Kind::Stopped => return,
+                Err(e) => tracing::warn!(event = "unmap", index, error = %e, "nothing given back"),
+                Ok(_) => {}
+            }
+        }
     }
 
     /// Unmaps all free space. Returns its bytes.
