@@ -15,9 +15,7 @@ impl Server {
         let plan = Plan { kind: JobKind::Trim, path: None, keeps_mount_busy: false, if_lost };
         self.jobs.start(plan, async move |progress| {
             match server.volume.store.trim(progress).await {
-                Ok(bytes) => {
-                    End::Done(format!("{} MiB of free space were given back", bytes >> 20))
-                }
+                Ok(bytes) => End::Done(format!("{} MiB of free space were unmapped", bytes >> 20)),
                 Err(e) if matches!(e.kind, Kind::Interrupted | Kind::Stopped) => {
                     End::Cancelled(PARTLY.into())
                 }

@@ -158,6 +158,10 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
     if !options.labels.is_empty() {
         bail!("labels cannot be changed while it is mounted; nothing was done");
     }
+    let info = || crate::client::location::call(mount, lunfs_api::request::Info);
+    if !options.discards && info()?.mount.unmap_unit.is_some() {
+        bail!("nodiscard cannot be set while it is mounted; nothing was done");
+    }
     let now = mount.flags();
     // The atime modes are mutually exclusive.
     let times = MountFlags::NOATIME | MountFlags::RELATIME | MountFlags::STRICTATIME;
