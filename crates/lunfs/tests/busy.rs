@@ -258,10 +258,21 @@ fn daemon_serves_an_undiscovered_namespace() {
     let _private = Mounted::at(dir.clone(), &["--bind", "--make-private", text(&dir)]);
     let kept = dir.join("namespace");
     File::create(&kept).expect("a file for it");
-    let made = Command::new("unshare").arg(format!("--mount={}", text(&kept))).arg("true").status();
-    assert!(made.expect("unshare starts").success());
+    // The kernel pins only a namespace with a higher number than ours, and Linux 6.18 gives each
+    // processor its own range of numbers.
+    let pins = |processor: usize| {
+        let mut unshare = Command::new("taskset");
+        unshare.args(["--cpu-list", &processor.to_string(), "unshare"]);
+        unshare.args([&format!("--mount={}", text(&kept)), "true"]);
+        unshare.status().expect("taskset starts").success()
+    };
+    assert!((0..1024).any(pins));
     let kept = Mounted(kept);
-    let message = fixture.refused(&["unmount", "a"]);
+    let mut message = String::new();
+    wait_until("no process is seen in the namespace", || {
+        message = fixture.refused(&["unmount", "a"]);
+        !message.contains("the mount is busy")
+    });
     assert!(message.contains("is gone, but the file system is in use elsewhere"), "{message}");
     assert!(!a.is_mounted());
     let inside = |script: &str| {
