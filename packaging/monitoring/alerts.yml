@@ -163,3 +163,27 @@ groups:
         annotations:
           summary: "A hook on {{ $labels.instance }} keeps failing"
           description: "Its events are kept and retried. `lunfs hooks` shows why."
+
+      - alert: LunfsWorkloadDown
+        expr: max without (instance, mountpoint) (lunfs_ha_workload_info{state=~"failed|unplaced|starting|unknown"}) > 0
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.workload }} on {{ $labels.volume }} is {{ $labels.state }}"
+          description: "`lunfs ha status` says why, and what to do."
+
+      - alert: LunfsHaAgentDown
+        expr: lunfs_ha_agent_up == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} restarts no workloads of {{ $labels.volume }}"
+          description: "Run `systemctl start lunfs-ha` there."
+
+      - alert: LunfsHaReserveLacking
+        expr: max without (instance, mountpoint) (lunfs_ha_reserve_lacking) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The loss of one machine of {{ $labels.volume }} could not be absorbed"
+          description: "`lunfs ha status` names it. Add memory or a machine, or stop workloads."

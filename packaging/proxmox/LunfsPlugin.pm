@@ -332,12 +332,16 @@ sub plugindata {
 # The directory plugin defines all others, and a property has only one definition.
 sub properties {
     my $description = 'Attach disks to VMs through file exports instead of the mount.';
-    return { 'lunfs-export' => { description => $description, type => 'boolean', default => 1 } };
+    my $guard = 'Kill the VMs of a node that is fenced from the volume, so that HA moves them.';
+    return {
+        'lunfs-export' => { description => $description, type => 'boolean', default => 1 },
+        'lunfs-guard' => { description => $guard, type => 'boolean', default => 1 },
+    };
 }
 
 sub options {
     my @optional = qw(nodes shared disable content content-dirs create-subdirs format preallocation
-        bwlimit prune-backups max-protected-backups lunfs-export);
+        bwlimit prune-backups max-protected-backups lunfs-export lunfs-guard);
     return { path => { fixed => 1 }, map { $_ => { optional => 1 } } @optional };
 }
 
@@ -346,7 +350,14 @@ sub options {
 sub activate_storage {
     my ($class, $storeid, $scfg, $cache) = @_;
     assert_mounted($scfg);
-    return $class->SUPER::activate_storage($storeid, { %$scfg, 'create-base-path' => 0 }, $cache);
+    my $result =
+        $class->SUPER::activate_storage($storeid, { %$scfg, 'create-base-path' => 0 }, $cache);
+    # pvestatd repeats this, and so also replaces a guard that has ended.
+    my $images = File::Spec->canonpath($class->get_subdir($scfg, 'images'));
+    my @off = ($scfg->{'lunfs-guard'} // 1) ? () : '--off';
+    my (undef, $error) = run('lunfs', 'guard', '--proxmox', $images, @off);
+    warn "the VMs on '$storeid' are not guarded: $error" if $error;
+    return $result;
 }
 
 sub status {

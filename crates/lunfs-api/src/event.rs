@@ -17,6 +17,8 @@ pub enum Event {
     Path(PathChange),
     /// A damaged block was found, or is gone.
     Damage(DamageChange),
+    /// The HA agent of this mount has acted on a workload.
+    Ha(crate::ha::Change),
 }
 
 /// A step of a takeover. A claim is followed by one of the others, unless the daemon dies.
@@ -97,6 +99,7 @@ impl Event {
             Event::Space(change) => change.to_object(),
             Event::Path(change) => change.to_object(),
             Event::Damage(change) => change.to_object(),
+            Event::Ha(change) => change.to_object(),
         }
     }
 }

@@ -15,11 +15,13 @@
 //! | [`reply`], [`watch`] | the replies; the one for monitoring |
 //! | `response` | the two lines of a connection, and the kinds of errors |
 //! | [`event`] | the events that start hooks, and lines of the log |
+//! | [`ha`] | leases for the guard, and the state of HA |
 //! | [`mod@record`], [`schema`] | how a reply is declared, encoded and described |
 
 #![forbid(unsafe_code)]
 
 pub mod event;
+pub mod ha;
 mod names;
 pub mod record;
 pub mod reply;

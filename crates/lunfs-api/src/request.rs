@@ -1,11 +1,14 @@
 //! The requests. Each is a variant of [`Request`], on which the daemon dispatches, and a struct
 //! with the same name and fields, by which a client gets the reply in its type.
 
+mod values;
+
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::reply;
+pub use self::values::*;
 use crate::watch::{Cursor, Status};
+use crate::{ha, reply};
 
 /// A request together with the type of its reply.
 pub trait Call {
@@ -353,6 +356,28 @@ requests! {
         #[serde(default)]
         since: Option<Cursor>,
     } -> Status,
+    /// The lease of this mount, from memory.
+    Lease {
+        /// From the guard: its locks, which keep the mount busy.
+        #[serde(default)]
+        holds: Option<Vec<ha::Hold>>,
+    } -> ha::Lease,
+    /// Null while a mount has its slot; afterwards the least age of its last heartbeat, in ms.
+    Departure {
+        /// Its slot.
+        slot: u32,
+        /// Its incarnation.
+        incarnation: u64,
+    } -> Option<u64>,
+    /// Keep the state of HA for monitoring, and log its events.
+    ReportHa {
+        /// The state.
+        summary: ha::Summary,
+        /// What has happened since the last report.
+        events: Vec<ha::Change>,
+        /// Further reports will follow.
+        is_running: bool,
+    } -> reply::Done,
     /// Make everything durable.
     Sync -> reply::Done,
     /// Start a job that creates a disk owned by the caller.
@@ -478,79 +503,13 @@ impl Request {
             | Request::Map { .. }
             | Request::Counters
             | Request::Watch { .. }
+            | Request::Lease { .. }
+            | Request::Departure { .. }
+            | Request::ReportHa { .. }
             | Request::Sync
             | Request::Jobs
             | Request::Job { .. }
             | Request::CancelJob { .. } => false,
-        }
-    }
-}
-
-/// Follows the name of a new disk until that is complete.
-pub const PARTIAL_SUFFIX: &str = ".partial";
-
-/// When the space of a new disk is allocated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Provisioning {
-    /// When a guest writes.
-    Thin,
-    /// At creation, as unwritten blocks.
-    Lazy,
-    /// At creation, filled with zeroes.
-    Eager,
-}
-
-/// What the command of an import does.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ImportReport {
-    /// It waits for the partial disk.
-    #[default]
-    Waiting,
-    /// It has that open, and has copied so many bytes.
-    Copying(u64),
-    /// It has written and synced everything.
-    Copied,
-    /// It was interrupted, and writes no more.
-    Interrupted,
-    /// It has failed for this reason, and writes no more.
-    Failed {
-        /// For people.
-        why: String,
-        /// The volume was full.
-        is_out_of_space: bool,
-    },
-}
-
-/// A snapshot of a disk.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotName {
-    /// The disk, a path below the mount point.
-    pub path: String,
-    /// The name of the snapshot.
-    pub name: String,
-}
-
-/// The protocol of an export.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Protocol {
-    /// Network block device on a Unix socket.
-    Nbd,
-    /// A virtio block device served through shared guest memory.
-    VhostUserBlk,
-    /// A FUSE mount of one file.
-    File,
-}
-
-impl Protocol {
-    /// Its name for people.
-    pub fn name(self) -> &'static str {
-        match self {
-            Protocol::Nbd => "NBD",
-            Protocol::VhostUserBlk => "vhost-user-blk",
-            Protocol::File => "file",
         }
     }
 }

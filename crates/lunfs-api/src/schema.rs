@@ -85,6 +85,10 @@ impl Shape for bool {
     const KIND: &str = "boolean";
 }
 
+impl Shape for i32 {
+    const KIND: &str = "integer";
+}
+
 impl Shape for u32 {
     const KIND: &str = "integer";
 }

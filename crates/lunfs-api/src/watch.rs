@@ -75,6 +75,10 @@ pub struct Status {
     pub jobs_ended: Option<Vec<JobCount>>,
     /// Events in the hook queues of this machine.
     pub hook_events_pending: Option<u64>,
+    /// The named locks that the guard keeps on this mount.
+    pub holds: Vec<crate::ha::Hold>,
+    /// The state of HA, if an agent has run on this mount.
+    pub ha: Option<crate::ha::Agent>,
     /// What is new since the cursor of the request, if it had one.
     pub updates: Option<Updates>,
 }

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `env`, `error`, `types`, `counters`, `waits` | environment traits, errors, plain values |
 //! | `lifecycle`, `interrupt` | mount phase, operations and tasks in flight, signals |
+//! | `ha` | named locks, their guard and placement, as pure decisions (R30) |
 //! | `map_cache` | maps that other threads use for direct I/O, and their recall (R19) |
 //! | `reservation` | this process's key and its registration with the array |
 //! | `intent` | compare-and-write from plain writes and the reservation (R20, R21) |
@@ -32,7 +33,7 @@
 //! identity or fence, and `check` is the checker, which shares with the layers only the reading of
 //! a journal without headers.
 //!
-//! Rules R1..R27 and write ordering: docs/protocol.md.
+//! Rules R1..R30 and write ordering: docs/protocol.md.
 #![forbid(unsafe_code)]
 
 mod base;
@@ -49,6 +50,7 @@ pub mod export;
 mod file;
 mod format;
 mod grow;
+pub mod ha;
 mod inode;
 pub mod intent;
 mod interrupt;

@@ -159,6 +159,22 @@ impl Volume {
         !self.device.has_lease()
     }
 
+    /// How much longer the lease is open.
+    pub fn lease_left(&self) -> Duration {
+        self.device.lease_until().since(self.device.now())
+    }
+
+    /// `None` while a host has its slot. Afterwards, the least age of its last heartbeat.
+    pub fn departure_of(&self, host: Holder) -> Boxed<'_, Result<Option<Duration>>> {
+        Box::pin(async move {
+            if host.slot.0 >= self.sb.slot_count {
+                return Err(Kind::Invalid.into());
+            }
+            let is_gone = self.heartbeat_of(host).await?.is_none();
+            Ok(is_gone.then(|| self.members.silence_of_claimed(host).unwrap_or_default()))
+        })
+    }
+
     /// Whether writes wait for space in the array's pool.
     pub fn is_pool_full(&self) -> bool {
         self.device.is_pool_full()

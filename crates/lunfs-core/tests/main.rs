@@ -46,6 +46,7 @@ mod ordering;
 mod orphans;
 mod overlaps;
 mod page_cache;
+mod placement;
 mod prune;
 mod races;
 mod range_locks;

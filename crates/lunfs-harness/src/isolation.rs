@@ -17,8 +17,8 @@ const OUTER: &str = "LUNFS_TEST_OUTER_NAMESPACE";
 /// Exists in a namespace that [`enter`] has prepared.
 const PREPARED: &str = "/run/lunfs/.isolated";
 /// Made if missing: a daemon would make them, and share them with all others.
-const STATE: [&str; 3] = ["/run/lunfs", "/run/lunfs-disks", "/run/lunfs-group"];
-const CONFIGURATION: [&str; 3] = ["/etc/lunfs", "/var/lib/lunfs", "/run/mount"];
+const STATE: [&str; 4] = ["/run/lunfs", "/run/lunfs-disks", "/run/lunfs-group", "/var/lib/lunfs"];
+const CONFIGURATION: [&str; 2] = ["/etc/lunfs", "/run/mount"];
 
 /// A command that starts `program` in a new namespace. The program calls [`enter`] first.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
@@ -42,6 +42,10 @@ pub fn enter() -> io::Result<bool> {
     STATE.iter().try_for_each(fs::create_dir_all)?;
     for dir in STATE.into_iter().chain(CONFIGURATION).filter(|dir| Path::new(dir).is_dir()) {
         rustix::mount::mount("tmpfs", dir, "tmpfs", MountFlags::empty(), c"mode=755")?;
+    }
+    // A guard that a test kills must not reset the machine.
+    if Path::new("/dev/watchdog").exists() {
+        rustix::mount::mount_bind("/dev/null", "/dev/watchdog")?;
     }
     if Path::new("/etc/fstab").exists() {
         fs::write("/run/lunfs/.fstab", "")?;

@@ -12,6 +12,11 @@ pub const ALL: &[(&str, &str, fn() -> bool)] = &[
     ("root", "root", is_root),
     ("fuse", "root and /dev/fuse", || is_root() && opens("/dev/fuse")),
     ("loop_device", "root and loop devices", || is_root() && opens("/dev/loop-control")),
+    ("cgroups", "root and cgroup2", || {
+        let root = |dir: &&str| Path::new(dir).join("cgroup.controllers").exists();
+        let root = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].into_iter().find(root);
+        is_root() && root.is_some_and(|root| opens(&format!("{root}/cgroup.procs")))
+    }),
     ("seccomp", "seccomp", || read("/proc/self/status").contains("Seccomp:")),
     ("huge_pages", "huge pages", || read("/proc/filesystems").contains("hugetlbfs")),
     ("linux_6_9", "Linux 6.9", || kernel_release() >= vec![6, 9]),

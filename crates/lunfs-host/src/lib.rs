@@ -49,6 +49,7 @@ pub use machine::presence::{Presence, presences};
 pub use sys::allocator::keep_freed_buffers;
 pub use sys::child::{ignore_sighup, kill_on_parent_exit};
 pub use sys::clock::{HostClock, boottime, now_ms};
+pub use sys::guard::{set_watchdog_timeout, start_in_cgroup, stop_thread};
 pub use sys::identity::identity;
 pub use sys::mount_table::Mount;
 pub use sys::rng::{HostRng, random_bytes};

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use crate::explore::{Finding, Goals, Report, goals, safety};
+use crate::guard::{self, Guarded};
 use crate::hosts::Fence::{LivenessLock, Reservation};
 use crate::hosts::{self, Granularity, Hosts};
 use crate::intents::{self, Positions, Sector};
@@ -31,6 +32,8 @@ pub enum Protocol {
     Sector(Sector),
     /// The choice of positions in the intent area.
     Positions(Positions),
+    /// Named locks and their guard.
+    Guarded(Guarded),
     /// Checks that single and merged steps reach the same states.
     Merging(Hosts),
 }
@@ -57,6 +60,7 @@ impl Case {
             Protocol::Reservations(model) => safety_and_goals(model),
             Protocol::Sector(model) => safety_and_goals(model),
             Protocol::Positions(model) => safety_and_goals(model),
+            Protocol::Guarded(model) => safety_and_goals(model),
             Protocol::Merging(model) => (merging(model), None),
         }
     }
@@ -132,6 +136,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(timing_cases());
     cases.extend(reservations::cases::cases());
     cases.extend(intents::cases());
+    cases.extend(guard::cases());
     cases
 }
 

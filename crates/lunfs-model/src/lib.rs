@@ -9,6 +9,7 @@
 //! | `aborts` | kinds of arrays, and the wait for late writes, for the next two |
 //! | `reservations` | keys, paths, preemption and registering again; untimed |
 //! | `intents` | locking by intent records, late writes of live hosts, positions; untimed |
+//! | `guard` | named locks, their guard and the hold-off |
 //! | `cases` | the configurations and their expected results |
 //!
 //! The guards are the shipped decision functions of lunfs-core. Each model documents its
@@ -18,6 +19,7 @@
 pub mod aborts;
 pub mod cases;
 pub mod explore;
+pub mod guard;
 pub mod hosts;
 pub mod image;
 pub mod intents;

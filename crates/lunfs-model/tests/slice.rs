@@ -66,6 +66,11 @@ fn intent_records_outlast_late_writes_and_each_part_of_the_wait_is_necessary() {
     explore(|case| has_slow_aborts(case) && case.is_slice);
 }
 
+#[test]
+fn each_rule_of_the_guard_is_necessary() {
+    explore(|case| case.name.starts_with("guard") && case.expect != Expect::Holds);
+}
+
 fn has_slow_aborts(case: &Case) -> bool {
     matches!(&case.protocol, Protocol::Sector(model) if model.aborts != Aborts::Instant)
 }

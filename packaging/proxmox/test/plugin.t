@@ -128,7 +128,8 @@ subtest 'the plugin declares itself' => sub {
     ok(grep({ $_ eq $plugin->type() } @PVE::Storage::Plugin::SHARED_STORAGE), 'shared');
     ok($plugin->plugindata()->{content}[0]{$_}, "content $_") for sort keys %content;
     ok($plugin->options()->{path}{fixed}, 'options');
-    is_deeply([keys $plugin->properties()->%*], ['lunfs-export'], 'its own properties');
+    my @own = sort keys $plugin->properties()->%*;
+    is_deeply(\@own, [qw(lunfs-export lunfs-guard)], 'its own properties');
 };
 
 subtest 'a mounted storage is active' => sub {

@@ -5,9 +5,9 @@ use anyhow::Result;
 use super::plan::Plan;
 use super::{
     MOUNTS, Measurement, Params, Prerequisite, callers, copy_tree, demo, disk_many, disk_sizes,
-    disk_speed, disk_verify, disks, enumerate, fuzz, guest, kill_daemon, kill_group, last_release,
-    locks, model, mutations, nbd, package, qemu, readme, reports, san, simulator, stop, suites,
-    tools, torture, watch,
+    disk_speed, disk_verify, disks, enumerate, fuzz, guest, ha, kill_daemon, kill_group,
+    last_release, locks, model, mutations, nbd, package, qemu, readme, reports, san, simulator,
+    stop, suites, tools, torture, watch,
 };
 use crate::released::{FIRST, LAST};
 
@@ -411,6 +411,13 @@ pub const SCENARIOS: &[Scenario] = &[
         run: san::fabric::outage,
     },
     Scenario {
+        name: "san-ha",
+        about: "workloads outlast an outage of the array, and leave a machine that dies",
+        plan: Plan::takes(6).minutes(san::ha::OUTAGE_MINUTES),
+        needs: SAN,
+        run: san::ha::run,
+    },
+    Scenario {
         name: "san-thin",
         about: "a full thin pool pauses only the guest that needs space, until it is extended",
         plan: Plan::takes(5),
@@ -465,6 +472,20 @@ pub const SCENARIOS: &[Scenario] = &[
         plan: Plan::takes(10).whole(120),
         needs: &[],
         run: mutations::run,
+    },
+    Scenario {
+        name: "ha-tokens",
+        about: "under kills, pauses and crashes no token falls; `lock --once` has one winner",
+        plan: Plan::takes(6).rounds(ha::tokens::ROUNDS),
+        needs: MOUNTS,
+        run: ha::tokens::run,
+    },
+    Scenario {
+        name: "ha-libvirt",
+        about: "libvirt's guests return on another machine with their records, and migrate",
+        plan: Plan::takes(6).rounds(ha::libvirt::KILLS),
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Guest],
+        run: ha::libvirt::run,
     },
     Scenario {
         name: "fuzz",

@@ -16,6 +16,7 @@ mod enumerate;
 mod fio;
 mod fuzz;
 pub mod guest;
+mod ha;
 mod holes;
 mod kill_daemon;
 mod kill_group;

@@ -18,7 +18,11 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("lunfs-host", &["lunfs-format", "lunfs-core", "lunfs-api", "lunfs-local"]),
     ("lunfs-image", &["lunfs-local"]),
     ("lunfs-fuzz", &["lunfs-format", "lunfs-core", "lunfs-testkit", "lunfs-image"]),
-    ("lunfs", &["lunfs-format", "lunfs-core", "lunfs-api", "lunfs-host", "lunfs-image"]),
+    ("lunfs-ha", &["lunfs-core", "lunfs-api", "lunfs-host"]),
+    (
+        "lunfs",
+        &["lunfs-format", "lunfs-core", "lunfs-api", "lunfs-host", "lunfs-ha", "lunfs-image"],
+    ),
 ];
 
 /// Any crate may have these as development dependencies.

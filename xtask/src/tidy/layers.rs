@@ -7,15 +7,16 @@ use super::{File, Finding};
 /// The modules of each layer, lowest first.
 type Layers = &'static [&'static [&'static str]];
 
-const CRATES: [(&str, Layers); 3] = [
+const CRATES: [(&str, Layers); 4] = [
     ("crates/lunfs-core/src/", CORE),
     ("crates/lunfs-host/src/", HOST),
+    ("crates/lunfs-ha/src/", HA),
     ("crates/lunfs/src/", PROGRAM),
 ];
 
 const CORE: Layers = &[
     &["env", "error", "types", "counters", "waits", "interrupt", "lifecycle", "overlay"],
-    &["map_cache"],
+    &["map_cache", "ha"],
     &["reservation"],
     &["intent"],
     &["device", "format"],
@@ -49,6 +50,17 @@ const HOST: Layers = &[
     &["observe"],
     &["control"],
     &["daemon"],
+    &["lib"],
+];
+
+const HA: Layers = &[
+    &["store", "cgroup", "process", "virsh"],
+    &["site", "ticket"],
+    &["guard"],
+    &["locks"],
+    &["table"],
+    &["view", "domains"],
+    &["agent"],
     &["lib"],
 ];
 

@@ -202,6 +202,11 @@ impl Observation {
         Observation { seen, good, tail, began: completed, since: completed }
     }
 
+    /// When the first read of the image completed.
+    pub fn began(&self) -> Instant {
+        self.began
+    }
+
     /// The image last seen.
     pub fn seen(&self) -> &Heartbeat {
         &self.seen

@@ -119,6 +119,8 @@ pub struct Membership {
     /// Incremented whenever a known incarnation rises.
     pub incarnation_epoch: Cell<u64>,
     monitored: RefCell<BTreeMap<SlotNo, MonitoredSlot>>,
+    /// The last host that this one claimed in each slot, and a time after its last heartbeat.
+    last_claimed: RefCell<BTreeMap<SlotNo, (Holder, Instant)>>,
     /// Dead hosts that this one could not recover.
     unrecovered: RefCell<BTreeMap<Holder, Unrecovered>>,
     /// Journal chunks read plus images processed; distinguishes a slow replay from a hung one.
@@ -166,6 +168,7 @@ impl Membership {
             known: RefCell::default(),
             incarnation_epoch: Cell::new(0),
             monitored: RefCell::default(),
+            last_claimed: RefCell::default(),
             unrecovered: RefCell::default(),
             replay_progress: Cell::new(0),
             stage: Cell::new(takeover::Stage::Fencing),

@@ -53,6 +53,21 @@ impl Membership {
         self.monitored.borrow().get(&slot).map(|w| w.observation.silence())
     }
 
+    /// Notes that a claim has replaced this image, so that no heartbeat can have followed it.
+    pub(super) fn note_claimed(&self, victim: &Heartbeat) {
+        let monitored = self.monitored.borrow();
+        let observation = monitored.get(&victim.slot).map(|peer| &peer.observation);
+        let since = observation.filter(|it| it.seen() == victim).map(Observation::began);
+        let claimed = (holder_of(victim), since.unwrap_or_else(|| self.device.now()));
+        self.last_claimed.borrow_mut().insert(victim.slot, claimed);
+    }
+
+    /// The least age of the last heartbeat of a host, if this one has claimed it (R30).
+    pub(crate) fn silence_of_claimed(&self, host: Holder) -> Option<Duration> {
+        let claimed = self.last_claimed.borrow().get(&host.slot).copied();
+        claimed.filter(|(it, _)| *it == host).map(|(_, since)| self.device.now().since(since))
+    }
+
     /// The silence after which the host in a watched slot is taken over, as things stand.
     pub(crate) fn silence_timeout_of(&self, slot: SlotNo) -> Option<Duration> {
         self.monitored.borrow().get(&slot).map(|peer| self.timeout_of(peer))

@@ -237,6 +237,7 @@ impl Membership {
             Some(Settled::Lost(_)) => return Ok(()),
             None => return self.defer_recovery(victim),
         }
+        self.note_claimed(victim);
         // The operation that drives this takeover may be cancelled with replay writes in flight. As
         // after a failed write, this host must then be fenced before another replay starts.
         let why = "a takeover was given up halfway: its writes may still land";

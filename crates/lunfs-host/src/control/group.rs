@@ -73,6 +73,9 @@ pub(super) fn is_open_to_group(request: &Request) -> bool {
         | Request::Map { .. }
         | Request::Sync => false,
         Request::Fence { .. }
+        | Request::Lease { .. }
+        | Request::Departure { .. }
+        | Request::ReportHa { .. }
         | Request::Upgrade
         | Request::StartTrim
         | Request::Grow { .. }

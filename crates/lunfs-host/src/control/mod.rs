@@ -12,6 +12,7 @@ mod disks;
 mod error;
 mod exports;
 mod group;
+mod guarded;
 mod jobs;
 mod keepalive;
 mod listing;
@@ -22,6 +23,7 @@ mod permission;
 mod poll;
 mod server;
 mod timestamp;
+mod volume;
 mod writers;
 
 use std::path::PathBuf;
@@ -32,6 +34,7 @@ pub use client::{
     file_to_change, find_mount, lunfs_mounts, mount_at, mounts_from,
 };
 pub use group::GROUP;
+pub(crate) use guarded::Reports;
 pub(crate) use jobs::Jobs;
 pub use jobs::saved::{saved_job, saved_jobs};
 pub use lunfs_api::Request;

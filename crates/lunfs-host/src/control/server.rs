@@ -2,20 +2,15 @@
 
 use crate::config::MountConfig;
 use std::io;
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lunfs_api::reply::{
-    Done, Fenced, Grown, Host, Job, KeysForgotten, Lock, MountState, Overview, RangeLock,
-    Reservation, Upgraded,
-};
+use lunfs_api::reply::{Done, Job, KeysForgotten};
 use lunfs_api::watch::{Cursor, Status};
 use lunfs_api::{Dialect, ErrorKind, Failure, Request, Response, request};
-use lunfs_core::{LockStatus, StopReason, Volume};
-use lunfs_format::BlockNo;
+use lunfs_core::Volume;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -24,18 +19,17 @@ use tokio::task;
 use super::error::{Outcome, respond};
 use super::jobs::saved::{self, SavedJobs};
 use super::jobs::{DiskNames, Imports, Jobs, Order};
-use super::{describe, group, keepalive, socket_path};
+use super::{Reports, group, keepalive, socket_path};
 use crate::array::{Array, Firmware};
 use crate::error::{HostError, Result};
 use crate::export::{ExportOptions, Exports};
-use crate::observe::fullness::Level;
 use crate::observe::watch::{self, Viewer, Watch};
 use crate::sys::mount_table::{self, Mount};
 use crate::sys::socket::{Bound, Owner, Socket};
-use crate::sys::text::{decode, encode};
+use crate::sys::text::decode;
 
 /// Longest request line.
-const REQUEST_MAX: u64 = 64 << 10;
+const REQUEST_MAX: u64 = 2 << 20;
 /// Timeout for reading a request, and for writing its response.
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Concurrent connections. Further clients get an error.
@@ -63,6 +57,8 @@ pub struct Unmount {
 pub struct Control {
     /// Its jobs, which must end before the volume is unmounted.
     pub jobs: Rc<Jobs>,
+    /// What the guard and the HA agent have reported.
+    pub reports: Rc<Reports>,
     _root: Listening,
     _group: Option<Listening>,
 }
@@ -77,11 +73,12 @@ pub(super) struct Listening {
 pub(super) struct Server {
     weak: Weak<Server>,
     pub(super) volume: Rc<Volume>,
-    config: MountConfig,
+    pub(super) config: MountConfig,
     pub(super) mount: Mount,
     pub(super) exports: Rc<Exports>,
     unmounts: mpsc::UnboundedSender<Unmount>,
-    watch: Rc<Watch>,
+    pub(super) watch: Rc<Watch>,
+    pub(super) reports: Rc<Reports>,
     pub(super) jobs: Rc<Jobs>,
     pub(super) disk_names: DiskNames,
     pub(super) imports: Imports,
@@ -115,6 +112,7 @@ impl Control {
             exports,
             unmounts,
             watch,
+            reports: Rc::default(),
             jobs: Rc::clone(&jobs),
             disk_names: DiskNames::default(),
             imports: Imports::default(),
@@ -122,8 +120,10 @@ impl Control {
         server.follow_merges();
         server.follow_freeing();
         let group = group::start(&server);
+        let reports = Rc::clone(&server.reports);
         let accepting = task::spawn_local(accept(listener, server));
-        Ok((Control { jobs, _root: Listening { socket, accepting }, _group: group }, receiver))
+        let _root = Listening { socket, accepting };
+        Ok((Control { jobs, reports, _root, _group: group }, receiver))
     }
 }
 
@@ -248,6 +248,14 @@ impl Server {
             Request::Counters => Response::ok::<request::Counters>(&watch::counters(&self.volume)),
             Request::Watch { since } => {
                 Response::ok::<request::Watch>(&self.status(since, Viewer::Root).await)
+            }
+            Request::Lease { holds } => Response::ok::<request::Lease>(&self.lease(holds).await),
+            Request::Departure { slot, incarnation } => {
+                respond::<request::Departure>(self.departure(slot, incarnation).await)
+            }
+            Request::ReportHa { summary, events, is_running } => {
+                let agent = lunfs_api::ha::Agent { is_running, summary };
+                Response::ok::<request::ReportHa>(&self.report_ha(agent, events))
             }
             Request::Sync => respond::<request::Sync>(self.sync().await),
             Request::FindExports { key } => {
@@ -405,7 +413,11 @@ impl Server {
         if let Viewer::Member(_) = viewer {
             jobs.iter_mut().for_each(Job::hide_names);
         }
-        Status { jobs, jobs_ended: Some(ended), ..status }
+        let (holds, mut ha) = (self.reports.holds(), self.reports.agent());
+        if let (Viewer::Member(_), Some(agent)) = (viewer, &mut ha) {
+            agent.summary.hide_errors();
+        }
+        Status { jobs, jobs_ended: Some(ended), holds, ha, ..status }
     }
 
     fn forget_keys(&self) -> KeysForgotten {
@@ -424,7 +436,7 @@ impl Server {
     }
 
     /// Consults the mount table, since `mount -o remount` does not notify the daemon.
-    fn is_read_only(&self) -> bool {
+    pub(super) fn is_read_only(&self) -> bool {
         let mounts = mount_table::mounts().unwrap_or_default();
         let now = mounts.iter().find(|mount| self.mount.is(mount));
         self.config.read_only || now.is_some_and(Mount::is_read_only)
@@ -438,120 +450,4 @@ impl Server {
         let ending = || Response::error(ErrorKind::Busy, "an unmount is already in progress");
         (replied.await.unwrap_or_else(|_| ending()), Some(sent))
     }
-
-    async fn info(&self) -> Outcome<Overview> {
-        let (volume, config) = (&self.volume, &self.config);
-        let stopped = volume.stopped().map(|reason| match reason {
-            StopReason::Unmounted => "unmounted".to_owned(),
-            StopReason::Stopped(why) => why,
-        });
-        // This blocks while the lease is expired; report the other fields anyway.
-        let space = async {
-            let end = tokio::time::Instant::now() + Duration::from_secs(1);
-            // In this order, so that space which is freed in between counts as free.
-            let freeing =
-                tokio::time::timeout(Duration::from_millis(300), volume.files.blocks_to_free());
-            let freeing = freeing.await.ok().and_then(Result::ok);
-            (freeing, tokio::time::timeout_at(end, volume.store.space()).await)
-        };
-        let ((blocks_freeing, space), reservation) = tokio::join!(space, self.reservation());
-        let space = space.ok().and_then(Result::ok);
-        let mount = MountState {
-            mountpoint: encode(&self.mount.point),
-            device: format!("{}:{}", self.mount.device.0, self.mount.device.1),
-            name: config.name.clone(),
-            slot: volume.slot().0,
-            pid: std::process::id(),
-            daemon_version: Some(config.build.0.into()),
-            daemon_commit: Some(config.build.1.into()),
-            program_replaced: Some(is_program_replaced()),
-            read_only: self.is_read_only(),
-            key: volume.key().map(|key| key.to_string()),
-            io: Some(config.engine.name().into()),
-            stopped,
-            lease_expired: volume.is_lease_expired(),
-            blocks_total: space.map(|space| space.total),
-            blocks_free: space.map(|space| space.free),
-            blocks_available: space.map(|space| space.available),
-            blocks_available_to_root: space.map(|space| space.available_to_root),
-            // Computed without hysteresis, so it may differ from the last log entry.
-            fullness: space.map(|space| Level::Enough.next(&space).into()),
-            blocks_freeing,
-            unmap_unit: volume.store.unmap_unit().ok(),
-            unmap_refusal: volume.store.unmap_unit().err(),
-        };
-        let properties = describe::properties(config.source.clone(), &volume.current_superblock());
-        let fence = config.fence.into();
-        Ok(Overview { properties, fence, reservation, mount, ..Overview::default() })
-    }
-
-    /// The state of the array.
-    async fn reservation(&self) -> Option<Reservation> {
-        let array = self.config.array.as_ref()?;
-        let hosts = tokio::time::timeout(Duration::from_secs(3), self.volume.hosts()).await;
-        let slots = match hosts {
-            Ok(Ok(hosts)) => hosts.into_iter().map(|host| host.heartbeat).collect(),
-            Ok(Err(_)) | Err(_) => vec![None],
-        };
-        let superblock = self.volume.superblock();
-        Some(array.report(&slots, (superblock.locking(), superblock.late_writes())).await)
-    }
-
-    async fn fence(&self, host: &str) -> Outcome<Fenced> {
-        let fenced = self.volume.fence_host(host).await?;
-        Ok(Fenced { fenced: fenced.iter().map(ToString::to_string).collect() })
-    }
-
-    async fn upgrade(&self) -> Outcome<Upgraded> {
-        let changed = self.volume.upgrade().await?;
-        let (source, superblock) = (self.config.source.clone(), self.volume.current_superblock());
-        Ok(Upgraded { changed, properties: describe::properties(source, &superblock) })
-    }
-
-    async fn grow(&self, size: Option<u64>) -> Outcome<Grown> {
-        let changed = self.volume.grow(size).await?;
-        let (source, superblock) = (self.config.source.clone(), self.volume.current_superblock());
-        Ok(Grown { changed, properties: describe::properties(source, &superblock) })
-    }
-
-    async fn hosts(&self) -> Outcome<Vec<Host>> {
-        Ok(self.volume.hosts().await?.iter().map(describe::host).collect())
-    }
-
-    async fn locks(&self, path: Option<&str>) -> Outcome<Vec<Lock>> {
-        let wanted = match path {
-            Some(path) => Some(self.find(path).await?.addr),
-            None => None,
-        };
-        let is_wanted = |lock: &LockStatus| wanted.is_none_or(|addr: BlockNo| addr == lock.addr);
-        let mut locks = self.volume.locks();
-        locks.retain(is_wanted);
-        Ok(locks.iter().map(describe::lock).collect())
-    }
-
-    async fn range_locks(&self, path: Option<&str>) -> Outcome<Vec<RangeLock>> {
-        let mut locks = match path {
-            None => self.volume.file_locks.local_range_locks(),
-            Some(path) => {
-                let file = self.find(path).await?;
-                let all = self.volume.file_locks.range_locks(file).await?;
-                all.into_iter().map(|lock| (file, lock)).collect()
-            }
-        };
-        // Scripts take any lock for a user of the disk's current state.
-        locks.retain(|(_, lock)| !lunfs_core::range_lock::is_pin(lock));
-        if locks.is_empty() {
-            return Ok(Vec::new());
-        }
-        let hosts = self.volume.hosts().await?;
-        let rows = locks.iter().map(|(file, lock)| describe::range_lock(*file, lock, &hosts));
-        Ok(rows.collect())
-    }
-}
-
-/// Whether the file of this program was replaced or removed, as an upgrade does.
-fn is_program_replaced() -> bool {
-    // The link is read without I/O, unlike the attributes of its target.
-    let program = std::fs::read_link("/proc/self/exe");
-    program.is_ok_and(|path| path.as_os_str().as_bytes().ends_with(b" (deleted)"))
 }

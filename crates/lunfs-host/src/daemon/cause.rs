@@ -20,10 +20,29 @@ fn path((major, minor): (u32, u32)) -> PathBuf {
 /// Stores a clause that begins with "its daemon", unless the mount is gone. The log has the same,
 /// so a failure does not matter.
 pub fn store(mount: &Mount, cause: String) {
+    write(mount, cause, false);
+}
+
+/// Stores that the host has fenced itself, upon which the guard kills its workloads.
+pub(super) fn store_fence(mount: &Mount, why: &str) {
+    write(mount, format!("its daemon has stopped: {why}"), true);
+}
+
+/// Whether the daemon of a dead mount has fenced itself.
+pub fn is_fenced(mount: &Mount) -> bool {
+    fence_path(mount.device).exists()
+}
+
+fn fence_path(device: (u32, u32)) -> PathBuf {
+    path(device).with_extension("fenced")
+}
+
+fn write(mount: &Mount, cause: String, is_fenced: bool) {
     let (mount, (done, is_done)) = (mount.clone(), std::sync::mpsc::channel());
     let write = move || {
         if mount.is_mounted().unwrap_or(false) {
             drop(fs::write(path(mount.device), cause));
+            drop(is_fenced.then(|| fs::write(fence_path(mount.device), "")));
         }
         done.send(())
     };
@@ -40,4 +59,5 @@ pub fn of(mount: &Mount) -> Option<String> {
 /// Removes the cause of an earlier mount with the same device number.
 pub(super) fn forget(mount: &Mount) {
     drop(fs::remove_file(path(mount.device)));
+    drop(fs::remove_file(fence_path(mount.device)));
 }

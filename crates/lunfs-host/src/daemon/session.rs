@@ -29,7 +29,7 @@ use rustix::mount::UnmountFlags;
 use tokio::task::{self, JoinHandle};
 
 use super::cause;
-use crate::control::{Control, Ending, Jobs, Unmount};
+use crate::control::{Control, Ending, Jobs, Reports, Unmount};
 use crate::error::Result;
 use crate::export::{Exports, SavedList};
 use crate::fuse::{FuseMount, FuseOptions};
@@ -100,7 +100,7 @@ pub async fn serve_in_succession(
             ready(session.kernel.mount());
             let exit = session.run(&mut serving).await;
             if let Ok(MountExit::Stopped(why)) = &exit {
-                cause::store(session.kernel.mount(), format!("its daemon has stopped: {why}"));
+                cause::store_fence(session.kernel.mount(), why);
             }
             exit
         }
@@ -126,6 +126,7 @@ struct Session {
     signals: Signals,
     exports: Rc<Exports>,
     jobs: Rc<Jobs>,
+    reports: Rc<Reports>,
     device: Option<ExclusiveOpen>,
     succession: Succession,
     saved: SavedList,
@@ -155,6 +156,7 @@ fn start(
                 signals,
                 exports,
                 jobs: Rc::clone(&control.jobs),
+                reports: Rc::clone(&control.reports),
                 device,
                 succession,
                 saved,
@@ -240,7 +242,7 @@ impl Session {
 
     /// The users of the mount that the kernel does not know.
     fn daemon_users(&self) -> Vec<String> {
-        [self.exports.in_use(), self.jobs.in_use()].concat()
+        [self.exports.in_use(), self.jobs.in_use(), self.reports.in_use()].concat()
     }
 
     async fn next_event(&mut self, serving: &mut JoinHandle<StopReason>) -> Event {

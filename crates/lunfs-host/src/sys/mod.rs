@@ -5,6 +5,7 @@
 //! | `clock`, `rng`, `identity` | clocks; random numbers; the identity of machine and process |
 //! | `ofd` | liveness and write locks between the processes of one machine |
 //! | `signals`, `child`, `allocator` | signals; those of child processes; the C library's heap |
+//! | `guard` | cgroups, threads and the watchdog, for the guard of named locks |
 //! | `socket` | binding and unlinking of listening sockets |
 //! | `wakeup`, `polling`, `timeout` | waking a thread; polling instead; calls that may hang |
 //! | `latency`, `waits` | I/O histograms; what this process waits for, once that takes long |
@@ -15,6 +16,7 @@ pub(crate) mod allocator;
 pub(crate) mod child;
 pub(crate) mod clock;
 pub(crate) mod fusectl;
+pub(crate) mod guard;
 pub(crate) mod identity;
 pub mod latency;
 pub(crate) mod loop_devices;

@@ -387,6 +387,7 @@ mod tests {
         "begin_uncached_writes",
         "blocks_to_free",
         "changes",
+        "departure_of",
         "disk_status",
         "publish",
         "file_at",

@@ -42,11 +42,22 @@ pub struct Xml {
     undo: bool,
 }
 
-/// Starts or ends the exports of the domain on stdin.
+/// Starts or ends the exports of the domain on stdin, and its lock if it is under HA.
 pub fn hook(options: &Hook) -> Result<ExitCode> {
+    let name = options.domain.to_str().and_then(|name| lunfs_ha::table::name(name).ok());
+    let under_ha = || match &name {
+        Some(name) => lunfs_ha::domains::hook(name, &options.operation, super::guard::launch),
+        None => Ok(()),
+    };
     match options.operation.as_str() {
-        "prepare" | "migrate" | "restore" => start_all(&read_xml()?)?,
-        "release" => read_xml().and_then(|xml| end_all(&xml)).unwrap_or_else(|e| errln!("{e:#}")),
+        // The lock comes first, so that a refused domain touches no disk.
+        "prepare" => under_ha().and_then(|()| start_all(&read_xml()?))?,
+        // The note of a migration comes last, since `prepare` must follow it soon.
+        "migrate" | "restore" => start_all(&read_xml()?).and_then(|()| under_ha())?,
+        "release" => {
+            let ended = [read_xml().and_then(|xml| end_all(&xml)), under_ha()];
+            ended.into_iter().filter_map(Result::err).for_each(|e| errln!("{e:#}"));
+        }
         _ => {}
     }
     Ok(ExitCode::SUCCESS)

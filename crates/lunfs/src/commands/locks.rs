@@ -1,4 +1,4 @@
-//! `lunfs locks`: lists a host's on-disk locks and the byte-range locks of processes.
+//! `lunfs locks`: lists named locks, a host's on-disk locks and the byte-range locks of processes.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -7,11 +7,12 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::{Lock, RangeLock};
 use lunfs_api::{record, request};
+use lunfs_core::ha::lock::{Mode, Presence};
 use lunfs_host::Mount;
 use lunfs_host::sys::text::encode;
 
 use crate::client::location;
-use crate::output::out::{self, or_dash, outln};
+use crate::output::out::{self, errln, or_dash, outln};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -32,6 +33,26 @@ record! {
         pub locks: Vec<Lock>,
         /// fcntl and flock locks of this host; with PATH, those of all hosts.
         pub range_locks: Vec<RangeLock>,
+        /// The holders and waiters of named locks on all hosts; only for root, and without PATH.
+        pub named_locks: Vec<NamedLock>,
+    }
+
+    /// A holder of a named lock, or a waiter.
+    pub struct NamedLock {
+        /// Name of the lock.
+        pub name: String,
+        /// `held`, `waiting`, or `expiring` if its mount has ended.
+        pub state: String,
+        /// `exclusive` or `shared`.
+        pub mode: String,
+        /// Name of its host.
+        pub host: String,
+        /// The process that asked, on that machine.
+        #[unit(id)]
+        pub pid: u32,
+        /// The fencing token of a holder.
+        #[unit(id)]
+        pub token: Option<u64>,
     }
 }
 
@@ -40,9 +61,13 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let mount = location::mount_around(&options.dir)?;
     let path = options.path.as_deref().map(|path| volume_path(path, &mount)).transpose()?;
     let locks = location::call(&mount, request::Locks { path: path.clone() })?;
+    let lists_names = path.is_none() && rustix::process::geteuid().is_root();
     let range_locks = location::call(&mount, request::RangeLocks { path })?;
+    let named = lists_names.then(|| named_locks(&options.dir)).transpose();
+    let named_locks = named.inspect_err(|e| errln!("named locks are left out: {e:#}"));
+    let named_locks = named_locks.ok().flatten().unwrap_or_default();
     if options.json {
-        out::json(Output { locks, range_locks });
+        out::json(Output { locks, range_locks, named_locks });
         return Ok(ExitCode::SUCCESS);
     }
     outln!("{:>12}  {:14} {:>10}  generation", "block", "mode", "holder");
@@ -68,7 +93,33 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         let (host, last) = (or_dash(host), last.map_or("end".into(), |last| last.to_string()));
         outln!("{file:>12}  {host:20} {pid:>8}  {call:5}  {mode:5}  {state:7}  {first} to {last}");
     }
+    if !named_locks.is_empty() {
+        outln!("");
+        outln!("{:28} {:8}  {:9}  {:20} {:>8}  token", "name", "state", "mode", "host", "process");
+    }
+    for NamedLock { name, state, mode, host, pid, token } in named_locks {
+        outln!("{name:28} {state:8}  {mode:9}  {host:20} {pid:>8}  {}", or_dash(token));
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+fn named_locks(dir: &Path) -> Result<Vec<NamedLock>> {
+    let mut rows = Vec::new();
+    for (name, record, presence) in lunfs_ha::locks::list(&super::guard::site_of(dir)?)? {
+        for entry in record.holders.into_iter().chain(record.waiters) {
+            let token = (entry.token > 0).then_some(entry.token);
+            let state = match (token, presence[&entry.mount]) {
+                (Some(_), Presence::Mounted) => "held",
+                (Some(_), Presence::Gone(_)) => "expiring",
+                (None, Presence::Mounted) => "waiting",
+                (None, Presence::Gone(_)) => continue,
+            };
+            let mode = if entry.mode == Mode::Shared { "shared" } else { "exclusive" };
+            let (name, state, mode) = (name.clone(), state.into(), mode.into());
+            rows.push(NamedLock { name, state, mode, host: entry.host, pid: entry.pid, token });
+        }
+    }
+    Ok(rows)
 }
 
 /// Accepts an ordinary path or one relative to the mount point.

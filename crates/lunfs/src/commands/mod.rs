@@ -14,6 +14,8 @@ mod fence;
 mod format;
 mod generate;
 mod grow;
+mod guard;
+mod ha;
 mod hooks;
 mod hosts;
 mod info;
@@ -21,6 +23,7 @@ mod inspect;
 mod job;
 mod keeper;
 mod libvirt;
+mod lock;
 mod locks;
 mod metrics;
 pub mod mount;
@@ -78,8 +81,15 @@ enum Command {
     Hosts(hosts::Options),
     /// Fence another host now and take over its files, even if it is alive
     Fence(fence::Options),
-    /// List the locks a mounted host holds
+    /// Run a command under a named lock, which one machine has at a time
+    Lock(lock::Options),
+    /// List the named locks of a volume, and the locks that a mounted host holds
     Locks(locks::Options),
+    /// Start VMs and commands again when their machine dies
+    Ha(ha::Options),
+    /// Freeze the holders of named locks at the end of the lease; started when needed
+    #[command(hide = true)]
+    Guard(guard::Options),
     /// Create, list, resize and delete disks on a mounted volume
     Disk(disk::Options),
     /// Short for `disk list`
@@ -156,6 +166,7 @@ impl Command {
             Command::Snapshot(options) => options.only_prints(),
             Command::Job(options) => options.only_prints(),
             Command::Hooks(options) => options.only_prints(),
+            Command::Ha(options) => options.only_prints(),
             Command::Df(_)
             | Command::Info(_)
             | Command::Hosts(_)
@@ -190,6 +201,9 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Hosts(options) => hosts::run(&options),
         Command::Fence(options) => fence::run(&options),
         Command::Locks(options) => locks::run(&options),
+        Command::Lock(options) => lock::run(&options),
+        Command::Ha(options) => ha::run(&options),
+        Command::Guard(options) => guard::run(&options),
         Command::Disk(options) => disk::run(&options),
         Command::Ls(options) => disk::list(&options),
         Command::Rm(options) => disk::delete(&options),

@@ -13,7 +13,7 @@ use lunfs_api::schema::Key;
 use lunfs_api::{record, reply};
 
 use crate::commands::{
-    Arguments, check, demo, df, diff, disk, export, exports, fence, format, hooks, hosts, info,
+    Arguments, check, demo, df, diff, disk, export, exports, fence, format, ha, hooks, hosts, info,
     inspect, job, locks, metrics, mount, probe, restart, schema, snapshot, status, ui, unexport,
     unmount,
 };
@@ -46,6 +46,9 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     exports::Output,
     fence::Output,
     format::NewVolume,
+    ha::moves::Output,
+    lunfs_api::ha::Summary,
+    lunfs_api::ha::Workload,
     hooks::Output,
     hosts::Listing,
     info::Description,
@@ -247,6 +250,9 @@ mod tests {
     const WITHOUT_JSON: &[(&str, &str)] = &[
         ("daemon", "hidden; it runs as long as its mount, and its log is JSON"),
         ("generate", "hidden; it writes files for the package"),
+        ("guard", "hidden; it runs as long as its locks, and its log is JSON"),
+        ("ha agent", "it runs as a service, and its log is JSON"),
+        ("lock", "the output is that of its command"),
         ("keeper", "hidden; it prints nothing"),
         ("libvirt-hook", "hidden; libvirt takes its output for XML"),
         ("libvirt-xml", "it prints XML"),

@@ -6,6 +6,7 @@
 mod damage;
 mod diagnose;
 mod exports;
+mod ha;
 mod observe;
 #[cfg(test)]
 mod tests;
@@ -88,7 +89,7 @@ record! {
         /// `export_differs`, `export_socket_lost`, `export_write_protected`,
         /// `export_unchecked`, `guest_waits`, `guest_refused`, `export_no_keeper`,
         /// `export_unserved`; jobs: `job_failed`; metadata:
-        /// `damaged`.
+        /// `damaged`; named locks: `lock_frozen`, and the codes of `ha status`.
         pub code: String,
         /// What is wrong, for people.
         pub what: String,
@@ -152,6 +153,9 @@ impl Report {
         let mut problems = diagnose(&point, &observation);
         problems.extend(exports::examine(&point, &observation));
         problems.extend(damage::examine(&point, &observation));
+        if let Observation::Answered(facts) = &observation {
+            problems.extend(ha::examine(&facts.watch));
+        }
         problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
         Report { point, observation, problems }
     }
@@ -237,6 +241,12 @@ fn print_facts(
     if !exports.is_empty() {
         let used = exports.iter().filter(|export| export.clients != 0).count();
         line("exports", format!("{}, {used} in use", exports.len()));
+    }
+    if let Some(workloads) = ha::line(watch) {
+        line("ha", workloads);
+    }
+    if !watch.holds.is_empty() {
+        line("locks", format!("{} named locks are held here", watch.holds.len()));
     }
     for job in &watch.jobs {
         let path = job.path.as_ref().map(|path| format!(" {path}")).unwrap_or_default();

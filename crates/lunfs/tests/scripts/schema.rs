@@ -145,9 +145,10 @@ impl Comparison<'_> {
     fn finish(mut self) {
         for command in &self.commands {
             let name = command["command"].as_str().unwrap();
-            // All forms of `inspect` share one description and one printer.
+            // These share one description and one printer.
             let is_alike = |other: &str| {
-                other == name || [other, name].iter().all(|it| it.starts_with("inspect"))
+                let shares = |form: &str| [other, name].iter().all(|it| it.starts_with(form));
+                other == name || shares("inspect") || (name, other) == ("ha balance", "ha evacuate")
             };
             if !keys_of(command).is_empty() && !self.seen.iter().any(|seen| seen.0 == name) {
                 self.mismatches.insert(format!("{name}: no step runs it"));
@@ -169,7 +170,7 @@ impl Comparison<'_> {
     }
 }
 
-#[test_needs(fuse)]
+#[test_needs(fuse, cgroups)]
 fn the_schema_matches_the_output_of_every_command() {
     with_group(|fixture| {
         // More than fits into the pipe of `Fixture::lunfs`.
@@ -219,6 +220,7 @@ fn run_all_commands(all: &mut Comparison<'_>) {
     run_disk_commands(all);
     run_export_commands(all);
     run_monitoring_commands(all);
+    run_ha_commands(all);
     all.run(&["fence b a"]);
     all.run_with_code("status --timeout 120", 2);
     all.run(&["unmount b"]);
@@ -282,6 +284,22 @@ fn run_monitoring_commands(all: &mut Comparison<'_>) {
         let server = Server::start(all.fixture.command(&words(line)));
         all.compare_fields(&all.command(line), "", &server.printed);
     }
+}
+
+fn run_ha_commands(all: &mut Comparison<'_>) {
+    let _agent = crate::ha::Agent::start(all.fixture, "a");
+    let added = "ha add --volume a w --stopped --json -- sleep 600";
+    let added = serde_json::from_str(&lunfs_harness::run_ok(all.fixture, &words(added))).unwrap();
+    all.compare_fields(&all.command("ha add"), "", &added);
+    all.run(&["ha start --no-wait w --volume a", "ha start w --volume a", "locks a"]);
+    all.run_with_code("ha status --volume a", 1);
+    all.run_with_code("ha evacuate --dry-run a --volume a", 1);
+    all.run(&[
+        "ha balance --volume a",
+        "ha stop --no-wait w --volume a",
+        "ha stop w --volume a",
+        "ha remove w --volume a",
+    ]);
 }
 
 fn run_export_commands(all: &mut Comparison<'_>) {

@@ -11,6 +11,7 @@ mod contention;
 pub mod disk;
 pub mod fabric;
 mod guest;
+pub mod ha;
 pub mod held_write;
 pub mod kill;
 mod lio;

@@ -207,6 +207,7 @@ fn unmount_and_cover(mount: &Mount) -> io::Result<Seal> {
     if let Err(error) = covered {
         tracing::error!(event = "restart", %error, "cannot cover the mount point: mount again");
     } else if let Ok(Some(cover)) = mounted_at(&now.point) {
+        cause::forget(&cover);
         cause::store(
             &cover,
             "its daemon has left for a restart, and no other has followed yet".into(),

@@ -130,7 +130,9 @@ impl Dispatcher {
         match event {
             Event::Takeover(Step::Claimed, dead) => self.begin_takeover(hooks, dead, notice),
             Event::Takeover(step, dead) => self.end_takeover(hooks, (*step, dead.slot), notice),
-            Event::Space(_) | Event::Path(_) | Event::Damage(_) => self.enqueue(hooks, notice),
+            Event::Space(_) | Event::Path(_) | Event::Damage(_) | Event::Ha(_) => {
+                self.enqueue(hooks, notice);
+            }
         }
     }
 
@@ -214,6 +216,7 @@ fn notice_of(event: &Event, origin: &Origin) -> Notice {
         Event::Path(path) => {
             Notice::new("path", if path.is_up { "restored" } else { "lost" }, &path.device)
         }
+        Event::Ha(change) => Notice::new("ha", &change.state, &change.name),
         Event::Damage(damage) => {
             let path = damage.path.as_deref().unwrap_or_default();
             let subject = format!("{}/{path}", origin.mountpoint);

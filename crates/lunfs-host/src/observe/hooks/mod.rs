@@ -91,7 +91,7 @@ pub struct Notice {
     pub id: String,
     /// Milliseconds since 1970.
     pub time_ms: u64,
-    /// `takeover`, `space`, `path`, `damage` or `test`.
+    /// `takeover`, `space`, `path`, `damage`, `ha` or `test`.
     pub event: String,
     /// The outcome or new state.
     pub state: String,

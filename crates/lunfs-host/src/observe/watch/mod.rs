@@ -176,6 +176,18 @@ impl Watch {
         changed.into_iter().for_each(|path| report_path(path, up));
     }
 
+    async fn catch_up_hosts(&self) {
+        if self.takeovers_seen.get() != Some(self.volume.counters().takeovers) {
+            drop(timeout(HOSTS_TIMEOUT, self.read_hosts()).await);
+        }
+    }
+
+    /// The hosts that had a slot at the last reading.
+    pub async fn present_hosts(&self) -> Vec<Host> {
+        self.catch_up_hosts().await;
+        self.hosts.borrow().list().into_iter().filter(|host| host.left_ms.is_none()).collect()
+    }
+
     /// Answers `Request::Watch`.
     pub async fn reply(
         &self,
@@ -183,9 +195,7 @@ impl Watch {
         exports: Vec<reply::Export>,
         viewer: Viewer<'_>,
     ) -> Status {
-        if self.takeovers_seen.get() != Some(self.volume.counters().takeovers) {
-            drop(timeout(HOSTS_TIMEOUT, self.read_hosts()).await);
-        }
+        self.catch_up_hosts().await;
         damage::catch_up(&self.damage).await;
         let mut exports: Vec<Export> = exports.into_iter().map(Export::from).collect();
         if let Viewer::Member(_) = viewer {

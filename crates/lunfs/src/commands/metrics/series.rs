@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use lunfs_api::ha::{Summary, Workload, WorkloadState};
 use lunfs_api::reply::{ExportIo, HostState, JobKind, JobState, UpgradeState};
 use lunfs_api::watch::{BOUNDS_US, Damage, Export, Histogram, Host, JobCount, Status};
 use lunfs_host::sys::text::{encode, printable};
@@ -241,10 +242,43 @@ const DEFINITIONS: &[Definition] = &[
     ("lunfs_jobs_ended", Counter, "Jobs that have ended, by their final state.", |it| {
         it.jobs_ended.iter().flat_map(|counts| ended_jobs(counts)).collect()
     }),
+    ("lunfs_named_locks", Gauge, "Named locks on this mount, by their holder's state.", |it| {
+        let count = |is_frozen| it.holds.iter().filter(|hold| hold.is_frozen == is_frozen).count();
+        let of = |(state, is_frozen)| Sample::count(count(is_frozen) as u64).with("state", state);
+        [("running", false), ("frozen", true)].map(of).into()
+    }),
+    ("lunfs_ha_agent_up", Gauge, "1 while the HA agent of this mount reports.", |it| {
+        it.ha.iter().map(|agent| Sample::of(agent.is_running)).collect()
+    }),
+    ("lunfs_ha_workloads", Gauge, "The workloads of the volume, by state.", |it| {
+        let of = |summary: &Summary| {
+            WorkloadState::ALL.map(|state| {
+                let count = summary.workloads.iter().filter(|it| it.state == state).count();
+                Sample::count(count as u64).with("state", state.as_str())
+            })
+        };
+        ha_summary(it).into_iter().flat_map(of).collect()
+    }),
+    ("lunfs_ha_workload_info", Gauge, "The state and host of a workload; always 1.", |it| {
+        let of = |it: &Workload| {
+            let sample = Sample::of(1).with("workload", &it.name).with("state", it.state.as_str());
+            sample.with("peer", it.host.as_deref().unwrap_or_default())
+        };
+        ha_summary(it).into_iter().flat_map(|summary| &summary.workloads).map(of).collect()
+    }),
+    ("lunfs_ha_reserve_lacking", Gauge, "Machines whose loss could not be absorbed.", |it| {
+        let count =
+            |it: &Summary| it.problems.iter().filter(|it| it.code == "ha_no_reserve").count();
+        ha_summary(it).map(|summary| Sample::count(count(summary) as u64)).into_iter().collect()
+    }),
     ("lunfs_hook_events_pending", Gauge, "Events that this machine's hooks still owe.", |it| {
         it.hook_events_pending.map(Sample::count).into_iter().collect()
     }),
 ];
+
+fn ha_summary(status: &Status) -> Option<&Summary> {
+    status.ha.as_ref().filter(|agent| agent.is_running).map(|agent| &agent.summary)
+}
 
 fn one(count: u64) -> Vec<Sample> {
     vec![Sample::count(count)]

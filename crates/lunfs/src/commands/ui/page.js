@@ -71,6 +71,8 @@ function render() {
   show("space", [status.space, model.surveyText], views.space);
   show("latency", [second, status.started_ms, model.pointed], () => views.latency(model, point));
   show("machines", [users, [...model.traffic.values()].map((it) => it.rates)], views.machines);
+  byId("ha").parentElement.hidden = !status.ha?.summary.workloads.length;
+  show("ha", status.ha, views.ha);
   byId("jobs").parentElement.hidden = !status.jobs?.length;
   show("jobs", status.jobs, views.jobs);
   show("disks", users, views.disks);

@@ -53,6 +53,9 @@ export function problems({ status, failure }) {
     const holder = status.hosts.find((host) => host.slot === status.locks.longest_slot) ?? { slot: status.locks.longest_slot };
     all.push(["warn", `This host has waited ${Math.round(status.locks.longest_seconds)} s for a lock of `, hostName(holder), "."]);
   }
+  for (const hold of (status.holds ?? []).filter((hold) => hold.is_frozen)) all.push(["bad", "The holder of the lock ", name(hold.name), " is frozen until this host has its lease."]);
+  if (status.ha?.is_running) for (const { is_critical, what, advice } of status.ha.summary.problems) all.push([is_critical ? "bad" : "warn", name(what), ": ", name(advice), "."]);
+  else if (status.ha?.summary.workloads.length) all.push(["warn", "The HA agent of this machine does not run: start lunfs-ha."]);
   if (status.hook_events_pending > 0) all.push(["info", `${count(status.hook_events_pending, "event")} in the queues of hooks: see lunfs hooks.`]);
   const rank = ([tone]) => ["bad", "warn", "info"].indexOf(tone);
   return all.sort((a, b) => rank(a) - rank(b));
@@ -212,6 +215,16 @@ function jobProgress({ step, done, total }) {
   const fill = el("i");
   fill.style.width = `${total ? (100 * done) / total : 0}%`;
   return [el("span", "dim", name(step), total > 0 && `: ${bytes(done)} of ${bytes(total)}`), el("div", "bar info", fill)];
+}
+
+export function ha({ status }) {
+  const tones = { running: "good", stopped: "idle", failed: "bad", unplaced: "bad", unknown: "warn" };
+  const state = (workload) => (status.ha.is_running ? workload.state : "unknown");
+  return [el("table", "", (status.ha?.summary.workloads ?? []).map((workload) => el("tr", "",
+    cell("fit", pill(tones[state(workload)] ?? "info", state(workload))),
+    cell("", name(workload.name), " ", el("small", "", workload.kind)),
+    cell("fit", workload.host && name(workload.host)),
+    cell("text dim", workload.error && name(workload.error)))))];
 }
 
 export function jobs({ status }) {

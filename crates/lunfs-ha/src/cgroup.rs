@@ -1,0 +1,94 @@
+//! The cgroup of a guarded command, through which all its processes are frozen and killed.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+
+use anyhow::{Context, Result};
+use rustix::process::{Pid, Signal};
+use serde::{Deserialize, Serialize};
+
+/// Where cgroup2 is mounted: alone, or beside the hierarchies of version 1.
+const ROOTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
+/// Holds the guard and the commands of HA, which outlive the service that starts them.
+const DETACHED: &str = "lunfs";
+
+/// A directory of cgroup2, which need not exist.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cgroup(PathBuf);
+
+fn root() -> Result<&'static Path> {
+    let root = ROOTS.iter().map(Path::new).find(|root| root.join("cgroup.controllers").exists());
+    root.context("the guard needs cgroup2, which is not mounted in /sys/fs/cgroup")
+}
+
+impl Cgroup {
+    /// One below that of this process, so that it ends with the caller's service.
+    pub fn below_own(id: u64) -> Result<Cgroup> {
+        let all = fs::read_to_string("/proc/self/cgroup")?;
+        let own = all.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
+        Ok(Cgroup(root()?.join(own).join(format!("lunfs-{id:016x}"))))
+    }
+
+    /// One outside all services.
+    pub fn detached(name: &str) -> Result<Cgroup> {
+        Ok(Cgroup(root()?.join(DETACHED).join(name)))
+    }
+
+    /// Creates it, frozen: only the guard lets its processes run.
+    pub(crate) fn create_frozen(&self) -> Result<()> {
+        let created = fs::create_dir_all(&self.0).and_then(|()| self.freeze(true));
+        created.with_context(|| format!("cannot create the cgroup {}", self.0.display()))
+    }
+
+    /// Moves this process into it.
+    pub(crate) fn enter(&self) -> io::Result<()> {
+        fs::create_dir_all(&self.0)?;
+        fs::write(self.0.join("cgroup.procs"), "0")
+    }
+
+    /// Starts a command in it.
+    pub fn spawn(&self, mut command: Command) -> io::Result<Child> {
+        let processes = File::options().write(true).open(self.0.join("cgroup.procs"))?;
+        lunfs_host::start_in_cgroup(&mut command, processes).spawn()
+    }
+
+    /// On return, no process runs in user space for long. One that waits in the kernel stays there.
+    pub(crate) fn freeze(&self, is_frozen: bool) -> io::Result<()> {
+        match fs::write(self.0.join("cgroup.freeze"), if is_frozen { "1" } else { "0" }) {
+            Err(error) if error.kind() == ErrorKind::NotFound && !self.0.exists() => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Whether it has no process. An error counts as a process.
+    pub(crate) fn is_empty(&self) -> bool {
+        match fs::read_to_string(self.0.join("cgroup.events")) {
+            Ok(events) => events.lines().any(|line| line == "populated 0"),
+            Err(error) => error.kind() == ErrorKind::NotFound,
+        }
+    }
+
+    /// Signals its processes, and those of the cgroups below it.
+    pub(crate) fn signal(&self, signal: Signal) {
+        let listed = fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default();
+        for pid in listed.lines().filter_map(|line| Pid::from_raw(line.parse().ok()?)) {
+            // It may have exited.
+            let _ = rustix::process::kill_process(pid, signal);
+        }
+        self.children().for_each(|child| child.signal(signal));
+    }
+
+    /// Removes it, if it is empty.
+    pub(crate) fn remove(&self) {
+        self.children().for_each(|child| child.remove());
+        drop(fs::remove_dir(&self.0));
+    }
+
+    fn children(&self) -> impl Iterator<Item = Cgroup> {
+        let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
+        let dirs = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        dirs.map(|entry| Cgroup(entry.path()))
+    }
+}

@@ -1,0 +1,208 @@
+//! Asks the daemon of one mount point for its lease, and changes the records of its tickets.
+//!
+//! The request is answered from memory. A change of a record may wait for the storage, so each has
+//! a thread of its own.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use lunfs_api::ha::{Hold, Lease};
+use lunfs_api::request;
+use lunfs_core::env::Instant;
+use lunfs_core::ha::MountId;
+use lunfs_core::ha::lock::Record;
+use lunfs_core::ha::ward::Verdict;
+use lunfs_host::daemon::cause;
+use lunfs_host::sys::text::encode;
+use lunfs_host::{boottime, control};
+
+use super::{Guarded, Table, proxmox};
+use crate::site::{locked, mount_at, mount_of};
+use crate::store::{Shelf, Stored};
+use crate::ticket::{Fact, Target, Ticket};
+
+const INTERVAL: Duration = Duration::from_millis(250);
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// After this time without a daemon, none is expected any more. A join may take 160 s.
+const ABSENCE_MAX: Duration = Duration::from_secs(300);
+
+impl Stored for Record {
+    const KIND: &str = "locks";
+}
+
+/// The state of a mount point.
+enum Answer {
+    /// A daemon runs, with a lease until then.
+    Lease(Lease, Instant),
+    /// It is slow or stopped.
+    Silent,
+    /// It has died.
+    Dead,
+    /// It has fenced itself, or found that it was fenced.
+    Fenced,
+    Unmounted,
+}
+
+/// Returns when the mount point has no tickets.
+pub fn run(table: &Table, point: &Path) {
+    let (encoded, mut answered) = (encode(point), boottime());
+    loop {
+        let all = locked(table);
+        let own = all.values().filter(|guarded| guarded.ticket.order.point == encoded);
+        let holds = own.clone().filter_map(Guarded::hold).collect();
+        let tickets: Vec<Ticket> = own.map(|guarded| guarded.ticket.clone()).collect();
+        drop(all);
+        let mut answer = ask(point, holds);
+        match answer {
+            Answer::Lease(..) | Answer::Silent => answered = boottime(),
+            Answer::Dead | Answer::Unmounted if boottime().since(answered) > ABSENCE_MAX => {
+                answer = Answer::Fenced;
+            }
+            _ => {}
+        }
+        if tickets.is_empty() {
+            return;
+        }
+        tickets.iter().for_each(|ticket| serve(table, ticket, &answer));
+        std::thread::park_timeout(INTERVAL);
+    }
+}
+
+fn ask(point: &Path, holds: Vec<Hold>) -> Answer {
+    let Ok(mount) = mount_at(point) else { return Answer::Unmounted };
+    let sent = boottime();
+    match control::poll(&mount, request::Lease { holds: Some(holds) }, TIMEOUT) {
+        Ok(lease) if lease.is_fenced => Answer::Fenced,
+        // A lease that has ended must not restart a delay.
+        Ok(lease) if lease.left_ms == 0 => Answer::Lease(lease, Instant(0)),
+        Ok(lease) => {
+            let until = sent + Duration::from_millis(lease.left_ms);
+            Answer::Lease(lease, until)
+        }
+        Err(error) if error.is_timeout() => Answer::Silent,
+        Err(_) if cause::is_fenced(&mount) => Answer::Fenced,
+        Err(_) => Answer::Dead,
+    }
+}
+
+fn serve(table: &Table, ticket: &Ticket, answer: &Answer) {
+    let is_foreign = matches!(answer, Answer::Lease(it, _) if it.volume != ticket.order.volume);
+    if let Target::Proxmox(images) = &ticket.order.target {
+        if let Answer::Fenced = answer {
+            proxmox::kill_users(images);
+        }
+        if is_foreign || matches!(answer, Answer::Fenced | Answer::Unmounted) {
+            ticket.remove();
+        }
+        return;
+    }
+    let Some(has_ended) = locked(table).get(&ticket.id).map(|it| it.has_ended) else { return };
+    match answer {
+        Answer::Silent => {}
+        Answer::Lease(..) if has_ended && !is_foreign => change_record(table, ticket, release),
+        // Its entry names a mount that has ended, and expires by itself.
+        _ if has_ended => forget(table, ticket),
+        Answer::Lease(lease, until) if !is_foreign => {
+            observe(table, ticket, mount_of(lease), *until);
+        }
+        Answer::Lease(..) | Answer::Fenced => lose(table, ticket),
+        Answer::Dead | Answer::Unmounted => {}
+    }
+}
+
+fn observe(table: &Table, ticket: &Ticket, mount: MountId, until: Instant) {
+    let mut all = locked(table);
+    let ward = all.get_mut(&ticket.id).and_then(|guarded| guarded.ward.as_mut());
+    let must_regain = ward.is_some_and(|ward| ward.observe(mount, until));
+    drop(all);
+    if must_regain {
+        change_record(table, ticket, move |table, ticket| regain(table, ticket, (mount, until)));
+    }
+}
+
+fn regain(table: &Table, ticket: &Ticket, (mount, until): (MountId, Instant)) -> Result<()> {
+    let shelf = Shelf::<Record>::find(&mount_at(&ticket.order.point())?)?;
+    let change = |record: &mut Record| Ok(record.regain(ticket.id, mount));
+    let is_holder = shelf.map_or(Ok(false), |shelf| shelf.update(&ticket.order.lock, change))?;
+    if !is_holder {
+        lose(table, ticket);
+    }
+    if let Some(ward) = locked(table).get_mut(&ticket.id).and_then(|it| it.ward.as_mut()) {
+        ward.regained(mount, is_holder);
+        ward.observe(mount, until);
+    }
+    Ok(())
+}
+
+fn release(table: &Table, ticket: &Ticket) -> Result<()> {
+    // Its owner may have released it, and may be about to unmount.
+    if Ticket::read(ticket.id).is_some() {
+        remove_entry(ticket)?;
+    }
+    // A crash before this line leaves a ticket, whose release is repeated.
+    forget(table, ticket);
+    Ok(())
+}
+
+/// Removes a ticket from its record.
+pub(crate) fn remove_entry(ticket: &Ticket) -> Result<()> {
+    let Some(shelf) = Shelf::<Record>::find(&mount_at(&ticket.order.point())?)? else {
+        return Ok(());
+    };
+    shelf.update(&ticket.order.lock, |record| {
+        record.release(ticket.id);
+        Ok(())
+    })
+}
+
+fn forget(table: &Table, ticket: &Ticket) {
+    ticket.remove();
+    locked(table).remove(&ticket.id);
+}
+
+fn lose(table: &Table, ticket: &Ticket) {
+    if locked(table).get(&ticket.id).is_none_or(|it| it.ward.is_none_or(|ward| ward.is_lost)) {
+        return;
+    }
+    // First, so that the owner can tell why its workload has died.
+    drop(ticket.note(Fact::Lost));
+    if let Some(ward) = locked(table).get_mut(&ticket.id).and_then(|it| it.ward.as_mut()) {
+        ward.is_lost = true;
+    }
+}
+
+/// Starts `change`, unless one of this ticket is in progress. A failed one is repeated.
+fn change_record(
+    table: &Table,
+    ticket: &Ticket,
+    change: impl FnOnce(&Table, &Ticket) -> Result<()> + Send + 'static,
+) {
+    let set_busy = |table: &Table, id: u64, is_busy: bool| {
+        locked(table).get_mut(&id).map(|guarded| std::mem::replace(&mut guarded.is_busy, is_busy))
+    };
+    if set_busy(table, ticket.id, true) != Some(false) {
+        return;
+    }
+    let (shared, own) = (Arc::clone(table), ticket.clone());
+    let work = move || {
+        if let Err(error) = change(&shared, &own) {
+            let (name, error) = (&own.order.lock, format!("{error:#}"));
+            tracing::warn!(event = "guard", name, error, "cannot change the lock; retrying");
+            std::thread::sleep(INTERVAL);
+        }
+        set_busy(&shared, own.id, false);
+    };
+    if std::thread::Builder::new().spawn(work).is_err() {
+        set_busy(table, ticket.id, false);
+    }
+}
+
+impl Guarded {
+    fn hold(&self) -> Option<Hold> {
+        let is_frozen = self.enforced == Some(Verdict::Freeze) && self.ward?.lease_until.0 > 0;
+        let name = self.ticket.order.lock.clone();
+        (self.ward.is_some() && !self.has_ended).then_some(Hold { name, is_frozen })
+    }
+}

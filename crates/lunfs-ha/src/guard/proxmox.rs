@@ -1,0 +1,47 @@
+//! On Proxmox VE, whose own HA restarts VMs, the guard only kills those of a fenced node.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use lunfs_host::export::FILE_EXPORTS;
+use lunfs_host::sys::text::encode;
+use rustix::process::Signal;
+
+use crate::process::Process;
+use crate::site::Site;
+use crate::ticket::{Order, Target, Ticket};
+
+/// The PID files of qemu-server.
+const RUNNING: &str = "/var/run/qemu-server";
+
+/// Begins or ends the guarding of the VMs with disks in `images`. May be repeated.
+pub fn watch(site: &Site, images: &Path, is_on: bool) -> Result<()> {
+    let target = Target::Proxmox(images.into());
+    let mut known = Ticket::all_of(&site.point)?;
+    known.retain(|ticket| ticket.order.target == target);
+    if !is_on {
+        known.iter().for_each(Ticket::remove);
+        return Ok(());
+    }
+    if known.is_empty() {
+        let (point, volume, lock) = (encode(&site.point), site.lease()?.volume, String::new());
+        let id = u64::from_le_bytes(lunfs_host::random_bytes());
+        Ticket::file(id, Order { point, volume, lock, delay_ms: 0, target })?;
+    }
+    super::ensure(site.launch).map(drop)
+}
+
+/// Kills the VMs that have a disk in `images` open, on the mount or through an export.
+pub(super) fn kill_users(images: &Path) {
+    let exports = PathBuf::from(format!("{FILE_EXPORTS}{}", images.display()));
+    let files = fs::read_dir(RUNNING).into_iter().flatten().flatten().map(|entry| entry.path());
+    for file in files.filter(|file| file.extension().is_some_and(|it| it == "pid")) {
+        let qemu = Process::of_file(&file, &file.to_string_lossy());
+        if let Some(qemu) = qemu.filter(|qemu| qemu.uses(&[images, &exports])) {
+            let name = file.file_stem().unwrap_or_default().to_string_lossy();
+            let result = qemu.signal(Signal::KILL);
+            tracing::error!(event = "killed", %name, ?result, "this node is fenced: its VM ends");
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Follows the tickets: adds them to the table, finds their processes, and notes their ends.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use lunfs_core::env::Instant;
+use lunfs_core::ha::ward::{Verdict, Ward};
+use lunfs_host::boottime;
+
+use super::{Guarded, Table, leases};
+use crate::process::Process;
+use crate::site::locked;
+use crate::ticket::{Fact, Target, Ticket};
+use crate::virsh;
+
+const INTERVAL: Duration = Duration::from_millis(50);
+/// How long a new guard may take to verify a running workload. It is part of the margin.
+const QUIET: Duration = Duration::from_millis(700);
+
+/// The state of the thread.
+pub struct Follower {
+    table: Table,
+    pollers: BTreeMap<PathBuf, JoinHandle<()>>,
+}
+
+impl Follower {
+    pub fn new(table: &Table) -> Follower {
+        Follower { table: Arc::clone(table), pollers: BTreeMap::new() }
+    }
+
+    /// Never returns.
+    pub fn run(mut self) {
+        loop {
+            std::thread::sleep(INTERVAL);
+            // The known tickets stay, and the next pass tries again.
+            drop(self.scan());
+        }
+    }
+
+    /// One pass over all tickets.
+    pub fn scan(&mut self) -> io::Result<()> {
+        let ids = Ticket::ids()?;
+        for id in &ids {
+            let known = locked(&self.table).get(id).map(|it| it.ticket.clone());
+            if let Some(ticket) = known.or_else(|| self.add(*id)) {
+                self.follow(&ticket);
+            }
+        }
+        // A ticket that was deleted by hand leaves its workload guarded.
+        let all: Vec<_> = locked(&self.table).values().map(|it| it.ticket.clone()).collect();
+        for ticket in all.iter().filter(|ticket| !ids.contains(&ticket.id)) {
+            self.follow(ticket);
+            if let Target::Proxmox(_) = ticket.order.target {
+                locked(&self.table).remove(&ticket.id);
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&self, id: u64) -> Option<Ticket> {
+        let ticket = Ticket::read(id)?;
+        let quiet_until = if ticket.is(Fact::Running) { boottime() + QUIET } else { Instant(0) };
+        let (ward, qemu, enforced, has_ended, is_busy) = Default::default();
+        let guarded = Guarded { ticket, ward, qemu, enforced, quiet_until, has_ended, is_busy };
+        Some(locked(&self.table).entry(id).or_insert(guarded).ticket.clone())
+    }
+
+    fn follow(&mut self, ticket: &Ticket) {
+        let state = |it: &Guarded| (it.ward, it.qemu.clone(), it.enforced);
+        let Some((ward, known, enforced)) = locked(&self.table).get(&ticket.id).map(state) else {
+            return;
+        };
+        // In this order: an owner notes its facts and starts its workload before it leaves.
+        let is_owned = ticket.is_owned();
+        let (is_held, is_over) = (ward.is_some() || ticket.is(Fact::Held), ticket.is(Fact::Ended));
+        let found = known.is_none().then(|| attach(ticket)).flatten();
+        let is_gone = match (&ticket.order.target, known.as_ref().or(found.as_ref())) {
+            (Target::Proxmox(_), _) => false,
+            (Target::Cgroup(cgroup), _) => !is_owned && cgroup.is_empty(),
+            (Target::Domain(_), _) if !is_held => !is_owned,
+            (Target::Domain(_), Some(qemu)) => qemu.has_exited(),
+            (Target::Domain(_), None) => is_over || ticket.is(Fact::Attached),
+        };
+        let (is_new, is_lost) =
+            (is_held && ward.is_none(), ward.is_none() && ticket.is(Fact::Lost));
+        if enforced == Some(Verdict::Run) && !ticket.is(Fact::Running) {
+            drop(ticket.note(Fact::Running));
+        }
+        let mut wakes = is_new;
+        if let Some(guarded) = locked(&self.table).get_mut(&ticket.id) {
+            if is_new {
+                let delay = Duration::from_millis(ticket.order.delay_ms);
+                guarded.ward = Some(Ward { is_lost, ..Ward::new(None, delay) });
+            }
+            if found.is_some() {
+                (guarded.qemu, guarded.enforced) = (found, None);
+            }
+            wakes |= is_gone && !std::mem::replace(&mut guarded.has_ended, true);
+        }
+        self.poll(ticket.order.point(), wakes);
+    }
+
+    fn poll(&mut self, point: PathBuf, wakes: bool) {
+        match self.pollers.get(&point).filter(|poller| !poller.is_finished()) {
+            Some(poller) if wakes => poller.thread().unpark(),
+            Some(_) => {}
+            None => {
+                let (table, of) = (Arc::clone(&self.table), point.clone());
+                self.pollers.insert(point, std::thread::spawn(move || leases::run(&table, &of)));
+            }
+        }
+    }
+}
+
+fn attach(ticket: &Ticket) -> Option<Arc<Process>> {
+    let Target::Domain(name) = &ticket.order.target else { return None };
+    let (file, argument) = virsh::qemu_of(name);
+    let qemu = ticket.is(Fact::Held).then(|| Process::of_file(&file, &argument))??;
+    // Without the note, a later guard releases the lock only after libvirt's hook.
+    drop(ticket.note(Fact::Attached));
+    Some(Arc::new(qemu))
+}

@@ -1,0 +1,209 @@
+//! Takes and releases named locks.
+//!
+//! The order is ticket, record, guard, workload. A crash of the caller at any step leaves a ticket
+//! without an owner, which the guard removes from the record once it has no workload.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use lunfs_core::ha::MountId;
+use lunfs_core::ha::lock::{Entry, Mode, Outcome, Presence, Record, hold_off};
+use lunfs_host::boottime;
+use lunfs_host::sys::text::encode;
+use serde::{Deserialize, Serialize};
+
+use crate::guard;
+use crate::site::{Site, mount_of};
+use crate::store::Stored;
+use crate::ticket::{Fact, Order, Target, Ticket};
+
+/// Interval at which a waiter reads the record.
+pub const POLL: Duration = Duration::from_millis(200);
+
+/// A request for a lock.
+pub struct Request {
+    /// The name of the lock.
+    pub name: String,
+    /// How it is to be held.
+    pub mode: Mode,
+    /// How long the workload may run after the lease.
+    pub delay: Duration,
+    /// Keep a place in the queue.
+    pub queues: bool,
+}
+
+/// A request with its ticket. Dropping it leaves the lock to the guard, which releases it when the
+/// workload has ended.
+pub struct Claim<'s> {
+    site: &'s Site,
+    request: Request,
+    /// The order to the guard.
+    pub ticket: Ticket,
+    watchdog: Duration,
+    _owner: File,
+}
+
+/// The record of `lunfs lock --once`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Decision {
+    /// The host that has won.
+    pub winner: Option<String>,
+}
+
+impl Stored for Decision {
+    const KIND: &str = "once";
+}
+
+/// Lets the first caller with this name win. Returns the host of an earlier winner.
+pub fn decide_once(site: &Site, name: &str) -> Result<Option<String>> {
+    let host = site.lease()?.host;
+    site.shelf()?.update(name, |decision: &mut Decision| {
+        let earlier = decision.winner.clone();
+        decision.winner.get_or_insert(host);
+        Ok(earlier)
+    })
+}
+
+/// The presence of all mounts that a record names. It may be stale: a mount never returns.
+fn presences(site: &Site, record: &Record) -> Result<BTreeMap<MountId, Presence>> {
+    let mut all: BTreeMap<_, _> = Default::default();
+    for mount in record.holders.iter().chain(&record.waiters).map(|entry| entry.mount) {
+        if let std::collections::btree_map::Entry::Vacant(unknown) = all.entry(mount) {
+            unknown.insert(site.presence(mount)?);
+        }
+    }
+    Ok(all)
+}
+
+fn ask(
+    record: &mut Record,
+    entry: &Entry,
+    queues: bool,
+    of: &BTreeMap<MountId, Presence>,
+) -> Outcome {
+    record.acquire(entry, queues, &|mount| of.get(&mount).copied().unwrap_or(Presence::Mounted))
+}
+
+/// What an exclusive request would get, without a change of the record.
+pub fn peek(site: &Site, name: &str) -> Result<Outcome> {
+    let mut record: Record = site.read(name)?;
+    let known = presences(site, &record)?;
+    Ok(ask(&mut record, &Entry::default(), false, &known))
+}
+
+/// The locks that have holders or waiters, and the presence of their mounts.
+pub fn list(site: &Site) -> Result<Vec<(String, Record, BTreeMap<MountId, Presence>)>> {
+    let Some(shelf) = site.find::<Record>()? else { return Ok(Vec::new()) };
+    let mut all = Vec::new();
+    for name in shelf.names()? {
+        let record = shelf.read(&name)?;
+        let known = presences(site, &record)?;
+        all.extend((!known.is_empty()).then_some((name, record, known)));
+    }
+    Ok(all)
+}
+
+/// The hosts that hold a lock, for a message.
+pub fn holders(site: &Site, name: &str) -> String {
+    let record: Record = site.read(name).unwrap_or_default();
+    let describe = |it: &Entry| format!("process {} of host {}", it.pid, it.host);
+    match record.holders.is_empty() {
+        true => "an earlier waiter".into(),
+        false => record.holders.iter().map(describe).collect::<Vec<_>>().join(", "),
+    }
+}
+
+/// Waits until the guard lets the workload of a held ticket run.
+pub(crate) fn wait_for_guard(site: &Site, ticket: &Ticket) -> Result<()> {
+    let began = boottime();
+    while !ticket.is(Fact::Running) {
+        let is_lost = ticket.is(Fact::Lost) || !ticket.is(Fact::Held);
+        ensure!(!is_lost, "the lock {} was lost before its use", ticket.order.lock);
+        if boottime().since(began) > Duration::from_secs(600) {
+            bail!("{} has no lease; `lunfs status` says why", site.point.display());
+        }
+        guard::ensure(site.launch)?;
+        sleep(POLL / 20);
+    }
+    Ok(())
+}
+
+impl<'s> Claim<'s> {
+    /// Files the ticket. `target` gets its ID.
+    pub fn new(
+        site: &'s Site,
+        request: Request,
+        target: impl FnOnce(u64) -> Result<Target>,
+    ) -> Result<Claim<'s>> {
+        ensure!(rustix::process::geteuid().is_root(), "only root may take named locks; use sudo");
+        let id = u64::from_le_bytes(lunfs_host::random_bytes());
+        let (point, volume, target) = (encode(&site.point), site.lease()?.volume, target(id)?);
+        let (lock, delay_ms) = (request.name.clone(), request.delay.as_millis().try_into()?);
+        let (ticket, _owner) = Ticket::file(id, Order { point, volume, lock, delay_ms, target })?;
+        if let Target::Cgroup(cgroup) = &ticket.order.target {
+            cgroup.create_frozen().inspect_err(|_| ticket.remove())?;
+        }
+        let watchdog = guard::ensure(site.launch)?;
+        Ok(Claim { site, request, ticket, watchdog, _owner })
+    }
+
+    /// Asks once. The record is locked only if the request changes it.
+    pub fn ask(&self) -> Result<Outcome> {
+        let (lease, Request { name, mode, delay, queues }) = (self.site.lease()?, &self.request);
+        let hold_off = hold_off(Duration::from_millis(lease.length_ms), *delay, self.watchdog);
+        let entry = Entry {
+            id: self.ticket.id,
+            mount: mount_of(&lease),
+            host: lease.host,
+            pid: std::process::id(),
+            mode: *mode,
+            hold_off_ms: hold_off.as_millis().try_into()?,
+            token: 0,
+        };
+        let shelf = self.site.shelf::<Record>()?;
+        let seen = shelf.read(name)?;
+        let (known, mut trial) = (presences(self.site, &seen)?, seen.clone());
+        let mut outcome = ask(&mut trial, &entry, *queues, &known);
+        if trial != seen || matches!(outcome, Outcome::Granted(_)) {
+            outcome = shelf.update(name, |record| Ok(ask(record, &entry, *queues, &known)))?;
+        }
+        if let Outcome::Granted(_) = outcome {
+            // The record is durable first: a crash of the daemon must not take the token back.
+            self.ticket.note(Fact::Held)?;
+        }
+        Ok(outcome)
+    }
+
+    /// Asks until the lock is granted or a mounted host has it.
+    pub fn ask_through_hold_off(&self) -> Result<Outcome> {
+        loop {
+            match self.ask()? {
+                Outcome::HoldOff(left) => sleep(left.min(POLL)),
+                outcome => return Ok(outcome),
+            }
+        }
+    }
+
+    /// Waits until the workload may start.
+    pub fn wait_for_guard(&self) -> Result<()> {
+        wait_for_guard(self.site, &self.ticket)
+    }
+
+    /// Starts the guard again if it has died.
+    pub fn keep_guard(&self) -> Result<()> {
+        guard::ensure(self.site.launch).map(drop)
+    }
+
+    /// Releases the lock now, unless its cgroup still has processes. After an error the guard does.
+    pub fn release(self) -> Result<()> {
+        match &self.ticket.order.target {
+            Target::Cgroup(cgroup) if !cgroup.is_empty() => return Ok(()),
+            Target::Domain(_) => self.ticket.note(Fact::Ended)?,
+            _ => {}
+        }
+        guard::remove_entry(&self.ticket).map(|()| self.ticket.remove())
+    }
+}

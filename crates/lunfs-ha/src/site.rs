@@ -1,0 +1,104 @@
+//! A mount point of a volume, whose daemon may be replaced at any time.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use lunfs_api::ha::Lease;
+use lunfs_api::{Call, ErrorKind, request};
+use lunfs_core::env::Instant;
+use lunfs_core::ha::MountId;
+use lunfs_core::ha::lock::Presence;
+use lunfs_host::{Mount, boottime, control};
+
+use crate::store::{Shelf, Stored};
+
+/// For a request that may read a slot.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Starts the guard of this machine.
+pub type Launch = fn() -> io::Result<()>;
+
+/// A mount point, and what is known about the mounts that have left its volume.
+pub struct Site {
+    /// The mount point of the volume's root.
+    pub point: PathBuf,
+    pub(crate) launch: Launch,
+    /// A time after the last heartbeat of each.
+    departed: Mutex<BTreeMap<MountId, Instant>>,
+}
+
+/// Locks a mutex whose value stays valid after a panic.
+pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The mount at `point`, from the mount table.
+pub(crate) fn mount_at(point: &Path) -> Result<Mount> {
+    let mount = control::containing_mount(point)?.filter(|mount| mount.point == point);
+    mount.with_context(|| format!("no lunfs volume is mounted at {}", point.display()))
+}
+
+/// The mount that has granted a lease.
+pub fn mount_of(lease: &Lease) -> MountId {
+    MountId { slot: lease.slot, incarnation: lease.incarnation }
+}
+
+impl Site {
+    /// A site that has seen no departure.
+    pub fn new(point: PathBuf, launch: Launch) -> Site {
+        Site { point, launch, departed: Mutex::default() }
+    }
+
+    /// The records of one type, if there are any.
+    pub fn find<T: Stored>(&self) -> Result<Option<Shelf<T>>> {
+        Shelf::find(&mount_at(&self.point)?)
+    }
+
+    /// The same, for a change.
+    pub fn shelf<T: Stored>(&self) -> Result<Shelf<T>> {
+        Shelf::create(&mount_at(&self.point)?)
+    }
+
+    /// Reads a record without its lock.
+    pub fn read<T: Stored>(&self, name: &str) -> Result<T> {
+        self.find()?.map_or_else(|| Ok(T::default()), |shelf| shelf.read(name))
+    }
+
+    /// Sends a request to the current daemon.
+    pub(crate) fn call<C: Call>(&self, request: C) -> Result<C::Reply> {
+        match control::poll(&mount_at(&self.point)?, request, TIMEOUT) {
+            Err(error) if error.is_reply(&ErrorKind::UnknownRequest) => {
+                bail!("the daemon of {} is too old: run `lunfs restart`", self.point.display())
+            }
+            reply => Ok(reply?),
+        }
+    }
+
+    /// The current mount and its lease.
+    pub fn lease(&self) -> Result<Lease> {
+        self.call(request::Lease { holds: None })
+    }
+
+    /// Reads the slot of a mount, unless that is known to have ended.
+    pub(crate) fn presence(&self, of: MountId) -> Result<Presence> {
+        if !locked(&self.departed).contains_key(&of) {
+            let MountId { slot, incarnation } = of;
+            let Some(ms) = self.call(request::Departure { slot, incarnation })? else {
+                return Ok(Presence::Mounted);
+            };
+            self.learn(of, Duration::from_millis(ms));
+        }
+        Ok(Presence::Gone(boottime().since(locked(&self.departed)[&of])))
+    }
+
+    /// Notes that a mount has ended, and that its last heartbeat is at least `silence` old.
+    pub(crate) fn learn(&self, of: MountId, silence: Duration) {
+        let silence = u64::try_from(silence.as_nanos()).unwrap_or(u64::MAX);
+        let last = Instant(boottime().0.saturating_sub(silence));
+        locked(&self.departed).entry(of).and_modify(|it| *it = last.min(*it)).or_insert(last);
+    }
+}

@@ -1,0 +1,161 @@
+//! An order to the guard: a directory in `/run`, which outlives both its owner and the guard.
+//!
+//! The owner keeps the file `order` locked. Later facts are empty files, so a restarted guard finds
+//! the same state.
+//!
+//! ```text
+//!  filed --owner: in the record--> Held --guard: verified--> Running --guard--> Attached, Lost
+//!    `-------- the owner and the workload are gone: the guard releases and removes it
+//! ```
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use lunfs_host::sys::text::{decode, encode};
+use serde::{Deserialize, Serialize};
+
+use crate::cgroup::Cgroup;
+
+/// The directory of the guard.
+pub(crate) const DIRECTORY: &str = "/run/lunfs/guard";
+
+/// What the guard acts on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Target {
+    /// The processes of a cgroup.
+    Cgroup(Cgroup),
+    /// The QEMU of the libvirt domain with this name, once it exists.
+    Domain(String),
+    /// The VMs of Proxmox VE with disks in this directory. They have no lock, and are only killed.
+    Proxmox(PathBuf),
+}
+
+/// The contents of a ticket.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Order {
+    /// The encoded mount point.
+    pub point: String,
+    /// The identity of its volume.
+    pub volume: String,
+    /// The name of the lock.
+    pub lock: String,
+    /// How long the workload may run after the lease.
+    pub delay_ms: u64,
+    /// The workload.
+    pub target: Target,
+}
+
+/// A fact about a ticket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fact {
+    /// The record names it as a holder.
+    Held,
+    /// The guard has let its workload run.
+    Running,
+    /// The guard has found the domain's QEMU.
+    Attached,
+    /// No QEMU will follow.
+    Ended,
+    /// The guard kills its workload.
+    Lost,
+}
+
+/// A filed order. Its ID is that of its entry in the record.
+#[derive(Clone, Debug)]
+pub struct Ticket {
+    /// The ID.
+    pub id: u64,
+    /// The order.
+    pub order: Order,
+}
+
+/// Creates the directory of the guard.
+pub(crate) fn create_directory() -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(DIRECTORY)
+}
+
+fn dir_of(id: u64) -> PathBuf {
+    Path::new(DIRECTORY).join(format!("{id:016x}"))
+}
+
+impl Order {
+    /// The mount point.
+    pub fn point(&self) -> PathBuf {
+        decode(&self.point).into()
+    }
+}
+
+impl Ticket {
+    /// Files an order. It counts as owned until the returned file is closed.
+    pub(crate) fn file(id: u64, order: Order) -> Result<(Ticket, File)> {
+        let new = dir_of(id).with_extension("new");
+        let write = || -> io::Result<File> {
+            create_directory()?;
+            fs::create_dir_all(&new)?;
+            let mut file = File::create(new.join("order"))?;
+            file.lock()?;
+            file.write_all(&serde_json::to_vec(&order)?)?;
+            fs::rename(&new, dir_of(id)).map(|()| file)
+        };
+        let owner = write().with_context(|| format!("cannot write to {DIRECTORY}"))?;
+        Ok((Ticket { id, order }, owner))
+    }
+
+    /// The IDs of all tickets.
+    pub(crate) fn ids() -> io::Result<Vec<u64>> {
+        let entries = match fs::read_dir(DIRECTORY) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries?.collect::<io::Result<Vec<_>>>()?,
+        };
+        let id = |entry: &fs::DirEntry| u64::from_str_radix(entry.file_name().to_str()?, 16).ok();
+        Ok(entries.iter().filter_map(id).collect())
+    }
+
+    /// Reads a ticket, unless it is gone.
+    pub(crate) fn read(id: u64) -> Option<Ticket> {
+        let order = serde_json::from_slice(&fs::read(dir_of(id).join("order")).ok()?).ok()?;
+        Some(Ticket { id, order })
+    }
+
+    /// The tickets of a mount point.
+    pub(crate) fn all_of(point: &Path) -> Result<Vec<Ticket>> {
+        let (all, point) = (Ticket::ids()?.into_iter().filter_map(Ticket::read), encode(point));
+        Ok(all.filter(|ticket| ticket.order.point == point).collect())
+    }
+
+    /// Whether a fact has been noted.
+    pub fn is(&self, fact: Fact) -> bool {
+        self.path(fact).exists()
+    }
+
+    /// Notes a fact.
+    pub(crate) fn note(&self, fact: Fact) -> io::Result<()> {
+        File::create(self.path(fact)).map(drop)
+    }
+
+    /// Whether its owner still runs. An error counts as that.
+    pub(crate) fn is_owned(&self) -> bool {
+        match File::open(dir_of(self.id).join("order")) {
+            Ok(file) => file.try_lock_shared().is_err(),
+            Err(error) => error.kind() != io::ErrorKind::NotFound,
+        }
+    }
+
+    /// Removes it with its cgroup. Its workload must have ended.
+    pub(crate) fn remove(&self) {
+        if let Target::Cgroup(cgroup) = &self.order.target {
+            cgroup.remove();
+        }
+        let old = dir_of(self.id).with_extension("old");
+        // The owner and the guard may both try.
+        drop(fs::rename(dir_of(self.id), &old).and_then(|()| fs::remove_dir_all(old)));
+    }
+
+    fn path(&self, fact: Fact) -> PathBuf {
+        dir_of(self.id).join(format!("{fact:?}").to_lowercase())
+    }
+}

@@ -1,0 +1,94 @@
+//! The daemon's part in named locks and HA: it tells leases and departures, and shows what the
+//! guard and the agent report. No decision about the volume depends on their reports.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use lunfs_api::event::Event;
+use lunfs_api::ha::{Agent, Change, Hold, Lease, Peer};
+use lunfs_api::reply::Done;
+use lunfs_api::watch::Host;
+use lunfs_core::StopReason;
+use lunfs_core::env::Instant;
+use lunfs_format::{Holder, Incarnation, SlotNo};
+
+use super::error::Outcome;
+use super::server::Server;
+use crate::observe::hooks;
+use crate::sys::clock::boottime;
+
+/// The guard reports four times a second.
+const HOLDS_VALID: Duration = Duration::from_secs(5);
+/// An agent may wait for a takeover.
+const AGENT_VALID: Duration = Duration::from_secs(90);
+
+/// The last reports, each with its time.
+#[derive(Default)]
+pub struct Reports {
+    holds: RefCell<(Vec<Hold>, Instant)>,
+    agent: RefCell<Option<(Agent, Instant)>>,
+}
+
+impl Reports {
+    /// The named locks on this mount.
+    pub fn holds(&self) -> Vec<Hold> {
+        let (holds, at) = &*self.holds.borrow();
+        if boottime().since(*at) < HOLDS_VALID { holds.clone() } else { Vec::new() }
+    }
+
+    /// Descriptions of the same, since an unmount would freeze their workloads.
+    pub fn in_use(&self) -> Vec<String> {
+        self.holds().iter().map(|hold| format!("the holder of the lock {}", hold.name)).collect()
+    }
+
+    /// The state of HA.
+    pub fn agent(&self) -> Option<Agent> {
+        let (agent, at) = self.agent.borrow().clone()?;
+        let is_running = agent.is_running && boottime().since(at) < AGENT_VALID;
+        Some(Agent { is_running, ..agent })
+    }
+}
+
+impl Server {
+    pub(super) async fn lease(&self, holds: Option<Vec<Hold>>) -> Lease {
+        let peer = |host: Host| Peer {
+            slot: host.slot,
+            incarnation: host.incarnation,
+            is_alive: host.is_running() && !host.is_silent,
+        };
+        let mounts = match holds {
+            Some(holds) => {
+                self.reports.holds.replace((holds, boottime()));
+                Vec::new()
+            }
+            None => self.watch.present_hosts().await.into_iter().map(peer).collect(),
+        };
+        let (me, superblock) = (self.volume.me(), self.volume.superblock());
+        Lease {
+            volume: superblock.identity.to_string(),
+            host: self.config.name.clone(),
+            slot: me.slot.0,
+            incarnation: me.incarnation.0,
+            left_ms: self.volume.lease_left().as_millis().try_into().unwrap_or(0),
+            length_ms: superblock.timing.lease_ms.into(),
+            is_fenced: matches!(self.volume.stopped(), Some(StopReason::Stopped(_))),
+            mounts,
+        }
+    }
+
+    pub(super) async fn departure(&self, slot: u32, incarnation: u64) -> Outcome<Option<u64>> {
+        let host = Holder { slot: SlotNo(slot), incarnation: Incarnation(incarnation) };
+        let silence = self.volume.departure_of(host).await?;
+        Ok(silence.map(|silence| silence.as_millis().try_into().unwrap_or(u64::MAX)))
+    }
+
+    pub(super) fn report_ha(&self, agent: Agent, events: Vec<Change>) -> Done {
+        self.reports.agent.replace(Some((agent, boottime())));
+        for change in events {
+            let Change { name, state, message } = change.clone();
+            tracing::info!(event = "ha", name, state, "{message}");
+            hooks::offer(Event::Ha(change), &message);
+        }
+        Done
+    }
+}

@@ -1,0 +1,119 @@
+//! `lunfs guard`: the process that freezes and kills the holders of named locks.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{Result, bail, ensure};
+use clap::Args;
+use lunfs_ha::guard;
+use lunfs_ha::site::Site;
+use lunfs_host::{Signals, control};
+
+use crate::client::location::{self, shown};
+use crate::commands::mount::succession;
+use crate::logging::{self, Keep};
+use crate::{runtime, systemd};
+
+static STOP: AtomicBool = AtomicBool::new(false);
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Reset the machine through this device if the guard hangs; `none` for no watchdog
+    #[arg(long, value_name = "DEVICE", default_value = "/dev/watchdog")]
+    watchdog: PathBuf,
+    /// Exit when there is nothing to guard
+    #[arg(long)]
+    on_demand: bool,
+    /// Only tell the guard to kill the VMs with disks in this directory if the host is fenced
+    #[arg(long, value_name = "IMAGES")]
+    proxmox: Option<PathBuf>,
+    /// With --proxmox: tell it not to
+    #[arg(long, requires = "proxmox")]
+    off: bool,
+}
+
+/// The choice of a volume, for the commands that name no file.
+#[derive(Args)]
+pub struct Volume {
+    /// Mount point of the volume [default: the only one of this machine]
+    #[arg(long, value_name = "DIR", global = true)]
+    volume: Option<PathBuf>,
+}
+
+impl Volume {
+    /// The chosen volume.
+    pub fn site(&self) -> Result<Site> {
+        if let Some(dir) = &self.volume {
+            return site_of(dir);
+        }
+        match &control::lunfs_mounts()?[..] {
+            [only] => site_of(&only.point),
+            [] => bail!("no lunfs volume is mounted"),
+            all => {
+                let points: Vec<_> = all.iter().map(|mount| shown(&mount.point)).collect();
+                bail!("several volumes are mounted: name {} with --volume", points.join(" or "))
+            }
+        }
+    }
+
+    /// The mount points: the chosen one, or all that can take locks.
+    pub fn points(&self) -> Result<Vec<PathBuf>> {
+        if self.volume.is_some() {
+            return Ok(vec![self.site()?.point]);
+        }
+        let all = control::lunfs_mounts()?.into_iter();
+        let whole = all.filter(|mount| mount.root == Path::new("/") && !mount.is_read_only());
+        Ok(whole.map(|mount| mount.point).collect())
+    }
+}
+
+/// The volume that contains a path.
+pub fn site_of(dir: &Path) -> Result<Site> {
+    let mount = location::whole_mount(&location::mount_around(dir)?);
+    ensure!(mount.root == Path::new("/"), "only a part of the volume is mounted at {}", shown(dir));
+    Ok(Site::new(mount.point, launch))
+}
+
+/// Starts the guard: as its service, which restarts it, or else as a process of its own.
+pub fn launch() -> io::Result<()> {
+    let quiet = |command: &mut Command| {
+        command.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        command.spawn()
+    };
+    if systemd::manages_mounts()
+        && quiet(Command::new("systemctl").args(["start", "lunfs-guard.service"]))?
+            .wait()?
+            .success()
+    {
+        return Ok(());
+    }
+    let mut guard = succession::own_program().map_err(io::Error::other)?;
+    let mut child = quiet(guard.args(["guard", "--on-demand"]))?;
+    std::thread::spawn(move || child.wait());
+    Ok(())
+}
+
+/// Sets a flag on SIGTERM and SIGINT, and starts the log `name`.
+pub fn begin_service(name: &str, to_stderr: bool) -> Result<&'static AtomicBool> {
+    ensure!(rustix::process::geteuid().is_root(), "only root may run the {name}; use sudo");
+    let log = logging::default_path(name)?.with_file_name(format!("{name}.jsonl"));
+    logging::start(&log, Keep::Closed, to_stderr)?;
+    runtime::on_reload(|| ())?;
+    runtime::on_signals(Signals::listen_without_hang_up, || STOP.store(true, Ordering::Relaxed))?;
+    Ok(&STOP)
+}
+
+/// Guards until it is told to stop, and then leaves its workloads frozen.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    if let Some(images) = &options.proxmox {
+        guard::proxmox::watch(&site_of(images)?, images, !options.off)?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let (watchdog, is_on_demand) = (&*options.watchdog, options.on_demand);
+    let stop = begin_service("guard", !is_on_demand)?;
+    guard::run(&guard::Options { watchdog, is_on_demand, stop })?;
+    Ok(ExitCode::SUCCESS)
+}

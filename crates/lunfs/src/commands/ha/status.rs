@@ -1,0 +1,68 @@
+//! `lunfs ha status`.
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use lunfs_api::ha::{Machine, Summary, Workload};
+use lunfs_ha::site::Site;
+use lunfs_ha::view::View;
+
+use crate::output::out::{self, or_dash, outln};
+use crate::output::size::Size;
+
+/// Prints the state. The exit code is that of `lunfs status`.
+pub fn run(site: &Site, is_json: bool) -> Result<ExitCode> {
+    let summary = View::read(site)?.summary();
+    let code = summary.problems.first().map_or(0, |worst| 1 + u8::from(worst.is_critical));
+    match is_json {
+        true => out::json(summary),
+        false => print(&summary),
+    }
+    Ok(ExitCode::from(code))
+}
+
+/// Rounded down, since the exact figure changes all the time.
+fn size(bytes: u64) -> String {
+    match bytes {
+        0 => "-".into(),
+        1..0x4000_0000 => Size(bytes >> 20 << 20).to_string(),
+        _ => format!("{:.1} GiB", (bytes >> 20) as f64 / 1024.0),
+    }
+}
+
+fn print(Summary { workloads, machines, problems }: &Summary) {
+    outln!(
+        "{:24} {:8} {:9} {:16} {:>8} {:>10}",
+        "workload",
+        "kind",
+        "state",
+        "host",
+        "priority",
+        "memory"
+    );
+    for Workload { name, kind, state, host, priority, memory, .. } in workloads {
+        let (host, memory) = (or_dash(host.as_ref()), size(*memory));
+        outln!("{name:24} {kind:8} {state:9} {host:16} {priority:>8} {memory:>10}");
+    }
+    outln!("");
+    outln!(
+        "{:24} {:9} {:>9} {:>10} {:>10} {:>8}",
+        "host",
+        "state",
+        "workloads",
+        "memory",
+        "free",
+        "pressure"
+    );
+    for Machine { host, state, memory, free, pressure, workloads } in machines {
+        let (memory, free) = (size(*memory), size(*free));
+        outln!("{host:24} {state:9} {workloads:>9} {memory:>10} {free:>10} {pressure:>6} %");
+    }
+    if !problems.is_empty() {
+        outln!("");
+    }
+    for problem in problems {
+        outln!("{:10}{}", if problem.is_critical { "CRITICAL" } else { "WARNING" }, problem.what);
+        outln!("{:10}{}", "  to do", problem.advice);
+    }
+}
