@@ -23,6 +23,8 @@ use crate::{guard, virsh};
 /// A file for each domain under HA, with its mount point. It outlives a reboot, so that libvirt's
 /// autostart takes the lock too.
 const MARKERS: &str = "/var/lib/lunfs/ha";
+/// A file for each domain, with the checksum of the stored definition that libvirt's derives from.
+const ORIGINS: &str = "/var/lib/lunfs/definitions";
 /// The longest time between the two hooks of an incoming migration.
 const INCOMING_MAX: Duration = Duration::from_secs(5);
 
@@ -56,6 +58,39 @@ pub fn describe(name: &str) -> Result<Described> {
     let local_files = files.filter(|file| !is_shared(file)).map(str::to_owned).collect();
     let definition = Definition { xml: xml.clone(), command: Vec::new() };
     Ok(Described { definition, memory: kib.saturating_mul(1024), local_files })
+}
+
+/// Stores a definition that this machine's libvirt has.
+pub fn store(site: &Site, name: &str, definition: &Definition) -> Result<()> {
+    definition.save(site, name)?;
+    note_origin(name, definition)
+}
+
+/// Gives this machine's libvirt the stored definition.
+pub(crate) fn define(name: &str, definition: &Definition) -> Result<()> {
+    virsh::run(&["define", "/dev/stdin"], &definition.xml)?;
+    note_origin(name, definition)
+}
+
+/// Stores libvirt's definition. One that derives from an older stored one is replaced instead, or
+/// it would undo what was changed on another machine.
+pub(crate) fn reconcile(site: &Site, name: &str) -> Result<()> {
+    let stored: Definition = site.read(name)?;
+    let origin = fs::read_to_string(Path::new(ORIGINS).join(name));
+    if origin.is_ok_and(|origin| origin == checksum(&stored)) {
+        return store(site, name, &describe(name)?.definition);
+    }
+    tracing::info!(event = "ha_agent", name, "the stored definition replaces that of this machine");
+    define(name, &stored)
+}
+
+fn note_origin(name: &str, definition: &Definition) -> Result<()> {
+    let write = |()| fs::write(Path::new(ORIGINS).join(name), checksum(definition));
+    fs::create_dir_all(ORIGINS).and_then(write).with_context(|| format!("cannot write to {ORIGINS}"))
+}
+
+fn checksum(definition: &Definition) -> String {
+    format!("{:08x}", crc32c::crc32c(definition.xml.as_bytes()))
 }
 
 /// The names of the files in a directory that end with `suffix`, without it.
@@ -117,6 +152,10 @@ pub fn hook(name: &str, operation: &str, launch: Launch) -> Result<()> {
     match operation {
         "migrate" => Ok(ticket::create_directory().and_then(|()| fs::write(incoming(name), ""))?),
         "prepare" => prepare(&site, name, age.is_some_and(|age| age < INCOMING_MAX)),
+        "restore" if Table::read(&site)?.workloads.contains_key(name) => bail!(
+            "{name} is under HA, and may have run elsewhere since its memory was saved; discard \
+             that with `virsh managedsave-remove {name}`"
+        ),
         "release" => Ok(tickets(&site, name)?.iter().try_for_each(|it| it.note(Fact::Ended))?),
         _ => Ok(()),
     }

@@ -29,6 +29,8 @@ pub struct Site {
     pub(crate) launch: Launch,
     /// A time after the last heartbeat of each.
     departed: Mutex<BTreeMap<MountId, Instant>>,
+    /// The identity of the volume that they have left.
+    volume: Mutex<String>,
 }
 
 /// Locks a mutex whose value stays valid after a panic.
@@ -50,7 +52,7 @@ pub fn mount_of(lease: &Lease) -> MountId {
 impl Site {
     /// A site that has seen no departure.
     pub fn new(point: PathBuf, launch: Launch) -> Site {
-        Site { point, launch, departed: Mutex::default() }
+        Site { point, launch, departed: Mutex::default(), volume: Mutex::default() }
     }
 
     /// The records of one type, if there are any.
@@ -80,7 +82,12 @@ impl Site {
 
     /// The current mount and its lease.
     pub fn lease(&self) -> Result<Lease> {
-        self.call(request::Lease { holds: None })
+        let lease = self.call(request::Lease { holds: None })?;
+        if std::mem::replace(&mut *locked(&self.volume), lease.volume.clone()) != lease.volume {
+            // Another volume at this mount point counts its incarnations anew.
+            locked(&self.departed).clear();
+        }
+        Ok(lease)
     }
 
     /// Reads the slot of a mount, unless that is known to have ended.

@@ -155,10 +155,15 @@ impl Agent<'_, '_> {
         if workload.move_to.as_deref() == Some(host) && !is_elsewhere {
             Table::edit(self.site, name, |it| drop(it.move_to.take_if(|to| to == host)))?;
         }
+        let ticket = local.ticket.clone();
+        if workload.wanted == Wanted::Started && leaves.is_none() {
+            // A stop that was revoked must not shorten the next one.
+            self.local.entry(name.into()).and_modify(|local| local.stopping_since = None);
+        }
         if self.jobs.contains_key(name) {
             return Ok(());
         }
-        match (local.ticket.clone(), leaves) {
+        match (ticket, leaves) {
             (None, _) => self.adopt(name, workload),
             (Some(ticket), _) if workload.wanted != Wanted::Started => self.stop(&ticket, workload),
             (Some(ticket), Some(_)) if !workload.is_domain => self.stop(&ticket, workload),
@@ -246,8 +251,7 @@ impl Agent<'_, '_> {
             let is_idle = before.is_some() && self.view.hosts_of(&name).next().is_none();
             if before != Some(changed) && (is_here || is_idle) {
                 let site = self.site;
-                let save = |name: &str| domains::describe(name)?.definition.save(site, name);
-                self.spawn(&name, Job::SaveDefinition, save);
+                self.spawn(&name, Job::SaveDefinition, |name| domains::reconcile(site, name));
             }
         }
     }

@@ -213,13 +213,19 @@ impl Agent<'_, '_> {
             if !self.candidacies.contains_key(&name) {
                 self.changed = boottime();
             }
-            let turn = self.take_turn(&name, u32::try_from(rank)?);
+            let turn = self.take_turn(&name, TURN * u32::try_from(rank)? + self.pause(&name, host));
             result = result.and(turn.with_context(|| format!("cannot start {name}")));
         }
         result
     }
 
-    fn take_turn(&mut self, name: &str, rank: u32) -> Result<()> {
+    /// A fault of seconds on this machine must not use up all attempts.
+    fn pause(&self, name: &str, host: &str) -> Duration {
+        let failed_on = self.view.table.workloads[name].failed_on.iter();
+        PAUSES[failed_on.filter(|it| *it == host).count().min(PAUSES.len() - 1)]
+    }
+
+    fn take_turn(&mut self, name: &str, delay: Duration) -> Result<()> {
         let candidacy = self.candidacies.entry(name.into()).or_default();
         if boottime() < candidacy.next_look {
             return Ok(());
@@ -232,7 +238,7 @@ impl Agent<'_, '_> {
             *candidacy = Candidacy { free_since: None, next_look };
             return Ok(());
         };
-        if now < *candidacy.free_since.get_or_insert(now) + TURN * rank {
+        if now < *candidacy.free_since.get_or_insert(now) + delay {
             return Ok(());
         }
         self.candidacies.remove(name);

@@ -95,7 +95,7 @@ fn start_command(
 }
 
 fn start_domain(name: &str, definition: &Definition) -> Result<()> {
-    virsh::run(&["define", "/dev/stdin"], &definition.xml)?;
+    domains::define(name, definition)?;
     // A state that libvirt has saved on this machine is older than the disks.
     match virsh::run(&["start", "--force-boot", "--domain", name], "") {
         Err(error) if !domains::is_running(name) => Err(error),

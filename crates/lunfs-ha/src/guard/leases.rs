@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use lunfs_api::ha::{Hold, Lease};
-use lunfs_api::request;
+use lunfs_api::{ErrorKind, request};
 use lunfs_core::env::Instant;
 use lunfs_core::ha::MountId;
 use lunfs_core::ha::lock::Record;
@@ -81,7 +81,8 @@ fn ask(point: &Path, holds: Vec<Hold>) -> Answer {
             let until = sent + Duration::from_millis(lease.left_ms);
             Answer::Lease(lease, until)
         }
-        Err(error) if error.is_timeout() => Answer::Silent,
+        // A daemon with too many clients lives.
+        Err(error) if error.is_timeout() || error.is_reply(&ErrorKind::Failed) => Answer::Silent,
         Err(_) if cause::is_fenced(&mount) => Answer::Fenced,
         Err(_) => Answer::Dead,
     }

@@ -173,7 +173,7 @@ fn add(site: &Site, options: &Add) -> Result<()> {
             errln!("{file} is on no lunfs volume: {name} starts only on machines that have it");
         }
         memory = memory.or(old.is_none().then_some(domain.memory));
-        domain.definition.save(site, name)?;
+        domains::store(site, name, &domain.definition)?;
     } else if !options.command.is_empty() {
         let command = options.command.iter().map(encode).collect();
         Definition { command, ..Definition::default() }.save(site, name)?;
