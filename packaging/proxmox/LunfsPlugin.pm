@@ -735,19 +735,34 @@ my sub fill_image {
 sub volume_export_formats {
     my ($class, $scfg, $storeid, $volname, $snap, $base_snap, $with_snapshots) = @_;
     return $class->SUPER::volume_export_formats(@_[1 .. 6]) if !is_raw_image($class, $volname);
-    return defined($base_snap) || $with_snapshots ? () : ('raw+size');
+    return defined($base_snap) ? () : ('raw+size');
 }
 
 sub volume_import_formats {
     my ($class, $scfg, $storeid, $volname, $snap, $base_snap, $with_snapshots) = @_;
     return $class->SUPER::volume_import_formats(@_[1 .. 6]) if !is_raw_image($class, $volname);
-    return defined($base_snap) || $with_snapshots ? () : ('raw+size');
+    return defined($base_snap) ? () : ('raw+size');
 }
 
 my sub assert_raw_stream {
-    my ($format, $base_snap, $with_snapshots) = @_;
-    die "a raw image is transferred only as 'raw+size', whole and without its snapshots\n"
-        if $format ne 'raw+size' || defined($base_snap) || $with_snapshots;
+    my ($format, $base_snap) = @_;
+    die "a raw image is transferred only as 'raw+size', and whole\n"
+        if $format ne 'raw+size' || defined($base_snap);
+}
+
+# pvesm accepts only the formats that it knows. No other plugin offers 'raw+size' with snapshots, so
+# that stands for a stream of `lunfs send`.
+my sub lunfs_on_stream {
+    my ($stream, $end, @arguments) = @_;
+    my $errors = '';
+    my $status = PVE::Tools::run_command(
+        ['lunfs', @arguments],
+        $end eq 'output' ? (output => '>&' . fileno($stream))
+        : (input => '<&' . fileno($stream), outfunc => sub { }),
+        errfunc => sub { $errors .= "$_[0]\n" },
+        noerr => 1,
+    );
+    die $errors || "lunfs $arguments[0] failed with status $status\n" if $status;
 }
 
 sub volume_export {
@@ -755,6 +770,11 @@ sub volume_export {
     assert_mounted($scfg);
     return $class->SUPER::volume_export(@_[1 .. $#_]) if !is_raw_image($class, $volname);
     assert_raw_stream($format, @options);
+    my $disk = $class->filesystem_path($scfg, $volname);
+    if ($options[1]) {
+        my $last = $snap ? snapshot_argument($disk, $snap) : "$disk\@";
+        return lunfs_on_stream($stream, 'output', 'send', '--snapshots', $last);
+    }
     $class->activate_volume($storeid, $scfg, $volname, $snap);
     my $path = $class->filesystem_path($scfg, $volname, $snap);
     eval {
@@ -779,9 +799,20 @@ sub volume_import {
         sync_path(scalar($class->filesystem_path($scfg, $volid =~ s/^[^:]+://r)));
         return $volid;
     }
-    assert_raw_stream($format, $base_snap, $with_snapshots);
+    assert_raw_stream($format, $base_snap);
     my ($name, $vmid) = ($class->parse_volname($volname))[1, 2];
     $name = undef if $may_rename && exists_or_die(scalar($class->filesystem_path($scfg, $volname)));
+    if ($with_snapshots) {
+        my ($new, $path) = prepare_image($class, $storeid, $scfg, $vmid, 'raw', $name);
+        # Proxmox VE never resumes a stream.
+        my $clean_up = sub { run('lunfs', 'disk', 'delete', "$path.partial") };
+        $clean_up->();
+        return "$storeid:$new"
+            if eval { lunfs_on_stream($stream, 'input', 'receive', '--promote', $path); 1 };
+        my $error = $@;
+        $clean_up->();
+        die "cannot import '$storeid:$new': $error";
+    }
     my $size = number(unpack('Q<', read_up_to($stream, 8)) // die "the stream has no header\n");
     my $new = $class->alloc_image($storeid, $scfg, $vmid, 'raw', $name, $size / 1024);
     eval { fill_image(scalar($class->filesystem_path($scfg, $new)), $stream, $size) };

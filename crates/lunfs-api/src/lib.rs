@@ -16,6 +16,7 @@
 //! | `response` | the two lines of a connection, and the kinds of errors |
 //! | [`event`] | the events that start hooks, and lines of the log |
 //! | [`ha`] | leases for the guard, and the state of HA |
+//! | [`transfer`] | the roles of disks, and the jobs of the data mover |
 //! | [`mod@record`], [`schema`] | how a reply is declared, encoded and described |
 
 #![forbid(unsafe_code)]
@@ -28,6 +29,7 @@ pub mod reply;
 pub mod request;
 mod response;
 pub mod schema;
+pub mod transfer;
 pub mod watch;
 
 pub use request::{Call, Request};

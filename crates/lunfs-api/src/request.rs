@@ -1,6 +1,7 @@
 //! The requests. Each is a variant of [`Request`], on which the daemon dispatches, and a struct
 //! with the same name and fields, by which a client gets the reply in its type.
 
+mod classes;
 mod values;
 
 use serde::de::DeserializeOwned;
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::values::*;
 use crate::watch::{Cursor, Status};
-use crate::{ha, reply};
+use crate::{ha, reply, transfer};
 
 /// A request together with the type of its reply.
 pub trait Call {
@@ -388,6 +389,9 @@ requests! {
         size: u64,
         /// When its space is allocated.
         provisioning: Provisioning,
+        /// Let the array write the zeroes of an eager disk, if it can.
+        #[serde(default)]
+        offload: bool,
     } -> reply::Job,
     /// Like `StartCreate`, for a disk whose contents the caller writes through the mount.
     StartImport {
@@ -417,6 +421,76 @@ requests! {
         /// The disk.
         path: String,
     } -> reply::Job,
+    /// The role and the snapshots of a disk.
+    History {
+        /// The disk.
+        path: String,
+    } -> transfer::History,
+    /// Set, replace or remove the role of a disk.
+    SetRole {
+        /// The disk.
+        path: String,
+        /// The new role.
+        role: Option<Box<transfer::Role>>,
+        /// Only if this is its last snapshot, and it has not changed since.
+        unchanged_since: Option<String>,
+    } -> reply::Done,
+    /// List the ranges of a disk that is open on this host, even if it has no name.
+    Extents {
+        /// Its inode number.
+        inode: u64,
+        /// List the differences from this other open disk, instead of the data.
+        since: Option<u64>,
+        /// Start offset: `next` of the previous response.
+        from: u64,
+    } -> reply::Page<reply::ChangedRun>,
+    /// List the caller's work as a job, until it ends that or exits.
+    StartTransfer {
+        /// Its kind.
+        kind: reply::JobKind,
+        /// Its disk.
+        path: String,
+        /// Lock the disk, which has a role, for `FillDisk`.
+        fills: bool,
+        /// The caller. The daemon replaces it by what it sees.
+        #[serde(default)]
+        pid: i32,
+    } -> reply::Job,
+    /// Tell the job of a transfer how far it is.
+    ReportTransfer {
+        /// The ID of the job.
+        id: String,
+        /// The step, its bytes that are complete, and all of them.
+        progress: (transfer::Step, u64, u64),
+        /// End the job, and wait for that.
+        ending: Option<transfer::Ending>,
+    } -> reply::Job,
+    /// Change the disk that a transfer fills.
+    FillDisk {
+        /// The ID of the job.
+        id: String,
+        /// The change.
+        change: transfer::Fill,
+    } -> reply::Done,
+    /// Where a range of an open disk is on its array now. Null unless it is one run there.
+    Locate {
+        /// Its inode number.
+        inode: u64,
+        /// The offset and length.
+        range: (u64, u64),
+    } -> Option<transfer::Location>,
+    /// The load of guests, from memory.
+    GuestLoad -> transfer::Load,
+    /// End the exports of a disk, and start them again after a time unless it has a role by then.
+    /// Fails if they cannot move. The reply has the requests that would start them.
+    SuspendExports {
+        /// The disk.
+        path: String,
+        /// That time; 0 only checks, and starts those that are suspended.
+        limit_ms: u64,
+        /// Treat all clients as able to reconnect.
+        assume_reconnect: bool,
+    } -> Vec<Request>,
     /// List the running jobs and the last ones that have ended, oldest first.
     Jobs -> Vec<reply::Job>,
     /// Describe a job.
@@ -429,87 +503,4 @@ requests! {
         /// Its ID.
         id: String,
     } -> reply::Job,
-}
-
-impl Request {
-    /// Whether the request may take long, because it waits for locks or durability. A client waits
-    /// for it as long as the daemon sends keepalives.
-    pub fn may_take_long(&self) -> bool {
-        // Reporting the space of disks needs their locks from the hosts that use them.
-        self.changes_files()
-            || matches!(
-                self,
-                Request::Sync
-                    | Request::Unmount { force: false, .. }
-                    | Request::Restart { .. }
-                    | Request::Fence { .. }
-                    | Request::Export { .. }
-                    | Request::Unexport { .. }
-                    | Request::ListenAgain { .. }
-                    | Request::Serial { .. }
-                    | Request::Changes { .. }
-                    | Request::Map { .. }
-                    | Request::Disk { .. }
-                    | Request::Disks { .. }
-            )
-    }
-
-    /// Whether a read-only mount must refuse the request. The match has no wildcard, so that a new
-    /// request must be classified.
-    pub fn changes_files(&self) -> bool {
-        match self {
-            Request::CreateDisk { .. }
-            | Request::AdoptDisk { .. }
-            | Request::Serial { change: Some(_), .. }
-            | Request::ShareDisk { .. }
-            | Request::MarkDirectory { marked: Some(_), .. }
-            | Request::ResizeDisk { .. }
-            | Request::DeleteDisk { .. }
-            | Request::DeleteDiskIfNoSnapshots { .. }
-            | Request::CloneDisk { .. }
-            | Request::CreateSnapshots { .. }
-            | Request::Rollback { .. }
-            | Request::DeleteSnapshot { .. }
-            | Request::DeleteSnapshotWithId { .. }
-            | Request::StartCreate { .. }
-            | Request::StartImport { .. }
-            | Request::ResizeDiskFrom { .. }
-            | Request::Upgrade
-            | Request::StartTrim
-            | Request::Grow { .. }
-            | Request::StartProvision { .. }
-            | Request::StartMerge { .. } => true,
-            Request::Info
-            | Request::MarkDirectory { marked: None, .. }
-            | Request::ForgetKeys
-            | Request::Hosts
-            // Read-only mounts recover other hosts, too.
-            | Request::Fence { .. }
-            | Request::Locks { .. }
-            | Request::RangeLocks { .. }
-            | Request::Unmount { .. }
-            | Request::Restart { .. }
-            // A read-only mount makes the export read-only.
-            | Request::Export { .. }
-            | Request::Exports
-            | Request::ListenAgain { .. } | Request::FindExports { .. }
-            | Request::DirectoryPath { .. }
-            | Request::ReportImport { .. }
-            | Request::Unexport { .. }
-            | Request::Disk { .. }
-            | Request::Disks { .. }
-            | Request::Serial { change: None, .. }
-            | Request::Changes { .. }
-            | Request::Map { .. }
-            | Request::Counters
-            | Request::Watch { .. }
-            | Request::Lease { .. }
-            | Request::Departure { .. }
-            | Request::ReportHa { .. }
-            | Request::Sync
-            | Request::Jobs
-            | Request::Job { .. }
-            | Request::CancelJob { .. } => false,
-        }
-    }
 }

@@ -99,6 +99,20 @@ pub struct UnmapUnit {
     pub offset: u64,
 }
 
+/// Data that the array writes by itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Offload {
+    /// WRITE SAME or Write Zeroes.
+    Zeroes,
+    /// EXTENDED COPY. It may go on after its host was fenced.
+    Copy {
+        /// Names the source, a LUN of the same array.
+        lun: String,
+        /// The offset there.
+        from: u64,
+    },
+}
+
 /// A future bound to the core's thread.
 pub type IoFuture<T> = LocalBoxFuture<'static, T>;
 
@@ -154,6 +168,10 @@ pub trait Lun {
     /// Discards a range. Its contents are undefined afterwards, also after an error; `Failed` means
     /// that nothing more will happen.
     fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>>;
+    /// Lets the array write a range. `Failed` means that nothing more will happen to it.
+    fn offload(&self, _: (u64, u64), _: &Offload, _: Instant) -> IoFuture<Result<(), IoError>> {
+        Box::pin(async { Err(IoError::Failed("the storage has no such command".into())) })
+    }
     /// A `compare_and_write` that does not queue behind those of locks, and is awaited for longer.
     fn write_heartbeat(
         &self,

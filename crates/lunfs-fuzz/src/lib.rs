@@ -5,6 +5,7 @@
 //! | `decode` | one target per decoder |
 //! | `volume` | whole images and journals: damage, mount, use, check, repair |
 //! | `import` | the parsers of disk images, compressed streams and archives |
+//! | `stream` | the parser of send streams |
 //! | `history` | an undamaged volume and its earlier states |
 //! | `damage` | turns an input into damage |
 //! | `session` | the workload on a damaged volume |
@@ -25,6 +26,7 @@ mod input;
 mod oracle;
 mod seal;
 mod session;
+mod stream;
 mod volume;
 mod world;
 
@@ -40,7 +42,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 25] = [
+pub const TARGETS: [Target; 26] = [
     Target { name: "header", run: decode::header, seeds: decode::header_seeds },
     Target { name: "superblock", run: decode::superblock, seeds: decode::superblock_seeds },
     Target { name: "heartbeat", run: decode::heartbeat, seeds: decode::heartbeat_seeds },
@@ -70,6 +72,7 @@ pub const TARGETS: [Target; 25] = [
     Target { name: "import_tables", run: import::tables, seeds: import::seeds::images },
     Target { name: "import_unpack", run: import::unpack, seeds: import::seeds::packed },
     Target { name: "import_names", run: import::names, seeds: import::seeds::names },
+    Target { name: "stream", run: stream::stream, seeds: stream::seeds },
 ];
 
 /// The target with this name.

@@ -62,7 +62,7 @@ pub fn describe(name: &str) -> Result<Described> {
 
 /// Stores a definition that this machine's libvirt has.
 pub fn store(site: &Site, name: &str, definition: &Definition) -> Result<()> {
-    definition.save(site, name)?;
+    definition.clone().save(site, name)?;
     note_origin(name, definition)
 }
 
@@ -86,7 +86,9 @@ pub(crate) fn reconcile(site: &Site, name: &str) -> Result<()> {
 
 fn note_origin(name: &str, definition: &Definition) -> Result<()> {
     let write = |()| fs::write(Path::new(ORIGINS).join(name), checksum(definition));
-    fs::create_dir_all(ORIGINS).and_then(write).with_context(|| format!("cannot write to {ORIGINS}"))
+    fs::create_dir_all(ORIGINS)
+        .and_then(write)
+        .with_context(|| format!("cannot write to {ORIGINS}"))
 }
 
 fn checksum(definition: &Definition) -> String {

@@ -130,7 +130,7 @@ pub fn lock_of(workload: &str) -> String {
 }
 
 /// The workload of a lock.
-pub(crate) fn workload_of(lock: &str) -> Option<&str> {
+pub fn workload_of(lock: &str) -> Option<&str> {
     lock.strip_prefix(LOCK_PREFIX)
 }
 

@@ -210,7 +210,8 @@ impl View {
                      {first}, would find no room",
                     stranded.len()
                 );
-                let advice = "add a machine or memory, or stop workloads";
+                let advice =
+                    "bring missing or evacuated machines back, add memory, or stop workloads";
                 problems.push(problem("ha_no_reserve", what, advice));
             }
         }

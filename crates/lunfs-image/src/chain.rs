@@ -101,6 +101,13 @@ impl Graph {
         top
     }
 
+    /// The file of a raw image, unless that is a device, whose changes cannot be detected.
+    pub fn raw_file(&self) -> Option<&ImageFile> {
+        let is_whole =
+            |file: &&ImageFile| self.node == json!({ "driver": "raw", "file": file.node() });
+        self.files.first().filter(is_whole).filter(|_| self.node["file"]["driver"] == "file")
+    }
+
     /// Ensures that no file was modified since it was opened.
     pub fn ensure_unchanged(&self) -> Result<()> {
         self.files.iter().try_for_each(ImageFile::ensure_unchanged)

@@ -7,6 +7,7 @@ use crate::guard::{self, Guarded};
 use crate::hosts::Fence::{LivenessLock, Reservation};
 use crate::hosts::{self, Granularity, Hosts};
 use crate::intents::{self, Positions, Sector};
+use crate::relocation::{self, Relocation};
 use crate::reservations::{self, Reservations};
 use crate::timing::{self, Timing};
 
@@ -34,6 +35,8 @@ pub enum Protocol {
     Positions(Positions),
     /// Named locks and their guard.
     Guarded(Guarded),
+    /// The move of a disk.
+    Relocation(Relocation),
     /// Checks that single and merged steps reach the same states.
     Merging(Hosts),
 }
@@ -61,6 +64,7 @@ impl Case {
             Protocol::Sector(model) => safety_and_goals(model),
             Protocol::Positions(model) => safety_and_goals(model),
             Protocol::Guarded(model) => safety_and_goals(model),
+            Protocol::Relocation(model) => safety_and_goals(model),
             Protocol::Merging(model) => (merging(model), None),
         }
     }
@@ -137,6 +141,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(reservations::cases::cases());
     cases.extend(intents::cases());
     cases.extend(guard::cases());
+    cases.extend(relocation::cases());
     cases
 }
 

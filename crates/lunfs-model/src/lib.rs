@@ -10,6 +10,7 @@
 //! | `reservations` | keys, paths, preemption and registering again; untimed |
 //! | `intents` | locking by intent records, late writes of live hosts, positions; untimed |
 //! | `guard` | named locks, their guard and the hold-off |
+//! | `relocation` | the move of a disk to another volume |
 //! | `cases` | the configurations and their expected results |
 //!
 //! The guards are the shipped decision functions of lunfs-core. Each model documents its
@@ -23,5 +24,6 @@ pub mod guard;
 pub mod hosts;
 pub mod image;
 pub mod intents;
+pub mod relocation;
 pub mod reservations;
 pub mod timing;

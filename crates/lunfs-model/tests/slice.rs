@@ -81,3 +81,8 @@ fn with_keys(case: &Case) -> Option<&Reservations> {
         _ => None,
     }
 }
+
+#[test]
+fn a_move_is_safe_and_each_of_its_rules_is_necessary() {
+    explore(|case| case.name.starts_with("relocation"));
+}

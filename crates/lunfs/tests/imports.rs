@@ -359,8 +359,9 @@ fn start_hung_import(fixture: &Fixture) -> (Child, Pid) {
         ),
     );
     drop(fs::remove_file(&pid));
+    shell(fixture, "qemu-img convert -O qcow2 image.raw hung.qcow2");
     let child = fixture
-        .command(&["disk", "create", "a/d", "--from", "image.raw"])
+        .command(&["disk", "create", "a/d", "--from", "hung.qcow2"])
         .env("PATH", path)
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
@@ -428,9 +429,9 @@ fn an_import_is_a_job_whose_disk_nobody_can_use() {
 fn an_import_follows_its_directory() {
     let (fixture, _a) = setup("import-renamed");
     let _b = fixture.mount("b");
-    shell(&fixture, "mkdir a/old");
+    shell(&fixture, "mkdir a/old; qemu-img convert -O qcow2 image.raw new.qcow2");
     let path = with_qemu_img(&fixture, "[ \"$1 $2\" != 'convert -p' ] || mv b/old b/new");
-    let mut import = fixture.command(&["disk", "create", "a/old/d", "--from", "image.raw"]);
+    let mut import = fixture.command(&["disk", "create", "a/old/d", "--from", "new.qcow2"]);
     let output = import.env("PATH", path).output().expect("lunfs starts");
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
     assert!(read(&fixture, "a/new/d") == read(&fixture, "image.raw"));

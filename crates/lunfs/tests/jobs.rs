@@ -165,7 +165,12 @@ fn a_creation_that_runs_out_of_space_leaves_nothing() {
     let fixture = Fixture::new("full");
     let a = fixture.mount("a");
     let before = free(&fixture);
-    let start = StartCreate { path: "d".into(), size: 1 << 30, provisioning: Provisioning::Lazy };
+    let start = StartCreate {
+        path: "d".into(),
+        size: 1 << 30,
+        provisioning: Provisioning::Lazy,
+        offload: false,
+    };
     let id = control::call(&control::find_mount(&a.point).unwrap(), start).unwrap().id;
     assert!(fixture.refused(&["job", "wait", &id]).contains("the partial copy was deleted"));
     assert_eq!(json(&fixture, &format!("job show {id}"))["error"], "no_space");

@@ -15,9 +15,10 @@ package PVE::Tools {
     sub run_command {
         my ($command, %options) = @_;
         my $errors = tempfile();
-        my $pid = open3(my $input, my $output, '>&' . fileno($errors), @$command);
-        close($input);
-        $options{outfunc}->(s/\n\z//r) for <$output>;
+        my ($input, $output) = @options{qw(input output)};
+        my $pid = open3($input, $output, '>&' . fileno($errors), @$command);
+        close($input) if !$options{input};
+        $options{outfunc}->(s/\n\z//r) for $options{output} ? () : <$output>;
         waitpid($pid, 0);
         my $status = $?;
         seek($errors, 0, 0);

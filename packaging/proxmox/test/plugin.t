@@ -368,7 +368,7 @@ subtest 'a stream is imported whole or not at all' => sub {
     put(path_of($volid), 'end', $MIB - 3);
     for my $call (qw(volume_export_formats volume_import_formats)) {
         is_deeply([pve($call, $volid, 'one', undef, 0)], ['raw+size'], $call);
-        is_deeply([pve($call, $volid, undef, undef, 1)], [], 'not with snapshots');
+        is_deeply([pve($call, $volid, undef, 'one', 0)], [], 'not incrementally');
     }
     my $export = sub {
         my ($file, $name) = tempfile(UNLINK => 1);
@@ -379,7 +379,15 @@ subtest 'a stream is imported whole or not at all' => sub {
     ok($now eq pack('Q<', $MIB) . contents(path_of($volid)), 'the current state');
     ok($before eq pack('Q<', $MIB) . 'old' . "\0" x ($MIB - 3), 'a snapshot');
     my @with_snapshots = ('raw+size', undef, undef, 1);
-    refused(qr/without its snapshots/, 'volume_export', stream_of(''), $volid, @with_snapshots);
+    my ($file, $name) = tempfile(UNLINK => 1);
+    pve('volume_export', $file, $volid, @with_snapshots);
+    my $cut = stream_of(substr(contents($name), 0, -50));
+    refused(qr/truncated/, 'volume_import', $cut, $volid, @with_snapshots, 1);
+    my $whole = pve('volume_import', stream_of(contents($name)), $volid, @with_snapshots, 1);
+    ok(contents(path_of($whole)) eq contents(path_of($volid)), 'with snapshots');
+    pve('volume_snapshot_rollback', $whole, 'one');
+    ok(pack('Q<', $MIB) . contents(path_of($whole)) eq $before, 'its snapshot');
+    pve('vdisk_free', $whole);
 
     my @raw = ('raw+size', undef, undef, 0);
     refused(qr/already exists/, 'volume_import', stream_of($before), $volid, @raw, 0);

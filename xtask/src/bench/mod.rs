@@ -2,7 +2,9 @@
 
 mod disks;
 mod files;
+mod mover;
 mod one_host;
+mod site;
 mod subject;
 mod table;
 mod two_hosts;
@@ -28,6 +30,8 @@ enum Benchmark {
     Files(files::Options),
     /// Disk I/O by each protocol, beside a bare file and qemu-storage-daemon
     Disks(disks::Options),
+    /// Copies and sends between two volumes, beside qemu-img, nbdcopy and dd
+    Mover(mover::Options),
 }
 
 /// The `lunfs` that is measured.
@@ -51,6 +55,7 @@ pub fn run(options: &Options) -> Result<TaskResult> {
     match &options.benchmark {
         Benchmark::Files(options) => files::run(options)?,
         Benchmark::Disks(options) => disks::run(options)?,
+        Benchmark::Mover(options) => mover::run(options)?,
     }
     Ok(TaskResult::Passed)
 }

@@ -418,6 +418,13 @@ pub const SCENARIOS: &[Scenario] = &[
         run: san::ha::run,
     },
     Scenario {
+        name: "san-offload",
+        about: "LIO copies and zeroes disks by itself",
+        plan: Plan::takes(5),
+        needs: SAN,
+        run: san::offload::run,
+    },
+    Scenario {
         name: "san-thin",
         about: "a full thin pool pauses only the guest that needs space, until it is extended",
         plan: Plan::takes(5),
@@ -472,6 +479,13 @@ pub const SCENARIOS: &[Scenario] = &[
         plan: Plan::takes(10).whole(120),
         needs: &[],
         run: mutations::run,
+    },
+    Scenario {
+        name: "guest-moves",
+        about: "a disk moves between volumes under a guest that verifies its writes",
+        plan: Plan::takes(4).rounds(guest::moves::ROUNDS),
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Guest],
+        run: guest::moves::run,
     },
     Scenario {
         name: "ha-tokens",

@@ -13,7 +13,7 @@ mod disk_speed;
 mod disk_verify;
 mod disks;
 mod enumerate;
-mod fio;
+pub mod fio;
 mod fuzz;
 pub mod guest;
 mod ha;

@@ -69,6 +69,7 @@ const MODULES: &[(&str, &str, &[&str])] = &[
     ("crates/lunfs-harness/", "", &["released_interface"]),
     ("crates/lunfs-needs/", "", &["released_interface"]),
     ("crates/lunfs-ha/", "", &["ha", "named_locks"]),
+    ("crates/lunfs-mover/", "", &["moves", "replicas"]),
     ("crates/lunfs-image/", "", &["image_formats"]),
     ("crates/lunfs-local/", "", &["names"]),
     (MOUNT_TESTS, "volumes/", &["released_volumes"]),

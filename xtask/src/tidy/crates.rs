@@ -17,11 +17,20 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("lunfs-model", &["lunfs-format", "lunfs-core"]),
     ("lunfs-host", &["lunfs-format", "lunfs-core", "lunfs-api", "lunfs-local"]),
     ("lunfs-image", &["lunfs-local"]),
-    ("lunfs-fuzz", &["lunfs-format", "lunfs-core", "lunfs-testkit", "lunfs-image"]),
+    ("lunfs-fuzz", &["lunfs-format", "lunfs-core", "lunfs-testkit", "lunfs-image", "lunfs-mover"]),
+    ("lunfs-mover", &["lunfs-format", "lunfs-core", "lunfs-api", "lunfs-host"]),
     ("lunfs-ha", &["lunfs-core", "lunfs-api", "lunfs-host"]),
     (
         "lunfs",
-        &["lunfs-format", "lunfs-core", "lunfs-api", "lunfs-host", "lunfs-ha", "lunfs-image"],
+        &[
+            "lunfs-format",
+            "lunfs-core",
+            "lunfs-api",
+            "lunfs-host",
+            "lunfs-ha",
+            "lunfs-image",
+            "lunfs-mover",
+        ],
     ),
 ];
 

@@ -7,10 +7,11 @@ use super::{File, Finding};
 /// The modules of each layer, lowest first.
 type Layers = &'static [&'static [&'static str]];
 
-const CRATES: [(&str, Layers); 4] = [
+const CRATES: [(&str, Layers); 5] = [
     ("crates/lunfs-core/src/", CORE),
     ("crates/lunfs-host/src/", HOST),
     ("crates/lunfs-ha/src/", HA),
+    ("crates/lunfs-mover/src/", MOVER),
     ("crates/lunfs/src/", PROGRAM),
 ];
 
@@ -50,6 +51,18 @@ const HOST: Layers = &[
     &["observe"],
     &["control"],
     &["daemon"],
+    &["lib"],
+];
+
+const MOVER: Layers = &[
+    &["pipeline", "throttle", "plan"],
+    &["stream", "disk"],
+    &["job", "reader"],
+    &["target", "import"],
+    &["offload"],
+    &["mirror", "send", "receive"],
+    &["copy"],
+    &["relocate"],
     &["lib"],
 ];
 

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::record;
 use crate::record::Unknown;
+use crate::transfer::RoleKind;
 
 record! {
     /// A disk.
@@ -44,6 +45,9 @@ record! {
         /// Its space stays allocated (`disk provision`); absent with older daemons.
         #[key(optional)]
         pub thick: Option<bool>,
+        /// Why it admits no users: `replica`, `copying`, `incoming` or `moved`; otherwise absent.
+        #[key(optional)]
+        pub role: Option<RoleKind>,
         /// Keys of a later version.
         #[key(flatten)]
         pub unknown: Unknown,
@@ -171,6 +175,9 @@ record! {
         /// Its space stays allocated (`disk provision`); absent with older daemons.
         #[key(optional)]
         pub thick: Option<bool>,
+        /// Why it admits no users: `replica`, `copying`, `incoming` or `moved`; otherwise absent.
+        #[key(optional)]
+        pub role: Option<RoleKind>,
     }
 
     /// A disk whose size was changed.

@@ -19,6 +19,14 @@ names! {
         Free = "free",
         /// Gives all free space back to the storage.
         Trim = "trim",
+        /// Copies a disk.
+        Copy = "copy",
+        /// Moves a disk to another volume.
+        Move = "move",
+        /// Writes snapshots to a stream.
+        Send = "send",
+        /// Reads snapshots from a stream.
+        Receive = "receive",
     }
 }
 
@@ -48,13 +56,17 @@ names! {
 
 impl JobKind {
     /// The kinds of this version.
-    pub const ALL: [JobKind; 6] = [
+    pub const ALL: [JobKind; 10] = [
         JobKind::Create,
         JobKind::Import,
         JobKind::Merge,
         JobKind::Provision,
         JobKind::Free,
         JobKind::Trim,
+        JobKind::Copy,
+        JobKind::Move,
+        JobKind::Send,
+        JobKind::Receive,
     ];
 
     /// Whether the work returns space in the background, and any host resumes it by itself.
@@ -73,7 +85,8 @@ record! {
     pub struct Job {
         /// Random, and so unique among all mounts and daemons.
         pub id: String,
-        /// `create`, `import`, `provision`, `merge` or `free`.
+        /// `create`, `import`, `provision`, `merge`, `free`, `trim`, `copy`, `move`, `send` or
+        /// `receive`.
         pub kind: JobKind,
         /// `running` or `cancelling`; at the end `done`, `failed`, `cancelled`, or `lost` if its
         /// daemon has died.

@@ -11,6 +11,7 @@
 //! | `cached` | filling the map cache of a caller that does direct I/O |
 //! | `transfer` | direct I/O from its grant to its end |
 //! | `sync` | `fsync` and `fdatasync` |
+//! | `offload` | zeroes and copies that the array writes |
 //! | `truncate` | changing the size |
 //! | `thick` | keeping a thick disk allocated as it grows |
 //! | `holes` | `fallocate`, seeking data and holes |
@@ -31,6 +32,7 @@ mod bulk;
 mod cached;
 pub(crate) mod direct;
 mod holes;
+pub(crate) mod offload;
 mod place;
 mod plan;
 mod read;

@@ -85,7 +85,7 @@ pub(super) fn writes_of(plans: &[ExtentWrite], data: &Bytes) -> Vec<(BlockNo, By
 
 impl ExtentWrite {
     /// Where the payload goes.
-    fn written_runs(&self) -> impl Iterator<Item = MapRun> {
+    pub fn written_runs(&self) -> impl Iterator<Item = MapRun> {
         let written = mask_of(self.written.clone());
         let kept = self.old.parts(if self.space.replaces { 0 } else { written });
         kept.chain(self.space.runs.iter().flat_map(move |(first, space)| {
@@ -156,6 +156,20 @@ impl DataPath {
             Box::pin(self.assemble(target, &mut plan, &part, bytes)).await?;
         }
         Ok(plan)
+    }
+
+    /// Plans a write of a whole extent whose data is not at hand, if all its blocks are allocated.
+    pub(super) async fn plan_allocated(
+        &self,
+        state: &InodeState,
+        index: u64,
+    ) -> Result<Option<ExtentWrite>> {
+        let _guard = state.extent_guards.exclusive(index).await;
+        let (old, space) = (self.current_entry(state.id, index).await?, NewSpace::default());
+        let (is_allocated, payload) = (old.allocated() == u64::MAX, Payload::Part(0));
+        let plan =
+            ExtentWrite { index, old, space, touched: u64::MAX, written: 0..64, payload, _guard };
+        Ok(is_allocated.then_some(plan))
     }
 
     /// The slow path: assembles whole blocks for an unaligned write, or for an extent that moves.

@@ -24,6 +24,7 @@
 
 mod doorbell;
 mod hold;
+mod offload;
 mod outage;
 mod pace;
 pub mod policy;

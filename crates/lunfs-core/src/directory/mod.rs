@@ -413,6 +413,7 @@ impl Directories {
             _ if self.inodes.is_open(id) => Err(Kind::Locked.into()),
             Removal::Disk | Removal::WithoutSnapshots => {
                 self.files.ensure_unlocked(id).await?;
+                self.files.ensure_no_offload(id).await?;
                 self.files.ensure_unread(id, None).await
             }
         }

@@ -153,6 +153,7 @@ impl Files {
                     ensure_file(&self.inodes.current(file))?;
                     if set.size.is_some() {
                         self.ensure_complete(file).await?;
+                        self.ensure_no_role_held(file).await?;
                     }
                     let mut set = set.clone();
                     if let Some(mode) = set.mode
@@ -336,6 +337,18 @@ impl Files {
                 Ok(())
             })
             .await
+    }
+
+    /// Sets or removes an attribute. The caller holds the guard, and has written the file back.
+    pub(crate) async fn replace_xattr_held(
+        &self,
+        file: FileId,
+        name: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<()> {
+        let (store, inode) = (HeldTree { store: &self.store, id: file }, self.inodes.current(file));
+        let edits = replacement_edits(read_chunks(&store, &inode.xattrs, name).await?, name, value);
+        self.edit_attributes(file, inode, &edits, Purpose::Metadata).await
     }
 
     /// Edits the xattr tree and stores `inode` in one transaction. The caller holds the file's

@@ -57,6 +57,9 @@ impl Files {
         if inode.kind != FileKind::File || inode.nlink != 1 {
             return Ok(());
         }
+        if is_removed {
+            self.ensure_no_offload(file).await?;
+        }
         let is_wanted = |lock: &RangeLock| is_of_daemon(lock) && (is_removed || !is_pin(lock));
         if let Some(slot) = self.live_holder(file, &is_wanted).await? {
             let why = format!("the host in slot {slot} exports it (`lunfs unexport` ends that)");

@@ -31,6 +31,7 @@ pub(crate) mod freeing;
 pub(crate) mod openers;
 mod orphans;
 pub(crate) mod privileges;
+pub(crate) mod role;
 
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
@@ -81,6 +82,8 @@ pub struct Files {
     query_lock: Mutex<()>,
     backlog: Backlog,
     freeing: Freeing,
+    /// The disks with a role that may be opened once.
+    admitted: RefCell<Vec<FileId>>,
 }
 
 impl Files {
@@ -110,6 +113,7 @@ impl Files {
             query_lock: Mutex::default(),
             backlog: Backlog::default(),
             freeing: Freeing::default(),
+            admitted: RefCell::default(),
         })
     }
 }

@@ -154,6 +154,7 @@ impl Files {
         ensure_file(&inode)?;
         self.chains.release_borrowed_soon(file);
         Box::pin(self.ensure_user_gives_up(file)).await?;
+        self.ensure_may_open(file).await?;
         let store = HeldTree { store: &self.store, id: file };
         let openers = decode_openers(&read_opener_entries(&store, &inode.xattrs).await?);
         let state = self.inodes.state(file);
@@ -217,16 +218,23 @@ impl Files {
         if inode.top.is_none() || self.chains.is_shared(disk).await != Ok(true) {
             return Ok(());
         }
-        let store = HeldTree { store: &self.store, id: disk };
-        let openers = decode_openers(&read_opener_entries(&store, &inode.xattrs).await?);
-        match self.probe_writers(disk, openers).await {
-            Sharing::Alone => Ok(()),
-            Sharing::SharedWith(hosts) => {
-                let why =
-                    format!("the shared disk is in use on the host in slot {}", hosts[0].slot);
+        match self.remote_writer(disk).await? {
+            Some(host) => {
+                let why = format!("the shared disk is in use on the host in slot {}", host.slot);
                 Err(Error::new(Kind::Busy, why))
             }
+            None => Ok(()),
         }
+    }
+
+    /// Another live host that has the file open for writing. The caller holds the guard.
+    pub(crate) async fn remote_writer(&self, file: FileId) -> Result<Option<Holder>> {
+        let (store, inode) = (HeldTree { store: &self.store, id: file }, self.inodes.current(file));
+        let openers = decode_openers(&read_opener_entries(&store, &inode.xattrs).await?);
+        Ok(match self.probe_writers(file, openers).await {
+            Sharing::Alone => None,
+            Sharing::SharedWith(hosts) => hosts.first().copied(),
+        })
     }
 
     /// The openers known without I/O: from the inode if its lock is held, otherwise from the last

@@ -167,6 +167,13 @@ impl Inodes {
     pub fn is_open(&self, file: FileId) -> bool {
         self.states.borrow().get(&file).is_some_and(|state| state.handles.is_open())
     }
+
+    /// The file at this address, if this host has it open.
+    pub fn open_at(&self, addr: lunfs_format::BlockNo) -> Option<FileId> {
+        let (states, at) = (self.states.borrow(), |birth| FileId { addr, birth });
+        let mut all = states.range(at(0)..=at(u64::MAX));
+        all.find(|(_, state)| state.handles.is_open()).map(|(file, _)| *file)
+    }
 }
 
 /// The content of an inode as a tree.

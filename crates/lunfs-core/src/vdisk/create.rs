@@ -151,6 +151,7 @@ impl Disks {
     ) -> Result<FileId> {
         let (mut guards, top) = self.chains.lock_disk_and(source, Some(dir)).await?;
         self.ensure_named_and_complete(source).await?;
+        self.files.ensure_no_role_held(source).await?;
         let new = &self.clone_of(source, new).await?;
         self.inodes.write_back_all(&guards).await?;
         let mut tx = self.store.begin(2 * IMAGES, Purpose::New).await?;

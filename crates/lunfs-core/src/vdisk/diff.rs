@@ -21,6 +21,7 @@ use super::version::{Cursor, DiskVersion, LockedVersion, Page, Run, Runs};
 use crate::chain::lookup::{Chain, Collector, blocks_below_limit};
 use crate::error::Result;
 use crate::inode::map::{BLOCK_SIZE, EXTENT};
+use crate::lock::table::WriteGuard;
 use crate::types::{Boxed, FileId};
 
 /// A byte range that may have changed.
@@ -171,6 +172,39 @@ impl Disks {
                 })
                 .await
         })
+    }
+
+    /// Like `changes`, between the current states of two disks of this host, such as clones.
+    pub fn changes_between(
+        &self,
+        disks: [FileId; 2],
+        from: u64,
+    ) -> Boxed<'_, Result<Page<Change>>> {
+        Box::pin(async move {
+            let list = async || {
+                let (guards, tops) = self.chains.lock_disks(&disks, &[]).await?;
+                self.inodes.write_back_all(&guards).await?;
+                let _guards: Vec<_> = guards.into_iter().map(WriteGuard::downgrade).collect();
+                let (old, new) =
+                    (self.top_version(tops[0]).await?, self.top_version(tops[1]).await?);
+                let (runs, next) = self.compare(&Fork::of(&old, &new), from).await?;
+                Ok(Page { runs, next, size: new.size, origins: Vec::new() })
+            };
+            self.store.with_space(list).await
+        })
+    }
+
+    /// Whether no range may differ.
+    pub(super) async fn are_equal(&self, old: &LockedVersion, new: &LockedVersion) -> Result<bool> {
+        let (fork, mut next) = (Fork::of(old, new), Some(0));
+        while let Some(from) = next {
+            let (runs, rest) = self.compare(&fork, from).await?;
+            if !runs.is_empty() {
+                return Ok(false);
+            }
+            next = rest;
+        }
+        Ok(old.size == new.size)
     }
 
     async fn compare(&self, fork: &Fork, from: u64) -> Result<(Vec<Change>, Option<u64>)> {

@@ -8,6 +8,7 @@
 //! | `convert` | converting a plain file to a disk |
 //! | `snapshot` | creating, listing and deleting snapshots |
 //! | `rollback` | reverting to a snapshot |
+//! | `role` | replicas, and the disks of a copy or move |
 //! | `resize` | resizing; returning locks to the disk's user |
 //! | `delete` | dropping layer references |
 //! | `family` | the tree of layers that disks share, read without locks |
@@ -40,6 +41,7 @@ pub(crate) mod map;
 pub(crate) mod merge;
 mod read;
 mod resize;
+mod role;
 mod rollback;
 pub(crate) mod snapshot;
 pub(crate) mod space;

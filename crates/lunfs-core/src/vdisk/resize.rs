@@ -14,6 +14,7 @@
 use std::cell::Cell;
 
 use super::Disks;
+use super::role::Caller;
 use crate::error::{Error, Kind, Result};
 use crate::types::{Boxed, FileId};
 
@@ -30,6 +31,15 @@ impl Disks {
         from: Option<u64>,
         size: u64,
     ) -> Boxed<'_, Result<bool>> {
+        self.resize_by(disk, (from, size), Caller::User)
+    }
+
+    pub(super) fn resize_by(
+        &self,
+        disk: FileId,
+        (from, size): (Option<u64>, u64),
+        caller: Caller,
+    ) -> Boxed<'_, Result<bool>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
             let _operation = self.lifecycle.operation()?;
@@ -41,6 +51,7 @@ impl Disks {
                 loop {
                     let (guard, id, top) = self.chains.lock_disk(disk).await?;
                     self.ensure_named_and_complete(disk).await?;
+                    self.ensure_no_role_for(disk, caller).await?;
                     let now = self.inodes.current(id).size;
                     if left.get().is_some_and(|left| left != now) {
                         let why = "another resize has interrupted the shrinking: check its size";

@@ -13,6 +13,7 @@
 //! - Later snapshots remain as a side branch, and are valid rollback targets.
 
 use super::Disks;
+use super::role::Caller;
 use crate::chain::take_guard;
 use crate::error::{Error, Kind, Result};
 use crate::lock::table::WriteGuard;
@@ -26,21 +27,27 @@ impl Disks {
     /// Reverts a disk to a snapshot. Later writes survive only in later snapshots. Durable on
     /// return.
     pub fn rollback<'a>(&'a self, disk: FileId, name: &'a [u8]) -> Boxed<'a, Result<()>> {
-        Box::pin(async move {
-            self.options.ensure_writable()?;
-            self.store.with_space(async || self.roll_back(disk, name).await).await?;
-            // The VM may start next, and a crash must not undo the rollback.
-            self.store.journal().commit(&self.device).await
-        })
+        Box::pin(self.rollback_by(disk, name, Caller::User))
     }
 
-    async fn roll_back(&self, disk: FileId, name: &[u8]) -> Result<()> {
+    pub(super) async fn rollback_by(&self, disk: FileId, name: &[u8], by: Caller) -> Result<()> {
+        self.options.ensure_writable()?;
+        self.store.with_space(async || self.roll_back(disk, name, by).await).await?;
+        // The VM may start next, and a crash must not undo the rollback.
+        self.store.journal().commit(&self.device).await
+    }
+
+    async fn roll_back(&self, disk: FileId, name: &[u8], caller: Caller) -> Result<()> {
         let (mut guards, top, below) = self.lock_snapshot(disk, name).await?;
         let inode = self.inodes.current(disk);
         if inode.nlink == 0 {
             return Err(Error::new(Kind::NotFound, "the disk was deleted"));
         }
-        self.files.ensure_unlocked(disk).await?;
+        self.ensure_no_role_for(disk, caller).await?;
+        // The locks of a disk with a role are its filler's.
+        if caller == Caller::User {
+            self.files.ensure_unlocked(disk).await?;
+        }
         self.files.ensure_unused_elsewhere(disk).await?;
         self.ensure_closed(disk)?;
         // Pending changes of the disk or layer would later overwrite this transaction. Those of the

@@ -14,6 +14,7 @@ use std::ops::Bound;
 use lunfs_format::{Content, Inode, LayerRef, Lock, Snapshot, Timestamp, Tree};
 
 use super::Disks;
+use super::role::Caller;
 use crate::chain::{ancestors, snapshot_table, take_guard};
 use crate::error::{Error, Kind, Result};
 use crate::store::allocate::Purpose;
@@ -83,18 +84,24 @@ impl Disks {
             if disks.len() < all.len() {
                 return Err(Error::new(Kind::Invalid, "a disk is named twice"));
             }
-            self.store.with_space(async || self.freeze_all(all).await).await
+            self.store.with_space(async || self.freeze_all(all, None).await).await
         })
     }
 
-    /// Freezes the tops under their names.
-    async fn freeze_all(&self, all: &[(FileId, &[u8])]) -> Result<()> {
+    /// Freezes the tops under their names. Only the filler of a disk gives the time.
+    pub(super) async fn freeze_all(
+        &self,
+        all: &[(FileId, &[u8])],
+        created: Option<Timestamp>,
+    ) -> Result<()> {
+        let caller = if created.is_some() { Caller::Filler } else { Caller::User };
         let disks: Vec<FileId> = all.iter().map(|(disk, _)| *disk).collect();
         let (mut guards, tops) = self.chains.lock_disks(&disks, &[]).await?;
         let old: Result<Vec<_>> = tops.iter().map(|top| take_guard(&mut guards, *top)).collect();
         let old = old?;
         for (disk, name) in all {
             self.ensure_named_and_complete(*disk).await?;
+            self.ensure_no_role_for(*disk, caller).await?;
             if self.find_snapshot(*disk, name).await?.is_some() {
                 return Err(Kind::Exists.into());
             }
@@ -102,7 +109,7 @@ impl Disks {
         self.inodes.write_back_all(&guards).await?;
         // Acknowledged writes must be in the maps before the freeze.
         self.inodes.write_back_all(&old).await?;
-        self.add_tops(all, &tops).await?;
+        self.add_tops(all, &tops, created).await?;
         // After a crash before this release, this host still holds all locks and replay creates all
         // snapshots or none. After it, no journal image applies to the old tops.
         self.locks.release_held(old).await?;
@@ -110,11 +117,17 @@ impl Disks {
     }
 
     /// The caller holds the guards of the disks and tops and has written them back.
-    async fn add_tops(&self, all: &[(FileId, &[u8])], tops: &[FileId]) -> Result<()> {
+    async fn add_tops(
+        &self,
+        all: &[(FileId, &[u8])],
+        tops: &[FileId],
+        created: Option<Timestamp>,
+    ) -> Result<()> {
         let mut tx = self.store.begin(IMAGES * all.len() as u64, Purpose::New).await?;
         let mut switches = Vec::new();
         for ((disk, name), old) in all.iter().zip(tops) {
-            let one = self.freeze_in(&mut tx, *disk, *old, Some(name)).await?;
+            let created = created.unwrap_or_else(|| self.device.wall());
+            let one = self.freeze_in(&mut tx, *disk, *old, Some((name, created))).await?;
             tx.put_inode(old.addr, one.frozen.clone());
             switches.push(one);
         }
@@ -129,7 +142,7 @@ impl Disks {
         tx: &mut Transaction<'_>,
         disk: FileId,
         old: FileId,
-        name: Option<&[u8]>,
+        name: Option<(&[u8], Timestamp)>,
     ) -> Result<TopSwitch> {
         let mut inode = self.inodes.current(disk);
         let mut frozen = self.inodes.current(old);
@@ -150,8 +163,7 @@ impl Disks {
         frozen.layer.frozen = true;
         frozen.layer.names = u32::from(name.is_some());
         Self::add_child(&mut frozen, new)?;
-        if let Some(name) = name {
-            let created = self.device.wall();
+        if let Some((name, created)) = name {
             let (layer, origin) = (old.into(), old.into());
             let value = Snapshot { layer, size: frozen.size, created, origin }.encode();
             let mut table = snapshot_table(&mut inode);
@@ -354,7 +366,7 @@ pub(super) fn no_snapshot(name: &[u8]) -> Error {
     Error::new(Kind::NotFound, format!("the disk has no snapshot \"{name}\""))
 }
 
-fn validate_name(name: &[u8]) -> Result<()> {
+pub(super) fn validate_name(name: &[u8]) -> Result<()> {
     if name.is_empty() || name.iter().any(|byte| matches!(byte, 0 | b'/' | b'@')) {
         return Err(Error::new(Kind::Invalid, "not a name of a snapshot"));
     }

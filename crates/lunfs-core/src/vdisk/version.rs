@@ -141,9 +141,7 @@ impl Disks {
                 for guard in guards.iter().filter(|guard| guard.entry.addr == top.addr) {
                     self.inodes.write_back(guard).await?;
                 }
-                let (chain, size) =
-                    (self.chains.chain_with_top(top).await?, self.inodes.current(top).size);
-                (guards, LockedVersion { chain, size, origin: None })
+                (guards, self.top_version(top).await?)
             }
         };
         let other = match other {
@@ -153,7 +151,17 @@ impl Disks {
         Ok((guards.into_iter().map(WriteGuard::downgrade).collect(), locked, other))
     }
 
-    async fn snapshot_version(&self, disk: FileId, name: &[u8]) -> Result<LockedVersion> {
+    /// The caller holds the guards of the disk and this top, and has written that back.
+    pub(super) async fn top_version(&self, top: FileId) -> Result<LockedVersion> {
+        let chain = self.chains.chain_with_top(top).await?;
+        Ok(LockedVersion { chain, size: self.inodes.current(top).size, origin: None })
+    }
+
+    pub(super) async fn snapshot_version(
+        &self,
+        disk: FileId,
+        name: &[u8],
+    ) -> Result<LockedVersion> {
         self.chains.top_of(disk)?;
         let found = self.find_snapshot(disk, name).await?;
         let found = found.ok_or_else(|| no_snapshot(name))?;

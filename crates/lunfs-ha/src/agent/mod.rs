@@ -44,6 +44,8 @@ const CALM_INTERVAL: Duration = Duration::from_secs(3);
 /// Domains that libvirt starts at once.
 const STARTS_MAX: usize = 4;
 const EVENTS_MAX: usize = 256;
+/// The pause before a start, by the number of failed ones on this machine.
+const PAUSES: [Duration; 3] = [Duration::ZERO, Duration::from_secs(5), Duration::from_secs(30)];
 
 /// How an agent runs.
 pub struct Options<'o> {

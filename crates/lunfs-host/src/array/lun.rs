@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use lunfs_core::env::{
-    Bytes, Capabilities, Compared, Instant, IoError, IoFuture, Lun, Reservations,
+    Bytes, Capabilities, Compared, Instant, IoError, IoFuture, Lun, Offload, Reservations,
 };
 
 use super::Array;
@@ -98,6 +98,18 @@ impl Lun for ArrayLun {
 
     fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>> {
         self.data.unmap(at, len, until)
+    }
+
+    fn offload(
+        &self,
+        range: (u64, u64),
+        what: &Offload,
+        until: Instant,
+    ) -> IoFuture<Result<(), IoError>> {
+        let (Offload::Copy { lun, from }, array) = (what.clone(), self.array.clone()) else {
+            return self.data.offload(range, what, until);
+        };
+        Box::pin(async move { array.copy((&lun, from), range, until).await })
     }
 
     fn read_back(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {

@@ -27,6 +27,7 @@
 //! The rules: docs/protocol.md#reservations.
 
 mod cache;
+mod copy;
 mod health;
 mod lun;
 mod multipath;

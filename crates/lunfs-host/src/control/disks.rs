@@ -98,7 +98,7 @@ impl Server {
         Ok(())
     }
 
-    async fn publish(&self, disk: FileId) {
+    pub(super) async fn publish(&self, disk: FileId) {
         // After a failure, the next checkpoint shows the change.
         drop(self.volume.disks.publish(disk).await);
     }
@@ -176,6 +176,7 @@ impl Server {
         let disk = self.find_disk(path).await?;
         let (dir, name) = self.parent(path).await?;
         self.volume.disks.ensure_usable(disk.id).await.map_err(|e| self.with_context(path, e))?;
+        self.settle(disk.id).await?;
         let elsewhere = self.volume.disks.ensure_no_other_user(disk.id).await;
         elsewhere.map_err(|e| self.with_context(path, e))?;
         let started = Instant::now();

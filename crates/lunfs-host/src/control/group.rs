@@ -106,6 +106,15 @@ pub(super) fn is_open_to_group(request: &Request) -> bool {
         | Request::DirectoryPath { .. }
         | Request::StartProvision { .. }
         | Request::StartMerge { .. }
+        | Request::History { .. }
+        | Request::Extents { .. }
+        | Request::ReportTransfer { .. }
+        | Request::GuestLoad
+        | Request::Locate { .. }
+        | Request::SetRole { .. }
+        | Request::StartTransfer { .. }
+        | Request::FillDisk { .. }
+        | Request::SuspendExports { .. }
         | Request::CancelJob { .. } => false,
     }
 }

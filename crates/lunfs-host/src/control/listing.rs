@@ -5,12 +5,13 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use lunfs_api::reply::{self, Disk, DiskBatch, DiskUsage, ListedDisk, ListedSnapshot};
 use lunfs_core::{
-    Attr, DirEntry, DiskStatus, Error, Figures, FileId, FileKind, Kind, Result, SHARED_XATTR,
-    SnapshotSpace, SnapshotStatus,
+    Attr, DirEntry, DiskStatus, Error, Figures, FileId, FileKind, Kind, ROLE_XATTR, Result,
+    SHARED_XATTR, SnapshotSpace, SnapshotStatus,
 };
 
 use super::disks::{bytes, snapshot};
 use super::error::Outcome;
+use super::roles::decode_role;
 use super::server::Server;
 use crate::sys::text::encode;
 
@@ -51,6 +52,7 @@ impl Server {
             referenced,
             freeing,
             thick,
+            role,
             ..
         } = usage;
         let (path, serial) = (path.into(), self.exports.serials.of(disk).await?);
@@ -67,6 +69,7 @@ impl Server {
             referenced,
             freeing,
             thick,
+            role,
             ..Disk::default()
         })
     }
@@ -132,7 +135,8 @@ impl Server {
             Detail::Root(figures) => (figures, true),
             Detail::Group => (Figures::OfLayers, false),
         };
-        let status = self.volume.disks.disk_status(file, figures, &[SHARED_XATTR]).await?;
+        let status =
+            self.volume.disks.disk_status(file, figures, &[SHARED_XATTR, ROLE_XATTR]).await?;
         let Some(DiskStatus { size, blocks, user, is_thick, attributes, snapshots, space }) =
             status
         else {
@@ -154,6 +158,7 @@ impl Server {
             referenced: space.referenced.filter(|_| is_scanned).map(bytes),
             freeing: space.freeing.filter(|_| is_scanned).map(bytes),
             thick: Some(is_thick),
+            role: attributes[1].as_deref().map(|value| decode_role(value).kind),
         };
         Ok(Some((usage, snapshots.iter().map(|it| listed(it, is_root)).collect())))
     }

@@ -1,7 +1,8 @@
 //! Control requests for the allocation map and changed ranges of a disk, a page of runs at a time.
 
 use lunfs_api::reply::{self, ChangedRun, MappedRun};
-use lunfs_core::{Change, DiskVersion, Mapping, MappingSource, Page};
+use lunfs_core::{Change, DiskVersion, Error, FileId, Kind, Mapping, MappingSource, Page, Result};
+use lunfs_format::BlockNo;
 
 use super::disks::id;
 use super::error::Outcome;
@@ -19,6 +20,32 @@ impl Server {
         let moment = DiskVersion { disk, snapshot: snapshot.map(str::as_bytes) };
         let page = self.volume.disks.changes((old, since.as_bytes()), moment, from).await;
         Ok(reply_page(page.map_err(|e| self.with_context(path, e))?, change))
+    }
+
+    /// The data of an open disk, or its differences from another.
+    pub(super) async fn extents(
+        &self,
+        inode: u64,
+        since: Option<u64>,
+        from: u64,
+    ) -> Outcome<reply::Page<ChangedRun>> {
+        let (disks, disk) = (&self.volume.disks, self.open_file(inode)?);
+        if let Some(since) = since.filter(|since| *since != inode) {
+            let page = disks.changes_between([self.open_file(since)?, disk], from).await?;
+            return Ok(reply_page(page, change));
+        }
+        let run = |&Mapping { at, len, source }: &Mapping| {
+            change(&Change { at, len, has_data: source.is_some_and(|it| it.offset.is_some()) })
+        };
+        let mut page =
+            reply_page(disks.map(DiskVersion { disk, snapshot: None }, from).await?, run);
+        page.runs.retain(|run| run.data);
+        Ok(page)
+    }
+
+    pub(super) fn open_file(&self, inode: u64) -> Result<FileId> {
+        let file = self.volume.inodes.open_at(BlockNo(inode));
+        file.ok_or_else(|| Error::new(Kind::NotFound, format!("inode {inode} is not open")))
     }
 
     /// The allocation map of a disk or snapshot.

@@ -18,7 +18,8 @@ use tokio::task;
 
 use super::error::{Outcome, respond};
 use super::jobs::saved::{self, SavedJobs};
-use super::jobs::{DiskNames, Imports, Jobs, Order};
+use super::jobs::{DiskNames, Imports, Jobs, Order, Transfers};
+use super::offload::Doubts;
 use super::{Reports, group, keepalive, socket_path};
 use crate::array::{Array, Firmware};
 use crate::error::{HostError, Result};
@@ -82,6 +83,8 @@ pub(super) struct Server {
     pub(super) jobs: Rc<Jobs>,
     pub(super) disk_names: DiskNames,
     pub(super) imports: Imports,
+    pub(super) transfers: Transfers,
+    pub(super) doubts: Doubts,
 }
 
 impl Control {
@@ -116,6 +119,8 @@ impl Control {
             jobs: Rc::clone(&jobs),
             disk_names: DiskNames::default(),
             imports: Imports::default(),
+            transfers: Transfers::default(),
+            doubts: Doubts::default(),
         });
         server.follow_merges();
         server.follow_freeing();
@@ -192,7 +197,11 @@ async fn serve_connection(mut stream: UnixStream, server: &Server) -> io::Result
     let owner = Owner { uid: caller.uid(), gid: caller.gid() };
     let (request, dialect) = read_request(&mut stream).await?;
     let (response, _sent) = match request {
-        Ok(request) => {
+        Ok(mut request) => {
+            if let Request::StartTransfer { pid, .. } = &mut request {
+                // The caller may be in another PID namespace.
+                *pid = caller.pid().unwrap_or(0);
+            }
             let work = server.dispatch(request, owner);
             keepalive::during(&stream, dialect, || server.heartbeats(), work).await
         }
@@ -363,19 +372,47 @@ impl Server {
                 };
                 respond::<request::Export>(self.export(order).await)
             }
-            Request::StartCreate { path, size, provisioning } => respond::<request::StartCreate>(
-                self.start_creation(Order { path, size, provisioning, owner }, None),
-            ),
+            Request::StartCreate { path, size, provisioning, offload } => {
+                respond::<request::StartCreate>(
+                    self.start_creation(Order { path, size, provisioning, offload, owner }, None),
+                )
+            }
             Request::StartImport { path, size, provisioning } => {
                 respond::<request::StartImport>(self.start_import(Order {
                     path,
                     size,
                     provisioning,
+                    offload: false,
                     owner,
                 }))
             }
             Request::ReportImport { id, report } => {
                 respond::<request::ReportImport>(self.report_import(&id, report))
+            }
+            Request::History { path } => respond::<request::History>(self.history(&path).await),
+            Request::SetRole { path, role, unchanged_since } => {
+                respond::<request::SetRole>(self.set_role(&path, role, unchanged_since).await)
+            }
+            Request::Extents { inode, since, from } => {
+                respond::<request::Extents>(self.extents(inode, since, from).await)
+            }
+            Request::StartTransfer { kind, path, fills, pid } => respond::<request::StartTransfer>(
+                self.start_transfer((kind, path), fills, pid).await,
+            ),
+            Request::ReportTransfer { id, progress, ending } => respond::<request::ReportTransfer>(
+                self.report_transfer(&id, progress, ending).await,
+            ),
+            Request::FillDisk { id, change } => {
+                respond::<request::FillDisk>(self.fill_disk(&id, change).await)
+            }
+            Request::Locate { inode, range } => {
+                respond::<request::Locate>(self.locate(inode, range).await)
+            }
+            Request::GuestLoad => Response::ok::<request::GuestLoad>(&self.guest_load()),
+            Request::SuspendExports { path, limit_ms, assume_reconnect } => {
+                let limit = Duration::from_millis(limit_ms);
+                let suspended = self.suspend_exports(&path, limit, assume_reconnect).await;
+                respond::<request::SuspendExports>(suspended)
             }
             Request::StartProvision { path, thick } => {
                 respond::<request::StartProvision>(self.start_provisioning(path, thick).await)

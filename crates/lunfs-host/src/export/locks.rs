@@ -80,6 +80,22 @@ pub async fn while_locked<T>(
     result
 }
 
+/// Takes the locks of a writable export and its client. Returns their owners, for `unlock_image`.
+pub async fn lock_for_job(volume: &Volume, file: FileId) -> Result<Vec<u64>> {
+    let mut owners = Vec::new();
+    for part in [ImagePart::Writer, ImagePart::Permissions] {
+        let using = ImageUse { part, ..image_use(next_number(), true, false) };
+        owners.push(using.export);
+        if let Err(error) = lock(volume, file, &using).await {
+            for owner in owners {
+                volume.file_locks.unlock_image(file, owner).await;
+            }
+            return Err(error);
+        }
+    }
+    Ok(owners)
+}
+
 /// Names the holders of these locks by process and, if remote, by host.
 pub async fn holders(volume: &Volume, locks: &[RangeLock]) -> String {
     lunfs_core::export::holders(volume, locks, process_name).await

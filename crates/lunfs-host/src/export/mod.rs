@@ -39,7 +39,7 @@ mod sockets;
 mod vhost_user_blk;
 
 pub use keeper::{KeeperCommand, run_keeper};
-pub(crate) use locks::{holders, while_locked};
+pub(crate) use locks::{holders, lock_for_job, while_locked};
 pub(crate) use lunfs_core::export::forget_guest;
 pub use one_file::{FILE_EXPORTS, abort_file_export, change_name, file_exports};
 pub(crate) use raw::{ensure_convertible, ensure_raw};

@@ -25,6 +25,7 @@ mod read_only;
 mod saved;
 mod start;
 mod state;
+mod suspend;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -122,6 +123,7 @@ pub(crate) struct Exports {
     /// The daemon leaves for a restart.
     pub has_successor: Cell<bool>,
     saved_in: RefCell<Option<SavedList>>,
+    suspended: RefCell<BTreeMap<FileId, suspend::Suspended>>,
 }
 
 struct Export {
@@ -190,6 +192,7 @@ impl Exports {
             is_closed: Cell::new(false),
             has_successor: Cell::new(false),
             saved_in: RefCell::default(),
+            suspended: RefCell::default(),
         })
     }
 

@@ -305,6 +305,14 @@ impl Server {
         let is_read = flags & libc::O_ACCMODE == libc::O_RDONLY;
         let access = if is_read { Access::Read } else { Access::Write };
         let sharing = self.volume.files.open(file, access).await.or_errno()?;
+        // Its current state may be half of two snapshots.
+        if is_read
+            && self.nodes.borrow().is_disk(node)
+            && self.volume.files.ensure_no_role(file).await.is_err_and(|e| e.kind == Kind::ReadOnly)
+        {
+            self.volume.files.close(file, access);
+            return Err(Errno::BUSY);
+        }
         Ok(self.opened((file, node), access, flags, sharing))
     }
 

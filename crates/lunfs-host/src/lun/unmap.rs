@@ -1,4 +1,5 @@
-//! Discards unused ranges. This is slow, so it runs on its own thread.
+//! Discards unused ranges, and zeroes others without a transfer. This is slow, so it runs on its
+//! own thread.
 
 use std::os::fd::{AsFd, AsRawFd};
 use std::sync::mpsc::Receiver;
@@ -14,11 +15,15 @@ use crate::sys::clock::boottime;
 
 /// `_IO(0x12, 119)` of linux/fs.h.
 const BLKDISCARD: libc::Ioctl = 0x1277;
+/// `_IO(0x12, 127)`.
+const BLKZEROOUT: libc::Ioctl = 0x127f;
 
 /// A range to unmap, with its reply channel.
 pub struct Request {
     pub at: u64,
     pub len: u64,
+    /// Write zeroes instead; only to a block device.
+    pub zeroes: bool,
     pub until: Instant,
     pub reply: oneshot::Sender<Result<(), IoError>>,
 }
@@ -48,16 +53,21 @@ pub fn serve(source: &Source, requests: &Receiver<Request>) {
     }
 }
 
-fn unmap(source: &Source, &Request { at, len, until, .. }: &Request) -> Result<(), IoError> {
+fn unmap(
+    source: &Source,
+    &Request { at, len, zeroes, until, .. }: &Request,
+) -> Result<(), IoError> {
     loop {
         if boottime() >= until {
             return Err(IoError::LeaseExpired);
         }
-        match discard(source, at, len) {
+        match if zeroes { control(source, BLKZEROOUT, [at, len]) } else { discard(source, at, len) }
+        {
             Ok(()) => return Ok(()),
             Err(Errno::INTR) => {}
             Err(e) => {
-                let why = format!("unmap of {len} bytes at {at}: {e}");
+                let what = if zeroes { "zeroing" } else { "unmap" };
+                let why = format!("{what} of {len} bytes at {at}: {e}");
                 return Err(translate(source.kind(), e, why));
             }
         }
@@ -81,14 +91,19 @@ fn discard(source: &Source, at: u64, len: u64) -> Result<(), Errno> {
             let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
             rustix::fs::fallocate(source, hole, at, len)
         }
-        SourceKind::BlockDevice => discard_device(source, at, len),
+        SourceKind::BlockDevice => control(source, BLKDISCARD, [at, len]),
     }
 }
 
-fn discard_device(source: &Source, at: u64, len: u64) -> Result<(), Errno> {
-    let range = [at, len];
-    // SAFETY: BLKDISCARD reads two u64 from the pointer, which is valid for the whole call.
-    let status = unsafe { libc::ioctl(source.as_fd().as_raw_fd(), BLKDISCARD, range.as_ptr()) };
+/// Whether the device has WRITE SAME or Write Zeroes.
+pub fn can_zero(source: &Source) -> bool {
+    let limit = device_attribute(source, "queue/write_zeroes_max_bytes");
+    source.kind() == SourceKind::BlockDevice && limit.is_some_and(|limit| limit != "0")
+}
+
+fn control(source: &Source, request: libc::Ioctl, range: [u64; 2]) -> Result<(), Errno> {
+    // SAFETY: both requests read two u64 from the pointer, which is valid for the whole call.
+    let status = unsafe { libc::ioctl(source.as_fd().as_raw_fd(), request, range.as_ptr()) };
     if status == 0 {
         return Ok(());
     }

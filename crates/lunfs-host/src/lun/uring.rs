@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 
-use lunfs_core::env::{Bytes, Capabilities, Compared, Instant, IoError, IoFuture, Lun};
+use lunfs_core::env::{Bytes, Capabilities, Compared, Instant, IoError, IoFuture, Lun, Offload};
 use lunfs_format::{BLOCK, SECTOR};
 use tokio::sync::oneshot;
 
@@ -365,7 +365,23 @@ impl Lun for UringLun {
 
     fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>> {
         self.submit(Op::Unmap, (at, len), move |channels, reply| {
-            drop(channels.unmaps.send(unmap::Request { at, len, until, reply }));
+            drop(channels.unmaps.send(unmap::Request { at, len, zeroes: false, until, reply }));
+        })
+    }
+
+    fn offload(
+        &self,
+        (at, len): (u64, u64),
+        what: &Offload,
+        until: Instant,
+    ) -> IoFuture<Result<(), IoError>> {
+        if *what != Offload::Zeroes || !unmap::can_zero(&self.source) {
+            return Box::pin(async {
+                Err(IoError::Failed("the storage has no such command".into()))
+            });
+        }
+        self.submit(Op::Write, (at, len), move |channels, reply| {
+            drop(channels.unmaps.send(unmap::Request { at, len, zeroes: true, until, reply }));
         })
     }
 }

@@ -127,6 +127,21 @@ impl Host {
             Step::ResizeDisk(path, size) => {
                 v.disks.resize_disk(self.find(path).await?, *size).await
             }
+            Step::SetRole(path, since) => {
+                let (role, since) = (since.map(|_| super::step::ROLE.1), since.map(str::as_bytes));
+                v.disks.set_role(self.find(path).await?, role, since).await
+            }
+            Step::ResetFilled(path, name, size) => {
+                v.disks.reset_filled(self.find(path).await?, Some(name.as_bytes()), *size).await
+            }
+            Step::SnapshotFilled(path, name) => {
+                let (disk, time) = (self.find(path).await?, lunfs_format::Timestamp::default());
+                v.disks.snapshot_filled(disk, name.as_bytes(), time).await
+            }
+            Step::Offload(path, at) => {
+                let zeroes = &lunfs_core::env::Offload::Zeroes;
+                v.data.offload(self.find(path).await?, (*at, super::step::EXTENT), zeroes).await
+            }
             Step::Rollback(path, name) => {
                 v.disks.rollback(self.find(path).await?, name.as_bytes()).await
             }

@@ -9,7 +9,9 @@ use lunfs_core::{AclKind, Fallocate, FileKind, RenameMode};
 
 use super::execute::{OWNER, RDEV, target};
 use super::listing::hash;
-use super::step::{ACCESS_ACL, CAPABILITY, DEFAULT_ACL, Path, Step, acl, pattern, split};
+use super::step::{
+    ACCESS_ACL, CAPABILITY, DEFAULT_ACL, EXTENT, Path, ROLE, Step, acl, pattern, split,
+};
 
 /// The set-uid and set-gid bits.
 pub const SET_IDS: u32 = 0o6000;
@@ -167,6 +169,15 @@ impl Tree {
                 all
             }
             Step::ResizeDisk(path, size) => self.execute(&Step::SetSize(path.clone(), *size)),
+            Step::SetRole(path, Some(_)) => self.change(path, |node| {
+                node.xattrs.insert(ROLE.0.into(), hash(ROLE.1));
+            }),
+            Step::SetRole(path, None) => self.execute(&Step::RemoveXattr(path.clone(), ROLE.0)),
+            Step::ResetFilled(path, name, _) => self.execute(&Step::Rollback(path.clone(), name)),
+            Step::SnapshotFilled(path, name) => self.execute(&Step::Snapshot(path.clone(), name)),
+            Step::Offload(path, at) => {
+                self.of_file(path, |content| put(content, *at, &vec![0; EXTENT as usize]))
+            }
             Step::Rollback(path, name) => self.of_disk(path, |disk| {
                 let content = disk.snapshots.get(*name).cloned();
                 content.map(|content| disk.content = content).is_some()

@@ -10,6 +10,10 @@ pub type Path = String;
 pub const ACCESS_ACL: &str = "system.posix_acl_access";
 pub const DEFAULT_ACL: &str = "system.posix_acl_default";
 pub const CAPABILITY: &str = "security.capability";
+/// The attribute of a role, and a value of it.
+pub const ROLE: (&str, &[u8]) = ("trusted.lunfs-role", b"moved");
+/// Bytes of an extent.
+pub const EXTENT: u64 = 256 << 10;
 
 /// One operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,6 +140,14 @@ pub enum Step {
     DeleteSnapshot(Path, &'static str),
     /// `Disks::rollback`.
     Rollback(Path, &'static str),
+    /// `Disks::set_role`: with a snapshot the commit of a move, without one the end of a role.
+    SetRole(Path, Option<&'static str>),
+    /// `Disks::reset_filled` to a snapshot of this size.
+    ResetFilled(Path, &'static str, u64),
+    /// `Disks::snapshot_filled`.
+    SnapshotFilled(Path, &'static str),
+    /// `DataPath::offload` of the zeroes of one extent.
+    Offload(Path, u64),
     /// `Disks::clone_disk`.
     Clone {
         /// The disk.

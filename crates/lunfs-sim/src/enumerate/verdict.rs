@@ -66,7 +66,9 @@ impl History {
             step => step,
         };
         match step {
-            Step::Fsync(path) | Step::ResizeDisk(path, _) if self.succeeds[index] => {
+            Step::Fsync(path) | Step::ResizeDisk(path, _) | Step::SetRole(path, _)
+                if self.succeeds[index] =>
+            {
                 limits.names = index + 1;
                 limits.files.extend(now.find(path).map(|number| (number, index + 1)));
             }
@@ -83,6 +85,8 @@ impl History {
             // A snapshot makes its contents durable.
             Step::Snapshot(path, _)
             | Step::Rollback(path, _)
+            | Step::SnapshotFilled(path, _)
+            | Step::ResetFilled(path, ..)
             | Step::Clone { from: path, snapshot: None, .. }
                 if self.succeeds[index] =>
             {

@@ -3,7 +3,9 @@
 use std::rc::Rc;
 
 use futures_util::future::{LocalBoxFuture, join_all};
-use lunfs_core::env::{Capabilities, Clock, Compared, Instant, IoError, Lun, Reservations};
+use lunfs_core::env::{
+    Capabilities, Clock, Compared, Instant, IoError, Lun, Offload, Reservations,
+};
 use lunfs_core::{DirectLun, Segment};
 
 use super::SharedLun;
@@ -159,6 +161,13 @@ impl Lun for HostLun {
     fn unmap_unit(&self) -> Result<lunfs_core::env::UnmapUnit, String> {
         let unit = lunfs_core::env::UnmapUnit { size: self.lun.unit(), offset: 0 };
         self.lun.is_thin.get().then_some(unit).ok_or_else(|| "the LUN is thick".into())
+    }
+
+    fn offload(&self, (at, len): (u64, u64), what: &Offload, until: Instant) -> Completion<()> {
+        match what {
+            Offload::Zeroes => self.write(at, vec![0; len as usize], false, until),
+            _ => Box::pin(async { Err(IoError::Failed("there is no other LUN".into())) }),
+        }
     }
 
     fn unmap(&self, at: u64, len: u64, until: Instant) -> Completion<()> {

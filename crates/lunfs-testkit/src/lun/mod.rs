@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
-use lunfs_core::env::{Capabilities, Compared, Env, Instant, IoError, IoFuture, Lun};
+use lunfs_core::env::{Capabilities, Compared, Env, Instant, IoError, IoFuture, Lun, Offload};
 
 use crate::{Image, MemoryFence, Time, XorShift};
 use cache::Durability;
@@ -331,6 +331,19 @@ impl Lun for MemoryLun {
         self.submit(Request { data: new.into(), fua: true, until, ..write }, expect, |reply| {
             if reply.miscompare { Compared::Miscompare } else { Compared::Written }
         })
+    }
+
+    fn offload(
+        &self,
+        (at, len): (u64, u64),
+        what: &Offload,
+        until: Instant,
+    ) -> IoFuture<Result<(), IoError>> {
+        let data = match what {
+            Offload::Zeroes => vec![0; len as usize],
+            Offload::Copy { from, .. } => self.get(*from, len as usize),
+        };
+        self.write(at, data, false, until)
     }
 
     fn unmap_unit(&self) -> Result<lunfs_core::env::UnmapUnit, String> {

@@ -33,7 +33,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     if from.device != mount.device {
         bail!(
             "{} and {} are on different mounts; nothing was done: create the clone on the mount of \
-             its source; all hosts will see it",
+             its source, where all hosts see it, or use `lunfs disk copy` to reach another volume",
             disk.display(),
             options.path.display()
         );

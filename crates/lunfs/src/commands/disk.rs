@@ -1,5 +1,6 @@
 //! `lunfs disk`: manages virtual disks, the files that can have snapshots and clones.
 
+mod copy;
 mod create;
 mod fill;
 mod import;
@@ -9,6 +10,7 @@ pub mod marks;
 mod merge;
 mod provision;
 mod qemu_img;
+pub mod replica;
 mod source;
 mod target;
 
@@ -47,6 +49,16 @@ enum Command {
     /// Convert a plain file to a disk without copying it
     #[command(visible_alias = "adopt")]
     Convert(Convert),
+    /// Copy a disk or snapshot to any volume, with its own blocks
+    #[command(visible_alias = "cp")]
+    Copy(copy::Copy),
+    /// Move a disk to another volume, with its snapshots, serial and exports, also under a VM
+    #[command(visible_alias = "mv")]
+    Move(copy::Move),
+    /// Make a replica an ordinary disk
+    Promote(replica::Promote),
+    /// Make a disk a replica, so that it can receive what the other site has written
+    Demote(replica::Demote),
     /// List the disks in a directory and below it
     #[command(visible_alias = "ls")]
     List(List),
@@ -172,6 +184,10 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     match &options.command {
         Command::Create(options) => create::run(options),
         Command::Convert(options) => convert(options),
+        Command::Copy(options) => copy::copy(options),
+        Command::Move(options) => copy::relocate(options),
+        Command::Promote(options) => replica::promote(options),
+        Command::Demote(options) => replica::demote(options),
         Command::List(options) => list(options),
         Command::Info(options) => list::describe(options),
         Command::Map(options) => map::run(options),

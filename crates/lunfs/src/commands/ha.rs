@@ -240,7 +240,7 @@ fn switch(site: &Site, Switch { named, no_wait }: &Switch, wanted: Wanted) -> Re
         (it.wanted, it.failed_on, it.error, it.move_to) = (wanted, Vec::new(), None, None);
         limit += Duration::from_millis(it.stop_ms);
     })?;
-    let began = Instant::now();
+    let (began, mut notice) = (Instant::now(), Some(Duration::from_secs(10)));
     loop {
         let row = row(&View::read(site)?, name)?;
         let is_reached = match wanted {
@@ -256,12 +256,15 @@ fn switch(site: &Site, Switch { named, no_wait }: &Switch, wanted: Wanted) -> Re
             print(&row, named.json);
             return Ok(());
         }
+        if notice.take_if(|after| began.elapsed() > *after).is_some() {
+            errln!("waiting for the agent of {name}'s machine; see `lunfs ha status`");
+        }
         match row.state {
             WorkloadState::Failed => bail!("{name} has failed: {}", row.error.unwrap_or_default()),
             // An agent that has just started has no report yet.
             WorkloadState::Unplaced if began.elapsed() > Duration::from_secs(10) => bail!(
-                "no machine with an agent has room for {name}; it starts when one has. See `lunfs \
-                 ha status`"
+                "no machine has both an agent and room for {name}; it starts when one has. See \
+                 `lunfs ha status`"
             ),
             state if began.elapsed() > limit => {
                 bail!("{name} is still {state}; the order stands. See `lunfs ha status`")

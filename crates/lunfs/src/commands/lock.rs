@@ -42,7 +42,7 @@ pub struct Options {
     /// Hold it beside other shared holders
     #[arg(short, long)]
     shared: bool,
-    /// Exit with 75 if a live host has it
+    /// Exit with 75 while its holder is mounted; wait only for a hold-off
     #[arg(short, long, visible_alias = "no-wait")]
     nonblock: bool,
     /// Exit with 75 if it is not granted in this time
@@ -59,6 +59,10 @@ pub struct Options {
 
 /// Exits with the code of the command.
 pub fn run(options: &Options) -> Result<ExitCode> {
+    anyhow::ensure!(
+        lunfs_ha::table::workload_of(&options.name).is_none(),
+        "names that begin with ha: are those of workloads; nothing was done"
+    );
     let (site, name) = (options.volume.site()?, &options.name);
     let timer = options.timeout.map(|seconds| give_up_after(seconds, name));
     if options.once {

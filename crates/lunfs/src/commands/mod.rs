@@ -28,11 +28,14 @@ mod locks;
 mod metrics;
 pub mod mount;
 mod probe;
+mod receive;
 mod resignature;
 mod restart;
 mod schema;
+mod send;
 mod snapshot;
 mod status;
+mod transfer;
 mod trim;
 mod tune;
 mod ui;
@@ -102,6 +105,10 @@ enum Command {
     Clone(clone::Options),
     /// List the ranges of a disk that may have changed since a snapshot
     Diff(diff::Options),
+    /// Write snapshots to stdout, whole or as changes, for a replica at another site
+    Send(send::Options),
+    /// Apply the output of `lunfs send` to a replica
+    Receive(receive::Options),
     /// List, follow and cancel long work, such as creating and merging disks
     Job(job::Options),
     /// Export a disk as a file, or over vhost-user-blk or NBD
@@ -210,6 +217,8 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Snapshot(options) => snapshot::run(&options),
         Command::Clone(options) => clone::run(&options),
         Command::Diff(options) => diff::run(&options),
+        Command::Send(options) => send::run(&options),
+        Command::Receive(options) => receive::run(&options),
         Command::Job(options) => job::run(&options),
         Command::Export(options) => export::run(&options),
         Command::Exports(options) => exports::run(&options),

@@ -14,8 +14,8 @@ use lunfs_api::{record, reply};
 
 use crate::commands::{
     Arguments, check, demo, df, diff, disk, export, exports, fence, format, ha, hooks, hosts, info,
-    inspect, job, locks, metrics, mount, probe, restart, schema, snapshot, status, ui, unexport,
-    unmount,
+    inspect, job, locks, metrics, mount, probe, restart, schema, snapshot, status, transfer, ui,
+    unexport, unmount,
 };
 use crate::error::CouldNotRun;
 use crate::output::out::{self, outln};
@@ -41,6 +41,7 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     disk::marks::Shared,
     disk::marks::Marked,
     disk::map::Output,
+    disk::replica::Output,
     export::Started,
     export::configured::Output,
     exports::Output,
@@ -73,6 +74,7 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     snapshot::Listing,
     snapshot::prune::Output,
     status::Output,
+    transfer::Output,
     ui::Output,
     unexport::Output,
     unmount::Output,
@@ -256,6 +258,7 @@ mod tests {
         ("keeper", "hidden; it prints nothing"),
         ("libvirt-hook", "hidden; libvirt takes its output for XML"),
         ("libvirt-xml", "it prints XML"),
+        ("send", "it prints the stream"),
         ("service", "hidden; systemd runs it as long as its mount"),
     ];
 

@@ -221,6 +221,7 @@ fn run_all_commands(all: &mut Comparison<'_>) {
     run_export_commands(all);
     run_monitoring_commands(all);
     run_ha_commands(all);
+    run_transfer_commands(all);
     all.run(&["fence b a"]);
     all.run_with_code("status --timeout 120", 2);
     all.run(&["unmount b"]);
@@ -284,6 +285,16 @@ fn run_monitoring_commands(all: &mut Comparison<'_>) {
         let server = Server::start(all.fixture.command(&words(line)));
         all.compare_fields(&all.command(line), "", &server.printed);
     }
+}
+
+fn run_transfer_commands(all: &mut Comparison<'_>) {
+    let fixture = all.fixture;
+    lunfs_harness::run_ok(fixture, &words("format --size 256M second.img"));
+    let _second = lunfs_harness::Mount::new(fixture, "second.img", "second");
+    all.run(&["disk create a/t --size 1M", "disk copy a/t a/u", "disk move a/u second"]);
+    all.run(&["disk demote a/t", "disk info a/t", "disk list a", "ls a", "disk promote a/t"]);
+    let received = crate::lines::ok(fixture, "lunfs send a/t | lunfs receive --json second/t");
+    all.compare_fields(&all.command("receive"), "", &serde_json::from_str(&received).unwrap());
 }
 
 fn run_ha_commands(all: &mut Comparison<'_>) {

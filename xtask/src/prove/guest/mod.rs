@@ -14,6 +14,7 @@ pub mod clones;
 mod init;
 pub mod live;
 pub mod migration;
+pub mod moves;
 mod records;
 pub mod restarts;
 pub mod vm;

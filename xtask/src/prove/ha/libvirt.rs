@@ -36,7 +36,7 @@ mkdir -p /run/lunfs-disks
 ldconfig
 echo libvirt-qemu:x:64055:64055::/:/bin/false >>/etc/passwd
 printf 'libvirt-qemu:x:64055:\nkvm:x:64056:\n' >>/etc/group
-echo 127.0.0.1 localhost m1 m2 >/etc/hosts
+printf '127.0.0.1 localhost\n127.0.0.2 m1 m2\n' >/etc/hosts
 printf '%s\n' 'auth_unix_rw = "none"' "host_uuid = \"$(cat /proc/sys/kernel/random/uuid)\"" \
     >/etc/libvirt/libvirtd.conf
 cat >/etc/libvirt/qemu.conf <<END
@@ -47,7 +47,7 @@ dynamic_ownership = 0
 namespaces = []
 cgroup_controllers = []
 stdio_handler = "file"
-migration_address = "127.0.0.1"
+migration_address = "127.0.0.2"
 shared_filesystems = [ "/run/lunfs-disks", "/run/ds1" ]
 END
 PATH=/run/bin:/usr/sbin:/usr/bin libvirtd >>logs/$(hostname).libvirtd 2>&1 &

@@ -18,6 +18,7 @@ mod lio;
 pub mod locks;
 pub mod lost_answers;
 pub mod migration;
+pub mod offload;
 mod order;
 pub mod paths;
 pub mod price;

@@ -15,6 +15,7 @@ const HARDWARE_ERROR: u8 = 0x4;
 const ILLEGAL_REQUEST: u8 = 0x5;
 const UNIT_ATTENTION: u8 = 0x6;
 const DATA_PROTECT: u8 = 0x7;
+const COPY_ABORTED: u8 = 0xa;
 const MISCOMPARE: u8 = 0xe;
 
 /// Additional sense codes.
@@ -74,6 +75,8 @@ impl Outcome {
                 Outcome::StorageError(text("storage error"))
             }
             (CHECK_CONDITION, Some(DATA_PROTECT)) => Outcome::Rejected(text("write-protected")),
+            // Parts of it may be done, but it has ended, and its caller writes the range.
+            (CHECK_CONDITION, Some(COPY_ABORTED)) => Outcome::Unsupported(text("copy aborted")),
             _ if host_status != 0 => Outcome::InDoubt(text("timeout or transport error")),
             _ => Outcome::InDoubt(text("failed")),
         }

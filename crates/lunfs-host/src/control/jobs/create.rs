@@ -8,10 +8,14 @@
 
 use std::rc::Rc;
 
+use futures_util::future::join_all;
 use lunfs_api::reply::{Job, JobKind};
 use lunfs_api::request::{PARTIAL_SUFFIX, Provisioning};
+use lunfs_core::env::Offload;
 use lunfs_core::range_lock::ImagePart;
-use lunfs_core::{Access, Error, Fallocate, FileId, Kind, Progress, Result, THICK_XATTR};
+use lunfs_core::{
+    Access, Error, Fallocate, FileId, Kind, OFFLOAD_MAX, Progress, Result, THICK_XATTR,
+};
 use tokio::task::yield_now;
 
 use super::import::Import;
@@ -34,6 +38,8 @@ pub(in crate::control) struct Order {
     pub path: String,
     pub size: u64,
     pub provisioning: Provisioning,
+    /// The array is to write the zeroes.
+    pub offload: bool,
     pub owner: Owner,
 }
 
@@ -69,7 +75,7 @@ impl Server {
     }
 
     async fn create(&self, order: &Order, import: Option<&Import>, progress: &Progress) -> End {
-        let Order { path, size, provisioning, owner } = order;
+        let Order { path, size, provisioning, owner, .. } = order;
         let done = End::Done(format!("{} is created", self.display_path(path)));
         if *provisioning == Provisioning::Thin && import.is_none() {
             return self.create_disk(path, *size, *owner).await.map_or_else(End::Failed, |_| done);
@@ -133,7 +139,7 @@ impl Server {
         progress: &Progress,
     ) -> Result<()> {
         self.exports.serials.assign_new(disk).await;
-        self.provision(disk, (order.size, order.provisioning), progress).await?;
+        self.provision(disk, (order.size, order.provisioning, order.offload), progress).await?;
         if let Some(import) = import {
             import.follow((&self.volume, disk), order.size, progress).await?;
         }
@@ -148,7 +154,7 @@ impl Server {
     pub(super) async fn provision(
         &self,
         disk: FileId,
-        (size, provisioning): (u64, Provisioning),
+        (size, provisioning, offload): (u64, Provisioning, bool),
         progress: &Progress,
     ) -> Result<()> {
         if provisioning == Provisioning::Thin {
@@ -167,9 +173,7 @@ impl Server {
             self.in_steps(disk, progress, ALLOCATE, allocate).await?;
             allocator::return_free_memory();
             if provisioning == Provisioning::Eager {
-                progress.begin("writing zeroes", size);
-                let write = async |at, len| data.write(disk, at, vec![0; len as usize]).await;
-                self.in_steps(disk, progress, ZEROES, write).await?;
+                self.write_zeroes((disk, size), offload, progress).await?;
             }
             Ok(())
         };
@@ -177,6 +181,28 @@ impl Server {
         let result = steps.await;
         self.volume.files.close(disk, Access::Write);
         result
+    }
+
+    async fn write_zeroes(
+        &self,
+        (disk, size): (FileId, u64),
+        offload: bool,
+        progress: &Progress,
+    ) -> Result<()> {
+        let data = &self.volume.data;
+        progress.begin("writing zeroes", size);
+        let write = async |at, len| {
+            if offload {
+                match data.offload(disk, (at, len), &Offload::Zeroes).await {
+                    Err(e) if e.kind == Kind::Unsupported => {}
+                    done => return done,
+                }
+            }
+            let part =
+                |from: u64| data.write(disk, from, vec![0; ZEROES.min(at + len - from) as usize]);
+            join_all((at..at + len).step_by(ZEROES as usize).map(part)).await.into_iter().collect()
+        };
+        self.in_steps(disk, progress, OFFLOAD_MAX, write).await
     }
 
     /// Calls `step` with the offset and length of each piece of the disk.

@@ -3,7 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `saved` | the files in `/run` by which a job's result outlives the daemon |
-//! | `create`, `import`, `provision`, `merge`, `free`, `trim` | the kinds of job |
+//! | `create`, `import`, `provision`, `merge`, `free`, `trim`, `transfer` | the kinds of job |
 //!
 //! **A new kind** is a name in `JobKind` and its `ALL`, a request that replies with a `Job`, and a
 //! file here that passes a [`Plan`] and its work to [`Jobs::start`]. The work reports to its
@@ -21,6 +21,7 @@ mod import;
 mod merge;
 mod provision;
 pub(super) mod saved;
+mod transfer;
 mod trim;
 
 use std::cell::{Cell, RefCell};
@@ -39,6 +40,7 @@ pub(super) use self::create::Order;
 pub(super) use self::import::Imports;
 pub(super) use self::merge::DiskNames;
 use self::saved::{Lock, Saved, SavedJobs};
+pub(super) use self::transfer::Transfers;
 use super::error::{Outcome, RequestError};
 use crate::sys::clock::now_ms;
 use crate::sys::rng::random_bytes;
@@ -212,6 +214,13 @@ impl Jobs {
     /// The job with this ID.
     pub(super) fn get(&self, id: &str) -> Outcome<Job> {
         self.with_entry(id, Entry::job)
+    }
+
+    /// Waits for the end of a job.
+    async fn until_ended(&self, id: &str) {
+        while self.get(id).is_ok_and(|job| !job.has_ended()) {
+            self.ended.notified().await;
+        }
     }
 
     /// The path of a job's file below the mount point.

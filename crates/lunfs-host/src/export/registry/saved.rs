@@ -14,6 +14,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use lunfs_api::Request;
 use lunfs_api::reply::ExportSettings;
 use lunfs_core::FileId;
 use lunfs_format::BlockNo;
@@ -102,7 +103,42 @@ impl SavedExport {
         }
     }
 
+    pub(super) fn file(&self) -> FileId {
+        FileId { addr: BlockNo(self.file.0), birth: self.file.1 }
+    }
+
+    pub(super) fn is_of_snapshot(&self) -> bool {
+        self.snapshot.is_some()
+    }
+
+    /// The request that starts it.
+    pub(super) fn request(&self) -> Request {
+        let SavedExport { protocol, path, snapshot, since, queues, socket, owner, .. } =
+            self.clone();
+        let SavedExport { read_only, shared, raw, mode, managed, .. } = *self;
+        let (uid, gid, mode, mount_id, incoming) =
+            (Some(owner.0), Some(owner.1), Some(mode), None, false);
+        Request::Export {
+            protocol,
+            path,
+            socket,
+            read_only,
+            snapshot,
+            since,
+            queues,
+            shared,
+            raw,
+            uid,
+            gid,
+            mode,
+            mount_id,
+            incoming,
+            managed,
+        }
+    }
+
     fn into_options(self) -> (FileId, ExportOptions) {
+        let file = self.file();
         let options = ExportOptions {
             protocol: self.protocol,
             path: self.path,
@@ -119,7 +155,7 @@ impl SavedExport {
             mode: self.mode,
             through: None,
         };
-        (FileId { addr: BlockNo(self.file.0), birth: self.file.1 }, options)
+        (file, options)
     }
 }
 
@@ -202,7 +238,13 @@ impl Exports {
 
     pub(super) fn save(&self) {
         let Some(list) = &*self.saved_in.borrow() else { return };
-        let all: Vec<_> = self.list.borrow().iter().map(|export| export.saved.clone()).collect();
+        let mut all: Vec<_> =
+            self.list.borrow().iter().map(|export| export.saved.clone()).collect();
+        for export in self.suspended.borrow().values().flat_map(|it| &it.exports) {
+            if all.iter().all(|it| it.socket != export.socket) {
+                all.push(export.clone());
+            }
+        }
         if let Err(error) = list.write(&all) {
             tracing::warn!(event = "export", %error, "exports will not be restored after a crash");
         }
@@ -241,7 +283,11 @@ impl Exports {
         found
     }
 
-    async fn obstacle(&self, export: &Rc<Export>, assume_reconnect: bool) -> Option<String> {
+    pub(super) async fn obstacle(
+        &self,
+        export: &Rc<Export>,
+        assume_reconnect: bool,
+    ) -> Option<String> {
         let attr = match self.volume.files.getattr(export.id).await {
             Ok(attr) => attr,
             Err(error) => return Some(error.to_string()),

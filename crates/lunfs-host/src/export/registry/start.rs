@@ -237,6 +237,9 @@ impl Exports {
         let snapshot = options.snapshot.as_deref();
         // First, before any other await, so that no other user can get the file.
         let block = self.open_block(id, options).await?;
+        if snapshot.is_none() {
+            self.volume.files.ensure_no_role(id).await?;
+        }
         let mut file = ExportedFile::new(block, snapshot, self.luns.clone()).await?;
         if !file.is_read_only() {
             // The clients' credentials are unknown, so assume no privileges.

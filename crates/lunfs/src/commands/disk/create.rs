@@ -3,7 +3,7 @@
 //! The daemon creates, allocates and names the disk, as a job. This process reads the image of an
 //! import, because that is untrusted, and needs the caller's access to files and the network.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,6 +15,7 @@ use lunfs_api::request;
 use lunfs_format::SIZE_MAX;
 use lunfs_host::{Mount, Signals};
 use lunfs_image::detect::driver_of;
+use lunfs_mover::{copy, disk};
 
 use super::checked_size;
 use super::fill::{Fill, Format, ensure_room};
@@ -22,6 +23,8 @@ use super::import::{Image, ImportOptions, Opened, Pending, advice};
 use super::target::Target;
 use crate::client::job::{self, Waiting};
 use crate::client::location;
+use crate::commands::transfer::Rate;
+use crate::output::name::DiskAt;
 use crate::output::out::{self, errln, outln};
 use crate::output::size::Size;
 use crate::runtime;
@@ -39,9 +42,12 @@ pub struct Create {
     /// When space is allocated
     #[arg(long, value_enum, default_value_t = Format::Thin)]
     format: Format,
+    /// Let the array write the zeroes of an eager disk, if it can
+    #[arg(long, conflicts_with = "from")]
+    offload: bool,
     /// Import this image: raw, qcow2, vmdk or another format of qemu-img, optionally compressed
     /// (gz, xz, zst, bz2) or in an archive (ova, tar, zip). URLs: http, https, nbd, nbd+unix or
-    /// another protocol of qemu-img
+    /// another protocol of qemu-img. DISK@NAME copies a snapshot from any volume
     #[arg(long, value_name = "FILE|URL", conflicts_with = "no_wait")]
     from: Option<PathBuf>,
     /// Format of the image, instead of detecting it: raw, qcow2, qcow, qed, vmdk, vhd, vhdx, vdi,
@@ -70,6 +76,9 @@ pub fn run(options: &Create) -> Result<ExitCode> {
     options.ensure_within_limits(&target)?;
     let (dir, Create { format, waiting, json, .. }) = (target.directory()?, options);
     let mut reply = match (&options.from, options.size) {
+        (Some(from), None) if *format == Format::Thin && copy_snapshot(from, &options.path)? => {
+            location::call(&mount, request::Disk { path, space: false })?
+        }
         (Some(from), _) => {
             let image = Opened::of(from, &options.import_options()?)?;
             let size = runtime::block_on(import(&mount, Arc::new(target), options, image))?;
@@ -81,8 +90,12 @@ pub fn run(options: &Create) -> Result<ExitCode> {
         (None, Some(Size(size))) => {
             // Its open directory would keep the mount busy.
             drop(target);
-            let start =
-                request::StartCreate { path: path.clone(), size, provisioning: (*format).into() };
+            let start = request::StartCreate {
+                path: path.clone(),
+                size,
+                provisioning: (*format).into(),
+                offload: options.offload,
+            };
             match waiting
                 .run(&mount, start, *json)
                 .map_err(|e| job::explain_if_too_old(&mount, e))?
@@ -101,6 +114,16 @@ pub fn run(options: &Create) -> Result<ExitCode> {
         outln!("{} is a disk of {size}, {allocated} are allocated", location::shown(&options.path));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Copies `from` if that names a snapshot, and returns whether it does.
+fn copy_snapshot(from: &Path, to: &Path) -> Result<bool> {
+    let named = from.to_str().and_then(|text| text.parse::<DiskAt>().ok());
+    let named = named.filter(|it| it.snapshot.is_some() && it.disk.exists() && !from.exists());
+    let Some(DiskAt { disk, snapshot }) = named else { return Ok(false) };
+    let (source, to) = (&disk::Disk::find(&disk)?, &disk::Disk::named(to)?);
+    let order = copy::Order { source, snapshot: snapshot.as_deref(), to, with_snapshots: false };
+    copy::copy(&order, &Rate::default().options("the same command resumes it")?).map(|_| true)
 }
 
 /// Describes the disk that a job has created at `path`, in the directory with that inode number.

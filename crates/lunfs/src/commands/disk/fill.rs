@@ -11,6 +11,7 @@ use clap::ValueEnum;
 use lunfs_api::reply::{Job, JobState};
 use lunfs_api::request::{self, ImportReport, Provisioning};
 use lunfs_host::{Mount, control};
+use lunfs_mover::job::Pace;
 use rustix::fs::StatVfs;
 use rustix::io::Errno;
 
@@ -123,6 +124,23 @@ impl Fill {
         Ok(format!("it needs up to {needed_shown}, {free_shown} were free"))
     }
 
+    fn copy_image(
+        &self,
+        disk: &Partial,
+        cancelled: &AtomicBool,
+        percent: &AtomicU64,
+    ) -> Result<()> {
+        let pace = Arc::new(Pace::new(None));
+        let _follower = pace.follow(vec![self.mount.clone()], |_| true);
+        let reach = |offset: u64| {
+            percent.store(offset / self.size.div_ceil(100), Ordering::Relaxed);
+            anyhow::ensure!(!cancelled.load(Ordering::Relaxed), "it was cancelled");
+            Ok(())
+        };
+        let copied = self.image.copy_raw(disk.handle(), &pace, reach);
+        copied.unwrap_or_else(|| self.image.copy_to(disk.handle(), cancelled, percent))
+    }
+
     /// Copies and syncs on another thread, while this one reports.
     fn copy(
         &self,
@@ -136,7 +154,7 @@ impl Fill {
         std::thread::scope(|scope| {
             let copy = scope.spawn(|| {
                 let _copying = copying;
-                self.image.copy_to(disk.handle(), &cancelled, &percent)?;
+                self.copy_image(disk, &cancelled, &percent)?;
                 disk.file().sync_all().context("cannot sync the disk")
             });
             while ended.recv_timeout(COPY_PAUSE) == Err(RecvTimeoutError::Timeout) {

@@ -1,4 +1,5 @@
-//! Imports images through qemu-img, after `lunfs-image` has checked them.
+//! Imports images through qemu-img, or raw ones through the mover, after `lunfs-image` has checked
+//! them.
 //!
 //! ```text
 //! a file -------------------------> its format -----> checked --> copied to the disk
@@ -9,6 +10,7 @@
 //!
 //! Fetched and unpacked data is held in an unlinked file on the volume, freed at process exit.
 
+use std::fs::File;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -16,6 +18,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use lunfs_host::sys::ofd;
 use lunfs_host::sys::text::decode;
 use lunfs_host::sys::trusted_path::PinnedPath;
 use lunfs_image::chain::{Graph, Scope, format_of};
@@ -25,6 +28,8 @@ use lunfs_image::parts::{self, Naming, Piece, Start, ensure_not_packed_part, ens
 use lunfs_image::raw;
 use lunfs_image::refusal::Reason;
 use lunfs_image::unpack::{self, Exceeded, Limits, Unpack};
+use lunfs_mover::job::Pace;
+use rustix::fs::{Mode, OFlags};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
@@ -67,6 +72,10 @@ const PART_MIN: u64 = 1 << 20;
 
 /// Memory for the window of a compressed stream: enough for `xz -9` and `zstd --long=31`.
 const WINDOW_MAX: u64 = 2 << 30;
+
+/// The bytes that QEMU locks while it may write an image, and while it admits no writer.
+const WRITER_BYTE: u64 = 101;
+const NO_WRITER_BYTE: u64 = 201;
 
 /// Drivers that pass bytes through unchanged.
 const PLAIN: &[&str] = &["raw", "nbd", "http", "https", "ftp", "ftps", "ssh"];
@@ -132,7 +141,7 @@ fn resolve(from: &Path) -> Result<PinnedPath> {
         Err(missing) => anyhow!("{}", lunfs_host::HostError::from(missing).full_message()),
     };
     Err(match from.to_str().is_some_and(is_snapshot) {
-        true => missing.context("use `lunfs clone` to create a disk from a snapshot"),
+        true => missing.context("a snapshot is copied only without --size and --format"),
         false => missing,
     })
 }
@@ -430,6 +439,28 @@ impl Image {
         done.map_err(|why| with_display_names(why, &self.source))?;
         let file = ImageFile::new(file.reader().try_clone()?, file.shown, Vec::new())?;
         file.bytes_up_to(0, usize::try_from(file.len)?)
+    }
+
+    /// The same as `copy_to` for a raw file, by the mover. `None`: use that.
+    pub fn copy_raw(
+        &self,
+        disk: &Path,
+        pace: &Pace,
+        reach: impl FnMut(u64) -> Result<()>,
+    ) -> Option<Result<()>> {
+        let file = self.graph.as_ref()?.raw_file()?;
+        // As qemu-img would, which also explains a refusal.
+        let is_locked = ofd::try_share(file.reader(), NO_WRITER_BYTE, 1).is_ok_and(|it| it);
+        if !is_locked || !matches!(ofd::held_elsewhere(file.reader(), WRITER_BYTE, 1), Ok(None)) {
+            return None;
+        }
+        let copy = || {
+            let disk =
+                File::from(rustix::fs::open(disk, OFlags::WRONLY | OFlags::DIRECT, Mode::empty())?);
+            lunfs_mover::import::import((file.reader(), file.len), &disk, pace, reach)?;
+            file.ensure_unchanged()
+        };
+        Some(copy().with_context(|| format!("cannot copy {}", self.source.shown)))
     }
 
     /// Copies the image onto a zeroed disk of sufficient size, and keeps `percent` current.

@@ -7,6 +7,7 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::{DiskUsage, ListedDisk};
 use lunfs_api::request;
+use lunfs_api::transfer::RoleKind;
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_host::{Mount, control};
 
@@ -50,6 +51,14 @@ pub(super) fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
     }
     outln!("{:14}{}", "disk", shown(disk));
     outln!("{:14}{}", "size", Size(reply.size));
+    if let Some(role) = &reply.role {
+        let meaning = match role {
+            RoleKind::Replica => "only its snapshots are usable, until `lunfs disk promote`",
+            RoleKind::Copying => "`lunfs disk copy` fills it; the same command resumes that",
+            _ => "`lunfs disk move` is running or unfinished; the same command finishes it",
+        };
+        outln!("{:14}{role}: {meaning}", "role");
+    }
     if reply.thick == Some(true) {
         outln!("{:14}{}", "thick", thickness(true, reply.size, reply.allocated));
     }

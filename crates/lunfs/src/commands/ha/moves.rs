@@ -95,7 +95,9 @@ pub fn evacuate(site: &Site, options: &Evacuate) -> Result<ExitCode> {
     match (common.json || common.dry_run, undo) {
         (true, _) => {}
         (false, true) => outln!("host {host} takes workloads again"),
-        (false, false) => outln!("host {host} takes no workloads until `lunfs ha evacuate --undo`"),
+        (false, false) => {
+            outln!("host {host} takes no workloads until `lunfs ha evacuate --undo {host}`");
+        }
     }
     Ok(code)
 }

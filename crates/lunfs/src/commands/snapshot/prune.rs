@@ -22,6 +22,9 @@ use crate::commands::disk;
 use crate::error::CouldNotRun;
 use crate::output::out::{self, errln, outln};
 
+/// The snapshots that lunfs makes for itself begin so.
+const OWN: [&str; 2] = [lunfs_mover::plan::TEMPORARY, "lunfs-backup-"];
+
 /// The units of an age, in seconds. `m` is missing since it could mean minutes or months.
 const UNITS: [(&str, u64); 5] =
     [("s", 1), ("min", 60), ("h", 3600), ("d", 24 * 3600), ("w", 7 * 24 * 3600)];
@@ -179,7 +182,11 @@ impl Pruning<'_> {
             return Ok(());
         }
         let prefix = self.options.prefix.as_deref().unwrap_or_default();
-        snapshots.retain(|listed| listed.snapshot.name.starts_with(prefix));
+        // Those of transfers and backups must neither be deleted nor take the place of others.
+        let is_own = |name: &str| OWN.iter().any(|own| name.starts_with(own));
+        snapshots.retain(|ListedSnapshot { snapshot, .. }| {
+            snapshot.name.starts_with(prefix) && is_own(&snapshot.name) == is_own(prefix)
+        });
         snapshots.sort_by(by_age);
         let expired = self.rules.expired(&snapshots);
         for (index, ListedSnapshot { snapshot, .. }) in snapshots.into_iter().enumerate() {

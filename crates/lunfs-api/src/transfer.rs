@@ -1,0 +1,170 @@
+//! Transfers: copies, moves, sends and receives. A command moves the data, and the daemon lists it
+//! as a job. [`Role`] is also stored on the volume, so its keys are part of the format.
+
+use serde::{Deserialize, Serialize};
+
+use crate::Request;
+use crate::names::names;
+
+names! {
+    /// Why a disk admits no users.
+    pub enum RoleKind {
+        /// It receives snapshots.
+        Replica = "replica",
+        /// A copy fills it.
+        Copying = "copying",
+        /// A move fills it.
+        Incoming = "incoming",
+        /// A move has committed, and this is the old disk.
+        Moved = "moved",
+    }
+}
+
+/// The role of a disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Role {
+    /// Its kind.
+    pub kind: RoleKind,
+    /// The other disk of a copy or move.
+    pub peer: Option<Peer>,
+    /// The ID of the version that was complete before `pending` began.
+    pub current: Option<String>,
+    /// The version that was begun last. It is complete if its snapshot exists.
+    pub pending: Option<Pending>,
+    /// A copy lacks only its name.
+    pub is_complete: bool,
+    /// The requests that export a moved disk as before.
+    pub exports: Vec<Request>,
+    /// The boot of the machine that had those exports.
+    pub boot: Option<String>,
+}
+
+/// A disk of any volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Peer {
+    /// Identifies the volume, and the disk in it.
+    pub id: String,
+    /// Its absolute path at that time, for people.
+    pub path: String,
+}
+
+/// How far a version has arrived.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Pending {
+    /// Its ID.
+    pub version: String,
+    /// That of the version from which it is the difference.
+    pub base: Option<String>,
+    /// The bytes before this offset are durable. At 0 the contents of the disk are undefined.
+    pub offset: u64,
+}
+
+/// A snapshot, with what stays the same on any volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Version {
+    /// Its name.
+    pub name: String,
+    /// Its time: seconds since 1970, and nanoseconds.
+    pub created: (i64, u32),
+    /// Its size in bytes.
+    pub size: u64,
+}
+
+/// What a transfer needs to know of a disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct History {
+    /// Identifies the volume, and the disk in it.
+    pub id: String,
+    /// Its inode number.
+    pub inode: u64,
+    /// Its role, if any.
+    pub role: Option<Role>,
+    /// Its snapshots, oldest first.
+    pub versions: Vec<Version>,
+}
+
+/// A change of the disk that a transfer fills.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fill {
+    /// Discard its current state.
+    Reset {
+        /// The snapshot that replaces it; otherwise zeroes do.
+        base: Option<String>,
+        /// Its new size in bytes.
+        size: u64,
+    },
+    /// Admit the next open for writing.
+    Admit,
+    /// Let the array copy into a range. It fails with `unsupported` if a write may follow.
+    Offload {
+        /// The offset and length.
+        range: (u64, u64),
+        /// The source.
+        from: Location,
+    },
+    /// Take a snapshot.
+    Snapshot(Version),
+    /// Unlock it, so that it can be renamed. No further change follows.
+    Release,
+}
+
+/// A place on an array.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Location {
+    /// Names the LUN.
+    pub lun: String,
+    /// The offset there.
+    pub offset: u64,
+}
+
+/// What the command of a transfer does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Step {
+    /// No data has moved yet.
+    #[default]
+    Starting,
+    /// It copies a version.
+    Copying,
+    /// It copies what a guest has written meanwhile.
+    CatchingUp,
+}
+
+impl Step {
+    /// Its name for people.
+    pub fn name(self) -> &'static str {
+        match self {
+            Step::Starting => "starting",
+            Step::Copying => "copying",
+            Step::CatchingUp => "catching up",
+        }
+    }
+}
+
+/// How a transfer has ended, with a message for people.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Ending {
+    /// It has succeeded.
+    Done(String),
+    /// It has failed.
+    Failed(String),
+    /// It was asked to stop.
+    Cancelled(String),
+}
+
+/// The reads and writes of a mount's exports so far.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Load {
+    /// Their number.
+    pub requests: u64,
+    /// The sum of their times.
+    pub time_us: u64,
+}

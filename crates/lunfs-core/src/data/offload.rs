@@ -1,0 +1,73 @@
+//! Lets the array fill whole extents of a file (R32).
+//!
+//! Invariant: the blocks belong to the file durably before the array is asked, and become valid
+//! only after it has answered. So a copy that outlives this host hits no other file.
+
+use lunfs_format::MapRun;
+
+use super::DataPath;
+use super::plan::ExtentWrite;
+use crate::env::Offload;
+use crate::error::{Error, Kind, Result};
+use crate::inode::map::{BLOCK_SIZE, EXTENT};
+use crate::types::{Boxed, Fallocate, FileId};
+
+/// The most bytes of one call, which bounds what is in flight when the lease expires.
+pub const OFFLOAD_MAX: u64 = 4 << 20;
+
+fn unfit() -> Error {
+    Error::new(Kind::Unsupported, "the range does not consist of whole extents")
+}
+
+impl DataPath {
+    /// Fills a range inside a file that has no other writer. After `Unsupported`, its contents are
+    /// undefined, and `write` may follow. It is durable after `fsync`.
+    pub fn offload<'a>(
+        &'a self,
+        file: FileId,
+        (at, len): (u64, u64),
+        what: &'a Offload,
+    ) -> Boxed<'a, Result<()>> {
+        Box::pin(async move {
+            let _operation = self.lifecycle.operation()?;
+            let is_whole = at.is_multiple_of(EXTENT) && len.is_multiple_of(EXTENT);
+            let end = at.checked_add(len).filter(|_| is_whole && (1..=OFFLOAD_MAX).contains(&len));
+            let end = end.ok_or_else(unfit)?;
+            self.fallocate(file, at, len, Fallocate::Allocate { keep_size: true }).await?;
+            if *what != Offload::Zeroes {
+                // After a crash before this, the blocks would be free under a running copy.
+                self.fsync(file).await?;
+            }
+            let (contents, state) = self.share_for_writing(file, end).await?.ok_or_else(unfit)?;
+            let mut plans = Vec::new();
+            for index in at / EXTENT..end / EXTENT {
+                plans.push(self.plan_allocated(&state, index).await?.ok_or_else(unfit)?);
+            }
+            self.fill_runs(&plans, what.clone()).await?;
+            let flush_epoch = self.device.flushes_begun();
+            state.written.set(Some(flush_epoch));
+            for plan in plans {
+                plan.install(&state, flush_epoch, || self.store.cached_inode(contents.id.addr));
+            }
+            self.note_written(&state, contents.id, end);
+            Ok(())
+        })
+    }
+
+    async fn fill_runs(&self, plans: &[ExtentWrite], mut what: Offload) -> Result<()> {
+        let mut runs: Vec<MapRun> = Vec::new();
+        for run in plans.iter().flat_map(ExtentWrite::written_runs) {
+            match runs.last_mut().filter(|last| last.start.plus(last.len) == run.start) {
+                Some(last) => last.len += run.len,
+                None => runs.push(run),
+            }
+        }
+        for run in runs {
+            self.device.offload((run.start, run.len), &what).await?;
+            if let Offload::Copy { from, .. } = &mut what {
+                *from = from.saturating_add(run.len * BLOCK_SIZE);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,195 @@
+//! The job of a transfer, whose data a command moves. It shows the command's progress, passes a
+//! cancellation on, and holds the locks that keep a second command away from the filled disk.
+//!
+//! Invariant: the job ends only when its command says so, or has exited.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::rc::{Rc, Weak};
+use std::time::{Duration, Instant};
+
+use lunfs_api::ErrorKind;
+use lunfs_api::reply::{Done, Job, JobKind};
+use lunfs_api::transfer::{Ending, Fill, Step, Version};
+use lunfs_core::{Error, FileId, Kind, Progress, Result};
+use lunfs_format::Timestamp;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use tokio::sync::Notify;
+
+use super::{End, Plan};
+use crate::control::error::{Outcome, RequestError};
+use crate::control::offload::Copies;
+use crate::control::server::Server;
+
+/// How long a command that is invisible to the daemon may be silent.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(50);
+const RESUME: &str = "the same command resumes the work";
+
+/// The running transfers, by the ID of their job.
+#[derive(Default)]
+pub(in crate::control) struct Transfers(RefCell<BTreeMap<String, Weak<Transfer>>>);
+
+struct Transfer {
+    /// The filled disk, and the owners of its locks.
+    filled: RefCell<Option<(FileId, Vec<u64>)>>,
+    command: Option<OwnedFd>,
+    copies: Copies,
+    progress: Cell<(Step, u64, u64)>,
+    heard: Cell<Instant>,
+    ending: RefCell<Option<Ending>>,
+    has_news: Notify,
+}
+
+impl Transfer {
+    fn has_exited(&self, is_open: impl Fn(FileId) -> bool) -> bool {
+        match &self.command {
+            Some(command) => {
+                let at_once = Some(&Timespec { tv_sec: 0, tv_nsec: 0 });
+                poll(&mut [PollFd::new(command, PollFlags::IN)], at_once) == Ok(1)
+            }
+            None => {
+                self.heard.get().elapsed() > SILENCE_MAX
+                    && !self.filled.borrow().as_ref().is_some_and(|(disk, _)| is_open(*disk))
+            }
+        }
+    }
+
+    fn show(&self, progress: &Progress) {
+        let (step, done, total) = self.progress.get();
+        let (before, shown) = progress.bytes();
+        if (progress.step(), shown) != (step.name(), total) || done < before {
+            progress.begin(step.name(), total);
+        }
+        progress.reach(done);
+    }
+}
+
+impl Server {
+    pub(in crate::control) async fn start_transfer(
+        &self,
+        (kind, path): (JobKind, String),
+        fills: bool,
+        pid: i32,
+    ) -> Outcome<Job> {
+        let command =
+            Pid::from_raw(pid.max(0)).and_then(|it| pidfd_open(it, PidfdFlags::empty()).ok());
+        let transfer = Rc::new(Transfer {
+            filled: RefCell::new(if fills { Some(self.lock_filled(&path).await?) } else { None }),
+            command,
+            copies: Copies::default(),
+            progress: Cell::default(),
+            heard: Cell::new(Instant::now()),
+            ending: RefCell::default(),
+            has_news: Notify::new(),
+        });
+        let plan = Plan { kind, path: Some(path), keeps_mount_busy: true, if_lost: RESUME.into() };
+        let (server, own) = (self.shared(), Rc::clone(&transfer));
+        let job = self.jobs.start(plan, async move |it| server.follow_transfer(&own, it).await);
+        let Ok(Job { id, .. }) = &job else {
+            self.release_filled(&transfer).await;
+            return job;
+        };
+        let mut all = self.transfers.0.borrow_mut();
+        all.retain(|_, transfer| transfer.strong_count() > 0);
+        all.insert(id.clone(), Rc::downgrade(&transfer));
+        job
+    }
+
+    async fn lock_filled(&self, path: &str) -> Outcome<(FileId, Vec<u64>)> {
+        let disk = self.find_disk(path).await?.id;
+        match self.lock_settled(disk).await {
+            Err(e) if e.kind == Kind::Locked => {
+                let shown = self.display_path(path);
+                let why = format!("another job writes {shown} (`lunfs job list` on each host)");
+                Err(RequestError::new(ErrorKind::Busy, why))
+            }
+            owners => Ok((disk, owners?)),
+        }
+    }
+
+    async fn follow_transfer(&self, transfer: &Transfer, progress: &Progress) -> End {
+        let failed = |why| End::Failed(RequestError::new(ErrorKind::Failed, why));
+        let end = loop {
+            transfer.show(progress);
+            match transfer.ending.take() {
+                Some(Ending::Done(result)) => break End::Done(result),
+                Some(Ending::Cancelled(left)) => break End::Cancelled(left),
+                Some(Ending::Failed(why)) => break failed(why),
+                None if transfer.has_exited(|disk| self.volume.inodes.is_open(disk)) => {
+                    break failed(format!("its command has ended; {RESUME}"));
+                }
+                None => drop(tokio::time::timeout(POLL, transfer.has_news.notified()).await),
+            }
+        };
+        self.release_filled(transfer).await;
+        end
+    }
+
+    async fn release_filled(&self, transfer: &Transfer) {
+        let Some((disk, owners)) = transfer.filled.take() else { return };
+        self.volume.files.admit_filler(disk, false);
+        self.end_copies(disk, &transfer.copies).await;
+        self.unlock_job(disk, &owners).await;
+    }
+
+    fn transfer(&self, id: &str) -> Option<Rc<Transfer>> {
+        self.transfers.0.borrow().get(id).and_then(Weak::upgrade)
+    }
+
+    pub(in crate::control) async fn report_transfer(
+        &self,
+        id: &str,
+        progress: (Step, u64, u64),
+        ending: Option<Ending>,
+    ) -> Outcome<Job> {
+        if let Some(transfer) = self.transfer(id) {
+            transfer.progress.set(progress);
+            transfer.heard.set(Instant::now());
+            if ending.is_some() {
+                transfer.ending.replace(ending);
+                transfer.has_news.notify_one();
+                // An unmount may follow at once.
+                self.jobs.until_ended(id).await;
+            }
+        }
+        self.jobs.get(id)
+    }
+
+    /// A running transfer, and the disk that it fills.
+    fn filling(&self, id: &str) -> Result<(Rc<Transfer>, FileId)> {
+        let disk = self.transfer(id).and_then(|it| Some(it.filled.borrow().as_ref()?.0));
+        let found = self.transfer(id).zip(disk);
+        found.ok_or_else(|| Error::new(Kind::NotFound, format!("job {id} has ended")))
+    }
+
+    pub(in crate::control) async fn fill_disk(&self, id: &str, change: Fill) -> Outcome<Done> {
+        let ((transfer, disk), disks) = (self.filling(id)?, &self.volume.disks);
+        match change {
+            Fill::Reset { base, size } => {
+                self.until_closed(disk).await;
+                disks.reset_filled(disk, base.as_deref().map(str::as_bytes), size).await?;
+            }
+            Fill::Admit => {
+                // Writes of a killed command must not follow those of this one.
+                self.until_closed(disk).await;
+                if self.volume.inodes.is_open(disk) {
+                    return Err(Error::new(Kind::Busy, "another process has the disk open").into());
+                }
+                self.volume.files.admit_filler(self.filling(id)?.1, true);
+            }
+            Fill::Offload { range, from } => {
+                self.copy_into((disk, &transfer.copies), range, from).await?;
+            }
+            Fill::Snapshot(Version { name, created: (seconds, nanos), .. }) => {
+                let created = Timestamp { seconds, nanos: nanos.min(999_999_999) };
+                disks.snapshot_filled(disk, name.as_bytes(), created).await?;
+                self.publish(disk).await;
+            }
+            Fill::Release => self.release_filled(&transfer).await,
+        }
+        Ok(Done)
+    }
+}

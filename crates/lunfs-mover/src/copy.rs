@@ -1,0 +1,89 @@
+//! Copies a disk or a snapshot, within a volume or to another.
+//!
+//! The copy is called `NAME.partial` until it is complete. It loses its role last, so a repeated
+//! command finds it under either name.
+
+use anyhow::{Context, Result};
+use lunfs_api::reply::JobKind;
+use lunfs_api::transfer::{History, RoleKind, Step, Version};
+
+use crate::disk::{Disk, LINEAGE_XATTR};
+use crate::job::{Disks, Job, Options, Summary};
+use crate::mirror::{self, Mirror, has_role, prefix_for, role_for};
+use crate::plan::TEMPORARY;
+use crate::reader;
+use crate::target::{self, Target};
+
+/// What to copy.
+pub struct Order<'a> {
+    /// The disk.
+    pub source: &'a Disk,
+    /// Its snapshot, instead of its current state.
+    pub snapshot: Option<&'a str>,
+    /// The name of the copy.
+    pub to: &'a Disk,
+    /// Its earlier snapshots too.
+    pub with_snapshots: bool,
+}
+
+/// Makes the copy, or finishes it.
+pub fn copy(order: &Order<'_>, options: &Options) -> Result<Summary> {
+    let Order { source, snapshot, to, .. } = *order;
+    let history = source.history()?;
+    let is_complete = |it: &History| it.role.as_ref().is_some_and(|role| role.is_complete);
+    if to
+        .history()
+        .is_ok_and(|it| is_complete(&it) && has_role(&it, &RoleKind::Copying, &history.id))
+    {
+        return finish(source, to).map(|()| Summary::default());
+    }
+    to.ensure_free()?;
+    let last = snapshot.map(|name| source.version(name)).transpose()?;
+    if let Some(role) = history.role.as_ref().filter(|_| last.is_none()) {
+        return Err(target::refusal(source, role));
+    }
+    let (lineage, partial) = (source.ensure_lineage()?, to.partial());
+    target::create(&partial, &lineage, &role_for(RoleKind::Copying, source, &history))?;
+    let job = Job::start(JobKind::Copy, &Disks::Fills(&partial, Some(source)), options)?;
+    let done = Mirror::new(source, Target::new(&partial, &job, &lineage))
+        .and_then(|mirror| fill(mirror, order, last));
+    let done = done.with_context(|| unfinished(&partial));
+    job.end(done, format!("{} is a copy of {}", to.shown(), source.shown()))
+}
+
+fn fill(mut mirror: Mirror<'_>, order: &Order<'_>, last: Option<Version>) -> Result<()> {
+    let Order { source, to, with_snapshots, snapshot } = *order;
+    reader::sweep(source);
+    let last = last.map_or_else(|| source.snapshot(&mirror.prefix), Ok)?;
+    let is_wanted =
+        |it: &Version| with_snapshots && (snapshot.is_none() || it.created <= last.created);
+    mirror.reach(&last, is_wanted, Step::Copying)?;
+    let partial = &mirror.target.disk;
+    partial.delete_snapshots(|it| it.name.starts_with(TEMPORARY) || !is_wanted(it))?;
+    partial.set_identity(None, source.is_raw()?)?;
+    mirror.target.complete()?;
+    mirror.target.release()?;
+    partial.rename(to)?;
+    finish(source, to)
+}
+
+fn finish(source: &Disk, to: &Disk) -> Result<()> {
+    let prefix = prefix_for(&to.history()?);
+    source.delete_snapshots(|version| version.name.starts_with(&prefix))?;
+    // It is a disk of its own, whose next snapshots are not those of the source.
+    to.set_xattr(LINEAGE_XATTR, None)?;
+    to.set_role(None, None)
+}
+
+/// Says what is left after a failure.
+pub(crate) fn unfinished(partial: &Disk) -> String {
+    format!(
+        "{} is unfinished (the same command resumes it, and with --abort removes it)",
+        partial.shown()
+    )
+}
+
+/// Removes what an unfinished copy has left.
+pub fn abort(source: &Disk, to: &Disk) -> Result<()> {
+    mirror::abort(source, to, &RoleKind::Copying)
+}

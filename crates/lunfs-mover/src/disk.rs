@@ -1,0 +1,249 @@
+//! A disk of a mounted volume, and requests about it.
+//!
+//! Its directory may belong to a user, who can replace entries at any time. So the directory is
+//! held open, and no link in it is followed.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, Result, bail, ensure};
+use lunfs_api::request::{self, SnapshotName};
+use lunfs_api::transfer::{History, Role, Version};
+use lunfs_api::{Call, ErrorKind};
+use lunfs_core::{ANY_FORMAT_XATTR, RAW_XATTR};
+use lunfs_host::sys::text::{encode, hex};
+use lunfs_host::sys::trusted_path::PinnedPath;
+use lunfs_host::{HostError, Mount, control, random_bytes};
+use rustix::fs::{self, Mode, OFlags, RenameFlags, XattrFlags};
+use rustix::io::Errno;
+
+/// The attribute with a disk's lineage.
+pub(crate) const LINEAGE_XATTR: &[u8] = b"trusted.lunfs-lineage";
+/// The longest attribute, and list of attributes.
+const XATTR_MAX: usize = 64 << 10;
+
+/// A name in a directory of a volume.
+#[derive(Clone)]
+pub struct Disk {
+    /// Its mount.
+    pub mount: Mount,
+    /// Its directory, below the root of the volume.
+    inside: PathBuf,
+    dir: Arc<PinnedPath>,
+    name: OsString,
+}
+
+/// Whether a daemon has answered with this kind of error.
+pub fn is_reply(error: &anyhow::Error, kind: &ErrorKind) -> bool {
+    error.downcast_ref::<HostError>().is_some_and(|error| error.is_reply(kind))
+}
+
+/// Sends a request.
+pub fn call<C: Call>(mount: &Mount, request: C) -> Result<C::Reply> {
+    match control::call(mount, request) {
+        Err(error) if error.is_reply(&ErrorKind::UnknownRequest) => {
+            bail!("the daemon of {0} is too old: run `lunfs restart {0}`", encode(&mount.point))
+        }
+        reply => Ok(reply?),
+    }
+}
+
+impl Disk {
+    /// The disk that a path leads to.
+    pub fn find(path: &Path) -> Result<Disk> {
+        Disk::named(PinnedPath::find(path).map_err(HostError::from)?.name())
+    }
+
+    /// A name that need not exist.
+    pub fn named(path: &Path) -> Result<Disk> {
+        let name = path.file_name().filter(|name| encode(path).ends_with(&encode(name)));
+        let name = name.with_context(|| format!("{} is not a file name", encode(path)))?.into();
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let (mount, inside) = control::file_to_change(dir)?;
+        ensure!(!mount.is_read_only(), "{} is mounted read-only", encode(&mount.point));
+        Ok(Disk { mount, inside, dir: Arc::new(PinnedPath::find(dir)?), name })
+    }
+
+    /// Another name in its directory.
+    pub fn sibling(&self, name: impl Into<OsString>) -> Disk {
+        Disk { name: name.into(), ..self.clone() }
+    }
+
+    /// Its name while it is incomplete.
+    pub fn partial(&self) -> Disk {
+        self.sibling([&*self.name, OsStr::new(request::PARTIAL_SUFFIX)].join(OsStr::new("")))
+    }
+
+    /// Its path in requests.
+    pub fn path(&self) -> String {
+        encode(self.inside.join(&self.name)).trim_start_matches('/').into()
+    }
+
+    /// Its absolute path, for people.
+    pub fn shown(&self) -> String {
+        encode(self.dir.name().join(&self.name))
+    }
+
+    /// Its directory.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Sends a request to its daemon.
+    pub fn call<C: Call>(&self, request: C) -> Result<C::Reply> {
+        call(&self.mount, request)
+    }
+
+    /// Whether anything has its name.
+    pub fn exists(&self) -> Result<bool> {
+        match fs::statat(&*self.dir, &self.name, fs::AtFlags::SYMLINK_NOFOLLOW) {
+            Err(Errno::NOENT) => Ok(false),
+            found => found.map(|_| true).with_context(|| format!("cannot access {}", self.shown())),
+        }
+    }
+
+    /// Fails if anything has its name.
+    pub fn ensure_free(&self) -> Result<()> {
+        ensure!(!self.exists()?, "{} exists: give another name", self.shown());
+        Ok(())
+    }
+
+    /// Opens it.
+    pub fn open(&self, flags: OFlags) -> Result<File> {
+        let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = fs::openat(&*self.dir, &self.name, flags, Mode::empty()).map(File::from);
+        let file = file.with_context(|| format!("cannot open {}", self.shown()))?;
+        let found = file.metadata()?;
+        let is_here = found.is_file() && found.dev() == fs::fstat(&*self.dir)?.st_dev;
+        ensure!(is_here, "{} is no disk of its volume", self.shown());
+        Ok(file)
+    }
+
+    /// A path to its inode, for attributes.
+    pub fn pin(&self) -> Result<PinnedPath> {
+        Ok(PinnedPath::new(self.open(OFlags::PATH)?.into())?)
+    }
+
+    /// Gives it a free name in its directory.
+    pub fn rename(&self, to: &Disk) -> Result<()> {
+        let (dir, free) = (&*self.dir, RenameFlags::NOREPLACE);
+        let renamed = fs::renameat_with(dir, &self.name, dir, &to.name, free);
+        renamed.with_context(|| format!("cannot rename {} to {}", self.shown(), to.shown()))
+    }
+
+    /// Removes its name at once.
+    pub(crate) fn unlink(&self) -> Result<()> {
+        let removed = fs::unlinkat(&*self.dir, &self.name, fs::AtFlags::empty());
+        removed.with_context(|| format!("cannot remove {}", self.shown()))
+    }
+
+    /// Deletes it, unless it is in use.
+    pub fn delete(&self) -> Result<()> {
+        self.call(request::DeleteDisk { path: self.path() }).map(drop)
+    }
+
+    /// Its role and snapshots.
+    pub fn history(&self) -> Result<History> {
+        self.call(request::History { path: self.path() })
+    }
+
+    /// The snapshot of this name.
+    pub fn version(&self, name: &str) -> Result<Version> {
+        let found = self.history()?.versions.into_iter().find(|version| version.name == name);
+        found.with_context(|| format!("{} has no snapshot {name:?}", self.shown()))
+    }
+
+    /// Sets or removes its role, durably.
+    pub fn set_role(&self, role: Option<&Role>, unchanged_since: Option<&str>) -> Result<()> {
+        let (role, unchanged_since) =
+            (role.cloned().map(Box::new), unchanged_since.map(Into::into));
+        self.call(request::SetRole { path: self.path(), role, unchanged_since }).map(drop)
+    }
+
+    /// Takes a snapshot whose name is `prefix` and a random suffix.
+    pub fn snapshot(&self, prefix: &str) -> Result<Version> {
+        let name = format!("{prefix}{}", hex(&random_bytes::<4>()));
+        let all = vec![SnapshotName { path: self.path(), name: name.clone() }];
+        self.call(request::CreateSnapshots { all })?;
+        self.version(&name)
+    }
+
+    /// Deletes the snapshots for which `is_unwanted` holds.
+    pub fn delete_snapshots(&self, is_unwanted: impl Fn(&Version) -> bool) -> Result<()> {
+        for Version { name, .. } in self.history()?.versions.into_iter().filter(is_unwanted) {
+            self.call(request::DeleteSnapshot { path: self.path(), name })?;
+        }
+        Ok(())
+    }
+
+    /// Its serial.
+    pub fn serial(&self) -> Result<String> {
+        Ok(self.call(request::Serial { path: self.path(), change: None })?.serial)
+    }
+
+    /// Sets its serial, and whether it is known to hold a guest's bytes.
+    pub fn set_identity(&self, serial: Option<String>, is_raw: bool) -> Result<()> {
+        self.set_xattr(ANY_FORMAT_XATTR, (!is_raw).then_some(b"1"))?;
+        self.call(request::Serial { path: self.path(), change: serial }).map(drop)
+    }
+
+    /// Whether it is known to hold a guest's bytes, whatever they resemble.
+    pub fn is_raw(&self) -> Result<bool> {
+        Ok(self.xattr(RAW_XATTR)?.is_some())
+    }
+
+    /// Its lineage, if it has one.
+    pub fn lineage(&self) -> Result<Option<String>> {
+        Ok(self.xattr(LINEAGE_XATTR)?.map(|value| String::from_utf8_lossy(&value).into()))
+    }
+
+    /// Its lineage, which is created if need be.
+    pub fn ensure_lineage(&self) -> Result<String> {
+        if let Some(lineage) = self.lineage()? {
+            return Ok(lineage);
+        }
+        let new = hex(&random_bytes::<16>());
+        match fs::setxattr(&*self.pin()?, LINEAGE_XATTR, new.as_bytes(), XattrFlags::CREATE) {
+            Ok(()) | Err(Errno::EXIST) => {
+                // Before any other disk gets it, which a crash in between would orphan.
+                self.call(request::Sync)?;
+                self.lineage()?.context("its lineage was removed")
+            }
+            Err(e) => Err(e).with_context(|| format!("cannot change {}", self.shown())),
+        }
+    }
+
+    pub(crate) fn xattr(&self, name: &[u8]) -> Result<Option<Vec<u8>>> {
+        let mut value = vec![0; XATTR_MAX];
+        match fs::getxattr(&*self.pin()?, name, &mut value) {
+            Ok(len) => Ok(Some(value[..len].into())),
+            Err(Errno::NODATA) => Ok(None),
+            Err(e) => {
+                Err(e).with_context(|| format!("cannot read an attribute of {}", self.shown()))
+            }
+        }
+    }
+
+    pub(crate) fn set_xattr(&self, name: &[u8], value: Option<&[u8]>) -> Result<()> {
+        let changed = match value {
+            Some(value) => fs::setxattr(&*self.pin()?, name, value, XattrFlags::empty()),
+            None => fs::removexattr(&*self.pin()?, name),
+        };
+        let changed = changed.or_else(|e| if e == Errno::NODATA { Ok(()) } else { Err(e) });
+        changed.with_context(|| format!("cannot change an attribute of {}", self.shown()))
+    }
+
+    /// The names of the attributes that users have set, and of its ACL.
+    pub(crate) fn xattr_names(&self) -> Result<Vec<Vec<u8>>> {
+        let mut list = vec![0u8; XATTR_MAX];
+        let len = fs::listxattr(&*self.pin()?, &mut list)?;
+        Ok(list[..len]
+            .split(|byte| *byte == 0)
+            .filter(|it| !it.is_empty())
+            .map(Into::into)
+            .collect())
+    }
+}

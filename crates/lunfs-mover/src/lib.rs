@@ -1,0 +1,35 @@
+//! The data mover: copies, moves, sends and receives disks, as a user of their mounts.
+//!
+//! All four transfer *versions*: snapshots, each as the difference from one that the target has.
+//! A daemon lists the work as a job, and enforces the roles that keep users away (R31).
+//!
+//! Each module imports only from earlier rows, which `cargo xtask tidy` enforces.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `pipeline`, `throttle`, `plan` | parallel work in order; its rate; which versions travel |
+//! | `stream`, `disk` | the format of `send`; a disk, and requests about it |
+//! | `job`, `reader` | progress, cancellation and pace; a version that can be read |
+//! | `target`, `import` | a disk that is being filled; raw images |
+//! | `offload` | copies by the array |
+//! | `mirror`, `send`, `receive` | versions from disk to disk, to a stream, and from one |
+//! | `copy` | a copy |
+//! | `relocate` | a move |
+
+#![forbid(unsafe_code)]
+
+pub mod copy;
+pub mod disk;
+pub mod import;
+pub mod job;
+mod mirror;
+mod offload;
+pub mod pipeline;
+pub mod plan;
+pub mod reader;
+pub mod receive;
+pub mod relocate;
+pub mod send;
+pub mod stream;
+pub mod target;
+mod throttle;

@@ -1,0 +1,53 @@
+//! Lets the array copy a piece, and copies through this machine what it does not.
+//!
+//! Invariant: the array's copy counts only if the source was at the same place before and after it.
+//! A merge may move the blocks of a snapshot, and another file then gets the old ones.
+
+use anyhow::Result;
+use lunfs_api::transfer::Fill;
+use lunfs_api::{ErrorKind, request};
+use lunfs_format::{BLOCK, EXTENT_BLOCKS};
+
+use crate::disk::{call, is_reply};
+use crate::job::Job;
+use crate::pipeline::{self, PIECE, Piece};
+use crate::reader::Reader;
+use crate::target::Filling;
+
+const EXTENT: u64 = EXTENT_BLOCKS as u64 * BLOCK as u64;
+
+/// Copies a piece of at most `OFFLOAD_MAX` bytes of data.
+pub fn copy(piece: Piece, disks: (&Reader, &Filling<'_>), job: &Job) -> Result<()> {
+    let is_whole = piece.at.is_multiple_of(EXTENT) && piece.len.is_multiple_of(EXTENT);
+    let may_try = piece.has_data && job.pace.summarise(|summary| summary.warning.is_none());
+    if may_try && is_whole {
+        match by_array(piece, disks, &job.id) {
+            Ok(true) => {
+                job.pace.summarise(|summary| summary.offloaded += piece.len);
+                return Ok(());
+            }
+            Ok(false) => {}
+            Err(why) if is_reply(&why, &ErrorKind::Unsupported) => {
+                let warning = format!("the array did not copy, so this machine has: {why}");
+                job.pace.summarise(|summary| summary.warning = Some(warning));
+            }
+            Err(why) => return Err(why),
+        }
+    }
+    if may_try && piece.len > EXTENT {
+        return piece.split(EXTENT).try_for_each(|part| copy(part, disks, job));
+    }
+    // Not as zeroed: the array may have written there.
+    piece
+        .split(PIECE)
+        .try_for_each(|part| pipeline::copy(part, (&disks.0.file, &disks.1.file), false))
+}
+
+fn by_array(piece: Piece, (from, to): (&Reader, &Filling<'_>), job: &str) -> Result<bool> {
+    let range = (piece.at, piece.len);
+    let locate = || call(&from.mount, request::Locate { inode: from.inode, range });
+    let Some(before) = locate()? else { return Ok(false) };
+    let change = Fill::Offload { range, from: before.clone() };
+    to.disk.call(request::FillDisk { id: job.into(), change })?;
+    Ok(locate()? == Some(before))
+}

@@ -1,0 +1,210 @@
+//! The format of `lunfs send` (docs/format.md#streams): a signature, then frames.
+//!
+//! ```text
+//! stream = signature { Begin { Data | Zero } Commit } End
+//! ```
+//!
+//! Invariant: each header names its number and its predecessor's checksum, so the reader returns
+//! only what the writer wrote, in that order.
+
+use std::io::{ErrorKind, Read, Write};
+
+use anyhow::{Context, Result, bail, ensure};
+use crc32c::crc32c;
+use lunfs_api::transfer::Version;
+use lunfs_format::SIZE_MAX;
+use serde::{Deserialize, Serialize};
+
+use crate::pipeline::{PIECE, Piece};
+
+const SIGNATURE: &[u8; 8] = b"LUNFSND1";
+const HEADER: usize = 36;
+
+const BEGIN: u32 = 1;
+const DATA: u32 = 2;
+const ZERO: u32 = 3;
+const COMMIT: u32 = 4;
+const END: u32 = 5;
+
+/// Describes the version that follows.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Begin {
+    /// The lineage of its disk.
+    pub lineage: String,
+    /// The version.
+    pub version: Version,
+    /// The version from which it is the difference.
+    pub base: Option<Version>,
+    /// The differences before this offset are left out.
+    pub offset: u64,
+    /// The serial of its disk.
+    pub serial: String,
+    /// The disk holds a guest's bytes, whatever they resemble.
+    pub is_raw: bool,
+}
+
+/// A range with its bytes, which are empty for zeroes.
+pub struct Change {
+    /// The range.
+    pub piece: Piece,
+    bytes: Vec<u8>,
+    checksum: u32,
+}
+
+impl Change {
+    /// Computes the checksum.
+    pub fn new(piece: Piece, bytes: Vec<u8>) -> Change {
+        Change { piece, checksum: crc32c(&bytes), bytes }
+    }
+
+    /// Its bytes, if they are those that were sent.
+    pub fn checked(&self) -> Result<&[u8]> {
+        let at = self.piece.at;
+        ensure!(
+            crc32c(&self.bytes) == self.checksum,
+            "the stream is damaged in the data for offset {at}"
+        );
+        Ok(&self.bytes)
+    }
+}
+
+/// The number of the next frame, and the checksum of the last header.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Link(u32, u32);
+
+/// Writes a stream.
+pub struct Writer<W> {
+    to: W,
+    link: Link,
+}
+
+impl<W: Write> Writer<W> {
+    /// Writes the signature.
+    pub fn new(mut to: W) -> Result<Writer<W>> {
+        to.write_all(SIGNATURE).context("cannot write the stream")?;
+        Ok(Writer { to, link: Link::default() })
+    }
+
+    /// Begins a version.
+    pub fn begin(&mut self, begin: &Begin) -> Result<()> {
+        let json = serde_json::to_vec(begin)?;
+        self.frame(
+            BEGIN,
+            &Change::new(Piece { at: 0, len: json.len() as u64, has_data: true }, json),
+        )
+    }
+
+    /// Adds the next range.
+    pub fn change(&mut self, change: &Change) -> Result<()> {
+        self.frame(if change.piece.has_data { DATA } else { ZERO }, change)
+    }
+
+    /// Ends a version.
+    pub fn commit(&mut self) -> Result<()> {
+        self.mark(COMMIT)
+    }
+
+    /// Ends the stream.
+    pub fn end(mut self) -> Result<()> {
+        self.mark(END)
+    }
+
+    fn mark(&mut self, kind: u32) -> Result<()> {
+        self.frame(kind, &Change::new(Piece { at: 0, len: 0, has_data: false }, Vec::new()))?;
+        self.to.flush().context("cannot write the stream")
+    }
+
+    fn frame(&mut self, kind: u32, Change { piece, bytes, checksum }: &Change) -> Result<()> {
+        let Link(number, previous) = self.link;
+        let mut header = [number, previous, kind, *checksum].map(u32::to_le_bytes).concat();
+        header.extend([piece.at, piece.len].into_iter().flat_map(u64::to_le_bytes));
+        self.link = Link(number.wrapping_add(1), crc32c(&header));
+        header.extend(self.link.1.to_le_bytes());
+        let written = self.to.write_all(&header).and_then(|()| self.to.write_all(bytes));
+        written.context("cannot write the stream")
+    }
+}
+
+/// Reads a stream.
+pub struct Reader<R> {
+    from: R,
+    link: Link,
+    /// Bytes of the stream so far.
+    position: u64,
+    /// The part of the version that may still change.
+    rest: (u64, u64),
+}
+
+impl<R: Read> Reader<R> {
+    /// Checks the signature.
+    pub fn new(from: R) -> Result<Reader<R>> {
+        let mut reader = Reader { from, link: Link::default(), position: 0, rest: (0, 0) };
+        let signature = reader.bytes(SIGNATURE.len() as u64)?;
+        ensure!(signature[..7] == SIGNATURE[..7], "the input is no stream of `lunfs send`");
+        ensure!(signature == SIGNATURE, "the stream is damaged, or needs a later version of lunfs");
+        Ok(reader)
+    }
+
+    /// The next version; `None` at the end of the stream.
+    pub fn begin(&mut self) -> Result<Option<Begin>> {
+        let frame = match self.frame()? {
+            (BEGIN, frame) => frame,
+            (END, _) => return Ok(None),
+            _ => bail!("the stream is invalid: no snapshot begins before byte {}", self.position),
+        };
+        let begin: Begin =
+            serde_json::from_slice(frame.checked()?).context("the stream is invalid")?;
+        let Version { size, created: (_, nanos), .. } = begin.version;
+        let is_valid = size <= SIZE_MAX && begin.offset <= size && nanos < 1_000_000_000;
+        ensure!(is_valid, "the stream is invalid: a snapshot has an impossible size or time");
+        self.rest = (begin.offset, size);
+        Ok(Some(begin))
+    }
+
+    /// The next range of the version; `None` at its end. Its bytes are not checked yet.
+    pub fn change(&mut self) -> Result<Option<Change>> {
+        let change = match self.frame()? {
+            (DATA | ZERO, change) => change,
+            (COMMIT, _) => return Ok(None),
+            _ => bail!("the stream is invalid: a snapshot is open at byte {}", self.position),
+        };
+        let (Piece { at, len, .. }, (from, size)) = (change.piece, self.rest);
+        let is_inside = at >= from && len > 0 && at.checked_add(len).is_some_and(|end| end <= size);
+        ensure!(is_inside, "the stream is invalid: {len} bytes at offset {at} are out of place");
+        self.rest.0 = at + len;
+        Ok(Some(change))
+    }
+
+    fn frame(&mut self) -> Result<(u32, Change)> {
+        let (position, header) = (self.position, self.bytes(HEADER as u64)?);
+        let word = |at: usize| u32::from_le_bytes(header.as_chunks().0[at]);
+        let long = |at: usize| u64::from_le_bytes(header.as_chunks().0[at]);
+        ensure!(
+            crc32c(&header[..HEADER - 4]) == word(8),
+            "the stream is damaged at byte {position}"
+        );
+        ensure!(
+            Link(word(0), word(1)) == self.link,
+            "the stream is out of order at byte {position}: a part is missing, repeated or foreign"
+        );
+        self.link = Link(word(0).wrapping_add(1), word(8));
+        let piece = Piece { at: long(2), len: long(3), has_data: matches!(word(2), BEGIN | DATA) };
+        ensure!(
+            piece.data() <= PIECE,
+            "the stream is invalid: the frame at byte {position} is too long"
+        );
+        Ok((word(2), Change { piece, bytes: self.bytes(piece.data())?, checksum: word(3) }))
+    }
+
+    fn bytes(&mut self, len: u64) -> Result<Vec<u8>> {
+        let mut bytes = vec![0; usize::try_from(len)?];
+        match self.from.read_exact(&mut bytes) {
+            Err(e) if e.kind() == ErrorKind::UnexpectedEof => {
+                bail!("the stream is truncated after {} bytes", self.position)
+            }
+            read => read.context("cannot read the stream")?,
+        }
+        self.position += len;
+        Ok(bytes)
+    }
+}

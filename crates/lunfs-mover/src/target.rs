@@ -1,0 +1,248 @@
+//! A disk that is being filled. It has a role, so it admits nobody else, and a job locks it.
+//!
+//! ```text
+//!  role: version V at 0 --> reset to its base --> write, sync, role: V at N ... --> snapshot V
+//! ```
+//!
+//! Invariant: if the role says "V at N" with N above 0, the disk holds V before N, and beyond N
+//! each block is that of V or of its base.
+
+use std::fs::File;
+use std::os::unix::fs::MetadataExt as _;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use lunfs_api::request;
+use lunfs_api::transfer::{Fill, History, Pending, Role, RoleKind, Version};
+use rustix::fs::{OFlags, fstatvfs};
+
+use crate::disk::{Disk, LINEAGE_XATTR};
+use crate::job::Job;
+use crate::plan::{Delta, State, TEMPORARY, id_of};
+
+/// The most work that a crash repeats.
+const CHECKPOINT: Duration = Duration::from_secs(2);
+
+/// Creates a disk with a role, unless an earlier attempt has.
+pub fn create(disk: &Disk, lineage: &str, role: &Role) -> Result<()> {
+    let (path, shown) = (disk.path(), disk.shown());
+    if !disk.exists()? {
+        disk.call(request::CreateDisk { path, size: 0 })?;
+    }
+    match disk.history()? {
+        History { role: Some(found), .. } if found.kind == role.kind => {
+            let id = |role: &Role| role.peer.as_ref().map(|peer| peer.id.clone());
+            if id(&found) == id(role) && disk.lineage()?.as_deref() == Some(lineage) {
+                return Ok(());
+            }
+        }
+        // A crash has left it, before the role was set.
+        History { role: None, versions, .. }
+            if versions.is_empty() && disk.pin()?.metadata()?.len() == 0 =>
+        {
+            disk.set_xattr(LINEAGE_XATTR, Some(lineage.as_bytes()))?;
+            return disk.set_role(Some(role), None);
+        }
+        _ => {}
+    }
+    bail!("{shown} belongs to other work: finish that, or `lunfs disk delete {shown}`")
+}
+
+/// What a disk has of a lineage.
+pub fn state_of(lineage: &str, history: &History) -> State {
+    let versions: Vec<_> = history.versions.iter().map(|it| id_of(lineage, it)).collect();
+    let pending = history.role.as_ref().and_then(|role| role.pending.clone());
+    State { pending: pending.filter(|it| !versions.contains(&it.version)), versions }
+}
+
+/// The version that a disk with a role has completed last.
+pub fn current_of<'a>(lineage: &str, history: &'a History) -> Option<&'a Version> {
+    let role = history.role.as_ref()?;
+    let find = |id: &String| history.versions.iter().find(|it| id_of(lineage, it) == *id);
+    role.pending.as_ref().and_then(|it| find(&it.version)).or_else(|| find(role.current.as_ref()?))
+}
+
+/// A locked disk.
+pub struct Target<'a> {
+    /// The disk.
+    pub disk: Disk,
+    /// Its job.
+    pub job: &'a Job,
+    /// Its lineage.
+    pub lineage: String,
+    /// The version that its current state is known to equal.
+    equals: Option<Version>,
+}
+
+/// A version that is being written.
+pub struct Filling<'a> {
+    /// The open disk.
+    pub file: File,
+    /// It read as zeroes before this version.
+    pub is_zeroed: bool,
+    /// Its name.
+    pub disk: &'a Disk,
+}
+
+/// Records how far a [`Filling`] has come.
+pub struct Progress<'a> {
+    of: &'a Filling<'a>,
+    role: Role,
+    offset: u64,
+    recorded: Instant,
+}
+
+impl<'a> Target<'a> {
+    /// The disk that this job fills.
+    pub fn new(disk: &Disk, job: &'a Job, lineage: &str) -> Target<'a> {
+        Target { disk: disk.clone(), job, lineage: lineage.into(), equals: None }
+    }
+
+    /// What it has.
+    pub fn state(&self) -> Result<State> {
+        Ok(state_of(&self.lineage, &self.disk.history()?))
+    }
+
+    /// Refuses data that would fill the volume, which would stall other guests.
+    pub fn ensure_room(&self, bytes: u64) -> Result<()> {
+        let volume = fstatvfs(self.disk.pin()?)?;
+        let (needed, free) = (bytes >> 20, volume.f_bavail.saturating_mul(volume.f_frsize) >> 20);
+        ensure!(
+            needed <= free,
+            "{} needs {needed} MiB more, and {free} MiB are free",
+            self.disk.shown()
+        );
+        Ok(())
+    }
+
+    /// Lets `write` bring the disk from the base of a delta to its version, and snapshots that.
+    pub fn apply(
+        &mut self,
+        delta: &Delta,
+        write: impl FnOnce(&Filling<'_>, &mut Progress<'_>) -> Result<()>,
+    ) -> Result<()> {
+        let (role, inode) = self.prepare(delta)?;
+        self.change(Fill::Admit)?;
+        let file = self.disk.open(OFlags::WRONLY | OFlags::DIRECT)?;
+        ensure!(file.metadata()?.ino() == inode, "{} was replaced", self.disk.shown());
+        let filling = Filling {
+            file,
+            is_zeroed: delta.base.is_none() && delta.offset == 0,
+            disk: &self.disk,
+        };
+        let mut progress = Progress { of: &filling, role, offset: 0, recorded: Instant::now() };
+        write(&filling, &mut progress).inspect_err(|_| drop(progress.record()))?;
+        // Reports a write that has failed in the background.
+        filling.file.sync_all().with_context(|| format!("cannot sync {}", self.disk.shown()))?;
+        drop(filling);
+        self.change(Fill::Snapshot(delta.version.clone()))?;
+        self.equals = Some(delta.version.clone());
+        let is_own = delta.version.name.starts_with(TEMPORARY);
+        self.job.pace.summarise(|summary| summary.snapshots += usize::from(!is_own));
+        Ok(())
+    }
+
+    /// Returns the role, and the inode number.
+    fn prepare(&mut self, Delta { version, base, offset }: &Delta) -> Result<(Role, u64)> {
+        let (history, shown, equals) =
+            (self.disk.history()?, self.disk.shown(), self.equals.take());
+        let mut role =
+            history.role.clone().with_context(|| format!("{shown} has been promoted"))?;
+        if let Some(Version { name, .. }) =
+            base.as_ref().filter(|it| !history.versions.contains(it))
+        {
+            bail!("{shown} lacks the snapshot {name:?}, on which this one builds");
+        }
+        let name = &version.name;
+        ensure!(
+            history.versions.iter().all(|it| it.name != *name),
+            "{shown} has another snapshot {name:?}: delete that first"
+        );
+        let id = |version| id_of(&self.lineage, version);
+        let begun = Pending { version: id(version), base: base.as_ref().map(id), offset: 0 };
+        if *offset > 0 {
+            let has = role.pending.clone().filter(|it| it.offset >= *offset);
+            let fits = has.is_some_and(|it| Pending { offset: 0, ..it } == begun);
+            ensure!(fits, "{shown} lacks the first part of the snapshot {name:?}");
+            return Ok((role, history.inode));
+        }
+        (role.current, role.pending) = (current_of(&self.lineage, &history).map(id), Some(begun));
+        role.is_complete = false;
+        // Before the reset: after a crash in between, no part of another version counts as there.
+        self.disk.set_role(Some(&role), None)?;
+        if equals.is_none_or(|it| Some(&it) != base.as_ref() || it.size != version.size) {
+            self.change(Fill::Reset { base: base.clone().map(|it| it.name), size: version.size })?;
+        }
+        Ok((role, history.inode))
+    }
+
+    /// Gives the disk the contents of one of its versions.
+    pub fn reset_to(&mut self, version: &Version) -> Result<()> {
+        if self.equals.as_ref() == Some(version) {
+            return Ok(());
+        }
+        let role = self.disk.history()?.role.context("the disk has been promoted")?;
+        let role = Role {
+            current: Some(id_of(&self.lineage, version)),
+            pending: None,
+            is_complete: false,
+            ..role
+        };
+        // Before the reset, as in `prepare`.
+        self.disk.set_role(Some(&role), None)?;
+        self.change(Fill::Reset { base: Some(version.name.clone()), size: version.size })?;
+        self.equals = Some(version.clone());
+        Ok(())
+    }
+
+    /// Notes that the disk lacks only its name, whichever it has later.
+    pub fn complete(&self) -> Result<()> {
+        let role = self.disk.history()?.role.context("the disk has been promoted")?;
+        self.disk.set_role(Some(&Role { is_complete: true, ..role }), None)
+    }
+
+    /// Unlocks the disk.
+    pub fn release(&self) -> Result<()> {
+        self.change(Fill::Release)
+    }
+
+    fn change(&self, change: Fill) -> Result<()> {
+        let changed = self.disk.call(request::FillDisk { id: self.job.id.clone(), change });
+        changed.map(drop).with_context(|| format!("cannot change {}", self.disk.shown()))
+    }
+}
+
+impl Progress<'_> {
+    /// Notes that all before `offset` is written.
+    pub fn reach(&mut self, offset: u64) -> Result<()> {
+        self.offset = offset;
+        if self.recorded.elapsed() > CHECKPOINT { self.record() } else { Ok(()) }
+    }
+
+    fn record(&mut self) -> Result<()> {
+        // Taken, since a failed sync may report its error only once.
+        let offset = std::mem::take(&mut self.offset);
+        if let Some(pending) = self.role.pending.as_mut().filter(|it| it.offset < offset) {
+            // Before the role: after a crash in between, this part is written again.
+            self.of
+                .file
+                .sync_all()
+                .with_context(|| format!("cannot sync {}", self.of.disk.shown()))?;
+            pending.offset = offset;
+            self.of.disk.set_role(Some(&self.role), None)?;
+        }
+        self.recorded = Instant::now();
+        Ok(())
+    }
+}
+
+/// Explains why a disk with this role is no source or target.
+pub fn refusal(disk: &Disk, role: &Role) -> anyhow::Error {
+    let (shown, peer) = (disk.shown(), role.peer.clone().unwrap_or_default().path);
+    anyhow::anyhow!(match role.kind {
+        RoleKind::Replica => format!("{shown} is a replica: name a snapshot, or promote it"),
+        RoleKind::Moved =>
+            format!("{shown} has moved to {peer}: repeat `lunfs disk move` to finish"),
+        _ => format!("{shown} is an unfinished copy of {peer}: repeat that command to finish it"),
+    })
+}

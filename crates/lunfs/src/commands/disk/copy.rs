@@ -1,0 +1,100 @@
+//! `lunfs disk copy` and `lunfs disk move`.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::Args;
+use lunfs_mover::disk::Disk;
+use lunfs_mover::job::{Options, Summary};
+use lunfs_mover::{copy, relocate};
+
+use crate::commands::transfer::{Rate, report};
+use crate::output::name::DiskAt;
+
+const LEFT: &str = "the same command resumes the work, and with --abort removes what is left";
+
+/// The arguments of `disk copy`.
+#[derive(Args)]
+pub struct Copy {
+    /// Disk or snapshot; a VM may be running on it
+    #[arg(value_name = "DISK[@NAME]")]
+    source: DiskAt,
+    #[command(flatten)]
+    to: Destination,
+    /// Copy its snapshots too
+    #[arg(long)]
+    snapshots: bool,
+}
+
+/// The arguments of `disk move`.
+#[derive(Args)]
+pub struct Move {
+    /// Disk on a mounted volume
+    source: PathBuf,
+    #[command(flatten)]
+    to: Destination,
+    /// Give up if the guest writes so fast that it would have to wait for longer
+    #[arg(long, value_name = "SECONDS", default_value_t = 5)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=240))]
+    max_pause: u64,
+    /// Treat all clients of its exports as able to reconnect
+    #[arg(long)]
+    assume_reconnect: bool,
+}
+
+#[derive(Args)]
+struct Destination {
+    /// The new disk, or a directory for it. It is called PATH.partial until it is complete
+    path: PathBuf,
+    #[command(flatten)]
+    rate: Rate,
+    /// Let the array copy, if both volumes are on it. Read docs/moving.md first
+    #[arg(long)]
+    offload: bool,
+    /// Remove what an unfinished run with these names has left
+    #[arg(long)]
+    abort: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl Destination {
+    fn run(
+        &self,
+        source: &Path,
+        (what, abort): (&str, fn(&Disk, &Disk) -> Result<()>),
+        work: impl FnOnce(&Disk, &Disk, &Options) -> Result<Summary>,
+    ) -> Result<ExitCode> {
+        let name = source.file_name().filter(|_| self.path.is_dir());
+        let to = Disk::named(&name.map_or_else(|| self.path.clone(), |name| self.path.join(name)))?;
+        let (source, options) = (Disk::find(source)?, self.rate.options(LEFT)?);
+        let options = Options { offload: self.offload, ..options };
+        let (what, removed) = (format!("{what} {}", source.shown()), ("is removed", self.json));
+        match self.abort {
+            true => {
+                report(&to.partial(), removed, || abort(&source, &to).map(|()| Summary::default()))
+            }
+            false => report(&to, (&what, self.json), || work(&source, &to, &options)),
+        }?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// Copies a disk.
+pub fn copy(Copy { source, to, snapshots }: &Copy) -> Result<ExitCode> {
+    let (snapshot, with_snapshots) = (source.snapshot.as_deref(), *snapshots);
+    to.run(&source.disk, ("is a copy of", copy::abort), |source, to, options| {
+        copy::copy(&copy::Order { source, snapshot, to, with_snapshots }, options)
+    })
+}
+
+/// Moves a disk.
+pub fn relocate(Move { source, to, max_pause, assume_reconnect }: &Move) -> Result<ExitCode> {
+    let (pause_max, assume_reconnect) = (Duration::from_secs(*max_pause), *assume_reconnect);
+    to.run(source, ("replaces", relocate::abort), |source, to, options| {
+        relocate::relocate(&relocate::Order { source, to, pause_max, assume_reconnect }, options)
+    })
+}

@@ -1,0 +1,45 @@
+//! `lunfs receive`: applies a stream of `lunfs send` to a replica.
+
+use std::io::{self, IsTerminal as _};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Result, ensure};
+use clap::Args;
+use lunfs_mover::disk::Disk;
+use lunfs_mover::receive;
+
+use super::transfer::{Rate, report};
+use crate::output::out::outln;
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// The replica. A full stream creates it
+    disk: PathBuf,
+    /// Only print what it has, for `lunfs send --for`
+    #[arg(long, conflicts_with_all = ["promote", "json", "rate"])]
+    state: bool,
+    /// Make it an ordinary disk afterwards
+    #[arg(long)]
+    promote: bool,
+    #[command(flatten)]
+    rate: Rate,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Reads the stream from stdin.
+pub fn run(Options { disk, state, promote, rate, json }: &Options) -> Result<ExitCode> {
+    let disk = Disk::named(disk)?;
+    if *state {
+        outln!("{}", receive::state(&disk)?);
+        return Ok(ExitCode::SUCCESS);
+    }
+    ensure!(!io::stdin().is_terminal(), "pipe the output of `lunfs send` to this command");
+    let options = rate.options("`lunfs send --for` resumes the stream")?;
+    let receive = || receive::receive(&disk, io::stdin().lock(), *promote, &options);
+    report(&disk, ("is received", *json), receive)?;
+    Ok(ExitCode::SUCCESS)
+}

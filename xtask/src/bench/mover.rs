@@ -1,0 +1,100 @@
+//! The data mover beside other programs that copy a disk from one volume to another.
+
+use anyhow::{Context, Result};
+use clap::Args;
+
+use super::Binary;
+use super::site::Site;
+use crate::prove::{fio, median};
+
+const CLEAR: &str = "rm -f $b/copy";
+const EMPTY: &str = "rm -f $b/copy; lunfs disk create $b/copy --size $(stat -c %s $a/disk)";
+/// A guest that reads and writes 4 KiB at random, for four seconds.
+const GUEST: &str = "fio --output-format=json --name=guest --ioengine=nbd --size=64M --rw=randrw \
+    --uri=nbd+unix:///?socket=guest.sock --bs=4k --iodepth=4 --time_based --runtime=4";
+
+/// Options of `cargo xtask bench mover`.
+#[derive(Args)]
+pub struct Options {
+    #[command(flatten)]
+    binary: Binary,
+    /// Files on the disk, in MiB
+    #[arg(long, default_value_t = 2048)]
+    mib: u64,
+    /// Rounds of each measurement
+    #[arg(long, default_value_t = 3)]
+    rounds: u32,
+}
+
+/// Prints the tables.
+pub fn run(Options { binary, mib, rounds }: &Options) -> Result<()> {
+    let site = Site::new(binary, "bench-mover", *mib)?;
+    let copies = site.times(
+        *rounds,
+        [
+            [CLEAR, "lunfs disk copy $a/disk $b/copy"],
+            [
+                EMPTY,
+                "qemu-img convert -W -m 16 -n --target-is-zero -t none -T none -f raw -O raw \
+             $a/disk $b/copy; sync $b/copy",
+            ],
+            [EMPTY, "nbdcopy --destination-is-zero --flush $a/disk $b/copy"],
+            [
+                EMPTY,
+                "dd if=$a/disk of=$b/copy bs=1M iflag=direct oflag=direct \
+             conv=sparse,notrunc,fsync status=none",
+            ],
+        ],
+    )?;
+    let send = "lunfs send --for $(lunfs receive --state $b/copy) $a/disk@$(cat last) | lunfs \
+         receive $b/copy";
+    let snapshot = "date +%s%N >last; lunfs snapshot create $a/disk@$(cat last)";
+    let (full, changed) =
+        (format!("{CLEAR}; {snapshot}"), format!("{}; {snapshot}", site.change()));
+    let [full, incremental] = site.times(*rounds, [[&full, send], [&changed, send]])?;
+    let kept = guest_beside_copies(&site, *rounds)?;
+    site.run("rm $b/copy; lunfs disk create $a/ones --size 1G; yes | head -c 1G 1<>$a/ones")?;
+    let memory = site.memory("lunfs disk copy $a/ones $b/copy")?;
+    site.run("rm $b/copy $a/ones")?;
+    let larger = site.memory("lunfs disk copy $a/disk $b/copy")?;
+
+    println!(
+        "\n| copy of {} MiB | seconds | speed of lunfs to it |\n|---|--:|--:|",
+        site.bytes >> 20
+    );
+    for (name, seconds) in
+        ["lunfs disk copy", "qemu-img convert", "nbdcopy", "dd"].iter().zip(copies)
+    {
+        println!("| `{name}` | {seconds:.2} | {:.2} |", seconds / copies[0]);
+    }
+    println!(
+        "\nsend: {full:.2} s in full, {incremental:.2} s for 1 %: {:.1} %",
+        incremental * 100.0 / full
+    );
+    println!("a guest keeps {kept:.2} of its IOPS");
+    println!("memory: {memory} MiB for 1024 MiB, {larger} MiB for {} MiB", site.bytes >> 20);
+    site.end()
+}
+
+fn guest_beside_copies(site: &Site, rounds: u32) -> Result<f64> {
+    site.run(
+        "lunfs disk create $a/guest --size 64M --format eager; lunfs export nbd $a/guest \
+         --socket guest.sock",
+    )?;
+    let iops = |line: &str| {
+        let job = fio::jobs(&site.run(line)?)?.pop().context("fio had no job")?;
+        Ok::<f64, anyhow::Error>(
+            ["read", "write"].iter().filter_map(|op| job[op]["iops"].as_f64()).sum(),
+        )
+    };
+    let copies = "while [ ! -e stop ]; do rm -f $b/copy; lunfs disk copy $a/disk $b/copy; done";
+    let beside = format!("rm -f stop; ({copies}) >/dev/null &\n{GUEST}; touch stop; wait $!");
+    let [mut alone, mut shared] = [Vec::new(), Vec::new()];
+    for _ in 0..rounds {
+        alone.push(iops(GUEST)?);
+        shared.push(iops(&beside)?);
+    }
+    println!("IOPS alone {alone:.0?}, beside copies {shared:.0?}");
+    site.run("lunfs unexport guest.sock")?;
+    Ok(median(&mut shared) / median(&mut alone))
+}
