@@ -187,3 +187,11 @@ groups:
         annotations:
           summary: "The loss of one machine of {{ $labels.volume }} could not be absorbed"
           description: "`lunfs ha status` names it. Add memory or a machine, or stop workloads."
+
+      - alert: LunfsBackupOverdue
+        expr: time() - lunfs_backup_last_good_time_seconds > lunfs_backup_age_limit_seconds
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.backup }} has no recent backup"
+          description: "`lunfs status` on {{ $labels.instance }} says why."

@@ -10,6 +10,8 @@ use clap::Args;
 use crate::{TaskResult, root, shell, target_dir};
 
 const PROGRAM: &str = "usr/bin/lunfs";
+/// It is taken from the directory of the other, if it is there.
+const BACKUP: (&str, &str) = ("lunfs-backup", "usr/lib/lunfs/lunfs-backup");
 const DOCUMENTS: &str = "usr/share/doc/lunfs";
 const SHARED: &str = "usr/share/lunfs";
 
@@ -67,7 +69,8 @@ pub fn binary(given: Option<&Path>) -> Result<PathBuf> {
     if let Some(path) = given {
         return fs::canonicalize(path).with_context(|| path.display().to_string());
     }
-    shell::run(&mut shell::cargo(["build", "--release", "--locked", "--package", "lunfs"]))?;
+    let packages = ["--package=lunfs", "--package=lunfs-backup"];
+    shell::run(shell::cargo(["build", "--release", "--locked"]).args(packages))?;
     Ok(target_dir().join("release/lunfs"))
 }
 
@@ -78,6 +81,9 @@ pub fn build(source: &Path, binary: &Path, revision: u32, dir: &Path) -> Result<
         fs::remove_dir_all(&tree.0)?;
     }
     shell::output(shell::command("strip", ["-o"]).arg(tree.new_path(PROGRAM)?).arg(binary))?;
+    if let Some(backup) = Some(binary.with_file_name(BACKUP.0)).filter(|it| it.exists()) {
+        shell::output(shell::command("strip", ["-o"]).arg(tree.new_path(BACKUP.1)?).arg(backup))?;
+    }
     tree.add_generated(&dir.join("generated"))?;
     tree.add_packaging(source)?;
     tree.add_documents(source)?;

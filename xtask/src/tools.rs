@@ -28,6 +28,8 @@ const DEBIAN: &[(&str, &str)] = &[
     ("nbdinfo", "libnbd-bin"),
     ("nbdkit", "nbdkit"),
     ("script", "bsdutils"),
+    ("restic", "restic"),
+    ("rclone", "rclone"),
     ("logrotate", "logrotate"),
     ("pkill", "procps"),
 ];

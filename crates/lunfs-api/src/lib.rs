@@ -16,11 +16,13 @@
 //! | `response` | the two lines of a connection, and the kinds of errors |
 //! | [`event`] | the events that start hooks, and lines of the log |
 //! | [`ha`] | leases for the guard, and the state of HA |
+//! | [`backup`] | the outcome of backups, for monitoring |
 //! | [`transfer`] | the roles of disks, and the jobs of the data mover |
 //! | [`mod@record`], [`schema`] | how a reply is declared, encoded and described |
 
 #![forbid(unsafe_code)]
 
+pub mod backup;
 pub mod event;
 pub mod ha;
 mod names;

@@ -5,7 +5,7 @@
 //! | `decode` | one target per decoder |
 //! | `volume` | whole images and journals: damage, mount, use, check, repair |
 //! | `import` | the parsers of disk images, compressed streams and archives |
-//! | `stream` | the parser of send streams |
+//! | `stream`, `restic` | the parsers of send streams, and of backup repositories |
 //! | `history` | an undamaged volume and its earlier states |
 //! | `damage` | turns an input into damage |
 //! | `session` | the workload on a damaged volume |
@@ -24,6 +24,7 @@ mod history;
 mod import;
 mod input;
 mod oracle;
+mod restic;
 mod seal;
 mod session;
 mod stream;
@@ -42,7 +43,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 26] = [
+pub const TARGETS: [Target; 28] = [
     Target { name: "header", run: decode::header, seeds: decode::header_seeds },
     Target { name: "superblock", run: decode::superblock, seeds: decode::superblock_seeds },
     Target { name: "heartbeat", run: decode::heartbeat, seeds: decode::heartbeat_seeds },
@@ -73,6 +74,8 @@ pub const TARGETS: [Target; 26] = [
     Target { name: "import_unpack", run: import::unpack, seeds: import::seeds::packed },
     Target { name: "import_names", run: import::names, seeds: import::seeds::names },
     Target { name: "stream", run: stream::stream, seeds: stream::seeds },
+    Target { name: "restic_files", run: restic::files, seeds: restic::seeds },
+    Target { name: "restic_keys", run: restic::unauthenticated, seeds: restic::seeds },
 ];
 
 /// The target with this name.

@@ -33,4 +33,4 @@ pub mod store;
 pub mod table;
 pub mod ticket;
 pub mod view;
-mod virsh;
+pub mod virsh;

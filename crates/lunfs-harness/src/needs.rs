@@ -24,6 +24,7 @@ pub const ALL: &[(&str, &str, fn() -> bool)] = &[
     ("ext4", "mkfs.ext4", || has("mkfs.ext4")),
     ("xfs", "mkfs.xfs", || has("mkfs.xfs")),
     ("python", "python3", || has("python3")),
+    ("restic", "restic and rclone", || has("restic") && has("rclone")),
     ("logrotate", "logrotate", || has("logrotate")),
     ("packers", "xz, zstd, bzip2 and zip", || ["xz", "zstd", "bzip2", "zip"].into_iter().all(has)),
     ("qemu", "qemu-img, qemu-io and qemu-nbd", || {

@@ -21,7 +21,7 @@ use rustix::fs::{self, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 
 /// The attribute with a disk's lineage.
-pub(crate) const LINEAGE_XATTR: &[u8] = b"trusted.lunfs-lineage";
+pub const LINEAGE_XATTR: &[u8] = b"trusted.lunfs-lineage";
 /// The longest attribute, and list of attributes.
 const XATTR_MAX: usize = 64 << 10;
 
@@ -227,7 +227,8 @@ impl Disk {
         }
     }
 
-    pub(crate) fn set_xattr(&self, name: &[u8], value: Option<&[u8]>) -> Result<()> {
+    /// Sets or removes an attribute.
+    pub fn set_xattr(&self, name: &[u8], value: Option<&[u8]>) -> Result<()> {
         let changed = match value {
             Some(value) => fs::setxattr(&*self.pin()?, name, value, XattrFlags::empty()),
             None => fs::removexattr(&*self.pin()?, name),

@@ -11,7 +11,7 @@ use crate::offload;
 use crate::pipeline::{self, PIECE, Piece};
 use crate::plan::{Delta, TEMPORARY, digest, plan};
 use crate::reader::Readers;
-use crate::target::Target;
+use crate::target::{Target, ensure_room};
 
 /// A source and its target.
 pub struct Mirror<'a> {
@@ -95,7 +95,7 @@ impl<'a> Mirror<'a> {
         let (difference, job) = (self.readers.open(self.source, delta)?, self.target.job);
         let (pace, unit) = (&job.pace, if job.options.offload { OFFLOAD_MAX } else { PIECE });
         let total = difference.total()?;
-        self.target.ensure_room(total)?;
+        ensure_room(&self.target.disk, total)?;
         pace.begin(step, total);
         self.target.apply(delta, |to, progress| {
             let copy = |piece: Piece| {

@@ -48,6 +48,14 @@ pub fn create(disk: &Disk, lineage: &str, role: &Role) -> Result<()> {
     bail!("{shown} belongs to other work: finish that, or `lunfs disk delete {shown}`")
 }
 
+/// Refuses data that would fill the volume, which would stall other guests.
+pub fn ensure_room(disk: &Disk, bytes: u64) -> Result<()> {
+    let volume = fstatvfs(disk.pin()?)?;
+    let (needed, free) = (bytes >> 20, volume.f_bavail.saturating_mul(volume.f_frsize) >> 20);
+    ensure!(needed <= free, "{} needs {needed} MiB more, and {free} MiB are free", disk.shown());
+    Ok(())
+}
+
 /// What a disk has of a lineage.
 pub fn state_of(lineage: &str, history: &History) -> State {
     let versions: Vec<_> = history.versions.iter().map(|it| id_of(lineage, it)).collect();
@@ -101,18 +109,6 @@ impl<'a> Target<'a> {
     /// What it has.
     pub fn state(&self) -> Result<State> {
         Ok(state_of(&self.lineage, &self.disk.history()?))
-    }
-
-    /// Refuses data that would fill the volume, which would stall other guests.
-    pub fn ensure_room(&self, bytes: u64) -> Result<()> {
-        let volume = fstatvfs(self.disk.pin()?)?;
-        let (needed, free) = (bytes >> 20, volume.f_bavail.saturating_mul(volume.f_frsize) >> 20);
-        ensure!(
-            needed <= free,
-            "{} needs {needed} MiB more, and {free} MiB are free",
-            self.disk.shown()
-        );
-        Ok(())
     }
 
     /// Lets `write` bring the disk from the base of a delta to its version, and snapshots that.

@@ -216,6 +216,7 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
         "metrics --listen %/%",
         "hooks %",
         "lock % -- true",
+        "backup list --repo % --password-file %",
         "send %@a",
         "receive %/%",
         "disk copy % %",

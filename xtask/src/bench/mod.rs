@@ -1,5 +1,6 @@
 //! Benchmarks: lunfs beside a baseline in one run, as ratios of medians. They never fail on speed.
 
+mod backup;
 mod disks;
 mod files;
 mod mover;
@@ -32,6 +33,8 @@ enum Benchmark {
     Disks(disks::Options),
     /// Copies and sends between two volumes, beside qemu-img, nbdcopy and dd
     Mover(mover::Options),
+    /// Backups, beside restic and borg (Debian: restic, borgbackup)
+    Backup(backup::Options),
 }
 
 /// The `lunfs` that is measured.
@@ -56,6 +59,7 @@ pub fn run(options: &Options) -> Result<TaskResult> {
         Benchmark::Files(options) => files::run(options)?,
         Benchmark::Disks(options) => disks::run(options)?,
         Benchmark::Mover(options) => mover::run(options)?,
+        Benchmark::Backup(options) => backup::run(options)?,
     }
     Ok(TaskResult::Passed)
 }

@@ -17,8 +17,23 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("lunfs-model", &["lunfs-format", "lunfs-core"]),
     ("lunfs-host", &["lunfs-format", "lunfs-core", "lunfs-api", "lunfs-local"]),
     ("lunfs-image", &["lunfs-local"]),
-    ("lunfs-fuzz", &["lunfs-format", "lunfs-core", "lunfs-testkit", "lunfs-image", "lunfs-mover"]),
+    (
+        "lunfs-fuzz",
+        &[
+            "lunfs-format",
+            "lunfs-core",
+            "lunfs-testkit",
+            "lunfs-image",
+            "lunfs-mover",
+            "lunfs-restic",
+        ],
+    ),
     ("lunfs-mover", &["lunfs-format", "lunfs-core", "lunfs-api", "lunfs-host"]),
+    ("lunfs-restic", &[]),
+    (
+        "lunfs-backup",
+        &["lunfs-format", "lunfs-api", "lunfs-host", "lunfs-ha", "lunfs-mover", "lunfs-restic"],
+    ),
     ("lunfs-ha", &["lunfs-core", "lunfs-api", "lunfs-host"]),
     (
         "lunfs",

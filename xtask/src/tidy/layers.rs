@@ -7,11 +7,13 @@ use super::{File, Finding};
 /// The modules of each layer, lowest first.
 type Layers = &'static [&'static [&'static str]];
 
-const CRATES: [(&str, Layers); 5] = [
+const CRATES: [(&str, Layers); 7] = [
     ("crates/lunfs-core/src/", CORE),
     ("crates/lunfs-host/src/", HOST),
     ("crates/lunfs-ha/src/", HA),
     ("crates/lunfs-mover/src/", MOVER),
+    ("crates/lunfs-restic/src/", RESTIC),
+    ("crates/lunfs-backup/src/", BACKUP),
     ("crates/lunfs/src/", PROGRAM),
 ];
 
@@ -64,6 +66,24 @@ const MOVER: Layers = &[
     &["copy"],
     &["relocate"],
     &["lib"],
+];
+
+const RESTIC: Layers = &[
+    &["id"],
+    &["key", "format"],
+    &["backend"],
+    &["repository"],
+    &["index", "lock"],
+    &["writer"],
+    &["lib"],
+];
+
+const BACKUP: Layers = &[
+    &["output"],
+    &["settings", "catalogue", "source"],
+    &["chunks", "monitor"],
+    &["create", "restore", "inspect"],
+    &["main"],
 ];
 
 const HA: Layers = &[

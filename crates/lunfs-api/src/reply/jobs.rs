@@ -27,6 +27,10 @@ names! {
         Send = "send",
         /// Reads snapshots from a stream.
         Receive = "receive",
+        /// Backs disks up.
+        Backup = "backup",
+        /// Restores a disk from a backup.
+        Restore = "restore",
     }
 }
 
@@ -56,7 +60,7 @@ names! {
 
 impl JobKind {
     /// The kinds of this version.
-    pub const ALL: [JobKind; 10] = [
+    pub const ALL: [JobKind; 12] = [
         JobKind::Create,
         JobKind::Import,
         JobKind::Merge,
@@ -67,6 +71,8 @@ impl JobKind {
         JobKind::Move,
         JobKind::Send,
         JobKind::Receive,
+        JobKind::Backup,
+        JobKind::Restore,
     ];
 
     /// Whether the work returns space in the background, and any host resumes it by itself.
@@ -85,8 +91,8 @@ record! {
     pub struct Job {
         /// Random, and so unique among all mounts and daemons.
         pub id: String,
-        /// `create`, `import`, `provision`, `merge`, `free`, `trim`, `copy`, `move`, `send` or
-        /// `receive`.
+        /// `create`, `import`, `provision`, `merge`, `free`, `trim`, `copy`, `move`, `send`,
+        /// `receive`, `backup` or `restore`.
         pub kind: JobKind,
         /// `running` or `cancelling`; at the end `done`, `failed`, `cancelled`, or `lost` if its
         /// daemon has died.

@@ -1,5 +1,6 @@
 //! Finds a mount and asks its daemon.
 
+pub mod backups;
 pub mod job;
 pub mod location;
 pub mod monitor;

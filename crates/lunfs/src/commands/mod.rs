@@ -1,6 +1,7 @@
 //! One module for each subcommand. A new one also gets a variant of `Command`, and its output a
 //! section in `schema.txt`.
 
+mod backup;
 mod check;
 mod clone;
 mod daemon;
@@ -109,6 +110,8 @@ enum Command {
     Send(send::Options),
     /// Apply the output of `lunfs send` to a replica
     Receive(receive::Options),
+    /// Back up and restore disks and VMs, in a repository of restic
+    Backup(backup::Options),
     /// List, follow and cancel long work, such as creating and merging disks
     Job(job::Options),
     /// Export a disk as a file, or over vhost-user-blk or NBD
@@ -219,6 +222,7 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Diff(options) => diff::run(&options),
         Command::Send(options) => send::run(&options),
         Command::Receive(options) => receive::run(&options),
+        Command::Backup(options) => backup::run(&options),
         Command::Job(options) => job::run(&options),
         Command::Export(options) => export::run(&options),
         Command::Exports(options) => exports::run(&options),

@@ -250,6 +250,7 @@ mod tests {
 
     /// Commands without `--json`, and why.
     const WITHOUT_JSON: &[(&str, &str)] = &[
+        ("backup", "another program has the option; docs/backup.md has its keys"),
         ("daemon", "hidden; it runs as long as its mount, and its log is JSON"),
         ("generate", "hidden; it writes files for the package"),
         ("guard", "hidden; it runs as long as its locks, and its log is JSON"),

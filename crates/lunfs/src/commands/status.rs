@@ -3,6 +3,7 @@
 //! `observe` collects facts, `diagnose` judges them, and this file prints the result. The first
 //! line and the exit code follow the convention of Nagios plugins.
 
+mod backups;
 mod damage;
 mod diagnose;
 mod exports;
@@ -89,7 +90,8 @@ record! {
         /// `export_differs`, `export_socket_lost`, `export_write_protected`,
         /// `export_unchecked`, `guest_waits`, `guest_refused`, `export_no_keeper`,
         /// `export_unserved`; jobs: `job_failed`; metadata:
-        /// `damaged`; named locks: `lock_frozen`, and the codes of `ha status`.
+        /// `damaged`; `backup_failed`, `backup_overdue`; named locks: `lock_frozen`, and the codes
+        /// of `ha status`.
         pub code: String,
         /// What is wrong, for people.
         pub what: String,
@@ -111,7 +113,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let observed = observe::all(options.dir.as_deref(), Duration::from_secs(options.timeout));
     let (reports, (level, summary)) = match observed {
         Ok(observed) => {
-            let reports: Vec<Report> = observed.into_iter().map(Report::new).collect();
+            let mut reports: Vec<Report> = observed.into_iter().map(Report::new).collect();
+            add_backups(&mut reports, options.dir.is_none());
             let verdict = verdict(&reports);
             (reports, verdict)
         }
@@ -126,6 +129,17 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         reports.iter().for_each(Report::print);
     }
     Ok(ExitCode::from(level.exit_code()))
+}
+
+/// Gives the problem of each backup to its mount, or else to the first one if these are all.
+fn add_backups(reports: &mut [Report], is_all: bool) {
+    for backup in crate::client::backups::monitored() {
+        let own = reports.iter().position(|report| report.point == backup.mountpoint);
+        if let Some(report) = own.or(is_all.then_some(0)).and_then(|at| reports.get_mut(at)) {
+            report.problems.extend(backups::examine(&backup, lunfs_host::now_ms()));
+            report.problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
+        }
+    }
 }
 
 /// The worst level, and one line about it.

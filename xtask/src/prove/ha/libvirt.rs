@@ -1,5 +1,6 @@
 //! `ha-libvirt`: three guests under Debian's libvirt write records. Their machine is killed, and
-//! they must run on the other one with all durable records. Then they are evacuated live.
+//! they must run on the other one with all durable records. Then they are evacuated live,
+//! and backed up.
 
 use std::fs;
 use std::path::Path;
@@ -53,6 +54,13 @@ END
 PATH=/run/bin:/usr/sbin:/usr/bin libvirtd >>logs/$(hostname).libvirtd 2>&1 &
 "#;
 
+/// Backs the running guests up, and defines one of them from its backup.
+const BACKUP: &str = "export RESTIC_REPOSITORY=repo RESTIC_PASSWORD=x
+lunfs backup init; lunfs backup create --running-domains; lunfs backup verify
+mkdir /run/ds1/new; lunfs backup restore db --to /run/ds1/new
+sed '/<uuid>/d; s/<name>db/&2/' /run/ds1/new/db.xml | virsh define /dev/stdin
+virsh domblklist db2 | grep /run/ds1/new/db";
+
 /// Runs the kills and the evacuation.
 pub fn run(params: &Params) -> Result<Measurement> {
     let tree = packages::unpack_from(SUITES, "libvirt", |lists| lists.with_dependencies(PACKAGES))?;
@@ -85,6 +93,8 @@ pub fn run(params: &Params) -> Result<Measurement> {
     print!("{}", destination.run(&format!("lunfs ha evacuate {}", source.name))?);
     wait_for_all(source, |host| host == destination.name)?;
     wait_for_records(&world, VMS.map(|name| console(&world, name).0))?;
+    crate::prove::world::build("lunfs-backup", params.is_slice)?;
+    print!("{}", destination.run(BACKUP)?);
     for name in VMS {
         let (_, boots, lost) = console(&world, name);
         ensure!(

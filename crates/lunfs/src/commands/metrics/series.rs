@@ -3,12 +3,14 @@
 
 use std::collections::BTreeSet;
 
+use lunfs_api::backup::Monitored;
 use lunfs_api::ha::{Summary, Workload, WorkloadState};
 use lunfs_api::reply::{ExportIo, HostState, JobKind, JobState, UpgradeState};
 use lunfs_api::watch::{BOUNDS_US, Damage, Export, Histogram, Host, JobCount, Status};
 use lunfs_host::sys::text::{encode, printable};
 
 use self::Kind::{Counter, Gauge};
+use crate::client::backups;
 use crate::client::monitor::{Failure, STATES, Target};
 
 /// The states of a slot in use.
@@ -334,6 +336,27 @@ pub fn families(targets: &[Target], statuses: &[Result<Status, Failure>]) -> Vec
         gauge("lunfs_up", "1 if the daemon of the mount answers.", up.collect()),
         gauge("lunfs_mount_state", "1 for the state that the mount is in.", states.collect()),
     ];
+    let backups = backups::monitored();
+    let each = |value: fn(&Monitored) -> u64| {
+        backups.iter().map(|it| Sample::count(value(it)).with("backup", &it.name)).collect()
+    };
+    families.extend([
+        gauge(
+            "lunfs_backup_last_good_time_seconds",
+            "When the last good backup began; 0 if none has.",
+            each(|it| it.last_good_ms / 1000),
+        ),
+        gauge(
+            "lunfs_backup_age_limit_seconds",
+            "The age above which it is overdue.",
+            each(|it| it.age_max_ms / 1000),
+        ),
+        gauge(
+            "lunfs_backup_failed",
+            "1 if its last attempt has failed.",
+            each(|it| it.error.is_some().into()),
+        ),
+    ]);
     families.extend(DEFINITIONS.iter().map(|&(name, kind, help, of)| {
         let running = mounts().filter_map(|(point, status)| Some((point, status.as_ref().ok()?)));
         let samples = running.flat_map(|(point, status)| {

@@ -1,0 +1,189 @@
+//! Finds the hash of each chunk of a disk, and reads only those that may have changed.
+//!
+//! A missed change would stay in all later backups. So each backup also reads a part that it takes
+//! to be unchanged, another one each time, and reads everything if that differs.
+
+use std::cell::RefCell;
+use std::ops::Range;
+
+use anyhow::Result;
+use lunfs_api::transfer::Step;
+use lunfs_format::is_blank;
+use lunfs_mover::job::Pace;
+use lunfs_mover::pipeline::{self, Piece};
+use lunfs_mover::reader::Reader;
+use lunfs_restic::format::BlobKind;
+use lunfs_restic::id::Id;
+use lunfs_restic::index::Index;
+use lunfs_restic::writer::Writer;
+
+use crate::catalogue::{SPARSE, zeroes};
+
+/// After this many backups, every chunk has been read again.
+const PARTS: u64 = 30;
+
+/// The previous backup of a disk.
+pub struct Parent {
+    /// The snapshot that it has read.
+    pub reader: Reader,
+    /// Its size.
+    pub size: u64,
+    /// Its chunks.
+    pub ids: Vec<Id>,
+}
+
+/// What a chunk needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Task {
+    Keep,
+    Zero,
+    Read,
+    /// Read it, and expect the parent's hash.
+    Compare,
+}
+
+/// A version of a disk, and where its chunks go.
+pub struct Chunks<'a> {
+    /// The version.
+    pub reader: &'a Reader,
+    /// Its size.
+    pub size: u64,
+    /// The size of a chunk.
+    pub chunk: u64,
+    /// The blobs so far.
+    pub index: &'a Index<'a>,
+    /// Takes the new ones.
+    pub writer: &'a Writer<'a>,
+    /// The job's.
+    pub pace: &'a Pace,
+}
+
+/// Marks the chunks that a changed range touches.
+fn touch(tasks: &mut [Task], chunk: u64, change: Piece) {
+    for at in change.at / chunk..change.end().div_ceil(chunk).min(tasks.len() as u64) {
+        let is_covered = change.at <= at * chunk && (at + 1) * chunk <= change.end();
+        tasks[at as usize] = if is_covered && !change.has_data { Task::Zero } else { Task::Read };
+    }
+}
+
+/// The chunks that this round reads again.
+fn part(round: u64, count: u64) -> Range<u64> {
+    let number = round % PARTS;
+    count * number / PARTS..count * (number + 1) / PARTS
+}
+
+impl Chunks<'_> {
+    /// Reads all that has data.
+    pub fn whole(&self) -> Result<Vec<Id>> {
+        let mut tasks = vec![Task::Zero; self.size.div_ceil(self.chunk) as usize];
+        for range in self.reader.changes(None, 0) {
+            touch(&mut tasks, self.chunk, range?);
+        }
+        let mut ids = vec![Id::default(); tasks.len()];
+        self.work(tasks, &mut ids).map(|_| ids)
+    }
+
+    /// Reads what may differ from the parent. `None`: something else differs too.
+    pub fn changed(&self, parent: Parent, round: u64) -> Result<Option<Vec<Id>>> {
+        let (Parent { reader, size, mut ids }, zero) = (parent, zeroes(self.chunk));
+        let (count, common) = (self.size.div_ceil(self.chunk), size.min(self.size) / self.chunk);
+        ids.resize(count as usize, Id::default());
+        let task = |(at, id): (u64, &Id)| match at < common
+            && (*id == zero || self.index.has(BlobKind::Data, *id))
+        {
+            true => Task::Keep,
+            false => Task::Read,
+        };
+        let mut tasks: Vec<Task> = (0..).zip(&ids).map(task).collect();
+        for range in self.reader.changes(Some(&reader), 0) {
+            touch(&mut tasks, self.chunk, range?);
+        }
+        let (part, mut has_data) = (part(round, count), vec![Task::Zero; tasks.len()]);
+        for range in self.reader.changes(None, part.start * self.chunk) {
+            match range? {
+                range if range.at < part.end * self.chunk => {
+                    touch(&mut has_data, self.chunk, range);
+                }
+                _ => break,
+            }
+        }
+        for at in part.map(|at| at as usize) {
+            if tasks[at] == Task::Keep && (has_data[at] == Task::Read || ids[at] != zero) {
+                tasks[at] = Task::Compare;
+            }
+        }
+        Ok(self.work(tasks, &mut ids)?.then_some(ids))
+    }
+
+    /// Returns whether all comparisons have held.
+    fn work(&self, mut tasks: Vec<Task>, ids: &mut [Id]) -> Result<bool> {
+        if let Some(last) = tasks.last_mut().filter(|_| !self.size.is_multiple_of(self.chunk)) {
+            *last = Task::Read;
+        }
+        let (zero, mut is_as_expected) = (zeroes(self.chunk), true);
+        ids.iter_mut()
+            .zip(&tasks)
+            .filter(|(_, task)| **task == Task::Zero)
+            .for_each(|(id, _)| *id = zero);
+        let read =
+            || (0..tasks.len()).filter(|at| matches!(tasks[*at], Task::Read | Task::Compare));
+        self.pace.begin(Step::Copying, read().count() as u64 * self.chunk);
+        let store = |at: usize| Ok((at, self.store(at as u64 * self.chunk, zero)?));
+        pipeline::run(read().map(Ok), store, |(at, id)| {
+            is_as_expected &= std::mem::replace(&mut ids[at], id) == id || tasks[at] == Task::Read;
+            Ok(())
+        })?;
+        Ok(is_as_expected)
+    }
+
+    fn store(&self, at: u64, zero: Id) -> Result<Id> {
+        thread_local!(static BUFFER: RefCell<Vec<u8>> = RefCell::default());
+        let len = self.chunk.min(self.size - at);
+        self.pace.admit(len)?;
+        BUFFER.with_borrow_mut(|bytes| {
+            bytes.resize(len as usize, 0);
+            pipeline::read(&self.reader.file, at, bytes)?;
+            self.pace.advance(self.chunk, len);
+            if len == self.chunk && is_blank(bytes) {
+                Ok(zero)
+            } else {
+                self.writer.add(BlobKind::Data, bytes)
+            }
+        })
+    }
+
+    /// The blobs of the file: its chunks, of which the first one of zeroes is split.
+    pub fn content(&self, mut ids: Vec<Id>) -> Result<Vec<Id>> {
+        let (zero, bytes) = (zeroes(self.chunk), vec![0; self.chunk as usize]);
+        if let Some(at) = ids.iter().position(|id| *id == zero) {
+            let part = self.writer.add(BlobKind::Data, &bytes[..SPARSE])?;
+            ids.splice(at..=at, vec![part; bytes.len() / SPARSE]);
+        }
+        if ids.contains(&zero) {
+            self.writer.add(BlobKind::Data, &bytes)?;
+        }
+        Ok(ids)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Task::{Keep, Read, Zero};
+    use super::*;
+
+    #[test]
+    fn only_a_chunk_that_is_trimmed_as_a_whole_is_not_read() {
+        let mut tasks = [Keep; 7];
+        for (at, len, has_data) in [(15, 20, false), (49, 2, true), (60, 90, false)] {
+            touch(&mut tasks, 10, Piece { at, len, has_data });
+        }
+        assert_eq!(tasks, [Keep, Read, Zero, Read, Read, Read, Zero]);
+    }
+
+    #[test]
+    fn thirty_rounds_read_every_chunk_once() {
+        for count in [0, 1, 29, 1000] {
+            assert!((30..60).flat_map(|round| part(round, count)).eq(0..count));
+        }
+    }
+}

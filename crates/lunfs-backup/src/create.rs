@@ -1,0 +1,292 @@
+//! `lunfs backup create`.
+//!
+//! Each disk keeps the snapshot that its last backup has read. That is deleted only once the next
+//! backup is durable: after a crash in between, both are there, and either serves as the base.
+
+use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use clap::{ArgGroup, Args};
+use lunfs_api::reply::JobKind;
+use lunfs_host::sys::text::{decode, encode};
+use lunfs_mover::disk::Disk;
+use lunfs_mover::job::{Disks, Job};
+use lunfs_mover::plan::{digest, id_of};
+use lunfs_mover::reader::{self, Reader};
+use lunfs_restic::format::{BlobKind, Node, Snapshot};
+use lunfs_restic::id::{Id, random};
+use lunfs_restic::index::Index;
+use lunfs_restic::lock::Held;
+use lunfs_restic::repository::now;
+use lunfs_restic::writer::{Files, Writer};
+use serde::Serialize;
+
+use crate::catalogue::{
+    self, Backup, DEFINITION, HOST, MANIFEST, Manifest, NVRAM, Stored, TAG, chunk_for,
+};
+use crate::chunks::{Chunks, Parent};
+use crate::monitor::Monitor;
+use crate::output::{self, size, warn};
+use crate::settings::Settings;
+use crate::source::{Source, running_domains};
+
+const WHAT: [&str; 3] = ["disks", "domain", "running_domains"];
+
+/// Command-line arguments.
+#[derive(Args)]
+#[command(group(ArgGroup::new("what").required(true).multiple(true).args(WHAT)))]
+pub struct Options {
+    /// Disks that form one backup, at one instant. Its name is the path of the first
+    disks: Vec<PathBuf>,
+    /// Make a backup of each of those disks instead
+    #[arg(long, requires = "disks")]
+    each: bool,
+    /// Back up this domain of libvirt, with its definition; may be repeated
+    #[arg(long, value_name = "NAME")]
+    domain: Vec<String>,
+    /// Back up each domain that runs on this machine
+    #[arg(long)]
+    running_domains: bool,
+    /// Read all data, not only the changes
+    #[arg(long)]
+    full: bool,
+    /// Read at most this many bytes per second, as in 100M
+    #[arg(long, value_name = "SIZE", value_parser = output::rate)]
+    rate: Option<u64>,
+    /// From now on, `lunfs status` and the metrics expect exactly these backups, at most this old
+    #[arg(long, value_name = "HOURS")]
+    monitor: Option<u32>,
+}
+
+/// The result of one backup.
+#[derive(Default, Serialize)]
+struct Made {
+    name: String,
+    id: Option<Id>,
+    error: Option<String>,
+    /// Bytes that were read from the disks, and added to the repository.
+    read: u64,
+    stored: u64,
+    frozen: bool,
+    /// The previous backup differed where no change was known.
+    mismatch: bool,
+}
+
+impl Options {
+    /// The name of each backup, and its disks; none for a domain.
+    fn orders(&self) -> Result<Vec<(String, &[PathBuf])>> {
+        let name =
+            |path: &PathBuf| Disk::find(path).map_or_else(|_| encode(path), |disk| disk.shown());
+        let groups = self.disks.chunks(if self.each { 1 } else { self.disks.len().max(1) });
+        let mut domains = [
+            self.domain.clone(),
+            self.running_domains.then(running_domains).transpose()?.unwrap_or_default(),
+        ]
+        .concat();
+        domains.sort();
+        domains.dedup();
+        Ok(groups
+            .map(|disks| (name(&disks[0]), disks))
+            .chain(domains.into_iter().map(|it| (it, &[][..])))
+            .collect())
+    }
+}
+
+/// Makes each backup, even if another one fails.
+pub fn run(settings: &Settings, options: &Options) -> Result<()> {
+    let orders = options.orders();
+    let names = orders.as_ref().ok().map(|all| all.iter().map(|(name, _)| name.clone()).collect());
+    let (mut monitor, mut made) = (Monitor::new(names, options.monitor), Vec::new());
+    let all = || {
+        let (orders, repository) = (orders?, settings.open()?);
+        settings.locked(&repository, |lock| {
+            let (backups, _) = catalogue::list(&repository)?;
+            let index = Index::load(&repository)?;
+            if index.lost_packs > 0 {
+                warn("packs are missing, so older backups may be damaged: run `restic check`");
+            }
+            let run = Run { options, index: &index, lock, backups };
+            orders.iter().try_for_each(|(name, disks)| {
+                made.push(run.one(name, disks, &mut monitor)?);
+                made.last().filter(|_| !settings.json).map_or(Ok(()), Made::print)
+            })
+        })
+    };
+    if let Err(error) = all() {
+        return monitor.note(None, |it| it.error = Some(format!("{error:#}"))).and(Err(error));
+    }
+    monitor.note(None, |_| {})?;
+    settings.print(&serde_json::json!({ "backups": made }), "")?;
+    let failed = made.iter().filter(|made| made.error.is_some()).count();
+    ensure!(
+        failed == 0,
+        "{failed} of {} backups have failed; all earlier ones are intact",
+        made.len()
+    );
+    Ok(())
+}
+
+impl Made {
+    fn print(&self) -> Result<()> {
+        let Some(id) = self.id else { return Ok(()) };
+        let (name, read, stored) = (&self.name, size(self.read), size(self.stored));
+        let frozen = if self.frozen { ", file systems frozen" } else { "" };
+        output::say(&format!("{name}: backup {}, {read} read, {stored} added{frozen}", id.short()))
+    }
+}
+
+struct Run<'a> {
+    options: &'a Options,
+    index: &'a Index<'a>,
+    lock: &'a Held<'a>,
+    backups: Vec<Backup>,
+}
+
+/// A backup in the making.
+struct Making<'a> {
+    index: &'a Index<'a>,
+    writer: Writer<'a>,
+    job: &'a Job,
+    /// The name of its snapshots.
+    snapshot: &'a str,
+    parent: Option<(&'a Backup, Manifest)>,
+    made: &'a mut Made,
+}
+
+impl Run<'_> {
+    fn one(&self, name: &str, disks: &[PathBuf], monitor: &mut Monitor) -> Result<Made> {
+        let (mut made, began) =
+            (Made { name: name.into(), ..Made::default() }, lunfs_host::now_ms());
+        let source =
+            if disks.is_empty() { Source::of_domain(name) } else { Source::of_disks(disks) };
+        let point = source.as_ref().ok().map(|source| encode(&source.disks[0].mount.point));
+        if let Err(error) = source.and_then(|source| self.back_up(&source, &mut made)) {
+            warn(&format!("{name}: {error:#}"));
+            made.error = Some(format!("{error:#}"));
+        }
+        monitor.note(Some(name), |it| {
+            it.mountpoint = point.clone().unwrap_or_else(|| it.mountpoint.clone());
+            it.last_good_ms = if made.id.is_some() { began } else { it.last_good_ms };
+            it.error.clone_from(&made.error);
+        })?;
+        Ok(made)
+    }
+
+    fn back_up(&self, source: &Source, made: &mut Made) -> Result<()> {
+        let series = digest(&format!("{}/{}", self.index.repository.config.id, made.name));
+        let prefix = format!("lunfs-backup-{}-", &series[..8]);
+        let snapshot = format!("{prefix}{}", Id(random()).short());
+        let job = Job::start(
+            JobKind::Backup,
+            &Disks::Reads(&source.disks[0]),
+            &output::mover(self.options.rate),
+        )?;
+        let last =
+            self.backups.iter().rfind(|it| it.name == made.name).filter(|_| !self.options.full);
+        // A damaged parent only costs time.
+        let parent = last.and_then(|last| Some((last, last.manifest(self.index).ok()?)));
+        let (index, writer) = (self.index, Writer::new(self.index));
+        let mut making = Making { index, writer, job: &job, snapshot: &snapshot, parent, made };
+        let result = making.store(source, self.lock).inspect_err(|_| drop(making.writer.list()));
+        for disk in &source.disks {
+            let is_unwanted =
+                |name: &str| name.starts_with(&prefix) && (name == snapshot) != result.is_ok();
+            if let Err(why) = disk.delete_snapshots(|version| is_unwanted(&version.name)) {
+                warn(&format!("the next backup deletes a snapshot that is left: {why:#}"));
+            }
+        }
+        made.read = job.end(result, format!("{} is backed up", made.name))?.bytes;
+        Ok(())
+    }
+}
+
+impl Making<'_> {
+    fn store(&mut self, source: &Source, lock: &Held<'_>) -> Result<()> {
+        let (time, mut files) = (now(), Files::new());
+        self.made.frozen = source.snapshot(self.snapshot)?;
+        let round = self.parent.as_ref().map_or(0, |(_, manifest)| manifest.round.wrapping_add(1));
+        let mut manifest =
+            Manifest { version: 1, round, is_frozen: self.made.frozen, ..Manifest::default() };
+        for disk in &source.disks {
+            let (stored, node) = self
+                .disk(disk, round)
+                .with_context(|| format!("cannot back up {}", disk.shown()))?;
+            files.insert(decode(&stored.path).into_vec(), node);
+            manifest.disks.push(stored);
+        }
+        if let Some(domain) = &source.domain {
+            manifest.domain = Some(domain.name.clone());
+            files.insert(DEFINITION.into(), self.small(domain.xml.as_bytes())?);
+            if let Some((path, bytes)) = &domain.nvram {
+                manifest.nvram = Some(path.clone());
+                files.insert(NVRAM.into(), self.small(bytes)?);
+            }
+        }
+        files.insert(MANIFEST.into(), self.small(&serde_json::to_vec_pretty(&manifest)?)?);
+        let snapshot = Snapshot {
+            tree: self.writer.tree(files, &time)?,
+            time,
+            parent: self.parent.as_ref().map(|(backup, _)| backup.id),
+            paths: Some(manifest.disks.into_iter().map(|disk| disk.path).collect()),
+            hostname: HOST.into(),
+            tags: Some(vec![format!("{TAG}{}", self.made.name)]),
+        };
+        let (id, stored) = self.writer.finish(&snapshot, lock)?;
+        (self.made.id, self.made.stored) = (Some(id), stored);
+        Ok(())
+    }
+
+    fn small(&self, bytes: &[u8]) -> Result<Node> {
+        let content = bytes.chunks(1 << 20).map(|part| self.writer.add(BlobKind::Data, part));
+        let content = Some(content.collect::<Result<_>>()?);
+        Ok(Node { mode: 0o600, size: bytes.len() as u64, content, ..Node::default() })
+    }
+
+    fn disk(&mut self, disk: &Disk, round: u64) -> Result<(Stored, Node)> {
+        reader::sweep(disk);
+        let (lineage, version) = (disk.ensure_lineage()?, disk.version(self.snapshot)?);
+        let (size, reader) = (version.size, &Reader::open(disk, &version)?);
+        let (chunk, index, writer) = (chunk_for(size)?, self.index, &self.writer);
+        let chunks = Chunks { reader, size, chunk, index, writer, pace: &self.job.pace };
+        let changed = self
+            .parent_of(disk, &lineage, chunk)
+            .map(|it| chunks.changed(it, round))
+            .transpose()?;
+        if changed == Some(None) {
+            warn(&format!(
+                "{} differs from its last backup where it was not written, so all of it is read. \
+                 Earlier backups may be wrong, or the storage has changed data: run `lunfs check`",
+                disk.shown()
+            ));
+            self.made.mismatch = true;
+        }
+        let content = Some(chunks.content(changed.flatten().map_or_else(|| chunks.whole(), Ok)?)?);
+        let (serial, is_raw, found) = (disk.serial()?, disk.is_raw()?, disk.pin()?.metadata()?);
+        let stored = Stored {
+            path: disk.shown(),
+            version: id_of(&lineage, &version),
+            chunk,
+            serial,
+            is_raw,
+        };
+        let (uid, gid, mode) = (found.uid(), found.gid(), found.mode() & 0o777);
+        Ok((stored, Node { uid, gid, mode, size, content, ..Node::default() }))
+    }
+
+    /// The last backup of a disk, if its snapshot is still there.
+    fn parent_of(&self, disk: &Disk, lineage: &str, chunk: u64) -> Option<Parent> {
+        let ((backup, manifest), versions) = (self.parent.as_ref()?, disk.history().ok()?.versions);
+        let stored = |version| {
+            manifest
+                .disks
+                .iter()
+                .find(|it| it.version == id_of(lineage, version) && it.chunk == chunk)
+        };
+        let (version, stored) =
+            versions.iter().find_map(|version| Some((version, stored(version)?)))?;
+        let (node, ids) = backup.chunks(self.index, stored).ok()?;
+        Some(Parent { reader: Reader::open(disk, version).ok()?, size: node.size, ids })
+    }
+}

@@ -1,0 +1,236 @@
+//! `lunfs backup restore`.
+//!
+//! Each disk is filled as `NAME.partial`, with a role that keeps users away. All get their names
+//! only when all are complete.
+
+use std::fs::{self, Permissions};
+use std::io::Write as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use lunfs_api::reply::JobKind;
+use lunfs_api::transfer::{Peer, Role, RoleKind, Step, Version};
+use lunfs_host::sys::text::{decode, encode};
+use lunfs_mover::disk::{Disk, LINEAGE_XATTR};
+use lunfs_mover::job::{Disks, Job};
+use lunfs_mover::pipeline;
+use lunfs_mover::plan::{Delta, TEMPORARY, digest, plan};
+use lunfs_mover::target::{self, Target};
+use lunfs_restic::format::BlobKind;
+use lunfs_restic::id::Id;
+use lunfs_restic::index::Index;
+
+use crate::catalogue::{self, Backup, DEFINITION, Manifest, NVRAM, Stored, zeroes};
+use crate::output;
+use crate::settings::Settings;
+
+/// The free space is checked after this many bytes, and must exceed them.
+const ROOM: u64 = 64 << 20;
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// The name of a backup, for its last one; or the start of an ID
+    backup: String,
+    /// A directory on a lunfs volume, or the new name of a single disk [default: the old paths]
+    #[arg(long, value_name = "PATH")]
+    to: Option<PathBuf>,
+    /// Only the disk that had this path or file name; may be repeated
+    #[arg(long, value_name = "PATH")]
+    file: Vec<PathBuf>,
+    /// Write at most this many bytes per second, as in 100M
+    #[arg(long, value_name = "SIZE", value_parser = output::rate)]
+    rate: Option<u64>,
+    /// Take no lock, as in a repository that is full or read-only
+    #[arg(long)]
+    no_lock: bool,
+}
+
+impl Options {
+    /// The wanted disks, with their new names.
+    fn targets<'m>(&self, manifest: &'m Manifest) -> Result<Vec<(&'m Stored, Disk)>> {
+        let old = |disk: &Stored| PathBuf::from(decode(&disk.path));
+        for file in &self.file {
+            ensure!(
+                manifest.disks.iter().any(|it| old(it).ends_with(file)),
+                "the backup has no {}",
+                encode(file)
+            );
+        }
+        let is_wanted = |it: &&Stored| {
+            self.file.is_empty() || self.file.iter().any(|file| old(it).ends_with(file))
+        };
+        let mut all: Vec<(&Stored, Disk)> = Vec::new();
+        for stored in manifest.disks.iter().filter(is_wanted) {
+            let new = match (&self.to, old(stored)) {
+                (Some(dir), old) if dir.is_dir() => dir.join(old.file_name().unwrap_or_default()),
+                (to, old) => to.clone().unwrap_or(old),
+            };
+            let new = Disk::named(&new).context("--to names a directory on a lunfs volume")?;
+            let is_unique = all.iter().all(|(_, other)| other.shown() != new.shown());
+            ensure!(is_unique, "two disks would be {}: restore each with --file", new.shown());
+            all.push((stored, new));
+        }
+        Ok(all)
+    }
+}
+
+/// Restores the disks, and the definition of a domain.
+pub fn run(settings: &Settings, options: &Options) -> Result<()> {
+    let repository = settings.open()?;
+    settings.reading(&repository, options.no_lock, || {
+        let all = catalogue::list(&repository)?;
+        let (backup, index) = (catalogue::find(&all, &options.backup)?, &Index::load(&repository)?);
+        let (restore, manifest) =
+            (Restore { backup, index, rate: options.rate }, backup.manifest(index)?);
+        let targets = options.targets(&manifest)?;
+        let mut unnamed = Vec::new();
+        for (stored, new) in &targets {
+            if !new.history().is_ok_and(|it| {
+                it.role.is_some_and(|it| it.is_complete && it.peer == restore.role(stored).peer)
+            }) {
+                new.ensure_free().context("nothing is overwritten")?;
+                unnamed.push((stored, new));
+            }
+        }
+        unnamed.iter().try_for_each(|(stored, new)| restore.fill(stored, &new.partial()))?;
+        let definition = restore.domain(&manifest, &targets)?;
+        unnamed.iter().try_for_each(|(_, new)| new.partial().rename(new))?;
+        // Last: after a crash before this, the same command finds them by their roles.
+        for (_, new) in &targets {
+            new.delete_snapshots(|_| true)?;
+            new.set_xattr(LINEAGE_XATTR, None)?;
+        }
+        targets.iter().try_for_each(|(_, new)| new.set_role(None, None))?;
+        let disks: Vec<String> = targets.iter().map(|(_, new)| new.shown()).collect();
+        let mut text: String = disks
+            .iter()
+            .map(|it| format!("{it} is restored, as of {:.0}\n", backup.time))
+            .collect();
+        text.extend(definition.iter().map(|path| format!("next: virsh define {path}")));
+        settings.print(
+            &serde_json::json!({ "id": backup.id, "disks": disks, "definition": definition }),
+            &text,
+        )
+    })
+}
+
+struct Restore<'a> {
+    backup: &'a Backup,
+    index: &'a Index<'a>,
+    rate: Option<u64>,
+}
+
+impl Restore<'_> {
+    fn role(&self, stored: &Stored) -> Role {
+        let (id, path) = (self.backup.id, &stored.path);
+        let peer =
+            Peer { id: digest(&format!("{id}{path}")), path: format!("the backup {}", id.short()) };
+        Role { kind: RoleKind::Copying, peer: Some(peer), ..Role::default() }
+    }
+
+    fn fill(&self, stored: &Stored, partial: &Disk) -> Result<()> {
+        let ((node, ids), role) = (self.backup.chunks(self.index, stored)?, self.role(stored));
+        let lineage = role.peer.clone().unwrap_or_default().id;
+        target::create(partial, &lineage, &role)?;
+        let job =
+            Job::start(JobKind::Restore, &Disks::Fills(partial, None), &output::mover(self.rate))?;
+        let version =
+            [Version { name: format!("{TEMPORARY}restore"), created: (0, 0), size: node.size }];
+        let fill = || {
+            let mut target = Target::new(partial, &job, &lineage);
+            for delta in plan(&lineage, &version, &version, &target.state()?) {
+                self.write(&mut target, &delta, (&ids, stored.chunk))?;
+            }
+            std::os::unix::fs::chown(partial.pin()?, Some(node.uid), Some(node.gid))?;
+            fs::set_permissions(partial.pin()?, Permissions::from_mode(node.mode & 0o777))?;
+            partial.set_identity(Some(stored.serial.clone()), stored.is_raw)?;
+            target.complete()
+        };
+        let shown = partial.shown();
+        let filled =
+            fill().with_context(|| format!("{shown} is unfinished (the same command resumes it)"));
+        job.end(filled, format!("{shown} is complete")).map(drop)
+    }
+
+    fn write(
+        &self,
+        target: &mut Target<'_>,
+        delta: &Delta,
+        (ids, chunk): (&[Id], u64),
+    ) -> Result<()> {
+        let (zero, pace, disk) = (zeroes(chunk), &target.job.pace, target.disk.clone());
+        let chunks = || {
+            (0..)
+                .map(|it| it * chunk)
+                .zip(ids)
+                .filter(|(at, id)| *at >= delta.offset && **id != zero)
+        };
+        pace.begin(Step::Copying, chunks().count() as u64 * chunk);
+        target.apply(delta, |to, progress| {
+            let write = |(at, id): (u64, &Id)| {
+                pace.admit(chunk)?;
+                let bytes = self.index.read(BlobKind::Data, *id)?;
+                let len = chunk.min(delta.version.size - at);
+                ensure!(bytes.len() as u64 == len, "a chunk has another size: use restic");
+                pipeline::write_sparse(&to.file, at, &bytes)?;
+                pace.advance(chunk, len);
+                Ok(at + len)
+            };
+            let has_room = |(item, count): (_, u64)| {
+                (count * chunk % ROOM == ROOM - chunk)
+                    .then(|| target::ensure_room(&disk, ROOM))
+                    .transpose()
+                    .map(|_| item)
+            };
+            pipeline::run(chunks().zip(0..).map(has_room), write, |end| progress.reach(end))
+        })
+    }
+
+    /// Writes the definition and the UEFI variables beside the first disk, with the new paths.
+    fn domain(&self, manifest: &Manifest, targets: &[(&Stored, Disk)]) -> Result<Option<String>> {
+        let is_whole = targets.len() == manifest.disks.len();
+        let Some((name, (_, first))) =
+            manifest.domain.as_ref().filter(|_| is_whole).zip(targets.first())
+        else {
+            return Ok(None);
+        };
+        let beside = |end| first.sibling(format!("{}.{end}", name.replace('/', "_"))).shown();
+        let mut moves: Vec<_> =
+            targets.iter().map(|(old, new)| (old.path.clone(), new.shown())).collect();
+        if let Some(old) = &manifest.nvram {
+            write_new(&beside("nvram"), &self.backup.file(self.index, NVRAM)?)?;
+            moves.push((old.clone(), beside("nvram")));
+        }
+        let mut xml = String::from_utf8(self.backup.file(self.index, DEFINITION)?)?;
+        let quoted =
+            |path: &str| path.replace('&', "&amp;").replace('\'', "&apos;").replace('<', "&lt;");
+        for (old, new) in moves {
+            for (before, after) in [("'", "'"), (">", "<"), (lunfs_host::export::FILE_EXPORTS, "'")]
+            {
+                let [old, new] =
+                    [&old, &new].map(|path| format!("{before}{}{after}", quoted(path)));
+                xml = xml.replace(&old, &new);
+            }
+        }
+        write_new(&beside("xml"), xml.as_bytes()).map(|()| Some(beside("xml")))
+    }
+}
+
+/// Writes a file, or completes what an earlier run has left of it.
+fn write_new(path: &str, bytes: &[u8]) -> Result<()> {
+    let mut options = fs::File::options();
+    options.read(true).append(true).create(true).mode(0o600);
+    let flags = rustix::fs::OFlags::NOFOLLOW.bits().cast_signed();
+    let mut file = options.custom_flags(flags).open(Path::new(&decode(path)))?;
+    let mut found = Vec::new();
+    std::io::Read::read_to_end(&mut file, &mut found)?;
+    let rest = bytes.strip_prefix(&found[..]);
+    let rest =
+        rest.with_context(|| format!("{path} exists: move it away, and repeat the command"))?;
+    file.write_all(rest)
+        .and_then(|()| file.sync_all())
+        .with_context(|| format!("cannot write {path}"))
+}

@@ -1,0 +1,53 @@
+//! Whole VMs, with a stand-in for virsh. `cargo xtask prove ha-libvirt` tries libvirt itself.
+
+use lunfs_needs::test_needs;
+
+use crate::site::Site;
+
+/// Logs its calls, and writes to a disk when it freezes and when it thaws.
+const VIRSH: &str = r#"#!/bin/sh
+shift 3
+case $1 in
+list) echo vm ;;
+dumpxml) cat domain.xml ;;
+domstate) echo running ;;
+domfsfreeze) echo $1 >>calls; echo frozen 1<>a/d; [ ! -e die ] || kill -9 $(cat die) ;;
+domfsthaw) echo $1 >>calls; echo thawed 1<>a/d ;;
+esac"#;
+
+const DOMAIN: &str = "<domain><os><nvram>$PWD/vars</nvram></os><devices>
+<disk device='disk'><source file='/run/lunfs-disks$PWD/a/d'/></disk>
+<disk device='disk'><source file='$PWD/a/e \\ \u{e9}'/></disk>
+<disk device='cdrom'><source file='/none.iso'/></disk>
+<channel><target name='org.qemu.guest_agent.0' state='connected'/></channel></devices></domain>";
+
+#[test_needs(fuse, restic)]
+fn a_domain_is_frozen_for_its_snapshot_thawed_in_any_case_and_restored_with_its_definition() {
+    let site = Site::new("domain");
+    site.ok(&format!(
+        "mkdir bin a/new; echo '{VIRSH}' >bin/virsh; chmod +x bin/virsh; echo variables >vars"
+    ));
+    site.ok(&format!("cat >domain.xml <<END\n{DOMAIN}\nEND\nlunfs backup init"));
+    site.ok("lunfs disk create a/d --size 1M; lunfs disk create 'a/e \\ \u{e9}' --size 3M; chown \
+         7:8 a/d");
+    site.back_up("--running-domains");
+    assert_eq!(site.ok("echo $(cat calls) $(head -c 6 a/d)"), "domfsfreeze domfsthaw thawed");
+    site.ok("restic check --read-data; restic restore latest --target out; cmp out$PWD/a/e* a/e*");
+    site.ok("lunfs backup restore vm --to a/new; cmp vars a/new/vm.nvram; cmp a/e* a/new/e*");
+    assert_eq!(
+        site.ok(
+            "echo $(head -c 6 a/new/d) $(stat -c %u:%g a/new/d) $(grep -c a/new/ a/new/vm.xml)"
+        ),
+        "frozen 7:8 3"
+    );
+    site.ok("[ $(lunfs disk serial a/d) = $(lunfs disk serial a/new/d) ]");
+
+    assert!(
+        !site.run("rm calls; echo $$ >die; exec lunfs backup create --domain vm").status.success()
+    );
+    assert_eq!(site.ok("echo $(cat calls)"), "domfsfreeze domfsthaw");
+    site.refused(
+        "rm die; sed -i s/cdrom/disk/ domain.xml; lunfs backup create --domain vm",
+        "snapshot='no'",
+    );
+}

@@ -1,0 +1,9 @@
+//! `lunfs backup` on real mounts, with restic as the judge.
+
+#![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
+
+mod domains;
+mod faults;
+mod proxy;
+mod rounds;
+mod site;

@@ -1,0 +1,79 @@
+//! A volume, a repository, and lines of a shell that know both.
+
+use std::process::{Command, Output, Stdio};
+
+use lunfs_harness::{Fixture, Host, program, stderr_of};
+use serde_json::Value;
+
+/// `put DISK MIB COUNT` writes that many random blocks. `same BACKUP FILE` compares what restic and
+/// lunfs restore of `a/d` with a file.
+const FUNCTIONS: &str = r#"
+PATH=$PWD/bin:$(dirname "$0"):$PATH
+restic() { command restic --no-cache --quiet "$@"; }
+put() { dd if=/dev/urandom of=$1 bs=4k seek=$(($2 * 256)) count=$3 conv=notrunc status=none; }
+same() {
+    restic dump $1 $PWD/a/d | cmp - $2
+    lunfs backup restore $1 --file d --to a/restored; cmp a/restored $2; rm a/restored
+}"#;
+
+/// The volume is mounted at `a`.
+pub struct Site {
+    _host: Host,
+    pub fixture: Fixture,
+    pub repository: String,
+    /// Further ones of the environment.
+    pub variables: Vec<(&'static str, &'static str)>,
+}
+
+impl Site {
+    /// The repository is a directory, and does not exist yet.
+    pub fn new(test: &str) -> Site {
+        let fixture = Fixture::new(&format!("backup-{test}"));
+        Site {
+            _host: fixture.mount("a"),
+            fixture,
+            repository: "repo".into(),
+            variables: Vec::new(),
+        }
+    }
+
+    pub fn shell(&self, line: &str) -> Command {
+        let mut sh = Command::new("sh");
+        sh.arg("-ec")
+            .arg(format!("{FUNCTIONS}\n{line}"))
+            .arg(program())
+            .current_dir(&self.fixture.0);
+        sh.env("RESTIC_REPOSITORY", &self.repository).env("RESTIC_PASSWORD", "hunter2");
+        sh.env("AWS_ACCESS_KEY_ID", "access").env("AWS_SECRET_ACCESS_KEY", "secret");
+        sh.envs(self.variables.iter().copied()).stdin(Stdio::null());
+        sh
+    }
+
+    pub fn run(&self, line: &str) -> Output {
+        self.shell(line).output().unwrap()
+    }
+
+    #[track_caller]
+    pub fn ok(&self, line: &str) -> String {
+        let output = self.run(line);
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success(), "{line}: {text} {}", stderr_of(&output));
+        text.trim().into()
+    }
+
+    #[track_caller]
+    pub fn refused(&self, line: &str, why: &str) {
+        let output = self.run(line);
+        let said = stderr_of(&output);
+        assert!(output.status.code() == Some(1) && said.contains(why), "{line}: {said}");
+        assert!(!said.contains("hunter2"), "{said}");
+    }
+
+    /// Makes one backup, and returns its ID and the MiB that it has read.
+    #[track_caller]
+    pub fn back_up(&self, what: &str) -> (String, u64) {
+        let output = self.ok(&format!("lunfs backup create --json {what}"));
+        let made = &serde_json::from_str::<Value>(&output).unwrap()["backups"][0];
+        (made["id"].as_str().unwrap().into(), made["read"].as_u64().unwrap() >> 20)
+    }
+}

@@ -1,0 +1,94 @@
+//! A repository in a directory.
+
+use std::fs::{self, DirBuilder};
+use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};
+use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+
+use super::{Backend, File, Kind};
+use crate::id::{Id, random};
+
+pub struct Directory(pub PathBuf);
+
+fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    result.map(Some).or_else(|e| if e.kind() == ErrorKind::NotFound { Ok(None) } else { Err(e) })
+}
+
+fn sync(dir: &Path) -> io::Result<()> {
+    // Some network file systems cannot, and need not.
+    let synced = fs::File::open(dir)?.sync_all();
+    synced.or_else(|e| if e.kind() == ErrorKind::InvalidInput { Ok(()) } else { Err(e) })
+}
+
+/// Creates a directory whose parent exists, durably.
+fn make(dir: &Path) -> io::Result<()> {
+    match DirBuilder::new().mode(0o700).create(dir) {
+        Err(e) if e.kind() == ErrorKind::AlreadyExists => Ok(()),
+        made => made.and_then(|()| sync(&dir.join(".."))),
+    }
+}
+
+fn list_into(dir: &Path, depth: u32, all: &mut Vec<(Id, u64)>) -> io::Result<()> {
+    for entry in unless_missing(fs::read_dir(dir))?.into_iter().flatten() {
+        let path = entry?.path();
+        let Some(found) = unless_missing(path.metadata())? else { continue };
+        match path.file_name().and_then(|name| Id::parse(name.to_str()?)) {
+            _ if found.is_dir() && depth > 0 => list_into(&path, depth - 1, all)?,
+            id => all.extend(id.map(|id| (id, found.len()))),
+        }
+    }
+    Ok(())
+}
+
+impl Backend for Directory {
+    fn create(&self) -> Result<()> {
+        let all = Kind::ALL.map(|kind| self.0.join(kind.directory()));
+        let made = [&self.0].into_iter().chain(&all).try_for_each(|dir| make(dir));
+        made.with_context(|| format!("cannot create {}", self.0.display()))
+    }
+
+    fn read(&self, file: File, range: Option<Range<u64>>) -> Result<Option<Vec<u8>>> {
+        let (path, range) = (self.0.join(file.path()), range.unwrap_or(0..u64::MAX));
+        let read = |mut file: fs::File| {
+            let len = range.end.min(file.metadata()?.len()).saturating_sub(range.start);
+            let mut bytes = Vec::with_capacity(usize::try_from(len).unwrap_or(0));
+            file.seek(SeekFrom::Start(range.start))?;
+            file.take(len).read_to_end(&mut bytes).map(|_| bytes)
+        };
+        let bytes = unless_missing(fs::File::open(&path).and_then(read));
+        bytes.with_context(|| format!("cannot read {}", path.display()))
+    }
+
+    fn write(&self, file: File, bytes: &[u8]) -> Result<()> {
+        let path = self.0.join(file.path());
+        let new = path.with_extension(format!("tmp-{}", Id(random()).short()));
+        let dir = path.parent().context("a file is in a directory")?;
+        let write = || {
+            make(dir)?;
+            let mut file =
+                fs::File::options().write(true).create_new(true).mode(0o400).open(&new)?;
+            file.write_all(bytes)?;
+            // Before the rename: a crash in between must not leave a short file under its name.
+            file.sync_all()?;
+            fs::rename(&new, &path)?;
+            sync(dir)
+        };
+        let written = write().inspect_err(|_| drop(fs::remove_file(&new)));
+        written.with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    fn remove(&self, file: File) -> Result<()> {
+        let path = self.0.join(file.path());
+        let removed = unless_missing(fs::remove_file(&path)).map(drop);
+        removed.with_context(|| format!("cannot remove {}", path.display()))
+    }
+
+    fn list(&self, kind: Kind) -> Result<Vec<(Id, u64)>> {
+        let (dir, mut all) = (self.0.join(kind.directory()), Vec::new());
+        list_into(&dir, 1, &mut all).with_context(|| format!("cannot list {}", dir.display()))?;
+        Ok(all)
+    }
+}

@@ -1,0 +1,107 @@
+//! Where the files of a repository are.
+//!
+//! Invariants:
+//! - A write is durable when it returns, and a file is whole or absent.
+//! - No message holds a secret.
+
+mod directory;
+mod http;
+mod rest;
+pub mod s3;
+
+use std::ops::Range;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+
+use crate::id::Id;
+
+/// The kinds of files, other than `config`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// The master key under a password.
+    Key,
+    /// A lock.
+    Lock,
+    /// A snapshot.
+    Snapshot,
+    /// Where blobs are.
+    Index,
+    /// Blobs.
+    Pack,
+}
+
+impl Kind {
+    const ALL: [Kind; 5] = [Kind::Key, Kind::Lock, Kind::Snapshot, Kind::Index, Kind::Pack];
+
+    fn directory(self) -> &'static str {
+        match self {
+            Kind::Key => "keys",
+            Kind::Lock => "locks",
+            Kind::Snapshot => "snapshots",
+            Kind::Index => "index",
+            Kind::Pack => "data",
+        }
+    }
+}
+
+/// A file.
+#[derive(Clone, Copy, Debug)]
+pub enum File {
+    /// `config`.
+    Config,
+    /// Any other, whose name is its hash.
+    Of(Kind, Id),
+}
+
+impl File {
+    /// Its path in a directory or bucket.
+    pub fn path(self) -> String {
+        match self {
+            File::Config => "config".into(),
+            File::Of(Kind::Pack, id) => format!("data/{:02x}/{id}", id.0[0]),
+            File::Of(kind, id) => format!("{}/{id}", kind.directory()),
+        }
+    }
+}
+
+/// A store of files.
+pub trait Backend: Send + Sync {
+    /// Prepares an empty place.
+    fn create(&self) -> Result<()>;
+    /// A file, or up to this range of it; `None` if it does not exist.
+    fn read(&self, file: File, range: Option<Range<u64>>) -> Result<Option<Vec<u8>>>;
+    /// Adds a file.
+    fn write(&self, file: File, bytes: &[u8]) -> Result<()>;
+    /// Removes a file, if it exists.
+    fn remove(&self, file: File) -> Result<()>;
+    /// The files of a kind, with their sizes.
+    fn list(&self, kind: Kind) -> Result<Vec<(Id, u64)>>;
+}
+
+/// How to reach a server.
+#[derive(Clone, Copy)]
+pub struct Access<'a> {
+    /// Looks up a variable of restic's environment.
+    pub variable: &'a dyn Fn(&str) -> Option<String>,
+    /// For one attempt at a request.
+    pub timeout: Duration,
+    /// Tells people of a retry or a wait.
+    pub notify: fn(&str),
+}
+
+/// The backend of a location in restic's notation, and its name without a password.
+pub fn open(location: &str, access: Access<'_>) -> Result<(Box<dyn Backend>, String)> {
+    let directory = |path: &str| Box::new(directory::Directory(path.into()));
+    Ok(match location.split_once(':').filter(|(scheme, _)| !scheme.contains('/')) {
+        None => (directory(location), location.into()),
+        Some(("local", path)) => (directory(path), path.into()),
+        Some(("rest", url)) => {
+            let rest = rest::Rest::new(url, access)?;
+            let shown = format!("rest:{}", rest.url);
+            (Box::new(rest), shown)
+        }
+        Some(("s3", url)) => (Box::new(s3::S3::new(url, access)?), location.into()),
+        Some(_) => bail!("a repository is a directory, rest:URL or s3:URL"),
+    })
+}

@@ -1,0 +1,28 @@
+//! The problems of monitored backups. No I/O.
+
+use lunfs_api::backup::Monitored;
+
+use super::diagnose::{Level, Problem};
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// What is wrong with a backup at this time, if anything.
+pub fn examine(backup: &Monitored, now_ms: u64) -> Option<Problem> {
+    let (name, age) = (&backup.name, now_ms.saturating_sub(backup.last_good_ms));
+    let last = match backup.last_good_ms {
+        0 => "there is no good one".into(),
+        _ => format!("the last good one is {} h old", age / HOUR_MS),
+    };
+    let (code, what) = match &backup.error {
+        Some(why) => {
+            ("backup_failed", format!("the backup of {name} has failed, and {last}: {why}"))
+        }
+        None if age > backup.age_max_ms => {
+            ("backup_overdue", format!("the backup of {name} is overdue: {last}"))
+        }
+        None => return None,
+    };
+    let advice =
+        "see `journalctl -u lunfs-backup`; `systemctl start lunfs-backup` tries again".into();
+    Some(Problem { level: Level::Warning, code, what, advice })
+}
