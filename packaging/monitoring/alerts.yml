@@ -189,7 +189,7 @@ groups:
           description: "`lunfs ha status` names it. Add memory or a machine, or stop workloads."
 
       - alert: LunfsBackupOverdue
-        expr: time() - lunfs_backup_last_good_time_seconds > lunfs_backup_age_limit_seconds
+        expr: time() - lunfs_backup_last_good_time_seconds > lunfs_backup_age_limit_seconds or lunfs_backup_failed == 1
         for: 1h
         labels: {severity: warning}
         annotations:

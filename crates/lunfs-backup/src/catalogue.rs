@@ -65,6 +65,8 @@ pub struct Stored {
     pub serial: String,
     /// It holds a guest's bytes, whatever they resemble.
     pub is_raw: bool,
+    /// Its path in the definition of its domain; none if that names a socket.
+    pub named: Option<String>,
 }
 
 /// The size of a disk's chunks.

@@ -3,6 +3,7 @@
 //! Each disk keeps the snapshot that its last backup has read. That is deleted only once the next
 //! backup is durable: after a crash in between, both are there, and either serves as the base.
 
+use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
@@ -30,7 +31,7 @@ use crate::chunks::{Chunks, Parent};
 use crate::monitor::Monitor;
 use crate::output::{self, size, warn};
 use crate::settings::Settings;
-use crate::source::{Source, running_domains};
+use crate::source::{Source, ensure_whole, running_domains};
 
 const WHAT: [&str; 3] = ["disks", "domain", "running_domains"];
 
@@ -76,31 +77,27 @@ struct Made {
 
 impl Options {
     /// The name of each backup, and its disks; none for a domain.
-    fn orders(&self) -> Result<Vec<(String, &[PathBuf])>> {
+    fn orders(&self) -> Vec<(String, &[PathBuf])> {
         let name =
             |path: &PathBuf| Disk::find(path).map_or_else(|_| encode(path), |disk| disk.shown());
         let groups = self.disks.chunks(if self.each { 1 } else { self.disks.len().max(1) });
-        let mut domains = [
-            self.domain.clone(),
-            self.running_domains.then(running_domains).transpose()?.unwrap_or_default(),
-        ]
-        .concat();
-        domains.sort();
-        domains.dedup();
-        Ok(groups
-            .map(|disks| (name(&disks[0]), disks))
-            .chain(domains.into_iter().map(|it| (it, &[][..])))
-            .collect())
+        let mut domains = BTreeSet::from_iter(self.domain.iter().cloned());
+        if self.running_domains {
+            // Without a list, this stands for them: it fails too, and so shows in `status`.
+            domains.extend(running_domains().unwrap_or_else(|_| vec!["(running domains)".into()]));
+        }
+        let domains = domains.into_iter().map(|name| (name, &[][..]));
+        groups.map(|disks| (name(&disks[0]), disks)).chain(domains).collect()
     }
 }
 
 /// Makes each backup, even if another one fails.
 pub fn run(settings: &Settings, options: &Options) -> Result<()> {
     let orders = options.orders();
-    let names = orders.as_ref().ok().map(|all| all.iter().map(|(name, _)| name.clone()).collect());
+    let names = orders.iter().map(|(name, _)| name.clone()).collect();
     let (mut monitor, mut made) = (Monitor::new(names, options.monitor), Vec::new());
-    let all = || {
-        let (orders, repository) = (orders?, settings.open()?);
+    let mut all = || {
+        let repository = settings.open()?;
         settings.locked(&repository, |lock| {
             let (backups, _) = catalogue::list(&repository)?;
             let index = Index::load(&repository)?;
@@ -218,6 +215,11 @@ impl Making<'_> {
         }
         if let Some(domain) = &source.domain {
             manifest.domain = Some(domain.name.clone());
+            manifest
+                .disks
+                .iter_mut()
+                .zip(&domain.files)
+                .for_each(|(it, file)| it.named.clone_from(file));
             files.insert(DEFINITION.into(), self.small(domain.xml.as_bytes())?);
             if let Some((path, bytes)) = &domain.nvram {
                 manifest.nvram = Some(path.clone());
@@ -248,6 +250,9 @@ impl Making<'_> {
         reader::sweep(disk);
         let (lineage, version) = (disk.ensure_lineage()?, disk.version(self.snapshot)?);
         let (size, reader) = (version.size, &Reader::open(disk, &version)?);
+        if !disk.is_raw()? {
+            ensure_whole(&reader.file)?;
+        }
         let (chunk, index, writer) = (chunk_for(size)?, self.index, &self.writer);
         let chunks = Chunks { reader, size, chunk, index, writer, pace: &self.job.pace };
         let changed = self
@@ -270,6 +275,7 @@ impl Making<'_> {
             chunk,
             serial,
             is_raw,
+            named: None,
         };
         let (uid, gid, mode) = (found.uid(), found.gid(), found.mode() & 0o777);
         Ok((stored, Node { uid, gid, mode, size, content, ..Node::default() }))

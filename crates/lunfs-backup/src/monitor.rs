@@ -14,15 +14,14 @@ pub struct Monitor {
 
 impl Monitor {
     /// Expects these names from now on. Without `hours`, nothing is stored.
-    pub fn new(names: Option<Vec<String>>, hours: Option<u32>) -> Monitor {
+    pub fn new(names: Vec<String>, hours: Option<u32>) -> Monitor {
         let stored = fs::read(FILE).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         let before: Vec<Monitored> = stored.unwrap_or_default();
         let entry = |name: String| {
             let found = before.iter().find(|it| it.name == name).cloned().unwrap_or_default();
             Monitored { name, age_max_ms: u64::from(hours.unwrap_or(0)) * 3_600_000, ..found }
         };
-        let all =
-            names.map_or_else(|| before.clone(), |names| names.into_iter().map(entry).collect());
+        let all = names.into_iter().map(entry).collect();
         Monitor { all, is_on: hours.is_some() }
     }
 

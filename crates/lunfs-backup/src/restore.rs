@@ -198,8 +198,16 @@ impl Restore<'_> {
             return Ok(None);
         };
         let beside = |end| first.sibling(format!("{}.{end}", name.replace('/', "_"))).shown();
-        let mut moves: Vec<_> =
-            targets.iter().map(|(old, new)| (old.path.clone(), new.shown())).collect();
+        let mut moves = Vec::new();
+        for (old, new) in targets {
+            match &old.named {
+                Some(named) => moves.push((named.clone(), new.shown())),
+                None => output::warn(&format!(
+                    "the definition names a socket: export {} there",
+                    new.shown()
+                )),
+            }
+        }
         if let Some(old) = &manifest.nvram {
             write_new(&beside("nvram"), &self.backup.file(self.index, NVRAM)?)?;
             moves.push((old.clone(), beside("nvram")));
@@ -208,6 +216,9 @@ impl Restore<'_> {
         let quoted =
             |path: &str| path.replace('&', "&amp;").replace('\'', "&apos;").replace('<', "&lt;");
         for (old, new) in moves {
+            if !xml.contains(&quoted(&old)) {
+                output::warn(&format!("the definition lacks {old}: add {new} to it"));
+            }
             for (before, after) in [("'", "'"), (">", "<"), (lunfs_host::export::FILE_EXPORTS, "'")]
             {
                 let [old, new] =

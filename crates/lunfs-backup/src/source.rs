@@ -16,9 +16,14 @@ use roxmltree::{Document, Node};
 
 use crate::output::warn;
 
-/// Undoes a freeze or a pause when its input ends, however the backup has ended.
+/// Undoes a freeze or a pause when its input ends, however the backup has ended. libvirt may
+/// refuse that while it restarts, or while the freeze is still at work.
 const RELEASE: &str = r#"trap '' HUP INT TERM PIPE; echo; read -r line
-exec timeout -s KILL 5m virsh --quiet --connect qemu:///system "$0" --domain "$1" >/dev/null"#;
+for attempt in 1 2 3 4 5 6 7 8 9 10 11 12; do
+    timeout -s KILL 5m virsh --quiet --connect qemu:///system "$0" --domain "$1" >/dev/null && exit
+    sleep 2
+done
+exit 1"#;
 
 /// What one backup holds.
 pub struct Source {
@@ -34,6 +39,8 @@ pub struct Domain {
     pub name: String,
     /// Its definition.
     pub xml: String,
+    /// How that names the file of each disk, which may be through a link.
+    pub files: Vec<Option<String>>,
     /// The path and the contents of its UEFI variables.
     pub nvram: Option<(String, Vec<u8>)>,
     is_running: bool,
@@ -68,17 +75,25 @@ fn file_of(source: Node<'_, '_>) -> Result<PathBuf> {
     bail!("no lunfs volume is exported at {socket}")
 }
 
-fn disk_of(disk: Node<'_, '_>) -> Result<Option<Disk>> {
-    let is_left_out = disk.attribute("device").is_some_and(|it| matches!(it, "cdrom" | "floppy"))
-        || disk.attribute("snapshot") == Some("no");
-    let Some(source) = child(disk, "source").filter(|_| !is_left_out) else { return Ok(None) };
+/// The disk, and the file that the definition names, if any.
+fn disk_of(disk: Node<'_, '_>) -> Result<Option<(Disk, Option<String>)>> {
+    let name = child(disk, "target").and_then(|it| it.attribute("dev")).unwrap_or_default();
+    let is_medium = disk.attribute("device").is_some_and(|it| matches!(it, "cdrom" | "floppy"));
+    let Some(source) = child(disk, "source").filter(|_| !is_medium) else { return Ok(None) };
+    // libvirt itself gives this attribute to every disk on vhost-user.
+    let is_ours = disk.attribute("type") == Some("vhostuser") && file_of(source).is_ok();
+    if disk.attribute("snapshot") == Some("no") && !is_ours {
+        warn(&format!("the disk {name} has snapshot='no', and is left out"));
+        return Ok(None);
+    }
+    let named =
+        source.attribute("file").map(|it| it.strip_prefix(FILE_EXPORTS).unwrap_or(it).into());
     let find = || {
         let backing = child(disk, "backingStore").and_then(|it| child(it, "source"));
         ensure!(backing.is_none(), "it has a backing file");
         let found = Disk::find(&file_of(source)?)?;
-        found.history().map(|_| Some(found))
+        found.history().map(|_| Some((found, named)))
     };
-    let name = child(disk, "target").and_then(|it| it.attribute("dev")).unwrap_or_default();
     find().with_context(|| {
         format!("its disk {name} cannot be backed up (snapshot='no' leaves it out)")
     })
@@ -101,8 +116,8 @@ impl Source {
         let live = virsh::run(&["dumpxml", "--domain", name], "")?;
         let live = Document::parse(&live).context("virsh printed no XML")?;
         let all = |tag| live.descendants().filter(move |it| it.has_tag_name(tag));
-        let disks =
-            all("disk").filter_map(|disk| disk_of(disk).transpose()).collect::<Result<Vec<_>>>()?;
+        let found = all("disk").filter_map(|disk| disk_of(disk).transpose());
+        let (disks, files): (Vec<_>, Vec<_>) = found.collect::<Result<_>>()?;
         ensure!(!disks.is_empty(), "it has no disk on a lunfs volume");
         let is_agent = |it: Node<'_, '_>| {
             (it.attribute("name"), it.attribute("state"))
@@ -117,6 +132,7 @@ impl Source {
             ["dumpxml", "--inactive", "--security-info", "--migratable", "--domain", name];
         let domain = Domain {
             name: name.into(),
+            files,
             xml: virsh::run(&options, "")?,
             nvram: nvram.map(read).transpose().context("cannot read its UEFI variables")?,
             is_running: virsh::run(&["domstate", "--domain", name], "")?.trim() == "running",
@@ -140,13 +156,14 @@ impl Source {
         // Two volumes have no common instant, unless the guest stands still.
         let paused =
             running.filter(|_| mounts.len() > 1).map(|it| Still::new(it, "suspend", "resume"));
-        let _paused = paused.transpose()?;
+        let paused = paused.transpose()?;
         for disks in mounts.values() {
             let all =
                 disks.iter().map(|disk| SnapshotName { path: disk.path(), name: name.into() });
             disks[0].call(request::CreateSnapshots { all: all.collect() })?;
         }
-        Ok(frozen.is_some())
+        let is_frozen = frozen.is_some();
+        [paused, frozen].into_iter().flatten().try_for_each(Still::end).map(|()| is_frozen)
     }
 }
 
@@ -163,12 +180,31 @@ impl Still {
         let still = Still(child, format!("virsh {end} {}", domain.name));
         virsh::run(&[begin, "--domain", &domain.name], "").map(|_| still)
     }
+
+    fn end(mut self) -> Result<()> {
+        ensure!(self.0.wait()?.success(), "the guest may hang: `{}` has failed", self.1);
+        Ok(())
+    }
 }
 
 impl Drop for Still {
     fn drop(&mut self) {
-        if !self.0.wait().is_ok_and(|status| status.success()) {
-            warn(&format!("`{}` has failed: see whether the guest runs", self.1));
-        }
+        // It has printed its own errors.
+        drop(self.0.wait());
     }
+}
+
+/// Refuses a qcow2 image whose data is partly in other files.
+pub fn ensure_whole(image: &std::fs::File) -> Result<()> {
+    let mut header = [0; 80];
+    if std::os::unix::fs::FileExt::read_exact_at(image, &mut header, 0).is_ok()
+        && header.starts_with(b"QFI\xfb")
+    {
+        let has_data_file = header[7] >= 3 && header[79] & 4 != 0;
+        ensure!(
+            header[8..16] == [0; 8] && !has_data_file,
+            "it is an image with a backing or data file"
+        );
+    }
+    Ok(())
 }

@@ -51,3 +51,18 @@ fn a_domain_is_frozen_for_its_snapshot_thawed_in_any_case_and_restored_with_its_
         "snapshot='no'",
     );
 }
+
+#[test_needs(fuse, qemu)]
+fn an_overlay_is_refused_and_an_export_over_vhost_user_is_not_left_out() {
+    let site = Site::new("overlay");
+    site.ok("mkdir bin a/pool; lunfs backup init; lunfs disk mark a/pool; lunfs disk create a/d \
+         --size 1M");
+    site.ok("qemu-img create -f qcow2 -b $PWD/a/d -F raw a/pool/top");
+    site.refused("lunfs backup create a/pool/top", "backing");
+    site.ok(&format!("echo '{VIRSH}' >bin/virsh; chmod +x bin/virsh; put a/d 0 1"));
+    let disk = "<disk type='vhostuser' snapshot='no'><source path='/run/d.sock'/></disk>";
+    site.ok(&format!(
+        "lunfs export vhost-user-blk a/d --socket /run/d.sock; echo \"{disk}\" >domain.xml"
+    ));
+    assert_eq!(site.back_up("--domain vm").1, 1);
+}

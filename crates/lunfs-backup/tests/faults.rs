@@ -82,7 +82,7 @@ fn a_backup_and_a_prune_exclude_each_other() {
         slow
     };
     let mut slow = start();
-    site.refused("restic forget --keep-last 1 --prune", "already locked");
+    site.refused("restic unlock; restic forget --keep-last 1 --prune", "already locked");
     drop((slow.kill(), slow.wait()));
     site.ok("lunfs backup create a/d");
     let prunes = "for n in 1 2 3; do restic forget --keep-last 1 --prune --max-unused 0 || :; done";

@@ -199,8 +199,9 @@ fn forward(line: &str, mut client: UnixStream, daemon: &Path) {
 
 /// Forwards from a process that lives until its input ends.
 fn stand_in(line: &str, client: UnixStream, daemon: &Path) -> Child {
-    let script = "import os, socket, sys; s = socket.socket(socket.AF_UNIX); s.connect(sys.argv[1]); \
-        s.sendall(sys.argv[2].encode()); os.write(1, s.makefile('rb').read()); sys.stdin.read()";
+    let script = "import os, socket, sys; s = socket.socket(socket.AF_UNIX); \
+        s.connect(sys.argv[1]); s.sendall(sys.argv[2].encode()); \
+        os.write(1, s.makefile('rb').read()); sys.stdin.read()";
     let mut python = std::process::Command::new("python3");
     python.args(["-c", script]).arg(daemon).arg(line).stdin(Stdio::piped());
     python.stdout(std::os::fd::OwnedFd::from(client)).spawn().unwrap()

@@ -28,5 +28,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let missing =
         "lunfs-backup is not installed; `cargo build --release --package lunfs-backup` makes it";
     let program = program.ok_or_else(|| CouldNotRun(missing.into()))?;
-    Err(Command::new(program).args(&options.arguments).exec()).context("cannot run lunfs-backup")
+    // restic sends SIGHUP to the holder of a lock, to see whether it lives.
+    let mut command = Command::new(program);
+    Err(lunfs_host::ignore_sighup(&mut command).args(&options.arguments).exec())
+        .context("cannot run lunfs-backup")
 }
