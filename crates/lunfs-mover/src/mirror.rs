@@ -13,6 +13,10 @@ use crate::plan::{Delta, TEMPORARY, digest, plan};
 use crate::reader::Readers;
 use crate::target::{Target, ensure_room};
 
+/// A request costs more than this much data. Block by block, the mover could not catch up with a
+/// guest.
+const GAP: u64 = 64 << 10;
+
 /// A source and its target.
 pub struct Mirror<'a> {
     pub source: &'a Disk,
@@ -92,8 +96,11 @@ impl<'a> Mirror<'a> {
     }
 
     fn copy(&mut self, delta: &Delta, step: Step) -> Result<()> {
-        let (difference, job) = (self.readers.open(self.source, delta)?, self.target.job);
+        let (mut difference, job) = (self.readers.open(self.source, delta)?, self.target.job);
         let (pace, unit) = (&job.pace, if job.options.offload { OFFLOAD_MAX } else { PIECE });
+        if delta.base.is_some() && delta.version.name.starts_with(TEMPORARY) {
+            difference.gap = GAP;
+        }
         let total = difference.total()?;
         ensure_room(&self.target.disk, total)?;
         pace.begin(step, total);

@@ -89,6 +89,8 @@ pub(crate) struct Difference<'a> {
     pub new: &'a Reader,
     base: Option<&'a Reader>,
     offset: u64,
+    /// Ranges of data that are at most this far apart are copied as one.
+    pub gap: u64,
 }
 
 impl Readers {
@@ -106,6 +108,7 @@ impl Readers {
             new: &self.0[0].1,
             base: self.0.get(1).map(|it| &it.1),
             offset: delta.offset,
+            gap: 0,
         })
     }
 }
@@ -113,14 +116,48 @@ impl Readers {
 impl Difference<'_> {
     /// The bytes to read.
     pub fn total(&self) -> Result<u64> {
-        self.new.changes(self.base, self.offset).map(|piece| Ok(piece?.data())).sum()
+        joined(self.new.changes(self.base, self.offset), self.gap)
+            .map(|piece| Ok(piece?.data()))
+            .sum()
     }
 
     /// The pieces, in ascending order.
     pub fn pieces(&self, unit: u64) -> impl Iterator<Item = Result<Piece>> {
-        self.new.changes(self.base, self.offset).flat_map(move |range| {
+        joined(self.new.changes(self.base, self.offset), self.gap).flat_map(move |range| {
             let (range, error) = range.map_or_else(|e| (None, Some(Err(e))), |it| (Some(it), None));
             range.into_iter().flat_map(move |range| range.split(unit)).map(Ok).chain(error)
         })
+    }
+}
+
+fn joined(
+    ranges: impl Iterator<Item = Result<Piece>>,
+    gap: u64,
+) -> impl Iterator<Item = Result<Piece>> {
+    let mut ranges = ranges.peekable();
+    std::iter::from_fn(move || {
+        let mut range = ranges.next()?;
+        while let (Ok(last), Some(Ok(next))) = (&mut range, ranges.peek())
+            && last.has_data
+            && next.has_data
+            && next.at - last.end() <= gap
+        {
+            last.len = next.end() - last.at;
+            ranges.next();
+        }
+        Some(range)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_near_ranges_of_data_are_joined() {
+        let piece = |(at, len, has_data)| Piece { at, len, has_data };
+        let ranges = [(0, 1, true), (3, 1, true), (7, 1, true), (8, 1, false), (9, 1, true)];
+        let all: Vec<_> = joined(ranges.map(piece).map(Ok).into_iter(), 2).flatten().collect();
+        assert_eq!(all, [(0, 4, true), (7, 1, true), (8, 1, false), (9, 1, true)].map(piece));
     }
 }

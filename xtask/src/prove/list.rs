@@ -484,7 +484,7 @@ pub const SCENARIOS: &[Scenario] = &[
         name: "guest-moves",
         about: "a disk moves between volumes under a guest that verifies its writes",
         plan: Plan::takes(4).rounds(guest::moves::ROUNDS),
-        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Guest],
+        needs: GUESTS,
         run: guest::moves::run,
     },
     Scenario {
