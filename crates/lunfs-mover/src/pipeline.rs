@@ -14,7 +14,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 /// The most data in a piece: one request of FUSE.
 pub const PIECE: u64 = 1 << 20;
 /// Threads, each with one request to the storage.
-const WORKERS: usize = 8;
+const WORKERS: usize = 16;
 /// Pieces that are begun and not taken yet.
 const WINDOW: usize = 32;
 

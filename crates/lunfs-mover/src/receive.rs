@@ -68,7 +68,23 @@ pub fn receive(to: &Disk, from: impl Read, promotes: bool, options: &Options) ->
         drop(disk.delete());
     }
     let summary = done?;
+    if promotes && summary.snapshots == 0 && !last.starts_with(TEMPORARY) {
+        ensure_newest(to, &last)?;
+    }
     promotes.then(|| promote(to, Some(&last), false)).transpose().map(|_| summary)
+}
+
+/// A name that was meant for a new snapshot may lead to an old one, which both sides have.
+fn ensure_newest(disk: &Disk, name: &str) -> Result<()> {
+    let is_users = |it: &&Version| !it.name.starts_with(DEMOTED) && !it.name.starts_with(TEMPORARY);
+    let (versions, shown) = (disk.history()?.versions, disk.shown());
+    match versions.iter().skip_while(|it| it.name != name).skip(1).find(is_users) {
+        Some(Version { name: newer, .. }) => bail!(
+            "{shown} had {name} already, and also the newer {newer}, so it is not promoted: \
+             `lunfs disk promote {shown}@NAME` chooses"
+        ),
+        None => Ok(()),
+    }
 }
 
 fn ensure_replica(disk: &Disk) -> Result<()> {

@@ -40,6 +40,7 @@ fn a_replica_is_kept_current_promoted_and_sent_back_without_losing_a_write() {
     refused(&fixture, "lunfs send -i five b/d@six | lunfs receive a/d", "lunfs disk demote");
     let kept = json(&fixture, &["disk", "demote", "a/d"])["snapshot"].take();
     assert_eq!(replicate(&fixture, "b/d@six", "a/d"), 4096);
+    refused(&fixture, "lunfs send b/d@four | lunfs receive --promote a/d", "the newer five");
     ok(&fixture, "lunfs disk promote a/d; cmp a/d b/d");
     let read = format!("lunfs clone a/d@{} a/c >&2; head -c 6 a/c", kept.as_str().unwrap());
     assert_eq!(ok(&fixture, &read), "unsent");

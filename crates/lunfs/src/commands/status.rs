@@ -131,11 +131,15 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     Ok(ExitCode::from(level.exit_code()))
 }
 
-/// Gives the problem of each backup to its mount, or else to the first one if these are all.
+/// Gives the problem of each backup to its mount, or else to the first one if these are all, or if
+/// its mount is unknown.
 fn add_backups(reports: &mut [Report], is_all: bool) {
     for backup in crate::client::backups::monitored() {
         let own = reports.iter().position(|report| report.point == backup.mountpoint);
-        if let Some(report) = own.or(is_all.then_some(0)).and_then(|at| reports.get_mut(at)) {
+        if let Some(report) = own
+            .or((is_all || backup.mountpoint.is_empty()).then_some(0))
+            .and_then(|at| reports.get_mut(at))
+        {
             report.problems.extend(backups::examine(&backup, lunfs_host::now_ms()));
             report.problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
         }

@@ -210,6 +210,7 @@ fn print(ListedDisk { path, error, usage, .. }: &ListedDisk) {
     let by = writer(usage.writer.as_ref().and_then(Option::as_ref), multi_writer);
     let [size, allocated, kept, shared] =
         [Some(size), Some(allocated), kept, shared_max].map(|bytes| or_dash(bytes.map(Size)));
+    let by = usage.role.as_ref().map_or(by, |role| format!("({role})"));
     outln!(
         "{size:>10}  {allocated:>10}  {kept:>13}  {shared:>10}  {snapshots:>9}  {by:12}  {path}"
     );
