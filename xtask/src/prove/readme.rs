@@ -70,7 +70,7 @@ fn commands(readme: &str) -> String {
 const SECTIONS: &[(&str, &str, &str)] = &[
     ("disks.md", "## Commands", DISK_SETUP),
     ("vms.md", "## Exports", EXPORT_SETUP),
-    ("backup.md", "## Incremental backups", ""),
+    ("backup.md", "## With other backup programs", ""),
     ("scripts.md", "# Scripts", ""),
     ("troubleshooting.md", "## Looking inside", ""),
 ];
