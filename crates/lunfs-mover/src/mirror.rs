@@ -17,6 +17,9 @@ use crate::target::{Target, ensure_room};
 /// guest.
 const GAP: u64 = 64 << 10;
 
+/// Bytes that one request allocates.
+const ALLOCATION: u64 = 1 << 30;
+
 /// A source and its target.
 pub struct Mirror<'a> {
     pub source: &'a Disk,
@@ -105,6 +108,9 @@ impl<'a> Mirror<'a> {
         ensure_room(&self.target.disk, total)?;
         pace.begin(step, total);
         self.target.apply(delta, |to, progress| {
+            if job.options.offload {
+                offload::allocate(difference.pieces(ALLOCATION), &to.file)?;
+            }
             let copy = |piece: Piece| {
                 pace.admit(piece.data())?;
                 match job.options.offload {

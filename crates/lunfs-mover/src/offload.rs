@@ -3,10 +3,14 @@
 //! Invariant: the array's copy counts only if the source was at the same place before and after it.
 //! A merge may move the blocks of a snapshot, and another file then gets the old ones.
 
-use anyhow::Result;
+use std::fs::File;
+
+use anyhow::{Context, Result};
 use lunfs_api::transfer::Fill;
 use lunfs_api::{ErrorKind, request};
+use lunfs_core::OFFLOAD_MAX;
 use lunfs_format::{BLOCK, EXTENT_BLOCKS};
+use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::disk::{call, is_reply};
 use crate::job::Job;
@@ -15,6 +19,18 @@ use crate::reader::Reader;
 use crate::target::Filling;
 
 const EXTENT: u64 = EXTENT_BLOCKS as u64 * BLOCK as u64;
+
+/// Allocates the destinations of all long ranges, which spares each copy a commit.
+pub fn allocate(ranges: impl Iterator<Item = Result<Piece>>, to: &File) -> Result<()> {
+    for range in ranges {
+        let range = range?;
+        if range.data() >= OFFLOAD_MAX {
+            fallocate(to, FallocateFlags::KEEP_SIZE, range.at, range.len)
+                .context("cannot allocate")?;
+        }
+    }
+    Ok(to.sync_all()?)
+}
 
 /// Copies a piece of at most `OFFLOAD_MAX` bytes of data.
 pub fn copy(piece: Piece, disks: (&Reader, &Filling<'_>), job: &Job) -> Result<()> {

@@ -33,10 +33,12 @@ impl DataPath {
             let is_whole = at.is_multiple_of(EXTENT) && len.is_multiple_of(EXTENT);
             let end = at.checked_add(len).filter(|_| is_whole && (1..=OFFLOAD_MAX).contains(&len));
             let end = end.ok_or_else(unfit)?;
-            self.fallocate(file, at, len, Fallocate::Allocate { keep_size: true }).await?;
-            if *what != Offload::Zeroes {
-                // After a crash before this, the blocks would be free under a running copy.
-                self.fsync(file).await?;
+            if !self.owns_durably(file, (at, end)).await? {
+                self.fallocate(file, at, len, Fallocate::Allocate { keep_size: true }).await?;
+                if *what != Offload::Zeroes {
+                    // After a crash before this, the blocks would be free under a running copy.
+                    self.fsync(file).await?;
+                }
             }
             let (contents, state) = self.share_for_writing(file, end).await?.ok_or_else(unfit)?;
             let mut plans = Vec::new();
@@ -52,6 +54,21 @@ impl DataPath {
             self.note_written(&state, contents.id, end);
             Ok(())
         })
+    }
+
+    /// Whether all blocks of these extents are the file's, even after a crash.
+    async fn owns_durably(&self, file: FileId, (at, end): (u64, u64)) -> Result<bool> {
+        let Some((contents, state)) = self.share_for_writing(file, end).await? else {
+            return Ok(false);
+        };
+        for index in at / EXTENT..end / EXTENT {
+            let is_allocated =
+                self.current_entry(contents.id, index).await?.allocated() == u64::MAX;
+            if !is_allocated || !self.inodes.is_committed(&state, index, end) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     async fn fill_runs(&self, plans: &[ExtentWrite], mut what: Offload) -> Result<()> {

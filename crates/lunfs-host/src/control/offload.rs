@@ -65,9 +65,10 @@ impl Server {
         }
         let mut is_marked = copies.is_marked.lock().await;
         if !*is_marked {
-            // It is durable with the destination, so before the array begins.
             let mark = random_bytes::<16>();
             self.volume.files.set_xattr(disk, OFFLOAD_XATTR, &mark, XattrMode::Any).await?;
+            // Before the array begins: after a crash, only the mark keeps its destination.
+            self.volume.data.fsync(disk).await?;
             *is_marked = true;
         }
         drop(is_marked);
