@@ -21,7 +21,8 @@ fn unfit() -> Error {
 
 impl DataPath {
     /// Fills a range inside a file that has no other writer. After `Unsupported`, its contents are
-    /// undefined, and `write` may follow. It is durable after `fsync`.
+    /// undefined, and `write` may follow. It is durable after `fsync`. A caller that has allocated
+    /// the range beforehand must have synced that.
     pub fn offload<'a>(
         &'a self,
         file: FileId,
