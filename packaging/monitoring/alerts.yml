@@ -195,3 +195,19 @@ groups:
         annotations:
           summary: "{{ $labels.backup }} has no recent backup"
           description: "`lunfs status` on {{ $labels.instance }} says why."
+
+      - alert: LunfsSourceUnreachable
+        expr: lunfs_source_wait_seconds > 10
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A VM on {{ $labels.volume }} waits for the source of its disk"
+          description: "`lunfs status` on {{ $labels.instance }} names the disk and the cause."
+
+      - alert: LunfsFillStalled
+        expr: lunfs_sources_failing > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The data of an instant disk on {{ $labels.volume }} does not arrive"
+          description: "`lunfs status` on {{ $labels.instance }} names the disk and the cause."

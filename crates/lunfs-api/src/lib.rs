@@ -18,6 +18,7 @@
 //! | [`ha`] | leases for the guard, and the state of HA |
 //! | [`backup`] | the outcome of backups, for monitoring |
 //! | [`transfer`] | the roles of disks, and the jobs of the data mover |
+//! | [`source`] | where the data of an instant or archived disk is, and how a daemon reads it |
 //! | [`mod@record`], [`schema`] | how a reply is declared, encoded and described |
 
 #![forbid(unsafe_code)]
@@ -31,6 +32,7 @@ pub mod reply;
 pub mod request;
 mod response;
 pub mod schema;
+pub mod source;
 pub mod transfer;
 pub mod watch;
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::values::*;
 use crate::watch::{Cursor, Status};
-use crate::{ha, reply, transfer};
+use crate::{ha, reply, source, transfer};
 
 /// A request together with the type of its reply.
 pub trait Call {
@@ -491,6 +491,43 @@ requests! {
         /// Treat all clients as able to reconnect.
         assume_reconnect: bool,
     } -> Vec<Request>,
+    /// Create a disk that is usable before the data of its source has arrived.
+    CreateFromSource {
+        /// Its path below the mount point.
+        path: String,
+        /// The source.
+        source: Box<source::Description>,
+        /// All else about it.
+        properties: Box<source::Properties>,
+    } -> reply::Disk,
+    /// Free the data of a disk, which a source has instead.
+    ArchiveDisk {
+        /// The disk.
+        path: String,
+        /// Its only snapshot, which it and the source equal. It is deleted.
+        snapshot: String,
+        /// The source.
+        source: Box<source::Description>,
+    } -> reply::Done,
+    /// The source that a disk still needs.
+    SourceOf {
+        /// The disk.
+        path: String,
+    } -> Option<source::Needed>,
+    /// Have this host store all data of a disk that has a source. The reply is that job.
+    StartFill {
+        /// The disk.
+        path: String,
+        /// Another copy of its source.
+        source: Option<Box<source::Description>>,
+        /// Drop the rate limit of its source.
+        lifts_rate: bool,
+    } -> reply::Job,
+    /// Turn all of a disk that has not arrived into zeroes.
+    GiveUpSource {
+        /// The disk.
+        path: String,
+    } -> reply::Done,
     /// List the running jobs and the last ones that have ended, oldest first.
     Jobs -> Vec<reply::Job>,
     /// Describe a job.

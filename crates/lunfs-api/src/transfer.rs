@@ -134,6 +134,8 @@ pub enum Step {
     Copying,
     /// It copies what a guest has written meanwhile.
     CatchingUp,
+    /// It reads a backup again.
+    Verifying,
 }
 
 impl Step {
@@ -143,6 +145,7 @@ impl Step {
             Step::Starting => "starting",
             Step::Copying => "copying",
             Step::CatchingUp => "catching up",
+            Step::Verifying => "verifying",
         }
     }
 }

@@ -79,6 +79,8 @@ pub struct Status {
     pub holds: Vec<crate::ha::Hold>,
     /// The state of HA, if an agent has run on this mount.
     pub ha: Option<crate::ha::Agent>,
+    /// The sources that this host reads.
+    pub sources: Vec<crate::source::InUse>,
     /// What is new since the cursor of the request, if it had one.
     pub updates: Option<Updates>,
 }

@@ -67,6 +67,8 @@ pub struct Stored {
     pub is_raw: bool,
     /// Its path in the definition of its domain; none if that names a socket.
     pub named: Option<String>,
+    /// The MiB that its guest reads while it boots.
+    pub boot_trace: Vec<u32>,
 }
 
 /// The size of a disk's chunks.
@@ -148,16 +150,21 @@ impl Backup {
 
     /// The entry of a disk, and the hash of each of its chunks.
     pub fn chunks(&self, index: &Index<'_>, disk: &Stored) -> Result<(Node, Vec<Id>)> {
-        let mut node = self.node(index, &disk.path)?;
-        ensure!(CHUNKS.contains(&disk.chunk), "{} has chunks of an unknown size", disk.path);
-        let mut ids = node.content.take().unwrap_or_default();
-        let (count, parts) = (node.size.div_ceil(disk.chunk), disk.chunk as usize / SPARSE);
-        if ids.len() as u64 != count {
-            let part = zeroes(SPARSE as u64);
-            let at = ids.windows(parts).position(|run| run.iter().all(|id| *id == part));
-            at.into_iter().for_each(|at| drop(ids.splice(at..at + parts, [zeroes(disk.chunk)])));
-        }
-        ensure!(ids.len() as u64 == count, "{} was not stored by lunfs: use restic", disk.path);
-        Ok((node, ids))
+        chunks(index, self.snapshot.tree, (&disk.path, disk.chunk))
     }
+}
+
+/// The same for the disk at a path below a tree.
+pub fn chunks(index: &Index<'_>, tree: Id, (path, chunk): (&str, u64)) -> Result<(Node, Vec<Id>)> {
+    let mut node = index.node(tree, decode(path).as_bytes())?;
+    ensure!(CHUNKS.contains(&chunk), "{path} has chunks of an unknown size");
+    let mut ids = node.content.take().unwrap_or_default();
+    let (count, parts) = (node.size.div_ceil(chunk), chunk as usize / SPARSE);
+    if ids.len() as u64 != count {
+        let part = zeroes(SPARSE as u64);
+        let at = ids.windows(parts).position(|run| run.iter().all(|id| *id == part));
+        at.into_iter().for_each(|at| drop(ids.splice(at..at + parts, [zeroes(chunk)])));
+    }
+    ensure!(ids.len() as u64 == count, "{path} was not stored by lunfs: use restic");
+    Ok((node, ids))
 }

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use clap::{ArgGroup, Args};
 use lunfs_api::reply::JobKind;
+use lunfs_api::source::{Needed, Origin};
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::Disk;
 use lunfs_mover::job::{Disks, Job};
@@ -30,9 +31,12 @@ use crate::catalogue::{
 use crate::chunks::{Chunks, Parent};
 use crate::monitor::Monitor;
 use crate::output::{self, size, warn};
+use crate::pin;
 use crate::settings::Settings;
 use crate::source::{Source, ensure_whole, running_domains};
 
+/// Begins the names of the snapshots that backups keep.
+pub const SNAPSHOTS: &str = "lunfs-backup-";
 const WHAT: [&str; 3] = ["disks", "domain", "running_domains"];
 
 /// Command-line arguments.
@@ -104,7 +108,8 @@ pub fn run(settings: &Settings, options: &Options) -> Result<()> {
             if index.lost_packs > 0 {
                 warn("packs are missing, so older backups may be damaged: run `restic check`");
             }
-            let run = Run { options, index: &index, lock, backups };
+            let run =
+                Run { is_full: options.full, rate: options.rate, index: &index, lock, backups };
             orders.iter().try_for_each(|(name, disks)| {
                 made.push(run.one(name, disks, &mut monitor)?);
                 made.last().filter(|_| !settings.json).map_or(Ok(()), Made::print)
@@ -125,6 +130,14 @@ pub fn run(settings: &Settings, options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Makes a backup that reads all of one disk, and returns its ID.
+pub fn whole(disk: &Disk, lock: &Held<'_>, (index, rate): (&Index<'_>, Option<u64>)) -> Result<Id> {
+    let mut made = Made { name: disk.shown(), ..Made::default() };
+    let run = Run { is_full: true, rate, index, lock, backups: Vec::new() };
+    run.back_up(&Source { disks: vec![disk.clone()], domain: None }, &mut made)?;
+    made.id.context("the backup has no ID")
+}
+
 impl Made {
     fn print(&self) -> Result<()> {
         let Some(id) = self.id else { return Ok(()) };
@@ -135,7 +148,8 @@ impl Made {
 }
 
 struct Run<'a> {
-    options: &'a Options,
+    is_full: bool,
+    rate: Option<u64>,
     index: &'a Index<'a>,
     lock: &'a Held<'a>,
     backups: Vec<Backup>,
@@ -173,15 +187,14 @@ impl Run<'_> {
 
     fn back_up(&self, source: &Source, made: &mut Made) -> Result<()> {
         let series = digest(&format!("{}/{}", self.index.repository.config.id, made.name));
-        let prefix = format!("lunfs-backup-{}-", &series[..8]);
+        let prefix = format!("{SNAPSHOTS}{}-", &series[..8]);
         let snapshot = format!("{prefix}{}", Id(random()).short());
         let job = Job::start(
             JobKind::Backup,
             &Disks::Reads(&source.disks[0]),
-            &output::mover(self.options.rate),
+            &output::mover(self.rate),
         )?;
-        let last =
-            self.backups.iter().rfind(|it| it.name == made.name).filter(|_| !self.options.full);
+        let last = self.backups.iter().rfind(|it| it.name == made.name).filter(|_| !self.is_full);
         // A damaged parent only costs time.
         let parent = last.and_then(|last| Some((last, last.manifest(self.index).ok()?)));
         let (index, writer) = (self.index, Writer::new(self.index));
@@ -247,6 +260,40 @@ impl Making<'_> {
     }
 
     fn disk(&mut self, disk: &Disk, round: u64) -> Result<(Stored, Node)> {
+        let (stored, node) = match disk.source()? {
+            Some(source) => self.unarrived(disk, source)?,
+            None => self.read(disk, round)?,
+        };
+        let (serial, is_raw, found) = (disk.serial()?, disk.is_raw()?, disk.pin()?.metadata()?);
+        let (uid, gid, mode) = (found.uid(), found.gid(), found.mode() & 0o777);
+        let (path, boot_trace) = (disk.shown(), disk.boot_trace()?);
+        Ok((Stored { path, serial, is_raw, boot_trace, ..stored }, Node { uid, gid, mode, ..node }))
+    }
+
+    /// An archived disk is in the repository already, so its backup recalls nothing.
+    fn unarrived(&self, disk: &Disk, source: Needed) -> Result<(Stored, Node)> {
+        let stored = || {
+            let Origin::Backup(it) = source.description.filter(|_| source.is_unchanged)?.origin
+            else {
+                return None;
+            };
+            let node = self
+                .index
+                .node(pin::id(&it.tree).ok()?, decode(&it.path).as_encoded_bytes())
+                .ok()?;
+            let is_whole =
+                node.content.iter().flatten().all(|id| self.index.has(BlobKind::Data, *id));
+            is_whole.then_some((Stored { chunk: it.chunk, ..Stored::default() }, node))
+        };
+        stored().with_context(|| {
+            format!(
+                "not all of its data is on the volume: run `lunfs disk fill {}` first",
+                disk.shown()
+            )
+        })
+    }
+
+    fn read(&mut self, disk: &Disk, round: u64) -> Result<(Stored, Node)> {
         reader::sweep(disk);
         let (lineage, version) = (disk.ensure_lineage()?, disk.version(self.snapshot)?);
         let (size, reader) = (version.size, &Reader::open(disk, &version)?);
@@ -268,17 +315,8 @@ impl Making<'_> {
             self.made.mismatch = true;
         }
         let content = Some(chunks.content(changed.flatten().map_or_else(|| chunks.whole(), Ok)?)?);
-        let (serial, is_raw, found) = (disk.serial()?, disk.is_raw()?, disk.pin()?.metadata()?);
-        let stored = Stored {
-            path: disk.shown(),
-            version: id_of(&lineage, &version),
-            chunk,
-            serial,
-            is_raw,
-            named: None,
-        };
-        let (uid, gid, mode) = (found.uid(), found.gid(), found.mode() & 0o777);
-        Ok((stored, Node { uid, gid, mode, size, content, ..Node::default() }))
+        let stored = Stored { version: id_of(&lineage, &version), chunk, ..Stored::default() };
+        Ok((stored, Node { size, content, ..Node::default() }))
     }
 
     /// The last backup of a disk, if its snapshot is still there.

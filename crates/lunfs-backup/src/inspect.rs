@@ -61,7 +61,7 @@ pub fn list(settings: &Settings, List { name }: &List) -> Result<()> {
 /// Reads each blob of the backups once.
 pub fn verify(settings: &Settings, options: &Verify) -> Result<()> {
     let repository = settings.open()?;
-    settings.reading(&repository, options.no_lock, || {
+    settings.reading(&repository, options.no_lock, |_| {
         let listed @ (all, unread) = &catalogue::list(&repository)?;
         let is_last = |it: &&Backup| {
             all.iter().rfind(|other| other.name == it.name).is_some_and(|last| last.id == it.id)

@@ -7,20 +7,24 @@
 //! | `output` | text for people, and JSON |
 //! | `settings`, `catalogue`, `source` | the repository; its backups; the disks of a new one |
 //! | `chunks`, `monitor` | which parts of a disk are read; the outcome for `lunfs status` |
-//! | `create`, `restore`, `inspect` | the commands |
+//! | `pin` | a backup as the source of a disk |
+//! | `create`, `restore`, `inspect`, `supply`, `archive` | the commands |
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
+mod archive;
 mod catalogue;
 mod chunks;
 mod create;
 mod inspect;
 mod monitor;
 mod output;
+mod pin;
 mod restore;
 mod settings;
 mod source;
+mod supply;
 
 use std::process::ExitCode;
 
@@ -55,6 +59,13 @@ enum Command {
     Verify(inspect::Verify),
     /// Restore a backup as new disks; nothing is overwritten
     Restore(restore::Options),
+    /// Offer a backup as disks without copying it, to fetch a file or to test that it boots
+    Mount(restore::Mount),
+    /// Move idle disks into the repository; the next start of a VM recalls them
+    #[command(hide = true, override_usage = "lunfs archive [OPTIONS] --idle <TIME> <PATHS>...")]
+    Archive(archive::Options),
+    #[command(hide = true)]
+    Supply(supply::Options),
 }
 
 fn run(Arguments { settings, command }: &Arguments) -> Result<()> {
@@ -69,6 +80,9 @@ fn run(Arguments { settings, command }: &Arguments) -> Result<()> {
         Command::List(options) => inspect::list(settings, options),
         Command::Verify(options) => inspect::verify(settings, options),
         Command::Restore(options) => restore::run(settings, options),
+        Command::Mount(options) => restore::mount(settings, options),
+        Command::Archive(options) => archive::run(settings, options),
+        Command::Supply(options) => supply::run(options),
     }
 }
 

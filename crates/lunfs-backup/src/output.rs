@@ -43,6 +43,14 @@ pub fn rate(text: &str) -> Result<u64> {
     Ok(rate)
 }
 
+/// Parses a time, as in `90d`.
+pub fn seconds(text: &str) -> Result<u64> {
+    let units = [("s", 1), ("min", 60), ("h", 3600), ("d", 86_400), ("w", 604_800)];
+    let parse =
+        |(unit, seconds)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(seconds);
+    units.into_iter().find_map(parse).context("a whole number with s, min, h, d or w, as in 90d")
+}
+
 /// The options of the mover, with progress on a terminal.
 pub fn mover(rate: Option<u64>) -> Options {
     let shown = AtomicU64::new(u64::MAX);

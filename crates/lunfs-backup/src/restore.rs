@@ -1,7 +1,7 @@
-//! `lunfs backup restore`.
+//! `lunfs backup restore` and `lunfs backup mount`.
 //!
 //! Each disk is filled as `NAME.partial`, with a role that keeps users away. All get their names
-//! only when all are complete.
+//! only when all are complete. An instant or mounted disk has the backup as its source instead.
 
 use std::fs::{self, Permissions};
 use std::io::Write as _;
@@ -11,19 +11,23 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lunfs_api::reply::JobKind;
+use lunfs_api::source::{Origin, Properties, SourceState, StoredDisk};
 use lunfs_api::transfer::{Peer, Role, RoleKind, Step, Version};
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::{Disk, LINEAGE_XATTR};
 use lunfs_mover::job::{Disks, Job};
-use lunfs_mover::pipeline;
 use lunfs_mover::plan::{Delta, TEMPORARY, digest, plan};
 use lunfs_mover::target::{self, Target};
-use lunfs_restic::format::BlobKind;
+use lunfs_mover::{instant, pipeline};
+use lunfs_restic::format::{BlobKind, Node};
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
+use lunfs_restic::lock::Held;
+use lunfs_restic::repository::Repository;
 
 use crate::catalogue::{self, Backup, DEFINITION, Manifest, NVRAM, Stored, zeroes};
 use crate::output;
+use crate::pin::{self, Pins};
 use crate::settings::Settings;
 
 /// The free space is checked after this many bytes, and must exceed them.
@@ -46,6 +50,41 @@ pub struct Options {
     /// Take no lock, as in a repository that is full or read-only
     #[arg(long)]
     no_lock: bool,
+    /// Return at once with usable disks, whose data arrives as it is read, and in the background
+    #[arg(long)]
+    instant: bool,
+}
+
+/// The arguments of `mount`.
+#[derive(Args)]
+pub struct Mount {
+    /// The name of a backup, for its last one; or the start of an ID
+    backup: String,
+    /// A directory on a lunfs volume, or the name of a single disk
+    path: PathBuf,
+    /// Only the disk that had this path or file name; may be repeated
+    #[arg(long, value_name = "PATH")]
+    file: Vec<PathBuf>,
+    /// Accept writes, which are thrown away with the disk
+    #[arg(long)]
+    writable: bool,
+    /// Take no lock, as in a repository that is full or read-only
+    #[arg(long)]
+    no_lock: bool,
+}
+
+/// Offers the disks of a backup without copying them.
+pub fn mount(
+    settings: &Settings,
+    Mount { backup, path, file, writable, no_lock }: &Mount,
+) -> Result<()> {
+    let (backup, to, file) = (backup.clone(), Some(path.clone()), file.clone());
+    let state = if *writable { SourceState::Mounted } else { SourceState::MountedReadOnly };
+    restore(
+        settings,
+        &Options { backup, to, file, rate: None, no_lock: *no_lock, instant: true },
+        &state,
+    )
 }
 
 impl Options {
@@ -79,42 +118,64 @@ impl Options {
 
 /// Restores the disks, and the definition of a domain.
 pub fn run(settings: &Settings, options: &Options) -> Result<()> {
-    let repository = settings.open()?;
-    settings.reading(&repository, options.no_lock, || {
-        let all = catalogue::list(&repository)?;
-        let (backup, index) = (catalogue::find(&all, &options.backup)?, &Index::load(&repository)?);
+    restore(settings, options, &SourceState::Filling)
+}
+
+fn restore(settings: &Settings, options: &Options, state: &SourceState) -> Result<()> {
+    let repository = &settings.open()?;
+    settings.reading(repository, options.no_lock, |lock| {
+        let all = catalogue::list(repository)?;
+        let (backup, index) = (catalogue::find(&all, &options.backup)?, &Index::load(repository)?);
         let (restore, manifest) =
             (Restore { backup, index, rate: options.rate }, backup.manifest(index)?);
-        let targets = options.targets(&manifest)?;
-        let mut unnamed = Vec::new();
-        for (stored, new) in &targets {
-            if !new.history().is_ok_and(|it| {
-                it.role.is_some_and(|it| it.is_complete && it.peer == restore.role(stored).peer)
-            }) {
-                new.ensure_free().context("nothing is overwritten")?;
-                unnamed.push((stored, new));
-            }
-        }
-        unnamed.iter().try_for_each(|(stored, new)| restore.fill(stored, &new.partial()))?;
-        let definition = restore.domain(&manifest, &targets)?;
-        unnamed.iter().try_for_each(|(_, new)| new.partial().rename(new))?;
-        // Last: after a crash before this, the same command finds them by their roles.
-        for (_, new) in &targets {
-            new.delete_snapshots(|_| true)?;
-            new.set_xattr(LINEAGE_XATTR, None)?;
-        }
-        targets.iter().try_for_each(|(_, new)| new.set_role(None, None))?;
+        let (targets, is_kept) = (options.targets(&manifest)?, *state == SourceState::Filling);
+        let define = || if is_kept { restore.domain(&manifest, &targets) } else { Ok(None) };
+        let definition = match options.instant {
+            true => restore.attach_all(
+                &pins(settings, repository, lock, options.rate)?,
+                &targets,
+                (state, define),
+            )?,
+            false => restore.copy_all(&targets, define)?,
+        };
         let disks: Vec<String> = targets.iter().map(|(_, new)| new.shown()).collect();
-        let mut text: String = disks
-            .iter()
-            .map(|it| format!("{it} is restored, as of {:.0}\n", backup.time))
-            .collect();
+        let line = |disk| match (is_kept, options.instant) {
+            (false, _) => format!(
+                "{disk} shows the backup of {:.0}, until `lunfs disk delete`\n",
+                backup.time
+            ),
+            (_, true) => format!(
+                "{disk} is usable, as of {:.0}; `lunfs disk fill {disk}` waits for its data\n",
+                backup.time
+            ),
+            (_, false) => format!("{disk} is restored, as of {:.0}\n", backup.time),
+        };
+        let mut text: String = disks.iter().map(line).collect();
         text.extend(definition.iter().map(|path| format!("next: virsh define {path}")));
         settings.print(
             &serde_json::json!({ "id": backup.id, "disks": disks, "definition": definition }),
             &text,
         )
     })
+}
+
+fn pins<'a>(
+    settings: &Settings,
+    repository: &'a Repository,
+    lock: Option<&'a Held<'a>>,
+    rate: Option<u64>,
+) -> Result<Pins<'a>> {
+    let variables = (!pin::is_configured(repository)).then(|| settings.variables()).transpose()?;
+    if variables.is_some() {
+        let advice = pin::advice();
+        output::warn(&format!(
+            "only this machine can read the repository, until it restarts: {advice}"
+        ));
+    }
+    if lock.is_none() {
+        output::warn("the backup is not pinned: do not let restic forget it while a disk needs it");
+    }
+    Ok(Pins { repository, lock, variables, rate })
 }
 
 struct Restore<'a> {
@@ -124,6 +185,79 @@ struct Restore<'a> {
 }
 
 impl Restore<'_> {
+    /// Returns the result of `define`.
+    fn copy_all<T>(
+        &self,
+        targets: &[(&Stored, Disk)],
+        define: impl Fn() -> Result<T>,
+    ) -> Result<T> {
+        let mut unnamed = Vec::new();
+        for (stored, new) in targets {
+            if !new.history().is_ok_and(|it| {
+                it.role.is_some_and(|it| it.is_complete && it.peer == self.role(stored).peer)
+            }) {
+                new.ensure_free().context("nothing is overwritten")?;
+                unnamed.push((stored, new));
+            }
+        }
+        unnamed.iter().try_for_each(|(stored, new)| self.fill(stored, &new.partial()))?;
+        let defined = define()?;
+        unnamed.iter().try_for_each(|(_, new)| new.partial().rename(new))?;
+        // Last: after a crash before this, the same command finds them by their roles.
+        for (_, new) in targets {
+            new.delete_snapshots(|_| true)?;
+            new.set_xattr(LINEAGE_XATTR, None)?;
+        }
+        targets.iter().try_for_each(|(_, new)| new.set_role(None, None)).map(|()| defined)
+    }
+
+    /// The same for disks with a source. An unchanged one that an earlier run has made stays.
+    fn attach_all<T>(
+        &self,
+        pins: &Pins<'_>,
+        targets: &[(&Stored, Disk)],
+        (state, define): (&SourceState, impl Fn() -> Result<T>),
+    ) -> Result<T> {
+        let mut missing = Vec::new();
+        for (stored, new) in targets {
+            let found =
+                new.source().unwrap_or_default().filter(|it| it.is_unchanged && it.state == *state);
+            let tree = self.backup.snapshot.tree.to_string();
+            let origin = found.and_then(|it| it.description).map(|it| it.origin);
+            let is_same = |it: &StoredDisk| it.tree == tree && it.path == stored.path;
+            if !matches!(origin, Some(Origin::Backup(it)) if is_same(&it)) {
+                new.ensure_free().context("nothing is overwritten")?;
+                missing.push((stored, new, self.present(stored)?));
+            }
+        }
+        let defined = define()?;
+        for (stored, new, node) in missing {
+            let source = pins.add((self.backup, stored), new)?;
+            let properties = Properties {
+                state: state.clone(),
+                access: Some((node.uid, node.gid, node.mode)),
+                serial: Some(stored.serial.clone()),
+                is_raw: stored.is_raw,
+                boot_trace: stored.boot_trace.clone(),
+            };
+            instant::create((new, &source), properties, || pins.remove(&source))?;
+        }
+        Ok(defined)
+    }
+
+    /// The entry of a disk whose packs all exist. Otherwise its guest would hang much later.
+    fn present(&self, stored: &Stored) -> Result<Node> {
+        let ((node, ids), zero) = (self.backup.chunks(self.index, stored)?, zeroes(stored.chunk));
+        let lost =
+            ids.iter().filter(|id| **id != zero && !self.index.has(BlobKind::Data, **id)).count();
+        ensure!(
+            lost == 0,
+            "{lost} chunks of {} are missing; `restic check` lists all damage",
+            stored.path
+        );
+        Ok(node)
+    }
+
     fn role(&self, stored: &Stored) -> Role {
         let (id, path) = (self.backup.id, &stored.path);
         let peer =
@@ -147,6 +281,7 @@ impl Restore<'_> {
             std::os::unix::fs::chown(partial.pin()?, Some(node.uid), Some(node.gid))?;
             fs::set_permissions(partial.pin()?, Permissions::from_mode(node.mode & 0o777))?;
             partial.set_identity(Some(stored.serial.clone()), stored.is_raw)?;
+            partial.set_boot_trace(&stored.boot_trace)?;
             target.complete()
         };
         let shown = partial.shown();

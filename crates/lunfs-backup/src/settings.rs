@@ -1,8 +1,9 @@
 //! Finds the repository and its secrets. No secret comes from the command line.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{env, fs};
 
@@ -11,12 +12,14 @@ use clap::Args;
 use lunfs_restic::backend::Access;
 use lunfs_restic::lock::{self, Held};
 use lunfs_restic::repository::Repository;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::output;
 
 /// Variables, for the timer and for commands.
-const FILE: &str = "/etc/lunfs/backup.env";
+pub const FILE: &str = "/etc/lunfs/backup.env";
+const REPOSITORY: &str = "RESTIC_REPOSITORY";
+const PASSWORD: &str = "RESTIC_PASSWORD";
 
 /// The options of all commands.
 #[derive(Args)]
@@ -49,6 +52,78 @@ fn assignments(text: &str) -> BTreeMap<String, String> {
     text.lines().filter_map(assignment).collect()
 }
 
+type Open = fn(&str, Access<'_>, &[u8]) -> Result<Repository>;
+
+/// A variable of the environment, if a backend may use it.
+fn setting((name, value): (OsString, OsString)) -> Option<(String, String)> {
+    let (name, value) = (name.into_string().ok()?, value.into_string().ok()?);
+    let is_known = ["RESTIC_", "AWS_", "SSL_CERT_FILE"].iter().any(|start| name.starts_with(start));
+    (is_known && !value.is_empty()).then_some((name, value))
+}
+
+/// Variables of restic.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Variables(BTreeMap<String, String>);
+
+impl Variables {
+    /// Those in a file; none if it is missing.
+    pub fn of_file(path: &Path) -> Result<Variables> {
+        match fs::read_to_string(path) {
+            Err(e) if e.kind() == ErrorKind::NotFound => Ok(Variables::default()),
+            text => Ok(Variables(assignments(
+                &text.with_context(|| format!("cannot read {}", path.display()))?,
+            ))),
+        }
+    }
+
+    /// Either form of a setting here precedes both in `others`.
+    fn before(mut self, mut others: Variables) -> Variables {
+        for name in [REPOSITORY, PASSWORD] {
+            let forms = [name.into(), format!("{name}_FILE")];
+            if forms.iter().any(|form| self.0.contains_key(form)) {
+                others.0.retain(|other, _| !forms.contains(other));
+            }
+        }
+        others.0.append(&mut self.0);
+        others
+    }
+
+    /// Reads the files of location and password, and makes a directory absolute.
+    pub fn resolved(mut self) -> Result<Variables> {
+        for name in [REPOSITORY, PASSWORD] {
+            let in_file = format!("{name}_FILE");
+            if let Some(path) = self.0.remove(&in_file) {
+                let text =
+                    fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
+                self.0.insert(name.into(), text.trim().into());
+            }
+            ensure!(self.0.contains_key(name), "set {name} or {in_file}, as in {FILE}");
+        }
+        let location = self.0.get_mut(REPOSITORY).expect("it is set");
+        if location.split_once(':').is_none_or(|(scheme, _)| scheme.contains('/')) {
+            *location = std::path::absolute(&*location)?.to_string_lossy().into();
+        }
+        Ok(self)
+    }
+
+    /// Whether they name the repository that was shown so.
+    pub fn is_at(&self, shown: &str) -> bool {
+        self.0.get(REPOSITORY).is_some_and(|location| location == shown)
+    }
+
+    /// Opens the repository of resolved variables.
+    pub fn open(&self, timeout: Duration) -> Result<Repository> {
+        self.connect(Repository::open, timeout)
+    }
+
+    fn connect(&self, open: Open, timeout: Duration) -> Result<Repository> {
+        let (variable, password) = (|name: &str| self.0.get(name).cloned(), &self.0[PASSWORD]);
+        ensure!(!password.is_empty(), "the password is empty");
+        let access = Access { variable: &variable, timeout, notify: output::warn };
+        open(&self.0[REPOSITORY], access, password.as_bytes())
+    }
+}
+
 impl Settings {
     /// Creates the repository.
     pub fn create(&self) -> Result<Repository> {
@@ -74,55 +149,37 @@ impl Settings {
         &self,
         repository: &Repository,
         no_lock: bool,
-        work: impl FnOnce() -> Result<T>,
+        work: impl FnOnce(Option<&Held<'_>>) -> Result<T>,
     ) -> Result<T> {
         if no_lock {
-            return work();
+            return work(None);
         }
-        let locked = self.locked(repository, |_| Ok(work()));
+        let locked = self.locked(repository, |lock| Ok(work(Some(lock))));
         locked.context("cannot lock the repository (--no-lock reads it nevertheless)")?
     }
 
-    fn connect(
-        &self,
-        open: fn(&str, Access<'_>, &[u8]) -> Result<Repository>,
-    ) -> Result<Repository> {
-        let stored = match fs::read_to_string(FILE) {
-            Err(e) if e.kind() == ErrorKind::NotFound => BTreeMap::new(),
-            text => assignments(&text.with_context(|| format!("cannot read {FILE}"))?),
-        };
-        let read = |path: PathBuf| {
-            let text = fs::read_to_string(&path)
-                .with_context(|| format!("cannot read {}", path.display()))?;
-            Ok::<_, anyhow::Error>(text.trim().to_owned())
-        };
-        let own = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
-        let variable = |name: &str| own(name).or_else(|| stored.get(name).cloned());
-        // Either form in the environment precedes both in the file.
-        let setting = |name: &str| {
-            let in_file = format!("{name}_FILE");
-            let of = |get: &dyn Fn(&str) -> Option<String>| {
-                get(&in_file).map(|it| read(it.into())).or(get(name).map(Ok))
-            };
-            of(&own)
-                .or_else(|| of(&variable))
-                .with_context(|| format!("set {name} or {in_file}, as in {FILE}"))?
-        };
+    /// All variables that lead to the repository, with their values in place of files.
+    pub fn variables(&self) -> Result<Variables> {
+        let own = Variables(env::vars_os().filter_map(setting).collect());
         let is_public = |it: &String| !(it.contains("://") && it.contains('@'));
         ensure!(
             self.repo.iter().all(is_public),
             "all users can read a command line: put this location into RESTIC_REPOSITORY"
         );
-        let location = self.repo.clone().map_or_else(|| setting("RESTIC_REPOSITORY"), Ok)?;
-        let password =
-            self.password_file.clone().map_or_else(|| setting("RESTIC_PASSWORD"), read)?;
-        ensure!(!password.is_empty(), "the password is empty");
-        let timeout = Duration::from_secs(self.timeout.into());
-        open(
-            &location,
-            Access { variable: &variable, timeout, notify: output::warn },
-            password.as_bytes(),
-        )
+        let given = [
+            (REPOSITORY.into(), self.repo.clone()),
+            (
+                format!("{PASSWORD}_FILE"),
+                self.password_file.as_ref().map(|it| it.to_string_lossy().into()),
+            ),
+        ];
+        let given =
+            Variables(given.into_iter().filter_map(|(name, value)| Some((name, value?))).collect());
+        given.before(own).before(Variables::of_file(Path::new(FILE))?).resolved()
+    }
+
+    fn connect(&self, open: Open) -> Result<Repository> {
+        self.variables()?.connect(open, Duration::from_secs(self.timeout.into()))
     }
 
     /// Prints a result as JSON, or else its text, if any.

@@ -4,6 +4,7 @@
 
 mod domains;
 mod faults;
+mod instant;
 mod proxy;
 mod rounds;
 mod site;

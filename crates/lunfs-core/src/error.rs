@@ -41,6 +41,8 @@ pub enum Kind {
     Locked,
     /// A job is still filling the disk.
     Incomplete,
+    /// The data has not arrived from the disk's source yet.
+    Absent,
     /// The file has the maximum number of byte-range locks.
     NoLocks,
     /// Waiting would deadlock.
@@ -138,6 +140,7 @@ impl Kind {
             Kind::NoAttribute => "there is no such extended attribute",
             Kind::Locked => "another process has locked it",
             Kind::Incomplete => "a job is still writing it",
+            Kind::Absent => "its data has not arrived yet",
             Kind::NoLocks => "the file has too many locks",
             Kind::Deadlock => "waiting would deadlock",
             Kind::Interrupted => "interrupted by a signal",

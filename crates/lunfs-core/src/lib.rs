@@ -33,7 +33,7 @@
 //! identity or fence, and `check` is the checker, which shares with the layers only the reading of
 //! a journal without headers.
 //!
-//! Rules R1..R30 and write ordering: docs/protocol.md.
+//! Rules R1..R33 and write ordering: docs/protocol.md.
 #![forbid(unsafe_code)]
 
 mod base;
@@ -76,6 +76,8 @@ mod vdisk;
 mod volume;
 mod waits;
 
+pub use chain::absent::PIECE;
+pub use chain::source::{SOURCE_XATTR, SourceMode, SourceRecord};
 pub use chain::user::SHARED_XATTR;
 pub use counters::Counters;
 pub use damage::{DamageMonitor, ShownDamage};
@@ -88,7 +90,9 @@ pub use device::{OUTAGE_SILENCE, policy, settle};
 pub use directory::Directories;
 pub use error::{Error, Kind, Result};
 pub use file::Files;
-pub use file::attributes::{ANY_FORMAT_XATTR, DISKS_XATTR, GUEST_XATTR, RAW_XATTR, SERVED_XATTR};
+pub use file::attributes::{
+    ANY_FORMAT_XATTR, BOOT_XATTR, DISKS_XATTR, GUEST_XATTR, RAW_XATTR, SERVED_XATTR,
+};
 pub use file::freeing::RunningFree;
 pub use file::openers::Sharing;
 pub use file::privileges::Writer;
@@ -125,6 +129,9 @@ pub use vdisk::diff::Change;
 pub use vdisk::map::{Mapping, MappingSource};
 pub use vdisk::merge::{MERGE_POSTPONEMENT, RunningMerge};
 pub use vdisk::snapshot::{DISKS_AT_ONCE_MAX, SnapshotStatus};
+pub use vdisk::source::{
+    DiskSource, Fetched, NewSource, Piece, RunningFill, Source, SourceStatus, Sources,
+};
 pub use vdisk::space::{DiskStatus, Figures};
 pub use vdisk::version::{DiskVersion, Page};
 pub use volume::Volume;

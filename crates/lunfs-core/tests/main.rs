@@ -60,6 +60,7 @@ mod rollback;
 mod scale;
 mod shared_layers;
 mod silence;
+mod sources;
 mod space;
 mod store;
 mod stray_writes;

@@ -5,6 +5,7 @@
 use zerocopy::FromBytes;
 use zerocopy::little_endian::{I64, U16, U32, U64};
 
+use crate::EXTENT_BLOCKS;
 use crate::content::{Content, FORM_BYTES, Tree};
 use crate::error::{DecodeError, assert_valid, require};
 use crate::header::{
@@ -23,6 +24,8 @@ const NANOS_PER_SECOND: u32 = 1_000_000_000;
 const MODE_MAX: u32 = 0o7777;
 /// The layer's map is immutable.
 const FLAG_FROZEN: u16 = 1;
+/// The layer lacks data that a source has. `rdev` is its mark.
+const FLAG_INCOMPLETE: u16 = 2;
 
 raw! {
     #[derive(Clone, Copy)]
@@ -176,6 +179,7 @@ impl Inode {
         let is_layer = kind == FileKind::Layer;
         let parent = LayerRef::of(raw.parent, raw.parent_birth);
         let top = LayerRef::of(raw.top, raw.top_birth);
+        let filled = (raw.flags.get() & FLAG_INCOMPLETE != 0).then_some(raw.rdev.get());
         let inode = Inode {
             version: raw.header.version(),
             owner: raw.header.owner(),
@@ -184,7 +188,7 @@ impl Inode {
             uid: raw.uid.get(),
             gid: raw.gid.get(),
             nlink: raw.nlink.get(),
-            rdev: raw.rdev.get(),
+            rdev: if filled.is_some() { 0 } else { raw.rdev.get() },
             size: raw.size.get(),
             blocks: raw.blocks.get(),
             atime: raw.atime.into(),
@@ -205,11 +209,12 @@ impl Inode {
                 children_births: raw.children_births.get(),
                 depth: raw.depth.get(),
                 disk: top.filter(|_| is_layer),
+                filled,
             },
             content: Content::decode(raw.content_form.get(), content)?,
             xattrs: Tree::decode("xattr_form", "xattr_len", raw.xattr_form.get(), xattrs)?,
         };
-        require(raw.flags.get() & !FLAG_FROZEN == 0, "flags", raw.flags)?;
+        require(raw.flags.get() & !(FLAG_FROZEN | FLAG_INCOMPLETE) == 0, "flags", raw.flags)?;
         require(top.is_some() || raw.top_birth.get() == 0, "top_birth", raw.top_birth)?;
         require(inode.user.is_some() || raw.user_slot.get() == 0, "user_slot", raw.user_slot)?;
         let is_base_layer = is_layer && parent.is_none();
@@ -232,12 +237,13 @@ impl Inode {
         self.xattrs.encode(&mut area);
         encode_with(fields, |raw: &mut RawInode| {
             raw.r#type = u16::from(self.kind.number()).into();
-            raw.flags = if self.layer.frozen { FLAG_FROZEN } else { 0 }.into();
+            let frozen = if self.layer.frozen { FLAG_FROZEN } else { 0 };
+            raw.flags = (frozen | self.layer.filled.map_or(0, |_| FLAG_INCOMPLETE)).into();
             raw.mode = self.mode.into();
             raw.uid = self.uid.into();
             raw.gid = self.gid.into();
             raw.nlink = self.nlink.into();
-            raw.rdev = self.rdev.into();
+            raw.rdev = self.layer.filled.unwrap_or(self.rdev).into();
             raw.size = self.size.into();
             raw.blocks = self.blocks.into();
             raw.atime = self.atime.into();
@@ -306,6 +312,15 @@ impl Inode {
             require(layer.children == 0, "children", layer.children)?;
             require(layer.names == 0, "names", layer.names)?;
             require(layer.depth == 0, "depth", layer.depth)?;
+        }
+        if let Some(filled) = layer.filled {
+            let is_base = layer.frozen && layer.below.is_none() && layer.disk.is_some();
+            require(is_base, "flags", FLAG_INCOMPLETE)?;
+            require(
+                filled <= self.size / (u64::from(EXTENT_BLOCKS) * BLOCK as u64),
+                "rdev",
+                filled,
+            )?;
         }
         require(layer.visible <= SIZE_MAX, "visible", layer.visible)?;
         let births = layer.children_births;
@@ -414,9 +429,16 @@ mod tests {
         }
     }
 
+    fn incomplete() -> Inode {
+        let Inode { layer, .. } = samples::layer();
+        let disk = Some(LayerRef { addr: BlockNo(7000), birth: 1 });
+        let layer = Layer { frozen: true, below: None, disk, filled: Some(3), ..layer };
+        Inode { size: 1 << 20, layer, ..samples::layer() }
+    }
+
     codec_tests! {
         LAYOUT, samples::directory(), samples::symlink(), mapped(), device(), samples::disk(),
-            samples::layer();
+            samples::layer(), incomplete();
         encode: |inode: &Inode, volume, at| inode.encode(volume, BlockNo(at)),
         decode: |bytes: &[u8], volume, at| Inode::decode(bytes, volume, BlockNo(at)),
     }
@@ -433,6 +455,7 @@ mod tests {
             ("type", 10),
             ("flags", 1),
             ("flags", 2),
+            ("flags", 4),
             ("top", 77),
             ("top_birth", 1),
             ("user_slot", 3),

@@ -65,6 +65,8 @@ pub struct Layer {
     pub depth: u32,
     /// The disk that the layer was created for. The layer is its top until frozen.
     pub disk: Option<LayerRef>,
+    /// Set while the layer is incomplete: an extent from this one on that has no entry is absent.
+    pub filled: Option<u64>,
 }
 
 impl Layer {

@@ -35,6 +35,11 @@ impl HostError {
         HostError { source: Some(cause.into()), ..HostError::new(message) }
     }
 
+    /// Whether a daemon has responded with a failure, of any kind.
+    pub fn is_refusal(&self) -> bool {
+        self.daemon_kind.is_some()
+    }
+
     /// A peer did not respond in time.
     pub fn timeout(message: impl Into<String>) -> HostError {
         HostError { is_timeout: true, ..HostError::new(message) }

@@ -108,6 +108,11 @@ impl Graph {
         self.files.first().filter(is_whole).filter(|_| self.node["file"]["driver"] == "file")
     }
 
+    /// The stamps of its files.
+    pub fn stamps(&self) -> Vec<(u64, Option<(i64, i64)>)> {
+        self.files.iter().filter_map(ImageFile::stamp).collect()
+    }
+
     /// Ensures that no file was modified since it was opened.
     pub fn ensure_unchanged(&self) -> Result<()> {
         self.files.iter().try_for_each(ImageFile::ensure_unchanged)

@@ -151,6 +151,12 @@ impl ImageFile {
         Ok(())
     }
 
+    /// Its length and ctime when it was opened. `None` for a private file; a device has no ctime.
+    pub fn stamp(&self) -> Option<(u64, Option<(i64, i64)>)> {
+        (self.is_device || !self.dirs.is_empty())
+            .then_some((self.len, (!self.is_device).then_some(self.changed)))
+    }
+
     /// Refuses a file modified since it was opened, as the copy may differ from the checked
     /// contents. Uses ctime, the only timestamp that a user cannot set.
     pub fn ensure_unchanged(&self) -> Result<()> {

@@ -42,6 +42,7 @@ pub fn copy(order: &Order<'_>, options: &Options) -> Result<Summary> {
     if let Some(role) = history.role.as_ref().filter(|_| last.is_none()) {
         return Err(target::refusal(source, role));
     }
+    source.ensure_arrived()?;
     let (lineage, partial) = (source.ensure_lineage()?, to.partial());
     target::create(&partial, &lineage, &role_for(RoleKind::Copying, source, &history))?;
     let job = Job::start(JobKind::Copy, &Disks::Fills(&partial, Some(source)), options)?;
@@ -61,6 +62,7 @@ fn fill(mut mirror: Mirror<'_>, order: &Order<'_>, last: Option<Version>) -> Res
     let partial = &mirror.target.disk;
     partial.delete_snapshots(|it| it.name.starts_with(TEMPORARY) || !is_wanted(it))?;
     partial.set_identity(None, source.is_raw()?)?;
+    partial.set_boot_trace(&source.boot_trace()?)?;
     mirror.target.complete()?;
     mirror.target.release()?;
     partial.rename(to)?;

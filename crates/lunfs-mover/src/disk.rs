@@ -11,9 +11,10 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request::{self, SnapshotName};
+use lunfs_api::source::Needed;
 use lunfs_api::transfer::{History, Role, Version};
 use lunfs_api::{Call, ErrorKind};
-use lunfs_core::{ANY_FORMAT_XATTR, RAW_XATTR};
+use lunfs_core::{ANY_FORMAT_XATTR, BOOT_XATTR, RAW_XATTR};
 use lunfs_host::sys::text::{encode, hex};
 use lunfs_host::sys::trusted_path::PinnedPath;
 use lunfs_host::{HostError, Mount, control, random_bytes};
@@ -148,6 +149,33 @@ impl Disk {
     /// Its role and snapshots.
     pub fn history(&self) -> Result<History> {
         self.call(request::History { path: self.path() })
+    }
+
+    /// The source that it still needs.
+    pub fn source(&self) -> Result<Option<Needed>> {
+        self.call(request::SourceOf { path: self.path() })
+    }
+
+    /// Fails unless all its data is on the volume.
+    pub fn ensure_arrived(&self) -> Result<()> {
+        let shown = self.shown();
+        ensure!(
+            self.source()?.is_none(),
+            "not all data of {shown} is on the volume: run `lunfs disk fill {shown}` first"
+        );
+        Ok(())
+    }
+
+    /// The MiB that its guest reads while it boots.
+    pub fn boot_trace(&self) -> Result<Vec<u32>> {
+        let value = self.xattr(BOOT_XATTR)?.unwrap_or_default();
+        Ok(value.as_chunks().0.iter().map(|piece| u32::from_le_bytes(*piece)).collect())
+    }
+
+    /// Sets that.
+    pub fn set_boot_trace(&self, trace: &[u32]) -> Result<()> {
+        let value: Vec<u8> = trace.iter().flat_map(|piece| piece.to_le_bytes()).collect();
+        self.set_xattr(BOOT_XATTR, (!value.is_empty()).then_some(&value))
     }
 
     /// The snapshot of this name.

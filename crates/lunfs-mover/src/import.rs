@@ -20,7 +20,7 @@ pub fn import(
     let (mut at, mut end) = (0, 0);
     let mut next = || {
         if at == end {
-            (at, end) = data_from(from, at, len).context("cannot find the data of the image")?;
+            (at, end) = next_data(from, at, len).context("cannot find the data of the image")?;
         }
         let piece = Piece { at, len: end - at, has_data: true }.split(PIECE).next();
         at = piece.map_or(at, Piece::end);
@@ -35,15 +35,21 @@ pub fn import(
     pipeline::run(std::iter::from_fn(|| next().transpose()), copy, &mut reach)
 }
 
-/// The next range that may have data; an empty one at the end.
-fn data_from(file: &File, at: u64, len: u64) -> rustix::io::Result<(u64, u64)> {
-    let start = match seek(file, SeekFrom::Data(at)) {
-        Err(Errno::NXIO) => len,
+/// The next offset that may have data, or `len`.
+pub(crate) fn data_from(file: &File, at: u64, len: u64) -> rustix::io::Result<u64> {
+    match seek(file, SeekFrom::Data(at)) {
+        Err(Errno::NXIO) => Ok(len),
         // A block device, or a file system that knows no holes.
-        Err(Errno::INVAL | Errno::OPNOTSUPP) => return Ok((at, len)),
-        start => start?.clamp(at, len),
-    };
-    let end =
-        if start < len { seek(file, SeekFrom::Hole(start))?.clamp(start + 1, len) } else { len };
-    Ok((start, end))
+        Err(Errno::INVAL | Errno::OPNOTSUPP) => Ok(at),
+        start => Ok(start?.clamp(at, len)),
+    }
+}
+
+/// The next range that may have data; an empty one at the end.
+fn next_data(file: &File, at: u64, len: u64) -> rustix::io::Result<(u64, u64)> {
+    let start = data_from(file, at, len)?;
+    match (start < len).then(|| seek(file, SeekFrom::Hole(start))) {
+        None | Some(Err(Errno::INVAL | Errno::OPNOTSUPP)) => Ok((start, len)),
+        Some(end) => Ok((start, end?.clamp(start + 1, len))),
+    }
 }

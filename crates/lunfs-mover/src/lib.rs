@@ -10,7 +10,8 @@
 //! | `pipeline`, `throttle`, `plan` | parallel work in order; its rate; which versions travel |
 //! | `stream`, `disk` | the format of `send`; a disk, and requests about it |
 //! | `job`, `reader` | progress, cancellation and pace; a version that can be read |
-//! | `target`, `import` | a disk that is being filled; raw images |
+//! | `target`, `import`, `supply` | a disk that is being filled; raw images; serving a source |
+//! | `instant`, `nbd` | giving a disk a source; images that qemu-nbd reads |
 //! | `offload` | copies by the array |
 //! | `mirror`, `send`, `receive` | versions from disk to disk, to a stream, and from one |
 //! | `copy` | a copy |
@@ -21,8 +22,10 @@
 pub mod copy;
 pub mod disk;
 pub mod import;
+pub mod instant;
 pub mod job;
 mod mirror;
+pub mod nbd;
 mod offload;
 pub mod pipeline;
 pub mod plan;
@@ -31,5 +34,6 @@ pub mod receive;
 pub mod relocate;
 pub mod send;
 pub mod stream;
+pub mod supply;
 pub mod target;
 mod throttle;

@@ -81,6 +81,7 @@ pub fn relocate(order: &Order<'_>, options: &Options) -> Result<Summary> {
     );
     ensure!(source.pin()?.metadata()?.nlink() == 1, "{} has hard links", source.shown());
     order.suspend(Duration::ZERO)?;
+    source.ensure_arrived()?;
     let (lineage, partial) = (source.ensure_lineage()?, to.partial());
     target::create(&partial, &lineage, &role_for(RoleKind::Incoming, source, &history))?;
     let job = Job::start(JobKind::Move, &Disks::Fills(&partial, Some(source)), options)?;
@@ -164,6 +165,7 @@ fn copy_attributes(source: &Disk, to: &Disk) -> Result<()> {
     // The new directory may have passed an ACL on.
     let names = [source.xattr_names()?, to.xattr_names()?, vec![SHARED_XATTR.into()]].concat();
     names.iter().try_for_each(|name| to.set_xattr(name, source.xattr(name)?.as_deref()))?;
+    to.set_boot_trace(&source.boot_trace()?)?;
     to.set_identity(Some(source.serial()?), source.is_raw()?)
 }
 

@@ -79,6 +79,7 @@ fn write(
 ) -> Result<()> {
     let (source, pace, mut stream, mut readers) =
         (order.source, &job.pace, stream?, Readers::default());
+    source.ensure_arrived()?;
     let (lineage, serial, is_raw) = (source.ensure_lineage()?, source.serial()?, source.is_raw()?);
     reader::sweep(source);
     for delta in deltas(order, &lineage, last)? {

@@ -1,5 +1,5 @@
 //! Repositories in version 2 of restic's format. This crate adds to them and reads them; restic
-//! itself checks, forgets and prunes. It deletes nothing but locks.
+//! itself checks, forgets and prunes. It deletes no data.
 //!
 //! Each module imports only from earlier rows, which `cargo xtask tidy` enforces.
 //!

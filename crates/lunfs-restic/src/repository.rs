@@ -109,6 +109,11 @@ impl Repository {
         self.backend.write(File::Of(kind, id), &sealed).map(|()| id)
     }
 
+    /// Removes a snapshot that the caller has added. The data stays until restic prunes.
+    pub fn forget(&self, snapshot: Id) -> Result<()> {
+        self.backend.remove(File::Of(Kind::Snapshot, snapshot))
+    }
+
     pub(crate) fn compresses(&self) -> bool {
         self.config.version >= 2
     }

@@ -17,6 +17,7 @@ use crate::growth::grow;
 use crate::guests;
 use crate::lun::HostLun;
 use crate::lun::faults::{MILLISECOND, SECOND};
+use crate::sources::Network;
 use crate::upgrade::upgrade;
 use crate::workload::{self, kernel::Kernel};
 use crate::world::{Death, Process, World};
@@ -209,6 +210,8 @@ pub async fn mount(
             let (world, process) = (Rc::clone(world), Rc::clone(process));
             let serving = serve(Rc::clone(&world), owner, process, Rc::clone(&volume));
             world.executor.spawn(owner, serving);
+            let network = Rc::new(Network(Rc::clone(&world)));
+            world.executor.spawn(owner, volume.disks.serve_sources(network));
             Some(volume)
         }
         Err(error) => {

@@ -34,6 +34,7 @@ pub mod rng;
 pub mod schedule;
 pub mod script;
 pub mod signal;
+pub mod sources;
 pub mod stats;
 pub mod story;
 pub mod trace;

@@ -115,6 +115,12 @@ stats! {
     joint_snapshots,
     /// Clones of disks.
     clones,
+    /// Answers of sources.
+    pieces_fetched,
+    /// Sources that no disk needed any more.
+    sources_released,
+    /// Disks that were archived.
+    archives,
     /// Snapshots that were read and compared.
     snapshots_read,
     /// Direct writes.

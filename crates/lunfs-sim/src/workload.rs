@@ -15,6 +15,7 @@ mod naming;
 mod pairs;
 mod ranges;
 pub mod setup;
+mod sources;
 mod stress;
 mod transfers;
 

@@ -23,6 +23,7 @@ use crate::lun::{HostLun, LunModel, SharedLun};
 use crate::model::Model;
 use crate::rng::SeededRng;
 use crate::signal::Signal;
+use crate::sources::SourceStore;
 use crate::stats::Stats;
 use crate::trace::{Event, Trace};
 use crate::upgrade::Upgrades;
@@ -139,6 +140,8 @@ pub struct World {
     pub upgrades: Upgrades,
     /// When the volume grows.
     pub growth: Growth,
+    /// The data of instant and archived disks.
+    pub sources: SourceStore,
     /// Incarnations on an array that other hosts have recovered.
     recovered: RefCell<BTreeSet<Holder>>,
     stats: RefCell<Stats>,
@@ -185,6 +188,7 @@ impl World {
             uses_intents: Cell::new(false),
             upgrades: Upgrades::default(),
             growth: Growth::default(),
+            sources: SourceStore::default(),
             executor,
             trace,
             lun,

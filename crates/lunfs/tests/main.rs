@@ -21,6 +21,7 @@ mod image_formats;
 mod images;
 mod images_of_users;
 mod imports;
+mod instant;
 mod jobs;
 mod libvirt;
 mod lines;

@@ -223,6 +223,13 @@ pub const SCENARIOS: &[Scenario] = &[
         run: guest::live::survival::run,
     },
     Scenario {
+        name: "instant-restore",
+        about: "Debian boots from a slow backup, writes, outlives its daemon and migrates",
+        plan: Plan::takes(12),
+        needs: MIGRATIONS,
+        run: guest::live::instant::run,
+    },
+    Scenario {
         name: "migration-pause",
         about: "what lunfs adds to the pause of a migration with four disks, against plain files",
         plan: Plan::takes(5).rounds(guest::live::pause::ROUNDS),

@@ -60,7 +60,8 @@ const MOVER: Layers = &[
     &["pipeline", "throttle", "plan"],
     &["stream", "disk"],
     &["job", "reader"],
-    &["target", "import"],
+    &["target", "import", "supply"],
+    &["instant", "nbd"],
     &["offload"],
     &["mirror", "send", "receive"],
     &["copy"],
@@ -81,8 +82,8 @@ const RESTIC: Layers = &[
 const BACKUP: Layers = &[
     &["output"],
     &["settings", "catalogue", "source"],
-    &["chunks", "monitor"],
-    &["create", "restore", "inspect"],
+    &["chunks", "monitor", "pin"],
+    &["create", "restore", "inspect", "supply", "archive"],
     &["main"],
 ];
 

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::record;
 use crate::record::Unknown;
+use crate::source::SourceState;
 use crate::transfer::RoleKind;
 
 record! {
@@ -48,6 +49,13 @@ record! {
         /// Why it admits no users: `replica`, `copying`, `incoming` or `moved`; otherwise absent.
         #[key(optional)]
         pub role: Option<RoleKind>,
+        /// Why not all of its data is on the volume: `filling`, `archived`, `mounted` or
+        /// `mounted-read-only`; otherwise absent.
+        #[key(optional)]
+        pub source_state: Option<SourceState>,
+        /// Where that data is, for people; absent likewise, and for the group lunfs.
+        #[key(optional)]
+        pub source: Option<String>,
         /// Keys of a later version.
         #[key(flatten)]
         pub unknown: Unknown,
@@ -178,6 +186,13 @@ record! {
         /// Why it admits no users: `replica`, `copying`, `incoming` or `moved`; otherwise absent.
         #[key(optional)]
         pub role: Option<RoleKind>,
+        /// Why not all of its data is on the volume: `filling`, `archived`, `mounted` or
+        /// `mounted-read-only`; otherwise absent.
+        #[key(optional)]
+        pub source_state: Option<SourceState>,
+        /// Where that data is, for people; absent likewise, and for the group lunfs.
+        #[key(optional)]
+        pub source: Option<String>,
     }
 
     /// A disk whose size was changed.
@@ -253,7 +268,7 @@ record! {
         pub present: bool,
         /// It reads as zeroes.
         pub zero: bool,
-        /// It has data on the volume.
+        /// It has data: on the volume, or without `offset` still at the disk's source.
         pub data: bool,
         /// Offset of that data on the volume.
         #[key(optional)]

@@ -31,6 +31,8 @@ names! {
         Backup = "backup",
         /// Restores a disk from a backup.
         Restore = "restore",
+        /// Fetches the data of a disk that is usable already.
+        Fill = "fill",
     }
 }
 
@@ -60,7 +62,7 @@ names! {
 
 impl JobKind {
     /// The kinds of this version.
-    pub const ALL: [JobKind; 12] = [
+    pub const ALL: [JobKind; 13] = [
         JobKind::Create,
         JobKind::Import,
         JobKind::Merge,
@@ -73,11 +75,12 @@ impl JobKind {
         JobKind::Receive,
         JobKind::Backup,
         JobKind::Restore,
+        JobKind::Fill,
     ];
 
-    /// Whether the work returns space in the background, and any host resumes it by itself.
+    /// Whether any host resumes the work by itself.
     pub fn resumes(&self) -> bool {
-        matches!(self, JobKind::Merge | JobKind::Free)
+        matches!(self, JobKind::Merge | JobKind::Free | JobKind::Fill)
     }
 }
 
@@ -92,7 +95,7 @@ record! {
         /// Random, and so unique among all mounts and daemons.
         pub id: String,
         /// `create`, `import`, `provision`, `merge`, `free`, `trim`, `copy`, `move`, `send`,
-        /// `receive`, `backup` or `restore`.
+        /// `receive`, `backup`, `restore` or `fill`.
         pub kind: JobKind,
         /// `running` or `cancelling`; at the end `done`, `failed`, `cancelled`, or `lost` if its
         /// daemon has died.

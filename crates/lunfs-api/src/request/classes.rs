@@ -22,6 +22,7 @@ impl Request {
                     | Request::Map { .. }
                     | Request::Disk { .. }
                     | Request::History { .. }
+                    | Request::SourceOf { .. }
                     | Request::Extents { .. }
                     | Request::Locate { .. }
                     | Request::Disks { .. }
@@ -56,6 +57,10 @@ impl Request {
             | Request::StartTransfer { .. }
             | Request::FillDisk { .. }
             | Request::SuspendExports { .. }
+            | Request::CreateFromSource { .. }
+            | Request::ArchiveDisk { .. }
+            | Request::StartFill { .. }
+            | Request::GiveUpSource { .. }
             | Request::StartMerge { .. } => true,
             Request::Info
             | Request::MarkDirectory { marked: None, .. }
@@ -80,6 +85,7 @@ impl Request {
             | Request::Changes { .. }
             | Request::Map { .. }
             | Request::Counters
+            | Request::SourceOf { .. }
             | Request::History { .. }
             | Request::Extents { .. }
             | Request::ReportTransfer { .. }

@@ -12,13 +12,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lunfs_format::{BlockNo, Entry, FileKind, Inode, LayerRef, Lock, MapEntry, MapRun, Node, Tree};
+use lunfs_format::{BlockNo, Entry, FileKind, Inode, LayerRef, Lock, MapEntry, Node, Tree};
 
 use super::ancestors::ReadAhead;
+use super::runs::Regions;
 use super::{Chains, LAYERS_MAX};
 use crate::env::Instant;
-use crate::error::{Error, Kind, Result};
-use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, decode_entry, mask_of};
+use crate::error::{Error, Result};
+use crate::inode::map::{BLOCK_SIZE, EXTENT, decode_entry};
 use crate::lock::lvb_matches;
 use crate::lock::suspects::inode_of;
 use crate::store::cache::{Cached, Meta};
@@ -28,8 +29,6 @@ use crate::types::FileId;
 
 /// Cached map nodes per chain: about 5 MiB.
 const NODES_MAX: usize = 512;
-/// Cached block runs per chain: about 2 MiB.
-const RUNS_MAX: usize = 1 << 16;
 /// Extents resolved together: roughly one map leaf.
 pub(crate) const REGION: u64 = 64;
 /// Maximum number of maps read concurrently.
@@ -42,53 +41,6 @@ const TORN_PAUSE: Duration = Duration::from_millis(5);
 /// Maximum number of cached chains, of tops and snapshots.
 const CHAINS_MAX: usize = 128;
 
-/// Contiguous valid blocks of one extent in one layer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct BlockRun {
-    /// First block within the extent.
-    pub from: u64,
-    /// End block, exclusive.
-    pub to: u64,
-    /// LUN address of the first block.
-    pub block: BlockNo,
-    /// Disk offset from which the run reads as zeroes.
-    pub limit: u64,
-}
-
-impl BlockRun {
-    /// The runs of an entry's valid blocks within `mask`.
-    pub fn valid_in(entry: &MapEntry, mask: u64, limit: u64) -> impl Iterator<Item = BlockRun> {
-        entry.parts(entry.mask & mask).map(move |run| BlockRun::of(run, limit))
-    }
-
-    fn of(run: MapRun, limit: u64) -> BlockRun {
-        BlockRun { from: run.first, to: run.first + run.len, block: run.start, limit }
-    }
-
-    /// Length in blocks.
-    pub fn blocks(&self) -> u64 {
-        self.to - self.from
-    }
-
-    /// The run as a block mask.
-    pub fn mask(&self) -> u64 {
-        mask_of(self.from..self.to)
-    }
-
-    /// The parts of the run inside `wanted` and outside the mask `hidden`.
-    pub fn without(&self, hidden: u64, wanted: &Range<u64>) -> impl Iterator<Item = BlockRun> {
-        let run = MapRun { first: self.from, len: self.blocks(), start: self.block };
-        run.parts(!hidden & mask_of(wanted.clone())).map(|run| BlockRun::of(run, self.limit))
-    }
-
-    /// The byte range of `part` that the run covers below its limit, relative to the extent.
-    pub fn bytes_in(&self, part: &ExtentRange) -> (u64, u64) {
-        let end = self.limit.saturating_sub(part.index * EXTENT);
-        let to = part.to.min(self.to * BLOCK_SIZE).min(end);
-        (part.from.max(self.from * BLOCK_SIZE), to)
-    }
-}
-
 /// One layer of a backing chain.
 #[derive(Clone)]
 pub(crate) struct BackingLayer {
@@ -96,6 +48,29 @@ pub(crate) struct BackingLayer {
     map: Tree,
     /// Disk offset up to which the layer is visible.
     pub limit: u64,
+    pub incomplete: Option<Incomplete>,
+}
+
+/// A base layer whose data has not all arrived.
+#[derive(Clone, Copy)]
+pub(crate) struct Incomplete {
+    /// The only disk above it.
+    pub disk: FileId,
+    /// An extent from this one on is absent unless it has an entry.
+    pub filled: u64,
+}
+
+impl BackingLayer {
+    pub(crate) fn of(id: FileId, mut inode: Inode, limit: u64) -> BackingLayer {
+        let incomplete = inode.layer.disk.zip(inode.layer.filled);
+        let incomplete = incomplete.map(|(disk, filled)| Incomplete { disk: disk.into(), filled });
+        BackingLayer { id, map: content_tree(&mut inode), limit, incomplete }
+    }
+
+    /// The visible extents that are absent unless they have an entry.
+    fn unfilled(&self) -> Range<u64> {
+        self.incomplete.map_or(0..0, |it| it.filled..self.limit.div_ceil(EXTENT))
+    }
 }
 
 /// The layers below one top, nearest first.
@@ -104,8 +79,7 @@ pub(crate) struct Chain {
     layers: Vec<BackingLayer>,
     /// Keyed by layer lock and node address, so that a corrupt map cannot hit another layer's node.
     nodes: Rc<RefCell<BTreeMap<(BlockNo, BlockNo), Rc<Node>>>>,
-    runs: RefCell<BTreeMap<u64, Rc<[BlockRun]>>>,
-    runs_cached: std::cell::Cell<usize>,
+    pub(super) regions: Regions,
 }
 
 impl Chain {
@@ -115,6 +89,20 @@ impl Chain {
 
     pub(crate) fn layers(&self) -> &[BackingLayer] {
         &self.layers
+    }
+
+    /// Its base layer, if that is incomplete.
+    pub(crate) fn incomplete(&self) -> Option<(&BackingLayer, Incomplete)> {
+        self.layers.last().and_then(|base| Some((base, base.incomplete?)))
+    }
+
+    /// Follows a change of its incomplete layer.
+    pub(crate) fn set_filled(&mut self, id: FileId, inode: &Inode) {
+        if let Some(base) = self.layers.last_mut().filter(|base| base.id == id) {
+            *base = BackingLayer::of(id, inode.clone(), base.limit);
+            self.nodes.borrow_mut().clear();
+            self.regions.forget_absent();
+        }
     }
 
     /// A chain of only `layers` that shares this chain's node cache.
@@ -134,15 +122,6 @@ impl Chain {
         self.nodes.borrow_mut().clear();
     }
 
-    /// Drops the cached runs of extents that a merge moved.
-    pub(crate) fn invalidate_extents(&mut self, indices: &[u64]) {
-        for index in indices {
-            if let Some(old) = self.runs.get_mut().remove(index) {
-                self.runs_cached.set(self.runs_cached.get() - old.len() - 1);
-            }
-        }
-    }
-
     /// Removes the layer `gone` after its merge into `stays`.
     pub(crate) fn replace(&mut self, gone: FileId, stays: FileId) {
         let Some(at) = self.layers.iter().position(|lower| lower.id == gone) else { return };
@@ -151,28 +130,14 @@ impl Chain {
             next.limit = old.limit;
         }
     }
-
-    fn cache_runs(&self, index: u64, found: &Rc<[BlockRun]>) {
-        let mut runs = self.runs.borrow_mut();
-        if self.runs_cached.get() > RUNS_MAX {
-            runs.clear();
-            self.runs_cached.set(0);
-        }
-        self.runs_cached.set(self.runs_cached.get() + found.len() + 1);
-        runs.insert(index, found.clone());
-    }
 }
 
 /// Accumulates the result of resolving one extent.
 pub(crate) trait Collector: Default {
     /// Reports that `entry`, of the layer at `depth`, defines the blocks in `mask`.
     fn add(&mut self, mask: u64, entry: &MapEntry, limit: u64, depth: usize);
-}
-
-impl Collector for Vec<BlockRun> {
-    fn add(&mut self, mask: u64, entry: &MapEntry, limit: u64, _: usize) {
-        self.extend(BlockRun::valid_in(entry, mask, limit));
-    }
+    /// Reports that the blocks in `mask` have not arrived in the layer at `depth`.
+    fn add_absent(&mut self, mask: u64, depth: usize);
 }
 
 /// The state of one extent during top-down resolution.
@@ -183,11 +148,13 @@ pub(crate) struct Resolved<N> {
     pub missing: u64,
     collector: N,
     fault: Option<Error>,
+    /// The depth of the last layer that has an entry for it.
+    seen: Option<usize>,
 }
 
 impl<N: Collector> Resolved<N> {
     fn new(index: u64) -> Resolved<N> {
-        Resolved { index, missing: u64::MAX, collector: N::default(), fault: None }
+        Resolved { index, missing: u64::MAX, collector: N::default(), fault: None, seen: None }
     }
 
     fn is_missing(&self) -> bool {
@@ -200,6 +167,7 @@ impl<N: Collector> Resolved<N> {
             self.collector.add(defined, entry, limit, depth);
         }
         self.missing &= !defined;
+        self.seen = Some(depth);
     }
 
     /// The collected result, or the error of a corrupt entry that it depends on.
@@ -272,13 +240,14 @@ impl Chains {
             if layers.len() > LAYERS_MAX as usize {
                 return Err(Error::damaged(of.addr.plus(1), "its backing chain has no end"));
             }
-            let mut inode = ahead.next(self, layer).await?;
+            let inode = ahead.next(self, layer).await?;
             if !inode.layer.frozen {
                 return Err(Error::damaged(layer.addr.plus(1), "a layer below is not frozen"));
             }
             limit = limit.min(inode.size);
-            layers.push(BackingLayer { id: layer.into(), map: content_tree(&mut inode), limit });
-            (below, limit) = (inode.layer.below, limit.min(inode.layer.visible));
+            let next = (inode.layer.below, limit.min(inode.layer.visible));
+            layers.push(BackingLayer::of(layer.into(), inode, limit));
+            (below, limit) = next;
         }
         Ok(Chain { layers, ..Chain::default() })
     }
@@ -286,8 +255,8 @@ impl Chains {
     /// The chain including `top`. The caller holds its guard and has written it back.
     pub(crate) async fn chain_with_top(&self, top: FileId) -> Result<Chain> {
         let below = self.chain(top).await?;
-        let mut inode = self.inodes.current(top);
-        let first = BackingLayer { id: top, limit: inode.size, map: content_tree(&mut inode) };
+        let first =
+            BackingLayer::of(top, self.inodes.current(top), self.inodes.current_ref(top).size);
         let layers = [first].into_iter().chain(below.layers.iter().cloned()).collect();
         Ok(Chain { layers, ..Chain::default() })
     }
@@ -302,14 +271,14 @@ impl Chains {
     }
 
     /// Moves the cached chain of a newly frozen top to its successor.
-    pub(crate) fn push_top(&self, (old, mut frozen): (FileId, Inode), new: FileId) {
+    pub(crate) fn push_top(&self, (old, frozen): (FileId, Inode), new: FileId) {
         let known = self.cached.borrow_mut().remove(&old);
         // A snapshot's chain includes the layer itself; a top's does not.
         // Equivalent mutation (delete): only the chain just removed is cached under a top's lock.
         self.invalidate_chain(old.addr);
         if let Some(mut chain) = known.and_then(|(_, chain)| Rc::into_inner(chain)) {
-            let map = content_tree(&mut frozen);
-            chain.layers.insert(0, BackingLayer { id: old, map, limit: frozen.size });
+            let size = frozen.size;
+            chain.layers.insert(0, BackingLayer::of(old, frozen, size));
             let chain = Chain { layers: chain.layers, ..Chain::default() };
             self.cache_chain(new, new.addr, &Rc::new(chain));
         }
@@ -330,40 +299,6 @@ impl Chains {
             }
             Rc::get_mut(chain).map(&mut change).is_some()
         });
-    }
-
-    /// The runs that the chain provides for an extent. Resolves the whole region, since the same
-    /// leaves cover it.
-    pub(crate) async fn backing_runs(&self, chain: &Chain, index: u64) -> Result<Rc<[BlockRun]>> {
-        if chain.is_empty() {
-            return Ok(Rc::default());
-        }
-        if let Some(known) = chain.runs.borrow().get(&index) {
-            return Ok(known.clone());
-        }
-        let first = index / REGION * REGION;
-        let region = match self.resolve_extents(chain, first..first + REGION).await {
-            // The corruption may affect only a neighbouring extent.
-            Err(e) if e.kind == Kind::Corrupt => {
-                self.resolve_extents(chain, index..index + 1).await?
-            }
-            region => region?,
-        };
-        let mut wanted = Ok(Rc::default());
-        for extent in region {
-            let number = extent.index;
-            let found = extent.found().map(|mut runs: Vec<BlockRun>| {
-                runs.sort_by_key(|run| run.from);
-                Rc::from(runs)
-            });
-            if let Ok(runs) = &found {
-                chain.cache_runs(number, runs);
-            }
-            if number == index {
-                wanted = found;
-            }
-        }
-        wanted
     }
 
     /// Resolves a range of extents through the chain.
@@ -419,9 +354,16 @@ impl Chains {
                 Err(e) => (extent.missing, extent.fault) = (0, Some(e)),
             }
         }
+        let unfilled = lower.unfilled();
+        for extent in region.iter_mut().filter(|it| unfilled.contains(&it.index)) {
+            if extent.seen != Some(depth) {
+                extent.collector.add_absent(std::mem::take(&mut extent.missing), depth);
+            }
+        }
     }
 
-    /// Up to `max` extents at or after `from` that have an entry in any layer, in order.
+    /// Up to `max` extents at or after `from` that have an entry in any layer or are absent,
+    /// in order.
     pub(crate) async fn backing_extents(
         &self,
         chain: &Chain,
@@ -443,6 +385,7 @@ impl Chains {
             scanned.extend(batch.await);
         }
         for (lower, entries) in chain.layers.iter().zip(scanned) {
+            found.extend((lower.unfilled().start.max(from)..lower.unfilled().end).take(max));
             let entries = entries?;
             let mut is_full = entries.len() == max;
             let mut last = from;
@@ -548,20 +491,5 @@ mod tests {
         assert_eq!(blocks_below_limit(1, EXTENT), 0);
         assert_eq!(blocks_below_limit(1, 2 * EXTENT - 1), u64::MAX);
         assert_eq!(blocks_below_limit(u64::MAX, u64::MAX), 0);
-    }
-
-    #[test]
-    fn the_cache_of_runs_is_cleared_only_above_its_limit() {
-        let mut chain = Chain::default();
-        let entry = MapEntry::with_run(BlockNo(9), 64, 0b1_0101);
-        let runs: Rc<[BlockRun]> = BlockRun::valid_in(&entry, u64::MAX, 0).collect();
-        // Each extent counts once, and once for each run.
-        let full = RUNS_MAX as u64 / 4 + 1;
-        (0..full).for_each(|index| chain.cache_runs(index, &runs));
-        chain.invalidate_extents(&[0]);
-        chain.cache_runs(full, &runs);
-        assert_eq!(chain.runs.borrow().len() as u64, full);
-        (0..2).for_each(|index| chain.cache_runs(index, &runs));
-        assert_eq!(chain.runs.borrow().len(), 2);
     }
 }

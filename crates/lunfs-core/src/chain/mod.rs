@@ -4,6 +4,8 @@
 //! | file | contents |
 //! |---|---|
 //! | `lookup` | loading chains and resolving extents |
+//! | `runs` | what a chain provides for each extent, and the cache of that |
+//! | `absent`, `source` | waiting for blocks that an incomplete layer lacks; where they are |
 //! | `ancestors` | read-ahead hints |
 //! | `user` | the one host that writes a disk, and the hand-over to the next |
 //! | `schedule` | when chains are next examined for merging |
@@ -12,9 +14,12 @@
 //! - A top is not frozen and has one name (its disk) and no children. Backing layers are frozen.
 //! - Layers are looked up first, then locked with their disks in address order and revalidated.
 
+pub(crate) mod absent;
 pub(crate) mod ancestors;
 pub(crate) mod lookup;
+pub(crate) mod runs;
 pub(crate) mod schedule;
+pub(crate) mod source;
 pub(crate) mod user;
 
 use std::cell::RefCell;
@@ -24,6 +29,7 @@ use std::rc::{Rc, Weak};
 use futures_util::future::join_all;
 use lunfs_format::{Access, BlockNo, Content, FileKind, Inode, LayerRef, Superblock, Tree};
 
+use self::absent::Absences;
 use self::lookup::Chain;
 use self::schedule::MergeSchedule;
 use crate::base::Base;
@@ -90,6 +96,8 @@ pub(crate) struct Chains {
     pub(crate) cached: RefCell<BTreeMap<FileId, (BlockNo, Rc<Chain>)>>,
     /// When chains are next examined for layers to merge.
     pub(crate) merge_schedule: RefCell<MergeSchedule>,
+    /// Requests for the blocks that incomplete layers lack.
+    pub(crate) absences: Absences,
 }
 
 impl Chains {
@@ -110,6 +118,7 @@ impl Chains {
             inodes: inodes.clone(),
             cached: RefCell::default(),
             merge_schedule: RefCell::default(),
+            absences: Absences::default(),
         })
     }
 

@@ -18,6 +18,7 @@ use std::time::Duration;
 use lunfs_format::{Access, Inode};
 
 use super::Chains;
+use super::absent::Demand;
 use crate::error::{Error, Kind, Result};
 use crate::lock::table::WriteGuard;
 use crate::store::load::HeldTree;
@@ -69,6 +70,9 @@ impl Chains {
         self.ensure_no_other_user(&inode).await?;
         // A dead user must not stay in a shared disk, or its redo log would pass for current.
         let user = (!Box::pin(self.is_shared(disk)).await?).then(|| self.members.me());
+        if self.inodes.is_open(disk) && Box::pin(self.source_mode(disk)).await?.is_some() {
+            self.absences.demand(disk, Demand::Used);
+        }
         if self.inodes.is_open(disk) && user != inode.user {
             let state = self.inodes.state(disk);
             state.previous_user.set(inode.user.filter(|_| user.is_some()));

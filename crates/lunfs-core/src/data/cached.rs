@@ -15,6 +15,7 @@ use lunfs_format::Access;
 use super::direct::{add_visible, has_map};
 use super::{DataPath, ensure_mutable};
 use crate::chain::lookup::Chain;
+use crate::chain::runs::Visible;
 use crate::error::Result;
 use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, extent_bytes};
 use crate::inode::state::InodeState;
@@ -92,8 +93,11 @@ impl DataPath {
         let end = bytes.end.min(size);
         let part = ExtentRange { index, from: 0, to: end - bytes.start };
         let entry = self.current_entry(state.id, index).await?;
+        let Visible { runs, absent: 0 } = self.visible(chain, &entry, &part).await? else {
+            return Ok(());
+        };
         let mut segments = Vec::new();
-        add_visible(&mut segments, self.visible_runs(chain, &entry, &part).await?, &part);
+        add_visible(&mut segments, runs, &part);
         let has_changed = self.pending_entry(state.id, index).is_some_and(|now| now != entry);
         let is_outside = !are_inside(&segments, self.device.env.lun.capabilities().size);
         if has_changed || is_outside || state.extent_guards.is_excluded(index) {

@@ -22,7 +22,8 @@ use lunfs_format::{Access, Content, Inode, MapEntry};
 use super::DataPath;
 use super::transfer::{DirectEnd, is_whole_blocks};
 use crate::chain::SharedContents;
-use crate::chain::lookup::{BlockRun, Chain};
+use crate::chain::lookup::Chain;
+use crate::chain::runs::{BlockRun, Visible};
 use crate::device::InFlight;
 use crate::env::Instant;
 use crate::error::{Kind, Result};
@@ -111,7 +112,10 @@ impl DataPath {
             let mut segments = Vec::new();
             for part in extent_ranges(at, len) {
                 let entry = self.current_entry(contents.id, part.index).await?;
-                add_visible(&mut segments, self.visible_runs(&chain, &entry, &part).await?, &part);
+                let Visible { runs, absent: 0 } = self.visible(&chain, &entry, &part).await? else {
+                    return Ok(None);
+                };
+                add_visible(&mut segments, runs, &part);
             }
             let unit = u64::from(self.device.env.lun.capabilities().logical_block);
             if !are_aligned(&segments, unit) {
@@ -185,20 +189,16 @@ impl DataPath {
     }
 
     /// The visible blocks of a part of an extent: the layer's own and those of its backing chain.
-    pub(super) async fn visible_runs(
+    pub(super) async fn visible(
         &self,
         chain: &Chain,
         entry: &MapEntry,
         part: &ExtentRange,
-    ) -> Result<Vec<BlockRun>> {
-        let wanted = block_range(part.from, part.to);
-        let mut runs: Vec<_> =
-            BlockRun::valid_in(entry, mask_of(wanted.clone()), u64::MAX).collect();
-        if mask_of(wanted.clone()) & !entry.defined() != 0 && !chain.is_empty() {
-            let below = self.chains.backing_runs(chain, part.index).await?;
-            runs.extend(below.iter().flat_map(|run| run.without(entry.defined(), &wanted)));
-        }
-        Ok(runs)
+    ) -> Result<Visible> {
+        let wanted = mask_of(block_range(part.from, part.to));
+        let mut all = self.chains.backing(chain, part.index, wanted & !entry.defined()).await?;
+        all.runs.extend(BlockRun::valid_in(entry, wanted, u64::MAX));
+        Ok(all)
     }
 }
 

@@ -106,58 +106,54 @@ impl DataPath {
         mode: Fallocate,
         allocated: &RefCell<Vec<Range<u64>>>,
     ) -> Result<u64> {
-        self.store
-            .with_space(async || {
-                let held = self.chains.lock_contents(file).await?;
-                let punch = match self.is_thick(file).await? {
-                    true => ZeroMode::KeepAllocated,
-                    false => ZeroMode::Deallocate,
-                };
-                let (guard, file) = (&held.guard, held.id);
-                let state = self.inodes.state(file);
-                let inode = self.inodes.current(file);
-                ensure_mutable(file, &inode).map_err(|e| match e.kind {
-                    Kind::IsDirectory => Kind::Invalid.into(),
-                    _ => e,
-                })?;
-                if !matches!(inode.content, Content::Tree(_)) {
-                    self.convert_inline(&state, file).await?;
+        self.with_space_and_source(async || {
+            let held = self.chains.lock_contents(file).await?;
+            let punch = match self.is_thick(file).await? {
+                true => ZeroMode::KeepAllocated,
+                false => ZeroMode::Deallocate,
+            };
+            let (guard, file) = (&held.guard, held.id);
+            let state = self.inodes.state(file);
+            let inode = self.inodes.current(file);
+            ensure_mutable(file, &inode).map_err(|e| match e.kind {
+                Kind::IsDirectory => Kind::Invalid.into(),
+                _ => e,
+            })?;
+            if !matches!(inode.content, Content::Tree(_)) {
+                self.convert_inline(&state, file).await?;
+            }
+            let (reached, grow) = match mode {
+                Fallocate::Allocate { keep_size } => {
+                    self.allocate_range(guard, &state, extent_ranges(at, len), allocated).await?;
+                    (at + len, !keep_size)
                 }
-                let (reached, grow) = match mode {
-                    Fallocate::Allocate { keep_size } => {
-                        self.allocate_range(guard, &state, extent_ranges(at, len), allocated)
-                            .await?;
-                        (at + len, !keep_size)
-                    }
-                    Fallocate::PunchHole => {
-                        (self.zero(guard, &state, file, (at, len), punch).await?, false)
-                    }
-                    Fallocate::ZeroRange { keep_size } => {
-                        let zeroed = self
-                            .zero(guard, &state, file, (at, len), ZeroMode::KeepAllocated)
-                            .await?;
-                        self.allocate_range(guard, &state, extent_ranges(at, len), allocated)
-                            .await?;
-                        (zeroed, !keep_size)
-                    }
-                };
-                if grow && end > inode.size {
-                    self.zero_tail(&state, file, inode.size, end).await?;
+                Fallocate::PunchHole => {
+                    (self.zero(guard, &state, file, (at, len), punch).await?, false)
                 }
-                let now = self.device.wall();
-                state.change(
-                    || self.store.cached_inode(file.addr),
-                    |p| {
-                        if grow {
-                            p.inode.size = p.inode.size.max(end);
-                        }
-                        (p.inode.mtime, p.inode.ctime) = (now, now);
-                    },
-                );
-                self.inodes.wake_write_back();
-                Ok(reached)
-            })
-            .await
+                Fallocate::ZeroRange { keep_size } => {
+                    let zeroed =
+                        self.zero(guard, &state, file, (at, len), ZeroMode::KeepAllocated).await?;
+                    self.allocate_range(guard, &state, extent_ranges(at, len), allocated).await?;
+                    (zeroed, !keep_size)
+                }
+            };
+            if grow && end > inode.size {
+                self.zero_tail(&state, file, inode.size, end).await?;
+            }
+            let now = self.device.wall();
+            state.change(
+                || self.store.cached_inode(file.addr),
+                |p| {
+                    if grow {
+                        p.inode.size = p.inode.size.max(end);
+                    }
+                    (p.inode.mtime, p.inode.ctime) = (now, now);
+                },
+            );
+            self.inodes.wake_write_back();
+            Ok(reached)
+        })
+        .await
     }
 
     pub(super) async fn allocate_range(
@@ -280,8 +276,7 @@ impl DataPath {
         let (id, index) = (state.id, part.index);
         let layout =
             Layout { purpose: Purpose::Trim, ..self.layout_of(&self.inodes.current_ref(id)) };
-        let below = self.chains.backing_runs(chain, index).await?;
-        let visible = below.iter().fold(0, |mask, run| mask | run.mask()) & !old.zeroes;
+        let visible = self.chains.backing(chain, index, !old.zeroes).await?.mask();
         self.zero_edges(state, layout, part, old.mask | visible).await?;
         // Equivalent mutation (before the statement above): this only computes a range.
         let whole = mask_of(part.from.div_ceil(BLOCK_SIZE)..part.to / BLOCK_SIZE);
@@ -487,11 +482,7 @@ impl DataPath {
 
     /// Mask of the blocks of an extent that hold data, in this layer or its chain.
     async fn data_in(&self, chain: &Chain, index: u64, entry: &MapEntry) -> Result<u64> {
-        if entry.defined() == u64::MAX {
-            return Ok(entry.mask);
-        }
-        let below = self.chains.backing_runs(chain, index).await?;
-        Ok(entry.mask | (below.iter().fold(0, |mask, run| mask | run.mask()) & !entry.zeroes))
+        Ok(entry.mask | self.chains.backing(chain, index, !entry.defined()).await?.mask())
     }
 }
 

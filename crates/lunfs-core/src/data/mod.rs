@@ -102,6 +102,11 @@ impl DataPath {
         })
     }
 
+    /// Runs a change, and repeats it while it lacks space, or blocks that it completes.
+    async fn with_space_and_source<T>(&self, change: impl AsyncFn() -> Result<T>) -> Result<T> {
+        self.chains.with_source(async || self.store.with_space(&change).await).await
+    }
+
     fn pending_entry(&self, id: FileId, index: u64) -> Option<MapEntry> {
         let inodes = self.inodes.states.borrow();
         let pending = inodes.get(&id)?.pending.borrow();

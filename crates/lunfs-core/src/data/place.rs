@@ -110,6 +110,16 @@ impl DataPath {
         self.reserve_blocks(missing, layout.purpose).await
     }
 
+    /// Reserves a new extent of a base layer, or else its blocks in `mask`. Returns each run with
+    /// its first block.
+    pub(crate) async fn reserve_extent(&self, mask: u64) -> Result<Vec<(u64, Reservation)>> {
+        let space = match self.reserve_whole(64, Purpose::New).await {
+            Err(e) if e.kind == Kind::NoSpace => self.reserve_blocks(mask, Purpose::New).await,
+            whole => whole,
+        };
+        Ok(space?.runs)
+    }
+
     /// Reserves one run that replaces those of an extent.
     pub(super) async fn reserve_whole(&self, len: u64, purpose: Purpose) -> Result<NewSpace> {
         let space = self.store.reserve(u32::try_from(len).expect("at most 64"), purpose).await?;

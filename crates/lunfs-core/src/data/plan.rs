@@ -229,11 +229,10 @@ impl DataPath {
         (index, missing): (u64, u64),
         (first, buffer): (u64, &mut [u8]),
     ) -> Result<()> {
-        if missing == 0 || chain.is_empty() {
-            return Ok(());
-        }
-        let below = self.chains.backing_runs(chain, index).await?;
-        for run in below.iter().flat_map(|run| run.without(!missing, &(0..64))) {
+        let below = self.chains.backing(chain, index, missing).await?;
+        let start = index * EXTENT + first * BLOCK_SIZE;
+        self.chains.copy_absent(chain, (index, below.absent), (start, buffer))?;
+        for run in below.runs {
             let data =
                 self.device.read_for(Origin::Guest, run.block, to_usize(run.blocks())).await?;
             let (from, to) = run.bytes_in(&ExtentRange { index, from: 0, to: EXTENT });

@@ -6,13 +6,12 @@ use futures_util::future::join_all;
 use lunfs_format::{Content, MapEntry, Tree};
 
 use super::{DataPath, ensure_has_data, to_usize};
-use crate::chain::lookup::{BlockRun, Chain};
+use crate::chain::lookup::Chain;
+use crate::chain::runs::{BlockRun, Visible};
 use crate::device::policy::Origin;
 use crate::error::Result;
 use crate::inode::ensure_file;
-use crate::inode::map::{
-    BLOCK_SIZE, EXTENT, ExtentRange, block_range, extent_ranges, lookup_entry,
-};
+use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, extent_ranges, lookup_entry};
 use crate::inode::view::View;
 use crate::lock::table::LockId;
 use crate::types::{Boxed, FileId};
@@ -44,7 +43,7 @@ impl DataPath {
                 .await?;
             match bytes {
                 Some(bytes) => Ok(bytes),
-                None => self.read_disk(file, at, len).await,
+                None => self.chains.with_source(async || self.read_disk(file, at, len).await).await,
             }
         })
     }
@@ -90,37 +89,40 @@ impl DataPath {
             Some(_) => self.chains.chain(view.id).await?,
             None => Rc::default(),
         };
-        let mut pieces = Vec::new();
+        let mut parts = Vec::new();
         for part in extent_ranges(at, out.len() as u64) {
             let entry = view.entry(self, map, part.index).await?;
-            let runs = self.visible_runs(&chain, &entry, &part).await?;
+            parts.push((part, self.visible(&chain, &entry, &part).await?));
+        }
+        self.read_parts(&chain, parts, (at, out)).await
+    }
+
+    /// Reads from a chain without a top, onto zeroes.
+    pub(crate) async fn read_chain(&self, chain: &Chain, at: u64, out: &mut [u8]) -> Result<()> {
+        let mut parts = Vec::new();
+        for part in extent_ranges(at, out.len() as u64) {
+            parts.push((part, self.visible(chain, &MapEntry::default(), &part).await?));
+        }
+        self.read_parts(chain, parts, (at, out)).await
+    }
+
+    async fn read_parts(
+        &self,
+        chain: &Chain,
+        parts: Vec<(ExtentRange, Visible)>,
+        (at, out): (u64, &mut [u8]),
+    ) -> Result<()> {
+        let (mut pieces, mut arrived): (Vec<(ExtentRange, BlockRun)>, _) = (Vec::new(), Ok(()));
+        for (part, Visible { runs, absent }) in parts {
+            // Also after a miss, so that all absent parts are fetched at once.
+            arrived = arrived.and(self.chains.copy_absent(chain, (part.index, absent), (at, out)));
             pieces.extend(runs.into_iter().map(|run| (part, run)));
         }
-        self.read_pieces(&pieces, at, out).await
-    }
-
-    /// Reads from a chain without a top. Leaves `out` untouched at holes.
-    pub(crate) async fn read_chain(&self, chain: &Chain, at: u64, out: &mut [u8]) -> Result<()> {
-        let mut pieces = Vec::new();
-        for part in extent_ranges(at, out.len() as u64) {
-            let wanted = block_range(part.from, part.to);
-            let below = self.chains.backing_runs(chain, part.index).await?;
-            let runs = below.iter().flat_map(|run| run.without(0, &wanted));
-            pieces.extend(runs.map(|run| (part, run)));
-        }
-        self.read_pieces(&pieces, at, out).await
-    }
-
-    async fn read_pieces(
-        &self,
-        pieces: &[(ExtentRange, BlockRun)],
-        at: u64,
-        out: &mut [u8],
-    ) -> Result<()> {
+        arrived?;
         let reads = pieces
             .iter()
             .map(|(_, run)| self.device.read_for(Origin::Guest, run.block, to_usize(run.blocks())));
-        for (data, (part, run)) in join_all(reads).await.into_iter().zip(pieces) {
+        for (data, (part, run)) in join_all(reads).await.into_iter().zip(&pieces) {
             let data = data?;
             let (from, to) = run.bytes_in(part);
             if from >= to {

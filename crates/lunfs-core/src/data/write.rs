@@ -70,22 +70,20 @@ impl DataPath {
             let end = at.checked_add(data.len() as u64).filter(|end| *end <= SIZE_MAX);
             let end =
                 end.ok_or_else(|| Error::new(Kind::TooLarge, "beyond the largest size of a file"))?;
-            self.store
-                .with_space(async || {
-                    if self.try_write_shared(file, at, &data, conditions).await? {
-                        return Ok(());
-                    }
-                    // Boxed, since the slow path would bloat the future of every write.
-                    let held =
-                        Box::pin(self.lock_for_write(file, conditions.may_grow.then_some(at)))
-                            .await?;
-                    self.inodes.ensure_unchanged(file, conditions.unless_changed)?;
-                    if !conditions.may_grow && end > self.inodes.current(held.id).size {
-                        return Err(Error::new(Kind::TooLarge, "beyond the end of the disk"));
-                    }
-                    Box::pin(self.write_exclusive(&held.guard, held.id, at, &data)).await
-                })
-                .await
+            self.with_space_and_source(async || {
+                if self.try_write_shared(file, at, &data, conditions).await? {
+                    return Ok(());
+                }
+                // Boxed, since the slow path would bloat the future of every write.
+                let held =
+                    Box::pin(self.lock_for_write(file, conditions.may_grow.then_some(at))).await?;
+                self.inodes.ensure_unchanged(file, conditions.unless_changed)?;
+                if !conditions.may_grow && end > self.inodes.current(held.id).size {
+                    return Err(Error::new(Kind::TooLarge, "beyond the end of the disk"));
+                }
+                Box::pin(self.write_exclusive(&held.guard, held.id, at, &data)).await
+            })
+            .await
         })
     }
 
@@ -107,20 +105,16 @@ impl DataPath {
         let data = Bytes::from(data);
         Box::pin(async move {
             self.options.ensure_writable()?;
-            self.store
-                .with_space(async || {
-                    let held = self.chains.lock_contents(file).await?;
-                    let at = self.inodes.current(held.id).size;
-                    if at.saturating_add(data.len() as u64) > SIZE_MAX {
-                        return Err(Error::new(
-                            Kind::TooLarge,
-                            "beyond the largest size of a file",
-                        ));
-                    }
-                    self.write_exclusive(&held.guard, held.id, at, &data).await?;
-                    Ok(at)
-                })
-                .await
+            self.with_space_and_source(async || {
+                let held = self.chains.lock_contents(file).await?;
+                let at = self.inodes.current(held.id).size;
+                if at.saturating_add(data.len() as u64) > SIZE_MAX {
+                    return Err(Error::new(Kind::TooLarge, "beyond the largest size of a file"));
+                }
+                self.write_exclusive(&held.guard, held.id, at, &data).await?;
+                Ok(at)
+            })
+            .await
         })
     }
 

@@ -33,6 +33,9 @@ impl BlockFile {
             log.join(client, dead, self.volume.me());
             // After the log has the client: a crash in between must not look like a missing log.
             self.list_as_served(log, client).await;
+            if self.is_disk {
+                self.boot_trace.arm();
+            }
             return Ok(());
         }
         let why = "the redo log of its dead daemon cannot be read: stop this VM and check its \
@@ -154,6 +157,7 @@ impl BlockFile {
         let Some(log) = self.redo_log() else { return };
         // The next client's first write must recheck the ownership of the log.
         self.cache.clear();
+        self.save_trace().await;
         let leaving = async {
             self.flush().await?;
             self.unlist_and_leave(log, client).await

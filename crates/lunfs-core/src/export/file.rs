@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use lunfs_format::{Access, SECTOR};
 
+use super::boot_trace::BootTrace;
 use super::machine::{Client, Machine};
 use super::redo_log::RedoLog;
 use super::standby::Incoming;
@@ -42,6 +43,8 @@ pub struct BlockFile {
     pub is_disk: bool,
     /// Set while a raw file may come to resemble an image.
     pub probe: Cell<Option<ImageProbe>>,
+    /// Learns of each read and write of a client.
+    pub boot_trace: Arc<BootTrace>,
     pub(super) machine: Rc<dyn Machine>,
     /// Of the handle. A snapshot has none, since other hosts may use or delete its disk.
     pub(super) access: Option<Access>,
@@ -80,6 +83,7 @@ impl BlockFile {
             name: String::new(),
             is_disk: false,
             probe: Cell::new(None),
+            boot_trace: Arc::default(),
             machine: Rc::clone(machine),
             access: None,
             writable: None,

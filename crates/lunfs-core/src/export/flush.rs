@@ -30,6 +30,7 @@ impl BlockFile {
     pub fn flush_for_client(&self) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
             self.first_writes.set(0);
+            self.save_trace_if_due();
             let flushed = match count_flush(&self.full_flushes, self.volume.device.now()) {
                 true => self.flush().await,
                 false => self.flush_without_times().await,

@@ -26,9 +26,11 @@
 //! | `flush` | a client's flush (R24) |
 //! | `admission`, `served` | replay or refusal when a client connects (R25) |
 //! | `writer`, `standby`, `guest` | the writer lock, and migration (R26) |
+//! | `boot_trace` | what a guest reads while it boots |
 //! | `handles/` | the same for processes that open an export as a file |
 
 mod admission;
+mod boot_trace;
 mod file;
 mod flush;
 mod guest;
@@ -40,6 +42,7 @@ mod standby;
 mod write;
 mod writer;
 
+pub use boot_trace::BootTrace;
 pub use file::{BlockFile, ImageProbe, Writable};
 pub use guest::{Admission, Guest, Origin, Position, Rings, forget_guest};
 pub use handles::{Handle, HandleTable, Handles, TableStore, handle_id};

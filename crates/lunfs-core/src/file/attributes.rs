@@ -45,6 +45,8 @@ pub(crate) type Edit = (Vec<u8>, Option<Vec<u8>>);
 pub const SERVED_XATTR: &[u8] = b"trusted.lunfs-served";
 /// Says whether a vhost-user-blk guest may have unflushed writes. It keeps the change time too.
 pub const GUEST_XATTR: &[u8] = b"trusted.lunfs-guest";
+/// The pieces that a guest has read while it booted. It keeps the change time too.
+pub const BOOT_XATTR: &[u8] = b"trusted.lunfs-boot";
 /// Set on a raw file whose client wrote data that resembles an image header or footer.
 pub const RAW_XATTR: &[u8] = b"trusted.lunfs-raw";
 /// Set on a directory whose new files are disks. New subdirectories inherit it.
@@ -327,7 +329,7 @@ impl Files {
                     _ => {}
                 }
                 let edits = replacement_edits(old, name, value);
-                if name != SERVED_XATTR && name != GUEST_XATTR {
+                if ![SERVED_XATTR, GUEST_XATTR, BOOT_XATTR].contains(&name) {
                     inode.ctime = self.device.wall();
                 }
                 self.edit_attributes(file, inode, &edits, purpose).await?;
@@ -471,7 +473,7 @@ fn apply(inode: &mut Inode, set: &SetAttr) {
 }
 
 /// Returns the edits that replace the `old` chunks of an attribute with `value`.
-pub(super) fn replacement_edits(
+pub(crate) fn replacement_edits(
     old: Vec<tree::Entry>,
     name: &[u8],
     value: Option<&[u8]>,
@@ -496,7 +498,7 @@ fn chunk_key(name: &[u8], chunk: u8) -> Vec<u8> {
     [name, &[0, chunk]].concat()
 }
 
-pub(super) async fn read_chunks(
+pub(crate) async fn read_chunks(
     store: &impl NodeStore,
     xattrs: &Tree,
     name: &[u8],

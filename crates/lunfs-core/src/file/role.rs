@@ -4,6 +4,7 @@
 //! Invariant: while a disk has a role, only a handle that was admitted for it writes it.
 
 use super::Files;
+use crate::chain::source::SourceMode;
 use crate::error::{Error, Kind, Result};
 use crate::types::{Boxed, FileId};
 
@@ -59,6 +60,13 @@ impl Files {
     pub(super) async fn ensure_may_open(&self, file: FileId) -> Result<()> {
         let is_admitted = self.admitted.borrow().contains(&file);
         self.admit_filler(file, false);
+        let is_disk = self.inodes.current_ref(file).top.is_some();
+        if is_disk && self.chains.source_mode(file).await? == Some(SourceMode::ReadOnlyView) {
+            return Err(Error::new(
+                Kind::ReadOnly,
+                "the disk is a backup that is mounted read-only",
+            ));
+        }
         if is_admitted { Ok(()) } else { self.ensure_no_role_held(file).await }
     }
 }

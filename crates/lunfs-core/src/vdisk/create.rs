@@ -12,7 +12,7 @@ use super::snapshot::no_snapshot;
 use crate::chain::take_guard;
 use crate::directory::Directories;
 use crate::error::{Error, Kind, Result};
-use crate::file::attributes::{ANY_FORMAT_XATTR, RAW_XATTR, edit_xattrs, flag};
+use crate::file::attributes::{ANY_FORMAT_XATTR, Edit, RAW_XATTR, edit_xattrs, flag};
 use crate::inode::tree_of;
 use crate::lock::table::LockId;
 use crate::store::allocate::Purpose;
@@ -22,10 +22,12 @@ use crate::types::{Attr, Boxed, FileId, FileKind, NewFile};
 /// Journal images: the disk and its attributes, top, backing layer, directory and its tree path.
 const IMAGES: u64 = 18;
 
-struct NewDisk<'a> {
-    file: &'a NewFile,
+pub(super) struct NewDisk<'a> {
+    pub file: &'a NewFile,
     /// Otherwise it gets `ANY_FORMAT_XATTR`.
-    is_raw: bool,
+    pub is_raw: bool,
+    /// Its further attributes if it has a source, and so an incomplete layer.
+    pub with_source: Option<Vec<Edit>>,
 }
 
 impl Disks {
@@ -39,7 +41,13 @@ impl Disks {
     ) -> Boxed<'a, Result<Attr>> {
         Box::pin(async move {
             let _revoked = self.locks.revoke_files(&[dir]).await;
-            self.create_empty(dir, name, &NewDisk { file: &new, is_raw: true }, size).await
+            self.create_empty(
+                dir,
+                name,
+                &NewDisk { file: &new, is_raw: true, with_source: None },
+                size,
+            )
+            .await
         })
     }
 
@@ -51,11 +59,17 @@ impl Disks {
         new: NewFile,
     ) -> Boxed<'a, Result<Attr>> {
         Box::pin(async move {
-            self.create_empty(dir, name, &NewDisk { file: &new, is_raw: false }, 0).await
+            self.create_empty(
+                dir,
+                name,
+                &NewDisk { file: &new, is_raw: false, with_source: None },
+                0,
+            )
+            .await
         })
     }
 
-    async fn create_empty(
+    pub(super) async fn create_empty(
         &self,
         dir: FileId,
         name: &[u8],
@@ -78,9 +92,10 @@ impl Disks {
 
     /// A clone is as raw as its source, whose guard the caller holds.
     async fn clone_of<'a>(&self, source: FileId, file: &'a NewFile) -> Result<NewDisk<'a>> {
+        self.ensure_arrived(source).await?;
         let is_raw = !self.chains.has_flag(source, ANY_FORMAT_XATTR).await?
             || self.chains.has_flag(source, RAW_XATTR).await?;
-        Ok(NewDisk { file, is_raw })
+        Ok(NewDisk { file, is_raw, with_source: None })
     }
 
     /// Clones a snapshot of `source`, or its current state.
@@ -159,9 +174,7 @@ impl Disks {
         let below = (switch.frozen.size, Some((top, switch.frozen.clone())));
         let clone = self.create_in(&mut tx, (dir, name), new, below).await?;
         tx.prepare().await?;
-        for (id, lock) in clone {
-            self.locks.insert_new(id.addr, lock);
-        }
+        clone.iter().for_each(|(id, lock)| self.locks.insert_new(id.addr, *lock));
         self.apply_with_tops(tx, vec![switch]);
         self.share_merged(source, clone[0].0);
         // As for a snapshot, the release checkpoints the frozen layer for unlocked readers.
@@ -199,26 +212,27 @@ impl Disks {
         new: &NewDisk<'_>,
         (size, below): (u64, Option<FileId>),
     ) -> Result<FileId> {
-        let mut tx = self.store.begin(IMAGES, Purpose::New).await?;
+        let more = new.with_source.as_ref().map_or(0, |edits| 4 + 2 * edits.len() as u64);
+        let mut tx = self.store.begin(IMAGES + more, Purpose::New).await?;
         let below = below.map(|below| (below, self.inodes.current(below)));
         let made = self.create_in(&mut tx, (dir, name), new, (size, below)).await?;
         tx.prepare().await?;
-        for (id, lock) in made {
-            self.locks.insert_new(id.addr, lock);
-        }
+        made.iter().for_each(|(id, lock)| self.locks.insert_new(id.addr, *lock));
         tx.apply();
+        // Other hosts read an incomplete layer under the lock of its disk.
+        made[2..].iter().for_each(|(base, _)| self.note_changed_layer(made[0].0, *base));
         Ok(made[0].0)
     }
 
-    /// Adds a new disk to `tx`, backed by `below` if given. Returns the disk and its top with their
-    /// locks.
+    /// Adds a new disk to `tx`, backed by `below` if given. Returns the disk, its top and any
+    /// incomplete layer with their locks.
     async fn create_in(
         &self,
         tx: &mut Transaction<'_>,
         (dir, name): (FileId, &[u8]),
         new: &NewDisk<'_>,
         (size, mut below): (u64, Option<(FileId, Inode)>),
-    ) -> Result<[(FileId, Lock); 2]> {
+    ) -> Result<Vec<(FileId, Lock)>> {
         let mut parent = self.dirs.open_dir(dir)?;
         if self.dirs.find_held(dir, name).await?.is_some() {
             return Err(Kind::Exists.into());
@@ -228,10 +242,13 @@ impl Disks {
             self.store.reserve(2, Purpose::New).await?,
         );
         let [id, top_id] = [&file, &top].map(|made| FileId { addr: made.start, birth: made.birth });
-        let made =
-            [(id, self.dirs.init_lock(&file).await?), (top_id, self.dirs.init_lock(&top).await?)];
+        let mut made = vec![
+            (id, self.dirs.init_lock(&file).await?),
+            (top_id, self.dirs.init_lock(&top).await?),
+        ];
         let mut inherited = self.files.inherited(dir, new.file).await?;
         inherited.attributes.extend((!new.is_raw).then(|| flag(ANY_FORMAT_XATTR)));
+        inherited.attributes.extend(new.with_source.iter().flatten().cloned());
         let mut inode = Inode {
             mode: inherited.mode,
             top: Some(top_id.into()),
@@ -250,6 +267,11 @@ impl Disks {
         }
         let layer = below.as_ref().map(|(below, inode)| (*below, inode));
         let mut new_top = self.new_layer(size, layer)?;
+        if new.with_source.is_some() {
+            let (base, above) = self.add_incomplete(tx, (id, top_id), size, Purpose::New).await?;
+            made.push(base);
+            new_top = above;
+        }
         new_top.layer.disk = Some(id.into());
         tx.put_new_inode(top, new_top);
         if let Some((below, mut inode)) = below {

@@ -59,6 +59,8 @@ impl Disks {
         }
         self.inodes.write_back(&guard).await?;
         let (mut inode, mut layer) = (self.inodes.current(disk), self.inodes.current(id));
+        // A damaged attribute must not prevent deletion.
+        let source = self.held_record(disk).await.unwrap_or_default();
         let mut tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
         (inode.top, inode.user) = (None, None);
         self.drop_name(&mut tx, id, &mut layer)?;
@@ -67,6 +69,9 @@ impl Disks {
         tx.finish().await?;
         drop((guard, top));
         self.reap_if_unused(id, &layer);
+        if let Some(record) = source {
+            self.release_source_soon(record);
+        }
         Ok(true)
     }
 

@@ -57,6 +57,10 @@ impl Collector for Written {
     fn add(&mut self, mask: u64, entry: &MapEntry, _: u64, _: usize) {
         self.0 |= entry.mask & mask;
     }
+
+    fn add_absent(&mut self, mask: u64, _: usize) {
+        self.0 |= mask;
+    }
 }
 
 /// One side's block masks for an extent.

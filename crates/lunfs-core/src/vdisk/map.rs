@@ -29,8 +29,17 @@ pub struct Mapping {
 pub struct MappingSource {
     /// Number of layers above it.
     pub depth: usize,
-    /// Byte offset on the LUN; `None` if the layer zeroes the range.
+    /// Byte offset on the LUN; `None` if the layer zeroes the range, or lacks it.
     pub offset: Option<u64>,
+    /// The range has not arrived from the disk's source.
+    pub is_absent: bool,
+}
+
+impl Mapping {
+    /// Whether the range may hold other bytes than zeroes.
+    pub fn has_data(&self) -> bool {
+        self.source.is_some_and(|source| source.offset.is_some() || source.is_absent)
+    }
 }
 
 impl Run for Mapping {
@@ -42,7 +51,7 @@ impl Run for Mapping {
         let is_same = match (self.source, next.source) {
             (Some(one), Some(other)) => {
                 let follows = one.offset.map(|offset| offset + self.len);
-                one.depth == other.depth && follows == other.offset
+                MappingSource { offset: follows, ..one } == other
             }
             (one, other) => one == other,
         };
@@ -66,7 +75,13 @@ impl Collector for BlockSources {
     fn add(&mut self, mask: u64, entry: &MapEntry, _: u64, depth: usize) {
         for (block, source) in (0..).zip(&mut self.0).filter(|(block, _)| mask >> block & 1 == 1) {
             let offset = entry.parts(entry.mask & 1 << block).next().map(|run| run.start.offset());
-            *source = Some(MappingSource { depth, offset });
+            *source = Some(MappingSource { depth, offset, is_absent: false });
+        }
+    }
+
+    fn add_absent(&mut self, mask: u64, depth: usize) {
+        for (_, source) in (0..).zip(&mut self.0).filter(|(block, _)| mask >> block & 1 == 1) {
+            *source = Some(MappingSource { depth, offset: None, is_absent: true });
         }
     }
 }

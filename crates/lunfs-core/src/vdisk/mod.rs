@@ -13,6 +13,7 @@
 //! | `delete` | dropping layer references |
 //! | `family` | the tree of layers that disks share, read without locks |
 //! | `merge` | freeing what deleted snapshots and clones have left |
+//! | `source` | disks that are usable before their data has arrived |
 //! | `read` | reading a snapshot |
 //! | `version` | locking and paging for `diff` and `map` |
 //! | `diff` | changed ranges between two versions |
@@ -44,6 +45,7 @@ mod resize;
 mod role;
 mod rollback;
 pub(crate) mod snapshot;
+pub(crate) mod source;
 pub(crate) mod space;
 pub(crate) mod version;
 
@@ -56,6 +58,7 @@ use tokio::sync::{Mutex, mpsc};
 
 use self::family::search::ForkIndex;
 use self::merge::RunningMerge;
+use self::source::Fillers;
 use self::space::RecentScan;
 use crate::base::Base;
 use crate::chain::Chains;
@@ -99,6 +102,7 @@ pub struct Disks {
     clones: Cell<u64>,
     forks: ForkIndex,
     recent_scan: RecentScan,
+    fillers: Fillers,
 }
 
 impl Disks {
@@ -135,6 +139,7 @@ impl Disks {
             clones: Cell::default(),
             forks: ForkIndex::default(),
             recent_scan: RecentScan::default(),
+            fillers: Fillers::default(),
         })
     }
 

@@ -23,7 +23,7 @@ impl Disks {
         at: u64,
         len: usize,
     ) -> Boxed<'a, Result<Vec<u8>>> {
-        Box::pin(async move {
+        Box::pin(self.chains.with_source(async move || {
             let _operation = self.lifecycle.operation()?;
             let guard = match self.locks.shared_if_held(LockId::from(disk)).await {
                 Some(guard) => guard,
@@ -41,7 +41,7 @@ impl Disks {
             // R1: data is returned only under a valid lease.
             self.device.wait_for_lease().await?;
             Ok(out)
-        })
+        }))
     }
 
     /// The chain of a snapshot, including its own layer. Cached while the disk's lock is held.

@@ -114,7 +114,11 @@ impl Disks {
         Err(Error::new(Kind::Busy, format!("the disk is open for writing on {host}")))
     }
 
-    async fn ensure_unchanged(&self, (disk, top): (FileId, FileId), name: &[u8]) -> Result<()> {
+    pub(super) async fn ensure_unchanged(
+        &self,
+        (disk, top): (FileId, FileId),
+        name: &[u8],
+    ) -> Result<()> {
         let found = self.find_snapshot(disk, name).await?.ok_or_else(|| no_snapshot(name))?;
         let is_last = self.inodes.current_ref(top).layer.below == Some(found.layer);
         let (old, new) = (self.snapshot_version(disk, name).await?, self.top_version(top).await?);

@@ -67,7 +67,7 @@ impl Disks {
 
     /// Locks a disk, its top and a snapshot's layer, and returns both layers. Retries when a merge
     /// replaces the snapshot's layer, at most once per layer.
-    async fn lock_snapshot(
+    pub(super) async fn lock_snapshot(
         &self,
         disk: FileId,
         name: &[u8],

@@ -53,6 +53,8 @@ pub struct DiskStatus {
     pub user: Option<Holder>,
     /// Its space stays allocated.
     pub is_thick: bool,
+    /// Some of its data has not arrived from its source.
+    pub is_incomplete: bool,
     /// The values of the extended attributes that were asked for.
     pub attributes: Vec<Option<Vec<u8>>>,
     /// Its snapshots, in the order of their names.
@@ -141,6 +143,7 @@ impl Disks {
             blocks: relative.inode.blocks.saturating_add(top.blocks).saturating_add_signed(pending),
             user: relative.inode.user.filter(|user| !self.members.has_ended(*user)),
             is_thick: relative.is_thick,
+            is_incomplete: family.layers.values().any(|it| it.layer.filled.is_some()),
             attributes,
             snapshots: relative.snapshots.iter().map(|it| (it.clone(), space_of(it))).collect(),
             space: account.0,

@@ -6,6 +6,7 @@
 pub mod crash;
 pub mod disks;
 pub mod log;
+pub mod sources;
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -225,6 +225,7 @@ pub fn layer() -> Inode {
         parent: BlockNo(0),
         parent_birth: 0,
         layer: Layer {
+            filled: None,
             frozen: true,
             below: Some(LayerRef { addr: BlockNo(2064), birth: 8 }),
             visible: 1 << 40,

@@ -104,7 +104,7 @@ impl Server {
     }
 
     /// Like `sync_disk`, and describes the disk as far as it is still possible.
-    async fn sync_and_describe(&self, path: &str, disk: Attr) -> Outcome<Disk> {
+    pub(super) async fn sync_and_describe(&self, path: &str, disk: Attr) -> Outcome<Disk> {
         self.sync_disk(disk.id).await?;
         let known = Disk {
             path: path.into(),
@@ -428,6 +428,7 @@ impl Server {
                 ),
                 None => "; nothing was done. `lunfs job list` on that host shows it".into(),
             },
+            Kind::Absent => format!("; nothing was done: run `lunfs disk fill {shown}` first"),
             Kind::NotFound => {
                 format!("; nothing was done. `lunfs snapshot list {shown}` lists its snapshots")
             }

@@ -49,7 +49,9 @@ fn kind_of(kind: Kind) -> ErrorKind {
         | Kind::TooLong
         | Kind::TooLarge
         | Kind::TooManyLinks => ErrorKind::Invalid,
-        Kind::Busy | Kind::Locked | Kind::Incomplete | Kind::Deadlock => ErrorKind::Busy,
+        Kind::Busy | Kind::Locked | Kind::Incomplete | Kind::Absent | Kind::Deadlock => {
+            ErrorKind::Busy
+        }
         Kind::NoSpace => ErrorKind::NoSpace,
         Kind::ReadOnly => ErrorKind::ReadOnly,
         Kind::Unsupported => ErrorKind::Unsupported,

@@ -107,6 +107,11 @@ pub(super) fn is_open_to_group(request: &Request) -> bool {
         | Request::StartProvision { .. }
         | Request::StartMerge { .. }
         | Request::History { .. }
+        | Request::CreateFromSource { .. }
+        | Request::ArchiveDisk { .. }
+        | Request::SourceOf { .. }
+        | Request::StartFill { .. }
+        | Request::GiveUpSource { .. }
         | Request::Extents { .. }
         | Request::ReportTransfer { .. }
         | Request::GuestLoad

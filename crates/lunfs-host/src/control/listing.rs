@@ -6,11 +6,12 @@ use std::os::unix::ffi::OsStrExt as _;
 use lunfs_api::reply::{self, Disk, DiskBatch, DiskUsage, ListedDisk, ListedSnapshot};
 use lunfs_core::{
     Attr, DirEntry, DiskStatus, Error, Figures, FileId, FileKind, Kind, ROLE_XATTR, Result,
-    SHARED_XATTR, SnapshotSpace, SnapshotStatus,
+    SHARED_XATTR, SOURCE_XATTR, SnapshotSpace, SnapshotStatus, SourceMode, SourceRecord,
 };
 
 use super::disks::{bytes, snapshot};
 use super::error::Outcome;
+use super::jobs::{decode_description, state_of};
 use super::roles::decode_role;
 use super::server::Server;
 use crate::sys::text::encode;
@@ -53,6 +54,8 @@ impl Server {
             freeing,
             thick,
             role,
+            source_state,
+            source,
             ..
         } = usage;
         let (path, serial) = (path.into(), self.exports.serials.of(disk).await?);
@@ -70,6 +73,8 @@ impl Server {
             freeing,
             thick,
             role,
+            source_state,
+            source,
             ..Disk::default()
         })
     }
@@ -135,10 +140,18 @@ impl Server {
             Detail::Root(figures) => (figures, true),
             Detail::Group => (Figures::OfLayers, false),
         };
-        let status =
-            self.volume.disks.disk_status(file, figures, &[SHARED_XATTR, ROLE_XATTR]).await?;
-        let Some(DiskStatus { size, blocks, user, is_thick, attributes, snapshots, space }) =
-            status
+        let names = [SHARED_XATTR, ROLE_XATTR, SOURCE_XATTR];
+        let status = self.volume.disks.disk_status(file, figures, &names).await?;
+        let Some(DiskStatus {
+            size,
+            blocks,
+            user,
+            is_thick,
+            is_incomplete,
+            attributes,
+            snapshots,
+            space,
+        }) = status
         else {
             return Ok(None);
         };
@@ -147,6 +160,9 @@ impl Server {
             None => None,
         };
         let is_scanned = figures == Figures::All;
+        let record = attributes[2].as_deref().and_then(|it| SourceRecord::decode(file, it).ok());
+        let mode = record.as_ref().map_or(SourceMode::Filling, |record| record.mode);
+        let source = record.and_then(|record| decode_description(&record.description));
         let usage = DiskUsage {
             size,
             allocated: bytes(blocks),
@@ -159,6 +175,8 @@ impl Server {
             freeing: space.freeing.filter(|_| is_scanned).map(bytes),
             thick: Some(is_thick),
             role: attributes[1].as_deref().map(|value| decode_role(value).kind),
+            source_state: is_incomplete.then(|| state_of(mode)),
+            source: source.filter(|_| is_incomplete && is_root).map(|source| source.name),
         };
         Ok(Some((usage, snapshots.iter().map(|it| listed(it, is_root)).collect())))
     }

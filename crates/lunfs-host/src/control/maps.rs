@@ -34,9 +34,8 @@ impl Server {
             let page = disks.changes_between([self.open_file(since)?, disk], from).await?;
             return Ok(reply_page(page, change));
         }
-        let run = |&Mapping { at, len, source }: &Mapping| {
-            change(&Change { at, len, has_data: source.is_some_and(|it| it.offset.is_some()) })
-        };
+        let run =
+            |it: &Mapping| change(&Change { at: it.at, len: it.len, has_data: it.has_data() });
         let mut page =
             reply_page(disks.map(DiskVersion { disk, snapshot: None }, from).await?, run);
         page.runs.retain(|run| run.data);
@@ -75,15 +74,15 @@ fn change(&Change { at, len, has_data }: &Change) -> ChangedRun {
     ChangedRun { offset: at, length: len, data: has_data, ..ChangedRun::default() }
 }
 
-fn mapped(&Mapping { at, len, source }: &Mapping) -> MappedRun {
+fn mapped(run @ &Mapping { at, len, source }: &Mapping) -> MappedRun {
     let offset = source.and_then(|MappingSource { offset, .. }| offset);
     MappedRun {
         start: at,
         length: len,
         depth: source.map_or(0, |MappingSource { depth, .. }| depth),
         present: source.is_some(),
-        zero: offset.is_none(),
-        data: offset.is_some(),
+        zero: !run.has_data(),
+        data: run.has_data(),
         offset,
         ..MappedRun::default()
     }

@@ -24,6 +24,7 @@ mod permission;
 mod poll;
 mod roles;
 mod server;
+mod supplier;
 mod timestamp;
 mod volume;
 mod writers;

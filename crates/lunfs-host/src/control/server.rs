@@ -18,7 +18,7 @@ use tokio::task;
 
 use super::error::{Outcome, respond};
 use super::jobs::saved::{self, SavedJobs};
-use super::jobs::{DiskNames, Imports, Jobs, Order, Transfers};
+use super::jobs::{DiskNames, Fills, Imports, Jobs, Order, Transfers};
 use super::offload::Doubts;
 use super::{Reports, group, keepalive, socket_path};
 use crate::array::{Array, Firmware};
@@ -85,6 +85,7 @@ pub(super) struct Server {
     pub(super) imports: Imports,
     pub(super) transfers: Transfers,
     pub(super) doubts: Doubts,
+    pub(super) fills: Rc<Fills>,
 }
 
 impl Control {
@@ -109,6 +110,7 @@ impl Control {
         let jobs = Jobs::new(SavedJobs::new(Path::new(saved::DIRECTORY), &identity, &mount.point));
         let server = Rc::new_cyclic(|weak| Server {
             weak: weak.clone(),
+            fills: Fills::new(weak, &mount.point),
             volume,
             config,
             mount,
@@ -124,6 +126,7 @@ impl Control {
         });
         server.follow_merges();
         server.follow_freeing();
+        server.serve_sources();
         let group = group::start(&server);
         let reports = Rc::clone(&server.reports);
         let accepting = task::spawn_local(accept(listener, server));
@@ -420,6 +423,20 @@ impl Server {
             Request::StartMerge { path } => {
                 respond::<request::StartMerge>(self.start_merge(path).await)
             }
+            Request::CreateFromSource { path, source, properties } => {
+                let made = self.create_from_source((&path, &source), *properties, owner).await;
+                respond::<request::CreateFromSource>(made)
+            }
+            Request::ArchiveDisk { path, snapshot, source } => respond::<request::ArchiveDisk>(
+                self.archive_disk((&path, &snapshot), &source).await,
+            ),
+            Request::SourceOf { path } => respond::<request::SourceOf>(self.source_of(&path).await),
+            Request::StartFill { path, source, lifts_rate } => respond::<request::StartFill>(
+                self.start_fill(path, source.as_deref(), lifts_rate).await,
+            ),
+            Request::GiveUpSource { path } => {
+                respond::<request::GiveUpSource>(self.give_up_source(&path).await)
+            }
             Request::Jobs => Response::ok::<request::Jobs>(&self.jobs.list()),
             Request::Job { id } => respond::<request::Job>(self.jobs.get(&id)),
             Request::CancelJob { id } => respond::<request::CancelJob>(self.jobs.cancel(&id)),
@@ -454,7 +471,8 @@ impl Server {
         if let (Viewer::Member(_), Some(agent)) = (viewer, &mut ha) {
             agent.summary.hide_errors();
         }
-        Status { jobs, jobs_ended: Some(ended), holds, ha, ..status }
+        let sources = self.sources_in_use(matches!(viewer, Viewer::Root));
+        Status { jobs, jobs_ended: Some(ended), holds, ha, sources, ..status }
     }
 
     fn forget_keys(&self) -> KeysForgotten {

@@ -202,8 +202,7 @@ impl ExportedFile {
                 let page = self.volume.disks.map(moment, next).await?;
                 ensure_origins(&page.origins, &wanted, &self.name)?;
                 for run in page.runs {
-                    let has_data = run.source.is_some_and(|said| said.offset.is_some());
-                    extents.extend_to((run.at + run.len).min(end), has_data);
+                    extents.extend_to((run.at + run.len).min(end), run.has_data());
                 }
                 next = page.next.unwrap_or(end);
             }

@@ -44,3 +44,4 @@ pub(crate) use lunfs_core::export::forget_guest;
 pub use one_file::{FILE_EXPORTS, abort_file_export, change_name, file_exports};
 pub(crate) use raw::{ensure_convertible, ensure_raw};
 pub(crate) use registry::{ExportOptions, ExportSelector, Exports, SavedExport, SavedList};
+pub(crate) use serials::serial_attribute;

@@ -31,6 +31,16 @@ const SERIAL_XATTR: &[u8] = b"trusted.lunfs-serial";
 /// The longest serial that virtio-blk supports.
 const SERIAL_MAX: usize = 20;
 
+fn given_or_random(serial: Option<&str>) -> Result<String> {
+    let random = || Ok(format_serial(u64::from_le_bytes(random_bytes())));
+    serial.map_or_else(random, |serial| checked(serial).map(Into::into))
+}
+
+/// The attribute that gives a new disk this serial, or a random one.
+pub fn serial_attribute(serial: Option<&str>) -> Result<(&'static [u8], Vec<u8>)> {
+    Ok((SERIAL_XATTR, given_or_random(serial)?.into()))
+}
+
 /// The serials of one volume.
 pub struct Serials {
     volume: Rc<Volume>,
@@ -74,10 +84,7 @@ impl Serials {
 
     /// Assigns this serial, or a random one. Durable on return.
     pub async fn assign(&self, file: FileId, serial: Option<&str>) -> Result<String> {
-        let serial = match serial {
-            Some(serial) => checked(serial)?.to_owned(),
-            None => format_serial(u64::from_le_bytes(random_bytes())),
-        };
+        let serial = given_or_random(serial)?;
         self.store(file, &serial, XattrMode::Any).await?;
         Ok(serial)
     }

@@ -28,7 +28,7 @@ pub fn errno(error: &Error) -> Errno {
         Kind::TooManyLinks => Errno::MLINK,
         Kind::NoAttribute => Errno::NODATA,
         Kind::Locked => Errno::AGAIN,
-        Kind::Incomplete => Errno::BUSY,
+        Kind::Incomplete | Kind::Absent => Errno::BUSY,
         Kind::NoLocks => Errno::NOLCK,
         Kind::Deadlock => Errno::DEADLK,
         Kind::Interrupted => Errno::INTR,

@@ -406,7 +406,14 @@ mod tests {
     use super::*;
 
     /// Operations of `Volume` that change no file, or that every case contains, as a takeover.
+    /// Those that need a source are crashed by the simulator, and by the core's `tests/sources.rs`.
     const OTHERS: &[&str] = &[
+        "archive",
+        "create_from_source",
+        "give_up_source",
+        "serve_sources",
+        "source_of",
+        "start_fill",
         "begin_uncached_writes",
         "blocks_to_free",
         "changes",

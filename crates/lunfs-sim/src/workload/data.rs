@@ -281,7 +281,7 @@ impl Worker {
     }
 
     /// Checks that `SEEK_HOLE` returns an offset within the file.
-    async fn seek(&self, number: u64, id: FileId) -> Next {
+    pub(super) async fn seek(&self, number: u64, id: FileId) -> Next {
         // Not the model's newest size: changes by an earlier process may be lost.
         let observation = self.world.model.begin_observation();
         let step = self.world.progress.begin(self.owner, "seek");

@@ -67,7 +67,7 @@ impl Worker {
         }
     }
 
-    async fn list_snapshots(&self, number: u64, id: FileId) -> Result<(), Next> {
+    pub(super) async fn list_snapshots(&self, number: u64, id: FileId) -> Result<(), Next> {
         let _step = self.world.progress.begin(self.owner, "snapshots");
         match self.volume.disks.snapshots(id).await {
             Ok(found) => {
@@ -80,7 +80,7 @@ impl Worker {
         }
     }
 
-    async fn make_snapshot(&self, number: u64, id: FileId) -> Next {
+    pub(super) async fn make_snapshot(&self, number: u64, id: FileId) -> Next {
         let Some(frozen) = self.frozen(number, id).await else { return Next::Continue };
         let name = format!("s{}", self.rng.below(8));
         let existing = self.world.model.with_snapshots(|all| all.sure(number));
@@ -106,7 +106,7 @@ impl Worker {
         }
     }
 
-    async fn delete_snapshot(
+    pub(super) async fn delete_snapshot(
         &self,
         number: u64,
         id: FileId,
@@ -185,6 +185,10 @@ impl Worker {
         let path = format!("{directory}/{name}");
         let mut tree = (*self.tree()).clone();
         if tree.nodes.contains_key(&path) {
+            return Next::Continue;
+        }
+        let may_have_source = !self.world.sources.is_empty();
+        if may_have_source && !matches!(self.volume.disks.source_of(source.0).await, Ok(None)) {
             return Next::Continue;
         }
         let model = &self.world.model;

@@ -38,6 +38,8 @@ pub(super) enum Action {
     Ranges,
     /// A write to, or a joint snapshot of, a pair of disks.
     Pairs,
+    /// A random operation on a disk with a source.
+    Sources,
 }
 
 /// The operation mix of a worker.
@@ -73,11 +75,13 @@ pub enum Kind {
     Recycler,
     /// Writes and resizes disks while their snapshots are merged.
     Merger,
+    /// Instant and archived disks.
+    Restorer,
 }
 
 impl Kind {
     /// All of them.
-    pub const ALL: [Kind; 15] = [
+    pub const ALL: [Kind; 16] = [
         Kind::Mixed,
         Kind::NameStorm,
         Kind::BigFiles,
@@ -93,12 +97,13 @@ impl Kind {
         Kind::Database,
         Kind::Recycler,
         Kind::Merger,
+        Kind::Restorer,
     ];
 
     /// The percentage of new files that are disks.
     pub(super) fn disk_percent(self) -> u32 {
         match self {
-            Kind::Merger => 100,
+            Kind::Merger | Kind::Restorer => 100,
             Kind::Recycler => 0,
             _ => 30,
         }
@@ -170,6 +175,12 @@ impl Kind {
                 (8, Action::Snapshots),
                 (5, Action::Allocate),
             ],
+            Kind::Restorer => &[
+                (55, Action::Sources),
+                (25, Action::Data),
+                (12, Action::Snapshots),
+                (8, Action::Remove),
+            ],
             Kind::Visitor => &[(3, Action::Leave), (57, Action::Data), (40, Action::Names)],
         }
     }
@@ -221,6 +232,7 @@ impl Worker {
             | Action::ReadWhole => self.change_file(act).await,
             Action::Snapshots => self.use_snapshots().await,
             Action::Ranges => self.use_ranges().await,
+            Action::Sources => self.use_sources().await,
             Action::Pairs => self.use_pairs().await,
             // A brief mount recovers no dead host, so hosts stay mounted at the end.
             Action::Leave if self.world.is_quiet.get() => Next::Continue,

@@ -7,6 +7,7 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, Result};
 use clap::Args;
 
+use crate::commands::mount::succession::program_name;
 use crate::error::CouldNotRun;
 
 /// Its places from the directory of this program: in a build, and in the package.
@@ -16,20 +17,39 @@ const PLACES: [&str; 2] = ["lunfs-backup", "../lib/lunfs/lunfs-backup"];
 #[derive(Args)]
 #[command(disable_help_flag = true)]
 pub struct Options {
-    /// init, create, list, verify or restore, with its arguments; `lunfs backup --help` has more
+    /// init, create, list, verify, restore or mount, with its arguments; see `lunfs backup --help`
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    arguments: Vec<OsString>,
+}
+
+/// The arguments of `lunfs archive`.
+#[derive(Args)]
+#[command(disable_help_flag = true)]
+pub struct Archive {
+    /// Disks or directories, and options; `lunfs archive --help` lists them
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     arguments: Vec<OsString>,
 }
 
 /// Replaces this process.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let own = std::env::current_exe().context("cannot find this program")?;
+    exec(&options.arguments)
+}
+
+/// The same for `lunfs archive`.
+pub fn archive(options: &Archive) -> Result<ExitCode> {
+    exec(&[&["archive".into()], &options.arguments[..]].concat())
+}
+
+/// The same with any arguments.
+pub fn exec(arguments: &[OsString]) -> Result<ExitCode> {
+    let own = program_name()?;
     let program = PLACES.iter().map(|place| own.with_file_name(place)).find(|it| it.exists());
     let missing =
         "lunfs-backup is not installed; `cargo build --release --package lunfs-backup` makes it";
     let program = program.ok_or_else(|| CouldNotRun(missing.into()))?;
     // restic sends SIGHUP to the holder of a lock, to see whether it lives.
     let mut command = Command::new(program);
-    Err(lunfs_host::ignore_sighup(&mut command).args(&options.arguments).exec())
+    Err(lunfs_host::ignore_sighup(&mut command).args(arguments).exec())
         .context("cannot run lunfs-backup")
 }

@@ -4,6 +4,7 @@ mod copy;
 mod create;
 mod fill;
 mod import;
+pub mod instant;
 mod list;
 pub mod map;
 pub mod marks;
@@ -55,6 +56,8 @@ enum Command {
     /// Move a disk to another volume, with its snapshots, serial and exports, also under a VM
     #[command(visible_alias = "mv")]
     Move(copy::Move),
+    /// Fetch all data of an instant or archived disk, or wait until that is done
+    Fill(instant::Fill),
     /// Make a replica an ordinary disk
     Promote(replica::Promote),
     /// Make a disk a replica, so that it can receive what the other site has written
@@ -186,6 +189,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Command::Convert(options) => convert(options),
         Command::Copy(options) => copy::copy(options),
         Command::Move(options) => copy::relocate(options),
+        Command::Fill(options) => instant::fill(options),
         Command::Promote(options) => replica::promote(options),
         Command::Demote(options) => replica::demote(options),
         Command::List(options) => list(options),

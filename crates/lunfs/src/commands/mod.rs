@@ -112,6 +112,11 @@ enum Command {
     Receive(receive::Options),
     /// Back up and restore disks and VMs, in a repository of restic
     Backup(backup::Options),
+    /// Move idle disks into the repository of the backups; the next start of a VM recalls them
+    Archive(backup::Archive),
+    /// Read the source of a disk; started by a daemon
+    #[command(hide = true)]
+    Supply(disk::instant::Supply),
     /// List, follow and cancel long work, such as creating and merging disks
     Job(job::Options),
     /// Export a disk as a file, or over vhost-user-blk or NBD
@@ -223,6 +228,8 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Send(options) => send::run(&options),
         Command::Receive(options) => receive::run(&options),
         Command::Backup(options) => backup::run(&options),
+        Command::Archive(options) => backup::archive(&options),
+        Command::Supply(options) => disk::instant::supply(&options),
         Command::Job(options) => job::run(&options),
         Command::Export(options) => export::run(&options),
         Command::Exports(options) => exports::run(&options),

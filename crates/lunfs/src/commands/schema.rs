@@ -250,6 +250,7 @@ mod tests {
 
     /// Commands without `--json`, and why.
     const WITHOUT_JSON: &[(&str, &str)] = &[
+        ("archive", "another program has the option; docs/instant.md has its keys"),
         ("backup", "another program has the option; docs/backup.md has its keys"),
         ("daemon", "hidden; it runs as long as its mount, and its log is JSON"),
         ("generate", "hidden; it writes files for the package"),
@@ -260,6 +261,7 @@ mod tests {
         ("libvirt-hook", "hidden; libvirt takes its output for XML"),
         ("libvirt-xml", "it prints XML"),
         ("send", "it prints the stream"),
+        ("supply", "hidden; a daemon reads its output"),
         ("service", "hidden; systemd runs it as long as its mount"),
     ];
 

@@ -9,6 +9,7 @@ mod diagnose;
 mod exports;
 mod ha;
 mod observe;
+mod sources;
 #[cfg(test)]
 mod tests;
 
@@ -173,6 +174,8 @@ impl Report {
         problems.extend(damage::examine(&point, &observation));
         if let Observation::Answered(facts) = &observation {
             problems.extend(ha::examine(&facts.watch));
+            problems
+                .extend(facts.watch.sources.iter().filter_map(|it| sources::examine(&point, it)));
         }
         problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
         Report { point, observation, problems }

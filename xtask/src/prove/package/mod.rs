@@ -14,7 +14,7 @@ mod container;
 mod guest;
 mod install;
 mod running;
-mod tree;
+pub mod tree;
 pub mod tutorial;
 mod upgrades;
 

@@ -144,10 +144,14 @@ impl Disks {
     /// Notes that layers have changed. The next holder of a disk above them reads them unlocked, so
     /// they must be checkpointed before its lock is released.
     pub(super) fn note_merged(&self, readers: &Readers, layers: &[FileId]) {
-        let mut merged = self.merged.borrow_mut();
         for disk in &readers.disks {
-            merged.entry(disk.addr).or_default().extend(layers.iter().map(|id| id.addr));
+            layers.iter().for_each(|layer| self.note_changed_layer(*disk, *layer));
         }
+    }
+
+    /// The same for one disk and layer.
+    pub(in crate::vdisk) fn note_changed_layer(&self, disk: FileId, layer: FileId) {
+        self.merged.borrow_mut().entry(disk.addr).or_default().insert(layer.addr);
     }
 }
 

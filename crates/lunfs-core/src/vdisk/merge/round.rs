@@ -55,11 +55,13 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    /// The unnamed layers, top down, with several children or with one.
+    /// The unnamed layers, top down, with several children or with one. An incomplete layer is
+    /// left alone: in another map, its absent extents would be holes (R33).
     fn unnamed(&self, is_fork: bool) -> Vec<FileId> {
         let is_wanted = |id: &FileId| {
             let member = &self.family.layers[id];
-            member.is_unnamed() && (member.layer.children > 1) == is_fork
+            let is_complete = member.layer.filled.is_none();
+            member.is_unnamed() && is_complete && (member.layer.children > 1) == is_fork
         };
         self.family.top_down().into_iter().filter(is_wanted).collect()
     }
@@ -153,7 +155,11 @@ impl Disks {
             .take(family.layers.len())
             .fold(0, |sum: u64, it| sum.saturating_add(it.blocks));
         let shown = family.layers[&relative.top].inherited;
-        if self.is_used_elsewhere(&relative.inode) || (left.min(1)..=left).contains(&shown) {
+        let may_grow = family.layers.values().any(|it| it.layer.filled.is_some());
+        if may_grow
+            || self.is_used_elsewhere(&relative.inode)
+            || (left.min(1)..=left).contains(&shown)
+        {
             return Ok(());
         }
         let Some(_guards) = self.lock_layers(&[relative.top]).await? else { return Ok(()) };

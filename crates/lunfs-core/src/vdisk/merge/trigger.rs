@@ -126,6 +126,9 @@ impl Disks {
             return Ok(None);
         }
         let made_for = peeked.disk.map(FileId::from);
+        if let Some(disk) = made_for.filter(|_| peeked.filled.is_some()) {
+            return self.resume_fill(disk).await.map(|it| it.then_some(SCAN_INTERVAL_MIN));
+        }
         self.add_disks(&mut family, made_for.as_slice(), Ask::UnlessRunning).await?;
         self.add_layers(&mut family, vec![(layer, Ask::UnlessRunning)], Ask::UnlessRunning).await?;
         self.add_readers(&mut family, layer).await?;

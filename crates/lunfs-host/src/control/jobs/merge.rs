@@ -68,7 +68,7 @@ impl Server {
         });
     }
 
-    fn name_of(&self, disk: FileId) -> Option<String> {
+    pub(super) fn name_of(&self, disk: FileId) -> Option<String> {
         let exported = self.exports.list().into_iter().find(|export| export.file == id(disk));
         exported.and_then(|export| export.path).or_else(|| self.disk_names.of(disk))
     }

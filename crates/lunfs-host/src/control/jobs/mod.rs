@@ -3,7 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `saved` | the files in `/run` by which a job's result outlives the daemon |
-//! | `create`, `import`, `provision`, `merge`, `free`, `trim`, `transfer` | the kinds of job |
+//! | `create`, `import`, `provision`, `merge`, `free`, `trim`, `transfer`, `fill` | the kinds |
 //!
 //! **A new kind** is a name in `JobKind` and its `ALL`, a request that replies with a `Job`, and a
 //! file here that passes a [`Plan`] and its work to [`Jobs::start`]. The work reports to its
@@ -16,6 +16,7 @@
 //! - Root's requests about jobs are answered from memory, also while the storage hangs.
 
 mod create;
+mod fill;
 mod free;
 mod import;
 mod merge;
@@ -37,6 +38,7 @@ use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
 pub(super) use self::create::Order;
+pub(super) use self::fill::{Fills, decode_description, state_of};
 pub(super) use self::import::Imports;
 pub(super) use self::merge::DiskNames;
 use self::saved::{Lock, Saved, SavedJobs};

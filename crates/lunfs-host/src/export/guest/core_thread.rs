@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::pin::pin;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use lunfs_core::{DirectGrant, DirectIo, Error, Kind};
+use lunfs_core::{DirectGrant, DirectIo, Error, Interrupt, Kind};
 use tokio::sync::{mpsc, oneshot};
 
 use super::direct::Grant;
@@ -46,7 +47,7 @@ pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
     let frontend = frontend(Pipeline::new(Arc::clone(mailbox), commands, uring));
     POOL.least_loaded()?.push(Box::new(Served { frontend, result: None, exit }));
 
-    let grants = Grants::default();
+    let (grants, gone) = (Grants::default(), Rc::new(Interrupt::default()));
     let (mut pending, mut fills) = (FuturesUnordered::new(), FuturesUnordered::new());
     let mut ended = pin!(ended);
     let mut outdated = file.caches_outdated.subscribe();
@@ -64,7 +65,7 @@ pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
             Some(()) = fills.next() => {}
             Some(command) = received.recv() => {
                 let command = grants.end_or_pass(file, command);
-                pending.extend(command.map(|it| execute(file, (&grants, &answer), it)));
+                pending.extend(command.map(|it| execute(file, (&grants, &answer, &gone), it)));
             }
         }
     };
@@ -72,6 +73,8 @@ pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
     while let Ok(command) = received.try_recv() {
         grants.end_or_pass(file, command);
     }
+    // Nobody gets their results, and a source may never answer.
+    gone.raise();
     // Pending operations may wait for grants and for fills, and may create new grants.
     grants.clear();
     let finishing = async {
@@ -90,7 +93,11 @@ fn warn_no_uring(error: io::Error) {
 /// Executes a command. Also returns the access if the map cache could have served it.
 async fn execute<R: GuestRequest>(
     file: &ExportedFile,
-    (grants, answer): (&Grants, &impl AsyncFn(R::Message) -> Option<R::Answer>),
+    (grants, answer, gone): (
+        &Grants,
+        &impl AsyncFn(R::Message) -> Option<R::Answer>,
+        &Rc<Interrupt>,
+    ),
     command: Command<R>,
 ) -> (Reply<R>, Option<Access>) {
     let mut missed = None;
@@ -104,10 +111,12 @@ async fn execute<R: GuestRequest>(
                 Err(error) => failure(file, tag, &error),
             }
         }
-        Command::Io(tag, op) => match execute_forwarded(file, op, &mut missed).await {
-            Ok(read) => Reply::Done(tag, Ok(read)),
-            Err(error) => failure(file, tag, &error),
-        },
+        Command::Io(tag, op) => {
+            match file.volume.interruptible(gone, execute_forwarded(file, op, &mut missed)).await {
+                Ok(read) => Reply::Done(tag, Ok(read)),
+                Err(error) => failure(file, tag, &error),
+            }
+        }
         Command::Message(it) => Box::pin(answer(it)).await.map_or(Reply::Stopped, Reply::Answer),
         Command::EndDirect(..) | Command::EndCached(..) => unreachable!("handled on arrival"),
     };
@@ -146,7 +155,7 @@ fn failure<R: GuestRequest>(file: &ExportedFile, tag: usize, error: &Error) -> R
             tracing::warn!(event = "export", "a guest waits for space: {error}");
             Reply::Done(tag, Err(Failure::NoSpace))
         }
-        Kind::Stopped => Reply::Stopped,
+        Kind::Stopped | Kind::Interrupted => Reply::Stopped,
         _ => {
             tracing::error!(event = "operation_failed", kind = ?error.kind, "{error}");
             Reply::Done(tag, Err(Failure::Io))

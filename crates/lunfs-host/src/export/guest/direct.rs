@@ -179,7 +179,7 @@ fn runs_of(
 }
 
 /// Offset, length and direction of a read or write.
-fn io_range(action: &Action) -> Option<(u64, u32, bool)> {
+pub(super) fn io_range(action: &Action) -> Option<(u64, u32, bool)> {
     match *action {
         Action::Read { at, len } => Some((at, len, false)),
         Action::Write { at, len } => Some((at, len, true)),

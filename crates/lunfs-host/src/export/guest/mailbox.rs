@@ -5,6 +5,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use lunfs_core::export::BootTrace;
 use lunfs_core::{CachedIo, DirectEnd, MapCache};
 
 use super::direct::Grant;
@@ -66,15 +67,23 @@ pub struct Mailbox<R: GuestRequest> {
     pub(super) bell: Wakeup,
     pub cache: Arc<MapCache>,
     pub(super) counts: Arc<IoCounts>,
+    pub(super) boot_trace: Arc<BootTrace>,
     replies: Mutex<Vec<Reply<R>>>,
     is_closed: AtomicBool,
 }
 
 impl<R: GuestRequest> Mailbox<R> {
-    pub fn new(counts: &Arc<IoCounts>) -> io::Result<Arc<Mailbox<R>>> {
+    pub fn new(counts: &Arc<IoCounts>, boot_trace: &Arc<BootTrace>) -> io::Result<Arc<Mailbox<R>>> {
         let (cache, replies, is_closed) = Default::default();
         let (bell, counts) = (Wakeup::new()?, Arc::clone(counts));
-        Ok(Arc::new(Mailbox { bell, cache, counts, replies, is_closed }))
+        Ok(Arc::new(Mailbox {
+            bell,
+            cache,
+            counts,
+            boot_trace: Arc::clone(boot_trace),
+            replies,
+            is_closed,
+        }))
     }
 
     pub(super) fn post(&self, reply: Reply<R>) {

@@ -19,11 +19,13 @@ use std::time::Instant;
 
 use tokio::sync::mpsc::UnboundedSender;
 
+use super::direct::io_range;
 use super::in_flight::{ActiveRequest, COPIED_MAX, InFlight};
 use super::mailbox::{Command, Failure, Mailbox, Op, Outcome, Reply};
 use super::uring::{GuestUring, Vector};
 use crate::export::counts::IoKind;
 use crate::lun::Buffer;
+use crate::sys::clock::boottime;
 
 /// What a validated request does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,6 +126,9 @@ impl<R: GuestRequest> Pipeline<R> {
         if action == Action::Flush {
             // It commits the blocks that were declined.
             self.declined_writes = 0;
+        }
+        if let Some((at, len, is_write)) = io_range(&action) {
+            self.mailbox.boot_trace.note(at..at + u64::from(len), is_write, boottime);
         }
         let (is_direct, began) = (self.qualifies(&request, &action), Instant::now());
         let active =

@@ -10,7 +10,8 @@
 //! Invariants:
 //! - A request holds a permit from before its payload is read until its reply is sent, so a client
 //!   that never reads replies pins no more memory than the window.
-//! - A started request completes even if the connection is lost; `serve` returns after the last.
+//! - A started request is never dropped, and `serve` returns after the last. Once the connection is
+//!   lost, it only stops waiting for other hosts and for a source.
 //! - No request starts after its client has hung up, or while a lost connection has one in flight.
 //! - Read data is sent however late. It was current at some moment between request and reply, which
 //!   is all that a reader may rely on.
@@ -22,7 +23,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lunfs_core::{Error, Kind};
+use lunfs_core::{Error, Interrupt, Kind};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
@@ -36,6 +37,7 @@ use super::request::{Action, Code, REQUEST, Refusal, Request};
 use crate::export::counts::IoKind;
 use crate::export::file::{ExportedFile, pieces};
 use crate::lun::Buffer;
+use crate::sys::clock::boottime;
 
 /// Requests in flight.
 const REQUESTS_MAX: u32 = 64;
@@ -67,6 +69,7 @@ pub async fn serve(
         () = ended => Ok(()),
         outcome = run_connection((stream, &socket), Rc::clone(&file), &window) => outcome,
     };
+    window.lost.raise();
     file.connections.drain(socket, window.drained()).await;
     outcome
 }
@@ -75,6 +78,7 @@ pub async fn serve(
 struct Window {
     requests: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
+    lost: Rc<Interrupt>,
 }
 
 /// A request's share of the window, released on drop.
@@ -86,7 +90,7 @@ struct Permit {
 impl Window {
     fn new() -> Window {
         let of = |count| Arc::new(Semaphore::new(count as usize));
-        Window { requests: of(REQUESTS_MAX), bytes: of(BYTES_MAX) }
+        Window { requests: of(REQUESTS_MAX), bytes: of(BYTES_MAX), lost: Rc::default() }
     }
 
     async fn permit(&self, memory: u32) -> Permit {
@@ -210,8 +214,10 @@ async fn start_requests(
             return Err(ErrorKind::ConnectionReset.into());
         }
         let (transmission, replies) = (Rc::clone(&transmission), replies.clone());
+        let lost = Rc::clone(&window.lost);
         task::spawn_local(async move {
-            let outcome = transmission.outcome(&request, payload).await;
+            let outcome = transmission.outcome(&request, payload);
+            let outcome = transmission.file.volume.interruptible(&lost, outcome).await;
             let is_stopped = outcome.as_ref().is_err_and(|it| it.code == Code::Shutdown);
             let structured = transmission.negotiated.structured;
             let buffers = (!is_stopped).then(|| encode(request.cookie, structured, outcome));
@@ -252,6 +258,10 @@ impl Transmission {
             Action::Flush => Some(IoKind::Flush),
             Action::Status { .. } => None,
         };
+        if let Some(kind @ (IoKind::Read | IoKind::Write)) = kind {
+            let range = request.at..request.at + u64::from(request.len);
+            self.file.boot_trace.note(range, matches!(kind, IoKind::Write), boottime);
+        }
         let began = std::time::Instant::now();
         let outcome = execute(&self.file, action, payload).await;
         if let Some(kind) = kind {
@@ -326,6 +336,7 @@ fn refusal(error: Error) -> Refusal {
         | Kind::NoAttribute
         | Kind::Locked
         | Kind::Incomplete
+        | Kind::Absent
         | Kind::NoLocks
         | Kind::Deadlock
         | Kind::Interrupted

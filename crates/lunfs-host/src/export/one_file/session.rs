@@ -74,8 +74,10 @@ impl<'a> Session<'a> {
     /// Serves until the kernel unmounts or `ended` resolves. Requests may remain unanswered, but
     /// none is in flight afterwards.
     pub async fn serve(&self, ended: impl Future<Output = ()>) -> io::Result<()> {
-        let (mailbox, fuse) =
-            (Mailbox::new(&self.file.counts)?, Arc::clone(&self.state.mount.fuse));
+        let (mailbox, fuse) = (
+            Mailbox::new(&self.file.counts, &self.file.boot_trace)?,
+            Arc::clone(&self.state.mount.fuse),
+        );
         let answer = async |message| {
             let (unique, result) = self.execute(message).await;
             if self.state.table().borrow().writers.is_empty() {

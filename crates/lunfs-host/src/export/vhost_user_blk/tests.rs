@@ -203,7 +203,8 @@ fn only_one_parked_request_searches_for_space() {
     let (client, _guest) = UnixStream::pair().unwrap();
     let (commands, _received) = mpsc::unbounded_channel();
     let device = (BlkDevice::new(1 << 20, false, 2), "disk".to_owned());
-    let pipeline = Pipeline::new(Mailbox::new(&Arc::default()).unwrap(), commands, None);
+    let pipeline =
+        Pipeline::new(Mailbox::new(&Arc::default(), &Arc::default()).unwrap(), commands, None);
     let mut server = Device::new(client, pipeline, device, Arc::default());
     (server.memory, server.queues_used) = (memory, 2);
     let queue = &mut server.queues[1];

@@ -26,6 +26,9 @@ pub struct Copy {
     /// Copy its snapshots too
     #[arg(long)]
     snapshots: bool,
+    /// Return at once with a usable disk, whose data arrives as it is read, and in the background
+    #[arg(long, conflicts_with_all = ["snapshots", "offload", "abort"])]
+    instant: bool,
 }
 
 /// The arguments of `disk move`.
@@ -84,8 +87,23 @@ impl Destination {
 }
 
 /// Copies a disk.
-pub fn copy(Copy { source, to, snapshots }: &Copy) -> Result<ExitCode> {
+pub fn copy(Copy { source, to, snapshots, instant }: &Copy) -> Result<ExitCode> {
     let (snapshot, with_snapshots) = (source.snapshot.as_deref(), *snapshots);
+    if *instant {
+        return to.run(
+            &source.disk,
+            ("is an instant copy of", copy::abort),
+            |source, to, options| {
+                lunfs_mover::instant::copy((source, snapshot), to, options.rate)?;
+                let (volume, shown) = (source.mount.point.display(), to.shown());
+                let warning = format!(
+                    "keep {volume} mounted until all data has arrived; \
+                 `lunfs disk fill {shown}` waits for that"
+                );
+                Ok(Summary { warning: Some(warning), ..Summary::default() })
+            },
+        );
+    }
     to.run(&source.disk, ("is a copy of", copy::abort), |source, to, options| {
         copy::copy(&copy::Order { source, snapshot, to, with_snapshots }, options)
     })

@@ -20,6 +20,7 @@ use lunfs_mover::{copy, disk};
 use super::checked_size;
 use super::fill::{Fill, Format, ensure_room};
 use super::import::{Image, ImportOptions, Opened, Pending, advice};
+use super::instant;
 use super::target::Target;
 use crate::client::job::{self, Waiting};
 use crate::client::location;
@@ -61,6 +62,13 @@ pub struct Create {
     /// Use only for your own images
     #[arg(long, requires = "from")]
     from_trusted: bool,
+    /// Return at once with a usable disk, whose data arrives from the image as it is read, and in
+    /// the background. For files, and raw disks over NBD
+    #[arg(long, requires = "from", conflicts_with_all = ["format", "from_member"])]
+    instant: bool,
+    /// With --instant: nothing writes this device or NBD source until the disk is complete
+    #[arg(long, requires = "instant")]
+    source_is_frozen: bool,
     #[command(flatten)]
     waiting: Waiting,
     /// Print JSON
@@ -76,6 +84,10 @@ pub fn run(options: &Create) -> Result<ExitCode> {
     options.ensure_within_limits(&target)?;
     let (dir, Create { format, waiting, json, .. }) = (target.directory()?, options);
     let mut reply = match (&options.from, options.size) {
+        (Some(from), _) if options.instant => {
+            let to = (&*options.path, |image: &Image| size_of(options, image));
+            instant::import((from, &options.import_options()?), to, options.source_is_frozen)?
+        }
         (Some(from), None) if *format == Format::Thin && copy_snapshot(from, &options.path)? => {
             location::call(&mount, request::Disk { path, space: false })?
         }
@@ -112,6 +124,9 @@ pub fn run(options: &Create) -> Result<ExitCode> {
     } else {
         let (size, allocated) = (Size(reply.size), Size(reply.allocated));
         outln!("{} is a disk of {size}, {allocated} are allocated", location::shown(&options.path));
+        if options.instant {
+            outln!("{}", instant::advice(&location::shown(&options.path)));
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -391,6 +391,16 @@ impl Image {
         self.data_max
     }
 
+    /// Its open files, if it is local.
+    pub fn graph(&self) -> Option<&Graph> {
+        self.graph.as_ref()
+    }
+
+    /// A qemu-nbd for it.
+    pub fn server(&self) -> Command {
+        self.source.server(self.format)
+    }
+
     /// The first bytes of a remote image.
     fn start(&self) -> Result<Vec<u8>> {
         self.peek(&format!("count={}", HEAD as u64 / BLOCK))

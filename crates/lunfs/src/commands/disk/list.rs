@@ -7,6 +7,7 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::{DiskUsage, ListedDisk};
 use lunfs_api::request;
+use lunfs_api::source::SourceState;
 use lunfs_api::transfer::RoleKind;
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_host::{Mount, control};
@@ -58,6 +59,15 @@ pub(super) fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
             _ => "`lunfs disk move` is running or unfinished; the same command finishes it",
         };
         outln!("{:14}{role}: {meaning}", "role");
+    }
+    if let Some(state) = &reply.source_state {
+        let meaning = match state {
+            SourceState::Filling => "its data is arriving; `lunfs disk fill` waits for that",
+            SourceState::Archived => "the next start of a VM recalls it, as does `lunfs disk fill`",
+            _ => "it shows a backup; `lunfs disk delete` ends that",
+        };
+        outln!("{:14}{state}: {meaning}", "state");
+        outln!("{:14}{}", "source", or_dash(reply.source.as_ref()));
     }
     if reply.thick == Some(true) {
         outln!("{:14}{}", "thick", thickness(true, reply.size, reply.allocated));
@@ -211,6 +221,11 @@ fn print(ListedDisk { path, error, usage, .. }: &ListedDisk) {
     let [size, allocated, kept, shared] =
         [Some(size), Some(allocated), kept, shared_max].map(|bytes| or_dash(bytes.map(Size)));
     let by = usage.role.as_ref().map_or(by, |role| format!("({role})"));
+    let by = match &usage.source_state {
+        Some(SourceState::MountedReadOnly) => "(mounted)".into(),
+        Some(state) if by == "-" => format!("({state})"),
+        _ => by,
+    };
     outln!(
         "{size:>10}  {allocated:>10}  {kept:>13}  {shared:>10}  {snapshots:>9}  {by:12}  {path}"
     );

@@ -11,7 +11,7 @@ use lunfs_api::request;
 use crate::client::location;
 use crate::client::runs::{Origin, RunList};
 use crate::output::name::DiskAt;
-use crate::output::out::{or_dash, outln};
+use crate::output::out::outln;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -54,6 +54,7 @@ fn head() {
 
 fn line(MappedRun { start, length, depth, data, offset, .. }: &MappedRun) {
     if *data {
-        outln!("{start:>16}  {length:>16}  {depth:>5}  {:>16}", or_dash(*offset));
+        let place = offset.map_or_else(|| "absent".into(), |offset| offset.to_string());
+        outln!("{start:>16}  {length:>16}  {depth:>5}  {place:>16}");
     }
 }

@@ -115,6 +115,13 @@ impl Source {
         self.connected(command)
     }
 
+    /// `qemu-nbd OPTIONS IMAGE`.
+    pub fn server(&self, options: &[&str]) -> Command {
+        let mut command = Command::new("qemu-nbd");
+        command.args(options).arg(&self.name);
+        command
+    }
+
     fn connected(&self, mut command: Command) -> Result<Call> {
         // Error messages are matched by text.
         command.env("LC_ALL", "C");

@@ -244,6 +244,12 @@ const DEFINITIONS: &[Definition] = &[
     ("lunfs_jobs_ended", Counter, "Jobs that have ended, by their final state.", |it| {
         it.jobs_ended.iter().flat_map(|counts| ended_jobs(counts)).collect()
     }),
+    ("lunfs_sources_failing", Gauge, "Disks whose data does not arrive from their source.", |it| {
+        vec![Sample::count(it.sources.iter().filter(|it| it.fault.is_some()).count() as u64)]
+    }),
+    ("lunfs_source_wait_seconds", Gauge, "The longest wait of a request for a source.", |it| {
+        vec![Sample::of(it.sources.iter().map(|it| it.waited_ms).max().unwrap_or(0) as f64 / 1e3)]
+    }),
     ("lunfs_named_locks", Gauge, "Named locks on this mount, by their holder's state.", |it| {
         let count = |is_frozen| it.holds.iter().filter(|hold| hold.is_frozen == is_frozen).count();
         let of = |(state, is_frozen)| Sample::count(count(is_frozen) as u64).with("state", state);

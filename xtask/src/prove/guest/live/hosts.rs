@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::Result;
 
@@ -34,12 +35,29 @@ impl Hosts {
     }
 
     /// Unmounts and checks the volume.
-    pub fn end(self) -> Result<()> {
-        self.sockets.iter().flatten().try_for_each(|socket| self.unexport(socket))?;
+    pub fn end(mut self) -> Result<()> {
+        self.unexport_all()?;
         self.mounts.into_iter().try_for_each(|host| self.world.unmount(host))?;
         self.world.check()?;
         self.world.done();
         Ok(())
+    }
+
+    /// Ends the exports of both hosts.
+    pub fn unexport_all(&mut self) -> Result<()> {
+        std::mem::take(&mut self.sockets).iter().flatten().try_for_each(|it| self.unexport(it))
+    }
+
+    /// The mount point of the first host.
+    pub fn point(&self) -> &Path {
+        &self.mounts[0].point
+    }
+
+    /// A `lunfs` command in that directory.
+    pub fn lunfs(&self) -> Command {
+        let mut lunfs = self.world.lunfs([]);
+        lunfs.current_dir(self.point());
+        lunfs
     }
 
     /// Creates the disks of `guest`. Those outside the volume are sparse files.
@@ -137,10 +155,13 @@ impl Hosts {
     fn start(&mut self, guest: &Guest, host: usize, is_incoming: bool) -> Result<Qemu> {
         let mut command = guest.command(&self.boot);
         for (index, disk) in guest.disks.iter().enumerate() {
-            let path = match guest.attachment.is_export() {
+            let mut path = match guest.attachment.is_export() {
                 true => self.export(host, disk, guest.attachment, is_incoming)?,
                 false => self.mounts[host].point.join(disk),
             };
+            if let Some(model) = guest.system.as_ref().and_then(|it| it.model.as_ref()) {
+                path = format!("blkverify:{}:{}", model.display(), path.display()).into();
+            }
             command.args(guest.attachment.arguments(index, &path));
         }
         if is_incoming {

@@ -8,8 +8,10 @@
 
 mod failures;
 mod hosts;
+pub mod instant;
 pub mod pause;
 mod qemu;
+mod slow_link;
 pub mod survival;
 
 use anyhow::{Context, Result, ensure};

@@ -98,20 +98,41 @@ pub struct Guest {
     pub disks: Vec<PathBuf>,
     /// The arguments of its init.
     pub init: String,
+    /// Without one, xtask is its init.
+    pub system: Option<Installed>,
+}
+
+/// A system on a guest's first disk.
+#[derive(Clone)]
+pub struct Installed {
+    /// The names of its kernel and initramfs, but for the extension.
+    pub image: PathBuf,
+    /// A file that QEMU keeps equal to that disk, and compares every read with.
+    pub model: Option<PathBuf>,
 }
 
 impl Guest {
     /// A guest whose disks are named after `attachment`.
     pub fn new(attachment: Attachment, disks: usize, init: String) -> Guest {
         let disks = (0..disks).map(|index| format!("{}-{index}", attachment.name()).into());
-        Guest { attachment, disks: disks.collect(), init }
+        Guest { attachment, disks: disks.collect(), init, system: None }
     }
 
     /// QEMU's command, without disks and memory backend.
     pub fn command(&self, boot: &Boot) -> Command {
         let (memory, init) = (format!("{MEMORY_MB}M"), &self.init);
-        let init = format!("prove-guest --layout raw {init}");
-        let mut qemu = boot.qemu_with(tools::qemu_system_10(), &memory, NO_TRACING, &init);
+        let mut qemu = match &self.system {
+            Some(Installed { image, .. }) => {
+                let [kernel, initramfs] =
+                    ["kernel", "initramfs"].map(|it| image.with_extension(it));
+                let options = format!("{NO_TRACING} root=/dev/vda rw {init}");
+                Boot { kernel, initramfs }.qemu_with(tools::qemu_system_10(), &memory, &options, "")
+            }
+            None => {
+                let init = format!("prove-guest --layout raw {init}");
+                boot.qemu_with(tools::qemu_system_10(), &memory, NO_TRACING, &init)
+            }
+        };
         // With two processors a disk has two rings, which stop one at a time.
         qemu.args(["-cpu", "max", "-smp", "2", "-serial", "stdio"]);
         qemu

@@ -1,0 +1,206 @@
+//! `lunfs archive`: moves idle disks into the repository.
+//!
+//! | | step | crash right after it |
+//! |---|---|---|
+//! | 1 | back all of the disk up | an ordinary backup |
+//! | 2 | read every chunk back, through a new index | the same |
+//! | 3 | pin the backup | a pin that only takes space |
+//! | 4 | the daemon reads the pinned backup, and frees the disk if it is still unchanged | done |
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use lunfs_api::reply::JobKind;
+use lunfs_api::request;
+use lunfs_api::transfer::Step;
+use lunfs_mover::disk::Disk;
+use lunfs_mover::job::{Disks, Job};
+use lunfs_mover::plan::id_of;
+use lunfs_mover::{instant, pipeline};
+use lunfs_restic::format::BlobKind;
+use lunfs_restic::id::Id;
+use lunfs_restic::index::Index;
+use lunfs_restic::lock::Held;
+use lunfs_restic::repository::Repository;
+use serde::Serialize;
+
+use crate::catalogue::{self, zeroes};
+use crate::create::{self, SNAPSHOTS};
+use crate::output::{self, size, warn};
+use crate::pin::{self, Pins};
+use crate::settings::Settings;
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Disks, and directories whose disks are examined
+    #[arg(required = true)]
+    paths: Vec<PathBuf>,
+    /// Only disks that were not written for this long, as in 90d; also s, min, h and w
+    #[arg(long, value_name = "TIME", value_parser = output::seconds)]
+    idle: u64,
+    /// Only list what would be archived
+    #[arg(short = 'n', long)]
+    dry_run: bool,
+    /// Read at most this many bytes per second, as in 100M
+    #[arg(long, value_name = "SIZE", value_parser = output::rate)]
+    rate: Option<u64>,
+}
+
+/// The result for one disk.
+#[derive(Default, Serialize)]
+struct Examined {
+    path: String,
+    /// The backup that has it now.
+    id: Option<Id>,
+    /// The space that only it had.
+    freed: u64,
+    /// Why it stays.
+    skipped: Option<&'static str>,
+    error: Option<String>,
+}
+
+/// The files below a path. Hidden names and links are left out.
+fn files(path: &Path, all: &mut Vec<PathBuf>) -> Result<()> {
+    let entries =
+        std::fs::read_dir(path).with_context(|| format!("cannot list {}", path.display()))?;
+    let mut entries = entries.collect::<std::io::Result<Vec<_>>>()?;
+    entries.sort_by_key(std::fs::DirEntry::file_name);
+    for entry in entries.iter().filter(|it| !it.file_name().as_encoded_bytes().starts_with(b".")) {
+        match entry.file_type()? {
+            kind if kind.is_dir() => files(&entry.path(), all)?,
+            kind => all.extend(kind.is_file().then(|| entry.path())),
+        }
+    }
+    Ok(())
+}
+
+impl Options {
+    fn disks(&self) -> Result<Vec<Disk>> {
+        let mut disks = Vec::new();
+        for path in &self.paths {
+            if path.is_dir() {
+                Disk::named(&path.join("any"))?;
+                let mut all = Vec::new();
+                files(path, &mut all)?;
+                disks.extend(
+                    all.iter().flat_map(|it| Disk::find(it)).filter(|it| it.history().is_ok()),
+                );
+            } else {
+                disks.push(Disk::find(path).and_then(|disk| disk.history().map(|_| disk))?);
+            }
+        }
+        Ok(disks)
+    }
+
+    /// Why a disk stays, if it does, and its space. The daemon decides again, under its locks.
+    fn examine(&self, disk: &Disk) -> Result<(Option<&'static str>, u64)> {
+        let found = disk.call(request::Disk { path: disk.path(), space: false })?;
+        let age =
+            (lunfs_host::now_ms() / 1000).saturating_sub_signed(disk.pin()?.metadata()?.mtime());
+        let obstacles = [
+            (found.source_state.is_some(), "its data is not on the volume"),
+            (found.role.is_some(), "it is a replica, or part of a copy"),
+            (found.writer.flatten().is_some(), "it is in use"),
+            (age < self.idle, "it was written too recently"),
+            (found.thick == Some(true), "it is thick"),
+            (
+                found.snapshots.iter().any(|it| !it.snapshot.name.starts_with(SNAPSHOTS)),
+                "it has snapshots",
+            ),
+            (found.size == 0, "it is empty"),
+        ];
+        let obstacle = obstacles.into_iter().find_map(|(holds, why)| holds.then_some(why));
+        Ok((obstacle, found.allocated + found.kept.unwrap_or(0)))
+    }
+}
+
+/// Archives each disk, even if another one fails.
+pub fn run(settings: &Settings, options: &Options) -> Result<()> {
+    let (disks, repository) = (options.disks()?, &settings.open()?);
+    ensure!(
+        pin::is_configured(repository),
+        "a recall must find {} at any time; nothing was done: {}",
+        repository.shown,
+        pin::advice()
+    );
+    let mut all = Vec::new();
+    for disk in &disks {
+        let mut done = Examined { path: disk.shown(), ..Examined::default() };
+        let result = options.examine(disk).and_then(|found| {
+            (done.skipped, done.freed) = (found.0, found.0.map_or(found.1, |_| 0));
+            if done.skipped.is_none() && !options.dry_run {
+                done.id =
+                    Some(settings.locked(repository, |lock| {
+                        archive(disk, (repository, lock), options.rate)
+                    })?);
+            }
+            Ok(())
+        });
+        done.error = result.err().map(|why| format!("{why:#}"));
+        all.push(done.print(settings)?);
+    }
+    settings.print(&serde_json::json!({ "disks": all }), "")?;
+    let failed = all.iter().filter(|done| done.error.is_some()).count();
+    ensure!(failed == 0, "{failed} of {} disks were not archived, and are as they were", all.len());
+    Ok(())
+}
+
+impl Examined {
+    fn print(mut self, settings: &Settings) -> Result<Examined> {
+        let (path, freed) = (&self.path, size(self.freed));
+        match (&self.error, self.skipped, self.id) {
+            (Some(why), ..) => {
+                warn(&format!("{path}: {why}"));
+                self.freed = 0;
+            }
+            _ if settings.json => {}
+            (_, Some(why), _) => output::say(&format!("{path} stays: {why}"))?,
+            (.., Some(id)) => output::say(&format!(
+                "{path} is archived as the backup {}, {freed} freed",
+                id.short()
+            ))?,
+            _ => output::say(&format!("{path} would be archived, {freed} freed"))?,
+        }
+        Ok(self)
+    }
+}
+
+fn archive(
+    disk: &Disk,
+    (repository, lock): (&Repository, &Held<'_>),
+    rate: Option<u64>,
+) -> Result<Id> {
+    let pins = Pins { repository, lock: Some(lock), variables: None, rate: None };
+    let id = create::whole(disk, lock, (&Index::load(repository)?, rate))?;
+    let (all, index) = (catalogue::list(repository)?, &Index::load(repository)?);
+    let backup = all.0.iter().find(|it| it.id == id).context("the new backup cannot be read")?;
+    let stored = backup.manifest(index)?.disks.pop().context("the new backup has no disk")?;
+    read_back(disk, index, (backup.chunks(index, &stored)?.1, stored.chunk))?;
+    let lineage = disk.ensure_lineage()?;
+    let read =
+        disk.history()?.versions.into_iter().find(|it| id_of(&lineage, it) == stored.version);
+    let snapshot = read.context("the snapshot of its backup is gone")?.name;
+    disk.delete_snapshots(|it| it.name.starts_with(SNAPSHOTS) && it.name != snapshot)?;
+    let source = pins.add((backup, &stored), disk)?;
+    let request =
+        request::ArchiveDisk { path: disk.path(), snapshot, source: Box::new(source.clone()) };
+    instant::attach((disk, &source), request, || pins.remove(&source)).map(|_| id)
+}
+
+fn read_back(disk: &Disk, index: &Index<'_>, (ids, chunk): (Vec<Id>, u64)) -> Result<()> {
+    let mut ids = BTreeSet::from_iter(ids);
+    ids.remove(&zeroes(chunk));
+    let job = Job::start(JobKind::Backup, &Disks::Reads(disk), &output::mover(None))?;
+    job.pace.ignore_guests();
+    job.pace.begin(Step::Verifying, ids.len() as u64 * chunk);
+    let read = |id| {
+        job.pace.admit(chunk)?;
+        index.read(BlobKind::Data, id).map(|_| job.pace.advance(chunk, 0))
+    };
+    let result = pipeline::run(ids.into_iter().map(Ok), read, Ok);
+    job.end(result, format!("the backup of {} is intact", disk.shown())).map(drop)
+}

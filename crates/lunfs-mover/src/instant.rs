@@ -1,0 +1,147 @@
+//! Gives a disk a source, and is the source of an instant copy.
+//!
+//! That source is a clone below `.lunfs/sources` of the original's volume. So the original may be
+//! written, rolled back, renamed and deleted meanwhile.
+
+use std::fs::{DirBuilder, File, Permissions};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use lunfs_api::source::{Description, Origin, Properties, SourceState};
+use lunfs_api::{Call, request};
+use lunfs_host::sys::text::{decode, hex};
+use lunfs_host::{HostError, control, random_bytes};
+use rustix::fs::OFlags;
+
+use crate::disk::Disk;
+use crate::import::data_from;
+use crate::plan::digest;
+use crate::supply::{Image, volume_of};
+use crate::{pipeline, target};
+
+const DIRECTORY: &str = ".lunfs/sources";
+
+/// The description of a source for this disk.
+pub fn describe(
+    disk: &Disk,
+    (origin, name): (Origin, String),
+    rate: Option<u64>,
+) -> Result<Description> {
+    Ok(Description { origin, name, disk: disk.path(), volume: volume_of(&disk.mount)?, rate })
+}
+
+/// Sends a request that gives a disk a source. If that has certainly failed, calls `release`.
+pub fn attach<C: Call>(
+    (disk, source): (&Disk, &Description),
+    request: C,
+    release: impl FnOnce() -> Result<()>,
+) -> Result<C::Reply> {
+    disk.call(request).inspect_err(|error| {
+        // Without an answer the daemon may still be at work, and an error may follow its success.
+        let is_refused = error.downcast_ref().is_some_and(HostError::is_refusal);
+        let is_other = || -> Result<bool> {
+            Ok(!disk.exists()?
+                || disk.source()?.is_none_or(|it| it.description.as_ref() != Some(source)))
+        };
+        if is_refused && is_other().unwrap_or(false) {
+            // It only takes space.
+            drop(release());
+        }
+    })
+}
+
+/// Creates a disk from a source.
+pub fn create(
+    (disk, source): (&Disk, &Description),
+    properties: Properties,
+    release: impl FnOnce() -> Result<()>,
+) -> Result<lunfs_api::reply::Disk> {
+    let request = request::CreateFromSource {
+        path: disk.path(),
+        source: Box::new(source.clone()),
+        properties: Box::new(properties),
+    };
+    attach((disk, source), request, release)
+}
+
+/// Makes a copy of a disk or its snapshot that is usable at once.
+pub fn copy((source, snapshot): (&Disk, Option<&str>), to: &Disk, rate: Option<u64>) -> Result<()> {
+    to.ensure_free()?;
+    if let Some(role) = source.history()?.role.filter(|_| snapshot.is_none()) {
+        return Err(target::refusal(source, &role));
+    }
+    let clone = pin(source, snapshot)?;
+    let origin = Origin::Disk { path: clone.path(), id: clone.history()?.id };
+    let name =
+        format!("{}{}", source.shown(), snapshot.map_or(String::new(), |it| format!("@{it}")));
+    let (is_raw, boot_trace) = (source.is_raw()?, source.boot_trace()?);
+    let properties =
+        Properties { state: SourceState::Filling, is_raw, boot_trace, ..Properties::default() };
+    create((to, &describe(to, (origin, name), rate)?), properties, || clone.unlink()).map(drop)
+}
+
+fn pin(source: &Disk, snapshot: Option<&str>) -> Result<Disk> {
+    let dir = source.mount.point.join(DIRECTORY);
+    let made = DirBuilder::new().recursive(true).mode(0o755).create(&dir);
+    made.with_context(|| format!("cannot create {}", dir.display()))?;
+    let clone = Disk::named(&dir.join(hex(&random_bytes::<8>())))?;
+    let snapshot = snapshot.map(Into::into);
+    source.call(request::CloneDisk { source: source.path(), snapshot, path: clone.path() })?;
+    std::fs::set_permissions(clone.pin()?, Permissions::from_mode(0o400))?;
+    Ok(clone)
+}
+
+/// The clone that an instant copy reads.
+pub struct Pinned {
+    file: File,
+    size: u64,
+}
+
+impl Pinned {
+    /// Finds it on any mount of this machine, first on that at `point`.
+    fn find(point: &Path, path: &str, id: &str) -> Result<Disk> {
+        ensure!(Path::new(path).parent() == Some(Path::new(DIRECTORY)), "it is no source");
+        let mut mounts = control::lunfs_mounts()?;
+        mounts.sort_by_key(|mount| mount.point != point);
+        let mut all = mounts.iter().flat_map(|mount| Disk::named(&mount.point.join(decode(path))));
+        let found = all.find(|disk| disk.history().is_ok_and(|history| history.id == id));
+        found.with_context(|| format!("no volume that this machine has mounted holds {path}"))
+    }
+
+    /// Opens it.
+    pub fn open(point: &Path, path: &str, id: &str) -> Result<Pinned> {
+        let file = Pinned::find(point, path, id)?.open(OFlags::RDONLY | OFlags::DIRECT)?;
+        Ok(Pinned { size: file.metadata()?.len(), file })
+    }
+
+    /// Deletes it.
+    pub fn release(point: &Path, path: &str, id: &str) -> Result<()> {
+        Pinned::find(point, path, id)?.unlink()
+    }
+}
+
+impl Image for Pinned {
+    fn size(&self) -> u64 {
+        self.size
+    }
+
+    fn identity(&self) -> Result<u64> {
+        let found = self.file.metadata()?;
+        Ok(identity_of(&(found.len(), found.mtime(), found.mtime_nsec())))
+    }
+
+    fn zeroes_end(&self, at: u64) -> Result<u64> {
+        Ok(data_from(&self.file, at, self.size)?)
+    }
+
+    fn read(&self, at: u64, bytes: &mut [u8]) -> Result<()> {
+        pipeline::read(&self.file, at, bytes)
+    }
+}
+
+/// An identity from numbers that describe a source.
+pub fn identity_of(numbers: &impl serde::Serialize) -> u64 {
+    let digest = digest(&serde_json::to_string(numbers).expect("numbers are JSON"));
+    u64::from_str_radix(&digest[..16], 16).expect("a digest is hexadecimal")
+}

@@ -1,0 +1,246 @@
+//! Disks that are usable before their data has arrived: instant imports, `lunfs disk fill`, and
+//! the process that reads a source for a daemon.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use lunfs_api::source::{Description, Origin, Properties, SourceState};
+use lunfs_api::{reply, request};
+use lunfs_host::control;
+use lunfs_host::sys::text::{decode, encode};
+use lunfs_image::detect::driver_of;
+use lunfs_mover::disk::{Disk, LINEAGE_XATTR};
+use lunfs_mover::instant::{self, Pinned, identity_of};
+use lunfs_mover::nbd;
+use lunfs_mover::supply::{self, Daemon, volume_of};
+
+use super::import::{Image, ImportOptions, Opened};
+use super::source::Source;
+use crate::client::job::Waiting;
+use crate::client::location;
+use crate::commands::backup;
+use crate::output::out::{self, outln};
+use crate::output::size::Size;
+
+/// The arguments of `disk fill`.
+#[derive(Args)]
+pub struct Fill {
+    /// An instant, archived or mounted disk that no other host uses
+    disk: PathBuf,
+    /// Take the rest from this image instead. It must have the same contents; only its size and a
+    /// sample are compared
+    #[arg(long, value_name = "FILE|URL")]
+    from: Option<PathBuf>,
+    /// Format of that image, instead of detecting it
+    #[arg(long, value_name = "NAME", requires = "from")]
+    from_format: Option<String>,
+    /// With --from: nothing writes this device or NBD source until the disk is complete
+    #[arg(long, requires = "from")]
+    source_is_frozen: bool,
+    /// Drop the --rate of the copy or restore that has made the disk
+    #[arg(long, conflicts_with = "from")]
+    full_speed: bool,
+    /// The source is lost for good: list all that has not arrived, and make it zeroes
+    #[arg(long, conflicts_with_all = ["from", "full_speed", "no_wait", "json"])]
+    give_up: bool,
+    #[command(flatten)]
+    waiting: Waiting,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// The arguments of `lunfs supply`.
+#[derive(Args)]
+pub struct Supply {
+    /// Delete what was kept for the source
+    #[arg(long)]
+    release: bool,
+    /// The mount of its disk
+    point: PathBuf,
+    /// The source, as JSON
+    description: String,
+}
+
+/// An image that can be read at any offset, where it is.
+fn open(from: &Path, options: &ImportOptions) -> Result<Image> {
+    let shown = location::shown(from);
+    let is_nbd =
+        ["nbd://", "nbd+unix://", "nbd+tcp://", "nbd:"].iter().any(|it| shown.starts_with(it));
+    ensure!(
+        is_nbd || Source::by_protocol(from).is_none(),
+        "only a file or a URL of NBD can be a source; nothing was done"
+    );
+    match Opened::of(from, options)? {
+        Opened::Ready(image) => Ok(image),
+        Opened::Pending(_) => bail!(
+            "{shown} is packed, or is remote and not raw, so it must be fetched first; nothing \
+             was done"
+        ),
+    }
+}
+
+fn origin(from: &Path, options: &ImportOptions) -> Result<(Origin, String)> {
+    let location = if Source::by_protocol(from).is_some() {
+        encode(from)
+    } else {
+        encode(std::path::absolute(from)?)
+    };
+    let (format, is_trusted) = (options.format.map(Into::into), options.is_trusted);
+    Ok((Origin::Image { location: location.clone(), format, is_trusted }, location))
+}
+
+fn ensure_stable(image: &Image, from: &Path, is_frozen: bool) -> Result<()> {
+    let has_times =
+        image.graph().is_some_and(|it| it.stamps().iter().all(|(_, time)| time.is_some()));
+    ensure!(
+        has_times || is_frozen,
+        "a change of {} would go unnoticed, and mix two states; nothing was done. If nothing \
+         writes it until the disk is complete, add --source-is-frozen",
+        location::shown(from)
+    );
+    Ok(())
+}
+
+/// Creates a disk of at least `size` bytes from an image.
+pub fn import(
+    (from, options): (&Path, &ImportOptions),
+    (to, size): (&Path, impl FnOnce(&Image) -> Result<u64>),
+    is_frozen: bool,
+) -> Result<reply::Disk> {
+    let (image, to) = (open(from, options)?, Disk::named(to)?);
+    ensure_stable(&image, from, is_frozen)?;
+    let (size, source) = (size(&image)?, instant::describe(&to, origin(from, options)?, None)?);
+    let properties =
+        Properties { state: SourceState::Filling, is_raw: true, ..Properties::default() };
+    let made = instant::create((&to, &source), properties, || Ok(()))?;
+    if size > made.size {
+        to.call(request::ResizeDisk { path: to.path(), size })?;
+    }
+    Ok(reply::Disk { size, ..made })
+}
+
+/// What a new disk with a source means for its administrator.
+pub fn advice(disk: &str) -> String {
+    format!("keep its source until all data has arrived; `lunfs disk fill {disk}` waits for that")
+}
+
+/// Has this host fetch the rest, and waits for that.
+pub fn fill(options: &Fill) -> Result<ExitCode> {
+    let disk = Disk::find(&options.disk)?;
+    if options.give_up {
+        return give_up(&disk);
+    }
+    let mut source = None;
+    if let Some(from) = &options.from {
+        let format = options.from_format.as_deref().map(driver_of).transpose()?;
+        let declared = ImportOptions { format, member: None, is_trusted: false };
+        ensure_stable(&open(from, &declared)?, from, options.source_is_frozen)?;
+        source = Some(Box::new(instant::describe(&disk, origin(from, &declared)?, None)?));
+    }
+    let start = request::StartFill { path: disk.path(), source, lifts_rate: options.full_speed };
+    match options.waiting.run(&disk.mount, start, options.json)? {
+        Some(job) if options.json => out::json(job),
+        Some(_) => outln!("all data of {} is on the volume", disk.shown()),
+        None => {}
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints the absent ranges of a version, and returns their sum.
+fn list_absent(disk: &Disk, snapshot: Option<&str>) -> Result<u64> {
+    let (mut lost, mut next) = (Vec::<(u64, u64)>::new(), Some(0));
+    while let Some(from) = next {
+        let snapshot = snapshot.map(Into::into);
+        let page = disk.call(request::Map { path: disk.path(), snapshot, from })?;
+        for run in page.runs.iter().filter(|run| run.data && run.offset.is_none()) {
+            match lost.last_mut().filter(|(start, len)| start + len == run.start) {
+                Some((_, len)) => *len += run.length,
+                None => lost.push((run.start, run.length)),
+            }
+        }
+        next = page.next;
+    }
+    let of = snapshot.map_or(String::new(), |name| format!(" of the snapshot {name:?}"));
+    lost.iter().for_each(|(start, len)| outln!("lost: {len} bytes at offset {start}{of}"));
+    Ok(lost.iter().map(|(_, len)| len).sum())
+}
+
+fn give_up(disk: &Disk) -> Result<ExitCode> {
+    let total = Size(list_absent(disk, None)?);
+    for version in disk.history()?.versions {
+        list_absent(disk, Some(&version.name))?;
+    }
+    if disk.source()?.is_some() {
+        // Its snapshots change too, and must not pass for those that a backup has.
+        disk.set_xattr(LINEAGE_XATTR, None)?;
+    }
+    disk.call(request::GiveUpSource { path: disk.path() })?;
+    outln!("{} needs no source any more; {total} of it read as zeroes now", disk.shown());
+    Ok(ExitCode::SUCCESS)
+}
+
+/// An image behind qemu-nbd.
+struct Served {
+    image: Image,
+    server: nbd::Server,
+}
+
+impl supply::Image for Served {
+    fn size(&self) -> u64 {
+        self.server.size
+    }
+
+    fn identity(&self) -> Result<u64> {
+        let Some(graph) = self.image.graph() else { return Ok(0) };
+        graph.ensure_unchanged().map(|()| identity_of(&graph.stamps()))
+    }
+
+    fn zeroes_end(&self, at: u64) -> Result<u64> {
+        self.server.zeroes_end(at)
+    }
+
+    fn read(&self, at: u64, bytes: &mut [u8]) -> Result<()> {
+        self.server.read(at, bytes)
+    }
+}
+
+/// Serves a source to the daemon at stdin, or releases it.
+pub fn supply(options: &Supply) -> Result<ExitCode> {
+    let source = serde_json::from_str(&options.description);
+    let source: Description =
+        source.context("the source was given up, or is of a later version")?;
+    let daemon = Daemon::of(&source)?;
+    daemon.conclude(&supply_from(options, &source, &daemon));
+    Ok(ExitCode::SUCCESS)
+}
+
+fn supply_from(options: &Supply, source: &Description, daemon: &Daemon) -> Result<()> {
+    let (point, release) = (&options.point, options.release);
+    if release
+        && volume_of(&control::mount_at(point)?.context("it is not mounted")?)? != source.volume
+    {
+        return Ok(());
+    }
+    match &source.origin {
+        Origin::Disk { path, id } if release => Pinned::release(point, path, id),
+        Origin::Disk { path, id } => {
+            daemon.serve(&Pinned::open(point, path, id)?, point, source.rate)
+        }
+        Origin::Image { .. } if release => Ok(()),
+        Origin::Image { location, format, is_trusted } => {
+            let format = format.as_deref().map(driver_of).transpose()?;
+            let declared = ImportOptions { format, member: None, is_trusted: *is_trusted };
+            let image = open(Path::new(&decode(location)), &declared)?;
+            let server = nbd::Server::start(&mut image.server())?;
+            daemon.serve(&Served { image, server }, point, source.rate)
+        }
+        Origin::Backup(_) => {
+            let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
+            backup::exec(&arguments).map(drop)
+        }
+    }
+}

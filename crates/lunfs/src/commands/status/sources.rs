@@ -1,0 +1,45 @@
+//! The problems of disks whose data has not all arrived. No I/O.
+
+use lunfs_api::source::InUse;
+
+use super::diagnose::{Level, Problem};
+
+/// A request that has waited this long for a source is stuck, even without an error.
+const WAIT_MAX_MS: u64 = 10_000;
+
+/// What is wrong with a source of the mount at `point`, if anything.
+pub fn examine(point: &str, source: &InUse) -> Option<Problem> {
+    let disk = source
+        .path
+        .as_ref()
+        .map_or("a disk".into(), |it| format!("{}/{it}", point.trim_end_matches('/')));
+    let why = source
+        .fault
+        .as_ref()
+        .filter(|why| !why.is_empty())
+        .map_or(String::new(), |why| format!(": {why}"));
+    let cure = "nothing is lost, and the work goes on by itself once the cause has ended; \
+                docs/instant.md has the other ways out";
+    let (level, code, what, advice) = match source {
+        InUse { waited_ms: WAIT_MAX_MS.., .. }
+        | InUse { waited_ms: 1000.., fault: Some(_), .. } => {
+            let what = format!(
+                "reads of {disk} have waited {} s for its source{why}",
+                source.waited_ms / 1000
+            );
+            (Level::Critical, "source_unreachable", what, cure.into())
+        }
+        InUse { fault: Some(_), left: Some(_), .. } => (
+            Level::Warning,
+            "fill_stalled",
+            format!("the data of {disk} does not arrive{why}"),
+            cure.into(),
+        ),
+        InUse { is_paused: true, .. } => {
+            let what = format!("the fill of {disk} is paused, so it still needs its source");
+            (Level::Warning, "fill_paused", what, "`lunfs disk fill` continues it".into())
+        }
+        _ => return None,
+    };
+    Some(Problem { level, code, what, advice })
+}
