@@ -199,6 +199,9 @@ pub struct Reduction {
     /// The same, all with guests on exports.
     #[arg(long)]
     pub guests: bool,
+    /// The same, all with disks that have sources.
+    #[arg(long)]
+    pub sources: bool,
     /// Run every world on an array with persistent reservations.
     #[arg(long)]
     pub array: bool,
@@ -230,6 +233,7 @@ impl Reduction {
     pub fn arguments(&self) -> String {
         let mut line = String::from(if self.short { " --short" } else { "" });
         line.push_str(if self.guests { " --guests" } else { "" });
+        line.push_str(if self.sources { " --sources" } else { "" });
         line.push_str(if self.array { " --array" } else { "" });
         line.push_str(if self.intents { " --intents" } else { "" });
         let numbers = [
@@ -263,8 +267,9 @@ impl Reduction {
 
     /// Applies the overrides to `parameters`.
     pub fn apply(&self, parameters: &mut Parameters) {
-        if self.short || self.guests {
+        if self.short || self.guests || self.sources {
             let short = Parameters::draw_short(parameters.world.seed);
+            let short = if self.sources { short.with_sources() } else { short };
             *parameters =
                 if self.guests { short.with_guests() } else { short }.sometimes_on_array();
         }

@@ -14,6 +14,8 @@ use crate::workload::kinds::Kind;
 
 /// Percentage of short runs with guests.
 const GUEST_SHARE: u32 = 20;
+/// Percentage of short runs whose disks have sources.
+const SOURCE_SHARE: u32 = 6;
 const KINDS: [Kind; 8] = [
     Kind::Database,
     Kind::Database,
@@ -65,7 +67,15 @@ impl Parameters {
             restart_max: 100 * MILLISECOND,
             ..long
         };
+        let has_sources = SeededRng::stream(seed, "sources").percent(SOURCE_SHARE);
+        let drawn = if has_sources { drawn.with_sources() } else { drawn };
         if rng.percent(GUEST_SHARE) { drawn.with_guests() } else { drawn }
+    }
+
+    /// The same short run with disks that have sources.
+    pub(super) fn with_sources(self) -> Parameters {
+        let pace = Pace { think: 60 * MILLISECOND, names: self.pace.names.max(4), ..self.pace };
+        Parameters { kinds: vec![Kind::Restorer; self.kinds.len()], pace, ..self }
     }
 
     /// The same short run with guests. Its workers slow down, since their syncs would cover for the
