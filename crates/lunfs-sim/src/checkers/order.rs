@@ -260,6 +260,8 @@ impl Writer {
                 self.replay_in_flight(slot)
             }
             HeartbeatState::Dead => self.replay_in_flight(slot),
+            // An upgrade seals a slot that another host has recovered.
+            HeartbeatState::Free if old.state == HeartbeatState::Free => None,
             HeartbeatState::Free if (slot, old.incarnation) == (me.slot, me.incarnation) => {
                 self.journal.check_tail(u64::MAX)?;
                 let matters =
