@@ -81,6 +81,8 @@ pub struct Status {
     pub ha: Option<crate::ha::Agent>,
     /// The sources that this host reads.
     pub sources: Vec<crate::source::InUse>,
+    /// The bytes of cached maps, and their limit.
+    pub map_cache: Option<[u64; 2]>,
     /// What is new since the cursor of the request, if it had one.
     pub updates: Option<Updates>,
 }

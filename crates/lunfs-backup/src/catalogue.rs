@@ -21,6 +21,8 @@ use crate::output::warn;
 pub const HOST: &str = "lunfs";
 /// Precedes the name in a tag.
 pub const TAG: &str = "lunfs:";
+/// The same in a pin.
+pub const PIN_OF: &str = "lunfs-pin-of:";
 /// The files beside the disks.
 pub const MANIFEST: &str = "/lunfs-backup/manifest.json";
 /// The definition of a domain.
@@ -94,12 +96,15 @@ pub struct Backup {
     pub snapshot: Snapshot,
 }
 
-/// All backups, oldest first. A damaged one must not hide the others, so it is only reported.
+/// All backups, oldest first. A damaged one must not hide the others, so it is only reported. A pin
+/// counts once its backup is forgotten, since it may have the only copy of an archived disk.
 pub fn list(repository: &Repository) -> Result<(Vec<Backup>, usize)> {
     let (mut all, mut unread) = (Vec::new(), 0);
     for id in repository.list(Kind::Snapshot)? {
         let backup = |snapshot: Snapshot| {
-            let name = snapshot.tags.iter().flatten().find_map(|tag| tag.strip_prefix(TAG))?.into();
+            let mut tags = snapshot.tags.iter().flatten();
+            let name =
+                tags.find_map(|tag| tag.strip_prefix(TAG).or(tag.strip_prefix(PIN_OF)))?.into();
             Some(Backup { id, name, time: snapshot.time.parse().ok()?, snapshot })
         };
         match repository.load(Kind::Snapshot, id) {
@@ -110,6 +115,10 @@ pub fn list(repository: &Repository) -> Result<(Vec<Backup>, usize)> {
             }
         }
     }
+    let is_pin = |it: &Backup| it.snapshot.tags.iter().flatten().any(|tag| tag.starts_with(PIN_OF));
+    all.sort_by_key(is_pin);
+    let mut trees = std::collections::BTreeSet::new();
+    all.retain(|it| trees.insert(it.snapshot.tree) || !is_pin(it));
     all.sort_by_key(|backup| backup.time);
     Ok((all, unread))
 }

@@ -20,7 +20,7 @@ use lunfs_restic::id::{Id, random};
 use lunfs_restic::lock::Held;
 use lunfs_restic::repository::Repository;
 
-use crate::catalogue::{Backup, Stored};
+use crate::catalogue::{Backup, PIN_OF, Stored};
 use crate::settings::{FILE, Variables};
 
 const TAG: &str = "lunfs-pin";
@@ -111,7 +111,7 @@ impl Pins<'_> {
             let unique = format!("{TAG}-{}", key.short());
             let pin = Snapshot {
                 paths: Some(vec![format!("{}#{unique}", disk.shown())]),
-                tags: Some(vec![TAG.into(), unique.clone()]),
+                tags: Some(vec![TAG.into(), unique.clone(), format!("{PIN_OF}{}", backup.name)]),
                 hostname: unique,
                 parent: None,
                 ..backup.snapshot.clone()

@@ -86,6 +86,7 @@ fn an_archived_disk_is_recalled_by_its_next_vm_across_forget_and_prune() {
         (0, before, &"archived".into())
     );
     assert!(state()["kept"].as_u64().unwrap() <= 2 << 20);
+    site.ok("lunfs backup restore $PWD/a/vms/d --to a/again; cmp expected a/again");
     site.ok("qemu-io -f raw a/vms/d -c 'read 0 512'");
     wait_until("the recall", || site.ok(PINS) == "0");
     site.ok("cmp expected a/vms/d");

@@ -15,11 +15,18 @@ use crate::error::{Error, Kind, Result};
 /// Raised when the process waiting for an operation receives a signal.
 #[derive(Default)]
 pub struct Interrupt {
+    /// It ends only waits for a source.
+    pub(crate) spares_locks: bool,
     is_raised: Cell<bool>,
     raised: Notify,
 }
 
 impl Interrupt {
+    /// One that ends only waits for the source of a disk.
+    pub fn of_sources() -> Interrupt {
+        Interrupt { spares_locks: true, ..Interrupt::default() }
+    }
+
     /// Makes the operation fail at its next interruptible wait.
     pub fn raise(&self) {
         self.is_raised.set(true);

@@ -8,6 +8,7 @@
 //! | `env`, `error`, `types`, `counters`, `waits` | environment traits, errors, plain values |
 //! | `lifecycle`, `interrupt` | mount phase, operations and tasks in flight, signals |
 //! | `ha` | named locks, their guard and placement, as pure decisions (R30) |
+//! | `budget` | the memory that all caches of maps share |
 //! | `map_cache` | maps that other threads use for direct I/O, and their recall (R19) |
 //! | `reservation` | this process's key and its registration with the array |
 //! | `intent` | compare-and-write from plain writes and the reservation (R20, R21) |
@@ -37,6 +38,7 @@
 #![forbid(unsafe_code)]
 
 mod base;
+mod budget;
 mod chain;
 pub mod check;
 mod counters;
@@ -76,6 +78,7 @@ mod vdisk;
 mod volume;
 mod waits;
 
+pub use budget::Budget;
 pub use chain::absent::PIECE;
 pub use chain::source::{SOURCE_XATTR, SourceMode, SourceRecord};
 pub use chain::user::SHARED_XATTR;
@@ -105,7 +108,7 @@ pub use inode::state::WriteBackLimits;
 pub use interrupt::{Interrupt, Progress};
 pub use lock::grant::{CACHE_TIME, KernelCache, Revocation};
 pub use lunfs_format::Access;
-pub use map_cache::{CachedIo, MapCache, Segment};
+pub use map_cache::{CachedIo, MapCache, Segment, WritePath};
 pub use membership::{
     Exclusion, claim, exclude_hosts, exclude_hosts_without_fence, exit_record, liveness,
     mark_slots_dead,

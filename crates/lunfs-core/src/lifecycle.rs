@@ -153,7 +153,17 @@ impl Lifecycle {
 
     /// Awaits `future`, which must be cancel-safe, unless the operation is interrupted first.
     pub async fn unless_interrupted<T>(&self, future: impl Future<Output = T>) -> Result<T> {
-        let interrupt = self.interrupt.borrow().clone();
+        self.interruptibly(false, future).await
+    }
+
+    /// The same, perhaps for a wait for a source.
+    pub async fn interruptibly<T>(
+        &self,
+        is_for_source: bool,
+        future: impl Future<Output = T>,
+    ) -> Result<T> {
+        let interrupt =
+            self.interrupt.borrow().clone().filter(|it| is_for_source || !it.spares_locks);
         let Some(interrupt) = interrupt else { return Ok(future.await) };
         match select(pin!(future), pin!(interrupt.wait())).await {
             Either::Left((done, _)) => Ok(done),
@@ -163,7 +173,7 @@ impl Lifecycle {
 
     /// Whether the current operation has been interrupted.
     pub fn is_interrupted(&self) -> bool {
-        self.interrupt.borrow().as_ref().is_some_and(|interrupt| interrupt.is_raised())
+        self.interrupt.borrow().as_ref().is_some_and(|it| it.is_raised() && !it.spares_locks)
     }
 }
 

@@ -20,17 +20,23 @@
 //! The mutex is held only for lookups, never while guest memory is touched.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use lunfs_format::BLOCK;
 use tokio::sync::Notify;
 
+use crate::budget::{Budget, Cache};
 use crate::env::Instant;
 
-/// Runs in one cache: about 8 MiB, which map up to 32 GiB. A full cache is emptied.
-const RUNS_MAX: usize = 1 << 17;
+/// Bytes of the file whose runs are kept and evicted together. A multiple of an extent.
+const REGION: u64 = 16 << 20;
+/// After this many misses of writes in a row, only one in `LOOKUP_INTERVAL` is looked up. That
+/// spares a client that fills its disk one of two lookups. An overwrite among them may be logged,
+/// which is merely slower.
+const STREAK_MIN: u32 = 8;
+/// Odd, so that a sequential overwrite gets a lookup at the start of a chunk that is not logged.
+const LOOKUP_INTERVAL: u32 = 7;
 
 /// A contiguous part of a direct I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,10 +75,51 @@ pub(crate) struct Run {
     pub is_writable: bool,
 }
 
+/// A run as it is stored, in 16 bytes.
+#[derive(Clone, Copy, Debug)]
+struct Packed {
+    /// Offsets in its region.
+    from: u32,
+    to: u32,
+    /// 0 for a hole; otherwise one more than the offset on the LUN, doubled, plus 1 if writable.
+    place: u64,
+}
+
+impl Packed {
+    fn of(Run { segment, is_writable }: Run, from: u64) -> Packed {
+        let [from, to] = [from, from + segment.len].map(|it| it as u32);
+        Packed {
+            from,
+            to,
+            place: segment.at.map_or(0, |at| (at + 1) << 1 | u64::from(is_writable)),
+        }
+    }
+}
+
+/// The indices of the runs of a region that begin in an extent.
+fn within(runs: &[Packed], extent: &Range<u64>) -> Range<usize> {
+    let index = |at| runs.partition_point(|run| u64::from(run.from) < at);
+    let from = extent.start % REGION;
+    index(from)..index(from + extent.end - extent.start)
+}
+
+/// The way of a write to an export.
+#[derive(Debug)]
+pub enum WritePath {
+    /// Directly to the LUN.
+    Cached(CachedIo),
+    /// The same if `BlockFile::map_direct` grants it, after which `end_streak` follows.
+    LookUp,
+    /// Through the core and the redo log.
+    Logged,
+}
+
 /// The known parts of a file's map. `DataPath::fill_cache` fills it, always for the same file.
 #[derive(Debug, Default)]
 pub struct MapCache {
     state: Mutex<State>,
+    /// By region, in order. A lookup holds `state` too.
+    runs: Arc<Cache<u64, Vec<Packed>>>,
     /// Notified when an I/O ends.
     ended: Notify,
 }
@@ -83,8 +130,8 @@ struct State {
     until: [Instant; 2],
     /// The logical block size of the LUN.
     unit: u64,
-    /// By file offset.
-    runs: BTreeMap<u64, Run>,
+    /// The writes that have missed since the last flush or successful lookup.
+    streak: u32,
     /// The file range of each I/O in flight, and whether it writes.
     in_flight: Vec<(Range<u64>, bool)>,
 }
@@ -125,13 +172,30 @@ impl MapCache {
     ) -> Option<CachedIo> {
         let mut state = self.lock();
         let until = Some(state.until[usize::from(is_write)]).filter(|until| now < *until)?;
-        let segments = state.lookup(&range, is_write)?;
+        let segments = self.lookup(&range, is_write)?;
         let unit = if is_write { BLOCK as u64 } else { state.unit };
         if !are_aligned(&segments, unit) {
             return None;
         }
         state.in_flight.push((range.clone(), is_write));
         Some(CachedIo { segments, until, access: (range, is_write), cache: Arc::clone(self) })
+    }
+
+    /// Decides how an aligned write of a client begins, on any thread.
+    pub fn route_write(self: &Arc<Self>, range: Range<u64>, now: Instant) -> WritePath {
+        if let Some(cached) = self.begin(range, true, now) {
+            return WritePath::Cached(cached);
+        }
+        let mut state = self.lock();
+        let streak = state.streak;
+        state.streak = streak.wrapping_add(1);
+        let is_due = streak < STREAK_MIN || streak.is_multiple_of(LOOKUP_INTERVAL);
+        if is_due { WritePath::LookUp } else { WritePath::Logged }
+    }
+
+    /// A lookup has succeeded, or a flush commits the blocks of earlier writes.
+    pub fn end_streak(&self) {
+        self.lock().streak = 0;
     }
 
     /// Whether any I/O is in flight.
@@ -141,26 +205,26 @@ impl MapCache {
 
     /// Drops the map. I/O in flight continues.
     pub fn clear(&self) {
-        self.lock().runs.clear();
+        let _state = self.lock();
+        self.runs.clear();
     }
 
     /// Whether a run starts at this file offset.
     pub(crate) fn contains(&self, at: u64) -> bool {
-        self.lock().runs.contains_key(&at)
+        self.runs.with(at / REGION, |runs| !within(runs, &(at..at + 1)).is_empty()) == Some(true)
     }
 
     /// Replaces the runs of an extent by consecutive ones from its start.
-    pub(crate) fn insert(&self, extent: Range<u64>, runs: impl Iterator<Item = Run>) {
-        let mut state = self.lock();
-        if state.runs.len() >= RUNS_MAX {
-            state.runs.clear();
-        }
-        state.forget(&extent);
-        let mut at = extent.start;
-        for run in runs {
-            state.runs.insert(at, run);
-            at += run.segment.len;
-        }
+    pub(crate) fn insert(&self, budget: &Budget, extent: &Range<u64>, runs: Vec<Run>) {
+        let new = runs.into_iter().scan(extent.start % REGION, |from, run| {
+            Some(Packed::of(run, std::mem::replace(from, *from + run.segment.len)))
+        });
+        self.runs.put(budget, extent.start / REGION, |old| {
+            let mut all = old.unwrap_or_default();
+            all.splice(within(&all, extent), new);
+            let bytes = all.capacity() * size_of::<Packed>();
+            (all, bytes)
+        });
     }
 
     /// Lets reads begin before `until`, and with `accepts_writes` also writes.
@@ -182,28 +246,31 @@ impl MapCache {
             ended.await;
         }
     }
-}
 
-impl State {
     /// The segments of a range, if all of it is cached.
     fn lookup(&self, range: &Range<u64>, is_write: bool) -> Option<Vec<Segment>> {
         let (mut segments, mut next) = (Vec::new(), range.start);
         while next < range.end {
-            let (start, Run { segment, is_writable }) = self.runs.range(..=next).next_back()?;
-            let end = (start + segment.len).min(range.end);
-            if end <= next || (is_write && !is_writable) {
+            let from = next % REGION;
+            let find = |runs: &mut Vec<Packed>| {
+                runs.get(runs.partition_point(|run| u64::from(run.to) <= from)).copied()
+            };
+            let run = self.runs.with(next / REGION, find)??;
+            let skipped = from.checked_sub(run.from.into())?;
+            if is_write && run.place & 1 == 0 {
                 return None;
             }
-            add_segment(&mut segments, segment.at.map(|at| at + (next - start)), end - next);
-            next = end;
+            let len = (u64::from(run.to) - from).min(range.end - next);
+            add_segment(&mut segments, (run.place >> 1).checked_sub(1).map(|at| at + skipped), len);
+            next += len;
         }
         Some(segments)
     }
 
-    fn forget(&mut self, extent: &Range<u64>) {
-        while let Some((&at, _)) = self.runs.range(extent.clone()).next() {
-            self.runs.remove(&at);
-        }
+    fn forget(&self, extent: &Range<u64>) {
+        // An I/O that has found the old runs is listed before this returns.
+        let _state = self.lock();
+        self.runs.with(extent.start / REGION, |runs| drop(runs.drain(within(runs, extent))));
     }
 }
 
@@ -254,7 +321,7 @@ impl MapCaches {
 
     /// Drops an extent.
     pub fn forget(&self, extent: &Range<u64>) {
-        self.all().iter().for_each(|cache| cache.lock().forget(extent));
+        self.all().iter().for_each(|cache| cache.forget(extent));
     }
 
     /// Waits for the writes to a range, which is suspended or dropped.
@@ -263,5 +330,38 @@ impl MapCaches {
             let overlaps = |range: &Range<u64>| range.start < to.end && to.start < range.end;
             cache.drain(|range, is_write| is_write && overlaps(range)).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_streak_of_first_writes_thins_out_the_lookups() {
+        let cache = Arc::<MapCache>::default();
+        let is_lookup =
+            |_: &u32| matches!(cache.route_write(0..4096, Instant(0)), WritePath::LookUp);
+        let lookups = |writes| (0..writes).filter(is_lookup).count();
+        assert_eq!((lookups(8), lookups(70)), (8, 10));
+        cache.end_streak();
+        assert_eq!(lookups(8), 8);
+    }
+
+    #[test]
+    fn a_lookup_crosses_regions_but_no_gap() {
+        let (cache, budget) = (MapCache::default(), Budget::default());
+        let run = |at, len, is_writable| Run { segment: Segment { at, len }, is_writable };
+        let [before, last, first] = [0, 100, 200].map(|it| REGION - 200 + it..REGION - 100 + it);
+        cache.insert(&budget, &first, vec![run(Some(100), 60, true), run(None, 40, false)]);
+        cache.insert(&budget, &before, vec![run(None, 100, false)]);
+        cache.insert(&budget, &last, vec![run(Some(0), 100, true)]);
+        let joined = Segment { at: Some(90), len: 70 };
+        assert_eq!(cache.lookup(&(REGION - 10..REGION + 60), true), Some(vec![joined]));
+        assert_eq!(cache.lookup(&(REGION - 10..REGION + 61), true), None);
+        assert_eq!(cache.lookup(&(REGION + 70..REGION + 101), false), None);
+        cache.forget(&before);
+        assert_eq!(cache.lookup(&(REGION - 101..REGION), false), None);
+        assert!(cache.contains(last.start) && !cache.contains(before.start));
     }
 }

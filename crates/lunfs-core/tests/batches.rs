@@ -134,14 +134,23 @@ fn a_long_listing_acquires_unused_locks_in_batches() {
 }
 
 #[test]
-fn a_long_listing_of_another_hosts_files_leaves_their_locks_free() {
-    let World { env, time, .. } = world();
+fn another_hosts_files_are_acquired_in_batches_unless_it_is_reading_too() {
+    let World { env, time, lun } = world();
     block_on(&time, async {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
-            list(b, fill(a).await).await;
+            let dir = fill(a).await;
+            list(b, dir).await;
             assert!(b.counters().rings < 10, "the locks are released in batches");
-            assert!(b.counters().locks_acquired < 5);
+            assert!(count(&lun, Op::Read, list(b, dir)).await < 100);
+            sleep(&env, 1100).await;
+            for index in 0..FILES {
+                a.dirs.lookup(dir, &name(index)).await.expect("lookup");
+            }
+            assert!(a.locks().len() > FILES * 3 / 4, "a walk in the order of creation");
+            let acquired = b.counters().locks_acquired;
+            list(b, dir).await;
+            assert!(b.counters().locks_acquired - acquired < 5);
         })
         .await;
     });

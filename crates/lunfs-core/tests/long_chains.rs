@@ -46,6 +46,67 @@ fn remove_chain_hints(lun: &MemoryLun, v: &Volume) {
     }
 }
 
+/// A cache of 512 nodes that was emptied when full made every read of a large disk walk its layers.
+#[test]
+fn warm_reads_load_no_map_within_the_budget_and_stay_right_beyond_it() {
+    let (env, time, lun) = env_with_lun(1024 * MIB);
+    block_on(&time, async {
+        mkfs(&env).await;
+        let (a, at) = (mount(&env, "a").await, |n: u64| n * 7919 % 1200 * 64 * EXTENT);
+        let d = then_unmount(&a, async {
+            let d = disk(&a, "d", 1200 * 64 * EXTENT).await;
+            for n in 0..1200 {
+                put(&a, d, at(n), &n.to_le_bytes()).await;
+                if n % 300 == 0 || n == 1199 {
+                    a.disks.snapshot(d, &n.to_string().into_bytes()).await.expect("snapshot");
+                }
+            }
+            d
+        })
+        .await;
+        cost(&env, &lun, async |v| {
+            let pass = async || {
+                let before = lun.stats().reads;
+                for n in 0..1200 {
+                    assert_eq!(v.data.read(d, at(n), 8).await.as_deref(), Ok(&n.to_le_bytes()[..]));
+                }
+                lun.stats().reads - before
+            };
+            pass().await;
+            assert!(pass().await < 1210);
+            let budget = v.data.map_budget();
+            budget.set_limit(budget.used() / 20);
+            assert!(pass().await > 1300 && budget.used() <= budget.limit());
+        })
+        .await;
+    });
+}
+
+#[test]
+fn zeroing_holes_changes_no_contents_and_spares_what_any_layer_has() {
+    let (env, time) = env(256 * MIB);
+    block_on(&time, async {
+        mkfs(&env).await;
+        let v = mount(&env, "a").await;
+        then_unmount(&v, async {
+            let d = disk(&v, "d", 20 * EXTENT + 512).await;
+            put(&v, d, EXTENT + 5000, b"below").await;
+            v.disks.snapshot(d, b"s").await.expect("snapshot");
+            put(&v, d, 17 * EXTENT + 5000, b"above").await;
+            let before = bytes(&v, d).await;
+            assert_eq!(v.data.zero_holes(d, 0..40).await, Ok(true));
+            assert_eq!(v.data.zero_holes(d, 0..40).await, Ok(false));
+            assert!(bytes(&v, d).await == before);
+            for index in 0..21 {
+                let direct = v.data.map_direct_write(d, index * EXTENT, 4096).await;
+                assert_eq!(direct.expect("a lookup").is_none(), [1, 17, 20].contains(&index));
+            }
+        })
+        .await;
+        check_clean(&env).await;
+    });
+}
+
 /// Each layer's inode pointed only to the next, so a thousand of them were read serially at guest
 /// start.
 #[test]

@@ -187,7 +187,6 @@ fn a_changed_source_is_not_used_and_another_copy_is_if_a_sample_agrees() {
     on_site(async |site| {
         let (d, v, remote) = (site.create(SourceMode::Filling).await, site.a, site.remote);
         let replace = || v.disks.start_fill(d, Some((b"two", &**remote)));
-        assert_eq!(replace().await.map_err(|e| e.kind), Err(Kind::Invalid), "no sample");
         v.data.read(d, 0, 1).await.expect("a read");
         sleep(site.env, 2000).await;
         remote.identity.set(1);

@@ -58,7 +58,9 @@ impl Repository {
         let (backend, shown) = backend::open(location, access)?;
         let config = backend.read(File::Config, None)?;
         let config = config.with_context(|| {
-            format!("{shown} is no repository; `lunfs backup init` creates one")
+            format!(
+                "{shown} is no repository, or is not mounted; `lunfs backup init` creates a new one"
+            )
         })?;
         let mut damage = String::new();
         for (id, _) in backend.list(Kind::Key)? {

@@ -134,6 +134,27 @@ fn cached_and_logged_writes_survive_the_daemon_in_their_order() {
 }
 
 #[test_needs(fuse)]
+fn a_stream_of_first_writes_survives_the_daemon_and_keeps_the_data_ahead_of_it() {
+    let fixture = Fixture::new("nbd-stream");
+    let mut a = fixture.mount("a");
+    let socket = export(&fixture, &a, 64 * MIB, &[]);
+    let mut client = Client::connect(&socket);
+    client.write(0, 45 * MIB + 5, b"ahead").expect("a write");
+    (0..44).for_each(|n| client.write(0, n * MIB, &bytes(1 << 20)).expect("a write"));
+    lunfs_harness::guest::kill_daemon(&fixture, &mut a);
+    drop(a);
+    let _a = fixture.mount("a");
+    run_ok(&fixture, &["export", "nbd", "a/vm.raw", "--socket", "vm.sock"]);
+    let mut client = Client::connect(&socket);
+    assert!((0..44).all(|n| client.read(n * MIB, 1 << 20) == Ok(bytes(1 << 20))));
+    let mut rest = vec![0; 16 << 20];
+    rest[(1 << 20) + 5..][..5].copy_from_slice(b"ahead");
+    assert!(client.read(44 * MIB, 16 << 20) == Ok(rest));
+    assert_eq!(client.status(44 * MIB, 1 << 20), Ok(vec![(1 << 20, 0)]), "it was prepared");
+    assert_eq!(client.status(56 * MIB, 8 << 20), Ok(vec![(8 << 20, 3)]));
+}
+
+#[test_needs(fuse)]
 fn trim_and_write_zeroes_change_the_allocation() {
     let fixture = Fixture::new("nbd-holes");
     let a = fixture.mount("a");

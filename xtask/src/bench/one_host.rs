@@ -64,7 +64,8 @@ fn warm(workload: impl Fn() -> Result<f64>) -> Result<f64> {
     workload()
 }
 
-fn list(dir: &Path, count: u32) -> Result<f64> {
+/// Runs `ls -l` on a directory of `count` files.
+pub fn list(dir: &Path, count: u32) -> Result<f64> {
     rate(count, || {
         let listing = shell::output(shell::command("ls", ["-l"]).arg(dir).env("LC_ALL", "C"))?;
         ensure!(listing.lines().count() == count as usize + 1, "`ls -l` misses files");

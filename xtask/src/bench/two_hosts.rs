@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use rustix::fs::{Mode, OFlags};
 
-use super::one_host::{append_block, rate, rate_in};
+use super::one_host::{append_block, list, rate, rate_in};
 use super::subject::wait_until_idle;
 use super::table::{Side, Table};
 use crate::prove::world::World;
@@ -16,6 +16,7 @@ use crate::prove::world::World;
 const DURATION: Duration = Duration::from_secs(2);
 const FILES: u32 = 10_000;
 const TURNS: u32 = 200;
+const LISTED: u32 = 4000;
 
 /// Runs one round.
 pub fn run(world: &World, round: u32, table: &mut Table) -> Result<()> {
@@ -40,6 +41,23 @@ pub fn run(world: &World, round: u32, table: &mut Table) -> Result<()> {
     let [a, b] = create_on_both(&new_dir(0, "shared")?)?;
     compare("two hosts create in one directory: both, to one alone", a + b, alone);
     compare("the same: the slower, to both", a.min(b), a + b);
+    settle()?;
+
+    let fill = |dir: &Path, prefix: &str, count| {
+        rate_in(dir, count, |index| {
+            File::create_new(dir.join(format!("{prefix}{index}"))).map(drop)
+        })
+    };
+    let ([one, _], [a, b]) = (new_dir(0, "of-one")?, new_dir(0, "of-two")?);
+    fill(&one, "a", LISTED)?;
+    settle()?;
+    let of_one = list(&one, LISTED)?;
+    std::thread::scope(|scope| {
+        let other = scope.spawn(|| fill(&b, "b", LISTED / 2));
+        fill(&a, "a", LISTED / 2).and(other.join().expect("the workload does not panic"))
+    })?;
+    settle()?;
+    compare("`ls -l` of 4000 files of two hosts, to those of one", list(&a, LISTED)?, of_one);
     settle()?;
 
     let stats = stat_new_files(&new_dir(0, "new")?)?;

@@ -19,6 +19,7 @@ const CRATES: [(&str, Layers); 7] = [
 
 const CORE: Layers = &[
     &["env", "error", "types", "counters", "waits", "interrupt", "lifecycle", "overlay"],
+    &["budget"],
     &["map_cache", "ha"],
     &["reservation"],
     &["intent"],

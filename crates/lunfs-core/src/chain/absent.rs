@@ -133,7 +133,7 @@ impl Chains {
         }
         let (arrived, renewal) = (self.absences.arrived.notified(), self.device.sleep(RENEWAL));
         if self.absences.arrivals.get() == seen {
-            self.lifecycle.unless_interrupted(select(pin!(arrived), pin!(renewal))).await?;
+            self.lifecycle.interruptibly(true, select(pin!(arrived), pin!(renewal))).await?;
         }
         Ok(())
     }

@@ -3,12 +3,12 @@
 //! Invariants:
 //! - A frozen layer below a disk that this host holds does not change. It is read without its
 //!   lock, and the result stays valid while the top's lock is held.
-//! - Memory is bounded: each cache is cleared when it reaches its limit.
+//! - Memory is bounded: nodes and resolved regions count against the host's budget.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::{Bound, Range};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -17,6 +17,7 @@ use lunfs_format::{BlockNo, Entry, FileKind, Inode, LayerRef, Lock, MapEntry, No
 use super::ancestors::ReadAhead;
 use super::runs::Regions;
 use super::{Chains, LAYERS_MAX};
+use crate::budget::Cache;
 use crate::env::Instant;
 use crate::error::{Error, Result};
 use crate::inode::map::{BLOCK_SIZE, EXTENT, decode_entry};
@@ -27,8 +28,8 @@ use crate::store::transaction::content_tree;
 use crate::store::tree::{self, NodeStore};
 use crate::types::FileId;
 
-/// Cached map nodes per chain: about 5 MiB.
-const NODES_MAX: usize = 512;
+/// The memory of an entry of a decoded node, besides its value.
+const ENTRY_BYTES: usize = 96;
 /// Extents resolved together: roughly one map leaf.
 pub(crate) const REGION: u64 = 64;
 /// Maximum number of maps read concurrently.
@@ -39,7 +40,7 @@ const TORN_READS_MAX: u32 = 3;
 const TORN_MAX: Duration = Duration::from_secs(30);
 const TORN_PAUSE: Duration = Duration::from_millis(5);
 /// Maximum number of cached chains, of tops and snapshots.
-const CHAINS_MAX: usize = 128;
+const CHAINS_MAX: usize = 8192;
 
 /// One layer of a backing chain.
 #[derive(Clone)]
@@ -78,7 +79,7 @@ impl BackingLayer {
 pub(crate) struct Chain {
     layers: Vec<BackingLayer>,
     /// Keyed by layer lock and node address, so that a corrupt map cannot hit another layer's node.
-    nodes: Rc<RefCell<BTreeMap<(BlockNo, BlockNo), Rc<Node>>>>,
+    nodes: Arc<Cache<(BlockNo, BlockNo), Rc<Node>>>,
     pub(super) regions: Regions,
 }
 
@@ -100,7 +101,7 @@ impl Chain {
     pub(crate) fn set_filled(&mut self, id: FileId, inode: &Inode) {
         if let Some(base) = self.layers.last_mut().filter(|base| base.id == id) {
             *base = BackingLayer::of(id, inode.clone(), base.limit);
-            self.nodes.borrow_mut().clear();
+            self.nodes.clear();
             self.regions.forget_absent();
         }
     }
@@ -119,7 +120,7 @@ impl Chain {
         if let Some(lower) = self.layers.iter_mut().find(|lower| lower.id == id) {
             lower.map = map.clone();
         }
-        self.nodes.borrow_mut().clear();
+        self.nodes.clear();
     }
 
     /// Removes the layer `gone` after its merge into `stays`.
@@ -193,15 +194,12 @@ impl NodeStore for FrozenTree<'_> {
             return Ok(node.clone());
         }
         let key = (self.id.addr, at);
-        if let Some(node) = self.chain.nodes.borrow().get(&key) {
-            return Ok(node.clone());
+        if let Some(node) = self.chain.nodes.with(key, |node| node.clone()) {
+            return Ok(node);
         }
         let node = Rc::new(self.chains.store.read_needed_node(self.id.addr, at).await?.node);
-        let mut nodes = self.chain.nodes.borrow_mut();
-        if nodes.len() >= NODES_MAX {
-            nodes.clear();
-        }
-        nodes.insert(key, node.clone());
+        let bytes = node.entries.iter().map(|(_, value)| ENTRY_BYTES + value.len()).sum();
+        self.chain.nodes.put(&self.chains.budget, key, |_| (node.clone(), bytes));
         Ok(node)
     }
 }
@@ -265,7 +263,7 @@ impl Chains {
     pub(crate) fn cache_chain(&self, id: FileId, by: BlockNo, chain: &Rc<Chain>) {
         let mut cached = self.cached.borrow_mut();
         if cached.len() >= CHAINS_MAX {
-            cached.clear();
+            cached.pop_first();
         }
         cached.insert(id, (by, chain.clone()));
     }
@@ -279,7 +277,7 @@ impl Chains {
         if let Some(mut chain) = known.and_then(|(_, chain)| Rc::into_inner(chain)) {
             let size = frozen.size;
             chain.layers.insert(0, BackingLayer::of(old, frozen, size));
-            let chain = Chain { layers: chain.layers, ..Chain::default() };
+            let chain = Chain { regions: Regions::default(), ..chain };
             self.cache_chain(new, new.addr, &Rc::new(chain));
         }
     }

@@ -33,6 +33,7 @@ use self::absent::Absences;
 use self::lookup::Chain;
 use self::schedule::MergeSchedule;
 use crate::base::Base;
+use crate::budget::Budget;
 use crate::device::Device;
 use crate::error::{Error, Kind, Result};
 use crate::inode::{Inodes, ensure_file};
@@ -98,6 +99,8 @@ pub(crate) struct Chains {
     pub(crate) merge_schedule: RefCell<MergeSchedule>,
     /// Requests for the blocks that incomplete layers lack.
     pub(crate) absences: Absences,
+    /// The memory of all cached maps.
+    pub(crate) budget: Budget,
 }
 
 impl Chains {
@@ -119,6 +122,7 @@ impl Chains {
             cached: RefCell::default(),
             merge_schedule: RefCell::default(),
             absences: Absences::default(),
+            budget: Budget::default(),
         })
     }
 

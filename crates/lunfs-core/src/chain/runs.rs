@@ -1,18 +1,14 @@
 //! What a backing chain provides for each extent, and the cache of that.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::sync::Arc;
 
 use lunfs_format::{BlockNo, MapEntry, MapRun};
 
 use super::Chains;
 use super::lookup::{Chain, Collector, REGION};
+use crate::budget::Cache;
 use crate::error::{Kind, Result};
 use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, mask_of};
-
-/// Cached extents per chain.
-const EXTENTS_MAX: usize = 1 << 15;
 
 /// Contiguous valid blocks of one extent in one layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,9 +44,9 @@ impl BlockRun {
     }
 
     /// The parts of the run within a mask.
-    fn within(&self, mask: u64) -> impl Iterator<Item = BlockRun> {
+    fn within(self, mask: u64) -> impl Iterator<Item = BlockRun> {
         let run = MapRun { first: self.from, len: self.blocks(), start: self.block };
-        run.parts(mask).map(|run| BlockRun::of(run, self.limit))
+        run.parts(mask).map(move |run| BlockRun::of(run, self.limit))
     }
 
     /// The byte range of `part` that the run covers below its limit, relative to the extent.
@@ -87,20 +83,51 @@ impl Collector for Visible {
     }
 }
 
-/// The resolved extents of one chain.
+/// What the chain provides for `REGION` extents.
 #[derive(Default)]
-pub(super) struct Regions(RefCell<BTreeMap<u64, Rc<Visible>>>);
+struct Region {
+    /// With the number of their extent in the region, in that order.
+    runs: Vec<PackedRun>,
+    absent: Vec<(u8, u64)>,
+}
+
+/// The number of an extent, and the fields of a `BlockRun`.
+type PackedRun = (u8, u8, u8, BlockNo, u64);
+
+impl Region {
+    fn add(&mut self, index: u64, Visible { runs, absent }: Visible) {
+        let extent = (index % REGION) as u8;
+        let pack = |run: BlockRun| (extent, run.from as u8, run.to as u8, run.block, run.limit);
+        self.runs.extend(runs.into_iter().map(pack));
+        self.absent.extend((absent != 0).then_some((extent, absent)));
+    }
+
+    fn visible(&self, index: u64, wanted: u64) -> Visible {
+        let extent = (index % REGION) as u8;
+        let rest = &self.runs[self.runs.partition_point(|run| run.0 < extent)..];
+        let runs = rest.iter().take_while(|run| run.0 == extent).flat_map(|run| {
+            let (_, from, to, block, limit) = *run;
+            BlockRun { from: from.into(), to: to.into(), block, limit }.within(wanted)
+        });
+        let absent = self.absent.iter().find(|(of, _)| *of == extent).map_or(0, |(_, it)| *it);
+        Visible { runs: runs.collect(), absent: absent & wanted }
+    }
+}
+
+/// The resolved regions of one chain, in which a lookup walks no layers.
+#[derive(Default)]
+pub(super) struct Regions(Arc<Cache<u64, Region>>);
 
 impl Regions {
     pub fn forget_absent(&self) {
-        self.0.borrow_mut().retain(|_, it| it.absent == 0);
+        self.0.retain(|region| region.absent.is_empty());
     }
 }
 
 impl Chain {
     /// Drops the cached runs of extents that a merge moved.
     pub(crate) fn invalidate_extents(&mut self, indices: &[u64]) {
-        indices.iter().for_each(|index| drop(self.regions.0.get_mut().remove(index)));
+        indices.iter().for_each(|index| self.regions.0.remove(index / REGION));
     }
 }
 
@@ -110,36 +137,35 @@ impl Chains {
         if chain.is_empty() || wanted == 0 {
             return Ok(Visible::default());
         }
-        let known = chain.regions.0.borrow().get(&index).cloned();
-        let all = match known {
-            Some(known) => known,
-            None => Box::pin(self.resolve_region(chain, index)).await?,
-        };
-        let runs = all.runs.iter().flat_map(|run| run.within(wanted)).collect();
-        Ok(Visible { runs, absent: all.absent & wanted })
+        match chain.regions.0.with(index / REGION, |region| region.visible(index, wanted)) {
+            Some(known) => Ok(known),
+            None => Box::pin(self.resolve_region(chain, index, wanted)).await,
+        }
     }
 
     /// Resolves the whole region of an extent, since the same leaves cover it.
-    async fn resolve_region(&self, chain: &Chain, index: u64) -> Result<Rc<Visible>> {
+    async fn resolve_region(&self, chain: &Chain, index: u64, wanted: u64) -> Result<Visible> {
         let first = index / REGION * REGION;
-        let region = match self.resolve_extents(chain, first..first + REGION).await {
+        let resolve = async |extents| {
+            let mut region = Region::default();
+            for extent in self.resolve_extents(chain, extents).await? {
+                region.add(extent.index, extent.found()?);
+            }
+            Result::Ok(region)
+        };
+        let mut region = match resolve(first..first + REGION).await {
             // The corruption may affect only a neighbouring extent.
             Err(e) if e.kind == Kind::Corrupt => {
-                self.resolve_extents(chain, index..index + 1).await?
+                return Ok(resolve(index..index + 1).await?.visible(index, wanted));
             }
             region => region?,
         };
-        let (mut wanted, mut known) = (Ok(Rc::default()), chain.regions.0.borrow_mut());
-        if known.len() > EXTENTS_MAX {
-            known.clear();
-        }
-        for extent in region {
-            let (number, found) = (extent.index, extent.found().map(Rc::<Visible>::new));
-            known.extend(found.iter().map(|it| (number, it.clone())));
-            if number == index {
-                wanted = found;
-            }
-        }
-        wanted
+        region.runs.shrink_to_fit();
+        let (found, bytes) = (
+            region.visible(index, wanted),
+            size_of_val(&region.runs[..]) + size_of_val(&region.absent[..]),
+        );
+        chain.regions.0.put(&self.budget, index / REGION, |_| (region, bytes));
+        Ok(found)
     }
 }

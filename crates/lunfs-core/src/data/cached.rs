@@ -105,7 +105,7 @@ impl DataPath {
         }
         let is_writable = self.inodes.is_committed(state, index, end) && may_write(bytes.clone());
         let own = if is_writable { entry.mask } else { 0 };
-        cache.insert(bytes, split_by_owner(segments, own).into_iter());
+        cache.insert(&self.chains.budget, &bytes, split_by_owner(segments, own));
         Ok(())
     }
 }

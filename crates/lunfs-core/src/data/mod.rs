@@ -78,9 +78,16 @@ pub struct DataPath {
     store: Rc<Store>,
     inodes: Rc<Inodes>,
     chains: Rc<Chains>,
+    /// The storage may be asked to zero holes that a guest is about to fill.
+    pub zeroes_ahead: std::cell::Cell<bool>,
 }
 
 impl DataPath {
+    /// The memory for the maps of all files.
+    pub fn map_budget(&self) -> &crate::budget::Budget {
+        &self.chains.budget
+    }
+
     pub(crate) fn new(
         base: &Base,
         locks: &Rc<Locks>,
@@ -99,6 +106,7 @@ impl DataPath {
             store: store.clone(),
             inodes: inodes.clone(),
             chains: chains.clone(),
+            zeroes_ahead: false.into(),
         })
     }
 

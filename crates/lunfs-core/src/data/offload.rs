@@ -1,7 +1,9 @@
 //! Lets the array fill whole extents of a file (R32).
 //!
-//! Invariant: the blocks belong to the file durably before the array is asked, and become valid
-//! only after it has answered. So a copy that outlives this host hits no other file.
+//! Invariant: the blocks of a copy belong to the file durably before the array is asked, so one
+//! that outlives this host hits no other file. Blocks become valid only after its answer.
+
+use std::ops::Range;
 
 use lunfs_format::MapRun;
 
@@ -10,6 +12,7 @@ use super::plan::ExtentWrite;
 use crate::env::Offload;
 use crate::error::{Error, Kind, Result};
 use crate::inode::map::{BLOCK_SIZE, EXTENT};
+use crate::inode::state::InodeState;
 use crate::types::{Boxed, Fallocate, FileId};
 
 /// The most bytes of one call, which bounds what is in flight when the lease expires.
@@ -46,14 +49,34 @@ impl DataPath {
             for index in at / EXTENT..end / EXTENT {
                 plans.push(self.plan_allocated(&state, index).await?.ok_or_else(unfit)?);
             }
-            self.fill_runs(&plans, what.clone()).await?;
-            let flush_epoch = self.device.flushes_begun();
-            state.written.set(Some(flush_epoch));
-            for plan in plans {
-                plan.install(&state, flush_epoch, || self.store.cached_inode(contents.id.addr));
-            }
+            self.fill_and_install(&state, plans, what.clone()).await?;
             self.note_written(&state, contents.id, end);
             Ok(())
+        })
+    }
+
+    /// Turns the whole holes among some extents into valid blocks of zeroes, which changes no
+    /// contents. It stops at the end of the file, and unless this host is writing that. Returns
+    /// whether there were any.
+    pub fn zero_holes(&self, file: FileId, extents: Range<u64>) -> Boxed<'_, Result<bool>> {
+        Box::pin(async move {
+            let (_operation, mut has_zeroed) = (self.lifecycle.operation()?, false);
+            self.options.ensure_writable()?;
+            for first in extents.clone().step_by((OFFLOAD_MAX / EXTENT) as usize) {
+                let end = extents.end.min(first + OFFLOAD_MAX / EXTENT);
+                let shared = self.share_for_writing(file, (first + 1) * EXTENT).await?;
+                let Some((contents, state)) = shared else { break };
+                let (chain, mut plans) = (self.chains.chain(contents.id).await?, Vec::new());
+                for index in first..end.min(self.inodes.current_ref(contents.id).size / EXTENT) {
+                    plans.extend(self.plan_hole(&state, &chain, index).await?);
+                }
+                if !plans.is_empty() {
+                    has_zeroed = true;
+                    self.fill_and_install(&state, plans, Offload::Zeroes).await?;
+                    self.inodes.wake_write_back();
+                }
+            }
+            Ok(has_zeroed)
         })
     }
 
@@ -72,7 +95,12 @@ impl DataPath {
         Ok(true)
     }
 
-    async fn fill_runs(&self, plans: &[ExtentWrite], mut what: Offload) -> Result<()> {
+    async fn fill_and_install(
+        &self,
+        state: &InodeState,
+        plans: Vec<ExtentWrite>,
+        mut what: Offload,
+    ) -> Result<()> {
         let mut runs: Vec<MapRun> = Vec::new();
         for run in plans.iter().flat_map(ExtentWrite::written_runs) {
             match runs.last_mut().filter(|last| last.start.plus(last.len) == run.start) {
@@ -85,6 +113,12 @@ impl DataPath {
             if let Offload::Copy { from, .. } = &mut what {
                 *from = from.saturating_add(run.len * BLOCK_SIZE);
             }
+        }
+        // R10: after a crash before the next flush, no entry makes these blocks valid.
+        let flush_epoch = self.device.flushes_begun();
+        state.written.set(Some(flush_epoch));
+        for plan in plans {
+            plan.install(state, flush_epoch, || self.store.cached_inode(state.id.addr));
         }
         Ok(())
     }

@@ -172,6 +172,41 @@ impl DataPath {
         Ok(is_allocated.then_some(plan))
     }
 
+    /// The same if the extent is a hole in all layers.
+    pub(super) async fn plan_hole(
+        &self,
+        state: &InodeState,
+        chain: &Chain,
+        index: u64,
+    ) -> Result<Option<ExtentWrite>> {
+        let is_hole = async |entry: &MapEntry| {
+            let is_unused =
+                entry.mask == 0 && (entry.runs.is_empty() || entry.allocated() == u64::MAX);
+            Result::Ok(is_unused && self.chains.backing(chain, index, u64::MAX).await?.mask() == 0)
+        };
+        // First without the guard, which would recall a guest's overwrites.
+        if !is_hole(&self.current_entry(state.id, index).await?).await? {
+            return Ok(None);
+        }
+        let _guard = state.extent_guards.exclusive(index).await;
+        let old = self.current_entry(state.id, index).await?;
+        let space = match is_hole(&old).await? {
+            true if old.runs.is_empty() => self.reserve_whole(64, Purpose::New).await?,
+            true => NewSpace::default(),
+            false => return Ok(None),
+        };
+        let payload = Payload::Part(0);
+        Ok(Some(ExtentWrite {
+            index,
+            old,
+            space,
+            touched: u64::MAX,
+            written: 0..64,
+            payload,
+            _guard,
+        }))
+    }
+
     /// The slow path: assembles whole blocks for an unaligned write, or for an extent that moves.
     async fn assemble(
         &self,

@@ -97,6 +97,7 @@ pub struct Directories {
     inodes: Rc<Inodes>,
     files: Rc<Files>,
     listings: RefCell<Listings>,
+    walk: RefCell<prefetch::Walk>,
     /// A task is about to write the queued locks of new inodes.
     is_lock_write_due: Rc<Cell<bool>>,
 }
@@ -120,6 +121,7 @@ impl Directories {
             inodes: inodes.clone(),
             files: files.clone(),
             listings: RefCell::default(),
+            walk: RefCell::default(),
             is_lock_write_due: Rc::default(),
         })
     }
@@ -179,8 +181,8 @@ impl Directories {
                     .with_metadata(dir, async |view| self.find(view, name).await)
                     .await?;
                 let id = found.ok_or(Kind::NotFound)?;
-                if self.is_prefetch_due(dir, id) {
-                    Box::pin(self.prefetch(dir, name)).await;
+                if let Some(batch) = self.due_batch(dir, id) {
+                    Box::pin(self.prefetch((dir, name), id, batch)).await;
                 }
                 match self.files.getattr(id).await {
                     // The file may have been deleted between the two reads: retry.

@@ -1,16 +1,17 @@
 //! Acquires the locks of a directory's files in batches, for programs such as `ls -l`, `rsync` and
-//! `git` that examine each file that they have listed.
+//! `git` that examine each file that they have listed, or each in the order of their creation.
 //!
 //! Without its lock, each request for a file reads the LUN. Locks that are acquired together share
 //! their latency and one flush, and the kernel may then cache the files.
 //!
-//! Invariant: no lock is taken from another host, or for a file that another host is likely to use.
+//! Invariant: only free locks of closed plain files are acquired, and none while another host is
+//! reading what this one had locked. A host that is asked for a lock frees its neighbours too.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lunfs_format::Inode;
+use lunfs_format::{BlockNo, Inode};
 
 use super::Directories;
 use crate::env::Instant;
@@ -24,6 +25,11 @@ const MISSES: u32 = 3;
 /// How many listed directories are remembered, and for how long.
 const LISTINGS_MAX: usize = 32;
 const LISTING_AGE: Duration = Duration::from_secs(10);
+/// So many misses in a row, each at most that many blocks after the last, are a walk.
+const WALK_MIN: u32 = 16;
+const STEP_MAX: u64 = 64;
+/// The entries of a directory that a walk knows.
+const WALKED_MAX: usize = 1 << 15;
 
 /// The directories that were listed last.
 #[derive(Default)]
@@ -53,21 +59,79 @@ impl Listings {
     }
 }
 
+/// Lookups of files that lie in ascending order on the LUN, as their creator has placed them.
+#[derive(Default)]
+pub(super) struct Walk {
+    /// The directory, the last miss and its time.
+    last: Option<(FileId, BlockNo, Instant)>,
+    misses: u32,
+    /// The files of the directory by address, once they are needed.
+    files: Option<Vec<FileId>>,
+}
+
+impl Walk {
+    /// Like `Listings::count_miss`.
+    fn count_miss(&mut self, (dir, file): (FileId, FileId), now: Instant) -> bool {
+        match self.last.filter(|(of, _, at)| *of == dir && now < *at + LISTING_AGE) {
+            Some((_, last, _)) if last == file.addr => return false,
+            Some((_, last, _)) if (last.0..=last.0 + STEP_MAX).contains(&file.addr.0) => {
+                self.misses += 1;
+            }
+            // It has passed a batch, and may be in another group.
+            Some(_) if self.files.is_some() => self.misses = WALK_MIN - MISSES,
+            Some(_) | None => *self = Walk::default(),
+        }
+        self.last = Some((dir, file.addr, now));
+        self.misses >= WALK_MIN
+    }
+}
+
+/// The files that are likely to be examined next.
+pub(super) enum Batch {
+    Listed,
+    Walked,
+}
+
 impl Directories {
-    /// Whether the lookup that found `file` in `dir` should acquire a batch.
-    pub(super) fn is_prefetch_due(&self, dir: FileId, file: FileId) -> bool {
-        !self.locks.is_held(file.into())
-            && !self.locks.is_shared(file.into())
-            && !self.locks.is_shared(dir.into())
-            && !self.locks.has_just_requested_release()
-            && self.listings.borrow_mut().count_miss(dir, self.device.now())
+    /// The batch that the lookup that found `file` in `dir` should acquire, if any.
+    pub(super) fn due_batch(&self, dir: FileId, file: FileId) -> Option<Batch> {
+        let (locks, now) = (&self.locks, self.device.now());
+        if locks.is_held(file.into())
+            || locks.is_shared(file.into())
+            || locks.has_just_served_reader()
+        {
+            return None;
+        }
+        let is_listed = self.listings.borrow_mut().count_miss(dir, now);
+        let is_walked = || self.walk.borrow_mut().count_miss((dir, file), now);
+        is_listed.then_some(Batch::Listed).or_else(|| is_walked().then_some(Batch::Walked))
     }
 
-    /// Acquires the unused locks of the files from `name` on. Errors are left to the operations
-    /// that need those files.
-    pub(super) async fn prefetch(&self, dir: FileId, name: &[u8]) {
+    async fn files_from(&self, dir: FileId, cookie: u64, max: usize) -> Vec<FileId> {
+        self.readdir(dir, cookie, max).await.iter().flatten().map(|entry| entry.id).collect()
+    }
+
+    async fn walked_from(&self, dir: FileId, file: FileId) -> Vec<FileId> {
+        if self.walk.borrow().files.is_none() {
+            let mut all = self.files_from(dir, 0, WALKED_MAX).await;
+            self.listings.borrow_mut().0.retain(|listing| listing.dir != dir);
+            all.sort_by_key(|it| it.addr);
+            self.walk.borrow_mut().files = Some(all);
+        }
+        let mut walk = self.walk.borrow_mut();
+        walk.misses = WALK_MIN - MISSES;
+        let all = walk.files.as_deref().unwrap_or_default();
+        all[all.partition_point(|it| it.addr < file.addr)..].iter().take(BATCH).copied().collect()
+    }
+
+    /// Acquires the unused locks of a batch that begins with `file`. Errors are left to the
+    /// operations that need those files.
+    pub(super) async fn prefetch(&self, (dir, name): (FileId, &[u8]), file: FileId, batch: Batch) {
         let Ok(_operation) = self.lifecycle.operation() else { return };
-        let Ok(entries) = self.readdir(dir, self.cookie(name) - 1, BATCH).await else { return };
+        let files = match batch {
+            Batch::Listed => self.files_from(dir, self.cookie(name) - 1, BATCH).await,
+            Batch::Walked => self.walked_from(dir, file).await,
+        };
         let acquire = |file: FileId| {
             let is_unused = move |block: &[u8]| {
                 Inode::decode(block, self.sb.volume, file.addr.plus(1)).is_ok_and(|inode| {
@@ -77,14 +141,12 @@ impl Directories {
             };
             self.locks.acquire_if_unused(file.into(), is_unused)
         };
-        join_all(entries.iter().map(|entry| acquire(entry.id))).await;
+        join_all(files.into_iter().map(acquire)).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use lunfs_format::BlockNo;
-
     use super::*;
 
     #[test]

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use lunfs_format::{Access, SECTOR};
 
+use super::ahead::Streams;
 use super::boot_trace::BootTrace;
 use super::machine::{Client, Machine};
 use super::redo_log::RedoLog;
@@ -55,8 +56,7 @@ pub struct BlockFile {
     end: Cell<u64>,
     /// The start of the current period of flushes, and its full ones.
     pub(super) full_flushes: Cell<Option<(Instant, u32)>>,
-    /// The writes since the last flush or uncached overwrite.
-    pub(super) first_writes: Cell<u32>,
+    pub(super) streams: RefCell<Streams>,
     /// The connections that are admitted, and how many more are being admitted.
     pub(super) admitted: RefCell<Vec<Option<Client>>>,
     pub(super) entering: Cell<usize>,
@@ -90,7 +90,7 @@ impl BlockFile {
             cache: Arc::default(),
             end: Cell::new(0),
             full_flushes: Cell::new(None),
-            first_writes: Cell::new(0),
+            streams: RefCell::default(),
             admitted: RefCell::default(),
             entering: Cell::new(0),
             standbys: RefCell::default(),

@@ -29,7 +29,7 @@ impl BlockFile {
     /// acknowledged.
     pub fn flush_for_client(&self) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
-            self.first_writes.set(0);
+            self.cache.end_streak();
             self.save_trace_if_due();
             let flushed = match count_flush(&self.full_flushes, self.volume.device.now()) {
                 true => self.flush().await,

@@ -20,19 +20,8 @@ use crate::data::direct::DirectIo;
 use crate::data::transfer::{DirectGrant, DirectLun, is_whole_blocks};
 use crate::env::Bytes;
 use crate::error::{Error, Kind, Result};
-use crate::map_cache::{MapCache, are_inside};
+use crate::map_cache::{MapCache, WritePath, are_inside};
 use crate::types::{Boxed, Fallocate};
-
-/// After this many logged writes in a row, only one in `LOOKUP_INTERVAL` tries the direct path.
-/// That spares a client that fills its disk one of two lookups. An overwrite among them may be
-/// logged, which is merely slower.
-const STREAK_MIN: u32 = 16;
-/// Odd, so that a sequential overwrite gets a lookup at the start of a chunk that is not logged.
-const LOOKUP_INTERVAL: u32 = 7;
-
-fn is_lookup_due(streak: u32) -> bool {
-    streak < STREAK_MIN || streak.is_multiple_of(LOOKUP_INTERVAL)
-}
 
 impl BlockFile {
     /// Writes within the file's size, directly if `lun` is given and the range allows it. Returns
@@ -51,11 +40,12 @@ impl BlockFile {
             && let Some(grant) = self.grant_overwrite(&range).await?
         {
             // Boxed, since it would bloat the future of every first write.
-            match Box::pin(self.overwrite(lun, (grant, range), data)).await? {
+            match Box::pin(self.overwrite(lun, (grant, range.clone()), data)).await? {
                 Some(unwritten) => data = unwritten,
                 None => return Ok(true),
             }
         }
+        self.prepare_ahead(&range).await;
         self.change_logged(Change::Write { at, bytes: Bytes::from_owner(data) }).await?;
         Ok(false)
     }
@@ -92,17 +82,18 @@ impl BlockFile {
 
     /// `None`: the write must be logged.
     async fn grant_overwrite(&self, range: &Range<u64>) -> Result<Option<DirectGrant>> {
-        let cached = self.cache.begin(range.clone(), true, self.volume.device.now());
         // The cache drops an extent only when a logged write to it completes.
         let is_unlogged = || self.log().is_range_durable(range.start, range.end - range.start);
-        if let Some(cached) = cached.filter(|_| is_unlogged()) {
-            return Ok(Some(DirectGrant::Cached(cached)));
-        }
-        if !is_lookup_due(self.first_writes.replace(self.first_writes.get().wrapping_add(1))) {
-            return Ok(None);
+        match self.cache.route_write(range.clone(), self.volume.device.now()) {
+            WritePath::Cached(cached) if is_unlogged() => {
+                return Ok(Some(DirectGrant::Cached(cached)));
+            }
+            WritePath::Logged => return Ok(None),
+            // Dropped before the lookup, which may wait for its recall.
+            other => drop(other),
         }
         let direct = self.map_direct(range.clone(), true).await?;
-        Ok(direct.inspect(|_| self.first_writes.set(0)).map(DirectGrant::from))
+        Ok(direct.inspect(|_| self.cache.end_streak()).map(DirectGrant::from))
     }
 
     /// Returns the data if it must be logged after all.
@@ -133,6 +124,9 @@ impl BlockFile {
             let is_refused = is_write && self.refuses_writes();
             if self.access.is_none() || is_refused || needs_log() || is_probed() {
                 return Ok(None);
+            }
+            if is_write {
+                self.prepare_ahead(&range).await;
             }
             self.write_back_mappings(at, len).await;
             let direct = match is_write {
@@ -261,16 +255,5 @@ impl BlockFile {
             }
             ended.await;
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_streak_of_first_writes_thins_out_the_lookups() {
-        let lookups = |streaks: Range<u32>| streaks.filter(|it| is_lookup_due(*it)).count();
-        assert_eq!((lookups(0..16), lookups(16..86)), (16, 10));
     }
 }

@@ -97,6 +97,8 @@ pub(crate) struct Locks {
     kernel_cache: OnceCell<Weak<dyn KernelCache>>,
     /// When this host last asked another one to release a lock for a reader.
     last_request: Cell<Option<Instant>>,
+    /// When another host last requested a release for reading.
+    last_served: Cell<Option<Instant>>,
 }
 
 impl Locks {
@@ -112,6 +114,7 @@ impl Locks {
             orphan_list: Cell::default(),
             kernel_cache: OnceCell::default(),
             last_request: Cell::default(),
+            last_served: Cell::default(),
         })
     }
 

@@ -47,6 +47,7 @@ impl Locks {
             entry.requested_until.set(self.device.now() + SHARED);
             if successor.is_none() {
                 self.mark_contended(&entry);
+                self.last_served.set(Some(self.device.now()));
             }
             self.release(&entry, successor).await?;
         }

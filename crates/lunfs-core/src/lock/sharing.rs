@@ -3,6 +3,9 @@
 use super::Locks;
 use super::table::{CONTENDED, Entry, LockId, SHARED};
 
+/// A reader that has requested no release for this long has ended.
+const READING: std::time::Duration = std::time::Duration::from_secs(1);
+
 /// What is known about other hosts' use of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Contention {
@@ -10,7 +13,7 @@ pub(crate) enum Contention {
     None,
     /// Nothing, but this host has lately read other objects that were in use.
     Nearby,
-    /// This host has just requested its release.
+    /// It was just released for a reader.
     Released,
     /// It is also wanted by another host.
     Mutual,
@@ -20,7 +23,9 @@ impl Locks {
     pub(crate) fn contention(&self, lock_id: LockId) -> Contention {
         let now = self.device.now();
         match self.table.find_exact(lock_id).filter(|entry| now < entry.contended_until.get()) {
-            Some(entry) if entry.was_requested(now) => Contention::Mutual,
+            Some(entry) if entry.was_requested(now + SHARED.saturating_sub(READING)) => {
+                Contention::Mutual
+            }
             Some(_) => Contention::Released,
             None if self.last_request.get().is_some_and(|at| now < at + SHARED) => {
                 Contention::Nearby
@@ -34,9 +39,9 @@ impl Locks {
         self.table.find_exact(lock_id).is_some_and(|entry| entry.is_shared(self.device.now()))
     }
 
-    /// Whether this host is reading objects that other hosts had locked until now.
-    pub(crate) fn has_just_requested_release(&self) -> bool {
-        self.last_request.get().is_some_and(|at| self.device.now() < at + CONTENDED)
+    /// Whether another host is reading objects that this one had locked until now.
+    pub(crate) fn has_just_served_reader(&self) -> bool {
+        self.last_served.get().is_some_and(|at| self.device.now() < at + READING)
     }
 
     /// Notes that readers on several hosts use the object.

@@ -294,8 +294,10 @@ fn a_lock_is_contended_for_three_seconds_after_a_readers_request() {
     let (stub, locks) = fixture();
     let id = hold(&locks, 1, LockKind::Inode);
     assert_eq!(ready(request(&locks, id)), Ok(()));
-    stub.advance(2999);
+    stub.advance(999);
     assert_eq!(locks.contention(id), sharing::Contention::Mutual);
+    stub.advance(2000);
+    assert_eq!(locks.contention(id), sharing::Contention::Released);
     stub.advance(1);
     assert_eq!(locks.contention(id), sharing::Contention::None);
 }

@@ -224,19 +224,21 @@ fn the_node_cache_of_a_chain_is_bounded() {
     on_volume(async |env, lun| {
         let (d, [layer]) = layered(env, [1]).await;
         mounted(env, async |v| {
+            v.data.map_budget().set_limit(20_000);
             let keys: Vec<_> = (0..450).map(|n| vec![n * 128]).collect();
             let leaves = forge_map(lun, v, layer, &keys);
             for leaf in &keys {
                 assert_eq!(first_byte(v, d, leaf[0]).await, Ok(1));
             }
-            assert!(reads(lun, v, first_byte(v, d, 64)).await.contains(&leaves[0].offset()));
+            let again = reads(lun, v, first_byte(v, d, 200 * 128 + 64)).await;
+            assert!(again.contains(&leaves[200].offset()) && v.data.map_budget().used() <= 20_000);
         })
         .await;
     });
 }
 
 #[test]
-fn the_number_of_cached_chains_is_bounded() {
+fn the_chains_of_many_snapshots_stay_cached() {
     on_volume(async |env, lun| {
         let (d, _) = layered(env, [0; 129]).await;
         mounted(env, async |v| {
@@ -244,12 +246,10 @@ fn the_number_of_cached_chains_is_bounded() {
                 let name = n.to_string();
                 v.disks.read_snapshot(d, name.as_bytes(), 0, 1).await.expect("read_snapshot");
             };
-            for n in 1..=128 {
+            for n in 1..=129 {
                 read(n).await;
             }
             assert_eq!(reads(lun, v, read(1)).await, []);
-            read(129).await;
-            assert_ne!(reads(lun, v, read(1)).await, []);
         })
         .await;
     });

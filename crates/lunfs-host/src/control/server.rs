@@ -472,7 +472,9 @@ impl Server {
             agent.summary.hide_errors();
         }
         let sources = self.sources_in_use(matches!(viewer, Viewer::Root));
-        Status { jobs, jobs_ended: Some(ended), holds, ha, sources, ..status }
+        let budget = self.volume.data.map_budget();
+        let map_cache = Some([budget.used(), budget.limit()]);
+        Status { jobs, jobs_ended: Some(ended), holds, ha, sources, map_cache, ..status }
     }
 
     fn forget_keys(&self) -> KeysForgotten {

@@ -143,12 +143,14 @@ impl ExportedFile {
     }
 
     /// Writes consecutive pieces, starting at `at`. Returns whether all were direct overwrites.
-    pub async fn write(&self, mut at: u64, pieces: Vec<Buffer>) -> Result<bool> {
+    /// `is_declined`: a guest thread has been told to log them.
+    pub async fn write(&self, mut at: u64, pieces: Vec<Buffer>, is_declined: bool) -> Result<bool> {
         self.counts.copied.add(1);
         let mut are_overwrites = true;
         for piece in pieces {
             let len = piece.len() as u64;
-            are_overwrites &= self.block.write(self.direct.as_ref(), at, piece).await?;
+            are_overwrites &=
+                self.block.write(self.direct.as_ref().filter(|_| !is_declined), at, piece).await?;
             at += len;
         }
         Ok(are_overwrites)

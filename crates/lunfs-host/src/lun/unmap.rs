@@ -61,8 +61,7 @@ fn unmap(
         if boottime() >= until {
             return Err(IoError::LeaseExpired);
         }
-        match if zeroes { control(source, BLKZEROOUT, [at, len]) } else { discard(source, at, len) }
-        {
+        match if zeroes { zero(source, at, len) } else { discard(source, at, len) } {
             Ok(()) => return Ok(()),
             Err(Errno::INTR) => {}
             Err(e) => {
@@ -95,10 +94,20 @@ fn discard(source: &Source, at: u64, len: u64) -> Result<(), Errno> {
     }
 }
 
-/// Whether the device has WRITE SAME or Write Zeroes.
+fn zero(source: &Source, at: u64, len: u64) -> Result<(), Errno> {
+    match source.kind() {
+        SourceKind::Image => {
+            let zeroes = FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE;
+            rustix::fs::fallocate(source, zeroes, at, len)
+        }
+        SourceKind::BlockDevice => control(source, BLKZEROOUT, [at, len]),
+    }
+}
+
+/// Whether it is an image, or a device that has WRITE SAME or Write Zeroes.
 pub fn can_zero(source: &Source) -> bool {
     let limit = device_attribute(source, "queue/write_zeroes_max_bytes");
-    source.kind() == SourceKind::BlockDevice && limit.is_some_and(|limit| limit != "0")
+    source.kind() == SourceKind::Image || limit.is_some_and(|limit| limit != "0")
 }
 
 fn control(source: &Source, request: libc::Ioctl, range: [u64; 2]) -> Result<(), Errno> {

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use lunfs_core::env::Clock as _;
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{Attachment, BlockFile};
-use lunfs_core::{DirectGrant, Kind, MapCache, Result, is_whole_blocks};
+use lunfs_core::{DirectGrant, Kind, MapCache, Result, WritePath, is_whole_blocks};
 
 use super::Vm;
 use super::contents::{EXTENT, ZEROES, bytes, windows};
@@ -63,6 +63,12 @@ impl<'a> Connection<'a> {
         if rng.percent(2) && self.file.is_disk {
             return self.toggle_snapshot().await;
         }
+        if rng.percent(2) {
+            // The disk is too small for a stream.
+            let zeroing = self.file.volume.data.zero_holes(self.file.id, 0..8);
+            self.export.attempt("zeroing ahead", zeroing).await;
+            return;
+        }
         let start = range.start / EXTENT * EXTENT;
         let (range, kind) = match rng.below(100) {
             0..2 => (start..start + EXTENT, 0),
@@ -111,7 +117,9 @@ impl<'a> Connection<'a> {
     }
 
     async fn write(&self, range: &Range<u64>, mut data: Vec<u8>) -> Result<()> {
-        if let Some(grant) = self.grant(range, true).await? {
+        let grant = self.grant(range, true).await?;
+        let lun = (grant.is_some() || !self.qualifies(range)).then_some(&self.lun);
+        if let Some(grant) = grant {
             let has_missed = matches!(grant, DirectGrant::Mapped(_));
             let unwritten = self.file.volume.data.write_direct(&self.lun, grant, data).await?;
             if has_missed {
@@ -120,7 +128,7 @@ impl<'a> Connection<'a> {
             let Some(unwritten) = unwritten else { return self.count_write(true) };
             data = unwritten;
         }
-        self.count_write(self.file.write(Some(&self.lun), range.start, data).await?)
+        self.count_write(self.file.write(lun, range.start, data).await?)
     }
 
     fn count_write(&self, is_direct: bool) -> Result<()> {
@@ -131,17 +139,31 @@ impl<'a> Connection<'a> {
         Ok(())
     }
 
+    /// Whether a guest thread tries direct I/O.
+    fn qualifies(&self, range: &Range<u64>) -> bool {
+        let is_nbd = self.vm.attachment == Attachment::Client && self.vm.handles.is_none();
+        !is_nbd && is_whole_blocks(range)
+    }
+
     /// The grant of a guest thread. `None`: the core thread executes the request.
     async fn grant(&self, range: &Range<u64>, is_write: bool) -> Result<Option<DirectGrant>> {
-        let is_nbd = self.vm.attachment == Attachment::Client && self.vm.handles.is_none();
-        if is_nbd || !is_whole_blocks(range) {
-            return Ok(None);
-        }
-        let now = self.export.world.clock(self.vm.host).now();
-        match self.cache.begin(range.clone(), is_write, now) {
-            Some(cached) => Ok(Some(DirectGrant::Cached(cached))),
-            None => Ok(self.file.map_direct(range.clone(), is_write).await?.map(DirectGrant::from)),
-        }
+        let (cache, now) = (&self.cache, self.export.world.clock(self.vm.host).now());
+        let path = match is_write {
+            _ if !self.qualifies(range) => WritePath::Logged,
+            true => cache.route_write(range.clone(), now),
+            false => {
+                cache.begin(range.clone(), false, now).map_or(WritePath::LookUp, WritePath::Cached)
+            }
+        };
+        Ok(match path {
+            WritePath::Cached(cached) => Some(DirectGrant::Cached(cached)),
+            WritePath::Logged => None,
+            WritePath::LookUp => {
+                let direct = self.file.map_direct(range.clone(), is_write).await?;
+                direct.iter().filter(|_| is_write).for_each(|_| cache.end_streak());
+                direct.map(DirectGrant::from)
+            }
+        })
     }
 
     async fn read(&self, range: Range<u64>) {

@@ -250,6 +250,11 @@ async fn serve(options: &Options) -> Result<MountExit> {
     if !kernel.discards {
         volume.store.unmap_only_on_request();
     }
+    volume
+        .data
+        .zeroes_ahead
+        .set(kernel.offload || opened.kind() == lunfs_host::lun::SourceKind::Image);
+    kernel.map_cache.inspect(|bytes| volume.data.map_budget().set_limit(*bytes));
     let flags = previous_flags.unwrap_or(kernel.flags);
     let fuse = FuseOptions {
         mountpoint: options.dir.clone(),

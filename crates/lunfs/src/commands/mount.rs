@@ -71,7 +71,9 @@ pub struct Options {
     dir: Option<PathBuf>,
     /// Options as in mount(8): nosuid, nodev, noexec, ro, ...; `remount` changes an existing mount.
     /// Also host=NAME, log=FILE, gone=SLOT/INCARNATION, nonempty, copy and allow-unsafe-locking,
-    /// for the flags below; and nodiscard, with which only `lunfs trim` gives space back
+    /// for the flags below; nodiscard, with which only `lunfs trim` gives space back;
+    /// map-cache=SIZE, the memory for the maps of disks (256M); and offload, with which the array
+    /// zeroes ahead of guests that fill their disks
     #[arg(short, long, value_name = "LIST")]
     options: Vec<String>,
     /// Name of this host on the volume [default: the hostname]

@@ -5,6 +5,7 @@ use std::fs;
 use std::mem::MaybeUninit;
 use std::path::Path;
 use std::sync::LazyLock;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use blkio::{Blkio, Blkioq, Completion, MemoryRegion, ReqFlags};
@@ -31,13 +32,13 @@ pub trait Client: Send {
     /// Queues a request.
     fn submit(&mut self, request: Request);
 
-    /// Sends queued requests, and blocks until at least one is complete. Returns their number.
-    fn wait(&mut self) -> Result<usize>;
+    /// Sends queued requests, blocks until some are complete, and appends their latencies.
+    fn wait(&mut self, latencies: &mut Vec<Duration>) -> Result<()>;
 
     /// Flushes the disk. No request may be in flight.
     fn flush(&mut self) -> Result<()> {
         self.submit(Request::Flush);
-        self.wait().map(drop)
+        self.wait(&mut Vec::new())
     }
 }
 
@@ -50,6 +51,8 @@ pub struct BlkioClient {
     buffers: usize,
     /// One bit for each buffer in use.
     busy: u32,
+    /// When the request of each was queued.
+    began: [Instant; DEPTH_MAX],
 }
 
 impl BlkioClient {
@@ -71,7 +74,13 @@ impl BlkioClient {
         let queue = driver.start()?.queues.pop().context("the driver has no queue")?;
         let region = shared_buffers()?;
         driver.map_mem_region(&region)?;
-        Ok(BlkioClient { queue, _driver: driver, buffers: region.addr, busy: 0 })
+        Ok(BlkioClient {
+            queue,
+            _driver: driver,
+            buffers: region.addr,
+            busy: 0,
+            began: [Instant::now(); DEPTH_MAX],
+        })
     }
 
     fn write_buffer(&self, index: usize, len: usize) -> *mut u8 {
@@ -89,6 +98,7 @@ impl Client for BlkioClient {
         let (index, flags) = (self.busy.trailing_ones() as usize, ReqFlags::empty());
         assert!(index < DEPTH_MAX, "too many requests in flight");
         self.busy |= 1 << index;
+        self.began[index] = Instant::now();
         match request {
             Request::Read { at, len } => {
                 self.queue.read(at, self.read_buffer(index, len), len, index, flags);
@@ -100,7 +110,7 @@ impl Client for BlkioClient {
         }
     }
 
-    fn wait(&mut self) -> Result<usize> {
+    fn wait(&mut self, latencies: &mut Vec<Duration>) -> Result<()> {
         let mut completions = [const { MaybeUninit::<Completion>::uninit() }; DEPTH_MAX];
         let mut timeout = TIMEOUT;
         let count = self.queue.do_io(&mut completions, 1, Some(&mut timeout), None)?;
@@ -109,8 +119,9 @@ impl Client for BlkioClient {
             let Completion { user_data, ret, .. } = unsafe { completion.assume_init_ref() };
             ensure!(*ret == 0, "a request failed: {}", std::io::Error::from_raw_os_error(-ret));
             self.busy &= !(1 << user_data);
+            latencies.push(self.began[*user_data].elapsed());
         }
-        Ok(count)
+        Ok(())
     }
 }
 

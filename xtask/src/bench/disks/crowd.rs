@@ -22,7 +22,7 @@ impl Bench<'_> {
     pub(super) fn run_crowd(&self, protocols: &[Protocol], count: u32) -> Result<String> {
         let disks = Vec::from_iter((0..count).map(|n| self.path(Side::Lunfs, &format!("n{n}"))));
         for disk in &disks {
-            self.create(Side::Lunfs, disk)?;
+            self.create(Side::Lunfs, disk, super::DISK_SIZE)?;
             let mut load = Protocol::File.connect(disk)?;
             load.run_count(Point::sequential(Operation::Write), (SPAN >> 20) as usize)?;
             load.flush()?;

@@ -22,39 +22,38 @@ use rustix::fs::{major, minor};
 
 use self::report::Report;
 use self::target::{Protocol, Side, Target};
-use self::workload::{DISK_SIZE, Load, Operation, POINTS, Point};
+use self::workload::{Access, DISK_SIZE, LARGE_SIZE, Operation, POINTS, Point, STREAM_FACTOR};
 use super::Binary;
 use crate::prove::wait_until;
 use crate::prove::world::{Host, World, keep_redo_logs_in_memory};
 use crate::{shell, tools};
 
-const VOLUME_SIZE: &str = "4G";
+/// Sparse: a large disk without snapshots has an extent for each block.
+const VOLUME_SIZE: &str = "64G";
 /// The length of each point's first run on a connection, which is not recorded.
 const WARM_UP: Duration = Duration::from_millis(30);
 /// A device is idle if its counters stand still for this long.
 const IDLE_TIME: Duration = Duration::from_millis(30);
-const IDLE_CHECKS_MAX: u32 = 100;
-const SNAPSHOTS: u32 = 100;
-/// Random 4 KiB writes before each snapshot.
-const WRITES_PER_SNAPSHOT: usize = 16;
+const IDLE_CHECKS_MAX: u32 = 300;
+const SNAPSHOTS: usize = 30;
 
 /// Options of `bench disks`.
 #[derive(Args)]
 pub struct Options {
     /// Rounds; the tables have their medians
-    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Length of one measurement, in milliseconds
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
+    /// Length of one measurement, in milliseconds; five times that for first writes in sequence
+    #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u64).range(1..))]
     millis: u64,
     /// Run only the protocols whose name contains one of these: vhost-user-blk, nbd, file,
     /// file-export
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long, value_delimiter = ',', default_value = "vhost-user-blk,file-export")]
     protocols: Vec<String>,
     /// Run only the points whose name contains one of these, as in "depth 32,first"
     #[arg(long, value_delimiter = ',')]
     points: Vec<String>,
-    /// Leave out the disks with snapshots
+    /// Leave out the large disks, with and without snapshots
     #[arg(long)]
     no_snapshots: bool,
     /// Give qemu-storage-daemon an I/O thread, which polls
@@ -81,7 +80,7 @@ pub fn run(options: &Options) -> Result<()> {
     let points = select(&POINTS, &options.points, Point::name)?;
     tools::install_disk_benchmark()?;
     let mut world = options.binary.world("bench-disks")?;
-    world.format_written_image(VOLUME_SIZE)?;
+    world.format_image(VOLUME_SIZE)?;
     keep_redo_logs_in_memory()?;
     let host = world.mount("a")?;
     let (qemu_has_fuse, report) = (target::qemu_has_fuse()?, Report::default());
@@ -112,8 +111,9 @@ fn select<T: Copy>(all: &[T], filters: &[String], name: fn(T) -> String) -> Resu
 fn applies(point: Point, side: Side) -> bool {
     match side {
         Side::Bare | Side::Qemu | Side::Lunfs => true,
-        Side::DataOnTop => matches!(point.operation, Operation::Read | Operation::Write),
-        Side::DataBelow => point.operation == Operation::Read,
+        Side::Large | Side::LargeWithSnapshots => {
+            (point.access, point.operation) == (Access::Random, Operation::Read)
+        }
     }
 }
 
@@ -135,14 +135,16 @@ impl Bench<'_> {
     fn sides(&self, points: &[Point]) -> Vec<Side> {
         let mut sides = vec![Side::Bare, Side::Qemu, Side::Lunfs];
         if !self.options.no_snapshots {
-            sides.extend([Side::DataOnTop, Side::DataBelow]);
+            sides.extend([Side::Large, Side::LargeWithSnapshots]);
         }
         sides.retain(|side| points.iter().any(|point| applies(*point, *side)));
         sides
     }
 
     fn run_on_written(&mut self, protocol: Protocol, points: &[Point]) -> Result<()> {
-        let mut targets = self.connect_all(protocol, points, "written")?;
+        let sides = self.served_sides(protocol, points).into_iter();
+        let targets = sides.map(|side| self.connect(protocol, side, "written"));
+        let mut targets = targets.collect::<Result<Vec<_>>>()?;
         for target in &mut targets {
             warm_up(target, points)?;
         }
@@ -162,18 +164,23 @@ impl Bench<'_> {
         Ok(())
     }
 
+    /// One side at a time, since each may fill its disk.
     fn measure_fresh(&mut self, protocol: Protocol, point: Point, round: u32) -> Result<()> {
-        let sides = self.sides(&[point]);
-        sides.iter().try_for_each(|side| self.create(*side, &self.path(*side, "fresh")))?;
-        let mut targets = self.connect_all(protocol, &[point], "fresh")?;
-        for target in &mut targets {
+        let mut sides = self.served_sides(protocol, &[point]);
+        let first = round as usize % sides.len();
+        sides.rotate_left(first);
+        for side in sides {
+            let path = self.path(side, "fresh");
+            self.create(side, &path, point.span())?;
+            let mut target = self.connect(protocol, side, "fresh")?;
             // The first request acquires a lunfs disk.
             target.load.run_count(Point::random(Operation::Read, 1), 1)?;
+            wait_for_idle_device(&self.world.path("."))?;
+            self.measure_all(protocol, point, round, std::slice::from_mut(&mut target))?;
+            drop(target);
+            self.delete(side, &path)?;
         }
-        wait_for_idle_device(&self.path(Side::Bare, "fresh"))?;
-        self.measure_all(protocol, point, round, &mut targets)?;
-        drop(targets);
-        sides.iter().try_for_each(|side| self.delete(*side, &self.path(*side, "fresh")))
+        Ok(())
     }
 
     fn measure_all(
@@ -190,7 +197,8 @@ impl Bench<'_> {
         if round % 2 == 1 {
             targets.reverse();
         }
-        let duration = Duration::from_millis(self.options.millis);
+        let factor = if point.is_stream() { STREAM_FACTOR } else { 1 };
+        let duration = Duration::from_millis(self.options.millis) * factor;
         for target in targets {
             let (side, sample) = (target.side, target.measure(point, duration));
             let sample = sample.with_context(|| format!("{side:?}, {}", point.name()))?;
@@ -199,15 +207,18 @@ impl Bench<'_> {
         Ok(())
     }
 
-    fn connect_all(&self, protocol: Protocol, points: &[Point], name: &str) -> Result<Vec<Target>> {
+    fn served_sides(&self, protocol: Protocol, points: &[Point]) -> Vec<Side> {
         let mut sides = self.sides(points);
         sides.retain(|side| self.qemu_has_fuse || *side != Side::Qemu || !protocol.is_fuse());
-        let connect = |side| match (side, self.path(side, name)) {
+        sides
+    }
+
+    fn connect(&self, protocol: Protocol, side: Side, name: &str) -> Result<Target> {
+        match (side, self.path(side, name)) {
             (Side::Bare, file) => Target::bare(&file),
             (Side::Qemu, file) => Target::of_qemu(&file, protocol, self.options.iothread),
             (_, disk) => Target::of_lunfs((self.world, self.host), side, &disk, protocol),
-        };
-        sides.into_iter().map(connect).collect()
+        }
     }
 
     fn path(&self, side: Side, name: &str) -> PathBuf {
@@ -216,11 +227,11 @@ impl Bench<'_> {
     }
 
     /// Creates a sparse file or a thin disk.
-    fn create(&self, side: Side, path: &Path) -> Result<()> {
+    fn create(&self, side: Side, path: &Path, size: u64) -> Result<()> {
         if side.is_raw_file() {
-            return Ok(File::create_new(path)?.set_len(DISK_SIZE)?);
+            return Ok(File::create_new(path)?.set_len(size)?);
         }
-        let size = format!("{}M", DISK_SIZE >> 20);
+        let size = format!("{}M", size >> 20);
         shell::output(self.world.lunfs(["disk", "create", "--size", &size]).arg(path)).map(drop)
     }
 
@@ -238,25 +249,20 @@ impl Bench<'_> {
 
     fn create_written(&self, side: Side) -> Result<()> {
         let path = self.path(side, "written");
-        self.create(side, &path)?;
+        self.create(side, &path, if side.is_large() { LARGE_SIZE } else { DISK_SIZE })?;
         let mut load = Protocol::File.connect(&path)?;
-        load.run_pass(Operation::Write)?;
-        if matches!(side, Side::DataOnTop | Side::DataBelow) {
-            self.add_snapshots(&path, &mut load)?;
+        if !side.is_large() {
+            return load.run_pass(Operation::Write).and_then(|()| load.flush());
         }
-        if side == Side::DataOnTop {
-            load.run_pass(Operation::Write)?;
+        let (mut load, point) = (load.spread(), Point::random(Operation::Write, 32));
+        for number in 0..SNAPSHOTS {
+            load.run_count(point, point.one_pass().div_ceil(SNAPSHOTS))?;
+            if side == Side::LargeWithSnapshots {
+                let snapshot = format!("{}@s{number}", path.display());
+                shell::output(&mut self.world.lunfs(["snapshot", "create", &snapshot]))?;
+            }
         }
         load.flush()
-    }
-
-    fn add_snapshots(&self, disk: &Path, load: &mut Load) -> Result<()> {
-        for number in 0..SNAPSHOTS {
-            load.run_count(Point::random(Operation::Write, 32), WRITES_PER_SNAPSHOT)?;
-            let snapshot = format!("{}@s{number}", disk.display());
-            shell::output(&mut self.world.lunfs(["snapshot", "create", &snapshot]))?;
-        }
-        Ok(())
     }
 }
 
@@ -277,7 +283,12 @@ fn wait_for_idle_device(file: &Path) -> Result<()> {
 
 /// Loads the maps of the whole disk, and starts the threads that the points need.
 fn warm_up(target: &mut Target, points: &[Point]) -> Result<()> {
-    target.load.run_pass(Operation::Read)?;
+    let whole = if target.side.is_large() {
+        Point::random(Operation::Read, 32)
+    } else {
+        Point::sequential(Operation::Read)
+    };
+    target.load.run_count(whole, whole.one_pass())?;
     let side = target.side;
     let mut points = points.iter().filter(|point| applies(**point, side));
     points.try_for_each(|point| target.measure(*point, WARM_UP).map(drop))

@@ -3,10 +3,11 @@
 //! The socket is non-blocking, and the client receives while it sends. A server that waits for room
 //! for a reply may stop reading requests, so a blocking send could deadlock.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{ErrorKind, IoSlice, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use lunfs_harness::nbd::{self, HEADER_LEN};
@@ -28,6 +29,8 @@ pub struct NbdClient {
     /// The bytes of the first of them that are sent.
     sent: usize,
     serial: u32,
+    /// When each request in flight was queued, by its serial.
+    began: BTreeMap<u32, Instant>,
     payload: Vec<u8>,
     received: Vec<u8>,
     replies: Replies,
@@ -43,6 +46,7 @@ impl NbdClient {
             unsent: VecDeque::new(),
             sent: 0,
             serial: 0,
+            began: BTreeMap::new(),
             payload: vec![PATTERN; PAYLOAD_MAX],
             received: vec![0; PAYLOAD_MAX],
             replies: Replies::default(),
@@ -80,8 +84,8 @@ impl NbdClient {
         Ok(sockets[0].revents() != PollFlags::OUT)
     }
 
-    /// Returns the number of replies that became complete.
-    fn receive(&mut self) -> Result<usize> {
+    /// Returns the serials of the replies that became complete.
+    fn receive(&mut self) -> Result<Vec<u32>> {
         let len = self.socket.read(&mut self.received)?;
         ensure!(len > 0, "the NBD server closed the connection");
         self.replies.parse(&self.received[..len])
@@ -91,18 +95,20 @@ impl NbdClient {
 impl Client for NbdClient {
     fn submit(&mut self, request: Request) {
         self.serial = self.serial.wrapping_add(1);
+        self.began.insert(self.serial, Instant::now());
         let payload = if let Request::Write { len, .. } = request { len } else { 0 };
         self.unsent.push_back((encode(request, self.serial), payload));
     }
 
-    fn wait(&mut self) -> Result<usize> {
+    fn wait(&mut self, latencies: &mut Vec<Duration>) -> Result<()> {
         loop {
             if !self.unsent.is_empty() {
                 self.send()?;
             }
-            let count = if self.poll()? { self.receive()? } else { 0 };
-            if count > 0 {
-                return Ok(count);
+            let ended = if self.poll()? { self.receive()? } else { Vec::new() };
+            latencies.extend(ended.iter().filter_map(|it| Some(self.began.remove(it)?.elapsed())));
+            if !ended.is_empty() {
+                return Ok(());
             }
         }
     }
@@ -137,9 +143,9 @@ struct Replies {
 }
 
 impl Replies {
-    /// Returns the number of replies that end in `bytes`.
-    fn parse(&mut self, mut bytes: &[u8]) -> Result<usize> {
-        let mut count = 0;
+    /// Returns the serials of the replies that end in `bytes`.
+    fn parse(&mut self, mut bytes: &[u8]) -> Result<Vec<u32>> {
+        let mut serials = Vec::new();
         while !bytes.is_empty() {
             if self.header.len() < REPLY_LEN {
                 let (start, rest) = bytes.split_at(bytes.len().min(REPLY_LEN - self.header.len()));
@@ -150,11 +156,11 @@ impl Replies {
             let skipped = self.missing.min(bytes.len());
             (self.missing, bytes) = (self.missing - skipped, &bytes[skipped..]);
             if self.missing == 0 {
+                serials.push(u32::from_be_bytes(self.header.as_chunks().0[2]));
                 self.header.clear();
-                count += 1;
             }
         }
-        Ok(count)
+        Ok(serials)
     }
 }
 
@@ -179,8 +185,8 @@ mod tests {
         let stream = [reply(0, 40), reply(0, 0), reply(0, 3), reply(0, 0)].concat();
         for len in 1..=stream.len() {
             let mut replies = Replies::default();
-            let count: usize = stream.chunks(len).map(|part| replies.parse(part).unwrap()).sum();
-            assert_eq!(count, 4, "parts of {len} bytes");
+            let serials = stream.chunks(len).flat_map(|part| replies.parse(part).unwrap());
+            assert_eq!(Vec::from_iter(serials), [7; 4], "parts of {len} bytes");
         }
     }
 

@@ -7,15 +7,14 @@ use super::workload::Point;
 use crate::prove::median;
 
 const HEAD: &str = "bare file, IOPS | lunfs, IOPS | qsd, IOPS | lunfs / bare | lunfs / qsd \
-                    | lunfs, CPU us | qsd, CPU us |";
+                    | lunfs, CPU us | qsd, CPU us | bare, p99 us | lunfs, p99 us | qsd, p99 us |";
 const LEGEND: &str = "Medians. qsd is qemu-storage-daemon; CPU is the server's time per I/O.";
 
 /// A name, a side and its baseline.
 type Comparison = (&'static str, Side, Side);
-const COMPARISONS: [Comparison; 3] = [
+const COMPARISONS: [Comparison; 2] = [
     ("lunfs / qsd", Side::Lunfs, Side::Qemu),
-    ("snapshots / none", Side::DataOnTop, Side::Lunfs),
-    ("snapshots with the data below / none", Side::DataBelow, Side::Lunfs),
+    ("snapshots / none", Side::LargeWithSnapshots, Side::Large),
 ];
 
 /// Rows in the order of their first samples.
@@ -65,8 +64,8 @@ fn summary(rows: &[Row], &(name, side, baseline): &Comparison) -> Option<String>
 /// The table of one protocol.
 fn table(rows: &[Row]) -> String {
     let mut head = format!("| {} | {HEAD}", rows[0].protocol.name());
-    if rows.iter().any(|row| row.iops(Side::DataOnTop).is_some()) {
-        head += &format!(" {SNAPSHOTS} snapshots / 0 | the same, data below |");
+    if rows.iter().any(|row| row.iops(Side::Large).is_some()) {
+        head += &format!(" 64 GiB / small | {SNAPSHOTS} snapshots / 0 |");
     }
     let columns = head.matches('|').count() - 2;
     let lines: String = rows.iter().map(|row| row.markdown(columns)).collect();
@@ -76,6 +75,7 @@ fn table(rows: &[Row]) -> String {
 impl Row {
     fn markdown(&self, columns: usize) -> String {
         let cpu = |side| self.median(side, |sample| sample.cpu_micros);
+        let p99 = |side| (self.median(side, |sample| sample.p99_micros), 0);
         let cells = [
             (self.iops(Side::Bare), 0),
             (self.iops(Side::Lunfs), 0),
@@ -84,8 +84,11 @@ impl Row {
             (self.ratio(Side::Lunfs, Side::Qemu), 2),
             (cpu(Side::Lunfs), 1),
             (cpu(Side::Qemu), 1),
-            (self.ratio(Side::DataOnTop, Side::Lunfs), 2),
-            (self.ratio(Side::DataBelow, Side::Lunfs), 2),
+            p99(Side::Bare),
+            p99(Side::Lunfs),
+            p99(Side::Qemu),
+            (self.ratio(Side::Large, Side::Lunfs), 2),
+            (self.ratio(Side::LargeWithSnapshots, Side::Large), 2),
         ];
         let cells = cells.map(|(value, digits)| {
             value.map_or(String::new(), |value| format!("{value:.digits$}"))
@@ -124,12 +127,19 @@ mod tests {
     #[test]
     fn disks_with_snapshots_are_compared_with_the_one_without() {
         let mut report = Report::default();
-        for (side, iops) in [(Side::Lunfs, 10.0), (Side::DataOnTop, 9.0), (Side::DataBelow, 8.0)] {
-            report.add(Protocol::Nbd, POINTS[0], side, Sample { iops, cpu_micros: 3.0 });
+        for (side, iops) in
+            [(Side::Lunfs, 20.0), (Side::Large, 10.0), (Side::LargeWithSnapshots, 9.0)]
+        {
+            report.add(
+                Protocol::Nbd,
+                POINTS[0],
+                side,
+                Sample { iops, cpu_micros: 3.0, p99_micros: 7.0 },
+            );
         }
         let text = report.markdown();
         assert!(text.contains("snapshots / none, geometric mean of 1 points: 0.90"), "{text}");
-        assert!(text.contains("below / none, geometric mean of 1 points: 0.80"), "{text}");
+        assert!(text.contains("| 0.50 | 0.90 |\n"), "{text}");
     }
 
     #[test]
@@ -142,10 +152,16 @@ mod tests {
             (Protocol::Nbd, 1, Side::Qemu, 10.0),
             (Protocol::File, 0, Side::Lunfs, 1.0),
         ] {
-            report.add(protocol, POINTS[point], side, Sample { iops, cpu_micros: 3.0 });
+            report.add(
+                protocol,
+                POINTS[point],
+                side,
+                Sample { iops, cpu_micros: 3.0, p99_micros: 7.0 },
+            );
         }
         let text = report.markdown();
-        assert!(text.contains("read at depth 1 |  | 80 | 10 |  | 8.00 | 3.0 | 3.0 |\n"), "{text}");
+        let row = "read at depth 1 |  | 80 | 10 |  | 8.00 | 3.0 | 3.0 |  | 7 | 7 |\n";
+        assert!(text.contains(row), "{text}");
         assert!(text.contains("of 2 points: 2.00 (95 % interval 2.00 to 2.00)"), "{text}");
         assert!(text.contains("lowest: 0.50, 4 KiB random write at depth 1\n"), "{text}");
         assert_eq!(text.matches("lowest").count(), 1, "{text}");

@@ -67,13 +67,17 @@ pub enum Side {
     Qemu,
     /// A lunfs disk without snapshots.
     Lunfs,
-    /// A lunfs disk with snapshots, whose top layer owns all blocks.
-    DataOnTop,
-    /// A lunfs disk with snapshots, whose top layer is empty.
-    DataBelow,
+    /// A large one.
+    Large,
+    /// A large one whose data is spread over its snapshots.
+    LargeWithSnapshots,
 }
 
 impl Side {
+    pub fn is_large(self) -> bool {
+        matches!(self, Side::Large | Side::LargeWithSnapshots)
+    }
+
     pub fn is_raw_file(self) -> bool {
         matches!(self, Side::Bare | Side::Qemu)
     }
@@ -85,6 +89,8 @@ pub struct Sample {
     pub iops: f64,
     /// The server's processor time per I/O, in microseconds.
     pub cpu_micros: f64,
+    /// The 99th percentile of the latencies.
+    pub p99_micros: f64,
 }
 
 /// A connected disk.
@@ -130,7 +136,13 @@ impl Target {
     ) -> Result<Target> {
         let process = Some(host.daemon().context("the host has no daemon")?);
         let (path, export) = Export::start(world, disk, protocol)?;
-        Ok(Target { side, load: protocol.connect(&path)?, process, _export: export })
+        let load = protocol.connect(&path)?;
+        Ok(Target {
+            side,
+            load: if side.is_large() { load.spread() } else { load },
+            process,
+            _export: export,
+        })
     }
 
     /// Runs a point. A flush follows writes, outside of the measurement, so that the next one does
@@ -145,7 +157,11 @@ impl Target {
         if point.operation != Operation::Read {
             self.load.flush()?;
         }
-        Ok(Sample { iops, cpu_micros: used.sum::<u64>() as f64 / 1e3 / count })
+        Ok(Sample {
+            iops,
+            p99_micros: self.load.p99().as_secs_f64() * 1e6,
+            cpu_micros: used.sum::<u64>() as f64 / 1e3 / count,
+        })
     }
 
     /// Nanoseconds on a processor for each thread of the server, including io_uring workers. A sum

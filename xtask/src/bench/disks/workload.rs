@@ -9,7 +9,12 @@ use super::client::{Client, Request};
 use super::statistics::SEED;
 use crate::prove::writer::Rng;
 
-/// The size of each disk.
+/// The size of a large disk. It has as many written blocks as another, far apart.
+pub const LARGE_SIZE: u64 = 64 << 30;
+/// The size of a disk for first writes in sequence, and how many times longer they are measured.
+pub const STREAM_SIZE: u64 = 16 << 30;
+pub const STREAM_FACTOR: u32 = 5;
+/// The size of the other disks.
 pub const DISK_SIZE: u64 = 512 << 20;
 const BLOCK: usize = 4096;
 const MIB: usize = 1 << 20;
@@ -53,10 +58,9 @@ pub struct Point {
 }
 
 /// All points.
-pub const POINTS: [Point; 11] = [
+pub const POINTS: [Point; 10] = [
     Point::random(Operation::Read, 1),
     Point::random(Operation::Write, 1),
-    Point::random(Operation::Mixed, 1),
     Point::random(Operation::Read, 32),
     Point::random(Operation::Write, 32),
     Point::random(Operation::Mixed, 32),
@@ -93,7 +97,17 @@ impl Point {
 
     /// The number of requests that cover a disk once.
     pub fn one_pass(self) -> usize {
-        DISK_SIZE as usize / if self.access == Access::Random { BLOCK } else { MIB }
+        self.span() as usize / if self.access == Access::Random { BLOCK } else { MIB }
+    }
+
+    /// Whether it fills a disk in sequence.
+    pub fn is_stream(self) -> bool {
+        self == Point::sequential(Operation::FirstWrite)
+    }
+
+    /// The size of its disk.
+    pub fn span(self) -> u64 {
+        if self.is_stream() { STREAM_SIZE } else { DISK_SIZE }
     }
 }
 
@@ -105,18 +119,40 @@ pub struct Load {
     positions: [usize; 2],
     /// Requests stay below this offset.
     span: u64,
+    /// The blocks lie this many times further apart.
+    spread: u64,
     random: Rng,
+    /// Those of the last run.
+    latencies: Vec<Duration>,
 }
 
 impl Load {
     pub fn new(client: Box<dyn Client>) -> Load {
         LazyLock::force(&SHUFFLED);
-        Load { client, positions: [0; 2], span: DISK_SIZE, random: Rng(SEED) }
+        Load {
+            client,
+            positions: [0; 2],
+            span: u64::MAX,
+            spread: 1,
+            random: Rng(SEED),
+            latencies: Vec::new(),
+        }
     }
 
     /// Uses only the start of the disk.
     pub fn within(self, span: u64) -> Load {
         Load { span, ..self }
+    }
+
+    /// Spreads the blocks of random requests over a large disk.
+    pub fn spread(self) -> Load {
+        Load { spread: LARGE_SIZE / DISK_SIZE, ..self }
+    }
+
+    /// The 99th percentile of the last run's latencies.
+    pub fn p99(&mut self) -> Duration {
+        let index = self.latencies.len() * 99 / 100;
+        *self.latencies.select_nth_unstable(index).1
     }
 
     /// Submits requests for `duration`, but first writes only until the disk is covered. Returns
@@ -145,6 +181,7 @@ impl Load {
 
     fn run_while(&mut self, point: Point, wants_more: impl Fn(usize) -> bool) -> Result<usize> {
         let (mut submitted, mut completed) = (0, 0);
+        self.latencies.clear();
         loop {
             while submitted - completed < point.depth && wants_more(submitted) {
                 let request = self.next_request(point);
@@ -154,9 +191,12 @@ impl Load {
             if completed == submitted {
                 return Ok(completed);
             }
-            completed += self.client.wait()?;
+            self.client.wait(&mut self.latencies)?;
+            completed = self.latencies.len();
             if point.operation == Operation::WriteFlush {
+                let began = Instant::now();
                 self.flush()?;
+                self.latencies[completed - 1] += began.elapsed();
             }
         }
     }
@@ -166,7 +206,9 @@ impl Load {
         let index = *position % point.one_pass();
         *position += 1;
         let (at, len) = match point.access {
-            Access::Random => (SHUFFLED[index] * BLOCK as u64, BLOCK),
+            Access::Random => {
+                ((SHUFFLED[index] * self.spread + index as u64 % self.spread) * BLOCK as u64, BLOCK)
+            }
             Access::Sequential => ((index * MIB) as u64, MIB),
         };
         let at = at % self.span;

@@ -362,12 +362,7 @@ impl Disks {
             }
             Ok(sample)
         };
-        let sample = self.store.with_space(read).await?;
-        if sample.is_empty() {
-            let why = "no data has arrived to compare it with: make a new disk of it instead";
-            return Err(Error::new(Kind::Invalid, why));
-        }
-        for (piece, own) in sample {
+        for (piece, own) in self.store.with_space(read).await? {
             ensure_equal(&probed.piece(piece).await?.1, &own)?;
         }
         Ok(())

@@ -47,7 +47,7 @@ pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
     let frontend = frontend(Pipeline::new(Arc::clone(mailbox), commands, uring));
     POOL.least_loaded()?.push(Box::new(Served { frontend, result: None, exit }));
 
-    let (grants, gone) = (Grants::default(), Rc::new(Interrupt::default()));
+    let (grants, gone) = (Grants::default(), Rc::new(Interrupt::of_sources()));
     let (mut pending, mut fills) = (FuturesUnordered::new(), FuturesUnordered::new());
     let mut ended = pin!(ended);
     let mut outdated = file.caches_outdated.subscribe();
@@ -131,9 +131,9 @@ async fn execute_forwarded(
     // The rarer operations are boxed, since they would bloat the future of every write.
     let is_durable = match op {
         Op::Read { at, len } => return Box::pin(file.read(at, len)).await,
-        Op::Write { at, pieces, is_durable } => {
+        Op::Write { at, pieces, is_durable, is_declined } => {
             let end = at + pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
-            *missed = file.write(at, pieces).await?.then_some((at..end, true));
+            *missed = file.write(at, pieces, is_declined).await?.then_some((at..end, true));
             is_durable
         }
         Op::Zero { at, len, allocate, is_durable } => {

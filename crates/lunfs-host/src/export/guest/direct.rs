@@ -10,17 +10,13 @@
 use std::io;
 
 use lunfs_core::env::{Instant, IoError};
-use lunfs_core::{CachedIo, DirectEnd, Segment};
+use lunfs_core::{CachedIo, DirectEnd, Segment, WritePath};
 
 use super::mailbox::{Command, Op};
 use super::pipeline::{Action, GuestRequest, Pipeline};
 use super::uring::{GuestUring, RUN_MAX, Run};
 use crate::export::file::{BLOCK, DIRECT_MAX};
 use crate::sys::clock::boottime;
-
-/// After this many writes in a row got no grant, those that miss the cache are copied at once. That
-/// spares first writes a round trip to the core.
-const DECLINED_MAX: u32 = 4;
 
 /// Permission for direct I/O.
 #[derive(Debug)]
@@ -58,12 +54,17 @@ impl<R: GuestRequest> Pipeline<R> {
     /// Starts a request that qualifies.
     pub(super) fn try_direct(&mut self, tag: usize) -> io::Result<()> {
         let (at, len, is_write) = io_range(&self.in_flight.get(tag).action).expect("it qualifies");
-        match self.mailbox.cache.begin(at..at + u64::from(len), is_write, boottime()) {
-            Some(cached) => self.queue_direct(tag, Some(Grant::FromCache(cached))),
-            None if is_write && self.declined_writes >= DECLINED_MAX => {
-                self.fall_back_to_copying(tag)
+        let (cache, range) = (&self.mailbox.cache, at..at + u64::from(len));
+        let path = match is_write {
+            true => cache.route_write(range, boottime()),
+            false => {
+                cache.begin(range, false, boottime()).map_or(WritePath::LookUp, WritePath::Cached)
             }
-            None => {
+        };
+        match path {
+            WritePath::Cached(cached) => self.queue_direct(tag, Some(Grant::FromCache(cached))),
+            WritePath::Logged => self.queue_direct(tag, None),
+            WritePath::LookUp => {
                 self.send(Command::Map { tag, at, len, is_write });
                 Ok(())
             }
@@ -74,9 +75,10 @@ impl<R: GuestRequest> Pipeline<R> {
     pub(super) fn queue_direct(&mut self, tag: usize, grant: Option<Grant>) -> io::Result<()> {
         let active = self.in_flight.get_mut(tag);
         let is_write = matches!(active.action, Action::Write { .. });
-        if is_write {
-            self.declined_writes = grant.as_ref().map_or(self.declined_writes + 1, |_| 0);
+        if is_write && matches!(grant, Some(Grant::FromCore { .. })) {
+            self.mailbox.cache.end_streak();
         }
+        active.is_declined = grant.is_none();
         active.grant = grant;
         let Some((segments, until)) = active.grant.as_ref().map(Grant::parts) else {
             return self.fall_back_to_copying(tag);

@@ -20,6 +20,8 @@ pub struct ActiveRequest<R> {
     /// Size of its copied data.
     pub bytes: usize,
     pub is_direct: bool,
+    /// It has qualified for direct I/O, and got no grant.
+    pub is_declined: bool,
     pub grant: Option<Grant>,
 }
 

@@ -35,7 +35,7 @@ pub enum Command<R: GuestRequest> {
 #[derive(Debug)]
 pub enum Op {
     Read { at: u64, len: u32 },
-    Write { at: u64, pieces: Vec<Buffer>, is_durable: bool },
+    Write { at: u64, pieces: Vec<Buffer>, is_durable: bool, is_declined: bool },
     Flush,
     Zero { at: u64, len: u64, allocate: bool, is_durable: bool },
 }

@@ -85,8 +85,6 @@ pub struct Pipeline<R: GuestRequest> {
     /// `None` if direct I/O is unavailable. Dropped before the memory and grants in `in_flight`.
     pub(super) uring: Option<GuestUring>,
     pub(super) in_flight: InFlight<R>,
-    /// Writes in a row that got no grant.
-    pub(super) declined_writes: u32,
     finished: VecDeque<Finished<R>>,
 }
 
@@ -97,7 +95,7 @@ impl<R: GuestRequest> Pipeline<R> {
         uring: Option<GuestUring>,
     ) -> Pipeline<R> {
         let (in_flight, finished) = Default::default();
-        Pipeline { mailbox, commands, uring, in_flight, declined_writes: 0, finished }
+        Pipeline { mailbox, commands, uring, in_flight, finished }
     }
 
     /// Whether another request may start.
@@ -124,15 +122,22 @@ impl<R: GuestRequest> Pipeline<R> {
     /// Starts a request. With `is_durable`, a flush precedes the completion of a change.
     pub fn start(&mut self, request: R, action: Action, is_durable: bool) -> io::Result<()> {
         if action == Action::Flush {
-            // It commits the blocks that were declined.
-            self.declined_writes = 0;
+            self.mailbox.cache.end_streak();
         }
         if let Some((at, len, is_write)) = io_range(&action) {
             self.mailbox.boot_trace.note(at..at + u64::from(len), is_write, boottime);
         }
         let (is_direct, began) = (self.qualifies(&request, &action), Instant::now());
-        let active =
-            ActiveRequest { request, action, is_durable, began, bytes: 0, is_direct, grant: None };
+        let active = ActiveRequest {
+            request,
+            action,
+            is_durable,
+            began,
+            bytes: 0,
+            is_direct,
+            is_declined: false,
+            grant: None,
+        };
         let tag = self.in_flight.add(active);
         if is_direct { self.try_direct(tag) } else { self.forward_to_core(tag) }
     }
@@ -168,7 +173,8 @@ impl<R: GuestRequest> Pipeline<R> {
             Action::Flush => (Op::Flush, 0),
             Action::Read { at, len } => (Op::Read { at, len }, len),
             Action::Write { at, len } => {
-                (Op::Write { at, pieces: active.request.take_data(at, len)?, is_durable }, len)
+                let pieces = active.request.take_data(at, len)?;
+                (Op::Write { at, pieces, is_durable, is_declined: active.is_declined }, len)
             }
             Action::Zero { at, len, allocate } => (Op::Zero { at, len, allocate, is_durable }, 0),
         };

@@ -11,7 +11,7 @@
 //! - A request holds a permit from before its payload is read until its reply is sent, so a client
 //!   that never reads replies pins no more memory than the window.
 //! - A started request is never dropped, and `serve` returns after the last. Once the connection is
-//!   lost, it only stops waiting for other hosts and for a source.
+//!   lost, it only stops waiting for a source.
 //! - No request starts after its client has hung up, or while a lost connection has one in flight.
 //! - Read data is sent however late. It was current at some moment between request and reply, which
 //!   is all that a reader may rely on.
@@ -90,7 +90,11 @@ struct Permit {
 impl Window {
     fn new() -> Window {
         let of = |count| Arc::new(Semaphore::new(count as usize));
-        Window { requests: of(REQUESTS_MAX), bytes: of(BYTES_MAX), lost: Rc::default() }
+        Window {
+            requests: of(REQUESTS_MAX),
+            bytes: of(BYTES_MAX),
+            lost: Rc::new(Interrupt::of_sources()),
+        }
     }
 
     async fn permit(&self, memory: u32) -> Permit {
@@ -295,7 +299,7 @@ async fn execute(
             return Ok(Outcome::Status(statuses));
         }
         Action::Write { at, is_durable } => {
-            file.write(at, payload).await?;
+            file.write(at, payload, false).await?;
             is_durable
         }
         Action::Trim { at, len, is_durable } => {

@@ -121,6 +121,12 @@ const DEFINITIONS: &[Definition] = &[
     ("lunfs_freeing_bytes", Gauge, "Deleted data that this host has yet to free.", |it| {
         it.space.iter().filter_map(|space| space.freeing).map(Sample::count).collect()
     }),
+    ("lunfs_map_cache_bytes", Gauge, "Memory of cached maps.", |it| {
+        it.map_cache.iter().map(|[used, _]| Sample::count(*used)).collect()
+    }),
+    ("lunfs_map_cache_limit_bytes", Gauge, "The mount option map-cache.", |it| {
+        it.map_cache.iter().map(|[_, limit]| Sample::count(*limit)).collect()
+    }),
     ("lunfs_io_duration_seconds", Kind::Histogram, "Latency of requests to the LUN.", |it| {
         it.io.iter().flat_map(histogram).collect()
     }),

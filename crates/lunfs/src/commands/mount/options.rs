@@ -78,6 +78,10 @@ pub struct MountOptions {
     pub allow_unsafe_locking: bool,
     /// Freed space goes back to the storage without `lunfs trim`.
     pub discards: bool,
+    /// A block device may be asked to zero ahead of guests.
+    pub offload: bool,
+    /// Bytes for cached maps.
+    pub map_cache: Option<u64>,
 }
 
 impl MountOptions {
@@ -96,6 +100,8 @@ impl MountOptions {
             copy: false,
             allow_unsafe_locking: false,
             discards: true,
+            offload: false,
+            map_cache: None,
         };
         for option in lists.into_iter().flat_map(|list| split(list)) {
             options.add(option)?;
@@ -115,6 +121,12 @@ impl MountOptions {
             self.nonempty = true;
         } else if matches!(option, "discard" | "nodiscard") {
             self.discards = option == "discard";
+        } else if option == "offload" {
+            self.offload = true;
+        } else if let Some(size) = value("map-cache=") {
+            let size = size.parse::<crate::output::size::Size>().ok().filter(|it| it.0 >= 1 << 20);
+            self.map_cache =
+                Some(size.with_context(|| format!("{}: it needs a size from 1M on", invalid()))?.0);
         } else if option == "copy" {
             self.copy = true;
         } else if option == "allow-unsafe-locking" {
@@ -136,7 +148,8 @@ impl MountOptions {
             let known: Vec<&str> = FLAGS.iter().map(|(name, ..)| *name).collect();
             bail!(
                 "the mount option {option:?} is not known; nothing was done. Known options: \
-                 host=, log=, gone=, nonempty, copy, allow-unsafe-locking, nodiscard, remount, {}",
+                 host=, log=, gone=, nonempty, copy, allow-unsafe-locking, nodiscard, \
+                 offload, map-cache=, remount, {}",
                 known.join(", ")
             );
         }
@@ -161,6 +174,13 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
     let info = || crate::client::location::call(mount, lunfs_api::request::Info);
     if !options.discards && info()?.mount.unmap_unit.is_some() {
         bail!("nodiscard cannot be set while it is mounted; nothing was done");
+    }
+    if let Some(wanted) = options.map_cache
+        && crate::client::location::call(mount, lunfs_api::request::Watch { since: None })?
+            .map_cache
+            .is_some_and(|[_, now]| now != wanted)
+    {
+        bail!("map-cache cannot be changed while it is mounted; nothing was done");
     }
     let now = mount.flags();
     // The atime modes are mutually exclusive.

@@ -19,7 +19,7 @@ pub fn examine(point: &str, source: &InUse) -> Option<Problem> {
         .filter(|why| !why.is_empty())
         .map_or(String::new(), |why| format!(": {why}"));
     let cure = "nothing is lost, and the work goes on by itself once the cause has ended; \
-                docs/instant.md has the other ways out";
+                a source that has changed needs `lunfs disk fill --from` (docs/instant.md)";
     let (level, code, what, advice) = match source {
         InUse { waited_ms: WAIT_MAX_MS.., .. }
         | InUse { waited_ms: 1000.., fault: Some(_), .. } => {

@@ -1,0 +1,115 @@
+//! Prepares the holes ahead of a client that fills its disk in sequence. The storage zeroes them,
+//! and they are committed. The client's writes are then overwrites, which need no copy and no log.
+//!
+//! ```text
+//!  start                 next        prepared
+//!    |------ written ------|-- zeroes --|-- hole
+//! ```
+//!
+//! What a stream does not reach stays allocated: a quarter of its length, and `LEAD_MAX` at most.
+
+use std::ops::Range;
+
+use super::BlockFile;
+use crate::error::{Kind, Result};
+use crate::inode::map::EXTENT;
+
+/// Streams that are followed at once.
+const STREAMS: usize = 4;
+/// A write this near continues a stream: guests reorder, and the core sees no cached writes.
+const NEAR: u64 = 12 << 20;
+/// Limits of the bytes that are prepared.
+const LEAD_MIN: u64 = 8 << 20;
+const LEAD_MAX: u64 = 256 << 20;
+/// The percentage of the volume that must be free.
+const RESERVE: u64 = 10;
+
+#[derive(Clone, Copy, Default)]
+struct Stream {
+    next: u64,
+    prepared: u64,
+    written: u64,
+}
+
+/// The streams of one export, the most recent first.
+#[derive(Default)]
+pub(super) struct Streams([Stream; STREAMS]);
+
+impl Streams {
+    /// Notes a write. Returns the bytes to prepare now, if any.
+    fn note(&mut self, write: &Range<u64>) -> Option<Range<u64>> {
+        let found = self.0.iter().position(|it| it.next.abs_diff(write.start) <= NEAR);
+        self.0[..=found.unwrap_or(STREAMS - 1)].rotate_right(1);
+        let stream = &mut self.0[0];
+        if found.is_none() {
+            *stream = Stream { next: write.start, ..Stream::default() };
+        }
+        let advance = write.end.saturating_sub(stream.next);
+        // Only where it is prepared may the gap have been written.
+        let is_inside = write.start < stream.prepared;
+        stream.written += if is_inside { advance } else { advance.min(write.end - write.start) };
+        stream.next += advance;
+        let (lead, from) = (LEAD_MAX.min(stream.written / 4), stream.prepared.max(stream.next));
+        (lead >= LEAD_MIN && from - stream.next < lead / 2).then(|| {
+            stream.prepared = (stream.next + lead) / EXTENT * EXTENT;
+            from..stream.prepared
+        })
+    }
+}
+
+impl BlockFile {
+    /// Follows a write that has missed the map cache. The caller holds no guard.
+    pub(super) async fn prepare_ahead(&self, write: &Range<u64>) {
+        let is_on = self.volume.data.zeroes_ahead.get() && !self.refuses_writes();
+        let Some(due) = is_on.then(|| self.streams.borrow_mut().note(write)).flatten() else {
+            return;
+        };
+        // Any other error shows in the client's writes, or in its next flush.
+        if Box::pin(self.prepare(due)).await.is_err_and(|e| e.kind == Kind::Unsupported) {
+            self.volume.data.zeroes_ahead.set(false);
+        }
+    }
+
+    async fn prepare(&self, bytes: Range<u64>) -> Result<()> {
+        let (space, extents) =
+            (self.volume.store.space().await?, bytes.start.div_ceil(EXTENT)..bytes.end / EXTENT);
+        if space.free > space.total * RESERVE / 100
+            && self.volume.data.zero_holes(self.id, extents).await?
+        {
+            // R23: until this commit, writes to those blocks are logged.
+            self.flush().await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// The MiB that are prepared for writes of one MiB.
+    fn prepared(writes: impl Iterator<Item = u64>) -> Vec<(u64, u64)> {
+        let mut streams = Streams::default();
+        let all = writes.filter_map(|at| streams.note(&(at * MIB..(at + 1) * MIB)));
+        all.map(|it| (it.start / MIB, it.end / MIB)).collect()
+    }
+
+    #[test]
+    fn a_stream_is_led_by_a_quarter_of_its_length_up_to_a_limit() {
+        assert_eq!(prepared(0..31), []);
+        assert_eq!(prepared(100..137), [(132, 140), (140, 145)]);
+        let long = prepared((0..32).chain((32..4000).step_by(4)));
+        assert!(long.windows(2).all(|pair| pair[0].1 == pair[1].0), "{long:?}");
+        assert!(long.last().is_some_and(|(_, end)| (4120..=4256).contains(end)), "{long:?}");
+    }
+
+    #[test]
+    fn rewriting_and_sparse_or_scattered_writes_are_no_streams() {
+        assert_eq!(prepared((0..1000).map(|it| it % 8)), []);
+        assert_eq!(prepared((0..300).step_by(10)), []);
+        assert_eq!(prepared((0..1000).map(|it| it * 7919 % 100_003)), []);
+        assert_eq!(prepared((0..32).flat_map(|it| [it, 500 + it, 9000 + 50 * it])).len(), 2);
+    }
+}
