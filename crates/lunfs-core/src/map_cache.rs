@@ -132,6 +132,8 @@ struct State {
     unit: u64,
     /// The writes that have missed since the last flush or successful lookup.
     streak: u32,
+    /// The bytes of the writes that began here since `take_written`.
+    written: u64,
     /// The file range of each I/O in flight, and whether it writes.
     in_flight: Vec<(Range<u64>, bool)>,
 }
@@ -177,6 +179,7 @@ impl MapCache {
         if !are_aligned(&segments, unit) {
             return None;
         }
+        state.written += if is_write { range.end - range.start } else { 0 };
         state.in_flight.push((range.clone(), is_write));
         Some(CachedIo { segments, until, access: (range, is_write), cache: Arc::clone(self) })
     }
@@ -196,6 +199,10 @@ impl MapCache {
     /// A lookup has succeeded, or a flush commits the blocks of earlier writes.
     pub fn end_streak(&self) {
         self.lock().streak = 0;
+    }
+
+    pub(crate) fn take_written(&self) -> u64 {
+        std::mem::take(&mut self.lock().written)
     }
 
     /// Whether any I/O is in flight.

@@ -56,8 +56,8 @@ impl DataPath {
     }
 
     /// Turns the whole holes among some extents into valid blocks of zeroes, which changes no
-    /// contents. It stops at the end of the file, and unless this host is writing that. Returns
-    /// whether there were any.
+    /// contents. Returns whether there were any. It stops at the end of the file, unless this host
+    /// is writing that, and above a backing layer, where `diff` would list them.
     pub fn zero_holes(&self, file: FileId, extents: Range<u64>) -> Boxed<'_, Result<bool>> {
         Box::pin(async move {
             let (_operation, mut has_zeroed) = (self.lifecycle.operation()?, false);
@@ -66,9 +66,12 @@ impl DataPath {
                 let end = extents.end.min(first + OFFLOAD_MAX / EXTENT);
                 let shared = self.share_for_writing(file, (first + 1) * EXTENT).await?;
                 let Some((contents, state)) = shared else { break };
-                let (chain, mut plans) = (self.chains.chain(contents.id).await?, Vec::new());
-                for index in first..end.min(self.inodes.current_ref(contents.id).size / EXTENT) {
-                    plans.extend(self.plan_hole(&state, &chain, index).await?);
+                let (inode, mut plans) = (self.inodes.current_ref(contents.id), Vec::new());
+                if inode.layer.below.is_some() {
+                    break;
+                }
+                for index in first..end.min(inode.size / EXTENT) {
+                    plans.extend(self.plan_hole(&state, index).await?);
                 }
                 if !plans.is_empty() {
                     has_zeroed = true;

@@ -172,25 +172,21 @@ impl DataPath {
         Ok(is_allocated.then_some(plan))
     }
 
-    /// The same if the extent is a hole in all layers.
+    /// The same if the extent of a file without a backing layer is a hole.
     pub(super) async fn plan_hole(
         &self,
         state: &InodeState,
-        chain: &Chain,
         index: u64,
     ) -> Result<Option<ExtentWrite>> {
-        let is_hole = async |entry: &MapEntry| {
-            let is_unused =
-                entry.mask == 0 && (entry.runs.is_empty() || entry.allocated() == u64::MAX);
-            Result::Ok(is_unused && self.chains.backing(chain, index, u64::MAX).await?.mask() == 0)
-        };
+        let is_hole =
+            |it: &MapEntry| it.mask == 0 && (it.runs.is_empty() || it.allocated() == u64::MAX);
         // First without the guard, which would recall a guest's overwrites.
-        if !is_hole(&self.current_entry(state.id, index).await?).await? {
+        if !is_hole(&self.current_entry(state.id, index).await?) {
             return Ok(None);
         }
         let _guard = state.extent_guards.exclusive(index).await;
         let old = self.current_entry(state.id, index).await?;
-        let space = match is_hole(&old).await? {
+        let space = match is_hole(&old) {
             true if old.runs.is_empty() => self.reserve_whole(64, Purpose::New).await?,
             true => NewSpace::default(),
             false => return Ok(None),

@@ -7,11 +7,12 @@
 //! ```
 //!
 //! What a stream does not reach stays allocated: a quarter of its length, and `LEAD_MAX` at most.
+//! One that turns sparse is led no further once it spans half more than the client has written.
 
 use std::ops::Range;
 
 use super::BlockFile;
-use crate::error::{Kind, Result};
+use crate::error::Result;
 use crate::inode::map::EXTENT;
 
 /// Streams that are followed at once.
@@ -26,31 +27,46 @@ const RESERVE: u64 = 10;
 
 #[derive(Clone, Copy, Default)]
 struct Stream {
+    start: u64,
+    /// The `total` at its start.
+    base: u64,
     next: u64,
     prepared: u64,
     written: u64,
 }
 
-/// The streams of one export, the most recent first.
+/// The streams of one export.
 #[derive(Default)]
-pub(super) struct Streams([Stream; STREAMS]);
+pub(super) struct Streams {
+    /// The most recent first.
+    all: [Stream; STREAMS],
+    /// The bytes that its clients have written, also through map caches.
+    pub total: u64,
+}
 
 impl Streams {
     /// Notes a write. Returns the bytes to prepare now, if any.
     fn note(&mut self, write: &Range<u64>) -> Option<Range<u64>> {
-        let found = self.0.iter().position(|it| it.next.abs_diff(write.start) <= NEAR);
-        self.0[..=found.unwrap_or(STREAMS - 1)].rotate_right(1);
-        let stream = &mut self.0[0];
+        let found = self.all.iter().position(|it| it.next.abs_diff(write.start) <= NEAR);
+        self.all[..=found.unwrap_or(STREAMS - 1)].rotate_right(1);
+        let stream = &mut self.all[0];
         if found.is_none() {
-            *stream = Stream { next: write.start, ..Stream::default() };
+            *stream = Stream {
+                start: write.start,
+                next: write.start,
+                base: self.total,
+                ..Stream::default()
+            };
         }
         let advance = write.end.saturating_sub(stream.next);
+        let own = advance.min(write.end - write.start);
         // Only where it is prepared may the gap have been written.
         let is_inside = write.start < stream.prepared;
-        stream.written += if is_inside { advance } else { advance.min(write.end - write.start) };
-        stream.next += advance;
+        stream.written += if is_inside { advance } else { own };
+        (stream.next, self.total) = (stream.next + advance, self.total + own);
         let (lead, from) = (LEAD_MAX.min(stream.written / 4), stream.prepared.max(stream.next));
-        (lead >= LEAD_MIN && from - stream.next < lead / 2).then(|| {
+        let is_dense = stream.next + lead - stream.start <= (self.total - stream.base) / 2 * 3;
+        (is_dense && lead >= LEAD_MIN && from - stream.next < lead / 2).then(|| {
             stream.prepared = (stream.next + lead) / EXTENT * EXTENT;
             from..stream.prepared
         })
@@ -64,10 +80,8 @@ impl BlockFile {
         let Some(due) = is_on.then(|| self.streams.borrow_mut().note(write)).flatten() else {
             return;
         };
-        // Any other error shows in the client's writes, or in its next flush.
-        if Box::pin(self.prepare(due)).await.is_err_and(|e| e.kind == Kind::Unsupported) {
-            self.volume.data.zeroes_ahead.set(false);
-        }
+        // It is optional: an error that matters shows in the client's writes, or in its next flush.
+        drop(Box::pin(self.prepare(due)).await);
     }
 
     async fn prepare(&self, bytes: Range<u64>) -> Result<()> {
@@ -100,7 +114,7 @@ mod tests {
     fn a_stream_is_led_by_a_quarter_of_its_length_up_to_a_limit() {
         assert_eq!(prepared(0..31), []);
         assert_eq!(prepared(100..137), [(132, 140), (140, 145)]);
-        let long = prepared((0..32).chain((32..4000).step_by(4)));
+        let long = prepared(0..4000);
         assert!(long.windows(2).all(|pair| pair[0].1 == pair[1].0), "{long:?}");
         assert!(long.last().is_some_and(|(_, end)| (4120..=4256).contains(end)), "{long:?}");
     }
@@ -109,6 +123,8 @@ mod tests {
     fn rewriting_and_sparse_or_scattered_writes_are_no_streams() {
         assert_eq!(prepared((0..1000).map(|it| it % 8)), []);
         assert_eq!(prepared((0..300).step_by(10)), []);
+        let thinning = prepared((0..100).chain((100..9000).step_by(4)));
+        assert!(thinning.last().is_some_and(|(_, end)| *end < 180), "{thinning:?}");
         assert_eq!(prepared((0..1000).map(|it| it * 7919 % 100_003)), []);
         assert_eq!(prepared((0..32).flat_map(|it| [it, 500 + it, 9000 + 50 * it])).len(), 2);
     }

@@ -165,6 +165,7 @@ impl BlockFile {
                     && !self.touches_probed_sector(start, end - start)
             };
             let is_write = access.1;
+            self.streams.borrow_mut().total += cache.take_written();
             // The next request for the range reports any failure.
             let _ = self.volume.data.fill_cache((self.id, cache), access, &may_write).await;
             if is_write {

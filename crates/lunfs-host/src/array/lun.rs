@@ -109,7 +109,10 @@ impl Lun for ArrayLun {
         let (Offload::Copy { lun, from }, array) = (what.clone(), self.array.clone()) else {
             return self.data.offload(range, what, until);
         };
-        Box::pin(async move { array.copy((&lun, from), range, until).await })
+        let source = self.data.source();
+        Box::pin(async move {
+            array.copy((&lun, from), range, until).await.inspect(|()| source.count_cached_write())
+        })
     }
 
     fn read_back(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {

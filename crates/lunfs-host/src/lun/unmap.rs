@@ -62,6 +62,11 @@ fn unmap(
             return Err(IoError::LeaseExpired);
         }
         match if zeroes { zero(source, at, len) } else { discard(source, at, len) } {
+            Ok(()) if zeroes => {
+                // R11: an array that restarts before the next flush may lose them.
+                source.count_cached_write();
+                return Ok(());
+            }
             Ok(()) => return Ok(()),
             Err(Errno::INTR) => {}
             Err(e) => {
