@@ -35,10 +35,8 @@ fn an_instant_restore_keeps_its_writes_across_a_takeover_and_a_prune() {
     b.kill();
     site.ok(&format!("{PRUNE}; [ $(stat -c %u:%g a/e) = 7:8 ]; cmp expected a/e"));
     site.ok("timeout 300 lunfs disk fill a/e --full-speed");
-    assert_eq!(
-        site.ok(&format!("{PINS}; ls /run/lunfs/sources; rm -r repo; cmp expected a/e")),
-        "0"
-    );
+    wait_until("the release", || site.ok(&format!("{PINS}; ls /run/lunfs/sources")) == "0");
+    site.ok("rm -r repo; cmp expected a/e");
 }
 
 #[test_needs(fuse, restic)]

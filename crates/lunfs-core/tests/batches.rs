@@ -149,7 +149,9 @@ fn another_hosts_files_are_acquired_in_batches_unless_it_is_reading_too() {
             }
             assert!(a.locks().len() > FILES * 3 / 4, "a walk in the order of creation");
             let acquired = b.counters().locks_acquired;
-            list(b, dir).await;
+            for entry in b.dirs.readdir(dir, 0, 20).await.expect("readdir") {
+                b.dirs.lookup(dir, &entry.name).await.expect("lookup");
+            }
             assert!(b.counters().locks_acquired - acquired < 5);
         })
         .await;

@@ -69,6 +69,10 @@ fn an_inode_is_golden() {
     assert_golden("symlink", samples::symlink().encode(VOLUME, AT).as_slice());
     assert_golden("disk", samples::disk().encode(VOLUME, AT).as_slice());
     assert_golden("layer", samples::layer().encode(VOLUME, AT).as_slice());
+    let disk = Some(LayerRef { addr: BlockNo(7000), birth: 1 });
+    let layer = Layer { below: None, disk, filled: Some(3), ..samples::layer().layer };
+    let incomplete = Inode { size: 1 << 20, layer, ..samples::layer() };
+    assert_golden("layer_incomplete", incomplete.encode(VOLUME, AT).as_slice());
 }
 
 #[test]

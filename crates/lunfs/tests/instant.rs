@@ -25,7 +25,8 @@ fn an_instant_copy_is_the_state_at_its_start_whatever_becomes_of_the_original() 
     ok(&fixture, "lunfs job cancel $(lunfs job list b | awk '/fill/ { print $1 }')");
     wait_until("the pause", || problems(&fixture, "b").contains(&"fill_paused".into()));
     ok(&fixture, "cmp expected b/d; lunfs disk fill b/d --full-speed; lunfs disk fill b/d");
-    assert_eq!(ok(&fixture, "ls a/.lunfs/sources; lunfs clone b/d b/c >&2; cmp expected b/c"), "");
+    wait_until("the release", || ok(&fixture, "ls a/.lunfs/sources").is_empty());
+    ok(&fixture, "lunfs clone b/d b/c; cmp expected b/c");
 }
 
 #[test_needs(fuse, qemu)]
@@ -85,4 +86,20 @@ fn reads_wait_for_a_lost_server_until_a_copy_replaces_it_or_it_is_given_up() {
     wait_until("the all-clear", || {
         problems(&fixture, "a").iter().all(|it| !it.starts_with("fill"))
     });
+}
+
+/// Volumes store these.
+#[test]
+fn the_description_of_each_kind_of_source_keeps_its_keys() {
+    let backup = concat!(
+        r#""backup","repository":"r","location":"l","tree":"t","path":"p","#,
+        r#""chunk":1,"pin":"i","key":"k""#
+    );
+    let image = r#""image","location":"l","format":"raw","is_trusted":true"#;
+    for origin in [r#""disk","path":"p","id":"i""#, image, backup] {
+        let rest = r#""name":"n","disk":"d","volume":"v","rate":5"#;
+        let stored = format!(r#"{{"origin":{{"kind":{origin}}},{rest}}}"#);
+        let read: lunfs_api::source::Description = serde_json::from_str(&stored).unwrap();
+        assert_eq!(serde_json::to_string(&read).unwrap(), stored);
+    }
 }

@@ -45,7 +45,7 @@ pub(super) struct Streams {
 }
 
 impl Streams {
-    /// Notes a write. Returns the bytes to prepare now, if any.
+    /// Notes a write. If its stream is led, returns the bytes to prepare now, which may be none.
     fn note(&mut self, write: &Range<u64>) -> Option<Range<u64>> {
         let found = self.all.iter().position(|it| it.next.abs_diff(write.start) <= NEAR);
         self.all[..=found.unwrap_or(STREAMS - 1)].rotate_right(1);
@@ -66,10 +66,11 @@ impl Streams {
         (stream.next, self.total) = (stream.next + advance, self.total + own);
         let (lead, from) = (LEAD_MAX.min(stream.written / 4), stream.prepared.max(stream.next));
         let is_dense = stream.next + lead - stream.start <= (self.total - stream.base) / 2 * 3;
-        (is_dense && lead >= LEAD_MIN && from - stream.next < lead / 2).then(|| {
+        if is_dense && lead >= LEAD_MIN && from - stream.next < lead / 2 {
             stream.prepared = (stream.next + lead) / EXTENT * EXTENT;
-            from..stream.prepared
-        })
+            return Some(from..stream.prepared);
+        }
+        is_inside.then_some(0..0)
     }
 }
 
@@ -80,8 +81,12 @@ impl BlockFile {
         let Some(due) = is_on.then(|| self.streams.borrow_mut().note(write)).flatten() else {
             return;
         };
-        // It is optional: an error that matters shows in the client's writes, or in its next flush.
-        drop(Box::pin(self.prepare(due)).await);
+        // The other writes of the stream wait too. They would overtake, and be logged.
+        let _preparing = self.preparing.lock().await;
+        if !due.is_empty() {
+            // An error that matters shows in the client's writes, or in its next flush.
+            drop(Box::pin(self.prepare(due)).await);
+        }
     }
 
     async fn prepare(&self, bytes: Range<u64>) -> Result<()> {
@@ -107,7 +112,7 @@ mod tests {
     fn prepared(writes: impl Iterator<Item = u64>) -> Vec<(u64, u64)> {
         let mut streams = Streams::default();
         let all = writes.filter_map(|at| streams.note(&(at * MIB..(at + 1) * MIB)));
-        all.map(|it| (it.start / MIB, it.end / MIB)).collect()
+        all.filter(|it| !it.is_empty()).map(|it| (it.start / MIB, it.end / MIB)).collect()
     }
 
     #[test]

@@ -57,6 +57,8 @@ pub struct BlockFile {
     /// The start of the current period of flushes, and its full ones.
     pub(super) full_flushes: Cell<Option<(Instant, u32)>>,
     pub(super) streams: RefCell<Streams>,
+    /// Held while holes are prepared for them.
+    pub(super) preparing: tokio::sync::Mutex<()>,
     /// The connections that are admitted, and how many more are being admitted.
     pub(super) admitted: RefCell<Vec<Option<Client>>>,
     pub(super) entering: Cell<usize>,
@@ -91,6 +93,7 @@ impl BlockFile {
             end: Cell::new(0),
             full_flushes: Cell::new(None),
             streams: RefCell::default(),
+            preparing: tokio::sync::Mutex::default(),
             admitted: RefCell::default(),
             entering: Cell::new(0),
             standbys: RefCell::default(),

@@ -407,11 +407,14 @@ mod tests {
 
     /// Operations of `Volume` that change no file, or that every case contains, as a takeover.
     /// Those that need a source are crashed by the simulator, and by the core's `tests/sources.rs`.
+    /// `zero_holes` changes no contents, and ends like `offload`.
     const OTHERS: &[&str] = &[
         "archive",
         "create_from_source",
         "give_up_source",
+        "redescribe",
         "serve_sources",
+        "zero_holes",
         "source_of",
         "start_fill",
         "begin_uncached_writes",

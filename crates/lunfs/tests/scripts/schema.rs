@@ -292,7 +292,10 @@ fn run_transfer_commands(all: &mut Comparison<'_>) {
     lunfs_harness::run_ok(fixture, &words("format --size 256M second.img"));
     let _second = lunfs_harness::Mount::new(fixture, "second.img", "second");
     all.run(&["disk create a/t --size 1M", "disk copy a/t a/u", "disk move a/u second"]);
-    all.run(&["disk copy a/t a/v --instant", "disk fill --no-wait a/v", "disk fill a/v"]);
+    crate::lines::ok(fixture, "lunfs disk create a/w --size 4M; yes | head -c 4M 1<>a/w");
+    all.run(&["disk copy a/w a/v --instant --rate 1K", "disk info a/v", "disk list a", "ls a"]);
+    all.run(&["snapshot create a/v@s", "snapshot rollback a/v@s", "disk fill --no-wait a/v"]);
+    all.run(&["disk fill --full-speed a/v"]);
     all.run(&["disk demote a/t", "disk info a/t", "disk list a", "ls a", "disk promote a/t"]);
     let received = crate::lines::ok(fixture, "lunfs send a/t | lunfs receive --json second/t");
     all.compare_fields(&all.command("receive"), "", &serde_json::from_str(&received).unwrap());

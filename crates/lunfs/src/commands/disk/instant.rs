@@ -120,7 +120,7 @@ pub fn import(
     if size > made.size {
         to.call(request::ResizeDisk { path: to.path(), size })?;
     }
-    Ok(reply::Disk { size, ..made })
+    Ok(reply::Disk { size, source: None, source_state: None, ..made })
 }
 
 /// What a new disk with a source means for its administrator.
