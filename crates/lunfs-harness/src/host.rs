@@ -11,6 +11,9 @@ use serde_json::Value;
 
 use crate::{mounts, process, wait_until};
 
+/// A variable with options for each mount, of the command or of this process.
+const OPTIONS: &str = "LUNFS_MOUNT_OPTIONS";
+
 /// A host. It is killed and its mount removed on drop.
 pub struct Host {
     /// Its name on the volume.
@@ -31,6 +34,10 @@ impl Host {
         [source, point, log]: [&Path; 3],
     ) -> io::Result<Host> {
         lunfs.args(["mount", "--foreground", "--host", name, "--log"]).args([log, source, point]);
+        let own = lunfs.get_envs().find(|(name, _)| *name == OPTIONS).and_then(|(_, value)| value);
+        if let Some(options) = own.map(Into::into).or_else(|| std::env::var_os(OPTIONS)) {
+            lunfs.arg("-o").arg(options);
+        }
         let dir = lunfs.get_current_dir().unwrap_or(Path::new(""));
         let (point, log) = (dir.join(point), dir.join(log));
         fs::create_dir_all(&point)?;

@@ -250,10 +250,7 @@ async fn serve(options: &Options) -> Result<MountExit> {
     if !kernel.discards {
         volume.store.unmap_only_on_request();
     }
-    volume
-        .data
-        .zeroes_ahead
-        .set(kernel.offload || opened.kind() == lunfs_host::lun::SourceKind::Image);
+    volume.data.zeroes_ahead.set(kernel.offload);
     kernel.map_cache.inspect(|bytes| volume.data.map_budget().set_limit(*bytes));
     let flags = previous_flags.unwrap_or(kernel.flags);
     let fuse = FuseOptions {

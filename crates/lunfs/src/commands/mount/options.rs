@@ -78,7 +78,7 @@ pub struct MountOptions {
     pub allow_unsafe_locking: bool,
     /// Freed space goes back to the storage without `lunfs trim`.
     pub discards: bool,
-    /// A block device may be asked to zero ahead of guests.
+    /// The storage may be asked to zero ahead of guests.
     pub offload: bool,
     /// Bytes for cached maps.
     pub map_cache: Option<u64>,
