@@ -56,8 +56,8 @@ impl DataPath {
     }
 
     /// Turns the whole holes among some extents into valid blocks of zeroes, which changes no
-    /// contents. Returns whether there were any. It stops at the end of the file, unless this host
-    /// is writing that, and above a backing layer, where `diff` would list them.
+    /// contents. Returns whether there were any. It stops at the end of the file. It does nothing
+    /// if this host is not writing that, or above a backing layer, where `diff` would list them.
     pub fn zero_holes(&self, file: FileId, extents: Range<u64>) -> Boxed<'_, Result<bool>> {
         Box::pin(async move {
             let (_operation, mut has_zeroed) = (self.lifecycle.operation()?, false);
