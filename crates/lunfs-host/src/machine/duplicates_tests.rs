@@ -4,7 +4,7 @@ use std::os::unix::fs::FileExt as _;
 use std::process::{Child, Command};
 use std::sync::mpsc::channel;
 
-use lunfs_core::env::Fence as _;
+use lunfs_core::env::{Fence as _, ProcessState};
 use lunfs_format::{Geometry, Sizes, VolumeId};
 use lunfs_needs::test_needs;
 
@@ -134,6 +134,20 @@ fn only_one_of_two_luns_with_the_same_identity_mounts() {
     assert!(fence(&one).acquire_liveness_lock(SlotNo(6)).unwrap(), "hosts may share one LUN");
     first.release_liveness_lock(SLOT);
     assert!(second.acquire_liveness_lock(SLOT).unwrap());
+}
+
+/// An upgrade scanned all processes for each free slot, which took minutes on a busy machine. After
+/// that, the mount took its own slot for that of a dead host.
+#[test]
+fn further_liveness_locks_of_a_mount_need_no_scan_and_leave_its_slot_present() {
+    let id = VolumeId(random_bytes());
+    let [one, two] = [(); 2].map(|()| volume(id, &scratch::heartbeat_of(SLOT, 1)));
+    let fence = ImageFence::for_mount(open(one.path()), identity(false).unwrap(), Vec::new());
+    assert!(fence.acquire_liveness_lock(SLOT).unwrap());
+    let _found_by_a_scan = locked(&two);
+    assert!(fence.acquire_liveness_lock(SlotNo(6)).unwrap());
+    fence.release_liveness_lock(SlotNo(6));
+    assert_eq!(fence.process_state(SLOT), ProcessState::Present);
 }
 
 #[test]

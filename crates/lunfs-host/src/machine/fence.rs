@@ -120,6 +120,11 @@ impl Fence for ImageFence {
             })
         };
         let mut taken = take()?;
+        // An upgrade locks every free slot in turn. That is no new mount, and each scan below reads
+        // the descriptors of all processes.
+        if self.inner.is_for_mount && self.inner.own.get().is_some() {
+            return Ok(taken);
+        }
         // Concurrent mounts of a volume and its copy may both pass the check made before the daemon
         // starts. Each takes its lock before scanning for others, so at least one sees the other
         // before anything is written. If both do, the random backoff breaks the tie.
