@@ -31,9 +31,9 @@ use crate::env::Instant;
 
 /// Bytes of the file whose runs are kept and evicted together. A multiple of an extent.
 const REGION: u64 = 16 << 20;
-/// After this many misses of writes in a row, only one in `LOOKUP_INTERVAL` is looked up. That
-/// spares a client that fills its disk one of two lookups. An overwrite among them may be logged,
-/// which is merely slower.
+/// After this many declined lookups in a row, only one unknown write in `LOOKUP_INTERVAL` is looked
+/// up. That spares a client that fills its disk one of two lookups. An overwrite among them may be
+/// logged, which is merely slower.
 const STREAK_MIN: u32 = 8;
 /// Odd, so that a sequential overwrite gets a lookup at the start of a chunk that is not logged.
 const LOOKUP_INTERVAL: u32 = 7;
@@ -103,14 +103,14 @@ fn within(runs: &[Packed], extent: &Range<u64>) -> Range<usize> {
     index(from)..index(from + extent.end - extent.start)
 }
 
-/// The way of a write to an export.
+/// The way of a request to an export.
 #[derive(Debug)]
-pub enum WritePath {
+pub enum Route {
     /// Directly to the LUN.
     Cached(CachedIo),
-    /// The same if `BlockFile::map_direct` grants it, after which `end_streak` follows.
+    /// The same if `BlockFile::map_direct` grants it.
     LookUp,
-    /// Through the core and the redo log.
+    /// A write goes through the core and the redo log.
     Logged,
 }
 
@@ -130,12 +130,25 @@ struct State {
     until: [Instant; 2],
     /// The logical block size of the LUN.
     unit: u64,
-    /// The writes that have missed since the last flush or successful lookup.
+    /// The lookups of writes that were declined since the last flush or successful one.
     streak: u32,
+    /// The writes of unknown ranges during streaks.
+    unknown: u32,
     /// The bytes of the writes that began here since `take_written`.
     written: u64,
     /// The file range of each I/O in flight, and whether it writes.
     in_flight: Vec<(Range<u64>, bool)>,
+}
+
+impl State {
+    /// The route of a request whose range is not in the map, or not as writable.
+    fn route_unknown(&mut self, is_write: bool) -> Route {
+        if !is_write || self.streak < STREAK_MIN {
+            return Route::LookUp;
+        }
+        self.unknown = self.unknown.wrapping_add(1);
+        if self.unknown.is_multiple_of(LOOKUP_INTERVAL) { Route::LookUp } else { Route::Logged }
+    }
 }
 
 /// A direct I/O that began from a cache. It is dropped once the LUN has completed it, and before a
@@ -165,6 +178,23 @@ impl MapCache {
         self.state.lock().expect("no thread panics while it holds the cache")
     }
 
+    /// Decides how a request begins, on any thread. A write consists of whole blocks.
+    pub fn route(self: &Arc<Self>, range: Range<u64>, is_write: bool, now: Instant) -> Route {
+        let mut state = self.lock();
+        let Some(segments) = self.lookup(&range, is_write) else {
+            return state.route_unknown(is_write);
+        };
+        let until = state.until[usize::from(is_write)];
+        let unit = if is_write { BLOCK as u64 } else { state.unit };
+        if now >= until || !are_aligned(&segments, unit) {
+            return Route::LookUp;
+        }
+        state.written += if is_write { range.end - range.start } else { 0 };
+        state.in_flight.push((range.clone(), is_write));
+        let cache = Arc::clone(self);
+        Route::Cached(CachedIo { segments, until, access: (range, is_write), cache })
+    }
+
     /// Begins a read or an overwrite. `None`: the caller must ask the core.
     pub fn begin(
         self: &Arc<Self>,
@@ -172,28 +202,16 @@ impl MapCache {
         is_write: bool,
         now: Instant,
     ) -> Option<CachedIo> {
-        let mut state = self.lock();
-        let until = Some(state.until[usize::from(is_write)]).filter(|until| now < *until)?;
-        let segments = self.lookup(&range, is_write)?;
-        let unit = if is_write { BLOCK as u64 } else { state.unit };
-        if !are_aligned(&segments, unit) {
-            return None;
+        match self.route(range, is_write, now) {
+            Route::Cached(cached) => Some(cached),
+            Route::LookUp | Route::Logged => None,
         }
-        state.written += if is_write { range.end - range.start } else { 0 };
-        state.in_flight.push((range.clone(), is_write));
-        Some(CachedIo { segments, until, access: (range, is_write), cache: Arc::clone(self) })
     }
 
-    /// Decides how an aligned write of a client begins, on any thread.
-    pub fn route_write(self: &Arc<Self>, range: Range<u64>, now: Instant) -> WritePath {
-        if let Some(cached) = self.begin(range, true, now) {
-            return WritePath::Cached(cached);
-        }
+    /// The core has declined to write a range directly.
+    pub(crate) fn extend_streak(&self) {
         let mut state = self.lock();
-        let streak = state.streak;
-        state.streak = streak.wrapping_add(1);
-        let is_due = streak < STREAK_MIN || streak.is_multiple_of(LOOKUP_INTERVAL);
-        if is_due { WritePath::LookUp } else { WritePath::Logged }
+        state.streak = state.streak.saturating_add(1);
     }
 
     /// A lookup has succeeded, or a flush commits the blocks of earlier writes.
@@ -344,15 +362,32 @@ impl MapCaches {
 mod tests {
     use super::*;
 
+    /// How many of these writes are looked up.
+    fn lookups(cache: &Arc<MapCache>, writes: usize) -> usize {
+        let routes = (0..writes).map(|_| cache.route(0..4096, true, Instant(0)));
+        routes.filter(|route| matches!(route, Route::LookUp)).count()
+    }
+
     #[test]
     fn a_streak_of_first_writes_thins_out_the_lookups() {
         let cache = Arc::<MapCache>::default();
-        let is_lookup =
-            |_: &u32| matches!(cache.route_write(0..4096, Instant(0)), WritePath::LookUp);
-        let lookups = |writes| (0..writes).filter(is_lookup).count();
-        assert_eq!((lookups(8), lookups(70)), (8, 10));
+        (1..STREAK_MIN).for_each(|_| cache.extend_streak());
+        assert_eq!(lookups(&cache, 70), 70, "a deep queue on a cold cache is no streak");
+        cache.extend_streak();
+        assert_eq!(lookups(&cache, 70), 10);
+        assert!(matches!(cache.route(0..4096, false, Instant(0)), Route::LookUp));
         cache.end_streak();
-        assert_eq!(lookups(8), 8);
+        assert_eq!(lookups(&cache, 70), 70);
+    }
+
+    /// Each write-back suspends the cache. Most of a deep queue then went through the redo log.
+    #[test]
+    fn known_overwrites_are_looked_up_while_the_cache_is_suspended() {
+        let (cache, budget) = (Arc::<MapCache>::default(), Budget::default());
+        let segment = Segment { at: Some(4096), len: 4096 };
+        cache.insert(&budget, &(0..4096), vec![Run { segment, is_writable: true }]);
+        (0..STREAK_MIN).for_each(|_| cache.extend_streak());
+        assert_eq!(lookups(&cache, 70), 70);
     }
 
     #[test]

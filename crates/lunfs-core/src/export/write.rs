@@ -20,7 +20,7 @@ use crate::data::direct::DirectIo;
 use crate::data::transfer::{DirectGrant, DirectLun, is_whole_blocks};
 use crate::env::Bytes;
 use crate::error::{Error, Kind, Result};
-use crate::map_cache::{MapCache, WritePath, are_inside};
+use crate::map_cache::{MapCache, Route, are_inside};
 use crate::types::{Boxed, Fallocate};
 
 impl BlockFile {
@@ -74,7 +74,8 @@ impl BlockFile {
         if let Some(cached) = self.cache.begin(range.clone(), false, self.volume.device.now()) {
             return data.read_direct(lun, DirectGrant::Cached(cached)).await;
         }
-        let Some(direct) = self.map_direct(range.clone(), false).await? else { return Ok(None) };
+        let direct = self.map_direct(&self.cache, (range.clone(), false)).await?;
+        let Some(direct) = direct else { return Ok(None) };
         let read = data.read_direct(lun, direct.into()).await?;
         self.fill_cache(&self.cache, (range, false)).await;
         Ok(read)
@@ -84,16 +85,15 @@ impl BlockFile {
     async fn grant_overwrite(&self, range: &Range<u64>) -> Result<Option<DirectGrant>> {
         // The cache drops an extent only when a logged write to it completes.
         let is_unlogged = || self.log().is_range_durable(range.start, range.end - range.start);
-        match self.cache.route_write(range.clone(), self.volume.device.now()) {
-            WritePath::Cached(cached) if is_unlogged() => {
+        match self.cache.route(range.clone(), true, self.volume.device.now()) {
+            Route::Cached(cached) if is_unlogged() => {
                 return Ok(Some(DirectGrant::Cached(cached)));
             }
-            WritePath::Logged => return Ok(None),
+            Route::Logged => return Ok(None),
             // Dropped before the lookup, which may wait for its recall.
             other => drop(other),
         }
-        let direct = self.map_direct(range.clone(), true).await?;
-        Ok(direct.inspect(|_| self.cache.end_streak()).map(DirectGrant::from))
+        Ok(self.map_direct(&self.cache, (range.clone(), true)).await?.map(DirectGrant::from))
     }
 
     /// Returns the data if it must be logged after all.
@@ -111,42 +111,52 @@ impl BlockFile {
         Ok(unwritten)
     }
 
-    /// Maps a range for direct I/O. `None`: the caller must copy it.
-    pub fn map_direct(
-        &self,
-        range: Range<u64>,
-        is_write: bool,
-    ) -> Boxed<'_, Result<Option<DirectIo>>> {
+    /// Maps a range that has missed `cache` for direct I/O. `None`: the caller must copy it.
+    pub fn map_direct<'a>(
+        &'a self,
+        cache: &'a MapCache,
+        (range, is_write): (Range<u64>, bool),
+    ) -> Boxed<'a, Result<Option<DirectIo>>> {
         Box::pin(async move {
-            let (at, len) = (range.start, range.end - range.start);
-            let needs_log = || is_write && self.log().divert_direct_write(at, len);
-            let is_probed = || is_write && self.touches_probed_sector(at, len);
-            let is_refused = is_write && self.refuses_writes();
-            if self.access.is_none() || is_refused || needs_log() || is_probed() {
-                return Ok(None);
+            let direct = self.look_up(range, is_write).await?;
+            match direct {
+                Some(_) if is_write => cache.end_streak(),
+                None if is_write => cache.extend_streak(),
+                Some(_) | None => {}
             }
-            if is_write {
-                self.prepare_ahead(&range).await;
-            }
-            self.write_back_mappings(at, len).await;
-            let direct = match is_write {
-                true => self.volume.data.map_direct_write(self.id, at, len).await?,
-                false => self.volume.data.map_direct_read(self.id, at, len).await?,
-            };
-            let Some(direct) = direct else { return Ok(None) };
-            // The range may have been logged during the lookup. Replaying that entry would
-            // overwrite an unlogged direct write.
-            if needs_log() {
-                return Ok(None);
-            }
-            // After a crash of the daemon, the guest would read the old data of an uncommitted
-            // block.
-            if is_write && !direct.is_committed {
-                return Ok(None);
-            }
-            let size = self.volume.device.env.lun.capabilities().size;
-            Ok(are_inside(&direct.segments, size).then_some(direct))
+            Ok(direct)
         })
+    }
+
+    async fn look_up(&self, range: Range<u64>, is_write: bool) -> Result<Option<DirectIo>> {
+        let (at, len) = (range.start, range.end - range.start);
+        let needs_log = || is_write && self.log().divert_direct_write(at, len);
+        let is_probed = || is_write && self.touches_probed_sector(at, len);
+        let is_refused = is_write && self.refuses_writes();
+        if self.access.is_none() || is_refused || needs_log() || is_probed() {
+            return Ok(None);
+        }
+        if is_write {
+            self.prepare_ahead(&range).await;
+        }
+        self.write_back_mappings(at, len).await;
+        let direct = match is_write {
+            true => self.volume.data.map_direct_write(self.id, at, len).await?,
+            false => self.volume.data.map_direct_read(self.id, at, len).await?,
+        };
+        let Some(direct) = direct else { return Ok(None) };
+        // The range may have been logged during the lookup. Replaying that entry would
+        // overwrite an unlogged direct write.
+        if needs_log() {
+            return Ok(None);
+        }
+        // After a crash of the daemon, the guest would read the old data of an uncommitted
+        // block.
+        if is_write && !direct.is_committed {
+            return Ok(None);
+        }
+        let size = self.volume.device.env.lun.capabilities().size;
+        Ok(are_inside(&direct.segments, size).then_some(direct))
     }
 
     /// Caches the map around a range that a client has just read or overwritten.

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use lunfs_core::env::Clock as _;
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{Attachment, BlockFile};
-use lunfs_core::{DirectGrant, Kind, MapCache, Result, WritePath, is_whole_blocks};
+use lunfs_core::{DirectGrant, Kind, MapCache, Result, Route, is_whole_blocks};
 
 use super::Vm;
 use super::contents::{EXTENT, ZEROES, bytes, windows};
@@ -148,20 +148,14 @@ impl<'a> Connection<'a> {
     /// The grant of a guest thread. `None`: the core thread executes the request.
     async fn grant(&self, range: &Range<u64>, is_write: bool) -> Result<Option<DirectGrant>> {
         let (cache, now) = (&self.cache, self.export.world.clock(self.vm.host).now());
-        let path = match is_write {
-            _ if !self.qualifies(range) => WritePath::Logged,
-            true => cache.route_write(range.clone(), now),
-            false => {
-                cache.begin(range.clone(), false, now).map_or(WritePath::LookUp, WritePath::Cached)
-            }
-        };
-        Ok(match path {
-            WritePath::Cached(cached) => Some(DirectGrant::Cached(cached)),
-            WritePath::Logged => None,
-            WritePath::LookUp => {
-                let direct = self.file.map_direct(range.clone(), is_write).await?;
-                direct.iter().filter(|_| is_write).for_each(|_| cache.end_streak());
-                direct.map(DirectGrant::from)
+        if !self.qualifies(range) {
+            return Ok(None);
+        }
+        Ok(match cache.route(range.clone(), is_write, now) {
+            Route::Cached(cached) => Some(DirectGrant::Cached(cached)),
+            Route::Logged => None,
+            Route::LookUp => {
+                self.file.map_direct(cache, (range.clone(), is_write)).await?.map(DirectGrant::from)
             }
         })
     }

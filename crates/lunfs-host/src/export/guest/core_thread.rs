@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use lunfs_core::{DirectGrant, DirectIo, Error, Interrupt, Kind};
+use lunfs_core::{DirectGrant, DirectIo, Error, Interrupt, Kind, MapCache};
 use tokio::sync::{mpsc, oneshot};
 
 use super::direct::Grant;
@@ -65,7 +65,8 @@ pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
             Some(()) = fills.next() => {}
             Some(command) = received.recv() => {
                 let command = grants.end_or_pass(file, command);
-                pending.extend(command.map(|it| execute(file, (&grants, &answer, &gone), it)));
+                let target = (file, &*mailbox.cache);
+                pending.extend(command.map(|it| execute(target, (&grants, &answer, &gone), it)));
             }
         }
     };
@@ -92,7 +93,7 @@ fn warn_no_uring(error: io::Error) {
 
 /// Executes a command. Also returns the access if the map cache could have served it.
 async fn execute<R: GuestRequest>(
-    file: &ExportedFile,
+    (file, cache): (&ExportedFile, &MapCache),
     (grants, answer, gone): (
         &Grants,
         &impl AsyncFn(R::Message) -> Option<R::Answer>,
@@ -103,10 +104,11 @@ async fn execute<R: GuestRequest>(
     let mut missed = None;
     let reply = match command {
         Command::Map { tag, at, len, is_write } => {
-            match Box::pin(grants.begin(file, tag, (at, len, is_write))).await {
-                Ok(grant) => {
-                    missed = grant.as_ref().map(|_| (at..at + u64::from(len), is_write));
-                    Reply::Grant(tag, grant)
+            let access = (at..at + u64::from(len), is_write);
+            match file.map_direct(cache, access.clone()).await {
+                Ok(direct) => {
+                    missed = direct.as_ref().map(|_| access);
+                    Reply::Grant(tag, direct.map(|direct| grants.begin(tag, direct)))
                 }
                 Err(error) => failure(file, tag, &error),
             }
@@ -168,19 +170,11 @@ fn failure<R: GuestRequest>(file: &ExportedFile, tag: usize, error: &Error) -> R
 struct Grants(RefCell<BTreeMap<usize, DirectIo>>);
 
 impl Grants {
-    /// Grants direct I/O until `end` is called. `None`: the request must take the copying path.
-    pub async fn begin(
-        &self,
-        file: &ExportedFile,
-        tag: usize,
-        (at, len, is_write): (u64, u32, bool),
-    ) -> lunfs_core::Result<Option<Grant>> {
-        let Some(direct) = file.map_direct(at..at + u64::from(len), is_write).await? else {
-            return Ok(None);
-        };
+    /// Grants direct I/O until a command ends it.
+    fn begin(&self, tag: usize, direct: DirectIo) -> Grant {
         let (segments, until) = (direct.segments.clone(), direct.until);
         self.0.borrow_mut().insert(tag, direct);
-        Ok(Some(Grant::FromCore { segments, until }))
+        Grant::FromCore { segments, until }
     }
 
     /// Executes a command that ends a direct I/O, and returns any other.

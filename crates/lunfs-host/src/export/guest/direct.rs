@@ -10,7 +10,7 @@
 use std::io;
 
 use lunfs_core::env::{Instant, IoError};
-use lunfs_core::{CachedIo, DirectEnd, Segment, WritePath};
+use lunfs_core::{CachedIo, DirectEnd, Route, Segment};
 
 use super::mailbox::{Command, Op};
 use super::pipeline::{Action, GuestRequest, Pipeline};
@@ -54,17 +54,10 @@ impl<R: GuestRequest> Pipeline<R> {
     /// Starts a request that qualifies.
     pub(super) fn try_direct(&mut self, tag: usize) -> io::Result<()> {
         let (at, len, is_write) = io_range(&self.in_flight.get(tag).action).expect("it qualifies");
-        let (cache, range) = (&self.mailbox.cache, at..at + u64::from(len));
-        let path = match is_write {
-            true => cache.route_write(range, boottime()),
-            false => {
-                cache.begin(range, false, boottime()).map_or(WritePath::LookUp, WritePath::Cached)
-            }
-        };
-        match path {
-            WritePath::Cached(cached) => self.queue_direct(tag, Some(Grant::FromCache(cached))),
-            WritePath::Logged => self.queue_direct(tag, None),
-            WritePath::LookUp => {
+        match self.mailbox.cache.route(at..at + u64::from(len), is_write, boottime()) {
+            Route::Cached(cached) => self.queue_direct(tag, Some(Grant::FromCache(cached))),
+            Route::Logged => self.queue_direct(tag, None),
+            Route::LookUp => {
                 self.send(Command::Map { tag, at, len, is_write });
                 Ok(())
             }
@@ -75,9 +68,6 @@ impl<R: GuestRequest> Pipeline<R> {
     pub(super) fn queue_direct(&mut self, tag: usize, grant: Option<Grant>) -> io::Result<()> {
         let active = self.in_flight.get_mut(tag);
         let is_write = matches!(active.action, Action::Write { .. });
-        if is_write && matches!(grant, Some(Grant::FromCore { .. })) {
-            self.mailbox.cache.end_streak();
-        }
         active.is_declined = grant.is_none();
         active.grant = grant;
         let Some((segments, until)) = active.grant.as_ref().map(Grant::parts) else {
@@ -90,7 +80,7 @@ impl<R: GuestRequest> Pipeline<R> {
         let uring = self.uring.as_mut().expect("the ring outlives all grants");
         // SAFETY: the request stays in `in_flight`, untouched, until the ring has returned its tag.
         if unsafe { uring.queue(tag, is_write, runs, until) } {
-            return Ok(());
+            return uring.submit_if_due();
         }
         self.return_grant(tag, DirectEnd::Repeat);
         self.fall_back_to_copying(tag)

@@ -23,6 +23,8 @@ use crate::sys::latency::Timer;
 
 /// Submissions in flight.
 const SUBMISSIONS_MAX: usize = 256;
+/// The smallest batch that is submitted while more requests may follow.
+const BATCH_MIN: usize = 8;
 /// Bytes and buffers per submission, which together span at most 256 pages. The kernel splits
 /// larger I/O, and a missing page in one of the parts then looks like an error of the LUN.
 pub const RUN_MAX: u64 = 512 << 10;
@@ -105,6 +107,13 @@ impl GuestUring {
         let submission = |run| Submission { tag, is_write, until, run, timer: timer() };
         self.queued.extend(runs.into_iter().map(submission));
         true
+    }
+
+    /// Submits a batch before it is complete, if it is as large as what the LUN is working on. The
+    /// LUN then need not wait while the rest of a deep queue is prepared.
+    pub fn submit_if_due(&mut self) -> io::Result<()> {
+        let is_due = self.queued.len() >= BATCH_MIN.max(self.submissions.len());
+        if is_due { self.submit() } else { Ok(()) }
     }
 
     /// Submits the queued requests in one system call, in which the kernel merges adjacent ones.
@@ -334,6 +343,21 @@ mod tests {
         );
         assert_eq!(reap_all(&mut uring), [(8, DirectEnd::Complete)]);
         assert_eq!(bytes_at(&file, 8192), [1; 4096]);
+    }
+
+    #[test]
+    fn early_batches_grow_with_what_the_lun_is_working_on() {
+        let image = Scratch::image("mover-batches", 1 << 20);
+        let (span, _file) = memory();
+        let mut uring = uring(&image, Access::ReadWrite);
+        let mut ends = Vec::new();
+        for tag in 1..=40 {
+            // SAFETY: the memory is declared before the ring.
+            assert!(unsafe { uring.queue(tag, false, vec![run(0, &span, &[(0, 4096)])], FAR) });
+            uring.submit_if_due().unwrap();
+            ends.extend(uring.queued.is_empty().then_some(tag));
+        }
+        assert_eq!(ends, [8, 16, 32]);
     }
 
     #[test]
