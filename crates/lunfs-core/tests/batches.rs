@@ -157,3 +157,24 @@ fn another_hosts_files_are_acquired_in_batches_unless_it_is_reading_too() {
         .await;
     });
 }
+
+#[test]
+fn a_walk_acquires_the_next_batch_in_the_background() {
+    let World { env, time, .. } = world();
+    block_on(&time, async {
+        mkfs(&env).await;
+        let a = mount(&env, "a").await;
+        let dir = then_unmount(&a, fill(&a)).await;
+        let b = mount(&env, "b").await;
+        then_unmount(&b, async {
+            for index in 0..40 {
+                b.dirs.lookup(dir, &name(index)).await.expect("lookup");
+            }
+            sleep(&env, 100).await;
+            let held = b.locks().len();
+            assert!((2 * 128..FILES).contains(&held), "{held} locks");
+        })
+        .await;
+        check_clean(&env).await;
+    });
+}

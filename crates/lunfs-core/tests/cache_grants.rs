@@ -92,7 +92,7 @@ fn a_lock_is_released_only_after_its_grant_is_revoked() {
                 assert!(!kernel.has_grant(dir));
                 assert_eq!([holds(a, near), kernel.has_grant(near)], [!is_neighbour_released; 2]);
 
-                for (pause, is_granted) in [(0, false), (30_000, true)] {
+                for (pause, is_granted) in [(0, false), (2000, true)] {
                     sleep(&env, pause).await;
                     let name = [b'a' + u8::from(is_granted)];
                     a.dirs.create(dir, &name, file()).await.expect("create");

@@ -23,7 +23,7 @@ mod symlink;
 use std::cell::{Cell, RefCell};
 use std::hash::Hasher;
 use std::ops::Bound;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 use lunfs_format::{Content, EntryValue, Inode, Superblock, Tree};
 
@@ -87,6 +87,7 @@ impl Dir {
 
 /// Operations on names.
 pub struct Directories {
+    weak: Weak<Directories>,
     sb: Rc<Superblock>,
     options: Rc<MountOptions>,
     lifecycle: Rc<Lifecycle>,
@@ -110,7 +111,8 @@ impl Directories {
         inodes: &Rc<Inodes>,
         files: &Rc<Files>,
     ) -> Rc<Directories> {
-        Rc::new(Directories {
+        Rc::new_cyclic(|weak| Directories {
+            weak: weak.clone(),
             sb: base.sb.clone(),
             options: base.options.clone(),
             lifecycle: base.lifecycle.clone(),
@@ -184,6 +186,7 @@ impl Directories {
                 if let Some(batch) = self.due_batch(dir, id) {
                     Box::pin(self.prefetch((dir, name), id, batch)).await;
                 }
+                self.prefetch_ahead(dir, id);
                 match self.files.getattr(id).await {
                     // The file may have been deleted between the two reads: retry.
                     Err(e) if e.kind == Kind::Stale => {

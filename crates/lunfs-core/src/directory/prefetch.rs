@@ -67,6 +67,8 @@ pub(super) struct Walk {
     misses: u32,
     /// The files of the directory by address, once they are needed.
     files: Option<Vec<FileId>>,
+    /// The first file of the last batch. At its lookup, the next batch is due.
+    trigger: Option<FileId>,
 }
 
 impl Walk {
@@ -83,6 +85,23 @@ impl Walk {
         }
         self.last = Some((dir, file.addr, now));
         self.misses >= WALK_MIN
+    }
+
+    /// The batch that begins `skipped` files after `file`.
+    fn next_batch(&mut self, file: FileId, skipped: usize) -> Vec<FileId> {
+        let all = self.files.as_deref().unwrap_or_default();
+        let from = all.partition_point(|it| it.addr < file.addr) + skipped;
+        let batch: Vec<FileId> = all.iter().skip(from).take(BATCH).copied().collect();
+        (self.misses, self.trigger) = (WALK_MIN - MISSES, batch.first().copied());
+        batch
+    }
+
+    /// The batch to acquire while the one that begins with `file` is examined.
+    fn batch_ahead(&mut self, (dir, file): (FileId, FileId), now: Instant) -> Option<Vec<FileId>> {
+        self.trigger.take_if(|trigger| *trigger == file)?;
+        self.last.filter(|(_, _, at)| now < *at + LISTING_AGE)?;
+        self.last = Some((dir, file.addr, now));
+        Some(self.next_batch(file, BATCH))
     }
 }
 
@@ -118,20 +137,30 @@ impl Directories {
             all.sort_by_key(|it| it.addr);
             self.walk.borrow_mut().files = Some(all);
         }
-        let mut walk = self.walk.borrow_mut();
-        walk.misses = WALK_MIN - MISSES;
-        let all = walk.files.as_deref().unwrap_or_default();
-        all[all.partition_point(|it| it.addr < file.addr)..].iter().take(BATCH).copied().collect()
+        self.walk.borrow_mut().next_batch(file, 0)
     }
 
     /// Acquires the unused locks of a batch that begins with `file`. Errors are left to the
     /// operations that need those files.
     pub(super) async fn prefetch(&self, (dir, name): (FileId, &[u8]), file: FileId, batch: Batch) {
-        let Ok(_operation) = self.lifecycle.operation() else { return };
         let files = match batch {
             Batch::Listed => self.files_from(dir, self.cookie(name) - 1, BATCH).await,
             Batch::Walked => self.walked_from(dir, file).await,
         };
+        self.acquire_unused(files).await;
+    }
+
+    /// Acquires the next batch of a walk in the background, if the lookup of `file` makes it due.
+    pub(super) fn prefetch_ahead(&self, dir: FileId, file: FileId) {
+        let due = self.walk.borrow_mut().batch_ahead((dir, file), self.device.now());
+        if let Some(files) = due.filter(|_| !self.locks.has_just_served_reader()) {
+            self.lifecycle.spawn(&self.weak, async |dirs| dirs.acquire_unused(files).await);
+        }
+    }
+
+    /// It waits for no other host, so it cannot hold up an unmount.
+    async fn acquire_unused(&self, files: Vec<FileId>) {
+        let Ok(_operation) = self.lifecycle.operation() else { return };
         let acquire = |file: FileId| {
             let is_unused = move |block: &[u8]| {
                 Inode::decode(block, self.sb.volume, file.addr.plus(1)).is_ok_and(|inode| {

@@ -24,7 +24,7 @@ impl Inodes {
     /// In a directory that other hosts use, the locks of files move in batches, which revocations
     /// would delay.
     pub fn may_cache_name(&self, dir: FileId, found: &Attr, since: Instant) -> bool {
-        let may_move = found.kind != FileKind::Directory && self.locks.is_shared(dir.into());
+        let may_move = found.kind != FileKind::Directory && self.locks.is_moving(dir.into());
         !found.is_disk && !may_move && self.locks.may_grant(found.id.into(), since)
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use lunfs_format::LockObject;
 
 use super::Locks;
-use super::table::{Entry, LockId};
+use super::table::{Entry, LockId, SHARED};
 use crate::device::Device;
 use crate::env::Instant;
 use crate::types::{Boxed, FileId};
@@ -21,6 +21,9 @@ pub const CACHE_TIME: Duration = Duration::from_secs(1);
 /// The kernel starts that time only when the calling process runs again. The lease leaves room for
 /// this delay.
 const REPLY_DELAY: Duration = Duration::from_millis(1500);
+/// How long grants pause after another host's request, which would have to await their revocation.
+/// If requests recur after that, they pause for `SHARED`.
+const PAUSE: Duration = Duration::from_secs(2);
 
 /// The kernel's cache of names, attributes, and pages of closed files.
 pub trait KernelCache {
@@ -39,6 +42,22 @@ pub(super) struct Grants {
     revocations: Cell<u32>,
     /// The end of the last one. An operation that began earlier may have read outdated state.
     revoked: Cell<Instant>,
+    paused_until: Cell<Instant>,
+    /// The last request belongs to a later burst than the first.
+    requests_recur: Cell<bool>,
+}
+
+impl Grants {
+    /// Another host requests the lock. `is_repeated`: not for the first time within `SHARED`.
+    pub(super) fn pause(&self, now: Instant, is_repeated: bool) {
+        let recur = is_repeated && (self.requests_recur.get() || !self.are_paused(now));
+        self.requests_recur.set(recur);
+        self.paused_until.set(now + if recur { SHARED } else { PAUSE });
+    }
+
+    pub(super) fn are_paused(&self, now: Instant) -> bool {
+        now < self.paused_until.get()
+    }
 }
 
 /// Blocks new grants under some locks until it is dropped.
@@ -73,7 +92,7 @@ impl Locks {
         entry.held.get().is_some()
             && entry.grants.revocations.get() == 0
             && entry.acquired.get().max(entry.grants.revoked.get()) < since
-            && !entry.was_requested(now)
+            && !entry.grants.are_paused(now)
             && self.device.has_lease()
             && now + REPLY_DELAY + CACHE_TIME <= self.device.lease_until()
     }
@@ -104,5 +123,22 @@ impl Locks {
             cache.revoke(&files).await;
         }
         revocation
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn grants_pause_briefly_after_one_burst_of_requests_and_long_after_more() {
+        let (grants, at) = (Grants::default(), |seconds| Instant(0) + Duration::from_secs(seconds));
+        // The second of a request, whether it is a repeated one, and the end of the pause.
+        for (now, is_repeated, end) in
+            [(0, false, 2), (1, true, 3), (3, true, 33), (4, true, 34), (40, false, 42)]
+        {
+            grants.pause(at(now), is_repeated);
+            assert!(grants.are_paused(at(end - 1)) && !grants.are_paused(at(end)), "{now}");
+        }
     }
 }

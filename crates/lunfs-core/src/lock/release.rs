@@ -14,8 +14,9 @@ use lunfs_format::{BlockNo, Doorbell, Holder, Lock, LockObject, Request};
 use tokio::sync::OwnedRwLockWriteGuard;
 
 use super::Locks;
+use super::sharing::READING;
 use super::state::{RELEASE, ReleaseStep, released};
-use super::table::{Entry, LockId, LockKind, SHARED, WriteGuard};
+use super::table::{Entry, LockId, LockKind, NEIGHBOURS_MAX, SHARED, WriteGuard};
 use crate::error::{Kind, Result};
 use crate::map_cache::Recall;
 
@@ -27,6 +28,9 @@ const TENURE: Duration = Duration::from_millis(50);
 const IDLE: Duration = Duration::from_millis(1);
 /// How long a release waits for the kernel to give up the grants of its neighbours.
 const NEIGHBOURS_WAIT: Duration = Duration::from_millis(20);
+/// Further batches that are released for a reader of many files, and how far away they may be.
+const BATCHES_AHEAD: usize = 3;
+const GROUPS_AHEAD: u64 = 16;
 
 impl Locks {
     /// Transfers or releases the locks that another host requests through the doorbell.
@@ -44,12 +48,34 @@ impl Locks {
                 continue;
             }
             let successor = (bell.request == Request::Transfer).then_some(bell.ringer);
-            entry.requested_until.set(self.device.now() + SHARED);
+            let (now, is_walk) = (self.device.now(), self.has_just_served_reader());
+            entry.grants.pause(now, entry.was_requested(now));
+            entry.requested_until.set(now + SHARED);
             if successor.is_none() {
                 self.mark_contended(&entry);
-                self.last_served.set(Some(self.device.now()));
+                self.last_served.set(Some(now));
             }
-            self.release(&entry, successor).await?;
+            let released = self.release(&entry, successor).await?;
+            if successor.is_none() && is_walk && released > NEIGHBOURS_MAX / 2 {
+                self.release_ahead(entry.addr).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Releases the idle locks that follow `addr`, while the reader examines the files before them.
+    async fn release_ahead(&self, mut addr: BlockNo) -> Result<()> {
+        let end = addr.plus(GROUPS_AHEAD * u64::from(self.sb.group_blocks));
+        for _ in 0..BATCHES_AHEAD {
+            let mut next = self.table.idle_in(addr.plus(1)..end, self.device.now(), READING);
+            let Some(last) = next.last() else { break };
+            addr = last.addr;
+            // Under the guards, a revocation could wait for the kernel, and the rest for the pool.
+            next.retain(|entry| !self.has_grant(entry));
+            if next.is_empty() || self.device.is_metadata_held() {
+                break;
+            }
+            self.release_unrequested(next).await?;
         }
         Ok(())
     }
@@ -76,8 +102,9 @@ impl Locks {
         }
     }
 
-    /// Releases a lock or transfers it to `successor`, and releases its idle neighbours.
-    async fn release(&self, entry: &Rc<Entry>, successor: Option<Holder>) -> Result<()> {
+    /// Releases a lock or transfers it to `successor`, and releases its idle neighbours. Returns
+    /// the number of locks.
+    async fn release(&self, entry: &Rc<Entry>, successor: Option<Holder>) -> Result<usize> {
         if entry.object == LockObject::Inode {
             self.wait_for_tenure(entry).await;
             self.revoke_near(entry).await;
@@ -88,13 +115,13 @@ impl Locks {
         let guard = if entry.object == LockObject::Group {
             match self.drain_reservations(entry).await? {
                 Some(guard) => guard,
-                None => return Ok(()),
+                None => return Ok(0),
             }
         } else {
             entry.exclude(Recall::DropMap).await
         };
         if entry.held.get().is_none() {
-            return Ok(());
+            return Ok(0);
         }
         let mut batch = vec![(WriteGuard { entry: entry.clone(), _guard: guard }, successor)];
         // Our orphan list has nothing to write back and is released alone: writing back a neighbour
@@ -106,7 +133,9 @@ impl Locks {
                 }
             }
         }
-        self.release_batch(batch).await
+        let released = batch.len();
+        self.release_batch(batch).await?;
+        Ok(released)
     }
 
     /// The idle locks that may be released together with this one.
@@ -174,9 +203,12 @@ impl Locks {
 
     /// Releases idle locks so that memory stays bounded; returns how many.
     pub(crate) async fn release_idle(&self, count: usize) -> Result<usize> {
-        let batch: Vec<_> = self
-            .table
-            .idle(count, self.device.now())
+        self.release_unrequested(self.table.idle(count, self.device.now())).await
+    }
+
+    /// Releases those of the locks that are not in use; returns how many.
+    async fn release_unrequested(&self, entries: Vec<Rc<Entry>>) -> Result<usize> {
+        let batch: Vec<_> = entries
             .into_iter()
             .filter(|e| self.may_release_unrequested(e))
             .filter_map(|entry| {

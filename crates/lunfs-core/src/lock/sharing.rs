@@ -4,7 +4,7 @@ use super::Locks;
 use super::table::{CONTENDED, Entry, LockId, SHARED};
 
 /// A reader that has requested no release for this long has ended.
-const READING: std::time::Duration = std::time::Duration::from_secs(1);
+pub(super) const READING: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// What is known about other hosts' use of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +37,14 @@ impl Locks {
     /// Whether the lock has lately moved between this host and another.
     pub(crate) fn is_shared(&self, lock_id: LockId) -> bool {
         self.table.find_exact(lock_id).is_some_and(|entry| entry.is_shared(self.device.now()))
+    }
+
+    /// Whether the lock is likely to move again soon.
+    pub(crate) fn is_moving(&self, lock_id: LockId) -> bool {
+        let now = self.device.now();
+        let is_moving =
+            |entry: &Entry| entry.grants.are_paused(now) || now < entry.contended_until.get();
+        self.table.find_exact(lock_id).is_some_and(|entry| is_moving(&entry))
     }
 
     /// Whether another host is reading objects that this one had locked until now.

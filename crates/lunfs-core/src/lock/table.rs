@@ -7,6 +7,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +27,7 @@ pub(super) const SHARED: Duration = Duration::from_secs(30);
 /// Minimum idle time before a lock is released to save memory.
 const IDLE_AGE: Duration = Duration::from_secs(5);
 /// Idle locks near a requested one that are released together with it.
-const NEIGHBOURS_MAX: usize = 192;
+pub(super) const NEIGHBOURS_MAX: usize = 192;
 
 /// The in-memory state of a lock.
 pub struct Entry {
@@ -63,6 +64,16 @@ impl Entry {
     /// Whether it was lately requested by another host, or from one.
     pub(super) fn is_shared(&self, now: Instant) -> bool {
         self.was_requested(now) || now < self.contended_until.get()
+    }
+
+    /// Whether it is a held inode lock that was not used for `age`. A file that a guest uses
+    /// occasionally is never idle.
+    fn is_idle(self: &Rc<Self>, now: Instant, age: Duration) -> bool {
+        self.held.get().is_some()
+            && self.object == LockObject::Inode
+            && self.map_caches.is_empty()
+            && Rc::strong_count(self) == 1
+            && now.since(self.used.get()) > age
     }
 
     /// The image on disk while this host holds it.
@@ -186,7 +197,7 @@ impl Table {
     }
 
     /// The first held lock of a range.
-    pub fn first_held_in(&self, range: std::ops::Range<BlockNo>) -> Option<BlockNo> {
+    pub fn first_held_in(&self, range: Range<BlockNo>) -> Option<BlockNo> {
         let entries = self.entries.borrow();
         let mut inside = entries.range((range.start, 0)..(range.end, 0)).map(|(_, e)| e);
         inside.find(|e| e.held.get().is_some()).map(|e| e.addr)
@@ -227,21 +238,26 @@ impl Table {
             .collect()
     }
 
-    /// The least recently used inode locks. A file that a guest uses occasionally is exempt,
-    /// however much memory other files take.
+    /// The least recently used inode locks.
     pub fn idle(&self, count: usize, now: Instant) -> Vec<Rc<Entry>> {
-        let mut idle: Vec<Rc<Entry>> = self
-            .entries
-            .borrow()
-            .values()
-            .filter(|e| e.held.get().is_some() && e.object == LockObject::Inode)
-            .filter(|e| e.map_caches.is_empty())
-            .filter(|e| Rc::strong_count(e) == 1 && now.since(e.used.get()) > IDLE_AGE)
-            .cloned()
-            .collect();
+        let entries = self.entries.borrow();
+        let idle = entries.values().filter(|entry| entry.is_idle(now, IDLE_AGE));
+        let mut idle: Vec<Rc<Entry>> = idle.cloned().collect();
         idle.sort_by_key(|e| e.used.get());
         idle.truncate(count);
         idle
+    }
+
+    /// The first batch of inode locks in a range that have been idle for `age`.
+    pub(super) fn idle_in(
+        &self,
+        range: Range<BlockNo>,
+        now: Instant,
+        age: Duration,
+    ) -> Vec<Rc<Entry>> {
+        let entries = self.entries.borrow();
+        let inside = entries.range((range.start, 0)..(range.end, 0)).map(|(_, entry)| entry);
+        inside.filter(|entry| entry.is_idle(now, age)).take(NEIGHBOURS_MAX).cloned().collect()
     }
 }
 

@@ -290,6 +290,18 @@ fn neighbours_are_the_unused_file_locks_within_one_group_length() {
 }
 
 #[test]
+fn a_reader_of_many_files_gets_idle_locks_ahead_from_its_second_request_on() {
+    let (stub, locks) = fixture();
+    let ids: Vec<LockId> = (1000..3000).map(|addr| hold(&locks, addr, LockKind::Inode)).collect();
+    stub.advance(1001);
+    assert_eq!(ready(request(&locks, ids[0])), Ok(()));
+    assert_eq!(held(&locks)[0], 1193);
+    drop(locks.try_shared_if_held(ids[500]));
+    assert_eq!(ready(request(&locks, ids[193])), Ok(()));
+    assert_eq!(held(&locks)[..2], [1500, 1963], "four batches, but for the lock in use");
+}
+
+#[test]
 fn a_lock_is_contended_for_three_seconds_after_a_readers_request() {
     let (stub, locks) = fixture();
     let id = hold(&locks, 1, LockKind::Inode);
