@@ -37,6 +37,8 @@ pub struct Status {
     pub room: Option<u64>,
     /// Whether freed space goes back to the storage; `None` if the daemon is too old.
     pub unmaps: Option<bool>,
+    /// Whether it was mounted with the option `offload`; `None` likewise.
+    pub offloads: Option<bool>,
     /// When the mount began.
     pub started_ms: Option<u64>,
     /// When this was made.

@@ -143,6 +143,9 @@ record! {
         /// Instead: why freed space does not go back.
         #[key(optional)]
         pub unmap_refusal: Option<String>,
+        /// Whether it was mounted with the option `offload`.
+        #[key(optional)]
+        pub offload: Option<bool>,
         /// Why this host has stopped writing.
         pub stopped: Option<String>,
         /// This host cannot write its heartbeat, so its I/O waits.

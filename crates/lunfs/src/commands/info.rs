@@ -164,6 +164,9 @@ fn print_space(mount: &MountState, counters: Option<&Counters>) {
             .and_then(|it| it.blocks_unmapped)
             .map(|it| format!("{} since the mount", size(it))),
     );
+    if mount.offload == Some(true) {
+        outln!("{:14}the storage zeroes ahead of guests that fill their disks", "offload");
+    }
     if mount.io.as_deref() == Some(IoEngine::Threads.name()) {
         outln!("{:14}through threads, which is slower: the kernel refuses io_uring", "I/O");
     }

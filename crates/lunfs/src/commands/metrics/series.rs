@@ -89,6 +89,9 @@ const DEFINITIONS: &[Definition] = &[
     ("lunfs_unmap_enabled", Gauge, "1 if freed space goes back to the storage.", |it| {
         it.unmaps.iter().map(|unmaps| Sample::of(*unmaps)).collect()
     }),
+    ("lunfs_offload_enabled", Gauge, "1 if it was mounted with the option offload.", |it| {
+        it.offloads.iter().map(|offloads| Sample::of(*offloads)).collect()
+    }),
     ("lunfs_upgrade_available", Gauge, "1 until `lunfs upgrade` has completed.", |it| {
         it.upgrade.iter().map(|state| Sample::of(*state != UpgradeState::Complete)).collect()
     }),

@@ -175,6 +175,9 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
     if !options.discards && info()?.mount.unmap_unit.is_some() {
         bail!("nodiscard cannot be set while it is mounted; nothing was done");
     }
+    if options.offload && info()?.mount.offload != Some(true) {
+        bail!("offload cannot be set while it is mounted; nothing was done");
+    }
     if let Some(wanted) = options.map_cache
         && crate::client::location::call(mount, lunfs_api::request::Watch { since: None })?
             .map_cache
