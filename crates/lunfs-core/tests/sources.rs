@@ -28,6 +28,7 @@ fn contents() -> Vec<u8> {
 
 struct Site<'a> {
     env: &'a Env,
+    lun: &'a MemoryLun,
     a: &'a Rc<Volume>,
     b: &'a Rc<Volume>,
     remote: &'a Rc<Remote>,
@@ -57,14 +58,14 @@ impl Site<'_> {
 }
 
 fn on_site(scenario: impl AsyncFnOnce(&Site<'_>)) {
-    let (env, time) = env(256 * MIB);
+    let World { env, time, lun } = world();
     block_on(&time, async {
         mkfs(&env).await;
         let remote = &Remote::new(&env, contents());
         on_two_hosts(&env, async |a, b| {
             let fillers =
                 join(a.disks.serve_sources(remote.clone()), b.disks.serve_sources(remote.clone()));
-            let site = Site { env: &env, a, b, remote };
+            let site = Site { env: &env, lun: &lun, a, b, remote };
             while_serving(fillers, async {
                 scenario(&site).await;
                 sleep(&env, 1000).await;
@@ -300,6 +301,33 @@ fn a_read_only_view_admits_no_writer_and_its_deletion_releases_the_source() {
         b.dirs.delete_disk(b.root(), b"d", false).await.expect("it is deleted");
         sleep(site.env, 10_000).await;
         assert_eq!(site.remote.releases.get(), 1);
+    });
+}
+
+/// Freeing shrank the layer below its mark, and the next commit panicked on every host that tried.
+#[test]
+fn a_disk_that_is_deleted_during_its_fill_is_freed() {
+    on_site(async |site| {
+        let (b, remote) = (site.b, site.remote);
+        remote.bytes.replace(vec![1; 100 * MIB as usize]);
+        let d = site.create(SourceMode::Filling).await;
+        remote.is_held.set(false);
+        while !remote.asked.borrow().contains(&70) {
+            sleep(site.env, 1).await;
+        }
+        remote.is_held.set(true);
+        sleep(site.env, 5000).await;
+        assert!(status(b, d).await.is_incomplete);
+        b.dirs.delete_disk(b.root(), b"d", false).await.expect("it is deleted");
+        // Commits while the freeing waits for the nodes of the map.
+        let slow = Fault::Slow(std::time::Duration::from_millis(20));
+        site.lun.set_rule(move |request| (request.op == Op::Read).then_some(slow));
+        for _ in 0..20_000 {
+            site.a.sync().await.and(b.sync().await).expect("sync");
+            sleep(site.env, 1).await;
+        }
+        sleep(site.env, 60_000).await;
+        assert_eq!(remote.releases.get(), 1);
     });
 }
 

@@ -159,6 +159,13 @@ impl Inode {
         self.content.len() + self.xattrs.len()
     }
 
+    /// Lowers the size, and with it the mark of an incomplete layer.
+    pub fn shrink_to(&mut self, size: u64) {
+        self.size = self.size.min(size);
+        let extents = self.size / (u64::from(EXTENT_BLOCKS) * BLOCK as u64);
+        self.layer.filled = self.layer.filled.map(|filled| filled.min(extents));
+    }
+
     /// Whether content and extended attributes fit.
     pub fn fits(&self) -> bool {
         self.area_used() <= INLINE_AREA

@@ -167,7 +167,7 @@ impl DataPath {
         inode.blocks = inode.blocks.saturating_add_signed(store.nodes).saturating_sub(freed);
         runs.iter().for_each(|run| tx.free_run(run.start, run.len));
         let old_size = inode.size;
-        inode.size = old_size.min((decode_entry(id, key, value)?.0 * EXTENT).max(size));
+        inode.shrink_to((decode_entry(id, key, value)?.0 * EXTENT).max(size));
         // Backing data that these entries have hidden stays hidden.
         inode.layer.visible = inode.layer.visible.min(inode.size);
         inode.content = Content::Tree(map);

@@ -324,7 +324,7 @@ impl Files {
             inode.content = Content::Tree(tree);
         }
         // Equivalent mutation (before the statement above): that statement does not use the size.
-        inode.size = 0;
+        inode.shrink_to(0);
         tx.put_inode(id.addr, inode);
         tx.finish().await?;
         Ok(true)
