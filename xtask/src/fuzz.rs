@@ -21,6 +21,9 @@ pub struct Options {
     /// Seconds per target
     #[arg(long, default_value_t = 60)]
     seconds: u64,
+    /// Random seed [default: libFuzzer's choice]
+    #[arg(long)]
+    seed: Option<u64>,
 }
 
 /// Compiler flags for libFuzzer's coverage instrumentation.
@@ -49,13 +52,13 @@ pub struct Run {
 
 /// Runs the selected targets; fails if any has a finding.
 pub fn run(options: &Options) -> Result<TaskResult> {
-    let runs = fuzz(options.target.as_deref(), options.seconds)?;
+    let runs = fuzz(options.target.as_deref(), options.seconds, options.seed)?;
     let is_good = runs.iter().all(|run| run.findings == 0);
     Ok(if is_good { TaskResult::Passed } else { TaskResult::Failed })
 }
 
 /// Builds and runs one target, or all, for `seconds` each.
-pub fn fuzz(only: Option<&str>, seconds: u64) -> Result<Vec<Run>> {
+pub fn fuzz(only: Option<&str>, seconds: u64, seed: Option<u64>) -> Result<Vec<Run>> {
     let names = targets()?;
     let chosen: Vec<String> =
         names.iter().filter(|name| only.is_none_or(|only| only == *name)).cloned().collect();
@@ -63,7 +66,7 @@ pub fn fuzz(only: Option<&str>, seconds: u64) -> Result<Vec<Run>> {
         bail!("no such target; there are: {}", names.join(", "));
     }
     build(only)?;
-    chosen.iter().map(|name| run_one(name, seconds)).collect()
+    chosen.iter().map(|name| run_one(name, seconds, seed)).collect()
 }
 
 /// The names of all targets, sorted.
@@ -83,7 +86,8 @@ fn folder() -> PathBuf {
     root().join("target/fuzz-programs")
 }
 
-fn build(only: Option<&str>) -> Result<()> {
+/// Builds one target, or all.
+pub fn build(only: Option<&str>) -> Result<()> {
     let mut build = shell::cargo(["build", "--release", "--target", TARGET_TRIPLE]);
     build.arg("--manifest-path").arg(root().join("fuzz/Cargo.toml"));
     build.arg("--target-dir").arg(folder()).env("RUSTFLAGS", COVERAGE);
@@ -94,7 +98,7 @@ fn build(only: Option<&str>) -> Result<()> {
     shell::run(&mut build)
 }
 
-fn run_one(name: &str, seconds: u64) -> Result<Run> {
+fn run_one(name: &str, seconds: u64, seed: Option<u64>) -> Result<Run> {
     let program = folder().join(TARGET_TRIPLE).join("release").join(name);
     let corpus = folder().join("corpus").join(name);
     let findings = folder().join("findings").join(name);
@@ -110,6 +114,8 @@ fn run_one(name: &str, seconds: u64) -> Result<Run> {
     fuzz.arg(format!("-rss_limit_mb={MEMORY_MAX}")).arg(format!("-malloc_limit_mb={MALLOC_MAX}"));
     fuzz.arg(format!("-max_len={LENGTH_MAX}")).arg("-print_final_stats=1");
     fuzz.arg(format!("-artifact_prefix={}/", findings.display()));
+    // libFuzzer takes 32 bits, and draws a seed for 0.
+    fuzz.args(seed.map(|seed| format!("-seed={}", seed % u64::from(u32::MAX) + 1)));
     println!("$ {}", shell::line(&fuzz));
     let started = Instant::now();
     let output = fuzz.stdin(Stdio::null()).output().context("cannot start the fuzzer")?;

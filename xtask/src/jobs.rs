@@ -16,7 +16,7 @@ use lunfs_harness::wait_within;
 use crate::root;
 
 /// A job that runs longer is considered hung.
-const TIMEOUT: Duration = Duration::from_secs(1800);
+pub const TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// A program to run.
 pub struct Job {
@@ -28,6 +28,8 @@ pub struct Job {
     pub arguments: Vec<String>,
     /// Its working directory.
     pub dir: PathBuf,
+    /// It is ended after this time.
+    pub limit: Duration,
 }
 
 /// A finished job.
@@ -61,7 +63,8 @@ pub fn run(jobs: &[Job], mut report: impl FnMut(&Finished)) -> Vec<Finished> {
 }
 
 impl Job {
-    fn run(&self) -> Finished {
+    /// Runs it to its end or limit.
+    pub fn run(&self) -> Finished {
         let started = Instant::now();
         let log = root().join("target/jobs").join(self.name.replace(' ', "-"));
         let status = self.run_into(&log);
@@ -90,7 +93,7 @@ impl Job {
             .spawn()
             .context("cannot be started")?;
         let mut status = None;
-        let ended = wait_within("job exit", TIMEOUT, || {
+        let ended = wait_within("job exit", self.limit, || {
             status = child.try_wait()?;
             Ok(status.is_some())
         });
@@ -113,7 +116,13 @@ mod tests {
 
     fn job(name: &str, script: &str) -> Job {
         let arguments = vec!["-c".into(), script.into()];
-        Job { name: name.into(), program: "/bin/sh".into(), arguments, dir: "/".into() }
+        Job {
+            name: name.into(),
+            program: "/bin/sh".into(),
+            arguments,
+            dir: "/".into(),
+            limit: TIMEOUT,
+        }
     }
 
     #[test]

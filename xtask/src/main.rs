@@ -57,7 +57,7 @@ enum Task {
     Torture(prove::torture::Options),
     /// Start and control virtual machines that share a LUN
     San(san::commands::Options),
-    /// Run the long searches: enumeration, fuzzing, torture and the simulator
+    /// Search for defects on fresh seeds, for a given time
     Soak(soak::Options),
     /// Write files and log which are durable; spawned by scenarios
     #[command(hide = true)]

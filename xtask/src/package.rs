@@ -10,7 +10,7 @@ use clap::Args;
 use crate::{TaskResult, root, shell, target_dir};
 
 const PROGRAM: &str = "usr/bin/lunfs";
-/// It is taken from the directory of the other, if it is there.
+/// It is taken from the directory of the other.
 const BACKUP: (&str, &str) = ("lunfs-backup", "usr/lib/lunfs/lunfs-backup");
 const DOCUMENTS: &str = "usr/share/doc/lunfs";
 const SHARED: &str = "usr/share/lunfs";
@@ -69,8 +69,7 @@ pub fn binary(given: Option<&Path>) -> Result<PathBuf> {
     if let Some(path) = given {
         return fs::canonicalize(path).with_context(|| path.display().to_string());
     }
-    let packages = ["--package=lunfs", "--package=lunfs-backup"];
-    shell::run(shell::cargo(["build", "--release", "--locked"]).args(packages))?;
+    shell::run(&mut shell::cargo(["build", "--release", "--locked"]))?;
     Ok(target_dir().join("release/lunfs"))
 }
 
@@ -81,9 +80,8 @@ pub fn build(source: &Path, binary: &Path, revision: u32, dir: &Path) -> Result<
         fs::remove_dir_all(&tree.0)?;
     }
     shell::output(shell::command("strip", ["-o"]).arg(tree.new_path(PROGRAM)?).arg(binary))?;
-    if let Some(backup) = Some(binary.with_file_name(BACKUP.0)).filter(|it| it.exists()) {
-        shell::output(shell::command("strip", ["-o"]).arg(tree.new_path(BACKUP.1)?).arg(backup))?;
-    }
+    let backup = binary.with_file_name(BACKUP.0);
+    shell::output(shell::command("strip", ["-o"]).arg(tree.new_path(BACKUP.1)?).arg(backup))?;
     tree.add_generated(&dir.join("generated"))?;
     tree.add_packaging(source)?;
     tree.add_documents(source)?;

@@ -14,12 +14,14 @@ pub struct Released {
     pub version: &'static str,
     /// Its commit.
     pub commit: &'static str,
+    programs: &'static [&'static str],
 }
 
 /// The first release. It had no package.
-pub const FIRST: Released = Released { version: "0.1.0", commit: "3d66919" };
+pub const FIRST: Released = Released { version: "0.1.0", commit: "3d66919", programs: &["lunfs"] };
 /// The last release, whose hosts share a volume with today's.
-pub const LAST: Released = Released { version: "0.3.0", commit: "ed7a2464" };
+pub const LAST: Released =
+    Released { version: "0.4.0", commit: "930858b7", programs: &["lunfs", "lunfs-backup"] };
 
 impl Released {
     /// Its checkout, after [`Released::build`].
@@ -32,10 +34,10 @@ impl Released {
         self.source().join("lunfs")
     }
 
-    /// Builds the program without optimisation, unless that was done before.
+    /// Builds the programs without optimisation, unless that was done before.
     pub fn build(&self) -> Result<()> {
-        let (Released { version, commit }, source) = (self, self.source());
-        if self.program().exists() {
+        let (Released { version, commit, programs }, source) = (self, self.source());
+        if programs.iter().all(|program| source.join(program).exists()) {
             return Ok(());
         }
         shell::output(&mut shell::command("git", ["cat-file", "-e", commit])).ok().with_context(
@@ -46,11 +48,14 @@ impl Released {
         }
         shell::run(shell::command("git", ["clone", "-q", "--no-checkout", "."]).arg(&source))?;
         shell::run(shell::command("git", ["checkout", "-q", commit]).current_dir(&source))?;
-        let mut cargo = shell::cargo(["build", "-q", "--locked", "--package=lunfs", "--bin=lunfs"]);
+        let mut cargo = shell::cargo(["build", "-q", "--locked"]);
+        cargo.args(programs.iter().map(|program| format!("--package={program}")));
         // These flags override the profile of every package.
         cargo.env("RUSTFLAGS", "-Copt-level=0 -Cdebuginfo=0").arg("--target-dir=target");
         shell::run(cargo.env("LUNFS_COMMIT", commit).current_dir(&source))?;
-        fs::rename(source.join("target/debug/lunfs"), self.program())?;
+        for program in *programs {
+            fs::rename(source.join("target/debug").join(program), source.join(program))?;
+        }
         Ok(fs::remove_dir_all(source.join("target"))?)
     }
 }

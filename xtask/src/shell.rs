@@ -21,9 +21,17 @@ where
 /// A command for the cargo that started xtask.
 pub fn cargo<const N: usize>(arguments: [&str; N]) -> Command {
     let mut cargo = command(cargo_program(), arguments);
-    // Set by the outer cargo for this program only; another package's build must not see it.
-    cargo.env_remove("CARGO_MANIFEST_DIR");
+    // The outer cargo has set these for xtask. Build scripts watch them, and would run again.
+    let is_own = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_own)) {
+        cargo.env_remove(name);
+    }
     cargo
+}
+
+/// This program. Not its path: a build may have replaced the file since this process started.
+pub fn xtask() -> std::path::PathBuf {
+    format!("/proc/{}/exe", std::process::id()).into()
 }
 
 /// Path of cargo itself.

@@ -1,6 +1,6 @@
 //! `cargo xtask test`: everything a change must pass, with a planned time for each part.
 //!
-//! `--deep` runs short slices of the searches and scenarios that take hours in full.
+//! `--deep` runs short slices of the scenarios, with fixed seeds. Searches belong to `soak`.
 
 #[cfg(test)]
 mod features;
@@ -14,7 +14,7 @@ use anyhow::{Result, bail};
 use clap::Args;
 
 use crate::jobs::{self, Finished, Job};
-use crate::prove::world;
+use crate::prove::{self, world};
 use crate::{TaskResult, deny, in_ci, root, shell, tidy, tools};
 
 /// Which parts to run.
@@ -22,7 +22,7 @@ use crate::{TaskResult, deny, in_ci, root, shell, tidy, tools};
 pub struct Options {
     /// Run only the parts whose names contain this, deep ones included
     only: Option<String>,
-    /// Run slices of the model, the simulator, the enumeration, fuzzing and real mounts
+    /// Run slices of the scenarios on real mounts, with fixed seeds
     #[arg(long)]
     deep: bool,
 }
@@ -34,8 +34,8 @@ struct Part {
     run: fn() -> Result<String>,
 }
 
-/// A short run of a `cargo xtask prove` scenario. Slices run in parallel.
-struct Slice {
+/// A short run of a `cargo xtask prove` scenario, with the programs that the tests have built.
+pub struct Slice {
     scenario: &'static str,
     rounds: Option<u32>,
     planned: u64,
@@ -43,10 +43,11 @@ struct Slice {
 
 /// The parts that every change must pass, cheap ones first.
 const PARTS: &[Part] = &[
-    Part { name: "install", planned: 30, run: tools::install },
+    Part { name: "install", planned: 30, run: || tools::with_retries(tools::install_for_tests) },
     Part { name: "fmt", planned: 5, run: fmt },
     Part { name: "tidy", planned: 5, run: tidy },
-    Part { name: "typos", planned: 10, run: typos },
+    Part { name: "typos", planned: 3, run: typos },
+    Part { name: "shellcheck", planned: 2, run: shellcheck },
     Part { name: "deny", planned: 10, run: || deny::check().map(|()| String::new()) },
     Part { name: "clippy", planned: 110, run: clippy },
     Part {
@@ -59,38 +60,39 @@ const PARTS: &[Part] = &[
 
 /// The parts that `--deep` runs before the slices.
 const DEEP_PARTS: &[Part] = &[
-    Part { name: "doc", planned: 30, run: doc },
-    Part { name: "install suites", planned: 80, run: tools::install_suites },
+    Part { name: "install for slices", planned: 120, run: || install_for(deep_slices()) },
+    Part { name: "doc", planned: 70, run: doc },
     Part { name: "build programs", planned: 10, run: build },
 ];
 
-/// Longest first. The simulator slice builds its binary while the others wait for I/O.
+/// These run in parallel, longest first.
 const SLICES: &[Slice] = &[
-    Slice { scenario: "simulator", rounds: None, planned: 500 },
-    Slice { scenario: "mutations", rounds: None, planned: 600 },
-    Slice { scenario: "tools", rounds: None, planned: 250 },
-    Slice { scenario: "torture", rounds: None, planned: 140 },
-    Slice { scenario: "posix", rounds: None, planned: 100 },
-    Slice { scenario: "enumerate", rounds: None, planned: 450 },
-    Slice { scenario: "model", rounds: None, planned: 120 },
-    Slice { scenario: "fuzz", rounds: None, planned: 60 },
-    Slice { scenario: "copy-tree", rounds: None, planned: 60 },
-    Slice { scenario: "kill-group", rounds: Some(3), planned: 60 },
-    Slice { scenario: "reports", rounds: None, planned: 50 },
-    Slice { scenario: "fsx", rounds: None, planned: 50 },
+    Slice { scenario: "torture", rounds: None, planned: 120 },
+    Slice { scenario: "readme-commands", rounds: None, planned: 90 },
+    Slice { scenario: "kill-group", rounds: Some(3), planned: 50 },
     Slice { scenario: "stop", rounds: None, planned: 40 },
+    Slice { scenario: "posix", rounds: None, planned: 40 },
+    Slice { scenario: "fsx", rounds: None, planned: 30 },
+    Slice { scenario: "reports", rounds: None, planned: 30 },
     Slice { scenario: "callers", rounds: None, planned: 20 },
     Slice { scenario: "demo", rounds: None, planned: 20 },
     Slice { scenario: "kill-daemon", rounds: Some(2), planned: 20 },
     Slice { scenario: "holetest", rounds: None, planned: 20 },
 ];
 
-/// Runs after the others and alone: beside them, its emulated machines would lose their leases.
-const LAST_SLICE: Slice = Slice { scenario: "san-solo", rounds: None, planned: 240 };
+/// Runs after the others and alone: its emulated guests take all processors.
+const LAST_SLICE: Slice = Slice { scenario: "file-export", rounds: Some(2), planned: 40 };
+
+/// Too long for `--deep`. They run in a soak.
+const LONG_SLICES: &[Slice] = &[
+    Slice { scenario: "tools", rounds: None, planned: 180 },
+    Slice { scenario: "copy-tree", rounds: None, planned: 60 },
+    Slice { scenario: "san-solo", rounds: None, planned: 240 },
+];
 
 /// The time planned for all parts of a run, in seconds.
 const PLANNED: u64 = 15 * 60;
-const PLANNED_DEEP: u64 = 28 * 60;
+const PLANNED_DEEP: u64 = 6 * 60;
 
 /// The summary printed at the end.
 #[derive(Default)]
@@ -122,23 +124,31 @@ pub fn run(options: &Options) -> Result<TaskResult> {
 
 /// Selects the parts to run. A filter that matches nothing is an error, not an empty pass.
 fn select(options: &Options) -> Result<(Vec<&'static Part>, Vec<&'static Slice>)> {
-    let all_slices = || SLICES.iter().chain([&LAST_SLICE]);
     let Some(only) = options.only.as_deref() else {
         return Ok(if options.deep {
-            (DEEP_PARTS.iter().collect(), all_slices().collect())
+            (DEEP_PARTS.iter().collect(), deep_slices().collect())
         } else {
             (PARTS.iter().collect(), Vec::new())
         });
     };
     let parts = PARTS.iter().chain(DEEP_PARTS).filter(|part| part.name.contains(only));
     let parts: Vec<_> = parts.collect();
-    let slices: Vec<_> = all_slices().filter(|slice| slice.name().contains(only)).collect();
+    let slices: Vec<_> = deep_slices().filter(|slice| slice.name().contains(only)).collect();
     if parts.is_empty() && slices.is_empty() {
         let names = PARTS.iter().chain(DEEP_PARTS).map(|part| part.name.to_owned());
-        let names: Vec<_> = names.chain(all_slices().map(Slice::name)).collect();
+        let names: Vec<_> = names.chain(deep_slices().map(Slice::name)).collect();
         bail!("no part is called {only:?}; the parts are {}", names.join(", "));
     }
     Ok((parts, slices))
+}
+
+fn deep_slices() -> impl Iterator<Item = &'static Slice> {
+    SLICES.iter().chain([&LAST_SLICE])
+}
+
+/// The slices of `--deep`, and the longer ones.
+pub fn all_slices() -> impl Iterator<Item = &'static Slice> {
+    deep_slices().chain(LONG_SLICES)
 }
 
 impl Slice {
@@ -146,14 +156,16 @@ impl Slice {
         format!("prove {}", self.scenario)
     }
 
+    /// The arguments of xtask that run it.
+    pub fn arguments(&self) -> String {
+        let rounds = self.rounds.map(|rounds| format!(" --rounds {rounds}")).unwrap_or_default();
+        format!("{} --slice{rounds}", self.name())
+    }
+
     fn job(&self) -> Job {
-        let mut arguments = vec!["prove".into(), self.scenario.into(), "--slice".into()];
-        if let Some(rounds) = self.rounds {
-            arguments.extend(["--rounds".into(), rounds.to_string()]);
-        }
-        // Not by path: a build may have replaced this binary since it started.
-        let program = format!("/proc/{}/exe", std::process::id()).into();
-        Job { name: self.name(), program, arguments, dir: root().join("xtask") }
+        let arguments = self.arguments().split(' ').map(Into::into).collect();
+        let (program, dir) = (shell::xtask(), root().join("xtask"));
+        Job { name: self.name(), program, arguments, dir, limit: jobs::TIMEOUT }
     }
 }
 
@@ -171,7 +183,7 @@ fn outcome(done: &Finished) -> Result<String, String> {
             if done.code == Some(2) && !in_ci() {
                 return Ok("skipped: see above".into());
             }
-            Err(format!("see above; reproduce: cargo xtask {} --slice", done.name))
+            Err(format!("see above; reproduce: cargo xtask test '{}'", done.name))
         }
     }
 }
@@ -243,10 +255,24 @@ fn doc() -> Result<String> {
         .map(|()| String::new())
 }
 
-/// Builds the binaries up front, so that the build time is not charged to the first slice.
-fn build() -> Result<String> {
-    ["lunfs", "lunfs-fuzz"].iter().try_for_each(|program| world::build(program, true).map(drop))?;
+fn shellcheck() -> Result<String> {
+    let is_script = |path: &String| {
+        let text = std::fs::read_to_string(root().join(path)).unwrap_or_default();
+        text.lines().next().is_some_and(|line| line.starts_with("#!") && line.ends_with("sh"))
+    };
+    let scripts = tidy::tracked()?.into_iter().filter(is_script);
+    shell::run(&mut shell::command("shellcheck", scripts)).map(|()| String::new())
+}
+
+/// Downloads and builds the tools of these slices.
+pub fn install_for(mut slices: impl Iterator<Item = &'static Slice>) -> Result<String> {
+    slices.try_for_each(|slice| tools::with_retries(|| prove::install(slice.scenario)))?;
     Ok(String::new())
+}
+
+/// Builds the programs up front, so that no slice runs beside a compiler.
+pub fn build() -> Result<String> {
+    world::build("lunfs", true).map(|_| String::new())
 }
 
 #[cfg(test)]

@@ -31,6 +31,7 @@ const DEBIAN: &[(&str, &str)] = &[
     ("restic", "restic"),
     ("rclone", "rclone"),
     ("logrotate", "logrotate"),
+    ("shellcheck", "shellcheck"),
     ("pkill", "procps"),
 ];
 
@@ -78,6 +79,26 @@ pub fn install() -> Result<String> {
         packages.push("python3-venv");
     }
     install_packages(&packages)
+}
+
+/// Downloads everything that the tests and linters need.
+pub fn install_for_tests() -> Result<String> {
+    let summary = install()?;
+    WHEELS.iter().try_for_each(|(name, _)| wheel(name).map(drop))?;
+    shell::run(&mut shell::cargo(["fetch", "--quiet", "--locked"]))?;
+    Ok(summary)
+}
+
+/// Repeats an installation that fails, as mirrors do at times. Tests are never repeated.
+pub fn with_retries<T>(install: impl Fn() -> Result<T>) -> Result<T> {
+    for seconds in [2, 15] {
+        match install() {
+            Err(error) => println!("{error:#}\ntrying again in {seconds} s"),
+            installed => return installed,
+        }
+        std::thread::sleep(std::time::Duration::from_secs(seconds));
+    }
+    install()
 }
 
 /// Installs the tools for QEMU scenarios.

@@ -12,6 +12,9 @@ struct Options {
     /// Run only the cases whose names contain this text
     #[arg(long)]
     only: Option<String>,
+    /// Run only the case with this number, modulo the number of cases
+    #[arg(long)]
+    case: Option<usize>,
     /// Print the counterexamples of expected violations
     #[arg(long)]
     tell: bool,
@@ -51,10 +54,14 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn chosen(options: &Options) -> impl Iterator<Item = Case> {
+fn chosen(options: &Options) -> Vec<Case> {
     let is_chosen = |case: &Case| match &options.only {
         Some(only) => case.name.contains(only.as_str()),
         None => case.is_slice || options.whole,
     };
-    cases().into_iter().filter(is_chosen).collect::<Vec<_>>().into_iter()
+    let mut cases: Vec<_> = cases().into_iter().filter(is_chosen).collect();
+    match options.case.and_then(|case| case.checked_rem(cases.len())) {
+        Some(index) => vec![cases.swap_remove(index)],
+        None => cases,
+    }
 }

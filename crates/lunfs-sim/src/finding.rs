@@ -29,6 +29,7 @@ pub struct Findings {
     list: RefCell<Vec<Finding>>,
     /// Prefixes of the findings that are still reported; `None`: all.
     only: Cell<Option<&'static [&'static str]>>,
+    is_closed: Cell<bool>,
 }
 
 impl Findings {
@@ -38,6 +39,7 @@ impl Findings {
             executor: Rc::clone(executor),
             list: RefCell::default(),
             only: Cell::default(),
+            is_closed: Cell::default(),
         })
     }
 
@@ -45,7 +47,7 @@ impl Findings {
     pub fn add(&self, by: Owner, what: impl Into<String>) {
         let what = what.into();
         let counts = |only: &[&str]| only.iter().any(|start| what.starts_with(start));
-        if !self.only.get().is_none_or(counts) {
+        if self.is_closed() || !self.only.get().is_none_or(counts) {
             return;
         }
         let finding = Finding { time: self.executor.now(), by, what };
@@ -58,9 +60,19 @@ impl Findings {
         self.only.set(Some(starts));
     }
 
-    /// Whether there is a finding.
-    pub fn any(&self) -> bool {
-        !self.list.borrow().is_empty()
+    /// Ends the run without a verdict: its unfinished steps are no findings.
+    pub fn close(&self) {
+        self.is_closed.set(true);
+    }
+
+    /// Whether the run was ended by [`Findings::close`].
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.get()
+    }
+
+    /// Whether the run is over: there is a finding, or the list is closed.
+    pub fn is_final(&self) -> bool {
+        self.is_closed() || !self.list.borrow().is_empty()
     }
 
     /// All so far.

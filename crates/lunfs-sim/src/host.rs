@@ -277,7 +277,7 @@ pub fn session<T: 'static, F: Future<Output = T>>(
         unmount(&own, owner, &inside, &volume).await;
     });
     world.run(world.executor.now() + bound, || process.ended.is_raised());
-    if process.death.get() != Some(Death::Unmounted) && !world.findings.any() {
+    if process.death.get() != Some(Death::Unmounted) && !world.findings.is_final() {
         let why = world.locked_out(u64::MAX).map(|(_, why)| why);
         let text = format!(
             "a session ends with {:?} instead of an unmount: {why:?}; in flight: {:?}",

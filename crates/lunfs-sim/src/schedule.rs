@@ -8,17 +8,19 @@
 mod alone;
 pub mod array;
 pub mod parameters;
+mod quiet;
 mod short;
 
 use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
+use std::time::Instant;
 
 use lunfs_core::Counters;
 
 use crate::checkers::CrashPoint;
 use crate::checkers::offline::check_offline;
-use crate::checkers::progress::AFTER_OUTAGE;
-use crate::executor::{Ended, Owner};
+use crate::executor::{Owner, panic_message};
 use crate::finding::Finding;
 use crate::host::{Supervision, session, supervise};
 use crate::lun::DegradedPath;
@@ -28,7 +30,6 @@ use crate::stats::Stats;
 use crate::story::numbers_after;
 use crate::workload::kinds::Kind;
 use crate::workload::setup::set_up;
-use crate::workload::{Pace, audit};
 use crate::world::{Death, World};
 pub use alone::{format, recover_alone};
 use parameters::{Event, Tempo};
@@ -39,14 +40,14 @@ const QUIET_BOUND: u64 = 150 * SECOND;
 /// Virtual time within which a host must detect a rollback of the LUN. Pauses and stalls of up to
 /// ten minutes end first.
 const ROLLBACK_BOUND: u64 = 660 * SECOND;
-/// After this time without faults no error can come from an earlier fault any more.
-const SETTLED: u64 = 45 * SECOND;
 
 /// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// Rule violations.
     pub findings: Vec<Finding>,
+    /// Whether its deadline ended the run.
+    pub is_cut_off: bool,
     /// Event counts of the simulator.
     pub stats: Stats,
     /// Counters of the core, summed over all processes.
@@ -63,7 +64,14 @@ pub struct Outcome {
 
 /// Runs one world from its parameters.
 pub fn run(parameters: &Parameters) -> Outcome {
-    run_in(parameters, &World::new(parameters.world.clone()))
+    run_until(parameters, None)
+}
+
+/// Like [`run`], but cuts the run off at a real time.
+pub fn run_until(parameters: &Parameters, deadline: Option<Instant>) -> Outcome {
+    let world = World::new(parameters.world.clone());
+    world.deadline.set(deadline);
+    run_in(parameters, &world)
 }
 
 /// Runs one world and returns the events related to its first finding and to `about`.
@@ -90,18 +98,13 @@ fn run_in(parameters: &Parameters, world: &Rc<World>) -> Outcome {
     }
     let run =
         Run { world: Rc::clone(world), parameters, chain: Rc::default(), is_spared: Rc::default() };
-    if run.prepare() {
-        let supervision = Rc::new(Supervision::default());
-        run.run_with_faults(&supervision);
-        if parameters.mode == Mode::RolledBack {
-            run.roll_lun_back(&supervision);
-        } else {
-            run.quiesce(&supervision);
-            run.verify();
-        }
+    // The executor catches only the panics of tasks. Others would end a swarm without their seed.
+    if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run.run_phases())) {
+        world.findings.add(Owner::WORLD, format!("panic: {}", panic_message(&*panic)));
     }
     let outcome = Outcome {
         findings: world.findings.all(),
+        is_cut_off: world.findings.is_closed(),
         stats: world.stats(),
         counters: world.counters(),
         hash: world.trace.hash(),
@@ -123,8 +126,22 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
+    fn run_phases(&self) {
+        if !self.prepare() {
+            return;
+        }
+        let supervision = Rc::new(Supervision::default());
+        self.run_with_faults(&supervision);
+        if self.parameters.mode == Mode::RolledBack {
+            self.roll_lun_back(&supervision);
+        } else {
+            self.quiesce(&supervision);
+            self.verify();
+        }
+    }
+
     fn is_over(&self) -> bool {
-        self.world.findings.any()
+        self.world.findings.is_final()
     }
 
     /// Formats the volume and creates the workload's files.
@@ -440,135 +457,6 @@ impl Run<'_> {
             self.is_spared.set(false);
         }
         supervision.is_on.set(true);
-    }
-
-    /// Stops all faults; every operation and unmount must complete.
-    fn quiesce(&self, supervision: &Rc<Supervision>) {
-        let world = &self.world;
-        world.lun.disarm();
-        let is_short = self.parameters.tempo == Tempo::Short;
-        world.is_idle.set(is_short);
-        // The progress bound starts only after the last stall and pause.
-        world.run(world.delays_until.get(), || false);
-        supervision.pause_max.set(SECOND);
-        self.settle_array();
-        self.await_shared_reservation();
-        let begin = world.executor.now();
-        world.progress.set_quiet(true);
-        if !is_short {
-            self.work_without_faults(begin);
-        }
-        supervision.is_on.set(false);
-        world.is_idle.set(true);
-        for owner in world.alive() {
-            world.host_process(owner).leave.raise();
-        }
-        let limit = world.executor.now() + self.grace() + QUIET_BOUND;
-        while !world.alive().is_empty() && world.executor.now() < limit && !self.is_over() {
-            self.watch_until(world.executor.now() + SECOND, begin);
-            // A mount may have completed in the meantime.
-            for owner in world.alive() {
-                world.host_process(owner).leave.raise();
-            }
-        }
-        if !world.alive().is_empty() && !self.is_over() {
-            let what = format!("R14: not all hosts unmount: {:?}", world.progress.list());
-            world.findings.add(Owner::WORLD, what);
-        }
-        if is_short {
-            world.run(world.executor.now() + 2 * SECOND, || false);
-            world.is_quiet.set(true);
-        }
-        let is_left = world.counters().claims_kept > 0 || self.parameters.tempo != Tempo::Dense;
-        if is_left && !self.is_over() {
-            // A host that keeps a claim does not free its slot, and in sparse or short runs a dead
-            // host may not have been recovered yet.
-            self.settle_array();
-            recover_alone(world, 0);
-        }
-    }
-
-    /// The storage is repaired: kills hosts that keep a claim, so that others recover both slots.
-    fn end_kept_claims(&self) {
-        for owner in self.world.alive() {
-            let process = self.world.host_process(owner);
-            let volume = process.volume.borrow().clone();
-            if volume.is_some_and(|volume| volume.counters().claims_kept > 0) {
-                crash(&self.world, owner);
-            }
-        }
-    }
-
-    /// Lets the effects of faults die down, then treats every error as a finding. Most of this time
-    /// only serves timeouts, so workers run at full speed for just a part of it.
-    fn work_without_faults(&self, begin: u64) {
-        let (world, pace) = (&self.world, self.parameters.pace);
-        world.pace.set(Pace { think: pace.think.max(SECOND), ..pace });
-        let settled = begin + self.grace() + SETTLED;
-        self.watch_until(settled, begin);
-        world.is_quiet.set(true);
-        self.watch_until(settled + 45 * SECOND, begin);
-        world.pace.set(pace);
-        self.watch_until(settled + 60 * SECOND, begin);
-        if let Some(key) = world.lun.stray_key().filter(|_| !self.is_over()) {
-            world.findings.add(Owner::WORLD, format!("R17: the stray key {key} is not removed"));
-        }
-    }
-
-    /// How long takeovers may be delayed after the last fault.
-    fn grace(&self) -> u64 {
-        if self.world.lun.is_array() { AFTER_OUTAGE } else { 0 }
-    }
-
-    fn watch_until(&self, end: u64, quiet_since: u64) {
-        let (world, quiet_since) = (&self.world, quiet_since + self.grace());
-        while world.executor.now() < end && !self.is_over() {
-            if world.run((world.executor.now() + SECOND).min(end), || false) == Ended::Idle {
-                world.findings.add(Owner::WORLD, "deadlock: no task runs and no timer is set");
-                return;
-            }
-            self.end_kept_claims();
-            if let Some((owner, what)) = world.progress.overdue(self.grace()) {
-                let all = world.progress.list();
-                world.findings.add(owner, format!("{what}; in flight: {all:?}"));
-            }
-            let bound = (quiet_since + QUIET_BOUND).min(world.executor.now());
-            if world.executor.now() > quiet_since + QUIET_BOUND
-                && let Some((host, why)) = world.locked_out(bound.saturating_sub(QUIET_BOUND))
-            {
-                let what = format!("R14: host {host} cannot mount any more: {why}");
-                world.findings.add(Owner::WORLD, what);
-            }
-        }
-    }
-
-    /// Checks the consistency and the contents of the unmounted volume.
-    fn verify(&self) {
-        let world = &self.world;
-        if self.is_over() {
-            return;
-        }
-        check_offline(world, "at the end");
-        if self.is_over() {
-            return;
-        }
-        let host = world.rng.index(self.parameters.world.hosts);
-        let (inside, workers) = (Rc::clone(world), world.options.hosts * world.options.workers);
-        session(world, host, 4 * QUIET_BOUND, move |owner, volume| async move {
-            for worker in 0..workers {
-                let volume = Rc::clone(&volume);
-                audit::audit_as(Rc::clone(&inside), owner, volume, worker).await;
-            }
-            crate::guests::audit(&inside, owner, &volume).await;
-        });
-        if !self.is_over() {
-            check_offline(world, "after the final audit");
-        }
-        let too_large = world.counters().transactions_too_large;
-        if too_large > 0 {
-            let what = format!("{too_large} transactions had more images than room in the journal");
-            world.findings.add(Owner::WORLD, what);
-        }
     }
 }
 

@@ -9,9 +9,12 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
 use lunfs_sim::schedule::parameters::Reduction;
-use lunfs_sim::schedule::{Outcome, Parameters, run as run_world};
+use lunfs_sim::schedule::{Outcome, Parameters, run_until};
 
 use report::Totals;
+
+/// In a timed run, one seed gets at most this part of the time.
+const SHARES: u32 = 10;
 
 /// The seeds to run.
 #[derive(Clone, Debug, clap::Args)]
@@ -26,9 +29,9 @@ pub struct Arguments {
     /// The first seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// Run seeds for this many minutes of real time; a seed in progress is finished.
-    #[arg(long, conflicts_with = "seeds", value_parser = clap::value_parser!(u32).range(1..))]
-    minutes: Option<u32>,
+    /// Run seeds for this many minutes of real time. A seed is cut off after a tenth of them.
+    #[arg(long, conflicts_with = "seeds", value_parser = parse_minutes)]
+    minutes: Option<Duration>,
     /// Number of seeds to run in parallel.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     jobs: u32,
@@ -77,10 +80,6 @@ impl Arguments {
         (first, first.saturating_add(count))
     }
 
-    fn limit(&self) -> Option<Duration> {
-        self.minutes.map(|minutes| Duration::from_secs(60) * minutes)
-    }
-
     /// The command that reproduces a run.
     fn again(&self, seed: u64, reduction: &Reduction) -> String {
         let twice = if self.twice { " --twice" } else { "" };
@@ -88,14 +87,23 @@ impl Arguments {
         format!("cargo run --release -p lunfs-sim -- --seed {seed}{arguments}{twice}")
     }
 
-    fn run_seed(&self, seed: u64) -> Run {
-        let outcome = run_world(&self.parameters(seed));
-        let second = self.twice.then(|| run_world(&self.parameters(seed)));
+    /// `left` is the rest of a timed run.
+    fn run_seed(&self, seed: u64, left: Option<Duration>) -> Run {
+        let time = self.minutes.zip(left).map(|(whole, left)| left.min(whole / SHARES));
+        let deadline = time.map(|time| Instant::now() + time);
+        let outcome = run_until(&self.parameters(seed), deadline);
+        let second = self.twice.then(|| run_until(&self.parameters(seed), deadline));
         let differs = second
+            .filter(|second| !second.is_cut_off)
             .filter(|second| (second.hash, second.events) != (outcome.hash, outcome.events))
             .map(|second| (second.hash, second.events));
         Run { seed, outcome, differs }
     }
+}
+
+fn parse_minutes(text: &str) -> Result<Duration, &'static str> {
+    let minutes = text.parse().ok().filter(|minutes| (0.001..=1e6).contains(minutes));
+    minutes.map(|minutes| Duration::from_secs(60).mul_f64(minutes)).ok_or("expected 10 or 0.5")
 }
 
 /// Runs the seeds and returns success if all pass.
@@ -133,11 +141,11 @@ fn work(
 ) {
     loop {
         let seed = next.fetch_add(1, Ordering::Relaxed);
-        let is_late = arguments.limit().is_some_and(|limit| begun.elapsed() >= limit);
-        if seed >= end || is_late || is_over.load(Ordering::Relaxed) {
+        let left = arguments.minutes.map(|whole| whole.saturating_sub(begun.elapsed()));
+        if seed >= end || left == Some(Duration::ZERO) || is_over.load(Ordering::Relaxed) {
             return;
         }
-        if results.send(arguments.run_seed(seed)).is_err() {
+        if results.send(arguments.run_seed(seed, left)).is_err() {
             return;
         }
     }
@@ -187,11 +195,22 @@ mod tests {
         }
     }
 
+    /// One long seed once took a whole run.
+    #[test]
+    fn a_seed_is_cut_off_at_any_point_without_a_finding() {
+        let arguments = parsed("--minutes 60 --twice --virtual-minutes 600");
+        for milliseconds in [0, 3, 30] {
+            let run = arguments.run_seed(0, Some(Duration::from_millis(milliseconds)));
+            assert!(run.outcome.is_cut_off && run.differs.is_none());
+            assert_eq!(run.outcome.findings, []);
+        }
+    }
+
     #[test]
     fn a_timed_run_starts_at_the_given_seed() {
         let run = parsed("--from 30 --minutes 60");
         assert_eq!(run.range(), (30, u64::MAX));
-        assert_eq!(run.limit(), Some(Duration::from_secs(3_600)));
+        assert_eq!(run.minutes, Some(Duration::from_secs(3_600)));
         assert_eq!(parsed("--from 30 --seeds 2").range(), (30, 32));
     }
 }

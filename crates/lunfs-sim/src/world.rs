@@ -6,6 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::rc::Rc;
+use std::time::Instant;
 
 use lunfs_core::env::{Clock, Env};
 use lunfs_core::{Counters, Volume};
@@ -29,6 +30,9 @@ use crate::trace::{Event, Trace};
 use crate::upgrade::Upgrades;
 use crate::workload::kinds::Kind;
 use crate::workload::{Fixture, NAMES_MAX, Pace};
+
+/// How rarely a run compares the real time with its deadline.
+const POLLS_PER_CLOCK_READ: u64 = 256;
 
 /// How a process ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,6 +118,8 @@ pub struct WorldOptions {
 
 /// One world.
 pub struct World {
+    /// The real time at which the run is cut off.
+    pub deadline: Cell<Option<Instant>>,
     /// The configuration.
     pub options: WorldOptions,
     /// Time and tasks.
@@ -208,6 +214,7 @@ impl World {
             kinds: RefCell::default(),
             corrupts_reads: Cell::new(false),
             delays_until: Cell::new(0),
+            deadline: Cell::default(),
             is_quiet: Cell::new(false),
             is_idle: Cell::new(false),
             down: RefCell::default(),
@@ -518,7 +525,13 @@ impl World {
     /// Runs the world until `done`, at most until world time `limit`, and stops at the first
     /// finding.
     pub fn run(&self, limit: u64, mut done: impl FnMut() -> bool) -> Ended {
-        let ended = self.executor.run(limit, || self.findings.any() || done());
+        let ended = self.executor.run(limit, || {
+            let is_due = self.executor.polls().is_multiple_of(POLLS_PER_CLOCK_READ);
+            if is_due && self.deadline.get().is_some_and(|deadline| Instant::now() >= deadline) {
+                self.findings.close();
+            }
+            self.findings.is_final() || done()
+        });
         match &ended {
             Ended::Panicked(owner, message) => {
                 self.findings.add(*owner, format!("panic: {message}"));

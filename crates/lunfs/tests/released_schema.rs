@@ -1,13 +1,13 @@
-//! Today's commands offer all that `released_0.3.0.txt` lists. They are compared through `lunfs
+//! Today's commands offer all that `released_0.4.0.txt` lists. They are compared through `lunfs
 //! schema`, which `scripts/schema.rs` in turn compares with the real output of every command.
 
 use std::process::Command;
 
 use serde_json::Value;
 
-const RELEASED: &str = include_str!("released_0.3.0.txt");
+const RELEASED: &str = include_str!("released_0.4.0.txt");
 
-/// Other names of commands in 0.3.0.
+/// Other names of commands in 0.4.0.
 const ALIASES: &[(&str, &str)] = &[
     ("umount", "unmount"),
     ("disk adopt", "disk convert"),
@@ -18,6 +18,12 @@ const ALIASES: &[(&str, &str)] = &[
     ("snapshot status", "snapshot list"),
     ("snapshot rm", "snapshot delete"),
     ("hooks ls", "hooks list"),
+    ("disk cp", "disk copy"),
+    ("disk mv", "disk move"),
+    ("ha rm", "ha remove"),
+    ("ha ls", "ha status"),
+    ("ha list", "ha status"),
+    ("backup ls", "backup list"),
     ("job ls", "job list"),
 ];
 

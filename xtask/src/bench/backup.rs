@@ -5,7 +5,6 @@ use clap::Args;
 
 use super::Binary;
 use super::site::Site;
-use crate::prove::world;
 
 const NAMES: [&str; 3] = ["lunfs backup", "restic", "borg"];
 const ENVIRONMENT: &str = "export RESTIC_PASSWORD=x BORG_PASSPHRASE=x BORG_BASE_DIR=$PWD/borg-home \
@@ -36,9 +35,6 @@ pub struct Options {
 
 /// Prints the table.
 pub fn run(Options { binary, mib, rounds }: &Options) -> Result<()> {
-    if binary.lunfs.is_none() {
-        world::build("lunfs-backup", false)?;
-    }
     let site = Site::new(binary, "bench-backup", *mib)?;
     let lines = LINES.map(|pair| pair.map(|line| format!("{ENVIRONMENT}; {line}")));
     let first = site.times(*rounds, lines.each_ref().map(|[init, backup]| [&**init, backup]))?;

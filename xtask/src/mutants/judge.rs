@@ -15,7 +15,6 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 use super::check::Check;
-use super::equivalent::Annotation;
 use super::find::Point;
 use super::history::History;
 use super::process::{self, Exit};
@@ -44,7 +43,6 @@ struct Judge<'a> {
     options: &'a Options,
     mutations: &'a [&'a Point],
     checks: &'a [Check],
-    equivalent: HashSet<Id>,
     /// See [`affinities`].
     affinities: Vec<HashMap<&'a str, f64>>,
     started: Instant,
@@ -69,7 +67,6 @@ pub fn judge(
     points: &[Point],
     mutations: &[&Point],
     checks: &[Check],
-    annotations: &[Annotation],
 ) -> Result<Vec<Verdict>> {
     let (history, entries) = History::open("results")?;
     let current: HashSet<_> = checks.iter().map(|check| Some(check.fingerprint)).collect();
@@ -78,12 +75,10 @@ pub fn judge(
         let may_be_masked = options.batch == 1 && !entry["ids"][1].is_null();
         results.add(entry, current.contains(&entry["check"].as_u64()) && !may_be_masked)?;
     }
-    let annotated = mutations.iter().filter(|point| annotations.iter().any(|a| a.covers(point)));
     let judge = Judge {
         options,
         mutations,
         checks,
-        equivalent: annotated.map(|point| point.id).collect(),
         affinities: affinities(points, checks),
         started: Instant::now(),
         history,
@@ -143,12 +138,7 @@ impl Judge<'_> {
     }
 
     fn should_stop(&self) -> bool {
-        let (options, results) = (self.options, self.results());
-        let ids = self.mutations.iter().map(|point| &point.id);
-        let accepted =
-            ids.filter(|id| results.caught.contains_key(id) || self.equivalent.contains(id));
-        options.seconds.is_some_and(|limit| self.started.elapsed().as_secs() >= limit)
-            || (options.stop_early && options.is_enough(accepted.count(), self.mutations.len()))
+        self.options.seconds.is_some_and(|limit| self.started.elapsed().as_secs() >= limit)
     }
 
     /// The checks that reach a mutation, by estimated probability of failure per CPU second.

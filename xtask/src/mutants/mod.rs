@@ -55,6 +55,9 @@ pub struct Options {
     /// List the mutations without building
     #[arg(long)]
     list: bool,
+    /// Only build, and run the checks without a mutation
+    #[arg(long)]
+    prepare: bool,
     /// Judge a random sample of this size
     #[arg(long, value_name = "N")]
     sample: Option<usize>,
@@ -82,7 +85,7 @@ pub struct Options {
     /// Skip checks that need more CPU seconds without a mutation
     #[arg(long, value_name = "S", default_value_t = 20)]
     slowest: u64,
-    /// Stop judging after this many seconds; undecided mutations count as missed
+    /// Stop judging after this many seconds; undecided mutations are not counted
     #[arg(long, value_name = "S")]
     seconds: Option<u64>,
     /// Survivors to enable in one run; with 1, none can mask another
@@ -91,9 +94,6 @@ pub struct Options {
     /// Pass if this share is caught or equivalent
     #[arg(long, value_name = "PERCENT", default_value_t = 100)]
     at_least: usize,
-    /// Stop judging as soon as --at-least is met
-    #[arg(long)]
-    stop_early: bool,
     /// Number of concurrent checks
     #[arg(long, value_name = "N", default_value_t = 1)]
     jobs: usize,
@@ -120,11 +120,14 @@ pub fn run(options: &Options) -> Result<TaskResult> {
     let build = build::build(&sources, &points, &candidates, options)?;
     let selected = options.select(candidates, &build.rejected);
     let checks = check::baseline(&sources, &build, options)?;
+    if options.prepare {
+        return Ok(TaskResult::Passed);
+    }
     if options.coverage {
         coverage::report(&sources, &selected, &checks);
         return Ok(TaskResult::Passed);
     }
-    let verdicts = judge::judge(options, &points, &selected, &checks, &annotations)?;
+    let verdicts = judge::judge(options, &points, &selected, &checks)?;
     Ok(report(options, &selected, &verdicts, &annotations))
 }
 
@@ -157,7 +160,7 @@ impl Options {
     }
 
     fn is_enough(&self, accepted: usize, total: usize) -> bool {
-        total > 0 && 100 * accepted >= self.at_least * total
+        (total > 0 || self.seconds.is_some()) && 100 * accepted >= self.at_least * total
     }
 }
 
@@ -182,7 +185,8 @@ fn report(
                 ("unreached", "makes no difference in any check".to_owned())
             }
             (Verdict::Survived { passed, reaching }, None) => {
-                ("missed", format!("passed {passed} of the {reaching} checks that reach it"))
+                let outcome = if passed < reaching { "undecided" } else { "missed" };
+                (outcome, format!("passed {passed} of the {reaching} checks that reach it"))
             }
         };
         if outcome != "caught" {
@@ -194,13 +198,13 @@ fn report(
             "mutation": point.description(), "outcome": outcome, "detail": detail,
         }));
     }
-    let [caught, equivalent, missed, unreached, stale] =
-        ["caught", "equivalent", "missed", "unreached", "stale"]
+    let [caught, equivalent, missed, unreached, stale, undecided] =
+        ["caught", "equivalent", "missed", "unreached", "stale", "undecided"]
             .map(|outcome| counts.get(outcome).copied().unwrap_or(0));
-    let (caught, total) = (caught + stale, points.len());
+    let (caught, total) = (caught + stale, points.len() - undecided);
     println!(
         "mutants: {caught} of {total} caught ({} %), {equivalent} equivalent, {missed} missed, \
-         {unreached} not reached; {stale} stale annotations",
+         {unreached} not reached; {undecided} undecided, {stale} stale annotations",
         100 * caught / total.max(1),
     );
     if options.json {

@@ -10,7 +10,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let binary = world::build("lunfs", params.is_slice)?;
     let text = shell::output(&mut shell::command(binary, ["demo"]))?;
     println!("{text}");
-    for needed in ["sha256", "kill", "replay", "check", "next"] {
+    for needed in ["sha256", "kill", "replay", "backup restore", "check", "next"] {
         if !text.contains(needed) {
             bail!("the demo does not mention {needed:?}");
         }

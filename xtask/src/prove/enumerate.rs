@@ -8,13 +8,9 @@ use anyhow::{Context, Result, bail};
 use super::{Measurement, Params, world};
 use crate::shell;
 
-/// Arguments for a slice: single operations with their recoveries, then pairs.
-const SLICE: &[&[&str]] = &[
-    &["enumerate", "--every", "23", "--second-bound", "2"],
-    &["enumerate", "--pairs", "--every", "379"],
-];
-/// Arguments for the default run.
-const SAMPLE: &[&[&str]] = &[&["enumerate", "--every", "3"], SLICE[1]];
+/// Arguments for the default run: single operations with their recoveries, then pairs.
+const SAMPLE: &[&[&str]] =
+    &[&["enumerate", "--every", "3"], &["enumerate", "--pairs", "--every", "379"]];
 /// Arguments for all cases, or all that `--only` selects.
 const WHOLE: &[&[&str]] = &[&["enumerate"], &["enumerate", "--pairs"]];
 
@@ -23,7 +19,6 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let simulator = world::build("lunfs-sim", false)?;
     let mut counted = Vec::new();
     let runs = match params {
-        Params { is_slice: true, .. } => SLICE,
         Params { is_whole: false, only: None, .. } => SAMPLE,
         _ => WHOLE,
     };

@@ -24,6 +24,8 @@ pub const ROUNDS: u32 = 50;
 /// From the kill until the survivor has listed and written everywhere.
 const TAKEOVER_PLANNED: Duration = Duration::from_secs(2);
 const CHECK_EVERY: u32 = 10;
+/// A kill right after a checkpoint leaves nothing to replay, so rounds are added until one does.
+const EXTRA_ROUNDS_MAX: u32 = 20;
 const LOOP_BYTES: u64 = 2 << 30;
 
 /// On an image file.
@@ -71,16 +73,19 @@ fn rounds(world: World, params: &Params) -> Result<Measurement> {
     };
     fixture.start()?;
     let mut kills = Vec::new();
-    for round in 1..=count {
+    for round in 1..=count + EXTRA_ROUNDS_MAX {
         let kill = fixture.kill_one(round).with_context(|| format!("round {round}"))?;
         println!("round {round:2}: {} images replayed, takeover {}", kill.images, kill.takeover);
         kills.push(kill);
-        if round % CHECK_EVERY == 0 || round == count {
+        let has_replayed = kills.iter().any(|kill| kill.images > 0);
+        let is_last = round >= count && (has_replayed || round == count + EXTRA_ROUNDS_MAX);
+        if round % CHECK_EVERY == 0 || is_last {
             fixture.end().with_context(|| format!("after round {round}"))?;
             fixture.world.check()?;
-            if round < count {
-                fixture.start()?;
+            if is_last {
+                break;
             }
+            fixture.start()?;
         }
     }
     let Verified { files, bytes } = fixture.verified;

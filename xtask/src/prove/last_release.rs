@@ -23,7 +23,8 @@ const OPERATIONS: usize = 30;
 const LAPS_MAX: u32 = 10;
 
 /// `$here` is a mount of one version, and `$there` of the other. `lunfs` is the other's program, so
-/// each command on `$here` crosses the versions, as do the data between the mounts.
+/// each command on `$here` crosses the versions, as do the data between the mounts. `$own` is the
+/// program of `$here`.
 const COMMANDS: &str = r#"
 io() { qemu-io --format=raw "$@"; }
 holds() { io --read-only --force-share -c "read -P $2 0 1M" -c "read -P $3 1M 1M" "$1"; }
@@ -78,6 +79,23 @@ lunfs disk create imported --from "$there/plain" --from-format raw
 holds "$there/imported" 3 1
 lunfs export vhost-user-blk imported --socket "$socket"
 lunfs unexport "$socket"
+
+# Each version reads the streams and backups of the other, and continues them.
+export RESTIC_REPOSITORY=$socket.repository RESTIC_PASSWORD=prove
+lunfs disk copy imported copied
+holds "$there/copied" 3 1
+lunfs snapshot create copied@1
+lunfs send copied@1 | "$own" receive --promote received
+holds "$there/received" 3 1
+lunfs backup init
+lunfs backup create copied
+io -c 'write -P 6 1M 1M' copied
+"$own" backup create copied
+lunfs backup verify --all
+lunfs backup restore "$PWD/copied" --to restored --instant
+holds restored 3 6
+lunfs disk fill restored
+holds "$there/restored" 3 6
 "#;
 
 /// One version's program, in a world of its own. The images of both worlds are one file.
@@ -104,7 +122,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
         versions.rotate_left(formatter);
         let [a, b] = &versions;
         let mut format = a.world.lunfs(["format", "--label=prove", "--size=4G", "--timing=calm"]);
-        format.args((a.name != LAST.version).then_some("--compat=0.3"));
+        format.args((a.name != LAST.version).then(|| format!("--compat={}", LAST.version)));
         println!("== formatted by {}", a.name);
         shell::output(format.arg(a.world.path(IMAGE)))?;
         symlink(a.world.path(IMAGE), b.world.path(IMAGE))?;
@@ -132,20 +150,13 @@ pub fn run(params: &Params) -> Result<Measurement> {
     })
 }
 
-/// The upgrade is refused beside a host of the last release, and afterwards keeps it away.
+/// Both versions have the same features, so an upgrade keeps no host away.
 fn upgrade(old: &Version, new: &Version) -> Result<()> {
-    let (there, here) = (old.mount()?, new.mount()?);
-    let upgrade = || new.world.lunfs(["upgrade"]).arg(&here.point).output();
-    let refused = upgrade()?;
-    let names_it = String::from_utf8_lossy(&refused.stderr).contains(old.name);
-    ensure!(!refused.status.success() && names_it, "{refused:?}");
-    old.world.unmount(there)?;
-    let done = upgrade()?;
-    ensure!(done.status.success(), "{done:?}");
-    new.world.unmount(here)?;
-    let info = old.world.lunfs(["info"]).arg(old.world.path(IMAGE)).output()?;
-    ensure!(!info.status.success(), "{} opens an upgraded volume", old.name);
-    new.world.check().map(drop)
+    let here = new.mount()?;
+    let reply = new.world.json(["upgrade"], &here.point)?;
+    ensure!(reply["changed"] == false, "{reply}");
+    old.world.unmount(old.mount()?)?;
+    new.world.unmount(here)
 }
 
 /// Runs [`COMMANDS`] and an unmount with the program of `other` against the daemon of `one`.
@@ -156,6 +167,7 @@ fn cross_commands(one: &Version, other: &Version) -> Result<()> {
     let output = fs::File::create(&log)?;
     let mut bash = shell::command("timeout", ["600", "bash", "-euxo", "pipefail", "-c", &script]);
     bash.arg(other.world.lunfs([]).get_program()).env("name", one.name);
+    bash.env("own", one.world.lunfs([]).get_program());
     bash.env("here", &here.point).env("there", &there.point).env("socket", one.world.path("sock"));
     here.add_to_group(bash.stdout(output.try_clone()?).stderr(output));
     ensure!(bash.status()?.success(), "see the end of {}", log.display());

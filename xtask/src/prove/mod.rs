@@ -80,7 +80,7 @@ pub struct Options {
     /// Fail after this time, building not counted [default: 20, more with the options above]
     #[arg(long, value_name = "MINUTES", value_parser = clap::value_parser!(u32).range(1..))]
     limit: Option<u32>,
-    /// Random seed; printed at the start of every run
+    /// Random seed; printed at the start of every run [default: from the clock; 1 for a slice]
     #[arg(long)]
     seed: Option<u64>,
     /// Filter by name for `enumerate` (comma-separated), `reports`, `package`, `tutorial`, guests
@@ -193,7 +193,7 @@ impl Options {
             minutes: self.minutes,
             is_slice: self.slice,
             is_whole: self.whole,
-            seed: self.seed.unwrap_or_else(writer::seed_from_clock),
+            seed: self.seed.or(self.slice.then_some(1)).unwrap_or_else(writer::seed_from_clock),
             only: self.only.clone(),
             binary: self.binary.clone(),
             san: self.san.clone(),
@@ -242,6 +242,14 @@ fn print_verdict(what: &str, started: Instant, measurement: Result<Measurement>)
             TaskResult::Failed
         }
     }
+}
+
+/// Installs the tools of the scenario `name`.
+pub fn install(name: &str) -> Result<()> {
+    use Prerequisite::{Fuse, Loop, Root};
+    let scenario = SCENARIOS.iter().find(|it| it.name == name).context("no such scenario")?;
+    let mut tools = scenario.needs.iter().filter(|need| !matches!(need, Root | Fuse | Loop));
+    tools.find_map(|tool| provide(*tool)).map_or(Ok(()), |why| bail!("{name}: {why}"))
 }
 
 fn missing(needs: &[Prerequisite]) -> Option<String> {

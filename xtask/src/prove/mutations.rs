@@ -9,14 +9,12 @@ use crate::shell;
 const WHOLE: (&str, u32) = ("--sample 320 --seed 1 --slowest 3", 95);
 /// A subset of the same sample. It skips the slower tests, and a change of the core draws some new
 /// mutations, so its bound is lower.
-const SAMPLE: (&str, u32) = ("--sample 30 --seed 1 --slowest 1 --seeds 40 --stop-early", 75);
+const SAMPLE: (&str, u32) = ("--sample 30 --seed 1 --slowest 1 --seeds 40", 75);
 
 /// Runs `cargo xtask mutants`, which fails below the bound.
 pub fn run(params: &Params) -> Result<Measurement> {
     let (arguments, percent) = if params.is_whole { WHOLE } else { SAMPLE };
-    // Not by its path: a build may have replaced the file since this process started.
-    let xtask = format!("/proc/{}/exe", std::process::id());
-    let mut mutants = shell::command(xtask, ["mutants", "--jobs", "2", "--at-least"]);
+    let mut mutants = shell::command(shell::xtask(), ["mutants", "--jobs", "2", "--at-least"]);
     let output = mutants.arg(percent.to_string()).args(arguments.split(' ')).output()?;
     let report = String::from_utf8_lossy(&output.stdout);
     println!("{report}{}", String::from_utf8_lossy(&output.stderr));

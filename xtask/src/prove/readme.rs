@@ -1,42 +1,60 @@
 //! `readme-commands`: the commands in the README and the manual work in a clean clone.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 
-use super::{Measurement, Params};
+use super::{Measurement, Params, world};
 use crate::{root, shell};
 
 /// Clones the workspace and runs the `sh` blocks of README there, in order, then the examples of
 /// the task pages. The tutorial has its own scenario.
 ///
 /// `cargo xtask test` is skipped: it takes long and runs separately.
-pub fn run(_: &Params) -> Result<Measurement> {
+/// A slice builds nothing: it runs the other commands of this checkout, with the debug programs.
+pub fn run(params: &Params) -> Result<Measurement> {
     let scratch = root().join("target/prove/readme-commands");
     if scratch.exists() {
         fs::remove_dir_all(&scratch)?;
     }
     let clone = scratch.join("lunfs");
-    fs::create_dir_all(&scratch)?;
-    let arguments = ["clone", "--quiet", "--no-local", "."];
-    shell::run(shell::command("git", arguments).arg(&clone)).context("is anything committed?")?;
+    fs::create_dir_all(&clone)?;
+    if params.is_slice {
+        link_checkout(&clone)?;
+    } else {
+        let mut git = shell::command("git", ["clone", "--quiet", "--no-local", "."]);
+        shell::run(git.arg(&clone)).context("is anything committed?")?;
+    }
     let readme = fs::read_to_string(clone.join("README.md"))?;
     let commands = commands(&readme);
     if !commands.contains("cargo run --release -- demo") {
         bail!("README has no demo command");
     }
-    run_all(&clone, &commands)?;
+    let commands = commands.lines().filter(|line| !params.is_slice || !line.starts_with("cargo "));
+    let commands = commands.collect::<Vec<_>>().join("\n");
+    // The README's image and mount points may be in use on this machine.
+    run_all(&clone, &commands.replace(" /var/tmp/", " ./").replace(" /mnt/", " ./"))?;
     let examples = examples(&clone)?;
     run_all(&clone, &relocate(&examples, &scratch))?;
     fs::remove_dir_all(&scratch)?;
     let count = commands.lines().count();
     let more = examples.lines().count();
     Ok(Measurement {
-        measured: format!("{count} lines of README and {more} of the manual run in a clean clone"),
+        measured: format!("{count} lines of README and {more} of the manual"),
         bound: "all exit with 0".into(),
         passed: true,
     })
+}
+
+/// Makes `dir` look like a clone after a release build.
+fn link_checkout(dir: &Path) -> Result<()> {
+    fs::create_dir(dir.join("target"))?;
+    symlink(world::build("lunfs", true)?.with_file_name(""), dir.join("target/release"))?;
+    ["README.md", "docs"]
+        .iter()
+        .try_for_each(|name| Ok(symlink(root().join(name), dir.join(name))?))
 }
 
 fn run_all(clone: &Path, commands: &str) -> Result<()> {
@@ -71,6 +89,11 @@ const SECTIONS: &[(&str, &str, &str)] = &[
     ("disks.md", "## Commands", DISK_SETUP),
     ("vms.md", "## Exports", EXPORT_SETUP),
     ("backup.md", "## With other backup programs", ""),
+    ("backup.md", "## A nightly backup", "export RESTIC_REPOSITORY=vms RESTIC_PASSWORD=manual\n"),
+    ("backup.md", "## By hand", ""),
+    ("disks.md", "## Directories of disks", "mkdir /mnt/ds1/pool\n"),
+    ("disks.md", "## Nightly snapshots", ""),
+    ("volumes.md", "## Giving space back", ""),
     ("scripts.md", "# Scripts", ""),
     ("troubleshooting.md", "## Looking inside", ""),
 ];
@@ -117,7 +140,7 @@ fn indented<'a>(lines: impl Iterator<Item = &'a str>) -> String {
 /// Whether `line` is a lunfs command without external dependencies.
 fn is_lunfs(line: &str) -> bool {
     line.starts_with("lunfs ")
-        && !["https://", "nbd+unix://", "| jq"].iter().any(|it| line.contains(it))
+        && !["https://", "nbd+unix://", "| jq", "--domain"].iter().any(|it| line.contains(it))
 }
 
 /// Setup that the disk examples assume.

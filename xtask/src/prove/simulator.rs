@@ -7,7 +7,6 @@ use crate::shell;
 
 /// The default of `--rounds`.
 pub const SEEDS: u32 = 2000;
-const SEEDS_OF_A_SLICE: u32 = 100;
 /// Seeds run in parallel.
 const JOBS: &str = "2";
 
@@ -15,8 +14,7 @@ const JOBS: &str = "2";
 /// stays zero.
 pub fn run(params: &Params) -> Result<Measurement> {
     let simulator = world::build("lunfs-sim", false)?;
-    let whole = if params.is_slice { SEEDS_OF_A_SLICE } else { SEEDS };
-    let seeds = params.rounds.unwrap_or(whole);
+    let seeds = params.rounds.unwrap_or(SEEDS);
     let mut swarm = shell::command(simulator, ["--twice", "--jobs", JOBS, "--seeds"]);
     shell::run(swarm.arg(seeds.to_string()))?;
     Ok(Measurement {

@@ -58,7 +58,7 @@ pub fn run(options: &Options) -> Result<TaskResult> {
 pub fn seed_from_clock() -> u64 {
     std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
-        .map_or(1, |since| since.as_secs() % 1_000_000)
+        .map_or(1, |since| since.as_secs())
 }
 
 /// A deterministic RNG (xorshift).

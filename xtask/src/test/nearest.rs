@@ -70,9 +70,11 @@ const MODULES: &[(&str, &str, &[&str])] = &[
     ("crates/lunfs-needs/", "", &["released_interface"]),
     ("crates/lunfs-ha/", "", &["ha", "named_locks"]),
     ("crates/lunfs-mover/", "", &["moves", "replicas"]),
+    ("crates/lunfs-backup/", "", &["backup"]),
+    ("crates/lunfs-restic/", "", &["backup"]),
     ("crates/lunfs-image/", "", &["image_formats"]),
     ("crates/lunfs-local/", "", &["names"]),
-    (MOUNT_TESTS, "volumes/", &["released_volumes"]),
+    (MOUNT_TESTS, "volumes/", &["released_volumes", "backup::released"]),
     (MOUNT_TESTS, "released_0", &["released_schema"]),
     ("packaging/", "etc/libvirt/", &["libvirt"]),
     ("packaging/", "proxmox/", &["disks"]),
@@ -123,7 +125,7 @@ impl Plan {
         let packages = &all_packages() - &self.packages;
         let modules = names_in(MOUNT_TESTS).into_iter();
         let modules = modules.filter_map(|name| match &*name {
-            "files" | "scripts" => Some(name),
+            "backup" | "files" | "scripts" => Some(name),
             _ => module_of(&format!("{MOUNT_TESTS}{name}")),
         });
         let modules = modules.filter(|module| !self.modules.contains(module)).map(|module| {
@@ -168,7 +170,7 @@ fn module_of(path: &str) -> Option<String> {
 fn all_packages() -> BTreeSet<String> {
     let has_tests = |name: &String| {
         let manifest = std::fs::read_to_string(root().join("crates").join(name).join("Cargo.toml"));
-        manifest.is_ok_and(|manifest| !manifest.contains("\ntest = false"))
+        manifest.is_ok_and(|it| it.contains("[[test]]") || !it.contains("\ntest = false"))
     };
     let crates = names_in("crates").into_iter().filter(has_tests);
     crates.chain(["lunfs-core-tests", "xtask"].map(str::to_owned)).collect()

@@ -59,7 +59,7 @@ fn program(message: &str) -> Option<Job> {
     let threads = 2 * std::thread::available_parallelism().map_or(1, usize::from);
     let arguments =
         Vec::from_iter((name == ON_MOUNTS).then(|| format!("--test-threads={threads}")));
-    Some(Job { name, program, arguments, dir })
+    Some(Job { name, program, arguments, dir, limit: jobs::TIMEOUT })
 }
 
 /// Runs all tests and prints the failures.

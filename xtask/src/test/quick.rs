@@ -32,7 +32,10 @@ pub fn run(options: &Options) -> Result<TaskResult> {
     if !plan.is_empty() {
         summary.run("nearest tests", 120, || programs::run_nearest(&plan));
     }
-    println!("\nleft to `cargo xtask test`: typos, deny, and the tests of {}", plan.left_out());
+    println!(
+        "\nleft to `cargo xtask test`: typos, shellcheck, deny, and the tests of {}",
+        plan.left_out()
+    );
     Ok(summary.print("quick", began, 180))
 }
 

@@ -43,6 +43,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lunfs-api",
             "lunfs-host",
             "lunfs-ha",
+            "lunfs-backup",
             "lunfs-image",
             "lunfs-mover",
         ],

@@ -85,7 +85,7 @@ const BACKUP: Layers = &[
     &["settings", "catalogue", "source"],
     &["chunks", "monitor", "pin"],
     &["create", "restore", "inspect", "supply", "archive"],
-    &["main"],
+    &["lib"],
 ];
 
 const HA: Layers = &[

@@ -34,6 +34,9 @@ pub struct Options {
     /// Run only every n-th case.
     #[arg(long, default_value_t = 1)]
     every: usize,
+    /// Run only the case with this number, modulo the number of cases.
+    #[arg(long, conflicts_with = "every")]
+    case: Option<usize>,
 }
 
 /// The cases that share a fixture.
@@ -76,6 +79,13 @@ impl Options {
         for group in &mut groups {
             let cases = std::mem::take(&mut group.cases);
             group.cases = cases.into_iter().step_by(self.every.max(1)).collect();
+        }
+        if let Some(case) = self.case {
+            let count: usize = groups.iter().map(|group| group.cases.len()).sum();
+            let mut numbers = 0..;
+            for group in &mut groups {
+                group.cases.retain(|_| numbers.next() == Some(case % count));
+            }
         }
         groups.retain(|group| !group.cases.is_empty());
         groups

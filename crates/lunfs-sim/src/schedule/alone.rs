@@ -36,7 +36,7 @@ pub fn format(world: &Rc<World>, timing: Timing, slots: u32) -> bool {
         Some(Err(error)) => world.findings.add(owner, format!("format: {error}")),
         None => world.findings.add(owner, "format does not end"),
     }
-    !world.findings.any()
+    !world.findings.is_final()
 }
 
 /// One host mounts, waits until all dead slots are recovered and all stray keys removed, and

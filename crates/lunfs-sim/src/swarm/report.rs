@@ -30,7 +30,11 @@ pub struct Totals {
 impl Totals {
     /// Adds a run and prints its findings. Returns whether it passed.
     pub fn take(&mut self, arguments: &Arguments, run: &Run) -> bool {
-        self.seeds += 1;
+        if run.outcome.is_cut_off {
+            println!("cut off: {}", arguments.again(run.seed, &arguments.reduction));
+        } else {
+            self.seeds += 1;
+        }
         self.add(&run.outcome);
         let is_fine = run.outcome.findings.is_empty();
         if !is_fine {

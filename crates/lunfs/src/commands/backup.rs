@@ -2,11 +2,13 @@
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
 use clap::Args;
 
+use crate::client::location::shown;
 use crate::commands::mount::succession::program_name;
 use crate::error::CouldNotRun;
 
@@ -43,13 +45,16 @@ pub fn archive(options: &Archive) -> Result<ExitCode> {
 
 /// The same with any arguments.
 pub fn exec(arguments: &[OsString]) -> Result<ExitCode> {
-    let own = program_name()?;
-    let program = PLACES.iter().map(|place| own.with_file_name(place)).find(|it| it.exists());
-    let missing =
-        "lunfs-backup is not installed; `cargo build --release --package lunfs-backup` makes it";
-    let program = program.ok_or_else(|| CouldNotRun(missing.into()))?;
     // restic sends SIGHUP to the holder of a lock, to see whether it lives.
-    let mut command = Command::new(program);
+    let mut command = Command::new(program()?);
     Err(lunfs_host::ignore_sighup(&mut command).args(arguments).exec())
         .context("cannot run lunfs-backup")
+}
+
+/// The path of `lunfs-backup`.
+pub fn program() -> Result<PathBuf> {
+    let own = program_name()?;
+    let places = PLACES.map(|place| own.with_file_name(place));
+    let missing = format!("{} is missing; it is built with lunfs, copy both", shown(&places[0]));
+    Ok(places.into_iter().find(|it| it.exists()).ok_or(CouldNotRun(missing))?)
 }

@@ -3,6 +3,7 @@
 //! Two hosts (two process groups, two FUSE mounts) share one volume. One is killed while it writes,
 //! and the other recovers it. `sha256sum` verifies the contents; times come from the logs.
 
+mod backup;
 mod migration;
 mod sandbox;
 mod timeline;
@@ -94,7 +95,11 @@ fn narrate(options: &Options) -> Result<Output> {
     let (survivor, result) = kill_and_recover(&mut sandbox, alpha, beta)?;
 
     outln!("");
-    outln!("6. Check the volume");
+    outln!("6. beta backs the disk up, deletes it and restores it");
+    backup::back_up_and_restore(&sandbox, &survivor)?;
+
+    outln!("");
+    outln!("7. Check the volume");
     let image = sandbox.image();
     if options.keep {
         sandbox.run_echoed(&["check"], &[&survivor.dir])?;
@@ -125,8 +130,11 @@ const NEXT: &str = " What to type next (as root):
 
 /// Reports all missing requirements in one error.
 fn check_requirements() -> Result<()> {
-    let lacks: Vec<String> =
-        [lacks_root(), lacks_fuse(), lacks_sha256sum()].into_iter().flatten().collect();
+    let lacks_backup = super::backup::program().err().map(|error| error.to_string());
+    let lacks: Vec<String> = [lacks_root(), lacks_fuse(), lacks_sha256sum(), lacks_backup]
+        .into_iter()
+        .flatten()
+        .collect();
     if lacks.is_empty() {
         return Ok(());
     }

@@ -96,6 +96,9 @@ enum Release {
     /// Without `subextents`: small writes after a snapshot take more space
     #[value(name = "0.3", alias = "0.3.0")]
     V0_3,
+    /// With all features
+    #[value(name = "0.4", alias = "0.4.0")]
+    V0_4,
 }
 
 /// A new volume.
@@ -295,7 +298,7 @@ fn write(source: &PinnedPath, options: &Options) -> Result<Formatted> {
         }
         let format = FormatOptions {
             locking,
-            subextents: options.compat.is_none(),
+            subextents: !matches!(options.compat, Some(Release::V0_3)),
             label: options.label.clone(),
             timing: options
                 .timing

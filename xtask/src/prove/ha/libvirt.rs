@@ -93,7 +93,6 @@ pub fn run(params: &Params) -> Result<Measurement> {
     print!("{}", destination.run(&format!("lunfs ha evacuate {}", source.name))?);
     wait_for_all(source, |host| host == destination.name)?;
     wait_for_records(&world, VMS.map(|name| console(&world, name).0))?;
-    crate::prove::world::build("lunfs-backup", params.is_slice)?;
     print!("{}", destination.run(BACKUP)?);
     for name in VMS {
         let (_, boots, lost) = console(&world, name);

@@ -1,4 +1,4 @@
-//! `san-solo`: a short pass over the SAN scenarios in one guest, for CI.
+//! `san-solo`: a short pass over the SAN scenarios in one guest.
 //!
 //! Three machines share files. One is killed and taken over, another is paused, taken over and
 //! woken.

@@ -76,8 +76,7 @@ pub fn supervise(what: &str, limit: Duration) -> Result<TaskResult> {
 }
 
 fn start(dir: &Path) -> Result<Pid> {
-    // Not by its path: a build may have replaced the file since this process started.
-    let program = format!("/proc/{}/exe", std::process::id());
+    let program = shell::xtask();
     let is_root = rustix::process::geteuid().is_root();
     let mut command = if is_root { isolation::command(program) } else { Command::new(program) };
     command.args(std::env::args_os().skip(1)).env(notes::DIR, dir).stdin(Stdio::null());

@@ -11,6 +11,8 @@ use lunfs_host::sys::ofd;
 use super::sandbox::{self, Host, Sandbox};
 use crate::output::out::outln;
 
+/// The name of the client's disk.
+pub const DISK: &str = "vm.raw";
 const BLOCK: u64 = 4096;
 /// Blocks that the client writes on each host.
 const BLOCKS: u64 = 500;
@@ -19,7 +21,7 @@ const WRITE_BYTE: u64 = 101;
 
 /// Does what QEMU does in a live migration, and verifies every block.
 pub fn move_client(sandbox: &Sandbox, from: &Host, to: &Host) -> Result<()> {
-    let paths = [from, to].map(|host| host.dir.join("vm.raw"));
+    let paths = [from, to].map(|host| host.dir.join(DISK));
     sandbox.run_echoed(&["disk", "create", "--size", "64M"], &[&paths[0]])?;
     let open = |path| File::options().read(true).write(true).open(path);
     let (source, destination) = (open(&paths[0])?, open(&paths[1])?);

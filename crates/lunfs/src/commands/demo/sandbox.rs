@@ -17,6 +17,8 @@ use rustix::process::{Pid, Signal};
 use crate::output::out::{self, outln};
 use crate::runtime;
 
+/// The directory of the backups.
+pub const REPOSITORY: &str = "backups";
 /// The shell's exit code for SIGINT.
 const INTERRUPTED: i32 = 130;
 
@@ -87,11 +89,22 @@ impl Sandbox {
         self.path("volume.img")
     }
 
+    fn lunfs(&self) -> Result<Command> {
+        let mut lunfs =
+            Command::new(std::env::current_exe().context("cannot find the lunfs executable")?);
+        // The takeover of a demo must not alarm anybody.
+        lunfs.env(lunfs_host::observe::hooks::HOOKS_VARIABLE, "/dev/null");
+        // Nor may its backup reach a real repository.
+        lunfs.env_remove("RESTIC_REPOSITORY_FILE").env("RESTIC_REPOSITORY", self.path(REPOSITORY));
+        lunfs.env_remove("RESTIC_PASSWORD_FILE").env("RESTIC_PASSWORD", "demo");
+        Ok(lunfs)
+    }
+
     /// Runs `lunfs`, echoing the command and its output.
     pub fn run_echoed(&self, arguments: &[&str], paths: &[&Path]) -> Result<()> {
         let paths: Vec<String> = paths.iter().map(|p| p.display().to_string()).collect();
         outln!("   $ lunfs {} {}", arguments.join(" "), paths.join(" "));
-        let output = lunfs()?.args(arguments).args(&paths).output()?;
+        let output = self.lunfs()?.args(arguments).args(&paths).output()?;
         for line in String::from_utf8_lossy(&output.stdout).lines() {
             outln!("   {line}");
         }
@@ -108,7 +121,8 @@ impl Sandbox {
         outln!("   $ lunfs mount volume.img {} --host {name} --foreground &", dir.display());
         // A concurrent cleanup waits until the new host is registered.
         let mut cleanup = lock(&self.cleanup);
-        let mut leader = lunfs()?
+        let mut leader = self
+            .lunfs()?
             .args(["mount", "--foreground", "--host", name, "--log"])
             .args([&log, &self.image(), &dir])
             .process_group(0)
@@ -164,14 +178,6 @@ impl Drop for Sandbox {
 
 fn lock(cleanup: &Mutex<Cleanup>) -> MutexGuard<'_, Cleanup> {
     cleanup.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn lunfs() -> Result<Command> {
-    let mut lunfs =
-        Command::new(std::env::current_exe().context("cannot find the lunfs executable")?);
-    // The takeover of a demo must not alarm anybody.
-    lunfs.env(lunfs_host::observe::hooks::HOOKS_VARIABLE, "/dev/null");
-    Ok(lunfs)
 }
 
 /// Bytes that differ from file to file.

@@ -17,7 +17,7 @@ use super::qemu::{Attachment, Guest, Installed};
 use super::slow_link::SlowRepository;
 use super::{migrate, wait_for_writes};
 use crate::prove::package::tree;
-use crate::prove::world::{self, World};
+use crate::prove::world::World;
 use crate::prove::{Measurement, Params};
 use crate::shell;
 use crate::vm::BOOT_LIMIT;
@@ -57,7 +57,6 @@ struct Site {
 
 /// Runs the scenario.
 pub fn run(params: &Params) -> Result<Measurement> {
-    world::build("lunfs-backup", params.is_slice)?;
     let mut world = World::new("instant-restore", params.is_slice)?;
     world.format_image("16G")?;
     let (image, directory) = (world.path("debian"), world.path("repository"));

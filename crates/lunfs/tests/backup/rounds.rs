@@ -8,8 +8,8 @@ use std::time::Duration;
 use lunfs_harness::{Mount, run_ok};
 use lunfs_needs::test_needs;
 
-use crate::proxy::{ANSWERS, Server, spoiling};
-use crate::site::Site;
+use super::proxy::{ANSWERS, Server, spoiling};
+use super::site::Site;
 
 const CHANGES: [&str; 5] = [
     "put a/d $((round % 7)) 300; lunfs snapshot create a/d@$round",

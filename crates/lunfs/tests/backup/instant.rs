@@ -3,7 +3,7 @@
 use lunfs_harness::{json, problems, wait_until};
 use lunfs_needs::test_needs;
 
-use crate::site::Site;
+use super::site::Site;
 
 const DISK: &str = "lunfs backup init; mkdir a/vms; lunfs disk create a/vms/d --size 30M
 put a/vms/d 0 1500; put a/vms/d 20 700; chown 7:8 a/vms/d; cp a/vms/d expected";

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use lunfs_harness::{problems, wait_until};
 use lunfs_needs::test_needs;
 
-use crate::site::Site;
+use super::site::Site;
 
 const DISK: &str = "lunfs disk create a/d --size 8M; put a/d 0 1280";
 /// The pack with the disk's data.

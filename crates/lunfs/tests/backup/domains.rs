@@ -2,7 +2,7 @@
 
 use lunfs_needs::test_needs;
 
-use crate::site::Site;
+use super::site::Site;
 
 /// Logs its calls, and writes to a disk when it freezes and when it thaws.
 const VIRSH: &str = r#"#!/bin/sh

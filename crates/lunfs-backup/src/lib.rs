@@ -86,7 +86,8 @@ fn run(Arguments { settings, command }: &Arguments) -> Result<()> {
     }
 }
 
-fn main() -> ExitCode {
+/// Runs the command line of this process.
+pub fn main() -> ExitCode {
     match run(&Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -5,6 +5,8 @@
 mod domains;
 mod faults;
 mod instant;
+mod programs;
 mod proxy;
+mod released;
 mod rounds;
 mod site;
