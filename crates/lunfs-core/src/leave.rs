@@ -49,6 +49,8 @@ impl Volume {
             // Equivalent mutation (before the statement above): a checkpoint flushes its writes.
             // Equivalent mutation (delete): writes after `flush_data` have FUA or their own flush.
             self.device.flush().await?;
+            // After the flush, or a crash would lose what only the logs have (R34).
+            let written = written.and_then(|()| self.inodes.discard_redo_entries());
             if let Leaving::SelfFence(dead) = leaving(self.members.kept_claim()) {
                 let own = match &written {
                     Ok(()) => "all changes of this host are durable".to_owned(),

@@ -80,6 +80,7 @@ mod waits;
 
 pub use budget::Budget;
 pub use chain::absent::PIECE;
+pub use chain::effect::{Changes, Effect};
 pub use chain::source::{SOURCE_XATTR, SourceMode, SourceRecord};
 pub use chain::user::SHARED_XATTR;
 pub use counters::Counters;
@@ -93,9 +94,7 @@ pub use device::{OUTAGE_SILENCE, policy, settle};
 pub use directory::Directories;
 pub use error::{Error, Kind, Result};
 pub use file::Files;
-pub use file::attributes::{
-    ANY_FORMAT_XATTR, BOOT_XATTR, DISKS_XATTR, GUEST_XATTR, RAW_XATTR, SERVED_XATTR,
-};
+pub use file::attributes::{ANY_FORMAT_XATTR, BOOT_XATTR, DISKS_XATTR, GUEST_XATTR, RAW_XATTR};
 pub use file::freeing::RunningFree;
 pub use file::openers::Sharing;
 pub use file::privileges::Writer;

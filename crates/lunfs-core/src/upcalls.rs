@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use lunfs_format::{BlockNo, Lock, Lvb, SlotNo};
 
+use crate::chain::effect::{Effect, Listings};
 use crate::error::{Kind, Result};
 use crate::file::LayerRefs;
 use crate::lock::LockCallbacks;
@@ -63,7 +64,9 @@ impl LockCallbacks for Volume {
         Box::pin(async move {
             // A crash needs no such entry: handles end with their host's incarnation.
             self.files.publish_opener(guard).await?;
-            self.inodes.write_back(guard).await
+            self.inodes.write_back(guard).await?;
+            // After a crash that follows the release, a replay would undo the next holder's writes.
+            self.inodes.empty_redo_log_for_release(guard).await
         })
     }
 
@@ -95,6 +98,22 @@ impl LockCallbacks for Volume {
 impl Reaper for Volume {
     fn reap_orphans(&self) -> Boxed<'_, Result<()>> {
         Box::pin(self.files.reap_orphans())
+    }
+}
+
+impl Listings for Volume {
+    fn are_writes_noted(&self, file: FileId) -> Boxed<'_, Result<bool>> {
+        Box::pin(async move { Ok(self.files.listings_after(file, Effect::Write).await?.is_none()) })
+    }
+
+    fn note<'a>(&'a self, file: &'a WriteGuard, effect: Effect) -> Boxed<'a, Result<()>> {
+        Box::pin(async move {
+            match self.files.listings_after(file.entry.file(), effect).await? {
+                // Before the change: after a crash in between, a guest would resume over it.
+                Some(listings) => self.files.store_listings(file, &listings).await,
+                None => Ok(()),
+            }
+        })
     }
 }
 

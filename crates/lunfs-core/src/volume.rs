@@ -77,7 +77,7 @@ impl Volume {
             let locks = Locks::new(&base, weak.clone());
             let store = Store::new(&base, &locks, weak.clone());
             let inodes = Inodes::new(&base, &locks, &store);
-            let chains = Chains::new(&base, &locks, &store, &inodes);
+            let chains = Chains::new(&base, &locks, &store, &inodes, weak.clone());
             let data = DataPath::new(&base, &locks, &store, &inodes, &chains);
             let files = Files::new(&base, &locks, &store, &inodes, &chains, &data, weak.clone());
             let dirs = Directories::new(&base, &locks, &store, &inodes, &files);

@@ -1,5 +1,6 @@
 //! `sync_data`, and what makes a direct write survive a crash of its host.
 
+use lunfs_core::Effect;
 use lunfs_core::Volume;
 
 use crate::support::disks::*;
@@ -75,7 +76,10 @@ fn a_guest_finds_its_next_group_locked_already() {
             let (first, data, mut groups) = (acquired(), pattern(4096, 1), Vec::new());
             for at in (0..48).map(|extent| extent * EXTENT) {
                 let before = acquired();
-                a.data.write_within_size(id, at, data.clone().into()).await.expect("write");
+                a.data
+                    .write_within_size(id, at, data.clone().into(), Effect::Write)
+                    .await
+                    .expect("write");
                 let direct = a.data.map_direct_read(id, at, 4096).await.expect("map_direct_read");
                 let group = direct.and_then(|it| it.segments[0].at).expect("mapped") / (4 * MIB);
                 if groups.last() != Some(&group) {

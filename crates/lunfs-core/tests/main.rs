@@ -55,6 +55,7 @@ mod repair;
 mod reservations;
 mod reserve;
 mod resignature;
+mod resumption;
 mod roles;
 mod rollback;
 mod scale;

@@ -1,6 +1,5 @@
 //! Redo logs on a machine in memory. Dropping a log stands for the death of its daemon.
 
-use std::cell::{Cell, RefCell};
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
@@ -8,14 +7,15 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{Either, select};
-use lunfs_core::env::{Bytes, Instant, IoFuture};
+use lunfs_core::env::{Bytes, Instant};
 use lunfs_core::export::machine::{Client, Machine, Open};
 use lunfs_core::export::redo_log::{Change, LogLocation, RedoLog, had_another_file, sweep};
 use lunfs_core::export::{Attachment, BlockFile, Writable};
 use lunfs_format::{Holder, Incarnation, SlotNo};
-use lunfs_testkit::{Daemon, MemoryMachine};
+use lunfs_testkit::MemoryMachine;
 
 use crate::support;
+use crate::support::exports::Tasks;
 
 const GUEST: Client = client(7, 700);
 const OTHER: Client = client(7, 701);
@@ -29,27 +29,6 @@ const START: Instant = Instant(0);
 
 const fn client(pid: u64, start: u64) -> Client {
     Client { pid, start, socket: 1 }
-}
-
-/// Runs the tasks of all daemons on request.
-#[derive(Default)]
-struct Tasks {
-    waiting: RefCell<Vec<IoFuture<()>>>,
-    fails_next_append: Cell<bool>,
-}
-
-impl Daemon for Tasks {
-    fn spawn(&self, task: IoFuture<()>) {
-        self.waiting.borrow_mut().push(task);
-    }
-
-    fn reaches_next_change(&self) -> bool {
-        true
-    }
-
-    fn appended_len(&self, len: u64) -> u64 {
-        len - u64::from(self.fails_next_append.take())
-    }
 }
 
 struct LogDir {
@@ -83,19 +62,10 @@ impl LogDir {
         self.machine.logs().contains(&name.into())
     }
 
-    /// Polls each task once.
-    fn step(&self) {
-        for mut task in self.tasks.waiting.take() {
-            if (&mut task).now_or_never().is_none() {
-                self.tasks.spawn(task);
-            }
-        }
-    }
-
     /// Writes the queued entries.
     fn append(&self) {
         while !self.tasks.waiting.borrow().is_empty() {
-            self.step();
+            self.tasks.step();
         }
     }
 
@@ -284,7 +254,7 @@ fn a_change_that_the_volume_has_is_acknowledged_only_with_its_entry() {
         let volume = support::mount(&env, "a").await;
         support::then_unmount(&volume, async {
             let (id, log) = (support::disks::disk(&volume, "d", 1 << 20).await, dir.daemon());
-            let writable = Some(Writable { redo_log: Rc::clone(&log), writer_lock: None });
+            let writable = Some(Writable { redo_log: Rc::clone(&log), writer_lock: Some(1) });
             let file = BlockFile::open(&volume, &dir.machine, id, writable).await.unwrap();
             file.enter(Some(GUEST), Attachment::Client).await.unwrap();
             support::disks::put(&volume, id, 0, &[7; 4096]).await;
@@ -310,7 +280,7 @@ fn no_entry_counts_as_logged_behind_one_that_could_not_be_written() {
     let before = dir.begin(&log, &change(0, b"accepted")).unwrap().unwrap();
     let mut failed = vec![queue(&log, 1, &[1; 1 << 20]), queue(&log, 2, b"next batch")];
     dir.tasks.fails_next_append.set(true);
-    dir.step();
+    dir.tasks.step();
     failed.push(queue(&log, 2, b"queued meanwhile"));
     dir.append();
     let after = dir.begin(&log, &change(3, b"other half")).unwrap().unwrap();
@@ -395,11 +365,30 @@ fn flush_failure_outlives_its_daemon() {
     let last = dir.daemon();
     let dead = last.lock_dead_log(Some(GUEST)).expect("the failure is unreported");
     last.join(Some(GUEST), Some(dead), INCARNATION);
-    assert!(last.take_lost_writes() && !last.take_lost_writes());
+    let arrivals = [0, 0, 5].map(|seconds| START + Duration::from_secs(seconds));
+    assert_eq!(
+        arrivals.map(|at| last.report_lost_writes(&[Some(GUEST)], at..at)),
+        [true, false, false]
+    );
     drop(last);
     assert!(
         !dir.daemon().lock_dead_log(Some(GUEST)).expect("the log exists").header.has_lost_writes
     );
+}
+
+/// The first VM to flush took the error, and the other never learnt of it.
+#[test]
+fn each_client_learns_of_a_failed_flush_even_after_its_export_has_ended() {
+    let log = LogDir::new().serving();
+    log.join(Some(LIVING), None, INCARNATION);
+    log.set_lost_writes();
+    let fails = |client| log.report_lost_writes(&[Some(client)], START..START);
+    assert_eq!([GUEST, GUEST, OTHER, LIVING].map(fails), [true, false, false, true]);
+    [GUEST, LIVING].into_iter().for_each(|client| log.leave(Some(client)));
+    log.close();
+    assert!(log.owns_file(), "its mount keeps only such a log");
+    log.join(Some(LIVING), None, INCARNATION);
+    assert!(fails(LIVING));
 }
 
 /// Another VM writes to the disk before the dead daemon's client has reconnected.

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use crate::support::*;
 use futures_util::future::join;
 use lunfs_core::env::Env;
-use lunfs_core::{Attr, Fallocate, FileId, Kind, SetAttr, Volume};
+use lunfs_core::{Attr, Effect, Fallocate, FileId, Kind, SetAttr, Volume};
 use lunfs_format::{BLOCK, INIT_LIMIT_LOCK, Lock, SECTOR, kind, kind_of};
 
 async fn allocate(host: &Volume, id: FileId, at: u64, len: u64) {
@@ -79,21 +79,24 @@ fn write_inside_never_extends_a_file() {
             let id = a.dirs.create(a.root(), b"disk", file()).await.expect("create").id;
             a.data.write(id, 0, pattern(100_000, 1)).await.expect("write");
             a.data
-                .write_within_size(id, 90_000, pattern(10_000, 2).into())
+                .write_within_size(id, 90_000, pattern(10_000, 2).into(), Effect::Write)
                 .await
                 .expect("ends where the disk ends");
-            let refused = a.data.write_within_size(id, 90_001, pattern(10_000, 3).into()).await;
+            let refused = a
+                .data
+                .write_within_size(id, 90_001, pattern(10_000, 3).into(), Effect::Write)
+                .await;
             assert_eq!(refused.expect_err("one byte too far").kind, Kind::TooLarge);
             assert_eq!(a.files.getattr(id).await.expect("getattr").size, 100_000);
             // An inline file.
             let small = a.dirs.create(a.root(), b"small", file()).await.expect("create").id;
             a.data.write(small, 0, pattern(100, 1)).await.expect("write");
             a.data
-                .write_within_size(small, 50, pattern(50, 2).into())
+                .write_within_size(small, 50, pattern(50, 2).into(), Effect::Write)
                 .await
                 .expect("ends where the disk ends");
             a.data
-                .write_within_size(small, 51, pattern(50, 3).into())
+                .write_within_size(small, 51, pattern(50, 3).into(), Effect::Write)
                 .await
                 .expect_err("one byte too far");
         })

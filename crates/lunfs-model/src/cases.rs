@@ -7,6 +7,7 @@ use crate::guard::{self, Guarded};
 use crate::hosts::Fence::{LivenessLock, Reservation};
 use crate::hosts::{self, Granularity, Hosts};
 use crate::intents::{self, Positions, Sector};
+use crate::redo::{self, Redo};
 use crate::relocation::{self, Relocation};
 use crate::reservations::{self, Reservations};
 use crate::timing::{self, Timing};
@@ -37,6 +38,8 @@ pub enum Protocol {
     Guarded(Guarded),
     /// The move of a disk.
     Relocation(Relocation),
+    /// The replay of a redo log.
+    Redo(Redo),
     /// Checks that single and merged steps reach the same states.
     Merging(Hosts),
 }
@@ -65,6 +68,7 @@ impl Case {
             Protocol::Positions(model) => safety_and_goals(model),
             Protocol::Guarded(model) => safety_and_goals(model),
             Protocol::Relocation(model) => safety_and_goals(model),
+            Protocol::Redo(model) => safety_and_goals(model),
             Protocol::Merging(model) => (merging(model), None),
         }
     }
@@ -142,6 +146,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(intents::cases());
     cases.extend(guard::cases());
     cases.extend(relocation::cases());
+    cases.extend(redo::cases());
     cases
 }
 

@@ -11,6 +11,7 @@
 //! | `intents` | locking by intent records, late writes of live hosts, positions; untimed |
 //! | `guard` | named locks, their guard and the hold-off |
 //! | `relocation` | the move of a disk to another volume |
+//! | `redo` | the replay of a redo log beside other writers |
 //! | `cases` | the configurations and their expected results |
 //!
 //! The guards are the shipped decision functions of lunfs-core. Each model documents its
@@ -24,6 +25,7 @@ pub mod guard;
 pub mod hosts;
 pub mod image;
 pub mod intents;
+pub mod redo;
 pub mod relocation;
 pub mod reservations;
 pub mod timing;

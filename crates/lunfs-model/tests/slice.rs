@@ -86,3 +86,8 @@ fn with_keys(case: &Case) -> Option<&Reservations> {
 fn a_move_is_safe_and_each_of_its_rules_is_necessary() {
     explore(|case| case.name.starts_with("relocation"));
 }
+
+#[test]
+fn a_replay_undoes_no_later_write_and_each_of_its_rules_is_necessary() {
+    explore(|case| matches!(case.protocol, Protocol::Redo(_)));
+}

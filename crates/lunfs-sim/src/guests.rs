@@ -12,15 +12,20 @@
 //! - R25: a guest resumes although another has written, or is refused without a reason.
 //! - R26: a guest is admitted beside a writer, or refused after a clean migration; the end of a
 //!   migration that was left behind is admitted after the other end has written.
+//! - R34: a read finds an older write in place of one that anything else has flushed. It is
+//!   reported as R23, from which it cannot be told.
 
 mod connection;
 mod contents;
 mod daemon;
 mod file_export;
 mod migration;
+mod neighbour;
+mod sharing;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::rc::Rc;
 
 use lunfs_core::export::machine::Client;
@@ -33,7 +38,7 @@ use crate::lun::faults::MILLISECOND;
 use crate::rng::{SeededRng, mix};
 use crate::workload::new_file;
 use crate::world::World;
-use contents::{Contents, DISK_SIZE, windows};
+use contents::{Contents, DISK_SIZE, Read, windows};
 pub use daemon::export;
 
 /// How the guests of a run behave.
@@ -55,6 +60,8 @@ pub struct GuestOptions {
     deaths: u32,
     /// Per million: an append to a redo log fails.
     failed_appends: u32,
+    /// Mean pause between the other changes that a host makes to a file, if it makes any.
+    neighbours: Option<u64>,
 }
 
 impl GuestOptions {
@@ -70,6 +77,7 @@ impl GuestOptions {
             rivals: *rng.pick(&[0, 0, 20_000, 200_000]),
             deaths: *rng.pick(&[10_000, 30_000]),
             failed_appends: *rng.pick(&[0, 0, 100_000]),
+            neighbours: rng.pick(&[None, Some(20), Some(200)]).map(|pause| pause * MILLISECOND),
         }
     }
 }
@@ -89,7 +97,16 @@ pub struct Guests {
 /// An exported disk or plain file.
 struct Disk {
     id: FileId,
+    is_disk: bool,
+    /// Its exports are shared, and each host has one of these guests instead of `vms`.
+    sharers: Option<RefCell<BTreeMap<usize, Rc<Vm>>>>,
+    /// It has been a shared disk at some time.
+    was_shared: Cell<bool>,
     contents: Contents,
+    /// The ranges of the requests in flight, with their daemons.
+    busy: RefCell<Vec<(Owner, Range<u64>)>>,
+    /// The changes in progress that may refuse a guest without a daemon.
+    disturbances: Cell<u32>,
     /// Those that run, connected or not.
     vms: RefCell<Vec<Rc<Vm>>>,
     /// Sources of completed migrations, and destinations of cancelled ones.
@@ -126,6 +143,12 @@ struct Vm {
     has_rival: Cell<bool>,
     /// That guest has an acknowledged write.
     is_stale: Cell<bool>,
+    /// The daemon that has last admitted it, until that restarts.
+    daemon: Cell<Option<Owner>>,
+    /// That daemon has restarted, after it found that the guest would resume.
+    is_restarted: Cell<bool>,
+    /// Something else may have changed its file while it had no daemon.
+    is_disturbed: Cell<bool>,
 }
 
 impl Vm {
@@ -153,6 +176,7 @@ impl Guests {
     /// Ends a guest's process.
     fn kill(&self, disk: &Disk, vm: &Vm) {
         disk.vms.borrow_mut().retain(|it| it.client != vm.client);
+        disk.sharers.iter().for_each(|all| drop(all.borrow_mut().remove(&vm.host)));
         if let Some(boot) = vm.boot.get() {
             self.machine(boot).processes.borrow_mut().remove(&vm.client.pid);
         }
@@ -182,8 +206,14 @@ impl Disk {
             is_listed: Cell::new(false),
             has_rival: Cell::new(false),
             is_stale: Cell::new(false),
+            daemon: Cell::new(None),
+            is_restarted: Cell::new(false),
+            is_disturbed: Cell::new(false),
         });
-        self.vms.borrow_mut().push(Rc::clone(&vm));
+        match &self.sharers {
+            Some(sharers) => drop(sharers.borrow_mut().insert(host, Rc::clone(&vm))),
+            None => self.vms.borrow_mut().push(Rc::clone(&vm)),
+        }
         vm
     }
 
@@ -196,7 +226,8 @@ impl Disk {
 pub async fn set_up(world: &World, volume: &Volume) -> Result<()> {
     for number in 0..world.guests.options.get().map_or(0, |options| options.files) {
         let (root, name, new) = (volume.root(), format!("vm{number}"), new_file(FileKind::File));
-        let id = if world.rng.percent(75) {
+        let (is_disk, has_sharers) = (world.rng.percent(75), world.rng.percent(20));
+        let id = if is_disk {
             volume.disks.create_disk(root, name.as_bytes(), new, DISK_SIZE).await?.id
         } else {
             let id = volume.dirs.create(root, name.as_bytes(), new).await?.id;
@@ -206,10 +237,21 @@ pub async fn set_up(world: &World, volume: &Volume) -> Result<()> {
                 .await?;
             id
         };
-        let (contents, vms, left_behind, served_by, writer, contested_by) = Default::default();
+        if is_disk {
+            volume.disks.set_shared(id, has_sharers).await?;
+            if world.rng.percent(30) {
+                volume.disks.snapshot(id, neighbour::EMPTY).await?;
+            }
+        }
+        let (vms, left_behind, served_by, writer, contested_by) = Default::default();
         world.guests.disks.borrow_mut().push(Rc::new(Disk {
             id,
-            contents,
+            is_disk,
+            sharers: has_sharers.then(RefCell::default),
+            was_shared: Cell::new(has_sharers),
+            contents: Contents::new(has_sharers),
+            busy: RefCell::default(),
+            disturbances: Cell::new(0),
             vms,
             left_behind,
             served_by,
@@ -226,7 +268,7 @@ pub async fn audit(world: &World, owner: Owner, volume: &Volume) {
     for (disk, window) in disks.iter().flat_map(|disk| windows().map(move |it| (disk, it))) {
         let read = volume.data.read(disk.id, window.start, (window.end - window.start) as usize);
         let checked = read.await.map_err(|error| format!("audit of a guest's disk: {error}"));
-        if let Err(what) = checked.and_then(|it| disk.contents.check(u64::MAX, &window, &it)) {
+        if let Err(what) = checked.and_then(|it| disk.contents.check(Read::LAST, &window, &it)) {
             world.findings.add(owner, what);
         }
     }

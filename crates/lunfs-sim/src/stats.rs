@@ -145,7 +145,13 @@ stats! {
     deaths_at_redo_log,
     /// Guests that outlived their daemon and were admitted again.
     guests_resumed,
-    /// Guests that were refused instead.
+    /// Those of them on shared exports.
+    sharing_guests_resumed,
+    /// Daemons that unmounted with a guest connected.
+    restarts_under_guests,
+    /// Changes of exported files by anything but their guests.
+    changes_beside_guests,
+    /// Guests that were refused after their daemon had ended.
     guests_refused,
     /// Guests that found the writer lock taken.
     guests_kept_out,

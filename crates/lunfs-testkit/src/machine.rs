@@ -17,6 +17,8 @@ pub struct MemoryMachine {
     logs: RefCell<BTreeMap<PathBuf, Rc<Contents>>>,
     /// The IDs of the processes that run.
     pub processes: RefCell<BTreeSet<u64>>,
+    /// The flushes of the LUN that have failed.
+    pub failed_flushes: Cell<u64>,
 }
 
 #[derive(Default)]
@@ -38,13 +40,17 @@ pub trait Daemon {
 impl MemoryMachine {
     /// A machine without logs or processes.
     pub fn new(boot: [u8; 16], half_len: u64) -> Rc<MemoryMachine> {
-        let (logs, processes) = Default::default();
-        Rc::new(MemoryMachine { boot, half_len, logs, processes })
+        let (logs, processes, failed_flushes) = Default::default();
+        Rc::new(MemoryMachine { boot, half_len, logs, processes, failed_flushes })
     }
 
     /// The machine as a daemon sees it.
     pub fn seen_by(self: &Rc<Self>, daemon: Rc<dyn Daemon>) -> Rc<dyn Machine> {
-        Rc::new(View { machine: Rc::clone(self), daemon })
+        Rc::new(View {
+            machine: Rc::clone(self),
+            daemon,
+            failed_flushes: self.failed_flushes.get(),
+        })
     }
 
     /// Whether a daemon has locked this log.
@@ -60,6 +66,7 @@ impl MemoryMachine {
 
 struct View {
     machine: Rc<MemoryMachine>,
+    failed_flushes: u64,
     daemon: Rc<dyn Daemon>,
 }
 
@@ -74,6 +81,10 @@ impl Machine for View {
 
     fn process_name(&self, _pid: u64) -> Option<String> {
         None
+    }
+
+    fn failed_flushes(&self) -> u64 {
+        self.failed_flushes
     }
 
     fn half_len(&self) -> u64 {

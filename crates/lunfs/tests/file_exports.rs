@@ -196,6 +196,52 @@ fn a_client_keeps_its_writes_and_locks_through_crashes_and_restarts() {
     run_ok(&fixture, &["check", "volume.img"]);
 }
 
+/// The restart put the first guest's unflushed write back over the second's flushed one.
+#[test_needs(fuse, qemu, linux_6_9)]
+fn guests_that_share_a_disk_keep_each_others_writes_through_restarts_and_crashes() {
+    let fixture = Fixture::new("sharing");
+    let (hosts, mut mounted) = ([fixture.mount("a"), fixture.mount("b")], Vec::new());
+    run_ok(&fixture, &["disk", "create", "a/disk", "--size", "32M"]);
+    run_ok(&fixture, &["disk", "share", "a/disk"]);
+    let [mut one, mut other] = [["a/disk", "a.raw"], ["b/disk", "b.raw"]].map(|[disk, at]| {
+        run_ok(&fixture, &["export", "file", "--shared", disk, "--at", at]);
+        Qemu::start(&fixture, at)
+    });
+    for ((host, name), at) in hosts.into_iter().zip(["a", "b"]).zip([1, 2]) {
+        let io = |verb: &str, byte: u8, block: u64| {
+            format!("{verb} -q -P {byte} {}k 4k", at * 1024 + block * 4)
+        };
+        one.run(&[&io("write", 1, 0)]);
+        other.run(&[&io("write", 2, 0), "flush"]);
+        run_ok(&fixture, &["restart", name]);
+        one.run(&[&io("read", 2, 0), &io("write", 3, 1), &io("write", 3, 2)]);
+        crash(&fixture, host);
+        other.run(&[&io("write", 4, 1), "flush"]);
+        mounted.push(fixture.mount(name));
+        one.run(&[&io("read", 4, 1), &io("read", 3, 2)]);
+        std::mem::swap(&mut one, &mut other);
+    }
+    one.kill();
+    other.kill();
+}
+
+#[test_needs(fuse, qemu, linux_6_9)]
+fn a_direct_write_on_the_mount_outlasts_the_older_one_of_a_guest() {
+    let fixture = Fixture::new("neighbour");
+    let a = exporting(&fixture);
+    let (mut guest, mut neighbour) =
+        (Qemu::start(&fixture, "a.raw"), Qemu::start(&fixture, "a/disk"));
+    // From the third on, its writes use a map cache.
+    neighbour.run(&["write -q 0 64k", "flush", "write -q 0 4k", "write -q 0 4k"]);
+    guest.run(&["write -q -P 1 0 9k"]);
+    neighbour.run(&["write -q -P 2 0 4k", "flush"]);
+    neighbour.kill();
+    crash(&fixture, a);
+    let _a = fixture.mount("a");
+    guest.run(&["read -q -P 2 0 4k", "read -q -P 1 4k 5k"]);
+    guest.kill();
+}
+
 /// That of this test's mount namespace.
 fn keeper() -> Option<Pid> {
     let namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();

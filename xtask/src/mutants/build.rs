@@ -42,6 +42,7 @@ const CHANGED: &[&str] = &[
     "vdisk/merge",
     // Exports.
     "export/",
+    "file/listings.rs",
 ];
 const CHECK_ROUNDS_MAX: u32 = 20;
 const SWITCH: &str = include_str!("switch.rs");

@@ -98,6 +98,27 @@ lunfs disk fill restored
 holds "$there/restored" 3 6
 "#;
 
+/// `$old` is replaced by `$new` under a guest, whose unflushed write `dd` has partly overwritten.
+const UPGRADE: &str = r#"
+trap './lunfs unmount --force --deadline 1s upgraded' EXIT
+mkdir upgraded && ln -f "$old" lunfs
+./lunfs mount volume.img upgraded --log upgraded.log
+./lunfs disk create upgraded/overwritten --size 8M
+./lunfs export nbd upgraded/overwritten --socket upgraded.sock
+server="server.type=unix,server.path=$PWD/upgraded.sock"
+coproc qemu-io -t none --image-opts "driver=nbd,$server,reconnect-delay=60"
+guest() { echo "$1" >&"${COPROC[1]}"; read -rd '>' said <&"${COPROC[0]}"; [ "$said" = qemu-io ]; }
+read -rd '>' <&"${COPROC[0]}"
+guest 'write -q -P 1 0 8k'
+dd if=/dev/zero of=upgraded/overwritten bs=4k count=1 conv=notrunc,fsync
+cp --remove-destination "$new" lunfs
+./lunfs restart upgraded
+guest 'read -q -P 0 0 4k'
+guest 'read -q -P 1 4k 4k'
+echo quit >&"${COPROC[1]}"
+wait
+"#;
+
 /// One version's program, in a world of its own. The images of both worlds are one file.
 struct Version {
     name: &'static str,
@@ -150,8 +171,11 @@ pub fn run(params: &Params) -> Result<Measurement> {
     })
 }
 
-/// Both versions have the same features, so an upgrade keeps no host away.
+/// Runs [`UPGRADE`]. Both versions have the same features, so `lunfs upgrade` keeps no host away.
 fn upgrade(old: &Version, new: &Version) -> Result<()> {
+    let mut bash = shell::command("timeout", ["300", "bash", "-euxc", UPGRADE]);
+    bash.env("old", LAST.program()).env("new", new.world.lunfs([]).get_program());
+    shell::output(bash.current_dir(new.world.path("")))?;
     let here = new.mount()?;
     let reply = new.world.json(["upgrade"], &here.point)?;
     ensure!(reply["changed"] == false, "{reply}");

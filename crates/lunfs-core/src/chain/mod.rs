@@ -8,6 +8,7 @@
 //! | `absent`, `source` | waiting for blocks that an incomplete layer lacks; where they are |
 //! | `ancestors` | read-ahead hints |
 //! | `user` | the one host that writes a disk, and the hand-over to the next |
+//! | `effect` | what precedes a change, so that no redo log undoes it |
 //! | `schedule` | when chains are next examined for merging |
 //!
 //! Invariants:
@@ -16,6 +17,7 @@
 
 pub(crate) mod absent;
 pub(crate) mod ancestors;
+pub(crate) mod effect;
 pub(crate) mod lookup;
 pub(crate) mod runs;
 pub(crate) mod schedule;
@@ -30,6 +32,7 @@ use futures_util::future::join_all;
 use lunfs_format::{Access, BlockNo, Content, FileKind, Inode, LayerRef, Superblock, Tree};
 
 use self::absent::Absences;
+use self::effect::{Effect, Listings};
 use self::lookup::Chain;
 use self::schedule::MergeSchedule;
 use crate::base::Base;
@@ -93,6 +96,7 @@ pub(crate) struct Chains {
     locks: Rc<Locks>,
     store: Rc<Store>,
     inodes: Rc<Inodes>,
+    listings: Weak<dyn Listings>,
     /// Cached backing chains, each with the lock that keeps it valid.
     pub(crate) cached: RefCell<BTreeMap<FileId, (BlockNo, Rc<Chain>)>>,
     /// When chains are next examined for layers to merge.
@@ -109,6 +113,7 @@ impl Chains {
         locks: &Rc<Locks>,
         store: &Rc<Store>,
         inodes: &Rc<Inodes>,
+        listings: Weak<dyn Listings>,
     ) -> Rc<Chains> {
         Rc::new_cyclic(|weak| Chains {
             weak: weak.clone(),
@@ -119,6 +124,7 @@ impl Chains {
             locks: locks.clone(),
             store: store.clone(),
             inodes: inodes.clone(),
+            listings,
             cached: RefCell::default(),
             merge_schedule: RefCell::default(),
             absences: Absences::default(),
@@ -126,17 +132,19 @@ impl Chains {
         })
     }
 
-    /// Locks a file's data exclusively.
-    pub(crate) async fn lock_contents(&self, file: FileId) -> Result<Contents> {
+    /// Locks a file's data exclusively, and prepares a change of it.
+    pub(crate) async fn lock_contents(&self, file: FileId, effect: Effect) -> Result<Contents> {
         let guard = self.locks.acquire(file).await?;
         let inode = self.inodes.current(file);
         ensure_file(&inode)?;
         if inode.top.is_none() {
+            Box::pin(self.prepare_change([&guard, &guard], effect)).await?;
             return Ok(Contents::of_file(file, guard));
         }
         drop(guard);
         let (disk, id, guard) = self.lock_disk(file).await?;
         self.become_user(file).await?;
+        Box::pin(self.prepare_change([&disk, &guard], effect)).await?;
         self.inodes.state(file).previous_user.set(None);
         Ok(Contents { id, guard, _disk: Some(disk) })
     }
@@ -223,7 +231,9 @@ impl Chains {
         let first = self.locks.shared_if_held(LockId::from(lock_ids[0])).await?;
         let second = self.locks.shared_if_held(LockId::from(lock_ids[1])).await?;
         // The top may have changed during the wait for the guards.
-        if self.inodes.current_ref(disk).top != Some(top.into()) || !self.may_access(disk, access) {
+        if self.inodes.current_ref(disk).top != Some(top.into())
+            || !self.may_access(disk, access).await
+        {
             return None;
         }
         check_top(top, &self.inodes.current_ref(top)).ok()?;

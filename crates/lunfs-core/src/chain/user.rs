@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use lunfs_format::{Access, Inode};
+use lunfs_format::{Access, Holder, Inode};
 
 use super::Chains;
 use super::absent::Demand;
@@ -35,8 +35,16 @@ const CLEAR_PAUSE: Duration = Duration::from_secs(1);
 
 impl Chains {
     /// Whether this host may do such I/O without `become_user`. The caller holds the guard.
-    pub(super) fn may_access(&self, disk: FileId, access: Access) -> bool {
-        access == Access::Read || self.is_used_by_us(disk)
+    pub(super) async fn may_access(&self, disk: FileId, access: Access) -> bool {
+        access == Access::Read
+            || self.is_used_by_us(disk)
+            || Box::pin(self.needs_no_user(disk)).await
+    }
+
+    async fn needs_no_user(&self, disk: FileId) -> bool {
+        self.inodes.current_ref(disk).user.is_none()
+            && self.is_shared(disk).await == Ok(true)
+            && self.source_mode(disk).await == Ok(None)
     }
 
     /// The caller holds the guard.
@@ -74,10 +82,8 @@ impl Chains {
             self.absences.demand(disk, Demand::Used);
         }
         if self.inodes.is_open(disk) && user != inode.user {
-            let state = self.inodes.state(disk);
-            state.previous_user.set(inode.user.filter(|_| user.is_some()));
-            state.change(|| self.store.cached_inode(disk.addr), |p| p.inode.user = user);
-            self.inodes.wake_write_back();
+            self.inodes.state(disk).previous_user.set(inode.user.filter(|_| user.is_some()));
+            self.set_user(disk, user);
             // No close follows a truncation by name.
             self.clear_user(disk);
         }
@@ -155,11 +161,15 @@ impl Chains {
     /// Ends this host's use of a disk, if any. The caller holds the write guard.
     pub(crate) fn give_up(&self, disk: FileId) {
         if self.inodes.current_ref(disk).user == Some(self.members.me()) {
-            let state = self.inodes.state(disk);
-            let user = state.previous_user.take();
-            state.change(|| self.store.cached_inode(disk.addr), |p| p.inode.user = user);
-            self.inodes.wake_write_back();
+            self.set_user(disk, self.inodes.state(disk).previous_user.take());
         }
+    }
+
+    /// The caller holds the write guard, and no other live host uses the disk.
+    pub(crate) fn set_user(&self, disk: FileId, user: Option<Holder>) {
+        let state = self.inodes.state(disk);
+        state.change(|| self.store.cached_inode(disk.addr), |p| p.inode.user = user);
+        self.inodes.wake_write_back();
     }
 
     /// Releases the locks of a file unless this host is its user. The destination of a migration

@@ -14,6 +14,7 @@ use lunfs_format::Access;
 
 use super::direct::{add_visible, has_map};
 use super::{DataPath, ensure_mutable};
+use crate::chain::effect::Effect;
 use crate::chain::lookup::Chain;
 use crate::chain::runs::Visible;
 use crate::error::Result;
@@ -41,6 +42,16 @@ impl DataPath {
     /// refuse only after a copied write to that extent has begun, or after `MapCache::clear`.
     pub fn fill_cache<'a>(
         &'a self,
+        target: (FileId, &'a Arc<MapCache>),
+        access: (Range<u64>, bool),
+        may_write: &'a dyn Fn(Range<u64>) -> bool,
+    ) -> Boxed<'a, Result<()>> {
+        self.fill_cache_as(Effect::Write, target, access, may_write)
+    }
+
+    pub(crate) fn fill_cache_as<'a>(
+        &'a self,
+        effect: Effect,
         (file, cache): (FileId, &'a Arc<MapCache>),
         (range, is_write): (Range<u64>, bool),
         may_write: &'a dyn Fn(Range<u64>) -> bool,
@@ -52,7 +63,7 @@ impl DataPath {
                 return Ok(());
             };
             let (id, inode) = (contents.id, self.inodes.current_ref(contents.id));
-            if !has_map(&inode) {
+            if !has_map(&inode) || is_write && !self.chains.is_prepared(file, effect).await? {
                 return Ok(());
             }
             let (state, chain) = (self.inodes.state(id), self.chains.chain(id).await?);

@@ -22,6 +22,7 @@ use lunfs_format::{Access, Content, Inode, MapEntry};
 use super::DataPath;
 use super::transfer::{DirectEnd, is_whole_blocks};
 use crate::chain::SharedContents;
+use crate::chain::effect::Effect;
 use crate::chain::lookup::Chain;
 use crate::chain::runs::{BlockRun, Visible};
 use crate::device::InFlight;
@@ -135,6 +136,16 @@ impl DataPath {
         at: u64,
         len: u64,
     ) -> Boxed<'_, Result<Option<DirectIo>>> {
+        self.map_direct_write_as(Effect::Write, file, at, len)
+    }
+
+    pub(crate) fn map_direct_write_as(
+        &self,
+        effect: Effect,
+        file: FileId,
+        at: u64,
+        len: u64,
+    ) -> Boxed<'_, Result<Option<DirectIo>>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
             let end = at.checked_add(len).filter(|end| is_whole_blocks(&(at..*end)));
@@ -142,7 +153,8 @@ impl DataPath {
             // `share_for_writing` may write pending extents back, which needs space.
             self.store
                 .with_space(async || {
-                    let Some((contents, state)) = self.share_for_writing(file, end).await? else {
+                    let Some((contents, state)) = self.share_for_writing(file, end, effect).await?
+                    else {
                         return Ok(None);
                     };
                     let (mut segments, mut extent_guards) = (Vec::new(), Vec::new());

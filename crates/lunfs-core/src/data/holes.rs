@@ -15,6 +15,7 @@ use lunfs_format::{BLOCK, Content, Entry, MapEntry, MapRun};
 use super::place::Layout;
 use super::truncate::STEPS_MAX;
 use super::{DataPath, ENTRIES_MAX, ensure_mutable, to_usize};
+use crate::chain::effect::Effect;
 use crate::chain::lookup::Chain;
 use crate::error::{Error, Kind, Result};
 use crate::inode::ensure_file;
@@ -52,6 +53,20 @@ impl DataPath {
         len: u64,
         mode: Fallocate,
     ) -> Boxed<'_, Result<()>> {
+        let effect = match mode {
+            Fallocate::Allocate { .. } => Effect::None,
+            Fallocate::PunchHole | Fallocate::ZeroRange { .. } => Effect::Write,
+        };
+        self.fallocate_as(effect, file, (at, len), mode)
+    }
+
+    pub(crate) fn fallocate_as(
+        &self,
+        effect: Effect,
+        file: FileId,
+        (at, len): (u64, u64),
+        mode: Fallocate,
+    ) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
             if len == 0 {
@@ -87,7 +102,7 @@ impl DataPath {
                     }
                     _ => (end, mode),
                 };
-                done = self.fallocate_step(file, (from, to - from, to), step, &allocated).await;
+                done = self.fallocate_step(file, from..to, (step, effect), &allocated).await;
             }
             if done.as_ref().is_err_and(|e| e.kind == Kind::NoSpace) {
                 // A partial allocation is useless to the caller and would leave the volume full.
@@ -102,12 +117,13 @@ impl DataPath {
     async fn fallocate_step(
         &self,
         file: FileId,
-        (at, len, end): (u64, u64, u64),
-        mode: Fallocate,
+        Range { start: at, end }: Range<u64>,
+        (mode, effect): (Fallocate, Effect),
         allocated: &RefCell<Vec<Range<u64>>>,
     ) -> Result<u64> {
+        let len = end - at;
         self.with_space_and_source(async || {
-            let held = self.chains.lock_contents(file).await?;
+            let held = self.chains.lock_contents(file, effect).await?;
             let punch = match self.is_thick(file).await? {
                 true => ZeroMode::KeepAllocated,
                 false => ZeroMode::Deallocate,
@@ -208,7 +224,7 @@ impl DataPath {
     async fn free_unwritten(&self, id: FileId, extents: Vec<Range<u64>>) -> Result<()> {
         self.store
             .with_space(async || {
-                let held = self.chains.lock_contents(id).await?;
+                let held = self.chains.lock_contents(id, Effect::None).await?;
                 let (guard, id) = (&held.guard, held.id);
                 let state = self.inodes.state(id);
                 for (count, index) in extents.iter().cloned().flatten().enumerate() {

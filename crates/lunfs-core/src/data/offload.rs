@@ -9,6 +9,7 @@ use lunfs_format::MapRun;
 
 use super::DataPath;
 use super::plan::ExtentWrite;
+use crate::chain::effect::Effect;
 use crate::env::Offload;
 use crate::error::{Error, Kind, Result};
 use crate::inode::map::{BLOCK_SIZE, EXTENT};
@@ -44,7 +45,8 @@ impl DataPath {
                     self.fsync(file).await?;
                 }
             }
-            let (contents, state) = self.share_for_writing(file, end).await?.ok_or_else(unfit)?;
+            let shared = self.share_for_writing(file, end, Effect::Write).await?;
+            let (contents, state) = shared.ok_or_else(unfit)?;
             let mut plans = Vec::new();
             for index in at / EXTENT..end / EXTENT {
                 plans.push(self.plan_allocated(&state, index).await?.ok_or_else(unfit)?);
@@ -64,7 +66,8 @@ impl DataPath {
             self.options.ensure_writable()?;
             for first in extents.clone().step_by((OFFLOAD_MAX / EXTENT) as usize) {
                 let end = extents.end.min(first + OFFLOAD_MAX / EXTENT);
-                let shared = self.share_for_writing(file, (first + 1) * EXTENT).await?;
+                let shared =
+                    self.share_for_writing(file, (first + 1) * EXTENT, Effect::None).await?;
                 let Some((contents, state)) = shared else { break };
                 let (inode, mut plans) = (self.inodes.current_ref(contents.id), Vec::new());
                 if inode.layer.below.is_some() {
@@ -85,7 +88,7 @@ impl DataPath {
 
     /// Whether all blocks of these extents are the file's, even after a crash.
     async fn owns_durably(&self, file: FileId, (at, end): (u64, u64)) -> Result<bool> {
-        let Some((contents, state)) = self.share_for_writing(file, end).await? else {
+        let Some((contents, state)) = self.share_for_writing(file, end, Effect::None).await? else {
             return Ok(false);
         };
         for index in at / EXTENT..end / EXTENT {

@@ -14,6 +14,7 @@ use lunfs_format::{Access, BlockNo, Content, FileKind, Tree};
 use super::place::Layout;
 use super::plan::{Target, writes_of};
 use super::{DataPath, INLINE_MAX, ensure_mutable, to_usize};
+use crate::chain::effect::Effect;
 use crate::chain::{Contents, SharedContents};
 use crate::device::policy::Origin;
 use crate::env::Bytes;
@@ -30,17 +31,27 @@ struct Conditions {
     may_grow: bool,
     /// The required value of `remote_changes`.
     unless_changed: Option<u64>,
+    effect: Effect,
 }
+
+const WITHIN_SIZE: Conditions =
+    Conditions { may_grow: false, unless_changed: None, effect: Effect::Write };
 
 impl DataPath {
     /// Writes all of `data`. It is durable after `fsync`.
     pub fn write(&self, file: FileId, at: u64, data: Vec<u8>) -> Boxed<'_, Result<()>> {
-        self.write_if(file, at, data.into(), Conditions { may_grow: true, unless_changed: None })
+        self.write_if(file, at, data.into(), Conditions { may_grow: true, ..WITHIN_SIZE })
     }
 
     /// Like `write`, but never extends the file: a guest may not know yet that its disk has shrunk.
-    pub fn write_within_size(&self, file: FileId, at: u64, data: Bytes) -> Boxed<'_, Result<()>> {
-        let conditions = Conditions { may_grow: false, unless_changed: None };
+    pub fn write_within_size(
+        &self,
+        file: FileId,
+        at: u64,
+        data: Bytes,
+        effect: Effect,
+    ) -> Boxed<'_, Result<()>> {
+        let conditions = Conditions { effect, ..WITHIN_SIZE };
         self.store.acquire_ahead();
         self.write_if(file, at, data, conditions)
     }
@@ -54,7 +65,7 @@ impl DataPath {
         data: Vec<u8>,
         changes: u64,
     ) -> Boxed<'_, Result<()>> {
-        let conditions = Conditions { may_grow: false, unless_changed: Some(changes) };
+        let conditions = Conditions { unless_changed: Some(changes), ..WITHIN_SIZE };
         self.write_if(file, at, data.into(), conditions)
     }
 
@@ -75,8 +86,7 @@ impl DataPath {
                     return Ok(());
                 }
                 // Boxed, since the slow path would bloat the future of every write.
-                let held =
-                    Box::pin(self.lock_for_write(file, conditions.may_grow.then_some(at))).await?;
+                let held = Box::pin(self.lock_for_write(file, at, conditions)).await?;
                 self.inodes.ensure_unchanged(file, conditions.unless_changed)?;
                 if !conditions.may_grow && end > self.inodes.current(held.id).size {
                     return Err(Error::new(Kind::TooLarge, "beyond the end of the disk"));
@@ -87,14 +97,20 @@ impl DataPath {
         })
     }
 
-    /// Locks a file's data. A thick disk first gets the space up to `gap_end`.
-    async fn lock_for_write(&self, file: FileId, gap_end: Option<u64>) -> Result<Contents> {
-        let held = self.chains.lock_contents(file).await?;
+    /// Locks a file's data. A thick disk first gets the space up to `at`, if it may grow.
+    async fn lock_for_write(
+        &self,
+        file: FileId,
+        at: u64,
+        conditions: Conditions,
+    ) -> Result<Contents> {
+        let (effect, gap_end) = (conditions.effect, conditions.may_grow.then_some(at));
+        let held = self.chains.lock_contents(file, effect).await?;
         match gap_end.filter(|end| *end > self.inodes.current_ref(held.id).size) {
             Some(end) if self.is_thick(file).await? => {
                 drop(held);
                 self.allocate_growth(file, end).await?;
-                self.chains.lock_contents(file).await
+                self.chains.lock_contents(file, effect).await
             }
             _ => Ok(held),
         }
@@ -106,7 +122,7 @@ impl DataPath {
         Box::pin(async move {
             self.options.ensure_writable()?;
             self.with_space_and_source(async || {
-                let held = self.chains.lock_contents(file).await?;
+                let held = self.chains.lock_contents(file, Effect::Write).await?;
                 let at = self.inodes.current(held.id).size;
                 if at.saturating_add(data.len() as u64) > SIZE_MAX {
                     return Err(Error::new(Kind::TooLarge, "beyond the largest size of a file"));
@@ -131,7 +147,8 @@ impl DataPath {
             return Ok(false);
         }
         let end = at + data.len() as u64;
-        let Some((contents, state)) = self.share_for_writing(file, end).await? else {
+        let Some((contents, state)) = self.share_for_writing(file, end, conditions.effect).await?
+        else {
             return Ok(false);
         };
         self.inodes.ensure_unchanged(file, conditions.unless_changed)?;
@@ -140,11 +157,13 @@ impl DataPath {
         Ok(true)
     }
 
-    /// Takes shared guards if the file has a map and reaches `end`. Also returns its state.
+    /// Takes shared guards if the file has a map, reaches `end`, and is prepared for the write.
+    /// Also returns its state.
     pub(super) async fn share_for_writing(
         &self,
         file: FileId,
         end: u64,
+        effect: Effect,
     ) -> Result<Option<(SharedContents, Rc<InodeState>)>> {
         while let Some(shared) = self.chains.try_lock_contents_shared(file, Access::Write).await {
             let (id, inode) = (shared.id, self.inodes.current_ref(shared.id));
@@ -152,6 +171,9 @@ impl DataPath {
                 return Ok(None);
             }
             ensure_mutable(id, &inode)?;
+            if !self.chains.is_prepared(file, effect).await? {
+                return Ok(None);
+            }
             let state = self.inodes.state(id);
             self.inodes.state(file).previous_user.set(None);
             if !self.needs_write_back(&state) {

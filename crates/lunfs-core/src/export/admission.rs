@@ -1,11 +1,22 @@
 //! Admission of clients: acquiring the disk, and replaying the redo log of a dead daemon for a
 //! client that reconnects (R25).
 
+use lunfs_format::Holder;
+
 use super::BlockFile;
 use super::machine::Client;
-use super::redo_log::{Change, DeadLog, had_another_file, is_restored, last_values, nanoseconds};
+use super::redo_log::{
+    Change, DeadLog, Header, RedoLog, WaitingVm, had_another_file, is_restored, last_values, within,
+};
+use super::resumption::{Refusal, Resumption};
+use super::served::list_older_log;
+use crate::chain::effect::{Changes, Effect};
 use crate::error::{Error, Kind, Result};
+use crate::file::listings::Listing;
+use crate::types::Boxed;
 
+/// The longest change that is compared with the file.
+const COMPARED_MAX: u64 = 64 << 20;
 /// How many daemons of other mounts may die during one admission.
 const DEATHS_MAX: u32 = 8;
 
@@ -21,10 +32,16 @@ impl BlockFile {
                 return Err(Error::new(Kind::Stale, "another writer has used the disk since"));
             }
             let dead = log.lock_dead_log(client);
-            if dead.is_none() {
-                self.ensure_log_is_present(log, client).await?;
+            if dead.is_some() || WaitingVm::at(log.location.clone(), self.id).is_some() {
+                list_older_log(&self.volume, self.id, &log.location).await?;
             }
-            let dead = self.acquire_and_replay(dead).await?;
+            let dead = match dead {
+                Some(dead) => Some(self.resume_with_log(log, client, dead).await?),
+                None => self.acquire_without_log(log, client).await.map(|()| None)?,
+            };
+            // Direct writes are not logged, so the map entries of earlier writes must be durable.
+            // The client joins only afterwards, because a refused client never calls `leave`.
+            self.flush().await?;
             // Another mount on this machine may have held the log during `lock_dead_log` and died
             // since.
             if dead.is_none() && log.dead_log_lists(client) {
@@ -32,7 +49,8 @@ impl BlockFile {
             }
             log.join(client, dead, self.volume.me());
             // After the log has the client: a crash in between must not look like a missing log.
-            self.list_as_served(log, client).await;
+            // After a failure, its first change tries again.
+            drop(self.list_clients(log, None).await);
             if self.is_disk {
                 self.boot_trace.arm();
             }
@@ -56,99 +74,202 @@ impl BlockFile {
         Ok(())
     }
 
+    /// Why the next daemon would refuse a client after a restart now. First mends what it can.
+    pub fn refusal_after_restart(&self) -> Boxed<'_, Result<Option<Refusal>>> {
+        Box::pin(async move {
+            let Some(log) = self.redo_log() else { return Ok(None) };
+            let _admission = log.admission.lock().await;
+            let clients = self.admitted.borrow().clone();
+            if clients.is_empty() {
+                return Ok(None);
+            }
+            self.volume.disks.acquire_disk(self.id, None).await?;
+            self.list_clients(log, None).await?;
+            for client in clients {
+                if let Some(refusal) = self.resumption_after_restart(log, client).await?.refusal() {
+                    return Ok(Some(refusal));
+                }
+            }
+            Ok(None)
+        })
+    }
+
+    /// A restart leaves no entries. A host that has the file open is taken to write meanwhile.
+    async fn resumption_after_restart(
+        &self,
+        log: &RedoLog,
+        client: Option<Client>,
+    ) -> Result<Resumption> {
+        let (volume, mut listings) = (&self.volume, self.listings_of(client).await?);
+        listings.retain(|listing| listing.host == volume.me());
+        let has_client = |it: &Header| log.owns_file() && it.clients.iter().any(|it| it.is(client));
+        let header = log.location.header().filter(has_client);
+        let facts = self.resumption(&listings, header.as_ref(), &[volume.me()]).await?;
+        let _guard = volume.locks.acquire(self.id).await?;
+        let is_written =
+            facts.is_last_user.is_none() && volume.files.remote_writer(self.id).await?.is_some();
+        // A client of another mount on this machine would take the log over, unless it shares too.
+        let is_rival = |it: &Listing| {
+            it.is_exclusive
+                && listings.iter().any(|own| own.has_log && own.key == it.key)
+                && !volume.members.has_ended(it.host)
+        };
+        let is_shared =
+            facts.is_shared && !volume.files.listings(self.id).await?.iter().any(is_rival);
+        Ok(Resumption { is_shared, changes: Some(Changes { is_written, cut_to: None }), ..facts })
+    }
+
+    /// The facts for a client with these listings and this log, whom `daemons` have served.
+    async fn resumption(
+        &self,
+        listings: &[Listing],
+        log: Option<&Header>,
+        daemons: &[Holder],
+    ) -> Result<Resumption> {
+        let volume = &self.volume;
+        let _operation = volume.lifecycle.operation()?;
+        let ctime = volume.files.getattr(self.id).await?.ctime;
+        let _guard = volume.locks.acquire(self.id).await?;
+        let is_older = log.is_some_and(|log| !log.has_listing);
+        let changes = listings.iter().map(|listing| listing.changes).reduce(Changes::and);
+        // A daemon before 0.5.0 kept its entries while the other clients wrote.
+        let unseen = Changes { is_written: is_older && self.is_shared(), cut_to: None };
+        Ok(Resumption {
+            // The first client that returns decides for all of its daemon.
+            is_shared: self.is_shared() && (is_older || listings.iter().all(|it| !it.is_exclusive)),
+            is_log_missing: log.is_none() && listings.iter().any(|listing| listing.has_log),
+            is_restored: log.is_some_and(|log| is_restored(volume, ctime, log.durable_ctime)),
+            has_unreported_loss: log.is_none() && self.has_flush_failed_since(listings),
+            replay_end: 0,
+            changes: changes.map(|changes| changes.and(unseen)),
+            is_last_user: volume.disks.is_last_user(self.id, daemons).await?,
+            has_other_machines: volume.key().is_some(),
+        })
+    }
+
+    fn has_flush_failed_since(&self, listings: &[Listing]) -> bool {
+        listings.iter().any(|listing| listing.failed_flushes < self.machine.failed_flushes())
+    }
+
+    /// Acquires the disk for a new client, or for one whose daemon had no log or has lost it.
+    async fn acquire_without_log(&self, log: &RedoLog, client: Option<Client>) -> Result<()> {
+        let is_in = |all: Vec<Client>| all.iter().any(|it| it.is(client));
+        // The log first, since another mount removes a client from its listing first.
+        let (is_ours, was_logged) = (is_in(log.clients_without(None)), is_in(log.clients()));
+        let mut listings = Vec::new();
+        for listing in self.listings_of(client).await? {
+            let is_former = match listing.has_log {
+                true => !was_logged && !is_in(log.clients()),
+                false => !self.volume.members.confirm_incarnation(listing.host).await?,
+            };
+            listings.extend(
+                (is_former && !is_ours && listing.host != self.volume.me()).then_some(listing),
+            );
+        }
+        if listings.is_empty() {
+            return self.acquire_after(None).await;
+        }
+        let daemons = Vec::from_iter(listings.iter().map(|listing| listing.host));
+        match self.resumption(&listings, None, &daemons).await?.refusal() {
+            Some(refusal) => Err(refused(refusal, log)),
+            None => self.acquire_after(Some(&daemons)).await,
+        }
+    }
+
     /// Acquires the disk and replays the log of a reconnecting client. If the replay fails, the log
     /// stays for the next attempt.
-    ///
-    /// It ends with a flush, for two reasons: direct writes are not logged, so the map entries of
-    /// earlier writes through the mount must be durable; and other clients' log entries must not be
-    /// replayed over them. The client is registered only afterwards, because a refused client never
-    /// calls `leave`.
-    async fn acquire_and_replay(&self, dead: Option<DeadLog>) -> Result<Option<DeadLog>> {
-        let Some(mut dead) = dead else {
-            self.volume.disks.acquire_disk(self.id, None).await?;
-            self.flush().await?;
-            return Ok(None);
+    async fn resume_with_log(
+        &self,
+        log: &RedoLog,
+        client: Option<Client>,
+        mut dead: DeadLog,
+    ) -> Result<DeadLog> {
+        // The listing before the size: a cut between the two then fails the replay.
+        let own = self.listing_of_log(&dead).await?;
+        let changes = self.changes_to_replay(&dead).await?;
+        // The log has no listing if its daemon died between the two. Its predecessor's then counts.
+        let listings = match &own {
+            None if changes.is_empty() => self.listings_of(client).await?,
+            own => Vec::from_iter(own.clone()),
         };
+        let facts =
+            self.resumption(&listings, Some(&dead.header), &dead.header.incarnations).await?;
+        let ends = changes.iter().map(Change::range).map(|(at, len)| at + len);
+        if let Some(refusal) =
+            (Resumption { replay_end: ends.max().unwrap_or(0), ..facts }).refusal()
+        {
+            dead.refuse();
+            return Err(refused(refusal, log));
+        }
+        dead.header.has_lost_writes |= self.has_flush_failed_since(&listings);
+        self.acquire_for(&mut dead).await?;
+        if let Some(own) = own.filter(|_| !changes.is_empty()) {
+            for change in changes {
+                self.apply(change, Effect::Replay(own.host, own.changes)).await?;
+            }
+            let (name, count) = (&self.name, dead.changes.len());
+            tracing::info!(
+                event = "export",
+                "{name}: replayed {count} unflushed changes of a dead daemon"
+            );
+        }
+        Ok(dead)
+    }
+
+    /// It is found by its daemon, since a log gets another name when its LUN gets another number.
+    async fn listing_of_log(&self, dead: &DeadLog) -> Result<Option<Listing>> {
+        let _operation = self.volume.lifecycle.operation()?;
+        let _guard = self.volume.locks.acquire(self.id).await?;
+        let mut all = self.volume.files.listings(self.id).await?.into_iter();
+        Ok(all.find(|listing| Some(listing.host) == dead.header.served_by()))
+    }
+
+    /// Each byte once, as far as the file still reaches.
+    async fn changes_to_replay(&self, dead: &DeadLog) -> Result<Vec<Change>> {
+        let size = self.size().await?;
+        let inside = Vec::from_iter(dead.changes.iter().filter_map(|change| within(change, size)));
+        let mut changes = Vec::new();
+        for change in last_values(inside.iter()) {
+            // Daemons before 0.5.0 log for shared exports, whose clients resume only if no replay
+            // is needed.
+            if !self.is_shared() || !self.has_bytes_of(&change).await? {
+                changes.push(change);
+            }
+        }
+        Ok(changes)
+    }
+
+    async fn has_bytes_of(&self, change: &Change) -> Result<bool> {
+        let (at, len @ ..=COMPARED_MAX) = change.range() else { return Ok(false) };
+        let found = self.volume.data.read(self.id, at, len as usize).await?;
+        Ok(match change {
+            Change::Write { bytes, .. } => found == *bytes,
+            Change::Zero { .. } => found.iter().all(|byte| *byte == 0),
+        })
+    }
+
+    async fn acquire_for(&self, dead: &mut DeadLog) -> Result<()> {
         // Log this incarnation before it becomes the disk's user, in case it dies during the
         // replay.
         let incarnations = dead.header.incarnations.clone();
-        dead.header.incarnations.retain(|it| *it != self.volume.me());
-        dead.header.incarnations.insert(0, self.volume.me());
-        dead.save_header();
-        let acquiring = async {
-            let matches_log = self.matches_log(&dead).await?;
-            Ok::<_, Error>(
-                matches_log && self.volume.disks.acquire_disk(self.id, Some(&incarnations)).await?,
-            )
-        };
-        match acquiring.await {
-            Ok(true) => {}
-            Ok(false) => {
-                dead.refuse();
-                let why = "the disk was written or replaced by an older one since its daemon \
-                           died, or is a plain file that another machine may have written, so the \
-                           guest's caches may not match it: stop this VM and start it again";
-                return Err(Error::new(Kind::Invalid, why));
-            }
-            Err(error) => {
-                if error.kind == Kind::Busy {
-                    dead.header.incarnations = incarnations;
-                    dead.save_header();
-                }
-                return Err(error);
-            }
-        }
-        // This incarnation is now the disk's user. If it dies during the replay, no other writer
-        // has changed the disk, and the next daemon starts over.
-        dead.header.partial_replay_mtime = 0;
-        dead.save_header();
-        if let Err(error) = self.replay(&dead).await {
-            // The disk's user field would not reveal a local write before the VM reconnects, so
-            // store the modification time. A stopped volume accepts no such write.
-            dead.header.partial_replay_mtime = match self.synced_mtime().await {
-                Err(e) if e.kind == Kind::Stopped => 0,
-                changed => changed.unwrap_or(u64::MAX),
-            };
+        if !incarnations.contains(&self.volume.me()) {
+            dead.header.incarnations.insert(0, self.volume.me());
             dead.save_header();
-            return Err(error);
         }
-        if !dead.changes.is_empty() {
-            tracing::info!(
-                event = "export",
-                "{}: replayed {} unflushed changes of a dead daemon",
-                self.name,
-                dead.changes.len()
-            );
+        let acquired = self.acquire_after(Some(&incarnations)).await;
+        if acquired.as_ref().is_err_and(|error| error.kind == Kind::Busy) {
+            dead.header.incarnations = incarnations;
+            dead.save_header();
         }
-        Ok(Some(dead))
+        acquired
     }
 
-    /// Whether the file's timestamps match the dead daemon's log. A disk's user field is checked
-    /// too, when the disk is acquired.
-    async fn matches_log(&self, dead: &DeadLog) -> Result<bool> {
-        let (since, durable) = (dead.header.partial_replay_mtime, dead.header.durable_ctime);
-        let ctime = self.volume.files.getattr(self.id).await?.ctime;
-        let is_older = is_restored(&self.volume, ctime, durable);
-        Ok(!is_older && (since == 0 || since == self.synced_mtime().await?))
-    }
-
-    /// Syncs the file and returns its modification time in nanoseconds since the epoch.
-    async fn synced_mtime(&self) -> Result<u64> {
-        self.volume.data.fsync(self.id).await?;
-        Ok(nanoseconds(self.volume.files.getattr(self.id).await?.mtime))
-    }
-
-    async fn replay(&self, dead: &DeadLog) -> Result<()> {
-        let size = self.size().await?;
-        // The file may have been truncated since.
-        let fits = |change: &&Change| {
-            let (at, len) = change.range();
-            at.checked_add(len).is_some_and(|end| end <= size)
-        };
-        for change in last_values(dead.changes.iter().filter(fits)) {
-            self.apply(change).await?;
+    /// After `Busy`, the next attempt decides anew.
+    async fn acquire_after(&self, daemons: Option<&[Holder]>) -> Result<()> {
+        match self.volume.disks.acquire_disk(self.id, daemons).await? {
+            true => Ok(()),
+            false => Err(Error::new(Kind::Busy, "another host has just used the disk")),
         }
-        self.flush().await
     }
 
     /// Flushes and unregisters a client, so that its entries are never replayed over the data of
@@ -170,4 +291,15 @@ impl BlockFile {
             );
         }
     }
+}
+
+fn refused(refusal: Refusal, log: &RedoLog) -> Error {
+    let path =
+        (refusal == Refusal::LogMissing).then(|| format!(" ({})", log.location.path.display()));
+    let why = format!(
+        "it cannot resume, since {refusal}{}. Its unflushed writes may be lost, as in a power \
+         failure: stop this VM and start it again",
+        path.unwrap_or_default()
+    );
+    Error::new(Kind::Invalid, why)
 }

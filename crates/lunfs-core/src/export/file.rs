@@ -64,6 +64,8 @@ pub struct BlockFile {
     pub(super) entering: Cell<usize>,
     /// The connections that wait for the file without holding anything of it.
     pub(super) standbys: RefCell<Vec<Option<Client>>>,
+    /// The last client that could not resume.
+    pub(super) refused: Cell<Option<Client>>,
     /// See `expect_migration`.
     pub(super) incoming: Incoming,
     /// Its handle is writable, and marked as idle.
@@ -97,6 +99,7 @@ impl BlockFile {
             admitted: RefCell::default(),
             entering: Cell::new(0),
             standbys: RefCell::default(),
+            refused: Cell::new(None),
             incoming: Incoming::default(),
             is_idle: Cell::new(false),
             is_write_protected: Cell::new(false),
@@ -144,6 +147,11 @@ impl BlockFile {
     /// The export number that owns its writer lock. `None`: it is read-only or shared.
     pub fn writer_lock(&self) -> Option<u64> {
         self.writable.as_ref()?.writer_lock
+    }
+
+    /// Whether its clients write beside others on purpose.
+    pub(super) fn is_shared(&self) -> bool {
+        self.writable.as_ref().is_some_and(|writable| writable.writer_lock.is_none())
     }
 
     pub(super) fn redo_log(&self) -> Option<&Rc<RedoLog>> {

@@ -15,6 +15,8 @@ use crate::types::Boxed;
 /// Full flushes in each period.
 const FULL_MAX: u32 = 4;
 const PERIOD: Duration = Duration::from_millis(100);
+/// How far behind the clock of another machine that writes the same file may be, in nanoseconds.
+const SKEW_MAX: u64 = 10_000_000_000;
 
 /// Counts a flush that begins now, and returns whether it is a full one.
 fn count_flush(period: &Cell<Option<(Instant, u32)>>, now: Instant) -> bool {
@@ -31,7 +33,8 @@ impl BlockFile {
         Box::pin(async move {
             self.cache.end_streak();
             self.save_trace_if_due();
-            let flushed = match count_flush(&self.full_flushes, self.volume.device.now()) {
+            let arrived = self.volume.device.now();
+            let flushed = match count_flush(&self.full_flushes, arrived) {
                 true => self.flush().await,
                 false => self.flush_without_times().await,
             };
@@ -41,8 +44,10 @@ impl BlockFile {
                 // succeed although writes were lost.
                 log.set_lost_writes();
             }
-            // Reported once, after which the guest knows that it cannot trust the disk.
-            if log.take_lost_writes() {
+            let during = arrived..self.volume.device.now();
+            if self.volume.has_lost_writes()
+                || log.report_lost_writes(&self.admitted.borrow(), during)
+            {
                 let why = "the storage failed to flush: earlier writes may be lost";
                 return Err(Error::new(Kind::Io, why));
             }
@@ -64,7 +69,9 @@ impl BlockFile {
             if !has_times && is_changed {
                 log.note_changed();
             }
-            log.flushed(flush, attr.filter(|_| has_times).map(|attr| nanoseconds(attr.ctime)));
+            let skew = if self.is_shared() && self.volume.key().is_some() { SKEW_MAX } else { 0 };
+            let ctime = attr.filter(|_| has_times).map(|attr| nanoseconds(attr.ctime));
+            log.flushed(flush, ctime.map(|ctime| ctime.saturating_sub(skew)));
             Ok(())
         })
     }

@@ -330,9 +330,8 @@ impl BlockFile {
     ) -> Result<()> {
         let Some(log) = self.redo_log() else { return Ok(()) };
         self.flush().await?;
-        if log.take_lost_writes() {
+        if !log.confirm_delivery(guest.client) {
             // The guest's next flush reports it, which a destination could not.
-            log.set_lost_writes();
             return Err(Error::new(Kind::Io, "the storage has lost writes of this guest"));
         }
         if guest.phase.get() != Phase::Writer {

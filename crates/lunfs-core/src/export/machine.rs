@@ -47,6 +47,8 @@ pub trait Machine {
     fn is_alive(&self, client: &Client) -> bool;
     /// The name of a process, for messages.
     fn process_name(&self, pid: u64) -> Option<String>;
+    /// How many flushes of the LUN had failed on this machine when this daemon opened it.
+    fn failed_flushes(&self) -> u64;
     /// The size of each half of a log, which is the same for all daemons.
     fn half_len(&self) -> u64;
     /// The logs of all daemons, dead or alive.

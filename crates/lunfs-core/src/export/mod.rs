@@ -12,10 +12,11 @@
 //!   blocks that the log does not name.
 //! - R24: an entry is dropped only by a flush that began after its change had completed. A failed
 //!   flush reaches a client, even through the next daemon.
-//! - R25: a client resumes only after the replay of its log, and only if no other client has
-//!   written since and the file is as new as its last flush.
+//! - R25: a client resumes only after the replay of its log, and only if the file is as new as its
+//!   last flush and, unless its export is shared, nothing else has written it since.
 //! - R26: unless the file is shared on purpose, a guest writes only under the writer lock, and
 //!   migrates only with all its writes durable.
+//! - R34: a replay changes no byte that anything has changed since (`chain/effect.rs`).
 //!
 //! | file | job |
 //! |---|---|
@@ -25,7 +26,7 @@
 //! | `file` | `BlockFile`: one export's handle of a file |
 //! | `write` | the choice between the two paths, and logged changes (R23) |
 //! | `flush` | a client's flush (R24) |
-//! | `admission`, `served` | replay or refusal when a client connects (R25) |
+//! | `admission`, `resumption`, `served` | replay or refusal when a client connects (R25) |
 //! | `writer`, `standby`, `guest` | the writer lock, and migration (R26) |
 //! | `boot_trace` | what a guest reads while it boots |
 //! | `handles/` | the same for processes that open an export as a file |
@@ -39,6 +40,7 @@ mod guest;
 mod handles;
 pub mod machine;
 pub mod redo_log;
+mod resumption;
 mod served;
 mod standby;
 mod write;
@@ -48,5 +50,6 @@ pub use boot_trace::BootTrace;
 pub use file::{BlockFile, ImageProbe, Writable};
 pub use guest::{Admission, Guest, Origin, Position, Rings, forget_guest};
 pub use handles::{Handle, HandleTable, Handles, TableStore, handle_id};
-pub use served::unlist_all;
+pub use resumption::{Refusal, Resumption};
+pub use served::{list_older_log, unlist_all};
 pub use writer::{Attachment, holders};

@@ -1,120 +1,179 @@
-//! The processes that a file's redo log serves, listed in an attribute of the file.
-//!
-//! Without its log, the client of a dead daemon looks like a new one, and would resume without its
-//! unflushed writes. The list is on the LUN, so it survives whatever removes or hides `/run`.
+//! Keeps this daemon's listing in a file current (`file/listings.rs`).
 //!
 //! Invariants:
-//! - A process is listed only while the log has it too. So one that only the list has is refused.
-//! - Only the daemon that owns the log changes the list, under the log's `admission` lock.
-//! - The list names one log of one boot. To other machines and copies of the volume it is empty.
+//! - A client is listed before its first change, and until its writes are durable.
+//! - A listing says that the redo log has a process only while it does. So if only the listing has
+//!   it, the log was removed or hidden.
+//! - The listing changes under the log's `admission` lock.
 
 use std::hash::Hasher as _;
 
+use lunfs_format::Holder;
 use siphasher::sip::SipHasher24;
 
 use super::BlockFile;
 use super::machine::Client;
-use super::redo_log::RedoLog;
+use super::redo_log::{LogLocation, RedoLog, nanoseconds};
+use crate::chain::effect::Changes;
 use crate::error::{Error, Kind, Result};
-use crate::file::attributes::SERVED_XATTR;
-use crate::types::{FileId, XattrMode};
+use crate::file::attributes::read_value;
+use crate::file::listings::{self, CLIENTS_XATTR, Listing, numbers};
+use crate::inode::ensure_file;
+use crate::store::load::HeldTree;
+use crate::types::FileId;
 use crate::volume::Volume;
 
-/// Listed processes, so that the attribute fits the inode.
-const PROCESSES_MAX: usize = 16;
+/// The listings of dead daemons that are kept. Those of a machine that has rebooted never go
+/// otherwise.
+const ENDED_MAX: usize = 8;
+/// The list of versions before 0.5.0: a key, and then processes.
+const SERVED_XATTR: &[u8] = b"trusted.lunfs-served";
+
+fn process_of(client: &Client) -> [u64; 2] {
+    [client.pid, client.start]
+}
 
 impl BlockFile {
-    /// Refuses a client that a dead daemon has served, but that no log lists.
-    pub(super) async fn ensure_log_is_present(
-        &self,
-        log: &RedoLog,
-        client: Option<Client>,
-    ) -> Result<()> {
-        let is_in = |all: Vec<Client>| all.iter().any(|it| it.is(client));
-        // The list is read again, since another mount may have removed the client from both.
-        if !is_in(self.served(log).await?)
-            || is_in(log.clients())
-            || !is_in(self.served(log).await?)
-        {
-            return Ok(());
-        }
-        let why = format!(
-            "its daemon has died, and the redo log {} is missing, so its last writes may be lost: \
-             if a mount hides the log, remove that; otherwise stop this VM, start it again and \
-             check its file systems",
-            log.location.path.display()
+    /// The listings of this machine's daemons that have this process. Takes no lock.
+    pub(super) async fn listings_of(&self, client: Option<Client>) -> Result<Vec<Listing>> {
+        let Some((log, client)) = self.redo_log().zip(client) else { return Ok(Vec::new()) };
+        let reading = self.volume.inodes.with_metadata(self.id, async |view| {
+            let read = |name| read_value(view, &view.inode.xattrs, name);
+            let mut all = listings::decode(&read(CLIENTS_XATTR).await?.unwrap_or_default());
+            all.extend(self.decode_older(&read(SERVED_XATTR).await?.unwrap_or_default()));
+            Ok(all)
+        });
+        let (mut all, key) = (reading.await?, log_key(&log.location)?);
+        all.retain(|it| it.key == key && it.processes.contains(&process_of(&client)));
+        Ok(all)
+    }
+
+    fn decode_older(&self, value: &[u8]) -> Option<Listing> {
+        let (fields, failed_flushes) = (numbers(value), self.machine.failed_flushes());
+        let (&key, rest) = fields.split_first()?;
+        let processes = rest.as_chunks().0.to_vec();
+        Some(Listing { key, has_log: true, failed_flushes, processes, ..Listing::default() })
+    }
+
+    /// Lists the clients of the log, except for one connection of `leaving`.
+    pub(super) async fn list_clients(&self, log: &RedoLog, leaving: Option<Client>) -> Result<()> {
+        assert!(
+            log.admission.try_lock().is_err(),
+            "the clients of the log do not change meanwhile"
         );
-        Err(Error::new(Kind::Invalid, why))
+        let new = new_listing(self.volume.me(), &log.location, &log.clients_without(leaving))?;
+        let own = Listing { has_log: log.owns_file(), is_exclusive: !self.is_shared(), ..new };
+        edit_listings(&self.volume, self.id, async |all| self.merge(all, own.clone()).await)
+            .await?;
+        log.set_listed();
+        Ok(())
     }
 
-    /// Lists a client that has joined the log. The caller holds the `admission` lock.
-    pub(super) async fn list_as_served(&self, log: &RedoLog, client: Option<Client>) {
-        let is_logged = |client: &Client| log.owns_file() && log.clients().contains(client);
-        let Some(client) = client.filter(is_logged) else { return };
-        let listing = async {
-            let mut all = self.served(log).await?;
-            if all.iter().any(|it| it.is(Some(client))) {
-                return Ok(());
+    /// Puts `own` in place of the listings that it supersedes.
+    async fn merge(&self, all: Vec<Listing>, mut own: Listing) -> Result<Vec<Listing>> {
+        let (mut ended, mut live) = (Vec::new(), Vec::new());
+        for mut listing in all {
+            // One daemon of a machine has the log, so the other is dead, if not yet recovered.
+            let has_lost_log = listing.key == own.key && listing.has_log && own.has_log;
+            if listing.host == own.host {
+                own.is_exclusive |= listing.is_exclusive;
+            } else if !has_lost_log && self.volume.members.confirm_incarnation(listing.host).await?
+            {
+                live.push(listing);
+            } else {
+                listing.processes.retain(|&[pid, start]| {
+                    let waits = || self.machine.is_alive(&Client { pid, start, socket: 0 });
+                    listing.key != own.key || !own.processes.contains(&[pid, start]) && waits()
+                });
+                ended.extend((!listing.processes.is_empty()).then_some(listing));
             }
-            all.retain(|it| self.machine.is_alive(it));
-            all.insert(0, client);
-            all.truncate(PROCESSES_MAX);
-            self.store_served(log, &all).await
+        }
+        if own.has_log {
+            self.remove_older_list(&own).await?;
+        }
+        ended.drain(..ended.len().saturating_sub(ENDED_MAX));
+        live.extend((!own.processes.is_empty()).then_some(own));
+        Ok([ended, live].concat())
+    }
+
+    /// Removes the list of an older daemon of this machine once one of its clients has resumed.
+    /// The caller holds the guard.
+    async fn remove_older_list(&self, own: &Listing) -> Result<()> {
+        let (volume, id) = (&self.volume, self.id);
+        let (store, inode) = (HeldTree { store: &volume.store, id }, volume.inodes.current_ref(id));
+        let value = read_value(&store, &inode.xattrs, SERVED_XATTR).await?.unwrap_or_default();
+        let is_superseded = |old: Listing| {
+            old.key == own.key && old.processes.iter().any(|it| own.processes.contains(it))
         };
-        if let Err(error) = listing.await {
-            let name = &self.name;
-            tracing::warn!(event = "export", "{name}: a missing redo log goes unnoticed: {error}");
+        match self.decode_older(&value).is_some_and(is_superseded) {
+            true => volume.files.replace_xattr_held(id, SERVED_XATTR, None).await,
+            false => Ok(()),
         }
     }
 
-    /// Removes a client whose writes are durable from the list, and then from the log. After a
+    /// Removes a client whose writes are durable from the listing, and then from the log. After a
     /// crash in between it resumes with an empty log.
     pub(super) async fn unlist_and_leave(
         &self,
         log: &RedoLog,
         client: Option<Client>,
     ) -> Result<()> {
-        if log.owns_file() {
-            let _admission = log.admission.lock().await;
-            let mut all = self.served(log).await?;
-            let is_last_connection = log.clients().iter().filter(|it| it.is(client)).count() == 1;
-            if is_last_connection && all.iter().any(|it| it.is(client)) {
-                all.retain(|it| !it.is(client) && self.machine.is_alive(it));
-                self.store_served(log, &all).await.inspect_err(warn_still_listed)?;
-            }
-        }
+        let _admission = log.admission.lock().await;
+        self.list_clients(log, client).await.inspect_err(warn_still_listed)?;
         log.leave(client);
         Ok(())
     }
-
-    pub(super) async fn served(&self, log: &RedoLog) -> Result<Vec<Client>> {
-        match self.volume.files.get_xattr(self.id, SERVED_XATTR).await {
-            Err(e) if e.kind == Kind::NoAttribute => Ok(Vec::new()),
-            value => Ok(decode(&value?, log_key(log)?)),
-        }
-    }
-
-    /// Replaces the list, durably.
-    async fn store_served(&self, log: &RedoLog, all: &[Client]) -> Result<()> {
-        let (files, value) = (&self.volume.files, encode(all, log_key(log)?));
-        match all {
-            [] => files.remove_xattr(self.id, SERVED_XATTR).await?,
-            _ => files.set_xattr(self.id, SERVED_XATTR, &value, XattrMode::Any).await?,
-        }
-        self.volume.data.fsync(self.id).await
-    }
 }
 
-/// Empties a file's list before its log is discarded with the clients that never left.
+fn new_listing(host: Holder, log: &LogLocation, clients: &[Client]) -> Result<Listing> {
+    let mut processes = Vec::from_iter(clients.iter().map(process_of));
+    processes.sort_unstable();
+    processes.dedup();
+    let (key, failed_flushes) = (log_key(log)?, log.machine.failed_flushes());
+    let changes = Changes::default();
+    Ok(Listing { host, key, has_log: true, is_exclusive: true, failed_flushes, changes, processes })
+}
+
+/// Gives the log of a daemon before 0.5.0 a listing, which sees the changes from now on.
+pub async fn list_older_log(volume: &Volume, file: FileId, log: &LogLocation) -> Result<()> {
+    let Some(header) = log.header().filter(|it| !it.has_listing) else { return Ok(()) };
+    let Some(host) = header.served_by() else { return Ok(()) };
+    let mut listing = new_listing(host, log, &header.clients)?;
+    let mtime = nanoseconds(volume.files.getattr(file).await?.mtime);
+    listing.changes.is_written = ![0, mtime].contains(&header.partial_replay_mtime);
+    let add = async |mut all: Vec<Listing>| {
+        all.extend(all.iter().all(|it| it.host != host).then(|| listing.clone()));
+        Ok(all)
+    };
+    edit_listings(volume, file, add).await
+}
+
+/// Changes the listings of a file, durably. `edit` runs under its guard, after a write-back.
+async fn edit_listings(
+    volume: &Volume,
+    file: FileId,
+    edit: impl AsyncFn(Vec<Listing>) -> Result<Vec<Listing>>,
+) -> Result<()> {
+    let attempt = async || {
+        let guard = volume.locks.acquire(file).await?;
+        ensure_file(&volume.inodes.current_ref(file))?;
+        volume.inodes.write_back(&guard).await?;
+        let old = volume.files.listings(file).await?;
+        let new = edit(old.clone()).await?;
+        if new == old { Ok(()) } else { volume.files.store_listings(&guard, &new).await }
+    };
+    Box::pin(volume.store.with_space(attempt)).await
+}
+
+/// Removes this daemon's listing before its log is discarded with the clients that never left.
 pub async fn unlist_all(volume: &Volume, file: FileId) {
-    match volume.files.remove_xattr(file, SERVED_XATTR).await {
-        Err(e) if !matches!(e.kind, Kind::NoAttribute | Kind::Stale) => warn_still_listed(&e),
-        Ok(()) | Err(_) => {}
-    }
+    let others =
+        async |all: Vec<Listing>| Ok(all.into_iter().filter(|it| it.host != volume.me()).collect());
+    edit_listings(volume, file, others).await.unwrap_or_else(|error| warn_still_listed(&error));
 }
 
 fn warn_still_listed(error: &Error) {
-    if error.kind != Kind::Stopped {
+    if !matches!(error.kind, Kind::Stopped | Kind::Stale) {
         tracing::warn!(
             event = "export",
             "a former client may be refused until it restarts: {error}"
@@ -123,36 +182,10 @@ fn warn_still_listed(error: &Error) {
 }
 
 /// Identifies the boot, the LUN and the file.
-fn log_key(log: &RedoLog) -> Result<u64> {
-    let boot = log.location.machine.boot_id();
+fn log_key(log: &LogLocation) -> Result<u64> {
+    let boot = log.machine.boot_id();
     let boot = boot.map_err(|error| Error::new(Kind::Io, error.to_string()))?;
     let mut hasher = SipHasher24::new_with_key(&boot);
-    hasher.write(log.location.path.as_os_str().as_encoded_bytes());
+    hasher.write(log.path.as_os_str().as_encoded_bytes());
     Ok(hasher.finish())
-}
-
-fn encode(all: &[Client], key: u64) -> Vec<u8> {
-    let fields = all.iter().flat_map(|client| [client.pid, client.start]);
-    [key].into_iter().chain(fields).flat_map(u64::to_le_bytes).collect()
-}
-
-/// The list is empty if it has another key. `setxattr` may have stored anything.
-fn decode(value: &[u8], key: u64) -> Vec<Client> {
-    let Some(rest) = value.strip_prefix(&key.to_le_bytes()) else { return Vec::new() };
-    let (pairs, _) = rest.as_chunks::<8>().0.as_chunks::<2>();
-    let pairs = pairs.iter().map(|pair| pair.map(u64::from_le_bytes));
-    pairs.map(|[pid, start]| Client { pid, start, socket: 0 }).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_list_is_valid_only_for_its_log() {
-        let all = [3, 4].map(|pid| Client { pid, start: 100 + pid, socket: 0 });
-        let value = encode(&all, 7);
-        assert_eq!((decode(&value, 7), decode(&value, 8)), (all.to_vec(), Vec::new()));
-        assert_eq!((decode(&value[..39], 7).len(), decode(&value[..5], 7).len()), (1, 0));
-    }
 }

@@ -1,9 +1,10 @@
-//! The two paths of a client's change (R23), and direct reads.
+//! The paths of a client's change (R23), and direct reads.
 //!
 //! | path | for | after the daemon's death |
 //! |---|---|---|
 //! | direct | overwrites of committed blocks that the redo log does not name | the LUN has it |
 //! | logged | every other change | the next daemon replays its entry |
+//! | flushed | the same, of a shared export or without a log | it is durable |
 //!
 //! The entry is written while the LUN executes the change. A crash between the two leaves one
 //! without the other, which is harmless: the client has no acknowledgement, and resubmits.
@@ -16,6 +17,7 @@ use lunfs_format::Access;
 
 use super::BlockFile;
 use super::redo_log::{Change, RedoLog};
+use crate::chain::effect::Effect;
 use crate::data::direct::DirectIo;
 use crate::data::transfer::{DirectGrant, DirectLun, is_whole_blocks};
 use crate::env::Bytes;
@@ -130,7 +132,7 @@ impl BlockFile {
 
     async fn look_up(&self, range: Range<u64>, is_write: bool) -> Result<Option<DirectIo>> {
         let (at, len) = (range.start, range.end - range.start);
-        let needs_log = || is_write && self.log().divert_direct_write(at, len);
+        let needs_log = || is_write && self.divert_direct_write(at, len);
         let is_probed = || is_write && self.touches_probed_sector(at, len);
         let is_refused = is_write && self.refuses_writes();
         if self.access.is_none() || is_refused || needs_log() || is_probed() {
@@ -141,7 +143,9 @@ impl BlockFile {
         }
         self.write_back_mappings(at, len).await;
         let direct = match is_write {
-            true => self.volume.data.map_direct_write(self.id, at, len).await?,
+            true => {
+                self.volume.data.map_direct_write_as(Effect::ClientWrite, self.id, at, len).await?
+            }
             false => self.volume.data.map_direct_read(self.id, at, len).await?,
         };
         let Some(direct) = direct else { return Ok(None) };
@@ -159,6 +163,18 @@ impl BlockFile {
         Ok(are_inside(&direct.segments, size).then_some(direct))
     }
 
+    /// Announces a direct write, and returns `true` if it must be copied instead.
+    fn divert_direct_write(&self, at: u64, len: u64) -> bool {
+        let log = self.log();
+        let needs_log = if self.is_shared() {
+            log.note_changed();
+            !log.is_range_durable(at, len)
+        } else {
+            log.divert_direct_write(at, len)
+        };
+        needs_log || !log.is_listed()
+    }
+
     /// Caches the map around a range that a client has just read or overwritten.
     pub fn fill_cache<'a>(
         &'a self,
@@ -169,15 +185,16 @@ impl BlockFile {
             // Each read of a read-only export must first write back the pages of local mappings.
             let Some(log) = self.redo_log() else { return };
             let may_write = |Range { start, end }| {
-                log.owns_file()
+                (log.owns_file() || self.is_shared())
                     && !self.refuses_writes()
                     && log.is_range_durable(start, end - start)
                     && !self.touches_probed_sector(start, end - start)
             };
-            let is_write = access.1;
+            let (data, is_write) = (&self.volume.data, access.1);
             self.streams.borrow_mut().total += cache.take_written();
             // The next request for the range reports any failure.
-            let _ = self.volume.data.fill_cache((self.id, cache), access, &may_write).await;
+            let _ =
+                data.fill_cache_as(Effect::ClientWrite, (self.id, cache), access, &may_write).await;
             if is_write {
                 log.note_changed();
             }
@@ -201,7 +218,7 @@ impl BlockFile {
             self.keep_raw(at, bytes).await?;
         }
         let entry = self.begin_entry(&change).await?;
-        let changed = self.apply(change).await;
+        let changed = self.apply(change, Effect::ClientWrite).await;
         let mut is_logged = false;
         if let Some(sequence) = entry {
             is_logged = log.wait_until_appended(sequence).await;
@@ -218,17 +235,16 @@ impl BlockFile {
         Ok(())
     }
 
-    /// Begins the entry of a change that is about to start. `None`: logging is unavailable. Each
+    /// Begins the entry of a change that is about to start. `None`: it must be flushed. Each
     /// round waits for a flush or a change, which frees room unless other writers take it first.
     async fn begin_entry(&self, change: &Change) -> Result<Option<u64>> {
         let log = self.log();
         loop {
             let ended = log.ended.notified();
-            // The replay of a dead daemon's log may be running, and must come first.
-            let admission = if log.owns_file() { None } else { Some(log.admission.lock().await) };
-            let begun = log.begin(change);
-            drop(admission);
-            match begun {
+            if (self.is_shared() || !log.is_armed()) && !Box::pin(self.prepare_log()).await? {
+                return Ok(None);
+            }
+            match log.begin(change) {
                 Ok(Some(sequence)) => return Ok(Some(sequence)),
                 Ok(None) if log.has_unflushed() => self.flush().await?,
                 // The log is full of changes in flight.
@@ -241,17 +257,49 @@ impl BlockFile {
         }
     }
 
+    /// Lists the clients and arms the log. Returns whether it is armed for this export.
+    ///
+    /// A shared export logs nothing. Its clients must resume although others have written since,
+    /// and no entry could be replayed then.
+    async fn prepare_log(&self) -> Result<bool> {
+        let log = self.log();
+        log.note_changed();
+        // The replay of a dead daemon's log may be running, and must come first.
+        let _admission = log.admission.lock().await;
+        let may_log = !self.is_shared() && log.take_over().inspect_err(|e| log.warn(e)).is_ok();
+        if !log.is_listed() {
+            self.list_clients(log, None).await?;
+        }
+        if may_log && !log.is_armed() {
+            self.volume.store.with_space(async || self.arm_log().await).await?;
+        }
+        Ok(may_log && log.is_armed())
+    }
+
+    /// The write guards end all other writes, also those from map caches (R34).
+    async fn arm_log(&self) -> Result<()> {
+        let (volume, log) = (&self.volume, self.log());
+        let held = volume.chains.lock_contents(self.id, Effect::ClientWrite).await?;
+        if !volume.inodes.is_logged_but_for_times(&volume.inodes.state(held.id)) {
+            volume.inodes.write_back(&held.guard).await?;
+        }
+        // Before the first entry: after a crash, it could lie beyond the size of the file.
+        volume.store.journal().commit_for_data(&volume.device, &[held.id.addr]).await?;
+        volume.inodes.register_redo_log(self.id, Rc::<RedoLog>::downgrade(log));
+        log.arm();
+        Ok(())
+    }
+
     /// Executes a change in the volume, for a client or a replay.
-    pub(super) async fn apply(&self, change: Change) -> Result<()> {
-        let (data, file) = (&self.volume.data, self.id);
+    pub(super) async fn apply(&self, change: Change, effect: Effect) -> Result<()> {
+        let (data, range) = (&self.volume.data, change.range());
+        let fallocate = |mode| data.fallocate_as(effect, self.id, range, mode);
         match change {
-            Change::Write { at, bytes } => data.write_within_size(file, at, bytes).await,
-            Change::Zero { at, len, allocate: false } => {
-                data.fallocate(file, at, len, Fallocate::PunchHole).await
-            }
-            Change::Zero { at, len, allocate: true } => {
-                data.fallocate(file, at, len, Fallocate::ZeroRange { keep_size: true }).await?;
-                data.fallocate(file, at, len, Fallocate::Allocate { keep_size: true }).await
+            Change::Write { at, bytes } => data.write_within_size(self.id, at, bytes, effect).await,
+            Change::Zero { allocate: false, .. } => fallocate(Fallocate::PunchHole).await,
+            Change::Zero { allocate: true, .. } => {
+                fallocate(Fallocate::ZeroRange { keep_size: true }).await?;
+                fallocate(Fallocate::Allocate { keep_size: true }).await
             }
         }
     }

@@ -75,7 +75,13 @@ impl BlockFile {
         }
         self.incoming.is_unwritten.set(takes_disk && self.writer_lock().is_some());
         self.set_idle(false);
-        self.admit(client).await
+        let admitted = self.admit(client).await;
+        match &admitted {
+            Err(e) if matches!(e.kind, Kind::Invalid | Kind::Stale) => self.refused.set(client),
+            Ok(()) if self.refused.get() == client => self.refused.set(None),
+            _ => {}
+        }
+        admitted
     }
 
     /// Ends a connection that has no request in flight.
@@ -110,10 +116,9 @@ impl BlockFile {
         logged.iter().chain(admitted.iter().flatten()).any(|it| Some(*it) == client)
     }
 
-    /// Whether the next daemon would find this process in the redo log.
-    pub fn is_logged(&self, client: Option<Client>) -> bool {
-        self.redo_log().is_some_and(|log| log.owns_file())
-            && self.logged_clients().iter().any(|it| Some(*it) == client)
+    /// Whether a process that could not resume still runs.
+    pub fn has_refused_client(&self) -> bool {
+        self.refused.get().is_some_and(|client| self.machine.is_alive(&client))
     }
 
     pub(super) fn logged_clients(&self) -> Vec<Client> {

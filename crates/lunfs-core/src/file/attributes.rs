@@ -16,6 +16,7 @@ use super::privileges::CAPABILITY;
 use super::{Files, acl};
 use crate::chain::Contents;
 use crate::chain::ancestors::shown_below;
+use crate::chain::effect::Effect;
 use crate::error::{Error, Kind, RACES_MAX, Result};
 use crate::inode::ensure_file;
 use crate::lock::table::LockId;
@@ -31,7 +32,7 @@ pub(crate) const INODE_BLOCKS: u64 = 2;
 /// Chunk size of a value.
 const CHUNK: usize = 1024;
 /// Maximum value length in bytes.
-const VALUE_MAX: usize = 64 * 1024;
+pub(super) const VALUE_MAX: usize = 64 * 1024;
 /// Maximum name length in bytes.
 const NAME_MAX: usize = 255;
 /// Lowest key of an extended attribute. Keys of byte-range locks sort before it.
@@ -40,10 +41,8 @@ const NAMES_FROM: &[u8] = &[1];
 /// A change to the xattr tree: a key and its new value, or `None` to remove it.
 pub(crate) type Edit = (Vec<u8>, Option<Vec<u8>>);
 
-/// Lists the clients of a file's exports. Changing it keeps the file's change time, by which a
-/// restored volume is recognised.
-pub const SERVED_XATTR: &[u8] = b"trusted.lunfs-served";
-/// Says whether a vhost-user-blk guest may have unflushed writes. It keeps the change time too.
+/// Says whether a vhost-user-blk guest may have unflushed writes. Changing it keeps the file's
+/// change time, by which a restored volume is recognised.
 pub const GUEST_XATTR: &[u8] = b"trusted.lunfs-guest";
 /// The pieces that a guest has read while it booted. It keeps the change time too.
 pub const BOOT_XATTR: &[u8] = b"trusted.lunfs-boot";
@@ -163,13 +162,13 @@ impl Files {
                     {
                         set.mode = None;
                     }
-                    let affects_contents = set.size.is_some() || set.mtime.is_some();
-                    let mut held = match self.inodes.current(file).top {
-                        Some(_) if affects_contents => {
-                            drop(guard);
-                            self.chains.lock_contents(file).await?
-                        }
-                        _ => Contents::of_file(file, guard),
+                    let effect = set.size.map_or(Effect::None, Effect::Cut);
+                    let is_disk = self.inodes.current_ref(file).top.is_some();
+                    let mut held = if set.size.is_some() || is_disk && set.mtime.is_some() {
+                        drop(guard);
+                        self.chains.lock_contents(file, effect).await?
+                    } else {
+                        Contents::of_file(file, guard)
                     };
                     if let Some(size) = set.size
                         && size != self.inodes.current(held.id).size
@@ -177,7 +176,7 @@ impl Files {
                         let is_thick = self.data.is_thick(file).await?;
                         while !self.data.truncate(&held.guard, held.id, size, is_thick).await? {
                             drop(held);
-                            held = self.chains.lock_contents(file).await?;
+                            held = self.chains.lock_contents(file, effect).await?;
                         }
                     }
                     let now = self.device.wall();
@@ -329,7 +328,7 @@ impl Files {
                     _ => {}
                 }
                 let edits = replacement_edits(old, name, value);
-                if ![SERVED_XATTR, GUEST_XATTR, BOOT_XATTR].contains(&name) {
+                if ![GUEST_XATTR, BOOT_XATTR].contains(&name) {
                     inode.ctime = self.device.wall();
                 }
                 self.edit_attributes(file, inode, &edits, purpose).await?;

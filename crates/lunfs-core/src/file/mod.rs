@@ -10,6 +10,7 @@
 //! | `privileges` | clearing set-id bits and capabilities before a write |
 //! | `openers` | open and close; tracking which hosts have a file open |
 //! | `exported` | protecting the name of an exported file |
+//! | `listings` | the clients of exports, and what has changed since their daemon ended |
 //! | `orphans` | freeing orphans and adopting those of other slots |
 //! | `backlog` | when deleted files are freed |
 //! | `freeing` | the space that is yet to be freed, and the progress of that |
@@ -28,6 +29,7 @@ mod by_handle;
 pub(crate) mod damage;
 pub(crate) mod exported;
 pub(crate) mod freeing;
+pub(crate) mod listings;
 pub(crate) mod openers;
 mod orphans;
 pub(crate) mod privileges;

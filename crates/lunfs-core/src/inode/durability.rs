@@ -64,7 +64,7 @@ impl Inodes {
     }
 
     /// Whether the pending inode differs from the logged one in its times at most.
-    pub(super) fn is_logged_but_for_times(&self, state: &InodeState) -> bool {
+    pub(crate) fn is_logged_but_for_times(&self, state: &InodeState) -> bool {
         let logged = self.store.cached_inode_ref(state.id.addr);
         let (mtime, ctime) = (logged.mtime, logged.ctime);
         let pending = state.pending.borrow();

@@ -7,6 +7,7 @@
 //! | `map` | units and entries of the extent map |
 //! | `write_back` | turning pending changes into transactions |
 //! | `durability` | which changes a crash would lose |
+//! | `redo` | emptying the redo logs of exports |
 //! | `view` | locked and optimistic reads |
 //! | `handles` | open handles, local and remote |
 //! | `extent_guards` | per-extent locks for concurrent writes |
@@ -25,6 +26,7 @@ mod kernel_cache;
 pub(crate) mod map;
 pub(crate) mod page_cache;
 pub(crate) mod pending_extent;
+pub(crate) mod redo;
 pub(crate) mod state;
 mod streams;
 pub(crate) mod view;
@@ -40,6 +42,7 @@ use tokio::sync::{Mutex, Notify};
 use self::extent_guards::ExtentGuards;
 use self::handles::{Handles, RemoteOpeners};
 use self::page_cache::PageCache;
+use self::redo::Redo;
 use self::state::{InodeState, WriteBackLimits};
 use self::view::UnlockedReads;
 use crate::base::Base;
@@ -68,6 +71,8 @@ pub struct Inodes {
     pub(crate) remote_openers: RefCell<RemoteOpeners>,
     /// The kernel's page cache, if there is one.
     page_cache: OnceCell<Weak<dyn PageCache>>,
+    /// The redo logs that were armed, by their files.
+    redo_logs: RefCell<BTreeMap<FileId, Weak<dyn Redo>>>,
     /// Held during a data flush, so that waiting callers share the next one.
     flushing: Mutex<()>,
     /// Bounds on pending extents.
@@ -90,6 +95,7 @@ impl Inodes {
             unlocked_reads: RefCell::default(),
             remote_openers: RefCell::default(),
             page_cache: OnceCell::default(),
+            redo_logs: RefCell::default(),
             flushing: Mutex::default(),
             write_back_limits: Cell::default(),
             dirtied: Notify::default(),
@@ -109,6 +115,7 @@ impl Inodes {
                     mapped: Cell::new(None),
                     top: Cell::new(None),
                     previous_user: Cell::new(None),
+                    are_writes_noted: Cell::new(false),
                     is_release_due: Cell::new(false),
                     unlinked: Cell::new(false),
                     unnamed: Cell::new(false),

@@ -133,6 +133,7 @@ impl Inodes {
         if let Some(state) = self.states.borrow().get(&entry.file()) {
             let remote = state.remote.get();
             state.remote.set(RemoteChanges { seen: Some(*lock), ..remote });
+            state.are_writes_noted.set(false);
         }
     }
 

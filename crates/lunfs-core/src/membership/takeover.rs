@@ -139,6 +139,15 @@ impl Membership {
         }
     }
 
+    /// Whether an incarnation has not ended, by a new read of its slot. A slot that is damaged or
+    /// does not exist confirms nothing.
+    pub(crate) async fn confirm_incarnation(&self, host: Holder) -> Result<bool> {
+        if self.has_ended(host) || host.slot == self.slot() || host.slot.0 >= self.sb.slot_count {
+            return Ok(host == self.me());
+        }
+        Ok(self.read_and_observe(host.slot).await?.is_some() && !self.has_ended(host))
+    }
+
     /// Reads a slot and updates the monitor. `None`: it is our own, or damaged.
     async fn read_and_observe(&self, slot: SlotNo) -> Result<Option<Heartbeat>> {
         if slot == self.me().slot {

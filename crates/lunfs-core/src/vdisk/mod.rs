@@ -146,22 +146,27 @@ impl Disks {
     /// Lets several hosts write a disk, or ends that. Fails while another host writes it.
     pub fn set_shared(&self, disk: FileId, is_shared: bool) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
-            {
-                let _guard = self.locks.acquire(disk).await?;
-                self.chains.top_of(disk)?;
-                if self.chains.is_shared(disk).await? == is_shared {
-                    return Ok(());
-                }
-                self.files.ensure_unused_elsewhere(disk).await?;
-            }
-            // A host that takes the disk meanwhile stays its user until it closes the disk.
-            self.files.set_flag(disk, SHARED_XATTR, is_shared).await?;
-            let _guard = self.locks.acquire(disk).await?;
-            if is_shared {
-                self.chains.give_up(disk);
-            }
-            Ok(())
+            self.options.ensure_writable()?;
+            self.store.with_space(async || self.change_sharing(disk, is_shared).await).await
         })
+    }
+
+    async fn change_sharing(&self, disk: FileId, is_shared: bool) -> Result<()> {
+        let (guard, _, _top) = self.chains.lock_disk(disk).await?;
+        if self.chains.is_shared(disk).await? == is_shared {
+            return Ok(());
+        }
+        self.files.ensure_unused_elsewhere(disk).await?;
+        if !is_shared && self.chains.has_writer(disk) {
+            // First: after a crash in between, its guest would find the disk without a user.
+            self.chains.set_user(disk, Some(self.members.me()));
+        }
+        self.inodes.write_back(&guard).await?;
+        self.files.replace_xattr_held(disk, SHARED_XATTR, is_shared.then_some(b"1")).await?;
+        if is_shared {
+            self.chains.give_up(disk);
+        }
+        Ok(())
     }
 
     /// The live host that writes a disk. Takes no lock, so the answer may be a moment old.
@@ -173,9 +178,7 @@ impl Disks {
     }
 
     /// Makes this host the user of an open disk, durably. With `last`, returns `false` and does
-    /// nothing if an incarnation outside `last` may have changed the disk since. Plain files and
-    /// shared disks have no user, so they pass only if all hosts are on this machine, whose redo
-    /// logs show writers.
+    /// nothing if `is_last_user` denies it.
     pub fn acquire_disk<'a>(
         &'a self,
         disk: FileId,
@@ -184,25 +187,14 @@ impl Disks {
         Box::pin(async move {
             let _operation = self.lifecycle.operation()?;
             let guard = self.locks.acquire(disk).await?;
-            if self.inodes.current(disk).top.is_none() || self.chains.is_shared(disk).await? {
-                self.chains.ensure_no_other_user(&self.inodes.current(disk)).await?;
-                return Ok(last.is_none() || self.members.key().is_none());
+            if self.is_last_user(disk, &[]).await?.is_none() {
+                return Ok(true);
             }
             drop(guard);
             let guards = self.chains.lock_disk(disk).await?;
-            // First, since a live user may have only read, and then restores the previous one.
-            self.chains.ensure_no_other_user(&self.inodes.current(disk)).await?;
-            let user = self.inodes.current(disk).user;
-            // Valid only while this host is the user: a rollback clears the user field, which
-            // invalidates both.
-            let before = self
-                .inodes
-                .state(disk)
-                .previous_user
-                .get()
-                .filter(|_| user == Some(self.members.me()));
-            let users = [user, before];
-            if last.is_some_and(|last| !users.iter().flatten().any(|user| last.contains(user))) {
+            if let Some(last) = last
+                && self.is_last_user(disk, last).await? == Some(false)
+            {
                 return Ok(false);
             }
             self.chains.become_user(disk).await?;
@@ -210,6 +202,22 @@ impl Disks {
             self.data.fsync(disk).await?;
             Ok(true)
         })
+    }
+
+    /// Whether no incarnation outside `last` has written a disk since. `None`: plain files and
+    /// shared disks have no user. Fails while another host uses it. The caller holds the guard.
+    pub(crate) async fn is_last_user(&self, disk: FileId, last: &[Holder]) -> Result<Option<bool>> {
+        let inode = self.inodes.current_ref(disk);
+        // First, since a live user may have only read, and then restores the previous one.
+        self.chains.ensure_no_other_user(&inode).await?;
+        if inode.top.is_none() || self.chains.is_shared(disk).await? {
+            return Ok(None);
+        }
+        // Valid only while this host is the user: a rollback clears the user field, which
+        // invalidates both.
+        let before = self.inodes.state(disk).previous_user.get();
+        let users = [inode.user, before.filter(|_| inode.user == Some(self.members.me()))];
+        Ok(Some(users.iter().flatten().any(|user| last.contains(user))))
     }
 
     /// Fails if the file has no name any more, or with `Incomplete` while a job fills it.

@@ -15,6 +15,7 @@ use std::cell::Cell;
 
 use super::Disks;
 use super::role::Caller;
+use crate::chain::effect::Effect;
 use crate::error::{Error, Kind, Result};
 use crate::types::{Boxed, FileId};
 
@@ -61,6 +62,7 @@ impl Disks {
                         drop(top);
                         return self.chains.release_borrowed(vec![guard]).await.map(|()| false);
                     }
+                    self.chains.prepare_change([&guard, &top], Effect::Cut(size)).await?;
                     let is_done =
                         self.data.truncate(&top, id, size, self.data.is_thick(disk).await?).await;
                     let after = self.inodes.current(id).size;

@@ -14,6 +14,7 @@
 
 use super::Disks;
 use super::role::Caller;
+use crate::chain::effect::Effect;
 use crate::chain::take_guard;
 use crate::error::{Error, Kind, Result};
 use crate::lock::table::WriteGuard;
@@ -50,15 +51,14 @@ impl Disks {
         }
         self.files.ensure_unused_elsewhere(disk).await?;
         self.ensure_closed(disk)?;
+        let (of_disk, of_top) = (take_guard(&mut guards, disk)?, take_guard(&mut guards, top)?);
+        self.chains.prepare_change([&of_disk, &of_top], Effect::Cut(0)).await?;
         // Pending changes of the disk or layer would later overwrite this transaction. Those of the
         // old top are discarded, since writing them back could fail for lack of space.
-        for id in [disk, below] {
-            let guard = take_guard(&mut guards, id)?;
-            self.inodes.write_back(&guard).await?;
-            guards.push(guard);
-        }
+        self.inodes.write_back(&of_disk).await?;
+        self.inodes.write_back_all(&guards).await?;
         self.replace_top(disk, top, below).await?;
-        drop(guards);
+        drop((guards, of_disk, of_top));
         let old = self.inodes.state(top);
         old.unlinked.set(true);
         self.files.reap_if_closed(top);

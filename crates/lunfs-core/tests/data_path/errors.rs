@@ -1,5 +1,6 @@
 //! Invalid arguments, a full volume and write-back that fails.
 
+use lunfs_core::Effect;
 use lunfs_format::{BlockNo, Content, Inode, MapEntry, SIZE_MAX, Tree};
 
 use super::*;
@@ -39,7 +40,7 @@ fn empty_and_out_of_range_requests_change_nothing() {
             assert_eq!(error_kind(Allocate(at, at).run(env, v, id, 0).await), Some(Kind::Invalid));
         }
         for write in [
-            v.data.write_within_size(id, B, vec![1].into()),
+            v.data.write_within_size(id, B, vec![1].into(), Effect::Write),
             v.data.write_back_cached(id, B, vec![1], 0),
         ] {
             assert_eq!(error_kind(write.await), Some(Kind::TooLarge));
@@ -47,7 +48,10 @@ fn empty_and_out_of_range_requests_change_nothing() {
         assert_eq!(error_kind(v.data.seek(id, B, Seek::Hole).await), Some(Kind::NotFound));
         assert_eq!(v.files.getattr(id).await, before);
         let sparse = create(env, v, &[Resize(B)]).await;
-        v.data.write_within_size(sparse, B - 1, vec![1].into()).await.expect("the last byte");
+        v.data
+            .write_within_size(sparse, B - 1, vec![1].into(), Effect::Write)
+            .await
+            .expect("the last byte");
     });
 }
 

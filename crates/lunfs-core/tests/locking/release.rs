@@ -116,10 +116,14 @@ fn an_open_file_keeps_its_lock_until_its_opener_entry_is_stored() {
         }
         // Drop the attribute tree from the cache, and open the file without reading the tree.
         p.request_release(&[p.id.addr]).await;
-        put(&p.a, p.id, 0, b"a").await;
-        p.a.files.open_new(p.id);
         let groups = p.a.superblock().geometry().group_start(0).offset();
-        intercept(&p.path_a, Some(Fault::Fail), move |r| r.op == Op::Read && r.at >= groups);
+        let inode = p.id.addr.offset()..p.id.addr.plus(2).offset();
+        intercept(&p.path_a, Some(Fault::Fail), move |r| {
+            r.op == Op::Read && r.at >= groups && !inode.contains(&r.at)
+        });
+        p.a.data.write(p.id, 0, vec![1]).await.expect_err("a write needs the tree too");
+        assert!(holds(&p.a, p.id.addr));
+        p.a.files.open_new(p.id);
         let mut open = p.b.files.open(p.id, Access::Write);
         p.assert_blocked(600, &mut open).await;
         p.path_a.clear_rules();

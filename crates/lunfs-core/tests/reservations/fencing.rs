@@ -5,7 +5,11 @@ use std::rc::Rc;
 use futures_util::future::join;
 use lunfs_format::{ClaimFailure, Timing};
 
+use lunfs_core::export::Refusal;
+
 use super::fixture::*;
+use crate::support::disks;
+use crate::support::exports::{self, Export};
 
 /// A running host in slot 0, and one in slot 1 that has just died.
 async fn survivor_and_victim(san: &Rc<San>) -> (Rc<Host>, Rc<Host>) {
@@ -391,13 +395,25 @@ fn deleting_a_file_reads_only_the_first_slots_and_waits_for_one_that_is_newly_da
     }
 }
 
-/// A fenced machine's redo log was replayed over what another machine had written to the file.
+/// A fenced machine's redo log was replayed over what another machine had written to the file. And
+/// a restart was permitted under a shared disk, whose guest was then refused.
 #[test]
-fn a_guest_does_not_resume_on_a_plain_file() {
-    with_san(async |san| {
-        let host = san.host(1).await;
-        let id = host.create().await;
-        assert_eq!(host.disks.acquire_disk(id, None).await, Ok(true));
-        assert_eq!(host.disks.acquire_disk(id, Some(&[host.me()])).await, Ok(false));
-    });
+fn without_a_user_only_guests_of_shared_exports_resume_as_foretold_before_the_restart() {
+    for (is_disk, is_shared) in [(false, false), (false, true), (true, false), (true, true)] {
+        with_san(async move |san| {
+            let (host, on) = (san.host(1).await, exports::machine(1));
+            let id =
+                if is_disk { disks::disk(&host, "d", 1 << 20).await } else { host.create().await };
+            assert_eq!(host.disks.set_shared(id, true).await.is_ok(), is_disk);
+            let export = Export::new(&host.volume, &on, id, is_shared).await;
+            assert!(export.admits(1).await);
+            let foretold = export.file.refusal_after_restart().await;
+            assert_eq!(foretold, Ok((!is_shared).then_some(Refusal::Unprotected)));
+            host.leave().await;
+            drop(export);
+            let next = host.machine.mount().await.expect("mount");
+            let export = Export::new(&next.volume, &on, id, is_shared).await;
+            assert_eq!(export.admits(1).await, is_shared);
+        });
+    }
 }

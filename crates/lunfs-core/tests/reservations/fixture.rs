@@ -371,7 +371,7 @@ impl Machine {
 
 /// A mount.
 pub struct Host {
-    volume: Rc<Volume>,
+    pub volume: Rc<Volume>,
     pub machine: Rc<Machine>,
     serve: RefCell<Option<LocalBoxFuture<'static, StopReason>>>,
     pub is_paused: Cell<bool>,

@@ -5,6 +5,7 @@
 
 pub mod crash;
 pub mod disks;
+pub mod exports;
 pub mod log;
 pub mod sources;
 

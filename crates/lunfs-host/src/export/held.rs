@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use lunfs_core::export::list_older_log;
 use lunfs_core::export::redo_log::WaitingVm;
 use lunfs_core::{FileId, Volume};
 use tokio::task;
@@ -45,6 +46,11 @@ impl HeldFiles {
             for vm in Vec::from_iter(names.all().filter_map(|(file, log)| WaitingVm::at(log, file)))
             {
                 if !vm.refuse_if_restored(&self.volume).await {
+                    let (volume, file, log) =
+                        (Rc::clone(&self.volume), vm.file, names.location(vm.file));
+                    // In a task, since it must not be cancelled. The admission repeats a failure.
+                    let listing = async move { list_older_log(&volume, file, &log).await };
+                    drop(task::spawn_local(listing).await);
                     self.lock(Rc::new(vm), number()).await;
                 }
             }

@@ -51,7 +51,11 @@ impl LogPaths {
             _ => (stat.st_dev, stat.st_ino),
         };
         let (volume, storage) = (identity.to_string(), format!("{device:x}-{inode:x}"));
-        let machine = Rc::new(HostMachine { directory: directory.to_owned(), lun: direct });
+        let machine = Rc::new(HostMachine {
+            directory: directory.to_owned(),
+            lun: direct,
+            failed_flushes: lun.earlier_failed_flushes(),
+        });
         LogPaths { machine, directory: directory.to_owned(), volume, storage }
     }
 

@@ -36,6 +36,7 @@ pub struct HostMachine {
     pub directory: PathBuf,
     /// Its queued requests are submitted before entries are appended, so that it works meanwhile.
     pub lun: Option<UringLun>,
+    pub failed_flushes: u64,
 }
 
 impl Machine for HostMachine {
@@ -50,6 +51,10 @@ impl Machine for HostMachine {
 
     fn process_name(&self, pid: u64) -> Option<String> {
         process_name(pid)
+    }
+
+    fn failed_flushes(&self) -> u64 {
+        self.failed_flushes
     }
 
     fn half_len(&self) -> u64 {
@@ -209,7 +214,7 @@ mod tests {
             let unique = u64::from_le_bytes(crate::sys::rng::random_bytes());
             let directory = Path::new("/dev/shm").join(format!("lunfs-unflushed-{unique:016x}"));
             let (path, pid) = (directory.join("f"), std::process::id());
-            let machine = Rc::new(HostMachine { directory, lun: None });
+            let machine = Rc::new(HostMachine { directory, lun: None, failed_flushes: 0 });
             let start = process_start(pid).unwrap().unwrap();
             Fixture(LogLocation { machine, path }, Client { pid: pid.into(), start, socket: 1 })
         }

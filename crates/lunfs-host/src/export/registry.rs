@@ -209,7 +209,7 @@ impl Exports {
     /// Precedes a clean unmount without clients. A slow LUN does not delay it for long.
     pub async fn unlist_former_clients(&self) {
         let mut logs = self.redo_log.borrow().clone();
-        logs.retain(|_, log| log.owns_file() && !log.clients().is_empty());
+        logs.retain(|_, log| !log.clients().is_empty());
         for (file, volume) in logs.into_keys().map(|file| (file, Rc::clone(&self.volume))) {
             let unlisting = task::spawn_local(async move { unlist_all(&volume, file).await });
             drop(tokio::time::timeout(END_MAX, unlisting).await);

@@ -27,6 +27,7 @@ mod direct;
 mod driver;
 mod errno;
 mod exclusive;
+mod flush_errors;
 mod inline;
 mod request;
 mod ring;

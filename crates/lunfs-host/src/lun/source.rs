@@ -7,7 +7,6 @@ use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use lunfs_core::env::{Capabilities, IoError};
@@ -15,6 +14,7 @@ use rustix::io::Errno;
 
 use super::buffer::AlignedBuffer;
 use super::errno::explain;
+use super::flush_errors::FlushErrors;
 use super::unit::{self, Units, Window};
 use crate::error::{HostError, Result};
 use crate::sys::{device_name, mount_table, ofd, waits};
@@ -84,8 +84,7 @@ pub struct Source {
     units: Units,
     /// As last measured.
     size: AtomicU64,
-    /// The error of the first failed flush.
-    unflushed: OnceLock<IoError>,
+    flush_errors: FlushErrors,
     /// Completed writes that may have gone only to the cache of the storage.
     cached_writes: AtomicU64,
 }
@@ -225,10 +224,7 @@ impl Source {
     /// Latches a flush error and returns the result to report. The kernel reports an error only
     /// once per description, so a later successful flush proves nothing about earlier writes.
     pub(crate) fn latch_flush(&self, result: FlushResult) -> FlushResult {
-        if let Err(e) = result {
-            // Keep the first error.
-            drop(self.unflushed.set(e));
-        }
+        self.flush_errors.note(result);
         self.ensure_no_flush_error()
     }
 
@@ -242,9 +238,14 @@ impl Source {
         self.cached_writes.load(Ordering::SeqCst)
     }
 
+    /// How many flushes of it had failed on this machine before it was opened.
+    pub(crate) fn earlier_failed_flushes(&self) -> u64 {
+        self.flush_errors.earlier
+    }
+
     /// Fails if any flush has failed.
     pub(crate) fn ensure_no_flush_error(&self) -> FlushResult {
-        self.unflushed.get().map_or(Ok(()), |e| Err(e.clone()))
+        self.flush_errors.first().map_or(Ok(()), |e| Err(e.clone()))
     }
 
     /// Fills an aligned slice from `at`.
@@ -318,7 +319,7 @@ fn image(file: File, path: &Path) -> Result<Source> {
         kind: SourceKind::Image,
         units,
         size: size.into(),
-        unflushed: OnceLock::new(),
+        flush_errors: FlushErrors::of(FileKey::of(metadata.dev(), metadata.ino())),
         cached_writes: AtomicU64::new(0),
     })
 }
@@ -371,7 +372,7 @@ fn open_device(path: &Path, number: u64, access: Access) -> Result<Source> {
         kind: SourceKind::BlockDevice,
         units,
         size: size.into(),
-        unflushed: OnceLock::new(),
+        flush_errors: FlushErrors::of(number),
         cached_writes: AtomicU64::new(0),
     })
 }
@@ -436,6 +437,24 @@ mod tests {
         fs::remove_file(&alias).unwrap();
         assert!(ofd::try_lock(&source, ofd::LIVENESS_BASE).unwrap());
         assert!(!ofd::try_lock(other.unwrap(), ofd::LIVENESS_BASE).unwrap());
+    }
+
+    /// Only the host whose flush had failed fenced itself. The lost writes were another host's,
+    /// whose next flush succeeded.
+    #[test_needs(root)]
+    fn a_failed_flush_fails_those_of_all_that_have_the_lun_open() {
+        let [lun, other] = ["failing", "sound"].map(|name| Scratch::image(name, 1 << 20));
+        let open = |image: &Scratch| Source::open(image.path(), Access::ReadWrite).unwrap();
+        for failures in 0..2 {
+            let [first, second, elsewhere] = [&lun, &lun, &other].map(open);
+            assert_eq!(
+                (second.flush_blocking(), second.earlier_failed_flushes()),
+                (Ok(()), failures)
+            );
+            first.latch_flush(Err(IoError::Unflushed("lost".into()))).unwrap_err();
+            assert!(matches!(second.flush_blocking(), Err(IoError::Unflushed(_))));
+            assert_eq!(elsewhere.flush_blocking(), Ok(()));
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The requests of an admitted guest. An NBD client's run on the core thread. Any other
 //! guest first tries direct I/O with a map cache of its own, as its thread does.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -11,9 +11,10 @@ use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{Attachment, BlockFile};
 use lunfs_core::{DirectGrant, Kind, MapCache, Result, Route, is_whole_blocks};
 
-use super::Vm;
-use super::contents::{EXTENT, ZEROES, bytes, windows};
+use super::contents::{EXTENT, Read, ZEROES, bytes, windows};
 use super::daemon::Export;
+use super::{Disk, Vm};
+use crate::executor::Owner;
 use crate::lun::HostLun;
 
 pub(super) struct Connection<'a> {
@@ -23,8 +24,6 @@ pub(super) struct Connection<'a> {
     vm: &'a Vm,
     lun: HostLun,
     cache: Arc<MapCache>,
-    /// The ranges of the requests in flight.
-    busy: RefCell<Vec<Range<u64>>>,
     /// Requests until it disconnects.
     left: Cell<u64>,
 }
@@ -33,8 +32,8 @@ impl<'a> Connection<'a> {
     pub fn new(export: &'a Export, (file, log): (&'a BlockFile, &'a RedoLog), vm: &'a Vm) -> Self {
         let Export { world, owner, rng, .. } = export;
         let lun = HostLun::new(&world.lun, *owner, world.clock(vm.host));
-        let (cache, busy, left) = (Arc::default(), RefCell::default(), Cell::new(rng.around(80)));
-        Connection { export, file, log, vm, lun, cache, busy, left }
+        let (cache, left) = (Arc::default(), Cell::new(rng.around(80)));
+        Connection { export, file, log, vm, lun, cache, left }
     }
 
     /// Returns when the guest disconnects, or the daemon is about to unmount.
@@ -56,7 +55,7 @@ impl<'a> Connection<'a> {
     }
 
     async fn request(&self) {
-        let (rng, range) = (&self.export.rng, self.draw_range());
+        let (rng, range) = (&self.export.rng, self.export.draw_range());
         if rng.percent(self.export.options.flushes) {
             return self.flush().await;
         }
@@ -74,24 +73,12 @@ impl<'a> Connection<'a> {
             0..2 => (start..start + EXTENT, 0),
             kind => (range, kind),
         };
-        if self.busy.borrow().iter().any(|it| it.start < range.end && range.start < it.end) {
-            return;
-        }
-        self.busy.borrow_mut().push(range.clone());
+        let Some(_busy) = self.export.occupy(&range) else { return };
         match kind {
             0..7 => self.change(&range, ZEROES).await,
             7..25 => self.read(range.clone()).await,
             _ => self.change(&range, self.export.world.model.tick()).await,
         }
-        self.busy.borrow_mut().retain(|it| *it != range);
-    }
-
-    fn draw_range(&self) -> Range<u64> {
-        let rng = &self.export.rng;
-        let window = rng.pick(&Vec::from_iter(windows())).clone();
-        let unit = if rng.percent(85) { 4096 } else { 512 };
-        let start = window.start + rng.below((window.end - window.start) / unit) * unit;
-        start..window.end.min(start + rng.pick(&[1, 1, 2, 4]) * unit)
     }
 
     async fn change(&self, range: &Range<u64>, value: u64) {
@@ -113,6 +100,7 @@ impl<'a> Connection<'a> {
             let left_behind = disk.left_behind.borrow();
             left_behind.iter().filter(|it| it.guest == guest).for_each(|it| it.is_stale.set(true));
             self.vm.is_logged.set(self.log.owns_file());
+            self.vm.is_listed.set(self.log.owns_file());
         }
     }
 
@@ -172,8 +160,9 @@ impl<'a> Connection<'a> {
                 None => data.read(disk.id, range.start, (range.end - range.start) as usize).await,
             }
         };
+        let by = Read { guest: self.vm.guest, begun: world.model.tick() };
         let Some(read) = self.export.attempt("a guest's read", reading).await else { return };
-        if let Err(what) = disk.contents.check(self.vm.guest, &range, &read) {
+        if let Err(what) = disk.contents.check(by, &range, &read) {
             world.findings.add(*owner, what);
         }
     }
@@ -198,5 +187,36 @@ impl<'a> Connection<'a> {
             toggled.or_else(|e| if e.kind == Kind::NotFound { Ok(()) } else { Err(e) })
         };
         self.export.attempt("a snapshot under a guest", toggling).await;
+    }
+}
+
+/// Keeps all other requests away from a range.
+pub(super) struct Busy<'a>(&'a Disk, (Owner, Range<u64>));
+
+impl Drop for Busy<'_> {
+    fn drop(&mut self) {
+        self.0.busy.borrow_mut().retain(|it| *it != self.1);
+    }
+}
+
+impl Export {
+    pub(super) fn draw_range(&self) -> Range<u64> {
+        let rng = &self.rng;
+        let window = rng.pick(&Vec::from_iter(windows())).clone();
+        let unit = if rng.percent(85) { 4096 } else { 512 };
+        let start = window.start + rng.below((window.end - window.start) / unit) * unit;
+        start..window.end.min(start + rng.pick(&[1, 1, 2, 4]) * unit)
+    }
+
+    /// `None`: a request in flight overlaps the range.
+    pub(super) fn occupy(&self, range: &Range<u64>) -> Option<Busy<'_>> {
+        let overlaps = |(by, it): &(Owner, Range<u64>)| {
+            it.start < range.end && range.start < it.end && self.is_serving(Some(*by))
+        };
+        if self.disk.busy.borrow().iter().any(overlaps) {
+            return None;
+        }
+        self.disk.busy.borrow_mut().push((self.owner, range.clone()));
+        Some(Busy(&self.disk, (self.owner, range.clone())))
     }
 }

@@ -1,6 +1,6 @@
 //! The values that each sector of a guest's disk may have.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -11,6 +11,8 @@ pub const EXTENT: u64 = 256 << 10;
 pub const DISK_SIZE: u64 = 4 * EXTENT;
 /// The value of a sector of zeroes. Any other is the number of a write.
 pub const ZEROES: u64 = 0;
+/// Stands for the guest in a change that no guest has made.
+pub const NO_GUEST: u64 = 0;
 
 /// The ranges that guests write. Each spans two extents.
 pub fn windows() -> impl Iterator<Item = Range<u64>> {
@@ -25,15 +27,26 @@ struct Version {
     acknowledged: Option<u64>,
 }
 
-/// By offset: the sector's last durable version and all later ones.
-pub struct Contents(RefCell<BTreeMap<u64, Vec<Version>>>);
+/// A read by a guest.
+#[derive(Clone, Copy)]
+pub struct Read {
+    pub guest: u64,
+    /// The tick of its submission.
+    pub begun: u64,
+}
 
-impl Default for Contents {
-    fn default() -> Contents {
-        let first = Version { value: ZEROES, guest: 0, acknowledged: None };
-        let sectors = windows().flat_map(|window| window.step_by(SECTOR));
-        Contents(RefCell::new(sectors.map(|at| (at, vec![first])).collect()))
-    }
+impl Read {
+    /// By a guest that starts after all others have ended.
+    pub const LAST: Read = Read { guest: u64::MAX, begun: u64::MAX };
+}
+
+pub struct Contents {
+    /// By offset: the sector's last durable version and all later ones.
+    sectors: RefCell<BTreeMap<u64, Vec<Version>>>,
+    /// Its guests run at the same time.
+    is_shared: bool,
+    /// It may have been cut to this size. What lies beyond the end counts as zeroes.
+    pub size_min: Cell<u64>,
 }
 
 /// The bytes of a write.
@@ -46,11 +59,22 @@ pub fn bytes(value: u64, range: &Range<u64>) -> Vec<u8> {
 }
 
 impl Contents {
-    fn each(&self, range: &Range<u64>, change: impl FnMut(&mut Vec<Version>)) {
-        self.0.borrow_mut().range_mut(range.clone()).map(|(_, versions)| versions).for_each(change);
+    pub fn new(is_shared: bool) -> Contents {
+        let first = Version { value: ZEROES, guest: NO_GUEST, acknowledged: None };
+        let sectors = windows().flat_map(|window| window.step_by(SECTOR));
+        let sectors = RefCell::new(sectors.map(|at| (at, vec![first])).collect());
+        Contents { sectors, is_shared, size_min: Cell::new(DISK_SIZE) }
     }
 
-    /// A guest submits a change. None of its other requests overlaps it.
+    fn each(&self, range: &Range<u64>, change: impl FnMut(&mut Vec<Version>)) {
+        self.sectors
+            .borrow_mut()
+            .range_mut(range.clone())
+            .map(|(_, versions)| versions)
+            .for_each(change);
+    }
+
+    /// A guest submits a change. No other change in flight overlaps it.
     pub fn begin(&self, guest: u64, range: &Range<u64>, value: u64) {
         self.each(range, |versions| versions.push(Version { value, guest, acknowledged: None }));
     }
@@ -58,6 +82,17 @@ impl Contents {
     /// That change is acknowledged.
     pub fn acknowledge(&self, range: &Range<u64>, tick: u64) {
         self.each(range, |all| all.last_mut().expect("it has begun").acknowledged = Some(tick));
+    }
+
+    /// That change was refused, and has had no effect.
+    pub fn retract(&self, range: &Range<u64>) {
+        self.each(range, |versions| versions.truncate(versions.len() - 1));
+    }
+
+    /// That change is durable.
+    pub fn settle(&self, range: &Range<u64>, tick: u64) {
+        self.acknowledge(range, tick);
+        self.each(range, |versions| drop(versions.drain(..versions.len() - 1)));
     }
 
     /// A flush that the guest submitted at `tick` has succeeded.
@@ -69,15 +104,24 @@ impl Contents {
 
     /// Checks a read. A guest sees its own acknowledged changes, whatever earlier guests left, and
     /// nothing of later ones.
-    pub fn check(&self, guest: u64, range: &Range<u64>, read: &[u8]) -> Result<(), String> {
+    pub fn check(&self, by: Read, range: &Range<u64>, read: &[u8]) -> Result<(), String> {
+        let (guest, mut read) = (by.guest, read.to_vec());
+        if (self.size_min.get()..range.end).contains(&(range.start + read.len() as u64)) {
+            read.resize((range.end - range.start) as usize, 0);
+        }
         if read.len() as u64 != range.end - range.start {
             return Err(format!("a guest reads {} bytes of {range:?}", read.len()));
         }
-        let sectors = self.0.borrow();
+        let sectors = self.sectors.borrow();
         for ((&at, versions), found) in sectors.range(range.clone()).zip(read.chunks(SECTOR)) {
+            if versions[0].acknowledged > Some(by.begun) {
+                // The versions that the read may have found are forgotten.
+                continue;
+            }
             let value = u64::from_le_bytes(*found.first_chunk().expect("a whole sector"));
             let allowed = &versions[last_acknowledged(versions, guest, u64::MAX)..];
-            let is_allowed = allowed.iter().any(|it| it.value == value && it.guest <= guest);
+            let is_allowed =
+                allowed.iter().any(|it| it.value == value && (self.is_shared || it.guest <= guest));
             if !is_allowed || found != bytes(value, &(at..at + 1)) {
                 return Err(format!(
                     "R23: guest {guest} reads write {value} at {at} instead of {allowed:?}"
@@ -100,9 +144,11 @@ mod tests {
 
     #[test]
     fn only_another_guest_may_miss_a_write_and_only_until_it_is_flushed() {
-        let (contents, sector) = (Contents::default(), EXTENT..EXTENT + 512);
+        let (contents, sector) = (Contents::new(false), EXTENT..EXTENT + 512);
         let sees = |guest| {
-            [ZEROES, 7].map(|value| contents.check(guest, &sector, &bytes(value, &sector)).is_ok())
+            [ZEROES, 7].map(|value| {
+                contents.check(Read { guest, begun: 20 }, &sector, &bytes(value, &sector)).is_ok()
+            })
         };
         contents.begin(2, &sector, 7);
         assert_eq!([sees(1), sees(2)], [[true, false], [true, true]]);
@@ -111,6 +157,9 @@ mod tests {
         assert_eq!([sees(2), sees(3)], [[false, true], [true, true]]);
         contents.flushed(2, 11);
         assert_eq!(sees(3), [false, true]);
-        assert!(contents.check(3, &sector, &bytes(7, &(0..512))).is_err(), "of another sector");
+        assert!(
+            contents.check(Read::LAST, &sector, &bytes(7, &(0..512))).is_err(),
+            "of another sector"
+        );
     }
 }

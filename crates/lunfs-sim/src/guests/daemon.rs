@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::future::pending;
 use std::rc::{Rc, Weak};
 
+use futures_util::future::join;
 use lunfs_core::env::IoFuture;
 use lunfs_core::export::redo_log::{LogLocation, RedoLog, WaitingVm, sweep};
 use lunfs_core::export::{Admission, Attachment, BlockFile, Guest, Origin, Writable};
@@ -11,6 +12,7 @@ use lunfs_core::{Error, Kind, Volume};
 use lunfs_testkit::Daemon;
 
 use super::connection::Connection;
+use super::contents::DISK_SIZE;
 use super::{Disk, GuestOptions, Vm};
 use crate::executor::Owner;
 use crate::lun::faults::MILLISECOND;
@@ -78,7 +80,7 @@ pub(super) struct Export {
     pub options: GuestOptions,
     pub process: Rc<Process>,
     faults: Rc<LogFaults>,
-    location: LogLocation,
+    pub location: LogLocation,
 }
 
 /// Exports the file of this index until the process unmounts or dies.
@@ -95,22 +97,59 @@ pub async fn export(world: Rc<World>, owner: Owner, volume: Rc<Volume>, index: u
     if let Some(vm) = WaitingVm::at(export.location.clone(), export.disk.id) {
         vm.refuse_if_restored(&volume).await;
     }
-    export.serve(&volume, 1 + index as u64).await;
-    export.process.working.set(export.process.working.get() - 1);
+    let log = Rc::new(RedoLog::new(export.location.clone()));
+    export.replace_contents(&volume).await;
+    export.process.working.set(export.process.working.get() + 1);
+    let serving = async {
+        export.serve(&volume, &log, 1 + index as u64).await;
+        export.stop_working().await;
+    };
+    join(serving, export.run_neighbour(&volume, &log)).await;
 }
 
 impl Export {
-    async fn serve(&self, volume: &Rc<Volume>, number: u64) {
-        let redo_log = Rc::new(RedoLog::new(self.location.clone()));
+    /// Lets the unmount begin, and never returns: a daemon keeps its logs until it exits.
+    pub async fn stop_working(&self) {
+        self.process.working.set(self.process.working.get() - 1);
+        pending::<()>().await;
+    }
+
+    /// May restart the daemon under a connected guest, and then never returns.
+    pub async fn maybe_restart(&self, file: &BlockFile, vm: &Vm) {
+        if self.world.guests.has_faults.get()
+            && self.rng.percent(20)
+            && self.attempt("restart", file.refusal_after_restart()).await == Some(None)
+        {
+            self.world.log(self.owner, || format!("restarts under guest {}", vm.guest));
+            self.world.count(|stats| stats.restarts_under_guests += 1);
+            vm.daemon.set(None);
+            vm.is_restarted.set(true);
+            self.process.leave.raise();
+            self.stop_working().await;
+        }
+    }
+
+    /// Opens an export. A role that a dead host has left is removed for the next attempt.
+    async fn open(&self, volume: &Rc<Volume>, writable: Writable) -> Result<BlockFile, Error> {
+        match BlockFile::open(volume, &self.location.machine, self.disk.id, Some(writable)).await {
+            Err(e) if e.kind == Kind::ReadOnly => {
+                volume.disks.set_role(self.disk.id, None, None).await.and(Err(Kind::Busy.into()))
+            }
+            opened => opened,
+        }
+    }
+
+    async fn serve(&self, volume: &Rc<Volume>, redo_log: &Rc<RedoLog>, number: u64) {
+        let writer_lock = self.disk.sharers.is_none().then_some(number);
         while !self.is_ending() {
-            let writable = Writable { redo_log: Rc::clone(&redo_log), writer_lock: Some(number) };
-            let opening =
-                BlockFile::open(volume, &self.location.machine, self.disk.id, Some(writable));
-            let file = self.attempt("export", opening).await;
+            let writable = Writable { redo_log: Rc::clone(redo_log), writer_lock };
+            let file = self.attempt("export", self.open(volume, writable)).await;
             while let Some(file) = file.as_ref().filter(|_| !self.is_ending()) {
-                if let Some(vm) = self.next_vm() {
+                if writer_lock.is_none() {
+                    self.serve_sharer((file, redo_log)).await;
+                } else if let Some(vm) = self.next_vm() {
                     self.disk.served_by.set(Some(self.owner));
-                    self.connect((file, &redo_log), &vm).await;
+                    self.connect((file, redo_log), &vm).await;
                     self.disk
                         .served_by
                         .set(self.disk.served_by.get().filter(|by| *by != self.owner));
@@ -130,7 +169,7 @@ impl Export {
         self.process.leave.is_raised() || self.world.is_idle.get()
     }
 
-    fn is_serving(&self, daemon: Option<Owner>) -> bool {
+    pub fn is_serving(&self, daemon: Option<Owner>) -> bool {
         let world = &self.world;
         daemon.is_some_and(|by| world.is_alive(by) && !world.is_recovered(&world.host_process(by)))
     }
@@ -205,6 +244,7 @@ impl Export {
             self.note_admitted((file, log), vm);
             Connection::new(self, (file, log), vm).run().await;
             self.disk.writer.set(None);
+            self.maybe_restart(file, vm).await;
             if !self.stop(file, &guest, vm).await {
                 break;
             }
@@ -225,6 +265,9 @@ impl Export {
         vm.is_listed.set(log.owns_file());
         vm.origin.set(Origin::SameProcess);
         vm.has_rival.set(false);
+        vm.daemon.set(Some(self.owner));
+        vm.is_restarted.set(false);
+        vm.is_disturbed.set(false);
         let has_lock = file.is_disk || vm.attachment == Attachment::Guest;
         self.disk.writer.set(has_lock.then(|| (self.owner, self.world.model.tick())));
     }
@@ -233,8 +276,9 @@ impl Export {
     pub fn prepare_admission(&self, vm: &Vm) {
         let (world, machine) = (&self.world, self.world.guests.machine(self.process.boot));
         self.announce(vm);
-        let may_lose_log =
-            self.is_alone(vm) && vm.is_listed.get() && !machine.is_locked(&self.location.path);
+        let may_lose_log = self.disk.sharers.is_none()
+            && vm.is_listed.get()
+            && !machine.is_locked(&self.location.path);
         if may_lose_log && self.rng.percent(4) {
             world.log(self.owner, || format!("the log of guest {} vanishes", vm.guest));
             machine.remove(&self.location.path);
@@ -244,7 +288,7 @@ impl Export {
     }
 
     /// Returns whether the guest's process is admitted.
-    async fn enter(&self, file: &BlockFile, vm: &Vm) -> bool {
+    pub async fn enter(&self, file: &BlockFile, vm: &Vm) -> bool {
         let world = &self.world;
         self.prepare_admission(vm);
         let _step = world.progress.begin(self.owner, "a guest's admission");
@@ -257,15 +301,19 @@ impl Export {
                 world.count(|stats| stats.guests_resumed += u64::from(vm.is_logged.get()));
                 return true;
             }
-            Err(e) if matches!(e.kind, Kind::Invalid | Kind::Stale) => self.refused(file, vm, &e),
+            Err(e) if matches!(e.kind, Kind::Invalid | Kind::Stale) => self.refused(vm, &e),
             Err(error) => self.check_error("enter", &error).await,
         }
         false
     }
 
-    pub fn refused(&self, file: &BlockFile, vm: &Vm, error: &Error) {
-        let has_no_user = !file.is_disk && self.world.lun.is_array();
-        if vm.is_logged.get() && !vm.has_rival.get() && !has_no_user {
+    pub fn refused(&self, vm: &Vm, error: &Error) {
+        let disk = &self.disk;
+        let has_no_user = (!disk.is_disk || disk.was_shared.get()) && self.world.lun.is_array();
+        let is_protected =
+            disk.sharers.is_some() || vm.is_logged.get() && (vm.is_restarted.get() || !has_no_user);
+        let has_reason = vm.has_rival.get() || vm.is_disturbed.get() || disk.disturbances.get() > 0;
+        if is_protected && !has_reason {
             self.report(25, vm, &format!("is refused without a reason: {error}"));
         }
         self.world.count(|stats| stats.guests_refused += 1);
@@ -321,7 +369,7 @@ impl Export {
         }
     }
 
-    async fn confirm_alive(&self) {
+    pub async fn confirm_alive(&self) {
         if !self.faults.is_alive() {
             pending::<()>().await;
         }
@@ -332,6 +380,7 @@ impl Export {
         match error.kind {
             Kind::Stopped => pending().await,
             Kind::Io | Kind::Busy | Kind::Locked | Kind::NoSpace => {}
+            Kind::TooLarge if self.disk.contents.size_min.get() < DISK_SIZE => {}
             kind => self.world.findings.add(self.owner, format!("{what} fails: {kind:?}: {error}")),
         }
     }

@@ -82,7 +82,7 @@ impl Export {
             self.world.executor.sleep(500 * MILLISECOND).await;
         }
         if store.table.borrow().handles.values().any(|handle| handle.is_refused) {
-            self.refused(file, vm, &Kind::Stale.into());
+            self.refused(vm, &Kind::Stale.into());
         } else if vm.is_stale.get() {
             self.report(25, vm, "resumes after another writer");
         } else {
@@ -111,6 +111,7 @@ impl Export {
         self.note_admitted((handles.file, log), vm);
         Connection::new(self, (handles.file, log), vm).run().await;
         self.disk.writer.set(None);
+        self.maybe_restart(handles.file, vm).await;
         if !self.is_alone(vm) || self.is_ending() || self.rng.percent(20) {
             return false;
         }

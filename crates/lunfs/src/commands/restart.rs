@@ -1,6 +1,7 @@
 //! `lunfs restart`: replaces the daemon of a mount under running VMs, as after an upgrade.
 
-use crate::runtime::poll;
+mod older;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use lunfs_host::sys::text::encode;
 use crate::client::{location, version};
 use crate::error::CouldNotRun;
 use crate::output::out::{self, errln, outln};
+use crate::runtime::poll;
 
 /// How long the new daemon may take to mount.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -104,6 +106,9 @@ fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<(MountState, Re
     }
     if old.daemon_version.is_none() {
         bail!("its daemon is too old to be restarted; nothing was done. Unmount and mount again");
+    }
+    if old.daemon_version.as_deref().is_some_and(older::keeps_entries) {
+        older::empty_redo_logs(mount)?;
     }
     let request = request::Restart { assume_reconnect: options.assume_reconnect };
     let reply = location::call(mount, request).map_err(|e| e.context("cannot restart"))?;

@@ -215,12 +215,9 @@ impl Handles<'_> {
         })
     }
 
-    /// A replay skips the changes beyond the size.
     async fn resize_durably(&self, size: u64) -> Result<()> {
         let BlockFile { volume, id, .. } = self.file;
         self.file.take_over().await?;
-        // First: after a crash, a replay would bring back what was cut off and grown again.
-        self.file.flush().await?;
         volume.files.setattr(*id, SetAttr { size: Some(size), ..SetAttr::default() }).await?;
         volume.data.fsync(*id).await
     }
@@ -230,7 +227,6 @@ impl Handles<'_> {
         Box::pin(async move {
             let BlockFile { volume, id, .. } = self.file;
             self.ensure_writable()?;
-            self.file.flush().await?;
             volume.data.fallocate(*id, at, len, Fallocate::Allocate { keep_size }).await?;
             volume.data.fsync(*id).await
         })

@@ -85,7 +85,7 @@ impl Handles<'_> {
         if self.file.admitted.borrow().contains(&client) {
             return Ok(());
         }
-        if !self.file.has_served(client) {
+        if !self.file.has_served(client) && self.file.listings_of(client).await?.is_empty() {
             let why = "the redo log of its daemon is missing, or another writer has used the disk";
             return if is_writer { Err(Error::new(Kind::Invalid, why)) } else { Ok(()) };
         }

@@ -118,8 +118,8 @@ impl RedoLog {
         results
     }
 
-    /// Must precede `end`. Returns `false` if the entry could not be written, so that the change
-    /// must be flushed before it is acknowledged.
+    /// Must precede `end`. Returns `false` if the entry could not be written or may be discarded,
+    /// so that the change must be flushed before it is acknowledged.
     pub async fn wait_until_appended(&self, sequence: u64) -> bool {
         while self.state.borrow().appended_before <= sequence {
             self.appended.notified().await;
@@ -127,7 +127,7 @@ impl RedoLog {
         let state = self.state.borrow();
         let is_lost =
             |half: &Half| half.failed_from.is_some_and(|it| (it..=half.last).contains(&sequence));
-        !state.halves.iter().any(is_lost)
+        sequence >= state.disarmed_at && !state.halves.iter().any(is_lost)
     }
 
     /// Reports that a logged change has completed or failed.

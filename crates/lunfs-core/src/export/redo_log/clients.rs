@@ -51,18 +51,24 @@ impl RedoLog {
     /// is emptied because another replay would undo later writes.
     pub fn join(&self, client: Option<Client>, dead: Option<DeadLog>, me: Holder) {
         let (mut state, location) = (self.state.borrow_mut(), &self.location);
+        state.uninformed.retain(|(client, _)| location.machine.is_alive(client));
+        state.header.has_lost_writes = !state.uninformed.is_empty();
+        state.report_again(client);
+        (state.is_listed, state.header.has_listing) = (false, true);
         if let Some(dead) = &dead {
             assert!(state.file.is_none(), "R25: no write takes a log over during its replay");
             // The dead daemon's other clients may reconnect too.
             state.header.clients.extend(location.alive(&dead.header.clients));
             state.header.clients.retain(|it| !it.is(client));
             state.header.refused.extend(&dead.header.refused);
-            state.header.has_lost_writes |= dead.header.has_lost_writes;
         }
         state.header.incarnations = vec![me];
         match client.filter(|_| state.header.has_room()) {
             Some(client) => state.header.clients.push(client),
             None => state.unknown += 1,
+        }
+        if dead.as_ref().is_some_and(|dead| dead.header.has_lost_writes) {
+            state.set_lost_writes();
         }
         let written = match dead {
             Some(dead) => state.own(location, dead.file),
@@ -80,6 +86,7 @@ impl RedoLog {
             Some(at) => drop(state.header.clients.remove(at)),
             None => state.unknown = state.unknown.saturating_sub(1),
         }
+        state.report_again(client);
         state.write_header_or_warn(&self.location);
     }
 
@@ -90,28 +97,21 @@ impl RedoLog {
         elsewhere.iter().chain([&state.header]).flat_map(|header| header.clients.clone()).collect()
     }
 
+    /// The clients that belong into this daemon's listing once one connection has left. One that
+    /// may have missed a failed flush stays, so that the next daemon refuses it.
+    pub(in crate::export) fn clients_without(&self, leaving: Option<Client>) -> Vec<Client> {
+        let state = self.state.borrow();
+        let mut all = state.header.clients.clone();
+        if let Some(at) = all.iter().position(|it| Some(*it) == leaving) {
+            all.remove(at);
+        }
+        all.extend(state.uninformed.iter().map(|(client, _)| *client));
+        all
+    }
+
     /// Whether this daemon owns the log file.
     pub fn owns_file(&self) -> bool {
         self.state.borrow().file.is_some()
-    }
-
-    /// Stores that a flush failed, so that no later one succeeds before a client has seen an error.
-    pub fn set_lost_writes(&self) {
-        let mut state = self.state.borrow_mut();
-        if state.file.is_some() && !state.header.has_lost_writes {
-            state.header.has_lost_writes = true;
-            state.write_header_or_warn(&self.location);
-        }
-    }
-
-    /// Returns and clears an unreported flush failure.
-    pub fn take_lost_writes(&self) -> bool {
-        let mut state = self.state.borrow_mut();
-        let has_lost = std::mem::take(&mut state.header.has_lost_writes);
-        if has_lost {
-            state.write_header_or_warn(&self.location);
-        }
-        has_lost
     }
 
     /// Called when an export's last client has left. Removes the log unless it has unflushed
@@ -122,11 +122,11 @@ impl RedoLog {
             return;
         }
         state.header.refused = location.alive(&state.header.refused);
-        let is_unused = state.header.clients.is_empty() && state.header.refused.is_empty();
+        let is_unused = state.header.all().next().is_none() && state.uninformed.is_empty();
         if state.durable == state.next && is_unused && state.in_flight.is_empty() {
             // Remove before unlocking, after which another mount may own a log at this path.
             location.remove();
-            (state.file, state.halves) = (None, Default::default());
+            (state.file, state.halves, state.is_armed) = (None, Default::default(), false);
         } else {
             state.write_header_or_warn(location);
         }
@@ -136,6 +136,7 @@ impl RedoLog {
     pub fn forget(&self) {
         let mut state = self.state.borrow_mut();
         (state.durable, state.header.clients) = (state.next, Vec::new());
+        state.uninformed.clear();
         drop(state);
         self.close();
     }
@@ -181,14 +182,14 @@ impl State {
         // knows all clients.
         file.write(0, &self.header.encode(self.seal, u64::MAX))?;
         file.truncate(HEADER_LEN)?;
-        file.write(0, &self.header.encode(self.seal, self.durable))?;
-        self.file = Some(file);
+        file.write(0, &self.header.encode(self.seal, self.first_valid()))?;
+        (self.file, self.is_listed) = (Some(file), false);
         Ok(())
     }
 
-    fn write_header(&self) -> io::Result<()> {
+    pub(super) fn write_header(&self) -> io::Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
-        file.write(0, &self.header.encode(self.seal, self.durable))
+        file.write(0, &self.header.encode(self.seal, self.first_valid()))
     }
 
     pub(super) fn write_header_or_warn(&self, location: &LogLocation) {

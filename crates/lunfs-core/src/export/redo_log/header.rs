@@ -3,6 +3,7 @@
 //! ```text
 //!  magic, durable sequence number, flush failure, mtime after a partial replay
 //!  incarnations: slot, number       those that attempted a replay, then the disk's user
+//!  1, 0                             0, 0 from daemons before 0.5.0
 //!  change time of the file at the last flush, 0
 //!  counts, clients, refused         each a PID, a start time and a socket
 //! ```
@@ -14,11 +15,11 @@ use crate::export::machine::Client;
 const MAGIC: u64 = u64::from_le_bytes(*b"lunfsun3");
 /// Size of the header.
 pub const HEADER_LEN: u64 = 4096;
-/// One further pair holds the change time. Version 0.1.0 shares the directory, and ignores that
-/// pair because its incarnation is 0.
-const INCARNATIONS_MAX: usize = 63;
+/// Two further pairs hold other fields. Older versions share the directory, and ignore those pairs
+/// because their incarnation is 0.
+const INCARNATIONS_MAX: usize = 62;
 /// Fields before the clients.
-const FIXED_FIELDS: usize = 4 + 2 * (INCARNATIONS_MAX + 1) + 2;
+const FIXED_FIELDS: usize = 4 + 2 * (INCARNATIONS_MAX + 2) + 2;
 /// Capacity for served and refused clients together.
 const ALL_MAX: usize = (HEADER_LEN as usize / 8 - FIXED_FIELDS) / 3;
 
@@ -31,10 +32,12 @@ pub struct Header {
     pub refused: Vec<Client>,
     /// The incarnations of this host that the disk may name as its user.
     pub incarnations: Vec<Holder>,
-    /// A flush failed, and no client has received the error yet.
+    /// Its daemon kept a listing in the file, as those before 0.5.0 did not.
+    pub has_listing: bool,
+    /// A flush failed, and no client is known to have received the error.
     pub has_lost_writes: bool,
-    /// The file's mtime after a failed replay, in nanoseconds since the epoch; otherwise 0. Any
-    /// other mtime reveals another writer.
+    /// From daemons before 0.5.0: the file's mtime after a failed replay, in nanoseconds since the
+    /// epoch; otherwise 0. Any other mtime reveals another writer.
     pub partial_replay_mtime: u64,
     /// Change time of the file that the last flush made durable, in the same unit; 0: unknown. A
     /// file with an older one was restored, or is a copy.
@@ -62,8 +65,8 @@ impl Header {
         let mut fields: Vec<u64> =
             [MAGIC ^ seal, durable, self.has_lost_writes.into(), self.partial_replay_mtime].into();
         fields.extend(incarnations.take(INCARNATIONS_MAX).flatten());
-        fields.resize(FIXED_FIELDS - 4, 0);
-        fields.extend([self.durable_ctime, 0]);
+        fields.resize(FIXED_FIELDS - 6, 0);
+        fields.extend([self.has_listing.into(), 0, self.durable_ctime, 0]);
         fields.extend([self.clients.len() as u64, self.refused.len() as u64]);
         fields.extend(self.all().take(ALL_MAX).flat_map(|it| [it.pid, it.start, it.socket]));
         fields.resize(HEADER_LEN as usize / 8, 0);
@@ -92,6 +95,7 @@ impl Header {
             let slot = SlotNo(of[0].try_into().unwrap_or(0));
             Holder { slot, incarnation: Incarnation(of[1]) }
         };
+        let has_listing = incarnations.ends_with(&[1, 0]);
         let incarnations =
             incarnations.chunks(2).map(holder).filter(|it| it.incarnation.0 > 0).collect();
         let (all, _) = fields[FIXED_FIELDS..].as_chunks();
@@ -108,6 +112,7 @@ impl Header {
             clients,
             refused,
             incarnations,
+            has_listing,
             has_lost_writes,
             partial_replay_mtime,
             durable_ctime,
@@ -124,7 +129,12 @@ mod tests {
     #[test]
     fn older_versions_ignore_the_change_time() {
         let incarnations = vec![Holder { slot: SlotNo(3), incarnation: Incarnation(5) }];
-        let header = Header { incarnations, durable_ctime: u64::MAX, ..Header::default() };
+        let header = Header {
+            incarnations,
+            has_listing: true,
+            durable_ctime: u64::MAX,
+            ..Header::default()
+        };
         let bytes = header.encode(1, 2);
         assert_eq!(Header::decode(&bytes, 1), Some((header, 2)));
         let at = 8 * (4 + 2 * 63);

@@ -20,7 +20,8 @@
 //!   where a replay would overwrite them.
 //!
 //! This file has the state and the flush; `append` writes entries, `clients` owns the file and its
-//! `header`, and `recovery`, `replay` and `waiting` read the logs of dead daemons.
+//! `header`, `arming` says when there may be entries, `lost_writes` reports a failed flush, and
+//! `recovery`, `replay` and `waiting` read the logs of dead daemons.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -30,12 +31,14 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, Notify};
 
-use super::machine::LogFile;
+use super::machine::{Client, LogFile};
 use crate::env::{Bytes, Clock, Instant};
 
 mod append;
+mod arming;
 mod clients;
 mod header;
+mod lost_writes;
 mod recovery;
 mod replay;
 mod waiting;
@@ -44,7 +47,7 @@ use append::QueuedEntry;
 use header::HEADER_LEN;
 pub use header::Header;
 pub use recovery::{DeadLog, LogLocation, had_another_file, sweep};
-pub(super) use replay::last_values;
+pub(super) use replay::{last_values, within};
 pub use waiting::WaitingVm;
 pub(super) use waiting::{is_restored, nanoseconds};
 
@@ -115,6 +118,17 @@ struct State {
     header: Header,
     /// Clients whose process the next daemon could not identify.
     unknown: usize,
+    /// The file's listing has these clients, and says whether this daemon owns the log.
+    is_listed: bool,
+    /// Changes may get entries.
+    is_armed: bool,
+    /// The changes before this one were in flight when the log was disarmed, or had ended.
+    disarmed_at: u64,
+    /// The entries before this one are not replayed, although their changes may be in flight.
+    discarded_before: u64,
+    /// The clients that are not known to have got the error of a failed flush, also those that have
+    /// left; with the time at which it went to their current connections.
+    uninformed: Vec<(Client, Option<Instant>)>,
     /// The next sequence number.
     next: u64,
     /// All entries before this one are durable.
@@ -263,6 +277,11 @@ impl RedoLog {
 }
 
 impl State {
+    /// The first entry that the next daemon would replay.
+    fn first_valid(&self) -> u64 {
+        self.durable.max(self.discarded_before)
+    }
+
     /// No change before this sequence number is in flight.
     fn ended_before(&self) -> u64 {
         self.in_flight.keys().next().copied().unwrap_or(self.next)

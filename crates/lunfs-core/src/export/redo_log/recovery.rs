@@ -73,7 +73,7 @@ impl LogLocation {
     }
 
     /// Reads the header without locking the log.
-    pub(super) fn header(&self) -> Option<Header> {
+    pub(in crate::export) fn header(&self) -> Option<Header> {
         self.header_of(&*self.open(Open::Unlocked).ok()??).ok()?
     }
 

@@ -20,6 +20,12 @@ pub fn last_values<'a>(changes: impl DoubleEndedIterator<Item = &'a Change>) -> 
     parts
 }
 
+/// The part of a change below `size`, if any.
+pub fn within(change: &Change, size: u64) -> Option<Change> {
+    let (at, len) = change.range();
+    (at < size).then(|| part(change, at..size.min(at.saturating_add(len))))
+}
+
 /// Adds a range to disjoint ones, given by start and end. Returns what was missing, last first.
 fn cover(covered: &mut BTreeMap<u64, u64>, range: Range<u64>) -> Vec<Range<u64>> {
     let (mut gaps, mut gap_end, mut merged) = (Vec::new(), range.end, range.clone());

@@ -5,9 +5,9 @@
 //!  `------------- a failure changes nothing -------------'
 //! ```
 //!
-//! To its clients a restart is a crash: they stay in the redo logs, and their disks name this
-//! incarnation as user, so the next daemon refuses them if another host has written in between. To
-//! other hosts it is a clean unmount.
+//! To its clients a restart is a crash with nothing to replay: they stay in the redo logs and
+//! listings, so the next daemon knows if anything has written in between. To other hosts it is a
+//! clean unmount.
 //!
 //! Open files belong to the FUSE connection and to this incarnation, and cannot be passed on. So
 //! any user of the mount prevents a restart, which the kernel confirms by a plain unmount. A dead

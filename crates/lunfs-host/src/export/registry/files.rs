@@ -272,8 +272,7 @@ impl FileState {
     }
 
     /// Why its clients would not survive a restart of the daemon, if so.
-    pub(super) async fn obstacle_to_restart(&self, file: &ExportedFile) -> Option<&'static str> {
-        let is_unlogged = self.table().borrow().writers.iter().any(|it| !file.is_logged(*it));
+    pub(super) async fn obstacle_to_restart(&self) -> Option<&'static str> {
         if !self.mount.can_resend {
             Some("before Linux 6.9, a file export ends with its daemon")
         } else if !self.keeper.is_linked().await {
@@ -281,7 +280,7 @@ impl FileState {
         } else if self.pids().into_iter().any(is_exiting) {
             Some("the process that has opened it is gone, or in another PID namespace")
         } else {
-            is_unlogged.then_some("its redo log cannot be written")
+            None
         }
     }
 }

@@ -277,7 +277,10 @@ impl Exports {
         let all = self.list.borrow().clone();
         let mut found = Vec::new();
         for export in all {
-            let why = self.obstacle(&export, assume_reconnect).await;
+            let why = match self.obstacle(&export, assume_reconnect).await {
+                None => export.obstacle_to_resuming().await,
+                why => why,
+            };
             found.extend(why.map(|why| format!("{}: {why}", export.label())));
         }
         found
@@ -301,10 +304,8 @@ impl Exports {
             "a client reads this snapshot"
         } else if export.read_only && export.is_replaced().await {
             "its name leads to another file, so its client would be refused"
-        } else if !attr.is_disk && !export.read_only && self.volume.key().is_some() {
-            "a VM cannot resume on a plain file that other machines can write"
-        } else if let Some((state, file)) = export.file_state().zip(export.file.upgrade()) {
-            state.obstacle_to_restart(&file).await?
+        } else if let Some(state) = export.file_state() {
+            state.obstacle_to_restart().await?
         } else if assume_reconnect {
             return None;
         } else {
@@ -316,5 +317,14 @@ impl Exports {
             ));
         };
         Some(why.to_owned())
+    }
+}
+
+impl Export {
+    async fn obstacle_to_resuming(&self) -> Option<String> {
+        match self.file.upgrade()?.refusal_after_restart().await {
+            Ok(refusal) => Some(format!("a client could not resume, since {}", refusal?)),
+            Err(error) => Some(error.to_string()),
+        }
     }
 }

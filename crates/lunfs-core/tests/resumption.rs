@@ -1,0 +1,403 @@
+//! Guests that outlive their daemon, beside everything else that changes their file (R25, R34).
+
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::join;
+use lunfs_core::env::Env;
+use lunfs_core::export::Refusal;
+use lunfs_core::export::machine::Open;
+use lunfs_core::{Access, Fallocate, FileId, Kind, MapCache, Volume};
+use lunfs_testkit::MemoryMachine;
+
+use crate::support::disks::{EXTENT, bytes, disk, put, resize};
+use crate::support::exports::{Export, LOG, Tasks, machine};
+use crate::support::{self, Fault, MemoryLun, mount, served, sleep, then_unmount};
+
+const BLOCK: usize = 4096;
+const SIZE: u64 = 8 * EXTENT;
+/// The process of the guest, and the byte that it writes. Others use 2.
+const GUEST: u64 = 1;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Subject {
+    PlainFile,
+    Disk,
+    SharedDisk,
+}
+use Subject::{Disk, PlainFile, SharedDisk};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum End {
+    Crash,
+    Restart,
+}
+use End::{Crash, Restart};
+
+/// A way to change the second block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Way {
+    Write,
+    Punch,
+    Zero,
+    Truncate,
+    Resize,
+    /// A client on another machine.
+    Client,
+}
+const WAYS: [Way; 6] = [Way::Write, Way::Punch, Way::Zero, Way::Truncate, Way::Resize, Way::Client];
+
+/// A file, the machine of its guest, and a host that stays.
+struct Site {
+    env: Env,
+    lun: Rc<MemoryLun>,
+    id: FileId,
+    machine: Rc<MemoryMachine>,
+    other: Rc<Volume>,
+}
+
+fn with_site(subject: Subject, scenario: impl AsyncFnOnce(&Site)) {
+    let (env, time, lun) = support::env_with_lun(256 << 20);
+    support::block_on(&time, async {
+        support::mkfs(&env).await;
+        let other = mount(&env, "other").await;
+        let work = async {
+            let id = match subject {
+                PlainFile => {
+                    other.dirs.create(other.root(), b"f", support::file()).await.expect("create").id
+                }
+                Disk | SharedDisk => disk(&other, "f", SIZE).await,
+            };
+            resize(&other, id, SIZE).await;
+            if subject == SharedDisk {
+                other.disks.set_shared(id, true).await.expect("set_shared");
+            }
+            scenario(&Site {
+                env: env.clone(),
+                lun,
+                id,
+                machine: machine(1),
+                other: other.clone(),
+            })
+            .await;
+        };
+        then_unmount(&other, Box::pin(work)).await;
+    });
+}
+
+impl Site {
+    /// One daemon with an export, from its mount to its end.
+    async fn daemon<T>(
+        &self,
+        is_shared: bool,
+        end: End,
+        work: impl AsyncFnOnce(&Export) -> T,
+    ) -> T {
+        let volume = mount(&self.env, "a").await;
+        let work = Box::pin(async {
+            let export = Export::new(&volume, &self.machine, self.id, is_shared).await;
+            (work(&export).await, export)
+        });
+        let (result, _) = match end {
+            Crash => served(&[&volume], work).await,
+            Restart => then_unmount(&volume, work).await,
+        };
+        self.env.fence.release_liveness_lock(volume.slot());
+        sleep(&self.env, 10_000).await;
+        result
+    }
+
+    /// The same, in which the guest first writes two blocks.
+    async fn guest_writes(&self, is_shared: bool, end: End, then: impl AsyncFnOnce(&Export)) {
+        let work = async |export: &Export| {
+            assert!(export.admits(GUEST).await);
+            export.write(0, &[1; 2 * BLOCK]).await;
+            then(export).await;
+        };
+        self.daemon(is_shared, end, work).await;
+    }
+
+    async fn guest_resumes(&self, is_shared: bool) -> bool {
+        let work = async |export: &Export| {
+            let is_admitted = export.admits(GUEST).await;
+            assert_eq!(export.file.has_refused_client(), !is_admitted);
+            is_admitted
+        };
+        self.daemon(is_shared, Restart, work).await
+    }
+
+    /// A byte of each of the first blocks.
+    async fn blocks<const N: usize>(&self) -> [u8; N] {
+        let all = bytes(&self.other, self.id).await;
+        std::array::from_fn(|block| all[block * BLOCK])
+    }
+
+    /// Changes the second block durably, and returns its new byte.
+    async fn change(&self, v: &Rc<Volume>, way: Way) -> u8 {
+        let (id, at) = (self.id, BLOCK as u64);
+        let fallocate = async |mode| v.data.fallocate(id, at, at, mode).await.expect("fallocate");
+        v.files.open(id, Access::Write).await.expect("open");
+        match way {
+            Way::Write => put(v, id, at, &[2; BLOCK]).await,
+            Way::Punch => fallocate(Fallocate::PunchHole).await,
+            Way::Zero => fallocate(Fallocate::ZeroRange { keep_size: true }).await,
+            Way::Truncate => {
+                resize(v, id, at).await;
+                resize(v, id, SIZE).await;
+            }
+            Way::Resize => {
+                v.disks.resize_disk(id, at).await.expect("shrink");
+                v.disks.resize_disk(id, SIZE).await.expect("grow");
+            }
+            Way::Client => {
+                let export = Export::new(v, &machine(2), id, true).await;
+                assert!(export.admits(2).await);
+                export.write(at, &[2; BLOCK]).await;
+                export.exit(2).await;
+            }
+        }
+        v.data.sync_data(id).await.expect("sync_data");
+        v.files.close(id, Access::Write);
+        if matches!(way, Way::Write | Way::Client) { 2 } else { 0 }
+    }
+}
+
+fn all_changes() -> impl Iterator<Item = (Subject, Way)> {
+    let all = [PlainFile, Disk, SharedDisk].into_iter().flat_map(|it| WAYS.map(|way| (it, way)));
+    all.filter(|case| *case != (PlainFile, Way::Resize))
+}
+
+/// A restart put the guest's unflushed write back over a newer, flushed one.
+#[test]
+fn a_change_beside_a_running_guest_stays_and_the_guest_resumes_with_its_other_writes() {
+    for (subject, way) in all_changes() {
+        for (is_local, end) in [(true, Crash), (true, Restart), (false, Crash), (false, Restart)] {
+            let is_impossible =
+                if is_local { way == Way::Client } else { subject == Disk && way != Way::Resize };
+            if is_impossible {
+                continue;
+            }
+            with_site(subject, async |site| {
+                let mut newer = 0;
+                let beside = async |export: &Export| {
+                    newer = site
+                        .change(if is_local { &export.file.volume } else { &site.other }, way)
+                        .await;
+                    export.write(2 * BLOCK as u64, &[1; BLOCK]).await;
+                };
+                site.guest_writes(false, end, beside).await;
+                let found = (site.guest_resumes(false).await, site.blocks().await);
+                assert_eq!(found, (true, [1, newer, 1]), "{subject:?} {way:?} {is_local} {end:?}");
+            });
+        }
+    }
+}
+
+/// The guest resumed, and its unflushed writes replaced those of `dd`.
+#[test]
+fn a_change_while_a_guest_waits_stays_and_the_guest_is_refused() {
+    for (subject, way) in all_changes() {
+        with_site(subject, async |site| {
+            site.guest_writes(false, Crash, async |_| {}).await;
+            let newer = site.change(&site.other, way).await;
+            let found = (site.guest_resumes(false).await, site.blocks::<2>().await[1]);
+            assert_eq!(found, (false, newer), "{subject:?} {way:?}");
+        });
+    }
+}
+
+#[test]
+fn a_guest_of_a_shared_export_resumes_whatever_others_have_written() {
+    for (subject, way) in all_changes().filter(|(subject, _)| *subject != Disk) {
+        with_site(subject, async |site| {
+            site.guest_writes(true, Crash, async |_| {}).await;
+            let newer = site.change(&site.other, way).await;
+            let found = (site.guest_resumes(true).await, site.blocks().await);
+            assert_eq!(found, (true, [1, newer]), "{subject:?} {way:?}");
+        });
+    }
+}
+
+#[test]
+fn no_guest_resumes_on_a_shared_disk_that_was_rolled_back() {
+    for is_shared in [false, true] {
+        with_site(SharedDisk, async |site| {
+            site.other.disks.snapshot(site.id, b"s").await.expect("snapshot");
+            site.guest_writes(is_shared, Crash, async |_| {}).await;
+            site.other.disks.rollback(site.id, b"s").await.expect("rollback");
+            assert_eq!((site.guest_resumes(is_shared).await, site.blocks().await), (false, [0, 0]));
+        });
+    }
+}
+
+/// The replay left out the whole of a write that reached beyond the new end.
+#[test]
+fn a_waiting_guest_survives_reads_snapshots_and_resizing() {
+    with_site(Disk, async |site| {
+        site.guest_writes(false, Crash, async |_| {}).await;
+        assert_eq!(site.blocks().await, [0], "only the log has the write");
+        site.other.disks.snapshot(site.id, b"s").await.expect("snapshot");
+        for size in [2 * SIZE, BLOCK as u64] {
+            site.other.disks.resize_disk(site.id, size).await.expect("resize_disk");
+        }
+        assert_eq!((site.guest_resumes(false).await, site.blocks().await), (true, [1]));
+    });
+}
+
+/// The crash undid the growth, and the replay skipped the acknowledged write beyond the end.
+#[test]
+fn a_write_behind_an_unsynced_growth_survives_the_daemon() {
+    with_site(PlainFile, async |site| {
+        let grow = async |export: &Export| {
+            resize(&export.file.volume, site.id, 2 * SIZE).await;
+            export.write(SIZE, &[1; BLOCK]).await;
+        };
+        site.guest_writes(false, Crash, grow).await;
+        assert!(site.guest_resumes(false).await);
+        assert_eq!(site.other.data.read(site.id, SIZE, 1).await, Ok(vec![1]));
+    });
+}
+
+#[test]
+fn a_write_at_any_moment_of_a_replay_stays() {
+    for ms in 0..30 {
+        with_site(PlainFile, async |site| {
+            let scatter = async |export: &Export| {
+                for at in (1..8).map(|extent| extent * EXTENT).chain([BLOCK as u64]) {
+                    export.write(at, &[1; BLOCK]).await;
+                }
+            };
+            site.guest_writes(false, Crash, scatter).await;
+            let race = async |export: &Export| {
+                site.lun.set_rule(|_| Some(Fault::Delayed(Duration::from_millis(1))));
+                let writing = async {
+                    sleep(&site.env, ms).await;
+                    site.change(&export.file.volume, Way::Write).await;
+                };
+                join(export.admits(GUEST), writing).await;
+            };
+            site.daemon(false, Restart, race).await;
+            assert_eq!(site.blocks::<2>().await[1], 2, "after {ms} ms");
+        });
+    }
+}
+
+/// `disk share --off` left the disk without a user, so that a restart cut its guest off.
+#[test]
+fn a_guest_resumes_on_a_disk_that_was_shared_for_a_while() {
+    with_site(Disk, async |site| {
+        let toggle = async |export: &Export| {
+            for is_shared in [true, false] {
+                export.file.volume.disks.set_shared(site.id, is_shared).await.expect("set_shared");
+            }
+            export.file.volume.sync().await.expect("sync");
+        };
+        site.guest_writes(false, Crash, toggle).await;
+        assert!(site.guest_resumes(false).await);
+    });
+}
+
+#[test]
+fn a_restart_is_refused_if_the_next_daemon_might_refuse_the_guest() {
+    with_site(PlainFile, async |site| {
+        let examine = async |export: &Export| {
+            assert_eq!(export.file.refusal_after_restart().await, Ok(None));
+            site.other.files.open(site.id, Access::Write).await.expect("open");
+            assert_eq!(export.file.refusal_after_restart().await, Ok(Some(Refusal::Written)));
+            site.machine.remove(Path::new(LOG));
+            assert_eq!(export.file.refusal_after_restart().await, Ok(Some(Refusal::LogMissing)));
+        };
+        site.guest_writes(false, Restart, examine).await;
+    });
+}
+
+/// Such a guest was never listed, and resumed without its writes.
+#[test]
+fn a_missing_log_is_noticed_for_a_guest_that_connected_while_another_waited() {
+    with_site(PlainFile, async |site| {
+        assert!(site.daemon(false, Crash, async |export| export.admits(2).await).await);
+        site.guest_writes(false, Crash, async |_| {}).await;
+        site.machine.remove(Path::new(LOG));
+        assert!(!site.guest_resumes(false).await);
+    });
+}
+
+/// The list of the other machine replaced that of the guest's.
+#[test]
+fn a_missing_log_is_noticed_after_another_machine_has_served_the_file() {
+    with_site(PlainFile, async |site| {
+        site.guest_writes(false, Crash, async |_| {}).await;
+        let export = Export::new(&site.other, &machine(2), site.id, false).await;
+        assert!(export.admits(2).await);
+        export.exit(2).await;
+        site.machine.remove(Path::new(LOG));
+        assert!(!site.guest_resumes(false).await);
+    });
+}
+
+/// The error was lost with its connection, and the flush that the guest repeated succeeded.
+#[test]
+fn a_failed_flush_is_reported_until_a_connection_outlasts_the_error() {
+    let flush = async |it: &Export| it.file.flush_for_client().await.map_err(|error| error.kind);
+    with_site(Disk, async |site| {
+        site.guest_writes(false, Crash, async |_| site.machine.failed_flushes.set(1)).await;
+        let reconnect = async |export: &Export| {
+            assert!(export.admits(GUEST).await);
+            [flush(export).await, flush(export).await]
+        };
+        let once = [Err(Kind::Io), Ok(())];
+        assert_eq!(site.daemon(false, Crash, reconnect).await, once);
+        let twice = async |export: &Export| {
+            assert_eq!(reconnect(export).await, once);
+            export.exit(GUEST).await;
+            assert_eq!(reconnect(export).await, once);
+            sleep(&site.env, 5_000).await;
+            assert_eq!(flush(export).await, Ok(()));
+        };
+        site.daemon(false, Restart, twice).await;
+        assert_eq!(site.daemon(false, Restart, reconnect).await, [Ok(()); 2]);
+    });
+}
+
+/// Otherwise each of them would be flushed.
+#[test]
+fn overwrites_of_a_shared_disk_are_direct() {
+    with_site(SharedDisk, async |site| {
+        let overwrite = async |export: &Export| {
+            let cache = MapCache::default();
+            assert!(export.file.map_direct(&cache, (0..4096, true)).await.expect("map").is_some());
+        };
+        site.guest_writes(true, Restart, overwrite).await;
+    });
+}
+
+#[test]
+fn a_guest_that_had_its_file_alone_is_not_admitted_through_a_shared_export() {
+    with_site(PlainFile, async |site| {
+        site.guest_writes(false, Restart, async |_| {}).await;
+        site.change(&site.other, Way::Write).await;
+        assert!(!site.guest_resumes(true).await);
+    });
+}
+
+#[test]
+fn the_log_of_an_older_daemon_is_replayed_unless_a_client_has_written_since() {
+    for is_written in [false, true] {
+        with_site(PlainFile, async |site| {
+            site.guest_writes(false, Crash, async |_| {}).await;
+            site.other.files.remove_xattr(site.id, b"trusted.lunfs-clients").await.expect("listed");
+            let log =
+                site.machine.seen_by(Rc::<Tasks>::default()).open_log(Path::new(LOG), Open::Locked);
+            // The field of the header that says that there is a listing.
+            log.unwrap().unwrap().write(8 * (4 + 2 * 62), &[0; 8]).unwrap();
+            let export = Export::new(&site.other, &site.machine, site.id, true).await;
+            assert!(export.admits(2).await);
+            if is_written {
+                export.write(0, &[2; BLOCK]).await;
+            }
+            let found = (site.guest_resumes(false).await, site.blocks().await);
+            assert_eq!(found, if is_written { (false, [2]) } else { (true, [1]) });
+        });
+    }
+}
