@@ -8,7 +8,7 @@ use futures_util::future::join;
 use lunfs_core::env::Env;
 use lunfs_core::export::Refusal;
 use lunfs_core::export::machine::Open;
-use lunfs_core::{Access, Fallocate, FileId, Kind, MapCache, Volume};
+use lunfs_core::{Access, Fallocate, FileId, Kind, MapCache, SetAttr, Volume};
 use lunfs_testkit::MemoryMachine;
 
 use crate::support::disks::{EXTENT, bytes, disk, put, resize};
@@ -242,6 +242,22 @@ fn a_waiting_guest_survives_reads_snapshots_and_resizing() {
             site.other.disks.resize_disk(site.id, size).await.expect("resize_disk");
         }
         assert_eq!((site.guest_resumes(false).await, site.blocks().await), (true, [1]));
+    });
+}
+
+/// `touch` and `disk provision thick` counted as writers.
+#[test]
+fn a_waiting_guest_survives_a_new_time_and_an_allocation() {
+    with_site(Disk, async |site| {
+        let (other, id) = (&site.other, site.id);
+        site.guest_writes(false, Crash, async |_| {}).await;
+        let mtime = Some(other.files.getattr(id).await.expect("getattr").ctime);
+        other.files.open(id, Access::Write).await.expect("open");
+        other.files.setattr(id, SetAttr { mtime, ..SetAttr::default() }).await.expect("setattr");
+        let allocate = Fallocate::Allocate { keep_size: true };
+        other.data.fallocate(id, 0, SIZE, allocate).await.expect("fallocate");
+        other.files.close(id, Access::Write);
+        assert_eq!((site.guest_resumes(false).await, site.blocks().await), (true, [1, 1, 0]));
     });
 }
 

@@ -479,7 +479,7 @@ fn reconnect_to_a_restored_volume_is_refused() {
 /// Regression: two mounts exported a shared file. After one daemon died, a write by the other
 /// client deleted the first client's unflushed-write log.
 #[test_needs(fuse, qemu)]
-fn reconnect_after_a_shared_writer_is_refused() {
+fn a_shared_guest_resumes_with_its_own_write_and_that_of_another() {
     let fixture = Fixture::new("waiting-shared");
     let (mut a, _b) = (fixture.mount("a"), fixture.mount("b"));
     disk(&a, "vm.raw", 8 * MIB);
@@ -489,13 +489,15 @@ fn reconnect_after_a_shared_writer_is_refused() {
     guest.execute(WRITE, 2048, &bytes(8192), 0).expect("a write");
     kill_daemon(&fixture, &mut a);
     guest.assert_disconnected();
-    let write = ["-t", "writeback", "-f", "raw", "-c", "write 4M 64k"];
+    let write = ["-t", "writeback", "-f", "raw", "-c", "write -P 7 1M 4k"];
     let target = format!("nbd+unix:///?socket={}", fixture.0.join("other.sock").display());
     let wrote = Command::new("qemu-io").args(write).arg(target).output().expect("qemu-io starts");
     assert!(wrote.status.success(), "{}", stderr_of(&wrote));
     drop(a);
     let _a = fixture.mount("a");
-    guest.assert_refused(&export(&fixture, "a/vm.raw", &["--shared"]));
+    guest.reconnect(&export(&fixture, "a/vm.raw", &["--shared"]));
+    let both = guest.execute(READ, 2048, b"", 8192).expect("a read");
+    assert!(both[..4096] == [7; 4096] && both[4096..] == bytes(8192)[4096..]);
 }
 
 /// Regression: after `resignature`, a waiting guest's file was not locked, while a guest waiting

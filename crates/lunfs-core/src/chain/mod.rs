@@ -145,7 +145,7 @@ impl Chains {
         let (disk, id, guard) = self.lock_disk(file).await?;
         self.become_user(file).await?;
         Box::pin(self.prepare_change([&disk, &guard], effect)).await?;
-        self.inodes.state(file).previous_user.set(None);
+        self.supersede_previous_user(file, effect);
         Ok(Contents { id, guard, _disk: Some(disk) })
     }
 

@@ -19,6 +19,7 @@ use lunfs_format::{Access, Holder, Inode};
 
 use super::Chains;
 use super::absent::Demand;
+use super::effect::Effect;
 use crate::error::{Error, Kind, Result};
 use crate::lock::table::WriteGuard;
 use crate::store::load::HeldTree;
@@ -88,6 +89,13 @@ impl Chains {
             self.clear_user(disk);
         }
         Ok(())
+    }
+
+    /// Precedes a change. After one that leaves all bytes alone, a waiting guest can still resume.
+    pub(crate) fn supersede_previous_user(&self, disk: FileId, effect: Effect) {
+        if effect != Effect::None {
+            self.inodes.state(disk).previous_user.set(None);
+        }
     }
 
     /// Fails with `Busy` if another live host uses the disk. May fence and recover a dead one.

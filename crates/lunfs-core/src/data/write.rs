@@ -175,7 +175,7 @@ impl DataPath {
                 return Ok(None);
             }
             let state = self.inodes.state(id);
-            self.inodes.state(file).previous_user.set(None);
+            self.chains.supersede_previous_user(file, effect);
             if !self.needs_write_back(&state) {
                 self.inodes.start_write_back_if_due(&state);
                 return Ok(Some((shared, state)));

@@ -212,7 +212,7 @@ impl Server {
 
     pub(super) async fn ensure_no_guest_waits(&self, disk: FileId) -> Result<()> {
         if let Some(guest) = self.exports.held.waiting_for(disk) {
-            let why = format!("{guest} waits for the disk since its daemon died");
+            let why = format!("{guest} waits for the disk after a restart or crash");
             return Err(Error::new(Kind::Busy, why));
         }
         self.exports.held.release(disk).await;

@@ -76,8 +76,8 @@ impl Server {
     async fn not_exported(&self, file: FileId) -> String {
         if let Some(guest) = self.exports.held.waiting_for(file) {
             return format!(
-                "{NOT_EXPORTED}, but locked for {guest}, which waits for it since its daemon died: \
-                 stop that VM, or export the file to it again"
+                "{NOT_EXPORTED}, but locked for {guest}, which waits for it after a restart or \
+                 crash: stop that VM, or export the file to it again"
             );
         }
         let mut locks = self.volume.file_locks.range_locks(file).await.unwrap_or_default();

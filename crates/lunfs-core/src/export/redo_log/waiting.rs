@@ -55,8 +55,9 @@ impl WaitingVm {
     fn refuse(&self) {
         tracing::error!(
             event = "export",
-            "the disk of {} is missing or older than its last flush: the volume was \
-             restored; the disk is refused to it: stop this VM and start it again",
+            "the disk of {} is missing or older than its last flush: another host has moved or \
+             deleted it, or the volume was restored; the disk is refused to it: stop this VM and \
+             start it again",
             self.label()
         );
         let refusing = || match self.location.open(Open::Locked)? {

@@ -98,7 +98,7 @@ fn of_state(export: &Export) -> Option<Problem> {
             Level::Critical,
             "guest_waits",
             "has a guest whose requests wait, as when another export's client has the disk",
-            "stop one of the two VMs; the log names the other".into(),
+            "the log says why: stop one of the two VMs, or free space if the volume is full".into(),
         ),
         ExportState::GuestRefused => (
             Level::Critical,
