@@ -261,6 +261,27 @@ fn a_waiting_guest_survives_a_new_time_and_an_allocation() {
     });
 }
 
+/// The attempt counted as another writer once its export had ended.
+#[test]
+fn a_waiting_guest_survives_a_replay_that_found_no_space() {
+    with_site(Disk, async |site| {
+        site.guest_writes(false, Crash, async |_| {}).await;
+        let (other, mut at) = (&site.other, 0);
+        let filler = disk(other, "full", 1 << 30).await;
+        for len in [EXTENT, BLOCK as u64] {
+            while other.data.write(filler, at, vec![2; len as usize]).await.is_ok() {
+                at += len;
+            }
+        }
+        let export = Export::new(other, &site.machine, site.id, false).await;
+        assert_eq!(export.enter(GUEST).await, Err(Kind::NoSpace));
+        drop(export);
+        resize(other, filler, 0).await;
+        sleep(&site.env, 10_000).await;
+        assert_eq!((site.guest_resumes(false).await, site.blocks().await), (true, [1, 1]));
+    });
+}
+
 /// The crash undid the growth, and the replay skipped the acknowledged write beyond the end.
 #[test]
 fn a_write_behind_an_unsynced_growth_survives_the_daemon() {

@@ -91,9 +91,10 @@ impl Chains {
         Ok(())
     }
 
-    /// Precedes a change. After one that leaves all bytes alone, a waiting guest can still resume.
+    /// Precedes a change. A waiting guest can still resume after one that leaves all bytes alone,
+    /// and after a replay of its own writes that has failed.
     pub(crate) fn supersede_previous_user(&self, disk: FileId, effect: Effect) {
-        if effect != Effect::None {
+        if !matches!(effect, Effect::None | Effect::Replay(..)) {
             self.inodes.state(disk).previous_user.set(None);
         }
     }

@@ -101,10 +101,15 @@ impl Export {
         Export { file: file.expect("open"), tasks }
     }
 
-    /// Connects a process. `false`: it is refused.
+    /// Connects a process.
+    pub async fn enter(&self, pid: u64) -> Result<(), Kind> {
+        self.file.enter(client(pid), Attachment::Client).await.map_err(|e| e.kind)
+    }
+
+    /// The same. `false`: it is refused.
     pub async fn admits(&self, pid: u64) -> bool {
-        match self.file.enter(client(pid), Attachment::Client).await {
-            Err(e) if matches!(e.kind, Kind::Invalid | Kind::Stale) => false,
+        match self.enter(pid).await {
+            Err(Kind::Invalid | Kind::Stale) => false,
             entered => entered.map(|()| true).expect("enter"),
         }
     }
