@@ -154,13 +154,15 @@ pub fn numbers_after<'a>(text: &'a str, word: &'a str) -> impl Iterator<Item = u
     })
 }
 
-/// The keywords that relate a worker's line to a finding: its files, workers and names.
+/// The keywords that relate a worker's line to a finding: its files, workers, guests and names.
 fn words_of(finding: &str) -> Vec<String> {
     let mut words = Vec::new();
     for file in numbers_after(finding, "file ") {
         words.extend(["", ":", " "].map(|end| format!("file {file}{end}")).into_iter().take(1));
     }
-    words.extend(numbers_after(finding, "worker ").map(|worker| format!("worker {worker} ")));
+    for actor in ["worker ", "guest "] {
+        words.extend(numbers_after(finding, actor).map(|number| format!("{actor}{number} ")));
+    }
     words.extend(finding.split('"').skip(1).step_by(2).map(str::to_owned));
     words.retain(|word| word.len() > 2);
     words

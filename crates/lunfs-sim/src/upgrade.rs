@@ -1,9 +1,10 @@
 //! The feature `subextents` in a run: present from the start, absent, or added in mid-run.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use lunfs_core::Volume;
+use lunfs_core::{Kind, Volume};
 
 use crate::executor::Owner;
 use crate::lun::faults::{MILLISECOND, SECOND};
@@ -22,6 +23,8 @@ pub struct Upgrades {
     due: Cell<Option<u64>>,
     /// An upgrade has reported success.
     pub is_done: Cell<bool>,
+    /// The processes whose upgrade had an I/O error. They may fence themselves instead of leaving.
+    pub failed: RefCell<BTreeSet<Owner>>,
 }
 
 impl Upgrades {
@@ -53,6 +56,11 @@ pub async fn upgrade(world: Rc<World>, owner: Owner, volume: Rc<Volume>) {
             }
             Err(error) => {
                 world.log(owner, || format!("upgrade: {error}"));
+                world
+                    .upgrades
+                    .failed
+                    .borrow_mut()
+                    .extend((error.kind == Kind::Io).then_some(owner));
                 world.executor.sleep(5 * SECOND).await;
             }
         }

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use lunfs_core::env::Clock as _;
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{Attachment, BlockFile};
-use lunfs_core::{DirectGrant, Kind, MapCache, Result, Route, is_whole_blocks};
+use lunfs_core::{DirectGrant, Error, Kind, MapCache, Result, Route, is_whole_blocks};
 
 use super::contents::{EXTENT, Read, ZEROES, bytes, windows};
 use super::daemon::Export;
@@ -65,7 +65,12 @@ impl<'a> Connection<'a> {
         if rng.percent(2) {
             // The disk is too small for a stream.
             let zeroing = self.file.volume.data.zero_holes(self.file.id, 0..8);
-            self.export.attempt("zeroing ahead", zeroing).await;
+            // The array may refuse an offload. The blocks then stay holes.
+            let unless_refused =
+                |e: Error| if e.kind == Kind::Unsupported { Ok(false) } else { Err(e) };
+            self.export
+                .attempt("zeroing ahead", async { zeroing.await.or_else(unless_refused) })
+                .await;
             return;
         }
         let start = range.start / EXTENT * EXTENT;

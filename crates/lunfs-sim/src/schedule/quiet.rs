@@ -51,7 +51,9 @@ impl Run<'_> {
             world.run(world.executor.now() + 2 * SECOND, || false);
             world.is_quiet.set(true);
         }
-        let is_left = world.counters().claims_kept > 0 || self.parameters.tempo != Tempo::Dense;
+        let is_left = world.counters().claims_kept > 0
+            || !world.upgrades.failed.borrow().is_empty()
+            || self.parameters.tempo != Tempo::Dense;
         if is_left && !self.is_over() {
             // A host that keeps a claim does not free its slot, and in sparse or short runs a dead
             // host may not have been recovered yet.
@@ -60,12 +62,13 @@ impl Run<'_> {
         }
     }
 
-    /// The storage is repaired: kills hosts that keep a claim, so that others recover both slots.
+    /// The storage is repaired: kills hosts that keep a claim or a seal, for others to recover.
     fn end_kept_claims(&self) {
         for owner in self.world.alive() {
             let process = self.world.host_process(owner);
             let volume = process.volume.borrow().clone();
-            if volume.is_some_and(|volume| volume.counters().claims_kept > 0) {
+            let keeps_seal = self.world.upgrades.failed.borrow().contains(&owner);
+            if keeps_seal || volume.is_some_and(|volume| volume.counters().claims_kept > 0) {
                 crash(&self.world, owner);
             }
         }

@@ -97,10 +97,15 @@ impl SharedLun {
         self.array_mut().triggers.clear();
     }
 
-    /// Whether a REGISTER of this process may still take effect.
+    /// Whether a REGISTER of this process may still take effect on a nexus that can carry a write.
     pub fn may_register(&self, owner: Owner) -> bool {
-        self.array().pending.values().any(|pending| {
-            pending.owner == owner && matches!(pending.command, ReservationCommand::Register(..))
+        let array = self.array();
+        let exists =
+            |nexus| array.machines.iter().flat_map(|it| &it.paths).any(|it| it.nexus == nexus);
+        array.pending.values().any(|pending| {
+            pending.owner == owner
+                && matches!(pending.command, ReservationCommand::Register(..))
+                && pending.nexus.is_none_or(exists)
         })
     }
 }
