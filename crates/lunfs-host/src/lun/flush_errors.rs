@@ -7,7 +7,7 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
@@ -19,6 +19,8 @@ const DIRECTORY: &str = "/run/lunfs/failed-flushes";
 #[derive(Debug)]
 pub(super) struct FlushErrors {
     counter: PathBuf,
+    /// Open from the first flush on: a lookup of its path would slow each one down.
+    file: OnceLock<Option<File>>,
     /// The count when it was opened.
     pub earlier: u64,
     first: OnceLock<IoError>,
@@ -28,7 +30,12 @@ impl FlushErrors {
     /// `name` identifies the LUN on this machine.
     pub fn of(name: impl ToString) -> FlushErrors {
         let counter = Path::new(DIRECTORY).join(name.to_string());
-        FlushErrors { earlier: count(&counter), counter, first: OnceLock::new() }
+        FlushErrors {
+            earlier: count(&counter),
+            counter,
+            file: OnceLock::new(),
+            first: OnceLock::new(),
+        }
     }
 
     /// Notes the result of a flush that has completed.
@@ -42,7 +49,7 @@ impl FlushErrors {
                     tracing::error!(event = "unwritten", %error, "{what}: unmount them");
                 }
             }
-            Ok(()) if count(&self.counter) > self.earlier => {
+            Ok(()) if self.current_count() > self.earlier => {
                 let why = "a flush of another process on this machine has failed";
                 drop(self.first.set(IoError::Unflushed(why.into())));
             }
@@ -55,9 +62,19 @@ impl FlushErrors {
         self.first.get()
     }
 
-    fn publish(&self) -> io::Result<()> {
+    fn current_count(&self) -> u64 {
+        let file = self.file.get_or_init(|| self.open().ok()).as_ref();
+        let linked = file.and_then(|file| file.metadata().ok()).filter(|it| it.nlink() > 0);
+        linked.map_or_else(|| count(&self.counter), |metadata| metadata.len())
+    }
+
+    fn open(&self) -> io::Result<File> {
         DirBuilder::new().recursive(true).mode(0o700).create(DIRECTORY)?;
-        let file = File::options().create(true).append(true).open(&self.counter)?;
+        File::options().create(true).append(true).open(&self.counter)
+    }
+
+    fn publish(&self) -> io::Result<()> {
+        let file = self.open()?;
         file.set_len(self.earlier.max(file.metadata()?.len()) + 1)
     }
 }
