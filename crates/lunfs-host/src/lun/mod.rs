@@ -16,6 +16,7 @@
 //! - All I/O and all OFD locks use one open file description (see ofd.rs).
 //! - A write's deadline is checked right before each submission, also of a remainder (R1).
 //! - A write smaller than the storage's unit preserves its neighbours (unit.rs).
+//! - The kernel splits no write to a device (limits.rs).
 //! - Nothing is submitted until the future is polled. Dropping it later does not cancel the I/O.
 //!
 //! The rules: docs/protocol.md#fencing.
@@ -29,6 +30,7 @@ mod errno;
 mod exclusive;
 mod flush_errors;
 mod inline;
+mod limits;
 mod request;
 mod ring;
 mod source;
@@ -41,6 +43,7 @@ pub(crate) use buffer::Buffer;
 pub use caw::{Exchange, compare_and_write_blocking};
 pub(crate) use errno::{Op, Storage, translate};
 pub use exclusive::ExclusiveOpen;
+pub(crate) use limits::Limits;
 pub use source::{Access, FileKey, Source, SourceKind};
 pub(crate) use unit::Window;
 pub use uring::{IoEngine, UringLun};

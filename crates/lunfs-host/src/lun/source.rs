@@ -82,6 +82,7 @@ pub struct Source {
     path: PathBuf,
     kind: SourceKind,
     units: Units,
+    pub(crate) limits: super::Limits,
     /// As last measured.
     size: AtomicU64,
     flush_errors: FlushErrors,
@@ -318,6 +319,7 @@ fn image(file: File, path: &Path) -> Result<Source> {
         path,
         kind: SourceKind::Image,
         units,
+        limits: super::Limits::NONE,
         size: size.into(),
         flush_errors: FlushErrors::of(FileKey::of(metadata.dev(), metadata.ino())),
         cached_writes: AtomicU64::new(0),
@@ -366,15 +368,18 @@ fn open_device(path: &Path, number: u64, access: Access) -> Result<Source> {
     let size = rustix::fs::seek(&file, rustix::fs::SeekFrom::End(0))
         .map_err(|e| HostError::io(format!("cannot get the size of {shown}"), e))?;
     let path = path.to_owned();
-    Ok(Source {
+    let mut source = Source {
         file,
         path,
         kind: SourceKind::BlockDevice,
         units,
+        limits: super::Limits::NONE,
         size: size.into(),
         flush_errors: FlushErrors::of(number),
         cached_writes: AtomicU64::new(0),
-    })
+    };
+    source.limits = super::Limits::of_device(&source);
+    Ok(source)
 }
 
 /// The devtmpfs node of a device. Locks belong to the node, and a device may have several, so all

@@ -10,6 +10,7 @@ use rustix::io::Errno;
 use tokio::sync::oneshot;
 
 use super::errno::device_attribute;
+use super::limits::queue_limit;
 use super::source::{Source, SourceKind};
 use crate::sys::clock::boottime;
 
@@ -53,9 +54,23 @@ pub fn serve(source: &Source, requests: &Receiver<Request>) {
     }
 }
 
-fn unmap(
+/// One command at a time, as in limits.rs.
+fn unmap(source: &Source, request: &Request) -> Result<(), IoError> {
+    let name = if request.zeroes { "write_zeroes_max_bytes" } else { "discard_max_bytes" };
+    let limit = (source.kind() == SourceKind::BlockDevice).then(|| queue_limit(source, name));
+    let page = unit(source).ok().filter(|_| !request.zeroes).map_or(0, |unit| unit.size);
+    let page = page.max(lunfs_format::BLOCK as u64);
+    let step = (limit.flatten().unwrap_or(u64::MAX) / page).max(1) * page;
+    for done in (0..request.len).step_by(step as usize) {
+        unmap_part(source, (request.at + done, step.min(request.len - done)), request)?;
+    }
+    Ok(())
+}
+
+fn unmap_part(
     source: &Source,
-    &Request { at, len, zeroes, until, .. }: &Request,
+    (at, len): (u64, u64),
+    &Request { zeroes, until, .. }: &Request,
 ) -> Result<(), IoError> {
     loop {
         if boottime() >= until {

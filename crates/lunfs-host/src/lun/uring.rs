@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 
+use futures_util::future::join_all;
 use lunfs_core::env::{Bytes, Capabilities, Compared, Instant, IoError, IoFuture, Lun, Offload};
 use lunfs_format::{BLOCK, SECTOR};
 use tokio::sync::oneshot;
@@ -18,7 +19,7 @@ use super::inline::InlineRing;
 use super::request::{Completion, Request};
 use super::source::{Access, Source};
 use super::threads::{self, spawn};
-use super::{errno, unmap};
+use super::{errno, limits, unmap};
 use crate::error::{HostError, Result};
 use crate::sys::latency::{Op, Timer, timed};
 use crate::sys::wakeup::Wakeup;
@@ -219,12 +220,32 @@ impl UringLun {
             errno::Op::Write { .. } => Op::Write,
             errno::Op::Flush => Op::Flush,
         });
-        let (reply, replied) = oneshot::channel();
-        self.channels.send(Request::new(op, at, buffer, reply));
-        let lost = |_| (Vec::new().into(), Err(thread_exited()));
-        let completion = replied.await.unwrap_or_else(lost);
+        let completion = match op {
+            errno::Op::Write { .. } if len > self.source.limits.len_at(at) => {
+                Box::pin(self.write_in_parts(op, at, buffer)).await
+            }
+            _ => self.send(op, at, buffer).await,
+        };
         timer.finish(completion.1.is_ok().then_some(len));
         completion
+    }
+
+    async fn write_in_parts(&self, op: errno::Op, at: u64, buffer: Buffer) -> Completion {
+        let data = Bytes::from_owner(buffer);
+        let (mut rest, mut parts) = (data.clone(), Vec::new());
+        while !rest.is_empty() {
+            let at = at + (data.len() - rest.len()) as u64;
+            let len = rest.len().min(self.source.limits.len_at(at) as usize);
+            parts.push(self.send(op, at, rest.split_to(len).into()));
+        }
+        let outcomes = join_all(parts).await.into_iter().map(|(_, outcome)| outcome);
+        (data.into(), limits::worst(outcomes))
+    }
+
+    async fn send(&self, op: errno::Op, at: u64, buffer: Buffer) -> Completion {
+        let (reply, replied) = oneshot::channel();
+        self.channels.send(Request::new(op, at, buffer, reply));
+        replied.await.unwrap_or_else(|_| (Vec::new().into(), Err(thread_exited())))
     }
 
     fn ensure_inside(&self, at: u64, len: u64) -> Result<(), IoError> {

@@ -5,7 +5,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use lunfs_needs::test_needs;
 
 use super::*;
@@ -310,6 +309,21 @@ fn block_devices_of_both_block_sizes_work_like_images() {
             luns[0].unmap(1 << 20, 1 << 20, Instant::FAR).await.unwrap();
             luns[0].flush().await.unwrap();
         });
+    }
+}
+
+/// The kernel split it, and reported only the first error.
+#[test_needs(loop_device)]
+fn each_command_of_a_long_write_has_its_own_completion() {
+    let scratch = Scratch::image("parts", SIZE);
+    let device = LoopDevice::attach(scratch.path(), 512);
+    for lun in ENGINES.map(|open| open(device.path())) {
+        let len = lun.source.limits.len_at(0) as usize;
+        assert!(len <= 1 << 20);
+        let data = pattern(lun.engine() as u64, 3 * len + 4096);
+        block_on(lun.write(0, data.clone(), false, Instant::FAR)).unwrap();
+        assert_eq!(lun.source.cached_writes(), 4);
+        assert!(block_on(lun.read(0, data.len())).unwrap() == data);
     }
 }
 

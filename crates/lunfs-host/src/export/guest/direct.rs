@@ -16,6 +16,7 @@ use super::mailbox::{Command, Op};
 use super::pipeline::{Action, GuestRequest, Pipeline};
 use super::uring::{GuestUring, RUN_MAX, Run};
 use crate::export::file::{BLOCK, DIRECT_MAX};
+use crate::lun::Limits;
 use crate::sys::clock::boottime;
 
 /// Permission for direct I/O.
@@ -73,11 +74,11 @@ impl<R: GuestRequest> Pipeline<R> {
         let Some((segments, until)) = active.grant.as_ref().map(Grant::parts) else {
             return self.fall_back_to_copying(tag);
         };
-        let runs = runs_of(&mut active.request, is_write, segments)?;
+        let uring = self.uring.as_mut().expect("the ring outlives all grants");
+        let runs = runs_of(&mut active.request, is_write, segments, uring.limits())?;
         if runs.is_empty() {
             return self.finish_direct(tag, &[]);
         }
-        let uring = self.uring.as_mut().expect("the ring outlives all grants");
         // SAFETY: the request stays in `in_flight`, untouched, until the ring has returned its tag.
         if unsafe { uring.queue(tag, is_write, runs, until) } {
             return uring.submit_if_due();
@@ -151,16 +152,19 @@ fn runs_of(
     request: &mut impl GuestRequest,
     is_write: bool,
     segments: &[Segment],
+    limits: Limits,
 ) -> io::Result<Vec<Run>> {
     let (mut runs, mut from) = (Vec::new(), 0);
     for segment in segments {
         let end = from + segment.len;
         while from < end {
-            let len = RUN_MAX.min(end - from);
-            match segment.at {
+            let at = segment.at.map(|at| at + segment.len - (end - from));
+            let limit = at.filter(|_| is_write).map_or(RUN_MAX, |at| limits.len_at(at));
+            let len = RUN_MAX.min(limit).min(end - from);
+            match at {
                 Some(at) => {
                     let memory = request.vectors(is_write, from as usize, len as usize)?;
-                    runs.push(Run { at: at + segment.len - (end - from), memory });
+                    runs.push(Run { at, memory });
                 }
                 None => request.zero(from as usize, len as usize)?,
             }

@@ -17,7 +17,7 @@ use io_uring::{IoUring, opcode, types};
 use lunfs_core::env::{Instant, IoError};
 use rustix::event::{PollFd, PollFlags, poll};
 
-use crate::lun::{Op, Source, Storage, translate};
+use crate::lun::{Limits, Op, Source, Storage, translate};
 use crate::sys::clock::boottime;
 use crate::sys::latency::Timer;
 
@@ -87,7 +87,12 @@ impl GuestUring {
         self.source.capabilities().logical_block as usize
     }
 
-    /// Prepares a request for the next `submit`. Returns `false` if the ring is full.
+    pub fn limits(&self) -> Limits {
+        self.source.limits
+    }
+
+    /// Prepares a request for the next `submit`. Returns `false` if the ring is full, or the kernel
+    /// would split a write.
     ///
     /// # Safety
     ///
@@ -99,7 +104,11 @@ impl GuestUring {
         runs: Vec<Run>,
         until: Instant,
     ) -> bool {
-        if runs.len() > SUBMISSIONS_MAX - self.submissions.len() - self.queued.len() {
+        let range = |Vector(it): &Vector| (it.iov_base.addr() as u64, it.iov_len as u64);
+        let is_whole = |run: &Run| self.limits().can_gather(run.memory.iter().map(range));
+        if runs.len() > SUBMISSIONS_MAX - self.submissions.len() - self.queued.len()
+            || (is_write && !runs.iter().all(is_whole))
+        {
             return false;
         }
         self.requests.insert(tag, (runs.len(), Vec::new()));
