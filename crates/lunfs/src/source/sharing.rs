@@ -126,7 +126,10 @@ pub async fn self_test(array: MaybeArray, wanted: Option<FenceMethod>) -> Result
     let _wait = lunfs_host::sys::waits::begin("the array to pass the test of its reservations");
     let array = match array {
         Ok(_) if wanted == Some(FenceMethod::Local) => Err(LOCAL.into()),
-        Ok(array) => array.test_preempt().await?.map_or(Ok(array), Err),
+        Ok(array) => match array.test_preempt().await? {
+            None => array.test_abort().await?.map_or(Ok(array), Err),
+            Some(why) => Err(why),
+        },
         lacking => lacking,
     };
     required(array, wanted)

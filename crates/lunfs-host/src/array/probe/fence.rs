@@ -1,29 +1,19 @@
 //! Tests the fence: writes without a registration, preemption, its abort, and persistence.
 
-use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
 use lunfs_core::env::ReservationType::AllRegistrants;
 use lunfs_core::env::Reservations as _;
 
 use super::Grade::{self, Failed, Skipped, Warning};
 use super::Subject::{Abort, Persistence, Preempt, UnregisteredUnmap, UnregisteredWrite};
+use super::abort::{ABORT_ROUNDS, LATE_WRITE, Preemptor};
 use super::scratch::{call, send};
 use super::trial::{Result, Trial};
 use crate::array::path::Path;
 use crate::array::scsi::command::{self, Query};
 use crate::array::{Command, Firmware, Outcome};
-use crate::sys::clock::boottime;
-
-/// How long all paths get to learn of a preemption, and how often they are asked.
-const CONFIRM_TIME: Duration = Duration::from_secs(5);
-const CONFIRM_PAUSE: Duration = Duration::from_millis(100);
-/// Preemptions under load, the victim's concurrent writes, and their head start.
-const ABORT_ROUNDS: u32 = 5;
-const WRITERS: usize = 8;
-const HEAD_START: Duration = Duration::from_millis(30);
 
 impl Trial<'_> {
     pub async fn test_strangers(&mut self, strangers: &[Arc<Path>]) -> Result {
@@ -116,7 +106,7 @@ impl Trial<'_> {
         let mut delay = Duration::ZERO;
         for victim in victims {
             array.register(victim.id, self.keys[1]).await?;
-            let Some(took) = self.preempt(victim).await? else {
+            let Some(took) = self.preemptor().preempt(victim).await? else {
                 let detail = "a preemption succeeds, but a path still lists the victim's key";
                 self.findings.set(Preempt, Failed, detail);
                 return Ok(());
@@ -134,24 +124,8 @@ impl Trial<'_> {
         self.test_abort(victim).await
     }
 
-    /// Preempts the victim, and returns how much longer a path listed its key. `None`: it stays.
-    async fn preempt(&self, victim: &Path) -> Result<Option<Duration>> {
-        let [own, key] = self.keys;
-        self.array.preempt(own, Some(key), AllRegistrants).await?;
-        victim.set_key(None);
-        let (start, mut delay) = (boottime(), Duration::ZERO);
-        while delay < CONFIRM_TIME {
-            let mut is_listed = false;
-            for path in &self.paths {
-                is_listed |= self.array.status_on(path.id).await?.keys.contains(&key);
-            }
-            if !is_listed {
-                return Ok(Some(delay));
-            }
-            tokio::time::sleep(CONFIRM_PAUSE).await;
-            delay = boottime().since(start);
-        }
-        Ok(None)
+    fn preemptor(&self) -> Preemptor<'_> {
+        Preemptor { array: self.array, paths: &self.paths, keys: self.keys, kind: AllRegistrants }
     }
 
     async fn test_abort(&mut self, victim: &Arc<Path>) -> Result {
@@ -172,40 +146,14 @@ impl Trial<'_> {
         let rounds = if self.provisioning.answers_aborts { ABORT_ROUNDS } else { 1 };
         for _ in 0..rounds {
             self.step("preempting a path while it writes").await?;
-            if self.has_late_write(victim).await? {
-                let detail = "a write of the victim landed after PREEMPT AND ABORT had completed";
-                self.findings.set(Abort, Failed, detail);
+            if self.preemptor().has_late_write(victim).await? {
+                self.findings.set(Abort, Failed, LATE_WRITE);
                 return Ok(());
             }
         }
         let detail = format!("no write landed after any of {rounds} preemptions under load");
         self.findings.set(Abort, Grade::Ok, detail);
         Ok(())
-    }
-
-    /// Whether the scratch block changes after the victim's preemption is confirmed.
-    async fn has_late_write(&self, victim: &Arc<Path>) -> Result<bool> {
-        let (array, is_over) = (self.array, Cell::new(false));
-        array.register(victim.id, self.keys[1]).await?;
-        let writer = async |_| {
-            while !is_over.get() {
-                let write = array.scratch_write(array.stamp(), false);
-                if !matches!(send(victim, write).await, Outcome::Good(_)) {
-                    break;
-                }
-            }
-        };
-        let fence = async {
-            tokio::time::sleep(HEAD_START).await;
-            let seen = match self.preempt(victim).await {
-                Ok(_) => array.read_scratch(self.holder()).await,
-                Err(e) => Err(e),
-            };
-            is_over.set(true);
-            seen
-        };
-        let (_, seen) = join(join_all((0..WRITERS).map(writer)), fence).await;
-        Ok(seen? != array.read_scratch(self.holder()).await?)
     }
 }
 

@@ -13,8 +13,10 @@
 //! | `usage` | whether the LUN is in use; the remains of a killed probe |
 //! | `scratch` | the scratch block, and single commands |
 //! | `trial` | the order of the tests under the probe's reservation |
+//! | `abort` | the preemption of a path while it writes |
 //! | `fence`, `race`, `medium` | the tests: reservations; COMPARE AND WRITE; FUA, limits, UNMAP |
 
+mod abort;
 mod announced;
 mod fence;
 mod findings;
