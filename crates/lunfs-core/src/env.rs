@@ -246,11 +246,15 @@ pub struct Assurances {
     pub awaits_aborts: bool,
     /// A path answers only once the commands of the machine's earlier boots have ended there.
     pub awaits_old_sessions: bool,
+    /// How long the commands of a lost connection may execute although their path answers. An
+    /// environment waits for that itself only if it has seen the loss.
+    pub linger: Duration,
 }
 
 impl Assurances {
     /// Those of the SCSI standards.
-    pub const ALL: Assurances = Assurances { awaits_aborts: true, awaits_old_sessions: true };
+    pub const ALL: Assurances =
+        Assurances { awaits_aborts: true, awaits_old_sessions: true, linger: Duration::ZERO };
 }
 
 /// The reservations of a SCSI LUN or an NVMe namespace. Every command ends within a bounded time; a

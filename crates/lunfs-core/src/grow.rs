@@ -36,8 +36,20 @@ impl Copies {
         }
         let grow = |copy: &Superblock| copy.grown(blocks).map_err(|e| refuse(e.to_string()));
         let grown = [grow(first)?, grow(second)?];
-        Ok((grown[0].group_count > first.group_count).then_some(grown))
+        let adds_groups = grown[0].group_count > first.group_count;
+        if adds_groups {
+            ensure_may_grow(first)?;
+        }
+        Ok(adds_groups.then_some(grown))
     }
+}
+
+/// Fails if version 0.3.0 can mount the volume. A mount that had read the superblock before a
+/// growth would lose a journal in the new space.
+pub fn ensure_may_grow(superblock: &Superblock) -> Result<()> {
+    let why = "version 0.3.0 can still mount this volume, and cannot follow a growth; nothing was \
+               changed. Run `lunfs upgrade` first";
+    if superblock.has_subextents() { Ok(()) } else { Err(Error::new(Kind::Invalid, why)) }
 }
 
 impl Volume {

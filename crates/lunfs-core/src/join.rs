@@ -86,10 +86,14 @@ impl Volume {
     }
 
     /// One attempt to join. Returns `false` if a retry may succeed: either there was no space for a
-    /// journal and a recovery has since freed a slot that has one, or the slot's journal is
-    /// unusable and the slot was added to `unfit`.
+    /// journal and a recovery has since freed a slot that has one, or a slot is unusable and
+    /// was added to `unfit`.
     async fn join(&self, unfit: &mut UnusableSlots) -> Result<bool> {
-        let joined = self.acquire_slot(unfit).await?;
+        let acquired = self.acquire_slot(unfit).await;
+        let Ok(Some(joined)) = acquired else {
+            self.members.close_position().await;
+            return acquired.map(|_| false);
+        };
         self.store.set_slot(joined.slot);
         tracing::info!(event = "joining", slot = joined.slot.0, incarnation = joined.incarnation.0);
         let setup = Box::pin(async {
@@ -145,7 +149,7 @@ impl Volume {
 
     /// Without a slot, nothing shows whether a lost key was preempted by a takeover. So the mount
     /// fails instead of registering again.
-    async fn acquire_slot(&self, unfit: &UnusableSlots) -> Result<Heartbeat> {
+    async fn acquire_slot(&self, unfit: &mut UnusableSlots) -> Result<Option<Heartbeat>> {
         match select(pin!(self.members.acquire_slot(unfit)), pin!(self.device.until_held())).await {
             Either::Left((joined, _)) => joined,
             Either::Right(_) => {
@@ -184,12 +188,13 @@ impl Volume {
         for heartbeat in seen.iter().filter_map(|s| s.heartbeat.as_ref()) {
             self.members.observe(heartbeat, self.device.now());
         }
+        let dead = self.members.dead_foreign_hosts(&seen);
         let group = match journal {
             Some(group) if self.members.is_journal_of(group, self.members.slot()).await? => group,
             Some(_) | None => match self.new_journal().await {
                 Err(e) if e.kind == Kind::NoSpace => match self.request_journal_group().await? {
                     Some(group) => group,
-                    None if self.recover_any_host().await? => return Ok(false),
+                    None if self.recover_any_host(&dead).await? => return Ok(false),
                     None => return Err(e),
                 },
                 made => made?,
@@ -223,7 +228,7 @@ impl Volume {
         .await?;
         self.store.set_journal(journal);
         self.members.has_journal.set(true);
-        self.members.recover_foreign_hosts(&seen).await?;
+        self.members.recover_foreign_hosts(&dead).await?;
         self.members.progress.set(1);
         self.members.announce(Intent { state: HeartbeatState::Live, journal: Some(group) }).await?;
         Ok(true)

@@ -100,7 +100,7 @@ pub use file::openers::Sharing;
 pub use file::privileges::Writer;
 pub use file::role::{OFFLOAD_XATTR, ROLE_XATTR};
 pub use format::{FormatOptions, ensure_may_write, format_volume, read_superblock};
-pub use grow::grow_unmounted;
+pub use grow::{ensure_may_grow, grow_unmounted};
 pub use inode::Inodes;
 pub use inode::page_cache::{CHANGING, PageCache};
 pub use inode::state::WriteBackLimits;
@@ -122,7 +122,7 @@ pub use survey::locate::DamagedPath;
 pub use survey::{ImageHolder, Survey, SurveyedDirectory, SurveyedFile, SurveyedSnapshot};
 pub use types::{
     AclKind, Attr, Boxed, DirEntry, Fallocate, FileId, FileKind, HostStatus, Identity, LockStatus,
-    MountOptions, NewFile, RenameMode, Seek, SetAttr, Space, StopReason, XattrMode,
+    Machines, MountOptions, NewFile, RenameMode, Seek, SetAttr, Space, StopReason, XattrMode,
 };
 pub use upgrade::upgrade_unmounted;
 pub use vdisk::Disks;

@@ -284,6 +284,18 @@ impl Identity {
 /// would dominate the build time of tests.
 pub type Boxed<'a, T> = LocalBoxFuture<'a, T>;
 
+/// The machines that a mount tolerates.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Machines {
+    /// Any.
+    #[default]
+    Several,
+    /// Only its own, and its heartbeats say so.
+    One,
+    /// Those that its predecessor had beside it: none that has mounted as `One` in between.
+    AsBefore,
+}
+
 /// Options of a mount.
 #[derive(Clone, Debug)]
 pub struct MountOptions {
@@ -291,8 +303,8 @@ pub struct MountOptions {
     pub name: String,
     /// Operations that change anything are refused.
     pub read_only: bool,
-    /// Do not join beside a live host of another machine, even if the array could fence it.
-    pub one_machine: bool,
+    /// Whether it joins beside live hosts of other machines, if the array could fence them.
+    pub machines: Machines,
     /// The mounting process.
     pub identity: Identity,
 }

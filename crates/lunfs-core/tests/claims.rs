@@ -125,8 +125,8 @@ fn a_joiner_that_keeps_a_claim_does_not_free_its_slot() {
         drop((a, b.volume, c));
 
         let identity = Identity { run: [77; 16], ..Identity::default() };
-        let options =
-            MountOptions { name: "d".into(), read_only: false, one_machine: false, identity };
+        let machines = lunfs_core::Machines::Several;
+        let options = MountOptions { name: "d".into(), read_only: false, machines, identity };
         let refused = Volume::mount(env.clone(), options).await.map(drop);
         let refused = refused.expect_err("it keeps a claim");
         assert!(refused.what.contains("may still land"), "{refused}");

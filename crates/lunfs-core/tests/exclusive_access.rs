@@ -44,8 +44,12 @@ fn on_another_machine(env: &Env) -> Env {
 async fn mount_elsewhere(env: &Env) -> Rc<Volume> {
     let (machine, boot) = (ELSEWHERE, ELSEWHERE);
     let identity = Identity { machine, boot, run: [1; 16], ..Identity::default() };
-    let options =
-        MountOptions { name: "far".into(), read_only: false, one_machine: false, identity };
+    let options = MountOptions {
+        name: "far".into(),
+        read_only: false,
+        machines: lunfs_core::Machines::Several,
+        identity,
+    };
     Volume::mount(on_another_machine(env), options).await.expect("mount")
 }
 

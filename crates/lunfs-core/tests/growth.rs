@@ -190,3 +190,21 @@ fn a_host_whose_device_shrinks_stops_and_cannot_mount_again() {
         assert!(bed.paths[0].take_log().iter().all(|event| event.request.op == Op::Read));
     });
 }
+
+/// A mount of 0.3.0 that had read the superblock before took the new space for damage.
+#[test]
+fn a_volume_that_older_versions_can_mount_grows_only_after_its_upgrade() {
+    on_extended_lun(async |bed| {
+        bed.paths[0].hide_end(LARGE - SMALL);
+        mkfs_as(&bed.envs[0], false).await;
+        bed.paths[0].hide_end(0);
+        let unmounted = grow_unmounted(&bed.envs[0], None, &Identity::default(), false).await;
+        bed.on_both(async |a, _| {
+            for refused in [unmounted, a.grow(None).await] {
+                assert!(refused.expect_err("refused").what.contains("`lunfs upgrade`"));
+            }
+            assert_eq!((a.upgrade().await, a.grow(None).await), (Ok(true), Ok(true)));
+        })
+        .await;
+    });
+}

@@ -14,8 +14,12 @@ use lunfs_testkit::MemoryFence;
 async fn mount_after_boot(env: &Env, name: &str) -> Result<Rc<Volume>> {
     let (run, boot, machine) = ([9; 16], [9; 16], [9; 16]);
     let identity = Identity { run, boot, machine, pid: 77, ..Identity::default() };
-    let options =
-        MountOptions { name: name.into(), read_only: false, one_machine: false, identity };
+    let options = MountOptions {
+        name: name.into(),
+        read_only: false,
+        machines: lunfs_core::Machines::Several,
+        identity,
+    };
     Volume::mount(env.clone(), options).await
 }
 
@@ -261,8 +265,12 @@ fn slots_show_the_plain_machine_id_only_while_version_0_1_is_live() {
     let World { env, time, lun } = world();
     let mount = async |name: &str, run: u8| {
         let identity = Identity { run: [run; 16], machine_id: ID, ..Identity::default() };
-        let options =
-            MountOptions { name: name.into(), read_only: false, one_machine: false, identity };
+        let options = MountOptions {
+            name: name.into(),
+            read_only: false,
+            machines: lunfs_core::Machines::Several,
+            identity,
+        };
         Volume::mount(env.clone(), options).await.expect("mount")
     };
     block_on(&time, async {

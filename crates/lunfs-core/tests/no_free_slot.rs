@@ -61,8 +61,12 @@ async fn fill_slots_and_kill(env: &Env) -> Vec<Rc<Volume>> {
 
 async fn refused(env: &Env, name: &str) -> lunfs_core::Error {
     let identity = Identity { run: [77; 16], ..Identity::default() };
-    let options =
-        MountOptions { name: name.into(), read_only: false, one_machine: false, identity };
+    let options = MountOptions {
+        name: name.into(),
+        read_only: false,
+        machines: lunfs_core::Machines::Several,
+        identity,
+    };
     Volume::mount(env.clone(), options).await.map(drop).expect_err("it is refused")
 }
 

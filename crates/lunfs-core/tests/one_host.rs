@@ -294,8 +294,12 @@ fn a_read_only_mount_refuses_every_change() {
         .await;
         env.fence.release_liveness_lock(a.slot());
         let identity = Identity { run: [5; 16], ..Identity::default() };
-        let options =
-            MountOptions { name: "b".into(), read_only: true, one_machine: false, identity };
+        let options = MountOptions {
+            name: "b".into(),
+            read_only: true,
+            machines: lunfs_core::Machines::Several,
+            identity,
+        };
         let b = Volume::mount(env.clone(), options).await.expect("mount");
         then_unmount(&b, async {
             let (root, set) = (b.root(), SetAttr { mode: Some(0o600), ..SetAttr::default() });

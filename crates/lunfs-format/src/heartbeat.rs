@@ -24,6 +24,8 @@ const SEALED: u16 = 8;
 /// A bit of `fence_progress`: the only field that all older versions accept with any value, keep
 /// when they claim a slot, and zero when they free or take one.
 const KNOWS_SUBEXTENTS: u64 = 1 << 63;
+/// The top of a nonce whose next byte is a `Tag`. Older versions accept any nonce.
+const TAGGED: u64 = 0xc0_ded5;
 
 raw! {
     RawHeartbeat, LAYOUT, "Heartbeat" {
@@ -97,6 +99,26 @@ numbered! {
     }
 }
 
+/// What a host with a key says in its nonce. An older host's nonce that looks like one only makes
+/// others more cautious.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tag {
+    /// How often the array listed its key when it last registered, up to 127; zero if unknown.
+    pub registrations: usize,
+    /// It has mounted on condition that no other machine had.
+    pub wants_one_machine: bool,
+}
+
+impl Tag {
+    /// A nonce with this tag.
+    pub fn nonce(self, random: u64) -> u64 {
+        match self.registrations.min(0x7f) as u64 | u64::from(self.wants_one_machine) << 7 {
+            0 => random,
+            byte => TAGGED << 40 | byte << 32 | random & u64::from(u32::MAX),
+        }
+    }
+}
+
 /// A decoded heartbeat sector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
@@ -117,7 +139,7 @@ pub struct Heartbeat {
     pub counter: u64,
     /// Increases as the host serves its doorbells and commits.
     pub progress: u64,
-    /// Random at each write.
+    /// Random at each write, apart from its `tag`.
     pub nonce: u64,
     /// Random id chosen at process start.
     pub run: [u8; 16],
@@ -187,6 +209,12 @@ impl Heartbeat {
             knows_subextents: false,
             is_sealed: false,
         }
+    }
+
+    /// What the nonce says.
+    pub fn tag(&self) -> Tag {
+        let byte = if self.nonce >> 40 == TAGGED { (self.nonce >> 32) as u8 } else { 0 };
+        Tag { registrations: usize::from(byte & 0x7f), wants_one_machine: byte & 0x80 != 0 }
     }
 
     /// Decodes the heartbeat of `slot`.
@@ -366,6 +394,14 @@ mod tests {
         let bytes = with(bytes.as_slice(), &LAYOUT, "counter", 1233);
         let error = Heartbeat::decode(&bytes, VOLUME, SlotNo(7)).unwrap_err();
         assert_eq!(error, DecodeError::BadField { field: "version", value: 1234 });
+    }
+
+    #[test]
+    fn a_nonce_holds_a_tag_only_behind_its_prefix() {
+        let tag = Tag { registrations: 4, wants_one_machine: true };
+        let of = |nonce| Heartbeat { nonce, ..samples::heartbeat() }.tag();
+        assert_eq!(tag.nonce(u64::MAX), 0xc0de_d584_ffff_ffff);
+        assert_eq!([tag.nonce(7), u64::MAX].map(of), [tag, Tag::default()]);
     }
 
     #[test]

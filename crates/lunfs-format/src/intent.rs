@@ -8,7 +8,9 @@ use zerocopy::little_endian::{U32, U64};
 use crate::error::{DecodeError, assert_valid, require};
 use crate::header::{HeaderFields, RawHeader, Structure, decode_raw, encode_with, kind};
 use crate::schema::{Layout, raw};
-use crate::units::{BlockNo, ReservationKey, SECTOR, Sector, Version, VolumeId};
+use crate::units::{
+    BlockNo, Holder, Incarnation, ReservationKey, SECTOR, Sector, SlotNo, Version, VolumeId,
+};
 
 /// The first block of the intent area.
 pub const INTENTS_START: BlockNo = BlockNo(512);
@@ -16,7 +18,7 @@ pub const INTENTS_START: BlockNo = BlockNo(512);
 pub const POSITIONS: u32 = 128;
 /// Logical blocks of one position. Its record is the one with the highest sequence number.
 pub const INTENT_COPIES: u32 = 4;
-/// Maximum number of sectors that one record names.
+/// Maximum number of sectors that one record names. A mark counts as one.
 pub const INTENT_SECTORS: usize = 54;
 
 const _: () = assert!(
@@ -67,6 +69,53 @@ impl Position {
     }
 }
 
+/// What a record says about its writer. It is stored as a sector beyond any LUN, which older
+/// versions accept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Mark {
+    /// The first write under a registration. It announces nothing.
+    Opening,
+    /// The writer is taking or freeing a slot.
+    Slotless,
+    /// The writer has a slot.
+    Member {
+        /// Its slot and incarnation. One that is too high for the format reads as `u64::MAX`.
+        holder: Holder,
+        /// A write may be pending on a path that has lost the key.
+        is_partial: bool,
+    },
+}
+
+impl Mark {
+    const FLAG: u64 = 1 << 63;
+    const INCARNATION_MAX: u64 = (1 << 42) - 1;
+
+    fn encode(self) -> u64 {
+        let (kind, Holder { slot, incarnation }) = match self {
+            Mark::Opening => (0, Holder::default()),
+            Mark::Slotless => (1, Holder::default()),
+            Mark::Member { holder, is_partial } => (2 + u64::from(is_partial), holder),
+        };
+        assert!(crate::geometry::is_slot(slot), "there is no slot {slot}");
+        let incarnation = incarnation.0.min(Mark::INCARNATION_MAX);
+        Mark::FLAG | kind << 61 | u64::from(slot.0) << 51 | incarnation << 9
+    }
+
+    fn decode(bits: u64) -> Result<Mark, DecodeError> {
+        let incarnation = match bits >> 9 & Mark::INCARNATION_MAX {
+            Mark::INCARNATION_MAX => Incarnation(u64::MAX),
+            number => Incarnation(number),
+        };
+        let holder = Holder { slot: SlotNo((bits >> 51 & 0x3ff) as u32), incarnation };
+        let mark = match bits >> 61 & 3 {
+            0 => Mark::Opening,
+            1 => Mark::Slotless,
+            kind => Mark::Member { holder, is_partial: kind == 3 },
+        };
+        require(mark.encode() == bits, "sectors", bits).map(|()| mark)
+    }
+}
+
 /// The sectors that a host is changing, or is about to change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IntentRecord {
@@ -76,6 +125,8 @@ pub struct IntentRecord {
     pub sequence: u64,
     /// Byte offsets, ascending.
     pub sectors: Vec<u64>,
+    /// `None` in the last record of a host, and in all of versions up to 0.4.0.
+    pub mark: Option<Mark>,
 }
 
 impl IntentRecord {
@@ -95,10 +146,13 @@ impl IntentRecord {
         };
         unused.iter().try_for_each(|sector| require(*sector == 0, "sectors", *sector))?;
         let key = ReservationKey::new(raw.key.get()).filter(|key| Position::of(*key) == position);
+        let mut sectors: Vec<u64> = sectors.iter().map(|sector| sector.get()).collect();
+        let mark = sectors.pop_if(|last| *last >= Mark::FLAG).map(Mark::decode).transpose()?;
         let record = IntentRecord {
             key: key.ok_or(DecodeError::field("key", raw.key))?,
             sequence: raw.header.version.get(),
-            sectors: sectors.iter().map(|sector| sector.get()).collect(),
+            sectors,
+            mark,
         };
         record.check()?;
         Ok(record)
@@ -116,19 +170,24 @@ impl IntentRecord {
         let fields = HeaderFields { volume, address, version, owner: BlockNo(0) };
         encode_with(fields, |raw: &mut RawIntentRecord| {
             raw.key = self.key.0.get().into();
-            raw.sector_count = (self.sectors.len() as u32).into();
-            for (field, sector) in raw.sectors.iter_mut().zip(&self.sectors) {
-                *field = (*sector).into();
+            raw.sector_count = (self.fields().count() as u32).into();
+            for (field, sector) in raw.sectors.iter_mut().zip(self.fields()) {
+                *field = sector.into();
             }
         })
     }
 
+    fn fields(&self) -> impl Iterator<Item = u64> {
+        self.sectors.iter().copied().chain(self.mark.map(Mark::encode))
+    }
+
     fn check(&self) -> Result<(), DecodeError> {
-        let count = self.sectors.len();
+        let count = self.fields().count();
         require(count <= INTENT_SECTORS, "sector_count", count as u64)?;
         let mut before = 0;
         for sector in self.sectors.iter().copied() {
             require(sector > before && sector.is_multiple_of(SECTOR as u64), "sectors", sector)?;
+            require(sector < Mark::FLAG, "sectors", sector)?;
             before = sector;
         }
         Ok(())
@@ -153,6 +212,26 @@ mod tests {
         assert_eq!(elsewhere, Err(DecodeError::Misdirected { found: 22 }));
         for (field, value) in [("key", 0), ("key", 6), ("sector_count", 55), ("sectors", 1 << 40)] {
             assert!(decode(&with(&bytes[..], &LAYOUT, field, value)).is_err(), "{field} {value}");
+        }
+    }
+
+    /// Version 0.4.0 accepts any ascending multiples of 512.
+    #[test]
+    fn a_mark_is_stored_as_a_last_sector_beyond_any_lun() {
+        let member = |slot, incarnation, is_partial| Mark::Member {
+            holder: Holder { slot: SlotNo(slot), incarnation: Incarnation(incarnation) },
+            is_partial,
+        };
+        for (mark, bits) in [
+            (Mark::Opening, 0x8000_0000_0000_0000_u64),
+            (Mark::Slotless, 0xa000_0000_0000_0000),
+            (member(1, 3, false), 0xc008_0000_0000_0600),
+            (member(1023, u64::MAX, true), 0xffff_ffff_ffff_fe00),
+        ] {
+            let record = IntentRecord { mark: Some(mark), ..samples::intent_record() };
+            let bytes = record.encode(VOLUME, 2);
+            assert_eq!((bytes[72], &bytes[104..112]), (4, &bits.to_le_bytes()[..]));
+            assert_eq!(decode(&bytes[..]), Ok(record));
         }
     }
 

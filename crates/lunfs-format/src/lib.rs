@@ -51,9 +51,11 @@ pub use geometry::{
 };
 pub use group::{Bitmap, Group};
 pub use header::{Header, kind, kind_of, peek_header};
-pub use heartbeat::{ClaimFailure, Heartbeat, HeartbeatState};
+pub use heartbeat::{ClaimFailure, Heartbeat, HeartbeatState, Tag};
 pub use inode::{EntryValue, FileKind, INLINE_AREA, Inode};
-pub use intent::{INTENT_COPIES, INTENT_SECTORS, INTENTS_START, IntentRecord, POSITIONS, Position};
+pub use intent::{
+    INTENT_COPIES, INTENT_SECTORS, INTENTS_START, IntentRecord, Mark, POSITIONS, Position,
+};
 pub use journal::{ENTRIES_PER_HEAD, JournalHeader, RecordEntry, RecordHead, chain};
 pub use layer::{Layer, LayerRef, Snapshot};
 pub use lock::{Lock, LockMode, LockObject, Lvb};

@@ -6,7 +6,7 @@ use crate::explore::{Finding, Goals, Report, goals, safety};
 use crate::guard::{self, Guarded};
 use crate::hosts::Fence::{LivenessLock, Reservation};
 use crate::hosts::{self, Granularity, Hosts};
-use crate::intents::{self, Positions, Sector};
+use crate::intents::{self, Positions, Sector, Succession};
 use crate::redo::{self, Redo};
 use crate::relocation::{self, Relocation};
 use crate::reservations::{self, Reservations};
@@ -34,6 +34,8 @@ pub enum Protocol {
     Sector(Sector),
     /// The choice of positions in the intent area.
     Positions(Positions),
+    /// A position that changes hands.
+    Succession(Succession),
     /// Named locks and their guard.
     Guarded(Guarded),
     /// The move of a disk.
@@ -66,6 +68,7 @@ impl Case {
             Protocol::Reservations(model) => safety_and_goals(model),
             Protocol::Sector(model) => safety_and_goals(model),
             Protocol::Positions(model) => safety_and_goals(model),
+            Protocol::Succession(model) => safety_and_goals(model),
             Protocol::Guarded(model) => safety_and_goals(model),
             Protocol::Relocation(model) => safety_and_goals(model),
             Protocol::Redo(model) => safety_and_goals(model),

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `sector` | a write lands only on the image that it compared | `intent/` |
 //! | `position` | a position in the intent area has one writer | `membership/array/position.rs` |
+//! | `succession` | no late record lands under the next host (R35) | `intent/tenure.rs` |
 //!
 //! Each read, write and reservation command is a step, so a host can pause anywhere for any time,
 //! and any host may be preempted at any time. A write waits in the kernel, is admitted by the
@@ -11,13 +12,14 @@
 //!
 //! The assumptions are those of `reservations`, which also covers lost reservations and the
 //! registration of several paths. Heartbeats that overtake each other are left to the simulator.
-//! Aborts take time only in `sector`, so `position` has no late writes of records.
 
 mod position;
 mod sector;
+mod succession;
 
 pub use position::Positions;
 pub use sector::Sector;
+pub use succession::Succession;
 
 use crate::aborts::Aborts::{Awaited, GivenUp, Instant, Never};
 use crate::aborts::Wait;
@@ -58,7 +60,7 @@ pub enum Rule {
 
 /// The configurations that hold, and one for each rule that fails without it.
 pub fn cases() -> Vec<Case> {
-    [instant_aborts(), slow_aborts()].concat()
+    [instant_aborts(), slow_aborts(), succession::cases()].concat()
 }
 
 fn sector(hosts: u8, changes: u8, faults: u8) -> Sector {

@@ -177,6 +177,11 @@ impl Checkers {
         self.leases.holder(owner).is_some()
     }
 
+    /// Whether the intent record of a process names a sector.
+    pub fn is_changing(&self, owner: Owner) -> bool {
+        self.intents.is_busy(owner)
+    }
+
     /// Registers a new process.
     pub fn started(&self, owner: Owner, run: [u8; 16]) {
         self.leases.started(owner, run);
@@ -335,7 +340,7 @@ impl Observer for Checkers {
         {
             let (view, lock_of) = (View::new(layout, lun), |file| self.writer.lock_of(file));
             // The array refuses the requests of a host that has slept through its recovery.
-            if self.fencing.get().is_some() && view.is_stale(me) {
+            if self.fencing.get().is_some_and(|it| view.is_stale(me) || it.is_in_recovery(me)) {
                 return;
             }
             let result = self.order.borrow_mut().submitted(submission, me, &view, &lock_of);

@@ -42,7 +42,8 @@ impl Growth {
 /// Grows the volume when that is due, until some host has succeeded.
 pub async fn grow(world: Rc<World>, owner: Owner, volume: Rc<Volume>) {
     let Some((operations, bytes)) = world.growth.due.get() else { return };
-    while world.operations() < operations {
+    let may_grow = || !world.upgrades.starts_old.get() || world.upgrades.is_done.get();
+    while world.operations() < operations || !may_grow() {
         world.executor.sleep(20 * MILLISECOND).await;
     }
     if !world.growth.is_extended.replace(true) {

@@ -177,7 +177,7 @@ pub async fn mount(
     let options = MountOptions {
         name: format!("host{}", process.host),
         read_only: false,
-        one_machine: false,
+        machines: lunfs_core::Machines::Several,
         identity: identity(process, owner, has_parent),
     };
     let _step = world.progress.begin(owner, "mount");

@@ -7,6 +7,7 @@
 
 mod alone;
 pub mod array;
+mod joins;
 pub mod parameters;
 mod quiet;
 mod short;
@@ -96,8 +97,13 @@ fn run_in(parameters: &Parameters, world: &Rc<World>) -> Outcome {
         }
         None => world.lun.draw_units(parameters.world.seed),
     }
-    let run =
-        Run { world: Rc::clone(world), parameters, chain: Rc::default(), is_spared: Rc::default() };
+    let run = Run {
+        world: Rc::clone(world),
+        parameters,
+        chain: Rc::default(),
+        is_spared: Rc::default(),
+        last_claimer: Rc::default(),
+    };
     // The executor catches only the panics of tasks. Others would end a swarm without their seed.
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run.run_phases())) {
         world.findings.add(Owner::WORLD, format!("panic: {}", panic_message(&*panic)));
@@ -123,6 +129,7 @@ struct Run<'a> {
     chain: Rc<Cell<u32>>,
     /// Claimers are spared while the state after a power loss is checked.
     is_spared: Rc<Cell<bool>>,
+    last_claimer: Rc<Cell<Option<Owner>>>,
 }
 
 impl Run<'_> {
@@ -155,9 +162,11 @@ impl Run<'_> {
             (0..world.options.hosts).for_each(|host| world.clock(host).synchronise());
         }
         world.corrupts_reads.set(self.parameters.mode == Mode::Corrupting);
-        world.growth.draw(self.parameters.world.seed, self.parameters.operations_max);
         world.lun.is_thin.set(SeededRng::stream(self.parameters.world.seed, "thin").percent(50));
         world.upgrades.draw(self.parameters.world.seed, self.parameters.operations_max);
+        if !world.upgrades.starts_old.get() || world.upgrades.is_pending() {
+            world.growth.draw(self.parameters.world.seed, self.parameters.operations_max);
+        }
         if !format(world, self.parameters.timing, self.parameters.slots) {
             return false;
         }
@@ -220,7 +229,9 @@ impl Run<'_> {
         let disturb_fences = self.parameters.array.as_ref().map_or(0, |array| array.disturb_fences);
         let weak = Rc::downgrade(&self.world);
         let (chain, is_spared) = (Rc::clone(&self.chain), Rc::clone(&self.is_spared));
+        let last_claimer = Rc::clone(&self.last_claimer);
         self.world.checkers.on_claim(move |claimer| {
+            last_claimer.set(Some(claimer));
             let Some(world) = weak.upgrade() else { return };
             if rng.percent(disturb) {
                 disturb_replay(&world, claimer, &rng);

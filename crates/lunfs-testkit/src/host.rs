@@ -11,8 +11,12 @@ pub async fn mount(env: &Env, name: &str) -> Result<Rc<Volume>> {
     let mut run = [0; 16];
     run[..8].copy_from_slice(&env.rng.next().to_le_bytes());
     let identity = Identity { run, ..Identity::default() };
-    let options =
-        MountOptions { name: name.into(), read_only: false, one_machine: false, identity };
+    let options = MountOptions {
+        name: name.into(),
+        read_only: false,
+        machines: lunfs_core::Machines::Several,
+        identity,
+    };
     Volume::mount(env.clone(), options).await
 }
 

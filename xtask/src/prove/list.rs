@@ -313,6 +313,13 @@ pub const SCENARIOS: &[Scenario] = &[
         run: san::wake::cut,
     },
     Scenario {
+        name: "san-power-cut",
+        about: "three machines die while they append to one file, boot together, and all mount",
+        plan: Plan::takes(12).rounds(san::power_cut::ROUNDS),
+        needs: SAN,
+        run: san::power_cut::run,
+    },
+    Scenario {
         name: "san-return",
         about: "on LIO, a paused or cut machine that returns before its claim continues",
         plan: Plan::takes(4),

@@ -7,6 +7,8 @@
 //!
 //! dm-switch reroutes a region without a suspend, so later writes pass one that waits at the
 //! suspended gate. The kernel counts a waiting write only in the device above the gate.
+//!
+//! dm-switch drops flushes, so no scenario on it may cut the power of the array.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;

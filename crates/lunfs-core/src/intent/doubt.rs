@@ -4,12 +4,11 @@
 use std::time::Duration;
 
 use super::Intents;
-use crate::env::{Instant, PathId};
-use crate::error::Result;
-use crate::reservation::{PathKeys, RETRY_PAUSE};
+use crate::env::{Instant, IoError, IoFuture, PathId};
+use crate::reservation::{Generation, PathKeys, RETRY_PAUSE};
 
 /// How long a path gets to answer. A failover of the transport takes less.
-const STUCK_AFTER: Duration = Duration::from_secs(20);
+pub(super) const STUCK_AFTER: Duration = Duration::from_secs(20);
 /// The longest pause between two questions to a path.
 const PAUSE_MAX: Duration = Duration::from_secs(4);
 
@@ -22,9 +21,17 @@ pub(super) enum Subject {
     Record,
 }
 
-/// A write that may still land.
-pub(super) struct Doubt {
+/// A write that counts as pending until it is passed to `until_ended`.
+#[must_use]
+pub(super) struct Pending {
     path: PathId,
+    generation: Generation,
+    submitted: Instant,
+}
+
+/// A write that has failed, and may still land.
+pub(super) struct Doubt {
+    write: Pending,
     subject: Subject,
     since: Instant,
     /// When its path was seen without a key, and whether the array confirmed the abort.
@@ -32,10 +39,30 @@ pub(super) struct Doubt {
 }
 
 impl Intents {
-    /// Returns once a write that has failed on `path` can no longer land.
-    pub(super) async fn until_ended(&self, path: PathId, subject: Subject) {
-        let (number, since) = (self.number(), self.now());
-        self.doubts.borrow_mut().insert(number, Doubt { path, subject, since, aborted: None });
+    /// As `Registration::write_once`.
+    pub(super) fn submit(
+        &self,
+        generation: Generation,
+        block: (u64, Vec<u8>),
+        until: Instant,
+    ) -> Result<(Pending, IoFuture<Result<(), IoError>>), IoError> {
+        let submitted = self.now();
+        let (path, write) = self.registration.write_once(generation, block, until)?;
+        self.pending.set(self.pending.get() + 1);
+        Ok((Pending { path, generation, submitted }, write))
+    }
+
+    /// Returns once a completed write can no longer land.
+    pub(super) async fn until_ended(&self, write: Pending, in_doubt: Option<Subject>) {
+        if let Some(subject) = in_doubt {
+            self.outlast_doubt(write, subject).await;
+        }
+        self.pending.set(self.pending.get() - 1);
+    }
+
+    async fn outlast_doubt(&self, write: Pending, subject: Subject) {
+        let (number, since, path) = (self.number(), self.now(), write.path);
+        self.doubts.borrow_mut().insert(number, Doubt { write, subject, since, aborted: None });
         self.count(|c| c.intent_writes_in_doubt += 1);
         let is_aborted = async || {
             let aborted = self.doubts.borrow()[&number].aborted;
@@ -57,13 +84,14 @@ impl Intents {
         let doubts = self.doubts.borrow();
         let is_stuck = |it: &&Doubt| it.aborted.is_none() && it.since + STUCK_AFTER <= self.now();
         let stuck: Vec<&Doubt> = doubts.values().filter(is_stuck).collect();
-        let is_harmless = matches!(stuck[..], [Doubt { subject: Subject::Record, .. }]);
-        stuck.iter().filter(|_| !is_harmless).map(|doubt| doubt.path).collect()
+        let is_harmless =
+            matches!(stuck[..], [Doubt { subject: Subject::Record, .. }]) && !self.is_partial.get();
+        stuck.iter().filter(|_| !is_harmless).map(|doubt| doubt.write.path).collect()
     }
 
     /// Aborts all writes in doubt, if one is stuck on a path that does not answer. The caller may
     /// register (R15).
-    pub async fn abort_stuck_writes(&self) -> Result<()> {
+    pub async fn abort_stuck_writes(&self) -> crate::error::Result<()> {
         if self.stuck_paths().is_empty() {
             return Ok(());
         }
@@ -71,13 +99,18 @@ impl Intents {
         if self.stuck_paths().iter().all(|stuck| paths.iter().any(|(path, _)| path == stuck)) {
             return Ok(());
         }
-        let (earlier, known) = (self.number(), self.known_keys());
-        let spare = self.position().key(self.env.rng.next());
+        // Before the key goes and comes back. After a crash in the wait that follows, a preemption
+        // would succeed without reaching the path.
+        self.mark_partial().await?;
+        let (earlier, known, spare) = (self.number(), self.known_keys(), self.spare_key());
+        let (generation, lost_at) = (self.registration.generation(), self.registration.restarted());
         let is_foreign = |key| !known.contains(&key);
         let is_confirmed = self.registration.abort_own_commands(&paths, spare, is_foreign).await?;
         tracing::warn!(event = "writes_aborted", "a path with a write in doubt was unregistered");
         for (_, doubt) in self.doubts.borrow_mut().range_mut(..earlier) {
-            doubt.aborted.get_or_insert((self.now(), is_confirmed));
+            // An abort reaches only the paths that still had the key.
+            let had_key = doubt.write.generation == generation && doubt.write.submitted > lost_at;
+            doubt.aborted.get_or_insert((self.now(), is_confirmed && had_key));
         }
         Ok(())
     }

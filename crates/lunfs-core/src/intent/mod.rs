@@ -1,5 +1,5 @@
 //! Compare-and-write from plain writes and the reservation, for arrays whose own command is unsound
-//! or missing. Knows nothing of slots and locks.
+//! or missing. Reads no slots, and knows nothing of locks.
 //!
 //! ```text
 //!  name the sector in our record -> read all records -> read, compare, write -> no longer name it
@@ -14,6 +14,7 @@
 //!   and the writes under that key have ended. A host that registers again announces and reads
 //!   anew, so the two never both write.
 //! - A copy of our record is not rewritten while an earlier write of it may land.
+//! - R35: the position shows that it is open for as long as a record of ours may land.
 //!
 //! | module | contents |
 //! |---|---|
@@ -21,6 +22,7 @@
 //! | `rounds` | one task that announces all waiting changes together, and reads the records |
 //! | `section` | the change of one sector |
 //! | `record` | writing our record, and reading all |
+//! | `tenure` | opening and closing our position, and the mark of our records (R35) |
 //! | `rivals` | records that stand in the way, and ending them (R21) |
 //! | `doubt` | writes that may still land, and ending them |
 //!
@@ -32,6 +34,7 @@ mod rivals;
 mod rounds;
 pub mod rules;
 mod section;
+mod tenure;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -42,7 +45,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{Either, join, select};
 use futures_util::stream::FuturesUnordered;
-use lunfs_format::{Heartbeat, Position, Superblock, VolumeId};
+use lunfs_format::{Heartbeat, Position, ReservationKey, SlotNo, Superblock, VolumeId};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::counters::Counters;
@@ -50,10 +53,11 @@ use crate::env::{Compared, Env, Instant, IoError, IoFuture};
 use crate::reservation::Registration;
 use doubt::Doubt;
 use record::OwnRecord;
-pub use record::busy_keys;
+pub use record::read_all;
 use rivals::Rival;
 pub use section::OVERLAP_MAX;
 use section::Section;
+pub use tenure::Standing;
 
 /// How long a caller waits for a change.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -95,6 +99,13 @@ pub struct Intents {
     has_new_request: Cell<bool>,
     sections: RefCell<BTreeMap<u64, Section>>,
     own: OwnRecord,
+    standing: Cell<Standing>,
+    /// Our key is about to be registered again, or was, while one of our writes may land.
+    is_partial: Cell<bool>,
+    /// Our writes that may still land.
+    pending: Cell<usize>,
+    /// The highest incarnation that is known of each slot.
+    incarnations: RefCell<BTreeMap<SlotNo, u64>>,
     /// The other positions, as last read.
     rivals: RefCell<BTreeMap<Position, Rival>>,
     doubts: RefCell<BTreeMap<u64, Doubt>>,
@@ -127,6 +138,10 @@ impl Intents {
             has_new_request: Cell::new(false),
             sections: RefCell::default(),
             own: OwnRecord::default(),
+            standing: Cell::new(Standing::Outside),
+            is_partial: Cell::new(false),
+            pending: Cell::new(0),
+            incarnations: RefCell::default(),
             rivals: RefCell::default(),
             doubts: RefCell::default(),
             next_number: Cell::new(0),
@@ -141,6 +156,7 @@ impl Intents {
     /// As `Lun::compare_and_write`: a change in doubt lands at most once, and only over the image
     /// that it compared, or over a heartbeat that says the same.
     pub async fn compare_and_write(&self, change: Change) -> Result<Compared, IoError> {
+        assert_ne!(self.standing.get(), Standing::Outside, "a change needs a position");
         let (at, is_submitted) = (change.at, Rc::new(Cell::new(false)));
         let (reply, replied) = oneshot::channel();
         let request =
@@ -156,8 +172,9 @@ impl Intents {
         }
     }
 
-    /// Waits up to `limit` until our record names no sector.
-    pub async fn until_idle(&self, limit: Duration) {
+    /// Waits until our record names no sector, for as long as a write in doubt takes to end.
+    pub async fn until_idle(&self) {
+        let limit = 2 * doubt::STUCK_AFTER + self.registration.late_writes();
         let idle = self.idle.notified();
         self.changed.notify_waiters();
         select(pin!(idle), self.env.clock.sleep(limit)).await;
@@ -170,6 +187,11 @@ impl Intents {
 
     fn position(&self) -> Position {
         Position::of(self.registration.key())
+    }
+
+    /// Another key for our position.
+    pub fn spare_key(&self) -> ReservationKey {
+        self.position().key(self.env.rng.next())
     }
 
     fn now(&self) -> Instant {

@@ -10,17 +10,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::{Either, join_all, select, try_join_all};
+use futures_util::future::{Either, select, try_join_all};
 use futures_util::stream::FuturesUnordered;
-use lunfs_format::{INTENT_COPIES, IntentRecord, POSITIONS, Position, ReservationKey, Superblock};
+use lunfs_format::{
+    INTENT_COPIES, IntentRecord, Mark, POSITIONS, Position, ReservationKey, Superblock,
+};
 use tokio::sync::oneshot;
 
 use super::Intents;
 use super::doubt::Subject;
-use super::rules::Entry;
+use super::rules::{Entry, OPENING};
 use crate::env::{Env, Instant, IoError};
 use crate::reservation::Generation;
-use crate::waits::waiting_for;
 
 /// After this time without an answer, the record is also written to another copy.
 const REPEAT_AFTER: Duration = Duration::from_millis(500);
@@ -28,6 +29,13 @@ const REPEAT_AFTER: Duration = Duration::from_millis(500);
 const READ_MAX: usize = 64 * 1024;
 
 type Written = oneshot::Receiver<Result<(), IoError>>;
+
+/// What a record says.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) struct Contents {
+    pub sectors: BTreeSet<u64>,
+    pub mark: Option<Mark>,
+}
 
 /// The state of our record.
 #[derive(Default)]
@@ -38,6 +46,14 @@ pub(super) struct OwnRecord {
     /// Copies with a write that may still land.
     busy_copies: RefCell<BTreeSet<u32>>,
     state: RefCell<State>,
+    /// The registration under which an opening was last written.
+    opened: Cell<Option<Generation>>,
+    /// The opening on the LUN lacks our key, or may be damaged.
+    lacks_opening: Cell<bool>,
+    /// Openings with our own key that may still land.
+    own_openings: Cell<u32>,
+    /// Other hosts read our position as partial, whichever of our writes land.
+    is_marked_partial: Cell<bool>,
     /// The number of positions that were read last.
     extent: Cell<u32>,
 }
@@ -48,98 +64,107 @@ enum State {
     Unwritten,
     /// A write has failed, or has not completed.
     Unknown,
-    /// Every copy from this sequence number on names these sectors, and one is on the LUN.
-    Published { generation: Generation, sequence: u64, sectors: BTreeSet<u64> },
+    /// Every copy from this sequence number on has these contents, and one is on the LUN.
+    Published { generation: Generation, sequence: u64, contents: Contents },
 }
 
 impl OwnRecord {
-    /// Whether the record names no more than these sectors.
-    pub fn may_stay(&self, wanted: &BTreeSet<u64>) -> bool {
+    /// Whether the record need not be rewritten to say this.
+    pub fn may_stay(&self, wanted: &Contents) -> bool {
         match &*self.state.borrow() {
             State::Unwritten => true,
             State::Unknown => false,
-            State::Published { sectors, .. } => sectors == wanted,
+            State::Published { contents, .. } => contents == wanted,
         }
     }
 
-    /// Whether the record names these sectors, and no other host can be ignoring it (R21).
-    pub fn is_published(&self, now: Generation, wanted: &BTreeSet<u64>) -> bool {
-        matches!(&*self.state.borrow(),
-            State::Published { generation, sectors, .. } if *generation == now && sectors == wanted)
+    /// Whether the record says this, and no other host can be ignoring it (R21).
+    pub fn is_published(&self, now: Generation, wanted: &Contents) -> bool {
+        matches!(&*self.state.borrow(), State::Published { generation, contents, .. }
+            if *generation == now && contents == wanted)
+    }
+
+    pub fn is_marked_partial(&self) -> bool {
+        self.is_marked_partial.get()
+    }
+
+    pub fn continue_after(&self, sequence: u64) {
+        self.sequence.set(sequence.max(OPENING.1));
     }
 
     fn release_copy(&self, copy: u32) {
-        self.busy_copies.borrow_mut().remove(&copy);
+        let was_busy = self.busy_copies.borrow_mut().remove(&copy);
+        assert_eq!(was_busy, copy != OPENING.0, "only openings share a copy");
     }
 
     fn take_copy(&self) -> Option<u32> {
         let mut busy = self.busy_copies.borrow_mut();
         // In turns, so that a damaged copy is soon rewritten.
         let mut copies = (0..INTENT_COPIES).map(|n| (self.next_copy.get() + n) % INTENT_COPIES);
-        copies.find(|copy| busy.insert(*copy)).inspect(|copy| self.next_copy.set(copy + 1))
+        let free = copies.find(|copy| *copy != OPENING.0 && busy.insert(*copy));
+        free.inspect(|copy| self.next_copy.set(copy + 1))
     }
 }
 
-/// The keys of the records that name a sector, for a process that has excluded all hosts. Blocks
-/// that cannot be read are left out: the repair that heals them must go on.
-pub async fn busy_keys(env: &Env, sb: &Superblock) -> Vec<ReservationKey> {
+/// All positions, for a process that has excluded all hosts. `None`: one cannot be read.
+pub async fn read_all(env: &Env, sb: &Superblock) -> Option<Vec<Entry>> {
     let len = (INTENT_COPIES * sb.logical_block) as usize;
-    let read = async |position: Position| {
-        let bytes = env.lun.read(position.offset(0, sb.logical_block), len).await.ok()?;
-        let entry = Entry::decode(&bytes, sb.volume, position);
-        entry.record.as_ref().filter(|_| entry.is_busy()).map(|record| record.key)
-    };
-    join_all((0..POSITIONS).map(Position).map(read)).await.into_iter().flatten().collect()
+    let start = Position(0).offset(0, sb.logical_block);
+    let bytes = env.lun.read(start, POSITIONS as usize * len).await.ok()?;
+    let entries = (0..).map(Position).zip(bytes.chunks(len));
+    Some(entries.map(|(at, bytes)| Entry::decode(bytes, sb.volume, at)).collect())
 }
 
 impl Intents {
-    /// Waits out the late writes that the last record at our position announces, and returns
-    /// whether there were any. Other hosts may remove our key meanwhile, since no slot names it.
-    pub async fn sleep_for_position(&self) -> Result<bool, IoError> {
-        let area = self.read_area().await?;
-        let entry = area.get(self.position().0 as usize).cloned().unwrap_or_default();
-        self.observe(area);
-        if !entry.is_busy() {
-            return Ok(false);
-        }
-        let (writer, others) = self.remove_writers_of((self.position(), &entry), true).await?;
-        let others = others.map(|since| since + self.registration.late_writes());
-        let Some(end) = self.registration.late_writes_end(writer).max(others) else {
-            return Ok(false);
-        };
-        let _wait = waiting_for("the late writes of a host that died while it changed a lock");
-        self.env.clock.sleep_until(end).await;
-        Ok(true)
-    }
-
-    /// Continues the record at our position, once no write of its last host can land. No other
-    /// host may have the position.
-    pub async fn take_position(&self) -> Result<(), IoError> {
-        let area = self.read_area().await?;
-        let Some(entry) = area.get(self.position().0 as usize).cloned() else {
-            return Err(IoError::Failed("the intent records were erased just now".into()));
-        };
-        self.observe(area);
-        if entry.is_busy() {
-            // Before our record replaces the one that keeps other hosts from its sectors.
-            self.end_writes_of((self.position(), &entry), true).await?;
-        }
-        self.own.sequence.set(entry.sequence());
-        self.own.state.replace(State::Unwritten);
-        Ok(())
-    }
-
-    /// Writes a record that names `sectors`, again over another path if the first does not answer.
+    /// Writes our record.
     pub(super) async fn publish(
         self: &Rc<Self>,
         generation: Generation,
-        sectors: &BTreeSet<u64>,
+        contents: &Contents,
     ) -> Result<(), IoError> {
+        let is_partial = matches!(contents.mark, Some(Mark::Member { is_partial: true, .. }));
         self.own.state.replace(State::Unknown);
+        self.own.is_marked_partial.set(self.own.is_marked_partial() && is_partial);
+        if self.own.opened.get() != Some(generation) || is_partial != self.own.is_marked_partial() {
+            // Before the record, and unlike the last opening. If this host died with the record in
+            // the array, and its key went again, nothing else would show that the key was back.
+            self.write_opening(generation, self.spare_key()).await?;
+            // That counts as the mark, for which no other copy may be left.
+            if is_partial && self.own.own_openings.get() == 0 {
+                self.own.is_marked_partial.set(true);
+            }
+        } else if self.own.lacks_opening.get() {
+            self.write_opening(generation, self.registration.key()).await?;
+        }
         let sequence = self.own.sequence.get() + 1;
+        self.write_over_any_path(|| self.write_record(generation, contents)).await?;
+        let contents = contents.clone();
+        self.own.state.replace(State::Published { generation, sequence, contents });
+        self.own.is_marked_partial.set(is_partial);
+        Ok(())
+    }
+
+    pub(super) async fn write_opening(
+        self: &Rc<Self>,
+        generation: Generation,
+        key: ReservationKey,
+    ) -> Result<(), IoError> {
+        let ((copy, sequence), mark) = (OPENING, Some(Mark::Opening));
+        let opening = IntentRecord { key, sequence, sectors: Vec::new(), mark };
+        self.write_over_any_path(|| self.write_copy(generation, copy, &opening).map(Some)).await?;
+        self.own.opened.set(Some(generation));
+        self.own.lacks_opening.set(false);
+        Ok(())
+    }
+
+    /// Calls `start` again if the path of its write does not answer, until one has succeeded.
+    async fn write_over_any_path(
+        &self,
+        start: impl Fn() -> Result<Option<Written>, IoError>,
+    ) -> Result<(), IoError> {
         let mut writes = FuturesUnordered::new();
         for _ in 0..INTENT_COPIES {
-            writes.extend(self.write_record(generation, sectors)?);
+            writes.extend(start()?);
             // The read finds a path that answers, which the next write then takes.
             let find_path = || self.read(self.offset(0), self.logical_block as usize);
             let repeat = async {
@@ -147,11 +172,7 @@ impl Intents {
                 find_path().await
             };
             match select(writes.next(), pin!(repeat)).await {
-                Either::Left((Some(Ok(Ok(()))), _)) => {
-                    let sectors = sectors.clone();
-                    self.own.state.replace(State::Published { generation, sequence, sectors });
-                    return Ok(());
-                }
+                Either::Left((Some(Ok(Ok(()))), _)) => return Ok(()),
                 Either::Left((Some(Ok(Err(IoError::InDoubt(_) | IoError::Failed(_)))), _)) => {
                     find_path().await?
                 }
@@ -167,37 +188,48 @@ impl Intents {
     }
 
     /// Starts a write. `None`: every copy has one that may still land.
-    fn write_record(
+    pub(super) fn write_record(
         self: &Rc<Self>,
         generation: Generation,
-        sectors: &BTreeSet<u64>,
+        Contents { sectors, mark }: &Contents,
     ) -> Result<Option<Written>, IoError> {
         let Some(copy) = self.own.take_copy() else { return Ok(None) };
         self.own.sequence.set(self.own.sequence.get() + 1);
         let (key, sequence) = (self.registration.key(), self.own.sequence.get());
-        let record = IntentRecord { key, sequence, sectors: sectors.iter().copied().collect() };
+        assert!(self.own.opened.get().is_some() && sequence > OPENING.1, "an opening comes first");
+        let sectors = sectors.iter().copied().collect();
+        let record = IntentRecord { key, sequence, sectors, mark: *mark };
+        self.write_copy(generation, copy, &record).map(Some)
+    }
+
+    fn write_copy(
+        self: &Rc<Self>,
+        generation: Generation,
+        copy: u32,
+        record: &IntentRecord,
+    ) -> Result<Written, IoError> {
         let mut bytes = record.encode(self.volume, copy).to_vec();
         bytes.resize(self.logical_block as usize, 0);
         // No lease is needed: the position is ours for as long as our key is registered.
-        let write =
-            self.registration.write_once(generation, (self.offset(copy), bytes), Instant::FAR);
-        let (path, write) = write.inspect_err(|_| self.own.release_copy(copy))?;
+        let write = self.submit(generation, (self.offset(copy), bytes), Instant::FAR);
+        let (pending, write) = write.inspect_err(|_| self.own.release_copy(copy))?;
+        let own_opening = u32::from(copy == OPENING.0 && record.key == self.registration.key());
+        self.own.own_openings.set(self.own.own_openings.get() + own_opening);
         let (this, (reply, written)) = (self.clone(), oneshot::channel());
         self.spawn(async move {
             let result = write.await;
             let is_in_doubt = matches!(result, Err(IoError::InDoubt(_)));
             drop(reply.send(result));
-            if is_in_doubt {
-                this.until_ended(path, Subject::Record).await;
-            }
+            this.until_ended(pending, is_in_doubt.then_some(Subject::Record)).await;
             this.own.release_copy(copy);
+            this.own.own_openings.set(this.own.own_openings.get() - own_opening);
         });
-        Ok(Some(written))
+        Ok(written)
     }
 
     /// Reads the positions up to the first blank one. A host takes a position only after it has
     /// read a record at the one before, so a host behind the blank one will see our record.
-    pub async fn read_area(&self) -> Result<Vec<Entry>, IoError> {
+    pub(super) async fn read_area(&self) -> Result<Vec<Entry>, IoError> {
         let len = (INTENT_COPIES * self.logical_block) as usize;
         let mut count = self.own.extent.get().max(2);
         // Terminates because `count` rises.
@@ -222,11 +254,13 @@ impl Intents {
 
     /// Fails unless other hosts see what we have published.
     pub(super) fn ensure_own_record(&self, area: &[Entry]) -> Result<(), IoError> {
-        let found = area.get(self.position().0 as usize).and_then(|entry| entry.record.as_ref());
+        let entry = area.get(self.position().0 as usize);
+        let found = entry.and_then(|entry| entry.record.as_ref());
         let is_visible = matches!((found, &*self.own.state.borrow()),
             (Some(found), State::Published { sequence, .. })
                 if found.key == self.registration.key() && found.sequence >= *sequence);
         if is_visible {
+            self.own.lacks_opening.set(entry.and_then(Entry::only_writer).is_none());
             return Ok(());
         }
         self.own.state.replace(State::Unknown);

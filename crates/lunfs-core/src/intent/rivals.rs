@@ -4,18 +4,17 @@
 //! its changes anew. Only a takeover ends a host.
 
 use std::collections::BTreeSet;
-use std::hash::Hasher as _;
 use std::rc::Rc;
 use std::time::Duration;
 
 use lunfs_format::{Position, ReservationKey};
-use siphasher::sip::SipHasher13;
 
 use super::Intents;
 use super::rules::Entry;
 use crate::env::{Instant, IoError};
 use crate::error::Error;
-use crate::reservation::{Finding, RETRY_PAUSE, Writes};
+use crate::reservation::{ATTEMPTS, Finding, RETRY_PAUSE, Writes};
+use crate::waits::waiting_for;
 
 /// Bounds of the pause between two reads while a record blocks us.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -30,33 +29,76 @@ pub(super) struct Rival {
     /// How long it has blocked us, and when last.
     blocked: Duration,
     last_blocked: Option<Instant>,
+    fenced: Option<Fenced>,
     is_being_ended: bool,
     /// No write that it announces can land.
     is_void: bool,
 }
 
+/// The removal of all keys that may have been on a path of an image's writer. It is done once: a
+/// later unknown key is that of a joining host, and hosts that kept removing those would keep each
+/// other from mounting (R14).
+#[derive(Clone, Copy)]
+pub(super) struct Fenced {
+    /// Since when they have all been gone.
+    pub at: Instant,
+    /// Writes may still land under one that no record names.
+    has_unproven_stray: bool,
+}
+
 impl Intents {
-    pub(super) fn observe(&self, area: Vec<Entry>) {
+    /// Reads all positions, with retries.
+    pub async fn survey(&self) -> Result<Vec<Entry>, IoError> {
+        let mut left = ATTEMPTS;
+        loop {
+            left -= 1;
+            match self.read_area().await {
+                Err(_) if left > 0 => self.env.clock.sleep(PAUSE_MAX).await,
+                area => return area,
+            }
+        }
+    }
+
+    /// Records what has been read.
+    pub fn observe(&self, area: Vec<Entry>) {
         let mut rivals = self.rivals.borrow_mut();
         for (position, entry) in (0..).map(Position).zip(area) {
             let rival = rivals.entry(position).or_default();
             if rival.entry != entry {
-                if let Some(key) = entry.record.as_ref().map(|record| record.key)
-                    && !rival.entry.is_blank()
-                {
-                    // It may have registered again since its last abort.
-                    self.registration.note(key, Finding::Used);
-                }
+                let key = entry.record.as_ref().map(|record| record.key);
+                // It may have registered again since its last abort.
+                key.filter(|_| !rival.entry.is_blank())
+                    .inspect(|key| self.registration.note(*key, Finding::Used));
+                self.registration.note_partial(position, key.filter(|_| entry.is_partial()));
                 *rival = Rival { entry, ..Rival::default() };
             }
         }
     }
 
-    /// Takes over the records that an earlier attempt to join has read, so that a change shows.
-    pub fn inherit(&self, earlier: &Intents) {
-        let rivals = earlier.rivals.take().into_iter();
-        let unblocked = |(at, Rival { entry, .. })| (at, Rival { entry, ..Rival::default() });
-        self.rivals.replace(rivals.map(unblocked).collect());
+    /// Notices if the host of a key that is gone had registered again since its record was read.
+    pub async fn reread(&self, key: ReservationKey) -> Result<(), IoError> {
+        let (area, position) = (self.survey().await?, Position::of(key));
+        let signs = |entry: &Entry| (entry.opener, entry.is_partial());
+        let known = self.rivals.borrow().get(&position).map(|rival| signs(&rival.entry));
+        if area.get(position.0 as usize).map(signs) != known {
+            self.observe(area);
+        }
+        Ok(())
+    }
+
+    /// Takes over the records that an earlier attempt to join has read, so that a change shows, and
+    /// completes its waits for them.
+    pub async fn inherit(&self, earlier: &Intents) {
+        let rivals = earlier.rivals.take();
+        let awaited =
+            rivals.values().filter(|rival| rival.last_blocked.is_some() && !rival.is_void);
+        if let Some(since) = awaited.filter_map(|rival| Some(rival.fenced?.at)).max() {
+            let _wait = waiting_for("the late writes of a host that died while it changed a slot");
+            self.env.clock.sleep_until(since + self.registration.late_writes()).await;
+        }
+        let rivals = rivals.into_iter();
+        let unblocked = |Rival { entry, fenced, .. }| Rival { entry, fenced, ..Rival::default() };
+        self.rivals.replace(rivals.map(|(at, rival)| (at, unblocked(rival))).collect());
     }
 
     /// Whether one of these has blocked us for half the time after which its host is preempted.
@@ -69,7 +111,10 @@ impl Intents {
     pub(super) fn rivals_for(&self, at: u64) -> Vec<Position> {
         let rivals = self.rivals.borrow();
         let others = rivals.iter().filter(|(position, _)| **position != self.position());
-        let naming = others.filter(|(_, rival)| !rival.is_void && rival.entry.may_change(at));
+        let is_void = |rival: &Rival| {
+            rival.is_void || rival.entry.member().is_some_and(|host| self.has_ended(host))
+        };
+        let naming = others.filter(|(_, rival)| rival.entry.may_change(at) && !is_void(rival));
         naming.map(|(position, _)| *position).collect()
     }
 
@@ -113,43 +158,45 @@ impl Intents {
     }
 
     /// Makes sure that no write which `entry` announces can land. It was read before this call.
-    pub(super) async fn end_writes_of(
-        &self,
-        rival: (Position, &Entry),
-        may_preempt: bool,
-    ) -> Result<(), IoError> {
-        let (writer, others) = self.remove_writers_of(rival, may_preempt).await?;
-        if let Some(since) = others {
-            self.registration.outlast_removal(since).await.map_err(failed)?;
-        }
-        self.registration.outlast(writer).await.map_err(failed)
-    }
-
-    /// Removes the keys under which the host of `entry` may write. Returns its own, and the time
-    /// of the last removal of another that has proven nothing.
-    pub(super) async fn remove_writers_of(
+    async fn end_writes_of(
         &self,
         (position, entry): (Position, &Entry),
         may_preempt: bool,
-    ) -> Result<(ReservationKey, Option<Instant>), IoError> {
-        let (host, known) = (host_of(entry), self.known_keys());
-        let is_writer = |key| host.map_or(Position::of(key) == position, |host| host == key);
-        if !may_preempt {
-            let status = self.registration.status().await.map_err(failed)?;
-            if status.keys.into_iter().any(is_writer) {
-                return Err(IoError::Failed("the host has registered again".into()));
-            }
+    ) -> Result<(), IoError> {
+        let fenced = self.fence((position, entry), may_preempt).await?;
+        if fenced.has_unproven_stray || entry.announcer().is_none() {
+            self.outlast_removal(fenced.at).await?;
         }
-        let busy: Vec<ReservationKey> = {
-            let rivals = self.rivals.borrow();
-            rivals
-                .values()
-                .filter(|it| it.entry.is_busy())
-                .filter_map(|it| host_of(&it.entry))
-                .collect()
+        let Some(key) = entry.announcer() else { return Ok(()) };
+        self.reread(key).await?;
+        self.registration.outlast(key).await.map_err(failed)
+    }
+
+    pub(super) async fn outlast_removal(&self, since: Instant) -> Result<(), IoError> {
+        self.registration.outlast_removal(since).await.map_err(failed)
+    }
+
+    /// Removes the keys under which the host of `entry` may write.
+    pub(super) async fn fence(
+        &self,
+        (position, entry): (Position, &Entry),
+        may_preempt: bool,
+    ) -> Result<Fenced, IoError> {
+        let earlier = self.fenced(position, entry);
+        let is_writer = |key| match entry.announcer() {
+            Some(announcer) => key == announcer,
+            None => earlier.is_none() && Position::of(key) == position,
         };
+        let listed = self.registration.status().await.map_err(failed)?.keys;
+        if !may_preempt && listed.iter().copied().any(is_writer) {
+            return Err(IoError::Failed("the host has registered again".into()));
+        }
+        if earlier.is_none() {
+            self.await_openings(&listed).await?;
+        }
+        let (images, known) = (self.images(), self.known_keys());
         // Other software may have put its key on a path of that host.
-        let is_suspect = |key| is_writer(key) || !known.contains(&key);
+        let is_suspect = |key| is_writer(key) || (earlier.is_none() && !known.contains(&key));
         let removed = self.registration.remove_keys(is_suspect).await.map_err(failed)?;
         self.count(|c| c.keys_preempted += removed.preempted.len() as u64);
         if let Some(key) = removed.preempted.iter().find(|key| is_writer(**key)) {
@@ -160,40 +207,66 @@ impl Intents {
                 "a host stalled while changing a lock; if it is alive, it registers again"
             );
         }
-        // A damaged copy names no key, so one that stands for this image takes the wait.
-        let writer = host.unwrap_or_else(|| stand_in(position, entry));
-        // All at once, so that the waits for several dead hosts overlap.
-        for key in busy.into_iter().chain([writer]).filter(|key| !removed.left.contains(key)) {
-            self.registration.note_answer(key, Finding::Absent, removed.confirmed);
+        let absent = |key| self.registration.note_answer(key, Finding::Absent, removed.confirmed);
+        entry.announcer().into_iter().for_each(absent);
+        if let Some(earlier) = earlier {
+            return Ok(earlier);
         }
-        let others = removed.listed.into_iter().filter(|key| *key != writer);
-        Ok((writer, others.filter_map(|key| self.registration.unproven_since(key)).max()))
+        let mut strays = removed.listed.iter().filter(|key| !is_writer(**key));
+        strays.clone().for_each(|key| self.registration.note_stray(*key));
+        let has_unproven_stray = strays.any(|key| self.registration.unproven_since(*key).is_some());
+        let fenced = Fenced { at: self.now(), has_unproven_stray };
+        let others = removed.left.iter().filter(|key| **key != self.registration.key());
+        let keyed: BTreeSet<Position> = others.copied().map(Position::of).collect();
+        // All at once, so that the waits for several dead hosts overlap.
+        for (at, image) in images.into_iter().filter(|(at, _)| !keyed.contains(at)) {
+            image.announcer().into_iter().for_each(absent);
+            let first = self.fenced(at, &image).unwrap_or(fenced);
+            if let Some(rival) =
+                self.rivals.borrow_mut().get_mut(&at).filter(|it| it.entry == image)
+            {
+                rival.fenced = Some(first);
+            }
+        }
+        Ok(fenced)
+    }
+
+    /// Gives joining hosts a moment to name their keys. One that is preempted right after its
+    /// opening leaves one more position to wait for.
+    async fn await_openings(&self, listed: &[ReservationKey]) -> Result<(), IoError> {
+        let known = self.known_keys();
+        if listed.iter().any(|key| *key != self.registration.key() && !known.contains(key)) {
+            self.env.clock.sleep(self.lease / 4).await;
+            self.observe(self.survey().await?);
+        }
+        Ok(())
+    }
+
+    /// What was last read, apart from our own record.
+    fn images(&self) -> Vec<(Position, Entry)> {
+        let (rivals, own) = (self.rivals.borrow(), Some(self.registration.key()));
+        let others = rivals.iter().filter(|(_, rival)| rival.entry.announcer() != own);
+        others.map(|(position, rival)| (*position, rival.entry.clone())).collect()
+    }
+
+    /// The fence of an image, unless the reservation has been in question since.
+    fn fenced(&self, position: Position, entry: &Entry) -> Option<Fenced> {
+        let fenced = self.rivals.borrow().get(&position).filter(|it| it.entry == *entry)?.fenced;
+        fenced.filter(|fenced| fenced.at > self.registration.restarted())
     }
 
     /// The keys of all records that were last read.
     pub(super) fn known_keys(&self) -> BTreeSet<ReservationKey> {
-        let rivals = self.rivals.borrow();
-        rivals.values().filter_map(|rival| Some(rival.entry.record.as_ref()?.key)).collect()
+        let keys = |entry: &Entry| [entry.record.as_ref().map(|record| record.key), entry.opener];
+        self.rivals.borrow().values().flat_map(|rival| keys(&rival.entry)).flatten().collect()
     }
 
     fn was_removed(&self, entry: &Entry) -> bool {
-        let writes = host_of(entry).map(|key| self.registration.writes_of(key));
+        let writes = entry.announcer().map(|key| self.registration.writes_of(key));
         matches!(writes, Some(Writes::Missing(_) | Writes::Drained(_)))
     }
 }
 
 fn failed(error: Error) -> IoError {
     IoError::Failed(error.what)
-}
-
-/// A key of the position that differs for each image of a damaged entry.
-fn stand_in(position: Position, entry: &Entry) -> ReservationKey {
-    let mut hasher = SipHasher13::new_with_keys(entry.sequence(), 0);
-    hasher.write(&entry.damage);
-    position.key(hasher.finish())
-}
-
-/// The key of the host that wrote an entry. `None`: any key of its position.
-fn host_of(entry: &Entry) -> Option<ReservationKey> {
-    entry.record.as_ref().filter(|_| entry.damage.is_empty()).map(|record| record.key)
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::select;
 use lunfs_format::INTENT_SECTORS;
 
+use super::record::Contents;
 use super::rules::{Step, decide_step};
 use super::{Intents, Request};
 use crate::env::IoError;
@@ -56,9 +57,13 @@ impl Intents {
     /// An error means that no waiting change has had any effect.
     async fn round(self: &Rc<Self>) -> Result<Next, IoError> {
         self.waiting.borrow_mut().retain(|request| !request.reply.is_closed());
-        let sectors = self.sectors_to_name();
+        let stays_partial = self.is_partial.get() && self.pending.get() > 0;
+        // A late REGISTER would bring the key back after a preemption.
+        self.is_partial.set(stays_partial || self.registration.is_in_doubt());
+        let contents = Contents { sectors: self.sectors_to_name(), mark: Some(self.mark()) };
+        let sectors = &contents.sectors;
         let is_waiting = !self.waiting.borrow().is_empty();
-        if !is_waiting && self.own.may_stay(&sectors) {
+        if !is_waiting && self.own.may_stay(&contents) {
             if sectors.is_empty() {
                 self.idle.notify_waiters();
             }
@@ -66,9 +71,9 @@ impl Intents {
         }
         let generation = self.registration.writable()?;
         // Also if only the sequence number changes: it shows other hosts that this one is alive.
-        if self.has_new_request.take() || !self.own.is_published(generation, &sectors) {
+        if self.has_new_request.take() || !self.own.is_published(generation, &contents) {
             // Before the read. Otherwise two hosts could both read before either has written.
-            self.publish(generation, &sectors).await?;
+            self.publish(generation, &contents).await?;
         }
         if !is_waiting {
             return Ok(Next::Now);
@@ -83,14 +88,19 @@ impl Intents {
         let area = self.read_area().await?;
         self.ensure_own_record(&area)?;
         self.observe(area);
-        Ok(self.admit(generation, &sectors))
+        // A slot that was freed under the mark of a member would close our position too early.
+        if contents.mark != Some(self.mark()) {
+            return Ok(Next::Now);
+        }
+        assert!(self.own.is_published(generation, &contents), "R20: announced before the read");
+        Ok(self.admit(generation, sectors))
     }
 
-    /// Those that are being changed, then those that wait. Heartbeats always find room.
+    /// Those that are being changed, then those that wait. The mark and heartbeats find room.
     fn sectors_to_name(&self) -> BTreeSet<u64> {
         let mut sectors: BTreeSet<u64> = self.sections_sectors();
         for Request { change, is_withdrawn, .. } in self.waiting.borrow().iter() {
-            let room = INTENT_SECTORS - usize::from(change.heartbeat.is_none());
+            let room = INTENT_SECTORS - 1 - usize::from(change.heartbeat.is_none());
             if !is_withdrawn && sectors.len() < room {
                 sectors.insert(change.at);
             }

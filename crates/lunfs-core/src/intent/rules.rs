@@ -1,14 +1,22 @@
-//! Decides who may change a sector, and which position a joining host takes. No I/O.
+//! Decides who may change a sector, and when a position passes on. No I/O.
 
 use std::collections::BTreeSet;
 
-use lunfs_format::{INTENT_COPIES, IntentRecord, Position, VolumeId};
+use lunfs_format::{Holder, INTENT_COPIES, IntentRecord, Mark, Position, ReservationKey, VolumeId};
+
+/// The copy and the sequence number of every opening. No announcement has either, so an opening
+/// hides nothing, however late it lands.
+pub const OPENING: (u32, u64) = (0, 1);
+/// Abandoned positions that joining hosts pass over. Each makes every read of the area longer.
+const ABANDONED_MAX: usize = 8;
 
 /// What the copies at one position hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
-    /// The valid copy with the highest sequence number.
+    /// The valid copy with the highest sequence number, other than an opening.
     pub record: Option<IntentRecord>,
+    /// The key in the opening.
+    pub opener: Option<ReservationKey>,
     /// The bytes of the copies that are neither valid nor zero. One may be the newest.
     pub damage: Vec<u8>,
 }
@@ -19,12 +27,21 @@ impl Entry {
         let mut entry = Entry::default();
         for (copy, bytes) in (0..).zip(bytes.chunks(bytes.len() / INTENT_COPIES as usize)) {
             match IntentRecord::decode(bytes, volume, position, copy) {
-                Ok(record) if record.sequence > entry.sequence() => entry.record = Some(record),
+                Ok(record) => entry.add(record),
                 Err(_) if bytes.iter().any(|byte| *byte != 0) => entry.damage.extend(bytes),
-                Ok(_) | Err(_) => {}
+                Err(_) => {}
             }
         }
         entry
+    }
+
+    /// Takes a valid copy into account.
+    pub fn add(&mut self, copy: IntentRecord) {
+        if copy.mark == Some(Mark::Opening) {
+            self.opener = Some(copy.key);
+        } else if copy.sequence > self.sequence() {
+            self.record = Some(copy);
+        }
     }
 
     /// Whether no host has ever written here.
@@ -45,6 +62,44 @@ impl Entry {
     /// Whether its host may be changing any sector.
     pub fn is_busy(&self) -> bool {
         !self.damage.is_empty() || self.record.as_ref().is_some_and(|it| !it.sectors.is_empty())
+    }
+
+    /// The key of the host that announces changes here. `None`: any key of the position.
+    pub fn announcer(&self) -> Option<ReservationKey> {
+        self.intact().map(|record| record.key)
+    }
+
+    /// The same, unless another registration has begun here since.
+    pub fn only_writer(&self) -> Option<ReservationKey> {
+        self.announcer().filter(|key| self.opener.is_none_or(|opener| opener == *key))
+    }
+
+    /// The incarnation whose end is also that of all changes announced here.
+    pub fn member(&self) -> Option<Holder> {
+        match self.intact()?.mark? {
+            Mark::Member { holder, .. } => Some(holder),
+            Mark::Opening | Mark::Slotless => None,
+        }
+    }
+
+    /// Whether a preemption of the record's key may miss a write of its host. Without a slot, a
+    /// host does not show how many paths it has.
+    pub fn is_partial(&self) -> bool {
+        let mark = self.record.as_ref().and_then(|record| record.mark);
+        self.only_writer().is_none()
+            || matches!(mark, Some(Mark::Slotless | Mark::Member { is_partial: true, .. }))
+    }
+
+    /// Whether nothing but an opening can still land at a position that no slot names (R35).
+    /// `has_ended` tells what was known before this entry was read.
+    pub fn is_closed(&self, has_ended: impl Fn(Holder) -> bool) -> bool {
+        let is_last = self.intact().is_some_and(|it| it.mark.is_none() && it.sectors.is_empty());
+        let is_over = is_last || self.member().is_some_and(has_ended);
+        self.is_blank() || (is_over && self.only_writer().is_some())
+    }
+
+    fn intact(&self) -> Option<&IntentRecord> {
+        self.record.as_ref().filter(|_| self.damage.is_empty())
     }
 }
 
@@ -73,29 +128,41 @@ pub fn decide_step(own: Position, is_announced: bool, rival: Option<Position>) -
     }
 }
 
-/// The position for a joining host. `area` ends with the first blank one, behind which no host
-/// reads. `named`: the positions of hosts with a slot. `keyed`: those of other registered keys,
-/// which are avoided where there is a choice.
+/// The position for a joining host. `named`: the positions of hosts with a slot. `keyed`: those of
+/// other registered keys, which are avoided where there is a choice.
+///
+/// One that was abandoned without being closed costs a wait. That is worthwhile if it names a
+/// sector, for which every other host would have to wait too.
 pub fn choose_position(
     area: &[Entry],
-    named: &BTreeSet<Position>,
-    keyed: &BTreeSet<Position>,
+    (named, keyed): (&BTreeSet<Position>, &BTreeSet<Position>),
+    has_ended: impl Fn(Holder) -> bool,
 ) -> Option<Position> {
-    let positions = (0..).map(Position).zip(area);
+    // No host reads behind the first blank one.
+    let visible = area.iter().position(Entry::is_blank).map_or(area.len(), |blank| blank + 1);
+    let positions = (0..).map(Position).zip(&area[..visible]);
     let unnamed = positions.filter(|(position, _)| !named.contains(position));
-    unnamed.map(|(position, _)| position).min_by_key(|position| keyed.contains(position))
+    let is_abandoned = |entry: &Entry| {
+        let blocks = entry.is_busy() && !entry.member().is_some_and(&has_ended);
+        !blocks && !entry.is_closed(&has_ended)
+    };
+    let abandoned = unnamed.clone().filter(|(at, it)| !keyed.contains(at) && is_abandoned(it));
+    let are_few = abandoned.count() <= ABANDONED_MAX;
+    let is_avoided = |entry: &Entry| if are_few { is_abandoned(entry) } else { entry.is_blank() };
+    let rank = |(at, it): &(_, &Entry)| (is_avoided(it), keyed.contains(at), is_abandoned(it));
+    unnamed.min_by_key(rank).map(|(position, _)| position)
 }
 
 #[cfg(test)]
 mod tests {
-    use lunfs_format::SECTOR;
+    use lunfs_format::{Incarnation, SECTOR, SlotNo};
 
     use super::*;
 
     const VOLUME: VolumeId = VolumeId([7; 16]);
 
     fn record(sequence: u64, sectors: &[u64]) -> IntentRecord {
-        IntentRecord { key: Position(1).key(999), sequence, sectors: sectors.to_vec() }
+        IntentRecord { key: Position(1).key(999), sequence, sectors: sectors.to_vec(), mark: None }
     }
 
     fn copies(records: &[IntentRecord]) -> Vec<u8> {
@@ -125,14 +192,58 @@ mod tests {
         assert!(Entry::decode(&copies(&[]), VOLUME, Position(1)).is_blank());
     }
 
+    fn entry(mark: Option<Mark>, sectors: &[u64], opener: Option<u64>) -> Entry {
+        let record = Some(IntentRecord { mark, ..record(2, sectors) });
+        Entry { record, opener: opener.map(|key| Position(1).key(key)), damage: Vec::new() }
+    }
+
     #[test]
-    fn a_joining_host_takes_the_first_position_without_a_slot_and_prefers_one_without_a_key() {
-        let area = vec![Entry::default(); 3];
+    fn a_position_is_closed_by_its_last_record_or_by_the_end_of_its_incarnation() {
+        let member = |number| {
+            let holder = Holder { slot: SlotNo(0), incarnation: Incarnation(number) };
+            Some(Mark::Member { holder, is_partial: false })
+        };
+        for (entry, is_closed) in [
+            (Entry::default(), true),
+            (entry(None, &[], None), true),
+            (entry(None, &[], Some(999)), true),
+            (entry(member(1), &[512], Some(999)), true),
+            (entry(member(2), &[], Some(999)), false),
+            (entry(member(1), &[], Some(5000)), false),
+            (entry(None, &[], Some(5000)), false),
+            (entry(None, &[512], None), false),
+            (entry(Some(Mark::Slotless), &[], Some(999)), false),
+            (Entry { record: None, ..entry(None, &[], Some(999)) }, false),
+            (Entry { damage: vec![1], ..entry(None, &[], None) }, false),
+        ] {
+            assert_eq!(entry.is_closed(|host| host.incarnation.0 < 2), is_closed, "{entry:?}");
+        }
+    }
+
+    #[test]
+    fn a_joining_host_takes_the_first_position_without_a_slot_a_key_and_a_needless_wait() {
         let set = |numbers: &[u32]| numbers.iter().copied().map(Position).collect();
-        let choose = |named, keyed| choose_position(&area, &set(named), &set(keyed));
-        assert_eq!(choose(&[], &[]), Some(Position(0)));
-        assert_eq!(choose(&[0], &[1]), Some(Position(2)));
-        assert_eq!(choose(&[0, 1], &[2]), Some(Position(2)));
-        assert_eq!(choose(&[0, 1, 2], &[]), None);
+        let entry = |letter| match letter {
+            'c' => entry(None, &[], None),
+            'a' => entry(Some(Mark::Slotless), &[], None),
+            'b' => entry(Some(Mark::Slotless), &[512], None),
+            _ => Entry::default(),
+        };
+        // Closed, abandoned, busy and blank.
+        for (area, named, keyed, expected) in [
+            ("cc_", &[][..], &[][..], Some(0)),
+            ("cc_", &[0], &[1], Some(2)),
+            ("cc_", &[0, 1], &[2], Some(2)),
+            ("cc_", &[0, 1, 2], &[], None),
+            ("_c_", &[], &[0], Some(0)),
+            ("abc_", &[], &[], Some(1)),
+            ("aaaaaaaa_", &[], &[], Some(8)),
+            ("aaaaaaaaa_", &[], &[], Some(0)),
+            ("aaaaaaaaac_", &[], &[], Some(9)),
+        ] {
+            let entries: Vec<Entry> = area.chars().map(entry).collect();
+            let found = choose_position(&entries, (&set(named), &set(keyed)), |_| false);
+            assert_eq!(found, expected.map(Position), "{area}");
+        }
     }
 }

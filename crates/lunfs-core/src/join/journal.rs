@@ -154,10 +154,12 @@ impl Volume {
 
     /// Tries to recover at least one dead host. Otherwise a full volume whose hosts all died could
     /// never be mounted again.
-    pub(super) async fn recover_any_host(&self) -> Result<bool> {
+    pub(super) async fn recover_any_host(&self, dead: &[Holder]) -> Result<bool> {
         tracing::warn!(event = "no_journal", "no space for a journal: checking for dead hosts");
         let before = self.counters().takeovers;
-        self.members.recover_until(async || Ok(self.counters().takeovers > before)).await
+        // All that are known to be dead: the next attempt would begin the waits for them anew.
+        Ok(self.members.recover_foreign_hosts(dead).await?
+            || self.members.recover_until(async || Ok(self.counters().takeovers > before)).await?)
     }
 
     /// Whether a group is empty. The on-disk header of a held group is only a hint.

@@ -186,8 +186,12 @@ fn fixture() -> (Rc<Stub>, Rc<Locks>) {
         geometry_epoch: 1,
     });
     let identity = Identity::default();
-    let options =
-        Rc::new(MountOptions { name: "a".into(), read_only: false, one_machine: false, identity });
+    let options = Rc::new(MountOptions {
+        name: "a".into(),
+        read_only: false,
+        machines: crate::types::Machines::Several,
+        identity,
+    });
     let weak: Weak<Stub> = Rc::downgrade(&stub);
     let members = Rc::new(Membership::new(&device, &lifecycle, &sb, &options, weak.clone()));
     stub.advance(60_000);

@@ -104,7 +104,7 @@ pub fn claimed(victim: &Heartbeat, me: Holder, nonce: u64) -> Heartbeat {
     claim.state = HeartbeatState::Claimed;
     claim.claimer = Some(me);
     claim.claim_attempts = claim.claim_attempts.saturating_add(1);
-    claim.nonce = nonce;
+    claim.nonce = victim.tag().nonce(nonce);
     claim
 }
 
@@ -123,7 +123,7 @@ pub fn handed_back(claim: &Heartbeat, failure: ClaimFailure, nonce: u64) -> Hear
     back.state = HeartbeatState::Dead;
     back.claimer = None;
     back.claim_failure = failure;
-    back.nonce = nonce;
+    back.nonce = claim.tag().nonce(nonce);
     back
 }
 

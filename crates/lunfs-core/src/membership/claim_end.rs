@@ -24,6 +24,7 @@ impl Membership {
         inherited: bool,
         done: std::result::Result<ReplayStats, Failure>,
     ) -> Result<()> {
+        assert_eq!(claim.claimer, Some(self.me()), "only its claimer ends a claim");
         let outcome = done.as_ref().map_or_else(Failure::outcome, |_| StepsOutcome::Done);
         let is_block_bad = inherited || matches!(done, Err(Failure::BadBlock(_)));
         let done = match (decide_claim_end(outcome, is_block_bad), done) {

@@ -88,7 +88,7 @@ pub fn exit_record(
     image.program_only = true;
     image.io_clean = true;
     image.counter += 1;
-    image.nonce = nonce;
+    image.nonce = found.tag().nonce(nonce);
     Ok(image)
 }
 

@@ -7,7 +7,7 @@ use std::pin::pin;
 use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
-use lunfs_format::{Heartbeat, SECTOR, SlotNo};
+use lunfs_format::{Heartbeat, SECTOR, SlotNo, Tag};
 
 use crate::device::settle::{Completion, classify_completion};
 use crate::device::{Service, lease_is_open};
@@ -17,6 +17,7 @@ use crate::intent::Change;
 use crate::lifecycle::Phase;
 use crate::membership::liveness::{Found, heartbeats_timely, interval, without_count};
 use crate::membership::{Intent, Membership};
+use crate::types::Machines;
 
 /// Heartbeats in flight at once.
 const HEARTBEATS_MAX: usize = 4;
@@ -86,7 +87,7 @@ impl Membership {
         let (expect, image) = {
             let mut live = self.live.borrow_mut();
             let live = live.as_mut().expect("heartbeats begin after the slot is taken");
-            live.attempt(self.device.now(), self.device.nonce(), |heartbeat| {
+            live.attempt(self.device.now(), self.heartbeat_nonce(), |heartbeat| {
                 heartbeat.state = intent.state;
                 heartbeat.journal = intent.journal;
                 heartbeat.progress = progress;
@@ -132,6 +133,12 @@ impl Membership {
             self.read_back_slot(self.slot()).await.ok().map(|seen| (seen, confirmed))
         };
         Some(HeartbeatOutcome { image, result, seen })
+    }
+
+    pub(super) fn heartbeat_nonce(&self) -> u64 {
+        let registrations = self.publish_registrations();
+        let wants_one_machine = self.options.machines == Machines::One;
+        Tag { registrations, wants_one_machine }.nonce(self.device.nonce())
     }
 
     /// Reads a slot, bypassing the lease gate. `None`: it holds no valid heartbeat.

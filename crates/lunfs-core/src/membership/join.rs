@@ -9,6 +9,8 @@ use super::upgrade::sealed;
 use super::{Intent, Membership};
 use crate::device::Settled;
 use crate::error::{Error, Kind, Result};
+use crate::intent::Standing;
+use crate::types::Machines;
 
 /// Attempts to acquire a slot. Another host may take the one that this host just freed.
 const SLOT_TRIES: u32 = 4;
@@ -18,20 +20,32 @@ pub(super) const UNUSABLE_MAX: usize = 4;
 /// while reads are fast.
 pub(super) const SILENCES_MAX: u32 = 5;
 
-/// Free slots whose journals cannot be used, and why.
+/// Free slots that cannot be written or whose journals cannot be used, and why.
 pub type UnusableSlots = Vec<(SlotNo, Error)>;
 
 impl Membership {
     /// Acquires a free slot. If there is none and the volume is not mounted, recovers one first.
-    pub(crate) async fn acquire_slot(&self, unusable: &UnusableSlots) -> Result<Heartbeat> {
+    /// `None`: a slot was added to `unusable`, and the next attempt needs another key.
+    pub(crate) async fn acquire_slot(
+        &self,
+        unusable: &mut UnusableSlots,
+    ) -> Result<Option<Heartbeat>> {
+        assert!(!self.has_slot(), "a host has one slot");
+        let known = unusable.len();
         for _ in 0..SLOT_TRIES {
-            if unusable.len() < UNUSABLE_MAX
-                && let Some(joined) = self.take_free_slot(unusable).await?
-            {
-                return Ok(joined);
+            if known < UNUSABLE_MAX {
+                let joined = self.take_free_slot(unusable).await?;
+                if joined.is_some() || unusable.len() > known {
+                    return Ok(joined);
+                }
             }
             if let Some((_, why)) = unusable.first() {
                 return Err(why.clone());
+            }
+            if self.device.intents.get().is_some_and(|intents| intents.has_position()) {
+                // The mount starts again without it: a recovery would erase the position.
+                self.device.hold();
+                break;
             }
             if !self.recover_without_slot().await? {
                 break;
@@ -46,7 +60,7 @@ impl Membership {
         Err(Error::new(Kind::Busy, why))
     }
 
-    async fn take_free_slot(&self, unusable: &UnusableSlots) -> Result<Option<Heartbeat>> {
+    async fn take_free_slot(&self, unusable: &mut UnusableSlots) -> Result<Option<Heartbeat>> {
         let seen = match &self.array {
             Some(array) => self.admit(array).await?,
             None => {
@@ -58,11 +72,10 @@ impl Membership {
         // Prefer slots with a journal: a full volume has no room for a new one.
         let is_usable =
             |heartbeat: &&Heartbeat| unusable.iter().all(|(slot, _)| *slot != heartbeat.slot);
-        let with_journal =
-            heartbeats(&seen).filter(is_usable).filter(|heartbeat| heartbeat.journal.is_some());
-        let without = heartbeats(&seen).filter(|heartbeat| heartbeat.journal.is_none());
+        let mut usable: Vec<&Heartbeat> = heartbeats(&seen).filter(is_usable).collect();
+        usable.sort_by_key(|heartbeat| heartbeat.journal.is_none());
         let mut unwritten = Vec::new();
-        for free in with_journal.chain(without) {
+        for free in usable {
             if free.state != HeartbeatState::Free || !self.enter(free.slot)? {
                 continue;
             }
@@ -70,6 +83,11 @@ impl Membership {
             let (joined, taken) = self.swap_first_heartbeat(free).await?;
             let Some(Settled::Won) = taken else {
                 self.device.env.fence.release_liveness_lock(free.slot);
+                if self.may_name_our_key(free.slot, taken.as_ref()) {
+                    // The takeover of that slot would count as the end of all writes under it.
+                    unusable.push((free.slot, self.unwritable(free.slot)));
+                    return Ok(None);
+                }
                 unwritten.extend(taken.is_none().then_some(free.slot));
                 if unwritten.len() < UNUSABLE_MAX {
                     continue;
@@ -79,6 +97,7 @@ impl Membership {
             // The lease counts from before the first submission (R1).
             self.device.set_lease(began + lease(self.sb.timing));
             self.me.set(Holder { slot: joined.slot, incarnation: joined.incarnation });
+            self.device.intents.get().inspect(|it| it.advance_to(Standing::Member(self.me())));
             *self.live.borrow_mut() = Some(Liveness::new(joined.clone()));
             self.begin_heartbeats(began);
             self.note_incarnation(joined.slot, joined.incarnation.0);
@@ -89,6 +108,13 @@ impl Membership {
             Some(slot) => Err(self.unwritable(*slot)),
             None => Ok(None),
         }
+    }
+
+    /// Whether a first heartbeat that has not won may yet land, or has landed and been claimed.
+    fn may_name_our_key(&self, slot: SlotNo, taken: Option<&Settled>) -> bool {
+        let Some(Settled::Lost(found)) = taken else { return self.key().is_some() };
+        let found = Heartbeat::decode(&found[..SECTOR], self.sb.volume, slot);
+        self.key().is_some() && found.is_ok_and(|found| found.fence_key == self.key())
     }
 
     /// Tries to take a free slot, and again if an upgrade has sealed it since it was read.
@@ -201,7 +227,12 @@ impl Membership {
 
     /// Like `ensure_no_conflict`, for one host that is taken to be alive.
     pub(super) fn ensure_may_join_beside(&self, other: &Heartbeat) -> Result<()> {
-        let admits_one = self.array.is_none() || self.options.one_machine;
+        let admits_one = match self.options.machines {
+            _ if self.array.is_none() => true,
+            Machines::One => true,
+            Machines::AsBefore => other.tag().wants_one_machine,
+            Machines::Several => false,
+        };
         let machine = machine_conflict(other, self.options.identity.boot).filter(|_| admits_one);
         let name = || name_conflict(other, &self.options.name);
         let machine = machine.map(|why| Error::new(Kind::Unsupported, why));
@@ -234,7 +265,7 @@ impl Membership {
             has_parent: identity.has_parent,
             counter: 1,
             progress: 0,
-            nonce: self.device.nonce(),
+            nonce: self.heartbeat_nonce(),
             run: identity.run,
             boot: identity.boot,
             machine: self.published_machine(),
@@ -252,26 +283,27 @@ impl Membership {
         }
     }
 
-    /// Recovers the hosts of other boots whose silence has already been awaited, so that a guest
-    /// started now finds its disk free and the next mount need not wait. Bounded, since recovery
-    /// may fail.
-    pub(crate) async fn recover_foreign_hosts(&self, seen: &[SlotReading]) -> Result<()> {
+    /// The hosts of other boots whose silence has already been awaited.
+    pub(crate) fn dead_foreign_hosts(&self, seen: &[SlotReading]) -> Vec<Holder> {
         let boot = self.options.identity.boot;
         let is_left = |heartbeat: &&Heartbeat| {
             let is_dead = self.array.is_none() || self.is_silent(heartbeat);
             (is_running(heartbeat) && is_dead) || heartbeat.state == HeartbeatState::Dead
         };
         let foreign = heartbeats(seen).filter(is_left).filter(|heartbeat| heartbeat.boot != boot);
-        let hosts: Vec<Holder> = foreign
-            .map(|heartbeat| Holder { slot: heartbeat.slot, incarnation: heartbeat.incarnation })
-            .collect();
+        foreign.map(holder_of).collect()
+    }
+
+    /// Recovers those hosts, so that a guest started now finds its disk free and the next mount
+    /// need not wait. Bounded, since recovery may fail. Returns whether any has ended.
+    pub(crate) async fn recover_foreign_hosts(&self, hosts: &[Holder]) -> Result<bool> {
         let is_done = |host: &Holder| self.has_ended(*host) || self.is_unrecovered(*host);
         self.recover_until(async || Ok(hosts.iter().all(is_done))).await?;
-        if self.options.one_machine {
+        if self.options.machines != Machines::Several {
             // A silent host may have returned while its late writes were awaited.
             self.resolve_concurrent_join(&self.region.scan(&self.device).await?)?;
         }
-        Ok(())
+        Ok(hosts.iter().any(|host| self.has_ended(*host)))
     }
 
     /// Resolves concurrent joins with the same name or from two machines: the higher slot yields.

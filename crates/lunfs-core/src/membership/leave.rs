@@ -1,22 +1,19 @@
 //! Frees this host's slot, once all its writes are checkpointed and durable.
 
 use std::pin::pin;
-use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use lunfs_format::{BlockNo, Heartbeat, SlotNo};
 
 use crate::device::{CancelGuard, Settled};
 use crate::error::{Error, Result};
+use crate::intent::Standing;
 use crate::lifecycle::Phase;
 use crate::membership::Membership;
 use crate::membership::claim::{Leaving, freed, leaving};
 use crate::membership::liveness::Found;
 
 const TOO_LATE: &str = "the lease ended before the slot was free";
-/// Waits for this host's intent record to name no sector: before and after the slot is freed.
-const DOUBT_MAX: Duration = Duration::from_secs(45);
-const CLEAR_MAX: Duration = Duration::from_secs(1);
 
 impl Membership {
     /// Self-fences instead of leaving: a free slot would assert that none of our writes can still
@@ -31,12 +28,15 @@ impl Membership {
 
     /// Frees our slot. All writes must be complete and checkpointed.
     pub(crate) async fn leave_slot(&self) -> Result<()> {
+        assert_eq!(self.kept_claim(), None, "a failed write of a replay may still land");
         if self.upgrade.has_unwritten_seals() {
             let why = "a write of an upgrade may still land: others have to take this host over";
             return Err(self.device.self_fence(why));
         }
         // While heartbeats still renew the lease: one in doubt holds up the write that follows.
-        self.until_intents_idle(DOUBT_MAX).await;
+        if let Some(intents) = self.device.intents.get() {
+            select(pin!(intents.until_idle()), pin!(self.device.until_stopped())).await;
+        }
         // If this is cancelled, the slot may already be free and in use by another host.
         let guard = CancelGuard::new(&self.device, "leaving was given up halfway");
         let left = match self.drain_heartbeats().await {
@@ -44,16 +44,16 @@ impl Membership {
             Err(e) => Err(e),
         };
         if left.is_ok() {
-            // Otherwise the slot's next host would have to wait for our record.
-            self.until_intents_idle(CLEAR_MAX).await;
+            self.close_position().await;
         }
         guard.disarm();
         left
     }
 
-    async fn until_intents_idle(&self, limit: Duration) {
+    /// Lets the next host take our position at once. After a crash before this, it has to wait.
+    pub(crate) async fn close_position(&self) {
         if let Some(intents) = self.device.intents.get() {
-            select(pin!(intents.until_idle(limit)), pin!(self.device.until_stopped())).await;
+            intents.close().await;
         }
     }
 
@@ -71,6 +71,9 @@ impl Membership {
 
     /// Replaces our last image by a free slot.
     async fn free_slot(&self) -> Result<()> {
+        assert!(self.lifecycle.phase.get() >= Phase::Leaving, "no heartbeat may follow");
+        let leaving = Standing::Leaving(self.geometry().slot_offset(self.slot()));
+        self.device.intents.get().inspect(|intents| intents.advance_to(leaving));
         loop {
             let confirmed = match self.live.borrow().as_ref() {
                 Some(live) => live.confirmed().clone(),

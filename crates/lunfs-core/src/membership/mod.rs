@@ -208,6 +208,7 @@ impl Membership {
             (*reached, *learned) = (incarnation, self.incarnation_epoch.get());
         }
         let now = *reached;
+        self.device.intents.get().inspect(|intents| intents.note_incarnation(slot, now));
         // Forget failures for incarnations that have since been recovered.
         let mut unrecovered = self.unrecovered.borrow_mut();
         unrecovered.retain(|dead, _| dead.slot != slot || dead.incarnation.0 >= now);

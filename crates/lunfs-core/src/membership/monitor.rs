@@ -341,6 +341,7 @@ impl Membership {
     /// Records what the change of a slot shows about the keys of its hosts.
     fn note_keys(&self, before: Option<Heartbeat>, now: &Heartbeat) {
         let Some(array) = &self.array else { return };
+        array.registration.note_registrations(now);
         let ended = before.as_ref().filter(|before| before.incarnation != now.incarnation);
         // It has left, or the host that recovered it has confirmed the fence.
         ended

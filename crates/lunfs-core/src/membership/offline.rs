@@ -15,8 +15,8 @@
 //! reservation.
 
 use lunfs_format::{
-    BLOCK, ClaimFailure, Heartbeat, HeartbeatState, LATE_WRITES_DEFAULT, Locking, SLOT_COUNT_MAX,
-    SUPERBLOCK_COPIES, SlotNo, Superblock, Timing,
+    BLOCK, ClaimFailure, Heartbeat, HeartbeatState, Holder, LATE_WRITES_DEFAULT, Locking,
+    SLOT_COUNT_MAX, SUPERBLOCK_COPIES, SlotNo, Superblock, Timing,
 };
 
 use super::array::exclusive::ExclusiveReservation;
@@ -27,7 +27,8 @@ use crate::device::Device;
 use crate::env::{Env, Fence, FenceError, Instant};
 use crate::error::{Error, Kind, Result};
 use crate::format::{erase_intents, read_superblock};
-use crate::intent::busy_keys;
+use crate::intent::read_all;
+use crate::intent::rules::Entry;
 use crate::types::{Boxed, Identity};
 use crate::waits::waiting_for;
 
@@ -156,10 +157,10 @@ fn exclude<'a>(
             return Err(busy(why));
         }
         let _wait = waiting_for("the array to reserve the LUN for this machine");
-        reservation.acquire().await.map_err(still_reserved)?;
-        outlast_hosts((env, identity), reservation, before.as_ref())
+        let may_release = evidence.others_are_gone || !evidence.keeps_reservation;
+        fence_hosts((env, identity), (reservation, may_release), before.as_ref())
             .await
-            .map_err(still_reserved)?;
+            .map_err(|e| if e.kind == Kind::Unsupported { e } else { still_reserved(e) })?;
         if read_volume(env).await? != before {
             // A live host registers again once the reservation admits it.
             return exclusion
@@ -179,29 +180,45 @@ fn exclude<'a>(
     })
 }
 
-/// Waits until the processes whose keys are gone can neither write nor serve reads.
-async fn outlast_hosts(
+/// Takes the LUN, and waits until no other process can write or serve reads.
+async fn fence_hosts(
     (env, identity): (&Env, &Identity),
-    reservation: &ExclusiveReservation,
+    (reservation, may_release): (&ExclusiveReservation, bool),
     volume: Option<&(Superblock, Vec<SlotReading>)>,
 ) -> Result<()> {
-    let (mut hosts, mut joiners, mut bound) = (Vec::new(), Vec::new(), LATE_WRITES_DEFAULT);
-    let mut lease_end = env.clock.now();
-    if let Some((superblock, seen)) = volume {
-        hosts.extend(heartbeats(seen).filter(|host| is_in_use(host)));
-        lease_end = if hosts.is_empty() { lease_end } else { lease_end + lease(superblock.timing) };
-        bound = superblock.late_writes();
-        if superblock.locking() == Locking::Intents {
-            joiners = busy_keys(env, superblock).await;
-        }
+    let (superblock, seen) = volume.map_or((None, &[][..]), |(sb, seen)| (Some(sb), seen));
+    // An exit record says nothing about a failed write.
+    let may_write = |host: &&Heartbeat| is_in_use(host) || host.fence_key.is_some();
+    let hosts: Vec<&Heartbeat> = heartbeats(seen).filter(may_write).collect();
+    let bound = superblock.map_or(LATE_WRITES_DEFAULT, Superblock::late_writes);
+    reservation.acquire(&hosts, bound, may_release).await?;
+    let since = env.clock.now();
+    let area = match superblock.filter(|superblock| superblock.locking() == Locking::Intents) {
+        Some(superblock) => read_all(env, superblock).await,
+        None => Some(Vec::new()),
+    };
+    let are_covered = area.is_some_and(|area| area.iter().all(|entry| is_covered(entry, seen)));
+    if reservation.is_inherited() || !are_covered {
+        reservation.outlast_all(since).await?;
+    } else {
+        // Without its slot, nothing shows whether a key was in use.
+        let lacks_slots = volume.is_none() || seen.iter().any(|slot| slot.heartbeat.is_none());
+        let keys = reservation.foreign_keys().filter(|_| lacks_slots).collect();
+        reservation.outlast(&hosts, keys, identity.boot).await?;
     }
-    if volume.is_none_or(|(_, seen)| seen.iter().any(|slot| slot.heartbeat.is_none())) {
-        // No slot shows which of them were in use.
-        joiners.extend(reservation.foreign_keys());
+    if let Some(superblock) = superblock.filter(|_| hosts.iter().copied().any(is_in_use)) {
+        env.clock.sleep_until(since + lease(superblock.timing)).await;
     }
-    reservation.outlast((&hosts, joiners), (identity.boot, bound)).await?;
-    env.clock.sleep_until(lease_end).await;
     Ok(())
+}
+
+/// Whether a position is closed, or its writes end with the fence of a host in a slot (R35).
+fn is_covered(entry: &Entry, seen: &[SlotReading]) -> bool {
+    let has_ended = |host: Holder| {
+        heartbeats(seen).any(|now| now.slot == host.slot && now.incarnation > host.incarnation)
+    };
+    let has_slot = |key| heartbeats(seen).any(|host| host.fence_key == Some(key));
+    entry.is_closed(has_ended) || (entry.only_writer().is_some_and(has_slot) && !entry.is_partial())
 }
 
 impl Exclusion<'_> {
@@ -258,7 +275,11 @@ pub fn mark_slots_dead<'a>(env: &'a Env, identity: &'a Identity) -> Boxed<'a, Re
         let seen = scan(env, &superblock).await?;
         // Includes dead slots, so that their recovery does not depend on the original machine.
         let is_in_use = |heartbeat: &&Heartbeat| heartbeat.state != HeartbeatState::Free;
-        for heartbeat in seen.iter().filter_map(|slot| slot.heartbeat.as_ref()).filter(is_in_use) {
+        let mut used: Vec<&Heartbeat> = heartbeats(&seen).filter(is_in_use).collect();
+        // Running hosts first. After a crash in between, a paused claimer must not find its own
+        // slot intact while its claim is gone: it would continue its replay over newer metadata.
+        used.sort_by_key(|heartbeat| !is_running(heartbeat));
+        for heartbeat in used {
             let dead = Heartbeat {
                 state: HeartbeatState::Dead,
                 claimer: None,

@@ -68,6 +68,13 @@ impl Membership {
         let mut exclusion =
             match exclude_hosts(&self.device.env, &self.options.identity, false).await {
                 Err(e) if e.kind == Kind::Busy => return Ok(false),
+                Err(e) if e.kind == Kind::Unsupported => {
+                    let why = format!(
+                        "every slot has a dead host, and {e} to `lunfs tune --fence local`; \
+                         then mount, unmount, and tune it back"
+                    );
+                    return Err(Error::new(Kind::Busy, why));
+                }
                 excluded => excluded?,
             };
         let recovered = match self.all_heartbeats().await {

@@ -207,7 +207,7 @@ impl Membership {
         }
         // The claim would block on the process that has the slot's write unit locked. That process
         // would go unmonitored meanwhile, so its silence would never accumulate.
-        if self.is_blocked(heartbeat) || self.postpone_claim(heartbeat) {
+        if self.is_blocked(heartbeat) || self.keep_postponed(heartbeat) {
             return Ok(());
         }
         self.take_over_if_unchanged(heartbeat, verdict).await
@@ -230,6 +230,8 @@ impl Membership {
 
     /// Claims and recovers a host. The caller holds `recovering`.
     pub(super) async fn take_over(&self, victim: &Heartbeat, verdict: Verdict) -> Result<()> {
+        assert!(self.recovering.try_lock().is_err(), "one takeover at a time");
+        assert!(victim.slot != self.slot() && victim.state != HeartbeatState::Free, "{victim:?}");
         let may_run = verdict == Verdict::FenceThenClaim;
         // A key is preempted after the claim, or its host would register again.
         if may_run && self.array.is_none() && !self.fence_silent(victim).await {

@@ -79,13 +79,18 @@ impl Registration {
     }
 
     /// Unregisters a path whose writes are refused in spite of our key, so that it is registered
-    /// anew. Returns whether there was one. The caller may register (R15).
-    pub(super) async fn unregister_refused_path(&self) -> Result<bool> {
+    /// anew. Returns whether there was one. `listed`: the registrations of all machines. The
+    /// caller may register (R15).
+    pub(super) async fn unregister_refused_path(&self, listed: usize) -> Result<bool> {
         let paths: Vec<PathId> = self.registered.borrow().iter().copied().collect();
         let answers = join_all(paths.iter().map(|path| self.array.test_write(*path))).await;
         let mut answers = paths.into_iter().zip(answers);
         let refused = answers.find(|(_, answer)| matches!(answer, Err(IoError::Refused(_))));
         let Some((path, _)) = refused else { return Ok(false) };
+        if listed == 1 {
+            // The reservation would end with it (R17). LIO admits the last registrant anyway.
+            return Ok(true);
+        }
         let _change = self.begin_key_change();
         self.registered.borrow_mut().remove(&path);
         // One path at a time: the key on the others keeps the reservation. A crash before it is

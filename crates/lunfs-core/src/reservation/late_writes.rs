@@ -128,26 +128,30 @@ impl Registration {
         }
     }
 
-    /// Records that our key has replaced that of an ended process, on all its paths.
-    pub fn note_replaced(&self, key: ReservationKey, is_of_this_boot: bool) {
-        let has_ended = is_of_this_boot || self.assurances().awaits_old_sessions;
-        self.note(key, if has_ended { Finding::Ended } else { Finding::Removed });
+    /// Takes over what an earlier attempt to join has learned. Other hosts remove the key of a host
+    /// without a slot, so if each attempt began the wait anew, none might complete it (R14).
+    pub fn inherit(&self, earlier: &Registration) {
+        self.late.keys.swap(&earlier.late.keys);
+        self.late.used.swap(&earlier.late.used);
+        self.late.restarted.set(earlier.restarted());
+        self.locked_at.set(earlier.locked_at.get());
+        self.reach.inherit(&earlier.reach);
+        self.strays.inherit(&earlier.strays);
     }
 
-    /// Takes over what an earlier attempt to join has learned, and waits out its late writes. Other
-    /// hosts remove the key of a host without a slot, so if each attempt began the wait anew, none
-    /// might complete it (R14).
-    pub async fn inherit(&self, earlier: &Registration) {
-        let keys = earlier.late.keys.take();
-        let known: Vec<ReservationKey> = keys.keys().copied().collect();
-        self.late.keys.replace(keys);
-        for key in known {
-            self.sleep_for_late_writes(key).await;
-        }
+    /// Whether nothing since `at` has suggested that writes of the host with `key` were admitted.
+    pub(super) fn is_unused_since(&self, key: ReservationKey, at: Instant) -> bool {
+        self.restarted() < at && self.late.used.borrow().get(&key).is_none_or(|used| *used <= at)
+    }
+
+    /// When our key or the reservation was last found missing.
+    pub fn restarted(&self) -> Instant {
+        self.late.restarted.get()
     }
 
     /// Records the keys that have come back since before the read.
     pub(super) fn note_status(&self, status: &ReservationStatus, submitted: Instant) {
+        self.reach.listed.borrow_mut().clone_from(&status.keys);
         let is_back = |key: &&ReservationKey| match self.writes_of(**key) {
             Writes::InUse(_) => false,
             gone => gone.since() <= submitted,
@@ -156,6 +160,7 @@ impl Registration {
         if status.reservation.is_none() {
             self.restart_waits();
         }
+        self.note_absences(status, submitted);
     }
 
     /// The reservation may have been missing, and with it the array admitted writes without a key.
@@ -189,6 +194,7 @@ impl Registration {
     /// # Errors
     /// `Busy`: it was in use meanwhile, or our own key is gone. `Io`: the array does not answer.
     pub async fn outlast(&self, key: ReservationKey) -> Result<()> {
+        assert_ne!(key, self.key(), "our own writes are not those of an ended process");
         self.sleep_for_late_writes(key).await;
         let before = self.writes_of(key);
         if let (Writes::Missing(_), None) = (before, self.late_writes_end(key)) {
@@ -216,6 +222,7 @@ impl Registration {
     /// Waits for the writes that were admitted before a removal. Unlike `outlast`, it does not
     /// mind if the key is used again: its own host may be alive, and only other paths matter.
     pub async fn outlast_removal(&self, since: Instant) -> Result<()> {
+        assert!(since <= self.clock.now(), "the wait follows the removal");
         let seconds = self.late_writes().as_secs();
         let _wait = waiting_for(format_args!("{seconds} s for late writes under a removed key"));
         self.clock.sleep_until(since + self.late_writes()).await;

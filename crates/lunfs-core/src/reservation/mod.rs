@@ -12,14 +12,20 @@
 //! | `enforcement` | test writes: a path without a key is refused, and one with ours is not |
 //! | `removal` | preempting keys, also our own (R16) |
 //! | `late_writes` | for which keys no write can land any more (R16) |
+//! | `reach` | whether the removal of a key reaches all writes of its process (R16) |
+//! | `strays` | for which removals of stray keys a fence waits (R16) |
+//! | `alone` | the reservation of an offline tool, and its succession (R35) |
 //! | `writes` | writes over single paths, which end with the registration (R21) |
 //!
 //! The rules: docs/protocol.md#reservations.
 
+mod alone;
 mod enforcement;
 mod late_writes;
+mod reach;
 mod removal;
 pub mod rules;
+mod strays;
 mod writes;
 
 use std::cell::{Cell, RefCell};
@@ -32,7 +38,7 @@ use futures_util::future::join_all;
 use lunfs_format::ReservationKey;
 
 use crate::env::{
-    Assurances, Clock, Env, Fabric, IoError, PathId, Reservation, ReservationStatus,
+    Assurances, Clock, Env, Fabric, Instant, IoError, PathId, Reservation, ReservationStatus,
     ReservationType, Reservations,
 };
 use crate::error::{Error, Kind, Result};
@@ -64,6 +70,12 @@ pub struct Registration {
     /// How often the array listed `key` when the registration was last completed.
     listed: Cell<usize>,
     late: LateWrites,
+    reach: reach::Reach,
+    strays: strays::Strays,
+    /// Since when no earlier process of this machine has had a command in the kernel.
+    locked_at: Cell<Instant>,
+    /// No fenced machine has writes left, so the LUN may be without a reservation for a moment.
+    pub may_release: Cell<bool>,
     has_reserved: Cell<bool>,
     generation: Cell<Generation>,
     permit: Cell<Permit>,
@@ -82,6 +94,10 @@ impl Registration {
             in_doubt: RefCell::default(),
             listed: Cell::new(0),
             late: LateWrites::default(),
+            reach: reach::Reach::default(),
+            strays: strays::Strays::default(),
+            locked_at: Cell::new(Instant::FAR),
+            may_release: Cell::new(false),
             has_reserved: Cell::default(),
             generation: Cell::default(),
             permit: Cell::default(),
@@ -98,6 +114,11 @@ impl Registration {
         let _change = self.begin_key_change();
         self.registered.take();
         self.key.set(key);
+    }
+
+    /// How often the array listed our key when the registration was last completed.
+    pub fn listed(&self) -> usize {
+        self.listed.get()
     }
 
     /// What the answers of the array prove.
@@ -120,7 +141,10 @@ impl Registration {
     /// writes of an earlier process would land under ours.
     pub fn lock_paths(&self) -> Result<()> {
         match self.array.lock_paths() {
-            Ok(true) => Ok(()),
+            Ok(true) => {
+                self.locked_at.set(self.locked_at.get().min(self.clock.now()));
+                Ok(())
+            }
             Ok(false) => Err(Error::new(
                 Kind::Busy,
                 "another process of this machine uses the volume, or its I/O has not ended yet. \
@@ -171,6 +195,8 @@ impl Registration {
             match answer {
                 Ok(key) => {
                     self.in_doubt.borrow_mut().remove(&path);
+                    let other = key.filter(|key| *key != self.key());
+                    self.reach.local.borrow_mut().extend(other.map(|key| (key, path)));
                     answered.push((path, key));
                 }
                 Err(e) => error = Some(e),
@@ -198,16 +224,17 @@ impl Registration {
 
     /// Registers all paths that answer, and makes sure of a reservation of type `kind` that admits
     /// them. The caller has no write in flight. `preemptible`: a reservation that may be taken.
-    /// `may_replace` approves each other key that is found on one of our paths.
+    /// `prepare` gets the paths that lack our key, right before they are registered.
     pub async fn establish(
         &self,
         (kind, preemptible): (ReservationType, Option<Reservation>),
-        may_replace: impl Fn(ReservationKey) -> Result<()>,
+        prepare: impl AsyncFn(&PathKeys) -> Result<()>,
     ) -> Result<()> {
+        assert_ne!(self.locked_at.get(), Instant::FAR, "R17: the paths are locked first");
         let _wait = waiting_for("the array to register this machine");
         let mut error = Error::new(Kind::Io, "its keys or its reservation keep changing");
         for _ in 0..ATTEMPTS {
-            match self.advance((kind, preemptible), &may_replace).await {
+            match self.advance((kind, preemptible), &prepare).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
                 Err(e) if e.kind == Kind::Io => {
@@ -221,48 +248,19 @@ impl Registration {
         Err(Error::new(Kind::Io, format!("cannot register with the array: {error}")))
     }
 
-    /// Like `establish`, for a reservation that we hold alone, and removes all other keys with
-    /// their commands. `local`: the keys that may be replaced.
-    pub async fn establish_alone(
-        &self,
-        preemptible: Option<Reservation>,
-        local: &[ReservationKey],
-    ) -> Result<()> {
-        let kind = ReservationType::RegistrantsOnly;
-        let mut error = Error::new(Kind::Busy, "other machines keep registering with the LUN");
-        for _ in 0..ATTEMPTS {
-            self.establish((kind, preemptible), |key| ensure_known(key, local)).await?;
-            let (status, _) = self.survey().await?;
-            // Other keys count as absent only while we hold the reservation (R16).
-            if decide_need(&status, (self.key(), 1), kind) != Need::Nothing {
-                continue;
-            }
-            let is_other = |key: &ReservationKey| *key != self.key();
-            if let Some(other) = status.keys.into_iter().find(is_other) {
-                error = self.preempt(other, kind).await.err().unwrap_or(error);
-            } else if self.is_listed_on_any_path(is_other).await {
-                error = Error::new(Kind::Io, "a controller still lists a key that was preempted");
-                self.clock.sleep(removal::CONTROLLER_LAG).await;
-            } else {
-                return Ok(());
-            }
-        }
-        Err(error)
-    }
-
     /// One round of `establish`. `true`: nothing is left to do.
     async fn advance(
         &self,
         (kind, preemptible): (ReservationType, Option<Reservation>),
-        may_replace: &impl Fn(ReservationKey) -> Result<()>,
+        prepare: &impl AsyncFn(&PathKeys) -> Result<()>,
     ) -> Result<bool> {
         let paths = self.path_keys().await?;
-        let found = paths.iter().filter_map(|(_, key)| *key);
-        found.filter(|key| *key != self.key()).try_for_each(may_replace)?;
+        let lacking = paths.iter().copied().filter(|(_, key)| *key != Some(self.key()));
+        prepare(&lacking.collect()).await?;
         self.register(&paths).await?;
         let status = self.status().await?;
         match decide_need(&status, (self.key(), 1), kind) {
-            Need::Nothing if self.unregister_refused_path().await? => {
+            Need::Nothing if self.unregister_refused_path(status.keys.len()).await? => {
                 return Err(Error::new(Kind::Io, "it lists our key, but refuses our writes"));
             }
             Need::Nothing => {
@@ -280,6 +278,7 @@ impl Registration {
                 let is_hit = |key: &_| other.holder.is_none_or(|holder| holder == *key);
                 let victims: Vec<_> = status.keys.into_iter().filter(is_hit).collect();
                 self.preempt_as((self.key(), kind), other.holder, &victims).await?;
+                self.release_if_kept(other).await?;
             }
             Need::Wait(other) => return Err(Error::new(Kind::Busy, describe(other))),
         }
@@ -333,9 +332,10 @@ impl Registration {
 }
 
 /// Refuses to replace a key that was not on our paths when their users were examined.
-pub fn ensure_known(key: ReservationKey, local: &[ReservationKey]) -> Result<()> {
+pub fn ensure_known(paths: &PathKeys, local: &[ReservationKey]) -> Result<()> {
     let why = "a path of this machine changed its key just now; try again";
-    if local.contains(&key) { Ok(()) } else { Err(Error::new(Kind::Busy, why)) }
+    let are_known = keys_of(paths).iter().all(|key| local.contains(key));
+    if are_known { Ok(()) } else { Err(Error::new(Kind::Busy, why)) }
 }
 
 /// The keys that the array lists, and only for paths that have answered. No command under them is

@@ -9,7 +9,7 @@ use lunfs_format::ReservationKey;
 use super::rules::{Need, decide_need};
 use super::{ATTEMPTS, Finding, PathKeys, RETRY_PAUSE, Registration};
 use crate::env::ReservationType::AllRegistrants;
-use crate::env::{Instant, PathId, ReservationType};
+use crate::env::{Instant, PathId, ReservationStatus, ReservationType};
 use crate::error::{Error, Kind, Result};
 
 /// The time that a controller gets to learn of a preemption if it cannot be asked.
@@ -41,12 +41,20 @@ impl Registration {
         victim: Option<ReservationKey>,
         hit: &[ReservationKey],
     ) -> Result<()> {
+        assert_ne!(victim, Some(own), "a key is removed under another");
         let submitted = self.clock.now();
+        let proofs: Vec<bool> = hit.iter().map(|key| self.can_abort(*key)).collect();
         self.array.preempt(own, victim, kind).await?;
-        let is_proof = self.assurances().awaits_aborts;
-        let finding = if is_proof { Finding::Ended } else { Finding::Removed };
-        hit.iter().for_each(|key| self.note_answer(*key, finding, submitted));
+        for (key, is_proof) in hit.iter().zip(proofs) {
+            let finding = if is_proof { Finding::Ended } else { Finding::Removed };
+            self.note_answer(*key, finding, submitted);
+        }
         Ok(())
+    }
+
+    /// Fails unless our key and the reservation of hosts are in place.
+    pub async fn ensure_listed(&self) -> Result<()> {
+        ensure_intact(&self.status().await?, self.key())
     }
 
     /// Whether a path still lists a victim.
@@ -89,12 +97,7 @@ impl Registration {
         for _ in 0..ATTEMPTS {
             let confirmed = self.clock.now();
             let status = self.status().await?;
-            if decide_need(&status, (own, 1), AllRegistrants) != Need::Nothing {
-                return Err(Error::new(
-                    Kind::Busy,
-                    "this host's key or the reservation is missing",
-                ));
-            }
+            ensure_intact(&status, own)?;
             let is_victim = |key: &ReservationKey| *key != own && unwanted(*key);
             let victims: BTreeSet<_> = status.keys.iter().copied().filter(is_victim).collect();
             if victims.is_empty() && !self.is_listed_on(paths, is_victim).await {
@@ -115,6 +118,18 @@ impl Registration {
             }
         }
         Err(Error::new(Kind::Io, "a key stays registered although it was preempted"))
+    }
+
+    /// Lets single-path writes take these paths too, under the key `spare`. The caller may register
+    /// (R15).
+    pub async fn register_spare(&self, paths: &PathKeys, spare: ReservationKey) {
+        let _change = self.begin_key_change();
+        for (path, _) in paths {
+            match self.register_path(*path, spare).await {
+                Ok(()) => self.registered.borrow_mut().insert(*path),
+                Err(_) => self.registered.borrow_mut().remove(path),
+            };
+        }
     }
 
     /// Aborts the commands of this process on all paths, and registers those in `paths` again. One
@@ -139,7 +154,15 @@ impl Registration {
                 .await?
         };
         self.register(&paths.iter().map(|(path, _)| (*path, None)).collect()).await?;
-        let is_confirmed = !removed.listed.is_empty() && removed.listed == removed.preempted;
+        let is_confirmed =
+            removed.listed.contains(&self.key()) && removed.listed == removed.preempted;
         Ok(is_confirmed && self.assurances().awaits_aborts)
+    }
+}
+
+fn ensure_intact(status: &ReservationStatus, own: ReservationKey) -> Result<()> {
+    match decide_need(status, (own, 1), AllRegistrants) {
+        Need::Nothing => Ok(()),
+        _ => Err(Error::new(Kind::Busy, "this host's key or the reservation is missing")),
     }
 }

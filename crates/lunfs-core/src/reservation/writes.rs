@@ -83,6 +83,7 @@ impl Registration {
     }
 
     pub(super) fn begin_key_change(&self) -> KeyChange<'_> {
+        assert!(self.permit.get() != Permit::Changing, "one task changes our keys at a time");
         self.next_generation(Permit::Changing);
         KeyChange(self)
     }

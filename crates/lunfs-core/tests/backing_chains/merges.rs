@@ -368,8 +368,12 @@ fn a_read_only_mount_does_not_merge() {
         let (d, _) = layered(env, [1]).await;
         mounted(env, async |v| v.disks.delete_snapshot(d, b"1").await.expect("delete")).await;
         let identity = Identity { run: [1; 16], ..Identity::default() };
-        let options =
-            MountOptions { name: "reader".into(), read_only: true, one_machine: false, identity };
+        let options = MountOptions {
+            name: "reader".into(),
+            read_only: true,
+            machines: lunfs_core::Machines::Several,
+            identity,
+        };
         let v = Volume::mount(env.clone(), options).await.expect("mount");
         then_unmount(&v, async {
             assert_eq!(first_byte(&v, d, 0).await, Ok(1));

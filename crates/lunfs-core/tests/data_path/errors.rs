@@ -91,7 +91,7 @@ fn a_read_only_mount_refuses_all_writes() {
         let options = lunfs_core::MountOptions {
             name: "r".into(),
             read_only: true,
-            one_machine: false,
+            machines: lunfs_core::Machines::Several,
             identity,
         };
         let v = Volume::mount(env.clone(), options).await.expect("mount");

@@ -176,8 +176,12 @@ impl Rig {
     /// Mounts as host "a".
     pub async fn join(&self) -> lunfs_core::Result<Rc<Volume>> {
         let identity = Identity { run: [7; 16], pid: 42, pid_start: 43, ..Identity::default() };
-        let options =
-            MountOptions { name: "a".into(), read_only: false, one_machine: false, identity };
+        let options = MountOptions {
+            name: "a".into(),
+            read_only: false,
+            machines: lunfs_core::Machines::Several,
+            identity,
+        };
         Volume::mount(self.env.clone(), options).await
     }
 

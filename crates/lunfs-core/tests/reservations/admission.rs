@@ -295,7 +295,10 @@ fn no_slot_is_recovered_from_outside_beside_a_live_host_or_a_damaged_slot() {
         san.edit(0, |host| host.fence_key = None);
         assert_outcome(machine.mount().await, Err("no slot of 64 is free"));
         san.corrupt(0);
-        assert_outcome(san.takes(6000..7000, machine.mount()).await, Err("no slot of 64 is free"));
+        assert_outcome(
+            san.takes(46_000..47_000, machine.mount()).await,
+            Err("no slot of 64 is free"),
+        );
         machine.always("preempt", Mishap::Fail);
         assert_outcome(machine.mount().await, Err("cannot register with the array: busy"));
     });
@@ -319,7 +322,7 @@ fn a_slot_that_is_freed_meanwhile_is_taken_without_a_recovery() {
 #[test]
 fn a_mount_for_one_machine_is_refused_beside_a_live_host_but_not_a_dead_one() {
     with_san(async |san| {
-        san.admits_one.set(true);
+        san.machines.set(lunfs_core::Machines::One);
         let first = san.host(1).await;
         let refused = san.machine(2).mount().await.err().expect("a second machine");
         assert_eq!(refused.kind, Kind::Unsupported, "{refused}");
@@ -327,4 +330,18 @@ fn a_mount_for_one_machine_is_refused_beside_a_live_host_but_not_a_dead_one() {
         first.kill();
         san.host(2).await.recovers(1, 0..10_000).await;
     });
+}
+
+/// The second machine found no host, and the restarted daemon did not look for one.
+#[test]
+fn a_restart_is_refused_only_beside_a_machine_that_took_itself_for_the_only_one() {
+    use lunfs_core::Machines::{AsBefore, One, Several};
+    for (second, expected) in [(One, Err("one machine")), (Several, Ok(())), (AsBefore, Ok(()))] {
+        with_san(async move |san| {
+            san.machines.set(second);
+            let _second = san.host(2).await;
+            san.machines.set(AsBefore);
+            assert_outcome(san.machine(1).mount().await, expected);
+        });
+    }
 }

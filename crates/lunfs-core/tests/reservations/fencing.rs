@@ -121,7 +121,7 @@ fn a_fence_removes_all_keys_but_those_of_hosts_that_were_alive_beside_the_victim
         let (survivor, victim) = (san.host(1).await, san.host(2).await);
         let peer = san.host(3).await;
         victim.kill();
-        san.register(Nexus(21), key(5));
+        san.register(Nexus(23), key(5));
         san.register(Nexus(22), key(6));
         san.crashed(9, |slot| (slot.fence_key, slot.timing) = (Some(key(6)), Timing::CALM));
         let recovered = || survivor.counters().takeovers + peer.counters().takeovers == 1;
@@ -211,8 +211,9 @@ fn a_host_does_not_preempt_its_own_key() {
     with_san(async |san| {
         let host = san.host(1).await;
         san.crashed(1, |slot| (slot.state, slot.fence_key) = (Dead, Some(host.key())));
-        host.recovers(1, 0..2000).await;
-        assert_eq!(host.machine.sent("preempt"), 0);
+        san.sleep(5000).await;
+        assert_eq!((host.machine.sent("preempt"), host.stopped()), (0, None));
+        assert_eq!(san.get(1).claim_failure, lunfs_format::ClaimFailure::Fence);
     });
 }
 

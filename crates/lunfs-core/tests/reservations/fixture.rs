@@ -61,8 +61,7 @@ pub struct San {
     rig: Rig,
     pub array: RefCell<Registrations>,
     pub assurances: Cell<Assurances>,
-    /// Hosts mount with `one_machine`.
-    pub admits_one: Cell<bool>,
+    pub machines: Cell<lunfs_core::Machines>,
     hosts: RefCell<Vec<Rc<Host>>>,
     /// Single-path writes that have failed, and are still in the array.
     pub late: RefCell<Vec<(Nexus, u64, Vec<u8>)>>,
@@ -89,10 +88,10 @@ pub fn with_san_of(slots: u32, scenario: impl AsyncFnOnce(&Rc<San>) + 'static) {
 /// Not generic, so that it is compiled once.
 fn run(slots: u32, scenario: Box<dyn FnOnce(Rc<San>) -> LocalBoxFuture<'static, ()>>) {
     with_slots(slots, async |rig| {
-        let (array, admits_one, hosts, late, lagging) = Default::default();
+        let (array, machines, hosts, late, lagging) = Default::default();
         let assurances = Cell::new(Assurances::ALL);
         let san =
-            Rc::new(San { rig: rig.clone(), array, assurances, admits_one, hosts, late, lagging });
+            Rc::new(San { rig: rig.clone(), array, assurances, machines, hosts, late, lagging });
         let tuning = Tuning {
             uses_reservations: Some(true),
             timing: Some(Timing::QUICK),
@@ -329,7 +328,7 @@ impl Machine {
             let options = MountOptions {
                 name,
                 read_only: false,
-                one_machine: self.san.admits_one.get(),
+                machines: self.san.machines.get(),
                 identity,
             };
             let volume = Volume::mount(env.clone(), options).await?;

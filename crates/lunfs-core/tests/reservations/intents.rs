@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use futures_util::future::{Either, join, join_all, select};
-use lunfs_core::env::{Instant, Lun};
+use lunfs_core::env::{Assurances, Instant, Lun};
 use lunfs_core::{FileId, Tuning, read_superblock};
 use lunfs_format::{INTENTS_START, IntentRecord, Locking, Position};
 
 use super::fixture::*;
+use super::late_writes::LIO;
 
 fn locking(locking: Locking) -> Tuning {
     Tuning { locking: Some(locking), ..Tuning::default() }
@@ -51,7 +52,12 @@ pub async fn lock_in_doubt(san: &Rc<San>) -> (FileId, Rc<Host>, Rc<Host>) {
 /// Writes the last record of a host whose key is gone.
 async fn leave_record(san: &San, position: u32, sectors: &[u64]) {
     let position = Position(position);
-    let record = IntentRecord { key: position.key(1000), sequence: 1, sectors: sectors.to_vec() };
+    let record = IntentRecord {
+        key: position.key(1000),
+        sequence: 1,
+        sectors: sectors.to_vec(),
+        mark: None,
+    };
     let bytes = record.encode(san.sb.volume, 0).to_vec();
     san.lun.write(position.offset(0, 512), bytes, true, Instant::FAR).await.expect("write");
 }
@@ -85,17 +91,21 @@ fn hosts_that_join_at_once_get_positions_of_their_own() {
     });
 }
 
+/// Where no preemption is proof, they preempted each other in turns, and none mounted.
 #[test]
 fn hosts_that_join_at_once_over_the_busy_records_of_dead_hosts_all_mount() {
-    with_intents(async |san| {
-        for position in 0..2 {
-            leave_record(san, position, &[san.offset(0)]).await;
-        }
-        let hosts =
-            san.takes(4_000..200_000, join_all((1..8).map(|number| san.host(number)))).await;
-        let positions: BTreeSet<_> = hosts.iter().map(|host| Position::of(host.key())).collect();
-        assert_eq!(positions.len(), hosts.len());
-    });
+    for (assurances, dead, joining) in [(Assurances::ALL, 2, 7), (LIO, 2, 7), (LIO, 3, 3)] {
+        with_intents(async move |san| {
+            san.assurances.set(assurances);
+            for position in 0..dead {
+                leave_record(san, position, &[san.offset(0)]).await;
+            }
+            let mounts = join_all((1..=joining).map(|number| san.host(number)));
+            let hosts = san.takes(40_000..70_000, mounts).await;
+            let positions: BTreeSet<_> = hosts.iter().map(|it| Position::of(it.key())).collect();
+            assert_eq!(positions.len(), hosts.len());
+        });
+    }
 }
 
 #[test]

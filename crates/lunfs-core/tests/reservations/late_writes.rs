@@ -9,7 +9,7 @@ use lunfs_core::{Tuning, read_superblock};
 use super::fixture::*;
 use super::intents::{first_byte, lock_in_doubt, with_intents, write};
 
-const LIO: Assurances = Assurances { awaits_aborts: false, ..Assurances::ALL };
+pub const LIO: Assurances = Assurances { awaits_aborts: false, ..Assurances::ALL };
 const NVME: Assurances = Assurances { awaits_old_sessions: false, ..Assurances::ALL };
 
 async fn survivor_and_victim(san: &Rc<San>, assurances: Assurances) -> (Rc<Host>, Rc<Host>) {

@@ -9,4 +9,5 @@ mod late_writes;
 mod offline;
 mod outages;
 mod registration;
+mod succession;
 mod waits;

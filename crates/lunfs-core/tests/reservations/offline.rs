@@ -160,7 +160,7 @@ fn ending_the_reservation_needs_confirmation_that_a_silent_machine_is_gone() {
 }
 
 /// Returns the machine of a tool whose write has failed.
-async fn interrupt_tool(san: &Rc<San>) -> Rc<Machine> {
+pub async fn interrupt_tool(san: &Rc<San>) -> Rc<Machine> {
     let machine = san.machine(1);
     machine.once("write", || Some(Mishap::TimeOut));
     assert_outcome(machine.tune(NOTHING, false).await, Err("timeout"));

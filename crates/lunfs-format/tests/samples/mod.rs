@@ -73,7 +73,7 @@ pub fn doorbell() -> Doorbell {
 
 pub fn intent_record() -> IntentRecord {
     let key = Position(5).key(0x1122_3344_5566_7788);
-    IntentRecord { key, sequence: 9, sectors: vec![4 << 20, 2050 * 4096, 1 << 36] }
+    IntentRecord { key, sequence: 9, sectors: vec![4 << 20, 2050 * 4096, 1 << 36], mark: None }
 }
 
 pub fn doorbell_space() -> Doorbell {

@@ -164,6 +164,7 @@ impl Firmware {
             awaits_aborts: matches!(self, Firmware::Scst | Firmware::Known | Firmware::Nvme),
             // A new NVMe controller knows nothing of the commands of an old one.
             awaits_old_sessions: self != Firmware::Nvme,
+            linger: Duration::ZERO,
         }
     }
 }
@@ -184,8 +185,6 @@ pub struct Properties {
     pub can_persist: bool,
     /// Its own limit for one command, in blocks.
     pub blocks_max: Option<u32>,
-    /// How long it may still execute a command after the kernel has given up its connection.
-    pub linger: Duration,
     /// How long a dead connection may hold up all commands. Zero if lunfs chooses among them.
     pub detection: Duration,
 }

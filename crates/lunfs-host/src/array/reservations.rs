@@ -58,11 +58,11 @@ impl Array {
     /// Waits until the array has given up every connection that the kernel has, and returns how
     /// long that took. An NVMe controller knows nothing of the commands of another.
     async fn outlast_doubts(&self, path: &Path) -> Duration {
-        if self.properties.linger.is_zero() {
+        if self.assurances().linger.is_zero() {
             return Duration::ZERO;
         }
         self.paths.refresh();
-        let over = path.health().last_doubt.map(|doubt| doubt + self.properties.linger);
+        let over = path.health().last_doubt.map(|doubt| doubt + self.assurances().linger);
         let wait = over.map_or(Duration::ZERO, |over| over.since(boottime()));
         if !wait.is_zero() {
             let _wait = waits::begin("the array to drop the commands of a lost NVMe controller");

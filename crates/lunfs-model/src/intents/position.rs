@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use lunfs_core::intent::rules::{Entry, choose_position};
-use lunfs_format::Position;
+use lunfs_format::{IntentRecord, Position};
 use stateright::{Model, Property};
 
 use super::Rule;
@@ -134,7 +134,10 @@ impl Positions {
         let visible = blank.filter(|_| self.has(Rule::NoGap)).map_or(POSITIONS, |blank| blank + 1);
         let named = state.positions(id, |host| host.has_slot);
         let keyed = state.positions(id, |host| host.has_key);
-        let Some(free) = choose_position(&vec![Entry::default(); visible], &named, &keyed) else {
+        let record =
+            IntentRecord { key: Position(0).key(0), sequence: 2, sectors: vec![], mark: None };
+        let area = vec![Entry { record: Some(record), ..Entry::default() }; visible];
+        let Some(free) = choose_position(&area, (&named, &keyed), |_| false) else {
             return Phase::Choose;
         };
         // The new key replaces the old one.

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lunfs_core::env::Instant;
-use lunfs_format::{Heartbeat, HeartbeatState, Holder, SECTOR, SlotNo};
+use lunfs_format::{Heartbeat, HeartbeatState, Holder, Mark, ReservationKey, SECTOR, SlotNo};
 
-use super::{Layout, Region, View};
+use super::{Layout, Region, View, intents};
 use crate::executor::Owner;
 use crate::lun::faults::Request;
 use crate::lun::observer::{Landing, Submission};
@@ -18,15 +18,26 @@ use crate::lun::observer::{Landing, Submission};
 /// Number of submitted heartbeat images that are remembered.
 const IMAGES_MAX: usize = 256;
 
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Lease {
     run: [u8; 16],
+    /// The key of its present attempt to join.
+    key: Option<ReservationKey>,
     holder: Option<Holder>,
     lease_ends: Option<Instant>,
     /// Heartbeat images with the time of their first submission.
     images: Vec<(Vec<u8>, Instant)>,
     /// The process freed its slot itself.
     has_left: bool,
+}
+
+impl Lease {
+    /// Under a new key, a slot that the process has not freed is that of a dead host.
+    fn use_key(&mut self, key: Option<ReservationKey>) {
+        if std::mem::replace(&mut self.key, key) != key && !self.has_left {
+            (self.holder, self.lease_ends) = (None, None);
+        }
+    }
 }
 
 /// The leases of all processes.
@@ -37,9 +48,7 @@ pub(super) struct Leases {
 
 impl Leases {
     pub fn started(&self, owner: Owner, run: [u8; 16]) {
-        let state =
-            Lease { run, holder: None, lease_ends: None, images: Vec::new(), has_left: false };
-        self.leases.borrow_mut().insert(owner, state);
+        self.leases.borrow_mut().insert(owner, Lease { run, ..Lease::default() });
     }
 
     /// Whether the process freed its slot itself.
@@ -73,12 +82,19 @@ impl Leases {
         let Some(state) = leases.get_mut(&submission.owner) else { return Ok(()) };
         let region = layout.region(submission.at);
         if region == Region::Intents {
+            let record = intents::decode(submission.at, &submission.data[..], layout);
+            record
+                .filter(|it| it.mark != Some(Mark::Opening))
+                .inspect(|it| state.use_key(Some(it.key)));
             return Ok(());
         }
         if let (Region::Heartbeat(slot), Request::Compare) = (region, submission.request) {
             let image = &submission.data[..SECTOR];
             let heartbeat = Heartbeat::decode(image, layout.volume, slot);
-            if heartbeat.is_ok_and(|heartbeat| heartbeat.run == state.run) {
+            if let Some(own) = heartbeat.ok().filter(|heartbeat| heartbeat.run == state.run) {
+                if own.state == HeartbeatState::Joining {
+                    state.use_key(own.fence_key);
+                }
                 // A host's own heartbeat is the only write that needs no lease.
                 if !state.images.iter().any(|(seen, _)| seen == image) {
                     state.images.push((image.to_vec(), submission.host_now));
@@ -120,7 +136,7 @@ impl Leases {
         // A heartbeat without a pid only acquires a slot, and may land after the process has moved
         // to another one.
         let is_given_up = heartbeat.pid == 0 && state.holder.is_some() && !state.has_left;
-        if heartbeat.run != state.run || is_given_up {
+        if heartbeat.run != state.run || heartbeat.fence_key != state.key || is_given_up {
             return;
         }
         state.has_left = false;
@@ -133,8 +149,8 @@ impl Leases {
     }
 }
 
-/// R4: no write may land after its incarnation has ended. A doorbell reply may, after a clean
-/// unmount: it replaces one request or nothing.
+/// R4: no write may land after its incarnation has ended. After a clean unmount, a
+/// compare-and-write of a doorbell or of a dead host's slot may (docs/protocol.md#unmount).
 pub(super) fn landed(
     landing: &Landing<'_>,
     me: Option<Holder>,
@@ -146,7 +162,7 @@ pub(super) fn landed(
         Region::Heartbeat(slot) if slot == me.slot => return Ok(()),
         // The `intents` checker covers these.
         Region::Intents => return Ok(()),
-        Region::Doorbell(_) if has_left => return Ok(()),
+        Region::Doorbell(_) | Region::Heartbeat(_) if has_left => return Ok(()),
         Region::Heartbeat(_) | Region::Doorbell(_) | Region::Block(_) | Region::Outside => {}
     }
     if view.is_stale(me) {

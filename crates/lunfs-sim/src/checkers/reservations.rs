@@ -13,6 +13,8 @@
 //! | replay, slot freed or marked | the victim cannot write, and its lease has expired |
 //! | a write lands | the recovery of its incarnation has not begun |
 //! | a write of an offline tool lands | its reservation still excludes all hosts |
+//! | a slot is taken | no other slot has had its key |
+//! | a tool erases a claim | the slot of its claimer is not running |
 //! | UNREGISTER | the reservation stays |
 
 use std::cell::RefCell;
@@ -22,9 +24,10 @@ use std::time::Duration;
 
 use lunfs_core::env::{Clock, Instant};
 use lunfs_format::{
-    Heartbeat, HeartbeatState, Holder, JOURNAL_HEADERS, ReservationKey, SECTOR, SlotNo,
+    Heartbeat, HeartbeatState, Holder, JOURNAL_HEADERS, Position, ReservationKey, SECTOR, SlotNo,
 };
 
+use super::intents::locate;
 use super::{Layout, Region};
 use crate::executor::Owner;
 use crate::lun::array::{Aborts, CommandEvent, ReservationCommand};
@@ -51,6 +54,8 @@ struct Conduct {
 struct Incarnation {
     owner: Owner,
     key: Option<ReservationKey>,
+    /// As its slot says.
+    registrations: usize,
     lease: Duration,
     joined_at: u64,
     heartbeat_at: u64,
@@ -58,6 +63,15 @@ struct Incarnation {
     /// The time of the first claim.
     claimed_at: Option<u64>,
     is_in_recovery: bool,
+}
+
+impl Incarnation {
+    /// Whether its recovery must wait for a write of its process. An opening is harmless, and a
+    /// position that the process had under an earlier key stays open (R35).
+    fn answers_for(&self, at: u64, layout: &Layout) -> bool {
+        let is_own = |(position, copy)| copy > 0 && self.key.map(Position::of) == Some(position);
+        layout.region(at) != Region::Intents || is_own(locate(at, layout))
+    }
 }
 
 /// The state of the checker.
@@ -119,6 +133,10 @@ impl Fencing {
         }
     }
 
+    pub fn is_in_recovery(&self, host: Holder) -> bool {
+        self.incarnations.borrow().get(&host).is_some_and(|it| it.is_in_recovery)
+    }
+
     pub fn completed(&self, owner: Owner, number: u64) {
         if let Some(conduct) = self.conduct.borrow_mut().get_mut(&owner)
             && let Some(submitted) = conduct.slot_reads.remove(&number)
@@ -147,7 +165,9 @@ impl Fencing {
         }
         let begins =
             |what: String| Err(format!("R16: the recovery of {victim} ({owner}) begins, {what}"));
-        if let Some(at) = first_data(world.lun.writes_in_array(owner), layout) {
+        let mut inside = world.lun.writes_in_array(owner);
+        inside.retain(|at| incarnation.answers_for(*at, layout));
+        if let Some(at) = first_data(inside, layout) {
             return begins(format!("but its write at {at:#x} is inside the array"));
         }
         let process = world.host_process(owner);
@@ -172,7 +192,9 @@ impl Fencing {
         let Some(world) = self.world.upgrade() else { return Ok(()) };
         if let Some(me) = world.checkers.leases.holder(landing.owner)
             && layout.region(landing.at) != Region::Heartbeat(me.slot)
-            && self.incarnations.borrow().get(&me).is_some_and(|it| it.is_in_recovery)
+            && let Some(it) = self.incarnations.borrow().get(&me)
+            && it.is_in_recovery
+            && it.answers_for(landing.at, layout)
         {
             let (name, at) = (landing.request.name(), landing.at);
             return Err(format!("R16: a {name} at {at:#x} lands after the recovery of {me} began"));
@@ -208,9 +230,20 @@ impl Fencing {
         }
         let holder = Holder { slot, incarnation: before.incarnation };
         let mut incarnations = self.incarnations.borrow_mut();
+        if !incarnations.contains_key(&holder)
+            && incarnations.values().any(|other| other.key == after.fence_key)
+        {
+            return Err(format!("R35: {holder} has the key of another slot"));
+        }
+        if let Some(claimer) = before.claimer.filter(|_| landing.request == Request::Write)
+            && incarnations.get(&claimer).is_some_and(|it| it.is_running)
+        {
+            return Err(format!("R35: a tool erases a claim under which {claimer} may continue"));
+        }
         let it = incarnations.entry(holder).or_insert(Incarnation {
             owner: landing.owner,
             key: after.fence_key,
+            registrations: 0,
             lease: Duration::from_millis(after.timing.lease_ms.into()),
             joined_at: landing.time,
             heartbeat_at: landing.time,
@@ -219,6 +252,7 @@ impl Fencing {
             is_in_recovery: false,
         });
         let is_running = matches!(after.state, HeartbeatState::Joining | HeartbeatState::Live);
+        it.registrations = after.tag().registrations;
         let was_running = std::mem::replace(&mut it.is_running, is_running);
         match after.state {
             _ if is_running => it.heartbeat_at = landing.time,
@@ -295,8 +329,13 @@ impl Fencing {
         let is_known = world.executor.now() > it.joined_at + ESTABLISHED;
         let is_current = world.checkers.has_slot(by) && is_healthy(world, by, it.joined_at);
         // The fence of another host spares only those that show that they are alive.
-        // Where no preemption awaits writes, a fence begins before the claim.
+        // Where no preemption is proof, a fence begins before the claim.
+        let listed = world.lun.reservation_status().keys;
+        let is_short = |it: &Incarnation| {
+            listed.iter().filter(|key| Some(**key) == it.key).count() < it.registrations
+        };
         let is_fencing = world.lun.abort_kind() == Aborts::Never
+            || incarnations.values().any(|it| !it.is_in_recovery && is_short(it))
             || incarnations.values().any(|it| it.claimed_at.is_some() && !it.is_in_recovery);
         let is_spared = !is_fencing || is_healthy(world, victim, it.joined_at);
         let recently = world.executor.now().saturating_sub(ESTABLISHED);

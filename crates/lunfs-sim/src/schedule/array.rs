@@ -6,6 +6,7 @@ use lunfs_core::check::repair;
 use lunfs_core::{Tuning, tune};
 use lunfs_format::Timing;
 
+use super::joins::JoinEvent;
 use super::parameters::{Fault, GROUP, Mode, Parameters, Tempo};
 use super::{QUIET_BOUND, Run, crash};
 use crate::executor::Owner;
@@ -18,6 +19,8 @@ use crate::world::{Death, World};
 
 /// Percentage of the seeds with a sound LUN that run on an array.
 const SHARE: u32 = 35;
+/// Percentage of the short runs on an array that aim at joins, leaves and tools.
+const JOINS_SHARE: u32 = 20;
 
 /// The parameters that only a run on an array has.
 #[derive(Clone, Debug)]
@@ -73,6 +76,8 @@ pub enum ArrayEvent {
     AllLeave,
     /// An offline tool runs, usually while a host is paused.
     OfflineTool,
+    /// A fault that is aimed at a change of hosts.
+    Aimed(JoinEvent),
 }
 
 impl ArrayEvent {
@@ -139,7 +144,11 @@ impl Parameters {
             uses_intents: rng.percent(50),
             aborts,
         });
-        self
+        if self.tempo == Tempo::Short && rng.percent(JOINS_SHARE) {
+            self.with_joins()
+        } else {
+            self
+        }
     }
 }
 
@@ -209,6 +218,7 @@ impl Run<'_> {
             }
             ArrayEvent::AllLeave => self.leave_sleeper_alone(victim, rng, supervision),
             ArrayEvent::OfflineTool => self.run_tool(victim, rng, supervision),
+            ArrayEvent::Aimed(event) => self.inject_join_event((event, victim), rng, supervision),
         }
     }
 
@@ -222,7 +232,7 @@ impl Run<'_> {
         supervision.is_on.set(true);
     }
 
-    fn unmount_others(&self, sleeper: Owner, supervision: &Supervision) {
+    pub(super) fn unmount_others(&self, sleeper: Owner, supervision: &Supervision) {
         let world = &self.world;
         supervision.is_on.set(false);
         let mut others = world.alive();
@@ -243,8 +253,23 @@ impl Run<'_> {
             world.pause_machine(sleeper, pause);
         }
         let (machine, machines) = (world.host_process(sleeper).host, world.options.hosts);
-        let (owner, process) =
-            world.new_process((machine + 1 + rng.index(machines - 1)) % machines);
+        let owner = self.start_tool((machine + 1 + rng.index(machines - 1)) % machines, rng);
+        if rng.percent(30) {
+            world.stick_write(owner, 30 * SECOND);
+        } else if rng.percent(30) {
+            let inside = Rc::clone(world);
+            world.lun.arm(owner, countdown(rng, 4), None, move || {
+                let then = Rc::clone(&inside);
+                inside.executor.at(inside.executor.now(), move || crash(&then, owner));
+            });
+        }
+        world.run(world.executor.now() + rng.between(4, 20) * SECOND, || !world.is_alive(owner));
+        supervision.is_on.set(true);
+    }
+
+    pub(super) fn start_tool(&self, machine: usize, rng: &SeededRng) -> Owner {
+        let world = &self.world;
+        let (owner, process) = world.new_process(machine);
         process.is_tool.set(true);
         let (inside, env, identity) =
             (Rc::clone(world), world.env(owner), identity(&process, owner, false));
@@ -262,17 +287,7 @@ impl Run<'_> {
             }
             inside.kill(owner, Death::Unmounted);
         });
-        if rng.percent(30) {
-            world.stick_write(owner, 30 * SECOND);
-        } else if rng.percent(30) {
-            let inside = Rc::clone(world);
-            world.lun.arm(owner, countdown(rng, 4), None, move || {
-                let then = Rc::clone(&inside);
-                inside.executor.at(inside.executor.now(), move || crash(&then, owner));
-            });
-        }
-        world.run(world.executor.now() + rng.between(4, 20) * SECOND, || !world.is_alive(owner));
-        supervision.is_on.set(true);
+        owner
     }
 
     /// Lets the I/O of dead processes drain, and the machine of an interrupted tool mount: until
@@ -373,6 +388,6 @@ fn fence_by_order(world: &Rc<World>, by: Owner, victim: Owner) {
     });
 }
 
-fn countdown(rng: &SeededRng, most: u64) -> u32 {
+pub(super) fn countdown(rng: &SeededRng, most: u64) -> u32 {
     u32::try_from(rng.between(1, most)).unwrap_or(1)
 }

@@ -208,6 +208,9 @@ pub struct Reduction {
     /// The same, with locking by intent records.
     #[arg(long)]
     pub intents: bool,
+    /// Run only short worlds on an array, with faults aimed at joins, leaves and offline tools.
+    #[arg(long)]
+    pub joins: bool,
     /// Maximum number of hosts.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub hosts: Option<u64>,
@@ -236,6 +239,7 @@ impl Reduction {
         line.push_str(if self.sources { " --sources" } else { "" });
         line.push_str(if self.array { " --array" } else { "" });
         line.push_str(if self.intents { " --intents" } else { "" });
+        line.push_str(if self.joins { " --joins" } else { "" });
         let numbers = [
             ("hosts", self.hosts),
             ("workers", self.workers),
@@ -267,7 +271,7 @@ impl Reduction {
 
     /// Applies the overrides to `parameters`.
     pub fn apply(&self, parameters: &mut Parameters) {
-        if self.short || self.guests || self.sources {
+        if self.short || self.guests || self.sources || self.joins {
             let short = Parameters::draw_short(parameters.world.seed);
             let short = if self.sources { short.with_sources() } else { short };
             *parameters =
@@ -276,6 +280,9 @@ impl Reduction {
         if self.array || self.intents {
             *parameters = parameters.clone().on_array();
             parameters.array.iter_mut().for_each(|array| array.uses_intents |= self.intents);
+        }
+        if self.joins {
+            *parameters = parameters.clone().on_array().with_joins();
         }
         let fewer = |drawn: usize, most: Option<u64>| {
             most.and_then(|most| usize::try_from(most).ok()).map_or(drawn, |most| drawn.min(most))

@@ -216,10 +216,14 @@ async fn serve(options: &Options) -> Result<MountExit> {
         let faulty = array.as_ref().filter(|array| array.is_unsound(superblock.locking()));
         doubt = faulty.and_then(Array::doubt_about_compare_and_write);
     }
-    // A restart adds no machine, and its VMs wait for it.
-    let doubt = doubt.filter(|_| !options.flag.allow_unsafe_locking && !options.resume);
-    let (name, one_machine) = (options.host.clone(), doubt.is_some());
-    let mount_options = MountOptions { name, read_only, one_machine, identity: identity.clone() };
+    let machines = match doubt.is_some() && !options.flag.allow_unsafe_locking {
+        false => lunfs_core::Machines::Several,
+        // A restart adds no machine, and its VMs wait for it.
+        true if options.resume => lunfs_core::Machines::AsBefore,
+        true => lunfs_core::Machines::One,
+    };
+    let name = options.host.clone();
+    let mount_options = MountOptions { name, read_only, machines, identity: identity.clone() };
     let wait = waits::begin(JOINING);
     let joined = Volume::mount(env, mount_options).await;
     drop(wait);
@@ -229,7 +233,7 @@ async fn serve(options: &Options) -> Result<MountExit> {
         Err(error) if error.kind == Kind::Unsupported && array.is_none() && !options.copy => {
             bail!("{error}{}", sharing::why_one_machine(&opened).await)
         }
-        Err(error) if error.kind == Kind::Unsupported && one_machine => bail!(
+        Err(error) if error.kind == Kind::Unsupported && doubt.is_some() => bail!(
             "{error}. The volume locks by compare-and-write, but {}. To admit several machines, \
              unmount everywhere and run `lunfs tune --locking intents`; or accept the risk with \
              --allow-unsafe-locking",

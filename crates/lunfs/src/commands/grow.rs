@@ -88,6 +88,7 @@ fn extend_image(source: &Path, size: Option<u64>) -> Result<()> {
         fs::metadata(source)?.len() / BLOCK as u64 >= superblock.volume_blocks,
         "the image is shorter than its volume; nothing was changed. Restore it"
     );
+    lunfs_core::ensure_may_grow(&superblock)?;
     superblock.grown(size / BLOCK as u64)?;
     let extended = File::options().write(true).open(source).and_then(|image| {
         image.set_len(size)?;

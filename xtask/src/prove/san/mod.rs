@@ -21,6 +21,7 @@ pub mod migration;
 pub mod offload;
 mod order;
 pub mod paths;
+pub mod power_cut;
 pub mod price;
 pub mod probe;
 mod qemu_io;

@@ -22,10 +22,10 @@ use crate::membership::join::{SILENCES_MAX, heartbeats};
 use crate::membership::liveness::{claim_wait, interval};
 use crate::membership::slots::{SlotReading, is_running};
 use crate::reservation::rules::{describe, obstacle};
-use crate::reservation::{Finding, covered_keys, ensure_known, keys_of};
+use crate::reservation::{covered_keys, ensure_known, keys_of};
 
-/// How often a joining host waits for the late writes of the last host at its position.
-const WAITS_MAX: u32 = 4;
+/// How often a joining host waits for the late writes of its predecessors.
+const WAITS_MAX: u32 = 5;
 
 /// How the host in a slot is related to a joining process.
 #[derive(Clone, Copy, Debug, Default)]
@@ -110,24 +110,23 @@ impl Membership {
         if heartbeats(&seen).all(|slot| slot.state != HeartbeatState::Free) {
             return Ok(Some(seen));
         }
-        let intents = self.device.intents.get();
-        if let Some(intents) = intents {
-            match self.key_for_free_position((array, intents), &local).await? {
-                Some(key) => registration.set_key(key),
-                None => return Ok(Some(Vec::new())),
-            }
+        // Before registering: other hosts remove a key that stays without a slot.
+        if earlier.iter().any(|(_, is_of_this_boot)| *is_of_this_boot) {
+            registration.outlast_connections().await;
         }
-        if let Some(tool) = status.reservation.and_then(|found| found.holder) {
-            // Before any host is admitted: a failed write of the interrupted repair may still wait
-            // on a path that is down.
-            registration.establish_alone(None, &local).await?;
-            match covered.contains(&tool) {
-                true => registration.note_replaced(tool, false),
-                false => registration.note(tool, Finding::Absent),
-            }
-            registration.outlast(tool).await?;
+        if status.reservation.is_some_and(|found| found.holder.is_some()) {
+            registration.succeed_tool(status.reservation, (&local, &covered)).await?;
+            return Ok(None);
         }
-        self.establish(array, |key| ensure_known(key, &local)).await?;
+        let mut position = None;
+        if let Some(intents) = self.device.intents.get() {
+            let Some((free, entry)) = self.find_position((array, intents), &local).await? else {
+                return Ok(Some(Vec::new()));
+            };
+            registration.set_key(free.key(self.device.nonce()));
+            position = Some((intents, entry));
+        }
+        self.establish(array, async |paths| ensure_known(paths, &local)).await?;
         for key in covered.into_iter().filter(|key| *key != registration.key()) {
             registration.note_replaced(key, earlier.contains(&(key, true)));
         }
@@ -138,10 +137,8 @@ impl Membership {
         }
         // After registering, before the first write: a later `lunfs tune` preempts us.
         ensure_same_locking(&self.device.env, &self.sb).await?;
-        match intents {
-            Some(intents) => Ok(self.secure_position(array, intents).await?.then_some(seen)),
-            None => Ok(Some(seen)),
-        }
+        let Some((intents, entry)) = position else { return Ok(Some(seen)) };
+        Ok(self.secure_position((array, intents), &entry).await?.then_some(seen))
     }
 
     /// Fails if a host keeps this one out. Otherwise returns the keys of this machine's earlier

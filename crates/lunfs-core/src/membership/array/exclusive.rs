@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use lunfs_format::{Heartbeat, ReservationKey};
 
-use crate::env::{Env, ReservationStatus, ReservationType};
+use crate::env::{Env, Instant, ReservationStatus, ReservationType};
 use crate::error::Result;
 use crate::reservation::rules::{describe, obstacle};
 use crate::reservation::{Finding, Registration, covered_keys, keys_of};
@@ -32,6 +32,7 @@ impl ExclusiveReservation {
         registration.lock_paths()?;
         let (before, paths) = registration.survey().await?;
         let (local, covered) = (keys_of(&paths), covered_keys(&before, &paths));
+        registration.adopt_tool(before.reservation, &covered);
         Ok(Some(ExclusiveReservation { registration, before, local, covered }))
     }
 
@@ -59,22 +60,41 @@ impl ExclusiveReservation {
         self.before.keys.iter().copied().filter(|key| !self.local.contains(key))
     }
 
-    /// Takes the reservation, and removes all other keys.
-    pub async fn acquire(&self) -> Result<()> {
+    /// Takes the reservation from the `hosts` of a volume, and removes all other keys. `bound`:
+    /// that on late writes. `may_release`: no machine relies on being kept out.
+    pub async fn acquire(
+        &self,
+        hosts: &[&Heartbeat],
+        bound: Duration,
+        may_release: bool,
+    ) -> Result<()> {
+        self.registration.set_late_writes(bound);
+        self.registration.may_release.set(may_release);
+        hosts.iter().for_each(|host| self.registration.note_registrations(host));
         self.registration.establish_alone(self.before.reservation, &self.local).await
     }
 
-    /// Waits until no write can land of the `hosts` of a volume, of processes with the `keys`, or
-    /// of a tool whose reservation was taken. `boot` is ours.
+    /// Whether the reservation was that of an interrupted tool.
+    pub fn is_inherited(&self) -> bool {
+        self.before.reservation.is_some_and(|reservation| reservation.holder.is_some())
+    }
+
+    /// Waits for all writes that the array had admitted by `since`, under whatever key.
+    pub async fn outlast_all(&self, since: Instant) -> Result<()> {
+        self.registration.outlast_removal(since).await
+    }
+
+    /// Waits until no write can land of the `hosts`, or under the other `keys`. `boot` is ours.
     pub async fn outlast(
         &self,
-        (hosts, keys): (&[&Heartbeat], Vec<ReservationKey>),
-        (boot, bound): ([u8; 16], Duration),
+        hosts: &[&Heartbeat],
+        mut keys: Vec<ReservationKey>,
+        boot: [u8; 16],
     ) -> Result<()> {
-        self.registration.set_late_writes(bound);
-        let tool = self.before.reservation.and_then(|reservation| reservation.holder);
-        let keys = hosts.iter().filter_map(|host| host.fence_key).chain(keys).chain(tool);
-        let keys: Vec<ReservationKey> = keys.collect();
+        if hosts.iter().any(|host| host.boot == boot) {
+            self.registration.outlast_connections().await;
+        }
+        keys.extend(hosts.iter().filter_map(|host| host.fence_key));
         for key in &keys {
             let is_of_this_boot =
                 |host: &&Heartbeat| host.fence_key == Some(*key) && host.boot == boot;
@@ -92,7 +112,7 @@ impl ExclusiveReservation {
     /// Admits hosts again. Our key stays: with it the reservation would go, and a fenced machine
     /// could write again.
     pub async fn share(&self) -> Result<()> {
-        self.registration.establish((ReservationType::AllRegistrants, None), |_| Ok(())).await
+        self.registration.establish((ReservationType::AllRegistrants, None), async |_| Ok(())).await
     }
 
     /// Leaves the LUN without keys and reservation.

@@ -10,6 +10,8 @@
 //! - R17: a key on a path is replaced only if its process has ended, and the last host to leave
 //!   stays registered.
 //! - R22: a position in the intent area has one writer.
+//! - R35: a position or the reservation of a tool passes on at once only if the LUN shows it
+//!   closed. A key is in at most one slot.
 //!
 //! | module | contents |
 //! |---|---|
@@ -46,6 +48,8 @@ use crate::waits::Wait;
 /// What a host knows about keys.
 pub(super) struct ArrayFence {
     pub registration: Rc<Registration>,
+    /// The number of registrations in our last heartbeat.
+    published: Cell<usize>,
     /// The I/O of intent records.
     intents_task: RefCell<Option<IoFuture<()>>>,
     /// The state of the paths when keys and reservation were last found in place.
@@ -63,8 +67,6 @@ pub(super) struct ArrayFence {
     is_loss_logged: Cell<bool>,
     /// Registered keys that no slot names, and when each was first seen.
     strays: RefCell<BTreeMap<ReservationKey, Instant>>,
-    /// The last removal of such a key that has proven nothing. It may have been on any path.
-    unproven_stray: Cell<Option<Instant>>,
     /// Since when attempts to restore the registration have failed although the array answers.
     failing_since: Cell<Option<Instant>>,
     /// Names the first of these failures.
@@ -84,6 +86,7 @@ impl ArrayFence {
         Some(ArrayFence {
             registration,
             intents_task: RefCell::new(intents_task),
+            published: Cell::new(0),
             checked: Cell::new(None),
             swept: Cell::new(None),
             sweep_until: Cell::default(),
@@ -93,7 +96,6 @@ impl ArrayFence {
             lost_at: Cell::default(),
             is_loss_logged: Cell::default(),
             strays: RefCell::default(),
-            unproven_stray: Cell::default(),
             failing_since: Cell::new(None),
         })
     }
@@ -107,8 +109,8 @@ impl Membership {
         if let (Some((own, old)), Some(array), Some(before)) =
             (intents, &self.array, &earlier.array)
         {
-            own.inherit(old);
-            array.registration.inherit(&before.registration).await;
+            array.registration.inherit(&before.registration);
+            own.inherit(old).await;
         }
     }
 

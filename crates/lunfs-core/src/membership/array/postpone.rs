@@ -7,22 +7,14 @@
 
 use std::time::Duration;
 
-use lunfs_format::{Heartbeat, HeartbeatState, ReservationKey};
+use lunfs_format::{Heartbeat, HeartbeatState};
 
-use super::ArrayFence;
 use crate::membership::Membership;
 use crate::membership::claim::holder_of;
 use crate::reservation::Writes;
 
 /// A host that keeps registering without a heartbeat is claimed after this many bounds.
 const BOUNDS_MAX: u32 = 2;
-
-impl ArrayFence {
-    /// The key whose late writes the fence of `victim` awaits.
-    pub(super) fn awaited_key(&self, victim: &Heartbeat) -> Option<ReservationKey> {
-        victim.fence_key.filter(|key| *key != self.registration.key())
-    }
-}
 
 impl Membership {
     /// The bound on late writes, or zero if the array does not fence.
@@ -34,19 +26,34 @@ impl Membership {
     /// remove its key. Returns whether the claim is to be postponed.
     pub(in crate::membership) async fn begin_late_writes(&self, victim: &Heartbeat) -> bool {
         let Some(array) = &self.array else { return false };
-        let Some(key) = array.awaited_key(victim) else { return false };
-        if let Writes::InUse(_) = array.registration.writes_of(key) {
-            // After an error the claim goes ahead, and its fence reports that.
-            let _ = match array.registration.assurances().awaits_aborts {
-                true => self.intact_status(array).await.map(drop),
-                false => self.remove_keys_of(array, victim).await,
-            };
+        let Some(key) = victim.fence_key else { return false };
+        let registration = &array.registration;
+        // After an error the claim goes ahead, and its fence reports that.
+        let must_wait = match registration.writes_of(key) {
+            Writes::InUse(_) if registration.assurances().awaits_aborts => {
+                let status = self.intact_status(array).await;
+                status.is_ok_and(|it| !it.keys.contains(&key) || !registration.can_abort(key))
+            }
+            Writes::InUse(_) => true,
+            // The waits for other keys on its paths begin now, too.
+            Writes::Missing(_) => !array.postponed.borrow().contains_key(&holder_of(victim)),
+            Writes::Drained(_) => false,
+        };
+        if must_wait {
+            let _ = self.remove_keys_of(array, victim).await;
         }
         self.postpone_claim(victim)
     }
 
+    /// Whether a wait that `begin_late_writes` has started goes on.
+    pub(in crate::membership) fn keep_postponed(&self, victim: &Heartbeat) -> bool {
+        let postponed = self.array.as_ref().map(|array| &array.postponed);
+        postponed.is_some_and(|all| all.borrow().contains_key(&holder_of(victim)))
+            && self.postpone_claim(victim)
+    }
+
     /// Whether the claim of `victim` waits for its late writes. Other waits then last longer.
-    pub(in crate::membership) fn postpone_claim(&self, victim: &Heartbeat) -> bool {
+    fn postpone_claim(&self, victim: &Heartbeat) -> bool {
         let Some(array) = &self.array else { return false };
         let Some(left) = self.late_writes_left(victim) else { return false };
         let (now, mut postponed) = (self.device.now(), array.postponed.borrow_mut());
@@ -75,7 +82,7 @@ impl Membership {
     /// The time until the claim of a dead host, if that is postponed.
     pub(crate) fn late_writes_left(&self, host: &Heartbeat) -> Option<Duration> {
         let array = self.array.as_ref()?;
-        let end = array.registration.late_writes_end(array.awaited_key(host)?)?;
+        let end = array.registration.late_writes_end(host.fence_key?)?;
         Some(end.since(self.device.now()))
     }
 }

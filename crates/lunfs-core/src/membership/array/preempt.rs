@@ -30,13 +30,14 @@ impl Membership {
         array: &ArrayFence,
         victim: &Heartbeat,
     ) -> Result<()> {
+        assert!(!is_running(victim), "R15: without a claim it would register again");
         self.remove_keys_of(array, victim).await?;
-        // After all removals, so that the waits overlap.
-        if let Some(since) = array.unproven_stray.get() {
-            array.registration.outlast_removal(since).await?;
-            array.unproven_stray.set(array.unproven_stray.get().filter(|last| *last > since));
+        if let Some((intents, key)) = self.device.intents.get().zip(victim.fence_key) {
+            intents.reread(key).await?;
         }
-        if let Some(key) = array.awaited_key(victim) {
+        // After all removals, so that the waits overlap.
+        array.registration.outlast_strays(victim.fence_key).await?;
+        if let Some(key) = victim.fence_key {
             array.registration.outlast(key).await?;
         }
         // Equivalent mutation (before the statement above): only for the log.
@@ -52,8 +53,10 @@ impl Membership {
         victim: &Heartbeat,
     ) -> Result<()> {
         array.sweep_until.set(self.device.now() + SWEEP_AFTER_FENCE);
-        // A slot with our key holds a first image that this process abandoned. No write followed.
-        if let Some(key) = victim.fence_key.filter(|key| *key != array.registration.key()) {
+        if victim.fence_key == self.key() {
+            return Err(Error::damage(format!("slot {} has the key of this host", victim.slot)));
+        }
+        if let Some(key) = victim.fence_key {
             self.remove_key(array, key).await?;
         }
         self.remove_other_keys(array, victim).await
@@ -97,8 +100,10 @@ impl Membership {
             let (submitted, mut inactive) = (self.device.now(), self.keys_of_inactive_hosts());
             match array.registration.status().await {
                 Ok(status) if self.hold_unless_intact(array, &status) => {
-                    // All at once: after an array has lost its keys, the waits overlap.
-                    inactive.retain(|key| !status.keys.contains(key));
+                    // All at once: after an array has lost its keys, the waits overlap. A stray key
+                    // may still admit their writes, and a third host may remove it unnoticed.
+                    let has_stray = status.keys.iter().any(|key| self.is_stray(*key));
+                    inactive.retain(|key| !has_stray && !status.keys.contains(key));
                     for key in inactive {
                         array.registration.note_answer(key, Finding::Absent, submitted);
                     }
@@ -157,9 +162,7 @@ impl Membership {
             return Ok(());
         }
         let mut keys = distinct(&self.intact_status(array).await?);
-        let is_stray = |key: &ReservationKey| {
-            *key != array.registration.key() && self.owner_of(*key).is_none()
-        };
+        let is_stray = |key: &ReservationKey| self.is_stray(*key);
         // Equivalent mutation (with true): one more scan.
         if keys.iter().any(is_stray) {
             // Equivalent mutation (ignore the error): a host that loses its key registers again.
@@ -180,11 +183,14 @@ impl Membership {
         Ok(())
     }
 
+    fn is_stray(&self, key: ReservationKey) -> bool {
+        Some(key) != self.key() && self.owner_of(key).is_none()
+    }
+
     async fn remove_stray(&self, array: &ArrayFence, key: ReservationKey) -> Result<()> {
         tracing::info!(event = "stray_key", %key, "removing a key that belongs to no live host");
         self.remove_key(array, key).await?;
-        let since = array.registration.unproven_since(key);
-        array.unproven_stray.set(array.unproven_stray.get().max(since));
+        array.registration.note_stray(key);
         Ok(())
     }
 }

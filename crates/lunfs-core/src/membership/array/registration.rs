@@ -14,7 +14,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{Either, join, select};
-use lunfs_format::{Heartbeat, ReservationKey};
+use lunfs_format::{Heartbeat, HeartbeatState, ReservationKey};
 
 use super::ArrayFence;
 use crate::device::HANG_MAX;
@@ -25,8 +25,8 @@ use crate::membership::Membership;
 use crate::membership::claim::holder_of;
 use crate::membership::liveness::{foreign, lease};
 use crate::membership::slots::is_running;
-use crate::reservation::RETRY_PAUSE;
 use crate::reservation::rules::{Need, describe, registrations};
+use crate::reservation::{PathKeys, RETRY_PAUSE, keys_of};
 use crate::waits::waiting_for;
 
 /// A host self-fences if the array answers for this long without its registration being restored.
@@ -119,10 +119,11 @@ impl Membership {
     pub(super) async fn establish(
         &self,
         array: &ArrayFence,
-        may_replace: impl Fn(ReservationKey) -> Result<()>,
+        prepare: impl AsyncFn(&PathKeys) -> Result<()>,
     ) -> Result<()> {
+        assert!(!self.has_slot() || self.device.is_held(), "R15: the gate is closed first");
         let kind = (ReservationType::AllRegistrants, None);
-        let established = array.registration.establish(kind, may_replace).await;
+        let established = array.registration.establish(kind, prepare).await;
         if array.registration.take_has_reserved() {
             self.note_lost_reservation(array);
         }
@@ -194,7 +195,7 @@ impl Membership {
             Either::Left((drained, _)) => drained?,
             Either::Right(_) => return Err(Error::new(Kind::Io, "a write does not complete")),
         }
-        self.establish(array, |key| self.ensure_unowned(key)).await?;
+        self.establish(array, async |paths| self.prepare_paths(array, paths).await).await?;
         if !was_intact {
             // Until now the array may have admitted writes without a key.
             array.registration.restart_waits();
@@ -207,10 +208,42 @@ impl Membership {
             // Heartbeats go on while the array's list of keys is checked.
             self.confirm_slot().await?;
             self.heartbeat_now.notify_one();
-            self.establish(array, |key| self.ensure_unowned(key)).await?;
+            self.establish(array, async |paths| self.prepare_paths(array, paths).await).await?;
             self.confirm_slot().await?;
         }
         Ok(())
+    }
+
+    /// Makes sure that these paths may get our key. It may have gone from a path with a pending
+    /// write, which a later preemption would then miss (R16).
+    async fn prepare_paths(&self, array: &ArrayFence, lacking: &PathKeys) -> Result<()> {
+        keys_of(lacking).into_iter().try_for_each(|key| self.ensure_unowned(key))?;
+        if lacking.is_empty() {
+            return Ok(());
+        }
+        if let Some(slot) = self.kept_claim()
+            && array.registration.need(&array.registration.status().await?) != Need::Nothing
+        {
+            let why = format!("a write for the dead host in slot {slot} failed and may still land");
+            return Err(Error::new(Kind::Stopped, why));
+        }
+        let Some(intents) = self.device.intents.get().filter(|it| !it.may_register()) else {
+            return Ok(());
+        };
+        // The mark first, under another key: a crash before it lands must leave ours missing.
+        array.registration.register_spare(lacking, intents.spare_key()).await;
+        self.confirm_slot().await?;
+        Ok(intents.mark_partial().await?)
+    }
+
+    /// The number of registrations for the next heartbeat. It does not fall while a write may be
+    /// pending on the path that has lost its key (R16).
+    pub(in crate::membership) fn publish_registrations(&self) -> usize {
+        let Some(ArrayFence { registration, published, .. }) = &self.array else { return 0 };
+        let may_fall = self.kept_claim().is_none()
+            && self.device.intents.get().is_none_or(|intents| intents.may_register());
+        published.set(registration.listed().max(if may_fall { 0 } else { published.get() }));
+        published.get()
     }
 
     /// Waits for a heartbeat that is submitted from now on. A host that is leaving sends none, and
@@ -258,10 +291,12 @@ impl Membership {
     /// hosts that leave together, the last to free its slot finds no other one in use.
     pub(crate) async fn unregister(&self) {
         let Some(ArrayFence { registration, .. }) = &self.array else { return };
+        assert!(self.device.stop_reason().is_some(), "the gate is closed for good first");
         let Ok(status) = registration.status().await else { return };
         for host in status.keys.iter().filter_map(|key| self.owner_of(*key)) {
             let Ok(Some(now)) = self.read_back_slot(host.slot).await else { return };
-            if is_running(&now) && now.fence_key == host.fence_key {
+            // A joining slot may be a first heartbeat that landed after its process had gone on.
+            if now.state == HeartbeatState::Live && now.fence_key == host.fence_key {
                 if let Err(error) = registration.unregister().await {
                     tracing::warn!(event = "stray_key", %error, "another host will remove our key");
                 }

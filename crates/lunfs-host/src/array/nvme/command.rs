@@ -13,7 +13,6 @@ const READ: u8 = 0x02;
 const RESERVATION_REGISTER: u8 = 0x0d;
 const RESERVATION_REPORT: u8 = 0x0e;
 const RESERVATION_ACQUIRE: u8 = 0x11;
-const RESERVATION_RELEASE: u8 = 0x15;
 
 const FUA: u32 = 1 << 30;
 const IGNORE_EXISTING_KEY: u32 = 1 << 3;
@@ -130,11 +129,6 @@ impl Commands {
     pub fn acquire(self, key: ReservationKey, kind: ReservationType) -> Command {
         let entry = self.entry(RESERVATION_ACQUIRE, [u32::from(type_code(kind)) << 8, 0, 0]);
         entry.command("Reservation Acquire", keys([Some(key), None]))
-    }
-
-    pub fn release(self, key: ReservationKey, kind: ReservationType) -> Command {
-        let entry = self.entry(RESERVATION_RELEASE, [u32::from(type_code(kind)) << 8, 0, 0]);
-        entry.command("Reservation Release", Transfer::Out(key.0.get().to_le_bytes().into()))
     }
 
     pub fn preempt(self, Preemption { key, victim, kind }: Preemption, aborts: bool) -> Command {

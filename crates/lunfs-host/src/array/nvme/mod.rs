@@ -97,14 +97,13 @@ impl Connection {
             protocol: Box::new(nvme),
             identity,
             firmware: Firmware::Nvme,
-            assurances: Assurances { awaits_aborts: aborts, ..Firmware::Nvme.assurances() },
+            assurances: Assurances { awaits_aborts: aborts, linger, ..Firmware::Nvme.assurances() },
             has_compare_and_write: false,
             has_fua: true,
             has_cache: controller.has_cache,
             can_persist,
             // The kernel's limit includes that of the controller.
             blocks_max: None,
-            linger,
             // The kernel may send its next Keep Alive one timeout later, and waits one more for it.
             detection: 2 * self.keep_alive + for_copies,
             model: controller.model,
@@ -212,29 +211,15 @@ impl Protocol for Nvme {
     }
 
     fn complete_preempt(&self, path: &Path, preemption: Preemption) -> Result<(), IoError> {
-        let Preemption { key, victim, kind: RegistrantsOnly } = preemption else { return Ok(()) };
+        let Preemption { key, victim: Some(victim), kind: RegistrantsOnly } = preemption else {
+            return Ok(());
+        };
         // Whatever the error of a later command, the preemption has had an effect.
-        let in_doubt = |e: IoError| IoError::InDoubt(e.to_string());
-        match victim {
-            Some(victim) => self.remove_as_sole_holder(path, (key, victim)).map_err(in_doubt),
-            None => self.become_sole_holder(path, key).map_err(in_doubt),
-        }
+        self.remove_as_sole_holder(path, (key, victim)).map_err(|e| IoError::InDoubt(e.to_string()))
     }
 }
 
 impl Nvme {
-    /// SPDK removes all other hosts, but keeps the type of the reservation, and has no command that
-    /// changes it. Between the two here it admits every machine, as it does after a crash between
-    /// them; the caller has written nothing yet.
-    fn become_sole_holder(&self, path: &Path, key: ReservationKey) -> Result<(), IoError> {
-        let ReservationStatus { keys, reservation } = self.status(path)?;
-        if keys == [key] && reservation.is_some_and(|found| found.kind == AllRegistrants) {
-            path.call(&self.commands.release(key, AllRegistrants))?;
-            path.call(&self.reserve(key, RegistrantsOnly))?;
-        }
-        Ok(())
-    }
-
     /// Linux's target takes any preemption by the sole holder for a change of type, and removes no
     /// key. As one of all registrants, we can remove all others and become the sole holder in one
     /// command. Both types refuse the same writes, so there is no gap.
@@ -249,10 +234,9 @@ impl Nvme {
             return Ok(());
         }
         // A crash between the two leaves the reservation of hosts. The caller has written nothing
-        // yet, but that of an interrupted repair no longer keeps them out.
+        // yet, and has waited for the writes of an interrupted repair.
         path.call(&self.preempt(Preemption { key, victim: Some(key), kind: AllRegistrants }))?;
         let all_others = self.preempt(Preemption { key, victim: None, kind: RegistrantsOnly });
-        path.call(&all_others)?;
-        self.become_sole_holder(path, key)
+        path.call(&all_others).map(drop)
     }
 }

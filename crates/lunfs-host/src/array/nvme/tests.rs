@@ -7,7 +7,8 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
 use lunfs_core::env::{Env, Instant, PathId, Reservations as _};
-use lunfs_core::exclude_hosts;
+use lunfs_core::{FormatOptions, exclude_hosts, format_volume};
+use lunfs_format::{Locking, SUPERBLOCK_COPIES, Sizes, Timing};
 
 use super::command::Entry;
 use super::*;
@@ -37,7 +38,7 @@ struct Target {
     holder: Option<(u8, u128)>,
     /// The next write loses its controller.
     is_failing: bool,
-    /// As in SPDK, a preemption of all others keeps the type.
+    /// As in SPDK, a preemption of all others keeps the type, and the only holder can remove a key.
     keeps_type: bool,
     /// The next preemption removes its keys, and ends as Command Interrupted.
     interrupts: bool,
@@ -82,7 +83,7 @@ impl Target {
                 return 0;
             }
             (_, Some((ALL, _))) if victim == 0 => drop(self.remove(|id, _| id != host)),
-            (_, Some((SOLE, holder))) if holder == host => {}
+            (_, Some((SOLE, holder))) if holder == host && (victim == own || !self.keeps_type) => {}
             (_, Some((SOLE, holder))) if self.key_of(holder) == Some(victim) => {
                 self.remove(|_, key| key == victim);
             }
@@ -115,7 +116,6 @@ impl Target {
                 status = self.acquire(host, first, keys());
                 status = if std::mem::take(&mut self.interrupts) { 0x21 } else { status };
             }
-            0x15 => self.holder = None,
             _ => {
                 let (kind, holder) = self.holder.unwrap_or_default();
                 let entry = |(id, key): &(u128, u64)| (*id, *key, kind == ALL || *id == holder);
@@ -235,6 +235,35 @@ fn a_machine_writes_under_its_latest_key_until_that_is_preempted() {
     });
 }
 
+/// The environment of a tool, on a volume whose bound on late writes is one second.
+async fn env_of(array: &Array) -> Env {
+    let (source, identity) = (Arc::clone(&array.source), identity(false).unwrap());
+    let fence = Rc::new(ImageFence::new(Arc::clone(&source), identity, Vec::new()));
+    let lun = Rc::new(ArrayLun::new(UringLun::start(source).unwrap(), array.clone()));
+    let (clock, rng) = (Rc::new(HostClock), Rc::new(HostRng::default()));
+    let env = Env { lun, fence, clock, rng, on_takeover: None };
+    let sizes = Sizes { group_blocks: Some(1024), slot_count: Some(64), ..Sizes::default() };
+    let (label, timing, locking) = ("t".into(), Timing::QUICK, Locking::Intents);
+    let options = FormatOptions { label, timing, sizes, locking, subextents: true };
+    let superblock = format_volume(&env, &options).await.unwrap().with_late_writes(1);
+    let first = superblock.encode(SUPERBLOCK_COPIES[0]).to_vec();
+    env.lun.write(0, first, true, Instant::FAR).await.unwrap();
+    env
+}
+
+/// It was released for a moment, in which a fenced machine could write.
+#[test]
+fn the_reservation_of_spdk_is_released_only_if_the_other_machines_are_gone() {
+    let subsystem = Subsystem::new(&[(1, 10)], Some((ALL, 1)));
+    subsystem.target().keeps_type = true;
+    block_on(async {
+        let (env, identity) = (env_of(&subsystem.machine(1).await).await, identity(false).unwrap());
+        let refused = exclude_hosts(&env, &identity, false).await.err().expect("refused");
+        assert!(refused.what.ends_with("--others-are-gone"), "{refused}");
+    });
+    assert_eq!(subsystem.target().holder, Some((ALL, 1)));
+}
+
 /// Linux's target ignores the victim when the sole holder preempts, and SPDK keeps the type.
 #[test]
 fn an_offline_tool_removes_all_other_keys_under_any_reservation() {
@@ -244,16 +273,7 @@ fn an_offline_tool_removes_all_other_keys_under_any_reservation() {
         subsystem.target().keeps_type = keeps_type;
         block_on(async {
             let (array, identity) = (subsystem.machine(1).await, identity(false).unwrap());
-            let source = Arc::clone(&array.source);
-            let fence = Rc::new(ImageFence::new(Arc::clone(&source), identity.clone(), Vec::new()));
-            let lun = Rc::new(ArrayLun::new(UringLun::start(source).unwrap(), array.clone()));
-            let env = Env {
-                lun,
-                fence,
-                clock: Rc::new(HostClock),
-                rng: Rc::new(HostRng::default()),
-                on_takeover: None,
-            };
+            let env = env_of(&array).await;
             let exclusion = exclude_hosts(&env, &identity, true).await.unwrap();
             assert_eq!(array.test_preempt().await, Ok(None));
             let found = subsystem.target().holder;
@@ -272,8 +292,8 @@ fn the_key_is_named_only_once_a_write_in_doubt_can_no_longer_land() {
         assert!(matches!(write(&a, 1).await, Err(IoError::InDoubt(_))));
         assert_eq!(a.registered_key(PathId(0)).await, Ok(None));
         // The rule itself, which no slow machine can break.
-        assert!(boottime() >= start + a.properties.linger && !a.properties.linger.is_zero());
-        assert!(a.least_silence() > a.properties.linger);
+        assert!(boottime() >= start + a.assurances().linger && !a.assurances().linger.is_zero());
+        assert!(a.least_silence() > a.assurances().linger);
     });
 }
 

@@ -86,7 +86,6 @@ pub(super) fn probe(path: &Path) -> Result<Probed, IoError> {
         can_persist,
         blocks_max: pages::blocks_max(&limits),
         // A path gets a new session only once the array has ended the old one.
-        linger: Duration::ZERO,
         detection: Duration::ZERO,
     }))
 }

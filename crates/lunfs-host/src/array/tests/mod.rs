@@ -463,8 +463,12 @@ fn the_core_formats_and_mounts_under_a_reservation_that_outlives_the_mount() {
         };
         let superblock = exclusion.end(format_volume(&env, &options).await).await.unwrap();
         assert!(superblock.device_identity.unwrap().starts_with("naa."));
-        let options =
-            MountOptions { name: "a".into(), read_only: false, one_machine: false, identity };
+        let options = MountOptions {
+            name: "a".into(),
+            read_only: false,
+            machines: lunfs_core::Machines::Several,
+            identity,
+        };
         let volume = Volume::mount(env, options.clone()).await.unwrap();
         let second = Volume::mount(process().await.0, options).await.err().unwrap();
         assert!(second.what.contains("each may mount the volume once"), "{second}");

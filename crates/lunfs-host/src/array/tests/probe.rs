@@ -104,6 +104,26 @@ fn a_slow_write_that_outlives_its_preemption_is_found() {
     }
 }
 
+/// `format` believed the abort of such an array, if its name was known.
+#[test]
+fn the_self_test_of_a_tool_finds_that_write_too_and_keeps_the_reservation() {
+    for lies in [&[][..], &[Lie::PreemptDoesNotAbort]] {
+        let san = San::new(thin(lies));
+        let slow = Rule::new(Fault::Delay { milliseconds: 500 }).operation(Operation::Write);
+        san.unit.inject(slow.portal(2));
+        block_on(async {
+            let (array, own) = (san.machine("a").await, ReservationKey::new(7).unwrap());
+            for path in array.paths() {
+                array.register(path, own).await.unwrap();
+            }
+            array.reserve(own, lunfs_core::env::ReservationType::RegistrantsOnly).await.unwrap();
+            let before = array.status().await;
+            assert_eq!(array.test_abort().await.unwrap().is_none(), lies.is_empty());
+            assert_eq!((array.status().await, san.byte(SCRATCH)), (before, 0));
+        });
+    }
+}
+
 #[test]
 fn a_controller_that_learns_late_is_a_warning_and_one_that_never_does_a_failure() {
     for (seconds, grade) in [(2, Grade::Warning), (3600, Grade::Failed)] {
@@ -191,7 +211,12 @@ fn a_volume_is_tested_without_unmap_unless_a_host_has_a_slot() {
         assert!(before == std::fs::read(san.image.path()).unwrap());
         let _mounted = Volume::mount(
             env,
-            MountOptions { name: "a".into(), read_only: false, one_machine: false, identity },
+            MountOptions {
+                name: "a".into(),
+                read_only: false,
+                machines: lunfs_core::Machines::Several,
+                identity,
+            },
         )
         .await
         .unwrap();
