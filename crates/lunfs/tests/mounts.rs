@@ -108,6 +108,26 @@ fn forced_unmount_kills_a_hung_daemon() {
     assert!(fixture.lunfs(&["unmount", "b"]).status.success());
 }
 
+/// Regression: during a failover of paths, the command's own probe made the mount busy.
+#[test_needs(fuse)]
+fn unmount_leaves_no_request_on_a_stalled_mount() {
+    let fixture = Fixture::new("stalled");
+    let a = fixture.mount("a");
+    let daemon = daemon_of(&fixture, &a);
+    rustix::process::kill_process(daemon, Signal::STOP).expect("it is stopped");
+    let mut unmount = fixture.command(&["unmount", "a"]).spawn().expect("lunfs starts");
+    let waits = || {
+        let threads = fs::read_dir(format!("/proc/{}/task", unmount.id())).expect("it runs");
+        let waits = threads.flatten().map(|thread| fs::read_to_string(thread.path().join("wchan")));
+        waits.flatten().collect::<String>()
+    };
+    wait_until("the control request", || waits().contains("unix_stream"));
+    let blocked = waits();
+    rustix::process::kill_process(daemon, Signal::CONT).expect("it continues");
+    assert!(unmount.wait().expect("it ends").success());
+    assert!(!blocked.contains("request_wait_answer") && !blocked.contains("fuse"), "{blocked}");
+}
+
 /// Regression: a forced unmount resumed after a new mount had reused the device number, and aborted
 /// the new mount.
 #[test_needs(fuse)]

@@ -55,15 +55,22 @@ record! {
 /// Unmounts; a mount whose daemon is dead is removed from the kernel.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let mount = select_mount(&options.dir)?;
-    if force::is_dead(&mount) {
+    // If the device stalls, the probe of a live mount blocks, and keeps that mount busy.
+    let is_dead = || (options.force || !force::has_listener(&mount)) && force::is_dead(&mount);
+    if is_dead() {
         return remove(&mount, options);
     }
     if options.force {
         return force_unmount(&mount, options);
     }
     let request = request::Unmount { force: false, deadline_ms: 0 };
-    force::until_exit(&mount, || waits::show_during(&mount, || control::call(&mount, request)))?;
-    report_unmounted(&mount, &[], options)
+    let unmount = || waits::show_during(&mount, || control::call(&mount, request));
+    match force::until_exit(&mount, unmount) {
+        Ok(_) => report_unmounted(&mount, &[], options),
+        // A daemon that is dying still listens for a moment.
+        Err(_) if is_dead() => remove(&mount, options),
+        Err(e) => Err(e.into()),
+    }
 }
 
 fn report_unmounted(mount: &Mount, taken_from: &[String], options: &Options) -> Result<ExitCode> {
