@@ -15,6 +15,7 @@ impl Volume {
     /// host still holds stale at once. A crash before that leaves the slot to ordinary recovery.
     pub fn unmount(&self) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
+            self.members.recover_predecessors().await;
             // Refuse new operations and drain those in flight: nothing may be acknowledged that the
             // final checkpoint does not include.
             self.lifecycle.advance_to(Phase::Closing);

@@ -156,7 +156,7 @@ fn exclude<'a>(
         if let Some(why) = reservation.objection(has_hosts).filter(|_| !evidence.others_are_gone) {
             return Err(busy(why));
         }
-        let _wait = waiting_for("the array to reserve the LUN for this machine");
+        let _wait = waiting_for("sole use of the LUN");
         let may_release = evidence.others_are_gone || !evidence.keeps_reservation;
         fence_hosts((env, identity), (reservation, may_release), before.as_ref())
             .await

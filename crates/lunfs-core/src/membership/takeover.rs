@@ -17,7 +17,8 @@ use lunfs_format::{BlockNo, Heartbeat, HeartbeatState, Holder, Lock, LockObject,
 
 use super::Membership;
 use super::claim::{
-    CLAIM_DEADLINE, STEPS, Step, Verdict, claimed, decide_takeover, holder_of, is_inherited,
+    CLAIM_DEADLINE, EXIT_RECORD_GRACE, STEPS, Step, Verdict, claimed, decide_takeover, holder_of,
+    is_inherited,
 };
 use super::claim_end::Failure;
 use super::monitor::POLL_INTERVAL;
@@ -90,6 +91,20 @@ impl Membership {
             Box::pin(self.recover_if_dead(holder.slot)).await?;
         }
         Ok(())
+    }
+
+    /// Tries once to take over the hosts whose keys this one has replaced. Any other host would
+    /// have to wait for their late writes.
+    pub(crate) async fn recover_predecessors(&self) {
+        let Some(array) = &self.array else { return };
+        let predecessors = array.predecessors.borrow().clone();
+        for host in predecessors.into_iter().filter(|host| !self.has_ended(*host)) {
+            if self.awaits_exit_record() {
+                self.device.sleep(EXIT_RECORD_GRACE).await;
+            }
+            // After a failure, the ordinary takeover remains.
+            let _ = Box::pin(self.recover_if_dead(host.slot)).await;
+        }
     }
 
     /// Recovers dead hosts until `done`, for at most two silence timeouts, and longer after an

@@ -179,7 +179,7 @@ impl Registration {
     /// Waits until that bound has passed, or no longer applies.
     async fn sleep_for_late_writes(&self, key: ReservationKey) {
         let seconds = self.late_writes().as_secs();
-        let what = || waiting_for(format_args!("{seconds} s for late writes under the key {key}"));
+        let what = || waiting_for(format_args!("late writes under the key {key} ({seconds} s)"));
         let (mut wait, limit) = (None, self.clock.now() + self.late_writes());
         while let Some(end) = self.late_writes_end(key).filter(|end| *end <= limit) {
             wait.get_or_insert_with(what);
@@ -224,7 +224,8 @@ impl Registration {
     pub async fn outlast_removal(&self, since: Instant) -> Result<()> {
         assert!(since <= self.clock.now(), "the wait follows the removal");
         let seconds = self.late_writes().as_secs();
-        let _wait = waiting_for(format_args!("{seconds} s for late writes under a removed key"));
+        let what = "late writes of a dead host or an interrupted command";
+        let _wait = waiting_for(format_args!("{what} ({seconds} s)"));
         self.clock.sleep_until(since + self.late_writes()).await;
         self.await_aborts().await
     }

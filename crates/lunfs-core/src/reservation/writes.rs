@@ -2,6 +2,7 @@
 //! this host by passing under its next registration (R21).
 
 use super::Registration;
+use super::rules::Need;
 use crate::env::{Instant, IoError, IoFuture, PathId};
 
 /// Counts the occasions on which a path of this process may have gained its key.
@@ -38,6 +39,17 @@ impl Registration {
     /// The present generation, to be confirmed.
     pub fn generation(&self) -> Generation {
         self.generation.get()
+    }
+
+    /// The present generation, if it awaits confirmation and no other process has reserved the LUN.
+    /// The reservation of a tool admits a key that was registered after its preemption.
+    pub async fn generation_to_confirm(&self) -> crate::error::Result<Option<Generation>> {
+        if self.permit.get() != Permit::Unconfirmed {
+            return Ok(None);
+        }
+        let generation = self.generation();
+        let is_reserved = matches!(self.need(&self.status().await?), Need::Wait(_));
+        Ok((!is_reserved).then_some(generation))
     }
 
     /// Allows writes: a read that began in this generation has shown that no other host can have

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::pin::pin;
 use std::rc::Rc;
 
-use futures_util::future::{join_all, select};
+use futures_util::future::{join, join_all, select};
 use lunfs_core::Tuning;
 use lunfs_core::env::Assurances;
 use lunfs_format::{INTENT_COPIES, INTENTS_START, IntentRecord, Position};
@@ -432,5 +432,43 @@ fn machines_that_boot_together_on_a_full_volume_all_mount_after_one_wait() {
         for mounted in san.takes(46_000..70_000, mounts).await {
             assert_eq!(first_byte(&mounted.expect("mount"), id).await, 2);
         }
+    });
+}
+
+/// The reservation of a tool admits every key. The host went on with records and heartbeats.
+#[test]
+fn a_key_that_is_registered_under_the_reservation_of_a_tool_is_not_used() {
+    with_intents(async |san| {
+        san.assurances.set(LIO);
+        let host = san.host(1).await;
+        host.machine.once("register", || Some(Mishap::Wait(12_000)));
+        san.register(FOREIGN, key(99));
+        san.remove(host.key());
+        san.sleep(2000).await;
+        let tool = san.machine(2);
+        let watch = async {
+            san.until(0..10_000, &|| san.kind() == Some(RegistrantsOnly)).await;
+            san.lun.start_log();
+            san.sleep(20_000).await;
+            assert!(san.status().keys.contains(&host.key()));
+            assert!(san.lun.take_log().iter().all(|event| event.request.data.is_empty()));
+        };
+        assert_outcome(join(tool.tune(Tuning::default(), true), watch).await.0, Ok(()));
+    });
+}
+
+/// Only that host knew that the writes under the replaced key had ended. The next one waited 40 s.
+#[test]
+fn a_host_recovers_its_crashed_predecessor_before_it_leaves() {
+    with_intents(async |san| {
+        san.assurances.set(LIO);
+        let crashed = san.host(1).await;
+        let id = crashed.create().await;
+        write(&crashed, id, 2).await;
+        crashed.kill();
+        let brief = crashed.machine.mount().await.expect("mount");
+        san.takes(0..5000, brief.leave()).await;
+        let next = san.takes(0..2000, san.host(2)).await;
+        assert_eq!(san.takes(0..1000, first_byte(&next, id)).await, 2);
     });
 }

@@ -241,7 +241,11 @@ impl Fencing {
             return Err(format!("R35: a tool erases a claim under which {claimer} may continue"));
         }
         let it = incarnations.entry(holder).or_insert(Incarnation {
-            owner: landing.owner,
+            // A first heartbeat that lands in a power loss is not observed.
+            owner: before
+                .fence_key
+                .and_then(|key| world.lun.owner_of(key))
+                .unwrap_or(landing.owner),
             key: after.fence_key,
             registrations: 0,
             lease: Duration::from_millis(after.timing.lease_ms.into()),
@@ -261,7 +265,9 @@ impl Fencing {
                 let headers = after.journal.map(|at| JOURNAL_HEADERS.map(|n| at.plus(n).offset()));
                 self.claims.borrow_mut().extend(headers.map(|at| (landing.owner, holder, at)));
                 let is_ordered = world.host_process(landing.owner).gives_orders.get();
-                if was_running && !is_ordered && is_healthy(world, it.owner, it.heartbeat_at) {
+                // Not a first heartbeat that landed after its process had taken another slot.
+                let is_used = was_running && world.checkers.leases.holder(it.owner) == Some(holder);
+                if is_used && !is_ordered && is_healthy(world, it.owner, it.heartbeat_at) {
                     return Err(format!("R3: the healthy host {holder} is claimed"));
                 }
             }

@@ -6,6 +6,7 @@ use lunfs_core::{FormatOptions, exclude_hosts, format_volume};
 use lunfs_format::{Locking, Sizes, Timing};
 
 use super::QUIET_BOUND;
+use super::quiet::grace;
 use crate::host::{identity, session};
 use crate::lun::faults::SECOND;
 use crate::world::{Death, World};
@@ -44,7 +45,7 @@ pub fn format(world: &Rc<World>, timing: Timing, slots: u32) -> bool {
 pub fn recover_alone(world: &Rc<World>, host: usize) {
     let host = world.lun.exclusive_machine().unwrap_or(host);
     let inside = Rc::clone(world);
-    session(world, host, QUIET_BOUND, move |owner, volume| async move {
+    session(world, host, QUIET_BOUND + grace(world), move |owner, volume| async move {
         loop {
             match volume.hosts().await {
                 Ok(_) if inside.lun.stray_key().is_some() => {}

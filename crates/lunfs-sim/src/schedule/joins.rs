@@ -3,6 +3,8 @@
 
 use std::rc::Rc;
 
+use lunfs_format::{INTENTS_START, SlotNo};
+
 use super::array::{ArrayEvent, countdown};
 use super::parameters::{GROUP, Parameters};
 use super::{Run, crash};
@@ -80,7 +82,10 @@ impl Run<'_> {
 
     fn stick_soon(&self, victim: Owner, rng: &SeededRng) {
         let (inside, length) = (Rc::clone(&self.world), rng.between(3, 50) * SECOND);
-        let stick = move || inside.stick_write(victim, length);
+        let (_, geometry) = self.world.checkers.volume().expect("it is formatted");
+        let (records, slots) = (INTENTS_START.offset(), geometry.slot_offset(SlotNo(0)));
+        let aim = *rng.pick(&[(records, slots), (slots, geometry.groups_start.offset())]);
+        let stick = move || inside.stick_write_within(Some(aim), victim, length);
         self.world.lun.arm(victim, countdown(rng, 3), Some(Request::Compare), stick);
     }
 
@@ -103,7 +108,7 @@ impl Run<'_> {
         for _ in 0..rng.between(1, 3) {
             let changing =
                 || world.alive().into_iter().filter(|it| world.checkers.is_changing(*it));
-            let wanted = 1 + rng.index(2);
+            let wanted = *rng.pick(&[1, 2, 2]);
             self.run_for(10 * SECOND, || changing().count() >= wanted);
             world.lose_power();
         }

@@ -9,6 +9,7 @@ use crate::executor::{Ended, Owner};
 use crate::host::{Supervision, session};
 use crate::lun::faults::SECOND;
 use crate::workload::{Pace, audit};
+use crate::world::World;
 
 /// After this time without faults no error can come from an earlier fault any more.
 const SETTLED: u64 = 45 * SECOND;
@@ -35,7 +36,7 @@ impl Run<'_> {
         for owner in world.alive() {
             world.host_process(owner).leave.raise();
         }
-        let limit = world.executor.now() + self.grace() + QUIET_BOUND;
+        let limit = world.executor.now() + grace(&self.world) + QUIET_BOUND;
         while !world.alive().is_empty() && world.executor.now() < limit && !self.is_over() {
             self.watch_until(world.executor.now() + SECOND, begin);
             // A mount may have completed in the meantime.
@@ -79,7 +80,7 @@ impl Run<'_> {
     fn work_without_faults(&self, begin: u64) {
         let (world, pace) = (&self.world, self.parameters.pace);
         world.pace.set(Pace { think: pace.think.max(SECOND), ..pace });
-        let settled = begin + self.grace() + SETTLED;
+        let settled = begin + grace(&self.world) + SETTLED;
         self.watch_until(settled, begin);
         world.is_quiet.set(true);
         self.watch_until(settled + 45 * SECOND, begin);
@@ -90,20 +91,15 @@ impl Run<'_> {
         }
     }
 
-    /// How long takeovers may be delayed after the last fault.
-    fn grace(&self) -> u64 {
-        if self.world.lun.is_array() { AFTER_OUTAGE } else { 0 }
-    }
-
     fn watch_until(&self, end: u64, quiet_since: u64) {
-        let (world, quiet_since) = (&self.world, quiet_since + self.grace());
+        let (world, quiet_since) = (&self.world, quiet_since + grace(&self.world));
         while world.executor.now() < end && !self.is_over() {
             if world.run((world.executor.now() + SECOND).min(end), || false) == Ended::Idle {
                 world.findings.add(Owner::WORLD, "deadlock: no task runs and no timer is set");
                 return;
             }
             self.end_kept_claims();
-            if let Some((owner, what)) = world.progress.overdue(self.grace()) {
+            if let Some((owner, what)) = world.progress.overdue(grace(&self.world)) {
                 let all = world.progress.list();
                 world.findings.add(owner, format!("{what}; in flight: {all:?}"));
             }
@@ -145,4 +141,9 @@ impl Run<'_> {
             world.findings.add(Owner::WORLD, what);
         }
     }
+}
+
+/// How long takeovers may be delayed after the last fault.
+pub(super) fn grace(world: &World) -> u64 {
+    if world.lun.is_array() { AFTER_OUTAGE } else { 0 }
 }

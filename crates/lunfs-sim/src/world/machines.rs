@@ -31,10 +31,16 @@ impl World {
 
     /// Lets the next plain write of a process stay inside the array for `length` from now.
     pub fn stick_write(&self, owner: Owner, length: u64) {
+        self.stick_write_within(None, owner, length);
+    }
+
+    /// The same for its next change between two offsets.
+    pub fn stick_write_within(&self, aim: Option<(u64, u64)>, owner: Owner, length: u64) {
         let until = self.executor.now() + length;
         self.delays_until.set(self.delays_until.get().max(until));
-        let (fails, takes_path_down) = (self.rng.percent(70), self.rng.percent(50));
-        self.lun.stick_write(owner, StuckWrite { until, fails, takes_path_down });
+        let fails = self.rng.percent(70);
+        let takes_path_down = self.rng.percent(if aim.is_some() { 80 } else { 50 });
+        self.lun.stick_write(owner, StuckWrite { until, fails, takes_path_down, aim });
     }
 
     /// Takes all paths of a machine down for `length`.

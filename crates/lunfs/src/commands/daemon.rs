@@ -44,7 +44,8 @@ const PANIC_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const JOIN_TIME: Duration = Duration::from_secs(80);
 
 const JOINING: &str = "this host to join the volume. That takes until each host in its slots has \
-     sent a heartbeat or has been silent for the timeout; `lunfs hosts SOURCE` lists them";
+     sent a heartbeat or has been silent for the timeout, and after a crash on a SAN perhaps \
+     until no late write can land; `lunfs hosts SOURCE` lists the hosts";
 
 static IS_PARENT_GONE: AtomicBool = AtomicBool::new(false);
 

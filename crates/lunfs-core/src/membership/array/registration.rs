@@ -147,7 +147,9 @@ impl Membership {
         self.confirm_slot().await.ok()?;
         let status = array.registration.status().await.ok()?;
         self.hold_unless_intact(array, &status);
-        (registrations(&status, array.registration.key()) > 0).then_some(until)
+        // A new lease would let this host read what a tool is changing.
+        let is_reserved = matches!(array.registration.need(&status), Need::Wait(_));
+        (!is_reserved && registrations(&status, array.registration.key()) > 0).then_some(until)
     }
 
     async fn try_to_restore(&self, array: &ArrayFence) {
@@ -273,14 +275,18 @@ impl Membership {
     /// Reads our slot, and self-fences if another host has claimed, freed or marked it.
     async fn confirm_slot(&self) -> Result<()> {
         let registration = self.array.as_ref().map(|array| &array.registration);
-        let generation = registration.map(|registration| registration.generation());
+        // Before the slot: a tool marks it before it admits hosts again.
+        let admitted = match registration.filter(|_| self.device.intents.get().is_some()) {
+            Some(registration) => registration.generation_to_confirm().await,
+            None => Ok(None),
+        };
         let Some(seen) = self.read_back_slot(self.slot()).await? else {
             self.self_fence_if_damaged();
             return Err(Error::new(Kind::Io, "the slot of this host is damaged"));
         };
         if is_running(&seen) && holder_of(&seen) == self.me() {
             // While our slot names our key, no other host takes our position (R22).
-            registration.zip(generation).inspect(|(it, generation)| it.confirm(*generation));
+            registration.zip(admitted?).inspect(|(it, generation)| it.confirm(*generation));
             return Ok(());
         }
         Err(self.device.self_fence(foreign(&seen)))

@@ -20,6 +20,8 @@ pub struct StuckWrite {
     pub fails: bool,
     /// Its path is down meanwhile, so only a preemption reaches it.
     pub takes_path_down: bool,
+    /// The start and the end of the bytes that it is aimed at.
+    pub aim: Option<(u64, u64)>,
 }
 
 impl StuckWrite {
@@ -85,9 +87,13 @@ impl SharedLun {
         }
         let (machine, nexus) = (array.machine_of[&op.owner], path.nexus);
         let path = paths.iter().position(|path| path.nexus == nexus).unwrap_or(0);
-        let is_plain = match op.command.path {
-            Some(_) => array.stuck.contains_key(&op.owner) && self.rng.percent(40),
-            None => op.command.request == Request::Write,
+        let is_plain = match (array.stuck.get(&op.owner).map(|stuck| stuck.aim), op.command.path) {
+            (None, _) => false,
+            (Some(Some((start, end))), _) => {
+                op.may_change() && (start..end).contains(&op.command.at)
+            }
+            (Some(None), Some(_)) => self.rng.percent(40),
+            (Some(None), None) => op.command.request == Request::Write,
         };
         let stuck = is_plain.then(|| array.stuck.remove(&op.owner));
         drop(array);
