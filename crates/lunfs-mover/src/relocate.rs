@@ -68,6 +68,7 @@ pub fn relocate(order: &Order<'_>, options: &Options) -> Result<Summary> {
     let history = source.history()?;
     match &history.role {
         Some(role) if role.kind == RoleKind::Moved => {
+            outlast_job(&to.partial(), &history.id)?;
             let warning = publish(source, to, role)?;
             return clean_up(source, to).map(|()| Summary { warning, ..Summary::default() });
         }
@@ -92,6 +93,15 @@ pub fn relocate(order: &Order<'_>, options: &Options) -> Result<Summary> {
         _ => "the move is unfinished, and its guest may wait (the same command finishes it)".into(),
     });
     job.end(done, format!("{} has moved to {}", source.shown(), to.shown()))
+}
+
+/// Waits for the locks of a killed command, which its daemon keeps for a moment.
+fn outlast_job(partial: &Disk, source: &str) -> Result<()> {
+    if partial.history().is_ok_and(|it| has_role(&it, &RoleKind::Incoming, source)) {
+        let job = Job::start(JobKind::Move, &Disks::Fills(partial, None), &Options::default())?;
+        job.end(Ok(()), format!("{} has all its data", partial.shown()))?;
+    }
+    Ok(())
 }
 
 /// Copies in rounds, until the switch has succeeded.

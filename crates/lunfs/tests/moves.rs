@@ -164,8 +164,8 @@ impl Gate {
         }
     }
 
-    /// Forwards requests up to the change with this number. `false`: the command has ended first.
-    fn run_until(&mut self, command: &mut Child, mut changes: usize) -> bool {
+    /// Forwards requests up to a change that `is_last`. `false`: the command has ended first.
+    fn run_until(&mut self, command: &mut Child, mut is_last: impl FnMut(&str) -> bool) -> bool {
         while command.try_wait().unwrap().is_none() {
             for (listener, path) in &self.listeners {
                 let Ok((client, _)) = listener.accept() else { continue };
@@ -174,10 +174,9 @@ impl Gate {
                 let is_change = ["create", "set_role", "fill", "suspend", "delete", "export\""]
                     .iter()
                     .any(|op| line.contains(&format!("\"op\":\"{op}")));
-                if is_change && changes == 0 {
+                if is_change && is_last(&line) {
                     return true;
                 }
-                changes -= usize::from(is_change);
                 match line.contains("start_transfer") {
                     true => {
                         self.stand_in = Some(stand_in(&line, client, &path.with_extension("real")));
@@ -229,7 +228,8 @@ fn kill_at_each_step(test: &str, daemon: Option<&str>) {
         );
         let mut gate = Gate::new();
         let mut command = start(&fixture, "disk move a/d b/d");
-        if !gate.run_until(&mut command, step) {
+        let mut changes = 0..;
+        if !gate.run_until(&mut command, |_| changes.next() == Some(step)) {
             assert!(step > 10 && command.wait().unwrap().success(), "{step}");
             return;
         }
@@ -265,6 +265,24 @@ fn kill_at_each_step(test: &str, daemon: Option<&str>) {
 #[test_needs(fuse, python)]
 fn a_move_whose_command_is_killed_at_any_step_is_finished_by_the_next() {
     kill_at_each_step("kill-command", None);
+}
+
+/// Regression: the rename of the target failed until the daemon had noticed the command's end.
+#[test_needs(fuse, python)]
+fn a_committed_move_waits_for_the_job_of_its_killed_command() {
+    let fixture = Fixture::new("kill-lingering");
+    let _mounts = two_volumes(&fixture);
+    ok(&fixture, "cp a/d expected");
+    let mut gate = Gate::new();
+    let mut command = start(&fixture, "disk move a/d b/d");
+    assert!(gate.run_until(&mut command, |line| line.contains("release")));
+    let mut stand_in = gate.stand_in.take().unwrap();
+    drop((command.kill(), command.wait(), gate));
+    let mut next = start(&fixture, "disk move a/d b/d");
+    std::thread::sleep(std::time::Duration::from_millis(200));
+    drop((stand_in.kill(), stand_in.wait()));
+    assert!(next.wait().unwrap().success());
+    ok(&fixture, "cmp expected b/d; test ! -e a/d");
 }
 
 #[test_needs(fuse, python)]
