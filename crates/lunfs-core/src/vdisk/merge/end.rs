@@ -43,6 +43,10 @@ impl Disks {
         let Some(removal) = self.lock_removal(merge.work.readers, lower, gone).await? else {
             return Ok(Step::Changed);
         };
+        // Another host may have removed the upper layer since the last step. It has no guard then.
+        if gone == lower && !removal.children.contains(&upper) {
+            return self.admit(merge.work.readers, removal.exclusion).await.map(|()| Step::Changed);
+        }
         let is_done = self.is_empty(gone) && self.sizes_match(upper, lower);
         if !self.may_merge(merge) || !is_done {
             // A guest may have written or resized meanwhile.
