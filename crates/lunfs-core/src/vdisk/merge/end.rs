@@ -40,13 +40,10 @@ impl Disks {
     /// Completes a merge if the source layer is still empty.
     pub(super) async fn end_merge(&self, merge: &mut Merge<'_>) -> Result<Step> {
         let ((upper, lower), (gone, stays)) = ((merge.upper, merge.lower), merge.direction());
-        let Some(removal) = self.lock_removal(merge.work.readers, lower, gone).await? else {
+        let Some(removal) = self.lock_removal(merge.work.readers, [upper, lower], gone).await?
+        else {
             return Ok(Step::Changed);
         };
-        // Another host may have removed the upper layer since the last step. It has no guard then.
-        if gone == lower && !removal.children.contains(&upper) {
-            return self.admit(merge.work.readers, removal.exclusion).await.map(|()| Step::Changed);
-        }
         let is_done = self.is_empty(gone) && self.sizes_match(upper, lower);
         if !self.may_merge(merge) || !is_done {
             // A guest may have written or resized meanwhile.
@@ -88,7 +85,7 @@ impl Disks {
     /// change.
     pub(super) async fn remove_fork(&self, work: &mut Work<'_>, fork: FileId) -> Result<bool> {
         self.begin_step(work).await?;
-        let Some(removal) = self.lock_removal(work.readers, fork, fork).await? else {
+        let Some(removal) = self.lock_removal(work.readers, [fork, fork], fork).await? else {
             return Ok(false);
         };
         if !self.is_empty(fork) || self.inodes.current_ref(fork).layer.names > 0 {
@@ -107,15 +104,15 @@ impl Disks {
         *tree_of(&self.inodes.current_ref(layer)) == Tree::Empty
     }
 
-    /// Excludes the readers of `lowest`, and locks `gone`, which is that layer or its child, with
-    /// its neighbours. `None` after a concurrent change.
+    /// Excludes the readers of two layers, and locks both and the neighbours of `gone`, which is
+    /// one of them. `None` after a concurrent change.
     async fn lock_removal(
         &self,
         readers: &mut Readers,
-        lowest: FileId,
+        [upper, lower]: [FileId; 2],
         gone: FileId,
     ) -> Result<Option<Removal>> {
-        let Some(first) = self.exclude(readers, lowest, &[gone]).await? else { return Ok(None) };
+        let Some(first) = self.exclude(readers, lower, &[gone]).await? else { return Ok(None) };
         let layer = self.inodes.current_ref(gone).layer;
         let known = readers.family().and_then(|family| family.layers.get(&gone));
         let children: Vec<FileId> = match layer.only_child() {
@@ -124,8 +121,8 @@ impl Disks {
         };
         let parent = layer.below.map(FileId::from);
         drop(first);
-        let others: Vec<FileId> = children.iter().copied().chain(parent).chain([gone]).collect();
-        let Some(exclusion) = self.exclude(readers, lowest, &others).await? else {
+        let others: Vec<FileId> = children.iter().copied().chain(parent).chain([upper]).collect();
+        let Some(exclusion) = self.exclude(readers, lower, &others).await? else {
             return Ok(None);
         };
         let now = self.inodes.current_ref(gone).layer;
