@@ -165,9 +165,10 @@ impl Membership {
         }
     }
 
-    /// Fails at once if silence would not prove that this host is dead.
+    /// Fails at once if silence would not prove that this host is dead. It is on a second machine
+    /// then, which the volume does not admit.
     async fn ensure_silence_is_proof(&self, foreign: &Heartbeat) -> Result<()> {
-        self.ensure_exited(foreign).await?;
+        self.ensure_exited(foreign).await.map_err(|e| Error::new(Kind::Unsupported, e.what))?;
         let (slot, name) = (foreign.slot.0, &foreign.name);
         tracing::info!(
             event = "stranger",
