@@ -313,6 +313,13 @@ requests! {
         /// The snapshot.
         name: String,
     } -> reply::Done,
+    /// Delete a snapshot, even if a replica needs it.
+    DiscardSnapshot {
+        /// The disk.
+        path: String,
+        /// The snapshot.
+        name: String,
+    } -> reply::Done,
     /// Delete a snapshot, but not a later one of the same name. This is a separate request because
     /// an older daemon would ignore the ID.
     DeleteSnapshotWithId {
@@ -401,6 +408,9 @@ requests! {
         size: u64,
         /// When its space is allocated.
         provisioning: Provisioning,
+        /// The caller. The daemon replaces it by what it sees.
+        #[serde(default)]
+        pid: i32,
     } -> reply::Job,
     /// Tell an import how far the caller is.
     ReportImport {
@@ -421,6 +431,25 @@ requests! {
         /// The disk.
         path: String,
     } -> reply::Job,
+    /// Fail with the refusal that an operation would meet now.
+    Check {
+        /// The disk.
+        path: String,
+        /// The name of the operation (docs/states.md).
+        operation: String,
+        /// For `delete_snapshot`.
+        snapshot: Option<String>,
+    } -> reply::Done,
+    /// Keep a snapshot and its disk until the connection ends. After the reply, a `source::Ask`
+    /// with an offset reads as many bytes as its tag says, and one without ends the connection.
+    Hold {
+        /// The disk.
+        path: String,
+        /// The snapshot, which need not exist yet.
+        snapshot: String,
+        /// What belongs to the caller.
+        scratch: Option<transfer::Scratch>,
+    } -> reply::Done,
     /// The role and the snapshots of a disk.
     History {
         /// The disk.
@@ -523,6 +552,13 @@ requests! {
         /// Drop the rate limit of its source.
         lifts_rate: bool,
     } -> reply::Job,
+    /// Name the volume and the disk that will release the source of a disk.
+    PassSource {
+        /// The disk.
+        path: String,
+        /// Its source, of which only those two may differ.
+        source: Box<source::Description>,
+    } -> reply::Done,
     /// Turn all of a disk that has not arrived into zeroes.
     GiveUpSource {
         /// The disk.

@@ -71,8 +71,17 @@ impl ErrorKind {
 pub struct Failure {
     /// Its class.
     pub kind: ErrorKind,
+    /// The condition of a disk that has refused it, if one has.
+    pub condition: Option<String>,
     /// The reason, and advice.
     pub message: String,
+}
+
+impl Failure {
+    /// A failure without a condition.
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Failure {
+        Failure { kind, condition: None, message: message.into() }
+    }
 }
 
 /// The daemon's response.
@@ -90,7 +99,7 @@ pub enum Response {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Dialect {
-    /// An error may have the key `kind`.
+    /// An error may have the keys `kind` and `condition`.
     error_kind: bool,
     /// Spaces may precede the response.
     keepalive: bool,
@@ -129,7 +138,7 @@ impl Request {
                 _ => ErrorKind::Invalid,
             };
             // Released clients look for "unknown variant" in this text.
-            Failure { kind, message: format!("invalid request: {why}") }
+            Failure::new(kind, format!("invalid request: {why}"))
         });
         (request, serde_json::from_str(line).unwrap_or_default())
     }
@@ -143,23 +152,26 @@ impl Response {
 
     /// A failure.
     pub fn error(kind: ErrorKind, message: impl Into<String>) -> Response {
-        Response::Error(Failure { kind, message: message.into() })
+        Response::Error(Failure::new(kind, message))
     }
 
     /// A refusal.
     pub fn refused(kind: ErrorKind, message: impl Into<String>) -> Response {
-        Response::Refused(Failure { kind, message: message.into() })
+        Response::Refused(Failure::new(kind, message))
     }
 
     /// The line that a daemon sends.
     pub fn encode(self, dialect: Dialect) -> Vec<u8> {
-        let (key, value, kind) = match self {
-            Response::Ok(reply) => ("ok", reply, None),
-            Response::Error(why) => ("error", why.message.into(), Some(why.kind)),
-            Response::Refused(why) => ("refused", why.message.into(), Some(why.kind)),
+        let (key, why) = match self {
+            Response::Ok(reply) => return line(&Object::from_iter([("ok".into(), reply)])),
+            Response::Error(why) => ("error", why),
+            Response::Refused(why) => ("refused", why),
         };
-        let mut object = Object::from_iter([(key.to_owned(), value)]);
-        record::optional::put(&mut object, "kind", &kind.filter(|_| dialect.error_kind));
+        let mut object = Object::from_iter([(key.to_owned(), why.message.into())]);
+        if dialect.error_kind {
+            record::optional::put(&mut object, "kind", &Some(why.kind));
+            record::optional::put(&mut object, "condition", &why.condition);
+        }
         line(&object)
     }
 
@@ -170,7 +182,9 @@ impl Response {
             return Ok(Response::Ok(reply));
         }
         let kind: Option<ErrorKind> = record::take(&mut object, "kind")?;
+        let condition = record::take(&mut object, "condition")?;
         let failure = |message: String| Failure {
+            condition,
             kind: kind.unwrap_or_else(|| ErrorKind::of_older_daemon(&message)),
             message,
         };

@@ -105,6 +105,8 @@ pub struct Properties {
     pub is_raw: bool,
     /// The MiB that its guest reads while it boots.
     pub boot_trace: Vec<u32>,
+    /// The names and values of further attributes.
+    pub attributes: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 /// A source that a daemon reads.

@@ -24,7 +24,7 @@ names! {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Role {
-    /// Its kind.
+    /// Its kind. It comes first, where the core looks for it.
     pub kind: RoleKind,
     /// The other disk of a copy or move.
     pub peer: Option<Peer>,
@@ -38,6 +38,36 @@ pub struct Role {
     pub exports: Vec<Request>,
     /// The boot of the machine that had those exports.
     pub boot: Option<String>,
+    /// Those of a replica's original, without its attributes.
+    pub traits: Option<Traits>,
+    /// The role of a moved disk before, which its new disk gets.
+    pub before: Option<Box<Role>>,
+}
+
+/// What a disk is besides its contents and its identity. Streams and backups store this too.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Traits {
+    /// Its owner, group and permission bits.
+    pub access: (u32, u32, u32),
+    /// Its time of modification: seconds since 1970, and nanoseconds.
+    pub modified: (i64, u32),
+    /// Its space stays allocated.
+    pub is_thick: bool,
+    /// Several hosts may write it.
+    pub is_shared: bool,
+    /// The names and values of its ACL and of the attributes that users have set.
+    pub attributes: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+/// What the daemon removes if the holder of a snapshot dies.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Scratch {
+    /// The snapshot.
+    Snapshot,
+    /// A clone of it at this path, which the daemon makes.
+    Clone(String),
 }
 
 /// A disk of any volume.
@@ -110,6 +140,8 @@ pub enum Fill {
     },
     /// Take a snapshot.
     Snapshot(Version),
+    /// Replace its role. Unlike `SetRole`, this fails if the job has lost its locks.
+    Role(Box<Role>),
     /// Unlock it, so that it can be renamed. No further change follows.
     Release,
 }

@@ -17,9 +17,11 @@ use lunfs_api::reply::JobKind;
 use lunfs_api::request;
 use lunfs_api::transfer::Step;
 use lunfs_mover::disk::Disk;
+use lunfs_mover::disk_state::{Condition, Operation};
+use lunfs_mover::failure::is_refused_by;
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::plan::id_of;
-use lunfs_mover::{instant, pipeline};
+use lunfs_mover::{instant, overlay, pipeline};
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
@@ -102,11 +104,7 @@ impl Options {
         let age =
             (lunfs_host::now_ms() / 1000).saturating_sub_signed(disk.pin()?.metadata()?.mtime());
         let obstacles = [
-            (found.source_state.is_some(), "its data is not on the volume"),
-            (found.role.is_some(), "it is a replica, or part of a copy"),
-            (found.writer.flatten().is_some(), "it is in use"),
             (age < self.idle, "it was written too recently"),
-            (found.thick == Some(true), "it is thick"),
             (
                 found.snapshots.iter().any(|it| !it.snapshot.name.starts_with(SNAPSHOTS)),
                 "it has snapshots",
@@ -114,8 +112,33 @@ impl Options {
             (found.size == 0, "it is empty"),
         ];
         let obstacle = obstacles.into_iter().find_map(|(holds, why)| holds.then_some(why));
-        Ok((obstacle, found.allocated + found.kept.unwrap_or(0)))
+        let obstacle = if obstacle.is_some() { obstacle } else { refusal(disk)? };
+        Ok((obstacle, space_of(disk)?))
     }
+}
+
+/// Why the state of a disk does not admit it to the archive.
+fn refusal(disk: &Disk) -> Result<Option<&'static str>> {
+    let Err(error) = disk.check(Operation::Archive) else {
+        let features = disk.call(request::Info)?.properties.features.unwrap_or_default();
+        ensure!(features.iter().any(|it| it == "subextents"), "run `lunfs upgrade` first");
+        return Ok(overlay::ensure_no_overlay(disk).err().map(|_| "it is a backing file"));
+    };
+    let condition = Condition::ALL.iter().find(|it| is_refused_by(&error, **it));
+    Ok(Some(match condition.ok_or(error)? {
+        Condition::Incomplete => "its data is not on the volume",
+        Condition::Replica | Condition::Unfinished | Condition::Moved | Condition::Source => {
+            "it is a replica, or part of a copy"
+        }
+        Condition::Thick => "it is thick",
+        _ => "it is in use",
+    }))
+}
+
+/// The space that only a disk has.
+fn space_of(disk: &Disk) -> Result<u64> {
+    let found = disk.call(request::Disk { path: disk.path(), space: false })?;
+    Ok(found.allocated + found.kept.unwrap_or(0))
 }
 
 /// Archives each disk, even if another one fails.
@@ -137,6 +160,8 @@ pub fn run(settings: &Settings, options: &Options) -> Result<()> {
                     Some(settings.locked(repository, |lock| {
                         archive(disk, (repository, lock), options.rate)
                     })?);
+                // Its first and last MiB stay.
+                done.freed = done.freed.saturating_sub(space_of(disk).unwrap_or(0));
             }
             Ok(())
         });
@@ -145,7 +170,7 @@ pub fn run(settings: &Settings, options: &Options) -> Result<()> {
     }
     settings.print(&serde_json::json!({ "disks": all }), "")?;
     let failed = all.iter().filter(|done| done.error.is_some()).count();
-    ensure!(failed == 0, "{failed} of {} disks were not archived, and are as they were", all.len());
+    ensure!(failed == 0, "{failed} of {} disks were not archived, and keep their data", all.len());
     Ok(())
 }
 

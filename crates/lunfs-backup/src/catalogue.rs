@@ -7,6 +7,7 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
+use lunfs_api::transfer::Traits;
 use lunfs_host::sys::text::decode;
 use lunfs_restic::backend::Kind;
 use lunfs_restic::format::{Node, Snapshot};
@@ -71,6 +72,10 @@ pub struct Stored {
     pub named: Option<String>,
     /// The MiB that its guest reads while it boots.
     pub boot_trace: Vec<u32>,
+    /// Its lineage, by which its replicas accept the restored disk. 0.4.0 stores none.
+    pub lineage: Option<String>,
+    /// Likewise.
+    pub traits: Option<Traits>,
 }
 
 /// The size of a disk's chunks.

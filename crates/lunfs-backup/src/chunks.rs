@@ -73,13 +73,25 @@ fn part(round: u64, count: u64) -> Range<u64> {
 }
 
 impl Chunks<'_> {
-    /// Reads all that has data.
-    pub fn whole(&self) -> Result<Vec<Id>> {
+    /// Reads all that has data. What has not arrived from the disk's source is not fetched if that
+    /// is a backup with these chunks.
+    pub fn whole(&self, of_source: &[Id]) -> Result<Vec<Id>> {
         let mut tasks = vec![Task::Zero; self.size.div_ceil(self.chunk) as usize];
         for range in self.reader.changes(None, 0) {
             touch(&mut tasks, self.chunk, range?);
         }
         let mut ids = vec![Id::default(); tasks.len()];
+        let zero = zeroes(self.chunk);
+        for range in self.reader.absent().take(if of_source.is_empty() { 0 } else { usize::MAX }) {
+            let range = range?;
+            // A shrinking may have cut its last block short.
+            for at in range.at.div_ceil(self.chunk)..(range.end() - 1) / self.chunk {
+                let is_stored = |id: &&Id| **id == zero || self.index.has(BlobKind::Data, **id);
+                if let Some(id) = of_source.get(at as usize).filter(is_stored) {
+                    (tasks[at as usize], ids[at as usize]) = (Task::Keep, *id);
+                }
+            }
+        }
         self.work(tasks, &mut ids).map(|_| ids)
     }
 
@@ -142,7 +154,7 @@ impl Chunks<'_> {
         self.pace.admit(len)?;
         BUFFER.with_borrow_mut(|bytes| {
             bytes.resize(len as usize, 0);
-            pipeline::read(&self.reader.file, at, bytes)?;
+            self.reader.read(at, bytes)?;
             self.pace.advance(self.chunk, len);
             if len == self.chunk && is_blank(bytes) {
                 Ok(zero)

@@ -5,18 +5,21 @@
 
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStringExt as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use clap::{ArgGroup, Args};
 use lunfs_api::reply::JobKind;
-use lunfs_api::source::{Needed, Origin};
+use lunfs_api::source::{Origin, StoredDisk};
+use lunfs_api::transfer::{Scratch, Version};
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::Disk;
+use lunfs_mover::disk_state::Operation;
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::plan::{digest, id_of};
-use lunfs_mover::reader::{self, Reader};
+use lunfs_mover::reader::{self, Hold, Reader};
+use lunfs_mover::receive::last_received;
+use lunfs_mover::traits::{self, Scope};
 use lunfs_restic::format::{BlobKind, Node, Snapshot};
 use lunfs_restic::id::{Id, random};
 use lunfs_restic::index::Index;
@@ -33,7 +36,7 @@ use crate::monitor::Monitor;
 use crate::output::{self, size, warn};
 use crate::pin;
 use crate::settings::Settings;
-use crate::source::{Source, ensure_whole, running_domains};
+use crate::source::{Source, running_domains};
 
 /// Begins the names of the snapshots that backups keep.
 pub const SNAPSHOTS: &str = "lunfs-backup-";
@@ -200,7 +203,9 @@ impl Run<'_> {
         let (index, writer) = (self.index, Writer::new(self.index));
         let mut making = Making { index, writer, job: &job, snapshot: &snapshot, parent, made };
         let result = making.store(source, self.lock).inspect_err(|_| drop(making.writer.list()));
-        for disk in &source.disks {
+        // The snapshots of a replica are its original's.
+        for disk in source.disks.iter().filter(|it| !it.history().is_ok_and(|it| it.role.is_some()))
+        {
             let is_unwanted =
                 |name: &str| name.starts_with(&prefix) && (name == snapshot) != result.is_ok();
             if let Err(why) = disk.delete_snapshots(|version| is_unwanted(&version.name)) {
@@ -215,13 +220,13 @@ impl Run<'_> {
 impl Making<'_> {
     fn store(&mut self, source: &Source, lock: &Held<'_>) -> Result<()> {
         let (time, mut files) = (now(), Files::new());
-        self.made.frozen = source.snapshot(self.snapshot)?;
+        let held = self.freeze(source)?;
         let round = self.parent.as_ref().map_or(0, |(_, manifest)| manifest.round.wrapping_add(1));
         let mut manifest =
             Manifest { version: 1, round, is_frozen: self.made.frozen, ..Manifest::default() };
-        for disk in &source.disks {
+        for (disk, (name, _)) in source.disks.iter().zip(&held) {
             let (stored, node) = self
-                .disk(disk, round)
+                .disk(disk, &disk.version(name)?, round)
                 .with_context(|| format!("cannot back up {}", disk.shown()))?;
             files.insert(decode(&stored.path).into_vec(), node);
             manifest.disks.push(stored);
@@ -253,53 +258,71 @@ impl Making<'_> {
         Ok(())
     }
 
+    /// Holds the snapshot that stands for each disk: a new one, or the last of a replica.
+    fn freeze(&mut self, source: &Source) -> Result<Vec<(String, Hold)>> {
+        let (mut held, mut live) = (Vec::new(), Vec::new());
+        for disk in &source.disks {
+            disk.check(Operation::BackUp)?;
+            let (name, scratch) = match disk.history()?.role {
+                Some(_) => (last_received(disk)?.name, None),
+                None => (self.snapshot.into(), Some(Scratch::Snapshot)),
+            };
+            live.extend(scratch.is_some().then_some(disk));
+            held.push((name.clone(), Hold::new(disk, &name, scratch)?));
+        }
+        self.made.frozen = source.snapshot(&live, self.snapshot)?;
+        Ok(held)
+    }
+
     fn small(&self, bytes: &[u8]) -> Result<Node> {
         let content = bytes.chunks(1 << 20).map(|part| self.writer.add(BlobKind::Data, part));
         let content = Some(content.collect::<Result<_>>()?);
         Ok(Node { mode: 0o600, size: bytes.len() as u64, content, ..Node::default() })
     }
 
-    fn disk(&mut self, disk: &Disk, round: u64) -> Result<(Stored, Node)> {
-        let (stored, node) = match disk.source()? {
-            Some(source) => self.unarrived(disk, source)?,
-            None => self.read(disk, round)?,
+    fn disk(&mut self, disk: &Disk, version: &Version, round: u64) -> Result<(Stored, Node)> {
+        let (serial, is_raw, mut traits) =
+            (disk.serial()?, disk.is_raw()?, traits::of(disk, Scope::Other)?);
+        let (path, boot_trace, lineage) =
+            (disk.shown(), disk.boot_trace()?, disk.ensure_lineage()?);
+        let needed = disk.source()?;
+        // The current state of a replica says nothing about its snapshot.
+        let is_unchanged =
+            version.name == self.snapshot && needed.as_ref().is_some_and(|it| it.is_unchanged);
+        let source = match needed.and_then(|it| it.description).map(|it| it.origin) {
+            Some(Origin::Backup(stored)) => Some(stored),
+            _ => None,
         };
-        let (serial, is_raw, found) = (disk.serial()?, disk.is_raw()?, disk.pin()?.metadata()?);
-        let (uid, gid, mode) = (found.uid(), found.gid(), found.mode() & 0o777);
-        let (path, boot_trace) = (disk.shown(), disk.boot_trace()?);
-        Ok((Stored { path, serial, is_raw, boot_trace, ..stored }, Node { uid, gid, mode, ..node }))
-    }
-
-    /// An archived disk is in the repository already, so its backup recalls nothing.
-    fn unarrived(&self, disk: &Disk, source: Needed) -> Result<(Stored, Node)> {
-        let stored = || {
-            let Origin::Backup(it) = source.description.filter(|_| source.is_unchanged)?.origin
-            else {
-                return None;
+        let (stored, node) =
+            match source.as_ref().filter(|_| is_unchanged).and_then(|it| self.as_stored(it)) {
+                Some(same) => same,
+                None => self.read(disk, version, source, round)?,
             };
-            let node = self
-                .index
-                .node(pin::id(&it.tree).ok()?, decode(&it.path).as_encoded_bytes())
-                .ok()?;
-            let is_whole =
-                node.content.iter().flatten().all(|id| self.index.has(BlobKind::Data, *id));
-            is_whole.then_some((Stored { chunk: it.chunk, ..Stored::default() }, node))
-        };
-        stored().with_context(|| {
-            format!(
-                "not all of its data is on the volume: run `lunfs disk fill {}` first",
-                disk.shown()
-            )
-        })
+        traits.modified = traits.modified.min(version.created);
+        let ((uid, gid, mode), lineage, traits) = (traits.access, Some(lineage), Some(traits));
+        let stored = Stored { path, serial, is_raw, boot_trace, lineage, traits, ..stored };
+        Ok((stored, Node { uid, gid, mode: mode & 0o777, ..node }))
     }
 
-    fn read(&mut self, disk: &Disk, round: u64) -> Result<(Stored, Node)> {
+    /// A source that is whole in this repository, so a backup of an archived disk recalls nothing.
+    fn as_stored(&self, it: &StoredDisk) -> Option<(Stored, Node)> {
+        let node =
+            self.index.node(pin::id(&it.tree).ok()?, decode(&it.path).as_encoded_bytes()).ok()?;
+        let is_whole = node.content.iter().flatten().all(|id| self.index.has(BlobKind::Data, *id));
+        is_whole.then_some((Stored { chunk: it.chunk, ..Stored::default() }, node))
+    }
+
+    fn read(
+        &mut self,
+        disk: &Disk,
+        version: &Version,
+        source: Option<StoredDisk>,
+        round: u64,
+    ) -> Result<(Stored, Node)> {
         reader::sweep(disk);
-        let (lineage, version) = (disk.ensure_lineage()?, disk.version(self.snapshot)?);
-        let (size, reader) = (version.size, &Reader::open(disk, &version)?);
-        if !disk.is_raw()? {
-            ensure_whole(&reader.file)?;
-        }
+        let (lineage, size, reader) =
+            (disk.ensure_lineage()?, version.size, &Reader::open(disk, version)?);
+        ensure!(reader.needed_files()?.is_empty(), "it is an image with a backing or data file");
         let (chunk, index, writer) = (chunk_for(size)?, self.index, &self.writer);
         let chunks = Chunks { reader, size, chunk, index, writer, pace: &self.job.pace };
         let changed = self
@@ -314,8 +337,12 @@ impl Making<'_> {
             ));
             self.made.mismatch = true;
         }
-        let content = Some(chunks.content(changed.flatten().map_or_else(|| chunks.whole(), Ok)?)?);
-        let stored = Stored { version: id_of(&lineage, &version), chunk, ..Stored::default() };
+        let of_source = source.filter(|it| it.chunk == chunk).and_then(|it| {
+            Some(catalogue::chunks(index, pin::id(&it.tree).ok()?, (&it.path, chunk)).ok()?.1)
+        });
+        let whole = || chunks.whole(&of_source.unwrap_or_default());
+        let content = Some(chunks.content(changed.flatten().map_or_else(whole, Ok)?)?);
+        let stored = Stored { version: id_of(&lineage, version), chunk, ..Stored::default() };
         Ok((stored, Node { size, content, ..Node::default() }))
     }
 

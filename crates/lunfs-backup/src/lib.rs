@@ -92,6 +92,7 @@ pub fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             output::warn(&format!("{error:#}"));
+            lunfs_mover::failure::print_json(&error);
             ExitCode::FAILURE
         }
     }

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use lunfs_api::backup::{FILE, Monitored};
+use lunfs_host::sys::replace::{Outlives, replace};
 
 /// The backups of this run. They replace those of the last one.
 pub struct Monitor {
@@ -28,13 +29,10 @@ impl Monitor {
     /// Changes the entry of a name, or all.
     pub fn note(&mut self, name: Option<&str>, change: impl Fn(&mut Monitored)) -> Result<()> {
         self.all.iter_mut().filter(|it| name.is_none_or(|name| it.name == name)).for_each(change);
-        let (new, bytes) = (format!("{FILE}.new"), serde_json::to_vec(&self.all)?);
+        let bytes = serde_json::to_vec(&self.all)?;
         let write = || {
             Path::new(FILE).parent().map(fs::create_dir_all).transpose()?;
-            fs::write(&new, bytes)?;
-            // Before the rename, or a crash could leave an empty file, which expects nothing.
-            fs::File::open(&new)?.sync_all()?;
-            fs::rename(&new, FILE)
+            replace(Path::new(FILE), &bytes, Outlives::Boot)
         };
         self.is_on.then(write).transpose().map(drop).with_context(|| format!("cannot write {FILE}"))
     }

@@ -64,5 +64,5 @@ pub fn mover(rate: Option<u64>) -> Options {
             drop(write!(io::stderr(), "{:24}\r", line.unwrap_or_default()));
         }
     };
-    Options { rate, offload: false, display: Some(Arc::new(display)) }
+    Options { rate, display: Some(Arc::new(display)), ..Options::default() }
 }

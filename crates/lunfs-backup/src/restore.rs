@@ -3,21 +3,23 @@
 //! Each disk is filled as `NAME.partial`, with a role that keeps users away. All get their names
 //! only when all are complete. An instant or mounted disk has the backup as its source instead.
 
-use std::fs::{self, Permissions};
+use std::fs::{self};
 use std::io::Write as _;
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lunfs_api::reply::JobKind;
 use lunfs_api::source::{Origin, Properties, SourceState, StoredDisk};
-use lunfs_api::transfer::{Peer, Role, RoleKind, Step, Version};
+use lunfs_api::transfer::{Peer, Role, RoleKind, Step, Traits, Version};
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::{Disk, LINEAGE_XATTR};
 use lunfs_mover::job::{Disks, Job};
+use lunfs_mover::pipeline::Piece;
 use lunfs_mover::plan::{Delta, TEMPORARY, digest, plan};
 use lunfs_mover::target::{self, Target};
+use lunfs_mover::traits::{self, Scope};
 use lunfs_mover::{instant, pipeline};
 use lunfs_restic::format::{BlobKind, Node};
 use lunfs_restic::id::Id;
@@ -29,9 +31,6 @@ use crate::catalogue::{self, Backup, DEFINITION, Manifest, NVRAM, Stored, zeroes
 use crate::output;
 use crate::pin::{self, Pins};
 use crate::settings::Settings;
-
-/// The free space is checked after this many bytes, and must exceed them.
-const ROOM: u64 = 64 << 20;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -204,11 +203,16 @@ impl Restore<'_> {
         let defined = define()?;
         unnamed.iter().try_for_each(|(_, new)| new.partial().rename(new))?;
         // Last: after a crash before this, the same command finds them by their roles.
-        for (_, new) in targets {
+        for (stored, new) in targets {
             new.delete_snapshots(|_| true)?;
-            new.set_xattr(LINEAGE_XATTR, None)?;
+            new.set_xattr(LINEAGE_XATTR, stored.lineage.as_deref().map(str::as_bytes))?;
         }
-        targets.iter().try_for_each(|(_, new)| new.set_role(None, None)).map(|()| defined)
+        targets.iter().try_for_each(|(_, new)| new.set_role(None, None))?;
+        targets
+            .iter()
+            .filter_map(|(_, new)| traits::allocate(new, false))
+            .for_each(|why| output::warn(&why));
+        Ok(defined)
     }
 
     /// The same for disks with a source. An unchanged one that an earlier run has made stays.
@@ -233,14 +237,21 @@ impl Restore<'_> {
         let defined = define()?;
         for (stored, new, node) in missing {
             let source = pins.add((self.backup, stored), new)?;
+            let is_kept = *state == SourceState::Filling;
+            let lineage = stored.lineage.clone().filter(|_| is_kept);
             let properties = Properties {
                 state: state.clone(),
                 access: Some((node.uid, node.gid, node.mode)),
                 serial: Some(stored.serial.clone()),
                 is_raw: stored.is_raw,
                 boot_trace: stored.boot_trace.clone(),
+                attributes: Vec::from_iter(lineage.map(|it| (LINEAGE_XATTR.into(), it.into()))),
             };
             instant::create((new, &source), properties, || pins.remove(&source))?;
+            if let Some(all) = stored.traits.as_ref().filter(|_| is_kept) {
+                traits::apply(all, new, Scope::Other)?;
+                new.call(lunfs_api::request::Sync)?;
+            }
         }
         Ok(defined)
     }
@@ -274,19 +285,26 @@ impl Restore<'_> {
         let version =
             [Version { name: format!("{TEMPORARY}restore"), created: (0, 0), size: node.size }];
         let fill = || {
-            let mut target = Target::new(partial, &job, &lineage);
+            let mut target = Target::new(partial, &job, &lineage)?;
             for delta in plan(&lineage, &version, &version, &target.state()?) {
                 self.write(&mut target, &delta, (&ids, stored.chunk))?;
             }
-            std::os::unix::fs::chown(partial.pin()?, Some(node.uid), Some(node.gid))?;
-            fs::set_permissions(partial.pin()?, Permissions::from_mode(node.mode & 0o777))?;
+            match &stored.traits {
+                Some(all) => traits::apply(all, partial, Scope::Other)?,
+                None => {
+                    let known =
+                        Traits { access: (node.uid, node.gid, node.mode), ..Traits::default() };
+                    traits::set_access(&known, partial, Scope::Other)?;
+                }
+            }
             partial.set_identity(Some(stored.serial.clone()), stored.is_raw)?;
             partial.set_boot_trace(&stored.boot_trace)?;
             target.complete()
         };
         let shown = partial.shown();
-        let filled =
-            fill().with_context(|| format!("{shown} is unfinished (the same command resumes it)"));
+        let filled = fill().with_context(|| {
+            format!("{shown} is unfinished (the same command resumes it; or delete it)")
+        });
         job.end(filled, format!("{shown} is complete")).map(drop)
     }
 
@@ -296,7 +314,7 @@ impl Restore<'_> {
         delta: &Delta,
         (ids, chunk): (&[Id], u64),
     ) -> Result<()> {
-        let (zero, pace, disk) = (zeroes(chunk), &target.job.pace, target.disk.clone());
+        let (zero, pace) = (zeroes(chunk), &target.job.pace);
         let chunks = || {
             (0..)
                 .map(|it| it * chunk)
@@ -310,17 +328,12 @@ impl Restore<'_> {
                 let bytes = self.index.read(BlobKind::Data, *id)?;
                 let len = chunk.min(delta.version.size - at);
                 ensure!(bytes.len() as u64 == len, "a chunk has another size: use restic");
-                pipeline::write_sparse(&to.file, at, &bytes)?;
+                let write = || pipeline::write_sparse(&to.file, at, &bytes);
+                to.room.spend(Piece { at, len, has_data: true }, write)?;
                 pace.advance(chunk, len);
                 Ok(at + len)
             };
-            let has_room = |(item, count): (_, u64)| {
-                (count * chunk % ROOM == ROOM - chunk)
-                    .then(|| target::ensure_room(&disk, ROOM))
-                    .transpose()
-                    .map(|_| item)
-            };
-            pipeline::run(chunks().zip(0..).map(has_room), write, |end| progress.reach(end))
+            pipeline::run(chunks().map(Ok), write, |end| progress.reach(end))
         })
     }
 

@@ -141,10 +141,10 @@ impl Source {
         Ok(Source { disks, domain: Some(domain) })
     }
 
-    /// Snapshots all disks under one name. Returns whether the guest's file systems were frozen.
-    pub fn snapshot(&self, name: &str) -> Result<bool> {
+    /// Snapshots these disks under one name. Returns whether the guest's file systems were frozen.
+    pub fn snapshot(&self, disks: &[&Disk], name: &str) -> Result<bool> {
         let mut mounts: BTreeMap<_, Vec<&Disk>> = BTreeMap::new();
-        self.disks.iter().for_each(|disk| mounts.entry(disk.mount.device).or_default().push(disk));
+        disks.iter().for_each(|disk| mounts.entry(disk.mount.device).or_default().push(disk));
         let running = self.domain.as_ref().filter(|domain| domain.is_running);
         let frozen =
             running.filter(|it| it.has_agent).map(|it| Still::new(it, "domfsfreeze", "domfsthaw"));
@@ -192,19 +192,4 @@ impl Drop for Still {
         // It has printed its own errors.
         drop(self.0.wait());
     }
-}
-
-/// Refuses a qcow2 image whose data is partly in other files.
-pub fn ensure_whole(image: &std::fs::File) -> Result<()> {
-    let mut header = [0; 80];
-    if std::os::unix::fs::FileExt::read_exact_at(image, &mut header, 0).is_ok()
-        && header.starts_with(b"QFI\xfb")
-    {
-        let has_data_file = header[7] >= 3 && header[79] & 4 != 0;
-        ensure!(
-            header[8..16] == [0; 8] && !has_data_file,
-            "it is an image with a backing or data file"
-        );
-    }
-    Ok(())
 }

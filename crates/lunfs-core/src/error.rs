@@ -2,6 +2,7 @@
 
 use lunfs_format::{BlockNo, Damage, DecodeError};
 
+use crate::disk_state::Fact;
 use crate::env::IoError;
 
 /// The class of an error.
@@ -72,6 +73,8 @@ pub struct Error {
     pub kind: Kind,
     /// The message.
     pub what: String,
+    /// The part of a disk's state that has refused the operation, which has changed nothing.
+    pub refusal: Option<Box<Fact>>,
     /// The block whose read has caused it, if that may be damaged.
     pub(crate) suspect: Option<Box<Damage>>,
 }
@@ -82,7 +85,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 impl Error {
     /// Creates an error with a message.
     pub fn new(kind: Kind, what: impl Into<String>) -> Error {
-        Error { kind, what: what.into(), suspect: None }
+        Error { kind, what: what.into(), refusal: None, suspect: None }
     }
 
     /// Neither copy of the superblock is usable.

@@ -6,6 +6,7 @@
 //! | module | owns |
 //! |---|---|
 //! | `env`, `error`, `types`, `counters`, `waits` | environment traits, errors, plain values |
+//! | `disk_state` | the state of a disk, and which operations it admits (R36) |
 //! | `lifecycle`, `interrupt` | mount phase, operations and tasks in flight, signals |
 //! | `ha` | named locks, their guard and placement, as pure decisions (R30) |
 //! | `budget` | the memory that all caches of maps share |
@@ -34,7 +35,7 @@
 //! identity or fence, and `check` is the checker, which shares with the layers only the reading of
 //! a journal without headers.
 //!
-//! Rules R1..R33 and write ordering: docs/protocol.md.
+//! Rules R1..R36 and write ordering: docs/protocol.md.
 #![forbid(unsafe_code)]
 
 mod base;
@@ -46,6 +47,7 @@ mod damage;
 mod data;
 mod device;
 mod directory;
+pub mod disk_state;
 pub mod env;
 mod error;
 pub mod export;
@@ -98,7 +100,7 @@ pub use file::attributes::{ANY_FORMAT_XATTR, BOOT_XATTR, DISKS_XATTR, GUEST_XATT
 pub use file::freeing::RunningFree;
 pub use file::openers::Sharing;
 pub use file::privileges::Writer;
-pub use file::role::{OFFLOAD_XATTR, ROLE_XATTR};
+pub use file::state::{NEEDED_BY_XATTR, OFFLOAD_XATTR, ROLE_XATTR};
 pub use format::{FormatOptions, ensure_may_write, format_volume, read_superblock};
 pub use grow::{ensure_may_grow, grow_unmounted};
 pub use inode::Inodes;

@@ -19,6 +19,7 @@ mod data_sync;
 mod deleted;
 mod direct_io;
 mod disk_space;
+mod disk_states;
 mod disks;
 mod edge_cases;
 mod exclusive_access;

@@ -18,9 +18,27 @@ fn a_later_snapshot_of_the_same_name_is_spared() {
             let first = create().await;
             b.disks.delete_snapshot(disk, b"s").await.expect("delete");
             let second = create().await;
-            let spared = a.disks.delete_snapshot_from(disk, b"s", first).await;
+            let spared = a
+                .disks
+                .delete_snapshot_from(
+                    disk,
+                    b"s",
+                    Some(first),
+                    lunfs_core::disk_state::Operation::DeleteSnapshot,
+                )
+                .await;
             assert_eq!(spared.map_err(|e| e.kind), Err(Kind::NotFound));
-            assert_eq!(a.disks.delete_snapshot_from(disk, b"s", second).await, Ok(()));
+            assert_eq!(
+                a.disks
+                    .delete_snapshot_from(
+                        disk,
+                        b"s",
+                        Some(second),
+                        lunfs_core::disk_state::Operation::DeleteSnapshot
+                    )
+                    .await,
+                Ok(())
+            );
             assert_eq!(b.disks.snapshots(disk).await, Ok(Vec::new()));
         })
         .await;

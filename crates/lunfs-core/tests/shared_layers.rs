@@ -171,7 +171,10 @@ fn describing_a_running_disk_leaves_its_locks_alone() {
         assert_eq!(counts(), before);
         assert_eq!((found.user, found.snapshots.len()), (Some(a.me()), 3));
         assert_eq!(found.space.referenced, Some(BLOCKS));
-        assert_eq!(found, status(a, d).await);
+        assert_eq!(
+            found,
+            lunfs_core::DiskStatus { state: found.state.clone(), ..status(a, d).await }
+        );
     });
 }
 

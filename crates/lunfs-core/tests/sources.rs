@@ -279,7 +279,7 @@ fn an_archived_disk_frees_its_space_and_only_a_writer_recalls_it() {
         );
         let found = status(a, d).await;
         assert!(found.is_incomplete && found.snapshots.is_empty());
-        assert_eq!(found.space.kept / 64, 5);
+        assert_eq!(found.space.kept / 64, 4);
         assert_eq!(a.files.getattr(d).await.expect("getattr").mtime, mtime);
         assert!(a.disks.source_of(d).await.expect("a source").is_some_and(|it| it.is_unchanged));
         remote.is_down.set(false);

@@ -12,7 +12,7 @@ pub struct HostError {
     message: String,
     source: Option<io::Error>,
     is_timeout: bool,
-    daemon_kind: Option<ErrorKind>,
+    failure: Option<Box<Failure>>,
 }
 
 /// Result of this crate.
@@ -27,7 +27,7 @@ impl From<PathError> for HostError {
 impl HostError {
     /// An error that no system call caused.
     pub fn new(message: impl Into<String>) -> HostError {
-        HostError { message: message.into(), source: None, is_timeout: false, daemon_kind: None }
+        HostError { message: message.into(), source: None, is_timeout: false, failure: None }
     }
 
     /// An error that a system call caused.
@@ -37,7 +37,7 @@ impl HostError {
 
     /// Whether a daemon has responded with a failure, of any kind.
     pub fn is_refusal(&self) -> bool {
-        self.daemon_kind.is_some()
+        self.failure.is_some()
     }
 
     /// A peer did not respond in time.
@@ -47,12 +47,17 @@ impl HostError {
 
     /// A daemon has responded with a failure.
     pub fn of_daemon(failure: Failure) -> HostError {
-        HostError { daemon_kind: Some(failure.kind), ..HostError::new(failure.message) }
+        HostError { failure: Some(Box::new(failure.clone())), ..HostError::new(failure.message) }
+    }
+
+    /// The failure with which a daemon has responded.
+    pub fn failure(&self) -> Option<&Failure> {
+        self.failure.as_deref()
     }
 
     /// Whether a daemon has responded with a failure of this kind.
     pub fn is_reply(&self, kind: &ErrorKind) -> bool {
-        self.daemon_kind.as_ref() == Some(kind)
+        self.failure().is_some_and(|failure| failure.kind == *kind)
     }
 
     /// Whether the operation timed out, which leaves its outcome unknown.

@@ -3,9 +3,11 @@
 //! The copy is called `NAME.partial` until it is complete. It loses its role last, so a repeated
 //! command finds it under either name.
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{History, RoleKind, Step, Version};
+use lunfs_core::disk_state::Operation;
+use lunfs_host::sys::text::decode;
 
 use crate::disk::{Disk, LINEAGE_XATTR};
 use crate::job::{Disks, Job, Options, Summary};
@@ -13,6 +15,7 @@ use crate::mirror::{self, Mirror, has_role, prefix_for, role_for};
 use crate::plan::TEMPORARY;
 use crate::reader;
 use crate::target::{self, Target};
+use crate::traits::{self, Scope};
 
 /// What to copy.
 pub struct Order<'a> {
@@ -24,6 +27,8 @@ pub struct Order<'a> {
     pub to: &'a Disk,
     /// Its earlier snapshots too.
     pub with_snapshots: bool,
+    /// Its owner, time, provisioning and sharing too. Otherwise the copy is like a new disk.
+    pub with_traits: bool,
 }
 
 /// Makes the copy, or finishes it.
@@ -35,38 +40,46 @@ pub fn copy(order: &Order<'_>, options: &Options) -> Result<Summary> {
         .history()
         .is_ok_and(|it| is_complete(&it) && has_role(&it, &RoleKind::Copying, &history.id))
     {
-        return finish(source, to).map(|()| Summary::default());
+        return finish(source, to)
+            .map(|()| Summary { warning: traits::allocate(to, false), ..Summary::default() });
     }
     to.ensure_free()?;
     let last = snapshot.map(|name| source.version(name)).transpose()?;
-    if let Some(role) = history.role.as_ref().filter(|_| last.is_none()) {
-        return Err(target::refusal(source, role));
+    if last.is_none() {
+        source.check(Operation::Snapshot)?;
     }
-    source.ensure_arrived()?;
     let (lineage, partial) = (source.ensure_lineage()?, to.partial());
     target::create(&partial, &lineage, &role_for(RoleKind::Copying, source, &history))?;
     let job = Job::start(JobKind::Copy, &Disks::Fills(&partial, Some(source)), options)?;
-    let done = Mirror::new(source, Target::new(&partial, &job, &lineage))
-        .and_then(|mirror| fill(mirror, order, last));
-    let done = done.with_context(|| unfinished(&partial));
+    let done = Target::new(&partial, &job, &lineage)
+        .and_then(|target| fill(Mirror::new(source, target)?, order, last));
     job.end(done, format!("{} is a copy of {}", to.shown(), source.shown()))
+        .map_err(|error| mirror::failed(error, source, to, &RoleKind::Copying))
 }
 
 fn fill(mut mirror: Mirror<'_>, order: &Order<'_>, last: Option<Version>) -> Result<()> {
-    let Order { source, to, with_snapshots, snapshot } = *order;
+    let Order { source, to, with_snapshots, snapshot, with_traits } = *order;
     reader::sweep(source);
     let last = last.map_or_else(|| source.snapshot(&mirror.prefix), Ok)?;
+    let mut traits = traits::of(source, Scope::Other)?;
+    traits.modified = traits.modified.min(last.created);
+    mirror.is_thick = with_traits && traits.is_thick;
     let is_wanted =
         |it: &Version| with_snapshots && (snapshot.is_none() || it.created <= last.created);
     mirror.reach(&last, is_wanted, Step::Copying)?;
     let partial = &mirror.target.disk;
+    if with_traits {
+        traits::apply(&traits, partial, Scope::Other)?;
+    }
     partial.delete_snapshots(|it| it.name.starts_with(TEMPORARY) || !is_wanted(it))?;
     partial.set_identity(None, source.is_raw()?)?;
     partial.set_boot_trace(&source.boot_trace()?)?;
     mirror.target.complete()?;
     mirror.target.release()?;
     partial.rename(to)?;
-    finish(source, to)
+    finish(source, to)?;
+    mirror.target.job.warn(traits::allocate(to, mirror.was_allocated));
+    Ok(())
 }
 
 fn finish(source: &Disk, to: &Disk) -> Result<()> {
@@ -77,15 +90,16 @@ fn finish(source: &Disk, to: &Disk) -> Result<()> {
     to.set_role(None, None)
 }
 
-/// Says what is left after a failure.
-pub(crate) fn unfinished(partial: &Disk) -> String {
-    format!(
-        "{} is unfinished (the same command resumes it, and with --abort removes it)",
-        partial.shown()
-    )
-}
-
 /// Removes what an unfinished copy has left.
 pub fn abort(source: &Disk, to: &Disk) -> Result<()> {
     mirror::abort(source, to, &RoleKind::Copying)
+}
+
+/// Deletes the snapshots that were taken for an unfinished disk, after that was deleted.
+pub fn forget(deleted: &History) -> Result<()> {
+    let role =
+        deleted.role.clone().filter(|it| matches!(it.kind, RoleKind::Copying | RoleKind::Incoming));
+    let Some(peer) = role.and_then(|role| role.peer) else { return Ok(()) };
+    let source = Disk::find(decode(&peer.path).as_ref())?;
+    source.delete_snapshots(|version| version.name.starts_with(&prefix_for(deleted)))
 }

@@ -9,17 +9,20 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use lunfs_api::request::{self, SnapshotName};
 use lunfs_api::source::Needed;
 use lunfs_api::transfer::{History, Role, Version};
 use lunfs_api::{Call, ErrorKind};
+use lunfs_core::disk_state::Operation;
 use lunfs_core::{ANY_FORMAT_XATTR, BOOT_XATTR, RAW_XATTR};
 use lunfs_host::sys::text::{encode, hex};
 use lunfs_host::sys::trusted_path::PinnedPath;
 use lunfs_host::{HostError, Mount, control, random_bytes};
 use rustix::fs::{self, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
+
+use crate::failure::refused;
 
 /// The attribute with a disk's lineage.
 pub const LINEAGE_XATTR: &[u8] = b"trusted.lunfs-lineage";
@@ -44,12 +47,22 @@ pub fn is_reply(error: &anyhow::Error, kind: &ErrorKind) -> bool {
 
 /// Sends a request.
 pub fn call<C: Call>(mount: &Mount, request: C) -> Result<C::Reply> {
-    match control::call(mount, request) {
-        Err(error) if error.is_reply(&ErrorKind::UnknownRequest) => {
-            bail!("the daemon of {0} is too old: run `lunfs restart {0}`", encode(&mount.point))
-        }
-        reply => Ok(reply?),
+    control::call(mount, request).map_err(|error| explain(mount, error))
+}
+
+/// Adds advice if the daemon does not know a request.
+pub(crate) fn explain(mount: &Mount, error: HostError) -> anyhow::Error {
+    if !error.is_reply(&ErrorKind::UnknownRequest) {
+        return error.into();
     }
+    let why =
+        format!("the daemon of {0} is too old: run `lunfs restart {0}`", encode(&mount.point));
+    refused(ErrorKind::UnknownRequest, why)
+}
+
+/// `prefix` and a random suffix.
+pub fn unique(prefix: &str) -> String {
+    format!("{prefix}{}", hex(&random_bytes::<4>()))
 }
 
 impl Disk {
@@ -89,8 +102,16 @@ impl Disk {
     }
 
     /// Its directory.
-    pub(crate) fn dir(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    /// The files beside it, and itself, whose names are wanted. An unreadable directory has none.
+    pub(crate) fn siblings(&self, is_wanted: impl Fn(&[u8]) -> bool) -> Vec<Disk> {
+        let entries = std::fs::read_dir(self.dir()).into_iter().flatten().flatten();
+        let files = entries.filter(|it| it.file_type().is_ok_and(|kind| kind.is_file()));
+        let names = files.map(|it| it.file_name()).filter(|it| is_wanted(it.as_encoded_bytes()));
+        names.map(|name| self.sibling(name)).collect()
     }
 
     /// Sends a request to its daemon.
@@ -108,7 +129,8 @@ impl Disk {
 
     /// Fails if anything has its name.
     pub fn ensure_free(&self) -> Result<()> {
-        ensure!(!self.exists()?, "{} exists: give another name", self.shown());
+        let why = format!("{} exists; nothing was done: give another name", self.shown());
+        ensure!(!self.exists()?, refused(ErrorKind::Exists, why));
         Ok(())
     }
 
@@ -156,14 +178,15 @@ impl Disk {
         self.call(request::SourceOf { path: self.path() })
     }
 
-    /// Fails unless all its data is on the volume.
-    pub fn ensure_arrived(&self) -> Result<()> {
-        let shown = self.shown();
-        ensure!(
-            self.source()?.is_none(),
-            "not all data of {shown} is on the volume: run `lunfs disk fill {shown}` first"
-        );
-        Ok(())
+    /// Fails with the refusal that an operation would meet now.
+    pub fn check(&self, operation: Operation) -> Result<()> {
+        let (path, operation) = (self.path(), operation.name().into());
+        self.call(request::Check { path, operation, snapshot: None }).map(drop)
+    }
+
+    /// The space of its volume.
+    pub fn space(&self) -> Result<fs::StatVfs> {
+        fs::fstatvfs(&*self.dir).with_context(|| format!("cannot access {}", self.shown()))
     }
 
     /// The MiB that its guest reads while it boots.
@@ -181,7 +204,9 @@ impl Disk {
     /// The snapshot of this name.
     pub fn version(&self, name: &str) -> Result<Version> {
         let found = self.history()?.versions.into_iter().find(|version| version.name == name);
-        found.with_context(|| format!("{} has no snapshot {name:?}", self.shown()))
+        found.ok_or_else(|| {
+            refused(ErrorKind::NotFound, format!("{} has no snapshot {name:?}", self.shown()))
+        })
     }
 
     /// Sets or removes its role, durably.
@@ -193,16 +218,20 @@ impl Disk {
 
     /// Takes a snapshot whose name is `prefix` and a random suffix.
     pub fn snapshot(&self, prefix: &str) -> Result<Version> {
-        let name = format!("{prefix}{}", hex(&random_bytes::<4>()));
-        let all = vec![SnapshotName { path: self.path(), name: name.clone() }];
+        self.snapshot_as(&unique(prefix))
+    }
+
+    /// Takes a snapshot.
+    pub fn snapshot_as(&self, name: &str) -> Result<Version> {
+        let all = vec![SnapshotName { path: self.path(), name: name.into() }];
         self.call(request::CreateSnapshots { all })?;
-        self.version(&name)
+        self.version(name)
     }
 
     /// Deletes the snapshots for which `is_unwanted` holds.
     pub fn delete_snapshots(&self, is_unwanted: impl Fn(&Version) -> bool) -> Result<()> {
         for Version { name, .. } in self.history()?.versions.into_iter().filter(is_unwanted) {
-            self.call(request::DeleteSnapshot { path: self.path(), name })?;
+            self.call(request::DiscardSnapshot { path: self.path(), name })?;
         }
         Ok(())
     }
@@ -244,7 +273,8 @@ impl Disk {
         }
     }
 
-    pub(crate) fn xattr(&self, name: &[u8]) -> Result<Option<Vec<u8>>> {
+    /// The value of an attribute.
+    pub fn xattr(&self, name: &[u8]) -> Result<Option<Vec<u8>>> {
         let mut value = vec![0; XATTR_MAX];
         match fs::getxattr(&*self.pin()?, name, &mut value) {
             Ok(len) => Ok(Some(value[..len].into())),

@@ -10,15 +10,19 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use lunfs_api::source::{Description, Origin, Properties, SourceState};
 use lunfs_api::{Call, request};
+use lunfs_core::NEEDED_BY_XATTR;
 use lunfs_host::sys::text::{decode, hex};
 use lunfs_host::{HostError, control, random_bytes};
 use rustix::fs::OFlags;
 
 use crate::disk::Disk;
 use crate::import::data_from;
+use crate::job::Options;
 use crate::plan::digest;
+use crate::room::{Room, space_of};
 use crate::supply::{Image, volume_of};
-use crate::{pipeline, target};
+use crate::traits::{self, Scope};
+use crate::{overlay, pipeline, reader};
 
 const DIRECTORY: &str = ".lunfs/sources";
 
@@ -66,19 +70,41 @@ pub fn create(
 }
 
 /// Makes a copy of a disk or its snapshot that is usable at once.
-pub fn copy((source, snapshot): (&Disk, Option<&str>), to: &Disk, rate: Option<u64>) -> Result<()> {
+pub fn copy((source, snapshot): (&Disk, Option<&str>), to: &Disk, options: &Options) -> Result<()> {
     to.ensure_free()?;
-    if let Some(role) = source.history()?.role.filter(|_| snapshot.is_none()) {
-        return Err(target::refusal(source, &role));
-    }
-    let clone = pin(source, snapshot)?;
-    let origin = Origin::Disk { path: clone.path(), id: clone.history()?.id };
-    let name =
-        format!("{}{}", source.shown(), snapshot.map_or(String::new(), |it| format!("@{it}")));
     let (is_raw, boot_trace) = (source.is_raw()?, source.boot_trace()?);
+    let (traits, clone) = (traits::of(source, Scope::Other)?, pin(source, snapshot)?);
+    let prepare = || {
+        if !options.is_forced {
+            let (room, file) = (Room::of(to)?, clone.open(OFlags::RDONLY)?);
+            let data = space_of(reader::mapped(&clone, None, 0, |run| run.data), room.unit)?;
+            room.ensure(if traits.is_thick { file.metadata()?.len() } else { data })?;
+            let needed = if is_raw { Vec::new() } else { overlay::needed_by(&file)? };
+            overlay::ensure_same_files(&needed, source, to)?;
+        }
+        // Before the copy exists: after a crash in between, a clone is kept for nothing.
+        mark(&clone, &to.shown())?;
+        let origin = Origin::Disk { path: clone.path(), id: clone.history()?.id };
+        let at = snapshot.map(|name| format!("@{name}")).unwrap_or_default();
+        describe(to, (origin, source.shown() + &at), options.rate)
+    };
+    let description = prepare().inspect_err(|_| drop(release(&clone)))?;
     let properties =
         Properties { state: SourceState::Filling, is_raw, boot_trace, ..Properties::default() };
-    create((to, &describe(to, (origin, name), rate)?), properties, || clone.unlink()).map(drop)
+    create((to, &description), properties, || release(&clone))?;
+    traits::apply(&traits, to, Scope::Other)?;
+    to.call(request::Sync).map(drop)
+}
+
+/// Keeps all hosts from changing or deleting a clone.
+fn mark(clone: &Disk, copy: &str) -> Result<()> {
+    clone.set_xattr(NEEDED_BY_XATTR, Some(copy.as_bytes()))?;
+    clone.call(request::Sync).map(drop)
+}
+
+fn release(clone: &Disk) -> Result<()> {
+    clone.set_xattr(NEEDED_BY_XATTR, None)?;
+    clone.unlink()
 }
 
 fn pin(source: &Disk, snapshot: Option<&str>) -> Result<Disk> {
@@ -111,13 +137,18 @@ impl Pinned {
 
     /// Opens it.
     pub fn open(point: &Path, path: &str, id: &str) -> Result<Pinned> {
-        let file = Pinned::find(point, path, id)?.open(OFlags::RDONLY | OFlags::DIRECT)?;
+        let clone = Pinned::find(point, path, id)?;
+        if clone.xattr(NEEDED_BY_XATTR)?.is_none() {
+            // 0.4.0 has made it. It is readable without the mark.
+            drop(mark(&clone, &format!("a disk on {}", point.display())));
+        }
+        let file = clone.open(OFlags::RDONLY | OFlags::DIRECT)?;
         Ok(Pinned { size: file.metadata()?.len(), file })
     }
 
     /// Deletes it.
     pub fn release(point: &Path, path: &str, id: &str) -> Result<()> {
-        Pinned::find(point, path, id)?.unlink()
+        release(&Pinned::find(point, path, id)?)
     }
 }
 

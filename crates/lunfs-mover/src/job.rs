@@ -25,6 +25,8 @@ pub struct Options {
     pub rate: Option<u64>,
     /// Let the array copy.
     pub offload: bool,
+    /// Begin although the data may not fit, or an image would lose a file that it needs.
+    pub is_forced: bool,
     /// Shows the step, its complete bytes and all of them; `None` at the end.
     pub display: Option<Arc<dyn Fn(Option<(Step, u64, u64)>) + Send + Sync>>,
 }
@@ -221,6 +223,14 @@ impl Job {
         let pace = Arc::new(Pace::new(options.rate));
         let follower = pace.follow(mounts, report);
         Ok(Job { id, pace, options: options.clone(), mount: disk.mount.clone(), follower })
+    }
+
+    /// Adds a warning to its summary.
+    pub fn warn(&self, warning: Option<String>) {
+        self.pace.summarise(|summary| {
+            let both = summary.warning.take().into_iter().chain(warning);
+            summary.warning = both.reduce(|first, second| format!("{first}. {second}"));
+        });
     }
 
     /// Ends the job with the result of its work. `done` describes a success.

@@ -8,32 +8,41 @@
 //! | module | purpose |
 //! |---|---|
 //! | `pipeline`, `throttle`, `plan` | parallel work in order; its rate; which versions travel |
+//! | `failure` | the kind of an error, for scripts |
 //! | `stream`, `disk` | the format of `send`; a disk, and requests about it |
-//! | `job`, `reader` | progress, cancellation and pace; a version that can be read |
+//! | `overlay`, `room` | images that need other files; the free space of a target |
+//! | `job`, `reader`, `traits` | progress and pace; a readable version; owner, time and the like |
 //! | `target`, `import`, `supply` | a disk that is being filled; raw images; serving a source |
 //! | `instant`, `nbd` | giving a disk a source; images that qemu-nbd reads |
-//! | `offload` | copies by the array |
+//! | `offload`, `archived` | copies by the array; moving a disk that stays in the archive |
 //! | `mirror`, `send`, `receive` | versions from disk to disk, to a stream, and from one |
 //! | `copy` | a copy |
 //! | `relocate` | a move |
 
 #![forbid(unsafe_code)]
 
+mod archived;
 pub mod copy;
 pub mod disk;
+pub mod failure;
 pub mod import;
 pub mod instant;
 pub mod job;
 mod mirror;
 pub mod nbd;
 mod offload;
+pub mod overlay;
 pub mod pipeline;
 pub mod plan;
 pub mod reader;
 pub mod receive;
 pub mod relocate;
+pub mod room;
 pub mod send;
 pub mod stream;
 pub mod supply;
 pub mod target;
 mod throttle;
+pub mod traits;
+
+pub use lunfs_core::disk_state;

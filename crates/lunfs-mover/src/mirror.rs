@@ -1,17 +1,17 @@
 //! Brings versions from one disk to another, for a copy or a move.
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{History, Peer, Role, RoleKind, Step, Version};
 use lunfs_core::OFFLOAD_MAX;
 
 use crate::disk::Disk;
 use crate::job::{Disks, Job, Options};
-use crate::offload;
 use crate::pipeline::{self, PIECE, Piece};
 use crate::plan::{Delta, TEMPORARY, digest, plan};
-use crate::reader::Readers;
-use crate::target::{Target, ensure_room};
+use crate::reader::{self, Difference, Reader, Readers};
+use crate::target::{Target, is_blank, state_of};
+use crate::{offload, overlay, traits};
 
 /// A request costs more than this much data. Block by block, the mover could not catch up with a
 /// guest.
@@ -26,7 +26,10 @@ pub struct Mirror<'a> {
     pub target: Target<'a>,
     /// Begins the names of its own snapshots.
     pub prefix: String,
-    readers: Readers,
+    /// The target will be thick.
+    pub is_thick: bool,
+    /// The source was thick and had all its space, before this took a snapshot.
+    pub was_allocated: bool,
 }
 
 /// The role of a disk that is filled from `source`.
@@ -49,25 +52,56 @@ pub fn prefix_for(target: &History) -> String {
 /// Deletes the target of an unfinished copy or move, and the snapshots that were taken for it.
 pub fn abort(source: &Disk, to: &Disk, kind: &RoleKind) -> Result<()> {
     let (partial, from) = (to.partial(), source.shown());
+    reader::sweep(source);
+    if !partial.exists()? && to.history().is_ok_and(|it| it.role.is_some_and(|it| it.kind == *kind))
+    {
+        bail!("{} is complete: repeat the command without --abort", to.shown());
+    }
     let (history, shown) = (partial.history()?, partial.shown());
-    let is_filled = has_role(&history, kind, &source.history()?.id);
-    ensure!(is_filled, "{shown} is not filled from {from} by this command");
+    let role = history.role.clone().filter(|role| role.kind == *kind);
+    let peer = role.and_then(|role| role.peer).unwrap_or_default();
+    // The source may be gone, as after another move.
+    let original = || -> Result<Option<History>> {
+        let found = source.exists()?.then(|| source.history()).transpose()?;
+        Ok(found.filter(|it| it.id == peer.id))
+    };
+    let is_ours = peer.path == from || original()?.is_some() || is_blank(&partial, &history)?;
+    ensure!(is_ours, "{shown} is not filled from {from} by this command");
     // With its locks, no move commits any more.
     let job = Job::start(JobKind::Copy, &Disks::Fills(&partial, None), &Options::default())?;
-    let check = source.history().and_then(|own| {
+    let prepared = original().and_then(|own| {
+        let Some(own) = own else { return Ok(()) };
         let has_committed = has_role(&own, &RoleKind::Moved, &history.id);
         ensure!(!has_committed, "the move of {from} has committed: repeat it without --abort");
-        Ok(())
+        // First: after a crash in between, only the target would tell their names.
+        source.delete_snapshots(|version| version.name.starts_with(&prefix_for(&history)))
     });
-    job.end(check, format!("{shown} is given up"))?;
-    partial.delete()?;
-    source.delete_snapshots(|version| version.name.starts_with(&prefix_for(&history)))
+    job.end(prepared, format!("{shown} is given up"))?;
+    partial.delete()
+}
+
+/// Explains a failure. A transfer that has nothing to resume is aborted.
+pub fn failed(error: anyhow::Error, source: &Disk, to: &Disk, kind: &RoleKind) -> anyhow::Error {
+    let is_empty = to.partial().history().is_ok_and(|it| state_of("", &it).is_empty());
+    if is_empty && abort(source, to, kind).is_ok() {
+        return error.context("nothing was done");
+    }
+    let shown = to.partial().shown();
+    error.context(format!(
+        "{shown} is unfinished (the same command resumes it, and with --abort removes it)"
+    ))
 }
 
 impl<'a> Mirror<'a> {
     pub fn new(source: &'a Disk, target: Target<'a>) -> Result<Mirror<'a>> {
         let prefix = prefix_for(&target.disk.history()?);
-        Ok(Mirror { source, target, prefix, readers: Readers::default() })
+        Ok(Mirror {
+            source,
+            target,
+            prefix,
+            is_thick: false,
+            was_allocated: traits::is_allocated(source)?,
+        })
     }
 
     /// Gives the target the contents of `last`, and the snapshots for which `is_wanted` holds.
@@ -87,8 +121,21 @@ impl<'a> Mirror<'a> {
         let wanted: Vec<Version> = all.iter().filter(is_wanted).chain([last]).cloned().collect();
         all.push(last.clone());
         self.target.disk.delete_snapshots(|version| !all.contains(version))?;
-        for delta in plan(&self.target.lineage, &all, &wanted, &self.target.state()?) {
-            self.copy(&delta, step)?;
+        let (state, mut readers) = (self.target.state()?, Readers::default());
+        let deltas = plan(&self.target.lineage, &all, &wanted, &state);
+        if step == Step::Copying {
+            self.ensure_same_files(last)?;
+            self.target.ensure_room(|unit| {
+                let data = readers.space(self.source, &deltas, unit)?;
+                Ok(match wanted.len() {
+                    _ if !self.is_thick || !state.is_empty() => data,
+                    1 => data.max(last.size),
+                    _ => data + if self.was_allocated { last.size } else { 0 },
+                })
+            })?;
+        }
+        for delta in deltas {
+            self.copy(readers.open(self.source, &delta)?, &delta, step)?;
         }
         self.target.reset_to(last)
     }
@@ -98,25 +145,32 @@ impl<'a> Mirror<'a> {
         self.source.delete_snapshots(|it| it.name.starts_with(&self.prefix) && Some(it) != kept)
     }
 
-    fn copy(&mut self, delta: &Delta, step: Step) -> Result<()> {
-        let (mut difference, job) = (self.readers.open(self.source, delta)?, self.target.job);
+    fn ensure_same_files(&self, version: &Version) -> Result<()> {
+        if self.target.job.options.is_forced || self.source.is_raw()? {
+            return Ok(());
+        }
+        let needed = Reader::open(self.source, version)?.needed_files()?;
+        overlay::ensure_same_files(&needed, self.source, &self.target.disk)
+    }
+
+    fn copy(&mut self, mut difference: Difference<'_>, delta: &Delta, step: Step) -> Result<()> {
+        let job = self.target.job;
         let (pace, unit) = (&job.pace, if job.options.offload { OFFLOAD_MAX } else { PIECE });
-        if delta.base.is_some() && delta.version.name.starts_with(TEMPORARY) {
+        if step == Step::CatchingUp && delta.version.name.starts_with(TEMPORARY) {
             difference.gap = GAP;
         }
-        let total = difference.total()?;
-        ensure_room(&self.target.disk, total)?;
-        pace.begin(step, total);
+        pace.begin(step, difference.total()?);
         self.target.apply(delta, |to, progress| {
             if job.options.offload {
-                offload::allocate(difference.pieces(ALLOCATION), &to.file)?;
+                offload::allocate(difference.pieces(ALLOCATION), to)?;
             }
             let copy = |piece: Piece| {
                 pace.admit(piece.data())?;
-                match job.options.offload {
+                let read = |at, bytes: &mut [u8]| difference.new.read(at, bytes);
+                to.room.spend(piece, || match job.options.offload {
                     true => offload::copy(piece, (difference.new, to), job),
-                    false => pipeline::copy(piece, (&difference.new.file, &to.file), to.is_zeroed),
-                }?;
+                    false => pipeline::copy(piece, read, &to.file, to.is_zeroed),
+                })?;
                 pace.advance(piece.data(), piece.data());
                 Ok(piece.end())
             };

@@ -3,8 +3,6 @@
 //! Invariant: the array's copy counts only if the source was at the same place before and after it.
 //! A merge may move the blocks of a snapshot, and another file then gets the old ones.
 
-use std::fs::File;
-
 use anyhow::{Context, Result};
 use lunfs_api::transfer::Fill;
 use lunfs_api::{ErrorKind, request};
@@ -12,7 +10,7 @@ use lunfs_core::OFFLOAD_MAX;
 use lunfs_format::{BLOCK, EXTENT_BLOCKS};
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::disk::{call, is_reply};
+use crate::disk::is_reply;
 use crate::job::Job;
 use crate::pipeline::{self, PIECE, Piece};
 use crate::reader::Reader;
@@ -21,15 +19,15 @@ use crate::target::Filling;
 const EXTENT: u64 = EXTENT_BLOCKS as u64 * BLOCK as u64;
 
 /// Allocates the destinations of all long ranges, which spares each copy a commit.
-pub fn allocate(ranges: impl Iterator<Item = Result<Piece>>, to: &File) -> Result<()> {
+pub fn allocate(ranges: impl Iterator<Item = Result<Piece>>, to: &Filling<'_>) -> Result<()> {
     for range in ranges {
         let range = range?;
         if range.data() >= OFFLOAD_MAX {
-            fallocate(to, FallocateFlags::KEEP_SIZE, range.at, range.len)
-                .context("cannot allocate")?;
+            let allocate = || fallocate(&to.file, FallocateFlags::KEEP_SIZE, range.at, range.len);
+            to.room.spend(range, || allocate().context("cannot allocate"))?;
         }
     }
-    Ok(to.sync_all()?)
+    Ok(to.file.sync_all()?)
 }
 
 /// Copies a piece of at most `OFFLOAD_MAX` bytes of data.
@@ -54,14 +52,15 @@ pub fn copy(piece: Piece, disks: (&Reader, &Filling<'_>), job: &Job) -> Result<(
         return piece.split(EXTENT).try_for_each(|part| copy(part, disks, job));
     }
     // Not as zeroed: the array may have written there.
-    piece
-        .split(PIECE)
-        .try_for_each(|part| pipeline::copy(part, (&disks.0.file, &disks.1.file), false))
+    piece.split(PIECE).try_for_each(|part| {
+        pipeline::copy(part, |at, it| disks.0.read(at, it), &disks.1.file, false)
+    })
 }
 
 fn by_array(piece: Piece, (from, to): (&Reader, &Filling<'_>), job: &str) -> Result<bool> {
     let range = (piece.at, piece.len);
-    let locate = || call(&from.mount, request::Locate { inode: from.inode, range });
+    let Some(inode) = from.inode() else { return Ok(false) };
+    let locate = || from.disk.call(request::Locate { inode, range });
     let Some(before) = locate()? else { return Ok(false) };
     let change = Fill::Offload { range, from: before.clone() };
     to.disk.call(request::FillDisk { id: job.into(), change })?;

@@ -93,10 +93,15 @@ pub fn run<T: Send, R: Send>(
 }
 
 /// Copies a piece to the same offset. `is_zeroed`: the target reads as zeroes there.
-pub fn copy(piece: Piece, (from, to): (&File, &File), is_zeroed: bool) -> Result<()> {
+pub fn copy(
+    piece: Piece,
+    read: impl FnOnce(u64, &mut [u8]) -> Result<()>,
+    to: &File,
+    is_zeroed: bool,
+) -> Result<()> {
     BUFFER.with_borrow_mut(|buffer| {
         let bytes = &mut buffer[..usize::try_from(piece.data())?];
-        read(from, piece.at, bytes)?;
+        read(piece.at, bytes)?;
         write(to, piece, bytes, is_zeroed)
     })
 }

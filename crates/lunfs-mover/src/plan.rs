@@ -37,6 +37,13 @@ pub struct State {
     pub pending: Option<Pending>,
 }
 
+impl State {
+    /// Whether there is nothing to resume.
+    pub fn is_empty(&self) -> bool {
+        self.versions.is_empty() && self.pending.as_ref().is_none_or(|it| it.offset == 0)
+    }
+}
+
 /// One word for a command line: `1:VERSION,BASE,OFFSET:ID,ID`.
 impl fmt::Display for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,47 +1,187 @@
-//! Reads a version of a disk through a clone without a name. That keeps the data, has locks of its
-//! own, and is freed however this process ends.
+//! Reads a version of a disk. The daemon holds it meanwhile, so no host deletes or moves the disk.
+//!
+//! The data comes through a clone without a name, which has locks of its own, and is freed however
+//! this process ends. A disk that still needs a source has no clones, so its daemon sends the data.
 
-use std::fs::{self, File};
+use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::net::Shutdown;
 use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
 
-use anyhow::{Result, ensure};
-use lunfs_api::reply::ChangedRun;
-use lunfs_api::request;
-use lunfs_api::transfer::Version;
-use lunfs_host::sys::text::hex;
-use lunfs_host::{Mount, now_ms, random_bytes};
+use anyhow::{Context, Result, bail, ensure};
+use lunfs_api::reply::{ChangedRun, MappedRun, Page};
+use lunfs_api::source::{Answer, Ask};
+use lunfs_api::transfer::{Scratch, Version};
+use lunfs_api::{ErrorKind, request};
+use lunfs_core::disk_state::Condition;
+use lunfs_host::control;
 use rustix::fs::OFlags;
 
-use crate::disk::{Disk, call};
-use crate::pipeline::Piece;
+use crate::disk::{Disk, explain, unique};
+use crate::failure::{failure_of, is_refused_by};
+use crate::overlay;
+use crate::pipeline::{self, PIECE, Piece};
 use crate::plan::Delta;
+use crate::room::space_of;
 
 /// Begins the name that a clone has for a moment.
 const PREFIX: &str = ".lunfs-reader-";
-/// One that keeps it for more seconds is left from a crash.
-const NAMED_MAX: i64 = 600;
+/// Clones that other commands may sweep away before one is open.
+const CLONES_MAX: u32 = 16;
+
+/// Keeps a snapshot until it is dropped.
+pub struct Hold(UnixStream);
+
+impl Hold {
+    /// The daemon removes `scratch` if this process dies first.
+    pub fn new(disk: &Disk, snapshot: &str, scratch: Option<Scratch>) -> Result<Hold> {
+        let request = request::Hold { path: disk.path(), snapshot: snapshot.into(), scratch };
+        control::call_and_stay(&disk.mount, request).map(Hold).map_err(|e| explain(&disk.mount, e))
+    }
+
+    /// Ends it as the death of this process would, and waits for that.
+    pub fn discard(mut self) {
+        drop(self.0.shutdown(Shutdown::Write).and_then(|()| self.0.read(&mut [0])));
+    }
+
+    fn read(&mut self, at: u64, bytes: &mut [u8]) -> Result<()> {
+        let mut head = [0; Answer::LEN];
+        self.0.write_all(&Ask { tag: bytes.len() as u64, at: Some(at) }.encode())?;
+        self.0.read_exact(&mut head).context("no data arrives; `lunfs status` says why")?;
+        let Answer { has_failed, len, .. } = Answer::decode(&head);
+        if has_failed {
+            bail!(std::io::read_to_string((&self.0).take(len))?);
+        }
+        ensure!(len == bytes.len() as u64, "the snapshot ends there");
+        Ok(self.0.read_exact(bytes)?)
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        // The daemon closes the connection once it has unlocked the snapshot.
+        let asked = self.0.write_all(&Ask { tag: 0, at: None }.encode());
+        drop(asked.and_then(|()| self.0.read(&mut [0])));
+    }
+}
 
 /// An open version.
 pub struct Reader {
-    /// Its contents.
-    pub file: File,
-    /// The inode number of the clone.
-    pub inode: u64,
-    /// Its mount.
-    pub mount: Mount,
+    /// Its disk.
+    pub disk: Disk,
+    version: Version,
+    /// The clone, and its inode number.
+    clone: Option<(File, u64)>,
+    /// Those that no thread reads through.
+    holds: Mutex<Vec<Hold>>,
+}
+
+fn open_clone(disk: &Disk, snapshot: &str) -> Result<(Option<(File, u64)>, Hold)> {
+    for _ in 0..CLONES_MAX {
+        let clone = disk.sibling(unique(&unique(PREFIX)));
+        let hold = match Hold::new(disk, snapshot, Some(Scratch::Clone(clone.path()))) {
+            Err(e) if is_refused_by(&e, Condition::Incomplete) => {
+                return Ok((None, Hold::new(disk, snapshot, None)?));
+            }
+            hold => hold?,
+        };
+        match (clone.open(OFlags::RDONLY | OFlags::DIRECT), clone.unlink()) {
+            (_, Err(e)) if failure_of(&e).kind == ErrorKind::NotFound => {}
+            (file, unlinked) => {
+                let file = unlinked.and(file)?;
+                return Ok((Some(file.metadata().map(|it| (file, it.ino()))?), hold));
+            }
+        }
+    }
+    bail!("another process keeps deleting the files {PREFIX}* beside {}", disk.shown())
+}
+
+/// The runs of all pages from an offset on.
+fn paged<T: Default>(
+    from: u64,
+    page: impl Fn(u64) -> Result<Page<T>>,
+) -> impl Iterator<Item = Result<T>> {
+    let mut next = Some(from);
+    let pages = std::iter::from_fn(move || {
+        let page = page(next.take()?);
+        next = page.as_ref().ok().and_then(|page| page.next);
+        Some(page)
+    });
+    pages.flat_map(|page| match page {
+        Ok(page) => page.runs.into_iter().map(Ok).collect(),
+        Err(error) => vec![Err(error)],
+    })
+}
+
+/// The map of a disk or its snapshot. Only the runs for which `is_wanted` holds have data.
+pub(crate) fn mapped<'a>(
+    disk: &'a Disk,
+    snapshot: Option<&'a Version>,
+    from: u64,
+    is_wanted: fn(&MappedRun) -> bool,
+) -> impl Iterator<Item = Result<Piece>> + 'a {
+    let page = move |from| {
+        let name = snapshot.map(|it| it.name.clone());
+        let page = disk.call(request::Map { path: disk.path(), snapshot: name, from })?;
+        snapshot.iter().try_for_each(|it| ensure_same(disk, it)).map(|()| page)
+    };
+    let runs = paged(from, page).filter(move |run| run.as_ref().map_or(true, is_wanted));
+    joined(runs.map(|run| run.map(|it| Piece { at: it.start, len: it.length, has_data: true })), 0)
+}
+
+/// Follows each request by name: another disk or snapshot may have taken that.
+fn ensure_same(disk: &Disk, version: &Version) -> Result<()> {
+    let name = &version.name;
+    ensure!(disk.version(name)? == *version, "the snapshot {name:?} has just been replaced");
+    Ok(())
 }
 
 impl Reader {
     /// Opens a snapshot.
     pub fn open(disk: &Disk, version: &Version) -> Result<Reader> {
-        let clone = disk.sibling(format!("{PREFIX}{}", hex(&random_bytes::<8>())));
-        let snapshot = Some(version.name.clone());
-        disk.call(request::CloneDisk { source: disk.path(), snapshot, path: clone.path() })?;
-        let file = clone.open(OFlags::RDONLY | OFlags::DIRECT);
-        clone.unlink()?;
-        let (file, name) = (file?, &version.name);
-        ensure!(disk.version(name)? == *version, "the snapshot {name:?} has just been replaced");
-        Ok(Reader { inode: file.metadata()?.ino(), file, mount: disk.mount.clone() })
+        let (clone, hold) = open_clone(disk, &version.name)?;
+        ensure_same(disk, version)?;
+        Ok(Reader { disk: disk.clone(), version: version.clone(), clone, holds: vec![hold].into() })
+    }
+
+    /// The inode number of its clone. `None`: the disk still needs a source.
+    pub fn inode(&self) -> Option<u64> {
+        self.clone.as_ref().map(|(_, inode)| *inode)
+    }
+
+    /// Fills a buffer.
+    pub fn read(&self, at: u64, bytes: &mut [u8]) -> Result<()> {
+        if let Some((file, _)) = &self.clone {
+            return pipeline::read(file, at, bytes);
+        }
+        let idle = || self.holds.lock().unwrap_or_else(PoisonError::into_inner);
+        let another = || {
+            let hold = Hold::new(&self.disk, &self.version.name, None)?;
+            ensure_same(&self.disk, &self.version).map(|()| hold)
+        };
+        let hold = idle().pop();
+        let mut hold = hold.map_or_else(another, Ok)?;
+        for (at, part) in (at..).step_by(PIECE as usize).zip(bytes.chunks_mut(PIECE as usize)) {
+            hold.read(at, part).with_context(|| format!("cannot read at offset {at}"))?;
+        }
+        idle().push(hold);
+        Ok(())
+    }
+
+    /// The backing and data files that it names, unless its disk is raw.
+    pub fn needed_files(&self) -> Result<Vec<PathBuf>> {
+        let len =
+            if self.disk.is_raw()? { 0 } else { self.version.size.min(overlay::HEADER as u64) };
+        let mut header = vec![0; len as usize];
+        self.read(0, &mut header).map(|()| overlay::needed_files(&header))
+    }
+
+    /// The ranges that have not arrived from the disk's source.
+    pub fn absent(&self) -> impl Iterator<Item = Result<Piece>> {
+        mapped(&self.disk, Some(&self.version), 0, |run| run.data && run.offset.is_none())
     }
 
     /// The ranges from an offset on that may differ from `base`; without one, those with data.
@@ -49,35 +189,36 @@ impl Reader {
         &'a self,
         base: Option<&'a Reader>,
         from: u64,
-    ) -> impl Iterator<Item = Result<Piece>> + 'a {
-        let (since, mut next) = (base.map(|base| base.inode), Some(from));
-        let pages = std::iter::from_fn(move || {
-            let page = call(
-                &self.mount,
-                request::Extents { inode: self.inode, since, from: next.take()? },
-            );
-            next = page.as_ref().ok().and_then(|page| page.next);
-            Some(page)
-        });
-        let piece =
-            |run: ChangedRun| Ok(Piece { at: run.offset, len: run.length, has_data: run.data });
-        pages.flat_map(move |page| match page {
-            Ok(page) => page.runs.into_iter().map(piece).collect(),
-            Err(error) => vec![Err(error)],
-        })
+    ) -> Box<dyn Iterator<Item = Result<Piece>> + 'a> {
+        let piece = |run: Result<ChangedRun>| {
+            run.map(|it| Piece { at: it.offset, len: it.length, has_data: it.data })
+        };
+        let (disk, since) = (&self.disk, base.and_then(Reader::inode));
+        match (self.inode(), base) {
+            (Some(inode), _) if since.is_some() == base.is_some() => {
+                let page = move |from| disk.call(request::Extents { inode, since, from });
+                Box::new(paged(from, page).map(piece))
+            }
+            (_, Some(base)) => {
+                Box::new(paged(from, move |from| self.changes_by_name(base, from)).map(piece))
+            }
+            (_, None) => Box::new(mapped(disk, Some(&self.version), from, |run| run.data)),
+        }
+    }
+
+    fn changes_by_name(&self, base: &Reader, from: u64) -> Result<Page<ChangedRun>> {
+        let (since, snapshot) = (base.version.name.clone(), Some(self.version.name.clone()));
+        let (since_path, path) = (self.disk.path(), self.disk.path());
+        let page = self.disk.call(request::Changes { since_path, since, path, snapshot, from })?;
+        [self, base].iter().try_for_each(|it| ensure_same(&it.disk, &it.version)).map(|()| page)
     }
 }
 
-/// Removes the clones that crashes have left beside a disk.
+/// Removes the clones that a daemon's crash has left beside a disk. A live reader makes another.
 pub fn sweep(disk: &Disk) {
-    let now = i64::try_from(now_ms() / 1000).unwrap_or(0);
-    for entry in fs::read_dir(disk.dir()).into_iter().flatten().flatten() {
-        let is_old = |it: fs::Metadata| it.ctime().saturating_add(NAMED_MAX) < now;
-        let is_clone = entry.file_name().as_encoded_bytes().starts_with(PREFIX.as_bytes());
-        if is_clone && entry.metadata().is_ok_and(is_old) {
-            drop(disk.sibling(entry.file_name()).delete());
-        }
-    }
+    disk.siblings(|name| name.starts_with(PREFIX.as_bytes()))
+        .iter()
+        .for_each(|it| drop(it.unlink()));
 }
 
 /// The open versions of a series of deltas: each is usually the base of the next.
@@ -94,6 +235,20 @@ pub(crate) struct Difference<'a> {
 }
 
 impl Readers {
+    /// The most space that deltas take on a volume with this unit. That of data in a source is
+    /// unknown, so a disk with one counts as empty.
+    pub fn space(&mut self, disk: &Disk, deltas: &[Delta], unit: u64) -> Result<u64> {
+        let mut sum = 0;
+        // Backwards, so that the first stays open.
+        for delta in deltas.iter().rev() {
+            let Difference { new, base, offset, .. } = self.open(disk, delta)?;
+            if new.inode().is_some() {
+                sum += space_of(new.changes(base, offset), unit)?;
+            }
+        }
+        Ok(sum)
+    }
+
     /// Opens the versions of a delta, and closes all others.
     pub fn open(&mut self, disk: &Disk, delta: &Delta) -> Result<Difference<'_>> {
         let wanted: Vec<&Version> = [&delta.version].into_iter().chain(&delta.base).collect();

@@ -8,14 +8,17 @@ use std::io::Read;
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::JobKind;
-use lunfs_api::transfer::{Role, RoleKind, Step, Version};
+use lunfs_api::transfer::{Role, RoleKind, Step, Traits, Version};
+use lunfs_core::disk_state::Operation;
+use lunfs_core::{SHARED_XATTR, THICK_XATTR};
 
-use crate::disk::{Disk, is_reply};
+use crate::disk::{Disk, LINEAGE_XATTR, is_reply};
 use crate::job::{Disks, Job, Options, Summary};
 use crate::pipeline;
 use crate::plan::{Delta, State, TEMPORARY, id_of};
 use crate::stream::{Begin, Change, Reader};
 use crate::target::{self, Target, current_of, state_of};
+use crate::traits::{self, Scope};
 
 /// Begins the name of the snapshot that keeps a demoted disk's last state.
 const DEMOTED: &str = "demoted-";
@@ -30,9 +33,19 @@ pub fn state(to: &Disk) -> Result<State> {
     Ok(disk.lineage()?.map(|lineage| state_of(&lineage, &history)).unwrap_or_default())
 }
 
-/// Applies a stream to a replica, which a full stream creates. Then it may be promoted to the
-/// stream's last version.
-pub fn receive(to: &Disk, from: impl Read, promotes: bool, options: &Options) -> Result<Summary> {
+/// Where a stream goes.
+pub struct Order<'a> {
+    /// The replica.
+    pub to: &'a Disk,
+    /// Promote it to the stream's last version.
+    pub promotes: bool,
+    /// Accept a full stream of another disk, whose replica it is from then on.
+    pub has_new_source: bool,
+}
+
+/// Applies a stream to a replica, which a full stream creates.
+pub fn receive(order: &Order<'_>, from: impl Read, options: &Options) -> Result<Summary> {
+    let Order { to, promotes, has_new_source } = *order;
     let mut stream = Reader::new(from)?;
     let (first, is_new) = (stream.begin()?, !to.exists()?);
     let disk = if is_new { to.partial() } else { to.clone() };
@@ -47,26 +60,34 @@ pub fn receive(to: &Disk, from: impl Read, promotes: bool, options: &Options) ->
         let role = Role { kind: RoleKind::Replica, ..Role::default() };
         target::create(&disk, &first.lineage, &role)?;
     }
-    ensure_replica(&disk)?;
-    let lineage = disk.lineage()?.unwrap_or_default();
+    disk.check(Operation::Receive)?;
     let job = Job::start(JobKind::Receive, &Disks::Fills(&disk, None), options)?;
-    let mut target = Target::new(&disk, &job, &lineage);
-    let (mut last, mut next) = (String::new(), Some(first));
-    let mut all = || {
+    let mut last = String::new();
+    let all = || {
+        let mut target = locked_replica(&disk, &job)?;
+        if has_new_source && first.base.is_none() && first.offset == 0 {
+            change_lineage(&mut target, &first.lineage)?;
+        }
+        let mut next = Some(first);
         while let Some(begin) = next.take() {
             last.clone_from(&begin.version.name);
             apply(&mut target, begin, &mut stream)?;
             next = stream.begin()?;
         }
+        drop(delete_earlier_states(&target));
         target.release().and_then(|()| if is_new { disk.rename(to) } else { Ok(()) })
     };
-    let done =
-        all().with_context(|| format!("cannot receive {} (its snapshots are intact)", to.shown()));
-    let done = job.end(done, format!("{} is received", to.shown()));
-    let is_empty = |it: State| it.versions.is_empty() && it.pending.is_none_or(|it| it.offset == 0);
-    if done.is_err() && is_new && state(to).is_ok_and(is_empty) {
-        drop(disk.delete());
-    }
+    let done = all();
+    let done = job.end(done, format!("{} is received", to.shown())).with_context(|| {
+        let left = match is_new {
+            false => "its snapshots are intact".into(),
+            true if state(to).is_ok_and(|it| it.is_empty()) && disk.delete().is_ok() => {
+                "nothing was done".into()
+            }
+            true => format!("resume with `lunfs send --for`, or delete {}", disk.shown()),
+        };
+        format!("cannot receive {} ({left})", to.shown())
+    });
     let summary = done?;
     if promotes && summary.snapshots == 0 && !last.starts_with(TEMPORARY) {
         ensure_newest(to, &last)?;
@@ -74,92 +95,165 @@ pub fn receive(to: &Disk, from: impl Read, promotes: bool, options: &Options) ->
     promotes.then(|| promote(to, Some(&last), false)).transpose().map(|_| summary)
 }
 
-/// A name that was meant for a new snapshot may lead to an old one, which both sides have.
+/// A move or a promotion may have come before the job's locks.
+fn locked_replica<'a>(disk: &Disk, job: &'a Job) -> Result<Target<'a>> {
+    disk.check(Operation::Receive)?;
+    Target::new(disk, job, &disk.lineage()?.unwrap_or_default())
+}
+
+fn change_lineage(target: &mut Target<'_>, lineage: &str) -> Result<()> {
+    let history = target.disk.history()?;
+    let current = current_of(&target.lineage, &history).map(|it| id_of(lineage, it));
+    // First, so that a part of the old source's version is never resumed. After a crash in
+    // between, a promotion must name its snapshot.
+    target.set_role(&Role { current, pending: None, ..history.role.unwrap_or_default() })?;
+    target.lineage = lineage.into();
+    target.disk.set_xattr(LINEAGE_XATTR, Some(lineage.as_bytes()))
+}
+
+/// Deletes the snapshots that earlier streams of a current state have left.
+fn delete_earlier_states(target: &Target<'_>) -> Result<()> {
+    let history = target.disk.history()?;
+    let current = current_of(&target.lineage, &history).context("it has no snapshot")?;
+    target
+        .disk
+        .delete_snapshots(|it| it.name.starts_with(TEMPORARY) && it.created < current.created)
+}
+
+/// The snapshot that stands for a replica: the one that it has received last.
+pub fn last_received(disk: &Disk) -> Result<Version> {
+    let (history, lineage, shown) = (disk.history()?, disk.lineage()?, disk.shown());
+    let advice = if history.versions.is_empty() {
+        "`lunfs disk promote --force` uses what it holds"
+    } else {
+        "name another"
+    };
+    let found = current_of(&lineage.unwrap_or_default(), &history).cloned();
+    found.with_context(|| format!("the snapshot that {shown} has received last is gone: {advice}"))
+}
+
+/// An old snapshot may have been sent late, or by a name that was meant for a new one.
 fn ensure_newest(disk: &Disk, name: &str) -> Result<()> {
     let is_users = |it: &&Version| !it.name.starts_with(DEMOTED) && !it.name.starts_with(TEMPORARY);
     let (versions, shown) = (disk.history()?.versions, disk.shown());
     match versions.iter().skip_while(|it| it.name != name).skip(1).find(is_users) {
         Some(Version { name: newer, .. }) => bail!(
-            "{shown} had {name} already, and also the newer {newer}, so it is not promoted: \
+            "{shown} has {name}, but also the newer {newer}, so it is not promoted: \
              `lunfs disk promote {shown}@NAME` chooses"
         ),
         None => Ok(()),
     }
 }
 
-fn ensure_replica(disk: &Disk) -> Result<()> {
-    let shown = disk.shown();
-    match disk.history()?.role {
-        Some(role) if role.kind == RoleKind::Replica => Ok(()),
-        Some(role) => Err(target::refusal(disk, &role)),
-        None => bail!("{shown} is no replica: give another name, or `lunfs disk demote {shown}`"),
-    }
-}
-
 fn apply(target: &mut Target<'_>, begin: Begin, stream: &mut Reader<impl Read>) -> Result<()> {
-    let (Begin { lineage, version, base, offset, serial, is_raw }, pace) =
+    let (Begin { lineage, version, base, offset, serial, is_raw, traits, space }, pace) =
         (begin, &target.job.pace);
-    ensure!(lineage == target.lineage, "the stream is of another disk");
+    ensure!(
+        lineage == target.lineage,
+        "the stream is of another disk. If that has replaced the original, send all of it to \
+         `lunfs receive --new-source`, which keeps the replica's snapshots"
+    );
     let mut changes = std::iter::from_fn(|| stream.change().transpose());
     if target.disk.history()?.versions.contains(&version) {
-        return changes.try_for_each(|change| change?.checked().map(drop));
+        changes.try_for_each(|change| change?.checked().map(drop))?;
+        return take_traits(target, &version, traits);
     }
+    target.ensure_room(|_| Ok(space))?;
     if target.disk.serial()? != serial || target.disk.is_raw()? != is_raw {
         target.disk.set_identity(Some(serial), is_raw)?;
     }
     pace.begin(Step::Copying, version.size);
     let mut reached = 0;
-    target.apply(&Delta { version, base, offset }, |to, progress| {
+    target.apply(&Delta { version: version.clone(), base, offset }, |to, progress| {
         let write = |change: Change| {
             pace.admit(change.piece.data())?;
-            pipeline::write(&to.file, change.piece, change.checked()?, to.is_zeroed)?;
+            let write = || pipeline::write(&to.file, change.piece, change.checked()?, to.is_zeroed);
+            to.room.spend(change.piece, write)?;
             Ok(change.piece)
         };
         pipeline::run(changes, write, |piece| {
             pace.advance(piece.end() - std::mem::replace(&mut reached, piece.end()), piece.data());
             progress.reach(piece.end())
         })
-    })
+    })?;
+    take_traits(target, &version, traits)
+}
+
+/// Gives a replica the traits that came with its last version. It stays thin until its promotion.
+fn take_traits(target: &Target<'_>, version: &Version, new: Option<Traits>) -> Result<()> {
+    let (disk, history) = (&target.disk, target.disk.history()?);
+    let new = new.filter(|_| current_of(&target.lineage, &history) == Some(version));
+    let Some((new, role)) = new.zip(history.role) else { return Ok(()) };
+    // Users have other numbers on some sites, so an owner that was set here stays.
+    let now = traits::of(disk, Scope::Other)?.access;
+    let is_untouched =
+        role.traits.as_ref().map_or(matches!(now, (0, _, 0o600)), |it| it.access == now);
+    if is_untouched || now == new.access {
+        traits::set_access(&new, disk, Scope::Other)?;
+    }
+    traits::set_flag(disk, SHARED_XATTR, new.is_shared)?;
+    target.set_role(&Role { traits: Some(Traits { attributes: Vec::new(), ..new }), ..role })
 }
 
 /// Makes a replica an ordinary disk, with the contents of this snapshot or of the one that it has
-/// received last. `force` does so with either disk of an unfinished move.
+/// received last. `force` does so with either disk of an unfinished move, and with a replica that
+/// has lost its snapshots.
 pub fn promote(disk: &Disk, snapshot: Option<&str>, force: bool) -> Result<Option<Version>> {
     let (history, shown) = (disk.history()?, disk.shown());
-    match &history.role {
-        Some(role) if role.kind == RoleKind::Replica => {}
-        Some(role) if role.kind == RoleKind::Incoming && force => {}
-        Some(role) if role.kind == RoleKind::Moved && force && snapshot.is_none() => {
+    let role = history.role.clone().unwrap_or_default();
+    match role.kind {
+        RoleKind::Incoming if force => {}
+        RoleKind::Moved if force && role.before.is_some() => {
+            disk.set_role(role.before.as_deref(), None)?;
+        }
+        RoleKind::Moved if force && snapshot.is_none() => {
             disk.set_role(None, None)?;
             return disk.delete_snapshots(|it| it.name.starts_with(TEMPORARY)).map(|()| None);
         }
-        Some(role) => return Err(target::refusal(disk, role)),
-        None => bail!("{shown} is no replica"),
+        _ => disk.check(Operation::Receive)?,
     }
-    let lineage = disk.lineage()?.unwrap_or_default();
     let job = Job::start(JobKind::Receive, &Disks::Fills(disk, None), &Options::default())?;
-    let promote = || {
-        let version = match snapshot {
-            Some(name) => disk.version(name)?,
-            None => current_of(&lineage, &disk.history()?).cloned().with_context(|| {
-                format!("the snapshot that {shown} has received last is gone: name another")
-            })?,
-        };
-        // Before the role ends: after a crash in between it is still a replica.
-        Target::new(disk, &job, &lineage).reset_to(&version)?;
-        disk.set_role(None, None)?;
-        disk.delete_snapshots(|it| it.name.starts_with(TEMPORARY))?;
-        Ok(version)
-    };
     let mut promoted = None;
-    let done = promote().map(|version| promoted = Some(version));
+    let mut promote = || {
+        let mut target = match role.kind {
+            RoleKind::Incoming => Target::new(disk, &job, &disk.lineage()?.unwrap_or_default())?,
+            _ => locked_replica(disk, &job)?,
+        };
+        promoted = match snapshot {
+            Some(name) => Some(disk.version(name)?),
+            None if force
+                && role.kind == RoleKind::Replica
+                && disk.history()?.versions.is_empty() =>
+            {
+                None
+            }
+            None => Some(last_received(disk)?),
+        };
+        if let Some(version) = &promoted {
+            if snapshot.is_none() && !force && !version.name.starts_with(DEMOTED) {
+                ensure_newest(disk, &version.name)?;
+            }
+            // Before the role ends: after a crash in between it is still a replica.
+            take_version(&mut target, version)?;
+        }
+        disk.set_role(None, None)?;
+        disk.delete_snapshots(|it| it.name.starts_with(TEMPORARY))
+    };
+    let done = promote();
     job.end(done, format!("{shown} is promoted")).map(|_| promoted)
+}
+
+fn take_version(target: &mut Target<'_>, version: &Version) -> Result<()> {
+    let Traits { modified, is_thick, .. } = traits::of(&target.disk, Scope::Other)?;
+    target.reset_to(version)?;
+    traits::set_flag(&target.disk, THICK_XATTR, is_thick)?;
+    traits::set_modified(&target.disk, modified.min(version.created))
 }
 
 /// Makes an unused disk a replica. Returns the snapshot that has its last state.
 pub fn demote(disk: &Disk) -> Result<Version> {
+    disk.check(Operation::Demote)?;
     let (history, lineage) = (disk.history()?, disk.ensure_lineage()?);
-    ensure!(history.role.is_none(), "{} is a replica already, or part of a transfer", disk.shown());
     let demote = |version: &Version| {
         let current = Some(id_of(&lineage, version));
         let role = Role { kind: RoleKind::Replica, current, ..Role::default() };

@@ -11,23 +11,26 @@
 //! - Only a reader of that commit ends the role of the target. So never are both writable.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_api::reply::{JobKind, JobState};
+use lunfs_api::reply::JobKind;
+use lunfs_api::request::Protocol;
 use lunfs_api::transfer::{Role, RoleKind, Step};
 use lunfs_api::{ErrorKind, Request, request};
-use lunfs_core::SHARED_XATTR;
+use lunfs_core::disk_state::Operation;
+use lunfs_host::export::{FILE_EXPORTS, create_directories};
+use lunfs_host::sys::text::decode;
 
-use crate::copy::unfinished;
 use crate::disk::{Disk, is_reply};
 use crate::job::{Disks, Job, Options, Summary};
 use crate::mirror::{self, Mirror, has_role, role_for};
-use crate::plan::TEMPORARY;
-use crate::reader;
+use crate::plan::{TEMPORARY, id_of};
 use crate::target::{self, Target};
+use crate::traits::{self, Scope};
+use crate::{archived, overlay, reader};
 
 /// A round that is this quick is followed by the last one.
 const QUICK: Duration = Duration::from_millis(100);
@@ -36,7 +39,6 @@ const ROUNDS_MAX: u32 = 30;
 const COMMITS_MAX: u32 = 3;
 /// How long the exports stay away beyond the longest pause, if the command dies.
 const SUSPENSION: Duration = Duration::from_secs(5);
-const JOB_POLL: Duration = Duration::from_millis(50);
 
 /// Held while guests wait for this process, which should not exit then.
 pub static SWITCHING: Mutex<()> = Mutex::new(());
@@ -70,29 +72,85 @@ pub fn relocate(order: &Order<'_>, options: &Options) -> Result<Summary> {
         Some(role) if role.kind == RoleKind::Moved => {
             outlast_job(&to.partial(), &history.id)?;
             let warning = publish(source, to, role)?;
-            return clean_up(source, to).map(|()| Summary { warning, ..Summary::default() });
+            let short = clean_up(source, to, false)?;
+            return Ok(Summary { warning: warning.or(short), ..Summary::default() });
         }
-        Some(role) => return Err(target::refusal(source, role)),
-        None => to.ensure_free()?,
+        _ => to.ensure_free()?,
     }
     let volume_of = |disk: &Disk| disk.call(request::Info).map(|info| info.properties.volume);
     ensure!(
         volume_of(source)? != volume_of(to)?,
         "both are on one volume, within which `mv` moves a disk"
     );
-    ensure!(source.pin()?.metadata()?.nlink() == 1, "{} has hard links", source.shown());
     order.suspend(Duration::ZERO)?;
-    source.ensure_arrived()?;
+    if !options.is_forced {
+        overlay::ensure_no_overlay(source)?;
+    }
     let (lineage, partial) = (source.ensure_lineage()?, to.partial());
-    target::create(&partial, &lineage, &role_for(RoleKind::Incoming, source, &history))?;
+    let role = role_for(RoleKind::Incoming, source, &history);
+    archived::create_target(source, &partial, &lineage, &role)?;
+    target::create(&partial, &lineage, &role)?;
     let job = Job::start(JobKind::Move, &Disks::Fills(&partial, Some(source)), options)?;
-    let done = Mirror::new(source, Target::new(&partial, &job, &lineage))
-        .and_then(|it| converge(it, order));
-    let done = done.and_then(|()| clean_up(source, to)).with_context(|| match source.history() {
-        Ok(history) if history.role.is_none() => unfinished(&partial),
-        _ => "the move is unfinished, and its guest may wait (the same command finishes it)".into(),
+    let done = Target::new(&partial, &job, &lineage).and_then(|target| {
+        let mut mirror = Mirror::new(source, target)?;
+        mirror.is_thick = traits::of(source, Scope::Same)?.is_thick;
+        reader::sweep(source);
+        match history.role {
+            Some(_) => move_replica(&mut mirror, to)?,
+            None => converge(&mut mirror, order)?,
+        }
+        clean_up(source, to, mirror.was_allocated).map(|warning| job.warn(warning))
     });
-    job.end(done, format!("{} has moved to {}", source.shown(), to.shown()))
+    let ended = job.end(done, format!("{} has moved to {}", source.shown(), to.shown()));
+    ended.map_err(|error| explain(error, order))
+}
+
+fn explain(error: anyhow::Error, Order { source, to, .. }: &Order<'_>) -> anyhow::Error {
+    let may_have_committed = match (source.history(), to.partial().history()) {
+        (Ok(old), Ok(new)) => has_role(&old, &RoleKind::Moved, &new.id),
+        (Ok(old), Err(_)) => old.role.is_some_and(|role| role.kind == RoleKind::Moved),
+        (Err(e), _) => !is_reply(&e, &ErrorKind::NotFound),
+    };
+    match may_have_committed {
+        true => error.context(
+            "the move is unfinished, and its guest may wait (the same command finishes it)",
+        ),
+        false => mirror::failed(error, source, to, &RoleKind::Incoming),
+    }
+}
+
+/// A replica takes no snapshots. The locks of a second job keep it from changing instead.
+fn move_replica(mirror: &mut Mirror<'_>, to: &Disk) -> Result<()> {
+    let (source, lineage) = (mirror.source, mirror.target.lineage.clone());
+    let job = Job::start(JobKind::Move, &Disks::Fills(source, None), &Options::default())?;
+    let mut commit = || {
+        source.check(Operation::Receive)?;
+        let history = source.history()?;
+        let current = target::current_of(&lineage, &history);
+        let last = current.or(history.versions.last()).context("the replica has no snapshot")?;
+        mirror.reach(last, |_| true, Step::Copying)?;
+        let role = prepare_commit(mirror, to)?;
+        let current = current.map(|it| id_of(&lineage, it));
+        let before = history.role.clone().map(|it| Box::new(Role { current, pending: None, ..it }));
+        let role = Role { before, ..role };
+        archived::disown_source(source, &mirror.target.disk)?;
+        // The snapshots of the target are durable: after a crash from here on, it has everything.
+        Target::new(source, &job, &lineage)?.set_role(&role)?;
+        mirror.target.release()?;
+        publish(source, to, &role)
+    };
+    let committed = commit();
+    job.end(committed, format!("{} has moved to {}", source.shown(), to.shown())).map(drop)
+}
+
+/// Gives the target all but the last data. Returns the role that commits the move.
+fn prepare_commit(mirror: &Mirror<'_>, to: &Disk) -> Result<Role> {
+    let (source, partial) = (mirror.source, &mirror.target.disk);
+    traits::apply(&traits::of(source, Scope::Same)?, partial, Scope::Same)?;
+    partial.set_boot_trace(&source.boot_trace()?)?;
+    partial.set_identity(Some(source.serial()?), source.is_raw()?)?;
+    to.ensure_free()?;
+    Ok(role_for(RoleKind::Moved, to, &partial.history()?))
 }
 
 /// Waits for the locks of a killed command, which its daemon keeps for a moment.
@@ -105,11 +163,13 @@ fn outlast_job(partial: &Disk, source: &str) -> Result<()> {
 }
 
 /// Copies in rounds, until the switch has succeeded.
-fn converge(mut mirror: Mirror<'_>, order: &Order<'_>) -> Result<()> {
+fn converge(mirror: &mut Mirror<'_>, order: &Order<'_>) -> Result<()> {
     let (source, mut before, mut commits) = (order.source, Duration::MAX, 0);
-    reader::sweep(source);
     for round in 0..ROUNDS_MAX {
         let (began, last) = (Instant::now(), source.snapshot(&mirror.prefix)?);
+        if round == 0 {
+            archived::seed(source, &mirror.target, &last)?;
+        }
         mirror.reach(&last, |_| true, if round == 0 { Step::Copying } else { Step::CatchingUp })?;
         let took = began.elapsed();
         mirror.prune(Some(&last))?;
@@ -123,7 +183,7 @@ fn converge(mut mirror: Mirror<'_>, order: &Order<'_>) -> Result<()> {
         }
         commits += 1;
         mirror.target.disk.delete_snapshots(|it| it.name.starts_with(TEMPORARY) && *it != last)?;
-        match switch(&mut mirror, order)? {
+        match switch(mirror, order)? {
             Some(refusal) if commits == COMMITS_MAX => return Err(refusal),
             Some(_) => {}
             None => return Ok(()),
@@ -139,9 +199,8 @@ fn converge(mut mirror: Mirror<'_>, order: &Order<'_>) -> Result<()> {
 /// The last round. Returns the refusal if the source is in use or has changed.
 fn switch(mirror: &mut Mirror<'_>, order: &Order<'_>) -> Result<Option<anyhow::Error>> {
     let (source, to, pace) = (order.source, order.to, &mirror.target.job.pace);
-    copy_attributes(source, &mirror.target.disk)?;
-    to.ensure_free()?;
-    let role = role_for(RoleKind::Moved, to, &mirror.target.disk.history()?);
+    let role = prepare_commit(mirror, to)?;
+    archived::disown_source(source, &mirror.target.disk)?;
     let _switching = SWITCHING.lock().unwrap_or_else(PoisonError::into_inner);
     let began = Instant::now();
     let mut commit = || {
@@ -150,6 +209,7 @@ fn switch(mirror: &mut Mirror<'_>, order: &Order<'_>) -> Result<Option<anyhow::E
         let last = source.snapshot(&mirror.prefix)?;
         // The snapshot of the target is durable: after a crash from here on, it has everything.
         mirror.reach(&last, |_| true, Step::CatchingUp)?;
+        traits::set_modified(&mirror.target.disk, traits::modified(source)?)?;
         let role = Role { exports, boot: boot(), ..role.clone() };
         source.set_role(Some(&role), Some(&last.name)).map(|()| role)
     };
@@ -168,17 +228,6 @@ fn switch(mirror: &mut Mirror<'_>, order: &Order<'_>) -> Result<Option<anyhow::E
     Ok(None)
 }
 
-fn copy_attributes(source: &Disk, to: &Disk) -> Result<()> {
-    let (metadata, file) = (source.pin()?.metadata()?, to.pin()?);
-    std::os::unix::fs::chown(&file, Some(metadata.uid()), Some(metadata.gid()))?;
-    fs::set_permissions(&file, metadata.permissions())?;
-    // The new directory may have passed an ACL on.
-    let names = [source.xattr_names()?, to.xattr_names()?, vec![SHARED_XATTR.into()]].concat();
-    names.iter().try_for_each(|name| to.set_xattr(name, source.xattr(name)?.as_deref()))?;
-    to.set_boot_trace(&source.boot_trace()?)?;
-    to.set_identity(Some(source.serial()?), source.is_raw()?)
-}
-
 /// Makes the target of a committed move usable. Each step may be done already. Returns a
 /// warning about exports that another machine or boot had.
 fn publish(source: &Disk, to: &Disk, role: &Role) -> Result<Option<String>> {
@@ -194,13 +243,18 @@ fn publish(source: &Disk, to: &Disk, role: &Role) -> Result<Option<String>> {
         );
     };
     if has_role(&history, &RoleKind::Incoming, &source.history()?.id) {
-        to.set_role(None, None)?;
+        to.set_role(role.before.as_deref(), None)?;
     }
     let is_here = role.boot.is_some() && role.boot == boot();
     let mut left = Vec::new();
     for mut export in role.exports.iter().cloned() {
-        let Request::Export { path, socket, .. } = &mut export else { continue };
+        let Request::Export { path, socket, protocol, .. } = &mut export else { continue };
         *path = to.path();
+        if is_here && *protocol == Protocol::File && Path::new(socket).starts_with(FILE_EXPORTS) {
+            // That path names its disk, and has no client.
+            *socket = format!("{FILE_EXPORTS}{}", to.shown());
+            create_directories(decode(socket).as_ref())?;
+        }
         if !is_here {
             left.push(socket.clone());
         } else if to.call(request::FindExports { key: socket.clone() })?.is_empty() {
@@ -212,27 +266,18 @@ fn publish(source: &Disk, to: &Disk, role: &Role) -> Result<Option<String>> {
     Ok((!left.is_empty()).then(warn))
 }
 
-fn clean_up(source: &Disk, to: &Disk) -> Result<()> {
+/// Returns a warning if a thick disk is short of space.
+fn clean_up(source: &Disk, to: &Disk, was_allocated: bool) -> Result<Option<String>> {
     let new = to.history()?;
-    let has_moved = new.role.is_none() && has_role(&source.history()?, &RoleKind::Moved, &new.id);
+    let is_published = new.role.as_ref().is_none_or(|role| role.kind == RoleKind::Replica);
+    let has_moved = is_published && has_role(&source.history()?, &RoleKind::Moved, &new.id);
     ensure!(has_moved, "{} is not the old disk of {}", source.shown(), to.shown());
     let prefix = mirror::prefix_for(&new);
     to.delete_snapshots(|version| version.name.starts_with(&prefix))?;
-    if source.call(request::Disk { path: source.path(), space: false })?.thick == Some(true) {
-        make_thick(to).context("it cannot be made thick: free space, or make the old disk thin")?;
-    }
+    let warning = new.role.is_none().then(|| traits::allocate(to, was_allocated)).flatten();
+    archived::adopt_source(source, to)?;
     // Last, since only the source tells that the move is unfinished.
-    source.delete()
-}
-
-fn make_thick(disk: &Disk) -> Result<()> {
-    let mut job = disk.call(request::StartProvision { path: disk.path(), thick: true })?;
-    while !job.has_ended() {
-        std::thread::sleep(JOB_POLL);
-        job = disk.call(request::Job { id: job.id })?;
-    }
-    ensure!(job.state == JobState::Done, "{}", job.result.unwrap_or_default());
-    Ok(())
+    source.delete().map(|()| warning)
 }
 
 fn boot() -> Option<String> {

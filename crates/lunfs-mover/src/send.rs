@@ -1,19 +1,21 @@
 //! Writes versions of a disk to a stream.
 
 use std::io::Write;
+use std::path::PathBuf;
 
 use anyhow::Result;
 use lunfs_api::reply::JobKind;
-use lunfs_api::transfer::{Step, Version};
-use lunfs_format::is_blank;
+use lunfs_api::transfer::{Scratch, Step, Traits, Version};
+use lunfs_core::disk_state::Operation;
+use lunfs_format::{BLOCK, is_blank};
 
-use crate::disk::Disk;
+use crate::disk::{Disk, unique};
 use crate::job::{Disks, Job, Options, Summary};
 use crate::pipeline::{self, PIECE, Piece};
 use crate::plan::{Delta, State, TEMPORARY, id_of, plan};
-use crate::reader::{self, Readers};
+use crate::reader::{self, Hold, Reader, Readers};
 use crate::stream::{Begin, Change, Writer};
-use crate::target;
+use crate::traits::{self, Scope};
 
 /// Follows [`TEMPORARY`] in the name of a snapshot that stands for the current state.
 const CURRENT: &str = "send-";
@@ -35,19 +37,28 @@ pub struct Order<'a> {
 /// Writes the stream.
 pub fn send(order: &Order<'_>, to: impl Write, options: &Options) -> Result<Summary> {
     let source = order.source;
-    if let Some(role) = source.history()?.role.filter(|_| order.snapshot.is_none()) {
-        return Err(target::refusal(source, &role));
+    if order.snapshot.is_none() {
+        source.check(Operation::Snapshot)?;
     }
     let job = Job::start(JobKind::Send, &Disks::Reads(source), options)?;
-    let last = match order.snapshot {
-        Some(name) => source.version(name),
-        None => source.snapshot(&format!("{TEMPORARY}{CURRENT}")),
+    let write = |last: Version| write(order, &last, Writer::new(to), &job);
+    let sent = match order.snapshot {
+        Some(name) => source.version(name).and_then(write),
+        None => with_current_state(source, write),
     };
-    let sent = last.and_then(|last| {
-        let sent = write(order, &last, Writer::new(to), &job);
-        sent.and(source.delete_snapshots(|it| order.snapshot.is_none() && *it == last))
-    });
     job.end(sent, format!("{} is sent", source.shown()))
+}
+
+/// Runs `work` on a snapshot that lasts as long.
+fn with_current_state(source: &Disk, work: impl FnOnce(Version) -> Result<()>) -> Result<()> {
+    let prefix = format!("{TEMPORARY}{CURRENT}");
+    // A daemon's crash has left these, unless another command holds them.
+    drop(source.delete_snapshots(|it| it.name.starts_with(&prefix)));
+    let name = unique(&prefix);
+    let hold = Hold::new(source, &name, Some(Scratch::Snapshot))?;
+    let done = source.snapshot_as(&name).and_then(work);
+    hold.discard();
+    done
 }
 
 fn deltas(order: &Order<'_>, lineage: &str, last: &Version) -> Result<Vec<Delta>> {
@@ -79,20 +90,31 @@ fn write(
 ) -> Result<()> {
     let (source, pace, mut stream, mut readers) =
         (order.source, &job.pace, stream?, Readers::default());
-    source.ensure_arrived()?;
+    let held = Reader::open(source, last)?;
+    let needs = |name: PathBuf| {
+        format!("the stream lacks {}, the backing or data file of this image", name.display())
+    };
+    job.warn(held.needed_files()?.pop().map(needs));
     let (lineage, serial, is_raw) = (source.ensure_lineage()?, source.serial()?, source.is_raw()?);
     reader::sweep(source);
-    for delta in deltas(order, &lineage, last)? {
+    let (deltas, traits) = (deltas(order, &lineage, last)?, traits::of(source, Scope::Other)?);
+    // Much of an eager disk is zeroes, which take no space in a replica.
+    let mut space =
+        if traits.is_thick { 0 } else { readers.space(source, &deltas, BLOCK as u64)? };
+    for delta in deltas {
+        let modified = traits.modified.min(delta.version.created);
+        let (traits, space) =
+            (Some(Traits { modified, ..traits.clone() }), std::mem::take(&mut space));
         let Delta { version, base, offset } = delta.clone();
         let (lineage, serial, is_zeroed) = (lineage.clone(), serial.clone(), base.is_none());
         // First, so that the receiver prepares meanwhile.
-        stream.begin(&Begin { lineage, version, base, offset, serial, is_raw })?;
+        stream.begin(&Begin { lineage, version, base, offset, serial, is_raw, traits, space })?;
         let difference = readers.open(source, &delta)?;
         pace.begin(Step::Copying, difference.total()?);
         let read = |piece: Piece| {
             pace.admit(piece.data())?;
             let mut bytes = vec![0; usize::try_from(piece.data())?];
-            pipeline::read(&difference.new.file, piece.at, &mut bytes)?;
+            difference.new.read(piece.at, &mut bytes)?;
             pace.advance(piece.data(), piece.data());
             Ok(match is_blank(&bytes) {
                 true if is_zeroed => None,

@@ -11,7 +11,7 @@ use std::io::{ErrorKind, Read, Write};
 
 use anyhow::{Context, Result, bail, ensure};
 use crc32c::crc32c;
-use lunfs_api::transfer::Version;
+use lunfs_api::transfer::{Traits, Version};
 use lunfs_format::SIZE_MAX;
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +41,12 @@ pub struct Begin {
     pub serial: String,
     /// The disk holds a guest's bytes, whatever they resemble.
     pub is_raw: bool,
+    /// Those of its disk; 0.4.0 sends none.
+    #[serde(default)]
+    pub traits: Option<Traits>,
+    /// With the first version: the most space that all of them take, or 0 if that is unknown.
+    #[serde(default)]
+    pub space: u64,
 }
 
 /// A range with its bytes, which are empty for zeroes.

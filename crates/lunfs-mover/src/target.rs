@@ -13,12 +13,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request;
-use lunfs_api::transfer::{Fill, History, Pending, Role, RoleKind, Version};
-use rustix::fs::{OFlags, fstatvfs};
+use lunfs_api::transfer::{Fill, History, Pending, Role, Version};
+use rustix::fs::OFlags;
 
 use crate::disk::{Disk, LINEAGE_XATTR};
 use crate::job::Job;
 use crate::plan::{Delta, State, TEMPORARY, id_of};
+use crate::room::Room;
 
 /// The most work that a crash repeats.
 const CHECKPOINT: Duration = Duration::from_secs(2);
@@ -36,10 +37,7 @@ pub fn create(disk: &Disk, lineage: &str, role: &Role) -> Result<()> {
                 return Ok(());
             }
         }
-        // A crash has left it, before the role was set.
-        History { role: None, versions, .. }
-            if versions.is_empty() && disk.pin()?.metadata()?.len() == 0 =>
-        {
+        history if is_blank(disk, &history)? => {
             disk.set_xattr(LINEAGE_XATTR, Some(lineage.as_bytes()))?;
             return disk.set_role(Some(role), None);
         }
@@ -48,12 +46,9 @@ pub fn create(disk: &Disk, lineage: &str, role: &Role) -> Result<()> {
     bail!("{shown} belongs to other work: finish that, or `lunfs disk delete {shown}`")
 }
 
-/// Refuses data that would fill the volume, which would stall other guests.
-pub fn ensure_room(disk: &Disk, bytes: u64) -> Result<()> {
-    let volume = fstatvfs(disk.pin()?)?;
-    let (needed, free) = (bytes >> 20, volume.f_bavail.saturating_mul(volume.f_frsize) >> 20);
-    ensure!(needed <= free, "{} needs {needed} MiB more, and {free} MiB are free", disk.shown());
-    Ok(())
+/// Whether a disk is as `create` leaves it before it has set the role.
+pub(crate) fn is_blank(disk: &Disk, history: &History) -> Result<bool> {
+    Ok(history.role.is_none() && history.versions.is_empty() && disk.pin()?.metadata()?.len() == 0)
 }
 
 /// What a disk has of a lineage.
@@ -78,6 +73,7 @@ pub struct Target<'a> {
     pub job: &'a Job,
     /// Its lineage.
     pub lineage: String,
+    room: Room,
     /// The version that its current state is known to equal.
     equals: Option<Version>,
 }
@@ -90,11 +86,14 @@ pub struct Filling<'a> {
     pub is_zeroed: bool,
     /// Its name.
     pub disk: &'a Disk,
+    /// Each write goes through it.
+    pub room: &'a Room,
 }
 
 /// Records how far a [`Filling`] has come.
 pub struct Progress<'a> {
     of: &'a Filling<'a>,
+    target: &'a Target<'a>,
     role: Role,
     offset: u64,
     recorded: Instant,
@@ -102,8 +101,18 @@ pub struct Progress<'a> {
 
 impl<'a> Target<'a> {
     /// The disk that this job fills.
-    pub fn new(disk: &Disk, job: &'a Job, lineage: &str) -> Target<'a> {
-        Target { disk: disk.clone(), job, lineage: lineage.into(), equals: None }
+    pub fn new(disk: &Disk, job: &'a Job, lineage: &str) -> Result<Target<'a>> {
+        let room = Room::of(disk)?;
+        Ok(Target { disk: disk.clone(), job, lineage: lineage.into(), room, equals: None })
+    }
+
+    /// Refuses work that may not fit. `space` estimates it for the volume's unit of allocation.
+    pub fn ensure_room(&self, space: impl FnOnce(u64) -> Result<u64>) -> Result<()> {
+        if self.job.options.is_forced {
+            return Ok(());
+        }
+        let advice = "it may not fit (if much of it is zeroes, try --force)";
+        self.room.ensure(space(self.room.unit)?).map(drop).context(advice)
     }
 
     /// What it has.
@@ -125,8 +134,10 @@ impl<'a> Target<'a> {
             file,
             is_zeroed: delta.base.is_none() && delta.offset == 0,
             disk: &self.disk,
+            room: &self.room,
         };
-        let mut progress = Progress { of: &filling, role, offset: 0, recorded: Instant::now() };
+        let mut progress =
+            Progress { of: &filling, target: self, role, offset: 0, recorded: Instant::now() };
         write(&filling, &mut progress).inspect_err(|_| drop(progress.record()))?;
         // Reports a write that has failed in the background.
         filling.file.sync_all().with_context(|| format!("cannot sync {}", self.disk.shown()))?;
@@ -152,7 +163,7 @@ impl<'a> Target<'a> {
         let name = &version.name;
         ensure!(
             history.versions.iter().all(|it| it.name != *name),
-            "{shown} has another snapshot {name:?}: delete that first"
+            "{shown} has another snapshot {name:?}: delete that first, if need be with --force"
         );
         let id = |version| id_of(&self.lineage, version);
         let begun = Pending { version: id(version), base: base.as_ref().map(id), offset: 0 };
@@ -165,7 +176,7 @@ impl<'a> Target<'a> {
         (role.current, role.pending) = (current_of(&self.lineage, &history).map(id), Some(begun));
         role.is_complete = false;
         // Before the reset: after a crash in between, no part of another version counts as there.
-        self.disk.set_role(Some(&role), None)?;
+        self.set_role(&role)?;
         if equals.is_none_or(|it| Some(&it) != base.as_ref() || it.size != version.size) {
             self.change(Fill::Reset { base: base.clone().map(|it| it.name), size: version.size })?;
         }
@@ -185,7 +196,7 @@ impl<'a> Target<'a> {
             ..role
         };
         // Before the reset, as in `prepare`.
-        self.disk.set_role(Some(&role), None)?;
+        self.set_role(&role)?;
         self.change(Fill::Reset { base: Some(version.name.clone()), size: version.size })?;
         self.equals = Some(version.clone());
         Ok(())
@@ -194,7 +205,12 @@ impl<'a> Target<'a> {
     /// Notes that the disk lacks only its name, whichever it has later.
     pub fn complete(&self) -> Result<()> {
         let role = self.disk.history()?.role.context("the disk has been promoted")?;
-        self.disk.set_role(Some(&Role { is_complete: true, ..role }), None)
+        self.set_role(&Role { is_complete: true, ..role })
+    }
+
+    /// Replaces its role, durably, unless the job has lost its locks.
+    pub(crate) fn set_role(&self, role: &Role) -> Result<()> {
+        self.change(Fill::Role(Box::new(role.clone())))
     }
 
     /// Unlocks the disk.
@@ -202,7 +218,7 @@ impl<'a> Target<'a> {
         self.change(Fill::Release)
     }
 
-    fn change(&self, change: Fill) -> Result<()> {
+    pub(crate) fn change(&self, change: Fill) -> Result<()> {
         let changed = self.disk.call(request::FillDisk { id: self.job.id.clone(), change });
         changed.map(drop).with_context(|| format!("cannot change {}", self.disk.shown()))
     }
@@ -225,20 +241,9 @@ impl Progress<'_> {
                 .sync_all()
                 .with_context(|| format!("cannot sync {}", self.of.disk.shown()))?;
             pending.offset = offset;
-            self.of.disk.set_role(Some(&self.role), None)?;
+            self.target.set_role(&self.role)?;
         }
         self.recorded = Instant::now();
         Ok(())
     }
-}
-
-/// Explains why a disk with this role is no source or target.
-pub fn refusal(disk: &Disk, role: &Role) -> anyhow::Error {
-    let (shown, peer) = (disk.shown(), role.peer.clone().unwrap_or_default().path);
-    anyhow::anyhow!(match role.kind {
-        RoleKind::Replica => format!("{shown} is a replica: name a snapshot, or promote it"),
-        RoleKind::Moved =>
-            format!("{shown} has moved to {peer}: repeat `lunfs disk move` to finish"),
-        _ => format!("{shown} is an unfinished copy of {peer}: repeat that command to finish it"),
-    })
 }

@@ -76,6 +76,7 @@ fn main() -> ExitCode {
     logging::finish();
     result.unwrap_or_else(|error| {
         out::errln!("{error:#}");
+        lunfs_mover::failure::print_json(&error);
         ExitCode::from(if error.is::<CouldNotRun>() { 2 } else { 1 })
     })
 }

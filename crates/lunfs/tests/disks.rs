@@ -214,7 +214,7 @@ fn a_disk_belongs_to_the_host_that_uses_it() {
     let slot = lunfs_harness::slot_of(&fixture, "a");
     let why = format!("b/d: the disk is in use on host \"a\", in slot {slot}");
     assert!(message.contains(&why), "{message}");
-    assert!(message.contains("nothing was done") && message.contains("`lunfs hosts "), "{message}");
+    assert!(message.contains("nothing was done. Do it there"), "{message}");
     run_ok(&fixture, &["clone", "b/d@before", "b/c"]);
     assert_eq!(json(&fixture, &["disk", "info", "b/d"])["size"], 4 * MIB, "info still works");
     // Online operations work from any host.
@@ -251,10 +251,10 @@ fn rollback_requires_an_unused_disk() {
     run_ok(&fixture, &["disk", "resize", "a/d", "8M"]);
     let disk = open(&fixture, "a/d");
     disk.write_all_at(&bytes(8 * MIB, 2), 0).expect("a write");
-    for host in ["a/d", "b/d"] {
+    for (host, why) in [("a/d", "a process on this host uses"), ("b/d", "the disk is in use on")] {
         let message = fixture.refused(&["snapshot", "rollback", &format!("{host}@one")]);
-        assert!(message.contains(&format!("{host}: the disk is in use on ")), "{message}");
-        assert!(message.contains("nothing was done. Stop the VM on it"), "{message}");
+        assert!(message.contains(&format!("{host}: {why}")), "{message}");
+        assert!(message.contains("nothing was done. "), "{message}");
     }
     drop(disk);
     wait_until_released(&fixture, "b/d");

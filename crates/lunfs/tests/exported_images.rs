@@ -381,8 +381,7 @@ fn a_disk_that_is_locked_on_another_host_is_neither_deleted_nor_rolled_back() {
     assert_refused("");
     drop(vm);
     run_ok(&fixture, &["export", "nbd", "a/vm", "--socket", "vm.sock"]);
-    let daemon = lunfs_harness::daemon_of(&fixture, &a).as_raw_nonzero();
-    assert_refused(&format!("locked by process {daemon}"));
+    assert_refused("in use by an export");
     run_ok(&fixture, &["unexport", "vm.sock"]);
     for command in commands.iter().rev() {
         run_ok(&fixture, command);

@@ -126,8 +126,7 @@ fn unpacking_that_is_interrupted_leaves_nothing() {
         .expect("lunfs starts");
     let fds = format!("/proc/{}/fd", child.id());
     let is_unpacking = |fd: fs::DirEntry| {
-        fs::read_link(fd.path())
-            .is_ok_and(|path| path.to_string_lossy().contains("d.partial.image"))
+        fs::read_link(fd.path()).is_ok_and(|path| path.to_string_lossy().contains(".partial.image"))
     };
     wait_until("unpacking", || {
         fs::read_dir(&fds).is_ok_and(|mut fds| fds.any(|fd| fd.is_ok_and(is_unpacking)))

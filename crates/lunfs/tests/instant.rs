@@ -18,12 +18,13 @@ fn an_instant_copy_is_the_state_at_its_start_whatever_becomes_of_the_original() 
     let _mounts = two_volumes(&fixture);
     ok(&fixture, "cp a/d expected; lunfs disk copy a/d b/d --instant --rate 1K; rm a/d");
     assert_eq!(json(&fixture, &["disk", "info", "b/d"])["source_state"], "filling");
-    for line in ["clone b/d b/c", "disk copy b/d a/e", "disk move b/d a/e", "send b/d >/dev/null"] {
+    for line in ["clone b/d b/c", "disk copy --instant b/d a/e"] {
         refused(&fixture, &format!("lunfs {line}"), "lunfs disk fill");
     }
     ok(&fixture, "for d in expected b/d; do echo x | dd of=$d bs=1 seek=5000 conv=notrunc; done");
     ok(&fixture, "lunfs job cancel $(lunfs job list b | awk '/fill/ { print $1 }')");
     wait_until("the pause", || problems(&fixture, "b").contains(&"fill_paused".into()));
+    ok(&fixture, "lunfs disk copy b/d a/e; cmp expected a/e");
     ok(&fixture, "cmp expected b/d; lunfs disk fill b/d --full-speed; lunfs disk fill b/d");
     wait_until("the release", || ok(&fixture, "ls a/.lunfs/sources").is_empty());
     ok(&fixture, "lunfs clone b/d b/c; cmp expected b/c");

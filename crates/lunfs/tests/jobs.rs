@@ -310,7 +310,7 @@ fn merges_are_jobs_on_request_and_in_the_background() {
     assert_eq!(fs::read(&path).unwrap(), vec![2; 4 << 20]);
     let used_elsewhere = open(&fixture, "b/d");
     used_elsewhere.write_all_at(&[3; 4096], 0).unwrap();
-    assert!(fixture.refused(&words("disk merge a/d")).contains("do it there"));
+    assert!(fixture.refused(&words("disk merge a/d")).contains("Do it there"));
 }
 
 #[test_needs(fuse)]

@@ -50,6 +50,7 @@ mod scripts;
 mod sizes;
 mod space;
 mod spellings;
+mod together;
 mod trims;
 mod units;
 mod upgrades;

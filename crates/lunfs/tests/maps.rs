@@ -172,7 +172,7 @@ fn a_plain_file_becomes_a_disk() {
     let file = open(&fixture, "a/old.raw");
     let message = fixture.refused(&["disk", "adopt", "a/old.raw"]);
     assert!(
-        message.contains("a process has the file open") && message.contains("nothing was done"),
+        message.contains("a process on this host uses") && message.contains("nothing was done"),
         "{message}"
     );
     drop(file);

@@ -181,6 +181,9 @@ impl Gate {
                     true => {
                         self.stand_in = Some(stand_in(&line, client, &path.with_extension("real")));
                     }
+                    false if line.contains("\"op\":\"hold") => {
+                        relay(&line, client, &path.with_extension("real"))
+                    }
                     false => forward(&line, client, &path.with_extension("real")),
                 }
             }
@@ -194,6 +197,19 @@ fn forward(line: &str, mut client: UnixStream, daemon: &Path) {
     let mut daemon = UnixStream::connect(daemon).unwrap();
     daemon.write_all(line.as_bytes()).unwrap();
     drop(std::io::copy(&mut daemon, &mut client));
+}
+
+/// Forwards a connection in both directions, as long as it lasts.
+fn relay(line: &str, client: UnixStream, daemon: &Path) {
+    let mut daemon = UnixStream::connect(daemon).unwrap();
+    daemon.write_all(line.as_bytes()).unwrap();
+    let back = (daemon.try_clone().unwrap(), client.try_clone().unwrap());
+    for (mut from, mut to) in [(client, daemon), back] {
+        std::thread::spawn(move || {
+            drop(std::io::copy(&mut from, &mut to));
+            drop(to.shutdown(std::net::Shutdown::Write));
+        });
+    }
 }
 
 /// Forwards from a process that lives until its input ends.
@@ -343,7 +359,7 @@ fn a_disk_that_is_open_for_writing_does_not_move() {
     let fixture = Fixture::new("open");
     let _mounts = two_volumes(&fixture);
     let (_other, before) = (Mount::new(&fixture, "volume.img", "c"), everything(&fixture, "a/d"));
-    refused(&fixture, "exec 3<>c/d; lunfs disk move a/d b", "open for writing on the host in slot");
+    refused(&fixture, "exec 3<>c/d; lunfs disk move a/d b", "open for writing on host \"c\"");
     refused(&fixture, "exec 3<>a/d; lunfs disk demote a/d", "open for writing on this host");
     ok(&fixture, "lunfs disk move a/d b --abort");
     assert_eq!((everything(&fixture, "a/d"), ok(&fixture, "ls -A b")), (before, String::new()));

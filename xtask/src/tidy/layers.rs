@@ -18,7 +18,17 @@ const CRATES: [(&str, Layers); 7] = [
 ];
 
 const CORE: Layers = &[
-    &["env", "error", "types", "counters", "waits", "interrupt", "lifecycle", "overlay"],
+    &[
+        "env",
+        "error",
+        "disk_state",
+        "types",
+        "counters",
+        "waits",
+        "interrupt",
+        "lifecycle",
+        "overlay",
+    ],
     &["budget"],
     &["map_cache", "ha"],
     &["reservation"],
@@ -58,12 +68,13 @@ const HOST: Layers = &[
 ];
 
 const MOVER: Layers = &[
-    &["pipeline", "throttle", "plan"],
+    &["pipeline", "throttle", "plan", "failure"],
     &["stream", "disk"],
-    &["job", "reader"],
+    &["overlay", "room"],
+    &["job", "reader", "traits"],
     &["target", "import", "supply"],
     &["instant", "nbd"],
-    &["offload"],
+    &["offload", "archived"],
     &["mirror", "send", "receive"],
     &["copy"],
     &["relocate"],

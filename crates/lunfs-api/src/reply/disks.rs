@@ -56,9 +56,28 @@ record! {
         /// Where that data is, for people; absent likewise, and for the group lunfs.
         #[key(optional)]
         pub source: Option<String>,
+        /// The instant copy whose source it is, for people; otherwise absent.
+        #[key(optional)]
+        pub needed_by: Option<String>,
+        /// Its state, on all hosts; absent unless its maps were scanned.
+        #[key(optional)]
+        pub conditions: Option<Vec<DiskCondition>>,
         /// Keys of a later version.
         #[key(flatten)]
         pub unknown: Unknown,
+    }
+
+    /// A part of the state of a disk.
+    pub struct DiskCondition {
+        /// Its name, as in docs/states.md.
+        pub name: String,
+        /// The name of the host that causes it, or null.
+        pub host: Option<String>,
+        /// The process there, or null.
+        #[unit(id)]
+        pub pid: Option<u32>,
+        /// The same for people.
+        pub text: String,
     }
 
     /// A snapshot.
@@ -193,6 +212,9 @@ record! {
         /// Where that data is, for people; absent likewise, and for the group lunfs.
         #[key(optional)]
         pub source: Option<String>,
+        /// The instant copy whose source it is, for people; otherwise absent.
+        #[key(optional)]
+        pub needed_by: Option<String>,
     }
 
     /// A disk whose size was changed.

@@ -22,6 +22,7 @@ impl Request {
                     | Request::Map { .. }
                     | Request::Disk { .. }
                     | Request::History { .. }
+                    | Request::Check { .. }
                     | Request::SourceOf { .. }
                     | Request::Extents { .. }
                     | Request::Locate { .. }
@@ -54,6 +55,9 @@ impl Request {
             | Request::Grow { .. }
             | Request::StartProvision { .. }
             | Request::SetRole { .. }
+            | Request::DiscardSnapshot { .. }
+            | Request::Hold { .. }
+            | Request::PassSource { .. }
             | Request::StartTransfer { .. }
             | Request::FillDisk { .. }
             | Request::SuspendExports { .. }
@@ -85,6 +89,7 @@ impl Request {
             | Request::Changes { .. }
             | Request::Map { .. }
             | Request::Counters
+            | Request::Check { .. }
             | Request::SourceOf { .. }
             | Request::History { .. }
             | Request::Extents { .. }

@@ -252,6 +252,7 @@ impl Chains {
 
     /// The chain including `top`. The caller holds its guard and has written it back.
     pub(crate) async fn chain_with_top(&self, top: FileId) -> Result<Chain> {
+        self.locks.assert_guarded(top);
         let below = self.chain(top).await?;
         let first =
             BackingLayer::of(top, self.inodes.current(top), self.inodes.current_ref(top).size);

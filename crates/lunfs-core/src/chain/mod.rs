@@ -107,6 +107,12 @@ pub(crate) struct Chains {
     pub(crate) budget: Budget,
 }
 
+/// Decodes an entry of the snapshot table.
+pub(crate) fn decode_snapshot(disk: FileId, value: &[u8]) -> Result<lunfs_format::Snapshot> {
+    lunfs_format::Snapshot::decode(value)
+        .map_err(|e| Error::damaged(disk.addr, format!("an entry of its snapshots: {e}")))
+}
+
 impl Chains {
     pub(crate) fn new(
         base: &Base,

@@ -1,6 +1,10 @@
 //! The record that names the source of a disk with an incomplete layer (docs/format.md#source).
 
-use super::Chains;
+use std::ops::Bound;
+
+use lunfs_format::LayerRef;
+
+use super::{Chains, decode_snapshot, snapshot_table};
 use crate::error::{Error, Result};
 use crate::store::load::HeldTree;
 use crate::store::tree;
@@ -23,7 +27,7 @@ pub enum SourceMode {
 }
 
 impl SourceMode {
-    fn of(value: &[u8]) -> Option<SourceMode> {
+    pub(crate) fn of(value: &[u8]) -> Option<SourceMode> {
         let all = [Self::Filling, Self::Archived, Self::View, Self::ReadOnlyView];
         all.into_iter().find(|mode| value.first() == Some(&(*mode as u8)))
     }
@@ -57,6 +61,27 @@ impl SourceRecord {
 }
 
 impl Chains {
+    /// Whether a disk has an incomplete layer. The caller holds its guard, and that of its top
+    /// unless it has snapshots.
+    pub(crate) async fn lacks_data(&self, disk: FileId) -> Result<bool> {
+        let below = match self.first_snapshot(disk).await? {
+            Some((_, layer)) => Some(layer),
+            None => self.inodes.current_ref(self.top_of(disk)?).layer.below,
+        };
+        Ok(self.chain_from(disk, below, 0).await?.incomplete().is_some())
+    }
+
+    /// The first snapshot by name. The caller holds the disk's guard.
+    pub(crate) async fn first_snapshot(&self, disk: FileId) -> Result<Option<(Vec<u8>, LayerRef)>> {
+        self.locks.assert_guarded(disk);
+        let table = snapshot_table(&mut self.inodes.current(disk));
+        let store = HeldTree { store: &self.store, id: disk };
+        let first = tree::scan(&store, &table, Bound::Unbounded, 1).await?.pop();
+        first
+            .map(|(name, value)| Ok((name.to_vec(), decode_snapshot(disk, &value)?.layer)))
+            .transpose()
+    }
+
     /// The mode of a disk's source, if it has one. The caller holds the guard.
     pub(crate) async fn source_mode(&self, disk: FileId) -> Result<Option<SourceMode>> {
         let (store, inode) =

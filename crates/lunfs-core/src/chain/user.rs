@@ -20,7 +20,8 @@ use lunfs_format::{Access, Holder, Inode};
 use super::Chains;
 use super::absent::Demand;
 use super::effect::Effect;
-use crate::error::{Error, Kind, Result};
+use crate::disk_state::{Condition, Fact, User};
+use crate::error::{Kind, Result};
 use crate::lock::table::WriteGuard;
 use crate::store::load::HeldTree;
 use crate::store::tree;
@@ -72,11 +73,12 @@ impl Chains {
     /// Fails if another host uses the disk; otherwise becomes its user if it is open here. The
     /// caller holds the write guard.
     pub(crate) async fn become_user(&self, disk: FileId) -> Result<()> {
+        self.locks.assert_guarded(disk);
         if self.is_used_by_us(disk) {
             return Ok(());
         }
         let inode = self.inodes.current(disk);
-        self.ensure_no_other_user(&inode).await?;
+        self.admit_use(&inode).await?;
         // A dead user must not stay in a shared disk, or its redo log would pass for current.
         let user = (!Box::pin(self.is_shared(disk)).await?).then(|| self.members.me());
         if self.inodes.is_open(disk) && Box::pin(self.source_mode(disk)).await?.is_some() {
@@ -99,19 +101,25 @@ impl Chains {
         }
     }
 
-    /// Fails with `Busy` if another live host uses the disk. May fence and recover a dead one.
-    pub(crate) async fn ensure_no_other_user(&self, inode: &Inode) -> Result<()> {
+    /// Admits `Operation::Use`, which needs only the inode. May fence and recover a dead user.
+    pub(crate) async fn admit_use(&self, inode: &Inode) -> Result<()> {
         let Some(user) = inode.user.filter(|user| *user != self.members.me()) else {
             return Ok(());
         };
         if !Box::pin(self.members.confirm_alive_or_recover(user)).await? {
             return Ok(());
         }
-        let host = match self.members.region.heartbeat(&self.device, user.slot).await {
-            Ok(heartbeat) => format!("host {:?}, in slot {}", heartbeat.name, user.slot),
-            Err(_) => format!("the host in slot {}", user.slot),
-        };
-        Err(Error::new(Kind::Busy, format!("the disk is in use on {host}")))
+        let user = Some(User { host: user, is_local: false, name: None, pid: 0 });
+        Err(self.with_host_name(Fact { condition: Condition::WrittenElsewhere, user }).await.into())
+    }
+
+    /// Adds the name of the host that causes a fact, if its slot is readable.
+    pub(crate) async fn with_host_name(&self, mut fact: Fact) -> Fact {
+        if let Some(user) = &mut fact.user {
+            let heartbeat = self.members.region.heartbeat(&self.device, user.host.slot);
+            user.name = Box::pin(heartbeat).await.ok().map(|heartbeat| heartbeat.name);
+        }
+        fact
     }
 
     /// Ends this host's use of a disk, unless it has a writer.
@@ -176,6 +184,11 @@ impl Chains {
 
     /// The caller holds the write guard, and no other live host uses the disk.
     pub(crate) fn set_user(&self, disk: FileId, user: Option<Holder>) {
+        self.locks.assert_guarded(disk);
+        assert!(
+            user.is_none() || self.inodes.current_ref(disk).top.is_some(),
+            "only disks have users"
+        );
         let state = self.inodes.state(disk);
         state.change(|| self.store.cached_inode(disk.addr), |p| p.inode.user = user);
         self.inodes.wake_write_back();

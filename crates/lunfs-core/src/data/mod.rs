@@ -80,6 +80,8 @@ pub struct DataPath {
     chains: Rc<Chains>,
     /// The storage may be asked to zero holes that a guest is about to fill.
     pub zeroes_ahead: std::cell::Cell<bool>,
+    /// The tops of the disks that transfers fill.
+    pub(crate) filled: std::cell::RefCell<std::collections::BTreeMap<FileId, FileId>>,
 }
 
 impl DataPath {
@@ -107,6 +109,7 @@ impl DataPath {
             inodes: inodes.clone(),
             chains: chains.clone(),
             zeroes_ahead: false.into(),
+            filled: Default::default(),
         })
     }
 

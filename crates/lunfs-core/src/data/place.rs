@@ -6,6 +6,7 @@
 //! | has one | the written blocks | most of it stays until the next snapshot |
 //! | is entered by a sequential write | one whole run | the rest follows |
 //! | has many runs, and a quarter of its data | one whole run, and moves | reads stay few |
+//! | is filled by a transfer | the written blocks | a copy must not outgrow its original |
 //!
 //! So a write takes at most four times its size above a backing layer. Without the feature
 //! `subextents` an extent has one run, from its start.
@@ -22,6 +23,8 @@ use crate::store::allocate::{Purpose, Reservation};
 /// An extent with this many runs and valid blocks moves to one run.
 const SCATTERED_RUNS: usize = 8;
 const SCATTERED_BLOCKS: u32 = 16;
+/// An extent that arrives from a source with this many blocks gets one run.
+const DENSE_BLOCKS: u32 = 56;
 
 /// The space that a write to an extent needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +45,8 @@ pub(super) struct Layout {
     pub has_backing: bool,
     /// The write continues a stream that has filled an extent.
     pub is_stream: bool,
+    /// A transfer writes all that the extent will get.
+    pub is_exact: bool,
     pub purpose: Purpose,
 }
 
@@ -58,6 +63,7 @@ impl Layout {
             && (old.mask | written).count_ones() >= SCATTERED_BLOCKS;
         let is_entered = self.is_stream && old.runs.is_empty() && touched.start == 0;
         match self.is_by_block(old) {
+            _ if self.is_exact && self.may_split => Placement::Add(missing),
             true if is_scattered || is_entered => Placement::Replace(64),
             true => Placement::Add(missing),
             false => Placement::Replace(run_len(self.size, index, touched.end.max(used))),
@@ -86,6 +92,7 @@ impl DataPath {
             may_split: inode.kind == FileKind::Layer && self.members.may_write_subextents(),
             has_backing: inode.layer.below.is_some(),
             is_stream: false,
+            is_exact: false,
             purpose: Purpose::New,
         }
     }
@@ -110,14 +117,16 @@ impl DataPath {
         self.reserve_blocks(missing, layout.purpose).await
     }
 
-    /// Reserves a new extent of a base layer, or else its blocks in `mask`. Returns each run with
-    /// its first block.
+    /// Reserves the blocks in `mask` of a new extent, or all if few are left out. Returns each run
+    /// with its first block.
     pub(crate) async fn reserve_extent(&self, mask: u64) -> Result<Vec<(u64, Reservation)>> {
-        let space = match self.reserve_whole(64, Purpose::New).await {
-            Err(e) if e.kind == Kind::NoSpace => self.reserve_blocks(mask, Purpose::New).await,
-            whole => whole,
-        };
-        Ok(space?.runs)
+        if mask.count_ones() >= DENSE_BLOCKS {
+            match self.reserve_whole(64, Purpose::New).await {
+                Err(e) if e.kind == Kind::NoSpace => {}
+                whole => return Ok(whole?.runs),
+            }
+        }
+        Ok(self.reserve_blocks(mask, Purpose::New).await?.runs)
     }
 
     /// Reserves one run that replaces those of an extent.
@@ -159,6 +168,7 @@ mod tests {
         may_split: true,
         has_backing: true,
         is_stream: false,
+        is_exact: false,
         purpose: Purpose::New,
     };
 
@@ -188,6 +198,8 @@ mod tests {
             (ABOVE, 0, 5..6, Add(0b10_0000)),
             (ABOVE, 0b1010, 0..5, Add(0b1_0101)),
             (base, 0, 5..6, Replace(64)),
+            (Layout { is_exact: true, ..base }, 0, 5..6, Add(0b10_0000)),
+            (Layout { is_exact: true, ..old }, 0, 5..6, Replace(64)),
             (base, 0b10, 5..6, Add(0b10_0000)),
             (old, 0, 5..6, Replace(64)),
             (old, 0b1, 5..6, Replace(64)),

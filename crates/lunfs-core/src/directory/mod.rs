@@ -31,6 +31,7 @@ use self::prefetch::Listings;
 use crate::base::Base;
 use crate::chain::snapshot_table;
 use crate::device::Device;
+use crate::disk_state::Operation;
 use crate::error::{Error, Kind, RACES_MAX, Result};
 use crate::file::Files;
 use crate::inode::view::View;
@@ -312,7 +313,7 @@ impl Directories {
                     if inode.nlink >= LINKS_MAX {
                         return Err(Kind::TooManyLinks.into());
                     }
-                    self.files.ensure_complete(file).await?;
+                    self.files.admit(file, Operation::Link).await?;
                     let mut parent = self.open_dir(dir)?;
                     if self.find_held(dir, name).await?.is_some() {
                         return Err(Kind::Exists.into());
@@ -378,8 +379,8 @@ impl Directories {
     ) -> Result<Vec<Vec<u8>>> {
         self.options.ensure_writable()?;
         Self::validate_length(name)?;
-        self.store
-            .with_space(async || {
+        self.files
+            .patiently(async || {
                 for _ in 0..RACES_MAX {
                     let found =
                         self.inodes.with_view(dir, async |v| self.find(v, name).await).await?;
@@ -396,8 +397,7 @@ impl Directories {
                     };
                     self.inodes.write_back_all(&guards).await?;
                     if self.find_held(dir, name).await? == Some(id) {
-                        Box::pin(self.files.ensure_unused_elsewhere(id)).await?;
-                        self.ensure_removable(id, removal).await?;
+                        self.admit_removal(id, removal).await?;
                         return self.remove_entry(dir, name, id, removal).await;
                     }
                 }
@@ -407,21 +407,17 @@ impl Directories {
     }
 
     /// The caller holds the file's guard.
-    async fn ensure_removable(&self, id: FileId, removal: Removal) -> Result<()> {
-        match removal {
-            Removal::Directory | Removal::Partial => Ok(()),
-            Removal::File => self.files.ensure_name_may_change(id, true).await,
+    async fn admit_removal(&self, id: FileId, removal: Removal) -> Result<()> {
+        let operation = match removal {
+            Removal::Directory => return Ok(()),
+            Removal::Partial => Operation::UnlinkOne,
+            Removal::File => Operation::Unlink,
             _ if self.inodes.current_ref(id).top.is_none() => {
-                Err(Error::new(Kind::Invalid, "it is not a disk"))
+                return Err(Error::new(Kind::Invalid, "it is not a disk"));
             }
-            _ if self.inodes.current_ref(id).nlink > 1 => Ok(()),
-            _ if self.inodes.is_open(id) => Err(Kind::Locked.into()),
-            Removal::Disk | Removal::WithoutSnapshots => {
-                self.files.ensure_unlocked(id).await?;
-                self.files.ensure_no_offload(id).await?;
-                self.files.ensure_unread(id, None).await
-            }
-        }
+            Removal::Disk | Removal::WithoutSnapshots => Operation::Delete,
+        };
+        self.files.admit_name_change(id, operation).await
     }
 
     /// Locks a directory and the file of one of its names. `Stale`: the name has changed.

@@ -8,6 +8,7 @@
 use lunfs_format::{Inode, Lock, RENAME_LOCK};
 
 use super::{Dir, Directories, LINKS_MAX, drop_subdir_link, log_deleted_snapshots};
+use crate::disk_state::Operation;
 use crate::error::{Error, Kind, RACES_MAX, Result};
 use crate::lock::table::{LockId, LockKind};
 use crate::store::allocate::Purpose;
@@ -83,8 +84,8 @@ impl Directories {
             self.options.ensure_writable()?;
             Self::validate_length(name)?;
             Self::validate_name(to_name)?;
-            self.store
-                .with_space(async || {
+            self.files
+                .patiently(async || {
                     for _ in 0..RACES_MAX {
                         let from =
                             self.inodes.with_view(dir, async |v| self.find(v, name).await).await?;
@@ -141,13 +142,11 @@ impl Directories {
         if !unchanged {
             return Ok(false);
         }
-        if let Some(to) = op.to.filter(|_| op.mode.replaces()) {
-            Box::pin(self.files.ensure_unused_elsewhere(to)).await?;
-        }
         if op.to.is_none() || op.mode.replaces() || op.mode == RenameMode::Exchange {
             for file in [op.from].into_iter().chain(op.to).filter(|_| op.to != Some(op.from)) {
                 let is_removed = file != op.from && op.mode.replaces();
-                self.files.ensure_name_may_change(file, is_removed).await?;
+                let operation = if is_removed { Operation::Unlink } else { Operation::Rename };
+                self.files.admit_name_change(file, operation).await?;
             }
         }
         self.rename_held(op).await?;

@@ -153,8 +153,7 @@ impl Files {
                     let guard = self.locks.acquire(LockId::from(file)).await?;
                     ensure_file(&self.inodes.current(file))?;
                     if set.size.is_some() {
-                        self.ensure_complete(file).await?;
-                        self.ensure_no_role_held(file).await?;
+                        self.admit_truncation(file).await?;
                     }
                     let mut set = set.clone();
                     if let Some(mode) = set.mode
@@ -173,6 +172,8 @@ impl Files {
                     if let Some(size) = set.size
                         && size != self.inodes.current(held.id).size
                     {
+                        // Again, since the guard was dropped.
+                        self.admit_truncation(file).await?;
                         let is_thick = self.data.is_thick(file).await?;
                         while !self.data.truncate(&held.guard, held.id, size, is_thick).await? {
                             drop(held);
@@ -392,18 +393,25 @@ impl Files {
     pub(crate) async fn range_lock_entries(&self, file: FileId) -> Result<Vec<tree::Entry>> {
         let (store, xattrs) =
             (HeldTree { store: &self.store, id: file }, self.inodes.current(file).xattrs);
-        let mut locks: Vec<tree::Entry> = Vec::new();
-        loop {
-            // Start with small batches: the entries after the locks have large values.
-            let max = locks.len().max(8);
-            let from = locks.last().map_or(Bound::Unbounded, |(key, _)| Bound::Excluded(&key[..]));
-            let found = tree::scan(&store, &xattrs, from, max).await?;
-            let count = found.len();
-            let before = locks.len();
-            locks.extend(found.into_iter().take_while(|(key, _)| RangeLock::is_key(key)));
-            if count < max || locks.len() - before < count {
-                return Ok(locks);
-            }
+        read_lock_entries(&store, &xattrs).await
+    }
+}
+
+pub(super) async fn read_lock_entries(
+    store: &impl NodeStore,
+    xattrs: &Tree,
+) -> Result<Vec<tree::Entry>> {
+    let mut locks: Vec<tree::Entry> = Vec::new();
+    loop {
+        // Start with small batches: the entries after the locks have large values.
+        let max = locks.len().max(8);
+        let from = locks.last().map_or(Bound::Unbounded, |(key, _)| Bound::Excluded(&key[..]));
+        let found = tree::scan(store, xattrs, from, max).await?;
+        let count = found.len();
+        let before = locks.len();
+        locks.extend(found.into_iter().take_while(|(key, _)| RangeLock::is_key(key)));
+        if count < max || locks.len() - before < count {
+            return Ok(locks);
         }
     }
 }

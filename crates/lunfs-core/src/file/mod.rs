@@ -9,7 +9,8 @@
 //! | `acl` | ACL rules, without I/O |
 //! | `privileges` | clearing set-id bits and capabilities before a write |
 //! | `openers` | open and close; tracking which hosts have a file open |
-//! | `exported` | protecting the name of an exported file |
+//! | `exported` | the lock entries of exports, jobs and VMs |
+//! | `state`, `admission` | reading the state of a disk; admitting or refusing an operation |
 //! | `listings` | the clients of exports, and what has changed since their daemon ended |
 //! | `orphans` | freeing orphans and adopting those of other slots |
 //! | `backlog` | when deleted files are freed |
@@ -23,6 +24,7 @@
 //! - The loss of a file's privileges is durable before its contents change.
 
 mod acl;
+mod admission;
 pub(crate) mod attributes;
 mod backlog;
 mod by_handle;
@@ -33,7 +35,7 @@ pub(crate) mod listings;
 pub(crate) mod openers;
 mod orphans;
 pub(crate) mod privileges;
-pub(crate) mod role;
+pub(crate) mod state;
 
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};

@@ -26,7 +26,7 @@ use lunfs_format::{Access, Holder, Opener, Tree};
 
 use super::Files;
 use super::attributes::Edit;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Kind, Result};
 use crate::inode::ensure_file;
 use crate::inode::handles::{decode_openers, inline_openers};
 use crate::lock::table::WriteGuard;
@@ -82,7 +82,10 @@ impl Drop for Opening<'_> {
 }
 
 /// Reads all opener entries, including stale and invalid ones.
-async fn read_opener_entries(store: &impl NodeStore, xattrs: &Tree) -> Result<Vec<tree::Entry>> {
+pub(super) async fn read_opener_entries(
+    store: &impl NodeStore,
+    xattrs: &Tree,
+) -> Result<Vec<tree::Entry>> {
     let mut all: Vec<tree::Entry> = Vec::new();
     loop {
         let max = all.len().max(4);
@@ -153,8 +156,7 @@ impl Files {
         let inode = self.inodes.current(file);
         ensure_file(&inode)?;
         self.chains.release_borrowed_soon(file);
-        Box::pin(self.ensure_user_gives_up(file)).await?;
-        self.ensure_may_open(file).await?;
+        self.admit_writer(file).await?;
         let store = HeldTree { store: &self.store, id: file };
         let openers = decode_openers(&read_opener_entries(&store, &inode.xattrs).await?);
         let state = self.inodes.state(file);
@@ -209,24 +211,6 @@ impl Files {
         })
     }
 
-    /// Fails with `Busy` if another host writes a disk, or may write a shared one. The caller holds
-    /// the guard.
-    pub(crate) async fn ensure_unused_elsewhere(&self, disk: FileId) -> Result<()> {
-        let inode = self.inodes.current(disk);
-        self.chains.ensure_no_other_user(&inode).await?;
-        // A damaged attribute must not prevent deletion.
-        if inode.top.is_none() || self.chains.is_shared(disk).await != Ok(true) {
-            return Ok(());
-        }
-        match self.remote_writer(disk).await? {
-            Some(host) => {
-                let why = format!("the shared disk is in use on the host in slot {}", host.slot);
-                Err(Error::new(Kind::Busy, why))
-            }
-            None => Ok(()),
-        }
-    }
-
     /// Another live host that has the file open for writing. The caller holds the guard.
     pub(crate) async fn remote_writer(&self, file: FileId) -> Result<Option<Holder>> {
         let (store, inode) = (HeldTree { store: &self.store, id: file }, self.inodes.current(file));
@@ -264,7 +248,7 @@ impl Files {
     }
 
     /// Whether the entry is for `file` and belongs to another host that is not known to be dead.
-    fn is_remote_opener(&self, file: FileId, opener: &Opener) -> bool {
+    pub(super) fn is_remote_opener(&self, file: FileId, opener: &Opener) -> bool {
         opener.host != self.members.me()
             && FileId::from(opener.file) == file
             && !self.members.has_ended(opener.host)

@@ -11,6 +11,7 @@ impl Inodes {
     /// Whether an extent's entry is durable, and a size of at least `end`. Only then does an
     /// overwrite there survive a crash of the daemon without a redo log. The caller holds a guard.
     pub(crate) fn is_committed(&self, state: &InodeState, index: u64, end: u64) -> bool {
+        self.locks.assert_guarded(state.id);
         let is_pending =
             state.pending.borrow().as_ref().is_some_and(|p| p.extents.contains_key(&index));
         let record = state.logged.borrow().get(&index).copied().unwrap_or(0);

@@ -32,6 +32,7 @@ pub(crate) trait Redo {
 impl Inodes {
     /// Registers a log that is being armed. The caller holds the write guards of the file's data.
     pub(crate) fn register_redo_log(&self, file: FileId, log: Weak<dyn Redo>) {
+        self.locks.assert_guarded(file);
         let mut logs = self.redo_logs.borrow_mut();
         if logs.insert(file, log).is_none() {
             logs.retain(|_, log| log.strong_count() > 0);

@@ -140,6 +140,13 @@ impl Locks {
         entry.used.set(self.device.now());
     }
 
+    /// Panics unless a task has a guard of this file.
+    #[track_caller]
+    pub(crate) fn assert_guarded(&self, file: crate::types::FileId) {
+        let is_guarded = self.table.find_exact(file.into()).is_some_and(|it| it.is_guarded());
+        assert!(is_guarded, "inode {} is used without its guard", file.addr);
+    }
+
     /// Whether this host holds the lock.
     pub(crate) fn is_held(&self, lock_id: table::LockId) -> bool {
         self.table.find_exact(lock_id).is_some_and(|entry| entry.held.get().is_some())

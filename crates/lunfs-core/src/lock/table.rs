@@ -100,6 +100,10 @@ impl Entry {
         Some(ReadGuard { entry: self.clone(), _guard: guard })
     }
 
+    pub(super) fn is_guarded(&self) -> bool {
+        self.rw.try_write().is_err()
+    }
+
     /// Returns the write guard if the lock is held and no task has a guard.
     pub fn try_write(self: &Rc<Self>) -> Option<WriteGuard> {
         let guard = self.try_exclude()?;

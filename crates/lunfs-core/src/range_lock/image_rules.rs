@@ -18,7 +18,7 @@
 use lunfs_format::{LockCall, RangeLock, RangeMode};
 
 pub(crate) use crate::file::exported::EXPORT;
-use crate::file::exported::{FILLING, pin_of};
+use crate::file::exported::{AWAITED, FILLING, pin_of};
 
 /// Also set in the handle by versions that know the writer lock.
 const KNOWS_WRITER: u64 = 1 << 62;
@@ -66,6 +66,9 @@ impl ImagePart {
 
     /// Marks a file export. It is outside the convention, whose bytes its clients lock.
     pub const FILE_EXPORT: ImagePart = ImagePart::Marker(BYTES_END);
+
+    /// Marks a file for which a guest waits.
+    pub const AWAITED: ImagePart = ImagePart::Marker(AWAITED);
 
     /// Keeps a snapshot from being deleted.
     pub fn pin(snapshot: &[u8]) -> ImagePart {

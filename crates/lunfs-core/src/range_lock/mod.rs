@@ -61,7 +61,7 @@ const COUNT_MAX: usize = 1024;
 /// Maximum number of entries changed per transaction.
 const EDITS_MAX: usize = 32;
 /// How long the kernel may take to report a close after the system call has returned.
-pub(crate) const CLOSE_LAG: Duration = Duration::from_millis(10);
+const CLOSE_LAG: Duration = Duration::from_millis(10);
 /// Maximum time that a close waits for its locks to be released.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a waiter checks that the conflicting hosts are alive.

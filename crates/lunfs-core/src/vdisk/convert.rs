@@ -14,8 +14,8 @@
 use lunfs_format::{Content, FileKind as Stored, Inode, Layer, Tree};
 
 use super::Disks;
+use crate::disk_state::Operation;
 use crate::error::{Error, Kind, Result};
-use crate::range_lock::CLOSE_LAG;
 use crate::store::allocate::Purpose;
 use crate::types::{Attr, Boxed, FileId, FileKind};
 
@@ -29,21 +29,15 @@ impl Disks {
         Box::pin(async move {
             self.options.ensure_writable()?;
             let file = self.dirs.lookup(dir, name).await?.id;
-            if self.inodes.is_open(file) {
-                // A close may still be in flight, for example right after `cp` exits.
-                self.device.sleep(CLOSE_LAG).await;
-            }
             let _revoked = self.locks.revoke_files(&[dir, file]).await;
-            let made = self.store.with_space(async || self.convert(dir, name, file).await).await?;
+            let made = self.files.patiently(async || self.convert(dir, name, file).await).await?;
             self.files.getattr(made).await
         })
     }
 
     async fn convert(&self, dir: FileId, name: &[u8], file: FileId) -> Result<FileId> {
-        // This skips the locks of dead hosts, so any that remain are in use.
-        if !self.file_locks.range_locks(file).await?.is_empty() {
-            return Err(Error::new(Kind::Busy, "a process has locked the file"));
-        }
+        // This removes the locks of dead hosts, which take room among the attributes.
+        self.file_locks.range_locks(file).await?;
         let guards = self.locks.acquire_all(&[dir.into(), file.into()]).await?;
         self.inodes.write_back_all(&guards).await?;
         if self.dirs.find_held(dir, name).await? != Some(file) {
@@ -82,16 +76,7 @@ impl Disks {
         if inode.top.is_some() {
             return refused(Kind::Exists, "it is a disk already");
         }
-        if inode.nlink != 1 {
-            // The other links cannot be found and would point to a layer.
-            return refused(Kind::Invalid, "it has other names, which would be lost: remove them");
-        }
-        if self.inodes.is_open(file) {
-            return refused(Kind::Busy, "a process has the file open, or it is exported");
-        }
-        if !self.files.range_lock_entries(file).await?.is_empty() {
-            return refused(Kind::Busy, "a process has locked the file");
-        }
+        self.files.admit(file, Operation::Convert).await?;
         if matches!(inode.xattrs, Tree::Root(_)) {
             let why = "it has more extended attributes than fit its inode: remove some";
             return refused(Kind::Invalid, why);

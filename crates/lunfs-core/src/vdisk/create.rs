@@ -11,6 +11,7 @@ use super::layer::list_if_unnamed;
 use super::snapshot::no_snapshot;
 use crate::chain::take_guard;
 use crate::directory::Directories;
+use crate::disk_state::Operation;
 use crate::error::{Error, Kind, Result};
 use crate::file::attributes::{ANY_FORMAT_XATTR, Edit, RAW_XATTR, edit_xattrs, flag};
 use crate::inode::tree_of;
@@ -92,7 +93,6 @@ impl Disks {
 
     /// A clone is as raw as its source, whose guard the caller holds.
     async fn clone_of<'a>(&self, source: FileId, file: &'a NewFile) -> Result<NewDisk<'a>> {
-        self.ensure_arrived(source).await?;
         let is_raw = !self.chains.has_flag(source, ANY_FORMAT_XATTR).await?
             || self.chains.has_flag(source, RAW_XATTR).await?;
         Ok(NewDisk { file, is_raw, with_source: None })
@@ -147,6 +147,7 @@ impl Disks {
             self.inodes.write_back_all(&guards).await?;
             if self.names_layer(source, snapshot, below).await? {
                 let below = (self.inodes.current(below).size, Some(below));
+                self.files.admit(source, Operation::CloneSnapshot).await?;
                 let new = self.clone_of(source, new).await?;
                 let clone = self.make_disk(dir, name, &new, below).await?;
                 self.share_merged(source, clone);
@@ -165,8 +166,7 @@ impl Disks {
         new: &NewFile,
     ) -> Result<FileId> {
         let (mut guards, top) = self.chains.lock_disk_and(source, Some(dir)).await?;
-        self.ensure_named_and_complete(source).await?;
-        self.files.ensure_no_role_held(source).await?;
+        self.files.admit(source, Operation::Clone).await?;
         let new = &self.clone_of(source, new).await?;
         self.inodes.write_back_all(&guards).await?;
         let mut tx = self.store.begin(2 * IMAGES, Purpose::New).await?;
@@ -212,6 +212,7 @@ impl Disks {
         new: &NewDisk<'_>,
         (size, below): (u64, Option<FileId>),
     ) -> Result<FileId> {
+        below.iter().chain([&dir]).for_each(|id| self.locks.assert_guarded(*id));
         let more = new.with_source.as_ref().map_or(0, |edits| 4 + 2 * edits.len() as u64);
         let mut tx = self.store.begin(IMAGES + more, Purpose::New).await?;
         let below = below.map(|below| (below, self.inodes.current(below)));

@@ -8,6 +8,7 @@
 use lunfs_format::{FileKind, Inode};
 
 use super::Disks;
+use crate::disk_state::Operation;
 use crate::error::{Error, Kind, Result};
 use crate::store::allocate::Purpose;
 use crate::types::FileId;
@@ -34,11 +35,11 @@ impl Disks {
                     return Ok(());
                 }
                 ensure_unlinked(disk, &inode)?;
-                self.first_snapshot(disk).await?
+                self.chains.first_snapshot(disk).await?
             };
             match found {
                 Some((name, layer)) => {
-                    self.drop_snapshot(disk, &name, layer).await?;
+                    self.drop_snapshot(disk, (&name, layer), Operation::DiscardSnapshot).await?;
                 }
                 None if self.drop_top(disk).await? => return Ok(()),
                 None => {}
@@ -50,7 +51,7 @@ impl Disks {
     async fn drop_top(&self, disk: FileId) -> Result<bool> {
         let (guard, id, top) = self.chains.lock_disk(disk).await?;
         ensure_unlinked(disk, &self.inodes.current(disk))?;
-        if self.first_snapshot(disk).await?.is_some() {
+        if self.chains.first_snapshot(disk).await?.is_some() {
             return Ok(false);
         }
         if let Some(state) = self.inodes.states.borrow().get(&id) {

@@ -66,7 +66,8 @@ use crate::chain::user::SHARED_XATTR;
 use crate::data::DataPath;
 use crate::device::Device;
 use crate::directory::Directories;
-use crate::error::{Error, Kind, Result};
+use crate::disk_state::{Condition, Operation};
+use crate::error::Result;
 use crate::file::Files;
 use crate::inode::Inodes;
 use crate::lifecycle::Lifecycle;
@@ -143,11 +144,30 @@ impl Disks {
         })
     }
 
+    /// Fails with the refusal that an operation would meet now. For work outside the core, and to
+    /// fail before long work.
+    pub fn check(&self, file: FileId, operation: Operation) -> Boxed<'_, Result<()>> {
+        Box::pin(async move {
+            let _operation = self.lifecycle.operation()?;
+            let _guards = match operation.is_refused_by(Condition::Incomplete) {
+                true => self.chains.lock_disk_and(file, None).await?.0,
+                false => vec![self.locks.acquire(file).await?],
+            };
+            self.chains.release_borrowed_soon(file);
+            self.files.admit(file, operation).await
+        })
+    }
+
+    /// The same, but waits a moment for users that may just have ended.
+    pub fn check_patiently(&self, file: FileId, operation: Operation) -> Boxed<'_, Result<()>> {
+        Box::pin(self.files.patiently(async move || self.check(file, operation).await))
+    }
+
     /// Lets several hosts write a disk, or ends that. Fails while another host writes it.
     pub fn set_shared(&self, disk: FileId, is_shared: bool) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
-            self.store.with_space(async || self.change_sharing(disk, is_shared).await).await
+            self.files.patiently(async || self.change_sharing(disk, is_shared).await).await
         })
     }
 
@@ -156,7 +176,7 @@ impl Disks {
         if self.chains.is_shared(disk).await? == is_shared {
             return Ok(());
         }
-        self.files.ensure_unused_elsewhere(disk).await?;
+        self.files.admit(disk, Operation::Share).await?;
         if !is_shared && self.chains.has_writer(disk) {
             // First: after a crash in between, its guest would find the disk without a user.
             self.chains.set_user(disk, Some(self.members.me()));
@@ -207,9 +227,10 @@ impl Disks {
     /// Whether no incarnation outside `last` has written a disk since. `None`: plain files and
     /// shared disks have no user. Fails while another host uses it. The caller holds the guard.
     pub(crate) async fn is_last_user(&self, disk: FileId, last: &[Holder]) -> Result<Option<bool>> {
+        self.locks.assert_guarded(disk);
         let inode = self.inodes.current_ref(disk);
         // First, since a live user may have only read, and then restores the previous one.
-        self.chains.ensure_no_other_user(&inode).await?;
+        self.chains.admit_use(&inode).await?;
         if inode.top.is_none() || self.chains.is_shared(disk).await? {
             return Ok(None);
         }
@@ -218,29 +239,5 @@ impl Disks {
         let before = self.inodes.state(disk).previous_user.get();
         let users = [inode.user, before.filter(|_| inode.user == Some(self.members.me()))];
         Ok(Some(users.iter().flatten().any(|user| last.contains(user))))
-    }
-
-    /// Fails if the file has no name any more, or with `Incomplete` while a job fills it.
-    pub fn ensure_usable(&self, file: FileId) -> Boxed<'_, Result<()>> {
-        Box::pin(async move {
-            let _guard = self.locks.acquire(file).await?;
-            self.ensure_named_and_complete(file).await
-        })
-    }
-
-    /// The same for a caller that holds the guard.
-    async fn ensure_named_and_complete(&self, disk: FileId) -> Result<()> {
-        if self.inodes.current(disk).nlink == 0 {
-            return Err(Error::new(Kind::NotFound, "the disk was deleted"));
-        }
-        self.files.ensure_complete(disk).await
-    }
-
-    /// Fails with `Busy` if another host uses the disk.
-    pub fn ensure_no_other_user(&self, disk: FileId) -> Boxed<'_, Result<()>> {
-        Box::pin(async move {
-            let _guard = self.locks.acquire(disk).await?;
-            self.chains.ensure_no_other_user(&self.inodes.current(disk)).await
-        })
     }
 }

@@ -14,8 +14,8 @@
 use std::cell::Cell;
 
 use super::Disks;
-use super::role::Caller;
 use crate::chain::effect::Effect;
+use crate::disk_state::Operation;
 use crate::error::{Error, Kind, Result};
 use crate::types::{Boxed, FileId};
 
@@ -32,28 +32,31 @@ impl Disks {
         from: Option<u64>,
         size: u64,
     ) -> Boxed<'_, Result<bool>> {
-        self.resize_by(disk, (from, size), Caller::User)
+        self.resize_by(disk, (from, size), Operation::Grow)
     }
 
     pub(super) fn resize_by(
         &self,
         disk: FileId,
         (from, size): (Option<u64>, u64),
-        caller: Caller,
+        operation: Operation,
     ) -> Boxed<'_, Result<bool>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
             let _operation = self.lifecycle.operation()?;
-            self.ensure_usable(disk).await?;
+            self.check(disk, operation).await?;
             self.data.allocate_growth(disk, size).await?;
             // The size that our last batch has left. Others may resize between two batches.
             let left = Cell::new(None);
             let batches = async || {
                 loop {
                     let (guard, id, top) = self.chains.lock_disk(disk).await?;
-                    self.ensure_named_and_complete(disk).await?;
-                    self.ensure_no_role_for(disk, caller).await?;
                     let now = self.inodes.current(id).size;
+                    let shrinks =
+                        operation == Operation::Grow && size < now && left.get().is_none();
+                    self.files
+                        .admit(disk, if shrinks { Operation::Shrink } else { operation })
+                        .await?;
                     if left.get().is_some_and(|left| left != now) {
                         let why = "another resize has interrupted the shrinking: check its size";
                         return Err(Error::new(Kind::Interrupted, why));
@@ -76,7 +79,7 @@ impl Disks {
                     }
                 }
             };
-            let is_resized = self.store.with_space(batches).await?;
+            let is_resized = self.files.patiently(batches).await?;
             match self.data.fsync(disk).await {
                 // It was deleted afterwards.
                 Err(e) if e.kind == Kind::Stale => Ok(is_resized),

@@ -9,21 +9,13 @@ use lunfs_format::Timestamp;
 
 use super::Disks;
 use super::snapshot::{no_snapshot, validate_name};
+use crate::disk_state::Operation;
 use crate::error::{Error, Kind, Result};
-use crate::file::role::ROLE_XATTR;
+use crate::file::state::ROLE_XATTR;
 use crate::types::{Boxed, FileId};
 
 /// Longest role in bytes.
 const ROLE_MAX: usize = 16 << 10;
-
-/// On whose behalf a disk is changed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Caller {
-    /// The disk must have no role.
-    User,
-    /// It must have one.
-    Filler,
-}
 
 impl Disks {
     /// Sets, replaces or removes the role of a disk, durably. With `unchanged_since`, fails with
@@ -42,13 +34,12 @@ impl Disks {
             let change = async || {
                 let (guard, top, top_guard) = self.chains.lock_disk(disk).await?;
                 let has_role = self.chains.has_flag(disk, ROLE_XATTR).await?;
-                if role.is_some() && !has_role {
-                    self.ensure_no_writer(disk).await?;
+                if unchanged_since.is_some() || (role.is_some() && !has_role) {
+                    self.files.admit(disk, Operation::Demote).await?;
                 }
                 self.inodes.write_back(&top_guard).await?;
                 self.inodes.write_back(&guard).await?;
                 if let Some(name) = unchanged_since {
-                    self.ensure_no_role_for(disk, Caller::User).await?;
                     self.ensure_unchanged((disk, top), name).await?;
                 }
                 if has_role || role.is_some() {
@@ -56,7 +47,7 @@ impl Disks {
                 }
                 Ok(())
             };
-            self.store.with_space(change).await?;
+            self.files.patiently(change).await?;
             // The other disk of a move becomes writable next, and a crash must not undo this.
             self.store.journal().commit(&self.device).await
         })
@@ -71,10 +62,10 @@ impl Disks {
     ) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             match base {
-                Some(name) => self.rollback_by(disk, name, Caller::Filler).await?,
-                None => self.resize_by(disk, (None, 0), Caller::Filler).await.map(drop)?,
+                Some(name) => self.rollback_by(disk, name, Operation::Reset).await?,
+                None => self.resize_by(disk, (None, 0), Operation::Extend).await.map(drop)?,
             }
-            self.resize_by(disk, (None, size), Caller::Filler).await.map(drop)
+            self.resize_by(disk, (None, size), Operation::Extend).await.map(drop)
         })
     }
 
@@ -91,27 +82,6 @@ impl Disks {
             let all = [(disk, name)];
             self.store.with_space(async || self.freeze_all(&all, Some(created)).await).await
         })
-    }
-
-    /// The caller holds the guard.
-    pub(super) async fn ensure_no_role_for(&self, disk: FileId, caller: Caller) -> Result<()> {
-        match caller {
-            Caller::User => self.files.ensure_no_role_held(disk).await,
-            Caller::Filler if self.chains.has_flag(disk, ROLE_XATTR).await? => Ok(()),
-            Caller::Filler => Err(Error::new(Kind::Invalid, "the disk is no replica any more")),
-        }
-    }
-
-    async fn ensure_no_writer(&self, disk: FileId) -> Result<()> {
-        self.ensure_named_and_complete(disk).await?;
-        self.files.ensure_unlocked(disk).await?;
-        self.files.ensure_unused_elsewhere(disk).await?;
-        let host = match self.files.remote_writer(disk).await? {
-            Some(host) => format!("the host in slot {}", host.slot),
-            None if self.inodes.state(disk).handles.writing.get() > 0 => "this host".into(),
-            None => return Ok(()),
-        };
-        Err(Error::new(Kind::Busy, format!("the disk is open for writing on {host}")))
     }
 
     pub(super) async fn ensure_unchanged(

@@ -13,9 +13,9 @@
 //! - Later snapshots remain as a side branch, and are valid rollback targets.
 
 use super::Disks;
-use super::role::Caller;
 use crate::chain::effect::Effect;
 use crate::chain::take_guard;
+use crate::disk_state::{Condition, Fact, Operation, User};
 use crate::error::{Error, Kind, Result};
 use crate::lock::table::WriteGuard;
 use crate::store::allocate::Purpose;
@@ -28,29 +28,19 @@ impl Disks {
     /// Reverts a disk to a snapshot. Later writes survive only in later snapshots. Durable on
     /// return.
     pub fn rollback<'a>(&'a self, disk: FileId, name: &'a [u8]) -> Boxed<'a, Result<()>> {
-        Box::pin(self.rollback_by(disk, name, Caller::User))
+        Box::pin(self.rollback_by(disk, name, Operation::Rollback))
     }
 
-    pub(super) async fn rollback_by(&self, disk: FileId, name: &[u8], by: Caller) -> Result<()> {
+    pub(super) async fn rollback_by(&self, disk: FileId, name: &[u8], by: Operation) -> Result<()> {
         self.options.ensure_writable()?;
-        self.store.with_space(async || self.roll_back(disk, name, by).await).await?;
+        self.files.patiently(async || self.roll_back(disk, name, by).await).await?;
         // The VM may start next, and a crash must not undo the rollback.
         self.store.journal().commit(&self.device).await
     }
 
-    async fn roll_back(&self, disk: FileId, name: &[u8], caller: Caller) -> Result<()> {
+    async fn roll_back(&self, disk: FileId, name: &[u8], operation: Operation) -> Result<()> {
         let (mut guards, top, below) = self.lock_snapshot(disk, name).await?;
-        let inode = self.inodes.current(disk);
-        if inode.nlink == 0 {
-            return Err(Error::new(Kind::NotFound, "the disk was deleted"));
-        }
-        self.ensure_no_role_for(disk, caller).await?;
-        // The locks of a disk with a role are its filler's.
-        if caller == Caller::User {
-            self.files.ensure_unlocked(disk).await?;
-        }
-        self.files.ensure_unused_elsewhere(disk).await?;
-        self.ensure_closed(disk)?;
+        self.files.admit(disk, operation).await?;
         let (of_disk, of_top) = (take_guard(&mut guards, disk)?, take_guard(&mut guards, top)?);
         self.chains.prepare_change([&of_disk, &of_top], Effect::Cut(0)).await?;
         // Pending changes of the disk or layer would later overwrite this transaction. Those of the
@@ -87,16 +77,11 @@ impl Disks {
         }
     }
 
-    fn ensure_closed(&self, disk: FileId) -> Result<()> {
-        if self.inodes.is_open(disk) {
-            return Err(Error::new(Kind::Busy, "the disk is in use on this host"));
-        }
-        Ok(())
-    }
-
     /// Replaces the top by a new one backed by `below`. The caller holds all three guards; only the
     /// old top may be dirty.
     async fn replace_top(&self, disk: FileId, old: FileId, below: FileId) -> Result<()> {
+        [disk, old, below].iter().for_each(|id| self.locks.assert_guarded(*id));
+        assert_eq!(self.inodes.current_ref(disk).top, Some(old.into()), "only the top is replaced");
         let mut tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
         let (mut inode, mut lower) = (self.inodes.current(disk), self.inodes.current(below));
         if !lower.layer.frozen {
@@ -121,7 +106,10 @@ impl Disks {
         tx.prepare().await?;
         // No await from here on: an earlier open fails the rollback, and a later one sees the new
         // top.
-        self.ensure_closed(disk)?;
+        if self.inodes.is_open(disk) {
+            let user = Some(User { host: self.members.me(), is_local: true, name: None, pid: 0 });
+            return Err(Fact { condition: Condition::OpenHere, user }.into());
+        }
         self.inodes.state(old).discard_changes();
         self.locks.insert_new(new.addr, lock);
         tx.apply();

@@ -14,9 +14,11 @@ use std::ops::Bound;
 use lunfs_format::{Content, Inode, LayerRef, Lock, Snapshot, Timestamp, Tree};
 
 use super::Disks;
-use super::role::Caller;
-use crate::chain::{ancestors, snapshot_table, take_guard};
+use crate::chain::{ancestors, decode_snapshot, snapshot_table, take_guard};
+use crate::disk_state::{Condition, Fact, Operation};
 use crate::error::{Error, Kind, Result};
+use crate::file::state::ROLE_XATTR;
+use crate::lock::table::WriteGuard;
 use crate::store::allocate::Purpose;
 use crate::store::load::HeldTree;
 use crate::store::transaction::Transaction;
@@ -94,14 +96,13 @@ impl Disks {
         all: &[(FileId, &[u8])],
         created: Option<Timestamp>,
     ) -> Result<()> {
-        let caller = if created.is_some() { Caller::Filler } else { Caller::User };
+        let operation = if created.is_some() { Operation::Extend } else { Operation::Snapshot };
         let disks: Vec<FileId> = all.iter().map(|(disk, _)| *disk).collect();
         let (mut guards, tops) = self.chains.lock_disks(&disks, &[]).await?;
         let old: Result<Vec<_>> = tops.iter().map(|top| take_guard(&mut guards, *top)).collect();
         let old = old?;
         for (disk, name) in all {
-            self.ensure_named_and_complete(*disk).await?;
-            self.ensure_no_role_for(*disk, caller).await?;
+            self.files.admit(*disk, operation).await?;
             if self.find_snapshot(*disk, name).await?.is_some() {
                 return Err(Kind::Exists.into());
             }
@@ -144,6 +145,9 @@ impl Disks {
         old: FileId,
         name: Option<(&[u8], Timestamp)>,
     ) -> Result<TopSwitch> {
+        self.locks.assert_guarded(disk);
+        self.locks.assert_guarded(old);
+        assert_eq!(self.inodes.current_ref(disk).top, Some(old.into()), "only the top is frozen");
         let mut inode = self.inodes.current(disk);
         let mut frozen = self.inodes.current(old);
         self.count_depth(old, &mut frozen).await?;
@@ -203,57 +207,99 @@ impl Disks {
         })
     }
 
-    /// Deletes a snapshot, or fails with `Locked` while a client reads it. Its space is free once
-    /// nothing above needs it.
+    /// Deletes a snapshot. Its space is free once nothing above needs it.
     pub fn delete_snapshot<'a>(&'a self, disk: FileId, name: &'a [u8]) -> Boxed<'a, Result<()>> {
-        Box::pin(async move {
-            self.options.ensure_writable()?;
-            self.store
-                .with_space(async || {
-                    // A merge may replace the layer between lookup and deletion.
-                    loop {
-                        let layer = self.layer_of(disk, name).await?;
-                        if self.drop_snapshot(disk, name, layer).await? {
-                            return Ok(());
-                        }
-                    }
-                })
-                .await
-        })
+        self.delete_snapshot_from(disk, name, None, Operation::DeleteSnapshot)
     }
 
-    /// Like `delete_snapshot`, but fails with `NotFound` unless the snapshot has this `origin`. So
-    /// it spares a later one of the same name.
+    /// The same as one of the two operations for that. With an `origin`, it spares a later snapshot
+    /// of the same name, and fails with `NotFound`.
     pub fn delete_snapshot_from<'a>(
         &'a self,
         disk: FileId,
         name: &'a [u8],
-        origin: FileId,
+        origin: Option<FileId>,
+        operation: Operation,
     ) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
+            // A merge may replace the layer between lookup and deletion.
             let delete = async || loop {
                 let found = self.snapshot_named(disk, name).await?;
-                if FileId::from(found.origin) != origin {
+                if origin.is_some_and(|origin| FileId::from(found.origin) != origin) {
                     return Err(no_snapshot(name));
                 }
-                if self.drop_snapshot(disk, name, found.layer).await? {
+                if self.drop_snapshot(disk, (name, found.layer), operation).await? {
                     return Ok(());
                 }
             };
-            self.store.with_space(delete).await
+            self.files.patiently(delete).await
         })
+    }
+
+    /// Fails with the refusal that `delete_snapshot` would meet now.
+    pub fn check_snapshot<'a>(&'a self, disk: FileId, name: &'a [u8]) -> Boxed<'a, Result<()>> {
+        Box::pin(async move {
+            let _operation = self.lifecycle.operation()?;
+            let (_guards, top, _) = self.lock_snapshot(disk, name).await?;
+            self.chains.release_borrowed_soon(disk);
+            self.admit_deletion(disk, Some(top), name, Operation::DeleteSnapshot).await
+        })
+    }
+
+    /// Recovers no dead reader, since the disk's guest would wait for that. The caller holds the
+    /// guard, and that of `top`.
+    async fn admit_deletion(
+        &self,
+        disk: FileId,
+        top: Option<FileId>,
+        name: &[u8],
+        operation: Operation,
+    ) -> Result<()> {
+        let mut state = self.files.state_for(disk, operation, Some(name)).await?;
+        if state.facts.iter().any(|it| it.condition == Condition::Replica) {
+            // The one that has arrived last is below the top, and need not be the newest.
+            let below = top.and_then(|top| self.inodes.current_ref(top).layer.below);
+            let all = self.held_snapshots(disk).await?;
+            let newest = all.iter().map(|it| it.created).max();
+            let is_last =
+                |it: &SnapshotStatus| Some(it.created) == newest || Some(it.layer.into()) == below;
+            if all.iter().any(|it| it.name == name && is_last(it)) {
+                state.facts.push(Fact { condition: Condition::LastSnapshot, user: None });
+            }
+        }
+        match state.admit(operation) {
+            Ok(()) => Ok(()),
+            Err(fact) => Err(self.files.refuse(disk, fact.clone()).await),
+        }
+    }
+
+    /// Locks a disk and the layer of a snapshot, and returns the top if that is locked too. Only a
+    /// disk with a role needs that, and has no guest that would miss it.
+    async fn lock_for_deletion(
+        &self,
+        disk: FileId,
+        layer: FileId,
+    ) -> Result<(Vec<WriteGuard>, Option<FileId>)> {
+        let guards = self.locks.acquire_all(&[disk.into(), layer.into()]).await?;
+        let is_named = self.inodes.current_ref(disk).nlink > 0;
+        if !is_named || self.chains.has_flag(disk, ROLE_XATTR).await != Ok(true) {
+            return Ok((guards, None));
+        }
+        drop(guards);
+        let (guards, top) = Box::pin(self.chains.lock_disk_and(disk, Some(layer))).await?;
+        Ok((guards, Some(top)))
     }
 
     /// Removes a snapshot. Returns `false` if it no longer names `layer`.
     pub(super) async fn drop_snapshot(
         &self,
         disk: FileId,
-        name: &[u8],
-        layer: LayerRef,
+        (name, layer): (&[u8], LayerRef),
+        operation: Operation,
     ) -> Result<bool> {
         let id = FileId::from(layer);
-        let guards = match self.locks.acquire_all(&[disk.into(), id.into()]).await {
+        let (guards, top) = match self.lock_for_deletion(disk, id).await {
             Err(e) if e.kind == Kind::Stale => {
                 return self.ensure_not_dangling(disk, name, layer).await;
             }
@@ -265,7 +311,7 @@ impl Disks {
         }
         let (mut inode, mut frozen) = (self.inodes.current(disk), self.inodes.current(id));
         if inode.nlink > 0 {
-            self.files.ensure_unread(disk, Some(name)).await?;
+            Box::pin(self.admit_deletion(disk, top, name, operation)).await?;
         }
         let mut tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
         let mut table = snapshot_table(&mut inode);
@@ -316,25 +362,17 @@ impl Disks {
         disk: FileId,
         name: &[u8],
     ) -> Result<Option<Snapshot>> {
+        self.locks.assert_guarded(disk);
         let table = snapshot_table(&mut self.inodes.current(disk));
         let store = HeldTree { store: &self.store, id: disk };
         let value = tree::get(&store, &table, name).await?;
-        value.map(|value| decode(disk, &value)).transpose()
+        value.map(|value| decode_snapshot(disk, &value)).transpose()
     }
 
     /// All snapshots of a disk whose guard the caller holds.
     pub(super) async fn held_snapshots(&self, disk: FileId) -> Result<Vec<SnapshotStatus>> {
         let table = snapshot_table(&mut self.inodes.current(disk));
         list_snapshots(&HeldTree { store: &self.store, id: disk }, disk, &table).await
-    }
-
-    /// The first snapshot by name. The caller holds the disk's guard.
-    pub(super) async fn first_snapshot(&self, disk: FileId) -> Result<Option<(Vec<u8>, LayerRef)>> {
-        let table = snapshot_table(&mut self.inodes.current(disk));
-        let store = HeldTree { store: &self.store, id: disk };
-        let found = tree::scan(&store, &table, Bound::Unbounded, 1).await?;
-        let first = found.into_iter().next();
-        first.map(|(name, value)| Ok((name.to_vec(), decode(disk, &value)?.layer))).transpose()
     }
 }
 
@@ -353,7 +391,7 @@ pub(super) async fn list_snapshots(
             return Ok(snapshots);
         }
         for (name, value) in found {
-            let Snapshot { layer, size, created, origin } = decode(disk, &value)?;
+            let Snapshot { layer, size, created, origin } = decode_snapshot(disk, &value)?;
             let (name, layer, origin) = (name.to_vec(), layer.into(), origin.into());
             snapshots.push(SnapshotStatus { name, size, created, layer, origin });
         }
@@ -374,10 +412,4 @@ pub(super) fn validate_name(name: &[u8]) -> Result<()> {
         return Err(Error::new(Kind::TooLong, "a name is longer than 255 bytes"));
     }
     Ok(())
-}
-
-/// Decodes an entry of the snapshot table.
-pub(super) fn decode(disk: FileId, value: &[u8]) -> Result<Snapshot> {
-    Snapshot::decode(value)
-        .map_err(|e| Error::damaged(disk.addr, format!("an entry of its snapshots: {e}")))
 }

@@ -21,9 +21,11 @@ use super::family::Family;
 use super::family::maps::MapScan;
 use super::family::peek::{Ask, PeekedTree};
 use super::snapshot::SnapshotStatus;
+use crate::disk_state::{Condition, DiskState};
 use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
 use crate::file::attributes::read_value;
+use crate::file::state::Subject;
 use crate::types::{Boxed, FileId};
 
 /// How the attempts read: the tree may change under each.
@@ -55,6 +57,8 @@ pub struct DiskStatus {
     pub is_thick: bool,
     /// Some of its data has not arrived from its source.
     pub is_incomplete: bool,
+    /// Its state, if all figures were asked for.
+    pub state: DiskState,
     /// The values of the extended attributes that were asked for.
     pub attributes: Vec<Option<Vec<u8>>>,
     /// Its snapshots, in the order of their names.
@@ -135,6 +139,16 @@ impl Disks {
         for name in names {
             attributes.push(read_value(&nodes, &relative.inode.xattrs, name).await?);
         }
+        let is_incomplete = family.layers.values().any(|it| it.layer.filled.is_some());
+        let mut state = DiskState::default();
+        if figures == Figures::All {
+            let of = Subject { file: disk, inode: &relative.inode, nodes: &nodes, snapshot: None };
+            for fact in BTreeSet::from_iter(self.files.read_state(of).await?.0.facts) {
+                if is_incomplete || fact.condition != Condition::Incomplete {
+                    state.facts.push(self.chains.with_host_name(fact).await);
+                }
+            }
+        }
         let top = &family.layers[&relative.top];
         let pending = self.inodes.states.borrow().get(&relative.top).map_or(0, |it| it.growth());
         let space_of = |it: &SnapshotStatus| account.1.get(&it.layer).copied().unwrap_or_default();
@@ -143,7 +157,8 @@ impl Disks {
             blocks: relative.inode.blocks.saturating_add(top.blocks).saturating_add_signed(pending),
             user: relative.inode.user.filter(|user| !self.members.has_ended(*user)),
             is_thick: relative.is_thick,
-            is_incomplete: family.layers.values().any(|it| it.layer.filled.is_some()),
+            is_incomplete,
+            state,
             attributes,
             snapshots: relative.snapshots.iter().map(|it| (it.clone(), space_of(it))).collect(),
             space: account.0,

@@ -137,7 +137,7 @@ impl Disks {
             }
             None => {
                 let (guards, top) = self.chains.lock_disk_and(version.disk, disks[1]).await?;
-                self.chains.ensure_no_other_user(&self.inodes.current(version.disk)).await?;
+                self.chains.admit_use(&self.inodes.current(version.disk)).await?;
                 for guard in guards.iter().filter(|guard| guard.entry.addr == top.addr) {
                     self.inodes.write_back(guard).await?;
                 }
@@ -153,6 +153,7 @@ impl Disks {
 
     /// The caller holds the guards of the disk and this top, and has written that back.
     pub(super) async fn top_version(&self, top: FileId) -> Result<LockedVersion> {
+        self.locks.assert_guarded(top);
         let chain = self.chains.chain_with_top(top).await?;
         Ok(LockedVersion { chain, size: self.inodes.current(top).size, origin: None })
     }

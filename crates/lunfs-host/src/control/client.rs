@@ -35,6 +35,13 @@ pub fn call<C: Call>(mount: &Mount, call: C) -> Result<C::Reply> {
     reply_of::<C>(response?)
 }
 
+/// Like [`call`], for a request whose connection goes on after the response.
+pub fn call_and_stay<C: Call>(mount: &Mount, call: C) -> Result<UnixStream> {
+    let (request, mut connection) = (call.into_request(), Connection::open(mount)?);
+    reply_of::<C>(connection.request(&request, timeout_for(&request))?)?;
+    Ok(connection.stream.into_inner())
+}
+
 /// Like [`call`], with the caller's own timeout.
 pub fn call_within<C: Call>(mount: &Mount, call: C, timeout: Duration) -> Result<C::Reply> {
     let request = call.into_request();

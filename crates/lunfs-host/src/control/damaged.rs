@@ -19,13 +19,13 @@ impl Server {
         let failed = |e: Error| self.with_context(path, e);
         let disk = self.volume.dirs.resolve(dir.id, &name).await.map_err(failed)?;
         let disk = disk.ok_or_else(|| failed(Kind::NotFound.into()))?;
-        if self.volume.inodes.is_open(disk) {
+        // Its state may be unreadable.
+        if self.volume.inodes.is_open(disk) || self.exports.held.waiting_for(disk).is_some() {
             let why = "the disk is damaged, and a process on this host uses it; nothing was done. \
                        Stop the VM on it, or `lunfs unexport` it, and delete it then";
             let why = format!("{}: {why}", self.display_path(path));
             return Err(RequestError::new(ErrorKind::Busy, why));
         }
-        self.ensure_no_guest_waits(disk).await.map_err(failed)?;
         let deleted = self.volume.dirs.delete_disk(dir.id, &name, if_no_snapshots).await;
         let deleted = deleted.map_err(failed)?;
         self.sync_change(dir.id).await?;

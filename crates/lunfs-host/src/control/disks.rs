@@ -3,26 +3,22 @@
 //! Every change is durable before the response: power may fail right after a command returns.
 
 use std::os::unix::ffi::OsStringExt as _;
-use std::time::{Duration, Instant};
 
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::{DeletedDisk, Disk, Done, NewSnapshot, ResizedDisk, Serial, Snapshot};
 use lunfs_api::request::SnapshotName;
-use lunfs_core::range_lock::{is_pin, pin_of};
+use lunfs_core::disk_state::{Condition, Operation};
 use lunfs_core::{Attr, Error, Figures, FileId, FileKind, Kind, NewFile, Result, SnapshotStatus};
-use lunfs_format::{BLOCK, RangeLock};
+use lunfs_format::BLOCK;
 
 use super::error::{Outcome, RequestError};
 use super::listing::Detail;
 use super::server::Server;
 use super::timestamp::rfc3339;
-use crate::export::{ensure_convertible, ensure_raw, forget_guest, holders};
+use crate::export::{ensure_convertible, ensure_raw, forget_guest};
+use crate::sys::identity::process_name;
 use crate::sys::socket::Owner;
 use crate::sys::text::{decode, encode};
-
-/// How long a disk may still appear open after its user has exited, and the polling interval.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-const CLOSE_POLL: Duration = Duration::from_millis(20);
 
 /// A new disk is accessible to its creator only.
 const MODE: u32 = 0o600;
@@ -74,12 +70,8 @@ impl Server {
         if file.kind == FileKind::File {
             self.exports.serials.persist(file.id).await.map_err(|e| self.with_context(path, e))?;
         }
-        let created = match self.volume.disks.convert_to_disk(dir.id, &name).await {
-            Err(e) if e.kind == Kind::Busy => {
-                return Err(self.in_use_error(path, file.id, e).await.into());
-            }
-            created => created.map_err(|e| self.with_context(path, e))?,
-        };
+        let created = self.volume.disks.convert_to_disk(dir.id, &name).await;
+        let created = created.map_err(|e| self.with_context(path, e))?;
         self.sync_and_describe(path, created).await
     }
 
@@ -114,17 +106,6 @@ impl Server {
         };
         let Ok(now) = self.volume.files.getattr(disk.id).await else { return Ok(known) };
         Ok(self.describe_disk(path, now, Detail::Root(Figures::OfLayers)).await.unwrap_or(known))
-    }
-
-    async fn in_use_error(&self, path: &str, file: FileId, error: Error) -> Error {
-        let locks = self.volume.file_locks.range_locks(file).await.unwrap_or_default();
-        let by = match locks.is_empty() {
-            true => String::new(),
-            false => format!(" ({})", holders(&self.volume, &locks).await),
-        };
-        let (shown, what) = (self.display_path(path), error.what);
-        let why = format!("{shown}: {what}{by}; nothing was done: stop that process first");
-        Error::new(error.kind, why)
     }
 
     /// Returns the serial number that guests see, after changing it if requested.
@@ -175,26 +156,8 @@ impl Server {
     async fn delete_sound_disk(&self, path: &str, if_no_snapshots: bool) -> Outcome<DeletedDisk> {
         let disk = self.find_disk(path).await?;
         let (dir, name) = self.parent(path).await?;
-        self.volume.disks.ensure_usable(disk.id).await.map_err(|e| self.with_context(path, e))?;
         self.settle(disk.id).await?;
-        let elsewhere = self.volume.disks.ensure_no_other_user(disk.id).await;
-        elsewhere.map_err(|e| self.with_context(path, e))?;
-        let started = Instant::now();
-        while disk.nlink <= 1 && self.volume.inodes.is_open(disk.id) {
-            // FUSE RELEASE is asynchronous and may arrive after the process has exited.
-            if started.elapsed() > CLOSE_TIMEOUT {
-                let why = "a process on this host uses the disk; nothing was done. Stop the \
-                           VM on it, or `lunfs unexport` it, and delete it then";
-                let why = format!("{}: {why}", self.display_path(path));
-                return Err(RequestError::new(ErrorKind::Busy, why));
-            }
-            tokio::time::sleep(CLOSE_POLL).await;
-        }
-        if disk.nlink <= 1 {
-            self.ensure_no_guest_waits(disk.id).await.map_err(|e| self.with_context(path, e))?;
-        }
-        let delete = async || self.volume.dirs.delete_disk(dir.id, &name, if_no_snapshots).await;
-        let deleted = self.once_unlocked(disk.id, |_| true, delete).await;
+        let deleted = self.volume.dirs.delete_disk(dir.id, &name, if_no_snapshots).await;
         let deleted = deleted.map_err(|e| match e.kind {
             Kind::NotEmpty => self.has_snapshots_error(path),
             _ => self.with_context(path, e),
@@ -207,49 +170,6 @@ impl Server {
             snapshots: deleted.len(),
             deleted_snapshots: names.collect(),
             ..DeletedDisk::default()
-        })
-    }
-
-    pub(super) async fn ensure_no_guest_waits(&self, disk: FileId) -> Result<()> {
-        if let Some(guest) = self.exports.held.waiting_for(disk) {
-            let why = format!("{guest} waits for the disk after a restart or crash");
-            return Err(Error::new(Kind::Busy, why));
-        }
-        self.exports.held.release(disk).await;
-        Ok(())
-    }
-
-    /// Runs a change that the core refuses while certain locks are held, and names their holders.
-    /// Those of a process that has exited are released with a short delay.
-    async fn once_unlocked<T>(
-        &self,
-        disk: FileId,
-        is_in_the_way: impl Fn(&RangeLock) -> bool,
-        change: impl AsyncFn() -> Result<T>,
-    ) -> Result<T> {
-        let (started, mut locks) = (Instant::now(), Vec::new());
-        loop {
-            let is_last = started.elapsed() > CLOSE_TIMEOUT;
-            if locks.is_empty() {
-                match change().await {
-                    Err(e) if e.kind == Kind::Locked => {}
-                    done => return done,
-                }
-            }
-            tokio::time::sleep(CLOSE_POLL).await;
-            locks = self.volume.file_locks.live_range_locks(disk).await?;
-            locks.retain(&is_in_the_way);
-            if is_last {
-                break;
-            }
-        }
-        if locks.is_empty() {
-            return Err(Error::new(Kind::Busy, "a process on this host uses the disk"));
-        }
-        let by = holders(&self.volume, &locks).await;
-        Err(match locks.first().is_some_and(is_pin) {
-            true => Error::new(Kind::Locked, format!("a client reads a snapshot through {by}")),
-            false => Error::new(Kind::Busy, format!("the disk is locked by {by}")),
         })
     }
 
@@ -274,6 +194,10 @@ impl Server {
                     self.display_path(path)
                 );
                 return Err(RequestError::new(ErrorKind::Exists, why));
+            }
+            if all.len() > 1 {
+                // The core's refusal would not say which disk it is about.
+                self.admit(path, disk, Operation::Snapshot).await?;
             }
             disks.push((disk, name.as_bytes()));
         }
@@ -300,23 +224,8 @@ impl Server {
     pub(super) async fn roll_back(&self, path: &str, name: &str) -> Outcome<Disk> {
         let found = self.find_disk(path).await?;
         let disk = found.id;
-        let roll_back = async || self.volume.disks.rollback(disk, name.as_bytes()).await;
-        let done = match self.ensure_no_guest_waits(disk).await {
-            Ok(()) => self.once_unlocked(disk, |lock| !is_pin(lock), roll_back).await,
-            awaited => awaited,
-        };
-        done.map_err(|e| match e.kind {
-            Kind::Busy => Error::new(
-                e.kind,
-                format!(
-                    "{}: {}; nothing was done. Stop the VM on it, `lunfs unexport` it and \
-                     close it there: then roll back, and start the VM again",
-                    self.display_path(path),
-                    e.what
-                ),
-            ),
-            _ => self.with_context(path, e),
-        })?;
+        let done = self.volume.disks.rollback(disk, name.as_bytes()).await;
+        done.map_err(|e| self.with_context(path, e))?;
         // After the rollback: a crash in between only refuses a guest that was saved with the
         // snapshot.
         match forget_guest(&self.volume, disk).await {
@@ -331,18 +240,44 @@ impl Server {
         path: &str,
         name: &str,
         id: Option<&str>,
+        operation: Operation,
     ) -> Outcome<Done> {
         let disk = self.find_disk(path).await?.id;
         self.disk_names.remember(disk, path);
         let (disks, origin) = (&self.volume.disks, id.map(origin_of).transpose()?);
-        let delete = async || match origin {
-            Some(origin) => disks.delete_snapshot_from(disk, name.as_bytes(), origin).await,
-            None => disks.delete_snapshot(disk, name.as_bytes()).await,
-        };
-        let is_its_pin = |lock: &RangeLock| is_pin(lock) && lock.first == pin_of(name.as_bytes());
-        let deleted = self.once_unlocked(disk, is_its_pin, delete).await;
+        let deleted = disks.delete_snapshot_from(disk, name.as_bytes(), origin, operation).await;
         deleted.map_err(|e| self.with_context(path, e))?;
         self.sync_disk(disk).await?;
+        Ok(Done)
+    }
+
+    /// Fails with the refusal that an operation would meet now.
+    pub(super) async fn admit(&self, path: &str, disk: FileId, operation: Operation) -> Result<()> {
+        let admitted = self.volume.disks.check_patiently(disk, operation).await;
+        admitted.map_err(|e| self.with_context(path, e))
+    }
+
+    /// The same for a request.
+    pub(super) async fn check(
+        &self,
+        path: &str,
+        name: &str,
+        snapshot: Option<String>,
+    ) -> Outcome<Done> {
+        let disk = self.find_disk(path).await?.id;
+        match (Operation::ALL.iter().find(|it| it.name() == name), snapshot) {
+            (Some(Operation::DeleteSnapshot), Some(snapshot)) => {
+                let admitted = self.volume.disks.check_snapshot(disk, snapshot.as_bytes()).await;
+                admitted.map_err(|e| self.with_context(path, e))?;
+            }
+            (Some(operation), _) => self.admit(path, disk, *operation).await?,
+            (None, _) => {
+                return Err(RequestError::new(
+                    ErrorKind::UnknownRequest,
+                    format!("no operation {name:?}"),
+                ));
+            }
+        }
         Ok(Done)
     }
 
@@ -409,35 +344,36 @@ impl Server {
     }
 
     /// Adds the path to an error, and advice where the operator can act.
-    pub(super) fn with_context(&self, path: &str, Error { kind, what, .. }: Error) -> Error {
+    pub(super) fn with_context(&self, path: &str, mut error: Error) -> Error {
         let (shown, point) = (self.display_path(path), self.mount.point.display());
+        if let Some(fact) = &error.refusal {
+            let remedy = match self.jobs.filling(path) {
+                Some(id) if fact.condition == Condition::Creating => {
+                    format!(
+                        "`lunfs job wait {id}` waits for it, and `lunfs job cancel {id}` ends it"
+                    )
+                }
+                _ => fact.condition.remedy(&shown),
+            };
+            let what =
+                format!("{shown}: {}; nothing was done. {remedy}", fact.describe(process_name));
+            error.what = what.trim_end().into();
+            return error;
+        }
+        let Error { kind, what, .. } = error;
         let next = match kind {
-            Kind::Busy => format!(
-                "; nothing was done: do it there, or close the disk there first. \
-                 `lunfs hosts {point}` describes that host"
-            ),
-            Kind::Locked => {
-                "; nothing was done: wait for that client, or end it with `lunfs unexport --force` \
-                 on that host"
-                    .into()
-            }
-            Kind::Incomplete => match self.jobs.filling(path) {
-                Some(id) => format!(
-                    "; nothing was done. `lunfs job wait {id}` waits for it, and `lunfs job cancel \
-                     {id}` ends it"
-                ),
-                None => "; nothing was done. `lunfs job list` on that host shows it".into(),
-            },
-            Kind::Absent => format!("; nothing was done: run `lunfs disk fill {shown}` first"),
             Kind::NotFound => {
                 format!("; nothing was done. `lunfs snapshot list {shown}` lists its snapshots")
             }
             Kind::NoSpace => {
                 format!("; nothing was done: free some space. `lunfs info {point}` shows the space")
             }
-            Kind::Exists | Kind::Invalid | Kind::TooLong | Kind::TooLarge | Kind::ReadOnly => {
-                "; nothing was done".into()
-            }
+            Kind::Busy
+            | Kind::Exists
+            | Kind::Invalid
+            | Kind::TooLong
+            | Kind::TooLarge
+            | Kind::ReadOnly => "; nothing was done".into(),
             _ => String::new(),
         };
         Error::new(kind, format!("{shown}: {what}{next}"))

@@ -14,13 +14,14 @@ pub(super) type Outcome<T> = Result<T, RequestError>;
 
 impl RequestError {
     pub fn new(kind: ErrorKind, message: String) -> RequestError {
-        RequestError(Failure { kind, message })
+        RequestError(Failure::new(kind, message))
     }
 }
 
 impl From<Error> for RequestError {
     fn from(error: Error) -> RequestError {
-        RequestError::new(kind_of(error.kind), error.what)
+        let condition = error.refusal.map(|fact| fact.condition.name().into());
+        RequestError(Failure { kind: kind_of(error.kind), condition, message: error.what })
     }
 }
 

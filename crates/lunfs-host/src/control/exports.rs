@@ -4,8 +4,9 @@ use std::path::Path;
 
 use lunfs_api::reply::{Done, NewExport, Unexported};
 use lunfs_api::{ErrorKind, Response, request};
+use lunfs_core::FileId;
+use lunfs_core::disk_state::Operation;
 use lunfs_core::range_lock::is_of_daemon;
-use lunfs_core::{FileId, Kind};
 
 use super::error::{Outcome, RequestError};
 use super::server::Server;
@@ -16,11 +17,8 @@ use crate::sys::text::decode;
 impl Server {
     pub(super) async fn export(&self, order: ExportOptions) -> Outcome<NewExport> {
         let file = self.find_regular(&order.path).await?;
-        if order.snapshot.is_none()
-            && let Err(e) = self.volume.disks.ensure_usable(file).await
-            && e.kind == Kind::Incomplete
-        {
-            return Err(self.with_context(&order.path, e).into());
+        if order.snapshot.is_none() {
+            self.admit(&order.path, file, Operation::Export).await?;
         }
         if order.incoming && (order.snapshot.is_some() || order.read_only) {
             return Err(RequestError::new(

@@ -107,6 +107,10 @@ pub(super) fn is_open_to_group(request: &Request) -> bool {
         | Request::StartProvision { .. }
         | Request::StartMerge { .. }
         | Request::History { .. }
+        | Request::Check { .. }
+        | Request::DiscardSnapshot { .. }
+        | Request::Hold { .. }
+        | Request::PassSource { .. }
         | Request::CreateFromSource { .. }
         | Request::ArchiveDisk { .. }
         | Request::SourceOf { .. }

@@ -4,9 +4,11 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 
 use lunfs_api::reply::{self, Disk, DiskBatch, DiskUsage, ListedDisk, ListedSnapshot};
+use lunfs_core::disk_state::{Condition, DiskState, Fact};
 use lunfs_core::{
-    Attr, DirEntry, DiskStatus, Error, Figures, FileId, FileKind, Kind, ROLE_XATTR, Result,
-    SHARED_XATTR, SOURCE_XATTR, SnapshotSpace, SnapshotStatus, SourceMode, SourceRecord,
+    Attr, DirEntry, DiskStatus, Error, Figures, FileId, FileKind, Kind, NEEDED_BY_XATTR,
+    ROLE_XATTR, Result, SHARED_XATTR, SOURCE_XATTR, SnapshotSpace, SnapshotStatus, SourceMode,
+    SourceRecord,
 };
 
 use super::disks::{bytes, snapshot};
@@ -14,6 +16,7 @@ use super::error::Outcome;
 use super::jobs::{decode_description, state_of};
 use super::roles::decode_role;
 use super::server::Server;
+use crate::sys::identity::process_name;
 use crate::sys::text::encode;
 
 /// Directory entries per response. Each may cost a read from the LUN.
@@ -42,7 +45,7 @@ impl Server {
     ) -> Outcome<Disk> {
         let disk = self.ensure_disk(path, file)?.id;
         let gone = || Error::new(Kind::Stale, "the disk was deleted");
-        let (usage, snapshots) = self.usage(disk, detail).await?.ok_or_else(gone)?;
+        let (usage, snapshots, state) = self.usage(disk, detail).await?.ok_or_else(gone)?;
         let DiskUsage {
             size,
             allocated,
@@ -56,6 +59,7 @@ impl Server {
             role,
             source_state,
             source,
+            needed_by,
             ..
         } = usage;
         let (path, serial) = (path.into(), self.exports.serials.of(disk).await?);
@@ -75,6 +79,8 @@ impl Server {
             role,
             source_state,
             source,
+            needed_by,
+            conditions: (detail == Detail::Root(Figures::All)).then(|| conditions(state)),
             ..Disk::default()
         })
     }
@@ -122,7 +128,7 @@ impl Server {
             // Deleted concurrently.
             Err(e) if matches!(e.kind, Kind::NotFound | Kind::Stale) => None,
             Err(e) => Some(ListedDisk { error: Some(e.what), ..row }),
-            Ok(found) => found.map(|(usage, snapshots)| ListedDisk {
+            Ok(found) => found.map(|(usage, snapshots, _)| ListedDisk {
                 usage: Some(usage),
                 snapshot_list: (detail == Detail::Root(Figures::All)).then_some(snapshots),
                 ..row
@@ -135,12 +141,12 @@ impl Server {
         &self,
         file: FileId,
         detail: Detail,
-    ) -> Result<Option<(DiskUsage, Vec<ListedSnapshot>)>> {
+    ) -> Result<Option<(DiskUsage, Vec<ListedSnapshot>, DiskState)>> {
         let (figures, is_root) = match detail {
             Detail::Root(figures) => (figures, true),
             Detail::Group => (Figures::OfLayers, false),
         };
-        let names = [SHARED_XATTR, ROLE_XATTR, SOURCE_XATTR];
+        let names = [SHARED_XATTR, ROLE_XATTR, SOURCE_XATTR, NEEDED_BY_XATTR];
         let status = self.volume.disks.disk_status(file, figures, &names).await?;
         let Some(DiskStatus {
             size,
@@ -148,6 +154,7 @@ impl Server {
             user,
             is_thick,
             is_incomplete,
+            state,
             attributes,
             snapshots,
             space,
@@ -177,8 +184,12 @@ impl Server {
             role: attributes[1].as_deref().map(|value| decode_role(value).kind),
             source_state: is_incomplete.then(|| state_of(mode)),
             source: source.filter(|_| is_incomplete && is_root).map(|source| source.name),
+            needed_by: attributes[3]
+                .as_deref()
+                .filter(|_| is_root)
+                .map(|it| String::from_utf8_lossy(it).into()),
         };
-        Ok(Some((usage, snapshots.iter().map(|it| listed(it, is_root)).collect())))
+        Ok(Some((usage, snapshots.iter().map(|it| listed(it, is_root)).collect(), state)))
     }
 }
 
@@ -190,4 +201,14 @@ fn listed((status, space): &(SnapshotStatus, SnapshotSpace), has_space: bool) ->
         referenced: space.referenced.map(bytes),
     });
     ListedSnapshot { snapshot: snapshot(status), space, ..ListedSnapshot::default() }
+}
+
+fn conditions(state: DiskState) -> Vec<reply::DiskCondition> {
+    let describe = |fact: Fact| reply::DiskCondition {
+        name: fact.condition.name().into(),
+        text: fact.describe(process_name),
+        pid: fact.user.as_ref().map(|user| user.pid).filter(|pid| *pid > 0),
+        host: fact.user.and_then(|user| user.name),
+    };
+    state.facts.into_iter().filter(|it| it.condition != Condition::Ordinary).map(describe).collect()
 }

@@ -13,6 +13,7 @@ mod error;
 mod exports;
 mod group;
 mod guarded;
+mod holds;
 mod jobs;
 mod keepalive;
 mod listing;
@@ -33,8 +34,8 @@ use std::path::PathBuf;
 
 pub(crate) use client::{Connection, reply_of};
 pub use client::{
-    SILENCE_TIMEOUT, call, call_within, containing_mount, enclosing_mounts, file_on_mount,
-    file_to_change, find_mount, lunfs_mounts, mount_at, mounts_from,
+    SILENCE_TIMEOUT, call, call_and_stay, call_within, containing_mount, enclosing_mounts,
+    file_on_mount, file_to_change, find_mount, lunfs_mounts, mount_at, mounts_from,
 };
 pub use group::GROUP;
 pub(crate) use guarded::Reports;

@@ -11,6 +11,7 @@ use lunfs_api::reply::{Done, Job, KeysForgotten};
 use lunfs_api::watch::{Cursor, Status};
 use lunfs_api::{Dialect, ErrorKind, Failure, Request, Response, request};
 use lunfs_core::Volume;
+use lunfs_core::disk_state::Operation::{DeleteSnapshot, DiscardSnapshot};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -18,7 +19,7 @@ use tokio::task;
 
 use super::error::{Outcome, respond};
 use super::jobs::saved::{self, SavedJobs};
-use super::jobs::{DiskNames, Fills, Imports, Jobs, Order, Transfers};
+use super::jobs::{DiskNames, Fills, Jobs, Order, Transfers};
 use super::offload::Doubts;
 use super::{Reports, group, keepalive, socket_path};
 use crate::array::{Array, Firmware};
@@ -82,7 +83,6 @@ pub(super) struct Server {
     pub(super) reports: Rc<Reports>,
     pub(super) jobs: Rc<Jobs>,
     pub(super) disk_names: DiskNames,
-    pub(super) imports: Imports,
     pub(super) transfers: Transfers,
     pub(super) doubts: Doubts,
     pub(super) fills: Rc<Fills>,
@@ -120,7 +120,6 @@ impl Control {
             reports: Rc::default(),
             jobs: Rc::clone(&jobs),
             disk_names: DiskNames::default(),
-            imports: Imports::default(),
             transfers: Transfers::default(),
             doubts: Doubts::default(),
         });
@@ -200,8 +199,24 @@ async fn serve_connection(mut stream: UnixStream, server: &Server) -> io::Result
     let owner = Owner { uid: caller.uid(), gid: caller.gid() };
     let (request, dialect) = read_request(&mut stream).await?;
     let (response, _sent) = match request {
+        Ok(Request::Hold { path, snapshot, scratch }) if !server.is_read_only() => {
+            let work =
+                server.hold(&path, snapshot, scratch, caller.pid().unwrap_or(0).unsigned_abs());
+            match keepalive::during(&stream, dialect, || server.heartbeats(), work).await {
+                Ok(hold) => {
+                    let (server, done) = (server.shared(), Response::ok::<request::Hold>(&Done));
+                    let sent = write_response(&mut stream, done, dialect).await;
+                    // In a task, since it must not keep other callers out.
+                    task::spawn_local(async move { server.serve_hold(stream, hold).await });
+                    return sent;
+                }
+                Err(error) => (Response::Error(error.0), None),
+            }
+        }
         Ok(mut request) => {
-            if let Request::StartTransfer { pid, .. } = &mut request {
+            if let Request::StartTransfer { pid, .. } | Request::StartImport { pid, .. } =
+                &mut request
+            {
                 // The caller may be in another PID namespace.
                 *pid = caller.pid().unwrap_or(0);
             }
@@ -325,11 +340,21 @@ impl Server {
             Request::Rollback { path, name } => {
                 respond::<request::Rollback>(self.roll_back(&path, &name).await)
             }
-            Request::DeleteSnapshot { path, name } => {
-                respond::<request::DeleteSnapshot>(self.delete_snapshot(&path, &name, None).await)
+            Request::DeleteSnapshot { path, name } => respond::<request::DeleteSnapshot>(
+                self.delete_snapshot(&path, &name, None, DeleteSnapshot).await,
+            ),
+            Request::DiscardSnapshot { path, name } => respond::<request::DiscardSnapshot>(
+                self.delete_snapshot(&path, &name, None, DiscardSnapshot).await,
+            ),
+            Request::Check { path, operation, snapshot } => {
+                respond::<request::Check>(self.check(&path, &operation, snapshot).await)
+            }
+            Request::Hold { .. } => Response::error(ErrorKind::Invalid, "it needs a connection"),
+            Request::PassSource { path, source } => {
+                respond::<request::PassSource>(self.pass_source(&path, &source).await)
             }
             Request::DeleteSnapshotWithId { path, name, id } => {
-                let deleted = self.delete_snapshot(&path, &name, Some(&id)).await;
+                let deleted = self.delete_snapshot(&path, &name, Some(&id), DeleteSnapshot).await;
                 respond::<request::DeleteSnapshotWithId>(deleted)
             }
             Request::Changes { since_path, since, path, snapshot, from } => {
@@ -380,14 +405,9 @@ impl Server {
                     self.start_creation(Order { path, size, provisioning, offload, owner }, None),
                 )
             }
-            Request::StartImport { path, size, provisioning } => {
-                respond::<request::StartImport>(self.start_import(Order {
-                    path,
-                    size,
-                    provisioning,
-                    offload: false,
-                    owner,
-                }))
+            Request::StartImport { path, size, provisioning, pid } => {
+                let order = Order { path, size, provisioning, offload: false, owner };
+                respond::<request::StartImport>(self.start_import(order, pid))
             }
             Request::ReportImport { id, report } => {
                 respond::<request::ReportImport>(self.report_import(&id, report))

@@ -11,14 +11,16 @@ use std::time::Duration;
 
 use lunfs_core::export::list_older_log;
 use lunfs_core::export::redo_log::WaitingVm;
+use lunfs_core::range_lock::{ImagePart, ImageUse};
 use lunfs_core::{FileId, Volume};
+use tokio::sync::oneshot;
 use tokio::task;
 
 use super::locks::{holders, image_use};
 use super::log_paths::LogPaths;
 
 /// How often to check whether a VM has reconnected or exited.
-const POLL: Duration = Duration::from_secs(1);
+const POLL: Duration = Duration::from_millis(200);
 /// Timeout for all locks together, since the mount waits for them.
 const LOCK_MAX: Duration = Duration::from_secs(5);
 
@@ -65,7 +67,22 @@ impl HeldFiles {
         let using = image_use(export, true, false);
         let locked = Locked { export, vm: Rc::clone(&vm) };
         self.files.borrow_mut().insert(file, locked);
-        match self.volume.file_locks.lock_image(file, &using).await {
+        let (held, awaiting) = (Rc::clone(self), Rc::clone(&vm));
+        let (is_locked, locked) = oneshot::channel::<()>();
+        task::spawn_local(async move {
+            drop(locked.await);
+            while !awaiting.clients().is_empty() {
+                tokio::time::sleep(POLL).await;
+            }
+            held.release(file).await;
+        });
+        let pid = vm.clients().first().map_or(0, |client| client.pid.try_into().unwrap_or(0));
+        // Its redo log may have writes that the file lacks, even if another process has locked it.
+        let marker = ImageUse { part: ImagePart::AWAITED, pid, ..using };
+        drop(self.volume.file_locks.lock_image(file, &marker).await);
+        let others = self.volume.file_locks.lock_image(file, &using).await;
+        drop(is_locked);
+        match others {
             Ok(others) if others.is_empty() => {
                 tracing::info!(
                     event = "export",
@@ -74,13 +91,6 @@ impl HeldFiles {
                     file.addr,
                     vm.label()
                 );
-                let held = Rc::clone(self);
-                task::spawn_local(async move {
-                    while !vm.clients().is_empty() {
-                        tokio::time::sleep(POLL).await;
-                    }
-                    held.release(file).await;
-                });
             }
             Ok(others) => tracing::warn!(
                 event = "export",

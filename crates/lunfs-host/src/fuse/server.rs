@@ -308,7 +308,7 @@ impl Server {
         // Its current state may be half of two snapshots.
         if is_read
             && self.nodes.borrow().is_disk(node)
-            && self.volume.files.ensure_no_role(file).await.is_err_and(|e| e.kind == Kind::ReadOnly)
+            && self.volume.files.admit_reader(file).await.is_err_and(|e| e.refusal.is_some())
         {
             self.volume.files.close(file, access);
             return Err(Errno::BUSY);

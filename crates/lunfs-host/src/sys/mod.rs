@@ -31,4 +31,4 @@ pub(crate) mod timeout;
 pub mod waits;
 pub(crate) mod wakeup;
 
-pub use lunfs_local::{device_name, image_format, text, trusted_path};
+pub use lunfs_local::{device_name, image_format, replace, text, trusted_path};

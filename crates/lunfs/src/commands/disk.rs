@@ -2,6 +2,7 @@
 
 mod copy;
 mod create;
+mod delete;
 mod fill;
 mod import;
 pub mod instant;
@@ -15,7 +16,7 @@ pub mod replica;
 mod source;
 mod target;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -24,6 +25,7 @@ use lunfs_api::reply::ListedDisk;
 use lunfs_api::{ErrorKind, record, request};
 use lunfs_host::Mount;
 
+pub use self::delete::{Delete, delete};
 pub use self::list::{List, find_all, list};
 use crate::client::location;
 use crate::client::location::shown;
@@ -130,19 +132,6 @@ struct Serial {
     /// Generate a new unique serial
     #[arg(long)]
     new: bool,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
-}
-
-/// Arguments of `disk delete`.
-#[derive(Args)]
-pub struct Delete {
-    /// Disk on a mounted volume
-    disk: PathBuf,
-    /// Refuse to delete a disk that has snapshots
-    #[arg(long)]
-    if_no_snapshots: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -289,43 +278,5 @@ fn convert(Convert { file, format, json }: &Convert) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     outln!("{shown} is a disk now");
-    Ok(ExitCode::SUCCESS)
-}
-
-/// Deletes a disk with its snapshots.
-pub fn delete(Delete { disk, if_no_snapshots, json }: &Delete) -> Result<ExitCode> {
-    // A symlink is not followed: it would be left dangling.
-    let (mount, path) = location::name_on_mount(disk)?;
-    let shown = shown(disk);
-    if let Err(e) = std::fs::symlink_metadata(disk)
-        && rustix::io::Errno::from_io_error(&e) != Some(rustix::io::Errno::UCLEAN)
-    {
-        let hint = match disk.to_str().and_then(|text| text.rsplit_once('@')) {
-            Some((of, _)) if Path::new(of).exists() => {
-                ". `lunfs snapshot delete` deletes a snapshot"
-            }
-            _ => "",
-        };
-        bail!("cannot access {shown}: {e}; nothing was done{hint}");
-    }
-    let mut reply = match if_no_snapshots {
-        true => location::call(&mount, request::DeleteDiskIfNoSnapshots { path })?,
-        false => location::call(&mount, request::DeleteDisk { path })?,
-    };
-    if *json {
-        reply.path = location::absolute(disk);
-        out::json(reply);
-        return Ok(ExitCode::SUCCESS);
-    }
-    if reply.names_left > 0 {
-        outln!("{shown} is deleted; the disk has another name and stays");
-        return Ok(ExitCode::SUCCESS);
-    }
-    let names = reply.deleted_snapshots;
-    match names.len() {
-        0 => outln!("{shown} is deleted"),
-        1 => outln!("{shown} is deleted, with its snapshot {}", names[0]),
-        all => outln!("{shown} is deleted, with its {all} snapshots: {}", names.join(", ")),
-    }
     Ok(ExitCode::SUCCESS)
 }

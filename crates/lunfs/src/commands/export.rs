@@ -5,8 +5,6 @@ mod compare;
 pub mod configured;
 mod words;
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Component, Path, PathBuf};
 use std::process::ExitCode;
 
@@ -16,7 +14,7 @@ use lunfs_api::record;
 use lunfs_api::reply::{self, NewExport};
 use lunfs_api::request::{self, Protocol};
 use lunfs_host::control;
-use lunfs_host::export::{FILE_EXPORTS, change_name, file_exports};
+use lunfs_host::export::{FILE_EXPORTS, create_directories, file_exports};
 use lunfs_host::sys::text::encode;
 
 use crate::client::location;
@@ -239,19 +237,12 @@ impl Single {
     }
 }
 
-/// Creates the directories of a default path. Any user may search them, whatever the umask.
+/// Creates the directories of a default path.
 pub fn create_directories_of(file: &Path) -> Result<()> {
     let is_plain = file.components().all(|part| part != Component::ParentDir);
     ensure!(is_plain, "a path with `..` needs --at; nothing was done");
-    let missing = file.ancestors().skip(1).take_while(|dir| !dir.is_dir());
-    for dir in Vec::from_iter(missing).into_iter().rev() {
-        let created = change_name(dir, || {
-            fs::create_dir_all(dir)?;
-            fs::set_permissions(dir, Permissions::from_mode(0o755))
-        });
-        created.with_context(|| format!("cannot create {}", dir.display()))?;
-    }
-    Ok(())
+    create_directories(file)
+        .with_context(|| format!("cannot create the directory of {}", file.display()))
 }
 
 /// Without the daemon's mount, a VM would open the empty file below it.

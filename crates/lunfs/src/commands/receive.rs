@@ -23,6 +23,12 @@ pub struct Options {
     /// Make it an ordinary disk afterwards
     #[arg(long)]
     promote: bool,
+    /// Accept a full stream of another disk, which has replaced the original. The snapshots stay
+    #[arg(long)]
+    new_source: bool,
+    /// Begin although the data may not fit
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     rate: Rate,
     /// Print JSON
@@ -31,15 +37,19 @@ pub struct Options {
 }
 
 /// Reads the stream from stdin.
-pub fn run(Options { disk, state, promote, rate, json }: &Options) -> Result<ExitCode> {
+pub fn run(
+    Options { disk, state, promote, new_source, force, rate, json }: &Options,
+) -> Result<ExitCode> {
     let disk = Disk::named(disk)?;
     if *state {
         outln!("{}", receive::state(&disk)?);
         return Ok(ExitCode::SUCCESS);
     }
     ensure!(!io::stdin().is_terminal(), "pipe the output of `lunfs send` to this command");
-    let options = rate.options("`lunfs send --for` resumes the stream")?;
-    let receive = || receive::receive(&disk, io::stdin().lock(), *promote, &options);
+    let mut options = rate.options("`lunfs send --for` resumes the stream")?;
+    options.is_forced = *force;
+    let order = receive::Order { to: &disk, promotes: *promote, has_new_source: *new_source };
+    let receive = || receive::receive(&order, io::stdin().lock(), &options);
     report(&disk, ("is received", *json), receive)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -13,6 +13,7 @@ use lunfs_mover::send::{Order, send};
 
 use super::transfer::Rate;
 use crate::output::name::DiskAt;
+use crate::output::out::errln;
 
 /// Small changes share one write.
 const BUFFER: usize = 64 << 10;
@@ -52,6 +53,9 @@ pub fn run(Options { source, state, since, snapshots, rate }: &Options) -> Resul
     };
     let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     let options = rate.options("--for resumes the stream")?;
-    send(&order, BufWriter::with_capacity(BUFFER, stdout), &options)?;
+    if let Some(warning) = send(&order, BufWriter::with_capacity(BUFFER, stdout), &options)?.warning
+    {
+        errln!("{warning}");
+    }
     Ok(ExitCode::SUCCESS)
 }

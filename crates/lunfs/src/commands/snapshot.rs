@@ -42,7 +42,13 @@ enum Command {
     Rollback(Named),
     /// Delete snapshots, one after the other; their clones remain
     #[command(visible_alias = "rm")]
-    Delete(Several),
+    Delete {
+        #[command(flatten)]
+        names: Several,
+        /// Also the snapshot that a replica needs for its promotion
+        #[arg(long)]
+        force: bool,
+    },
     /// Delete the old snapshots of each disk. A snapshot stays if either rule keeps it
     Prune(prune::Options),
 }
@@ -131,7 +137,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Command::Create(options) => create(options),
         Command::List(list) => print_all(list),
         Command::Rollback(options) => roll_back(options),
-        Command::Delete(options) => delete(options),
+        Command::Delete { names, force } => delete(names, *force),
         Command::Prune(options) => prune::run(options),
     }
 }
@@ -193,10 +199,10 @@ fn roll_back(Named { snapshot: SnapshotAt(disk, name), json }: &Named) -> Result
 }
 
 /// As with rm(1), a name that fails does not keep the others from being deleted.
-fn delete(Several { snapshots, json }: &Several) -> Result<ExitCode> {
+fn delete(Several { snapshots, json }: &Several, force: bool) -> Result<ExitCode> {
     let (mut deleted, mut stopped) = (Vec::new(), None);
     for snapshot @ SnapshotAt(disk, name) in snapshots {
-        match delete_one(snapshot) {
+        match delete_one(snapshot, force) {
             Ok(one) => deleted.push(one),
             // After a timeout, each further name would wait as long.
             Err(e) if snapshots.len() == 1 || e.is::<CouldNotRun>() => {
@@ -220,10 +226,13 @@ fn delete(Several { snapshots, json }: &Several) -> Result<ExitCode> {
     Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn delete_one(SnapshotAt(disk, name): &SnapshotAt) -> Result<Deleted> {
+fn delete_one(SnapshotAt(disk, name): &SnapshotAt, force: bool) -> Result<Deleted> {
     let deleted = Deleted { path: location::absolute(disk), name: name.clone() };
     let (mount, path) = location::file_to_change(disk)?;
-    location::call(&mount, request::DeleteSnapshot { path, name: name.clone() })?;
+    match force {
+        true => location::call(&mount, request::DiscardSnapshot { path, name: name.clone() })?,
+        false => location::call(&mount, request::DeleteSnapshot { path, name: name.clone() })?,
+    };
     Ok(deleted)
 }
 

@@ -71,7 +71,7 @@ impl Rate {
                 bar.get_or_insert_with(new).1.reach(done);
             }
         };
-        Ok(Options { rate, offload: false, display: Some(Arc::new(display)) })
+        Ok(Options { rate, display: Some(Arc::new(display)), ..Options::default() })
     }
 }
 

@@ -294,6 +294,7 @@ fn run_transfer_commands(all: &mut Comparison<'_>) {
     all.run(&["disk create a/t --size 1M", "disk copy a/t a/u", "disk move a/u second"]);
     crate::lines::ok(fixture, "lunfs disk create a/w --size 4M; yes | head -c 4M 1<>a/w");
     all.run(&["disk copy a/w a/v --instant --rate 1K", "disk info a/v", "disk list a", "ls a"]);
+    all.run(&[&crate::lines::ok(fixture, "echo disk info a/.lunfs/sources/*")]);
     all.run(&["snapshot create a/v@s", "snapshot rollback a/v@s", "disk fill --no-wait a/v"]);
     all.run(&["disk fill --full-speed a/v"]);
     all.run(&["disk demote a/t", "disk info a/t", "disk list a", "ls a", "disk promote a/t"]);

@@ -6,6 +6,7 @@
 use lunfs_format::RangeLock;
 
 use super::{Handles, Release, covers};
+use crate::disk_state::Operation;
 use crate::error::{Error, Kind, Result};
 use crate::export::Attachment;
 use crate::export::machine::Client;
@@ -53,7 +54,7 @@ impl Handles<'_> {
             }
             let Some(mtime) = locked_mtime else { return Ok(None) };
             // With the locks, which keep new writers away.
-            self.file.volume.disks.ensure_no_other_user(self.file.id).await?;
+            self.file.volume.disks.check(self.file.id, Operation::Use).await?;
             let why = "the disk was written since its daemon ended";
             Ok((self.mtime().await? != mtime).then(|| why.into()))
         };

@@ -231,6 +231,13 @@ impl Disks {
         readers: &Readers,
         removal: &Removal,
     ) -> Result<Inode> {
+        removal
+            .children
+            .iter()
+            .chain(&removal.parent)
+            .chain([&removal.gone])
+            .for_each(|id| self.locks.assert_guarded(*id));
+        assert!(self.is_empty(removal.gone), "a layer with entries leaves the tree");
         let inode = self.inodes.current(removal.gone);
         let layer = Layer { frozen: inode.layer.frozen, ..Layer::default() };
         let emptied = Inode { layer, ..inode };

@@ -111,6 +111,7 @@ impl Disks {
 
     /// The caller holds the guards of the disks.
     async fn prove<'r>(&self, readers: &'r mut Readers) -> Result<&'r mut Proof> {
+        readers.disks.iter().for_each(|id| self.locks.assert_guarded(*id));
         let generation = |disk: &FileId| self.locks.table.generation(disk.addr);
         let (generations, clones) =
             (readers.disks.iter().map(generation).collect(), self.clones.get());

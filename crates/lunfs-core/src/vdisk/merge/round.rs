@@ -101,7 +101,7 @@ impl Disks {
                 family => family?,
             };
             if cause == Cause::Requested {
-                self.chains.ensure_no_other_user(&family.disks[&disk].inode).await?;
+                self.chains.admit_use(&family.disks[&disk].inode).await?;
             }
             let (fault, layers) = (family.fault.take(), family.layers.len());
             let (readers, outcome) =
@@ -262,7 +262,7 @@ impl Disks {
             inodes().find(is_used).filter(|_| disks.len() == 1 || round.cause == Cause::Periodic);
         if let Some(inode) = first_used {
             // This may recover a dead user, which is then no obstacle.
-            match self.chains.ensure_no_other_user(inode).await {
+            match self.chains.admit_use(inode).await {
                 Err(e) if e.kind == Kind::Busy => {
                     round.outcome.is_left = true;
                     return Ok(None);

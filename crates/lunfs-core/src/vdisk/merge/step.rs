@@ -70,6 +70,8 @@ impl Disks {
 
     /// Whether two layers can be merged. The caller holds their guards.
     pub(super) fn is_pair(&self, upper: FileId, lower: FileId) -> bool {
+        self.locks.assert_guarded(upper);
+        self.locks.assert_guarded(lower);
         let [above, below] = [upper, lower].map(|id| self.inodes.current_ref(id).layer);
         // An unreferenced layer is being freed.
         above.names + above.children > 0

@@ -11,6 +11,7 @@ use super::{FETCH_MAX, Source, Sources};
 use crate::chain::absent::{Demand, PIECE};
 use crate::chain::source::{SOURCE_XATTR, SourceMode, SourceRecord};
 use crate::chain::{snapshot_table, take_guard};
+use crate::disk_state::Operation;
 use crate::env::Bytes;
 use crate::error::{Error, Kind, Result};
 use crate::file::attributes::{edit_xattrs, read_chunks, replacement_edits};
@@ -21,7 +22,6 @@ use crate::store::tree;
 use crate::types::{Attr, Boxed, FileId, NewFile};
 use crate::vdisk::Disks;
 use crate::vdisk::create::NewDisk;
-use crate::vdisk::role::Caller;
 use crate::vdisk::snapshot::SNAPSHOTS_INLINE;
 use crate::vdisk::version::LockedVersion;
 
@@ -119,8 +119,8 @@ impl Disks {
             if new.attributes.iter().map(|(_, value)| value.len()).sum::<usize>() > ATTRIBUTES_MAX {
                 return Err(Error::new(Kind::TooLong, "its attributes are too long"));
             }
-            let Probed { record, size, .. } =
-                Probed::of(self, sources, new.description, new.mode).await?;
+            let probed = Probed::of(self, sources, new.description, new.mode).await?;
+            let (record, size) = (&probed.record, probed.size);
             let all = new.attributes.into_iter().chain([(SOURCE_XATTR, record.encode())]);
             let edits = all.flat_map(|(name, value)| replacement_edits(vec![], name, Some(&value)));
             let disk =
@@ -128,6 +128,13 @@ impl Disks {
             let revoked = self.locks.revoke_files(&[dir]).await;
             let made = self.create_empty(dir, name, &disk, size).await?;
             drop(revoked);
+            if new.mode == SourceMode::Archived
+                && let ((Some(base), _), Ok(ends)) =
+                    (self.find_source(made.id).await?, probed.ends().await)
+            {
+                // As in `archive`.
+                drop(self.store_pieces(base, &ends, 0).await);
+            }
             self.data.fsync(made.id).await?;
             self.chains.absences.demand(made.id, Demand::Listed);
             Ok(made)
@@ -183,7 +190,7 @@ impl Disks {
                 ensure_equal(bytes, &own)?;
             }
             let replace = async || self.replace_data((disk, snapshot), &probed).await;
-            let base = self.store.with_space(replace).await?;
+            let base = self.files.patiently(replace).await?;
             // Without them, as after a crash here, a listing of images waits for the source.
             drop(self.store_pieces(base, &ends, 0).await);
             self.data.fsync(disk).await
@@ -196,7 +203,11 @@ impl Disks {
         probed: &Probed<'_>,
     ) -> Result<Base> {
         let (guards, top, below) = self.lock_snapshot(disk, name).await?;
-        self.ensure_archivable(disk, name).await?;
+        // A writer that comes later finds the same contents.
+        self.files.admit(disk, Operation::Archive).await?;
+        if self.held_snapshots(disk).await?.len() > 1 {
+            return Err(Error::new(Kind::Busy, "the disk has snapshots"));
+        }
         self.inodes.write_back_all(&guards).await?;
         self.ensure_unchanged((disk, top), name).await?;
         let [mut inode, mut old, mut lower] = [disk, top, below].map(|id| self.inodes.current(id));
@@ -234,25 +245,6 @@ impl Disks {
         drop(guards);
         self.reap_if_unused(top, &old);
         Ok(Base { disk, layer, size: probed.size })
-    }
-
-    /// The caller holds the guard. A writer that comes later finds the same contents.
-    async fn ensure_archivable(&self, disk: FileId, snapshot: &[u8]) -> Result<()> {
-        self.ensure_named_and_complete(disk).await?;
-        self.ensure_no_role_for(disk, Caller::User).await?;
-        self.ensure_arrived(disk).await?;
-        self.files.ensure_unused_elsewhere(disk).await?;
-        self.files.ensure_unread(disk, Some(snapshot)).await?;
-        let why = if self.chains.has_writer(disk) {
-            "the disk is in use on this host"
-        } else if self.held_snapshots(disk).await?.len() > 1 {
-            "the disk has snapshots"
-        } else if self.data.is_thick(disk).await? {
-            "the disk is thick"
-        } else {
-            return Ok(());
-        };
-        Err(Error::new(Kind::Busy, why))
     }
 
     /// The incomplete layer of a disk, and its record. A crash may have left only the record.
@@ -330,6 +322,8 @@ impl Disks {
 
     /// Lists the layer, and sets the mode. The caller holds the guards, and has written them back.
     pub(super) async fn begin_fill(&self, base: Base) -> Result<()> {
+        self.locks.assert_guarded(base.disk);
+        self.locks.assert_guarded(base.layer);
         if self.inodes.current_ref(base.layer).layer.filled.is_none() {
             return Ok(());
         }

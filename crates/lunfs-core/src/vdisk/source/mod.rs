@@ -198,26 +198,11 @@ impl Disks {
 
     /// The caller holds the guard.
     pub(super) async fn held_record(&self, disk: FileId) -> Result<Option<SourceRecord>> {
+        self.locks.assert_guarded(disk);
         let (store, inode) =
             (HeldTree { store: &self.store, id: disk }, self.inodes.current_ref(disk));
         let value = read_value(&store, &inode.xattrs, SOURCE_XATTR).await?;
         value.map(|value| SourceRecord::decode(disk, &value)).transpose()
-    }
-
-    /// Fails with `Absent` if a disk has an incomplete layer. The caller holds its guard, and that
-    /// of its top unless it has snapshots.
-    pub(super) async fn ensure_arrived(&self, disk: FileId) -> Result<()> {
-        if self.chains.source_mode(disk).await?.is_none() {
-            return Ok(());
-        }
-        let below = match self.first_snapshot(disk).await? {
-            Some((_, layer)) => Some(layer),
-            None => self.inodes.current_ref(self.chains.top_of(disk)?).layer.below,
-        };
-        match self.chains.chain_from(disk, below, 0).await?.incomplete() {
-            Some(_) => Err(Error::new(Kind::Absent, "not all of its data is on the volume")),
-            None => Ok(()),
-        }
     }
 
     pub(super) fn release_source_soon(&self, record: SourceRecord) {

@@ -52,6 +52,8 @@ struct Staged {
 impl Disks {
     /// The incomplete layer below a top. The caller holds the guards of that and its disk.
     pub(super) async fn base_of(&self, disk: FileId, top: FileId) -> Result<Option<Base>> {
+        self.locks.assert_guarded(disk);
+        self.locks.assert_guarded(top);
         let chain = self.chains.chain(top).await?;
         let Some((base, _)) = chain.incomplete() else { return Ok(None) };
         let size = self.chains.read_layer(base.id.into()).await?.size;
@@ -124,6 +126,7 @@ impl Disks {
         mut staged: Vec<Staged>,
         mark: u64,
     ) -> Result<bool> {
+        [base.disk, base.layer, top].iter().for_each(|id| self.locks.assert_guarded(*id));
         staged.sort_by_key(|it| std::cmp::Reverse(it.index));
         loop {
             let layer = self.inodes.current_ref(base.layer).layer;

@@ -18,7 +18,7 @@ use lunfs_core::{
 };
 use tokio::task::yield_now;
 
-use super::import::Import;
+use super::transfer::Transfer;
 use super::{End, Plan};
 use crate::control::error::Outcome;
 use crate::control::server::Server;
@@ -56,7 +56,7 @@ impl Server {
     pub(in crate::control) fn start_creation(
         &self,
         order: Order,
-        import: Option<Rc<Import>>,
+        import: Option<Rc<Transfer>>,
     ) -> Outcome<Job> {
         let shown = self.display_path(&order.path);
         let plan = Plan {
@@ -74,7 +74,7 @@ impl Server {
         })
     }
 
-    async fn create(&self, order: &Order, import: Option<&Import>, progress: &Progress) -> End {
+    async fn create(&self, order: &Order, import: Option<&Transfer>, progress: &Progress) -> End {
         let Order { path, size, provisioning, owner, .. } = order;
         let done = End::Done(format!("{} is created", self.display_path(path)));
         if *provisioning == Provisioning::Thin && import.is_none() {
@@ -135,13 +135,13 @@ impl Server {
     async fn fill(
         &self,
         disk: FileId,
-        (order, import): (&Order, Option<&Import>),
+        (order, import): (&Order, Option<&Transfer>),
         progress: &Progress,
     ) -> Result<()> {
         self.exports.serials.assign_new(disk).await;
         self.provision(disk, (order.size, order.provisioning, order.offload), progress).await?;
         if let Some(import) = import {
-            import.follow((&self.volume, disk), order.size, progress).await?;
+            self.import(disk, import, progress).await?;
         }
         // Hosts of older versions do not know the marker.
         if self.volume.files.getattr(disk).await?.size != order.size {

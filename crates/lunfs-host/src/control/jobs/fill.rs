@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::{Disk, Done, Job, JobKind, JobState};
 use lunfs_api::source::{Description, InUse, Needed, Properties, SourceState};
+use lunfs_core::disk_state::Operation;
 use lunfs_core::{
     BOOT_XATTR, DiskSource, FileId, NewFile, NewSource, RunningFill, Source, SourceMode,
     SourceStatus, Sources,
@@ -117,7 +118,7 @@ impl Server {
     pub(in crate::control) async fn create_from_source(
         &self,
         (path, source): (&str, &Description),
-        Properties { state, access, serial, is_raw, boot_trace }: Properties,
+        Properties { state, access, serial, is_raw, boot_trace, attributes: more }: Properties,
         owner: Owner,
     ) -> Outcome<Disk> {
         let (dir, name) = self.new_name(path).await?;
@@ -126,9 +127,11 @@ impl Server {
         let trace: Vec<u8> = boot_trace.into_iter().flat_map(u32::to_le_bytes).collect();
         let mut attributes = vec![serial_attribute(serial.as_deref())?];
         attributes.extend((!trace.is_empty()).then_some((BOOT_XATTR, trace)));
+        attributes.extend(more.iter().map(|(name, value)| (&name[..], value.clone())));
         let new = NewSource {
             description: &encode(source),
             mode: match state {
+                SourceState::Archived => SourceMode::Archived,
                 SourceState::Mounted => SourceMode::View,
                 SourceState::MountedReadOnly => SourceMode::ReadOnlyView,
                 _ => SourceMode::Filling,
@@ -147,10 +150,8 @@ impl Server {
         source: &Description,
     ) -> Outcome<Done> {
         let (disk, description) = (self.find_disk(path).await?.id, encode(source));
-        let archive = async {
-            self.ensure_no_guest_waits(disk).await?;
-            self.volume.disks.archive((disk, snapshot.as_bytes()), &description, &*self.fills).await
-        };
+        let archive =
+            self.volume.disks.archive((disk, snapshot.as_bytes()), &description, &*self.fills);
         archive.await?;
         self.sync_disk(disk).await?;
         Ok(Done)
@@ -172,7 +173,7 @@ impl Server {
         lifts_rate: bool,
     ) -> Outcome<Job> {
         let (disks, disk) = (&self.volume.disks, self.find_disk(&path).await?.id);
-        disks.ensure_no_other_user(disk).await.map_err(|e| self.with_context(&path, e))?;
+        self.admit(&path, disk, Operation::Use).await?;
         self.disk_names.remember(disk, &path);
         if lifts_rate
             && let Some(DiskSource { record, .. }) = disks.source_of(disk).await?
@@ -199,6 +200,25 @@ impl Server {
         // The administrator may delete the source next.
         self.sync_disk(disk).await?;
         self.jobs.start(plan(Some(path)), async |_| End::Done(COMPLETE.into()))
+    }
+
+    /// Fails unless the disk needs this source afterwards, which it therefore has not released.
+    pub(in crate::control) async fn pass_source(
+        &self,
+        path: &str,
+        new: &Description,
+    ) -> Outcome<Done> {
+        let (disks, disk) = (&self.volume.disks, self.find_disk(path).await?.id);
+        if let Some(DiskSource { record, .. }) = disks.source_of(disk).await?
+            && decode_description(&record.description).is_some_and(|old| old.origin == new.origin)
+        {
+            disks.redescribe(disk, &record, encode(new)).await?;
+            self.sync_disk(disk).await?;
+        }
+        match disks.source_of(disk).await? {
+            Some(now) if now.record.description == encode(new) => Ok(Done),
+            _ => Err(RequestError::new(ErrorKind::Busy, "the disk is being recalled".into())),
+        }
     }
 
     pub(in crate::control) async fn give_up_source(&self, path: &str) -> Outcome<Done> {

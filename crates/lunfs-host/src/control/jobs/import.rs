@@ -6,44 +6,28 @@
 //!  command:  Waiting ...                       open, Copying ..., Copied
 //! ```
 //!
-//! Invariant: only `Copied` gives the disk its name. A command that has died has closed the disk.
+//! Invariant: only `Copied` gives the disk its name. The job follows its command like any transfer.
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
-use std::rc::{Rc, Weak};
-use std::time::{Duration, Instant};
+use std::rc::Rc;
 
+use lunfs_api::ErrorKind;
 use lunfs_api::reply::{self, Job};
 use lunfs_api::request::ImportReport;
-use lunfs_core::{Error, FileId, Kind, Progress, Result, Volume};
+use lunfs_api::transfer::Step;
+use lunfs_core::{Error, FileId, Kind, Progress, Result};
 
-use super::Order;
-use crate::control::error::Outcome;
+use super::transfer::Transfer;
+use super::{End, Order};
+use crate::control::error::{Outcome, RequestError};
 use crate::control::server::Server;
 
-/// How long a command may be silent before it has opened the disk. Later it may be stopped.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(20);
-
-/// The running imports, by the ID of their job.
-#[derive(Default)]
-pub(in crate::control) struct Imports(RefCell<BTreeMap<String, Weak<Import>>>);
-
-/// What a job and its command know of each other.
-pub(in crate::control) struct Import {
-    disk: Cell<Option<FileId>>,
-    report: RefCell<(ImportReport, Instant)>,
-}
-
 impl Server {
-    /// Starts the job.
-    pub(in crate::control) fn start_import(&self, order: Order) -> Outcome<Job> {
-        let report = RefCell::new((ImportReport::Waiting, Instant::now()));
-        let import = Rc::new(Import { disk: Cell::default(), report });
-        let job = self.start_creation(order, Some(Rc::clone(&import)))?;
-        let mut all = self.imports.0.borrow_mut();
-        all.retain(|_, import| import.strong_count() > 0);
-        all.insert(job.id.clone(), Rc::downgrade(&import));
+    /// Starts the job for the command with this process ID.
+    pub(in crate::control) fn start_import(&self, order: Order, pid: i32) -> Outcome<Job> {
+        let transfer = Transfer::new(pid);
+        transfer.hear(Some((Step::Copying, 0, order.size)), None);
+        let job = self.start_creation(order, Some(Rc::clone(&transfer)))?;
+        self.add_transfer(&job.id, &transfer);
         Ok(job)
     }
 
@@ -53,46 +37,48 @@ impl Server {
         id: &str,
         report: ImportReport,
     ) -> Outcome<reply::Import> {
-        let import = self.imports.0.borrow().get(id).and_then(Weak::upgrade);
-        if let Some(import) = &import {
-            let mut last = import.report.borrow_mut();
-            // A report that has timed out may arrive after the last one.
-            if matches!(last.0, ImportReport::Waiting | ImportReport::Copying(_)) {
-                *last = (report, Instant::now());
+        let job = self.jobs.get(id)?;
+        let Some(transfer) = self.transfer(id) else {
+            return Ok(reply::Import { job, inode: None });
+        };
+        match report {
+            ImportReport::Waiting => transfer.hear(None, None),
+            ImportReport::Copying(done) => {
+                transfer.hear(Some((Step::Copying, done, job.total)), None);
+            }
+            ImportReport::Copied => transfer.hear(None, Some(End::Done(String::new()))),
+            ImportReport::Interrupted => transfer.hear(None, Some(End::Cancelled(String::new()))),
+            ImportReport::Failed { why, is_out_of_space } => {
+                let kind = if is_out_of_space { ErrorKind::NoSpace } else { ErrorKind::Invalid };
+                transfer.hear(None, Some(End::Failed(RequestError::new(kind, why))));
             }
         }
-        let inode = import.and_then(|import| import.disk.get()).map(|disk| disk.addr.0);
-        Ok(reply::Import { job: self.jobs.get(id)?, inode })
+        let inode = transfer.filled.borrow().as_ref().map(|(disk, _)| disk.addr.0);
+        Ok(reply::Import { job, inode })
     }
-}
 
-impl Import {
     /// Lets the command write the disk, and waits until it has.
-    pub(super) async fn follow(
+    pub(super) async fn import(
         &self,
-        (volume, disk): (&Volume, FileId),
-        size: u64,
+        disk: FileId,
+        transfer: &Transfer,
         progress: &Progress,
     ) -> Result<()> {
-        progress.begin("copying", size);
-        self.disk.set(Some(disk));
-        loop {
-            progress.ensure_not_cancelled()?;
-            let (report, at) = self.report.borrow().clone();
-            match report {
-                ImportReport::Copied => return Ok(()),
-                ImportReport::Interrupted => return Err(Kind::Interrupted.into()),
-                ImportReport::Failed { why, is_out_of_space } => {
-                    let kind = if is_out_of_space { Kind::NoSpace } else { Kind::Invalid };
-                    return Err(Error::new(kind, why));
-                }
-                ImportReport::Copying(done) if volume.inodes.is_open(disk) => progress.reach(done),
-                ImportReport::Waiting if at.elapsed() < SILENCE_MAX => {}
-                ImportReport::Copying(_) | ImportReport::Waiting => {
-                    return Err(Error::new(Kind::Invalid, "its command has ended"));
-                }
+        self.volume.files.admit_filler(disk, true);
+        transfer.filled.replace(Some((disk, Vec::new())));
+        let end = tokio::select! {
+            end = transfer.follow(&self.volume, progress) => end,
+            () = progress.until_cancelled() => Some(End::Cancelled(String::new())),
+        };
+        self.release_filled(transfer).await;
+        match end {
+            Some(End::Done(_)) => Ok(()),
+            Some(End::Cancelled(_)) => Err(Kind::Interrupted.into()),
+            Some(End::Failed(RequestError(why))) if why.kind == ErrorKind::NoSpace => {
+                Err(Error::new(Kind::NoSpace, why.message))
             }
-            tokio::time::sleep(POLL).await;
+            Some(End::Failed(RequestError(why))) => Err(Error::new(Kind::Invalid, why.message)),
+            None => Err(Error::new(Kind::Invalid, "its command has ended")),
         }
     }
 }

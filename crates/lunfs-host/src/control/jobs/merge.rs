@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use lunfs_api::reply::{Job, JobKind};
+use lunfs_core::disk_state::Operation;
 use lunfs_core::{Error, FileId, Kind, MERGE_POSTPONEMENT, Progress, RunningMerge};
 use tokio::task::spawn_local;
 
@@ -38,8 +39,7 @@ impl Server {
     /// Starts the job for a disk that no other host uses.
     pub(in crate::control) async fn start_merge(&self, path: String) -> Outcome<Job> {
         let disk = self.find_disk(&path).await?.id;
-        let unused = self.volume.disks.ensure_no_other_user(disk).await;
-        unused.map_err(|e| self.with_context(&path, e))?;
+        self.admit(&path, disk, Operation::Use).await?;
         self.disk_names.remember(disk, &path);
         let server = self.shared();
         self.jobs.start(plan(Some(path)), async move |progress| server.merge(disk, progress).await)

@@ -39,7 +39,6 @@ use tokio::task::spawn_local;
 
 pub(super) use self::create::Order;
 pub(super) use self::fill::{Fills, decode_description, state_of};
-pub(super) use self::import::Imports;
 pub(super) use self::merge::DiskNames;
 use self::saved::{Lock, Saved, SavedJobs};
 pub(super) use self::transfer::Transfers;
@@ -91,12 +90,13 @@ pub struct Jobs {
 struct Entry {
     saved: Saved,
     running: Option<Running>,
+    /// Kept while its file lacks its result, so that commands ask this daemon.
+    lock: Option<Lock>,
 }
 
 struct Running {
     progress: Rc<Progress>,
     keeps_mount_busy: bool,
-    _lock: Option<Lock>,
 }
 
 impl Entry {
@@ -115,7 +115,8 @@ impl Entry {
 impl Jobs {
     /// Starts with the history that earlier daemons of the mount have left.
     pub(super) fn new(files: SavedJobs) -> Rc<Jobs> {
-        let entries = files.load().into_iter().map(|saved| Entry { saved, running: None });
+        let entries =
+            files.load().into_iter().map(|saved| Entry { saved, running: None, lock: None });
         let jobs = Jobs {
             entries: RefCell::new(entries.collect()),
             files,
@@ -164,9 +165,9 @@ impl Jobs {
             ..Job::default()
         };
         let saved = Saved { job, below_mount: path, if_lost };
-        let _lock = self.files.save(&saved);
-        let running = Running { progress, keeps_mount_busy, _lock };
-        let entry = Entry { saved, running: Some(running) };
+        let lock = self.files.save(&saved);
+        let running = Running { progress, keeps_mount_busy };
+        let entry = Entry { saved, running: Some(running), lock };
         let job = entry.job();
         self.entries.borrow_mut().push(entry);
         let jobs = Rc::clone(self);
@@ -180,7 +181,9 @@ impl Jobs {
         let entry = entry.expect("a running job stays listed");
         entry.saved.job = ended(entry.job(), end, self.is_closed.get());
         // Before the lock is released, or a reader would take the job for lost.
-        self.files.save(&entry.saved);
+        if self.files.save(&entry.saved).is_some() {
+            entry.lock = None;
+        }
         entry.running = None;
         log(&entry.saved.job);
         self.count(&entry.saved.job);

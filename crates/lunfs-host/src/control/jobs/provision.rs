@@ -2,6 +2,7 @@
 
 use lunfs_api::reply::{Job, JobKind};
 use lunfs_api::request::Provisioning;
+use lunfs_core::disk_state::Operation;
 use lunfs_core::{Attr, Error, Kind, Progress, Result, THICK_XATTR};
 
 use super::{End, Plan};
@@ -19,9 +20,8 @@ impl Server {
         is_thick: bool,
     ) -> Outcome<Job> {
         let disk = self.find_disk(&path).await?;
-        self.ensure_provisionable(&disk, is_thick)
-            .await
-            .map_err(|e| self.with_context(&path, e))?;
+        self.admit(&path, disk.id, Operation::Provision).await?;
+        self.ensure_room_for(&disk, is_thick).await.map_err(|e| self.with_context(&path, e))?;
         let (server, shown) = (self.shared(), self.display_path(&path));
         let if_lost = format!("{PARTLY}: run `lunfs disk provision` on {shown} again");
         let plan =
@@ -39,9 +39,7 @@ impl Server {
         })
     }
 
-    async fn ensure_provisionable(&self, disk: &Attr, is_thick: bool) -> Result<()> {
-        self.volume.disks.ensure_usable(disk.id).await?;
-        self.volume.disks.ensure_no_other_user(disk.id).await?;
+    async fn ensure_room_for(&self, disk: &Attr, is_thick: bool) -> Result<()> {
         let needed = disk.size.saturating_sub(bytes(disk.blocks));
         if is_thick && needed > bytes(self.volume.store.space().await?.available_to_root) {
             return Err(Error::new(

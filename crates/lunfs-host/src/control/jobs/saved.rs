@@ -10,7 +10,7 @@
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::hash::{Hash as _, Hasher as _};
-use std::io::{self, Write as _};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher;
 
 use crate::sys::clock::now_ms;
+use crate::sys::replace::{Outlives, replace};
 use crate::sys::text::{decode, encode};
 
 /// The directory of all mounts of this machine. Only root can open it.
@@ -73,11 +74,8 @@ impl SavedJobs {
 
     fn write(&self, saved: &Saved) -> io::Result<Lock> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
-        let new = self.dir.join(format!("new-{}", saved.job.id));
-        let mut file = File::create(&new)?;
-        file.try_lock()?;
-        file.write_all(&serde_json::to_vec(saved)?)?;
-        fs::rename(new, self.path(&saved.job.id))?;
+        let file =
+            replace(&self.path(&saved.job.id), &serde_json::to_vec(saved)?, Outlives::Process)?;
         Ok(Lock { _file: file })
     }
 
@@ -160,8 +158,10 @@ pub(super) fn find_in(dir: &Path, id: &str) -> Option<Job> {
 /// The saved jobs of all daemons that have served this mount point, oldest first. Needs root.
 pub fn saved_jobs(point: &Path) -> Vec<Job> {
     let (paths, point) = (paths_in(Path::new(DIRECTORY)), encode(point));
-    let saved =
-        paths.iter().filter(|path| path.extension().is_some()).filter_map(|path| read(path));
+    let saved = paths
+        .iter()
+        .filter(|path| path.extension().is_some_and(|it| it != "new"))
+        .filter_map(|path| read(path));
     let mut jobs: Vec<Job> = saved.map(|(saved, _)| saved.job).collect();
     jobs.retain(|job| job.mountpoint == point);
     jobs.sort_by_key(|job| job.started_ms);

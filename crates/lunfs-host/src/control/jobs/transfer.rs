@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::{Done, Job, JobKind};
 use lunfs_api::transfer::{Ending, Fill, Step, Version};
-use lunfs_core::{Error, FileId, Kind, Progress, Result};
+use lunfs_core::disk_state::Operation;
+use lunfs_core::{Error, FileId, Kind, Progress, Result, Volume};
 use lunfs_format::Timestamp;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -32,18 +33,55 @@ const RESUME: &str = "the same command resumes the work";
 #[derive(Default)]
 pub(in crate::control) struct Transfers(RefCell<BTreeMap<String, Weak<Transfer>>>);
 
-struct Transfer {
-    /// The filled disk, and the owners of its locks.
-    filled: RefCell<Option<(FileId, Vec<u64>)>>,
+/// What a job and its command know of each other.
+pub(in crate::control) struct Transfer {
+    /// The filled disk, and the owners of the locks that this has on it.
+    pub(super) filled: RefCell<Option<(FileId, Vec<u64>)>>,
     command: Option<OwnedFd>,
     copies: Copies,
     progress: Cell<(Step, u64, u64)>,
     heard: Cell<Instant>,
-    ending: RefCell<Option<Ending>>,
+    ending: RefCell<Option<End>>,
     has_news: Notify,
 }
 
 impl Transfer {
+    /// For the command with this process ID; 0 if that is invisible.
+    pub(super) fn new(pid: i32) -> Rc<Transfer> {
+        let command = Pid::from_raw(pid.max(0));
+        Rc::new(Transfer {
+            filled: RefCell::default(),
+            command: command.and_then(|it| pidfd_open(it, PidfdFlags::empty()).ok()),
+            copies: Copies::default(),
+            progress: Cell::default(),
+            heard: Cell::new(Instant::now()),
+            ending: RefCell::default(),
+            has_news: Notify::new(),
+        })
+    }
+
+    /// Takes a report. One that has timed out may arrive after the last.
+    pub(super) fn hear(&self, progress: Option<(Step, u64, u64)>, end: Option<End>) {
+        self.progress.set(progress.unwrap_or(self.progress.get()));
+        self.heard.set(Instant::now());
+        if let Some(end) = end {
+            self.ending.borrow_mut().get_or_insert(end);
+            self.has_news.notify_one();
+        }
+    }
+
+    /// Shows the command's progress until it reports its end. `None`: it has exited instead.
+    pub(super) async fn follow(&self, volume: &Volume, progress: &Progress) -> Option<End> {
+        loop {
+            self.show(progress);
+            let end = self.ending.take();
+            if end.is_some() || self.has_exited(|disk| volume.inodes.is_open(disk)) {
+                return end;
+            }
+            drop(tokio::time::timeout(POLL, self.has_news.notified()).await);
+        }
+    }
+
     fn has_exited(&self, is_open: impl Fn(FileId) -> bool) -> bool {
         match &self.command {
             Some(command) => {
@@ -74,17 +112,10 @@ impl Server {
         fills: bool,
         pid: i32,
     ) -> Outcome<Job> {
-        let command =
-            Pid::from_raw(pid.max(0)).and_then(|it| pidfd_open(it, PidfdFlags::empty()).ok());
-        let transfer = Rc::new(Transfer {
-            filled: RefCell::new(if fills { Some(self.lock_filled(&path).await?) } else { None }),
-            command,
-            copies: Copies::default(),
-            progress: Cell::default(),
-            heard: Cell::new(Instant::now()),
-            ending: RefCell::default(),
-            has_news: Notify::new(),
-        });
+        let transfer = Transfer::new(pid);
+        if fills {
+            transfer.filled.replace(Some(self.lock_filled(&path).await?));
+        }
         let plan = Plan { kind, path: Some(path), keeps_mount_busy: true, if_lost: RESUME.into() };
         let (server, own) = (self.shared(), Rc::clone(&transfer));
         let job = self.jobs.start(plan, async move |it| server.follow_transfer(&own, it).await);
@@ -92,10 +123,14 @@ impl Server {
             self.release_filled(&transfer).await;
             return job;
         };
+        self.add_transfer(id, &transfer);
+        job
+    }
+
+    pub(super) fn add_transfer(&self, id: &str, transfer: &Rc<Transfer>) {
         let mut all = self.transfers.0.borrow_mut();
         all.retain(|_, transfer| transfer.strong_count() > 0);
-        all.insert(id.clone(), Rc::downgrade(&transfer));
-        job
+        all.insert(id.into(), Rc::downgrade(transfer));
     }
 
     async fn lock_filled(&self, path: &str) -> Outcome<(FileId, Vec<u64>)> {
@@ -111,31 +146,19 @@ impl Server {
     }
 
     async fn follow_transfer(&self, transfer: &Transfer, progress: &Progress) -> End {
-        let failed = |why| End::Failed(RequestError::new(ErrorKind::Failed, why));
-        let end = loop {
-            transfer.show(progress);
-            match transfer.ending.take() {
-                Some(Ending::Done(result)) => break End::Done(result),
-                Some(Ending::Cancelled(left)) => break End::Cancelled(left),
-                Some(Ending::Failed(why)) => break failed(why),
-                None if transfer.has_exited(|disk| self.volume.inodes.is_open(disk)) => {
-                    break failed(format!("its command has ended; {RESUME}"));
-                }
-                None => drop(tokio::time::timeout(POLL, transfer.has_news.notified()).await),
-            }
-        };
+        let end = transfer.follow(&self.volume, progress).await;
         self.release_filled(transfer).await;
-        end
+        end.unwrap_or_else(|| failed(format!("its command has ended; {RESUME}")))
     }
 
-    async fn release_filled(&self, transfer: &Transfer) {
+    pub(super) async fn release_filled(&self, transfer: &Transfer) {
         let Some((disk, owners)) = transfer.filled.take() else { return };
         self.volume.files.admit_filler(disk, false);
         self.end_copies(disk, &transfer.copies).await;
         self.unlock_job(disk, &owners).await;
     }
 
-    fn transfer(&self, id: &str) -> Option<Rc<Transfer>> {
+    pub(super) fn transfer(&self, id: &str) -> Option<Rc<Transfer>> {
         self.transfers.0.borrow().get(id).and_then(Weak::upgrade)
     }
 
@@ -146,11 +169,14 @@ impl Server {
         ending: Option<Ending>,
     ) -> Outcome<Job> {
         if let Some(transfer) = self.transfer(id) {
-            transfer.progress.set(progress);
-            transfer.heard.set(Instant::now());
-            if ending.is_some() {
-                transfer.ending.replace(ending);
-                transfer.has_news.notify_one();
+            let is_last = ending.is_some();
+            let end = ending.map(|ending| match ending {
+                Ending::Done(result) => End::Done(result),
+                Ending::Cancelled(left) => End::Cancelled(left),
+                Ending::Failed(why) => failed(why),
+            });
+            transfer.hear(Some(progress), end);
+            if is_last {
                 // An unmount may follow at once.
                 self.jobs.until_ended(id).await;
             }
@@ -169,15 +195,12 @@ impl Server {
         let ((transfer, disk), disks) = (self.filling(id)?, &self.volume.disks);
         match change {
             Fill::Reset { base, size } => {
-                self.until_closed(disk).await;
+                disks.check_patiently(disk, Operation::Reset).await?;
                 disks.reset_filled(disk, base.as_deref().map(str::as_bytes), size).await?;
             }
             Fill::Admit => {
                 // Writes of a killed command must not follow those of this one.
-                self.until_closed(disk).await;
-                if self.volume.inodes.is_open(disk) {
-                    return Err(Error::new(Kind::Busy, "another process has the disk open").into());
-                }
+                disks.check_patiently(disk, Operation::Reset).await?;
                 self.volume.files.admit_filler(self.filling(id)?.1, true);
             }
             Fill::Offload { range, from } => {
@@ -188,8 +211,18 @@ impl Server {
                 disks.snapshot_filled(disk, name.as_bytes(), created).await?;
                 self.publish(disk).await;
             }
+            Fill::Role(role) => {
+                disks.check(disk, Operation::Extend).await?;
+                let role = serde_json::to_vec(&role).expect("a role is JSON");
+                disks.set_role(self.filling(id)?.1, Some(&role), None).await?;
+                self.publish(disk).await;
+            }
             Fill::Release => self.release_filled(&transfer).await,
         }
         Ok(Done)
     }
+}
+
+fn failed(why: String) -> End {
+    End::Failed(RequestError::new(ErrorKind::Failed, why))
 }

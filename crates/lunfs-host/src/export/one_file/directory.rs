@@ -1,8 +1,9 @@
 //! The default directories of file exports. They are immutable, because tools put backups and
 //! overlays beside an image, and these would be lost with the next reboot.
 
-use std::fs::File;
+use std::fs::{self, File, Permissions};
 use std::io;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use rustix::fs::{IFlags, fstatfs, ioctl_getflags, ioctl_setflags};
@@ -25,4 +26,15 @@ pub fn change_name<T>(path: &Path, change: impl FnOnce() -> io::Result<T>) -> io
     let changed = change();
     let _ = ioctl_setflags(&dir, flags | IFlags::IMMUTABLE);
     changed
+}
+
+/// Creates the directories of a default path. Any user may search them, whatever the umask.
+pub fn create_directories(file: &Path) -> io::Result<()> {
+    let missing = file.ancestors().skip(1).take_while(|dir| !dir.is_dir());
+    Vec::from_iter(missing).into_iter().rev().try_for_each(|dir| {
+        change_name(dir, || {
+            fs::create_dir_all(dir)?;
+            fs::set_permissions(dir, Permissions::from_mode(0o755))
+        })
+    })
 }

@@ -18,7 +18,7 @@ mod receive;
 mod session;
 mod state;
 
-pub use directory::{FILE_EXPORTS, change_name};
+pub use directory::{FILE_EXPORTS, change_name, create_directories};
 pub use mount::{FileMount, MountName, abort_file_export, file_exports, is_connected};
 pub use session::Session;
 pub use state::{FileState, SavedState};

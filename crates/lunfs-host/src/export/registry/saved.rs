@@ -27,6 +27,7 @@ use super::{Export, ExportOptions, Exports, Protocol, Start};
 use crate::error::{HostError, Result};
 use crate::export::file::ExportedFile;
 use crate::export::sockets::Name;
+use crate::sys::replace::{Outlives, replace};
 use crate::sys::socket::Owner;
 use crate::sys::text::{decode, encode};
 
@@ -170,9 +171,7 @@ pub(crate) struct SavedList(PathBuf);
 impl SavedList {
     pub fn write(&self, exports: &[SavedExport]) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(DIRECTORY)?;
-        let new = self.0.with_extension("new");
-        fs::write(&new, serde_json::to_vec(exports)?)?;
-        fs::rename(new, &self.0)
+        replace(&self.0, &serde_json::to_vec(exports)?, Outlives::Process).map(drop)
     }
 
     fn read(&self) -> io::Result<Vec<SavedExport>> {

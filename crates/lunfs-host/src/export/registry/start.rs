@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use lunfs_api::reply::{self, ExportState, NewExport};
+use lunfs_core::disk_state::Operation;
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{BlockFile, Writable};
 use lunfs_core::range_lock::{ImagePart, ImageUse};
@@ -79,7 +80,7 @@ impl Exports {
                 ));
             }
             if options.snapshot.is_none() {
-                self.volume.disks.ensure_usable(id).await.map_err(cannot)?;
+                self.volume.disks.check(id, Operation::Export).await.map_err(cannot)?;
             }
         }
         let saved = SavedExport::of(&file, &options);
@@ -131,7 +132,7 @@ impl Exports {
         }
         let not_yet = match file.is_read_only() || options.incoming {
             true => None,
-            false => self.volume.disks.ensure_no_other_user(id).await.err().map(|e| e.what),
+            false => self.volume.disks.check(id, Operation::Use).await.err().map(|e| e.what),
         };
         let warning = Some(match options.incoming {
             true => None,
@@ -238,7 +239,7 @@ impl Exports {
         // First, before any other await, so that no other user can get the file.
         let block = self.open_block(id, options).await?;
         if snapshot.is_none() {
-            self.volume.files.ensure_no_role(id).await?;
+            self.volume.files.admit_reader(id).await?;
         }
         let mut file = ExportedFile::new(block, snapshot, self.luns.clone()).await?;
         if !file.is_read_only() {

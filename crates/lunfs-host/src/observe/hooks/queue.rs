@@ -7,11 +7,12 @@
 //! - The runner locks the directory.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::PathBuf;
 
 use super::Notice;
+use crate::sys::replace::{Outlives, replace};
 
 /// Events of one hook. Beyond that the oldest are dropped.
 const EVENTS_MAX: usize = 1000;
@@ -44,15 +45,8 @@ impl Queue {
     /// Adds or replaces an event, durably. It is held back until the result is dropped.
     pub fn put(&self, notice: &Notice) -> io::Result<File> {
         self.create()?;
-        let new = self.0.join(format!("{}.new", notice.id));
-        let written = File::create(&new).and_then(|mut file| {
-            file.lock()?;
-            file.write_all((serde_json::to_string(notice)? + "\n").as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&new, self.path(&notice.id)).map(|()| file)
-        });
-        let file = written.inspect_err(|_| drop(fs::remove_file(&new)))?;
-        File::open(&self.0)?.sync_all()?;
+        let line = serde_json::to_string(notice)? + "\n";
+        let file = replace(&self.path(&notice.id), line.as_bytes(), Outlives::Boot)?;
         self.drop_excess()?;
         Ok(file)
     }

@@ -56,6 +56,9 @@ struct Destination {
     /// Let the array copy, if both volumes are on it. Read docs/moving.md first
     #[arg(long)]
     offload: bool,
+    /// Begin although the data may not fit, or a qcow2 image would be parted from its backing file
+    #[arg(long)]
+    force: bool,
     /// Remove what an unfinished run with these names has left
     #[arg(long)]
     abort: bool,
@@ -73,8 +76,9 @@ impl Destination {
     ) -> Result<ExitCode> {
         let name = source.file_name().filter(|_| self.path.is_dir());
         let to = Disk::named(&name.map_or_else(|| self.path.clone(), |name| self.path.join(name)))?;
-        let (source, options) = (Disk::find(source)?, self.rate.options(LEFT)?);
-        let options = Options { offload: self.offload, ..options };
+        let find = if self.abort && !source.exists() { Disk::named } else { Disk::find };
+        let (source, options) = (find(source)?, self.rate.options(LEFT)?);
+        let options = Options { offload: self.offload, is_forced: self.force, ..options };
         let (what, removed) = (format!("{what} {}", source.shown()), ("is removed", self.json));
         match self.abort {
             true => {
@@ -94,7 +98,9 @@ pub fn copy(Copy { source, to, snapshots, instant }: &Copy) -> Result<ExitCode> 
             &source.disk,
             ("is an instant copy of", copy::abort),
             |source, to, options| {
-                lunfs_mover::instant::copy((source, snapshot), to, options.rate)?;
+                // A signal in between would leave the clone that is to be its source.
+                let _whole = relocate::SWITCHING.lock();
+                lunfs_mover::instant::copy((source, snapshot), to, options)?;
                 let (volume, shown) = (source.mount.point.display(), to.shown());
                 let warning = format!(
                     "keep {volume} mounted until all data has arrived; \
@@ -105,7 +111,10 @@ pub fn copy(Copy { source, to, snapshots, instant }: &Copy) -> Result<ExitCode> 
         );
     }
     to.run(&source.disk, ("is a copy of", copy::abort), |source, to, options| {
-        copy::copy(&copy::Order { source, snapshot, to, with_snapshots }, options)
+        copy::copy(
+            &copy::Order { source, snapshot, to, with_snapshots, with_traits: true },
+            options,
+        )
     })
 }
 

@@ -3,6 +3,7 @@
 //! The daemon creates, allocates and names the disk, as a job. This process reads the image of an
 //! import, because that is untrusted, and needs the caller's access to files and the network.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use super::checked_size;
 use super::fill::{Fill, Format, ensure_room};
 use super::import::{Image, ImportOptions, Opened, Pending, advice};
 use super::instant;
-use super::target::Target;
+use super::target::ensure_no_partial;
 use crate::client::job::{self, Waiting};
 use crate::client::location;
 use crate::commands::transfer::Rate;
@@ -79,12 +80,15 @@ pub struct Create {
 /// Creates, fills and syncs the disk.
 pub fn run(options: &Create) -> Result<ExitCode> {
     let (mount, path) = location::name_on_mount(&options.path)?;
-    let target = Target::new(&options.path, &mount, path.clone())?;
+    let target = disk::Disk::named(&options.path)?;
     target.ensure_free()?;
     options.ensure_within_limits(&target)?;
-    let (dir, Create { format, waiting, json, .. }) = (target.directory()?, options);
+    let (dir, Create { format, waiting, json, .. }) = (target.dir().metadata()?.ino(), options);
     let mut reply = match (&options.from, options.size) {
         (Some(from), _) if options.instant => {
+            if snapshot_at(from).is_some() {
+                bail!("`lunfs disk copy --instant` copies a snapshot; nothing was done");
+            }
             let to = (&*options.path, |image: &Image| size_of(options, image));
             instant::import((from, &options.import_options()?), to, options.source_is_frozen)?
         }
@@ -93,7 +97,7 @@ pub fn run(options: &Create) -> Result<ExitCode> {
         }
         (Some(from), _) => {
             let image = Opened::of(from, &options.import_options()?)?;
-            let size = runtime::block_on(import(&mount, Arc::new(target), options, image))?;
+            let size = runtime::block_on(import(&mount, target, options, image))?;
             describe(&mount, (dir, &path), size)
         }
         (None, Some(Size(size))) if *format == Format::Thin && !waiting.no_wait => {
@@ -131,13 +135,23 @@ pub fn run(options: &Create) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// The snapshot that `from` names, if any.
+fn snapshot_at(from: &Path) -> Option<DiskAt> {
+    let named = from.to_str().and_then(|text| text.parse::<DiskAt>().ok());
+    named.filter(|it| it.snapshot.is_some() && it.disk.exists() && !from.exists())
+}
+
 /// Copies `from` if that names a snapshot, and returns whether it does.
 fn copy_snapshot(from: &Path, to: &Path) -> Result<bool> {
-    let named = from.to_str().and_then(|text| text.parse::<DiskAt>().ok());
-    let named = named.filter(|it| it.snapshot.is_some() && it.disk.exists() && !from.exists());
-    let Some(DiskAt { disk, snapshot }) = named else { return Ok(false) };
+    let Some(DiskAt { disk, snapshot }) = snapshot_at(from) else { return Ok(false) };
     let (source, to) = (&disk::Disk::find(&disk)?, &disk::Disk::named(to)?);
-    let order = copy::Order { source, snapshot: snapshot.as_deref(), to, with_snapshots: false };
+    let order = copy::Order {
+        source,
+        snapshot: snapshot.as_deref(),
+        to,
+        with_snapshots: false,
+        with_traits: false,
+    };
     copy::copy(&order, &Rate::default().options("the same command resumes it")?).map(|_| true)
 }
 
@@ -155,12 +169,12 @@ fn describe(mount: &Mount, (inode, path): (u64, &str), size: u64) -> Disk {
 
 impl Create {
     /// Refuses an impossible `--size` before a job starts, or an image is fetched or unpacked.
-    fn ensure_within_limits(&self, target: &Target) -> Result<()> {
+    fn ensure_within_limits(&self, target: &disk::Disk) -> Result<()> {
         let Some(Size(size)) = self.size else { return Ok(()) };
         possible_size(size)?;
         if self.format != Format::Thin {
             // A leftover may have taken the room.
-            target.ensure_no_partial()?;
+            ensure_no_partial(target)?;
             let refused = || format!("cannot create {}; nothing was done", target.shown());
             ensure_room(size, &target.space()?).with_context(refused)?;
         }
@@ -198,17 +212,12 @@ fn size_of(options: &Create, image: &Image) -> Result<u64> {
 }
 
 /// Imports the image, and returns the size of the disk.
-async fn import(
-    mount: &Mount,
-    target: Arc<Target>,
-    options: &Create,
-    image: Opened,
-) -> Result<u64> {
-    target.ensure_no_partial()?;
+async fn import(mount: &Mount, target: disk::Disk, options: &Create, image: Opened) -> Result<u64> {
+    ensure_no_partial(&target)?;
     // From here on signals are caught, so that the command can say what is left.
     let mut signals = Signals::listen()?;
     let image = match image {
-        Opened::Pending(image) => read(image, options, Arc::clone(&target), &mut signals).await?,
+        Opened::Pending(image) => read(image, options, target.clone(), &mut signals).await?,
         Opened::Ready(image) => image,
     };
     let size = size_of(options, &image)?;
@@ -220,7 +229,7 @@ async fn import(
 async fn read(
     image: Pending,
     options: &Create,
-    target: Arc<Target>,
+    target: disk::Disk,
     signals: &mut Signals,
 ) -> Result<Image> {
     let shown = image.shown().to_owned();

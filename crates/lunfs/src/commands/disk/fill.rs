@@ -11,13 +11,14 @@ use clap::ValueEnum;
 use lunfs_api::reply::{Job, JobState};
 use lunfs_api::request::{self, ImportReport, Provisioning};
 use lunfs_host::{Mount, control};
+use lunfs_mover::disk::Disk;
 use lunfs_mover::job::Pace;
 use rustix::fs::StatVfs;
 use rustix::io::Errno;
 
 use super::import::{Image, advice};
 use super::qemu_img;
-use super::target::{Partial, Target};
+use super::target::{Partial, open_partial};
 use crate::client::job::{self, Display, Found};
 use crate::client::location;
 use crate::output::out::errln;
@@ -57,7 +58,7 @@ pub struct Fill {
     /// The mount of the new disk.
     pub mount: Mount,
     /// Its name.
-    pub target: Arc<Target>,
+    pub target: Disk,
     /// Size in bytes.
     pub size: u64,
     /// Provisioning mode.
@@ -70,8 +71,8 @@ impl Fill {
     /// Starts the job, and returns when it has ended. It is interrupted once `signalled`.
     pub fn run(&self, signalled: &AtomicBool) -> Result<()> {
         let room = self.check_room()?;
-        let (path, size) = (self.target.path().to_owned(), self.size);
-        let start = request::StartImport { path, size, provisioning: self.format.into() };
+        let (path, size) = (self.target.path(), self.size);
+        let start = request::StartImport { path, size, provisioning: self.format.into(), pid: 0 };
         let job = location::call(&self.mount, start);
         let job = job.map_err(|e| job::explain_if_too_old(&self.mount, e))?;
         let mut reporter = Reporter {
@@ -80,12 +81,10 @@ impl Fill {
             answered: Instant::now(),
             display: Display::default(),
         };
-        // The disk stays open until the job knows the result: it takes a close for our death.
+        // The disk stays open until the job knows the result: 0.4.0 takes a close for our death.
         let (mut disk, mut next) = (None, String::new());
         if let Some(inode) = reporter.wait_for_disk(signalled)? {
-            let copied = self
-                .target
-                .open_partial(inode)
+            let copied = open_partial(&self.target, inode)
                 .and_then(|opened| self.copy(disk.insert(opened), &mut reporter, signalled));
             next = copied.as_ref().err().map(advice).unwrap_or_default();
             reporter.deliver(&match copied {
@@ -137,8 +136,8 @@ impl Fill {
             anyhow::ensure!(!cancelled.load(Ordering::Relaxed), "it was cancelled");
             Ok(())
         };
-        let copied = self.image.copy_raw(disk.handle(), &pace, reach);
-        copied.unwrap_or_else(|| self.image.copy_to(disk.handle(), cancelled, percent))
+        let copied = self.image.copy_raw(&disk.handle, &pace, reach);
+        copied.unwrap_or_else(|| self.image.copy_to(&disk.handle, cancelled, percent))
     }
 
     /// Copies and syncs on another thread, while this one reports.
@@ -155,7 +154,7 @@ impl Fill {
             let copy = scope.spawn(|| {
                 let _copying = copying;
                 self.copy_image(disk, &cancelled, &percent)?;
-                disk.file().sync_all().context("cannot sync the disk")
+                disk.file.sync_all().context("cannot sync the disk")
             });
             while ended.recv_timeout(COPY_PAUSE) == Err(RecvTimeoutError::Timeout) {
                 let done = self.size / 100 * percent.load(Ordering::Relaxed);

@@ -28,6 +28,7 @@ use lunfs_image::parts::{self, Naming, Piece, Start, ensure_not_packed_part, ens
 use lunfs_image::raw;
 use lunfs_image::refusal::Reason;
 use lunfs_image::unpack::{self, Exceeded, Limits, Unpack};
+use lunfs_mover::disk::Disk;
 use lunfs_mover::job::Pace;
 use rustix::fs::{Mode, OFlags};
 use serde::de::DeserializeOwned;
@@ -35,7 +36,7 @@ use serde_json::json;
 
 use super::qemu_img::{self, Described, Measure};
 use super::source::{NbdkitMissing, Source};
-use super::target::Target;
+use super::target::temporary_file;
 use crate::client::location;
 use crate::output::name::DiskAt;
 use crate::output::progress::Progress;
@@ -280,7 +281,7 @@ impl Pending {
     pub fn read(
         self,
         declared: &ImportOptions,
-        target: &Target,
+        target: &Disk,
         size: Option<u64>,
         cancelled: &AtomicBool,
     ) -> Result<Image> {
@@ -299,7 +300,7 @@ impl Pending {
             let raw = size.unwrap_or(total);
             let limits = Limits { raw, image: total, data: free / 2, window: WINDOW_MAX };
             let unpack = Unpack { member: declared.member.as_deref(), limits, cancelled, progress };
-            let unpacked = unpack.run(&file, target.temporary_file()?).map_err(explain_limit)?;
+            let unpacked = unpack.run(&file, temporary_file(target)?).map_err(explain_limit)?;
             file.ensure_unchanged()?;
             if !file.dirs.is_empty() && unpacked.shown == file.shown {
                 ensure_not_packed_part(&file.shown, &unpacked, raw::UNPACK)?;
@@ -335,10 +336,10 @@ fn explain_limit(error: anyhow::Error) -> anyhow::Error {
 fn fetch(
     source: &Source,
     format: &[&str],
-    target: &Target,
+    target: &Disk,
     cancelled: &AtomicBool,
 ) -> Result<ImageFile> {
-    let file = target.temporary_file()?;
+    let file = temporary_file(target)?;
     let path = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
     let options = [&["convert", "-p"], format, &["-O", "raw"]].concat();
     let fetched = source.call(&options, Some(Path::new(&path)));

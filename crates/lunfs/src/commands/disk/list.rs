@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
-use lunfs_api::reply::{DiskUsage, ListedDisk};
+use lunfs_api::reply::{DiskCondition, DiskUsage, ListedDisk};
 use lunfs_api::request;
 use lunfs_api::source::SourceState;
 use lunfs_api::transfer::RoleKind;
@@ -88,11 +88,24 @@ pub(super) fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
         outln!("{:14}{}", "serial", reply.serial);
     }
     outln!("{:14}{}", "writer", writer(reply.writer.flatten().as_ref(), reply.multi_writer));
+    if let Some(copy) = &reply.needed_by {
+        outln!("{:14}the instant copy {copy}", "needed by");
+    }
+    print_users(&reply.conditions.unwrap_or_default());
     outln!("{:14}{}", "snapshots", reply.snapshots.len());
     if !reply.snapshots.is_empty() {
         snapshot::print(&reply.snapshots);
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// An open file is only worth a line if nothing else on its host explains it.
+fn print_users(all: &[DiskCondition]) {
+    for (at, it) in all.iter().enumerate().filter(|(_, it)| it.host.is_some()) {
+        if it.pid.is_some() || all[..at].iter().all(|earlier| earlier.host != it.host) {
+            outln!("{:14}{}", "use", it.text);
+        }
+    }
 }
 
 /// What deleting a disk frees.
@@ -224,6 +237,7 @@ fn print(ListedDisk { path, error, usage, .. }: &ListedDisk) {
     let by = match &usage.source_state {
         Some(SourceState::MountedReadOnly) => "(mounted)".into(),
         Some(state) if by == "-" => format!("({state})"),
+        _ if usage.needed_by.is_some() => "(source)".into(),
         _ => by,
     };
     outln!(

@@ -18,7 +18,8 @@ pub struct Promote {
     /// Replica, and the snapshot that it is to start from [default: the one received last]
     #[arg(value_name = "DISK[@NAME]")]
     disk: DiskAt,
-    /// Use either disk of an unfinished move whose other disk is lost. It may lack later writes
+    /// Use either disk of an unfinished move whose other disk is lost, which may lack later
+    /// writes; or a replica without snapshots, which may hold half of an interrupted stream
     #[arg(long)]
     force: bool,
     /// Print JSON

@@ -3,10 +3,11 @@
 //! Without one, umount(8) takes the type from statfs(2). That says only `fuse`, so it would not run
 //! `umount.fuse.lunfs`. A stale entry has no effect.
 
+use lunfs_host::sys::replace::{Outlives, replace};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -57,10 +58,7 @@ fn replace_entry(table: &Path, source: &Path, point: &Path) -> io::Result<()> {
         old.split_inclusive(|byte| *byte == b'\n').filter(is_other).collect();
     let own = [b"SRC=", &*escape(source), b" ", &target, b" ROOT=/ OPTS=x-lunfs\n"].concat();
     lines.push(&own);
-    let new = table.with_extension("lunfs");
-    fs::write(&new, lines.concat())?;
-    fs::set_permissions(&new, fs::Permissions::from_mode(0o644))?;
-    fs::rename(new, table)
+    replace(table, &lines.concat(), Outlives::Process).map(drop)
 }
 
 fn escape(path: &Path) -> Vec<u8> {

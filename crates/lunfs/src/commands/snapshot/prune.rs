@@ -12,9 +12,11 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use lunfs_api::reply::{ListedSnapshot, Snapshot};
 use lunfs_api::{ErrorKind, record, request};
+use lunfs_core::disk_state::{Condition, Operation};
 use lunfs_format::Timestamp;
 use lunfs_host::control::rfc3339;
 use lunfs_host::sys::text::decode;
+use lunfs_mover::failure::is_refused_by;
 
 use super::{by_age, of_disk, snapshots_of};
 use crate::client::location::{self, shown};
@@ -199,18 +201,35 @@ impl Pruning<'_> {
 
     fn expire(&mut self, disk: &Path, snapshot: &Snapshot) -> Result<Outcome> {
         let name = format!("{}@{}", shown(disk), snapshot.name);
-        let (outcome, said) = if self.options.dry_run {
-            (Outcome::WouldDelete, "would be deleted")
-        } else if let Err(e) = delete(disk, snapshot) {
-            return self.report(&format!("skipped {name}"), Err(e)).map(|()| Outcome::Skipped);
-        } else {
-            (Outcome::Deleted, "is deleted")
-        };
+        let is_dry = self.options.dry_run;
+        let (outcome, said) =
+            match if is_dry { check(disk, snapshot) } else { delete(disk, snapshot) } {
+                Err(e) if is_refused_by(&e, Condition::LastSnapshot) => {
+                    (Outcome::Kept, "is kept, since the replica needs it")
+                }
+                _ if is_dry => (Outcome::WouldDelete, "would be deleted"),
+                Err(e) => {
+                    return self
+                        .report(&format!("skipped {name}"), Err(e))
+                        .map(|()| Outcome::Skipped);
+                }
+                Ok(()) => (Outcome::Deleted, "is deleted"),
+            };
         if !self.options.json {
             outln!("{name} {said}");
         }
         Ok(outcome)
     }
+}
+
+fn check(disk: &Path, Snapshot { name, .. }: &Snapshot) -> Result<()> {
+    let ((mount, path), operation) =
+        (location::file(disk)?, Operation::DeleteSnapshot.name().into());
+    // Any other disk may have a guest, which a dry run must not pause.
+    if location::call(&mount, request::Disk { path: path.clone(), space: false })?.role.is_some() {
+        location::call(&mount, request::Check { path, operation, snapshot: Some(name.clone()) })?;
+    }
+    Ok(())
 }
 
 fn delete(disk: &Path, Snapshot { name, id, .. }: &Snapshot) -> Result<()> {

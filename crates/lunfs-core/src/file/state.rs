@@ -1,0 +1,199 @@
+//! Reads the state of a disk from its inode, attributes, lock entries, openers and handles
+//! (docs/format.md). No other file interprets them to refuse an operation.
+
+use lunfs_format::{Access, Holder, Inode, RangeLock, RangeMode};
+
+use super::Files;
+use super::attributes::{read_lock_entries, read_value};
+use super::exported::{AWAITED, FILLING, GIVES_UP, READ_BYTE, WRITE_BYTE};
+use super::exported::{is_of_daemon, is_pin, pin_of};
+use super::openers::read_opener_entries;
+use crate::chain::source::{SOURCE_XATTR, SourceMode};
+use crate::chain::user::SHARED_XATTR;
+use crate::data::thick::THICK_XATTR;
+use crate::disk_state::{Condition, DiskState, Fact, User};
+use crate::error::{Error, Kind, Result};
+use crate::inode::handles::decode_openers;
+use crate::store::tree::NodeStore;
+use crate::types::FileId;
+
+/// The attribute that holds the role (R31). Only its start is read here.
+pub const ROLE_XATTR: &[u8] = b"trusted.lunfs-role";
+/// Set while the array may copy into a disk, whose blocks must not be freed then (R32).
+pub const OFFLOAD_XATTR: &[u8] = b"trusted.lunfs-offload";
+/// Set on the source of an instant copy. It names that copy, for people.
+pub const NEEDED_BY_XATTR: &[u8] = b"trusted.lunfs-needed-by";
+
+/// A file whose state is wanted.
+pub(crate) struct Subject<'a, S> {
+    pub file: FileId,
+    pub inode: &'a Inode,
+    pub nodes: &'a S,
+    /// Only the readers of this snapshot count.
+    pub snapshot: Option<&'a [u8]>,
+}
+
+/// The facts so far.
+struct Reading<'a, S> {
+    files: &'a Files,
+    of: Subject<'a, S>,
+    state: DiskState,
+    damage: Option<Error>,
+}
+
+fn role_of(value: Option<&[u8]>) -> Condition {
+    match value {
+        None => Condition::Ordinary,
+        Some(role) if role.starts_with(br#"{"kind":"replica""#) => Condition::Replica,
+        Some(role) if role.starts_with(br#"{"kind":"moved""#) => Condition::Moved,
+        Some(_) => Condition::Unfinished,
+    }
+}
+
+/// What a lock of a process says, given all locks of the file.
+fn use_by_process(lock: &RangeLock, all: &[RangeLock]) -> Condition {
+    let has = |byte| {
+        let mut own = all.iter().filter(|it| it.lock_owner == lock.lock_owner);
+        own.any(|it| {
+            (it.handle & GIVES_UP != 0 && it.mode == RangeMode::Read)
+                && (it.first..=it.last).contains(&byte)
+        })
+    };
+    match (has(READ_BYTE), has(WRITE_BYTE)) {
+        (_, true) => Condition::VmWrites,
+        (true, false) => Condition::VmReads,
+        (false, false) => Condition::Locked,
+    }
+}
+
+impl Files {
+    /// The state of a file, and the damage that hides a part of it. Its users may have died. It
+    /// counts as `Incomplete` while it has the record of a source, which outlasts the fill.
+    pub(crate) async fn read_state(
+        &self,
+        of: Subject<'_, impl NodeStore>,
+    ) -> Result<(DiskState, Option<Error>)> {
+        let mut reading = Reading { files: self, of, state: DiskState::default(), damage: None };
+        reading.add_inode();
+        let mut has_role = false;
+        if reading.of.inode.top.is_some() {
+            has_role = reading.add_attributes().await?;
+            reading.add_openers().await?;
+        }
+        reading.add_locks(has_role).await?;
+        Ok((reading.state, reading.damage))
+    }
+}
+
+impl<S: NodeStore> Reading<'_, S> {
+    fn add_if(&mut self, holds: bool, condition: Condition) {
+        self.state.facts.extend(holds.then_some(Fact { condition, user: None }));
+    }
+
+    fn add_user(&mut self, condition: Condition, host: Holder, pid: u32) {
+        let is_local = host == self.files.members.me();
+        if is_local || !self.files.members.has_ended(host) {
+            let user = Some(User { host, is_local, name: None, pid });
+            self.state.facts.push(Fact { condition, user });
+        }
+    }
+
+    fn unless_damaged<T: Default>(&mut self, read: Result<T>) -> Result<T> {
+        match read {
+            Err(e) if e.kind == Kind::Corrupt => {
+                self.damage.get_or_insert(e);
+                Ok(T::default())
+            }
+            read => read,
+        }
+    }
+
+    async fn attribute(&mut self, name: &[u8]) -> Result<Option<Vec<u8>>> {
+        let value = read_value(self.of.nodes, &self.of.inode.xattrs, name).await;
+        self.unless_damaged(value)
+    }
+
+    fn add_inode(&mut self) {
+        let (inode, me) = (self.of.inode, self.files.members.me());
+        self.add_if(inode.nlink == 0, Condition::Deleted);
+        self.add_if(inode.nlink > 1, Condition::HardLinks);
+        if let Some(user) = inode.user.filter(|user| *user != me) {
+            self.add_user(Condition::WrittenElsewhere, user, 0);
+        }
+        let Some(own) = self.files.inodes.states.borrow().get(&self.of.file).cloned() else {
+            return;
+        };
+        for (holds, condition) in [
+            (own.handles.has_writer(), Condition::WrittenHere),
+            (own.handles.writing.get() > 0, Condition::OpenForWriting),
+            (own.handles.is_open(), Condition::OpenHere),
+        ] {
+            if holds {
+                self.add_user(condition, me, 0);
+            }
+        }
+    }
+
+    /// Returns whether the disk has a role.
+    async fn add_attributes(&mut self) -> Result<bool> {
+        for (name, condition) in [
+            (OFFLOAD_XATTR, Condition::ArrayCopy),
+            (NEEDED_BY_XATTR, Condition::Source),
+            (THICK_XATTR, Condition::Thick),
+        ] {
+            let is_set = self.attribute(name).await?.is_some();
+            self.add_if(is_set, condition);
+        }
+        let mode = self.attribute(SOURCE_XATTR).await?.and_then(|it| SourceMode::of(&it));
+        self.add_if(mode.is_some(), Condition::Incomplete);
+        self.add_if(mode == Some(SourceMode::ReadOnlyView), Condition::ReadOnlyBackup);
+        let role = self.attribute(ROLE_XATTR).await?;
+        self.add_if(true, role_of(role.as_deref()));
+        Ok(role.is_some())
+    }
+
+    async fn add_openers(&mut self) -> Result<()> {
+        let is_shared = self.attribute(SHARED_XATTR).await?.is_some();
+        let entries = read_opener_entries(self.of.nodes, &self.of.inode.xattrs).await;
+        for opener in decode_openers(&self.unless_damaged(entries)?) {
+            if opener.access == Access::Write && self.files.is_remote_opener(self.of.file, &opener)
+            {
+                self.add_user(Condition::OpenForWriting, opener.host, 0);
+                if is_shared {
+                    self.add_user(Condition::SharedElsewhere, opener.host, 0);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn add_locks(&mut self, has_role: bool) -> Result<()> {
+        let entries = read_lock_entries(self.of.nodes, &self.of.inode.xattrs).await;
+        let entries = self.unless_damaged(entries)?;
+        let all: Vec<_> = entries.iter().filter_map(|it| RangeLock::decode(&it.1).ok()).collect();
+        let of_vms: Vec<_> = all.iter().filter(|it| it.handle & GIVES_UP != 0).copied().collect();
+        for lock in &all {
+            let host = lock.lock_owner.host;
+            let is_local = host == self.files.members.me();
+            let condition = match lock.first {
+                _ if !is_of_daemon(lock) => use_by_process(lock, &of_vms),
+                byte if is_pin(lock) => match self.of.snapshot {
+                    Some(name) if pin_of(name) != byte => continue,
+                    _ => Condition::SnapshotRead,
+                },
+                FILLING => Condition::Creating,
+                AWAITED => Condition::GuestWaits,
+                _ if has_role => Condition::Receiving,
+                _ if is_local => Condition::Exported,
+                _ => Condition::ExportedElsewhere,
+            };
+            self.add_user(condition, host, lock.pid);
+            let keeps_disk = !is_of_daemon(lock)
+                && (lock.handle & GIVES_UP == 0 && lock.first > 0 && lock.last == WRITE_BYTE);
+            if keeps_disk && !is_local && self.of.inode.user == Some(host) {
+                self.add_user(Condition::OlderVm, host, lock.pid);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,85 @@
+//! Moves an archived disk without its data: the new disk gets the same source.
+//!
+//! A disk releases its source only if the description names the disk's own volume.
+//!
+//! | | step | which disk would release the source |
+//! |---|---|---|
+//! | 1 | the target is created with the source | the old one |
+//! | 2 | the old disk, if it still needs the source, gives it up | neither |
+//! | 3 | the move commits | neither |
+//! | 4 | the new disk takes the source over, and the old one is deleted | the new one |
+//!
+//! So a move that is given up after step 2 leaves a pin that only takes space.
+
+use anyhow::{Context, Result};
+use lunfs_api::request;
+use lunfs_api::source::{Description, Properties, SourceState};
+use lunfs_api::transfer::{Fill, Role, Version};
+use lunfs_core::ROLE_XATTR;
+
+use crate::disk::{Disk, LINEAGE_XATTR};
+use crate::instant;
+use crate::supply::volume_of;
+use crate::target::Target;
+
+/// Stands for the volume of a source that the next disk is to take over.
+const MOVING: &str = "moving";
+
+fn source_of(disk: &Disk) -> Result<Option<Description>> {
+    Ok(disk.source()?.and_then(|needed| needed.description))
+}
+
+/// The archived backup that a disk equals.
+fn archive_of(disk: &Disk) -> Result<Option<Description>> {
+    let needed = disk.source()?.filter(|it| it.state == SourceState::Archived && it.is_unchanged);
+    Ok(needed.and_then(|it| it.description))
+}
+
+/// Creates the target of a move with its role, if the disk is archived.
+pub fn create_target(old: &Disk, partial: &Disk, lineage: &str, role: &Role) -> Result<()> {
+    let (Some(source), false, None) = (archive_of(old)?, partial.exists()?, old.history()?.role)
+    else {
+        return Ok(());
+    };
+    let attributes = vec![
+        (ROLE_XATTR.into(), serde_json::to_vec(role)?),
+        (LINEAGE_XATTR.into(), lineage.into()),
+    ];
+    let properties =
+        Properties { state: SourceState::Archived, attributes, ..Properties::default() };
+    let source = Description { volume: String::new(), disk: partial.path(), ..source };
+    instant::create((partial, &source), properties, || Ok(())).map(drop)
+}
+
+/// Gives such a target the snapshot that was just taken, if both disks equal the source.
+pub fn seed(old: &Disk, target: &Target<'_>, last: &Version) -> Result<()> {
+    let Some(theirs) = archive_of(&target.disk)? else { return Ok(()) };
+    if archive_of(old)?.is_some_and(|ours| ours.origin == theirs.origin) {
+        target.change(Fill::Snapshot(last.clone()))?;
+    }
+    Ok(())
+}
+
+/// Step 2, if the target needs a source.
+pub fn disown_source(old: &Disk, partial: &Disk) -> Result<()> {
+    let Some(theirs) = source_of(partial)? else { return Ok(()) };
+    let ours = source_of(old)?.filter(|ours| ours.origin == theirs.origin);
+    let mut ours =
+        ours.context("the disk was recalled meanwhile: use --abort, and move it again")?;
+    if ours.volume == volume_of(&old.mount)? {
+        ours.volume = MOVING.into();
+    }
+    old.call(request::PassSource { path: old.path(), source: Box::new(ours) }).map(drop)
+}
+
+/// Step 4.
+pub fn adopt_source(old: &Disk, new: &Disk) -> Result<()> {
+    let given = source_of(old)?.filter(|it| it.volume == MOVING);
+    let Some(given) = given else { return Ok(()) };
+    // A new disk that has all its data by now leaves the release to the old one.
+    let heir = if new.source()?.is_some() { new } else { old };
+    let source = Description { volume: volume_of(&heir.mount)?, disk: heir.path(), ..given };
+    // After a failure, the source only stays.
+    drop(heir.call(request::PassSource { path: heir.path(), source: Box::new(source) }));
+    Ok(())
+}

@@ -1,0 +1,72 @@
+//! The kind of a command's error, for scripts.
+
+use std::io;
+
+use lunfs_api::{ErrorKind, Failure};
+use lunfs_core::disk_state::Condition;
+use lunfs_host::HostError;
+
+/// A refusal that a command has decided itself.
+#[derive(Debug)]
+struct Refused(Failure);
+
+impl std::fmt::Display for Refused {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0.message)
+    }
+}
+
+impl std::error::Error for Refused {}
+
+/// An error of this kind.
+pub fn refused(kind: ErrorKind, message: String) -> anyhow::Error {
+    Refused(Failure::new(kind, message)).into()
+}
+
+/// The kind and condition of the first cause that has one, with the whole message.
+pub fn failure_of(error: &anyhow::Error) -> Failure {
+    let typed = error.chain().find_map(|cause| {
+        let own = cause.downcast_ref().map(|Refused(failure)| failure);
+        own.or_else(|| cause.downcast_ref::<HostError>()?.failure())
+    });
+    let of_system = || {
+        error.chain().find_map(|cause| {
+            let errno = cause.downcast_ref::<rustix::io::Errno>().map(|errno| errno.kind());
+            errno.or_else(|| Some(cause.downcast_ref::<io::Error>()?.kind()))
+        })
+    };
+    let kind = typed.map_or_else(|| kind_of(of_system()), |failure| failure.kind.clone());
+    Failure {
+        kind,
+        condition: typed.and_then(|it| it.condition.clone()),
+        message: format!("{error:#}"),
+    }
+}
+
+fn kind_of(cause: Option<io::ErrorKind>) -> ErrorKind {
+    match cause {
+        Some(io::ErrorKind::NotFound) => ErrorKind::NotFound,
+        Some(io::ErrorKind::AlreadyExists) => ErrorKind::Exists,
+        Some(io::ErrorKind::PermissionDenied) => ErrorKind::Denied,
+        Some(io::ErrorKind::ResourceBusy) => ErrorKind::Busy,
+        Some(io::ErrorKind::ReadOnlyFilesystem) => ErrorKind::ReadOnly,
+        Some(io::ErrorKind::StorageFull) => ErrorKind::NoSpace,
+        _ => ErrorKind::Failed,
+    }
+}
+
+/// Whether this condition of a disk has refused a request.
+pub fn is_refused_by(error: &anyhow::Error, condition: Condition) -> bool {
+    failure_of(error).condition.as_deref() == Some(condition.name())
+}
+
+/// With `--json`, the last line of stderr. Released scripts expect nothing on stdout.
+pub fn print_json(error: &anyhow::Error) {
+    use io::Write as _;
+    if std::env::args_os().take_while(|it| it != "--").any(|it| it == "--json") {
+        let Failure { kind, condition, message } = failure_of(error);
+        let message = lunfs_host::sys::text::printable(&message);
+        let line = serde_json::json!({ "error": message, "kind": kind, "condition": condition });
+        drop(writeln!(io::stderr(), "{line}"));
+    }
+}

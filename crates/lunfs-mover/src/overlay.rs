@@ -1,0 +1,95 @@
+//! qcow2 images that need other files: a backing file or a data file. They name those by path, so
+//! only a running VM's locks show the need in the state of a disk.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, bail};
+use lunfs_api::ErrorKind;
+use lunfs_api::source::SourceState;
+use lunfs_host::sys::text::encode;
+use rustix::fs::OFlags;
+
+use crate::disk::Disk;
+use crate::failure::refused;
+
+/// The start of an image that has those names.
+pub const HEADER: usize = 64 << 10;
+/// The type of the header extension that names the data file.
+const DATA_FILE: u64 = 0x4441_5441;
+
+/// The files that an image with this start needs. A name that cannot be found is empty.
+pub fn needed_files(header: &[u8]) -> Vec<PathBuf> {
+    let bytes = |at: u64, len: u64| header.get(usize::try_from(at).ok()?..)?.get(..len as usize);
+    let number =
+        |at, len| bytes(at, len).into_iter().flatten().fold(0, |n, it| n << 8 | u64::from(*it));
+    let name = |at, len| PathBuf::from(OsStr::from_bytes(bytes(at, len).unwrap_or_default()));
+    if !header.starts_with(b"QFI\xfb") {
+        return Vec::new();
+    }
+    let mut names = Vec::from_iter((number(8, 8) > 0).then(|| name(number(8, 8), number(16, 4))));
+    if number(4, 4) >= 3 && number(72, 8) & 4 != 0 {
+        let next = |at: &u64| {
+            (number(*at, 4) != 0).then(|| at + 8 + number(at + 4, 4).next_multiple_of(8))
+        };
+        let found = std::iter::successors(Some(number(100, 4)), next)
+            .find(|at| number(*at, 4) == DATA_FILE);
+        names.push(found.map(|at| name(at + 8, number(at + 4, 4))).unwrap_or_default());
+    }
+    names
+}
+
+/// The same for an open file.
+pub fn needed_by(file: &File) -> Result<Vec<PathBuf>> {
+    let mut header = vec![0; file.metadata()?.len().min(HEADER as u64) as usize];
+    file.read_exact_at(&mut header, 0)?;
+    Ok(needed_files(&header))
+}
+
+fn identity(path: &Path) -> Option<(u64, u64)> {
+    path.metadata().ok().map(|found| (found.dev(), found.ino()))
+}
+
+/// Fails if a name that `source` needs would lead to another file from the directory of `to`.
+pub fn ensure_same_files(needed: &[PathBuf], source: &Disk, to: &Disk) -> Result<()> {
+    let differs =
+        |name: &&PathBuf| identity(&source.dir().join(name)) != identity(&to.dir().join(name));
+    let Some(name) = needed.iter().find(differs) else { return Ok(()) };
+    let why = format!(
+        "{} needs the backing or data file {}, and in the new directory that name leads elsewhere: \
+         give it an absolute path (`qemu-img rebase -u`), or add --force if you bring it too",
+        source.shown(),
+        encode(name)
+    );
+    bail!(refused(ErrorKind::Invalid, why))
+}
+
+/// Fails if an image in the directory of a disk needs it.
+pub fn ensure_no_overlay(disk: &Disk) -> Result<()> {
+    let Some(own) = disk.pin().ok().and_then(|pin| identity(&pin)) else { return Ok(()) };
+    let needs_it = |other: &Disk| -> Result<bool> {
+        // The header of a raw disk is its guest's, and a read may wait for a source.
+        let may_wait = || {
+            other.source().is_ok_and(|it| it.is_some_and(|it| it.state != SourceState::Archived))
+        };
+        if other.path() == disk.path() || other.is_raw()? || may_wait() {
+            return Ok(false);
+        }
+        let names = needed_by(&other.open(OFlags::RDONLY | OFlags::DIRECT)?)?;
+        Ok(names.iter().any(|name| identity(&disk.dir().join(name)) == Some(own)))
+    };
+    let images = disk.siblings(|name| !name.ends_with(b".raw") && !name.ends_with(b".iso"));
+    let Some(overlay) = images.iter().find(|it| needs_it(it).unwrap_or(false)) else {
+        return Ok(());
+    };
+    let why = format!(
+        "{} is the backing or data file of {}; nothing was done: delete or rebase that first, or \
+         add --force",
+        disk.shown(),
+        overlay.shown()
+    );
+    bail!(refused(ErrorKind::Busy, why))
+}

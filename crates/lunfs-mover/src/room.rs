@@ -1,0 +1,97 @@
+//! Keeps a transfer from filling its target's volume, which would stall the guests there.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{PoisonError, RwLock};
+
+use anyhow::{Result, ensure};
+use lunfs_api::{ErrorKind, request};
+use lunfs_format::{BLOCK, EXTENT_BLOCKS};
+
+use crate::disk::Disk;
+use crate::failure::refused;
+use crate::pipeline::Piece;
+
+/// The part of a volume that stays available to its users, in percent and at most in bytes.
+const MARGIN: (u64, u64) = (3, 64 << 30);
+/// The most bytes between two looks at the free space.
+const BUDGET_MAX: u64 = 1 << 30;
+
+/// The space that a transfer may take.
+pub struct Room {
+    disk: Disk,
+    /// The volume allocates in multiples of this.
+    pub unit: u64,
+    /// Bytes that may be written before the next look. Each write holds it for reading.
+    budget: RwLock<AtomicU64>,
+}
+
+/// The space of ascending pieces on a volume with this unit.
+pub fn space_of(pieces: impl Iterator<Item = Result<Piece>>, unit: u64) -> Result<u64> {
+    let (mut units, mut end) = (0, 0);
+    for piece in pieces {
+        let piece = piece?;
+        if piece.has_data {
+            let first = end.max(piece.at / unit);
+            end = piece.end().div_ceil(unit);
+            units += end.saturating_sub(first);
+        }
+    }
+    Ok(units * unit)
+}
+
+impl Room {
+    /// That of the volume of a name.
+    pub fn of(disk: &Disk) -> Result<Room> {
+        let features = disk.call(request::Info)?.properties.features.unwrap_or_default();
+        let blocks = if features.iter().any(|it| it == "subextents") { 1 } else { EXTENT_BLOCKS };
+        let unit = u64::from(blocks) * BLOCK as u64;
+        Ok(Room { disk: disk.clone(), unit, budget: RwLock::default() })
+    }
+
+    /// Returns the bytes that may be taken, or fails if they are fewer than these.
+    pub fn ensure(&self, bytes: u64) -> Result<u64> {
+        let volume = self.disk.space()?;
+        let margin = (volume.f_blocks / 100 * MARGIN.0 * volume.f_frsize).min(MARGIN.1);
+        let spare = (volume.f_bavail * volume.f_frsize).saturating_sub(margin);
+        let (needed, shown) = (bytes.div_ceil(1 << 20), self.disk.shown());
+        let why = format!(
+            "{shown} needs {needed} MiB more, and {} MiB are free, besides {} MiB for the other \
+             disks of its volume",
+            spare >> 20,
+            margin >> 20
+        );
+        ensure!(bytes <= spare, refused(ErrorKind::NoSpace, why));
+        Ok(spare)
+    }
+
+    /// Runs the write of a piece, unless that could take too much.
+    pub fn spend(&self, piece: Piece, write: impl FnOnce() -> Result<()>) -> Result<()> {
+        let cost = space_of([Ok(piece)].into_iter(), self.unit)?;
+        // Each round ends with a budget for some thread, or with an error.
+        loop {
+            let budget = self.budget.read().unwrap_or_else(PoisonError::into_inner);
+            if budget.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(cost)).is_ok() {
+                return write();
+            }
+            drop(budget);
+            let mut budget = self.budget.write().unwrap_or_else(PoisonError::into_inner);
+            if *budget.get_mut() < cost {
+                // Guests and other transfers take from the same space meanwhile.
+                *budget.get_mut() = (self.ensure(cost)? / 8).min(BUDGET_MAX).max(cost);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_unit_with_data_counts_once() {
+        let pieces = [(1, 1, true), (5, 7, true), (20, 30, false), (69, 2, true)];
+        let pieces =
+            || pieces.map(|(at, len, has_data)| Ok(Piece { at, len, has_data })).into_iter();
+        assert_eq!([1, 10].map(|unit| space_of(pieces(), unit).ok()), [Some(10), Some(40)]);
+    }
+}

@@ -1,0 +1,151 @@
+//! What a disk is besides its contents: its owner, time, provisioning, sharing and attributes.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use lunfs_api::reply::{Job, JobState};
+use lunfs_api::transfer::Traits;
+use lunfs_api::{Call, request};
+use lunfs_core::{SHARED_XATTR, THICK_XATTR};
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, utimensat};
+
+use crate::disk::Disk;
+use crate::room::Room;
+
+/// Bytes of attributes that another disk inherits.
+const ATTRIBUTES_MAX: usize = 64 << 10;
+const JOB_POLL: Duration = Duration::from_millis(20);
+
+/// Which attributes and permission bits pass on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// All: the disk only changes its place.
+    Same,
+    /// Not those that give privileges, or with which libvirt and SELinux track one file.
+    Other,
+}
+
+impl Scope {
+    fn includes(self, name: &[u8]) -> bool {
+        self == Scope::Same || name.starts_with(b"user.") || name == b"system.posix_acl_access"
+    }
+}
+
+/// Those of a disk. A replica has those that it will be promoted with.
+pub fn of(disk: &Disk, scope: Scope) -> Result<Traits> {
+    let (found, mut attributes, mut bytes) = (disk.pin()?.metadata()?, Vec::new(), 0);
+    for name in disk.xattr_names()?.into_iter().filter(|name| scope.includes(name)) {
+        let Some(value) = disk.xattr(&name)? else { continue };
+        bytes += name.len() + value.len();
+        attributes
+            .extend((scope == Scope::Same || bytes <= ATTRIBUTES_MAX).then_some((name, value)));
+    }
+    let own = Traits {
+        access: (found.uid(), found.gid(), found.mode() & 0o7777),
+        modified: modified(disk)?,
+        is_thick: disk.xattr(THICK_XATTR)?.is_some(),
+        is_shared: disk.xattr(SHARED_XATTR)?.is_some(),
+        attributes,
+    };
+    Ok(match disk.history()?.role.and_then(|role| role.traits) {
+        Some(Traits { modified, is_thick, .. }) if scope == Scope::Other => {
+            Traits { modified, is_thick, ..own }
+        }
+        _ => own,
+    })
+}
+
+/// Gives them to a disk. A thick one gets its space from [`allocate`].
+pub fn apply(traits: &Traits, to: &Disk, scope: Scope) -> Result<()> {
+    set_access(traits, to, scope)?;
+    set_flag(to, SHARED_XATTR, traits.is_shared)?;
+    set_flag(to, THICK_XATTR, traits.is_thick)?;
+    set_modified(to, traits.modified)
+}
+
+/// Gives a disk only the owner, the permissions and the attributes.
+pub fn set_access(
+    Traits { access: (uid, gid, mode), attributes, .. }: &Traits,
+    to: &Disk,
+    scope: Scope,
+) -> Result<()> {
+    let (file, mode) = (to.pin()?, if scope == Scope::Same { *mode } else { mode & 0o777 });
+    std::os::unix::fs::chown(&file, Some(*uid), Some(*gid))
+        .and_then(|()| fs::set_permissions(&file, Permissions::from_mode(mode)))
+        .with_context(|| format!("cannot set the owner of {}", to.shown()))?;
+    // An ACL that the new directory has passed on stays with another disk.
+    for name in
+        to.xattr_names()?.iter().filter(|it| scope == Scope::Same || it.starts_with(b"user."))
+    {
+        if attributes.iter().all(|(kept, _)| kept != name) {
+            to.set_xattr(name, None)?;
+        }
+    }
+    let mut wanted = attributes.iter().filter(|(name, _)| scope.includes(name));
+    wanted.try_for_each(|(name, value)| to.set_xattr(name, Some(value)))
+}
+
+pub(crate) fn set_flag(disk: &Disk, name: &[u8], is_set: bool) -> Result<()> {
+    disk.set_xattr(name, is_set.then_some(b"1"))
+}
+
+pub(crate) fn modified(disk: &Disk) -> Result<(i64, u32)> {
+    let found = disk.pin()?.metadata()?;
+    Ok((found.mtime(), found.mtime_nsec().try_into()?))
+}
+
+pub(crate) fn set_modified(disk: &Disk, (seconds, nanos): (i64, u32)) -> Result<()> {
+    let times = Timestamps {
+        last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
+        last_modification: Timespec { tv_sec: seconds, tv_nsec: nanos.min(999_999_999).into() },
+    };
+    let set = utimensat(CWD, &*disk.pin()?, &times, AtFlags::empty());
+    set.with_context(|| format!("cannot set the time of {}", disk.shown()))
+}
+
+/// Whether a disk is thick, and has all its space.
+pub(crate) fn is_allocated(disk: &Disk) -> Result<bool> {
+    let found = disk.call(request::Disk { path: disk.path(), space: false })?;
+    Ok(found.thick == Some(true) && found.allocated >= found.size)
+}
+
+/// Gives a thick disk its space. With snapshots that takes its size again, so then only if its
+/// original `was_allocated`. Returns a warning if that fails: the disk is usable anyway.
+pub fn allocate(disk: &Disk, was_allocated: bool) -> Option<String> {
+    let describe = || disk.call(request::Disk { path: disk.path(), space: false });
+    let allocate = || {
+        let found = describe()?;
+        if found.thick != Some(true) || !(found.snapshots.is_empty() || was_allocated) {
+            return Ok(());
+        }
+        // The deleted snapshots of the transfer hold its data until then.
+        run_job(disk, request::StartMerge { path: disk.path() })?;
+        let found = describe()?;
+        if found.allocated < found.size {
+            let before = modified(disk)?;
+            Room::of(disk)?.ensure(found.size - found.allocated)?;
+            run_job(disk, request::StartProvision { path: disk.path(), thick: true })?;
+            // Otherwise a guest has written meanwhile.
+            if found.writer.flatten().is_none() {
+                set_modified(disk, before)?;
+            }
+        }
+        anyhow::Ok(())
+    };
+    let shown = disk.shown();
+    allocate()
+        .err()
+        .map(|why| format!("{why:#}; `lunfs disk provision {shown} thick` allocates it"))
+}
+
+fn run_job(disk: &Disk, start: impl Call<Reply = Job>) -> Result<()> {
+    let mut job = disk.call(start)?;
+    while !job.has_ended() {
+        std::thread::sleep(JOB_POLL);
+        job = disk.call(request::Job { id: job.id })?;
+    }
+    ensure!(job.state == JobState::Done, "{}", job.result.unwrap_or_default());
+    Ok(())
+}
