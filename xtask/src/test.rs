@@ -69,6 +69,7 @@ const DEEP_PARTS: &[Part] = &[
 const SLICES: &[Slice] = &[
     Slice { scenario: "torture", rounds: None, planned: 120 },
     Slice { scenario: "readme-commands", rounds: None, planned: 90 },
+    Slice { scenario: "lifecycle", rounds: Some(150), planned: 90 },
     Slice { scenario: "kill-group", rounds: Some(3), planned: 50 },
     Slice { scenario: "stop", rounds: None, planned: 40 },
     Slice { scenario: "posix", rounds: None, planned: 40 },

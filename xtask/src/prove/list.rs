@@ -6,8 +6,8 @@ use super::plan::Plan;
 use super::{
     MOUNTS, Measurement, Params, Prerequisite, callers, copy_tree, demo, disk_many, disk_sizes,
     disk_speed, disk_verify, disks, enumerate, fuzz, guest, ha, kill_daemon, kill_group,
-    last_release, locks, model, mutations, nbd, package, qemu, readme, reports, san, simulator,
-    stop, suites, tools, torture, watch,
+    last_release, lifecycle, locks, model, mutations, nbd, package, qemu, readme, reports, san,
+    simulator, stop, suites, tools, torture, watch,
 };
 use crate::released::{FIRST, LAST};
 
@@ -110,6 +110,13 @@ pub const SCENARIOS: &[Scenario] = &[
         plan: Plan::takes(10).rounds(disk_many::MANY),
         needs: MOUNTS,
         run: disk_many::run,
+    },
+    Scenario {
+        name: "lifecycle",
+        about: "disks keep their bytes through random commands, kills and restarts on two volumes",
+        plan: Plan::takes(15).rounds(lifecycle::STEPS),
+        needs: MOUNTS,
+        run: lifecycle::run,
     },
     Scenario {
         name: "disk-speed",

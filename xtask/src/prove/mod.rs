@@ -22,6 +22,7 @@ mod kill_daemon;
 mod kill_group;
 mod last_release;
 mod ledger;
+mod lifecycle;
 mod list;
 mod locks;
 mod model;
