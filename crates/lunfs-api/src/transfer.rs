@@ -40,6 +40,9 @@ pub struct Role {
     pub boot: Option<String>,
     /// Those of a replica's original, without its attributes.
     pub traits: Option<Traits>,
+    /// The starts of the IDs of the snapshots that a replica has from an earlier original. Their
+    /// names and times prove nothing about their contents.
+    pub inherited: Vec<String>,
     /// The role of a moved disk before, which its new disk gets.
     pub before: Option<Box<Role>>,
 }

@@ -76,6 +76,15 @@ pub struct Stored {
     pub lineage: Option<String>,
     /// Likewise.
     pub traits: Option<Traits>,
+    /// For a replica: the time of its snapshot, in seconds since 1970.
+    pub as_of: Option<i64>,
+}
+
+impl Stored {
+    /// Only a disk that takes the place of the original may feed its replicas, and not a trial.
+    pub fn lineage_for(&self, path: &str) -> Option<&str> {
+        self.lineage.as_deref().filter(|_| path == self.path)
+    }
 }
 
 /// The size of a disk's chunks.
@@ -140,7 +149,10 @@ pub fn find<'a>((all, unread): &'a (Vec<Backup>, usize), key: &str) -> Result<&'
     }
     match *all.iter().filter(|it| it.id.to_string().starts_with(key)).collect::<Vec<_>>() {
         [only] if key.len() >= 4 => Ok(only),
-        _ => bail!("no backup has the name or the ID {key}; see `lunfs backup list`"),
+        _ => {
+            let why = format!("no backup has the name or the ID {key}; see `lunfs backup list`");
+            bail!(lunfs_mover::failure::refused(lunfs_api::ErrorKind::NotFound, why))
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use clap::{ArgGroup, Args};
+use jiff::Timestamp;
 use lunfs_api::reply::JobKind;
 use lunfs_api::source::{Origin, StoredDisk};
 use lunfs_api::transfer::{Scratch, Version};
@@ -18,7 +19,7 @@ use lunfs_mover::disk_state::Operation;
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::plan::{digest, id_of};
 use lunfs_mover::reader::{self, Hold, Reader};
-use lunfs_mover::receive::last_received;
+use lunfs_mover::receive::latest;
 use lunfs_mover::traits::{self, Scope};
 use lunfs_restic::format::{BlobKind, Node, Snapshot};
 use lunfs_restic::id::{Id, random};
@@ -80,6 +81,9 @@ struct Made {
     frozen: bool,
     /// The previous backup differed where no change was known.
     mismatch: bool,
+    /// The time of the oldest snapshot of a replica in it.
+    #[serde(skip)]
+    as_of: Option<Timestamp>,
 }
 
 impl Options {
@@ -146,7 +150,11 @@ impl Made {
         let Some(id) = self.id else { return Ok(()) };
         let (name, read, stored) = (&self.name, size(self.read), size(self.stored));
         let frozen = if self.frozen { ", file systems frozen" } else { "" };
-        output::say(&format!("{name}: backup {}, {read} read, {stored} added{frozen}", id.short()))
+        let age = self.as_of.map(|it| format!(", replicated as of {it}")).unwrap_or_default();
+        output::say(&format!(
+            "{name}: backup {}, {read} read, {stored} added{frozen}{age}",
+            id.short()
+        ))
     }
 }
 
@@ -180,6 +188,8 @@ impl Run<'_> {
             warn(&format!("{name}: {error:#}"));
             made.error = Some(format!("{error:#}"));
         }
+        // A replica that receives nothing must not pass for backed up.
+        let began = made.as_of.map_or(began, |it| began.min(it.as_millisecond().unsigned_abs()));
         monitor.note(Some(name), |it| {
             it.mountpoint = point.clone().unwrap_or_else(|| it.mountpoint.clone());
             it.last_good_ms = if made.id.is_some() { began } else { it.last_good_ms };
@@ -264,7 +274,7 @@ impl Making<'_> {
         for disk in &source.disks {
             disk.check(Operation::BackUp)?;
             let (name, scratch) = match disk.history()?.role {
-                Some(_) => (last_received(disk)?.name, None),
+                Some(_) => (latest(disk)?.name, None),
                 None => (self.snapshot.into(), Some(Scratch::Snapshot)),
             };
             live.extend(scratch.is_some().then_some(disk));
@@ -300,7 +310,10 @@ impl Making<'_> {
             };
         traits.modified = traits.modified.min(version.created);
         let ((uid, gid, mode), lineage, traits) = (traits.access, Some(lineage), Some(traits));
-        let stored = Stored { path, serial, is_raw, boot_trace, lineage, traits, ..stored };
+        let as_of = (version.name != self.snapshot).then_some(version.created.0);
+        let time = as_of.and_then(|it| Timestamp::from_second(it).ok());
+        self.made.as_of = self.made.as_of.into_iter().chain(time).min();
+        let stored = Stored { as_of, path, serial, is_raw, boot_trace, lineage, traits, ..stored };
         Ok((stored, Node { uid, gid, mode: mode & 0o777, ..node }))
     }
 
@@ -350,10 +363,13 @@ impl Making<'_> {
     fn parent_of(&self, disk: &Disk, lineage: &str, chunk: u64) -> Option<Parent> {
         let ((backup, manifest), versions) = (self.parent.as_ref()?, disk.history().ok()?.versions);
         let stored = |version| {
+            let is_it = |it: &&Stored| it.version == id_of(lineage, version) && it.chunk == chunk;
+            // Two disks of one lineage may have been snapshotted at one time.
             manifest
                 .disks
                 .iter()
-                .find(|it| it.version == id_of(lineage, version) && it.chunk == chunk)
+                .find(is_it)
+                .filter(|_| manifest.disks.iter().filter(is_it).count() == 1)
         };
         let (version, stored) =
             versions.iter().find_map(|version| Some((version, stored(version)?)))?;

@@ -18,6 +18,7 @@ use lunfs_mover::disk::{Disk, LINEAGE_XATTR};
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::pipeline::Piece;
 use lunfs_mover::plan::{Delta, TEMPORARY, digest, plan};
+use lunfs_mover::room::Room;
 use lunfs_mover::target::{self, Target};
 use lunfs_mover::traits::{self, Scope};
 use lunfs_mover::{instant, pipeline};
@@ -128,6 +129,9 @@ fn restore(settings: &Settings, options: &Options, state: &SourceState) -> Resul
         let (restore, manifest) =
             (Restore { backup, index, rate: options.rate }, backup.manifest(index)?);
         let (targets, is_kept) = (options.targets(&manifest)?, *state == SourceState::Filling);
+        if is_kept {
+            restore.warn_of_space(&targets)?;
+        }
         let define = || if is_kept { restore.domain(&manifest, &targets) } else { Ok(None) };
         let definition = match options.instant {
             true => restore.attach_all(
@@ -138,18 +142,20 @@ fn restore(settings: &Settings, options: &Options, state: &SourceState) -> Resul
             false => restore.copy_all(&targets, define)?,
         };
         let disks: Vec<String> = targets.iter().map(|(_, new)| new.shown()).collect();
-        let line = |disk| match (is_kept, options.instant) {
-            (false, _) => format!(
-                "{disk} shows the backup of {:.0}, until `lunfs disk delete`\n",
-                backup.time
-            ),
-            (_, true) => format!(
-                "{disk} is usable, as of {:.0}; `lunfs disk fill {disk}` waits for its data\n",
-                backup.time
-            ),
-            (_, false) => format!("{disk} is restored, as of {:.0}\n", backup.time),
+        let line = |(stored, new): &(&Stored, Disk)| {
+            let as_of = stored.as_of.and_then(|it| jiff::Timestamp::from_second(it).ok());
+            let (disk, time) = (new.shown(), format!("{:.0}", as_of.unwrap_or(backup.time)));
+            match (is_kept, options.instant) {
+                (false, _) => {
+                    format!("{disk} shows the backup of {time}, until `lunfs disk delete`\n")
+                }
+                (_, true) => format!(
+                    "{disk} is usable, as of {time}; `lunfs disk fill {disk}` waits for its data\n"
+                ),
+                (_, false) => format!("{disk} is restored, as of {time}\n"),
+            }
         };
-        let mut text: String = disks.iter().map(line).collect();
+        let mut text: String = targets.iter().map(line).collect();
         text.extend(definition.iter().map(|path| format!("next: virsh define {path}")));
         settings.print(
             &serde_json::json!({ "id": backup.id, "disks": disks, "definition": definition }),
@@ -184,6 +190,21 @@ struct Restore<'a> {
 }
 
 impl Restore<'_> {
+    /// Only warns, since a chunk counts as a whole, however little data it has.
+    fn warn_of_space(&self, targets: &[(&Stored, Disk)]) -> Result<()> {
+        let mut sums = std::collections::BTreeMap::<_, u64>::new();
+        for (stored, new) in targets {
+            let ((_, ids), zero) = (self.backup.chunks(self.index, stored)?, zeroes(stored.chunk));
+            let is_thick = stored.traits.as_ref().is_some_and(|it| it.is_thick);
+            let sum = sums.entry(new.mount.device).or_default();
+            *sum += ids.iter().filter(|id| is_thick || **id != zero).count() as u64 * stored.chunk;
+            if let Err(why) = Room::of(new)?.ensure(*sum) {
+                output::warn(&format!("it may not fit: at most, {why}"));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the result of `define`.
     fn copy_all<T>(
         &self,
@@ -205,7 +226,7 @@ impl Restore<'_> {
         // Last: after a crash before this, the same command finds them by their roles.
         for (stored, new) in targets {
             new.delete_snapshots(|_| true)?;
-            new.set_xattr(LINEAGE_XATTR, stored.lineage.as_deref().map(str::as_bytes))?;
+            new.set_xattr(LINEAGE_XATTR, stored.lineage_for(&new.shown()).map(str::as_bytes))?;
         }
         targets.iter().try_for_each(|(_, new)| new.set_role(None, None))?;
         targets
@@ -238,7 +259,7 @@ impl Restore<'_> {
         for (stored, new, node) in missing {
             let source = pins.add((self.backup, stored), new)?;
             let is_kept = *state == SourceState::Filling;
-            let lineage = stored.lineage.clone().filter(|_| is_kept);
+            let lineage = stored.lineage_for(&new.shown()).filter(|_| is_kept);
             let properties = Properties {
                 state: state.clone(),
                 access: Some((node.uid, node.gid, node.mode)),

@@ -65,7 +65,7 @@ pub fn disown_source(old: &Disk, partial: &Disk) -> Result<()> {
     let Some(theirs) = source_of(partial)? else { return Ok(()) };
     let ours = source_of(old)?.filter(|ours| ours.origin == theirs.origin);
     let mut ours =
-        ours.context("the disk was recalled meanwhile: use --abort, and move it again")?;
+        ours.context("the disk was recalled meanwhile, so only --abort ends this move")?;
     if ours.volume == volume_of(&old.mount)? {
         ours.volume = MOVING.into();
     }

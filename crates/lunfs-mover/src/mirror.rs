@@ -53,8 +53,11 @@ pub fn prefix_for(target: &History) -> String {
 pub fn abort(source: &Disk, to: &Disk, kind: &RoleKind) -> Result<()> {
     let (partial, from) = (to.partial(), source.shown());
     reader::sweep(source);
-    if !partial.exists()? && to.history().is_ok_and(|it| it.role.is_some_and(|it| it.kind == *kind))
-    {
+    let is_pending = |it: History| {
+        has_role(&source.history().unwrap_or_default(), &RoleKind::Moved, &it.id)
+            || it.role.is_some_and(|it| it.kind == *kind)
+    };
+    if !partial.exists()? && to.history().is_ok_and(is_pending) {
         bail!("{} is complete: repeat the command without --abort", to.shown());
     }
     let (history, shown) = (partial.history()?, partial.shown());
@@ -70,7 +73,14 @@ pub fn abort(source: &Disk, to: &Disk, kind: &RoleKind) -> Result<()> {
     // With its locks, no move commits any more.
     let job = Job::start(JobKind::Copy, &Disks::Fills(&partial, None), &Options::default())?;
     let prepared = original().and_then(|own| {
-        let Some(own) = own else { return Ok(()) };
+        let Some(own) = own else {
+            ensure!(
+                *kind != RoleKind::Incoming || history.versions.is_empty(),
+                "{from} is gone, so {shown} may be the only copy: `lunfs disk promote --force` \
+                 makes that usable, and `lunfs disk delete` removes it"
+            );
+            return Ok(());
+        };
         let has_committed = has_role(&own, &RoleKind::Moved, &history.id);
         ensure!(!has_committed, "the move of {from} has committed: repeat it without --abort");
         // First: after a crash in between, only the target would tell their names.

@@ -86,8 +86,8 @@ pub fn ensure_no_overlay(disk: &Disk) -> Result<()> {
         return Ok(());
     };
     let why = format!(
-        "{} is the backing or data file of {}; nothing was done: delete or rebase that first, or \
-         add --force",
+        "{} is the backing or data file of {}; nothing was done: delete or rebase that first \
+         (`disk delete` and `disk move` take --force)",
         disk.shown(),
         overlay.shown()
     );

@@ -65,13 +65,18 @@ pub fn receive(order: &Order<'_>, from: impl Read, options: &Options) -> Result<
     let mut last = String::new();
     let all = || {
         let mut target = locked_replica(&disk, &job)?;
-        if has_new_source && first.base.is_none() && first.offset == 0 {
+        if has_new_source
+            && first.lineage != target.lineage
+            && first.base.is_none()
+            && first.offset == 0
+        {
             change_lineage(&mut target, &first.lineage)?;
         }
         let mut next = Some(first);
         while let Some(begin) = next.take() {
             last.clone_from(&begin.version.name);
-            apply(&mut target, begin, &mut stream)?;
+            apply(&mut target, begin.clone(), &mut stream)?;
+            take_traits(&target, begin)?;
             next = stream.begin()?;
         }
         drop(delete_earlier_states(&target));
@@ -92,7 +97,11 @@ pub fn receive(order: &Order<'_>, from: impl Read, options: &Options) -> Result<
     if promotes && summary.snapshots == 0 && !last.starts_with(TEMPORARY) {
         ensure_newest(to, &last)?;
     }
-    promotes.then(|| promote(to, Some(&last), false)).transpose().map(|_| summary)
+    if !promotes {
+        return Ok(summary);
+    }
+    promote(to, Some(&last), false)?;
+    Ok(Summary { warning: traits::allocate(to, false), ..summary })
 }
 
 /// A move or a promotion may have come before the job's locks.
@@ -104,9 +113,16 @@ fn locked_replica<'a>(disk: &Disk, job: &'a Job) -> Result<Target<'a>> {
 fn change_lineage(target: &mut Target<'_>, lineage: &str) -> Result<()> {
     let history = target.disk.history()?;
     let current = current_of(&target.lineage, &history).map(|it| id_of(lineage, it));
+    // `disk fill --give-up` changes the contents of snapshots, and with them only the lineage.
+    let inherited = history.versions.iter().map(|it| id_of(lineage, it)[..10].into()).collect();
     // First, so that a part of the old source's version is never resumed. After a crash in
     // between, a promotion must name its snapshot.
-    target.set_role(&Role { current, pending: None, ..history.role.unwrap_or_default() })?;
+    target.set_role(&Role {
+        current,
+        pending: None,
+        inherited,
+        ..history.role.unwrap_or_default()
+    })?;
     target.lineage = lineage.into();
     target.disk.set_xattr(LINEAGE_XATTR, Some(lineage.as_bytes()))
 }
@@ -120,8 +136,16 @@ fn delete_earlier_states(target: &Target<'_>) -> Result<()> {
         .delete_snapshots(|it| it.name.starts_with(TEMPORARY) && it.created < current.created)
 }
 
-/// The snapshot that stands for a replica: the one that it has received last.
-pub fn last_received(disk: &Disk) -> Result<Version> {
+/// The snapshot that stands for a replica, unless that is in doubt.
+pub fn latest(disk: &Disk) -> Result<Version> {
+    let version = last_received(disk)?;
+    if !version.name.starts_with(DEMOTED) {
+        ensure_newest(disk, &version.name)?;
+    }
+    Ok(version)
+}
+
+fn last_received(disk: &Disk) -> Result<Version> {
     let (history, lineage, shown) = (disk.history()?, disk.lineage()?, disk.shown());
     let advice = if history.versions.is_empty() {
         "`lunfs disk promote --force` uses what it holds"
@@ -138,33 +162,28 @@ fn ensure_newest(disk: &Disk, name: &str) -> Result<()> {
     let (versions, shown) = (disk.history()?.versions, disk.shown());
     match versions.iter().skip_while(|it| it.name != name).skip(1).find(is_users) {
         Some(Version { name: newer, .. }) => bail!(
-            "{shown} has {name}, but also the newer {newer}, so it is not promoted: \
-             `lunfs disk promote {shown}@NAME` chooses"
+            "{shown} has received {name} last, but also has the newer {newer}: send a new one, or \
+             choose with `lunfs disk promote {shown}@NAME`"
         ),
         None => Ok(()),
     }
 }
 
 fn apply(target: &mut Target<'_>, begin: Begin, stream: &mut Reader<impl Read>) -> Result<()> {
-    let (Begin { lineage, version, base, offset, serial, is_raw, traits, space }, pace) =
-        (begin, &target.job.pace);
+    let (Begin { lineage, version, base, offset, space, .. }, pace) = (begin, &target.job.pace);
     ensure!(
         lineage == target.lineage,
         "the stream is of another disk. If that has replaced the original, send all of it to \
          `lunfs receive --new-source`, which keeps the replica's snapshots"
     );
     let mut changes = std::iter::from_fn(|| stream.change().transpose());
-    if target.disk.history()?.versions.contains(&version) {
-        changes.try_for_each(|change| change?.checked().map(drop))?;
-        return take_traits(target, &version, traits);
+    if target.state()?.versions.contains(&id_of(&lineage, &version)) {
+        return changes.try_for_each(|change| change?.checked().map(drop));
     }
     target.ensure_room(|_| Ok(space))?;
-    if target.disk.serial()? != serial || target.disk.is_raw()? != is_raw {
-        target.disk.set_identity(Some(serial), is_raw)?;
-    }
     pace.begin(Step::Copying, version.size);
     let mut reached = 0;
-    target.apply(&Delta { version: version.clone(), base, offset }, |to, progress| {
+    target.apply(&Delta { version, base, offset }, |to, progress| {
         let write = |change: Change| {
             pace.admit(change.piece.data())?;
             let write = || pipeline::write(&to.file, change.piece, change.checked()?, to.is_zeroed);
@@ -175,15 +194,22 @@ fn apply(target: &mut Target<'_>, begin: Begin, stream: &mut Reader<impl Read>) 
             pace.advance(piece.end() - std::mem::replace(&mut reached, piece.end()), piece.data());
             progress.reach(piece.end())
         })
-    })?;
-    take_traits(target, &version, traits)
+    })
 }
 
-/// Gives a replica the traits that came with its last version. It stays thin until its promotion.
-fn take_traits(target: &Target<'_>, version: &Version, new: Option<Traits>) -> Result<()> {
+/// Gives a replica what came with its last version. It stays thin until its promotion.
+fn take_traits(
+    target: &Target<'_>,
+    Begin { version, serial, is_raw, traits, .. }: Begin,
+) -> Result<()> {
     let (disk, history) = (&target.disk, target.disk.history()?);
-    let new = new.filter(|_| current_of(&target.lineage, &history) == Some(version));
-    let Some((new, role)) = new.zip(history.role) else { return Ok(()) };
+    if current_of(&target.lineage, &history) != Some(&version) {
+        return Ok(());
+    }
+    if disk.serial()? != serial || disk.is_raw()? != is_raw {
+        disk.set_identity(Some(serial), is_raw)?;
+    }
+    let Some((new, role)) = traits.zip(history.role) else { return Ok(()) };
     // Users have other numbers on some sites, so an owner that was set here stays.
     let now = traits::of(disk, Scope::Other)?.access;
     let is_untouched =
@@ -227,12 +253,10 @@ pub fn promote(disk: &Disk, snapshot: Option<&str>, force: bool) -> Result<Optio
             {
                 None
             }
-            None => Some(last_received(disk)?),
+            None if force => Some(last_received(disk)?),
+            None => Some(latest(disk)?),
         };
         if let Some(version) = &promoted {
-            if snapshot.is_none() && !force && !version.name.starts_with(DEMOTED) {
-                ensure_newest(disk, &version.name)?;
-            }
             // Before the role ends: after a crash in between it is still a replica.
             take_version(&mut target, version)?;
         }

@@ -200,7 +200,6 @@ fn converge(mirror: &mut Mirror<'_>, order: &Order<'_>) -> Result<()> {
 fn switch(mirror: &mut Mirror<'_>, order: &Order<'_>) -> Result<Option<anyhow::Error>> {
     let (source, to, pace) = (order.source, order.to, &mirror.target.job.pace);
     let role = prepare_commit(mirror, to)?;
-    archived::disown_source(source, &mirror.target.disk)?;
     let _switching = SWITCHING.lock().unwrap_or_else(PoisonError::into_inner);
     let began = Instant::now();
     let mut commit = || {
@@ -210,6 +209,7 @@ fn switch(mirror: &mut Mirror<'_>, order: &Order<'_>) -> Result<Option<anyhow::E
         // The snapshot of the target is durable: after a crash from here on, it has everything.
         mirror.reach(&last, |_| true, Step::CatchingUp)?;
         traits::set_modified(&mirror.target.disk, traits::modified(source)?)?;
+        archived::disown_source(source, &mirror.target.disk)?;
         let role = Role { exports, boot: boot(), ..role.clone() };
         source.set_role(Some(&role), Some(&last.name)).map(|()| role)
     };

@@ -42,6 +42,8 @@ pub struct Daemon {
 impl Daemon {
     /// The daemon that wants this source.
     pub fn of(source: &Description) -> Result<Daemon> {
+        // A busy mount names its users, and this one was started as `exe`.
+        drop(std::fs::write("/proc/self/comm", "lunfs-supply"));
         let socket = io::stdin().as_fd().try_clone_to_owned()?.into();
         Ok(Daemon { socket, writing: Mutex::default(), name: source.name.clone() })
     }

@@ -43,7 +43,9 @@ pub fn create(disk: &Disk, lineage: &str, role: &Role) -> Result<()> {
         }
         _ => {}
     }
-    bail!("{shown} belongs to other work: finish that, or `lunfs disk delete {shown}`")
+    let peer = disk.history()?.role.and_then(|role| role.peer);
+    let from = peer.map(|it| format!(", from {}", it.path)).unwrap_or_default();
+    bail!("{shown} belongs to other work{from}: finish that, or `lunfs disk delete {shown}`")
 }
 
 /// Whether a disk is as `create` leaves it before it has set the role.
@@ -53,9 +55,11 @@ pub(crate) fn is_blank(disk: &Disk, history: &History) -> Result<bool> {
 
 /// What a disk has of a lineage.
 pub fn state_of(lineage: &str, history: &History) -> State {
-    let versions: Vec<_> = history.versions.iter().map(|it| id_of(lineage, it)).collect();
-    let pending = history.role.as_ref().and_then(|role| role.pending.clone());
-    State { pending: pending.filter(|it| !versions.contains(&it.version)), versions }
+    let Role { pending, inherited, .. } = history.role.clone().unwrap_or_default();
+    let mut versions: Vec<_> = history.versions.iter().map(|it| id_of(lineage, it)).collect();
+    let pending = pending.filter(|it| !versions.contains(&it.version));
+    versions.retain(|id| !inherited.iter().any(|start| id.starts_with(start)));
+    State { pending, versions }
 }
 
 /// The version that a disk with a role has completed last.
@@ -155,8 +159,9 @@ impl<'a> Target<'a> {
             (self.disk.history()?, self.disk.shown(), self.equals.take());
         let mut role =
             history.role.clone().with_context(|| format!("{shown} has been promoted"))?;
+        let own = state_of(&self.lineage, &history).versions;
         if let Some(Version { name, .. }) =
-            base.as_ref().filter(|it| !history.versions.contains(it))
+            base.as_ref().filter(|it| !own.contains(&id_of(&self.lineage, it)))
         {
             bail!("{shown} lacks the snapshot {name:?}, on which this one builds");
         }
@@ -175,6 +180,7 @@ impl<'a> Target<'a> {
         }
         (role.current, role.pending) = (current_of(&self.lineage, &history).map(id), Some(begun));
         role.is_complete = false;
+        role.inherited.retain(|start| !id(version).starts_with(start));
         // Before the reset: after a crash in between, no part of another version counts as there.
         self.set_role(&role)?;
         if equals.is_none_or(|it| Some(&it) != base.as_ref() || it.size != version.size) {

@@ -112,14 +112,15 @@ pub(crate) fn is_allocated(disk: &Disk) -> Result<bool> {
 }
 
 /// Gives a thick disk its space. With snapshots that takes its size again, so then only if its
-/// original `was_allocated`. Returns a warning if that fails: the disk is usable anyway.
+/// original `was_allocated`. Returns a warning if it is short: the disk is usable anyway.
 pub fn allocate(disk: &Disk, was_allocated: bool) -> Option<String> {
     let describe = || disk.call(request::Disk { path: disk.path(), space: false });
     let allocate = || {
         let found = describe()?;
-        if found.thick != Some(true) || !(found.snapshots.is_empty() || was_allocated) {
+        if found.thick != Some(true) {
             return Ok(());
         }
+        ensure!(found.snapshots.is_empty() || was_allocated, "its snapshots hold its space");
         // The deleted snapshots of the transfer hold its data until then.
         run_job(disk, request::StartMerge { path: disk.path() })?;
         let found = describe()?;
@@ -135,9 +136,9 @@ pub fn allocate(disk: &Disk, was_allocated: bool) -> Option<String> {
         anyhow::Ok(())
     };
     let shown = disk.shown();
-    allocate()
-        .err()
-        .map(|why| format!("{why:#}; `lunfs disk provision {shown} thick` allocates it"))
+    allocate().err().map(|why| {
+        format!("it is thick, but short until `lunfs disk provision {shown} thick`: {why:#}")
+    })
 }
 
 fn run_job(disk: &Disk, start: impl Call<Reply = Job>) -> Result<()> {

@@ -182,7 +182,7 @@ impl Gate {
                         self.stand_in = Some(stand_in(&line, client, &path.with_extension("real")));
                     }
                     false if line.contains("\"op\":\"hold") => {
-                        relay(&line, client, &path.with_extension("real"))
+                        relay(&line, client, &path.with_extension("real"));
                     }
                     false => forward(&line, client, &path.with_extension("real")),
                 }

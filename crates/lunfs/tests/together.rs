@@ -69,6 +69,7 @@ fn a_replica_keeps_the_snapshots_that_a_promotion_may_need() {
             );
         }
         site.refused("lunfs disk promote b/d", "the newer 3");
+        site.refused("repository; lunfs backup create b/d", "the newer 3");
         site.refused("lunfs snapshot delete --json b/d@3", r#"{"condition":"last_snapshot","#);
         site.ok("lunfs snapshot delete --force b/d@1 b/d@3");
         site.refused("lunfs disk promote b/d", "--force");
@@ -107,8 +108,11 @@ fn an_image_is_not_parted_from_its_backing_file() {
         assert_eq!(site.ok("echo $(find a b -type f | sort)"), "a/base a/vm b/base");
         site.during("sleep 999 | qemu-io a/vm", "a/base", "vm_reads", || {
             site.refused("rm a2/base", "busy");
-            site.refused("lunfs disk resize --shrink a2/base 4K", "perhaps as a backing file");
+            site.refused("lunfs disk resize --shrink a2/base 4K", "backing or data file");
         });
+        site.ok("qemu-img create -f qcow2 b/scratch 1M");
+        site.ok("{ until [ -s out ]; do sleep .1; done; rm b/scratch; } | qemu-io b/scratch >out");
+        site.ok("test ! -e b/scratch");
         site.ok("rm b/base; for d in vm base; do lunfs disk move --force a/$d b; done");
         site.ok("qemu-img compare wanted b/vm");
     });
@@ -194,6 +198,10 @@ fn a_transfer_that_does_not_fit_leaves_room_for_others() {
             wait_until(line, || site.info("a/d")["snapshots"][1].is_null());
         }
         site.refused(&format!("{send} --force"), "d.partial");
+        site.refused(
+            "repository; lunfs backup create a/d; lunfs backup restore $PWD/a/d --to b/r",
+            "may not fit",
+        );
         site.ok("put b/other 4");
     });
 }
@@ -202,10 +210,16 @@ fn a_transfer_that_does_not_fit_leaves_room_for_others() {
 fn a_replica_is_moved_and_backed_up_and_follows_a_disk_that_replaces_its_original() {
     on_site("replica", |site| {
         site.ok("repository; disk a/d 2; lunfs snapshot create a/d@1; replicate a/d@1 a/r");
-        site.ok("lunfs disk move a/r b; lunfs backup create b/r; cp a/d first; rm a/d");
-        site.ok("lunfs backup restore $PWD/b/r --to a/d; cmp first a/d; put a/d 1");
+        let said = site.ok("lunfs disk move a/r b; lunfs backup create b/r; cp a/d first");
+        assert!(
+            said.contains(&site.info("a/d")["snapshots"][0]["created"].as_str().unwrap()[..19])
+        );
+        site.ok("lunfs backup restore $PWD/b/r --to a/trial; cmp first a/trial");
+        site.refused("replicate a/trial b/r", "--new-source");
+        site.ok("lunfs backup create a/d; rm a/d; lunfs backup restore $PWD/a/d; put a/d 1");
         site.ok("lunfs snapshot create a/d@2; replicate a/d@2 b/r; disk a/e 3");
-        site.refused("replicate a/e b/r", "--new-source");
+        site.refused("lunfs send a/e | head -c 2M | lunfs receive --new-source b/r", "truncated");
+        assert_eq!(site.info("b/r")["serial"], site.info("a/d")["serial"]);
         site.ok("replicate a/e b/r --new-source; lunfs disk promote b/r; cmp a/e b/r");
         site.ok("for n in 1 2; do lunfs clone b/r@$n b/$n; done; cmp first b/1; cmp a/d b/2");
     });
@@ -257,5 +271,31 @@ fn a_job_whose_result_cannot_be_saved_is_not_lost() {
         site.ok("mkdir -p /run/lunfs/jobs; mount -t tmpfs -o size=4k none /run/lunfs/jobs");
         let id = site.ok("lunfs disk create a/d --size 1M --format lazy --no-wait");
         site.ok(&format!("lunfs job wait {id}; lunfs job wait {id}"));
+    });
+}
+
+/// The snapshot of the new source passed for the replica's own, and the next one was built on that.
+#[test_needs(fuse)]
+fn a_replica_with_a_new_source_builds_on_none_of_its_old_snapshots() {
+    on_site("inherited", |site| {
+        site.ok("repository; disk a/o 2; lunfs backup create a/o");
+        site.ok("lunfs backup mount --writable $PWD/a/o a/d; lunfs snapshot create a/d@1");
+        site.ok("replicate a/d@1 b/d; lunfs disk fill --give-up a/d; lunfs snapshot create a/d@2");
+        site.refused(
+            "lunfs send --snapshots a/d@2 | lunfs receive --new-source b/d",
+            "another snapshot",
+        );
+        site.refused("lunfs send -i 1 a/d@2 | lunfs receive b/d", "lacks the snapshot");
+        site.ok("replicate a/d@2 b/d --promote; cmp a/d b/d");
+    });
+}
+
+#[test_needs(fuse)]
+fn an_abort_spares_the_only_disk_that_is_left_of_a_move() {
+    on_site("only", |site| {
+        site.ok("disk a/d 1; cp a/d wanted");
+        site.refused("exec 3<>a/d; lunfs disk move a/d b", "is unfinished");
+        site.refused("rm a/d; lunfs disk move a/d b --abort", "the only copy");
+        site.ok("lunfs disk promote --force b/d.partial; cmp wanted b/d.partial");
     });
 }

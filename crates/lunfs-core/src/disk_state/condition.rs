@@ -52,7 +52,7 @@ conditions! {
         "Use one of its snapshots, or `lunfs disk promote DISK`";
     Unfinished = "unfinished", ReadOnly,
         "the disk is an unfinished copy, move or restore",
-        "Repeat that command to finish it, or `lunfs disk delete DISK`";
+        "Repeat that command to finish it";
     Moved = "moved", ReadOnly,
         "the disk has moved to another volume",
         "Repeat `lunfs disk move` to finish that";

@@ -176,7 +176,13 @@ impl<S: NodeStore> Reading<'_, S> {
             let host = lock.lock_owner.host;
             let is_local = host == self.files.members.me();
             let condition = match lock.first {
-                _ if !is_of_daemon(lock) => use_by_process(lock, &of_vms),
+                _ if !is_of_daemon(lock) => match use_by_process(lock, &of_vms) {
+                    // libvirt removes the scratch file of a backup before QEMU closes it.
+                    Condition::VmWrites if is_local && self.of.inode.top.is_none() => {
+                        Condition::Locked
+                    }
+                    condition => condition,
+                },
                 byte if is_pin(lock) => match self.of.snapshot {
                     Some(name) if pin_of(name) != byte => continue,
                     _ => Condition::SnapshotRead,

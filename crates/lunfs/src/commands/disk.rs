@@ -217,6 +217,9 @@ fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
                  file systems and partitions first, then add --shrink"
             );
         }
+        if size < now {
+            lunfs_mover::overlay::ensure_no_overlay(&lunfs_mover::disk::Disk::find(disk)?)?;
+        }
         if resize_from(&mount, &path, now, size)? {
             match json {
                 true => {

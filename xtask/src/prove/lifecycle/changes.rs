@@ -239,7 +239,10 @@ impl Lives {
         } else {
             let output = self.site.run(&format!("lunfs restart --assume-reconnect {mount}"))?;
             // The source of an instant copy is an open file.
-            ensure!(output.status.success() || stderr_of(&output).contains("open"), "{output:?}");
+            ensure!(
+                output.status.success() || stderr_of(&output).contains(".lunfs/sources"),
+                "{output:?}"
+            );
             self.site.daemons += u32::from(output.status.success());
         }
         self.reconnect(disk)?;

@@ -57,8 +57,8 @@ pub struct Lives {
     pub site: Site,
     pub rng: Rng,
     pub disks: Vec<Disk>,
-    /// The ID, the contents and the lineage of the last ones.
-    pub backups: Vec<(String, Image, String)>,
+    /// The ID and the contents of the last ones.
+    pub backups: Vec<(String, Image)>,
     names: u32,
 }
 

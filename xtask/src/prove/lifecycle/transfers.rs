@@ -153,14 +153,14 @@ impl Lives {
         let made = self.site.json(&line)?["backups"][0].take();
         ensure!(made["mismatch"] == false, "{made}");
         let id = made["id"].as_str().context("no ID")?.into();
-        self.backups.insert(0, (id, disk.image.clone(), disk.lineage.clone()));
+        self.backups.insert(0, (id, disk.image.clone()));
         self.backups.truncate(BACKUPS_MAX);
         Ok(())
     }
 
     pub fn restore(&mut self, disk: &mut Disk) -> Result<()> {
         let at = self.below(BACKUPS_MAX);
-        let Some((id, image, lineage)) = self.backups.get(at).cloned() else {
+        let Some((id, image)) = self.backups.get(at).cloned() else {
             return self.back_up(disk);
         };
         let mut new = self.new_disk(image);
@@ -179,7 +179,7 @@ impl Lives {
         if !self.is_finished(&new, &to)? {
             self.site.ok(&line)?;
         }
-        self.add(Disk { lineage, ..new })
+        self.add(new)
     }
 
     pub fn archive(&mut self, disk: &mut Disk) -> Result<()> {

@@ -7,10 +7,10 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::record;
 use lunfs_mover::disk::Disk;
-use lunfs_mover::receive;
+use lunfs_mover::{receive, traits};
 
 use crate::output::name::DiskAt;
-use crate::output::out::{self, outln};
+use crate::output::out::{self, errln, outln};
 
 /// The arguments of `disk promote`.
 #[derive(Args)]
@@ -53,6 +53,12 @@ pub fn promote(
 ) -> Result<ExitCode> {
     let disk = Disk::find(disk)?;
     let snapshot = receive::promote(&disk, snapshot.as_deref(), *force)?.map(|it| it.name);
+    if let Some(warning) = traits::allocate(&disk, false) {
+        errln!("{warning}");
+    }
+    if *force && disk.source()?.is_some() {
+        errln!("deleting the other disk may release its source: run `lunfs disk fill` first");
+    }
     match (json, disk.shown(), snapshot) {
         (true, path, snapshot) => out::json(Output { path, snapshot }),
         (false, path, Some(name)) => outln!("{path} is writable, with the contents of {name}"),
