@@ -439,6 +439,7 @@ impl Task {
         if let Register(path, _) = self.command {
             array.machines[*machine].paths[path.0 as usize].registered_at = now;
         }
+        let may_write = array.machines[*machine].paths.iter().any(|path| path.nexus == nexus);
         drop(array);
         lun.trace(
             *owner,
@@ -448,7 +449,8 @@ impl Task {
             if removed.is_ok() { "" } else { "refused" },
         );
         lun.narrate(*owner, || format!("{:x?} over {nexus:?}: {removed:?}", self.command));
-        if let Register(..) = self.command {
+        // As in `may_register`: no later write takes a nexus that a new session has replaced.
+        if matches!(self.command, Register(..)) && may_write {
             self.host.report(CommandEvent::Registered);
         }
         if has_ended {
