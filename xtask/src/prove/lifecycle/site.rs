@@ -18,7 +18,7 @@ const MOUNTS: [&str; 4] = ["a0", "a1", "b0", "b1"];
 /// A new daemon may take a further slot, whose journal must not count as a leak.
 const SPARES: [&str; 4] = ["a2", "a3", "b2", "b3"];
 /// Freeing goes on in the background.
-const FREEING_MAX: Duration = Duration::from_secs(60);
+const FREEING_MAX: Duration = Duration::from_secs(120);
 
 /// The mounts, and what was done to them.
 pub struct Site {
@@ -48,8 +48,7 @@ impl Site {
             daemons: 0,
         };
         site.ok("lunfs format --size 2G a.img; lunfs format --size 2G b.img")?;
-        MOUNTS.iter().chain(&SPARES).try_for_each(|mount| site.mount(mount))?;
-        SPARES.iter().try_for_each(|mount| site.ok(&format!("lunfs unmount {mount}")))?;
+        MOUNTS.iter().try_for_each(|mount| site.mount(mount))?;
         site.ok(
             "printf 'RESTIC_REPOSITORY=%s\\nRESTIC_PASSWORD=test\\n' \"$PWD/repository\" >env",
         )?;
@@ -149,7 +148,10 @@ impl Site {
 
     /// By a new mount of each volume, which has no old figures.
     fn used(&mut self) -> Result<[u64; 2]> {
-        MOUNTS.iter().try_for_each(|mount| {
+        // Each frees what an earlier daemon has left in its slot.
+        SPARES.iter().try_for_each(|mount| self.mount(mount))?;
+        std::thread::sleep(Duration::from_secs(2));
+        MOUNTS.iter().chain(&SPARES).try_for_each(|mount| {
             let unmount = format!("lunfs unmount {mount}");
             wait_until("an unmount", || Ok(self.run(&unmount)?.status.success())).map(drop)
         })?;
@@ -170,7 +172,6 @@ impl Site {
         });
         has_none.with_context(|| String::from_utf8_lossy(&left).into_owned())?;
         let is_back = wait_within("all space is back", FREEING_MAX, || {
-            std::thread::sleep(Duration::from_secs(1));
             used = self.used()?;
             Ok(used == self.empty)
         });
