@@ -154,6 +154,6 @@ mod tests {
         let case = Case { name: "open + rollback".into(), steps };
         let history = History::new(fixture.tree.clone(), &case.steps);
         let error = record(&fixture, &case, &history).err().expect("the disk is open");
-        assert!(error.contains("in use on this host"), "{error}");
+        assert!(error.contains("a process on this host uses"), "{error}");
     }
 }
