@@ -12,9 +12,9 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use lunfs_api::request::{self, SnapshotName};
 use lunfs_api::source::Needed;
-use lunfs_api::transfer::{History, Role, Version};
+use lunfs_api::transfer::{History, Role, RoleKind, Version};
 use lunfs_api::{Call, ErrorKind};
-use lunfs_core::disk_state::Operation;
+use lunfs_core::disk_state::{Condition, DiskState, Fact, Operation};
 use lunfs_core::{ANY_FORMAT_XATTR, BOOT_XATTR, RAW_XATTR};
 use lunfs_host::sys::text::{encode, hex};
 use lunfs_host::sys::trusted_path::PinnedPath;
@@ -22,7 +22,7 @@ use lunfs_host::{HostError, Mount, control, random_bytes};
 use rustix::fs::{self, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 
-use crate::failure::refused;
+use crate::failure::{is_too_old, refused, refused_by};
 
 /// The attribute with a disk's lineage.
 pub const LINEAGE_XATTR: &[u8] = b"trusted.lunfs-lineage";
@@ -51,7 +51,7 @@ pub fn call<C: Call>(mount: &Mount, request: C) -> Result<C::Reply> {
 }
 
 /// Adds advice if the daemon does not know a request.
-pub(crate) fn explain(mount: &Mount, error: HostError) -> anyhow::Error {
+fn explain(mount: &Mount, error: HostError) -> anyhow::Error {
     if !error.is_reply(&ErrorKind::UnknownRequest) {
         return error.into();
     }
@@ -180,8 +180,49 @@ impl Disk {
 
     /// Fails with the refusal that an operation would meet now.
     pub fn check(&self, operation: Operation) -> Result<()> {
+        match self.ask(operation) {
+            Err(too_old) if is_too_old(&too_old) => {
+                let needs_new = self.history()?.role.is_some() || self.source()?.is_some();
+                self.check_stored(operation)?;
+                if needs_new && operation == Operation::Move { Err(too_old) } else { Ok(()) }
+            }
+            answer => answer,
+        }
+    }
+
+    fn ask(&self, operation: Operation) -> Result<()> {
         let (path, operation) = (self.path(), operation.name().into());
         self.call(request::Check { path, operation, snapshot: None }).map(drop)
+    }
+
+    /// Fails if its daemon is of 0.4.0, which runs on until the mount can be restarted. What that
+    /// version could do keeps working with it.
+    pub(crate) fn ensure_new_daemon(&self) -> Result<()> {
+        self.sibling("")
+            .ask(Operation::Read)
+            .or_else(|e| if is_too_old(&e) { Err(e) } else { Ok(()) })
+    }
+
+    /// Decides by the part of the state that such a daemon shows. It refuses for users itself.
+    fn check_stored(&self, operation: Operation) -> Result<()> {
+        let found = self.call(request::Disk { path: self.path(), space: false })?;
+        let role = found.role.map_or(Condition::Ordinary, |kind| match kind {
+            RoleKind::Replica => Condition::Replica,
+            RoleKind::Moved => Condition::Moved,
+            _ => Condition::Unfinished,
+        });
+        let all = [
+            (true, role),
+            (found.source_state.is_some(), Condition::Incomplete),
+            (found.thick == Some(true), Condition::Thick),
+            (found.writer.flatten().is_some(), Condition::WrittenHere),
+            (self.pin()?.metadata()?.nlink() > 1, Condition::HardLinks),
+        ];
+        let facts =
+            all.into_iter().filter(|it| it.0).map(|it| Fact { condition: it.1, user: None });
+        DiskState { facts: facts.collect() }
+            .admit(operation)
+            .map_err(|fact| refused_by(fact, &self.shown()))
     }
 
     /// The space of its volume.
@@ -231,7 +272,12 @@ impl Disk {
     /// Deletes the snapshots for which `is_unwanted` holds.
     pub fn delete_snapshots(&self, is_unwanted: impl Fn(&Version) -> bool) -> Result<()> {
         for Version { name, .. } in self.history()?.versions.into_iter().filter(is_unwanted) {
-            self.call(request::DiscardSnapshot { path: self.path(), name })?;
+            match self.call(request::DiscardSnapshot { path: self.path(), name: name.clone() }) {
+                Err(e) if is_too_old(&e) => {
+                    self.call(request::DeleteSnapshot { path: self.path(), name })
+                }
+                done => done,
+            }?;
         }
         Ok(())
     }

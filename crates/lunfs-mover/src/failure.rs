@@ -3,7 +3,7 @@
 use std::io;
 
 use lunfs_api::{ErrorKind, Failure};
-use lunfs_core::disk_state::Condition;
+use lunfs_core::disk_state::{Condition, Fact};
 use lunfs_host::HostError;
 
 /// A refusal that a command has decided itself.
@@ -21,6 +21,18 @@ impl std::error::Error for Refused {}
 /// An error of this kind.
 pub fn refused(kind: ErrorKind, message: String) -> anyhow::Error {
     Refused(Failure::new(kind, message)).into()
+}
+
+/// The refusal by a part of the state of the disk at `path`.
+pub(crate) fn refused_by(fact: &Fact, path: &str) -> anyhow::Error {
+    let (cause, remedy) = (fact.describe(|_| None), fact.condition.remedy(path));
+    let failure = Failure::new(ErrorKind::Failed, format!("{path}: {cause}. {remedy}"));
+    Refused(Failure { condition: Some(fact.condition.name().into()), ..failure }).into()
+}
+
+/// Whether a daemon does not know a request.
+pub(crate) fn is_too_old(error: &anyhow::Error) -> bool {
+    failure_of(error).kind == ErrorKind::UnknownRequest
 }
 
 /// The kind and condition of the first cause that has one, with the whole message.

@@ -20,7 +20,7 @@ use lunfs_core::disk_state::Condition;
 use lunfs_host::control;
 use rustix::fs::OFlags;
 
-use crate::disk::{Disk, explain, unique};
+use crate::disk::{Disk, unique};
 use crate::failure::{failure_of, is_refused_by};
 use crate::overlay;
 use crate::pipeline::{self, PIECE, Piece};
@@ -32,39 +32,51 @@ const PREFIX: &str = ".lunfs-reader-";
 /// Clones that other commands may sweep away before one is open.
 const CLONES_MAX: u32 = 16;
 
-/// Keeps a snapshot until it is dropped.
-pub struct Hold(UnixStream);
+/// Keeps a snapshot until it is dropped, unless the daemon is of 0.4.0.
+pub struct Hold(Option<UnixStream>);
 
 impl Hold {
     /// The daemon removes `scratch` if this process dies first.
     pub fn new(disk: &Disk, snapshot: &str, scratch: Option<Scratch>) -> Result<Hold> {
-        let request = request::Hold { path: disk.path(), snapshot: snapshot.into(), scratch };
-        control::call_and_stay(&disk.mount, request).map(Hold).map_err(|e| explain(&disk.mount, e))
+        let (path, snapshot) = (disk.path(), snapshot.to_owned());
+        let request = request::Hold { path, snapshot: snapshot.clone(), scratch: scratch.clone() };
+        match control::call_and_stay(&disk.mount, request) {
+            Err(e) if e.is_reply(&ErrorKind::UnknownRequest) => {}
+            stream => return Ok(Hold(Some(stream?))),
+        }
+        if let Some(Scratch::Clone(path)) = scratch {
+            disk.call(request::CloneDisk { source: disk.path(), snapshot: Some(snapshot), path })?;
+        }
+        Ok(Hold(None))
     }
 
     /// Ends it as the death of this process would, and waits for that.
     pub fn discard(mut self) {
-        drop(self.0.shutdown(Shutdown::Write).and_then(|()| self.0.read(&mut [0])));
+        if let Some(mut stream) = self.0.take() {
+            drop(stream.shutdown(Shutdown::Write).and_then(|()| stream.read(&mut [0])));
+        }
     }
 
     fn read(&mut self, at: u64, bytes: &mut [u8]) -> Result<()> {
-        let mut head = [0; Answer::LEN];
-        self.0.write_all(&Ask { tag: bytes.len() as u64, at: Some(at) }.encode())?;
-        self.0.read_exact(&mut head).context("no data arrives; `lunfs status` says why")?;
+        let (stream, mut head) =
+            (self.0.as_mut().context("the daemon is too old")?, [0; Answer::LEN]);
+        stream.write_all(&Ask { tag: bytes.len() as u64, at: Some(at) }.encode())?;
+        stream.read_exact(&mut head).context("no data arrives; `lunfs status` says why")?;
         let Answer { has_failed, len, .. } = Answer::decode(&head);
         if has_failed {
-            bail!(std::io::read_to_string((&self.0).take(len))?);
+            bail!(std::io::read_to_string(stream.take(len))?);
         }
         ensure!(len == bytes.len() as u64, "the snapshot ends there");
-        Ok(self.0.read_exact(bytes)?)
+        Ok(stream.read_exact(bytes)?)
     }
 }
 
 impl Drop for Hold {
     fn drop(&mut self) {
+        let Some(stream) = &mut self.0 else { return };
         // The daemon closes the connection once it has unlocked the snapshot.
-        let asked = self.0.write_all(&Ask { tag: 0, at: None }.encode());
-        drop(asked.and_then(|()| self.0.read(&mut [0])));
+        let asked = stream.write_all(&Ask { tag: 0, at: None }.encode());
+        drop(asked.and_then(|()| stream.read(&mut [0])));
     }
 }
 

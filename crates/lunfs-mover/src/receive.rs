@@ -111,6 +111,7 @@ fn locked_replica<'a>(disk: &Disk, job: &'a Job) -> Result<Target<'a>> {
 }
 
 fn change_lineage(target: &mut Target<'_>, lineage: &str) -> Result<()> {
+    target.disk.ensure_new_daemon()?;
     let history = target.disk.history()?;
     let current = current_of(&target.lineage, &history).map(|it| id_of(lineage, it));
     // `disk fill --give-up` changes the contents of snapshots, and with them only the lineage.

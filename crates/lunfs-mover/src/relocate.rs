@@ -83,6 +83,10 @@ pub fn relocate(order: &Order<'_>, options: &Options) -> Result<Summary> {
         "both are on one volume, within which `mv` moves a disk"
     );
     order.suspend(Duration::ZERO)?;
+    source.check(Operation::Move)?;
+    if history.role.is_some() || source.source()?.is_some() {
+        to.ensure_new_daemon()?;
+    }
     if !options.is_forced {
         overlay::ensure_no_overlay(source)?;
     }

@@ -58,7 +58,7 @@ fn with_current_state(source: &Disk, work: impl FnOnce(Version) -> Result<()>) -
     let hold = Hold::new(source, &name, Some(Scratch::Snapshot))?;
     let done = source.snapshot_as(&name).and_then(work);
     hold.discard();
-    done
+    done.and(source.delete_snapshots(|it| it.name == name))
 }
 
 fn deltas(order: &Order<'_>, lineage: &str, last: &Version) -> Result<Vec<Delta>> {

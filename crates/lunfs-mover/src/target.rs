@@ -216,7 +216,12 @@ impl<'a> Target<'a> {
 
     /// Replaces its role, durably, unless the job has lost its locks.
     pub(crate) fn set_role(&self, role: &Role) -> Result<()> {
-        self.change(Fill::Role(Box::new(role.clone())))
+        match self.change(Fill::Role(Box::new(role.clone()))) {
+            Err(_) if self.disk.ensure_new_daemon().is_err() => {
+                self.disk.set_role(Some(role), None)
+            }
+            done => done,
+        }
     }
 
     /// Unlocks the disk.

@@ -87,6 +87,9 @@ holds "$there/copied" 3 1
 lunfs snapshot create copied@1
 lunfs send copied@1 | "$own" receive --promote received
 holds "$there/received" 3 1
+lunfs disk demote received
+lunfs send copied | lunfs receive --promote received
+holds "$there/received" 3 1
 lunfs backup init
 lunfs backup create copied
 io -c 'write -P 6 1M 1M' copied
