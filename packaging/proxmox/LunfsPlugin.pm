@@ -6,19 +6,20 @@
 #
 # Invariants:
 # - Nothing is created, deleted or listed unless the path is on a lunfs mount.
-# - A disk is never read to describe it, as qemu-img would: the first read makes this host its
-#   user, and a VM on another host would get I/O errors.
+# - A disk is never read to describe it, as qemu-img would: that stalls its VM on another host.
 # - A new or changed name is durable before Proxmox VE records it.
 # - Only a VM gets the path of a file export, which ends by itself when it is unused. Tools and
 #   containers get the file on the mount, and so does a VM whose export cannot start.
+# - QEMU takes no image locks here, so each VM is announced before it opens an image of its own.
 
 package PVE::Storage::Custom::LunfsPlugin;
 
 use strict;
 use warnings;
 
-use Errno qw(EBUSY ENOENT);
-use Fcntl qw(O_RDONLY O_RDWR O_WRONLY SEEK_SET);
+use Cwd qw(realpath);
+use Errno qw(ENOENT);
+use Fcntl qw(O_RDONLY O_WRONLY SEEK_SET);
 use File::Basename qw(basename dirname);
 use File::Path qw(make_path);
 use File::Spec;
@@ -37,7 +38,7 @@ use base qw(PVE::Storage::DirPlugin);
 my $API_MAX = 15;
 # The snapshot of a template that linked clones start from.
 my $BASE_SNAPSHOT = '__base__';
-# The size that Proxmox VE gives to the state of a TPM.
+# The size that Proxmox VE gives to the state of a TPM. On other storages, swtpm shrinks it.
 my $TPM_BYTES = 4 << 20;
 # Streams are copied, and searched for zeroes, in these units.
 my $CHUNK_BYTES = 64 << 10;
@@ -48,8 +49,10 @@ my %ALLOCATION = (falloc => 'lazy', full => 'eager');
 # A disk's file export is at its path below this directory.
 my $EXPORTS = '/run/lunfs-disks';
 # The functions of qemu-server that pass the result of `path` to a VM.
-my $ATTACHES_DRIVE =
-    qr/\b(?:print_drive_commandline_full|print_ovmf_drive_commandlines|qemu_drive_mirror)\z/;
+my @ATTACHES_DRIVE = qw(get_path_and_format print_drive_commandline_full
+    print_ovmf_drive_commandlines qemu_drive_mirror);
+# The images that no VM writes as a disk. They never get snapshots.
+my $AUXILIARY = qr!/vm-\d+-(?:cloudinit\.|state-)!;
 
 # A stopped VM's disk is released asynchronously: this often it is tried, 0.1 s apart.
 our $BUSY_ATTEMPTS = 30;
@@ -73,7 +76,8 @@ my sub run {
 
 my sub run_or_die {
     my ($output, $error) = run(@_);
-    die $error if $error;
+    # With --json, the last line repeats the error for programs.
+    die $error =~ s/\n\K\{.*\}\n\z//r if $error;
     return $output;
 }
 
@@ -110,6 +114,7 @@ my sub file_system_of {
     my ($longest, $type) = (0, '');
     while (my $line = <$table>) {
         my ($point, $found) = $line =~ /^(?:\S+ ){4}(\S+) .*? - (\S+)/ or next;
+        $point =~ s/\\([0-7]{3})/chr(oct($1))/ge;
         $point =~ s!/?$!/!;
         next if index("$path/", $point) != 0 || length($point) < $longest;
         ($longest, $type) = (length($point), $found);
@@ -118,6 +123,8 @@ my sub file_system_of {
 }
 
 my sub is_mounted { return file_system_of($_[0]{path}) eq 'fuse.lunfs' }
+
+my sub is_on_volume { return file_system_of(realpath($_[0]) // '') eq 'fuse.lunfs' }
 
 my sub assert_mounted {
     my ($scfg) = @_;
@@ -164,12 +171,17 @@ my sub is_raw_image {
     return $vtype eq 'images' && $format eq 'raw';
 }
 
+my sub file_of {
+    my ($class, $scfg, $volname) = @_;
+    return File::Spec->canonpath(scalar($class->filesystem_path($scfg, $volname)));
+}
+
 # The path of a volume that is a lunfs disk, else undef.
 my sub disk_path {
     my ($class, $scfg, $volname) = @_;
     assert_mounted($scfg);
     return undef if !is_raw_image($class, $volname);
-    my $path = File::Spec->canonpath(scalar($class->filesystem_path($scfg, $volname)));
+    my $path = file_of($class, $scfg, $volname);
     return disks_in(dirname($path))->{$path} ? $path : undef;
 }
 
@@ -254,23 +266,31 @@ my sub refresh_base_snapshot {
 
 # Users of a disk
 
-# A node of lunfs 0.3.0 keeps a disk until its VM has exited. The mount then refuses to open the
-# disk for writing, and this ends the migration before it starts.
-my sub assert_may_move_here {
-    my ($disk) = @_;
-    retry_while_busy(sub {
-        return undef if sysopen(my $handle, $disk, O_RDWR) || $! != EBUSY;
-        return "cannot use '$disk' here: its VM runs on a node with an older lunfs, and cannot "
-            . "migrate live from there: shut it down first\n";
-    });
+# Whether one of these functions is on the call stack. The storage API does not tell its occasions.
+my sub is_called_by {
+    my %wanted = map { $_ => 1 } @_;
+    for (my $depth = 1; my $function = (caller($depth))[3]; $depth++) {
+        return 1 if $wanted{ $function =~ s/.*:://r };
+    }
+    return 0;
 }
 
-my sub is_tpm_sized { return (-s $_[0] // 0) == $TPM_BYTES }
+# The value of `lunfs attach --vm`.
+my sub occasion {
+    return 'incoming' if $ENV{PVE_MIGRATED_FROM};
+    return is_called_by('vm_start_nolock') ? 'start' : 'running';
+}
+
+# Whether many VMs may have a volume: an ISO image or the disk of a template.
+my sub is_common {
+    my ($class, $volname) = @_;
+    my ($vtype, $is_base) = ($class->parse_volname($volname))[0, 5];
+    return $vtype ne 'images' || $is_base;
+}
 
 # A loop device in use is detached at its last close.
 my sub detach_loop_devices {
     my ($disk) = @_;
-    return if !is_tpm_sized($disk);
     my $devices = run_or_die('losetup', '--noheadings', '--output', 'NAME', '--associated', $disk);
     for my $device ($devices =~ m!^(/dev/loop\d+)!mg) {
         my (undef, $error) = run('losetup', '--detach', $device);
@@ -280,22 +300,42 @@ my sub detach_loop_devices {
 
 # File exports
 
-# Starts the export of a volume for a VM. Returns its path, or undef if the VM must use the mount.
-my sub start_export {
-    my ($class, $scfg, $volname) = @_;
-    return undef if !($scfg->{'lunfs-export'} // 1);
-    my $disk = disk_path($class, $scfg, $volname) // return undef;
-    my (undef, $error) = run('lunfs', 'export', 'file', "$disk\@", '--managed', '--format', 'raw');
-    return "$EXPORTS$disk" if !$error;
-    warn "'$volname' is attached through the mount: $error";
-    return undef;
+# Proxmox VE takes a killed QEMU for stopped while that still frees its memory.
+my sub names_exiting_process {
+    my ($pid) = $_[0] =~ /the VM of process (\d+) \(/ or return 0;
+    return !readlink("/proc/$pid/exe");
+}
+
+# Prepares a volume for a VM, and returns the output of `lunfs attach`. Dies if another VM has it.
+my sub attach {
+    my ($class, $scfg, $volname, $format) = @_;
+    assert_mounted($scfg);
+    my $path = file_of($class, $scfg, $volname);
+    $format //= ($class->parse_volname($volname))[6] // 'raw';
+    # A missing cloud-init image is created at the start, and a link may lead to another storage.
+    return { path => $path }
+        if $format !~ /^(?:raw|qcow2|tpm)\z/ || !exists_or_die($path) || !is_on_volume($path);
+    my @options = ('--format', $format);
+    push @options, '--vm', occasion() if !is_common($class, $volname) && $volname !~ $AUXILIARY;
+    push @options, '--no-export' if !($scfg->{'lunfs-export'} // 1);
+    my $attached;
+    retry_while_busy(sub {
+        return undef if $attached = eval { lunfs_json('attach', $path, @options) };
+        return names_exiting_process($@) ? $@ : die $@;
+    });
+    warn "'$volname' is attached through the mount: $attached->{warning}\n" if $attached->{warning};
+    # Not the output, which is tainted.
+    return { %$attached, path => $attached->{path} =~ /^\Q$EXPORTS/ ? "$EXPORTS$path" : $path };
 }
 
 my sub is_exported { return file_system_of("$EXPORTS$_[0]") eq 'fuse.lunfs-file' }
 
-# Ends this node's export of a disk. Dies while a VM has it open.
+# Ends this node's loop devices and export of a file. Dies while a VM has the export open.
 my sub end_export {
     my ($disk) = @_;
+    if (-e $disk) {
+        detach_loop_devices($_) for $disk, is_exported($disk) ? "$EXPORTS$disk" : ();
+    }
     # Each attempt itself waits for clients that are leaving.
     local $BUSY_ATTEMPTS = ceil($BUSY_ATTEMPTS / 10);
     retry_while_busy(sub {
@@ -320,11 +360,19 @@ sub type { return 'lunfs' }
 # Sets `shared` for every storage of this type, and so the cluster-wide lock around allocations.
 push @PVE::Storage::Plugin::SHARED_STORAGE, type();
 
+# The web interface preselects qcow2 wherever `storage_info` lists it, whatever the default. All other
+# callers learn that it works. Proxmox VE 8 asks `plugindata`, and 9 `get_formats`.
+sub get_formats {
+    my ($class, $scfg, $storeid) = @_;
+    my $default = $scfg->{format} // 'raw';
+    return { default => $default, valid => { $class->plugindata()->{format}[0]->%*, $default => 1 } };
+}
+
 sub plugindata {
     my %content = map { $_ => 1 } qw(images rootdir vztmpl iso backup snippets import none);
     return {
         content => [\%content, { images => 1, rootdir => 1 }],
-        format => [{ raw => 1, qcow2 => 1 }, 'raw'],
+        format => [{ raw => 1, is_called_by('storage_info') ? () : (qcow2 => 1) }, 'raw'],
         'sensitive-properties' => {},
     };
 }
@@ -387,7 +435,7 @@ sub volume_size_info {
     assert_mounted($scfg);
     return $class->SUPER::volume_size_info($scfg, $storeid, $volname, $timeout)
         if !is_raw_image($class, $volname);
-    my $path = File::Spec->canonpath(scalar($class->filesystem_path($scfg, $volname)));
+    my $path = file_of($class, $scfg, $volname);
     return undef if !exists_or_die($path);
     my @description = describe_raw($path, disks_in(dirname($path))->{$path});
     return wantarray ? @description : $description[0];
@@ -461,8 +509,7 @@ sub alloc_image {
     assert_mounted($scfg);
     $kib = number(sprintf('%.0f', ceil($kib)));
     my ($volname, $path) = prepare_image($class, $storeid, $scfg, $vmid, $format, $name);
-    # These never get snapshots.
-    if ($format ne 'raw' || $volname =~ m!/vm-\d+-(?:cloudinit\.|state-)!) {
+    if ($format ne 'raw' || $volname =~ $AUXILIARY) {
         $class->SUPER::alloc_image($storeid, $scfg, $vmid, $format, basename($path), $kib);
         sync_path($path);
     } else {
@@ -482,13 +529,13 @@ sub free_image {
     my ($class, $storeid, $scfg, $volname, $is_base, $format) = @_;
     if (my $disk = disk_path($class, $scfg, $volname)) {
         end_export($disk);
-        detach_loop_devices($disk);
         delete_views($disk);
         lunfs_when_unused('disk', 'delete', $disk);
         rmdir(dirname($disk));
         return undef;
     }
-    my $path = $class->filesystem_path($scfg, $volname);
+    my $path = file_of($class, $scfg, $volname);
+    end_export($path);
     # Not as a base: there is no immutable flag to clear.
     my $worker = $class->SUPER::free_image($storeid, $scfg, $volname, 0, $format);
     # On a dead mount the base class reports the file as gone.
@@ -502,9 +549,9 @@ my sub move_image {
     my ($vtype, $base, $base_vmid, $format) = ($class->parse_volname($volname))[0, 3, 4, 6];
     die "'$volname' is no image\n" if $vtype ne 'images';
     my $disk = disk_path($class, $scfg, $volname);
-    my $old = $class->filesystem_path($scfg, $volname);
+    my $old = file_of($class, $scfg, $volname);
     die "volume '$storeid:$volname' does not exist\n" if !exists_or_die($old);
-    end_export($disk) if $disk;
+    end_export($old);
     my ($moved, $new) = prepare_image($class, $storeid, $scfg, $vmid, $format, $name);
     delete_views($disk) if $disk;
     rename($old, $new) or die "cannot rename '$old' to '$new': $!\n";
@@ -564,35 +611,38 @@ sub activate_volume {
     my ($class, $storeid, $scfg, $volname, $snap, @more) = @_;
     my $disk = disk_path($class, $scfg, $volname)
         // return $class->SUPER::activate_volume($storeid, $scfg, $volname, $snap, @more);
-    $snap ? create_view($disk, $snap) : assert_may_move_here($disk);
+    create_view($disk, $snap) if $snap;
     return 1;
 }
 
 # From machine version 10 on: the start of a VM, hot-plug, and the targets of mirrors and backups.
 sub qemu_blockdev_options {
     my ($class, $scfg, $storeid, $volname, $machine, $options) = @_;
-    my $export = $options->{'snapshot-name'} ? undef : start_export($class, $scfg, $volname);
-    return { driver => 'file', filename => $export } if $export;
+    return { driver => 'file', filename => attach($class, $scfg, $volname)->{path} }
+        if !$options->{'snapshot-name'};
     return $class->SUPER::qemu_blockdev_options($scfg, $storeid, $volname, $machine, $options);
 }
 
 # Older machine versions ask for a path, as do listings, qemu-img and containers. Only the callers
-# of PVE::Storage::path tell them apart; an unknown one gets the mount, which is always correct.
+# of PVE::Storage::path tell them apart; an unknown one gets the mount.
 sub path {
     my ($class, $scfg, $volname, $storeid, $snap) = @_;
     my ($path, @more) = $class->SUPER::path($scfg, $volname, $storeid, $snap);
-    my $is_for_vm = !$snap && grep { ((caller($_))[3] // '') =~ $ATTACHES_DRIVE } 2, 3;
-    $path = start_export($class, $scfg, $volname) // $path if $is_for_vm;
+    $path = attach($class, $scfg, $volname)->{path} if !$snap && is_called_by(@ATTACHES_DRIVE);
     return wantarray ? ($path, @more) : $path;
 }
 
 sub deactivate_volume {
     my ($class, $storeid, $scfg, $volname, $snap, $cache) = @_;
     if (!$snap) {
-        my $path = File::Spec->canonpath(scalar($class->filesystem_path($scfg, $volname)));
+        # Another VM may be about to open its export.
+        return 1 if is_common($class, $volname);
+        my $path = file_of($class, $scfg, $volname);
         # An export that is still open ends by itself later.
         eval { end_export($path); 1 } or warn $@;
-        return $class->unmap_volume($storeid, $scfg, $volname);
+        # Otherwise an announcement ends by itself, too.
+        run('lunfs', 'detach', $path) if is_mounted($scfg);
+        return 1;
     }
     my $disk = disk_path($class, $scfg, $volname) // return 1;
     my $snapshot = snapshots_of($disk)->{$snap} // return 1;
@@ -602,25 +652,73 @@ sub deactivate_volume {
     return 1;
 }
 
-# swtpm maps its state into memory, which a disk allows only through a loop device.
+# Prints a new loop device for a file. Unlike losetup it stays, since an export outlives its daemon
+# only for a process that runs. After two minutes, the device ends with its last user.
+my $HOLD_LOOP_DEVICE = <<'END';
+    my ($GET_FREE, $SET_FD, $CLR_FD, $name) = (0x4C82, 0x4C00, 0x4C01);
+    exit if fork() // die "cannot fork: $!\n";
+    POSIX::setsid() && chdir('/');
+    for my $left (reverse 0 .. 9) {
+        open(my $file, '+<', $ARGV[0]) && open(my $all, '<', '/dev/loop-control') or die "$!\n";
+        $name = 'loop' . int(ioctl($all, $GET_FREE, 0) // die "$!\n");
+        open(my $device, '+<', "/dev/$name") or die "$!\n";
+        ioctl($device, $SET_FD, fileno($file)) ? last : $left || die "$!\n";
+    }
+    my $use = sub { open(my $it, '<', "/sys/block/$name/diskseq"); scalar(<$it>) };
+    my $ours = $use->();
+    print "/dev/$name\n";
+    open($_, '+<', '/dev/null') for *STDIN, *STDOUT, *STDERR;
+    for (my $seconds = 0; $ours && $use->() eq $ours; $seconds += sleep(1)) {
+        $seconds == 120 && open(my $device, '<', "/dev/$name") or next;
+        ioctl($device, $CLR_FD, 0);
+    }
+END
+
+# Whether swtpm's header has no offset for the permanent state.
+my sub is_blank_tpm {
+    my ($path) = @_;
+    sysopen(my $state, $path, O_RDONLY) or die "cannot open '$path': $!\n";
+    sysread($state, my $header, 16) // die "cannot read '$path': $!\n";
+    return $header !~ /^nilmptws.{4}(?!\0{4})/s;
+}
+
+my sub loop_device_by {
+    run_or_die(@_) =~ m!^(/dev/loop\d+)$! or die "there is no loop device for '$_[-1]'\n";
+    return "$1";
+}
+
+# swtpm maps its state into memory, which a disk allows through an export or a loop device.
+my sub attach_tpm {
+    my ($class, $scfg, $volname, $disk) = @_;
+    my $file = file_of($class, $scfg, $volname);
+    end_export($file);
+    # The plugin of 0.4.0 has shared it.
+    lunfs_when_unused('disk', 'share', '--off', $disk) if $disk && occasion() eq 'start';
+    my $is_new = occasion() ne 'incoming' && is_blank_tpm($file);
+    # A loop device does not grow.
+    truncate($file, $TPM_BYTES) if ($is_new || $disk) && (-s $file || 0) < $TPM_BYTES;
+    my ($path, $is_announced) = attach($class, $scfg, $volname, 'tpm')->@{qw(path announced)};
+    # swtpm_setup would delete a regular file.
+    return loop_device_by('perl', '-MPOSIX ()', '-e', $HOLD_LOOP_DEVICE, $path)
+        if $is_new && $path ne $file;
+    return $path if !$disk || $path ne $file;
+    # A daemon of 0.4.0 cannot take it from the source of a migration.
+    lunfs_when_unused('disk', 'share', $disk) if !$is_announced;
+    return loop_device_by('losetup', '--find', '--show', $disk);
+}
+
 sub map_volume {
     my ($class, $storeid, $scfg, $volname, $snap, $hints) = @_;
     my $disk = disk_path($class, $scfg, $volname);
     create_view($disk, $snap) if $disk && $snap;
-    return scalar($class->filesystem_path($scfg, $volname, $snap))
-        if !$disk || $snap || !is_tpm_sized($disk);
-    end_export($disk);
-    # During a migration, both nodes have a loop device.
-    lunfs_when_unused('disk', 'share', $disk);
-    run_or_die('losetup', '--find', '--show', '--nooverlap', $disk) =~ m!^(/dev/loop\d+)$!
-        or die "losetup printed no device for '$disk'\n";
-    return "$1";
+    return attach_tpm($class, $scfg, $volname, $disk) if !$snap && is_called_by('start_swtpm');
+    return scalar($class->filesystem_path($scfg, $volname, $snap));
 }
 
 sub unmap_volume {
     my ($class, $storeid, $scfg, $volname, $snap) = @_;
-    detach_loop_devices(scalar($class->filesystem_path($scfg, $volname)))
-        if !$snap && is_mounted($scfg) && is_raw_image($class, $volname);
+    my $path = file_of($class, $scfg, $volname);
+    detach_loop_devices($path) if !$snap && is_mounted($scfg) && -e $path;
     return 1;
 }
 
@@ -650,7 +748,6 @@ sub volume_snapshot_rollback {
     my $disk = disk_path($class, $scfg, $volname)
         // return $class->SUPER::volume_snapshot_rollback($scfg, $storeid, $volname, $snap);
     end_export($disk);
-    detach_loop_devices($disk);
     lunfs_when_unused('snapshot', 'rollback', snapshot_argument($disk, $snap));
     return undef;
 }

@@ -186,6 +186,7 @@ impl Tree {
         {
             fs::write(self.new_path(format!("DEBIAN/{name}"))?, text)?;
         }
+        self.copy(&templates.join("triggers"), "DEBIAN/triggers")?;
         for script in ["postinst", "prerm", "postrm"] {
             let name = format!("DEBIAN/{script}");
             self.copy(&templates.join(script), &name)?;

@@ -199,6 +199,13 @@ pub fn chromium() -> Result<(PathBuf, std::ffi::OsString)> {
     Ok((dir.join("usr/lib/chromium/chromium"), libraries))
 }
 
+/// Installs the firmware and the TPM of a UEFI guest.
+pub fn install_uefi_and_tpm() -> Result<String> {
+    let mut packages = missing_packages(&[("swtpm", "swtpm"), ("swtpm_setup", "swtpm-tools")]);
+    packages.extend((!Path::new("/usr/share/OVMF").exists()).then_some("ovmf"));
+    install_packages(&packages)
+}
+
 /// Installs the NBD clients.
 pub fn install_nbd() -> Result<String> {
     install_packages(&missing_packages(NBD))

@@ -170,7 +170,19 @@ requests! {
         /// mount serves better.
         #[serde(default)]
         managed: bool,
+        /// A file export for the state of a TPM: it can be mapped, and does not shrink.
+        #[serde(default)]
+        tpm: bool,
     } -> reply::NewExport,
+    /// Give the next process that opens a file the token of a VM without image locks.
+    AnnounceVm {
+        /// The file.
+        path: String,
+        /// Absent to withdraw the announcement.
+        occasion: Option<Occasion>,
+        /// It is the state of a TPM.
+        tpm: bool,
+    } -> reply::Done,
     /// Create the socket of an export again, after it was removed. Its clients stay.
     ListenAgain {
         /// The socket, as listed by `Exports`.
@@ -481,6 +493,9 @@ requests! {
         path: String,
         /// Lock the disk, which has a role, for `FillDisk`.
         fills: bool,
+        /// A restart may cancel it with the step `MAKING_WAY`, since the caller then begins again.
+        #[serde(default)]
+        repeats: bool,
         /// The caller. The daemon replaces it by what it sees.
         #[serde(default)]
         pid: i32,

@@ -20,6 +20,9 @@ names! {
     }
 }
 
+/// The step of a backup that is cancelled for a restart of the daemon, and begins again after it.
+pub const MAKING_WAY: &str = "making way";
+
 /// The role of a disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -67,6 +67,7 @@ fn requests_are_plain_json() {
                 mount_id: None,
                 incoming: false,
                 managed: false,
+                tpm: false,
             },
         ),
         (r#"{"op":"exports"}"#, Request::Exports),

@@ -16,7 +16,7 @@ use lunfs_api::transfer::{Scratch, Version};
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::Disk;
 use lunfs_mover::disk_state::Operation;
-use lunfs_mover::job::{Disks, Job};
+use lunfs_mover::job::{self, Disks, Job};
 use lunfs_mover::plan::{digest, id_of};
 use lunfs_mover::reader::{self, Hold, Reader};
 use lunfs_mover::receive::latest;
@@ -33,6 +33,7 @@ use crate::catalogue::{
     self, Backup, DEFINITION, HOST, MANIFEST, Manifest, NVRAM, Stored, TAG, chunk_for,
 };
 use crate::chunks::{Chunks, Parent};
+use crate::daemons::Daemons;
 use crate::monitor::Monitor;
 use crate::output::{self, size, warn};
 use crate::pin;
@@ -41,6 +42,8 @@ use crate::source::{Source, running_domains};
 
 /// Begins the names of the snapshots that backups keep.
 pub const SNAPSHOTS: &str = "lunfs-backup-";
+/// How many daemons a backup may outlive.
+const RESTARTS_MAX: u32 = 8;
 const WHAT: [&str; 3] = ["disks", "domain", "running_domains"];
 
 /// Command-line arguments.
@@ -84,6 +87,9 @@ struct Made {
     /// The time of the oldest snapshot of a replica in it.
     #[serde(skip)]
     as_of: Option<Timestamp>,
+    /// The mount point of each disk.
+    #[serde(skip)]
+    points: Vec<PathBuf>,
 }
 
 impl Options {
@@ -104,9 +110,11 @@ impl Options {
 
 /// Makes each backup, even if another one fails.
 pub fn run(settings: &Settings, options: &Options) -> Result<()> {
-    let orders = options.orders();
+    let (mut daemons, orders) = (Daemons::now(), options.orders());
     let names = orders.iter().map(|(name, _)| name.clone()).collect();
     let (mut monitor, mut made) = (Monitor::new(names, options.monitor), Vec::new());
+    let mover =
+        job::Options { makes_way: Some(daemons.makes_way.clone()), ..output::mover(options.rate) };
     let mut all = || {
         let repository = settings.open()?;
         settings.locked(&repository, |lock| {
@@ -115,10 +123,15 @@ pub fn run(settings: &Settings, options: &Options) -> Result<()> {
             if index.lost_packs > 0 {
                 warn("packs are missing, so older backups may be damaged: run `restic check`");
             }
-            let run =
-                Run { is_full: options.full, rate: options.rate, index: &index, lock, backups };
+            let run = Run {
+                is_full: options.full,
+                mover: &mover,
+                index: &index,
+                lock,
+                backups: &backups,
+            };
             orders.iter().try_for_each(|(name, disks)| {
-                made.push(run.one(name, disks, &mut monitor)?);
+                made.push(run.one((name, disks), &mut monitor, &mut daemons)?);
                 made.last().filter(|_| !settings.json).map_or(Ok(()), Made::print)
             })
         })
@@ -140,7 +153,7 @@ pub fn run(settings: &Settings, options: &Options) -> Result<()> {
 /// Makes a backup that reads all of one disk, and returns its ID.
 pub fn whole(disk: &Disk, lock: &Held<'_>, (index, rate): (&Index<'_>, Option<u64>)) -> Result<Id> {
     let mut made = Made { name: disk.shown(), ..Made::default() };
-    let run = Run { is_full: true, rate, index, lock, backups: Vec::new() };
+    let run = Run { is_full: true, mover: &output::mover(rate), index, lock, backups: &[] };
     run.back_up(&Source { disks: vec![disk.clone()], domain: None }, &mut made)?;
     made.id.context("the backup has no ID")
 }
@@ -160,10 +173,10 @@ impl Made {
 
 struct Run<'a> {
     is_full: bool,
-    rate: Option<u64>,
+    mover: &'a job::Options,
     index: &'a Index<'a>,
     lock: &'a Held<'a>,
-    backups: Vec<Backup>,
+    backups: &'a [Backup],
 }
 
 /// A backup in the making.
@@ -178,13 +191,26 @@ struct Making<'a> {
 }
 
 impl Run<'_> {
-    fn one(&self, name: &str, disks: &[PathBuf], monitor: &mut Monitor) -> Result<Made> {
-        let (mut made, began) =
-            (Made { name: name.into(), ..Made::default() }, lunfs_host::now_ms());
-        let source =
-            if disks.is_empty() { Source::of_domain(name) } else { Source::of_disks(disks) };
-        let point = source.as_ref().ok().map(|source| encode(&source.disks[0].mount.point));
-        if let Err(error) = source.and_then(|source| self.back_up(&source, &mut made)) {
+    fn one(
+        &self,
+        (name, disks): (&str, &[PathBuf]),
+        monitor: &mut Monitor,
+        daemons: &mut Daemons,
+    ) -> Result<Made> {
+        let began = lunfs_host::now_ms();
+        let (mut made, mut result) = self.attempt(name, disks);
+        for _ in 0..RESTARTS_MAX {
+            let is_used = |point: &PathBuf| made.points.is_empty() || made.points.contains(point);
+            if result.is_ok() || !daemons.wait_for_successor(is_used) {
+                break;
+            }
+            warn(&format!("{name}: a daemon was restarted, so this backup begins again"));
+            // It has the data that the last attempt has stored.
+            let index = &Index::load(self.index.repository)?;
+            (made, result) = Run { index, ..*self }.attempt(name, disks);
+        }
+        let point = made.points.first().map(encode);
+        if let Err(error) = result {
             warn(&format!("{name}: {error:#}"));
             made.error = Some(format!("{error:#}"));
         }
@@ -198,15 +224,20 @@ impl Run<'_> {
         Ok(made)
     }
 
+    fn attempt(&self, name: &str, disks: &[PathBuf]) -> (Made, Result<()>) {
+        let source =
+            if disks.is_empty() { Source::of_domain(name) } else { Source::of_disks(disks) };
+        let points = source.iter().flat_map(|it| &it.disks).map(|disk| disk.mount.point.clone());
+        let mut made = Made { name: name.into(), points: points.collect(), ..Made::default() };
+        let result = source.and_then(|source| self.back_up(&source, &mut made));
+        (made, result)
+    }
+
     fn back_up(&self, source: &Source, made: &mut Made) -> Result<()> {
         let series = digest(&format!("{}/{}", self.index.repository.config.id, made.name));
         let prefix = format!("{SNAPSHOTS}{}-", &series[..8]);
         let snapshot = format!("{prefix}{}", Id(random()).short());
-        let job = Job::start(
-            JobKind::Backup,
-            &Disks::Reads(&source.disks[0]),
-            &output::mover(self.rate),
-        )?;
+        let job = Job::start(JobKind::Backup, &Disks::Reads(&source.disks[0]), self.mover)?;
         let last = self.backups.iter().rfind(|it| it.name == made.name).filter(|_| !self.is_full);
         // A damaged parent only costs time.
         let parent = last.and_then(|last| Some((last, last.manifest(self.index).ok()?)));

@@ -4,7 +4,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `output` | text for people, and JSON |
+//! | `output`, `daemons` | text for people, and JSON; waiting for a restarted daemon |
 //! | `settings`, `catalogue`, `source` | the repository; its backups; the disks of a new one |
 //! | `chunks`, `monitor` | which parts of a disk are read; the outcome for `lunfs status` |
 //! | `pin` | a backup as the source of a disk |
@@ -17,6 +17,7 @@ mod archive;
 mod catalogue;
 mod chunks;
 mod create;
+mod daemons;
 mod inspect;
 mod monitor;
 mod output;

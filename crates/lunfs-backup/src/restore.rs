@@ -13,6 +13,7 @@ use clap::Args;
 use lunfs_api::reply::JobKind;
 use lunfs_api::source::{Origin, Properties, SourceState, StoredDisk};
 use lunfs_api::transfer::{Peer, Role, RoleKind, Step, Traits, Version};
+use lunfs_host::export::FILE_EXPORTS;
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::{Disk, LINEAGE_XATTR};
 use lunfs_mover::job::{Disks, Job};
@@ -388,7 +389,8 @@ impl Restore<'_> {
             if !xml.contains(&quoted(&old)) {
                 output::warn(&format!("the definition lacks {old}: add {new} to it"));
             }
-            for (before, after) in [("'", "'"), (">", "<"), (lunfs_host::export::FILE_EXPORTS, "'")]
+            for (before, after) in
+                [("'", "'"), (">", "<"), (FILE_EXPORTS, "'"), (FILE_EXPORTS, "<")]
             {
                 let [old, new] =
                     [&old, &new].map(|path| format!("{before}{}{after}", quoted(path)));

@@ -125,7 +125,7 @@ impl Source {
         };
         let nvram = all("nvram")
             .find_map(|it| it.text())
-            .map(str::trim)
+            .map(|it| it.trim().strip_prefix(FILE_EXPORTS).unwrap_or(it.trim()))
             .filter(|it| Path::new(it).exists());
         let read = |path: &str| Ok::<_, std::io::Error>((path.into(), std::fs::read(path)?));
         let options =

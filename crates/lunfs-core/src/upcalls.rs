@@ -102,6 +102,10 @@ impl Reaper for Volume {
 }
 
 impl Listings for Volume {
+    fn ensure_not_fenced(&self, file: FileId) -> Boxed<'_, Result<()>> {
+        Box::pin(self.files.ensure_not_fenced(file))
+    }
+
     fn are_writes_noted(&self, file: FileId) -> Boxed<'_, Result<bool>> {
         Box::pin(async move { Ok(self.files.listings_after(file, Effect::Write).await?.is_none()) })
     }

@@ -186,12 +186,13 @@ fn a_disk_with_snapshots_stays_while_another_host_has_it_open() {
             a.data.write(d, 0, pattern(MIB, 1)).await.expect("write");
             a.disks.snapshot(d, b"s").await.expect("snapshot");
             b.files.open(d, Access::Write).await.expect("open");
-            // The disk has no user before its first I/O, so it may be deleted.
+            assert_eq!(a.dirs.unlink(a.root(), b"d").await.expect_err("in use").kind, Kind::Busy);
+            b.files.open(d, Access::Read).await.expect("open");
+            b.files.close(d, Access::Write);
             a.dirs.unlink(a.root(), b"d").await.expect("unlink");
             sleep(&env, 20_000).await;
             assert!(b.data.read(d, 0, MIB).await.expect("is open") == pattern(MIB, 1));
-            b.data.write(d, 0, pattern(MIB, 2)).await.expect("is open");
-            b.files.close(d, Access::Write);
+            b.files.close(d, Access::Read);
             sleep(&env, 60_000).await;
             assert_eq!(b.files.getattr(d).await.expect_err("is freed").kind, Kind::Stale);
         })

@@ -4,6 +4,7 @@ use futures_util::future::join;
 use lunfs_core::disk_state::Condition::{self, *};
 use lunfs_core::disk_state::{DiskState, Fact, Operation};
 use lunfs_core::range_lock::{ImagePart, ImageUse};
+use lunfs_core::token::Occasion;
 use lunfs_core::{
     FileId, LockWaiter, NEEDED_BY_XATTR, OFFLOAD_XATTR, RenameMode, Result, SHARED_XATTR, SetAttr,
     SourceMode, THICK_XATTR, Volume,
@@ -70,13 +71,13 @@ async fn enter(
             a.files.open(d, Access::Write).await?;
             return Ok(&[Ordinary, OpenForWriting, OpenHere]);
         }
-        WrittenElsewhere | SharedElsewhere | OpenForWriting => {
+        WrittenElsewhere | SharedElsewhere | OpenElsewhere | OpenForWriting => {
             a.disks.set_shared(d, condition == SharedElsewhere).await?;
             b.files.open(d, Access::Write).await?;
             if condition == WrittenElsewhere {
                 b.disks.acquire_disk(d, None).await?;
             }
-            return Ok(&[Ordinary, OpenForWriting]);
+            return Ok(&[Ordinary, OpenElsewhere, OpenForWriting]);
         }
         Ordinary | Incomplete => {}
         Creating => mark(b, ImagePart::FILLING).await?,
@@ -89,6 +90,10 @@ async fn enter(
         Thick => b.files.set_flag(d, THICK_XATTR, true).await?,
         HardLinks => b.dirs.link(d, b.root(), b"second").await.map(drop)?,
         VmWrites => lock(100).await.and(lock(101).await)?,
+        VmOpen => {
+            b.file_locks.announce_vm(d, Occasion::Start, false).await?;
+            b.file_locks.open_for_process((d, 1), Access::Write, &|| 7).await?;
+        }
         VmReads => lock(100).await.and(lock(201).await)?,
         Locked => lock(5).await?,
         OpenHere => a.files.open(d, Access::Read).await.map(drop)?,
@@ -104,6 +109,7 @@ async fn attempt(operation: Operation, v: &Volume, d: FileId, remote: &Remote) -
     match operation {
         Read => v.files.admit_reader(d).await,
         Write => v.files.open(d, Access::Write).await.map(drop),
+        Join => v.file_locks.open_for_process((d, 2), Access::Write, &|| 8).await,
         Truncate => {
             v.files.setattr(d, SetAttr { size: Some(0), ..SetAttr::default() }).await.map(drop)
         }
@@ -125,7 +131,7 @@ async fn attempt(operation: Operation, v: &Volume, d: FileId, remote: &Remote) -
         Demote => disks.set_role(d, Some(b"role"), Some(b"s")).await,
         Extend => disks.snapshot_filled(d, b"new", Default::default()).await,
         Reset => disks.reset_filled(d, Some(b"s"), SIZE).await,
-        UnlinkOne | Convert | Export | Provision | Use | BackUp | Move | Receive => {
+        Start | UnlinkOne | Convert | Export | Provision | Use | BackUp | Move | Receive => {
             disks.check(d, operation).await
         }
     }

@@ -6,12 +6,12 @@ use std::rc::Rc;
 use lunfs_core::export::{HandleTable, Handles, TableStore, handle_id};
 use lunfs_core::range_lock::ClosedOwner;
 use lunfs_core::{Boxed, FileId, Kind, RangeRequest, Volume};
-use lunfs_format::RangeMode;
+use lunfs_format::{Access, RangeMode};
 
 use crate::migration::{SOURCE, TARGET, activate, byte, export, inactivate, on_a_disk, write};
 
 #[derive(Default)]
-struct Store {
+pub struct Store {
     table: RefCell<HandleTable>,
     saved: RefCell<HandleTable>,
 }
@@ -27,6 +27,11 @@ impl TableStore for Store {
 }
 
 impl Store {
+    /// As the next daemon finds it.
+    pub fn next(&self) -> Store {
+        Store { table: self.saved.clone(), saved: self.saved.clone() }
+    }
+
     /// The numbers of saved handles, locks and writers.
     fn counts(&self) -> [usize; 3] {
         let saved = self.saved.borrow();
@@ -47,7 +52,7 @@ fn with_a_handle(scenario: impl AsyncFnOnce(&Handles<'_>, &Store, &Rc<Volume>, F
     on_a_disk(async |_, a, b, disk| {
         let (file, store) = (export(a, disk).await, Store::default());
         let handles = Handles { file: &file, store: &store };
-        handles.open(handle_id(1), SOURCE).await.expect("no fault is injected");
+        handles.open(handle_id(1), SOURCE, Access::Write).await.expect("no fault is injected");
         assert_eq!(store.counts(), [1, 0, 0]);
         scenario(&handles, &store, b, disk).await;
         handles.close_all().await.expect("no fault is injected");
@@ -63,7 +68,7 @@ fn a_process_has_the_disk_from_its_first_lock_on_the_write_byte_to_its_last() {
         handles.lock(&lock(1, 101)).await.unwrap();
         assert_eq!((store.counts(), write(b, disk, 1).await), ([1, 1, 1], Err(Kind::Busy)));
         // With `auto-read-only`, QEMU moves its locks to another descriptor.
-        handles.open(handle_id(2), SOURCE).await.unwrap();
+        handles.open(handle_id(2), SOURCE, Access::Write).await.unwrap();
         handles.lock(&lock(2, 101)).await.unwrap();
         handles.close(closed(1)).await.unwrap();
         handles.prepare_write(handle_id(2)).await.unwrap();
@@ -80,7 +85,7 @@ fn a_process_has_the_disk_from_its_first_lock_on_the_write_byte_to_its_last() {
 fn a_process_without_locks_has_the_disk_until_it_closes_what_it_has_written() {
     with_a_handle(async |handles, store, _, _| {
         for (handle, client) in [(2, SOURCE), (3, SOURCE), (4, TARGET)] {
-            handles.open(handle_id(handle), client).await.unwrap();
+            handles.open(handle_id(handle), client, Access::Write).await.unwrap();
             handles.prepare_write(handle_id(handle)).await.unwrap();
         }
         assert_eq!(store.counts(), [4, 0, 2]);
@@ -149,7 +154,7 @@ fn a_writer_without_a_redo_log_is_refused() {
         handles.resume().await.unwrap();
         assert_eq!(store.counts(), [1, 0, 0]);
         assert!(handles.prepare_write(handle_id(1)).await.is_err());
-        assert!(handles.open(handle_id(2), SOURCE).await.is_err());
-        handles.open(handle_id(2), TARGET).await.unwrap();
+        assert!(handles.open(handle_id(2), SOURCE, Access::Write).await.is_err());
+        handles.open(handle_id(2), TARGET, Access::Write).await.unwrap();
     });
 }

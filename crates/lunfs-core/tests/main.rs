@@ -69,6 +69,7 @@ mod stray_writes;
 mod subextents;
 mod support;
 mod thick;
+mod tokens;
 mod truncation;
 mod two_hosts;
 mod unmap;

@@ -24,6 +24,8 @@ const SEALED: u16 = 8;
 /// A bit of `fence_progress`: the only field that all older versions accept with any value, keep
 /// when they claim a slot, and zero when they free or take one.
 const KNOWS_SUBEXTENTS: u64 = 1 << 63;
+/// Ends the `run` of versions from 0.5.0 on. Older versions accept any.
+const NOTES_CHANGES: [u8; 6] = *b"notes5";
 /// The top of a nonce whose next byte is a `Tag`. Older versions accept any nonce.
 const TAGGED: u64 = 0xc0_ded5;
 
@@ -215,6 +217,17 @@ impl Heartbeat {
     pub fn tag(&self) -> Tag {
         let byte = if self.nonce >> 40 == TAGGED { (self.nonce >> 32) as u8 } else { 0 };
         Tag { registrations: usize::from(byte & 0x7f), wants_one_machine: byte & 0x80 != 0 }
+    }
+
+    /// The `run` of a process of this version.
+    pub fn new_run(mut random: [u8; 16]) -> [u8; 16] {
+        random[10..].copy_from_slice(&NOTES_CHANGES);
+        random
+    }
+
+    /// Whether the host's version notes its changes in the listings of dead daemons.
+    pub fn notes_changes(&self) -> bool {
+        self.run.ends_with(&NOTES_CHANGES)
     }
 
     /// Decodes the heartbeat of `slot`.

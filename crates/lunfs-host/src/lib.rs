@@ -51,6 +51,7 @@ pub use sys::child::{ignore_sighup, kill_on_parent_exit};
 pub use sys::clock::{HostClock, boottime, now_ms};
 pub use sys::guard::{set_watchdog_timeout, start_in_cgroup, stop_thread};
 pub use sys::identity::identity;
+pub use sys::identity::parent_of;
 pub use sys::mount_table::Mount;
 pub use sys::rng::{HostRng, random_bytes};
 pub use sys::signals::{Reload, Signals, sighup_unmounts};

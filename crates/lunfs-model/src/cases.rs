@@ -11,6 +11,7 @@ use crate::redo::{self, Redo};
 use crate::relocation::{self, Relocation};
 use crate::reservations::{self, Reservations};
 use crate::timing::{self, Timing};
+use crate::tokens::{self, HandOver};
 
 /// The expected result of an exploration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +41,8 @@ pub enum Protocol {
     Guarded(Guarded),
     /// The move of a disk.
     Relocation(Relocation),
+    /// The hand-over between VMs without image locks.
+    Tokens(HandOver),
     /// The replay of a redo log.
     Redo(Redo),
     /// Checks that single and merged steps reach the same states.
@@ -70,6 +73,7 @@ impl Case {
             Protocol::Positions(model) => safety_and_goals(model),
             Protocol::Succession(model) => safety_and_goals(model),
             Protocol::Guarded(model) => safety_and_goals(model),
+            Protocol::Tokens(model) => safety_and_goals(model),
             Protocol::Relocation(model) => safety_and_goals(model),
             Protocol::Redo(model) => safety_and_goals(model),
             Protocol::Merging(model) => (merging(model), None),
@@ -149,6 +153,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(intents::cases());
     cases.extend(guard::cases());
     cases.extend(relocation::cases());
+    cases.extend(tokens::cases());
     cases.extend(redo::cases());
     cases
 }

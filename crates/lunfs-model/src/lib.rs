@@ -12,6 +12,7 @@
 //! | `guard` | named locks, their guard and the hold-off |
 //! | `relocation` | the move of a disk to another volume |
 //! | `redo` | the replay of a redo log beside other writers |
+//! | `tokens` | the hand-over between VMs without image locks |
 //! | `cases` | the configurations and their expected results |
 //!
 //! The guards are the shipped decision functions of lunfs-core. Each model documents its
@@ -29,3 +30,4 @@ pub mod redo;
 pub mod relocation;
 pub mod reservations;
 pub mod timing;
+pub mod tokens;

@@ -91,3 +91,8 @@ fn a_move_is_safe_and_each_of_its_rules_is_necessary() {
 fn a_replay_undoes_no_later_write_and_each_of_its_rules_is_necessary() {
     explore(|case| matches!(case.protocol, Protocol::Redo(_)));
 }
+
+#[test]
+fn tokens_order_the_writers_of_a_disk_and_each_of_their_rules_is_necessary() {
+    explore(|case| matches!(case.protocol, Protocol::Tokens(_)));
+}

@@ -1,6 +1,7 @@
 //! The command's side of a job: a thread reports the progress, learns of a cancellation, and sets
 //! the pace.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use lunfs_api::reply::{self, JobKind, JobState};
 use lunfs_api::request;
-use lunfs_api::transfer::{Ending, Load, Step};
+use lunfs_api::transfer::{Ending, Load, MAKING_WAY, Step};
 use lunfs_host::{Mount, control};
 
 use crate::disk::{Disk, call};
@@ -27,6 +28,8 @@ pub struct Options {
     pub offload: bool,
     /// Begin although the data may not fit, or an image would lose a file that it needs.
     pub is_forced: bool,
+    /// The caller begins again after a restart of the daemon. It is set if one cancels the job.
+    pub makes_way: Option<Arc<AtomicBool>>,
     /// Shows the step, its complete bytes and all of them; `None` at the end.
     pub display: Option<Arc<dyn Fn(Option<(Step, u64, u64)>) + Send + Sync>>,
 }
@@ -209,14 +212,18 @@ impl Job {
             Disks::Reads(disk) => (disk, None, false),
             Disks::Fills(disk, source) => (disk, source, true),
         };
+        let (makes_way, repeats) = (options.makes_way.clone(), options.makes_way.is_some());
         let reply::Job { id, .. } =
-            disk.call(request::StartTransfer { kind, path: disk.path(), fills, pid: 0 })?;
+            disk.call(request::StartTransfer { kind, path: disk.path(), fills, repeats, pid: 0 })?;
         let (mount, own, display) = (disk.mount.clone(), id.clone(), options.display.clone());
         let report = move |progress| {
             display.iter().for_each(|display| display(Some(progress)));
             let report = request::ReportTransfer { id: own.clone(), progress, ending: None };
             // The work itself notices a daemon that hangs or has died.
             let job = control::poll(&mount, report, REPORT_TIMEOUT);
+            if job.as_ref().is_ok_and(|job| job.step == MAKING_WAY) {
+                makes_way.iter().for_each(|it| it.store(true, Ordering::SeqCst));
+            }
             !job.is_ok_and(|job| job.state != JobState::Running)
         };
         let mounts = [disk].into_iter().chain(other).map(|disk| disk.mount.clone()).collect();

@@ -20,33 +20,66 @@ use crate::failure::refused;
 pub const HEADER: usize = 64 << 10;
 /// The type of the header extension that names the data file.
 const DATA_FILE: u64 = 0x4441_5441;
+/// The same for the format of the backing file.
+const BACKING_FORMAT: u64 = 0xe279_2aca;
+
+/// The start of a qcow2 image. What lies outside it reads as empty.
+struct Header<'a>(&'a [u8]);
+
+impl Header<'_> {
+    fn of(bytes: &[u8]) -> Header<'_> {
+        Header(if bytes.starts_with(b"QFI\xfb") { bytes } else { &[] })
+    }
+
+    fn bytes(&self, at: u64, len: u64) -> &[u8] {
+        let rest = usize::try_from(at).ok().and_then(|at| self.0.get(at..));
+        rest.and_then(|rest| rest.get(..len as usize)).unwrap_or_default()
+    }
+
+    fn number(&self, at: u64, len: u64) -> u64 {
+        self.bytes(at, len).iter().fold(0, |n, it| n << 8 | u64::from(*it))
+    }
+
+    fn has_features(&self) -> bool {
+        self.number(4, 4) >= 3
+    }
+
+    fn extension(&self, kind: u64) -> &[u8] {
+        let first = if self.has_features() { self.number(100, 4) } else { 72 };
+        let next = |at: &u64| {
+            (self.number(*at, 4) != 0).then(|| at + 8 + self.number(at + 4, 4).next_multiple_of(8))
+        };
+        let found = std::iter::successors(Some(first), next).find(|at| self.number(*at, 4) == kind);
+        found.map(|at| self.bytes(at + 8, self.number(at + 4, 4))).unwrap_or_default()
+    }
+}
+
+/// The name and the declared format of the backing file of an image with this start.
+pub fn backing_file(header: &[u8]) -> Option<(PathBuf, String)> {
+    let header = Header::of(header);
+    let name = OsStr::from_bytes(header.bytes(header.number(8, 8), header.number(16, 4)));
+    let format = || String::from_utf8_lossy(header.extension(BACKING_FORMAT)).into();
+    (header.number(8, 8) > 0).then(|| (name.into(), format()))
+}
 
 /// The files that an image with this start needs. A name that cannot be found is empty.
-pub fn needed_files(header: &[u8]) -> Vec<PathBuf> {
-    let bytes = |at: u64, len: u64| header.get(usize::try_from(at).ok()?..)?.get(..len as usize);
-    let number =
-        |at, len| bytes(at, len).into_iter().flatten().fold(0, |n, it| n << 8 | u64::from(*it));
-    let name = |at, len| PathBuf::from(OsStr::from_bytes(bytes(at, len).unwrap_or_default()));
-    if !header.starts_with(b"QFI\xfb") {
-        return Vec::new();
-    }
-    let mut names = Vec::from_iter((number(8, 8) > 0).then(|| name(number(8, 8), number(16, 4))));
-    if number(4, 4) >= 3 && number(72, 8) & 4 != 0 {
-        let next = |at: &u64| {
-            (number(*at, 4) != 0).then(|| at + 8 + number(at + 4, 4).next_multiple_of(8))
-        };
-        let found = std::iter::successors(Some(number(100, 4)), next)
-            .find(|at| number(*at, 4) == DATA_FILE);
-        names.push(found.map(|at| name(at + 8, number(at + 4, 4))).unwrap_or_default());
-    }
-    names
+pub fn needed_files(bytes: &[u8]) -> Vec<PathBuf> {
+    let header = Header::of(bytes);
+    let has_data_file = header.has_features() && header.number(72, 8) & 4 != 0;
+    let data_file = has_data_file.then(|| OsStr::from_bytes(header.extension(DATA_FILE)).into());
+    backing_file(bytes).map(|(name, _)| name).into_iter().chain(data_file).collect()
 }
 
 /// The same for an open file.
 pub fn needed_by(file: &File) -> Result<Vec<PathBuf>> {
+    Ok(needed_files(&header_of(file)?))
+}
+
+/// Reads the start of a file.
+pub fn header_of(file: &File) -> Result<Vec<u8>> {
     let mut header = vec![0; file.metadata()?.len().min(HEADER as u64) as usize];
     file.read_exact_at(&mut header, 0)?;
-    Ok(needed_files(&header))
+    Ok(header)
 }
 
 fn identity(path: &Path) -> Option<(u64, u64)> {

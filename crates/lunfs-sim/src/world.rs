@@ -295,6 +295,7 @@ impl World {
         let mut run = [0; 16];
         run[..8].copy_from_slice(&self.rng.next().to_le_bytes());
         run[8..].copy_from_slice(&self.rng.next().to_le_bytes());
+        let run = lunfs_format::Heartbeat::new_run(run);
         self.lun.attach(owner, host);
         self.clock(host).thaw();
         let (boots, machine) = match self.lun.is_array() {

@@ -129,7 +129,6 @@ fn it_covers_no_file_and_may_be_repeated() {
         assert!(fixture.refused(&["export", "file", "a/plain", "--at", at]).contains(why), "{at}");
     }
     assert_eq!(fs::read(fixture.0.join("letter")).unwrap(), b"precious");
-    assert!(fixture.refused(&["export", "file", "a/plain", "--managed"]).contains("on the mount"));
 
     open(&fixture, "a.raw").write_all_at(b"old", 0).unwrap();
     run_ok(&fixture, &["snapshot", "create", "a/disk@s"]);

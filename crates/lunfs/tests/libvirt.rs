@@ -68,20 +68,49 @@ fn a_switched_domain_has_an_export_from_its_start_to_its_release() {
     assert_eq!(ok(&fixture, "head -c 4 'a/d @1'; rm 'a/d @1'"), "data");
 }
 
-#[test_needs(fuse)]
+#[test_needs(fuse, qemu)]
 fn a_file_without_an_export_is_linked() {
     let fixture = Fixture::new("link");
     let a = fixture.mount("a");
-    ok(&fixture, "truncate -s 1M a/plain");
+    ok(&fixture, "qemu-img create -f vmdk a/plain 1M");
     let path = export_of(&fixture, "a/plain");
     for (more, stays) in [("<readonly/>", true), ("<shareable/>", true), ("", false)] {
-        define(&fixture, &path, more);
+        define(&fixture, &path, &format!("<driver type='vmdk'/>{more}"));
         assert_eq!(ok(&fixture, &hook("migrate")) + &ok(&fixture, &hook("prepare")), "");
         assert_eq!(fs::read_link(&path).unwrap(), a.path("plain"));
         assert_eq!(path.parent().unwrap().metadata().unwrap().mode() & 0o777, 0o755);
         ok(&fixture, &hook("release"));
         assert_eq!(path.is_symlink(), stays);
     }
+}
+
+/// These stayed on the mount, so each of them prevented a restart.
+#[test_needs(fuse, linux_6_9, qemu)]
+fn a_qcow2_image_is_exported_with_the_backing_files_that_its_header_names() {
+    let fixture = Fixture::new("chain");
+    let a = fixture.mount("a");
+    let create = |image: &str, below: &str| {
+        ok(&fixture, &format!("qemu-img create -u -f qcow2 -b {below} a/{image} 1M"))
+    };
+    ok(&fixture, "mkdir a/vm");
+    // A guest has written this header.
+    create("raw", "../volume.img -F raw");
+    create("base", "raw -F raw");
+    for (name, stores) in [("../base", 0), ("$PWD/a/base", 2)] {
+        create("vm/top", &format!("{name} -F qcow2"));
+        define(&fixture, &a.path("vm/top"), "<driver type='qcow2'/>");
+        let xml = ok(&fixture, "mv domain.xml old; lunfs libvirt-xml <old | tee domain.xml");
+        assert_eq!(xml.matches("<backingStore").count(), stores, "{xml}");
+        ok(
+            &fixture,
+            &format!("lunfs libvirt-xml <domain.xml | cmp - domain.xml; {}", hook("prepare")),
+        );
+        let top = export_of(&fixture, "a/vm/top");
+        ok(&fixture, &format!("qemu-img compare a/vm/top {}", top.display()));
+        ok(&fixture, "for file in vm/top base raw; do lunfs unexport a/$file; done");
+    }
+    create("vm/top", "../raw -F raw");
+    refused(&fixture, &hook("prepare"), "remove its <backingStore>");
 }
 
 #[test_needs(fuse)]

@@ -1,5 +1,5 @@
-# The least of Proxmox VE that the plugin needs for raw images, so that its test runs anywhere.
-# It has no locks, no configuration file and no other formats.
+# The least of Proxmox VE that the plugin needs for images, so that its tests run anywhere.
+# It has no locks and no configuration file, and only allocates qcow2.
 
 package StandIn;
 
@@ -32,6 +32,7 @@ package PVE::Storage::DirPlugin {
     use List::Util qw(first);
 
     sub parse_volname {
+        return ('iso', $1) if $_[1] =~ m!^iso/([^/]+)\z!;
         my ($vmid, $name, $format) = $_[1] =~ m!^(\d+)/([^/]+\.(\w+))\z! or die "no image: $_[1]\n";
         return ('images', $name, $vmid, undef, undef, scalar($name =~ /^base-/), $format);
     }
@@ -41,7 +42,7 @@ package PVE::Storage::DirPlugin {
     sub filesystem_path {
         my ($class, $scfg, $volname, $snap) = @_;
         die "a plain file has no snapshots\n" if $snap;
-        my $path = "$scfg->{path}/images/$volname";
+        my $path = "$scfg->{path}/" . ($volname =~ m!^iso/! ? 'template' : 'images') . "/$volname";
         return wantarray ? ($path, ($class->parse_volname($volname))[2, 0]) : $path;
     }
 
@@ -60,13 +61,13 @@ package PVE::Storage::DirPlugin {
 
     sub alloc_image {
         my ($class, $storeid, $scfg, $vmid, $format, $name, $kib) = @_;
-        open(my $file, '>', scalar($class->filesystem_path($scfg, "$vmid/$name"))) or die "$!\n";
-        truncate($file, $kib * 1024) or die "$!\n";
+        my $path = $class->filesystem_path($scfg, "$vmid/$name");
+        system('qemu-img', 'create', '-q', '-f', $format, $path, "${kib}K") == 0 or die "failed\n";
     }
 
     sub free_image { unlink(scalar($_[0]->filesystem_path(@_[2, 3]))); return undef }
 
-    sub activate_storage { make_path("$_[2]{path}/images") }
+    sub activate_storage { make_path("$_[2]{path}/images", "$_[2]{path}/template/iso") }
 
     sub activate_volume { -e $_[0]->filesystem_path(@_[2, 3, 4]) or die "it does not exist\n" }
 
@@ -118,6 +119,12 @@ package PVE::Storage {
     sub path {
         my ($storeid, $volname) = split(/:/, $_[1], 2);
         return $plugin->path($_[0]{ids}{$storeid}, $volname, $storeid, $_[2]);
+    }
+
+    sub storage_info {
+        my %info = map { $_ => $plugin->get_formats($_[0]{ids}{$_}) } keys $_[0]{ids}->%*;
+        $_ = { format => [$_->@{qw(valid default)}] } for values %info;
+        return \%info;
     }
 
     sub activate_storage { call('activate_storage s c', @_) }

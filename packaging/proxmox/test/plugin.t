@@ -77,9 +77,10 @@ sub text_of { return contents(path_of(@_)) =~ s/\0+\z//r }
 
 sub stream_of { my $file = tempfile(); syswrite($file, $_[0]); sysseek($file, 0, 0); return $file }
 
-# QEMU's block layer with a file open. Returns a function that runs a command, or quits.
+# Proxmox's QEMU with a file open. Returns a function that runs a command, or quits.
 sub start_vm_on {
-    my $pid = open2(my $output, my $input, 'qemu-io', '-f', 'raw', '-t', 'none', $_[0]);
+    my $image = 'driver=' . ($_[1] // 'raw') . ",file.locking=off,file.filename=$_[0]";
+    my $pid = open2(my $output, my $input, 'qemu-io', '-t', 'none', '--image-opts', $image);
     my $prompt = sub { local $/ = 'qemu-io> '; return scalar(<$output>) // die 'qemu-io ended' };
     $prompt->();
     return sub {
@@ -95,6 +96,15 @@ sub start_vm { return start_vm_on(path_of(@_)) }
 sub get_path_and_format { return scalar(PVE::Storage::path($cfg, @_)) }
 
 sub print_drive_commandline_full { return get_path_and_format(@_) }
+
+sub start_swtpm { return pve('map_volume', @_) }
+
+sub vm_start_nolock {
+    my ($prepare, $volid, $from) = @_;
+    local $ENV{PVE_MIGRATED_FROM} = $from // '';
+    pve('activate_volumes', [$volid]);
+    return $prepare->($volid);
+}
 
 # The file that a VM of a machine version before 10 gets.
 sub old_attach { return print_drive_commandline_full(@_) }
@@ -303,7 +313,7 @@ subtest 'a running VM is snapshotted and resized, and keeps its disk' => sub {
     pve('volume_snapshot_delete', $volid, 'two', 1);
     ok(pve('volume_rollback_is_possible', $volid, 'one'), 'asked before the VM is stopped');
     for my $seen ($volid, on_n2($volid)) {
-        refused_at_once(qr/locked|in use/, 'volume_snapshot_rollback', $seen, 'one');
+        refused_at_once(qr/uses the disk|in use/, 'volume_snapshot_rollback', $seen, 'one');
         refused_at_once(qr/uses the disk|in use/, 'vdisk_free', $seen);
     }
     unlike($vm->('read -P 0x32 1M 4k'), qr/fail/, 'the VM is undisturbed');
@@ -317,48 +327,69 @@ subtest 'a running VM is snapshotted and resized, and keeps its disk' => sub {
     pve('vdisk_free', $volid);
 };
 
-subtest 'a running VM migrates with its disk and its EFI store' => sub {
-    my @volids = (alloc(145), pve('vdisk_alloc', 'n1', 145, 'raw', undef, 528));
-    pve('activate_volumes', \@volids);
-    my @sources = map { start_vm($_) } @volids;
-    like($_->('write -P 0x31 0 4k'), qr/wrote 4096/, 'the source writes') for @sources;
-    pve('activate_volumes', [map { on_n2($_) } @volids]);
-    for my $volid (@volids) {
-        my $source = shift @sources;
-        sysopen(my $target, path_of(on_n2($volid)), Fcntl::O_RDWR()) or die "cannot open: $!";
-        is(sysread($target, my $sector, 512), 512, 'the target reads while the source runs');
-        $source->('reopen -r');
-        my $vm = start_vm(on_n2($volid));
-        unlike($vm->('read -P 0x31 0 4k'), qr/fail/, 'the target has the last write');
-        like($vm->('write -P 0x32 0 4k'), qr/wrote 4096/, 'and writes before the source exits');
-        close($target);
-        $_->() for $vm, $source;
-    }
-    pve('deactivate_volumes', \@volids);
-    pve('vdisk_free', $_) for @volids;
+for my $format (qw(raw qcow2)) {
+    subtest "only a migration takes a $format image from its VM" => sub {
+        for my $is_exported (0, $has_exports || ()) {
+            local $cfg->{ids}{n1}{'lunfs-export'} = $is_exported;
+            local $cfg->{ids}{n2}{'lunfs-export'} = $is_exported;
+            my $volid = alloc(145, "vm-145-disk-0.$format", $format);
+            my $source = start_vm_on(vm_start_nolock(\&attach, $volid), $format);
+            for my $seen ($volid, on_n2($volid)) {
+                ok(!eval { vm_start_nolock(\&attach, $seen) }, 'no second VM');
+                like($@, qr/in use by the VM of process[^{]*\z/, 'says why');
+                ok(!open(my $tool, '+<', path_of($seen)) && !unlink(path_of($seen)), 'no tool');
+            }
+            start_vm_on(vm_start_nolock(\&attach, on_n2($volid), 'n1'), $format)->();
+            pve('deactivate_volumes', [on_n2($volid)]);
+            like($source->('write -P 0x31 0 4k'), qr/wrote/, 'after a cancel, the source goes on');
+            $source->('flush');
+            my $target = start_vm_on(vm_start_nolock(\&old_attach, on_n2($volid), 'n1'), $format);
+            unlike($target->('read -P 0x31 0 4k'), qr/fail/, 'the target has the last write');
+            like($target->('write -P 0x32 0 4k'), qr/wrote/, 'and writes before the source exits');
+            $target->();
+            pve('deactivate_volumes', [on_n2($volid)]);
+            like($source->('write -P 0x33 0 4k'), qr/failed/, 'the source never writes again');
+            $source->();
+            pve('deactivate_volumes', [$volid]);
+            my $again = start_vm_on(vm_start_nolock(\&attach, $volid), $format);
+            unlike($again->($_), qr/fail/, 'the next start') for 'read -P 0x32 0 4k', 'write 0 4k';
+            $again->();
+            pve('vdisk_free', $volid);
+        }
+    };
+}
+
+subtest 'the web interface is offered qcow2 only on request' => sub {
+    my $offered = sub {
+        my $info = PVE::Storage::storage_info({ ids => { n1 => $cfg->{ids}{n1} } }, undef, 1);
+        return [sort keys $info->{n1}{format}[0]->%*];
+    };
+    is_deeply($offered->(), ['raw'], 'by default');
+    ok($plugin->get_formats($cfg->{ids}{n1})->{valid}{qcow2}, 'all others may use it');
+    return if $is_real && $plugin->api() < 12;
+    local $cfg->{ids}{n1}{format} = 'qcow2';
+    is_deeply($offered->(), ['qcow2', 'raw'], 'on request');
 };
 
-subtest 'the state of a TPM gets a block device' => sub {
+subtest 'without an export, the state of a TPM gets a block device' => sub {
     plan skip_all => 'no loop devices' if !-w '/dev/loop-control';
-    my ($tpm, $other) = (pve('vdisk_alloc', 'n1', 150, 'raw', undef, 4096), alloc(150));
-    is(pve('map_volume', $other), path_of($other), 'other disks need none');
-    my $device = pve('map_volume', $tpm);
+    local $cfg->{ids}{n1}{'lunfs-export'} = 0;
+    local $cfg->{ids}{n2}{'lunfs-export'} = 0;
+    my $tpm = pve('vdisk_alloc', 'n1', 150, 'raw', undef, 4096);
+    is(pve('map_volume', $tpm), path_of($tpm), 'containers need none');
+    lunfs('disk', 'share', path_of($tpm));
     eval {
-        ok(-b $device && pve('map_volume', $tpm) eq $device, 'one device');
-        put($device, 'key');
-        # A migration: the target maps the state and writes it while the source still has it.
-        my $target = pve('map_volume', on_n2($tpm));
-        put($target, 'key');
-        pve('volume_snapshot', $tpm, 'one');
-        refused_at_once(qr/in use/, 'vdisk_free', $tpm);
-        pve('unmap_volume', on_n2($tpm));
+        my $device = vm_start_nolock(\&start_swtpm, $tpm);
+        ok(-b $device, 'a device');
+        put($device, 'old');
+        put(vm_start_nolock(\&start_swtpm, on_n2($tpm), 'n1'), 'key');
+        # swtpm saves its state when the source exits.
+        put($device, 'old');
     };
     is($@, '', 'it works');
-    pve('deactivate_volumes', [$tpm]);
-    pve('map_volume', on_n2($tpm));
-    is(text_of(on_n2($tpm)), 'key', 'the other node has the state');
-    pve('unmap_volume', on_n2($tpm));
-    pve('vdisk_free', $_) for $tpm, $other;
+    pve('deactivate_volumes', [$tpm, on_n2($tpm)]);
+    is(text_of($tpm), 'key', 'the state is that of the target');
+    pve('vdisk_free', $tpm);
 };
 
 subtest 'a stream is imported whole or not at all' => sub {
@@ -452,23 +483,35 @@ subtest 'lunfs takes the snapshots of a running VM' => sub {
 };
 
 subtest 'a VM gets the mount where it gets no export' => sub {
-    my ($volid, $plain) = (alloc(181), alloc(181, 'vm-181-cloudinit.raw'));
+    my $volid = alloc(181);
     my @warnings;
     local $SIG{__WARN__} = sub { push @warnings, @_ };
     pve('volume_snapshot', $volid, 'one');
     pve('activate_volumes', [$volid], $_) for undef, 'one';
     is(attach($volid, 'one'), path_of($volid, 'one'), 'a snapshot');
-    is(attach($plain), path_of($plain), 'a plain file');
     {
         local $cfg->{ids}{n1}{'lunfs-export'} = 0;
         is($_, path_of($volid), 'turned off') for attach($volid), old_attach($volid);
     }
-    is_deeply(\@warnings, [], 'these need no warning');
-    lunfs('disk', 'share', path_of($volid)) if $has_exports;
+    is_deeply([@warnings, exports()->@*], [], 'these need no warning');
+    lunfs('export', 'file', '--read-only', path_of($volid));
     is($_, path_of($volid), 'refused') for attach($volid), old_attach($volid);
     like($warnings[0], qr/attached through the mount: \S/, 'with the reason');
-    is_deeply(exports(), [], 'no export');
-    pve('vdisk_free', $_) for $volid, $plain;
+    pve('vdisk_free', $volid);
+};
+
+subtest 'media and shared disks are exported to several VMs' => sub {
+    plan skip_all => 'needs Linux 6.9' if !$has_exports;
+    my @volids = ('n1:iso/a b.iso', alloc(187), alloc(187, 'vm-187-cloudinit.raw'));
+    put(path_of($volids[0]), 'x' x 2048);
+    lunfs('disk', 'share', path_of($volids[1]));
+    for my $volid (@volids) {
+        my @vms = map { start_vm_on(vm_start_nolock(\&old_attach, $volid)) } 1, 2;
+        is(attach($volid), '/run/lunfs-disks' . path_of($volid), $volid);
+        $_->() for @vms;
+        pve('vdisk_free', $volid);
+    }
+    is_deeply(exports(), [], 'deleted with their exports');
 };
 
 subtest 'a VM runs and migrates on file exports' => sub {
@@ -495,10 +538,8 @@ subtest 'a VM runs and migrates on file exports' => sub {
     }
     like($source->('write -P 0x31 1M 4k'), qr/wrote 4096/, 'the VM is undisturbed');
 
-    pve('activate_volumes', [on_n2($volid)]);
-    my $incoming = attach(on_n2($volid));
+    my $incoming = vm_start_nolock(\&attach, on_n2($volid), 'n1');
     is($incoming, '/run/lunfs-disks' . path_of(on_n2($volid)), 'the target has its own');
-    $source->('reopen -r');
     my $target = start_vm_on($incoming);
     unlike($target->('read -P 0x31 1M 4k'), qr/fail/, 'and the last write');
     $source->();

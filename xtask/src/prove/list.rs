@@ -223,6 +223,13 @@ pub const SCENARIOS: &[Scenario] = &[
         run: guest::live::run,
     },
     Scenario {
+        name: "proxmox",
+        about: "a VM of Proxmox VE, with TPM and media, migrates and outlives its daemons",
+        plan: Plan::takes(15).rounds(guest::live::ROUNDS),
+        needs: MIGRATIONS,
+        run: guest::live::proxmox::run,
+    },
+    Scenario {
         name: "file-export",
         about: "a guest that writes on a file export outlives its daemons, a resize and migrations",
         plan: Plan::takes(5).rounds(guest::live::survival::ROUNDS),

@@ -22,6 +22,7 @@ const CORE: Layers = &[
         "env",
         "error",
         "disk_state",
+        "token",
         "types",
         "counters",
         "waits",
@@ -92,7 +93,7 @@ const RESTIC: Layers = &[
 ];
 
 const BACKUP: Layers = &[
-    &["output"],
+    &["output", "daemons"],
     &["settings", "catalogue", "source"],
     &["chunks", "monitor", "pin"],
     &["create", "restore", "inspect", "supply", "archive"],

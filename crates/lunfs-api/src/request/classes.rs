@@ -37,6 +37,7 @@ impl Request {
             Request::CreateDisk { .. }
             | Request::AdoptDisk { .. }
             | Request::Serial { change: Some(_), .. }
+            | Request::AnnounceVm { .. }
             | Request::ShareDisk { .. }
             | Request::MarkDirectory { marked: Some(_), .. }
             | Request::ResizeDisk { .. }

@@ -48,6 +48,18 @@ pub struct SnapshotName {
     pub name: String,
 }
 
+/// Why a manager gives a file to a VM.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Occasion {
+    /// The VM starts.
+    Start,
+    /// It is the destination of a live migration.
+    Incoming,
+    /// It may be running, and may have the file already.
+    Running,
+}
+
 /// The protocol of an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -61,8 +61,11 @@ impl Effect {
     }
 }
 
-/// The listings of daemons, which the file layer stores. The caller holds the file's guard.
+/// The listings of daemons and the tokens of VMs, which the file layer stores. The caller holds the
+/// file's guard.
 pub(crate) trait Listings {
+    /// Fails while a fenced VM of this host has the file open (R37).
+    fn ensure_not_fenced(&self, file: FileId) -> Boxed<'_, Result<()>>;
     /// Whether no listing needs to learn of a write.
     fn are_writes_noted(&self, file: FileId) -> Boxed<'_, Result<bool>>;
     /// Notes an effect in the listings of dead daemons, durably.
@@ -87,7 +90,11 @@ impl Chains {
             Effect::Write | Effect::ClientWrite => self.are_writes_noted(id).await?,
             Effect::Replay(..) => false,
         };
-        if is_noted { Ok(()) } else { self.listings().note(file, effect).await }
+        if is_noted {
+            return Ok(());
+        }
+        self.listings().ensure_not_fenced(id).await?;
+        self.listings().note(file, effect).await
     }
 
     /// Whether a write needs no `prepare_change`, so that the caller's shared guards suffice.
@@ -105,12 +112,15 @@ impl Chains {
         let state = self.inodes.state(file);
         if !state.are_writes_noted.get() {
             let has_none = self.inodes.current_ref(file).xattrs == Tree::Empty;
+            if !has_none {
+                self.listings().ensure_not_fenced(file).await?;
+            }
             state.are_writes_noted.set(has_none || self.listings().are_writes_noted(file).await?);
         }
         Ok(state.are_writes_noted.get())
     }
 
-    fn listings(&self) -> Rc<dyn Listings> {
+    pub(super) fn listings(&self) -> Rc<dyn Listings> {
         self.listings.upgrade().expect("a volume outlives its operations")
     }
 }

@@ -5,6 +5,7 @@
 //! | a handle that is open for writing | at its first write | at the host's last close |
 //! | QEMU, on such a handle | when it locks its write byte | when it unlocks that |
 //! | a client of a writable export | at its admission | when it leaves or migrates |
+//! | a VM with a token | at its first write | also at the first write of its destination (R37) |
 //!
 //! Any host reads, under the locks of the disk and its top. So a reader excludes no writer, and no
 //! writer makes its reads fail. A disk with `SHARED_XATTR` has no user, like a plain file.
@@ -78,6 +79,8 @@ impl Chains {
             return Ok(());
         }
         let inode = self.inodes.current(disk);
+        // A fenced VM must not keep the disk from its successor.
+        self.listings().ensure_not_fenced(disk).await?;
         self.admit_use(&inode).await?;
         // A dead user must not stay in a shared disk, or its redo log would pass for current.
         let user = (!Box::pin(self.is_shared(disk)).await?).then(|| self.members.me());

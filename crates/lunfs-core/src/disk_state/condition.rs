@@ -87,6 +87,9 @@ conditions! {
     VmWrites = "vm_writes", Busy,
         "the disk is in use, and is locked by PROCESS, which writes it",
         "Stop that VM or program first";
+    VmOpen = "vm_open", Busy,
+        "the disk is in use by the VM of PROCESS",
+        "Stop that VM first";
     VmReads = "vm_reads", Busy,
         "the disk is locked by PROCESS, which reads it, perhaps as a backing file",
         "Stop that VM or program first";
@@ -114,6 +117,9 @@ conditions! {
     OlderVm = "older_vm", Busy,
         "the disk is in use on HOST, whose version cannot hand it over",
         "Stop its VM there, or upgrade that host";
+    OpenElsewhere = "open_elsewhere", Busy,
+        "a process on HOST uses the disk",
+        "Stop its VM, or close it there";
     OpenForWriting = "open_for_writing", Busy,
         "the disk is open for writing on HOST",
         "Close it there first";

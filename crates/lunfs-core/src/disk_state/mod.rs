@@ -48,6 +48,11 @@ impl DiskState {
 }
 
 impl Fact {
+    /// Whether this host causes it.
+    pub fn is_local(&self) -> bool {
+        self.user.as_ref().is_some_and(|user| user.is_local)
+    }
+
     /// The fact for people. `name_of` names a process of this machine.
     pub fn describe(&self, name_of: impl Fn(u64) -> Option<String>) -> String {
         let cause = self.condition.cause();

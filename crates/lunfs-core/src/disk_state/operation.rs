@@ -10,7 +10,7 @@ const ROLES: &[Condition] = &[Replica, Unfinished, Moved];
 const FIXED: &[Condition] = &[ReadOnlyBackup, Source];
 /// A daemon serves its inode, so the next VM would run on a file without that name.
 const EXPORTS: &[Condition] = &[Receiving, GuestWaits, Exported, ExportedElsewhere];
-const VMS: &[Condition] = &[VmWrites, VmReads];
+const VMS: &[Condition] = &[VmWrites, VmOpen, VmReads, OpenElsewhere];
 const ELSEWHERE: &[Condition] = &[WrittenElsewhere, SharedElsewhere];
 /// Its blocks must not be freed.
 const NEEDED: &[Condition] = &[Creating, ArrayCopy, Source, SnapshotRead];
@@ -44,6 +44,12 @@ operations! {
     Read = "read": [ROLES];
     /// Open it for writing.
     Write = "write": [ROLES, FIXED, &[OlderVm]];
+    /// The same for a process that is no announced VM.
+    Join = "join": [&[VmOpen]];
+    /// Announce a VM that is no migration.
+    Start = "start": [
+        &[GuestWaits, VmWrites, VmOpen, WrittenHere, WrittenElsewhere, OpenElsewhere]
+    ];
     /// Change its size by a system call.
     Truncate = "truncate": [ROLES, FIXED, &[Creating]];
     /// Give it a further name.

@@ -94,7 +94,8 @@ impl BlockFile {
         })
     }
 
-    /// A restart leaves no entries. A host that has the file open is taken to write meanwhile.
+    /// A restart leaves no entries. A host that has the file open is taken to write meanwhile,
+    /// unless a token excludes it.
     async fn resumption_after_restart(
         &self,
         log: &RedoLog,
@@ -106,8 +107,9 @@ impl BlockFile {
         let header = log.location.header().filter(has_client);
         let facts = self.resumption(&listings, header.as_ref(), &[volume.me()]).await?;
         let _guard = volume.locks.acquire(self.id).await?;
-        let is_written =
-            facts.is_last_user.is_none() && volume.files.remote_writer(self.id).await?.is_some();
+        let is_written = facts.is_last_user.is_none()
+            && volume.files.vm_process(self.id).is_none()
+            && volume.files.remote_writer(self.id).await?.is_some();
         // A client of another mount on this machine would take the log over, unless it shares too.
         let is_rival = |it: &Listing| {
             it.is_exclusive
@@ -129,6 +131,9 @@ impl BlockFile {
         let volume = &self.volume;
         let _operation = volume.lifecycle.operation()?;
         let ctime = volume.files.getattr(self.id).await?.ctime;
+        let sees_all_writers = !listings.is_empty()
+            && listings.iter().all(|listing| listing.sees_all_writers)
+            && !volume.members.has_older_machines().await?;
         let _guard = volume.locks.acquire(self.id).await?;
         let is_older = log.is_some_and(|log| !log.has_listing);
         let changes = listings.iter().map(|listing| listing.changes).reduce(Changes::and);
@@ -143,7 +148,7 @@ impl BlockFile {
             replay_end: 0,
             changes: changes.map(|changes| changes.and(unseen)),
             is_last_user: volume.disks.is_last_user(self.id, daemons).await?,
-            has_other_machines: volume.key().is_some(),
+            has_unseen_machines: volume.key().is_some() && !sees_all_writers,
         })
     }
 

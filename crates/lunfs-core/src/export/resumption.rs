@@ -22,9 +22,9 @@ pub struct Resumption {
     pub changes: Option<Changes>,
     /// Whether the disk's last user was its daemon. `None`: the file has no user.
     pub is_last_user: Option<bool>,
-    /// Other machines can mount the volume. Hosts before 0.5.0 note no changes, so their writes
-    /// show only in the user, or in the redo logs of their own machine.
-    pub has_other_machines: bool,
+    /// Other machines can write without a note: a shared disk, or with a version before 0.5.0. Such
+    /// writes show only in the user, or in the redo logs of their own machine.
+    pub has_unseen_machines: bool,
 }
 
 /// Why a client cannot resume.
@@ -50,7 +50,7 @@ impl Resumption {
         let unknown = Changes { is_written: has_entries, cut_to: None };
         let Changes { is_written, cut_to } = self.changes.unwrap_or(unknown);
         let needs_file_alone = has_entries || !self.is_shared;
-        let hides_writers = self.is_last_user.is_none() && self.has_other_machines;
+        let hides_writers = self.is_last_user.is_none() && self.has_unseen_machines;
         let reasons = [
             (self.is_log_missing, Refusal::LogMissing),
             (self.is_restored || cut_to == Some(0), Refusal::Replaced),
@@ -71,8 +71,8 @@ impl fmt::Display for Refusal {
             Refusal::Replaced => "the disk was emptied, or replaced by an older one",
             Refusal::Written => "the disk has another writer between the two daemons",
             Refusal::Unprotected => {
-                "other machines can write a plain file or a shared disk unnoticed, and its export \
-                 is not --shared"
+                "other machines can write a shared disk unnoticed, and a plain file while a host \
+                 is older than 0.5.0, and its export is not --shared"
             }
             Refusal::FlushFailed => "the storage failed to flush",
         })
@@ -88,7 +88,7 @@ mod tests {
     fn a_client_resumes_unless_it_would_miss_or_undo_a_write() {
         let plain = Resumption { changes: Some(Changes::default()), ..Resumption::default() };
         let logged = Resumption { replay_end: 8, ..plain };
-        let on_san = Resumption { has_other_machines: true, ..plain };
+        let on_san = Resumption { has_unseen_machines: true, ..plain };
         let shared = Resumption { is_shared: true, ..on_san };
         let written = Some(Changes { is_written: true, cut_to: None });
         let cut = |size| Some(Changes { is_written: false, cut_to: Some(size) });

@@ -14,7 +14,6 @@ use siphasher::sip::SipHasher24;
 use super::BlockFile;
 use super::machine::Client;
 use super::redo_log::{LogLocation, RedoLog, nanoseconds};
-use crate::chain::effect::Changes;
 use crate::error::{Error, Kind, Result};
 use crate::file::attributes::read_value;
 use crate::file::listings::{self, CLIENTS_XATTR, Listing, numbers};
@@ -62,7 +61,10 @@ impl BlockFile {
             "the clients of the log do not change meanwhile"
         );
         let new = new_listing(self.volume.me(), &log.location, &log.clients_without(leaving))?;
-        let own = Listing { has_log: log.owns_file(), is_exclusive: !self.is_shared(), ..new };
+        let sees_all_writers =
+            !self.is_disk && self.volume.members.has_older_machines().await == Ok(false);
+        let (has_log, is_exclusive) = (log.owns_file(), !self.is_shared());
+        let own = Listing { has_log, is_exclusive, sees_all_writers, ..new };
         edit_listings(&self.volume, self.id, async |all| self.merge(all, own.clone()).await)
             .await?;
         log.set_listed();
@@ -130,8 +132,8 @@ fn new_listing(host: Holder, log: &LogLocation, clients: &[Client]) -> Result<Li
     processes.sort_unstable();
     processes.dedup();
     let (key, failed_flushes) = (log_key(log)?, log.machine.failed_flushes());
-    let changes = Changes::default();
-    Ok(Listing { host, key, has_log: true, is_exclusive: true, failed_flushes, changes, processes })
+    let logged = Listing { has_log: true, is_exclusive: true, ..Listing::default() };
+    Ok(Listing { host, key, failed_flushes, processes, ..logged })
 }
 
 /// Gives the log of a daemon before 0.5.0 a listing, which sees the changes from now on.

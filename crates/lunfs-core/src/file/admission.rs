@@ -31,8 +31,9 @@ impl Files {
         self.locks.assert_guarded(file);
         let (nodes, inode) =
             (&HeldTree { store: &self.store, id: file }, self.inodes.current_ref(file));
-        let (mut state, damage) =
-            self.read_state(Subject { file, inode: &inode, nodes, snapshot }).await?;
+        let (mut state, damage) = self
+            .read_state_for(Subject { file, inode: &inode, nodes, snapshot }, Some(operation))
+            .await?;
         damage.filter(|_| !operation.tolerates_damage()).map_or(Ok(()), Err)?;
         let is_incomplete = |it: &Fact| it.condition == Condition::Incomplete;
         if operation.is_refused_by(Condition::Incomplete)

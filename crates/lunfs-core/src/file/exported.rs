@@ -18,6 +18,8 @@ pub(crate) const WRITE_BYTE: u64 = 101;
 pub(crate) const FILLING: u64 = 198;
 /// The byte that a daemon locks for a guest that has outlived the previous one.
 pub(crate) const AWAITED: u64 = 301;
+/// The byte that a daemon locks for a VM with a token.
+pub(crate) const VM_OPEN: u64 = 302;
 /// The first of the bytes that stand for snapshots, and their number.
 const PINS: u64 = 1 << 48;
 

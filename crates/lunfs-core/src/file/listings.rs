@@ -29,6 +29,8 @@ pub(crate) struct Listing {
     pub has_log: bool,
     /// One of their exports is not shared. Otherwise they expect other writers.
     pub is_exclusive: bool,
+    /// A plain file: when it was written, all other machines noted their changes.
+    pub sees_all_writers: bool,
     /// The flushes of the LUN that had failed on its machine before it started.
     pub failed_flushes: u64,
     /// Since it ended.
@@ -42,7 +44,8 @@ impl Listing {
         let Listing { host, key, failed_flushes, changes, .. } = *self;
         let flags = u64::from(self.has_log)
             | u64::from(self.is_exclusive) << 1
-            | u64::from(changes.is_written) << 2;
+            | u64::from(changes.is_written) << 2
+            | u64::from(self.sees_all_writers) << 3;
         let (cut_to, count) = (changes.cut_to.unwrap_or(u64::MAX), self.processes.len() as u64);
         [host.slot.0.into(), host.incarnation.0, key, flags, cut_to, failed_flushes, count]
             .into_iter()
@@ -60,6 +63,7 @@ impl Listing {
             key,
             has_log: flags & 1 != 0,
             is_exclusive: flags & 2 != 0,
+            sees_all_writers: flags & 8 != 0,
             failed_flushes,
             changes: Changes {
                 is_written: flags & 4 != 0,
@@ -142,13 +146,14 @@ mod tests {
             key: 77,
             has_log: true,
             is_exclusive: false,
+            sees_all_writers: true,
             failed_flushes: 2,
             changes: Changes { is_written: true, cut_to: Some(512) },
             processes: vec![[10, 11]],
         };
         let all = [listing, Listing { is_exclusive: true, ..Listing::default() }];
         let value = encode(&all);
-        assert_eq!(numbers(&value), [3, 4, 77, 5, 512, 2, 1, 10, 11, 0, 0, 0, 2, u64::MAX, 0, 0]);
+        assert_eq!(numbers(&value), [3, 4, 77, 13, 512, 2, 1, 10, 11, 0, 0, 0, 2, u64::MAX, 0, 0]);
         assert_eq!(decode(&value), all);
         assert_eq!(
             [&value[..71], &value[..127], &[0xff; 99]].map(|it| decode(it).len()),

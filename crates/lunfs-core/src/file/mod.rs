@@ -12,6 +12,7 @@
 //! | `exported` | the lock entries of exports, jobs and VMs |
 //! | `state`, `admission` | reading the state of a disk; admitting or refusing an operation |
 //! | `listings` | the clients of exports, and what has changed since their daemon ended |
+//! | `vms` | the tokens of VMs without image locks |
 //! | `orphans` | freeing orphans and adopting those of other slots |
 //! | `backlog` | when deleted files are freed |
 //! | `freeing` | the space that is yet to be freed, and the progress of that |
@@ -36,8 +37,10 @@ pub(crate) mod openers;
 mod orphans;
 pub(crate) mod privileges;
 pub(crate) mod state;
+pub(crate) mod vms;
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
 use lunfs_format::Superblock;
@@ -46,6 +49,7 @@ use tokio::sync::Mutex;
 use self::backlog::Backlog;
 use self::freeing::Freeing;
 use self::openers::deleted::DeletedFiles;
+use self::vms::Vm;
 use crate::base::Base;
 use crate::chain::Chains;
 use crate::data::DataPath;
@@ -88,6 +92,7 @@ pub struct Files {
     freeing: Freeing,
     /// The disks with a role that may be opened once.
     admitted: RefCell<Vec<FileId>>,
+    vms: RefCell<BTreeMap<FileId, Rc<Vm>>>,
 }
 
 impl Files {
@@ -118,6 +123,7 @@ impl Files {
             backlog: Backlog::default(),
             freeing: Freeing::default(),
             admitted: RefCell::default(),
+            vms: RefCell::default(),
         })
     }
 }

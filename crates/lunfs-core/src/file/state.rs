@@ -5,13 +5,13 @@ use lunfs_format::{Access, Holder, Inode, RangeLock, RangeMode};
 
 use super::Files;
 use super::attributes::{read_lock_entries, read_value};
-use super::exported::{AWAITED, FILLING, GIVES_UP, READ_BYTE, WRITE_BYTE};
+use super::exported::{AWAITED, FILLING, GIVES_UP, READ_BYTE, VM_OPEN, WRITE_BYTE};
 use super::exported::{is_of_daemon, is_pin, pin_of};
 use super::openers::read_opener_entries;
 use crate::chain::source::{SOURCE_XATTR, SourceMode};
 use crate::chain::user::SHARED_XATTR;
 use crate::data::thick::THICK_XATTR;
-use crate::disk_state::{Condition, DiskState, Fact, User};
+use crate::disk_state::{Condition, DiskState, Fact, Operation, User};
 use crate::error::{Error, Kind, Result};
 use crate::inode::handles::decode_openers;
 use crate::store::tree::NodeStore;
@@ -73,14 +73,23 @@ impl Files {
         &self,
         of: Subject<'_, impl NodeStore>,
     ) -> Result<(DiskState, Option<Error>)> {
+        self.read_state_for(of, None).await
+    }
+
+    /// The same for an operation. Only a start heeds the openers of a plain file.
+    pub(super) async fn read_state_for(
+        &self,
+        of: Subject<'_, impl NodeStore>,
+        operation: Option<Operation>,
+    ) -> Result<(DiskState, Option<Error>)> {
         let mut reading = Reading { files: self, of, state: DiskState::default(), damage: None };
         reading.add_inode();
-        let mut has_role = false;
-        if reading.of.inode.top.is_some() {
-            has_role = reading.add_attributes().await?;
+        let is_disk = reading.of.inode.top.is_some();
+        let has_role = is_disk && reading.add_attributes().await?;
+        reading.add_locks(has_role).await?;
+        if is_disk || operation == Some(Operation::Start) {
             reading.add_openers().await?;
         }
-        reading.add_locks(has_role).await?;
         Ok((reading.state, reading.damage))
     }
 }
@@ -152,12 +161,20 @@ impl<S: NodeStore> Reading<'_, S> {
         Ok(role.is_some())
     }
 
+    /// Follows `add_locks`: an export has its disk open even without a client.
     async fn add_openers(&mut self) -> Result<()> {
         let is_shared = self.attribute(SHARED_XATTR).await?.is_some();
         let entries = read_opener_entries(self.of.nodes, &self.of.inode.xattrs).await;
         for opener in decode_openers(&self.unless_damaged(entries)?) {
             if opener.access == Access::Write && self.files.is_remote_opener(self.of.file, &opener)
             {
+                let is_export = |it: &Fact| {
+                    it.condition == Condition::ExportedElsewhere
+                        && it.user.as_ref().is_some_and(|user| user.host == opener.host)
+                };
+                if !self.state.facts.iter().any(is_export) {
+                    self.add_user(Condition::OpenElsewhere, opener.host, 0);
+                }
                 self.add_user(Condition::OpenForWriting, opener.host, 0);
                 if is_shared {
                     self.add_user(Condition::SharedElsewhere, opener.host, 0);
@@ -189,6 +206,7 @@ impl<S: NodeStore> Reading<'_, S> {
                 },
                 FILLING => Condition::Creating,
                 AWAITED => Condition::GuestWaits,
+                VM_OPEN => Condition::VmOpen,
                 _ if has_role => Condition::Receiving,
                 _ if is_local => Condition::Exported,
                 _ => Condition::ExportedElsewhere,

@@ -18,7 +18,7 @@
 use lunfs_format::{LockCall, RangeLock, RangeMode};
 
 pub(crate) use crate::file::exported::EXPORT;
-use crate::file::exported::{AWAITED, FILLING, pin_of};
+use crate::file::exported::{AWAITED, FILLING, VM_OPEN, pin_of};
 
 /// Also set in the handle by versions that know the writer lock.
 const KNOWS_WRITER: u64 = 1 << 62;
@@ -92,6 +92,10 @@ pub fn ignores_writer_lock(lock: &RangeLock) -> bool {
     writable_export(lock).is_some() && lock.handle & KNOWS_WRITER == 0
 }
 
+pub(crate) fn is_writer_lock(lock: &RangeLock) -> bool {
+    lock.handle & EXPORT != 0 && covers(lock, WRITER)
+}
+
 /// Whether the lock says that its owner may write.
 pub(crate) fn may_write(lock: &RangeLock) -> bool {
     is_qemu_lock(lock) && covers(lock, USED + WRITE)
@@ -126,7 +130,8 @@ impl ImageUse {
     pub(crate) fn conflicts_with(&self, lock: &RangeLock) -> bool {
         let is_export = lock.handle & EXPORT != 0;
         if is_export || self.part != ImagePart::Permissions {
-            return is_export && self.part == ImagePart::Writer && covers(lock, WRITER);
+            let is_vm = self.part == ImagePart::Permissions && self.writes && lock.first == VM_OPEN;
+            return is_vm || self.part == ImagePart::Writer && is_writer_lock(lock);
         }
         if lock.mode == RangeMode::Write {
             return true;

@@ -11,12 +11,14 @@
 //! | `image` | locking an image for an export |
 //! | `image_rules` | QEMU's locking convention, without I/O |
 //! | `hand_over` | how a disk follows QEMU's locks from host to host |
+//! | `vm` | the same for VMs without locks |
 //!
 //! Invariants:
 //! - A table is read and changed only under the file's lock. A request completes before its change
 //!   commits: other hosts see the table only after a release (R6), or after recovering this host,
 //!   which invalidates all its entries.
-//! - Only a live host itself adds or removes its entries. Other hosts only mark waiters as granted.
+//! - Only a live host itself adds or removes its entries. Other hosts only mark waiters as granted,
+//!   and break the writer lock of a fenced VM.
 //! - This host's next update of a table removes its cancelled requests and closed owners' locks.
 
 mod hand_over;
@@ -24,6 +26,7 @@ mod image;
 pub(crate) mod image_rules;
 pub(crate) mod owners;
 pub(crate) mod table;
+mod vm;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -39,6 +42,7 @@ pub use self::image_rules::{ImagePart, ImageUse, ignores_writer_lock, writable_e
 use self::owners::{LockOwners, LockWaiter};
 pub use self::table::ClosedOwner;
 use self::table::RangeLocks;
+pub use self::vm::TPM_EXPECTED_MAX;
 use crate::base::Base;
 use crate::chain::Chains;
 use crate::device::Device;

@@ -399,22 +399,30 @@ fn deleting_a_file_reads_only_the_first_slots_and_waits_for_one_that_is_newly_da
 /// A fenced machine's redo log was replayed over what another machine had written to the file. And
 /// a restart was permitted under a shared disk, whose guest was then refused.
 #[test]
-fn without_a_user_only_guests_of_shared_exports_resume_as_foretold_before_the_restart() {
-    for (is_disk, is_shared) in [(false, false), (false, true), (true, false), (true, true)] {
+fn without_a_user_a_guest_resumes_only_if_other_writers_would_show_or_are_expected() {
+    for case in 0..16 {
+        let [is_disk, is_shared, had_older, has_older] = [1, 2, 4, 8].map(|bit| case & bit != 0);
         with_san(async move |san| {
             let (host, on) = (san.host(1).await, exports::machine(1));
+            let other = san.host(if had_older { super::fixture::OLDER } else { 2 }).await;
+            let is_safe = is_shared || !is_disk && !had_older;
             let id =
                 if is_disk { disks::disk(&host, "d", 1 << 20).await } else { host.create().await };
             assert_eq!(host.disks.set_shared(id, true).await.is_ok(), is_disk);
             let export = Export::new(&host.volume, &on, id, is_shared).await;
             assert!(export.admits(1).await);
             let foretold = export.file.refusal_after_restart().await;
-            assert_eq!(foretold, Ok((!is_shared).then_some(Refusal::Unprotected)));
+            assert_eq!(foretold, Ok((!is_safe).then_some(Refusal::Unprotected)));
+            if !had_older && has_older {
+                san.host(super::fixture::OLDER).await;
+            } else if !has_older {
+                other.leave().await;
+            }
             host.leave().await;
             drop(export);
             let next = host.machine.mount().await.expect("mount");
             let export = Export::new(&next.volume, &on, id, is_shared).await;
-            assert_eq!(export.admits(1).await, is_shared);
+            assert_eq!(export.admits(1).await, is_shared || is_safe && !has_older, "{case}");
         });
     }
 }

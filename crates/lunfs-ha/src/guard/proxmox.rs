@@ -15,6 +15,11 @@ use crate::ticket::{Order, Target, Ticket};
 /// The PID files of qemu-server.
 const RUNNING: &str = "/var/run/qemu-server";
 
+/// Whether this machine has the HA of Proxmox VE, which needs the watchdog for itself.
+pub fn is_installed() -> bool {
+    Path::new("/usr/sbin/pve-ha-lrm").exists()
+}
+
 /// Begins or ends the guarding of the VMs with disks in `images`. May be repeated.
 pub fn watch(site: &Site, images: &Path, is_on: bool) -> Result<()> {
     let target = Target::Proxmox(images.into());

@@ -88,7 +88,8 @@ pub(super) fn is_open_to_group(request: &Request) -> bool {
         | Request::CreateDisk { .. }
         | Request::AdoptDisk { .. }
         | Request::Serial { .. }
-        | Request::ShareDisk { .. }
+        | Request::AnnounceVm { .. }
+            | Request::ShareDisk { .. }
         | Request::MarkDirectory { .. }
         | Request::ResizeDisk { .. }
         | Request::DeleteDisk { .. }

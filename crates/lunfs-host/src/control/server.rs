@@ -306,6 +306,9 @@ impl Server {
             Request::Serial { path, change } => {
                 respond::<request::Serial>(self.serial(&path, change.as_deref()).await)
             }
+            Request::AnnounceVm { path, occasion, tpm } => {
+                respond::<request::AnnounceVm>(self.announce_vm(&path, occasion, tpm).await)
+            }
             Request::ShareDisk { path, shared } => {
                 respond::<request::ShareDisk>(self.share_disk(&path, shared).await)
             }
@@ -381,6 +384,7 @@ impl Server {
                 mount_id,
                 incoming,
                 managed,
+                tpm,
             } => {
                 let order = ExportOptions {
                     protocol,
@@ -394,6 +398,7 @@ impl Server {
                     raw,
                     incoming,
                     managed,
+                    tpm,
                     owner: Owner { uid: uid.unwrap_or(owner.uid), gid: gid.unwrap_or(owner.gid) },
                     mode: mode.unwrap_or(0o600),
                     through: self.mount_with(mount_id),
@@ -419,9 +424,11 @@ impl Server {
             Request::Extents { inode, since, from } => {
                 respond::<request::Extents>(self.extents(inode, since, from).await)
             }
-            Request::StartTransfer { kind, path, fills, pid } => respond::<request::StartTransfer>(
-                self.start_transfer((kind, path), fills, pid).await,
-            ),
+            Request::StartTransfer { kind, path, fills, repeats, pid } => {
+                respond::<request::StartTransfer>(
+                    self.start_transfer((kind, path), (fills, repeats), pid).await,
+                )
+            }
             Request::ReportTransfer { id, progress, ending } => respond::<request::ReportTransfer>(
                 self.report_transfer(&id, progress, ending).await,
             ),

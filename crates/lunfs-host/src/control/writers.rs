@@ -2,12 +2,34 @@
 
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::Done;
+use lunfs_api::request;
+use lunfs_core::token::Occasion;
 use lunfs_core::{DISKS_XATTR, FileKind};
 
 use super::error::{Outcome, RequestError};
 use super::server::Server;
 
 impl Server {
+    pub(super) async fn announce_vm(
+        &self,
+        path: &str,
+        occasion: Option<request::Occasion>,
+        is_tpm: bool,
+    ) -> Outcome<Done> {
+        let (locks, file) = (&self.volume.file_locks, self.find_regular(path).await?);
+        let occasion = match occasion {
+            Some(request::Occasion::Start) => Occasion::Start,
+            Some(request::Occasion::Incoming) => Occasion::Incoming,
+            Some(request::Occasion::Running) => Occasion::Running,
+            None => {
+                locks.withdraw_vm(file);
+                return Ok(Done);
+            }
+        };
+        locks.announce_vm(file, occasion, is_tpm).await.map_err(|e| self.with_context(path, e))?;
+        Ok(Done)
+    }
+
     pub(super) async fn share_disk(&self, path: &str, is_shared: bool) -> Outcome<Done> {
         let disk = self.find_disk(path).await?.id;
         // This changes the ctime without the kernel's knowledge.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use lunfs_core::export::list_older_log;
 use lunfs_core::export::redo_log::WaitingVm;
-use lunfs_core::range_lock::{ImagePart, ImageUse};
+use lunfs_core::range_lock::{ImagePart, ImageUse, is_of_daemon};
 use lunfs_core::{FileId, Volume};
 use tokio::sync::oneshot;
 use tokio::task;
@@ -83,7 +83,8 @@ impl HeldFiles {
         let others = self.volume.file_locks.lock_image(file, &using).await;
         drop(is_locked);
         match others {
-            Ok(others) if others.is_empty() => {
+            // The marker of its destination keeps other writers away, too.
+            Ok(others) if others.iter().all(is_of_daemon) => {
                 tracing::info!(
                     event = "export",
                     "the file at {} is locked for {}, whose daemon died: export the file to it \

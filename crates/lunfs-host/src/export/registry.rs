@@ -96,6 +96,8 @@ pub(crate) struct ExportOptions {
     pub incoming: bool,
     /// A file export that ends when it is unused.
     pub managed: bool,
+    /// A file export can be mapped, and does not shrink.
+    pub tpm: bool,
     pub owner: Owner,
     /// Permission bits of the socket.
     pub mode: u32,

@@ -32,7 +32,7 @@ impl Server {
             // The kernel then copies through the page cache.
             return Err(Errno::XDEV);
         }
-        self.volume.files.clear_privileges(target, writer).await.or_errno()?;
+        self.prepare_change(target, writer).await?;
         let range = (to.1, len.min(size.saturating_sub(from.1)));
         let copying = self.copy_direct((source, from.1), (target, to.1), len);
         let copied = self.open_files.write_direct(target, range, copying).await?;

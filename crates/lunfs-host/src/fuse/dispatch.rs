@@ -159,7 +159,7 @@ impl Context<'_> {
             }
             Operation::Removexattr { name } => server.remove_xattr(node, name).await.map(empty),
             Operation::Open { flags } => server
-                .open(node, flags)
+                .open_as(self.recipient.thread, node, flags)
                 .await
                 .map(|(handle, mode)| encode::opened(handle, open_flags(mode))),
             Operation::Opendir => {

@@ -28,6 +28,7 @@ use crate::fuse_wire::request::WriteKind;
 use crate::fuse_wire::translate::{MODE_BITS, OrErrno};
 use crate::lun::UringLun;
 use crate::sys::clock::{HostClock, boottime};
+use crate::sys::identity::process_of;
 
 /// How long after a failed write the kernel's truncate is expected. The kernel sends it at once,
 /// and allows no local change of the file in between.
@@ -62,6 +63,10 @@ struct ImplicitTruncate {
     /// The handle of that write.
     handle: u64,
     until: Instant,
+}
+
+fn access_of(flags: i32) -> Access {
+    if flags & libc::O_ACCMODE == libc::O_RDONLY { Access::Read } else { Access::Write }
 }
 
 impl Server {
@@ -282,7 +287,10 @@ impl Server {
         }
         let has_size = set.size.is_some();
         if has_size {
-            self.volume.files.clear_privileges(file, writer).await.or_errno()?;
+            match handle {
+                Some(_) => self.prepare_change(file, writer).await?,
+                None => self.volume.files.clear_privileges(file, writer).await.or_errno()?,
+            }
             // The kernel also sends a mode, but has not cleared every bit that must go.
             let gid = self.volume.files.getattr(file).await.or_errno()?.gid;
             set.mode = set.mode.map(|mode| writer.mode_after_write(mode, gid));
@@ -302,11 +310,10 @@ impl Server {
     /// `flags` are those of open(2).
     pub async fn open(&self, node: u64, flags: i32) -> FuseResult<(u64, HandleMode)> {
         let file = self.file(node)?;
-        let is_read = flags & libc::O_ACCMODE == libc::O_RDONLY;
-        let access = if is_read { Access::Read } else { Access::Write };
+        let access = access_of(flags);
         let sharing = self.volume.files.open(file, access).await.or_errno()?;
         // Its current state may be half of two snapshots.
-        if is_read
+        if access == Access::Read
             && self.nodes.borrow().is_disk(node)
             && self.volume.files.admit_reader(file).await.is_err_and(|e| e.refusal.is_some())
         {
@@ -314,6 +321,28 @@ impl Server {
             return Err(Errno::BUSY);
         }
         Ok(self.opened((file, node), access, flags, sharing))
+    }
+
+    /// The same for a file that may have a VM.
+    pub async fn open_as(
+        &self,
+        thread: u32,
+        node: u64,
+        flags: i32,
+    ) -> FuseResult<(u64, HandleMode)> {
+        let (file, (handle, mode)) = (self.file(node)?, self.open(node, flags).await?);
+        let (locks, pid) = (&self.volume.file_locks, || process_of(thread).unwrap_or(0));
+        let admitted = locks.open_for_process((file, handle), access_of(flags), &pid).await;
+        if admitted.is_err() {
+            self.close(handle).await;
+        }
+        admitted.or_errno().map(|()| (handle, mode))
+    }
+
+    /// Precedes a change through a handle.
+    pub(super) async fn prepare_change(&self, file: FileId, writer: Writer) -> FuseResult<()> {
+        self.volume.file_locks.redeem_token(file).await.or_errno()?;
+        self.volume.files.clear_privileges(file, writer).await.or_errno()
     }
 
     /// Creates a handle for a file that is already open in the volume.
@@ -358,6 +387,7 @@ impl Server {
             }
             self.volume.files.close(file, access);
             self.volume.file_locks.unlock_on_close(file, ClosedOwner::Handle(handle)).await;
+            self.volume.file_locks.close_for_process(file, handle).await;
         }
     }
 
@@ -447,7 +477,7 @@ impl Server {
         kind: WriteKind,
     ) -> FuseResult<u64> {
         if let Some(writer) = kind.writer {
-            self.volume.files.clear_privileges(file, writer).await.or_errno()?;
+            self.prepare_change(file, writer).await?;
         }
         if kind.append {
             at = self.volume.data.append(file, data.into()).await.or_errno()?;
@@ -472,7 +502,7 @@ impl Server {
         writer: Writer,
     ) -> FuseResult<()> {
         let file = self.file_of(0, Some(handle))?;
-        self.volume.files.clear_privileges(file, writer).await.or_errno()?;
+        self.prepare_change(file, writer).await?;
         let change = async { self.volume.data.fallocate(file, at, len, mode).await.or_errno() };
         match mode {
             Fallocate::Allocate { .. } => change.await?,

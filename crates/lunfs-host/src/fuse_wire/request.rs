@@ -417,6 +417,13 @@ fn handle_operation(
             match opcode {
                 op::READ => {
                     let fills_pages = d.u32()? & READ_LOCKOWNER == 0;
+                    // QEMU probes with this read. If it succeeded, QEMU would assume sectors of
+                    // 4096 bytes, and refuse a size that is no multiple of that.
+                    if (at, len) == (0, 1)
+                        && d.u64().and(d.u32())?.cast_signed() & libc::O_DIRECT != 0
+                    {
+                        return Some(Err(Errno::INVAL));
+                    }
                     Operation::Read { handle, at, len, fills_pages }
                 }
                 _ => Operation::Readdir {

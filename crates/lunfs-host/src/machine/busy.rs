@@ -69,6 +69,11 @@ impl Busy {
         Busy { in_daemon, ..self }
     }
 
+    /// Takes some processes out, and returns their IDs.
+    pub fn extract_users(&mut self, is_wanted: impl Fn(&User) -> bool) -> Vec<u32> {
+        self.users.extract_if(.., |user| is_wanted(user)).map(|user| user.pid).collect()
+    }
+
     /// Whether the scan found nothing.
     pub fn is_empty(&self) -> bool {
         *self == Busy::default()

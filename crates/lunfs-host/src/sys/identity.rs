@@ -36,7 +36,7 @@ pub fn identity(has_parent: bool) -> Result<Identity> {
     let boot = boot_id()?;
     let id = fs::read_to_string(MACHINE_ID).unwrap_or_default();
     Ok(Identity {
-        run: random_bytes(),
+        run: lunfs_format::Heartbeat::new_run(random_bytes()),
         boot,
         machine: machine(&id, &hardware(), boot),
         machine_id: machine_id(&id).unwrap_or(boot),
@@ -62,6 +62,11 @@ fn status_field(id: impl std::fmt::Display, name: &str) -> Option<String> {
 /// The process of a thread.
 pub(crate) fn process_of(thread: u32) -> Option<u32> {
     status_field(thread, "Tgid:")?.parse().ok()
+}
+
+/// The parent of a process.
+pub fn parent_of(pid: u32) -> Option<u32> {
+    status_field(pid, "PPid:")?.parse().ok()
 }
 
 /// Whether a process is gone, has given up its memory, or was killed.

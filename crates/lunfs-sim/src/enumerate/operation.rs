@@ -411,6 +411,10 @@ mod tests {
     const OTHERS: &[&str] = &[
         "archive",
         "create_from_source",
+        "announce_vm",
+        "open_for_process",
+        "close_for_process",
+        "redeem_token",
         "give_up_source",
         "redescribe",
         "serve_sources",

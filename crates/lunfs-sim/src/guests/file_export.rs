@@ -46,7 +46,7 @@ fn lock_of(vm: &Vm, byte: u64) -> RangeRequest {
 async fn activate(handles: &Handles<'_>, vm: &Vm) -> Result<()> {
     let id = handle_id(vm.client.pid);
     if handles.store.table().borrow().handles.is_empty() {
-        handles.open(id, Some(vm.client)).await?;
+        handles.open(id, Some(vm.client), lunfs_format::Access::Write).await?;
     }
     for byte in BYTES {
         handles.lock(&lock_of(vm, byte)).await?;

@@ -52,9 +52,12 @@ enum Single {
         #[arg(long, value_name = "FILE")]
         at: Option<PathBuf>,
         /// For VM managers: end after two minutes without a client, and refuse where the file on
-        /// the mount serves better (plain files, shared disks, Linux before 6.9)
+        /// the mount serves better (a shared disk without --shared, Linux before 6.9)
         #[arg(long)]
         managed: bool,
+        /// For the state of swtpm: allow shared mappings, and keep a disk from shrinking
+        #[arg(long)]
+        tpm: bool,
     },
     /// Export over NBD on a Unix socket
     Nbd {
@@ -196,6 +199,7 @@ impl Single {
             mount_id: Some(mount.id),
             incoming: matches!(self, Single::Nbd { incoming: true, .. }),
             managed: matches!(self, Single::File { managed: true, .. }),
+            tpm: matches!(self, Single::File { tpm: true, .. }),
         };
         let new = location::call(&mount, request)?;
         match self {

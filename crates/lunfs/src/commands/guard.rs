@@ -21,9 +21,10 @@ static STOP: AtomicBool = AtomicBool::new(false);
 /// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
-    /// Reset the machine through this device if the guard hangs; `none` for no watchdog
-    #[arg(long, value_name = "DEVICE", default_value = "/dev/watchdog")]
-    watchdog: PathBuf,
+    /// Reset the machine through this device if the guard hangs; `none` for no watchdog [default:
+    /// /dev/watchdog; none on Proxmox VE]
+    #[arg(long, value_name = "DEVICE")]
+    watchdog: Option<PathBuf>,
     /// Exit when there is nothing to guard
     #[arg(long)]
     on_demand: bool,
@@ -112,7 +113,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         guard::proxmox::watch(&site_of(images)?, images, !options.off)?;
         return Ok(ExitCode::SUCCESS);
     }
-    let (watchdog, is_on_demand) = (&*options.watchdog, options.on_demand);
+    let default = Path::new(if guard::proxmox::is_installed() { "none" } else { "/dev/watchdog" });
+    let (watchdog, is_on_demand) =
+        (options.watchdog.as_deref().unwrap_or(default), options.on_demand);
     let stop = begin_service("guard", !is_on_demand)?;
     guard::run(&guard::Options { watchdog, is_on_demand, stop })?;
     Ok(ExitCode::SUCCESS)

@@ -150,7 +150,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 /// Two managers would start the same VM twice.
 fn ensure_no_proxmox() -> Result<()> {
     ensure!(
-        !std::path::Path::new("/usr/sbin/pve-ha-lrm").exists(),
+        !lunfs_ha::guard::proxmox::is_installed(),
         "this is Proxmox VE, whose own HA restarts VMs: use `ha-manager add`"
     );
     Ok(())

@@ -7,17 +7,20 @@
 //! - It fails only before a domain starts. A failure on `reconnect` would kill the domain.
 //! - It prints nothing on stdout, which libvirt would take for the domain's new XML.
 
-mod attachment;
 mod domain;
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};
+use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
+use lunfs_host::control;
 
-use crate::client::location;
+use self::domain::{Below, Source};
+use super::attach::attachment::{Attachment, Content};
+use super::attach::backing::{Backing, chain_of};
 use crate::output::out::errln;
 
 /// The arguments that libvirt gives to a hook.
@@ -68,7 +71,7 @@ pub fn xml(options: &Xml) -> Result<ExitCode> {
     let old = read_xml()?;
     let new = match options.undo {
         true => domain::with_mount(&old)?,
-        false => domain::with_exports(&old, location::is_disk)?,
+        false => domain::with_exports(&old, &Volumes)?,
     };
     if options.start {
         start_all(&new)?;
@@ -85,12 +88,51 @@ fn read_xml() -> Result<String> {
     io::read_to_string(io::stdin()).context("cannot read the XML on stdin")
 }
 
+struct Volumes;
+
+impl domain::Files for Volumes {
+    fn is_on_volume(&self, path: &str) -> bool {
+        control::containing_mount(Path::new(path)).is_ok_and(|mount| mount.is_some())
+    }
+
+    fn chain_of(&self, path: &str, content: Content) -> Result<Vec<Backing>> {
+        ensure!(Path::new(path).is_file(), "it does not exist yet");
+        if content == Content::Qcow2 { chain_of(path) } else { Ok(Vec::new()) }
+    }
+
+    fn warn(&self, path: &str, why: &str) {
+        errln!("{path} stays on the mount, and so prevents `lunfs restart`: {why}");
+    }
+}
+
 fn start_all(xml: &str) -> Result<()> {
-    domain::attachments(xml)?.iter().try_for_each(attachment::Attachment::start)
+    for Source { attachment, below } in domain::sources(xml)? {
+        attachment.start()?;
+        match below {
+            Below::Header => attachment.backing()?.iter().try_for_each(Attachment::start)?,
+            Below::Export(named) => ensure_backing_file(&attachment.disk, &named)?,
+            Below::Other => {}
+        }
+    }
+    Ok(())
+}
+
+/// libvirt prefers the XML to the header, so an image that was replaced or rebased since
+/// `libvirt-xml` would show another file's data.
+fn ensure_backing_file(image: &str, named: &str) -> Result<()> {
+    let real = |path: &str| Path::new(path).canonicalize().ok();
+    let own = chain_of(image)?.into_iter().next().map(|it| it.path);
+    ensure!(
+        own.as_deref().is_some_and(|own| real(own) == real(named)),
+        "the domain gives {image} the backing file {named}, but the image names {}: remove its \
+         <backingStore>, and run `lunfs libvirt-xml` again",
+        own.as_deref().unwrap_or("none")
+    );
+    Ok(())
 }
 
 fn end_all(xml: &str) -> Result<()> {
-    for attachment in domain::attachments(xml)? {
+    for Source { attachment, .. } in domain::sources(xml)? {
         attachment.end().unwrap_or_else(|e| errln!("{e:#}"));
     }
     Ok(())

@@ -1,6 +1,7 @@
 //! One module for each subcommand. A new one also gets a variant of `Command`, and its output a
 //! section in `schema.txt`.
 
+mod attach;
 mod backup;
 mod check;
 mod clone;
@@ -125,11 +126,14 @@ enum Command {
     Exports(exports::Options),
     /// Stop an export
     Unexport(unexport::Options),
-    /// Switch the disks of a libvirt domain to file exports
+    /// Prepare a file for a VM, and print the path to give it; for VM managers
+    Attach(attach::Attach),
+    /// Undo `attach` after the VM has stopped
+    Detach(attach::Detach),
+    /// Switch the files of a libvirt domain to file exports
     ///
-    /// Copies the XML of a domain or a disk from stdin to stdout. It switches each raw `<source
-    /// file=...>` that is a disk of a mounted volume, unless that is shareable, transient or has a
-    /// startup policy.
+    /// Copies the XML of a domain or a disk from stdin to stdout. It switches the raw and qcow2
+    /// images, UEFI variables and TPM state on mounted volumes, and names those that it cannot.
     LibvirtXml(libvirt::Xml),
     /// Start and end the file exports of a domain; called by libvirt
     #[command(hide = true)]
@@ -234,6 +238,8 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Export(options) => export::run(&options),
         Command::Exports(options) => exports::run(&options),
         Command::Unexport(options) => unexport::run(&options),
+        Command::Attach(options) => attach::attach(&options),
+        Command::Detach(options) => attach::detach(&options),
         Command::LibvirtXml(options) => libvirt::xml(&options),
         Command::LibvirtHook(options) => libvirt::hook(&options),
         Command::Metrics(options) => metrics::run(&options),

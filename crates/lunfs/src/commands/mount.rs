@@ -141,9 +141,22 @@ record! {
 
 /// A signal has asked this parent to unmount.
 static IS_TERMINATING: AtomicBool = AtomicBool::new(false);
+/// Its daemon has reported the mount.
+static WAS_MOUNTED: AtomicBool = AtomicBool::new(false);
 
 /// Mounts the volume. In the foreground, also waits until the mount ends.
 pub fn run(options: &Options) -> Result<ExitCode> {
+    let old = options.resume.then(succession::Offer::take).flatten();
+    let ended = mount(options);
+    let is_over = WAS_MOUNTED.load(Ordering::SeqCst) || IS_TERMINATING.load(Ordering::SeqCst);
+    if let Some(old) = old.filter(|_| !is_over) {
+        ended.as_ref().err().inspect(|why| tracing::error!(event = "restart", "{why:#}"));
+        succession::go_back(&old, options);
+    }
+    ended
+}
+
+fn mount(options: &Options) -> Result<ExitCode> {
     let wanted = MountOptions::parse(&options.options)?;
     if wanted.is_remount {
         return remount(options, &wanted);
@@ -278,6 +291,7 @@ fn run_parent(options: &Options) -> Result<ExitCode> {
     drop(opened);
     output.read_line(&mut ready)?;
     let was_mounted = ready.trim() == READY;
+    WAS_MOUNTED.store(was_mounted, Ordering::SeqCst);
     let mount = was_mounted.then(|| control::mount_at(&point).ok().flatten()).flatten();
     if was_mounted {
         let pipe = alive.as_fd().try_clone_to_owned()?;
@@ -323,7 +337,7 @@ fn run_parent(options: &Options) -> Result<ExitCode> {
         }
         let (dir, host, log) = (Some(point), Some(host), Some(log));
         let again = Options { source, dir, host, log, gone: Vec::new(), ..options.clone() };
-        return succession::execute_again(&program, &again);
+        return Ok(succession::execute_again(&program, &again));
     }
     if is_copy {
         // The slot exists only in memory, so no host waits for an exit record.

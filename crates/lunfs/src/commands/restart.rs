@@ -2,20 +2,21 @@
 
 mod older;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use lunfs_api::reply::{MountState, Restarted};
+use lunfs_api::reply::{Job, JobKind, MountState, Restarted};
 use lunfs_api::{record, request};
 use lunfs_host::Mount;
 use lunfs_host::control;
 use lunfs_host::daemon::seal;
-use lunfs_host::sys::text::encode;
+use lunfs_host::sys::text::{decode, encode};
 
 use crate::client::{location, version};
+use crate::commands::mount::succession::Offer;
 use crate::error::CouldNotRun;
 use crate::output::out::{self, errln, outln};
 use crate::runtime::poll;
@@ -97,8 +98,17 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     Ok(status)
 }
 
-/// Returns the daemon's state and its reply once it has left, or `None` if it is current.
-fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<(MountState, Restarted)>> {
+/// A daemon that has left.
+struct Left {
+    old: MountState,
+    reply: Restarted,
+    offer: Option<Offer>,
+    /// The jobs that it had.
+    jobs: Vec<Job>,
+}
+
+/// Returns once the daemon has left, or `None` if it is current.
+fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<Left>> {
     // A daemon that does not know the key is older than this command.
     let old = location::call(mount, request::Info)?.mount;
     if options.dir.is_none() && old.program_replaced == Some(false) {
@@ -110,13 +120,19 @@ fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<(MountState, Re
     if old.daemon_version.as_deref().is_some_and(older::keeps_entries) {
         older::empty_redo_logs(mount)?;
     }
+    // Its process is invisible from another PID namespace.
+    let offer = Offer::of(old.pid).ok();
+    let jobs = location::call(mount, request::Jobs).unwrap_or_default();
     let request = request::Restart { assume_reconnect: options.assume_reconnect };
     let reply = location::call(mount, request).map_err(|e| e.context("cannot restart"))?;
-    Ok(Some((old, reply)))
+    Ok(Some(Left { old, reply, offer, jobs }))
 }
 
 /// Returns the state of the new daemon once it has restored the exports.
-fn wait_for_successor(mount: &Mount, (old, reply): &(MountState, Restarted)) -> Result<MountState> {
+fn wait_for_successor(
+    mount: &Mount,
+    Left { old, reply, offer, jobs }: &Left,
+) -> Result<MountState> {
     let Some((mount, new)) = poll(MOUNT_TIMEOUT, || successor(mount, old)) else {
         bail!(CouldNotRun(format!(
             "no new daemon has mounted {} within {} s; its log shows why. All data is durable, \
@@ -135,7 +151,24 @@ fn wait_for_successor(mount: &Mount, (old, reply): &(MountState, Restarted)) -> 
     }
     // The daemon answers a moment before it has cleaned up.
     poll(EXPORTS_TIMEOUT, || (!seal::is_sealed(&mount.point)).then_some(()));
+    let fills = jobs.iter().filter(|job| job.kind == JobKind::Fill && !job.has_ended());
+    for disk in fills.filter_map(|job| job.path.as_ref()) {
+        continue_fill(disk).unwrap_or_else(|why| errln!("the fill of {disk} waits: {why:#}"));
+    }
+    if new.program_replaced == Some(true) && offer.as_ref().is_some_and(|it| it.is_run_by(new.pid))
+    {
+        bail!(
+            "the new program cannot mount {}, so the old one has taken over again; its log shows \
+             why. VMs go on",
+            mount.point.display()
+        );
+    }
     Ok(new)
+}
+
+fn continue_fill(disk: &str) -> Result<()> {
+    let (mount, path) = location::file_to_change(Path::new(&decode(disk)))?;
+    location::call(&mount, request::StartFill { path, source: None, lifts_rate: false }).map(drop)
 }
 
 /// Waits until `missing` is empty or has not shrunk for `patience`, and returns what is left.

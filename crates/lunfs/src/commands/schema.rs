@@ -13,9 +13,9 @@ use lunfs_api::schema::Key;
 use lunfs_api::{record, reply};
 
 use crate::commands::{
-    Arguments, check, demo, df, diff, disk, export, exports, fence, format, ha, hooks, hosts, info,
-    inspect, job, locks, metrics, mount, probe, restart, schema, snapshot, status, transfer, ui,
-    unexport, unmount,
+    Arguments, attach, check, demo, df, diff, disk, export, exports, fence, format, ha, hooks,
+    hosts, info, inspect, job, locks, metrics, mount, probe, restart, schema, snapshot, status,
+    transfer, ui, unexport, unmount,
 };
 use crate::error::CouldNotRun;
 use crate::output::out::{self, outln};
@@ -77,6 +77,7 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     transfer::Output,
     ui::Output,
     unexport::Output,
+    attach::Output,
     unmount::Output,
 ];
 
@@ -253,6 +254,7 @@ mod tests {
         ("archive", "another program has the option; docs/instant.md has its keys"),
         ("backup", "another program has the option; docs/backup.md has its keys"),
         ("daemon", "hidden; it runs as long as its mount, and its log is JSON"),
+        ("detach", "it prints nothing"),
         ("generate", "hidden; it writes files for the package"),
         ("guard", "hidden; it runs as long as its locks, and its log is JSON"),
         ("ha agent", "it runs as a service, and its log is JSON"),

@@ -92,3 +92,17 @@ fn a_backup_and_a_prune_exclude_each_other() {
     ));
     site.ok("restic dump latest $PWD/a/d | cmp - a/d");
 }
+
+#[test_needs(fuse, restic)]
+fn a_backup_makes_way_for_a_restart_and_completes_with_the_next_daemon() {
+    let site = Site::new("restart");
+    site.ok("lunfs backup init; lunfs disk create a/d --size 64M; put a/d 0 8192");
+    let mut command = site.shell("lunfs backup create a/d --rate 4M 2>said");
+    let mut backup = command.spawn().unwrap();
+    wait_until("the job", || site.ok("lunfs job list a --json").contains("running"));
+    site.refused("exec 3<a/d; lunfs restart a", "it would interrupt");
+    site.ok("lunfs restart a");
+    assert!(backup.wait().unwrap().success(), "{}", site.ok("cat said"));
+    site.ok("restic dump latest $PWD/a/d | cmp - a/d; restic check");
+    assert_eq!(site.ok("lunfs snapshot list a/d | grep -c lunfs-backup; ls a"), "1\nd");
+}

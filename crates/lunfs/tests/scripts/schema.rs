@@ -333,6 +333,7 @@ fn run_export_commands(all: &mut Comparison<'_>) {
         "unexport d",
         "export file a/d --at d",
         "unexport d",
+        "attach a/d --no-export",
         "export vhost-user-blk a/d --socket d",
         "exports",
         "unexport a/d",

@@ -68,6 +68,8 @@ pub enum Action {
     ReadBlocks,
     /// For each line that is entered, write a new block of each disk
     WriteOnRequest,
+    /// Report the number in the TPM, and count it up in the background
+    CountInTpm,
 }
 
 /// The layout of records on the disk.
@@ -124,6 +126,7 @@ fn act(action: Action, options: &Options) -> Result<()> {
         Action::WriteBlocks => workers::run(tagged_disk(options.seed)?.writers()?),
         Action::ReadBlocks => workers::run(tagged_disk(options.seed)?.readers()?),
         Action::WriteOnRequest => pause::write_on_request(),
+        Action::CountInTpm => super::tpm::count(),
     }
 }
 

@@ -111,7 +111,7 @@ impl Migrations {
         if round > 0 {
             qemu.args(["-incoming", &format!("exec:cat '{}'", self.state.display())]);
         }
-        let mut vm = Vm::spawn(qemu, &self.fixture.log(round, "a"), &self.host)?;
+        let mut vm = Vm::spawn(qemu, &self.fixture.log(round, "a"), Some(&self.host))?;
         if round == 0 {
             vm.wait_for_line("disk of", BOOT_LIMIT)?;
         }

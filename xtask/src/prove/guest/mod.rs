@@ -17,6 +17,7 @@ pub mod migration;
 pub mod moves;
 mod records;
 pub mod restarts;
+mod tpm;
 pub mod vm;
 pub mod workers;
 

@@ -124,7 +124,7 @@ impl Disk {
 impl Vm {
     /// Starts a VM in the process group of `host`. `init` holds the arguments of the guest's init.
     pub fn start(boot: &Boot, disk: &Disk, host: &Host, init: &str) -> Result<Vm> {
-        Vm::spawn(Vm::command(boot, disk, init), &disk.log, host)
+        Vm::spawn(Vm::command(boot, disk, init), &disk.log, Some(host))
     }
 
     /// The command of [`Vm::start`], for a caller that adds options.
@@ -135,10 +135,10 @@ impl Vm {
     }
 
     /// Runs a [`Vm::command`] in the process group of `host` and copies its console to `log`.
-    pub fn spawn(mut command: Command, log: &Path, host: &Host) -> Result<Vm> {
+    pub fn spawn(mut command: Command, log: &Path, host: Option<&Host>) -> Result<Vm> {
         let errors = File::create(log.with_extension("stderr"))?;
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(errors);
-        host.add_to_group(&mut command);
+        host.iter().for_each(|host| host.add_to_group(&mut command));
         let mut qemu = command.spawn().context("cannot start qemu-system-x86_64")?;
         let output = qemu.stdout.take().context("stdout is piped")?;
         let (sender, console) = channel();

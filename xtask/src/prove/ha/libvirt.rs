@@ -14,7 +14,7 @@ use crate::prove::guest::vm;
 use crate::prove::world::World;
 use crate::prove::{Measurement, Params, wait_until, wait_within};
 use crate::vm::{BOOT_LIMIT, Boot, NO_TRACING};
-use crate::{packages, root};
+use crate::{packages, root, tools};
 
 /// The default of `--rounds`.
 pub const KILLS: u32 = 5;
@@ -33,7 +33,7 @@ mount -t overlay overlay -o lowerdir=/run/usr:$tree/usr:/usr /usr
 mount -t overlay overlay -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/work /etc
 for dir in /var/lib /var/log /var/cache; do mount -t tmpfs -o mode=755 tmpfs $dir; done
 cp -a $source/packaging/etc/libvirt /etc
-mkdir -p /run/lunfs-disks
+mkdir -p /run/lunfs-disks /var/lib/swtpm-localca
 ldconfig
 echo libvirt-qemu:x:64055:64055::/:/bin/false >>/etc/passwd
 printf 'libvirt-qemu:x:64055:\nkvm:x:64056:\n' >>/etc/group
@@ -43,6 +43,8 @@ printf '%s\n' 'auth_unix_rw = "none"' "host_uuid = \"$(cat /proc/sys/kernel/rand
 cat >/etc/libvirt/qemu.conf <<END
 user = "root"
 group = "root"
+swtpm_user = "root"
+swtpm_group = "root"
 security_driver = "none"
 dynamic_ownership = 0
 namespaces = []
@@ -61,6 +63,26 @@ mkdir /run/ds1/new; lunfs backup restore db --to /run/ds1/new
 sed '/<uuid>/d; s/<name>db/&2/' /run/ds1/new/db.xml | virsh define /dev/stdin
 virsh domblklist db2 | grep /run/ds1/new/db";
 
+/// A domain with each other kind of file outlives a daemon.
+const OTHER_FILES: &str = r#"d=/run/ds1; f=/usr/share/OVMF/OVMF
+qemu-img create -q -f qcow2 $d/base 8M; qemu-img create -q -f qcow2 -F qcow2 -b $d/base $d/top
+truncate -s 1M $d/iso
+virsh define /dev/stdin <<END
+<domain type='qemu'><name>other</name><memory unit='M'>128</memory><features><acpi/></features>
+<os><type machine='q35'>hvm</type><loader readonly='yes' type='pflash'>${f}_CODE_4M.fd</loader>
+<nvram template='${f}_VARS_4M.fd'>$d/vars</nvram></os><devices>
+<disk type='file'><driver type='qcow2' cache='none'/><source file='$d/top'/><target dev='vda'/>
+</disk><disk type='file' device='cdrom'><source file='$d/iso'/><target dev='sda' bus='sata'/></disk>
+<tpm><backend type='emulator' version='2.0' persistent_state='yes'>
+<source type='file' path='$d/tpm'/></backend></tpm></devices></domain>
+END
+virsh start other; virsh destroy other
+virsh dumpxml other | lunfs libvirt-xml | virsh define /dev/stdin
+virsh start other; lunfs restart $d
+virsh qemu-monitor-command other --hmp 'qemu-io -d virtio-disk0/virtio-backend "aio_write 0 4k"'
+virsh managedsave other; virsh start other; virsh destroy other; qemu-img check $d/top
+qemu-io -c 'read -P 0xcd 0 4k' $d/top"#;
+
 /// Runs the kills and the evacuation.
 pub fn run(params: &Params) -> Result<Measurement> {
     let tree = packages::unpack_from(SUITES, "libvirt", |lists| lists.with_dependencies(PACKAGES))?;
@@ -68,6 +90,8 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let images = vm::boot_images(&world, &[])?;
     world.format_image("2G")?;
     let mut machines = [boot(&world, "m1", &tree)?, boot(&world, "m2", &tree)?];
+    tools::install_uefi_and_tpm()?;
+    machines[0].run(OTHER_FILES)?;
     for (priority, name) in VMS.iter().rev().enumerate() {
         fs::write(world.path("domain.xml"), domain(&world, &images, name, params.seed))?;
         machines[0].run(&format!(

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result};
@@ -48,6 +48,14 @@ impl Machine {
         let script = format!("cd \"$0\"; PATH=/run/bin:/usr/sbin:/usr/bin\n{script}");
         sh.arg(self.init.id().to_string()).args(["sh", "-ec", &script]).arg(&self.dir);
         shell::output(sh.stdin(Stdio::null())).with_context(|| format!("on {}", self.name))
+    }
+
+    /// The same command on this machine.
+    pub fn enter(&self, command: &Command) -> Command {
+        let mut inside = shell::command("nsenter", ["--mount", "--uts", "--target"]);
+        inside.arg(self.init.id().to_string()).arg(command.get_program()).args(command.get_args());
+        inside.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        inside
     }
 
     /// Mounts the volume, in place of a dead mount.

@@ -1,7 +1,7 @@
 //! Scenarios of `lunfs ha`, on two machines that are mount namespaces.
 
 pub mod libvirt;
-mod machine;
+pub mod machine;
 pub mod tokens;
 
 use std::time::Duration;

@@ -19,7 +19,7 @@ mod resume;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use lunfs_format::{LockCall, RangeLock, RangeMode};
+use lunfs_format::{Access, LockCall, RangeLock, RangeMode};
 
 use super::machine::Client;
 use super::redo_log::nanoseconds;
@@ -27,14 +27,15 @@ use super::writer::is_taken;
 use super::{Attachment, BlockFile};
 use crate::error::{Error, Kind, Result};
 use crate::file::exported::WRITE_BYTE;
+use crate::file::vms::VmProcess;
 use crate::range_lock::image_rules::NO_WRITERS_BYTE;
 use crate::range_lock::owners::LockWaiter;
 use crate::range_lock::{ClosedOwner, RangeRequest};
+use crate::token::Token;
 use crate::types::{Boxed, Fallocate, SetAttr};
 
-/// Limits of one export, which bound its saved table.
-const HANDLES_MAX: usize = 64;
-const LOCKS_MAX: usize = 256;
+/// The handles and locks of one export together, which bounds its saved table.
+const ENTRIES_MAX: usize = 600;
 
 /// The ID of a handle, from a random number. Those of the mount count up from 1, and the locks of
 /// exports have higher bits.
@@ -64,13 +65,25 @@ pub struct HandleTable {
     pub writers: Vec<Option<Client>>,
     /// The file's modification time in nanoseconds, while a reader's lock excludes all writers.
     pub locked_mtime: Option<u64>,
+    /// The process that has a token.
+    pub vm: Option<VmProcess>,
+    /// The token that waits for its process.
+    pub expected: Option<Token>,
 }
 
 fn covers(lock: &RangeRequest, byte: u64) -> bool {
     lock.call == LockCall::Fcntl && (lock.first..=lock.last).contains(&byte)
 }
 
+fn pid_of(client: Option<Client>) -> u32 {
+    client.and_then(|it| it.pid.try_into().ok()).unwrap_or(0)
+}
+
 impl HandleTable {
+    fn is_full(&self) -> bool {
+        self.handles.len() + self.locks.len() >= ENTRIES_MAX
+    }
+
     fn write_locks_of(&self, client: Option<Client>) -> impl Iterator<Item = &RangeRequest> {
         let is_own = move |id| self.handles.get(id).is_some_and(|it| it.client == client);
         self.locks.iter().filter(move |lock| covers(lock, WRITE_BYTE) && is_own(&lock.handle))
@@ -147,6 +160,9 @@ impl Handles<'_> {
         };
         self.table().borrow_mut().locks = locks;
         self.table().borrow_mut().locked_mtime = mtime;
+        self.table().borrow_mut().vm = self.file.volume.files.vm_process(self.file.id);
+        let expected = self.file.volume.files.vm(self.file.id).filter(|vm| !vm.is_open());
+        self.table().borrow_mut().expected = expected.map(|vm| vm.token);
         self.store.save().await;
     }
 
@@ -161,17 +177,26 @@ impl Handles<'_> {
     }
 
     /// Adds a handle, which takes nothing from the disk's writer.
-    pub async fn open(&self, id: u64, client: Option<Client>) -> Result<()> {
+    pub async fn open(&self, id: u64, client: Option<Client>, access: Access) -> Result<()> {
         {
             let mut table = self.table().borrow_mut();
             if table.handles_of(client).any(|it| it.is_refused) {
                 return Err(Kind::Stale.into());
             }
-            if table.handles.len() >= HANDLES_MAX && !table.handles.contains_key(&id) {
-                return Err(Error::new(Kind::Busy, format!("it is open {HANDLES_MAX} times")));
+            if table.is_full() && !table.handles.contains_key(&id) {
+                let why = format!("it has {ENTRIES_MAX} handles and locks");
+                return Err(Error::new(Kind::Busy, why));
             }
-            table.handles.insert(id, Handle { client, may_write: false, is_refused: false });
         }
+        if self.file.access.is_some() {
+            // A source without a token opens its file again when its migration has failed.
+            let is_known = self.file.volume.files.vm(self.file.id).is_none()
+                && self.table().borrow_mut().handles_of(client).next().is_some();
+            let (access, pid) = (if is_known { Access::Read } else { access }, || pid_of(client));
+            self.file.volume.file_locks.open_for_process((self.file.id, id), access, &pid).await?;
+        }
+        let handle = Handle { client, may_write: false, is_refused: false };
+        self.table().borrow_mut().handles.insert(id, handle);
         self.save().await;
         Ok(())
     }
@@ -180,7 +205,7 @@ impl Handles<'_> {
     pub fn prepare_write(&self, id: u64) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
             self.ensure_writable()?;
-            self.take_disk(self.client_of(id)?).await?;
+            self.take_disk_to_write(self.client_of(id)?).await?;
             self.file.take_over().await?;
             self.table().borrow_mut().handles.entry(id).and_modify(|it| it.may_write = true);
             // Before the write: after a crash, only the table tells a lost log from none.
@@ -191,6 +216,14 @@ impl Handles<'_> {
 
     fn ensure_writable(&self) -> Result<()> {
         if self.file.refuses_writes() { Err(Kind::ReadOnly.into()) } else { Ok(()) }
+    }
+
+    async fn take_disk_to_write(&self, client: Option<Client>) -> Result<()> {
+        let BlockFile { volume, id, .. } = self.file;
+        if volume.files.vm_process(*id).is_some_and(|vm| vm.pid == pid_of(client)) {
+            volume.file_locks.redeem_token(*id).await?;
+        }
+        self.take_disk(client).await
     }
 
     async fn take_disk(&self, client: Option<Client>) -> Result<()> {
@@ -208,7 +241,7 @@ impl Handles<'_> {
             if self.table().borrow_mut().handles_of(client).any(|it| it.is_refused) {
                 return Err(Kind::Stale.into());
             }
-            self.take_disk(client).await?;
+            self.take_disk_to_write(client).await?;
             let resized = self.resize_durably(size).await;
             self.give_up_before(Release::Nothing).await?;
             resized
@@ -237,7 +270,7 @@ impl Handles<'_> {
     pub fn lock<'a>(&'a self, request: &'a RangeRequest) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             let client = self.client_of(request.handle)?;
-            if self.table().borrow().locks.len() >= LOCKS_MAX {
+            if self.table().borrow().is_full() {
                 return Err(Kind::NoLocks.into());
             }
             if covers(request, WRITE_BYTE) && request.first == request.last {
@@ -298,6 +331,7 @@ impl Handles<'_> {
             self.give_up_before(Release::Close(closed)).await?;
             self.file.volume.file_locks.unlock_on_close(self.file.id, closed).await;
             if let ClosedOwner::Handle(id) = closed {
+                self.file.volume.file_locks.close_for_process(self.file.id, id).await;
                 self.table().borrow_mut().handles.remove(&id);
             }
             self.save().await;

@@ -5,7 +5,7 @@
 
 use lunfs_format::RangeLock;
 
-use super::{Handles, Release, covers};
+use super::{Handles, Release, covers, pid_of};
 use crate::disk_state::Operation;
 use crate::error::{Error, Kind, Result};
 use crate::export::Attachment;
@@ -20,6 +20,10 @@ impl Handles<'_> {
     /// Precedes all other calls. After an error, requests must wait for another attempt.
     pub fn resume(&self) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
+            let (volume, expected) = (&self.file.volume, self.table().borrow().expected);
+            if let Some(token) = expected.filter(|_| volume.files.vm(self.file.id).is_none()) {
+                volume.file_locks.expect_vm(self.file.id, token);
+            }
             let mut clients = Vec::new();
             for handle in self.table().borrow().handles.values().filter(|it| !it.is_refused) {
                 clients.extend((!clients.contains(&handle.client)).then_some(handle.client));
@@ -36,6 +40,14 @@ impl Handles<'_> {
 
     /// Returns why the process is refused, if so.
     async fn resume_process(&self, client: Option<Client>) -> Result<Option<String>> {
+        let vm = self.table().borrow().vm.filter(|vm| vm.pid == pid_of(client));
+        if let Some(vm) = vm {
+            let resuming =
+                self.file.volume.file_locks.resume_vm(self.file.id, vm, self.ids_of(client));
+            if let Some(why) = resuming.await? {
+                return Ok(Some(why));
+            }
+        }
         let (locks, others) = self.locks_of(client).await?;
         let holds = |byte| locks.iter().any(|lock| covers(lock, byte));
         let is_writer = self.table().borrow().writers.contains(&client);
@@ -109,10 +121,15 @@ impl Handles<'_> {
         if self.file.admitted.borrow().contains(&client) {
             self.file.exit(client).await;
         }
-        let handles = self.table().borrow().handles.clone();
-        for (id, _) in handles.into_iter().filter(|(_, handle)| handle.client == client) {
-            let closed = ClosedOwner::Handle(id);
-            self.file.volume.file_locks.unlock_on_close(self.file.id, closed).await;
+        let locks = &self.file.volume.file_locks;
+        for id in self.ids_of(client) {
+            locks.unlock_on_close(self.file.id, ClosedOwner::Handle(id)).await;
+            locks.close_for_process(self.file.id, id).await;
         }
+    }
+
+    fn ids_of(&self, client: Option<Client>) -> Vec<u64> {
+        let table = self.table().borrow();
+        table.handles.iter().filter(|(_, it)| it.client == client).map(|(id, _)| *id).collect()
     }
 }

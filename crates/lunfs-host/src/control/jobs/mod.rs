@@ -32,6 +32,7 @@ use std::time::Duration;
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::{Job, JobKind, JobState};
 use lunfs_api::request::PARTIAL_SUFFIX;
+use lunfs_api::transfer::MAKING_WAY;
 use lunfs_api::watch::JobCount;
 use lunfs_core::Progress;
 use tokio::sync::Notify;
@@ -97,18 +98,22 @@ struct Entry {
 struct Running {
     progress: Rc<Progress>,
     keeps_mount_busy: bool,
+    /// The process of a backup, which can begin again after a restart.
+    repeated_by: Cell<Option<u32>>,
+    makes_way: Cell<bool>,
 }
 
 impl Entry {
     fn job(&self) -> Job {
         let job = self.saved.job.clone();
-        let Some(Running { progress, .. }) = &self.running else { return job };
+        let Some(Running { progress, makes_way, .. }) = &self.running else { return job };
         let (done, total) = progress.bytes();
         let state = match progress.ensure_not_cancelled() {
             Ok(()) => JobState::Running,
             Err(_) => JobState::Cancelling,
         };
-        Job { state, step: progress.step().into(), done, total, ..job }
+        let step = if makes_way.get() { MAKING_WAY } else { progress.step() };
+        Job { state, step: step.into(), done, total, ..job }
     }
 }
 
@@ -166,7 +171,8 @@ impl Jobs {
         };
         let saved = Saved { job, below_mount: path, if_lost };
         let lock = self.files.save(&saved);
-        let running = Running { progress, keeps_mount_busy };
+        let (repeated_by, makes_way) = Default::default();
+        let running = Running { progress, keeps_mount_busy, repeated_by, makes_way };
         let entry = Entry { saved, running: Some(running), lock };
         let job = entry.job();
         self.entries.borrow_mut().push(entry);
@@ -265,9 +271,40 @@ impl Jobs {
 
     /// Descriptions of the jobs that keep the mount busy.
     pub fn in_use(&self) -> Vec<String> {
+        self.describe(|job| job.keeps_mount_busy)
+    }
+
+    /// The same without those that can make way for a restart.
+    pub fn obstacles_to_restart(&self) -> Vec<String> {
+        self.describe(|job| job.keeps_mount_busy && job.repeated_by.get().is_none())
+    }
+
+    /// The processes of the others.
+    pub fn repeating_commands(&self) -> Vec<u32> {
+        self.entries
+            .borrow()
+            .iter()
+            .filter_map(|it| it.running.as_ref()?.repeated_by.get())
+            .collect()
+    }
+
+    /// Tells those to close their files, and to begin again with the next daemon.
+    pub fn make_way(&self) {
         let entries = self.entries.borrow();
-        let busy =
-            entries.iter().filter(|it| it.running.as_ref().is_some_and(|it| it.keeps_mount_busy));
+        let running = entries.iter().filter_map(|entry| entry.running.as_ref());
+        for job in running.filter(|it| it.repeated_by.get().is_some()) {
+            job.makes_way.set(job.makes_way.get() || job.progress.ensure_not_cancelled().is_ok());
+            job.progress.cancel();
+        }
+    }
+
+    fn set_repeated(&self, id: &str, by: Option<u32>) {
+        drop(self.with_entry(id, |it| it.running.iter().for_each(|it| it.repeated_by.set(by))));
+    }
+
+    fn describe(&self, is_wanted: fn(&Running) -> bool) -> Vec<String> {
+        let entries = self.entries.borrow();
+        let busy = entries.iter().filter(|it| it.running.as_ref().is_some_and(is_wanted));
         let describe = |job: Job| format!("{job}, which `lunfs job cancel {}` ends", job.id);
         busy.map(Entry::job).map(describe).collect()
     }

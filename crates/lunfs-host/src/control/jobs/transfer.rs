@@ -109,7 +109,7 @@ impl Server {
     pub(in crate::control) async fn start_transfer(
         &self,
         (kind, path): (JobKind, String),
-        fills: bool,
+        (fills, repeats): (bool, bool),
         pid: i32,
     ) -> Outcome<Job> {
         let transfer = Transfer::new(pid);
@@ -123,6 +123,7 @@ impl Server {
             self.release_filled(&transfer).await;
             return job;
         };
+        self.jobs.set_repeated(id, repeats.then_some(pid.unsigned_abs()));
         self.add_transfer(id, &transfer);
         job
     }

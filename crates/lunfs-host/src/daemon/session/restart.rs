@@ -13,8 +13,11 @@
 //! any user of the mount prevents a restart, which the kernel confirms by a plain unmount. A dead
 //! mount then covers the directory, so that nothing is written to the file system below it.
 //! While nothing is mounted there, the directory is immutable (seal.rs).
+//!
+//! Two kinds of users make way if nothing else prevents the restart. A backup begins again with the
+//! next daemon. The reader of an instant disk's source is killed, and its daemon starts another.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd as _;
 use std::rc::Rc;
@@ -25,6 +28,7 @@ use lunfs_api::{ErrorKind, Response, request};
 use lunfs_core::StopReason;
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::{self, JoinHandle};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -34,6 +38,8 @@ use crate::daemon::seal::Seal;
 use crate::error::Result;
 use crate::export::{KeeperCommand, SavedExport};
 use crate::machine::busy::Busy;
+use crate::machine::users::User;
+use crate::sys::identity::parent_of;
 use crate::sys::mount_table::FILE_SYSTEM;
 use crate::sys::mount_table::{Mount, mounted_at};
 
@@ -41,6 +47,8 @@ use crate::sys::mount_table::{Mount, mounted_at};
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for examining the exports.
 const EXAMINE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long those users may take.
+const MAKE_WAY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The exports that were saved, and the seal under which the mount was replaced.
 type Detached = (Vec<SavedExport>, Seal);
@@ -131,12 +139,19 @@ impl Session {
         }
         self.sync().await?;
         let started = Instant::now();
+        let mut end = started + TRANSIENT_WAIT;
         loop {
             match self.try_detach(assume_reconnect).await {
+                Ok(Some(detached)) => return Ok(detached),
+                Ok(None) if started.elapsed() > MAKE_WAY_TIMEOUT => {
+                    return Err("a backup or a fill does not make way".into());
+                }
+                Ok(None) => end = Instant::now() + TRANSIENT_WAIT,
                 // A user or client may be about to leave.
-                Err(_) if started.elapsed() < TRANSIENT_WAIT => sleep(BUSY_PAUSE).await,
-                result => return result,
+                Err(_) if Instant::now() < end => {}
+                Err(why) => return Err(why),
             }
+            sleep(BUSY_PAUSE).await;
         }
     }
 
@@ -151,22 +166,38 @@ impl Session {
         }
     }
 
-    async fn try_detach(&self, assume_reconnect: bool) -> Result<Detached, String> {
+    /// `None`: users were told to make way.
+    async fn try_detach(&self, assume_reconnect: bool) -> Result<Option<Detached>, String> {
         let examined = self.exports.fingerprint();
         let (mut obstacles, saved) = self.examine_exports(assume_reconnect).await?;
-        obstacles.extend(users_of(self.kernel.mount()).await?);
-        obstacles.extend(self.jobs.in_use());
+        let (mut busy, suppliers) = users_of(self.kernel.mount()).await?;
+        let backups = self.jobs.repeating_commands();
+        let has_only_files = |user: &User| user.uses.iter().all(|it| it.starts_with("fd "));
+        busy.extract_users(|user| backups.contains(&user.pid) && has_only_files(user));
+        obstacles.extend(busy.names());
+        obstacles.extend(self.jobs.obstacles_to_restart());
         if self.exports.fingerprint() != examined {
             obstacles.push("exports or their clients keep changing".to_owned());
         }
         if !obstacles.is_empty() {
             return Err(format!("it would interrupt {}", obstacles.join("; ")));
         }
+        if !backups.is_empty() {
+            self.jobs.make_way();
+            return Ok(None);
+        }
+        if !suppliers.is_empty() {
+            for supplier in suppliers {
+                // It may have ended.
+                let _ = kill_process(supplier, Signal::KILL);
+            }
+            return Ok(None);
+        }
         self.saved.write(&saved).map_err(|e| format!("cannot save the exports: {e}"))?;
         let mount = self.kernel.mount().clone();
         // On another thread, since unmounting may call this daemon.
         match task::spawn_blocking(move || unmount_and_cover(&mount)).await {
-            Ok(Ok(seal)) => Ok((saved, seal)),
+            Ok(Ok(seal)) => Ok(Some((saved, seal))),
             Ok(Err(e)) => Err(format!("cannot unmount: {e}")),
             Err(e) => Err(format!("cannot unmount: {e}")),
         }
@@ -185,11 +216,27 @@ impl Session {
     }
 }
 
-async fn users_of(mount: &Mount) -> Result<Vec<String>, String> {
+/// The users other than readers of sources, and those.
+async fn users_of(mount: &Mount) -> Result<(Busy, Vec<Pid>), String> {
     let mount = mount.clone();
-    let scanned = timeout(SCAN_TIMEOUT, task::spawn_blocking(move || Busy::scan(&mount))).await;
-    let busy = scanned.ok().and_then(Result::ok);
-    busy.map(|busy| busy.names()).ok_or_else(|| "the users of the mount are unknown".to_owned())
+    let scan = move || {
+        let mut busy = Busy::scan(&mount);
+        let readers = busy.extract_users(|user| supplier_of(user.pid).is_some());
+        (busy, readers.into_iter().filter_map(supplier_of).collect())
+    };
+    let scanned = timeout(SCAN_TIMEOUT, task::spawn_blocking(scan)).await;
+    scanned.ok().and_then(Result::ok).ok_or_else(|| "the users of the mount are unknown".to_owned())
+}
+
+/// The process or its parent, if that is a daemon's `lunfs supply`. Its children end with it.
+fn supplier_of(pid: u32) -> Option<Pid> {
+    let is_supplier = |pid: &u32| {
+        let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        let (program, arguments) = line.split_once('\0').unwrap_or_default();
+        matches!(program.rsplit('/').next(), Some("lunfs" | "lunfs-backup"))
+            && arguments.starts_with("supply\0")
+    };
+    Pid::from_raw([pid].into_iter().chain(parent_of(pid)).find(is_supplier)?.cast_signed())
 }
 
 fn unmount_and_cover(mount: &Mount) -> io::Result<Seal> {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use lunfs_core::export::machine::Client;
 use lunfs_core::export::{HandleTable, Handles, TableStore as _, handle_id};
 use lunfs_core::range_lock::ClosedOwner;
-use lunfs_core::{Attr, Boxed, Error, Fallocate, Kind, Result, Seek, SetAttr};
+use lunfs_core::{Access, Attr, Boxed, Error, Fallocate, Kind, Result, Seek, SetAttr};
 use rustix::io::Errno;
 
 use super::frontend::FileFrontend;
@@ -21,6 +21,9 @@ use crate::fuse_wire::encode::{self, Entry, LockConflict};
 use crate::fuse_wire::request::{Lock, Operation, Request};
 use crate::fuse_wire::translate::OrErrno as _;
 use crate::sys::socket::Owner;
+
+/// The step in which a qcow2 image grows, since each growth stops all I/O for a commit.
+const GROWTH: u64 = 16 << 20;
 
 /// What the guest thread asks for.
 pub enum Message {
@@ -148,15 +151,18 @@ impl<'a> Session<'a> {
     }
 
     async fn open(&self, unique: u64, thread: u32, flags: i32) -> Result<Vec<u8>> {
-        if flags & libc::O_ACCMODE != libc::O_RDONLY && self.file.refuses_writes() {
+        let is_read = flags & libc::O_ACCMODE == libc::O_RDONLY;
+        if !is_read && self.file.refuses_writes() {
             return Err(Kind::ReadOnly.into());
         }
         let client = client_of_thread(thread, &self.state.mount.path);
         (self.ensure_admissible)(client).await?;
         // The same if the kernel sends the request again, which only sets its highest bit.
         let id = handle_id(self.state.id.wrapping_add(unique));
-        self.handles.open(id, client).await?;
-        Ok(encode::opened(id, encode::OPEN_DIRECT_IO | encode::OPEN_PARALLEL_DIRECT_WRITES))
+        self.handles.open(id, client, if is_read { Access::Read } else { Access::Write }).await?;
+        // A mapping needs the page cache, which each open empties.
+        let uncached = encode::OPEN_DIRECT_IO | encode::OPEN_PARALLEL_DIRECT_WRITES;
+        Ok(encode::opened(id, if self.state.export.borrow().tpm { 0 } else { uncached }))
     }
 
     async fn current_size(&self) -> Result<u64> {
@@ -170,10 +176,19 @@ impl<'a> Session<'a> {
         if self.current_size().await? < size_min
             && let Some(handle) = writer
         {
-            self.handles.resize(self.handles.client_of(handle)?, size_min).await?;
+            let is_beyond = size_min > self.size.get().next_multiple_of(512);
+            let step = if is_beyond && self.is_managed_qcow2().await? { GROWTH } else { 1 };
+            let size = size_min.checked_next_multiple_of(step).unwrap_or(size_min);
+            self.handles.resize(self.handles.client_of(handle)?, size).await?;
             self.current_size().await?;
         }
         Ok(())
+    }
+
+    /// A guest can write such a header, but not beyond the last sector of its disk.
+    async fn is_managed_qcow2(&self) -> Result<bool> {
+        let may_be = self.state.export.borrow().managed && self.size.get() > 0;
+        Ok(may_be && self.file.volume.data.read(self.file.id, 0, 4).await? == b"QFI\xfb")
     }
 
     /// The kernel does not cache them: `lunfs disk resize` may run on any host.
@@ -191,6 +206,11 @@ impl<'a> Session<'a> {
         if let Some(size) = set.size
             && size != self.current_size().await?
         {
+            // swtpm tries that, and goes on. A loop device, which it gets without an export, could
+            // not grow again.
+            if size < self.size.get() && self.state.export.borrow().tpm && self.file.is_disk {
+                return Err(Kind::ReadOnly.into());
+            }
             let client = client_of_thread(thread, &self.state.mount.path);
             self.handles.resize(client, size).await.map_err(as_busy)?;
         }

@@ -6,7 +6,8 @@ use std::rc::Rc;
 
 use lunfs_core::export::machine::Client;
 use lunfs_core::export::{Handle, HandleTable, TableStore};
-use lunfs_core::{Boxed, RangeRequest};
+use lunfs_core::token::Token;
+use lunfs_core::{Boxed, RangeRequest, VmProcess};
 use lunfs_format::{LockCall, RangeMode};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -46,6 +47,8 @@ impl FileState {
             locks: table.locks.iter().map(SavedLock::of).collect(),
             writers: table.writers.iter().map(|it| it.map(numbers)).collect(),
             locked_mtime: table.locked_mtime,
+            vm: table.vm.map(SavedVm::of),
+            expected: table.expected.map(SavedToken::of),
         };
         Record {
             id: self.id,
@@ -81,6 +84,8 @@ pub struct SavedState {
     locks: Vec<SavedLock>,
     writers: Vec<Option<[u64; 3]>>,
     locked_mtime: Option<u64>,
+    vm: Option<SavedVm>,
+    expected: Option<SavedToken>,
 }
 
 impl SavedState {
@@ -93,6 +98,8 @@ impl SavedState {
             locks: self.locks.iter().map(SavedLock::request).collect(),
             writers: self.writers.iter().map(|it| it.map(client)).collect(),
             locked_mtime: self.locked_mtime,
+            vm: self.vm.as_ref().map(SavedVm::restore),
+            expected: self.expected.as_ref().map(SavedToken::token),
         }
     }
 }
@@ -140,6 +147,41 @@ impl SavedLock {
         let call = if is_flock { LockCall::Flock } else { LockCall::Fcntl };
         let mode = if is_write { RangeMode::Write } else { RangeMode::Read };
         RangeRequest { first, last, id: owner, handle, pid, call, mode }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct SavedVm {
+    pid: u32,
+    token: SavedToken,
+    is_writer: bool,
+}
+
+impl SavedVm {
+    fn of(VmProcess { pid, token, is_writer }: VmProcess) -> SavedVm {
+        SavedVm { pid, token: SavedToken::of(token), is_writer }
+    }
+
+    fn restore(&self) -> VmProcess {
+        VmProcess { pid: self.pid, token: self.token.token(), is_writer: self.is_writer }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct SavedToken {
+    number: u64,
+    is_incoming: bool,
+    may_return: bool,
+}
+
+impl SavedToken {
+    fn of(Token { number, is_incoming, may_return }: Token) -> SavedToken {
+        SavedToken { number, is_incoming, may_return }
+    }
+
+    fn token(&self) -> Token {
+        let SavedToken { number, is_incoming, may_return } = *self;
+        Token { number, is_incoming, may_return }
     }
 }
 

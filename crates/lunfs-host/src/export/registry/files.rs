@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use lunfs_api::reply::{self, ExportState, NewExport};
 use lunfs_core::export::{Admission, TableStore as _};
+use lunfs_core::range_lock::TPM_EXPECTED_MAX;
 use lunfs_core::{Boxed, FileId, Kind, SHARED_XATTR};
 use tokio::sync::watch;
 use tokio::task;
@@ -103,8 +104,8 @@ impl Exports {
         let starting = || HostError::new("the daemon is still starting; nothing was done");
         let (keeper, volume) = self.keeper.get().zip(self.mount.get()).ok_or_else(starting)?;
         let is_shared = self.volume.files.get_xattr(file.id, SHARED_XATTR).await.is_ok();
-        if options.managed && (!file.is_disk || is_shared) {
-            return Err(use_the_mount("it is a plain file or a shared disk"));
+        if options.managed && is_shared && !options.shared {
+            return Err(use_the_mount("it is a shared disk, and the export is not"));
         }
         let forwards_locks = file.snapshot().is_none() && !options.shared;
         let mount = mount(options.socket.clone(), volume.point.clone(), forwards_locks).await?;
@@ -229,11 +230,12 @@ impl ServedFile {
     /// Keeps the number of clients current, and ends a managed export that has none for too long.
     async fn follow_clients(&self) -> ! {
         let mut changes = self.state.changed.subscribe();
+        let unused_max = if self.export.saved.tpm { TPM_EXPECTED_MAX } else { UNUSED_MAX };
         loop {
             self.count_clients();
             if !self.export.saved.managed || self.export.clients.get() > 0 {
                 drop(changes.changed().await);
-            } else if timeout(UNUSED_MAX, changes.changed()).await.is_err() {
+            } else if timeout(unused_max, changes.changed()).await.is_err() {
                 self.spawn_end();
             }
         }

@@ -52,7 +52,9 @@ pub(crate) struct SavedExport {
     owner: (u32, u32),
     mode: u32,
     #[serde(default)]
-    pub(super) managed: bool,
+    pub managed: bool,
+    #[serde(default)]
+    pub tpm: bool,
 }
 
 impl SavedExport {
@@ -72,6 +74,7 @@ impl SavedExport {
             owner: (options.owner.uid, options.owner.gid),
             mode: options.mode,
             managed: options.managed,
+            tpm: options.tpm,
         }
     }
 
@@ -88,6 +91,7 @@ impl SavedExport {
     pub(super) fn is(&self, options: &ExportOptions) -> bool {
         (self.protocol, &self.snapshot) == (options.protocol, &options.snapshot)
             && (self.read_only, self.shared) == (options.read_only, options.shared)
+            && (self.tpm || !options.tpm)
             && (options.managed || !self.managed && self.access() == (options.owner, options.mode))
     }
 
@@ -116,7 +120,7 @@ impl SavedExport {
     pub(super) fn request(&self) -> Request {
         let SavedExport { protocol, path, snapshot, since, queues, socket, owner, .. } =
             self.clone();
-        let SavedExport { read_only, shared, raw, mode, managed, .. } = *self;
+        let SavedExport { read_only, shared, raw, mode, managed, tpm, .. } = *self;
         let (uid, gid, mode, mount_id, incoming) =
             (Some(owner.0), Some(owner.1), Some(mode), None, false);
         Request::Export {
@@ -135,6 +139,7 @@ impl SavedExport {
             mount_id,
             incoming,
             managed,
+            tpm,
         }
     }
 
@@ -152,6 +157,7 @@ impl SavedExport {
             raw: self.raw,
             incoming: false,
             managed: self.managed,
+            tpm: self.tpm,
             owner: Owner { uid: self.owner.0, gid: self.owner.1 },
             mode: self.mode,
             through: None,

@@ -91,6 +91,7 @@ impl Export {
     async fn check(&self, file: &ExportedFile) -> Result<State> {
         let of_name = self.state_of_name(&file.volume).await?;
         let of_file = match self.file_state() {
+            Some(_) if file.volume.files.has_fenced_vm(file.id) => Some(State::GuestRefused),
             Some(state) => state.problem().await,
             None => None,
         };

@@ -1,61 +1,158 @@
-//! Finds and switches the disks in the XML of a domain or a device, without I/O. All other bytes of
+//! Finds and switches the files in the XML of a domain or a device, without I/O. All other bytes of
 //! the XML stay as they are.
 
 use std::ops::Range;
-use std::path::Path;
 
-use anyhow::{Context, Result};
-use roxmltree::{Attribute, Document, Node};
-
-use super::attachment::Attachment;
+use anyhow::{Context, Result, ensure};
 use lunfs_host::export::FILE_EXPORTS;
+use roxmltree::{Document, Node};
 
-/// A raw disk has no internal snapshots, so with this default libvirt refuses a snapshot that names
-/// no overlay. It would create one beside the export, in memory.
+use crate::commands::attach::attachment::{Attachment, Content};
+use crate::commands::attach::backing::Backing;
+
+/// With this default, libvirt creates no overlay beside the export, where it would be in memory.
 const SNAPSHOT_MODE: &str = "internal";
 
 /// A range of the XML, and its replacement.
 type Edit = (Range<usize>, String);
 
-/// The sources below [`FILE_EXPORTS`], also those of backing stores and mirrors.
-pub fn attachments(xml: &str) -> Result<Vec<Attachment>> {
-    let document = parse(xml)?;
-    let attachment = |layer: Node<'_, '_>| {
-        let is_shared = child(layer, "readonly").or(child(layer, "shareable")).is_some();
-        Some(Attachment {
-            disk: exported_disk(file_of(layer)?.value())?.to_owned(),
-            is_raw: is_raw(layer),
-            is_exclusive: !is_shared && !layer.has_tag_name("backingStore"),
-        })
-    };
-    Ok(disks(&document).flat_map(|disk| disk.descendants()).filter_map(attachment).collect())
+/// A file of a domain below [`FILE_EXPORTS`].
+pub struct Source {
+    /// Its export.
+    pub attachment: Attachment,
+    /// Its backing file.
+    pub below: Below,
 }
 
-/// Switches the raw files for which `is_disk` holds to their exports.
-pub fn with_exports(xml: &str, is_disk: impl Fn(&Path) -> Result<bool>) -> Result<String> {
-    let document = parse(xml)?;
-    let mut edits = Vec::new();
-    for disk in disks(&document).filter(|disk| suits_export(*disk)) {
-        let Some(file) = file_of(disk) else { continue };
-        let path = Path::new(file.value());
-        if !path.is_absolute() || path.starts_with(FILE_EXPORTS) || !is_disk(path)? {
-            continue;
+/// Where libvirt takes a backing file from.
+pub enum Below {
+    /// From the image.
+    Header,
+    /// From the XML, which names the export of this file.
+    Export(String),
+    /// From the XML, which names none, or no export.
+    Other,
+}
+
+/// The machine's files, for `with_exports`.
+pub trait Files {
+    /// Whether a path is on a mounted volume.
+    fn is_on_volume(&self, path: &str) -> bool;
+    /// The backing files of a file, or why it cannot be exported.
+    fn chain_of(&self, path: &str, content: Content) -> Result<Vec<Backing>>;
+    /// Reports a file that is not switched.
+    fn warn(&self, path: &str, why: &str);
+}
+
+/// An element that names a file: a disk, a backing store, a mirror, `nvram`, or a TPM's backend.
+struct Layer<'d> {
+    node: Node<'d, 'd>,
+    path: &'d str,
+    /// Of the path in the XML.
+    range: Range<usize>,
+}
+
+impl<'d> Layer<'d> {
+    fn of(node: Node<'d, 'd>) -> Option<Layer<'d>> {
+        let Some(source) = child(node, "source") else {
+            let text =
+                node.first_child().filter(|it| it.is_text() && node.has_tag_name("nvram"))?;
+            return Some(Layer { node, path: text.text()?, range: text.range() });
+        };
+        let name = if node.has_tag_name("backend") { "path" } else { "file" };
+        let file = source.attribute_node(name)?;
+        Some(Layer { node, path: file.value(), range: file.range_value() })
+    }
+
+    fn content(&self) -> Content {
+        let declared = child(self.node, "driver").or(child(self.node, "format"));
+        match declared.and_then(|it| it.attribute("type")).or(self.node.attribute("format")) {
+            _ if self.node.has_tag_name("backend") => Content::Tpm,
+            None | Some("raw") => Content::Raw,
+            Some("qcow2") => Content::Qcow2,
+            Some(_) => Content::Other,
         }
-        edits.push(set_file(file, &format!("{FILE_EXPORTS}{}", file.value())));
-        edits.extend(set_snapshot_mode(disk));
+    }
+
+    fn source(&self) -> Option<Source> {
+        let (node, content) = (self.node, self.content());
+        let is_shareable = child(node, "shareable").is_some();
+        let is_read = child(node, "readonly").is_some() || node.has_tag_name("backingStore");
+        let attachment = Attachment {
+            disk: exported_disk(self.path)?.to_owned(),
+            content,
+            // swtpm orders the two ends of a migration itself.
+            is_shared: is_shareable || content == Content::Tpm,
+            is_exclusive: !is_shareable && !is_read,
+        };
+        let below = child(node, "backingStore").map_or(Below::Header, |store| {
+            let named = Layer::of(store).and_then(|it| exported_disk(it.path));
+            named.map_or(Below::Other, |it| Below::Export(it.into()))
+        });
+        Some(Source { attachment, below })
+    }
+
+    /// The edits that switch it, or why there are none.
+    fn switch(&self, path: &str, files: &dyn Files) -> Result<Vec<Edit>> {
+        let (node, source) = (self.node, child(self.node, "source"));
+        let of_source = |name| source.and_then(|it| it.attribute(name));
+        ensure!(self.content() != Content::Other, "it is neither raw nor qcow2");
+        ensure!(of_source("type") != Some("dir"), "only a source of type 'file' is exported");
+        // The hook would refuse a missing one.
+        ensure!(of_source("startupPolicy").is_none(), "it has a startup policy");
+        // Its overlay would be created beside the export.
+        ensure!(child(node, "transient").is_none(), "it is transient");
+        let chain = files.chain_of(path, self.content())?;
+        let mut edits = vec![(self.range.clone(), escape(&format!("{FILE_EXPORTS}{path}")))];
+        edits.extend(set_snapshot_mode(node).filter(|_| node.has_tag_name("disk")));
+        if chain.iter().any(|it| it.is_below_exports != files.is_on_volume(&it.path))
+            && let Some(source) = source.filter(|_| child(node, "backingStore").is_none())
+        {
+            edits.push((source.range().end..source.range().end, backing_stores(&chain, files)));
+        }
+        Ok(edits)
+    }
+}
+
+/// The files below [`FILE_EXPORTS`].
+pub fn sources(xml: &str) -> Result<Vec<Source>> {
+    Ok(layers(&parse(xml)?).filter_map(|layer| layer.source()).collect())
+}
+
+/// Switches the files on volumes to their exports.
+pub fn with_exports(xml: &str, files: &dyn Files) -> Result<String> {
+    let mut edits = Vec::new();
+    for layer in layers(&parse(xml)?) {
+        let path = exported_disk(layer.path).unwrap_or(layer.path);
+        if path.starts_with('/') && files.is_on_volume(path) {
+            match layer.switch(path, files) {
+                Ok(more) => edits.extend(more),
+                Err(why) => files.warn(path, &format!("{why:#}")),
+            }
+        }
     }
     Ok(apply(xml, edits))
 }
 
+fn backing_stores(chain: &[Backing], files: &dyn Files) -> String {
+    chain.iter().rfold(String::new(), |below, Backing { path, is_qcow2, .. }| {
+        let format = if *is_qcow2 { "qcow2" } else { "raw" };
+        let (prefix, path) =
+            (if files.is_on_volume(path) { FILE_EXPORTS } else { "" }, escape(path));
+        format!(
+            "<backingStore type='file'><format type='{format}'/><source file='{prefix}{path}'/>\
+             {below}</backingStore>"
+        )
+    })
+}
+
 /// Switches all exports to their files on the mount.
 pub fn with_mount(xml: &str) -> Result<String> {
-    let document = parse(xml)?;
     let mut edits = Vec::new();
-    for layer in disks(&document).flat_map(|disk| disk.descendants()) {
-        let Some(file) = file_of(layer) else { continue };
-        let Some(disk) = exported_disk(file.value()) else { continue };
-        edits.push(set_file(file, disk));
-        let mode = layer.attribute_node("snapshot").filter(|it| it.value() == SNAPSHOT_MODE);
+    for Layer { node, path, range } in layers(&parse(xml)?) {
+        let Some(disk) = exported_disk(path) else { continue };
+        edits.push((range, escape(disk)));
+        let mode = node.attribute_node("snapshot").filter(|it| it.value() == SNAPSHOT_MODE);
         edits.extend(mode.map(|it| (it.range().start - 1..it.range().end, String::new())));
     }
     Ok(apply(xml, edits))
@@ -66,41 +163,28 @@ fn parse(xml: &str) -> Result<Document<'_>> {
 }
 
 /// Not those in `<metadata>`, which belongs to applications.
-fn disks<'d>(document: &'d Document<'d>) -> impl Iterator<Item = Node<'d, 'd>> {
-    let parent = child(document.root_element(), "devices").unwrap_or(document.root());
-    parent.children().filter(|node| node.has_tag_name("disk"))
+fn layers<'d>(document: &'d Document<'d>) -> impl Iterator<Item = Layer<'d>> {
+    let root = document.root_element();
+    let parents = [child(root, "os"), child(root, "devices"), Some(document.root())];
+    let owners = parents.into_iter().flatten().flat_map(|parent| parent.children());
+    let owners = owners.filter(|node| matches!(node.tag_name().name(), "disk" | "nvram" | "tpm"));
+    owners.flat_map(|owner| owner.descendants()).filter_map(Layer::of)
 }
 
 fn child<'d>(node: Node<'d, 'd>, name: &str) -> Option<Node<'d, 'd>> {
     node.children().find(|node| node.has_tag_name(name))
 }
 
-fn file_of<'d>(layer: Node<'d, 'd>) -> Option<Attribute<'d, 'd>> {
-    child(layer, "source")?.attribute_node("file")
-}
-
 fn exported_disk(path: &str) -> Option<&str> {
     path.strip_prefix(FILE_EXPORTS).filter(|disk| disk.starts_with('/'))
 }
 
-fn is_raw(layer: Node<'_, '_>) -> bool {
-    let format = child(layer, "driver").or(child(layer, "format"));
-    format.and_then(|node| node.attribute("type")).is_none_or(|format| format == "raw")
-}
-
-/// The overlay of a transient disk would be created beside the export. An optional source may be
-/// missing, and the hook would refuse that.
-fn suits_export(disk: Node<'_, '_>) -> bool {
-    let is_optional = child(disk, "source").is_some_and(|it| it.has_attribute("startupPolicy"));
-    is_raw(disk) && !is_optional && child(disk, "shareable").or(child(disk, "transient")).is_none()
-}
-
-fn set_file(file: Attribute<'_, '_>, path: &str) -> Edit {
+fn escape(path: &str) -> String {
     let escape = |c: char| match c {
-        '&' | '<' | '\'' | '\t' | '\n' | '\r' => format!("&#{};", u32::from(c)),
+        '&' | '<' | '>' | '\'' | '"' | '\t' | '\n' | '\r' => format!("&#{};", u32::from(c)),
         _ => c.to_string(),
     };
-    (file.range(), format!("file='{}'", path.chars().map(escape).collect::<String>()))
+    path.chars().map(escape).collect()
 }
 
 fn set_snapshot_mode(disk: Node<'_, '_>) -> Option<Edit> {
@@ -128,8 +212,33 @@ fn apply(xml: &str, mut edits: Vec<Edit>) -> String {
 mod tests {
     use super::*;
 
+    struct Volume;
+
+    impl Files for Volume {
+        fn is_on_volume(&self, path: &str) -> bool {
+            path.starts_with("/m/")
+        }
+
+        fn chain_of(&self, _: &str, _: Content) -> Result<Vec<Backing>> {
+            Ok(Vec::new())
+        }
+
+        fn warn(&self, _: &str, _: &str) {}
+    }
+
     fn switched(xml: &str) -> String {
-        with_exports(xml, |path| Ok(!path.ends_with("plain"))).unwrap()
+        with_exports(xml, &Volume).unwrap()
+    }
+
+    #[test]
+    fn uefi_variables_and_the_state_of_a_tpm_are_switched_and_back() {
+        let old = "<domain><os><nvram>/m/vars</nvram></os><devices><tpm><backend>\
+                   <source type='file' path='/m/tpm'/></backend></tpm></devices></domain>";
+        let new = switched(old);
+        assert_eq!(new, old.replace("/m/", "/run/lunfs-disks/m/"));
+        assert_eq!(with_mount(&new).unwrap(), old);
+        let found = sources(&new).unwrap().into_iter().map(|it| it.attachment.content);
+        assert_eq!(Vec::from_iter(found), [Content::Raw, Content::Tpm]);
     }
 
     #[test]
@@ -139,7 +248,7 @@ mod tests {
                    <source file='/run/lunfs-disks/m/\u{e9}&#38;&#39;'/></disk>";
         assert_eq!([switched(old), switched(new)], [new, new]);
         assert_eq!(with_mount(new).unwrap(), old);
-        assert_eq!(attachments(new).unwrap()[0].disk, "/m/\u{e9}&'");
+        assert_eq!(sources(new).unwrap()[0].attachment.disk, "/m/\u{e9}&'");
     }
 
     #[test]
@@ -157,12 +266,11 @@ mod tests {
     fn other_disks_are_not_switched() {
         for content in [
             "",
-            "<source file='/m/plain'/>",
+            "<source file='/local'/>",
             "<source file='relative'/>",
             "<source pool='p' volume='d'/>",
             "<source file='/m/d' startupPolicy='optional'/>",
-            "<source file='/m/d'/><driver type='qcow2'/>",
-            "<source file='/m/d'/><shareable/>",
+            "<source file='/m/d'/><driver type='vmdk'/>",
             "<source file='/m/d'/><transient/>",
         ] {
             let xml = format!("<disk>{content}</disk>");
@@ -181,8 +289,10 @@ mod tests {
                 <backingStore><format type='raw'/><source file='/run/lunfs-disks/base'/>
                 </backingStore></disk>
             </devices></domain>";
-        let found = attachments(xml).unwrap();
-        let found = Vec::from_iter(found.iter().map(|it| (&*it.disk, it.is_raw, it.is_exclusive)));
+        let found = Vec::from_iter(sources(xml).unwrap().into_iter().map(|it| it.attachment));
+        let found = Vec::from_iter(
+            found.iter().map(|it| (&*it.disk, it.content == Content::Raw, it.is_exclusive)),
+        );
         assert_eq!(found, [("/iso", true, false), ("/top", false, true), ("/base", true, false)]);
     }
 }

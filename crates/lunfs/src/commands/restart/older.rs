@@ -59,6 +59,7 @@ fn flush(mount: &Mount, path: &str) -> Result<()> {
         mount_id: None,
         incoming: false,
         managed: false,
+        tpm: false,
     };
     location::call(mount, export)?;
     let connected = connect(&socket);

@@ -408,7 +408,7 @@ fn of_version(point: &str, mount: &MountState) -> Option<Problem> {
         Level::Warning.problem(
             "daemon_outdated",
             "its daemon runs an older program than the installed one",
-            format!("run `lunfs restart {point}`; if it is refused, unmount and mount again"),
+            format!("run `lunfs restart {point}`; it says what stands in its way"),
         )
     })
 }

@@ -10,6 +10,7 @@ mod failures;
 mod hosts;
 pub mod instant;
 pub mod pause;
+pub mod proxmox;
 mod qemu;
 mod slow_link;
 pub mod survival;

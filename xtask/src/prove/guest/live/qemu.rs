@@ -158,7 +158,7 @@ impl Qemu {
     pub fn spawn(
         mut command: Command,
         guest: &Guest,
-        (index, host): (usize, &Host),
+        (index, host): (usize, Option<&Host>),
         log: PathBuf,
     ) -> Result<Qemu> {
         let memory = File::from(rustix::fs::memfd_create("guest", MemfdFlags::CLOEXEC)?);
@@ -183,6 +183,11 @@ impl Qemu {
     /// Executes a command without arguments.
     pub fn execute(&mut self, command: &str) -> Result<Value> {
         self.qmp.execute(command, json!({}))
+    }
+
+    /// What QEMU has printed on stderr.
+    pub fn errors(&self) -> Result<String> {
+        Ok(std::fs::read_to_string(self.log.with_extension("stderr"))?)
     }
 
     /// Lets the guest run.

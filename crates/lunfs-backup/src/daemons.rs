@@ -1,0 +1,56 @@
+//! Tells a backup that a restart or a crash of a daemon has ended from one that has failed.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use lunfs_api::request;
+use lunfs_host::control;
+
+const ANSWER_MAX: Duration = Duration::from_secs(5);
+/// How long the next daemon may take, and the interval at which it is looked for.
+const RETURN_MAX: Duration = Duration::from_secs(180);
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// The daemons of this machine.
+pub struct Daemons {
+    /// By mount point.
+    pids: BTreeMap<PathBuf, u32>,
+    /// One of them has announced its restart.
+    pub makes_way: Arc<AtomicBool>,
+}
+
+fn pids() -> BTreeMap<PathBuf, u32> {
+    let mounts = control::lunfs_mounts().unwrap_or_default();
+    let pid_of =
+        |mount| Some(control::call_within(mount, request::Info, ANSWER_MAX).ok()?.mount.pid);
+    mounts.iter().filter_map(|mount| Some((mount.point.clone(), pid_of(mount)?))).collect()
+}
+
+impl Daemons {
+    /// Those that answer now.
+    pub fn now() -> Daemons {
+        Daemons { pids: pids(), makes_way: Arc::default() }
+    }
+
+    /// Waits while one of those that `is_used` selects is away. Returns whether the work should
+    /// begin again.
+    pub fn wait_for_successor(&mut self, is_used: impl Fn(&PathBuf) -> bool) -> bool {
+        let (began, is_announced) = (Instant::now(), self.makes_way.swap(false, Ordering::SeqCst));
+        let mut before = self.pids.clone();
+        before.retain(|point, _| is_used(point));
+        while began.elapsed() < RETURN_MAX {
+            self.pids = pids();
+            let has_changed = before.iter().any(|(point, pid)| self.pids.get(point) != Some(pid));
+            let are_all_there = before.keys().all(|point| self.pids.contains_key(point));
+            if are_all_there && (has_changed || !is_announced) {
+                return has_changed;
+            }
+            std::thread::sleep(PAUSE);
+        }
+        // Something else may have prevented the restart.
+        is_announced
+    }
+}

@@ -1,0 +1,188 @@
+//! The path through which a VM opens a file: a file export, or a link to the mount.
+//!
+//! The mount table is read before the path is accessed, which waits while the daemon of an export
+//! is dead. Only links and unused exports are ever removed.
+
+use std::fs;
+use std::os::unix::fs::{DirBuilderExt as _, symlink};
+use std::path::{Component, Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
+use lunfs_host::export::{FILE_EXPORTS, change_name, file_exports};
+use lunfs_mover::plan::digest;
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
+
+use super::backing::{Backing, chain_of};
+use crate::client::location;
+use crate::commands::export::create_directories_of;
+use crate::output::out::errln;
+
+const LOCKS: &str = "/run/lunfs/attaching";
+/// How long a VM may take to open its path.
+const START_MAX: Duration = Duration::from_secs(120);
+
+/// What a file holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Content {
+    /// The bytes of a disk or a medium
+    Raw,
+    /// A qcow2 image, whose backing files are attached too
+    Qcow2,
+    /// The state of swtpm
+    Tpm,
+    /// An image of another format.
+    #[value(skip)]
+    Other,
+}
+
+/// A file of a VM below [`FILE_EXPORTS`].
+#[derive(Debug)]
+pub struct Attachment {
+    /// The absolute path of the file on the mount.
+    pub disk: String,
+    /// As the manager declares it.
+    pub content: Content,
+    /// Several processes write it on purpose.
+    pub is_shared: bool,
+    /// No other VM may use the path meanwhile, so it may vanish.
+    pub is_exclusive: bool,
+}
+
+impl Attachment {
+    /// The further files that QEMU looks for below [`FILE_EXPORTS`].
+    pub fn backing(&self) -> Result<Vec<Attachment>> {
+        let chain = if self.content == Content::Qcow2 { chain_of(&self.disk)? } else { Vec::new() };
+        let attachment = |Backing { path, .. }| Attachment {
+            disk: path,
+            content: Content::Raw,
+            is_shared: false,
+            is_exclusive: false,
+        };
+        Ok(chain.into_iter().filter(|it| it.is_below_exports).map(attachment).collect())
+    }
+
+    /// Makes the path lead to the disk. May be repeated.
+    pub fn start(&self) -> Result<()> {
+        let path = self.path()?;
+        if !is_export(&path)? {
+            ensure_no_image(&path)?;
+        }
+        location::trusted_file(Path::new(&self.disk))?;
+        ensure!(Path::new(&self.disk).is_file(), "{} is not a regular file", self.disk);
+        let _alone = lock(&path)?;
+        if is_export(&path)? {
+            return self.export_locked();
+        }
+        if self.is_linked(&path) && !self.is_exclusive && is_recent(&path) {
+            return touch(&path);
+        }
+        self.export_locked().or_else(|why| {
+            errln!("{} is attached through the mount: {why:#}", self.disk);
+            self.link(&path).with_context(|| format!("cannot create {}", path.display()))
+        })
+    }
+
+    /// Removes the path. An export that stays ends by itself once it is unused.
+    pub fn end(&self) -> Result<()> {
+        if !self.is_exclusive {
+            return Ok(());
+        }
+        let path = self.path()?;
+        if is_export(&path)? {
+            return run(lunfs().arg("unexport").arg(&path));
+        }
+        if self.is_linked(&path) { remove_link(&path) } else { ensure_no_image(&path) }
+    }
+
+    fn path(&self) -> Result<PathBuf> {
+        let path = PathBuf::from(format!("{FILE_EXPORTS}{}", self.disk));
+        let leaves = path.components().any(|part| part == Component::ParentDir);
+        ensure!(!leaves, "{} contains `..`: name the disk without it", path.display());
+        Ok(path)
+    }
+
+    /// Starts the export, in place of a link.
+    pub fn export(&self) -> Result<()> {
+        let _alone = lock(&self.path()?)?;
+        self.export_locked()
+    }
+
+    fn export_locked(&self) -> Result<()> {
+        let (path, mut export) = (self.path()?, lunfs());
+        export.args(["export", "file", &format!("{}@", self.disk), "--managed"]);
+        export.args((self.content != Content::Other).then_some("--format=raw"));
+        export.args((self.content == Content::Tpm).then_some("--tpm"));
+        export.args(self.is_shared.then_some("--shared"));
+        if !is_export(&path)? && self.is_linked(&path) {
+            remove_link(&path)?;
+        }
+        run(&mut export)
+    }
+
+    fn link(&self, path: &Path) -> Result<()> {
+        // An export whose command timed out may have started nevertheless.
+        ensure!(!is_export(path)?, "it is an export");
+        Ok(change_name(path, || symlink(&self.disk, path))?)
+    }
+
+    fn is_linked(&self, path: &Path) -> bool {
+        fs::read_link(path).is_ok_and(|target| target == Path::new(&self.disk))
+    }
+}
+
+/// libvirt creates the overlay of an external snapshot beside its disk, unless it is given a path.
+fn ensure_no_image(path: &Path) -> Result<()> {
+    let is_image = fs::symlink_metadata(path).is_ok_and(|it| it.is_file() && it.len() > 0);
+    ensure!(
+        !is_image || is_export(path)?,
+        "{} is a file in memory, and a reboot deletes it: move it to the volume, and name it there \
+         in the domain",
+        path.display()
+    );
+    Ok(())
+}
+
+/// Whether another VM may be about to open a link.
+fn is_recent(link: &Path) -> bool {
+    let changed = fs::symlink_metadata(link).and_then(|it| it.modified());
+    !changed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > START_MAX))
+}
+
+fn touch(link: &Path) -> Result<()> {
+    let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+    let times = Timestamps { last_access: now, last_modification: now };
+    Ok(utimensat(CWD, link, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}
+
+/// Excludes the other commands that attach a path: VMs with one ISO image start together. Each of
+/// them ends within the timeouts of its requests.
+fn lock(path: &Path) -> Result<fs::File> {
+    create_directories_of(path)?;
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(LOCKS)?;
+    let file = fs::File::create(Path::new(LOCKS).join(&digest(&path.to_string_lossy())[..2]))?;
+    Ok(file.lock().map(|()| file)?)
+}
+
+fn is_export(path: &Path) -> Result<bool> {
+    Ok(file_exports()?.iter().any(|mount| mount.point == path))
+}
+
+fn remove_link(path: &Path) -> Result<()> {
+    change_name(path, || fs::remove_file(path))
+        .with_context(|| format!("cannot remove {}", path.display()))
+}
+
+fn lunfs() -> Command {
+    Command::new("/proc/self/exe")
+}
+
+/// Runs a command without its output. Its message becomes the error.
+fn run(command: &mut Command) -> Result<()> {
+    let output = command.output().context("cannot run lunfs")?;
+    let message = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{}", message.trim().trim_start_matches("lunfs: "));
+    Ok(())
+}

@@ -1,0 +1,81 @@
+//! The backing chain of a qcow2 image, as QEMU finds it from the image's export.
+
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Component, Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use lunfs_host::export::FILE_EXPORTS;
+use lunfs_mover::overlay;
+use rustix::fs::OFlags;
+
+const DEPTH_MAX: usize = 200;
+
+/// A backing file.
+#[derive(Clone, Debug)]
+pub struct Backing {
+    /// Its absolute path, outside [`FILE_EXPORTS`].
+    pub path: String,
+    /// Otherwise it is raw, so its header is a guest's.
+    pub is_qcow2: bool,
+    /// The names in the headers lead QEMU below [`FILE_EXPORTS`].
+    pub is_below_exports: bool,
+}
+
+/// The backing files of a qcow2 image on a mount, nearest first.
+pub fn chain_of(image: &str) -> Result<Vec<Backing>> {
+    let top = Backing { path: image.into(), is_qcow2: true, is_below_exports: true };
+    let mut chain = Vec::new();
+    loop {
+        let above = chain.last().unwrap_or(&top);
+        let found = next(above).with_context(|| format!("the backing file of {}", above.path))?;
+        let Some(found) = found else { return Ok(chain) };
+        ensure!(chain.len() < DEPTH_MAX, "{image} has over {DEPTH_MAX} backing files");
+        chain.push(found);
+    }
+}
+
+fn header_of(path: &Path) -> Result<Vec<u8>> {
+    let flags = OFlags::NONBLOCK.bits().cast_signed();
+    let file = File::options().read(true).custom_flags(flags).open(path);
+    let file = file.with_context(|| format!("cannot open {}", path.display()))?;
+    ensure!(file.metadata()?.is_file(), "{} is not a regular file", path.display());
+    overlay::header_of(&file)
+}
+
+fn next(above: &Backing) -> Result<Option<Backing>> {
+    let header = above.is_qcow2.then(|| header_of(Path::new(&above.path))).transpose()?;
+    let Some((name, format)) = header.and_then(|it| overlay::backing_file(&it)) else {
+        return Ok(None);
+    };
+    let (path, is_below_exports) = match name.strip_prefix(FILE_EXPORTS) {
+        Ok(rest) => (Path::new("/").join(rest), true),
+        Err(_) if name.is_absolute() => (name, false),
+        Err(_) => (beside(Path::new(&above.path), &name)?, above.is_below_exports),
+    };
+    let is_qcow2 = match &*format {
+        "qcow2" => true,
+        "raw" => false,
+        _ => bail!("its format is {format:?}; `qemu-img rebase -u -F` declares raw or qcow2"),
+    };
+    let path = path.into_os_string().into_string().ok().context("its name is not UTF-8")?;
+    Ok(Some(Backing { path, is_qcow2, is_below_exports }))
+}
+
+/// Resolves a relative name without symbolic links, which the directories of exports lack.
+fn beside(image: &Path, name: &Path) -> Result<PathBuf> {
+    let dir = image.parent().context("it has no directory")?;
+    let (mut path, mut has_descended) = (dir.to_owned(), false);
+    for part in name.components() {
+        match part {
+            Component::CurDir => {}
+            Component::Normal(part) => (path, has_descended) = (path.join(part), true),
+            _ => ensure!(!has_descended && path.pop(), "{} has a needless `..`", name.display()),
+        }
+    }
+    let real = dir.join(name).canonicalize();
+    let real = real.with_context(|| format!("cannot find {}", name.display()))?;
+    let is_same = path.canonicalize().is_ok_and(|it| it == real);
+    ensure!(is_same, "{} leads out of a symbolic link", name.display());
+    Ok(path)
+}
