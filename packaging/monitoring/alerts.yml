@@ -196,6 +196,21 @@ groups:
           summary: "{{ $labels.backup }} has no recent backup"
           description: "`lunfs status` on {{ $labels.instance }} says why."
 
+      - alert: LunfsArchiveInDanger
+        expr: lunfs_backup_findings{code=~"archive_unreadable|pin_lost"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A disk needs a backup that cannot be read, or is not pinned"
+          description: "Let nothing prune. `lunfs status` on {{ $labels.instance }} says why."
+
+      - alert: LunfsRepositoryFinding
+        expr: lunfs_backup_findings{code!~"archive_unreadable|pin_lost"} > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "A backup repository needs attention: {{ $labels.code }}"
+          description: "`lunfs status` on {{ $labels.instance }} says why."
+
       - alert: LunfsSourceUnreachable
         expr: lunfs_source_wait_seconds > 10
         for: 1m

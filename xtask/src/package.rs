@@ -31,6 +31,10 @@ const LINKS: &[(&str, &str)] = &[
     ("usr/sbin/umount.lunfs", "../bin/lunfs"),
     ("usr/sbin/umount.fuse.lunfs", "../bin/lunfs"),
     ("usr/lib/systemd/system-generators/lunfs-generator", "../../../bin/lunfs"),
+    (
+        "usr/lib/systemd/system/timers.target.wants/lunfs-backup-watch.timer",
+        "../lunfs-backup-watch.timer",
+    ),
     ("usr/share/man/man8/mount.fuse.lunfs.8.gz", "mount.lunfs.8.gz"),
     ("usr/share/man/man8/umount.lunfs.8.gz", "umount.fuse.lunfs.8.gz"),
 ];

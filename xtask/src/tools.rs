@@ -30,6 +30,7 @@ const DEBIAN: &[(&str, &str)] = &[
     ("script", "bsdutils"),
     ("restic", "restic"),
     ("rclone", "rclone"),
+    ("openssl", "openssl"),
     ("logrotate", "logrotate"),
     ("shellcheck", "shellcheck"),
     ("pkill", "procps"),
@@ -78,7 +79,19 @@ pub fn install() -> Result<String> {
     if !has_venv() {
         packages.push("python3-venv");
     }
+    install_current_restic()?;
     install_packages(&packages)
+}
+
+/// Debian's restic cannot repair, and its rclone serves no S3.
+fn install_current_restic() -> Result<()> {
+    let dir = packages::dir("restic");
+    if dir.join("bin/restic").exists() || !shell::exists("micromamba") {
+        return Ok(());
+    }
+    let create =
+        ["create", "--yes", "--quiet", "-c", "conda-forge", "restic>=0.17", "rclone>=1.65"];
+    shell::run(shell::command("micromamba", create).arg("--prefix").arg(dir))
 }
 
 /// Downloads everything that the tests and linters need.

@@ -1,8 +1,12 @@
-//! The outcome of the monitored backups of a machine, which `lunfs backup` writes to a local file,
-//! and `status` and the metrics read.
+//! The outcome of a machine's monitored backups, and what is wrong in its repositories.
+//! `lunfs backup` writes them to local files, which `status` and the metrics read.
 
 use serde::{Deserialize, Serialize};
 
+use crate::names::names;
+
+/// The file with a list of [`Finding`].
+pub const FINDINGS: &str = "/var/lib/lunfs/backup-findings.json";
 /// The file, with a list of [`Monitored`].
 pub const FILE: &str = "/var/lib/lunfs/backups.json";
 
@@ -20,4 +24,51 @@ pub struct Monitored {
     pub age_max_ms: u64,
     /// Why the last attempt has failed.
     pub error: Option<String>,
+}
+
+names! {
+    /// The kinds of findings, which are codes of `status`.
+    pub enum Code {
+        /// The sources of a volume have not been examined for a day, or not all of them.
+        Unchecked = "archive_unchecked",
+        /// A disk needs a backup that cannot be read.
+        Unreadable = "archive_unreadable",
+        /// It can be read, but the next prune would remove it.
+        PinLost = "pin_lost",
+        /// That was so, and has been mended.
+        PinRenewed = "pin_renewed",
+        /// No disk needs a pin.
+        PinUnused = "pin_unused",
+        /// A backup is damaged, and no later one has replaced it.
+        Damaged = "backup_damaged",
+        /// Old backups were not removed.
+        RetentionFailed = "retention_failed",
+    }
+}
+
+/// Something that is wrong in a repository.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Finding {
+    /// Its kind.
+    pub code: Code,
+    /// The ID of the repository; empty if it concerns all.
+    pub repository: String,
+    /// The backup, disk, pin or mount.
+    pub name: String,
+    /// The mount that it concerns; empty if that is any.
+    pub mountpoint: String,
+    /// For people.
+    pub what: String,
+    /// What to do.
+    pub advice: String,
+    /// From when on it counts, since 1970.
+    pub due_ms: u64,
+}
+
+impl Finding {
+    /// Whether data is lost, or about to be.
+    pub fn is_critical(&self) -> bool {
+        matches!(self.code, Code::Unreadable | Code::PinLost)
+    }
 }

@@ -16,6 +16,9 @@ macro_rules! names {
         }
 
         impl $name {
+            /// The names that this version knows.
+            pub const NAMES: &[&str] = &[$($text),*];
+
             /// The name on the wire.
             pub fn as_str(&self) -> &str {
                 match self {

@@ -16,6 +16,7 @@ use clap::Args;
 use lunfs_api::reply::JobKind;
 use lunfs_api::request;
 use lunfs_api::transfer::Step;
+use lunfs_host::sys::text::decode;
 use lunfs_mover::disk::Disk;
 use lunfs_mover::disk_state::{Condition, Operation};
 use lunfs_mover::failure::is_refused_by;
@@ -29,11 +30,14 @@ use lunfs_restic::lock::Held;
 use lunfs_restic::repository::Repository;
 use serde::Serialize;
 
-use crate::catalogue::{self, zeroes};
+use crate::catalogue::Catalogue;
 use crate::create::{self, SNAPSHOTS};
+use crate::manifest::Layout;
 use crate::output::{self, size, warn};
-use crate::pin::{self, Pins};
+use crate::pin::Pins;
 use crate::settings::Settings;
+use crate::source::shares_volume;
+use crate::{damage, variables, watch};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -110,11 +114,19 @@ impl Options {
                 "it has snapshots",
             ),
             (found.size == 0, "it is empty"),
+            (
+                Path::new(&decode(&disk.shown())).ancestors().any(is_repository),
+                "it is part of a repository",
+            ),
         ];
         let obstacle = obstacles.into_iter().find_map(|(holds, why)| holds.then_some(why));
         let obstacle = if obstacle.is_some() { obstacle } else { refusal(disk)? };
         Ok((obstacle, space_of(disk)?))
     }
+}
+
+fn is_repository(dir: &Path) -> bool {
+    ["config", "keys", "data", "snapshots"].iter().all(|name| dir.join(name).exists())
 }
 
 /// Why the state of a disk does not admit it to the archive.
@@ -145,10 +157,15 @@ fn space_of(disk: &Disk) -> Result<u64> {
 pub fn run(settings: &Settings, options: &Options) -> Result<()> {
     let (disks, repository) = (options.disks()?, &settings.open()?);
     ensure!(
-        pin::is_configured(repository),
+        variables::is_configured(repository),
         "a recall must find {} at any time; nothing was done: {}",
         repository.shown,
-        pin::advice()
+        variables::advice()
+    );
+    ensure!(
+        !disks.iter().any(|disk| shares_volume(&repository.shown, disk)),
+        "{} is on the volume itself, so nothing would be freed; nothing was done",
+        repository.shown
     );
     let mut all = Vec::new();
     for disk in &disks {
@@ -169,6 +186,9 @@ pub fn run(settings: &Settings, options: &Options) -> Result<()> {
         all.push(done.print(settings)?);
     }
     settings.print(&serde_json::json!({ "disks": all }), "")?;
+    if !options.dry_run {
+        watch::one(settings, repository, false);
+    }
     let failed = all.iter().filter(|done| done.error.is_some()).count();
     ensure!(failed == 0, "{failed} of {} disks were not archived, and keep their data", all.len());
     Ok(())
@@ -200,11 +220,15 @@ fn archive(
     rate: Option<u64>,
 ) -> Result<Id> {
     let pins = Pins { repository, lock: Some(lock), variables: None, rate: None };
-    let id = create::whole(disk, lock, (&Index::load(repository)?, rate))?;
-    let (all, index) = (catalogue::list(repository)?, &Index::load(repository)?);
-    let backup = all.0.iter().find(|it| it.id == id).context("the new backup cannot be read")?;
-    let stored = backup.manifest(index)?.disks.pop().context("the new backup has no disk")?;
-    read_back(disk, index, (backup.chunks(index, &stored)?.1, stored.chunk))?;
+    let id = create::whole(disk, (repository, lock), rate)?;
+    let (all, index) = (Catalogue::load(repository)?, &Index::load(repository)?);
+    let backup =
+        all.backups.iter().find(|it| it.id == id).context("the new backup cannot be read")?;
+    let contents = backup.contents(index);
+    let stored = contents.manifest()?.disks.pop().context("the new backup has no disk")?;
+    let read = read_back(disk, index, &contents.layout(&stored)?);
+    damage::remember(index);
+    read?;
     let lineage = disk.ensure_lineage()?;
     let read =
         disk.history()?.versions.into_iter().find(|it| id_of(&lineage, it) == stored.version);
@@ -216,9 +240,8 @@ fn archive(
     instant::attach((disk, &source), request, || pins.remove(&source)).map(|_| id)
 }
 
-fn read_back(disk: &Disk, index: &Index<'_>, (ids, chunk): (Vec<Id>, u64)) -> Result<()> {
-    let mut ids = BTreeSet::from_iter(ids);
-    ids.remove(&zeroes(chunk));
+fn read_back(disk: &Disk, index: &Index<'_>, layout: &Layout) -> Result<()> {
+    let (ids, chunk) = (BTreeSet::from_iter(layout.data().map(|(_, id)| id)), layout.chunk);
     let job = Job::start(JobKind::Backup, &Disks::Reads(disk), &output::mover(None))?;
     job.pace.ignore_guests();
     job.pace.begin(Step::Verifying, ids.len() as u64 * chunk);

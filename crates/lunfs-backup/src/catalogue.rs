@@ -1,196 +1,338 @@
-//! The backups among the snapshots of a repository (docs/format.md#backups).
+//! The backups among the snapshots of a repository, and the one that a name means
+//! (docs/format.md#backups).
 //!
-//! A disk is an ordinary file there, cut at fixed offsets, so that any chunk can be replaced or
-//! read alone.
+//! Volumes and domains that share a repository may use one name. The backups of a name from one of
+//! them are a *series*.
 
-use std::os::unix::ffi::OsStrExt as _;
+use std::collections::BTreeSet;
 
-use anyhow::{Context, Result, bail, ensure};
-use jiff::Timestamp;
-use lunfs_api::transfer::Traits;
-use lunfs_host::sys::text::decode;
+use anyhow::{Result, bail};
+use jiff::{SignedDuration, Timestamp};
+use lunfs_api::ErrorKind;
+use lunfs_mover::failure::refused;
+use lunfs_mover::plan::digest;
 use lunfs_restic::backend::Kind;
-use lunfs_restic::format::{Node, Snapshot};
+use lunfs_restic::format::Snapshot;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::repository::Repository;
-use serde::{Deserialize, Serialize};
 
+use crate::manifest::Contents;
 use crate::output::warn;
+use crate::source;
 
 /// The host of all backups, whichever machine has made them.
-pub const HOST: &str = "lunfs";
+const HOST: &str = "lunfs";
 /// Precedes the name in a tag.
 pub const TAG: &str = "lunfs:";
 /// The same in a pin.
 pub const PIN_OF: &str = "lunfs-pin-of:";
-/// The files beside the disks.
-pub const MANIFEST: &str = "/lunfs-backup/manifest.json";
-/// The definition of a domain.
-pub const DEFINITION: &str = "/lunfs-backup/domain.xml";
-/// Its UEFI variables.
-pub const NVRAM: &str = "/lunfs-backup/nvram";
-/// `restic restore --sparse` leaves holes only in a file that has a blob of this many zeroes.
-pub const SPARSE: usize = 512 << 10;
-/// The sizes of chunks. A disk has the smallest of which it needs at most `CHUNKS_MAX`.
-const CHUNKS: [u64; 3] = [1 << 20, 4 << 20, 16 << 20];
-const CHUNKS_MAX: u64 = 1 << 21;
+/// Precedes the series in a tag.
+pub const SERIES: &str = "lunfs-series:";
+/// Precedes the rank of a backup whose time is not after that of the last one.
+const RANK: &str = "lunfs-rank:";
+/// The tag of a backup that `lunfs archive` has made.
+const ARCHIVE: &str = "lunfs-archive";
+/// Precedes the series in a path that gives it a group of its own in `restic forget`.
+const GROUP: &str = "/lunfs-backup/series-";
+/// Precedes the key of a pin in its path, which no command of restic changes.
+pub const PIN: &str = "#lunfs-pin-";
+/// Clocks may differ by this much.
+const SKEW: SignedDuration = SignedDuration::from_mins(10);
 
-/// What lunfs needs beyond the files.
-#[derive(Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Manifest {
-    /// 1.
-    pub version: u32,
-    /// Counts the backups that build on each other.
-    pub round: u64,
-    /// The guest's file systems were frozen.
-    pub is_frozen: bool,
-    /// The name of its domain.
-    pub domain: Option<String>,
-    /// Where the UEFI variables were.
-    pub nvram: Option<String>,
-    /// Its disks.
-    pub disks: Vec<Stored>,
-}
-
-/// A disk in a backup.
-#[derive(Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Stored {
-    /// Its absolute path, also in the backup.
-    pub path: String,
-    /// The ID of the snapshot that was read.
-    pub version: String,
-    /// Bytes of a chunk.
-    pub chunk: u64,
-    /// Its serial.
-    pub serial: String,
-    /// It holds a guest's bytes, whatever they resemble.
-    pub is_raw: bool,
-    /// Its path in the definition of its domain; none if that names a socket.
-    pub named: Option<String>,
-    /// The MiB that its guest reads while it boots.
-    pub boot_trace: Vec<u32>,
-    /// Its lineage, by which its replicas accept the restored disk. 0.4.0 stores none.
-    pub lineage: Option<String>,
-    /// Likewise.
-    pub traits: Option<Traits>,
-    /// For a replica: the time of its snapshot, in seconds since 1970.
-    pub as_of: Option<i64>,
-}
-
-impl Stored {
-    /// Only a disk that takes the place of the original may feed its replicas, and not a trial.
-    pub fn lineage_for(&self, path: &str) -> Option<&str> {
-        self.lineage.as_deref().filter(|_| path == self.path)
-    }
-}
-
-/// The size of a disk's chunks.
-pub fn chunk_for(size: u64) -> Result<u64> {
-    let chunk = CHUNKS.into_iter().find(|chunk| size.div_ceil(*chunk) <= CHUNKS_MAX);
-    chunk.context("disks of more than 32 TiB cannot be backed up")
-}
-
-/// The hash of this many zeroes.
-pub fn zeroes(len: u64) -> Id {
-    Id::of(&vec![0; len as usize])
-}
-
-/// A backup.
+/// A backup or a pin.
+#[derive(Clone)]
 pub struct Backup {
     /// The ID of its snapshot.
     pub id: Id,
     /// Its name.
     pub name: String,
+    /// 0.4.0 records none.
+    pub series: Option<String>,
     /// Its time.
     pub time: Timestamp,
+    /// Orders a series, whatever the clocks have said.
+    rank: Timestamp,
+    follows_repair: bool,
     /// Its snapshot.
     pub snapshot: Snapshot,
 }
 
-/// All backups, oldest first. A damaged one must not hide the others, so it is only reported. A pin
-/// counts once its backup is forgotten, since it may have the only copy of an archived disk.
-pub fn list(repository: &Repository) -> Result<(Vec<Backup>, usize)> {
-    let (mut all, mut unread) = (Vec::new(), 0);
-    for id in repository.list(Kind::Snapshot)? {
-        let backup = |snapshot: Snapshot| {
-            let mut tags = snapshot.tags.iter().flatten();
-            let name =
-                tags.find_map(|tag| tag.strip_prefix(TAG).or(tag.strip_prefix(PIN_OF)))?.into();
-            Some(Backup { id, name, time: snapshot.time.parse().ok()?, snapshot })
-        };
-        match repository.load(Kind::Snapshot, id) {
-            Ok(snapshot) => all.extend(snapshot.and_then(backup)),
-            Err(why) => {
-                warn(&format!("{why:#}"));
-                unread += 1;
-            }
-        }
-    }
-    let is_pin = |it: &Backup| it.snapshot.tags.iter().flatten().any(|tag| tag.starts_with(PIN_OF));
-    all.sort_by_key(is_pin);
-    let mut trees = std::collections::BTreeSet::new();
-    all.retain(|it| trees.insert(it.snapshot.tree) || !is_pin(it));
-    all.sort_by_key(|backup| backup.time);
-    Ok((all, unread))
+/// The series of a name on a volume, or of the domain with this UUID.
+pub fn series_of(name: &str, owner: &str) -> String {
+    digest(&format!("{owner}/{name}"))[..16].into()
 }
 
-/// The last backup of a name, or the one whose ID begins so.
-pub fn find<'a>((all, unread): &'a (Vec<Backup>, usize), key: &str) -> Result<&'a Backup> {
-    if let Some(last) = all.iter().rfind(|backup| backup.name == key) {
-        ensure!(
-            *unread == 0,
-            "a snapshot that cannot be read may be newer: give an ID, such as {}",
-            last.id.short()
-        );
-        return Ok(last);
-    }
-    match *all.iter().filter(|it| it.id.to_string().starts_with(key)).collect::<Vec<_>>() {
-        [only] if key.len() >= 4 => Ok(only),
-        _ => {
-            let why = format!("no backup has the name or the ID {key}; see `lunfs backup list`");
-            bail!(lunfs_mover::failure::refused(lunfs_api::ErrorKind::NotFound, why))
-        }
-    }
+/// The tags that give a backup its place among those of its name.
+pub fn place(snapshot: &Snapshot) -> impl Iterator<Item = String> {
+    let is_one = |tag: &&String| [SERIES, RANK, ARCHIVE].iter().any(|it| tag.starts_with(it));
+    snapshot.tags.iter().flatten().filter(is_one).cloned()
 }
 
 impl Backup {
-    /// The entry of one of its files.
-    pub fn node(&self, index: &Index<'_>, path: &str) -> Result<Node> {
-        index.node(self.snapshot.tree, decode(path).as_bytes())
+    /// Its name is empty if `restic tag` has removed it.
+    fn new(id: Id, snapshot: Snapshot) -> Option<Backup> {
+        let time = snapshot.time.parse().ok()?;
+        let mut it = Backup {
+            id,
+            name: String::new(),
+            series: None,
+            time,
+            rank: time,
+            follows_repair: false,
+            snapshot,
+        };
+        it.name = it.tag(TAG).or(it.tag(PIN_OF)).unwrap_or_default().into();
+        it.series = it.tag(SERIES).map(Into::into);
+        it.rank = it.tag(RANK).and_then(|it| it.parse().ok()).unwrap_or(time);
+        let is_ours = it.snapshot.hostname == HOST && it.snapshot.username.is_empty();
+        (is_ours || !it.name.is_empty() || it.pin().is_some()).then_some(it)
     }
 
-    /// The contents of a small file.
-    pub fn file(&self, index: &Index<'_>, path: &str) -> Result<Vec<u8>> {
-        index.contents(&self.node(index, path)?)
+    /// The rest of the tag that begins so.
+    pub fn tag(&self, start: &str) -> Option<&str> {
+        self.snapshot.tags.iter().flatten().find_map(|tag| tag.strip_prefix(start))
     }
 
-    /// Its manifest.
-    pub fn manifest(&self, index: &Index<'_>) -> Result<Manifest> {
-        let manifest: Manifest = serde_json::from_slice(&self.file(index, MANIFEST)?)?;
-        ensure!(manifest.version == 1, "this backup needs a later version of lunfs, or restic");
-        Ok(manifest)
+    /// For a pin: the path that its disk had, and the start of its key.
+    pub fn pin(&self) -> Option<(&str, &str)> {
+        self.disks().next()?.rsplit_once(PIN).filter(|_| self.tag(TAG).is_none())
     }
 
-    /// The entry of a disk, and the hash of each of its chunks.
-    pub fn chunks(&self, index: &Index<'_>, disk: &Stored) -> Result<(Node, Vec<Id>)> {
-        chunks(index, self.snapshot.tree, (&disk.path, disk.chunk))
+    /// The paths of its disks.
+    pub fn disks(&self) -> impl Iterator<Item = &str> {
+        self.snapshot.paths.iter().flatten().map(String::as_str).filter(|it| !it.starts_with(GROUP))
+    }
+
+    /// Whether `lunfs archive` has made it.
+    pub fn is_archive(&self) -> bool {
+        self.tag(ARCHIVE).is_some()
+    }
+
+    /// Its files.
+    pub fn contents<'a>(&self, index: &'a Index<'a>) -> Contents<'a> {
+        Contents { index, tree: self.snapshot.tree, follows_repair: self.follows_repair }
+    }
+
+    fn has_own_group(&self) -> bool {
+        self.snapshot.paths.iter().flatten().any(|it| it.starts_with(GROUP))
+    }
+
+    fn is_child_of(&self, other: &Backup) -> bool {
+        self.snapshot.parent.is_some_and(|it| it == other.id || Some(it) == other.snapshot.original)
     }
 }
 
-/// The same for the disk at a path below a tree.
-pub fn chunks(index: &Index<'_>, tree: Id, (path, chunk): (&str, u64)) -> Result<(Node, Vec<Id>)> {
-    let mut node = index.node(tree, decode(path).as_bytes())?;
-    ensure!(CHUNKS.contains(&chunk), "{path} has chunks of an unknown size");
-    let mut ids = node.content.take().unwrap_or_default();
-    let (count, parts) = (node.size.div_ceil(chunk), chunk as usize / SPARSE);
-    if ids.len() as u64 != count {
-        let part = zeroes(SPARSE as u64);
-        let at = ids.windows(parts).position(|run| run.iter().all(|id| *id == part));
-        at.into_iter().for_each(|at| drop(ids.splice(at..at + parts, [zeroes(chunk)])));
+/// What lunfs has in a repository.
+pub struct Catalogue {
+    /// Oldest first. A pin counts once its backup is forgotten, since it may have the only copy of
+    /// an archived disk.
+    pub backups: Vec<Backup>,
+    /// All pins.
+    pub pins: Vec<Backup>,
+    /// The number of damaged snapshots.
+    pub unread: usize,
+}
+
+impl Catalogue {
+    /// A damaged snapshot must not hide the others, so it is only reported.
+    pub fn load(repository: &Repository) -> Result<Catalogue> {
+        let (mut all, mut unread) = (Vec::new(), 0);
+        repository.load_all(
+            (Kind::Snapshot, &repository.list(Kind::Snapshot)?),
+            |id, it| match it {
+                Ok(snapshot) => all.extend(Backup::new(id, snapshot)),
+                Err(why) => {
+                    warn(&format!("{why:#}"));
+                    unread += 1;
+                }
+            },
+        )?;
+        Ok(Catalogue::new(all, unread))
     }
-    ensure!(ids.len() as u64 == count, "{path} was not stored by lunfs: use restic");
-    Ok((node, ids))
+
+    fn new(mut all: Vec<Backup>, unread: usize) -> Catalogue {
+        // An original is preferred to what restic has derived from it.
+        all.sort_by_key(|it| (it.rank, it.snapshot.original.is_none(), it.id));
+        while let Some(at) = all.iter().position(|it| it.name.is_empty()) {
+            let (it, named) = (&all[at], || all.iter().rev().filter(|it| !it.name.is_empty()));
+            let kin = named().find(|other| it.is_child_of(other) || other.is_child_of(it));
+            let kin =
+                kin.or_else(|| named().find(|other| other.snapshot.paths == it.snapshot.paths));
+            let path = it.pin().map(|it| it.0).or(it.disks().next()).filter(|it| !it.is_empty());
+            let name = kin.map_or(path.unwrap_or("/"), |it| &it.name).into();
+            (all[at].name, all[at].series) = (name, kin.and_then(|it| it.series.clone()));
+        }
+        let mut repaired = BTreeSet::new();
+        for it in &mut all {
+            it.follows_repair = it.snapshot.parent.is_some_and(|id| repaired.contains(&id));
+            repaired.extend((it.follows_repair || it.tag("repaired").is_some()).then_some(it.id));
+        }
+        let pins = all.iter().filter(|it| it.pin().is_some()).cloned().collect();
+        let mut trees: BTreeSet<Id> =
+            all.iter().filter(|it| it.pin().is_none()).map(|it| it.snapshot.tree).collect();
+        all.retain(|it| it.pin().is_none() || trees.insert(it.snapshot.tree));
+        Catalogue { backups: all, pins, unread }
+    }
+
+    /// The backups of a name that may belong to a series, or to any; newest first.
+    pub fn of(&self, name: &str, series: Option<&str>) -> Vec<&Backup> {
+        let is_in = |it: &Backup| it.series.as_deref().zip(series).is_none_or(|(a, b)| a == b);
+        self.backups.iter().rev().filter(|it| it.name == name && is_in(it)).collect()
+    }
+
+    /// The last backup of each series.
+    pub fn lasts(&self) -> Vec<&Backup> {
+        let (mut names, mut series) = (BTreeSet::new(), BTreeSet::new());
+        let mut all = Vec::from_iter(self.backups.iter().rev().filter(|it| {
+            let is_first = names.insert(&it.name);
+            it.series.as_ref().map_or(is_first, |it| series.insert(it))
+        }));
+        all.reverse();
+        all
+    }
+
+    /// The series that use a name.
+    pub fn series(&self, name: &str) -> BTreeSet<&str> {
+        self.of(name, None).into_iter().filter_map(|it| it.series.as_deref()).collect()
+    }
+
+    /// A name as the backups have it, which for a path is absolute.
+    pub fn name(&self, key: &str) -> String {
+        if self.of(key, None).is_empty() { source::absolute(key) } else { key.into() }
+    }
+
+    /// The last backup of a name, or the one whose ID begins so, or did before restic changed it.
+    pub fn find(&self, key: &str) -> Result<&Backup> {
+        let name = self.name(key);
+        if !self.of(&name, None).is_empty() {
+            let here = source::owner_of(&name).map(|owner| series_of(&name, &owner));
+            return self.last(&name, here.as_deref(), Timestamp::now());
+        }
+        let is_it = |id: Id| key.len() >= 4 && id.to_string().starts_with(key);
+        let all = self.backups.iter().filter(|it| it.pin().is_none()).chain(&self.pins);
+        let present = Vec::from_iter(all.clone().filter(|it| is_it(it.id)));
+        let former = Vec::from_iter(all.filter(|it| it.snapshot.original.is_some_and(is_it)));
+        if let ([only], _) | ([], [only]) = (&*present, &*former) {
+            return Ok(only);
+        }
+        let why = format!("no backup has the name or the ID {key}; see `lunfs backup list`");
+        Err(refused(ErrorKind::NotFound, why))
+    }
+
+    /// `here`: the series that a backup of this name would join now.
+    fn last(&self, name: &str, here: Option<&str>, now: Timestamp) -> Result<&Backup> {
+        let series = self.series(name);
+        let all = self.of(name, here.filter(|it| series.contains(it)));
+        let (last, is_own) = (all[0], here.is_some() && all[0].series.as_deref() == here);
+        let is_early = last.series.is_none() && last.time > now + SKEW && all.len() > 1;
+        let larger = all[1..].iter().find(|it| !it.is_archive());
+        let larger = larger.filter(|it| it.disks().count() > last.disks().count());
+        let doubts = [
+            (self.unread > 0, "a snapshot that cannot be read may be newer"),
+            (
+                series.len() + usize::from(last.series.is_none()) > 1 && !is_own,
+                "several volumes or domains may use this name",
+            ),
+            (is_early || all.iter().any(|it| it.is_child_of(last)), "a clock was wrong"),
+            (last.is_archive() && larger.is_some(), "the last one has only an archived disk"),
+        ];
+        if let Some((_, why)) = doubts.into_iter().find(|it| it.0) {
+            bail!("{why}: give an ID from `lunfs backup list {name}`, such as {}", last.id.short());
+        }
+        if let Some(larger) = larger {
+            warn(&format!("the earlier backup {} has more disks", larger.id.short()));
+        }
+        if here.is_some() && last.series.is_some() && !is_own {
+            warn(&format!("this backup is of another volume or domain than {name} is now"));
+        }
+        Ok(last)
+    }
+
+    /// The snapshot that continues a series at this time, without its tree and its disks.
+    pub fn next(
+        &self,
+        (name, series): (&str, &str),
+        time: &str,
+        is_archive: bool,
+    ) -> Result<Snapshot> {
+        let mut tags = vec![format!("{TAG}{name}"), format!("{SERIES}{series}")];
+        tags.extend(is_archive.then(|| ARCHIVE.into()));
+        let (own, now) = (self.of(name, Some(series)), time.parse::<Timestamp>()?);
+        if let Some(last) = own.first().filter(|it| it.rank >= now) {
+            tags.push(format!("{RANK}{}", last.rank.checked_add(SignedDuration::from_nanos(1))?));
+            if last.time > now + SKEW {
+                warn(&format!("{name}: a clock is wrong: the last backup is of {:.0}", last.time));
+            }
+        }
+        let is_rival =
+            |it: &Backup| it.series.as_ref().is_some_and(|it| it != series) && it.pin().is_none();
+        let is_taken = self.of(name, None).iter().any(|it| is_rival(it) && !it.has_own_group());
+        let had_group = own.iter().any(|it| it.has_own_group());
+        if is_taken && !had_group {
+            warn(&format!("{name}: another volume or domain uses this name; both are kept apart"));
+        }
+        Ok(Snapshot {
+            time: time.into(),
+            parent: own.first().map(|it| it.id),
+            paths: Some(Vec::from_iter(
+                (is_taken || had_group).then(|| format!("{GROUP}{series}")),
+            )),
+            hostname: HOST.into(),
+            tags: Some(tags),
+            ..Snapshot::default()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Makes a backup of each series, year and number of disks, and edits all snapshots. Returns
+    /// the one that the name means to the series `a` in 2030.
+    fn meant(made: &[(&str, u32, usize)], edit: fn(u8, &mut Snapshot)) -> Option<u8> {
+        let mut all = Vec::new();
+        for (n, (series, year, disks)) in (0..).zip(made) {
+            let (before, time) =
+                (Catalogue::new(all.clone(), 0), format!("{year}-01-01T00:00:00Z"));
+            let mut snapshot = before.next(("vm", series), &time, *disks == 0).unwrap();
+            snapshot.paths.as_mut()?.extend(vec!["/d".into(); *disks]);
+            edit(n, &mut snapshot);
+            all.extend(Backup::new(Id([n; 32]), snapshot));
+        }
+        let now = "2030-01-01T00:00:00Z".parse().unwrap();
+        Catalogue::new(all, 0).last("vm", Some("a"), now).ok().map(|it| it.id.0[0])
+    }
+
+    #[test]
+    fn wrong_clocks_keep_the_order_or_raise_a_question() {
+        for years in [[2020, 2099, 2021], [2020, 2021, 1970]] {
+            let made = years.map(|year| ("a", year, 1));
+            assert_eq!(meant(&made, |_, _| {}), Some(2));
+            assert_eq!(meant(&made, |_, it| it.tags = Some(vec!["lunfs:vm".into()])), None);
+        }
+    }
+
+    #[test]
+    fn a_shared_name_means_the_own_series_and_else_nothing() {
+        assert_eq!(meant(&[("a", 2020, 1), ("b", 2021, 1)], |_, _| {}), Some(0));
+        assert_eq!(meant(&[("b", 2020, 1)], |_, _| {}), Some(0));
+        assert_eq!(meant(&[("b", 2020, 1), ("c", 2021, 1)], |_, _| {}), None);
+    }
+
+    #[test]
+    fn a_later_backup_of_0_4_0_may_be_another_volumes() {
+        let old = |n, it: &mut Snapshot| {
+            it.tags.iter_mut().filter(|_| n == 1).for_each(|it| it.truncate(1));
+        };
+        assert_eq!(meant(&[("a", 2020, 1), ("b", 2021, 1)], old), None);
+    }
+
+    #[test]
+    fn neither_a_tag_nor_the_archive_hides_a_backup() {
+        let retag = |n, it: &mut Snapshot| drop(it.tags.take_if(|_| n == 1));
+        assert_eq!(meant(&[("a", 2020, 1), ("a", 2021, 2)], retag), Some(1));
+        assert_eq!(meant(&[("a", 2020, 2), ("a", 2021, 0)], |_, _| {}), None);
+    }
 }

@@ -6,7 +6,7 @@
 use std::cell::RefCell;
 use std::ops::Range;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use lunfs_api::transfer::Step;
 use lunfs_format::is_blank;
 use lunfs_mover::job::Pace;
@@ -17,7 +17,8 @@ use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::writer::Writer;
 
-use crate::catalogue::{SPARSE, zeroes};
+use crate::manifest::{Layout, SPARSE, zeroes};
+use crate::variables::elsewhere;
 
 /// After this many backups, every chunk has been read again.
 const PARTS: u64 = 30;
@@ -93,6 +94,22 @@ impl Chunks<'_> {
             }
         }
         self.work(tasks, &mut ids).map(|_| ids)
+    }
+
+    /// Fails if the disk lacks a chunk that its source has lost. A read of it would never end.
+    pub fn ensure_readable(&self, source: &Layout) -> Result<()> {
+        let (index, kind, zero) = (self.index, BlobKind::Data, zeroes(source.chunk));
+        for range in self.reader.absent() {
+            let all = range.map(|it| it.at / source.chunk..it.end().div_ceil(source.chunk))?;
+            let ids = all.filter_map(|at| source.ids.get(at as usize).copied());
+            for id in ids.filter(|id| *id != zero && !index.has(kind, *id)) {
+                let read = index
+                    .read(kind, id)
+                    .or_else(|why| elsewhere(index.repository, kind, id).ok_or(why));
+                read.context("its source is damaged")?;
+            }
+        }
+        Ok(())
     }
 
     /// Reads what may differ from the parent. `None`: something else differs too.

@@ -25,20 +25,20 @@ use lunfs_restic::format::{BlobKind, Node, Snapshot};
 use lunfs_restic::id::{Id, random};
 use lunfs_restic::index::Index;
 use lunfs_restic::lock::Held;
-use lunfs_restic::repository::now;
+use lunfs_restic::repository::{Repository, now};
 use lunfs_restic::writer::{Files, Writer};
 use serde::Serialize;
 
-use crate::catalogue::{
-    self, Backup, DEFINITION, HOST, MANIFEST, Manifest, NVRAM, Stored, TAG, chunk_for,
-};
+use crate::catalogue::{Backup, Catalogue, place, series_of};
 use crate::chunks::{Chunks, Parent};
 use crate::daemons::Daemons;
-use crate::monitor::Monitor;
+use crate::manifest::{
+    DEFINITION, Layout, MANIFEST, Manifest, NVRAM, Proof, Stored, chunk_for, map_of, map_path,
+};
 use crate::output::{self, size, warn};
-use crate::pin;
 use crate::settings::Settings;
-use crate::source::{Source, running_domains};
+use crate::source::{Source, running_domains, shares_volume};
+use crate::{damage, monitor, pin, retention};
 
 /// Begins the names of the snapshots that backups keep.
 pub const SNAPSHOTS: &str = "lunfs-backup-";
@@ -70,6 +70,9 @@ pub struct Options {
     /// From now on, `lunfs status` and the metrics expect exactly these backups, at most this old
     #[arg(long, value_name = "HOURS")]
     monitor: Option<u32>,
+    /// Then remove their old backups by the policy in $LUNFS_KEEP, if that is set
+    #[arg(long)]
+    forget: bool,
 }
 
 /// The result of one backup.
@@ -112,48 +115,61 @@ impl Options {
 pub fn run(settings: &Settings, options: &Options) -> Result<()> {
     let (mut daemons, orders) = (Daemons::now(), options.orders());
     let names = orders.iter().map(|(name, _)| name.clone()).collect();
-    let (mut monitor, mut made) = (Monitor::new(names, options.monitor), Vec::new());
+    // The backups matter more than their record.
+    let (expected, mut made) = (options.monitor.map(|it| monitor::expect(names, it)), Vec::new());
     let mover =
         job::Options { makes_way: Some(daemons.makes_way.clone()), ..output::mover(options.rate) };
     let mut all = || {
         let repository = settings.open()?;
         settings.locked(&repository, |lock| {
-            let (backups, _) = catalogue::list(&repository)?;
-            let index = Index::load(&repository)?;
-            if index.lost_packs > 0 {
-                warn("packs are missing, so older backups may be damaged: run `restic check`");
-            }
+            let (catalogue, index) = (&Catalogue::load(&repository)?, &damage::index(&repository)?);
             let run = Run {
                 is_full: options.full,
+                is_archive: false,
                 mover: &mover,
-                index: &index,
+                index,
                 lock,
-                backups: &backups,
+                catalogue,
             };
             orders.iter().try_for_each(|(name, disks)| {
-                made.push(run.one((name, disks), &mut monitor, &mut daemons)?);
+                made.push(run.one((name, disks), &mut daemons)?);
                 made.last().filter(|_| !settings.json).map_or(Ok(()), Made::print)
-            })
+            })?;
+            damage::remember(index);
+            Ok(())
         })
     };
     if let Err(error) = all() {
-        return monitor.note(None, |it| it.error = Some(format!("{error:#}"))).and(Err(error));
+        return monitor::conclude(None, |it| it.error = Some(format!("{error:#}"))).and(Err(error));
     }
-    monitor.note(None, |_| {})?;
     settings.print(&serde_json::json!({ "backups": made }), "")?;
+    let good = Vec::from_iter(made.iter().filter_map(|made| made.id));
+    let forgotten = options.forget.then(|| retention::after(settings, &good));
     let failed = made.iter().filter(|made| made.error.is_some()).count();
     ensure!(
         failed == 0,
         "{failed} of {} backups have failed; all earlier ones are intact",
         made.len()
     );
-    Ok(())
+    [expected, forgotten].into_iter().flatten().collect()
 }
 
-/// Makes a backup that reads all of one disk, and returns its ID.
-pub fn whole(disk: &Disk, lock: &Held<'_>, (index, rate): (&Index<'_>, Option<u64>)) -> Result<Id> {
+/// Makes the backup of a disk for the archive, and returns its ID.
+pub fn whole(
+    disk: &Disk,
+    (repository, lock): (&Repository, &Held<'_>),
+    rate: Option<u64>,
+) -> Result<Id> {
     let mut made = Made { name: disk.shown(), ..Made::default() };
-    let run = Run { is_full: true, mover: &output::mover(rate), index, lock, backups: &[] };
+    let (catalogue, index) = (&Catalogue::load(repository)?, &damage::index(repository)?);
+    let run = Run {
+        is_full: true,
+        is_archive: true,
+        mover: &output::mover(rate),
+        index,
+        lock,
+        catalogue,
+    };
     run.back_up(&Source { disks: vec![disk.clone()], domain: None }, &mut made)?;
     made.id.context("the backup has no ID")
 }
@@ -173,10 +189,11 @@ impl Made {
 
 struct Run<'a> {
     is_full: bool,
+    is_archive: bool,
     mover: &'a job::Options,
     index: &'a Index<'a>,
     lock: &'a Held<'a>,
-    backups: &'a [Backup],
+    catalogue: &'a Catalogue,
 }
 
 /// A backup in the making.
@@ -191,12 +208,7 @@ struct Making<'a> {
 }
 
 impl Run<'_> {
-    fn one(
-        &self,
-        (name, disks): (&str, &[PathBuf]),
-        monitor: &mut Monitor,
-        daemons: &mut Daemons,
-    ) -> Result<Made> {
+    fn one(&self, (name, disks): (&str, &[PathBuf]), daemons: &mut Daemons) -> Result<Made> {
         let began = lunfs_host::now_ms();
         let (mut made, mut result) = self.attempt(name, disks);
         for _ in 0..RESTARTS_MAX {
@@ -206,7 +218,7 @@ impl Run<'_> {
             }
             warn(&format!("{name}: a daemon was restarted, so this backup begins again"));
             // It has the data that the last attempt has stored.
-            let index = &Index::load(self.index.repository)?;
+            let index = &damage::index(self.index.repository)?;
             (made, result) = Run { index, ..*self }.attempt(name, disks);
         }
         let point = made.points.first().map(encode);
@@ -216,11 +228,13 @@ impl Run<'_> {
         }
         // A replica that receives nothing must not pass for backed up.
         let began = made.as_of.map_or(began, |it| began.min(it.as_millisecond().unsigned_abs()));
-        monitor.note(Some(name), |it| {
+        let noted = monitor::conclude(Some(name), |it| {
             it.mountpoint = point.clone().unwrap_or_else(|| it.mountpoint.clone());
             it.last_good_ms = if made.id.is_some() { began } else { it.last_good_ms };
             it.error.clone_from(&made.error);
-        })?;
+        });
+        noted.unwrap_or_else(|why| warn(&format!("{why:#}")));
+        made.id.inspect(|_| damage::clear(self.index.repository, name));
         Ok(made)
     }
 
@@ -234,16 +248,23 @@ impl Run<'_> {
     }
 
     fn back_up(&self, source: &Source, made: &mut Made) -> Result<()> {
-        let series = digest(&format!("{}/{}", self.index.repository.config.id, made.name));
-        let prefix = format!("{SNAPSHOTS}{}-", &series[..8]);
+        let user = digest(&format!("{}/{}", self.index.repository.config.id, made.name));
+        let prefix = format!("{SNAPSHOTS}{}-", &user[..8]);
         let snapshot = format!("{prefix}{}", Id(random()).short());
+        if source.disks.iter().any(|disk| shares_volume(&self.index.repository.shown, disk)) {
+            warn(&format!("{}: the repository is on its volume, and would be lost too", made.name));
+        }
+        let series = series_of(&made.name, &source.owner()?);
+        let next = self.catalogue.next((&made.name, &series), &now(), self.is_archive)?;
         let job = Job::start(JobKind::Backup, &Disks::Reads(&source.disks[0]), self.mover)?;
-        let last = self.backups.iter().rfind(|it| it.name == made.name).filter(|_| !self.is_full);
+        let last =
+            self.catalogue.of(&made.name, Some(&series)).first().copied().filter(|_| !self.is_full);
         // A damaged parent only costs time.
-        let parent = last.and_then(|last| Some((last, last.manifest(self.index).ok()?)));
+        let parent = last.and_then(|last| Some((last, last.contents(self.index).manifest().ok()?)));
         let (index, writer) = (self.index, Writer::new(self.index));
         let mut making = Making { index, writer, job: &job, snapshot: &snapshot, parent, made };
-        let result = making.store(source, self.lock).inspect_err(|_| drop(making.writer.list()));
+        let result =
+            making.store(source, next, self.lock).inspect_err(|_| drop(making.writer.list()));
         // The snapshots of a replica are its original's.
         for disk in source.disks.iter().filter(|it| !it.history().is_ok_and(|it| it.role.is_some()))
         {
@@ -259,42 +280,42 @@ impl Run<'_> {
 }
 
 impl Making<'_> {
-    fn store(&mut self, source: &Source, lock: &Held<'_>) -> Result<()> {
-        let (time, mut files) = (now(), Files::new());
+    fn store(&mut self, source: &Source, mut next: Snapshot, lock: &Held<'_>) -> Result<()> {
+        let mut files = Files::new();
         let held = self.freeze(source)?;
         let round = self.parent.as_ref().map_or(0, |(_, manifest)| manifest.round.wrapping_add(1));
         let mut manifest =
             Manifest { version: 1, round, is_frozen: self.made.frozen, ..Manifest::default() };
         for (disk, (name, _)) in source.disks.iter().zip(&held) {
-            let (stored, node) = self
+            let (mut stored, Layout { node, ids, chunk, .. }) = self
                 .disk(disk, &disk.version(name)?, round)
                 .with_context(|| format!("cannot back up {}", disk.shown()))?;
+            let map = map_of(&ids);
+            let order = Id::of(&map);
+            (stored.size, stored.order, stored.chunk) = (Some(node.size), Some(order), chunk);
+            files.insert(map_path(order).into(), self.small(&map)?);
             files.insert(decode(&stored.path).into_vec(), node);
             manifest.disks.push(stored);
         }
         if let Some(domain) = &source.domain {
             manifest.domain = Some(domain.name.clone());
-            manifest
-                .disks
-                .iter_mut()
-                .zip(&domain.files)
-                .for_each(|(it, file)| it.named.clone_from(file));
-            files.insert(DEFINITION.into(), self.small(domain.xml.as_bytes())?);
-            if let Some((path, bytes)) = &domain.nvram {
-                manifest.nvram = Some(path.clone());
-                files.insert(NVRAM.into(), self.small(bytes)?);
+            for (it, named) in manifest.disks.iter_mut().zip(domain.files.clone()) {
+                (it.named, it.pooled) = (named.named, named.pooled);
+            }
+            manifest.nvram = domain.nvram.as_ref().map(|(path, _)| path.clone());
+            let nvram = domain.nvram.iter().map(|(_, bytes)| (NVRAM, &bytes[..]));
+            for (path, bytes) in nvram.chain([(DEFINITION, domain.xml.as_bytes())]) {
+                manifest.files.insert(path.into(), Id::of(bytes));
+                files.insert(path.into(), self.small(bytes)?);
             }
         }
+        manifest.tags = place(&next).collect();
         files.insert(MANIFEST.into(), self.small(&serde_json::to_vec_pretty(&manifest)?)?);
-        let snapshot = Snapshot {
-            tree: self.writer.tree(files, &time)?,
-            time,
-            parent: self.parent.as_ref().map(|(backup, _)| backup.id),
-            paths: Some(manifest.disks.into_iter().map(|disk| disk.path).collect()),
-            hostname: HOST.into(),
-            tags: Some(vec![format!("{TAG}{}", self.made.name)]),
-        };
-        let (id, stored) = self.writer.finish(&snapshot, lock)?;
+        next.tree = self.writer.tree(files, &next.time)?;
+        next.paths
+            .get_or_insert_default()
+            .splice(..0, manifest.disks.into_iter().map(|it| it.path));
+        let (id, stored) = self.writer.finish(&next, lock)?;
         (self.made.id, self.made.stored) = (Some(id), stored);
         Ok(())
     }
@@ -321,7 +342,7 @@ impl Making<'_> {
         Ok(Node { mode: 0o600, size: bytes.len() as u64, content, ..Node::default() })
     }
 
-    fn disk(&mut self, disk: &Disk, version: &Version, round: u64) -> Result<(Stored, Node)> {
+    fn disk(&mut self, disk: &Disk, version: &Version, round: u64) -> Result<(Stored, Layout)> {
         let (serial, is_raw, mut traits) =
             (disk.serial()?, disk.is_raw()?, traits::of(disk, Scope::Other)?);
         let (path, boot_trace, lineage) =
@@ -334,7 +355,7 @@ impl Making<'_> {
             Some(Origin::Backup(stored)) => Some(stored),
             _ => None,
         };
-        let (stored, node) =
+        let (stored, mut layout) =
             match source.as_ref().filter(|_| is_unchanged).and_then(|it| self.as_stored(it)) {
                 Some(same) => same,
                 None => self.read(disk, version, source, round)?,
@@ -345,15 +366,16 @@ impl Making<'_> {
         let time = as_of.and_then(|it| Timestamp::from_second(it).ok());
         self.made.as_of = self.made.as_of.into_iter().chain(time).min();
         let stored = Stored { as_of, path, serial, is_raw, boot_trace, lineage, traits, ..stored };
-        Ok((stored, Node { uid, gid, mode: mode & 0o777, ..node }))
+        layout.node = Node { uid, gid, mode: mode & 0o777, ..layout.node };
+        Ok((stored, layout))
     }
 
     /// A source that is whole in this repository, so a backup of an archived disk recalls nothing.
-    fn as_stored(&self, it: &StoredDisk) -> Option<(Stored, Node)> {
-        let node =
-            self.index.node(pin::id(&it.tree).ok()?, decode(&it.path).as_encoded_bytes()).ok()?;
-        let is_whole = node.content.iter().flatten().all(|id| self.index.has(BlobKind::Data, *id));
-        is_whole.then_some((Stored { chunk: it.chunk, ..Stored::default() }, node))
+    fn as_stored(&self, it: &StoredDisk) -> Option<(Stored, Layout)> {
+        let layout = pin::recorded(self.index, it).ok()?;
+        let is_whole =
+            layout.node.content.iter().flatten().all(|id| self.index.has(BlobKind::Data, *id));
+        is_whole.then_some((Stored::default(), layout))
     }
 
     fn read(
@@ -362,13 +384,18 @@ impl Making<'_> {
         version: &Version,
         source: Option<StoredDisk>,
         round: u64,
-    ) -> Result<(Stored, Node)> {
+    ) -> Result<(Stored, Layout)> {
         reader::sweep(disk);
         let (lineage, size, reader) =
             (disk.ensure_lineage()?, version.size, &Reader::open(disk, version)?);
         ensure!(reader.needed_files()?.is_empty(), "it is an image with a backing or data file");
         let (chunk, index, writer) = (chunk_for(size)?, self.index, &self.writer);
         let chunks = Chunks { reader, size, chunk, index, writer, pace: &self.job.pace };
+        if let Some(it) =
+            source.as_ref().filter(|it| it.repository == index.repository.config.id.to_string())
+        {
+            chunks.ensure_readable(&pin::layout(index, it).context("its source is damaged")?)?;
+        }
         let changed = self
             .parent_of(disk, &lineage, chunk)
             .map(|it| chunks.changed(it, round))
@@ -381,13 +408,14 @@ impl Making<'_> {
             ));
             self.made.mismatch = true;
         }
-        let of_source = source.filter(|it| it.chunk == chunk).and_then(|it| {
-            Some(catalogue::chunks(index, pin::id(&it.tree).ok()?, (&it.path, chunk)).ok()?.1)
-        });
+        let of_source = source
+            .filter(|it| it.chunk == chunk)
+            .and_then(|it| Some(pin::recorded(index, &it).ok()?.ids));
         let whole = || chunks.whole(&of_source.unwrap_or_default());
-        let content = Some(chunks.content(changed.flatten().map_or_else(whole, Ok)?)?);
-        let stored = Stored { version: id_of(&lineage, version), chunk, ..Stored::default() };
-        Ok((stored, Node { size, content, ..Node::default() }))
+        let ids = changed.flatten().map_or_else(whole, Ok)?;
+        let node = Node { size, content: Some(chunks.content(ids.clone())?), ..Node::default() };
+        let stored = Stored { version: id_of(&lineage, version), ..Stored::default() };
+        Ok((stored, Layout { node, ids, chunk, proof: Proof::Whole }))
     }
 
     /// The last backup of a disk, if its snapshot is still there.
@@ -404,7 +432,10 @@ impl Making<'_> {
         };
         let (version, stored) =
             versions.iter().find_map(|version| Some((version, stored(version)?)))?;
-        let (node, ids) = backup.chunks(self.index, stored).ok()?;
+        // 0.4.0 may have built on a backup that restic had cut.
+        let layout = backup.contents(self.index).layout(stored).ok();
+        let Layout { node, ids, .. } =
+            layout.filter(|it| stored.order.is_some() && it.node.size == version.size)?;
         Some(Parent { reader: Reader::open(disk, version).ok()?, size: node.size, ids })
     }
 }

@@ -22,10 +22,13 @@ pub struct Daemons {
     pub makes_way: Arc<AtomicBool>,
 }
 
+/// The daemon of a mount, if it answers.
+pub fn pid_of(mount: &lunfs_host::Mount) -> Option<u32> {
+    Some(control::call_within(mount, request::Info, ANSWER_MAX).ok()?.mount.pid)
+}
+
 fn pids() -> BTreeMap<PathBuf, u32> {
     let mounts = control::lunfs_mounts().unwrap_or_default();
-    let pid_of =
-        |mount| Some(control::call_within(mount, request::Info, ANSWER_MAX).ok()?.mount.pid);
     mounts.iter().filter_map(|mount| Some((mount.point.clone(), pid_of(mount)?))).collect()
 }
 

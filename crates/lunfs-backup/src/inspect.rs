@@ -8,24 +8,29 @@ use lunfs_api::transfer::Step;
 use lunfs_mover::pipeline;
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::Id;
-use lunfs_restic::index::Index;
+use lunfs_restic::repository::is_damage;
 use serde_json::json;
 
-use crate::catalogue::{self, Backup, DEFINITION, NVRAM};
+use crate::catalogue::{Backup, Catalogue};
+use crate::manifest::{Contents, DEFINITION, NVRAM, Stored, map_path};
 use crate::output::{self, say, warn};
 use crate::settings::Settings;
+use crate::{damage, watch};
 
 /// The arguments of `list`.
 #[derive(Args)]
 pub struct List {
     /// Only the backups of this name
     name: Option<String>,
+    /// List the pins instead, with the disks for which they were made
+    #[arg(long)]
+    pins: bool,
 }
 
 /// The arguments of `verify`.
 #[derive(Args)]
 pub struct Verify {
-    /// Names of backups, or the starts of IDs [default: the last backup of each name]
+    /// Names of backups, or the starts of IDs [default: the last of each name, and pinned ones]
     backups: Vec<String>,
     /// Every backup
     #[arg(long, conflicts_with = "backups")]
@@ -36,85 +41,116 @@ pub struct Verify {
 }
 
 /// Lists the backups, oldest first.
-pub fn list(settings: &Settings, List { name }: &List) -> Result<()> {
-    let (mut all, unread) = catalogue::list(&settings.open()?)?;
-    all.retain(|backup| name.as_ref().is_none_or(|name| *name == backup.name));
-    let row = |Backup { id, name, time, snapshot }: &Backup| {
-        let (time, disks) = (time.to_string(), &snapshot.paths);
-        json!({ "id": id, "name": name, "time": time, "disks": disks })
+pub fn list(settings: &Settings, List { name, pins }: &List) -> Result<()> {
+    let catalogue = Catalogue::load(&settings.open()?)?;
+    let name = name.as_deref().map(|it| catalogue.name(it));
+    let all = if *pins { &catalogue.pins } else { &catalogue.backups };
+    let all = all.iter().filter(|it| name.as_ref().is_none_or(|name| *name == it.name));
+    let row = |it @ Backup { id, name, time, series, .. }: &Backup| {
+        let (time, disks) = (time.to_string(), Vec::from_iter(it.disks()));
+        json!({ "id": id, "name": name, "time": time, "disks": disks, "series": series })
     };
     settings.print(
-        &json!({ "backups": all.iter().map(row).collect::<Vec<_>>() }),
+        &json!({ "backups": all.clone().map(row).collect::<Vec<_>>() }),
         "ID        time                  disks  name",
     )?;
-    for Backup { id, name, time, snapshot } in all.iter().filter(|_| !settings.json) {
-        say(&format!(
-            "{}  {time:.0}  {:5}  {name}",
-            id.short(),
-            snapshot.paths.iter().flatten().count()
-        ))?;
+    for it @ Backup { id, name, time, series, .. } in all.filter(|_| !settings.json) {
+        let remark = match (it.pin(), series) {
+            (Some((disk, _)), _) if *pins => format!(", made for the disk that was then {disk}"),
+            (_, Some(series)) if catalogue.series(name).len() > 1 => format!(" (series {series})"),
+            _ => String::new(),
+        };
+        say(&format!("{}  {time:.0}  {:5}  {name}{remark}", id.short(), it.disks().count()))?;
     }
-    ensure!(unread == 0, "the list is incomplete");
+    ensure!(catalogue.unread == 0, "the list is incomplete");
     Ok(())
 }
 
-/// Reads each blob of the backups once.
+impl Verify {
+    fn wanted<'a>(&self, catalogue: &'a Catalogue) -> Result<Vec<&'a Backup>> {
+        if !self.backups.is_empty() {
+            return self.backups.iter().map(|key| catalogue.find(key)).collect();
+        }
+        let needed = catalogue.lasts().into_iter().chain(&catalogue.pins);
+        let trees: HashSet<Id> = needed.map(|it| it.snapshot.tree).collect();
+        Ok(catalogue
+            .backups
+            .iter()
+            .filter(|it| self.all || trees.contains(&it.snapshot.tree))
+            .collect())
+    }
+}
+
+/// Reads each blob of the backups once, and examines the pins.
 pub fn verify(settings: &Settings, options: &Verify) -> Result<()> {
-    let repository = settings.open()?;
-    settings.reading(&repository, options.no_lock, |_| {
-        let listed @ (all, unread) = &catalogue::list(&repository)?;
-        let is_last = |it: &&Backup| {
-            all.iter().rfind(|other| other.name == it.name).is_some_and(|last| last.id == it.id)
-        };
-        let wanted: Vec<&Backup> = match options.backups.is_empty() {
-            true => all.iter().filter(|it| options.all || is_last(it)).collect(),
-            false => options
-                .backups
-                .iter()
-                .map(|key| catalogue::find(listed, key))
-                .collect::<Result<_>>()?,
-        };
-        let (index, mut sound, mut rows, mut failed) =
-            (Index::load(&repository)?, HashSet::new(), Vec::new(), *unread);
+    let repository = &settings.open()?;
+    let verified = settings.reading(repository, options.no_lock, |_| {
+        let catalogue = &Catalogue::load(repository)?;
+        let (wanted, index) = (options.wanted(catalogue)?, &damage::index(repository)?);
+        let (mut sound, mut rows, mut failed) = (HashSet::new(), Vec::new(), Vec::new());
         for backup @ Backup { id, name, .. } in &wanted {
-            let error = read(backup, &index, &mut sound).err().map(|why| format!("{why:#}"));
+            let error = read(backup.contents(index), &mut sound).err();
             match &error {
                 Some(why) => {
-                    warn(&format!("{name}: backup {} cannot be restored: {why}", id.short()));
+                    warn(&format!("{name}: backup {} cannot be restored: {why:#}", id.short()));
+                    is_damage(why).then(|| damage::report(repository, backup, &format!("{why:#}")));
+                    failed.push(name);
                 }
                 None if settings.json => {}
                 None => say(&format!("{name}: backup {} is intact", id.short()))?,
             }
-            failed += usize::from(error.is_some());
-            rows.push(json!({ "id": id, "name": name, "error": error }));
+            rows.push(
+                json!({ "id": id, "name": name, "error": error.map(|it| format!("{it:#}")) }),
+            );
+        }
+        damage::remember(index);
+        for last in catalogue.lasts().iter().filter(|it| options.all && !failed.contains(&&it.name))
+        {
+            damage::clear(repository, &last.name);
         }
         settings.print(&json!({ "backups": rows }), "")?;
-        ensure!(failed == 0, "{failed} backups are damaged");
+        let failed = failed.len() + catalogue.unread;
+        ensure!(failed == 0, "{failed} backups are damaged; `restore --keep-going` saves the rest");
         ensure!(!wanted.is_empty(), "{} has no backups", repository.shown);
         Ok(())
-    })
+    });
+    let is_safe = !options.backups.is_empty() || watch::one(settings, repository, options.no_lock);
+    verified?;
+    ensure!(is_safe, "a disk needs a backup that is lost, or in danger");
+    Ok(())
 }
 
-fn read(backup: &Backup, index: &Index<'_>, sound: &mut HashSet<Id>) -> Result<()> {
-    let (manifest, display) = (backup.manifest(index)?, output::mover(None).display);
+/// Goes on after damage, since the next backup heals only what is known.
+fn read(contents: Contents<'_>, sound: &mut HashSet<Id>) -> Result<()> {
+    let manifest = contents.manifest()?;
     let small =
         [manifest.domain.as_ref().map(|_| DEFINITION), manifest.nvram.as_ref().map(|_| NVRAM)];
-    small.into_iter().flatten().try_for_each(|path| backup.file(index, path).map(drop))?;
-    for disk in &manifest.disks {
-        backup.chunks(index, disk)?;
-        let mut ids = backup.node(index, &disk.path)?.content.unwrap_or_default();
-        let mut seen = HashSet::new();
-        ids.retain(|id| !sound.contains(id) && seen.insert(*id));
-        let (total, mut done) = (ids.len() as u64 * disk.chunk, 0);
-        let read = |id| index.read(BlobKind::Data, id).map(|_| id);
-        let result = pipeline::run(ids.into_iter().map(Ok), read, |id| {
-            sound.insert(id);
-            done += disk.chunk;
-            display.iter().for_each(|display| display(Some((Step::Copying, done, total))));
-            Ok(())
-        });
-        display.iter().for_each(|display| display(None));
-        result.with_context(|| disk.path.clone())?;
-    }
-    Ok(())
+    let small =
+        small.into_iter().flatten().map(|it| contents.file(it, manifest.files.get(it)).map(drop));
+    let disks = manifest
+        .disks
+        .iter()
+        .map(|it| read_disk(contents, it, sound).with_context(|| it.path.clone()));
+    Vec::from_iter(disks.chain(small)).into_iter().collect()
+}
+
+fn read_disk(contents: Contents<'_>, disk: &Stored, sound: &mut HashSet<Id>) -> Result<()> {
+    let (mut layout, display) = (contents.layout(disk)?, output::mover(None).display);
+    let (mut ids, mut seen) = (layout.node.content.take().unwrap_or_default(), HashSet::new());
+    ids.retain(|id| !sound.contains(id) && seen.insert(*id));
+    let (total, mut done, mut damage) = (ids.len() as u64 * disk.chunk, 0, Ok(()));
+    let read = |id| Ok(contents.index.read(BlobKind::Data, id).map(|_| id));
+    let result = pipeline::run(ids.into_iter().map(Ok), read, |id| {
+        match id {
+            Err(why) if is_damage(&why) => damage = Err(why),
+            id => sound.extend([id?]),
+        }
+        done += disk.chunk;
+        display.iter().for_each(|display| display(Some((Step::Copying, done, total))));
+        Ok(())
+    });
+    display.iter().for_each(|display| display(None));
+    // No restore needs it yet, but the index notes its damage.
+    disk.order.inspect(|order| drop(contents.file(&map_path(*order), Some(order))));
+    result.and(damage).and(layout.ensure_whole())
 }

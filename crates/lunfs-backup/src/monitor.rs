@@ -1,39 +1,92 @@
-//! Keeps the outcome of the backups that a timer makes, for `lunfs status` and the metrics.
+//! Keeps the outcome of the timer's backups, and findings, for `lunfs status` and the metrics.
 
-use std::fs;
+use std::fs::{self, File};
 use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result};
-use lunfs_api::backup::{FILE, Monitored};
+use lunfs_api::backup::{Code, FILE, FINDINGS, Finding, Monitored};
 use lunfs_host::sys::replace::{Outlives, replace};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-/// The backups of this run. They replace those of the last one.
-pub struct Monitor {
-    all: Vec<Monitored>,
-    is_on: bool,
+use crate::output::warn;
+
+/// The directory of both files.
+pub const STATE: &str = "/var/lib/lunfs";
+
+/// The monitored backups of this process that have no outcome yet.
+fn pending() -> MutexGuard<'static, Vec<String>> {
+    static PENDING: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    PENDING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Monitor {
-    /// Expects these names from now on. Without `hours`, nothing is stored.
-    pub fn new(names: Vec<String>, hours: Option<u32>) -> Monitor {
-        let stored = fs::read(FILE).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let before: Vec<Monitored> = stored.unwrap_or_default();
-        let entry = |name: String| {
-            let found = before.iter().find(|it| it.name == name).cloned().unwrap_or_default();
-            Monitored { name, age_max_ms: u64::from(hours.unwrap_or(0)) * 3_600_000, ..found }
-        };
-        let all = names.into_iter().map(entry).collect();
-        Monitor { all, is_on: hours.is_some() }
-    }
+fn edit<T: Serialize + DeserializeOwned>(
+    file: &str,
+    change: impl FnOnce(&mut Vec<T>),
+) -> Result<()> {
+    // Without a change, a user who may not write there gets no error.
+    let lock = fs::create_dir_all(STATE).and_then(|()| File::open(STATE));
+    let lock = lock.and_then(|dir| dir.lock().map(|()| dir));
+    let old = fs::read(file).unwrap_or_else(|_| "[]".into());
+    let mut all = serde_json::from_slice(&old).unwrap_or_default();
+    change(&mut all);
+    let new = serde_json::to_vec(&all)?;
+    let write = || lock.and_then(|_lock| replace(Path::new(file), &new, Outlives::Boot));
+    (new != old).then(write).transpose().map(drop).with_context(|| format!("cannot write {file}"))
+}
 
-    /// Changes the entry of a name, or all.
-    pub fn note(&mut self, name: Option<&str>, change: impl Fn(&mut Monitored)) -> Result<()> {
-        self.all.iter_mut().filter(|it| name.is_none_or(|name| it.name == name)).for_each(change);
-        let bytes = serde_json::to_vec(&self.all)?;
-        let write = || {
-            Path::new(FILE).parent().map(fs::create_dir_all).transpose()?;
-            replace(Path::new(FILE), &bytes, Outlives::Boot)
+/// Expects exactly these backups from now on.
+pub fn expect(names: Vec<String>, hours: u32) -> Result<()> {
+    let mut pending = pending();
+    *pending = names;
+    edit(FILE, |all: &mut Vec<Monitored>| {
+        let entry = |name: &String| {
+            let found = all.iter().find(|it| it.name == *name).cloned().unwrap_or_default();
+            Monitored { name: name.clone(), age_max_ms: u64::from(hours) * 3_600_000, ..found }
         };
-        self.is_on.then(write).transpose().map(drop).with_context(|| format!("cannot write {FILE}"))
+        *all = pending.iter().map(entry).collect();
+    })
+}
+
+/// Notes the outcome of an expected backup, or of all that have none.
+pub fn conclude(name: Option<&str>, change: impl Fn(&mut Monitored)) -> Result<()> {
+    let mut pending = pending();
+    let names = Vec::from_iter(pending.extract_if(.., |it| name.is_none_or(|name| it == name)));
+    if names.is_empty() {
+        return Ok(());
     }
+    edit(FILE, |all: &mut Vec<Monitored>| {
+        all.iter_mut().filter(|it| names.contains(&it.name)).for_each(change);
+    })
+}
+
+/// A finding that counts from now on.
+pub fn finding(
+    code: Code,
+    (repository, name): (impl ToString, &str),
+    what: String,
+    advice: &str,
+) -> Finding {
+    let (repository, name, due_ms) = (repository.to_string(), name.into(), lunfs_host::now_ms());
+    Finding { code, repository, name, what, advice: advice.into(), due_ms, ..Finding::default() }
+}
+
+/// The findings so far.
+pub fn findings() -> Vec<Finding> {
+    serde_json::from_slice(&fs::read(FINDINGS).unwrap_or_default()).unwrap_or_default()
+}
+
+/// Drops the findings that are outdated, and adds new ones. A failure must not stop a restore.
+pub fn report(is_outdated: impl Fn(&Finding) -> bool, new: impl IntoIterator<Item = Finding>) {
+    let edited = edit(FINDINGS, |all: &mut Vec<Finding>| {
+        all.retain(|it| !is_outdated(it));
+        for new in new {
+            all.retain(|it| {
+                (&it.code, &it.repository, &it.name) != (&new.code, &new.repository, &new.name)
+            });
+            all.push(new);
+        }
+    });
+    edited.unwrap_or_else(|why| warn(&format!("`lunfs status` will not show this: {why:#}")));
 }

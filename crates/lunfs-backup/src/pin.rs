@@ -8,53 +8,30 @@ use std::fs::{self, DirBuilder};
 use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use lunfs_api::backup::{Code, Finding};
 use lunfs_api::source::{Description, Origin, StoredDisk};
 use lunfs_mover::disk::Disk;
 use lunfs_mover::instant;
+use lunfs_mover::supply::volume_of;
 use lunfs_restic::backend::Kind;
 use lunfs_restic::format::Snapshot;
 use lunfs_restic::id::{Id, random};
+use lunfs_restic::index::Index;
 use lunfs_restic::lock::Held;
-use lunfs_restic::repository::Repository;
+use lunfs_restic::repository::{Repository, is_damage};
 
-use crate::catalogue::{Backup, PIN_OF, Stored};
-use crate::settings::{FILE, Variables};
+use crate::catalogue::{Backup, Catalogue, PIN, PIN_OF, place};
+use crate::manifest::{Contents, Layout, MANIFEST, Stored};
+use crate::monitor;
+use crate::variables::{Variables, advice, configured};
 
 const TAG: &str = "lunfs-pin";
-/// Further files like `FILE`, one for each repository.
-const MORE: &str = "/etc/lunfs/sources.d";
+/// Precedes the identity of its disk's volume in a tag.
+pub const VOLUME: &str = "lunfs-volume:";
 /// The settings that a command has left for its daemon, until the machine restarts.
 const LEFT: &str = "/run/lunfs/sources";
-/// For one attempt at a request, which a guest may wait for.
-const TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Says how to make a repository known to a machine.
-pub fn advice() -> String {
-    format!("put its variables into {FILE}, or into a file in {MORE}, on every host")
-}
-
-/// The settings in this machine's files, first those with this location.
-fn configured(location: &str) -> Vec<Result<Variables>> {
-    let mut files =
-        Vec::from_iter(fs::read_dir(MORE).into_iter().flatten().flatten().map(|it| it.path()));
-    files.sort();
-    files.splice(..0, Path::new(FILE).exists().then(|| FILE.into()));
-    let read = |file: &PathBuf| {
-        Variables::of_file(file)?.resolved().with_context(|| file.display().to_string())
-    };
-    let mut all: Vec<_> = files.iter().map(read).collect();
-    all.sort_by_key(|it| !it.as_ref().is_ok_and(|it| it.is_at(location)));
-    all
-}
-
-/// Whether the files of this machine lead to a repository.
-pub fn is_configured(repository: &Repository) -> bool {
-    let mut all = configured(&repository.shown).into_iter().flatten();
-    all.any(|it| it.open(TIMEOUT).is_ok_and(|it| it.config.id == repository.config.id))
-}
 
 fn left(stored: &StoredDisk) -> Result<PathBuf> {
     Ok(Path::new(LEFT).join(id(&stored.key)?.to_string()))
@@ -68,12 +45,12 @@ pub fn id(text: &str) -> Result<Id> {
 /// Calls `work` with each repository that may have a disk, until it succeeds.
 pub fn with_repository(
     stored: &StoredDisk,
-    work: impl Fn(&Repository) -> Result<()>,
+    mut work: impl FnMut(&Repository) -> Result<()>,
 ) -> Result<()> {
     let own = fs::read(left(stored)?).ok().map(|text| Ok(serde_json::from_slice(&text)?));
     let mut first = None;
     for variables in own.into_iter().chain(configured(&stored.location)) {
-        match variables.and_then(|it: Variables| work(&it.open(TIMEOUT)?)) {
+        match variables.and_then(|it: Variables| work(&it.open()?)) {
             Ok(()) => return Ok(()),
             Err(why) => drop(first.get_or_insert(why)),
         }
@@ -108,17 +85,10 @@ impl Pins<'_> {
             key: key.to_string(),
         };
         if let Some(lock) = self.lock {
-            let unique = format!("{TAG}-{}", key.short());
-            let pin = Snapshot {
-                paths: Some(vec![format!("{}#{unique}", disk.shown())]),
-                tags: Some(vec![TAG.into(), unique.clone(), format!("{PIN_OF}{}", backup.name)]),
-                hostname: unique,
-                parent: None,
-                ..backup.snapshot.clone()
-            };
-            source.pin = Some(self.repository.save(Kind::Snapshot, &pin)?.to_string());
-            // Otherwise a prune may have missed the pin.
-            lock.ensure_held()?;
+            let tags =
+                place(&backup.snapshot).chain([format!("{PIN_OF}{}", backup.name)]).collect();
+            let pin = Snapshot { tags: Some(tags), parent: None, ..backup.snapshot.clone() };
+            source.pin = Some(save((self.repository, lock), pin, disk, [key; 2])?.to_string());
         }
         if let Some(variables) = &self.variables {
             DirBuilder::new().recursive(true).mode(0o700).create(LEFT)?;
@@ -143,14 +113,91 @@ impl Pins<'_> {
 pub fn remove(repository: &Repository, stored: &StoredDisk) -> Result<()> {
     ensure!(repository.config.id == id(&stored.repository)?, "its repository was not found");
     let left = left(stored)?;
-    let mut removed = Ok(());
-    if let Some(pin) = stored.pin.as_deref().map(id).transpose()? {
-        // The volume must not be able to name a backup.
-        let found = repository.load::<Snapshot>(Kind::Snapshot, pin)?;
-        if found.is_some_and(|it| it.tags.iter().flatten().any(|tag| tag == TAG)) {
-            removed = repository.forget(pin);
-        }
-    }
+    let catalogue = Catalogue::load(repository)?;
+    let removed = pins_of(&catalogue, stored).into_iter().try_for_each(|pin| {
+        repository
+            .forget(pin.id)
+            .inspect_err(|_| monitor::report(|_| false, [unused(repository, pin)]))
+    });
     drop(fs::remove_file(left));
     removed
+}
+
+/// The finding for a pin that no disk seems to need.
+pub fn unused(repository: &Repository, pin: &Backup) -> Finding {
+    let (id, (path, _)) = (pin.id.short(), pin.pin().unwrap_or_default());
+    let what = format!("{path} no longer needs the pin {id} in {}", repository.shown);
+    let advice = format!(
+        "unless that disk is on a volume that this machine lacks, run `restic forget {id}` and \
+         `lunfs backup watch`"
+    );
+    monitor::finding(Code::PinUnused, (repository.config.id, &id), what, &advice)
+}
+
+/// Adds a snapshot as the pin with this key, in a group of `restic forget` that `host` names.
+fn save(
+    (repository, lock): (&Repository, &Held<'_>),
+    mut pin: Snapshot,
+    disk: &Disk,
+    [key, host]: [Id; 2],
+) -> Result<Id> {
+    pin.hostname = format!("{TAG}-{}", host.short());
+    pin.paths = Some(vec![format!("{}{PIN}{}", disk.shown(), key.short())]);
+    let volume = format!("{VOLUME}{}", volume_of(&disk.mount)?);
+    pin.tags.get_or_insert_default().extend([TAG.into(), pin.hostname.clone(), volume]);
+    let id = repository.save(Kind::Snapshot, &pin)?;
+    // Otherwise a prune may have missed the pin.
+    lock.ensure_held().map(|()| id)
+}
+
+/// Pins the source of a disk again.
+pub fn renew(
+    index: &Index<'_>,
+    lock: &Held<'_>,
+    (stored, disk): (&StoredDisk, &Disk),
+) -> Result<()> {
+    let contents @ Contents { tree, .. } =
+        Contents { index, tree: id(&stored.tree)?, follows_repair: false };
+    ensure!(index.lists_all(tree)?, "parts of its backup are gone");
+    let (manifest, time) = (contents.manifest()?, contents.node(MANIFEST)?.mtime);
+    let name = manifest.domain.or(manifest.disks.into_iter().next().map(|it| it.path));
+    let tags = name.map(|name| [manifest.tags, vec![format!("{PIN_OF}{name}")]].concat());
+    let pin = Snapshot { time, tree, tags, ..Snapshot::default() };
+    save((index.repository, lock), pin, disk, [id(&stored.key)?, Id(random())]).map(drop)
+}
+
+/// Whether a pin is that of a source, whatever restic has made of its ID, tags and host.
+pub fn is_of(pin: &Backup, stored: &StoredDisk) -> bool {
+    pin.pin().is_some_and(|(_, key)| id(&stored.key).is_ok_and(|it| it.short() == key))
+}
+
+/// The pins of a source.
+pub fn pins_of<'a>(catalogue: &'a Catalogue, stored: &StoredDisk) -> Vec<&'a Backup> {
+    catalogue.pins.iter().filter(|pin| is_of(pin, stored)).collect()
+}
+
+/// A source, in the tree that its record names.
+pub fn recorded(index: &Index<'_>, stored: &StoredDisk) -> Result<Layout> {
+    Contents { index, tree: id(&stored.tree)?, follows_repair: false }
+        .trusted(&stored.path, stored.chunk)
+}
+
+/// A source in one of its pins, whose tree restic may have replaced.
+pub fn pinned(index: &Index<'_>, pin: &Backup, stored: &StoredDisk) -> Result<Layout> {
+    if pin.snapshot.tree == id(&stored.tree)? {
+        return recorded(index, stored);
+    }
+    let contents = pin.contents(index);
+    let disks = contents.manifest().map(|it| it.disks).unwrap_or_default();
+    let bare = || Stored { path: stored.path.clone(), chunk: stored.chunk, ..Stored::default() };
+    contents.layout(&disks.into_iter().find(|it| it.path == stored.path).unwrap_or_else(bare))
+}
+
+/// A source in either. Without a proof, the caller must compare its size, which any cut lessens.
+pub fn layout(index: &Index<'_>, stored: &StoredDisk) -> Result<Layout> {
+    recorded(index, stored).or_else(|why| {
+        let catalogue = is_damage(&why).then(|| Catalogue::load(index.repository)).transpose()?;
+        let pins = catalogue.iter().flat_map(|it| pins_of(it, stored));
+        pins.flat_map(|pin| pinned(index, pin, stored)).max_by_key(|it| it.node.size).ok_or(why)
+    })
 }

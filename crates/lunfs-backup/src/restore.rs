@@ -3,18 +3,14 @@
 //! Each disk is filled as `NAME.partial`, with a role that keeps users away. All get their names
 //! only when all are complete. An instant or mounted disk has the backup as its source instead.
 
-use std::fs::{self};
-use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::cell::RefCell;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lunfs_api::reply::JobKind;
 use lunfs_api::source::{Origin, Properties, SourceState, StoredDisk};
 use lunfs_api::transfer::{Peer, Role, RoleKind, Step, Traits, Version};
-use lunfs_host::export::FILE_EXPORTS;
-use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::{Disk, LINEAGE_XATTR};
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::pipeline::Piece;
@@ -24,15 +20,18 @@ use lunfs_mover::target::{self, Target};
 use lunfs_mover::traits::{self, Scope};
 use lunfs_mover::{instant, pipeline};
 use lunfs_restic::format::{BlobKind, Node};
-use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::lock::Held;
-use lunfs_restic::repository::Repository;
+use lunfs_restic::repository::{Damage, Repository, is_damage};
+use serde::Serialize;
 
-use crate::catalogue::{self, Backup, DEFINITION, Manifest, NVRAM, Stored, zeroes};
-use crate::output;
-use crate::pin::{self, Pins};
+use crate::catalogue::{Backup, Catalogue};
+use crate::manifest::{
+    Contents, DEFINITION, Layout, MANIFEST, Manifest, NVRAM, Proof, Stored, chunk_for,
+};
+use crate::pin::Pins;
 use crate::settings::Settings;
+use crate::{damage, output, placement, variables};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -54,6 +53,9 @@ pub struct Options {
     /// Return at once with usable disks, whose data arrives as it is read, and in the background
     #[arg(long)]
     instant: bool,
+    /// Restore what a damaged backup still has: lost ranges become zeroes, and are listed
+    #[arg(long, conflicts_with = "instant")]
+    keep_going: bool,
 }
 
 /// The arguments of `mount`.
@@ -83,38 +85,17 @@ pub fn mount(
     let state = if *writable { SourceState::Mounted } else { SourceState::MountedReadOnly };
     restore(
         settings,
-        &Options { backup, to, file, rate: None, no_lock: *no_lock, instant: true },
+        &Options {
+            backup,
+            to,
+            file,
+            rate: None,
+            no_lock: *no_lock,
+            instant: true,
+            keep_going: false,
+        },
         &state,
     )
-}
-
-impl Options {
-    /// The wanted disks, with their new names.
-    fn targets<'m>(&self, manifest: &'m Manifest) -> Result<Vec<(&'m Stored, Disk)>> {
-        let old = |disk: &Stored| PathBuf::from(decode(&disk.path));
-        for file in &self.file {
-            ensure!(
-                manifest.disks.iter().any(|it| old(it).ends_with(file)),
-                "the backup has no {}",
-                encode(file)
-            );
-        }
-        let is_wanted = |it: &&Stored| {
-            self.file.is_empty() || self.file.iter().any(|file| old(it).ends_with(file))
-        };
-        let mut all: Vec<(&Stored, Disk)> = Vec::new();
-        for stored in manifest.disks.iter().filter(is_wanted) {
-            let new = match (&self.to, old(stored)) {
-                (Some(dir), old) if dir.is_dir() => dir.join(old.file_name().unwrap_or_default()),
-                (to, old) => to.clone().unwrap_or(old),
-            };
-            let new = Disk::named(&new).context("--to names a directory on a lunfs volume")?;
-            let is_unique = all.iter().all(|(_, other)| other.shown() != new.shown());
-            ensure!(is_unique, "two disks would be {}: restore each with --file", new.shown());
-            all.push((stored, new));
-        }
-        Ok(all)
-    }
 }
 
 /// Restores the disks, and the definition of a domain.
@@ -125,43 +106,29 @@ pub fn run(settings: &Settings, options: &Options) -> Result<()> {
 fn restore(settings: &Settings, options: &Options, state: &SourceState) -> Result<()> {
     let repository = &settings.open()?;
     settings.reading(repository, options.no_lock, |lock| {
-        let all = catalogue::list(repository)?;
-        let (backup, index) = (catalogue::find(&all, &options.backup)?, &Index::load(repository)?);
-        let (restore, manifest) =
-            (Restore { backup, index, rate: options.rate }, backup.manifest(index)?);
-        let (targets, is_kept) = (options.targets(&manifest)?, *state == SourceState::Filling);
-        if is_kept {
-            restore.warn_of_space(&targets)?;
-        }
-        let define = || if is_kept { restore.domain(&manifest, &targets) } else { Ok(None) };
-        let definition = match options.instant {
-            true => restore.attach_all(
-                &pins(settings, repository, lock, options.rate)?,
-                &targets,
-                (state, define),
-            )?,
-            false => restore.copy_all(&targets, define)?,
+        let catalogue = Catalogue::load(repository)?;
+        let (backup, mut index) = (catalogue.find(&options.backup)?, Index::load(repository)?);
+        index.elsewhere = variables::elsewhere;
+        let restore = Restore {
+            backup,
+            contents: backup.contents(&index),
+            options,
+            lost: RefCell::default(),
         };
-        let disks: Vec<String> = targets.iter().map(|(_, new)| new.shown()).collect();
-        let line = |(stored, new): &(&Stored, Disk)| {
-            let as_of = stored.as_of.and_then(|it| jiff::Timestamp::from_second(it).ok());
-            let (disk, time) = (new.shown(), format!("{:.0}", as_of.unwrap_or(backup.time)));
-            match (is_kept, options.instant) {
-                (false, _) => {
-                    format!("{disk} shows the backup of {time}, until `lunfs disk delete`\n")
-                }
-                (_, true) => format!(
-                    "{disk} is usable, as of {time}; `lunfs disk fill {disk}` waits for its data\n"
-                ),
-                (_, false) => format!("{disk} is restored, as of {time}\n"),
+        let result = restore.run(settings, lock, state);
+        damage::remember(&index);
+        result.map_err(|why| {
+            if !is_damage(&why) {
+                return why;
             }
-        };
-        let mut text: String = targets.iter().map(line).collect();
-        text.extend(definition.iter().map(|path| format!("next: virsh define {path}")));
-        settings.print(
-            &serde_json::json!({ "id": backup.id, "disks": disks, "definition": definition }),
-            &text,
-        )
+            damage::report(repository, backup, &why.root_cause().to_string());
+            match options.keep_going {
+                true => why,
+                false => {
+                    why.context("the backup is damaged (`restore --keep-going` saves the rest)")
+                }
+            }
+        })
     })
 }
 
@@ -171,9 +138,10 @@ fn pins<'a>(
     lock: Option<&'a Held<'a>>,
     rate: Option<u64>,
 ) -> Result<Pins<'a>> {
-    let variables = (!pin::is_configured(repository)).then(|| settings.variables()).transpose()?;
+    let variables =
+        (!variables::is_configured(repository)).then(|| settings.variables()).transpose()?;
     if variables.is_some() {
-        let advice = pin::advice();
+        let advice = variables::advice();
         output::warn(&format!(
             "only this machine can read the repository, until it restarts: {advice}"
         ));
@@ -184,21 +152,129 @@ fn pins<'a>(
     Ok(Pins { repository, lock, variables, rate })
 }
 
+/// A part of a backup that was not restored, or not with certainty.
+#[derive(Serialize)]
+struct Lost {
+    /// In the backup.
+    path: String,
+    /// Its start and end, now zeroes. `None`: this concerns the whole file.
+    range: Option<[u64; 2]>,
+    why: String,
+}
+
 struct Restore<'a> {
     backup: &'a Backup,
-    index: &'a Index<'a>,
-    rate: Option<u64>,
+    contents: Contents<'a>,
+    options: &'a Options,
+    lost: RefCell<Vec<Lost>>,
 }
 
 impl Restore<'_> {
+    fn run(&self, settings: &Settings, lock: Option<&Held<'_>>, state: &SourceState) -> Result<()> {
+        let (options, is_kept) = (self.options, *state == SourceState::Filling);
+        let manifest = self.tolerate((MANIFEST, None), self.contents.manifest())?;
+        let (manifest, mut targets) = (manifest.unwrap_or_else(|| self.guess()), Vec::new());
+        for (stored, new) in placement::targets(&manifest, &options.file, options.to.as_deref())? {
+            let layout = self.tolerate((&stored.path, None), self.contents.layout(stored))?;
+            // A pin would not keep the chunks that restic has cut out.
+            if let Some(it) = layout.as_ref().filter(|it| options.instant || it.proof != Proof::Cut)
+            {
+                self.tolerate((&stored.path, None), it.ensure_whole())?;
+            }
+            targets.extend(layout.map(|_| (stored, new)));
+        }
+        if is_kept {
+            self.warn_of_space(&targets)?;
+        }
+        let define = || if is_kept { self.domain(&manifest, &targets) } else { Ok(None) };
+        let definition = if options.instant {
+            let pins = pins(settings, self.contents.index.repository, lock, options.rate)?;
+            self.attach_all(&pins, &targets, (state, define))?
+        } else {
+            self.copy_all(&targets, define)?
+        };
+        let disks: Vec<String> = targets.iter().map(|(_, new)| new.shown()).collect();
+        let mut text: String = targets.iter().map(|it| self.line(it, is_kept)).collect();
+        let (id, lost) = (self.backup.id, self.lost.take());
+        text.extend(lost.iter().map(|Lost { path, range, why }| match range {
+            Some([at, end]) => format!("lost: {} bytes at {at} of {path}, now zeroes\n", end - at),
+            None => format!("lost or in doubt: {path}: {why}\n"),
+        }));
+        text.extend(definition.iter().map(|path| format!("next: virsh define {path}")));
+        let json =
+            serde_json::json!({ "id": id, "disks": disks, "definition": definition, "lost": lost });
+        settings.print(&json, &text)?;
+        ensure!(lost.is_empty(), Damage(format!("{} parts are lost or in doubt", lost.len())));
+        Ok(())
+    }
+
+    fn line(&self, (stored, new): &(&Stored, Disk), is_kept: bool) -> String {
+        let as_of = stored.as_of.and_then(|it| jiff::Timestamp::from_second(it).ok());
+        let (disk, time) = (new.shown(), format!("{:.0}", as_of.unwrap_or(self.backup.time)));
+        match (is_kept, self.options.instant) {
+            (false, _) => format!("{disk} shows the backup of {time}, until `lunfs disk delete`\n"),
+            (_, true) => format!(
+                "{disk} is usable, as of {time}; `lunfs disk fill {disk}` waits for its data\n"
+            ),
+            _ if self.is_exact(stored) => format!("{disk} is restored, as of {time}\n"),
+            _ => format!("{disk} is restored as far as possible, as of {time}\n"),
+        }
+    }
+
+    /// With `--keep-going`, notes damage instead of failing.
+    fn tolerate<T>(
+        &self,
+        (path, range): (&str, Option<[u64; 2]>),
+        result: Result<T>,
+    ) -> Result<Option<T>> {
+        let why = match result {
+            Err(why) if self.options.keep_going && is_damage(&why) => format!("{why:#}"),
+            result => return result.map(Some).with_context(|| path.to_owned()),
+        };
+        let mut lost = self.lost.borrow_mut();
+        let last = lost.last_mut().filter(|it| it.path == path).and_then(|it| it.range.as_mut());
+        match last.zip(range) {
+            Some((last, [at, end])) if last[1] == at => last[1] = end,
+            _ => lost.push(Lost { path: path.into(), range, why }),
+        }
+        Ok(None)
+    }
+
+    fn is_exact(&self, stored: &Stored) -> bool {
+        self.lost.borrow().iter().all(|it| it.path != stored.path)
+    }
+
+    /// What the snapshot tells of a lost manifest.
+    fn guess(&self) -> Manifest {
+        let disk = |path: &str| {
+            let chunk = self.contents.node(path).and_then(|it| chunk_for(it.size)).unwrap_or(0);
+            Stored { path: path.into(), named: Some(path.into()), chunk, ..Stored::default() }
+        };
+        let if_there = |path| self.contents.node(path).ok().map(|_| self.backup.name.clone());
+        let disks = self
+            .backup
+            .pin()
+            .map_or_else(|| self.backup.disks().map(disk).collect(), |it| vec![disk(it.0)]);
+        Manifest {
+            disks,
+            domain: if_there(DEFINITION),
+            nvram: if_there(NVRAM),
+            ..Manifest::default()
+        }
+    }
+
     /// Only warns, since a chunk counts as a whole, however little data it has.
     fn warn_of_space(&self, targets: &[(&Stored, Disk)]) -> Result<()> {
         let mut sums = std::collections::BTreeMap::<_, u64>::new();
         for (stored, new) in targets {
-            let ((_, ids), zero) = (self.backup.chunks(self.index, stored)?, zeroes(stored.chunk));
+            let layout = self.contents.layout(stored)?;
             let is_thick = stored.traits.as_ref().is_some_and(|it| it.is_thick);
             let sum = sums.entry(new.mount.device).or_default();
-            *sum += ids.iter().filter(|id| is_thick || **id != zero).count() as u64 * stored.chunk;
+            *sum += if is_thick {
+                layout.node.size
+            } else {
+                layout.data().count() as u64 * layout.chunk
+            };
             if let Err(why) = Room::of(new)?.ensure(*sum) {
                 output::warn(&format!("it may not fit: at most, {why}"));
             }
@@ -215,7 +291,7 @@ impl Restore<'_> {
         let mut unnamed = Vec::new();
         for (stored, new) in targets {
             if !new.history().is_ok_and(|it| {
-                it.role.is_some_and(|it| it.is_complete && it.peer == self.role(stored).peer)
+                it.role.is_some_and(|it| it.is_complete && it.peer == self.role(stored, false).peer)
             }) {
                 new.ensure_free().context("nothing is overwritten")?;
                 unnamed.push((stored, new));
@@ -227,7 +303,8 @@ impl Restore<'_> {
         // Last: after a crash before this, the same command finds them by their roles.
         for (stored, new) in targets {
             new.delete_snapshots(|_| true)?;
-            new.set_xattr(LINEAGE_XATTR, stored.lineage_for(&new.shown()).map(str::as_bytes))?;
+            let lineage = stored.lineage_for(&new.shown()).filter(|_| self.is_exact(stored));
+            new.set_xattr(LINEAGE_XATTR, lineage.map(str::as_bytes))?;
         }
         targets.iter().try_for_each(|(_, new)| new.set_role(None, None))?;
         targets
@@ -280,36 +357,40 @@ impl Restore<'_> {
 
     /// The entry of a disk whose packs all exist. Otherwise its guest would hang much later.
     fn present(&self, stored: &Stored) -> Result<Node> {
-        let ((node, ids), zero) = (self.backup.chunks(self.index, stored)?, zeroes(stored.chunk));
-        let lost =
-            ids.iter().filter(|id| **id != zero && !self.index.has(BlobKind::Data, **id)).count();
-        ensure!(
-            lost == 0,
-            "{lost} chunks of {} are missing; `restic check` lists all damage",
-            stored.path
-        );
-        Ok(node)
+        let layout = self.contents.layout(stored)?;
+        layout.ensure_present(self.contents.index).with_context(|| stored.path.clone())?;
+        Ok(layout.node)
     }
 
-    fn role(&self, stored: &Stored) -> Role {
-        let (id, path) = (self.backup.id, &stored.path);
+    /// No restore may resume after ranges that another has skipped.
+    fn role(&self, stored: &Stored, may_skip: bool) -> Role {
+        let (id, path) =
+            (self.backup.id, format!("{}{}", if may_skip { "?" } else { "" }, stored.path));
         let peer =
             Peer { id: digest(&format!("{id}{path}")), path: format!("the backup {}", id.short()) };
         Role { kind: RoleKind::Copying, peer: Some(peer), ..Role::default() }
     }
 
     fn fill(&self, stored: &Stored, partial: &Disk) -> Result<()> {
-        let ((node, ids), role) = (self.backup.chunks(self.index, stored)?, self.role(stored));
+        let (layout, may_skip) = (&self.contents.layout(stored)?, self.options.keep_going);
+        let (node, role) = (&layout.node, self.role(stored, may_skip));
+        let earlier = partial.history().ok().and_then(|it| it.role?.peer);
+        if [true, !may_skip].into_iter().any(|it| earlier == self.role(stored, it).peer) {
+            partial.delete()?;
+        }
         let lineage = role.peer.clone().unwrap_or_default().id;
         target::create(partial, &lineage, &role)?;
-        let job =
-            Job::start(JobKind::Restore, &Disks::Fills(partial, None), &output::mover(self.rate))?;
+        let job = Job::start(
+            JobKind::Restore,
+            &Disks::Fills(partial, None),
+            &output::mover(self.options.rate),
+        )?;
         let version =
             [Version { name: format!("{TEMPORARY}restore"), created: (0, 0), size: node.size }];
         let fill = || {
             let mut target = Target::new(partial, &job, &lineage)?;
             for delta in plan(&lineage, &version, &version, &target.state()?) {
-                self.write(&mut target, &delta, (&ids, stored.chunk))?;
+                self.write(&mut target, &delta, (&stored.path, layout))?;
             }
             match &stored.traits {
                 Some(all) => traits::apply(all, partial, Scope::Other)?,
@@ -319,7 +400,10 @@ impl Restore<'_> {
                     traits::set_access(&known, partial, Scope::Other)?;
                 }
             }
-            partial.set_identity(Some(stored.serial.clone()), stored.is_raw)?;
+            partial.set_identity(
+                Some(stored.serial.clone()).filter(|it| !it.is_empty()),
+                stored.is_raw,
+            )?;
             partial.set_boot_trace(&stored.boot_trace)?;
             target.complete()
         };
@@ -334,85 +418,43 @@ impl Restore<'_> {
         &self,
         target: &mut Target<'_>,
         delta: &Delta,
-        (ids, chunk): (&[Id], u64),
+        (path, layout): (&str, &Layout),
     ) -> Result<()> {
-        let (zero, pace) = (zeroes(chunk), &target.job.pace);
-        let chunks = || {
-            (0..)
-                .map(|it| it * chunk)
-                .zip(ids)
-                .filter(|(at, id)| *at >= delta.offset && **id != zero)
-        };
+        let (index, chunk, pace) = (self.contents.index, layout.chunk, &target.job.pace);
+        let chunks = || layout.data().filter(|(at, _)| *at >= delta.offset);
         pace.begin(Step::Copying, chunks().count() as u64 * chunk);
         target.apply(delta, |to, progress| {
-            let write = |(at, id): (u64, &Id)| {
+            let write = |(at, id): (u64, _)| {
                 pace.admit(chunk)?;
-                let bytes = self.index.read(BlobKind::Data, *id)?;
-                let len = chunk.min(delta.version.size - at);
-                ensure!(bytes.len() as u64 == len, "a chunk has another size: use restic");
-                let write = || pipeline::write_sparse(&to.file, at, &bytes);
-                to.room.spend(Piece { at, len, has_data: true }, write)?;
+                let (read, len) =
+                    (index.read(BlobKind::Data, id), chunk.min(delta.version.size - at));
+                if let Ok(bytes) = &read {
+                    ensure!(bytes.len() as u64 == len, "a chunk has another size: use restic");
+                    let write = || pipeline::write_sparse(&to.file, at, bytes);
+                    to.room.spend(Piece { at, len, has_data: true }, write)?;
+                }
                 pace.advance(chunk, len);
-                Ok(at + len)
+                Ok(([at, at + len], read.map(drop)))
             };
-            pipeline::run(chunks().map(Ok), write, |end| progress.reach(end))
+            pipeline::run(chunks().map(Ok), write, |(range, read)| {
+                self.tolerate((path, Some(range)), read)?;
+                progress.reach(range[1])
+            })
         })
     }
 
-    /// Writes the definition and the UEFI variables beside the first disk, with the new paths.
+    /// Restores the definition of a domain, and returns its path.
     fn domain(&self, manifest: &Manifest, targets: &[(&Stored, Disk)]) -> Result<Option<String>> {
-        let is_whole = targets.len() == manifest.disks.len();
-        let Some((name, (_, first))) =
-            manifest.domain.as_ref().filter(|_| is_whole).zip(targets.first())
-        else {
+        let Some(name) = manifest.domain.as_ref().filter(|_| !targets.is_empty()) else {
             return Ok(None);
         };
-        let beside = |end| first.sibling(format!("{}.{end}", name.replace('/', "_"))).shown();
-        let mut moves = Vec::new();
-        for (old, new) in targets {
-            match &old.named {
-                Some(named) => moves.push((named.clone(), new.shown())),
-                None => output::warn(&format!(
-                    "the definition names a socket: export {} there",
-                    new.shown()
-                )),
-            }
+        if !self.options.file.is_empty() && targets.len() < manifest.disks.len() {
+            output::warn("the definition of the domain is restored only with all of its disks");
+            return Ok(None);
         }
-        if let Some(old) = &manifest.nvram {
-            write_new(&beside("nvram"), &self.backup.file(self.index, NVRAM)?)?;
-            moves.push((old.clone(), beside("nvram")));
-        }
-        let mut xml = String::from_utf8(self.backup.file(self.index, DEFINITION)?)?;
-        let quoted =
-            |path: &str| path.replace('&', "&amp;").replace('\'', "&apos;").replace('<', "&lt;");
-        for (old, new) in moves {
-            if !xml.contains(&quoted(&old)) {
-                output::warn(&format!("the definition lacks {old}: add {new} to it"));
-            }
-            for (before, after) in
-                [("'", "'"), (">", "<"), (FILE_EXPORTS, "'"), (FILE_EXPORTS, "<")]
-            {
-                let [old, new] =
-                    [&old, &new].map(|path| format!("{before}{}{after}", quoted(path)));
-                xml = xml.replace(&old, &new);
-            }
-        }
-        write_new(&beside("xml"), xml.as_bytes()).map(|()| Some(beside("xml")))
+        let file =
+            |path| self.tolerate((path, None), self.contents.file(path, manifest.files.get(path)));
+        let nvram = if manifest.nvram.is_some() { file(NVRAM)? } else { None };
+        placement::define(name, [file(DEFINITION)?, nvram], targets)
     }
-}
-
-/// Writes a file, or completes what an earlier run has left of it.
-fn write_new(path: &str, bytes: &[u8]) -> Result<()> {
-    let mut options = fs::File::options();
-    options.read(true).append(true).create(true).mode(0o600);
-    let flags = rustix::fs::OFlags::NOFOLLOW.bits().cast_signed();
-    let mut file = options.custom_flags(flags).open(Path::new(&decode(path)))?;
-    let mut found = Vec::new();
-    std::io::Read::read_to_end(&mut file, &mut found)?;
-    let rest = bytes.strip_prefix(&found[..]);
-    let rest =
-        rest.with_context(|| format!("{path} exists: move it away, and repeat the command"))?;
-    file.write_all(rest)
-        .and_then(|()| file.sync_all())
-        .with_context(|| format!("cannot write {path}"))
 }

@@ -7,13 +7,14 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request::{self, SnapshotName};
+use lunfs_ha::definition::{Layer, Place, Xml, child, exported_file};
 use lunfs_ha::virsh;
 use lunfs_host::control;
-use lunfs_host::export::FILE_EXPORTS;
-use lunfs_host::sys::text::decode;
+use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::{Disk, call};
-use roxmltree::{Document, Node};
+use lunfs_mover::supply::volume_of;
 
+use crate::manifest::Stored;
 use crate::output::warn;
 
 /// Undoes a freeze or a pause when its input ends, however the backup has ended. libvirt may
@@ -39,10 +40,11 @@ pub struct Domain {
     pub name: String,
     /// Its definition.
     pub xml: String,
-    /// How that names the file of each disk, which may be through a link.
-    pub files: Vec<Option<String>>,
+    /// How that names each disk, which may be through a link.
+    pub files: Vec<Stored>,
     /// The path and the contents of its UEFI variables.
     pub nvram: Option<(String, Vec<u8>)>,
+    uuid: Option<String>,
     is_running: bool,
     has_agent: bool,
 }
@@ -53,17 +55,40 @@ pub fn running_domains() -> Result<Vec<String>> {
     Ok(names.lines().map(str::trim).filter(|name| !name.is_empty()).map(Into::into).collect())
 }
 
-fn child<'a, 'x>(node: Node<'a, 'x>, name: &str) -> Option<Node<'a, 'x>> {
-    node.children().find(|it| it.has_tag_name(name))
+/// A path as the name of a backup, even if its file is gone.
+pub fn absolute(path: &str) -> String {
+    let path = std::path::absolute(decode(path)).unwrap_or_default();
+    let resolve = |it: &Path| Some(it.canonicalize().ok()?.join(path.strip_prefix(it).ok()?));
+    encode(path.ancestors().find_map(resolve).unwrap_or_default().components().as_path())
 }
 
-/// The file behind the `<source>` of a disk.
-fn file_of(source: Node<'_, '_>) -> Result<PathBuf> {
-    if let Some(file) = source.attribute("file") {
-        return Ok(file.strip_prefix(FILE_EXPORTS).unwrap_or(file).into());
+/// The identity of the volume on which a path is or would be.
+pub fn volume_at(path: &str) -> Option<String> {
+    let path = Some(PathBuf::from(decode(path))).filter(|it| it.is_absolute())?;
+    volume_of(&control::file_to_change(path.ancestors().find(|it| it.is_dir())?).ok()?.0).ok()
+}
+
+/// The identity of the volume or the domain that has a backup's name now.
+pub fn owner_of(name: &str) -> Option<String> {
+    if name.starts_with('/') {
+        return volume_at(name);
     }
-    let socket = source.attribute("path").or_else(|| child(source, "host")?.attribute("socket"));
-    let socket = socket.context("it is neither a file nor an export")?;
+    let xml = virsh::run(&["dumpxml", "--domain", name], "").ok()?;
+    Xml::parse(&xml).ok()?.text("uuid").map(Into::into)
+}
+
+/// The file behind a disk or the UEFI variables.
+fn file_of(layer: &Layer<'_>) -> Result<PathBuf> {
+    let on_mount = |path: &str| Ok(exported_file(path).unwrap_or(path).into());
+    let socket = match layer.place {
+        Place::File(path) => return on_mount(path),
+        Place::Volume(pool, volume) => {
+            let path = virsh::run(&["vol-path", "--pool", pool, "--vol", volume], "")?;
+            return on_mount(path.trim_end_matches('\n'));
+        }
+        Place::Socket(socket) => socket,
+        Place::Other => bail!("it is neither a file nor an export"),
+    };
     for mount in control::lunfs_mounts()? {
         let found = call(&mount, request::FindExports { key: socket.into() }).unwrap_or_default();
         if let Some((path, settings)) = found.into_iter().find_map(|it| it.path.zip(it.settings)) {
@@ -75,28 +100,41 @@ fn file_of(source: Node<'_, '_>) -> Result<PathBuf> {
     bail!("no lunfs volume is exported at {socket}")
 }
 
-/// The disk, and the file that the definition names, if any.
-fn disk_of(disk: Node<'_, '_>) -> Result<Option<(Disk, Option<String>)>> {
-    let name = child(disk, "target").and_then(|it| it.attribute("dev")).unwrap_or_default();
-    let is_medium = disk.attribute("device").is_some_and(|it| matches!(it, "cdrom" | "floppy"));
-    let Some(source) = child(disk, "source").filter(|_| !is_medium) else { return Ok(None) };
+/// The disk, and how the definition names it.
+fn disk_of(layer: &Layer<'_>) -> Result<Option<(Disk, Stored)>> {
+    let (disk, name) = (layer.node, layer.target().unwrap_or_default());
     // libvirt itself gives this attribute to every disk on vhost-user.
-    let is_ours = disk.attribute("type") == Some("vhostuser") && file_of(source).is_ok();
+    let is_ours = disk.attribute("type") == Some("vhostuser") && file_of(layer).is_ok();
     if disk.attribute("snapshot") == Some("no") && !is_ours {
         warn(&format!("the disk {name} has snapshot='no', and is left out"));
         return Ok(None);
     }
-    let named =
-        source.attribute("file").map(|it| it.strip_prefix(FILE_EXPORTS).unwrap_or(it).into());
+    let mut named = Stored { named: layer.file().map(Into::into), ..Stored::default() };
+    if let Place::Volume(pool, volume) = layer.place {
+        named.pooled = Some((pool.into(), volume.into()));
+    }
     let find = || {
         let backing = child(disk, "backingStore").and_then(|it| child(it, "source"));
         ensure!(backing.is_none(), "it has a backing file");
-        let found = Disk::find(&file_of(source)?)?;
+        let found = Disk::find(&file_of(layer)?)?;
         found.history().map(|_| Some((found, named)))
     };
     find().with_context(|| {
         format!("its disk {name} cannot be backed up (snapshot='no' leaves it out)")
     })
+}
+
+/// The path and the contents of the UEFI variables. A domain that has never run has none.
+fn nvram_of(xml: &Xml<'_>, is_running: bool) -> Result<Option<(String, Vec<u8>)>> {
+    let Some(layer) = xml.layers().find(|it| it.node.has_tag_name("nvram")) else {
+        return Ok(None);
+    };
+    match file_of(&layer) {
+        Ok(path) if path.try_exists()? => return Ok(Some((encode(&path), std::fs::read(path)?))),
+        Ok(_) if !is_running => {}
+        _ => warn("the UEFI variables are in no file, and are left out"),
+    }
+    Ok(None)
 }
 
 impl Source {
@@ -114,31 +152,39 @@ impl Source {
     /// A domain of this machine's libvirt.
     pub fn of_domain(name: &str) -> Result<Source> {
         let live = virsh::run(&["dumpxml", "--domain", name], "")?;
-        let live = Document::parse(&live).context("virsh printed no XML")?;
-        let all = |tag| live.descendants().filter(move |it| it.has_tag_name(tag));
-        let found = all("disk").filter_map(|disk| disk_of(disk).transpose());
-        let (disks, files): (Vec<_>, Vec<_>) = found.collect::<Result<_>>()?;
-        ensure!(!disks.is_empty(), "it has no disk on a lunfs volume");
-        let is_agent = |it: Node<'_, '_>| {
-            (it.attribute("name"), it.attribute("state"))
-                == (Some("org.qemu.guest_agent.0"), Some("connected"))
-        };
-        let nvram = all("nvram")
-            .find_map(|it| it.text())
-            .map(|it| it.trim().strip_prefix(FILE_EXPORTS).unwrap_or(it.trim()))
-            .filter(|it| Path::new(it).exists());
-        let read = |path: &str| Ok::<_, std::io::Error>((path.into(), std::fs::read(path)?));
         let options =
             ["dumpxml", "--inactive", "--security-info", "--migratable", "--domain", name];
+        let (live, xml) = (Xml::parse(&live)?, virsh::run(&options, "")?);
+        let found = live.layers().filter(Layer::is_disk).filter_map(|it| disk_of(&it).transpose());
+        let mut found: Vec<_> = found.collect::<Result<_>>()?;
+        // Those that it gets at its next start.
+        let is_new =
+            |it: &Layer<'_>| it.is_disk() && live.layers().all(|old| old.target() != it.target());
+        for layer in Xml::parse(&xml)?.layers().filter(is_new) {
+            let new = disk_of(&layer).inspect_err(|why| warn(&format!("{name}: {why:#}"))).ok();
+            let new =
+                new.flatten().filter(|new| found.iter().all(|it| it.0.shown() != new.0.shown()));
+            found.extend(new);
+        }
+        let (disks, files): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+        ensure!(!disks.is_empty(), "it has no disk on a lunfs volume");
+        let is_running = virsh::run(&["domstate", "--domain", name], "")?.trim() == "running";
         let domain = Domain {
             name: name.into(),
             files,
-            xml: virsh::run(&options, "")?,
-            nvram: nvram.map(read).transpose().context("cannot read its UEFI variables")?,
-            is_running: virsh::run(&["domstate", "--domain", name], "")?.trim() == "running",
-            has_agent: all("target").any(is_agent),
+            xml,
+            nvram: nvram_of(&live, is_running).context("cannot read its UEFI variables")?,
+            uuid: live.text("uuid").map(Into::into),
+            is_running,
+            has_agent: live.has_agent(),
         };
         Ok(Source { disks, domain: Some(domain) })
+    }
+
+    /// The identity of its domain, or else of its volume.
+    pub fn owner(&self) -> Result<String> {
+        let uuid = self.domain.as_ref().and_then(|it| it.uuid.clone());
+        uuid.map_or_else(|| volume_of(&self.disks[0].mount), Ok)
     }
 
     /// Snapshots these disks under one name. Returns whether the guest's file systems were frozen.
@@ -192,4 +238,9 @@ impl Drop for Still {
         // It has printed its own errors.
         drop(self.0.wait());
     }
+}
+
+/// Whether a repository is a directory on the volume of a disk, and would be lost with it.
+pub fn shares_volume(location: &str, disk: &Disk) -> bool {
+    volume_at(location).is_some_and(|it| volume_of(&disk.mount).is_ok_and(|own| own == it))
 }

@@ -9,12 +9,12 @@ use anyhow::{Result, bail, ensure};
 use clap::Args;
 use lunfs_api::source::{Description, Origin};
 use lunfs_mover::supply::{Daemon, Image};
-use lunfs_restic::format::BlobKind;
+use lunfs_restic::format::{BlobKind, Node};
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 
-use crate::catalogue::{self, zeroes};
-use crate::pin;
+use crate::manifest::{Layout, zeroes};
+use crate::{pin, variables};
 
 /// Chunks that stay in memory, if one has several pieces.
 const CHUNKS_MAX: usize = 4;
@@ -93,11 +93,13 @@ pub fn run(options: &Options) -> Result<()> {
         if options.release {
             return pin::remove(repository, stored);
         }
-        let (index, chunk) = (&Index::load(repository)?, stored.chunk);
-        let (node, ids) = catalogue::chunks(index, pin::id(&stored.tree)?, (&stored.path, chunk))?;
+        let mut index = Index::load(repository)?;
+        index.elsewhere = variables::elsewhere;
+        // The daemon compares the size.
+        let Layout { node: Node { size, .. }, ids, chunk, .. } = pin::layout(&index, stored)?;
         let image = Chunks {
-            index,
-            size: node.size,
+            index: &index,
+            size,
             chunk,
             ids,
             zero: zeroes(chunk),

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_core::ha::lock::{Mode, Outcome};
-use lunfs_host::export::FILE_EXPORTS;
 use lunfs_host::sys::text::{decode, encode};
 
+use crate::definition::Xml;
 use crate::locks::{self, Claim, Request};
 use crate::process::Process;
 use crate::site::{Launch, Site, mount_at};
@@ -42,18 +42,12 @@ pub struct Described {
 pub fn describe(name: &str) -> Result<Described> {
     let options = ["dumpxml", "--inactive", "--security-info", "--migratable", "--domain", name];
     let xml = virsh::run(&options, "")?;
-    let document = roxmltree::Document::parse(&xml).context("virsh printed no XML")?;
-    let text = |tag| document.root_element().children().find(|it| it.has_tag_name(tag))?.text();
-    ensure!(text("name") == Some(name), "{name} is not the name of its domain");
-    let kib: u64 = text("memory").and_then(|it| it.trim().parse().ok()).context("no memory")?;
-    let files = document.descendants().filter_map(|node| match node.tag_name().name() {
-        "source" if node.parent()?.has_tag_name("disk") => node.attribute("file"),
-        "nvram" => node.text(),
-        _ => None,
-    });
+    let domain = Xml::parse(&xml)?;
+    ensure!(domain.text("name") == Some(name), "{name} is not the name of its domain");
+    let kib: u64 = domain.text("memory").and_then(|it| it.parse().ok()).context("no memory")?;
+    let files = domain.layers().filter_map(|layer| layer.file());
     let is_shared = |file: &&str| {
-        let path = Path::new(file.strip_prefix(FILE_EXPORTS).unwrap_or(file));
-        lunfs_host::control::containing_mount(path).is_ok_and(|mount| mount.is_some())
+        lunfs_host::control::containing_mount(Path::new(file)).is_ok_and(|mount| mount.is_some())
     };
     let local_files = files.filter(|file| !is_shared(file)).map(str::to_owned).collect();
     let definition = Definition { xml: xml.clone(), command: Vec::new() };

@@ -13,6 +13,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `store`, `cgroup`, `process`, `virsh` | records on the volume; workloads; libvirt's client |
+//! | `definition` | the storage in a domain's XML |
 //! | `site`, `ticket` | a mount point and its daemon; an order to the guard |
 //! | `guard` | the process that freezes and kills |
 //! | `locks` | taking and releasing a named lock |
@@ -24,6 +25,7 @@
 
 pub mod agent;
 pub mod cgroup;
+pub mod definition;
 pub mod domains;
 pub mod guard;
 pub mod locks;

@@ -7,6 +7,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Command;
 
+/// Where `cargo xtask test` installs a current restic and rclone.
+pub const CURRENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/tools/restic/bin");
+
 /// The name in `#[test_needs(..)]`, the words after "needs" in a report, and the probe.
 pub const ALL: &[(&str, &str, fn() -> bool)] = &[
     ("root", "root", is_root),
@@ -24,7 +27,12 @@ pub const ALL: &[(&str, &str, fn() -> bool)] = &[
     ("ext4", "mkfs.ext4", || has("mkfs.ext4")),
     ("xfs", "mkfs.xfs", || has("mkfs.xfs")),
     ("python", "python3", || has("python3")),
-    ("restic", "restic and rclone", || has("restic") && has("rclone")),
+    ("restic", "restic, rclone and openssl", || {
+        ["restic", "rclone", "openssl"].into_iter().all(has)
+    }),
+    ("current_restic", "micromamba, for a current restic and rclone", || {
+        Path::new(CURRENT).exists()
+    }),
     ("logrotate", "logrotate", || has("logrotate")),
     ("packers", "xz, zstd, bzip2 and zip", || ["xz", "zstd", "bzip2", "zip"].into_iter().all(has)),
     ("qemu", "qemu-img, qemu-io and qemu-nbd", || {

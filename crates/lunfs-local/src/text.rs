@@ -50,6 +50,24 @@ pub fn decode(text: &str) -> OsString {
     OsString::from_vec(name)
 }
 
+/// Decodes UTF-16 and UTF-32. Without a byte order mark, the first character is taken for ASCII.
+pub fn from_wide_units(bytes: &[u8]) -> Option<String> {
+    let utf16 = |unit: fn([u8; 2]) -> u16| {
+        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
+    };
+    let utf32 = |unit: fn([u8; 4]) -> u32| {
+        let chars = bytes.as_chunks().0.iter().map(|it| char::from_u32(unit(*it)));
+        chars.map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
+    };
+    match bytes {
+        [0xff, 0xfe, 0, 0, ..] | [1..=0xff, 0, 0, 0, ..] => Some(utf32(u32::from_le_bytes)),
+        [0, 0, 0xfe, 0xff, ..] | [0, 0, 0, 1..=0xff, ..] => Some(utf32(u32::from_be_bytes)),
+        [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => Some(utf16(u16::from_le_bytes)),
+        [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => Some(utf16(u16::from_be_bytes)),
+        _ => None,
+    }
+}
+
 /// Escapes line breaks, terminal control sequences and bidirectional overrides. The escapes are
 /// those of JSON, so JSON keeps its meaning; only a byte that is not UTF-8 appears as `\xff`.
 pub fn printable(text: &str) -> String {

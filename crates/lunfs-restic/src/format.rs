@@ -70,7 +70,7 @@ pub struct Blob {
 }
 
 /// A file in `snapshots`.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Snapshot {
     /// RFC 3339.
     pub time: String,
@@ -87,6 +87,12 @@ pub struct Snapshot {
     /// Its tags.
     #[serde(default)]
     pub tags: Option<Vec<String>>,
+    /// The user of restic that has made it. lunfs names none.
+    #[serde(default, skip_serializing)]
+    pub username: String,
+    /// The snapshot from which restic has derived it.
+    #[serde(default, skip_serializing)]
+    pub original: Option<Id>,
 }
 
 /// A file in `locks`.
@@ -105,6 +111,9 @@ pub struct Lock {
     /// Its process.
     #[serde(default)]
     pub pid: i64,
+    /// The boot and the PID namespace in which that has its number. restic has no such key.
+    #[serde(default)]
+    pub lunfs_scope: Option<String>,
 }
 
 /// A directory.
@@ -124,6 +133,7 @@ pub struct Node {
     #[serde(rename = "type")]
     pub kind: String,
     /// Its permissions, and [`DIRECTORY`].
+    #[serde(skip_serializing_if = "is_zero")]
     pub mode: u32,
     /// RFC 3339.
     pub mtime: String,
@@ -136,6 +146,7 @@ pub struct Node {
     /// Its group.
     pub gid: u32,
     /// The size of a file.
+    #[serde(skip_serializing_if = "is_zero")]
     pub size: u64,
     /// The blobs of a file.
     pub content: Option<Vec<Id>>,
@@ -144,20 +155,57 @@ pub struct Node {
     pub subtree: Option<Id>,
 }
 
-/// A name as the inside of a string of Go.
+fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+impl Tree {
+    /// The bytes that restic would write. It refuses to rewrite others, or replaces them.
+    pub fn encode(&self) -> Result<Vec<u8>> {
+        let json = serde_json::to_string(self)? + "\n";
+        Ok(json.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026").into())
+    }
+}
+
+/// The letters of Go's escapes for the bytes from 7 on.
+const ESCAPES: &str = "abtnvfr";
+
+/// A name as the inside of a string of Go, as `strconv.Quote` writes it.
 pub fn escaped(name: &[u8]) -> String {
+    let escape = |c: char| match (c, u32::from(c)) {
+        ('"' | '\\', _) => format!("\\{c}"),
+        (_, n @ 7..=13) => format!("\\{}", &ESCAPES[n as usize - 7..][..1]),
+        (' '..='~', _) => c.into(),
+        (_, n @ ..0x80) => format!("\\x{n:02x}"),
+        // Both languages print the same classes, unless a mark begins the string.
+        _ if format!("a{c}").escape_debug().count() == 2 => c.into(),
+        (_, n @ ..0x10000) => format!("\\u{n:04x}"),
+        (_, n) => format!("\\U{n:08x}"),
+    };
     let mut text = String::new();
     for chunk in name.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            match c {
-                '"' | '\\' => text.extend(['\\', c]),
-                _ if c.is_ascii_control() => text.push_str(&format!("\\x{:02x}", c as u8)),
-                _ => text.push(c),
-            }
-        }
+        text.extend(chunk.valid().chars().map(escape));
         text.extend(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")));
     }
     text
+}
+
+/// The inverse, also of the escapes that other versions choose.
+pub fn unescaped(mut text: &str) -> Option<Vec<u8>> {
+    let mut name = Vec::new();
+    while let Some((plain, rest)) = text.split_once('\\') {
+        let (letter, rest) = rest.split_at_checked(1)?;
+        let len = "xuU".find(letter).map_or(0, |at| 2 << at);
+        let number = || u32::from_str_radix(rest.get(..len)?, 16).ok();
+        name.extend(plain.bytes());
+        match len {
+            0 => name.push(ESCAPES.find(letter).map_or(letter.as_bytes()[0], |at| at as u8 + 7)),
+            2 => name.push(number()? as u8),
+            _ => name.extend(char::from_u32(number()?)?.to_string().bytes()),
+        }
+        text = &rest[len..];
+    }
+    Some([&name, text.as_bytes()].concat())
 }
 
 /// The header of a pack.
@@ -198,7 +246,11 @@ pub fn expanded(packed: &[u8], limit: u64) -> Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_name_is_escaped_as_go_reads_it() {
-        assert_eq!(super::escaped(b"a\"b\\c\n\xff \xc3\xa9"), "a\\\"b\\\\c\\x0a\\xff \u{e9}");
+    fn a_name_is_escaped_as_go_writes_it() {
+        let name = b"a\"b\\c\n\xff \xc3\xa9\xcc\x81\xc2\xa0\x7f";
+        let text = super::escaped(name);
+        assert_eq!(text, "a\\\"b\\\\c\\n\\xff \u{e9}\u{301}\\u00a0\\x7f");
+        assert_eq!(super::unescaped(&text).unwrap(), name);
+        assert_eq!(["\\x0a", "\\u12"].map(super::unescaped), [Some(vec![10]), None]);
     }
 }

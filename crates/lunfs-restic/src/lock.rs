@@ -3,7 +3,7 @@
 //! Both sides write their lock and then look for the other's, so at least one of them gives way.
 //! restic may remove a lock that is 30 minutes old.
 
-use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -15,16 +15,21 @@ use rustix::process::{Pid, test_kill_process};
 use crate::backend::{File, Kind};
 use crate::format::Lock;
 use crate::id::Id;
-use crate::repository::{Repository, now};
+use crate::repository::{Repository, is_damage, now};
 
 const RENEWAL: Duration = Duration::from_secs(300);
 /// A lock that is older counts as lost, and one that is older still as stale.
 const VALID: SignedDuration = SignedDuration::from_mins(22);
 const STALE: SignedDuration = SignedDuration::from_mins(30);
 const POLL: Duration = Duration::from_secs(1);
+/// As in restic: the time in which a new lock appears in the listings of others.
+const SETTLING: Duration = Duration::from_millis(200);
 const LISTINGS_MAX: u32 = 100;
 /// The user in the locks of this crate.
 const USER: &str = "lunfs";
+
+/// Each tells the thread of a lock to remove it, and then to drop what it was sent.
+static HOLDERS: Mutex<Vec<Sender<Option<Sender<()>>>>> = Mutex::new(Vec::new());
 
 /// A lock that is held.
 pub struct Held<'r> {
@@ -37,12 +42,43 @@ fn hostname() -> String {
     rustix::system::uname().nodename().to_string_lossy().into()
 }
 
-fn is_stale(lock: &Lock) -> bool {
-    let is_old = lock.time.parse().is_ok_and(|time| Timestamp::now().duration_since(time) > STALE);
+fn scope() -> Option<String> {
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(format!("{} {}", boot.trim(), std::fs::read_link("/proc/self/ns/pid").ok()?.display()))
+}
+
+fn has_no_process(lock: &Lock) -> bool {
     let pid = i32::try_from(lock.pid.max(0)).ok().and_then(Pid::from_raw);
-    is_old
-        || lock.hostname == hostname()
-            && pid.is_some_and(|it| test_kill_process(it) == Err(Errno::SRCH))
+    pid.is_some_and(|it| test_kill_process(it) == Err(Errno::SRCH))
+}
+
+/// restic's guess, which a wrong clock or a second machine of that name misleads.
+fn seems_stale(lock: &Lock) -> bool {
+    let is_old = lock.time.parse().is_ok_and(|time| Timestamp::now().duration_since(time) > STALE);
+    is_old || lock.hostname == hostname() && has_no_process(lock)
+}
+
+fn is_abandoned(lock: &Lock) -> bool {
+    lock.lunfs_scope.is_some() && lock.lunfs_scope == scope() && has_no_process(lock)
+}
+
+/// Removes the locks of this process, which is about to exit.
+pub fn release_all(patience: Duration) {
+    let (pending, done) = channel();
+    for holder in HOLDERS.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+        drop(holder.send(Some(pending.clone())));
+    }
+    drop(pending);
+    let _ = done.recv_timeout(patience);
+}
+
+/// Ends the thread of a lock, also after a panic.
+struct Running(Sender<Option<Sender<()>>>);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        drop(self.0.send(None));
+    }
 }
 
 /// Runs `work` under a lock, for which it waits up to `patience`.
@@ -51,13 +87,18 @@ pub fn shared<T>(
     patience: Duration,
     work: impl FnOnce(&Held<'_>) -> Result<T>,
 ) -> Result<T> {
-    let (held, (running, ended)) = (Held::acquire(repository, patience)?, channel::<()>());
+    let (running, ended) = channel();
+    HOLDERS.lock().unwrap_or_else(PoisonError::into_inner).push(running.clone());
+    let held = &Held::acquire(repository, patience)?;
     std::thread::scope(|threads| {
-        let (held, _running) = (&held, running);
+        let _running = Running(running);
         threads.spawn(move || {
-            while ended.recv_timeout(RENEWAL) == Err(RecvTimeoutError::Timeout) {
-                // The next attempt may succeed in time.
-                drop(held.renew());
+            loop {
+                match ended.recv_timeout(RENEWAL) {
+                    // The next attempt may succeed in time.
+                    Err(RecvTimeoutError::Timeout) => drop(held.renew()),
+                    _pending => return held.release(),
+                }
             }
         });
         work(held)
@@ -72,6 +113,7 @@ impl<'r> Held<'r> {
             let mut other = exclusive(repository)?;
             if other.is_none() {
                 let held = Held { repository, own: Mutex::new(Some(write(repository)?)) };
+                std::thread::sleep(SETTLING);
                 other = exclusive(repository)?;
                 if other.is_none() {
                     return Ok(held);
@@ -80,7 +122,7 @@ impl<'r> Held<'r> {
             let Some(other @ Lock { pid, hostname, time, .. }) = &other else { continue };
             let by =
                 format!("process {pid} on {hostname} has locked {} at {time}", repository.shown);
-            if is_stale(other) || began.elapsed() >= patience {
+            if seems_stale(other) || began.elapsed() >= patience {
                 bail!("{by}; if that has ended, run `restic unlock`");
             }
             if !std::mem::replace(&mut has_told, true) {
@@ -111,21 +153,31 @@ impl<'r> Held<'r> {
         let old = if self.check(&mut own).is_ok() { own.replace(new) } else { Some(new) };
         old.iter().try_for_each(|(id, _)| self.repository.backend.remove(File::Of(Kind::Lock, *id)))
     }
+
+    fn release(&self) {
+        if let Some((id, _)) = self.own.lock().unwrap_or_else(PoisonError::into_inner).take() {
+            // Otherwise the next run removes it.
+            drop(self.repository.backend.remove(File::Of(Kind::Lock, id)));
+        }
+    }
 }
 
 impl Drop for Held<'_> {
     fn drop(&mut self) {
-        if let Ok(Some((id, _))) = self.own.get_mut() {
-            // Otherwise the next run removes it.
-            drop(self.repository.backend.remove(File::Of(Kind::Lock, *id)));
-        }
+        self.release();
     }
 }
 
 fn write(repository: &Repository) -> Result<(Id, Timestamp)> {
     let (began, pid) = (Timestamp::now(), std::process::id().into());
-    let lock =
-        Lock { time: now(), exclusive: false, hostname: hostname(), username: USER.into(), pid };
+    let lock = Lock {
+        time: now(),
+        exclusive: false,
+        hostname: hostname(),
+        username: USER.into(),
+        pid,
+        lunfs_scope: scope(),
+    };
     Ok((repository.save(Kind::Lock, &lock)?, began))
 }
 
@@ -134,9 +186,13 @@ fn exclusive(repository: &Repository) -> Result<Option<Lock>> {
     'listing: for _ in 0..LISTINGS_MAX {
         // As in restic, an empty file is an upload that has failed.
         for (id, _) in repository.backend.list(Kind::Lock)?.into_iter().filter(|it| it.1 > 0) {
-            match repository.load::<Lock>(Kind::Lock, id)? {
+            let loaded = repository.load::<Lock>(Kind::Lock, id);
+            if let Some(why) = loaded.as_ref().err().filter(|why| is_damage(why)) {
+                bail!("{why}: when nothing uses the repository, run `restic unlock --remove-all`");
+            }
+            match loaded? {
                 Some(lock) if lock.exclusive => return Ok(Some(lock)),
-                Some(lock) if lock.username == USER && is_stale(&lock) => {
+                Some(lock) if is_abandoned(&lock) => {
                     repository.backend.remove(File::Of(Kind::Lock, id))?;
                 }
                 Some(_) => {}

@@ -1,6 +1,11 @@
 //! An open repository, and its files other than packs.
 
+use std::fmt;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::sync_channel;
+
 use anyhow::{Context, Result, bail, ensure};
+use rustix::io::Errno;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -11,6 +16,32 @@ use crate::key::{Key, KeyFile};
 
 /// An irreducible polynomial of degree 53, which restic requires.
 const POLYNOMIAL: &str = "3da3358b4dc173";
+/// Begins the error for a password that opens no key.
+pub const WRONG_PASSWORD: &str = "the password is wrong";
+/// Small files that are fetched at once.
+const LOADERS: usize = 16;
+
+/// The error for data that is missing or wrong, unlike that for a server that fails.
+#[derive(Debug)]
+pub struct Damage(pub String);
+
+impl fmt::Display for Damage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Damage {}
+
+/// Whether another attempt would fail in the same way.
+pub fn is_damage(error: &anyhow::Error) -> bool {
+    let is_bad_sector = |it: &std::io::Error| Errno::from_io_error(it) == Some(Errno::IO);
+    error.is::<Damage>() || error.downcast_ref().is_some_and(is_bad_sector)
+}
+
+fn damaged(file: File) -> Damage {
+    Damage(format!("{} is damaged", file.path()))
+}
 
 /// A repository with its master key.
 pub struct Repository {
@@ -23,15 +54,16 @@ pub struct Repository {
     pub(crate) notify: fn(&str),
 }
 
-/// The present, as restic stores times.
+/// The present, as restic stores times. `restic forget` counts the days of the stored zone.
 pub fn now() -> String {
-    jiff::Timestamp::now().to_string()
+    let now = jiff::Zoned::now();
+    now.timestamp().display_with_offset(now.offset()).to_string().replace("+00:00", "Z")
 }
 
 fn read_checked(backend: &dyn Backend, kind: Kind, id: Id) -> Result<Option<Vec<u8>>> {
     let file = File::Of(kind, id);
     let bytes = backend.read(file, None)?;
-    ensure!(bytes.as_ref().is_none_or(|it| Id::of(it) == id), "{} is damaged", file.path());
+    ensure!(bytes.as_ref().is_none_or(|it| Id::of(it) == id), damaged(file));
     Ok(bytes)
 }
 
@@ -39,11 +71,12 @@ impl Repository {
     /// Creates a repository where none is.
     pub fn create(location: &str, access: Access<'_>, password: &[u8]) -> Result<Repository> {
         let (backend, shown) = backend::open(location, access)?;
-        let is_empty = backend.read(File::Config, None)?.is_none()
-            && backend.list(Kind::Key)?.is_empty()
-            && backend.list(Kind::Snapshot)?.is_empty();
-        ensure!(is_empty, "{shown} has a repository, or parts of one; nothing was done");
+        let has_config = backend.read(File::Config, None)?.is_some();
+        ensure!(!has_config, "{shown} has a repository; nothing was done");
         backend.create()?;
+        let is_empty =
+            backend.list(Kind::Key)?.is_empty() && backend.list(Kind::Snapshot)?.is_empty();
+        ensure!(is_empty, "{shown} has parts of a repository; nothing was done");
         let key = Key::from_bytes(&random());
         let file = serde_json::to_vec(&KeyFile::new(&key, password, now())?)?;
         backend.write(File::Of(Kind::Key, Id::of(&file)), &file)?;
@@ -86,7 +119,7 @@ impl Repository {
             );
             return Ok(Repository { shown, config, backend, key, notify: access.notify });
         }
-        bail!("the password is wrong for {shown}{damage}")
+        bail!("{WRONG_PASSWORD} for {shown}{damage}")
     }
 
     /// The files of a kind.
@@ -99,7 +132,32 @@ impl Repository {
         let Some(sealed) = read_checked(&*self.backend, kind, id)? else { return Ok(None) };
         let parsed =
             self.key.open(&sealed).context("it has another key").and_then(|it| document(&it));
-        parsed.map(Some).with_context(|| format!("{} is damaged", File::Of(kind, id).path()))
+        parsed.map(Some).with_context(|| damaged(File::Of(kind, id)))
+    }
+
+    /// Reads files in parallel, and gives `take` each that exists, or its damage, in any order.
+    pub fn load_all<T: DeserializeOwned + Send>(
+        &self,
+        (kind, ids): (Kind, &[Id]),
+        mut take: impl FnMut(Id, Result<T>),
+    ) -> Result<()> {
+        let (next, (sender, results)) = (&AtomicUsize::new(0), sync_channel(0));
+        std::thread::scope(|threads| {
+            for sender in vec![sender; LOADERS.min(ids.len())] {
+                threads.spawn(move || {
+                    while let Some(&id) = ids.get(next.fetch_add(1, Ordering::Relaxed))
+                        && sender.send((id, self.load(kind, id))).is_ok()
+                    {}
+                });
+            }
+            for (id, result) in results {
+                match result.transpose() {
+                    Some(Err(why)) if !is_damage(&why) => return Err(why),
+                    found => found.into_iter().for_each(|it| take(id, it)),
+                }
+            }
+            Ok(())
+        })
     }
 
     /// Adds a file, durably.

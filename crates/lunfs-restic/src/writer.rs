@@ -149,8 +149,7 @@ impl<'i> Writer<'i> {
             })
         };
         let tree = Tree { nodes: Some(entries.into_iter().map(node).collect::<Result<_>>()?) };
-        let mut json = serde_json::to_vec(&tree)?;
-        json.push(b'\n');
+        let json = tree.encode()?;
         drop(tree);
         self.add(BlobKind::Tree, &json)
     }

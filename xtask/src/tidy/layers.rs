@@ -93,15 +93,18 @@ const RESTIC: Layers = &[
 ];
 
 const BACKUP: Layers = &[
-    &["output", "daemons"],
-    &["settings", "catalogue", "source"],
-    &["chunks", "monitor", "pin"],
+    &["output", "daemons", "env_file", "manifest"],
+    &["variables", "source", "monitor"],
+    &["chunks", "settings", "catalogue", "placement"],
+    &["pin", "damage"],
+    &["watch"],
+    &["retention"],
     &["create", "restore", "inspect", "supply", "archive"],
     &["lib"],
 ];
 
 const HA: Layers = &[
-    &["store", "cgroup", "process", "virsh"],
+    &["store", "cgroup", "process", "virsh", "definition"],
     &["site", "ticket"],
     &["guard"],
     &["locks"],

@@ -1,9 +1,11 @@
 //! A repository in a directory.
 
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
+};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -23,11 +25,20 @@ fn sync(dir: &Path) -> io::Result<()> {
     synced.or_else(|e| if e.kind() == ErrorKind::InvalidInput { Ok(()) } else { Err(e) })
 }
 
+/// Undoes the umask. Some network file systems have no permissions.
+fn add_permissions(file: &fs::File, mode: u32) {
+    let add = |old: fs::Metadata| file.set_permissions(Permissions::from_mode(old.mode() | mode));
+    drop(file.metadata().and_then(add));
+}
+
 /// Creates a directory whose parent exists, durably.
-fn make(dir: &Path) -> io::Result<()> {
-    match DirBuilder::new().mode(0o700).create(dir) {
+fn make(dir: &Path, mode: u32) -> io::Result<()> {
+    match DirBuilder::new().mode(mode).create(dir) {
         Err(e) if e.kind() == ErrorKind::AlreadyExists => Ok(()),
-        made => made.and_then(|()| sync(&dir.join(".."))),
+        made => made.and_then(|()| {
+            add_permissions(&fs::File::open(dir)?, mode);
+            sync(&dir.join(".."))
+        }),
     }
 }
 
@@ -46,7 +57,9 @@ fn list_into(dir: &Path, depth: u32, all: &mut Vec<(Id, u64)>) -> io::Result<()>
 impl Backend for Directory {
     fn create(&self) -> Result<()> {
         let all = Kind::ALL.map(|kind| self.0.join(kind.directory()));
-        let made = [&self.0].into_iter().chain(&all).try_for_each(|dir| make(dir));
+        let missing = self.0.ancestors().filter(|it| !it.as_os_str().is_empty() && !it.exists());
+        let mut dirs = Vec::from_iter(missing).into_iter().rev().chain(all.iter().map(|it| &**it));
+        let made = dirs.try_for_each(|dir| make(dir, 0o700));
         made.with_context(|| format!("cannot create {}", self.0.display()))
     }
 
@@ -66,10 +79,18 @@ impl Backend for Directory {
         let path = self.0.join(file.path());
         let new = path.with_extension(format!("tmp-{}", Id(random()).short()));
         let dir = path.parent().context("a file is in a directory")?;
+        // As in restic, the group gets access if it can read `config`.
+        let has_group = self.0.join("config").metadata().is_ok_and(|it| it.mode() & 0o40 != 0);
+        let mode = if has_group { 0o770 } else { 0o700 };
         let write = || {
-            make(dir)?;
+            // A copy of a repository may lack its empty directories.
+            if let File::Of(kind, _) = file {
+                make(&self.0.join(kind.directory()), mode)?;
+            }
+            make(dir, mode)?;
             let mut file =
                 fs::File::options().write(true).create_new(true).mode(0o400).open(&new)?;
+            add_permissions(&file, mode & 0o440);
             file.write_all(bytes)?;
             // Before the rename: a crash in between must not leave a short file under its name.
             file.sync_all()?;

@@ -1,28 +1,42 @@
 //! Requests that are repeated while the network or the server fails.
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use ureq::http::{self, Method};
-use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
+use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::transport::{ConnectProxyConnector, Connector as _, TcpConnector};
 use ureq::{Agent, Error};
 
 use super::Access;
+use super::tls::Tls;
 
 /// Attempts, and the first pause between them, which doubles: 51 s in all.
 const ATTEMPTS: u32 = 10;
 const PAUSE: Duration = Duration::from_millis(100);
 const BODY_MAX: u64 = 1 << 32;
 const CONNECTIONS: usize = 16;
-/// Where distributions keep the certificates that they trust.
-const BUNDLES: [&str; 2] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
+/// Large uploads at once, as in restic. More would starve each other, and a lock, on a slow link.
+const LANES: usize = 5;
+const LARGE: usize = 1 << 20;
+/// The errors of S3 that pass, whatever their status.
+const PASSING: [&str; 6] = [
+    "RequestTimeout",
+    "InternalError",
+    "SlowDown",
+    "IncompleteBody",
+    "BadDigest",
+    "OperationAborted",
+];
 
 /// A pool of connections.
 pub struct Client {
     agent: Agent,
+    lanes: [Mutex<()>; LANES],
+    uploads: AtomicUsize,
     notify: fn(&str),
 }
 
@@ -41,6 +55,8 @@ pub struct Request<'a> {
 pub struct Reply {
     pub status: u16,
     pub body: Vec<u8>,
+    headers: http::HeaderMap,
+    is_error: bool,
     request: String,
 }
 
@@ -53,37 +69,35 @@ pub fn range_header(range: Option<&Range<u64>>) -> Headers {
 
 impl Client {
     pub fn new(url: &str, access: Access<'_>) -> Result<Client> {
-        let mut roots = Vec::new();
-        if url.starts_with("https:") {
-            let named = ["RESTIC_CACERT", "SSL_CERT_FILE"].into_iter().find_map(access.variable);
-            let known = BUNDLES.into_iter().find(|path| std::fs::exists(path).unwrap_or(false));
-            let path = named.or(known.map(Into::into)).context("no certificates are installed")?;
-            let pem = std::fs::read(&path).with_context(|| format!("cannot read {path}"))?;
-            for item in parse_pem(&pem) {
-                roots.extend(if let PemItem::Certificate(it) = item? { Some(it) } else { None });
-            }
-        }
-        #[expect(deprecated, reason = "the other one is far more C; the data is encrypted anyway")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(provider);
+        let tls = if url.starts_with("https:") { Tls::new(access)? } else { Tls::default() };
+        let connector = ().chain(ConnectProxyConnector::default()).chain(TcpConnector::default());
+        // A transfer that advances may take any time.
         let config = Agent::config_builder()
-            .tls_config(tls.root_certs(RootCerts::new_with_certs(&roots)).build())
-            .timeout_global(Some(access.timeout))
+            .timeout_resolve(Some(access.timeout))
+            .timeout_connect(Some(access.timeout))
+            .timeout_per_read(Some(access.timeout))
+            .timeout_per_write(Some(access.timeout))
             .http_status_as_error(false)
             // Credentials must not follow a redirection.
             .max_redirects(0)
             .max_idle_connections(CONNECTIONS)
             .max_idle_connections_per_host(CONNECTIONS);
-        Ok(Client { agent: config.build().into(), notify: access.notify })
+        let agent =
+            Agent::with_parts(config.build(), connector.chain(tls), DefaultResolver::default());
+        Ok(Client { agent, lanes: Default::default(), uploads: 0.into(), notify: access.notify })
     }
 
     /// Sends a request, with fresh headers for each attempt.
     pub fn send(&self, request: &Request<'_>, headers: impl Fn() -> Headers) -> Result<Reply> {
         let shown = format!("{} {}", request.method, request.url);
+        let _lane = (request.body.len() >= LARGE).then(|| {
+            let lane = &self.lanes[self.uploads.fetch_add(1, Ordering::Relaxed) % LANES];
+            lane.lock().unwrap_or_else(PoisonError::into_inner)
+        });
         for attempt in 1.. {
             let why = match self.send_once(request, headers()) {
-                Ok((status @ (408 | 429 | 500 | 502..=504), body)) => describe(status, &body),
-                Ok((status, body)) => return Ok(Reply { status, body, request: shown }),
+                Ok(reply) if reply.is_passing() => reply.describe(),
+                Ok(reply) => return Ok(Reply { request: shown, ..reply }),
                 // A certificate that is refused will be refused again.
                 Err(Error::Io(e)) if e.kind() == std::io::ErrorKind::InvalidData => {
                     bail!("{shown}: {e}; RESTIC_CACERT names a file with certificates to trust")
@@ -100,48 +114,98 @@ impl Client {
         unreachable!("the last attempt returns")
     }
 
-    fn send_once(&self, request: &Request<'_>, headers: Headers) -> Result<(u16, Vec<u8>), Error> {
+    fn send_once(&self, request: &Request<'_>, headers: Headers) -> Result<Reply, Error> {
         let head = http::Request::builder().method(request.method.clone()).uri(&request.url);
         let head = headers.into_iter().fold(head, |head, (name, value)| head.header(name, value));
         let mut reply = match request.method {
             Method::PUT | Method::POST => self.agent.run(head.body(request.body)?),
             _ => self.agent.run(head.body(())?),
         }?;
-        Ok((reply.status().as_u16(), reply.body_mut().with_config().limit(BODY_MAX).read_to_vec()?))
+        let body = reply.body_mut().with_config().limit(BODY_MAX).read_to_vec()?;
+        // S3 may fail an upload after it has sent the status.
+        let is_error = !reply.status().is_success()
+            || request.method == Method::PUT && body.windows(7).any(|it| it == b"<Error>");
+        let (status, headers) = (reply.status().as_u16(), reply.into_parts().0.headers);
+        Ok(Reply { status, body, headers, is_error, request: String::new() })
     }
 }
 
-/// The status, and the code or the first words of the server. S3 quotes signed headers later on.
-fn describe(status: u16, body: &[u8]) -> String {
-    let text = String::from_utf8_lossy(body);
-    let code = text.split_once("<Code>").and_then(|(_, rest)| rest.split('<').next());
-    let words: String =
-        code.unwrap_or(&text).chars().take(100).filter(|c| !c.is_control()).collect();
-    format!("status {status} {words}").trim().into()
+/// Decodes the `%XX` in a part of a URL.
+pub fn unescaped(text: &str) -> Vec<u8> {
+    let mut parts = text.split('%');
+    let first = parts.next().unwrap_or_default().as_bytes().to_vec();
+    parts.fold(first, |bytes, part| {
+        match part.get(..2).and_then(|it| u8::from_str_radix(it, 16).ok()) {
+            Some(byte) => [&bytes, &[byte][..], &part.as_bytes()[2..]].concat(),
+            None => [&bytes, &b"%"[..], part.as_bytes()].concat(),
+        }
+    })
 }
 
 impl Reply {
-    /// The body of a success.
-    pub fn ok(self) -> Result<Vec<u8>> {
-        let advice = match self.status {
-            200..300 => return Ok(self.body),
-            401 | 403 => "; check the credentials",
-            413 | 507 => "; the repository is full",
-            _ => "",
-        };
-        Err(anyhow!("{}: {}{advice}", self.request, describe(self.status, &self.body)))
+    /// The value of a header.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
     }
 
-    /// The same for a file, or a range of it, which the server may have ignored.
+    /// The text of an element in an error of S3.
+    pub fn element(&self, name: &str) -> Option<&str> {
+        let text = self.is_error.then(|| str::from_utf8(&self.body))?.ok()?;
+        text.split_once(&format!("<{name}>"))?.1.split('<').next()
+    }
+
+    fn is_passing(&self) -> bool {
+        matches!(self.status, 408 | 429 | 500 | 502..=504)
+            || self.element("Code").is_some_and(|code| PASSING.contains(&code))
+    }
+
+    /// The status, and the first words of the server. S3 quotes signed headers after its message.
+    fn describe(&self) -> String {
+        let text = match self.element("Code") {
+            Some(code) => format!("{code}: {}", self.element("Message").unwrap_or_default()),
+            None => String::from_utf8_lossy(&self.body).into(),
+        };
+        let words: String = text.chars().take(250).filter(|c| !c.is_control()).collect();
+        format!("status {} {words}", self.status).trim_end_matches([' ', ':']).into()
+    }
+
+    /// The body of a success.
+    pub fn ok(self) -> Result<Vec<u8>> {
+        let advice = match (self.status, self.element("Code")) {
+            _ if !self.is_error => return Ok(self.body),
+            (_, Some("RequestTimeTooSkewed")) => "; check this machine's clock",
+            (_, Some("InvalidObjectState")) => "; fetch the bucket from its cold storage first",
+            (_, Some("AuthorizationHeaderMalformed")) => "; check AWS_DEFAULT_REGION",
+            (300..=399, _) => "; name the server to which it redirects",
+            (403, _) if self.request.starts_with("DELETE") => "; the server may be append-only",
+            (401 | 403, _) => "; check the credentials",
+            (413, _) => "; the repository is full, or a proxy limits the size of uploads",
+            (507, _) => "; the repository is full",
+            _ => "",
+        };
+        Err(anyhow!("{}: {}{advice}", self.request, self.describe()))
+    }
+
+    /// The same for a file, or a range of it. Whatever the status, only the header tells which
+    /// bytes the server has sent.
     pub fn found(self, range: Option<Range<u64>>) -> Result<Option<Vec<u8>>> {
-        match (self.status, range) {
-            (404, _) => Ok(None),
-            (416, _) => Ok(Some(Vec::new())),
-            (200, Some(range)) => {
-                let (start, len) = (usize::try_from(range.start)?, range.count());
-                Ok(Some(self.body.into_iter().skip(start).take(len).collect()))
-            }
-            _ => self.ok().map(Some),
-        }
+        let range = match (self.status, range) {
+            (404, _) => return Ok(None),
+            (416, _) => return Ok(Some(Vec::new())),
+            (200 | 206, Some(range)) => range,
+            _ => return self.ok().map(Some),
+        };
+        let sent = self.header("content-range").unwrap_or_default().split([' ', '=', '-', '/']);
+        let sent = Vec::from_iter(sent.filter_map(|it| it.parse::<u64>().ok()));
+        let first =
+            sent.first().copied().unwrap_or(if self.status == 206 { range.start } else { 0 });
+        let other = || format!("{}: the server has sent another range", self.request);
+        let skipped = range.start.checked_sub(first).with_context(other)?;
+        let needed = sent.get(2).map_or(0, |size| range.end.min(*size));
+        ensure!(first + self.body.len() as u64 >= needed, other());
+        let mut bytes = self.body;
+        bytes.drain(..usize::try_from(skipped)?.min(bytes.len()));
+        bytes.truncate(range.count());
+        Ok(Some(bytes))
     }
 }

@@ -8,6 +8,7 @@ mod directory;
 mod http;
 mod rest;
 pub mod s3;
+mod tls;
 
 use std::ops::Range;
 use std::time::Duration;
@@ -84,7 +85,7 @@ pub trait Backend: Send + Sync {
 pub struct Access<'a> {
     /// Looks up a variable of restic's environment.
     pub variable: &'a dyn Fn(&str) -> Option<String>,
-    /// For one attempt at a request.
+    /// How long a connection may stand still.
     pub timeout: Duration,
     /// Tells people of a retry or a wait.
     pub notify: fn(&str),

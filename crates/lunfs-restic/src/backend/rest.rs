@@ -1,4 +1,4 @@
-//! restic's REST protocol, version 2.
+//! restic's REST protocol.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use ureq::http::Method;
 
-use super::http::{Client, Reply, Request, range_header};
+use super::http::{Client, Reply, Request, range_header, unescaped};
 use super::{Access, Backend, File, Kind};
 use crate::id::Id;
 
@@ -22,34 +22,41 @@ pub struct Rest {
 }
 
 #[derive(Deserialize)]
-struct Listed {
-    name: String,
-    size: u64,
+#[serde(untagged)]
+enum Listed {
+    Version1(String),
+    Version2 { name: String, size: u64 },
 }
 
-fn unescaped(text: &str) -> Vec<u8> {
-    let mut parts = text.split('%');
-    let first = parts.next().unwrap_or_default().as_bytes().to_vec();
-    parts.fold(first, |bytes, part| {
-        match part.get(..2).and_then(|it| u8::from_str_radix(it, 16).ok()) {
-            Some(byte) => [&bytes, &[byte][..], &part.as_bytes()[2..]].concat(),
-            None => [&bytes, &b"%"[..], part.as_bytes()].concat(),
-        }
-    })
+/// The login of a URL without its scheme, and the rest. A path may have an `@` too.
+fn split_login(url: &str) -> (Option<&str>, &str) {
+    let server = url.split('/').next().unwrap_or_default();
+    let is_port = |it: &str| it.ends_with(']') || it.parse::<u16>().is_ok();
+    let has_slash_in_password = server.rsplit_once(':').is_some_and(|(_, it)| !is_port(it));
+    let at = server.rfind('@').or(url.rfind('@').filter(|_| has_slash_in_password));
+    at.map_or((None, url), |at| (Some(&url[..at]), &url[at + 1..]))
 }
 
 impl Rest {
     pub fn new(url: &str, access: Access<'_>) -> Result<Rest> {
         let (scheme, rest) = url.split_once("://").context("rest: needs a URL")?;
-        let (login, place) = rest.rsplit_once('@').map_or((None, rest), |it| (Some(it.0), it.1));
+        let (login, place) = split_login(rest);
         let [user, password] =
             ["RESTIC_REST_USERNAME", "RESTIC_REST_PASSWORD"].map(access.variable);
         let named =
             user.map(|user| format!("{user}:{}", password.unwrap_or_default()).into_bytes());
-        let authorization =
-            login.map(unescaped).or(named).map(|it| format!("Basic {}", STANDARD.encode(it)));
+        let authorization = login
+            .map(|it| unescaped(&if it.contains(':') { it.into() } else { format!("{it}:") }))
+            .or(named)
+            .map(|it| format!("Basic {}", STANDARD.encode(it)));
         let url = format!("{scheme}://{}", place.trim_end_matches('/'));
         Ok(Rest { client: Client::new(&url, access)?, url, authorization })
+    }
+
+    fn size(&self, file: File) -> Result<Option<u64>> {
+        let reply = self.send((Method::HEAD, &path_of(file)), None, &[])?;
+        let size = reply.header("content-length").and_then(|it| it.parse().ok());
+        reply.found(None)?.map(|_| size.context("the server names no size")).transpose()
     }
 
     fn send(
@@ -99,11 +106,33 @@ impl Backend for Rest {
         let reply = self.send((Method::GET, &format!("{}/", kind.directory())), None, &[])?;
         let Some(body) = reply.found(None)? else { return Ok(Vec::new()) };
         let all: Option<Vec<Listed>> =
-            serde_json::from_slice(&body).context("the server's list is not of version 2")?;
-        Ok(all
-            .into_iter()
-            .flatten()
-            .filter_map(|it| Some((Id::parse(&it.name)?, it.size)))
-            .collect())
+            serde_json::from_slice(&body).context("the server's list is invalid")?;
+        let mut files = Vec::new();
+        for listed in all.unwrap_or_default() {
+            let (Listed::Version1(name) | Listed::Version2 { name, .. }) = &listed;
+            let Some(id) = Id::parse(name) else { continue };
+            match listed {
+                Listed::Version1(_) => {
+                    files.extend(self.size(File::Of(kind, id))?.map(|it| (id, it)));
+                }
+                Listed::Version2 { size, .. } => files.push((id, size)),
+            }
+        }
+        Ok(files)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_login_ends_before_the_server() {
+        for (url, login) in [
+            ("h:80/me@x", None),
+            ("[::1]/me@x", None),
+            ("me:p@ss@h/me@x", Some("me:p@ss")),
+            ("me:a/b@h/", Some("me:a/b")),
+        ] {
+            assert_eq!(super::split_login(url).0, login);
+        }
     }
 }

@@ -1,24 +1,31 @@
 //! A bucket of S3, addressed by path, with static keys and signatures of version 4.
 
 use std::ops::Range;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use md5::{Digest as _, Md5};
 use ring::hmac;
 use ureq::http::Method;
 
-use super::http::{Client, Headers, Reply, Request, range_header};
+use super::http::{Client, Headers, Reply, Request, range_header, unescaped};
 use super::{Access, Backend, File, Kind};
 use crate::id::Id;
+
+const DEFAULT_REGION: &str = "us-east-1";
 
 pub(super) struct S3 {
     scheme: String,
     bucket: String,
     /// Empty, or it ends with a slash.
     prefix: String,
-    signer: Signer,
+    signer: Mutex<Signer>,
     client: Client,
 }
 
+#[derive(Clone)]
 struct Signer {
     host: String,
     region: String,
@@ -62,12 +69,26 @@ fn escaped(text: &str, kept: &str) -> String {
 }
 
 impl Signer {
+    /// For the region that a refusal names, if that changes anything.
+    fn corrected_by(self, reply: &Reply) -> Option<Signer> {
+        let region = reply.header("x-amz-bucket-region").or(reply.element("Region"))?;
+        let is_word = region.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it));
+        let host = match self.host.ends_with(".amazonaws.com") && !self.host.contains(region) {
+            true => format!("s3.{region}.amazonaws.com"),
+            false => self.host.clone(),
+        };
+        let is_new = region != self.region || host != self.host;
+        (matches!(reply.status, 301 | 307 | 400 | 403) && is_word && !region.is_empty() && is_new)
+            .then(|| Signer { host, region: region.into(), ..self })
+    }
+
     /// Adds the time and the signature. `target` is the method, path and query, a line each.
     fn sign(&self, target: &str, (mut headers, payload): (Headers, Id), time: &str) -> Headers {
         headers.insert(0, ("host", self.host.clone()));
         headers
             .extend([("x-amz-content-sha256", payload.to_string()), ("x-amz-date", time.into())]);
         headers.extend(self.token.clone().map(|token| ("x-amz-security-token", token)));
+        headers.sort();
         let lines: String =
             headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
         let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
@@ -89,23 +110,53 @@ impl Signer {
 
 impl S3 {
     pub fn new(url: &str, access: Access<'_>) -> Result<S3> {
-        ensure!(!url.contains('@'), "the keys of S3 belong in the environment, not in its URL");
-        let (scheme, rest) = url.split_once("://").unwrap_or(("https", url));
+        let (scheme, rest) =
+            url.split_once("://").unwrap_or(("https", url.trim_start_matches('/')));
         let (host, path) = rest.split_once('/').context("s3: needs a server and a bucket")?;
-        let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-        let prefix =
-            prefix.split('/').filter(|it| !it.is_empty()).map(|it| format!("{it}/")).collect();
-        let needed = |name| (access.variable)(name).with_context(|| format!("{name} is not set"));
+        let has_keys = host.contains('@') || path.contains('@') && host.contains(':');
+        ensure!(!has_keys, "the keys of S3 belong in the environment, not in its URL");
+        // restic decodes only the form with a scheme.
+        let path =
+            if url.contains("://") { String::from_utf8(unescaped(path))? } else { path.into() };
+        let mut parts = path.split('/').filter(|it| !matches!(*it, "" | "."));
+        let bucket = parts.next().context("s3: needs a bucket")?;
+        let prefix = parts.map(|it| format!("{it}/")).collect();
+        let needed = |names: [&str; 4]| {
+            names
+                .into_iter()
+                .find_map(access.variable)
+                .with_context(|| format!("{} is not set", names[0]))
+        };
         let region = ["AWS_DEFAULT_REGION", "AWS_REGION"].into_iter().find_map(access.variable);
         let signer = Signer {
             host: host.into(),
-            region: region.unwrap_or_else(|| "us-east-1".into()),
-            key: needed("AWS_ACCESS_KEY_ID")?,
-            secret: needed("AWS_SECRET_ACCESS_KEY")?,
+            region: region.unwrap_or_else(|| DEFAULT_REGION.into()),
+            key: needed([
+                "AWS_ACCESS_KEY_ID",
+                "AWS_ACCESS_KEY",
+                "MINIO_ROOT_USER",
+                "MINIO_ACCESS_KEY",
+            ])?,
+            secret: needed([
+                "AWS_SECRET_ACCESS_KEY",
+                "AWS_SECRET_KEY",
+                "MINIO_ROOT_PASSWORD",
+                "MINIO_SECRET_KEY",
+            ])?,
             token: (access.variable)("AWS_SESSION_TOKEN"),
         };
         let client = Client::new(&format!("{scheme}:"), access)?;
-        Ok(S3 { scheme: scheme.into(), bucket: bucket.into(), prefix, signer, client })
+        Ok(S3 {
+            scheme: scheme.into(),
+            bucket: bucket.into(),
+            prefix,
+            signer: signer.into(),
+            client,
+        })
+    }
+
+    fn signer(&self) -> MutexGuard<'_, Signer> {
+        self.signer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// `file`: otherwise the request is for the bucket.
@@ -122,11 +173,24 @@ impl S3 {
             _ => Id::of(body),
         };
         let target = format!("{method}\n{path}\n{query}");
-        let url = format!("{}://{}{path}?{query}", self.scheme, self.signer.host);
-        self.client.send(&Request { method, url: url.trim_end_matches('?').into(), body }, || {
-            let time = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string();
-            self.signer.sign(&target, (range_header(range), payload), &time)
-        })
+        let mut headers = range_header(range);
+        // A bucket with Object Lock demands it.
+        headers.extend(
+            (!body.is_empty()).then(|| ("content-md5", STANDARD.encode(Md5::digest(body)))),
+        );
+        let send = |signer: &Signer| {
+            let url = format!("{}://{}{path}?{query}", self.scheme, signer.host);
+            let (method, url) = (method.clone(), url.trim_end_matches('?').into());
+            self.client.send(&Request { method, url, body }, || {
+                let time = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string();
+                signer.sign(&target, (headers.clone(), payload), &time)
+            })
+        };
+        let signer = self.signer().clone();
+        let reply = send(&signer)?;
+        let Some(signer) = signer.corrected_by(&reply) else { return Ok(reply) };
+        *self.signer() = signer.clone();
+        send(&signer)
     }
 }
 
@@ -135,7 +199,15 @@ impl Backend for S3 {
         if self.send((Method::HEAD, None, ""), None, &[])?.status != 404 {
             return Ok(());
         }
-        let reply = self.send((Method::PUT, None, ""), None, &[])?;
+        let body = match &*self.signer().region {
+            DEFAULT_REGION => String::new(),
+            region => format!(
+                "<CreateBucketConfiguration><LocationConstraint>{}</LocationConstraint>\
+                 </CreateBucketConfiguration>",
+                escaped(region, "")
+            ),
+        };
+        let reply = self.send((Method::PUT, None, ""), None, body.as_bytes())?;
         // An attempt without an answer has made it.
         if reply.status == 409 {
             Ok(())
@@ -161,8 +233,12 @@ impl Backend for S3 {
         let (mut all, mut from) = (Vec::new(), String::new());
         loop {
             let query = format!("{from}list-type=2&prefix={prefix}");
-            let body = self.send((Method::GET, None, &query), None, &[])?.found(None)?;
-            let Some(body) = body else { return Ok(all) };
+            let reply = self.send((Method::GET, None, &query), None, &[])?;
+            // Some servers have directories. Any other 404 must not pass for a list without locks.
+            if from.is_empty() && reply.element("Code") == Some("NoSuchKey") {
+                return Ok(all);
+            }
+            let body = reply.ok()?;
             let Page { files, next } = page(&body).context("the server's listing is invalid")?;
             all.extend(files);
             let Some(token) = next else { return Ok(all) };

@@ -1,18 +1,30 @@
-//! The backups that this machine is expected to make.
+//! The backups that this machine is expected to make, and what is wrong in its repositories.
 
-use lunfs_api::backup::{FILE, Monitored};
+use lunfs_api::backup::{FILE, FINDINGS, Finding, Monitored};
+use serde::de::DeserializeOwned;
 
-/// All of them. A file that cannot be read stands for one that has failed.
-pub fn monitored() -> Vec<Monitored> {
-    let read = || anyhow::Ok(serde_json::from_slice(&std::fs::read(FILE)?)?);
+/// The list in a file. One that cannot be read stands for a failure.
+fn list<T: DeserializeOwned>(file: &str, failure: fn(String) -> T) -> Vec<T> {
+    let read = || anyhow::Ok(serde_json::from_slice(&std::fs::read(file)?)?);
     match read() {
-        Err(_) if !std::fs::exists(FILE).unwrap_or(false) => Vec::new(),
-        all => all.unwrap_or_else(|why| {
-            vec![Monitored {
-                name: FILE.into(),
-                error: Some(why.to_string()),
-                ..Monitored::default()
-            }]
-        }),
+        Err(_) if !std::fs::exists(file).unwrap_or(false) => Vec::new(),
+        all => all.unwrap_or_else(|why| vec![failure(why.to_string())]),
     }
+}
+
+/// The expected backups.
+pub fn monitored() -> Vec<Monitored> {
+    list(FILE, |why| Monitored { name: FILE.into(), error: Some(why), ..Monitored::default() })
+}
+
+/// The findings that count now.
+pub fn findings() -> Vec<Finding> {
+    let mut all = list(FINDINGS, |why| Finding {
+        code: lunfs_api::backup::Code::Unchecked,
+        what: format!("cannot read {FINDINGS}: {why}"),
+        advice: "run `lunfs backup watch`".into(),
+        ..Finding::default()
+    });
+    all.retain(|it| it.due_ms <= lunfs_host::now_ms());
+    all
 }

@@ -91,8 +91,9 @@ record! {
         /// `export_differs`, `export_socket_lost`, `export_write_protected`,
         /// `export_unchecked`, `guest_waits`, `guest_refused`, `export_no_keeper`,
         /// `export_unserved`; jobs: `job_failed`; metadata:
-        /// `damaged`; `backup_failed`, `backup_overdue`; named locks: `lock_frozen`, and the codes
-        /// of `ha status`.
+        /// `damaged`; `backup_failed`, `backup_overdue`, `backup_damaged`, `retention_failed`,
+        /// `archive_unreadable`, `archive_unchecked`, `pin_lost`, `pin_renewed`, `pin_unused`;
+        /// named locks: `lock_frozen`, and the codes of `ha status`.
         pub code: String,
         /// What is wrong, for people.
         pub what: String,
@@ -135,13 +136,16 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 /// Gives the problem of each backup to its mount, or else to the first one if these are all, or if
 /// its mount is unknown.
 fn add_backups(reports: &mut [Report], is_all: bool) {
-    for backup in crate::client::backups::monitored() {
-        let own = reports.iter().position(|report| report.point == backup.mountpoint);
-        if let Some(report) = own
-            .or((is_all || backup.mountpoint.is_empty()).then_some(0))
-            .and_then(|at| reports.get_mut(at))
+    use crate::client::backups::{findings, monitored};
+
+    let examine = |it| Some((backups::examine(&it, lunfs_host::now_ms())?, it.mountpoint));
+    let found = findings().into_iter().map(|it| (backups::problem_of(&it), it.mountpoint));
+    for (problem, point) in monitored().into_iter().filter_map(examine).chain(found) {
+        let own = reports.iter().position(|report| report.point == point);
+        if let Some(report) =
+            own.or((is_all || point.is_empty()).then_some(0)).and_then(|at| reports.get_mut(at))
         {
-            report.problems.extend(backups::examine(&backup, lunfs_host::now_ms()));
+            report.problems.push(problem);
             report.problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
         }
     }

@@ -10,6 +10,7 @@ shift 3
 case $1 in
 list) echo vm ;;
 dumpxml) cat domain.xml ;;
+vol-path) echo $PWD/a/$3/$5 ;;
 domstate) echo running ;;
 domfsfreeze) echo $1 >>calls; echo frozen 1<>a/d; [ ! -e die ] || kill -9 $(cat die) ;;
 domfsthaw) echo $1 >>calls; echo thawed 1<>a/d ;;
@@ -65,4 +66,22 @@ fn an_overlay_is_refused_and_an_export_over_vhost_user_is_not_left_out() {
         "lunfs export vhost-user-blk a/d --socket /run/d.sock; echo \"{disk}\" >domain.xml"
     ));
     assert_eq!(site.back_up("--domain vm").1, 1);
+}
+
+#[test_needs(fuse)]
+fn volumes_of_pools_equal_names_and_a_source_of_variables_return_on_an_empty_volume() {
+    let site = Site::new("forms");
+    let xml = "<domain><os><nvram type='file'> <source file='$PWD/vars'/></nvram></os><devices>
+        <disk type='volume'><source pool='x' volume='d'/></disk>
+        <disk><source file='$PWD/a/y/d'/></disk></devices></domain>";
+    site.ok(&format!("mkdir bin a/x a/y; echo '{VIRSH}' >bin/virsh; echo \"{xml}\" >domain.xml"));
+    site.ok(
+        "for d in x y; do lunfs disk create a/$d/d --size 1M; put a/$d/d 0 9; cp a/$d/d $d; done",
+    );
+    site.ok("chmod +x bin/*; echo v >vars; lunfs backup init; lunfs backup create --domain vm");
+    site.ok("rm -r a/x a/y; lunfs backup restore vm; lunfs backup restore vm --to a/new");
+    for to in ["a", "a/new"] {
+        site.ok(&format!("cmp x {to}/x/d; cmp y {to}/y/d; cmp vars {to}/x/vm.nvram"));
+        assert_eq!(site.ok(&format!("grep -c \"file='$PWD/{to}/[xy]/\" {to}/x/vm.xml")), "3");
+    }
 }

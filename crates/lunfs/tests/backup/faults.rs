@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use lunfs_harness::{problems, wait_until};
+use lunfs_harness::wait_until;
 use lunfs_needs::test_needs;
 
 use super::site::Site;
@@ -39,19 +39,14 @@ fn a_full_repository_fails_the_backup_and_status_says_so() {
         "mkdir repo; mount -t tmpfs -o size=7M tmpfs repo; lunfs backup init; {DISK}"
     ));
     let (id, _) = site.back_up("a/d --monitor 1");
-    let codes = || {
-        Vec::from_iter(
-            problems(&site.fixture, "a").into_iter().filter(|it| it.starts_with("backup")),
-        )
-    };
-    assert_eq!(codes(), [""; 0]);
+    assert_eq!(site.codes(), "");
     site.ok("cp a/d first; put a/d 0 1280");
     site.refused("lunfs backup create a/d --monitor 1", "No space left on device");
-    assert_eq!(codes(), ["backup_failed"]);
+    assert_eq!(site.codes(), "backup_failed");
     site.ok("lunfs metrics | grep -x 'lunfs_backup_failed{.*} 1'");
     site.ok(&format!("same {id} first; restic check --read-data; mount -o remount,size=20M repo"));
     site.back_up("a/d --monitor 0");
-    assert_eq!(codes(), ["backup_overdue"]);
+    assert_eq!(site.codes(), "backup_overdue");
     site.ok("umount repo");
 }
 
@@ -105,4 +100,17 @@ fn a_backup_makes_way_for_a_restart_and_completes_with_the_next_daemon() {
     assert!(backup.wait().unwrap().success(), "{}", site.ok("cat said"));
     site.ok("restic dump latest $PWD/a/d | cmp - a/d; restic check");
     assert_eq!(site.ok("lunfs snapshot list a/d | grep -c lunfs-backup; ls a"), "1\nd");
+}
+
+#[test_needs(fuse, restic)]
+fn a_lock_outlasts_a_namesake_and_ends_with_a_signal() {
+    let site = Site::new("stopped");
+    site.ok(&format!("lunfs backup init; {DISK}"));
+    let mut slow =
+        site.shell("exec lunfs backup create a/d --rate 1K --monitor 9").spawn().unwrap();
+    wait_until("the job", || site.ok("lunfs job list a --json").contains("running"));
+    site.refused("unshare --pid --fork lunfs backup verify none", "no backup");
+    assert_eq!(site.ok(&format!("ls repo/locks | wc -l; kill {}", slow.id())), "1");
+    assert_eq!(slow.wait().unwrap().code(), None);
+    assert_eq!([site.ok("ls repo/locks"), site.codes()], ["", "backup_failed"]);
 }

@@ -7,8 +7,6 @@ use super::site::Site;
 
 const DISK: &str = "lunfs backup init; mkdir a/vms; lunfs disk create a/vms/d --size 30M
 put a/vms/d 0 1500; put a/vms/d 20 700; chown 7:8 a/vms/d; cp a/vms/d expected";
-const CONFIGURE: &str =
-    "printf 'RESTIC_REPOSITORY=%s\\nRESTIC_PASSWORD=hunter2\\n' $PWD/repo >/etc/lunfs/backup.env";
 const PINS: &str = "restic snapshots --tag lunfs-pin --json | grep -o '\"short_id\"' | wc -l";
 /// Leaves only the pins.
 const PRUNE: &str = r#"all=$(restic snapshots --json | sed 's/"short_id"/\n/g')
@@ -67,7 +65,7 @@ fn an_archived_disk_is_recalled_by_its_next_vm_across_forget_and_prune() {
     site.ok("put a/vms/new 0 7680; lunfs backup create --each a/vms/d a/vms/new");
     site.refused("lunfs archive a --idle 90d", "a recall must find");
     let describe = "stat -c '%s %Y %u' a/vms/d; lunfs disk serial a/vms/d";
-    let before = site.ok(&format!("{CONFIGURE}; lunfs archive -n a --idle 90d >&2; {describe}"));
+    let before = site.ok(&format!("configure; lunfs archive -n a --idle 90d >&2; {describe}"));
     let said = site.ok("lunfs archive a --idle 90d");
     for part in ["d is archived", "kept stays: it has snapshots", "new stays: it was written"] {
         assert!(said.contains(part), "{said}");

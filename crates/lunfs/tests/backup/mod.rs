@@ -2,11 +2,15 @@
 
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
+mod damage;
 mod domains;
 mod faults;
 mod instant;
+mod maintenance;
 mod programs;
 mod proxy;
 mod released;
 mod rounds;
+mod servers;
+mod settings;
 mod site;

@@ -31,7 +31,7 @@ impl Server {
     }
 
     /// Starts a command, and waits until it listens at `port`. `None`: it has ended.
-    pub fn at(command: &mut Command, port: u16) -> Option<Server> {
+    fn at(command: &mut Command, port: u16) -> Option<Server> {
         let mut server =
             Server(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
         let listens = || TcpStream::connect(("127.0.0.1", port)).is_ok();

@@ -7,16 +7,19 @@ use super::site::Site;
 
 const STORED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/volumes/stored-0.4.0.tar.zst");
 
-#[test_needs(fuse, packers)]
-fn backups_streams_replicas_archives_and_workloads_of_0_4_0_are_read_back() {
-    let mut site = Site::new("released");
-    site.variables.push(("RESTIC_PASSWORD", "golden"));
+fn unpack(site: &Site) -> Mount<'_> {
     assert!(site.shell("tar -xf \"$1\"").arg(STORED).status().unwrap().success());
     // The daemon finds the repository of the archived disk through this file.
     site.ok("umask 077; printf '%s\\n' RESTIC_REPOSITORY=$PWD/repo RESTIC_PASSWORD=golden \
          >/etc/lunfs/backup.env");
-    let _mount = Mount::new(&site.fixture, "v.img", "old");
+    Mount::new(&site.fixture, "v.img", "old")
+}
 
+#[test_needs(fuse, packers, current_restic)]
+fn backups_streams_replicas_archives_and_workloads_of_0_4_0_are_read_back() {
+    let mut site = Site::current("released");
+    site.variables.push(("RESTIC_PASSWORD", "golden"));
+    let mount = unpack(&site);
     site.ok("lunfs backup verify --all");
     site.ok("lunfs backup restore $(cat backup-id) --file d --to old/restored");
     site.ok("for part in full changes; do lunfs receive old/received <$part.stream; done");
@@ -25,4 +28,17 @@ fn backups_streams_replicas_archives_and_workloads_of_0_4_0_are_read_back() {
     site.ok("lunfs disk fill old/idle");
     assert_eq!(site.ok("cd old; sha256sum --check ../sums").lines().count(), 5);
     assert!(site.ok("lunfs ha status --volume old").contains("golden"));
+
+    drop(mount);
+    site.ok("rm -r repo v.img");
+    let _mount = unpack(&site);
+    site.ok("restic repair snapshots --forget; restic prune --max-unused 0; lunfs backup watch");
+    let restore = "lunfs backup restore $(cat backup-id) --file d --to old/restored";
+    site.refused(restore, "no size is recorded");
+    site.refused(&format!("{restore} --keep-going"), "in doubt");
+    site.ok("timeout 100 lunfs disk fill old/idle");
+    assert_eq!(
+        site.ok("cd old; grep -E 'idle|restored' ../sums | sha256sum -c").lines().count(),
+        2
+    );
 }

@@ -80,25 +80,16 @@ fn every_backup_on_a_failing_rest_server_restores() {
     assert!(ANSWERS.load(Ordering::Relaxed) > 100);
 }
 
-#[test]
-#[ignore = "needs root, restic and SeaweedFS's weed; see docs/testing.md"]
+#[test_needs(fuse, restic, current_restic)]
 fn every_backup_on_a_failing_s3_server_restores() {
-    let mut site = Site::new("s3");
-    let keys = r#"{"identities":[{"name":"me","actions":["Admin","Read","Write","List"],
-        "credentials":[{"accessKey":"access","secretKey":"secret"}]}]}"#;
-    site.ok(&format!("mkdir served; echo '{keys}' >keys"));
-    let mut weed = Command::new("weed");
-    weed.args([
-        "server",
-        "-s3",
-        "-dir=served",
-        "-s3.config=keys",
-        "-ip=127.0.0.1",
-        "-ip.bind=127.0.0.1",
-    ]);
-    weed.args(["-master.volumeSizeLimitMB=64", "-master.telemetry=false"])
-        .current_dir(&site.fixture.0);
-    let (_server, port) = (Server::at(&mut weed, 8333).unwrap(), 8333);
+    let mut site = Site::current("s3");
+    site.ok("mkdir served");
+    let (_server, port) = Server::start(|port| {
+        let mut rclone = Command::new(format!("{}/rclone", lunfs_harness::needs::CURRENT));
+        rclone.args(["serve", "s3", "--auth-key=access,secret", "--config=/dev/null"]);
+        rclone.arg(format!("--addr=127.0.0.1:{port}")).arg(site.fixture.0.join("served"));
+        rclone
+    });
     site.repository = format!("s3:http://127.0.0.1:{port}/bucket/a+b");
     site.refused("AWS_SECRET_ACCESS_KEY=hunter2 lunfs backup init", "SignatureDoesNotMatch");
     rounds(&site, &format!("s3:http://127.0.0.1:{}/bucket/a+b", spoiling(port)));

@@ -6,11 +6,19 @@ use lunfs_harness::{Fixture, Host, program, stderr_of};
 use serde_json::Value;
 
 /// `put DISK MIB COUNT` writes that many random blocks. `same BACKUP FILE` compares what restic and
-/// lunfs restore of `a/d` with a file.
+/// lunfs restore of `a/d` with a file. `configure` writes the machine's settings. `spoil`
+/// damages the largest pack, and sets `pack`.
 const FUNCTIONS: &str = r#"
 PATH=$PWD/bin:$(dirname "$0"):$PATH
 restic() { command restic --no-cache --quiet "$@"; }
 put() { dd if=/dev/urandom of=$1 bs=4k seek=$(($2 * 256)) count=$3 conv=notrunc status=none; }
+configure() {
+    printf 'RESTIC_REPOSITORY=%s\nRESTIC_PASSWORD=hunter2\n' $PWD/repo >/etc/lunfs/backup.env
+}
+spoil() {
+    pack=$(ls -S $(find repo/data -type f) | head -n 1)
+    printf sixteen-bytes-16 | dd of=$pack bs=1 seek=1500000 conv=notrunc status=none
+}
 same() {
     restic dump $1 $PWD/a/d | cmp - $2
     lunfs backup restore $1 --file d --to a/restored; cmp a/restored $2; rm a/restored
@@ -37,6 +45,22 @@ impl Site {
         }
     }
 
+    /// The same, with a current restic instead of Debian's.
+    pub fn current(test: &str) -> Site {
+        let site = Site::new(test);
+        site.ok(&format!("mkdir bin; ln -s '{}/restic' bin", lunfs_harness::needs::CURRENT));
+        site
+    }
+
+    /// The codes of `status` that concern backups.
+    pub fn codes(&self) -> String {
+        let mut all = lunfs_harness::problems(&self.fixture, "a");
+        all.retain(|it| {
+            ["backup", "archive", "pin", "retention"].iter().any(|of| it.starts_with(of))
+        });
+        all.join(" ")
+    }
+
     pub fn shell(&self, line: &str) -> Command {
         let mut sh = Command::new("sh");
         sh.arg("-ec")
@@ -45,7 +69,9 @@ impl Site {
             .current_dir(&self.fixture.0);
         sh.env("RESTIC_REPOSITORY", &self.repository).env("RESTIC_PASSWORD", "hunter2");
         sh.env("AWS_ACCESS_KEY_ID", "access").env("AWS_SECRET_ACCESS_KEY", "secret");
-        sh.envs(self.variables.iter().copied()).stdin(Stdio::null());
+        sh.env("RESTIC_CACHE_DIR", "cache")
+            .envs(self.variables.iter().copied())
+            .stdin(Stdio::null());
         sh
     }
 

@@ -60,6 +60,13 @@ pub(super) struct FillerState {
 }
 
 impl FillerState {
+    fn heed_cancellation(&self) {
+        if self.job.borrow().as_ref().is_some_and(|(it, _)| it.ensure_not_cancelled().is_err()) {
+            self.is_paused.set(true);
+            self.end_job(false);
+        }
+    }
+
     fn end_job(&self, is_complete: bool) {
         if let Some((progress, ended)) = self.job.take() {
             progress.reach(if is_complete { u64::MAX } else { 0 });
@@ -246,6 +253,8 @@ impl Filler<'_> {
             SourceMode::View | SourceMode::ReadOnlyView => false,
         };
         state.leads.set(is_due && may_lead && !disks.options.read_only);
+        // First: a request overrides a cancellation that was not noticed yet.
+        state.heed_cancellation();
         state.is_paused.set(state.is_paused.get() && demand != Some(Demand::Requested));
         if !state.leads.get() {
             self.is_storing.set(false);
@@ -285,10 +294,7 @@ impl Filler<'_> {
 
     fn show_job(&self) {
         let state = self.state;
-        if state.job.borrow().as_ref().is_some_and(|(it, _)| it.ensure_not_cancelled().is_err()) {
-            state.is_paused.set(true);
-            state.end_job(false);
-        }
+        state.heed_cancellation();
         if !state.is_paused.get() && state.job.borrow().is_none() {
             let (progress, (end, ended)) = (Rc::new(Progress::default()), oneshot::channel());
             progress.begin("fetching", self.base.size);

@@ -7,7 +7,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::{Result, ensure};
-use lunfs_host::sys::text::{decode, encode};
+use lunfs_host::sys::text::{decode, encode, from_wide_units};
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 /// Ends a text file of DOS.
@@ -22,24 +22,6 @@ pub fn lines(bytes: &[u8]) -> Vec<String> {
     let lines = text.split(['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}']);
     // Concatenated files have marks in the middle.
     lines.map(|line| line.trim_matches([BYTE_ORDER_MARK, END_OF_FILE]).to_owned()).collect()
-}
-
-/// Decodes UTF-16 and UTF-32. Without a byte order mark, the first character is taken for ASCII.
-fn from_wide_units(bytes: &[u8]) -> Option<String> {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
-    let utf32 = |unit: fn([u8; 4]) -> u32| {
-        let chars = bytes.as_chunks().0.iter().map(|it| char::from_u32(unit(*it)));
-        chars.map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
-    };
-    match bytes {
-        [0xff, 0xfe, 0, 0, ..] | [1..=0xff, 0, 0, 0, ..] => Some(utf32(u32::from_le_bytes)),
-        [0, 0, 0xfe, 0xff, ..] | [0, 0, 0, 1..=0xff, ..] => Some(utf32(u32::from_be_bytes)),
-        [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => Some(utf16(u16::from_le_bytes)),
-        [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => Some(utf16(u16::from_be_bytes)),
-        _ => None,
-    }
 }
 
 /// Splits at white space outside of quotes. A word that starts with `#` starts a comment.

@@ -1,20 +1,15 @@
-//! Finds and switches the files in the XML of a domain or a device, without I/O. All other bytes of
-//! the XML stay as they are.
+//! Finds and switches the files in the XML of a domain or a device, without I/O.
 
-use std::ops::Range;
-
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
+use lunfs_ha::definition::{Edit, Layer, Xml, child, escape, exported_file};
 use lunfs_host::export::FILE_EXPORTS;
-use roxmltree::{Document, Node};
+use roxmltree::Node;
 
 use crate::commands::attach::attachment::{Attachment, Content};
 use crate::commands::attach::backing::Backing;
 
 /// With this default, libvirt creates no overlay beside the export, where it would be in memory.
 const SNAPSHOT_MODE: &str = "internal";
-
-/// A range of the XML, and its replacement.
-type Edit = (Range<usize>, String);
 
 /// A file of a domain below [`FILE_EXPORTS`].
 pub struct Source {
@@ -44,94 +39,73 @@ pub trait Files {
     fn warn(&self, path: &str, why: &str);
 }
 
-/// An element that names a file: a disk, a backing store, a mirror, `nvram`, or a TPM's backend.
-struct Layer<'d> {
-    node: Node<'d, 'd>,
-    path: &'d str,
-    /// Of the path in the XML.
-    range: Range<usize>,
+fn content_of(layer: &Layer<'_>) -> Content {
+    let declared = child(layer.node, "driver").or(child(layer.node, "format"));
+    match declared.and_then(|it| it.attribute("type")).or(layer.node.attribute("format")) {
+        _ if layer.node.has_tag_name("backend") => Content::Tpm,
+        None | Some("raw") => Content::Raw,
+        Some("qcow2") => Content::Qcow2,
+        Some(_) => Content::Other,
+    }
 }
 
-impl<'d> Layer<'d> {
-    fn of(node: Node<'d, 'd>) -> Option<Layer<'d>> {
-        let Some(source) = child(node, "source") else {
-            let text =
-                node.first_child().filter(|it| it.is_text() && node.has_tag_name("nvram"))?;
-            return Some(Layer { node, path: text.text()?, range: text.range() });
-        };
-        let name = if node.has_tag_name("backend") { "path" } else { "file" };
-        let file = source.attribute_node(name)?;
-        Some(Layer { node, path: file.value(), range: file.range_value() })
-    }
+fn source_of(layer: &Layer<'_>) -> Option<Source> {
+    let (node, content) = (layer.node, content_of(layer));
+    let is_shareable = child(node, "shareable").is_some();
+    let is_read = child(node, "readonly").is_some() || node.has_tag_name("backingStore");
+    let attachment = Attachment {
+        disk: exported_file(layer.path()?)?.to_owned(),
+        content,
+        // swtpm orders the two ends of a migration itself.
+        is_shared: is_shareable || content == Content::Tpm,
+        is_exclusive: !is_shareable && !is_read,
+    };
+    let below = child(node, "backingStore").map_or(Below::Header, |store| {
+        let named = Layer::of(store).and_then(|it| exported_file(it.path()?));
+        named.map_or(Below::Other, |it| Below::Export(it.into()))
+    });
+    Some(Source { attachment, below })
+}
 
-    fn content(&self) -> Content {
-        let declared = child(self.node, "driver").or(child(self.node, "format"));
-        match declared.and_then(|it| it.attribute("type")).or(self.node.attribute("format")) {
-            _ if self.node.has_tag_name("backend") => Content::Tpm,
-            None | Some("raw") => Content::Raw,
-            Some("qcow2") => Content::Qcow2,
-            Some(_) => Content::Other,
-        }
+/// The edits that switch it, or why there are none.
+fn switch(layer: &Layer<'_>, path: &str, files: &dyn Files) -> Result<Vec<Edit>> {
+    let (node, source) = (layer.node, child(layer.node, "source"));
+    let of_source = |name| source.and_then(|it| it.attribute(name));
+    ensure!(content_of(layer) != Content::Other, "it is neither raw nor qcow2");
+    ensure!(of_source("type") != Some("dir"), "only a source of type 'file' is exported");
+    // The hook would refuse a missing one.
+    ensure!(of_source("startupPolicy").is_none(), "it has a startup policy");
+    // Its overlay would be created beside the export.
+    ensure!(child(node, "transient").is_none(), "it is transient");
+    let chain = files.chain_of(path, content_of(layer))?;
+    let mut edits = layer.set_path(&format!("{FILE_EXPORTS}{path}"));
+    edits.extend(set_snapshot_mode(node).filter(|_| node.has_tag_name("disk")));
+    if chain.iter().any(|it| it.is_below_exports != files.is_on_volume(&it.path))
+        && let Some(source) = source.filter(|_| child(node, "backingStore").is_none())
+    {
+        edits.push((source.range().end..source.range().end, backing_stores(&chain, files)));
     }
-
-    fn source(&self) -> Option<Source> {
-        let (node, content) = (self.node, self.content());
-        let is_shareable = child(node, "shareable").is_some();
-        let is_read = child(node, "readonly").is_some() || node.has_tag_name("backingStore");
-        let attachment = Attachment {
-            disk: exported_disk(self.path)?.to_owned(),
-            content,
-            // swtpm orders the two ends of a migration itself.
-            is_shared: is_shareable || content == Content::Tpm,
-            is_exclusive: !is_shareable && !is_read,
-        };
-        let below = child(node, "backingStore").map_or(Below::Header, |store| {
-            let named = Layer::of(store).and_then(|it| exported_disk(it.path));
-            named.map_or(Below::Other, |it| Below::Export(it.into()))
-        });
-        Some(Source { attachment, below })
-    }
-
-    /// The edits that switch it, or why there are none.
-    fn switch(&self, path: &str, files: &dyn Files) -> Result<Vec<Edit>> {
-        let (node, source) = (self.node, child(self.node, "source"));
-        let of_source = |name| source.and_then(|it| it.attribute(name));
-        ensure!(self.content() != Content::Other, "it is neither raw nor qcow2");
-        ensure!(of_source("type") != Some("dir"), "only a source of type 'file' is exported");
-        // The hook would refuse a missing one.
-        ensure!(of_source("startupPolicy").is_none(), "it has a startup policy");
-        // Its overlay would be created beside the export.
-        ensure!(child(node, "transient").is_none(), "it is transient");
-        let chain = files.chain_of(path, self.content())?;
-        let mut edits = vec![(self.range.clone(), escape(&format!("{FILE_EXPORTS}{path}")))];
-        edits.extend(set_snapshot_mode(node).filter(|_| node.has_tag_name("disk")));
-        if chain.iter().any(|it| it.is_below_exports != files.is_on_volume(&it.path))
-            && let Some(source) = source.filter(|_| child(node, "backingStore").is_none())
-        {
-            edits.push((source.range().end..source.range().end, backing_stores(&chain, files)));
-        }
-        Ok(edits)
-    }
+    Ok(edits)
 }
 
 /// The files below [`FILE_EXPORTS`].
 pub fn sources(xml: &str) -> Result<Vec<Source>> {
-    Ok(layers(&parse(xml)?).filter_map(|layer| layer.source()).collect())
+    Ok(Xml::parse(xml)?.layers().filter_map(|layer| source_of(&layer)).collect())
 }
 
 /// Switches the files on volumes to their exports.
 pub fn with_exports(xml: &str, files: &dyn Files) -> Result<String> {
-    let mut edits = Vec::new();
-    for layer in layers(&parse(xml)?) {
-        let path = exported_disk(layer.path).unwrap_or(layer.path);
+    let (xml, mut edits) = (Xml::parse(xml)?, Vec::new());
+    for layer in xml.layers() {
+        let path = layer.file().unwrap_or_default();
         if path.starts_with('/') && files.is_on_volume(path) {
-            match layer.switch(path, files) {
+            match switch(&layer, path, files) {
                 Ok(more) => edits.extend(more),
                 Err(why) => files.warn(path, &format!("{why:#}")),
             }
         }
     }
-    Ok(apply(xml, edits))
+    Ok(xml.edited(edits))
 }
 
 fn backing_stores(chain: &[Backing], files: &dyn Files) -> String {
@@ -148,43 +122,14 @@ fn backing_stores(chain: &[Backing], files: &dyn Files) -> String {
 
 /// Switches all exports to their files on the mount.
 pub fn with_mount(xml: &str) -> Result<String> {
-    let mut edits = Vec::new();
-    for Layer { node, path, range } in layers(&parse(xml)?) {
-        let Some(disk) = exported_disk(path) else { continue };
-        edits.push((range, escape(disk)));
-        let mode = node.attribute_node("snapshot").filter(|it| it.value() == SNAPSHOT_MODE);
+    let (xml, mut edits) = (Xml::parse(xml)?, Vec::new());
+    for layer in xml.layers() {
+        let Some(disk) = layer.path().and_then(exported_file) else { continue };
+        edits.extend(layer.set_path(disk));
+        let mode = layer.node.attribute_node("snapshot").filter(|it| it.value() == SNAPSHOT_MODE);
         edits.extend(mode.map(|it| (it.range().start - 1..it.range().end, String::new())));
     }
-    Ok(apply(xml, edits))
-}
-
-fn parse(xml: &str) -> Result<Document<'_>> {
-    Document::parse(xml).context("stdin is not the XML of a domain or a disk")
-}
-
-/// Not those in `<metadata>`, which belongs to applications.
-fn layers<'d>(document: &'d Document<'d>) -> impl Iterator<Item = Layer<'d>> {
-    let root = document.root_element();
-    let parents = [child(root, "os"), child(root, "devices"), Some(document.root())];
-    let owners = parents.into_iter().flatten().flat_map(|parent| parent.children());
-    let owners = owners.filter(|node| matches!(node.tag_name().name(), "disk" | "nvram" | "tpm"));
-    owners.flat_map(|owner| owner.descendants()).filter_map(Layer::of)
-}
-
-fn child<'d>(node: Node<'d, 'd>, name: &str) -> Option<Node<'d, 'd>> {
-    node.children().find(|node| node.has_tag_name(name))
-}
-
-fn exported_disk(path: &str) -> Option<&str> {
-    path.strip_prefix(FILE_EXPORTS).filter(|disk| disk.starts_with('/'))
-}
-
-fn escape(path: &str) -> String {
-    let escape = |c: char| match c {
-        '&' | '<' | '>' | '\'' | '"' | '\t' | '\n' | '\r' => format!("&#{};", u32::from(c)),
-        _ => c.to_string(),
-    };
-    path.chars().map(escape).collect()
+    Ok(xml.edited(edits))
 }
 
 fn set_snapshot_mode(disk: Node<'_, '_>) -> Option<Edit> {
@@ -199,13 +144,6 @@ fn set_snapshot_mode(disk: Node<'_, '_>) -> Option<Edit> {
         }
         _ => None,
     }
-}
-
-fn apply(xml: &str, mut edits: Vec<Edit>) -> String {
-    let mut xml = xml.to_owned();
-    edits.sort_by_key(|(range, _)| range.start);
-    edits.into_iter().rev().for_each(|(range, text)| xml.replace_range(range, &text));
-    xml
 }
 
 #[cfg(test)]

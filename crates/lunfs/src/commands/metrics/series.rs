@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use lunfs_api::backup::Monitored;
+use lunfs_api::backup::{Code, Monitored};
 use lunfs_api::ha::{Summary, Workload, WorkloadState};
 use lunfs_api::reply::{ExportIo, HostState, JobKind, JobState, UpgradeState};
 use lunfs_api::watch::{BOUNDS_US, Damage, Export, Histogram, Host, JobCount, Status};
@@ -352,6 +352,11 @@ pub fn families(targets: &[Target], statuses: &[Result<Status, Failure>]) -> Vec
         gauge("lunfs_mount_state", "1 for the state that the mount is in.", states.collect()),
     ];
     let backups = backups::monitored();
+    let findings = backups::findings();
+    let of_code = |code: &&str| {
+        let count = findings.iter().filter(|it| it.code.as_str() == *code).count();
+        (count > 0).then(|| Sample::count(count as u64).with("code", code))
+    };
     let each = |value: fn(&Monitored) -> u64| {
         backups.iter().map(|it| Sample::count(value(it)).with("backup", &it.name)).collect()
     };
@@ -370,6 +375,11 @@ pub fn families(targets: &[Target], statuses: &[Result<Status, Failure>]) -> Vec
             "lunfs_backup_failed",
             "1 if its last attempt has failed.",
             each(|it| it.error.is_some().into()),
+        ),
+        gauge(
+            "lunfs_backup_findings",
+            "Problems of archived disks, pins and repositories.",
+            Code::NAMES.iter().filter_map(of_code).collect(),
         ),
     ]);
     families.extend(DEFINITIONS.iter().map(|&(name, kind, help, of)| {

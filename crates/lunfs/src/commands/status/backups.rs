@@ -1,6 +1,6 @@
-//! The problems of monitored backups. No I/O.
+//! The problems of monitored backups, and of repositories. No I/O.
 
-use lunfs_api::backup::Monitored;
+use lunfs_api::backup::{Code, Finding, Monitored};
 
 use super::diagnose::{Level, Problem};
 
@@ -25,4 +25,12 @@ pub fn examine(backup: &Monitored, now_ms: u64) -> Option<Problem> {
     let advice =
         "see `journalctl -u lunfs-backup`; `systemctl start lunfs-backup` tries again".into();
     Some(Problem { level: Level::Warning, code, what, advice })
+}
+
+/// A finding as a problem.
+pub fn problem_of(finding: &Finding) -> Problem {
+    let level = if finding.is_critical() { Level::Critical } else { Level::Warning };
+    let code =
+        Code::NAMES.iter().find(|it| **it == finding.code.as_str()).unwrap_or(&"backup_failed");
+    Problem { level, code, what: finding.what.clone(), advice: finding.advice.clone() }
 }

@@ -18,7 +18,7 @@ pub fn examine(point: &str, source: &InUse) -> Option<Problem> {
         .as_ref()
         .filter(|why| !why.is_empty())
         .map_or(String::new(), |why| format!(": {why}"));
-    let cure = "nothing is lost, and the work goes on by itself once the cause has ended; \
+    let cure = "no write is lost, and the work goes on by itself once the cause has ended; \
                 a source that has changed needs `lunfs disk fill --from` (docs/instant.md)";
     let (level, code, what, advice) = match source {
         InUse { waited_ms: WAIT_MAX_MS.., .. }

@@ -1,0 +1,116 @@
+//! Remembers damaged packs, so that no later backup relies on them.
+//!
+//! A pack has a mark on the machine that has found it, and on its volumes for the other hosts. A
+//! mark is only a hint: each reader examines the pack again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::Result;
+use lunfs_api::backup::{Code, Finding};
+use lunfs_host::control;
+use lunfs_restic::id::Id;
+use lunfs_restic::index::Index;
+use lunfs_restic::repository::Repository;
+
+use crate::catalogue::{Backup, Catalogue};
+use crate::monitor::{self, STATE};
+use crate::output::warn;
+
+fn directories(repository: &Repository) -> Vec<PathBuf> {
+    let mounts = control::lunfs_mounts().unwrap_or_default().into_iter();
+    let mounts = mounts.filter(|it| !it.is_read_only() && crate::daemons::pid_of(it).is_some());
+    let roots = mounts.map(|it| it.point.join(".lunfs")).chain([STATE.into()]);
+    roots.map(|it| it.join("backup-damage").join(repository.config.id.to_string())).collect()
+}
+
+/// The index of a repository, which knows the damage that was found before.
+pub fn index(repository: &Repository) -> Result<Index<'_>> {
+    let (index, mut marks) = (Index::load(repository)?, BTreeMap::<Id, Vec<PathBuf>>::new());
+    for entry in directories(repository).iter().flat_map(fs::read_dir).flatten().flatten() {
+        if let Ok(pack) = serde_json::from_value(entry.file_name().to_string_lossy().into()) {
+            marks.entry(pack).or_default().push(entry.path());
+        }
+    }
+    for (pack, paths) in marks {
+        // A mirror has the same ID, and may be sound.
+        let is_own = |it: &&PathBuf| fs::read(it).is_ok_and(|it| it == repository.shown.as_bytes());
+        if !index.examine(pack)? {
+            paths.iter().filter(is_own).for_each(|path| drop(fs::remove_file(path)));
+        }
+    }
+    Ok(index)
+}
+
+/// Says how to get rid of damaged packs. A prune might keep their blobs instead of sound copies.
+pub fn advice(packs: &BTreeSet<Id>) -> String {
+    let ids = Vec::from_iter(packs.iter().take(8).map(Id::to_string)).join(" ");
+    format!(
+        "{} packs are damaged or missing: before any prune, run `restic repair index` and \
+         `restic repair packs {ids}` (docs/backup.md)",
+        packs.len()
+    )
+}
+
+/// Marks the packs that an index has found damaged.
+pub fn remember(index: &Index<'_>) {
+    let (packs, shown) = (index.damaged_packs(), &index.repository.shown);
+    if packs.is_empty() {
+        return;
+    }
+    warn(&advice(&packs));
+    for dir in directories(index.repository) {
+        let mut new = packs.iter().map(|it| dir.join(it.to_string())).filter(|it| !it.exists());
+        let marked =
+            fs::create_dir_all(&dir).and_then(|()| new.try_for_each(|it| fs::write(it, shown)));
+        if let Err(why) = marked.and_then(|()| Ok(rustix::fs::syncfs(fs::File::open(&dir)?)?)) {
+            warn(&format!("backups may not learn of that: cannot write {}: {why}", dir.display()));
+        }
+    }
+}
+
+/// Shows a damaged backup in `status`.
+pub fn report(repository: &Repository, Backup { id, name, .. }: &Backup, why: &str) {
+    let what = format!("the backup {} of {name} is damaged: {why}", id.short());
+    let advice = "make a new backup, which stores lost chunks again; `restic forget` this one if \
+                  `lunfs backup verify --all` still names it";
+    monitor::report(
+        |_| false,
+        [monitor::finding(Code::Damaged, (repository.config.id, name), what, advice)],
+    );
+}
+
+fn is_about(repository: &Repository, finding: &Finding) -> bool {
+    finding.code == Code::Damaged && finding.repository == repository.config.id.to_string()
+}
+
+/// Ends that for a name.
+pub fn clear(repository: &Repository, name: &str) {
+    monitor::report(|it| is_about(repository, it) && it.name == name, []);
+}
+
+/// Whether a backup has no known damage.
+pub fn is_sound(backup: &Backup, index: &Index<'_>) -> bool {
+    let contents = backup.contents(index);
+    let check = |disk| {
+        contents.layout(&disk).and_then(|it| it.ensure_whole().and(it.ensure_present(index)))
+    };
+    contents.manifest().and_then(|it| it.disks.into_iter().try_for_each(check)).is_ok()
+}
+
+/// Ends it for the names that are forgotten, or of which any machine has made a sound backup since.
+pub fn review(repository: &Repository, catalogue: &Catalogue) -> Result<()> {
+    let all = Vec::from_iter(monitor::findings().into_iter().filter(|it| is_about(repository, it)));
+    let Some(index) = &(!all.is_empty()).then(|| index(repository)).transpose()? else {
+        return Ok(());
+    };
+    for Finding { name, due_ms, .. } in &all {
+        let is_cure =
+            |it: &&Backup| it.time.as_millisecond().unsigned_abs() > *due_ms && is_sound(it, index);
+        if catalogue.of(name, None).first().map_or(catalogue.unread == 0, is_cure) {
+            clear(repository, name);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,246 @@
+//! The contents of a backup, and their proof (docs/format.md#backups).
+//!
+//! A disk is an ordinary file there, cut at fixed offsets, so that any chunk can be replaced or
+//! read alone. restic repairs a file by leaving out its lost blobs, which shifts all later ones. So
+//! a tree is believed only as far as the manifest confirms it.
+
+use std::collections::BTreeMap;
+use std::os::unix::ffi::OsStrExt as _;
+
+use anyhow::{Context, Result, ensure};
+use lunfs_api::transfer::Traits;
+use lunfs_host::sys::text::decode;
+use lunfs_restic::format::{BlobKind, Node};
+use lunfs_restic::id::Id;
+use lunfs_restic::index::Index;
+use lunfs_restic::repository::Damage;
+use serde::{Deserialize, Serialize};
+
+/// The files beside the disks.
+pub const MANIFEST: &str = "/lunfs-backup/manifest.json";
+/// The definition of a domain.
+pub const DEFINITION: &str = "/lunfs-backup/domain.xml";
+/// Its UEFI variables.
+pub const NVRAM: &str = "/lunfs-backup/nvram";
+/// `restic restore --sparse` leaves holes only in a file that has a blob of this many zeroes.
+pub const SPARSE: usize = 512 << 10;
+/// The sizes of chunks. A disk has the smallest of which it needs at most `CHUNKS_MAX`.
+const CHUNKS: [u64; 3] = [1 << 20, 4 << 20, 16 << 20];
+const CHUNKS_MAX: u64 = 1 << 21;
+
+/// What lunfs needs beyond the files.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Manifest {
+    /// 1.
+    pub version: u32,
+    /// Counts the backups that build on each other.
+    pub round: u64,
+    /// The guest's file systems were frozen.
+    pub is_frozen: bool,
+    /// The name of its domain.
+    pub domain: Option<String>,
+    /// Where the UEFI variables were.
+    pub nvram: Option<String>,
+    /// Its disks.
+    pub disks: Vec<Stored>,
+    /// The hashes of the definition and the UEFI variables, by path. 0.4.0 stores none.
+    pub files: BTreeMap<String, Id>,
+    /// Likewise, the tags for a new pin.
+    pub tags: Vec<String>,
+}
+
+/// A disk in a backup.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Stored {
+    /// Its absolute path, also in the backup.
+    pub path: String,
+    /// The ID of the snapshot that was read.
+    pub version: String,
+    /// Bytes of a chunk.
+    pub chunk: u64,
+    /// Its serial.
+    pub serial: String,
+    /// It holds a guest's bytes, whatever they resemble.
+    pub is_raw: bool,
+    /// Its path in the definition of its domain; none if that names it otherwise.
+    pub named: Option<String>,
+    /// The MiB that its guest reads while it boots.
+    pub boot_trace: Vec<u32>,
+    /// Its lineage, by which its replicas accept the restored disk. 0.4.0 stores none.
+    pub lineage: Option<String>,
+    /// Likewise.
+    pub traits: Option<Traits>,
+    /// Likewise, its size.
+    pub size: Option<u64>,
+    /// Likewise, the hash of its [`map_of`].
+    pub order: Option<Id>,
+    /// The pool and the volume by which its domain names it.
+    pub pooled: Option<(String, String)>,
+    /// For a replica: the time of its snapshot, in seconds since 1970.
+    pub as_of: Option<i64>,
+}
+
+impl Stored {
+    /// Only a disk that takes the place of the original may feed its replicas, and not a trial.
+    pub fn lineage_for(&self, path: &str) -> Option<&str> {
+        self.lineage.as_deref().filter(|_| path == self.path)
+    }
+}
+
+/// The size of a disk's chunks.
+pub fn chunk_for(size: u64) -> Result<u64> {
+    let chunk = CHUNKS.into_iter().find(|chunk| size.div_ceil(*chunk) <= CHUNKS_MAX);
+    chunk.context("disks of more than 32 TiB cannot be backed up")
+}
+
+/// The hash of this many zeroes.
+pub fn zeroes(len: u64) -> Id {
+    Id::of(&vec![0; len as usize])
+}
+
+/// The hashes of a disk's chunks as the contents of a file.
+pub fn map_of(ids: &[Id]) -> Vec<u8> {
+    ids.iter().flat_map(|id| id.0).collect()
+}
+
+/// The path of that file, by its hash.
+pub fn map_path(order: Id) -> String {
+    format!("/lunfs-backup/chunks-{order}")
+}
+
+/// How a tree relates to what lunfs has stored of a disk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Proof {
+    /// It is the same.
+    Whole,
+    /// restic has left chunks out, whose places are known.
+    Cut,
+    /// restic may have done that.
+    Unknown,
+    /// The same for a backup whose chunks 0.4.0 has taken over.
+    Inherited,
+}
+
+/// A disk, chunk by chunk.
+pub struct Layout {
+    /// Its entry, with its true size, and the blobs that restic sees.
+    pub node: Node,
+    /// The hash of each chunk.
+    pub ids: Vec<Id>,
+    /// Bytes of a chunk.
+    pub chunk: u64,
+    /// How far that is certain.
+    pub proof: Proof,
+}
+
+impl Layout {
+    /// Fails unless the tree has the disk as lunfs has stored it.
+    pub fn ensure_whole(&self) -> Result<()> {
+        let why = match self.proof {
+            Proof::Whole => return Ok(()),
+            Proof::Cut => "restic has cut lost chunks out of it",
+            Proof::Inherited => {
+                "0.4.0 has built it on a repaired backup, so its data may be shifted"
+            }
+            Proof::Unknown => {
+                "restic may have cut lost chunks out of it, and no size is recorded: its data is \
+                 right only if its size is"
+            }
+        };
+        Err(Damage(why.into()).into())
+    }
+
+    /// The chunks that are not zeroes, with their offsets.
+    pub fn data(&self) -> impl Iterator<Item = (u64, Id)> {
+        let (zero, offsets) = (zeroes(self.chunk), (0..).map(|it| it * self.chunk));
+        offsets.zip(self.ids.iter().copied()).filter(move |(_, id)| *id != zero)
+    }
+
+    /// Fails if a chunk is known to be lost. Reads only those in doubt.
+    pub fn ensure_present(&self, index: &Index<'_>) -> Result<()> {
+        let mut doubtful = self.data().filter(|(_, id)| !index.has(BlobKind::Data, *id));
+        doubtful.try_for_each(|(_, id)| index.read(BlobKind::Data, id).map(drop))
+    }
+}
+
+/// The tree of a backup.
+#[derive(Clone, Copy)]
+pub struct Contents<'a> {
+    /// Its repository.
+    pub index: &'a Index<'a>,
+    /// Its root.
+    pub tree: Id,
+    /// It descends from a backup that restic has repaired.
+    pub follows_repair: bool,
+}
+
+impl Contents<'_> {
+    /// The entry of a file.
+    pub fn node(self, path: &str) -> Result<Node> {
+        self.index.node(self.tree, decode(path).as_bytes())
+    }
+
+    /// A small file, which must have this hash.
+    pub fn file(self, path: &str, hash: Option<&Id>) -> Result<Vec<u8>> {
+        let bytes = self.index.contents(&self.node(path)?)?;
+        let is_whole = hash.map_or(!bytes.is_empty(), |hash| *hash == Id::of(&bytes));
+        ensure!(is_whole, Damage(format!("restic has cut lost parts out of {path}")));
+        Ok(bytes)
+    }
+
+    /// Its manifest.
+    pub fn manifest(self) -> Result<Manifest> {
+        let parsed = serde_json::from_slice::<Manifest>(&self.file(MANIFEST, None)?);
+        let manifest = parsed.with_context(|| Damage(format!("{MANIFEST} is damaged")))?;
+        ensure!(manifest.version == 1, "this backup needs a later version of lunfs, or restic");
+        Ok(manifest)
+    }
+
+    /// A disk of its manifest.
+    pub fn layout(self, stored: &Stored) -> Result<Layout> {
+        let mut layout = self.listed(&stored.path, stored.chunk)?;
+        let Some((size, order)) = stored.size.zip(stored.order) else {
+            // Only 0.4.0 gives a directory a size, and restic drops that when it changes a tree.
+            let root = self.index.read(BlobKind::Tree, self.tree)?;
+            let is_original = String::from_utf8_lossy(&root).contains("\"size\":0,");
+            layout.proof = match (self.follows_repair, is_original) {
+                (true, _) => Proof::Inherited,
+                (_, true) => Proof::Whole,
+                (_, false) => Proof::Unknown,
+            };
+            return counted(layout);
+        };
+        if (layout.node.size, Id::of(&map_of(&layout.ids))) != (size, order) {
+            let map = self.file(&map_path(order), Some(&order));
+            let map = map.context("restic has cut lost chunks out of it, at unknown places")?;
+            layout.ids = map.as_chunks().0.iter().copied().map(Id).collect();
+            (layout.node.size, layout.proof) = (size, Proof::Cut);
+        }
+        counted(layout)
+    }
+
+    /// A disk in a tree that was found whole before.
+    pub fn trusted(self, path: &str, chunk: u64) -> Result<Layout> {
+        counted(self.listed(path, chunk)?)
+    }
+
+    fn listed(self, path: &str, chunk: u64) -> Result<Layout> {
+        let node = self.node(path)?;
+        ensure!(CHUNKS.contains(&chunk), "{path} has chunks of an unknown size");
+        let (mut ids, parts) = (node.content.clone().unwrap_or_default(), chunk as usize / SPARSE);
+        if ids.len() as u64 != node.size.div_ceil(chunk) {
+            let part = zeroes(SPARSE as u64);
+            let at = ids.windows(parts).position(|run| run.iter().all(|id| *id == part));
+            at.into_iter().for_each(|at| drop(ids.splice(at..at + parts, [zeroes(chunk)])));
+        }
+        Ok(Layout { node, ids, chunk, proof: Proof::Whole })
+    }
+}
+
+fn counted(layout: Layout) -> Result<Layout> {
+    let is_right = layout.ids.len() as u64 == layout.node.size.div_ceil(layout.chunk);
+    ensure!(is_right, Damage("it was not stored by lunfs: use restic".into()));
+    Ok(layout)
+}

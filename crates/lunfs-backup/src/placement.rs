@@ -1,0 +1,115 @@
+//! Where a restore puts the disks of a backup, and the definition that names them there.
+
+use std::fs;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use lunfs_ha::definition::{Layer, Place, Xml};
+use lunfs_host::export::FILE_EXPORTS;
+use lunfs_host::sys::text::{decode, encode};
+use lunfs_mover::disk::Disk;
+
+use crate::manifest::{Manifest, Stored};
+use crate::output::warn;
+
+fn old(disk: &Stored) -> PathBuf {
+    decode(&disk.path).into()
+}
+
+/// The shortest end of a path that no other has.
+fn distinct<'p>(path: &'p Path, all: &[&Stored]) -> &'p Path {
+    let ends = || path.ancestors().skip(1).flat_map(|start| path.strip_prefix(start));
+    let is_unique = |end: &&Path| all.iter().filter(|it| old(it).ends_with(end)).count() == 1;
+    ends().find(is_unique).or_else(|| ends().last()).unwrap_or(path)
+}
+
+/// Creates the directories of a new disk, but only on a volume.
+fn prepared(path: &Path) -> Result<Disk> {
+    let absolute = std::path::absolute(path)?;
+    let dir = absolute.parent().unwrap_or(&absolute);
+    Disk::named(&dir.ancestors().find(|it| it.exists()).unwrap_or(dir).join("any"))?;
+    fs::create_dir_all(dir)?;
+    Disk::named(path)
+}
+
+/// The disks that `files` selects, with their new names.
+pub fn targets<'m>(
+    manifest: &'m Manifest,
+    files: &[PathBuf],
+    to: Option<&Path>,
+) -> Result<Vec<(&'m Stored, Disk)>> {
+    for file in files {
+        let is_there = manifest.disks.iter().any(|it| old(it).ends_with(file));
+        ensure!(is_there, "the backup has no {}", encode(file));
+    }
+    let is_wanted =
+        |it: &&Stored| files.is_empty() || files.iter().any(|file| old(it).ends_with(file));
+    let wanted = Vec::from_iter(manifest.disks.iter().filter(is_wanted));
+    let is_dir = |to: &Path| to.is_dir() || wanted.len() > 1 || encode(to).ends_with('/');
+    let target = |stored: &&'m Stored| {
+        let new = match (to, old(stored)) {
+            (Some(dir), old) if is_dir(dir) => dir.join(distinct(&old, &wanted)),
+            (to, old) => to.map_or(old, Into::into),
+        };
+        let advice =
+            || format!("cannot create {} (--to names a place on a lunfs volume)", encode(&new));
+        Ok((*stored, prepared(&new).with_context(advice)?))
+    };
+    wanted.iter().map(target).collect()
+}
+
+fn names(layer: &Layer<'_>, disk: &Stored) -> bool {
+    match layer.place {
+        Place::File(_) => layer.file() == disk.named.as_deref(),
+        place => disk.pooled.as_ref().is_some_and(|(pool, it)| place == Place::Volume(pool, it)),
+    }
+}
+
+/// Writes the definition and the UEFI variables beside the first disk, with the new paths. Returns
+/// the path of the former.
+pub fn define(
+    name: &str,
+    [xml, nvram]: [Option<Vec<u8>>; 2],
+    targets: &[(&Stored, Disk)],
+) -> Result<Option<String>> {
+    let beside = |end| targets[0].1.sibling(format!("{}.{end}", name.replace('/', "_"))).shown();
+    nvram.iter().try_for_each(|bytes| write_new(&beside("nvram"), bytes))?;
+    let Some(xml) = xml.map(String::from_utf8).transpose()? else { return Ok(None) };
+    let (xml, mut edits) = (Xml::parse(&xml)?, Vec::new());
+    let mut point = |is_it: &dyn Fn(&Layer<'_>) -> bool, new: String| {
+        if !xml.layers().any(|it| is_it(&it)) {
+            warn(&format!(
+                "the definition does not name {new}: add it, or export it at its socket"
+            ));
+        }
+        for layer in xml.layers().filter(is_it) {
+            let export = if layer.path() == layer.file() { "" } else { FILE_EXPORTS };
+            edits.extend(layer.set_path(&format!("{export}{new}")));
+        }
+    };
+    for (old, new) in targets {
+        point(&|it| names(it, old), new.shown());
+    }
+    if nvram.is_some() {
+        point(&|it| it.node.has_tag_name("nvram"), beside("nvram"));
+    }
+    write_new(&beside("xml"), xml.edited(edits).as_bytes()).map(|()| Some(beside("xml")))
+}
+
+/// Writes a file, or completes what an earlier run has left of it.
+fn write_new(path: &str, bytes: &[u8]) -> Result<()> {
+    let mut options = fs::File::options();
+    options.read(true).append(true).create(true).mode(0o600);
+    let flags = rustix::fs::OFlags::NOFOLLOW.bits().cast_signed();
+    let mut file = options.custom_flags(flags).open(Path::new(&decode(path)))?;
+    let mut found = Vec::new();
+    std::io::Read::read_to_end(&mut file, &mut found)?;
+    let rest = bytes.strip_prefix(&found[..]);
+    let rest =
+        rest.with_context(|| format!("{path} exists: move it away, and repeat the command"))?;
+    file.write_all(rest)
+        .and_then(|()| file.sync_all())
+        .with_context(|| format!("cannot write {path}"))
+}

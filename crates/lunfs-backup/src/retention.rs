@@ -1,0 +1,272 @@
+//! `lunfs backup forget`: restic applies a policy to each series, and removes what lunfs approves.
+//!
+//! Invariants:
+//! - restic forgets only by ID, and never a pin or the last sound backup of a series.
+//! - It prunes only after lost pins were renewed, and while no pack is known to be damaged.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use lunfs_api::backup::Code;
+use lunfs_restic::id::Id;
+use lunfs_restic::index::Index;
+use lunfs_restic::repository::Repository;
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::catalogue::{Backup, Catalogue, SERIES};
+use crate::output::{say, warn};
+use crate::settings::Settings;
+use crate::variables::{FILE, REPOSITORY, Variables};
+use crate::{damage, env_file, monitor, watch};
+
+const KEEP: &str = "LUNFS_KEEP";
+const EXAMPLE: &str = "LUNFS_KEEP='--keep-daily 14 --keep-monthly 12'";
+const LOCK_POLL: Duration = Duration::from_secs(10);
+/// On one command line.
+const IDS_MAX: usize = 1000;
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Only the backups of these names
+    names: Vec<String>,
+    /// Only list what would be removed
+    #[arg(short = 'n', long)]
+    dry_run: bool,
+}
+
+/// The options of a policy. Others could make restic remove something itself.
+fn policy(text: &str) -> Option<Vec<String>> {
+    let words = Vec::from_iter(text.split_whitespace().flat_map(|word| word.splitn(2, '=')));
+    let (pairs, rest) = words.as_chunks();
+    // For a count of -1, restic 0.14 keeps nothing.
+    let keeps = |[name, value]: &[&str; 2]| name.starts_with("--keep-") && !value.starts_with('-');
+    let is_valid = rest.is_empty() && pairs.iter().all(keeps);
+    let counts = pairs.iter().any(|[name, value]| *name != "--keep-tag" && *value != "0");
+    // Quotes would become a part of a tag, which then protects nothing.
+    let is_plain = !text.contains(['"', '\'', '\\']);
+    (is_valid && counts && is_plain).then(|| pairs.iter().map(|pair| pair.join("=")).collect())
+}
+
+/// A login as restic can parse it.
+fn encoded(login: &[u8]) -> String {
+    let part = |at: usize| match login[at..] {
+        [b'%', high, low, ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => "%".into(),
+        [byte, ..] if byte == b':' || byte.is_ascii_alphanumeric() => char::from(byte).into(),
+        _ => format!("%{:02x}", login[at]),
+    };
+    (0..login.len()).map(part).collect()
+}
+
+/// restic with these variables, also in the forms that its older versions need.
+fn command(Variables(all): &Variables) -> Command {
+    let mut restic = Command::new("restic");
+    let others = std::env::vars_os().filter(|it| !env_file::is_known(&it.0.to_string_lossy()));
+    restic.env_clear().envs(others).envs(all);
+    for (name, flag) in [("RESTIC_CACERT", "cacert"), ("RESTIC_TLS_CLIENT_CERT", "tls-client-cert")]
+    {
+        restic.args(all.get(name).map(|path| format!("--{flag}={path}")));
+    }
+    if let Some((scheme, rest)) =
+        all[REPOSITORY].split_once("://").filter(|it| it.0.starts_with("rest:"))
+    {
+        let of = |name| all.get(name).map_or(String::new(), |it| it.replace('%', "%25"));
+        let apart = format!("{}:{}", of("RESTIC_REST_USERNAME"), of("RESTIC_REST_PASSWORD"));
+        let (login, place) = rest.rsplit_once('@').unwrap_or((&apart, rest));
+        if login != ":" {
+            restic.env(REPOSITORY, format!("{scheme}://{}@{place}", encoded(login.as_bytes())));
+        }
+    }
+    restic
+}
+
+/// Returns its output. Waits while backups have the repository locked.
+fn restic(settings: &Settings, verb: &[&str], more: &[String]) -> Result<Vec<u8>> {
+    let (began, patience) = (Instant::now(), Duration::from_secs(settings.retry_lock.into()));
+    loop {
+        let output = command(&settings.variables()?).args(verb).args(more).output();
+        let output = output.context("cannot run restic: install it")?;
+        if output.status.success() {
+            return Ok(output.stdout);
+        }
+        // It may quote a location with its login.
+        let said = String::from_utf8_lossy(&output.stderr);
+        let words = said.split_whitespace().map(|it| it.rsplit_once('@').map_or(it, |it| it.1));
+        let said = Vec::from_iter(words.take(80)).join(" ");
+        let waits = said.contains("already locked") && began.elapsed() < patience;
+        ensure!(waits, "`restic {}` has failed: {said}", verb[0]);
+        (began.elapsed() < LOCK_POLL).then(|| warn(&format!("waiting: {said}")));
+        std::thread::sleep(LOCK_POLL);
+    }
+}
+
+/// The backups that the policy drops from the series that ends with `last`.
+fn expired<'a>(
+    settings: &Settings,
+    (catalogue, index): (&'a Catalogue, &Index<'_>),
+    last: &Backup,
+) -> Result<Vec<&'a Backup>> {
+    #[derive(Deserialize)]
+    struct Group {
+        remove: Option<Vec<Named>>,
+    }
+    #[derive(Deserialize)]
+    struct Named {
+        id: Id,
+    }
+
+    let text = settings.variables()?.0.remove(KEEP);
+    let mut options = text.as_deref().and_then(policy).with_context(|| {
+        format!("this needs a policy with counts or times, such as {EXAMPLE} in {FILE}")
+    })?;
+    // Backups of 0.4.0 may be those of another volume.
+    let Some(series) = &last.series else { return Ok(Vec::new()) };
+    options.push(format!("--tag={SERIES}{series}"));
+    let verb = ["forget", "--dry-run", "--no-lock", "--json", "--host=lunfs", "--group-by=paths"];
+    let output = restic(settings, &verb, &options)?;
+    let groups = serde_json::Deserializer::from_slice(&output).into_iter().next().transpose();
+    let groups: Option<Vec<Group>> = groups.context("restic has printed no JSON")?.flatten();
+    let named = groups.into_iter().flatten().filter_map(|it| it.remove).flatten();
+    let ids = BTreeSet::from_iter(named.map(|it| it.id));
+    let series = catalogue.of(&last.name, last.series.as_deref());
+    let is_regular =
+        |it: &Backup| it.series == last.series && !it.is_archive() && it.pin().is_none();
+    let older =
+        series.into_iter().skip_while(|it| !is_regular(it) || !damage::is_sound(it, index)).skip(1);
+    // restic may prefer the twin that it has cut.
+    let kept = catalogue.backups.iter().filter(|it| !ids.contains(&it.id));
+    let ids = &ids - &kept.filter_map(|it| it.snapshot.original).collect();
+    Ok(older.filter(|it| it.pin().is_none() && ids.contains(&it.id)).collect())
+}
+
+fn list(settings: &Settings, all: &[Backup], verb: &str) -> Result<()> {
+    all.iter().filter(|_| !settings.json).try_for_each(|Backup { id, name, time, .. }| {
+        say(&format!("{name}: backup {} of {time:.0} {verb} removed", id.short()))
+    })
+}
+
+/// An ID must not stand for its name: its user would want the opposite.
+fn named<'a>(catalogue: &'a Catalogue, key: &str) -> Result<&'a Backup> {
+    let is_name = !catalogue.of(&catalogue.name(key), None).is_empty();
+    ensure!(is_name, "no backup has the name {key}; `restic forget ID` removes a single one");
+    catalogue.find(key)
+}
+
+fn remove(settings: &Settings, repository: &Repository, all: &[Backup]) -> Result<()> {
+    let ids = Vec::from_iter(all.iter().map(|it| it.id.to_string()));
+    ensure!(rustix::process::geteuid().is_root(), "only root can see which backups disks need");
+    ensure!(watch::one(settings, repository, false), "not all archived disks are known to be safe");
+    let packs = settings.locked(repository, |_| Ok(damage::index(repository)?.damaged_packs()))?;
+    ensure!(packs.is_empty(), damage::advice(&packs));
+    ids.chunks(IDS_MAX).try_for_each(|ids| restic(settings, &["forget"], ids).map(drop))?;
+    // Some versions exit with 0 when a server refuses.
+    let left =
+        Catalogue::load(repository)?.backups.iter().any(|it| ids.contains(&it.id.to_string()));
+    ensure!(!left, "the server refuses to delete");
+    list(settings, all, "is")?;
+    let is_gone = |what: &str| all.iter().any(|it| what.contains(&it.id.short()));
+    monitor::report(|it| it.code == Code::Damaged && is_gone(&it.what), []);
+    // The wait for the lock may have been long, and another `forget` may have had it.
+    ensure!(watch::one(settings, repository, false), "not all archived disks are known to be safe");
+    restic(settings, &["prune"], &[])
+        .map(drop)
+        .context("`lunfs backup verify --all` names any damaged backup")
+}
+
+/// Applies the policy to the series whose last backups `select` returns.
+fn apply(
+    settings: &Settings,
+    select: impl Fn(&Catalogue) -> Result<Vec<&Backup>>,
+    is_dry: bool,
+) -> Result<Vec<Backup>> {
+    let repository = &settings.open()?;
+    let (catalogue, mut all) = (&Catalogue::load(repository)?, Vec::new());
+    ensure!(catalogue.unread == 0, "a snapshot cannot be read");
+    let index = settings.reading(repository, is_dry, |_| damage::index(repository))?;
+    for last in select(catalogue)? {
+        all.extend(expired(settings, (catalogue, &index), last)?.into_iter().cloned());
+    }
+    drop(index);
+    all.sort_by_key(|it| (it.time, it.id));
+    all.dedup_by_key(|it| it.id);
+    if is_dry {
+        list(settings, &all, "would be")?;
+    } else {
+        let has_failed = monitor::findings().iter().any(|it| it.code == Code::RetentionFailed);
+        if has_failed || !all.is_empty() {
+            remove(settings, repository, &all)?;
+        }
+        monitor::report(|it| it.code == Code::RetentionFailed, []);
+    }
+    Ok(all)
+}
+
+/// Applies the policy, if there is one, to the series of new backups. A failure shows in `status`.
+pub fn after(settings: &Settings, new: &[Id]) -> Result<()> {
+    if !settings.variables()?.0.contains_key(KEEP) {
+        monitor::report(|it| it.code == Code::RetentionFailed, []);
+        return Ok(());
+    }
+    let applied = apply(
+        settings,
+        |all| Ok(all.backups.iter().filter(|it| new.contains(&it.id)).collect()),
+        false,
+    );
+    applied.map(drop).context("old backups still take space").inspect_err(|why| {
+        let advice = "mend that, and run `lunfs backup forget`";
+        monitor::report(
+            |_| false,
+            [monitor::finding(Code::RetentionFailed, ("", ""), format!("{why:#}"), advice)],
+        );
+    })
+}
+
+/// Applies the policy.
+pub fn run(settings: &Settings, Options { names, dry_run }: &Options) -> Result<()> {
+    let all = apply(
+        settings,
+        |all| {
+            if names.is_empty() {
+                Ok(all.lasts())
+            } else {
+                names.iter().map(|it| named(all, it)).collect()
+            }
+        },
+        *dry_run,
+    )?;
+    let rows = Vec::from_iter(all.iter().map(|it| json!({ "id": it.id, "name": it.name })));
+    settings
+        .print(&json!({ "backups": rows }), if all.is_empty() { "all backups stay" } else { "" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{encoded, policy};
+
+    #[test]
+    fn a_login_keeps_its_escapes_and_gets_the_missing_ones() {
+        assert_eq!(encoded(b"u:a/b%40%"), "u:a%2fb%40%25");
+    }
+
+    #[test]
+    fn a_policy_has_only_options_that_keep() {
+        assert_eq!(
+            policy("--keep-last 2 --keep-tag=a").unwrap(),
+            ["--keep-last=2", "--keep-tag=a"]
+        );
+        for text in [
+            "",
+            "--keep-tag a",
+            "--keep-last 0",
+            "--keep-daily -1",
+            "--keep-last 1 latest",
+            "--keep-last 1 --dry-run=false",
+        ] {
+            assert_eq!(policy(text), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! The variables that lead to a repository, and the files in which a machine keeps them.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{LazyLock, OnceLock};
+use std::time::Duration;
+use std::{env, fs};
+
+use anyhow::{Context, Result, ensure};
+use lunfs_restic::backend::Access;
+use lunfs_restic::format::BlobKind;
+use lunfs_restic::id::Id;
+use lunfs_restic::index::Index;
+use lunfs_restic::repository::{Repository, WRONG_PASSWORD};
+use serde::{Deserialize, Serialize};
+
+use crate::env_file::{self, Parsed};
+use crate::output::warn;
+
+/// Variables, for the timer and for commands.
+pub const FILE: &str = "/etc/lunfs/backup.env";
+/// Further files like that, one for each repository.
+const MORE: &str = "/etc/lunfs/sources.d";
+/// The location.
+pub const REPOSITORY: &str = "RESTIC_REPOSITORY";
+/// The password.
+pub const PASSWORD: &str = "RESTIC_PASSWORD";
+/// What 0.4.0 has taken for it, and may have created the repository with.
+const FORMER: &str = "RESTIC_PASSWORD_FORMER";
+/// For one attempt at a request, which a guest may wait for.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// [`Repository::open`] or [`Repository::create`].
+pub type Open = fn(&str, Access<'_>, &[u8]) -> Result<Repository>;
+
+/// Variables of restic.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Variables(pub BTreeMap<String, String>);
+
+fn parsed(path: &Path) -> Result<Parsed> {
+    let read = || match fs::read(path) {
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(Parsed::default()),
+        bytes => env_file::parse(&bytes?).context("save it as UTF-8"),
+    };
+    read().with_context(|| format!("cannot read {}", path.display()))
+}
+
+impl From<Parsed> for Variables {
+    fn from(Parsed { mut values, mut literals, .. }: Parsed) -> Variables {
+        values.extend(literals.remove(PASSWORD).map(|it| (FORMER.into(), it)));
+        Variables(values)
+    }
+}
+
+fn output_of(line: &str) -> Result<String> {
+    let words = env_file::command(line);
+    let mut command = Command::new(words.first().context("it is empty")?);
+    let output = command.args(&words[1..]).stderr(Stdio::inherit()).output()?;
+    ensure!(output.status.success(), "{}", output.status);
+    Ok(String::from_utf8(output.stdout).ok().context("it has printed no text")?.trim().into())
+}
+
+impl Variables {
+    /// These, then those of the environment, then those of [`FILE`].
+    pub fn before_defaults(self) -> Result<Variables> {
+        let file = parsed(Path::new(FILE))?;
+        file.doubts.iter().for_each(|doubt| warn(&format!("{FILE}: {doubt}")));
+        let own = env::vars_os().filter_map(|(name, value)| {
+            let (name, value) = (name.into_string().ok()?, value.into_string().ok()?);
+            // systemd has read the same line in its own way.
+            let is_misread =
+                file.literals.get(&name) == Some(&value) && file.values.get(&name) != Some(&value);
+            (env_file::is_known(&name) && !value.is_empty() && !is_misread).then_some((name, value))
+        });
+        self.before(Variables(own.collect())).before(file.into()).resolved(Path::new(""))
+    }
+
+    /// Any form of a setting here precedes all in `others`.
+    fn before(mut self, mut others: Variables) -> Variables {
+        for name in [REPOSITORY, PASSWORD] {
+            if self.0.keys().any(|form| form.starts_with(name)) {
+                others.0.retain(|form, _| !form.starts_with(name));
+            }
+        }
+        others.0.append(&mut self.0);
+        others
+    }
+
+    /// Fetches location and password, and makes a directory absolute.
+    fn resolved(self, base: &Path) -> Result<Variables> {
+        let Variables(mut all) = self;
+        for name in [REPOSITORY, PASSWORD] {
+            if let Some(path) = all.remove(&format!("{name}_FILE")) {
+                let bytes =
+                    fs::read(base.join(&path)).with_context(|| format!("cannot read {path}"))?;
+                let text = env_file::text(&bytes).with_context(|| format!("{path} is no text"))?;
+                all.insert(name.into(), text.trim().into());
+                let former = String::from_utf8(bytes).ok().filter(|_| name == PASSWORD);
+                all.extend(former.map(|it| (FORMER.into(), it.trim().into())));
+            }
+        }
+        if let Some(line) = all.remove("RESTIC_PASSWORD_COMMAND") {
+            let password = output_of(&line).context("RESTIC_PASSWORD_COMMAND has failed")?;
+            let former = all.insert(PASSWORD.into(), password);
+            all.extend(former.map(|it| (FORMER.into(), it)));
+        }
+        for name in [REPOSITORY, PASSWORD] {
+            ensure!(all.contains_key(name), "set {name} or {name}_FILE, as in {FILE}");
+        }
+        let location = all.get_mut(REPOSITORY).expect("it is set");
+        let is_path = location.split_once(':').is_none_or(|(scheme, _)| scheme.contains('/'));
+        if let Some(path) = location.strip_prefix("local:").or(is_path.then_some(location)) {
+            *location = std::path::absolute(base.join(path))?.to_string_lossy().into();
+        }
+        Ok(Variables(all))
+    }
+
+    /// Opens the repository for a guest.
+    pub fn open(&self) -> Result<Repository> {
+        self.connect(Repository::open, TIMEOUT)
+    }
+
+    /// Opens or creates it.
+    pub fn connect(&self, open: Open, timeout: Duration) -> Result<Repository> {
+        let (variable, password) = (|name: &str| self.0.get(name).cloned(), &self.0[PASSWORD]);
+        ensure!(!password.is_empty(), "the password is empty");
+        let access = Access { variable: &variable, timeout, notify: warn };
+        let open = |password: &String| open(&self.0[REPOSITORY], access, password.as_bytes());
+        open(password).or_else(|why| {
+            let is_wrong = why.to_string().starts_with(WRONG_PASSWORD);
+            let former = self.0.get(FORMER).filter(|it| is_wrong && *it != password);
+            let repository = former.and_then(|it| open(it).ok()).ok_or(why)?;
+            warn("restic would misread the password: write all of it as RESTIC_PASSWORD='...'");
+            Ok(repository)
+        })
+    }
+}
+
+/// Says how to make a repository known to a machine.
+pub fn advice() -> String {
+    format!("put its variables into {FILE}, or into a file in {MORE}, on every host")
+}
+
+/// The settings in this machine's files as a daemon reads them, first those with this location.
+pub fn configured(location: &str) -> Vec<Result<Variables>> {
+    let mut files =
+        Vec::from_iter(fs::read_dir(MORE).into_iter().flatten().flatten().map(|it| it.path()));
+    files.sort();
+    files.splice(..0, Path::new(FILE).exists().then(|| FILE.into()));
+    let read = |file: &PathBuf| {
+        Variables::from(parsed(file)?)
+            .resolved(Path::new("/"))
+            .with_context(|| file.display().to_string())
+    };
+    let mut all: Vec<_> = files.iter().map(read).collect();
+    all.sort_by_key(|it| !it.as_ref().is_ok_and(|it| it.0[REPOSITORY] == location));
+    all
+}
+
+/// Whether the files of this machine lead to a repository.
+pub fn is_configured(repository: &Repository) -> bool {
+    let mut all = configured(&repository.shown).into_iter().flatten();
+    all.any(|it| it.open().is_ok_and(|it| it.config.id == repository.config.id))
+}
+
+/// A blob from any other repository in those files. They are opened at the first call.
+pub fn elsewhere(own: &Repository, kind: BlobKind, id: Id) -> Option<Vec<u8>> {
+    type Other = (Repository, OnceLock<Option<Index<'static>>>);
+    static ALL: LazyLock<Vec<Other>> = LazyLock::new(|| {
+        let open = configured("").into_iter().flat_map(|it| it?.open());
+        open.map(|it| (it, OnceLock::new())).collect()
+    });
+    ALL.iter().filter(|(other, _)| other.shown != own.shown).find_map(|(other, index)| {
+        index.get_or_init(|| Index::load(other).ok()).as_ref()?.read(kind, id).ok()
+    })
+}

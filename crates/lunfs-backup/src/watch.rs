@@ -1,0 +1,323 @@
+//! `lunfs backup watch`: compares the disks that need a backup with the pins in the repositories.
+//!
+//! It renews a lost pin, but deletes none: its disk may be on a volume that this machine lacks.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use lunfs_api::backup::{Code, FINDINGS, Finding};
+use lunfs_api::request;
+use lunfs_api::source::{Origin, StoredDisk};
+use lunfs_host::sys::text::{decode, encode};
+use lunfs_host::{Mount, control, now_ms};
+use lunfs_mover::disk::{Disk, call};
+use lunfs_mover::supply::volume_of;
+use lunfs_restic::format::BlobKind;
+use lunfs_restic::id::random;
+use lunfs_restic::index::Index;
+use lunfs_restic::lock::Held;
+use lunfs_restic::repository::Repository;
+
+use crate::catalogue::{Backup, Catalogue};
+use crate::manifest::{Layout, Proof};
+use crate::monitor::{self, finding};
+use crate::output::warn;
+use crate::settings::Settings;
+use crate::{daemons, damage, pin, source, variables};
+
+const DAY_MS: u64 = 86_400_000;
+/// Longer than the timer's interval: a new pin has no disk for a moment, so it is seen twice first.
+const UNUSED_MS: u64 = DAY_MS / 3;
+/// The chunks of each disk that are read.
+const SAMPLES: usize = 4;
+const TIMER: &str = "run `lunfs backup watch`, and see `systemctl status lunfs-backup-watch.timer`";
+
+/// A disk whose source is a backup.
+struct User {
+    /// No descriptor is kept, which would prevent an unmount.
+    path: PathBuf,
+    mountpoint: String,
+    stored: StoredDisk,
+    /// That of the source, if the disk still has it.
+    size: Option<u64>,
+}
+
+impl User {
+    fn at(path: &Path) -> Result<Option<User>> {
+        let disk = Disk::named(path)?;
+        let size = disk.pin()?.metadata()?.len();
+        let Some(needed) = disk.source()? else { return Ok(None) };
+        let size = needed.is_unchanged.then_some(size);
+        Ok(match needed.description.map(|it| it.origin) {
+            Some(Origin::Backup(stored)) => Some(User {
+                path: path.into(),
+                mountpoint: encode(&disk.mount.point),
+                stored,
+                size,
+            }),
+            _ => None,
+        })
+    }
+
+    /// Whether it has been recalled since it was found. One that is gone may have been renamed.
+    fn has_left(&self) -> bool {
+        User::at(&self.path).is_ok_and(|it| it.is_none())
+    }
+
+    fn is_whole(&self, layout: &Layout) -> bool {
+        layout.proof != Proof::Cut && self.size.is_none_or(|size| size == layout.node.size)
+    }
+
+    fn finding(&self, code: Code, what: &str, advice: &str) -> Finding {
+        let (name, mountpoint) = (encode(&self.path), self.mountpoint.clone());
+        let what = format!("{name} needs its backup in {}, {what}", self.stored.location);
+        Finding { mountpoint, ..finding(code, (&self.stored.repository, &name), what, advice) }
+    }
+
+    fn unreadable(&self, why: &anyhow::Error) -> Finding {
+        let advice = "let nothing prune; mend the repository or the settings, or add a copy of it \
+                      (docs/instant.md); then run `lunfs backup watch`";
+        self.finding(Code::Unreadable, &format!("which cannot be read: {why:#}"), advice)
+    }
+
+    fn read(&self, index: &Index<'_>) -> Result<()> {
+        let layout = pin::layout(index, &self.stored)?;
+        ensure!(self.is_whole(&layout), "restic has cut lost chunks out of it");
+        layout.ensure_present(index)?;
+        let data = Vec::from_iter(layout.data());
+        let mut samples = (0..SAMPLES.min(data.len())).map(|_| usize::from_le_bytes(random()));
+        samples.try_for_each(|at| index.read(BlobKind::Data, data[at % data.len()].1).map(drop))
+    }
+
+    /// Renews its pin if that is lost.
+    fn keep(
+        &self,
+        index: &Index<'_>,
+        catalogue: &Catalogue,
+        lock: Option<&Held<'_>>,
+    ) -> Option<Finding> {
+        let User { path, stored, .. } = self;
+        // One that was made without a lock gets its pin when its backup is forgotten.
+        let is_it = |it: &Backup| it.snapshot.tree.to_string() == stored.tree;
+        let keeps = |pin| pin::pinned(index, pin, stored).is_ok_and(|it| self.is_whole(&it));
+        if stored.pin.is_none() && catalogue.backups.iter().any(is_it)
+            || pin::pins_of(catalogue, stored).into_iter().any(keeps)
+            || self.has_left()
+        {
+            return None;
+        }
+        let lock = lock.context("the repository is not locked");
+        Some(match lock.and_then(|lock| pin::renew(index, lock, (stored, &Disk::named(path)?))) {
+            Ok(()) => self.finding(
+                Code::PinRenewed,
+                "whose pin was lost, and has been renewed",
+                "replace any `restic forget` by LUNFS_KEEP (docs/backup.md); this shows for a day",
+            ),
+            Err(why) => self.finding(
+                Code::PinLost,
+                &format!("whose pin is lost, and cannot be renewed: {why:#}"),
+                "let nothing prune, and run `lunfs disk fill` on the disk",
+            ),
+        })
+    }
+}
+
+struct Watch<'a> {
+    settings: &'a Settings,
+    no_lock: bool,
+    users: Vec<User>,
+    /// The volumes whose disks are all known.
+    volumes: BTreeSet<String>,
+    /// Their mounts.
+    points: BTreeSet<String>,
+    findings: Vec<Finding>,
+}
+
+impl<'a> Watch<'a> {
+    /// Searches the mounts of this machine.
+    fn new(settings: &'a Settings, no_lock: bool) -> Result<Watch<'a>> {
+        let (users, volumes, points, findings) = Default::default();
+        let mut watch = Watch { settings, no_lock, users, volumes, points, findings };
+        // Only root learns of sources.
+        let is_searched = |it: &&Mount| !it.is_read_only() && rustix::process::geteuid().is_root();
+        for mount in control::lunfs_mounts()?.iter().filter(is_searched) {
+            let (point, before) = (encode(&mount.point), watch.users.len());
+            let (what, delay) = match watch.search(mount) {
+                Ok(()) if watch.users.len() == before => continue,
+                Ok(()) => ("have not been examined for a day".into(), DAY_MS),
+                Err(why) => (format!("cannot be listed: {why:#}"), 0),
+            };
+            let what = format!("the archived disks of {point} {what}");
+            let new = finding(Code::Unchecked, ("", &point), what, TIMER);
+            watch.findings.push(Finding { mountpoint: point, due_ms: new.due_ms + delay, ..new });
+        }
+        Ok(watch)
+    }
+
+    fn search(&mut self, mount: &Mount) -> Result<()> {
+        daemons::pid_of(mount).context("its daemon does not answer")?;
+        let volume = volume_of(mount)?;
+        if !self.volumes.contains(&volume) {
+            self.walk(mount, Path::new(""))?;
+        }
+        self.volumes.insert(volume);
+        self.points.insert(encode(&mount.point));
+        Ok(())
+    }
+
+    /// Goes on after an error, and returns it at the end. Only disks with a source are locked.
+    fn walk(&mut self, mount: &Mount, dir: &Path) -> Result<()> {
+        let (mut next, mut results) = (Some(0), Vec::new());
+        while let Some(after) = next {
+            let batch = call(mount, request::Disks { path: encode(dir), after, space: false })?;
+            for disk in batch
+                .disks
+                .iter()
+                .filter(|it| it.usage.as_ref().is_none_or(|it| it.source_state.is_some()))
+            {
+                let path = dir.join(decode(&disk.path));
+                results.push((
+                    User::at(&mount.point.join(&path)).map(|it| self.users.extend(it)),
+                    path,
+                ));
+            }
+            for path in batch.directories.iter().flatten().map(|it| dir.join(decode(it))) {
+                results.push((self.walk(mount, &path), path));
+            }
+            next = batch.next;
+        }
+        results.retain(|(_, path)| mount.point.join(path).try_exists().unwrap_or(true));
+        results.into_iter().try_for_each(|(result, _)| result)
+    }
+
+    /// Examines the pins of a repository, and the disks whose records have this ID for it.
+    fn examine(&self, repository: &Repository, id: &str) -> Result<Vec<Finding>> {
+        let users = Vec::from_iter(self.users.iter().filter(|it| it.stored.repository == id));
+        let work = |lock: Option<&Held<'_>>| {
+            let catalogue = &Catalogue::load(repository)?;
+            damage::review(repository, catalogue)?;
+            let mut all = self.unused(repository, catalogue);
+            if !users.is_empty() {
+                let index = &damage::index(repository)?;
+                for user in &users {
+                    let unreadable = user.read(index).err().filter(|_| !user.has_left());
+                    let kept = user.keep(index, catalogue, lock);
+                    all.extend(unreadable.map(|why| user.unreadable(&why)).or(kept));
+                }
+                damage::remember(index);
+            }
+            Ok(all)
+        };
+        let no_lock = self.no_lock || users.is_empty();
+        self.settings
+            .reading(repository, no_lock, |lock| Ok(work(lock)))
+            .unwrap_or_else(|_| work(None))
+    }
+
+    fn unused(&self, repository: &Repository, catalogue: &Catalogue) -> Vec<Finding> {
+        let is_unused = |pin: &&Backup| {
+            let volume =
+                pin.tag(pin::VOLUME).map(Into::into).or_else(|| source::volume_at(pin.pin()?.0));
+            volume.is_some_and(|it| self.volumes.contains(&it))
+                && !self.users.iter().any(|user| pin::is_of(pin, &user.stored))
+        };
+        let before = monitor::findings();
+        let dated = |new: Finding| {
+            let seen = before.iter().find(|it| it.code == new.code && it.name == new.name);
+            Finding { due_ms: seen.map_or(new.due_ms + UNUSED_MS, |it| it.due_ms), ..new }
+        };
+        catalogue
+            .pins
+            .iter()
+            .filter(is_unused)
+            .map(|pin| dated(pin::unused(repository, pin)))
+            .collect()
+    }
+
+    /// Examines the repository of a source as a recall would find it, or else a sound copy.
+    fn follow(&self, stored: &StoredDisk) -> Vec<Finding> {
+        let (id, mut found) = (&stored.repository, Vec::new());
+        let mut attempt = |takes_copy: bool| {
+            pin::with_repository(stored, |repository| {
+                let is_it = repository.config.id.to_string() == *id;
+                ensure!(
+                    is_it != takes_copy,
+                    "this machine does not know it: {}",
+                    variables::advice()
+                );
+                found = self.examine(repository, id)?;
+                ensure!(is_it || !found.iter().any(Finding::is_critical), "it is no copy");
+                Ok(())
+            })
+        };
+        let result = attempt(false).or_else(|why| attempt(true).or(Err(why)));
+        let users = self.users.iter().filter(|it| it.stored.repository == *id);
+        result.map_or_else(|why| users.map(|it| it.unreadable(&why)).collect(), |()| found)
+    }
+
+    /// Replaces the earlier findings about one repository, or all. Returns those that count.
+    fn conclude(self, only: Option<&str>) -> Vec<Finding> {
+        let is_outdated = |it: &Finding| match it.code {
+            Code::Damaged | Code::RetentionFailed => false,
+            Code::PinRenewed => it.due_ms + DAY_MS < now_ms(),
+            _ if it.is_critical() && !self.points.contains(&it.mountpoint) => false,
+            _ => only.is_none_or(|id| it.repository == id),
+        };
+        let mut all = self.findings;
+        monitor::report(is_outdated, all.clone());
+        all.retain(|it| it.due_ms <= now_ms());
+        let mut unseen = monitor::findings();
+        unseen.retain(|it| {
+            it.is_critical() && only.is_none_or(|id| it.repository == id) && !all.contains(it)
+        });
+        let advice = format!("mount its volume, or if that is gone, delete {FINDINGS}");
+        all.extend(unseen.into_iter().map(|it| Finding { advice: advice.clone(), ..it }));
+        all.into_iter().inspect(|it| warn(&format!("{}; {}", it.what, it.advice))).collect()
+    }
+}
+
+/// Examines one repository. Returns whether all that disks need of it is known to be safe.
+pub fn one(settings: &Settings, repository: &Repository, no_lock: bool) -> bool {
+    let id = repository.config.id.to_string();
+    let all = Watch::new(settings, no_lock).and_then(|mut watch| {
+        let is_listed = watch.findings.iter().all(|it| it.due_ms > now_ms());
+        // This does not stand in for the timer.
+        let before = monitor::findings();
+        let is_known =
+            |new: &Finding| before.iter().any(|it| it.code == new.code && it.name == new.name);
+        watch.findings.retain(|it| !is_listed || !is_known(it));
+        watch.findings.extend(watch.examine(repository, &id)?);
+        Ok(!watch.conclude(Some(&id)).iter().any(Finding::is_critical) && is_listed)
+    });
+    all.inspect_err(|why| warn(&format!("cannot examine the pins: {why:#}"))).unwrap_or(false)
+}
+
+/// Examines all repositories that this machine or its disks name.
+pub fn run(settings: &Settings) -> Result<()> {
+    ensure!(rustix::process::geteuid().is_root(), "run this as root");
+    let (mut watch, mut ids) = (Watch::new(settings, false)?, BTreeSet::new());
+    let firsts = watch.users.iter().filter(|it| ids.insert(it.stored.repository.clone()));
+    let mut found = Vec::from_iter(firsts.flat_map(|it| watch.follow(&it.stored)));
+    for variables in variables::configured("") {
+        let examined = variables.and_then(|it| it.open()).and_then(|repository| {
+            let id = repository.config.id.to_string();
+            if ids.insert(id.clone()) { watch.examine(&repository, &id) } else { Ok(Vec::new()) }
+        });
+        match examined.map_err(|why| format!("a repository cannot be examined: {why:#}")) {
+            Ok(new) => found.extend(new),
+            Err(why) if watch.users.is_empty() || found.iter().any(Finding::is_critical) => {
+                warn(&why);
+            }
+            // A copy may have answered in its place.
+            Err(why) => found.push(finding(Code::Unchecked, ("", ""), why, TIMER)),
+        }
+    }
+    watch.findings.extend(found);
+    let (disks, findings) = (watch.users.len(), watch.conclude(None));
+    let text = format!("{disks} disks need a backup; {} findings", findings.len());
+    settings.print(&serde_json::json!({ "disks": disks, "findings": findings }), &text)?;
+    let is_bad = |it: &Finding| it.is_critical() || it.code == Code::Unchecked;
+    ensure!(!findings.iter().any(is_bad), "not all disks are known to be safe");
+    Ok(())
+}

@@ -1,0 +1,165 @@
+//! The one reader of libvirt's XML: where a domain or a device has its storage. No I/O. Edits leave
+//! all other bytes as they are.
+
+use std::ops::Range;
+
+use anyhow::{Context, Result};
+use lunfs_host::export::FILE_EXPORTS;
+use roxmltree::{Document, Node};
+
+/// A range of the XML, and its replacement.
+pub type Edit = (Range<usize>, String);
+
+/// A parsed domain, or a single device.
+pub struct Xml<'x>(Document<'x>);
+
+/// How an element names its storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Place<'d> {
+    /// A path, which may be that of a file export.
+    File(&'d str),
+    /// A pool, and a volume in it.
+    Volume(&'d str, &'d str),
+    /// A socket of NBD or vhost-user-blk.
+    Socket(&'d str),
+    /// A device, a directory or a server.
+    Other,
+}
+
+/// An element with storage: a disk, a backing store, a mirror, `nvram`, or a TPM's `backend`.
+#[derive(Clone)]
+pub struct Layer<'d> {
+    /// The element.
+    pub node: Node<'d, 'd>,
+    /// Its storage.
+    pub place: Place<'d>,
+    /// Of a file's path, or else of the whole `source`.
+    range: Range<usize>,
+}
+
+/// The first child of this name.
+pub fn child<'d>(node: Node<'d, 'd>, name: &str) -> Option<Node<'d, 'd>> {
+    node.children().find(|node| node.has_tag_name(name))
+}
+
+/// The file on the mount, if the path is that of its export.
+pub fn exported_file(path: &str) -> Option<&str> {
+    path.strip_prefix(FILE_EXPORTS).filter(|file| file.starts_with('/'))
+}
+
+/// Text as the value of an attribute or an element.
+pub fn escape(text: &str) -> String {
+    let escape = |c: char| match c {
+        '&' | '<' | '>' | '\'' | '"' | '\t' | '\n' | '\r' => format!("&#{};", u32::from(c)),
+        _ => c.to_string(),
+    };
+    text.chars().map(escape).collect()
+}
+
+impl<'x> Xml<'x> {
+    /// Parses it.
+    pub fn parse(xml: &'x str) -> Result<Xml<'x>> {
+        Document::parse(xml).map(Xml).context("that is not the XML of a domain or a disk")
+    }
+
+    /// The text of an element of the domain, such as `uuid`.
+    pub fn text(&self, name: &str) -> Option<&str> {
+        child(self.0.root_element(), name)?.text().map(str::trim)
+    }
+
+    /// Not those in `<metadata>`, which belongs to applications.
+    fn devices(&self) -> impl Iterator<Item = Node<'_, '_>> {
+        let root = self.0.root_element();
+        let parents = [child(root, "os"), child(root, "devices"), Some(self.0.root())];
+        parents.into_iter().flatten().flat_map(|parent| parent.children())
+    }
+
+    /// All its storage.
+    pub fn layers(&self) -> impl Iterator<Item = Layer<'_>> {
+        let has_storage =
+            |it: &Node<'_, '_>| matches!(it.tag_name().name(), "disk" | "nvram" | "tpm");
+        self.devices().filter(has_storage).flat_map(|it| it.descendants()).filter_map(Layer::of)
+    }
+
+    /// Whether its guest agent is connected.
+    pub fn has_agent(&self) -> bool {
+        self.devices().filter_map(|it| child(it, "target")).any(|it| {
+            (it.attribute("name"), it.attribute("state"))
+                == (Some("org.qemu.guest_agent.0"), Some("connected"))
+        })
+    }
+
+    /// Its text after edits that do not overlap.
+    pub fn edited(&self, mut edits: Vec<Edit>) -> String {
+        let mut xml = self.0.input_text().to_owned();
+        edits.sort_by_key(|(range, _)| range.start);
+        edits.into_iter().rev().for_each(|(range, text)| xml.replace_range(range, &text));
+        xml
+    }
+}
+
+impl<'d> Layer<'d> {
+    /// `None`: the element names no storage, like an empty drive.
+    pub fn of(node: Node<'d, 'd>) -> Option<Layer<'d>> {
+        let Some(source) = child(node, "source") else {
+            let text =
+                node.first_child().filter(|it| it.is_text() && node.has_tag_name("nvram"))?;
+            let path = text.text().map(str::trim).filter(|it| !it.is_empty())?;
+            return Some(Layer { node, place: Place::File(path), range: text.range() });
+        };
+        let name = if node.has_tag_name("backend") { "path" } else { "file" };
+        if let Some(file) = source.attribute_node(name) {
+            return Some(Layer {
+                node,
+                place: Place::File(file.value()),
+                range: file.range_value(),
+            });
+        }
+        let socket =
+            source.attribute("path").or_else(|| child(source, "host")?.attribute("socket"));
+        let place = match (source.attribute("pool").zip(source.attribute("volume")), socket) {
+            (Some((pool, volume)), _) => Place::Volume(pool, volume),
+            (_, socket) => socket.map_or(Place::Other, Place::Socket),
+        };
+        Some(Layer { node, place, range: source.range() })
+    }
+
+    /// Its path as it is written, if it is a file.
+    pub fn path(&self) -> Option<&'d str> {
+        if let Place::File(path) = self.place { Some(path) } else { None }
+    }
+
+    /// The same, but for an export that of the file on the mount.
+    pub fn file(&self) -> Option<&'d str> {
+        self.path().map(|path| exported_file(path).unwrap_or(path))
+    }
+
+    /// Whether it is a disk, and no removable medium.
+    pub fn is_disk(&self) -> bool {
+        self.node.has_tag_name("disk")
+            && !matches!(self.node.attribute("device"), Some("cdrom" | "floppy"))
+    }
+
+    /// The name of a disk in its domain, such as `vda`.
+    pub fn target(&self) -> Option<&'d str> {
+        child(self.node, "target")?.attribute("dev")
+    }
+
+    /// Makes it name a file. A volume keeps all else that its source has.
+    pub fn set_path(&self, path: &str) -> Vec<Edit> {
+        let source = child(self.node, "source");
+        let of_source = |name| Some(source?.attribute_node(name)?.range());
+        let kind = self.node.attribute_node("type").map(|it| it.range_value());
+        let edits = match self.place {
+            Place::File(_) => vec![(Some(self.range.clone()), escape(path))],
+            Place::Volume(..) => vec![
+                (kind, "file".into()),
+                (of_source("pool"), format!("file='{}'", escape(path))),
+                (of_source("volume"), String::new()),
+                (of_source("mode"), String::new()),
+            ],
+            Place::Socket(_) | Place::Other => Vec::new(),
+        };
+        edits.into_iter().filter_map(|(range, text)| Some((range?, text))).collect()
+    }
+}
