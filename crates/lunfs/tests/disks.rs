@@ -201,6 +201,8 @@ fn a_disk_belongs_to_the_host_that_uses_it() {
     let busy = |result: std::io::Result<()>| {
         assert_eq!(result.expect_err("it is in use").kind(), ErrorKind::ResourceBusy);
     };
+    let message = fixture.refused(&["disk", "delete", "a/d"]);
+    assert!(message.contains("a process on this host uses the disk"), "{message}");
     let other = open(&fixture, "b/d");
     other.read_exact_at(&mut [0; 4], 0).expect("any host reads");
     busy(other.write_all_at(b"no", 0));
@@ -208,8 +210,6 @@ fn a_disk_belongs_to_the_host_that_uses_it() {
     busy(fallocate(&other, FallocateFlags::KEEP_SIZE, 0, MIB).map_err(Into::into));
     busy(fs::remove_file(fixture.0.join("b/d")));
     busy(fs::rename(fixture.0.join("b/other"), fixture.0.join("b/d")));
-    let message = fixture.refused(&["disk", "delete", "a/d"]);
-    assert!(message.contains("a process on this host uses the disk"), "{message}");
     let message = fixture.refused(&["disk", "delete", "b/d"]);
     let slot = lunfs_harness::slot_of(&fixture, "a");
     let why = format!("b/d: the disk is in use on host \"a\", in slot {slot}");

@@ -359,9 +359,8 @@ fn a_disk_that_is_open_for_writing_does_not_move() {
     let fixture = Fixture::new("open");
     let _mounts = two_volumes(&fixture);
     let (_other, before) = (Mount::new(&fixture, "volume.img", "c"), everything(&fixture, "a/d"));
-    refused(&fixture, "exec 3<>c/d; lunfs disk move a/d b", "open for writing on host \"c\"");
+    refused(&fixture, "exec 3<>c/d; lunfs disk move a/d b", "a process on host \"c\"");
     refused(&fixture, "exec 3<>a/d; lunfs disk demote a/d", "open for writing on this host");
-    ok(&fixture, "lunfs disk move a/d b --abort");
     assert_eq!((everything(&fixture, "a/d"), ok(&fixture, "ls -A b")), (before, String::new()));
 }
 

@@ -151,6 +151,8 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
     all.run_ok("export file %mnt/dir%/a% --at %.raw");
     all.run_ok("exports %mnt");
     all.run_ok("unexport %.raw");
+    assert!(all.run_err("attach %mnt/dir%/a%").contains("not UTF-8"));
+    all.run_err("detach %mnt/dir%/a%");
     all.run_ok(&format!("snapshot delete %mnt/dir%/a%@{LABEL}"));
     all.run_ok("disk delete %mnt/dir%/a%");
     all.run_ok("check %mnt");

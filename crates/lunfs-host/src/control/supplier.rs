@@ -27,6 +27,8 @@ use crate::lun::Buffer;
 
 /// How long a process outlives its first use, since a filler follows a probe.
 const LINGER: Duration = Duration::from_secs(3);
+/// Between the end of an idle process and the next. A restart of the source's volume needs that.
+const PAUSE: Duration = Duration::from_secs(2);
 /// The socket's buffer, which takes a whole piece.
 const SEND_BUFFER: usize = 2 << 20;
 
@@ -105,7 +107,11 @@ impl Source for Supplier {
 
     fn admit(&self) -> Boxed<'_, ()> {
         // The fetch reports any failure.
-        Box::pin(async { drop(self.ask(None).await) })
+        Box::pin(async {
+            if self.ask(None).await.is_err() {
+                tokio::time::sleep(PAUSE).await;
+            }
+        })
     }
 
     fn release(&self) -> Boxed<'_, Result<()>> {
