@@ -300,6 +300,22 @@ tests:
         exp_samples:
           - {labels: '{alertname="LunfsLockWaitLong"}', value: 1}
 
+  - name: a workload makes no progress
+    interval: 1m
+    input_series:
+      - {series: 'lunfs_ha_workload_down{mountpoint="/m",volume="v",workload="w",cause="io_error"}', values: 1x20}
+      - {series: 'lunfs_ha_problems{mountpoint="/m",volume="v",code="ha_stalled"}', values: 1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="LunfsWorkloadStalled"}', value: 1}
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="LunfsHaProblem"}', value: 1}
+          - {labels: '{alertname="LunfsWorkloadStalled"}', value: 1}
+
   - name: a hook keeps failing
     interval: 1m
     input_series:

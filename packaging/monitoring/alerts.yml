@@ -172,6 +172,22 @@ groups:
           summary: "{{ $labels.workload }} on {{ $labels.volume }} is {{ $labels.state }}"
           description: "`lunfs ha status` says why, and what to do."
 
+      - alert: LunfsWorkloadStalled
+        expr: max without (instance, mountpoint) (lunfs_ha_workload_down{cause=~"busy|io_error|crashed|dead_disk|disk_waits|unrecorded|no_volume"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.workload }} on {{ $labels.volume }} makes no progress: {{ $labels.cause }}"
+          description: "`lunfs ha status` says why, and what to do."
+
+      - alert: LunfsHaProblem
+        expr: max without (instance, mountpoint) (lunfs_ha_problems{code!~"ha_no_reserve|ha_no_agent"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The workloads of {{ $labels.volume }} have the problem {{ $labels.code }}"
+          description: "`lunfs ha status` says why, and what to do."
+
       - alert: LunfsHaAgentDown
         expr: lunfs_ha_agent_up == 0
         for: 5m

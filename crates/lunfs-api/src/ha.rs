@@ -20,18 +20,27 @@ names! {
         Stopped = "stopped",
         /// It has used up its attempts.
         Failed = "failed",
-        /// No machine has room for it.
+        /// No machine can start it.
         Unplaced = "unplaced",
         /// Its machine is silent, or has no agent.
         Unknown = "unknown",
+        /// It has a process, but makes no progress.
+        Stalled = "stalled",
+        /// The same, on request.
+        Paused = "paused",
+        /// It belongs to the volume of which this one is a copy.
+        Dormant = "dormant",
     }
 }
 
 impl WorkloadState {
     /// All that this version knows.
-    pub const ALL: [WorkloadState; 8] = {
+    pub const ALL: [WorkloadState; 11] = {
         use WorkloadState::*;
-        [Running, Starting, Moving, Stopping, Stopped, Failed, Unplaced, Unknown]
+        [
+            Running, Starting, Moving, Stopping, Stopped, Failed, Unplaced, Unknown, Stalled,
+            Paused, Dormant,
+        ]
     };
 }
 
@@ -41,6 +50,8 @@ impl WorkloadState {
 pub struct Lease {
     /// The identity of the volume.
     pub volume: String,
+    /// It has had another one.
+    pub is_resignatured: bool,
     /// The name of the host.
     pub host: String,
     /// Its slot.
@@ -53,6 +64,8 @@ pub struct Lease {
     pub length_ms: u64,
     /// No lease will follow.
     pub is_fenced: bool,
+    /// The daemon is about to unmount, which an open record would prevent.
+    pub is_leaving: bool,
     /// The mounts that had a slot at the last reading; empty for the guard.
     pub mounts: Vec<Peer>,
 }
@@ -79,12 +92,14 @@ pub struct Hold {
     pub is_frozen: bool,
 }
 
-/// The last summary of this mount's agent.
+/// The state of HA as this mount knows it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Agent {
-    /// The agent still reports.
+    /// Its agent still reports.
     pub is_running: bool,
+    /// The daemon has read the summary from the volume.
+    pub is_read: bool,
     /// The summary.
     pub summary: Summary,
 }
@@ -106,8 +121,9 @@ record! {
         pub name: String,
         /// `domain` or `command`.
         pub kind: String,
-        /// `running`, `starting`, `moving`, `stopping`, `stopped`, `failed`, `unplaced` (no room)
-        /// or `unknown` (its machine is silent or has no agent).
+        /// `running`, `starting`, `moving`, `stopping`, `stopped`, `failed`, `unplaced` (no
+        /// machine can start it), `stalled` (it makes no progress), `paused`, `dormant` (the volume
+        /// is a copy) or `unknown` (its machine is silent or has no agent).
         pub state: WorkloadState,
         /// Where it runs.
         pub host: Option<String>,
@@ -117,8 +133,10 @@ record! {
         /// What a machine must have free.
         #[unit(bytes)]
         pub memory: u64,
-        /// Why its last start or move failed.
+        /// Why it makes no progress, or why its last start or move failed.
         pub error: Option<String>,
+        /// Why it should run and makes no progress: a word from ha.md; otherwise null.
+        pub cause: Option<String>,
     }
 
     /// A machine under HA.
@@ -143,8 +161,9 @@ record! {
 
     /// Something that an administrator should know about HA.
     pub struct Problem {
-        /// `ha_failed`, `ha_unplaced`, `ha_unguarded`, `ha_pending`, `ha_no_agent` or
-        /// `ha_no_reserve`.
+        /// `ha_failed`, `ha_unplaced`, `ha_stalled`, `ha_unguarded`, `ha_pending`, `ha_paused`,
+        /// `ha_no_agent`, `ha_no_reserve`, `ha_rule_broken`, `ha_unfenced`, `ha_copy`,
+        /// `ha_old_agent` or `ha_same_name`; in `status` also `ha_unreadable`.
         pub code: String,
         /// A workload is down or runs twice until someone acts.
         pub is_critical: bool,
@@ -158,10 +177,23 @@ record! {
     pub struct Change {
         /// The workload.
         pub name: String,
-        /// `started`, `stopped`, `ended`, `start_failed`, `failed` or `move_failed`.
+        /// `started`, `stopped`, `ended`, `stalled`, `start_failed`, `failed` or `move_failed`.
         pub state: String,
         /// A sentence for people.
         pub message: String,
+    }
+}
+
+impl Agent {
+    /// The summary, unless that is left over from an agent that has ended.
+    pub fn current(&self) -> Option<&Summary> {
+        (self.is_running || self.is_read).then_some(&self.summary)
+    }
+
+    /// Whether the host has had an agent, and has none.
+    pub fn is_missing(&self, host: &str) -> bool {
+        let is_known = !self.is_read || self.summary.machines.iter().any(|it| it.host == host);
+        !self.is_running && is_known
     }
 }
 
@@ -169,7 +201,7 @@ impl Summary {
     /// Removes the errors of workloads, which may name files.
     pub fn hide_errors(&mut self) {
         self.workloads.iter_mut().for_each(|workload| workload.error = None);
-        for problem in self.problems.iter_mut().filter(|problem| problem.code == "ha_failed") {
+        for problem in &mut self.problems {
             problem.what.truncate(problem.what.find(": ").unwrap_or(problem.what.len()));
         }
     }

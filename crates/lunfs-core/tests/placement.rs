@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use lunfs_core::ha::lock::{Entry, Outcome, Presence, Record};
 use lunfs_core::ha::placement::{Machine, TURN, Workload, balance, place};
+use lunfs_core::ha::rules::Rules;
 
 use crate::support::disks::Lcg;
 use crate::support::*;
@@ -51,7 +52,7 @@ fn settle(machines: &mut [Machine], all: &[Workload]) -> usize {
             let age = rng.below(LAG_MAX) as usize;
             let mut view = history[history.len().saturating_sub(1 + age)].clone();
             view[host] = machines[host].clone();
-            for placement in place(waiting(all, &view), &view) {
+            for placement in place(waiting(all, &view), &view, &Rules::new()) {
                 let rank = placement.candidates.iter().position(|it| *it == view[host].name);
                 let Some(rank) = rank else { continue };
                 let since = *first_seen.entry((host, placement.name.clone())).or_insert(tick);
@@ -81,7 +82,7 @@ fn requests_for_the_locks_of_a_lost_host_do_not_grow_with_the_hosts() {
     let all = vms();
     for count in [8, 64] {
         let mut machines = machines(count);
-        for placement in place(all.clone(), &machines) {
+        for placement in place(all.clone(), &machines, &Rules::new()) {
             let to =
                 machines.iter_mut().find(|it| it.name == placement.candidates[0]).expect("one");
             let vm = all.iter().find(|vm| vm.name == placement.name).expect("it exists");
@@ -105,7 +106,7 @@ fn balance_evens_out_64_hosts_and_settles() {
     }
     let mut plans = Vec::new();
     while plans.last() != Some(&0) {
-        let moves = balance(&machines);
+        let moves = balance(&machines, &Rules::new());
         plans.push(moves.len());
         assert!(plans.len() <= 3, "it does not settle: {plans:?}");
         for step in moves {

@@ -1,4 +1,7 @@
 //! The cgroup of a guarded command, through which all its processes are frozen and killed.
+//!
+//! A process may move to another cgroup, as `su` does through pam_systemd. It stays a descendant of
+//! the command's reaper, and so is found and reached by signals.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -8,6 +11,8 @@ use std::process::{Child, Command};
 use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
+
+use crate::process::{Families, Process};
 
 /// Where cgroup2 is mounted: alone, or beside the hierarchies of version 1.
 const ROOTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
@@ -49,7 +54,7 @@ impl Cgroup {
     }
 
     /// Starts a command in it.
-    pub fn spawn(&self, mut command: Command) -> io::Result<Child> {
+    pub(crate) fn spawn(&self, mut command: Command) -> io::Result<Child> {
         let processes = File::options().write(true).open(self.0.join("cgroup.procs"))?;
         lunfs_host::start_in_cgroup(&mut command, processes).spawn()
     }
@@ -70,14 +75,32 @@ impl Cgroup {
         }
     }
 
-    /// Signals its processes, and those of the cgroups below it.
-    pub(crate) fn signal(&self, signal: Signal) {
+    /// Its processes, and those of the cgroups below it.
+    fn members(&self) -> Vec<u32> {
         let listed = fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default();
-        for pid in listed.lines().filter_map(|line| Pid::from_raw(line.parse().ok()?)) {
-            // It may have exited.
-            let _ = rustix::process::kill_process(pid, signal);
+        let own = listed.lines().filter_map(|line| line.parse().ok());
+        own.chain(self.children().flat_map(|child| child.members())).collect()
+    }
+
+    /// Their descendants in other cgroups, parents first. `families` is scanned if it is needed.
+    pub(crate) fn strays(&self, families: &mut Option<Families>) -> Vec<Process> {
+        match self.members() {
+            members if members.is_empty() => Vec::new(),
+            members => families.get_or_insert_with(Families::scan).strays(&members),
         }
-        self.children().for_each(|child| child.signal(signal));
+    }
+
+    /// Signals all its processes. A kill must be repeated until it is empty: it spares the members
+    /// while there are strays, which only they lead to.
+    pub(crate) fn signal(&self, signal: Signal, families: &mut Option<Families>) {
+        let strays = self.strays(families);
+        strays.iter().for_each(|stray| drop(stray.signal(signal)));
+        if signal != Signal::KILL || strays.is_empty() {
+            for pid in self.members().into_iter().filter_map(|it| Pid::from_raw(it.cast_signed())) {
+                // It may have exited.
+                let _ = rustix::process::kill_process(pid, signal);
+            }
+        }
     }
 
     /// Removes it, if it is empty.

@@ -1,6 +1,8 @@
 //! The one reader of libvirt's XML: where a domain or a device has its storage. No I/O. Edits leave
 //! all other bytes as they are.
 
+mod disks;
+
 use std::ops::Range;
 
 use anyhow::{Context, Result};
@@ -10,7 +12,7 @@ use roxmltree::{Document, Node};
 /// A range of the XML, and its replacement.
 pub type Edit = (Range<usize>, String);
 
-/// A parsed domain, or a single device.
+/// A parsed domain, its status or one of its snapshots, or a single device.
 pub struct Xml<'x>(Document<'x>);
 
 /// How an element names its storage.
@@ -62,14 +64,39 @@ impl<'x> Xml<'x> {
         Document::parse(xml).map(Xml).context("that is not the XML of a domain or a disk")
     }
 
-    /// The text of an element of the domain, such as `uuid`.
+    /// The outermost element.
+    pub fn root(&self) -> Node<'_, '_> {
+        self.0.root_element()
+    }
+
+    /// A status and a snapshot contain their domain.
+    fn domain(&self) -> Node<'_, '_> {
+        child(self.root(), "domain").unwrap_or(self.root())
+    }
+
+    /// The text of an element of the domain, such as `name`.
     pub fn text(&self, name: &str) -> Option<&str> {
-        child(self.0.root_element(), name)?.text().map(str::trim)
+        child(self.domain(), name)?.text().map(str::trim)
+    }
+
+    /// The UUID of the domain; empty if it has none.
+    pub fn uuid(&self) -> String {
+        self.text("uuid").unwrap_or_default().to_lowercase()
+    }
+
+    /// Its memory in bytes. libvirt writes KiB.
+    pub fn memory(&self) -> Option<u64> {
+        Some(self.text("memory")?.parse::<u64>().ok()?.saturating_mul(1024))
+    }
+
+    /// The text of the outermost element.
+    pub fn without_comment(&self) -> &'x str {
+        &self.0.input_text()[self.root().range()]
     }
 
     /// Not those in `<metadata>`, which belongs to applications.
     fn devices(&self) -> impl Iterator<Item = Node<'_, '_>> {
-        let root = self.0.root_element();
+        let root = self.domain();
         let parents = [child(root, "os"), child(root, "devices"), Some(self.0.root())];
         parents.into_iter().flatten().flat_map(|parent| parent.children())
     }
@@ -79,6 +106,18 @@ impl<'x> Xml<'x> {
         let has_storage =
             |it: &Node<'_, '_>| matches!(it.tag_name().name(), "disk" | "nvram" | "tpm");
         self.devices().filter(has_storage).flat_map(|it| it.descendants()).filter_map(Layer::of)
+    }
+
+    /// The SCSI devices of the machine that it uses directly.
+    pub fn scsi_devices(&self) -> impl Iterator<Item = String> {
+        let is_scsi =
+            |it: &Node<'_, '_>| matches!(it.attribute("type"), Some("scsi" | "scsi_host"));
+        let written =
+            |it: &Node<'_, '_>| it.has_tag_name("hostdev") && child(*it, "readonly").is_none();
+        self.devices().filter(written).filter(is_scsi).filter_map(|it| {
+            let parts = child(it, "source")?.descendants().flat_map(|it| it.attributes());
+            Some(Vec::from_iter(parts.map(|it| it.value())).join(":"))
+        })
     }
 
     /// Whether its guest agent is connected.

@@ -1,124 +1,51 @@
-//! Domains of libvirt under HA: their definitions, and the lock that the hook takes at each start.
+//! libvirt's hook for domains under HA: it takes the lock at each start, and refuses a definition
+//! that is not the stored one.
 //!
 //! libvirt calls `migrate` and then `prepare` on the destination of a migration, `prepare` alone at
-//! a start, and `release` after QEMU has ended or failed to start.
+//! a start, and `release` after QEMU has ended or failed to start. A revert to a snapshot is a
+//! `release` and a `prepare`, between which the lock stays on this machine.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_core::ha::lock::{Mode, Outcome};
-use lunfs_host::sys::text::{decode, encode};
+use lunfs_core::ha::records::{Needs, Wanted, Workload};
 
 use crate::definition::Xml;
 use crate::locks::{self, Claim, Request};
-use crate::process::Process;
+use crate::merge::{self, Seen};
 use crate::site::{Launch, Site, mount_at};
-use crate::table::{Definition, Table, Wanted, Workload, lock_of};
+use crate::storage::Volumes;
+use crate::table::{Definition, lock_of};
 use crate::ticket::{self, Fact, Target, Ticket};
-use crate::{guard, virsh};
+use crate::virsh::Domain;
+use crate::{guard, markers, snapshots, view};
 
-/// A file for each domain under HA, with its mount point. It outlives a reboot, so that libvirt's
-/// autostart takes the lock too.
-const MARKERS: &str = "/var/lib/lunfs/ha";
-/// A file for each domain, with the checksum of the stored definition that libvirt's derives from.
-const ORIGINS: &str = "/var/lib/lunfs/definitions";
 /// The longest time between the two hooks of an incoming migration.
 const INCOMING_MAX: Duration = Duration::from_secs(5);
+/// The reason of the `release` that begins a revert.
+pub const REVERT: &str = "from snapshot";
 
-/// What libvirt knows about a domain.
-pub struct Described {
-    /// Its definition.
-    pub definition: Definition,
-    /// Its memory in bytes.
-    pub memory: u64,
-    /// The files of its disks and firmware state that are on no lunfs volume.
-    pub local_files: Vec<String>,
+/// A call of the hook.
+pub struct Call<'c> {
+    /// The name of the domain.
+    pub name: &'c str,
+    /// Such as `prepare`.
+    pub operation: &'c str,
+    /// Why it is released; `-` before libvirt 10.5.
+    pub reason: &'c str,
+    /// Its live definition.
+    pub xml: &'c str,
 }
 
-/// Reads the definition of a domain from this machine's libvirt.
-pub fn describe(name: &str) -> Result<Described> {
-    let options = ["dumpxml", "--inactive", "--security-info", "--migratable", "--domain", name];
-    let xml = virsh::run(&options, "")?;
-    let domain = Xml::parse(&xml)?;
-    ensure!(domain.text("name") == Some(name), "{name} is not the name of its domain");
-    let kib: u64 = domain.text("memory").and_then(|it| it.parse().ok()).context("no memory")?;
-    let files = domain.layers().filter_map(|layer| layer.file());
-    let is_shared = |file: &&str| {
-        lunfs_host::control::containing_mount(Path::new(file)).is_ok_and(|mount| mount.is_some())
-    };
-    let local_files = files.filter(|file| !is_shared(file)).map(str::to_owned).collect();
-    let definition = Definition { xml: xml.clone(), command: Vec::new() };
-    Ok(Described { definition, memory: kib.saturating_mul(1024), local_files })
-}
-
-/// Stores a definition that this machine's libvirt has.
-pub fn store(site: &Site, name: &str, definition: &Definition) -> Result<()> {
-    definition.clone().save(site, name)?;
-    note_origin(name, definition)
-}
-
-/// Gives this machine's libvirt the stored definition.
-pub(crate) fn define(name: &str, definition: &Definition) -> Result<()> {
-    virsh::run(&["define", "/dev/stdin"], &definition.xml)?;
-    note_origin(name, definition)
-}
-
-/// Stores libvirt's definition. One that derives from an older stored one is replaced instead, or
-/// it would undo what was changed on another machine.
-pub(crate) fn reconcile(site: &Site, name: &str) -> Result<()> {
-    let stored: Definition = site.read(name)?;
-    let origin = fs::read_to_string(Path::new(ORIGINS).join(name));
-    if origin.is_ok_and(|origin| origin == checksum(&stored)) {
-        return store(site, name, &describe(name)?.definition);
-    }
-    tracing::info!(event = "ha_agent", name, "the stored definition replaces that of this machine");
-    define(name, &stored)
-}
-
-fn note_origin(name: &str, definition: &Definition) -> Result<()> {
-    let write = |()| fs::write(Path::new(ORIGINS).join(name), checksum(definition));
-    fs::create_dir_all(ORIGINS)
-        .and_then(write)
-        .with_context(|| format!("cannot write to {ORIGINS}"))
-}
-
-fn checksum(definition: &Definition) -> String {
-    format!("{:08x}", crc32c::crc32c(definition.xml.as_bytes()))
-}
-
-/// The names of the files in a directory that end with `suffix`, without it.
-pub(crate) fn names_in(dir: &str, suffix: &str) -> BTreeSet<String> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.filter_map(|it| Some(it.file_name().to_str()?.strip_suffix(suffix)?.into())).collect()
-}
-
-/// Whether the QEMU of a domain runs on this machine.
-pub fn is_running(name: &str) -> bool {
-    let (file, argument) = virsh::qemu_of(name);
-    Process::of_file(&file, &argument).is_some()
-}
-
-/// Makes this machine's hook know the domains of a table, and no others of its volume.
-pub fn mark(site: &Site, table: &Table) -> Result<()> {
-    let point = encode(&site.point);
-    let is_own = |name: &str| fs::read_to_string(marker(name)).is_ok_and(|it| it == point);
-    let is_domain = |name: &str| table.workloads.get(name).is_some_and(|it| it.is_domain);
-    for name in names_in(MARKERS, "").iter().filter(|name| !is_domain(name) && is_own(name)) {
-        fs::remove_file(marker(name))?;
-    }
-    for name in table.workloads.keys().filter(|name| is_domain(name) && !is_own(name)) {
-        let written = fs::create_dir_all(MARKERS).and_then(|()| fs::write(marker(name), &point));
-        let synced = written.and_then(|()| fs::File::open(marker(name))?.sync_all());
-        synced.with_context(|| format!("cannot write to {MARKERS}"))?;
-    }
-    Ok(())
-}
-
-fn marker(name: &str) -> PathBuf {
-    Path::new(MARKERS).join(name)
+/// A domain under HA that libvirt is about to start.
+struct Start<'s> {
+    site: &'s Site,
+    domain: &'s Domain,
+    workload: &'s Workload,
+    xml: &'s Xml<'s>,
 }
 
 fn incoming(name: &str) -> PathBuf {
@@ -126,67 +53,194 @@ fn incoming(name: &str) -> PathBuf {
 }
 
 /// Files a ticket for a domain.
-pub fn claim<'s>(site: &'s Site, name: &str, of: &Workload, mode: Mode) -> Result<Claim<'s>> {
-    let delay = Duration::from_millis(of.delay_ms);
-    let request = Request { name: lock_of(name), mode, delay, queues: false };
-    Claim::new(site, request, |_| Ok(Target::Domain(name.into())))
+pub fn claim<'s>(site: &'s Site, domain: &Domain, of: &Workload, mode: Mode) -> Result<Claim<'s>> {
+    let (name, delay) = (lock_of(&domain.name), Duration::from_millis(of.delay_ms));
+    let mut request = Request { mode, delay, uuid: domain.uuid.clone(), ..Request::new(name) };
+    request.volumes = site.catalog()?.needs.remove(&domain.name).unwrap_or_default().declared;
+    Claim::new(site, request, |_| Ok(Target::Domain(domain.name.clone())))
 }
 
 /// This machine's tickets for a domain.
-pub fn tickets(site: &Site, name: &str) -> Result<Vec<Ticket>> {
+pub fn tickets(site: &Site, domain: &Domain) -> Result<Vec<Ticket>> {
+    let is_meant = |it: Domain| it.name == domain.name && it.has_uuid(&domain.uuid);
     let mut all = Ticket::all_of(&site.point)?;
-    all.retain(|ticket| ticket.order.target == Target::Domain(name.into()));
+    all.retain(|ticket| ticket.order.domain().is_some_and(is_meant));
     Ok(all)
 }
 
-/// Does libvirt's `operation` for a domain, if that is under HA. An error refuses its start.
-pub fn hook(name: &str, operation: &str, launch: Launch) -> Result<()> {
-    let Ok(point) = fs::read_to_string(marker(name)) else { return Ok(()) };
-    let site = Site::new(decode(&point).into(), launch);
+/// Why no machine may start a workload until an administrator has acted.
+pub(crate) fn refusal(name: &str, stored: &Definition, needs: &Needs) -> Option<String> {
+    stored.refusal(name).or_else(|| {
+        let device = needs.unfenced.first().filter(|_| needs.allows_unfenced == Some(false))?;
+        Some(format!(
+            "nothing fences {device}; allow it with `lunfs ha add {name} --unfenced-devices`"
+        ))
+    })
+}
+
+/// Does libvirt's operation for a domain, if that is under HA. An error refuses its start.
+pub fn hook(call: &Call<'_>, launch: Launch) -> Result<()> {
+    let (name, xml) = (call.name, Xml::parse(call.xml)?);
+    let domain = Domain { name: name.into(), uuid: xml.uuid() };
+    if call.operation == "prepare" {
+        ensure_not_renamed(&domain)?;
+    }
+    let marked = crate::table::name(name).ok().and_then(|name| markers::point_of(&name));
+    let Some(site) = marked.map(|point| Site::new(point, launch)) else {
+        // `ha remove` leaves a running domain its ticket, which the guard ends.
+        return Ok(());
+    };
     let age = fs::metadata(incoming(name)).ok().and_then(|it| it.modified().ok()?.elapsed().ok());
     drop(fs::remove_file(incoming(name)));
-    match operation {
+    match call.operation {
         "migrate" => Ok(ticket::create_directory().and_then(|()| fs::write(incoming(name), ""))?),
-        "prepare" => prepare(&site, name, age.is_some_and(|age| age < INCOMING_MAX)),
-        "restore" if Table::read(&site)?.workloads.contains_key(name) => bail!(
+        "prepare" => {
+            let Some(workload) = workload_of(&site, &domain, &xml)? else { return Ok(()) };
+            let start = Start { site: &site, domain: &domain, workload: &workload, xml: &xml };
+            start.prepare(age.is_some_and(|age| age < INCOMING_MAX))
+        }
+        "restore" if workload_of(&site, &domain, &xml)?.is_some() => bail!(
             "{name} is under HA, and may have run elsewhere since its memory was saved; discard \
              that with `virsh managedsave-remove {name}`"
         ),
-        "release" => Ok(tickets(&site, name)?.iter().try_for_each(|it| it.note(Fact::Ended))?),
+        "release" => tickets(&site, &domain)?.iter().try_for_each(|it| release(&site, it, call)),
         _ => Ok(()),
     }
 }
 
-fn prepare(site: &Site, name: &str, is_incoming: bool) -> Result<()> {
+/// After `virsh domrename`, a domain would run beside its workload.
+fn ensure_not_renamed(Domain { name, uuid }: &Domain) -> Result<()> {
+    let Some(old) = markers::name_of(uuid).filter(|old| old != name) else { return Ok(()) };
+    let Some(site) = markers::point_of(&old).map(Site::for_records) else { return Ok(()) };
+    ensure!(
+        site.read::<Definition>(&old).is_ok_and(|stored| stored.uuid() != *uuid),
+        "{name} is under HA as {old}; rename it back, or run `lunfs ha remove {old}` and `lunfs ha \
+         add {name}`"
+    );
+    Ok(())
+}
+
+/// The workload of a domain. One that only has its name is none, unless it would write its disks.
+fn workload_of(site: &Site, domain: &Domain, xml: &Xml<'_>) -> Result<Option<Workload>> {
+    let name = &domain.name;
     mount_at(&site.point).with_context(|| {
-        let marker = marker(name);
+        let marker = markers::path_of(name);
         format!(
             "{name} is under HA, and starts only with its volume or without {}",
             marker.display()
         )
     })?;
-    let table = Table::read(site)?;
-    let Some(workload) = table.workloads.get(name).filter(|it| it.is_domain) else { return Ok(()) };
-    for ticket in tickets(site, name)?.iter().filter(|ticket| ticket.is(Fact::Held)) {
-        // The agent has taken the lock for this start.
-        if ![Fact::Attached, Fact::Ended, Fact::Lost].into_iter().any(|fact| ticket.is(fact)) {
-            return locks::wait_for_guard(site, ticket);
-        }
-        ensure!(!is_running(name), "{name} runs on this machine");
-        guard::remove_entry(ticket).map(|()| ticket.remove())?;
-    }
-    ensure!(
-        is_incoming || workload.wanted == Wanted::Started,
-        "{name} is under HA, and is to be stopped; start it with `lunfs ha start {name}`"
-    );
-    let claim =
-        claim(site, name, workload, if is_incoming { Mode::Joining } else { Mode::Exclusive })?;
-    let outcome = match claim.ask_through_hold_off()? {
-        Outcome::Granted(_) => claim.wait_for_guard(),
-        Outcome::NoSource => bail!("{name} is under HA, and its source does not hold its lock"),
-        _ => {
-            bail!("{name} is under HA, and runs already: {}", locks::holders(site, &lock_of(name)))
-        }
+    let Some(workload) = site.table()?.workloads.remove(name).filter(|it| it.is_domain) else {
+        return Ok(None);
     };
-    outcome.inspect_err(|_| drop(claim.ticket.note(Fact::Ended)))
+    let stored: Definition = site.read(name)?;
+    if domain.has_uuid(&stored.uuid()) {
+        return view::ensure_no_copy(site).map(|()| Some(workload));
+    }
+    let images: Vec<_> = Xml::parse(&stored.xml)?.disks().into_values().flatten().collect();
+    ensure!(
+        xml.disks().values().all(|chain| !images.contains(&chain[0])),
+        "{name} has a disk of the workload {name}, but not its UUID; undefine it here, and run \
+         `lunfs ha start {name}`"
+    );
+    Ok(None)
+}
+
+impl Start<'_> {
+    fn prepare(&self, is_incoming: bool) -> Result<()> {
+        let (site, name) = (self.site, &self.domain.name);
+        let mut held = tickets(site, self.domain)?;
+        held.retain(|ticket| ticket.is(Fact::Held));
+        let is_unused = |it: &&Ticket| {
+            ![Fact::Attached, Fact::Ended, Fact::Lost].iter().any(|fact| it.is(*fact))
+        };
+        // The agent has taken the lock for this start.
+        if let Some(ticket) = held.iter().find(is_unused) {
+            return locks::wait_for_guard(site, ticket).and_then(|()| self.admit());
+        }
+        ensure!(held.is_empty() || !self.domain.is_running(), "{name} runs on this machine");
+        // Its QEMU has ended, but the guard keeps the lock.
+        let last = held.iter().find(|it| !it.is(Fact::Ended) && !it.is(Fact::Lost));
+        let is_revert = last.is_some_and(|it| it.is(Fact::Reverting));
+        for ticket in held.iter().filter(|it| last.is_none_or(|last| last.id != it.id)) {
+            guard::remove_entry(ticket).map(|()| ticket.remove())?;
+        }
+        ensure!(
+            is_incoming || self.workload.wanted == Wanted::Started,
+            "{name} is under HA, and is to be stopped; start it with `lunfs ha start {name}`"
+        );
+        let claim = self.take_lock(last, is_incoming)?;
+        let started = || {
+            if is_revert {
+                claim.ticket.note(Fact::Reverting)?;
+            }
+            last.map(|it| it.note(Fact::Ended).and(it.note(Fact::Released))).transpose().ok();
+            claim.wait_for_guard()?;
+            match (is_incoming, is_revert) {
+                (true, _) => merge::forget(self.domain).map(|()| snapshots::forget(self.domain)),
+                (_, true) => Ok(()),
+                _ => self.admit(),
+            }
+        };
+        started().inspect_err(|_| drop(claim.ticket.note(Fact::Ended)))
+    }
+
+    /// In place of the ticket of the last QEMU, if that is given.
+    fn take_lock(&self, last: Option<&Ticket>, is_incoming: bool) -> Result<Claim<'_>> {
+        let name = &self.domain.name;
+        let mode = if is_incoming { Mode::Joining } else { Mode::Exclusive };
+        let mut claim = claim(self.site, self.domain, self.workload, mode)?;
+        claim.follow(last);
+        match claim.ask_through_hold_off()? {
+            Outcome::Granted(_) => Ok(claim),
+            Outcome::NoSource => bail!("{name} is under HA, and its source does not hold its lock"),
+            _ => {
+                let holders = locks::holders(self.site, &lock_of(name));
+                bail!("{name} is under HA, and runs already: {holders}")
+            }
+        }
+    }
+
+    /// Fails unless this is the stored definition, with its volumes. The lock is held.
+    fn admit(&self) -> Result<()> {
+        let (name, stored) = (&self.domain.name, merge::update_idle(self.site, self.domain)?);
+        let mut needs = self.site.catalog()?.needs.remove(name).unwrap_or_default();
+        needs.local.clear();
+        let obstacle = || Volumes::default().obstacle(None, &needs).map(|it| it.text);
+        if let Some(why) = refusal(name, &stored, &needs).or_else(obstacle) {
+            bail!("{name} is under HA, and {why}");
+        }
+        merge::admit(self.domain, &stored, self.xml)
+    }
+}
+
+/// Stores the last definition, and then lets the guard release the lock.
+fn release(site: &Site, ticket: &Ticket, call: &Call<'_>) -> Result<()> {
+    let Some(domain) = ticket.order.domain() else { return Ok(()) };
+    let (has_run, was_reverting) = (ticket.is(Fact::Attached), ticket.is(Fact::Reverting));
+    if ticket.is(Fact::Released) || ticket.is(Fact::Ended) || domain.is_running() {
+        return Ok(());
+    }
+    if call.reason == REVERT && ticket.is(Fact::Held) {
+        ticket
+            .note(Fact::Attached)
+            .and(ticket.note(Fact::Reverting))
+            .and(ticket.note(Fact::Released))?;
+        let (live, doubt) = (Some(call.xml), Some("a revert to a snapshot".into()));
+        let seen = Seen { ticket: Some(ticket), live, is_running: false, doubt };
+        return merge::update(site, &domain, &seen).map(drop);
+    }
+    ticket.note(Fact::Released)?;
+    let stored = match call.reason {
+        // The images of a failed revert are those of the snapshot.
+        "failed" if was_reverting => merge::update_ended(site, &domain, ticket, None),
+        "failed" | "migrated" => Ok(()),
+        _ if has_run => merge::update_ended(site, &domain, ticket, Some(call.xml)),
+        _ => Ok(()),
+    };
+    // Without a reason, a revert may follow: the guard waits for a moment.
+    if call.reason != "-" || !has_run {
+        ticket.note(Fact::Ended)?;
+    }
+    stored
 }

@@ -2,9 +2,9 @@
 //! `lunfs_core::ha`.
 //!
 //! ```text
-//!  lunfs lock, agent, libvirt's hook --record--> .lunfs on the volume <--regain, release--.
+//!  lunfs lock, agent, libvirt's hook --record--> .lunfs on the volume <--regain, release,--.
 //!                 `--ticket--> /run/lunfs/guard --> guard --freeze, thaw, kill--> workload |
-//!                                                    ^ `----------------------------------'
+//!                                                    ^ `------- definitions, roster -------'
 //!                                                    `--lease-- daemon
 //! ```
 //!
@@ -12,13 +12,16 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `store`, `cgroup`, `process`, `virsh` | records on the volume; workloads; libvirt's client |
-//! | `definition` | the storage in a domain's XML |
+//! | `store`, `process`, `definition` | records on the volume; processes; a domain's XML |
+//! | `cgroup`, `virsh` | the processes of a command; libvirt's client and files |
 //! | `site`, `ticket` | a mount point and its daemon; an order to the guard |
-//! | `guard` | the process that freezes and kills |
+//! | `table`, `reaper` | the stored state of HA; the parent of a guarded command |
+//! | `storage` | the volumes, files and devices that a workload needs |
+//! | `merge`, `snapshots` | keep the stored definition and snapshots of a domain current |
+//! | `guard` | the process that freezes, kills and observes |
 //! | `locks` | taking and releasing a named lock |
-//! | `table` | the stored state of HA |
-//! | `view`, `domains` | what that state means; libvirt's hook and definitions |
+//! | `view`, `markers` | reading the state of HA; what libvirt's hook knows of it |
+//! | `domains` | libvirt's hook |
 //! | `agent` | starts, stops and moves the workloads of one machine |
 
 #![forbid(unsafe_code)]
@@ -29,8 +32,13 @@ pub mod definition;
 pub mod domains;
 pub mod guard;
 pub mod locks;
+pub mod markers;
+pub mod merge;
 mod process;
+pub mod reaper;
 pub mod site;
+pub mod snapshots;
+pub mod storage;
 pub mod store;
 pub mod table;
 pub mod ticket;

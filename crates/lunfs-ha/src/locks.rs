@@ -3,14 +3,15 @@
 //! The order is ticket, record, guard, workload. A crash of the caller at any step leaves a ticket
 //! without an owner, which the guard removes from the record once it has no workload.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use lunfs_core::ha::MountId;
-use lunfs_core::ha::lock::{Entry, Mode, Outcome, Presence, Record, hold_off};
+use lunfs_core::ha::lock::{Entry, Mode, Outcome, Presence, RESTART_MAX, Record, hold_off};
+use lunfs_core::ha::view::Lock;
 use lunfs_host::boottime;
 use lunfs_host::sys::text::encode;
 use serde::{Deserialize, Serialize};
@@ -22,6 +23,8 @@ use crate::ticket::{Fact, Order, Target, Ticket};
 
 /// Interval at which a waiter reads the record.
 pub const POLL: Duration = Duration::from_millis(200);
+/// How long a guard may take to regain its locks under a new daemon.
+const REGAIN_MAX: Duration = Duration::from_secs(10);
 
 /// A request for a lock.
 pub struct Request {
@@ -33,6 +36,18 @@ pub struct Request {
     pub delay: Duration,
     /// Keep a place in the queue.
     pub queues: bool,
+    /// The UUID of a domain.
+    pub uuid: String,
+    /// The encoded mount points of further volumes that the guard is to watch.
+    pub volumes: BTreeSet<String>,
+}
+
+impl Request {
+    /// For an exclusive lock, without a wait.
+    pub fn new(name: String) -> Request {
+        let (mode, delay, queues, uuid, volumes) = Default::default();
+        Request { name, mode, delay, queues, uuid, volumes }
+    }
 }
 
 /// A request with its ticket. Dropping it leaves the lock to the guard, which releases it when the
@@ -42,6 +57,8 @@ pub struct Claim<'s> {
     request: Request,
     /// The order to the guard.
     pub ticket: Ticket,
+    /// The entry that it replaces.
+    predecessor: Option<u64>,
     watchdog: Duration,
     _owner: File,
 }
@@ -87,11 +104,44 @@ fn ask(
     record.acquire(entry, queues, &|mount| of.get(&mount).copied().unwrap_or(Presence::Mounted))
 }
 
-/// What an exclusive request would get, without a change of the record.
-pub fn peek(site: &Site, name: &str) -> Result<Outcome> {
+/// Reads a lock.
+pub fn peek(site: &Site, name: &str) -> Result<Lock> {
     let mut record: Record = site.read(name)?;
     let known = presences(site, &record)?;
-    Ok(ask(&mut record, &Entry::default(), false, &known))
+    let mounted = record.holders.iter().filter(|it| known[&it.mount] == Presence::Mounted);
+    let holders = mounted.map(|it| (it.mount, it.host.clone())).collect();
+    let is_free = matches!(ask(&mut record, &Entry::default(), false, &known), Outcome::Granted(_));
+    Ok(Lock { holders, is_free })
+}
+
+/// Creates the record of a lock, so that taking it needs no free space.
+pub fn reserve(site: &Site, name: &str) -> Result<()> {
+    site.shelf::<Record>()?.update(name, |_| Ok(()))
+}
+
+/// Lets the locks that are held on a mount outlast a restart of its daemon, or ends that.
+pub fn allow_restart(site: &Site, is_allowed: bool) -> Result<()> {
+    let mut tickets = Ticket::all_of(&site.point)?;
+    let began = boottime();
+    loop {
+        tickets.retain(|it| it.is(Fact::Held) && !it.is(Fact::Lost));
+        if tickets.is_empty() || boottime().since(began) > REGAIN_MAX {
+            return Ok(());
+        }
+        let (lease, watchdog) = (site.lease()?, guard::ensure(site.launch)?);
+        let extra = if is_allowed { RESTART_MAX } else { Duration::ZERO };
+        for ticket in std::mem::take(&mut tickets) {
+            let [length, delay] =
+                [lease.length_ms, ticket.order.delay_ms].map(Duration::from_millis);
+            let (mount, wanted) = (mount_of(&lease), hold_off(length, delay, watchdog) + extra);
+            let change = |record: &mut Record| Ok(record.set_hold_off(ticket.id, mount, wanted));
+            // After a restart, the guard may not have written the new mount into the entry yet.
+            if !site.shelf()?.update(&ticket.order.lock, change)? {
+                tickets.push(ticket);
+            }
+        }
+        sleep(if tickets.is_empty() { Duration::ZERO } else { POLL });
+    }
 }
 
 /// The locks that have holders or waiters, and the presence of their mounts.
@@ -142,17 +192,25 @@ impl<'s> Claim<'s> {
         let id = u64::from_le_bytes(lunfs_host::random_bytes());
         let (point, volume, target) = (encode(&site.point), site.lease()?.volume, target(id)?);
         let (lock, delay_ms) = (request.name.clone(), request.delay.as_millis().try_into()?);
-        let (ticket, _owner) = Ticket::file(id, Order { point, volume, lock, delay_ms, target })?;
+        let (uuid, volumes) = (request.uuid.clone(), request.volumes.clone());
+        let order = Order { point, volume, lock, delay_ms, target, uuid, volumes };
+        let (ticket, _owner) = Ticket::file(id, order)?;
         if let Target::Cgroup(cgroup) = &ticket.order.target {
             cgroup.create_frozen().inspect_err(|_| ticket.remove())?;
         }
         let watchdog = guard::ensure(site.launch)?;
-        Ok(Claim { site, request, ticket, watchdog, _owner })
+        Ok(Claim { site, request, ticket, predecessor: None, watchdog, _owner })
+    }
+
+    /// Makes it take the place of a holder whose workload has ended, in one change of the record.
+    pub(crate) fn follow(&mut self, predecessor: Option<&Ticket>) {
+        self.predecessor = predecessor.map(|ticket| ticket.id);
     }
 
     /// Asks once. The record is locked only if the request changes it.
     pub fn ask(&self) -> Result<Outcome> {
-        let (lease, Request { name, mode, delay, queues }) = (self.site.lease()?, &self.request);
+        let (lease, Request { name, mode, delay, queues, .. }) =
+            (self.site.lease()?, &self.request);
         let hold_off = hold_off(Duration::from_millis(lease.length_ms), *delay, self.watchdog);
         let entry = Entry {
             id: self.ticket.id,
@@ -166,9 +224,13 @@ impl<'s> Claim<'s> {
         let shelf = self.site.shelf::<Record>()?;
         let seen = shelf.read(name)?;
         let (known, mut trial) = (presences(self.site, &seen)?, seen.clone());
-        let mut outcome = ask(&mut trial, &entry, *queues, &known);
+        let ask = |record: &mut Record| {
+            self.predecessor.inspect(|id| record.release(*id));
+            ask(record, &entry, *queues, &known)
+        };
+        let mut outcome = ask(&mut trial);
         if trial != seen || matches!(outcome, Outcome::Granted(_)) {
-            outcome = shelf.update(name, |record| Ok(ask(record, &entry, *queues, &known)))?;
+            outcome = shelf.update(name, |record| Ok(ask(record)))?;
         }
         if let Outcome::Granted(_) = outcome {
             // The record is durable first: a crash of the daemon must not take the token back.

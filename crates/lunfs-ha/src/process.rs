@@ -1,9 +1,10 @@
-//! A QEMU that another manager has started, and whose cgroup belongs to that manager.
+//! A process that no cgroup of ours contains: a QEMU, or one that has left its command's cgroup.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -15,15 +16,72 @@ pub struct Process {
     handle: OwnedFd,
 }
 
+/// The children of all processes. It reads no file that may block.
+pub struct Families(BTreeMap<u32, Vec<u32>>);
+
+impl Families {
+    pub fn scan() -> Families {
+        let mut children: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for pid in lunfs_host::processes() {
+            children.entry(lunfs_host::parent_of(pid).unwrap_or(0)).or_default().push(pid);
+        }
+        Families(children)
+    }
+
+    /// The descendants of `members` that are none themselves, parents first.
+    pub fn strays(&self, members: &[u32]) -> Vec<Process> {
+        let (mut all, mut next) = (members.to_vec(), 0);
+        while let Some(parent) = all.get(next) {
+            let children = self.0.get(parent).into_iter().flatten();
+            all.extend(Vec::from_iter(children.filter(|child| !all.contains(child))));
+            next += 1;
+        }
+        // Its ID may have been reused since the scan.
+        let is_kin = |pid: &&u32| lunfs_host::parent_of(**pid).is_some_and(|it| all.contains(&it));
+        all[members.len()..].iter().filter(is_kin).filter_map(|pid| Process::open(*pid)).collect()
+    }
+}
+
 impl Process {
+    /// The process with this ID, unless it has exited.
+    pub fn open(pid: u32) -> Option<Process> {
+        let pid = Pid::from_raw(pid.try_into().ok()?)?;
+        let process = Process { pid, handle: pidfd_open(pid, PidfdFlags::empty()).ok()? };
+        (!process.has_exited()).then_some(process)
+    }
+
     /// The process of a PID file. It must have an argument that starts with `argument`, since the
     /// file may be stale.
     pub fn of_file(file: &Path, argument: &str) -> Option<Process> {
-        let pid = Pid::from_raw(fs::read_to_string(file).ok()?.trim().parse().ok()?)?;
-        let process = Process { pid, handle: pidfd_open(pid, PidfdFlags::empty()).ok()? };
-        let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-        let is_meant = line.split(|byte| *byte == 0).any(|it| it.starts_with(argument.as_bytes()));
+        let process = Process::open(fs::read_to_string(file).ok()?.trim().parse().ok()?)?;
+        let is_meant = process.arguments().iter().any(|it| it.starts_with(argument));
         (is_meant && !process.has_exited()).then_some(process)
+    }
+
+    fn arguments(&self) -> Vec<String> {
+        let line = fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
+        String::from_utf8_lossy(&line).split('\0').map(Into::into).collect()
+    }
+
+    /// The value of an option on its command line.
+    pub fn argument_after(&self, option: &str) -> Option<String> {
+        self.arguments().into_iter().skip_while(|it| it != option).nth(1)
+    }
+
+    /// Its ID.
+    pub fn id(&self) -> Pid {
+        self.pid
+    }
+
+    /// Whether a signal has stopped it.
+    pub fn is_stopped(&self) -> bool {
+        lunfs_host::status_field(self.pid, "State:").is_some_and(|it| it.starts_with('T'))
+    }
+
+    /// Its descriptors in `/proc`, each with the path of its file. No file is accessed.
+    pub fn open_files(&self) -> impl Iterator<Item = (PathBuf, PathBuf)> {
+        let open = fs::read_dir(format!("/proc/{}/fd", self.pid)).into_iter().flatten().flatten();
+        open.filter_map(|entry| Some((entry.path(), fs::read_link(entry.path()).ok()?)))
     }
 
     /// Whether all its threads have ended.
@@ -32,11 +90,9 @@ impl Process {
         poll(&mut polled, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
     }
 
-    /// Whether it has a file open below one of these directories. No file is accessed.
+    /// Whether it has a file open below one of these directories.
     pub fn uses(&self, dirs: &[&Path]) -> bool {
-        let open = fs::read_dir(format!("/proc/{}/fd", self.pid)).into_iter().flatten().flatten();
-        let mut targets = open.filter_map(|entry| fs::read_link(entry.path()).ok());
-        targets.any(|target| dirs.iter().any(|dir| target.starts_with(dir)))
+        self.open_files().any(|(_, file)| dirs.iter().any(|dir| file.starts_with(dir)))
     }
 
     /// Sends a signal, unless it has exited.

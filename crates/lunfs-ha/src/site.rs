@@ -7,11 +7,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use lunfs_api::ha::Lease;
+use lunfs_api::ha::{Hold, Lease};
 use lunfs_api::{Call, ErrorKind, request};
 use lunfs_core::env::Instant;
 use lunfs_core::ha::MountId;
 use lunfs_core::ha::lock::Presence;
+use lunfs_host::daemon::cause;
 use lunfs_host::{Mount, boottime, control};
 
 use crate::store::{Shelf, Stored};
@@ -31,6 +32,38 @@ pub struct Site {
     departed: Mutex<BTreeMap<MountId, Instant>>,
     /// The identity of the volume that they have left.
     volume: Mutex<String>,
+}
+
+/// The state of a mount point.
+pub(crate) enum Answer {
+    /// A daemon runs, with a lease until then.
+    Lease(Lease, Instant),
+    /// It is slow or stopped.
+    Silent,
+    /// It has died.
+    Dead,
+    /// It has fenced itself, or found that it was fenced.
+    Fenced,
+    Unmounted,
+}
+
+/// Asks the daemon of a mount point for its lease, which that has in memory.
+pub(crate) fn ask(point: &Path, holds: Option<Vec<Hold>>, timeout: Duration) -> Answer {
+    let Ok(mount) = mount_at(point) else { return Answer::Unmounted };
+    let sent = boottime();
+    match control::poll(&mount, request::Lease { holds }, timeout) {
+        Ok(lease) if lease.is_fenced => Answer::Fenced,
+        // A lease that has ended must not restart a delay.
+        Ok(lease) if lease.left_ms == 0 => Answer::Lease(lease, Instant(0)),
+        Ok(lease) => {
+            let until = sent + Duration::from_millis(lease.left_ms);
+            Answer::Lease(lease, until)
+        }
+        // A daemon with too many clients lives.
+        Err(error) if error.is_timeout() || error.is_reply(&ErrorKind::Failed) => Answer::Silent,
+        Err(_) if cause::is_fenced(&mount) => Answer::Fenced,
+        Err(_) => Answer::Dead,
+    }
 }
 
 /// Locks a mutex whose value stays valid after a panic.
@@ -55,6 +88,11 @@ impl Site {
         Site { point, launch, departed: Mutex::default(), volume: Mutex::default() }
     }
 
+    /// A site for a caller that takes no lock.
+    pub fn for_records(point: PathBuf) -> Site {
+        Site::new(point, || Err(io::ErrorKind::Unsupported.into()))
+    }
+
     /// The records of one type, if there are any.
     pub fn find<T: Stored>(&self) -> Result<Option<Shelf<T>>> {
         Shelf::find(&mount_at(&self.point)?)
@@ -68,6 +106,15 @@ impl Site {
     /// Reads a record without its lock.
     pub fn read<T: Stored>(&self, name: &str) -> Result<T> {
         self.find()?.map_or_else(|| Ok(T::default()), |shelf| shelf.read(name))
+    }
+
+    /// Replaces a record that has one writer, also if it is damaged.
+    pub fn replace<T: Stored>(&self, name: &str, value: T) -> Result<()> {
+        let shelf = self.shelf::<T>()?;
+        if shelf.read(name).is_err() {
+            shelf.remove(name)?;
+        }
+        shelf.update(name, |stored| Ok(std::mem::replace(stored, value))).map(drop)
     }
 
     /// Sends a request to the current daemon.

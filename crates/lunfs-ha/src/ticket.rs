@@ -5,19 +5,23 @@
 //!
 //! ```text
 //!  filed --owner: in the record--> Held --guard: verified--> Running --guard--> Attached, Lost
+//!    |            libvirt's hook: Released --> Ended, or Reverting until the next ticket has it
 //!    `-------- the owner and the workload are gone: the guard releases and removes it
 //! ```
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 use lunfs_host::sys::text::{decode, encode};
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Cgroup;
+use crate::virsh::{self, Domain};
 
 /// The directory of the guard.
 pub(crate) const DIRECTORY: &str = "/run/lunfs/guard";
@@ -47,6 +51,12 @@ pub struct Order {
     pub delay_ms: u64,
     /// The workload.
     pub target: Target,
+    /// The UUID of a domain; empty in the tickets of 0.4.0.
+    #[serde(default)]
+    pub uuid: String,
+    /// The encoded mount points of further volumes that it needs.
+    #[serde(default)]
+    pub volumes: BTreeSet<String>,
 }
 
 /// A fact about a ticket.
@@ -58,6 +68,10 @@ pub enum Fact {
     Running,
     /// The guard has found the domain's QEMU.
     Attached,
+    /// libvirt has released that QEMU, and its hook stores the last definition.
+    Released,
+    /// libvirt reverts the domain to a snapshot. The guard removes this one afterwards.
+    Reverting,
     /// No QEMU will follow.
     Ended,
     /// The guard kills its workload.
@@ -86,6 +100,12 @@ impl Order {
     /// The mount point.
     pub fn point(&self) -> PathBuf {
         decode(&self.point).into()
+    }
+
+    /// The workload, if it is a domain.
+    pub fn domain(&self) -> Option<Domain> {
+        let Target::Domain(name) = &self.target else { return None };
+        Some(Domain { name: name.clone(), uuid: self.uuid.clone() })
     }
 }
 
@@ -122,7 +142,7 @@ impl Ticket {
     }
 
     /// The tickets of a mount point.
-    pub(crate) fn all_of(point: &Path) -> Result<Vec<Ticket>> {
+    pub fn all_of(point: &Path) -> Result<Vec<Ticket>> {
         let (all, point) = (Ticket::ids()?.into_iter().filter_map(Ticket::read), encode(point));
         Ok(all.filter(|ticket| ticket.order.point == point).collect())
     }
@@ -135,6 +155,21 @@ impl Ticket {
     /// Notes a fact.
     pub(crate) fn note(&self, fact: Fact) -> io::Result<()> {
         File::create(self.path(fact)).map(drop)
+    }
+
+    /// When a fact was noted.
+    pub(crate) fn noted(&self, fact: Fact) -> Option<SystemTime> {
+        virsh::modified(self.path(fact))
+    }
+
+    /// Takes a fact back.
+    pub(crate) fn retract(&self, fact: Fact) {
+        drop(fs::remove_file(self.path(fact)));
+    }
+
+    /// A further file that ends with it.
+    pub(crate) fn attachment(&self, name: &str) -> PathBuf {
+        dir_of(self.id).join(name)
     }
 
     /// Whether its owner still runs. An error counts as that.
@@ -156,6 +191,6 @@ impl Ticket {
     }
 
     fn path(&self, fact: Fact) -> PathBuf {
-        dir_of(self.id).join(format!("{fact:?}").to_lowercase())
+        self.attachment(&format!("{fact:?}").to_lowercase())
     }
 }

@@ -1,29 +1,44 @@
-//! Calls libvirt's client, and knows where libvirt keeps a domain.
+//! Calls libvirt's client, and reads the files in which libvirt keeps a domain. Those tell the truth
+//! also while libvirt is down, hangs, or runs a hook, which must not call it.
 
-use std::io::Write as _;
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
 
-/// The PID files of running domains.
-pub const RUNNING: &str = "/run/libvirt/qemu";
-/// The definitions.
-pub const DEFINED: &str = "/etc/libvirt/qemu";
-/// Limits of a call, as timeout(1) takes them.
-const LIMIT: &str = "5m";
-const MIGRATION_LIMIT: &str = "6h";
+use crate::definition::Xml;
+use crate::process::Process;
 
-/// The PID file of a domain's QEMU, and the start of an argument that this has.
-pub fn qemu_of(name: &str) -> (PathBuf, String) {
-    (PathBuf::from(format!("{RUNNING}/{name}.pid")), format!("guest={name},"))
+/// The PID files and the states of running domains.
+pub const RUNNING: &str = "/run/libvirt/qemu";
+/// The configs.
+pub const DEFINED: &str = "/etc/libvirt/qemu";
+/// A directory for each domain, with a file for each snapshot.
+const SNAPSHOTS: &str = "/var/lib/libvirt/qemu/snapshot";
+const POOLS: [&str; 2] = ["/run/libvirt/storage", "/etc/libvirt/storage"];
+
+/// A domain of this machine's libvirt.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Domain {
+    /// Its name, which another domain may have.
+    pub name: String,
+    /// Empty if it is unknown: the name then decides.
+    pub uuid: String,
 }
 
 /// Runs virsh with `input` on its stdin, and returns its output.
 pub fn run(arguments: &[&str], input: &str) -> Result<String> {
+    let limit = match arguments[0] {
+        "migrate" => "6h",
+        "hostname" => "10s",
+        _ => "5m",
+    };
     let mut virsh = Command::new("timeout");
-    virsh.arg(if arguments[0] == "migrate" { MIGRATION_LIMIT } else { LIMIT });
-    virsh.args(["virsh", "--quiet", "--connect", "qemu:///system"]).args(arguments);
+    virsh.args([limit, "virsh", "--quiet", "--connect", "qemu:///system"]).args(arguments);
     virsh.env("LC_ALL", "C").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = virsh.spawn().context("cannot run virsh")?;
     // If it does not read, its message says why.
@@ -33,4 +48,95 @@ pub fn run(arguments: &[&str], input: &str) -> Result<String> {
     let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
     ensure!(output.status.success(), "virsh {} failed ({}): {said}", arguments[0], output.status);
     String::from_utf8(output.stdout).context("virsh printed no text")
+}
+
+/// The names of the files in a directory that end with `suffix`, without it.
+pub(crate) fn names_in(dir: impl AsRef<Path>, suffix: &str) -> BTreeSet<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.filter_map(|it| Some(it.file_name().to_str()?.strip_suffix(suffix)?.into())).collect()
+}
+
+/// When a file was last changed, if it exists.
+pub(crate) fn modified(path: impl AsRef<Path>) -> Option<SystemTime> {
+    fs::metadata(path).and_then(|it| it.modified()).ok()
+}
+
+/// The text of a file, if it exists.
+pub(crate) fn read(path: &Path) -> Result<Option<String>> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        text => text.map(Some).with_context(|| format!("cannot read {}", path.display())),
+    }
+}
+
+/// Whether a daemon of libvirt has its driver for QEMU, even if it does not answer.
+pub(crate) fn has_daemon() -> bool {
+    Process::of_file(&Path::new(RUNNING).join("driver.pid"), "").is_some()
+}
+
+/// The names of the domains that libvirt runs.
+pub(crate) fn running() -> BTreeSet<String> {
+    &names_in(RUNNING, ".pid") & &names_in(RUNNING, ".xml")
+}
+
+/// The definition of a storage pool.
+pub(crate) fn pool(name: &str) -> Option<String> {
+    POOLS.iter().find_map(|dir| fs::read_to_string(format!("{dir}/{name}.xml")).ok())
+}
+
+impl Domain {
+    /// The domain that has this name here, if libvirt has a file of it.
+    pub fn named(name: &str) -> Domain {
+        let any = Domain { name: name.into(), uuid: String::new() };
+        let text = [any.status(), any.config()].into_iter().find_map(|it| it.ok().flatten());
+        let uuid = text.and_then(|text| Xml::parse(&text).ok().map(|xml| xml.uuid()));
+        Domain { uuid: uuid.unwrap_or_default(), ..any }
+    }
+
+    /// Whether a UUID may be its own.
+    pub fn has_uuid(&self, uuid: &str) -> bool {
+        self.uuid.is_empty() || uuid.is_empty() || self.uuid == uuid
+    }
+
+    /// Runs a command of virsh on it. That takes a name such as `1` for the number of another one.
+    pub fn run(&self, command: &str, options: &[&str], input: &str) -> Result<String> {
+        let id = if self.uuid.is_empty() { &self.name } else { &self.uuid };
+        run(&[&[command, "--domain", id], options].concat(), input)
+    }
+
+    pub(crate) fn qemu(&self) -> Option<Process> {
+        let qemu = Process::of_file(&self.file(RUNNING, "pid"), &format!("guest={},", self.name))?;
+        self.has_uuid(&qemu.argument_after("-uuid").unwrap_or_default()).then_some(qemu)
+    }
+
+    /// Whether its QEMU runs on this machine.
+    pub fn is_running(&self) -> bool {
+        self.qemu().is_some()
+    }
+
+    pub(crate) fn file(&self, dir: &str, extension: &str) -> PathBuf {
+        format!("{dir}/{}.{extension}", self.name).into()
+    }
+
+    /// The directory of its snapshots.
+    pub fn snapshots(&self) -> PathBuf {
+        Path::new(SNAPSHOTS).join(&self.name)
+    }
+
+    /// Its definition for the next start, without libvirt's comment.
+    pub(crate) fn config(&self) -> Result<Option<String>> {
+        self.read_own(DEFINED)
+    }
+
+    /// Its state and live definition.
+    pub fn status(&self) -> Result<Option<String>> {
+        self.read_own(RUNNING)
+    }
+
+    fn read_own(&self, dir: &str) -> Result<Option<String>> {
+        let path = self.file(dir, "xml");
+        let Some(text) = read(&path)? else { return Ok(None) };
+        let xml = Xml::parse(&text).with_context(|| format!("cannot read {}", path.display()))?;
+        Ok(self.has_uuid(&xml.uuid()).then(|| xml.without_comment().to_owned() + "\n"))
+    }
 }

@@ -17,12 +17,14 @@
 //! | `story` | the events behind a finding |
 //! | `script` | scripted runs for tests |
 //! | `enumerate` | exhaustive crash testing of single operations |
+//! | `failover` | HA agents and libvirt, without a LUN |
 #![forbid(unsafe_code)]
 
 pub mod checkers;
 pub mod clock;
 pub mod enumerate;
 pub mod executor;
+pub mod failover;
 pub mod fence;
 pub mod finding;
 pub mod growth;

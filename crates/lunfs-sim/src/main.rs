@@ -3,6 +3,7 @@
 //! Each subcommand has a file of its own.
 
 mod explain;
+mod ha;
 mod swarm;
 
 use std::process::ExitCode;
@@ -26,6 +27,8 @@ enum Command {
     Explain(explain::Arguments),
     /// Crashes every operation at every write, and its recovery, too.
     Enumerate(enumerate::command::Options),
+    /// Runs HA agents with a libvirt that is slow, fails, and is used by hand.
+    Ha(ha::Arguments),
 }
 
 fn main() -> ExitCode {
@@ -34,6 +37,7 @@ fn main() -> ExitCode {
         Some(Command::Explain(arguments)) => explain::run(&arguments),
         Some(Command::Enumerate(options)) if enumerate::command::run(&options) => ExitCode::SUCCESS,
         Some(Command::Enumerate(_)) => ExitCode::FAILURE,
+        Some(Command::Ha(arguments)) => ha::run(&arguments),
         None => swarm::run(&arguments.swarm),
     }
 }

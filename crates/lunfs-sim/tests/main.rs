@@ -11,4 +11,5 @@ mod a_volume_with_only_dead_hosts_mounts;
 mod each_operation_costs_few_requests;
 mod extending_a_file_exposes_only_zeroes;
 mod fsynced_data_survives_a_power_loss;
+mod ha_runs_the_right_definition_once;
 mod nightly_snapshots_give_their_space_back;

@@ -5,27 +5,43 @@
 
 use std::fs;
 use std::process::{Child, Stdio};
+use std::time::Duration;
 
-use lunfs_harness::{Fixture, problems, run_ok, wait_until};
+use lunfs_harness::{Fixture, Mount, problems, run_ok, wait_until};
 use lunfs_needs::test_needs;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::lines::{ok, refused};
+use crate::lines::{ok, refused, shell};
 use crate::named_locks::{STAND_IN, tokens, wait_for_token};
 
 /// An agent, killed on drop.
 pub struct Agent(Child);
 
 impl Agent {
-    pub fn start(fixture: &Fixture, host: &str) -> Agent {
+    fn spawn(fixture: &Fixture, host: &str) -> Agent {
         let mut agent = fixture.command(&["ha", "agent", "--volume", host]);
-        let agent = Agent(agent.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+        Agent(agent.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+    }
+
+    pub fn start(fixture: &Fixture, host: &str) -> Agent {
+        Agent::start_with(fixture, host, "active")
+    }
+
+    /// Waits until its machine has this state.
+    fn start_with(fixture: &Fixture, host: &str, state: &str) -> Agent {
+        let agent = Agent::spawn(fixture, host);
         wait_until("its report", || {
             let mut machines = status(fixture, host)["machines"].take();
             let machines = machines.as_array_mut().unwrap();
-            machines.iter().any(|it| it["host"] == host && it["state"] == "active")
+            machines.iter().any(|it| it["host"] == host && it["state"] == state)
         });
         agent
+    }
+
+    fn stop(mut self) {
+        kill_process(Pid::from_child(&self.0), Signal::TERM).unwrap();
+        assert!(self.0.wait().unwrap().success());
     }
 }
 
@@ -36,13 +52,13 @@ impl Drop for Agent {
     }
 }
 
-fn status(fixture: &Fixture, host: &str) -> Value {
+pub fn status(fixture: &Fixture, host: &str) -> Value {
     let output = fixture.lunfs(&["ha", "status", "--json", "--volume", host]);
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
 }
 
 #[track_caller]
-fn wait_for_state(fixture: &Fixture, seen_by: &str, state: &str, host: Option<&str>) {
+pub fn wait_for_state(fixture: &Fixture, seen_by: &str, state: &str, host: Option<&str>) {
     wait_until(state, || {
         let workload = &status(fixture, seen_by)["workloads"][0];
         workload["state"] == state && workload["host"].as_str() == host
@@ -50,8 +66,13 @@ fn wait_for_state(fixture: &Fixture, seen_by: &str, state: &str, host: Option<&s
 }
 
 fn add_stand_in(fixture: &Fixture) {
-    let dir = fixture.0.to_str().unwrap();
-    run_ok(fixture, &["ha", "add", "--volume", "a", "w", "--", "sh", "-c", STAND_IN, dir]);
+    add_stand_in_with(fixture, "w", "--priority 0");
+}
+
+fn add_stand_in_with(fixture: &Fixture, name: &str, options: &str) {
+    let words = ["ha", "add", "--volume", "a", name].into_iter().chain(options.split(' '));
+    let command = ["--", "sh", "-c", STAND_IN, fixture.0.to_str().unwrap()];
+    run_ok(fixture, &Vec::from_iter(words.chain(command)));
 }
 
 #[test_needs(fuse, cgroups)]
@@ -138,4 +159,156 @@ fn libvirt_starts_a_domain_only_with_its_lock_and_a_destination_joins_that() {
     ok(&fixture, &hook("release"));
     ok(&fixture, &format!("printf %s $PWD/a >/var/lib/lunfs/ha/vm; {}", hook("release")));
     wait_until("the release", || holders() == "0");
+}
+
+/// The command moves to another cgroup and outlives its parent, as with `su` and a daemon.
+const STRAY: &str = r#"own=$(findmnt -nt cgroup2 -o TARGET | head -n 1)/lunfs/session-$$
+mkdir -p $own; echo $own >"$0/cgroup"; echo 0 >$own/cgroup.procs; sh -c "$1" "$0" &"#;
+
+/// HA took such a command for ended, started it again, and stopped none of the copies.
+#[test_needs(fuse, cgroups)]
+fn a_command_that_leaves_its_cgroup_keeps_its_lock_and_is_frozen_and_stopped() {
+    let fixture = Fixture::new("stray");
+    let mut a = fixture.mount("a");
+    let _agent = Agent::start(&fixture, "a");
+    let dir = fixture.0.to_str().unwrap();
+    run_ok(&fixture, &["ha", "add", "w", "--", "sh", "-c", STRAY, dir, STAND_IN]);
+    wait_for_token(&fixture, 1);
+    let states =
+        || ok(&fixture, "for it in $(cat $(cat cgroup)/cgroup.procs); do ps -o s= $it || :; done");
+    a.kill();
+    wait_until("the freeze", || states().split_whitespace().any(|it| it == "T"));
+    drop(a);
+    let _a = fixture.mount("a");
+    wait_for_token(&fixture, 1);
+    assert_eq!(ok(&fixture, "lunfs ha stop --force w"), "w: stopped");
+    wait_until("its cgroup is empty", || {
+        ok(&fixture, "rmdir $(cat cgroup) && echo gone || :") == "gone"
+    });
+    assert!(tokens(&fixture).iter().all(|token| *token == 1));
+}
+
+#[test_needs(fuse, cgroups)]
+fn the_workloads_of_a_copy_stay_down_until_it_is_activated() {
+    let fixture = Fixture::new("copy");
+    let a = fixture.mount("a");
+    add_stand_in(&fixture);
+    fixture.unmount(a);
+    ok(&fixture, "lunfs resignature volume.img");
+    let _a = fixture.mount("a");
+    let _agent = Agent::spawn(&fixture, "a");
+    let has_agent = || {
+        ok(&fixture, "lunfs metrics a")
+            .lines()
+            .any(|it| it.starts_with("lunfs_ha_agent_up") && it.ends_with('1'))
+    };
+    wait_until("the agent", has_agent);
+    assert_eq!(problems(&fixture, "a"), ["ha_copy"]);
+    wait_for_state(&fixture, "a", "dormant", None);
+    refused(&fixture, "lunfs ha start w", "lunfs ha activate");
+    assert!(tokens(&fixture).is_empty());
+    ok(&fixture, "lunfs ha activate");
+    wait_for_token(&fixture, 1);
+    ok(&fixture, "lunfs ha stop w");
+}
+
+/// The report of a killed agent hid the end of its workload for 90 s, and without any agent
+/// `status` said that all was well.
+#[test_needs(fuse, cgroups)]
+fn a_workload_is_seen_and_restarted_without_the_agent_of_its_machine() {
+    let fixture = Fixture::new("no-agent");
+    let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
+    add_stand_in(&fixture);
+    wait_until("the problem", || problems(&fixture, "b") == ["ha_unplaced"]);
+    assert!(ok(&fixture, "lunfs metrics b").contains(r#"workload="w",cause="no_agent"} 1"#));
+    let first = Agent::start(&fixture, "a");
+    wait_for_state(&fixture, "b", "running", Some("a"));
+    first.stop();
+    refused(&fixture, "lunfs ha evacuate --volume b a --restart >&2", "its machine has no agent");
+    drop(Agent::start_with(&fixture, "a", "evacuated"));
+    ok(&fixture, "touch end");
+    wait_for_state(&fixture, "b", "unplaced", None);
+    ok(&fixture, "rm end");
+    let _second = Agent::start(&fixture, "b");
+    wait_for_state(&fixture, "a", "running", Some("b"));
+    ok(&fixture, "lunfs ha stop --volume b w");
+}
+
+#[test_needs(fuse, cgroups)]
+fn a_start_waits_for_a_second_volume_without_using_an_attempt_and_needs_no_free_space() {
+    let fixture = Fixture::new("needs");
+    let _a = fixture.mount("a");
+    let _agent = Agent::start(&fixture, "a");
+    ok(&fixture, "lunfs format --size 64M second.img");
+    let second = Mount::new(&fixture, "second.img", "second");
+    add_stand_in_with(&fixture, "w", "--stopped --attempts 1 --needs second");
+    second.unmount();
+    ok(
+        &fixture,
+        "for size in 16M 1M 64K 4K; do while fallocate -l $size a/f$((n += 1)); do :; done; done",
+    );
+    ok(&fixture, "lunfs ha start --no-wait w");
+    wait_until("the cause", || status(&fixture, "a")["workloads"][0]["cause"] == "no_volume");
+    ok(&fixture, "lunfs format --size 64M other.img");
+    let other = Mount::new(&fixture, "other.img", "second");
+    let error = || status(&fixture, "a")["workloads"][0]["error"].to_string();
+    wait_until("the other volume", || error().contains("is not the one"));
+    other.unmount();
+    let _second = Mount::new(&fixture, "second.img", "second");
+    wait_for_state(&fixture, "a", "running", Some("a"));
+    ok(&fixture, "lunfs ha stop --volume a w");
+}
+
+/// Other hosts took the lock 6 s after the old daemon had left, and the guard then killed.
+#[test_needs(fuse, cgroups)]
+fn a_slow_restart_keeps_its_locks_and_waits_for_an_open_record() {
+    let fixture = Fixture::new("restart");
+    let (a, _b) = (fixture.mount("a"), fixture.mount("b"));
+    let _agent = Agent::start(&fixture, "a");
+    add_stand_in(&fixture);
+    wait_for_state(&fixture, "a", "running", Some("a"));
+    // A command of HA waits with the table open, as an agent does on slow storage.
+    let busy = "flock b/.lunfs/ha/table sh -c 'touch held; sleep 3' & until [ -e held ]; do sleep 0.1; done
+        lunfs ha start --volume a --no-wait w >/dev/null 2>&1 & sleep 0.5; lunfs restart a";
+    kill_process(a.parent(), Signal::STOP).unwrap();
+    let mut restart = shell(&fixture, busy).stdout(Stdio::null()).spawn().unwrap();
+    wait_until("the gap", || ok(&fixture, "lunfs locks b").contains("expiring"));
+    // No event shows that the usual hold-off has passed.
+    std::thread::sleep(Duration::from_secs(7));
+    let _rival = Agent::start(&fixture, "b");
+    wait_for_state(&fixture, "b", "starting", None);
+    kill_process(a.parent(), Signal::CONT).unwrap();
+    assert!(restart.wait().unwrap().success());
+    wait_for_token(&fixture, 1);
+    assert_eq!(
+        ok(&fixture, "grep -aho 'hold_off_ms\":[0-9]*' a/.lunfs/locks/ha:w | head -n 1"),
+        "hold_off_ms\":6000"
+    );
+    ok(&fixture, "lunfs ha stop --volume b w");
+}
+
+#[test_needs(fuse, cgroups)]
+fn starts_and_evacuations_obey_rules_and_status_names_a_broken_one() {
+    let fixture = Fixture::new("rules");
+    let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
+    let _agents = ["a", "b"].map(|host| Agent::start(&fixture, host));
+    ["w", "x"].iter().for_each(|name| add_stand_in_with(&fixture, name, "--stopped"));
+    let ha = |line: &str| ok(&fixture, &format!("lunfs ha --volume a {line}"));
+    ha("rule add home w --on b");
+    ha("rule add pair w x --together");
+    refused(&fixture, "lunfs ha --volume a rule add split w x --apart", "both together and apart");
+    assert_eq!([ha("start w"), ha("start x")], ["w: running on host b", "x: running on host b"]);
+    let stays = ha("evacuate b --restart --dry-run || :");
+    assert!(
+        stays.contains("the rule home forbids") && stays.contains("the rule pair forbids"),
+        "{stays}"
+    );
+    assert!(ha("rule add pair w x --apart").contains("broken"));
+    assert!(ha("status || :").contains("the rule pair is broken by w on b, x on b"));
+    ha("stop x");
+    assert_eq!(ha("start x"), "x: running on host a");
+    for line in ["stop w", "stop x", "remove w"] {
+        ha(line);
+    }
+    assert!(!ha("rule list").contains("home"));
 }

@@ -148,3 +148,21 @@ fn the_hook_is_harmless_after_a_removal_or_a_downgrade() {
     define(&fixture, Path::new("/srv/other.raw"), "");
     ok(&fixture, &hook("prepare"));
 }
+
+/// libvirt could not create the overlay of a revert, and left the guest on the snapshot's image.
+#[test_needs(fuse, linux_6_9)]
+fn the_overlay_that_a_revert_names_after_an_export_is_created_on_the_volume() {
+    let fixture = Fixture::new("revert");
+    let _a = fixture.mount("a");
+    define(&fixture, &export_of(&fixture, "a/d.raw"), "");
+    let overlay = format!("{}.$(cat second)", export_of(&fixture, "a/d").display());
+    ok(
+        &fixture,
+        "lunfs disk create a/d.raw --size 1M; dir=/var/lib/libvirt/qemu/snapshot/-vm
+        mount -t tmpfs tmpfs /var/lib; mkdir -p $dir; date +%s >second
+        echo \"<domainsnapshot><disks><disk snapshot='external'/></disks>$(cat domain.xml)\\
+            </domainsnapshot>\" >$dir/s.xml",
+    );
+    ok(&fixture, &format!("{}; echo top >{overlay}; {}", hook("prepare"), hook("release")));
+    assert_eq!(ok(&fixture, "cat a/d.$(cat second)"), "top");
+}

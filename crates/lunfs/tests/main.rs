@@ -17,6 +17,7 @@ mod fullness;
 mod growth;
 mod guests;
 mod ha;
+mod ha_domains;
 mod hosts;
 mod idmapped;
 mod image_formats;

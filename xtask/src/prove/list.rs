@@ -446,6 +446,13 @@ pub const SCENARIOS: &[Scenario] = &[
         run: san::ha::run,
     },
     Scenario {
+        name: "san-watchdog",
+        about: "a hung guard resets its machine before its workload starts on the other",
+        plan: Plan::takes(4),
+        needs: SAN,
+        run: san::ha::watchdog,
+    },
+    Scenario {
         name: "san-offload",
         about: "LIO copies and zeroes disks by itself",
         plan: Plan::takes(5),
@@ -528,6 +535,13 @@ pub const SCENARIOS: &[Scenario] = &[
         plan: Plan::takes(6).rounds(ha::libvirt::KILLS),
         needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Guest],
         run: ha::libvirt::run,
+    },
+    Scenario {
+        name: "ha-habits",
+        about: "block jobs, snapshots and edits by hand outlast migrations and failovers",
+        plan: Plan::takes(5),
+        needs: MOUNTS,
+        run: ha::habits::run,
     },
     Scenario {
         name: "fuzz",

@@ -22,6 +22,8 @@ pub const ARRAY: &str = "array";
 const BOARD: &str = "q35";
 /// Has the CRC32 instruction and a source of entropy, but not AVX, whose emulation is slow.
 const CPU: &str = "Nehalem,+rdrand";
+/// It does nothing until a guard arms it. Its reset ends QEMU.
+const WATCHDOG: &str = "-device i6300esb";
 
 /// A guest, running or not.
 pub struct Guest<'a> {
@@ -37,7 +39,7 @@ impl<'a> Guest<'a> {
 
     /// Starts this guest as machine `number`.
     pub fn start_machine(&self, number: u8) -> Result<()> {
-        let mut devices = vec![format!("-uuid {}", product_uuid(number))];
+        let mut devices = vec![format!("-uuid {}", product_uuid(number)), WATCHDOG.into()];
         devices.push(self.agent_network(&[&self.name])?);
         for path in PATHS {
             let backend = if self.bed.layout == Layout::Own {

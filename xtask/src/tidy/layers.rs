@@ -104,12 +104,16 @@ const BACKUP: Layers = &[
 ];
 
 const HA: Layers = &[
-    &["store", "cgroup", "process", "virsh", "definition"],
+    &["store", "process", "definition"],
+    &["cgroup", "virsh"],
     &["site", "ticket"],
+    &["table", "reaper"],
+    &["storage"],
+    &["merge", "snapshots"],
     &["guard"],
     &["locks"],
-    &["table"],
-    &["view", "domains"],
+    &["view", "markers"],
+    &["domains"],
     &["agent"],
     &["lib"],
 ];

@@ -16,6 +16,10 @@ use super::MountId;
 /// The time between the end of a lease and the end of the hold-off, in which the guard must act.
 pub const MARGIN: Duration = Duration::from_secs(2);
 
+/// What `lunfs restart` adds to the hold-offs of its mount until the next daemon has them. A join
+/// may take 160 s.
+pub const RESTART_MAX: Duration = Duration::from_secs(180);
+
 /// The hold-off of a workload that may run for `delay` after its lease. `watchdog`: the time after
 /// which its machine is reset if the guard does not run.
 pub fn hold_off(lease: Duration, delay: Duration, watchdog: Duration) -> Duration {
@@ -155,6 +159,14 @@ impl Record {
         own.map(|own| own.mount = mount).is_some()
     }
 
+    /// Changes the hold-off of a holder, if its entry names `mount`. That must be the present mount
+    /// of its machine, unless the hold-off grows.
+    pub fn set_hold_off(&mut self, id: u64, mount: MountId, hold_off: Duration) -> bool {
+        let own = self.holders.iter_mut().find(|it| (it.id, it.mount) == (id, mount));
+        let ms = hold_off.as_millis().try_into().unwrap_or(u64::MAX);
+        own.map(|own| own.hold_off_ms = ms).is_some()
+    }
+
     /// Removes a waiter, or a holder whose workload has ended.
     pub fn release(&mut self, id: u64) {
         self.holders.retain(|holder| holder.id != id);
@@ -197,6 +209,17 @@ mod tests {
         assert!(record.regain(1, MountId { slot: 7, incarnation: 1 }));
         assert_eq!((ask(&mut record, (2, Exclusive), Some(60)), record.token), (Held, 1));
         assert_eq!(ask(&mut record, (1, Exclusive), None), Granted(1));
+    }
+
+    #[test]
+    fn a_longer_hold_off_outlasts_a_slow_restart_and_ends_only_under_the_next_mount() {
+        let (mut record, next) = (Record::default(), MountId { slot: 1, incarnation: 2 });
+        ask(&mut record, (1, Exclusive), None);
+        assert!(record.set_hold_off(1, entry(1, Exclusive).mount, RESTART_MAX));
+        assert!(!record.set_hold_off(1, next, MARGIN));
+        assert_eq!(ask(&mut record, (2, Exclusive), Some(160)), HoldOff(Duration::from_secs(20)));
+        assert!(record.regain(1, next) && record.set_hold_off(1, next, MARGIN));
+        assert_eq!(ask(&mut record, (2, Exclusive), Some(2)), Granted(2));
     }
 
     #[test]

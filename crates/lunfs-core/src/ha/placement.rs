@@ -4,7 +4,11 @@
 //! Safety never depends on a plan: the lock decides.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
+
+use super::cause::{Cause, Kind};
+use super::rules::{self, Conflicts, Hosts, Rules};
 
 /// Machines that may try to start a workload, one after the other.
 pub const CANDIDATES_MAX: usize = 3;
@@ -15,7 +19,7 @@ const GAIN_MIN: u64 = 50;
 /// In thousandths: a machine with less load is not relieved.
 const LOAD_MIN: u64 = 500;
 
-/// A machine that takes workloads.
+/// A machine that takes workloads, or has some.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Machine {
     /// The name of its host.
@@ -28,6 +32,10 @@ pub struct Machine {
     pub pressure: u64,
     /// The workloads on it.
     pub running: Vec<Workload>,
+    /// It takes no further ones.
+    pub is_closed: bool,
+    /// The workloads that it cannot start.
+    pub obstacles: BTreeMap<String, Cause>,
 }
 
 /// What placement knows about a workload.
@@ -50,8 +58,10 @@ pub struct Workload {
 pub struct Placement {
     /// The workload.
     pub name: String,
-    /// Best first; empty if none has room.
+    /// Best first.
     pub candidates: Vec<String>,
+    /// Why there are none.
+    pub cause: Option<Cause>,
 }
 
 /// A change of machine.
@@ -82,121 +92,172 @@ impl Machine {
         (self.free, self.pressure) = (self.free - workload.memory, self.pressure + pressure);
         self.running.push(workload);
     }
+
+    /// Whether it can start a workload, if no rule is against that.
+    fn fits(&self, workload: &Workload) -> bool {
+        !self.is_closed
+            && self.free >= workload.memory
+            && !self.obstacles.contains_key(&workload.name)
+    }
+}
+
+/// The hosts of the workloads that rules name.
+fn hosts_of(machines: &[Machine], rules: &Rules) -> Hosts {
+    let all = machines.iter().flat_map(|on| on.running.iter().map(move |it| (&it.name, &on.name)));
+    let named = all.filter(|(name, _)| rules.values().any(|rule| rule.workloads.contains(*name)));
+    named.map(|(name, host)| (name.clone(), host.clone())).collect()
 }
 
 /// Places `waiting`, in the order in which they are to start.
-pub fn place(mut waiting: Vec<Workload>, machines: &[Machine]) -> Vec<Placement> {
-    let mut machines = machines.to_vec();
+pub fn place(mut waiting: Vec<Workload>, machines: &[Machine], rules: &Rules) -> Vec<Placement> {
+    let (mut hosts, mut machines) = (hosts_of(machines, rules), machines.to_vec());
     waiting.sort_by_cached_key(|it| (Reverse(it.priority), Reverse(it.memory), it.name.clone()));
     let mut plan = Vec::new();
-    for workload in waiting {
-        machines.sort_by_cached_key(|it| {
-            let failures = workload.failed_on.iter().filter(|name| **name == it.name).count();
+    for (index, workload) in waiting.iter().enumerate() {
+        let (name, together) = (&workload.name, rules::companions(rules, &workload.name));
+        let later = waiting[index..].iter().filter(|it| together.contains(it.name.as_str()));
+        let group: Vec<_> = later.take(together.len()).collect();
+        let memory = group.iter().fold(0, |sum, it| it.memory.saturating_add(sum));
+        let conflicts = |it: &Workload, on: &Machine| {
+            on.fits(it).then(|| rules::conflicts(rules, &it.name, &on.name, &hosts))
+        };
+        let admits =
+            |it: &Workload, on: &Machine| conflicts(it, on).is_some_and(|it| it.strict == 0);
+        machines.sort_by_cached_key(|on| {
+            let failures = workload.failed_on.iter().filter(|name| **name == on.name).count();
+            let takes_group = on.free >= memory && group.iter().all(|it| admits(it, on));
             // In steps, so that readers of slightly different reports agree.
-            let load = it.load_with(workload.memory, 0) / GAIN_MIN;
-            (it.free < workload.memory, failures, load, it.running.len(), it.name.clone())
+            let load = on.load_with(memory, 0) / GAIN_MIN;
+            let suits = (!admits(workload, on), failures, conflicts(workload, on), !takes_group);
+            (suits, load, on.running.len(), on.name.clone())
         });
-        let fitting = machines.iter().take_while(|machine| machine.free >= workload.memory);
-        let candidates: Vec<_> = fitting.take(CANDIDATES_MAX).map(|it| it.name.clone()).collect();
-        let name = workload.name.clone();
-        if !candidates.is_empty() {
-            machines[0].add(workload, 0);
+        let fitting = machines.iter().take_while(|on| admits(workload, on)).take(CANDIDATES_MAX);
+        let candidates: Vec<_> = fitting.map(|it| it.name.clone()).collect();
+        let cause = candidates.is_empty().then(|| why_not(workload, &machines, rules, &hosts));
+        if let Some(first) = candidates.first() {
+            hosts.insert(name.clone(), first.clone());
+            machines[0].add(workload.clone(), 0);
         }
-        plan.push(Placement { name, candidates });
+        plan.push(Placement { name: name.clone(), candidates, cause });
     }
     plan
 }
 
-/// The workloads of `lost` that would find no room on the other machines.
-pub fn stranded(lost: &Machine, machines: &[Machine]) -> Vec<String> {
-    let others: Vec<_> = machines.iter().filter(|it| it.name != lost.name).cloned().collect();
-    let plan = place(lost.running.clone(), &others).into_iter();
-    plan.filter(|it| it.candidates.is_empty()).map(|it| it.name).collect()
+/// What keeps a workload from the first machines.
+fn why_not(workload: &Workload, machines: &[Machine], rules: &Rules, hosts: &Hosts) -> Cause {
+    let cause_on = |on: &Machine| {
+        let rule = rules::forbidding(rules, &workload.name, &on.name, hosts);
+        match (on.obstacles.get(&workload.name), rule) {
+            (Some(obstacle), _) => obstacle.clone(),
+            (None, Some(rule)) => Cause::new(Kind::Rule, format!("the rule {rule} forbids it")),
+            (None, None) => Cause::new(Kind::NoMemory, "too little memory is free"),
+        }
+    };
+    let open = machines.iter().filter(|on| !on.is_closed).map(|on| (&on.name, on));
+    let open: BTreeMap<_, _> = open.collect();
+    let causes = open.iter().take(CANDIDATES_MAX).map(|(host, on)| (host, cause_on(on)));
+    let causes = causes.map(|(host, it)| (it.kind, format!("on host {host}, {}", it.text)));
+    let (kinds, texts): (Vec<_>, Vec<_>) = causes.unzip();
+    match kinds.first() {
+        Some(kind) => Cause::new(*kind, texts.join("; ")),
+        None => Cause::new(Kind::NoAgent, "no machine with an agent takes workloads"),
+    }
 }
 
-/// Moves that even out the load. Each lowers the higher load of its two machines, and no workload
-/// moves twice, so a plan that was carried out is followed by none that undoes it.
-pub fn balance(machines: &[Machine]) -> Vec<Move> {
+/// Where the workloads of the machine `lost` would start.
+pub fn after_loss(lost: &str, machines: &[Machine], rules: &Rules) -> Vec<Placement> {
+    let (gone, others): (Vec<_>, Vec<_>) = machines.iter().cloned().partition(|it| it.name == lost);
+    place(gone.into_iter().flat_map(|it| it.running).collect(), &others, rules)
+}
+
+/// Where the movable workloads of the machine `from` can go. One that stays keeps those that must
+/// be together with it.
+pub fn evacuate(from: &str, machines: &[Machine], rules: &Rules) -> Vec<Placement> {
+    let mut machines = machines.to_vec();
+    let Some(at) = machines.iter().position(|it| it.name == from) else { return Vec::new() };
+    machines[at].is_closed = true;
+    let mut leaving: Vec<_> = machines[at].running.extract_if(.., |it| it.is_movable).collect();
+    let mut staying = Vec::new();
+    // Each round keeps a workload, or is the last.
+    loop {
+        let plan = place(leaving.clone(), &machines, rules).into_iter();
+        let (stuck, placed): (Vec<_>, Vec<_>) = plan.partition(|it| it.candidates.is_empty());
+        if stuck.is_empty() {
+            return [placed, staying].concat();
+        }
+        let is_stuck = |workload: &mut Workload| stuck.iter().any(|it| it.name == workload.name);
+        machines[at].running.extend(leaving.extract_if(.., is_stuck));
+        staying.extend(stuck);
+    }
+}
+
+/// Moves that mend broken rules, and then those that even out the load. Each of the latter lowers
+/// the higher load of its two machines and breaks no further rule, and no workload moves twice. So
+/// a plan that was carried out is followed by none that undoes it.
+pub fn balance(machines: &[Machine], rules: &Rules) -> Vec<Move> {
     let (mut machines, mut moves) = (machines.to_vec(), Vec::new());
     loop {
         machines.sort_by_cached_key(|it| (Reverse(it.load_with(0, 0)), it.name.clone()));
-        let relief = |from| Some((from, best_move(&machines, from)?));
-        let Some((from, (index, to))) = (0..machines.len()).find_map(relief) else { return moves };
+        let hosts = hosts_of(&machines, rules);
+        let choices = |from| (from, choices(&machines, from, rules, &hosts));
+        let sources = (0..machines.len()).filter(|from| !machines[*from].is_closed).map(choices);
+        let mend = |(from, all): (usize, Vec<Choice>)| {
+            let mending = all.into_iter().filter(|it| it.conflicts < it.before);
+            Some((from, mending.min_by_key(|it| (it.conflicts, it.load, it.memory))?))
+        };
+        let relief = |(from, all)| Some((from, best_relief(&machines, from, all)?));
+        let mending = (!rules.is_empty()).then(|| sources.clone().find_map(mend)).flatten();
+        let Some((from, choice)) = mending.or_else(|| sources.clone().find_map(relief)) else {
+            return moves;
+        };
         let pressure = machines[from].pressure_of_each();
-        let workload = machines[from].running.remove(index);
+        let workload = machines[from].running.remove(choice.index);
         machines[from].free += workload.memory;
         machines[from].pressure -= pressure;
-        let [from_name, to_name] = [from, to].map(|at| machines[at].name.clone());
+        let [from_name, to_name] = [from, choice.to].map(|at| machines[at].name.clone());
         moves.push(Move { name: workload.name.clone(), from: from_name, to: to_name });
-        machines[to].add(Workload { is_movable: false, ..workload }, pressure);
+        machines[choice.to].add(Workload { is_movable: false, ..workload }, pressure);
     }
 }
 
-/// The workload and the destination that relieve a machine most, if that is worth a migration.
-fn best_move(machines: &[Machine], from: usize) -> Option<(usize, usize)> {
-    let source = &machines[from];
-    let (load, pressure) = (source.load_with(0, 0), source.pressure_of_each());
-    let mut options = Vec::new();
+/// A possible move.
+struct Choice {
+    /// Of the workload on its machine.
+    index: usize,
+    to: usize,
+    memory: u64,
+    /// The higher load of the two machines afterwards.
+    load: u64,
+    before: Conflicts,
+    conflicts: Conflicts,
+}
+
+/// The moves off a machine that make no rule worse.
+fn choices(machines: &[Machine], from: usize, rules: &Rules, hosts: &Hosts) -> Vec<Choice> {
+    let (source, mut all) = (&machines[from], Vec::new());
+    let pressure = source.pressure_of_each();
     for (index, workload) in source.running.iter().enumerate().filter(|(_, it)| it.is_movable) {
         let (free, less) = (source.free + workload.memory, source.pressure - pressure);
         let rest = Machine { memory: source.memory, free, pressure: less, ..Machine::default() };
-        let targets = machines.iter().enumerate();
-        for (to, target) in targets.filter(|(to, it)| *to != from && it.free >= workload.memory) {
-            let after = rest.load_with(0, 0).max(target.load_with(workload.memory, pressure));
-            options.push((after, workload.memory, Reverse(to), index));
+        let on = |machine: &Machine| rules::conflicts(rules, &workload.name, &machine.name, hosts);
+        let (targets, memory, before) = (machines.iter().enumerate(), workload.memory, on(source));
+        for (to, target) in targets.filter(|(to, it)| *to != from && it.fits(workload)) {
+            let load = rest.load_with(0, 0).max(target.load_with(memory, pressure));
+            all.push(Choice { index, to, memory, load, before, conflicts: on(target) });
         }
     }
-    let (after, _, Reverse(to), index) = options.into_iter().min()?;
-    let is_far_apart = machines[to].load_with(0, 0) + 4 * GAIN_MIN <= load;
-    let gains = after + GAIN_MIN <= load || is_far_apart && after < load;
-    (load >= LOAD_MIN && gains).then_some((index, to))
+    all.retain(|it| it.conflicts < it.before || it.conflicts == Conflicts::default());
+    all
+}
+
+/// The move that relieves a machine most, if that is worth a migration.
+fn best_relief(machines: &[Machine], from: usize, all: Vec<Choice>) -> Option<Choice> {
+    let load = machines[from].load_with(0, 0);
+    let best = all.into_iter().min_by_key(|it| (it.load, it.memory, Reverse(it.to), it.index))?;
+    let is_far_apart = machines[best.to].load_with(0, 0) + 4 * GAIN_MIN <= load;
+    let gains = best.load + GAIN_MIN <= load || is_far_apart && best.load < load;
+    (load >= LOAD_MIN && gains).then_some(best)
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn vm(name: &str, priority: i32, memory: u64) -> Workload {
-        Workload { name: name.into(), priority, memory, failed_on: Vec::new(), is_movable: true }
-    }
-
-    fn machine(name: &str, pressure: u64, running: &[Workload]) -> Machine {
-        let free = 100 - running.iter().map(|it| it.memory).sum::<u64>();
-        Machine { name: name.into(), memory: 100, free, pressure, running: running.into() }
-    }
-
-    fn first_choices(waiting: &[Workload], machines: &[Machine]) -> Vec<String> {
-        let line = |it: Placement| format!("{} {}", it.name, it.candidates.join(","));
-        place(waiting.into(), machines).into_iter().map(line).collect()
-    }
-
-    #[test]
-    fn higher_priorities_get_the_room_on_the_least_loaded_machine() {
-        let machines = [machine("a", 900, &[]), machine("b", 0, &[vm("old", 0, 30)])];
-        let waiting = [vm("low", 0, 90), vm("high", 2, 60), vm("middle", 1, 50)];
-        assert_eq!(first_choices(&waiting, &machines), ["high a,b", "middle b", "low "]);
-        assert_eq!(first_choices(&[vm("small", 0, 10)], &machines), ["small b,a"]);
-        let failed = Workload { failed_on: vec!["b".into()], ..vm("small", 0, 10) };
-        assert_eq!(first_choices(&[failed], &machines), ["small a,b"]);
-    }
-
-    #[test]
-    fn a_loss_strands_the_lowest_priority() {
-        let a = machine("a", 0, &[vm("web", 0, 40), vm("db", 1, 40)]);
-        let all = [a.clone(), machine("b", 0, &[vm("mail", 0, 20), vm("dns", 0, 1)])];
-        assert_eq!(stranded(&a, &all), ["web"]);
-        assert_eq!(stranded(&all[1], &all), ["dns"]);
-    }
-
-    #[test]
-    fn balance_relieves_memory_and_processors_but_does_not_pass_one_workload_around() {
-        let two = [vm("x", 0, 10), vm("y", 0, 10)];
-        let full = [vm("x", 0, 40), vm("y", 0, 40)];
-        for (pressure, running, moves) in
-            [(0, &full[..], 1), (800, &two, 1), (100, &two, 0), (800, &two[..1], 0)]
-        {
-            let plan = balance(&[machine("a", pressure, running), machine("b", 0, &[])]);
-            assert_eq!(plan.len(), moves, "{pressure} {running:?}");
-        }
-    }
-}
+mod tests;

@@ -1,120 +1,200 @@
-//! The work of an agent that may take long. Each job has a thread, and a workload has one job.
+//! The jobs of an agent. Each has a thread, and a workload has one job.
 
 use std::os::unix::process::CommandExt as _;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use lunfs_core::ha::agent::{Failure, Job};
 use lunfs_core::ha::lock::Mode;
+use lunfs_core::ha::records::{AGENT_VERSION, Report, Workload};
 use lunfs_host::sys::text::decode;
+use rustix::process::Signal;
 
-use super::Agent;
+use super::probe;
 use crate::cgroup::Cgroup;
-use crate::locks::{Claim, Request};
+use crate::definition::Xml;
+use crate::locks::{self, Claim, Request};
 use crate::site::Site;
-use crate::table::{Definition, Table, Wanted, Workload, lock_of};
-use crate::ticket::{Fact, Target};
-use crate::{domains, virsh};
+use crate::storage::Volumes;
+use crate::table::{Definition, lock_of};
+use crate::ticket::{Fact, Target, Ticket};
+use crate::virsh::{self, Domain};
+use crate::{domains, merge, reaper, snapshots};
 
-/// What a thread does.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Job {
-    Start,
-    Stop,
-    /// To this host.
-    Migrate(String),
-    SaveDefinition,
-    /// Ends a ticket whose domain libvirt does not start any more.
-    Examine,
+/// A workload, as a job needs it.
+pub struct Work<'s> {
+    pub site: &'s Site,
+    /// Of a command, only the name counts.
+    pub domain: Domain,
+    pub workload: Workload,
+    /// This machine.
+    pub host: String,
 }
 
-/// The workload of a job that has ended, and its result.
-pub type Done = (String, Result<()>);
+fn failure(error: anyhow::Error) -> Failure {
+    Failure::Error(format!("{error:#}"))
+}
 
-impl<'e> Agent<'_, 'e> {
-    /// Runs `work` with the name of the workload.
-    pub(super) fn spawn(
-        &mut self,
-        name: &str,
+impl<'s> Work<'s> {
+    /// Files the ticket for a start.
+    pub fn claim(&self) -> Result<Claim<'s>> {
+        let (site, name) = (self.site, &self.domain.name);
+        if self.workload.is_domain {
+            let domain = Domain {
+                name: name.clone(),
+                uuid: site.read::<Definition>(name).unwrap_or_default().uuid(),
+            };
+            return domains::claim(site, &domain, &self.workload, Mode::Exclusive);
+        }
+        let delay = Duration::from_millis(self.workload.delay_ms);
+        let volumes = site.catalog()?.needs.remove(name).unwrap_or_default().declared;
+        let request = Request { delay, volumes, ..Request::new(lock_of(name)) };
+        Claim::new(site, request, |id| Ok(Target::Cgroup(Cgroup::detached(&format!("{id:016x}"))?)))
+    }
+
+    /// Does a job. A start has its lock and token, and a migration the report of its destination.
+    pub fn run(
+        &self,
         job: Job,
-        work: impl FnOnce(&str) -> Result<()> + Send + 'e,
-    ) {
-        let (done, own) = (self.done.0.clone(), name.to_owned());
-        self.jobs.insert(own.clone(), job);
-        self.threads.spawn(move || drop(done.send((own.clone(), work(&own)))));
+        claim: Option<(Claim<'_>, u64)>,
+        to: Option<Report>,
+    ) -> Result<(), Failure> {
+        let virsh = |command| self.domain.run(command, &[], "").map(drop);
+        match job {
+            Job::Start => {
+                let (claim, token) = claim.expect("a start has its lock");
+                // The guard releases the lock, once there is no process.
+                return self
+                    .start(&claim, token)
+                    .inspect_err(|_| drop(claim.ticket.note(Fact::Ended)));
+            }
+            Job::Adopt => self.claim().and_then(|claim| claim.ask()).map(drop),
+            Job::Shutdown if self.workload.is_domain => virsh("shutdown"),
+            Job::Shutdown => self.signal(Signal::TERM),
+            // If libvirt is down, it finds the end later.
+            Job::Kill if self.workload.is_domain => virsh("destroy")
+                .or_else(|error| Ok(self.domain.qemu().ok_or(error)?.signal(Signal::KILL)?)),
+            Job::Kill => self.signal(Signal::KILL),
+            Job::Resume => virsh("resume"),
+            Job::Migrate(_) => to.context("it has no agent").and_then(|to| self.migrate(&to)),
+            Job::Examine => self.examine(),
+            Job::Reconcile => self.reconcile(),
+        }
+        .map_err(failure)
     }
-}
 
-/// Files the ticket for a start.
-pub fn claim<'s>(site: &'s Site, name: &str, workload: &Workload) -> Result<Claim<'s>> {
-    if workload.is_domain {
-        return domains::claim(site, name, workload, Mode::Exclusive);
+    fn tickets(&self) -> Result<Vec<Ticket>> {
+        let mut all = Ticket::all_of(&self.site.point)?;
+        all.retain(|it| it.order.lock == lock_of(&self.domain.name) && it.is(Fact::Held));
+        Ok(all)
     }
-    let delay = Duration::from_millis(workload.delay_ms);
-    let request = Request { name: lock_of(name), mode: Mode::Exclusive, delay, queues: false };
-    Claim::new(site, request, |id| Ok(Target::Cgroup(Cgroup::detached(&format!("{id:016x}"))?)))
-}
 
-/// Starts a workload whose lock is held, unless it is no longer wanted.
-pub fn start(site: &Site, name: &str, (claim, token): (Claim<'_>, u64), host: &str) -> Result<()> {
-    let started = || {
-        claim.wait_for_guard()?;
+    fn signal(&self, signal: Signal) -> Result<()> {
+        for ticket in self.tickets()? {
+            if let Target::Cgroup(cgroup) = &ticket.order.target {
+                cgroup.signal(signal, &mut None);
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a workload whose lock is held.
+    fn start(&self, claim: &Claim<'_>, token: u64) -> Result<(), Failure> {
+        let (site, name, domain) = (self.site, &self.domain.name, claim.ticket.order.domain());
+        claim.wait_for_guard().map_err(failure)?;
         // `ha stop` returns when it has changed the table and then found the lock free.
-        let is_wanted = |it: &Workload| it.wanted == Wanted::Started && !it.has_failed();
-        if !Table::read(site)?.workloads.get(name).is_some_and(is_wanted) {
-            return Ok(false);
+        if !site.table().map_err(failure)?.workloads.get(name).is_some_and(Workload::is_due) {
+            return Err(Failure::Unwanted);
         }
-        let definition: Definition = site.read(name)?;
-        match &claim.ticket.order.target {
-            Target::Cgroup(cgroup) => start_command(cgroup, &definition, (site, name, host, token)),
-            _ => start_domain(name, &definition),
+        let stored =
+            domain.as_ref().map_or_else(|| site.read(name), |it| merge::update_idle(site, it));
+        let stored = stored.map_err(failure)?;
+        let needs = site.catalog().map_err(failure)?.needs.remove(name).unwrap_or_default();
+        if let Some(why) = domains::refusal(name, &stored, &needs) {
+            return Err(Failure::Refused(why));
         }
-        .map(|()| true)
-    };
-    let result = started();
-    if !matches!(result, Ok(true)) {
-        // The guard releases the lock, once there is no process.
-        claim.ticket.note(Fact::Ended).ok();
+        let obstacle = || probe::obstacle(site, &mut Volumes::default(), domain.as_ref(), &needs);
+        obstacle().map_or(Ok(()), |cause| Err(Failure::NotReady(cause)))?;
+        let Some(domain) = &domain else {
+            return self.start_command(&claim.ticket, &stored, token).map_err(failure);
+        };
+        start_domain(domain, &stored).map_err(|error| {
+            probe::libvirt_fault()
+                .or_else(obstacle)
+                .map_or_else(|| failure(error), Failure::NotReady)
+        })
     }
-    result.map(drop)
+
+    fn start_command(&self, ticket: &Ticket, stored: &Definition, token: u64) -> Result<()> {
+        let program = stored.command.first().context("it has no definition")?;
+        let words = Vec::from_iter(stored.command.iter().map(|word| decode(word)));
+        let mut command = reaper::command(ticket, &words)?;
+        command.current_dir("/").stdin(Stdio::null()).process_group(0);
+        command.env("LUNFS_TOKEN", token.to_string()).env("LUNFS_LOCK", &ticket.order.lock);
+        command.env("LUNFS_HOST", &self.host).env("LUNFS_MOUNTPOINT", &self.site.point);
+        let mut child = reaper::spawn(ticket, command)?;
+        let has_started = reaper::has_started(ticket, &mut child)?;
+        std::thread::spawn(move || child.wait());
+        ensure!(has_started, "cannot run {program}: it is missing or not executable");
+        Ok(())
+    }
+
+    /// The agent of the destination restores the snapshots, or else this one's next `Reconcile`.
+    fn migrate(&self, to: &Report) -> Result<()> {
+        if to.version >= AGENT_VERSION {
+            snapshots::lift(self.site, &self.domain)?;
+        }
+        let options = ["--live", "--persistent", "--auto-converge", "--desturi", &to.uri];
+        self.domain.run("migrate", &options, "").map(drop)
+    }
+
+    fn examine(&self) -> Result<()> {
+        let is_unused = |it: &Ticket| !it.is(Fact::Attached) && !it.is_owned();
+        let unused = Vec::from_iter(self.tickets()?.into_iter().filter(is_unused));
+        // A libvirt that is down starts nothing, and the next one calls the hook again.
+        let is_down = |error| if virsh::has_daemon() { Err(error) } else { Ok(String::new()) };
+        let active = virsh::run(&["list", "--name"], "").or_else(is_down)?;
+        if !active.lines().any(|line| line.trim() == self.domain.name) {
+            unused.iter().try_for_each(|ticket| ticket.note(Fact::Ended))?;
+        }
+        Ok(())
+    }
+
+    fn reconcile(&self) -> Result<()> {
+        let (site, domain, tickets) = (self.site, &self.domain, self.tickets()?);
+        let status = domain.status()?.filter(|_| domain.is_running());
+        let stored = match &status {
+            Some(text) if Xml::parse(text)?.is_in_transit() => return Ok(()),
+            _ if tickets.iter().any(|it| it.is(Fact::Reverting)) => return Ok(()),
+            Some(_) => site.read(&domain.name)?,
+            None if domain.config()?.is_none() => return Ok(()),
+            None => {
+                ensure!(locks::peek(site, &lock_of(&domain.name))?.is_free, "its lock is held");
+                merge::update_idle(site, domain)?
+            }
+        };
+        if merge::is_behind(domain, &stored, status.is_some())? {
+            let name = &domain.name;
+            tracing::info!(
+                event = "ha_agent",
+                name,
+                "the stored definition replaces that of this machine"
+            );
+            merge::define(domain, &stored)?;
+        }
+        snapshots::reconcile(site, domain)
+    }
 }
 
-fn start_command(
-    cgroup: &Cgroup,
-    definition: &Definition,
-    (site, name, host, token): (&Site, &str, &str, u64),
-) -> Result<()> {
-    let (program, arguments) = definition.command.split_first().context("it has no definition")?;
-    let mut command = Command::new(decode(program));
-    command.args(arguments.iter().map(|word| decode(word))).current_dir("/").stdin(Stdio::null());
-    command.env("LUNFS_TOKEN", token.to_string()).env("LUNFS_LOCK", lock_of(name));
-    command.env("LUNFS_HOST", host).env("LUNFS_MOUNTPOINT", &site.point).process_group(0);
-    let mut child = cgroup.spawn(command).with_context(|| format!("cannot run {program}"))?;
-    std::thread::spawn(move || child.wait());
-    Ok(())
-}
-
-fn start_domain(name: &str, definition: &Definition) -> Result<()> {
-    domains::define(name, definition)?;
+fn start_domain(domain: &Domain, stored: &Definition) -> Result<()> {
+    if domain.config()?.is_none() {
+        snapshots::forget(domain);
+    }
+    merge::define(domain, stored)?;
     // A state that libvirt has saved on this machine is older than the disks.
-    match virsh::run(&["start", "--force-boot", "--domain", name], "") {
-        Err(error) if !domains::is_running(name) => Err(error),
+    match domain.run("start", &["--force-boot"], "") {
+        Err(error) if !domain.is_running() => Err(error),
         _ => Ok(()),
     }
-}
-
-/// Asks a guest to shut down, or ends it.
-pub fn stop_domain(name: &str, is_forced: bool) -> Result<()> {
-    virsh::run(&[if is_forced { "destroy" } else { "shutdown" }, "--domain", name], "").map(drop)
-}
-
-/// Migrates a domain live.
-pub fn migrate(name: &str, uri: &str) -> Result<()> {
-    let options = ["migrate", "--live", "--persistent", "--auto-converge", "--domain", name];
-    virsh::run(&[&options[..], &["--desturi", uri]].concat(), "").map(drop)
-}
-
-/// Whether libvirt is starting or running a domain.
-pub fn is_active(name: &str) -> Result<bool> {
-    Ok(virsh::run(&["list", "--name"], "")?.lines().any(|line| line.trim() == name))
 }

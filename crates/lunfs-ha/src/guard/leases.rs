@@ -9,18 +9,16 @@ use std::time::Duration;
 
 use anyhow::Result;
 use lunfs_api::ha::{Hold, Lease};
-use lunfs_api::{ErrorKind, request};
 use lunfs_core::env::Instant;
-use lunfs_core::ha::MountId;
-use lunfs_core::ha::lock::Record;
+use lunfs_core::ha::lock::{Record, hold_off};
 use lunfs_core::ha::ward::Verdict;
-use lunfs_host::daemon::cause;
+use lunfs_host::boottime;
 use lunfs_host::sys::text::encode;
-use lunfs_host::{boottime, control};
 
+use super::roster::Publisher;
 use super::{Guarded, Table, proxmox};
-use crate::site::{locked, mount_at, mount_of};
-use crate::store::{Shelf, Stored};
+use crate::site::{Answer, ask, locked, mount_at, mount_of};
+use crate::store::Shelf;
 use crate::ticket::{Fact, Target, Ticket};
 
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -28,33 +26,16 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// After this time without a daemon, none is expected any more. A join may take 160 s.
 const ABSENCE_MAX: Duration = Duration::from_secs(300);
 
-impl Stored for Record {
-    const KIND: &str = "locks";
-}
-
-/// The state of a mount point.
-enum Answer {
-    /// A daemon runs, with a lease until then.
-    Lease(Lease, Instant),
-    /// It is slow or stopped.
-    Silent,
-    /// It has died.
-    Dead,
-    /// It has fenced itself, or found that it was fenced.
-    Fenced,
-    Unmounted,
-}
-
 /// Returns when the mount point has no tickets.
 pub fn run(table: &Table, point: &Path) {
-    let (encoded, mut answered) = (encode(point), boottime());
+    let (encoded, mut answered, mut roster) = (encode(point), boottime(), Publisher::default());
     loop {
         let all = locked(table);
         let own = all.values().filter(|guarded| guarded.ticket.order.point == encoded);
         let holds = own.clone().filter_map(Guarded::hold).collect();
         let tickets: Vec<Ticket> = own.map(|guarded| guarded.ticket.clone()).collect();
         drop(all);
-        let mut answer = ask(point, holds);
+        let mut answer = ask(point, Some(holds), TIMEOUT);
         match answer {
             Answer::Lease(..) | Answer::Silent => answered = boottime(),
             Answer::Dead | Answer::Unmounted if boottime().since(answered) > ABSENCE_MAX => {
@@ -62,29 +43,15 @@ pub fn run(table: &Table, point: &Path) {
             }
             _ => {}
         }
-        if tickets.is_empty() {
+        tickets.iter().for_each(|ticket| serve(table, ticket, &answer));
+        let is_published = match &answer {
+            Answer::Lease(lease, _) => roster.publish(table, point, lease),
+            _ => true,
+        };
+        if tickets.is_empty() && is_published {
             return;
         }
-        tickets.iter().for_each(|ticket| serve(table, ticket, &answer));
         std::thread::park_timeout(INTERVAL);
-    }
-}
-
-fn ask(point: &Path, holds: Vec<Hold>) -> Answer {
-    let Ok(mount) = mount_at(point) else { return Answer::Unmounted };
-    let sent = boottime();
-    match control::poll(&mount, request::Lease { holds: Some(holds) }, TIMEOUT) {
-        Ok(lease) if lease.is_fenced => Answer::Fenced,
-        // A lease that has ended must not restart a delay.
-        Ok(lease) if lease.left_ms == 0 => Answer::Lease(lease, Instant(0)),
-        Ok(lease) => {
-            let until = sent + Duration::from_millis(lease.left_ms);
-            Answer::Lease(lease, until)
-        }
-        // A daemon with too many clients lives.
-        Err(error) if error.is_timeout() || error.is_reply(&ErrorKind::Failed) => Answer::Silent,
-        Err(_) if cause::is_fenced(&mount) => Answer::Fenced,
-        Err(_) => Answer::Dead,
     }
 }
 
@@ -105,27 +72,32 @@ fn serve(table: &Table, ticket: &Ticket, answer: &Answer) {
         Answer::Lease(..) if has_ended && !is_foreign => change_record(table, ticket, release),
         // Its entry names a mount that has ended, and expires by itself.
         _ if has_ended => forget(table, ticket),
-        Answer::Lease(lease, until) if !is_foreign => {
-            observe(table, ticket, mount_of(lease), *until);
-        }
+        Answer::Lease(lease, until) if !is_foreign => observe(table, ticket, lease, *until),
         Answer::Lease(..) | Answer::Fenced => lose(table, ticket),
         Answer::Dead | Answer::Unmounted => {}
     }
 }
 
-fn observe(table: &Table, ticket: &Ticket, mount: MountId, until: Instant) {
+fn observe(table: &Table, ticket: &Ticket, lease: &Lease, until: Instant) {
     let mut all = locked(table);
     let ward = all.get_mut(&ticket.id).and_then(|guarded| guarded.ward.as_mut());
-    let must_regain = ward.is_some_and(|ward| ward.observe(mount, until));
+    let must_regain = ward.is_some_and(|ward| ward.observe(mount_of(lease), until));
     drop(all);
     if must_regain {
-        change_record(table, ticket, move |table, ticket| regain(table, ticket, (mount, until)));
+        let lease = lease.clone();
+        change_record(table, ticket, move |table, ticket| regain(table, ticket, &lease, until));
     }
 }
 
-fn regain(table: &Table, ticket: &Ticket, (mount, until): (MountId, Instant)) -> Result<()> {
-    let shelf = Shelf::<Record>::find(&mount_at(&ticket.order.point())?)?;
-    let change = |record: &mut Record| Ok(record.regain(ticket.id, mount));
+/// Also ends the longer hold-off of a restart, and follows a change of the watchdog.
+fn regain(table: &Table, ticket: &Ticket, lease: &Lease, until: Instant) -> Result<()> {
+    let (shelf, mount) =
+        (Shelf::<Record>::find(&mount_at(&ticket.order.point())?)?, mount_of(lease));
+    let [length, delay] = [lease.length_ms, ticket.order.delay_ms].map(Duration::from_millis);
+    let hold_off = hold_off(length, delay, super::watchdog_timeout()?);
+    let change = |record: &mut Record| {
+        Ok(record.regain(ticket.id, mount) && record.set_hold_off(ticket.id, mount, hold_off))
+    };
     let is_holder = shelf.map_or(Ok(false), |shelf| shelf.update(&ticket.order.lock, change))?;
     if !is_holder {
         lose(table, ticket);
@@ -149,9 +121,11 @@ fn release(table: &Table, ticket: &Ticket) -> Result<()> {
 
 /// Removes a ticket from its record.
 pub(crate) fn remove_entry(ticket: &Ticket) -> Result<()> {
-    let Some(shelf) = Shelf::<Record>::find(&mount_at(&ticket.order.point())?)? else {
-        return Ok(());
-    };
+    let shelf = Shelf::<Record>::find(&mount_at(&ticket.order.point())?)?;
+    // A full volume may have refused the record, and would refuse it again.
+    let is_new =
+        |shelf: &Shelf<Record>| shelf.stamp(&ticket.order.lock).is_ok_and(|it| it.is_empty());
+    let Some(shelf) = shelf.filter(|shelf| !is_new(shelf)) else { return Ok(()) };
     shelf.update(&ticket.order.lock, |record| {
         record.release(ticket.id);
         Ok(())
@@ -163,7 +137,8 @@ fn forget(table: &Table, ticket: &Ticket) {
     locked(table).remove(&ticket.id);
 }
 
-fn lose(table: &Table, ticket: &Ticket) {
+/// Has the workload killed.
+pub(super) fn lose(table: &Table, ticket: &Ticket) {
     if locked(table).get(&ticket.id).is_none_or(|it| it.ward.is_none_or(|ward| ward.is_lost)) {
         return;
     }
@@ -202,7 +177,8 @@ fn change_record(
 
 impl Guarded {
     fn hold(&self) -> Option<Hold> {
-        let is_frozen = self.enforced == Some(Verdict::Freeze) && self.ward?.lease_until.0 > 0;
+        let has_no_lease = self.ward?.verdict(boottime()) == Verdict::Freeze;
+        let is_frozen = has_no_lease && self.enforced.is_some() && self.ward?.lease_until.0 > 0;
         let name = self.ticket.order.lock.clone();
         (self.ward.is_some() && !self.has_ended).then_some(Hold { name, is_frozen })
     }

@@ -4,24 +4,30 @@
 //! - The timing loop waits for no daemon, no mount and no file in `/run`. Other threads hold the
 //!   table only to change memory.
 //! - The watchdog is fed only after a pass in which every verdict was enforced.
-//! - A lock is released only after its workload has ended.
+//! - A lock is released only after its workload has ended, and its last definition is stored.
 //!
 //! | file | thread |
 //! |---|---|
 //! | `mod.rs`, `watchdog` | the timing loop |
 //! | `tickets` | follows the tickets and their processes |
 //! | `leases` | one for each mount point: asks its daemon, regains and releases locks |
+//! | `definitions` | stores the disks of running domains |
+//! | `progress` | finds out why a workload makes no progress |
+//! | `roster` | publishes that, with the workloads of each mount |
 //! | `proxmox` | kills the VMs of a fenced node |
 
+mod definitions;
 mod leases;
+mod progress;
 pub mod proxmox;
+mod roster;
 mod tickets;
 mod watchdog;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::sleep;
@@ -29,14 +35,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use lunfs_core::env::Instant;
+use lunfs_core::ha::cause::Cause;
 use lunfs_core::ha::ward::{Verdict, Ward};
 use lunfs_host::boottime;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal};
 
 pub(crate) use self::leases::remove_entry;
 use self::watchdog::Watchdog;
 use crate::cgroup::Cgroup;
-use crate::process::Process;
+use crate::process::{Families, Process};
 use crate::site::{Launch, locked};
 use crate::ticket::{self, DIRECTORY, Target, Ticket};
 
@@ -54,6 +61,8 @@ const READY: &str = "ready";
 pub struct Options<'o> {
     /// The watchdog device, which is used if it exists and is free.
     pub watchdog: &'o Path,
+    /// An administrator has named it, so it is used also if nothing shows that it can be disarmed.
+    pub is_watchdog_named: bool,
     /// No service manager runs it: it leaves the cgroup of its parent, and exits when it is idle.
     pub is_on_demand: bool,
     /// Ends it.
@@ -74,6 +83,18 @@ struct Guarded {
     has_ended: bool,
     /// A thread changes its record.
     is_busy: bool,
+    /// The processes outside its cgroup that were last stopped.
+    stopped: Vec<Pid>,
+    /// The guest of its QEMU has begun to run, as after a migration.
+    has_arrived: bool,
+    /// Its disks may be others than the stored ones, so it must not write.
+    is_exposed: bool,
+    /// Its QEMU has ended, and its definition will not change any more.
+    is_recorded: bool,
+    /// The mount points of its disks.
+    volumes: BTreeSet<PathBuf>,
+    /// Why it makes no progress.
+    trouble: Option<Cause>,
 }
 
 type Table = Arc<Mutex<BTreeMap<u64, Guarded>>>;
@@ -92,7 +113,12 @@ pub fn ensure(launch: Launch) -> Result<Duration> {
         }
         sleep(TICK / 5);
     }
-    Ok(Duration::from_millis(fs::read_to_string(path)?.parse().context("the guard has ended")?))
+    watchdog_timeout()
+}
+
+fn watchdog_timeout() -> Result<Duration> {
+    let text = fs::read_to_string(Path::new(DIRECTORY).join(READY))?;
+    Ok(Duration::from_millis(text.parse().context("the guard has ended")?))
 }
 
 /// Guards until it is stopped or idle. Returns at once if another guard runs.
@@ -108,7 +134,7 @@ pub fn run(options: &Options<'_>) -> Result<()> {
         }
     }
     protect(options.is_on_demand);
-    let watchdog = Watchdog::open(options.watchdog);
+    let watchdog = Watchdog::open(options.watchdog, options.is_watchdog_named);
     let timeout = watchdog.as_ref().map_or(Duration::ZERO, Watchdog::timeout);
     fs::write(Path::new(DIRECTORY).join(READY), timeout.as_millis().to_string())?;
     let (ready, table) = (open(READY)?, Table::default());
@@ -116,12 +142,19 @@ pub fn run(options: &Options<'_>) -> Result<()> {
     // The watchdog must not be fed before the workloads of a previous guard are known.
     follower.scan()?;
     ready.lock()?;
-    let follower = std::thread::spawn(move || follower.run());
+    let observers = [definitions::run, progress::run].map(|run| {
+        let table = Arc::clone(&table);
+        std::thread::spawn(move || run(&table))
+    });
+    let mut threads = Vec::from(observers);
+    threads.push(std::thread::spawn(move || follower.run()));
     let mut idle_since = boottime();
     loop {
-        let is_leaving = options.stop.load(Ordering::Relaxed) || follower.is_finished();
-        let (mut all, now) = (locked(&table), boottime());
-        let failures = all.values_mut().filter_map(|it| it.enforce(now, is_leaving).err()).count();
+        let has_panicked = threads.iter().any(std::thread::JoinHandle::is_finished);
+        let is_leaving = options.stop.load(Ordering::Relaxed) || has_panicked;
+        let (mut all, now, mut families) = (locked(&table), boottime(), None);
+        let enforce = |it: &mut Guarded| it.enforce(now, is_leaving, &mut families).err();
+        let failures = all.values_mut().filter_map(enforce).count();
         idle_since = if all.is_empty() { idle_since } else { now };
         drop(all);
         if failures == 0 {
@@ -153,8 +186,47 @@ fn protect(is_on_demand: bool) {
 }
 
 impl Guarded {
+    fn new(ticket: Ticket, quiet_until: Instant) -> Guarded {
+        Guarded {
+            ticket,
+            ward: None,
+            qemu: None,
+            enforced: None,
+            quiet_until,
+            has_ended: false,
+            is_busy: false,
+            stopped: Vec::new(),
+            has_arrived: false,
+            is_exposed: false,
+            is_recorded: false,
+            volumes: BTreeSet::new(),
+            trouble: None,
+        }
+    }
+
+    /// The workload of HA whose lock it holds.
+    fn workload(&self) -> Option<&str> {
+        crate::table::workload_of(&self.ticket.order.lock).filter(|_| self.ward.is_some())
+    }
+
+    /// Freezes a domain at once, or lets it continue, for a change of its disks.
+    fn expose(&mut self, is_exposed: bool) {
+        let has_changed = std::mem::replace(&mut self.is_exposed, is_exposed) != is_exposed;
+        if has_changed
+            && self.enforced == Some(Verdict::Run)
+            && self.apply_to_qemu(Verdict::Run).is_err()
+        {
+            self.enforced = None;
+        }
+    }
+
     /// Carries out the verdict. A guard that leaves freezes everything, and the next one thaws it.
-    fn enforce(&mut self, now: Instant, is_leaving: bool) -> io::Result<()> {
+    fn enforce(
+        &mut self,
+        now: Instant,
+        is_leaving: bool,
+        families: &mut Option<Families>,
+    ) -> io::Result<()> {
         let verdict = match self.ward.map(|ward| ward.verdict(now)) {
             None => return Ok(()),
             Some(Verdict::Run | Verdict::Freeze) if is_leaving => Verdict::Freeze,
@@ -162,8 +234,12 @@ impl Guarded {
             Some(verdict) => verdict,
         };
         // A kill is repeated, since a process may have forked meanwhile.
-        if self.enforced != Some(verdict) || verdict == Verdict::Kill {
-            self.apply(verdict)?;
+        let is_half_frozen = verdict == Verdict::Run && !self.stopped.is_empty();
+        if self.enforced != Some(verdict) || verdict == Verdict::Kill || is_half_frozen {
+            match self.ticket.order.target.clone() {
+                Target::Cgroup(cgroup) => self.apply_to_command(&cgroup, verdict, families)?,
+                _ => self.apply_to_qemu(verdict)?,
+            }
         }
         let name = &self.ticket.order.lock;
         match (self.enforced.replace(verdict), verdict) {
@@ -174,26 +250,45 @@ impl Guarded {
                 tracing::info!(event = "thawed", name, "the workload runs under a lease");
             }
             (before, Verdict::Kill) if before != Some(verdict) => {
-                tracing::error!(event = "killed", name, "the lock is lost: the workload is killed");
+                let what = "its lock or one of its volumes is lost: the workload is killed";
+                tracing::error!(event = "killed", name, "{what}");
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn apply(&self, verdict: Verdict) -> io::Result<()> {
-        match (&self.ticket.order.target, &self.qemu, verdict) {
-            (Target::Cgroup(cgroup), _, _) => {
-                cgroup.freeze(verdict != Verdict::Run)?;
-                if verdict == Verdict::Kill {
-                    cgroup.signal(Signal::KILL);
-                }
-                Ok(())
+    /// Fails, and so is repeated, until a pass finds no stray that it has not stopped before.
+    fn apply_to_command(
+        &mut self,
+        cgroup: &Cgroup,
+        verdict: Verdict,
+        families: &mut Option<Families>,
+    ) -> io::Result<()> {
+        cgroup.freeze(verdict != Verdict::Run)?;
+        let strays = cgroup.strays(families);
+        let before = std::mem::take(&mut self.stopped);
+        match verdict {
+            Verdict::Kill => cgroup.signal(Signal::KILL, families),
+            // Children first: `su` stops itself when it finds its child stopped.
+            Verdict::Run => strays.iter().rev().try_for_each(|it| it.signal(Signal::CONT))?,
+            Verdict::Freeze => {
+                strays.iter().try_for_each(Process::stop)?;
+                self.stopped = strays.iter().map(Process::id).collect();
             }
-            (_, Some(qemu), Verdict::Run) => qemu.signal(Signal::CONT),
-            (_, Some(qemu), Verdict::Freeze) => qemu.stop(),
-            (_, Some(qemu), Verdict::Kill) => qemu.signal(Signal::KILL),
-            (_, None, _) => Ok(()),
+        }
+        match self.stopped.iter().all(|it| before.contains(it)) {
+            true => Ok(()),
+            false => Err(io::ErrorKind::Interrupted.into()),
+        }
+    }
+
+    fn apply_to_qemu(&self, verdict: Verdict) -> io::Result<()> {
+        match (&self.qemu, verdict) {
+            (None, _) => Ok(()),
+            (Some(qemu), Verdict::Run) if !self.is_exposed => qemu.signal(Signal::CONT),
+            (Some(qemu), Verdict::Run | Verdict::Freeze) => qemu.stop(),
+            (Some(qemu), Verdict::Kill) => qemu.signal(Signal::KILL),
         }
     }
 }

@@ -32,7 +32,8 @@ pub fn watch(site: &Site, images: &Path, is_on: bool) -> Result<()> {
     if known.is_empty() {
         let (point, volume, lock) = (encode(&site.point), site.lease()?.volume, String::new());
         let id = u64::from_le_bytes(lunfs_host::random_bytes());
-        Ticket::file(id, Order { point, volume, lock, delay_ms: 0, target })?;
+        let (uuid, volumes) = Default::default();
+        Ticket::file(id, Order { point, volume, lock, delay_ms: 0, target, uuid, volumes })?;
     }
     super::ensure(site.launch).map(drop)
 }

@@ -15,7 +15,6 @@ use super::{Guarded, Table, leases};
 use crate::process::Process;
 use crate::site::locked;
 use crate::ticket::{Fact, Target, Ticket};
-use crate::virsh;
 
 const INTERVAL: Duration = Duration::from_millis(50);
 /// How long a new guard may take to verify a running workload. It is part of the margin.
@@ -64,14 +63,15 @@ impl Follower {
     fn add(&self, id: u64) -> Option<Ticket> {
         let ticket = Ticket::read(id)?;
         let quiet_until = if ticket.is(Fact::Running) { boottime() + QUIET } else { Instant(0) };
-        let (ward, qemu, enforced, has_ended, is_busy) = Default::default();
-        let guarded = Guarded { ticket, ward, qemu, enforced, quiet_until, has_ended, is_busy };
+        let guarded = Guarded::new(ticket, quiet_until);
         Some(locked(&self.table).entry(id).or_insert(guarded).ticket.clone())
     }
 
     fn follow(&mut self, ticket: &Ticket) {
-        let state = |it: &Guarded| (it.ward, it.qemu.clone(), it.enforced);
-        let Some((ward, known, enforced)) = locked(&self.table).get(&ticket.id).map(state) else {
+        let state = |it: &Guarded| (it.ward, it.qemu.clone(), it.enforced, it.is_recorded);
+        let Some((ward, known, enforced, is_recorded)) =
+            locked(&self.table).get(&ticket.id).map(state)
+        else {
             return;
         };
         // In this order: an owner notes its facts and starts its workload before it leaves.
@@ -82,8 +82,10 @@ impl Follower {
             (Target::Proxmox(_), _) => false,
             (Target::Cgroup(cgroup), _) => !is_owned && cgroup.is_empty(),
             (Target::Domain(_), _) if !is_held => !is_owned,
-            (Target::Domain(_), Some(qemu)) => qemu.has_exited(),
-            (Target::Domain(_), None) => is_over || ticket.is(Fact::Attached),
+            // The next machine must find the last definition.
+            (Target::Domain(_), qemu) => {
+                qemu.is_none_or(|qemu| qemu.has_exited()) && (is_over || is_recorded)
+            }
         };
         let (is_new, is_lost) =
             (is_held && ward.is_none(), ward.is_none() && ticket.is(Fact::Lost));
@@ -97,7 +99,7 @@ impl Follower {
                 guarded.ward = Some(Ward { is_lost, ..Ward::new(None, delay) });
             }
             if found.is_some() {
-                (guarded.qemu, guarded.enforced) = (found, None);
+                (guarded.qemu, guarded.enforced, wakes) = (found, None, true);
             }
             wakes |= is_gone && !std::mem::replace(&mut guarded.has_ended, true);
         }
@@ -117,9 +119,8 @@ impl Follower {
 }
 
 fn attach(ticket: &Ticket) -> Option<Arc<Process>> {
-    let Target::Domain(name) = &ticket.order.target else { return None };
-    let (file, argument) = virsh::qemu_of(name);
-    let qemu = ticket.is(Fact::Held).then(|| Process::of_file(&file, &argument))??;
+    let is_awaited = || ticket.is(Fact::Held) && !ticket.is(Fact::Released);
+    let qemu = ticket.order.domain().filter(|_| is_awaited())?.qemu()?;
     // Without the note, a later guard releases the lock only after libvirt's hook.
     drop(ticket.note(Fact::Attached));
     Some(Arc::new(qemu))

@@ -14,13 +14,23 @@ pub struct Watchdog {
     timeout: Duration,
 }
 
+/// Whether the driver of a device lets it be disarmed; `None` if `sysfs` does not say.
+fn can_be_disarmed(sysfs: &Path, name: &str) -> Option<bool> {
+    let class = format!("class/watchdog/{}", if name == "watchdog" { "watchdog0" } else { name });
+    // This driver bypasses the kernel's watchdog core, and has only the old device.
+    let is_ipmi = name == "watchdog" && !sysfs.join(&class).exists();
+    let dir = if is_ipmi { "module/ipmi_watchdog/parameters" } else { &class };
+    Some(matches!(fs::read_to_string(sysfs.join(dir).join("nowayout")).ok()?.trim(), "0" | "N"))
+}
+
 impl Watchdog {
-    /// Arms the device, unless it is missing, belongs to another program, or could not be disarmed.
-    pub fn open(path: &Path) -> Option<Watchdog> {
-        let name = path.file_name()?.to_str()?;
-        let name = if name == "watchdog" { "watchdog0" } else { name };
-        let is_final = fs::read_to_string(format!("/sys/class/watchdog/{name}/nowayout"));
-        if !path.exists() || is_final.is_ok_and(|it| it.trim() == "1") {
+    /// Arms the device, unless it is missing, belongs to another program, or might reset the machine
+    /// when the guard is stopped. `is_named`: an administrator vouches for that in doubt.
+    pub fn open(path: &Path, is_named: bool) -> Option<Watchdog> {
+        let device = path.canonicalize().ok()?;
+        if !can_be_disarmed(Path::new("/sys"), device.file_name()?.to_str()?).unwrap_or(is_named) {
+            let why = "it is not known to stop when it is closed (nowayout)";
+            tracing::warn!(event = "watchdog", "{} is not used: {why}", path.display());
             return None;
         }
         let unused = |error: &std::io::Error| {
@@ -49,5 +59,26 @@ impl Watchdog {
     /// Stops it.
     pub fn disarm(self) {
         drop((&self.device).write_all(b"V"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_watchdog_can_be_disarmed_only_if_its_driver_says_so() {
+        let sysfs = std::env::temp_dir().join(format!("lunfs-watchdog-{}", std::process::id()));
+        let after = |dir: &str, nowayout: Option<&str>| {
+            fs::create_dir_all(sysfs.join(dir)).unwrap();
+            nowayout.inspect(|text| fs::write(sysfs.join(dir).join("nowayout"), text).unwrap());
+            can_be_disarmed(&sysfs, "watchdog")
+        };
+        let (ipmi, core) = ("module/ipmi_watchdog/parameters", "class/watchdog/watchdog0");
+        let found = [(ipmi, None), (ipmi, Some("Y\n")), (ipmi, Some("N\n")), (core, None)];
+        let found = found.into_iter().chain([(core, Some("1\n")), (core, Some("0\n"))]);
+        let found = Vec::from_iter(found.map(|(dir, nowayout)| after(dir, nowayout)));
+        fs::remove_dir_all(&sysfs).unwrap();
+        assert_eq!(found, [None, Some(false), Some(true), None, Some(false), Some(true)]);
     }
 }

@@ -1,7 +1,7 @@
 //! The daemon's part in named locks and HA: it tells leases and departures, and shows what the
 //! guard and the agent report. No decision about the volume depends on their reports.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use lunfs_api::event::Event;
@@ -21,12 +21,17 @@ use crate::sys::clock::boottime;
 const HOLDS_VALID: Duration = Duration::from_secs(5);
 /// An agent may wait for a takeover.
 const AGENT_VALID: Duration = Duration::from_secs(90);
+/// It reports every three seconds unless it waits.
+const AGENT_FRESH: Duration = Duration::from_secs(8);
+/// How long one request to make way counts.
+const LEAVING: Duration = Duration::from_secs(1);
 
 /// The last reports, each with its time.
 #[derive(Default)]
 pub struct Reports {
     holds: RefCell<(Vec<Hold>, Instant)>,
     agent: RefCell<Option<(Agent, Instant)>>,
+    leaving_until: Cell<Instant>,
 }
 
 impl Reports {
@@ -41,11 +46,17 @@ impl Reports {
         self.holds().iter().map(|hold| format!("the holder of the lock {}", hold.name)).collect()
     }
 
-    /// The state of HA.
-    pub fn agent(&self) -> Option<Agent> {
+    /// The last report of the agent, and whether that is fresh.
+    pub(super) fn agent(&self) -> Option<(Agent, bool)> {
         let (agent, at) = self.agent.borrow().clone()?;
-        let is_running = agent.is_running && boottime().since(at) < AGENT_VALID;
-        Some(Agent { is_running, ..agent })
+        let is_within = |limit| agent.is_running && boottime().since(at) < limit;
+        let (is_running, is_fresh) = (is_within(AGENT_VALID), is_within(AGENT_FRESH));
+        Some((Agent { is_running, ..agent }, is_fresh))
+    }
+
+    /// Asks the agent to keep off the mount for a moment.
+    pub fn make_way(&self) {
+        self.leaving_until.set(boottime() + LEAVING);
     }
 }
 
@@ -66,6 +77,8 @@ impl Server {
         let (me, superblock) = (self.volume.me(), self.volume.superblock());
         Lease {
             volume: superblock.identity.to_string(),
+            is_resignatured: superblock.identity != superblock.volume,
+            is_leaving: boottime() < self.reports.leaving_until.get(),
             host: self.config.name.clone(),
             slot: me.slot.0,
             incarnation: me.incarnation.0,

@@ -73,7 +73,7 @@ pub(super) struct Listening {
 }
 
 pub(super) struct Server {
-    weak: Weak<Server>,
+    pub(super) weak: Weak<Server>,
     pub(super) volume: Rc<Volume>,
     pub(super) config: MountConfig,
     pub(super) mount: Mount,
@@ -81,6 +81,7 @@ pub(super) struct Server {
     unmounts: mpsc::UnboundedSender<Unmount>,
     pub(super) watch: Rc<Watch>,
     pub(super) reports: Rc<Reports>,
+    pub(super) workloads: super::workloads::Reading,
     pub(super) jobs: Rc<Jobs>,
     pub(super) disk_names: DiskNames,
     pub(super) transfers: Transfers,
@@ -118,6 +119,7 @@ impl Control {
             unmounts,
             watch,
             reports: Rc::default(),
+            workloads: Default::default(),
             jobs: Rc::clone(&jobs),
             disk_names: DiskNames::default(),
             transfers: Transfers::default(),
@@ -281,7 +283,7 @@ impl Server {
                 respond::<request::Departure>(self.departure(slot, incarnation).await)
             }
             Request::ReportHa { summary, events, is_running } => {
-                let agent = lunfs_api::ha::Agent { is_running, summary };
+                let agent = lunfs_api::ha::Agent { is_running, is_read: false, summary };
                 Response::ok::<request::ReportHa>(&self.report_ha(agent, events))
             }
             Request::Sync => respond::<request::Sync>(self.sync().await),
@@ -489,12 +491,13 @@ impl Server {
     }
 
     pub(super) async fn status(&self, since: Option<Cursor>, viewer: Viewer<'_>) -> Status {
-        let status = self.watch.reply(since, self.exports.list(), viewer).await;
+        let watched = self.watch.reply(since, self.exports.list(), viewer);
+        let (status, mut ha) = tokio::join!(watched, self.workloads());
         let (mut jobs, ended) = self.jobs.watched();
         if let Viewer::Member(_) = viewer {
             jobs.iter_mut().for_each(Job::hide_names);
         }
-        let (holds, mut ha) = (self.reports.holds(), self.reports.agent());
+        let holds = self.reports.holds();
         if let (Viewer::Member(_), Some(agent)) = (viewer, &mut ha) {
             agent.summary.hide_errors();
         }

@@ -49,6 +49,8 @@ const FORCED_END_TIMEOUT: Duration = Duration::from_secs(1);
 const SESSION_END_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for transient users of the mount.
 const TRANSIENT_WAIT: Duration = Duration::from_secs(1);
+/// How long users that were told to make way may take.
+const MAKE_WAY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of a scan of all processes.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the client may take to read the unmount response.
@@ -212,10 +214,14 @@ impl Session {
                 },
             };
             let mount = self.kernel.mount().clone();
+            let users = || {
+                self.reports.make_way();
+                self.daemon_users()
+            };
             let detached = tokio::select! {
                 biased;
                 reason = &mut *serving => return Ok(MountExit::Stopped(stop_message(reason))),
-                detached = detach(mount, || self.daemon_users(), force, timeout) => detached,
+                detached = detach(mount, users, force, timeout) => detached,
             };
             let may_leave = detached.is_ok() && self.wait_for_session_end(force).await;
             let outcome = match may_leave {
@@ -403,6 +409,7 @@ async fn detach(
     timeout: Duration,
 ) -> Result<Busy, DetachError> {
     let started = tokio::time::Instant::now();
+    let mut idle_since = started;
     loop {
         let mode = match force {
             false => UnmountMode::IfIdle,
@@ -412,9 +419,13 @@ async fn detach(
         let scanned = scan(&mount, &daemon_users).await;
         let is_known = scanned.is_some();
         let busy = scanned.unwrap_or_else(|| Busy::default().with_daemon_users(daemon_users()));
+        let mut others = busy.clone();
+        if others.extract_ha() && others.is_empty() && started.elapsed() < MAKE_WAY_TIMEOUT {
+            idle_since = tokio::time::Instant::now();
+        }
         let flags = match busy.verdict(mode) {
             // Between fork and exec, a process briefly holds all files of its parent.
-            Verdict::Refuse if busy.may_be_transient() && started.elapsed() < TRANSIENT_WAIT => {
+            Verdict::Refuse if busy.may_be_transient() && idle_since.elapsed() < TRANSIENT_WAIT => {
                 tokio::time::sleep(BUSY_PAUSE).await;
                 continue;
             }
@@ -437,7 +448,7 @@ async fn detach(
             Ok(()) | Err(Errno::INVAL | Errno::NOENT) => return Ok(busy),
             Err(Errno::BUSY) if !is_known => return Err(DetachError::Busy(busy)),
             // A user appeared after the scan, or is invisible to us.
-            Err(Errno::BUSY) if !force && started.elapsed() >= TRANSIENT_WAIT => {
+            Err(Errno::BUSY) if !force && idle_since.elapsed() >= TRANSIENT_WAIT => {
                 return Err(DetachError::Busy(
                     scan(&mount, &daemon_users).await.unwrap_or_default(),
                 ));

@@ -6,7 +6,7 @@
 use std::fmt;
 
 use crate::machine::propagation::{VisibleMount, all_mounts, surviving};
-use crate::machine::users::{User, name_of, users_of};
+use crate::machine::users::{User, name_of, subcommand_of, users_of};
 use crate::sys::loop_devices::{LoopDevice, loop_devices};
 use crate::sys::mount_table::Mount;
 
@@ -72,6 +72,16 @@ impl Busy {
     /// Takes some processes out, and returns their IDs.
     pub fn extract_users(&mut self, is_wanted: impl Fn(&User) -> bool) -> Vec<u32> {
         self.users.extract_if(.., |user| is_wanted(user)).map(|user| user.pid).collect()
+    }
+
+    /// Takes out the agent, the guard and the commands of HA, which close their records within
+    /// moments. Returns whether there were any.
+    pub fn extract_ha(&mut self) -> bool {
+        let is_ha = |user: &User| {
+            let has_only_records = user.uses.iter().all(|it| it.starts_with("fd "));
+            has_only_records && matches!(subcommand_of(user.pid).as_deref(), Some("ha" | "guard"))
+        };
+        !self.extract_users(is_ha).is_empty()
     }
 
     /// Whether the scan found nothing.

@@ -45,6 +45,14 @@ pub fn name_of(pid: u32) -> String {
     process_name(pid.into()).unwrap_or_default()
 }
 
+/// The first argument of a process, if that is one of our programs.
+pub fn subcommand_of(pid: u32) -> Option<String> {
+    let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
+    let mut words = line.split('\0');
+    let is_ours = matches!(words.next()?.rsplit('/').next(), Some("lunfs" | "lunfs-backup"));
+    words.next().filter(|_| is_ours).map(Into::into)
+}
+
 fn user(pid: u32, mount: &Mount) -> Option<User> {
     let dir = PathBuf::from(format!("/proc/{pid}"));
     let mut uses = Vec::new();

@@ -52,8 +52,9 @@ pub(crate) fn process_start(pid: u32) -> std::io::Result<Option<u64>> {
     Ok(parse_start_time(&fs::read_to_string(format!("/proc/{pid}/stat"))?))
 }
 
-/// Unlike `stat`, this file can be read while its process is stuck in `exec`.
-fn status_field(id: impl std::fmt::Display, name: &str) -> Option<String> {
+/// A line of `/proc/ID/status`, by its name with the colon. Unlike `stat`, this file can be read
+/// while its process is stuck in `exec`.
+pub fn status_field(id: impl std::fmt::Display, name: &str) -> Option<String> {
     let status = fs::read(format!("/proc/{id}/status")).ok()?;
     let status = String::from_utf8_lossy(&status);
     Some(status.lines().find_map(|line| line.strip_prefix(name))?.trim().to_owned())

@@ -65,10 +65,15 @@ impl Volume {
         if self.volume.is_some() {
             return Ok(vec![self.site()?.point]);
         }
-        let all = control::lunfs_mounts()?.into_iter();
-        let whole = all.filter(|mount| mount.root == Path::new("/") && !mount.is_read_only());
-        Ok(whole.map(|mount| mount.point).collect())
+        all_points()
     }
+}
+
+/// The mount points of this machine that can take locks.
+pub fn all_points() -> Result<Vec<PathBuf>> {
+    let all = control::lunfs_mounts()?.into_iter();
+    let whole = all.filter(|mount| mount.root == Path::new("/") && !mount.is_read_only());
+    Ok(whole.map(|mount| mount.point).collect())
 }
 
 /// The volume that contains a path.
@@ -117,6 +122,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let (watchdog, is_on_demand) =
         (options.watchdog.as_deref().unwrap_or(default), options.on_demand);
     let stop = begin_service("guard", !is_on_demand)?;
-    guard::run(&guard::Options { watchdog, is_on_demand, stop })?;
+    let is_watchdog_named = options.watchdog.is_some();
+    guard::run(&guard::Options { watchdog, is_watchdog_named, is_on_demand, stop })?;
     Ok(ExitCode::SUCCESS)
 }

@@ -1,10 +1,11 @@
 //! `lunfs ha`: VMs and commands that are started again when their machine dies.
 
+mod add;
 pub mod moves;
+pub mod rules;
 mod status;
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::process::ExitCode;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -12,20 +13,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail, ensure};
 use clap::{Args, Subcommand};
 use lunfs_api::ha::{self, WorkloadState};
-use lunfs_core::ha::lock::{Mode, Outcome};
+use lunfs_core::ha::records::Wanted;
 use lunfs_ha::site::Site;
-use lunfs_ha::table::{self, Definition, Table, Wanted, Workload};
-use lunfs_ha::view::View;
-use lunfs_ha::{agent, domains, locks};
-use lunfs_host::sys::text::encode;
+use lunfs_ha::snapshots::Snapshots;
+use lunfs_ha::table::{self, Definition};
+use lunfs_ha::virsh::Domain;
+use lunfs_ha::{agent, locks, markers, merge, view};
 
 use super::guard::{self, Volume};
 use crate::output::out::{self, errln, outln};
-use crate::output::size::Size;
 use crate::systemd;
 
-const ATTEMPTS: u32 = 3;
-const STOP_MS: u64 = 120_000;
 /// How long a command waits for an agent, beyond the time for a shutdown.
 const WAIT: Duration = Duration::from_secs(300);
 
@@ -41,12 +39,18 @@ pub struct Options {
 #[derive(Subcommand)]
 enum Action {
     /// Put a libvirt domain or a command under HA, or change its settings
-    Add(Add),
+    Add(add::Options),
     /// Take a workload out of HA. A domain keeps running; a command must be stopped
     #[command(alias = "rm")]
     Remove(Named),
     /// Start a workload on the best machine, also after it has failed
-    Start(Switch),
+    Start {
+        #[command(flatten)]
+        switch: Switch,
+        /// Use the stored definition although its disks are in doubt
+        #[arg(long)]
+        force: bool,
+    },
     /// Shut a workload down, and keep it down
     Stop {
         #[command(flatten)]
@@ -64,8 +68,22 @@ enum Action {
     },
     /// Move the workloads of a machine away, and give it no new ones
     Evacuate(moves::Evacuate),
-    /// Migrate domains from busy machines to idle ones
+    /// Migrate domains to mend broken rules, and from busy machines to idle ones
     Balance(moves::Balance),
+    /// Keep workloads apart, together, or on named machines
+    #[command(subcommand)]
+    Rule(rules::Action),
+    /// Let the workloads of a copy of a volume run, in place of those of its original
+    Activate {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Remove a machine that is gone for good from the list
+    Forget {
+        /// Name of its host
+        host: String,
+    },
     /// Run the workloads of this machine, as lunfs-ha.service does [default: of all volumes]
     Agent {
         /// How libvirt on other machines reaches this one [default: qemu+ssh://HOSTNAME/system]
@@ -93,38 +111,10 @@ struct Switch {
     no_wait: bool,
 }
 
-#[derive(Args)]
-struct Add {
-    #[command(flatten)]
-    named: Named,
-    /// The command [default: the domain NAME of this machine's libvirt]
-    #[arg(last = true)]
-    command: Vec<OsString>,
-    /// Higher ones start first, and get the room [default: 0]
-    #[arg(long, allow_negative_numbers = true)]
-    priority: Option<i32>,
-    /// What a machine must have free [default: the domain's memory; none for a command]
-    #[arg(long, value_name = "SIZE")]
-    memory: Option<Size>,
-    /// Failed starts in a row after which it stays down [default: 3]
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
-    attempts: Option<u32>,
-    /// Let it run for this long after the lease has ended, from its next start on; its failover
-    /// takes as much longer [default: 0]
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(..=240))]
-    delay: Option<u32>,
-    /// End it if its shutdown takes longer [default: 120]
-    #[arg(long, value_name = "SECONDS")]
-    stop_timeout: Option<u32>,
-    /// Do not start a new workload that is not running
-    #[arg(long)]
-    stopped: bool,
-}
-
 impl Options {
     /// Whether the output is its only result.
     pub fn only_prints(&self) -> bool {
-        matches!(self.action, Action::Status { .. })
+        matches!(self.action, Action::Status { .. } | Action::Rule(rules::Action::List { .. }))
     }
 }
 
@@ -133,15 +123,18 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     ensure!(rustix::process::geteuid().is_root(), "only root may use HA; see `lunfs status`");
     let site = || options.volume.site();
     match &options.action {
-        Action::Add(options) => add(&site()?, options)?,
+        Action::Add(options) => add::run(&site()?, options)?,
         Action::Remove(named) => remove(&site()?, named)?,
-        Action::Start(options) => switch(&site()?, options, Wanted::Started)?,
+        Action::Start { switch: options, force } => start(&site()?, options, *force)?,
         Action::Stop { switch: options, force } => {
             switch(&site()?, options, if *force { Wanted::Killed } else { Wanted::Stopped })?;
         }
         Action::Status { json } => return status::run(&site()?, *json),
         Action::Evacuate(options) => return moves::evacuate(&site()?, options),
-        Action::Balance(options) => return moves::balance(&site()?, options),
+        Action::Balance(balance) => return moves::balance(&options.volume, balance),
+        Action::Rule(action) => rules::run(&site()?, action)?,
+        Action::Activate { json } => activate(&site()?, *json)?,
+        Action::Forget { host } => moves::forget(&site()?, host)?,
         Action::Agent { uri } => serve(&options.volume, uri.as_deref())?,
     }
     Ok(ExitCode::SUCCESS)
@@ -156,77 +149,49 @@ fn ensure_no_proxmox() -> Result<()> {
     Ok(())
 }
 
-fn add(site: &Site, options: &Add) -> Result<()> {
-    ensure_no_proxmox()?;
-    let name = &options.named.name;
-    let old = Table::read(site)?.workloads.remove(name);
-    let is_domain = options.command.is_empty() && old.as_ref().is_none_or(|old| old.is_domain);
-    if old.as_ref().is_some_and(|old| old.is_domain != is_domain) {
-        bail!("{name} is a domain; remove it first to make it a command");
-    }
-    let is_here = is_domain && domains::is_running(name);
-    let mut memory = options.memory.map(|size| size.0);
-    // The definition comes first: after a crash in between, it is a file that nothing reads.
-    if is_domain && (old.is_none() || is_here) {
-        let domain = domains::describe(name)?;
-        for file in &domain.local_files {
-            errln!("{file} is on no lunfs volume: {name} starts only on machines that have it");
+/// The workloads of a copy expect the copy where they had the original.
+fn activate(site: &Site, is_json: bool) -> Result<()> {
+    let view = view::read(site)?;
+    if view.is_copy() {
+        for (name, _) in view.table.workloads.iter().filter(|(_, it)| it.is_domain) {
+            let uuid = site.read::<Definition>(name)?.uuid();
+            add::ensure_unique(site, &Domain { name: name.clone(), uuid })?;
         }
-        memory = memory.or(old.is_none().then_some(domain.memory));
-        domains::store(site, name, &domain.definition)?;
-    } else if !options.command.is_empty() {
-        let command = options.command.iter().map(encode).collect();
-        Definition { command, ..Definition::default() }.save(site, name)?;
+        site.change_catalog(|catalog| {
+            let old = std::mem::replace(&mut catalog.volume, view.volume.clone());
+            let identities = catalog.needs.values_mut().flat_map(|it| it.volumes.values_mut());
+            identities.filter(|it| **it == old).for_each(|it| it.clone_from(&view.volume));
+            Ok(())
+        })?;
     }
-    let wanted = if options.stopped && !is_here { Wanted::Stopped } else { Wanted::Started };
-    let new =
-        Workload { is_domain, wanted, attempts: ATTEMPTS, stop_ms: STOP_MS, ..Workload::default() };
-    let configure = |it: &mut Workload| {
-        let ms = |seconds: Option<u32>| seconds.map(|seconds| u64::from(seconds) * 1000);
-        it.priority = options.priority.unwrap_or(it.priority);
-        it.memory = memory.unwrap_or(it.memory);
-        it.attempts = options.attempts.unwrap_or(it.attempts);
-        it.delay_ms = ms(options.delay).unwrap_or(it.delay_ms);
-        it.stop_ms = ms(options.stop_timeout).unwrap_or(it.stop_ms);
-    };
-    // The lock comes before the table, or another machine would start a second copy.
-    if is_here && domains::tickets(site, name)?.is_empty() {
-        let mut running = old.unwrap_or_else(|| new.clone());
-        configure(&mut running);
-        let outcome =
-            domains::claim(site, name, &running, Mode::Exclusive)?.ask_through_hold_off()?;
-        if !matches!(outcome, Outcome::Granted(_)) {
-            let holders = locks::holders(site, &table::lock_of(name));
-            bail!("{name} runs here, but its lock is held by {holders}; end one of the two");
-        }
+    match (is_json, view::summary(&view::read(site)?)) {
+        (true, summary) => out::json(summary),
+        (false, summary) => status::print(&summary),
     }
-    let table = Table::change(site, |table| {
-        configure(table.workloads.entry(name.clone()).or_insert(new));
-        Ok(table.clone())
-    })?;
-    domains::mark(site, &table)?;
-    let view = View::read(site)?;
-    if !view.summary().machines.iter().any(|machine| machine.state == "active") {
-        errln!("no machine runs an agent yet: run `systemctl enable --now lunfs-ha` on each");
-    }
-    print(&row(&view, name)?, options.named.json);
     Ok(())
 }
 
 fn remove(site: &Site, Named { name, json }: &Named) -> Result<()> {
-    let last = row(&View::read(site)?, name)?;
-    let is_free = matches!(locks::peek(site, &table::lock_of(name))?, Outcome::Granted(_));
-    let table = Table::change(site, |table| {
-        let it = table.get(name)?;
+    let last = row(site, name)?;
+    let is_free = locks::peek(site, &table::lock_of(name))?.is_free;
+    let table = site.change_table(|table| {
+        let it = table::get(table, name)?;
         ensure!(
-            it.is_domain || is_free && (it.wanted != Wanted::Started || it.has_failed()),
+            it.is_domain || is_free && !it.is_due() || last.state == WorkloadState::Dormant,
             "{name} is a command that may be running; run `lunfs ha stop {name}` first"
         );
         table.workloads.remove(name);
         Ok(table.clone())
     })?;
-    domains::mark(site, &table)?;
+    markers::unmark_others(site, &table)?;
+    // The table comes first: after a crash in between, these are records that nothing reads.
+    site.change_catalog(|catalog| {
+        catalog.needs.remove(name);
+        catalog.rules.retain(|_, rule| !rule.workloads.remove(name) || !rule.workloads.is_empty());
+        Ok(())
+    })?;
     site.shelf::<Definition>()?.remove(name)?;
+    site.find::<Snapshots>()?.map(|shelf| shelf.remove(name)).transpose()?;
     match json {
         true => out::json(last),
         false => outln!("{name} is no longer under HA"),
@@ -234,23 +199,38 @@ fn remove(site: &Site, Named { name, json }: &Named) -> Result<()> {
     Ok(())
 }
 
+fn start(site: &Site, options: &Switch, is_forced: bool) -> Result<()> {
+    let name = &options.named.name;
+    view::ensure_no_copy(site)?;
+    if table::get(&mut site.table()?, name)?.is_domain
+        && locks::peek(site, &table::lock_of(name))?.is_free
+    {
+        // This machine may have an edit, and no agent that has stored it.
+        let domain = Domain { name: name.clone(), uuid: site.read::<Definition>(name)?.uuid() };
+        match merge::update_idle(site, &domain)?.refusal(name) {
+            Some(_) if is_forced => {
+                site.shelf()?.update(name, |it: &mut Definition| Ok(it.doubt.take())).map(drop)?;
+            }
+            Some(why) => bail!("{name} is not started: {why}"),
+            None => {}
+        }
+    }
+    switch(site, options, Wanted::Started)
+}
+
 fn switch(site: &Site, Switch { named, no_wait }: &Switch, wanted: Wanted) -> Result<()> {
     let (name, mut limit) = (&named.name, WAIT);
-    Table::edit(site, name, |it| {
-        (it.wanted, it.failed_on, it.error, it.move_to) = (wanted, Vec::new(), None, None);
+    site.edit(name, |it| {
+        it.switch(wanted);
         limit += Duration::from_millis(it.stop_ms);
     })?;
     let (began, mut notice) = (Instant::now(), Some(Duration::from_secs(10)));
     loop {
-        let row = row(&View::read(site)?, name)?;
+        let row = row(site, name)?;
         let is_reached = match wanted {
             Wanted::Started => row.state == WorkloadState::Running,
-            // Reports lag, so only the lock proves that it has ended.
-            _ => {
-                let is_free =
-                    matches!(locks::peek(site, &table::lock_of(name))?, Outcome::Granted(_));
-                is_free && matches!(row.state, WorkloadState::Stopped | WorkloadState::Unknown)
-            }
+            // It may still run during a hold-off.
+            _ => row.host.is_none() && locks::peek(site, &table::lock_of(name))?.is_free,
         };
         if is_reached || *no_wait {
             print(&row, named.json);
@@ -261,10 +241,16 @@ fn switch(site: &Site, Switch { named, no_wait }: &Switch, wanted: Wanted) -> Re
         }
         match row.state {
             WorkloadState::Failed => bail!("{name} has failed: {}", row.error.unwrap_or_default()),
+            WorkloadState::Paused | WorkloadState::Stalled => {
+                bail!(
+                    "{name} makes no progress: {}. See `lunfs ha status`",
+                    row.error.unwrap_or_default()
+                )
+            }
             // An agent that has just started has no report yet.
             WorkloadState::Unplaced if began.elapsed() > Duration::from_secs(10) => bail!(
-                "no machine has both an agent and room for {name}; it starts when one has. See \
-                 `lunfs ha status`"
+                "no machine can start {name}: {}. It starts when one can; see `lunfs ha status`",
+                row.error.unwrap_or_default()
             ),
             state if began.elapsed() > limit => {
                 bail!("{name} is still {state}; the order stands. See `lunfs ha status`")
@@ -274,9 +260,10 @@ fn switch(site: &Site, Switch { named, no_wait }: &Switch, wanted: Wanted) -> Re
     }
 }
 
-fn row(view: &View, name: &str) -> Result<ha::Workload> {
-    view.table.clone().get(name)?;
-    Ok(view.summary().workloads.into_iter().find(|row| row.name == name).unwrap_or_default())
+fn row(site: &Site, name: &str) -> Result<ha::Workload> {
+    let mut view = view::read_with(site, |it| it == name)?;
+    table::get(&mut view.table, name)?;
+    Ok(view::summary(&view).workloads.into_iter().find(|row| row.name == name).unwrap_or_default())
 }
 
 fn print(row: &ha::Workload, is_json: bool) {

@@ -8,6 +8,7 @@
 //! - It prints nothing on stdout, which libvirt would take for the domain's new XML.
 
 mod domain;
+mod revert;
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};
@@ -16,6 +17,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use lunfs_ha::domains::{self, Call, REVERT};
 use lunfs_host::control;
 
 use self::domain::{Below, Source};
@@ -30,7 +32,7 @@ pub struct Hook {
     domain: OsString,
     /// prepare, migrate and restore start exports, and release ends them. Others do nothing
     operation: String,
-    /// Ignored
+    /// The fourth is the reason of a release
     more: Vec<OsString>,
 }
 
@@ -47,19 +49,29 @@ pub struct Xml {
 
 /// Starts or ends the exports of the domain on stdin, and its lock if it is under HA.
 pub fn hook(options: &Hook) -> Result<ExitCode> {
-    let name = options.domain.to_str().and_then(|name| lunfs_ha::table::name(name).ok());
-    let under_ha = || match &name {
-        Some(name) => lunfs_ha::domains::hook(name, &options.operation, super::guard::launch),
-        None => Ok(()),
-    };
-    match options.operation.as_str() {
-        // The lock comes first, so that a refused domain touches no disk.
-        "prepare" => under_ha().and_then(|()| start_all(&read_xml()?))?,
+    let (name, operation) = (&*options.domain.to_string_lossy(), options.operation.as_str());
+    let reason = options.more.get(1).and_then(|it| it.to_str()).unwrap_or("-");
+    let under_ha =
+        |xml: &str| domains::hook(&Call { name, operation, reason, xml }, super::guard::launch);
+    match operation {
+        "prepare" => {
+            let xml = read_xml()?;
+            // The lock comes first, so that a refused domain touches no disk.
+            under_ha(&xml).and_then(|()| start_all(&xml))?;
+            revert::before_start(name, &xml)?;
+        }
         // The note of a migration comes last, since `prepare` must follow it soon.
-        "migrate" | "restore" => start_all(&read_xml()?).and_then(|()| under_ha())?,
+        "migrate" | "restore" => {
+            read_xml().and_then(|xml| start_all(&xml).and_then(|()| under_ha(&xml)))?;
+        }
         "release" => {
-            let ended = [read_xml().and_then(|xml| end_all(&xml)), under_ha()];
-            ended.into_iter().filter_map(Result::err).for_each(|e| errln!("{e:#}"));
+            let xml = read_xml().unwrap_or_default();
+            // A revert needs the exports, which otherwise end once they are unused.
+            let exports = if reason == REVERT { revert::after_end(name) } else { end_all(&xml) };
+            [exports, under_ha(&xml)]
+                .into_iter()
+                .filter_map(Result::err)
+                .for_each(|e| errln!("{e:#}"));
         }
         _ => {}
     }

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
-use std::process::{Child, Command, ExitCode, ExitStatus};
+use std::process::{Child, Command, ExitCode};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
@@ -12,9 +12,10 @@ use clap::Args;
 use lunfs_core::ha::lock::{Mode, Outcome};
 use lunfs_ha::cgroup::Cgroup;
 use lunfs_ha::locks::{self, Claim, POLL, Request};
+use lunfs_ha::reaper::{self, Reaper};
 use lunfs_ha::site::Site;
 use lunfs_ha::ticket::{Fact, Target};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Signal, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::guard::Volume;
@@ -57,6 +58,13 @@ pub struct Options {
     once: bool,
 }
 
+/// Arguments of `reaper`.
+#[derive(Args)]
+pub struct Reap {
+    /// The ticket with the command
+    ticket: u64,
+}
+
 /// Exits with the code of the command.
 pub fn run(options: &Options) -> Result<ExitCode> {
     anyhow::ensure!(
@@ -72,7 +80,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     }
     let mode = if options.shared { Mode::Shared } else { Mode::Exclusive };
     let (delay, queues) = (Duration::from_secs(options.delay.into()), !options.nonblock);
-    let request = Request { name: name.clone(), mode, delay, queues };
+    let request = Request { mode, delay, queues, ..Request::new(name.clone()) };
     let claim = Claim::new(&site, request, |id| Ok(Target::Cgroup(Cgroup::below_own(id)?)))?;
     let Some(token) = wait(&site, &claim, options)? else {
         errln!("the lock {name} is held by {}", locks::holders(&site, name));
@@ -141,19 +149,28 @@ fn wait(site: &Site, claim: &Claim<'_>, options: &Options) -> Result<Option<u64>
 }
 
 fn run_guarded(site: &Site, claim: &Claim<'_>, options: &Options, token: u64) -> Result<u8> {
-    let Target::Cgroup(cgroup) = &claim.ticket.order.target else {
-        unreachable!("it is a command")
-    };
-    let (program, arguments) = options.command.split_first().context("no command")?;
-    let mut command = Command::new(program);
-    command.args(arguments).env("LUNFS_TOKEN", token.to_string()).env("LUNFS_LOCK", &options.name);
+    let mut command = reaper::command(&claim.ticket, &options.command)?;
+    command.env("LUNFS_TOKEN", token.to_string()).env("LUNFS_LOCK", &options.name);
     command.env("LUNFS_MOUNTPOINT", &site.point);
-    let status = match cgroup.spawn(command) {
-        Ok(child) => runtime::block_on(supervise(claim, child))?,
-        Err(error) => return Ok(cannot_run(program, &error)),
+    runtime::block_on(supervise(claim, reaper::spawn(&claim.ticket, command)?))
+}
+
+/// Runs the command of a ticket, and exits with its code after its last descendant.
+pub fn reap(options: &Reap) -> Result<ExitCode> {
+    let reaper = Reaper::new(options.ticket)?;
+    let (program, arguments) = reaper.words.split_first().context("no command")?;
+    let child = match Command::new(program).args(arguments).spawn() {
+        Ok(child) => child,
+        Err(error) => return Ok(ExitCode::from(cannot_run(program, &error))),
     };
-    let code = status.code().or(status.signal().map(|signal| 128 + signal));
-    Ok(code.and_then(|code| code.try_into().ok()).unwrap_or(u8::MAX))
+    // Only now, so that the command inherits what its caller ignores. Signals are meant for it.
+    runtime::block_on(async {
+        let kinds =
+            [SignalKind::terminate, SignalKind::interrupt, SignalKind::quit, SignalKind::hangup];
+        let kinds = kinds.into_iter().chain([SignalKind::user_defined1, SignalKind::user_defined2]);
+        let _ignored = kinds.map(|kind| signal(kind())).collect::<Result<Vec<_>, _>>()?;
+        reaper.wait(&child).map(ExitCode::from)
+    })
 }
 
 /// The exit codes of a shell.
@@ -164,17 +181,27 @@ fn cannot_run(program: &OsString, error: &std::io::Error) -> u8 {
 
 /// Waits for the command, passes signals on to it, and replaces a guard that dies. A terminal sends
 /// its own signals to the command too.
-async fn supervise(claim: &Claim<'_>, mut child: Child) -> Result<ExitStatus> {
+async fn supervise(claim: &Claim<'_>, mut reaper: Child) -> Result<u8> {
     let (mut terminate, mut exited) =
         (signal(SignalKind::terminate())?, signal(SignalKind::child())?);
     let _ignored = (signal(SignalKind::interrupt())?, signal(SignalKind::quit())?);
+    let (mut must_terminate, mut has_ended) = (false, false);
     loop {
-        if let Some(status) = child.try_wait()? {
-            return Ok(status);
+        let status = reaper.try_wait()?;
+        let code = status.and_then(|it| it.code().or(it.signal().map(|signal| 128 + signal)));
+        // The reaper gets one more round to end, so that the lock is free when this returns.
+        let noted = reaper::exit_code(&claim.ticket);
+        let noted = noted.filter(|_| std::mem::replace(&mut has_ended, true) || code.is_some());
+        if let Some(code) = noted.or(code.map(|code| code.try_into().unwrap_or(u8::MAX))) {
+            return Ok(code);
+        }
+        if let Some(process) = reaper::process(&claim.ticket).filter(|_| must_terminate) {
+            // It may have ended.
+            must_terminate = kill_process(process, Signal::TERM).is_err();
         }
         tokio::select! {
             _ = exited.recv() => {}
-            _ = terminate.recv() => kill_process(Pid::from_child(&child), Signal::TERM)?,
+            _ = terminate.recv() => must_terminate = true,
             () = tokio::time::sleep(POLL) => claim.keep_guard().unwrap_or_else(|e| errln!("{e:#}")),
         }
     }

@@ -95,6 +95,9 @@ enum Command {
     /// Freeze the holders of named locks at the end of the lease; started when needed
     #[command(hide = true)]
     Guard(guard::Options),
+    /// Run a guarded command, and outlast all its processes; started by `lock` and the HA agent
+    #[command(hide = true)]
+    Reaper(lock::Reap),
     /// Create, list, resize and delete disks on a mounted volume
     Disk(disk::Options),
     /// Short for `disk list`
@@ -223,6 +226,7 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Lock(options) => lock::run(&options),
         Command::Ha(options) => ha::run(&options),
         Command::Guard(options) => guard::run(&options),
+        Command::Reaper(options) => lock::reap(&options),
         Command::Disk(options) => disk::run(&options),
         Command::Ls(options) => disk::list(&options),
         Command::Rm(options) => disk::delete(&options),

@@ -10,12 +10,14 @@ use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_api::reply::{Job, JobKind, MountState, Restarted};
 use lunfs_api::{record, request};
+use lunfs_ha::site::Site;
 use lunfs_host::Mount;
 use lunfs_host::control;
 use lunfs_host::daemon::seal;
 use lunfs_host::sys::text::{decode, encode};
 
 use crate::client::{location, version};
+use crate::commands::guard;
 use crate::commands::mount::succession::Offer;
 use crate::error::CouldNotRun;
 use crate::output::out::{self, errln, outln};
@@ -70,6 +72,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         let left = end_daemon(mount, options);
         let has_left = left.is_ok();
         let new = left.and_then(|left| left.map(|it| wait_for_successor(mount, &it)).transpose());
+        if let Ok(Some(_)) = new {
+            allow_restart(mount, false);
+        }
         match new {
             Ok(None) => {}
             Ok(Some(info)) => {
@@ -124,8 +129,24 @@ fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<Left>> {
     let offer = Offer::of(old.pid).ok();
     let jobs = location::call(mount, request::Jobs).unwrap_or_default();
     let request = request::Restart { assume_reconnect: options.assume_reconnect };
-    let reply = location::call(mount, request).map_err(|e| e.context("cannot restart"))?;
+    // Without a lease the records would not answer, and the daemon refuses.
+    let allow = |is_allowed| (!old.lease_expired).then(|| allow_restart(mount, is_allowed));
+    allow(true);
+    let reply = location::call(mount, request).inspect_err(|_| _ = allow(false));
+    let reply = reply.map_err(|e| e.context("cannot restart"))?;
     Ok(Some(Left { old, reply, offer, jobs }))
+}
+
+/// Makes other hosts leave the named locks of a mount alone while it has no daemon, or ends that.
+/// The guard ends it too, with the next daemon.
+fn allow_restart(mount: &Mount, is_allowed: bool) {
+    let site = Site::new(location::whole_mount(mount).point, guard::launch);
+    if let Err(error) = lunfs_ha::locks::allow_restart(&site, is_allowed) {
+        errln!(
+            "cannot change the hold-off of the named locks on {}: {error:#}",
+            site.point.display()
+        );
+    }
 }
 
 /// Returns the state of the new daemon once it has restored the exports.

@@ -48,6 +48,7 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     fence::Output,
     format::NewVolume,
     ha::moves::Output,
+    ha::rules::Output,
     lunfs_api::ha::Summary,
     lunfs_api::ha::Workload,
     hooks::Output,

@@ -16,7 +16,8 @@ const OUTPUT: &str = "/run/systemd/generator";
 
 /// Units that start or stop VMs, or open their disks. `lunfs@.service` has the same list.
 const USERS: &str = "libvirtd.service virtqemud.service virtstoraged.service \
-                     libvirt-guests.service pve-guests.service pve-ha-lrm.service qemu-kvm.service";
+                     libvirt-guests.service pve-guests.service pve-ha-lrm.service qemu-kvm.service \
+                     lunfs-ha.service";
 /// Units that provide network storage, or tear it down when they stop.
 const NETWORK_STORAGE: &str = "network-online.target remote-fs-pre.target iscsid.service \
                                iscsi.service open-iscsi.service blk-availability.service";

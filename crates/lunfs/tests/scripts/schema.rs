@@ -312,6 +312,11 @@ fn run_ha_commands(all: &mut Comparison<'_>) {
     all.run_with_code("ha evacuate --dry-run a --volume a", 1);
     all.run(&[
         "ha balance --volume a",
+        "ha rule add r w --on a --volume a",
+        "ha rule list --volume a",
+        "ha activate --volume a",
+        "ha rule add s w --on a --volume a",
+        "ha rule remove r --volume a",
         "ha stop --no-wait w --volume a",
         "ha stop w --volume a",
         "ha remove w --volume a",

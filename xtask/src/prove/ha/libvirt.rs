@@ -3,7 +3,7 @@
 //! and backed up.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -80,12 +80,15 @@ virsh start other; virsh destroy other
 virsh dumpxml other | lunfs libvirt-xml | virsh define /dev/stdin
 virsh start other; lunfs restart $d
 virsh qemu-monitor-command other --hmp 'qemu-io -d virtio-disk0/virtio-backend "aio_write 0 4k"'
-virsh managedsave other; virsh start other; virsh destroy other; qemu-img check $d/top
+# The swtpm of Debian 12 cannot be saved on shared storage.
+virsh destroy other; virsh dumpxml other | sed '/<tpm/,/<.tpm>/d' | virsh define /dev/stdin
+virsh start other; virsh managedsave other; virsh start other; virsh destroy other
+qemu-img check $d/top
 qemu-io -c 'read -P 0xcd 0 4k' $d/top"#;
 
 /// Runs the kills and the evacuation.
 pub fn run(params: &Params) -> Result<Measurement> {
-    let tree = packages::unpack_from(SUITES, "libvirt", |lists| lists.with_dependencies(PACKAGES))?;
+    let tree = packages()?;
     let mut world = World::new("ha-libvirt", params.is_slice)?;
     let images = vm::boot_images(&world, &[])?;
     world.format_image("2G")?;
@@ -140,7 +143,13 @@ pub fn run(params: &Params) -> Result<Measurement> {
     })
 }
 
-fn boot(world: &World, name: &'static str, tree: &Path) -> Result<Machine> {
+/// Unpacks libvirt and QEMU, once.
+pub fn packages() -> Result<PathBuf> {
+    packages::unpack_from(SUITES, "libvirt", |lists| lists.with_dependencies(PACKAGES))
+}
+
+/// Boots a machine with libvirt and an agent.
+pub fn boot(world: &World, name: &'static str, tree: &Path) -> Result<Machine> {
     let setup = format!("tree={} source={}\n{SETUP}", tree.display(), root().display());
     let machine = Machine::boot(world, name, &setup)?;
     // The first query makes libvirt probe QEMU, as its start on a real machine would.

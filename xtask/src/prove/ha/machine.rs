@@ -68,10 +68,14 @@ impl Machine {
         .map(drop)
     }
 
-    /// Starts its agent. Other machines reach its libvirt through this namespace's root.
+    /// Other machines reach its libvirt through this namespace's root.
+    pub fn uri(&self) -> String {
+        format!("qemu+unix:///system?socket=/proc/{}/root/run/libvirt/libvirt-sock", self.init.id())
+    }
+
+    /// Starts its agent.
     pub fn start_agent(&self) -> Result<()> {
-        let socket = format!("/proc/{}/root/run/libvirt/libvirt-sock", self.init.id());
-        let (uri, name) = (format!("qemu+unix:///system?socket={socket}"), self.name);
+        let (uri, name) = (self.uri(), self.name);
         self.run(&format!("lunfs ha agent --uri '{uri}' >>logs/{name}.agent 2>&1 &")).map(drop)
     }
 

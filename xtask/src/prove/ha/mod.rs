@@ -1,5 +1,6 @@
 //! Scenarios of `lunfs ha`, on two machines that are mount namespaces.
 
+pub mod habits;
 pub mod libvirt;
 pub mod machine;
 pub mod tokens;

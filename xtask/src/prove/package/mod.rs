@@ -8,7 +8,8 @@
 //! iSCSI, multipath and libvirt are stand-ins with the order of the release's own units. Each notes
 //! whether the volume was mounted when it started and stopped.
 //!
-//! Two more systems of each release are upgraded from the released versions of lunfs.
+//! Further systems of each release are upgraded from the released versions of lunfs, and under the
+//! workloads of HA.
 
 mod container;
 mod guest;
@@ -17,6 +18,7 @@ mod running;
 pub mod tree;
 pub mod tutorial;
 mod upgrades;
+mod workloads;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -75,9 +77,11 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let today = |revision| package::build(&root(), &binary, revision, &scratch);
     let (same, new) = (today(1)?, today(2)?);
     let last = package::build(&LAST.source(), &LAST.program(), 1, &scratch)?;
-    let parts: [(_, _, fn(&Bed) -> Result<Stalls>); 3] = [
+    let parts: [(_, _, fn(&Bed) -> Result<Stalls>); 5] = [
         ("life", &same, life_cycle),
         ("from-last", &last, upgrades::from_last),
+        ("workloads-today", &same, workloads::upgrade),
+        ("workloads-last", &last, workloads::upgrade),
         ("from-first", &last, upgrades::from_first),
     ];
     let (mut figures, mut passed) = (Vec::new(), true);

@@ -14,10 +14,11 @@
 //! mount then covers the directory, so that nothing is written to the file system below it.
 //! While nothing is mounted there, the directory is immutable (seal.rs).
 //!
-//! Two kinds of users make way if nothing else prevents the restart. A backup begins again with the
-//! next daemon. The reader of an instant disk's source is killed, and its daemon starts another.
+//! Some users make way if nothing else prevents the restart. A backup begins again with the next
+//! daemon. The reader of an instant disk's source is killed, and its daemon starts another. The HA
+//! agent pauses.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd as _;
 use std::rc::Rc;
@@ -32,13 +33,15 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::{self, JoinHandle};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{BUSY_PAUSE, MountExit, SCAN_TIMEOUT, Session, TRANSIENT_WAIT, stop_message};
+use super::{
+    BUSY_PAUSE, MAKE_WAY_TIMEOUT, MountExit, SCAN_TIMEOUT, Session, TRANSIENT_WAIT, stop_message,
+};
 use crate::daemon::cause;
 use crate::daemon::seal::Seal;
 use crate::error::Result;
 use crate::export::{KeeperCommand, SavedExport};
 use crate::machine::busy::Busy;
-use crate::machine::users::User;
+use crate::machine::users::{User, subcommand_of};
 use crate::sys::identity::parent_of;
 use crate::sys::mount_table::FILE_SYSTEM;
 use crate::sys::mount_table::{Mount, mounted_at};
@@ -47,8 +50,6 @@ use crate::sys::mount_table::{Mount, mounted_at};
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for examining the exports.
 const EXAMINE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long those users may take.
-const MAKE_WAY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The exports that were saved, and the seal under which the mount was replaced.
 type Detached = (Vec<SavedExport>, Seal);
@@ -144,7 +145,7 @@ impl Session {
             match self.try_detach(assume_reconnect).await {
                 Ok(Some(detached)) => return Ok(detached),
                 Ok(None) if started.elapsed() > MAKE_WAY_TIMEOUT => {
-                    return Err("a backup or a fill does not make way".into());
+                    return Err("a backup, a fill or the HA agent does not make way".into());
                 }
                 Ok(None) => end = Instant::now() + TRANSIENT_WAIT,
                 // A user or client may be about to leave.
@@ -168,12 +169,14 @@ impl Session {
 
     /// `None`: users were told to make way.
     async fn try_detach(&self, assume_reconnect: bool) -> Result<Option<Detached>, String> {
+        self.reports.make_way();
         let examined = self.exports.fingerprint();
         let (mut obstacles, saved) = self.examine_exports(assume_reconnect).await?;
         let (mut busy, suppliers) = users_of(self.kernel.mount()).await?;
         let backups = self.jobs.repeating_commands();
         let has_only_files = |user: &User| user.uses.iter().all(|it| it.starts_with("fd "));
         busy.extract_users(|user| backups.contains(&user.pid) && has_only_files(user));
+        let is_ha_busy = busy.extract_ha();
         obstacles.extend(busy.names());
         obstacles.extend(self.jobs.obstacles_to_restart());
         if self.exports.fingerprint() != examined {
@@ -186,7 +189,7 @@ impl Session {
             self.jobs.make_way();
             return Ok(None);
         }
-        if !suppliers.is_empty() {
+        if is_ha_busy || !suppliers.is_empty() {
             for supplier in suppliers {
                 // It may have ended.
                 let _ = kill_process(supplier, Signal::KILL);
@@ -230,12 +233,7 @@ async fn users_of(mount: &Mount) -> Result<(Busy, Vec<Pid>), String> {
 
 /// The process or its parent, if that is a daemon's `lunfs supply`. Its children end with it.
 fn supplier_of(pid: u32) -> Option<Pid> {
-    let is_supplier = |pid: &u32| {
-        let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        let (program, arguments) = line.split_once('\0').unwrap_or_default();
-        matches!(program.rsplit('/').next(), Some("lunfs" | "lunfs-backup"))
-            && arguments.starts_with("supply\0")
-    };
+    let is_supplier = |pid: &u32| subcommand_of(*pid).is_some_and(|it| it == "supply");
     Pid::from_raw([pid].into_iter().chain(parent_of(pid)).find(is_supplier)?.cast_signed())
 }
 

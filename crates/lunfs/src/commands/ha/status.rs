@@ -5,14 +5,14 @@ use std::process::ExitCode;
 use anyhow::Result;
 use lunfs_api::ha::{Machine, Summary, Workload};
 use lunfs_ha::site::Site;
-use lunfs_ha::view::View;
+use lunfs_ha::view;
 
 use crate::output::out::{self, or_dash, outln};
 use crate::output::size::Size;
 
 /// Prints the state. The exit code is that of `lunfs status`.
 pub fn run(site: &Site, is_json: bool) -> Result<ExitCode> {
-    let summary = View::read(site)?.summary();
+    let summary = view::summary(&view::read(site)?);
     let code = summary.problems.first().map_or(0, |worst| 1 + u8::from(worst.is_critical));
     match is_json {
         true => out::json(summary),
@@ -30,7 +30,8 @@ fn size(bytes: u64) -> String {
     }
 }
 
-fn print(Summary { workloads, machines, problems }: &Summary) {
+/// Prints the tables and the problems.
+pub fn print(Summary { workloads, machines, problems }: &Summary) {
     outln!(
         "{:24} {:8} {:9} {:16} {:>8} {:>10}",
         "workload",

@@ -265,7 +265,8 @@ const DEFINITIONS: &[Definition] = &[
         [("running", false), ("frozen", true)].map(of).into()
     }),
     ("lunfs_ha_agent_up", Gauge, "1 while the HA agent of this mount reports.", |it| {
-        it.ha.iter().map(|agent| Sample::of(agent.is_running)).collect()
+        let known = it.ha.iter().filter(|agent| agent.is_running || agent.is_missing(&it.name));
+        known.map(|agent| Sample::of(agent.is_running)).collect()
     }),
     ("lunfs_ha_workloads", Gauge, "The workloads of the volume, by state.", |it| {
         let of = |summary: &Summary| {
@@ -283,6 +284,18 @@ const DEFINITIONS: &[Definition] = &[
         };
         ha_summary(it).into_iter().flat_map(|summary| &summary.workloads).map(of).collect()
     }),
+    ("lunfs_ha_workload_down", Gauge, "1 for a workload that should run and does not.", |it| {
+        let of = |it: &Workload| {
+            Some(Sample::of(1).with("workload", &it.name).with("cause", it.cause.as_ref()?))
+        };
+        ha_summary(it).into_iter().flat_map(|summary| &summary.workloads).filter_map(of).collect()
+    }),
+    ("lunfs_ha_problems", Gauge, "The problems that `ha status` names, by code.", |it| {
+        let codes = ha_summary(it).into_iter().flat_map(|it| &it.problems).map(|it| &*it.code);
+        let count = |code| codes.clone().filter(|it| *it == code).count() as u64;
+        let of = |code| Sample::count(count(code)).with("code", code);
+        BTreeSet::from_iter(codes.clone()).into_iter().map(of).collect()
+    }),
     ("lunfs_ha_reserve_lacking", Gauge, "Machines whose loss could not be absorbed.", |it| {
         let count =
             |it: &Summary| it.problems.iter().filter(|it| it.code == "ha_no_reserve").count();
@@ -294,7 +307,7 @@ const DEFINITIONS: &[Definition] = &[
 ];
 
 fn ha_summary(status: &Status) -> Option<&Summary> {
-    status.ha.as_ref().filter(|agent| agent.is_running).map(|agent| &agent.summary)
+    status.ha.as_ref()?.current()
 }
 
 fn one(count: u64) -> Vec<Sample> {

@@ -2,12 +2,9 @@
 
 use lunfs_api::ha::WorkloadState;
 use lunfs_api::watch::Status;
+use lunfs_core::ha::health::CODES;
 
 use super::diagnose::{Level, Problem};
-
-/// The codes that an agent may report.
-const CODES: [&str; 6] =
-    ["ha_failed", "ha_unplaced", "ha_unguarded", "ha_pending", "ha_no_agent", "ha_no_reserve"];
 
 /// What the guard and the agent of a mount have reported.
 pub fn examine(watch: &Status) -> Vec<Problem> {
@@ -18,29 +15,29 @@ pub fn examine(watch: &Status) -> Vec<Problem> {
         advice: "it goes on when this host has its lease again: check the storage".into(),
     });
     let mut problems: Vec<Problem> = frozen.collect();
-    match &watch.ha {
-        Some(agent) if agent.is_running => {
-            problems.extend(agent.summary.problems.iter().map(|problem| Problem {
-                level: if problem.is_critical { Level::Critical } else { Level::Warning },
-                code: CODES.into_iter().find(|code| *code == problem.code).unwrap_or("ha"),
-                what: problem.what.clone(),
-                advice: problem.advice.clone(),
-            }));
-        }
-        Some(agent) if !agent.summary.workloads.is_empty() => problems.push(Problem {
+    let Some(agent) = &watch.ha else { return problems };
+    let codes = || CODES.into_iter().chain(["ha_unreadable"]);
+    problems.extend(agent.current().into_iter().flat_map(|it| &it.problems).map(|it| Problem {
+        level: if it.is_critical { Level::Critical } else { Level::Warning },
+        code: codes().find(|code| *code == it.code).unwrap_or("ha"),
+        what: it.what.clone(),
+        advice: it.advice.clone(),
+    }));
+    let is_said = problems.iter().any(|problem| problem.code == "ha_no_agent");
+    if agent.is_missing(&watch.name) && !agent.summary.workloads.is_empty() && !is_said {
+        problems.push(Problem {
             level: Level::Warning,
             code: "ha_no_agent",
             what: "the HA agent of this machine does not run, so nothing is restarted here".into(),
             advice: "run `systemctl start lunfs-ha`; `lunfs ha status` shows the workloads".into(),
-        }),
-        _ => {}
+        });
     }
     problems
 }
 
-/// A line about the workloads, if an agent reports.
+/// A line about the workloads, if they are known.
 pub fn line(watch: &Status) -> Option<String> {
-    let all = &watch.ha.as_ref().filter(|agent| agent.is_running)?.summary.workloads;
+    let all = &watch.ha.as_ref()?.current()?.workloads;
     let running = all.iter().filter(|workload| workload.state == WorkloadState::Running);
     let here = running.clone().filter(|it| it.host.as_ref() == Some(&watch.name)).count();
     Some(format!("{} of {} workloads run, {here} of them here", running.count(), all.len()))

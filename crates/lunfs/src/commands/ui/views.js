@@ -54,7 +54,7 @@ export function problems({ status, failure }) {
     all.push(["warn", `This host has waited ${Math.round(status.locks.longest_seconds)} s for a lock of `, hostName(holder), "."]);
   }
   for (const hold of (status.holds ?? []).filter((hold) => hold.is_frozen)) all.push(["bad", "The holder of the lock ", name(hold.name), " is frozen until this host has its lease."]);
-  if (status.ha?.is_running) for (const { is_critical, what, advice } of status.ha.summary.problems) all.push([is_critical ? "bad" : "warn", name(what), ": ", name(advice), "."]);
+  if (status.ha?.is_running || status.ha?.is_read) for (const { is_critical, what, advice } of status.ha.summary.problems) all.push([is_critical ? "bad" : "warn", name(what), ": ", name(advice), "."]);
   else if (status.ha?.summary.workloads.length) all.push(["warn", "The HA agent of this machine does not run: start lunfs-ha."]);
   if (status.hook_events_pending > 0) all.push(["info", `${count(status.hook_events_pending, "event")} in the queues of hooks: see lunfs hooks.`]);
   const rank = ([tone]) => ["bad", "warn", "info"].indexOf(tone);
@@ -218,8 +218,8 @@ function jobProgress({ step, done, total }) {
 }
 
 export function ha({ status }) {
-  const tones = { running: "good", stopped: "idle", failed: "bad", unplaced: "bad", unknown: "warn" };
-  const state = (workload) => (status.ha.is_running ? workload.state : "unknown");
+  const tones = { running: "good", stopped: "idle", failed: "bad", unplaced: "bad", stalled: "bad", paused: "warn", dormant: "idle", unknown: "warn" };
+  const state = (workload) => (status.ha.is_running || status.ha.is_read ? workload.state : "unknown");
   return [el("table", "", (status.ha?.summary.workloads ?? []).map((workload) => el("tr", "",
     cell("fit", pill(tones[state(workload)] ?? "info", state(workload))),
     cell("", name(workload.name), " ", el("small", "", workload.kind)),

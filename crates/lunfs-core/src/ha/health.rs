@@ -1,0 +1,261 @@
+//! The state of each workload, and what an administrator should know.
+//!
+//! Invariant: a workload that should run is `Running` or `Moving`, or has a problem.
+
+use super::cause::{Cause, Kind};
+use super::placement::{self, Placement};
+use super::records::{AGENT_VERSION, Wanted, Workload};
+use super::view::{Availability, Member, View};
+
+/// The state of a workload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum State {
+    /// It makes progress.
+    Running,
+    /// It is about to, or waits for its lock.
+    Starting,
+    /// It changes its machine.
+    Moving,
+    /// It shuts down.
+    Stopping,
+    /// It is down, as wanted.
+    Stopped,
+    /// It has used up its attempts.
+    Failed,
+    /// No machine can start it.
+    Unplaced,
+    /// Its machine is silent, or has no agent.
+    Unknown,
+    /// It has a process, but makes no progress.
+    Stalled,
+    /// The same, on request.
+    Paused,
+    /// It belongs to the volume of which this one is a copy.
+    Dormant,
+}
+
+/// A workload and its state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Standing {
+    /// Its name.
+    pub name: String,
+    /// Its state.
+    pub state: State,
+    /// Where it runs.
+    pub host: Option<String>,
+    /// Why it should run and makes no progress.
+    pub cause: Option<Cause>,
+}
+
+/// Something that an administrator should know.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Problem {
+    /// For programs.
+    pub code: &'static str,
+    /// A workload is down or runs twice until someone acts.
+    pub is_critical: bool,
+    /// What is wrong. Only what follows a colon may name files.
+    pub what: String,
+    /// What to do.
+    pub advice: String,
+}
+
+/// The codes of all problems.
+pub const CODES: [&str; 13] = [
+    "ha_failed",
+    "ha_unplaced",
+    "ha_stalled",
+    "ha_unguarded",
+    "ha_pending",
+    "ha_paused",
+    "ha_no_agent",
+    "ha_no_reserve",
+    "ha_rule_broken",
+    "ha_unfenced",
+    "ha_copy",
+    "ha_old_agent",
+    "ha_same_name",
+];
+
+fn warning(code: &'static str, what: String, advice: impl Into<String>) -> Problem {
+    Problem { code, is_critical: false, what, advice: advice.into() }
+}
+
+fn critical(code: &'static str, what: String, advice: impl Into<String>) -> Problem {
+    Problem { is_critical: true, ..warning(code, what, advice) }
+}
+
+/// The states of all workloads, by name.
+pub fn standings(view: &View) -> Vec<Standing> {
+    let (members, plan, is_copy) = (view.members(), view.plan(), view.is_copy());
+    let standing = |(name, it): (&String, &Workload)| {
+        let on = members.iter().filter(|it| !is_copy && it.running.contains(name.as_str()));
+        let on: Vec<_> = on.collect();
+        let (state, cause) = match on[..] {
+            _ if is_copy => (State::Dormant, None),
+            [] => state_while_down(it, plan.iter().find(|it| it.name == *name)),
+            [on] => state_on(view, name, on),
+            _ if it.wanted != Wanted::Started => (State::Stopping, None),
+            _ => {
+                let states = on.iter().map(|on| state_on(view, name, on));
+                let stalled = states.filter(|it| matches!(it.0, State::Stalled | State::Paused));
+                stalled.into_iter().next().unwrap_or((State::Moving, None))
+            }
+        };
+        Standing { name: name.clone(), state, host: on.first().map(|it| it.host.into()), cause }
+    };
+    view.table.workloads.iter().map(standing).collect()
+}
+
+fn state_while_down(it: &Workload, placement: Option<&Placement>) -> (State, Option<Cause>) {
+    let error = it.error.as_deref().unwrap_or_default();
+    match placement.and_then(|it| it.cause.clone()) {
+        _ if it.wanted != Wanted::Started => (State::Stopped, None),
+        _ if it.has_failed() => (State::Failed, Some(Cause::new(Kind::StartFailed, error))),
+        Some(cause) => (State::Unplaced, Some(cause)),
+        None => (State::Starting, Some(Cause::new(Kind::Starting, "it waits for its start"))),
+    }
+}
+
+fn state_on(view: &View, name: &str, on: &Member<'_>) -> (State, Option<Cause>) {
+    let it = &view.table.workloads[name];
+    let guarded = view.roster(on.mount).and_then(|roster| roster.workloads.get(name));
+    let is_listed = on.report.is_some_and(|it| it.running.contains(name));
+    let is_starting = on.report.is_some_and(|it| it.starting.contains(name)) || !is_listed;
+    let due = |kind, text| (it.wanted == Wanted::Started).then(|| Cause::new(kind, text));
+    match (on.availability, guarded.and_then(Option::clone)) {
+        (Availability::Down, _) => (State::Unknown, due(Kind::HostSilent, "its machine is silent")),
+        (_, Some(cause)) if it.wanted == Wanted::Started && cause.kind != Kind::Starting => {
+            (if cause.kind == Kind::Paused { State::Paused } else { State::Stalled }, Some(cause))
+        }
+        (Availability::NoAgent, _) => {
+            (State::Unknown, due(Kind::NoAgent, "its machine has no agent"))
+        }
+        _ if it.wanted != Wanted::Started => (State::Stopping, None),
+        (_, cause) if is_starting || cause.is_some() => {
+            (State::Starting, due(Kind::Starting, "it is being started"))
+        }
+        _ if it.move_to.is_some() => (State::Moving, None),
+        _ => (State::Running, None),
+    }
+}
+
+/// What is wrong, worst first.
+pub fn problems(view: &View, standings: &[Standing]) -> Vec<Problem> {
+    if view.is_copy() {
+        let what = "this volume is a copy, so its workloads do not run here".into();
+        let advice = "if it replaces its original, run `lunfs ha activate`; `lunfs ha remove NAME` \
+                      forgets a workload";
+        return vec![warning("ha_copy", what, advice)];
+    }
+    let mut all: Vec<_> = standings.iter().filter_map(of_workload).collect();
+    all.extend(view.members().iter().flat_map(|member| of_member(view, member)));
+    all.extend(of_reserve(view).chain(of_rules(view)).chain(of_devices(view)));
+    all.sort_by_key(|problem| !problem.is_critical);
+    all
+}
+
+fn of_workload(Standing { name, state, host, cause }: &Standing) -> Option<Problem> {
+    let (Cause { kind, text }, host) = (cause.as_ref()?, host.as_deref().unwrap_or_default());
+    let advice = advice(*kind, name);
+    Some(match state {
+        State::Failed => critical("ha_failed", format!("{name} has failed: {text}"), advice),
+        State::Unplaced => critical("ha_unplaced", format!("{name} is down: {text}"), advice),
+        State::Stalled => {
+            let what = format!("{name} makes no progress on host {host}: {text}");
+            critical("ha_stalled", what, advice)
+        }
+        State::Paused => warning("ha_paused", format!("{name} is paused on host {host}"), advice),
+        _ => warning("ha_pending", format!("{name} is not known to run yet: {text}"), advice),
+    })
+}
+
+fn advice(kind: Kind, name: &str) -> String {
+    match kind {
+        Kind::NoAgent => "start lunfs-ha, or undo an evacuation".into(),
+        Kind::NoMemory => "free memory, stop workloads, or bring a machine back".into(),
+        Kind::NoLibvirt => "start libvirt there".into(),
+        Kind::NoVolume => format!(
+            "run `lunfs status` there, and mount the volume; if another one has replaced it on \
+             purpose, run `lunfs ha add {name}`"
+        ),
+        Kind::NoFile => "move the file to a volume, or give that machine the same one".into(),
+        Kind::NoLock | Kind::Unrecorded => "free space on the volume; see `lunfs status`".into(),
+        Kind::Namesake => "rename or undefine the other domain".into(),
+        Kind::Rule => "bring a machine back, or change the rule: `lunfs ha rule list`".into(),
+        Kind::StartFailed => format!("remove the cause, then run `lunfs ha start {name}`"),
+        Kind::Paused => format!("run `virsh resume {name}` there, or `virsh dompmwakeup`"),
+        Kind::Busy => format!("see `virsh domjobinfo {name}` there"),
+        Kind::IoError => "free space or mend the storage; the agent then resumes it".into(),
+        Kind::Crashed | Kind::DeadDisk => {
+            "an agent on its machine restarts it once a machine can start it".into()
+        }
+        Kind::DiskWaits => "`lunfs status` on its machine says why".into(),
+        Kind::HostSilent | Kind::Starting | Kind::Other => {
+            "wait; `lunfs ha status` and `lunfs locks` show what it waits for".into()
+        }
+    }
+}
+
+fn of_member(view: &View, member: &Member<'_>) -> Vec<Problem> {
+    let (mut all, host) = (Vec::new(), member.host);
+    if member.availability == Availability::NoAgent {
+        let what = format!("the HA agent of host {host} does not run, or its clock is wrong");
+        let advice = "run `systemctl start lunfs-ha` there, and check its clock";
+        all.push(warning("ha_no_agent", what, advice));
+    }
+    let Some(report) = member.report.filter(|it| view.is_current(it)) else { return all };
+    for name in &report.unguarded {
+        let what = format!("{name} runs on host {host} without its lock");
+        let advice = "`lunfs locks` names the holder: end one of the two copies";
+        all.push(critical("ha_unguarded", what, advice));
+    }
+    if report.version < AGENT_VERSION && !view.catalog.rules.is_empty() {
+        let what = format!("the HA agent of host {host} is too old to obey rules");
+        all.push(warning("ha_old_agent", what, "upgrade lunfs there"));
+    }
+    if report.has_namesake {
+        let what = format!("host {host} has the name of another machine");
+        all.push(warning("ha_same_name", what, "mount it with a name of its own"));
+    }
+    all
+}
+
+fn of_reserve(view: &View) -> impl Iterator<Item = Problem> {
+    let mut machines = view.machines();
+    let is_wanted = |name: &str| view.table.workloads[name].wanted == Wanted::Started;
+    machines.iter_mut().for_each(|on| on.running.retain(|it| is_wanted(&it.name)));
+    let busy: Vec<_> = machines.iter().filter(|on| !on.running.is_empty()).cloned().collect();
+    busy.into_iter().filter_map(move |on| {
+        let mut stranded = placement::after_loss(&on.name, &machines, &view.catalog.rules);
+        stranded.retain(|it| it.cause.is_some());
+        let Placement { name, cause: Some(cause), .. } = stranded.first()? else { return None };
+        let what = format!(
+            "the loss of host {} could not be absorbed, since {} of its workloads, such as {name}, \
+             would stay down: {}",
+            on.name,
+            stranded.len(),
+            cause.text
+        );
+        Some(warning("ha_no_reserve", what, advice(cause.kind, name)))
+    })
+}
+
+fn of_rules(view: &View) -> impl Iterator<Item = Problem> {
+    let hosts = view.hosts();
+    view.catalog.rules.iter().filter_map(move |(name, rule)| {
+        let broken = rule.broken_by(&hosts).into_iter().map(|(it, on)| format!("{it} on {on}"));
+        let broken = Some(Vec::from_iter(broken).join(", ")).filter(|it| !it.is_empty())?;
+        let advice = "`lunfs ha balance` migrates domains to mend it, if a machine has room";
+        Some(warning("ha_rule_broken", format!("the rule {name} is broken by {broken}"), advice))
+    })
+}
+
+fn of_devices(view: &View) -> impl Iterator<Item = Problem> {
+    let known = view.catalog.needs.iter().filter(|it| view.table.workloads.contains_key(it.0));
+    known.filter(|(_, it)| it.allows_unfenced != Some(true)).filter_map(|(name, it)| {
+        let what = format!("{name} has a device that nothing fences: {}", it.unfenced.first()?);
+        let advice = format!("remove it, or run `lunfs ha add {name} --unfenced-devices`");
+        Some(warning("ha_unfenced", what, advice))
+    })
+}

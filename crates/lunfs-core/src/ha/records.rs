@@ -1,0 +1,176 @@
+//! The stored state of HA (docs/format.md). None of it decides who runs a workload: its lock does.
+//!
+//! Version 0.4.0 rewrites the table without the keys that it does not know. So all later settings
+//! are in the catalog, which it does not touch.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::MountId;
+use super::cause::Cause;
+use super::rules::Rules;
+
+/// The version of today's agents, which know the catalog.
+pub const AGENT_VERSION: u32 = 1;
+
+/// All workloads of a volume. It changes only on commands, failures and moves.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Table {
+    /// By name.
+    pub workloads: BTreeMap<String, Workload>,
+    /// Hosts that take no workloads.
+    pub evacuated: BTreeSet<String>,
+}
+
+/// The state that an administrator wants.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Wanted {
+    /// It runs on some machine.
+    Started,
+    /// It is shut down.
+    #[default]
+    Stopped,
+    /// It is ended without a shutdown.
+    Killed,
+}
+
+/// The settings and the wanted state of a workload.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Workload {
+    /// A domain of libvirt, or else a command.
+    pub is_domain: bool,
+    /// The wanted state.
+    pub wanted: Wanted,
+    /// Higher ones start first.
+    pub priority: i32,
+    /// Bytes that a machine must have free.
+    pub memory: u64,
+    /// Failed starts in a row after which it stays down.
+    pub attempts: u32,
+    /// How long it may run after the lease.
+    pub delay_ms: u64,
+    /// How long a shutdown may take.
+    pub stop_ms: u64,
+    /// The hosts of its failed starts in a row.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failed_on: Vec<String>,
+    /// Why its last start or move failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    /// The host to which it is to move.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub move_to: Option<String>,
+    /// When it was last told to move.
+    pub moved_ms: u64,
+}
+
+/// What the workloads of a volume need, and where they may run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Catalog {
+    /// The identity of the volume that they belong to; empty if only 0.4.0 has run them.
+    pub volume: String,
+    /// By workload.
+    pub needs: BTreeMap<String, Needs>,
+    /// By name.
+    pub rules: Rules,
+}
+
+/// The storage of a workload. Paths are encoded.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Needs {
+    /// The identity of the volume at each mount point.
+    pub volumes: BTreeMap<String, String>,
+    /// Those that an administrator has named. The others follow from its definition.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub declared: BTreeSet<String>,
+    /// Its files and devices outside all volumes.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub local: BTreeSet<String>,
+    /// The devices that it writes, and that nothing fences.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unfenced: BTreeSet<String>,
+    /// Whether it may have those; `None` if 0.4.0 has added it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub allows_unfenced: Option<bool>,
+}
+
+/// What the agent of a machine publishes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    /// The name of its host.
+    pub host: String,
+    /// Its mount. The report counts only while that has its slot.
+    pub mount: MountId,
+    /// [`AGENT_VERSION`]; 0 for an agent of 0.4.0.
+    pub version: u32,
+    /// When it was written, by its own clock.
+    pub time_ms: u64,
+    /// The agent has ended.
+    pub has_left: bool,
+    /// How libvirt reaches it.
+    pub uri: String,
+    /// Bytes.
+    pub memory: u64,
+    /// Bytes that new workloads can get.
+    pub free: u64,
+    /// Thousandths of the last minute in which tasks waited for a processor.
+    pub pressure: u64,
+    /// Its workloads.
+    pub running: BTreeSet<String>,
+    /// Those of them that have not started yet.
+    pub starting: BTreeSet<String>,
+    /// Those of them that run without their lock.
+    pub unguarded: BTreeSet<String>,
+    /// Why it can start no domain.
+    pub libvirt: Option<Cause>,
+    /// The workloads that it cannot start for another cause.
+    pub obstacles: BTreeMap<String, Cause>,
+    /// Its running domains that are no workloads of this volume.
+    pub others: BTreeSet<String>,
+    /// Another machine has the name of its host, so this one has its slot added.
+    pub has_namesake: bool,
+    /// Mounts that have ended, and the least age of their last heartbeat in milliseconds. Only the
+    /// host that claimed one knows that, and others would wait a whole hold-off longer.
+    pub departed: Vec<(MountId, u64)>,
+}
+
+/// What the guard of a machine publishes. It runs wherever a workload does, unlike an agent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Roster {
+    /// Its mount. The roster counts only while that has its slot.
+    pub mount: MountId,
+    /// The workloads whose locks it holds, and why each makes no progress.
+    pub workloads: BTreeMap<String, Option<Cause>>,
+}
+
+impl Workload {
+    /// Whether it has used up its attempts.
+    pub fn has_failed(&self) -> bool {
+        self.failed_on.len() >= self.attempts as usize
+    }
+
+    /// Whether an agent is to start it when it is down.
+    pub fn is_due(&self) -> bool {
+        self.wanted == Wanted::Started && !self.has_failed()
+    }
+
+    /// Sets the wanted state, and forgets failures.
+    pub fn switch(&mut self, wanted: Wanted) {
+        (self.wanted, self.failed_on, self.error, self.move_to) = (wanted, Vec::new(), None, None);
+    }
+}
+
+impl Report {
+    /// Why its machine cannot start a workload, whatever the load.
+    pub fn obstacle(&self, name: &str, workload: &Workload) -> Option<&Cause> {
+        self.libvirt.as_ref().filter(|_| workload.is_domain).or(self.obstacles.get(name))
+    }
+}

@@ -1,0 +1,169 @@
+//! What the agent publishes: its report on the volume, and a summary for its daemon.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Result;
+use lunfs_api::ha::{Lease, Summary};
+use lunfs_api::request;
+use lunfs_core::env::Instant;
+use lunfs_core::ha::MountId;
+use lunfs_core::ha::lock::Presence;
+use lunfs_core::ha::records::{AGENT_VERSION, Report, Roster};
+use lunfs_core::ha::rules::Demand;
+use lunfs_host::sys::text::encode;
+use lunfs_host::{boottime, now_ms};
+
+use super::{Agent, TICK, load};
+use crate::table::report_of;
+use crate::{view, virsh};
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(3);
+/// A file for each volume and mount point, with the name under which this machine has reported.
+const NAMES: &str = "/var/lib/lunfs/hosts";
+
+/// What was last published, and when.
+#[derive(Default)]
+pub struct Published {
+    report: (Report, Instant),
+    summary: (Summary, Instant),
+    /// The mount for which the name in the sight was chosen.
+    named: Option<MountId>,
+    /// Another machine has the name of its host.
+    taken: bool,
+}
+
+impl Agent<'_, '_> {
+    /// Chooses the name of this machine in reports, and does what is due once for each mount.
+    pub(super) fn take_name(&mut self, lease: &Lease) -> Result<()> {
+        let (view, mount) = (&self.sight.view, self.sight.mount);
+        let is_first = self.published.named != Some(mount);
+        let is_rival =
+            |it: &Report| it.mount != mount && view.is_current(it) && view.is_alive(it.mount);
+        // Only if it has replaced ours: an earlier mount of this machine seems alive for a while.
+        let has_reported = !is_first && self.published.report.0.mount == mount;
+        let is_taken =
+            has_reported && view.reports.iter().any(|it| it.host == lease.host && is_rival(it));
+        let has_changed = std::mem::replace(&mut self.published.taken, is_taken) != is_taken;
+        let alias = format!("{}@{}", lease.host, mount.slot);
+        self.sight.host = if is_taken { alias.clone() } else { lease.host.clone() };
+        if view.is_copy() || !is_first && !has_changed {
+            return Ok(());
+        }
+        if view.catalog.volume != view.volume && !view.table.workloads.is_empty() {
+            self.site
+                .change_catalog(|it| Ok(std::mem::replace(&mut it.volume, view.volume.clone())))?;
+        }
+        if !is_taken {
+            self.site.shelf::<Report>()?.remove(&report_of(&alias))?;
+            self.follow_rename()?;
+        }
+        // A full volume could not create it later.
+        drop(
+            self.site
+                .shelf::<Roster>()
+                .and_then(|it| it.update(&mount.slot.to_string(), |_| Ok(()))),
+        );
+        self.published.named = Some(mount);
+        Ok(())
+    }
+
+    /// A machine that was renamed keeps its evacuation and its rules.
+    fn follow_rename(&self) -> Result<()> {
+        let (view, new) = (&self.sight.view, &self.sight.host);
+        let key =
+            format!("{}-{:08x}", view.volume, crc32c::crc32c(encode(&self.site.point).as_bytes()));
+        let path = Path::new(NAMES).join(key);
+        let old = fs::read_to_string(&path).unwrap_or_default();
+        let is_gone = |it: &Report| it.host == old && !view.mounts.contains_key(&it.mount);
+        if old != *new && view.reports.iter().any(is_gone) {
+            self.site.change_table(|table| {
+                Ok(table.evacuated.remove(&old) && table.evacuated.insert(new.clone()))
+            })?;
+            self.site.change_catalog(|catalog| {
+                for rule in catalog.rules.values_mut() {
+                    if let Demand::On(hosts) = &mut rule.demand
+                        && hosts.remove(&old)
+                    {
+                        hosts.insert(new.clone());
+                    }
+                }
+                Ok(())
+            })?;
+            self.site.shelf::<Report>()?.remove(&report_of(&old))?;
+        }
+        drop(fs::create_dir_all(NAMES).and_then(|()| fs::write(path, new)));
+        Ok(())
+    }
+
+    /// Writes our report if it has changed or is due, and puts it into the view.
+    pub(super) fn publish(&mut self, has_left: bool) -> Result<()> {
+        let (view, (old, written)) = (&self.sight.view, &self.published.report);
+        if view.is_copy() || self.published.named.is_none() {
+            return Ok(());
+        }
+        let (libvirt, obstacles) = self.probe.findings();
+        let mut new = Report {
+            host: self.sight.host.clone(),
+            mount: self.sight.mount,
+            version: AGENT_VERSION,
+            has_left,
+            uri: self.options.uri.into(),
+            libvirt,
+            obstacles,
+            others: virsh::running(),
+            has_namesake: self.published.taken,
+            ..old.clone()
+        };
+        self.rules.describe(boottime(), &mut new);
+        new.others.retain(|name| !new.running.contains(name));
+        let departed = self.departed()?;
+        let has_news = departed.iter().any(|it| old.departed.iter().all(|old| old.0 != it.0));
+        let mut result = Ok(());
+        if new != *old || has_news || boottime().since(*written) > REPORT_INTERVAL {
+            let promised = new.running.iter().filter_map(|it| view.table.workloads.get(it));
+            let promised = promised.fold(0, |sum, it| it.memory.saturating_add(sum));
+            load::measure(&mut new, promised)?;
+            (new.departed, new.time_ms) = (departed, now_ms());
+            result = self.site.replace(&report_of(&new.host), new.clone());
+            if result.is_ok() {
+                self.published.report = (new.clone(), boottime());
+            }
+        }
+        let reports = &mut self.sight.view.reports;
+        reports.retain(|report| report.host != new.host && report.mount != new.mount);
+        reports.push(new);
+        result
+    }
+
+    /// The silence of the mounts that have ended under workloads.
+    fn departed(&self) -> Result<Vec<(MountId, u64)>> {
+        let (view, mut all) = (&self.sight.view, Vec::new());
+        let reports = view.reports.iter().filter(|report| !report.running.is_empty());
+        for report in reports.filter(|report| !view.mounts.contains_key(&report.mount)) {
+            if let Presence::Gone(silence) = self.site.presence(report.mount)? {
+                all.push((report.mount, silence.as_millis().try_into()?));
+            }
+        }
+        Ok(all)
+    }
+
+    /// Gives the daemon what `status`, the metrics, the page and the hooks show.
+    pub(super) fn tell_daemon(&mut self, is_running: bool) -> Result<()> {
+        let (old, told) = &self.published.summary;
+        let (age, is_urgent) = (boottime().since(*told), !self.events.is_empty() || !is_running);
+        if !is_urgent && age < TICK * 5 {
+            return Ok(());
+        }
+        let summary = view::summary(&self.sight.view);
+        if summary != *old || is_urgent || age > SUMMARY_INTERVAL {
+            let (events, sent) = (self.events.clone(), summary.clone());
+            self.site.call(request::ReportHa { summary: sent, events, is_running })?;
+            self.events.clear();
+            self.published.summary = (summary, boottime());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,170 @@
+//! Keeps the agent's sight current. While nothing changes, it reads little and rarely.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
+
+use anyhow::Result;
+use lunfs_api::ha::Lease;
+use lunfs_core::env::Instant;
+use lunfs_core::ha::agent::{Event, Found};
+use lunfs_core::ha::records::Table;
+use lunfs_host::boottime;
+
+use super::Agent;
+use crate::site::{Site, mount_of};
+use crate::table::{CATALOG, Definition, TABLE, workload_of};
+use crate::ticket::{Fact, Target, Ticket};
+use crate::virsh::{self, DEFINED, Domain, RUNNING};
+use crate::{markers, merge, view};
+
+/// After a change, the other machines' records are read at each tick for this long.
+const ALERT: Duration = Duration::from_secs(15);
+/// Otherwise at this interval.
+const CALM_INTERVAL: Duration = Duration::from_secs(3);
+
+/// When a domain's config, snapshots and origin have last changed, and whether it runs steadily.
+type Stamp = ([Option<SystemTime>; 3], bool);
+
+/// What was read, and when.
+#[derive(Default)]
+pub struct Reader {
+    /// Of the table and the catalog.
+    stamps: Option<[Vec<u8>; 2]>,
+    /// When the mounts, the table or the workloads here last changed.
+    changed: Instant,
+    machines_read: Instant,
+    /// Those of the table.
+    domains: BTreeMap<String, Domain>,
+    /// Of each domain when its last `Reconcile` began.
+    reconciled: BTreeMap<String, Stamp>,
+    /// The same now.
+    stamped: BTreeMap<String, Stamp>,
+}
+
+impl Reader {
+    /// The domain of a workload.
+    pub fn domain(&self, name: &str) -> Domain {
+        self.domains.get(name).cloned().unwrap_or(Domain { name: name.into(), ..Domain::default() })
+    }
+
+    pub fn begin_reconcile(&mut self, name: &str) {
+        self.reconciled.extend(self.stamped.get(name).map(|it| (name.into(), *it)));
+    }
+
+    /// A job that has failed may have left its work undone.
+    pub fn note(&mut self, event: &Event) {
+        if let Event::Done(name, Err(_)) = event {
+            self.reconciled.remove(name);
+        }
+    }
+
+    /// Learns the UUIDs of the table's domains, and tells the hook. A definition is read again only
+    /// if libvirt has another UUID for its name.
+    fn identify(&mut self, site: &Site, table: &Table) -> Result<()> {
+        let is_domain = |name: &String| table.workloads.get(name).is_some_and(|it| it.is_domain);
+        self.domains.retain(|name, it| is_domain(name) && it.has_uuid(&Domain::named(name).uuid));
+        for name in table.workloads.keys().filter(|name| is_domain(name)) {
+            if !self.domains.contains_key(name) {
+                // The start of a damaged one says so.
+                let uuid = site.read::<Definition>(name).unwrap_or_default().uuid();
+                self.domains.insert(name.clone(), Domain { name: name.clone(), uuid });
+            }
+            markers::mark(site, &self.domains[name])?;
+        }
+        markers::unmark_others(site, table)
+    }
+
+    /// The domains that libvirt has here, and that have changed since they were reconciled.
+    fn changed(&mut self, tickets: &[Ticket]) -> BTreeSet<String> {
+        let stamp = |(name, domain): (&String, &Domain)| {
+            let files = [domain.file(DEFINED, "xml"), domain.snapshots(), merge::origin_of(name)];
+            let mut own = tickets.iter().filter(|it| workload_of(&it.order.lock) == Some(name));
+            let is_steady = own.any(|it| it.is(Fact::Attached) && !it.is(Fact::Reverting));
+            let times = files.map(virsh::modified);
+            (times[0].is_some() || is_steady).then(|| (name.clone(), (times, is_steady)))
+        };
+        self.stamped = self.domains.iter().filter_map(stamp).collect();
+        self.reconciled.retain(|name, _| self.stamped.contains_key(name));
+        let changed =
+            self.stamped.iter().filter(|(name, it)| self.reconciled.get(*name) != Some(it));
+        changed.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// The workloads that have a ticket or a process here.
+    fn find(&self, table: &Table, tickets: &[Ticket]) -> BTreeMap<String, Found> {
+        let running = virsh::names_in(RUNNING, ".pid");
+        let is_running = |name: &str| {
+            running.contains(name) && self.domains.get(name).is_some_and(Domain::is_running)
+        };
+        let mut found = BTreeMap::new();
+        for ticket in tickets {
+            let name =
+                workload_of(&ticket.order.lock).filter(|it| table.workloads.contains_key(*it));
+            let Some(name) = name else { continue };
+            let (has_process, is_abandoned) = match &ticket.order.target {
+                Target::Cgroup(cgroup) => (!cgroup.is_empty(), false),
+                _ => (is_running(name), !ticket.is(Fact::Attached) && !ticket.is_owned()),
+            };
+            found.insert(name.into(), Found { is_guarded: true, has_process, is_abandoned });
+        }
+        for name in &running {
+            if !found.contains_key(name) && is_running(name) {
+                found.insert(name.clone(), Found { has_process: true, ..Found::default() });
+            }
+        }
+        found
+    }
+}
+
+impl Agent<'_, '_> {
+    /// Brings the sight up to date.
+    pub(super) fn look(&mut self, lease: &Lease) -> Result<()> {
+        let (site, now) = (self.site, boottime());
+        if self.sight.view.volume != lease.volume {
+            (self.reader, self.published) = Default::default();
+        }
+        let (reader, view) = (&mut self.reader, &mut self.sight.view);
+        let shelf = site.shelf::<Table>()?;
+        let stamps = Some([shelf.stamp(TABLE)?, shelf.stamp(CATALOG)?]);
+        drop(shelf);
+        let is_new = stamps != reader.stamps;
+        if is_new {
+            (view.table, view.catalog) = (site.table()?, site.catalog()?);
+        }
+        if view::set_lease(view, lease) || is_new {
+            reader.changed = now;
+        }
+        let is_alert = now.since(reader.changed) < ALERT || self.rules.is_eager();
+        if is_alert || now.since(reader.machines_read) > CALM_INTERVAL {
+            view::read_machines(site, view)?;
+            for (mount, ms) in view.reports.iter().flat_map(|report| &report.departed) {
+                site.learn(*mount, Duration::from_millis(*ms));
+            }
+            view.locks.clear();
+            view::read_locks(site, view, view.unconfirmed())?;
+            reader.machines_read = now;
+        }
+        if is_new && !view.is_copy() {
+            reader.identify(site, &view.table)?;
+            self.probe.update(&view.table, &view.catalog, &reader.domains);
+        }
+        reader.stamps = stamps.filter(|_| !view.is_copy());
+        self.sight.mount = mount_of(lease);
+        self.take_name(lease)?;
+        self.look_here(lease)
+    }
+
+    fn look_here(&mut self, lease: &Lease) -> Result<()> {
+        let mut tickets = Ticket::all_of(&self.site.point)?;
+        tickets.retain(|ticket| ticket.is(Fact::Held) && ticket.order.volume == lease.volume);
+        let found = self.reader.find(&self.sight.view.table, &tickets);
+        if std::mem::replace(&mut self.sight.found, found) != self.sight.found {
+            self.reader.changed = boottime();
+        }
+        self.sight.changed = self.reader.changed(&tickets);
+        let needed = self.rules.locks_needed(&self.sight.view, &self.sight.found);
+        view::read_locks(self.site, &mut self.sight.view, needed)?;
+        self.sight.now = boottime();
+        Ok(())
+    }
+}

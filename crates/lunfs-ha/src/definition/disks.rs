@@ -1,0 +1,162 @@
+//! The disks of a domain as the rules of definitions see them, and its state.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result};
+use lunfs_core::ha::definition::{Chain, Disks, Merge, Side, Usage, Version};
+use roxmltree::Node;
+
+use super::{Layer, Xml, child, exported_file};
+
+/// What only a running domain has, and libvirt ignores in a config.
+const TRANSIENT: [&str; 2] = ["privateData", "mirror"];
+
+/// What identifies an image, whether it is named by its export or not.
+fn image_of(node: Node<'_, '_>) -> String {
+    let Some(source) = child(node, "source") else { return String::new() };
+    let format =
+        child(node, "driver").or(child(node, "format")).and_then(|it| it.attribute("type"));
+    // A status also has the file of a pool's volume.
+    let keys = [&["pool", "volume"][..], &["file", "dev", "dir", "path", "protocol", "name"]];
+    let values = keys[usize::from(!source.has_attribute("pool"))].iter();
+    let socket = child(source, "host").and_then(|it| it.attribute("socket"));
+    let values = values.filter_map(|key| source.attribute(*key)).chain(socket);
+    let path = Vec::from_iter(values.map(|it| exported_file(it).unwrap_or(it))).join("/");
+    format!("{}:{path}", format.unwrap_or("raw"))
+}
+
+fn chain_of(disk: Node<'_, '_>) -> Chain {
+    std::iter::successors(Some(disk), |it| child(*it, "backingStore")).map(image_of).collect()
+}
+
+impl Xml<'_> {
+    /// The disks that the guest writes, by target.
+    fn writable(&self) -> BTreeMap<&str, Node<'_, '_>> {
+        let disks = self.devices().filter_map(Layer::of).filter(Layer::is_disk);
+        // libvirt puts a temporary overlay on a transient disk.
+        let disks =
+            disks.filter(|it| child(it.node, "readonly").or(child(it.node, "transient")).is_none());
+        disks.filter_map(|it| Some((it.target()?, it.node))).collect()
+    }
+
+    /// The same with their images.
+    pub fn disks(&self) -> Disks {
+        self.writable().into_iter().map(|(target, disk)| (target.into(), chain_of(disk))).collect()
+    }
+
+    /// What the rules know of it.
+    pub fn version(&self) -> Version {
+        let removed = self.writable().into_values().map(|disk| (disk.range(), String::new()));
+        let rest = String::from_iter(self.edited(removed.collect()).split_whitespace());
+        let [sum, rest] = [self.0.input_text(), &rest].map(|it| crc32c::crc32c(it.as_bytes()));
+        Version { sum, rest, disks: self.disks() }
+    }
+
+    /// Of a status: its state and the reason, such as `paused` and `ioerror`.
+    pub fn state(&self) -> (&str, &str) {
+        let [state, reason] = ["state", "reason"].map(|it| self.root().attribute(it));
+        (state.unwrap_or_default(), reason.unwrap_or_default())
+    }
+
+    /// Whether the guest has yet to run here, or may never run here again.
+    pub fn is_in_transit(&self) -> bool {
+        matches!(self.state(), ("paused", "starting up" | "migration"))
+    }
+
+    /// Of a running domain. After its end, only a job that was ready can have switched a disk.
+    pub fn usage(&self, is_running: bool) -> Usage {
+        let mirrors = self.writable().into_values().filter_map(|disk| child(disk, "mirror"));
+        let mirrors = mirrors.filter(|it| is_running || it.has_attribute("ready"));
+        let jobs = child(self.root(), "blockjobs").into_iter().flat_map(|it| it.children());
+        let created = jobs.filter(|it| is_running && it.attribute("type") == Some("create"));
+        let describe = |(what, node): (&str, Node<'_, '_>)| {
+            let file = node.descendants().filter_map(Layer::of).find_map(|it| it.file());
+            format!("{what} {}", file.unwrap_or("another image"))
+        };
+        let signs = mirrors.map(|it| ("a block job to", it));
+        let doubt = signs.chain(created.map(|it| ("the creation of", it))).next().map(describe);
+        Usage { disks: self.disks(), doubt }
+    }
+
+    /// The text of a disk, fit for a config.
+    fn text_of(&self, target: &str) -> Option<String> {
+        let disk = *self.writable().get(target)?;
+        let (mut text, mut at) = (String::new(), disk.range().start);
+        for node in disk.descendants().filter(|it| TRANSIENT.contains(&it.tag_name().name())) {
+            if node.range().start >= at {
+                text += self.0.input_text()[at..node.range().start].trim_end();
+                at = node.range().end;
+            }
+        }
+        Some(text + &self.0.input_text()[at..disk.range().end])
+    }
+
+    /// The text of a merge of the stored definition, the config and the live definition.
+    pub fn merged(sides: [Option<&Xml<'_>>; 3], merge: &Merge) -> Result<String> {
+        let of = |side: Side| sides[side as usize].context("a merge takes what exists");
+        let base = of(merge.base)?;
+        let (old, mut edits) = (base.writable(), Vec::new());
+        let removed = old.iter().filter(|(target, _)| !merge.disks.contains_key(**target));
+        edits.extend(removed.map(|(_, disk)| (disk.range(), String::new())));
+        for (target, side) in merge.disks.iter().filter(|(_, side)| **side != merge.base) {
+            let text = of(*side)?.text_of(target).context("a merge takes what exists")?;
+            // The target may have been that of a disk that is only read.
+            let mut all = base.devices().filter(|it| it.has_tag_name("disk"));
+            let same = all
+                .find(|it| child(*it, "target").and_then(|it| it.attribute("dev")) == Some(target));
+            let end = child(base.domain(), "devices").and_then(|it| it.last_child());
+            let range = same.map(|it| it.range()).or(end.map(|it| it.range().end..it.range().end));
+            edits.push((range.context("the domain has no devices")?, text));
+        }
+        Ok(base.edited(edits))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_core::ha::definition::{Origin, Sources};
+
+    use super::*;
+
+    const STORED: &str = "<domain><devices>
+        <disk type='file'><source file='/m/old'/><target dev='vda'/></disk>
+        <disk type='file'><source file='/m/same'/><target dev='vdb'/></disk>
+        <disk type='file'><source file='/m/unplugged'/><target dev='vdc'/></disk>
+        <disk type='volume'><source pool='p' volume='v'/><target dev='vde'/></disk>
+        <disk device='cdrom'><source file='/m/iso'/><target dev='sda'/></disk></devices></domain>";
+    const STATUS: &str = "<domstatus state='running' reason='booted'><blockjobs/><domain><devices>
+        <disk type='file'><driver type='qcow2'/><source file='/m/new'><privateData/></source>
+          <backingStore><source file='/m/old'/><backingStore/></backingStore>
+          <mirror job='copy'><source file='/m/next'><privateData/></source></mirror>
+          <target dev='vda'/></disk>
+        <disk type='file'><source file='/run/lunfs-disks/m/same'/><target dev='vdb'/></disk>
+        <disk type='block'><source dev='/dev/plugged'/><target dev='vdd'/></disk>
+        <disk type='volume'><source pool='p' volume='v' file='/m/v'/><target dev='vde'/></disk>
+        </devices></domain></domstatus>";
+
+    #[test]
+    fn the_live_disks_replace_those_that_differ_and_nothing_else() {
+        let (stored, live) = (Xml::parse(STORED).unwrap(), Xml::parse(STATUS).unwrap());
+        let (version, disks) = (stored.version(), live.disks());
+        let sources =
+            Sources { stored: &version, config: None, live: Some(&disks), is_running: true };
+        let merge = sources.merge(Some(&Origin::new(&version, &version))).unwrap();
+        let text = Xml::merged([Some(&stored), None, Some(&live)], &merge).unwrap();
+        let merged = Xml::parse(&text).unwrap();
+        assert_eq!(merged.disks(), disks);
+        assert_eq!(disks["vda"], ["qcow2:/m/new", "raw:/m/old", ""]);
+        assert!(text.contains("/m/iso") && text.contains("file='/m/same'"), "{text}");
+        assert!(!text.contains("privateData") && !text.contains("mirror"), "{text}");
+    }
+
+    #[test]
+    fn a_mirror_and_a_new_image_are_signs_of_a_switch() {
+        let doubt = |text: &str, is_running| Xml::parse(text).unwrap().usage(is_running).doubt;
+        assert_eq!(doubt(STATUS, true).unwrap(), "a block job to /m/next");
+        assert_eq!((doubt(STATUS, false), doubt(STORED, true)), (None, None));
+        assert!(doubt(&STATUS.replace("job='copy'", "ready='yes'"), false).is_some());
+        let job = "<domstatus><blockjobs><blockjob type='create'><src><source file='/m/top'/></src>\
+                   </blockjob></blockjobs><domain/></domstatus>";
+        assert_eq!(doubt(job, true).unwrap(), "the creation of /m/top");
+    }
+}

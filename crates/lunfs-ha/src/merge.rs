@@ -1,0 +1,252 @@
+//! Keeps the stored definition of a domain current, by the rules of `lunfs_core::ha::definition`.
+//! The guard, the hook and the agent all come here, one at a time. Only `define` calls libvirt.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail};
+use lunfs_core::ha::definition::{Disks, Origin, Refusal, Sources, Version};
+use lunfs_core::ha::lock::Record;
+use lunfs_host::sys::replace::{Outlives, replace};
+
+use crate::definition::Xml;
+use crate::site::Site;
+use crate::storage::{Storage, Volumes};
+use crate::table::{Definition, lock_of};
+use crate::ticket::{Fact, Ticket};
+use crate::virsh::{self, Domain};
+
+/// A file for each domain, with the [`Origin`] of libvirt's config.
+const ORIGINS: &str = "/var/lib/lunfs/definitions";
+const LOCKS: &str = "/run/lunfs/definitions";
+
+/// What a machine knows about a domain, beside its config.
+#[derive(Clone, Default)]
+pub(crate) struct Seen<'s> {
+    /// The ticket under which it runs or has run here.
+    pub ticket: Option<&'s Ticket>,
+    /// Its live definition.
+    pub live: Option<&'s str>,
+    /// It has not ended.
+    pub is_running: bool,
+    /// The new doubt about its disks. Without a ticket, the old one stays.
+    pub doubt: Option<String>,
+}
+
+/// The origin of a domain's config, which no other thread or process changes meanwhile.
+struct Local<'d> {
+    domain: &'d Domain,
+    config: Option<String>,
+    _alone: File,
+}
+
+/// The file of a domain's origin.
+pub(crate) fn origin_of(name: &str) -> PathBuf {
+    Path::new(ORIGINS).join(name)
+}
+
+fn version(text: &str) -> Result<Version> {
+    Ok(Xml::parse(text)?.version())
+}
+
+impl<'d> Local<'d> {
+    fn lock(domain: &'d Domain) -> Result<Local<'d>> {
+        let open = |()| File::create(Path::new(LOCKS).join(&domain.name));
+        let alone = fs::create_dir_all(LOCKS).and_then(open).and_then(|it| it.lock().map(|()| it));
+        let _alone = alone.with_context(|| format!("cannot write to {LOCKS}"))?;
+        Ok(Local { domain, config: domain.config()?, _alone })
+    }
+
+    fn origin(&self, stored: &Version) -> Option<Origin> {
+        let text = fs::read_to_string(origin_of(&self.domain.name)).ok()?;
+        // 0.4.0 has noted only the checksum of the stored definition.
+        let is_old = text == format!("{:08x}", stored.sum);
+        if is_old { Some(Origin::new(stored, stored)) } else { serde_json::from_str(&text).ok() }
+    }
+
+    fn note(&self, origin: &Origin) -> Result<()> {
+        let (path, text) = (origin_of(&self.domain.name), serde_json::to_string(origin)?);
+        if fs::read_to_string(&path).is_ok_and(|old| old == text) {
+            return Ok(());
+        }
+        let write = |()| replace(&path, text.as_bytes(), Outlives::Process).map(drop);
+        fs::create_dir_all(ORIGINS)
+            .and_then(write)
+            .with_context(|| format!("cannot write to {ORIGINS}"))
+    }
+
+    /// Notes that the config was made from this stored definition, or the other way round.
+    fn note_equal(&self, stored: &str) -> Result<()> {
+        let config = self.config.as_deref().map(version).transpose()?.unwrap_or_default();
+        self.note(&Origin::new(&version(stored)?, &config))
+    }
+
+    fn decide<R>(
+        &self,
+        stored: &str,
+        live: Option<&Disks>,
+        decide: impl FnOnce(Sources<'_>, Option<&Origin>) -> R,
+    ) -> Result<R> {
+        let (stored, config) = (version(stored)?, self.config.as_deref().map(version).transpose()?);
+        let sources = Sources { stored: &stored, config: config.as_ref(), live, is_running: false };
+        Ok(decide(sources, self.origin(&stored).as_ref()))
+    }
+
+    /// Changes `stored`, and returns the origin that follows.
+    fn merge(&self, stored: &mut Definition, seen: &Seen<'_>) -> Result<Option<Origin>> {
+        let (is_running, live) = (seen.is_running, seen.live.map(Xml::parse).transpose()?);
+        let disks = live.as_ref().map(Xml::disks);
+        let merge =
+            |it: Sources<'_>, origin: Option<&Origin>| Sources { is_running, ..it }.merge(origin);
+        let merge = self.decide(&stored.xml, disks.as_ref(), merge)?;
+        if seen.ticket.is_some() {
+            stored.doubt = seen.doubt.clone();
+        }
+        let Some(merge) = merge else { return Ok(None) };
+        let config = self.config.as_deref().map(Xml::parse).transpose()?;
+        let old = Xml::parse(&stored.xml)?;
+        stored.xml = Xml::merged([Some(&old), config.as_ref(), live.as_ref()], &merge)?;
+        Ok(Some(Origin { stored: version(&stored.xml)?.sum, ..merge.origin }))
+    }
+}
+
+impl Drop for Local<'_> {
+    fn drop(&mut self) {
+        // A child that is frozen before its `exec` shares the descriptor, and would keep the lock.
+        drop(self._alone.unlock());
+    }
+}
+
+/// Whether a ticket may still speak for its domain.
+fn is_current(site: &Site, name: &str, ticket: &Ticket, is_running: bool) -> Result<bool> {
+    let record: Record = site.read(&lock_of(name))?;
+    let is_own = |it: &lunfs_core::ha::lock::Entry| it.id == ticket.id;
+    Ok(match is_running {
+        true => record.holders.iter().any(is_own) && !ticket.is(Fact::Released),
+        // The destination of a migration knows better.
+        false => record.holders.last().is_some_and(is_own),
+    })
+}
+
+/// Stores what this machine knows. Without a ticket, the domain must not run elsewhere. Returns the
+/// stored definition, which is empty if the domain is under HA no longer.
+pub(crate) fn update(site: &Site, domain: &Domain, seen: &Seen<'_>) -> Result<Definition> {
+    let (local, name) = (Local::lock(domain)?, &domain.name);
+    let old: Definition = site.read(name)?;
+    let may = seen.ticket.map_or(Ok(true), |it| is_current(site, name, it, seen.is_running))?;
+    if old.xml.is_empty() || !domain.has_uuid(&old.uuid()) || !may {
+        return Ok(old);
+    }
+    let mut new = old.clone();
+    let mut origin = local.merge(&mut new, seen)?;
+    if new != old {
+        let merge = |stored: &mut Definition| Ok((local.merge(stored, seen)?, stored.clone()));
+        (origin, new) = site.shelf()?.update(name, merge)?;
+    }
+    // After the record. A crash in between leaves an origin that counts as outdated; in the other
+    // order, an edit would count as stored.
+    origin.map(|origin| local.note(&origin)).transpose()?;
+    drop(local);
+    follow_memory(site, name, &old, &new).map(|()| new)
+}
+
+/// Unless an administrator has set another amount.
+fn follow_memory(site: &Site, name: &str, old: &Definition, new: &Definition) -> Result<()> {
+    let [old, new] = [old, new].map(|it| Xml::parse(&it.xml).ok()?.memory());
+    let Some((old, new)) = old.zip(new).filter(|(old, new)| old != new) else { return Ok(()) };
+    site.change_table(|table| {
+        let it = table.workloads.get_mut(name).filter(|it| it.memory == old);
+        it.into_iter().for_each(|it| it.memory = new);
+        Ok(())
+    })
+}
+
+/// Stores what a domain needs with these definitions. Returns the mount points of its disks. It may
+/// wait for each of them.
+pub(crate) fn update_needs(site: &Site, name: &str, all: &[&str]) -> Result<BTreeSet<PathBuf>> {
+    let mut storage = Storage::default();
+    for text in all {
+        storage.add(&Xml::parse(text)?);
+    }
+    let old = site.catalog()?.needs.remove(name).unwrap_or_default();
+    let mut volumes = Volumes::default();
+    if storage.needs(&old, &mut volumes) != old {
+        site.change_catalog(|catalog| {
+            let needs = catalog.needs.entry(name.into()).or_default();
+            *needs = storage.needs(needs, &mut volumes);
+            Ok(())
+        })?;
+    }
+    Ok(storage.points())
+}
+
+fn update_with_needs(site: &Site, domain: &Domain, seen: &Seen<'_>) -> Result<Definition> {
+    let old: Definition = site.read(&domain.name)?;
+    let new = update(site, domain, seen)?;
+    if new.xml != old.xml {
+        update_needs(site, &domain.name, &[&new.xml])?;
+    }
+    Ok(new)
+}
+
+/// Stores an edit of a domain that runs nowhere. Returns the stored definition.
+pub fn update_idle(site: &Site, domain: &Domain) -> Result<Definition> {
+    update_with_needs(site, domain, &Seen::default())
+}
+
+/// Stores the last definition of a domain that has ended here, and the edits that have waited.
+pub(crate) fn update_ended(
+    site: &Site,
+    domain: &Domain,
+    ticket: &Ticket,
+    live: Option<&str>,
+) -> Result<()> {
+    let doubt = live.map(Xml::parse).transpose()?.and_then(|xml| xml.usage(false).doubt);
+    let seen = Seen { ticket: Some(ticket), live, is_running: false, doubt };
+    update_with_needs(site, domain, &seen).map(drop)
+}
+
+/// Replaces the stored definition by one of this machine's libvirt.
+pub fn replace_stored(site: &Site, domain: &Domain, xml: &str) -> Result<()> {
+    let local = Local::lock(domain)?;
+    site.replace(&domain.name, Definition { xml: xml.into(), ..Definition::default() })?;
+    local.note_equal(xml)?;
+    drop(local);
+    let live = domain.status()?.filter(|_| domain.is_running());
+    update(site, domain, &Seen { live: live.as_deref(), is_running: true, ..Seen::default() })
+        .map(drop)
+}
+
+/// Gives this machine's libvirt the stored definition.
+pub(crate) fn define(domain: &Domain, stored: &Definition) -> Result<()> {
+    virsh::run(&["define", "/dev/stdin"], &stored.xml)?;
+    Local::lock(domain)?.note_equal(&stored.xml)
+}
+
+/// Whether this machine's config is to be replaced.
+pub(crate) fn is_behind(domain: &Domain, stored: &Definition, is_running: bool) -> Result<bool> {
+    Local::lock(domain)?.decide(&stored.xml, None, |it, origin| it.is_behind(origin, is_running))
+}
+
+/// Makes no config of this machine count as an edit, since a migration may replace it.
+pub(crate) fn forget(domain: &Domain) -> Result<()> {
+    let _local = Local::lock(domain)?;
+    drop(fs::remove_file(origin_of(&domain.name)));
+    Ok(())
+}
+
+/// Fails unless `starting` is the stored definition.
+pub(crate) fn admit(domain: &Domain, stored: &Definition, starting: &Xml<'_>) -> Result<()> {
+    let (name, disks) = (&domain.name, starting.disks());
+    let admit = |sources: Sources<'_>, origin: Option<&Origin>| sources.admit(origin);
+    let why = match Local::lock(domain)?.decide(&stored.xml, Some(&disks), admit)? {
+        Ok(()) => return Ok(()),
+        Err(Refusal::Disk(target)) => format!("has another disk as {target}"),
+        Err(Refusal::Outdated) => "may be older".into(),
+    };
+    bail!(
+        "{name} is under HA, and its definition on this machine {why} than the stored one; start \
+         that with `lunfs ha start {name}`, or replace it with `lunfs ha add --redefine {name}`"
+    )
+}

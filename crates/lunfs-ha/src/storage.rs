@@ -1,0 +1,169 @@
+//! The volumes, files and devices that a workload needs, and whether this machine has them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use lunfs_core::env::Instant;
+use lunfs_core::ha::cause::{Cause, Kind};
+use lunfs_core::ha::records::Needs;
+use lunfs_host::control;
+use lunfs_host::sys::text::{decode, encode};
+
+use crate::definition::{Layer, Place, Xml, child};
+use crate::site::{Answer, ask, mount_at};
+use crate::virsh::{self, Domain};
+
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What a domain uses.
+#[derive(Clone, Debug, Default)]
+pub struct Storage {
+    /// Files, also of exports, and whether a start fails without each.
+    files: BTreeMap<String, bool>,
+    /// Those of them without which a guest cannot continue: all but media.
+    pub(crate) disks: BTreeSet<String>,
+    /// Devices, servers and the volumes of other pools, and whether the guest writes each.
+    devices: BTreeMap<String, bool>,
+}
+
+/// The answers of this machine's mounts, each asked for once.
+#[derive(Default)]
+pub struct Volumes(BTreeMap<PathBuf, Answer>);
+
+/// The file of a volume, if its pool is a directory. `Err`: whether the pool is known.
+fn file_in_pool(pool: &str, volume: &str) -> Result<String, bool> {
+    let text = virsh::pool(pool).ok_or(false)?;
+    let xml = Xml::parse(&text).map_err(|_| false)?;
+    let is_directory = matches!(xml.root().attribute("type"), Some("dir" | "fs" | "netfs"));
+    let path = child(xml.root(), "target").and_then(|it| child(it, "path")?.text());
+    path.filter(|_| is_directory).map(|dir| format!("{dir}/{volume}")).ok_or(true)
+}
+
+/// The mount point of the volume that has a file.
+fn point_of(file: &str) -> Option<PathBuf> {
+    let around = |path: &Path| control::containing_mount(path).ok().flatten();
+    let real = || Path::new(file).canonicalize().ok();
+    Some(around(Path::new(file)).or_else(|| around(&real()?))?.point)
+}
+
+impl Storage {
+    /// Adds what a definition names.
+    pub fn add(&mut self, xml: &Xml<'_>) {
+        let is_mirrored = |it: &Layer<'_>| it.node.ancestors().any(|it| it.has_tag_name("mirror"));
+        xml.layers().filter(|layer| !is_mirrored(layer)).for_each(|layer| self.add_layer(&layer));
+        self.devices.extend(xml.scsi_devices().map(|name| (name, true)));
+    }
+
+    fn add_layer(&mut self, layer: &Layer<'_>) {
+        let disk = layer.node.ancestors().find(|it| it.has_tag_name("disk"));
+        let is_medium = disk.and_then(Layer::of).is_some_and(|it| !it.is_disk());
+        let is_written = layer.is_disk() && child(layer.node, "readonly").is_none();
+        let source = child(layer.node, "source");
+        let of_source = |name| source.and_then(|it| it.attribute(name));
+        let file = match layer.place {
+            Place::File(_) => layer.file().map(Into::into),
+            Place::Volume(pool, volume) => match file_in_pool(pool, volume) {
+                Ok(file) => Some(file),
+                Err(is_known) => {
+                    self.devices.insert(format!("{pool}/{volume}"), is_written && is_known);
+                    None
+                }
+            },
+            Place::Socket(_) => None,
+            Place::Other => {
+                let name = ["dev", "name", "protocol", "type"].into_iter().find_map(of_source);
+                self.devices.extend(name.map(|name| (name.into(), is_written)));
+                None
+            }
+        };
+        // libvirt creates firmware variables and the state of a TPM.
+        let is_required = disk.is_some() && of_source("startupPolicy").is_none();
+        file.into_iter().for_each(|file| self.add_file(file, is_required, is_medium));
+    }
+
+    /// Adds one file, such as a backing file that only an image names.
+    pub fn add_file(&mut self, file: String, is_required: bool, is_medium: bool) {
+        self.disks.extend((!is_medium).then(|| file.clone()));
+        self.files.insert(file, is_required);
+    }
+
+    /// All that is on no mounted volume.
+    pub fn outside(&self) -> Vec<&String> {
+        self.files.keys().filter(|it| point_of(it).is_none()).chain(self.devices.keys()).collect()
+    }
+
+    /// The mount points of its disks.
+    pub(crate) fn points(&self) -> BTreeSet<PathBuf> {
+        self.disks.iter().filter_map(|file| point_of(file)).collect()
+    }
+
+    /// What follows `old`. A known mount point keeps its volume: another one there has other disks.
+    pub fn needs(&self, old: &Needs, volumes: &mut Volumes) -> Needs {
+        let declared = old.volumes.iter().filter(|(point, _)| old.declared.contains(*point));
+        let mut new = Needs {
+            volumes: declared.map(|(point, id)| (point.clone(), id.clone())).collect(),
+            local: BTreeSet::new(),
+            unfenced: self.devices.iter().filter(|it| *it.1).map(|it| it.0.clone()).collect(),
+            ..old.clone()
+        };
+        for (file, is_required) in &self.files {
+            let known =
+                old.volumes.keys().rfind(|point| Path::new(file).starts_with(decode(point)));
+            let Some(point) = point_of(file).map(encode).or(known.cloned()) else {
+                new.local.extend(is_required.then(|| encode(file)));
+                continue;
+            };
+            let identity = old.volumes.get(&point).cloned();
+            let identity = identity.or_else(|| volumes.identity(Path::new(&decode(&point))));
+            new.volumes.insert(point, identity.unwrap_or_default());
+        }
+        new
+    }
+}
+
+impl Volumes {
+    pub(crate) fn answer(&mut self, point: &Path) -> &Answer {
+        self.0.entry(point.into()).or_insert_with(|| ask(point, None, TIMEOUT))
+    }
+
+    /// The identity of the volume at a mount point.
+    pub fn identity(&mut self, point: &Path) -> Option<String> {
+        if let Answer::Lease(it, _) = self.answer(point) { Some(it.volume.clone()) } else { None }
+    }
+
+    /// What is wrong with the volume at a mount point. An empty identity is any.
+    pub(crate) fn fault(&mut self, point: &Path, identity: &str) -> Option<Cause> {
+        let is_read_only = || mount_at(point).is_ok_and(|mount| mount.is_read_only());
+        let what = match self.answer(point) {
+            Answer::Lease(it, _) if !identity.is_empty() && it.volume != identity => {
+                "is not the one that it has used"
+            }
+            Answer::Lease(_, Instant(0)) if !is_read_only() => "has no lease",
+            Answer::Lease(..) => return None,
+            Answer::Silent => "does not answer",
+            Answer::Dead => "has lost its daemon",
+            Answer::Fenced => "has fenced this host",
+            Answer::Unmounted => "is not mounted",
+        };
+        Some(Cause::new(Kind::NoVolume, format!("the volume at {} {what}", encode(point))))
+    }
+
+    /// Why this machine cannot start a workload.
+    pub fn obstacle(&mut self, domain: Option<&Domain>, needs: &Needs) -> Option<Cause> {
+        if let Some(domain) = domain.filter(|it| !it.has_uuid(&Domain::named(&it.name).uuid)) {
+            return Some(Cause::new(
+                Kind::Namesake,
+                format!("another domain is called {}", domain.name),
+            ));
+        }
+        let mut volumes = needs.volumes.iter();
+        let fault = volumes.find_map(|(point, id)| self.fault(Path::new(&decode(point)), id));
+        // Under 0.4.0, another hook of libvirt may have provided a file.
+        let mut local = needs.local.iter().filter(|_| needs.allows_unfenced.is_some());
+        fault.or_else(|| {
+            let file = local.find(|file| !Path::new(&decode(file)).exists())?;
+            Some(Cause::new(Kind::NoFile, format!("{file} is missing")))
+        })
+    }
+}

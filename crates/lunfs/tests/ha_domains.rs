@@ -1,0 +1,210 @@
+//! Domains under HA, with a stand-in that keeps libvirt's files and calls its hook.
+//! `cargo xtask prove ha-habits` does the same with libvirt.
+
+#![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
+
+use std::fs;
+use std::os::unix::fs::symlink;
+
+use lunfs_harness::{Fixture, Host, program, wait_until};
+use lunfs_needs::test_needs;
+
+use crate::ha::{Agent, status, wait_for_state};
+use crate::lines::{ok, refused};
+
+const CONFIG: &str = "/etc/libvirt/qemu/vm.xml";
+const UUID: &str = "00000000-0000-4000-8000-000000000001";
+
+/// `save STATE REASON` writes the status of the live definition, and `hook` passes that.
+const VIRSH: &str = r#"#!/bin/sh -e
+[ "$1" != --quiet ] || shift 3
+config=/etc/libvirt/qemu/vm.xml run=/run/libvirt/qemu/vm
+hook() { lunfs libvirt-hook vm "$1" - "${2:--}" </run/live; }
+save() { echo "<domstatus state='$1' reason='$2'>$(cat /run/live)</domstatus>" >/run/new; mv /run/new $run.xml; }
+end() { kill -KILL $(cat $run.pid); while grep -qs guest= /proc/$(cat $run.pid)/cmdline; do sleep 0.1; done; rm $run.*; hook release "$1"; }
+launch() {
+    hook prepare || { hook release failed; exit 1; }
+    disk=$(sed "s/.*file='\([^']*\).*/\1/" /run/live) uuid=$(sed 's/.*<uuid>\(.*\)<.uuid>.*/\1/' /run/live)
+    setsid sh -c 'while [ -e /run/libvirt/qemu ]; do sleep 0.2 3<&-; done' guest=vm, -uuid $uuid 3<>$disk <&- >&- 2>&- &
+    echo $! >$run.pid; echo $disk >>/run/boots; save running booted
+}
+case $1 in
+define) cat >$config.new; mv $config.new $config ;;
+dumpxml) cat $config ;;
+start) cp $config /run/live; launch ;;
+destroy) end destroyed ;;
+resume) save running unpaused ;;
+save) save "$2" "$3" ;;
+revert) end 'from snapshot'; sleep 1; launch; touch $config ;;
+esac
+"#;
+
+/// A machine with the hosts a and b, of which the first has the domain.
+struct Bed {
+    a: Host,
+    _b: Host,
+    fixture: Fixture,
+}
+
+impl Bed {
+    #[track_caller]
+    fn new(test: &str) -> Bed {
+        let fixture = Fixture::new(test);
+        ok(
+            &fixture,
+            "mount -t tmpfs -o mode=755 tmpfs /run; mkdir -p /run/libvirt/qemu /run/etc /run/work
+            mount -t overlay overlay -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/work /etc
+            mkdir -p /etc/libvirt/qemu; mount -t tmpfs tmpfs /usr/local/bin",
+        );
+        fs::write("/usr/local/bin/virsh", VIRSH).unwrap();
+        symlink(program(), "/usr/local/bin/lunfs").unwrap();
+        let bed = Bed { a: fixture.mount("a"), _b: fixture.mount("b"), fixture };
+        fs::write(CONFIG, bed.xml("old", "")).unwrap();
+        bed.ok("chmod +x /usr/local/bin/virsh; touch a/old a/new");
+        bed
+    }
+
+    fn xml(&self, disk: &str, more: &str) -> String {
+        let source = self.fixture.0.join("a").join(disk);
+        format!(
+            "<domain><name>vm</name><uuid>{UUID}</uuid><memory>1024</memory><devices><disk>{more}\
+             <source file='{}'/><target dev='vda'/></disk></devices></domain>\n",
+            source.display()
+        )
+    }
+
+    #[track_caller]
+    fn ok(&self, line: &str) -> String {
+        ok(&self.fixture, line)
+    }
+
+    /// Changes the live definition, and waits until the stored one has `wanted`.
+    fn change_live(&self, xml: &str, wanted: &str) {
+        fs::write("/run/live", xml).unwrap();
+        self.ok("virsh save running booted");
+        wait_until(wanted, || self.ok("sed -n 2p b/.lunfs/workloads/vm").contains(wanted));
+    }
+
+    fn boots(&self) -> String {
+        self.ok("sed 's|.*/||' /run/boots | xargs")
+    }
+
+    fn holders(&self) -> String {
+        self.ok("lunfs locks b | grep -c '^ha:vm .* held' || :")
+    }
+
+    fn cause(&self) -> String {
+        status(&self.fixture, "b")["workloads"][0]["cause"].as_str().unwrap_or_default().into()
+    }
+}
+
+impl Drop for Bed {
+    fn drop(&mut self) {
+        crate::lines::run(&self.fixture, "kill -KILL $(cat /run/libvirt/qemu/vm.pid)");
+    }
+}
+
+/// A failover booted the disk that a transient domain had left by `virsh blockcopy`.
+#[test_needs(fuse, cgroups)]
+fn the_live_disk_is_stored_without_an_agent_and_an_outdated_config_does_not_start() {
+    let bed = Bed::new("pivot");
+    bed.ok("virsh start; lunfs ha add --volume a vm");
+    bed.change_live(&bed.xml("new", ""), "a/new");
+    bed.ok("virsh destroy");
+    refused(&bed.fixture, "virsh start", "has another disk as vda");
+    fs::write(CONFIG, bed.xml("old", "").replace("1024", "2048")).unwrap();
+    let _agent = Agent::start(&bed.fixture, "a");
+    wait_for_state(&bed.fixture, "b", "running", Some("a"));
+    assert_eq!(bed.boots(), "old new");
+    assert_eq!(status(&bed.fixture, "b")["workloads"][0]["memory"], 2 << 20);
+}
+
+#[test_needs(fuse, cgroups)]
+fn a_domain_that_has_ended_in_a_block_job_starts_only_by_force() {
+    let bed = Bed::new("doubt");
+    bed.ok("virsh start; lunfs ha add --volume a vm");
+    let mirror = "<mirror ready='yes'><source file='/elsewhere'/></mirror>";
+    bed.change_live(&bed.xml("old", mirror), "a block job to /elsewhere");
+    bed.ok("virsh destroy");
+    let _agent = Agent::start(&bed.fixture, "a");
+    wait_for_state(&bed.fixture, "b", "failed", None);
+    refused(&bed.fixture, "lunfs ha start --volume a vm", "may have switched to another disk");
+    bed.ok("lunfs ha start --volume a --force vm");
+    assert_eq!(bed.boots(), "old old");
+}
+
+/// The gap of a revert counted as an end, and another machine booted the guest.
+#[test_needs(fuse, cgroups)]
+fn a_revert_keeps_the_lock() {
+    let bed = Bed::new("revert");
+    bed.ok("virsh start; lunfs ha add --volume a vm");
+    bed.change_live(&bed.xml("new", ""), "a/new");
+    let mut revert = crate::lines::shell(&bed.fixture, "virsh revert").spawn().unwrap();
+    wait_until("the revert", || {
+        assert_eq!(bed.holders(), "1");
+        revert.try_wait().unwrap().inspect(|status| assert!(status.success())).is_some()
+    });
+    wait_until("no doubt", || !bed.ok("sed -n 2p b/.lunfs/workloads/vm").contains("doubt"));
+    assert_eq!((bed.boots(), bed.holders()), ("old new".into(), "1".into()));
+}
+
+#[test_needs(fuse, cgroups)]
+fn a_guest_without_progress_shows_with_its_cause_and_is_resumed_or_restarted() {
+    let mut bed = Bed::new("stalled");
+    bed.ok("virsh start; lunfs ha add --volume a vm; virsh save paused ioerror");
+    wait_until("the cause", || bed.cause() == "io_error");
+    wait_until("the problem", || lunfs_harness::problems(&bed.fixture, "b")[0] == "ha_stalled");
+    let _agent = Agent::start(&bed.fixture, "a");
+    wait_for_state(&bed.fixture, "b", "running", Some("a"));
+    assert_eq!(bed.boots(), "old");
+
+    // Its file on the mount does not outlive the daemon.
+    bed.a.kill();
+    bed.ok("umount --lazy --internal-only a; lunfs mount volume.img a --host a");
+    wait_until("the restart", || bed.boots() == "old old");
+    bed.ok("lunfs ha stop --force --volume b vm; lunfs unmount --force a");
+}
+
+/// `ha stop --force` destroyed an unrelated domain of the same name.
+#[test_needs(fuse, cgroups)]
+fn a_domain_is_known_by_its_uuid() {
+    let bed = Bed::new("namesake");
+    bed.ok("lunfs ha add --volume a vm --stopped");
+    let renamed = format!("lunfs libvirt-hook other prepare begin - <{CONFIG}");
+    refused(&bed.fixture, &renamed, "other is under HA as vm");
+    bed.ok("lunfs format --size 64M second.img");
+    let second = lunfs_harness::Mount::new(&bed.fixture, "second.img", "second");
+    refused(&bed.fixture, "lunfs ha add --volume second vm", "has the name or the UUID of vm");
+    second.unmount();
+
+    let namesake = |disk| fs::write(CONFIG, bed.xml(disk, "").replace("0001<", "0002<")).unwrap();
+    namesake("old");
+    refused(&bed.fixture, "virsh start", "has a disk of the workload vm");
+    namesake("new");
+    bed.ok("virsh start");
+    let _agent = Agent::start(&bed.fixture, "a");
+    bed.ok("lunfs ha start --volume a --no-wait vm");
+    wait_until("the cause", || bed.cause() == "namesake");
+    bed.ok("lunfs ha stop --volume a --force vm; kill -0 $(cat /run/libvirt/qemu/vm.pid)");
+    assert_eq!(bed.holders(), "0");
+}
+
+#[test_needs(fuse, cgroups)]
+fn a_device_that_nothing_fences_needs_a_flag_and_all_local_storage_is_named() {
+    let bed = Bed::new("devices");
+    let more = "<disk><source dev='/dev/lun'/><target dev='vdb'/></disk>\
+                <disk><source pool='none' volume='pooled'/><target dev='vdc'/></disk></devices>";
+    let backing = "<backingStore><source file='/local/base'/></backingStore>";
+    fs::write(CONFIG, bed.xml("old", backing).replace("</devices>", more)).unwrap();
+    let add = "lunfs ha add --volume a vm";
+    refused(&bed.fixture, add, "nothing fences /dev/lun");
+    let said = bed.ok(&format!("{add} --unfenced-devices 2>&1"));
+    assert!(
+        ["/dev/lun", "none/pooled", "/local/base"].iter().all(|it| said.contains(it)),
+        "{said}"
+    );
+    let _agent = Agent::start(&bed.fixture, "a");
+    wait_until("the cause", || bed.cause() == "no_file");
+    bed.ok("echo 'exit 1' >/usr/local/bin/virsh");
+    wait_until("the cause", || bed.cause() == "no_libvirt");
+}
