@@ -55,9 +55,12 @@ fn incoming(name: &str) -> PathBuf {
 /// Files a ticket for a domain.
 pub fn claim<'s>(site: &'s Site, domain: &Domain, of: &Workload, mode: Mode) -> Result<Claim<'s>> {
     let (name, delay) = (lock_of(&domain.name), Duration::from_millis(of.delay_ms));
-    let mut request = Request { mode, delay, uuid: domain.uuid.clone(), ..Request::new(name) };
-    request.volumes = site.catalog()?.needs.remove(&domain.name).unwrap_or_default().declared;
-    Claim::new(site, request, |_| Ok(Target::Domain(domain.name.clone())))
+    let request = Request { mode, delay, uuid: domain.uuid.clone(), ..Request::new(name) };
+    let claim = Claim::new(site, request, |_| Ok(Target::Domain(domain.name.clone())))?;
+    claim
+        .ticket
+        .declare(&site.catalog()?.needs.remove(&domain.name).unwrap_or_default().declared)?;
+    Ok(claim)
 }
 
 /// This machine's tickets for a domain.
@@ -161,7 +164,10 @@ impl Start<'_> {
         ensure!(held.is_empty() || !self.domain.is_running(), "{name} runs on this machine");
         // Its QEMU has ended, but the guard keeps the lock.
         let last = held.iter().find(|it| !it.is(Fact::Ended) && !it.is(Fact::Lost));
-        let is_revert = last.is_some_and(|it| it.is(Fact::Reverting));
+        let is_revert = last.is_some_and(|it| merge::is_reverting(it, self.domain, Duration::ZERO));
+        if let Some(reverted) = last.filter(|it| it.is(Fact::Reverting) && !is_revert) {
+            merge::update_ended(site, self.domain, reverted, None)?;
+        }
         for ticket in held.iter().filter(|it| last.is_none_or(|last| last.id != it.id)) {
             guard::remove_entry(ticket).map(|()| ticket.remove())?;
         }
@@ -177,7 +183,9 @@ impl Start<'_> {
             last.map(|it| it.note(Fact::Ended).and(it.note(Fact::Released))).transpose().ok();
             claim.wait_for_guard()?;
             match (is_incoming, is_revert) {
-                (true, _) => merge::forget(self.domain).map(|()| snapshots::forget(self.domain)),
+                (true, _) => {
+                    merge::forget(self.domain).and_then(|()| snapshots::disown(self.domain))
+                }
                 (_, true) => Ok(()),
                 _ => self.admit(),
             }
@@ -235,12 +243,14 @@ fn release(site: &Site, ticket: &Ticket, call: &Call<'_>) -> Result<()> {
         // The images of a failed revert are those of the snapshot.
         "failed" if was_reverting => merge::update_ended(site, &domain, ticket, None),
         "failed" | "migrated" => Ok(()),
-        _ if has_run => merge::update_ended(site, &domain, ticket, Some(call.xml)),
+        _ if ticket.is(Fact::Arrived) => merge::update_ended(site, &domain, ticket, Some(call.xml)),
         _ => Ok(()),
     };
+    // The guard tries again.
+    stored.inspect_err(|_| ticket.retract(Fact::Released))?;
     // Without a reason, a revert may follow: the guard waits for a moment.
     if call.reason != "-" || !has_run {
         ticket.note(Fact::Ended)?;
     }
-    stored
+    Ok(())
 }

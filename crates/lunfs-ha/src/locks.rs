@@ -3,7 +3,7 @@
 //! The order is ticket, record, guard, workload. A crash of the caller at any step leaves a ticket
 //! without an owner, which the guard removes from the record once it has no workload.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::thread::sleep;
 use std::time::Duration;
@@ -14,11 +14,10 @@ use lunfs_core::ha::lock::{Entry, Mode, Outcome, Presence, RESTART_MAX, Record, 
 use lunfs_core::ha::view::Lock;
 use lunfs_host::boottime;
 use lunfs_host::sys::text::encode;
-use serde::{Deserialize, Serialize};
 
 use crate::guard;
 use crate::site::{Site, mount_of};
-use crate::store::Stored;
+use crate::table::Decision;
 use crate::ticket::{Fact, Order, Target, Ticket};
 
 /// Interval at which a waiter reads the record.
@@ -38,15 +37,13 @@ pub struct Request {
     pub queues: bool,
     /// The UUID of a domain.
     pub uuid: String,
-    /// The encoded mount points of further volumes that the guard is to watch.
-    pub volumes: BTreeSet<String>,
 }
 
 impl Request {
     /// For an exclusive lock, without a wait.
     pub fn new(name: String) -> Request {
-        let (mode, delay, queues, uuid, volumes) = Default::default();
-        Request { name, mode, delay, queues, uuid, volumes }
+        let (mode, delay, queues, uuid) = Default::default();
+        Request { name, mode, delay, queues, uuid }
     }
 }
 
@@ -61,17 +58,6 @@ pub struct Claim<'s> {
     predecessor: Option<u64>,
     watchdog: Duration,
     _owner: File,
-}
-
-/// The record of `lunfs lock --once`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Decision {
-    /// The host that has won.
-    pub winner: Option<String>,
-}
-
-impl Stored for Decision {
-    const KIND: &str = "once";
 }
 
 /// Lets the first caller with this name win. Returns the host of an earlier winner.
@@ -192,8 +178,8 @@ impl<'s> Claim<'s> {
         let id = u64::from_le_bytes(lunfs_host::random_bytes());
         let (point, volume, target) = (encode(&site.point), site.lease()?.volume, target(id)?);
         let (lock, delay_ms) = (request.name.clone(), request.delay.as_millis().try_into()?);
-        let (uuid, volumes) = (request.uuid.clone(), request.volumes.clone());
-        let order = Order { point, volume, lock, delay_ms, target, uuid, volumes };
+        let uuid = request.uuid.clone();
+        let order = Order { point, volume, lock, delay_ms, target, uuid };
         let (ticket, _owner) = Ticket::file(id, order)?;
         if let Target::Cgroup(cgroup) = &ticket.order.target {
             cgroup.create_frozen().inspect_err(|_| ticket.remove())?;

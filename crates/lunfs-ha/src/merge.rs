@@ -1,9 +1,9 @@
 //! Keeps the stored definition of a domain current, by the rules of `lunfs_core::ha::definition`.
 //! The guard, the hook and the agent all come here, one at a time. Only `define` calls libvirt.
 
-use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use lunfs_core::ha::definition::{Disks, Origin, Refusal, Sources, Version};
@@ -12,14 +12,16 @@ use lunfs_host::sys::replace::{Outlives, replace};
 
 use crate::definition::Xml;
 use crate::site::Site;
+use crate::snapshots;
 use crate::storage::{Storage, Volumes};
 use crate::table::{Definition, lock_of};
 use crate::ticket::{Fact, Ticket};
-use crate::virsh::{self, Domain};
+use crate::virsh::{self, Alone, DEFINED, Domain};
 
 /// A file for each domain, with the [`Origin`] of libvirt's config.
 const ORIGINS: &str = "/var/lib/lunfs/definitions";
-const LOCKS: &str = "/run/lunfs/definitions";
+/// How long a revert may take, since one that fails leaves no sign.
+const REVERT_MAX: Duration = Duration::from_secs(120);
 
 /// What a machine knows about a domain, beside its config.
 #[derive(Clone, Default)]
@@ -38,7 +40,7 @@ pub(crate) struct Seen<'s> {
 struct Local<'d> {
     domain: &'d Domain,
     config: Option<String>,
-    _alone: File,
+    _alone: Alone,
 }
 
 /// The file of a domain's origin.
@@ -52,9 +54,7 @@ fn version(text: &str) -> Result<Version> {
 
 impl<'d> Local<'d> {
     fn lock(domain: &'d Domain) -> Result<Local<'d>> {
-        let open = |()| File::create(Path::new(LOCKS).join(&domain.name));
-        let alone = fs::create_dir_all(LOCKS).and_then(open).and_then(|it| it.lock().map(|()| it));
-        let _alone = alone.with_context(|| format!("cannot write to {LOCKS}"))?;
+        let _alone = Alone::with(domain)?;
         Ok(Local { domain, config: domain.config()?, _alone })
     }
 
@@ -111,10 +111,27 @@ impl<'d> Local<'d> {
     }
 }
 
-impl Drop for Local<'_> {
-    fn drop(&mut self) {
-        // A child that is frozen before its `exec` shares the descriptor, and would keep the lock.
-        drop(self._alone.unlock());
+/// Whether a revert is in progress. libvirt ends one by saving the snapshot and, within `settle`,
+/// the config. It saves only the former for `snapshot-create --halt`, which its hook cannot tell
+/// apart.
+pub(crate) fn is_reverting(ticket: &Ticket, domain: &Domain, settle: Duration) -> bool {
+    let Some(began) = ticket.noted(Fact::Reverting) else { return false };
+    let saved = |path| virsh::modified(path).filter(|at| *at > began);
+    let is_settled =
+        saved(domain.snapshots()).is_some_and(|at| at.elapsed().unwrap_or(settle) >= settle);
+    let has_ended = is_settled || saved(domain.file(DEFINED, "xml")).is_some();
+    !has_ended && began.elapsed().is_ok_and(|age| age < REVERT_MAX)
+}
+
+/// For what follows a durable definition, and must not keep its guest frozen.
+fn warn(name: &str, result: Result<()>) {
+    if let Err(error) = result {
+        tracing::warn!(
+            event = "guard",
+            name,
+            error = format!("{error:#}"),
+            "the definition is stored"
+        );
     }
 }
 
@@ -146,9 +163,10 @@ pub(crate) fn update(site: &Site, domain: &Domain, seen: &Seen<'_>) -> Result<De
     }
     // After the record. A crash in between leaves an origin that counts as outdated; in the other
     // order, an edit would count as stored.
-    origin.map(|origin| local.note(&origin)).transpose()?;
+    warn(name, origin.map_or(Ok(()), |origin| local.note(&origin)));
     drop(local);
-    follow_memory(site, name, &old, &new).map(|()| new)
+    warn(name, follow_memory(site, name, &old, &new));
+    Ok(new)
 }
 
 /// Unless an administrator has set another amount.
@@ -162,9 +180,8 @@ fn follow_memory(site: &Site, name: &str, old: &Definition, new: &Definition) ->
     })
 }
 
-/// Stores what a domain needs with these definitions. Returns the mount points of its disks. It may
-/// wait for each of them.
-pub(crate) fn update_needs(site: &Site, name: &str, all: &[&str]) -> Result<BTreeSet<PathBuf>> {
+/// Stores what a domain needs with these definitions. It may wait for each of its volumes.
+pub(crate) fn update_needs(site: &Site, name: &str, all: &[&str]) -> Result<()> {
     let mut storage = Storage::default();
     for text in all {
         storage.add(&Xml::parse(text)?);
@@ -178,7 +195,15 @@ pub(crate) fn update_needs(site: &Site, name: &str, all: &[&str]) -> Result<BTre
             Ok(())
         })?;
     }
-    Ok(storage.points())
+    Ok(())
+}
+
+/// Makes the other agents compare their definitions of stopped domains with the stored ones.
+pub(crate) fn announce(site: &Site) -> Result<()> {
+    site.change_catalog(|catalog| {
+        catalog.revision += 1;
+        Ok(())
+    })
 }
 
 fn update_with_needs(site: &Site, domain: &Domain, seen: &Seen<'_>) -> Result<Definition> {
@@ -186,6 +211,7 @@ fn update_with_needs(site: &Site, domain: &Domain, seen: &Seen<'_>) -> Result<De
     let new = update(site, domain, seen)?;
     if new.xml != old.xml {
         update_needs(site, &domain.name, &[&new.xml])?;
+        announce(site)?;
     }
     Ok(new)
 }
@@ -196,6 +222,7 @@ pub fn update_idle(site: &Site, domain: &Domain) -> Result<Definition> {
 }
 
 /// Stores the last definition of a domain that has ended here, and the edits that have waited.
+/// Without `live`, its disks were the stored ones.
 pub(crate) fn update_ended(
     site: &Site,
     domain: &Domain,
@@ -203,8 +230,18 @@ pub(crate) fn update_ended(
     live: Option<&str>,
 ) -> Result<()> {
     let doubt = live.map(Xml::parse).transpose()?.and_then(|xml| xml.usage(false).doubt);
-    let seen = Seen { ticket: Some(ticket), live, is_running: false, doubt };
-    update_with_needs(site, domain, &seen).map(drop)
+    let stored: Definition = site.read(&domain.name)?;
+    let seen =
+        Seen { ticket: Some(ticket), live: live.or(Some(&stored.xml)), is_running: false, doubt };
+    update_with_needs(site, domain, &seen)?;
+    // libvirt has no snapshots of a transient domain that has ended.
+    if !stored.xml.is_empty()
+        && domain.config()?.is_some()
+        && is_current(site, &domain.name, ticket, false)?
+    {
+        warn(&domain.name, snapshots::store(site, domain).map(drop));
+    }
+    Ok(())
 }
 
 /// Replaces the stored definition by one of this machine's libvirt.

@@ -42,7 +42,7 @@ fn number(ticket: &Ticket, name: &str) -> Option<i32> {
 }
 
 /// The process of the command, from its start to its end.
-pub fn process(ticket: &Ticket) -> Option<Pid> {
+pub fn pid_of(ticket: &Ticket) -> Option<Pid> {
     Pid::from_raw(number(ticket, PROCESS).filter(|_| exit_code(ticket).is_none())?)
 }
 

@@ -1,30 +1,50 @@
-//! libvirt's list of a domain's snapshots. libvirt keeps it on one machine, and refuses to migrate a
-//! domain that has one. So the agent stores it on the volume, and restores it where the domain runs.
+//! libvirt's list of a domain's snapshots. libvirt keeps it on one machine, and refuses to migrate
+//! a domain that has one. So it is stored on the volume, and the agent restores it where the domain
+//! runs.
 //!
 //! Only metadata is deleted or created here. A list is stored only if it descends from the stored
 //! one: a revert by an outdated list would discard an image that is in use.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use lunfs_host::sys::replace::{Outlives, replace};
 use serde::{Deserialize, Serialize};
 
 use crate::definition::{Xml, child};
 use crate::site::Site;
 use crate::store::Stored;
-use crate::virsh::{self, Domain};
+use crate::virsh::{self, Alone, Domain};
 
-/// A file for each domain, with the checksums of the stored list and of libvirt's when they were
-/// last equal.
+/// A file for each domain, with its [`Origin`].
 const ORIGINS: &str = "/var/lib/lunfs/snapshots";
+const DISCARDED: &str = "/var/lib/lunfs/discarded-snapshots";
+/// What a record holds.
+const SIZE_MAX: usize = 1_000_000;
 
-/// Parents first.
+/// The snapshots of a domain.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Snapshots {
-    /// The XML of each.
+    /// The XML of each, parents first.
     pub snapshots: Vec<String>,
+    /// It was stored, so that an empty one tells of deletions.
+    is_known: bool,
+    /// It is empty for lack of room.
+    is_too_long: bool,
+}
+
+/// How a machine's list has compared with the stored one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// Neither has changed.
+    Equal,
+    /// It has replaced that.
+    Stored,
+    /// It is to be replaced.
+    Outdated,
 }
 
 impl Stored for Snapshots {
@@ -52,11 +72,17 @@ impl Snapshots {
             let is_next = |it: &(_, _, _)| rest.iter().all(|other| other.0 != it.1);
             snapshots.push(rest.remove(rest.iter().position(is_next).unwrap_or(0)).2);
         }
-        Ok(Snapshots { snapshots })
+        Ok(Snapshots { snapshots, ..Snapshots::default() })
     }
 
     fn sum(&self) -> u32 {
         crc32c::crc32c(self.snapshots.concat().as_bytes())
+    }
+
+    /// Those whose names `other` lacks.
+    fn without<'s>(&'s self, other: &Snapshots) -> impl Iterator<Item = &'s String> + use<'s> {
+        let names = Vec::from_iter(other.snapshots.iter().map(|it| field(it, &["name"])));
+        self.snapshots.iter().filter(move |it| !names.contains(&field(it, &["name"])))
     }
 
     fn delete(&self, domain: &Domain) -> Result<()> {
@@ -76,44 +102,157 @@ impl Snapshots {
     }
 }
 
-fn origin_of(domain: &Domain) -> PathBuf {
-    Path::new(ORIGINS).join(&domain.name)
+/// What a machine knows about libvirt's list.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Origin {
+    /// Nothing, as after an upgrade.
+    #[default]
+    Untracked,
+    /// It may be outdated, or is being changed by the agent.
+    Disowned,
+    /// The checksums of the stored list and of libvirt's when they were last equal.
+    Equal(u32, u32),
 }
 
-fn note(domain: &Domain, sums: [u32; 2]) -> Result<()> {
-    let write = |()| fs::write(origin_of(domain), format!("{sums:?}"));
+/// What is to happen to the two lists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    Keep,
+    Store,
+    /// Both have snapshots that the other one has never seen.
+    Unite,
+    Restore,
+}
+
+fn decide(origin: Origin, stored: &Snapshots, local: &Snapshots) -> Step {
+    let is_empty = local.snapshots.is_empty();
+    match origin {
+        // libvirt has the only copy.
+        _ if !stored.is_known => {
+            if is_empty {
+                Step::Keep
+            } else {
+                Step::Store
+            }
+        }
+        Origin::Equal(old, own) if old == stored.sum() && own == local.sum() => Step::Keep,
+        Origin::Equal(old, _) if old == stored.sum() => Step::Store,
+        Origin::Untracked if !is_empty => Step::Unite,
+        _ => Step::Restore,
+    }
+}
+
+fn origin_of(domain: &Domain) -> Origin {
+    let text = fs::read_to_string(Path::new(ORIGINS).join(&domain.name)).unwrap_or_default();
+    serde_json::from_str(&text).unwrap_or_default()
+}
+
+fn note(domain: &Domain, origin: Origin) -> Result<()> {
+    let (path, text) = (Path::new(ORIGINS).join(&domain.name), serde_json::to_vec(&origin)?);
+    let write = |()| replace(&path, &text, Outlives::Boot).map(drop);
     fs::create_dir_all(ORIGINS)
         .and_then(write)
         .with_context(|| format!("cannot write to {ORIGINS}"))
 }
 
-/// Makes an empty list of this machine not count as a deletion, since libvirt has lost the domain.
-pub(crate) fn forget(domain: &Domain) {
-    drop(fs::remove_file(origin_of(domain)));
+/// Makes this machine's list count as outdated.
+pub(crate) fn disown(domain: &Domain) -> Result<()> {
+    let _alone = Alone::with(domain)?;
+    note(domain, Origin::Disowned)
 }
 
-/// Stores this machine's list, or replaces it by the stored one. The domain must not run elsewhere.
-pub(crate) fn reconcile(site: &Site, domain: &Domain) -> Result<()> {
+/// The same, unless it is known to descend from the stored one. A domain is about to start here.
+pub(crate) fn disown_if_untracked(domain: &Domain) -> Result<()> {
+    let is_lost = domain.config()?.is_none();
+    if is_lost || origin_of(domain) == Origin::Untracked { disown(domain) } else { Ok(()) }
+}
+
+/// Stores this machine's list if that has changed. The domain must not run elsewhere.
+pub(crate) fn store(site: &Site, domain: &Domain) -> Result<Outcome> {
+    let _alone = Alone::with(domain)?;
     let (stored, local) = (site.read::<Snapshots>(&domain.name)?, Snapshots::of(domain)?);
-    let text = fs::read_to_string(origin_of(domain)).unwrap_or_default();
-    let first = stored.snapshots.is_empty().then_some([stored.sum(); 2]);
-    match serde_json::from_str(&text).ok().or(first).filter(|it: &[u32; 2]| it[0] == stored.sum()) {
-        Some([_, sum]) if sum == local.sum() => Ok(()),
-        Some(_) => {
-            site.replace(&domain.name, local.clone())?;
-            note(domain, [local.sum(); 2])
-        }
-        None => {
-            local.delete(domain).and_then(|()| stored.define(domain))?;
-            note(domain, [stored.sum(), Snapshots::of(domain)?.sum()])
-        }
+    let mut new = Snapshots { is_known: true, ..local.clone() };
+    let step = match decide(origin_of(domain), &stored, &local) {
+        Step::Keep => return Ok(Outcome::Equal),
+        Step::Unite if !domain.is_running() => return Ok(Outcome::Outdated),
+        Step::Restore => return Ok(Outcome::Outdated),
+        step => step,
+    };
+    if step == Step::Unite {
+        new.snapshots.splice(..0, stored.without(&local).cloned());
     }
+    let is_whole = new.snapshots == local.snapshots;
+    // An older list would be worse than none.
+    if serde_json::to_vec(&new)?.len() > SIZE_MAX {
+        new = Snapshots { snapshots: Vec::new(), is_known: true, is_too_long: true };
+    }
+    site.replace(&domain.name, new.clone())?;
+    // After the record: a crash in between leaves a list that is restored as it is.
+    note(domain, if is_whole { Origin::Equal(new.sum(), local.sum()) } else { Origin::Disowned })?;
+    Ok(if is_whole { Outcome::Stored } else { Outcome::Outdated })
+}
+
+/// Stores this machine's list, or replaces it by the stored one. Returns whether it was stored.
+pub(crate) fn reconcile(site: &Site, domain: &Domain) -> Result<bool> {
+    let outcome = store(site, domain)?;
+    if outcome == Outcome::Outdated {
+        disown(domain)?;
+        let (stored, local) = (site.read::<Snapshots>(&domain.name)?, Snapshots::of(domain)?);
+        local.without(&stored).try_for_each(|snapshot| set_aside(domain, snapshot))?;
+        local.delete(domain).and_then(|()| stored.define(domain))?;
+        let _alone = Alone::with(domain)?;
+        note(domain, Origin::Equal(stored.sum(), Snapshots::of(domain)?.sum()))?;
+    }
+    Ok(outcome == Outcome::Stored)
+}
+
+/// Keeps the XML of a snapshot that the stored list lacks. Usually it was deleted elsewhere.
+fn set_aside(domain: &Domain, snapshot: &str) -> Result<()> {
+    let (name, sum) = (&domain.name, crc32c::crc32c(snapshot.as_bytes()));
+    let path = format!("{DISCARDED}/{name}-{sum:08x}.xml");
+    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(DISCARDED);
+    created
+        .and_then(|()| fs::write(&path, snapshot))
+        .with_context(|| format!("cannot write {path}"))?;
+    tracing::warn!(event = "ha_agent", name, path, "a snapshot is not in the stored list");
+    Ok(())
 }
 
 /// Takes the list from this machine's libvirt, so that the domain can migrate.
 pub(crate) fn lift(site: &Site, domain: &Domain) -> Result<()> {
     reconcile(site, domain)?;
+    let is_too_long = site.read::<Snapshots>(&domain.name)?.is_too_long;
+    ensure!(!is_too_long, "it has too many snapshots to take along; delete some");
     // First: after a crash in between, the shorter list must not be stored.
-    forget(domain);
+    disown(domain)?;
     Snapshots::of(domain)?.delete(domain)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_list_that_descends_from_the_stored_one_replaces_it_and_an_only_copy_is_kept() {
+        let list = |names: &str| {
+            let snapshots = names.chars().map(String::from).collect();
+            Snapshots { snapshots, is_known: names != "?", is_too_long: false }
+        };
+        let equal = |names| Origin::Equal(list(names).sum(), list(names).sum());
+        for (origin, stored, local, step) in [
+            (equal("a"), "a", "a", Step::Keep),
+            (equal("a"), "a", "", Step::Store),
+            (equal("a"), "ab", "ac", Step::Restore),
+            // After `ha remove` and `ha add`.
+            (equal("a"), "?", "a", Step::Store),
+            // The last snapshot was deleted elsewhere, and the domain migrates back.
+            (Origin::Disowned, "", "a", Step::Restore),
+            // It has run here under 0.4.0.
+            (Origin::Untracked, "a", "b", Step::Unite),
+            (Origin::Untracked, "a", "", Step::Restore),
+        ] {
+            assert_eq!(decide(origin, &list(stored), &list(local)), step, "{stored} {local}");
+        }
+    }
 }

@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Storage {
     /// Files, also of exports, and whether a start fails without each.
     files: BTreeMap<String, bool>,
-    /// Those of them without which a guest cannot continue: all but media.
+    /// Those of them without which a guest cannot continue: those of its disks.
     pub(crate) disks: BTreeSet<String>,
     /// Devices, servers and the volumes of other pools, and whether the guest writes each.
     devices: BTreeMap<String, bool>,
@@ -57,7 +57,7 @@ impl Storage {
 
     fn add_layer(&mut self, layer: &Layer<'_>) {
         let disk = layer.node.ancestors().find(|it| it.has_tag_name("disk"));
-        let is_medium = disk.and_then(Layer::of).is_some_and(|it| !it.is_disk());
+        let is_medium = !disk.and_then(Layer::of).is_some_and(|it| it.is_disk());
         let is_written = layer.is_disk() && child(layer.node, "readonly").is_none();
         let source = child(layer.node, "source");
         let of_source = |name| source.and_then(|it| it.attribute(name));

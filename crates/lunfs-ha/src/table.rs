@@ -28,6 +28,17 @@ pub struct Definition {
     pub doubt: Option<String>,
 }
 
+/// The record of `lunfs lock --once`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Decision {
+    /// The host that has won.
+    pub winner: Option<String>,
+}
+
+impl Stored for Decision {
+    const KIND: &str = "once";
+}
+
 impl Stored for Table {
     const KIND: &str = "ha";
 }
@@ -146,14 +157,14 @@ mod tests {
             r#"{"token":2,"waiters":[],"holders":[{"id":9,"mount":{"slot":1,"incarnation":3},
             "host":"a","pid":4,"mode":"joining","hold_off_ms":6000,"token":2}]}"#,
         );
-        assert_kept::<crate::locks::Decision>(r#"{"winner":"a"}"#);
+        assert_kept::<Decision>(r#"{"winner":"a"}"#);
     }
 
     #[test]
     fn the_records_of_0_5_0_are_read() {
         assert_kept::<Definition>(r#"{"xml":"<domain/>","command":[],"doubt":"a copy"}"#);
         assert_kept::<Catalog>(
-            r#"{"volume":"v","needs":{"web":{"volumes":{"/m":"w"},"declared":["/m"],
+            r#"{"volume":"v","revision":1,"needs":{"web":{"volumes":{"/m":"w"},"declared":["/m"],
             "local":["/iso"],"unfenced":["/dev/sdb"],"allows_unfenced":true}},"rules":{
             "a":{"demand":"apart","workloads":["x","y"],"is_soft":false},
             "b":{"demand":"together","workloads":["x","z"],"is_soft":true},

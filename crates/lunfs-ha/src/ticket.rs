@@ -54,9 +54,6 @@ pub struct Order {
     /// The UUID of a domain; empty in the tickets of 0.4.0.
     #[serde(default)]
     pub uuid: String,
-    /// The encoded mount points of further volumes that it needs.
-    #[serde(default)]
-    pub volumes: BTreeSet<String>,
 }
 
 /// A fact about a ticket.
@@ -68,6 +65,8 @@ pub enum Fact {
     Running,
     /// The guard has found the domain's QEMU.
     Attached,
+    /// Its guest has run here, so its live definition is the truth.
+    Arrived,
     /// libvirt has released that QEMU, and its hook stores the last definition.
     Released,
     /// libvirt reverts the domain to a snapshot. The guard removes this one afterwards.
@@ -170,6 +169,20 @@ impl Ticket {
     /// A further file that ends with it.
     pub(crate) fn attachment(&self, name: &str) -> PathBuf {
         dir_of(self.id).join(name)
+    }
+
+    /// The encoded mount points of the further volumes that the guard is to watch.
+    pub(crate) fn declared(&self) -> BTreeSet<String> {
+        let text = fs::read(self.attachment("volumes")).unwrap_or_default();
+        serde_json::from_slice(&text).unwrap_or_default()
+    }
+
+    /// Changes them.
+    pub(crate) fn declare(&self, points: &BTreeSet<String>) -> io::Result<()> {
+        match *points == self.declared() {
+            true => Ok(()),
+            false => fs::write(self.attachment("volumes"), serde_json::to_vec(points)?),
+        }
     }
 
     /// Whether its owner still runs. An error counts as that.

@@ -1,8 +1,8 @@
-//! Calls libvirt's client, and reads the files in which libvirt keeps a domain. Those tell the truth
-//! also while libvirt is down, hangs, or runs a hook, which must not call it.
+//! Calls libvirt's client, and reads the files in which libvirt keeps a domain. Those tell the
+//! truth also while libvirt is down, hangs, or runs a hook, which must not call it.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -19,6 +19,7 @@ pub const RUNNING: &str = "/run/libvirt/qemu";
 pub const DEFINED: &str = "/etc/libvirt/qemu";
 /// A directory for each domain, with a file for each snapshot.
 const SNAPSHOTS: &str = "/var/lib/libvirt/qemu/snapshot";
+const LOCKS: &str = "/run/lunfs/definitions";
 const POOLS: [&str; 2] = ["/run/libvirt/storage", "/etc/libvirt/storage"];
 
 /// A domain of this machine's libvirt.
@@ -28,6 +29,25 @@ pub struct Domain {
     pub name: String,
     /// Empty if it is unknown: the name then decides.
     pub uuid: String,
+}
+
+/// Excludes the other threads and processes that compare a domain with its records. None of them
+/// waits for libvirt meanwhile.
+pub(crate) struct Alone(File);
+
+impl Alone {
+    pub fn with(domain: &Domain) -> Result<Alone> {
+        let open = |()| File::create(Path::new(LOCKS).join(&domain.name));
+        let file = fs::create_dir_all(LOCKS).and_then(open).and_then(|it| it.lock().map(|()| it));
+        file.map(Alone).with_context(|| format!("cannot write to {LOCKS}"))
+    }
+}
+
+impl Drop for Alone {
+    fn drop(&mut self) {
+        // A child that is frozen before its `exec` shares the descriptor, and would keep the lock.
+        drop(self.0.unlock());
+    }
 }
 
 /// Runs virsh with `input` on its stdin, and returns its output.

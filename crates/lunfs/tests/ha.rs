@@ -268,7 +268,8 @@ fn a_slow_restart_keeps_its_locks_and_waits_for_an_open_record() {
     add_stand_in(&fixture);
     wait_for_state(&fixture, "a", "running", Some("a"));
     // A command of HA waits with the table open, as an agent does on slow storage.
-    let busy = "flock b/.lunfs/ha/table sh -c 'touch held; sleep 3' & until [ -e held ]; do sleep 0.1; done
+    let busy = "flock b/.lunfs/ha/table sh -c 'touch held; sleep 3' &
+        until [ -e held ]; do sleep 0.1; done
         lunfs ha start --volume a --no-wait w >/dev/null 2>&1 & sleep 0.5; lunfs restart a";
     kill_process(a.parent(), Signal::STOP).unwrap();
     let mut restart = shell(&fixture, busy).stdout(Stdio::null()).spawn().unwrap();

@@ -20,19 +20,29 @@ const VIRSH: &str = r#"#!/bin/sh -e
 [ "$1" != --quiet ] || shift 3
 config=/etc/libvirt/qemu/vm.xml run=/run/libvirt/qemu/vm
 hook() { lunfs libvirt-hook vm "$1" - "${2:--}" </run/live; }
-save() { echo "<domstatus state='$1' reason='$2'>$(cat /run/live)</domstatus>" >/run/new; mv /run/new $run.xml; }
-end() { kill -KILL $(cat $run.pid); while grep -qs guest= /proc/$(cat $run.pid)/cmdline; do sleep 0.1; done; rm $run.*; hook release "$1"; }
+save() {
+    echo "<domstatus state='$1' reason='$2'>$(cat /run/live)</domstatus>" >/run/new
+    mv /run/new $run.xml
+}
+end() {
+    pid=$(cat $run.pid); kill -KILL $pid
+    while grep -qs guest= /proc/$pid/cmdline; do sleep 0.1; done
+    rm $run.*; hook release "$1"
+}
 launch() {
     hook prepare || { hook release failed; exit 1; }
-    disk=$(sed "s/.*file='\([^']*\).*/\1/" /run/live) uuid=$(sed 's/.*<uuid>\(.*\)<.uuid>.*/\1/' /run/live)
-    setsid sh -c 'while [ -e /run/libvirt/qemu ]; do sleep 0.2 3<&-; done' guest=vm, -uuid $uuid 3<>$disk <&- >&- 2>&- &
-    echo $! >$run.pid; echo $disk >>/run/boots; save running booted
+    disk=$(sed "s/.*file='\([^']*\).*/\1/" /run/live)
+    uuid=$(sed 's/.*<uuid>\(.*\)<.uuid>.*/\1/' /run/live)
+    setsid sh -c 'while [ -e /run/libvirt/qemu ]; do sleep 0.2 3<&-; done' \
+        guest=vm, -uuid $uuid 3<>$disk <&- >&- 2>&- &
+    echo $! >$run.pid; echo $disk >>/run/boots; save ${STATE:-running booted}
 }
 case $1 in
 define) cat >$config.new; mv $config.new $config ;;
 dumpxml) cat $config ;;
 start) cp $config /run/live; launch ;;
 destroy) end destroyed ;;
+halt) end 'from snapshot'; mkdir -p /var/lib/libvirt/qemu/snapshot/vm ;;
 resume) save running unpaused ;;
 save) save "$2" "$3" ;;
 revert) end 'from snapshot'; sleep 1; launch; touch $config ;;
@@ -54,7 +64,8 @@ impl Bed {
             &fixture,
             "mount -t tmpfs -o mode=755 tmpfs /run; mkdir -p /run/libvirt/qemu /run/etc /run/work
             mount -t overlay overlay -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/work /etc
-            mkdir -p /etc/libvirt/qemu; mount -t tmpfs tmpfs /usr/local/bin",
+            mount -t tmpfs tmpfs /usr/local/bin; mount -t tmpfs tmpfs /var/lib
+            mkdir -p /etc/libvirt/qemu",
         );
         fs::write("/usr/local/bin/virsh", VIRSH).unwrap();
         symlink(program(), "/usr/local/bin/lunfs").unwrap();
@@ -146,6 +157,43 @@ fn a_revert_keeps_the_lock() {
     });
     wait_until("no doubt", || !bed.ok("sed -n 2p b/.lunfs/workloads/vm").contains("doubt"));
     assert_eq!((bed.boots(), bed.holders()), ("old new".into(), "1".into()));
+}
+
+/// libvirt gives its hook the same reason as for a revert, and saves no config afterwards.
+#[test_needs(fuse, cgroups)]
+fn a_snapshot_that_halts_its_domain_is_no_revert() {
+    let bed = Bed::new("halt");
+    bed.ok("virsh start; lunfs ha add --volume a vm");
+    bed.change_live(&bed.xml("new", ""), "a/new");
+    refused(&bed.fixture, "virsh halt; virsh start", "has another disk as vda");
+}
+
+#[test_needs(fuse, cgroups)]
+fn a_switch_of_disks_freezes_its_guest_until_the_volume_has_it_and_no_longer() {
+    let bed = Bed::new("frozen");
+    bed.ok("virsh start; lunfs ha add --volume a vm");
+    bed.change_live(&bed.xml("new", ""), "a/new");
+    let record = fs::File::open(bed.fixture.0.join("b/.lunfs/workloads/vm")).unwrap();
+    record.lock().unwrap();
+    fs::write("/run/live", bed.xml("old", "")).unwrap();
+    bed.ok("mount -o remount,bind,ro /var/lib; virsh save running booted");
+    wait_until("the cause", || bed.cause() == "unrecorded");
+    let is_frozen = || bed.ok("ps -o s= $(cat /run/libvirt/qemu/vm.pid)") == "T";
+    assert!(is_frozen());
+    drop(record);
+    wait_until("the thaw", || !is_frozen());
+}
+
+/// The destination of a migration may have other disks, which are a partial copy if it fails.
+#[test_needs(fuse, cgroups)]
+fn the_disks_of_a_guest_that_has_never_run_are_not_stored() {
+    let bed = Bed::new("incoming");
+    bed.ok("lunfs ha add --volume a vm; STATE='paused migration' virsh start");
+    wait_until("its QEMU", || bed.ok("ls /run/lunfs/guard/*/").contains("attached"));
+    fs::write("/run/live", bed.xml("new", "")).unwrap();
+    bed.ok("virsh save paused migration; virsh destroy");
+    wait_until("the release", || bed.holders() == "0");
+    assert!(bed.ok("sed -n 2p b/.lunfs/workloads/vm").contains("a/old"));
 }
 
 #[test_needs(fuse, cgroups)]

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 pub use self::actions::{Action, Edit, Event, Failure, Found, Job, Phase, Sight};
 use self::local::Local;
-use super::cause::{Cause, Kind};
+use super::cause::{Cause, Kind, shortened};
 use super::placement::{Placement, TURN};
 use super::records::{Report, Workload};
 use super::rules;
@@ -107,6 +107,8 @@ impl Agent {
         report.running = self.local.keys().chain(&report.starting).cloned().collect();
         let unguarded = self.local.iter().filter(|(_, local)| local.is_unguarded(now));
         report.unguarded = unguarded.map(|(name, _)| name.clone()).collect();
+        let rejected = |(name, it): (&String, &Local)| Some((name.clone(), it.rejection.clone()?));
+        report.rejected = self.local.iter().filter_map(rejected).collect();
         for (name, (cause, _)) in &self.setbacks {
             report.obstacles.entry(name.clone()).or_insert_with(|| cause.clone());
         }
@@ -230,6 +232,9 @@ impl Step<'_> {
         let (job, host) = (self.agent.jobs.remove(&name).expect("it has a job"), &self.sight.host);
         if job != Job::Start && (job != Job::Reconcile || result.is_err()) {
             self.agent.next_job.insert(name.clone(), self.now + RETRY);
+        }
+        if let Some(local) = self.agent.local.get_mut(&name).filter(|_| job == Job::Reconcile) {
+            local.rejection = result.as_ref().err().map(|it| shortened(&it.to_string()));
         }
         if job == Job::Start && result.is_err() {
             self.agent.local.remove(&name);

@@ -1,13 +1,14 @@
 //! Which definition of a domain is stored, and whether one may start (R38).
 //!
-//! A domain has up to three: the *stored* one on the volume, the *config* of each machine's libvirt,
-//! and the *live* one while it runs. libvirt does not keep the last two in step.
+//! A domain has up to three: the *stored* one on the volume, the *config* of each machine's
+//! libvirt, and the *live* one while it runs. libvirt does not keep the last two in step.
 //!
 //! - While it runs, the stored definition has its live disks. An edit of the config that gives it
 //!   other ones waits until it ends there.
 //! - All else comes from the config, but only from an edit of one that descends from the stored
 //!   definition. Any other would undo what was changed on another machine.
-//! - While libvirt may be switching a disk, the stored definition is *in doubt*, and does not start.
+//! - While libvirt may be switching a disk, the stored definition is *in doubt*, and does not
+//!   start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -61,7 +61,7 @@ pub struct Problem {
 }
 
 /// The codes of all problems.
-pub const CODES: [&str; 13] = [
+pub const CODES: [&str; 14] = [
     "ha_failed",
     "ha_unplaced",
     "ha_stalled",
@@ -72,6 +72,7 @@ pub const CODES: [&str; 13] = [
     "ha_no_reserve",
     "ha_rule_broken",
     "ha_unfenced",
+    "ha_rejected",
     "ha_copy",
     "ha_old_agent",
     "ha_same_name",
@@ -209,6 +210,11 @@ fn of_member(view: &View, member: &Member<'_>) -> Vec<Problem> {
         let what = format!("{name} runs on host {host} without its lock");
         let advice = "`lunfs locks` names the holder: end one of the two copies";
         all.push(critical("ha_unguarded", what, advice));
+    }
+    for (name, why) in &report.rejected {
+        let what = format!("the stored definition of {name} may not work on host {host}: {why}");
+        let advice = format!("remove the cause, or run `lunfs ha add --redefine {name}` there");
+        all.push(warning("ha_rejected", what, advice));
     }
     if report.version < AGENT_VERSION && !view.catalog.rules.is_empty() {
         let what = format!("the HA agent of host {host} is too old to obey rules");

@@ -74,6 +74,8 @@ pub struct Workload {
 pub struct Catalog {
     /// The identity of the volume that they belong to; empty if only 0.4.0 has run them.
     pub volume: String,
+    /// It rises when the definition or the snapshots of a stopped domain change.
+    pub revision: u64,
     /// By workload.
     pub needs: BTreeMap<String, Needs>,
     /// By name.
@@ -132,6 +134,8 @@ pub struct Report {
     pub libvirt: Option<Cause>,
     /// The workloads that it cannot start for another cause.
     pub obstacles: BTreeMap<String, Cause>,
+    /// Its domains whose stored definition or snapshots libvirt does not take, and why.
+    pub rejected: BTreeMap<String, String>,
     /// Its running domains that are no workloads of this volume.
     pub others: BTreeSet<String>,
     /// Another machine has the name of its host, so this one has its slot added.

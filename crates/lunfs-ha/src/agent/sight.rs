@@ -8,6 +8,7 @@ use lunfs_api::ha::Lease;
 use lunfs_core::env::Instant;
 use lunfs_core::ha::agent::{Event, Found};
 use lunfs_core::ha::records::Table;
+use lunfs_core::ha::view::View;
 use lunfs_host::boottime;
 
 use super::Agent;
@@ -22,8 +23,9 @@ const ALERT: Duration = Duration::from_secs(15);
 /// Otherwise at this interval.
 const CALM_INTERVAL: Duration = Duration::from_secs(3);
 
-/// When a domain's config, snapshots and origin have last changed, and whether it runs steadily.
-type Stamp = ([Option<SystemTime>; 3], bool);
+/// When a domain's config, snapshots and origin have last changed. Unless it runs steadily here,
+/// also the revision of the catalog.
+type Stamp = ([Option<SystemTime>; 3], Option<u64>);
 
 /// What was read, and when.
 #[derive(Default)]
@@ -75,16 +77,20 @@ impl Reader {
     }
 
     /// The domains that libvirt has here, and that have changed since they were reconciled.
-    fn changed(&mut self, tickets: &[Ticket]) -> BTreeSet<String> {
+    fn changed(&mut self, view: &View, tickets: &[Ticket]) -> BTreeSet<String> {
         let stamp = |(name, domain): (&String, &Domain)| {
             let files = [domain.file(DEFINED, "xml"), domain.snapshots(), merge::origin_of(name)];
             let mut own = tickets.iter().filter(|it| workload_of(&it.order.lock) == Some(name));
             let is_steady = own.any(|it| it.is(Fact::Attached) && !it.is(Fact::Reverting));
             let times = files.map(virsh::modified);
-            (times[0].is_some() || is_steady).then(|| (name.clone(), (times, is_steady)))
+            (times[0].is_some() || is_steady)
+                .then(|| (name.clone(), (times, (!is_steady).then_some(view.catalog.revision))))
         };
         self.stamped = self.domains.iter().filter_map(stamp).collect();
-        self.reconciled.retain(|name, _| self.stamped.contains_key(name));
+        // One that runs elsewhere may be changed there.
+        let (hosts, stamped) = (view.hosts(), &self.stamped);
+        let is_away = |name: &String, it: &Stamp| it.1.is_some() && hosts.contains_key(name);
+        self.reconciled.retain(|name, _| stamped.get(name).is_some_and(|it| !is_away(name, it)));
         let changed =
             self.stamped.iter().filter(|(name, it)| self.reconciled.get(*name) != Some(it));
         changed.map(|(name, _)| name.clone()).collect()
@@ -161,7 +167,13 @@ impl Agent<'_, '_> {
         if std::mem::replace(&mut self.sight.found, found) != self.sight.found {
             self.reader.changed = boottime();
         }
-        self.sight.changed = self.reader.changed(&tickets);
+        self.sight.changed = self.reader.changed(&self.sight.view, &tickets);
+        for ticket in &tickets {
+            let needs = workload_of(&ticket.order.lock)
+                .and_then(|it| self.sight.view.catalog.needs.get(it));
+            // It may just have ended.
+            drop(needs.map(|needs| ticket.declare(&needs.declared)));
+        }
         let needed = self.rules.locks_needed(&self.sight.view, &self.sight.found);
         view::read_locks(self.site, &mut self.sight.view, needed)?;
         self.sight.now = boottime();

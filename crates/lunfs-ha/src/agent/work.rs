@@ -48,8 +48,7 @@ impl<'s> Work<'s> {
             return domains::claim(site, &domain, &self.workload, Mode::Exclusive);
         }
         let delay = Duration::from_millis(self.workload.delay_ms);
-        let volumes = site.catalog()?.needs.remove(name).unwrap_or_default().declared;
-        let request = Request { delay, volumes, ..Request::new(lock_of(name)) };
+        let request = Request { delay, ..Request::new(lock_of(name)) };
         Claim::new(site, request, |id| Ok(Target::Cgroup(Cgroup::detached(&format!("{id:016x}"))?)))
     }
 
@@ -181,16 +180,18 @@ impl<'s> Work<'s> {
                 name,
                 "the stored definition replaces that of this machine"
             );
+            // Its list may have a snapshot of the outdated definition, whose image the next start
+            // would write.
+            status.is_none().then(|| snapshots::disown(domain)).transpose()?;
             merge::define(domain, &stored)?;
         }
-        snapshots::reconcile(site, domain)
+        let is_stored = snapshots::reconcile(site, domain)?;
+        if is_stored && status.is_none() { merge::announce(site) } else { Ok(()) }
     }
 }
 
 fn start_domain(domain: &Domain, stored: &Definition) -> Result<()> {
-    if domain.config()?.is_none() {
-        snapshots::forget(domain);
-    }
+    snapshots::disown_if_untracked(domain)?;
     merge::define(domain, stored)?;
     // A state that libvirt has saved on this machine is older than the disks.
     match domain.run("start", &["--force-boot"], "") {

@@ -25,6 +25,10 @@ fn image_of(node: Node<'_, '_>) -> String {
     format!("{}:{path}", format.unwrap_or("raw"))
 }
 
+fn target_of<'d>(device: Node<'d, 'd>) -> Option<&'d str> {
+    child(device, "target").filter(|_| device.has_tag_name("disk"))?.attribute("dev")
+}
+
 fn chain_of(disk: Node<'_, '_>) -> Chain {
     std::iter::successors(Some(disk), |it| child(*it, "backingStore")).map(image_of).collect()
 }
@@ -63,6 +67,22 @@ impl Xml<'_> {
         matches!(self.state(), ("paused", "starting up" | "migration"))
     }
 
+    /// Whether libvirt writes its memory to a file, as after a crash.
+    pub fn is_dumping(&self) -> bool {
+        child(self.root(), "job").is_some_and(|it| it.attribute("async") == Some("dump"))
+    }
+
+    /// Whether a device other than the disk `target` has this address.
+    fn has_address(&self, address: Node<'_, '_>, target: &str) -> bool {
+        let others = self.devices().filter(|it| target_of(*it) != Some(target));
+        let is_same = |it: Node<'_, '_>| {
+            let keys = ["type", "bus", "slot", "function"];
+            keys.iter().all(|key| it.attribute(*key) == address.attribute(*key))
+        };
+        address.attribute("type") == Some("pci")
+            && others.filter_map(|it| child(it, "address")).any(is_same)
+    }
+
     /// Of a running domain. After its end, only a job that was ready can have switched a disk.
     pub fn usage(&self, is_running: bool) -> Usage {
         let mirrors = self.writable().into_values().filter_map(|disk| child(disk, "mirror"));
@@ -78,11 +98,17 @@ impl Xml<'_> {
         Usage { disks: self.disks(), doubt }
     }
 
-    /// The text of a disk, fit for a config.
-    fn text_of(&self, target: &str) -> Option<String> {
+    /// The text of a disk, fit for `config`. libvirt gives out the addresses of a config and of its
+    /// live domain independently.
+    fn text_of(&self, target: &str, config: &Xml<'_>) -> Option<String> {
         let disk = *self.writable().get(target)?;
         let (mut text, mut at) = (String::new(), disk.range().start);
-        for node in disk.descendants().filter(|it| TRANSIENT.contains(&it.tag_name().name())) {
+        let address = child(disk, "address").filter(|it| config.has_address(*it, target));
+        let is_left_out = |it: &Node<'_, '_>| {
+            TRANSIENT.contains(&it.tag_name().name())
+                || address.is_some_and(|own| own.id() == it.id())
+        };
+        for node in disk.descendants().filter(is_left_out) {
             if node.range().start >= at {
                 text += self.0.input_text()[at..node.range().start].trim_end();
                 at = node.range().end;
@@ -97,13 +123,15 @@ impl Xml<'_> {
         let base = of(merge.base)?;
         let (old, mut edits) = (base.writable(), Vec::new());
         let removed = old.iter().filter(|(target, _)| !merge.disks.contains_key(**target));
+        // libvirt starts without such a disk while its file is missing.
+        let is_optional =
+            |disk| child(disk, "source").is_some_and(|it| it.has_attribute("startupPolicy"));
+        let removed = removed.filter(|(_, disk)| !is_optional(**disk));
         edits.extend(removed.map(|(_, disk)| (disk.range(), String::new())));
         for (target, side) in merge.disks.iter().filter(|(_, side)| **side != merge.base) {
-            let text = of(*side)?.text_of(target).context("a merge takes what exists")?;
+            let text = of(*side)?.text_of(target, base).context("a merge takes what exists")?;
             // The target may have been that of a disk that is only read.
-            let mut all = base.devices().filter(|it| it.has_tag_name("disk"));
-            let same = all
-                .find(|it| child(*it, "target").and_then(|it| it.attribute("dev")) == Some(target));
+            let same = base.devices().find(|it| target_of(*it) == Some(target));
             let end = child(base.domain(), "devices").and_then(|it| it.last_child());
             let range = same.map(|it| it.range()).or(end.map(|it| it.range().end..it.range().end));
             edits.push((range.context("the domain has no devices")?, text));
@@ -123,6 +151,8 @@ mod tests {
         <disk type='file'><source file='/m/same'/><target dev='vdb'/></disk>
         <disk type='file'><source file='/m/unplugged'/><target dev='vdc'/></disk>
         <disk type='volume'><source pool='p' volume='v'/><target dev='vde'/></disk>
+        <disk><source file='/m/missing' startupPolicy='optional'/><target dev='vdf'/></disk>
+        <interface><address type='pci' slot='5'/></interface>
         <disk device='cdrom'><source file='/m/iso'/><target dev='sda'/></disk></devices></domain>";
     const STATUS: &str = "<domstatus state='running' reason='booted'><blockjobs/><domain><devices>
         <disk type='file'><driver type='qcow2'/><source file='/m/new'><privateData/></source>
@@ -130,7 +160,8 @@ mod tests {
           <mirror job='copy'><source file='/m/next'><privateData/></source></mirror>
           <target dev='vda'/></disk>
         <disk type='file'><source file='/run/lunfs-disks/m/same'/><target dev='vdb'/></disk>
-        <disk type='block'><source dev='/dev/plugged'/><target dev='vdd'/></disk>
+        <disk type='block'><source dev='/dev/plugged'/><target dev='vdd'/>
+          <address type='pci' slot='5'/></disk>
         <disk type='volume'><source pool='p' volume='v' file='/m/v'/><target dev='vde'/></disk>
         </devices></domain></domstatus>";
 
@@ -143,7 +174,9 @@ mod tests {
         let merge = sources.merge(Some(&Origin::new(&version, &version))).unwrap();
         let text = Xml::merged([Some(&stored), None, Some(&live)], &merge).unwrap();
         let merged = Xml::parse(&text).unwrap();
-        assert_eq!(merged.disks(), disks);
+        let mut kept = merged.disks();
+        assert!(kept.remove("vdf").is_some() && kept == disks, "{text}");
+        assert_eq!(text.matches("slot='5'").count(), 1, "{text}");
         assert_eq!(disks["vda"], ["qcow2:/m/new", "raw:/m/old", ""]);
         assert!(text.contains("/m/iso") && text.contains("file='/m/same'"), "{text}");
         assert!(!text.contains("privateData") && !text.contains("mirror"), "{text}");

@@ -20,6 +20,9 @@ use super::{Guarded, Table};
 use crate::definition::Xml;
 use crate::merge::{self, Seen};
 use crate::site::{Site, locked};
+use crate::snapshots;
+use crate::storage::Storage;
+use crate::table::Definition;
 use crate::ticket::{Fact, Ticket};
 use crate::virsh::{self, DEFINED, Domain, RUNNING};
 
@@ -27,14 +30,15 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_secs(1);
 /// How long the lock outlasts a QEMU for libvirt's hook, or for a revert that the hook cannot tell.
 const HOOK_MAX: Duration = Duration::from_secs(5);
-/// How long it does for a revert that has failed, or whose end does not show.
-const REVERT_MAX: Duration = Duration::from_secs(120);
+/// How long it does while the last definition cannot be stored, as during a restart of the daemon.
+const LAST_WRITE_MAX: Duration = Duration::from_secs(30);
 
 /// A write, as it was asked for.
 #[derive(Clone, PartialEq)]
 struct Request {
     usage: Usage,
-    config: Option<SystemTime>,
+    /// When libvirt has last saved the config and a snapshot.
+    saved: [Option<SystemTime>; 2],
 }
 
 /// One domain.
@@ -94,15 +98,6 @@ fn wait(changes: Option<&OwnedFd>, limit: Duration) {
     let _ = rustix::io::read(changes, &mut [0; 4096]);
 }
 
-/// Whether a revert is still in progress. libvirt ends one by saving the config.
-fn is_reverting(ticket: &Ticket, domain: &Domain) -> bool {
-    let Some(began) = ticket.noted(Fact::Reverting) else { return false };
-    let saved = virsh::modified(domain.file(DEFINED, "xml"));
-    let has_ended =
-        saved.or_else(|| virsh::modified(domain.snapshots())).is_some_and(|at| at > began);
-    !has_ended && began.elapsed().is_ok_and(|age| age < REVERT_MAX)
-}
-
 fn change(table: &Table, ticket: &Ticket, change: impl FnOnce(&mut Guarded)) {
     locked(table).get_mut(&ticket.id).map(change);
 }
@@ -125,13 +120,14 @@ fn spawn(
 impl Followed {
     fn follow(&mut self, table: &Table, ticket: &Ticket, domain: &Domain) {
         self.collect_writes();
-        if is_reverting(ticket, domain) {
+        if merge::is_reverting(ticket, domain, RETRY) {
             return;
         }
         self.read_status(domain);
         let (now, Some((text, usage))) = (boottime(), &self.status) else { return };
         let recorder = self.recorder.get_or_insert_with(|| {
             ticket.retract(Fact::Reverting);
+            drop(ticket.note(Fact::Arrived));
             change(table, ticket, |guarded| guarded.has_arrived = true);
             Recorder::new(now, usage.clone())
         });
@@ -141,8 +137,8 @@ impl Followed {
         let is_exposed =
             recorder.is_exposed() || lifted.is_some_and(|it| it.0.usage != recorder.seen);
         change(table, ticket, |guarded| guarded.expose(is_exposed));
-        let config = virsh::modified(domain.file(DEFINED, "xml"));
-        let request = Request { usage: recorder.seen.clone(), config };
+        let saved = [domain.file(DEFINED, "xml"), domain.snapshots()].map(virsh::modified);
+        let request = Request { usage: recorder.seen.clone(), saved };
         let is_due = self.written.as_ref() != Some(&request) && (is_exposed || !self.is_in_transit);
         if is_due && self.writing.is_none() && now >= self.next_try {
             let (live, doubt) = (text.clone(), request.usage.doubt.clone());
@@ -192,12 +188,16 @@ impl Followed {
     /// Does what libvirt's hook has not done in time, and then lets the lock go.
     fn follow_end(&mut self, table: &Table, ticket: &Ticket, domain: &Domain) {
         let waited = boottime().since(*self.exited.get_or_insert_with(boottime));
-        if self.last_write.as_ref().is_some_and(JoinHandle::is_finished) {
-            return change(table, ticket, |guarded| guarded.is_recorded = true);
+        if let Some(thread) = self.last_write.take_if(|thread| thread.is_finished()) {
+            let is_over = waited > LAST_WRITE_MAX || ticket.is(Fact::Lost);
+            let is_recorded = matches!(thread.join(), Ok(Ok(()))) || is_over;
+            self.next_try = boottime() + RETRY;
+            return change(table, ticket, |guarded| guarded.is_recorded = is_recorded);
         }
         let has_reverted = ticket.is(Fact::Reverting) && ticket.is(Fact::Released);
-        let waits = is_reverting(ticket, domain) || !has_reverted && waited < HOOK_MAX;
-        if self.last_write.is_some() || waits {
+        let waits =
+            merge::is_reverting(ticket, domain, RETRY) || !has_reverted && waited < HOOK_MAX;
+        if self.last_write.is_some() || waits || boottime() < self.next_try {
             return;
         }
         self.read_status(domain);
@@ -212,15 +212,19 @@ impl Followed {
     }
 }
 
-/// Tells the other machines what the domain needs, and the guard which volumes to watch.
+/// Tells the guard which volumes to watch, and the other machines its needs and snapshots.
 fn locate(table: &Table, ticket: &Ticket, live: String) -> Option<JoinHandle<Result<()>>> {
     let table = Arc::clone(table);
     spawn(ticket, move |site, ticket, domain| {
-        let stored: crate::table::Definition = site.read(&domain.name)?;
-        if !stored.xml.is_empty() {
-            let volumes = merge::update_needs(site, &domain.name, &[&stored.xml, &live])?;
-            change(&table, ticket, |guarded| guarded.volumes = volumes);
+        let mut storage = Storage::default();
+        storage.add(&Xml::parse(&live)?);
+        let volumes = storage.points();
+        change(&table, ticket, |guarded| guarded.volumes = volumes);
+        let stored: Definition = site.read(&domain.name)?;
+        if stored.xml.is_empty() || ticket.is(Fact::Released) {
+            return Ok(());
         }
-        Ok(())
+        merge::update_needs(site, &domain.name, &[&stored.xml, &live])?;
+        snapshots::store(site, domain).map(drop)
     })
 }

@@ -57,7 +57,8 @@ pub fn run(table: &Table) {
         }
         let mounts = lunfs_host::mounts().unwrap_or_default();
         let mut pass = Pass { volumes: Volumes::default(), mounts, exports: &mut exports };
-        for subject in subjects {
+        for mut subject in subjects {
+            subject.volumes.extend(subject.ticket.declared().iter().map(|it| decode(it).into()));
             if subject.volumes.iter().any(|it| matches!(pass.volumes.answer(it), Answer::Fenced)) {
                 leases::lose(table, &subject.ticket);
             }
@@ -72,11 +73,10 @@ pub fn run(table: &Table) {
 
 impl Subject {
     fn of(it: &Guarded) -> Option<Subject> {
-        let declared = it.ticket.order.volumes.iter().map(|point| decode(point).into());
         it.workload().filter(|_| !it.has_ended).map(|_| Subject {
             ticket: it.ticket.clone(),
             qemu: it.qemu.clone().filter(|qemu| !qemu.has_exited()),
-            volumes: it.volumes.iter().cloned().chain(declared).collect(),
+            volumes: it.volumes.clone(),
             is_exposed: it.is_exposed,
             is_thawed: it.enforced == Some(Verdict::Run),
         })
@@ -119,7 +119,9 @@ impl Pass<'_> {
         };
         let status = domain.status().ok().flatten().unwrap_or_default();
         let Ok(xml) = Xml::parse(&status) else { return fault };
-        if xml.is_in_transit() {
+        if xml.is_dumping() {
+            return Some(Cause::new(Kind::Busy, "libvirt dumps its memory"));
+        } else if xml.is_in_transit() {
             return of_state(xml.state());
         }
         let held = match () {

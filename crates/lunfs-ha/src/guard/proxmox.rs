@@ -32,8 +32,7 @@ pub fn watch(site: &Site, images: &Path, is_on: bool) -> Result<()> {
     if known.is_empty() {
         let (point, volume, lock) = (encode(&site.point), site.lease()?.volume, String::new());
         let id = u64::from_le_bytes(lunfs_host::random_bytes());
-        let (uuid, volumes) = Default::default();
-        Ticket::file(id, Order { point, volume, lock, delay_ms: 0, target, uuid, volumes })?;
+        Ticket::file(id, Order { point, volume, lock, delay_ms: 0, target, uuid: String::new() })?;
     }
     super::ensure(site.launch).map(drop)
 }

@@ -24,8 +24,8 @@ fn can_be_disarmed(sysfs: &Path, name: &str) -> Option<bool> {
 }
 
 impl Watchdog {
-    /// Arms the device, unless it is missing, belongs to another program, or might reset the machine
-    /// when the guard is stopped. `is_named`: an administrator vouches for that in doubt.
+    /// Arms the device, unless it is missing, belongs to another program, or might reset the
+    /// machine when the guard is stopped. `is_named`: an administrator vouches for that in doubt.
     pub fn open(path: &Path, is_named: bool) -> Option<Watchdog> {
         let device = path.canonicalize().ok()?;
         if !can_be_disarmed(Path::new("/sys"), device.file_name()?.to_str()?).unwrap_or(is_named) {

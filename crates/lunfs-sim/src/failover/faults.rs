@@ -132,10 +132,11 @@ impl World {
     fn use_virsh(&mut self, at: usize, name: &str) -> Checked {
         let Some(ticket) = self.machines[at].tickets.get(name).filter(|it| it.guest.is_some())
         else {
-            return match self.rng.percent(50) {
-                true => self.start_domain(at, name).map(drop),
-                false => Ok(self.edit(at, name, false)),
-            };
+            if self.rng.percent(50) {
+                return self.start_domain(at, name).map(drop);
+            }
+            self.edit(at, name, false);
+            return Ok(());
         };
         let guest = ticket.guest.clone().expect("it runs");
         // A frozen QEMU does nothing, and the guard has not yet seen a guest that has just come.

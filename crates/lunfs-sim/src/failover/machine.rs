@@ -214,6 +214,8 @@ impl World {
         let due = self.now + if on.has_libvirt { Duration::ZERO } else { HOOK_MAX };
         if let Some(ticket) = on.tickets.get_mut(name).filter(|it| it.guest.is_some()) {
             ticket.last = ticket.guest.take().map(|guest| (guest, due));
+            // Its guard needs a moment to publish that.
+            self.truth(name).well_at = self.now;
             self.truth(name).has_had_mishap = true;
             self.note(at, "end", || name.into());
         }

@@ -124,8 +124,9 @@ impl World {
     fn note(&mut self, at: usize, event: &'static str, detail: impl FnOnce() -> String) {
         *self.counts.entry(event).or_default() += 1;
         let seconds = self.now.since(Instant(0)).as_secs_f64();
-        self.story.iter_mut().for_each(|it| it.push(format!("{seconds:6.1} m{at} {event} ")));
-        self.story.as_mut().and_then(|it| it.last_mut()).map(|line| line.push_str(&detail()));
+        if let Some(story) = &mut self.story {
+            story.push(format!("{seconds:6.1} m{at} {event} {}", detail()));
+        }
     }
 
     fn new_id(&mut self) -> u32 {
@@ -158,7 +159,8 @@ impl World {
         }
     }
 
-    /// Never two copies, and nothing stays down unreported: neither by `ha status`, nor by an agent.
+    /// Never two copies, and nothing stays down unreported: neither by `ha status`, nor by an
+    /// agent.
     fn check_progress(&mut self, asks: bool) -> Checked {
         let mut down = Vec::new();
         for (name, truth) in &mut self.truths {

@@ -195,7 +195,7 @@ async fn supervise(claim: &Claim<'_>, mut reaper: Child) -> Result<u8> {
         if let Some(code) = noted.or(code.map(|code| code.try_into().unwrap_or(u8::MAX))) {
             return Ok(code);
         }
-        if let Some(process) = reaper::process(&claim.ticket).filter(|_| must_terminate) {
+        if let Some(process) = reaper::pid_of(&claim.ticket).filter(|_| must_terminate) {
             // It may have ended.
             must_terminate = kill_process(process, Signal::TERM).is_err();
         }

@@ -21,7 +21,7 @@ create() {
     virsh start $1; lunfs ha add $1
 }
 io() { virsh qemu-monitor-command $1 --hmp "qemu-io -d virtio-disk0/virtio-backend \"$2\""; }
-write() { io $1 "aio_write -P $2 0 4k"; io $1 aio_flush; }
+write() { io $1 "aio_write -P $2 0 4k"; io $1 aio_flush; io $1 flush; }
 has() { qemu-io -U -r -f $2 -c "read -P $3 0 4k" $1; }
 pivot() {
     echo "<disk type='file'><driver type='raw'/><source file='$d/$2'/></disk>" >new.xml
@@ -126,7 +126,8 @@ fn doubt(bed: &mut Bed<'_>) -> Result<()> {
 fn internal(bed: &mut Bed<'_>) -> Result<()> {
     let revert =
         "write internal 9; virsh snapshot-revert internal first; has $d/internal.qcow2 qcow2 1";
-    let has_both = "virsh snapshot-parent internal second && virsh snapshot-current --name internal | grep first";
+    let has_both = "virsh snapshot-parent internal second &&
+        virsh snapshot-current --name internal | grep first";
     bed.run("create internal qcow2; write internal 1; virsh snapshot-create-as internal first")?;
     bed.run(&format!("virsh snapshot-create-as internal second; {revert}"))?;
     bed.wait_for_domain()?;
@@ -137,6 +138,14 @@ fn internal(bed: &mut Bed<'_>) -> Result<()> {
     bed.wait_for("lunfs ha status | grep 'internal.*running.* 48 MiB'")?;
     bed.fail_over(Bed::wait_for_domain)?;
     bed.wait_for(has_both)?;
+    bed.run("lunfs ha remove internal; lunfs ha add internal")?;
+    bed.wait_for_domain()?;
+    bed.run("virsh snapshot-create-as internal last --halt")?;
+    bed.wait_for("lunfs ha status | grep 'internal.*running'")?;
+    if bed.run("virsh domstate internal | grep running").is_err() {
+        bed.machines.swap(0, 1);
+    }
+    bed.wait_for("virsh snapshot-parent internal last && virsh snapshot-parent internal second")?;
     bed.run("virsh dumpxml internal | grep '<memory.*>49152<'").map(drop)
 }
 
@@ -145,14 +154,15 @@ fn internal(bed: &mut Bed<'_>) -> Result<()> {
 fn external(bed: &mut Bed<'_>) -> Result<()> {
     bed.run(
         "create external raw; write external 1
-        virsh snapshot-create-as external live --memspec $d/memory --diskspec vda,snapshot=external,file=$d/top
+        snapshot='virsh snapshot-create-as external' disk=vda,snapshot=external,file=$d
+        $snapshot live --memspec $d/memory --diskspec $disk/top
         write external 2; virsh snapshot-revert external live; write external 3
-        virsh snapshot-create-as external cold --disk-only --diskspec vda,snapshot=external,file=$d/last
+        $snapshot cold --disk-only --diskspec $disk/last
         write external 4; sleep 1; virsh snapshot-revert external cold --running; write external 5",
     )?;
     let disk = "virsh domblklist external | grep -o '/run/ds1/.*'";
     let before = bed.run(disk)?;
-    bed.wait_for("! grep -a doubt.: $d/.lunfs/workloads/external | head -n 1 | grep .")?;
+    bed.wait_for("! sed -n 2p $d/.lunfs/workloads/external | grep doubt")?;
     bed.fail_over(Bed::wait_for_domain)?;
     let after = bed.run(disk)?;
     ensure!(before == after, "it ran on {before}, and runs on {after}");

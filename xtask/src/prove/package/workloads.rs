@@ -33,7 +33,7 @@ pub fn upgrade(bed: &Bed) -> Result<Stalls> {
     system.expect("dpkg --install /shared/new.deb", "restarted the daemon of /mnt/ds1")?;
     system.run(&format!(
         "for unit in lunfs-guard lunfs-ha; do
-            until [ $(readlink /proc/$(systemctl show -P MainPID $unit)/exe | tr -d ' ')x = /usr/bin/lunfsx ]
+            until readlink /proc/$(systemctl show -P MainPID $unit)/exe | grep -x /usr/bin/lunfs
             do sleep 0.2; done
         done
         until {HA} status; do sleep 0.5; done

@@ -1,5 +1,6 @@
 //! `san-ha`: a workload goes on where it was after an outage of the whole array, and starts on the
-//! other machine when its own dies. `san-watchdog`: it does so only after a reset, if its guard hangs.
+//! other machine when its own dies. `san-watchdog`: it does so only after a reset, if its guard
+//! hangs.
 
 use std::time::{Duration, Instant};
 
@@ -54,8 +55,8 @@ pub fn watchdog(params: &Params) -> Result<Measurement> {
     victim.shell().check("grep -x active /sys/class/watchdog/watchdog0/state")?;
     let hung = Instant::now();
     victim.shell().check(
-        "pid() { ps -o pid,args | awk -v word=$1 '$3 == word { print $1 }'; }
-        kill -STOP $(pid guard); kill -KILL $(pid daemon)",
+        "kill -STOP $(pidof lease-guard)
+        kill -KILL $(ps -o pid,args | awk '$3 == \"daemon\" { print $1 }')",
     )?;
     std::thread::sleep(LEASE_OVER.saturating_sub(hung.elapsed()));
     token(victim, "one").context("it must outlive its lease, or the watchdog is not tested")?;

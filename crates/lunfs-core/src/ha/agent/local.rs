@@ -18,6 +18,8 @@ pub struct Local {
     since: Instant,
     /// This agent has started it, so an early end is a failure.
     pub is_own: bool,
+    /// Why its last `Reconcile` has failed.
+    pub rejection: Option<String>,
     is_guarded: bool,
     stopping_since: Option<Instant>,
     /// Its trouble as last noted.
@@ -28,8 +30,8 @@ pub struct Local {
 
 impl Local {
     pub fn new(since: Instant) -> Local {
-        let (stopping_since, trouble, curable_since) = Default::default();
-        Local { since, is_own: false, is_guarded: true, stopping_since, trouble, curable_since }
+        let (is_own, rejection, stopping_since, trouble, curable_since) = Default::default();
+        Local { since, is_own, rejection, is_guarded: true, stopping_since, trouble, curable_since }
     }
 
     /// Whether it has been running without its lock for longer than an adoption takes.

@@ -182,7 +182,7 @@ fn add_domain(
     ensure_unique(site, &domain)?;
     ensure!(
         !is_replaced || is_locked || locks::peek(site, &table::lock_of(name))?.is_free,
-        "{name} runs already, under the lock of {}; nothing was done. Repeat this there, or stop it",
+        "{name} runs already, under the lock of {}; nothing was done. Repeat this there",
         locks::holders(site, &table::lock_of(name))
     );
     *needs = needs_of(&domain, &parsed, needs)?;

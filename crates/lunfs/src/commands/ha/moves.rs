@@ -1,4 +1,4 @@
-//! `lunfs ha evacuate`, `balance` and `forget`. They plan, and the agent of each source moves its workloads.
+//! `lunfs ha evacuate`, `balance` and `forget`. They plan, and the agent of each source moves.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
