@@ -103,8 +103,8 @@ pub fn hook(call: &Call<'_>, launch: Launch) -> Result<()> {
             start.prepare(age.is_some_and(|age| age < INCOMING_MAX))
         }
         "restore" if workload_of(&site, &domain, &xml)?.is_some() => bail!(
-            "{name} is under HA, and may have run elsewhere since its memory was saved; discard \
-             that with `virsh managedsave-remove {name}`"
+            "{name} is under HA, and may have run elsewhere since its memory was saved; run \
+             `lunfs ha start {name}`. `virsh managedsave-remove {name}` discards a managed save"
         ),
         "release" => tickets(&site, &domain)?.iter().try_for_each(|it| release(&site, it, call)),
         _ => Ok(()),
@@ -117,8 +117,8 @@ fn ensure_not_renamed(Domain { name, uuid }: &Domain) -> Result<()> {
     let Some(site) = markers::point_of(&old).map(Site::for_records) else { return Ok(()) };
     ensure!(
         site.read::<Definition>(&old).is_ok_and(|stored| stored.uuid() != *uuid),
-        "{name} is under HA as {old}; rename it back, or run `lunfs ha remove {old}` and `lunfs ha \
-         add {name}`"
+        "{name} is under HA as {old}, and this definition may have old disks; run `lunfs ha start \
+         {old}`. docs/ha-domains.md says how to rename a workload"
     );
     Ok(())
 }

@@ -23,6 +23,8 @@ pub struct Storage {
     files: BTreeMap<String, bool>,
     /// Those of them without which a guest cannot continue: those of its disks.
     pub(crate) disks: BTreeSet<String>,
+    /// The directories of its pools.
+    pools: BTreeMap<String, String>,
     /// Devices, servers and the volumes of other pools, and whether the guest writes each.
     devices: BTreeMap<String, bool>,
 }
@@ -31,13 +33,15 @@ pub struct Storage {
 #[derive(Default)]
 pub struct Volumes(BTreeMap<PathBuf, Answer>);
 
-/// The file of a volume, if its pool is a directory. `Err`: whether the pool is known.
-fn file_in_pool(pool: &str, volume: &str) -> Result<String, bool> {
+/// The path of a pool, if that is a directory. `Err`: whether the pool is known.
+fn directory_of(pool: &str) -> Result<String, bool> {
     let text = virsh::pool(pool).ok_or(false)?;
     let xml = Xml::parse(&text).map_err(|_| false)?;
-    let is_directory = matches!(xml.root().attribute("type"), Some("dir" | "fs" | "netfs"));
-    let path = child(xml.root(), "target").and_then(|it| child(it, "path")?.text());
-    path.filter(|_| is_directory).map(|dir| format!("{dir}/{volume}")).ok_or(true)
+    // The state of an active pool contains its definition.
+    let pool = child(xml.root(), "pool").unwrap_or(xml.root());
+    let is_directory = matches!(pool.attribute("type"), Some("dir" | "fs" | "netfs"));
+    let path = child(pool, "target").and_then(|it| child(it, "path")?.text());
+    path.filter(|_| is_directory).map(Into::into).ok_or(true)
 }
 
 /// The mount point of the volume that has a file.
@@ -63,8 +67,11 @@ impl Storage {
         let of_source = |name| source.and_then(|it| it.attribute(name));
         let file = match layer.place {
             Place::File(_) => layer.file().map(Into::into),
-            Place::Volume(pool, volume) => match file_in_pool(pool, volume) {
-                Ok(file) => Some(file),
+            Place::Volume(pool, volume) => match directory_of(pool) {
+                Ok(dir) => {
+                    self.pools.insert(pool.into(), dir.clone());
+                    Some(format!("{dir}/{volume}"))
+                }
                 Err(is_known) => {
                     self.devices.insert(format!("{pool}/{volume}"), is_written && is_known);
                     None
@@ -104,6 +111,7 @@ impl Storage {
         let mut new = Needs {
             volumes: declared.map(|(point, id)| (point.clone(), id.clone())).collect(),
             local: BTreeSet::new(),
+            pools: self.pools.clone(),
             unfenced: self.devices.iter().filter(|it| *it.1).map(|it| it.0.clone()).collect(),
             ..old.clone()
         };
@@ -159,6 +167,12 @@ impl Volumes {
         }
         let mut volumes = needs.volumes.iter();
         let fault = volumes.find_map(|(point, id)| self.fault(Path::new(&decode(point)), id));
+        // A pool of the same name may have another file of the same name.
+        let mut pools = needs.pools.iter();
+        let fault = fault.or_else(|| {
+            let (pool, dir) = pools.find(|(pool, dir)| directory_of(pool).as_ref() != Ok(dir))?;
+            Some(Cause::new(Kind::NoFile, format!("the pool {pool} is not the directory {dir}")))
+        });
         // Under 0.4.0, another hook of libvirt may have provided a file.
         let mut local = needs.local.iter().filter(|_| needs.allows_unfenced.is_some());
         fault.or_else(|| {

@@ -125,9 +125,9 @@ impl Definition {
     /// Why it must not start, and the cure.
     pub fn refusal(&self, name: &str) -> Option<String> {
         Some(format!(
-            "it may have switched to another disk when it ended, in {}. If it has not, run `lunfs \
-             ha start --force {name}`; otherwise define it with that disk, and run `lunfs ha add \
-             --redefine {name}`",
+            "it may have switched to another disk when it last ended, in {}. If it has not, run \
+             `lunfs ha start --force {name}`; otherwise put that disk into the XML of `lunfs ha \
+             show {name}`, define that, and run `lunfs ha add --redefine {name}`",
             self.doubt.as_ref()?
         ))
     }
@@ -165,6 +165,7 @@ mod tests {
         assert_kept::<Definition>(r#"{"xml":"<domain/>","command":[],"doubt":"a copy"}"#);
         assert_kept::<Catalog>(
             r#"{"volume":"v","revision":1,"needs":{"web":{"volumes":{"/m":"w"},"declared":["/m"],
+            "pools":{"p":"/m/p"},
             "local":["/iso"],"unfenced":["/dev/sdb"],"allows_unfenced":true}},"rules":{
             "a":{"demand":"apart","workloads":["x","y"],"is_soft":false},
             "b":{"demand":"together","workloads":["x","z"],"is_soft":true},

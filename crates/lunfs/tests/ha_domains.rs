@@ -256,3 +256,22 @@ fn a_device_that_nothing_fences_needs_a_flag_and_all_local_storage_is_named() {
     bed.ok("echo 'exit 1' >/usr/local/bin/virsh");
     wait_until("the cause", || bed.cause() == "no_libvirt");
 }
+
+/// A pool on a volume counted as unfenced, and a failover took a local pool of the same name.
+#[test_needs(fuse, cgroups)]
+fn a_volume_of_a_pool_is_its_file_and_needs_the_same_pool() {
+    let bed = Bed::new("pool");
+    let pool = |dir: &str| {
+        bed.ok(&format!(
+            "mkdir -p /run/libvirt/storage; echo \"<poolstate><pool type='dir'><target><path>\\
+{dir}</path></target></pool></poolstate>\" >/run/libvirt/storage/p.xml"
+        ))
+    };
+    pool("$PWD/a");
+    let more = "<disk><source pool='p' volume='new'/><target dev='vdb'/></disk></devices>";
+    fs::write(CONFIG, bed.xml("old", "").replace("</devices>", more)).unwrap();
+    assert!(!bed.ok("lunfs ha add --volume a vm 2>&1").contains("no lunfs volume"));
+    bed.ok(&format!("lunfs ha show --volume b vm | cmp - {CONFIG}"));
+    pool("/local");
+    refused(&bed.fixture, "virsh start", "the pool p is not the directory");
+}

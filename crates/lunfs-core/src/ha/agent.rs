@@ -103,7 +103,8 @@ impl Agent {
     /// Adds its workloads and setbacks to a report.
     pub fn describe(&self, now: Instant, report: &mut Report) {
         let jobs = self.jobs.iter().filter(|(_, job)| **job == Job::Start).map(|(name, _)| name);
-        report.starting = jobs.chain(&self.queue).cloned().collect();
+        let empty = self.local.iter().filter(|(_, it)| !it.found.has_process).map(|(name, _)| name);
+        report.starting = jobs.chain(&self.queue).chain(empty).cloned().collect();
         report.running = self.local.keys().chain(&report.starting).cloned().collect();
         let unguarded = self.local.iter().filter(|(_, local)| local.is_unguarded(now));
         report.unguarded = unguarded.map(|(name, _)| name.clone()).collect();
@@ -269,7 +270,9 @@ impl Step<'_> {
         else {
             return;
         };
-        let (why, mut new) = (format!("on host {host}, {why}"), old.clone());
+        // A refusal has nothing to do with the machine that meets it.
+        let why = if is_final { why.into() } else { format!("on host {host}, {why}") };
+        let mut new = old.clone();
         let edit = Edit::Failed { host, why: why.clone(), is_final };
         edit.apply(&mut new);
         self.actions.push(Action::Edit(name.into(), edit));

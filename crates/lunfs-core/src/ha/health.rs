@@ -61,7 +61,7 @@ pub struct Problem {
 }
 
 /// The codes of all problems.
-pub const CODES: [&str; 14] = [
+pub const CODES: [&str; 15] = [
     "ha_failed",
     "ha_unplaced",
     "ha_stalled",
@@ -69,6 +69,7 @@ pub const CODES: [&str; 14] = [
     "ha_pending",
     "ha_paused",
     "ha_no_agent",
+    "ha_no_libvirt",
     "ha_no_reserve",
     "ha_rule_broken",
     "ha_unfenced",
@@ -173,14 +174,16 @@ fn of_workload(Standing { name, state, host, cause }: &Standing) -> Option<Probl
 
 fn advice(kind: Kind, name: &str) -> String {
     match kind {
-        Kind::NoAgent => "start lunfs-ha, or undo an evacuation".into(),
+        Kind::NoAgent => "bring a machine back, start lunfs-ha, or undo an evacuation".into(),
         Kind::NoMemory => "free memory, stop workloads, or bring a machine back".into(),
         Kind::NoLibvirt => "start libvirt there".into(),
         Kind::NoVolume => format!(
             "run `lunfs status` there, and mount the volume; if another one has replaced it on \
              purpose, run `lunfs ha add {name}`"
         ),
-        Kind::NoFile => "move the file to a volume, or give that machine the same one".into(),
+        Kind::NoFile => {
+            "move the file to a volume, or give that machine the same file or pool".into()
+        }
         Kind::NoLock | Kind::Unrecorded => "free space on the volume; see `lunfs status`".into(),
         Kind::Namesake => "rename or undefine the other domain".into(),
         Kind::Rule => "bring a machine back, or change the rule: `lunfs ha rule list`".into(),
@@ -210,6 +213,11 @@ fn of_member(view: &View, member: &Member<'_>) -> Vec<Problem> {
         let what = format!("{name} runs on host {host} without its lock");
         let advice = "`lunfs locks` names the holder: end one of the two copies";
         all.push(critical("ha_unguarded", what, advice));
+    }
+    let has_domain = member.running.iter().any(|name| view.table.workloads[*name].is_domain);
+    if let Some(Cause { kind, text }) = report.libvirt.as_ref().filter(|_| has_domain) {
+        let what = format!("the domains of host {host} cannot be moved or restarted there: {text}");
+        all.push(warning("ha_no_libvirt", what, advice(*kind, "")));
     }
     for (name, why) in &report.rejected {
         let what = format!("the stored definition of {name} may not work on host {host}: {why}");

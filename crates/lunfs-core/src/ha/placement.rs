@@ -51,6 +51,8 @@ pub struct Workload {
     pub failed_on: Vec<String>,
     /// `balance` may move it.
     pub is_movable: bool,
+    /// It has just moved, so only a rule moves it again.
+    pub is_resting: bool,
 }
 
 /// A workload and its possible machines.
@@ -160,7 +162,9 @@ fn why_not(workload: &Workload, machines: &[Machine], rules: &Rules, hosts: &Hos
     let (kinds, texts): (Vec<_>, Vec<_>) = causes.unzip();
     match kinds.first() {
         Some(kind) => Cause::new(*kind, texts.join("; ")),
-        None => Cause::new(Kind::NoAgent, "no machine with an agent takes workloads"),
+        None => {
+            Cause::new(Kind::NoAgent, "no machine is left that has an agent and takes workloads")
+        }
     }
 }
 
@@ -243,10 +247,12 @@ fn choices(machines: &[Machine], from: usize, rules: &Rules, hosts: &Hosts) -> V
         let (targets, memory, before) = (machines.iter().enumerate(), workload.memory, on(source));
         for (to, target) in targets.filter(|(to, it)| *to != from && it.fits(workload)) {
             let load = rest.load_with(0, 0).max(target.load_with(memory, pressure));
-            all.push(Choice { index, to, memory, load, before, conflicts: on(target) });
+            let conflicts = on(target);
+            if conflicts < before || conflicts == Conflicts::default() && !workload.is_resting {
+                all.push(Choice { index, to, memory, load, before, conflicts });
+            }
         }
     }
-    all.retain(|it| it.conflicts < it.before || it.conflicts == Conflicts::default());
     all
 }
 

@@ -94,6 +94,9 @@ pub struct Needs {
     /// Its files and devices outside all volumes.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub local: BTreeSet<String>,
+    /// The directory of each pool of libvirt in which it has a volume.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub pools: BTreeMap<String, String>,
     /// The devices that it writes, and that nothing fences.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub unfenced: BTreeSet<String>,
@@ -126,7 +129,7 @@ pub struct Report {
     pub pressure: u64,
     /// Its workloads.
     pub running: BTreeSet<String>,
-    /// Those of them that have not started yet.
+    /// Those of them that have no process yet, or none any more.
     pub starting: BTreeSet<String>,
     /// Those of them that run without their lock.
     pub unguarded: BTreeSet<String>,

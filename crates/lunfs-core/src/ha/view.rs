@@ -13,7 +13,7 @@ use super::rules::Hosts;
 
 /// A report of this age comes from an agent that has died or hangs. It allows for unequal clocks.
 const STALE_MS: u64 = 90_000;
-/// `balance` leaves a workload alone for this long after a move.
+/// `balance` moves no workload for its load within this time of its last move.
 const REST_MS: u64 = 3_600_000;
 
 /// The lock of a workload.
@@ -196,7 +196,8 @@ impl View {
             priority: it.priority,
             memory: it.memory,
             failed_on: it.failed_on.clone(),
-            is_movable: it.is_domain && is_free && self.now_ms.abs_diff(it.moved_ms) > REST_MS,
+            is_movable: it.is_domain && is_free,
+            is_resting: self.now_ms.abs_diff(it.moved_ms) <= REST_MS,
         }
     }
 

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 
 use super::probe;
 use crate::cgroup::Cgroup;
-use crate::definition::Xml;
+use crate::definition::{Place, Xml};
 use crate::locks::{self, Claim, Request};
 use crate::site::Site;
 use crate::storage::Volumes;
@@ -190,9 +190,27 @@ impl<'s> Work<'s> {
     }
 }
 
+/// libvirt knows only the volumes that a pool had at its last refresh. A start says what else
+/// fails.
+fn refresh_pools(xml: &Xml<'_>) {
+    for layer in xml.layers() {
+        if let Place::Volume(pool, volume) = layer.place
+            && virsh::run(&["vol-path", "--pool", pool, "--vol", volume], "").is_err()
+        {
+            drop(virsh::run(&["pool-refresh", "--pool", pool], ""));
+        }
+    }
+}
+
 fn start_domain(domain: &Domain, stored: &Definition) -> Result<()> {
     snapshots::disown_if_untracked(domain)?;
-    merge::define(domain, stored)?;
+    // This machine may have it under a former name. Its UUID finds it.
+    merge::define(domain, stored).or_else(|error| {
+        let rename = || domain.run("domrename", &["--new-name", &domain.name], "");
+        ensure!(domain.config()?.is_none() && rename().is_ok(), error);
+        merge::define(domain, stored)
+    })?;
+    refresh_pools(&Xml::parse(&stored.xml)?);
     // A state that libvirt has saved on this machine is older than the disks.
     match domain.run("start", &["--force-boot"], "") {
         Err(error) if !domain.is_running() => Err(error),

@@ -37,19 +37,14 @@ pub struct Process {
     rules: Agent,
     pub sight: Sight,
     jobs: Vec<Pending>,
+    /// The tickets that it has filed for starts.
+    claims: BTreeSet<String>,
     changed: Instant,
     machines_read: Instant,
     reconciled: BTreeMap<String, Stamp>,
 }
 
 impl Process {
-    /// Whether it holds the ticket of a start.
-    pub fn owns(&self, name: &str) -> bool {
-        let mut report = Report::default();
-        self.rules.describe(Instant(0), &mut report);
-        report.starting.contains(name)
-    }
-
     /// The destinations of its migrations.
     pub fn migrations(&self) -> impl Iterator<Item = (&String, &String)> {
         self.jobs.iter().filter(|it| it.result.is_none()).filter_map(|it| match &it.job {
@@ -76,6 +71,7 @@ impl World {
         agent.sight.now = self.now;
         for done in Vec::from_iter(agent.jobs.extract_if(.., |it| it.due <= self.now)) {
             let result = done.result.clone().map_or_else(|| self.finish(at, &done), Ok)?;
+            agent.claims.remove(&done.name);
             if result.is_err() {
                 agent.reconciled.remove(&done.name);
                 let ticket = self.machines[at].tickets.get_mut(&done.name);
@@ -104,7 +100,8 @@ impl World {
     fn look(&self, at: usize, agent: &mut Process) {
         let (on, now) = (&self.machines[at], self.now);
         let found = on.tickets.iter().map(|(name, it)| {
-            let is_abandoned = it.guest.is_none() && it.last.is_none() && !agent.owns(name);
+            let is_abandoned =
+                it.guest.is_none() && it.last.is_none() && !agent.claims.contains(name);
             (
                 name.clone(),
                 Found { is_guarded: true, has_process: it.guest.is_some(), is_abandoned },
@@ -155,9 +152,11 @@ impl World {
             match action {
                 Action::Claim(name) => {
                     let is_granted = self.claim(at, &name, Mode::Exclusive);
+                    agent.claims.extend(is_granted.then(|| name.clone()));
                     self.step(at, agent, Event::Claimed(name, Ok(is_granted)))?;
                 }
                 Action::Release(name) => {
+                    agent.claims.remove(&name);
                     self.note(at, "start given up", || name.clone());
                     self.machines[at].tickets.entry(name).and_modify(|it| it.has_ended = true);
                 }

@@ -6,11 +6,12 @@ pub mod rules;
 mod status;
 
 use std::collections::BTreeMap;
+use std::io::Write as _;
 use std::process::ExitCode;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use lunfs_api::ha::{self, WorkloadState};
 use lunfs_core::ha::records::Wanted;
@@ -66,6 +67,12 @@ enum Action {
         #[arg(long)]
         json: bool,
     },
+    /// Print the stored XML of a domain, or the words of a command
+    Show {
+        /// Name of the workload
+        #[arg(value_parser = table::name)]
+        name: String,
+    },
     /// Move the workloads of a machine away, and give it no new ones
     Evacuate(moves::Evacuate),
     /// Migrate domains to mend broken rules, and from busy machines to idle ones
@@ -114,7 +121,10 @@ struct Switch {
 impl Options {
     /// Whether the output is its only result.
     pub fn only_prints(&self) -> bool {
-        matches!(self.action, Action::Status { .. } | Action::Rule(rules::Action::List { .. }))
+        matches!(
+            self.action,
+            Action::Status { .. } | Action::Show { .. } | Action::Rule(rules::Action::List { .. })
+        )
     }
 }
 
@@ -133,6 +143,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Action::Evacuate(options) => return moves::evacuate(&site()?, options),
         Action::Balance(balance) => return moves::balance(&options.volume, balance),
         Action::Rule(action) => rules::run(&site()?, action)?,
+        Action::Show { name } => show(&site()?, name)?,
         Action::Activate { json } => activate(&site()?, *json)?,
         Action::Forget { host } => moves::forget(&site()?, host)?,
         Action::Agent { uri } => serve(&options.volume, uri.as_deref())?,
@@ -164,11 +175,21 @@ fn activate(site: &Site, is_json: bool) -> Result<()> {
             Ok(())
         })?;
     }
-    match (is_json, view::summary(&view::read(site)?)) {
-        (true, summary) => out::json(summary),
-        (false, summary) => status::print(&summary),
+    match is_json {
+        true => out::json(view::summary(&view::read(site)?)),
+        false => outln!("the workloads belong to this volume; `lunfs ha status` shows them"),
     }
     Ok(())
+}
+
+/// Unescaped, since libvirt is to read it.
+fn show(site: &Site, name: &str) -> Result<()> {
+    table::get(&mut site.table()?, name)?;
+    let Definition { xml, command, .. } = site.read(name)?;
+    command.iter().for_each(|word| outln!("{word}"));
+    let mut stdout = std::io::stdout();
+    let written = stdout.write_all(xml.as_bytes()).and_then(|()| stdout.flush());
+    written.context("cannot write the output")
 }
 
 fn remove(site: &Site, Named { name, json }: &Named) -> Result<()> {
@@ -192,6 +213,9 @@ fn remove(site: &Site, Named { name, json }: &Named) -> Result<()> {
     })?;
     site.shelf::<Definition>()?.remove(name)?;
     site.find::<Snapshots>()?.map(|shelf| shelf.remove(name)).transpose()?;
+    if last.kind == "domain" && last.state != WorkloadState::Dormant {
+        errln!("start or add {name} only where it has run last: elsewhere it may have old disks");
+    }
     match json {
         true => out::json(last),
         false => outln!("{name} is no longer under HA"),

@@ -31,8 +31,13 @@ pivot() {
 "#;
 
 type Step = fn(&mut Bed<'_>) -> Result<()>;
-const STEPS: [(&str, Step); 4] =
-    [("blockcopy", blockcopy), ("doubt", doubt), ("internal", internal), ("external", external)];
+const STEPS: [(&str, Step); 5] = [
+    ("blockcopy", blockcopy),
+    ("doubt", doubt),
+    ("internal", internal),
+    ("external", external),
+    ("renamed", renamed),
+];
 
 /// Two machines. The first has the domain.
 struct Bed<'b> {
@@ -167,4 +172,17 @@ fn external(bed: &mut Bed<'_>) -> Result<()> {
     let after = bed.run(disk)?;
     ensure!(before == after, "it ran on {before}, and runs on {after}");
     bed.run(&format!("has {} qcow2 5; has $d/external.raw raw 1", after.trim())).map(drop)
+}
+
+/// The other machine still has the domain under its former name.
+fn renamed(bed: &mut Bed<'_>) -> Result<()> {
+    bed.run("create former raw")?;
+    bed.evacuate()?;
+    bed.run(
+        "lunfs ha stop --force former; lunfs ha remove former; virsh domrename former renamed",
+    )?;
+    bed.run("virsh start renamed; lunfs ha add renamed")?;
+    bed.wait_for_domain()?;
+    bed.fail_over(Bed::wait_for_domain)?;
+    bed.run("! virsh dominfo former").map(drop)
 }

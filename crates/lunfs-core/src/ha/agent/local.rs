@@ -20,7 +20,8 @@ pub struct Local {
     pub is_own: bool,
     /// Why its last `Reconcile` has failed.
     pub rejection: Option<String>,
-    is_guarded: bool,
+    /// As in the last sight.
+    pub found: Found,
     stopping_since: Option<Instant>,
     /// Its trouble as last noted.
     trouble: Option<Kind>,
@@ -31,12 +32,13 @@ pub struct Local {
 impl Local {
     pub fn new(since: Instant) -> Local {
         let (is_own, rejection, stopping_since, trouble, curable_since) = Default::default();
-        Local { since, is_own, rejection, is_guarded: true, stopping_since, trouble, curable_since }
+        let found = Found { is_guarded: true, has_process: true, is_abandoned: false };
+        Local { since, is_own, rejection, found, stopping_since, trouble, curable_since }
     }
 
     /// Whether it has been running without its lock for longer than an adoption takes.
     pub fn is_unguarded(&self, now: Instant) -> bool {
-        !self.is_guarded && now.since(self.since) > 2 * RETRY
+        !self.found.is_guarded && now.since(self.since) > 2 * RETRY
     }
 }
 
@@ -52,7 +54,7 @@ impl Step<'_> {
             let is_starting = self.agent.jobs.get(name) == Some(&Job::Start);
             if !is_starting && !self.agent.queue.contains(name) {
                 let local = self.agent.local.entry(name.clone()).or_insert(Local::new(self.now));
-                local.is_guarded = found.is_guarded;
+                local.found = *found;
                 self.tend(name, workload, *found);
             }
         }

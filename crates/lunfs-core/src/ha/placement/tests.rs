@@ -4,7 +4,7 @@ use crate::ha::rules::{Demand, Rule};
 const NONE: &Rules = &Rules::new();
 
 fn vm(name: &str, priority: i32, memory: u64) -> Workload {
-    Workload { name: name.into(), priority, memory, failed_on: Vec::new(), is_movable: true }
+    Workload { name: name.into(), priority, memory, is_movable: true, ..Workload::default() }
 }
 
 fn machine(name: &str, pressure: u64, running: &[Workload]) -> Machine {
@@ -102,6 +102,10 @@ fn balance_mends_rules_and_breaks_none() {
     assert_eq!(moves(&busy, rule(Demand::On(["a".into()].into()), "x", true)), ["y b"]);
     let idle = [machine("a", 0, &[vm("x", 0, 1), vm("y", 0, 2)]), machine("b", 0, &[])];
     assert_eq!(moves(&idle, rule(Demand::Apart, "x y", false)), ["x b"]);
+    let rested = pair.clone().map(|it| Workload { is_resting: true, ..it });
+    let resting = [machine("a", 0, &rested), machine("b", 0, &[])];
+    assert!(moves(&resting, Rules::new()).is_empty());
+    assert_eq!(moves(&resting, rule(Demand::Apart, "x y", false)), ["x b"]);
     let split = [machine("a", 0, &pair[..1]), machine("b", 0, &pair[1..])];
     assert_eq!(moves(&split, rule(Demand::Together, "x y", false)), ["x b"]);
 }

@@ -155,8 +155,8 @@ pub fn ensure_unique(site: &Site, Domain { name, uuid }: &Domain) -> Result<()> 
                 if known == name { lease.volume != own } else { !uuid.is_empty() && has_uuid() };
             ensure!(
                 !is_same,
-                "the workload {known} of {0} has the name or the UUID of {name}; nothing was done. \
-                 Run `lunfs ha remove --volume {0} {known}` first",
+                "the workload {known} of {} has the name or the UUID of {name}, and both would \
+                 start it; nothing was done",
                 other.point.display()
             );
         }

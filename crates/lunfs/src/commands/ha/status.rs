@@ -30,8 +30,7 @@ fn size(bytes: u64) -> String {
     }
 }
 
-/// Prints the tables and the problems.
-pub fn print(Summary { workloads, machines, problems }: &Summary) {
+fn print(Summary { workloads, machines, problems }: &Summary) {
     outln!(
         "{:24} {:8} {:9} {:16} {:>8} {:>10}",
         "workload",
