@@ -190,7 +190,10 @@ impl Tree {
         {
             fs::write(self.new_path(format!("DEBIAN/{name}"))?, text)?;
         }
-        self.copy(&templates.join("triggers"), "DEBIAN/triggers")?;
+        // The source may be that of a release before 0.5.0.
+        if templates.join("triggers").exists() {
+            self.copy(&templates.join("triggers"), "DEBIAN/triggers")?;
+        }
         for script in ["postinst", "prerm", "postrm"] {
             let name = format!("DEBIAN/{script}");
             self.copy(&templates.join(script), &name)?;

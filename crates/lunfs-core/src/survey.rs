@@ -141,6 +141,12 @@ impl Volume {
         })
     }
 
+    /// Whether a path below the root exists.
+    pub fn survey_path<'a>(&'a self, path: &'a str) -> Boxed<'a, bool> {
+        let reader = Reader::new(self);
+        Box::pin(async move { reader.find(path).await.is_some() })
+    }
+
     /// Walks the directories, breadth first.
     pub fn survey(&self) -> Boxed<'_, Survey> {
         let reader = Reader::new(self);
@@ -190,6 +196,19 @@ impl Reader<'_> {
         }
         let bytes = volume.device.read(at, 1).await.ok()?;
         Inode::decode(&bytes, volume.sb.volume, at).ok().filter(|it| it.version.birth == id.birth)
+    }
+
+    async fn find(&self, path: &str) -> Option<FileId> {
+        let mut id = self.volume.root();
+        for name in path.split('/') {
+            let inode = self.inode(id).await.filter(|it| it.kind == FileKind::Directory)?;
+            let Content::Tree(tree) = inode.content else { return None };
+            let key = self.volume.dirs.key(name.as_bytes());
+            let value = tree::get(&Nodes(self, id.addr), &tree, &key).await.ok()??;
+            let entry = EntryValue::decode(&value).ok()?;
+            id = FileId { addr: entry.addr, birth: entry.birth };
+        }
+        Some(id)
     }
 
     async fn scan(&self, id: FileId, tree: &Tree, after: Option<&[u8]>, max: usize) -> Vec<Entry> {

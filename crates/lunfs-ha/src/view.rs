@@ -8,7 +8,7 @@ use lunfs_core::ha::MountId;
 use lunfs_core::ha::cause::Kind;
 use lunfs_core::ha::health::{self, Standing, State};
 use lunfs_core::ha::records::Report;
-use lunfs_core::ha::view::{Availability, Member, View};
+use lunfs_core::ha::view::{Availability, Lock, Member, View};
 use lunfs_host::now_ms;
 
 use crate::locks;
@@ -33,9 +33,9 @@ pub(crate) fn read_machines(site: &Site, view: &mut View) -> Result<()> {
 /// Reads the locks of workloads.
 pub(crate) fn read_locks(site: &Site, view: &mut View, names: BTreeSet<String>) -> Result<()> {
     for name in names {
-        // It counts as held by nobody, and its next start says what is wrong.
-        let lock = locks::peek(site, &lock_of(&name))
-            .or_else(|_| site.lease().map(|_| Default::default()))?;
+        // A damaged one counts as free, so that an agent asks for it, and reports the error.
+        let damaged = |_| site.lease().map(|_| Lock { is_free: true, ..Lock::default() });
+        let lock = locks::peek(site, &lock_of(&name)).or_else(damaged)?;
         view.locks.insert(name, lock);
     }
     Ok(())

@@ -313,3 +313,14 @@ fn starts_and_evacuations_obey_rules_and_status_names_a_broken_one() {
     }
     assert!(!ha("rule list").contains("home"));
 }
+
+#[test_needs(fuse, cgroups)]
+fn a_damaged_lock_is_named_as_the_cause() {
+    let fixture = Fixture::new("damaged");
+    let _a = fixture.mount("a");
+    add_stand_in(&fixture);
+    ok(&fixture, "echo >a/.lunfs/locks/ha:w; truncate -s 2M a/.lunfs/locks/ha:w");
+    let _agent = Agent::start(&fixture, "a");
+    let error = || status(&fixture, "a")["workloads"][0]["error"].to_string();
+    wait_until("the cause", || error().contains("both of its copies are damaged"));
+}

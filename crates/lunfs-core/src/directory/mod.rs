@@ -136,7 +136,7 @@ impl Directories {
         (hasher.finish() >> 1) | 16
     }
 
-    fn key(&self, name: &[u8]) -> Vec<u8> {
+    pub(crate) fn key(&self, name: &[u8]) -> Vec<u8> {
         [&self.cookie(name).to_be_bytes(), name].concat()
     }
 

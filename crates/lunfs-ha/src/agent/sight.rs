@@ -37,6 +37,8 @@ pub struct Reader {
     machines_read: Instant,
     /// Those of the table.
     domains: BTreeMap<String, Domain>,
+    /// They are known, and the hook and the probe know them.
+    is_identified: bool,
     /// Of each domain when its last `Reconcile` began.
     reconciled: BTreeMap<String, Stamp>,
     /// The same now.
@@ -150,11 +152,13 @@ impl Agent<'_, '_> {
             view::read_locks(site, view, view.unconfirmed())?;
             reader.machines_read = now;
         }
-        if is_new && !view.is_copy() {
+        reader.is_identified &= !is_new;
+        reader.stamps = stamps;
+        if !reader.is_identified && !view.is_copy() {
             reader.identify(site, &view.table)?;
             self.probe.update(&view.table, &view.catalog, &reader.domains);
+            reader.is_identified = true;
         }
-        reader.stamps = stamps.filter(|_| !view.is_copy());
         self.sight.mount = mount_of(lease);
         self.take_name(lease)?;
         self.look_here(lease)

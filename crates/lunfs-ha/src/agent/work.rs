@@ -40,6 +40,8 @@ impl<'s> Work<'s> {
     /// Files the ticket for a start.
     pub fn claim(&self) -> Result<Claim<'s>> {
         let (site, name) = (self.site, &self.domain.name);
+        // The guard could not end a ticket for a damaged lock.
+        locks::peek(site, &lock_of(name))?;
         if self.workload.is_domain {
             let domain = Domain {
                 name: name.clone(),

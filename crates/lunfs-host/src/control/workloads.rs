@@ -82,7 +82,8 @@ impl Server {
         spawn_local(async move {
             let (reading, point) = (&server.workloads, server.mount.point.clone());
             let mut summary = None;
-            if server.find(TABLE).await.is_ok() {
+            // Without a lock: watching a volume without HA must disturb no other host.
+            if server.volume.survey_path(TABLE).await {
                 reading.summary.replace(Some(unreadable("the volume answers slowly")));
                 summary = spawn_blocking(move || ask_program(&point)).await.ok();
             }

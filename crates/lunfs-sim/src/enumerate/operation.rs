@@ -471,6 +471,7 @@ mod tests {
         "space",
         "survey",
         "survey_hosts",
+        "survey_path",
         "map_direct_read",
         "fill_cache",
         "trim",
