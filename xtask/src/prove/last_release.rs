@@ -93,9 +93,9 @@ holds "$there/received" 3 1
 lunfs backup init
 lunfs backup create copied
 io -c 'write -P 6 1M 1M' copied
-"$own" backup create copied
+id=$("$own" backup create copied | sed -n 's/.*: backup \([0-9a-f]*\),.*/\1/p')
 lunfs backup verify --all
-lunfs backup restore "$PWD/copied" --to restored --instant
+lunfs backup restore "$id" --to restored --instant
 holds restored 3 6
 lunfs disk fill restored
 holds "$there/restored" 3 6
