@@ -16,12 +16,14 @@
 //! | `schedule` | one run, from seed to verdict |
 //! | `story` | the events behind a finding |
 //! | `script` | scripted runs for tests |
+//! | `crowd` | up to 128 machines that boot together, and lose eight |
 //! | `enumerate` | exhaustive crash testing of single operations |
 //! | `failover` | HA agents and libvirt, without a LUN |
 #![forbid(unsafe_code)]
 
 pub mod checkers;
 pub mod clock;
+pub mod crowd;
 pub mod enumerate;
 pub mod executor;
 pub mod failover;

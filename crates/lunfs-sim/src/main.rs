@@ -2,6 +2,7 @@
 //!
 //! Each subcommand has a file of its own.
 
+mod crowd_command;
 mod explain;
 mod ha;
 mod swarm;
@@ -29,6 +30,8 @@ enum Command {
     Enumerate(enumerate::command::Options),
     /// Runs HA agents with a libvirt that is slow, fails, and is used by hand.
     Ha(ha::Arguments),
+    /// Boots many machines at once on intent records, and cuts the power of eight.
+    Crowd(crowd_command::Arguments),
 }
 
 fn main() -> ExitCode {
@@ -38,6 +41,7 @@ fn main() -> ExitCode {
         Some(Command::Enumerate(options)) if enumerate::command::run(&options) => ExitCode::SUCCESS,
         Some(Command::Enumerate(_)) => ExitCode::FAILURE,
         Some(Command::Ha(arguments)) => ha::run(&arguments),
+        Some(Command::Crowd(arguments)) => crowd_command::run(&arguments),
         None => swarm::run(&arguments.swarm),
     }
 }
