@@ -12,4 +12,5 @@ mod each_operation_costs_few_requests;
 mod extending_a_file_exposes_only_zeroes;
 mod fsynced_data_survives_a_power_loss;
 mod ha_runs_the_right_definition_once;
+mod many_machines_survive_the_loss_of_eight;
 mod nightly_snapshots_give_their_space_back;

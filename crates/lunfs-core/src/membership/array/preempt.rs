@@ -17,8 +17,8 @@ use crate::membership::Membership;
 use crate::membership::claim::holder_of;
 use crate::membership::join::heartbeats;
 use crate::membership::liveness::{claim_wait, lease};
-use crate::membership::slots::is_running;
-use crate::reservation::{ATTEMPTS, Finding, RETRY_PAUSE};
+use crate::membership::slots::{SlotReading, is_running};
+use crate::reservation::{ATTEMPTS, Finding, RETRY_PAUSE, Writes};
 
 /// A fenced host may still register, before it reads its slot. The array reports that to no host.
 const SWEEP_AFTER_FENCE: Duration = Duration::from_secs(120);
@@ -122,6 +122,7 @@ impl Membership {
 
     /// Removes every key that may be on a path of `victim`. A host that is joining or has just
     /// joined gets one lease to show that it is alive; if it is slower, it has to register again.
+    /// The takeover of a host by a third one gets two leases to end.
     async fn remove_other_keys(&self, array: &ArrayFence, victim: &Heartbeat) -> Result<()> {
         let end = self.device.now() + lease(self.sb.timing);
         // A later key could reach a path of the victim only by a fault after this fence.
@@ -136,10 +137,15 @@ impl Membership {
             for key in keys.clone() {
                 let owner = heartbeats(&seen).find(|host| host.fence_key == Some(key));
                 let has_ended = owner.is_some_and(|host| !is_running(host));
+                let is_drained = matches!(array.registration.writes_of(key), Writes::Drained(_));
+                // Only its claimer gets proof from the array. We get it when the slot is freed.
+                let awaits_proof = array.registration.assurances().awaits_aborts
+                    && owner.is_some_and(|host| self.has_other_claimer(host, victim, &seen))
+                    && self.device.now() < end + lease(self.sb.timing);
                 if !has_ended && owner.is_some_and(|host| self.was_alive_beside(host, victim)) {
                     keys.remove(&key);
                 // Equivalent mutation (>= with >): one nanosecond.
-                } else if has_ended || self.device.now() >= end {
+                } else if !awaits_proof && (has_ended || is_drained || self.device.now() >= end) {
                     self.remove_stray(array, key).await?;
                     // Equivalent mutation (before the statement above): an error ends the loop.
                     keys.remove(&key);
@@ -150,6 +156,17 @@ impl Membership {
             }
         }
         Ok(())
+    }
+
+    /// Whether `host` is claimed by a running host other than this one and `victim`.
+    fn has_other_claimer(
+        &self,
+        host: &Heartbeat,
+        victim: &Heartbeat,
+        seen: &[SlotReading],
+    ) -> bool {
+        let others = heartbeats(seen).filter(|it| it.slot != self.slot() && it.slot != victim.slot);
+        others.filter(|it| is_running(it)).any(|it| host.claimer == Some(holder_of(it)))
     }
 
     /// Removes keys that no slot has named for the silence timeout: those of the last host to
