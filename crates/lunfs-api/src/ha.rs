@@ -78,8 +78,28 @@ pub struct Peer {
     pub slot: u32,
     /// Its incarnation.
     pub incarnation: u64,
+    /// The name of its host.
+    pub host: String,
     /// It sends heartbeats.
     pub is_alive: bool,
+    /// Differs after each change of a record through it. Null if it, or its agent, announces none.
+    pub record_changes: Option<u32>,
+    /// That of its agent, while one runs.
+    pub load: Option<Load>,
+    /// How long it has been silent.
+    pub silence_ms: u64,
+}
+
+/// The values of an agent's report that change all the time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Load {
+    /// The time in the report that they update.
+    pub report_ms: u64,
+    /// Bytes that new workloads can get.
+    pub free: u64,
+    /// Thousandths of the last minute in which tasks waited for a processor.
+    pub pressure: u32,
 }
 
 /// A named lock that the guard keeps on this mount.

@@ -2,11 +2,13 @@
 //! with the same name and fields, by which a client gets the reply in its type.
 
 mod classes;
+mod macros;
 mod values;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use self::macros::{arguments, requests};
 pub use self::values::*;
 use crate::watch::{Cursor, Status};
 use crate::{ha, reply, source, transfer};
@@ -27,52 +29,6 @@ impl Call for &Request {
     fn into_request(self) -> Request {
         self.clone()
     }
-}
-
-macro_rules! requests {
-    ($(
-        $(#[doc = $doc:literal])*
-        $name:ident $({$(
-            $(#[doc = $meaning:literal])* $(#[serde($serde:meta)])? $field:ident: $type:ty,
-        )*})? -> $reply:ty,
-    )*) => {
-        /// A request to the daemon.
-        #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-        #[serde(tag = "op", rename_all = "snake_case")]
-        pub enum Request {$(
-            $(#[doc = $doc])*
-            $name $({ $($(#[doc = $meaning])* $(#[serde($serde)])? $field: $type,)* })?,
-        )*}
-
-        /// The name of a request.
-        #[derive(Deserialize)]
-        #[serde(rename_all = "snake_case")]
-        pub(crate) enum Op {
-            $($name,)*
-            #[serde(other)]
-            Unknown,
-        }
-
-        $(
-            arguments! {
-                $(#[doc = $doc])*
-                $name $({ $($(#[doc = $meaning])* pub $field: $type,)* })?
-            }
-
-            impl Call for $name {
-                type Reply = $reply;
-
-                fn into_request(self) -> Request {
-                    Request::$name $({ $($field: self.$field,)* })?
-                }
-            }
-        )*
-    };
-}
-
-macro_rules! arguments {
-    ($(#[$doc:meta])* $name:ident) => { $(#[$doc])* pub struct $name; };
-    ($(#[$doc:meta])* $name:ident $fields:tt) => { $(#[$doc])* pub struct $name $fields };
 }
 
 requests! {
@@ -397,6 +353,16 @@ requests! {
         events: Vec<ha::Change>,
         /// Further reports will follow.
         is_running: bool,
+        /// For the other hosts. Without it, they poll the records and go by their times.
+        #[serde(default)]
+        load: Option<ha::Load>,
+    } -> reply::Done,
+    /// Tell the other hosts that a record of HA has changed.
+    AnnounceRecords -> reply::Done,
+    /// If less space seems available, learn of all that other hosts have freed.
+    ConfirmSpace {
+        /// The bytes needed.
+        bytes: u64,
     } -> reply::Done,
     /// Make everything durable.
     Sync -> reply::Done,

@@ -96,4 +96,6 @@ counters! {
     merges_copied,
     /// Blocks that were given back to the storage.
     blocks_unmapped,
+    /// Group headers that were read to learn the free space.
+    groups_read,
 }

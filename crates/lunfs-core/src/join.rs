@@ -172,9 +172,10 @@ impl Volume {
 
     /// Advances from Joining to Live, under the lease. Returns `false` if there was no space for a
     /// journal, but recovering a dead host has made one available.
-    async fn set_up(&self, journal: Option<BlockNo>) -> Result<bool> {
+    async fn set_up(&self, journal_before: Option<BlockNo>) -> Result<bool> {
         // From here on the slot names the process to kill if this host hangs.
         self.members.announce(self.members.intent.get()).await?;
+        self.members.board.join(self.members.me()).await?;
         // Equivalent mutation (with true): one more read of the superblock.
         if !self.device.env.fence.is_private() {
             // `lunfs tune` may have run since the first read. From now on our slot excludes it.
@@ -185,11 +186,12 @@ impl Volume {
         self.members.adopt_all_sizes().await?;
         let seen = self.members.region.scan(&self.device).await?;
         self.members.resolve_concurrent_join(&seen)?;
+        self.members.note_used(&seen);
         for heartbeat in seen.iter().filter_map(|s| s.heartbeat.as_ref()) {
             self.members.observe(heartbeat, self.device.now());
         }
         let dead = self.members.dead_foreign_hosts(&seen);
-        let group = match journal {
+        let group = match journal_before {
             Some(group) if self.members.is_journal_of(group, self.members.slot()).await? => group,
             Some(_) | None => match self.new_journal().await {
                 Err(e) if e.kind == Kind::NoSpace => match self.request_journal_group().await? {
@@ -226,7 +228,11 @@ impl Volume {
             header.map_or(0, |h| h.version.count),
         )
         .await?;
-        self.store.set_journal(journal);
+        self.store.set_journal(journal.announcing_on(&self.members.board));
+        if journal_before != Some(group) {
+            self.members.board.note_blocks([group.plus(1)].into_iter());
+            self.members.board.announce().await?;
+        }
         self.members.has_journal.set(true);
         self.members.recover_foreign_hosts(&dead).await?;
         self.members.progress.set(1);

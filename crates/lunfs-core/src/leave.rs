@@ -59,6 +59,7 @@ impl Volume {
                 };
                 return Err(self.members.self_fence_with_claim(dead, &own));
             }
+            self.members.board.leave().await?;
             self.members.leave_slot().await?;
             tracing::info!(event = "unmounted", slot = self.members.slot().0);
             // No further write may reach the LUN: another host may already own the slot.

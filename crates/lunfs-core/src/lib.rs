@@ -14,6 +14,7 @@
 //! | `reservation` | this process's key and its registration with the array |
 //! | `intent` | compare-and-write from plain writes and the reservation (R20, R21) |
 //! | `device` | the lease gate (R1), compare-and-writes in doubt (R2) |
+//! | `board` | hints for other hosts: which groups, slots and records have changed (R39) |
 //! | `journal` | replay of a dead host's journal |
 //! | `membership` | slots, heartbeats, monitoring, takeover |
 //! | `lock` | on-disk locks (R5), their caching and transfer (R6) |
@@ -35,10 +36,11 @@
 //! identity or fence, and `check` is the checker, which shares with the layers only the reading of
 //! a journal without headers.
 //!
-//! Rules R1..R36 and write ordering: docs/protocol.md.
+//! Rules R1..R39 and write ordering: docs/protocol.md.
 #![forbid(unsafe_code)]
 
 mod base;
+mod board;
 mod budget;
 mod chain;
 pub mod check;

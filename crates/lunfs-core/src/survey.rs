@@ -16,8 +16,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use lunfs_format::{
-    BlockNo, Content, Entry, EntryValue, FileKind, HeartbeatState, Holder, Incarnation, Inode,
-    LayerRef, Node, RangeLock, RangeState, Snapshot, Timestamp, Tree,
+    BlockNo, BoardEntry, Content, Entry, EntryValue, FileKind, Holder, Inode, LayerRef, Node,
+    RangeLock, RangeState, Snapshot, Timestamp, Tree,
 };
 
 use crate::error::{Error, Kind, Result};
@@ -42,8 +42,6 @@ const LOCKS_MAX: usize = 32;
 const IMAGE_SIZE_MIN: u64 = 64 << 20;
 /// The bytes of a directory entry's key before its name.
 const HASH_LEN: usize = 8;
-/// No host is behind this many slots that were never used (membership/peers.rs).
-const UNUSED_RUN: usize = 8;
 
 /// The disks of a volume, and the plain files that may be disk images.
 #[derive(Clone, Debug, Default)]
@@ -120,25 +118,25 @@ pub struct SurveyedSnapshot {
 }
 
 impl Volume {
-    /// Like `hosts`, but reads only as many slots as were ever used.
-    pub fn survey_hosts(&self) -> Boxed<'_, Result<Vec<HostStatus>>> {
+    /// Like `hosts`, but reads only the slots that may have news. Each host comes with the age of
+    /// its reading.
+    pub fn survey_hosts(&self) -> Boxed<'_, Result<Vec<(HostStatus, Duration)>>> {
         Box::pin(async move {
-            let mut count = 2 * UNUSED_RUN as u32;
-            // Terminates because `count` rises.
-            loop {
-                count = count.min(self.sb.slot_count);
-                let seen = self.members.region.scan_first(&self.device, count).await?;
-                let is_end = seen.iter().rev().take(UNUSED_RUN).all(|seen| {
-                    let slot = seen.heartbeat.as_ref().map(|it| (it.state, it.incarnation));
-                    slot == Some((HeartbeatState::Free, Incarnation(1)))
-                });
-                if is_end || count == self.sb.slot_count {
-                    let hosts = seen.into_iter().map(|it| self.host_in(it.slot, it.heartbeat));
-                    return Ok(hosts.flatten().collect());
-                }
-                count *= 2;
-            }
+            let seen = self.members.survey().await?.into_iter();
+            Ok(seen
+                .filter_map(|(it, age)| Some((self.host_in(it.slot, it.heartbeat)?, age)))
+                .collect())
         })
+    }
+
+    /// Reads the board.
+    pub fn survey_board(&self) -> Boxed<'_, Result<()>> {
+        Box::pin(async move { self.members.read_board().await.map(drop) })
+    }
+
+    /// The entries of the board by slot, as they were last read.
+    pub fn board(&self) -> Vec<Option<BoardEntry>> {
+        self.members.board.latest()
     }
 
     /// Whether a path below the root exists.

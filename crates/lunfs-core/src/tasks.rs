@@ -36,10 +36,14 @@ const WRITE_BACK_AGE: Duration = Duration::from_millis(400);
 const TRIM_AGE: Duration = Duration::from_secs(5);
 /// Idle locks released per batch: heartbeats queue after their compare-and-writes.
 const RELEASE_BATCH: usize = 256;
-/// Slots in a partial scan and its period, then the period of a full scan, both in heartbeats.
+/// The least slots in a scan of the used ones.
 const SCAN_SLOTS: u32 = 64;
+/// Periods in heartbeats: of that scan, of adopting orphans, and of a scan of all slots.
 const SCAN_PERIOD: u64 = 5;
-const SCAN_ALL: u64 = 60;
+const ADOPT_PERIOD: u64 = 60;
+const SCAN_ALL: u64 = 300;
+/// A query about this many deleted files is likely to be followed by another.
+const BACKLOG_QUERY: usize = 8;
 
 impl Volume {
     /// Runs the background tasks until the host unmounts or self-fences.
@@ -78,6 +82,8 @@ impl Volume {
                 .push(Box::pin(run_or_self_fence(v(), async |v| v.members.follow_upgrade().await)));
             // Equivalent mutation (before the statement above): likewise.
             tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.members.follow_growth().await)));
+            // Equivalent mutation (before the statement above): likewise.
+            tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.members.board.serve().await)));
             let mut stopped = Box::pin(self.device.until_stopped());
             loop {
                 let ended = self.lifecycle.ending.notified();
@@ -127,7 +133,10 @@ impl Volume {
             }
             for (entry, bell) in bells {
                 if bell.request == Request::RecheckFiles {
-                    rung = self.device.now();
+                    // Each deletion rings all hosts, and no process waits for the answers.
+                    if bell.locks.len() >= BACKLOG_QUERY || self.files.is_any_used(&bell.locks) {
+                        rung = self.device.now();
+                    }
                     self.spawn_query(entry, bell);
                     continue;
                 }
@@ -236,7 +245,7 @@ impl Volume {
             let (first, count) = if round.is_multiple_of(SCAN_ALL) {
                 (0, self.sb.slot_count)
             } else if round.is_multiple_of(SCAN_PERIOD) {
-                (0, SCAN_SLOTS)
+                (0, self.members.slots_to_scan().max(SCAN_SLOTS))
             } else {
                 (self.members.slot().0.saturating_sub(1), 3)
             };
@@ -244,7 +253,7 @@ impl Volume {
                 Err(e) if e.kind == Kind::Io => {}
                 other => other?,
             }
-            if round.is_multiple_of(SCAN_ALL) {
+            if round.is_multiple_of(ADOPT_PERIOD) {
                 self.lifecycle.spawn(&self.weak, |volume| async move {
                     if let Err(e) = volume.files.adopt_orphans_of_free_slots().await {
                         tracing::warn!(event = "adopt", error = %e, "orphans stay listed");
@@ -265,6 +274,7 @@ impl Volume {
             self.store.unmap_if_due();
             if round.is_multiple_of(SCAN_PERIOD) {
                 self.disks.merge_if_due();
+                self.store.save_summary_if_due();
                 match self.members.sweep_keys().await {
                     // Equivalent mutation (with true): any other error is a self-fence.
                     Err(e) if e.kind == Kind::Io => {}

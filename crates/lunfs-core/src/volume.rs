@@ -10,7 +10,9 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use lunfs_format::{Heartbeat, HeartbeatState, Holder, ReservationKey, SlotNo, Superblock};
+use lunfs_format::{
+    AgentState, Heartbeat, HeartbeatState, Holder, ReservationKey, SlotNo, Superblock,
+};
 use tokio::sync::Mutex;
 
 use crate::base::Base;
@@ -243,6 +245,16 @@ impl Volume {
                 .map(ms),
             heartbeat,
         })
+    }
+
+    /// Tells the other hosts that a record of HA has changed.
+    pub fn announce_records(&self) {
+        self.members.board.note_records();
+    }
+
+    /// Shows this host's agent to the other hosts, for so long.
+    pub fn announce_agent(&self, agent: AgentState, valid_for: Duration) {
+        self.members.board.note_agent(agent, valid_for);
     }
 
     /// The waits for locks of other hosts.

@@ -72,7 +72,9 @@ impl Fixture {
         let (count, is_injected) = (Cell::new(0), Rc::new(Cell::new(false)));
         let flag = is_injected.clone();
         self.lun.set_rule(move |request| {
-            let is_due = request.op != Op::Read && count.replace(count.get() + 1) == n;
+            // A hint that fails is repeated later.
+            let counts = request.op != Op::Read && !request.writes(kind::BOARD_ENTRY);
+            let is_due = counts && count.replace(count.get() + 1) == n;
             flag.set(flag.get() || is_due);
             is_due.then_some(fault)
         });

@@ -248,11 +248,13 @@ fn a_group_that_cannot_be_read_has_no_space() {
             lun.set_rule(move |request| {
                 (request.op == Op::Read && request.at == lost).then_some(Fault::Fail)
             });
-            let mut after = a.store.space().await.expect("all but one can be read");
-            for _ in 0..8 {
-                after = a.store.space().await.expect("all but one can be read");
-            }
+            // Until the sweep has passed all groups.
+            sleep(&env, 32_000).await;
+            let after = a.store.space().await.expect("all but one can be read");
             assert_eq!(before.free - after.free, u64::from(geometry.group_blocks) - 2);
+            lun.clear_rules();
+            sleep(&env, 1000).await;
+            assert_eq!(a.store.space().await.expect("space"), before);
         })
         .await;
     });

@@ -101,10 +101,8 @@ impl Doorbell {
         entry: u32,
     ) -> Result<Doorbell, DecodeError> {
         let raw = decode_raw::<RawDoorbell>(bytes, Some(volume), address(slot, entry)?)?;
-        raw.header.require_no_owner()?;
-        // Doorbells are unversioned; the nonce distinguishes writes.
-        require(raw.header.birth == 0, "birth", raw.header.birth)?;
-        require(raw.header.version == 0, "version", raw.header.version)?;
+        // The nonce distinguishes writes.
+        raw.header.require_unversioned()?;
         let Some((locks, unused)) = raw.locks.split_at_checked(raw.lock_count.get() as usize)
         else {
             return Err(DecodeError::field("lock_count", raw.lock_count));

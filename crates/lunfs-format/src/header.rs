@@ -42,6 +42,10 @@ pub mod kind {
     pub const JOURNAL_RECORD: u16 = 9;
     /// An intent record.
     pub const INTENT_RECORD: u16 = 10;
+    /// An entry of the board.
+    pub const BOARD_ENTRY: u16 = 11;
+    /// A block of the space summary.
+    pub const SPACE_SUMMARY: u16 = 12;
 }
 
 raw! {
@@ -73,6 +77,13 @@ impl RawHeader {
     /// Rejects a non-zero owner, for structures that no lock protects.
     pub(crate) fn require_no_owner(&self) -> Result<(), DecodeError> {
         require(self.owner == 0, "owner", self.owner.get())
+    }
+
+    /// Rejects an owner or a version.
+    pub(crate) fn require_unversioned(&self) -> Result<(), DecodeError> {
+        self.require_no_owner()?;
+        require(self.birth == 0, "birth", self.birth)?;
+        require(self.version == 0, "version", self.version)
     }
 }
 

@@ -9,6 +9,7 @@
 #![cfg_attr(not(test), deny(clippy::indexing_slicing))]
 
 mod acl;
+mod board;
 mod checksum;
 mod content;
 mod damage;
@@ -33,12 +34,14 @@ mod range_lock;
 mod samples;
 mod schema;
 mod signature;
+mod space_summary;
 mod superblock;
 #[cfg(test)]
 mod testing;
 mod units;
 
 pub use acl::{Acl, AclEntry, AclTag};
+pub use board::{AgentState, BOARD_RANGES, BOARD_SLOTS, BOARD_START, BoardEntry, ChangedGroups};
 pub use checksum::{is_blank, stored_checksum};
 pub use content::{Content, Tree};
 pub use damage::{Damage, Part};
@@ -64,6 +67,9 @@ pub use node::{Entry, INLINE_HEADER, NODE_CAPACITY, Node, NodeBlock};
 pub use opener::{Access, Opener};
 pub use range_lock::{LOCK_LAST, LockCall, LockOwner, RangeLock, RangeMode, RangeState};
 pub use signature::SIGNATURE;
+pub use space_summary::{
+    BoardCursor, RegionSpace, SUMMARY_BLOCKS, SUMMARY_REGIONS, SUMMARY_START, SpaceSummary,
+};
 pub use superblock::{
     COMPAT_SERIALS, DEVICE_IDENTITY_MAX, LATE_WRITES_DEFAULT, Locking, SUPERBLOCK_COPIES,
     Superblock, Timing, Upgrade,
@@ -79,12 +85,14 @@ pub mod layout {
     pub use crate::schema::{Field, Layout};
 
     /// All structures, in the order of docs/format.md.
-    pub const ALL: [Layout; 19] = [
+    pub const ALL: [Layout; 21] = [
         crate::header::LAYOUT,
         crate::superblock::LAYOUT,
         crate::heartbeat::LAYOUT,
         crate::doorbell::LAYOUT,
         crate::intent::LAYOUT,
+        crate::board::LAYOUT,
+        crate::space_summary::LAYOUT,
         crate::lock::LAYOUT,
         crate::group::LAYOUT,
         crate::inode::LAYOUT,

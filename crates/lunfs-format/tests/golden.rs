@@ -54,6 +54,12 @@ fn an_intent_record_is_golden() {
 }
 
 #[test]
+fn the_board_and_the_space_summary_are_golden() {
+    assert_golden("board_entry", samples::board_entry().encode(VOLUME, BOARD_START).as_slice());
+    assert_golden("space_summary", &samples::space_summary().encode(VOLUME, 42));
+}
+
+#[test]
 fn a_lock_is_golden() {
     assert_golden("lock", samples::lock().encode(VOLUME, AT).as_slice());
 }

@@ -6,9 +6,10 @@
 //! No input may make a decoder panic, and an accepted input must re-encode to the same bytes.
 
 use lunfs_format::{
-    Acl, BLOCK, BlockNo, Doorbell, EntryValue, Group, Heartbeat, Inode, IntentRecord,
-    JournalHeader, LayerRef, Lock, MapEntry, NodeBlock, Opener, Position, RangeLock, RecordHead,
-    SECTOR, SlotNo, Snapshot, Superblock, VolumeId, kind, kind_of, peek_header,
+    Acl, BLOCK, BOARD_START, BlockNo, BoardEntry, Doorbell, EntryValue, Group, Heartbeat, Inode,
+    IntentRecord, JournalHeader, LayerRef, Lock, MapEntry, NodeBlock, Opener, Position, RangeLock,
+    RecordHead, SECTOR, SUMMARY_START, SlotNo, Snapshot, SpaceSummary, Superblock, VolumeId, kind,
+    kind_of, peek_header,
 };
 
 use crate::seal::add_header;
@@ -110,6 +111,21 @@ pub fn intent_record(input: &[u8]) {
 
 pub fn intent_record_seeds() -> Vec<Vec<u8>> {
     golden!("intent_record")
+}
+
+pub fn board(input: &[u8]) {
+    let bytes = prepared(input, BLOCK, kind::BOARD_ENTRY, BOARD_START.0);
+    if let Ok(value) = BoardEntry::decode(&bytes, VOLUME, BOARD_START) {
+        assert_round_trip(&bytes, &value.encode(VOLUME, BOARD_START)[..]);
+    }
+    let bytes = prepared(input, BLOCK, kind::SPACE_SUMMARY, SUMMARY_START.0);
+    if let Ok(value) = SpaceSummary::decode(&bytes, VOLUME) {
+        assert_eq!(SpaceSummary::decode(&value.encode(VOLUME, 0), VOLUME), Ok(value));
+    }
+}
+
+pub fn board_seeds() -> Vec<Vec<u8>> {
+    golden!("board_entry", "space_summary")
 }
 
 pub fn lock(input: &[u8]) {

@@ -43,7 +43,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 28] = [
+pub const TARGETS: [Target; 29] = [
     Target { name: "header", run: decode::header, seeds: decode::header_seeds },
     Target { name: "superblock", run: decode::superblock, seeds: decode::superblock_seeds },
     Target { name: "heartbeat", run: decode::heartbeat, seeds: decode::heartbeat_seeds },
@@ -53,6 +53,7 @@ pub const TARGETS: [Target; 28] = [
         run: decode::intent_record,
         seeds: decode::intent_record_seeds,
     },
+    Target { name: "board", run: decode::board, seeds: decode::board_seeds },
     Target { name: "lock", run: decode::lock, seeds: decode::lock_seeds },
     Target { name: "group", run: decode::group, seeds: decode::group_seeds },
     Target { name: "inode", run: decode::inode, seeds: decode::inode_seeds },

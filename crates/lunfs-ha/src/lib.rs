@@ -16,6 +16,7 @@
 //! | `cgroup`, `virsh` | the processes of a command; libvirt's client and files |
 //! | `site`, `ticket` | a mount point and its daemon; an order to the guard |
 //! | `table`, `reaper` | the stored state of HA; the parent of a guarded command |
+//! | `machines` | the reports and rosters, of which only changed ones are read again |
 //! | `storage` | the volumes, files and devices that a workload needs |
 //! | `merge`, `snapshots` | keep the stored definition and snapshots of a domain current |
 //! | `guard` | the process that freezes, kills and observes |
@@ -32,6 +33,7 @@ pub mod definition;
 pub mod domains;
 pub mod guard;
 pub mod locks;
+mod machines;
 pub mod markers;
 pub mod merge;
 mod process;

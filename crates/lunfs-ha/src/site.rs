@@ -1,6 +1,6 @@
 //! A mount point of a volume, whose daemon may be replaced at any time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -30,6 +30,8 @@ pub struct Site {
     pub(crate) launch: Launch,
     /// A time after the last heartbeat of each.
     departed: Mutex<BTreeMap<MountId, Instant>>,
+    /// Those that this machine's daemon has claimed, and so has watched.
+    claimed: Mutex<BTreeSet<MountId>>,
     /// The identity of the volume that they have left.
     volume: Mutex<String>,
 }
@@ -85,7 +87,8 @@ pub fn mount_of(lease: &Lease) -> MountId {
 impl Site {
     /// A site that has seen no departure.
     pub fn new(point: PathBuf, launch: Launch) -> Site {
-        Site { point, launch, departed: Mutex::default(), volume: Mutex::default() }
+        let (departed, claimed, volume) = Default::default();
+        Site { point, launch, departed, claimed, volume }
     }
 
     /// A site for a caller that takes no lock.
@@ -133,6 +136,7 @@ impl Site {
         if std::mem::replace(&mut *locked(&self.volume), lease.volume.clone()) != lease.volume {
             // Another volume at this mount point counts its incarnations anew.
             locked(&self.departed).clear();
+            locked(&self.claimed).clear();
         }
         Ok(lease)
     }
@@ -144,9 +148,15 @@ impl Site {
             let Some(ms) = self.call(request::Departure { slot, incarnation })? else {
                 return Ok(Presence::Mounted);
             };
+            locked(&self.claimed).extend((ms > 0).then_some(of));
             self.learn(of, Duration::from_millis(ms));
         }
         Ok(Presence::Gone(boottime().since(locked(&self.departed)[&of])))
+    }
+
+    /// Whether `presence` knows more about the end of a mount than other machines can.
+    pub(crate) fn has_claimed(&self, mount: MountId) -> bool {
+        locked(&self.claimed).contains(&mount)
     }
 
     /// Notes that a mount has ended, and that its last heartbeat is at least `silence` old.

@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request;
 use lunfs_host::{Mount, control};
-use rustix::fs::{AtFlags, Dir, Mode, OFlags, mkdirat, openat, unlinkat};
+use rustix::fs::{AtFlags, Dir, Mode, OFlags, fchmod, mkdirat, openat, unlinkat};
 use rustix::io::Errno;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -36,12 +36,15 @@ const NAME_MAX: usize = 200;
 pub trait Stored: Serialize + DeserializeOwned + Default {
     /// The directory of its files.
     const KIND: &str;
+    /// Agents keep it in memory, so each change is announced.
+    const IS_CACHED: bool = false;
 }
 
 /// The records of one type.
 pub struct Shelf<T> {
     dir: File,
     path: PathBuf,
+    mount: Mount,
     of: std::marker::PhantomData<T>,
 }
 
@@ -88,8 +91,11 @@ impl<T: Stored> Shelf<T> {
                 Some(found) => dir = found,
                 None => return Ok(None),
             }
+            if creates {
+                mark_for_many_readers(&dir);
+            }
         }
-        Ok(Some(Shelf { dir, path, of: std::marker::PhantomData }))
+        Ok(Some(Shelf { dir, path, mount: mount.clone(), of: std::marker::PhantomData }))
     }
 
     /// The names of the records, sorted.
@@ -125,6 +131,7 @@ impl<T: Stored> Shelf<T> {
             Some(file) => file,
             None => self.file(name, OFlags::RDWR | OFlags::CREATE)?.context("no directory")?,
         };
+        mark_for_many_readers(&file);
         file.lock().with_context(|| self.failure("lock", name))?;
         let result = self.update_locked(&file, name, change);
         // A child that is frozen before its `exec` shares the descriptor, and would keep the lock.
@@ -145,6 +152,10 @@ impl<T: Stored> Shelf<T> {
         let is_new = old.is_empty();
         let stored = store(file, &old, &new);
         let stored = stored.and_then(|()| if is_new { self.dir.sync_all() } else { Ok(()) });
+        if old != new {
+            // After a kill before this, the agents find the change by their slow polling.
+            self.announce();
+        }
         stored.with_context(|| self.failure("write", name))?;
         Ok(result)
     }
@@ -152,8 +163,17 @@ impl<T: Stored> Shelf<T> {
     /// Removes a record that no other process changes.
     pub fn remove(&self, name: &str) -> Result<()> {
         match unlinkat(&self.dir, name, AtFlags::empty()) {
-            Ok(()) | Err(Errno::NOENT) => Ok(()),
-            Err(error) => Err(error).with_context(|| self.failure("remove", name)),
+            Ok(()) => self.announce(),
+            Err(Errno::NOENT) => {}
+            Err(error) => return Err(error).with_context(|| self.failure("remove", name)),
+        }
+        Ok(())
+    }
+
+    fn announce(&self) {
+        if T::IS_CACHED {
+            // An older daemon has no entry on the board, and a dead one loses its slot.
+            drop(control::call(&self.mount, request::AnnounceRecords));
         }
     }
 
@@ -183,6 +203,14 @@ fn subdirectory(parent: &File, name: &str) -> Result<Option<File>> {
          -R go=` on it"
     );
     Ok(Some(dir))
+}
+
+/// With the sticky bit, readers do not take its lock from each other. It works without, too.
+fn mark_for_many_readers(file: &File) {
+    let mode = file.metadata().map(|found| Mode::from_raw_mode(found.mode()));
+    if let Some(mode) = mode.ok().filter(|mode| !mode.contains(Mode::SVTX)) {
+        let _ = fchmod(file, mode | Mode::SVTX);
+    }
 }
 
 fn create_directory(parent: &File, name: &str) -> Result<Option<File>> {

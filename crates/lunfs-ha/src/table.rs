@@ -41,10 +41,12 @@ impl Stored for Decision {
 
 impl Stored for Table {
     const KIND: &str = "ha";
+    const IS_CACHED: bool = true;
 }
 
 impl Stored for Catalog {
     const KIND: &str = "ha";
+    const IS_CACHED: bool = true;
 }
 
 impl Stored for Definition {
@@ -53,10 +55,12 @@ impl Stored for Definition {
 
 impl Stored for Report {
     const KIND: &str = "machines";
+    const IS_CACHED: bool = true;
 }
 
 impl Stored for Roster {
     const KIND: &str = "guards";
+    const IS_CACHED: bool = true;
 }
 
 impl Stored for Record {

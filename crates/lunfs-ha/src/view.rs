@@ -4,31 +4,15 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 use lunfs_api::ha::{self, Lease, Summary, WorkloadState};
-use lunfs_core::ha::MountId;
 use lunfs_core::ha::cause::Kind;
 use lunfs_core::ha::health::{self, Standing, State};
-use lunfs_core::ha::records::Report;
 use lunfs_core::ha::view::{Availability, Lock, Member, View};
 use lunfs_host::now_ms;
 
 use crate::locks;
+use crate::machines::{Machines, mount_of_peer};
 use crate::site::Site;
-use crate::store::Stored;
 use crate::table::lock_of;
-
-/// Reads all records of a kind. A damaged one is left out, and its writer replaces it.
-fn read_all<T: Stored>(site: &Site) -> Result<Vec<T>> {
-    let Some(shelf) = site.find::<T>()? else { return Ok(Vec::new()) };
-    Ok(shelf.names()?.into_iter().filter_map(|name| shelf.read(&name).ok()).collect())
-}
-
-/// Reads the reports and the rosters.
-pub(crate) fn read_machines(site: &Site, view: &mut View) -> Result<()> {
-    view.reports = read_all::<Report>(site)?;
-    view.reports.retain(|report| !report.host.is_empty());
-    view.rosters = read_all(site)?;
-    Ok(())
-}
 
 /// Reads the locks of workloads.
 pub(crate) fn read_locks(site: &Site, view: &mut View, names: BTreeSet<String>) -> Result<()> {
@@ -43,8 +27,7 @@ pub(crate) fn read_locks(site: &Site, view: &mut View, names: BTreeSet<String>) 
 
 /// Takes over what the daemon knows. Returns whether the mounts have changed.
 pub(crate) fn set_lease(view: &mut View, lease: &Lease) -> bool {
-    let mount =
-        |it: &ha::Peer| (MountId { slot: it.slot, incarnation: it.incarnation }, it.is_alive);
+    let mount = |it: &ha::Peer| (mount_of_peer(it), it.is_alive);
     (view.volume, view.is_resignatured) = (lease.volume.clone(), lease.is_resignatured);
     view.now_ms = now_ms();
     let mounts = lease.mounts.iter().map(mount).collect();
@@ -54,8 +37,11 @@ pub(crate) fn set_lease(view: &mut View, lease: &Lease) -> bool {
 /// Reads everything, with the locks of the workloads that `has_lock` chooses, and those in doubt.
 pub fn read_with(site: &Site, has_lock: impl Fn(&str) -> bool) -> Result<View> {
     let mut view = View { table: site.table()?, catalog: site.catalog()?, ..View::default() };
-    read_machines(site, &mut view)?;
-    set_lease(&mut view, &site.lease()?);
+    let mut machines = Machines::default();
+    machines.read(site)?;
+    let lease = site.lease()?;
+    set_lease(&mut view, &lease);
+    machines.show(&mut view, &lease);
     let mut names = view.unconfirmed();
     names.extend(view.table.workloads.keys().filter(|name| has_lock(name)).cloned());
     read_locks(site, &mut view, names).map(|()| view)

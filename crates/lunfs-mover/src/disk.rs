@@ -230,6 +230,17 @@ impl Disk {
         fs::fstatvfs(&*self.dir).with_context(|| format!("cannot access {}", self.shown()))
     }
 
+    /// The same, for a caller that refuses work unless these bytes are available.
+    pub fn space_for(&self, bytes: u64) -> Result<fs::StatVfs> {
+        let space = self.space()?;
+        if bytes <= space.f_bavail.saturating_mul(space.f_frsize) {
+            return Ok(space);
+        }
+        // An older daemon has only the figure that it has just given.
+        drop(self.call(request::ConfirmSpace { bytes }));
+        self.space()
+    }
+
     /// The MiB that its guest reads while it boots.
     pub fn boot_trace(&self) -> Result<Vec<u32>> {
         let value = self.xattr(BOOT_XATTR)?.unwrap_or_default();

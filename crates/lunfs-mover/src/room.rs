@@ -6,6 +6,7 @@ use std::sync::{PoisonError, RwLock};
 use anyhow::{Result, ensure};
 use lunfs_api::{ErrorKind, request};
 use lunfs_format::{BLOCK, EXTENT_BLOCKS};
+use rustix::fs::StatVfs;
 
 use crate::disk::Disk;
 use crate::failure::refused;
@@ -53,7 +54,11 @@ impl Room {
     pub fn ensure(&self, bytes: u64) -> Result<u64> {
         let volume = self.disk.space()?;
         let margin = (volume.f_blocks / 100 * MARGIN.0 * volume.f_frsize).min(MARGIN.1);
-        let spare = (volume.f_bavail * volume.f_frsize).saturating_sub(margin);
+        let spare = |it: StatVfs| (it.f_bavail * it.f_frsize).saturating_sub(margin);
+        let spare = match spare(volume) {
+            enough if bytes <= enough => enough,
+            _ => spare(self.disk.space_for(bytes.saturating_add(margin))?),
+        };
         let (needed, shown) = (bytes.div_ceil(1 << 20), self.disk.shown());
         let why = format!(
             "{shown} needs {needed} MiB more, and {} MiB are free, besides {} MiB for the other \

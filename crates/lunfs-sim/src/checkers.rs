@@ -27,7 +27,7 @@ use std::rc::{Rc, Weak};
 
 use lunfs_format::{
     BLOCK, BlockNo, Geometry, Heartbeat, HeartbeatState, Holder, INTENTS_START, Incarnation, Lock,
-    SECTOR, SlotNo, Superblock, VolumeId,
+    SECTOR, SUMMARY_START, SlotNo, Superblock, VolumeId,
 };
 
 use crate::executor::Owner;
@@ -58,6 +58,8 @@ pub(crate) enum Region {
     Outside,
     /// An intent record.
     Intents,
+    /// The space summary and the board.
+    Hints,
     /// The heartbeat of a slot.
     Heartbeat(SlotNo),
     /// A doorbell entry of a slot.
@@ -248,6 +250,9 @@ impl Layout {
         if (INTENTS_START.offset()..start).contains(&at) {
             return Region::Intents;
         }
+        if (SUMMARY_START.offset()..INTENTS_START.offset()).contains(&at) {
+            return Region::Hints;
+        }
         let block = BlockNo(at / BLOCK as u64);
         if block.0 == 0 || block.0 == 256 { Region::Outside } else { Region::Block(block) }
     }
@@ -386,7 +391,7 @@ impl Checkers {
             Region::Block(_) => {
                 self.trace.story.block((time, owner), landing.at, landing.after, layout.volume);
             }
-            Region::Doorbell(_) | Region::Intents | Region::Outside => {}
+            Region::Doorbell(_) | Region::Intents | Region::Hints | Region::Outside => {}
         }
     }
 

@@ -202,6 +202,7 @@ pub async fn mount(
                 });
                 volume.store.limit_nodes(pending / 4);
                 volume.store.limit_groups(1 + pending / 2);
+                volume.store.summarise_from(0);
             }
             world.mounted(process.host);
             world.log(owner, || format!("mounted as slot {}", volume.slot()));

@@ -110,6 +110,33 @@ fn a_workload_outlives_its_agent_follows_an_evacuation_and_returns_after_a_crash
     assert!(tokens(&fixture).is_sorted());
 }
 
+/// An agent read the table five times a second, and all reports every three seconds.
+#[test_needs(fuse, cgroups)]
+fn idle_agents_leave_the_volume_alone_and_still_follow_another_hosts_command() {
+    let fixture = Fixture::new("idle-agents");
+    let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
+    add_stand_in_with(&fixture, "w", "--stopped");
+    let _agent = Agent::start(&fixture, "b");
+    let counts = || {
+        let counters = lunfs_harness::json(&fixture, &["info", "b"])["counters"].take();
+        let metrics = ok(&fixture, "lunfs metrics b | grep '^lunfs_io_duration_seconds_count'");
+        let values = metrics.lines().map(|line| line.rsplit(' ').next().unwrap().parse::<u64>());
+        (counters["pulses"].as_u64().unwrap(), values.map(Result::unwrap).sum::<u64>())
+    };
+    wait_until("few commands for each heartbeat", || {
+        let (pulses, commands) = counts();
+        wait_until("three heartbeats", || {
+            std::thread::sleep(Duration::from_secs(1));
+            counts().0 >= pulses + 3
+        });
+        let (later, more) = counts();
+        more - commands < 40 * (later - pulses)
+    });
+    ok(&fixture, "lunfs ha start --no-wait --volume a w");
+    wait_for_token(&fixture, 1);
+    assert_eq!(ok(&fixture, "lunfs ha stop --volume a w"), "w: stopped");
+}
+
 #[test_needs(fuse, cgroups)]
 fn a_workload_that_keeps_failing_or_finds_no_room_stays_down_and_is_critical() {
     let fixture = Fixture::new("failing");

@@ -57,6 +57,20 @@ fn another_host_shows_what_each_deletion_frees() {
     wait_until("the fork has shrunk", || mebibytes(&listed()["kept"]) == 21);
 }
 
+/// Another host learned of a change at 4 GiB for each query, so its alarm was minutes late, and it
+/// refused a disk that fitted.
+#[test_needs(fuse)]
+fn another_host_raises_the_alarm_of_a_large_volume_and_uses_what_is_freed() {
+    let fixture = Fixture::empty("space-large");
+    run_ok(&fixture, &["format", "--size=40G", "volume.img"]);
+    let _hosts = [fixture.mount("a"), fixture.mount("b")];
+    run_ok(&fixture, &["disk", "create", "a/old", "--size=36G", "--format=lazy"]);
+    fixture.wait_for_log("b", |line| line.contains(r#""event":"space""#));
+    run_ok(&fixture, &["disk", "delete", "a/old"]);
+    wait_until("it is freed", || json(&fixture, &["info", "a"])["blocks_freeing"] == 0);
+    run_ok(&fixture, &["disk", "create", "b/new", "--size=36G", "--format=lazy"]);
+}
+
 #[test_needs(fuse)]
 fn a_disk_becomes_thick_and_thin_and_keeps_its_contents() {
     let fixture = Fixture::new("space-thick");

@@ -1,10 +1,12 @@
 //! Benchmarks: lunfs beside a baseline in one run, as ratios of medians. They never fail on speed.
 
 mod backup;
+mod cluster;
 mod disks;
 mod files;
 mod mover;
 mod one_host;
+mod scale;
 mod site;
 mod subject;
 mod table;
@@ -35,6 +37,10 @@ enum Benchmark {
     Mover(mover::Options),
     /// Backups, beside restic and borg (Debian: restic, borgbackup)
     Backup(backup::Options),
+    /// Commands and bytes of each host among many: idle, beside deletions, and with HA agents
+    Cluster(cluster::Options),
+    /// Time and memory of common commands on a very large volume
+    Scale(scale::Options),
 }
 
 /// The `lunfs` that is measured.
@@ -60,6 +66,8 @@ pub fn run(options: &Options) -> Result<TaskResult> {
         Benchmark::Disks(options) => disks::run(options)?,
         Benchmark::Mover(options) => mover::run(options)?,
         Benchmark::Backup(options) => backup::run(options)?,
+        Benchmark::Cluster(options) => cluster::run(options)?,
+        Benchmark::Scale(options) => scale::run(options)?,
     }
     Ok(TaskResult::Passed)
 }

@@ -174,17 +174,23 @@ impl Drop for World {
 /// Keeps the redo logs of later mounts on tmpfs, so that they cost no I/O. In a container, /run may
 /// be on real storage.
 pub fn keep_redo_logs_in_memory() -> Result<()> {
-    const PATH: &str = "/run/lunfs/unflushed";
     const TMPFS: i64 = 0x0102_1994;
     if rustix::fs::statfs("/run")?.f_type == TMPFS {
         return Ok(());
     }
-    // In the machine's namespace, the mount would hide the logs of other daemons.
+    in_memory(&["/run/lunfs/unflushed"])
+}
+
+/// Mounts an empty tmpfs on each directory, for this thread and the processes that it starts.
+pub fn in_memory(directories: &[&str]) -> Result<()> {
+    // In the machine's namespace, the mounts would hide the files of other daemons.
     // SAFETY: only the mount namespace is unshared, not the table of descriptors.
     unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }?;
     shell::run(&mut shell::command("mount", ["--make-rslave", "/"]))?;
-    fs::create_dir_all(PATH)?;
-    shell::run(&mut shell::command("mount", ["-t", "tmpfs", "tmpfs", PATH]))
+    directories.iter().try_for_each(|dir| {
+        fs::create_dir_all(dir)?;
+        shell::run(&mut shell::command("mount", ["-t", "tmpfs", "tmpfs", dir]))
+    })
 }
 
 /// Writes each block of a file with its present contents, and leaves none in the page cache.

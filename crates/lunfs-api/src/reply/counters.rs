@@ -121,6 +121,9 @@ record! {
         #[key(optional)]
         #[unit(blocks)]
         pub blocks_unmapped: Option<u64>,
+        /// Group headers that were read to learn the free space. Absent for older daemons.
+        #[key(optional)]
+        pub groups_read: Option<u64>,
         /// Keys of a later version.
         #[key(flatten)]
         pub unknown: Unknown,

@@ -11,6 +11,7 @@ impl Request {
             || matches!(
                 self,
                 Request::Sync
+                    | Request::ConfirmSpace { .. }
                     | Request::Unmount { force: false, .. }
                     | Request::Restart { .. }
                     | Request::Fence { .. }
@@ -101,6 +102,8 @@ impl Request {
             | Request::Lease { .. }
             | Request::Departure { .. }
             | Request::ReportHa { .. }
+            | Request::AnnounceRecords
+            | Request::ConfirmSpace { .. }
             | Request::Sync
             | Request::Jobs
             | Request::Job { .. }

@@ -142,6 +142,7 @@ async fn give_up(env: &Env, identity: &Identity) -> Result<Vec<GivenUp>> {
         host.replay_set.images.retain(|at, _| !trial.unreferenced.contains(at));
     }
     let repairer = Repairer { env, media: &media, identity };
+    repairer.erase_summary().await?;
     write_result(&repairer, &dead, &trial.counted).await?;
     Ok(summarise(&dead, &trial))
 }

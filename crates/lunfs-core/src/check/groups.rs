@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 use lunfs_format::{
-    BLOCK, Bitmap, BlockNo, Group, Heartbeat, HeartbeatState, Holder, INIT_LIMIT_LOCK, Incarnation,
+    BLOCK, BlockNo, Group, Heartbeat, HeartbeatState, Holder, INIT_LIMIT_LOCK, Incarnation,
     JOURNAL_HEADERS, JOURNAL_ORPHANS, JOURNAL_RING, JournalHeader, Lock, LockObject, RENAME_LOCK,
     RecordHead, SlotNo, stored_checksum,
 };
 
 use super::media::{LockedBlock, Media, PARALLEL};
+use super::packed::Packed;
 use super::rules;
 use super::slots::Slots;
 use super::suspects::{Basis, Suspects};
@@ -29,7 +30,7 @@ const RING_READ: usize = 256;
 /// The use of a group.
 pub(super) enum GroupUse {
     /// Files, with the allocation bitmap. `None`: the lock or header is damaged.
-    Files(Option<Bitmap>),
+    Files(Option<Packed>),
     /// A journal.
     Journal,
     /// A journal of an unknown slot.
@@ -141,7 +142,11 @@ impl Groups {
                     Ok(header) => header_faults(media, start, lock, header, &pair.protected),
                 };
                 let sound = header.ok().filter(|_| faults.is_empty());
-                (start.plus(1), GroupUse::Files(sound.map(|header| header.bitmap)), faults)
+                (
+                    start.plus(1),
+                    GroupUse::Files(sound.map(|header| Packed::of(header.bitmap))),
+                    faults,
+                )
             }
             Ok(lock) if lock.object == LockObject::Journal => {
                 let (found, fault) = self.add_journal(media, start, lock.payload).await?;

@@ -18,6 +18,7 @@
 //! | `suspects` | findings that may turn out to be concurrent changes |
 //! | `media` | reading, the superblock |
 //! | `slots`, `groups` | the heartbeat region; system locks, groups, journals |
+//! | `packed` | the bitmaps in little memory |
 //! | `unreplayed` | journals that replay would refuse |
 //! | `content`, `rules` | validation of blocks and tree entries: pure |
 //! | `references`, `layers` | the references found to blocks and to layers |
@@ -45,6 +46,7 @@ mod groups;
 mod layers;
 mod media;
 mod nameless;
+mod packed;
 mod plan;
 mod references;
 mod remains;

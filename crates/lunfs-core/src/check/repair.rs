@@ -7,8 +7,8 @@
 
 use lunfs_format::{
     BLOCK, Bitmap, BlockNo, Doorbell, Group, Heartbeat, HeartbeatState, Holder, Incarnation, Inode,
-    JOURNAL_HEADERS, JournalHeader, Layer, Lock, LockMode, LockObject, Lvb, SECTOR, SlotNo,
-    Upgrade, Version, stored_checksum,
+    JOURNAL_HEADERS, JournalHeader, Layer, Lock, LockMode, LockObject, Lvb, SECTOR, SUMMARY_START,
+    SlotNo, Upgrade, Version, kind, kind_of, stored_checksum,
 };
 
 use super::media::Media;
@@ -44,6 +44,9 @@ pub fn repair<'a>(
             let media = open().await?;
             let repairs = check(&*env.lun, &Options::default()).await?.repairs;
             let repairer = Repairer { env, media: &media, identity };
+            if !repairs.is_empty() {
+                repairer.erase_summary().await?;
+            }
             for repair in &repairs {
                 repairer.apply(repair).await?;
             }
@@ -62,6 +65,18 @@ pub(super) struct Repairer<'w> {
 }
 
 impl Repairer<'_> {
+    /// Precedes the repairs, which the board does not announce. After a crash in between, a mount
+    /// reads all groups.
+    pub async fn erase_summary(&self) -> Result<()> {
+        let (lun, at) = (&self.env.lun, SUMMARY_START.offset());
+        match kind_of(&lun.read(at, BLOCK).await.unwrap_or_default()) {
+            Some(kind::SPACE_SUMMARY) => {
+                Ok(lun.write(at, vec![0; BLOCK], true, Instant::FAR).await?)
+            }
+            _ => Ok(()),
+        }
+    }
+
     pub async fn apply(&self, repair: &Repair) -> Result<()> {
         let (volume, geometry) = (self.media.volume(), &self.media.geometry);
         match repair {

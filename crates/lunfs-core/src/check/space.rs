@@ -27,7 +27,7 @@ pub(super) fn count(media: &Media<'_>, groups: &Groups) -> BlockCounts {
     for group in &groups.uses {
         match group {
             GroupUse::Files(Some(bitmap)) => {
-                let free = u64::from(bitmap.count_free());
+                let free = u64::from(bitmap.unpack(media.geometry.group_blocks).count_free());
                 counted.free += free;
                 counted.used += per_group - free;
                 counted.allocated += per_group - free - RESERVED_BLOCKS;
@@ -72,7 +72,8 @@ pub(super) fn counted<'w>(walk: &'w Walk<'_, '_>) -> impl Iterator<Item = GroupB
         for run in walk.references.within(first, end) {
             expected.set_run(offset_in(first, run.start.0), offset_in(run.start, run.end()), true);
         }
-        Some(GroupBitmaps { group, stored: stored.clone(), expected })
+        let stored = stored.as_ref().map(|it| it.unpack(geometry.group_blocks));
+        Some(GroupBitmaps { group, stored, expected })
     })
 }
 

@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use super::DataPath;
 use crate::error::{Error, Kind, Result};
 use crate::inode::map::{BLOCK_SIZE, SIZE_MAX, extent_ranges};
-use crate::types::FileId;
+use crate::types::{FileId, Space};
 
 /// Set on a disk whose space stays allocated.
 pub const THICK_XATTR: &[u8] = b"trusted.lunfs-thick";
@@ -72,7 +72,8 @@ impl DataPath {
 
     /// An attempt would fill the volume for a moment, under the guests of thin disks.
     async fn ensure_room(&self, blocks: u64) -> Result<()> {
-        if blocks > 0 && blocks > self.store.space().await?.available_to_root {
+        let suffices = |space: &Space| blocks <= space.available_to_root;
+        if blocks > 0 && !suffices(&self.store.space_for(suffices).await?) {
             let why = "the disk is thick, and the volume has less free space than it needs";
             return Err(Error::new(Kind::NoSpace, why));
         }

@@ -4,7 +4,7 @@
 //! - R1: a write is submitted only while the lease is open, and the LUN rechecks the clock at
 //!   submission. Read data is returned only once the lease is open after the read.
 //! - A write that fails or is in doubt self-fences this host and is never retried. Failed replay
-//!   writes for a dead host are left to the takeover.
+//!   writes for a dead host are left to the takeover, and those of hints to the board.
 //! - R11: a failed flush self-fences this host, including the flush that implements FUA.
 //! - R15: a request that a reservation refused closes the gate, and is repeated once the
 //!   registration has been verified.

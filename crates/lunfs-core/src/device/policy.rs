@@ -27,6 +27,8 @@ pub enum Origin {
     Direct,
     /// Work that may be postponed.
     Background,
+    /// The board and the space summary, on which nothing depends.
+    Hint,
 }
 
 /// The kind of a request.
@@ -114,7 +116,7 @@ pub fn decide(error: &IoError, failed: Failed) -> Action {
         (_, _, O::Heartbeat) => Action::Settle,
 
         (_, E::LeaseExpired, _) => Action::Repeat,
-        (_, E::PoolFull(_), O::Background) => Action::Fail,
+        (_, E::PoolFull(_), O::Background | O::Hint) => Action::Fail,
         (_, E::PoolFull(_), _) => Action::Hold(Until::Space),
 
         (R::Compare, E::Refused(_), _) => Action::SelfFence,
@@ -123,6 +125,8 @@ pub fn decide(error: &IoError, failed: Failed) -> Action {
 
         // The takeover decides: one bad block must not bring down host after host.
         (R::Write, _, O::Replay) => Action::Fail,
+        // It is harmless whenever it lands.
+        (R::Write, _, O::Hint) => Action::Fail,
         (R::Write, _, _) => Action::SelfFence,
     }
 }
@@ -130,7 +134,7 @@ pub fn decide(error: &IoError, failed: Failed) -> Action {
 #[cfg(test)]
 mod tests {
     use Action::{Fail, LoseWrites, OtherPath, Repeat, SelfFence, Settle};
-    use Origin::{Background, Direct, Guest, Heartbeat, Metadata, Replay};
+    use Origin::{Background, Direct, Guest, Heartbeat, Hint, Metadata, Replay};
     use Request::{Compare, Flush, Read, Write};
 
     use super::*;
@@ -156,6 +160,7 @@ mod tests {
             (Write, Metadata, [Repeat, KEY, SPACE, SelfFence, SelfFence, SelfFence, LOSE]),
             (Write, Background, [Repeat, KEY, Fail, SelfFence, SelfFence, SelfFence, LOSE]),
             (Write, Replay, [Repeat, KEY, SPACE, Fail, Fail, Fail, LOSE]),
+            (Write, Hint, [Repeat, KEY, Fail, Fail, Fail, Fail, LOSE]),
             (Write, Direct, [other, other, other, other, SelfFence, SelfFence, SelfFence]),
             (Flush, Metadata, [LOSE, KEY, LOSE, LOSE, LOSE, LOSE, LOSE]),
             (Compare, Metadata, [Repeat, KEY, SPACE, Settle, Settle, Fail, LOSE]),

@@ -402,14 +402,8 @@ impl Files {
     /// Adopts the orphans of all free slots. Their hosts left or were recovered before freeing
     /// everything, and the slots may never be used again.
     pub(crate) async fn adopt_orphans_of_free_slots(&self) -> Result<()> {
-        for heartbeat in self
-            .members
-            .region
-            .scan(&self.device)
-            .await?
-            .into_iter()
-            .filter_map(|seen| seen.heartbeat)
-        {
+        let seen = self.members.region.scan_first(&self.device, self.members.slots_to_scan());
+        for heartbeat in seen.await?.into_iter().filter_map(|seen| seen.heartbeat) {
             match self.adopt_if_free(&heartbeat).await {
                 Err(e) if e.kind == Kind::Stopped => return Err(e),
                 // One damaged journal must not hold up the other slots.

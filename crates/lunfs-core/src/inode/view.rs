@@ -15,6 +15,7 @@ use lunfs_format::{
 };
 
 use super::{Inodes, tree_of};
+use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
 use crate::lock::lvb_matches;
 use crate::lock::sharing::Contention;
@@ -33,25 +34,40 @@ const REQUESTS_MAX: u32 = 2;
 const UNLOCKED_READS_MAX: u32 = 3;
 /// The same for the metadata of objects that other hosts have just used.
 const SHARED_READS_MAX: u32 = 64;
+/// The same in one second, for the root on a host with an HA agent.
+const ROOT_READS_MAX: u32 = 256;
 /// Number of tracked inodes at which the counts are reset.
 const COUNTED_MAX: usize = 16_384;
 
 /// Counts unlocked reads per inode.
 #[derive(Default)]
-pub struct UnlockedReads(BTreeMap<FileId, u32>);
+pub struct UnlockedReads {
+    counts: BTreeMap<FileId, u32>,
+    /// Those of the root since some time.
+    of_root: (u32, Instant),
+}
 
 impl UnlockedReads {
+    /// Counts a read of the root. Returns whether to acquire its lock, after many within a second.
+    fn count_root_read(&mut self, now: Instant) -> bool {
+        if now.since(self.of_root.1).as_secs() > 0 {
+            self.of_root = (0, now);
+        }
+        self.of_root.0 += 1;
+        self.of_root.0 > ROOT_READS_MAX
+    }
+
     /// Counts a read. Returns whether to acquire the lock, after `max` reads without it.
     fn count_read(&mut self, id: FileId, max: u32) -> bool {
-        if self.0.len() >= COUNTED_MAX {
-            self.0.clear();
+        if self.counts.len() >= COUNTED_MAX {
+            self.counts.clear();
         }
-        let count = self.0.entry(id).or_default();
+        let count = self.counts.entry(id).or_default();
         *count += 1;
         if *count <= max {
             return false;
         }
-        self.0.remove(&id);
+        self.counts.remove(&id);
         true
     }
 }
@@ -68,6 +84,12 @@ fn unlocked_reads_max(contention: Contention, reads: Reads, is_directory: bool) 
         }
         (Contention::None | Contention::Nearby, ..) => Some(UNLOCKED_READS_MAX),
     }
+}
+
+/// Whether a mode asks readers to leave the lock free: it has the sticky bit, which means nothing
+/// else where only the owner may write. Each reader that took the lock would make the next wait.
+fn is_read_by_many(mode: u32) -> bool {
+    mode & 0o1022 == 0o1000
 }
 
 /// The source of a view's consistency.
@@ -217,8 +239,17 @@ impl Inodes {
         };
         let inode = Inode::decode(&bytes, self.sb.volume, id.addr.plus(1));
         let is_directory = inode.as_ref().is_ok_and(|inode| inode.kind == FileKind::Directory);
-        let max = unlocked_reads_max(self.locks.contention(id.into()), reads, is_directory);
-        if max.is_some_and(|max| self.unlocked_reads.borrow_mut().count_read(id, max)) {
+        let max = unlocked_reads_max(self.locks.contention(id.into()), reads, is_directory)
+            .filter(|_| !inode.as_ref().is_ok_and(|inode| is_read_by_many(inode.mode)));
+        let is_due = match max {
+            // The agents of all hosts pass through the root, above all during a failover.
+            Some(_) if id == FileId::root(&self.sb) && self.members.board.has_agent() => {
+                self.unlocked_reads.borrow_mut().count_root_read(self.device.now())
+            }
+            Some(max) => self.unlocked_reads.borrow_mut().count_read(id, max),
+            None => false,
+        };
+        if is_due {
             return Ok(UnlockedRead::NeedsLock);
         }
         let Ok(inode) = inode else { return Ok(UnlockedRead::Torn) };
@@ -315,7 +346,7 @@ mod tests {
         }
         for birth in 0..=COUNTED_MAX as u64 {
             assert!(!reads.count_read(id(birth), UNLOCKED_READS_MAX));
-            assert!(reads.0.len() <= COUNTED_MAX);
+            assert!(reads.counts.len() <= COUNTED_MAX);
         }
     }
 }

@@ -16,6 +16,8 @@ use crate::membership::liveness::{claim_wait, interval};
 use crate::store::allocate::PEEK_BATCH;
 use crate::volume::Volume;
 
+/// The last groups, which are searched before more are initialised.
+const FIRST_SEARCH: u64 = 512;
 /// Scans for a group that another host has released.
 const REQUEST_ROUNDS: u32 = 12;
 /// Polls of a group after requesting its release.
@@ -33,7 +35,9 @@ enum Search {
 impl Volume {
     /// Turns an empty group into this host's journal, initialising more groups if necessary.
     pub(super) async fn new_journal(&self) -> Result<BlockNo> {
-        let mut from = 1;
+        // Initialising groups is cheaper than reading all of a large volume.
+        let first = self.store.read_init_limit().await?.saturating_sub(FIRST_SEARCH).max(1);
+        let mut from = first;
         loop {
             let initialised = self.store.read_init_limit().await?;
             if let Search::Acquired(start) = self.acquire_empty_group(from..initialised).await? {
@@ -41,6 +45,9 @@ impl Volume {
             }
             from = initialised;
             if !self.grow_past(initialised).await? {
+                if let Search::Acquired(start) = self.acquire_empty_group(1..first).await? {
+                    return Ok(start);
+                }
                 return Err(Error::new(
                     Kind::NoSpace,
                     "no empty group is left for this host's journal; free some space on another \

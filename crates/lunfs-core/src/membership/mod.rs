@@ -8,7 +8,7 @@
 //! | `slots` | I/O on the heartbeat region: slots and doorbells |
 //! | `heartbeat`, `requests` | sending heartbeats; sending requests to other hosts |
 //! | `monitor` | the observed state of other slots, and failed recoveries |
-//! | `peers` | finding the other hosts |
+//! | `peers`, `sightings` | finding the other hosts; their slots for display |
 //! | `takeover`, `claim_end` | claim, fence, replay; then free the slot or give up |
 //! | `report` | the steps of a takeover, for the log and the environment |
 //! | `manual` | takeovers by order, and of hosts that claimed each other |
@@ -39,6 +39,7 @@ mod offline;
 mod peers;
 mod report;
 mod requests;
+mod sightings;
 mod slotless;
 mod slots;
 mod takeover;
@@ -53,6 +54,7 @@ use lunfs_format::{
 };
 use tokio::sync::{Mutex, Notify};
 
+use crate::board::Board;
 use crate::device::Device;
 use crate::env::Instant;
 use crate::lifecycle::Lifecycle;
@@ -93,6 +95,8 @@ pub struct Membership {
     listener: Weak<dyn Recovered>,
     /// The heartbeat region.
     pub region: Region,
+    pub(crate) board: Rc<Board>,
+    sightings: RefCell<sightings::Sightings>,
     /// Present if the array fences the hosts.
     array: Option<ArrayFence>,
     /// One more than the highest slot that is known to have been used.
@@ -152,6 +156,8 @@ impl Membership {
             options: options.clone(),
             listener,
             region: Region { volume: sb.volume, geometry: sb.geometry() },
+            board: Rc::new(Board::new(device, sb)),
+            sightings: RefCell::default(),
             array: ArrayFence::new(device, sb),
             used_slots: Cell::new(0),
             me: Cell::new(Holder { slot: NO_SLOT, incarnation: Incarnation(0) }),

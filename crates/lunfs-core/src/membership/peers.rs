@@ -16,7 +16,7 @@ const UNUSED_RUN: u32 = 2 * UNUSABLE_MAX as u32;
 impl Membership {
     /// All other hosts in state `Live`.
     pub(crate) async fn other_hosts(&self) -> Result<Vec<Holder>> {
-        let seen = self.region.scan(&self.device).await?;
+        let seen = self.scan_used().await?;
         let is_other =
             |host: &&Heartbeat| host.state == HeartbeatState::Live && host.slot != self.slot();
         Ok(heartbeats(&seen).filter(is_other).map(holder_of).collect())
@@ -63,9 +63,14 @@ impl Membership {
         }
     }
 
+    /// The first slots, behind which no host was at the last scan.
+    pub(crate) fn slots_to_scan(&self) -> u32 {
+        (self.used_slots.get() + UNUSED_RUN).min(self.sb.slot_count)
+    }
+
     /// Reads and observes all slots that were ever used. Requires `note_used` for a complete scan.
     pub(super) async fn scan_used(&self) -> Result<Vec<SlotReading>> {
-        let needed = || (self.used_slots.get() + UNUSED_RUN).min(self.sb.slot_count);
+        let needed = || self.slots_to_scan();
         // Terminates because `count` rises.
         loop {
             let (count, submitted) = (needed(), self.device.now());
@@ -85,12 +90,15 @@ impl Membership {
     }
 
     /// Records the highest slot that has been used, or cannot be read.
-    pub(super) fn note_used(&self, seen: &[SlotReading]) {
-        let is_new = |slot: &Heartbeat| {
-            slot.state == HeartbeatState::Free && slot.incarnation == Incarnation(1)
-        };
-        if let Some(last) = seen.iter().rfind(|seen| !seen.heartbeat.as_ref().is_some_and(is_new)) {
-            self.used_slots.set(self.used_slots.get().max(last.slot.0 + 1));
+    pub(crate) fn note_used(&self, seen: &[SlotReading]) {
+        if let Some(last) = seen.iter().filter(|seen| !is_unused(seen)).map(|it| it.slot).max() {
+            self.used_slots.set(self.used_slots.get().max(last.0 + 1));
         }
     }
+}
+
+/// Whether a slot never had a host.
+pub(super) fn is_unused(seen: &SlotReading) -> bool {
+    let state = seen.heartbeat.as_ref().map(|it| (it.state, it.incarnation));
+    state == Some((HeartbeatState::Free, Incarnation(1)))
 }

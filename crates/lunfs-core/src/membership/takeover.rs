@@ -34,7 +34,7 @@ use crate::waits::waiting_for;
 /// Pause after a fence that was not confirmed.
 pub(super) const FENCE_PAUSE: Duration = Duration::from_secs(2);
 
-/// A scan of more slots than this reads the whole heartbeat region.
+/// A scan of more slots than this begins at the first, and includes the overdue ones.
 const PARTIAL_SCAN_MAX: u32 = 64;
 
 /// How far the current takeover has come.
@@ -50,7 +50,7 @@ impl Membership {
     pub(crate) async fn scan_and_recover(&self, first: SlotNo, count: u32) -> Result<()> {
         let submitted = self.device.now();
         let seen = if count > PARTIAL_SCAN_MAX {
-            self.region.scan(&self.device).await?
+            self.region.scan_first(&self.device, count).await?
         } else {
             let around = first.0..first.0.saturating_add(count);
             let overdue = self.overdue().into_iter().filter(|slot| !around.contains(&slot.0));
@@ -60,7 +60,8 @@ impl Membership {
             // An unreadable overdue slot adds no evidence.
             around?.into_iter().chain(overdue.into_iter().flatten()).collect()
         };
-        let mut suspects = Vec::new();
+        self.note_sightings(&seen, submitted, first.0 == 0 && count >= self.slots_to_scan());
+        let (mut suspects, overdue) = (Vec::new(), self.overdue());
         for SlotReading { slot, heartbeat } in &seen {
             let Some(heartbeat) = heartbeat else {
                 self.note_damaged(*slot);
@@ -74,6 +75,9 @@ impl Membership {
             {
                 suspects.push(heartbeat.slot);
             }
+        }
+        if self.overdue().iter().any(|slot| !overdue.contains(slot)) {
+            self.board.note_hosts();
         }
         for slot in suspects {
             match self.recover_if_seen_dead(slot).await {
@@ -371,6 +375,9 @@ impl Membership {
                 Step::Flush => self.device.flush().await.map_err(Failure::of)?,
             }
         }
+        self.board.note_hosts();
+        // R39: after a crash before this, the next claimer finds the same groups in the journal.
+        self.board.announce().await.map_err(Failure::of)?;
         Ok(done)
     }
 
@@ -385,6 +392,8 @@ impl Membership {
         if !self.is_journal_of(group, claim.slot).await.map_err(Failure::of)? {
             return nothing;
         }
+        // It may have died before it announced its new journal.
+        self.board.note_blocks([group.plus(1)].into_iter());
         let location = self.journal_location(group);
         let dead = holder_of(claim);
         // A joiner has made no progress yet, and may have died before its journal's first header.
@@ -397,6 +406,7 @@ impl Membership {
         let done =
             replay::apply(&self.device, (self.sb.volume, dead), &replay_set, &self.replay_progress)
                 .await;
+        self.board.note_blocks(replay_set.images.keys().copied());
         done.map_err(|e| match e {
             ReplayError::Write(e) if e.kind == Kind::Io => Failure::Write(e),
             ReplayError::BadBlock(e) if e.kind == Kind::Io => Failure::BadBlock(e),

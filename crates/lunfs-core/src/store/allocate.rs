@@ -10,6 +10,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `summary` | free block counts per group and in total |
+//! | `figure` | keeping those counts true while other hosts change the groups |
 //! | `ahead` | acquiring the next group before a guest needs it |
 //! | `bulk` | acquiring and releasing many groups at once, and long reservations |
 //! | `headroom` | space withheld for metadata, root and journals |
@@ -19,6 +20,7 @@
 
 mod ahead;
 mod bulk;
+pub(super) mod figure;
 mod headroom;
 mod limit;
 pub(super) mod reclaim;
@@ -27,7 +29,7 @@ mod summary;
 mod tests;
 pub(super) mod unmap;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Weak;
 use std::time::Duration;
@@ -49,8 +51,6 @@ pub(crate) const PEEK_BATCH: usize = 32;
 /// A failed search is not repeated for this long, unless more groups are initialised. Meanwhile
 /// callers request space from other hosts.
 const SEARCH_BACKOFF: Duration = Duration::from_secs(1);
-/// Groups of other hosts that each query of the free space rereads.
-const REFRESH_BATCH: u64 = 64;
 /// Groups that one extension of the initialised limit initialises at least, and at once.
 const INIT_LIMIT_STEP: u64 = 64;
 
@@ -94,8 +94,8 @@ pub struct Allocator {
     /// The group that was current when the next one was last acquired ahead.
     ahead_of: Option<u64>,
     epochs: u64,
-    /// The next group whose free count is refreshed.
-    next_refresh: u64,
+    /// Groups that count as full because of an error.
+    unreadable: BTreeSet<u64>,
     /// The group at which searches start.
     home: u64,
     /// The last request that failed.
@@ -119,7 +119,7 @@ impl Allocator {
             current: None,
             ahead_of: None,
             epochs: 0,
-            next_refresh: 0,
+            unreadable: BTreeSet::new(),
             home: spread,
             missed: RunRequest { len: 1, headroom: Headroom::NONE },
             failed_search: None,
@@ -130,9 +130,9 @@ impl Allocator {
 
     /// Raises the number of groups to at least `count`.
     fn grow(&mut self, count: u64) {
-        if let added @ 1.. = count.saturating_sub(self.geometry.group_count) {
+        if count > self.geometry.group_count {
             self.geometry.group_count = count;
-            self.summary.grow(&self.geometry, added);
+            self.summary.grow(&self.geometry);
         }
     }
 
@@ -141,6 +141,7 @@ impl Allocator {
         // Another host may have used a growth that this one has yet to count.
         self.grow(group.index + 1);
         self.summary.set(group.index, GroupSpace::new(group.bitmap.count_free()));
+        self.unreadable.remove(&group.index);
         self.epochs += 1;
         let space = HeldGroup { epoch: self.epochs, busy: group.bitmap.clone(), next: 0 };
         self.held.insert(group.index, space);
@@ -168,18 +169,12 @@ impl Allocator {
         self.summary.seen()
     }
 
-    /// Free and available blocks, including the groups beyond the initialised limit.
-    pub fn space(&self, initialised: u64) -> Totals {
-        // The limit may have risen since it was read. Its new groups must not count twice.
-        let initialised = initialised.max(self.summary.end());
-        self.summary.totals(self.geometry.group_count.saturating_sub(initialised))
-    }
-
     /// Updates the hint for a group that was read without its lock.
     pub fn update_hint(&mut self, index: u64, avail: GroupSpace) {
         // The group may have been acquired since the read.
         if !self.held.contains_key(&index) {
             self.summary.set(index, avail);
+            self.unreadable.remove(&index);
         }
     }
 
@@ -187,18 +182,8 @@ impl Allocator {
     pub fn mark_unreadable(&mut self, index: u64) -> bool {
         let is_new = self.summary.get(index).is_none_or(|avail| avail.free > 0);
         self.update_hint(index, GroupSpace::new(0));
+        self.unreadable.extend((!self.held.contains_key(&index)).then_some(index));
         is_new
-    }
-
-    /// The groups that were never read, and the next few that are due for a refresh.
-    pub fn groups_to_read(&mut self, initialised: u64) -> Vec<u64> {
-        let (from, to) = (self.next_refresh, self.next_refresh + REFRESH_BATCH.min(initialised));
-        self.next_refresh = if initialised == 0 { 0 } else { to % initialised };
-        let due = |i: &u64| (from..to).contains(i) || (from..to).contains(&(i + initialised));
-        (0..initialised)
-            .filter(|i| self.summary.get(*i).is_none() || due(i))
-            .filter(|i| !self.held.contains_key(i))
-            .collect()
     }
 
     fn take(&mut self, index: u64, request: RunRequest) -> Option<u32> {
@@ -255,7 +240,10 @@ impl Allocator {
     }
 
     fn may_satisfy(&self, index: u64, request: RunRequest) -> bool {
-        self.summary.get(index).is_none_or(|avail| self.summary.allows(avail, request))
+        match self.summary.get(index) {
+            Some(avail) => self.summary.allows(avail, request),
+            None => request.headroom == Headroom::NONE || !self.summary.is_in_full_region(index),
+        }
     }
 
     /// Held groups that may satisfy the request.
@@ -483,14 +471,14 @@ impl Store {
                 return Ok(true);
             }
             // A joining host has made it a journal since; this is not a stale file.
-            Err(e) if e.kind == Kind::Stale => {}
+            Err(e) if e.kind == Kind::Stale => alloc.update_hint(index, GroupSpace::new(0)),
             // One bad block must not end the search.
             Err(e) if matches!(e.kind, Kind::Io | Kind::Corrupt) => {
                 tracing::warn!(event = "cluster", index, error = %e, "skipping the group");
+                alloc.mark_unreadable(index);
             }
             other => return other,
         }
-        alloc.update_hint(index, GroupSpace::new(0));
         Ok(false)
     }
 
@@ -510,8 +498,8 @@ impl Store {
         Ok(is_allowed && !held)
     }
 
-    /// Reads the lock and header of a group as a hint. Returns `None` unless it is an allocation
-    /// group, and no header if that cannot be decoded.
+    /// Reads the lock and header of a group as a hint. Returns `None` for a journal,
+    /// and no header if that cannot be decoded.
     async fn peek_group(&self, index: u64) -> Result<Option<(Lock, Option<Group>)>> {
         let start = self.members.geometry().group_start(index);
         let (lock, block) = self.locks.read_lock(start).await?;
@@ -520,6 +508,6 @@ impl Store {
         if lock.is_none() || matches!(seen, Some((_, None))) {
             self.locks.suspects.add(group_at(start));
         }
-        Ok(seen)
+        lock.map(|_| seen).ok_or_else(|| Error::damaged(start, "a permanent lock is missing"))
     }
 }

@@ -32,6 +32,7 @@ use self::data_commit::NeededRecords;
 use self::new_locks::NewLocks;
 use super::allocate::Freed;
 use super::cache::Cache;
+use crate::board::Board;
 use crate::device::{Device, Service};
 use crate::error::Result;
 
@@ -115,6 +116,7 @@ pub struct Journal {
     work: Notify,
     /// A record became durable, or the tail moved.
     progress: Notify,
+    board: Option<Rc<Board>>,
 }
 
 /// Journal space reserved for a transaction; returned on drop.
@@ -180,12 +182,18 @@ impl Journal {
             lock_written: Cell::new(None),
             work: Notify::new(),
             progress: Notify::new(),
+            board: None,
         };
         journal.write_tail(device, 1, 0, 0).await?;
         // A crash before this leaves one copy from an earlier incarnation. With that, a single bad
         // block would hide that this one has begun.
         journal.write_tail(device, 1, 0, 0).await?;
         Ok(journal)
+    }
+
+    /// Has each checkpoint announce the groups that have changed.
+    pub(crate) fn announcing_on(self, board: &Rc<Board>) -> Journal {
+        Journal { board: Some(board.clone()), ..self }
     }
 
     /// Waits for space for `blocks` more images. A checkpoint needs no admission, so a waiting
@@ -485,6 +493,7 @@ impl Journal {
 
     /// Marks checkpointed images clean, unless a newer image was committed meanwhile.
     fn mark_clean(&self, set: &[(BlockNo, Rc<Block>)]) {
+        self.board.iter().for_each(|board| board.note_blocks(set.iter().map(|(at, _)| *at)));
         let mut dirty = self.dirty.borrow_mut();
         for (at, image) in set {
             if dirty.get(at).is_some_and(|d| Rc::ptr_eq(&d.image, image)) {
@@ -510,6 +519,10 @@ impl Journal {
             self.dirty.borrow().iter().map(|(at, d)| (*at, d.image.clone())).collect();
         checkpointing.write_and_flush(&set).await?;
         self.mark_clean(&set);
+        if let Some(board) = &self.board {
+            // R39: after a crash before the new tail, the takeover announces these groups.
+            board.announce().await?;
+        }
         self.write_tail(device, sequence, position, previous).await?;
         // Reuse the space only after the new tail is durable: after a crash, replay would otherwise
         // start at overwritten records.

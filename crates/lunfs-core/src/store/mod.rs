@@ -30,6 +30,7 @@ use lunfs_format::{SlotNo, Superblock};
 use tokio::sync::Mutex;
 
 use self::allocate::Allocator;
+use self::allocate::figure::Figure;
 use self::allocate::reclaim::FailedSearch;
 use self::cache::Cache;
 use self::journal::Journal;
@@ -77,6 +78,10 @@ pub struct Store {
     is_for_user: Cell<bool>,
     /// The last search for space that failed.
     failed_search: Mutex<FailedSearch>,
+    /// Held while the board or a batch of groups is read.
+    figure: Mutex<Figure>,
+    /// The initialised groups from which the space summary is used.
+    summary_min: Cell<u64>,
     unmapping: allocate::unmap::Unmapping,
 }
 
@@ -98,6 +103,8 @@ impl Store {
             privileges_lost: Cell::default(),
             is_for_user: Cell::default(),
             failed_search: Mutex::default(),
+            figure: Mutex::default(),
+            summary_min: Cell::new(allocate::figure::SUMMARY_MIN),
             unmapping: allocate::unmap::Unmapping::default(),
         })
     }

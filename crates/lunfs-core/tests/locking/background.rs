@@ -20,12 +20,15 @@ fn the_doorbell_is_polled_fast_only_after_a_request() {
             p.sleep(ms).await;
             polls.take().len()
         };
-        for request in [Release, RecheckFiles] {
+        // A single deletion is served, and nothing follows it.
+        for (request, files, expected) in
+            [(Release, 1, 40..=50), (RecheckFiles, 8, 40..=50), (RecheckFiles, 1, 0..=1)]
+        {
             p.sleep(1000).await;
             assert!((4..=5).contains(&polls_in(1000).await));
             let served = p.a.counters().rings_served;
-            p.send(p.bell(request, &[p.id.addr])).await;
-            assert!((40..=50).contains(&polls_in(100).await));
+            p.send(p.bell(request, &vec![p.id.addr; files])).await;
+            assert!(expected.contains(&polls_in(100).await));
             assert_eq!(p.bell_state(), BellState::Served);
             assert_eq!(p.a.counters().rings_served, served + 1);
         }
@@ -113,10 +116,13 @@ fn the_monitor_reads_its_neighbours_often_and_distant_slots_rarely() {
         let rounds = async {
             until_round(59).await;
             assert_eq!(counts(), [59, 11, 11, 0]);
-            until_round(60).await;
-            assert_eq!(counts()[3], 2, "one scan for dead hosts, one for their orphans");
+            // The search for orphans reads the used slots each minute.
+            until_round(299 + 4).await;
+            assert_eq!(counts(), [303, 63, 59, 0]);
+            until_round(304).await;
+            assert_eq!(counts()[3], 1);
         };
-        served(&[&a], within(&env, 70_000, rounds)).await;
+        served(&[&a], within(&env, 350_000, rounds)).await;
     });
 }
 

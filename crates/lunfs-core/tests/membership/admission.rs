@@ -5,7 +5,7 @@ use std::time::Duration;
 use lunfs_core::env::Instant;
 use lunfs_core::{Identity, exclude_hosts};
 use lunfs_format::HeartbeatState::{Dead, Free, Joining, Live};
-use lunfs_format::{BLOCK, ClaimFailure, Holder, Incarnation, SUPERBLOCK_COPIES, SlotNo};
+use lunfs_format::{BLOCK, ClaimFailure, Holder, Incarnation, SUPERBLOCK_COPIES, SlotNo, kind};
 
 use super::fixture::*;
 use crate::support::*;
@@ -309,7 +309,8 @@ fn a_joiner_writes_only_under_a_lease_and_once_its_slot_names_its_process_and_jo
             let observer = rig.clone();
             rig.lun.add_rule(move |r| {
                 let slot = observer.get(0);
-                let may_write = slot.pid == 42 && slot.journal.is_some() && r.until < Instant::FAR;
+                let is_recoverable = slot.journal.is_some() || r.writes(kind::BOARD_ENTRY);
+                let may_write = slot.pid == 42 && is_recoverable && r.until < Instant::FAR;
                 assert!(may_write || r.data.is_empty() || r.at == observer.offset(0), "{slot:?}");
                 None
             });

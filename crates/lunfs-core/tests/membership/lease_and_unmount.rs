@@ -62,7 +62,9 @@ fn unmount_makes_everything_durable_with_one_checkpoint_before_it_frees_the_slot
             let volatile = Rc::new(Cell::new(None));
             let seen = volatile.clone();
             rig.on_write(0, Free, move |rig| {
-                seen.set(Some(rig.lun.volatile().len()));
+                seen.set(Some(
+                    rig.lun.volatile().iter().filter(|it| !it.writes(kind::BOARD_ENTRY)).count(),
+                ));
                 None
             });
             let before = then_unmount(&a, async {

@@ -293,7 +293,7 @@ fn the_monitor_scans_a_large_region_in_several_reads() {
     with_slots(512, async |rig| {
         let mut a = rig.host().await;
         rig.lun.start_log();
-        rig.serve(&mut a, 100_000).await.expect("healthy");
+        rig.serve(&mut a, 350_000).await.expect("healthy");
         let last = rig.submitted().into_iter().find(|r| r.covers(rig.offset(511)));
         assert!(!last.expect("the last slot is read").covers(rig.offset(0)));
     });

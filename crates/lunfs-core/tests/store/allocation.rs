@@ -65,7 +65,9 @@ fn new_groups_are_durable_before_the_limit_covers_them() {
         fx.mounted(async |host| {
             let lun = fx.lun.path();
             fx.lun.set_rule(move |request| {
-                assert!(request.at != INIT_LIMIT_LOCK.offset() || lun.volatile().is_empty());
+                let is_flushed =
+                    lun.volatile().iter().all(|it| it.writes(lunfs_format::kind::BOARD_ENTRY));
+                assert!(request.at != INIT_LIMIT_LOCK.offset() || is_flushed);
                 None
             });
             within(&fx.env, 100, allocate(host, id, 0..56)).await.expect("fallocate");

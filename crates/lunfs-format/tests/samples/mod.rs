@@ -306,3 +306,27 @@ pub fn map_entry_with_subextents() -> MapEntry {
 pub fn entry_value() -> EntryValue {
     EntryValue { addr: BlockNo(2060), birth: 9, kind: FileKind::BlockDevice }
 }
+
+pub fn board_entry() -> BoardEntry {
+    BoardEntry {
+        incarnation: Incarnation(3),
+        first_incarnation: Incarnation(2),
+        sequence: 9,
+        host_changes: 4,
+        record_changes: 5,
+        agent: AgentState::Running { report_ms: 1 << 40, free_memory: 1 << 33, pressure: 120 },
+        ranges: vec![
+            ChangedGroups { first: 0, end: 64, sequence: 1 },
+            ChangedGroups { first: 70, end: 71, sequence: 9 },
+        ],
+    }
+}
+
+pub fn space_summary() -> SpaceSummary {
+    let (next, first_incarnation) = (Incarnation(4), Incarnation(2));
+    SpaceSummary {
+        region_groups: 16,
+        cursors: vec![BoardCursor { next, first_incarnation, sequence: 9 }],
+        regions: vec![RegionSpace { free: 20_000, for_root: 18_432, for_users: 16_384, empty: 1 }],
+    }
+}

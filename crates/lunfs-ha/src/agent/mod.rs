@@ -117,8 +117,7 @@ impl<'e> Agent<'_, 'e> {
 
     fn tick(&mut self) -> Result<()> {
         guard::ensure(self.site.launch)?;
-        let lease = self.site.lease()?;
-        if lease.is_leaving {
+        if self.site.lease()?.is_leaving {
             return Ok(());
         }
         self.sight.now = boottime();
@@ -127,7 +126,8 @@ impl<'e> Agent<'_, 'e> {
             self.step(event);
         }
         let stored = self.store_edits();
-        self.look(&lease)?;
+        // A new lease, which announces those edits and all that the jobs have written.
+        self.look(&self.site.lease()?)?;
         // A full volume may refuse the report, and yet allow a start.
         let published = self.publish(false);
         if stored.is_ok() {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
-use lunfs_api::ha::{Lease, Summary};
+use lunfs_api::ha::{Lease, Load, Summary};
 use lunfs_api::request;
 use lunfs_core::env::Instant;
 use lunfs_core::ha::MountId;
@@ -16,9 +16,11 @@ use lunfs_host::sys::text::encode;
 use lunfs_host::{boottime, now_ms};
 
 use super::{Agent, TICK, load};
+use crate::machines::alias_of;
 use crate::table::report_of;
 use crate::{view, virsh};
 
+/// Of the load, which goes to the board. Older agents need it in the report.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(3);
 /// A file for each volume and mount point, with the name under which this machine has reported.
@@ -27,7 +29,12 @@ const NAMES: &str = "/var/lib/lunfs/hosts";
 /// What was last published, and when.
 #[derive(Default)]
 pub struct Published {
-    report: (Report, Instant),
+    report: Report,
+    load: (Load, Instant),
+    /// The daemon has that load.
+    is_load_told: bool,
+    /// The report on the volume is outdated, so the others must let it expire.
+    has_failed: bool,
     summary: (Summary, Instant),
     /// The mount for which the name in the sight was chosen.
     named: Option<MountId>,
@@ -43,11 +50,11 @@ impl Agent<'_, '_> {
         let is_rival =
             |it: &Report| it.mount != mount && view.is_current(it) && view.is_alive(it.mount);
         // Only if it has replaced ours: an earlier mount of this machine seems alive for a while.
-        let has_reported = !is_first && self.published.report.0.mount == mount;
+        let has_reported = !is_first && self.published.report.mount == mount;
         let is_taken =
             has_reported && view.reports.iter().any(|it| it.host == lease.host && is_rival(it));
         let has_changed = std::mem::replace(&mut self.published.taken, is_taken) != is_taken;
-        let alias = format!("{}@{}", lease.host, mount.slot);
+        let alias = alias_of(&lease.host, mount.slot);
         self.sight.host = if is_taken { alias.clone() } else { lease.host.clone() };
         if view.is_copy() || !is_first && !has_changed {
             return Ok(());
@@ -100,7 +107,7 @@ impl Agent<'_, '_> {
 
     /// Writes our report if it has changed or is due, and puts it into the view.
     pub(super) fn publish(&mut self, has_left: bool) -> Result<()> {
-        let (view, (old, written)) = (&self.sight.view, &self.published.report);
+        let (view, old) = (&self.sight.view, &self.published.report);
         if view.is_copy() || self.published.named.is_none() {
             return Ok(());
         }
@@ -121,29 +128,41 @@ impl Agent<'_, '_> {
         new.others.retain(|name| !new.running.contains(name));
         let departed = self.departed()?;
         let has_news = departed.iter().any(|it| old.departed.iter().all(|old| old.0 != it.0));
-        let mut result = Ok(());
-        if new != *old || has_news || boottime().since(*written) > REPORT_INTERVAL {
+        let (has_changed, mut result) = (new != *old || has_news, Ok(()));
+        let age = Duration::from_millis(now_ms().saturating_sub(old.time_ms));
+        let is_due = self.reader.is_blind() && age > REPORT_INTERVAL;
+        if has_changed || is_due || boottime().since(self.published.load.1) > REPORT_INTERVAL {
             let promised = new.running.iter().filter_map(|it| view.table.workloads.get(it));
             let promised = promised.fold(0, |sum, it| it.memory.saturating_add(sum));
             load::measure(&mut new, promised)?;
-            (new.departed, new.time_ms) = (departed, now_ms());
-            result = self.site.replace(&report_of(&new.host), new.clone());
+            let is_lost = !self.reader.machines.has_report_of(new.mount);
+            if has_changed || is_lost || self.reader.is_blind() {
+                (new.departed, new.time_ms) = (departed, now_ms());
+                result = self.site.replace(&report_of(&new.host), new.clone());
+            }
             if result.is_ok() {
-                self.published.report = (new.clone(), boottime());
+                let (report_ms, free) = (new.time_ms, new.free);
+                let load = Load { report_ms, free, pressure: new.pressure.try_into()? };
+                (self.published.load, self.published.is_load_told) = ((load, boottime()), false);
+                self.published.report = new.clone();
             }
         }
+        (new.time_ms, self.published.has_failed) = (now_ms(), result.is_err());
         let reports = &mut self.sight.view.reports;
         reports.retain(|report| report.host != new.host && report.mount != new.mount);
         reports.push(new);
         result
     }
 
-    /// The silence of the mounts that have ended under workloads.
+    /// The silence of the mounts that this one has taken over under workloads. If each agent told
+    /// what it knows, all would have to read all reports in the midst of a failover.
     fn departed(&self) -> Result<Vec<(MountId, u64)>> {
         let (view, mut all) = (&self.sight.view, Vec::new());
         let reports = view.reports.iter().filter(|report| !report.running.is_empty());
         for report in reports.filter(|report| !view.mounts.contains_key(&report.mount)) {
-            if let Presence::Gone(silence) = self.site.presence(report.mount)? {
+            if let Presence::Gone(silence) = self.site.presence(report.mount)?
+                && self.site.has_claimed(report.mount)
+            {
                 all.push((report.mount, silence.as_millis().try_into()?));
             }
         }
@@ -153,15 +172,18 @@ impl Agent<'_, '_> {
     /// Gives the daemon what `status`, the metrics, the page and the hooks show.
     pub(super) fn tell_daemon(&mut self, is_running: bool) -> Result<()> {
         let (old, told) = &self.published.summary;
-        let (age, is_urgent) = (boottime().since(*told), !self.events.is_empty() || !is_running);
+        let is_urgent = !self.events.is_empty() || !is_running || !self.published.is_load_told;
+        let age = boottime().since(*told);
         if !is_urgent && age < TICK * 5 {
             return Ok(());
         }
         let summary = view::summary(&self.sight.view);
         if summary != *old || is_urgent || age > SUMMARY_INTERVAL {
             let (events, sent) = (self.events.clone(), summary.clone());
-            self.site.call(request::ReportHa { summary: sent, events, is_running })?;
+            let load = Some(self.published.load.0).filter(|_| !self.published.has_failed);
+            self.site.call(request::ReportHa { summary: sent, events, is_running, load })?;
             self.events.clear();
+            self.published.is_load_told = true;
             self.published.summary = (summary, boottime());
         }
         Ok(())

@@ -1,27 +1,32 @@
-//! Keeps the agent's sight current. While nothing changes, it reads little and rarely.
+//! Keeps the agent's sight current. While no host announces a change, it reads nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
-use lunfs_api::ha::Lease;
+use lunfs_api::ha::{Lease, Peer};
 use lunfs_core::env::Instant;
+use lunfs_core::ha::MountId;
 use lunfs_core::ha::agent::{Event, Found};
 use lunfs_core::ha::records::Table;
 use lunfs_core::ha::view::View;
 use lunfs_host::boottime;
 
 use super::Agent;
+use crate::machines::{Machines, are_changes_announced, mount_of_peer};
 use crate::site::{Site, mount_of};
 use crate::table::{CATALOG, Definition, TABLE, workload_of};
 use crate::ticket::{Fact, Target, Ticket};
 use crate::virsh::{self, DEFINED, Domain, RUNNING};
 use crate::{markers, merge, view};
 
-/// After a change, the other machines' records are read at each tick for this long.
+/// While some host announces nothing, all records are read at each tick for this long after a
+/// change.
 const ALERT: Duration = Duration::from_secs(15);
-/// Otherwise at this interval.
+/// Otherwise at this interval, as are the locks in doubt unless a start is near.
 const CALM_INTERVAL: Duration = Duration::from_secs(3);
+/// The interval at which all records are read, in case an announcement was lost.
+const SLOW_INTERVAL: Duration = Duration::from_secs(120);
 
 /// When a domain's config, snapshots and origin have last changed. Unless it runs steadily here,
 /// also the revision of the catalog.
@@ -34,7 +39,14 @@ pub struct Reader {
     stamps: Option<[Vec<u8>; 2]>,
     /// When the mounts, the table or the workloads here last changed.
     changed: Instant,
-    machines_read: Instant,
+    polled: Instant,
+    /// When all records were read.
+    read: Option<Instant>,
+    /// What each mount had announced before they were last read.
+    announced: BTreeMap<MountId, u32>,
+    /// Some host announced nothing then.
+    is_blind: bool,
+    pub machines: Machines,
     /// Those of the table.
     domains: BTreeMap<String, Domain>,
     /// They are known, and the hook and the probe know them.
@@ -55,11 +67,74 @@ impl Reader {
         self.reconciled.extend(self.stamped.get(name).map(|it| (name.into(), *it)));
     }
 
+    /// Whether the other agents need regular reports.
+    pub fn is_blind(&self) -> bool {
+        self.is_blind
+    }
+
     /// A job that has failed may have left its work undone.
     pub fn note(&mut self, event: &Event) {
         if let Event::Done(name, Err(_)) = event {
             self.reconciled.remove(name);
         }
+    }
+
+    /// Reads the records that may have changed, and the locks that must tell.
+    fn read_volume(
+        &mut self,
+        site: &Site,
+        view: &mut View,
+        lease: &Lease,
+        is_eager: bool,
+    ) -> Result<()> {
+        let (now, has_news) = (boottime(), view::set_lease(view, lease));
+        let changes = |it: &Peer| (mount_of_peer(it), it.record_changes.unwrap_or(0));
+        let announced: BTreeMap<_, _> = lease.mounts.iter().map(changes).collect();
+        let has_written =
+            |(mount, count): &(&MountId, &u32)| self.announced.get(mount).unwrap_or(&0) != *count;
+        let mut writers: BTreeSet<_> =
+            announced.iter().filter(has_written).map(|it| *it.0).collect();
+        // The last changes of a mount may not have reached the board, or been read there.
+        writers.extend(self.announced.keys().filter(|it| !announced.contains_key(it)));
+        let is_blind = !are_changes_announced(lease);
+        let is_due = self.read.is_none_or(|at| now.since(at) > SLOW_INTERVAL);
+        let reads_all = is_due || (self.is_blind && !is_blind);
+        let is_read = reads_all || !writers.is_empty();
+        if ((is_blind || is_read) && self.read_table(site, view)?) || has_news {
+            self.changed = now;
+        }
+        let is_alert = is_eager || has_news || (is_blind && now.since(self.changed) < ALERT);
+        let is_polled = is_alert || now.since(self.polled) > CALM_INTERVAL;
+        if reads_all || (is_blind && is_polled) {
+            self.machines.read(site)?;
+            self.read = Some(now);
+        } else if is_read || (is_polled && self.machines.has_gaps) {
+            self.machines.read_of(site, &writers, lease)?;
+        }
+        (self.announced, self.is_blind) = (announced, is_blind);
+        self.machines.show(view, lease);
+        if is_read || is_polled {
+            for (mount, ms) in view.reports.iter().flat_map(|report| &report.departed) {
+                site.learn(*mount, Duration::from_millis(*ms));
+            }
+            view.locks.clear();
+            view::read_locks(site, view, view.unconfirmed())?;
+            self.polled = now;
+        }
+        Ok(())
+    }
+
+    /// Reads the table and the catalog if they have changed, and returns that.
+    fn read_table(&mut self, site: &Site, view: &mut View) -> Result<bool> {
+        let shelf = site.shelf::<Table>()?;
+        let stamps = Some([shelf.stamp(TABLE)?, shelf.stamp(CATALOG)?]);
+        drop(shelf);
+        if stamps == self.stamps {
+            return Ok(false);
+        }
+        (view.table, view.catalog) = (site.table()?, site.catalog()?);
+        (self.stamps, self.is_identified) = (stamps, false);
+        Ok(true)
     }
 
     /// Learns the UUIDs of the table's domains, and tells the hook. A definition is read again only
@@ -127,33 +202,12 @@ impl Reader {
 impl Agent<'_, '_> {
     /// Brings the sight up to date.
     pub(super) fn look(&mut self, lease: &Lease) -> Result<()> {
-        let (site, now) = (self.site, boottime());
+        let site = self.site;
         if self.sight.view.volume != lease.volume {
             (self.reader, self.published) = Default::default();
         }
         let (reader, view) = (&mut self.reader, &mut self.sight.view);
-        let shelf = site.shelf::<Table>()?;
-        let stamps = Some([shelf.stamp(TABLE)?, shelf.stamp(CATALOG)?]);
-        drop(shelf);
-        let is_new = stamps != reader.stamps;
-        if is_new {
-            (view.table, view.catalog) = (site.table()?, site.catalog()?);
-        }
-        if view::set_lease(view, lease) || is_new {
-            reader.changed = now;
-        }
-        let is_alert = now.since(reader.changed) < ALERT || self.rules.is_eager();
-        if is_alert || now.since(reader.machines_read) > CALM_INTERVAL {
-            view::read_machines(site, view)?;
-            for (mount, ms) in view.reports.iter().flat_map(|report| &report.departed) {
-                site.learn(*mount, Duration::from_millis(*ms));
-            }
-            view.locks.clear();
-            view::read_locks(site, view, view.unconfirmed())?;
-            reader.machines_read = now;
-        }
-        reader.is_identified &= !is_new;
-        reader.stamps = stamps;
+        reader.read_volume(site, view, lease, self.rules.is_eager())?;
         if !reader.is_identified && !view.is_copy() {
             reader.identify(site, &view.table)?;
             self.probe.update(&view.table, &view.catalog, &reader.domains);

@@ -71,11 +71,13 @@ pub(super) fn is_open_to_group(request: &Request) -> bool {
         | Request::RangeLocks { path: Some(_) }
         | Request::Changes { .. }
         | Request::Map { .. }
+        | Request::ConfirmSpace { .. }
         | Request::Sync => false,
         Request::Fence { .. }
         | Request::Lease { .. }
         | Request::Departure { .. }
         | Request::ReportHa { .. }
+        | Request::AnnounceRecords
         | Request::Upgrade
         | Request::StartTrim
         | Request::Grow { .. }

@@ -5,12 +5,12 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use lunfs_api::event::Event;
-use lunfs_api::ha::{Agent, Change, Hold, Lease, Peer};
+use lunfs_api::ha::{Agent, Change, Hold, Lease, Load, Peer};
 use lunfs_api::reply::Done;
 use lunfs_api::watch::Host;
 use lunfs_core::StopReason;
 use lunfs_core::env::Instant;
-use lunfs_format::{Holder, Incarnation, SlotNo};
+use lunfs_format::{AgentState, BoardEntry, Holder, Incarnation, SlotNo};
 
 use super::error::Outcome;
 use super::server::Server;
@@ -60,19 +60,39 @@ impl Reports {
     }
 }
 
+fn peer(host: &Host, board: &[Option<BoardEntry>]) -> Peer {
+    let entry = board.get(host.slot as usize).and_then(Option::as_ref);
+    let entry = entry.filter(|entry| entry.incarnation.0 == host.incarnation);
+    let load = match entry.map(|entry| entry.agent) {
+        Some(AgentState::Running { report_ms, free_memory, pressure }) => {
+            Some(Load { report_ms, free: free_memory, pressure })
+        }
+        _ => None,
+    };
+    Peer {
+        slot: host.slot,
+        incarnation: host.incarnation,
+        host: host.name.clone(),
+        is_alive: host.is_running() && !host.is_silent,
+        record_changes: entry
+            .filter(|it| it.agent != AgentState::Older)
+            .map(|it| it.record_changes),
+        load,
+        silence_ms: host.silence_ms.unwrap_or(0),
+    }
+}
+
 impl Server {
     pub(super) async fn lease(&self, holds: Option<Vec<Hold>>) -> Lease {
-        let peer = |host: Host| Peer {
-            slot: host.slot,
-            incarnation: host.incarnation,
-            is_alive: host.is_running() && !host.is_silent,
-        };
         let mounts = match holds {
             Some(holds) => {
                 self.reports.holds.replace((holds, boottime()));
                 Vec::new()
             }
-            None => self.watch.present_hosts().await.into_iter().map(peer).collect(),
+            None => {
+                let (hosts, board) = (self.watch.present_hosts().await, self.volume.board());
+                hosts.iter().map(|host| peer(host, &board)).collect()
+            }
         };
         let (me, superblock) = (self.volume.me(), self.volume.superblock());
         Lease {
@@ -95,7 +115,20 @@ impl Server {
         Ok(silence.map(|silence| silence.as_millis().try_into().unwrap_or(u64::MAX)))
     }
 
-    pub(super) fn report_ha(&self, agent: Agent, events: Vec<Change>) -> Done {
+    pub(super) fn announce_records(&self) -> Done {
+        self.volume.announce_records();
+        Done
+    }
+
+    pub(super) fn report_ha(&self, agent: Agent, load: Option<Load>, events: Vec<Change>) -> Done {
+        let state = match load {
+            _ if !agent.is_running => AgentState::Absent,
+            None => AgentState::Older,
+            Some(Load { report_ms, free, pressure }) => {
+                AgentState::Running { report_ms, free_memory: free, pressure }
+            }
+        };
+        self.volume.announce_agent(state, AGENT_VALID);
         self.reports.agent.replace(Some((agent, boottime())));
         for change in events {
             let Change { name, state, message } = change.clone();

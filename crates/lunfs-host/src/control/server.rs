@@ -282,9 +282,15 @@ impl Server {
             Request::Departure { slot, incarnation } => {
                 respond::<request::Departure>(self.departure(slot, incarnation).await)
             }
-            Request::ReportHa { summary, events, is_running } => {
+            Request::ReportHa { summary, events, is_running, load } => {
                 let agent = lunfs_api::ha::Agent { is_running, is_read: false, summary };
-                Response::ok::<request::ReportHa>(&self.report_ha(agent, events))
+                Response::ok::<request::ReportHa>(&self.report_ha(agent, load, events))
+            }
+            Request::AnnounceRecords => {
+                Response::ok::<request::AnnounceRecords>(&self.announce_records())
+            }
+            Request::ConfirmSpace { bytes } => {
+                respond::<request::ConfirmSpace>(self.confirm_space(bytes).await)
             }
             Request::Sync => respond::<request::Sync>(self.sync().await),
             Request::FindExports { key } => {

@@ -4,10 +4,10 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
 
 use lunfs_api::reply::{
-    Fenced, Grown, Host, Lock, MountState, Overview, RangeLock, Reservation, Upgraded,
+    Done, Fenced, Grown, Host, Lock, MountState, Overview, RangeLock, Reservation, Upgraded,
 };
 use lunfs_core::{LockStatus, StopReason};
-use lunfs_format::BlockNo;
+use lunfs_format::{BLOCK, BlockNo};
 
 use super::describe;
 use super::error::Outcome;
@@ -61,6 +61,12 @@ impl Server {
         let properties = describe::properties(config.source.clone(), &volume.current_superblock());
         let fence = config.fence.into();
         Ok(Overview { properties, fence, reservation, mount, ..Overview::default() })
+    }
+
+    pub(super) async fn confirm_space(&self, bytes: u64) -> Outcome<Done> {
+        let blocks = bytes.div_ceil(BLOCK as u64);
+        self.volume.store.space_for(|space| blocks <= space.available).await?;
+        Ok(Done)
     }
 
     /// The state of the array.

@@ -25,9 +25,9 @@ const LOW: u64 = 10;
 const CRITICAL: u64 = 3;
 /// Extra percentage needed to leave a level, so that activity near a threshold warns only once.
 const HYSTERESIS: u64 = 2;
-/// Available percentage below which space is polled more often.
-const NEAR: u64 = 2 * LOW;
 
+/// A poll reads the board, and the groups that other hosts have changed since the last.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay after a failed poll.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -93,7 +93,9 @@ pub async fn watch(volume: Rc<Volume>, polled: Rc<Polled>) {
         }
         now = next;
         polled.set(Some((space, now, volume.files.blocks_to_free().await.ok())));
-        sleep(poll_interval(&space)).await;
+        if volume.store.groups_unread().await == 0 {
+            sleep(POLL_INTERVAL).await;
+        }
     }
 }
 
@@ -118,12 +120,6 @@ fn report_relief(fullness: Fullness, space: &Space) {
     tracing::info!(event = "space", fullness = fullness.as_str(), percent, "{message}");
     let change = SpaceChange { fullness, percent: Some(percent), ..SpaceChange::default() };
     hooks::offer(Event::Space(change), message);
-}
-
-/// A poll reads 64 blocks, which refresh the free counts of up to 4 GiB that other hosts may have
-/// changed. That is 13 reads per second and host, or 64 near a threshold.
-fn poll_interval(space: &Space) -> Duration {
-    Duration::from_secs(if is_below(space, NEAR) { 1 } else { 5 })
 }
 
 /// Percent of all space that is available, rounded down.
@@ -178,10 +174,5 @@ mod tests {
         assert_eq!(Level::Critical.next(&largest), Level::Enough);
         assert_eq!(percent_available(&largest), 100);
         assert_eq!(percent_available(&Space::default()), 0);
-    }
-
-    #[test]
-    fn polling_is_faster_near_a_threshold() {
-        assert!(poll_interval(&with(199)) < poll_interval(&with(200)));
     }
 }

@@ -64,7 +64,7 @@ impl OneWriter {
     pub fn landed(&self, landing: &Landing<'_>, by: Author, view: &View) -> Result<(), String> {
         match view.layout.region(landing.at) {
             Region::Heartbeat(_) => check_slot_change(landing, view),
-            Region::Doorbell(_) | Region::Intents | Region::Outside => Ok(()),
+            Region::Doorbell(_) | Region::Intents | Region::Hints | Region::Outside => Ok(()),
             Region::Block(block) => self.check_block_change(landing, block, by, view),
         }
     }

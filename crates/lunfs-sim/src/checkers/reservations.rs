@@ -209,7 +209,11 @@ impl Fencing {
         }
         match layout.region(landing.at) {
             Region::Heartbeat(slot) => self.slot_changed(&world, landing, (slot, layout)),
-            Region::Doorbell(_) | Region::Block(_) | Region::Intents | Region::Outside => Ok(()),
+            Region::Doorbell(_)
+            | Region::Block(_)
+            | Region::Intents
+            | Region::Hints
+            | Region::Outside => Ok(()),
         }
     }
 

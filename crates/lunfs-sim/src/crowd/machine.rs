@@ -30,7 +30,7 @@ impl Machine {
         Rc::new(Machine { number, process: RefCell::default(), synced: Cell::new(0) })
     }
 
-    pub fn process(&self) -> (Owner, Rc<Process>) {
+    pub fn last_process(&self) -> (Owner, Rc<Process>) {
         self.process.borrow().clone().expect("the machine has booted")
     }
 
@@ -85,7 +85,7 @@ impl Machine {
 
     /// Runs `work` in the process of this machine. An error is a finding.
     fn start(&self, world: &Rc<World>, work: impl Future<Output = Done> + 'static) {
-        let (owner, findings) = (self.process().0, Rc::clone(&world.findings));
+        let (owner, findings) = (self.last_process().0, Rc::clone(&world.findings));
         world.executor.spawn(owner, async move {
             if let Err(error) = work.await {
                 findings.add(owner, format!("an operation fails: {error}"));

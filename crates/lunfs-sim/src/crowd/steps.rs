@@ -86,7 +86,7 @@ impl Crowd {
         let synced: Vec<usize> = machines.iter().map(|machine| machine.synced.get()).collect();
         let spread = *self.world.rng.pick(&[1, SECOND]);
         machines.iter().for_each(|it| it.boot(&self.world, self.world.rng.below(spread)));
-        let is_refused = |it: &Rc<Machine>| it.process().1.death.get() == Some(Death::Refused);
+        let is_refused = |it: &Rc<Machine>| it.last_process().1.death.get() == Some(Death::Refused);
         let have_mounted = || machines.iter().all(|it| it.volume().is_some());
         let boot = self.until("the boot", || have_mounted() || machines.iter().any(is_refused))?;
         if let Some((machine, why)) = self.world.locked_out(u64::MAX) {
@@ -120,7 +120,7 @@ impl Crowd {
         let (extra, keys) =
             (Machine::new(self.machines.len()), self.world.lun.reservation_status());
         extra.boot(&self.world, 0);
-        self.until("the refusal of one more machine", || extra.process().1.ended.is_raised())?;
+        self.until("the refusal of one more machine", || extra.last_process().1.ended.is_raised())?;
         let (_, why) = self.world.locked_out(u64::MAX).unwrap_or_default();
         // It is not expected to mount later.
         self.world.mounted(extra.number);
@@ -161,7 +161,8 @@ impl Crowd {
             self.world.rng.pick(survivors).read_files(&self.world, std::slice::from_ref(victim))
         };
         let unread: Vec<_> = victims.iter().step_by(2).map(read).collect();
-        let are_recovered = || victims.iter().all(|it| self.world.is_recovered(&it.process().1));
+        let are_recovered =
+            || victims.iter().all(|it| self.world.is_recovered(&it.last_process().1));
         let recovery = self.until("the recovery", are_recovered)?;
         self.until("a read that has waited", || unread.iter().all(|left| left.get() == 0))?;
         // A host that was preempted without a claim registers again, and stays mounted.
@@ -176,14 +177,14 @@ impl Crowd {
 
     fn unmount_all(&self) -> Option<u64> {
         for machine in &self.machines {
-            let ((owner, process), world) = (machine.process(), Rc::clone(&self.world));
+            let ((owner, process), world) = (machine.last_process(), Rc::clone(&self.world));
             let volume = machine.volume().expect("a self-fence is a finding");
             let leave = async move { unmount(&world, owner, &process, &volume).await };
             self.world.executor.spawn(owner, leave);
         }
         // A host that leaves gives up its lease, so leases are no longer examined.
         let began = self.world.executor.now();
-        let has_left = |it: &Rc<Machine>| it.process().1.death.get() == Some(Death::Unmounted);
+        let has_left = |it: &Rc<Machine>| it.last_process().1.death.get() == Some(Death::Unmounted);
         self.world.run(began + STEP, || self.machines.iter().all(has_left));
         match self.machines.iter().all(has_left) {
             true => Some(self.world.executor.now() - began),

@@ -1,5 +1,6 @@
 //! The end of a run: without faults all work must complete, and the volume is then verified.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 
 use super::{QUIET_BOUND, Run, Tempo, crash, recover_alone};
@@ -13,6 +14,9 @@ use crate::world::World;
 
 /// After this time without faults no error can come from an earlier fault any more.
 const SETTLED: u64 = 45 * SECOND;
+
+/// After this time without a change, all hosts know the free space.
+const AGREED: u64 = 9 * SECOND;
 
 impl Run<'_> {
     /// Stops all faults; every operation and unmount must complete.
@@ -33,6 +37,9 @@ impl Run<'_> {
         }
         supervision.is_on.set(false);
         world.is_idle.set(true);
+        if !is_short {
+            self.compare_free_space(begin);
+        }
         for owner in world.alive() {
             world.host_process(owner).leave.raise();
         }
@@ -88,6 +95,30 @@ impl Run<'_> {
         self.watch_until(settled + 60 * SECOND, begin);
         if let Some(key) = world.lun.stray_key().filter(|_| !self.is_over()) {
             world.findings.add(Owner::WORLD, format!("R17: the stray key {key} is not removed"));
+        }
+    }
+
+    /// R39: hosts that have changed nothing for a while agree on the free space.
+    fn compare_free_space(&self, begin: u64) {
+        let (world, figures) = (&self.world, Rc::new(RefCell::new(Vec::new())));
+        self.watch_until(world.executor.now() + 2 * SECOND, begin);
+        let changes = || (world.counters().commits, world.counters().takeovers, world.alive());
+        let before = changes();
+        self.watch_until(world.executor.now() + AGREED, begin);
+        for owner in world.alive() {
+            let Some(volume) = world.host_process(owner).volume.borrow().clone() else { continue };
+            let figures = Rc::clone(&figures);
+            world.executor.spawn(owner, async move {
+                let space = volume.store.space().await;
+                if volume.store.groups_unread().await == 0 {
+                    figures.borrow_mut().extend(space.map(|space| space.free));
+                }
+            });
+        }
+        self.watch_until(world.executor.now() + SECOND, begin);
+        let figures = figures.take();
+        if changes() == before && !self.is_over() && figures.iter().any(|it| *it != figures[0]) {
+            world.findings.add(Owner::WORLD, format!("R39: hosts see {figures:?} free blocks"));
         }
     }
 

@@ -406,6 +406,11 @@ impl Worker {
         if !hosts.iter().any(|host| host.is_self) {
             self.world.findings.add(self.owner, "a host that does not see itself");
         }
+        match self.volume.survey_hosts().await {
+            Ok(hosts) if hosts.iter().any(|(host, _)| host.is_self) => {}
+            Ok(_) => self.world.findings.add(self.owner, "a survey that lacks its own host"),
+            Err(error) => return self.check_error("survey", &error),
+        }
         drop(self.volume.locks());
         self.done()
     }

@@ -101,6 +101,7 @@ fn of_older_daemon(mount: &Mount) -> lunfs_host::Result<Status> {
         available: bytes(state.blocks_available.unwrap_or(free)),
         fullness: state.fullness.unwrap_or_default(),
         freeing: None,
+        lags_behind: Vec::new(),
     });
     Ok(Status {
         label: properties.label,

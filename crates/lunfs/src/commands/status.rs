@@ -86,7 +86,8 @@ record! {
         /// `reservation_renewed`, `reservation_unknown`; hosts: `host_silent`, `host_dead`,
         /// `late_writes`, `takeover`, `takeover_overdue`, `takeover_failed`, `takeover_stuck`,
         /// `slot_damaged`; space:
-        /// `space_low`, `space_critical`, `space_unknown`, `exports_waiting`; exports:
+        /// `space_low`, `space_critical`, `space_unknown`, `space_lagging`, `exports_waiting`;
+        /// exports:
         /// `export_moved`, `export_replaced`, `export_deleted`, `export_locked`, `export_missing`,
         /// `export_differs`, `export_socket_lost`, `export_write_protected`,
         /// `export_unchecked`, `guest_waits`, `guest_refused`, `export_no_keeper`,

@@ -304,6 +304,11 @@ impl Files {
         Ok(())
     }
 
+    /// Whether this host uses one of the files at these addresses.
+    pub(crate) fn is_any_used(&self, locks: &[BlockNo]) -> bool {
+        !self.used_at(locks).is_empty()
+    }
+
     /// The files at these addresses for which this host has a handle or an opener entry.
     fn used_at(&self, locks: &[BlockNo]) -> Vec<FileId> {
         let inodes = self.inodes.states.borrow();

@@ -1,4 +1,4 @@
-//! Finds space when this host's groups are full, and reports the volume's free space.
+//! Finds space when this host's groups are full.
 //!
 //! Invariant: a task that searches for space holds no guard, and all its waits are bounded.
 
@@ -14,11 +14,10 @@ use crate::env::Instant;
 use crate::error::{Kind, Result};
 use crate::lifecycle::upcall;
 use crate::store::Store;
-use crate::types::{Boxed, Space};
 
 /// How long to wait for other hosts to publish their free space, and how often to poll meanwhile.
-const PUBLISH_WAIT: Duration = Duration::from_secs(1);
-const PUBLISH_POLLS: u32 = 4;
+pub(super) const PUBLISH_WAIT: Duration = Duration::from_secs(1);
+pub(super) const PUBLISH_POLLS: u32 = 4;
 /// The round in which other hosts are asked even though local orphans are still being freed.
 const REQUEST_ROUND: u32 = 2;
 /// Groups with free space among which a host chooses.
@@ -53,7 +52,7 @@ const SPACE_TRIES: u32 = 16;
 
 impl Store {
     /// Ends the quarantine of all freed runs by a commit and a checkpoint.
-    async fn drain_quarantine(&self) -> Result<()> {
+    pub(super) async fn drain_quarantine(&self) -> Result<()> {
         self.journal().commit(&self.device).await?;
         self.journal().checkpoint(&self.device).await?;
         self.reuse_freed().await;
@@ -104,10 +103,15 @@ impl Store {
         for poll in 1..=PUBLISH_POLLS {
             to_ask = self.request_space(to_ask).await?;
             self.device.sleep(PUBLISH_WAIT / PUBLISH_POLLS).await;
-            // Only the last poll must be exhaustive.
-            let most = if poll == PUBLISH_POLLS { usize::MAX } else { SEARCH_MAX };
             let scan_start = self.device.now();
-            if self.request_groups(most).await? {
+            if self.read_init_limit().await? > SEARCH_MAX as u64 {
+                // Only the last poll must be exhaustive.
+                match poll {
+                    PUBLISH_POLLS => self.verified_space().await?,
+                    _ => self.space().await?,
+                };
+            }
+            if self.request_groups().await? {
                 return Ok(true);
             }
             reading = self.device.now().since(scan_start);
@@ -170,15 +174,19 @@ impl Store {
         self.drain_quarantine().await
     }
 
-    /// Scans up to `most` groups that this host does not hold, and acquires the two emptiest of the
-    /// first candidates for the last failed request. Returns whether it acquired any.
-    async fn request_groups(&self, most: usize) -> Result<bool> {
+    /// Scans the groups of other hosts whose hints suit the last failed request, and the first
+    /// others. Acquires the two emptiest of the first candidates, and returns whether it got any.
+    async fn request_groups(&self) -> Result<bool> {
         let mut found = Vec::new();
         let initialised = self.read_init_limit().await?;
         let foreign: Vec<u64> = {
             let alloc = self.alloc.borrow();
             let all = alloc.all_from_home(initialised);
-            all.filter(|index| !alloc.held.contains_key(index)).take(most).collect()
+            let foreign = all.filter(|index| !alloc.held.contains_key(index)).enumerate();
+            let is_due = |(n, index): &(usize, u64)| {
+                *n < SEARCH_MAX || alloc.may_satisfy(*index, alloc.missed)
+            };
+            foreign.filter(is_due).map(|(_, index)| index).collect()
         };
         for part in foreign.chunks(PEEK_BATCH) {
             found.extend(self.find_candidates(part).await?);
@@ -213,7 +221,7 @@ impl Store {
                 Ok(Some((lock, Some(header)))) => (lock, header),
                 // Not an allocation group, or undecodable.
                 Ok(_) => continue,
-                Err(e) if e.kind == Kind::Io => continue,
+                Err(e) if matches!(e.kind, Kind::Io | Kind::Corrupt) => continue,
                 Err(e) => return Err(e),
             };
             if lock.holder.is_some_and(|holder| self.members.is_unrecovered(holder)) {
@@ -257,40 +265,5 @@ impl Store {
             }
         }
         op().await
-    }
-
-    /// Space of the volume, as last seen. A group that cannot be read has none.
-    pub fn space(&self) -> Boxed<'_, Result<Space>> {
-        Box::pin(async move {
-            let initialised = self.read_init_limit().await?;
-            let to_read = self.alloc.borrow_mut().groups_to_read(initialised);
-            for chunk in to_read.chunks(32) {
-                let peeks = chunk.iter().map(async |index| (*index, self.peek_group(*index).await));
-                for (index, peek) in join_all(peeks).await {
-                    match peek {
-                        Ok(seen) => {
-                            let header = seen.and_then(|(_, header)| header);
-                            let free = header.map_or(0, |header| header.bitmap.count_free());
-                            self.alloc.borrow_mut().update_hint(index, GroupSpace::new(free));
-                        }
-                        Err(e) if e.kind == Kind::Io => {
-                            if self.alloc.borrow_mut().mark_unreadable(index) {
-                                let error = &e;
-                                tracing::warn!(event = "cluster", index, %error, "counted as full");
-                            }
-                        }
-                        Err(e) => return Err(e),
-                    }
-                }
-            }
-            let per_group = self.sb.group_blocks - 2;
-            let totals = self.alloc.borrow().space(initialised);
-            Ok(Space {
-                total: self.alloc.borrow().geometry.group_count * u64::from(per_group),
-                free: totals.free,
-                available: totals.for_users,
-                available_to_root: totals.for_root,
-            })
-        })
     }
 }

@@ -94,16 +94,6 @@ fn hints_apply_only_to_groups_that_are_not_held() {
 }
 
 #[test]
-fn hints_are_refreshed_in_rotation() {
-    let mut alloc = one_group();
-    assert!(alloc.groups_to_read(0).is_empty());
-    assert!(alloc.groups_to_read(100).into_iter().eq(1..100));
-    (1..100).for_each(|index| alloc.update_hint(index, GroupSpace::new(1)));
-    assert!(alloc.groups_to_read(100).into_iter().eq((1..28).chain(64..100)));
-    assert!(alloc.groups_to_read(100).into_iter().eq(28..92));
-}
-
-#[test]
 fn a_failed_search_delays_only_requests_that_would_fail_too() {
     let mut alloc = one_group();
     let request = |len, blocks, groups| RunRequest { len, headroom: Headroom { blocks, groups } };

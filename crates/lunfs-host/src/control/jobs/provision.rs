@@ -41,7 +41,8 @@ impl Server {
 
     async fn ensure_room_for(&self, disk: &Attr, is_thick: bool) -> Result<()> {
         let needed = disk.size.saturating_sub(bytes(disk.blocks));
-        if is_thick && needed > bytes(self.volume.store.space().await?.available_to_root) {
+        let suffices = |space: &lunfs_core::Space| needed <= bytes(space.available_to_root);
+        if is_thick && !suffices(&self.volume.store.space_for(suffices).await?) {
             return Err(Error::new(
                 Kind::NoSpace,
                 "the volume has less free space than the disk needs",

@@ -34,6 +34,8 @@ pub(super) enum Change {
 /// One reading of the slots.
 pub(super) struct Reading {
     pub hosts: Vec<HostStatus>,
+    /// How long before `at` each was read.
+    pub ages: Vec<Duration>,
     pub at: Instant,
     pub time_ms: u64,
 }
@@ -62,7 +64,7 @@ impl Hosts {
     ) -> Vec<(Change, Host)> {
         let mut before = std::mem::take(&mut self.present);
         let (is_first, mut changes) = (before.is_empty(), Vec::new());
-        for status in &reading.hosts {
+        for (status, age) in reading.hosts.iter().zip(&reading.ages) {
             let mut host = describe(status, &reading.hosts);
             // A corrupt slot shows no incarnation, and its host has not left.
             let is_same = |old: &Host| {
@@ -71,8 +73,9 @@ impl Hosts {
             };
             let old = before.iter().position(|(old, _)| is_same(old)).map(|at| before.remove(at));
             let unchanged = old.as_ref().filter(|(old, _)| old.counter == host.counter);
-            let since = unchanged.map_or(reading.at, |(_, since)| *since);
-            let silence = reading.at.since(since);
+            let read = Instant(reading.at.0.saturating_sub(age.as_nanos() as u64));
+            let since = unchanged.map_or(read, |(_, since)| *since);
+            let silence = read.since(since);
             host.silence_ms = u64::try_from(silence.as_millis()).ok();
             host.is_silent = silence >= self.heartbeat * SILENT_HEARTBEATS;
             let change = match old.map(|(old, _)| (old.is_silent, host.is_silent)) {
@@ -168,7 +171,8 @@ mod tests {
         };
         let all = [Some(host(0, "a", second)), b.map(|counter| host(1, "b", counter))];
         let (at, time_ms) = (Instant(second * 1_000_000_000), second * 1000);
-        let reading = Reading { hosts: all.into_iter().flatten().collect(), at, time_ms };
+        let ages = vec![Duration::ZERO; 2];
+        let reading = Reading { hosts: all.into_iter().flatten().collect(), ages, at, time_ms };
         hosts.update(&reading, |_, _| is_ours).into_iter().map(|(change, _)| change).collect()
     }
 

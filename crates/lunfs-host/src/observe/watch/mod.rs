@@ -26,11 +26,12 @@ use std::time::Duration;
 
 use lunfs_api::event::{Event, PathChange};
 use lunfs_api::record::Record as _;
-use lunfs_api::reply::UpgradeState;
 use lunfs_api::reply::{self, Counters};
+use lunfs_api::reply::{HostState, UpgradeState};
 use lunfs_api::watch::{Cursor, Export, Host, Locks, Path, Space, Status, Updates};
+use lunfs_core::env::Instant;
 use lunfs_core::{DamageMonitor, SurveyedDirectory, Volume};
-use lunfs_format::{BLOCK, Heartbeat, Superblock, Upgrade};
+use lunfs_format::{AgentState, BLOCK, Heartbeat, Superblock, Upgrade};
 use tokio::sync::Mutex;
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
@@ -50,6 +51,12 @@ use crate::sys::{latency, waits};
 /// Intervals at which the slots and the paths are read.
 const HOSTS_INTERVAL: Duration = Duration::from_millis(500);
 const PATHS_INTERVAL: Duration = Duration::from_secs(1);
+/// For an agent, the board is read at this interval for this long after a change of HA's records
+/// or of the hosts, since the steps of a failover follow each other.
+const ALERT_INTERVAL: Duration = Duration::from_millis(100);
+const ALERT: Duration = Duration::from_secs(15);
+/// The groups that a host rereads within 10 s while another announces nothing.
+const POLLED_GROUPS: u64 = 320;
 /// How long a reservation that was lost stays in the status.
 const LOSS_SHOWN: Duration = Duration::from_secs(3600);
 /// How long a request waits for the slots to be read after a takeover.
@@ -86,6 +93,8 @@ pub(crate) struct Watch {
     reading_hosts: Mutex<()>,
     /// This host's takeovers before the last reading.
     takeovers_seen: Cell<Option<u64>>,
+    /// The announcements on the board, and when they were first seen.
+    announced: Cell<(u64, Instant)>,
     paths: RefCell<Paths>,
     history: RefCell<History>,
     disks: Rc<Disks>,
@@ -108,6 +117,7 @@ impl Watch {
             hosts: RefCell::new(Hosts::new(heartbeat)),
             reading_hosts: Mutex::default(),
             takeovers_seen: Cell::default(),
+            announced: Cell::default(),
             paths: RefCell::default(),
             history: RefCell::new(History::new()),
             disks: Rc::default(),
@@ -115,6 +125,11 @@ impl Watch {
         spawn_local(fullness::watch(Rc::clone(volume), Rc::clone(&watch.space)));
         spawn_local(damage::watch(Rc::clone(volume), Rc::clone(&watch.damage)));
         watch.repeat(HOSTS_INTERVAL, async |watch| watch.read_hosts().await);
+        watch.repeat(HOSTS_INTERVAL, async |watch| {
+            while watch.is_alert() && watch.volume.survey_board().await.is_ok() {
+                sleep(ALERT_INTERVAL).await;
+            }
+        });
         watch.repeat(history::TICK, async |watch| {
             watch.history.borrow_mut().tick(boottime(), now_ms(), latency::histograms());
         });
@@ -134,12 +149,25 @@ impl Watch {
         });
     }
 
+    fn is_alert(&self) -> bool {
+        let board = self.volume.board();
+        let changes = board.iter().flatten().flat_map(|it| [it.host_changes, it.record_changes]);
+        let sum = changes.map(u64::from).sum();
+        if self.announced.get().0 != sum {
+            self.announced.set((sum, boottime()));
+        }
+        let own = board.get(self.volume.slot().0 as usize).and_then(Option::as_ref);
+        own.is_some_and(|it| it.agent != AgentState::Absent)
+            && boottime().since(self.announced.get().1) < ALERT
+    }
+
     /// Errors are reported by the operations they affect.
     async fn read_hosts(&self) {
         let _reading = self.reading_hosts.lock().await;
         let (takeovers, at) = (self.volume.counters().takeovers, boottime());
         self.takeovers_seen.set(Some(takeovers));
-        let Ok(hosts) = self.volume.survey_hosts().await else { return };
+        let Ok(seen) = self.volume.survey_hosts().await else { return };
+        let (hosts, ages): (Vec<_>, _) = seen.into_iter().unzip();
         // A machine that was paused may have been taken over without knowing it yet. What changed
         // meanwhile is then no news about the others.
         let is_ours = |host: &Heartbeat| {
@@ -148,7 +176,7 @@ impl Watch {
         if !hosts.iter().any(|host| host.is_self && host.heartbeat.as_ref().is_none_or(is_ours)) {
             return;
         }
-        let reading = Reading { hosts, at, time_ms: now_ms() };
+        let reading = Reading { hosts, ages, at, time_ms: now_ms() };
         let changes = self.hosts.borrow_mut().update(&reading, super::takeovers::has_claimed);
         for (change, host) in changes.iter().filter(|(_, host)| !host.is_self) {
             self.log_host(*change, host);
@@ -233,6 +261,7 @@ impl Watch {
                 available: bytes(space.available),
                 fullness: fullness.into(),
                 freeing: freeing.map(bytes),
+                lags_behind: self.hosts_without_entry(),
             }),
             hosts: self.hosts.borrow().list(),
             paths: self.paths.borrow().list(),
@@ -249,6 +278,18 @@ impl Watch {
             hook_events_pending: Some(hooks::pending()),
             ..Status::default()
         }
+    }
+
+    /// None on a volume that is small enough to be polled.
+    fn hosts_without_entry(&self) -> Vec<String> {
+        let (board, mut hosts) = (self.volume.board(), self.hosts.borrow().list());
+        let has_entry = |host: &Host| {
+            let entry = board.get(host.slot as usize).and_then(Option::as_ref);
+            entry.is_some_and(|entry| entry.incarnation.0 >= host.incarnation)
+        };
+        let is_large = self.volume.current_superblock().group_count > POLLED_GROUPS;
+        hosts.retain(|host| is_large && host.state == HostState::Live && !has_entry(host));
+        hosts.into_iter().map(|host| host.name).collect()
     }
 
     /// The bytes of the whole groups that the largest device would add.

@@ -176,7 +176,7 @@ impl Create {
             // A leftover may have taken the room.
             ensure_no_partial(target)?;
             let refused = || format!("cannot create {}; nothing was done", target.shown());
-            ensure_room(size, &target.space()?).with_context(refused)?;
+            ensure_room(size, &target.space_for(size)?).with_context(refused)?;
         }
         Ok(())
     }

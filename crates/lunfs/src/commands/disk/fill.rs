@@ -108,8 +108,8 @@ impl Fill {
 
     /// Refuses or warns if the disk may not fit. Returns both sizes, for a later error.
     fn check_room(&self) -> Result<String> {
-        let stats = self.target.space()?;
         let needed = if self.format == Format::Thin { self.image.data_max() } else { self.size };
+        let stats = self.target.space_for(needed)?;
         let [needed_shown, free_shown] = Size::contrasted(needed, free_space(&stats));
         if self.format != Format::Thin {
             let refused = || format!("cannot create {}; nothing was done", self.target.shown());
@@ -231,10 +231,7 @@ pub fn ensure_room(needed: u64, volume: &StatVfs) -> Result<()> {
     let free = free_space(volume);
     if needed > free {
         let [needed, free] = Size::contrasted(needed, free);
-        bail!(
-            "it needs {needed}, {free} were free; if another host has just freed some, try again \
-             in a minute"
-        );
+        bail!("it needs {needed}, {free} were free; if deleted disks are still being freed, wait");
     }
     Ok(())
 }

@@ -285,7 +285,10 @@ impl Pending {
         size: Option<u64>,
         cancelled: &AtomicBool,
     ) -> Result<Image> {
-        let volume = target.space()?;
+        let volume = match &self {
+            Pending::File(_) => target.space()?,
+            Pending::Remote { len, .. } => target.space_for(*len)?,
+        };
         let total = volume.f_blocks.saturating_mul(volume.f_frsize);
         let free = volume.f_bavail.saturating_mul(volume.f_frsize);
         let mut file = match self {

@@ -124,6 +124,9 @@ const DEFINITIONS: &[Definition] = &[
     ("lunfs_freeing_bytes", Gauge, "Deleted data that this host has yet to free.", |it| {
         it.space.iter().filter_map(|space| space.freeing).map(Sample::count).collect()
     }),
+    ("lunfs_space_lagging", Gauge, "1 while a host does not announce the space it uses.", |it| {
+        it.space.iter().map(|it| Sample::count((!it.lags_behind.is_empty()).into())).collect()
+    }),
     ("lunfs_map_cache_bytes", Gauge, "Memory of cached maps.", |it| {
         it.map_cache.iter().map(|[used, _]| Sample::count(*used)).collect()
     }),

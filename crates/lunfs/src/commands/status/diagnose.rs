@@ -126,6 +126,7 @@ fn of_facts(point: &str, facts: &Facts) -> Vec<Problem> {
     problems.extend(facts.watch.jobs.iter().filter_map(of_job));
     problems.extend(of_settings(facts));
     problems.extend(info.and_then(|info| of_space(point, &info.mount)));
+    problems.extend(of_lagging_space(&facts.watch));
     problems.extend(info.and_then(|info| of_version(point, &info.mount)));
     problems.sort_by_key(|problem| Reverse(problem.level));
     problems
@@ -399,6 +400,19 @@ fn of_space(point: &str, mount: &MountState) -> Option<Problem> {
     let (available, total) = (mount.blocks_available?, mount.blocks_total?);
     let percent = available.saturating_mul(100).checked_div(total)?;
     Some(level.problem(code, format!("{percent} % of the space is available"), free_space(point)))
+}
+
+fn of_lagging_space(watch: &Status) -> Option<Problem> {
+    let hosts = watch.space.as_ref()?.lags_behind.join(", ");
+    (!hosts.is_empty()).then(|| {
+        Level::Warning.problem(
+            "space_lagging",
+            format!(
+                "the free space may be outdated, since these hosts announce no changes: {hosts}"
+            ),
+            "upgrade them; if they have this version, look for `board` in their logs",
+        )
+    })
 }
 
 fn of_version(point: &str, mount: &MountState) -> Option<Problem> {

@@ -155,6 +155,12 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
         (info("/fullness", Value::Null), Unknown, "space_unknown", "try again"),
         (info("/fullness", "low"), Warning, "space_low", "2 %"),
         (info("/fullness", "critical"), Critical, "space_critical", "disk list /m"),
+        (
+            changed(|it| it.watch["space"] = json!({ "lags_behind": ["b"] })),
+            Warning,
+            "space_lagging",
+            "changes: b",
+        ),
         (waiting("vm.raw".into()), Critical, "exports_waiting", ": vm.raw"),
         (waiting(Value::Null), Critical, "exports_waiting", ": /s"),
         (info("/reservation/state", "none"), Critical, "reservation_lost", "fenced machines can"),

@@ -46,6 +46,7 @@ export function problems({ status, failure }) {
   }
   const tone = { low: "warn", critical: "bad" }[status.space?.fullness];
   if (tone) all.push([tone, el("b", "", `Only ${bytes(status.space.available)} are available`), ": delete disks or snapshots."]);
+  if (status.space?.lags_behind?.length) all.push(["warn", "The free space may be outdated: upgrade ", name(status.space.lags_behind.join(", ")), "."]);
   for (const path of status.paths.filter((path) => !path.is_up)) {
     all.push(["warn", el("b", "", `Path ${path.device} is lost`), ` (${path.state}): check its cable, switch and target port.`]);
   }
