@@ -80,7 +80,7 @@ mod tests {
     fn a_host_that_keeps_up_reads_only_what_has_changed_however_long_the_history() {
         let mut entry = BoardEntry::default();
         add(&mut entry, &(0..500_000).collect());
-        for round in 0..3000_u32 {
+        for round in 0..600_u32 {
             let scattered = (0..8).map(|n| (round * 8 + n).wrapping_mul(2_654_435_761) % 1_000_000);
             add(&mut entry, &scattered.collect());
             assert!(entry.ranges.len() <= BOARD_RANGES);

@@ -136,7 +136,16 @@ fn a_fence_removes_all_keys_but_those_of_hosts_that_were_alive_beside_the_victim
 /// An exit record counts like a heartbeat, so the heartbeats of an ended host prove nothing.
 #[test]
 fn known_hosts_do_not_delay_a_fence_and_only_running_ones_keep_their_keys() {
-    with_san(async |san| {
+    fence_beside_claims_of(1, 0..100);
+}
+
+#[test]
+fn a_third_host_that_has_died_with_its_claims_delays_a_fence_by_two_leases() {
+    fence_beside_claims_of(2, 8000..8500);
+}
+
+fn fence_beside_claims_of(claimer: u32, ms: std::ops::Range<u64>) {
+    with_san(async move |san| {
         // Slots behind a long run of unused ones are read only if that is known from the mount.
         san.mark_used(32);
         let (survivor, victim) = (san.host(1).await, san.host(2).await);
@@ -144,10 +153,10 @@ fn known_hosts_do_not_delay_a_fence_and_only_running_ones_keep_their_keys() {
         san.sleep(25_000).await;
         [&victim, &peer, &ended].iter().for_each(|host| host.kill());
         san.register(Nexus(22), key(6));
-        [3, 40, 48].into_iter().for_each(|slot| san.crashed(slot, |slot| claim_by(slot, 2)));
+        [3, 40, 48].into_iter().for_each(|slot| san.crashed(slot, |slot| claim_by(slot, claimer)));
         san.edit(48, |slot| slot.fence_key = Some(key(6)));
         report_exit(san).await;
-        survivor.recovers(1, 0..100).await;
+        survivor.recovers(1, ms).await;
         assert_eq!(san.status().keys, [survivor.key(), survivor.key(), peer.key(), peer.key()]);
     });
 }
