@@ -123,6 +123,7 @@ record! {
         pub blocks_unmapped: Option<u64>,
         /// Group headers that were read to learn the free space. Absent for older daemons.
         #[key(optional)]
+        #[unit(count)]
         pub groups_read: Option<u64>,
         /// Keys of a later version.
         #[key(flatten)]
