@@ -134,10 +134,15 @@ impl Cluster {
             let agent = agent.arg(&host.point).stderr(Stdio::null());
             self.services.push(Service(process::start_group(agent)?));
         }
-        let status = || self.world.json(["ha", "status", "--volume"], &self.hosts[0].point);
-        let machines = || Ok(status()?["machines"].as_array().map_or(0, Vec::len));
+        let machines = || Ok(self.ha_status()?["machines"].as_array().map_or(0, Vec::len));
         let have_reported = || machines().map(|count| count == self.hosts.len());
         wait_within("all agents report", SECOND * 300, have_reported).map(drop)
+    }
+
+    /// Its exit code only tells of warnings.
+    fn ha_status(&self) -> Result<Value> {
+        let mut status = self.world.lunfs(["ha", "status", "--json", "--volume"]);
+        Ok(serde_json::from_slice(&status.arg(&self.hosts[0].point).output()?.stdout)?)
     }
 
     /// The seconds from the death of a host and its agent until its command runs elsewhere.
@@ -149,7 +154,7 @@ impl Cluster {
         let count = || fs::read(&starts).unwrap_or_default().len();
         try_wait_until("the command starts", || Ok(count() == 1))?;
         sleep(SETTLE);
-        let status = self.world.json(["ha", "status", "--volume"], first)?;
+        let status = self.ha_status()?;
         let runs = |host: &Host| status["workloads"][0]["host"] == host.name.as_str();
         let index = self.hosts.iter().position(runs).context("the command has no host")?;
         let mut victim = self.hosts.remove(index);

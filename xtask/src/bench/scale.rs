@@ -95,12 +95,11 @@ impl Scale {
     fn fill(&mut self, host: &Host, mib: u64, disks: u64) -> Result<()> {
         let line = format!(
             "for n in $(seq 0 {}); do
-                mkdir -p $m/vm-$((n / {PER_DIRECTORY}))
-                lunfs disk create $m/vm-$((n / {PER_DIRECTORY}))/$n --size {mib}M --format lazy
-            done >/dev/null",
+                mkdir -p $m/vm-$((n / {PER_DIRECTORY})); echo $m/vm-$((n / {PER_DIRECTORY}))/$n
+            done | xargs -n 1 -P 4 lunfs disk create --size {mib}M --format lazy >/dev/null",
             disks - 1
         );
-        self.time("creating the disks", host, &line)
+        self.time("creating the disks, four at a time", host, &line)
     }
 
     /// Waits until the figure from which one host raises its alarm equals another's `df`.
