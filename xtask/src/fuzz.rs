@@ -1,4 +1,4 @@
-//! `cargo xtask fuzz`: runs the targets of crates/lunfs-fuzz under libFuzzer.
+//! `cargo xtask fuzz`: runs the targets of testing/lunfs-fuzz under libFuzzer.
 //!
 //! The targets are built with coverage instrumentation on the stable compiler, without a sanitizer.
 //! This is equivalent to `cargo fuzz run -s none TARGET` but does not need cargo-fuzz.
@@ -105,7 +105,7 @@ fn run_one(name: &str, seconds: u64, seed: Option<u64>) -> Result<Run> {
     fs::create_dir_all(&corpus)?;
     fs::create_dir_all(&findings)?;
     let mut fuzz = shell::command(&program, [&corpus]);
-    for known in [root().join("crates/lunfs-fuzz/corpus").join(name), seeds(name)?] {
+    for known in [root().join("testing/lunfs-fuzz/corpus").join(name), seeds(name)?] {
         if known.is_dir() {
             fuzz.arg(known);
         }
@@ -146,7 +146,7 @@ fn report(name: &str, stderr: &str, findings: &Path) {
     lines[first..].iter().take(40).for_each(|line| println!("  {line}"));
     let findings = findings.display();
     println!("fuzz {name}: reproduce: cargo run -p lunfs-fuzz -- {name} {findings}/crash-...");
-    println!("fuzz {name}: once fixed, add the input to crates/lunfs-fuzz/corpus/{name}");
+    println!("fuzz {name}: once fixed, add the input to testing/lunfs-fuzz/corpus/{name}");
 }
 
 /// The number of executions, from the final statistics or else the last progress line.

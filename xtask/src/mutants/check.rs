@@ -19,7 +19,7 @@ use super::{Options, hash, parallel_map, work_dir};
 use crate::shell;
 
 /// Dependencies of every check, apart from the core.
-const COMMON: &[&str] = &["crates/lunfs-format/src/", "crates/lunfs-testkit/src/", "Cargo.lock"];
+const COMMON: &[&str] = &["crates/lunfs-format/src/", "testing/lunfs-testkit/src/", "Cargo.lock"];
 const SHORT_WORLDS_PER_CHECK: usize = 4;
 
 #[derive(Clone)]
@@ -99,7 +99,7 @@ fn list(sources: &Sources, build: &Build, options: &Options) -> Result<Vec<Check
             .map(|seed| format!("{kind} --from {seed} --seeds {SHORT_WORLDS_PER_CHECK}"));
         for worlds in short.chain((0..options.long_seeds).map(|seed| format!("--seed {seed}"))) {
             let (name, arguments) = (format!("lunfs-sim {worlds}"), worlds + " --no-shrink");
-            checks.push(check(simulator, &name, &arguments, &["crates/lunfs-sim/src/"]));
+            checks.push(check(simulator, &name, &arguments, &["testing/lunfs-sim/src/"]));
         }
     }
     Ok(checks)

@@ -16,7 +16,7 @@ const PROGRAM: &str = "crates/lunfs/src/";
 /// Packages whose tests are selected besides the file's own, by the start of its path.
 const OTHER_PACKAGES: &[(&str, &[&str])] = &[
     ("crates/lunfs-core/src/", &["lunfs-core-tests"]),
-    ("crates/lunfs-testkit/", &["lunfs-core-tests"]),
+    ("testing/lunfs-testkit/", &["lunfs-core-tests"]),
     ("crates/lunfs-features/", &["xtask"]),
     ("docs/format.md", &["lunfs-format"]),
     ("Cargo.", &["xtask"]),
@@ -66,8 +66,8 @@ const MODULES: &[(&str, &str, &[&str])] = &[
     (PROGRAM, "logging", &["logs"]),
     (PROGRAM, "systemd/", &["units"]),
     ("crates/lunfs-api/", "", &["scripts::schema"]),
-    ("crates/lunfs-harness/", "", &["released_interface"]),
-    ("crates/lunfs-needs/", "", &["released_interface"]),
+    ("testing/lunfs-harness/", "", &["released_interface"]),
+    ("testing/lunfs-needs/", "", &["released_interface"]),
     ("crates/lunfs-ha/", "", &["ha", "named_locks"]),
     ("crates/lunfs-mover/", "", &["moves", "replicas"]),
     ("crates/lunfs-backup/", "", &["backup"]),
@@ -151,7 +151,7 @@ fn package_of(path: &str) -> Option<&str> {
         ["xtask", ..] => Some("xtask"),
         ["crates", "lunfs-core", "tests", ..] => Some("lunfs-core-tests"),
         ["crates", "lunfs", "tests", ..] => None,
-        ["crates", package, _, ..] => Some(package),
+        ["crates" | "testing", package, _, ..] => Some(package),
         _ => None,
     }
 }
@@ -168,11 +168,13 @@ fn module_of(path: &str) -> Option<String> {
 
 /// Those that have tests.
 fn all_packages() -> BTreeSet<String> {
-    let has_tests = |name: &String| {
-        let manifest = std::fs::read_to_string(root().join("crates").join(name).join("Cargo.toml"));
+    let has_tests = |dir: &str, name: &str| {
+        let manifest = std::fs::read_to_string(root().join(dir).join(name).join("Cargo.toml"));
         manifest.is_ok_and(|it| it.contains("[[test]]") || !it.contains("\ntest = false"))
     };
-    let crates = names_in("crates").into_iter().filter(has_tests);
+    let crates = ["crates", "testing"]
+        .into_iter()
+        .flat_map(|dir| names_in(dir).into_iter().filter(move |name| has_tests(dir, name)));
     crates.chain(["lunfs-core-tests", "xtask"].map(str::to_owned)).collect()
 }
 
@@ -189,6 +191,7 @@ mod tests {
     fn a_file_selects_its_nearest_tests() {
         for (path, plan) in [
             ("README.md", "packages: none; on mounts: none"),
+            ("testing/lunfs-sim/src/lib.rs", "packages: lunfs-sim; on mounts: none"),
             ("crates/gone/src/lib.rs", "packages: none; on mounts: none"),
             (
                 "crates/lunfs-core/src/env.rs",

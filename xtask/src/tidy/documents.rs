@@ -118,12 +118,12 @@ fn unlisted(files: &[File]) -> Vec<Finding> {
         .collect()
 }
 
-/// Identifiers in code spans that no source in `crates` defines. A renamed test would otherwise
+/// Identifiers in code spans that no crate defines. A renamed test would otherwise
 /// leave a rule that only appears to be tested.
 fn unknown_names(files: &[File]) -> Vec<Finding> {
     let mut defined: BTreeSet<&str> = files
         .iter()
-        .filter(|file| file.is_rust() && file.path.starts_with("crates/"))
+        .filter(|file| file.is_rust() && !file.path.starts_with("xtask/"))
         .flat_map(|file| file.lines().filter_map(|(_, line)| defined_in(line)))
         .collect();
     defined.extend(events::emitted(files).keys());
@@ -132,7 +132,7 @@ fn unknown_names(files: &[File]) -> Vec<Finding> {
         for (number, name) in names(file) {
             if !defined.contains(name) {
                 let what =
-                    format!("`{name}` is no test, function, module, field or event in crates/");
+                    format!("`{name}` is no test, function, module, field or event of any crate");
                 findings.push(file.finding(number, what));
             }
         }

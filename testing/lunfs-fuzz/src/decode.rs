@@ -23,12 +23,14 @@ const ENTRY: u32 = 6;
 const HEARTBEAT_ADDRESS: u64 = 7 * 8;
 const BELL_ADDRESS: u64 = HEARTBEAT_ADDRESS + 1 + ENTRY as u64;
 
-macro_rules! golden {
-    ($($name:literal),*) => {
-        vec![$(with_mode(include_bytes!(concat!(
-            "../../lunfs-format/tests/golden/", $name, ".bin"
-        )))),*]
+macro_rules! golden_file {
+    ($name:literal) => {
+        include_bytes!(concat!("../../../crates/lunfs-format/tests/golden/", $name, ".bin"))
     };
+}
+
+macro_rules! golden {
+    ($($name:literal),*) => { vec![$(with_mode(golden_file!($name))),*] };
 }
 
 fn with_mode(image: &[u8]) -> Vec<u8> {
@@ -203,10 +205,7 @@ pub fn map_entry(input: &[u8]) {
 }
 
 pub fn map_entry_seeds() -> Vec<Vec<u8>> {
-    vec![
-        include_bytes!("../../lunfs-format/tests/golden/map_entry.bin").to_vec(),
-        include_bytes!("../../lunfs-format/tests/golden/map_entry_with_subextents.bin").to_vec(),
-    ]
+    vec![golden_file!("map_entry").to_vec(), golden_file!("map_entry_with_subextents").to_vec()]
 }
 
 pub fn entry_value(input: &[u8]) {
@@ -216,7 +215,7 @@ pub fn entry_value(input: &[u8]) {
 }
 
 pub fn entry_value_seeds() -> Vec<Vec<u8>> {
-    vec![include_bytes!("../../lunfs-format/tests/golden/entry_value.bin").to_vec()]
+    vec![golden_file!("entry_value").to_vec()]
 }
 
 pub fn range_lock(input: &[u8]) {
@@ -226,7 +225,7 @@ pub fn range_lock(input: &[u8]) {
 }
 
 pub fn range_lock_seeds() -> Vec<Vec<u8>> {
-    vec![include_bytes!("../../lunfs-format/tests/golden/range_lock.bin").to_vec()]
+    vec![golden_file!("range_lock").to_vec()]
 }
 
 /// An opener entry: its key, then 17 bytes of value.
@@ -238,7 +237,7 @@ pub fn opener(input: &[u8]) {
 }
 
 pub fn opener_seeds() -> Vec<Vec<u8>> {
-    let value = include_bytes!("../../lunfs-format/tests/golden/opener.bin");
+    let value = golden_file!("opener");
     vec![[b"trusted.lunfs.open.5.6\0\0", &value[..]].concat()]
 }
 
@@ -249,7 +248,7 @@ pub fn acl(input: &[u8]) {
 }
 
 pub fn acl_seeds() -> Vec<Vec<u8>> {
-    vec![include_bytes!("../../lunfs-format/tests/golden/acl.bin").to_vec()]
+    vec![golden_file!("acl").to_vec()]
 }
 
 pub fn snapshot(input: &[u8]) {
@@ -259,7 +258,7 @@ pub fn snapshot(input: &[u8]) {
 }
 
 pub fn snapshot_seeds() -> Vec<Vec<u8>> {
-    vec![include_bytes!("../../lunfs-format/tests/golden/snapshot.bin").to_vec()]
+    vec![golden_file!("snapshot").to_vec()]
 }
 
 /// The backing chain hint, of which the decoder may drop any part.
