@@ -237,7 +237,7 @@ fn archive(
     let source = pins.add((backup, &stored), disk)?;
     let request =
         request::ArchiveDisk { path: disk.path(), snapshot, source: Box::new(source.clone()) };
-    instant::attach((disk, &source), request, || pins.remove(&source)).map(|_| id)
+    instant::attach(disk, &source, request, || pins.remove(&source)).map(|_| id)
 }
 
 fn read_back(disk: &Disk, index: &Index<'_>, layout: &Layout) -> Result<()> {

@@ -139,7 +139,8 @@ impl Catalogue {
     pub fn load(repository: &Repository) -> Result<Catalogue> {
         let (mut all, mut unread) = (Vec::new(), 0);
         repository.load_all(
-            (Kind::Snapshot, &repository.list(Kind::Snapshot)?),
+            Kind::Snapshot,
+            &repository.list(Kind::Snapshot)?,
             |id, it| match it {
                 Ok(snapshot) => all.extend(Backup::new(id, snapshot)),
                 Err(why) => {

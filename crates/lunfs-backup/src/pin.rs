@@ -99,7 +99,7 @@ impl Pins<'_> {
                 .open(left(&source)?)?;
             file.write_all(&serde_json::to_vec(variables)?)?;
         }
-        instant::describe(disk, (Origin::Backup(source), name), self.rate)
+        instant::describe(disk, Origin::Backup(source), name, self.rate)
     }
 
     /// Undoes that.

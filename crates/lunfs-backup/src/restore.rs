@@ -346,7 +346,7 @@ impl Restore<'_> {
                 boot_trace: stored.boot_trace.clone(),
                 attributes: Vec::from_iter(lineage.map(|it| (LINEAGE_XATTR.into(), it.into()))),
             };
-            instant::create((new, &source), properties, || pins.remove(&source))?;
+            instant::create(new, &source, properties, || pins.remove(&source))?;
             if let Some(all) = stored.traits.as_ref().filter(|_| is_kept) {
                 traits::apply(all, new, Scope::Other)?;
                 new.call(lunfs_api::request::Sync)?;

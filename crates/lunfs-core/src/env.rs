@@ -169,7 +169,13 @@ pub trait Lun {
     /// that nothing more will happen.
     fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>>;
     /// Lets the array write a range. `Failed` means that nothing more will happen to it.
-    fn offload(&self, _: (u64, u64), _: &Offload, _: Instant) -> IoFuture<Result<(), IoError>> {
+    fn offload(
+        &self,
+        _at: u64,
+        _len: u64,
+        _what: &Offload,
+        _until: Instant,
+    ) -> IoFuture<Result<(), IoError>> {
         Box::pin(async { Err(IoError::Failed("the storage has no such command".into())) })
     }
     /// A `compare_and_write` that does not queue behind those of locks, and is awaited for longer.

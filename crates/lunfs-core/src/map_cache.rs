@@ -114,6 +114,15 @@ pub enum Route {
     Logged,
 }
 
+/// A read or an overwrite that a map cache could have served.
+#[derive(Clone, Debug)]
+pub struct CacheMiss {
+    /// The bytes of the file.
+    pub range: Range<u64>,
+    /// Whether they were overwritten.
+    pub is_write: bool,
+}
+
 /// The known parts of a file's map. `DataPath::fill_cache` fills it, always for the same file.
 #[derive(Debug, Default)]
 pub struct MapCache {

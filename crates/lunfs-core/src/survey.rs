@@ -267,12 +267,18 @@ struct Walk<'v> {
     layers: BTreeMap<LayerRef, Option<Link>>,
 }
 
-/// A directory to visit: its parent's index, its name and its id.
-type Queued = (Option<usize>, Vec<u8>, FileId);
+/// A directory to visit.
+struct Queued {
+    /// The index of its parent.
+    parent: Option<usize>,
+    name: Vec<u8>,
+    id: FileId,
+}
 
 impl Walk<'_> {
     async fn run(mut self) -> Survey {
-        let mut queue = VecDeque::from([(None, Vec::new(), self.reader.volume.root())]);
+        let root = Queued { parent: None, name: Vec::new(), id: self.reader.volume.root() };
+        let mut queue = VecDeque::from([root]);
         // Stale blocks may form a cycle, which the bound on blocks ends.
         while !self.is_over()
             && let Some(directory) = queue.pop_front()
@@ -287,7 +293,11 @@ impl Walk<'_> {
         self.rows >= ROWS_MAX || self.reader.is_exhausted()
     }
 
-    async fn visit_directory(&mut self, (parent, name, id): Queued, queue: &mut VecDeque<Queued>) {
+    async fn visit_directory(
+        &mut self,
+        Queued { parent, name, id }: Queued,
+        queue: &mut VecDeque<Queued>,
+    ) {
         let Some(inode) = self.reader.inode(id).await else { return };
         let Inode { kind: FileKind::Directory, uid, gid, mode, content, .. } = inode else {
             return;
@@ -306,7 +316,11 @@ impl Walk<'_> {
                 match entry.kind {
                     _ if self.is_over() => return,
                     FileKind::Directory if queue.len() < BLOCKS_MAX as usize => {
-                        queue.push_back((Some(index), name.to_vec(), child));
+                        queue.push_back(Queued {
+                            parent: Some(index),
+                            name: name.to_vec(),
+                            id: child,
+                        });
                     }
                     FileKind::File => self.visit_file(index, name, child).await,
                     _ => {}

@@ -8,7 +8,7 @@ use crate::support::disks::disk;
 use crate::support::*;
 use futures_util::future::join;
 use lunfs_core::env::{Env, Instant};
-use lunfs_core::{AclKind, Boxed, FileId, KernelCache, Volume};
+use lunfs_core::{AclKind, Boxed, DiskVersion, FileId, KernelCache, Volume};
 
 /// A kernel whose grants never expire.
 struct Kernel {
@@ -186,7 +186,10 @@ fn commands_that_change_names_revoke_their_grants() {
         assert!(kernel.take(a, root) && kernel.take(a, plain));
         let source = disk(a, "disk", 1 << 20).await;
         assert!(is_revoked_and_granted_again());
-        a.disks.clone_disk((source, None), root, b"clone", file()).await.expect("clone");
+        a.disks
+            .clone_disk(DiskVersion::current(source), root, b"clone", file())
+            .await
+            .expect("clone");
         assert!(is_revoked_and_granted_again());
         a.dirs.delete_disk(root, b"clone", false).await.expect("delete");
         assert!(is_revoked_and_granted_again());

@@ -111,8 +111,12 @@ fn a_clone_differs_from_its_origin_by_the_writes_of_both() {
             let d = disk(a, "d", 4 * MIB).await;
             put(a, d, 0, &pattern(4 * MIB as usize, 1)).await;
             a.disks.snapshot(d, b"base").await.expect("snapshot");
-            let from = (d, Some(&b"base"[..]));
-            let c = b.disks.clone_disk(from, b.root(), b"c", file()).await.expect("clone_disk").id;
+            let c = b
+                .disks
+                .clone_disk(DiskVersion::snapshot(d, b"base"), b.root(), b"c", file())
+                .await
+                .expect("clone_disk")
+                .id;
             put(a, d, 0, b"mine").await;
             a.disks.snapshot(d, b"mine").await.expect("snapshot");
             put(b, c, 2 * MIB, b"yours").await;
@@ -213,7 +217,8 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut Vec<Model>, n: u64) {
         }
         17 if count < 4 => {
             let Some((name, image)) = snapshots.iter().next_back() else { return };
-            let (from, new) = ((id, Some(name.as_bytes())), format!("d{n}"));
+            let from = DiskVersion { disk: id, snapshot: Some(name.as_bytes()) };
+            let new = format!("d{n}");
             let made = v.disks.clone_disk(from, v.root(), new.as_bytes(), file()).await;
             let mut now = image.clone();
             now.since.insert((number, name.clone()), BTreeSet::new());

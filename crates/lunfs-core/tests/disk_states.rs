@@ -6,8 +6,8 @@ use lunfs_core::disk_state::{DiskState, Fact, Operation};
 use lunfs_core::range_lock::{ImagePart, ImageUse};
 use lunfs_core::token::Occasion;
 use lunfs_core::{
-    FileId, LockWaiter, NEEDED_BY_XATTR, OFFLOAD_XATTR, RenameMode, Result, SHARED_XATTR, SetAttr,
-    SourceMode, THICK_XATTR, Volume,
+    DiskVersion, FileId, LockWaiter, NEEDED_BY_XATTR, OFFLOAD_XATTR, RenameMode, Result,
+    SHARED_XATTR, SetAttr, SourceMode, THICK_XATTR, Volume,
 };
 
 use crate::migration::byte;
@@ -92,7 +92,7 @@ async fn enter(
         VmWrites => lock(100).await.and(lock(101).await)?,
         VmOpen => {
             b.file_locks.announce_vm(d, Occasion::Start, false).await?;
-            b.file_locks.open_for_process((d, 1), Access::Write, &|| 7).await?;
+            b.file_locks.open_for_process(d, 1, Access::Write, &|| 7).await?;
         }
         VmReads => lock(100).await.and(lock(201).await)?,
         Locked => lock(5).await?,
@@ -109,7 +109,7 @@ async fn attempt(operation: Operation, v: &Volume, d: FileId, remote: &Remote) -
     match operation {
         Read => v.files.admit_reader(d).await,
         Write => v.files.open(d, Access::Write).await.map(drop),
-        Join => v.file_locks.open_for_process((d, 2), Access::Write, &|| 8).await,
+        Join => v.file_locks.open_for_process(d, 2, Access::Write, &|| 8).await,
         Truncate => {
             v.files.setattr(d, SetAttr { size: Some(0), ..SetAttr::default() }).await.map(drop)
         }
@@ -122,12 +122,14 @@ async fn attempt(operation: Operation, v: &Volume, d: FileId, remote: &Remote) -
             disks.delete_snapshot_from(d, b"s", None, operation).await
         }
         Rollback => disks.rollback(d, b"s").await,
-        Clone => disks.clone_disk((d, None), root, b"new", file()).await.map(drop),
-        CloneSnapshot => disks.clone_disk((d, Some(b"s")), root, b"new", file()).await.map(drop),
+        Clone => disks.clone_disk(DiskVersion::current(d), root, b"new", file()).await.map(drop),
+        CloneSnapshot => {
+            disks.clone_disk(DiskVersion::snapshot(d, b"s"), root, b"new", file()).await.map(drop)
+        }
         Grow => disks.resize_disk(d, 2 * SIZE).await,
         Shrink => disks.resize_disk(d, SIZE / 2).await,
         Share => disks.set_shared(d, !v.files.has_flag(d, SHARED_XATTR).await?).await,
-        Archive => disks.archive((d, b"s"), b"one", remote).await,
+        Archive => disks.archive(d, b"s", b"one", remote).await,
         Demote => disks.set_role(d, Some(b"role"), Some(b"s")).await,
         Extend => disks.snapshot_filled(d, b"new", Default::default()).await,
         Reset => disks.reset_filled(d, Some(b"s"), SIZE).await,

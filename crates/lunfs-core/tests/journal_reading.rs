@@ -207,7 +207,7 @@ impl Journal {
     fn read_as(&self, dead: Holder, began: bool) -> Result<Option<ReplaySet>, Kind> {
         let source = |at, count| ready(self.read_blocks(at, count)).boxed_local();
         let read =
-            replay::read(&source, &self.location(), (dead, began), &self.progress).now_or_never();
+            replay::read(&source, &self.location(), dead, began, &self.progress).now_or_never();
         read.expect("no waits").map_err(|e| e.kind)
     }
 

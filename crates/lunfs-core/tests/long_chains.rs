@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::support::disks::*;
 use crate::support::*;
 use lunfs_core::env::Env;
-use lunfs_core::{Fallocate, Volume};
+use lunfs_core::{DiskVersion, Fallocate, Volume};
 use lunfs_format::{BLOCK, BlockNo, FileKind, Inode, Lock, NodeBlock, Tree, stored_checksum};
 
 const MANY: u64 = 1000;
@@ -305,10 +305,9 @@ fn deleting_one_of_a_thousand_clones_keeps_the_rest() {
             let mut clones = Vec::new();
             for n in 0..MANY {
                 let name = format!("vm{n}");
-                let from = (golden, Some(&b"s"[..]));
                 let made = a
                     .disks
-                    .clone_disk(from, dir, name.as_bytes(), file())
+                    .clone_disk(DiskVersion::snapshot(golden, b"s"), dir, name.as_bytes(), file())
                     .await
                     .expect("clone_disk");
                 put(a, made.id, EXTENT + BLOCK_SIZE, &[n as u8; 600]).await;

@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use futures_util::future::{Either, select};
 use lunfs_core::env::Env;
-use lunfs_core::{CachedIo, DirectEnd, DirectGrant, Fallocate, FileId, MapCache, SetAttr, Volume};
+use lunfs_core::{
+    CacheMiss, CachedIo, DirectEnd, DirectGrant, Fallocate, FileId, MapCache, SetAttr, Volume,
+};
 use lunfs_format::Timestamp;
 
 use crate::support::disks::*;
@@ -41,8 +43,12 @@ impl Guest {
     }
 
     async fn fill(&self, at: u64, is_write: bool) {
-        let (target, access) = ((self.disk, &self.cache), (at..at + B, is_write));
-        self.host.data.fill_cache(target, access, &|_| true).await.expect("fill_cache");
+        let miss = CacheMiss { range: at..at + B, is_write };
+        self.host
+            .data
+            .fill_cache(self.disk, &self.cache, miss, &|_| true)
+            .await
+            .expect("fill_cache");
     }
 
     fn begin(&self, range: Range<u64>, is_write: bool) -> Option<CachedIo> {
@@ -183,8 +189,13 @@ fn a_copied_write_drops_its_extent_which_is_writable_again_once_committed() {
             assert_eq!(guest.read(2 * B..3 * B).await, pattern(4096, 3));
             assert_eq!(guest.hits(2 * B, true), is_writable, "after {ms} ms more");
         }
-        let (target, access) = ((guest.disk, &guest.cache), (0..B, true));
-        guest.host.data.fill_cache(target, access, &|range| range.start > 0).await.expect("fill");
+        let miss = CacheMiss { range: 0..B, is_write: true };
+        guest
+            .host
+            .data
+            .fill_cache(guest.disk, &guest.cache, miss, &|range| range.start > 0)
+            .await
+            .expect("fill");
         assert!(!guest.hits(0, true) && guest.hits(0, false) && guest.hits(EXTENT, true));
     });
 }

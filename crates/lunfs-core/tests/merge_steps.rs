@@ -330,7 +330,7 @@ fn a_disk_can_be_deleted_during_a_merge() {
 }
 
 /// Returns once the `n`th request of the merge is delayed by `ms`; `false` if it ends before.
-async fn delay_request(env: &Env, lun: &MemoryLun, v: &Volume, (n, ms): (u32, u64)) -> bool {
+async fn delay_request(env: &Env, lun: &MemoryLun, v: &Volume, n: u32, ms: u64) -> bool {
     let injected = inject(lun, v, n, Fault::Delayed(Duration::from_millis(ms)));
     while !injected.get() && v.counters().layers_merged == 0 {
         sleep(env, 1).await;
@@ -346,7 +346,7 @@ fn race_with_other_host(history: History, actions: &[Action]) {
             let mut is_merging = false;
             on_two_hosts(env, async |a, b| {
                 let mut model = fixture.begin_merge(a).await;
-                is_merging = delay_request(env, lun, a, (n, 900)).await;
+                is_merging = delay_request(env, lun, a, n, 900).await;
                 for action in actions {
                     apply(b, fixture.d, *action, &mut model).await;
                 }

@@ -7,7 +7,7 @@ use crate::support::disks::*;
 use crate::support::*;
 use futures_util::future::join;
 use lunfs_core::env::Env;
-use lunfs_core::{DISKS_AT_ONCE_MAX, FileId, Kind, Volume};
+use lunfs_core::{DISKS_AT_ONCE_MAX, DiskVersion, FileId, Kind, Volume};
 
 /// One for each snapshot.
 const NAMES: &[u8; 20] = b"abcdefghijklmnopqrst";
@@ -116,8 +116,12 @@ fn a_disk_in_use_elsewhere_can_be_snapshotted_cloned_and_resized() {
             let busy = b.data.write(d, 0, vec![0]).await.expect_err("it is in use still");
             assert_eq!(busy.kind, Kind::Busy);
             put(a, d, 5000, b"later").await;
-            let clone =
-                b.disks.clone_disk((d, None), b.root(), b"c", file()).await.expect("clone_disk").id;
+            let clone = b
+                .disks
+                .clone_disk(DiskVersion::current(d), b.root(), b"c", file())
+                .await
+                .expect("clone_disk")
+                .id;
             put(a, d, 5000, b"after").await;
             b.disks.resize_disk(d, 2 * MIB).await.expect("resize_disk");
             put(a, d, 2 * MIB - 4, b"tail").await;

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use crate::support::disks::disk;
 use crate::support::*;
 use lunfs_core::{
-    Error, Fallocate, FileId, Identity, Kind, MountOptions, RenameMode, Seek, SetAttr, Volume,
-    XattrMode,
+    DiskVersion, Error, Fallocate, FileId, Identity, Kind, MountOptions, RenameMode, Seek, SetAttr,
+    Volume, XattrMode,
 };
 use lunfs_format::Sizes;
 
@@ -70,7 +70,7 @@ fn holes_and_truncated_tails_read_zero() {
         let full = make(v, v.root(), "full").await;
         v.data.write(full, 0, pattern(30 << 20, 1)).await.expect("write");
         assert_eq!(v.data.seek(full, 0, Seek::Hole).await.expect("seek"), 30 << 20);
-        let near = v.data.seek_before(full, (0, 1 << 20), Seek::Hole).await.expect("seek_before");
+        let near = v.data.seek_before(full, 0..1 << 20, Seek::Hole).await.expect("seek_before");
         assert!((1 << 20..30 << 20).contains(&near), "{near}: it looked through all of it");
         v.data.write(id, 0, pattern(9000, 1)).await.expect("write");
         let size = |size| SetAttr { size: Some(size), ..SetAttr::default() };
@@ -316,7 +316,7 @@ fn a_read_only_mount_refuses_every_change() {
                 b.dirs.rename(root, b"f", root, b"x", RenameMode::Replace).await.err(),
                 b.dirs.unlink(root, b"f").await.err(),
                 b.disks.create_disk(root, b"x", file(), 4096).await.err(),
-                b.disks.clone_disk((d, None), root, b"x", file()).await.err(),
+                b.disks.clone_disk(DiskVersion::current(d), root, b"x", file()).await.err(),
                 b.disks.snapshot(d, b"x").await.err(),
                 b.disks.delete_snapshot(d, b"s").await.err(),
                 b.disks.rollback(d, b"s").await.err(),

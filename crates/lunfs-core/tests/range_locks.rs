@@ -1,5 +1,6 @@
 //! Byte-range locks across hosts.
 
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use crate::support::*;
@@ -10,14 +11,16 @@ use lunfs_format::{LOCK_LAST, LockCall, RangeLock, RangeMode};
 
 const READ: RangeMode = RangeMode::Read;
 const WRITE: RangeMode = RangeMode::Write;
+const ALL: RangeInclusive<u64> = 0..=LOCK_LAST;
 
 /// An `fcntl` request of lock owner `id`.
-fn range(id: u64, (first, last): (u64, u64), mode: RangeMode) -> RangeRequest {
+fn range(id: u64, bytes: RangeInclusive<u64>, mode: RangeMode) -> RangeRequest {
+    let (first, last) = bytes.into_inner();
     RangeRequest { first, last, id, handle: id, pid: 100 + id as u32, call: LockCall::Fcntl, mode }
 }
 
 fn flock(id: u64, mode: RangeMode) -> RangeRequest {
-    RangeRequest { call: LockCall::Flock, ..range(id, (0, LOCK_LAST), mode) }
+    RangeRequest { call: LockCall::Flock, ..range(id, 0..=LOCK_LAST, mode) }
 }
 
 async fn try_lock(v: &Volume, file: FileId, range: RangeRequest) -> Result<()> {
@@ -52,29 +55,29 @@ fn on_a_file(scenario: impl AsyncFnOnce(&Rc<Volume>, &Rc<Volume>, FileId)) {
 #[test]
 fn a_locked_range_is_refused_on_every_host() {
     on_a_file(async |a, b, f| {
-        try_lock(a, f, range(1, (100, 109), READ)).await.expect("is free");
+        try_lock(a, f, range(1, 100..=109, READ)).await.expect("is free");
         for host in [a, b] {
-            refused(try_lock(host, f, range(2, (0, 104), WRITE)).await);
-            try_lock(host, f, range(2, (0, 99), WRITE)).await.expect("disjoint range");
-            host.file_locks.unlock_range(f, &range(2, (0, 99), WRITE)).await.expect("unlock_range");
+            refused(try_lock(host, f, range(2, 0..=104, WRITE)).await);
+            try_lock(host, f, range(2, 0..=99, WRITE)).await.expect("disjoint range");
+            host.file_locks.unlock_range(f, &range(2, 0..=99, WRITE)).await.expect("unlock_range");
         }
-        try_lock(b, f, range(1, (105, 200), READ)).await.expect("both may read");
+        try_lock(b, f, range(1, 105..=200, READ)).await.expect("both may read");
         let found = a
             .file_locks
-            .find_range_lock(f, &range(3, (0, LOCK_LAST), WRITE))
+            .find_range_lock(f, &range(3, 0..=LOCK_LAST, WRITE))
             .await
             .expect("find_range_lock");
         let found = found.expect("there are two");
         assert_eq!((found.first, found.last, found.pid), (100, 109, 101));
-        a.file_locks.unlock_range(f, &range(1, (0, LOCK_LAST), READ)).await.expect("unlock_range");
+        a.file_locks.unlock_range(f, &range(1, 0..=LOCK_LAST, READ)).await.expect("unlock_range");
         let found = a
             .file_locks
-            .find_range_lock(f, &range(3, (0, LOCK_LAST), WRITE))
+            .find_range_lock(f, &range(3, 0..=LOCK_LAST, WRITE))
             .await
             .expect("find_range_lock");
         assert_eq!(found.expect("that of b").lock_owner.host, b.me());
         // The same id on another host is a different lock owner.
-        refused(try_lock(a, f, range(1, (105, 105), WRITE)).await);
+        refused(try_lock(a, f, range(1, 105..=105, WRITE)).await);
     });
 }
 
@@ -92,7 +95,7 @@ async fn conflicting_pids(v: &Volume, file: FileId, using: ImageUse) -> Vec<u32>
 #[test]
 fn exports_share_an_image_with_each_other_but_not_with_other_processes() {
     on_a_file(async |a, b, f| {
-        try_lock(b, f, range(1, (100, 101), READ)).await.expect("is free");
+        try_lock(b, f, range(1, 100..=101, READ)).await.expect("is free");
         for host in [a, b] {
             assert_eq!(conflicting_pids(host, f, using(1)).await, [101]);
             assert!(
@@ -104,27 +107,25 @@ fn exports_share_an_image_with_each_other_but_not_with_other_processes() {
             1,
             "shared use takes no lock"
         );
-        b.file_locks.unlock_range(f, &range(1, (0, LOCK_LAST), READ)).await.expect("unlock_range");
+        b.file_locks.unlock_range(f, &range(1, 0..=LOCK_LAST, READ)).await.expect("unlock_range");
 
         for (host, export) in [(a, 1), (a, 2), (b, 1)] {
             assert!(conflicting_pids(host, f, using(export)).await.is_empty());
         }
         for host in [a, b] {
-            refused(try_lock(host, f, range(2, (201, 201), WRITE)).await);
-            refused(try_lock(host, f, range(2, (101, 101), WRITE)).await);
-            try_lock(host, f, range(2, (100, 101), READ))
-                .await
-                .expect("QEMU locks before it tests");
+            refused(try_lock(host, f, range(2, 201..=201, WRITE)).await);
+            refused(try_lock(host, f, range(2, 101..=101, WRITE)).await);
+            try_lock(host, f, range(2, 100..=101, READ)).await.expect("QEMU locks before it tests");
             host.file_locks
-                .unlock_range(f, &range(2, (0, LOCK_LAST), READ))
+                .unlock_range(f, &range(2, 0..=LOCK_LAST, READ))
                 .await
                 .expect("unlock_range");
         }
         a.file_locks.unlock_image(f, 1).await;
         a.file_locks.unlock_image(f, 2).await;
-        refused(try_lock(a, f, range(2, (201, 201), WRITE)).await);
+        refused(try_lock(a, f, range(2, 201..=201, WRITE)).await);
         b.file_locks.unlock_image(f, 1).await;
-        try_lock(a, f, range(2, (0, LOCK_LAST), WRITE)).await.expect("all have ended");
+        try_lock(a, f, range(2, 0..=LOCK_LAST, WRITE)).await.expect("all have ended");
     });
 }
 
@@ -132,7 +133,7 @@ fn exports_share_an_image_with_each_other_but_not_with_other_processes() {
 fn flock_and_fcntl_do_not_see_each_other() {
     on_a_file(async |a, b, f| {
         try_lock(a, f, flock(1, WRITE)).await.expect("is free");
-        try_lock(b, f, range(2, (0, LOCK_LAST), WRITE)).await.expect("is another kind");
+        try_lock(b, f, range(2, 0..=LOCK_LAST, WRITE)).await.expect("is another kind");
         refused(try_lock(b, f, flock(2, READ)).await);
         // As on any file system, a failed `flock` conversion drops the lock.
         try_lock(a, f, flock(1, READ)).await.expect("lowers it");
@@ -150,7 +151,7 @@ fn a_remote_waiter_is_not_starved() {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let f = new_file(a).await;
-            let all = range(1, (0, LOCK_LAST), WRITE);
+            let all = range(1, 0..=LOCK_LAST, WRITE);
             let greedy = async {
                 loop {
                     lock(a, f, all).await.expect("lock");
@@ -180,13 +181,13 @@ fn a_write_lock_excludes_all_processes_of_both_hosts() {
             let inside = std::cell::Cell::new(0);
             let work = async |host: &Volume, id: u64| {
                 for round in 0..8 {
-                    lock(host, f, range(id, (7, 7), WRITE)).await.expect("lock");
+                    lock(host, f, range(id, 7..=7, WRITE)).await.expect("lock");
                     assert_eq!(inside.replace(1), 0, "two holders");
                     sleep(&env, (id + round) % 4).await;
                     inside.set(0);
                     if round % 2 == 0 {
                         host.file_locks
-                            .unlock_range(f, &range(id, (0, 10), WRITE))
+                            .unlock_range(f, &range(id, 0..=10, WRITE))
                             .await
                             .expect("unlock_range");
                     } else {
@@ -209,13 +210,12 @@ fn recovery_releases_the_locks_of_a_dead_host() {
     block_on(&time, async {
         mkfs(&env).await;
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
-        let all = (0, LOCK_LAST);
         let mut serve_b = Box::pin(b.serve());
         let f = while_serving(join(a.serve(), &mut serve_b), async {
             let f = new_file(&a).await;
             a.data.fsync(f).await.expect("fsync");
-            try_lock(&a, f, range(1, all, WRITE)).await.expect("is free");
-            refused(try_lock(&b, f, range(1, all, WRITE)).await);
+            try_lock(&a, f, range(1, ALL, WRITE)).await.expect("is free");
+            refused(try_lock(&b, f, range(1, ALL, WRITE)).await);
             // `a` reacquires the inode lock and adds a lock.
             try_lock(&a, f, flock(1, WRITE)).await.expect("is free");
             f
@@ -225,7 +225,7 @@ fn recovery_releases_the_locks_of_a_dead_host() {
         env.fence.release_liveness_lock(a.slot());
         let scenario = async {
             assert_eq!(b.counters().takeovers, 0);
-            within(&env, 5000, lock(&b, f, range(1, all, WRITE))).await.expect("gets it");
+            within(&env, 5000, lock(&b, f, range(1, ALL, WRITE))).await.expect("gets it");
             assert_eq!(b.counters().takeovers, 1);
             try_lock(&b, f, flock(1, WRITE)).await.expect("is free as well");
             b.unmount().await.expect("unmount");
@@ -241,16 +241,15 @@ fn a_waiter_gets_the_lock_when_its_holder_dies() {
     block_on(&time, async {
         mkfs(&env).await;
         let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
-        let all = (0, LOCK_LAST);
         let mut serve_b = Box::pin(b.serve());
         let f = while_serving(join(a.serve(), &mut serve_b), async {
             let f = new_file(&a).await;
             a.data.fsync(f).await.expect("fsync");
-            try_lock(&a, f, range(1, all, WRITE)).await.expect("is free");
+            try_lock(&a, f, range(1, ALL, WRITE)).await.expect("is free");
             f
         })
         .await;
-        let waiting = lock(&b, f, range(1, all, WRITE));
+        let waiting = lock(&b, f, range(1, ALL, WRITE));
         let scenario = async {
             let die = async {
                 sleep(&env, 3000).await;
@@ -275,17 +274,16 @@ fn a_cancelled_request_blocks_no_other() {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let f = new_file(a).await;
-            let all = (0, LOCK_LAST);
             for pause in 0..60 {
-                try_lock(a, f, range(1, all, WRITE)).await.expect("is free");
+                try_lock(a, f, range(1, ALL, WRITE)).await.expect("is free");
                 let waiter = LockWaiter::new(true);
-                let waits = range(2, all, WRITE);
+                let waits = range(2, ALL, WRITE);
                 let waits = b.file_locks.lock_range(f, &waits, &waiter);
                 let gives_up = async {
                     sleep(&env, 300).await;
                     let unlocked = async {
                         a.file_locks
-                            .unlock_range(f, &range(1, all, WRITE))
+                            .unlock_range(f, &range(1, ALL, WRITE))
                             .await
                             .expect("unlock_range");
                     };
@@ -301,7 +299,7 @@ fn a_cancelled_request_blocks_no_other() {
                     Err(e) => assert_eq!((e.kind, is_given_up), (Kind::Interrupted, true)),
                 }
                 b.file_locks.unlock_on_close(f, ClosedOwner::Process(2)).await;
-                within(&env, 2000, lock(a, f, range(3, all, WRITE))).await.expect("gets it");
+                within(&env, 2000, lock(a, f, range(3, ALL, WRITE))).await.expect("gets it");
                 a.file_locks.unlock_on_close(f, ClosedOwner::Process(3)).await;
             }
             assert_eq!(b.file_locks.range_locks(f).await.expect("range_locks"), []);
@@ -318,20 +316,19 @@ fn a_failed_request_blocks_no_other() {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let f = new_file(a).await;
-            let all = (0, LOCK_LAST);
-            try_lock(a, f, range(1, all, WRITE)).await.expect("is free");
+            try_lock(a, f, range(1, ALL, WRITE)).await.expect("is free");
             let unlocks = async {
                 sleep(&env, 300).await;
-                a.file_locks.unlock_range(f, &range(1, all, WRITE)).await.expect("unlock_range");
+                a.file_locks.unlock_range(f, &range(1, ALL, WRITE)).await.expect("unlock_range");
                 lun.set_rule(move |request| {
                     let is_file = request.at == f.addr.offset() && request.op == Op::Read;
                     is_file.then_some(Fault::Fail)
                 });
             };
-            let (done, ()) = join(lock(b, f, range(2, all, WRITE)), unlocks).await;
+            let (done, ()) = join(lock(b, f, range(2, ALL, WRITE)), unlocks).await;
             assert_eq!(done.expect_err("cannot be read").kind, Kind::Io);
             lun.clear_rules();
-            within(&env, 2000, lock(a, f, range(3, all, WRITE))).await.expect("gets it");
+            within(&env, 2000, lock(a, f, range(3, ALL, WRITE))).await.expect("gets it");
         })
         .await;
     });
@@ -347,15 +344,15 @@ fn deadlocks_are_detected_only_within_one_host() {
             let f = new_file(a).await;
             let g = a.dirs.create(a.root(), b"g", file()).await.expect("create").id;
             for other in [a, b] {
-                try_lock(a, f, range(1, (0, 0), WRITE)).await.expect("is free");
-                try_lock(other, g, range(2, (0, 0), WRITE)).await.expect("is free");
+                try_lock(a, f, range(1, 0..=0, WRITE)).await.expect("is free");
+                try_lock(other, g, range(2, 0..=0, WRITE)).await.expect("is free");
                 let waiter = LockWaiter::new(true);
-                let first = range(1, (0, 0), WRITE);
+                let first = range(1, 0..=0, WRITE);
                 let first = a.file_locks.lock_range(g, &first, &waiter);
                 let second = async {
                     sleep(&env, 200).await;
                     let waiter = LockWaiter::new(true);
-                    let range = range(2, (0, 0), WRITE);
+                    let range = range(2, 0..=0, WRITE);
                     let second = other.file_locks.lock_range(f, &range, &waiter);
                     let later = async {
                         sleep(&env, 5000).await;
@@ -395,17 +392,17 @@ fn a_file_has_room_for_a_thousand_locks_and_refuses_more() {
                 .expect("set_xattr");
             let blocks = a.files.getattr(f).await.expect("getattr").blocks;
             for n in 0..1024 {
-                try_lock(a, f, range(1, (2 * n, 2 * n), WRITE)).await.expect("has room");
+                try_lock(a, f, range(1, 2 * n..=2 * n, WRITE)).await.expect("has room");
             }
-            let one_more = try_lock(a, f, range(1, (3000, 3000), WRITE)).await;
+            let one_more = try_lock(a, f, range(1, 3000..=3000, WRITE)).await;
             assert_eq!(one_more.expect_err("there are too many").kind, Kind::NoLocks);
-            refused(try_lock(b, f, range(1, (2046, 2046), READ)).await);
+            refused(try_lock(b, f, range(1, 2046..=2046, READ)).await);
             assert_eq!(b.files.list_xattrs(f).await.expect("list_xattrs"), [b"user.a".to_vec()]);
             let value = b.files.get_xattr(f, b"user.a").await.expect("get_xattr");
             assert_eq!(value, pattern(3000, 1));
             check_mounted(&env).await;
             // Coalesces all locks into one.
-            try_lock(a, f, range(1, (0, 2047), WRITE)).await.expect("joins them");
+            try_lock(a, f, range(1, 0..=2047, WRITE)).await.expect("joins them");
             let all: Vec<RangeLock> = b.file_locks.range_locks(f).await.expect("range_locks");
             assert_eq!(all.len(), 1);
             a.file_locks.unlock_on_close(f, ClosedOwner::Process(1)).await;
@@ -428,8 +425,8 @@ fn a_briefly_held_lock_is_never_written() {
             sleep(&env, 1000).await;
             let before = a.counters().commits;
             for _ in 0..100 {
-                try_lock(a, f, range(1, (5, 9), WRITE)).await.expect("is free");
-                a.file_locks.unlock_range(f, &range(1, (5, 9), WRITE)).await.expect("unlock_range");
+                try_lock(a, f, range(1, 5..=9, WRITE)).await.expect("is free");
+                a.file_locks.unlock_range(f, &range(1, 5..=9, WRITE)).await.expect("unlock_range");
                 sleep(&env, 20).await;
             }
             assert_eq!(a.counters().commits, before);
@@ -441,13 +438,13 @@ fn a_briefly_held_lock_is_never_written() {
 #[test]
 fn locks_are_freed_with_their_file() {
     on_a_file(async |a, b, f| {
-        try_lock(b, f, range(1, (0, 9), WRITE)).await.expect("is free");
+        try_lock(b, f, range(1, 0..=9, WRITE)).await.expect("is free");
         a.dirs.unlink(a.root(), b"f").await.expect("unlink");
         a.sync().await.expect("sync");
         b.sync().await.expect("sync");
         let again = async {
             loop {
-                match try_lock(b, f, range(1, (20, 20), WRITE)).await {
+                match try_lock(b, f, range(1, 20..=20, WRITE)).await {
                     Err(e) => return e.kind,
                     Ok(()) => b.sync().await.expect("sync"),
                 }
@@ -455,7 +452,7 @@ fn locks_are_freed_with_their_file() {
         };
         assert_eq!(again.await, Kind::Stale);
         b.file_locks
-            .unlock_range(f, &range(1, (0, 9), WRITE))
+            .unlock_range(f, &range(1, 0..=9, WRITE))
             .await
             .expect("there is nothing to unlock");
         assert_eq!(b.file_locks.local_range_locks(), []);
@@ -492,7 +489,7 @@ fn a_full_volume_refuses_locks_that_need_space() {
             }
             let mut acquired = 0;
             let refused = loop {
-                match try_lock(&a, f, range(1, (2 * acquired, 2 * acquired), WRITE)).await {
+                match try_lock(&a, f, range(1, 2 * acquired..=2 * acquired, WRITE)).await {
                     Err(e) => break e.kind,
                     Ok(()) => acquired += 1,
                 }

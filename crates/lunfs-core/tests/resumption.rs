@@ -403,7 +403,7 @@ fn overwrites_of_a_shared_disk_are_direct() {
     with_site(SharedDisk, async |site| {
         let overwrite = async |export: &Export| {
             let cache = MapCache::default();
-            assert!(export.file.map_direct(&cache, (0..4096, true)).await.expect("map").is_some());
+            assert!(export.file.map_direct(&cache, 0..4096, true).await.expect("map").is_some());
         };
         site.guest_writes(true, Restart, overwrite).await;
     });

@@ -1,7 +1,7 @@
 //! The roles of disks, and writes that the array makes.
 
 use lunfs_core::env::Offload;
-use lunfs_core::{FileId, Kind, OFFLOAD_XATTR, Volume};
+use lunfs_core::{DiskVersion, FileId, Kind, OFFLOAD_XATTR, Volume};
 use lunfs_format::Timestamp;
 
 use crate::support::disks::*;
@@ -70,7 +70,7 @@ fn a_disk_with_a_role_admits_only_its_filler() {
             b.disks.snapshot(d, b"t").await,
             b.disks.rollback(d, b"s").await,
             b.disks.resize_disk(d, MIB).await,
-            b.disks.clone_disk((d, None), b.root(), b"c", file()).await.map(drop),
+            b.disks.clone_disk(DiskVersion::current(d), b.root(), b"c", file()).await.map(drop),
         ];
         assert_eq!(refusals.map(|it| it.map_err(|e| e.kind)), [Err(Kind::ReadOnly); 5]);
         a.disks.reset_filled(d, None, MIB).await.expect("a reset");
@@ -97,12 +97,12 @@ fn the_array_fills_whole_extents_and_nothing_else() {
         drop(mapped);
         a.disks.snapshot(d, b"s").await.expect("snapshot");
         let mut expected = bytes(a, d).await;
-        for range in [(512, EXTENT), (0, 512), (0, 0), (2 * MIB, EXTENT)] {
-            let refused = a.data.offload(d, range, &Offload::Zeroes).await.expect_err("unfit");
+        for (at, len) in [(512, EXTENT), (0, 512), (0, 0), (2 * MIB, EXTENT)] {
+            let refused = a.data.offload(d, at, len, &Offload::Zeroes).await.expect_err("unfit");
             assert_eq!(refused.kind, Kind::Unsupported);
         }
-        a.data.offload(d, (EXTENT, 2 * EXTENT), &Offload::Zeroes).await.expect("zeroes");
-        a.data.offload(d, (MIB, EXTENT), &copy).await.expect("a copy");
+        a.data.offload(d, EXTENT, 2 * EXTENT, &Offload::Zeroes).await.expect("zeroes");
+        a.data.offload(d, MIB, EXTENT, &copy).await.expect("a copy");
         expected[EXTENT as usize..][..2 * EXTENT as usize].fill(0);
         expected[MIB as usize..][..EXTENT as usize].copy_from_slice(&pattern(EXTENT as usize, 2));
         assert!(bytes(b, d).await == expected);

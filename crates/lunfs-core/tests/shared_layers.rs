@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use lunfs_core::env::Env;
-use lunfs_core::{Fallocate, Figures, FileId, Volume};
+use lunfs_core::{DiskVersion, Fallocate, Figures, FileId, Volume};
 
 use crate::support::disks::*;
 use crate::support::*;
@@ -56,7 +56,7 @@ async fn start_guest(v: &Volume, d: FileId) {
 }
 
 /// Deletes a snapshot. Asserts that this frees `data` blocks, and that the other host knew it.
-async fn delete(env: &Env, [v, other]: [&Volume; 2], d: FileId, (name, data): (&[u8], u64)) {
+async fn delete(env: &Env, [v, other]: [&Volume; 2], d: FileId, name: &[u8], data: u64) {
     let (before, snapshots) = (free(env, v).await, status(other, d).await.snapshots);
     let space = snapshots.iter().find(|(it, _)| it.name == name).expect("it is listed").1;
     assert_about(space.freed_min, data);
@@ -72,8 +72,8 @@ fn snapshots_below_a_rollback_and_in_its_side_branch_are_freed() {
         let d = history(a, 5).await;
         a.disks.rollback(d, b"3").await.expect("rollback");
         assert_about(status(b, d).await.space.kept, 5 * BLOCKS);
-        for deletion in [(&b"1"[..], BLOCKS), (b"2", BLOCKS), (b"4", BLOCKS), (b"3", 0)] {
-            delete(env, [a, b], d, deletion).await;
+        for (name, data) in [(&b"1"[..], BLOCKS), (b"2", BLOCKS), (b"4", BLOCKS), (b"3", 0)] {
+            delete(env, [a, b], d, name, data).await;
         }
         assert!(bytes(b, d).await == version(3));
         assert!(b.disks.read_snapshot(d, b"5", 0, SIZE as usize).await == Ok(version(5)));
@@ -90,11 +90,15 @@ fn a_snapshot_below_running_clones_is_freed() {
         let dir = a.dirs.create(a.root(), b"vms", directory()).await.expect("create").id;
         for name in [b"x", b"y", b"z"] {
             clones.push(
-                a.disks.clone_disk((d, Some(b"2")), dir, name, file()).await.expect("clone").id,
+                a.disks
+                    .clone_disk(DiskVersion::snapshot(d, b"2"), dir, name, file())
+                    .await
+                    .expect("clone")
+                    .id,
             );
             start_guest(b, clones[clones.len() - 1]).await;
         }
-        delete(env, [a, b], d, (b"1", BLOCKS / 4)).await;
+        delete(env, [a, b], d, b"1", BLOCKS / 4).await;
         // The clones have cached where their blocks were.
         let filler = disk(a, "filler", SIZE).await;
         put(a, filler, 0, &version(9)).await;

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use futures_util::future::{Either, join, select};
 use lunfs_core::env::Env;
 use lunfs_core::{
-    BOOT_XATTR, DiskVersion, Fallocate, FileId, Interrupt, Kind, MapCache, Seek, SourceMode, Volume,
+    BOOT_XATTR, CacheMiss, DiskVersion, Fallocate, FileId, Interrupt, Kind, MapCache, Seek,
+    SourceMode, Volume,
 };
 
 use crate::support::disks::*;
@@ -77,7 +78,7 @@ fn on_site(scenario: impl AsyncFnOnce(&Site<'_>)) {
     });
 }
 
-async fn punch(v: &Volume, d: FileId, model: &mut [u8], (at, len): (u64, u64)) {
+async fn punch(v: &Volume, d: FileId, model: &mut [u8], at: u64, len: u64) {
     v.data.fallocate(d, at, len, Fallocate::PunchHole).await.expect("a trim");
     model[at as usize..][..len as usize].fill(0);
 }
@@ -87,11 +88,11 @@ fn what_a_guest_has_zeroed_does_not_come_back_with_the_fill() {
     on_site(async |site| {
         let (d, mut model) = (site.create(SourceMode::View).await, contents());
         site.remote.is_down.set(true);
-        for range in [(4 * MIB, MIB + EXTENT), (6 * MIB + BLOCK_SIZE, BLOCK_SIZE)] {
-            punch(site.a, d, &mut model, range).await;
+        for (at, len) in [(4 * MIB, MIB + EXTENT), (6 * MIB + BLOCK_SIZE, BLOCK_SIZE)] {
+            punch(site.a, d, &mut model, at, len).await;
         }
         site.remote.is_down.set(false);
-        punch(site.a, d, &mut model, (100, 9000)).await;
+        punch(site.a, d, &mut model, 100, 9000).await;
         site.complete(site.a, d).await;
         assert!(bytes(site.b, d).await == model);
     });
@@ -127,7 +128,9 @@ fn no_map_for_direct_io_has_an_absent_block() {
         let (d, data) = (site.create(SourceMode::Filling).await, &site.a.data);
         let (cache, now) = (Arc::<MapCache>::default(), || site.env.clock.now());
         for has_arrived in [false, true] {
-            data.fill_cache((d, &cache), (0..4096, false), &|_| true).await.expect("a cache");
+            data.fill_cache(d, &cache, CacheMiss { range: 0..4096, is_write: false }, &|_| true)
+                .await
+                .expect("a cache");
             assert_eq!(cache.begin(0..4096, false, now()).is_some(), has_arrived);
             let direct = data.map_direct_read(d, 0, 4096).await.expect("a lookup").map(drop);
             assert_eq!(direct.is_some(), has_arrived);
@@ -147,7 +150,7 @@ fn absent_ranges_count_as_data_in_every_listing() {
         let runs = v.disks.map(now, 0).await.expect("a map").runs;
         assert!(matches!(runs[..], [run] if run.has_data() && run.len == SIZE), "{runs:?}");
         v.disks.snapshot(d, b"whole").await.expect("snapshot");
-        punch(v, d, &mut contents(), (5 * MIB, 4096)).await;
+        punch(v, d, &mut contents(), 5 * MIB, 4096).await;
         v.disks.snapshot(d, b"trimmed").await.expect("snapshot");
         for (since, name, has_data) in [("whole", "trimmed", false), ("trimmed", "whole", true)] {
             let version = DiskVersion { snapshot: Some(name.as_bytes()), ..now };
@@ -164,11 +167,15 @@ fn layers_above_an_incomplete_one_merge_and_it_follows_once_it_is_complete() {
     on_site(async |site| {
         let (d, v, mut model) = (site.create(SourceMode::View).await, site.a, contents());
         for (name, at) in [(b"1", 0), (b"2", 5 * MIB)] {
-            punch(v, d, &mut model, (at, EXTENT)).await;
+            punch(v, d, &mut model, at, EXTENT).await;
             v.disks.snapshot(d, name).await.expect("snapshot");
         }
         for snapshot in [None, Some(&b"1"[..])] {
-            let cloned = site.b.disks.clone_disk((d, snapshot), v.root(), b"c", file()).await;
+            let cloned = site
+                .b
+                .disks
+                .clone_disk(DiskVersion { disk: d, snapshot }, v.root(), b"c", file())
+                .await;
             assert_eq!(cloned.map(drop).map_err(|e| e.kind), Err(Kind::Absent));
         }
         let merge = async || v.disks.start_merge(d, Rc::default()).expect("a merge").ended.await;
@@ -254,7 +261,7 @@ fn an_archived_disk_frees_its_space_and_only_a_writer_recalls_it() {
     on_site(async |site| {
         let (Site { a, b, remote, .. }, d) = (site, disk(site.a, "d", SIZE).await);
         let archive =
-            async || b.disks.archive((d, b"s"), b"one", &***remote).await.map_err(|e| e.kind);
+            async || b.disks.archive(d, b"s", b"one", &***remote).await.map_err(|e| e.kind);
         put(a, d, 0, &contents()).await;
         for name in [b"s", b"t"] {
             a.disks.snapshot(d, name).await.expect("snapshot");
@@ -363,7 +370,7 @@ fn after_a_crash_at_any_write_the_disk_is_whole_and_a_released_source_is_not_nee
                     count.update(|count| count + u32::from(is_counted));
                     (count.get() > crash_at).then_some(Fault::Hang)
                 });
-                a.disks.archive((d, b"s"), b"one", &*remote).await.expect("archive");
+                a.disks.archive(d, b"s", b"one", &*remote).await.expect("archive");
                 a.disks.start_fill(d, None).await.expect("a fill");
                 sleep(&env, 5000).await;
             };

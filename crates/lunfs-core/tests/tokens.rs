@@ -20,8 +20,7 @@ struct Vm<'a>(&'a Volume, FileId, u32);
 impl<'a> Vm<'a> {
     async fn open(host: &'a Volume, id: FileId, pid: u32) -> Result<Vm<'a>, Condition> {
         host.files.open(id, Access::Write).await.expect("open");
-        let opened =
-            host.file_locks.open_for_process((id, pid.into()), Access::Write, &|| pid).await;
+        let opened = host.file_locks.open_for_process(id, pid.into(), Access::Write, &|| pid).await;
         let opened = opened.inspect_err(|_| host.files.close(id, Access::Write));
         opened
             .map(|()| Vm(host, id, pid))
@@ -103,7 +102,7 @@ fn of_two_vms_that_start_together_only_one_opens_the_file() {
         for [first, second] in [[a, b], [b, a]] {
             for host in [a, b] {
                 host.file_locks.announce_vm(id, Start, false).await.unwrap();
-                host.file_locks.open_for_process((id, 1), Access::Read, &|| 1).await.unwrap();
+                host.file_locks.open_for_process(id, 1, Access::Read, &|| 1).await.unwrap();
             }
             let vm = Vm::open(first, id, 7).await.unwrap();
             assert!(Vm::open(second, id, 7).await.is_err() && vm.write(1).await.is_ok());
@@ -130,10 +129,7 @@ fn vms_that_only_read_exclude_nothing() {
     on_both_kinds(async |_, a, b, id| {
         for (pid, host) in (1..).zip([a, a, b]) {
             host.file_locks.announce_vm(id, Start, false).await.unwrap();
-            host.file_locks
-                .open_for_process((id, pid.into()), Access::Read, &|| pid)
-                .await
-                .unwrap();
+            host.file_locks.open_for_process(id, pid.into(), Access::Read, &|| pid).await.unwrap();
             assert!(host.files.vm_process(id).is_some_and(|it| it.pid == pid && !it.is_writer));
         }
     });

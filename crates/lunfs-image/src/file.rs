@@ -83,7 +83,7 @@ impl ImageFile {
         let changed = (metadata.ctime(), metadata.ctime_nsec());
         let len = if is_device { seek(&file, SeekFrom::End(0))? } else { metadata.len() };
         if is_shared {
-            wait_for_next_tick(changed);
+            wait_for_next_tick(metadata.ctime(), metadata.ctime_nsec());
         }
         let (is_raw, is_guessed) = (false, false);
         Ok(ImageFile { file, shown, dirs, len, is_raw, is_guessed, is_device, changed })
@@ -182,7 +182,7 @@ fn is_raw(file: &File, found: &PinnedPath, is_disk: IsDisk) -> Result<bool> {
 }
 
 /// A change within the same tick would not advance ctime.
-fn wait_for_next_tick((seconds, nanos): (i64, i64)) {
+fn wait_for_next_tick(seconds: i64, nanos: i64) {
     let (Ok(seconds), Ok(nanos)) = (u64::try_from(seconds), u32::try_from(nanos)) else { return };
     let changed = UNIX_EPOCH + Duration::new(seconds, nanos);
     if SystemTime::now().duration_since(changed).is_ok_and(|age| age < TICK) {

@@ -48,7 +48,7 @@ pub fn create_target(old: &Disk, partial: &Disk, lineage: &str, role: &Role) -> 
     let properties =
         Properties { state: SourceState::Archived, attributes, ..Properties::default() };
     let source = Description { volume: String::new(), disk: partial.path(), ..source };
-    instant::create((partial, &source), properties, || Ok(())).map(drop)
+    instant::create(partial, &source, properties, || Ok(())).map(drop)
 }
 
 /// Gives such a target the snapshot that was just taken, if both disks equal the source.

@@ -12,7 +12,8 @@ use crate::pipeline::{self, PIECE, Piece};
 /// Copies the data in the first `len` bytes of a file onto a disk of zeroes. `reach` learns the
 /// offset before which all is copied, and may end the work.
 pub fn import(
-    (from, len): (&File, u64),
+    from: &File,
+    len: u64,
     to: &File,
     pace: &Pace,
     mut reach: impl FnMut(u64) -> Result<()>,
@@ -28,7 +29,7 @@ pub fn import(
     };
     let copy = |piece: Piece| {
         pace.admit(piece.len)?;
-        pipeline::copy_sparse(piece, (from, to))?;
+        pipeline::copy_sparse(piece, from, to)?;
         pace.advance(piece.len, piece.len);
         Ok(piece.end())
     };

@@ -29,7 +29,8 @@ const DIRECTORY: &str = ".lunfs/sources";
 /// The description of a source for this disk.
 pub fn describe(
     disk: &Disk,
-    (origin, name): (Origin, String),
+    origin: Origin,
+    name: String,
     rate: Option<u64>,
 ) -> Result<Description> {
     Ok(Description { origin, name, disk: disk.path(), volume: volume_of(&disk.mount)?, rate })
@@ -37,7 +38,8 @@ pub fn describe(
 
 /// Sends a request that gives a disk a source. If that has certainly failed, calls `release`.
 pub fn attach<C: Call>(
-    (disk, source): (&Disk, &Description),
+    disk: &Disk,
+    source: &Description,
     request: C,
     release: impl FnOnce() -> Result<()>,
 ) -> Result<C::Reply> {
@@ -57,7 +59,8 @@ pub fn attach<C: Call>(
 
 /// Creates a disk from a source.
 pub fn create(
-    (disk, source): (&Disk, &Description),
+    disk: &Disk,
+    source: &Description,
     properties: Properties,
     release: impl FnOnce() -> Result<()>,
 ) -> Result<lunfs_api::reply::Disk> {
@@ -66,11 +69,11 @@ pub fn create(
         source: Box::new(source.clone()),
         properties: Box::new(properties),
     };
-    attach((disk, source), request, release)
+    attach(disk, source, request, release)
 }
 
 /// Makes a copy of a disk or its snapshot that is usable at once.
-pub fn copy((source, snapshot): (&Disk, Option<&str>), to: &Disk, options: &Options) -> Result<()> {
+pub fn copy(source: &Disk, snapshot: Option<&str>, to: &Disk, options: &Options) -> Result<()> {
     to.ensure_free()?;
     let (is_raw, boot_trace) = (source.is_raw()?, source.boot_trace()?);
     let (traits, clone) = (traits::of(source, Scope::Other)?, pin(source, snapshot)?);
@@ -86,12 +89,12 @@ pub fn copy((source, snapshot): (&Disk, Option<&str>), to: &Disk, options: &Opti
         mark(&clone, &to.shown())?;
         let origin = Origin::Disk { path: clone.path(), id: clone.history()?.id };
         let at = snapshot.map(|name| format!("@{name}")).unwrap_or_default();
-        describe(to, (origin, source.shown() + &at), options.rate)
+        describe(to, origin, source.shown() + &at, options.rate)
     };
     let description = prepare().inspect_err(|_| drop(release(&clone)))?;
     let properties =
         Properties { state: SourceState::Filling, is_raw, boot_trace, ..Properties::default() };
-    create((to, &description), properties, || release(&clone))?;
+    create(to, &description, properties, || release(&clone))?;
     traits::apply(&traits, to, Scope::Other)?;
     to.call(request::Sync).map(drop)
 }

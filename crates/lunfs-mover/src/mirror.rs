@@ -178,7 +178,7 @@ impl<'a> Mirror<'a> {
                 pace.admit(piece.data())?;
                 let read = |at, bytes: &mut [u8]| difference.new.read(at, bytes);
                 to.room.spend(piece, || match job.options.offload {
-                    true => offload::copy(piece, (difference.new, to), job),
+                    true => offload::copy(piece, difference.new, to, job),
                     false => pipeline::copy(piece, read, &to.file, to.is_zeroed),
                 })?;
                 pace.advance(piece.data(), piece.data());

@@ -107,7 +107,7 @@ impl Server {
             covered += count;
             Ok(())
         };
-        self.with(|it| it.request((0, READ), at..at + len as u64, &mut take))?;
+        self.with(|it| it.request(0, READ, at..at + len as u64, &mut take))?;
         ensure!(covered == len, "the server has sent {covered} of {len} bytes");
         Ok(())
     }
@@ -128,7 +128,7 @@ impl Server {
             }
             Ok(())
         };
-        self.with(|it| it.request((ONLY_FIRST, BLOCK_STATUS), asked.clone(), &mut take))?;
+        self.with(|it| it.request(ONLY_FIRST, BLOCK_STATUS, asked.clone(), &mut take))?;
         Ok(end)
     }
 }
@@ -197,7 +197,8 @@ impl Connection {
 
     fn request(
         &mut self,
-        (flags, command): (u16, u16),
+        flags: u16,
+        command: u16,
         range: Range<u64>,
         take: &mut dyn FnMut(u16, &[u8]) -> Result<()>,
     ) -> Result<()> {

@@ -31,11 +31,11 @@ pub fn allocate(ranges: impl Iterator<Item = Result<Piece>>, to: &Filling<'_>) -
 }
 
 /// Copies a piece of at most `OFFLOAD_MAX` bytes of data.
-pub fn copy(piece: Piece, disks: (&Reader, &Filling<'_>), job: &Job) -> Result<()> {
+pub fn copy(piece: Piece, from: &Reader, to: &Filling<'_>, job: &Job) -> Result<()> {
     let is_whole = piece.at.is_multiple_of(EXTENT) && piece.len.is_multiple_of(EXTENT);
     let may_try = piece.has_data && job.pace.summarise(|summary| summary.warning.is_none());
     if may_try && is_whole {
-        match by_array(piece, disks, &job.id) {
+        match by_array(piece, from, to, &job.id) {
             Ok(true) => {
                 job.pace.summarise(|summary| summary.offloaded += piece.len);
                 return Ok(());
@@ -49,15 +49,15 @@ pub fn copy(piece: Piece, disks: (&Reader, &Filling<'_>), job: &Job) -> Result<(
         }
     }
     if may_try && piece.len > EXTENT {
-        return piece.split(EXTENT).try_for_each(|part| copy(part, disks, job));
+        return piece.split(EXTENT).try_for_each(|part| copy(part, from, to, job));
     }
     // Not as zeroed: the array may have written there.
-    piece.split(PIECE).try_for_each(|part| {
-        pipeline::copy(part, |at, it| disks.0.read(at, it), &disks.1.file, false)
-    })
+    piece
+        .split(PIECE)
+        .try_for_each(|part| pipeline::copy(part, |at, it| from.read(at, it), &to.file, false))
 }
 
-fn by_array(piece: Piece, (from, to): (&Reader, &Filling<'_>), job: &str) -> Result<bool> {
+fn by_array(piece: Piece, from: &Reader, to: &Filling<'_>, job: &str) -> Result<bool> {
     let range = (piece.at, piece.len);
     let Some(inode) = from.inode() else { return Ok(false) };
     let locate = || from.disk.call(request::Locate { inode, range });

@@ -107,7 +107,7 @@ pub fn copy(
 }
 
 /// Copies a piece of data onto zeroes, and leaves out each of its blocks that has only zeroes.
-pub fn copy_sparse(piece: Piece, (from, to): (&File, &File)) -> Result<()> {
+pub fn copy_sparse(piece: Piece, from: &File, to: &File) -> Result<()> {
     BUFFER.with_borrow_mut(|buffer| {
         let bytes = &mut buffer[..usize::try_from(piece.len)?];
         read(from, piece.at, bytes)?;

@@ -96,7 +96,8 @@ pub(crate) fn modified(disk: &Disk) -> Result<(i64, u32)> {
     Ok((found.mtime(), found.mtime_nsec().try_into()?))
 }
 
-pub(crate) fn set_modified(disk: &Disk, (seconds, nanos): (i64, u32)) -> Result<()> {
+pub(crate) fn set_modified(disk: &Disk, time: (i64, u32)) -> Result<()> {
+    let (seconds, nanos) = time;
     let times = Timestamps {
         last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
         last_modification: Timespec { tv_sec: seconds, tv_nsec: nanos.min(999_999_999).into() },

@@ -65,7 +65,7 @@ impl<'r> Index<'r> {
         let sizes: HashMap<Id, u64> = repository.backend.list(Kind::Pack)?.into_iter().collect();
         let index = Index { repository, elsewhere: |_, _, _| None, places: RwLock::default() };
         let end_of = |blob: &Blob| u64::from(blob.offset) + u64::from(blob.length);
-        repository.load_all((Kind::Index, &files), |_, file: Result<IndexFile>| {
+        repository.load_all(Kind::Index, &files, |_, file: Result<IndexFile>| {
             let file = file.inspect_err(|why| {
                 (repository.notify)(&format!("{why:#}; `restic repair index` builds a new one"));
             });

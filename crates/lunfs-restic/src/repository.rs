@@ -138,7 +138,8 @@ impl Repository {
     /// Reads files in parallel, and gives `take` each that exists, or its damage, in any order.
     pub fn load_all<T: DeserializeOwned + Send>(
         &self,
-        (kind, ids): (Kind, &[Id]),
+        kind: Kind,
+        ids: &[Id],
         mut take: impl FnMut(Id, Result<T>),
     ) -> Result<()> {
         let (next, (sender, results)) = (&AtomicUsize::new(0), sync_channel(0));

@@ -99,7 +99,7 @@ fn protocol_error_disconnects_only_the_client() {
     // A descriptor loop, a buffer outside guest memory, and an invalid head index.
     for (at, next) in [(0, 3), (1 << 40, 0)] {
         let mut guest = connect();
-        guest.describe(3, (at, 512), 1, next);
+        guest.describe(3, at, 512, 1, next);
         guest.offer(3);
         guest.kick();
         guest.assert_disconnected();

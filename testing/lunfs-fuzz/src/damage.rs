@@ -84,7 +84,8 @@ pub fn damage(
         let region = pick(regions, region);
         // File data has no checksum, so changes there are undetectable.
         let is_structure = lunfs_format::kind_of(slice_of(&image, region)).is_some();
-        let is_detectable = change(&mut image, history, regions, (action, region, one, other));
+        let is_detectable =
+            change(&mut image, history, regions, Mutation { action, region, one, other });
         let is_forged = flags & (SEALED | READDRESSED | LVB_UPDATED) != 0;
         if is_forged {
             forge(&mut image, history.superblock.volume, region, flags);
@@ -99,12 +100,20 @@ fn pick(regions: &[Region], number: u16) -> Region {
     regions[usize::from(number) % regions.len()]
 }
 
+/// One damage to a region. The meaning of `one` and `other` depends on `action`.
+struct Mutation {
+    action: u8,
+    region: Region,
+    one: u16,
+    other: u16,
+}
+
 /// Applies one damage. Returns `false` if checksums may hide a state that never existed.
 fn change(
     image: &mut Image,
     history: &History,
     regions: &[Region],
-    (action, region, one, other): (u8, Region, u16, u16),
+    Mutation { action, region, one, other }: Mutation,
 ) -> bool {
     let past = &history.snapshots[usize::from(one) % history.snapshots.len()];
     let second = pick(regions, one);

@@ -14,8 +14,8 @@ use std::rc::Rc;
 
 use futures_util::future::{Either, LocalBoxFuture, join, join_all, select};
 use lunfs_core::{
-    Access, Fallocate, FileId, FileKind, FormatOptions, NewFile, RenameMode, StopReason, Volume,
-    XattrMode, format_volume,
+    Access, DiskVersion, Fallocate, FileId, FileKind, FormatOptions, NewFile, RenameMode,
+    StopReason, Volume, XattrMode, format_volume,
 };
 use lunfs_format::{
     BlockNo, HEARTBEAT_START, INIT_LIMIT_LOCK, RENAME_LOCK, SECTOR, SUPERBLOCK_COPIES, Sizes,
@@ -249,7 +249,12 @@ async fn write_disk(v: &Volume, id: FileId, at: u64, len: usize) {
 }
 
 async fn clone(v: &Volume, source: FileId, snapshot: Option<&[u8]>, name: &[u8]) -> FileId {
-    let made = v.disks.clone_disk((source, snapshot), v.root(), name, new(FileKind::File));
+    let made = v.disks.clone_disk(
+        DiskVersion { disk: source, snapshot },
+        v.root(),
+        name,
+        new(FileKind::File),
+    );
     made.await.expect("clones").id
 }
 

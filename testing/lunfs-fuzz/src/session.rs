@@ -286,7 +286,7 @@ impl Session<'_> {
             self.within("roll back", v.disks.rollback(disk, &last.name)).await?;
         }
         let (name, kind) = (format!("clone-{n}").into_bytes(), new(FileKind::File));
-        let made = v.disks.clone_disk((disk, Some(b"fresh")), v.root(), &name, kind);
+        let made = v.disks.clone_disk(DiskVersion::snapshot(disk, b"fresh"), v.root(), &name, kind);
         if let Some(made) = self.within("clone", made).await? {
             self.disks.insert(made.id);
         }

@@ -289,7 +289,7 @@ impl Guest {
     }
 
     /// Writes a descriptor.
-    pub fn describe(&self, index: u16, (at, len): (u64, usize), flags: u16, next: u16) {
+    pub fn describe(&self, index: u16, at: u64, len: usize, flags: u16, next: u16) {
         let len = u32::try_from(len).expect("short");
         let bytes =
             [words(&[GUEST_BASE + at]), halves(&[len, u32::from(next) << 16 | u32::from(flags)])];
@@ -326,13 +326,13 @@ impl Guest {
         self.write_at(&[halves(&[kind, 0]), words(&[sector])].concat(), buffer);
         self.write_at(payload, buffer + 4096);
         self.write_at(&[0xff], buffer + 16);
-        self.describe(head, (buffer, 16), HAS_NEXT, head + 1);
+        self.describe(head, buffer, 16, HAS_NEXT, head + 1);
         let (len, flags) = match payload.len() {
             0 => (read_len, HAS_NEXT | IS_WRITABLE),
             len => (len, HAS_NEXT),
         };
-        self.describe(head + 1, (buffer + 4096, len), flags, head + 2);
-        self.describe(head + 2, (buffer + 16, 1), IS_WRITABLE, 0);
+        self.describe(head + 1, buffer + 4096, len, flags, head + 2);
+        self.describe(head + 2, buffer + 16, 1, IS_WRITABLE, 0);
         self.lens[usize::from(slot)] = read_len;
         self.offer(head);
     }

@@ -385,11 +385,11 @@ impl Checkers {
                 let decode = |bytes| heartbeat(bytes, layout.volume, slot);
                 if let Some(after) = decode(landing.after) {
                     let before = landing.before.and_then(decode);
-                    self.trace.story.slot(time, owner, (before.as_ref(), &after));
+                    self.trace.story.slot(time, owner, before.as_ref(), &after);
                 }
             }
             Region::Block(_) => {
-                self.trace.story.block((time, owner), landing.at, landing.after, layout.volume);
+                self.trace.story.block(time, owner, landing.at, landing.after, layout.volume);
             }
             Region::Doorbell(_) | Region::Intents | Region::Hints | Region::Outside => {}
         }

@@ -557,7 +557,8 @@ impl SharedLun {
 }
 
 impl Due for SharedLun {
-    fn due(self: Rc<Self>, (number, epoch): (u64, u32)) {
+    fn due(self: Rc<Self>, token: (u64, u32)) {
+        let (number, epoch) = token;
         let Some(step) = self.next_step(number, epoch) else { return };
         match step {
             Step::Arrive => self.arrive(number),

@@ -13,13 +13,14 @@ pub mod snapshots;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 
 use lunfs_core::FileId;
 
 use crate::executor::Owner;
 use crate::finding::Findings;
-use file::{Change, FileModel, Pending, Span};
+use file::{Change, FileModel, Pending};
 use linear::{Linear, NameReply};
 use names::{Names, Tree};
 use ranges::Ranges;
@@ -277,13 +278,7 @@ impl Model {
     }
 
     /// Checks the mode returned by an observation that began at tick `from`.
-    pub fn check_mode(
-        &self,
-        (number, usual): (u64, u32),
-        found: u32,
-        by: Owner,
-        from: u64,
-    ) -> bool {
+    pub fn check_mode(&self, number: u64, usual: u32, found: u32, by: Owner, from: u64) -> bool {
         let result = self.with_mode(number, usual, |modes, now| {
             let allowed = modes.allowed(from, &self.dead);
             let seen: Vec<ChangeNo> =
@@ -307,12 +302,12 @@ impl Model {
     pub fn check_bytes(
         &self,
         number: u64,
-        range: (u64, usize),
+        range: Range<u64>,
         found: &[u8],
         by: Owner,
         from: u64,
     ) -> bool {
-        let span: Span = (from, self.tick());
+        let span = (from, self.tick());
         self.bytes_checked.set(self.bytes_checked.get() + found.len() as u64);
         let result =
             self.with_file(number, |file| file.check_bytes(range, found, by, span, &self.dead));
@@ -329,7 +324,7 @@ impl Model {
     /// The whole file was read; `tail` is the part of its last block.
     pub fn settle_file(&self, number: u64, size: u64, tail: &[u8], by: Owner, from: u64) {
         let span = (from, self.tick());
-        self.with_file(number, |file| file.settle_end((size, tail), by, span, &self.dead));
+        self.with_file(number, |file| file.settle_end(size, tail, by, span, &self.dead));
     }
 
     /// The current contents of a file; `None` if they are ambiguous.
@@ -450,7 +445,7 @@ impl Model {
             let path = format!("s/{name}");
             let value = tree.nodes.get(&path).map(|node| node.number);
             let since = self.with_names(worker, |names| names.since(&path));
-            register.settle(value, by, (tick, since), &self.dead);
+            register.settle(value, by, tick, since, &self.dead);
         }
     }
 

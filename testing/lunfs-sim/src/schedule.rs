@@ -279,8 +279,12 @@ impl Run<'_> {
             && !alive.is_empty()
             && rng.percent(50)
         {
-            let drawn = (*rng.pick(&array.events), *rng.pick(&alive));
-            return self.inject_array_event(drawn, rng, supervision);
+            return self.inject_array_event(
+                *rng.pick(&array.events),
+                *rng.pick(&alive),
+                rng,
+                supervision,
+            );
         }
         let (Some(event), false) = (chosen, alive.is_empty()) else { return };
         let victim = *rng.pick(&alive);

@@ -78,7 +78,7 @@ impl Story {
     }
 
     /// A slot changed.
-    pub fn slot(&self, time: u64, owner: Owner, (before, after): (Option<&Heartbeat>, &Heartbeat)) {
+    pub fn slot(&self, time: u64, owner: Owner, before: Option<&Heartbeat>, after: &Heartbeat) {
         if !self.is_enabled.get() {
             return;
         }
@@ -97,7 +97,7 @@ impl Story {
     }
 
     /// A block changed.
-    pub fn block(&self, (time, owner): (u64, Owner), at: u64, bytes: &[u8], volume: VolumeId) {
+    pub fn block(&self, time: u64, owner: Owner, at: u64, bytes: &[u8], volume: VolumeId) {
         if !self.is_enabled.get() {
             return;
         }

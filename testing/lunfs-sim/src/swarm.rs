@@ -117,7 +117,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     std::thread::scope(|scope| {
         for _ in 0..arguments.jobs {
             let (sender, next, is_over) = (sender.clone(), &next, &is_over);
-            scope.spawn(move || work(arguments, (next, end), (begun, is_over), &sender));
+            scope.spawn(move || work(arguments, Seeds { next, end, is_over }, begun, &sender));
         }
         drop(sender);
         for run in results {
@@ -132,11 +132,18 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     totals.end(arguments, begun.elapsed())
 }
 
+/// The seeds that remain for all workers.
+struct Seeds<'a> {
+    next: &'a AtomicU64,
+    end: u64,
+    is_over: &'a AtomicBool,
+}
+
 /// Runs seeds until they or the time run out, or the swarm is stopped.
 fn work(
     arguments: &Arguments,
-    (next, end): (&AtomicU64, u64),
-    (begun, is_over): (Instant, &AtomicBool),
+    Seeds { next, end, is_over }: Seeds<'_>,
+    begun: Instant,
     results: &Sender<Run>,
 ) {
     loop {

@@ -1,7 +1,7 @@
 //! Each operation needs a bounded number of LUN requests, regardless of the volume's contents, with
 //! a warm cache and right after a mount (cold).
 
-use lunfs_core::{Access, FileId, FileKind, RenameMode, SetAttr};
+use lunfs_core::{Access, DiskVersion, FileId, FileKind, RenameMode, SetAttr};
 use lunfs_sim::lun::faults::SECOND;
 use lunfs_sim::script::{Host, Sim};
 use lunfs_sim::workload::new_file;
@@ -133,7 +133,10 @@ fn each_operation_on_a_disk_costs_few_requests() {
         let clone = cost(&sim, || {
             let name = format!("clone {when}");
             let cloned = sim.with(host, move |v| async move {
-                v.disks.clone_disk((disk, None), v.root(), name.as_bytes(), new()).await.map(drop)
+                v.disks
+                    .clone_disk(DiskVersion::current(disk), v.root(), name.as_bytes(), new())
+                    .await
+                    .map(drop)
             });
             cloned.expect("works");
         });

@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use lunfs_core::{Access, DiskStatus, Fallocate, Figures, FileId, FileKind, NewFile, Volume};
+use lunfs_core::{
+    Access, DiskStatus, DiskVersion, Fallocate, Figures, FileId, FileKind, NewFile, Volume,
+};
 use lunfs_sim::lun::faults::SECOND;
 use lunfs_sim::rng::SeededRng;
 use lunfs_sim::script::{Host, Sim};
@@ -100,7 +102,7 @@ impl Year {
         self.disks.push(disk);
     }
 
-    fn change(&mut self, at: usize, (first, count): (u64, u64), is_trim: bool) {
+    fn change(&mut self, at: usize, first: u64, count: u64, is_trim: bool) {
         self.writes += 1;
         let Disk { id, host, .. } = self.disks[at];
         let blocks = &mut self.disks[at].now[first as usize..][..count as usize];
@@ -114,13 +116,13 @@ impl Year {
 
     fn work_and_snapshot(&mut self, at: usize, night: u64) {
         for _ in 0..12 {
-            self.change(at, (self.rng.below(BLOCKS), 1), false);
+            self.change(at, self.rng.below(BLOCKS), 1, false);
         }
         if self.rng.percent(30) {
-            self.change(at, (self.rng.below(BLOCKS / 64) * 64, 64), false);
+            self.change(at, self.rng.below(BLOCKS / 64) * 64, 64, false);
         }
         if self.rng.percent(20) {
-            self.change(at, (self.rng.below(BLOCKS - 40), self.rng.between(1, 40)), true);
+            self.change(at, self.rng.below(BLOCKS - 40), self.rng.between(1, 40), true);
         }
         let id = self.disks[at].id;
         self.on(self.any_host(), async move |v| {
@@ -150,8 +152,16 @@ impl Year {
         let (source, new) = (self.disks[at].id, name.clone());
         let from = snapshot.as_ref().map(|(night, _)| night.to_string());
         let id = self.on(self.any_host(), async move |v| {
-            let from = (source, from.as_ref().map(String::as_bytes));
-            let id = v.disks.clone_disk(from, v.root(), new.as_bytes(), new_file()).await?.id;
+            let id = v
+                .disks
+                .clone_disk(
+                    DiskVersion { disk: source, snapshot: from.as_ref().map(String::as_bytes) },
+                    v.root(),
+                    new.as_bytes(),
+                    new_file(),
+                )
+                .await?
+                .id;
             v.disks.publish(id).await.map(|()| id)
         });
         let now = snapshot.map_or_else(|| self.disks[at].now.clone(), |(_, version)| version);
@@ -310,7 +320,7 @@ fn used_space_and_shown_figures_follow_what_is_readable() {
         v.disks.create_disk(v.root(), b"vm", new_file(), BLOCKS * BLOCK).await
     });
     year.add_disk("vm".into(), disk.id, vec![0; BLOCKS as usize]);
-    year.change(0, (0, BLOCKS), false);
+    year.change(0, 0, BLOCKS, false);
     (1..=365).for_each(|night| year.pass(night));
     year.disks.iter().for_each(|disk| year.check_contents(disk));
     year.sim.check();

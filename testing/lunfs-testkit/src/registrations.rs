@@ -91,7 +91,8 @@ impl Registrations {
     /// RESERVE. Repeating it is no error for a holder.
     pub fn reserve(
         &mut self,
-        (nexus, key): (Nexus, ReservationKey),
+        nexus: Nexus,
+        key: ReservationKey,
         kind: ReservationType,
     ) -> Result<(), IoError> {
         self.ensure_registered(nexus, key)?;
@@ -106,7 +107,8 @@ impl Registrations {
     /// caller aborts.
     pub fn preempt(
         &mut self,
-        (nexus, key): (Nexus, ReservationKey),
+        nexus: Nexus,
+        key: ReservationKey,
         victim: Option<ReservationKey>,
         kind: ReservationType,
     ) -> Result<Vec<Nexus>, IoError> {
@@ -173,7 +175,7 @@ mod tests {
     fn reserved(kind: ReservationType) -> Registrations {
         let mut array = Registrations::default();
         [(A, 1), (A2, 1), (B, 2)].into_iter().for_each(|(at, n)| array.register(at, key(n)));
-        array.reserve((A, key(1)), kind).unwrap();
+        array.reserve(A, key(1), kind).unwrap();
         array
     }
 
@@ -184,9 +186,9 @@ mod tests {
     #[test]
     fn of_two_hosts_that_preempt_each_other_one_wins() {
         let mut array = reserved(AllRegistrants);
-        assert_eq!(array.preempt((B, key(2)), Some(key(1)), AllRegistrants), Ok(vec![A, A2]));
-        assert!(is_conflict(array.preempt((A, key(1)), Some(key(2)), AllRegistrants)));
-        assert!(is_conflict(array.preempt((B, key(2)), Some(key(1)), AllRegistrants)));
+        assert_eq!(array.preempt(B, key(2), Some(key(1)), AllRegistrants), Ok(vec![A, A2]));
+        assert!(is_conflict(array.preempt(A, key(1), Some(key(2)), AllRegistrants)));
+        assert!(is_conflict(array.preempt(B, key(2), Some(key(1)), AllRegistrants)));
         assert!(array.admits(B) && !array.admits(A));
     }
 
@@ -206,14 +208,11 @@ mod tests {
     #[test]
     fn preemption_changes_the_type_without_a_gap_and_keeps_the_path_used() {
         let mut array = reserved(AllRegistrants);
-        assert!(is_conflict(array.reserve((A, key(1)), RegistrantsOnly)));
-        assert_eq!(array.preempt((A, key(1)), None, RegistrantsOnly), Ok(vec![A2, B]));
-        assert!(matches!(
-            array.preempt((A, key(1)), None, AllRegistrants),
-            Err(IoError::Failed(_))
-        ));
+        assert!(is_conflict(array.reserve(A, key(1), RegistrantsOnly)));
+        assert_eq!(array.preempt(A, key(1), None, RegistrantsOnly), Ok(vec![A2, B]));
+        assert!(matches!(array.preempt(A, key(1), None, AllRegistrants), Err(IoError::Failed(_))));
         array.register(A2, key(1));
-        assert_eq!(array.preempt((A2, key(1)), Some(key(1)), AllRegistrants), Ok(vec![A]));
+        assert_eq!(array.preempt(A2, key(1), Some(key(1)), AllRegistrants), Ok(vec![A]));
         let reservation = Some(Reservation { kind: AllRegistrants, holder: None });
         assert_eq!(array.status(), ReservationStatus { keys: vec![key(1)], reservation });
     }

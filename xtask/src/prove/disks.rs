@@ -47,7 +47,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
             scope.spawn(move || write(disk, index as u64 * STRIDE, count, stop));
         }
         let last = (1..=rounds).try_fold(Vec::new(), |_, round| {
-            run_round(&world, (&a, &b), round, &acknowledged)
+            run_round(&world, &a, &b, round, &acknowledged)
                 .with_context(|| format!("round {round}"))
         });
         a.kill();
@@ -91,7 +91,8 @@ fn write(disk: &File, at: u64, count: &AtomicU64, stop: &AtomicBool) {
 /// Takes a snapshot, verifies a clone of it on the other host and returns its contents.
 fn run_round(
     world: &World,
-    (a, b): (&Host, &Host),
+    a: &Host,
+    b: &Host,
     round: u32,
     acknowledged: &Acknowledged,
 ) -> Result<Vec<u8>> {

@@ -133,7 +133,8 @@ pub fn install() -> Result<()> {
     unpack(BASE).map(drop)
 }
 
-fn unpack((name, wanted): Set) -> Result<PathBuf> {
+fn unpack(set: Set) -> Result<PathBuf> {
+    let (name, wanted) = set;
     packages::unpack(name, || packages::with_dependencies(wanted))
 }
 

@@ -7,6 +7,7 @@ mod crates;
 mod documents;
 mod events;
 mod layers;
+mod parameters;
 mod skips;
 mod sources;
 mod terms;
@@ -61,6 +62,7 @@ pub fn run() -> Result<TaskResult> {
     let files = files()?;
     let mut findings = sources::check(&files);
     findings.extend(sources::stale_exceptions(&files));
+    findings.extend(parameters::check(&files));
     findings.extend(skips::check(&files));
     findings.extend(documents::check(&files));
     findings.extend(events::check(&files));

@@ -143,8 +143,10 @@ impl Chains {
     pub(crate) fn copy_absent(
         &self,
         chain: &Chain,
-        (index, absent): (u64, u64),
-        (at, out): (u64, &mut [u8]),
+        index: u64,
+        absent: u64,
+        at: u64,
+        out: &mut [u8],
     ) -> Result<()> {
         if absent == 0 {
             return Ok(());

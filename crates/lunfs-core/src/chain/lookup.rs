@@ -270,7 +270,7 @@ impl Chains {
     }
 
     /// Moves the cached chain of a newly frozen top to its successor.
-    pub(crate) fn push_top(&self, (old, frozen): (FileId, Inode), new: FileId) {
+    pub(crate) fn push_top(&self, old: FileId, frozen: Inode, new: FileId) {
         let known = self.cached.borrow_mut().remove(&old);
         // A snapshot's chain includes the layer itself; a top's does not.
         // Equivalent mutation (delete): only the chain just removed is cached under a top's lock.
@@ -320,7 +320,7 @@ impl Chains {
             let above = chain.layers.len() - rest.len();
             for (depth, entries) in (above..).zip(join_all(maps).await) {
                 if region.iter().any(Resolved::is_missing) {
-                    self.add_layer(&mut region, (depth, &chain.layers[depth]), &entries?);
+                    self.add_layer(&mut region, depth, &chain.layers[depth], &entries?);
                 }
             }
             (rest, count) = (tail, (2 * count).min(MAPS_MAX));
@@ -332,7 +332,8 @@ impl Chains {
     fn add_layer<N: Collector>(
         &self,
         region: &mut [Resolved<N>],
-        (depth, lower): (usize, &BackingLayer),
+        depth: usize,
+        lower: &BackingLayer,
         entries: &[Entry],
     ) {
         for extent in region.iter_mut() {

@@ -312,7 +312,7 @@ async fn replay_all(env: &Env, media: &Media<'_>, dead: &[DeadHost]) -> Result<(
     device.set_lease(Instant::FAR);
     for host in dead {
         let done =
-            apply(&device, (media.volume(), host.holder()), &host.replay_set, &Cell::new(0)).await;
+            apply(&device, media.volume(), host.holder(), &host.replay_set, &Cell::new(0)).await;
         done.map_err(|why| match why {
             ReplayError::Read(e) | ReplayError::Write(e) | ReplayError::BadBlock(e) => e,
         })?;

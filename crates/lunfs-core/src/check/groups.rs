@@ -312,9 +312,7 @@ impl Journal {
             has_begun,
             lacks_header,
             salvaged: match slot {
-                Some(slot) if lacks_header => {
-                    salvaged(media, start, (slot, user), &headers).await?
-                }
+                Some(slot) if lacks_header => salvaged(media, start, slot, user, &headers).await?,
                 _ => None,
             },
             newest,
@@ -416,7 +414,8 @@ async fn user_of(media: &Media<'_>, start: BlockNo, slot: SlotNo) -> Result<Opti
 async fn salvaged(
     media: &Media<'_>,
     start: BlockNo,
-    (slot, user): (SlotNo, Option<Incarnation>),
+    slot: SlotNo,
+    user: Option<Incarnation>,
     headers: &Headers,
 ) -> Result<Option<JournalHeader>> {
     let (ring, bytes) = (start.plus(JOURNAL_RING), whole_ring(media, start).await?);

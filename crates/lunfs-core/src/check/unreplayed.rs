@@ -79,6 +79,5 @@ pub(super) async fn records(
 ) -> Result<Option<ReplaySet>> {
     let source = |at, count| media.blocks(at, count).boxed_local();
     let dead = Holder { slot: heartbeat.slot, incarnation: heartbeat.incarnation };
-    let host = (dead, heartbeat.progress > 0);
-    read(&source, &media.journal(group), host, &Cell::new(0)).await
+    read(&source, &media.journal(group), dead, heartbeat.progress > 0, &Cell::new(0)).await
 }

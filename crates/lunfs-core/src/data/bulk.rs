@@ -162,7 +162,7 @@ impl DataPath {
         let images = (runs.len() + tree::NODES_TOUCHED_MAX) as u64;
         let mut tx = self.store.begin(images, Purpose::Metadata).await?;
         let mut store = tx.tree(id.addr);
-        tree::remove_in_leaf(&mut store, &mut map, MAP_INLINE, (key, count)).await?;
+        tree::remove_in_leaf(&mut store, &mut map, MAP_INLINE, key, count).await?;
         let freed: u64 = runs.iter().map(|run| run.len).sum();
         inode.blocks = inode.blocks.saturating_add_signed(store.nodes).saturating_sub(freed);
         runs.iter().for_each(|run| tx.free_run(run.start, run.len));

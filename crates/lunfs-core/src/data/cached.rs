@@ -20,7 +20,7 @@ use crate::chain::runs::Visible;
 use crate::error::Result;
 use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, extent_bytes};
 use crate::inode::state::InodeState;
-use crate::map_cache::{MapCache, Run, Segment, are_inside};
+use crate::map_cache::{CacheMiss, MapCache, Run, Segment, are_inside};
 use crate::types::{Boxed, FileId};
 
 /// Extents that are cached together, for guests that read or write sequentially.
@@ -42,18 +42,20 @@ impl DataPath {
     /// refuse only after a copied write to that extent has begun, or after `MapCache::clear`.
     pub fn fill_cache<'a>(
         &'a self,
-        target: (FileId, &'a Arc<MapCache>),
-        access: (Range<u64>, bool),
+        file: FileId,
+        cache: &'a Arc<MapCache>,
+        miss: CacheMiss,
         may_write: &'a dyn Fn(Range<u64>) -> bool,
     ) -> Boxed<'a, Result<()>> {
-        self.fill_cache_as(Effect::Write, target, access, may_write)
+        self.fill_cache_as(Effect::Write, file, cache, miss, may_write)
     }
 
     pub(crate) fn fill_cache_as<'a>(
         &'a self,
         effect: Effect,
-        (file, cache): (FileId, &'a Arc<MapCache>),
-        (range, is_write): (Range<u64>, bool),
+        file: FileId,
+        cache: &'a Arc<MapCache>,
+        CacheMiss { range, is_write }: CacheMiss,
         may_write: &'a dyn Fn(Range<u64>) -> bool,
     ) -> Boxed<'a, Result<()>> {
         Box::pin(async move {

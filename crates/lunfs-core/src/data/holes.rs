@@ -57,14 +57,15 @@ impl DataPath {
             Fallocate::Allocate { .. } => Effect::None,
             Fallocate::PunchHole | Fallocate::ZeroRange { .. } => Effect::Write,
         };
-        self.fallocate_as(effect, file, (at, len), mode)
+        self.fallocate_as(effect, file, at, len, mode)
     }
 
     pub(crate) fn fallocate_as(
         &self,
         effect: Effect,
         file: FileId,
-        (at, len): (u64, u64),
+        at: u64,
+        len: u64,
         mode: Fallocate,
     ) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
@@ -102,7 +103,7 @@ impl DataPath {
                     }
                     _ => (end, mode),
                 };
-                done = self.fallocate_step(file, from..to, (step, effect), &allocated).await;
+                done = self.fallocate_step(file, from..to, step, effect, &allocated).await;
             }
             if done.as_ref().is_err_and(|e| e.kind == Kind::NoSpace) {
                 // A partial allocation is useless to the caller and would leave the volume full.
@@ -118,7 +119,8 @@ impl DataPath {
         &self,
         file: FileId,
         Range { start: at, end }: Range<u64>,
-        (mode, effect): (Fallocate, Effect),
+        mode: Fallocate,
+        effect: Effect,
         allocated: &RefCell<Vec<Range<u64>>>,
     ) -> Result<u64> {
         let len = end - at;
@@ -144,11 +146,11 @@ impl DataPath {
                     (at + len, !keep_size)
                 }
                 Fallocate::PunchHole => {
-                    (self.zero(guard, &state, file, (at, len), punch).await?, false)
+                    (self.zero(guard, &state, file, at..end, punch).await?, false)
                 }
                 Fallocate::ZeroRange { keep_size } => {
                     let zeroed =
-                        self.zero(guard, &state, file, (at, len), ZeroMode::KeepAllocated).await?;
+                        self.zero(guard, &state, file, at..end, ZeroMode::KeepAllocated).await?;
                     self.allocate_range(guard, &state, extent_ranges(at, len), allocated).await?;
                     (zeroed, !keep_size)
                 }
@@ -203,7 +205,7 @@ impl DataPath {
             }
             let (is_new, has_data) = (old.runs.is_empty(), old.mask != 0);
             let wanted = mask_of(block_range(part.from, part.to));
-            self.allocate_blocks(state, (part.index, old), wanted).await?;
+            self.allocate_blocks(state, part.index, old, wanted).await?;
             if is_new {
                 add_extents(&mut allocated.borrow_mut(), part.index..part.index + 1);
             }
@@ -248,21 +250,22 @@ impl DataPath {
         guard: &WriteGuard,
         state: &Rc<InodeState>,
         id: FileId,
-        (at, len): (u64, u64),
+        range: Range<u64>,
         mode: ZeroMode,
     ) -> Result<u64> {
+        let at = range.start;
         self.inodes.write_back(guard).await?;
         let size = self.inodes.current(id).size;
-        let end = (at + len).min(size.next_multiple_of(EXTENT));
+        let end = range.end.min(size.next_multiple_of(EXTENT));
         if end <= at {
-            return Ok(at + len);
+            return Ok(range.end);
         }
         let chain = self.chains.chain(id).await?;
         let mut next = at / EXTENT;
         for _ in 0..STEPS_MAX {
             // No extent is pending, so a map scan is complete and skips holes.
             let entries = self.entries_with_backing(&chain, id, next).await?;
-            let Some((last, _)) = entries.last() else { return Ok(at + len) };
+            let Some((last, _)) = entries.last() else { return Ok(range.end) };
             next = last + 1;
             for (index, old) in entries {
                 let start = index * EXTENT;
@@ -271,11 +274,11 @@ impl DataPath {
                 }
                 let (from, to) = (at.max(start) - start, end.min(start + EXTENT) - start);
                 let part = ExtentRange { index, from, to };
-                self.zero_part(guard, state, &chain, (part, mode), old).await?;
+                self.zero_part(guard, state, &chain, part, mode, old).await?;
             }
             self.inodes.write_back(guard).await?;
             if next * EXTENT >= end {
-                return Ok(at + len);
+                return Ok(range.end);
             }
         }
         Ok(next * EXTENT)
@@ -286,7 +289,8 @@ impl DataPath {
         guard: &WriteGuard,
         state: &InodeState,
         chain: &Chain,
-        (part, mode): (ExtentRange, ZeroMode),
+        part: ExtentRange,
+        mode: ZeroMode,
         mut old: MapEntry,
     ) -> Result<()> {
         let (id, index) = (state.id, part.index);
@@ -304,7 +308,7 @@ impl DataPath {
             self.inodes.write_back(guard).await?;
             old = self.current_entry(id, index).await?;
         }
-        let Some((entry, freed)) = zeroed(&old, (whole, visible), layout.is_by_block(&old), mode)
+        let Some((entry, freed)) = zeroed(&old, whole, visible, layout.is_by_block(&old), mode)
         else {
             // No block beyond EOF may become valid.
             let end = layout.size.next_multiple_of(BLOCK_SIZE).saturating_sub(index * EXTENT);
@@ -373,15 +377,15 @@ impl DataPath {
 
     /// The next data or hole at or after `at`.
     pub fn seek(&self, file: FileId, at: u64, whence: Seek) -> Boxed<'_, Result<u64>> {
-        self.seek_before(file, (at, u64::MAX), whence)
+        self.seek_before(file, at..u64::MAX, whence)
     }
 
-    /// Like `seek`, but may stop at `end` and return an offset at or after it. A full map scan
-    /// takes a second for a few TiB.
+    /// Like `seek`, but may stop at the end of `range` and return an offset at or after it. A full
+    /// map scan takes a second for a few TiB.
     pub fn seek_before(
         &self,
         file: FileId,
-        (at, end): (u64, u64),
+        range: Range<u64>,
         whence: Seek,
     ) -> Boxed<'_, Result<u64>> {
         Box::pin(async move {
@@ -393,18 +397,18 @@ impl DataPath {
                     ensure_file(&view.inode)?;
                     match view.inode.top {
                         Some(_) => Ok(None),
-                        None => self.seek_view(view, file, (at, end), whence).await.map(Some),
+                        None => self.seek_view(view, file, range.clone(), whence).await.map(Some),
                     }
                 })
                 .await?;
             match found {
                 Some(found) => Ok(found),
-                None => self.seek_disk(file, (at, end), whence).await,
+                None => self.seek_disk(file, range, whence).await,
             }
         })
     }
 
-    async fn seek_disk(&self, disk: FileId, range: (u64, u64), whence: Seek) -> Result<u64> {
+    async fn seek_disk(&self, disk: FileId, range: Range<u64>, whence: Seek) -> Result<u64> {
         loop {
             let shared = self.chains.lock_disk_shared(disk).await?;
             let top = shared.id;
@@ -425,7 +429,7 @@ impl DataPath {
         &self,
         view: &View<'_>,
         id: FileId,
-        (at, end): (u64, u64),
+        Range { start: at, end }: Range<u64>,
         whence: Seek,
     ) -> Result<u64> {
         let size = view.inode.size;
@@ -439,7 +443,7 @@ impl DataPath {
             Some(_) => self.chains.chain(id).await?,
             None => Rc::default(),
         };
-        let found = self.seek_map((view, &chain), id, (at, end), whence).await?;
+        let found = self.seek_map(view, &chain, id, at..end, whence).await?;
         match whence {
             Seek::Data if found >= size => {
                 Err(Error::new(Kind::NotFound, "no data up to the end of the file"))
@@ -451,9 +455,10 @@ impl DataPath {
     /// Finds the next data or hole from the maps alone.
     async fn seek_map(
         &self,
-        (view, chain): (&View<'_>, &Chain),
+        view: &View<'_>,
+        chain: &Chain,
         id: FileId,
-        (at, end): (u64, u64),
+        Range { start: at, end }: Range<u64>,
         whence: Seek,
     ) -> Result<u64> {
         let map = view.content_tree().clone();
@@ -507,7 +512,8 @@ impl DataPath {
 /// that, so zeroes must be written.
 fn zeroed(
     old: &MapEntry,
-    (whole, visible): (u64, u64),
+    whole: u64,
+    visible: u64,
     is_by_block: bool,
     mode: ZeroMode,
 ) -> Option<(MapEntry, Vec<MapRun>)> {

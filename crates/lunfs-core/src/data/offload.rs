@@ -30,7 +30,8 @@ impl DataPath {
     pub fn offload<'a>(
         &'a self,
         file: FileId,
-        (at, len): (u64, u64),
+        at: u64,
+        len: u64,
         what: &'a Offload,
     ) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
@@ -38,7 +39,7 @@ impl DataPath {
             let is_whole = at.is_multiple_of(EXTENT) && len.is_multiple_of(EXTENT);
             let end = at.checked_add(len).filter(|_| is_whole && (1..=OFFLOAD_MAX).contains(&len));
             let end = end.ok_or_else(unfit)?;
-            if !self.owns_durably(file, (at, end)).await? {
+            if !self.owns_durably(file, at, end).await? {
                 self.fallocate(file, at, len, Fallocate::Allocate { keep_size: true }).await?;
                 if *what != Offload::Zeroes {
                     // After a crash before this, the blocks would be free under a running copy.
@@ -87,7 +88,7 @@ impl DataPath {
     }
 
     /// Whether all blocks of these extents are the file's, even after a crash.
-    async fn owns_durably(&self, file: FileId, (at, end): (u64, u64)) -> Result<bool> {
+    async fn owns_durably(&self, file: FileId, at: u64, end: u64) -> Result<bool> {
         let Some((contents, state)) = self.share_for_writing(file, end, Effect::None).await? else {
             return Ok(false);
         };
@@ -115,7 +116,7 @@ impl DataPath {
             }
         }
         for run in runs {
-            self.device.offload((run.start, run.len), &what).await?;
+            self.device.offload(run.start, run.len, &what).await?;
             if let Offload::Copy { from, .. } = &mut what {
                 *from = from.saturating_add(run.len * BLOCK_SIZE);
             }

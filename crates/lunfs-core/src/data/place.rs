@@ -101,7 +101,8 @@ impl DataPath {
     pub(super) async fn reserve_space(
         &self,
         layout: &Layout,
-        (index, old): (u64, &MapEntry),
+        index: u64,
+        old: &MapEntry,
         touched: &Range<u64>,
     ) -> Result<NewSpace> {
         let missing = match layout.place(index, old, touched) {

@@ -129,7 +129,8 @@ impl DataPath {
         &self,
         target: &Target<'_>,
         part: ExtentRange,
-        (data, from): (&[u8], usize),
+        data: &[u8],
+        from: usize,
     ) -> Result<ExtentWrite> {
         let (state, index, written) = (target.state, part.index, block_range(part.from, part.to));
         let touched = mask_of(written.clone());
@@ -145,7 +146,7 @@ impl DataPath {
         }
         let space = match fits(&old) {
             true => NewSpace::default(),
-            false => self.reserve_space(&target.layout, (index, &old), &written).await?,
+            false => self.reserve_space(&target.layout, index, &old, &written).await?,
         };
         let _guard = if is_aligned && fits(&old) { guard.share() } else { guard };
         let payload = Payload::Part(from);
@@ -217,7 +218,7 @@ impl DataPath {
         let first = plan.written.start;
         let mut buffer = self.read_blocks(&plan.old, blocks & !whole, &plan.written).await?;
         let missing = plan.touched & !whole & !plan.old.defined();
-        self.copy_up(target.chain, (part.index, missing), (first, &mut buffer)).await?;
+        self.copy_up(target.chain, part.index, missing, first, &mut buffer).await?;
         // Stale bytes beyond EOF must not become visible.
         let end = target.layout.size.saturating_sub(part.index * EXTENT + first * BLOCK_SIZE);
         if end < buffer.len() as u64 {
@@ -234,7 +235,8 @@ impl DataPath {
     pub(super) async fn allocate_blocks(
         &self,
         state: &InodeState,
-        (index, old): (u64, MapEntry),
+        index: u64,
+        old: MapEntry,
         wanted: u64,
     ) -> Result<()> {
         let space = match self.layout_of(&self.inodes.current_ref(state.id)).is_by_block(&old) {
@@ -257,12 +259,14 @@ impl DataPath {
     async fn copy_up(
         &self,
         chain: &Chain,
-        (index, missing): (u64, u64),
-        (first, buffer): (u64, &mut [u8]),
+        index: u64,
+        missing: u64,
+        first: u64,
+        buffer: &mut [u8],
     ) -> Result<()> {
         let below = self.chains.backing(chain, index, missing).await?;
         let start = index * EXTENT + first * BLOCK_SIZE;
-        self.chains.copy_absent(chain, (index, below.absent), (start, buffer))?;
+        self.chains.copy_absent(chain, index, below.absent, start, buffer)?;
         for run in below.runs {
             let data =
                 self.device.read_for(Origin::Guest, run.block, to_usize(run.blocks())).await?;

@@ -94,7 +94,7 @@ impl DataPath {
             let entry = view.entry(self, map, part.index).await?;
             parts.push((part, self.visible(&chain, &entry, &part).await?));
         }
-        self.read_parts(&chain, parts, (at, out)).await
+        self.read_parts(&chain, parts, at, out).await
     }
 
     /// Reads from a chain without a top, onto zeroes.
@@ -103,19 +103,20 @@ impl DataPath {
         for part in extent_ranges(at, out.len() as u64) {
             parts.push((part, self.visible(chain, &MapEntry::default(), &part).await?));
         }
-        self.read_parts(chain, parts, (at, out)).await
+        self.read_parts(chain, parts, at, out).await
     }
 
     async fn read_parts(
         &self,
         chain: &Chain,
         parts: Vec<(ExtentRange, Visible)>,
-        (at, out): (u64, &mut [u8]),
+        at: u64,
+        out: &mut [u8],
     ) -> Result<()> {
         let (mut pieces, mut arrived): (Vec<(ExtentRange, BlockRun)>, _) = (Vec::new(), Ok(()));
         for (part, Visible { runs, absent }) in parts {
             // Also after a miss, so that all absent parts are fetched at once.
-            arrived = arrived.and(self.chains.copy_absent(chain, (part.index, absent), (at, out)));
+            arrived = arrived.and(self.chains.copy_absent(chain, part.index, absent, at, out));
             pieces.extend(runs.into_iter().map(|run| (part, run)));
         }
         arrived?;

@@ -333,7 +333,7 @@ impl DataPath {
         let mut plans = Vec::with_capacity(1);
         for part in extent_ranges(at, data.len() as u64) {
             let from = to_usize(part.index * EXTENT + part.from - at);
-            plans.push(self.plan(&target, part, (data, from)).await?);
+            plans.push(self.plan(&target, part, data, from).await?);
         }
         self.write_all(writes_of(&plans, data)).await?;
         let flush_epoch = self.device.flushes_begun();

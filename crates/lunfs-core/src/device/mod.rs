@@ -449,7 +449,8 @@ impl Device {
     async fn swap_once(
         &self,
         at: u64,
-        (expect, new): (&Sector, &Sector),
+        expect: &Sector,
+        new: &Sector,
         until: Instant,
     ) -> std::result::Result<Compared, IoError> {
         let (expect, new) = (self.padded(expect), self.padded(new));
@@ -470,10 +471,11 @@ impl Device {
     pub async fn compare_and_write(
         &self,
         at: u64,
-        images: (&Sector, &Sector),
+        expect: &Sector,
+        new: &Sector,
         end: Instant,
     ) -> Result<Option<Settled>> {
-        match self.exchange(at, images, end).await? {
+        match self.exchange(at, expect, new, end).await? {
             Exchanged::Settled(settled) => Ok(Some(settled)),
             Exchanged::Unwritten | Exchanged::KeepsUnit(_) => Ok(None),
         }
@@ -483,13 +485,14 @@ impl Device {
     pub async fn exchange(
         &self,
         at: u64,
-        (expect, new): (&Sector, &Sector),
+        expect: &Sector,
+        new: &Sector,
         end: Instant,
     ) -> Result<Exchanged> {
         let (mut doubt, mut attempts) = (false, Attempts::new(Origin::Metadata, Request::Compare));
         loop {
             let until = self.wait_for_lease().await?;
-            let result = self.swap_once(at, (expect, new), until).await;
+            let result = self.swap_once(at, expect, new, until).await;
             if let Err(e) = &result {
                 match Box::pin(self.handle_failure(e, &mut attempts)).await? {
                     // The block may have been written.

@@ -12,12 +12,14 @@ impl Device {
     /// Fails with `Unsupported` if nothing more happens to the blocks, so that a write may follow.
     /// A copy that is in doubt fails with `Io`: no fence would end it, so its caller keeps the
     /// blocks from reuse.
-    pub(crate) async fn offload(&self, (at, blocks): (BlockNo, u64), what: &Offload) -> Result<()> {
+    pub(crate) async fn offload(&self, at: BlockNo, blocks: u64, what: &Offload) -> Result<()> {
         let mut attempts = Attempts::new(Origin::Background, Request::Write);
         loop {
             let until = self.wait_for_lease().await?;
-            let range = (at.offset(), blocks * BLOCK as u64);
-            let e = match self.track(self.env.lun.offload(range, what, until)).await {
+            let e = match self
+                .track(self.env.lun.offload(at.offset(), blocks * BLOCK as u64, what, until))
+                .await
+            {
                 Ok(()) => return Ok(()),
                 Err(IoError::LeaseExpired) => IoError::LeaseExpired,
                 // Some arrays refuse a copy into any reserved LUN. The write shows what it means.

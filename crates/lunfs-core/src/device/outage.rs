@@ -24,7 +24,8 @@ const EXTENSION_MAX: Duration = Duration::from_secs(900);
 pub fn silence_timeout(
     usual: Duration,
     now: Instant,
-    (outage, alive): (Option<Instant>, Instant),
+    outage: Option<Instant>,
+    alive: Instant,
 ) -> Duration {
     match outage {
         Some(at) if now < at + OUTAGE_SILENCE && alive < at + ONSET_SPREAD => {
@@ -135,7 +136,7 @@ mod tests {
             (120, 100, Some(99), 90, 120),
         ] {
             let found =
-                silence_timeout(Duration::from_secs(usual), at(now), (outage.map(at), at(alive)));
+                silence_timeout(Duration::from_secs(usual), at(now), outage.map(at), at(alive));
             assert_eq!(found.as_secs(), expected, "at {now}, after {outage:?}, alive at {alive}");
         }
     }

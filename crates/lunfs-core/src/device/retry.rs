@@ -48,7 +48,7 @@ impl Device {
     /// after a self-fence.
     pub async fn handle_failure(&self, error: &IoError, attempts: &mut Attempts) -> Result<Action> {
         let Attempts { origin, request, failures, .. } = *attempts;
-        let action = self.decide_and_note(error, (origin, request), failures);
+        let action = self.decide_and_note(error, origin, request, failures);
         // A compare-and-write may fail many times before its first refusal.
         let has_limit = request == Request::Read || matches!(error, IoError::Refused(_));
         attempts.failures += u32::from(has_limit);
@@ -74,7 +74,7 @@ impl Device {
 
     /// Like `handle_failure`, for a heartbeat, which is not repeated. May self-fence.
     pub fn handle_failed_heartbeat(&self, error: &IoError) {
-        match self.decide_and_note(error, (Origin::Heartbeat, Request::Compare), 0) {
+        match self.decide_and_note(error, Origin::Heartbeat, Request::Compare, 0) {
             Action::LoseWrites => drop(self.flush_failed(error)),
             Action::SelfFence => drop(self.self_fence(error.to_string())),
             _ => {}
@@ -85,7 +85,8 @@ impl Device {
     fn decide_and_note(
         &self,
         error: &IoError,
-        (origin, request): (Origin, Request),
+        origin: Origin,
+        request: Request,
         failures: u32,
     ) -> Action {
         let action = decide(error, Failed { origin, request, failures, is_array: self.is_array() });

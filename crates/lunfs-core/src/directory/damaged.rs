@@ -35,7 +35,8 @@ impl Directories {
     /// snapshots.
     pub(super) async fn remove_damaged(
         &self,
-        (dir, name): (FileId, &[u8]),
+        dir: FileId,
+        name: &[u8],
         removal: Removal,
         error: Error,
     ) -> Result<bool> {

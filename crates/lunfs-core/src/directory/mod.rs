@@ -185,7 +185,7 @@ impl Directories {
                     .await?;
                 let id = found.ok_or(Kind::NotFound)?;
                 if let Some(batch) = self.due_batch(dir, id) {
-                    Box::pin(self.prefetch((dir, name), id, batch)).await;
+                    Box::pin(self.prefetch(dir, name, id, batch)).await;
                 }
                 self.prefetch_ahead(dir, id);
                 match self.files.getattr(id).await {
@@ -388,7 +388,7 @@ impl Directories {
                     let guards = match self.lock_named(dir, name, id).await {
                         Err(e) if e.kind == Kind::Stale => continue,
                         Err(e) if e.kind == Kind::Corrupt => {
-                            match Box::pin(self.remove_damaged((dir, name), removal, e)).await? {
+                            match Box::pin(self.remove_damaged(dir, name, removal, e)).await? {
                                 true => return Ok(Vec::new()),
                                 false => continue,
                             }

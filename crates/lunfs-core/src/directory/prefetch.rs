@@ -73,7 +73,7 @@ pub(super) struct Walk {
 
 impl Walk {
     /// Like `Listings::count_miss`.
-    fn count_miss(&mut self, (dir, file): (FileId, FileId), now: Instant) -> bool {
+    fn count_miss(&mut self, dir: FileId, file: FileId, now: Instant) -> bool {
         match self.last.filter(|(of, _, at)| *of == dir && now < *at + LISTING_AGE) {
             Some((_, last, _)) if last == file.addr => return false,
             Some((_, last, _)) if (last.0..=last.0 + STEP_MAX).contains(&file.addr.0) => {
@@ -97,7 +97,7 @@ impl Walk {
     }
 
     /// The batch to acquire while the one that begins with `file` is examined.
-    fn batch_ahead(&mut self, (dir, file): (FileId, FileId), now: Instant) -> Option<Vec<FileId>> {
+    fn batch_ahead(&mut self, dir: FileId, file: FileId, now: Instant) -> Option<Vec<FileId>> {
         self.trigger.take_if(|trigger| *trigger == file)?;
         self.last.filter(|(_, _, at)| now < *at + LISTING_AGE)?;
         self.last = Some((dir, file.addr, now));
@@ -122,7 +122,7 @@ impl Directories {
             return None;
         }
         let is_listed = self.listings.borrow_mut().count_miss(dir, now);
-        let is_walked = || self.walk.borrow_mut().count_miss((dir, file), now);
+        let is_walked = || self.walk.borrow_mut().count_miss(dir, file, now);
         is_listed.then_some(Batch::Listed).or_else(|| is_walked().then_some(Batch::Walked))
     }
 
@@ -142,7 +142,7 @@ impl Directories {
 
     /// Acquires the unused locks of a batch that begins with `file`. Errors are left to the
     /// operations that need those files.
-    pub(super) async fn prefetch(&self, (dir, name): (FileId, &[u8]), file: FileId, batch: Batch) {
+    pub(super) async fn prefetch(&self, dir: FileId, name: &[u8], file: FileId, batch: Batch) {
         let files = match batch {
             Batch::Listed => self.files_from(dir, self.cookie(name) - 1, BATCH).await,
             Batch::Walked => self.walked_from(dir, file).await,
@@ -152,7 +152,7 @@ impl Directories {
 
     /// Acquires the next batch of a walk in the background, if the lookup of `file` makes it due.
     pub(super) fn prefetch_ahead(&self, dir: FileId, file: FileId) {
-        let due = self.walk.borrow_mut().batch_ahead((dir, file), self.device.now());
+        let due = self.walk.borrow_mut().batch_ahead(dir, file, self.device.now());
         if let Some(files) = due.filter(|_| !self.locks.has_just_served_reader()) {
             self.lifecycle.spawn(&self.weak, async |dirs| dirs.acquire_unused(files).await);
         }

@@ -233,7 +233,7 @@ impl Directories {
                 self.remove(&mut tx, &mut source, op.name).await?;
                 if let RenameMode::Whiteout { uid, gid, .. } = op.mode {
                     whiteout =
-                        Some(self.create_whiteout(&mut tx, &mut source, op, (uid, gid)).await?);
+                        Some(self.create_whiteout(&mut tx, &mut source, op, uid, gid).await?);
                 }
                 if kind == FileKind::Directory
                     && let Some(target) = target.as_mut()
@@ -278,7 +278,8 @@ impl Directories {
         tx: &mut Transaction<'_>,
         source: &mut Dir,
         op: &Rename<'_>,
-        (uid, gid): (u32, u32),
+        uid: u32,
+        gid: u32,
     ) -> Result<(FileId, Lock)> {
         let kind = FileKind::CharDevice;
         let new = NewFile { kind, mode: 0, umask: 0, uid, gid, rdev: 0, target: Vec::new() };

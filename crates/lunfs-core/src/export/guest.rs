@@ -183,7 +183,8 @@ impl Guest {
     /// Why the guest's memory does not match the disk, if so.
     fn mismatch(
         &self,
-        (origin, position): (Origin, Position),
+        origin: Origin,
+        position: Position,
         record: Option<Record>,
     ) -> Option<&'static str> {
         let process = record.and_then(|it| it.detail).map(|it| it.process).filter(|it| *it != 0);
@@ -260,9 +261,7 @@ impl BlockFile {
             phase => phase == Phase::Excluded,
         };
         if is_decided || self.writer_lock().is_none() {
-            return Ok(guest
-                .mismatch((origin, position), None)
-                .map_or(Ok(Admission::Admitted), Err));
+            return Ok(guest.mismatch(origin, position, None).map_or(Ok(Admission::Admitted), Err));
         }
         if guest.may_be_paused(rings, self.record().await?.filter(|it| it.is_handed_over())) {
             return Ok(Ok(Admission::Sleeps));
@@ -279,7 +278,7 @@ impl BlockFile {
         let is_standby = self.is_standby(guest.client);
         // The redo log vouches for a process that it has served.
         let judged = record.filter(|_| is_standby || origin != Origin::SameProcess);
-        if let Some(why) = guest.mismatch((origin, position), judged).or(rival) {
+        if let Some(why) = guest.mismatch(origin, position, judged).or(rival) {
             guest.phase.set(Phase::Refused);
             self.unlock_writer().await;
             return Ok(Err(why));
@@ -426,7 +425,7 @@ mod tests {
             (Phase::Refused, Migration, None, false),
             (Phase::Refused, Boot, None, true),
         ] {
-            let found = guest(1, 10, phase).mismatch((origin, here), record);
+            let found = guest(1, 10, phase).mismatch(origin, here, record);
             assert_eq!(found.is_none(), matches, "{phase:?} {origin:?} {record:?}");
             assert_eq!(record.and_then(|it| Record::decode(&it.encode())), record);
         }

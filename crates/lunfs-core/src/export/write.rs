@@ -22,7 +22,7 @@ use crate::data::direct::DirectIo;
 use crate::data::transfer::{DirectGrant, DirectLun, is_whole_blocks};
 use crate::env::Bytes;
 use crate::error::{Error, Kind, Result};
-use crate::map_cache::{MapCache, Route, are_inside};
+use crate::map_cache::{CacheMiss, MapCache, Route, are_inside};
 use crate::types::{Boxed, Fallocate};
 
 impl BlockFile {
@@ -42,7 +42,7 @@ impl BlockFile {
             && let Some(grant) = self.grant_overwrite(&range).await?
         {
             // Boxed, since it would bloat the future of every first write.
-            match Box::pin(self.overwrite(lun, (grant, range.clone()), data)).await? {
+            match Box::pin(self.overwrite(lun, grant, range.clone(), data)).await? {
                 Some(unwritten) => data = unwritten,
                 None => return Ok(true),
             }
@@ -76,10 +76,10 @@ impl BlockFile {
         if let Some(cached) = self.cache.begin(range.clone(), false, self.volume.device.now()) {
             return data.read_direct(lun, DirectGrant::Cached(cached)).await;
         }
-        let direct = self.map_direct(&self.cache, (range.clone(), false)).await?;
+        let direct = self.map_direct(&self.cache, range.clone(), false).await?;
         let Some(direct) = direct else { return Ok(None) };
         let read = data.read_direct(lun, direct.into()).await?;
-        self.fill_cache(&self.cache, (range, false)).await;
+        self.fill_cache(&self.cache, CacheMiss { range, is_write: false }).await;
         Ok(read)
     }
 
@@ -95,20 +95,21 @@ impl BlockFile {
             // Dropped before the lookup, which may wait for its recall.
             other => drop(other),
         }
-        Ok(self.map_direct(&self.cache, (range.clone(), true)).await?.map(DirectGrant::from))
+        Ok(self.map_direct(&self.cache, range.clone(), true).await?.map(DirectGrant::from))
     }
 
     /// Returns the data if it must be logged after all.
     async fn overwrite<L: DirectLun>(
         &self,
         lun: &L,
-        (grant, range): (DirectGrant, Range<u64>),
+        grant: DirectGrant,
+        range: Range<u64>,
         data: L::Buffer,
     ) -> Result<Option<L::Buffer>> {
         let has_missed = matches!(grant, DirectGrant::Mapped(_));
         let unwritten = self.volume.data.write_direct(lun, grant, data).await?;
         if has_missed {
-            self.fill_cache(&self.cache, (range, true)).await;
+            self.fill_cache(&self.cache, CacheMiss { range, is_write: true }).await;
         }
         Ok(unwritten)
     }
@@ -117,7 +118,8 @@ impl BlockFile {
     pub fn map_direct<'a>(
         &'a self,
         cache: &'a MapCache,
-        (range, is_write): (Range<u64>, bool),
+        range: Range<u64>,
+        is_write: bool,
     ) -> Boxed<'a, Result<Option<DirectIo>>> {
         Box::pin(async move {
             let direct = self.look_up(range, is_write).await?;
@@ -176,11 +178,7 @@ impl BlockFile {
     }
 
     /// Caches the map around a range that a client has just read or overwritten.
-    pub fn fill_cache<'a>(
-        &'a self,
-        cache: &'a Arc<MapCache>,
-        access: (Range<u64>, bool),
-    ) -> Boxed<'a, ()> {
+    pub fn fill_cache<'a>(&'a self, cache: &'a Arc<MapCache>, miss: CacheMiss) -> Boxed<'a, ()> {
         Box::pin(async move {
             // Each read of a read-only export must first write back the pages of local mappings.
             let Some(log) = self.redo_log() else { return };
@@ -190,11 +188,10 @@ impl BlockFile {
                     && log.is_range_durable(start, end - start)
                     && !self.touches_probed_sector(start, end - start)
             };
-            let (data, is_write) = (&self.volume.data, access.1);
+            let (data, is_write) = (&self.volume.data, miss.is_write);
             self.streams.borrow_mut().total += cache.take_written();
             // The next request for the range reports any failure.
-            let _ =
-                data.fill_cache_as(Effect::ClientWrite, (self.id, cache), access, &may_write).await;
+            let _ = data.fill_cache_as(Effect::ClientWrite, self.id, cache, miss, &may_write).await;
             if is_write {
                 log.note_changed();
             }
@@ -292,8 +289,9 @@ impl BlockFile {
 
     /// Executes a change in the volume, for a client or a replay.
     pub(super) async fn apply(&self, change: Change, effect: Effect) -> Result<()> {
-        let (data, range) = (&self.volume.data, change.range());
-        let fallocate = |mode| data.fallocate_as(effect, self.id, range, mode);
+        let data = &self.volume.data;
+        let (at, len) = change.range();
+        let fallocate = |mode| data.fallocate_as(effect, self.id, at, len, mode);
         match change {
             Change::Write { at, bytes } => data.write_within_size(self.id, at, bytes, effect).await,
             Change::Zero { allocate: false, .. } => fallocate(Fallocate::PunchHole).await,

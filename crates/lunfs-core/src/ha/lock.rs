@@ -186,7 +186,7 @@ mod tests {
     }
 
     /// Asks while the mount in slot 1 has been gone for so many seconds, if at all.
-    fn ask(record: &mut Record, (id, mode): (u64, Mode), gone: Option<u64>) -> Outcome {
+    fn ask(record: &mut Record, id: u64, mode: Mode, gone: Option<u64>) -> Outcome {
         record.acquire(&entry(id, mode), mode != Joining, &|mount| match gone {
             Some(seconds) if mount.slot == 1 => Presence::Gone(Duration::from_secs(seconds)),
             _ => Presence::Mounted,
@@ -196,8 +196,8 @@ mod tests {
     #[test]
     fn a_holder_is_replaced_only_after_its_mount_and_its_hold_off() {
         let mut record = Record::default();
-        assert_eq!(ask(&mut record, (1, Exclusive), None), Granted(1));
-        let outcomes = [None, Some(5), Some(6)].map(|gone| ask(&mut record, (2, Exclusive), gone));
+        assert_eq!(ask(&mut record, 1, Exclusive, None), Granted(1));
+        let outcomes = [None, Some(5), Some(6)].map(|gone| ask(&mut record, 2, Exclusive, gone));
         assert_eq!(outcomes, [Held, HoldOff(Duration::from_secs(1)), Granted(2)]);
         assert!(!record.regain(1, MountId::default()) && record.waiters.is_empty());
     }
@@ -205,21 +205,21 @@ mod tests {
     #[test]
     fn a_regained_lock_keeps_its_token_and_holder() {
         let mut record = Record::default();
-        ask(&mut record, (1, Exclusive), None);
+        ask(&mut record, 1, Exclusive, None);
         assert!(record.regain(1, MountId { slot: 7, incarnation: 1 }));
-        assert_eq!((ask(&mut record, (2, Exclusive), Some(60)), record.token), (Held, 1));
-        assert_eq!(ask(&mut record, (1, Exclusive), None), Granted(1));
+        assert_eq!((ask(&mut record, 2, Exclusive, Some(60)), record.token), (Held, 1));
+        assert_eq!(ask(&mut record, 1, Exclusive, None), Granted(1));
     }
 
     #[test]
     fn a_longer_hold_off_outlasts_a_slow_restart_and_ends_only_under_the_next_mount() {
         let (mut record, next) = (Record::default(), MountId { slot: 1, incarnation: 2 });
-        ask(&mut record, (1, Exclusive), None);
+        ask(&mut record, 1, Exclusive, None);
         assert!(record.set_hold_off(1, entry(1, Exclusive).mount, RESTART_MAX));
         assert!(!record.set_hold_off(1, next, MARGIN));
-        assert_eq!(ask(&mut record, (2, Exclusive), Some(160)), HoldOff(Duration::from_secs(20)));
+        assert_eq!(ask(&mut record, 2, Exclusive, Some(160)), HoldOff(Duration::from_secs(20)));
         assert!(record.regain(1, next) && record.set_hold_off(1, next, MARGIN));
-        assert_eq!(ask(&mut record, (2, Exclusive), Some(2)), Granted(2));
+        assert_eq!(ask(&mut record, 2, Exclusive, Some(2)), Granted(2));
     }
 
     #[test]
@@ -227,21 +227,24 @@ mod tests {
         let mut record = Record::default();
         let asked = [(2, Shared), (3, Shared), (1, Exclusive), (4, Shared)];
         assert_eq!(
-            asked.map(|it| ask(&mut record, it, None)),
+            asked.map(|(id, mode)| ask(&mut record, id, mode, None)),
             [Granted(1), Granted(2), Held, Held]
         );
-        assert_eq!(ask(&mut record.clone(), (4, Shared), Some(0)), Granted(3));
+        assert_eq!(ask(&mut record.clone(), 4, Shared, Some(0)), Granted(3));
         [2, 3].into_iter().for_each(|id| record.release(id));
-        assert_eq!([asked[3], asked[2]].map(|it| ask(&mut record, it, None)), [Held, Granted(3)]);
+        assert_eq!(
+            [asked[3], asked[2]].map(|(id, mode)| ask(&mut record, id, mode, None)),
+            [Held, Granted(3)]
+        );
     }
 
     #[test]
     fn a_destination_joins_only_a_live_source_and_outlives_it() {
         let mut record = Record::default();
-        assert_eq!(ask(&mut record, (2, Joining), None), NoSource);
-        ask(&mut record, (1, Exclusive), None);
-        assert_eq!(ask(&mut record, (2, Joining), Some(0)), NoSource);
-        assert_eq!(ask(&mut record, (2, Joining), None), Granted(2));
-        assert_eq!(ask(&mut record, (3, Exclusive), Some(60)), Held);
+        assert_eq!(ask(&mut record, 2, Joining, None), NoSource);
+        ask(&mut record, 1, Exclusive, None);
+        assert_eq!(ask(&mut record, 2, Joining, Some(0)), NoSource);
+        assert_eq!(ask(&mut record, 2, Joining, None), Granted(2));
+        assert_eq!(ask(&mut record, 3, Exclusive, Some(60)), Held);
     }
 }

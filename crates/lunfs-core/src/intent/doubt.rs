@@ -43,11 +43,12 @@ impl Intents {
     pub(super) fn submit(
         &self,
         generation: Generation,
-        block: (u64, Vec<u8>),
+        at: u64,
+        data: Vec<u8>,
         until: Instant,
     ) -> Result<(Pending, IoFuture<Result<(), IoError>>), IoError> {
         let submitted = self.now();
-        let (path, write) = self.registration.write_once(generation, block, until)?;
+        let (path, write) = self.registration.write_once(generation, at, data, until)?;
         self.pending.set(self.pending.get() + 1);
         Ok((Pending { path, generation, submitted }, write))
     }

@@ -211,7 +211,7 @@ impl Intents {
         let mut bytes = record.encode(self.volume, copy).to_vec();
         bytes.resize(self.logical_block as usize, 0);
         // No lease is needed: the position is ours for as long as our key is registered.
-        let write = self.submit(generation, (self.offset(copy), bytes), Instant::FAR);
+        let write = self.submit(generation, self.offset(copy), bytes, Instant::FAR);
         let (pending, write) = write.inspect_err(|_| self.own.release_copy(copy))?;
         let own_opening = u32::from(copy == OPENING.0 && record.key == self.registration.key());
         self.own.own_openings.set(self.own.own_openings.get() + own_opening);

@@ -137,7 +137,7 @@ impl Intents {
     }
 
     async fn end_rival(self: Rc<Self>, position: Position, entry: Entry, may_preempt: bool) {
-        let is_void = self.end_writes_of((position, &entry), may_preempt).await.is_ok();
+        let is_void = self.end_writes_of(position, &entry, may_preempt).await.is_ok();
         if !is_void {
             self.env.clock.sleep(RETRY_PAUSE).await;
         }
@@ -160,10 +160,11 @@ impl Intents {
     /// Makes sure that no write which `entry` announces can land. It was read before this call.
     async fn end_writes_of(
         &self,
-        (position, entry): (Position, &Entry),
+        position: Position,
+        entry: &Entry,
         may_preempt: bool,
     ) -> Result<(), IoError> {
-        let fenced = self.fence((position, entry), may_preempt).await?;
+        let fenced = self.fence(position, entry, may_preempt).await?;
         if fenced.has_unproven_stray || entry.announcer().is_none() {
             self.outlast_removal(fenced.at).await?;
         }
@@ -179,7 +180,8 @@ impl Intents {
     /// Removes the keys under which the host of `entry` may write.
     pub(super) async fn fence(
         &self,
-        (position, entry): (Position, &Entry),
+        position: Position,
+        entry: &Entry,
         may_preempt: bool,
     ) -> Result<Fenced, IoError> {
         let earlier = self.fenced(position, entry);

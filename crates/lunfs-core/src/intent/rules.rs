@@ -135,7 +135,8 @@ pub fn decide_step(own: Position, is_announced: bool, rival: Option<Position>) -
 /// sector, for which every other host would have to wait too.
 pub fn choose_position(
     area: &[Entry],
-    (named, keyed): (&BTreeSet<Position>, &BTreeSet<Position>),
+    named: &BTreeSet<Position>,
+    keyed: &BTreeSet<Position>,
     has_ended: impl Fn(Holder) -> bool,
 ) -> Option<Position> {
     // No host reads behind the first blank one.
@@ -242,7 +243,7 @@ mod tests {
             ("aaaaaaaaac_", &[], &[], Some(9)),
         ] {
             let entries: Vec<Entry> = area.chars().map(entry).collect();
-            let found = choose_position(&entries, (&set(named), &set(keyed)), |_| false);
+            let found = choose_position(&entries, &set(named), &set(keyed), |_| false);
             assert_eq!(found, expected.map(Position), "{area}");
         }
     }

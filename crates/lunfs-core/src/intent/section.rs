@@ -71,8 +71,8 @@ impl Intents {
         if reply.is_closed() {
             return Err(IoError::Failed("the caller has given up".into()));
         }
-        let block = (change.at, change.new.clone());
-        let (submitted, write) = self.submit(generation, block, change.until)?;
+        let (submitted, write) =
+            self.submit(generation, change.at, change.new.clone(), change.until)?;
         *pending = Some(submitted);
         is_submitted.set(true);
         write.await.map(|()| Compared::Written)

@@ -77,7 +77,7 @@ impl Intents {
         if entry.is_closed(|host| self.has_ended(host)) {
             return Ok(true);
         }
-        let since = self.fence((self.position(), entry), true).await?.at;
+        let since = self.fence(self.position(), entry, true).await?.at;
         let end = since + self.registration.late_writes();
         if self.now() >= end {
             return self.outlast_removal(since).await.map(|()| true);

@@ -94,7 +94,8 @@ pub fn decide(
 pub async fn read(
     source: &Source<'_>,
     location: &JournalLocation,
-    (dead, began): (Holder, bool),
+    dead: Holder,
+    began: bool,
     progress: &Cell<u64>,
 ) -> Result<Option<ReplaySet>> {
     let headers = headers(source, location).await?;
@@ -411,7 +412,8 @@ pub enum ReplayError {
 /// Writes the images that R7 allows, without flushing. `progress` counts the images processed.
 pub async fn apply(
     device: &Device,
-    (volume, dead): (VolumeId, Holder),
+    volume: VolumeId,
+    dead: Holder,
     replay_set: &ReplaySet,
     progress: &Cell<u64>,
 ) -> std::result::Result<ReplayStats, ReplayError> {

@@ -186,9 +186,11 @@ impl Locks {
 
     pub(crate) async fn swap_lock(&self, addr: BlockNo, old: &Lock, new: &Lock) -> Result<Settled> {
         let encode = |lock: &Lock| lock.encode(self.sb.volume, addr);
-        let images = (&*encode(old), &*encode(new));
-        if let Some(settled) =
-            self.device.compare_and_write(addr.offset(), images, Instant::FAR).await?
+        let (old_image, new_image) = (encode(old), encode(new));
+        if let Some(settled) = self
+            .device
+            .compare_and_write(addr.offset(), &old_image, &new_image, Instant::FAR)
+            .await?
         {
             return Ok(settled);
         }

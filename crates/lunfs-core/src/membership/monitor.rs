@@ -75,8 +75,12 @@ impl Membership {
 
     fn timeout_of(&self, peer: &MonitoredSlot) -> Duration {
         // Its last heartbeat is younger than the read that showed the one before.
-        let times = (self.device.last_outage(), peer.images[1].0);
-        silence_timeout(claim_wait(peer.observation.seen().timing), self.device.now(), times)
+        silence_timeout(
+            claim_wait(peer.observation.seen().timing),
+            self.device.now(),
+            self.device.last_outage(),
+            peer.images[1].0,
+        )
     }
 
     /// Logs that a host has been silent for the usual timeout, if it gets a longer one.

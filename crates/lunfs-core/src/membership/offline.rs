@@ -149,7 +149,7 @@ fn exclude<'a>(
         let exclusion = Exclusion { env, liveness_locks, reservation };
         let before = read_volume(env).await?;
         if let Some((superblock, seen)) = &before {
-            exclusion.ensure_silent((superblock, seen), identity, evidence).await?;
+            exclusion.ensure_silent(superblock, seen, identity, evidence).await?;
         }
         let Some(reservation) = &exclusion.reservation else { return Ok(exclusion) };
         let has_hosts = has_keys(before.as_ref().map(|(superblock, _)| superblock));
@@ -158,7 +158,7 @@ fn exclude<'a>(
         }
         let _wait = waiting_for("sole use of the LUN");
         let may_release = evidence.others_are_gone || !evidence.keeps_reservation;
-        fence_hosts((env, identity), (reservation, may_release), before.as_ref())
+        fence_hosts(env, identity, reservation, may_release, before.as_ref())
             .await
             .map_err(|e| if e.kind == Kind::Unsupported { e } else { still_reserved(e) })?;
         if read_volume(env).await? != before {
@@ -182,8 +182,10 @@ fn exclude<'a>(
 
 /// Takes the LUN, and waits until no other process can write or serve reads.
 async fn fence_hosts(
-    (env, identity): (&Env, &Identity),
-    (reservation, may_release): (&ExclusiveReservation, bool),
+    env: &Env,
+    identity: &Identity,
+    reservation: &ExclusiveReservation,
+    may_release: bool,
     volume: Option<&(Superblock, Vec<SlotReading>)>,
 ) -> Result<()> {
     let (superblock, seen) = volume.map_or((None, &[][..]), |(sb, seen)| (Some(sb), seen));
@@ -225,7 +227,8 @@ impl Exclusion<'_> {
     /// Fails if a host is alive, or may still write and is not about to be fenced.
     async fn ensure_silent(
         &self,
-        (superblock, seen): (&Superblock, &[SlotReading]),
+        superblock: &Superblock,
+        seen: &[SlotReading],
         identity: &Identity,
         Evidence { others_are_gone, keeps_reservation }: Evidence,
     ) -> Result<()> {

@@ -152,7 +152,7 @@ impl Region {
         expect: &Heartbeat,
         new: &Heartbeat,
     ) -> Result<Option<Settled>> {
-        self.swap_until(device, (expect, new), Instant::FAR).await
+        self.swap_until(device, expect, new, Instant::FAR).await
     }
 
     /// Writes a slot durably, whatever it holds. All hosts are excluded.
@@ -171,11 +171,11 @@ impl Region {
         new: &Heartbeat,
     ) -> Result<Option<Settled>> {
         let limit = if device.env.lun.reservations().is_some() { ARRAY_SWAP_MAX } else { SWAP_MAX };
-        let settled = self.swap_until(device, (expect, new), device.now() + limit).await?;
+        let settled = self.swap_until(device, expect, new, device.now() + limit).await?;
         let at = self.geometry.slot_offset(expect.slot);
         match device.intents.get().and_then(|intents| intents.late_writes_at(at)) {
             Some(late) if settled.is_none() => {
-                self.swap_until(device, (expect, new), device.now() + late + limit).await
+                self.swap_until(device, expect, new, device.now() + late + limit).await
             }
             _ => Ok(settled),
         }
@@ -184,11 +184,14 @@ impl Region {
     async fn swap_until(
         &self,
         device: &Device,
-        (expect, new): (&Heartbeat, &Heartbeat),
+        expect: &Heartbeat,
+        new: &Heartbeat,
         end: Instant,
     ) -> Result<Option<Settled>> {
-        let images = (&*expect.encode(self.volume), &*new.encode(self.volume));
-        device.compare_and_write(self.geometry.slot_offset(expect.slot), images, end).await
+        let at = self.geometry.slot_offset(expect.slot);
+        device
+            .compare_and_write(at, &expect.encode(self.volume), &new.encode(self.volume), end)
+            .await
     }
 
     /// Puts a request into a doorbell entry of `slot` that is not in use, and returns which one.
@@ -233,7 +236,7 @@ impl Region {
         let at = self.geometry.doorbell_offset(slot, entry);
         let encode = |bell: &Doorbell| bell.encode(self.volume, slot, entry);
         let end = device.now() + SWAP_MAX;
-        match device.exchange(at, (&*encode(expect), &*encode(new)), end).await? {
+        match device.exchange(at, &encode(expect), &encode(new), end).await? {
             Exchanged::KeepsUnit(e)
                 if device.env.fence.process_state(slot) != ProcessState::Gone =>
             {

@@ -399,12 +399,11 @@ impl Membership {
         // A joiner has made no progress yet, and may have died before its journal's first header.
         let began = claim.progress > 0;
         let source = |at, count| self.device.read(at, count).boxed_local();
-        let replay_set =
-            replay::read(&source, &location, (dead, began), &self.replay_progress).await;
+        let replay_set = replay::read(&source, &location, dead, began, &self.replay_progress).await;
         let Some(replay_set) = replay_set.map_err(Failure::of)? else { return nothing };
         self.stage.set(Stage::Writing);
         let done =
-            replay::apply(&self.device, (self.sb.volume, dead), &replay_set, &self.replay_progress)
+            replay::apply(&self.device, self.sb.volume, dead, &replay_set, &self.replay_progress)
                 .await;
         self.board.note_blocks(replay_set.images.keys().copied());
         done.map_err(|e| match e {

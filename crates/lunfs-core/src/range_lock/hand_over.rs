@@ -58,7 +58,7 @@ impl FileLocks {
 
     /// Gives a disk up if this host's last process has unlocked the write byte. The caller holds
     /// the guard.
-    pub(super) fn follow_write_byte(&self, file: FileId, (old, new): (&RangeLocks, &RangeLocks)) {
+    pub(super) fn follow_write_byte(&self, file: FileId, old: &RangeLocks, new: &RangeLocks) {
         let is_ours =
             |lock: &RangeLock| lock.lock_owner.host == self.members.me() && may_write(lock);
         if held(old).any(|it| is_ours(it) && !is_of_daemon(it)) && !held(new).any(is_ours) {

@@ -155,7 +155,7 @@ mod tests {
 
     use super::*;
 
-    fn lock(call: LockCall, (first, last): (u64, u64), mode: RangeMode, handle: u64) -> RangeLock {
+    fn lock(call: LockCall, first: u64, last: u64, mode: RangeMode, handle: u64) -> RangeLock {
         let lock_owner = LockOwner { host: Holder::default(), id: 7 };
         RangeLock { first, last, lock_owner, handle, pid: 1, call, mode, state: RangeState::Held }
     }
@@ -164,7 +164,8 @@ mod tests {
     fn the_writer_lock_conflicts_only_with_itself() {
         let writer =
             ImageUse { export: 1, pid: 1, writes: true, shared: false, part: ImagePart::Writer };
-        let held = |range, handle| lock(LockCall::Fcntl, range, RangeMode::Read, handle);
+        let held =
+            |(first, last), handle| lock(LockCall::Fcntl, first, last, RangeMode::Read, handle);
         assert!(writer.conflicts_with(&held((199, 199), handle_of(2))));
         assert!(!writer.conflicts_with(&held((100, 101), handle_of(2))));
         assert!(!writer.conflicts_with(&held((0, LOCK_LAST), 5)), "the lock of a process");
@@ -208,7 +209,8 @@ mod tests {
                     shared: false,
                     part: ImagePart::Permissions,
                 };
-                let conflicts = |handle| usage.conflicts_with(&lock(call, range, mode, handle));
+                let conflicts =
+                    |handle| usage.conflicts_with(&lock(call, range.0, range.1, mode, handle));
                 assert_eq!(conflicts(5), expected, "{call:?} {range:?} {mode:?}, writes: {writes}");
                 assert!(!conflicts(EXPORT | 5), "exports must not conflict");
             }

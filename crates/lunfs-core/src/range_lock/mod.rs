@@ -403,13 +403,13 @@ impl FileLocks {
                 let closed = self.lock_owners.borrow_mut().purge(file, self.members.me(), &mut new);
                 let done = change(&mut new);
                 let granted = new.grant();
-                if let Err(e) = self.store_table(&guard, file, (&old, &new)).await {
+                if let Err(e) = self.store_table(&guard, file, &old, &new).await {
                     self.lock_owners.borrow_mut().requeue(file, closed);
                     return Err(e);
                 }
                 self.lock_owners.borrow_mut().mirror(file, self.members.me(), &new);
                 self.notify_granted(file, &new, &granted);
-                self.follow_write_byte(file, (&old, &new));
+                self.follow_write_byte(file, &old, &new);
                 Ok(done)
             })
             .await
@@ -419,7 +419,8 @@ impl FileLocks {
         &self,
         guard: &WriteGuard,
         file: FileId,
-        (old, new): (&RangeLocks, &RangeLocks),
+        old: &RangeLocks,
+        new: &RangeLocks,
     ) -> Result<()> {
         let grows = new.len() > old.len();
         if grows && new.len() > COUNT_MAX {

@@ -88,7 +88,8 @@ impl FileLocks {
     /// Admits a new handle of a process, and may be repeated. `close_for_process` must follow.
     pub fn open_for_process<'a>(
         &'a self,
-        (file, handle): (FileId, u64),
+        file: FileId,
+        handle: u64,
         access: Access,
         pid: &'a dyn Fn() -> u32,
     ) -> Boxed<'a, Result<()>> {
@@ -97,7 +98,7 @@ impl FileLocks {
         }
         Box::pin(self.files.patiently(async move || {
             if let Some(vm) = self.files.vm(file)
-                && self.open_for_vm((file, handle), access, &vm, pid()).await?
+                && self.open_for_vm(file, handle, access, &vm, pid()).await?
             {
                 return Ok(());
             }
@@ -115,7 +116,8 @@ impl FileLocks {
     /// Returns whether the process is that VM.
     async fn open_for_vm(
         &self,
-        (file, handle): (FileId, u64),
+        file: FileId,
+        handle: u64,
         access: Access,
         vm: &Vm,
         pid: u32,

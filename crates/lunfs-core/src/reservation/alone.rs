@@ -22,10 +22,10 @@ impl Registration {
         let (kind, mut tool) = (ReservationType::RegistrantsOnly, found.and_then(|it| it.holder));
         let mut error = Error::new(Kind::Busy, "other machines keep registering with the LUN");
         for _ in 0..ATTEMPTS {
-            self.establish((kind, found), async |paths| ensure_known(paths, local)).await?;
+            self.establish(kind, found, async |paths| ensure_known(paths, local)).await?;
             let (status, _) = self.survey().await?;
             // Other keys count as absent only while we hold the reservation (R16).
-            if decide_need(&status, (self.key(), 1), kind) != Need::Nothing {
+            if decide_need(&status, self.key(), 1, kind) != Need::Nothing {
                 continue;
             }
             let is_other = |key: &ReservationKey| *key != self.key();
@@ -59,14 +59,17 @@ impl Registration {
     pub async fn succeed_tool(
         &self,
         found: Option<Reservation>,
-        (local, covered): (&[ReservationKey], &[ReservationKey]),
+        local: &[ReservationKey],
+        covered: &[ReservationKey],
     ) -> Result<()> {
         let own = self.key();
         self.adopt_tool(found, covered);
         self.establish_alone(found, local).await?;
         self.outlast_removal(self.clock.now()).await?;
-        let shared = (ReservationType::AllRegistrants, None);
-        self.establish(shared, async |paths| ensure_known(paths, local)).await?;
+        self.establish(ReservationType::AllRegistrants, None, async |paths| {
+            ensure_known(paths, local)
+        })
+        .await?;
         self.set_key(own);
         Ok(())
     }

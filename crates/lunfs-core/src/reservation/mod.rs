@@ -166,7 +166,7 @@ impl Registration {
 
     /// The next step towards the reservation that hosts use.
     pub fn need(&self, status: &ReservationStatus) -> Need {
-        decide_need(status, (self.key(), self.listed.get()), ReservationType::AllRegistrants)
+        decide_need(status, self.key(), self.listed.get(), ReservationType::AllRegistrants)
     }
 
     /// Reads the status and the keys of this machine's paths, with retries.
@@ -227,14 +227,15 @@ impl Registration {
     /// `prepare` gets the paths that lack our key, right before they are registered.
     pub async fn establish(
         &self,
-        (kind, preemptible): (ReservationType, Option<Reservation>),
+        kind: ReservationType,
+        preemptible: Option<Reservation>,
         prepare: impl AsyncFn(&PathKeys) -> Result<()>,
     ) -> Result<()> {
         assert_ne!(self.locked_at.get(), Instant::FAR, "R17: the paths are locked first");
         let _wait = waiting_for("the array to register this machine");
         let mut error = Error::new(Kind::Io, "its keys or its reservation keep changing");
         for _ in 0..ATTEMPTS {
-            match self.advance((kind, preemptible), &prepare).await {
+            match self.advance(kind, preemptible, &prepare).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
                 Err(e) if e.kind == Kind::Io => {
@@ -251,7 +252,8 @@ impl Registration {
     /// One round of `establish`. `true`: nothing is left to do.
     async fn advance(
         &self,
-        (kind, preemptible): (ReservationType, Option<Reservation>),
+        kind: ReservationType,
+        preemptible: Option<Reservation>,
         prepare: &impl AsyncFn(&PathKeys) -> Result<()>,
     ) -> Result<bool> {
         let paths = self.path_keys().await?;
@@ -259,7 +261,7 @@ impl Registration {
         prepare(&lacking.collect()).await?;
         self.register(&paths).await?;
         let status = self.status().await?;
-        match decide_need(&status, (self.key(), 1), kind) {
+        match decide_need(&status, self.key(), 1, kind) {
             Need::Nothing if self.unregister_refused_path(status.keys.len()).await? => {
                 return Err(Error::new(Kind::Io, "it lists our key, but refuses our writes"));
             }
@@ -277,7 +279,7 @@ impl Registration {
             Need::Wait(other) if Some(other) == preemptible => {
                 let is_hit = |key: &_| other.holder.is_none_or(|holder| holder == *key);
                 let victims: Vec<_> = status.keys.into_iter().filter(is_hit).collect();
-                self.preempt_as((self.key(), kind), other.holder, &victims).await?;
+                self.preempt_as(self.key(), kind, other.holder, &victims).await?;
                 self.release_if_kept(other).await?;
             }
             Need::Wait(other) => return Err(Error::new(Kind::Busy, describe(other))),

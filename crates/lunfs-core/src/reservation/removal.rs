@@ -31,13 +31,14 @@ impl Registration {
     /// Removes the registrations of `victim`, under a reservation of type `kind`. An error leaves
     /// open whether that happened.
     pub async fn preempt(&self, victim: ReservationKey, kind: ReservationType) -> Result<()> {
-        self.preempt_as((self.key(), kind), Some(victim), &[victim]).await
+        self.preempt_as(self.key(), kind, Some(victim), &[victim]).await
     }
 
     /// Sends one preemption, which removes the keys `hit`.
     pub(super) async fn preempt_as(
         &self,
-        (own, kind): (ReservationKey, ReservationType),
+        own: ReservationKey,
+        kind: ReservationType,
         victim: Option<ReservationKey>,
         hit: &[ReservationKey],
     ) -> Result<()> {
@@ -108,7 +109,7 @@ impl Registration {
             let mut is_done = !victims.is_empty();
             for victim in victims {
                 // A conflict means that either key is gone, which the next status shows.
-                match self.preempt_as((own, AllRegistrants), Some(victim), &[victim]).await {
+                match self.preempt_as(own, AllRegistrants, Some(victim), &[victim]).await {
                     Ok(()) => drop(preempted.insert(victim)),
                     Err(_) => is_done = false,
                 }
@@ -161,7 +162,7 @@ impl Registration {
 }
 
 fn ensure_intact(status: &ReservationStatus, own: ReservationKey) -> Result<()> {
-    match decide_need(status, (own, 1), AllRegistrants) {
+    match decide_need(status, own, 1, AllRegistrants) {
         Need::Nothing => Ok(()),
         _ => Err(Error::new(Kind::Busy, "this host's key or the reservation is missing")),
     }

@@ -23,7 +23,8 @@ pub enum Need {
 /// reservation comes first: registering would allow writes under it.
 pub fn decide_need(
     status: &ReservationStatus,
-    (key, listed): (ReservationKey, usize),
+    key: ReservationKey,
+    listed: usize,
     wanted: ReservationType,
 ) -> Need {
     let is_ours = |reservation: Reservation| match reservation.holder {
@@ -110,7 +111,7 @@ mod tests {
             (status(&[1, 2], Some(foreign)), 1, RegistrantsOnly, Need::Wait(foreign)),
         ];
         for (status, listed, wanted, need) in rows {
-            assert_eq!(decide_need(&status, (key(1), listed), wanted), need, "{status:?}");
+            assert_eq!(decide_need(&status, key(1), listed, wanted), need, "{status:?}");
         }
     }
 

@@ -77,7 +77,8 @@ impl Registration {
     pub fn write_once(
         &self,
         generation: Generation,
-        (at, data): (u64, Vec<u8>),
+        at: u64,
+        data: Vec<u8>,
         until: Instant,
     ) -> Result<(PathId, IoFuture<Result<(), IoError>>), IoError> {
         if self.writable()? != generation {

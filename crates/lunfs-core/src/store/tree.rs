@@ -229,7 +229,7 @@ pub async fn remove(
     key: &[u8],
 ) -> Result<Option<EntryBytes>> {
     let mut edits = Edits::new(store);
-    let planned = remove::plan(&mut edits, tree, inline_max, (key, 1)).await;
+    let planned = remove::plan(&mut edits, tree, inline_max, key, 1).await;
     edits.finish(tree, planned)
 }
 
@@ -238,10 +238,11 @@ pub async fn remove_in_leaf(
     store: &mut impl NodeStoreMut,
     tree: &mut Tree,
     inline_max: usize,
-    (key, count): (&[u8], usize),
+    key: &[u8],
+    count: usize,
 ) -> Result<()> {
     let mut edits = Edits::new(store);
-    let planned = remove::plan(&mut edits, tree, inline_max, (key, count)).await;
+    let planned = remove::plan(&mut edits, tree, inline_max, key, count).await;
     edits.finish(tree, planned).map(drop)
 }
 

@@ -9,6 +9,7 @@ use lunfs_format::{Content, Inode, Lock, Tree};
 use super::Disks;
 use super::layer::list_if_unnamed;
 use super::snapshot::no_snapshot;
+use super::version::DiskVersion;
 use crate::chain::take_guard;
 use crate::directory::Directories;
 use crate::disk_state::Operation;
@@ -29,6 +30,13 @@ pub(super) struct NewDisk<'a> {
     pub is_raw: bool,
     /// Its further attributes if it has a source, and so an incomplete layer.
     pub with_source: Option<Vec<Edit>>,
+}
+
+/// The initial contents of a disk.
+struct NewContents {
+    size: u64,
+    /// The backing layer of a clone.
+    below: Option<(FileId, Inode)>,
 }
 
 impl Disks {
@@ -85,7 +93,7 @@ impl Disks {
             .with_space(async || {
                 let guard = self.locks.acquire(LockId::from(dir)).await?;
                 self.inodes.write_back(&guard).await?;
-                self.make_disk(dir, name, new, (size, None)).await
+                self.make_disk(dir, name, new, size, None).await
             })
             .await?;
         self.files.getattr(made).await
@@ -98,10 +106,10 @@ impl Disks {
         Ok(NewDisk { file, is_raw, with_source: None })
     }
 
-    /// Clones a snapshot of `source`, or its current state.
+    /// Clones a snapshot of a disk, or its current state.
     pub fn clone_disk<'a>(
         &'a self,
-        (source, snapshot): (FileId, Option<&'a [u8]>),
+        source: DiskVersion<'a>,
         dir: FileId,
         name: &'a [u8],
         new: NewFile,
@@ -113,9 +121,9 @@ impl Disks {
             let _revoked = self.locks.revoke_files(&[dir]).await;
             let made = self
                 .store
-                .with_space(async || match snapshot {
-                    Some(from) => self.clone_snapshot((source, from), dir, name, &new).await,
-                    None => self.clone_current(source, dir, name, &new).await,
+                .with_space(async || match source.snapshot {
+                    Some(from) => self.clone_snapshot(source.disk, from, dir, name, &new).await,
+                    None => self.clone_current(source.disk, dir, name, &new).await,
                 })
                 .await?;
             self.files.getattr(made).await
@@ -124,7 +132,8 @@ impl Disks {
 
     async fn clone_snapshot(
         &self,
-        (source, snapshot): (FileId, &[u8]),
+        source: FileId,
+        snapshot: &[u8],
         dir: FileId,
         name: &[u8],
         new: &NewFile,
@@ -146,10 +155,10 @@ impl Disks {
             };
             self.inodes.write_back_all(&guards).await?;
             if self.names_layer(source, snapshot, below).await? {
-                let below = (self.inodes.current(below).size, Some(below));
+                let size = self.inodes.current(below).size;
                 self.files.admit(source, Operation::CloneSnapshot).await?;
                 let new = self.clone_of(source, new).await?;
-                let clone = self.make_disk(dir, name, &new, below).await?;
+                let clone = self.make_disk(dir, name, &new, size, Some(below)).await?;
                 self.share_merged(source, clone);
                 return Ok(clone);
             }
@@ -171,8 +180,9 @@ impl Disks {
         self.inodes.write_back_all(&guards).await?;
         let mut tx = self.store.begin(2 * IMAGES, Purpose::New).await?;
         let switch = self.freeze_in(&mut tx, source, top, None).await?;
-        let below = (switch.frozen.size, Some((top, switch.frozen.clone())));
-        let clone = self.create_in(&mut tx, (dir, name), new, below).await?;
+        let contents =
+            NewContents { size: switch.frozen.size, below: Some((top, switch.frozen.clone())) };
+        let clone = self.create_in(&mut tx, dir, name, new, contents).await?;
         tx.prepare().await?;
         clone.iter().for_each(|(id, lock)| self.locks.insert_new(id.addr, *lock));
         self.apply_with_tops(tx, vec![switch]);
@@ -210,13 +220,14 @@ impl Disks {
         dir: FileId,
         name: &[u8],
         new: &NewDisk<'_>,
-        (size, below): (u64, Option<FileId>),
+        size: u64,
+        below: Option<FileId>,
     ) -> Result<FileId> {
         below.iter().chain([&dir]).for_each(|id| self.locks.assert_guarded(*id));
         let more = new.with_source.as_ref().map_or(0, |edits| 4 + 2 * edits.len() as u64);
         let mut tx = self.store.begin(IMAGES + more, Purpose::New).await?;
         let below = below.map(|below| (below, self.inodes.current(below)));
-        let made = self.create_in(&mut tx, (dir, name), new, (size, below)).await?;
+        let made = self.create_in(&mut tx, dir, name, new, NewContents { size, below }).await?;
         tx.prepare().await?;
         made.iter().for_each(|(id, lock)| self.locks.insert_new(id.addr, *lock));
         tx.apply();
@@ -230,9 +241,10 @@ impl Disks {
     async fn create_in(
         &self,
         tx: &mut Transaction<'_>,
-        (dir, name): (FileId, &[u8]),
+        dir: FileId,
+        name: &[u8],
         new: &NewDisk<'_>,
-        (size, mut below): (u64, Option<(FileId, Inode)>),
+        NewContents { size, mut below }: NewContents,
     ) -> Result<Vec<(FileId, Lock)>> {
         let mut parent = self.dirs.open_dir(dir)?;
         if self.dirs.find_held(dir, name).await?.is_some() {
@@ -269,7 +281,7 @@ impl Disks {
         let layer = below.as_ref().map(|(below, inode)| (*below, inode));
         let mut new_top = self.new_layer(size, layer)?;
         if new.with_source.is_some() {
-            let (base, above) = self.add_incomplete(tx, (id, top_id), size, Purpose::New).await?;
+            let (base, above) = self.add_incomplete(tx, id, top_id, size, Purpose::New).await?;
             made.push(base);
             new_top = above;
         }

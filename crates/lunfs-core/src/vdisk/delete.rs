@@ -39,7 +39,7 @@ impl Disks {
             };
             match found {
                 Some((name, layer)) => {
-                    self.drop_snapshot(disk, (&name, layer), Operation::DiscardSnapshot).await?;
+                    self.drop_snapshot(disk, &name, layer, Operation::DiscardSnapshot).await?;
                 }
                 None if self.drop_top(disk).await? => return Ok(()),
                 None => {}

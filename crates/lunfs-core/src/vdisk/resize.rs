@@ -32,13 +32,14 @@ impl Disks {
         from: Option<u64>,
         size: u64,
     ) -> Boxed<'_, Result<bool>> {
-        self.resize_by(disk, (from, size), Operation::Grow)
+        self.resize_by(disk, from, size, Operation::Grow)
     }
 
     pub(super) fn resize_by(
         &self,
         disk: FileId,
-        (from, size): (Option<u64>, u64),
+        from: Option<u64>,
+        size: u64,
         operation: Operation,
     ) -> Boxed<'_, Result<bool>> {
         Box::pin(async move {

@@ -40,7 +40,7 @@ impl Disks {
                 self.inodes.write_back(&top_guard).await?;
                 self.inodes.write_back(&guard).await?;
                 if let Some(name) = unchanged_since {
-                    self.ensure_unchanged((disk, top), name).await?;
+                    self.ensure_unchanged(disk, top, name).await?;
                 }
                 if has_role || role.is_some() {
                     self.files.replace_xattr_held(disk, ROLE_XATTR, role).await?;
@@ -63,9 +63,9 @@ impl Disks {
         Box::pin(async move {
             match base {
                 Some(name) => self.rollback_by(disk, name, Operation::Reset).await?,
-                None => self.resize_by(disk, (None, 0), Operation::Extend).await.map(drop)?,
+                None => self.resize_by(disk, None, 0, Operation::Extend).await.map(drop)?,
             }
-            self.resize_by(disk, (None, size), Operation::Extend).await.map(drop)
+            self.resize_by(disk, None, size, Operation::Extend).await.map(drop)
         })
     }
 
@@ -86,7 +86,8 @@ impl Disks {
 
     pub(super) async fn ensure_unchanged(
         &self,
-        (disk, top): (FileId, FileId),
+        disk: FileId,
+        top: FileId,
         name: &[u8],
     ) -> Result<()> {
         let found = self.find_snapshot(disk, name).await?.ok_or_else(|| no_snapshot(name))?;

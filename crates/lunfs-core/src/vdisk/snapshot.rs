@@ -188,7 +188,7 @@ impl Disks {
         }
         tx.apply();
         for TopSwitch { disk, old, frozen, new, .. } in switches {
-            self.chains.push_top((old, frozen), new);
+            self.chains.push_top(old, frozen, new);
             self.inodes.state(disk).top.set(Some(new));
         }
     }
@@ -229,7 +229,7 @@ impl Disks {
                 if origin.is_some_and(|origin| FileId::from(found.origin) != origin) {
                     return Err(no_snapshot(name));
                 }
-                if self.drop_snapshot(disk, (name, found.layer), operation).await? {
+                if self.drop_snapshot(disk, name, found.layer, operation).await? {
                     return Ok(());
                 }
             };
@@ -295,7 +295,8 @@ impl Disks {
     pub(super) async fn drop_snapshot(
         &self,
         disk: FileId,
-        (name, layer): (&[u8], LayerRef),
+        name: &[u8],
+        layer: LayerRef,
         operation: Operation,
     ) -> Result<bool> {
         let id = FileId::from(layer);

@@ -84,7 +84,7 @@ impl Disks {
             let _operation = self.lifecycle.operation()?;
             let mut status = Err(Kind::Stale.into());
             for ask in ATTEMPTS {
-                status = self.try_disk_status((disk, ask), figures, attributes).await;
+                status = self.try_disk_status(disk, ask, figures, attributes).await;
                 if !status.as_ref().is_err_and(|e| matches!(e.kind, Kind::Stale | Kind::Corrupt)) {
                     break;
                 }
@@ -119,7 +119,8 @@ impl Disks {
 
     async fn try_disk_status(
         &self,
-        (disk, ask): (FileId, Ask),
+        disk: FileId,
+        ask: Ask,
         figures: Figures,
         names: &[&[u8]],
     ) -> Result<DiskStatus> {
@@ -195,7 +196,7 @@ impl Disks {
             census = Census::new(family, family.disks.keys().copied(), may_split);
         }
         let layers = census.needs.layers.clone();
-        census.scan(MapScan::new(self, (family, &layers), 0..u64::MAX, false)).await?;
+        census.scan(MapScan::new(self, family, &layers, 0..u64::MAX, false)).await?;
         let account_of = |id: &FileId| (*id, Rc::new(census.account(family, *id)));
         let accounts: BTreeMap<_, _> = census.disks.keys().map(account_of).collect();
         let (account, now) = (accounts[&disk].clone(), self.device.now());

@@ -23,6 +23,18 @@ pub struct DiskVersion<'a> {
     pub snapshot: Option<&'a [u8]>,
 }
 
+impl<'a> DiskVersion<'a> {
+    /// The current state of a disk.
+    pub fn current(disk: FileId) -> Self {
+        DiskVersion { disk, snapshot: None }
+    }
+
+    /// A snapshot of a disk.
+    pub fn snapshot(disk: FileId, name: &'a [u8]) -> Self {
+        DiskVersion { disk, snapshot: Some(name) }
+    }
+}
+
 /// One page of a listing of byte ranges.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page<T> {

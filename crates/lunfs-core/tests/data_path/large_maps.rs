@@ -21,7 +21,7 @@ fn seek_and_punch_miss_no_extent_of_either_layer() {
             expected.retain(|(at, _)| !(from * E..to * E).contains(at));
             assert_eq!(data_ranges(v, id).await, expected, "{from}..{to}");
         }
-        let stopped = v.data.seek_before(id, (0, 64 * E), Seek::Data).await;
+        let stopped = v.data.seek_before(id, 0..64 * E, Seek::Data).await;
         assert_eq!(stopped, Ok(64 * E), "a bounded seek ends with the scan that reaches its bound");
     });
 }

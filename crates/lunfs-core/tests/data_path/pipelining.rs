@@ -21,11 +21,7 @@ fn after_crash(image: Image, id: FileId, verify: impl FnOnce(Vec<(u64, u64)>, Ve
 }
 
 /// Writes a block at each of `offsets` and then releases the flush that the LUN holds.
-async fn write_during_flush(
-    (env, lun, v): (&Env, &MemoryLun, &Volume),
-    id: FileId,
-    offsets: &[u64],
-) {
+async fn write_during_flush(env: &Env, lun: &MemoryLun, v: &Volume, id: FileId, offsets: &[u64]) {
     let [flush] = lun.wait_held().await;
     for at in offsets {
         within(env, 10, put(v, id, *at, &payload(B, 7))).await;
@@ -40,7 +36,7 @@ fn writes_continue_during_the_flush_of_an_fsync_and_wait_for_the_next() {
             let setup = [Resize(4 * E), Write(3 * E, 4 * E), Fsync, Write(0, B)];
             let id = create(env, v, &setup).await;
             lun.once(Fault::HoldCompletion, |request| request.op == Op::Flush);
-            let writing = write_during_flush((env, lun, v), id, &[B, E]);
+            let writing = write_during_flush(env, lun, v, id, &[B, E]);
             join(v.data.fsync(id), writing).await.0.expect("fsync");
             let first = lun.crash_image(|_| false);
             v.data.fsync(id).await.expect("fsync");
@@ -65,7 +61,7 @@ fn an_fsync_covers_the_newest_blocks_of_an_extent_that_another_one_is_logging() 
                 let id = create(env, v, &setup).await;
                 lun.once(Fault::HoldCompletion, |request| request.op == Op::Flush);
                 let second = async {
-                    write_during_flush((env, lun, v), id, &[B]).await;
+                    write_during_flush(env, lun, v, id, &[B]).await;
                     for _ in 0..polls {
                         yield_once().await;
                     }
@@ -97,7 +93,7 @@ fn an_fsync_of_a_growing_file_covers_the_size_of_earlier_writes() {
             let setup = [Resize(2 * E), Write(E, E + B), Fsync, Write(2 * E, 2 * E + B)];
             let id = create(env, v, &setup).await;
             lun.once(Fault::HoldCompletion, |request| request.op == Op::Flush);
-            let writing = write_during_flush((env, lun, v), id, &[0]);
+            let writing = write_during_flush(env, lun, v, id, &[0]);
             join(v.data.fsync(id), writing).await.0.expect("fsync");
             (id, lun.crash_image(|_| false))
         })
@@ -109,7 +105,9 @@ fn an_fsync_of_a_growing_file_covers_the_size_of_earlier_writes() {
 /// Writers fill the blocks of `id` in random order while others call `fsync`. Returns the image of
 /// a power loss after each `fsync`, with the blocks that must have survived it.
 async fn fill_and_crash(
-    (env, lun, v): (&Env, &MemoryLun, &Volume),
+    env: &Env,
+    lun: &MemoryLun,
+    v: &Volume,
     id: FileId,
     seed: u64,
 ) -> Vec<(Image, Vec<u64>)> {
@@ -147,7 +145,7 @@ fn a_power_loss_amid_writes_and_fsyncs_loses_no_synced_block_and_exposes_no_stal
                 commit_each_extent(v, [100, 6, 2][seed % 3]);
                 let slow = Fault::Slow(Duration::from_millis(5));
                 lun.set_rule(move |request| (request.op == Op::Flush).then_some(slow));
-                (id, fill_and_crash((env, lun, v), id, seed as u64).await)
+                (id, fill_and_crash(env, lun, v, id, seed as u64).await)
             })
             .await
         });

@@ -11,7 +11,7 @@ fn race_with_requests(history: History, actions: &[Action]) {
             let v = mount(env, "a").await;
             let is_merging = then_unmount(&v, async {
                 let mut model = fixture.begin_merge(&v).await;
-                let is_merging = delay_request(env, lun, &v, (n, 200)).await;
+                let is_merging = delay_request(env, lun, &v, n, 200).await;
                 for action in actions {
                     apply(&v, fixture.d, *action, &mut model).await;
                 }
@@ -74,10 +74,10 @@ fn the_last_step_of_a_merge_notices_that_another_host_has_removed_the_upper_laye
             let mut is_merging = false;
             on_two_hosts(env, async |a, b| {
                 let mut model = fixture.begin_merge(a).await;
-                delay_request(env, lun, a, (2, 900)).await;
+                delay_request(env, lun, a, 2, 900).await;
                 b.files.open(fixture.d, lunfs_core::Access::Write).await.expect("open");
                 apply(b, fixture.d, Write(64, 1, 3), &mut model).await;
-                is_merging = delay_request(env, lun, a, (n, 900)).await;
+                is_merging = delay_request(env, lun, a, n, 900).await;
                 apply(b, fixture.d, Delete("u"), &mut model).await;
                 merge_one_layer(env, b, fixture.d).await;
                 sleep(env, 3000).await;

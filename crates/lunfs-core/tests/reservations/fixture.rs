@@ -176,7 +176,7 @@ impl San {
     pub fn reserve(&self, kind: ReservationType) {
         self.array.take();
         self.register(FOREIGN, key(99));
-        self.array.borrow_mut().reserve((FOREIGN, key(99)), kind).expect("reserve");
+        self.array.borrow_mut().reserve(FOREIGN, key(99), kind).expect("reserve");
     }
 
     /// Makes a free slot one that has had a host.

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{join, select};
+use lunfs_core::CacheMiss;
 use lunfs_core::env::IoError;
 
 use super::fixture::*;
@@ -99,7 +100,10 @@ fn a_host_registers_only_after_its_cached_writes_have_ended() {
         let id = host.create().await;
         host.data.fsync(id).await.expect("fsync");
         let cache = std::sync::Arc::default();
-        host.data.fill_cache((id, &cache), (0..4096, true), &|_| true).await.expect("fill");
+        host.data
+            .fill_cache(id, &cache, CacheMiss { range: 0..4096, is_write: true }, &|_| true)
+            .await
+            .expect("fill");
         let begin = || cache.begin(0..4096, true, lunfs_core::env::Instant(0));
         let write = begin().expect("cached");
         host.machine.log.take();

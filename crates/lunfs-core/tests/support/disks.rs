@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lunfs_core::{DiskStatus, Figures, FileId, SetAttr, Volume};
+use lunfs_core::{DiskStatus, DiskVersion, Figures, FileId, SetAttr, Volume};
 
 use super::file;
 
@@ -17,8 +17,16 @@ pub async fn disk(v: &Volume, name: &str, size: u64) -> FileId {
 
 /// Clones a disk or one of its snapshots.
 pub async fn clone(v: &Volume, source: FileId, snapshot: Option<&str>, name: &str) -> FileId {
-    let from = (source, snapshot.map(str::as_bytes));
-    v.disks.clone_disk(from, v.root(), name.as_bytes(), file()).await.expect("clone_disk").id
+    v.disks
+        .clone_disk(
+            DiskVersion { disk: source, snapshot: snapshot.map(str::as_bytes) },
+            v.root(),
+            name.as_bytes(),
+            file(),
+        )
+        .await
+        .expect("clone_disk")
+        .id
 }
 
 /// Reads a whole file.

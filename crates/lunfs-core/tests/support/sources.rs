@@ -51,7 +51,7 @@ impl Remote {
         attributes: Vec<(&[u8], Vec<u8>)>,
     ) -> Result<FileId> {
         let new = NewSource { description: b"one", mode, file: file(), is_raw: true, attributes };
-        Ok(v.disks.create_from_source((v.root(), b"d"), new, self).await?.id)
+        Ok(v.disks.create_from_source(v.root(), b"d", new, self).await?.id)
     }
 }
 

@@ -84,7 +84,8 @@ impl Subject {
 }
 
 /// What a state of libvirt means.
-fn of_state((state, reason): (&str, &str)) -> Option<Cause> {
+fn of_state(xml: &Xml<'_>) -> Option<Cause> {
+    let (state, reason) = xml.state();
     let (kind, text) = match (state, reason) {
         ("paused", "ioerror") => (Kind::IoError, "QEMU has paused it after an I/O error".into()),
         ("crashed", _) | ("paused", "panicked") => (Kind::Crashed, "the guest has crashed".into()),
@@ -122,7 +123,7 @@ impl Pass<'_> {
         if xml.is_dumping() {
             return Some(Cause::new(Kind::Busy, "libvirt dumps its memory"));
         } else if xml.is_in_transit() {
-            return of_state(xml.state());
+            return of_state(&xml);
         }
         let held = match () {
             () if it.is_exposed => {
@@ -135,7 +136,7 @@ impl Pass<'_> {
         };
         let of_export = fault.is_none().then(|| self.export_trouble(it, qemu)).flatten();
         let storage = self.dead_disk(qemu, &xml).or(fault).or(of_export);
-        storage.or(held.map(|(kind, text)| Cause::new(kind, text))).or(of_state(xml.state()))
+        storage.or(held.map(|(kind, text)| Cause::new(kind, text))).or(of_state(&xml))
     }
 
     /// A file on a mount stays open in QEMU when its daemon dies, and fails from then on.

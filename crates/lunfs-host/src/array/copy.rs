@@ -74,8 +74,10 @@ impl Array {
     /// Copies from an offset of the named LUN to a range of this one, over a registered path.
     pub(super) async fn copy(
         &self,
-        (source, from): (&str, u64),
-        (at, len): (u64, u64),
+        source: &str,
+        from: u64,
+        at: u64,
+        len: u64,
         until: Instant,
     ) -> Result<(), IoError> {
         let units = Unit::parse(source).zip(self.copy_name().and_then(|own| Unit::parse(&own)));

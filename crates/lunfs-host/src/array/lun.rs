@@ -76,8 +76,10 @@ impl Lun for ArrayLun {
         new: Vec<u8>,
         until: Instant,
     ) -> IoFuture<Result<Compared, IoError>> {
-        let (array, op) = (self.array.clone(), (Op::CompareAndWrite, new.len() as u64));
-        Box::pin(timed(op, async move { array.exchange(at, (expect, new), until, false).await }))
+        let (array, bytes) = (self.array.clone(), new.len() as u64);
+        Box::pin(timed(Op::CompareAndWrite, bytes, async move {
+            array.exchange(at, expect, new, until, false).await
+        }))
     }
 
     fn write_heartbeat(
@@ -87,9 +89,11 @@ impl Lun for ArrayLun {
         new: Vec<u8>,
         until: Instant,
     ) -> IoFuture<Result<Compared, IoError>> {
-        let (array, op) = (self.array.clone(), (Op::CompareAndWrite, new.len() as u64));
+        let (array, bytes) = (self.array.clone(), new.len() as u64);
         array.ping_idle(PING_PERIOD);
-        Box::pin(timed(op, async move { array.compare_and_write(at, expect, new, until).await }))
+        Box::pin(timed(Op::CompareAndWrite, bytes, async move {
+            array.compare_and_write(at, expect, new, until).await
+        }))
     }
 
     fn unmap_unit(&self) -> Result<lunfs_core::env::UnmapUnit, String> {
@@ -102,16 +106,17 @@ impl Lun for ArrayLun {
 
     fn offload(
         &self,
-        range: (u64, u64),
+        at: u64,
+        len: u64,
         what: &Offload,
         until: Instant,
     ) -> IoFuture<Result<(), IoError>> {
         let (Offload::Copy { lun, from }, array) = (what.clone(), self.array.clone()) else {
-            return self.data.offload(range, what, until);
+            return self.data.offload(at, len, what, until);
         };
         let source = self.data.source();
         Box::pin(async move {
-            array.copy((&lun, from), range, until).await.inspect(|()| source.count_cached_write())
+            array.copy(&lun, from, at, len, until).await.inspect(|()| source.count_cached_write())
         })
     }
 

@@ -68,7 +68,8 @@ impl Drop for Job {
 
 impl Path {
     pub fn new(
-        (id, name): (PathId, PathName),
+        id: PathId,
+        name: PathName,
         transport: Box<dyn Transport>,
         shared: Arc<Shared>,
     ) -> Path {

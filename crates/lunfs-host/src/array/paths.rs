@@ -67,7 +67,7 @@ impl Paths {
             if open.iter().all(|path| path.name != name) {
                 let transport = self.topology.transport(&name);
                 let id = PathId(self.next_id.replace(self.next_id.get() + 1));
-                open.push(Arc::new(Path::new((id, name), transport, Arc::clone(&self.shared))));
+                open.push(Arc::new(Path::new(id, name, transport, Arc::clone(&self.shared))));
                 self.shared.count(Signs { outage: false, attention: true });
             }
         }

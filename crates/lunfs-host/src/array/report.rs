@@ -46,7 +46,8 @@ impl Array {
     pub async fn report(
         &self,
         slots: &[Option<Heartbeat>],
-        (locking, late_writes): (Locking, Duration),
+        locking: Locking,
+        late_writes: Duration,
     ) -> Reservation {
         let has_unread_slots = slots.contains(&None);
         let hosts = slots.iter().flatten().filter(|host| host.state != HeartbeatState::Free);

@@ -42,7 +42,8 @@ impl Array {
     /// Runs a job on one path, once no earlier command of that path can take effect after it.
     fn after_earlier<T: Send + 'static>(
         &self,
-        (path, timeout): (PathId, Duration),
+        path: PathId,
+        timeout: Duration,
         job: impl FnOnce(&Path, &Properties) -> Result<T, IoError> + Send + 'static,
     ) -> IoFuture<Result<T, IoError>> {
         let array = self.clone();
@@ -84,7 +85,8 @@ impl Array {
     /// Runs a job on a path that has this key.
     fn as_registrant(
         &self,
-        (key, timeout): (ReservationKey, Duration),
+        key: ReservationKey,
+        timeout: Duration,
         job: impl Fn(&Path, &dyn Protocol) -> Result<(), IoError> + Clone + Send + 'static,
     ) -> IoFuture<Result<(), IoError>> {
         let (array, properties) = (self.clone(), Arc::clone(&self.properties));
@@ -160,7 +162,7 @@ impl Reservations for Array {
         data: Vec<u8>,
         until: Instant,
     ) -> IoFuture<Result<(), IoError>> {
-        let started = self.start_write(path, (at, data), until);
+        let started = self.start_write(path, at, data, until);
         Box::pin(async { started?.await })
     }
 
@@ -170,7 +172,7 @@ impl Reservations for Array {
 
     fn registered_key(&self, path: PathId) -> IoFuture<Result<Option<ReservationKey>, IoError>> {
         let likely: Vec<_> = self.paths.filter(|_| true).iter().filter_map(|it| it.key()).collect();
-        let found = self.after_earlier((path, KEY_TIMEOUT), move |path, properties| {
+        let found = self.after_earlier(path, KEY_TIMEOUT, move |path, properties| {
             properties.verify(path)?;
             let key = properties.protocol.find_key(path, &likely)?;
             path.set_key(key);
@@ -195,7 +197,7 @@ impl Reservations for Array {
     fn register(&self, path: PathId, key: ReservationKey) -> IoFuture<Result<(), IoError>> {
         self.forget_keys();
         self.cache.key.set(Some(key));
-        self.after_earlier((path, TIMEOUT), move |path, properties| {
+        self.after_earlier(path, TIMEOUT, move |path, properties| {
             properties.protocol.register(path, key)?;
             path.set_key(Some(key));
             Ok(())
@@ -204,14 +206,14 @@ impl Reservations for Array {
 
     fn unregister(&self, path: PathId, key: ReservationKey) -> IoFuture<Result<(), IoError>> {
         self.forget_keys();
-        self.after_earlier((path, KEY_TIMEOUT), move |path, properties| {
+        self.after_earlier(path, KEY_TIMEOUT, move |path, properties| {
             path.set_key(None);
             path.is_accepted(&properties.protocol.unregister(key)).map(drop)
         })
     }
 
     fn reserve(&self, key: ReservationKey, kind: ReservationType) -> IoFuture<Result<(), IoError>> {
-        self.as_registrant((key, TIMEOUT), move |path, protocol| {
+        self.as_registrant(key, TIMEOUT, move |path, protocol| {
             path.call(&protocol.reserve(key, kind)).map(drop)
         })
     }
@@ -223,14 +225,14 @@ impl Reservations for Array {
         kind: ReservationType,
     ) -> IoFuture<Result<(), IoError>> {
         let preemption = Preemption { key, victim, kind };
-        self.as_registrant((key, PREEMPT_TIMEOUT), move |path, protocol| {
+        self.as_registrant(key, PREEMPT_TIMEOUT, move |path, protocol| {
             path.call(&protocol.preempt(preemption))?;
             protocol.complete_preempt(path, preemption)
         })
     }
 
     fn await_aborts(&self, key: ReservationKey) -> IoFuture<Result<(), IoError>> {
-        self.as_registrant((key, PREEMPT_TIMEOUT), move |path, protocol| {
+        self.as_registrant(key, PREEMPT_TIMEOUT, move |path, protocol| {
             path.call(&protocol.reregister(key)).map(drop)
         })
     }

@@ -56,7 +56,8 @@ impl Array {
     pub(super) fn start_write(
         &self,
         path: PathId,
-        (at, data): (u64, Vec<u8>),
+        at: u64,
+        data: Vec<u8>,
         until: Instant,
     ) -> Result<impl Future<Output = Result<(), IoError>> + use<>, IoError> {
         let (writer, path) = (self.writer(until)?, self.paths.get(path)?);
@@ -79,8 +80,8 @@ impl Array {
             forget_key_if_refused(path, result).map(drop)
         });
         self.ping_idle(PING_PERIOD);
-        let (array, op) = (self.clone(), (Op::CompareAndWrite, len as u64));
-        Ok(timed(op, async move { array.ping_if_overdue(written).await }))
+        let (array, bytes) = (self.clone(), len as u64);
+        Ok(timed(Op::CompareAndWrite, bytes, async move { array.ping_if_overdue(written).await }))
     }
 
     /// Replaces a logical block of the volume over a registered path, with the priority and the
@@ -92,7 +93,7 @@ impl Array {
         new: Vec<u8>,
         until: Instant,
     ) -> Result<Compared, IoError> {
-        self.exchange(at, (expect, new), until, true).await
+        self.exchange(at, expect, new, until, true).await
     }
 
     /// Arrays may compare only one of their own blocks, which suffices: the rest of a larger
@@ -100,7 +101,8 @@ impl Array {
     pub(super) async fn exchange(
         &self,
         at: u64,
-        (mut expect, mut new): (Vec<u8>, Vec<u8>),
+        mut expect: Vec<u8>,
+        mut new: Vec<u8>,
         until: Instant,
         is_urgent: bool,
     ) -> Result<Compared, IoError> {
@@ -190,7 +192,7 @@ impl Writer {
 impl Exchange {
     fn run(&self, path: &Path) -> Result<Compared, IoError> {
         match self.expect.len() == self.window.len {
-            true => self.swap(path, (&self.expect, &self.new)),
+            true => self.swap(path, &self.expect, &self.new),
             false => self.swap_sector(path),
         }
     }
@@ -209,16 +211,16 @@ impl Exchange {
             }
             let mut new = old.clone();
             new[inner.clone()].copy_from_slice(&self.new);
-            if self.swap(path, (&old, &new))? == Compared::Written {
+            if self.swap(path, &old, &new)? == Compared::Written {
                 return Ok(Compared::Written);
             }
         }
         Err(IoError::Failed(format!("the sectors around byte {} keep changing", self.at)))
     }
 
-    fn swap(&self, path: &Path, blocks: (&[u8], &[u8])) -> Result<Compared, IoError> {
+    fn swap(&self, path: &Path, expect: &[u8], new: &[u8]) -> Result<Compared, IoError> {
         let Properties { has_fua, firmware, .. } = *self.writer.properties;
-        let command = command::compare_and_write(self.block().lba, blocks, has_fua);
+        let command = command::compare_and_write(self.block().lba, expect, new, has_fua);
         self.writer.write(path, &command, || match firmware {
             Firmware::Lio => self.submit_to_lio(path, &command),
             _ => self.writer.submit(path, &command),

@@ -8,7 +8,9 @@ use lunfs_api::ErrorKind;
 use lunfs_api::reply::{DeletedDisk, Disk, Done, NewSnapshot, ResizedDisk, Serial, Snapshot};
 use lunfs_api::request::SnapshotName;
 use lunfs_core::disk_state::{Condition, Operation};
-use lunfs_core::{Attr, Error, Figures, FileId, FileKind, Kind, NewFile, Result, SnapshotStatus};
+use lunfs_core::{
+    Attr, DiskVersion, Error, Figures, FileId, FileKind, Kind, NewFile, Result, SnapshotStatus,
+};
 use lunfs_format::BLOCK;
 
 use super::error::{Outcome, RequestError};
@@ -39,14 +41,15 @@ impl Server {
     /// Clones a snapshot of a disk, or its current state.
     pub(super) async fn clone_disk(
         &self,
-        (source, snapshot): (&str, Option<&str>),
+        source: &str,
+        snapshot: Option<&str>,
         path: &str,
         owner: Owner,
     ) -> Outcome<Disk> {
         let disk = self.find_disk(source).await?.id;
         let (dir, name) = self.new_name(path).await?;
         let new = Self::new_disk(&dir, owner);
-        let from = (disk, snapshot.map(str::as_bytes));
+        let from = DiskVersion { disk, snapshot: snapshot.map(str::as_bytes) };
         let created = self.volume.disks.clone_disk(from, dir.id, &name, new).await;
         let created = created.map_err(|e| self.with_context(source, e))?;
         self.publish(disk).await;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use lunfs_api::source::{Answer, Ask};
 use lunfs_api::transfer::Scratch;
 use lunfs_core::range_lock::{ImagePart, ImageUse};
-use lunfs_core::{FileId, Interrupt, Kind, PIECE, Result};
+use lunfs_core::{DiskVersion, FileId, Interrupt, Kind, PIECE, Result};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
@@ -51,7 +51,7 @@ impl Server {
             if let Some(Scratch::Clone(clone)) = &scratch {
                 let (dir, name) = self.new_name(clone).await?;
                 let new = Self::new_disk(&dir, Owner { uid: 0, gid: 0 });
-                let from = (disk, Some(hold.snapshot.as_bytes()));
+                let from = DiskVersion { disk, snapshot: Some(hold.snapshot.as_bytes()) };
                 self.volume.disks.clone_disk(from, dir.id, &name, new).await?;
                 hold.clone = Some((dir.id, name));
             }

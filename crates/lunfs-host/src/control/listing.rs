@@ -189,11 +189,15 @@ impl Server {
                 .filter(|_| is_root)
                 .map(|it| String::from_utf8_lossy(it).into()),
         };
-        Ok(Some((usage, snapshots.iter().map(|it| listed(it, is_root)).collect(), state)))
+        Ok(Some((
+            usage,
+            snapshots.iter().map(|(status, space)| listed(status, space, is_root)).collect(),
+            state,
+        )))
     }
 }
 
-fn listed((status, space): &(SnapshotStatus, SnapshotSpace), has_space: bool) -> ListedSnapshot {
+fn listed(status: &SnapshotStatus, space: &SnapshotSpace, has_space: bool) -> ListedSnapshot {
     let space = has_space.then(|| reply::SnapshotSpace {
         allocated: bytes(space.own),
         freed_min: bytes(space.freed_min),

@@ -12,8 +12,10 @@ impl Server {
     /// Ranges that may differ between a snapshot and a disk or another snapshot.
     pub(super) async fn changes(
         &self,
-        (since_path, since): (&str, &str),
-        (path, snapshot): (&str, Option<&str>),
+        since_path: &str,
+        since: &str,
+        path: &str,
+        snapshot: Option<&str>,
         from: u64,
     ) -> Outcome<reply::Page<ChangedRun>> {
         let (old, disk) = (self.find_disk(since_path).await?.id, self.find_disk(path).await?.id);

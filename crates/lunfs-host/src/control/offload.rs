@@ -35,11 +35,7 @@ pub(super) struct Copies {
 }
 
 impl Server {
-    pub(super) async fn locate(
-        &self,
-        inode: u64,
-        (at, len): (u64, u64),
-    ) -> Outcome<Option<Location>> {
+    pub(super) async fn locate(&self, inode: u64, at: u64, len: u64) -> Outcome<Option<Location>> {
         let Some(lun) = self.config.array.as_ref().and_then(Array::copy_name) else {
             return Err(Error::new(Kind::Unsupported, "the source is on no SCSI array").into());
         };
@@ -55,8 +51,10 @@ impl Server {
 
     pub(super) async fn copy_into(
         &self,
-        (disk, copies): (FileId, &Copies),
-        range: (u64, u64),
+        disk: FileId,
+        copies: &Copies,
+        at: u64,
+        len: u64,
         Location { lun, offset }: Location,
     ) -> Result<()> {
         let has_ended = copies.running.read().await;
@@ -73,7 +71,7 @@ impl Server {
         }
         drop(is_marked);
         let copied =
-            self.volume.data.offload(disk, range, &Offload::Copy { lun, from: offset }).await;
+            self.volume.data.offload(disk, at, len, &Offload::Copy { lun, from: offset }).await;
         if copied.as_ref().is_err_and(|e| !matches!(e.kind, Kind::Unsupported | Kind::NoSpace)) {
             copies.is_in_doubt.set(true);
         }

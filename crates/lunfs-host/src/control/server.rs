@@ -343,7 +343,7 @@ impl Server {
                 respond::<request::DeleteDiskIfNoSnapshots>(self.delete_disk(&path, true).await)
             }
             Request::CloneDisk { source, snapshot, path } => respond::<request::CloneDisk>(
-                self.clone_disk((&source, snapshot.as_deref()), &path, owner).await,
+                self.clone_disk(&source, snapshot.as_deref(), &path, owner).await,
             ),
             Request::CreateSnapshots { all } => {
                 respond::<request::CreateSnapshots>(self.create_snapshots(&all).await)
@@ -370,7 +370,7 @@ impl Server {
             }
             Request::Changes { since_path, since, path, snapshot, from } => {
                 respond::<request::Changes>(
-                    self.changes((&since_path, &since), (&path, snapshot.as_deref()), from).await,
+                    self.changes(&since_path, &since, &path, snapshot.as_deref(), from).await,
                 )
             }
             Request::Map { path, snapshot, from } => {
@@ -434,7 +434,7 @@ impl Server {
             }
             Request::StartTransfer { kind, path, fills, repeats, pid } => {
                 respond::<request::StartTransfer>(
-                    self.start_transfer((kind, path), (fills, repeats), pid).await,
+                    self.start_transfer(kind, path, fills, repeats, pid).await,
                 )
             }
             Request::ReportTransfer { id, progress, ending } => respond::<request::ReportTransfer>(
@@ -443,8 +443,8 @@ impl Server {
             Request::FillDisk { id, change } => {
                 respond::<request::FillDisk>(self.fill_disk(&id, change).await)
             }
-            Request::Locate { inode, range } => {
-                respond::<request::Locate>(self.locate(inode, range).await)
+            Request::Locate { inode, range: (at, len) } => {
+                respond::<request::Locate>(self.locate(inode, at, len).await)
             }
             Request::GuestLoad => Response::ok::<request::GuestLoad>(&self.guest_load()),
             Request::SuspendExports { path, limit_ms, assume_reconnect } => {
@@ -459,12 +459,12 @@ impl Server {
                 respond::<request::StartMerge>(self.start_merge(path).await)
             }
             Request::CreateFromSource { path, source, properties } => {
-                let made = self.create_from_source((&path, &source), *properties, owner).await;
+                let made = self.create_from_source(&path, &source, *properties, owner).await;
                 respond::<request::CreateFromSource>(made)
             }
-            Request::ArchiveDisk { path, snapshot, source } => respond::<request::ArchiveDisk>(
-                self.archive_disk((&path, &snapshot), &source).await,
-            ),
+            Request::ArchiveDisk { path, snapshot, source } => {
+                respond::<request::ArchiveDisk>(self.archive_disk(&path, &snapshot, &source).await)
+            }
             Request::SourceOf { path } => respond::<request::SourceOf>(self.source_of(&path).await),
             Request::StartFill { path, source, lifts_rate } => respond::<request::StartFill>(
                 self.start_fill(path, source.as_deref(), lifts_rate).await,

@@ -78,7 +78,7 @@ impl Server {
             Ok(Err(_)) | Err(_) => vec![None],
         };
         let superblock = self.volume.superblock();
-        Some(array.report(&slots, (superblock.locking(), superblock.late_writes())).await)
+        Some(array.report(&slots, superblock.locking(), superblock.late_writes()).await)
     }
 
     pub(super) async fn fence(&self, host: &str) -> Outcome<Fenced> {

@@ -13,7 +13,8 @@ use crate::sys::socket::DIRECTORY;
 /// How long writing it may delay the exit of a daemon.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
-fn path((major, minor): (u32, u32)) -> PathBuf {
+fn path(device: (u32, u32)) -> PathBuf {
+    let (major, minor) = device;
     PathBuf::from(format!("{DIRECTORY}/{major}-{minor}.cause"))
 }
 

@@ -90,7 +90,8 @@ pub fn announce(mut parent: impl Write, announcement: &Announcement) -> Result<(
 /// meanwhile, so the file system of the source can be unmounted as soon as the daemon exits.
 pub fn supervise(
     daemon: &mut Child,
-    (source, file): (&Path, FileKey),
+    source: &Path,
+    file: FileKey,
     announced: impl Read,
 ) -> Result<DaemonExit> {
     let mut line = String::new();

@@ -80,14 +80,15 @@ pub async fn serve_mount(
     config: MountConfig,
     ready: impl FnOnce(&Mount),
 ) -> Result<MountExit> {
-    serve_in_succession(volume, fuse, (config, Succession::none()), ready).await
+    serve_in_succession(volume, fuse, config, Succession::none(), ready).await
 }
 
 /// Like [`serve_mount`], for a daemon that may continue another one's exports, or be restarted.
 pub async fn serve_in_succession(
     volume: Rc<Volume>,
     fuse: &FuseOptions,
-    (config, succession): (MountConfig, Succession),
+    config: MountConfig,
+    succession: Succession,
     ready: impl FnOnce(&Mount),
 ) -> Result<MountExit> {
     // Start heartbeats first: the lease from joining is short.

@@ -9,6 +9,7 @@
 //! - A snapshot is identified by its origin, so a later snapshot of the same name is never read.
 
 use std::cell::Cell;
+use std::ops::Range;
 use std::sync::Arc;
 
 use lunfs_core::export::{Admission, BlockFile};
@@ -71,11 +72,8 @@ impl std::ops::Deref for ExportedFile {
 
 impl ExportedFile {
     /// Serves `block`, or that snapshot of it.
-    pub async fn new(
-        block: BlockFile,
-        snapshot: Option<&str>,
-        (lun, direct): Luns,
-    ) -> Result<Self> {
+    pub async fn new(block: BlockFile, snapshot: Option<&str>, luns: Luns) -> Result<Self> {
+        let (lun, direct) = luns;
         let snapshot = match snapshot {
             Some(name) => Some(snapshot_named(&block.volume, block.id, name).await?),
             None => None,
@@ -213,7 +211,7 @@ impl ExportedFile {
         self.write_back_mappings(at, len).await;
         while extents.at < end && extents.list.len() < count_max {
             let from = extents.at;
-            let Some(data) = self.seek((from, end), Seek::Data).await? else {
+            let Some(data) = self.seek(from..end, Seek::Data).await? else {
                 let size = self.size().await?;
                 if size <= from && extents.list.is_empty() {
                     return Err(self.truncated());
@@ -224,7 +222,7 @@ impl ExportedFile {
             extents.extend_to(data.min(end), false);
             if data < end {
                 // After a concurrent punch the hole may start at `data`.
-                let hole = self.seek((data, end), Seek::Hole).await?.unwrap_or(end);
+                let hole = self.seek(data..end, Seek::Hole).await?.unwrap_or(end);
                 extents.extend_to(hole.min(end).max(data + 1), true);
             }
         }
@@ -253,7 +251,7 @@ impl ExportedFile {
     }
 
     /// `None` if the rest of the file has no match.
-    async fn seek(&self, range: (u64, u64), what: Seek) -> Result<Option<u64>> {
+    async fn seek(&self, range: Range<u64>, what: Seek) -> Result<Option<u64>> {
         match self.volume.data.seek_before(self.id, range, what).await {
             Err(e) if e.kind == Kind::NotFound => Ok(None),
             found => found.map(Some),

@@ -60,7 +60,8 @@ pub async fn lock(volume: &Volume, file: FileId, using: &ImageUse) -> Result<()>
 
 /// Runs `work` with these locks of a writable export.
 pub async fn while_locked<T>(
-    (volume, file): (&Volume, FileId),
+    volume: &Volume,
+    file: FileId,
     parts: &[ImagePart],
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {

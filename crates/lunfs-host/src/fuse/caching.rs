@@ -30,20 +30,20 @@ pub struct Recipient {
 
 impl Server {
     /// Registers a grant and returns its timeout; zero if it cannot be tracked.
-    fn grant(&self, to: Recipient, grant: (FileId, Cached), name: Option<Name>) -> Duration {
+    fn grant(&self, to: Recipient, file: FileId, kind: Cached, name: Option<Name>) -> Duration {
         if !self.cache.make_room_for(to.thread) {
             return Duration::ZERO;
         }
         let mut grants = self.cache.grants.borrow_mut();
-        let is_granted = grants.add(to.thread, grant, name, boottime());
-        if is_granted { grants.time(grant.1) } else { Duration::ZERO }
+        let is_granted = grants.add(to.thread, file, kind, name, boottime());
+        if is_granted { grants.time(kind) } else { Duration::ZERO }
     }
 
     /// The time for which the kernel may cache that a name is missing.
     pub(super) fn grant_absence(&self, name: Name, to: Recipient) -> Duration {
         match self.file(name.0) {
             Ok(dir) if self.volume.inodes.may_cache_absence(dir, to.began) => {
-                self.grant(to, (dir, Cached::Absence), Some(name))
+                self.grant(to, dir, Cached::Absence, Some(name))
             }
             _ => Duration::ZERO,
         }
@@ -84,7 +84,7 @@ impl Server {
     fn grant_name(&self, name: Name, mut entry: Entry, to: Recipient) -> Entry {
         let may_cache = |dir| self.volume.inodes.may_cache_name(dir, &entry.attr, to.began);
         if self.file(name.0).is_ok_and(may_cache) {
-            entry.name_time = self.grant(to, (entry.attr.id, Cached::Name), Some(name));
+            entry.name_time = self.grant(to, entry.attr.id, Cached::Name, Some(name));
         }
         entry
     }
@@ -97,7 +97,7 @@ impl Server {
             && self.open_files.is_coherent(file)
             && !self.nodes.borrow().is_uncacheable(entry.node)
         {
-            entry.attributes_time = self.grant(to, (file, Cached::Attributes), None);
+            entry.attributes_time = self.grant(to, file, Cached::Attributes, None);
         }
         entry
     }
@@ -113,7 +113,8 @@ impl Server {
         &self,
         thread: u32,
         [from, to]: [Name; 2],
-        (moved, other): (FileId, Option<FileId>),
+        moved: FileId,
+        other: Option<FileId>,
     ) {
         let now = boottime();
         self.last_rename.set(now);

@@ -33,16 +33,18 @@ impl Server {
             return Err(Errno::XDEV);
         }
         self.prepare_change(target, writer).await?;
-        let range = (to.1, len.min(size.saturating_sub(from.1)));
-        let copying = self.copy_direct((source, from.1), (target, to.1), len);
-        let copied = self.open_files.write_direct(target, range, copying).await?;
+        let available = len.min(size.saturating_sub(from.1));
+        let copying = self.copy_direct(source, from.1, target, to.1, len);
+        let copied = self.open_files.write_direct(target, to.1, available, copying).await?;
         Ok(u32::try_from(copied).expect("the length is capped"))
     }
 
     async fn copy_direct(
         &self,
-        (source, from): (FileId, u64),
-        (target, to): (FileId, u64),
+        source: FileId,
+        from: u64,
+        target: FileId,
+        to: u64,
         len: u64,
     ) -> FuseResult<u64> {
         let size = self.volume.files.getattr(source).await.or_errno()?.size;
@@ -61,7 +63,7 @@ impl Server {
                 done += hole;
                 continue;
             }
-            let chunk = (at, at + rest.min(COPY_CHUNK));
+            let chunk = at..at + rest.min(COPY_CHUNK);
             let end = match self.volume.data.seek_before(source, chunk, Seek::Hole).await {
                 // The file was truncated concurrently.
                 Err(error) if error.kind == Kind::NotFound => break,

@@ -182,8 +182,7 @@ impl Context<'_> {
             }
             Operation::Create { name, mode, umask, is_exclusive, flags } => {
                 let new = self.new_file(FileKind::File, mode, umask);
-                let (entry, opened) =
-                    server.create(node, &name, new, (is_exclusive, flags)).await?;
+                let (entry, opened) = server.create(node, &name, new, is_exclusive, flags).await?;
                 let entry = server.grant_added((node, name), entry, recipient);
                 return Ok(encode::created(&entry, opened.0, open_flags(opened.1)));
             }
@@ -214,7 +213,7 @@ impl Context<'_> {
             }
             Operation::Fallocate { handle, at, len, mode } => {
                 let writer = self.writer();
-                Box::pin(server.fallocate(handle, (at, len), mode, writer)).await.map(empty)
+                Box::pin(server.fallocate(handle, at, len, mode, writer)).await.map(empty)
             }
             Operation::Lseek { handle, at, whence } => {
                 server.seek(handle, at, whence).await.map(encode::offset)

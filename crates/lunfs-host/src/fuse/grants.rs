@@ -122,7 +122,8 @@ impl GrantTable {
     pub fn add(
         &mut self,
         thread: u32,
-        (file, kind): (FileId, Cached),
+        file: FileId,
+        kind: Cached,
         name: Option<Name>,
         now: Instant,
     ) -> bool {
@@ -218,7 +219,7 @@ impl GrantTable {
         if let Some(name) = granted.names.iter_mut().find(|name| is_cached && *name == from) {
             name.clone_from(to);
             granted.moves += 1;
-            self.add(thread, (file, Cached::Name), None, now);
+            self.add(thread, file, Cached::Name, None, now);
         }
     }
 
@@ -257,7 +258,7 @@ mod tests {
     fn a_grant_starts_to_expire_when_all_its_threads_have_run() {
         let (mut grants, files) = (GrantTable::new(CACHE_TIME), HashSet::from([FILE]));
         for thread in [5, 6] {
-            assert!(grants.add(thread, (FILE, Cached::Attributes), None, START));
+            assert!(grants.add(thread, FILE, Cached::Attributes, None, START));
         }
         grants.confirm(5, START);
         assert!(grants.has_attributes(FILE, later(100)) && grants.has_unconfirmed_attributes(FILE));
@@ -271,7 +272,7 @@ mod tests {
     #[test]
     fn a_rename_moves_a_cached_name_and_must_be_confirmed() {
         let (mut grants, files) = (GrantTable::new(CACHE_TIME), HashSet::from([FILE]));
-        assert!(grants.add(5, (FILE, Cached::Name), Some(name("old")), START));
+        assert!(grants.add(5, FILE, Cached::Name, Some(name("old")), START));
         grants.confirm(5, START);
         grants.name_moved(6, FILE, [&name("old"), &name("new")], START);
         assert_eq!((grants.names(&files, later(9)), grants.moves(&files)), (vec![name("new")], 1));
@@ -284,7 +285,7 @@ mod tests {
     fn a_directory_has_no_grant_once_its_missing_names_are_created() {
         let mut grants = GrantTable::new(CACHE_TIME);
         for text in ["x", "y"] {
-            assert!(grants.add(5, (FILE, Cached::Absence), Some(name(text)), START));
+            assert!(grants.add(5, FILE, Cached::Absence, Some(name(text)), START));
         }
         grants.confirm(5, START);
         for (text, has_grant) in [("x", true), ("y", false)] {
@@ -297,10 +298,10 @@ mod tests {
     fn names_are_bounded_until_they_have_expired() {
         for (kind, max) in [(Cached::Name, NAMES_MAX), (Cached::Absence, ABSENT_MAX)] {
             let mut grants = GrantTable::new(CACHE_TIME);
-            let added = (0..=max).filter(|n| grants.add(5, (FILE, kind), Some(name(n)), START));
+            let added = (0..=max).filter(|n| grants.add(5, FILE, kind, Some(name(n)), START));
             assert_eq!(added.count(), max);
             grants.confirm(5, START);
-            assert!(grants.add(5, (FILE, kind), Some(name(max)), later(2)));
+            assert!(grants.add(5, FILE, kind, Some(name(max)), later(2)));
         }
     }
 
@@ -309,7 +310,7 @@ mod tests {
         let mut grants = GrantTable::new(CACHE_TIME);
         for second in 0..1000 {
             let file = FileId { birth: second, ..FILE };
-            grants.add(5, (file, Cached::Attributes), None, later(second));
+            grants.add(5, file, Cached::Attributes, None, later(second));
             grants.confirm(5, later(second));
         }
         assert!(grants.files.len() < 20);

@@ -54,7 +54,7 @@ impl FuseMount {
     ) -> Result<FuseMount> {
         let point = free_mount_point(&options.mountpoint)?;
         let device = mount(&point, options)?;
-        match serve((volume, direct), device, &point) {
+        match serve(volume, direct, device, &point) {
             Ok(ended) => Ok(FuseMount { mount: entry(&point)?, ended: Some(ended) }),
             Err(e) => {
                 // Do not leave a mount without a daemon.
@@ -126,7 +126,8 @@ fn mount(point: &Path, options: &FuseOptions) -> Result<File> {
 }
 
 fn serve(
-    (volume, direct): (&Rc<Volume>, Option<UringLun>),
+    volume: &Rc<Volume>,
+    direct: Option<UringLun>,
     device: File,
     point: &Path,
 ) -> Result<JoinHandle<io::Result<()>>> {

@@ -58,7 +58,7 @@ impl Notifier {
 
     /// Expires cached names, then invalidates the attributes and ACLs of nodes, and waits for that.
     pub async fn invalidate(&self, names: Vec<Name>, nodes: Vec<u64>) -> io::Result<()> {
-        let names = names.into_iter().map(name_message);
+        let names = names.into_iter().map(|(dir, name)| name_message(dir, name));
         let messages: Vec<_> = names.chain(nodes.into_iter().map(attributes_message)).collect();
         if messages.is_empty() {
             return Ok(());
@@ -149,7 +149,7 @@ fn is_gone(error: Errno) -> bool {
     matches!(error, Errno::NOENT | Errno::NODEV | Errno::NOTCONN | Errno::PERM)
 }
 
-fn name_message((dir, name): Name) -> Vec<u8> {
+fn name_message(dir: u64, name: Vec<u8>) -> Vec<u8> {
     let len = u32::try_from(name.len()).expect("a name is short");
     let body = Encoder::default().u64(dir).u32(len).u32(EXPIRE_ONLY).bytes(&name).bytes(&[0]);
     message(INVAL_ENTRY, &body.0, 0)

@@ -360,7 +360,8 @@ impl OpenFiles {
     pub async fn write_direct(
         &self,
         file: FileId,
-        (at, len): (u64, u64),
+        at: u64,
+        len: u64,
         change: impl Future<Output = FuseResult<u64>>,
     ) -> FuseResult<u64> {
         let Some(open) = self.get(file) else { return change.await };
@@ -393,7 +394,8 @@ impl OpenFiles {
     pub async fn write_cached(
         &self,
         file: FileId,
-        (at, len): (u64, u64),
+        at: u64,
+        len: u64,
         write: impl Future<Output = FuseResult<u64>>,
     ) -> FuseResult<u64> {
         let Some(open) = self.get(file) else { return write.await };

@@ -90,8 +90,8 @@ impl Cache {
                         is_done = false;
                         continue;
                     }
-                    let cached = self.cached(&self.grants.borrow().files_of(thread));
-                    tokio::task::spawn_local(watch(thread, self.notifier.clone(), cached));
+                    let (names, nodes) = self.cached(&self.grants.borrow().files_of(thread));
+                    tokio::task::spawn_local(watch(thread, self.notifier.clone(), names, nodes));
                 }
                 self.grants.borrow_mut().confirm(thread, boottime());
             }
@@ -161,7 +161,7 @@ impl KernelCache for Cache {
 }
 
 /// Invalidates the last grants of a thread again when it continues: it may apply them only then.
-async fn watch(thread: u32, notifier: Notifier, (names, nodes): (Vec<Name>, Vec<u64>)) {
+async fn watch(thread: u32, notifier: Notifier, names: Vec<Name>, nodes: Vec<u64>) {
     let (first, end) = (State::of(thread), boottime() + WATCH_TIME);
     while !State::of(thread).shows_progress(first) && boottime() < end {
         tokio::time::sleep(5 * POLL_INTERVAL).await;
@@ -194,7 +194,7 @@ mod tests {
             let device = File::options().write(true).open(device).expect("it is always there");
             let cache = Cache::new(FILE, Notifier(Arc::new(device)), can_expire_names);
             let (began, name) = (boottime(), Some((1, b"name".to_vec())));
-            assert!(cache.grants.borrow_mut().add(EXITED, (FILE, cached), name, began));
+            assert!(cache.grants.borrow_mut().add(EXITED, FILE, cached, name, began));
             cache.revoke(&[FILE]).await;
             assert!(boottime() > began + cache.grants.borrow().time(cached), "{cached:?}");
             assert!(!cache.has_grant(FILE));

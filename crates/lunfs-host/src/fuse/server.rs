@@ -182,7 +182,7 @@ impl Server {
         let (dir, new) = self.inherit_group(dir, new).await?;
         let attr = self.volume.dirs.create_unnamed(dir, new).await.or_errno()?;
         let (file, entry) = (attr.id, self.entry(attr));
-        let opened = self.opened((file, entry.node), Access::Write, flags, Sharing::Alone);
+        let opened = self.opened(file, entry.node, Access::Write, flags, Sharing::Alone);
         Ok((entry, opened))
     }
 
@@ -209,7 +209,8 @@ impl Server {
         dir: u64,
         name: &[u8],
         new: NewFile,
-        (exclusive, flags): (bool, i32),
+        exclusive: bool,
+        flags: i32,
     ) -> FuseResult<(Entry, (u64, HandleMode))> {
         let entry = self.create_node(dir, name, new).await.map_err(|error| match error {
             Errno::EXIST if !exclusive => Errno::STALE,
@@ -244,7 +245,8 @@ impl Server {
     ) -> FuseResult<()> {
         let (dir, to_dir) = (self.file(from.0)?, self.file(to.0)?);
         let renamed = self.volume.dirs.rename_files(dir, &from.1, to_dir, &to.1, mode).await;
-        self.note_rename(thread, [from, to], renamed.or_errno()?);
+        let (moved, other) = renamed.or_errno()?;
+        self.note_rename(thread, [from, to], moved, other);
         self.note_changed(to_dir);
         Ok(())
     }
@@ -320,7 +322,7 @@ impl Server {
             self.volume.files.close(file, access);
             return Err(Errno::BUSY);
         }
-        Ok(self.opened((file, node), access, flags, sharing))
+        Ok(self.opened(file, node, access, flags, sharing))
     }
 
     /// The same for a file that may have a VM.
@@ -332,7 +334,7 @@ impl Server {
     ) -> FuseResult<(u64, HandleMode)> {
         let (file, (handle, mode)) = (self.file(node)?, self.open(node, flags).await?);
         let (locks, pid) = (&self.volume.file_locks, || process_of(thread).unwrap_or(0));
-        let admitted = locks.open_for_process((file, handle), access_of(flags), &pid).await;
+        let admitted = locks.open_for_process(file, handle, access_of(flags), &pid).await;
         if admitted.is_err() {
             self.close(handle).await;
         }
@@ -348,7 +350,8 @@ impl Server {
     /// Creates a handle for a file that is already open in the volume.
     fn opened(
         &self,
-        (file, node): (FileId, u64),
+        file: FileId,
+        node: u64,
         access: Access,
         flags: i32,
         sharing: Sharing,
@@ -431,12 +434,12 @@ impl Server {
         // must not be overtaken by the next.
         let _guard = if kind.append { Some(self.lock_appends(handle).await) } else { None };
         let is_direct = kind.is_direct || !self.handles.borrow().is_cached(handle);
-        let (range, write) = ((at, u64::from(len)), self.write_to(file, at, data, kind));
+        let write = self.write_to(file, at, data, kind);
         let written = match (is_direct, kind.append) {
-            (false, _) => self.open_files.write_cached(file, range, write).await,
+            (false, _) => self.open_files.write_cached(file, at, len.into(), write).await,
             (true, false) => {
                 let write = async { write.await.map(|_| u64::from(len)) };
-                self.open_files.write_direct(file, range, write).await
+                self.open_files.write_direct(file, at, len.into(), write).await
             }
             (true, true) => self.open_files.append_direct(file, len.into(), write).await,
         };
@@ -497,7 +500,8 @@ impl Server {
     pub async fn fallocate(
         &self,
         handle: u64,
-        (at, len): (u64, u64),
+        at: u64,
+        len: u64,
         mode: Fallocate,
         writer: Writer,
     ) -> FuseResult<()> {
@@ -508,7 +512,7 @@ impl Server {
             Fallocate::Allocate { .. } => change.await?,
             Fallocate::PunchHole | Fallocate::ZeroRange { .. } => {
                 let change = async { change.await.map(|()| len) };
-                self.open_files.write_direct(file, (at, len), change).await?;
+                self.open_files.write_direct(file, at, len, change).await?;
             }
         }
         if let Fallocate::Allocate { keep_size: false }

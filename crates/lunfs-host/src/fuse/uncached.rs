@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use lunfs_core::env::{Bytes, Clock as _};
-use lunfs_core::{DirectGrant, FileId, MapCache, Result, is_whole_blocks};
+use lunfs_core::{CacheMiss, DirectGrant, FileId, MapCache, Result, is_whole_blocks};
 
 use super::server::Server;
 use crate::lun::UringLun;
@@ -41,10 +41,10 @@ impl Server {
     }
 
     /// Follows the I/O: its grant must not wait for guards that queue behind its own.
-    async fn fill(&self, file: FileId, missed: Option<Arc<MapCache>>, access: (Range<u64>, bool)) {
+    async fn fill(&self, file: FileId, missed: Option<Arc<MapCache>>, miss: CacheMiss) {
         if let Some(cache) = missed {
             // The next request for the range reports any failure.
-            let _ = self.volume.data.fill_cache((file, &cache), access, &|_| true).await;
+            let _ = self.volume.data.fill_cache(file, &cache, miss, &|_| true).await;
         }
     }
 
@@ -54,7 +54,7 @@ impl Server {
             && let Some((grant, missed)) = self.grant_direct(file, &range, false).await?
             && let Some(mut pieces) = Box::pin(data.read_direct(lun, grant)).await?
         {
-            self.fill(file, missed, (range, false)).await;
+            self.fill(file, missed, CacheMiss { range, is_write: false }).await;
             return Ok(match pieces.len() {
                 1 => Bytes::from_owner(pieces.remove(0)),
                 _ => pieces.concat().into(),
@@ -69,7 +69,7 @@ impl Server {
             && let Some((grant, missed)) = self.grant_direct(file, &range, true).await?
             && Box::pin(data.write_direct(lun, grant, bytes.clone().into())).await?.is_none()
         {
-            self.fill(file, missed, (range, true)).await;
+            self.fill(file, missed, CacheMiss { range, is_write: true }).await;
             return Ok(());
         }
         data.write(file, at, bytes.into()).await

@@ -46,7 +46,7 @@ pub(super) fn device_attribute(source: &Source, name: &str) -> Option<String> {
 }
 
 /// The meaning of `errno` for the request that `what` describes.
-pub fn translate(errno: i32, (op, what): (Op, &str), storage: Storage) -> IoError {
+pub fn translate(errno: i32, op: Op, what: &str, storage: Storage) -> IoError {
     let error = io::Error::from_raw_os_error(errno);
     let why = format!("{what}: {}", explain(&error));
     match (op, errno) {
@@ -87,7 +87,7 @@ mod tests {
             (false, false, ["InDoubt", "Unflushed", "Unflushed"]),
         ] {
             for (op, name) in [write(false), write(true), Op::Flush].into_iter().zip(expected) {
-                let error = translate(libc::ENOSPC, (op, ""), Storage { is_device, has_plain_fua });
+                let error = translate(libc::ENOSPC, op, "", Storage { is_device, has_plain_fua });
                 assert!(format!("{error:?}").starts_with(name), "{error:?} is not {name}");
             }
         }

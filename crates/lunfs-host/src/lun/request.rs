@@ -97,7 +97,7 @@ impl Request {
                 self.attempts += 1;
                 return None;
             }
-            return Some(Err(translate(-result, (self.op, &self.name()), storage())));
+            return Some(Err(translate(-result, self.op, &self.name(), storage())));
         }
         // Direct I/O must resume at a unit boundary, so a partial unit is repeated.
         let count = usize::try_from(result).expect("not negative");

@@ -62,14 +62,15 @@ fn unmap(source: &Source, request: &Request) -> Result<(), IoError> {
     let page = page.max(lunfs_format::BLOCK as u64);
     let step = (limit.flatten().unwrap_or(u64::MAX) / page).max(1) * page;
     for done in (0..request.len).step_by(step as usize) {
-        unmap_part(source, (request.at + done, step.min(request.len - done)), request)?;
+        unmap_part(source, request.at + done, step.min(request.len - done), request)?;
     }
     Ok(())
 }
 
 fn unmap_part(
     source: &Source,
-    (at, len): (u64, u64),
+    at: u64,
+    len: u64,
     &Request { zeroes, until, .. }: &Request,
 ) -> Result<(), IoError> {
     loop {

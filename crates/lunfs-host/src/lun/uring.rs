@@ -195,14 +195,15 @@ impl UringLun {
     fn submit<T: 'static>(
         &self,
         op: Op,
-        (at, len): (u64, u64),
+        at: u64,
+        len: u64,
         send: impl FnOnce(&Channels, oneshot::Sender<Result<T, IoError>>) + 'static,
     ) -> IoFuture<Result<T, IoError>> {
         if let Err(error) = self.ensure_inside(at, len) {
             return Box::pin(std::future::ready(Err(error)));
         }
         let channels = Rc::clone(&self.channels);
-        Box::pin(timed((op, len), async move {
+        Box::pin(timed(op, len, async move {
             let (reply, replied) = oneshot::channel();
             send(&channels, reply);
             replied.await.unwrap_or_else(|_| Err(thread_exited()))
@@ -373,7 +374,7 @@ impl Lun for UringLun {
         let block = expect.len();
         let is_one = matches!(block, SECTOR | BLOCK) && at.is_multiple_of(block as u64);
         assert!(is_one && new.len() == block, "compare-and-write takes one logical block");
-        self.submit(Op::CompareAndWrite, (at, block as u64), move |channels, reply| {
+        self.submit(Op::CompareAndWrite, at, block as u64, move |channels, reply| {
             let exchange = Exchange { at, expect, new, until };
             // If the thread has exited, the reply channel is dropped, which the caller notices.
             drop(channels.exchanges.send(caw::Request { exchange, reply }));
@@ -385,14 +386,15 @@ impl Lun for UringLun {
     }
 
     fn unmap(&self, at: u64, len: u64, until: Instant) -> IoFuture<Result<(), IoError>> {
-        self.submit(Op::Unmap, (at, len), move |channels, reply| {
+        self.submit(Op::Unmap, at, len, move |channels, reply| {
             drop(channels.unmaps.send(unmap::Request { at, len, zeroes: false, until, reply }));
         })
     }
 
     fn offload(
         &self,
-        (at, len): (u64, u64),
+        at: u64,
+        len: u64,
         what: &Offload,
         until: Instant,
     ) -> IoFuture<Result<(), IoError>> {
@@ -401,7 +403,7 @@ impl Lun for UringLun {
                 Err(IoError::Failed("the storage has no such command".into()))
             });
         }
-        self.submit(Op::Write, (at, len), move |channels, reply| {
+        self.submit(Op::Write, at, len, move |channels, reply| {
             drop(channels.unmaps.send(unmap::Request { at, len, zeroes: true, until, reply }));
         })
     }

@@ -246,7 +246,7 @@ fn a_failed_fua_write_fails_all_later_flushes() {
 }
 
 /// Adds one to the number in the block at `at` `count` times, by compare-and-write.
-async fn count_up(lun: &UringLun, (at, block): (u64, usize), count: u32) {
+async fn count_up(lun: &UringLun, at: u64, block: usize, count: u32) {
     let mut done = 0;
     while done < count {
         let old = lun.read(at, block).await.unwrap();
@@ -268,7 +268,7 @@ fn four_opens_that_race_lose_no_update() {
     let scratch = Scratch::image("opens", SIZE);
     block_on(async {
         let luns: Vec<UringLun> = (0..4).map(|_| open(scratch.path())).collect();
-        join_all(luns.iter().map(|lun| count_up(lun, (4096, SECTOR), 25))).await;
+        join_all(luns.iter().map(|lun| count_up(lun, 4096, SECTOR, 25))).await;
         assert_eq!(counted(&luns[0], 4096).await, 100);
     });
 }
@@ -279,7 +279,7 @@ fn four_processes_that_race_lose_no_update() {
     if let Some(path) = child_argument() {
         return block_on(async {
             let lun = open(Path::new(&path));
-            join_all([4096, 8192].map(|at| count_up(&lun, (at, SECTOR), 40))).await;
+            join_all([4096, 8192].map(|at| count_up(&lun, at, SECTOR, 40))).await;
         });
     }
     let scratch = Scratch::image("processes", SIZE);
@@ -304,7 +304,7 @@ fn block_devices_of_both_block_sizes_work_like_images() {
             let data = pattern(1, 1 << 20);
             luns[0].write(1 << 20, data.clone(), true, Instant::FAR).await.unwrap();
             assert!(luns[1].read(1 << 20, 1 << 20).await.unwrap() == data);
-            join_all(luns.iter().map(|lun| count_up(lun, (4096, SECTOR), 20))).await;
+            join_all(luns.iter().map(|lun| count_up(lun, 4096, SECTOR, 20))).await;
             assert_eq!(counted(&luns[0], 4096).await, 40);
             luns[0].unmap(1 << 20, 1 << 20, Instant::FAR).await.unwrap();
             luns[0].flush().await.unwrap();
@@ -337,8 +337,8 @@ fn neighbours_in_one_sector_lose_no_update() {
         let luns: Vec<UringLun> = (0..4).map(|_| open(device.path())).collect();
         let sectors = || (0..8).map(|index| 4096 + index * 512);
         let own = sectors().zip(luns.iter().cycle());
-        let own = own.map(|(at, lun)| count_up(lun, (at, SECTOR), 10));
-        let shared = luns.iter().map(|lun| count_up(lun, (8192 + 512, SECTOR), 10));
+        let own = own.map(|(at, lun)| count_up(lun, at, SECTOR, 10));
+        let shared = luns.iter().map(|lun| count_up(lun, 8192 + 512, SECTOR, 10));
         join_all(own.chain(shared)).await;
         for at in sectors() {
             assert_eq!(counted(&luns[0], at).await, 10, "the sector at {at}");
@@ -386,7 +386,7 @@ fn a_block_of_several_sectors_is_compared_and_written_whole() {
     let device = LoopDevice::attach(scratch.path(), 512);
     block_on(async {
         let luns: Vec<UringLun> = (0..4).map(|_| open(device.path())).collect();
-        join_all(luns.iter().map(|lun| count_up(lun, (4096, BLOCK), 10))).await;
+        join_all(luns.iter().map(|lun| count_up(lun, 4096, BLOCK, 10))).await;
         assert_eq!(counted(&luns[0], 4096).await, 40);
     });
 }

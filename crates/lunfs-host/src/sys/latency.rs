@@ -94,7 +94,8 @@ impl Timer {
 
 /// Runs and records a request of `bytes` bytes.
 pub(crate) async fn timed<T, E>(
-    (op, bytes): (Op, u64),
+    op: Op,
+    bytes: u64,
     request: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
     let timer = Timer::start(op);

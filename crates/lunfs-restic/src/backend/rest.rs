@@ -54,14 +54,15 @@ impl Rest {
     }
 
     fn size(&self, file: File) -> Result<Option<u64>> {
-        let reply = self.send((Method::HEAD, &path_of(file)), None, &[])?;
+        let reply = self.send(Method::HEAD, &path_of(file), None, &[])?;
         let size = reply.header("content-length").and_then(|it| it.parse().ok());
         reply.found(None)?.map(|_| size.context("the server names no size")).transpose()
     }
 
     fn send(
         &self,
-        (method, path): (Method, &str),
+        method: Method,
+        path: &str,
         range: Option<&Range<u64>>,
         body: &[u8],
     ) -> Result<Reply> {
@@ -82,15 +83,15 @@ fn path_of(file: File) -> String {
 
 impl Backend for Rest {
     fn create(&self) -> Result<()> {
-        self.send((Method::POST, "?create=true"), None, &[])?.ok().map(drop)
+        self.send(Method::POST, "?create=true", None, &[])?.ok().map(drop)
     }
 
     fn read(&self, file: File, range: Option<Range<u64>>) -> Result<Option<Vec<u8>>> {
-        self.send((Method::GET, &path_of(file)), range.as_ref(), &[])?.found(range)
+        self.send(Method::GET, &path_of(file), range.as_ref(), &[])?.found(range)
     }
 
     fn write(&self, file: File, bytes: &[u8]) -> Result<()> {
-        let reply = self.send((Method::POST, &path_of(file)), None, bytes)?;
+        let reply = self.send(Method::POST, &path_of(file), None, bytes)?;
         // A server refuses to overwrite what an attempt without an answer has stored.
         if reply.status == 403 && self.read(file, None)?.is_some_and(|found| found == bytes) {
             return Ok(());
@@ -99,11 +100,11 @@ impl Backend for Rest {
     }
 
     fn remove(&self, file: File) -> Result<()> {
-        self.send((Method::DELETE, &path_of(file)), None, &[])?.found(None).map(drop)
+        self.send(Method::DELETE, &path_of(file), None, &[])?.found(None).map(drop)
     }
 
     fn list(&self, kind: Kind) -> Result<Vec<(Id, u64)>> {
-        let reply = self.send((Method::GET, &format!("{}/", kind.directory())), None, &[])?;
+        let reply = self.send(Method::GET, &format!("{}/", kind.directory()), None, &[])?;
         let Some(body) = reply.found(None)? else { return Ok(Vec::new()) };
         let all: Option<Vec<Listed>> =
             serde_json::from_slice(&body).context("the server's list is invalid")?;

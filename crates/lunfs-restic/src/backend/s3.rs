@@ -83,7 +83,7 @@ impl Signer {
     }
 
     /// Adds the time and the signature. `target` is the method, path and query, a line each.
-    fn sign(&self, target: &str, (mut headers, payload): (Headers, Id), time: &str) -> Headers {
+    fn sign(&self, target: &str, mut headers: Headers, payload: Id, time: &str) -> Headers {
         headers.insert(0, ("host", self.host.clone()));
         headers
             .extend([("x-amz-content-sha256", payload.to_string()), ("x-amz-date", time.into())]);
@@ -162,7 +162,9 @@ impl S3 {
     /// `file`: otherwise the request is for the bucket.
     fn send(
         &self,
-        (method, file, query): (Method, Option<File>, &str),
+        method: Method,
+        file: Option<File>,
+        query: &str,
         range: Option<&Range<u64>>,
         body: &[u8],
     ) -> Result<Reply> {
@@ -183,7 +185,7 @@ impl S3 {
             let (method, url) = (method.clone(), url.trim_end_matches('?').into());
             self.client.send(&Request { method, url, body }, || {
                 let time = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string();
-                signer.sign(&target, (headers.clone(), payload), &time)
+                signer.sign(&target, headers.clone(), payload, &time)
             })
         };
         let signer = self.signer().clone();
@@ -196,7 +198,7 @@ impl S3 {
 
 impl Backend for S3 {
     fn create(&self) -> Result<()> {
-        if self.send((Method::HEAD, None, ""), None, &[])?.status != 404 {
+        if self.send(Method::HEAD, None, "", None, &[])?.status != 404 {
             return Ok(());
         }
         let body = match &*self.signer().region {
@@ -207,7 +209,7 @@ impl Backend for S3 {
                 escaped(region, "")
             ),
         };
-        let reply = self.send((Method::PUT, None, ""), None, body.as_bytes())?;
+        let reply = self.send(Method::PUT, None, "", None, body.as_bytes())?;
         // An attempt without an answer has made it.
         if reply.status == 409 {
             Ok(())
@@ -217,15 +219,15 @@ impl Backend for S3 {
     }
 
     fn read(&self, file: File, range: Option<Range<u64>>) -> Result<Option<Vec<u8>>> {
-        self.send((Method::GET, Some(file), ""), range.as_ref(), &[])?.found(range)
+        self.send(Method::GET, Some(file), "", range.as_ref(), &[])?.found(range)
     }
 
     fn write(&self, file: File, bytes: &[u8]) -> Result<()> {
-        self.send((Method::PUT, Some(file), ""), None, bytes)?.ok().map(drop)
+        self.send(Method::PUT, Some(file), "", None, bytes)?.ok().map(drop)
     }
 
     fn remove(&self, file: File) -> Result<()> {
-        self.send((Method::DELETE, Some(file), ""), None, &[])?.found(None).map(drop)
+        self.send(Method::DELETE, Some(file), "", None, &[])?.found(None).map(drop)
     }
 
     fn list(&self, kind: Kind) -> Result<Vec<(Id, u64)>> {
@@ -233,7 +235,7 @@ impl Backend for S3 {
         let (mut all, mut from) = (Vec::new(), String::new());
         loop {
             let query = format!("{from}list-type=2&prefix={prefix}");
-            let reply = self.send((Method::GET, None, &query), None, &[])?;
+            let reply = self.send(Method::GET, None, &query, None, &[])?;
             // Some servers have directories. Any other 404 must not pass for a list without locks.
             if from.is_empty() && reply.element("Code") == Some("NoSuchKey") {
                 return Ok(all);
@@ -264,8 +266,9 @@ mod tests {
             secret: "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY".into(),
             token: None,
         };
-        let request = (range_header(Some(&(0..10))), Id::of(b""));
-        let (_, value) = signer.sign("GET\n/test.txt\n", request, "20130524T000000Z").remove(4);
+        let (_, value) = signer
+            .sign("GET\n/test.txt\n", range_header(Some(&(0..10))), Id::of(b""), "20130524T000000Z")
+            .remove(4);
         assert!(
             value.ends_with("f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41")
         );

@@ -274,7 +274,7 @@ async fn serve(options: &Options) -> Result<MountExit> {
             exit_now(&heartbeats.changed().await, "unmount it, and mount the volume without --copy")
         }));
     }
-    Ok(serve_in_succession(volume, &fuse, (config, succession_of(options, seal)), ready).await?)
+    Ok(serve_in_succession(volume, &fuse, config, succession_of(options, seal), ready).await?)
 }
 
 /// Removes the dead mount that this one replaces, and returns its flags. Until now it has covered

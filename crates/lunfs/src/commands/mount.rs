@@ -343,7 +343,7 @@ fn run_parent(options: &Options) -> Result<ExitCode> {
         // The slot exists only in memory, so no host waits for an exit record.
         return Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
-    let ended = parent::supervise(&mut daemon, (&source, file), slot.as_bytes());
+    let ended = parent::supervise(&mut daemon, &source, file, slot.as_bytes());
     drop(alive);
     let is_fenced = matches!(ended, Ok(DaemonExit::Fenced));
     if options.supervised && status.signal().is_some() && !is_fenced {

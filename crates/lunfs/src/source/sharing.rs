@@ -222,10 +222,10 @@ pub fn fence_of(reader: &Reader, slots: &[Slot]) -> (&'static str, Option<Reserv
         return (ImageFence::method_on(source.kind()), None);
     }
     let hosts: Vec<_> = slots.iter().map(|(_, host)| host.clone().ok()).collect();
-    let settings = (reader.superblock().locking(), reader.superblock().late_writes());
+    let (locking, late_writes) = (reader.superblock().locking(), reader.superblock().late_writes());
     let report = runtime::block_on(async {
         match Array::open(source).await? {
-            Support::Array(array) => Ok(array.report(&hosts, settings).await),
+            Support::Array(array) => Ok(array.report(&hosts, locking, late_writes).await),
             Support::Lacking(why) => bail!(why),
         }
     });

@@ -137,7 +137,7 @@ impl Positions {
         let record =
             IntentRecord { key: Position(0).key(0), sequence: 2, sectors: vec![], mark: None };
         let area = vec![Entry { record: Some(record), ..Entry::default() }; visible];
-        let Some(free) = choose_position(&area, (&named, &keyed), |_| false) else {
+        let Some(free) = choose_position(&area, &named, &keyed, |_| false) else {
             return Phase::Choose;
         };
         // The new key replaces the old one.

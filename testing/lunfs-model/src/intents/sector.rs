@@ -158,7 +158,7 @@ impl Sector {
             }
             Phase::Idle | Phase::Dead => {}
             Phase::Publishing(names) => self.publish(host, names),
-            Phase::Reading { next, rival } => self.read_record(state, id, (next, rival)),
+            Phase::Reading { next, rival } => self.read_record(state, id, next, rival),
             Phase::Entered if self.has(Rule::CompareLast) => host.phase = Phase::Compared(image),
             Phase::Entered => host.phase = Phase::Compared(host.early_read),
             Phase::Compared(_) if !host.is_announced => host.phase = Phase::Publishing(true),
@@ -192,7 +192,7 @@ impl Sector {
         host.phase = Phase::InKernel(Write::Record { copy, record });
     }
 
-    fn read_record(&self, state: &mut State, id: usize, (next, mut rival): (u8, Option<u8>)) {
+    fn read_record(&self, state: &mut State, id: usize, next: u8, mut rival: Option<u8>) {
         let other = usize::from(next);
         let (record, host) = (state.hosts[other].record(), &mut state.hosts[id]);
         if other != id && !self.is_void(host, other, record) {
@@ -330,9 +330,9 @@ impl Model for Sector {
             Action::Preempt(id, victim) => {
                 let other = &state.hosts[victim];
                 state.faults += u8::from(other.phase != Phase::Dead && other.key != Key::None);
-                self.preempt(&mut state, (id, victim));
+                self.preempt(&mut state, id, victim);
             }
-            Action::Await(id, victim) => self.await_writes(&mut state, (id, victim)),
+            Action::Await(id, victim) => self.await_writes(&mut state, id, victim),
             Action::GiveUp(id, victim) | Action::LoseAnswer(id, victim) => {
                 state.hosts[id].set_stage(victim, Stage::Checking);
             }

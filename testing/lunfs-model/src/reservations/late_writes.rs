@@ -74,7 +74,7 @@ impl Reservations {
     }
 
     /// Records what a process has just learned about a key.
-    pub(super) fn note(&self, state: &mut State, (id, key): (Id, Id), finding: Finding) {
+    pub(super) fn note(&self, state: &mut State, id: Id, key: Id, finding: Finding) {
         if !self.needs(id, key) {
             return;
         }
@@ -91,7 +91,7 @@ impl Reservations {
     /// may have admitted writes without a key.
     pub(super) fn restart_waits(&self, state: &mut State, id: Id) {
         if self.follows(Rule::RestartAfterLoss) {
-            (0..STRAY).for_each(|key| self.note(state, (id, key), Finding::Used));
+            (0..STRAY).for_each(|key| self.note(state, id, key, Finding::Used));
         }
     }
 
@@ -99,7 +99,7 @@ impl Reservations {
     pub(super) fn read_key(&self, state: &mut State, id: Id, key: Id) -> Finding {
         let finding =
             if state.array.keys().contains(key) { Finding::Used } else { Finding::Absent };
-        self.note(state, (id, key), finding);
+        self.note(state, id, key, finding);
         finding
     }
 
@@ -108,7 +108,7 @@ impl Reservations {
     pub(super) fn show_heartbeat(&self, state: &mut State, id: Id) {
         if self.follows(Rule::HeartbeatAfterRegister) {
             for other in self.ids().filter(|other| self.role(*other).takes_over.contains(id)) {
-                self.note(state, (other, id), Finding::Used);
+                self.note(state, other, id, Finding::Used);
             }
         }
     }
@@ -119,7 +119,7 @@ impl Reservations {
             let mut silent = self.paths_of(id).iter().filter(|p| state.array.down.contains(*p));
             let is_elsewhere = silent.any(|path| state.array.key_of(path) == Some(key));
             if !(is_elsewhere && self.follows(Rule::AllPathsAnswer)) {
-                self.note(state, (id, key), Finding::Ended);
+                self.note(state, id, key, Finding::Ended);
             }
         }
     }
@@ -129,7 +129,8 @@ impl Reservations {
         &self,
         state: &mut State,
         id: Id,
-        (victim, kind): (Option<Id>, ReservationType),
+        victim: Option<Id>,
+        kind: ReservationType,
     ) {
         let (Some(path), before) = (state.own_path(id), state.array) else { return };
         let paths = state.array.preempt(path, victim, kind);
@@ -160,7 +161,7 @@ impl Reservations {
         for key in sent.keys.iter() {
             let is_in_use = state.known(id, key) == Known::InUse;
             if !(sent.used.contains(key) && (is_in_use || self.follows(Rule::DropStaleAnswers))) {
-                self.note(state, (id, key), self.waiting().proof());
+                self.note(state, id, key, self.waiting().proof());
             }
         }
     }
@@ -194,7 +195,7 @@ impl Reservations {
     /// Whether the offline tool has outlasted the writes of all hosts whose slots are in use.
     pub(super) fn outlast_hosts(&self, state: &mut State, id: Id) -> bool {
         let hosts = state.slots_where(Slot::names_key).filter(|host| self.needs(id, host));
-        hosts.iter().for_each(|host| self.note(state, (id, host), Finding::Absent));
+        hosts.iter().for_each(|host| self.note(state, id, host, Finding::Absent));
         hosts.iter().all(|host| state.known(id, host) == Known::Drained)
     }
 }

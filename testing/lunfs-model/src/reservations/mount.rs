@@ -98,7 +98,7 @@ impl Reservations {
             Join::Watch => self.watch(state, id, true),
             Join::Establish(step) => {
                 let wanted = Wanted { replaceable: Some(local), ..Wanted::FOR_HOSTS };
-                let work = match self.establish(state, id, (step, wanted)) {
+                let work = match self.establish(state, id, step, wanted) {
                     Progress::Next(step) => Work::Join(Join::Establish(step)),
                     Progress::Done => {
                         Fence::of_predecessors(std::mem::take(&mut state.process_mut(id).earlier))

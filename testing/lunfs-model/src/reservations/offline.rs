@@ -68,7 +68,7 @@ impl Reservations {
             Offline::Acquire(step) => {
                 let (local, preemptible) = state.process_of(id).surveyed;
                 let wanted = Wanted { kind: KIND, preemptible, replaceable: Some(local) };
-                match self.establish(state, id, (step, wanted)) {
+                match self.establish(state, id, step, wanted) {
                     Progress::Next(step) => Some(Offline::Acquire(step)),
                     Progress::Done => Some(Offline::List),
                     Progress::Busy => None,
@@ -84,7 +84,7 @@ impl Reservations {
                 Some(state.array.keys().without(id).first().map_or(Offline::Scan, Offline::Preempt))
             }
             Offline::Preempt(other) => {
-                self.preempt(state, id, (Some(other), KIND));
+                self.preempt(state, id, Some(other), KIND);
                 Some(Offline::Acquire(Establish::Ask))
             }
             Offline::Scan => {
@@ -96,7 +96,7 @@ impl Reservations {
                 state.set_slot(slot, Slot::Dead);
                 Some(Offline::Mark(slots.without(slot)))
             }
-            Offline::Share(step) => match self.establish(state, id, (step, Wanted::FOR_HOSTS)) {
+            Offline::Share(step) => match self.establish(state, id, step, Wanted::FOR_HOSTS) {
                 Progress::Next(step) => Some(Offline::Share(step)),
                 Progress::Done | Progress::Busy => None,
             },

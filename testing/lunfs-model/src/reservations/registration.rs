@@ -84,7 +84,7 @@ impl State {
 
     pub fn need(&self, id: Id) -> Need {
         let listed = usize::from(self.process_of(id).listed);
-        decide_need(&self.array.status(), (key(id), listed), ReservationType::AllRegistrants)
+        decide_need(&self.array.status(), key(id), listed, ReservationType::AllRegistrants)
     }
 
     /// Whether the periodic checks find neither a missing key or reservation nor a new path.
@@ -131,7 +131,7 @@ impl Reservations {
             },
             Gate::Drain if is_writing && self.follows(Rule::DrainBeforeRegister) => return,
             Gate::Drain => Gate::Establish(Establish::Ask),
-            Gate::Establish(step) => match self.establish(state, id, (step, Wanted::FOR_HOSTS)) {
+            Gate::Establish(step) => match self.establish(state, id, step, Wanted::FOR_HOSTS) {
                 Progress::Next(step) => Gate::Establish(step),
                 Progress::Done if self.follows(Rule::ReadSlotAfterRegister) => Gate::ReadSlotAgain,
                 Progress::Done => Gate::Reopen,
@@ -153,7 +153,8 @@ impl Reservations {
         &self,
         state: &mut State,
         id: Id,
-        (step, wanted): (Establish, Wanted),
+        step: Establish,
+        wanted: Wanted,
     ) -> Progress {
         match step {
             Establish::Ask => {
@@ -178,7 +179,7 @@ impl Reservations {
                     state.array.reserve(path, wanted.kind);
                 }
             }
-            Establish::Preempt(holder) => self.preempt(state, id, (holder, wanted.kind)),
+            Establish::Preempt(holder) => self.preempt(state, id, holder, wanted.kind),
         }
         Progress::Next(Establish::Ask)
     }
@@ -195,7 +196,7 @@ impl Reservations {
 
 fn read_keys(state: &mut State, id: Id, wanted: Wanted) -> Progress {
     let (status, held) = (state.array.status(), state.array.held());
-    Progress::Next(match (decide_need(&status, (key(id), 1), wanted.kind), held) {
+    Progress::Next(match (decide_need(&status, key(id), 1, wanted.kind), held) {
         (Need::Nothing, _) => {
             state.process_mut(id).listed = registrations(&status, key(id)) as u8;
             return Progress::Done;

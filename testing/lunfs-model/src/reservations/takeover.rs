@@ -169,7 +169,7 @@ impl Reservations {
         state.continue_with(id, Fence::begin(Step::Check, Set::of(&[claimer]), then));
     }
 
-    pub(super) fn claim_if_unchanged(&self, state: &mut State, id: Id, (victim, seen): (Id, Slot)) {
+    pub(super) fn claim_if_unchanged(&self, state: &mut State, id: Id, victim: Id, seen: Slot) {
         if state.slot(victim) != seen {
             state.continue_with(id, Work::Idle);
         } else if state.can_swap(id) {
@@ -212,7 +212,7 @@ impl Reservations {
         match fence.step {
             Step::Check => {
                 let finding = self.read_key(state, id, key);
-                self.note(state, (id, awaited), finding);
+                self.note(state, id, awaited, finding);
                 match fence.then {
                     _ if finding == Finding::Used => go(Step::Preempt, fence.keys),
                     Then::TakeSlot | Then::Idle if !fence.are_strays => go(Step::Check, rest),
@@ -224,7 +224,7 @@ impl Reservations {
             Step::Wait if state.known(id, awaited) == Known::InUse => go(Step::Check, fence.keys),
             Step::Wait => None,
             Step::Preempt => {
-                self.preempt(state, id, (Some(key), ReservationType::AllRegistrants));
+                self.preempt(state, id, Some(key), ReservationType::AllRegistrants);
                 go(Step::Check, fence.keys)
             }
             Step::Scan => {

@@ -208,7 +208,7 @@ impl Fencing {
             return Err("R16: a write of an offline tool lands after hosts were admitted".into());
         }
         match layout.region(landing.at) {
-            Region::Heartbeat(slot) => self.slot_changed(&world, landing, (slot, layout)),
+            Region::Heartbeat(slot) => self.slot_changed(&world, landing, slot, layout),
             Region::Doorbell(_)
             | Region::Block(_)
             | Region::Intents
@@ -221,7 +221,8 @@ impl Fencing {
         &self,
         world: &World,
         landing: &Landing<'_>,
-        (slot, layout): (SlotNo, &Layout),
+        slot: SlotNo,
+        layout: &Layout,
     ) -> Checked {
         let decode = |bytes: &[u8]| Heartbeat::decode(&bytes[..SECTOR], layout.volume, slot).ok();
         let Some((before, after)) = landing.before.and_then(decode).zip(decode(landing.after))
@@ -305,7 +306,7 @@ impl Fencing {
             CommandEvent::Submitted(ReservationCommand::Preempt(_, Some(key), _)) => {
                 let victim = world.lun.owner_of(key).filter(|victim| *victim != owner);
                 return victim
-                    .map_or(Ok(()), |victim| self.check_preempt(&world, owner, (victim, key)));
+                    .map_or(Ok(()), |victim| self.check_preempt(&world, owner, victim, key));
             }
             CommandEvent::Submitted(_) => {}
             CommandEvent::Registered if world.checkers.has_slot(owner) => {
@@ -329,7 +330,8 @@ impl Fencing {
         &self,
         world: &World,
         by: Owner,
-        (victim, key): (Owner, ReservationKey),
+        victim: Owner,
+        key: ReservationKey,
     ) -> Checked {
         let Some(holder) = world.checkers.leases.holder(victim) else { return Ok(()) };
         let incarnations = self.incarnations.borrow();

@@ -183,7 +183,7 @@ impl Engine {
             if run.crashed.insert((run.limits.clone(), outcome, usize::MAX)) {
                 let at = format!("a power loss at event {index}");
                 let rest = CrashStates::at_rest(image.clone());
-                self.crash_recovery(run, (rest, image), &at, bound, Some(outcome));
+                self.crash_recovery(run, rest, image, &at, bound, Some(outcome));
             }
         }
         for lands in [false, true] {
@@ -191,7 +191,7 @@ impl Engine {
             let outcome = self.survivor.recover(visible.clone());
             if run.crashed.insert((run.limits.clone(), outcome, rest.open())) {
                 let at = format!("a kill at event {index}");
-                self.crash_recovery(run, (rest, visible), &at, bound, None);
+                self.crash_recovery(run, rest, visible, &at, bound, None);
             }
         }
     }
@@ -199,7 +199,8 @@ impl Engine {
     fn crash_recovery(
         &mut self,
         run: &mut CaseRun<'_>,
-        (mut crash_states, visible): (CrashStates, Image),
+        mut crash_states: CrashStates,
+        visible: Image,
         at: &str,
         bound: Bound,
         expect: Option<usize>,

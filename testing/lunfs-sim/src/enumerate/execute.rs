@@ -7,8 +7,8 @@ use std::rc::Rc;
 use lunfs_core::env::Env;
 use lunfs_core::range_lock::{ClosedOwner, ImagePart, ImageUse};
 use lunfs_core::{
-    Access, AclKind, Attr, Error, FileId, FileKind, Kind, LockWaiter, NewFile, RangeRequest,
-    Result, SetAttr, Volume, Writer, XattrMode,
+    Access, AclKind, Attr, DiskVersion, Error, FileId, FileKind, Kind, LockWaiter, NewFile,
+    RangeRequest, Result, SetAttr, Volume, Writer, XattrMode,
 };
 use lunfs_format::{LockCall, RangeMode};
 
@@ -140,13 +140,14 @@ impl Host {
             }
             Step::Offload(path, at) => {
                 let zeroes = &lunfs_core::env::Offload::Zeroes;
-                v.data.offload(self.find(path).await?, (*at, super::step::EXTENT), zeroes).await
+                v.data.offload(self.find(path).await?, *at, super::step::EXTENT, zeroes).await
             }
             Step::Rollback(path, name) => {
                 v.disks.rollback(self.find(path).await?, name.as_bytes()).await
             }
             Step::Clone { from, snapshot, to } => {
-                let source = (self.find(from).await?, snapshot.map(str::as_bytes));
+                let disk = self.find(from).await?;
+                let source = DiskVersion { disk, snapshot: snapshot.map(str::as_bytes) };
                 let (dir, name) = split(to);
                 let (dir, new) = (self.find(dir).await?, new(to, FileKind::File));
                 v.disks.clone_disk(source, dir, name.as_bytes(), new).await.map(drop)

@@ -204,7 +204,7 @@ impl World {
                     pending.result = Some(error());
                 }
                 let is_behind =
-                    self.decide((at, name), None, |it, origin| it.is_behind(origin, is_running));
+                    self.decide(at, name, None, |it, origin| it.is_behind(origin, is_running));
                 pending.read = is_behind.then(|| self.volume.stored[name].0);
             }
             _ => {}

@@ -139,7 +139,8 @@ impl World {
     /// Shows `decide` the definitions that a machine sees.
     pub(super) fn decide<R>(
         &self,
-        (at, name): (usize, &str),
+        at: usize,
+        name: &str,
         live: Option<u32>,
         decide: impl FnOnce(Sources<'_>, Option<&Origin>) -> R,
     ) -> R {
@@ -153,7 +154,7 @@ impl World {
     /// Stores what a machine knows.
     pub(super) fn merge(&mut self, at: usize, name: &str, live: Option<u32>, is_running: bool) {
         let merge =
-            self.decide((at, name), live, |it, origin| Sources { is_running, ..it }.merge(origin));
+            self.decide(at, name, live, |it, origin| Sources { is_running, ..it }.merge(origin));
         let (Some(merge), files) = (merge, &mut self.machines[at].files) else { return };
         let stored = &mut self.volume.stored.get_mut(name).expect("it is a workload").0;
         let of = |side| match side {
@@ -187,7 +188,7 @@ impl World {
         }
         self.merge(at, name, None, false);
         let is_admitted =
-            self.decide((at, name), Some(config.disk), |it, origin| it.admit(origin).is_ok());
+            self.decide(at, name, Some(config.disk), |it, origin| it.admit(origin).is_ok());
         let is_ready =
             self.volume.stored[name].1.is_none() && self.machines[at].obstacle(name).is_none();
         if !is_admitted || !is_ready {

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use lunfs_core::env::Clock as _;
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{Attachment, BlockFile};
-use lunfs_core::{DirectGrant, Error, Kind, MapCache, Result, Route, is_whole_blocks};
+use lunfs_core::{CacheMiss, DirectGrant, Error, Kind, MapCache, Result, Route, is_whole_blocks};
 
 use super::contents::{EXTENT, Read, ZEROES, bytes, windows};
 use super::daemon::Export;
@@ -29,7 +29,7 @@ pub(super) struct Connection<'a> {
 }
 
 impl<'a> Connection<'a> {
-    pub fn new(export: &'a Export, (file, log): (&'a BlockFile, &'a RedoLog), vm: &'a Vm) -> Self {
+    pub fn new(export: &'a Export, file: &'a BlockFile, log: &'a RedoLog, vm: &'a Vm) -> Self {
         let Export { world, owner, rng, .. } = export;
         let lun = HostLun::new(&world.lun, *owner, world.clock(vm.host));
         let (cache, left) = (Arc::default(), Cell::new(rng.around(80)));
@@ -116,7 +116,9 @@ impl<'a> Connection<'a> {
             let has_missed = matches!(grant, DirectGrant::Mapped(_));
             let unwritten = self.file.volume.data.write_direct(&self.lun, grant, data).await?;
             if has_missed {
-                self.file.fill_cache(&self.cache, (range.clone(), true)).await;
+                self.file
+                    .fill_cache(&self.cache, CacheMiss { range: range.clone(), is_write: true })
+                    .await;
             }
             let Some(unwritten) = unwritten else { return self.count_write(true) };
             data = unwritten;
@@ -148,7 +150,7 @@ impl<'a> Connection<'a> {
             Route::Cached(cached) => Some(DirectGrant::Cached(cached)),
             Route::Logged => None,
             Route::LookUp => {
-                self.file.map_direct(cache, (range.clone(), is_write)).await?.map(DirectGrant::from)
+                self.file.map_direct(cache, range.clone(), is_write).await?.map(DirectGrant::from)
             }
         })
     }

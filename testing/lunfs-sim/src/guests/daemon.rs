@@ -146,10 +146,10 @@ impl Export {
             let file = self.attempt("export", self.open(volume, writable)).await;
             while let Some(file) = file.as_ref().filter(|_| !self.is_ending()) {
                 if writer_lock.is_none() {
-                    self.serve_sharer((file, redo_log)).await;
+                    self.serve_sharer(file, redo_log).await;
                 } else if let Some(vm) = self.next_vm() {
                     self.disk.served_by.set(Some(self.owner));
-                    self.connect((file, redo_log), &vm).await;
+                    self.connect(file, redo_log, &vm).await;
                     self.disk
                         .served_by
                         .set(self.disk.served_by.get().filter(|by| *by != self.owner));
@@ -232,17 +232,17 @@ impl Export {
     }
 
     /// Serves one connection.
-    async fn connect(&self, (file, log): (&BlockFile, &RedoLog), vm: &Rc<Vm>) {
+    async fn connect(&self, file: &BlockFile, log: &RedoLog, vm: &Rc<Vm>) {
         if let Some(saved) = &vm.handles {
-            return self.serve_file((file, log), vm, saved).await;
+            return self.serve_file(file, log, vm, saved).await;
         }
         if !self.enter(file, vm).await {
             return;
         }
         let guest = file.new_guest(Some(vm.client));
         while vm.attachment == Attachment::Client || self.start(file, &guest, vm).await {
-            self.note_admitted((file, log), vm);
-            Connection::new(self, (file, log), vm).run().await;
+            self.note_admitted(file, log, vm);
+            Connection::new(self, file, log, vm).run().await;
             self.disk.writer.set(None);
             self.maybe_restart(file, vm).await;
             if !self.stop(file, &guest, vm).await {
@@ -260,7 +260,7 @@ impl Export {
         }
     }
 
-    pub fn note_admitted(&self, (file, log): (&BlockFile, &RedoLog), vm: &Vm) {
+    pub fn note_admitted(&self, file: &BlockFile, log: &RedoLog, vm: &Vm) {
         vm.is_logged.set(log.owns_file());
         vm.is_listed.set(log.owns_file());
         vm.origin.set(Origin::SameProcess);

@@ -68,7 +68,8 @@ impl Export {
     /// Serves a process until it exits or has migrated.
     pub(super) async fn serve_file(
         &self,
-        (file, log): (&BlockFile, &RedoLog),
+        file: &BlockFile,
+        log: &RedoLog,
         vm: &Rc<Vm>,
         saved: &RefCell<HandleTable>,
     ) {
@@ -108,8 +109,8 @@ impl Export {
         }
         let has_migrated = vm.origin.get() == Origin::Migration;
         self.world.count(|stats| stats.file_guests_migrated += u64::from(has_migrated));
-        self.note_admitted((handles.file, log), vm);
-        Connection::new(self, (handles.file, log), vm).run().await;
+        self.note_admitted(handles.file, log, vm);
+        Connection::new(self, handles.file, log, vm).run().await;
         self.disk.writer.set(None);
         self.maybe_restart(handles.file, vm).await;
         if !self.is_alone(vm) || self.is_ending() || self.rng.percent(20) {

@@ -10,7 +10,7 @@ use lunfs_core::export::machine::Client;
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{Attachment, BlockFile, Writable};
 use lunfs_core::{
-    Access, DirectGrant, Fallocate, Kind, MapCache, Result, SetAttr, THICK_XATTR, Volume,
+    Access, CacheMiss, DirectGrant, Fallocate, Kind, MapCache, Result, SetAttr, THICK_XATTR, Volume,
 };
 
 use super::contents::{DISK_SIZE, EXTENT, NO_GUEST, ZEROES, bytes};
@@ -132,7 +132,7 @@ impl Export {
             let range = self.draw_range();
             let value = if self.rng.percent(25) { ZEROES } else { self.world.model.tick() };
             let change = async {
-                self.write_on_mount((volume, cache), &range, value).await?;
+                self.write_on_mount(volume, cache, &range, value).await?;
                 Ok(self.maybe_sync(volume).await)
             };
             changed = changed.and(self.track(range.clone(), value, change).await);
@@ -144,7 +144,8 @@ impl Export {
     /// As the kernel passes it on: copied, or with `O_DIRECT`.
     async fn write_on_mount(
         &self,
-        (volume, cache): (&Volume, &Arc<MapCache>),
+        volume: &Volume,
+        cache: &Arc<MapCache>,
         range: &Range<u64>,
         value: u64,
     ) -> Result<()> {
@@ -162,7 +163,11 @@ impl Export {
         if let Some(grant) = grant
             && data.write_direct(&self.lun(), grant, bytes(value, range)).await?.is_none()
         {
-            return data.fill_cache((id, cache), (range.clone(), true), &|_| true).await;
+            return data
+                .fill_cache(id, cache, CacheMiss { range: range.clone(), is_write: true }, &|_| {
+                    true
+                })
+                .await;
         }
         data.write(id, range.start, bytes(value, range)).await
     }

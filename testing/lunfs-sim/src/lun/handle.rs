@@ -45,7 +45,8 @@ impl HostLun {
     pub(super) fn write_once(
         &self,
         path: usize,
-        (at, data): (u64, Vec<u8>),
+        at: u64,
+        data: Vec<u8>,
         until: Instant,
     ) -> Completion<()> {
         let command = self.command(Request::Compare, at, data.len() as u64, until);
@@ -163,7 +164,7 @@ impl Lun for HostLun {
         self.lun.is_thin.get().then_some(unit).ok_or_else(|| "the LUN is thick".into())
     }
 
-    fn offload(&self, (at, len): (u64, u64), what: &Offload, until: Instant) -> Completion<()> {
+    fn offload(&self, at: u64, len: u64, what: &Offload, until: Instant) -> Completion<()> {
         match what {
             Offload::Zeroes => self.write(at, vec![0; len as usize], false, until),
             _ => Box::pin(async { Err(IoError::Failed("there is no other LUN".into())) }),

@@ -128,7 +128,7 @@ impl Content {
     }
 
     /// Whether `bytes` equal `range` of this content, as block `block` of file `file`.
-    pub fn matches(&self, (file, block): (u64, u64), range: Range<usize>, bytes: &[u8]) -> bool {
+    pub fn matches(&self, file: u64, block: u64, range: Range<usize>, bytes: &[u8]) -> bool {
         match self {
             Content::Zero => bytes.len() == range.len() && is_zero(bytes),
             Content::Tagged(write) => {
@@ -140,12 +140,7 @@ impl Content {
     }
 
     /// This content with `change` applied to `range` of the block.
-    pub fn with(
-        &self,
-        (file, block): (u64, u64),
-        range: Range<usize>,
-        write: Option<u64>,
-    ) -> Content {
+    pub fn with(&self, file: u64, block: u64, range: Range<usize>, write: Option<u64>) -> Content {
         if range == (0..BLOCK) {
             return write.map_or(Content::Zero, Content::Tagged);
         }
@@ -176,8 +171,8 @@ mod tests {
         assert_eq!(Content::Tagged(9).bytes(3, 1), whole[BLOCK..2 * BLOCK]);
         let part = 700..2_000;
         let bytes = &whole[BLOCK + part.start..BLOCK + part.end];
-        assert!(Content::Tagged(9).matches((3, 1), part.clone(), bytes));
-        assert!(!Content::Tagged(8).matches((3, 1), part, bytes));
+        assert!(Content::Tagged(9).matches(3, 1, part.clone(), bytes));
+        assert!(!Content::Tagged(8).matches(3, 1, part, bytes));
     }
 
     #[test]
@@ -191,11 +186,11 @@ mod tests {
 
     #[test]
     fn partial_changes_compose() {
-        let one = Content::Tagged(1).with((5, 0), 100..200, Some(2));
+        let one = Content::Tagged(1).with(5, 0, 100..200, Some(2));
         let bytes = one.bytes(5, 0);
         assert_eq!(bytes[..100], fill(5, 0, 100, 1));
         assert_eq!(bytes[100..200], fill(5, 100, 100, 2));
-        assert_eq!(one.with((5, 0), 0..BLOCK, None), Content::Zero);
-        assert_eq!(Content::Zero.with((5, 0), 10..20, None), Content::Zero);
+        assert_eq!(one.with(5, 0, 0..BLOCK, None), Content::Zero);
+        assert_eq!(Content::Zero.with(5, 0, 10..20, None), Content::Zero);
     }
 }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use lunfs_core::FileId;
 
 use super::content::{BLOCK, Content, SECTOR, describe, is_zero};
-use super::register::{ChangeNo, Deaths, Register};
+use super::register::{ChangeNo, Deaths, Register, Span};
 use super::snapshots::Frozen;
 use crate::executor::Owner;
 
@@ -30,9 +30,6 @@ pub struct Pending {
     size: Option<ChangeNo>,
     blocks: Vec<(u64, ChangeNo)>,
 }
-
-/// The ticks at which an observation began and ended.
-pub type Span = (u64, u64);
 
 /// The bytes of one file.
 #[derive(Clone, Debug)]
@@ -153,8 +150,7 @@ impl FileModel {
                 }
                 let register =
                     self.blocks.entry(block).or_insert_with(|| Register::new(Content::Zero));
-                let content =
-                    register.newest().with((self.number, block), part(&range, block), tag);
+                let content = register.newest().with(self.number, block, part(&range, block), tag);
                 pending.blocks.push((block, register.begin(content, by, tick, 0)));
             }
         }
@@ -249,7 +245,7 @@ impl FileModel {
         // An interrupted or running write may have extended the file partly.
         if sizes.len() > 1 && low.is_some_and(|low| found >= low) && high >= Some(found) {
             if self.size.is_quiet(span.0, deaths) {
-                self.size.settle(found, observer, (span.1, 0), deaths);
+                self.size.settle(found, observer, span.1, 0, deaths);
             }
             return Ok(());
         }
@@ -257,15 +253,16 @@ impl FileModel {
         Err(format!("file {} has {found} bytes; allowed: {sizes:?} of {history}", self.number))
     }
 
-    /// Checks the result of a read of `at..at + wanted`.
+    /// Checks the result of a read of the bytes `asked`.
     pub fn check_bytes(
         &mut self,
-        (at, wanted): (u64, usize),
+        asked: Range<u64>,
         found: &[u8],
         observer: Owner,
         span: Span,
         deaths: &dyn Deaths,
     ) -> Result<(), String> {
+        let (at, wanted) = (asked.start, (asked.end - asked.start) as usize);
         self.is_settled = false;
         self.check_length(at, wanted, found.len(), span, deaths)?;
         let range = at..at + found.len() as u64;
@@ -319,7 +316,7 @@ impl FileModel {
         let allowed = register.allowed(span.0, deaths);
         let seen: Vec<ChangeNo> = allowed
             .iter()
-            .filter(|(_, content)| content.matches((number, block), part.clone(), bytes))
+            .filter(|(_, content)| content.matches(number, block, part.clone(), bytes))
             .map(|(change, _)| *change)
             .collect();
         let whole = part == (0..BLOCK);
@@ -351,7 +348,7 @@ impl FileModel {
         }
         // Sectors of several changes: torn by a crash or by a concurrent change.
         if whole && register.is_quiet(span.0, deaths) {
-            register.settle(Content::Mixed(Rc::from(bytes)), observer, (span.1, 0), deaths);
+            register.settle(Content::Mixed(Rc::from(bytes)), observer, span.1, 0, deaths);
         }
         Ok(())
     }
@@ -359,7 +356,8 @@ impl FileModel {
     /// Records, after the whole file was checked, that everything beyond its end is zero.
     pub fn settle_end(
         &mut self,
-        (size, tail): (u64, &[u8]),
+        size: u64,
+        tail: &[u8],
         observer: Owner,
         span: Span,
         deaths: &dyn Deaths,
@@ -378,7 +376,7 @@ impl FileModel {
             } else {
                 Content::Zero
             };
-            register.settle(content, observer, (span.1, 0), deaths);
+            register.settle(content, observer, span.1, 0, deaths);
         }
         self.in_doubt = false;
     }

@@ -11,6 +11,9 @@
 
 use crate::executor::Owner;
 
+/// The ticks at which an observation began and ended.
+pub type Span = (u64, u64);
+
 /// Names one change of one register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChangeNo(u64);
@@ -212,13 +215,8 @@ impl<V: Clone + PartialEq> Register<V> {
     /// Records that `observer` saw the changes `seen` between `from` and `now`. A change by another
     /// process is then durable, having passed a lock transfer or a recovery. In that case, unseen
     /// changes that ended before `from` can never reappear.
-    pub fn observe(
-        &mut self,
-        seen: &[ChangeNo],
-        observer: Owner,
-        (from, now): (u64, u64),
-        deaths: &dyn Deaths,
-    ) {
+    pub fn observe(&mut self, seen: &[ChangeNo], observer: Owner, span: Span, deaths: &dyn Deaths) {
+        let (from, now) = span;
         let is_seen = |change: &Change<V>| seen.contains(&ChangeNo(change.number));
         // With several changes to the same value, it is unknown which was seen.
         if seen.len() == 1 {
@@ -259,7 +257,8 @@ impl<V: Clone + PartialEq> Register<V> {
         &mut self,
         value: V,
         observer: Owner,
-        (tick, sequence): (u64, u64),
+        tick: u64,
+        sequence: u64,
         deaths: &dyn Deaths,
     ) {
         let can_be_lost = |change: &Change<V>| {

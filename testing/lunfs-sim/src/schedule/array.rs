@@ -155,7 +155,8 @@ impl Parameters {
 impl Run<'_> {
     pub(super) fn inject_array_event(
         &self,
-        (event, victim): (ArrayEvent, Owner),
+        event: ArrayEvent,
+        victim: Owner,
         rng: &SeededRng,
         supervision: &Supervision,
     ) {
@@ -164,7 +165,7 @@ impl Run<'_> {
         world.trace.story.lifecycle(world.executor.now(), victim, || format!("{event:?}"));
         match event {
             ArrayEvent::PathDown | ArrayEvent::RestartWithoutPath => {
-                world.fail_path((machine, rng.index(world.lun.path_count(machine))), length);
+                world.fail_path(machine, rng.index(world.lun.path_count(machine)), length);
                 if event == ArrayEvent::RestartWithoutPath {
                     crash(world, victim);
                 }
@@ -183,25 +184,32 @@ impl Run<'_> {
                     world.reboot(machine);
                 }
             }
-            ArrayEvent::Freeze => pause_at_write(world, victim, (length, true)),
+            ArrayEvent::Freeze => pause_at_write(world, victim, length, true),
             ArrayEvent::Reboot => world.reboot(machine),
             ArrayEvent::PauseWhileRegistering | ArrayEvent::LateRegister => {
-                disturb_registration(world, (event, victim), length, rng);
+                disturb_registration(world, event, victim, length, rng);
             }
             ArrayEvent::CrashAtCommand => {
                 let inside = Rc::clone(world);
                 let delay = rng.below(2 * MILLISECOND);
-                world.lun.arm_command(victim, (|_| true, countdown(rng, 8)), move || {
-                    let then = Rc::clone(&inside);
-                    inside.executor.at(inside.executor.now() + delay, move || crash(&then, victim));
-                    None
-                });
+                world.lun.arm_command(
+                    victim,
+                    |_| true,
+                    countdown(rng, 8),
+                    move || {
+                        let then = Rc::clone(&inside);
+                        inside
+                            .executor
+                            .at(inside.executor.now() + delay, move || crash(&then, victim));
+                        None
+                    },
+                );
             }
             ArrayEvent::KeyOfSleeperReplaced => {
                 disturb_keys(world, ArrayEvent::KeyReplaced, victim);
                 match rng.percent(50) {
                     true => world.cut_off(machine, length),
-                    false => pause_at_write(world, victim, (length, rng.percent(50))),
+                    false => pause_at_write(world, victim, length, rng.percent(50)),
                 }
             }
             ArrayEvent::KeyRemoved | ArrayEvent::KeyReplaced | ArrayEvent::ReservationsLost => {
@@ -218,14 +226,14 @@ impl Run<'_> {
             }
             ArrayEvent::AllLeave => self.leave_sleeper_alone(victim, rng, supervision),
             ArrayEvent::OfflineTool => self.run_tool(victim, rng, supervision),
-            ArrayEvent::Aimed(event) => self.inject_join_event((event, victim), rng, supervision),
+            ArrayEvent::Aimed(event) => self.inject_join_event(event, victim, rng, supervision),
         }
     }
 
     fn leave_sleeper_alone(&self, sleeper: Owner, rng: &SeededRng, supervision: &Supervision) {
         let world = &self.world;
         let (process, end) = (world.host_process(sleeper), world.executor.now() + 25 * SECOND);
-        pause_at_write(world, sleeper, (20 * SECOND, rng.percent(50)));
+        pause_at_write(world, sleeper, 20 * SECOND, rng.percent(50));
         world.run(end, || world.is_recovered(&process) || !world.is_alive(sleeper));
         self.unmount_others(sleeper, supervision);
         world.run(end, || !world.is_alive(sleeper));
@@ -247,10 +255,10 @@ impl Run<'_> {
         let world = &self.world;
         self.unmount_others(sleeper, supervision);
         if rng.percent(80) {
-            let pause = (rng.between(5, 25) * SECOND, rng.percent(50));
-            pause_at_write(world, sleeper, pause);
+            let (length, is_frozen) = (rng.between(5, 25) * SECOND, rng.percent(50));
+            pause_at_write(world, sleeper, length, is_frozen);
             world.run(world.executor.now() + SECOND / 2, || world.executor.is_paused(sleeper));
-            world.pause_machine(sleeper, pause);
+            world.pause_machine(sleeper, length, is_frozen);
         }
         let (machine, machines) = (world.host_process(sleeper).host, world.options.hosts);
         let owner = self.start_tool((machine + 1 + rng.index(machines - 1)) % machines, rng);
@@ -318,21 +326,27 @@ impl Run<'_> {
 /// Lets a fault coincide with the fence that `claimer` is about to start.
 pub(super) fn disturb_fence(world: &Rc<World>, claimer: Owner, rng: &SeededRng) {
     let (inside, choice, length) = (Rc::clone(world), rng.below(5), rng.below(12 * SECOND));
-    world.lun.arm_command(claimer, (|_| true, countdown(rng, 4)), move || {
-        match choice {
-            0 => disturb_keys(&inside, ArrayEvent::ReservationsLost, claimer),
-            1 => disturb_keys(&inside, ArrayEvent::KeyRemoved, claimer),
-            2 => inside.pause(claimer, length),
-            3 => return Some(Fate::InDoubt(Execution::Early)),
-            _ => return Some(Fate::InDoubt(Execution::Late)),
-        }
-        None
-    });
+    world.lun.arm_command(
+        claimer,
+        |_| true,
+        countdown(rng, 4),
+        move || {
+            match choice {
+                0 => disturb_keys(&inside, ArrayEvent::ReservationsLost, claimer),
+                1 => disturb_keys(&inside, ArrayEvent::KeyRemoved, claimer),
+                2 => inside.pause(claimer, length),
+                3 => return Some(Fate::InDoubt(Execution::Early)),
+                _ => return Some(Fate::InDoubt(Execution::Late)),
+            }
+            None
+        },
+    );
 }
 
 fn disturb_registration(
     world: &Rc<World>,
-    (event, victim): (ArrayEvent, Owner),
+    event: ArrayEvent,
+    victim: Owner,
     length: u64,
     rng: &SeededRng,
 ) {
@@ -340,17 +354,17 @@ fn disturb_registration(
     let path = world.lun.renew_path(machine);
     let is_register = |command| matches!(command, ReservationCommand::Register(..));
     if event == ArrayEvent::LateRegister {
-        return world.lun.arm_command(victim, (is_register, 1), move || {
+        return world.lun.arm_command(victim, is_register, 1, move || {
             let (then, sent) = (Rc::clone(&inside), inside.executor.now() + 20 * MILLISECOND);
-            inside.executor.at(sent, move || then.fail_path((machine, path), length));
+            inside.executor.at(sent, move || then.fail_path(machine, path, length));
             Some(Fate::InDoubt(Execution::Late))
         });
     }
-    let aim: (fn(ReservationCommand) -> bool, u32) =
+    let (is_wanted, countdown): (fn(ReservationCommand) -> bool, u32) =
         if rng.percent(60) { (is_register, 1) } else { (|_| true, countdown(rng, 8)) };
     let is_frozen = rng.percent(50);
-    world.lun.arm_command(victim, aim, move || {
-        inside.pause_machine(victim, (length, is_frozen));
+    world.lun.arm_command(victim, is_wanted, countdown, move || {
+        inside.pause_machine(victim, length, is_frozen);
         None
     });
 }
@@ -369,10 +383,10 @@ fn disturb_keys(world: &World, event: ArrayEvent, victim: Owner) {
     }
 }
 
-fn pause_at_write(world: &Rc<World>, victim: Owner, pause: (u64, bool)) {
+fn pause_at_write(world: &Rc<World>, victim: Owner, length: u64, is_frozen: bool) {
     let inside = Rc::clone(world);
     let kind = world.rng.percent(50).then_some(Request::Write);
-    world.lun.arm(victim, 1, kind, move || inside.pause_machine(victim, pause));
+    world.lun.arm(victim, 1, kind, move || inside.pause_machine(victim, length, is_frozen));
 }
 
 fn fence_by_order(world: &Rc<World>, by: Owner, victim: Owner) {

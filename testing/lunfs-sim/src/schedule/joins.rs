@@ -58,7 +58,8 @@ impl Parameters {
 impl Run<'_> {
     pub(super) fn inject_join_event(
         &self,
-        (event, victim): (JoinEvent, Owner),
+        event: JoinEvent,
+        victim: Owner,
         rng: &SeededRng,
         supervision: &Supervision,
     ) {
@@ -140,7 +141,7 @@ impl Run<'_> {
         let Some(claimer) = self.last_claimer.get().filter(|it| world.is_alive(*it)) else {
             return;
         };
-        world.pause_machine(claimer, (rng.between(15, 100) * SECOND, rng.percent(50)));
+        world.pause_machine(claimer, rng.between(15, 100) * SECOND, rng.percent(50));
         self.unmount_others(claimer, supervision);
         let (tool, inside) = (self.start_tool(world.host_process(victim).host, rng), world.clone());
         world.lun.arm(tool, countdown(rng, 3), Some(Request::Write), move || {

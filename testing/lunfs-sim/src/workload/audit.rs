@@ -144,8 +144,13 @@ impl Worker {
         for (path, node) in &tree.nodes {
             if let Some(found) = listing.names.get(path) {
                 model.identify(node.number, found.id);
-                let file = (node.number, usual_mode(&node.kind));
-                model.check_mode(file, found.mode & 0o7777, self.owner, observation.from);
+                model.check_mode(
+                    node.number,
+                    usual_mode(&node.kind),
+                    found.mode & 0o7777,
+                    self.owner,
+                    observation.from,
+                );
             }
         }
         model.found_names(self.index, *sequence, self.owner, after_death);

@@ -140,7 +140,7 @@ impl Worker {
             drop(step);
             match result {
                 Ok(found) => {
-                    let range = (0, 64 * 1024);
+                    let range = 0..64 * 1024;
                     self.world.model.check_bytes(
                         number,
                         range,
@@ -179,7 +179,7 @@ impl Worker {
                 if !self.world.model.with_file(number, |file| file.is_unlinking) {
                     self.world.model.check_bytes(
                         number,
-                        (at, len),
+                        at..at + len as u64,
                         &found,
                         self.owner,
                         observation.from,

@@ -173,7 +173,7 @@ impl Worker {
             Ok(found) => {
                 self.world.model.check_bytes(
                     number,
-                    (at, len),
+                    at..at + len as u64,
                     &found,
                     self.owner,
                     observation.from,
@@ -208,7 +208,7 @@ impl Worker {
             drop(step);
             if !self.world.model.check_bytes(
                 number,
-                (at, whole),
+                at..at + whole as u64,
                 &found,
                 self.owner,
                 observation.from,

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use lunfs_core::FileId;
+use lunfs_core::{DiskVersion, FileId};
 
 use super::{Next, Worker, naming};
 use crate::model::names::{Node, NodeKind};
@@ -42,7 +42,7 @@ impl Worker {
             35..50 if has_room => self.clone_now(number, id).await,
             35..65 if has_room && !existing.is_empty() => {
                 let (name, frozen) = self.rng.pick(&existing);
-                self.clone_from((id, Some(name.as_bytes())), frozen).await
+                self.clone_from(id, Some(name.as_bytes()), frozen).await
             }
             65..75 if !existing.is_empty() => self.roll_back(number, id, &existing).await,
             75..85 if !existing.is_empty() => self.check_diff(number, id, &existing).await,
@@ -173,12 +173,12 @@ impl Worker {
 
     async fn clone_now(&self, number: u64, id: FileId) -> Next {
         match self.frozen(number, id).await {
-            Some(frozen) => self.clone_from((id, None), &frozen).await,
+            Some(frozen) => self.clone_from(id, None, &frozen).await,
             None => Next::Continue,
         }
     }
 
-    async fn clone_from(&self, source: (FileId, Option<&[u8]>), frozen: &Rc<Frozen>) -> Next {
+    async fn clone_from(&self, disk: FileId, snapshot: Option<&[u8]>, frozen: &Rc<Frozen>) -> Next {
         let directory = self.pick_directory();
         let name = self.pick_name(&directory);
         let Some(dir) = self.id_at(&directory) else { return Next::Continue };
@@ -188,7 +188,7 @@ impl Worker {
             return Next::Continue;
         }
         let may_have_source = !self.world.sources.is_empty();
-        if may_have_source && !matches!(self.volume.disks.source_of(source.0).await, Ok(None)) {
+        if may_have_source && !matches!(self.volume.disks.source_of(disk).await, Ok(None)) {
             return Next::Continue;
         }
         let model = &self.world.model;
@@ -196,7 +196,8 @@ impl Worker {
         model.with_file(number, |file| file.begin_as(frozen));
         tree.nodes.insert(path, Node { number, kind: NodeKind::File });
         let new = naming::new(lunfs_core::FileKind::File, &[]);
-        let cloning = self.volume.disks.clone_disk(source, dir, name.as_bytes(), new);
+        let cloning =
+            self.volume.disks.clone_disk(DiskVersion { disk, snapshot }, dir, name.as_bytes(), new);
         match self.naming("clone", tree, vec![number], cloning).await {
             Ok(attr) => {
                 model.identify(number, attr.id);

@@ -58,7 +58,8 @@ impl Worker {
     }
 
     /// Whether this incarnation has ended, according to the LUN.
-    fn has_ended(&self, (slot, incarnation): (u32, u64)) -> bool {
+    fn has_ended(&self, host: (u32, u64)) -> bool {
+        let (slot, incarnation) = host;
         let Some((volume, geometry)) = self.world.checkers.volume() else { return false };
         let slot = SlotNo(slot);
         let decode = |bytes: &[u8]| Heartbeat::decode(&bytes[..SECTOR], volume, slot);

@@ -71,7 +71,7 @@ impl Worker {
             attributes: Vec::new(),
         };
         let network = Network(Rc::clone(&self.world));
-        let creating = self.volume.disks.create_from_source((dir, name.as_bytes()), new, &network);
+        let creating = self.volume.disks.create_from_source(dir, name.as_bytes(), new, &network);
         match self.naming("create_from_source", tree, vec![number], creating).await {
             Ok(attr) => {
                 model.identify(number, attr.id);
@@ -100,7 +100,7 @@ impl Worker {
             (self.world.sources.add(contents), Network(Rc::clone(&self.world)));
         self.world.model.with_snapshots(|all| all.begin_deletion(number, name));
         let archiving = async {
-            self.volume.disks.archive((id, name.as_bytes()), &description, &network).await?;
+            self.volume.disks.archive(id, name.as_bytes(), &description, &network).await?;
             self.world.model.with_snapshots(|all| all.deleted(number, name, self.owner));
             self.world.count(|stats| stats.archives += 1);
             Ok(())

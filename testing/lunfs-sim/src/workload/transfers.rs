@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use lunfs_core::env::Clock as _;
-use lunfs_core::{DirectEnd, DirectGrant, DirectLun as _, Error, FileId, Kind};
+use lunfs_core::{CacheMiss, DirectEnd, DirectGrant, DirectLun as _, Error, FileId, Kind};
 
 use super::Worker;
 use crate::lun::HostLun;
@@ -58,8 +58,8 @@ impl Worker {
     ) -> Option<DirectGrant> {
         let cache = self.map_caches.borrow_mut().entry(id).or_default().clone();
         if self.rng.percent(50) {
-            let access = (range.clone(), is_write);
-            self.volume.data.fill_cache((id, &cache), access, &|_| true).await.ok()?;
+            let miss = CacheMiss { range: range.clone(), is_write };
+            self.volume.data.fill_cache(id, &cache, miss, &|_| true).await.ok()?;
             self.world.executor.sleep(self.rng.below(5 * MILLISECOND)).await;
         }
         cache

@@ -9,7 +9,7 @@ use crate::lun::array::StuckWrite;
 impl World {
     /// Pauses all processes of the machine of `owner` for `length`. If `is_frozen`, its clock
     /// stands still, as in a paused virtual machine, so a lease seems open afterwards.
-    pub fn pause_machine(&self, owner: Owner, (length, is_frozen): (u64, bool)) {
+    pub fn pause_machine(&self, owner: Owner, length: u64, is_frozen: bool) {
         let machine = self.host_process(owner).host;
         for owner in self.alive_on(machine) {
             self.pause(owner, length);
@@ -23,10 +23,10 @@ impl World {
     }
 
     /// Takes one path of a machine down for `length`.
-    pub fn fail_path(&self, path: (usize, usize), length: u64) {
+    pub fn fail_path(&self, machine: usize, path: usize, length: u64) {
         let end = self.executor.now() + length;
         self.delays_until.set(self.delays_until.get().max(end));
-        self.lun.fail_path(path, end);
+        self.lun.fail_path(machine, path, end);
     }
 
     /// Lets the next plain write of a process stay inside the array for `length` from now.
@@ -45,7 +45,7 @@ impl World {
 
     /// Takes all paths of a machine down for `length`.
     pub fn cut_off(&self, machine: usize, length: u64) {
-        (0..self.lun.path_count(machine)).for_each(|path| self.fail_path((machine, path), length));
+        (0..self.lun.path_count(machine)).for_each(|path| self.fail_path(machine, path, length));
     }
 
     /// Leaves the thin pool full for `length`.

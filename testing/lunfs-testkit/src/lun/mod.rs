@@ -335,7 +335,8 @@ impl Lun for MemoryLun {
 
     fn offload(
         &self,
-        (at, len): (u64, u64),
+        at: u64,
+        len: u64,
         what: &Offload,
         until: Instant,
     ) -> IoFuture<Result<(), IoError>> {

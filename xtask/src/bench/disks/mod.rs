@@ -217,7 +217,7 @@ impl Bench<'_> {
         match (side, self.path(side, name)) {
             (Side::Bare, file) => Target::bare(&file),
             (Side::Qemu, file) => Target::of_qemu(&file, protocol, self.options.iothread),
-            (_, disk) => Target::of_lunfs((self.world, self.host), side, &disk, protocol),
+            (_, disk) => Target::of_lunfs(self.world, self.host, side, &disk, protocol),
         }
     }
 

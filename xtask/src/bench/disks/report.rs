@@ -48,7 +48,8 @@ impl Report {
 }
 
 /// `None` if one of the sides was not measured.
-fn summary(rows: &[Row], &(name, side, baseline): &Comparison) -> Option<String> {
+fn summary(rows: &[Row], comparison: &Comparison) -> Option<String> {
+    let &(name, side, baseline) = comparison;
     let rows = rows.iter().filter_map(|row| Some((row, row.ratio(side, baseline)?)));
     let (lowest, ratio) = rows.clone().min_by(|a, b| a.1.total_cmp(&b.1))?;
     let points: Vec<Pairs> = rows.map(|(row, _)| row.pairs(side, baseline)).collect();

@@ -129,7 +129,8 @@ impl Target {
 
     /// Exports a disk of `host`, or opens it on the mount.
     pub fn of_lunfs(
-        (world, host): (&World, &Host),
+        world: &World,
+        host: &Host,
         side: Side,
         disk: &Path,
         protocol: Protocol,

@@ -28,7 +28,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let timing = params.san.timing.clone().or(Some("calm".into()));
     let options = Options { timing, ..params.san.clone() };
     let count = u32::try_from(STEPS.len())?;
-    let hangs = lio::rounds(("san-admin", &options, 2), count, |bed, number| {
+    let hangs = lio::rounds("san-admin", &options, 2, count, |bed, number| {
         let (name, step) = STEPS[number as usize - 1];
         let started = Instant::now();
         step([bed.machine(1), bed.machine(2)], params.seed + 2 * u64::from(number))

@@ -21,7 +21,7 @@ const MACHINE_KILL_EVERY: u32 = 10;
 pub fn run(params: &Params) -> Result<Measurement> {
     let rounds = params.rounds.unwrap_or(ROUNDS);
     let mut waits = Vec::new();
-    let hangs = lio::rounds(("san-claimers", &params.san, 3), rounds, |bed, number| {
+    let hangs = lio::rounds("san-claimers", &params.san, 3, rounds, |bed, number| {
         let mut machines = [1, 2, 3].map(|number| bed.machine(number));
         machines.rotate_left((number as usize - 1) % 3);
         let seed = params.seed + u64::from(number);

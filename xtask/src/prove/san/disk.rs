@@ -20,7 +20,7 @@ const WRITES: u64 = 100;
 pub fn run(params: &Params) -> Result<Measurement> {
     let rounds = params.rounds.unwrap_or(ROUNDS);
     let (mut rng, mut verified) = (Rng(params.seed | 1), 0);
-    let hangs = lio::rounds(("san-disk", &params.san, 2), rounds, |bed, number| {
+    let hangs = lio::rounds("san-disk", &params.san, 2, rounds, |bed, number| {
         let pair = if number % 2 == 1 { [1, 2] } else { [2, 1] }.map(|n| bed.machine(n));
         let writes = round(pair, WRITES + rng.below(WRITES))?;
         println!("round {number}: {} has all {writes} flushed writes", pair[1].name());

@@ -34,7 +34,9 @@ impl std::fmt::Display for Hangs {
 
 /// Runs `round` with the numbers 1 to `count` on a mounted cluster, and checks the volume.
 pub fn rounds(
-    (scenario, options, machines): (&str, &Options, u8),
+    scenario: &str,
+    options: &Options,
+    machines: u8,
     count: u32,
     mut round: impl FnMut(&Bed, u32) -> Result<()>,
 ) -> Result<Hangs> {

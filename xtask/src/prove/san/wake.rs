@@ -78,7 +78,7 @@ pub fn cut(params: &Params) -> Result<Measurement> {
 fn run(scenario: &str, outage: Outage, params: &Params) -> Result<Measurement> {
     let rounds = params.rounds.unwrap_or(ROUNDS);
     let mut takeovers = Vec::new();
-    let hangs = lio::rounds((scenario, &params.san, 2), rounds, |bed, number| {
+    let hangs = lio::rounds(scenario, &params.san, 2, rounds, |bed, number| {
         let hold = HOLDS[(number as usize - 1) % HOLDS.len()];
         let round = Round { outage, hold, seed: params.seed + 2 * u64::from(number) };
         let pair = if number % 2 == 1 { [1, 2] } else { [2, 1] }.map(|n| bed.machine(n));

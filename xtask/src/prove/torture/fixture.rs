@@ -1,6 +1,7 @@
 //! The hosts and writers of a torture run, and the injection of faults.
 
 use std::fs;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -19,9 +20,9 @@ const NAMES: &[&str] = &["h0", "h1", "h2", "h3", "h4", "h5"];
 /// Number of finished workloads whose files are kept and verified again in later rounds.
 const FINISHED_MAX: usize = 12;
 /// Range of a short stop: less than a lease, so the host keeps its slot.
-const SHORT_MS: (u64, u64) = (300, 2200);
+const SHORT_MS: Range<u64> = 300..2200;
 /// Range of a long stop: more than the claim timeout.
-const LONG_MS: (u64, u64) = (13_000, 18_000);
+const LONG_MS: Range<u64> = 13_000..18_000;
 
 /// A mounted host with the writers that work on it.
 struct Member {
@@ -232,9 +233,9 @@ impl Fixture {
     }
 
     /// Stops a random host for a time in the given range of milliseconds; returns its index.
-    fn stop(&mut self, (least, most): (u64, u64)) -> Result<usize> {
+    fn stop(&mut self, ms: Range<u64>) -> Result<usize> {
         let index = index(&mut self.rng, self.members.len());
-        let stopped = Duration::from_millis(least + self.rng.below(most - least));
+        let stopped = Duration::from_millis(ms.start + self.rng.below(ms.end - ms.start));
         self.members[index].host.signal(Signal::STOP);
         std::thread::sleep(stopped);
         self.members[index].host.signal(Signal::CONT);

@@ -42,7 +42,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     check_disks(&mut browser, &own)?;
     let (mut after_kill, mut after_takeover) = (Vec::new(), Vec::new());
     for round in 1..=params.rounds.unwrap_or(ROUNDS) {
-        let [kill, takeover] = kill_other_host(&world, &own, &mut browser, (round, params.seed))?;
+        let [kill, takeover] = kill_other_host(&world, &own, &mut browser, round, params.seed)?;
         println!(
             "round {round:2}: shown {kill:.2} s after the kill, {takeover:.2} s after recovery"
         );
@@ -104,7 +104,8 @@ fn kill_other_host(
     world: &World,
     own: &Host,
     browser: &mut Browser,
-    (round, seed): (u32, u64),
+    round: u32,
+    seed: u64,
 ) -> Result<[f64; 2]> {
     let recovered = || {
         let lines = own.log_lines()?;

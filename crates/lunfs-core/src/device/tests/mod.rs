@@ -18,7 +18,7 @@ async fn submit(device: &Device, op: Op) -> std::result::Result<(), Kind> {
     let done = match op {
         Op::Read => device.read_sector(0).await.map(drop),
         Op::Flush => device.flush().await,
-        Op::Compare => device.exchange(0, (&OLD, &NEW), Instant::FAR).await.map(drop),
+        Op::Compare => device.exchange(0, &OLD, &NEW, Instant::FAR).await.map(drop),
         _ => device.write(BlockNo(7), vec![0; BLOCK], false).await,
     };
     done.map_err(|e| e.kind)
@@ -149,7 +149,7 @@ fn a_compare_and_write_is_settled_by_reading_back() {
     ];
     for (row, (steps, expected)) in rows.into_iter().enumerate() {
         let (device, env) = leased_device();
-        let mut task = Task::start(device.exchange(0, (&OLD, &NEW), device.now() + RETRY_PAUSE));
+        let mut task = Task::start(device.exchange(0, &OLD, &NEW, device.now() + RETRY_PAUSE));
         for (op, reply) in steps.concat() {
             env.serve(&mut task, op, reply);
         }

@@ -193,7 +193,7 @@ impl Handles<'_> {
             let is_known = self.file.volume.files.vm(self.file.id).is_none()
                 && self.table().borrow_mut().handles_of(client).next().is_some();
             let (access, pid) = (if is_known { Access::Read } else { access }, || pid_of(client));
-            self.file.volume.file_locks.open_for_process((self.file.id, id), access, &pid).await?;
+            self.file.volume.file_locks.open_for_process(self.file.id, id, access, &pid).await?;
         }
         let handle = Handle { client, may_write: false, is_refused: false };
         self.table().borrow_mut().handles.insert(id, handle);

@@ -106,7 +106,7 @@ impl Membership {
         }
         admitting.extend(&local);
         let (seen, hosts) = self.watch_hosts(&admitting).await?;
-        let earlier = self.earlier_hosts(array, (hosts, &admitting)).await?;
+        let earlier = self.earlier_hosts(array, hosts, &admitting).await?;
         if heartbeats(&seen).all(|slot| slot.state != HeartbeatState::Free) {
             return Ok(Some(seen));
         }
@@ -115,12 +115,12 @@ impl Membership {
             registration.outlast_connections().await;
         }
         if status.reservation.is_some_and(|found| found.holder.is_some()) {
-            registration.succeed_tool(status.reservation, (&local, &covered)).await?;
+            registration.succeed_tool(status.reservation, &local, &covered).await?;
             return Ok(None);
         }
         let mut position = None;
         if let Some(intents) = self.device.intents.get() {
-            let Some((free, entry)) = self.find_position((array, intents), &local).await? else {
+            let Some((free, entry)) = self.find_position(array, intents, &local).await? else {
                 return Ok(Some(Vec::new()));
             };
             registration.set_key(free.key(self.device.nonce()));
@@ -138,7 +138,7 @@ impl Membership {
         // After registering, before the first write: a later `lunfs tune` preempts us.
         ensure_same_locking(&self.device.env, &self.sb).await?;
         let Some((intents, entry)) = position else { return Ok(Some(seen)) };
-        Ok(self.secure_position((array, intents), &entry).await?.then_some(seen))
+        Ok(self.secure_position(array, intents, &entry).await?.then_some(seen))
     }
 
     /// Fails if a host keeps this one out. Otherwise returns the keys of this machine's earlier
@@ -146,7 +146,8 @@ impl Membership {
     async fn earlier_hosts(
         &self,
         array: &ArrayFence,
-        (hosts, local): (Vec<(Heartbeat, Admission)>, &[ReservationKey]),
+        hosts: Vec<(Heartbeat, Admission)>,
+        local: &[ReservationKey],
     ) -> Result<Vec<(ReservationKey, bool)>> {
         let mut earlier = Vec::new();
         for (host, admission) in &hosts {

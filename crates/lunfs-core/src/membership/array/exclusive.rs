@@ -112,7 +112,7 @@ impl ExclusiveReservation {
     /// Admits hosts again. Our key stays: with it the reservation would go, and a fenced machine
     /// could write again.
     pub async fn share(&self) -> Result<()> {
-        self.registration.establish((ReservationType::AllRegistrants, None), async |_| Ok(())).await
+        self.registration.establish(ReservationType::AllRegistrants, None, async |_| Ok(())).await
     }
 
     /// Leaves the LUN without keys and reservation.

@@ -28,7 +28,8 @@ impl Membership {
     /// joining host gets one lease for its opening, after which the next position can be taken.
     pub(super) async fn find_position(
         &self,
-        (array, intents): (&ArrayFence, &Intents),
+        array: &ArrayFence,
+        intents: &Intents,
         local: &[ReservationKey],
     ) -> Result<Option<(Position, Entry)>> {
         let end = self.device.now() + lease(self.sb.timing);
@@ -38,7 +39,7 @@ impl Membership {
             let named = named_positions(&self.scan_used().await?);
             let keys = array.registration.status().await?.keys.into_iter();
             let keyed = keys.filter(|key| !local.contains(key)).map(Position::of).collect();
-            let best = choose_position(&area, (&named, &keyed), |host| self.has_ended(host));
+            let best = choose_position(&area, &named, &keyed, |host| self.has_ended(host));
             if best.is_some_and(|best| !keyed.contains(&best)) || self.device.now() >= end {
                 return Ok(best.map(|best| (best, area[best.0 as usize].clone())));
             }
@@ -51,7 +52,8 @@ impl Membership {
     /// writes.
     pub(super) async fn secure_position(
         &self,
-        (array, intents): (&ArrayFence, &Rc<Intents>),
+        array: &ArrayFence,
+        intents: &Rc<Intents>,
         entry: &Entry,
     ) -> Result<bool> {
         assert!(!self.has_slot(), "a host keeps its position");

@@ -122,8 +122,8 @@ impl Membership {
         prepare: impl AsyncFn(&PathKeys) -> Result<()>,
     ) -> Result<()> {
         assert!(!self.has_slot() || self.device.is_held(), "R15: the gate is closed first");
-        let kind = (ReservationType::AllRegistrants, None);
-        let established = array.registration.establish(kind, prepare).await;
+        let established =
+            array.registration.establish(ReservationType::AllRegistrants, None, prepare).await;
         if array.registration.take_has_reserved() {
             self.note_lost_reservation(array);
         }

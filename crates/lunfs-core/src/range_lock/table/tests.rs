@@ -11,7 +11,7 @@ fn lock_owner(slot: u32, id: u64) -> LockOwner {
     LockOwner { host: Holder { slot: SlotNo(slot), incarnation: Incarnation(1) }, id }
 }
 
-fn request(lock_owner: LockOwner, (first, last): (u64, u64), mode: RangeMode) -> RangeLock {
+fn request(lock_owner: LockOwner, first: u64, last: u64, mode: RangeMode) -> RangeLock {
     RangeLock {
         first,
         last,
@@ -149,7 +149,7 @@ fn random_operations_match_the_per_byte_model() {
             let range =
                 if call == LockCall::Flock { (0, LOCK_LAST) } else { (a.min(b), end(a.max(b))) };
             let handle = random.below(3);
-            let request = RangeLock { call, handle, ..request(owner, range, mode) };
+            let request = RangeLock { call, handle, ..request(owner, range.0, range.1, mode) };
             let op = random.below(10);
             match op {
                 0..5 => {
@@ -218,7 +218,7 @@ fn random_operations_match_the_per_byte_model() {
 fn flock_upgrade_drops_the_old_lock_first() {
     let [a, b] = [1, 2].map(|id| lock_owner(0, id));
     let of =
-        |owner, mode| RangeLock { call: LockCall::Flock, ..request(owner, (0, LOCK_LAST), mode) };
+        |owner, mode| RangeLock { call: LockCall::Flock, ..request(owner, 0, LOCK_LAST, mode) };
     let mut table = RangeLocks::default();
     for owner in [a, b] {
         table.lock(&of(owner, RangeMode::Read));
@@ -243,7 +243,7 @@ fn late_release_keeps_locks_of_a_reused_owner_id() {
     let same = lock_owner(0, 7);
     for call in [LockCall::Fcntl, LockCall::Flock] {
         let of =
-            |handle| RangeLock { handle, call, ..request(same, (0, LOCK_LAST), RangeMode::Write) };
+            |handle| RangeLock { handle, call, ..request(same, 0, LOCK_LAST, RangeMode::Write) };
         let mut table = RangeLocks::default();
         table.lock(&of(1));
         table.lock(&of(2));
@@ -258,8 +258,8 @@ fn late_release_keeps_locks_of_a_reused_owner_id() {
 fn locks_of_an_ended_incarnation_do_not_block() {
     let dead = lock_owner(3, 1);
     let mut table = RangeLocks::default();
-    table.lock(&request(dead, (0, 9), RangeMode::Write));
-    let mine = request(lock_owner(4, 1), (5, 5), RangeMode::Write);
+    table.lock(&request(dead, 0, 9, RangeMode::Write));
+    let mine = request(lock_owner(4, 1), 5, 5, RangeMode::Write);
     let number = table.queue(&mine);
     table.remove_dead_hosts(|host| host.slot == SlotNo(9));
     assert_eq!(table.grant(), [0; 0]);
@@ -272,11 +272,11 @@ fn locks_of_an_ended_incarnation_do_not_block() {
 fn only_changed_entries_are_stored() {
     let me = lock_owner(1, 1);
     let mut old = RangeLocks::default();
-    old.lock(&request(me, (0, 99), RangeMode::Write));
-    old.lock(&request(me, (200, 299), RangeMode::Read));
+    old.lock(&request(me, 0, 99, RangeMode::Write));
+    old.lock(&request(me, 200, 299, RangeMode::Read));
     let mut new = old.clone();
     assert_eq!(old.changes_to(&new), []);
-    new.unlock(&request(me, (10, 19), RangeMode::Write));
+    new.unlock(&request(me, 10, 19, RangeMode::Write));
     let mut written = old.clone();
     let changes = old.changes_to(&new);
     assert_eq!(changes.len(), 2, "one is shorter, one is new");
@@ -295,9 +295,9 @@ fn only_changed_entries_are_stored() {
 fn entry_numbers_wrap_after_the_maximum() {
     let me = lock_owner(1, 1);
     let mut table = RangeLocks::default();
-    table.entries.insert(RangeLock::NUMBER_MAX, request(me, (0, 0), RangeMode::Read));
-    assert_eq!(table.queue(&request(me, (5, 5), RangeMode::Read)), 0);
-    assert_eq!(table.queue(&request(me, (6, 6), RangeMode::Read)), 1);
+    table.entries.insert(RangeLock::NUMBER_MAX, request(me, 0, 0, RangeMode::Read));
+    assert_eq!(table.queue(&request(me, 5, 5, RangeMode::Read)), 0);
+    assert_eq!(table.queue(&request(me, 6, 6, RangeMode::Read)), 1);
 }
 
 #[test]

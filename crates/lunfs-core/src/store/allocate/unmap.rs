@@ -66,11 +66,7 @@ impl Pages {
     }
 
     /// The first run of free pages that overlaps `wanted`, in the group that begins at `start`.
-    fn find(
-        self,
-        (busy, start, len): (&Bitmap, u64, u64),
-        wanted: &Range<u64>,
-    ) -> Option<Range<u64>> {
+    fn find(self, busy: &Bitmap, start: u64, len: u64, wanted: &Range<u64>) -> Option<Range<u64>> {
         let is_free = |page: &u64| {
             *page >= start
                 && page + self.blocks <= start + len
@@ -197,7 +193,7 @@ impl Store {
         let was_held = self.alloc.borrow().held.contains_key(&index);
         if !was_held {
             let header = self.peek_group(index).await?.and_then(|(_, header)| header);
-            if header.and_then(|it| pages.find((&it.bitmap, start, len), &wanted)).is_none() {
+            if header.and_then(|it| pages.find(&it.bitmap, start, len, &wanted)).is_none() {
                 return Ok(0);
             }
         }
@@ -205,12 +201,12 @@ impl Store {
         while !wanted.is_empty() && !self.lifecycle.is_closing() {
             let Some(guard) = self.share_group(index).await? else { break };
             let turn = self.unmapping.turn.lock().await;
-            let found = pages.find((&self.alloc.borrow().held[&index].busy, start, len), &wanted);
+            let found = pages.find(&self.alloc.borrow().held[&index].busy, start, len, &wanted);
             let Some(run) = found else { break };
             let began = self.device.now();
-            self.withhold((index, start), &run, true)?;
+            self.withhold(index, start, &run, true)?;
             let sent = self.send_unmap(&run).await;
-            self.withhold((index, start), &run, false)?;
+            self.withhold(index, start, &run, false)?;
             drop((turn, guard));
             blocks += sent?;
             wanted.start = run.end;
@@ -238,7 +234,7 @@ impl Store {
     }
 
     /// Keeps allocations off a free run, or admits them again. It counts as free meanwhile.
-    fn withhold(&self, (index, start): (u64, u64), run: &Range<u64>, is_busy: bool) -> Result<()> {
+    fn withhold(&self, index: u64, start: u64, run: &Range<u64>, is_busy: bool) -> Result<()> {
         if is_busy {
             self.ensure_no_object_in(BlockNo(run.start)..BlockNo(run.end), BlockNo(start))?;
         }
@@ -308,7 +304,7 @@ mod tests {
     fn only_whole_free_pages_of_the_group_are_found() {
         let (mut busy, pages) = (Group::new(1, 1024).bitmap, Pages { blocks: 96, offset: 8 });
         busy.set_run(500, 1, true);
-        let find = |wanted| pages.find((&busy, 2048, 1024), &wanted);
+        let find = |wanted| pages.find(&busy, 2048, 1024, &wanted);
         assert_eq!(find(2048..3072), Some(2120..2504));
         assert_eq!(find(2504..3072), Some(2600..2984));
         assert_eq!(find(2984..3072), None);

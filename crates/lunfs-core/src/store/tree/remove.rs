@@ -17,7 +17,8 @@ pub(super) async fn plan(
     edits: &mut Edits<'_, impl NodeStoreMut>,
     tree: &Tree,
     inline_max: usize,
-    (key, count): (&[u8], usize),
+    key: &[u8],
+    count: usize,
 ) -> Result<Planned> {
     let root = match tree {
         Tree::Empty => return Ok((None, None)),

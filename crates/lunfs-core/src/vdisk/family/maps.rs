@@ -49,7 +49,8 @@ pub(in crate::vdisk) struct MapScan<'d> {
 impl<'d> MapScan<'d> {
     pub fn new(
         disks: &'d Disks,
-        (family, layers): (&Family, &[FileId]),
+        family: &Family,
+        layers: &[FileId],
         extents: Range<u64>,
         is_locked: bool,
     ) -> MapScan<'d> {

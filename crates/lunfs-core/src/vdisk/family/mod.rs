@@ -151,7 +151,7 @@ impl Family {
     }
 
     /// Follows a merge of `lower` and its only child `upper` into `survivor`, one of the two.
-    pub fn merge(&mut self, (upper, lower): (FileId, FileId), survivor: FileId) {
+    pub fn merge(&mut self, upper: FileId, lower: FileId, survivor: FileId) {
         let Some((mut above, below)) = self.layers.remove(&upper).zip(self.layers.remove(&lower))
         else {
             return;

@@ -24,7 +24,7 @@ impl Disks {
         let mut family = Family::default();
         family.visited.insert(disk);
         let relative = self.read_relative(disk, ask).await?;
-        let layers = self.add_relative(&mut family, (disk, relative), ask);
+        let layers = self.add_relative(&mut family, disk, relative, ask);
         self.add_layers(&mut family, layers, ask).await?;
         Ok(family)
     }
@@ -44,7 +44,7 @@ impl Disks {
             for (disk, relative) in batch.iter().zip(read) {
                 match relative {
                     Ok(relative) => {
-                        layers.extend(self.add_relative(family, (*disk, relative), ask));
+                        layers.extend(self.add_relative(family, *disk, relative, ask));
                     }
                     Err(e) if e.kind == Kind::Stopped => return Err(e),
                     // Its layers then have references from outside the family.
@@ -73,7 +73,8 @@ impl Disks {
     fn add_relative(
         &self,
         family: &mut Family,
-        (disk, relative): (FileId, Relative),
+        disk: FileId,
+        relative: Relative,
         ask: Ask,
     ) -> Vec<(FileId, Ask)> {
         let is_spared = ask == Ask::UnlessRunning && self.is_used_elsewhere(&relative.inode);

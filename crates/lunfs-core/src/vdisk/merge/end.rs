@@ -65,7 +65,7 @@ impl Disks {
         let mut tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
         if gone == lower {
             self.remove_lower(&mut tx, &removal);
-        } else if !self.remove_upper(&mut tx, (&removal, lower), owner.as_ref()).await? {
+        } else if !self.remove_upper(&mut tx, &removal, lower, owner.as_ref()).await? {
             drop(tx);
             return self.admit(readers, removal.exclusion).await.map(|()| Step::Changed);
         }
@@ -175,7 +175,8 @@ impl Disks {
     async fn remove_upper(
         &self,
         tx: &mut Transaction<'_>,
-        (removal, lower): (&Removal, FileId),
+        removal: &Removal,
+        lower: FileId,
         owner: Option<&Owner>,
     ) -> Result<bool> {
         let (old, mut inode) = (self.inodes.current(removal.gone), self.inodes.current(lower));
@@ -193,7 +194,7 @@ impl Disks {
         }
         match owner {
             _ if old.layer.names == 0 => Ok(true),
-            Some(owner) => self.redirect(tx, owner, (removal.gone, lower)).await,
+            Some(owner) => self.redirect(tx, owner, removal.gone, lower).await,
             None => Ok(false),
         }
     }
@@ -202,7 +203,8 @@ impl Disks {
         &self,
         tx: &mut Transaction<'_>,
         owner: &Owner,
-        (upper, lower): (FileId, FileId),
+        upper: FileId,
+        lower: FileId,
     ) -> Result<bool> {
         let mut disk = self.inodes.current(owner.disk);
         if let Some(name) = &owner.snapshot {

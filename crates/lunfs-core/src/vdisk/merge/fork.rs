@@ -72,7 +72,7 @@ impl Disks {
         let layers = family.above(fork, Member::is_unnamed).len() as u64;
         let len = (READ_MAX / layers).clamp(STEP.0, STEP.1);
         let mut found = Hidden { steps: Vec::new(), is_all: true };
-        self.each_entry((family, fork), (0..u64::MAX, false), |index, old, new| {
+        self.each_entry(family, fork, 0..u64::MAX, false, |index, old, new| {
             found.is_all &= new == Masks::default();
             let blocks = u64::from((old.allocated & !new.allocated).count_ones());
             match found.steps.last_mut() {
@@ -88,15 +88,17 @@ impl Disks {
     /// Calls `visit` with each extent of a fork, its entry, and what must stay of that.
     async fn each_entry(
         &self,
-        (family, fork): (&Family, FileId),
-        (extents, is_locked): (Range<u64>, bool),
+        family: &Family,
+        fork: FileId,
+        extents: Range<u64>,
+        is_locked: bool,
         mut visit: impl FnMut(u64, Masks, Masks),
     ) -> Result<()> {
         let (above, may_split) =
             (family.above(fork, Member::is_unnamed), self.members.may_write_subextents());
         let mut needs = Needs::new(family, |id| above.contains(id), may_split);
         let Some(own) = needs.layers.iter().position(|id| *id == fork) else { return Ok(()) };
-        let mut maps = MapScan::new(self, (family, &needs.layers), extents, is_locked);
+        let mut maps = MapScan::new(self, family, &needs.layers, extents, is_locked);
         while let Some(extents) = Some(maps.next().await?).filter(|it| !it.is_empty()) {
             for (index, entries) in extents {
                 if let Some((_, old)) = entries.iter().find(|(at, _)| *at == own) {
@@ -127,7 +129,7 @@ impl Disks {
             let rewrites = self.plan_reduction(family, fork, extents.clone()).await?;
             // The hiding entries and the removed names are in earlier records: a crash cannot keep
             // this change without them.
-            self.rewrite((work.readers, &exclusion), [Some(fork), None], rewrites).await?;
+            self.rewrite(work.readers, &exclusion, [Some(fork), None], rewrites).await?;
             self.admit(work.readers, exclusion).await?;
             done += blocks;
             work.progress.reach(done.saturating_mul(BLOCK as u64));
@@ -145,7 +147,7 @@ impl Disks {
     ) -> Result<Vec<Rewrite>> {
         let mut changed = Vec::new();
         let note = |index, old, new| changed.extend((new != old).then_some((index, new)));
-        self.each_entry((family, fork), (extents, true), note).await?;
+        self.each_entry(family, fork, extents, true, note).await?;
         let (store, inode) =
             (HeldTree { store: &self.store, id: fork }, self.inodes.current_ref(fork));
         let mut rewrites = Vec::new();

@@ -119,7 +119,8 @@ impl Disks {
     async fn merge_two(
         &self,
         work: Work<'_>,
-        (upper, lower): (FileId, FileId),
+        upper: FileId,
+        lower: FileId,
         is_thick: bool,
     ) -> Result<Option<FileId>> {
         let Some(guards) = self.lock_layers(&[upper, lower]).await? else { return Ok(None) };

@@ -191,10 +191,10 @@ impl Disks {
             let share = *share.insert(Share { start: share.map_or(0, Share::end), len });
             let upper = *round.family.layers[&lower].children.first().expect("it has readers");
             let is_thick = round.family.is_thick(&round.family.layers[&upper].layer);
-            let merging = self.merge_two(round.work(borrows, share), (upper, lower), is_thick);
+            let merging = self.merge_two(round.work(borrows, share), upper, lower, is_thick);
             let Some(survivor) = merging.await? else { return Ok(false) };
             for family in round.readers.family().into_iter().chain([&mut round.family]) {
-                family.merge((upper, lower), survivor);
+                family.merge(upper, lower, survivor);
             }
             round.report.progress.reach(share.end());
         }

@@ -165,7 +165,7 @@ impl Disks {
         }
         merge.down = merge.down.saturating_sub(rewrites.len() as u64);
         let moved =
-            self.rewrite((merge.work.readers, exclusion), [Some(to), Some(from)], rewrites).await;
+            self.rewrite(merge.work.readers, exclusion, [Some(to), Some(from)], rewrites).await;
         if is_top && to == merge.upper {
             // The guest will overwrite these blocks directly. A crash before the commit could map
             // them to their old location and lose those writes.
@@ -232,7 +232,8 @@ impl Disks {
     /// Applies rewrites to a target layer and, if there is one, a source layer.
     pub(super) async fn rewrite(
         &self,
-        (readers, exclusion): (&Readers, &Exclusion),
+        readers: &Readers,
+        exclusion: &Exclusion,
         layers: [Option<FileId>; 2],
         rewrites: Vec<Rewrite>,
     ) -> Result<()> {

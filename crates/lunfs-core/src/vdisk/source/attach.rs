@@ -78,7 +78,7 @@ impl<'a> Probed<'a> {
         if size == 0 {
             return Err(Error::new(Kind::Invalid, "the source is empty"));
         }
-        let (first, _) = answer.checked(0, (identity, size))?;
+        let (first, _) = answer.checked(0, identity, size)?;
         let record = SourceRecord { mode, identity, description: description.into() };
         Ok(Probed { disks, source, record, size, first })
     }
@@ -88,7 +88,7 @@ impl<'a> Probed<'a> {
             return Ok((0, self.first.clone()));
         }
         let answer = self.disks.within(FETCH_MAX, self.source.fetch(piece * PIECE)).await?;
-        Ok((piece, answer.checked(piece * PIECE, (self.record.identity, self.size))?.0))
+        Ok((piece, answer.checked(piece * PIECE, self.record.identity, self.size)?.0))
     }
 
     /// Its first and last piece, which tools read to tell the format of an image.
@@ -110,7 +110,8 @@ impl Disks {
     /// Creates a disk with the size and the contents of a source. Durable on return.
     pub fn create_from_source<'a>(
         &'a self,
-        (dir, name): (FileId, &'a [u8]),
+        dir: FileId,
+        name: &'a [u8],
         new: NewSource<'a>,
         sources: &'a dyn Sources,
     ) -> Boxed<'a, Result<Attr>> {
@@ -156,7 +157,8 @@ impl Disks {
     pub(in crate::vdisk) async fn add_incomplete(
         &self,
         tx: &mut Transaction<'_>,
-        (disk, top): (FileId, FileId),
+        disk: FileId,
+        top: FileId,
         size: u64,
         purpose: Purpose,
     ) -> Result<((FileId, Lock), Inode)> {
@@ -177,7 +179,8 @@ impl Disks {
     /// equal `snapshot`, which is its only one, and is deleted. Durable on return.
     pub fn archive<'a>(
         &'a self,
-        (disk, snapshot): (FileId, &'a [u8]),
+        disk: FileId,
+        snapshot: &'a [u8],
         description: &'a [u8],
         sources: &'a dyn Sources,
     ) -> Boxed<'a, Result<()>> {
@@ -189,7 +192,7 @@ impl Disks {
                 let own = self.read_snapshot(disk, snapshot, piece * PIECE, PIECE as usize).await?;
                 ensure_equal(bytes, &own)?;
             }
-            let replace = async || self.replace_data((disk, snapshot), &probed).await;
+            let replace = async || self.replace_data(disk, snapshot, &probed).await;
             let base = self.files.patiently(replace).await?;
             // Without them, as after a crash here, a listing of images waits for the source.
             drop(self.store_pieces(base, &ends, 0).await);
@@ -197,11 +200,7 @@ impl Disks {
         })
     }
 
-    async fn replace_data(
-        &self,
-        (disk, name): (FileId, &[u8]),
-        probed: &Probed<'_>,
-    ) -> Result<Base> {
+    async fn replace_data(&self, disk: FileId, name: &[u8], probed: &Probed<'_>) -> Result<Base> {
         let (guards, top, below) = self.lock_snapshot(disk, name).await?;
         // A writer that comes later finds the same contents.
         self.files.admit(disk, Operation::Archive).await?;
@@ -209,7 +208,7 @@ impl Disks {
             return Err(Error::new(Kind::Busy, "the disk has snapshots"));
         }
         self.inodes.write_back_all(&guards).await?;
-        self.ensure_unchanged((disk, top), name).await?;
+        self.ensure_unchanged(disk, top, name).await?;
         let [mut inode, mut old, mut lower] = [disk, top, below].map(|id| self.inodes.current(id));
         if old.size != probed.size {
             return Err(Error::new(Kind::Invalid, "the source has another size than the disk"));
@@ -219,7 +218,7 @@ impl Disks {
         let (new, lock) =
             (FileId { addr: made.start, birth: made.birth }, self.dirs.init_lock(&made).await?);
         let ((layer, layer_lock), above) =
-            self.add_incomplete(&mut tx, (disk, new), old.size, Purpose::Metadata).await?;
+            self.add_incomplete(&mut tx, disk, new, old.size, Purpose::Metadata).await?;
         tx.put_new_inode(made, Inode { mtime: old.mtime, ..above });
         let mut store = tx.tree(disk.addr);
         let chunks = read_chunks(&store, &inode.xattrs, SOURCE_XATTR).await?;

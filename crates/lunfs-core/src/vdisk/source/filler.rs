@@ -416,8 +416,9 @@ impl Filler<'_> {
     }
 
     fn take(&self, piece: u64, answer: Result<Fetched>) {
-        let expected = (self.record.identity, self.base.size);
-        let (bytes, end) = match answer.and_then(|it| it.checked(piece * PIECE, expected)) {
+        let (bytes, end) = match answer
+            .and_then(|it| it.checked(piece * PIECE, self.record.identity, self.base.size))
+        {
             Ok(checked) => checked,
             Err(error) => {
                 self.state.plan.borrow_mut().fail(piece, self.now());

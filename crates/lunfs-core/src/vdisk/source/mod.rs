@@ -93,7 +93,7 @@ pub enum Piece {
 impl Fetched {
     /// Checks the answer for the offset `at`. Returns its bytes, and the end of the pieces that it
     /// covers.
-    fn checked(self, at: u64, (identity, size): (u64, u64)) -> Result<(Bytes, u64)> {
+    fn checked(self, at: u64, identity: u64, size: u64) -> Result<(Bytes, u64)> {
         let len = PIECE.min(size - at);
         match self.piece {
             _ if (self.identity, self.size) != (identity, size) => {
@@ -250,7 +250,7 @@ mod tests {
             (1, 7, Piece::Zeroes(size - 1), Some(3)),
             (1, 7, Piece::Zeroes(size), Some(4)),
         ] {
-            let checked = Fetched { identity, size, piece }.checked(at * PIECE, (7, size));
+            let checked = Fetched { identity, size, piece }.checked(at * PIECE, 7, size);
             assert_eq!(checked.ok().map(|(_, end)| end), end, "{at}");
         }
     }

@@ -71,7 +71,7 @@ impl Disks {
         let store = async || {
             let staged = self.stage(base, pieces, mark * EXTENTS).await?;
             let (mut guards, top) = self.chains.lock_disk_and(base.disk, Some(base.layer)).await?;
-            let added = self.add_entries((base, top), staged, mark * EXTENTS).await;
+            let added = self.add_entries(base, top, staged, mark * EXTENTS).await;
             let disk = take_guard(&mut guards, base.disk)?;
             drop(guards);
             self.chains.release_borrowed(vec![disk]).await.and(added)
@@ -122,7 +122,8 @@ impl Disks {
     /// The caller holds the guards of the disk, its top and the layer.
     async fn add_entries(
         &self,
-        (base, top): (Base, FileId),
+        base: Base,
+        top: FileId,
         mut staged: Vec<Staged>,
         mark: u64,
     ) -> Result<bool> {

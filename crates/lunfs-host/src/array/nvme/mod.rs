@@ -215,7 +215,7 @@ impl Protocol for Nvme {
             return Ok(());
         };
         // Whatever the error of a later command, the preemption has had an effect.
-        self.remove_as_sole_holder(path, (key, victim)).map_err(|e| IoError::InDoubt(e.to_string()))
+        self.remove_as_sole_holder(path, key, victim).map_err(|e| IoError::InDoubt(e.to_string()))
     }
 }
 
@@ -226,7 +226,8 @@ impl Nvme {
     fn remove_as_sole_holder(
         &self,
         path: &Path,
-        (key, victim): (ReservationKey, ReservationKey),
+        key: ReservationKey,
+        victim: ReservationKey,
     ) -> Result<(), IoError> {
         let status = self.status(path)?;
         let ours = Reservation { kind: RegistrantsOnly, holder: Some(key) };

@@ -87,7 +87,7 @@ impl Array {
     }
 
     fn scratch_swap(&self, expected: &[u8], new: &[u8]) -> Command {
-        command::compare_and_write(self.scratch().lba, (expected, new), false)
+        command::compare_and_write(self.scratch().lba, expected, new, false)
     }
 }
 

@@ -56,23 +56,23 @@ pub fn test_unit_ready() -> Command {
 }
 
 pub fn read(blocks: Blocks) -> Command {
-    block_command("READ", [0x88, 0], (blocks.lba, blocks.count), Transfer::In(blocks.len))
+    block_command("READ", [0x88, 0], blocks.lba, blocks.count, Transfer::In(blocks.len))
 }
 
 pub fn write(blocks: Blocks, data: Vec<u8>, fua: bool) -> Command {
     let start = [0x8a, if fua { FUA } else { 0 }];
-    block_command("WRITE", start, (blocks.lba, blocks.count), Transfer::Out(data))
+    block_command("WRITE", start, blocks.lba, blocks.count, Transfer::Out(data))
 }
 
 /// A write of no blocks. It changes nothing, but gets a pending unit attention.
 pub fn empty_write(lba: u64) -> Command {
-    block_command("WRITE", [0x8a, 0], (lba, 0), Transfer::None)
+    block_command("WRITE", [0x8a, 0], lba, 0, Transfer::None)
 }
 
 /// Replaces one block.
-pub fn compare_and_write(lba: u64, (expect, new): (&[u8], &[u8]), fua: bool) -> Command {
+pub fn compare_and_write(lba: u64, expect: &[u8], new: &[u8], fua: bool) -> Command {
     let start = [0x89, if fua { FUA } else { 0 }];
-    block_command("COMPARE AND WRITE", start, (lba, 1), Transfer::Out([expect, new].concat()))
+    block_command("COMPARE AND WRITE", start, lba, 1, Transfer::Out([expect, new].concat()))
 }
 
 /// Flushes the whole cache: some arrays reject a range.
@@ -115,7 +115,8 @@ pub fn preempt_and_abort(Preemption { key, victim, kind }: Preemption) -> Comman
 fn block_command(
     name: &'static str,
     opcode_and_flags: [u8; 2],
-    (lba, count): (u64, u16),
+    lba: u64,
+    count: u16,
     transfer: Transfer,
 ) -> Command {
     let mut cdb = [0; 16];

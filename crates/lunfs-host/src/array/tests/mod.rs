@@ -340,7 +340,7 @@ fn a_path_that_hangs_delays_no_other_and_is_registered_only_after_its_command() 
         let a = san.host("a", 1).await;
         san.once(Fault::Hold);
         let lease = boottime() + Duration::from_secs(600);
-        let lock = a.exchange(AT + 512, (vec![0; 512], vec![1; 512]), lease, false).await;
+        let lock = a.exchange(AT + 512, vec![0; 512], vec![1; 512], lease, false).await;
         assert!(matches!(lock, Err(IoError::InDoubt(_))), "{lock:?}");
         assert!(san.unit.wait_for_held(1, Duration::from_secs(60)));
         assert_eq!(swap(&a, 0, 1).await, Ok(Compared::Written));
@@ -388,7 +388,7 @@ fn more_keys_than_the_usual_buffer_holds_are_all_read() {
             san.host(&format!("m{number}"), number).await;
         }
         let report =
-            san.machine("a").await.report(&[], (Locking::CompareAndWrite, Duration::ZERO)).await;
+            san.machine("a").await.report(&[], Locking::CompareAndWrite, Duration::ZERO).await;
         assert_eq!(report.machines.len(), 130);
         assert_eq!(report.state, "write exclusive, all registrants");
         let paths = &report.machines[0].paths;

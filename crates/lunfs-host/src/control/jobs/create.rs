@@ -86,12 +86,12 @@ impl Server {
         };
         let filling = async {
             // With the locks, so that nobody takes what is left for a complete disk.
-            Ok(match self.fill(partial.id, (order, import), progress).await {
+            Ok(match self.fill(partial.id, order, import, progress).await {
                 Ok(()) => None,
                 Err(e) => Some(self.clean_up(&partial, path, e).await),
             })
         };
-        let filled = match while_locked((&self.volume, partial.id), &LOCKS, filling).await {
+        let filled = match while_locked(&self.volume, partial.id, &LOCKS, filling).await {
             Ok(None) => self.rename(&partial, progress).await,
             Ok(Some(end)) => return end,
             Err(e) => Err(e),
@@ -135,11 +135,12 @@ impl Server {
     async fn fill(
         &self,
         disk: FileId,
-        (order, import): (&Order, Option<&Transfer>),
+        order: &Order,
+        import: Option<&Transfer>,
         progress: &Progress,
     ) -> Result<()> {
         self.exports.serials.assign_new(disk).await;
-        self.provision(disk, (order.size, order.provisioning, order.offload), progress).await?;
+        self.provision(disk, order.size, order.provisioning, order.offload, progress).await?;
         if let Some(import) = import {
             self.import(disk, import, progress).await?;
         }
@@ -154,7 +155,9 @@ impl Server {
     pub(super) async fn provision(
         &self,
         disk: FileId,
-        (size, provisioning, offload): (u64, Provisioning, bool),
+        size: u64,
+        provisioning: Provisioning,
+        offload: bool,
         progress: &Progress,
     ) -> Result<()> {
         if provisioning == Provisioning::Thin {
@@ -173,7 +176,7 @@ impl Server {
             self.in_steps(disk, progress, ALLOCATE, allocate).await?;
             allocator::return_free_memory();
             if provisioning == Provisioning::Eager {
-                self.write_zeroes((disk, size), offload, progress).await?;
+                self.write_zeroes(disk, size, offload, progress).await?;
             }
             Ok(())
         };
@@ -185,7 +188,8 @@ impl Server {
 
     async fn write_zeroes(
         &self,
-        (disk, size): (FileId, u64),
+        disk: FileId,
+        size: u64,
         offload: bool,
         progress: &Progress,
     ) -> Result<()> {
@@ -193,7 +197,7 @@ impl Server {
         progress.begin("writing zeroes", size);
         let write = async |at, len| {
             if offload {
-                match data.offload(disk, (at, len), &Offload::Zeroes).await {
+                match data.offload(disk, at, len, &Offload::Zeroes).await {
                     Err(e) if e.kind == Kind::Unsupported => {}
                     done => return done,
                 }

@@ -117,7 +117,8 @@ impl Server {
 
     pub(in crate::control) async fn create_from_source(
         &self,
-        (path, source): (&str, &Description),
+        path: &str,
+        source: &Description,
         Properties { state, access, serial, is_raw, boot_trace, attributes: more }: Properties,
         owner: Owner,
     ) -> Outcome<Disk> {
@@ -140,18 +141,19 @@ impl Server {
             is_raw,
             attributes,
         };
-        let made = self.volume.disks.create_from_source((dir.id, &name), new, &*self.fills).await;
+        let made = self.volume.disks.create_from_source(dir.id, &name, new, &*self.fills).await;
         self.sync_and_describe(path, made.map_err(|e| self.with_context(path, e))?).await
     }
 
     pub(in crate::control) async fn archive_disk(
         &self,
-        (path, snapshot): (&str, &str),
+        path: &str,
+        snapshot: &str,
         source: &Description,
     ) -> Outcome<Done> {
         let (disk, description) = (self.find_disk(path).await?.id, encode(source));
         let archive =
-            self.volume.disks.archive((disk, snapshot.as_bytes()), &description, &*self.fills);
+            self.volume.disks.archive(disk, snapshot.as_bytes(), &description, &*self.fills);
         archive.await?;
         self.sync_disk(disk).await?;
         Ok(Done)

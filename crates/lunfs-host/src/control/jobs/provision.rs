@@ -55,7 +55,7 @@ impl Server {
         let files = &self.volume.files;
         let was_thick = files.has_flag(disk.id, THICK_XATTR).await?;
         let done = match is_thick {
-            true => self.provision(disk.id, (disk.size, Provisioning::Lazy, false), progress).await,
+            true => self.provision(disk.id, disk.size, Provisioning::Lazy, false, progress).await,
             false => files.set_flag(disk.id, THICK_XATTR, false).await,
         };
         if done.is_err() && !was_thick {

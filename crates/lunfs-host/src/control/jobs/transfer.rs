@@ -108,8 +108,10 @@ impl Transfer {
 impl Server {
     pub(in crate::control) async fn start_transfer(
         &self,
-        (kind, path): (JobKind, String),
-        (fills, repeats): (bool, bool),
+        kind: JobKind,
+        path: String,
+        fills: bool,
+        repeats: bool,
         pid: i32,
     ) -> Outcome<Job> {
         let transfer = Transfer::new(pid);
@@ -204,8 +206,8 @@ impl Server {
                 disks.check_patiently(disk, Operation::Reset).await?;
                 self.volume.files.admit_filler(self.filling(id)?.1, true);
             }
-            Fill::Offload { range, from } => {
-                self.copy_into((disk, &transfer.copies), range, from).await?;
+            Fill::Offload { range: (at, len), from } => {
+                self.copy_into(disk, &transfer.copies, at, len, from).await?;
             }
             Fill::Snapshot(Version { name, created: (seconds, nanos), .. }) => {
                 let created = Timestamp { seconds, nanos: nanos.min(999_999_999) };

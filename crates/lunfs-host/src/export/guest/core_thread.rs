@@ -8,14 +8,13 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
-use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use lunfs_core::{DirectGrant, DirectIo, Error, Interrupt, Kind, MapCache};
+use lunfs_core::{CacheMiss, DirectGrant, DirectIo, Error, Interrupt, Kind, MapCache};
 use tokio::sync::{mpsc, oneshot};
 
 use super::direct::Grant;
@@ -30,13 +29,21 @@ use crate::lun::Buffer;
 /// Cache fills at a time. Further misses leave the cache as it is.
 const FILLS_MAX: usize = 32;
 
-/// A range that a guest has read or overwritten, and whether it wrote.
-type Access = (Range<u64>, bool);
+/// What the commands of one connection share.
+#[derive(Clone, Copy)]
+struct Context<'a> {
+    file: &'a ExportedFile,
+    cache: &'a MapCache,
+    grants: &'a Grants,
+    /// Raised when the connection has ended.
+    gone: &'a Rc<Interrupt>,
+}
 
 /// Serves a frontend until it ends or `ended` resolves. Returns once none of its requests is in
 /// flight. `answer` handles its messages, and returns `None` if this host has stopped.
 pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
-    (file, mailbox): (&ExportedFile, &Arc<Mailbox<R>>),
+    file: &ExportedFile,
+    mailbox: &Arc<Mailbox<R>>,
     frontend: impl FnOnce(Pipeline<R>) -> F,
     answer: impl AsyncFn(R::Message) -> Option<R::Answer>,
     ended: impl Future<Output = ()>,
@@ -60,13 +67,13 @@ pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
             Some((reply, missed)) = pending.next() => {
                 mailbox.post(reply);
                 let missed = Option::filter(missed, |_| fills.len() < FILLS_MAX);
-                fills.extend(missed.map(|access| file.fill_cache(&mailbox.cache, access)));
+                fills.extend(missed.map(|miss| file.fill_cache(&mailbox.cache, miss)));
             }
             Some(()) = fills.next() => {}
             Some(command) = received.recv() => {
                 let command = grants.end_or_pass(file, command);
-                let target = (file, &*mailbox.cache);
-                pending.extend(command.map(|it| execute(target, (&grants, &answer, &gone), it)));
+                let context = Context { file, cache: &mailbox.cache, grants: &grants, gone: &gone };
+                pending.extend(command.map(|it| execute(context, &answer, it)));
             }
         }
     };
@@ -93,21 +100,17 @@ fn warn_no_uring(error: io::Error) {
 
 /// Executes a command. Also returns the access if the map cache could have served it.
 async fn execute<R: GuestRequest>(
-    (file, cache): (&ExportedFile, &MapCache),
-    (grants, answer, gone): (
-        &Grants,
-        &impl AsyncFn(R::Message) -> Option<R::Answer>,
-        &Rc<Interrupt>,
-    ),
+    Context { file, cache, grants, gone }: Context<'_>,
+    answer: &impl AsyncFn(R::Message) -> Option<R::Answer>,
     command: Command<R>,
-) -> (Reply<R>, Option<Access>) {
+) -> (Reply<R>, Option<CacheMiss>) {
     let mut missed = None;
     let reply = match command {
         Command::Map { tag, at, len, is_write } => {
-            let access = (at..at + u64::from(len), is_write);
-            match file.map_direct(cache, access.clone()).await {
+            let range = at..at + u64::from(len);
+            match file.map_direct(cache, range.clone(), is_write).await {
                 Ok(direct) => {
-                    missed = direct.as_ref().map(|_| access);
+                    missed = direct.as_ref().map(|_| CacheMiss { range, is_write });
                     Reply::Grant(tag, direct.map(|direct| grants.begin(tag, direct)))
                 }
                 Err(error) => failure(file, tag, &error),
@@ -128,14 +131,17 @@ async fn execute<R: GuestRequest>(
 async fn execute_forwarded(
     file: &ExportedFile,
     op: Op,
-    missed: &mut Option<Access>,
+    missed: &mut Option<CacheMiss>,
 ) -> lunfs_core::Result<Vec<Buffer>> {
     // The rarer operations are boxed, since they would bloat the future of every write.
     let is_durable = match op {
         Op::Read { at, len } => return Box::pin(file.read(at, len)).await,
         Op::Write { at, pieces, is_durable, is_declined } => {
             let end = at + pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
-            *missed = file.write(at, pieces, is_declined).await?.then_some((at..end, true));
+            *missed = file
+                .write(at, pieces, is_declined)
+                .await?
+                .then_some(CacheMiss { range: at..end, is_write: true });
             is_durable
         }
         Op::Zero { at, len, allocate, is_durable } => {

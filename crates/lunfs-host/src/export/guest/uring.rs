@@ -262,7 +262,7 @@ impl Submission {
             false => (Op::Read, "read"),
         };
         let what = format!("a guest's {name} of {len} bytes at {}", self.run.at);
-        Some(translate(-result, (op, &what), Storage::of(source)))
+        Some(translate(-result, op, &what, Storage::of(source)))
     }
 }
 

@@ -67,7 +67,7 @@ pub async fn serve(
     let outcome = tokio::select! {
         biased;
         () = ended => Ok(()),
-        outcome = run_connection((stream, &socket), Rc::clone(&file), &window) => outcome,
+        outcome = run_connection(stream, &socket, Rc::clone(&file), &window) => outcome,
     };
     window.lost.raise();
     file.connections.drain(socket, window.drained()).await;
@@ -126,7 +126,8 @@ struct Transmission {
 }
 
 async fn run_connection(
-    (stream, socket): (UnixStream, &Rc<OwnedFd>),
+    stream: UnixStream,
+    socket: &Rc<OwnedFd>,
     file: Rc<ExportedFile>,
     window: &Window,
 ) -> io::Result<()> {
@@ -140,7 +141,7 @@ async fn run_connection(
     };
     let (replies, queue) = mpsc::unbounded_channel();
     // An error in either direction ends the connection.
-    let receiving = start_requests((reader, socket), Rc::new(transmission), window, replies);
+    let receiving = start_requests(reader, socket, Rc::new(transmission), window, replies);
     tokio::try_join!(receiving, send(writer, queue))?;
     Ok(())
 }
@@ -199,7 +200,8 @@ fn malformed(what: &str) -> io::Error {
 
 /// Starts requests until the client disconnects.
 async fn start_requests(
-    (mut reader, socket): (BufReader<OwnedReadHalf>, &Rc<OwnedFd>),
+    mut reader: BufReader<OwnedReadHalf>,
+    socket: &Rc<OwnedFd>,
     transmission: Rc<Transmission>,
     window: &Window,
     replies: mpsc::UnboundedSender<Reply>,

@@ -92,7 +92,7 @@ impl<'a> Session<'a> {
             (!is_stopped).then(|| Answer { unique, result, view: self.view() })
         };
         let frontend = |pipeline| FileFrontend::new(pipeline, fuse, self.view());
-        guest::serve((self.file, &mailbox), frontend, answer, ended).await
+        guest::serve(self.file, &mailbox, frontend, answer, ended).await
     }
 
     fn view(&self) -> View {
@@ -216,7 +216,7 @@ impl<'a> Session<'a> {
         }
         let (Owner { uid, gid }, mode) = self.state.export.borrow().access();
         let owner = Owner { uid: set.uid.unwrap_or(uid), gid: set.gid.unwrap_or(gid) };
-        self.state.export.borrow_mut().set_access((owner, set.mode.unwrap_or(mode) & 0o777));
+        self.state.export.borrow_mut().set_access(owner, set.mode.unwrap_or(mode) & 0o777);
         self.state.save().await;
         self.attributes().await
     }

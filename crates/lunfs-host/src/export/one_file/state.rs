@@ -43,7 +43,11 @@ impl FileState {
         let state = SavedState {
             export: self.export.borrow().clone(),
             storage: self.storage.clone(),
-            handles: table.handles.iter().map(SavedHandle::of).collect(),
+            handles: table
+                .handles
+                .iter()
+                .map(|(id, handle)| SavedHandle::of(*id, handle))
+                .collect(),
             locks: table.locks.iter().map(SavedLock::of).collect(),
             writers: table.writers.iter().map(|it| it.map(numbers)).collect(),
             locked_mtime: table.locked_mtime,
@@ -121,7 +125,7 @@ struct SavedHandle {
 }
 
 impl SavedHandle {
-    fn of((&id, &Handle { client, may_write, is_refused }): (&u64, &Handle)) -> SavedHandle {
+    fn of(id: u64, &Handle { client, may_write, is_refused }: &Handle) -> SavedHandle {
         SavedHandle { id, client: client.map(numbers), may_write, is_refused }
     }
 }

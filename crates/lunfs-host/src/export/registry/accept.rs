@@ -105,12 +105,12 @@ async fn admit_and_serve(
         let served = match attachment {
             Attachment::Client => nbd::serve(stream, Rc::clone(file), ended).await,
             Attachment::Guest => {
-                vhost_user_blk::serve((stream, peer), Rc::clone(file), export.queues, ended).await
+                vhost_user_blk::serve(stream, peer, Rc::clone(file), export.queues, ended).await
             }
         };
         file.exit(peer).await;
         Ok(served)
     };
     // Before the admission, which finds a snapshot that was deleted earlier.
-    while_locked((&file.volume, file.id), &file.pins(), session).await
+    while_locked(&file.volume, file.id, &file.pins(), session).await
 }

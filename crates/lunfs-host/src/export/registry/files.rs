@@ -99,7 +99,8 @@ impl Exports {
     pub(super) async fn mount_file(
         &self,
         file: &ExportedFile,
-        (options, saved): (&ExportOptions, &SavedExport),
+        options: &ExportOptions,
+        saved: &SavedExport,
     ) -> Result<Rc<FileState>> {
         let starting = || HostError::new("the daemon is still starting; nothing was done");
         let (keeper, volume) = self.keeper.get().zip(self.mount.get()).ok_or_else(starting)?;
@@ -162,7 +163,7 @@ impl ServedFile {
             }
             Ok(())
         };
-        if let Err(error) = while_locked((&file.volume, file.id), &file.pins(), serving).await {
+        if let Err(error) = while_locked(&file.volume, file.id, &file.pins(), serving).await {
             tracing::error!(event = "export", "{} cannot be served: {error}", export.label());
         }
         // The clients of a daemon that leaves stay with the keeper, and in the redo log.

@@ -83,7 +83,7 @@ impl SavedExport {
         (Owner { uid: self.owner.0, gid: self.owner.1 }, self.mode)
     }
 
-    pub fn set_access(&mut self, (owner, mode): (Owner, u32)) {
+    pub fn set_access(&mut self, owner: Owner, mode: u32) {
         (self.owner, self.mode) = ((owner.uid, owner.gid), mode);
     }
 
@@ -263,9 +263,10 @@ impl Exports {
             let mut one =
                 export.file_state().map_or(export.saved.clone(), |it| it.export.borrow().clone());
             if let Name::Socket(name) = export.socket_name()
-                && let Ok(Ok(Some(access))) = task::spawn_blocking(move || name.access()).await
+                && let Ok(Ok(Some((owner, mode)))) =
+                    task::spawn_blocking(move || name.access()).await
             {
-                one.set_access(access);
+                one.set_access(owner, mode);
             }
             saved.push(one);
         }

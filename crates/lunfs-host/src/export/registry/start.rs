@@ -70,7 +70,7 @@ impl Exports {
         }
         self.ensure_socket_free(&options.socket)?;
         let number = next_number();
-        let locking = self.lock(&file, number, (&options, is_restored));
+        let locking = self.lock(&file, number, &options, is_restored);
         let awaits_reader = !locking.await.map_err(cannot)?;
         // With the locks, which keep its name in place and jobs away from now on.
         if !is_restored {
@@ -84,7 +84,7 @@ impl Exports {
             }
         }
         let saved = SavedExport::of(&file, &options);
-        let (endpoint, state) = match self.create_endpoint(&file, (&options, &saved), start).await {
+        let (endpoint, state) = match self.create_endpoint(&file, &options, &saved, start).await {
             Ok(created) => created,
             Err(e) => {
                 self.volume.file_locks.unlock_image(id, number).await;
@@ -145,13 +145,14 @@ impl Exports {
     async fn create_endpoint(
         &self,
         file: &ExportedFile,
-        (options, saved): (&ExportOptions, &SavedExport),
+        options: &ExportOptions,
+        saved: &SavedExport,
         start: Start,
     ) -> Result<(Endpoint, Option<Rc<FileState>>)> {
         let state = match start {
             Start::Resumed(state) => state,
             _ if options.protocol == Protocol::File => {
-                self.mount_file(file, (options, saved)).await?
+                self.mount_file(file, options, saved).await?
             }
             _ => {
                 let socket = bind(options.socket.clone(), options.owner, options.mode).await?;
@@ -170,7 +171,8 @@ impl Exports {
         &self,
         file: &ExportedFile,
         number: u64,
-        (options, is_restored): (&ExportOptions, bool),
+        options: &ExportOptions,
+        is_restored: bool,
     ) -> lunfs_core::Result<bool> {
         if file.snapshot().is_some() {
             return Ok(true);

@@ -98,7 +98,8 @@ impl Device {
     pub fn new(
         client: UnixStream,
         pipeline: Pipeline<Started>,
-        (disk, serial): (BlkDevice, String),
+        disk: BlkDevice,
+        serial: String,
         shared: Arc<Shared>,
     ) -> Device {
         Device {
@@ -204,11 +205,11 @@ impl Device {
         let request = Request::decode(self.queues[queue].chain(&self.memory, head)?)?;
         if request.is_get_id() {
             let serial = [encode_serial(&self.serial).into()];
-            return self.complete(queue, head, (&request, Status::Ok, &serial));
+            return self.complete(queue, head, &request, Status::Ok, &serial);
         }
         let action = match request.validate(&self.disk) {
             Ok(action) => action,
-            Err(status) => return self.complete(queue, head, (&request, status, &[])),
+            Err(status) => return self.complete(queue, head, &request, status, &[]),
         };
         self.queues[queue].in_flight += 1;
         let started = Started { queue, head, request, must_copy: self.message_pending };
@@ -228,9 +229,9 @@ impl Device {
         match outcome {
             Ok(read) => {
                 let written = read_in_place + request.write_response(Status::Ok, &read)?;
-                self.push_used(queue, head, (request, written))
+                self.push_used(queue, head, request, written)
             }
-            Err(Failure::Io) => self.complete(queue, head, (request, Status::IoError, &[])),
+            Err(Failure::Io) => self.complete(queue, head, request, Status::IoError, &[]),
             // virtio-blk has no ENOSPC, and an I/O error would make the guest abort its file
             // system.
             Err(Failure::NoSpace) => {
@@ -246,16 +247,19 @@ impl Device {
         &mut self,
         queue: usize,
         head: u16,
-        (request, status, read): (&Request, Status, &[Buffer]),
+        request: &Request,
+        status: Status,
+        read: &[Buffer],
     ) -> io::Result<()> {
-        self.push_used(queue, head, (request, request.write_response(status, read)?))
+        self.push_used(queue, head, request, request.write_response(status, read)?)
     }
 
     fn push_used(
         &mut self,
         queue: usize,
         head: u16,
-        (request, written): (&Request, u32),
+        request: &Request,
+        written: u32,
     ) -> io::Result<()> {
         self.dirty_log.mark(request.response(written))?;
         Ok(self.queues[queue].complete(head, written)?)
@@ -264,7 +268,7 @@ impl Device {
     /// Completes a request with an I/O error, without executing it.
     pub(super) fn fail_request(&mut self, queue: usize, head: u16) -> io::Result<()> {
         let request = Request::decode(self.queues[queue].chain(&self.memory, head)?)?;
-        self.complete(queue, head, (&request, Status::IoError, &[]))
+        self.complete(queue, head, &request, Status::IoError, &[])
     }
 
     /// Retries one parked request, round robin over the queues. A search for space involves all

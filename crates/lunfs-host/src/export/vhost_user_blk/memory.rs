@@ -153,10 +153,10 @@ pub struct Span {
 impl Span {
     /// Maps a range of a file.
     pub fn map(file: impl AsFd, offset: u64, len: usize) -> io::Result<Span> {
-        Span::map_at(file.as_fd(), (offset, len), 0)
+        Span::map_at(file.as_fd(), offset, len, 0)
     }
 
-    fn map_at(file: BorrowedFd<'_>, (offset, len): (u64, usize), guest: u64) -> io::Result<Span> {
+    fn map_at(file: BorrowedFd<'_>, offset: u64, len: usize, guest: u64) -> io::Result<Span> {
         let backing = Backing::of(file)?;
         let whole = backing.mapped_len(len)?;
         let memory = Mapped::new(file, offset, whole)?;
@@ -302,8 +302,7 @@ impl Memory {
         if len == 0 || !has_end || is_too_much {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        self.regions
-            .push((region, Span::map_at(file.as_fd(), (region.offset, len), region.guest)?));
+        self.regions.push((region, Span::map_at(file.as_fd(), region.offset, len, region.guest)?));
         Ok(())
     }
 

@@ -53,7 +53,8 @@ pub struct Shared {
 /// Serves a client until it disconnects or `ended` resolves. Returns once none of its requests is
 /// in flight.
 pub async fn serve(
-    (client, peer): (UnixStream, Option<Client>),
+    client: UnixStream,
+    peer: Option<Client>,
     file: Rc<ExportedFile>,
     queues: u16,
     ended: impl Future<Output = ()>,
@@ -61,25 +62,26 @@ pub async fn serve(
     let size = file.size().await.map_err(io::Error::other)?;
     let (client, mailbox) = (client.into_std()?, Mailbox::new(&file.counts, &file.boot_trace)?);
     let (shared, guest, done) = (Arc::<Shared>::default(), file.new_guest(peer), Notify::new());
-    let disk = (BlkDevice::new(size, file.is_read_only(), queues), file.serial.clone());
-    let device = |pipeline| Device::new(client, pipeline, disk, Arc::clone(&shared));
+    let (disk, serial) = (BlkDevice::new(size, file.is_read_only(), queues), file.serial.clone());
+    let device = |pipeline| Device::new(client, pipeline, disk, serial, Arc::clone(&shared));
     let answer = async |event| follow_rings(&file, &guest, event).await.map(Answer::Gate);
     let serving = async {
         let served = tokio::select! {
-            served = guest::serve((&file, &mailbox), device, answer, ended) => served,
+            served = guest::serve(&file, &mailbox, device, answer, ended) => served,
             never = shared.keep_interrupting() => never,
         };
         done.notify_one();
         served
     };
-    let (served, ()) = tokio::join!(serving, poll_size(&file, (&mailbox, &shared), &done));
+    let (served, ()) = tokio::join!(serving, poll_size(&file, &mailbox, &shared, &done));
     file.guest.set(None);
     served
 }
 
 async fn poll_size(
     file: &ExportedFile,
-    (mailbox, shared): (&Mailbox<Started>, &Shared),
+    mailbox: &Mailbox<Started>,
+    shared: &Shared,
     done: &Notify,
 ) {
     while timeout(TICK, done.notified()).await.is_err() {

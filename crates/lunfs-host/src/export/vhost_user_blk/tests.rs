@@ -60,7 +60,7 @@ fn put(file: &File, at: u64, numbers: &[u16]) {
     file.write_all_at(&bytes, at).unwrap();
 }
 
-fn describe(file: &File, index: u64, (at, len): (u64, u32), flags: u16, next: u16) {
+fn describe(file: &File, index: u64, at: u64, len: u32, flags: u16, next: u16) {
     let word = u64::from(next) << 48 | u64::from(flags) << 32 | u64::from(len);
     let bytes = [(GUEST_BASE + at).to_le_bytes(), word.to_le_bytes()].concat();
     file.write_all_at(&bytes, 16 * index).unwrap();
@@ -196,16 +196,21 @@ fn only_one_parked_request_searches_for_space() {
     for i in 0..4_u16 {
         let (at, first) = (0x8000 + 0x1000 * u64::from(i), 2 * i);
         file.write_all_at(&1_u32.to_le_bytes(), at).unwrap();
-        describe(&file, first.into(), (at, 16 + 512), 1, first + 1);
-        describe(&file, u64::from(first) + 1, (at + 0x800, 1), 2, 0);
+        describe(&file, first.into(), at, 16 + 512, 1, first + 1);
+        describe(&file, u64::from(first) + 1, at + 0x800, 1, 2, 0);
     }
     put(&file, AVAILABLE, &[0, 4, 0, 2, 4, 6]);
     let (client, _guest) = UnixStream::pair().unwrap();
     let (commands, _received) = mpsc::unbounded_channel();
-    let device = (BlkDevice::new(1 << 20, false, 2), "disk".to_owned());
     let pipeline =
         Pipeline::new(Mailbox::new(&Arc::default(), &Arc::default()).unwrap(), commands, None);
-    let mut server = Device::new(client, pipeline, device, Arc::default());
+    let mut server = Device::new(
+        client,
+        pipeline,
+        BlkDevice::new(1 << 20, false, 2),
+        "disk".to_owned(),
+        Arc::default(),
+    );
     (server.memory, server.queues_used) = (memory, 2);
     let queue = &mut server.queues[1];
     (queue.size, queue.addresses, queue.is_enabled) = (ENTRIES, addresses(), true);
@@ -249,10 +254,10 @@ fn decoding_does_not_depend_on_buffer_boundaries() {
             let at = 0x8000 + 0x1000 * index;
             file.write_all_at(&all[from..end], at).unwrap();
             let len = (end - from) as u32;
-            describe(&file, index, (at, len), 1, index as u16 + 1);
+            describe(&file, index, at, len, 1, index as u16 + 1);
             (from, index) = (end, index + 1);
         }
-        describe(&file, index, (0x4000, 1), 2, 0);
+        describe(&file, index, 0x4000, 1, 2, 0);
         let request = Request::decode(ring(&memory, false).chain(&memory, 0).unwrap()).unwrap();
         assert_eq!(request.validate(&device), Ok(Action::Write { at: 1536, len: 1024 }));
         let payload = request.copy_payload([24, 1000].into_iter()).unwrap();
@@ -267,10 +272,10 @@ fn decoding_does_not_depend_on_buffer_boundaries() {
 #[test]
 fn read_data_fills_the_buffers_up_to_the_status_byte() {
     let (memory, file) = shared();
-    describe(&file, 0, (0x8000, 16), 1, 1);
-    describe(&file, 1, (0x9000, 500), 3, 2);
+    describe(&file, 0, 0x8000, 16, 1, 1);
+    describe(&file, 1, 0x9000, 500, 3, 2);
     // The last bytes lie in another region, followed by the status byte.
-    describe(&file, 2, (LEN as u64 / 2 - 6, 13), 2, 0);
+    describe(&file, 2, LEN as u64 / 2 - 6, 13, 2, 0);
     let request = Request::decode(ring(&memory, false).chain(&memory, 0).unwrap()).unwrap();
     let device = BlkDevice::new(1 << 20, true, 1);
     assert_eq!(request.validate(&device), Ok(Action::Read { at: 0, len: 512 }));
@@ -297,7 +302,7 @@ fn random_descriptors_yield_an_error_or_a_request() {
             let any = rng.below(1 << 32) as u32;
             let len = [1, 16, 512, 513, 4096, any][rng.below(6) as usize];
             let flags = rng.below(8) as u16 & rng.below(8) as u16;
-            describe(&file, index, (at, len), flags, rng.below(9) as u16);
+            describe(&file, index, at, len, flags, rng.below(9) as u16);
         }
         put(&file, 0x8000, &[rng.below(14) as u16, 0, 0, 0, rng.below(2000) as u16]);
         let chain = ring(&memory, false).chain(&memory, rng.below(ENTRIES.into()) as u16);

@@ -129,7 +129,7 @@ impl Dispatcher {
         let notice = Notice { message, origin, fields, ..notice_of(event, &self.origin) };
         match event {
             Event::Takeover(Step::Claimed, dead) => self.begin_takeover(hooks, dead, notice),
-            Event::Takeover(step, dead) => self.end_takeover(hooks, (*step, dead.slot), notice),
+            Event::Takeover(step, dead) => self.end_takeover(hooks, *step, dead.slot, notice),
             Event::Space(_) | Event::Path(_) | Event::Damage(_) | Event::Ha(_) => {
                 self.enqueue(hooks, notice);
             }
@@ -145,7 +145,7 @@ impl Dispatcher {
     }
 
     /// The held files are released only after the outcome has replaced them.
-    fn end_takeover(&mut self, hooks: &[Hook], (step, slot): (Step, u32), mut outcome: Notice) {
+    fn end_takeover(&mut self, hooks: &[Hook], step: Step, slot: u32, mut outcome: Notice) {
         let Some(takeover) = self.takeovers.remove(&slot) else {
             return self.enqueue(hooks, outcome);
         };

@@ -100,7 +100,7 @@ pub fn copy(Copy { source, to, snapshots, instant }: &Copy) -> Result<ExitCode> 
             |source, to, options| {
                 // A signal in between would leave the clone that is to be its source.
                 let _whole = relocate::SWITCHING.lock();
-                lunfs_mover::instant::copy((source, snapshot), to, options)?;
+                lunfs_mover::instant::copy(source, snapshot, to, options)?;
                 let (volume, shown) = (source.mount.point.display(), to.shown());
                 let warning = format!(
                     "keep {volume} mounted until all data has arrived; \

@@ -471,7 +471,7 @@ impl Image {
         let copy = || {
             let disk =
                 File::from(rustix::fs::open(disk, OFlags::WRONLY | OFlags::DIRECT, Mode::empty())?);
-            lunfs_mover::import::import((file.reader(), file.len), &disk, pace, reach)?;
+            lunfs_mover::import::import(file.reader(), file.len, &disk, pace, reach)?;
             file.ensure_unchanged()
         };
         Some(copy().with_context(|| format!("cannot copy {}", self.source.shown)))

@@ -116,7 +116,7 @@ pub fn import(
     let (size, source) = (size(&image)?, instant::describe(&to, origin(from, options)?, None)?);
     let properties =
         Properties { state: SourceState::Filling, is_raw: true, ..Properties::default() };
-    let made = instant::create((&to, &source), properties, || Ok(()))?;
+    let made = instant::create(&to, &source, properties, || Ok(()))?;
     if size > made.size {
         to.call(request::ResizeDisk { path: to.path(), size })?;
     }

@@ -65,7 +65,7 @@ impl Sector {
         Waiting { aborts: self.aborts, without }
     }
 
-    fn note(&self, state: &mut State, (id, victim): (usize, usize), finding: Finding) {
+    fn note(&self, state: &mut State, id: usize, victim: usize, finding: Finding) {
         let in_array = state.hosts[victim].is_writing().into();
         self.waiting().learn(&mut state.hosts[id].known[victim], finding, in_array);
     }
@@ -112,12 +112,12 @@ impl Sector {
     }
 
     /// Reads the keys, and preempts that of `victim` if it is listed.
-    pub(super) fn preempt(&self, state: &mut State, (id, victim): (usize, usize)) {
+    pub(super) fn preempt(&self, state: &mut State, id: usize, victim: usize) {
         if self.aborts == Aborts::Instant {
             state.hosts[id].set_stage(victim, Stage::Done);
             return self.abort_at_once(&mut state.hosts[victim]);
         }
-        let is_listed = self.read_key(state, (id, victim));
+        let is_listed = self.read_key(state, id, victim);
         state.hosts[id]
             .set_stage(victim, if is_listed { Stage::Preempting } else { Stage::Waiting });
         let victim = &mut state.hosts[victim];
@@ -135,23 +135,23 @@ impl Sector {
         }
     }
 
-    fn read_key(&self, state: &mut State, (id, victim): (usize, usize)) -> bool {
+    fn read_key(&self, state: &mut State, id: usize, victim: usize) -> bool {
         let is_listed = state.hosts[victim].key != Key::None;
-        self.note(state, (id, victim), if is_listed { Finding::Used } else { Finding::Absent });
+        self.note(state, id, victim, if is_listed { Finding::Used } else { Finding::Absent });
         is_listed
     }
 
     /// Executes the next step after a preemption. A step that must wait changes nothing.
-    pub(super) fn await_writes(&self, state: &mut State, pair @ (id, victim): (usize, usize)) {
+    pub(super) fn await_writes(&self, state: &mut State, id: usize, victim: usize) {
         let stage = match state.hosts[id].removals[victim].map(|removal| removal.stage) {
             Some(Stage::Preempting) if !state.hosts[victim].is_aborting => {
-                self.note(state, pair, self.waiting().proof());
+                self.note(state, id, victim, self.waiting().proof());
                 Stage::Checking
             }
-            Some(Stage::Checking) if self.read_key(state, pair) => Stage::Due,
+            Some(Stage::Checking) if self.read_key(state, id, victim) => Stage::Due,
             Some(Stage::Checking) => Stage::Waiting,
-            Some(Stage::Waiting) if self.has_outlasted(state, pair) => {
-                self.note(state, pair, Finding::Ended);
+            Some(Stage::Waiting) if self.has_outlasted(state, id, victim) => {
+                self.note(state, id, victim, Finding::Ended);
                 Stage::Done
             }
             _ => return,
@@ -159,7 +159,7 @@ impl Sector {
         state.hosts[id].set_stage(victim, stage);
     }
 
-    fn has_outlasted(&self, state: &State, (id, victim): (usize, usize)) -> bool {
+    fn has_outlasted(&self, state: &State, id: usize, victim: usize) -> bool {
         let (waiting, is_aborting) = (self.waiting(), state.hosts[victim].is_aborting);
         match state.hosts[id].known[victim] {
             Known::InUse => unreachable!("it has found the key absent"),

@@ -87,7 +87,8 @@ impl SharedLun {
     pub fn arm_command(
         &self,
         owner: Owner,
-        (is_wanted, countdown): (fn(ReservationCommand) -> bool, u32),
+        is_wanted: fn(ReservationCommand) -> bool,
+        countdown: u32,
         action: impl FnOnce() -> Option<Fate> + 'static,
     ) {
         self.array_mut().triggers.insert(owner, (is_wanted, countdown, Box::new(action)));
@@ -238,7 +239,8 @@ impl Reservations for HostReservations {
     ) -> IoFuture<Result<(), IoError>> {
         HostLun::new(&self.lun, self.owner, &self.clock).write_once(
             path.0 as usize,
-            (at, data),
+            at,
+            data,
             until,
         )
     }
@@ -429,8 +431,8 @@ impl Task {
         let has_ended = array.change(now, |array| match self.command {
             Register(_, key) => array.register(nexus, key),
             Unregister(_, key) => array.unregister(nexus, key),
-            Reserve(key, kind) => removed = array.reserve((nexus, key), kind).map(|()| Vec::new()),
-            Preempt(key, victim, kind) => removed = array.preempt((nexus, key), victim, kind),
+            Reserve(key, kind) => removed = array.reserve(nexus, key, kind).map(|()| Vec::new()),
+            Preempt(key, victim, kind) => removed = array.preempt(nexus, key, victim, kind),
             AwaitAborts(key) if array.key_of(nexus) != Some(key) => {
                 removed = Err(IoError::Refused("the path has another key".into()));
             }

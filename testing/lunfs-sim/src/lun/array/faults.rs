@@ -21,7 +21,7 @@ impl SharedLun {
     }
 
     /// Takes a path down until `until`. It keeps its registration.
-    pub fn fail_path(&self, (machine, path): (usize, usize), until: u64) {
+    pub fn fail_path(&self, machine: usize, path: usize, until: u64) {
         let now = self.executor.now();
         self.narrate(Owner::WORLD, || format!("machine {machine}: path {path} is down"));
         let down = &mut self.array_mut().machines[machine].paths[path].down;

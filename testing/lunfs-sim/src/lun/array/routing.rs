@@ -103,7 +103,7 @@ impl SharedLun {
         };
         op.steps = stuck.steps(now);
         if stuck.takes_path_down {
-            self.fail_path((machine, path), stuck.until);
+            self.fail_path(machine, path, stuck.until);
         }
     }
 

@@ -169,7 +169,7 @@ impl Hosts {
         }
         let mount = &self.mounts[host];
         let log = self.world.path(&format!("logs/{}-{}.console", world::unique(), mount.name));
-        Qemu::spawn(command, guest, (host, Some(mount)), log)
+        Qemu::spawn(command, guest, host, Some(mount), log)
     }
 
     /// Returns the socket.

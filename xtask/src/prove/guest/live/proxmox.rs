@@ -119,7 +119,7 @@ impl Cluster {
         command.args(DEVICES.split_whitespace());
         command.args(["-S", "-incoming", "defer"].iter().filter(|_| is_incoming));
         let log = self.world.path(&format!("logs/{}-{}.console", unique(), NAMES[host]));
-        Qemu::spawn(command, guest, (host, None), log)
+        Qemu::spawn(command, guest, host, None, log)
     }
 
     fn stop(&self, mut qemu: Qemu) -> Result<()> {

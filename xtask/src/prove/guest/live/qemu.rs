@@ -158,7 +158,8 @@ impl Qemu {
     pub fn spawn(
         mut command: Command,
         guest: &Guest,
-        (index, host): (usize, Option<&Host>),
+        index: usize,
+        host: Option<&Host>,
         log: PathBuf,
     ) -> Result<Qemu> {
         let memory = File::from(rustix::fs::memfd_create("guest", MemfdFlags::CLOEXEC)?);

@@ -23,7 +23,7 @@ fn many_entries_are_inserted_at_once_anywhere_and_removed_by_leaves() {
         while let Some(leaf) = now(last_leaf(&fx.store, &fx.tree)).unwrap() {
             let first = random.below(2) * random.below(leaf.entries.len());
             let (key, count) = (&leaf.entries[first].0, leaf.entries.len() - first);
-            now(remove_in_leaf(&mut fx.store, &mut fx.tree, fx.inline_max, (key, count))).unwrap();
+            now(remove_in_leaf(&mut fx.store, &mut fx.tree, fx.inline_max, key, count)).unwrap();
             assert_eq!(fx.model.split_off(key).len(), count);
             if random.below(32) == 0 {
                 fx.check();
