@@ -480,7 +480,7 @@ requests! {
         /// The ID of the job.
         id: String,
         /// The change.
-        change: transfer::Fill,
+        change: transfer::TargetChange,
     } -> reply::Done,
     /// Where a range of an open disk is on its array now. Null unless it is one run there.
     Locate {

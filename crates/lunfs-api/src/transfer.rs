@@ -124,10 +124,10 @@ pub struct History {
     pub versions: Vec<Version>,
 }
 
-/// A change of the disk that a transfer fills.
+/// A change of the disk that a transfer writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Fill {
+pub enum TargetChange {
     /// Discard its current state.
     Reset {
         /// The snapshot that replaces it; otherwise zeroes do.

@@ -106,7 +106,7 @@ impl Options {
     fn examine(&self, disk: &Disk) -> Result<(Option<&'static str>, u64)> {
         let found = disk.call(request::Disk { path: disk.path(), space: false })?;
         let age =
-            (lunfs_host::now_ms() / 1000).saturating_sub_signed(disk.pin()?.metadata()?.mtime());
+            (lunfs_host::now_ms() / 1000).saturating_sub_signed(disk.handle()?.metadata()?.mtime());
         let obstacles = [
             (age < self.idle, "it was written too recently"),
             (

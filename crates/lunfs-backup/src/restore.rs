@@ -382,7 +382,7 @@ impl Restore<'_> {
         target::create(partial, &lineage, &role)?;
         let job = Job::start(
             JobKind::Restore,
-            &Disks::Fills(partial, None),
+            &Disks::Writes(partial, None),
             &output::mover(self.options.rate),
         )?;
         let version =

@@ -46,7 +46,7 @@ struct User {
 impl User {
     fn at(path: &Path) -> Result<Option<User>> {
         let disk = Disk::named(path)?;
-        let size = disk.pin()?.metadata()?.len();
+        let size = disk.handle()?.metadata()?.len();
         let Some(needed) = disk.source()? else { return Ok(None) };
         let size = needed.is_unchanged.then_some(size);
         Ok(match needed.description.map(|it| it.origin) {

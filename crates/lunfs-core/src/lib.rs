@@ -94,7 +94,7 @@ pub use data::DataPath;
 pub use data::direct::DirectIo;
 pub use data::offload::OFFLOAD_MAX;
 pub use data::thick::THICK_XATTR;
-pub use data::transfer::{DirectEnd, DirectGrant, DirectLun, is_whole_blocks};
+pub use data::transfer::{DirectEnd, DirectLun, DirectPermit, is_whole_blocks};
 pub use device::{OUTAGE_SILENCE, policy, settle};
 pub use directory::Directories;
 pub use error::{Error, Kind, Result};

@@ -1,7 +1,7 @@
 //! A cache of one file's map, from which another thread does direct I/O without calling the core.
 //!
 //! ```text
-//!  core: fill under shared guards --> open --> other thread: begin, I/O, drop
+//!  core: load under shared guards --> open --> other thread: begin, I/O, drop
 //!                 ^                     |
 //!                 +--- suspended <------+  recall: no I/O begins; wait for the I/O in flight
 //! ```
@@ -108,7 +108,7 @@ fn within(runs: &[Packed], extent: &Range<u64>) -> Range<usize> {
 pub enum Route {
     /// Directly to the LUN.
     Cached(CachedIo),
-    /// The same if `BlockFile::map_direct` grants it.
+    /// The same if `BlockFile::map_direct` permits it.
     LookUp,
     /// A write goes through the core and the redo log.
     Logged,
@@ -123,7 +123,7 @@ pub struct CacheMiss {
     pub is_write: bool,
 }
 
-/// The known parts of a file's map. `DataPath::fill_cache` fills it, always for the same file.
+/// The known parts of a file's map. `DataPath::load_cache` loads it, always for the same file.
 #[derive(Debug, Default)]
 pub struct MapCache {
     state: Mutex<State>,
@@ -336,12 +336,12 @@ impl MapCaches {
         self.0.borrow().iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// No I/O begins until the next fill.
+    /// No I/O begins until the next load.
     pub fn suspend(&self) {
         self.all().iter().for_each(|cache| cache.lock().until = [Instant(0); 2]);
     }
 
-    /// Suspends all I/O and waits for it. The caller excludes fills.
+    /// Suspends all I/O and waits for it. The caller excludes loads.
     pub async fn recall(&self, recall: Recall) {
         self.suspend();
         for cache in self.all() {

@@ -10,7 +10,7 @@ fn name(index: usize) -> Vec<u8> {
     format!("file{index}").into_bytes()
 }
 
-async fn fill(v: &Volume) -> FileId {
+async fn populate(v: &Volume) -> FileId {
     let dir = v.dirs.create(v.root(), b"dir", directory()).await.expect("mkdir").id;
     for index in 0..FILES {
         v.dirs.create_buffered(dir, &name(index), file()).await.expect("create");
@@ -47,7 +47,7 @@ fn creates_share_their_writes_and_a_stat_of_a_held_file_reads_nothing() {
         let a = mount(&env, "a").await;
         then_unmount(&a, async {
             let filled = async {
-                fill(&a).await;
+                populate(&a).await;
                 a.sync().await.expect("sync");
             };
             let writes = count(&lun, Op::Write, filled).await;
@@ -100,7 +100,7 @@ fn the_files_of_a_burst_are_freed_together_when_it_ends() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         then_unmount(&a, async {
-            let dir = fill(&a).await;
+            let dir = populate(&a).await;
             a.sync().await.expect("sync");
             let commits = a.counters().commits;
             for index in 0..FILES {
@@ -122,7 +122,7 @@ fn a_long_listing_acquires_unused_locks_in_batches() {
     block_on(&time, async {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let dir = then_unmount(&a, fill(&a)).await;
+        let dir = then_unmount(&a, populate(&a)).await;
         let b = mount(&env, "b").await;
         then_unmount(&b, async {
             let reads = count(&lun, Op::Read, list(&b, dir)).await;
@@ -139,7 +139,7 @@ fn another_hosts_files_are_acquired_in_batches_unless_it_is_reading_too() {
     block_on(&time, async {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
-            let dir = fill(a).await;
+            let dir = populate(a).await;
             list(b, dir).await;
             assert!(b.counters().rings < 10, "the locks are released in batches");
             assert!(count(&lun, Op::Read, list(b, dir)).await < 100);
@@ -164,7 +164,7 @@ fn a_walk_acquires_the_next_batch_in_the_background() {
     block_on(&time, async {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
-        let dir = then_unmount(&a, fill(&a)).await;
+        let dir = then_unmount(&a, populate(&a)).await;
         let b = mount(&env, "b").await;
         then_unmount(&b, async {
             for index in 0..40 {

@@ -37,14 +37,14 @@ impl Sample {
         let (volume, [dir, file, disk, clone]) = block_on(&time, async {
             mkfs(&env).await;
             let v = mount(&env, "maker").await;
-            let ids = then_unmount(&v, Sample::fill(&v)).await;
+            let ids = then_unmount(&v, Sample::populate(&v)).await;
             env.fence.release_liveness_lock(v.slot());
             (v, ids)
         });
         Sample { world: World { env, time, lun }, volume, dir, file, disk, clone }
     }
 
-    async fn fill(v: &Volume) -> [FileId; 4] {
+    async fn populate(v: &Volume) -> [FileId; 4] {
         let dir = v.dirs.create(v.root(), b"dir", directory()).await.expect("mkdir").id;
         let id = v.dirs.create(dir, b"file", file()).await.expect("create").id;
         for index in 0..20 {

@@ -8,8 +8,9 @@ use lunfs_core::{DirectIo, Fallocate, FileId, Volume};
 /// Writes directly to the LUN, as a guest's I/O thread does.
 async fn write_direct(env: &Env, v: &Volume, at: u64, bytes: &[u8]) -> DirectIo {
     let d = v.dirs.lookup(v.root(), b"d").await.expect("lookup").id;
-    let grant = v.data.map_direct_write(d, at, bytes.len() as u64).await.expect("map_direct_write");
-    let transfer = grant.expect("whole blocks of a disk");
+    let permit =
+        v.data.map_direct_write(d, at, bytes.len() as u64).await.expect("map_direct_write");
+    let transfer = permit.expect("whole blocks of a disk");
     let mut rest = bytes;
     for piece in &transfer.segments {
         let (some, tail) = rest.split_at(piece.len as usize);
@@ -141,12 +142,12 @@ fn a_merged_block_is_committed_before_a_direct_write_to_it() {
                 a.files.open(d, Access::Write).await.expect("open");
                 a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
                 while a.counters().layers_merged == 0 {
-                    let grant =
+                    let permit =
                         a.data.map_direct_write(d, 7 << 12, 4096).await.expect("map_direct_write");
-                    if grant.map(drop).is_some() {
+                    if permit.map(drop).is_some() {
                         break;
                     }
-                    // Without a grant, the guest uses the copying path.
+                    // Without a permit, the guest uses the copying path.
                     put(&a, d, 40 * EXTENT, &[3; 4096]).await;
                     let has_begun = a.counters().merges_copied > 0;
                     for n in (0..later).filter(|_| has_begun) {

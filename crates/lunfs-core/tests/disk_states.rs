@@ -80,11 +80,11 @@ async fn enter(
             return Ok(&[Ordinary, OpenElsewhere, OpenForWriting]);
         }
         Ordinary | Incomplete => {}
-        Creating => mark(b, ImagePart::FILLING).await?,
+        Creating => mark(b, ImagePart::CREATING).await?,
         GuestWaits => mark(b, ImagePart::AWAITED).await?,
         Exported => mark(a, ImagePart::Permissions).await?,
         ExportedElsewhere => mark(b, ImagePart::FILE_EXPORT).await?,
-        SnapshotRead => mark(b, ImagePart::pin(b"s")).await?,
+        SnapshotRead => mark(b, ImagePart::snapshot(b"s")).await?,
         ArrayCopy => b.files.set_flag(d, OFFLOAD_XATTR, true).await?,
         Source => b.files.set_flag(d, NEEDED_BY_XATTR, true).await?,
         Thick => b.files.set_flag(d, THICK_XATTR, true).await?,
@@ -131,8 +131,8 @@ async fn attempt(operation: Operation, v: &Volume, d: FileId, remote: &Remote) -
         Share => disks.set_shared(d, !v.files.has_flag(d, SHARED_XATTR).await?).await,
         Archive => disks.archive(d, b"s", b"one", remote).await,
         Demote => disks.set_role(d, Some(b"role"), Some(b"s")).await,
-        Extend => disks.snapshot_filled(d, b"new", Default::default()).await,
-        Reset => disks.reset_filled(d, Some(b"s"), SIZE).await,
+        Extend => disks.snapshot_target(d, b"new", Default::default()).await,
+        Reset => disks.reset_target(d, Some(b"s"), SIZE).await,
         Start | UnlinkOne | Convert | Export | Provision | Use | BackUp | Move | Receive => {
             disks.check(d, operation).await
         }

@@ -340,7 +340,7 @@ fn a_full_volume_whose_hosts_died_can_be_mounted() {
 }
 
 /// Fills the volume with files of this size and returns their number.
-async fn fill(a: &Volume, size: usize) -> u32 {
+async fn exhaust_space(a: &Volume, size: usize) -> u32 {
     for i in 0.. {
         let name = format!("f{i} of {size}");
         let Ok(made) = a.dirs.create(a.root(), name.as_bytes(), file()).await else { return i };
@@ -361,7 +361,7 @@ fn space_of_just_deleted_files_is_available() {
         let size = 16 << 20;
         let a = mount(&env, "a").await;
         let files = served(&[&a], async {
-            let files = fill(&a, size).await;
+            let files = exhaust_space(&a, size).await;
             a.sync().await.expect("sync");
             files
         })
@@ -391,8 +391,8 @@ fn the_metadata_reserve_is_free_but_not_available() {
         mkfs(&env).await;
         let a = mount(&env, "a").await;
         served(&[&a], async {
-            fill(&a, 1 << 20).await;
-            fill(&a, 4096).await;
+            exhaust_space(&a, 1 << 20).await;
+            exhaust_space(&a, 4096).await;
             a.sync().await.expect("sync");
             let space = a.store.space().await.expect("space");
             let groups = a.superblock().group_count;

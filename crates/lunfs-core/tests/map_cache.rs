@@ -8,7 +8,7 @@ use std::sync::Arc;
 use futures_util::future::{Either, select};
 use lunfs_core::env::Env;
 use lunfs_core::{
-    CacheMiss, CachedIo, DirectEnd, DirectGrant, Fallocate, FileId, MapCache, SetAttr, Volume,
+    CacheMiss, CachedIo, DirectEnd, DirectPermit, Fallocate, FileId, MapCache, SetAttr, Volume,
 };
 use lunfs_format::Timestamp;
 
@@ -42,13 +42,13 @@ impl Guest {
         }
     }
 
-    async fn fill(&self, at: u64, is_write: bool) {
+    async fn load(&self, at: u64, is_write: bool) {
         let miss = CacheMiss { range: at..at + B, is_write };
         self.host
             .data
-            .fill_cache(self.disk, &self.cache, miss, &|_| true)
+            .load_cache(self.disk, &self.cache, miss, &|_| true)
             .await
-            .expect("fill_cache");
+            .expect("load_cache");
     }
 
     fn begin(&self, range: Range<u64>, is_write: bool) -> Option<CachedIo> {
@@ -78,7 +78,7 @@ impl Guest {
 
     /// Asserts that an operation waits for a cached I/O of block 0, and blocks further ones.
     async fn assert_recalls<T>(&self, is_write: bool, operation: impl Future<Output = T>) -> T {
-        self.fill(0, is_write).await;
+        self.load(0, is_write).await;
         let io = self.begin(0..B, is_write).expect("cached");
         let Either::Right(((), operation)) =
             select(Box::pin(operation), pin!(sleep(&self.env, 300))).await
@@ -103,13 +103,13 @@ fn with_guest(scenario: impl AsyncFnOnce(&Guest, &Rc<Volume>)) {
 fn a_fill_covers_its_window_and_only_own_blocks_are_writable() {
     with_guest(async |guest, _| {
         assert!(!guest.hits(0, false));
-        guest.fill(EXTENT, false).await;
+        guest.load(EXTENT, false).await;
         assert!(guest.hits(0, false) && guest.hits(16 * EXTENT - B, false));
         assert!(!guest.hits(16 * EXTENT, false) && !guest.hits(0, true));
         assert!(guest.begin(0..100, false).is_none(), "not whole sectors");
         let expected = [vec![0; 4096], pattern(8192, 2), vec![0; 512]].concat();
         assert_eq!(guest.read(EXTENT - B..EXTENT + 2 * B + 512).await, expected);
-        guest.fill(19 * EXTENT, true).await;
+        guest.load(19 * EXTENT, true).await;
         assert!(guest.hits(20 * EXTENT - B, false) && !guest.hits(20 * EXTENT, false));
         assert!(guest.hits(B, true) && !guest.hits(2 * B, true));
         assert!(guest.begin(0..512, true).is_none(), "not whole blocks");
@@ -127,7 +127,7 @@ fn the_blocks_of_a_snapshot_are_readable_but_not_writable() {
         guest.assert_recalls(true, snapshot).await.expect("snapshot");
         put(&guest.host, guest.disk, B, &pattern(4096, 3)).await;
         guest.host.data.fsync(guest.disk).await.expect("fsync");
-        guest.fill(B, true).await;
+        guest.load(B, true).await;
         assert!(!guest.hits(0, true) && guest.hits(B, true) && !guest.hits(EXTENT, true));
         let expected = [&pattern(8192, 1)[..4096], &pattern(4096, 3)].concat();
         assert_eq!(guest.read(0..2 * B).await, expected);
@@ -140,10 +140,10 @@ fn whatever_moves_blocks_or_the_lock_waits_for_cached_io_and_drops_the_map() {
         let (host, disk) = (&guest.host, guest.disk);
         let punch = host.data.fallocate(disk, EXTENT, EXTENT, Fallocate::PunchHole);
         guest.assert_recalls(false, punch).await.expect("fallocate");
-        guest.fill(19 * EXTENT, false).await;
+        guest.load(19 * EXTENT, false).await;
         assert!(!guest.hits(EXTENT, false));
         guest.assert_recalls(false, other.disks.snapshot(disk, b"s")).await.expect("snapshot");
-        guest.fill(0, false).await;
+        guest.load(0, false).await;
         assert!(!guest.hits(0, false), "this host no longer holds the disk");
     });
 }
@@ -152,7 +152,7 @@ fn whatever_moves_blocks_or_the_lock_waits_for_cached_io_and_drops_the_map() {
 fn a_write_back_waits_for_cached_io_and_keeps_the_map() {
     with_guest(async |guest, _| {
         guest.assert_recalls(true, guest.host.data.fsync(guest.disk)).await.expect("fsync");
-        guest.fill(19 * EXTENT, false).await;
+        guest.load(19 * EXTENT, false).await;
         assert!(guest.hits(0, false) && !guest.hits(0, true), "the file is clean");
     });
 }
@@ -161,14 +161,14 @@ fn a_write_back_waits_for_cached_io_and_keeps_the_map() {
 #[test]
 fn a_read_modify_write_waits_for_cached_writes_to_its_extent() {
     with_guest(async |guest, _| {
-        guest.fill(0, true).await;
+        guest.load(0, true).await;
         let elsewhere = guest.begin(EXTENT..EXTENT + B, true);
         let write = guest.begin(0..B, true);
         let mut partial = guest.host.data.write(guest.disk, 512, vec![9; 512]);
         let waited = select(&mut partial, Box::pin(sleep(&guest.env, 100))).await;
         assert!(matches!(waited, Either::Right(_)));
         drop(waited);
-        guest.fill(0, true).await;
+        guest.load(0, true).await;
         assert!(!guest.hits(0, true) && guest.hits(EXTENT, true));
         drop(write);
         within(&guest.env, 100, partial).await.expect("write");
@@ -179,13 +179,13 @@ fn a_read_modify_write_waits_for_cached_writes_to_its_extent() {
 #[test]
 fn a_copied_write_drops_its_extent_which_is_writable_again_once_committed() {
     with_guest(async |guest, _| {
-        guest.fill(0, true).await;
+        guest.load(0, true).await;
         put(&guest.host, guest.disk, 2 * B, &pattern(4096, 3)).await;
         assert!(!guest.hits(2 * B, false) && guest.hits(EXTENT, true));
         // First pending, then in a transaction, then durable.
         for (ms, is_writable) in [(0, false), (600, false), (1500, true)] {
             sleep(&guest.env, ms).await;
-            guest.fill(0, true).await;
+            guest.load(0, true).await;
             assert_eq!(guest.read(2 * B..3 * B).await, pattern(4096, 3));
             assert_eq!(guest.hits(2 * B, true), is_writable, "after {ms} ms more");
         }
@@ -193,7 +193,7 @@ fn a_copied_write_drops_its_extent_which_is_writable_again_once_committed() {
         guest
             .host
             .data
-            .fill_cache(guest.disk, &guest.cache, miss, &|range| range.start > 0)
+            .load_cache(guest.disk, &guest.cache, miss, &|range| range.start > 0)
             .await
             .expect("fill");
         assert!(!guest.hits(0, true) && guest.hits(0, false) && guest.hits(EXTENT, true));
@@ -205,11 +205,11 @@ fn cached_writes_change_the_time_unless_it_is_set_later() {
     with_guest(async |guest, _| {
         let (host, disk) = (&guest.host, guest.disk);
         let mtime = async || host.files.getattr(disk).await.expect("getattr").mtime;
-        guest.fill(0, true).await;
+        guest.load(0, true).await;
         let before = mtime().await;
         sleep(&guest.env, 1000).await;
         assert!(mtime().await > before);
-        guest.fill(0, true).await;
+        guest.load(0, true).await;
         let set = SetAttr { mtime: Some(Timestamp::default()), ..SetAttr::default() };
         host.files.setattr(disk, set).await.expect("setattr");
         sleep(&guest.env, 1000).await;
@@ -222,7 +222,7 @@ fn a_sync_makes_cached_writes_durable() {
     with_guest(async |guest, _| {
         let data = &guest.host.data;
         for (salt, with_times) in [(3, false), (4, false), (5, true)] {
-            guest.fill(0, true).await;
+            guest.load(0, true).await;
             guest.overwrite(0, salt).await;
             let flushes = guest.lun.stats().flushes;
             let sync = if with_times { data.fsync(guest.disk) } else { data.sync_data(guest.disk) };
@@ -241,13 +241,13 @@ fn a_cache_ends_with_its_lease_and_with_a_self_fence() {
         let a = mount(&env, "a").await;
         let guest = while_serving(a.serve(), async {
             let guest = Guest::new(&env, &lun, &a).await;
-            guest.fill(0, true).await;
+            guest.load(0, true).await;
             guest
         })
         .await;
         let write = guest.begin(0..B, true).expect("cached");
         assert!(guest.cache.begin(0..B, false, write.until).is_none());
-        a.data.end_direct(DirectGrant::Cached(write), &DirectEnd::InDoubt("it failed".into()));
+        a.data.end_direct(DirectPermit::Cached(write), &DirectEnd::InDoubt("it failed".into()));
         assert!(a.stopped().is_some() && !guest.hits(0, false) && !guest.hits(0, true));
     });
 }

@@ -25,7 +25,7 @@ async fn first_stop(serving: &mut Serving) -> StopReason {
 }
 
 /// Mounts a host in every slot. They are no longer polled once this returns.
-async fn fill_slots(env: &Env) -> Vec<Rc<Volume>> {
+async fn occupy_slots(env: &Env) -> Vec<Rc<Volume>> {
     let mut hosts = Vec::new();
     let mut serving = Serving::new();
     for number in 0..SLOTS {
@@ -53,8 +53,8 @@ fn kill(env: &Env, hosts: &[Rc<Volume>]) {
     hosts.iter().for_each(|host| env.fence.release_liveness_lock(host.slot()));
 }
 
-async fn fill_slots_and_kill(env: &Env) -> Vec<Rc<Volume>> {
-    let hosts = fill_slots(env).await;
+async fn occupy_slots_and_kill(env: &Env) -> Vec<Rc<Volume>> {
+    let hosts = occupy_slots(env).await;
     kill(env, &hosts);
     hosts
 }
@@ -77,7 +77,7 @@ fn every_slot_can_be_joined() {
     let World { env, time, .. } = large_world();
     block_on(&time, async {
         mkfs(&env).await;
-        assert_eq!(fill_slots(&env).await.len(), SLOTS as usize);
+        assert_eq!(occupy_slots(&env).await.len(), SLOTS as usize);
     });
 }
 
@@ -88,7 +88,7 @@ fn mount_succeeds_when_every_slot_has_a_dead_host() {
     let World { env, time, .. } = large_world();
     block_on(&time, async {
         mkfs(&env).await;
-        let hosts = fill_slots_and_kill(&env).await;
+        let hosts = occupy_slots_and_kill(&env).await;
         drop(hosts);
 
         let host = mount(&env, "next").await;
@@ -113,7 +113,7 @@ fn no_slot_is_freed_while_a_host_may_be_alive() {
     let World { env, time, lun } = large_world();
     block_on(&time, async {
         mkfs(&env).await;
-        let hosts = fill_slots(&env).await;
+        let hosts = occupy_slots(&env).await;
         kill(&env, &hosts[..hosts.len() - 1]);
         lun.set_rule(|request| {
             assert_eq!(request.op, Op::Read, "at {}", request.at);
@@ -134,7 +134,7 @@ fn no_slot_is_freed_while_one_is_damaged() {
     let World { env, time, lun } = large_world();
     block_on(&time, async {
         mkfs(&env).await;
-        let hosts = fill_slots_and_kill(&env).await;
+        let hosts = occupy_slots_and_kill(&env).await;
         let slot = hosts[20].superblock().geometry().slot_offset(SlotNo(20));
         lun.put(slot, &[0xEE; 512]);
         let why = refused(&env, "next").await;
@@ -149,7 +149,7 @@ fn a_failed_replay_write_without_a_slot_blocks_other_mounts() {
     let World { env, time, lun } = large_world();
     block_on(&time, async {
         mkfs(&env).await;
-        let hosts = fill_slots_and_kill(&env).await;
+        let hosts = occupy_slots_and_kill(&env).await;
         let root: BlockNo = hosts[0].root().addr;
         lun.set_rule(move |request| {
             let matches = request.op == Op::Write && request.at == root.plus(1).offset();

@@ -59,12 +59,12 @@ fn a_disk_with_a_role_admits_only_its_filler() {
     on_a_disk(async |a, b, d| {
         let (before, time) = (bytes(a, d).await, Timestamp { seconds: 7, nanos: 8 });
         a.disks.snapshot(d, b"s").await.expect("snapshot");
-        assert!(a.disks.reset_filled(d, None, MIB).await.is_err(), "it has no role");
+        assert!(a.disks.reset_target(d, None, MIB).await.is_err(), "it has no role");
         assert_eq!(
             [commit(a, d, "s").await, commit(b, d, "s").await],
             [Ok(()), Err(Kind::ReadOnly)]
         );
-        a.files.admit_filler(d, true);
+        a.files.admit_transfer(d, true);
         let refusals = [
             b.files.open(d, Access::Write).await.map(drop),
             b.disks.snapshot(d, b"t").await,
@@ -73,14 +73,14 @@ fn a_disk_with_a_role_admits_only_its_filler() {
             b.disks.clone_disk(DiskVersion::current(d), b.root(), b"c", file()).await.map(drop),
         ];
         assert_eq!(refusals.map(|it| it.map_err(|e| e.kind)), [Err(Kind::ReadOnly); 5]);
-        a.disks.reset_filled(d, None, MIB).await.expect("a reset");
+        a.disks.reset_target(d, None, MIB).await.expect("a reset");
         a.files.open(d, Access::Write).await.expect("it is admitted");
         assert!(a.files.open(d, Access::Write).await.is_err(), "once");
         a.files.close(d, Access::Write);
         assert!(bytes(a, d).await == vec![0; MIB as usize]);
-        a.disks.snapshot_filled(d, b"t", time).await.expect("snapshot");
+        a.disks.snapshot_target(d, b"t", time).await.expect("snapshot");
         assert_eq!(b.disks.snapshots(d).await.expect("a list")[1].created, time);
-        a.disks.reset_filled(d, Some(b"s"), 2 * MIB).await.expect("a reset");
+        a.disks.reset_target(d, Some(b"s"), 2 * MIB).await.expect("a reset");
         b.disks.set_role(d, None, None).await.expect("it ends");
         a.disks.snapshot(d, b"u").await.expect("snapshot");
         assert!(bytes(b, d).await == before);

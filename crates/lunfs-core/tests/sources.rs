@@ -128,7 +128,7 @@ fn no_map_for_direct_io_has_an_absent_block() {
         let (d, data) = (site.create(SourceMode::Filling).await, &site.a.data);
         let (cache, now) = (Arc::<MapCache>::default(), || site.env.clock.now());
         for has_arrived in [false, true] {
-            data.fill_cache(d, &cache, CacheMiss { range: 0..4096, is_write: false }, &|_| true)
+            data.load_cache(d, &cache, CacheMiss { range: 0..4096, is_write: false }, &|_| true)
                 .await
                 .expect("a cache");
             assert_eq!(cache.begin(0..4096, false, now()).is_some(), has_arrived);

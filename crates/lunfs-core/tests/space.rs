@@ -15,7 +15,7 @@ use lunfs_format::{
 const EXTENT: u64 = 256 << 10;
 
 /// Writes one block per extent until the map leaves the inode. Returns the inline capacity.
-async fn fill_map(host: &Volume, id: FileId) -> u64 {
+async fn outgrow_inline_map(host: &Volume, id: FileId) -> u64 {
     let mut before = 0;
     for i in 0.. {
         host.data.write(id, i * EXTENT, pattern(4096, 1)).await.expect("write");
@@ -32,7 +32,7 @@ async fn fill_map(host: &Volume, id: FileId) -> u64 {
 /// A file whose map needs another block with the next entry, and how many entries it has.
 async fn file_with_full_map(host: &Volume, dir: FileId) -> (FileId, u64) {
     let probe = host.dirs.create(dir, b"probe", file()).await.expect("create").id;
-    let entries = fill_map(host, probe).await;
+    let entries = outgrow_inline_map(host, probe).await;
     host.dirs.unlink(dir, b"probe").await.expect("unlink");
     let large = host.dirs.create(dir, b"large", file()).await.expect("create").id;
     for i in 0..entries {
@@ -42,7 +42,7 @@ async fn file_with_full_map(host: &Volume, dir: FileId) -> (FileId, u64) {
 }
 
 /// Writes to the file in pieces of this size until nothing more fits.
-async fn fill_file(host: &Volume, id: FileId, from: u64, size: usize) -> u64 {
+async fn write_until_full(host: &Volume, id: FileId, from: u64, size: usize) -> u64 {
     for i in from.. {
         if let Err(e) = host.data.write(id, i * size as u64, pattern(size, i as u8)).await {
             assert_eq!(e.kind, Kind::NoSpace, "{e}");
@@ -53,7 +53,7 @@ async fn fill_file(host: &Volume, id: FileId, from: u64, size: usize) -> u64 {
 }
 
 /// Sets an attribute of this size on each file until space runs out.
-async fn fill_with_attributes(host: &Volume, files: &[FileId], len: usize) {
+async fn set_attributes_until_full(host: &Volume, files: &[FileId], len: usize) {
     let name = format!("user.{len}");
     for id in files {
         let value = pattern(len, 5);
@@ -84,15 +84,15 @@ fn attributes_cannot_consume_the_write_back_reserve() {
             let spare = a.dirs.create(dir, b"spare", file()).await.expect("create").id;
             a.data.write(spare, 0, pattern(1 << 20, 3)).await.expect("write");
             let full = a.dirs.create(dir, b"full", file()).await.expect("create").id;
-            fill_file(a, full, 0, 1 << 20).await;
+            write_until_full(a, full, 0, 1 << 20).await;
             a.sync().await.expect("sync");
-            fill_with_attributes(a, &named, 60_000).await;
-            fill_with_attributes(a, &named, 1_500).await;
+            set_attributes_until_full(a, &named, 60_000).await;
+            set_attributes_until_full(a, &named, 1_500).await;
             let nothing = SetAttr { size: Some(0), ..SetAttr::default() };
             a.files.setattr(spare, nothing).await.expect("frees only data blocks");
             a.sync().await.expect("sync");
             a.data.write(large, entries * EXTENT, pattern(4096, 4)).await.expect("has space");
-            fill_with_attributes(a, &named, 1_600).await;
+            set_attributes_until_full(a, &named, 1_600).await;
             let read = b.data.read(large, entries * EXTENT, 4096);
             assert!(within(&env, 60_000, read).await.expect("reads") == pattern(4096, 4));
             a.dirs.unlink(dir, b"full").await.expect("a full volume can be emptied");
@@ -123,8 +123,8 @@ fn a_group_awaiting_release_still_serves_write_back() {
             a.data.write(spare, 0, pattern(1 << 20, 3)).await.expect("write");
             a.sync().await.expect("sync");
             let full = a.dirs.create(made, b"full", file()).await.expect("create").id;
-            let end = fill_file(a, full, 0, 1 << 20).await;
-            fill_file(a, full, end << 2, 256 << 10).await;
+            let end = write_until_full(a, full, 0, 1 << 20).await;
+            write_until_full(a, full, end << 2, 256 << 10).await;
             let name = || format!("{:016x}", env.rng.next()).into_bytes();
             while a.dirs.create(made, &name(), file()).await.is_ok() {}
             let nothing = SetAttr { size: Some(0), ..SetAttr::default() };
@@ -171,7 +171,7 @@ fn a_search_blocked_on_its_own_frees_asks_other_hosts() {
             });
             let hangs = a.data.write(other, 0, pattern(1 << 18, 3));
             let rest = async {
-                let end = fill_file(&b, mine, 0, 1 << 18).await;
+                let end = write_until_full(&b, mine, 0, 1 << 18).await;
                 c.dirs.unlink(root, b"large").await.expect("unlink");
                 sleep(&env, 3_000).await;
                 b.dirs.unlink(root, b"shared").await.expect("unlink");
@@ -308,7 +308,7 @@ fn fragmented_groups_are_not_acquired_for_an_extent() {
         served(&[&a], async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             make_used(&lun, &a, |block| block % 32 == 0);
-            fill_file(&a, id, 0, 256 << 10).await;
+            write_until_full(&a, id, 0, 256 << 10).await;
             let groups = a.superblock().geometry();
             let is_group = |at: BlockNo| {
                 groups.group_of(at).is_some_and(|index| groups.group_start(index) == at)
@@ -330,7 +330,7 @@ fn a_failed_search_reads_each_group_about_once() {
         served(&[&a], async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             make_used(&lun, &a, |_| true);
-            let end = fill_file(&a, id, 0, 256 << 10).await;
+            let end = write_until_full(&a, id, 0, 256 << 10).await;
             let (geometry, reads) = (a.superblock().geometry(), Rc::new(Cell::new(0)));
             let count = reads.clone();
             lun.set_rule(move |request| {

@@ -167,17 +167,17 @@ pub(crate) struct HeaderFields {
     pub owner: BlockNo,
 }
 
-/// Encodes a structure: `fill` sets the fields of a zeroed buffer, then header and checksum are
+/// Encodes a structure: `set_fields` sets the fields of a zeroed buffer, then header and checksum are
 /// added.
 pub(crate) fn encode_with<R: Structure, const SIZE: usize>(
     fields: HeaderFields,
-    fill: impl FnOnce(&mut R),
+    set_fields: impl FnOnce(&mut R),
 ) -> Box<[u8; SIZE]> {
     let mut bytes = Box::new([0; SIZE]);
     let Ok(raw) = R::mut_from_bytes(bytes.as_mut_slice()) else {
         unreachable!("any {SIZE} bytes are such a structure");
     };
-    fill(raw);
+    set_fields(raw);
     let Ok((header, _)) = RawHeader::mut_from_prefix(bytes.as_mut_slice()) else {
         unreachable!("every structure is longer than its header");
     };

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_local::text::encode;
-use lunfs_local::trusted_path::{PinnedPath, is_trusted};
+use lunfs_local::trusted_path::{PathHandle, is_trusted};
 use rustix::fs::{
     CWD, MemfdFlags, Mode, OFlags, SeekFrom, fgetxattr, fstatfs, memfd_create, openat, seek,
 };
@@ -47,10 +47,10 @@ pub struct ImageFile {
 }
 
 /// Resolves a path with `O_PATH`: a real open may have side effects.
-pub fn find(path: &Path) -> Result<PinnedPath> {
+pub fn find(path: &Path) -> Result<PathHandle> {
     let file = openat(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
         .with_context(|| format!("cannot find {}", encode(path)))?;
-    Ok(PinnedPath::new(file)?)
+    Ok(PathHandle::new(file)?)
 }
 
 /// A file in memory.
@@ -60,7 +60,7 @@ pub fn memory(name: &str) -> Result<File> {
 
 impl ImageFile {
     /// Opens a resolved file for reading.
-    pub fn open(found: &PinnedPath, dirs: Vec<PathBuf>, is_disk: IsDisk) -> Result<ImageFile> {
+    pub fn open(found: &PathHandle, dirs: Vec<PathBuf>, is_disk: IsDisk) -> Result<ImageFile> {
         let shown = found.display();
         let kind = fs::metadata(found)?.file_type();
         ensure!(kind.is_file() || kind.is_block_device(), "{shown} is not a file or block device");
@@ -171,7 +171,7 @@ impl ImageFile {
 }
 
 /// A guest can write the header of any format to its disk.
-fn is_raw(file: &File, found: &PinnedPath, is_disk: IsDisk) -> Result<bool> {
+fn is_raw(file: &File, found: &PathHandle, is_disk: IsDisk) -> Result<bool> {
     match fgetxattr(file, IS_RAW, &mut [0; 16]) {
         Ok(_) | Err(Errno::RANGE) => Ok(true),
         // Older daemons report the attribute for plain files only.

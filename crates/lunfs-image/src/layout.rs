@@ -17,14 +17,14 @@ pub struct Layout {
     /// End offset, exclusive.
     pub end: u64,
     /// The structure extends to the end of the disk. Partitions need not.
-    pub fills_disk: bool,
+    pub spans_disk: bool,
 }
 
 /// Recognises the layout from the first bytes of a disk.
 pub fn layout(head: &[u8]) -> Option<Layout> {
-    let known = |name, end| Layout { name, end, fills_disk: true };
+    let known = |name, end| Layout { name, end, spans_disk: true };
     let partitions =
-        || mbr_end(head).map(|end| Layout { fills_disk: false, ..known("last partition", end) });
+        || mbr_end(head).map(|end| Layout { spans_disk: false, ..known("last partition", end) });
     early_file_system(head)
         .map(|end| known("file system", end))
         .or_else(|| gpt_end(head).map(|end| known("partition table", end)))

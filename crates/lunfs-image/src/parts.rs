@@ -54,7 +54,7 @@ impl Start {
         }
         match layout(head) {
             Some(layout) if layout.end > len => Start::Unknown,
-            Some(layout) if layout.fills_disk && len - layout.end < ROUNDING => Start::WholeDisk,
+            Some(layout) if layout.spans_disk && len - layout.end < ROUNDING => Start::WholeDisk,
             Some(layout) if len - layout.end <= len / 8 => Start::Disk,
             None if is_pool_member(head) => Start::Disk,
             _ => Start::Unknown,

@@ -4,7 +4,7 @@
 //! of its target. So no user can redirect such a command to another user's file.
 //!
 //! A user's directory may change between two lookups. A target is therefore resolved once, into a
-//! `PinnedPath`, and accessed through its descriptor from then on.
+//! `PathHandle`, and accessed through its descriptor from then on.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -95,37 +95,37 @@ impl Target {
 
 /// The canonical path of an existing file.
 pub fn resolve(path: &Path) -> Result<PathBuf> {
-    PinnedPath::find(path).map(|held| held.name)
+    PathHandle::find(path).map(|held| held.name)
 }
 
-/// A file, device or directory pinned by a descriptor. It dereferences to the descriptor's
+/// A file, device or directory held by a descriptor. It dereferences to the descriptor's
 /// `/proc/self/fd` path, which refers to the same file even after its name is reused.
 #[derive(Debug)]
-pub struct PinnedPath {
+pub struct PathHandle {
     file: OwnedFd,
     handle: PathBuf,
     name: PathBuf,
     has_user_links: bool,
 }
 
-impl PinnedPath {
-    /// Resolves and pins a path.
-    pub fn find(path: &Path) -> Result<PinnedPath> {
+impl PathHandle {
+    /// Resolves and opens a path.
+    pub fn find(path: &Path) -> Result<PathHandle> {
         let failed = |e| PathError::io(format!("cannot find {}", encode(path)), e);
         match Target::walk(path)? {
             (Target::Found { file, .. }, has_user_links) => {
-                let held = PinnedPath::new(file).map_err(failed)?;
-                Ok(PinnedPath { has_user_links, ..held })
+                let held = PathHandle::new(file).map_err(failed)?;
+                Ok(PathHandle { has_user_links, ..held })
             }
             (Target::Free { .. }, _) => Err(failed(io::ErrorKind::NotFound.into())),
         }
     }
 
-    /// Pins an open file.
-    pub fn new(file: OwnedFd) -> io::Result<PinnedPath> {
+    /// Wraps an open file.
+    pub fn new(file: OwnedFd) -> io::Result<PathHandle> {
         let handle = format!("/proc/self/fd/{}", file.as_raw_fd()).into();
         let name = path_of(&file)?;
-        Ok(PinnedPath { file, handle, name, has_user_links: false })
+        Ok(PathHandle { file, handle, name, has_user_links: false })
     }
 
     /// Its canonical path at the time it was resolved, for messages only.
@@ -144,7 +144,7 @@ impl PinnedPath {
     }
 }
 
-impl Deref for PinnedPath {
+impl Deref for PathHandle {
     type Target = Path;
 
     fn deref(&self) -> &Path {
@@ -152,13 +152,13 @@ impl Deref for PinnedPath {
     }
 }
 
-impl AsRef<Path> for PinnedPath {
+impl AsRef<Path> for PathHandle {
     fn as_ref(&self) -> &Path {
         &self.handle
     }
 }
 
-impl AsFd for PinnedPath {
+impl AsFd for PathHandle {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }
@@ -390,10 +390,10 @@ mod tests {
 
     /// A file was checked, and another one that had taken its name was overwritten.
     #[test_needs(root)]
-    fn a_pinned_path_survives_replacement_of_its_name() {
+    fn a_path_handle_survives_replacement_of_its_name() {
         let root = users("held");
         let (letter, bob) = (root.join("alice/letter"), root.join("bob/letter"));
-        let held = PinnedPath::find(&letter).expect("a file");
+        let held = PathHandle::find(&letter).expect("a file");
         fs::rename(&letter, root.join("alice/old")).unwrap();
         link(&bob, &letter, ALICE);
         fs::write(&held, "new").unwrap();

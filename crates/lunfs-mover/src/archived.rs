@@ -14,7 +14,7 @@
 use anyhow::{Context, Result};
 use lunfs_api::request;
 use lunfs_api::source::{Description, Properties, SourceState};
-use lunfs_api::transfer::{Fill, Role, Version};
+use lunfs_api::transfer::{Role, TargetChange, Version};
 use lunfs_core::ROLE_XATTR;
 
 use crate::disk::{Disk, LINEAGE_XATTR};
@@ -55,7 +55,7 @@ pub fn create_target(old: &Disk, partial: &Disk, lineage: &str, role: &Role) -> 
 pub fn seed(old: &Disk, target: &Target<'_>, last: &Version) -> Result<()> {
     let Some(theirs) = archive_of(&target.disk)? else { return Ok(()) };
     if archive_of(old)?.is_some_and(|ours| ours.origin == theirs.origin) {
-        target.change(Fill::Snapshot(last.clone()))?;
+        target.change(TargetChange::Snapshot(last.clone()))?;
     }
     Ok(())
 }

@@ -50,14 +50,14 @@ pub fn copy(order: &Order<'_>, options: &Options) -> Result<Summary> {
     }
     let (lineage, partial) = (source.ensure_lineage()?, to.partial());
     target::create(&partial, &lineage, &role_for(RoleKind::Copying, source, &history))?;
-    let job = Job::start(JobKind::Copy, &Disks::Fills(&partial, Some(source)), options)?;
+    let job = Job::start(JobKind::Copy, &Disks::Writes(&partial, Some(source)), options)?;
     let done = Target::new(&partial, &job, &lineage)
-        .and_then(|target| fill(Mirror::new(source, target)?, order, last));
+        .and_then(|target| copy_contents(Mirror::new(source, target)?, order, last));
     job.end(done, format!("{} is a copy of {}", to.shown(), source.shown()))
         .map_err(|error| mirror::failed(error, source, to, &RoleKind::Copying))
 }
 
-fn fill(mut mirror: Mirror<'_>, order: &Order<'_>, last: Option<Version>) -> Result<()> {
+fn copy_contents(mut mirror: Mirror<'_>, order: &Order<'_>, last: Option<Version>) -> Result<()> {
     let Order { source, to, with_snapshots, snapshot, with_traits } = *order;
     reader::sweep(source);
     let last = last.map_or_else(|| source.snapshot(&mirror.prefix), Ok)?;

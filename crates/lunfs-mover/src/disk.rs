@@ -17,7 +17,7 @@ use lunfs_api::{Call, ErrorKind};
 use lunfs_core::disk_state::{Condition, DiskState, Fact, Operation};
 use lunfs_core::{ANY_FORMAT_XATTR, BOOT_XATTR, RAW_XATTR};
 use lunfs_host::sys::text::{encode, hex};
-use lunfs_host::sys::trusted_path::PinnedPath;
+use lunfs_host::sys::trusted_path::PathHandle;
 use lunfs_host::{HostError, Mount, control, random_bytes};
 use rustix::fs::{self, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
@@ -36,7 +36,7 @@ pub struct Disk {
     pub mount: Mount,
     /// Its directory, below the root of the volume.
     inside: PathBuf,
-    dir: Arc<PinnedPath>,
+    dir: Arc<PathHandle>,
     name: OsString,
 }
 
@@ -68,7 +68,7 @@ pub fn unique(prefix: &str) -> String {
 impl Disk {
     /// The disk that a path leads to.
     pub fn find(path: &Path) -> Result<Disk> {
-        Disk::named(PinnedPath::find(path).map_err(HostError::from)?.name())
+        Disk::named(PathHandle::find(path).map_err(HostError::from)?.name())
     }
 
     /// A name that need not exist.
@@ -78,7 +78,7 @@ impl Disk {
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let (mount, inside) = control::file_to_change(dir)?;
         ensure!(!mount.is_read_only(), "{} is mounted read-only", encode(&mount.point));
-        Ok(Disk { mount, inside, dir: Arc::new(PinnedPath::find(dir)?), name })
+        Ok(Disk { mount, inside, dir: Arc::new(PathHandle::find(dir)?), name })
     }
 
     /// Another name in its directory.
@@ -146,8 +146,8 @@ impl Disk {
     }
 
     /// A path to its inode, for attributes.
-    pub fn pin(&self) -> Result<PinnedPath> {
-        Ok(PinnedPath::new(self.open(OFlags::PATH)?.into())?)
+    pub fn handle(&self) -> Result<PathHandle> {
+        Ok(PathHandle::new(self.open(OFlags::PATH)?.into())?)
     }
 
     /// Gives it a free name in its directory.
@@ -216,7 +216,7 @@ impl Disk {
             (found.source_state.is_some(), Condition::Incomplete),
             (found.thick == Some(true), Condition::Thick),
             (found.writer.flatten().is_some(), Condition::WrittenHere),
-            (self.pin()?.metadata()?.nlink() > 1, Condition::HardLinks),
+            (self.handle()?.metadata()?.nlink() > 1, Condition::HardLinks),
         ];
         let facts =
             all.into_iter().filter(|it| it.0).map(|it| Fact { condition: it.1, user: None });
@@ -320,7 +320,7 @@ impl Disk {
             return Ok(lineage);
         }
         let new = hex(&random_bytes::<16>());
-        match fs::setxattr(&*self.pin()?, LINEAGE_XATTR, new.as_bytes(), XattrFlags::CREATE) {
+        match fs::setxattr(&*self.handle()?, LINEAGE_XATTR, new.as_bytes(), XattrFlags::CREATE) {
             Ok(()) | Err(Errno::EXIST) => {
                 // Before any other disk gets it, which a crash in between would orphan.
                 self.call(request::Sync)?;
@@ -333,7 +333,7 @@ impl Disk {
     /// The value of an attribute.
     pub fn xattr(&self, name: &[u8]) -> Result<Option<Vec<u8>>> {
         let mut value = vec![0; XATTR_MAX];
-        match fs::getxattr(&*self.pin()?, name, &mut value) {
+        match fs::getxattr(&*self.handle()?, name, &mut value) {
             Ok(len) => Ok(Some(value[..len].into())),
             Err(Errno::NODATA) => Ok(None),
             Err(e) => {
@@ -345,8 +345,8 @@ impl Disk {
     /// Sets or removes an attribute.
     pub fn set_xattr(&self, name: &[u8], value: Option<&[u8]>) -> Result<()> {
         let changed = match value {
-            Some(value) => fs::setxattr(&*self.pin()?, name, value, XattrFlags::empty()),
-            None => fs::removexattr(&*self.pin()?, name),
+            Some(value) => fs::setxattr(&*self.handle()?, name, value, XattrFlags::empty()),
+            None => fs::removexattr(&*self.handle()?, name),
         };
         let changed = changed.or_else(|e| if e == Errno::NODATA { Ok(()) } else { Err(e) });
         changed.with_context(|| format!("cannot change an attribute of {}", self.shown()))
@@ -355,7 +355,7 @@ impl Disk {
     /// The names of the attributes that users have set, and of its ACL.
     pub(crate) fn xattr_names(&self) -> Result<Vec<Vec<u8>>> {
         let mut list = vec![0u8; XATTR_MAX];
-        let len = fs::listxattr(&*self.pin()?, &mut list)?;
+        let len = fs::listxattr(&*self.handle()?, &mut list)?;
         Ok(list[..len]
             .split(|byte| *byte == 0)
             .filter(|it| !it.is_empty())

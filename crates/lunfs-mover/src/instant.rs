@@ -76,7 +76,7 @@ pub fn create(
 pub fn copy(source: &Disk, snapshot: Option<&str>, to: &Disk, options: &Options) -> Result<()> {
     to.ensure_free()?;
     let (is_raw, boot_trace) = (source.is_raw()?, source.boot_trace()?);
-    let (traits, clone) = (traits::of(source, Scope::Other)?, pin(source, snapshot)?);
+    let (traits, clone) = (traits::of(source, Scope::Other)?, clone_source(source, snapshot)?);
     let prepare = || {
         if !options.is_forced {
             let (room, file) = (Room::of(to)?, clone.open(OFlags::RDONLY)?);
@@ -110,24 +110,24 @@ fn release(clone: &Disk) -> Result<()> {
     clone.unlink()
 }
 
-fn pin(source: &Disk, snapshot: Option<&str>) -> Result<Disk> {
+fn clone_source(source: &Disk, snapshot: Option<&str>) -> Result<Disk> {
     let dir = source.mount.point.join(DIRECTORY);
     let made = DirBuilder::new().recursive(true).mode(0o755).create(&dir);
     made.with_context(|| format!("cannot create {}", dir.display()))?;
     let clone = Disk::named(&dir.join(hex(&random_bytes::<8>())))?;
     let snapshot = snapshot.map(Into::into);
     source.call(request::CloneDisk { source: source.path(), snapshot, path: clone.path() })?;
-    std::fs::set_permissions(clone.pin()?, Permissions::from_mode(0o400))?;
+    std::fs::set_permissions(clone.handle()?, Permissions::from_mode(0o400))?;
     Ok(clone)
 }
 
 /// The clone that an instant copy reads.
-pub struct Pinned {
+pub struct SourceClone {
     file: File,
     size: u64,
 }
 
-impl Pinned {
+impl SourceClone {
     /// Finds it on any mount of this machine, first on that at `point`.
     fn find(point: &Path, path: &str, id: &str) -> Result<Disk> {
         ensure!(Path::new(path).parent() == Some(Path::new(DIRECTORY)), "it is no source");
@@ -139,23 +139,23 @@ impl Pinned {
     }
 
     /// Opens it.
-    pub fn open(point: &Path, path: &str, id: &str) -> Result<Pinned> {
-        let clone = Pinned::find(point, path, id)?;
+    pub fn open(point: &Path, path: &str, id: &str) -> Result<SourceClone> {
+        let clone = SourceClone::find(point, path, id)?;
         if clone.xattr(NEEDED_BY_XATTR)?.is_none() {
             // 0.4.0 has made it. It is readable without the mark.
             drop(mark(&clone, &format!("a disk on {}", point.display())));
         }
         let file = clone.open(OFlags::RDONLY | OFlags::DIRECT)?;
-        Ok(Pinned { size: file.metadata()?.len(), file })
+        Ok(SourceClone { size: file.metadata()?.len(), file })
     }
 
     /// Deletes it.
     pub fn release(point: &Path, path: &str, id: &str) -> Result<()> {
-        release(&Pinned::find(point, path, id)?)
+        release(&SourceClone::find(point, path, id)?)
     }
 }
 
-impl Image for Pinned {
+impl Image for SourceClone {
     fn size(&self) -> u64 {
         self.size
     }

@@ -201,8 +201,8 @@ pub struct Job {
 pub enum Disks<'a> {
     /// It reads this one.
     Reads(&'a Disk),
-    /// It locks and fills the first, and may read a second.
-    Fills(&'a Disk, Option<&'a Disk>),
+    /// It locks and writes the first, and may read a second.
+    Writes(&'a Disk, Option<&'a Disk>),
 }
 
 impl Job {
@@ -210,7 +210,7 @@ impl Job {
     pub fn start(kind: JobKind, disks: &Disks<'_>, options: &Options) -> Result<Job> {
         let (disk, other, fills) = match *disks {
             Disks::Reads(disk) => (disk, None, false),
-            Disks::Fills(disk, source) => (disk, source, true),
+            Disks::Writes(disk, source) => (disk, source, true),
         };
         let (makes_way, repeats) = (options.makes_way.clone(), options.makes_way.is_some());
         let reply::Job { id, .. } =

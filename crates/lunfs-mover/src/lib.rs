@@ -12,7 +12,7 @@
 //! | `stream`, `disk` | the format of `send`; a disk, and requests about it |
 //! | `overlay`, `room` | images that need other files; the free space of a target |
 //! | `job`, `reader`, `traits` | progress and pace; a readable version; owner, time and the like |
-//! | `target`, `import`, `supply` | a disk that is being filled; raw images; serving a source |
+//! | `target`, `import`, `supply` | a disk that is being written; raw images; serving a source |
 //! | `instant`, `nbd` | giving a disk a source; images that qemu-nbd reads |
 //! | `offload`, `archived` | copies by the array; moving a disk that stays in the archive |
 //! | `mirror`, `send`, `receive` | versions from disk to disk, to a stream, and from one |

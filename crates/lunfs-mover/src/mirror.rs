@@ -71,7 +71,7 @@ pub fn abort(source: &Disk, to: &Disk, kind: &RoleKind) -> Result<()> {
     let is_ours = peer.path == from || original()?.is_some() || is_blank(&partial, &history)?;
     ensure!(is_ours, "{shown} is not filled from {from} by this command");
     // With its locks, no move commits any more.
-    let job = Job::start(JobKind::Copy, &Disks::Fills(&partial, None), &Options::default())?;
+    let job = Job::start(JobKind::Copy, &Disks::Writes(&partial, None), &Options::default())?;
     let prepared = original().and_then(|own| {
         let Some(own) = own else {
             ensure!(

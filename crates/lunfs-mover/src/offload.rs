@@ -4,7 +4,7 @@
 //! A merge may move the blocks of a snapshot, and another file then gets the old ones.
 
 use anyhow::{Context, Result};
-use lunfs_api::transfer::Fill;
+use lunfs_api::transfer::TargetChange;
 use lunfs_api::{ErrorKind, request};
 use lunfs_core::OFFLOAD_MAX;
 use lunfs_format::{BLOCK, EXTENT_BLOCKS};
@@ -14,12 +14,12 @@ use crate::disk::is_reply;
 use crate::job::Job;
 use crate::pipeline::{self, PIECE, Piece};
 use crate::reader::Reader;
-use crate::target::Filling;
+use crate::target::OpenTarget;
 
 const EXTENT: u64 = EXTENT_BLOCKS as u64 * BLOCK as u64;
 
 /// Allocates the destinations of all long ranges, which spares each copy a commit.
-pub fn allocate(ranges: impl Iterator<Item = Result<Piece>>, to: &Filling<'_>) -> Result<()> {
+pub fn allocate(ranges: impl Iterator<Item = Result<Piece>>, to: &OpenTarget<'_>) -> Result<()> {
     for range in ranges {
         let range = range?;
         if range.data() >= OFFLOAD_MAX {
@@ -31,7 +31,7 @@ pub fn allocate(ranges: impl Iterator<Item = Result<Piece>>, to: &Filling<'_>) -
 }
 
 /// Copies a piece of at most `OFFLOAD_MAX` bytes of data.
-pub fn copy(piece: Piece, from: &Reader, to: &Filling<'_>, job: &Job) -> Result<()> {
+pub fn copy(piece: Piece, from: &Reader, to: &OpenTarget<'_>, job: &Job) -> Result<()> {
     let is_whole = piece.at.is_multiple_of(EXTENT) && piece.len.is_multiple_of(EXTENT);
     let may_try = piece.has_data && job.pace.summarise(|summary| summary.warning.is_none());
     if may_try && is_whole {
@@ -57,12 +57,12 @@ pub fn copy(piece: Piece, from: &Reader, to: &Filling<'_>, job: &Job) -> Result<
         .try_for_each(|part| pipeline::copy(part, |at, it| from.read(at, it), &to.file, false))
 }
 
-fn by_array(piece: Piece, from: &Reader, to: &Filling<'_>, job: &str) -> Result<bool> {
+fn by_array(piece: Piece, from: &Reader, to: &OpenTarget<'_>, job: &str) -> Result<bool> {
     let range = (piece.at, piece.len);
     let Some(inode) = from.inode() else { return Ok(false) };
     let locate = || from.disk.call(request::Locate { inode, range });
     let Some(before) = locate()? else { return Ok(false) };
-    let change = Fill::Offload { range, from: before.clone() };
+    let change = TargetChange::Offload { range, from: before.clone() };
     to.disk.call(request::FillDisk { id: job.into(), change })?;
     Ok(locate()? == Some(before))
 }

@@ -102,7 +102,7 @@ pub fn ensure_same_files(needed: &[PathBuf], source: &Disk, to: &Disk) -> Result
 
 /// Fails if an image in the directory of a disk needs it.
 pub fn ensure_no_overlay(disk: &Disk) -> Result<()> {
-    let Some(own) = disk.pin().ok().and_then(|pin| identity(&pin)) else { return Ok(()) };
+    let Some(own) = disk.handle().ok().and_then(|handle| identity(&handle)) else { return Ok(()) };
     let needs_it = |other: &Disk| -> Result<bool> {
         // The header of a raw disk is its guest's, and a read may wait for a source.
         let may_wait = || {

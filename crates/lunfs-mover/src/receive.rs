@@ -61,7 +61,7 @@ pub fn receive(order: &Order<'_>, from: impl Read, options: &Options) -> Result<
         target::create(&disk, &first.lineage, &role)?;
     }
     disk.check(Operation::Receive)?;
-    let job = Job::start(JobKind::Receive, &Disks::Fills(&disk, None), options)?;
+    let job = Job::start(JobKind::Receive, &Disks::Writes(&disk, None), options)?;
     let mut last = String::new();
     let all = || {
         let mut target = locked_replica(&disk, &job)?;
@@ -239,7 +239,7 @@ pub fn promote(disk: &Disk, snapshot: Option<&str>, force: bool) -> Result<Optio
         }
         _ => disk.check(Operation::Receive)?,
     }
-    let job = Job::start(JobKind::Receive, &Disks::Fills(disk, None), &Options::default())?;
+    let job = Job::start(JobKind::Receive, &Disks::Writes(disk, None), &Options::default())?;
     let mut promoted = None;
     let mut promote = || {
         let mut target = match role.kind {

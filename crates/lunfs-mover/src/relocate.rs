@@ -94,7 +94,7 @@ pub fn relocate(order: &Order<'_>, options: &Options) -> Result<Summary> {
     let role = role_for(RoleKind::Incoming, source, &history);
     archived::create_target(source, &partial, &lineage, &role)?;
     target::create(&partial, &lineage, &role)?;
-    let job = Job::start(JobKind::Move, &Disks::Fills(&partial, Some(source)), options)?;
+    let job = Job::start(JobKind::Move, &Disks::Writes(&partial, Some(source)), options)?;
     let done = Target::new(&partial, &job, &lineage).and_then(|target| {
         let mut mirror = Mirror::new(source, target)?;
         mirror.is_thick = traits::of(source, Scope::Same)?.is_thick;
@@ -126,7 +126,7 @@ fn explain(error: anyhow::Error, Order { source, to, .. }: &Order<'_>) -> anyhow
 /// A replica takes no snapshots. The locks of a second job keep it from changing instead.
 fn move_replica(mirror: &mut Mirror<'_>, to: &Disk) -> Result<()> {
     let (source, lineage) = (mirror.source, mirror.target.lineage.clone());
-    let job = Job::start(JobKind::Move, &Disks::Fills(source, None), &Options::default())?;
+    let job = Job::start(JobKind::Move, &Disks::Writes(source, None), &Options::default())?;
     let mut commit = || {
         source.check(Operation::Receive)?;
         let history = source.history()?;
@@ -160,7 +160,7 @@ fn prepare_commit(mirror: &Mirror<'_>, to: &Disk) -> Result<Role> {
 /// Waits for the locks of a killed command, which its daemon keeps for a moment.
 fn outlast_job(partial: &Disk, source: &str) -> Result<()> {
     if partial.history().is_ok_and(|it| has_role(&it, &RoleKind::Incoming, source)) {
-        let job = Job::start(JobKind::Move, &Disks::Fills(partial, None), &Options::default())?;
+        let job = Job::start(JobKind::Move, &Disks::Writes(partial, None), &Options::default())?;
         job.end(Ok(()), format!("{} has all its data", partial.shown()))?;
     }
     Ok(())

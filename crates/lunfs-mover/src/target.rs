@@ -1,4 +1,4 @@
-//! A disk that is being filled. It has a role, so it admits nobody else, and a job locks it.
+//! A disk that is being written. It has a role, so it admits nobody else, and a job locks it.
 //!
 //! ```text
 //!  role: version V at 0 --> reset to its base --> write, sync, role: V at N ... --> snapshot V
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request;
-use lunfs_api::transfer::{Fill, History, Pending, Role, Version};
+use lunfs_api::transfer::{History, Pending, Role, TargetChange, Version};
 use rustix::fs::OFlags;
 
 use crate::disk::{Disk, LINEAGE_XATTR};
@@ -50,7 +50,9 @@ pub fn create(disk: &Disk, lineage: &str, role: &Role) -> Result<()> {
 
 /// Whether a disk is as `create` leaves it before it has set the role.
 pub(crate) fn is_blank(disk: &Disk, history: &History) -> Result<bool> {
-    Ok(history.role.is_none() && history.versions.is_empty() && disk.pin()?.metadata()?.len() == 0)
+    Ok(history.role.is_none()
+        && history.versions.is_empty()
+        && disk.handle()?.metadata()?.len() == 0)
 }
 
 /// What a disk has of a lineage.
@@ -83,7 +85,7 @@ pub struct Target<'a> {
 }
 
 /// A version that is being written.
-pub struct Filling<'a> {
+pub struct OpenTarget<'a> {
     /// The open disk.
     pub file: File,
     /// It read as zeroes before this version.
@@ -94,9 +96,9 @@ pub struct Filling<'a> {
     pub room: &'a Room,
 }
 
-/// Records how far a [`Filling`] has come.
+/// Records how far a [`OpenTarget`] has come.
 pub struct Progress<'a> {
-    of: &'a Filling<'a>,
+    of: &'a OpenTarget<'a>,
     target: &'a Target<'a>,
     role: Role,
     offset: u64,
@@ -104,7 +106,7 @@ pub struct Progress<'a> {
 }
 
 impl<'a> Target<'a> {
-    /// The disk that this job fills.
+    /// The disk that this job writes.
     pub fn new(disk: &Disk, job: &'a Job, lineage: &str) -> Result<Target<'a>> {
         let room = Room::of(disk)?;
         Ok(Target { disk: disk.clone(), job, lineage: lineage.into(), room, equals: None })
@@ -128,25 +130,25 @@ impl<'a> Target<'a> {
     pub fn apply(
         &mut self,
         delta: &Delta,
-        write: impl FnOnce(&Filling<'_>, &mut Progress<'_>) -> Result<()>,
+        write: impl FnOnce(&OpenTarget<'_>, &mut Progress<'_>) -> Result<()>,
     ) -> Result<()> {
         let (role, inode) = self.prepare(delta)?;
-        self.change(Fill::Admit)?;
+        self.change(TargetChange::Admit)?;
         let file = self.disk.open(OFlags::WRONLY | OFlags::DIRECT)?;
         ensure!(file.metadata()?.ino() == inode, "{} was replaced", self.disk.shown());
-        let filling = Filling {
+        let opened = OpenTarget {
             file,
             is_zeroed: delta.base.is_none() && delta.offset == 0,
             disk: &self.disk,
             room: &self.room,
         };
         let mut progress =
-            Progress { of: &filling, target: self, role, offset: 0, recorded: Instant::now() };
-        write(&filling, &mut progress).inspect_err(|_| drop(progress.record()))?;
+            Progress { of: &opened, target: self, role, offset: 0, recorded: Instant::now() };
+        write(&opened, &mut progress).inspect_err(|_| drop(progress.record()))?;
         // Reports a write that has failed in the background.
-        filling.file.sync_all().with_context(|| format!("cannot sync {}", self.disk.shown()))?;
-        drop(filling);
-        self.change(Fill::Snapshot(delta.version.clone()))?;
+        opened.file.sync_all().with_context(|| format!("cannot sync {}", self.disk.shown()))?;
+        drop(opened);
+        self.change(TargetChange::Snapshot(delta.version.clone()))?;
         self.equals = Some(delta.version.clone());
         let is_own = delta.version.name.starts_with(TEMPORARY);
         self.job.pace.summarise(|summary| summary.snapshots += usize::from(!is_own));
@@ -184,7 +186,10 @@ impl<'a> Target<'a> {
         // Before the reset: after a crash in between, no part of another version counts as there.
         self.set_role(&role)?;
         if equals.is_none_or(|it| Some(&it) != base.as_ref() || it.size != version.size) {
-            self.change(Fill::Reset { base: base.clone().map(|it| it.name), size: version.size })?;
+            self.change(TargetChange::Reset {
+                base: base.clone().map(|it| it.name),
+                size: version.size,
+            })?;
         }
         Ok((role, history.inode))
     }
@@ -203,7 +208,7 @@ impl<'a> Target<'a> {
         };
         // Before the reset, as in `prepare`.
         self.set_role(&role)?;
-        self.change(Fill::Reset { base: Some(version.name.clone()), size: version.size })?;
+        self.change(TargetChange::Reset { base: Some(version.name.clone()), size: version.size })?;
         self.equals = Some(version.clone());
         Ok(())
     }
@@ -216,7 +221,7 @@ impl<'a> Target<'a> {
 
     /// Replaces its role, durably, unless the job has lost its locks.
     pub(crate) fn set_role(&self, role: &Role) -> Result<()> {
-        match self.change(Fill::Role(Box::new(role.clone()))) {
+        match self.change(TargetChange::Role(Box::new(role.clone()))) {
             Err(_) if self.disk.ensure_new_daemon().is_err() => {
                 self.disk.set_role(Some(role), None)
             }
@@ -226,10 +231,10 @@ impl<'a> Target<'a> {
 
     /// Unlocks the disk.
     pub fn release(&self) -> Result<()> {
-        self.change(Fill::Release)
+        self.change(TargetChange::Release)
     }
 
-    pub(crate) fn change(&self, change: Fill) -> Result<()> {
+    pub(crate) fn change(&self, change: TargetChange) -> Result<()> {
         let changed = self.disk.call(request::FillDisk { id: self.job.id.clone(), change });
         changed.map(drop).with_context(|| format!("cannot change {}", self.disk.shown()))
     }

@@ -35,7 +35,7 @@ impl Scope {
 
 /// Those of a disk. A replica has those that it will be promoted with.
 pub fn of(disk: &Disk, scope: Scope) -> Result<Traits> {
-    let (found, mut attributes, mut bytes) = (disk.pin()?.metadata()?, Vec::new(), 0);
+    let (found, mut attributes, mut bytes) = (disk.handle()?.metadata()?, Vec::new(), 0);
     for name in disk.xattr_names()?.into_iter().filter(|name| scope.includes(name)) {
         let Some(value) = disk.xattr(&name)? else { continue };
         bytes += name.len() + value.len();
@@ -71,7 +71,7 @@ pub fn set_access(
     to: &Disk,
     scope: Scope,
 ) -> Result<()> {
-    let (file, mode) = (to.pin()?, if scope == Scope::Same { *mode } else { mode & 0o777 });
+    let (file, mode) = (to.handle()?, if scope == Scope::Same { *mode } else { mode & 0o777 });
     std::os::unix::fs::chown(&file, Some(*uid), Some(*gid))
         .and_then(|()| fs::set_permissions(&file, Permissions::from_mode(mode)))
         .with_context(|| format!("cannot set the owner of {}", to.shown()))?;
@@ -92,7 +92,7 @@ pub(crate) fn set_flag(disk: &Disk, name: &[u8], is_set: bool) -> Result<()> {
 }
 
 pub(crate) fn modified(disk: &Disk) -> Result<(i64, u32)> {
-    let found = disk.pin()?.metadata()?;
+    let found = disk.handle()?.metadata()?;
     Ok((found.mtime(), found.mtime_nsec().try_into()?))
 }
 
@@ -102,7 +102,7 @@ pub(crate) fn set_modified(disk: &Disk, time: (i64, u32)) -> Result<()> {
         last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
         last_modification: Timespec { tv_sec: seconds, tv_nsec: nanos.min(999_999_999).into() },
     };
-    let set = utimensat(CWD, &*disk.pin()?, &times, AtFlags::empty());
+    let set = utimensat(CWD, &*disk.handle()?, &times, AtFlags::empty());
     set.with_context(|| format!("cannot set the time of {}", disk.shown()))
 }
 

@@ -322,9 +322,9 @@ fn a_migration_learns_of_every_page_that_the_server_writes() {
 }
 
 /// In-flight requests are repeated after a reconnect, acknowledged writes persist, and the direct
-/// I/O grants of the old connection block no one.
+/// I/O permits of the old connection block no one.
 #[test_needs(fuse)]
-fn disconnect_releases_all_grants() {
+fn disconnect_releases_all_permits() {
     let fixture = Fixture::new("guest-leaves");
     let a = fixture.mount("a");
     let file = disk(&a, "vm.raw", 32 * MIB);
@@ -358,7 +358,7 @@ fn disconnect_releases_all_grants() {
 }
 
 /// The export thread blocks on an eventfd that the client has filled, while it holds direct I/O
-/// grants.
+/// permits.
 #[test_needs(fuse)]
 fn client_that_blocks_the_export_thread_pins_no_lock() {
     let fixture = Fixture::new("guest-deaf");
@@ -370,9 +370,9 @@ fn client_that_blocks_the_export_thread_pins_no_lock() {
         guest.execute(WRITE, slot * MIB / 512, &bytes(1 << 20), 0).expect("a write");
     }
     guest.execute(FLUSH, 0, b"", 0).expect("a flush");
-    guest.fill_call();
+    guest.saturate_call();
     for slot in 0..16 {
-        // The last request completes first, when all others have their grants.
+        // The last request completes first, when all others have their permits.
         let len = if slot == 15 { 4096 } else { 1 << 20 };
         guest.put(slot, WRITE, u64::from(slot) * MIB / 512, &bytes(len), 0);
     }

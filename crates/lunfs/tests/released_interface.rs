@@ -193,9 +193,9 @@ fn act(fixture: &Fixture, what: &str, locked: &mut Option<Child>) {
 }
 
 /// Unmounts on drop, also after a failure.
-struct UnmountGuard<'p>(&'p Fixture);
+struct UnmountOnDrop<'p>(&'p Fixture);
 
-impl Drop for UnmountGuard<'_> {
+impl Drop for UnmountOnDrop<'_> {
     fn drop(&mut self) {
         self.0.lunfs(&["unmount", "--force", "a"]);
     }
@@ -205,7 +205,7 @@ impl Drop for UnmountGuard<'_> {
 fn released_commands_keep_their_exit_codes_and_keys() {
     let fixture = Fixture::new("interface");
     fs::create_dir(fixture.0.join("a")).expect("a mount point");
-    let _end = UnmountGuard(&fixture);
+    let _end = UnmountOnDrop(&fixture);
     let mut locked = None;
     for (line, code, wanted) in SCRIPT {
         if line.starts_with('-') {

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 const MIB: u64 = 1 << 20;
 
-fn fill(fixture: &Fixture, path: &str, mebibytes: std::ops::Range<u64>) {
+fn write_mebibytes(fixture: &Fixture, path: &str, mebibytes: std::ops::Range<u64>) {
     let file = open(fixture, path);
     for at in mebibytes {
         file.write_all_at(&vec![7; 1 << 20], at * MIB).expect("a write");
@@ -34,15 +34,15 @@ fn another_host_shows_what_each_deletion_frees() {
     let fixture = Fixture::new("space-figures");
     let _hosts = [fixture.mount("a"), fixture.mount("b")];
     run_ok(&fixture, &["disk", "create", "a/vm", "--size=32M"]);
-    fill(&fixture, "a/vm", 0..16);
+    write_mebibytes(&fixture, "a/vm", 0..16);
     let blocks = || fixture.0.join("a/vm").metadata().expect("the disk").blocks() * 512 / MIB;
     run_ok(&fixture, &["snapshot", "create", "a/vm@one"]);
     assert_eq!(blocks(), 16);
-    fill(&fixture, "a/vm", 12..20);
+    write_mebibytes(&fixture, "a/vm", 12..20);
     run_ok(&fixture, &["snapshot", "create", "a/vm@two"]);
-    fill(&fixture, "a/vm", 18..20);
+    write_mebibytes(&fixture, "a/vm", 18..20);
     run_ok(&fixture, &["snapshot", "rollback", "a/vm@one"]);
-    fill(&fixture, "a/vm", 10..15);
+    write_mebibytes(&fixture, "a/vm", 10..15);
 
     let listed = || json(&fixture, &["disk", "list", "--space", "b"])["disks"][0].clone();
     wait_until("b sees the last write", || mebibytes(&listed()["allocated"]) == 5);
@@ -80,7 +80,7 @@ fn a_disk_becomes_thick_and_thin_and_keeps_its_contents() {
         (disk["thick"] == true, mebibytes(&disk["allocated"]))
     };
     run_ok(&fixture, &["disk", "create", "a/vm", "--size=16M"]);
-    fill(&fixture, "a/vm", 8..9);
+    write_mebibytes(&fixture, "a/vm", 8..9);
     assert_eq!(state(), (false, 1));
     assert_eq!(json(&fixture, &["disk", "provision", "a/vm", "thick"])["kind"], "provision");
     trim(&fixture, "a/vm", 4 * MIB);

@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal};
 const MIB: u64 = 1 << 20;
 
 /// Fills the volume with the file `full`.
-fn fill(host: &Host) {
+fn exhaust_space(host: &Host) {
     let (full, mut at) = (disk(host, "full", 0), 0);
     for len in [1 << 20, 256 << 10] {
         while full.write_all_at(&bytes(len), at).is_ok() {
@@ -35,7 +35,7 @@ fn next_daemon_resumes_requests_in_flight() {
     let mut guest = Guest::connect(&socket);
     guest.execute(WRITE, 0, &bytes(4096), 0).expect("a write");
     guest.execute(FLUSH, 0, b"", 0).expect("a flush");
-    fill(&a);
+    exhaust_space(&a);
     // Two overlapping writes to an unallocated extent.
     guest.begin(1, WRITE, 2048, &bytes(8192), 0);
     guest.begin(2, WRITE, 2048, &[7; 4096], 0);
@@ -220,7 +220,7 @@ fn reconnect_delayed_by_enospc_still_detects_other_writers() {
         guest.execute(WRITE, 0, &[1; 4096], 0).expect("a write");
         a = guest.restart_daemon(&fixture, a);
         create_disk(&fixture, "a/scraps");
-        fill(&a);
+        exhaust_space(&a);
         // Unlike a file, a disk also uses the pieces that are smaller than an extent.
         let scraps = lunfs_harness::open(&fixture, "a/scraps");
         assert!((0..1 << 14).any(|n| scraps.write_all_at(&[1; 4096], n << 12).is_err()));

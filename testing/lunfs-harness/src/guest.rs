@@ -308,7 +308,7 @@ impl Guest {
     }
 
     /// Fills the call eventfd, so that the server blocks until it is read.
-    pub fn fill_call(&self) {
+    pub fn saturate_call(&self) {
         rustix::io::write(&self.call, &(u64::MAX - 1).to_le_bytes()).expect("there is room");
         rustix::io::ioctl_fionbio(&self.call, false).expect("it is an event");
     }

@@ -40,7 +40,7 @@ pub fn run(Options { binary, gib, disks }: &Options) -> Result<()> {
     shell::output(world.lunfs(["format", "--size", &size]).arg(world.path("memory/volume.img")))?;
     let mut scale = Scale { world, rows: Vec::new() };
     let (a, b) = (scale.world.mount("a")?, scale.world.mount("b")?);
-    scale.fill(&a, gib * 512 / disks, *disks)?;
+    scale.populate(&a, gib * 512 / disks, *disks)?;
     scale.agree(&a, &b, "the other host's `df` and alarm after that")?;
     scale.query(&b)?;
     scale.take_over(a, &b)?;
@@ -92,7 +92,7 @@ impl Scale {
         Ok(())
     }
 
-    fn fill(&mut self, host: &Host, mib: u64, disks: u64) -> Result<()> {
+    fn populate(&mut self, host: &Host, mib: u64, disks: u64) -> Result<()> {
         let line = format!(
             "for n in $(seq 0 {}); do
                 mkdir -p $m/vm-$((n / {PER_DIRECTORY})); echo $m/vm-$((n / {PER_DIRECTORY}))/$n

@@ -11,7 +11,7 @@ use crate::prove::world::{Host, World};
 use crate::shell;
 
 /// Fills `$a/disk` with an ext4 of this machine's files.
-const FILL: &str = r#"
+const POPULATE: &str = r#"
 mkdir tree
 { tar -cf - --sort=name -C /usr lib share | head -c ${mib}M | tar -xf - -C tree; } 2>/dev/null || :
 mke2fs -q -t ext4 -d tree image $((mib * 2))M; rm -r tree
@@ -32,7 +32,7 @@ impl Site {
         worlds.iter_mut().try_for_each(|it| it.format_written_image(&format!("{}M", mib * 3)))?;
         let hosts = [worlds[0].mount("a")?, worlds[1].mount("b")?];
         let mut site = Site { worlds, hosts, bytes: 0 };
-        site.run(&format!("mib={mib}; {FILL}"))?;
+        site.run(&format!("mib={mib}; {POPULATE}"))?;
         let disk = site.worlds[0].json(["disk", "info"], &site.hosts[0].point.join("disk"))?;
         site.bytes = disk["allocated"].as_u64().context("no size")?;
         Ok(site)

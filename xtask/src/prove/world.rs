@@ -60,7 +60,7 @@ impl World {
     pub fn format_written_image(&mut self, size: &str) -> Result<()> {
         // In this order, because `lunfs format` punches out the contents of an image.
         self.format_image(size)?;
-        fill_holes(&self.source)
+        rewrite_blocks(&self.source)
     }
 
     /// Makes a loop device over a new file, with an empty volume.
@@ -194,7 +194,7 @@ pub fn in_memory(directories: &[&str]) -> Result<()> {
 }
 
 /// Writes each block of a file with its present contents, and leaves none in the page cache.
-fn fill_holes(path: &Path) -> Result<()> {
+fn rewrite_blocks(path: &Path) -> Result<()> {
     const CHUNK: u64 = 8 << 20;
     let file = fs::File::options().read(true).write(true).open(path)?;
     let (len, mut buffer) = (file.metadata()?.len(), vec![0; CHUNK as usize]);

@@ -1,4 +1,4 @@
-//! Fills the map cache of a caller that does direct I/O (map_cache.rs).
+//! Loads the map cache of a caller that does direct I/O (map_cache.rs).
 //!
 //! Invariants:
 //! - An extent enters the cache under the file's shared guards, without a wait between the last
@@ -26,8 +26,8 @@ use crate::types::{Boxed, FileId};
 /// Extents that are cached together, for guests that read or write sequentially.
 const WINDOW: u64 = 16;
 
-/// One call of `fill_cache`.
-struct Fill<'a> {
+/// One call of `load_cache`.
+struct Load<'a> {
     cache: &'a MapCache,
     state: &'a InodeState,
     chain: &'a Chain,
@@ -40,17 +40,17 @@ impl DataPath {
     ///
     /// `may_write` tells whether an extent may be overwritten directly. Once it has agreed, it may
     /// refuse only after a copied write to that extent has begun, or after `MapCache::clear`.
-    pub fn fill_cache<'a>(
+    pub fn load_cache<'a>(
         &'a self,
         file: FileId,
         cache: &'a Arc<MapCache>,
         miss: CacheMiss,
         may_write: &'a dyn Fn(Range<u64>) -> bool,
     ) -> Boxed<'a, Result<()>> {
-        self.fill_cache_as(Effect::Write, file, cache, miss, may_write)
+        self.load_cache_as(Effect::Write, file, cache, miss, may_write)
     }
 
-    pub(crate) fn fill_cache_as<'a>(
+    pub(crate) fn load_cache_as<'a>(
         &'a self,
         effect: Effect,
         file: FileId,
@@ -73,8 +73,8 @@ impl DataPath {
             guards.for_each(|guard| guard.entry.map_caches.add(cache));
             state.extent_guards.map_caches.add(cache);
             self.device.map_caches.add(cache);
-            let fill = Fill { cache, state: &state, chain: &chain, size: inode.size, may_write };
-            self.cache_window(&fill, range).await?;
+            let load = Load { cache, state: &state, chain: &chain, size: inode.size, may_write };
+            self.cache_window(&load, range).await?;
             let until = self.device.wait_for_lease().await?;
             if is_write {
                 self.options.ensure_writable()?;
@@ -89,19 +89,19 @@ impl DataPath {
     }
 
     /// Renews the extents of a range, and adds the missing ones around them.
-    async fn cache_window(&self, fill: &Fill<'_>, range: Range<u64>) -> Result<()> {
+    async fn cache_window(&self, load: &Load<'_>, range: Range<u64>) -> Result<()> {
         let used = range.start / EXTENT..range.end.div_ceil(EXTENT);
-        let end = used.end.next_multiple_of(WINDOW).min(fill.size.div_ceil(EXTENT));
+        let end = used.end.next_multiple_of(WINDOW).min(load.size.div_ceil(EXTENT));
         for index in used.start / WINDOW * WINDOW..end {
-            if used.contains(&index) || !fill.cache.contains(index * EXTENT) {
-                self.cache_extent(fill, index).await?;
+            if used.contains(&index) || !load.cache.contains(index * EXTENT) {
+                self.cache_extent(load, index).await?;
             }
         }
         Ok(())
     }
 
-    async fn cache_extent(&self, fill: &Fill<'_>, index: u64) -> Result<()> {
-        let Fill { cache, state, chain, size, may_write } = *fill;
+    async fn cache_extent(&self, load: &Load<'_>, index: u64) -> Result<()> {
+        let Load { cache, state, chain, size, may_write } = *load;
         let bytes = extent_bytes(index);
         let end = bytes.end.min(size);
         let part = ExtentRange { index, from: 0, to: end - bytes.start };

@@ -100,7 +100,7 @@ impl DataPath {
         len: u64,
     ) -> Boxed<'_, Result<Option<DirectIo>>> {
         Box::pin(async move {
-            let (data, _operation) = self.pin()?;
+            let (data, _operation) = self.keep_mounted()?;
             let Some(contents) = self.chains.try_lock_contents_shared(file, Access::Read).await
             else {
                 return Ok(None);
@@ -179,7 +179,7 @@ impl DataPath {
                     let until = self.device.wait_for_lease().await?;
                     write.in_flight = Some(self.device.begin_write());
                     let writes = Some(write);
-                    let (data, _operation) = self.pin()?;
+                    let (data, _operation) = self.keep_mounted()?;
                     let direct = DirectIo {
                         segments,
                         until,
@@ -196,7 +196,7 @@ impl DataPath {
     }
 
     /// Keeps the volume mounted until the direct I/O ends.
-    fn pin(&self) -> Result<(Rc<DataPath>, Operation)> {
+    fn keep_mounted(&self) -> Result<(Rc<DataPath>, Operation)> {
         Ok((self.weak.upgrade().ok_or(Kind::Stopped)?, self.lifecycle.operation()?))
     }
 

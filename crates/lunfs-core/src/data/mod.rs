@@ -8,8 +8,8 @@
 //! | `place` | where the blocks of a write go |
 //! | `plan` | read-modify-write and copy-up for one extent |
 //! | `direct` | map lookup for direct I/O by the caller |
-//! | `cached` | filling the map cache of a caller that does direct I/O |
-//! | `transfer` | direct I/O from its grant to its end |
+//! | `cached` | loading the map cache of a caller that does direct I/O |
+//! | `transfer` | direct I/O from its permit to its end |
 //! | `sync` | `fsync` and `fdatasync` |
 //! | `offload` | zeroes and copies that the array writes |
 //! | `truncate` | changing the size |
@@ -80,8 +80,8 @@ pub struct DataPath {
     chains: Rc<Chains>,
     /// The storage may be asked to zero holes that a guest is about to fill.
     pub zeroes_ahead: std::cell::Cell<bool>,
-    /// The tops of the disks that transfers fill.
-    pub(crate) filled: std::cell::RefCell<std::collections::BTreeMap<FileId, FileId>>,
+    /// The tops of the disks that transfers write.
+    pub(crate) transfer_targets: std::cell::RefCell<std::collections::BTreeMap<FileId, FileId>>,
 }
 
 impl DataPath {
@@ -109,7 +109,7 @@ impl DataPath {
             inodes: inodes.clone(),
             chains: chains.clone(),
             zeroes_ahead: false.into(),
-            filled: Default::default(),
+            transfer_targets: Default::default(),
         })
     }
 

@@ -1,4 +1,4 @@
-//! Lets the array fill whole extents of a file (R32).
+//! Lets the array write whole extents of a file (R32).
 //!
 //! Invariant: the blocks of a copy belong to the file durably before the array is asked, so one
 //! that outlives this host hits no other file. Blocks become valid only after its answer.
@@ -24,7 +24,7 @@ fn unfit() -> Error {
 }
 
 impl DataPath {
-    /// Fills a range inside a file that has no other writer. After `Unsupported`, its contents are
+    /// Writes a range inside a file that has no other writer. After `Unsupported`, its contents are
     /// undefined, and `write` may follow. It is durable after `fsync`. A caller that has allocated
     /// the range beforehand must have synced that.
     pub fn offload<'a>(
@@ -52,7 +52,7 @@ impl DataPath {
             for index in at / EXTENT..end / EXTENT {
                 plans.push(self.plan_allocated(&state, index).await?.ok_or_else(unfit)?);
             }
-            self.fill_and_install(&state, plans, what.clone()).await?;
+            self.offload_and_install(&state, plans, what.clone()).await?;
             self.note_written(&state, contents.id, end);
             Ok(())
         })
@@ -79,7 +79,7 @@ impl DataPath {
                 }
                 if !plans.is_empty() {
                     has_zeroed = true;
-                    self.fill_and_install(&state, plans, Offload::Zeroes).await?;
+                    self.offload_and_install(&state, plans, Offload::Zeroes).await?;
                     self.inodes.wake_write_back();
                 }
             }
@@ -102,7 +102,7 @@ impl DataPath {
         Ok(true)
     }
 
-    async fn fill_and_install(
+    async fn offload_and_install(
         &self,
         state: &InodeState,
         plans: Vec<ExtentWrite>,

@@ -6,7 +6,7 @@
 //! | has one | the written blocks | most of it stays until the next snapshot |
 //! | is entered by a sequential write | one whole run | the rest follows |
 //! | has many runs, and a quarter of its data | one whole run, and moves | reads stay few |
-//! | is filled by a transfer | the written blocks | a copy must not outgrow its original |
+//! | is the target of a transfer | the written blocks | a copy must not outgrow its original |
 //!
 //! So a write takes at most four times its size above a backing layer. Without the feature
 //! `subextents` an extent has one run, from its start.

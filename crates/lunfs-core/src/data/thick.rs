@@ -52,7 +52,7 @@ impl DataPath {
 
     /// Allocates the holes of a thick disk that has no backing layer any more. A rollback or a
     /// clone may have left some.
-    pub(crate) async fn fill_holes(&self, disk: FileId) -> Result<()> {
+    pub(crate) async fn allocate_holes(&self, disk: FileId) -> Result<()> {
         let reached = Cell::new(0);
         loop {
             let (guard, top, top_guard) = self.chains.lock_disk(disk).await?;

@@ -1,4 +1,4 @@
-//! Direct I/O from its grant to its end. The buffers and the requests are the caller's.
+//! Direct I/O from its permit to its end. The buffers and the requests are the caller's.
 //!
 //! Invariants:
 //! - Every caller of direct I/O, on any thread, acts on `DirectEnd::decide`.
@@ -39,24 +39,24 @@ pub trait DirectLun {
 }
 
 /// Permission for one direct I/O. It must outlive the I/O, or the blocks could move meanwhile.
-pub enum DirectGrant {
+pub enum DirectPermit {
     /// From a lookup under the file's guards.
     Mapped(Box<DirectIo>),
     /// From a map cache.
     Cached(CachedIo),
 }
 
-impl From<DirectIo> for DirectGrant {
-    fn from(direct: DirectIo) -> DirectGrant {
-        DirectGrant::Mapped(Box::new(direct))
+impl From<DirectIo> for DirectPermit {
+    fn from(direct: DirectIo) -> DirectPermit {
+        DirectPermit::Mapped(Box::new(direct))
     }
 }
 
-impl DirectGrant {
+impl DirectPermit {
     fn parts(&self) -> (&[Segment], Instant) {
         match self {
-            DirectGrant::Mapped(direct) => (&direct.segments, direct.until),
-            DirectGrant::Cached(cached) => (&cached.segments, cached.until),
+            DirectPermit::Mapped(direct) => (&direct.segments, direct.until),
+            DirectPermit::Cached(cached) => (&cached.segments, cached.until),
         }
     }
 }
@@ -74,7 +74,7 @@ pub enum DirectEnd {
 
 impl DirectEnd {
     /// Judges the errors of all its requests. Here `Failed` also stands for short I/O, of which
-    /// nothing lands later. `is_late`: the grant's deadline has passed.
+    /// nothing lands later. `is_late`: the permit's deadline has passed.
     pub fn decide(is_write: bool, errors: &[IoError], is_late: impl FnOnce() -> bool) -> DirectEnd {
         let request = if is_write { Request::Write } else { Request::Read };
         let failed = Failed { origin: Origin::Direct, request, failures: 0, is_array: false };
@@ -93,15 +93,15 @@ pub fn is_whole_blocks(range: &Range<u64>) -> bool {
 }
 
 impl DataPath {
-    /// Returns the grant of a direct I/O that has ended.
-    pub fn end_direct(&self, grant: DirectGrant, end: &DirectEnd) {
-        match (grant, end) {
-            (DirectGrant::Mapped(direct), end) => direct.end(end),
-            // While the grant lives: its end lets the file's lock go.
-            (DirectGrant::Cached(_write), DirectEnd::InDoubt(why)) => {
+    /// Returns the permit of a direct I/O that has ended.
+    pub fn end_direct(&self, permit: DirectPermit, end: &DirectEnd) {
+        match (permit, end) {
+            (DirectPermit::Mapped(direct), end) => direct.end(end),
+            // While the permit lives: its end lets the file's lock go.
+            (DirectPermit::Cached(_write), DirectEnd::InDoubt(why)) => {
                 self.device.self_fence(why);
             }
-            (DirectGrant::Cached(_), _) => {}
+            (DirectPermit::Cached(_), _) => {}
         }
     }
 
@@ -109,9 +109,9 @@ impl DataPath {
     pub async fn read_direct<L: DirectLun>(
         &self,
         lun: &L,
-        grant: DirectGrant,
+        permit: DirectPermit,
     ) -> Result<Option<Vec<L::Buffer>>> {
-        let (segments, until) = grant.parts();
+        let (segments, until) = permit.parts();
         if !are_aligned(segments, L::UNIT) {
             return Ok(None);
         }
@@ -122,7 +122,7 @@ impl DataPath {
         let read: std::result::Result<Vec<_>, _> = join_all(reads).await.into_iter().collect();
         let errors = read.as_ref().err().map(std::slice::from_ref).unwrap_or_default();
         let end = DirectEnd::decide(false, errors, || self.device.now() >= until);
-        if let DirectGrant::Mapped(direct) = grant {
+        if let DirectPermit::Mapped(direct) = permit {
             Box::pin(direct.confirm_read()).await?;
         }
         Ok(read.ok().filter(|_| end == DirectEnd::Complete))
@@ -132,14 +132,14 @@ impl DataPath {
     pub async fn write_direct<L: DirectLun>(
         &self,
         lun: &L,
-        grant: DirectGrant,
+        permit: DirectPermit,
         data: L::Buffer,
     ) -> Result<Option<L::Buffer>> {
-        let (segments, until) = grant.parts();
+        let (segments, until) = permit.parts();
         assert!(segments.iter().all(|it| it.at.is_some()), "R10: a direct write has no holes");
         let (data, errors) = lun.write_segments(segments, until, data).await;
         let end = DirectEnd::decide(true, &errors, || false);
-        self.end_direct(grant, &end);
+        self.end_direct(permit, &end);
         match end {
             DirectEnd::Complete => Ok(None),
             DirectEnd::Repeat => Ok(Some(data)),

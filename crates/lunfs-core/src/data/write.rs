@@ -315,7 +315,7 @@ impl DataPath {
 
     async fn write_mapped(&self, state: &InodeState, at: u64, data: &Bytes) -> Result<()> {
         let is_stream = state.streams.borrow_mut().note(at..at + data.len() as u64) >= EXTENT;
-        let is_exact = self.filled.borrow().values().any(|top| *top == state.id);
+        let is_exact = self.transfer_targets.borrow().values().any(|top| *top == state.id);
         let layout =
             Layout { is_stream, is_exact, ..self.layout_of(&self.inodes.current_ref(state.id)) };
         self.write_with(state, layout, at, data).await

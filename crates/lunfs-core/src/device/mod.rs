@@ -95,16 +95,16 @@ pub enum Exchanged {
     KeepsUnit(IoError),
 }
 
-/// Guards work that must not be cancelled: dropping it while armed self-fences the host.
-pub struct CancelGuard<'v> {
+/// Covers work that must not be cancelled: dropping it while armed self-fences the host.
+pub struct FenceOnDrop<'v> {
     device: Option<&'v Device>,
     why: &'static str,
 }
 
-impl CancelGuard<'_> {
-    /// Arms the guard. `why` is the reason for the self-fence.
-    pub fn new<'v>(device: &'v Device, why: &'static str) -> CancelGuard<'v> {
-        CancelGuard { device: Some(device), why }
+impl FenceOnDrop<'_> {
+    /// Arms it. `why` is the reason for the self-fence.
+    pub fn new<'v>(device: &'v Device, why: &'static str) -> FenceOnDrop<'v> {
+        FenceOnDrop { device: Some(device), why }
     }
 
     /// Marks the work as finished, whether or not it succeeded.
@@ -113,7 +113,7 @@ impl CancelGuard<'_> {
     }
 }
 
-impl Drop for CancelGuard<'_> {
+impl Drop for FenceOnDrop<'_> {
     fn drop(&mut self) {
         if let Some(device) = self.device {
             device.self_fence(self.why);

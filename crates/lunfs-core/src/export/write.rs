@@ -19,7 +19,7 @@ use super::BlockFile;
 use super::redo_log::{Change, RedoLog};
 use crate::chain::effect::Effect;
 use crate::data::direct::DirectIo;
-use crate::data::transfer::{DirectGrant, DirectLun, is_whole_blocks};
+use crate::data::transfer::{DirectLun, DirectPermit, is_whole_blocks};
 use crate::env::Bytes;
 use crate::error::{Error, Kind, Result};
 use crate::map_cache::{CacheMiss, MapCache, Route, are_inside};
@@ -39,10 +39,10 @@ impl BlockFile {
         }
         let range = at..at.saturating_add(data.as_ref().len() as u64);
         if let Some(lun) = lun.filter(|_| is_whole_blocks(&range))
-            && let Some(grant) = self.grant_overwrite(&range).await?
+            && let Some(permit) = self.permit_overwrite(&range).await?
         {
             // Boxed, since it would bloat the future of every first write.
-            match Box::pin(self.overwrite(lun, grant, range.clone(), data)).await? {
+            match Box::pin(self.overwrite(lun, permit, range.clone(), data)).await? {
                 Some(unwritten) => data = unwritten,
                 None => return Ok(true),
             }
@@ -74,42 +74,42 @@ impl BlockFile {
         }
         let data = &self.volume.data;
         if let Some(cached) = self.cache.begin(range.clone(), false, self.volume.device.now()) {
-            return data.read_direct(lun, DirectGrant::Cached(cached)).await;
+            return data.read_direct(lun, DirectPermit::Cached(cached)).await;
         }
         let direct = self.map_direct(&self.cache, range.clone(), false).await?;
         let Some(direct) = direct else { return Ok(None) };
         let read = data.read_direct(lun, direct.into()).await?;
-        self.fill_cache(&self.cache, CacheMiss { range, is_write: false }).await;
+        self.load_cache(&self.cache, CacheMiss { range, is_write: false }).await;
         Ok(read)
     }
 
     /// `None`: the write must be logged.
-    async fn grant_overwrite(&self, range: &Range<u64>) -> Result<Option<DirectGrant>> {
+    async fn permit_overwrite(&self, range: &Range<u64>) -> Result<Option<DirectPermit>> {
         // The cache drops an extent only when a logged write to it completes.
         let is_unlogged = || self.log().is_range_durable(range.start, range.end - range.start);
         match self.cache.route(range.clone(), true, self.volume.device.now()) {
             Route::Cached(cached) if is_unlogged() => {
-                return Ok(Some(DirectGrant::Cached(cached)));
+                return Ok(Some(DirectPermit::Cached(cached)));
             }
             Route::Logged => return Ok(None),
             // Dropped before the lookup, which may wait for its recall.
             other => drop(other),
         }
-        Ok(self.map_direct(&self.cache, range.clone(), true).await?.map(DirectGrant::from))
+        Ok(self.map_direct(&self.cache, range.clone(), true).await?.map(DirectPermit::from))
     }
 
     /// Returns the data if it must be logged after all.
     async fn overwrite<L: DirectLun>(
         &self,
         lun: &L,
-        grant: DirectGrant,
+        permit: DirectPermit,
         range: Range<u64>,
         data: L::Buffer,
     ) -> Result<Option<L::Buffer>> {
-        let has_missed = matches!(grant, DirectGrant::Mapped(_));
-        let unwritten = self.volume.data.write_direct(lun, grant, data).await?;
+        let has_missed = matches!(permit, DirectPermit::Mapped(_));
+        let unwritten = self.volume.data.write_direct(lun, permit, data).await?;
         if has_missed {
-            self.fill_cache(&self.cache, CacheMiss { range, is_write: true }).await;
+            self.load_cache(&self.cache, CacheMiss { range, is_write: true }).await;
         }
         Ok(unwritten)
     }
@@ -178,7 +178,7 @@ impl BlockFile {
     }
 
     /// Caches the map around a range that a client has just read or overwritten.
-    pub fn fill_cache<'a>(&'a self, cache: &'a Arc<MapCache>, miss: CacheMiss) -> Boxed<'a, ()> {
+    pub fn load_cache<'a>(&'a self, cache: &'a Arc<MapCache>, miss: CacheMiss) -> Boxed<'a, ()> {
         Box::pin(async move {
             // Each read of a read-only export must first write back the pages of local mappings.
             let Some(log) = self.redo_log() else { return };
@@ -191,7 +191,7 @@ impl BlockFile {
             let (data, is_write) = (&self.volume.data, miss.is_write);
             self.streams.borrow_mut().total += cache.take_written();
             // The next request for the range reports any failure.
-            let _ = data.fill_cache_as(Effect::ClientWrite, self.id, cache, miss, &may_write).await;
+            let _ = data.load_cache_as(Effect::ClientWrite, self.id, cache, miss, &may_write).await;
             if is_write {
                 log.note_changed();
             }

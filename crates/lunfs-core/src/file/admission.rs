@@ -100,11 +100,11 @@ impl Files {
 
     /// Lets the next open for writing on this host pass although the disk has a role, or revokes
     /// that. Its writes take only their own blocks, so that a copy is as sparse as its original.
-    pub fn admit_filler(&self, disk: FileId, is_admitted: bool) {
+    pub fn admit_transfer(&self, disk: FileId, is_admitted: bool) {
         let mut admitted = self.admitted.borrow_mut();
         admitted.retain(|it| *it != disk);
         admitted.extend(is_admitted.then_some(disk));
-        self.data.filled.borrow_mut().remove(&disk);
+        self.data.transfer_targets.borrow_mut().remove(&disk);
     }
 
     /// The caller holds the guard. Nothing refuses that of a plain file.
@@ -133,8 +133,8 @@ impl Files {
         if !self.admitted.borrow().contains(&file) {
             return self.admit(file, Operation::Write).await;
         }
-        self.admit_filler(file, false);
-        self.data.filled.borrow_mut().insert(file, top.into());
+        self.admit_transfer(file, false);
+        self.data.transfer_targets.borrow_mut().insert(file, top.into());
         Ok(())
     }
 }

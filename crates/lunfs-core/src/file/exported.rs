@@ -14,20 +14,20 @@ pub(crate) const GIVES_UP: u64 = 1 << 61;
 pub(crate) const READ_BYTE: u64 = 100;
 /// The byte that QEMU locks while it may write.
 pub(crate) const WRITE_BYTE: u64 = 101;
-/// The byte that a job locks while it fills a disk. QEMU has no permission with its number.
-pub(crate) const FILLING: u64 = 198;
+/// The byte that a job locks while it creates a disk. QEMU has no permission with its number.
+pub(crate) const CREATING: u64 = 198;
 /// The byte that a daemon locks for a guest that has outlived the previous one.
 pub(crate) const AWAITED: u64 = 301;
 /// The byte that a daemon locks for a VM with a token.
 pub(crate) const VM_OPEN: u64 = 302;
 /// The first of the bytes that stand for snapshots, and their number.
-const PINS: u64 = 1 << 48;
+const SNAPSHOT_BYTES: u64 = 1 << 48;
 
 /// The byte that is locked while a client reads the snapshot of this name.
-pub fn pin_of(snapshot: &[u8]) -> u64 {
+pub fn snapshot_byte(snapshot: &[u8]) -> u64 {
     let mut hasher = SipHasher24::new();
     hasher.write(snapshot);
-    PINS + hasher.finish() % PINS
+    SNAPSHOT_BYTES + hasher.finish() % SNAPSHOT_BYTES
 }
 
 /// Whether an export or a job has the lock.
@@ -36,6 +36,6 @@ pub fn is_of_daemon(lock: &RangeLock) -> bool {
 }
 
 /// Whether the lock keeps a snapshot, and says nothing about the disk's current state.
-pub fn is_pin(lock: &RangeLock) -> bool {
-    is_of_daemon(lock) && lock.first >= PINS
+pub fn is_snapshot_marker(lock: &RangeLock) -> bool {
+    is_of_daemon(lock) && lock.first >= SNAPSHOT_BYTES
 }

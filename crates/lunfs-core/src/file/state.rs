@@ -5,8 +5,8 @@ use lunfs_format::{Access, Holder, Inode, RangeLock, RangeMode};
 
 use super::Files;
 use super::attributes::{read_lock_entries, read_value};
-use super::exported::{AWAITED, FILLING, GIVES_UP, READ_BYTE, VM_OPEN, WRITE_BYTE};
-use super::exported::{is_of_daemon, is_pin, pin_of};
+use super::exported::{AWAITED, CREATING, GIVES_UP, READ_BYTE, VM_OPEN, WRITE_BYTE};
+use super::exported::{is_of_daemon, is_snapshot_marker, snapshot_byte};
 use super::openers::read_opener_entries;
 use crate::chain::source::{SOURCE_XATTR, SourceMode};
 use crate::chain::user::SHARED_XATTR;
@@ -200,11 +200,11 @@ impl<S: NodeStore> Reading<'_, S> {
                     }
                     condition => condition,
                 },
-                byte if is_pin(lock) => match self.of.snapshot {
-                    Some(name) if pin_of(name) != byte => continue,
+                byte if is_snapshot_marker(lock) => match self.of.snapshot {
+                    Some(name) if snapshot_byte(name) != byte => continue,
                     _ => Condition::SnapshotRead,
                 },
-                FILLING => Condition::Creating,
+                CREATING => Condition::Creating,
                 AWAITED => Condition::GuestWaits,
                 VM_OPEN => Condition::VmOpen,
                 _ if has_role => Condition::Receiving,

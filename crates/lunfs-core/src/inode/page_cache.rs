@@ -8,7 +8,7 @@
 //! - A file's lock is released on request only after its pages were written back and dropped.
 //!   That precedes taking the write guard, because writing a page back needs a guard.
 //! - `remote_changes` rises before any change by another host is returned to a caller. A page
-//!   filled at another count may be stale.
+//!   loaded at another count may be stale.
 
 use std::any::Any;
 use std::rc::{Rc, Weak};
@@ -35,7 +35,7 @@ pub trait PageCache {
     fn flush(&self, file: FileId, at: u64, len: u64) -> Boxed<'_, ()>;
 }
 
-/// The value of `remote_changes` while writes bypass the page cache. Pages filled meanwhile cannot
+/// The value of `remote_changes` while writes bypass the page cache. Pages loaded meanwhile cannot
 /// be trusted later.
 pub const CHANGING: u64 = u64::MAX;
 
@@ -97,7 +97,7 @@ impl Inodes {
         })
     }
 
-    /// Unregisters such a writer. Pages filled meanwhile are evicted in the background.
+    /// Unregisters such a writer. Pages loaded meanwhile are evicted in the background.
     pub fn end_uncached_writes(&self, file: FileId) {
         self.count_uncached(file, |count| count.saturating_sub(1));
         self.lifecycle.spawn(&self.weak, move |inodes| async move {
@@ -110,7 +110,7 @@ impl Inodes {
     fn count_uncached(&self, file: FileId, count: impl FnOnce(u32) -> u32) {
         let state = self.state(file);
         let remote = state.remote.get();
-        // Pages filled before now are stale.
+        // Pages loaded before now are stale.
         state.remote.set(RemoteChanges {
             uncached: count(remote.uncached),
             changes: remote.changes + 1,

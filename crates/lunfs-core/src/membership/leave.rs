@@ -5,7 +5,7 @@ use std::pin::pin;
 use futures_util::future::{Either, select};
 use lunfs_format::{BlockNo, Heartbeat, SlotNo};
 
-use crate::device::{CancelGuard, Settled};
+use crate::device::{FenceOnDrop, Settled};
 use crate::error::{Error, Result};
 use crate::intent::Standing;
 use crate::lifecycle::Phase;
@@ -38,7 +38,7 @@ impl Membership {
             select(pin!(intents.until_idle()), pin!(self.device.until_stopped())).await;
         }
         // If this is cancelled, the slot may already be free and in use by another host.
-        let guard = CancelGuard::new(&self.device, "leaving was given up halfway");
+        let fence_on_drop = FenceOnDrop::new(&self.device, "leaving was given up halfway");
         let left = match self.drain_heartbeats().await {
             Ok(()) => self.free_slot().await,
             Err(e) => Err(e),
@@ -46,7 +46,7 @@ impl Membership {
         if left.is_ok() {
             self.close_position().await;
         }
-        guard.disarm();
+        fence_on_drop.disarm();
         left
     }
 

@@ -23,7 +23,7 @@ use super::claim::{
 use super::claim_end::Failure;
 use super::monitor::POLL_INTERVAL;
 use super::slots::SlotReading;
-use crate::device::{CancelGuard, Settled};
+use crate::device::{FenceOnDrop, Settled};
 use crate::env::{FenceError, ReplayStats, TakeoverStep};
 use crate::error::{Error, Kind, Result};
 use crate::journal::headers::JournalLocation;
@@ -271,7 +271,7 @@ impl Membership {
         // The operation that drives this takeover may be cancelled with replay writes in flight. As
         // after a failed write, this host must then be fenced before another replay starts.
         let why = "a takeover was given up halfway: its writes may still land";
-        let guard = CancelGuard::new(&self.device, why);
+        let fence_on_drop = FenceOnDrop::new(&self.device, why);
         if inherited {
             self.device.count(|c| c.claims_after_claimer += 1);
         }
@@ -284,7 +284,7 @@ impl Membership {
             Either::Right(_) => Err(self.overrun()),
         };
         let ended = self.finish_claim(&claim, inherited, done).await;
-        guard.disarm();
+        fence_on_drop.disarm();
         ended
     }
 

@@ -18,7 +18,7 @@
 use lunfs_format::{LockCall, RangeLock, RangeMode};
 
 pub(crate) use crate::file::exported::EXPORT;
-use crate::file::exported::{AWAITED, FILLING, VM_OPEN, pin_of};
+use crate::file::exported::{AWAITED, CREATING, VM_OPEN, snapshot_byte};
 
 /// Also set in the handle by versions that know the writer lock.
 const KNOWS_WRITER: u64 = 1 << 62;
@@ -61,8 +61,8 @@ pub enum ImagePart {
 }
 
 impl ImagePart {
-    /// Marks a disk that a job is filling.
-    pub const FILLING: ImagePart = ImagePart::Marker(FILLING);
+    /// Marks a disk that a job is creating.
+    pub const CREATING: ImagePart = ImagePart::Marker(CREATING);
 
     /// Marks a file export. It is outside the convention, whose bytes its clients lock.
     pub const FILE_EXPORT: ImagePart = ImagePart::Marker(BYTES_END);
@@ -71,8 +71,8 @@ impl ImagePart {
     pub const AWAITED: ImagePart = ImagePart::Marker(AWAITED);
 
     /// Keeps a snapshot from being deleted.
-    pub fn pin(snapshot: &[u8]) -> ImagePart {
-        ImagePart::Marker(pin_of(snapshot))
+    pub fn snapshot(snapshot: &[u8]) -> ImagePart {
+        ImagePart::Marker(snapshot_byte(snapshot))
     }
 }
 

@@ -50,7 +50,7 @@ use crate::error::{Error, Kind, Result};
 use crate::file::Files;
 use crate::file::attributes::Edit;
 use crate::file::exported::GIVES_UP;
-pub use crate::file::exported::{is_of_daemon, is_pin, pin_of};
+pub use crate::file::exported::{is_of_daemon, is_snapshot_marker, snapshot_byte};
 use crate::inode::{Inodes, ensure_file};
 use crate::lifecycle::Lifecycle;
 use crate::lock::Locks;
@@ -191,7 +191,7 @@ impl FileLocks {
                 Attempt::Locked => return Ok(()),
                 Attempt::Refused(kind) => return Err(kind.into()),
                 Attempt::Probe(hosts) => self.probe_holders(hosts, &mut probed).await?,
-                Attempt::Queued(hosts) => self.wait_for_grant(waiter, &hosts).await?,
+                Attempt::Queued(hosts) => self.wait_until_granted(waiter, &hosts).await?,
             }
         }
     }
@@ -211,7 +211,7 @@ impl FileLocks {
             return Attempt::Refused(Kind::Interrupted);
         }
         match number {
-            Some(number) if table.accept_grant(number) => {
+            Some(number) if table.accept_granted(number) => {
                 waiter.set_acquired();
                 return Attempt::Locked;
             }
@@ -262,7 +262,11 @@ impl FileLocks {
     }
 
     /// Waits until the request is cancelled or may have been granted. Recovers dead `hosts`.
-    async fn wait_for_grant(&self, waiter: &LockWaiter, hosts: &BTreeSet<Holder>) -> Result<()> {
+    async fn wait_until_granted(
+        &self,
+        waiter: &LockWaiter,
+        hosts: &BTreeSet<Holder>,
+    ) -> Result<()> {
         let deadline = self.device.now() + POLL_INTERVAL;
         while self.device.now() < deadline {
             let timeout = self.device.sleep(PROBE_INTERVAL);
@@ -402,7 +406,7 @@ impl FileLocks {
                 new.remove_dead_hosts(|host| self.members.has_ended(host));
                 let closed = self.lock_owners.borrow_mut().purge(file, self.members.me(), &mut new);
                 let done = change(&mut new);
-                let granted = new.grant();
+                let granted = new.mark_granted();
                 if let Err(e) = self.store_table(&guard, file, &old, &new).await {
                     self.lock_owners.borrow_mut().requeue(file, closed);
                     return Err(e);
@@ -474,7 +478,7 @@ impl FileLocks {
     pub(crate) fn wake_waiters(&self, locks: &[lunfs_format::BlockNo]) {
         for file in self.lock_owners.borrow().files_at(locks) {
             if !self.lock_owners.borrow().wake(file) {
-                // The request was cancelled in the meantime; its grant must not block others.
+                // The request was cancelled in the meantime; once granted, it must not block others.
                 self.spawn_clean_up(file);
             }
         }

@@ -13,7 +13,7 @@
 //! - Held and granted locks never conflict. `fcntl` and `flock` locks are independent.
 //! - The held locks of one owner do not overlap. Adjacent ones with the same mode and handle are
 //!   merged.
-//! - No grantable request stays waiting: every update ends with `grant`.
+//! - No grantable request stays waiting: every update ends with `mark_granted`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,7 +53,7 @@ pub fn conflict(a: &RangeLock, b: &RangeLock) -> bool {
     a.call == b.call
         && a.lock_owner != b.lock_owner
         && overlap(a, b)
-        && !(super::is_pin(a) || super::is_pin(b))
+        && !(super::is_snapshot_marker(a) || super::is_snapshot_marker(b))
         && (a.mode, b.mode) != (RangeMode::Read, RangeMode::Read)
 }
 
@@ -172,7 +172,7 @@ impl RangeLocks {
     }
 
     /// Turns a granted request into a held lock. Returns `false` if it is not granted.
-    pub fn accept_grant(&mut self, number: u64) -> bool {
+    pub fn accept_granted(&mut self, number: u64) -> bool {
         let Some(request) = self.get(number).filter(|lock| lock.state == RangeState::Granted)
         else {
             return false;
@@ -184,7 +184,7 @@ impl RangeLocks {
     }
 
     /// Grants all unblocked requests in order of arrival and returns their numbers.
-    pub fn grant(&mut self) -> Vec<u64> {
+    pub fn mark_granted(&mut self) -> Vec<u64> {
         let waits = |(_, lock): &(u64, &RangeLock)| lock.state == RangeState::Waiting;
         let waiting: Vec<(u64, RangeLock)> =
             self.iter().filter(waits).map(|(number, lock)| (number, *lock)).collect();

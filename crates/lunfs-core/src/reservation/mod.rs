@@ -47,7 +47,7 @@ use late_writes::LateWrites;
 pub use late_writes::{Finding, Writes};
 use rules::{Need, decide_need, describe, registrations};
 pub use writes::Generation;
-use writes::Permit;
+use writes::WriteState;
 
 /// Attempts at a sequence of reservation commands.
 pub const ATTEMPTS: u32 = 12;
@@ -78,7 +78,7 @@ pub struct Registration {
     pub may_release: Cell<bool>,
     has_reserved: Cell<bool>,
     generation: Cell<Generation>,
-    permit: Cell<Permit>,
+    write_state: Cell<WriteState>,
 }
 
 impl Registration {
@@ -100,7 +100,7 @@ impl Registration {
             may_release: Cell::new(false),
             has_reserved: Cell::default(),
             generation: Cell::default(),
-            permit: Cell::default(),
+            write_state: Cell::default(),
         })
     }
 

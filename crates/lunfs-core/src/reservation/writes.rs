@@ -18,7 +18,7 @@ pub struct Generation(u64);
 ///  any state --unmount, self-fence--> Ended
 /// ```
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Permit {
+pub(super) enum WriteState {
     #[default]
     Unconfirmed,
     Confirmed,
@@ -31,7 +31,7 @@ pub(super) struct KeyChange<'r>(&'r Registration);
 
 impl Drop for KeyChange<'_> {
     fn drop(&mut self) {
-        self.0.next_generation(Permit::Unconfirmed);
+        self.0.next_generation(WriteState::Unconfirmed);
     }
 }
 
@@ -44,7 +44,7 @@ impl Registration {
     /// The present generation, if it awaits confirmation and no other process has reserved the LUN.
     /// The reservation of a tool admits a key that was registered after its preemption.
     pub async fn generation_to_confirm(&self) -> crate::error::Result<Option<Generation>> {
-        if self.permit.get() != Permit::Unconfirmed {
+        if self.write_state.get() != WriteState::Unconfirmed {
             return Ok(None);
         }
         let generation = self.generation();
@@ -55,20 +55,20 @@ impl Registration {
     /// Allows writes: a read that began in this generation has shown that no other host can have
     /// our position.
     pub fn confirm(&self, generation: Generation) {
-        if generation == self.generation() && self.permit.get() == Permit::Unconfirmed {
-            self.permit.set(Permit::Confirmed);
+        if generation == self.generation() && self.write_state.get() == WriteState::Unconfirmed {
+            self.write_state.set(WriteState::Confirmed);
         }
     }
 
     /// Allows no write any more.
     pub fn end_writes(&self) {
-        self.permit.set(Permit::Ended);
+        self.write_state.set(WriteState::Ended);
     }
 
     /// The generation in which writes are allowed now.
     pub fn writable(&self) -> Result<Generation, IoError> {
-        match self.permit.get() {
-            Permit::Confirmed => Ok(self.generation()),
+        match self.write_state.get() {
+            WriteState::Confirmed => Ok(self.generation()),
             _ => Err(IoError::Failed("this host's registration is in question".into())),
         }
     }
@@ -96,15 +96,18 @@ impl Registration {
     }
 
     pub(super) fn begin_key_change(&self) -> KeyChange<'_> {
-        assert!(self.permit.get() != Permit::Changing, "one task changes our keys at a time");
-        self.next_generation(Permit::Changing);
+        assert!(
+            self.write_state.get() != WriteState::Changing,
+            "one task changes our keys at a time"
+        );
+        self.next_generation(WriteState::Changing);
         KeyChange(self)
     }
 
-    fn next_generation(&self, permit: Permit) {
+    fn next_generation(&self, write_state: WriteState) {
         self.generation.set(Generation(self.generation.get().0 + 1));
-        if self.permit.get() != Permit::Ended {
-            self.permit.set(permit);
+        if self.write_state.get() != WriteState::Ended {
+            self.write_state.set(write_state);
         }
     }
 }

@@ -38,7 +38,7 @@ pub struct Transaction<'v> {
     births: BTreeMap<BlockNo, u64>,
     reservations: Vec<Reservation>,
     freed: Vec<Run>,
-    /// Freed runs in the groups that `guards` pins.
+    /// Freed runs in the groups that `guards` holds.
     freed_now: Vec<Run>,
     guards: BTreeMap<u64, ReadGuard>,
     revoked: BTreeSet<BlockNo>,

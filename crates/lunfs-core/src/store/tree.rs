@@ -208,7 +208,7 @@ pub async fn insert_all(
 ) -> Result<()> {
     assert!(entries.is_sorted_by(|(a, _), (b, _)| a < b), "a leaf has its keys in order");
     while let [(key, value), ..] = entries {
-        let mut count = insert::fill_leaf(store, tree, entries).await?;
+        let mut count = insert::insert_into_leaf(store, tree, entries).await?;
         if count == 0 {
             insert(store, tree, inline_max, key, value).await?;
             count = 1;

@@ -1,6 +1,6 @@
 //! Reads a snapshot without cloning it.
 //!
-//! The disk's guard pins its snapshots: names are removed under that guard, and layers are freed
+//! The disk's guard keeps its snapshots: names are removed under that guard, and layers are freed
 //! only afterwards.
 
 use std::rc::Rc;

@@ -1,4 +1,4 @@
-//! Gives disks a role and takes it away, and makes the changes that only their filler may (R31).
+//! Gives disks a role and takes it away, and makes the changes that only their transfer may (R31).
 //!
 //! Invariants:
 //! - A disk gets a role only while no host has it open for writing.
@@ -54,7 +54,7 @@ impl Disks {
     }
 
     /// Gives a closed disk with a role the contents of a snapshot, or zeroes, and then a size.
-    pub fn reset_filled<'a>(
+    pub fn reset_target<'a>(
         &'a self,
         disk: FileId,
         base: Option<&'a [u8]>,
@@ -70,7 +70,7 @@ impl Disks {
     }
 
     /// Snapshots a disk with a role, with the time of the snapshot that it is a copy of.
-    pub fn snapshot_filled<'a>(
+    pub fn snapshot_target<'a>(
         &'a self,
         disk: FileId,
         name: &'a [u8],

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use super::*;
 
 #[test]
-fn direct_io_is_granted_for_aligned_ranges_inside_a_mapped_file() {
+fn direct_io_is_permitted_for_aligned_ranges_inside_a_mapped_file() {
     let full: &[Step] = &[Write(0, E + B)];
     let cases: [(&[Step], Range<u64>, bool, bool); 11] = [
         (&[Write(B, 2 * B), Snapshot, Write(3 * B, 4 * B)], 0..4 * B, true, false),

@@ -104,7 +104,7 @@ fn an_fsync_of_a_growing_file_covers_the_size_of_earlier_writes() {
 
 /// Writers fill the blocks of `id` in random order while others call `fsync`. Returns the image of
 /// a power loss after each `fsync`, with the blocks that must have survived it.
-async fn fill_and_crash(
+async fn write_and_crash(
     env: &Env,
     lun: &MemoryLun,
     v: &Volume,
@@ -145,7 +145,7 @@ fn a_power_loss_amid_writes_and_fsyncs_loses_no_synced_block_and_exposes_no_stal
                 commit_each_extent(v, [100, 6, 2][seed % 3]);
                 let slow = Fault::Slow(Duration::from_millis(5));
                 lun.set_rule(move |request| (request.op == Op::Flush).then_some(slow));
-                (id, fill_and_crash(env, lun, v, id, seed as u64).await)
+                (id, write_and_crash(env, lun, v, id, seed as u64).await)
             })
             .await
         });

@@ -126,7 +126,7 @@ fn a_lock_write_that_may_land_late_self_fences_only_the_holder() {
 }
 
 #[test]
-fn a_waiter_backs_off_and_rings_every_400_ms_while_direct_io_pins_the_lock() {
+fn a_waiter_backs_off_and_rings_every_400_ms_while_direct_io_holds_the_lock() {
     for is_writer in [false, true] {
         with_pair(async |p| {
             let io = p.direct_read(p.id).await;
@@ -186,7 +186,7 @@ fn a_file_lock_of_a_live_host_is_awaited_without_a_timeout() {
 }
 
 #[test]
-fn an_operation_on_two_locks_does_not_pin_one_while_it_waits_for_the_other() {
+fn an_operation_on_two_locks_does_not_hold_one_while_it_waits_for_the_other() {
     with_pair(async |p| {
         let (root, io) = (p.a.root(), p.direct_read(p.id).await);
         let mut link = p.b.dirs.link(p.id, root, b"link");
@@ -204,7 +204,7 @@ fn an_operation_on_two_locks_does_not_pin_one_while_it_waits_for_the_other() {
 }
 
 #[test]
-fn an_operation_that_keeps_losing_one_of_two_locks_finally_pins_the_first() {
+fn an_operation_that_keeps_losing_one_of_two_locks_finally_holds_the_first() {
     with_pair(async |p| {
         let (root, id, volume, b) = (p.a.root(), p.id, p.a.superblock().volume, p.b.me());
         intercept(&p.path_b, Some(Fault::HoldCompletion), move |request| {

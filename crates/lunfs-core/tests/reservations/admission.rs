@@ -260,7 +260,7 @@ fn a_slot_is_not_given_up_while_a_dead_path_goes_unnoticed() {
 }
 
 /// Puts dead hosts into all slots from `first`.
-fn fill_slots(san: &San, first: u32) {
+fn occupy_slots(san: &San, first: u32) {
     for slot in first..64 {
         san.crashed(slot, |host| (host.state, host.fence_key) = (Dead, Some(key(5))));
     }
@@ -272,7 +272,7 @@ fn a_volume_whose_slots_all_have_dead_hosts_mounts() {
         let first = san.host(1).await;
         first.create().await;
         first.is_paused.set(true);
-        fill_slots(san, 1);
+        occupy_slots(san, 1);
         let host = san.host(2).await;
         assert_eq!((host.counters().takeovers_alone, san.listed(first.key())), (1, 0));
         assert_eq!(san.kind(), Some(AllRegistrants));
@@ -283,7 +283,7 @@ fn a_volume_whose_slots_all_have_dead_hosts_mounts() {
 #[test]
 fn no_slot_is_recovered_from_outside_beside_a_live_host_or_a_damaged_slot() {
     with_san(async |san| {
-        fill_slots(san, 0);
+        occupy_slots(san, 0);
         san.reserve(AllRegistrants);
         san.crashed(0, |host| host.timing = Timing::QUICK);
         let machine = san.machine(2);
@@ -307,7 +307,7 @@ fn no_slot_is_recovered_from_outside_beside_a_live_host_or_a_damaged_slot() {
 #[test]
 fn a_slot_that_is_freed_meanwhile_is_taken_without_a_recovery() {
     with_san(async |san| {
-        fill_slots(san, 0);
+        occupy_slots(san, 0);
         let (machine, inside, surveys) = (san.machine(1), san.clone(), std::cell::Cell::new(0));
         machine.set_rule(move |name| {
             if name == "status" && surveys.replace(surveys.get() + 1) == 1 {

@@ -101,7 +101,7 @@ fn a_host_registers_only_after_its_cached_writes_have_ended() {
         host.data.fsync(id).await.expect("fsync");
         let cache = std::sync::Arc::default();
         host.data
-            .fill_cache(id, &cache, CacheMiss { range: 0..4096, is_write: true }, &|_| true)
+            .load_cache(id, &cache, CacheMiss { range: 0..4096, is_write: true }, &|_| true)
             .await
             .expect("fill");
         let begin = || cache.begin(0..4096, true, lunfs_core::env::Instant(0));

@@ -350,7 +350,7 @@ impl Server {
     pub(super) fn with_context(&self, path: &str, mut error: Error) -> Error {
         let (shown, point) = (self.display_path(path), self.mount.point.display());
         if let Some(fact) = &error.refusal {
-            let remedy = match self.jobs.filling(path) {
+            let remedy = match self.jobs.creating(path) {
                 Some(id) if fact.condition == Condition::Creating => {
                     format!(
                         "`lunfs job wait {id}` waits for it, and `lunfs job cancel {id}` ends it"

@@ -42,7 +42,7 @@ impl Server {
         pid: u32,
     ) -> Outcome<Hold> {
         let (disk, number) = (self.find_disk(path).await?.id, next_number());
-        let part = ImagePart::pin(snapshot.as_bytes());
+        let part = ImagePart::snapshot(snapshot.as_bytes());
         let using = ImageUse { part, pid, ..image_use(number, false, false) };
         let is_temporary = scratch == Some(Scratch::Snapshot);
         let mut hold = Hold { disk, snapshot, number, is_temporary, clone: None };

@@ -245,7 +245,7 @@ pub(super) async fn write_response(
     response: Response,
     dialect: Dialect,
 ) -> io::Result<()> {
-    // A client that never reads must not pin the response forever.
+    // A client that never reads must not hold the response forever.
     tokio::time::timeout(IO_TIMEOUT, stream.write_all(&response.encode(dialect))).await?
 }
 
@@ -441,7 +441,7 @@ impl Server {
                 self.report_transfer(&id, progress, ending).await,
             ),
             Request::FillDisk { id, change } => {
-                respond::<request::FillDisk>(self.fill_disk(&id, change).await)
+                respond::<request::FillDisk>(self.change_target(&id, change).await)
             }
             Request::Locate { inode, range: (at, len) } => {
                 respond::<request::Locate>(self.locate(inode, at, len).await)

@@ -123,7 +123,7 @@ impl Server {
             }
         };
         // Scripts take any lock for a user of the disk's current state.
-        locks.retain(|(_, lock)| !lunfs_core::range_lock::is_pin(lock));
+        locks.retain(|(_, lock)| !lunfs_core::range_lock::is_snapshot_marker(lock));
         if locks.is_empty() {
             return Ok(Vec::new());
         }

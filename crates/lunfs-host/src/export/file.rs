@@ -110,8 +110,12 @@ impl ExportedFile {
     }
 
     /// The locks that keep them while a client is connected.
-    pub fn pins(&self) -> Vec<ImagePart> {
-        self.snapshot.iter().chain(&self.since).map(|found| ImagePart::pin(&found.name)).collect()
+    pub fn snapshot_markers(&self) -> Vec<ImagePart> {
+        self.snapshot
+            .iter()
+            .chain(&self.since)
+            .map(|found| ImagePart::snapshot(&found.name))
+            .collect()
     }
 
     /// Whether the snapshot or the base snapshot is gone, even if another has its name.

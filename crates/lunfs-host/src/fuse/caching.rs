@@ -130,7 +130,7 @@ impl Server {
     /// attributes itself, but would then accept an earlier reply to another thread.
     pub(super) fn note_changed(&self, file: FileId) {
         if self.cache.grants.borrow().has_unconfirmed_attributes(file) {
-            self.cache.notifier.invalidate_pinned(self.nodes.borrow().number(file));
+            self.cache.notifier.invalidate_in_use(self.nodes.borrow().number(file));
         }
     }
 
@@ -138,7 +138,7 @@ impl Server {
     /// GETATTR before each read.
     pub(super) fn note_writer(&self, file: FileId, node: u64) {
         if self.cache.grants.borrow().has_attributes(file, boottime()) {
-            self.cache.notifier.invalidate_pinned(node);
+            self.cache.notifier.invalidate_in_use(node);
         }
     }
 }

@@ -84,8 +84,8 @@ struct Context<'s> {
 impl Context<'_> {
     async fn execute(&self, operation: Operation, effect: Effect) -> FuseResult<Bytes> {
         let result = match operation {
-            Operation::Read { handle, at, len, fills_pages } => {
-                Box::pin(self.server.read(handle, at, len, fills_pages)).await
+            Operation::Read { handle, at, len, loads_pages } => {
+                Box::pin(self.server.read(handle, at, len, loads_pages)).await
             }
             Operation::Write { handle, at, data, mut kind } => {
                 // The kernel sets FUSE_WRITE_KILL_SUIDGID for direct writes only.

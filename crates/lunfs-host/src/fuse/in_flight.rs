@@ -1,4 +1,4 @@
-//! Ordering of the in-flight I/O of one open file, and the gate that blocks page cache fills.
+//! Ordering of the in-flight I/O of one open file, and the gate that blocks page cache loads.
 //!
 //! | write | waits for earlier overlapping |
 //! |---|---|
@@ -38,8 +38,8 @@ struct Write {
 pub struct InFlight {
     writes: RefCell<Vec<Write>>,
     last_id: Cell<u64>,
-    fills: Cell<u32>,
-    /// Fills that wait at the gate. The kernel keeps their pages locked.
+    loads: Cell<u32>,
+    /// Loads that wait at the gate. The kernel keeps their pages locked.
     waiting: RefCell<Vec<(u64, Range<u64>)>>,
     /// The number of holders that keep the gate closed.
     closed: Cell<u32>,
@@ -47,13 +47,13 @@ pub struct InFlight {
 }
 
 /// A write in flight until dropped.
-pub struct WriteGuard<'f> {
+pub struct RunningWrite<'f> {
     all: &'f InFlight,
     id: u64,
 }
 
-/// A fill in flight until dropped.
-pub struct FillGuard<'f>(&'f InFlight);
+/// A load in flight until dropped.
+pub struct RunningLoad<'f>(&'f InFlight);
 
 impl InFlight {
     fn next_id(&self) -> u64 {
@@ -62,11 +62,11 @@ impl InFlight {
     }
 
     /// Waits until the write may start.
-    pub async fn write(&self, path: WritePath, bytes: Range<u64>) -> WriteGuard<'_> {
+    pub async fn write(&self, path: WritePath, bytes: Range<u64>) -> RunningWrite<'_> {
         let id = self.next_id();
         let write = Write { id, path, bytes: bytes.clone() };
         self.writes.borrow_mut().push(write);
-        let guard = WriteGuard { all: self, id };
+        let running = RunningWrite { all: self, id };
         let precedes = |other: &Write| {
             let is_ordered = path == WritePath::WriteBack || other.path == WritePath::WriteBack;
             other.id < id && is_ordered && overlap(&other.bytes, &bytes)
@@ -74,7 +74,7 @@ impl InFlight {
         loop {
             let changed = self.changed.notified();
             if !self.writes.borrow().iter().any(precedes) {
-                return guard;
+                return running;
             }
             changed.await;
         }
@@ -95,8 +95,8 @@ impl InFlight {
         }
     }
 
-    /// Waits at the gate, then registers a fill.
-    pub async fn fill(&self, bytes: Range<u64>) -> FillGuard<'_> {
+    /// Waits at the gate, then registers a load.
+    pub async fn load(&self, bytes: Range<u64>) -> RunningLoad<'_> {
         if self.closed.get() > 0 {
             let id = self.next_id();
             self.waiting.borrow_mut().push((id, bytes));
@@ -108,19 +108,19 @@ impl InFlight {
                 changed.await;
             }
         }
-        self.fills.set(self.fills.get() + 1);
-        FillGuard(self)
+        self.loads.set(self.loads.get() + 1);
+        RunningLoad(self)
     }
 
-    pub fn is_filling(&self) -> bool {
-        self.fills.get() > 0
+    pub fn is_loading(&self) -> bool {
+        self.loads.get() > 0
     }
 
-    /// Waits until no fill is in flight.
-    pub async fn wait_for_fills(&self) {
+    /// Waits until no load is in flight.
+    pub async fn wait_for_loads(&self) {
         loop {
             let changed = self.changed.notified();
-            if !self.is_filling() {
+            if !self.is_loading() {
                 return;
             }
             changed.await;
@@ -142,7 +142,7 @@ impl InFlight {
         }
     }
 
-    /// Blocks new fills.
+    /// Blocks new loads.
     pub fn close_gate(&self) {
         self.closed.set(self.closed.get() + 1);
     }
@@ -154,29 +154,29 @@ impl InFlight {
         }
     }
 
-    /// Lets waiting fills that overlap `bytes` pass the gate.
+    /// Lets waiting loads that overlap `bytes` pass the gate.
     pub fn admit(&self, bytes: &Range<u64>) {
         self.waiting.borrow_mut().retain(|(_, waiting)| !overlap(waiting, bytes));
         self.changed.notify_waiters();
     }
 
-    /// Removes from `ranges` the pages locked by fills that wait at the gate.
+    /// Removes from `ranges` the pages locked by loads that wait at the gate.
     pub fn without_waiting(&self, ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
         let waiting = self.waiting.borrow();
         waiting.iter().fold(ranges, |rest, (_, locked)| without(rest, locked))
     }
 }
 
-impl Drop for WriteGuard<'_> {
+impl Drop for RunningWrite<'_> {
     fn drop(&mut self) {
         self.all.writes.borrow_mut().retain(|write| write.id != self.id);
         self.all.changed.notify_waiters();
     }
 }
 
-impl Drop for FillGuard<'_> {
+impl Drop for RunningLoad<'_> {
     fn drop(&mut self) {
-        self.0.fills.set(self.0.fills.get() - 1);
+        self.0.loads.set(self.0.loads.get() - 1);
         self.0.changed.notify_waiters();
     }
 }
@@ -218,16 +218,16 @@ mod tests {
     }
 
     #[test]
-    fn fills_wait_while_the_gate_is_closed() {
+    fn loads_wait_while_the_gate_is_closed() {
         let all = InFlight::default();
-        let before = all.fill(0..9).now_or_never().expect("the gate is open");
+        let before = all.load(0..9).now_or_never().expect("the gate is open");
         all.close_gate();
-        assert!(all.wait_for_fills().now_or_never().is_none());
-        let [mut first, mut second] = [10..20, 30..40].map(|bytes| Box::pin(all.fill(bytes)));
+        assert!(all.wait_for_loads().now_or_never().is_none());
+        let [mut first, mut second] = [10..20, 30..40].map(|bytes| Box::pin(all.load(bytes)));
         assert!(first.as_mut().now_or_never().is_none());
         assert!(second.as_mut().now_or_never().is_none());
         drop(before);
-        assert!(all.wait_for_fills().now_or_never().is_some());
+        assert!(all.wait_for_loads().now_or_never().is_some());
         assert_eq!(all.without_waiting(vec![0..15, 18..50]), [0..10, 20..30, 40..50]);
         all.admit(&(19..25));
         assert!(first.now_or_never().is_some());

@@ -6,7 +6,7 @@
 //! the locks that were released while those last.
 //!
 //! The wait for a page lock is uninterruptible, so such a thread can outlive a killed daemon. It
-//! therefore holds no file descriptor except /dev/fuse (`send`), and does not pin the locks on the
+//! therefore holds no file descriptor except /dev/fuse (`send`), and does not hold the locks on the
 //! source that other hosts wait for. The parent then aborts the connection (parent.rs), which lets
 //! the thread exit.
 
@@ -77,7 +77,7 @@ impl Notifier {
     }
 
     /// Invalidates the attributes of a node that a request in flight refers to. That never blocks.
-    pub fn invalidate_pinned(&self, node: u64) {
+    pub fn invalidate_in_use(&self, node: u64) {
         match rustix::io::write(&*self.0, &attributes_message(node)) {
             Err(error) if !is_gone(error) => {
                 tracing::error!(event = "fuse", %error, "cannot invalidate attributes");

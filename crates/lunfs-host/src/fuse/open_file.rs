@@ -62,7 +62,7 @@ pub struct OpenFile {
     pub map_cache: Option<Arc<MapCache>>,
 }
 
-/// Keeps the page cache of a file from being filled.
+/// Keeps the page cache of a file from being loaded.
 pub struct ClosedGate {
     open: Rc<OpenFile>,
     notifier: Notifier,
@@ -231,7 +231,7 @@ impl OpenFile {
     /// Drops the pages affected by a direct write.
     pub async fn drop_changed(&self, notifier: &Notifier, at: u64, len: u64) {
         let bytes = pages_of(at, len);
-        let may_have = self.in_flight.is_filling() || self.pages.borrow().has(&bytes);
+        let may_have = self.in_flight.is_loading() || self.pages.borrow().has(&bytes);
         if may_have && !self.drop_pages(notifier, bytes.clone()).await {
             // Later stores to these pages must fail rather than be skipped silently.
             self.pages.borrow_mut().add(bytes, STALE, u64::MAX);
@@ -249,7 +249,7 @@ impl OpenFile {
         let gate = ClosedGate::new(self, notifier);
         let mut arrived = None;
         loop {
-            self.in_flight.wait_for_fills().await;
+            self.in_flight.wait_for_loads().await;
             let all = self.pages.borrow().all();
             let unlocked = self.in_flight.without_waiting(all);
             if unlocked.is_empty() {

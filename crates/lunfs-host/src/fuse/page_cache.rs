@@ -1,7 +1,7 @@
 //! The kernel's page cache: which files may use it, and how it is kept coherent.
 //!
 //! A handle is *cached* or *direct* from open to close (`IoMode::of`). Only cached handles allow
-//! shared mappings. Reads and page faults fill the cache; `splice` and private mappings fill it
+//! shared mappings. Reads and page faults load the cache; `splice` and private mappings load it
 //! through direct handles too.
 //!
 //! | change of the file | coherence mechanism |
@@ -22,13 +22,13 @@
 //! A process may store through a mapping at any time, so the kernel may write back any whole page,
 //! arbitrarily late. These rules keep that from overwriting newer data:
 //!
-//! 1. **A page is as old as its last fill.** Each fill is tagged with the count of changes by other
+//! 1. **A page is as old as its last load.** Each load is tagged with the count of changes by other
 //!    hosts. A page with an older count is never written back: `msync` returns EIO, and the log
 //!    names the file.
 //! 2. **Only bytes that the page got from the file are written back.** Bytes written directly are
 //!    *missing* from it. So is the rest of a page in which a write-back ends: that is the kernel's
 //!    EOF, and since Linux 6.17 it zeroes the page beyond it. Missing bytes are skipped until the
-//!    page is filled again.
+//!    page is loaded again.
 //! 3. **No process sees a page with missing bytes.** Such pages are dropped before the causing
 //!    write completes, and before a reply reports a size that includes those bytes.
 //! 4. **The kernel's size is raised before it gets the data, and before a reply reports that
@@ -48,12 +48,12 @@
 //!
 //! - Pages are dropped before a release requests its write guard, and each notification has its
 //!   own thread.
-//! - A request with locked pages (a fill or a cached write) waits for a notification for at most
+//! - A request with locked pages (a load or a cached write) waits for a notification for at most
 //!   `LOCKED_PAGE_TIMEOUT`.
 //! - The kernel sends no write-back during a SETATTR that changes the size, so that request never
 //!   waits for a notification.
-//! - Fills wait at a gate (in_flight.rs) while a release drops the last pages. Their pages are
-//!   skipped, and a fill whose page was locked later may pass.
+//! - Loads wait at a gate (in_flight.rs) while a release drops the last pages. Their pages are
+//!   skipped, and a load whose page was locked later may pass.
 //! - A release gives up once no write-back has arrived for `WRITE_BACK_TIMEOUT`. The remaining
 //!   pages become stale when another host changes the file.
 
@@ -225,11 +225,11 @@ impl OpenFiles {
         is_current && !open.pages.borrow().is_empty()
     }
 
-    /// Whether `revalidate` has nothing to do, and no fill in flight can change that.
+    /// Whether `revalidate` has nothing to do, and no load in flight can change that.
     pub fn is_coherent(&self, file: FileId) -> bool {
         self.get(file).is_none_or(|open| {
             let has_stale = open.pages.borrow().has_stale(self.volume.inodes.remote_changes(file));
-            !has_stale && !open.has_failed.get() && !open.in_flight.is_filling()
+            !has_stale && !open.has_failed.get() && !open.in_flight.is_loading()
         })
     }
 
@@ -319,12 +319,12 @@ impl OpenFiles {
     }
 
     /// Reads bytes for the page cache.
-    pub async fn fill(&self, file: FileId, at: u64, len: u32) -> Result<Vec<u8>> {
+    pub async fn load(&self, file: FileId, at: u64, len: u32) -> Result<Vec<u8>> {
         let Some(open) = self.get(file) else {
             return self.volume.data.read(file, at, len as usize).await;
         };
         let bytes = pages_of(at, len.into());
-        let _fill = open.in_flight.fill(bytes.clone()).await;
+        let _load = open.in_flight.load(bytes.clone()).await;
         for tries in 1.. {
             let before = self.volume.inodes.remote_changes(file);
             let started = open.pages.borrow().last_event();
@@ -400,13 +400,13 @@ impl OpenFiles {
     ) -> FuseResult<u64> {
         let Some(open) = self.get(file) else { return write.await };
         let started = open.pages.borrow().last_event();
-        let guard = open.in_flight.write(WritePath::Cached, at..at.saturating_add(len)).await;
+        let running = open.in_flight.write(WritePath::Cached, at..at.saturating_add(len)).await;
         let written = write.await;
         if written == Ok(at) {
             let changes = self.volume.inodes.remote_changes(file);
             open.pages.borrow_mut().add(pages_in(at, len), changes, started);
             open.written_until(at.saturating_add(len));
-            drop(guard);
+            drop(running);
             let end = open.drop_eof_page(&self.notifier, at);
             while_progressing(WRITE_BACK_TIMEOUT, || open.write_backs.get(), end).await;
             // The kernel may keep the last page locked until we reply.
@@ -422,7 +422,7 @@ impl OpenFiles {
             open.add_missing(at, len);
             open.add_missing(offset, len);
         }
-        drop(guard);
+        drop(running);
         let pages = pages_of(at, len);
         if open.pages.borrow().has(&pages) {
             // The pages differ from the file but may hold stores by other processes. After our
@@ -486,10 +486,10 @@ impl OpenFiles {
 impl PageCache for OpenFiles {
     fn has_pages(&self, file: FileId) -> bool {
         self.get(file).is_some_and(|open| {
-            // A mapped page may be filled at any time, which must not happen during a lock
+            // A mapped page may be loaded at any time, which must not happen during a lock
             // transfer.
-            let may_fill = open.mappable.get() > 0 || open.in_flight.is_filling();
-            may_fill || !open.pages.borrow().is_empty()
+            let may_load = open.mappable.get() > 0 || open.in_flight.is_loading();
+            may_load || !open.pages.borrow().is_empty()
         })
     }
 

@@ -1,32 +1,32 @@
 //! Tracks the pages of one file that the kernel may have cached. Pure.
 //!
-//! - *Filled*: the pages were read, or written whole, at this count of changes by other hosts. The
-//!   next fill of a page replaces its entry.
-//! - *Missing*: the file has newer data here than the pages. A fill that starts later clears this.
+//! - *Loaded*: the pages were read, or written whole, at this count of changes by other hosts. The
+//!   next load of a page replaces its entry.
+//! - *Missing*: the file has newer data here than the pages. A load that starts later clears this.
 //!
 //! The kernel refills a page only after all its earlier write-backs have completed. So the entry of
-//! the last fill determines what a write-back may write, however late it arrives, and must be
+//! the last load determines what a write-back may write, however late it arrives, and must be
 //! retained when the page is dropped.
 
 use std::ops::Range;
 
 /// Smallest page of any kernel; larger ones only make the superset larger.
 pub const PAGE: u64 = 4096;
-/// Most filled ranges that are tracked separately.
-const FILLED_MAX: usize = 256;
+/// Most loaded ranges that are tracked separately.
+const LOADED_MAX: usize = 256;
 /// Most missing ranges. A write-back arrives before that many direct writes overtake it.
 const MISSING_MAX: usize = 1024;
 /// The change count of pages that may differ from the file at any time.
 pub const STALE: u64 = lunfs_core::CHANGING;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Filled {
+struct Loaded {
     bytes: Range<u64>,
     /// `Inodes::remote_changes` when the bytes were read or written.
     changes: u64,
     /// The kernel may still have the pages.
     is_cached: bool,
-    /// Sequence number of the last fill.
+    /// Sequence number of the last load.
     event: u64,
 }
 
@@ -37,9 +37,9 @@ struct Missing {
 
 /// The tracked ranges of one file.
 pub struct PageRanges {
-    filled: Vec<Filled>,
+    loaded: Vec<Loaded>,
     missing: Vec<Missing>,
-    /// Count of changes before the first fill.
+    /// Count of changes before the first load.
     first: u64,
     last_event: u64,
 }
@@ -69,17 +69,17 @@ pub fn pages_in(at: u64, len: u64) -> Range<u64> {
     at.next_multiple_of(PAGE)..at.saturating_add(len) / PAGE * PAGE
 }
 
-impl Filled {
-    fn without(self, cut: &Range<u64>) -> impl Iterator<Item = Filled> {
+impl Loaded {
+    fn without(self, cut: &Range<u64>) -> impl Iterator<Item = Loaded> {
         let rest = without(vec![self.bytes.clone()], cut);
-        rest.into_iter().map(move |bytes| Filled { bytes, ..self.clone() })
+        rest.into_iter().map(move |bytes| Loaded { bytes, ..self.clone() })
     }
 }
 
 impl PageRanges {
-    /// `changes`: the count of changes before anything is filled.
+    /// `changes`: the count of changes before anything is loaded.
     pub fn new(changes: u64) -> PageRanges {
-        PageRanges { filled: Vec::new(), missing: Vec::new(), first: changes, last_event: 0 }
+        PageRanges { loaded: Vec::new(), missing: Vec::new(), first: changes, last_event: 0 }
     }
 
     /// The current sequence number, for ordering events against a slow operation.
@@ -87,23 +87,23 @@ impl PageRanges {
         self.last_event
     }
 
-    /// Tracks pages filled at change count `changes`. `started` is the last event before their I/O
+    /// Tracks pages loaded at change count `changes`. `started` is the last event before their I/O
     /// started.
     pub fn add(&mut self, bytes: Range<u64>, changes: u64, started: u64) {
         if bytes.is_empty() {
             return;
         }
         self.clear_missing(&bytes, started);
-        let is_replaced = |old: &mut Filled| overlap(&old.bytes, &bytes);
-        let replaced: Vec<Filled> = self.filled.extract_if(.., is_replaced).collect();
-        self.filled.extend(replaced.into_iter().flat_map(|old| old.without(&bytes)));
+        let is_replaced = |old: &mut Loaded| overlap(&old.bytes, &bytes);
+        let replaced: Vec<Loaded> = self.loaded.extract_if(.., is_replaced).collect();
+        self.loaded.extend(replaced.into_iter().flat_map(|old| old.without(&bytes)));
         self.last_event += 1;
-        self.insert(Filled { bytes, changes, is_cached: true, event: self.last_event });
+        self.insert(Loaded { bytes, changes, is_cached: true, event: self.last_event });
     }
 
     /// Inserts an entry and merges it with adjacent ones in the same state.
-    fn insert(&mut self, mut new: Filled) {
-        self.filled.retain(|old| {
+    fn insert(&mut self, mut new: Loaded) {
+        self.loaded.retain(|old| {
             let is_same_state = (old.changes, old.is_cached) == (new.changes, new.is_cached);
             let joins = is_same_state
                 && old.bytes.start <= new.bytes.end
@@ -114,12 +114,12 @@ impl PageRanges {
             }
             !joins
         });
-        self.filled.push(new);
-        if self.filled.len() > FILLED_MAX {
-            match self.filled.iter().position(|old| !old.is_cached) {
+        self.loaded.push(new);
+        if self.loaded.len() > LOADED_MAX {
+            match self.loaded.iter().position(|old| !old.is_cached) {
                 // No write-back stays in flight that long.
-                Some(oldest) => drop(self.filled.remove(oldest)),
-                None => self.filled = self.filled.drain(..).reduce(merge).into_iter().collect(),
+                Some(oldest) => drop(self.loaded.remove(oldest)),
+                None => self.loaded = self.loaded.drain(..).reduce(merge).into_iter().collect(),
             }
         }
     }
@@ -147,8 +147,8 @@ impl PageRanges {
         self.missing.drain(..too_many);
     }
 
-    fn cached(&self) -> impl Iterator<Item = &Filled> {
-        self.filled.iter().filter(|old| old.is_cached)
+    fn cached(&self) -> impl Iterator<Item = &Loaded> {
+        self.loaded.iter().filter(|old| old.is_cached)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -164,15 +164,15 @@ impl PageRanges {
         self.cached().map(|old| old.bytes.clone()).collect()
     }
 
-    /// Marks pages as dropped if they were filled up to event `until`.
+    /// Marks pages as dropped if they were loaded up to event `until`.
     pub fn dropped(&mut self, bytes: &Range<u64>, until: u64) {
         let is_dropped =
-            |old: &Filled| old.is_cached && old.event <= until && overlap(&old.bytes, bytes);
-        let (dropped, kept): (Vec<_>, Vec<_>) = self.filled.drain(..).partition(is_dropped);
-        self.filled = kept;
+            |old: &Loaded| old.is_cached && old.event <= until && overlap(&old.bytes, bytes);
+        let (dropped, kept): (Vec<_>, Vec<_>) = self.loaded.drain(..).partition(is_dropped);
+        self.loaded = kept;
         for old in dropped {
             let inside = old.bytes.start.max(bytes.start)..old.bytes.end.min(bytes.end);
-            self.insert(Filled { bytes: inside, is_cached: false, ..old.clone() });
+            self.insert(Loaded { bytes: inside, is_cached: false, ..old.clone() });
             old.without(bytes).for_each(|rest| self.insert(rest));
         }
     }
@@ -213,17 +213,17 @@ impl PageRanges {
         parts
     }
 
-    /// The count of changes at which a page was filled last.
+    /// The count of changes at which a page was loaded last.
     fn changes_at(&self, at: u64) -> u64 {
-        let mut found = self.filled.iter().filter(|old| old.bytes.contains(&at));
+        let mut found = self.loaded.iter().filter(|old| old.bytes.contains(&at));
         let Some(first) = found.next() else { return self.first };
         if found.all(|other| other.changes == first.changes) { first.changes } else { STALE }
     }
 }
 
 /// A range that covers both, and is stale unless their counts are equal.
-fn merge(a: Filled, b: Filled) -> Filled {
-    Filled {
+fn merge(a: Loaded, b: Loaded) -> Loaded {
+    Loaded {
         bytes: a.bytes.start.min(b.bytes.start)..a.bytes.end.max(b.bytes.end),
         changes: if a.changes == b.changes { a.changes } else { STALE },
         is_cached: true,
@@ -238,7 +238,7 @@ mod tests {
 
     const ALL: Range<u64> = 0..u64::MAX;
 
-    fn fill(pages: &mut PageRanges, bytes: Range<u64>, changes: u64) {
+    fn load(pages: &mut PageRanges, bytes: Range<u64>, changes: u64) {
         pages.add(bytes, changes, pages.last_event());
     }
 
@@ -246,23 +246,23 @@ mod tests {
     fn a_sequential_reader_leaves_one_range() {
         let mut pages = PageRanges::new(0);
         for index in 0..1000 {
-            fill(&mut pages, pages_of(index * PAGE + 5, 10), 3);
+            load(&mut pages, pages_of(index * PAGE + 5, 10), 3);
         }
-        fill(&mut pages, 5 * PAGE..7 * PAGE, 3);
+        load(&mut pages, 5 * PAGE..7 * PAGE, 3);
         assert_eq!(pages.all(), [0..1000 * PAGE]);
         assert_eq!(pages.to_write(&(0..9 * PAGE)), [(0..9 * PAGE, 3)]);
         assert!(!pages.has_stale(3) && pages.has_stale(4) && pages.has_stale(STALE));
     }
 
     #[test]
-    fn pages_filled_during_an_invalidation_remain() {
+    fn pages_loaded_during_an_invalidation_remain() {
         let mut pages = PageRanges::new(0);
-        fill(&mut pages, 0..PAGE, 1);
+        load(&mut pages, 0..PAGE, 1);
         let before = pages.last_event();
-        fill(&mut pages, 2 * PAGE..3 * PAGE, 1);
+        load(&mut pages, 2 * PAGE..3 * PAGE, 1);
         pages.dropped(&ALL, before);
         assert_eq!(pages.all(), [2 * PAGE..3 * PAGE]);
-        fill(&mut pages, 3 * PAGE..6 * PAGE, 1);
+        load(&mut pages, 3 * PAGE..6 * PAGE, 1);
         pages.dropped(&(3 * PAGE..4 * PAGE), pages.last_event());
         assert_eq!(pages.all(), [2 * PAGE..3 * PAGE, 4 * PAGE..6 * PAGE]);
         pages.dropped(&ALL, pages.last_event());
@@ -272,14 +272,14 @@ mod tests {
     /// A process had read the file before another host changed it. A second process's stores
     /// through a new mapping were then refused, along with the rest of that write-back.
     #[test]
-    fn the_last_fill_of_each_page_counts() {
+    fn the_last_load_of_each_page_counts() {
         let mut pages = PageRanges::new(0);
-        fill(&mut pages, 0..4 * PAGE, 1);
-        fill(&mut pages, PAGE..2 * PAGE, 2);
+        load(&mut pages, 0..4 * PAGE, 1);
+        load(&mut pages, PAGE..2 * PAGE, 2);
         let parts = [(0..PAGE, 1), (PAGE..2 * PAGE, 2), (2 * PAGE..3 * PAGE, 1)];
         assert_eq!(pages.to_write(&(0..3 * PAGE)), parts);
         assert!(pages.has_stale(2));
-        fill(&mut pages, 0..4 * PAGE, 2);
+        load(&mut pages, 0..4 * PAGE, 2);
         assert_eq!(pages.to_write(&(0..3 * PAGE)), [(0..3 * PAGE, 2)]);
         assert!(!pages.has_stale(2));
     }
@@ -289,10 +289,10 @@ mod tests {
     #[test]
     fn a_late_write_back_has_the_count_of_its_dropped_page() {
         let mut pages = PageRanges::new(1);
-        fill(&mut pages, 0..2 * PAGE, 4);
+        load(&mut pages, 0..2 * PAGE, 4);
         pages.dropped(&ALL, pages.last_event());
         assert!(pages.is_empty());
-        fill(&mut pages, 0..PAGE, 5);
+        load(&mut pages, 0..PAGE, 5);
         assert_eq!(pages.to_write(&(0..2 * PAGE)), [(0..PAGE, 5), (PAGE..2 * PAGE, 4)]);
         assert_eq!(pages.to_write(&(8 * PAGE..9 * PAGE)), [(8 * PAGE..9 * PAGE, 1)], "unknown");
     }
@@ -300,21 +300,21 @@ mod tests {
     #[test]
     fn a_write_back_skips_missing_bytes() {
         let mut pages = PageRanges::new(0);
-        fill(&mut pages, 0..PAGE, 0);
+        load(&mut pages, 0..PAGE, 0);
         let started = pages.last_event();
         pages.add_missing(10..20);
         pages.add_missing(15..40);
         assert_eq!(pages.to_write(&(0..PAGE)), [(0..10, 0), (40..PAGE, 0)]);
         pages.add(0..PAGE, 0, started);
         assert_eq!(pages.to_write(&(0..30)), [(0..10, 0)], "it may have been read before");
-        fill(&mut pages, 0..PAGE, 0);
+        load(&mut pages, 0..PAGE, 0);
         assert_eq!(pages.to_write(&(0..30)), [(0..30, 0)]);
     }
 
     #[test]
     fn a_page_is_incomplete_if_it_lacks_bytes_below_the_end() {
         let mut pages = PageRanges::new(0);
-        fill(&mut pages, 0..2 * PAGE, 0);
+        load(&mut pages, 0..2 * PAGE, 0);
         pages.add_missing(PAGE + 100..2 * PAGE);
         assert_eq!(pages.incomplete(PAGE + 100), None);
         assert_eq!(pages.incomplete(PAGE + 101), Some(PAGE..2 * PAGE));
@@ -326,10 +326,10 @@ mod tests {
     #[test]
     fn too_many_ranges_are_merged_into_one() {
         let mut pages = PageRanges::new(0);
-        fill(&mut pages, 5000 * PAGE..5001 * PAGE, 6);
+        load(&mut pages, 5000 * PAGE..5001 * PAGE, 6);
         pages.dropped(&ALL, pages.last_event());
-        for index in 0..=FILLED_MAX as u64 {
-            fill(&mut pages, index * 2 * PAGE..(index * 2 + 1) * PAGE, 7);
+        for index in 0..=LOADED_MAX as u64 {
+            load(&mut pages, index * 2 * PAGE..(index * 2 + 1) * PAGE, 7);
         }
         assert_eq!(pages.all().len(), 1);
         assert_eq!(pages.to_write(&(PAGE..2 * PAGE)), [(PAGE..2 * PAGE, 7)]);

@@ -408,11 +408,11 @@ impl Server {
         handle: u64,
         at: u64,
         len: u32,
-        fills_pages: bool,
+        loads_pages: bool,
     ) -> FuseResult<Bytes> {
         let file = self.file_of(0, Some(handle))?;
-        if fills_pages {
-            return self.open_files.fill(file, at, len).await.or_errno().map(Bytes::from);
+        if loads_pages {
+            return self.open_files.load(file, at, len).await.or_errno().map(Bytes::from);
         }
         self.open_files.flush_for_direct_read(file, at, len.into()).await;
         self.read_uncached(file, at, len as usize).await.or_errno()

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use lunfs_core::env::{Bytes, Clock as _};
-use lunfs_core::{CacheMiss, DirectGrant, FileId, MapCache, Result, is_whole_blocks};
+use lunfs_core::{CacheMiss, DirectPermit, FileId, MapCache, Result, is_whole_blocks};
 
 use super::server::Server;
 use crate::lun::UringLun;
@@ -17,17 +17,17 @@ impl Server {
     }
 
     /// Also returns the cache that should have had the range.
-    async fn grant_direct(
+    async fn permit_direct(
         &self,
         file: FileId,
         range: &Range<u64>,
         is_write: bool,
-    ) -> Result<Option<(DirectGrant, Option<Arc<MapCache>>)>> {
+    ) -> Result<Option<(DirectPermit, Option<Arc<MapCache>>)>> {
         let cache = self.open_files.map_cache(file);
         let cached =
             cache.as_ref().and_then(|it| it.begin(range.clone(), is_write, HostClock.now()));
         if let Some(cached) = cached {
-            return Ok(Some((DirectGrant::Cached(cached), None)));
+            return Ok(Some((DirectPermit::Cached(cached), None)));
         }
         let (data, len) = (&self.volume.data, range.end - range.start);
         let direct = match is_write {
@@ -40,21 +40,21 @@ impl Server {
         Ok(direct.map(|direct| (direct.into(), missed)))
     }
 
-    /// Follows the I/O: its grant must not wait for guards that queue behind its own.
-    async fn fill(&self, file: FileId, missed: Option<Arc<MapCache>>, miss: CacheMiss) {
+    /// Follows the I/O: its permit must not wait for guards that queue behind its own.
+    async fn load_map_cache(&self, file: FileId, missed: Option<Arc<MapCache>>, miss: CacheMiss) {
         if let Some(cache) = missed {
             // The next request for the range reports any failure.
-            let _ = self.volume.data.fill_cache(file, &cache, miss, &|_| true).await;
+            let _ = self.volume.data.load_cache(file, &cache, miss, &|_| true).await;
         }
     }
 
     pub(super) async fn read_uncached(&self, file: FileId, at: u64, len: usize) -> Result<Bytes> {
         let (data, range) = (&self.volume.data, at..at.saturating_add(len as u64));
         if let Some(lun) = self.direct_for(&range)
-            && let Some((grant, missed)) = self.grant_direct(file, &range, false).await?
-            && let Some(mut pieces) = Box::pin(data.read_direct(lun, grant)).await?
+            && let Some((permit, missed)) = self.permit_direct(file, &range, false).await?
+            && let Some(mut pieces) = Box::pin(data.read_direct(lun, permit)).await?
         {
-            self.fill(file, missed, CacheMiss { range, is_write: false }).await;
+            self.load_map_cache(file, missed, CacheMiss { range, is_write: false }).await;
             return Ok(match pieces.len() {
                 1 => Bytes::from_owner(pieces.remove(0)),
                 _ => pieces.concat().into(),
@@ -66,10 +66,10 @@ impl Server {
     pub(super) async fn write_uncached(&self, file: FileId, at: u64, bytes: Bytes) -> Result<()> {
         let (data, range) = (&self.volume.data, at..at.saturating_add(bytes.len() as u64));
         if let Some(lun) = self.direct_for(&range)
-            && let Some((grant, missed)) = self.grant_direct(file, &range, true).await?
-            && Box::pin(data.write_direct(lun, grant, bytes.clone().into())).await?.is_none()
+            && let Some((permit, missed)) = self.permit_direct(file, &range, true).await?
+            && Box::pin(data.write_direct(lun, permit, bytes.clone().into())).await?.is_none()
         {
-            self.fill(file, missed, CacheMiss { range, is_write: true }).await;
+            self.load_map_cache(file, missed, CacheMiss { range, is_write: true }).await;
             return Ok(());
         }
         data.write(file, at, bytes.into()).await

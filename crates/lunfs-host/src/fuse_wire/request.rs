@@ -237,7 +237,7 @@ pub enum Operation {
         at: u64,
         len: u32,
         /// The bytes are for the page cache.
-        fills_pages: bool,
+        loads_pages: bool,
     },
     Readdir {
         handle: u64,
@@ -416,7 +416,7 @@ fn handle_operation(
             let (handle, at, len) = (handle()?, d.u64()?, d.u32()?);
             match opcode {
                 op::READ => {
-                    let fills_pages = d.u32()? & READ_LOCKOWNER == 0;
+                    let loads_pages = d.u32()? & READ_LOCKOWNER == 0;
                     // QEMU probes with this read. If it succeeded, QEMU would assume sectors of
                     // 4096 bytes, and refuse a size that is no multiple of that.
                     if (at, len) == (0, 1)
@@ -424,7 +424,7 @@ fn handle_operation(
                     {
                         return Some(Err(Errno::INVAL));
                     }
-                    Operation::Read { handle, at, len, fills_pages }
+                    Operation::Read { handle, at, len, loads_pages }
                 }
                 _ => Operation::Readdir {
                     handle,

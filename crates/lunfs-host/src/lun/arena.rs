@@ -50,7 +50,7 @@ pub fn contains(buffer: &[u8]) -> bool {
 
 /// Faults the whole region in, which may block, and returns it. From now on, a child process has
 /// none of it.
-pub fn prepare_for_pinning() -> io::Result<Range<usize>> {
+pub fn prepare_for_registration() -> io::Result<Range<usize>> {
     let start = START.ok_or(io::ErrorKind::OutOfMemory)?;
     let advise = |advice| {
         // SAFETY: neither advice changes contents, and a child touches no buffer before its `exec`.

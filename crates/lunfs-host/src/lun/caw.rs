@@ -261,7 +261,7 @@ fn exchange_one(
     // The window fits: neither unit nor block exceeds the buffer, and blocks are naturally aligned.
     let window = exchange.window(unit);
     let whole = &mut buffer.bytes_mut()[..window.len];
-    if let Err(e) = source.fill(window.start, whole) {
+    if let Err(e) = source.read_into(window.start, whole) {
         return Err(IoError::Failed(format!("cannot read the block at {at} to compare it: {e}")));
     }
     let block = &mut whole[window.inner(*at, expect.len())];

@@ -30,7 +30,7 @@ impl Driver {
 
     /// Runs until the channel is closed and all requests have completed.
     pub fn run(mut self) {
-        let _guard = AbortOnPanic;
+        let _abort = AbortOnPanic;
         self.ring.watch(self.wakeup.as_fd());
         loop {
             self.wakeup.prepare_wait();

@@ -58,7 +58,7 @@ impl InlineRing {
             return Ok(());
         }
         // The kernel may compact memory for huge pages, which must not delay the heartbeat.
-        let region = tokio::task::spawn_blocking(arena::prepare_for_pinning).await??;
+        let region = tokio::task::spawn_blocking(arena::prepare_for_registration).await??;
         for _ in 0..IDLE_CHECKS_MAX {
             // Before Linux 5.13, a registration blocks until all requests have completed.
             if self.ring.borrow().is_idle() {
@@ -71,7 +71,7 @@ impl InlineRing {
 
     /// Submits the queued requests, and returns whether there were any. The task reaps them.
     pub fn submit(&self) -> bool {
-        let _guard = AbortOnPanic;
+        let _abort = AbortOnPanic;
         let mut ring = self.ring.borrow_mut();
         let can_submit = ring.can_submit();
         if can_submit {
@@ -82,7 +82,7 @@ impl InlineRing {
 
     /// Runs for as long as the thread's tasks do.
     pub async fn drive(&self) {
-        let _guard = AbortOnPanic;
+        let _abort = AbortOnPanic;
         let mut io_polling = IoPolling::default();
         loop {
             let (polling, time) = io_polling.select(!self.ring.borrow().is_idle());

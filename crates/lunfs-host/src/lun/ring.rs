@@ -74,7 +74,7 @@ impl Ring {
         self.vacant.len() == DEPTH && self.waiting.is_empty()
     }
 
-    /// Registers the region of `arena::prepare_for_pinning`. Fails if the process may not pin that
+    /// Registers the region of `arena::prepare_for_registration`. Fails if the process may not pin that
     /// much memory.
     pub fn register_arena(&mut self, region: Range<usize>) -> io::Result<()> {
         let iov_base = std::ptr::with_exposed_provenance_mut(region.start);

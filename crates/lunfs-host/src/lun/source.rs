@@ -201,7 +201,7 @@ impl Source {
         let window = self.window(at, len);
         let mut buffer = AlignedBuffer::new(window.len);
         let _wait = waits::begin(format!("{} to answer a read", self.path.display()));
-        self.fill(window.start, &mut buffer.bytes_mut()[..window.len])?;
+        self.read_into(window.start, &mut buffer.bytes_mut()[..window.len])?;
         Ok(buffer.bytes()[window.inner(at, len)].to_vec())
     }
 
@@ -249,8 +249,8 @@ impl Source {
         self.flush_errors.first().map_or(Ok(()), |e| Err(e.clone()))
     }
 
-    /// Fills an aligned slice from `at`.
-    pub(super) fn fill(&self, at: u64, slice: &mut [u8]) -> io::Result<()> {
+    /// Reads an aligned slice from `at`.
+    pub(super) fn read_into(&self, at: u64, slice: &mut [u8]) -> io::Result<()> {
         let mut done = 0;
         while done < slice.len() {
             match rustix::io::pread(&self.file, &mut slice[done..], at + done as u64) {

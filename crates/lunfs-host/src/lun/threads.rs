@@ -2,7 +2,7 @@
 //! seccomp filters of containers, or Linux before 5.6.
 //!
 //! It gives the same guarantees as the io_uring driver: the deadline is checked right before each
-//! submission, and a system call in flight pins the open file description and its locks.
+//! submission, and a system call in flight holds the open file description and its locks.
 
 use std::io::{self, IoSlice};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -31,7 +31,7 @@ pub fn start(source: &Arc<Source>) -> io::Result<Sender<Request>> {
 }
 
 fn serve(source: &Source, queue: &Mutex<Receiver<Request>>) {
-    let _guard = AbortOnPanic;
+    let _abort = AbortOnPanic;
     // One thread waits for a command, the others for the mutex.
     let next = || queue.lock().expect("a panic ends the process").recv();
     while let Ok(mut request) = next() {

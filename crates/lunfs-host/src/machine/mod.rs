@@ -5,7 +5,7 @@
 //! | `fence` | checking and killing the process in a slot |
 //! | `heartbeats`, `presence` | slots and host liveness, read without joining |
 //! | `duplicates`, `copy` | detecting aliases and copies of a LUN; mounting a copy |
-//! | `format_guard` | checks for data on a source, and for its users |
+//! | `preflight` | checks for data on a source, and for its users |
 //! | `signature` | the signature that shows other tools that the LUN is in use |
 //! | `busy`, `users`, `propagation` | the processes and mounts that keep a mount busy |
 
@@ -13,8 +13,8 @@ pub(crate) mod busy;
 pub(crate) mod copy;
 pub(crate) mod duplicates;
 pub(crate) mod fence;
-pub mod format_guard;
 pub(crate) mod heartbeats;
+pub mod preflight;
 pub(crate) mod presence;
 pub(crate) mod propagation;
 pub mod signature;

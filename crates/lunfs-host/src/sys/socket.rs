@@ -57,7 +57,7 @@ pub(crate) struct SocketName {
     lock: &'static str,
 }
 
-/// A name in a directory that is pinned by a descriptor, so it cannot be swapped.
+/// A name in a directory that is held by a descriptor, so it cannot be swapped.
 #[derive(Clone, Debug)]
 struct Entry {
     path: PathBuf,

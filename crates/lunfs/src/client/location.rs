@@ -12,7 +12,7 @@ use lunfs_api::{Call, ErrorKind, request};
 use lunfs_host::control;
 use lunfs_host::sys::device_name;
 use lunfs_host::sys::text::{decode, encode};
-use lunfs_host::sys::trusted_path::{self, PinnedPath};
+use lunfs_host::sys::trusted_path::{self, PathHandle};
 use lunfs_host::{HostError, Mount};
 
 use crate::error::CouldNotRun;
@@ -204,9 +204,9 @@ pub fn mount_around(path: &Path) -> Result<Mount> {
 
 /// Opens a source that will be written, so that the checked file is the written one. A user's
 /// symlink is followed only to that user's own files.
-pub fn source_to_change(path: &Path) -> Result<PinnedPath> {
+pub fn source_to_change(path: &Path) -> Result<PathHandle> {
     device_name::remember(path);
-    Ok(PinnedPath::find(path)?)
+    Ok(PathHandle::find(path)?)
 }
 
 /// The canonical path of a source, on which hosts and tools must agree.

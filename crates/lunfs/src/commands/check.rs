@@ -10,8 +10,8 @@ use lunfs_api::record;
 use lunfs_core::check::{self, GivenUp, Repair, Report};
 use lunfs_format::BLOCK;
 use lunfs_host::lun::{Access, UringLun};
-use lunfs_host::machine::format_guard;
-use lunfs_host::sys::trusted_path::PinnedPath;
+use lunfs_host::machine::preflight;
+use lunfs_host::sys::trusted_path::PathHandle;
 use lunfs_host::{Presence, identity};
 
 use crate::client::location::{self, Location};
@@ -216,8 +216,8 @@ fn repair_and_check(options: &Options) -> Result<(Changes, Report)> {
     Ok((changes, report))
 }
 
-fn repair(source: &PinnedPath, options: &Options) -> Result<Changes> {
-    if let Some(user) = format_guard::in_use(source)? {
+fn repair(source: &PathHandle, options: &Options) -> Result<Changes> {
+    if let Some(user) = preflight::in_use(source)? {
         bail!("{} is in use: {user}; nothing was changed", source.display());
     }
     let identity = identity(false)?;

@@ -16,9 +16,9 @@ use lunfs_format::{Geometry, Locking, POSITIONS, PlanError, Sizes, Superblock};
 use lunfs_host::array::{self, Array};
 use lunfs_host::identity;
 use lunfs_host::lun::{Access, Source, UringLun};
-use lunfs_host::machine::{format_guard, signature};
+use lunfs_host::machine::{preflight, signature};
 use lunfs_host::sys::device_name;
-use lunfs_host::sys::trusted_path::{PinnedPath, Target};
+use lunfs_host::sys::trusted_path::{PathHandle, Target};
 use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, openat, unlinkat};
 
 use crate::client::location::shown;
@@ -117,7 +117,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let (source, Formatted { superblock, array }) =
         match (Target::find(&options.source)?, options.size) {
             (Target::Found { file, .. }, _) => {
-                let source = PinnedPath::new(file)?;
+                let source = PathHandle::new(file)?;
                 let formatted = overwrite(&source, options)?;
                 (source, formatted)
             }
@@ -142,7 +142,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 }
 
 /// All checks precede the first change, so a refused source is unmodified.
-fn overwrite(source: &PinnedPath, options: &Options) -> Result<Formatted> {
+fn overwrite(source: &PathHandle, options: &Options) -> Result<Formatted> {
     let shown = shown(&options.source);
     let stats = fs::metadata(source)?;
     if options.size.is_some() && !stats.is_file() {
@@ -167,13 +167,13 @@ fn create(
     (dir, name): (&OwnedFd, &OsStr),
     options: &Options,
     Size(size): Size,
-) -> Result<(PinnedPath, Formatted)> {
+) -> Result<(PathHandle, Formatted)> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     // Mode 0600: the image will hold the disks of all VMs.
     let image = openat(dir, name, flags, Mode::RUSR | Mode::WUSR);
     let image = image.with_context(|| format!("cannot create {}", shown(&options.source)))?;
     let made = resize(&image, size).and_then(|()| {
-        let source = PinnedPath::new(image)?;
+        let source = PathHandle::new(image)?;
         ensure_valid_geometry(&source, options)?;
         let formatted = write(&source, options)?;
         Ok((source, formatted))
@@ -245,12 +245,12 @@ fn sizes(source: &Source, options: &Options) -> Sizes {
     }
 }
 
-fn ensure_unused(source: &PinnedPath, force: bool) -> Result<()> {
+fn ensure_unused(source: &PathHandle, force: bool) -> Result<()> {
     let shown = source.display();
-    if let Some(user) = format_guard::in_use(source)? {
+    if let Some(user) = preflight::in_use(source)? {
         bail!("{shown} is in use: {user}; nothing was written, and --force does not help");
     }
-    match format_guard::data_or_user(source)? {
+    match preflight::data_or_user(source)? {
         Some(data) if !force => {
             bail!("{shown} holds data: {data}; nothing was written. To overwrite it, add --force")
         }
@@ -258,7 +258,7 @@ fn ensure_unused(source: &PinnedPath, force: bool) -> Result<()> {
     }
 }
 
-fn write(source: &PinnedPath, options: &Options) -> Result<Formatted> {
+fn write(source: &PathHandle, options: &Options) -> Result<Formatted> {
     let mut lun = UringLun::open(source, Access::ReadWrite)?;
     let opened = lun.source();
     let identity = identity(false)?;
@@ -329,7 +329,7 @@ async fn write_volume(
 
 /// Punches out the old contents of an image. Returns `false` if they remain: on a block device, or
 /// a file system that cannot punch holes.
-fn punch_image(source: &PinnedPath) -> Result<bool> {
+fn punch_image(source: &PathHandle) -> Result<bool> {
     let stats = fs::metadata(source)?;
     if !stats.is_file() {
         return Ok(false);
@@ -344,7 +344,7 @@ fn punch_image(source: &PinnedPath) -> Result<bool> {
 }
 
 /// Warns if the sparse image can outgrow its file system.
-fn warn_if_overcommitted(source: &PinnedPath) {
+fn warn_if_overcommitted(source: &PathHandle) {
     let Ok(stats) = fs::metadata(source) else { return };
     let Some(available) = available_space(source).filter(|_| stats.is_file()) else { return };
     let size = stats.len();
@@ -358,12 +358,12 @@ fn warn_if_overcommitted(source: &PinnedPath) {
     }
 }
 
-fn available_space(source: &PinnedPath) -> Option<u64> {
+fn available_space(source: &PathHandle) -> Option<u64> {
     let stats = rustix::fs::fstatvfs(source).ok()?;
     stats.f_bavail.checked_mul(stats.f_frsize)
 }
 
-fn print_summary(source: &PinnedPath, superblock: &Superblock) {
+fn print_summary(source: &PathHandle, superblock: &Superblock) {
     let geometry = superblock.geometry();
     let size = Size(geometry.volume_blocks * lunfs_format::BLOCK as u64);
     let label = match superblock.label.as_str() {

@@ -33,7 +33,7 @@ use lunfs_format::{Heartbeat, Holder};
 use lunfs_host::daemon::cause;
 use lunfs_host::daemon::parent::{self, DaemonExit};
 use lunfs_host::lun::{Access, FileKey, Source};
-use lunfs_host::machine::format_guard;
+use lunfs_host::machine::preflight;
 use lunfs_host::sys::text::{encode, printable};
 use lunfs_host::{Duplicate, Signals, control, find_duplicate, ignore_sighup, sighup_unmounts};
 pub use options::MountOptions;
@@ -379,7 +379,7 @@ fn status_line(
 /// source is a copy of their volume, returns their heartbeats.
 fn original_in_use(source: &Arc<Source>, copy: bool) -> Result<Vec<Heartbeat>> {
     let shown = source.path().display();
-    if let Some(user) = format_guard::foreign_user_of(source)? {
+    if let Some(user) = preflight::foreign_user_of(source)? {
         bail!("{shown} is {user}; nothing was mounted");
     }
     match find_duplicate(source)? {

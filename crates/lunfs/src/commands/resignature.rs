@@ -10,7 +10,7 @@ use lunfs_core::env::Instant;
 use lunfs_format::Superblock;
 use lunfs_host::control::describe;
 use lunfs_host::lun::{Access, Source, UringLun};
-use lunfs_host::machine::{format_guard, signature};
+use lunfs_host::machine::{preflight, signature};
 use lunfs_host::sys::text::encode;
 use lunfs_host::{Duplicate, ImageFence, find_duplicate, identity};
 
@@ -40,7 +40,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let source = location::source_to_change(&options.copy)?;
     let shown = source.display();
     let opened = Arc::new(Source::open(&source, Access::ReadWrite)?);
-    if let Some(user) = format_guard::user_of(&opened)? {
+    if let Some(user) = preflight::user_of(&opened)? {
         bail!("{shown} is in use: {user}; nothing was changed");
     }
     let (volume, was_in_use) = assign_identity(opened, options.others_are_gone)

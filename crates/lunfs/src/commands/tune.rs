@@ -9,7 +9,7 @@ use lunfs_core::{Tuning, exclude_hosts, read_superblock};
 use lunfs_format::{Locking, Superblock};
 use lunfs_host::identity;
 use lunfs_host::lun::{Access, UringLun};
-use lunfs_host::machine::format_guard;
+use lunfs_host::machine::preflight;
 
 use crate::client::location;
 use crate::output::out::{self, outln};
@@ -59,7 +59,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     crate::logging::waits::show_with_core();
     let source = location::source_to_change(&options.source)?;
     let shown = source.display();
-    if let Some(user) = format_guard::in_use(&source)? {
+    if let Some(user) = preflight::in_use(&source)? {
         bail!("{shown} is in use: {user}; nothing was changed");
     }
     let lun = UringLun::open(&source, Access::ReadWrite)?;

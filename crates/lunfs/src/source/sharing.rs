@@ -14,7 +14,7 @@ use lunfs_host::array::{self, Array, Support};
 use lunfs_host::control::describe;
 use lunfs_host::lun::{Source, SourceKind};
 use lunfs_host::sys::text::encode;
-use lunfs_host::sys::trusted_path::PinnedPath;
+use lunfs_host::sys::trusted_path::PathHandle;
 
 use crate::output::out::{errln, outln};
 use crate::runtime;
@@ -204,7 +204,7 @@ record! {
 }
 
 /// Collects the settings.
-pub fn settings(source: &PinnedPath, superblock: &Superblock, array: &MaybeArray) -> Settings {
+pub fn settings(source: &PathHandle, superblock: &Superblock, array: &MaybeArray) -> Settings {
     let fencing = array.as_ref().ok().filter(|_| superblock.device_identity.is_some());
     Settings {
         properties: describe::properties(encode(source.name()), superblock),

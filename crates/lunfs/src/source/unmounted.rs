@@ -9,7 +9,7 @@ use lunfs_core::{Identity, read_superblock};
 use lunfs_host::control::describe;
 use lunfs_host::identity;
 use lunfs_host::lun::{Access, UringLun};
-use lunfs_host::machine::format_guard;
+use lunfs_host::machine::preflight;
 use lunfs_host::sys::text::encode;
 
 use super::sharing;
@@ -23,7 +23,7 @@ pub fn change(
 ) -> Result<(bool, Properties)> {
     crate::logging::waits::show_with_core();
     let source = location::source_to_change(path)?;
-    if let Some(user) = format_guard::in_use(&source)? {
+    if let Some(user) = preflight::in_use(&source)? {
         bail!("it is in use: {user}; nothing was changed. Name a mount point of the volume");
     }
     let (lun, identity) = (UringLun::open(&source, Access::ReadWrite)?, identity(false)?);

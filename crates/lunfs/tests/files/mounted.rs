@@ -482,7 +482,7 @@ fn an_asynchronous_write_that_fails(flags: i32) {
     let mut options = OpenOptions::new();
     let file = options.write(true).custom_flags(flags).open(a.path("log")).unwrap();
     OpenOptions::new().append(true).open(b.path("log")).unwrap().write_all(&[2; 4096]).unwrap();
-    let fill = filled(&b.path("fill"));
+    let fill = ballast(&b.path("fill"));
     assert_eq!(write_by_ring(&file, 1 << 20), -libc::ENOSPC);
     let both = [[1; 4096], [2; 4096]].concat();
     assert!(fs::read(b.path("log")).unwrap() == both);
@@ -495,7 +495,7 @@ fn an_asynchronous_write_that_fails(flags: i32) {
 }
 
 /// Creates a file that takes all free space.
-fn filled(path: &Path) -> File {
+fn ballast(path: &Path) -> File {
     let fill = File::create(path).unwrap();
     let (mut at, mut step) = (0, 256 << 20);
     while step >= 4096 {
@@ -515,7 +515,7 @@ fn an_explicit_truncate_after_a_failed_write_takes_effect() {
     let a = fixture.mount("a");
     fs::write(a.path("log"), [1; 4096]).unwrap();
     let file = OpenOptions::new().write(true).open(a.path("log")).unwrap();
-    let fill = filled(&a.path("fill"));
+    let fill = ballast(&a.path("fill"));
     let error = file.write_at(&[2; 4096], 1 << 20).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(libc::ENOSPC));
     fill.set_len(0).unwrap();

@@ -9,7 +9,7 @@ use crate::fixture::*;
 
 /// Submits a write of sevens to block 0 and returns the function that lets it continue.
 fn delayed_write(host: &Host) -> impl FnOnce() -> Result<Code, Lost> {
-    host.delayed(fill(0, 7))
+    host.delayed(write_block(0, 7))
 }
 
 #[test]

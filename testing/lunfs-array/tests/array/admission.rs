@@ -16,7 +16,7 @@ fn writes_after(act: impl Fn(&Host, &[Host; 3])) -> [[Code; 3]; 3] {
         act(&a, &paths);
         paths.map(|path| {
             path.attentions();
-            path.send(&fill(0, 1))
+            path.send(&write_block(0, 1))
         })
     })
 }

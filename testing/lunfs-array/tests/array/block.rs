@@ -43,9 +43,9 @@ fn a_power_loss_keeps_only_what_fua_or_a_flush_covered() {
     let array = Array::with(Config { write_cache: true, ..Config::default() });
     let host = array.host("a");
     for lba in [0, 1, 2, 3, 9] {
-        host.ok(&fill(lba, 7));
+        host.ok(&write_block(lba, 7));
     }
-    host.ok(&fill(1, 8).fua());
+    host.ok(&write_block(1, 8).fua());
     host.ok(&synchronize_cache(2, 1));
     host.ok(&read(3, 1).fua());
     host.ok(&compare_and_write(4, &[0; 512], &[7; 512]));
@@ -62,7 +62,7 @@ fn a_power_loss_keeps_only_what_fua_or_a_flush_covered() {
 #[test]
 fn without_a_write_cache_every_write_survives_a_power_loss() {
     let array = Array::new();
-    array.host("a").ok(&fill(0, 7));
+    array.host("a").ok(&write_block(0, 7));
     array.unit.power_loss().unwrap();
     assert_eq!(array.host("a").first_byte(0), 7);
 }

@@ -61,7 +61,7 @@ pub fn write(lba: u64, data: &[u8]) -> Command {
 }
 
 /// Writes one block of `byte`.
-pub fn fill(lba: u64, byte: u8) -> Command {
+pub fn write_block(lba: u64, byte: u8) -> Command {
     write(lba, &[byte; 512])
 }
 

@@ -23,7 +23,7 @@ fn each_fault_gives_its_answer_and_the_log_says_whether_the_write_landed() {
         let array = Array::new();
         let [a, b] = ["a", "b"].map(|name| array.host(name));
         array.unit.inject(Rule::new(fault).count(1));
-        assert_eq!(a.execute(&fill(0, 7)).map(|completion| code(&completion)), answer);
+        assert_eq!(a.execute(&write_block(0, 7)).map(|completion| code(&completion)), answer);
         let record = array.unit.log_since(0).pop().unwrap();
         assert_eq!((record.fault, record.status == Status::Good), (Some(fault), lands));
         assert_eq!(b.first_byte(0) == 7, lands);
@@ -39,15 +39,18 @@ fn a_rule_fires_only_if_all_its_conditions_match() {
         paths.map(|(name, portal)| array.path(Nexus::new(name, 1, portal)));
     let rule = Rule::new(Fault::Busy).initiator("a").portal(2).lbas(10..12);
     array.unit.inject(rule.operation(Operation::Write).operation(Operation::SynchronizeCache));
-    assert_eq!([other_portal.send(&fill(10, 7)), other_host.send(&fill(10, 7))], [GOOD; 2]);
-    for command in [read(10, 1), fill(9, 7), fill(12, 7)] {
+    assert_eq!(
+        [other_portal.send(&write_block(10, 7)), other_host.send(&write_block(10, 7))],
+        [GOOD; 2]
+    );
+    for command in [read(10, 1), write_block(9, 7), write_block(12, 7)] {
         assert_eq!(chosen.send(&command), GOOD);
     }
-    for command in [write(9, &[7; 1024]), fill(11, 7), synchronize_cache(0, 0)] {
+    for command in [write(9, &[7; 1024]), write_block(11, 7), synchronize_cache(0, 0)] {
         assert_eq!(chosen.send(&command), BUSY);
     }
     array.unit.clear_faults();
-    chosen.ok(&fill(10, 7));
+    chosen.ok(&write_block(10, 7));
 }
 
 #[test]
@@ -79,7 +82,7 @@ fn held_commands_block_no_others_and_are_finished_in_order_by_the_release() {
     array.unit.inject(Rule::new(Fault::Hold).operation(Operation::Write));
     thread::scope(|scope| {
         for count in 1..=3 {
-            scope.spawn(move || host.ok(&fill(0, count)));
+            scope.spawn(move || host.ok(&write_block(0, count)));
             assert!(array.unit.wait_for_held(count.into(), PATIENCE));
         }
         assert_eq!((host.first_byte(0), array.unit.state().held), (0, 3));

@@ -71,7 +71,7 @@ fn an_array_without_fua_refuses_it() {
     let array = Array::with(Config { fua: false, ..Config::default() });
     let host = array.host("a");
     assert_eq!(host.ok(&caching_page())[2], 0);
-    assert_eq!(host.send(&fill(0, 7).fua()), INVALID_CDB);
+    assert_eq!(host.send(&write_block(0, 7).fua()), INVALID_CDB);
     assert_eq!(host.send(&compare_and_write(0, &[0; 512], &[7; 512]).fua()), INVALID_CDB);
 }
 

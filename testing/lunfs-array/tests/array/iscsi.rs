@@ -21,7 +21,7 @@ fn serve() -> (Array, Target, u16) {
 /// Starts a write of sevens to block 0, which the array holds.
 fn held_write(target: &Target, initiator: &mut Initiator) -> u32 {
     target.unit().inject(Rule::new(Fault::Hold).operation(Operation::Write).count(1));
-    let tag = initiator.start(&fill(0, 7));
+    let tag = initiator.start(&write_block(0, 7));
     assert!(target.unit().wait_for_held(1, PATIENCE));
     tag
 }
@@ -45,7 +45,7 @@ fn discovery_lists_each_portal_under_its_advertised_address() {
         "TargetAddress=guest-view:3260,3".into(),
     ];
     assert_eq!(initiator.receive().unwrap().text(), expected);
-    initiator.start(&fill(0, 7));
+    initiator.start(&write_block(0, 7));
     assert_eq!(initiator.receive().unwrap().header[0], 0x3f);
 }
 
@@ -102,7 +102,7 @@ fn only_lun_zero_exists() {
     let mut initiator = Initiator::ready(port, "a");
     initiator.lun = 1;
     assert_eq!(initiator.execute(&inquiry(None)).data[0], 0x7f);
-    assert_eq!(initiator.send(&fill(0, 7)), 0x05_2500);
+    assert_eq!(initiator.send(&write_block(0, 7)), 0x05_2500);
     let luns = initiator.execute(&plain(&[0xa0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0])).data;
     assert_eq!((number(&luns[..4]), number(&luns[8..])), (8, 0));
 }
@@ -123,7 +123,7 @@ fn a_command_outside_the_window_is_ignored() {
     let (_array, _target, port) = serve();
     let mut initiator = Initiator::ready(port, "a");
     initiator.cmd_sn = initiator.cmd_sn.wrapping_sub(1);
-    initiator.start(&fill(0, 7));
+    initiator.start(&write_block(0, 7));
     assert_eq!(initiator.execute(&read(0, 1)).data[0], 0);
 }
 
@@ -198,7 +198,7 @@ fn a_command_with_a_lost_answer_exists_until_it_is_aborted() {
     let (_array, target, port) = serve();
     let mut initiator = Initiator::ready(port, "a");
     target.unit().inject(Rule::new(Fault::LoseAnswer).count(1));
-    let tag = initiator.start(&fill(0, 7));
+    let tag = initiator.start(&write_block(0, 7));
     assert_eq!([initiator.manage(ABORT_TASK, tag), initiator.manage(ABORT_TASK, tag)], [0, 1]);
     assert_eq!(initiator.execute(&read(0, 1)).data[0], 7);
 }
@@ -208,7 +208,7 @@ fn a_dropped_connection_hides_an_executed_write() {
     let (_array, target, port) = serve();
     let mut initiator = Initiator::ready(port, "a");
     target.unit().inject(Rule::new(Fault::DropConnection).count(1));
-    initiator.start(&fill(0, 7));
+    initiator.start(&write_block(0, 7));
     assert_eq!(initiator.receive(), None);
     assert_eq!(Initiator::ready(port, "a").execute(&read(0, 1)).data[0], 7);
 }
@@ -219,7 +219,7 @@ fn a_write_on_a_cut_path_arrives_after_the_restore_and_meets_the_fence() {
     let [mut a, mut b] = ["a", "b"].map(|name| Initiator::ready(port, name));
     assert_eq!([a.send(&register(1)), b.send(&register(2)), b.send(&reserve(7, 2))], [GOOD; 3]);
     target.cut(Paths::initiator("a"));
-    a.start(&fill(0, 7));
+    a.start(&write_block(0, 7));
     target.restore(&Paths::initiator("b"));
     assert_eq!(b.send(&reserve_out(PREEMPT_AND_ABORT, 7, 2, 1)), GOOD);
     target.restore(&Paths::initiator("a"));
@@ -245,7 +245,7 @@ fn a_disconnect_a_power_loss_and_the_end_of_the_target_close_cut_connections_too
     target.cut(Paths::one("b", 1));
     target.disconnect(&Paths::initiator("a"));
     assert_eq!((a.receive(), target.sessions().len()), (None, 1));
-    b.start(&fill(0, 7));
+    b.start(&write_block(0, 7));
     target.power_loss().unwrap();
     assert_eq!(b.receive(), None);
     let mut a = Initiator::log_in(port, "a");

@@ -69,7 +69,7 @@ fn compare_and_write_can_race_from_a_refusal_until_a_restart() {
 fn a_preemption_can_keep_the_key_or_the_commands() {
     let preempt = |array: &Array| {
         let [a, b, _] = array.reserved(7);
-        let in_flight = a.delayed(fill(0, 1));
+        let in_flight = a.delayed(write_block(0, 1));
         b.ok(&reserve_out(PREEMPT_AND_ABORT, 7, 2, 1));
         (b.keys(), in_flight().unwrap())
     };
@@ -83,7 +83,7 @@ fn a_reservation_can_admit_writes_or_unmaps_of_strangers() {
     let stranger = |array: &Array| {
         array.reserved(7);
         let d = array.host("d");
-        [d.send(&fill(0, 1)), d.send(&unmap(0, 1))]
+        [d.send(&write_block(0, 1)), d.send(&unmap(0, 1))]
     };
     assert_eq!(both(Lie::UnregisteredWrites, stranger), [[CONFLICT; 2], [GOOD, CONFLICT]]);
     assert_eq!(both(Lie::UnregisteredUnmap, stranger), [[CONFLICT; 2], [CONFLICT, GOOD]]);
@@ -103,11 +103,11 @@ fn persistence_can_stay_inactive() {
 
 #[test]
 fn fua_zeroes_and_limits_can_be_announced_in_vain() {
-    let fua = |array: &Array| array.host("a").send(&fill(0, 1).fua());
+    let fua = |array: &Array| array.host("a").send(&write_block(0, 1).fua());
     assert_eq!(both(Lie::FuaRejected, fua), [GOOD, INVALID_CDB]);
     let unmapped = both(Lie::UnmapKeepsData, |array| {
         let a = array.host("a");
-        a.ok(&fill(0, 1));
+        a.ok(&write_block(0, 1));
         a.ok(&unmap(0, 1));
         a.first_byte(0)
     });

@@ -17,10 +17,13 @@ fn thin() -> Config {
 fn a_full_pool_refuses_only_writes_to_new_pages_until_it_is_extended() {
     let array = Array::with(thin());
     let a = array.host("a");
-    a.ok(&fill(0, 1));
+    a.ok(&write_block(0, 1));
     let swap = compare_and_write(PAGE_BLOCKS, &[0; 512], &[2; 512]);
     let across = write(PAGE_BLOCKS - 1, &[2; 1024]);
-    assert_eq!([a.send(&swap), a.send(&across), a.send(&fill(1, 1))], [NO_SPACE, NO_SPACE, GOOD]);
+    assert_eq!(
+        [a.send(&swap), a.send(&across), a.send(&write_block(1, 1))],
+        [NO_SPACE, NO_SPACE, GOOD]
+    );
     assert_eq!((a.first_byte(PAGE_BLOCKS - 1), a.send(&write(PAGE_BLOCKS + 1, &[]))), (0, GOOD));
     array.unit.set_pool_free(PAGE).unwrap();
     a.ok(&swap);
@@ -36,9 +39,12 @@ fn unmap_zeroes_its_blocks_and_frees_whole_pages() {
     assert_eq!(a.ok(&inquiry(Some(0xb2)))[5], 0x84);
     a.ok(&write(0, &[1; 1024]));
     a.ok(&unmap(0, 1));
-    assert_eq!((a.first_byte(0), a.first_byte(1), a.send(&fill(PAGE_BLOCKS, 1))), (0, 1, NO_SPACE));
+    assert_eq!(
+        (a.first_byte(0), a.first_byte(1), a.send(&write_block(PAGE_BLOCKS, 1))),
+        (0, 1, NO_SPACE)
+    );
     a.ok(&unmap(0, BLOCKS as u32));
-    assert_eq!((a.first_byte(1), a.send(&fill(PAGE_BLOCKS, 1))), (0, GOOD));
+    assert_eq!((a.first_byte(1), a.send(&write_block(PAGE_BLOCKS, 1))), (0, GOOD));
     assert_eq!(Array::new().host("a").send(&unmap(0, 1)), INVALID_OPCODE);
 }
 
@@ -58,7 +64,7 @@ fn an_unmapped_lun_is_absent_on_those_paths_only() {
     let array = Array::new();
     let [a, b] = ["a", "b"].map(|name| array.host(name));
     array.unit.unmap_lun(Paths::initiator("a"));
-    assert_eq!([a.send(&fill(0, 1)), b.send(&fill(0, 1))], [0x05_2500, GOOD]);
+    assert_eq!([a.send(&write_block(0, 1)), b.send(&write_block(0, 1))], [0x05_2500, GOOD]);
     assert_eq!(a.ok(&inquiry(None))[0], 0x7f);
     array.unit.map_lun(&Paths::all());
     assert_eq!(a.first_byte(0), 1);

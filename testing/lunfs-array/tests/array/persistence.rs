@@ -23,7 +23,7 @@ fn with_aptpl_a_preempted_host_stays_fenced_after_a_restart() {
     array.unit = Unit::open(&array.image(), Config::default()).unwrap();
     let [a, b] = ["a", "b"].map(|name| array.host(name));
     assert_eq!((b.keys(), b.reservation(), b.generation()), (vec![2, 3], Some((0, 7)), 0));
-    assert_eq!([a.send(&fill(0, 7)), b.send(&fill(0, 7))], [CONFLICT, GOOD]);
+    assert_eq!([a.send(&write_block(0, 7)), b.send(&write_block(0, 7))], [CONFLICT, GOOD]);
     assert_eq!(capable_and_active(&b), (true, true));
 }
 

@@ -55,16 +55,20 @@ fn a_killed_array_keeps_its_reservation_and_loses_its_cache() {
     let directory = Directory::new();
     let program = Program::start(&directory);
     let mut a = Initiator::ready(program.port, "a");
-    for command in [register(u64::MAX).aptpl(), reserve(7, u64::MAX), fill(0, 7).fua(), fill(1, 7)]
-    {
+    for command in [
+        register(u64::MAX).aptpl(),
+        reserve(7, u64::MAX),
+        write_block(0, 7).fua(),
+        write_block(1, 7),
+    ] {
         assert_eq!(a.send(&command), GOOD);
     }
     drop(program);
     let program = Program::start(&directory);
     let mut a = Initiator::log_in(program.port, "a");
-    assert_eq!([a.send(&fill(2, 7)), a.send(&fill(2, 7))], [POWER_ON, GOOD]);
+    assert_eq!([a.send(&write_block(2, 7)), a.send(&write_block(2, 7))], [POWER_ON, GOOD]);
     assert_eq!(a.execute(&read(0, 2)).data, [[7; 512], [0; 512]].concat());
-    assert_eq!(Initiator::ready(program.port, "b").send(&fill(0, 8)), CONFLICT);
+    assert_eq!(Initiator::ready(program.port, "b").send(&write_block(0, 8)), CONFLICT);
     assert_eq!(program.control.state().unwrap().registrations[0].key, u64::MAX);
 }
 

@@ -25,7 +25,7 @@ fn each_type_admits_the_commands_that_the_standard_lists() {
     let commands = [
         ("r", read(0, 1)),
         ("r", plain(&[0x1a, 0, 0x3f, 0, 255, 0])),
-        ("w", fill(0, 0)),
+        ("w", write_block(0, 0)),
         ("w", compare_and_write(0, &[0; 512], &[0; 512])),
         ("w", synchronize_cache(0, 0)),
         ("", test_unit_ready()),
@@ -69,8 +69,8 @@ fn register_demands_the_existing_key_unless_told_to_ignore_it() {
 fn a_registration_covers_one_isid_and_one_portal() {
     let array = Array::new();
     array.reserved(7);
-    assert_eq!(array.path(Nexus::new("a", 2, 1)).send(&fill(0, 7)), CONFLICT);
-    assert_eq!(array.path(Nexus::new("a", 1, 2)).send(&fill(0, 7)), CONFLICT);
+    assert_eq!(array.path(Nexus::new("a", 2, 1)).send(&write_block(0, 7)), CONFLICT);
+    assert_eq!(array.path(Nexus::new("a", 1, 2)).send(&write_block(0, 7)), CONFLICT);
 }
 
 #[test]
@@ -140,9 +140,9 @@ fn an_all_registrants_reservation_ends_with_the_last_registrant() {
     let [a, b, c] = array.reserved(7);
     a.ok(&register(0));
     b.ok(&register(0));
-    assert_eq!((c.reservation(), a.send(&fill(0, 7))), (Some((0, 7)), CONFLICT));
+    assert_eq!((c.reservation(), a.send(&write_block(0, 7))), (Some((0, 7)), CONFLICT));
     c.ok(&register(0));
-    assert_eq!((c.reservation(), a.send(&fill(0, 7))), (None, GOOD));
+    assert_eq!((c.reservation(), a.send(&write_block(0, 7))), (None, GOOD));
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn preempting_a_key_removes_all_its_paths_and_succeeds_once() {
     assert_eq!((b.keys(), b.reservation(), b.generation()), (vec![2, 3], Some((0, 7)), 5));
     for path in [a, second_path] {
         assert_eq!(path.attentions(), [REGISTRATIONS_PREEMPTED]);
-        assert_eq!(path.send(&fill(0, 7)), CONFLICT);
+        assert_eq!(path.send(&write_block(0, 7)), CONFLICT);
     }
 }
 
@@ -178,7 +178,7 @@ fn a_conflict_precedes_the_unit_attention_unless_the_array_acts_like_lio() {
         let array = Array::with(Config { attention_before_conflict, ..Config::default() });
         let [a, b, _] = array.reserved(7);
         b.ok(&reserve_out(PREEMPT, 7, 2, 1));
-        assert_eq!([a.send(&fill(0, 7)), a.send(&read(0, 1))], expected);
+        assert_eq!([a.send(&write_block(0, 7)), a.send(&read(0, 1))], expected);
     }
 }
 
@@ -188,7 +188,7 @@ fn a_reset_condition_precedes_a_conflict_and_keeps_other_unit_attentions() {
     let [a, b, _] = array.reserved(7);
     b.ok(&reserve_out(PREEMPT, 7, 2, 1));
     array.unit.lose_nexus(&a.nexus);
-    assert_eq!(a.send(&fill(0, 7)), NEXUS_LOSS);
+    assert_eq!(a.send(&write_block(0, 7)), NEXUS_LOSS);
     assert_eq!(a.attentions(), [REGISTRATIONS_PREEMPTED]);
 }
 

@@ -16,7 +16,7 @@ type Running = JoinHandle<Result<Code, Lost>>;
 /// Holds a write of sevens to block 0.
 fn held_write(host: &Host) -> Running {
     host.unit.inject(Rule::new(Fault::HoldInStore).operation(Operation::Write).count(1));
-    let write = thread::spawn(host.delayed(fill(0, 7)));
+    let write = thread::spawn(host.delayed(write_block(0, 7)));
     assert!(host.unit.wait_for_held(1, PATIENCE));
     write
 }
@@ -37,10 +37,10 @@ fn preempt_and_abort_removes_the_key_and_then_waits_for_the_store() {
     for abort_limit in [None, Some(PATIENCE)] {
         let array = Array::with(Config { abort_limit, ..Config::default() });
         let [a, b, c] = array.reserved(7);
-        let (write, queued) = (held_write(&a), a.delayed(fill(1, 7)));
+        let (write, queued) = (held_write(&a), a.delayed(write_block(1, 7)));
         let preemption = running_preemption(&b);
         assert_eq!(queued(), Ok(TASK_ABORTED));
-        assert_eq!([a.send(&fill(2, 7)), c.send(&fill(0, 9))], [CONFLICT, GOOD]);
+        assert_eq!([a.send(&write_block(2, 7)), c.send(&write_block(0, 9))], [CONFLICT, GOOD]);
         let start = array.unit.state().next_sequence;
         assert_eq!(array.unit.release_held(), 1);
         assert_eq!([write.join().unwrap(), preemption.join().unwrap()], [Ok(GOOD); 2]);
@@ -64,7 +64,7 @@ fn a_write_lands_after_a_preemption_that_gives_up_or_awaits_nothing() {
         let [a, b, _] = array.reserved(7);
         let write = held_write(&a);
         assert_eq!((b.send(&reserve_out(action, 7, 2, 1)), b.keys()), (answer, vec![2, 3]));
-        b.ok(&fill(0, 9));
+        b.ok(&write_block(0, 9));
         array.unit.release_held();
         assert_eq!((write.join().unwrap(), b.first_byte(0)), (Ok(GOOD), 7));
     }
@@ -88,7 +88,7 @@ fn a_power_loss_ends_the_store_the_cache_and_the_generation() {
     let array = Array::with(Config { write_cache: true, ..Config::default() });
     let [a, b, _] = array.reserved(7);
     b.ok(&register(2).aptpl());
-    b.ok(&fill(1, 9));
+    b.ok(&write_block(1, 9));
     let write = held_write(&a);
     array.unit.power_loss().unwrap();
     assert_eq!(write.join().unwrap(), Err(Lost::Aborted));

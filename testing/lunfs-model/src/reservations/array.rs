@@ -111,7 +111,7 @@ impl Array {
     /// RESERVE, over a registered path.
     pub fn reserve(&mut self, over: Path, kind: ReservationType) {
         if self.holder == Holder::Nobody {
-            self.grant(over, kind);
+            self.set_reservation(over, kind);
         }
     }
 
@@ -125,7 +125,7 @@ impl Array {
         let removed = (0..PATHS_MAX as Path).filter(is_victim).collect::<Set>().without(over);
         removed.iter().for_each(|path| self.keys[usize::from(path)] = None);
         if is_holder {
-            self.grant(over, kind);
+            self.set_reservation(over, kind);
         }
         removed
     }
@@ -135,7 +135,7 @@ impl Array {
         (self.keys, self.holder) = Default::default();
     }
 
-    fn grant(&mut self, path: Path, kind: ReservationType) {
+    fn set_reservation(&mut self, path: Path, kind: ReservationType) {
         self.holder = match kind {
             ReservationType::AllRegistrants => Holder::All,
             ReservationType::RegistrantsOnly => Holder::Path(path),

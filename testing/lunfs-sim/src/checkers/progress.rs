@@ -30,12 +30,12 @@ pub struct Progress {
 }
 
 /// Tracks one operation until dropped.
-pub struct OperationGuard {
+pub struct RunningOperation {
     progress: Rc<Progress>,
     number: u64,
 }
 
-impl Drop for OperationGuard {
+impl Drop for RunningOperation {
     fn drop(&mut self) {
         self.progress.running.borrow_mut().remove(&self.number);
     }
@@ -53,12 +53,12 @@ impl Progress {
     }
 
     /// Starts tracking an operation.
-    pub fn begin(self: &Rc<Self>, by: Owner, what: &'static str) -> OperationGuard {
+    pub fn begin(self: &Rc<Self>, by: Owner, what: &'static str) -> RunningOperation {
         let number = self.next.get();
         self.next.set(number + 1);
         let since = self.executor.now();
         self.running.borrow_mut().insert(number, Running { by, what, since });
-        OperationGuard { progress: Rc::clone(self), number }
+        RunningOperation { progress: Rc::clone(self), number }
     }
 
     /// Records that faults have stopped or resumed.

@@ -12,7 +12,7 @@ use super::fixture::{Fixture, Kind};
 use super::operation::Operation;
 use super::recorder::{Event, Recorder};
 use super::step::Step;
-use super::survivor::guarded;
+use super::survivor::run_caught;
 use super::verdict::History;
 
 /// Milliseconds until pending changes are written back and committed.
@@ -78,7 +78,7 @@ pub fn record(fixture: &Fixture, case: &Case, history: &History) -> Result<Recor
     let time = Time::begin();
     let recorder = Recorder::new(fixture.image.clone(), &time);
     let env = environment(recorder.lun.clone(), &time, 4);
-    let start = guarded(&time, run(&env, &recorder, fixture.kind, case, history))?;
+    let start = run_caught(&time, run(&env, &recorder, fixture.kind, case, history))?;
     Ok(Recording { start, events: recorder.events() })
 }
 

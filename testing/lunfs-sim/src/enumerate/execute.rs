@@ -131,12 +131,12 @@ impl Host {
                 let (role, since) = (since.map(|_| super::step::ROLE.1), since.map(str::as_bytes));
                 v.disks.set_role(self.find(path).await?, role, since).await
             }
-            Step::ResetFilled(path, name, size) => {
-                v.disks.reset_filled(self.find(path).await?, Some(name.as_bytes()), *size).await
+            Step::ResetTarget(path, name, size) => {
+                v.disks.reset_target(self.find(path).await?, Some(name.as_bytes()), *size).await
             }
-            Step::SnapshotFilled(path, name) => {
+            Step::SnapshotTarget(path, name) => {
                 let (disk, time) = (self.find(path).await?, lunfs_format::Timestamp::default());
-                v.disks.snapshot_filled(disk, name.as_bytes(), time).await
+                v.disks.snapshot_target(disk, name.as_bytes(), time).await
             }
             Step::Offload(path, at) => {
                 let zeroes = &lunfs_core::env::Offload::Zeroes;

@@ -13,7 +13,7 @@ use super::env::{environment, instant_lun};
 use super::execute::{FAR, Host};
 use super::model::Tree;
 use super::step::{CAPABILITY, Step};
-use super::survivor::{Layout, guarded};
+use super::survivor::{Layout, run_caught};
 
 /// Blocks of a group: the smallest there is.
 const GROUP: u32 = 1024;
@@ -31,11 +31,11 @@ pub const TWO_LEAVES: usize = 18;
 pub const MERGES: usize = 14;
 
 /// The file that fills all initialised groups.
-pub const FILLER: &str = "filler";
-const FILLER_EXTENTS: u64 = 840;
+pub const BALLAST: &str = "filler";
+const BALLAST_EXTENTS: u64 = 840;
 const EXTENT: u64 = 256 << 10;
 /// The end of its last extent.
-pub const FILLER_END: u64 = FILLER_EXTENTS * EXTENT;
+pub const BALLAST_END: u64 = BALLAST_EXTENTS * EXTENT;
 
 /// An unmounted volume and its model.
 pub struct Fixture {
@@ -114,15 +114,15 @@ fn steps() -> Vec<Step> {
 }
 
 /// Takes all space of the groups that are initialised, one extent after the other.
-fn fill_up(blocks: u64) -> Vec<Step> {
+fn exhaust_groups(blocks: u64) -> Vec<Step> {
     let keep_size = true;
     let block = |number| Step::Fallocate {
-        path: FILLER.into(),
+        path: BALLAST.into(),
         at: number * EXTENT,
         len: 1,
         mode: Fallocate::Allocate { keep_size },
     };
-    let mut steps = vec![create(FILLER, FileKind::File)];
+    let mut steps = vec![create(BALLAST, FileKind::File)];
     steps.extend((0..blocks).map(block));
     steps
 }
@@ -150,7 +150,7 @@ impl Kind {
         match self {
             Kind::Usual => steps(),
             Kind::New => Vec::new(),
-            Kind::Full => fill_up(FILLER_EXTENTS),
+            Kind::Full => exhaust_groups(BALLAST_EXTENTS),
         }
     }
 }
@@ -162,7 +162,7 @@ impl Fixture {
         let time = Time::begin();
         let lun = instant_lun(Image::used(size));
         let env = environment(lun.clone(), &time, 1);
-        let (tree, superblock) = guarded(&time, async {
+        let (tree, superblock) = run_caught(&time, async {
             let options = FormatOptions {
                 locking: lunfs_format::Locking::CompareAndWrite,
                 subextents: true,
@@ -188,7 +188,7 @@ impl Fixture {
                 hosts.push(mount(&env, &name).await.map_err(|e| format!("mount: {e}"))?);
             }
             let serving = join_all(hosts.iter().map(Volume::serve));
-            let (_, tree) = join(serving, fill(&env, &hosts, &kind.steps())).await;
+            let (_, tree) = join(serving, populate(&env, &hosts, &kind.steps())).await;
             Ok((tree?, superblock))
         })?;
         let layout = Layout { volume: superblock.volume, geometry: superblock.geometry() };
@@ -196,7 +196,7 @@ impl Fixture {
     }
 }
 
-async fn fill(env: &Env, hosts: &[Rc<Volume>], steps: &[Step]) -> Result<Tree, String> {
+async fn populate(env: &Env, hosts: &[Rc<Volume>], steps: &[Step]) -> Result<Tree, String> {
     sleep(env, 100).await;
     for other in &hosts[1..] {
         other.unmount().await.map_err(|e| format!("unmount: {e}"))?;
@@ -293,7 +293,7 @@ mod tests {
     fn the_next_extent_of_a_full_volume_moves_the_init_limit() {
         let fixture = Fixture::build(Kind::Full).expect("build");
         let before = init_limit(&fixture, &fixture.image);
-        let (image, _) = after(&fixture, &of_a_full_volume()[0].steps, FILLER);
+        let (image, _) = after(&fixture, &of_a_full_volume()[0].steps, BALLAST);
         assert!(init_limit(&fixture, &image) > before, "still {before} groups");
     }
 

@@ -173,8 +173,8 @@ impl Tree {
                 node.xattrs.insert(ROLE.0.into(), hash(ROLE.1));
             }),
             Step::SetRole(path, None) => self.execute(&Step::RemoveXattr(path.clone(), ROLE.0)),
-            Step::ResetFilled(path, name, _) => self.execute(&Step::Rollback(path.clone(), name)),
-            Step::SnapshotFilled(path, name) => self.execute(&Step::Snapshot(path.clone(), name)),
+            Step::ResetTarget(path, name, _) => self.execute(&Step::Rollback(path.clone(), name)),
+            Step::SnapshotTarget(path, name) => self.execute(&Step::Snapshot(path.clone(), name)),
             Step::Offload(path, at) => {
                 self.of_file(path, |content| put(content, *at, &vec![0; EXTENT as usize]))
             }

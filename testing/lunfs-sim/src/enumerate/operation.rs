@@ -2,7 +2,7 @@
 
 use lunfs_core::{AclKind, Fallocate, FileKind, RenameMode};
 
-use super::fixture::{FILLER, FILLER_END, INLINE_FULL, LEAF_FULL, MERGES, long};
+use super::fixture::{BALLAST, BALLAST_END, INLINE_FULL, LEAF_FULL, MERGES, long};
 use super::step::{CAPABILITY, Step};
 
 /// Milliseconds until a deleted snapshot is merged.
@@ -210,8 +210,8 @@ fn disks() -> Vec<Operation> {
                 Step::Snapshot("d/r".into(), "base"),
                 Step::SetRole("d/r".into(), Some("base")),
                 write("d/r", 0, 3000, 72),
-                Step::SnapshotFilled("d/r".into(), "next"),
-                Step::ResetFilled("d/r".into(), "base", 1 << 19),
+                Step::SnapshotTarget("d/r".into(), "next"),
+                Step::ResetTarget("d/r".into(), "base", 1 << 19),
                 Step::SetRole("d/r".into(), None),
             ],
         ),
@@ -391,11 +391,11 @@ pub fn of_the_first_host() -> Vec<Operation> {
 /// Operations that raise the initialised limit.
 pub fn of_a_full_volume() -> Vec<Operation> {
     let keep_size = true;
-    let more = fallocate(FILLER, FILLER_END, 1, Fallocate::Allocate { keep_size });
+    let more = fallocate(BALLAST, BALLAST_END, 1, Fallocate::Allocate { keep_size });
     vec![
-        operation("init-limit-moves", FILLER, [more.clone()]),
-        operation("volume-grows", FILLER, [Step::Grow, more.clone()]),
-        operation("peer-grows-volume", FILLER, [peer(Step::Grow), more]),
+        operation("init-limit-moves", BALLAST, [more.clone()]),
+        operation("volume-grows", BALLAST, [Step::Grow, more.clone()]),
+        operation("peer-grows-volume", BALLAST, [peer(Step::Grow), more]),
     ]
 }
 
@@ -476,7 +476,7 @@ mod tests {
         "survey_hosts",
         "survey_path",
         "map_direct_read",
-        "fill_cache",
+        "load_cache",
         "trim",
         "unlock_range",
         "upgrade",

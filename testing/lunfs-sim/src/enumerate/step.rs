@@ -142,10 +142,10 @@ pub enum Step {
     Rollback(Path, &'static str),
     /// `Disks::set_role`: with a snapshot the commit of a move, without one the end of a role.
     SetRole(Path, Option<&'static str>),
-    /// `Disks::reset_filled` to a snapshot of this size.
-    ResetFilled(Path, &'static str, u64),
-    /// `Disks::snapshot_filled`.
-    SnapshotFilled(Path, &'static str),
+    /// `Disks::reset_target` to a snapshot of this size.
+    ResetTarget(Path, &'static str, u64),
+    /// `Disks::snapshot_target`.
+    SnapshotTarget(Path, &'static str),
     /// `DataPath::offload` of the zeroes of one extent.
     Offload(Path, u64),
     /// `Disks::clone_disk`.

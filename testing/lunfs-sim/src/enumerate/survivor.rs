@@ -139,7 +139,7 @@ impl Survivor {
         let lun = instant_lun(image);
         let time = Time::begin();
         let env = environment(lun.clone(), &time, 3);
-        match guarded(&time, visit(&env, "survivor", dead)) {
+        match run_caught(&time, visit(&env, "survivor", dead)) {
             Err(why) => Outcome::Broken(why),
             Ok(Visit { listing, counters: c }) => match self.check_image(&lun.image()) {
                 Some(why) => Outcome::Broken(why),
@@ -185,7 +185,7 @@ impl Survivor {
         let recorder = Recorder::new(visible, &time);
         recorder.record();
         let env = environment(recorder.lun.clone(), &time, 2);
-        guarded(&time, visit(&env, "recoverer", dead))?;
+        run_caught(&time, visit(&env, "recoverer", dead))?;
         Ok(recorder.events())
     }
 }
@@ -194,7 +194,7 @@ fn first_error(lun: &dyn Lun) -> Option<String> {
     let time = Time::begin();
     let options = Options { offline: true, progress: None };
     let check_image = async { Ok(check(lun, &options).await) };
-    match guarded(&time, check_image) {
+    match run_caught(&time, check_image) {
         Err(why) => Some(format!("check: {why}")),
         Ok(Err(error)) => Some(format!("check: {error}")),
         Ok(Ok(report)) => report.errors().next().map(|error| format!("check: {error}")),
@@ -202,7 +202,10 @@ fn first_error(lun: &dyn Lun) -> Option<String> {
 }
 
 /// Runs `task` and turns a hang or panic into an error.
-pub fn guarded<T>(time: &Time, task: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+pub fn run_caught<T>(
+    time: &Time,
+    task: impl Future<Output = Result<T, String>>,
+) -> Result<T, String> {
     match catch_unwind(AssertUnwindSafe(|| time.run(VISIT, task))) {
         Ok(Ok(done)) => done,
         Ok(Err(hang)) => Err(hang.to_string()),

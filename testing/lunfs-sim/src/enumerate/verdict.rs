@@ -85,8 +85,8 @@ impl History {
             // A snapshot makes its contents durable.
             Step::Snapshot(path, _)
             | Step::Rollback(path, _)
-            | Step::SnapshotFilled(path, _)
-            | Step::ResetFilled(path, ..)
+            | Step::SnapshotTarget(path, _)
+            | Step::ResetTarget(path, ..)
             | Step::Clone { from: path, snapshot: None, .. }
                 if self.succeeds[index] =>
             {

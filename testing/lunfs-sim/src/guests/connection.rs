@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use lunfs_core::env::Clock as _;
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{Attachment, BlockFile};
-use lunfs_core::{CacheMiss, DirectGrant, Error, Kind, MapCache, Result, Route, is_whole_blocks};
+use lunfs_core::{CacheMiss, DirectPermit, Error, Kind, MapCache, Result, Route, is_whole_blocks};
 
 use super::contents::{EXTENT, Read, ZEROES, bytes, windows};
 use super::daemon::Export;
@@ -110,14 +110,14 @@ impl<'a> Connection<'a> {
     }
 
     async fn write(&self, range: &Range<u64>, mut data: Vec<u8>) -> Result<()> {
-        let grant = self.grant(range, true).await?;
-        let lun = (grant.is_some() || !self.qualifies(range)).then_some(&self.lun);
-        if let Some(grant) = grant {
-            let has_missed = matches!(grant, DirectGrant::Mapped(_));
-            let unwritten = self.file.volume.data.write_direct(&self.lun, grant, data).await?;
+        let permit = self.permit(range, true).await?;
+        let lun = (permit.is_some() || !self.qualifies(range)).then_some(&self.lun);
+        if let Some(permit) = permit {
+            let has_missed = matches!(permit, DirectPermit::Mapped(_));
+            let unwritten = self.file.volume.data.write_direct(&self.lun, permit, data).await?;
             if has_missed {
                 self.file
-                    .fill_cache(&self.cache, CacheMiss { range: range.clone(), is_write: true })
+                    .load_cache(&self.cache, CacheMiss { range: range.clone(), is_write: true })
                     .await;
             }
             let Some(unwritten) = unwritten else { return self.count_write(true) };
@@ -140,17 +140,17 @@ impl<'a> Connection<'a> {
         !is_nbd && is_whole_blocks(range)
     }
 
-    /// The grant of a guest thread. `None`: the core thread executes the request.
-    async fn grant(&self, range: &Range<u64>, is_write: bool) -> Result<Option<DirectGrant>> {
+    /// The permit of a guest thread. `None`: the core thread executes the request.
+    async fn permit(&self, range: &Range<u64>, is_write: bool) -> Result<Option<DirectPermit>> {
         let (cache, now) = (&self.cache, self.export.world.clock(self.vm.host).now());
         if !self.qualifies(range) {
             return Ok(None);
         }
         Ok(match cache.route(range.clone(), is_write, now) {
-            Route::Cached(cached) => Some(DirectGrant::Cached(cached)),
+            Route::Cached(cached) => Some(DirectPermit::Cached(cached)),
             Route::Logged => None,
             Route::LookUp => {
-                self.file.map_direct(cache, range.clone(), is_write).await?.map(DirectGrant::from)
+                self.file.map_direct(cache, range.clone(), is_write).await?.map(DirectPermit::from)
             }
         })
     }
@@ -158,8 +158,8 @@ impl<'a> Connection<'a> {
     async fn read(&self, range: Range<u64>) {
         let (Export { world, owner, disk, .. }, data) = (self.export, &self.file.volume.data);
         let reading = async {
-            let pieces = match self.grant(&range, false).await? {
-                Some(grant) => data.read_direct(&self.lun, grant).await?,
+            let pieces = match self.permit(&range, false).await? {
+                Some(permit) => data.read_direct(&self.lun, permit).await?,
                 None => self.file.read_direct(&self.lun, range.clone()).await?,
             };
             match pieces {

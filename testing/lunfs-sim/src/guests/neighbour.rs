@@ -10,7 +10,8 @@ use lunfs_core::export::machine::Client;
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{Attachment, BlockFile, Writable};
 use lunfs_core::{
-    Access, CacheMiss, DirectGrant, Fallocate, Kind, MapCache, Result, SetAttr, THICK_XATTR, Volume,
+    Access, CacheMiss, DirectPermit, Fallocate, Kind, MapCache, Result, SetAttr, THICK_XATTR,
+    Volume,
 };
 
 use super::contents::{DISK_SIZE, EXTENT, NO_GUEST, ZEROES, bytes};
@@ -74,7 +75,7 @@ impl Export {
             disks.set_role(id, Some(b"replica"), None).await?;
             self.disk.contents.size_min.set(0);
             // Another host may have ended the role.
-            let filled = disks.reset_filled(id, None, DISK_SIZE).await;
+            let filled = disks.reset_target(id, None, DISK_SIZE).await;
             disks.set_role(id, None, None).await.map(|()| filled.is_ok())
         };
         self.attempt_beside_roles("a replacement", self.track(0..DISK_SIZE, ZEROES, replacing))
@@ -154,17 +155,17 @@ impl Export {
             let modes = [Fallocate::PunchHole, Fallocate::ZeroRange { keep_size: true }];
             return data.fallocate(id, range.start, len, *self.rng.pick(&modes)).await;
         }
-        let grant =
+        let permit =
             match cache.begin(range.clone(), true, self.world.clock(self.process.host).now()) {
-                Some(cached) => Some(DirectGrant::Cached(cached)),
+                Some(cached) => Some(DirectPermit::Cached(cached)),
                 None if self.rng.percent(30) => None,
-                None => data.map_direct_write(id, range.start, len).await?.map(DirectGrant::from),
+                None => data.map_direct_write(id, range.start, len).await?.map(DirectPermit::from),
             };
-        if let Some(grant) = grant
-            && data.write_direct(&self.lun(), grant, bytes(value, range)).await?.is_none()
+        if let Some(permit) = permit
+            && data.write_direct(&self.lun(), permit, bytes(value, range)).await?.is_none()
         {
             return data
-                .fill_cache(id, cache, CacheMiss { range: range.clone(), is_write: true }, &|_| {
+                .load_cache(id, cache, CacheMiss { range: range.clone(), is_write: true }, &|_| {
                     true
                 })
                 .await;

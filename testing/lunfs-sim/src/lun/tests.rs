@@ -52,7 +52,7 @@ impl Bench {
     }
 }
 
-fn filled(value: u8, units: usize) -> Vec<u8> {
+fn repeated(value: u8, units: usize) -> Vec<u8> {
     vec![value; 512 * units]
 }
 
@@ -60,8 +60,8 @@ fn filled(value: u8, units: usize) -> Vec<u8> {
 fn a_read_returns_the_written_data() {
     let bench = Bench::new(1);
     let lun = bench.handle(A);
-    bench.run(A, lun.write(4096, filled(7, 3), false, Instant::FAR)).unwrap();
-    assert_eq!(bench.run(A, lun.read(4096, 1536)).unwrap(), filled(7, 3));
+    bench.run(A, lun.write(4096, repeated(7, 3), false, Instant::FAR)).unwrap();
+    assert_eq!(bench.run(A, lun.read(4096, 1536)).unwrap(), repeated(7, 3));
     assert!(bench.executor.now() > 0 && bench.executor.now() < SECOND / 100);
 }
 
@@ -69,11 +69,11 @@ fn a_read_returns_the_written_data() {
 fn nothing_is_submitted_after_the_lease() {
     let bench = Bench::new(1);
     let lun = bench.handle(A);
-    let late = bench.run(A, lun.write(0, filled(7, 1), true, Instant(0)));
+    let late = bench.run(A, lun.write(0, repeated(7, 1), true, Instant(0)));
     assert_eq!(late, Err(IoError::LeaseExpired));
-    let late = bench.run(A, lun.compare_and_write(0, filled(0, 1), filled(1, 1), Instant(0)));
+    let late = bench.run(A, lun.compare_and_write(0, repeated(0, 1), repeated(1, 1), Instant(0)));
     assert_eq!(late, Err(IoError::LeaseExpired));
-    assert_eq!(bench.lun.peek(0, 512), filled(0, 1));
+    assert_eq!(bench.lun.peek(0, 512), repeated(0, 1));
 }
 
 #[test]
@@ -83,13 +83,13 @@ fn readers_see_writes_in_flight_torn_between_blocks_only() {
         let bench = Bench::new(seed);
         let (writer, reader) = (bench.handle(A), bench.handle(B));
         let both =
-            join(writer.write(0, filled(1, 8), false, Instant::FAR), reader.read(0, 8 * 512));
+            join(writer.write(0, repeated(1, 8), false, Instant::FAR), reader.read(0, 8 * 512));
         let (_, found) = bench.run(A, both);
         let found = found.unwrap();
         for unit in found.chunks(512) {
             assert!(unit.iter().all(|&byte| byte == unit[0]));
         }
-        torn += u32::from(found != filled(0, 8) && found != filled(1, 8));
+        torn += u32::from(found != repeated(0, 8) && found != repeated(1, 8));
     }
     assert!(torn > 20, "{torn} torn reads");
 }
@@ -100,8 +100,8 @@ fn of_two_compare_and_writes_one_wins() {
         let bench = Bench::new(seed);
         let (a, b) = (bench.handle(A), bench.handle(B));
         let both = join(
-            a.compare_and_write(0, filled(0, 1), filled(1, 1), Instant::FAR),
-            b.compare_and_write(0, filled(0, 1), filled(2, 1), Instant::FAR),
+            a.compare_and_write(0, repeated(0, 1), repeated(1, 1), Instant::FAR),
+            b.compare_and_write(0, repeated(0, 1), repeated(2, 1), Instant::FAR),
         );
         let (a, b) = bench.run(A, both);
         let winner = match (a.unwrap(), b.unwrap()) {
@@ -109,7 +109,7 @@ fn of_two_compare_and_writes_one_wins() {
             (Compared::Miscompare, Compared::Written) => 2,
             both => panic!("{both:?}"),
         };
-        assert_eq!(bench.lun.peek(0, 512), filled(winner, 1));
+        assert_eq!(bench.lun.peek(0, 512), repeated(winner, 1));
     }
 }
 
@@ -120,9 +120,9 @@ fn a_doubled_compare_and_write_reports_a_miscompare_although_it_was_done() {
         let bench = Bench::new(seed);
         bench.lun.set_rates(Rates { doubled: 1_000_000, ..Rates::NONE });
         let lun = bench.handle(A);
-        let completion = lun.compare_and_write(0, filled(0, 1), filled(1, 1), Instant::FAR);
+        let completion = lun.compare_and_write(0, repeated(0, 1), repeated(1, 1), Instant::FAR);
         miscompares += u32::from(bench.run(A, completion) == Ok(Compared::Miscompare));
-        assert_eq!(bench.lun.peek(0, 512), filled(1, 1));
+        assert_eq!(bench.lun.peek(0, 512), repeated(1, 1));
     }
     assert_eq!(miscompares, 50);
 }
@@ -134,15 +134,15 @@ fn no_later_flush_makes_up_for_one_that_failed() {
         let bench = Bench::new(seed);
         bench.lun.set_rates(Rates { compare_unflushed: 1_000_000, ..Rates::NONE });
         let (lun, other) = (bench.handle(A), bench.handle(B));
-        let completion = lun.compare_and_write(0, filled(0, 1), filled(1, 1), Instant::FAR);
+        let completion = lun.compare_and_write(0, repeated(0, 1), repeated(1, 1), Instant::FAR);
         assert!(matches!(bench.run(A, completion), Err(IoError::Unflushed(_))));
-        let again = lun.compare_and_write(0, filled(0, 1), filled(2, 1), Instant::FAR);
+        let again = lun.compare_and_write(0, repeated(0, 1), repeated(2, 1), Instant::FAR);
         assert_eq!(bench.run(A, again), Ok(Compared::Miscompare));
         bench.run(B, other.flush()).unwrap();
-        assert_eq!(bench.lun.peek(0, 512), filled(1, 1));
+        assert_eq!(bench.lun.peek(0, 512), repeated(1, 1));
         bench.settle();
         bench.lun.lose_power();
-        lost += u32::from(bench.lun.peek(0, 512) == filled(0, 1));
+        lost += u32::from(bench.lun.peek(0, 512) == repeated(0, 1));
     }
     assert!((5..50).contains(&lost), "{lost} of 50 were lost");
 }
@@ -154,12 +154,12 @@ fn a_request_in_doubt_is_done_early_late_or_never() {
         let bench = Bench::new(seed);
         bench.lun.set_rates(Rates { write_in_doubt: 1_000_000, ..Rates::NONE });
         let lun = bench.handle(A);
-        let completion = bench.run(A, lun.write(0, filled(1, 1), false, Instant::FAR));
+        let completion = bench.run(A, lun.write(0, repeated(1, 1), false, Instant::FAR));
         assert!(matches!(completion, Err(IoError::InDoubt(_))));
         assert!(bench.executor.now() >= SECOND);
-        let before = bench.lun.peek(0, 512) == filled(1, 1);
+        let before = bench.lun.peek(0, 512) == repeated(1, 1);
         bench.settle();
-        let after = bench.lun.peek(0, 512) == filled(1, 1);
+        let after = bench.lun.peek(0, 512) == repeated(1, 1);
         early += u32::from(before);
         late += u32::from(!before && after);
         never += u32::from(!after);
@@ -172,19 +172,19 @@ fn only_flushed_writes_survive_a_power_loss() {
     for seed in 0..100 {
         let bench = Bench::new(seed);
         let lun = bench.handle(A);
-        bench.run(A, lun.write(0, filled(1, 4), false, Instant::FAR)).unwrap();
+        bench.run(A, lun.write(0, repeated(1, 4), false, Instant::FAR)).unwrap();
         bench.run(A, lun.flush()).unwrap();
-        bench.run(A, lun.write(0, filled(2, 4), false, Instant::FAR)).unwrap();
-        bench.run(A, lun.write(8192, filled(3, 4), true, Instant::FAR)).unwrap();
-        let all = lun.compare_and_write(16384, filled(0, 1), filled(4, 1), Instant::FAR);
+        bench.run(A, lun.write(0, repeated(2, 4), false, Instant::FAR)).unwrap();
+        bench.run(A, lun.write(8192, repeated(3, 4), true, Instant::FAR)).unwrap();
+        let all = lun.compare_and_write(16384, repeated(0, 1), repeated(4, 1), Instant::FAR);
         bench.run(A, all).unwrap();
         bench.executor.kill(A);
         bench.lun.lose_power();
         for unit in bench.lun.peek(0, 2048).chunks(512) {
-            assert!(unit == filled(1, 1) || unit == filled(2, 1));
+            assert!(unit == repeated(1, 1) || unit == repeated(2, 1));
         }
-        assert_eq!(bench.lun.peek(8192, 2048), filled(3, 4));
-        assert_eq!(bench.lun.peek(16384, 512), filled(4, 1));
+        assert_eq!(bench.lun.peek(8192, 2048), repeated(3, 4));
+        assert_eq!(bench.lun.peek(16384, 512), repeated(4, 1));
     }
 }
 
@@ -194,7 +194,7 @@ fn requests_of_a_dead_process_land_only_within_the_drain_time() {
     for seed in 0..200 {
         let bench = Bench::new(seed);
         let lun = bench.handle(A);
-        bench.start(A, lun.write(0, filled(1, 16), false, Instant::FAR));
+        bench.start(A, lun.write(0, repeated(1, 16), false, Instant::FAR));
         bench.executor.run(30_000, || false);
         bench.executor.kill(A);
         bench.lun.orphan(A);
@@ -224,13 +224,13 @@ fn a_pause_after_the_lease_check_holds_the_request() {
         own.pause(A, end);
         own.at(end, move || held.resume(A));
     });
-    bench.run(A, lun.write(0, filled(1, 1), false, Instant(SECOND))).unwrap();
-    bench.start(A, lun.write(0, filled(2, 1), false, Instant(SECOND)));
+    bench.run(A, lun.write(0, repeated(1, 1), false, Instant(SECOND))).unwrap();
+    bench.start(A, lun.write(0, repeated(2, 1), false, Instant(SECOND)));
     executor.run(9 * SECOND, || false);
-    assert_eq!(shared.peek(0, 512), filled(1, 1));
+    assert_eq!(shared.peek(0, 512), repeated(1, 1));
     assert!(!shared.is_drained(A));
     executor.run(11 * SECOND, || false);
-    assert_eq!(shared.peek(0, 512), filled(2, 1));
+    assert_eq!(shared.peek(0, 512), repeated(2, 1));
 }
 
 #[test]
@@ -239,10 +239,10 @@ fn a_held_request_of_a_killed_process_never_lands() {
     let lun = bench.handle(A);
     bench.executor.spawn(A, std::future::ready(()));
     bench.executor.pause(A, 100 * SECOND);
-    drop(lun.write(0, filled(2, 1), false, Instant::FAR));
+    drop(lun.write(0, repeated(2, 1), false, Instant::FAR));
     bench.executor.kill(A);
     bench.lun.orphan(A);
     assert!(bench.lun.is_drained(A));
     bench.settle();
-    assert_eq!(bench.lun.peek(0, 512), filled(0, 1));
+    assert_eq!(bench.lun.peek(0, 512), repeated(0, 1));
 }

@@ -41,8 +41,8 @@ pub fn sector(file: u64, sector: u64, write: u64) -> [u8; SECTOR] {
     bytes
 }
 
-/// The bytes from `at` on, `len` of them, as write `write` fills them.
-pub fn fill(file: u64, at: u64, len: usize, write: u64) -> Vec<u8> {
+/// The bytes from `at` on, `len` of them, as write `write` stores them.
+pub fn tagged_bytes(file: u64, at: u64, len: usize, write: u64) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(len);
     each_sector(at, len, |number, range| {
         bytes.extend_from_slice(&sector(file, number, write)[range]);
@@ -68,7 +68,7 @@ fn each_sector(at: u64, len: usize, mut see: impl FnMut(u64, Range<usize>) -> bo
 }
 
 /// Whether `bytes` equal the data of write `write` at offset `at`.
-fn is_filled(file: u64, at: u64, bytes: &[u8], write: u64) -> bool {
+fn is_tagged(file: u64, at: u64, bytes: &[u8], write: u64) -> bool {
     let mut rest = bytes;
     each_sector(at, bytes.len(), |number, range| {
         let (part, remainder) = rest.split_at(range.len());
@@ -122,7 +122,7 @@ impl Content {
     pub fn bytes(&self, file: u64, block: u64) -> Vec<u8> {
         match self {
             Content::Zero => vec![0; BLOCK],
-            Content::Tagged(write) => fill(file, block * BLOCK as u64, BLOCK, *write),
+            Content::Tagged(write) => tagged_bytes(file, block * BLOCK as u64, BLOCK, *write),
             Content::Mixed(bytes) => bytes.to_vec(),
         }
     }
@@ -133,7 +133,7 @@ impl Content {
             Content::Zero => bytes.len() == range.len() && is_zero(bytes),
             Content::Tagged(write) => {
                 let at = block * BLOCK as u64 + range.start as u64;
-                bytes.len() == range.len() && is_filled(file, at, bytes, *write)
+                bytes.len() == range.len() && is_tagged(file, at, bytes, *write)
             }
             Content::Mixed(all) => all[range] == *bytes,
         }
@@ -153,7 +153,7 @@ impl Content {
             Some(write) => {
                 let at = block * BLOCK as u64 + range.start as u64;
                 let len = range.len();
-                bytes[range].copy_from_slice(&fill(file, at, len, write));
+                bytes[range].copy_from_slice(&tagged_bytes(file, at, len, write));
             }
         }
         Content::Mixed(Rc::from(bytes))
@@ -166,8 +166,8 @@ mod tests {
 
     #[test]
     fn bytes_do_not_depend_on_how_a_write_is_cut() {
-        let whole = fill(3, 0, 3 * BLOCK, 9);
-        assert_eq!(fill(3, 1000, 5000, 9), whole[1000..6000]);
+        let whole = tagged_bytes(3, 0, 3 * BLOCK, 9);
+        assert_eq!(tagged_bytes(3, 1000, 5000, 9), whole[1000..6000]);
         assert_eq!(Content::Tagged(9).bytes(3, 1), whole[BLOCK..2 * BLOCK]);
         let part = 700..2_000;
         let bytes = &whole[BLOCK + part.start..BLOCK + part.end];
@@ -188,8 +188,8 @@ mod tests {
     fn partial_changes_compose() {
         let one = Content::Tagged(1).with(5, 0, 100..200, Some(2));
         let bytes = one.bytes(5, 0);
-        assert_eq!(bytes[..100], fill(5, 0, 100, 1));
-        assert_eq!(bytes[100..200], fill(5, 100, 100, 2));
+        assert_eq!(bytes[..100], tagged_bytes(5, 0, 100, 1));
+        assert_eq!(bytes[100..200], tagged_bytes(5, 100, 100, 2));
         assert_eq!(one.with(5, 0, 0..BLOCK, None), Content::Zero);
         assert_eq!(Content::Zero.with(5, 0, 10..20, None), Content::Zero);
     }

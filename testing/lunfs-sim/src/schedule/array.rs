@@ -172,7 +172,7 @@ impl Run<'_> {
             }
             ArrayEvent::NewPath => drop(world.lun.renew_path(machine)),
             ArrayEvent::CutOff => world.cut_off(machine, length),
-            ArrayEvent::PoolFull => world.fill_pool(length),
+            ArrayEvent::PoolFull => world.exhaust_pool(length),
             ArrayEvent::StuckWrite => {
                 let is_slow = world.lun.abort_kind() != Aborts::Instant && rng.percent(50);
                 world.stick_write(

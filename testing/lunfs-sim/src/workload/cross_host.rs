@@ -6,7 +6,7 @@ use lunfs_core::{Access, Attr, DirEntry, FileId, FileKind, Kind, RenameMode, Res
 
 use super::naming::new;
 use super::{Next, Worker};
-use crate::model::content::{BLOCK, fill};
+use crate::model::content::{BLOCK, tagged_bytes};
 use crate::model::file::Change;
 use crate::model::linear::{NameOp, NameReply};
 use crate::model::names::{NodeKind, name};
@@ -59,7 +59,7 @@ impl Worker {
         let (at, len) = self.common_range(number);
         let change = Change::Write(at..at + len as u64);
         self.bytes("write", number, &change, async |write| {
-            self.volume.data.write(id, at, fill(number, at, len, write)).await
+            self.volume.data.write(id, at, tagged_bytes(number, at, len, write)).await
         })
         .await
     }

@@ -4,7 +4,7 @@ use futures_util::future::{join, join_all};
 use lunfs_core::{Fallocate, FileId, Seek, SetAttr};
 
 use super::{Next, SIZE_MAX, Worker};
-use crate::model::content::{BLOCK, fill};
+use crate::model::content::{BLOCK, tagged_bytes};
 use crate::model::file::Change;
 
 const BLOCK_: u64 = BLOCK as u64;
@@ -61,7 +61,7 @@ impl Worker {
         let change = Change::Write(range.clone());
         self.bytes("write", number, &change, async |write| {
             let len = usize::try_from(range.end - range.start).unwrap_or(0);
-            let bytes = fill(number, range.start, len, write);
+            let bytes = tagged_bytes(number, range.start, len, write);
             if self.rng.percent(30) && self.map_direct_write(id, range.start, &bytes).await? {
                 return Ok(());
             }
@@ -131,7 +131,7 @@ impl Worker {
         let len = usize::try_from(self.rng.between(1, 9_000)).unwrap_or(1);
         let change = Change::Write(end..end + len as u64);
         self.bytes("append", number, &change, async |write| {
-            let at = self.volume.data.append(id, fill(number, end, len, write)).await?;
+            let at = self.volume.data.append(id, tagged_bytes(number, end, len, write)).await?;
             self.expect("an append", "offset", at, end);
             Ok(())
         })
@@ -144,7 +144,7 @@ impl Worker {
         let len = usize::try_from(self.rng.between(1, 16) * BLOCK_).unwrap_or(BLOCK);
         let change = Change::Write(at..at + len as u64);
         self.bytes("write", number, &change, async |write| {
-            self.volume.data.write(id, at, fill(number, at, len, write)).await
+            self.volume.data.write(id, at, tagged_bytes(number, at, len, write)).await
         })
         .await
     }

@@ -3,7 +3,7 @@
 use lunfs_core::{Access, FileId, FileKind, Kind, NewFile, RenameMode, SetAttr, XattrMode};
 
 use super::{Next, Worker};
-use crate::model::content::fill;
+use crate::model::content::tagged_bytes;
 use crate::model::file::Change;
 use crate::model::names::{Node, NodeKind, Tree, name, parent};
 use crate::model::register::Register;
@@ -330,7 +330,7 @@ impl Worker {
             _ => {
                 let len = if self.rng.percent(15) { 3_000 } else { 120 };
                 let len = usize::try_from(self.rng.below(len)).unwrap_or(0);
-                let value = fill(node.number, self.rng.below(1 << 20), len, 0);
+                let value = tagged_bytes(node.number, self.rng.below(1 << 20), len, 0);
                 let all = tree.attributes.entry(node.number).or_default();
                 all.insert(key.clone(), value.clone());
                 let setting = self.volume.files.set_xattr(id, &key, &value, XattrMode::Any);
@@ -396,7 +396,7 @@ impl Worker {
             let change = Change::Write(at..at + 8192);
             let next = self
                 .bytes("write of an orphan", number, &change, async |write| {
-                    self.volume.data.write(id, at, fill(number, at, 8192, write)).await
+                    self.volume.data.write(id, at, tagged_bytes(number, at, 8192, write)).await
                 })
                 .await;
             if let Next::Stop = next {

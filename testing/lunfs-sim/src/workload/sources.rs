@@ -5,7 +5,7 @@ use std::rc::Rc;
 use lunfs_core::{Error, FileId, FileKind, Kind, NewSource, PIECE, SourceMode};
 
 use super::{Next, Worker, naming};
-use crate::model::content::{BLOCK, fill};
+use crate::model::content::{BLOCK, tagged_bytes};
 use crate::model::names::{Node, NodeKind};
 use crate::model::snapshots::Frozen;
 use crate::sources::Network;
@@ -42,7 +42,9 @@ impl Worker {
             let first = self.rng.below(5 * BLOCKS_PER_PIECE);
             for block in first..(first + self.rng.between(1, 150)).min(contents.size / BLOCK as u64)
             {
-                contents.blocks.insert(block, fill(number, block * BLOCK as u64, BLOCK, 0).into());
+                contents
+                    .blocks
+                    .insert(block, tagged_bytes(number, block * BLOCK as u64, BLOCK, 0).into());
             }
         }
         Rc::new(contents)

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use lunfs_core::env::Clock as _;
-use lunfs_core::{CacheMiss, DirectEnd, DirectGrant, DirectLun as _, Error, FileId, Kind};
+use lunfs_core::{CacheMiss, DirectEnd, DirectLun as _, DirectPermit, Error, FileId, Kind};
 
 use super::Worker;
 use crate::lun::HostLun;
@@ -55,16 +55,16 @@ impl Worker {
         id: FileId,
         range: Range<u64>,
         is_write: bool,
-    ) -> Option<DirectGrant> {
+    ) -> Option<DirectPermit> {
         let cache = self.map_caches.borrow_mut().entry(id).or_default().clone();
         if self.rng.percent(50) {
             let miss = CacheMiss { range: range.clone(), is_write };
-            self.volume.data.fill_cache(id, &cache, miss, &|_| true).await.ok()?;
+            self.volume.data.load_cache(id, &cache, miss, &|_| true).await.ok()?;
             self.world.executor.sleep(self.rng.below(5 * MILLISECOND)).await;
         }
         cache
             .begin(range, is_write, self.world.clock(self.process.host).now())
-            .map(DirectGrant::Cached)
+            .map(DirectPermit::Cached)
     }
 
     /// Reads directly where possible.
@@ -75,12 +75,12 @@ impl Worker {
         len: usize,
     ) -> Result<Vec<u8>, Error> {
         let data = &self.volume.data;
-        let grant = match self.begin_cached(id, at..at + len as u64, false).await {
-            None => data.map_direct_read(id, at, len as u64).await?.map(DirectGrant::from),
+        let permit = match self.begin_cached(id, at..at + len as u64, false).await {
+            None => data.map_direct_read(id, at, len as u64).await?.map(DirectPermit::from),
             cached => cached,
         };
-        if let Some(grant) = grant
-            && let Some(pieces) = data.read_direct(&self.direct_lun(), grant).await?
+        if let Some(permit) = permit
+            && let Some(pieces) = data.read_direct(&self.direct_lun(), permit).await?
         {
             return Ok(pieces.concat());
         }

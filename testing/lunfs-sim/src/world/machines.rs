@@ -49,10 +49,10 @@ impl World {
     }
 
     /// Leaves the thin pool full for `length`.
-    pub fn fill_pool(&self, length: u64) {
+    pub fn exhaust_pool(&self, length: u64) {
         let until = self.executor.now() + length;
         self.delays_until.set(self.delays_until.get().max(until));
-        self.lun.fill_pool(until);
+        self.lun.exhaust_pool(until);
     }
 
     /// Restarts a machine. Its keys stay registered.

@@ -48,9 +48,9 @@ impl TaggedDisk {
     }
 
     /// Writes the blocks that readers expect to an empty disk, which must not be opened O_DIRECT.
-    pub fn fill(&self) -> Result<()> {
-        for block in (0..self.blocks).filter(|block| filled_generation(*block) > 0) {
-            self.write(block, &self.contents(block, filled_generation(block)))?;
+    pub fn populate(&self) -> Result<()> {
+        for block in (0..self.blocks).filter(|block| initial_generation(*block) > 0) {
+            self.write(block, &self.contents(block, initial_generation(block)))?;
         }
         self.file.sync_all().context("fsync")
     }
@@ -60,7 +60,7 @@ impl TaggedDisk {
         (0..WRITERS).map(|number| Ok(Writer::new(self.try_clone()?, number))).collect()
     }
 
-    /// Workers that read a disk after [`TaggedDisk::fill`].
+    /// Workers that read a disk after [`TaggedDisk::populate`].
     pub fn readers(&self) -> Result<Vec<Reader>> {
         (0..READERS).map(|number| Ok(Reader::new(self.try_clone()?, number))).collect()
     }
@@ -100,7 +100,7 @@ impl TaggedDisk {
 
 /// The generation of a block of a filled disk. Single blocks and whole MiB stay holes, for which
 /// the server writes zeroes to guest memory itself.
-fn filled_generation(block: u64) -> u64 {
+fn initial_generation(block: u64) -> u64 {
     u64::from(!block.is_multiple_of(7) && !(block / 256).is_multiple_of(5))
 }
 
@@ -236,7 +236,9 @@ impl Reader {
         let Some(first) = self.first_blocks[index] else { return Ok(()) };
         let mut blocks = (first..).zip(Reader::buffer(&mut self.buffers, index).chunks(BLOCK));
         blocks
-            .try_for_each(|(block, found)| self.disk.verify(block, filled_generation(block), found))
+            .try_for_each(|(block, found)| {
+                self.disk.verify(block, initial_generation(block), found)
+            })
             .context("the buffer of an earlier read")
     }
 }
@@ -287,7 +289,7 @@ mod tests {
     #[test]
     fn a_stale_buffer_is_noticed_before_its_reuse() {
         let disk = disk("stale-buffer");
-        disk.fill().expect("filled");
+        disk.populate().expect("filled");
         let mut reader = disk.readers().expect("readers").remove(0);
         (0..BUFFERS).try_for_each(|_| reader.step()).expect("read");
         let stale = reader.buffers.0.clone();

@@ -81,7 +81,7 @@ impl Migrations {
         let host = fixture.world.mount("a")?;
         let disk = fixture.create_vhost_user_disk(&host, DISK_BYTES)?;
         let file = File::options().write(true).open(&disk.file)?;
-        TaggedDisk::new(file, DISK_BYTES, fixture.seed).fill()?;
+        TaggedDisk::new(file, DISK_BYTES, fixture.seed).populate()?;
         disk.export(&fixture.world)?;
         let state = fixture.world.path("state");
         Ok(Migrations { fixture, host, disk, state })

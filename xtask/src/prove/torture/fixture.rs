@@ -63,7 +63,7 @@ impl Fixture {
     /// Runs one round with `hosts` hosts: several faults, cut short at `until`, then a full
     /// verification.
     pub fn round(&mut self, hosts: usize, until: Instant) -> Result<()> {
-        self.fill(hosts)?;
+        self.mount_up_to(hosts)?;
         for _ in 0..4 + self.rng.below(6) {
             self.wait_for_progress()?;
             let fault = fault::choose(&mut self.rng, self.members.len());
@@ -71,7 +71,7 @@ impl Fixture {
             self.stats.count_fault(fault);
             self.check_survivors().with_context(|| format!("after {fault:?}"))?;
             if self.members.is_empty() || self.rng.below(4) > 0 {
-                self.fill(hosts)?;
+                self.mount_up_to(hosts)?;
             }
             if Instant::now() > until {
                 break;
@@ -83,7 +83,7 @@ impl Fixture {
     }
 
     /// Mounts hosts until there are `hosts`.
-    fn fill(&mut self, hosts: usize) -> Result<()> {
+    fn mount_up_to(&mut self, hosts: usize) -> Result<()> {
         while self.members.len() < hosts {
             let host = self.mount()?;
             let mut member = Member { host, workloads: Vec::new(), may_be_dead: false };

@@ -72,7 +72,7 @@ fn a_read_that_outlasts_the_lease_returns_no_data() {
 
 #[test]
 fn a_closed_gate_fails_all_waiters_and_never_reopens() {
-    let cancel: fn(&Device) = |device| drop(CancelGuard::new(device, "cancelled"));
+    let cancel: fn(&Device) = |device| drop(FenceOnDrop::new(device, "cancelled"));
     for (close, reason) in [(cancel, "cancelled"), (Device::close, "unmounted")] {
         let (device, env) = leased_device();
         env.advance(LEASE);

@@ -82,7 +82,7 @@ impl Model {
         held.chain(granted).all(|is_free| is_free)
     }
 
-    fn grant(&mut self) {
+    fn mark_granted(&mut self) {
         for (number, request) in std::mem::take(&mut self.waiting) {
             if self.is_free(&request) {
                 self.granted.insert(number, request);
@@ -190,12 +190,12 @@ fn random_operations_match_the_per_byte_model() {
                     let Some(number) = all.get(pick).copied() else { continue };
                     match model.granted.remove(&number) {
                         Some(request) if random.below(3) > 0 => {
-                            assert!(table.accept_grant(number));
+                            assert!(table.accept_granted(number));
                             model.set(&request, Some(request.mode));
                             coverage[2] += 1;
                         }
                         granted => {
-                            assert!(granted.is_some() || !table.accept_grant(number));
+                            assert!(granted.is_some() || !table.accept_granted(number));
                             table.withdraw(number);
                             model.waiting.retain(|(other, _)| *other != number);
                             coverage[3] += 1;
@@ -203,11 +203,11 @@ fn random_operations_match_the_per_byte_model() {
                     }
                 }
             }
-            let granted = table.grant();
-            model.grant();
+            let granted = table.mark_granted();
+            model.mark_granted();
             coverage[4] += granted.len() as u32;
             model.compare(&table);
-            assert_eq!(table.grant(), [0; 0], "a grantable request was left waiting");
+            assert_eq!(table.mark_granted(), [0; 0], "a grantable request was left waiting");
         }
         coverage[5] += u32::from(table.len() > 4);
     }
@@ -226,11 +226,11 @@ fn flock_upgrade_drops_the_old_lock_first() {
     let upgrade = of(a, RangeMode::Write);
     table.prepare(&upgrade);
     let number = table.queue(&upgrade);
-    assert_eq!(table.grant(), [0; 0]);
+    assert_eq!(table.mark_granted(), [0; 0]);
     table.prepare(&of(b, RangeMode::Write));
-    assert_eq!(table.grant(), [number], "two upgrades must not deadlock");
+    assert_eq!(table.mark_granted(), [number], "two upgrades must not deadlock");
     // Requesting the same mode again releases nothing.
-    assert!(table.accept_grant(number));
+    assert!(table.accept_granted(number));
     let before = table.clone();
     table.prepare(&upgrade);
     assert_eq!(table, before);
@@ -262,9 +262,9 @@ fn locks_of_an_ended_incarnation_do_not_block() {
     let mine = request(lock_owner(4, 1), 5, 5, RangeMode::Write);
     let number = table.queue(&mine);
     table.remove_dead_hosts(|host| host.slot == SlotNo(9));
-    assert_eq!(table.grant(), [0; 0]);
+    assert_eq!(table.mark_granted(), [0; 0]);
     table.remove_dead_hosts(|host| host == dead.host);
-    assert_eq!(table.grant(), [number]);
+    assert_eq!(table.mark_granted(), [number]);
     assert_eq!(table.len(), 1);
 }
 

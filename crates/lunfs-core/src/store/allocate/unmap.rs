@@ -18,7 +18,7 @@ use tokio::sync::Mutex;
 
 use super::summary::GroupSpace;
 use super::{EXTENT_BLOCKS, Freed};
-use crate::device::CancelGuard;
+use crate::device::FenceOnDrop;
 use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
 use crate::interrupt::Progress;
@@ -267,11 +267,11 @@ impl Store {
     /// The caller has the turn. Returns the blocks.
     async fn send_unmap(&self, run: &Range<u64>) -> Result<u64> {
         let blocks = run.end - run.start;
-        let guard = CancelGuard::new(&self.device, "an unmap was given up halfway");
+        let fence_on_drop = FenceOnDrop::new(&self.device, "an unmap was given up halfway");
         self.unmapping.is_in_flight.set(true);
         let sent = self.device.unmap(BlockNo(run.start), blocks).await;
         self.unmapping.is_in_flight.set(false);
-        guard.disarm();
+        fence_on_drop.disarm();
         match &sent {
             Ok(()) => self.device.count(|c| c.blocks_unmapped += blocks),
             Err(e) => drop(self.unmapping.refusal.replace(Some(e.what.clone()))),

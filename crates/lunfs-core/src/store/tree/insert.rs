@@ -45,7 +45,7 @@ pub(super) async fn plan(
 
 /// Inserts as many of the first `entries` as fit between two keys of a leaf without a split.
 /// Returns their number.
-pub(super) async fn fill_leaf(
+pub(super) async fn insert_into_leaf(
     store: &mut impl NodeStoreMut,
     tree: &Tree,
     entries: &[Entry],

@@ -424,7 +424,7 @@ fn an_inline_root_above_a_smaller_limit_moves_out_at_the_next_insertion() {
 }
 
 #[test]
-fn sequential_insertion_fills_nodes() {
+fn sequential_insertion_leaves_full_nodes() {
     let mut fixture = Fixture::new(INLINE_MAX);
     for number in 0..100_000_u64 {
         fixture.insert(&number.to_be_bytes(), &[1; 16]);

@@ -134,7 +134,7 @@ impl Disks {
         if !family.is_thick(&top.layer) {
             return Ok(());
         }
-        match self.data.fill_holes(disk).await {
+        match self.data.allocate_holes(disk).await {
             Err(e) if matches!(e.kind, Kind::NoSpace | Kind::Stale) => {
                 tracing::warn!(event = "merge", disk = %disk.addr, error = %e, "it has holes");
                 Ok(())

@@ -34,7 +34,7 @@ pub use findings::{Finding, Findings, Grade, Machines, Subject, Verdict};
 use super::{Array, Support};
 use crate::error::Result;
 use crate::lun::{Access, Source};
-use crate::machine::format_guard;
+use crate::machine::preflight;
 
 /// How to probe.
 pub struct Options<'a> {
@@ -51,7 +51,7 @@ pub struct Options<'a> {
 pub async fn run(path: &Path, options: &Options<'_>) -> Result<Findings> {
     (options.on_step)("asking the device what it is");
     let mut source = Arc::new(Source::open(path, Access::ReadOnly)?);
-    let mut user = format_guard::user_of(&source)?.map(|user| format!("it is {user}"));
+    let mut user = preflight::user_of(&source)?.map(|user| format!("it is {user}"));
     let mut support = match usage::may_get_compares(&source) {
         true => Array::open_unless_scst(&source).await?,
         false => Array::open(&source).await?,

@@ -10,8 +10,8 @@ use crate::array::Array;
 use crate::array::path::Path;
 use crate::array::self_test::SCRATCH_BLOCK;
 use crate::lun::{Source, SourceKind};
-use crate::machine::format_guard;
 use crate::machine::heartbeats::{Heartbeats, superblock};
+use crate::machine::preflight;
 use crate::sys::rng::random_bytes;
 
 /// The start of a probe's keys.
@@ -38,7 +38,7 @@ pub fn may_get_compares(source: &Source) -> bool {
     let scratch = source.read_blocking(SCRATCH_BLOCK.offset(), BLOCK);
     source.kind() == SourceKind::BlockDevice
         && !scratch.is_ok_and(|block| is_stamp(&block))
-        && !matches!(format_guard::data_on_device(source), Ok(None))
+        && !matches!(preflight::data_on_device(source), Ok(None))
 }
 
 impl Array {
@@ -101,7 +101,7 @@ impl Array {
         let is_volume = read(first.offset()).is_ok_and(|it| Superblock::decode(&it, first).is_ok())
             && read(SCRATCH_BLOCK.offset()).is_ok_and(|block| is_zero(&block));
         let Some(volume) = Heartbeats::of(&self.source).filter(|_| is_volume) else {
-            return match format_guard::data_or_user(self.source.path()) {
+            return match preflight::data_or_user(self.source.path()) {
                 Ok(data) => data.map(|data| format!("it holds {data}")),
                 Err(e) => Some(e.to_string()),
             };

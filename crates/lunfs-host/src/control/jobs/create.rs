@@ -3,7 +3,7 @@
 //! Invariant: a disk gets its name only when it is complete and durable, so no VM starts from half
 //! a disk. Until then it is called `NAME.partial`, which also keeps other hosts from creating the
 //! same disk. That file is deleted on failure, and remains only if the daemon dies. While it is
-//! filled it has an export's locks, which keep its name in place and VMs away from it, and a marker
+//! written it has an export's locks, which keep its name in place and VMs away from it, and a marker
 //! for which every host refuses to resize, snapshot, clone, link or export it.
 
 use std::rc::Rc;
@@ -30,7 +30,7 @@ use crate::sys::socket::Owner;
 const ALLOCATE: u64 = 256 << 20;
 const ZEROES: u64 = 1 << 20;
 /// The marker comes first and goes last.
-const LOCKS: [ImagePart; 3] = [ImagePart::FILLING, ImagePart::Permissions, ImagePart::Writer];
+const LOCKS: [ImagePart; 3] = [ImagePart::CREATING, ImagePart::Permissions, ImagePart::Writer];
 
 /// A disk to create.
 pub(in crate::control) struct Order {
@@ -86,7 +86,7 @@ impl Server {
         };
         let filling = async {
             // With the locks, so that nobody takes what is left for a complete disk.
-            Ok(match self.fill(partial.id, order, import, progress).await {
+            Ok(match self.write_contents(partial.id, order, import, progress).await {
                 Ok(()) => None,
                 Err(e) => Some(self.clean_up(&partial, path, e).await),
             })
@@ -132,7 +132,7 @@ impl Server {
         if renamed == *id { Ok(()) } else { Err(displaced()) }
     }
 
-    async fn fill(
+    async fn write_contents(
         &self,
         disk: FileId,
         order: &Order,

@@ -53,7 +53,7 @@ impl Server {
                 transfer.hear(None, Some(End::Failed(RequestError::new(kind, why))));
             }
         }
-        let inode = transfer.filled.borrow().as_ref().map(|(disk, _)| disk.addr.0);
+        let inode = transfer.target.borrow().as_ref().map(|(disk, _)| disk.addr.0);
         Ok(reply::Import { job, inode })
     }
 
@@ -64,13 +64,13 @@ impl Server {
         transfer: &Transfer,
         progress: &Progress,
     ) -> Result<()> {
-        self.volume.files.admit_filler(disk, true);
-        transfer.filled.replace(Some((disk, Vec::new())));
+        self.volume.files.admit_transfer(disk, true);
+        transfer.target.replace(Some((disk, Vec::new())));
         let end = tokio::select! {
             end = transfer.follow(&self.volume, progress) => end,
             () = progress.until_cancelled() => Some(End::Cancelled(String::new())),
         };
-        self.release_filled(transfer).await;
+        self.release_target(transfer).await;
         match end {
             Some(End::Done(_)) => Ok(()),
             Some(End::Cancelled(_)) => Err(Kind::Interrupted.into()),

@@ -262,7 +262,7 @@ impl Jobs {
     }
 
     /// The ID of the running job whose partial disk has this path.
-    pub(super) fn filling(&self, path: &str) -> Option<String> {
+    pub(super) fn creating(&self, path: &str) -> Option<String> {
         let (entries, path) = (self.entries.borrow(), path.strip_suffix(PARTIAL_SUFFIX)?);
         let has_it =
             |it: &&Entry| it.running.is_some() && it.saved.below_mount.as_deref() == Some(path);

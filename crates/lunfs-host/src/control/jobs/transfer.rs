@@ -1,5 +1,5 @@
 //! The job of a transfer, whose data a command moves. It shows the command's progress, passes a
-//! cancellation on, and holds the locks that keep a second command away from the filled disk.
+//! cancellation on, and holds the locks that keep a second command away from the target disk.
 //!
 //! Invariant: the job ends only when its command says so, or has exited.
 
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::{Done, Job, JobKind};
-use lunfs_api::transfer::{Ending, Fill, Step, Version};
+use lunfs_api::transfer::{Ending, Step, TargetChange, Version};
 use lunfs_core::disk_state::Operation;
 use lunfs_core::{Error, FileId, Kind, Progress, Result, Volume};
 use lunfs_format::Timestamp;
@@ -35,8 +35,8 @@ pub(in crate::control) struct Transfers(RefCell<BTreeMap<String, Weak<Transfer>>
 
 /// What a job and its command know of each other.
 pub(in crate::control) struct Transfer {
-    /// The filled disk, and the owners of the locks that this has on it.
-    pub(super) filled: RefCell<Option<(FileId, Vec<u64>)>>,
+    /// The target disk, and the owners of the locks that this has on it.
+    pub(super) target: RefCell<Option<(FileId, Vec<u64>)>>,
     command: Option<OwnedFd>,
     copies: Copies,
     progress: Cell<(Step, u64, u64)>,
@@ -50,7 +50,7 @@ impl Transfer {
     pub(super) fn new(pid: i32) -> Rc<Transfer> {
         let command = Pid::from_raw(pid.max(0));
         Rc::new(Transfer {
-            filled: RefCell::default(),
+            target: RefCell::default(),
             command: command.and_then(|it| pidfd_open(it, PidfdFlags::empty()).ok()),
             copies: Copies::default(),
             progress: Cell::default(),
@@ -90,7 +90,7 @@ impl Transfer {
             }
             None => {
                 self.heard.get().elapsed() > SILENCE_MAX
-                    && !self.filled.borrow().as_ref().is_some_and(|(disk, _)| is_open(*disk))
+                    && !self.target.borrow().as_ref().is_some_and(|(disk, _)| is_open(*disk))
             }
         }
     }
@@ -116,13 +116,13 @@ impl Server {
     ) -> Outcome<Job> {
         let transfer = Transfer::new(pid);
         if fills {
-            transfer.filled.replace(Some(self.lock_filled(&path).await?));
+            transfer.target.replace(Some(self.lock_target(&path).await?));
         }
         let plan = Plan { kind, path: Some(path), keeps_mount_busy: true, if_lost: RESUME.into() };
         let (server, own) = (self.shared(), Rc::clone(&transfer));
         let job = self.jobs.start(plan, async move |it| server.follow_transfer(&own, it).await);
         let Ok(Job { id, .. }) = &job else {
-            self.release_filled(&transfer).await;
+            self.release_target(&transfer).await;
             return job;
         };
         self.jobs.set_repeated(id, repeats.then_some(pid.unsigned_abs()));
@@ -136,7 +136,7 @@ impl Server {
         all.insert(id.into(), Rc::downgrade(transfer));
     }
 
-    async fn lock_filled(&self, path: &str) -> Outcome<(FileId, Vec<u64>)> {
+    async fn lock_target(&self, path: &str) -> Outcome<(FileId, Vec<u64>)> {
         let disk = self.find_disk(path).await?.id;
         match self.lock_settled(disk).await {
             Err(e) if e.kind == Kind::Locked => {
@@ -150,13 +150,13 @@ impl Server {
 
     async fn follow_transfer(&self, transfer: &Transfer, progress: &Progress) -> End {
         let end = transfer.follow(&self.volume, progress).await;
-        self.release_filled(transfer).await;
+        self.release_target(transfer).await;
         end.unwrap_or_else(|| failed(format!("its command has ended; {RESUME}")))
     }
 
-    pub(super) async fn release_filled(&self, transfer: &Transfer) {
-        let Some((disk, owners)) = transfer.filled.take() else { return };
-        self.volume.files.admit_filler(disk, false);
+    pub(super) async fn release_target(&self, transfer: &Transfer) {
+        let Some((disk, owners)) = transfer.target.take() else { return };
+        self.volume.files.admit_transfer(disk, false);
         self.end_copies(disk, &transfer.copies).await;
         self.unlock_job(disk, &owners).await;
     }
@@ -187,40 +187,44 @@ impl Server {
         self.jobs.get(id)
     }
 
-    /// A running transfer, and the disk that it fills.
-    fn filling(&self, id: &str) -> Result<(Rc<Transfer>, FileId)> {
-        let disk = self.transfer(id).and_then(|it| Some(it.filled.borrow().as_ref()?.0));
+    /// A running transfer, and the disk that it writes.
+    fn target_of(&self, id: &str) -> Result<(Rc<Transfer>, FileId)> {
+        let disk = self.transfer(id).and_then(|it| Some(it.target.borrow().as_ref()?.0));
         let found = self.transfer(id).zip(disk);
         found.ok_or_else(|| Error::new(Kind::NotFound, format!("job {id} has ended")))
     }
 
-    pub(in crate::control) async fn fill_disk(&self, id: &str, change: Fill) -> Outcome<Done> {
-        let ((transfer, disk), disks) = (self.filling(id)?, &self.volume.disks);
+    pub(in crate::control) async fn change_target(
+        &self,
+        id: &str,
+        change: TargetChange,
+    ) -> Outcome<Done> {
+        let ((transfer, disk), disks) = (self.target_of(id)?, &self.volume.disks);
         match change {
-            Fill::Reset { base, size } => {
+            TargetChange::Reset { base, size } => {
                 disks.check_patiently(disk, Operation::Reset).await?;
-                disks.reset_filled(disk, base.as_deref().map(str::as_bytes), size).await?;
+                disks.reset_target(disk, base.as_deref().map(str::as_bytes), size).await?;
             }
-            Fill::Admit => {
+            TargetChange::Admit => {
                 // Writes of a killed command must not follow those of this one.
                 disks.check_patiently(disk, Operation::Reset).await?;
-                self.volume.files.admit_filler(self.filling(id)?.1, true);
+                self.volume.files.admit_transfer(self.target_of(id)?.1, true);
             }
-            Fill::Offload { range: (at, len), from } => {
+            TargetChange::Offload { range: (at, len), from } => {
                 self.copy_into(disk, &transfer.copies, at, len, from).await?;
             }
-            Fill::Snapshot(Version { name, created: (seconds, nanos), .. }) => {
+            TargetChange::Snapshot(Version { name, created: (seconds, nanos), .. }) => {
                 let created = Timestamp { seconds, nanos: nanos.min(999_999_999) };
-                disks.snapshot_filled(disk, name.as_bytes(), created).await?;
+                disks.snapshot_target(disk, name.as_bytes(), created).await?;
                 self.publish(disk).await;
             }
-            Fill::Role(role) => {
+            TargetChange::Role(role) => {
                 disks.check(disk, Operation::Extend).await?;
                 let role = serde_json::to_vec(&role).expect("a role is JSON");
-                disks.set_role(self.filling(id)?.1, Some(&role), None).await?;
+                disks.set_role(self.target_of(id)?.1, Some(&role), None).await?;
                 self.publish(disk).await;
             }
-            Fill::Release => self.release_filled(&transfer).await,
+            TargetChange::Release => self.release_target(&transfer).await,
         }
         Ok(Done)
     }

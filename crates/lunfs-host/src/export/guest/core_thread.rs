@@ -1,8 +1,8 @@
 //! The core thread's side of a connection: it executes the commands of the guest thread.
 //!
-//! Commands arrive in order on a channel, and replies return through a `Mailbox`. A grant is taken
+//! Commands arrive in order on a channel, and replies return through a `Mailbox`. A permit is taken
 //! back as it arrives, so before any later flush. All other commands run concurrently. A request
-//! that missed the map cache fills it after its reply: the grant must not wait for guards that
+//! that missed the map cache loads it after its reply: the permit must not wait for guards that
 //! queue behind its own.
 
 use std::cell::RefCell;
@@ -14,10 +14,10 @@ use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use lunfs_core::{CacheMiss, DirectGrant, DirectIo, Error, Interrupt, Kind, MapCache};
+use lunfs_core::{CacheMiss, DirectIo, DirectPermit, Error, Interrupt, Kind, MapCache};
 use tokio::sync::{mpsc, oneshot};
 
-use super::direct::Grant;
+use super::direct::Permit;
 use super::frontend::{Frontend, Served};
 use super::mailbox::{Command, Failure, Mailbox, Op, Reply};
 use super::pipeline::{GuestRequest, Pipeline};
@@ -26,15 +26,15 @@ use super::uring::GuestUring;
 use crate::export::file::ExportedFile;
 use crate::lun::Buffer;
 
-/// Cache fills at a time. Further misses leave the cache as it is.
-const FILLS_MAX: usize = 32;
+/// Cache loads at a time. Further misses leave the cache as it is.
+const LOADS_MAX: usize = 32;
 
 /// What the commands of one connection share.
 #[derive(Clone, Copy)]
 struct Context<'a> {
     file: &'a ExportedFile,
     cache: &'a MapCache,
-    grants: &'a Grants,
+    permits: &'a Permits,
     /// Raised when the connection has ended.
     gone: &'a Rc<Interrupt>,
 }
@@ -54,8 +54,8 @@ pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
     let frontend = frontend(Pipeline::new(Arc::clone(mailbox), commands, uring));
     POOL.least_loaded()?.push(Box::new(Served { frontend, result: None, exit }));
 
-    let (grants, gone) = (Grants::default(), Rc::new(Interrupt::of_sources()));
-    let (mut pending, mut fills) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let (permits, gone) = (Permits::default(), Rc::new(Interrupt::of_sources()));
+    let (mut pending, mut loads) = (FuturesUnordered::new(), FuturesUnordered::new());
     let mut ended = pin!(ended);
     let mut outdated = file.caches_outdated.subscribe();
     let outcome = loop {
@@ -66,31 +66,31 @@ pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
             Ok(()) = outdated.changed() => mailbox.cache.clear(),
             Some((reply, missed)) = pending.next() => {
                 mailbox.post(reply);
-                let missed = Option::filter(missed, |_| fills.len() < FILLS_MAX);
-                fills.extend(missed.map(|miss| file.fill_cache(&mailbox.cache, miss)));
+                let missed = Option::filter(missed, |_| loads.len() < LOADS_MAX);
+                loads.extend(missed.map(|miss| file.load_cache(&mailbox.cache, miss)));
             }
-            Some(()) = fills.next() => {}
+            Some(()) = loads.next() => {}
             Some(command) = received.recv() => {
-                let command = grants.end_or_pass(file, command);
-                let context = Context { file, cache: &mailbox.cache, grants: &grants, gone: &gone };
+                let command = permits.end_or_pass(file, command);
+                let context = Context { file, cache: &mailbox.cache, permits: &permits, gone: &gone };
                 pending.extend(command.map(|it| execute(context, &answer, it)));
             }
         }
     };
     // These writes may have been acknowledged already, so the next client's flush must cover them.
     while let Ok(command) = received.try_recv() {
-        grants.end_or_pass(file, command);
+        permits.end_or_pass(file, command);
     }
     // Nobody gets their results, and a source may never answer.
     gone.raise();
-    // Pending operations may wait for grants and for fills, and may create new grants.
-    grants.clear();
+    // Pending operations may wait for permits and for loads, and may create new permits.
+    permits.clear();
     let finishing = async {
         while pending.next().await.is_some() {
-            grants.clear();
+            permits.clear();
         }
     };
-    tokio::join!(finishing, fills.count());
+    tokio::join!(finishing, loads.count());
     outcome.map_err(|_| io::Error::other("no thread could be started"))?
 }
 
@@ -100,7 +100,7 @@ fn warn_no_uring(error: io::Error) {
 
 /// Executes a command. Also returns the access if the map cache could have served it.
 async fn execute<R: GuestRequest>(
-    Context { file, cache, grants, gone }: Context<'_>,
+    Context { file, cache, permits, gone }: Context<'_>,
     answer: &impl AsyncFn(R::Message) -> Option<R::Answer>,
     command: Command<R>,
 ) -> (Reply<R>, Option<CacheMiss>) {
@@ -111,7 +111,7 @@ async fn execute<R: GuestRequest>(
             match file.map_direct(cache, range.clone(), is_write).await {
                 Ok(direct) => {
                     missed = direct.as_ref().map(|_| CacheMiss { range, is_write });
-                    Reply::Grant(tag, direct.map(|direct| grants.begin(tag, direct)))
+                    Reply::Permit(tag, direct.map(|direct| permits.begin(tag, direct)))
                 }
                 Err(error) => failure(file, tag, &error),
             }
@@ -171,16 +171,16 @@ fn failure<R: GuestRequest>(file: &ExportedFile, tag: usize, error: &Error) -> R
     }
 }
 
-/// The outstanding grants, by tag. Each pins the file's lock and blocks during direct I/O.
+/// The outstanding permits, by tag. Each holds the file's lock and blocks during direct I/O.
 #[derive(Default)]
-struct Grants(RefCell<BTreeMap<usize, DirectIo>>);
+struct Permits(RefCell<BTreeMap<usize, DirectIo>>);
 
-impl Grants {
-    /// Grants direct I/O until a command ends it.
-    fn begin(&self, tag: usize, direct: DirectIo) -> Grant {
+impl Permits {
+    /// Permits direct I/O until a command ends it.
+    fn begin(&self, tag: usize, direct: DirectIo) -> Permit {
         let (segments, until) = (direct.segments.clone(), direct.until);
         self.0.borrow_mut().insert(tag, direct);
-        Grant::FromCore { segments, until }
+        Permit::FromCore { segments, until }
     }
 
     /// Executes a command that ends a direct I/O, and returns any other.
@@ -195,14 +195,14 @@ impl Grants {
                 direct.into_iter().for_each(|it| it.end(&end));
             }
             Command::EndCached(write, end) => {
-                file.volume.data.end_direct(DirectGrant::Cached(write), &end);
+                file.volume.data.end_direct(DirectPermit::Cached(write), &end);
             }
             _ => return Some(command),
         }
         None
     }
 
-    /// Releases all grants after the connection has ended. Any of its writes may have landed.
+    /// Releases all permits after the connection has ended. Any of its writes may have landed.
     pub fn clear(&self) {
         self.0.take().into_values().for_each(DirectIo::complete_write);
     }

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!  try_direct --map cache--------------------> queue_direct --> finish_direct --> finish
-//!       +-----miss--> Command::Map ----grant------^   |               |
-//!                         | no grant                  | ring full     | late, short I/O
+//!       +-----miss--> Command::Map ----permit------^   |               |
+//!                         | no permit                  | ring full     | late, short I/O
 //!                         +---------------------------+---------------+--> the copying path
 //! ```
 
@@ -21,7 +21,7 @@ use crate::sys::clock::boottime;
 
 /// Permission for direct I/O.
 #[derive(Debug)]
-pub enum Grant {
+pub enum Permit {
     /// The core keeps the file's guards until `Command::EndDirect`.
     FromCore {
         segments: Vec<Segment>,
@@ -30,12 +30,12 @@ pub enum Grant {
     FromCache(CachedIo),
 }
 
-impl Grant {
+impl Permit {
     /// The LUN ranges, and the lease deadline for submitting I/O to them.
     fn parts(&self) -> (&[Segment], Instant) {
         match self {
-            Grant::FromCore { segments, until } => (segments, *until),
-            Grant::FromCache(cached) => (&cached.segments, cached.until),
+            Permit::FromCore { segments, until } => (segments, *until),
+            Permit::FromCache(cached) => (&cached.segments, cached.until),
         }
     }
 }
@@ -56,7 +56,7 @@ impl<R: GuestRequest> Pipeline<R> {
     pub(super) fn try_direct(&mut self, tag: usize) -> io::Result<()> {
         let (at, len, is_write) = io_range(&self.in_flight.get(tag).action).expect("it qualifies");
         match self.mailbox.cache.route(at..at + u64::from(len), is_write, boottime()) {
-            Route::Cached(cached) => self.queue_direct(tag, Some(Grant::FromCache(cached))),
+            Route::Cached(cached) => self.queue_direct(tag, Some(Permit::FromCache(cached))),
             Route::Logged => self.queue_direct(tag, None),
             Route::LookUp => {
                 self.send(Command::Map { tag, at, len, is_write });
@@ -65,16 +65,16 @@ impl<R: GuestRequest> Pipeline<R> {
         }
     }
 
-    /// Queues the I/O for the next batch, or falls back to copying if there is no grant.
-    pub(super) fn queue_direct(&mut self, tag: usize, grant: Option<Grant>) -> io::Result<()> {
+    /// Queues the I/O for the next batch, or falls back to copying if there is no permit.
+    pub(super) fn queue_direct(&mut self, tag: usize, permit: Option<Permit>) -> io::Result<()> {
         let active = self.in_flight.get_mut(tag);
         let is_write = matches!(active.action, Action::Write { .. });
-        active.is_declined = grant.is_none();
-        active.grant = grant;
-        let Some((segments, until)) = active.grant.as_ref().map(Grant::parts) else {
+        active.is_declined = permit.is_none();
+        active.permit = permit;
+        let Some((segments, until)) = active.permit.as_ref().map(Permit::parts) else {
             return self.fall_back_to_copying(tag);
         };
-        let uring = self.uring.as_mut().expect("the ring outlives all grants");
+        let uring = self.uring.as_mut().expect("the ring outlives all permits");
         let runs = runs_of(&mut active.request, is_write, segments, uring.limits())?;
         if runs.is_empty() {
             return self.finish_direct(tag, &[]);
@@ -83,7 +83,7 @@ impl<R: GuestRequest> Pipeline<R> {
         if unsafe { uring.queue(tag, is_write, runs, until) } {
             return uring.submit_if_due();
         }
-        self.return_grant(tag, DirectEnd::Repeat);
+        self.return_permit(tag, DirectEnd::Repeat);
         self.fall_back_to_copying(tag)
     }
 
@@ -113,30 +113,30 @@ impl<R: GuestRequest> Pipeline<R> {
         }
     }
 
-    /// Judges a request that has no submission left in flight, and returns its grant.
+    /// Judges a request that has no submission left in flight, and returns its permit.
     fn end_direct(&mut self, tag: usize, errors: &[IoError]) -> DirectEnd {
         let active = self.in_flight.get(tag);
         let is_write = matches!(active.action, Action::Write { .. });
-        let (_, until) = active.grant.as_ref().expect("direct I/O has a grant").parts();
+        let (_, until) = active.permit.as_ref().expect("direct I/O has a permit").parts();
         let end = DirectEnd::decide(is_write, errors, || boottime() >= until);
-        self.return_grant(tag, end.clone());
+        self.return_permit(tag, end.clone());
         end
     }
 
-    fn return_grant(&mut self, tag: usize, end: DirectEnd) {
+    fn return_permit(&mut self, tag: usize, end: DirectEnd) {
         if end == DirectEnd::Complete {
             self.mailbox.counts.direct.add(1);
         }
-        match (self.in_flight.get_mut(tag).grant.take(), end) {
-            (Some(Grant::FromCore { .. }), end) => self.send(Command::EndDirect(tag, end)),
-            (Some(Grant::FromCache(write)), end @ DirectEnd::InDoubt(_)) => {
+        match (self.in_flight.get_mut(tag).permit.take(), end) {
+            (Some(Permit::FromCore { .. }), end) => self.send(Command::EndDirect(tag, end)),
+            (Some(Permit::FromCache(write)), end @ DirectEnd::InDoubt(_)) => {
                 self.send(Command::EndCached(write, end));
             }
-            (Some(Grant::FromCache(_)) | None, _) => {}
+            (Some(Permit::FromCache(_)) | None, _) => {}
         }
     }
 
-    /// Returns the grants of completed I/O, without finishing requests, and whether that was all.
+    /// Returns the permits of completed I/O, without finishing requests, and whether that was all.
     pub(super) fn drain_direct(&mut self) -> bool {
         if self.uring.as_mut().is_some_and(GuestUring::has_completions) {
             for (tag, errors) in self.uring.as_mut().map(GuestUring::reap).unwrap_or_default() {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use super::direct::Grant;
+use super::direct::Permit;
 use super::pipeline::Action;
 
 /// Requests in flight.
@@ -20,9 +20,9 @@ pub struct ActiveRequest<R> {
     /// Size of its copied data.
     pub bytes: usize,
     pub is_direct: bool,
-    /// It has qualified for direct I/O, and got no grant.
+    /// It has qualified for direct I/O, and got no permit.
     pub is_declined: bool,
-    pub grant: Option<Grant>,
+    pub permit: Option<Permit>,
 }
 
 /// The requests in flight, indexed by tag.
@@ -31,7 +31,7 @@ pub struct InFlight<R> {
     vacant: Vec<usize>,
     /// Size of all copied data.
     pub bytes: usize,
-    /// Requests on the direct path, including those that wait for their grant.
+    /// Requests on the direct path, including those that wait for their permit.
     pub direct: usize,
     /// Requests that fell back to copying and wait for buffer space.
     pub waiting: VecDeque<usize>,

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use lunfs_core::export::BootTrace;
 use lunfs_core::{CachedIo, DirectEnd, MapCache};
 
-use super::direct::Grant;
+use super::direct::Permit;
 use super::pipeline::GuestRequest;
 use crate::export::counts::IoCounts;
 use crate::lun::Buffer;
@@ -17,14 +17,14 @@ use crate::sys::wakeup::Wakeup;
 /// A message to the core thread.
 pub enum Command<R: GuestRequest> {
     Io(usize, Op),
-    /// Looks a range up in the map and requests a `Grant` for direct I/O.
+    /// Looks a range up in the map and requests a `Permit` for direct I/O.
     Map {
         tag: usize,
         at: u64,
         len: u32,
         is_write: bool,
     },
-    /// Returns a grant. There is no reply.
+    /// Returns a permit. There is no reply.
     EndDirect(usize, DirectEnd),
     /// Ends a cached write that failed and may still land. There is no reply.
     EndCached(CachedIo, DirectEnd),
@@ -56,7 +56,7 @@ pub enum Failure {
 pub enum Reply<R: GuestRequest> {
     Done(usize, Outcome),
     /// The reply to `Command::Map`. `None`: the request must take the copying path.
-    Grant(usize, Option<Grant>),
+    Permit(usize, Option<Permit>),
     Answer(R::Answer),
     /// This host has self-fenced or is unmounting. The next daemon may succeed.
     Stopped,

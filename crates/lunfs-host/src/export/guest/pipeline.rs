@@ -2,15 +2,15 @@
 //!
 //! ```text
 //!  start --> the direct path (direct.rs) ---------------------------> finish
-//!    |                    | no grant, too late, short I/O               ^
+//!    |                    | no permit, too late, short I/O               ^
 //!    +--------------------+--> forward_to_core --> Op::Write, ... (core)+
 //! ```
 //!
 //! Invariants:
 //! - Requests in flight are bounded in number and bytes; the rest wait with their client.
-//! - A grant is returned before the request's next command and before its completion, and the core
+//! - A permit is returned before the request's next command and before its completion, and the core
 //!   sees commands in order. Otherwise a flush could miss a write, and a copied write could queue
-//!   after an operation that waits for the grant.
+//!   after an operation that waits for the permit.
 
 use std::collections::VecDeque;
 use std::io;
@@ -82,7 +82,7 @@ pub struct Finished<R> {
 pub struct Pipeline<R: GuestRequest> {
     pub mailbox: Arc<Mailbox<R>>,
     commands: UnboundedSender<Command<R>>,
-    /// `None` if direct I/O is unavailable. Dropped before the memory and grants in `in_flight`.
+    /// `None` if direct I/O is unavailable. Dropped before the memory and permits in `in_flight`.
     pub(super) uring: Option<GuestUring>,
     pub(super) in_flight: InFlight<R>,
     finished: VecDeque<Finished<R>>,
@@ -108,14 +108,14 @@ impl<R: GuestRequest> Pipeline<R> {
         self.in_flight.count() == 0 && self.finished.is_empty()
     }
 
-    /// Whether a grant may be held or on its way.
+    /// Whether a permit may be held or on its way.
     pub fn has_direct(&self) -> bool {
         self.in_flight.direct > 0
     }
 
     /// Copies all requests from now on.
     pub fn disable_direct(&mut self) {
-        assert!(!self.has_direct(), "the ring outlives all grants");
+        assert!(!self.has_direct(), "the ring outlives all permits");
         self.uring = None;
     }
 
@@ -136,7 +136,7 @@ impl<R: GuestRequest> Pipeline<R> {
             bytes: 0,
             is_direct,
             is_declined: false,
-            grant: None,
+            permit: None,
         };
         let tag = self.in_flight.add(active);
         if is_direct { self.try_direct(tag) } else { self.forward_to_core(tag) }
@@ -184,7 +184,7 @@ impl<R: GuestRequest> Pipeline<R> {
         Ok(())
     }
 
-    /// Sends a message, whose answer `receive` returns. It follows all grants returned so far.
+    /// Sends a message, whose answer `receive` returns. It follows all permits returned so far.
     pub fn ask(&self, message: R::Message) {
         self.send(Command::Message(message));
     }
@@ -207,7 +207,7 @@ impl<R: GuestRequest> Pipeline<R> {
         for reply in self.mailbox.take() {
             match reply {
                 Reply::Done(tag, outcome) => self.finish(tag, outcome),
-                Reply::Grant(tag, grant) => self.queue_direct(tag, grant)?,
+                Reply::Permit(tag, permit) => self.queue_direct(tag, permit)?,
                 Reply::Answer(answer) => answers.push(answer),
                 // An I/O error would be final, whereas the next daemon gets the request again.
                 Reply::Stopped => return Err(io::ErrorKind::ConnectionAborted.into()),

@@ -380,7 +380,7 @@ mod tests {
         assert!(submit(&mut uring, 1, false, vec![gone()], FAR).unwrap());
         assert_eq!(reap_all(&mut uring), [(1, DirectEnd::Repeat)], "falls back to copying");
         assert!(span.part(8192, 4096).unwrap().vector(true).is_err());
-        // The guarded mapping now holds zeroes, but the direct I/O mapping must not.
+        // The trapped mapping now holds zeroes, but the direct I/O mapping must not.
         let iovec = gone().memory[0].0;
         let entry = opcode::Writev::new(types::Fd(uring.source.as_fd().as_raw_fd()), &iovec, 1);
         // SAFETY: the vector lives until the completion is reaped.

@@ -9,7 +9,7 @@
 //!
 //! Invariants:
 //! - A request holds a permit from before its payload is read until its reply is sent, so a client
-//!   that never reads replies pins no more memory than the window.
+//!   that never reads replies holds no more memory than the window.
 //! - A started request is never dropped, and `serve` returns after the last. Once the connection is
 //!   lost, it only stops waiting for a source.
 //! - No request starts after its client has hung up, or while a lost connection has one in flight.

@@ -12,7 +12,7 @@
 //! - `CAN_MULTI_CONN` holds: all connections share the volume's state, and a flush is an `fsync`
 //!   of the whole file.
 //! - Replies are sent in completion order.
-//! - No input causes a panic or pins more memory than the connection's window. A protocol error
+//! - No input causes a panic or holds more memory than the connection's window. A protocol error
 //!   ends that connection and affects no other.
 //!
 //! Specification: <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>

@@ -99,7 +99,7 @@ impl Request {
         }
     }
 
-    /// The memory that the request pins until its reply is sent.
+    /// The memory that the request holds until its reply is sent.
     pub fn memory(&self) -> u32 {
         match self.kind {
             kind::READ | kind::WRITE => self.len.min(PAYLOAD_MAX),

@@ -50,7 +50,7 @@ pub struct MountName {
     fuse: Weak<File>,
 }
 
-/// A name in a directory that is pinned by a descriptor, so it cannot be swapped.
+/// A name in a directory that is held by a descriptor, so it cannot be swapped.
 struct Entry<'a> {
     whole: &'a Path,
     dir: OwnedFd,

@@ -112,5 +112,5 @@ async fn admit_and_serve(
         Ok(served)
     };
     // Before the admission, which finds a snapshot that was deleted earlier.
-    while_locked(&file.volume, file.id, &file.pins(), session).await
+    while_locked(&file.volume, file.id, &file.snapshot_markers(), session).await
 }

@@ -163,7 +163,9 @@ impl ServedFile {
             }
             Ok(())
         };
-        if let Err(error) = while_locked(&file.volume, file.id, &file.pins(), serving).await {
+        if let Err(error) =
+            while_locked(&file.volume, file.id, &file.snapshot_markers(), serving).await
+        {
             tracing::error!(event = "export", "{} cannot be served: {error}", export.label());
         }
         // The clients of a daemon that leaves stay with the keeper, and in the redo log.

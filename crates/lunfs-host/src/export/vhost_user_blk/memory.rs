@@ -12,7 +12,7 @@
 //! - A copy is valid only if the mapping is not flagged as lost afterwards (`Lost`).
 //! - Direct I/O uses only memory backed by local RAM, and through a second mapping, so that it
 //!   fails on a lost page instead of writing the handler's zeroes to the LUN.
-//! - A fault outside the guarded mappings kills the process, as it would without the handler.
+//! - A fault outside the trapped mappings kills the process, as it would without the handler.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -42,9 +42,9 @@ pub struct Lost;
 #[derive(Debug)]
 struct Mapping {
     // Dropped first, so that the handler never sees an unmapped range.
-    guard: FaultGuard,
+    trap: FaultTrap,
     memory: Mapped,
-    /// A second, unguarded mapping for direct I/O.
+    /// A second, untrapped mapping for direct I/O.
     direct: Option<Mapped>,
     /// The guest physical address of its start, if it is guest memory.
     guest: u64,
@@ -129,7 +129,7 @@ impl Backing {
     }
 
     /// The length that the kernel really maps. It neither unmaps nor replaces part of a huge page,
-    /// so the handler could not resolve a fault if a shorter range were guarded.
+    /// so the handler could not resolve a fault if a shorter range were trapped.
     fn mapped_len(&self, len: usize) -> io::Result<usize> {
         let Some(page) = self.huge_page else { return Ok(len) };
         len.checked_next_multiple_of(page).ok_or_else(|| io::ErrorKind::InvalidInput.into())
@@ -163,8 +163,8 @@ impl Span {
         let is_direct = backing.is_local_ram;
         let direct = is_direct.then(|| Mapped::new(file, offset, whole)).transpose()?;
         let page = backing.huge_page.unwrap_or_else(rustix::param::page_size);
-        let guard = FaultGuard::new(memory.start.as_ptr() as usize, whole, page)?;
-        Ok(Span { mapping: Arc::new(Mapping { guard, memory, direct, guest }), from: 0, len })
+        let trap = FaultTrap::new(memory.start.as_ptr() as usize, whole, page)?;
+        Ok(Span { mapping: Arc::new(Mapping { trap, memory, direct, guest }), from: 0, len })
     }
 
     pub fn len(&self) -> usize {
@@ -225,7 +225,7 @@ impl Span {
     }
 
     fn ensure_not_lost(&self) -> Result<(), Lost> {
-        if self.mapping.guard.is_lost() { Err(Lost) } else { Ok(()) }
+        if self.mapping.trap.is_lost() { Err(Lost) } else { Ok(()) }
     }
 
     /// Copies bytes out of the span, starting at `from`.
@@ -354,13 +354,13 @@ impl Memory {
     }
 }
 
-/// Maximum number of guarded mappings. The table is static because the handler cannot allocate.
+/// Maximum number of trapped mappings. The table is static because the handler cannot allocate.
 const RANGES_MAX: usize = 16384;
 
 /// An entry of the SIGBUS handler's table, protected by a sequence lock: it is valid while
 /// `sequence` is even. The handler may run during an update and must not combine the start of one
 /// mapping with the length of another.
-struct GuardedRange {
+struct TrappedRange {
     is_taken: AtomicBool,
     sequence: AtomicUsize,
     start: AtomicUsize,
@@ -371,7 +371,7 @@ struct GuardedRange {
 }
 
 #[expect(clippy::declare_interior_mutable_const, reason = "only initialises the table")]
-const FREE: GuardedRange = GuardedRange {
+const FREE: TrappedRange = TrappedRange {
     is_taken: AtomicBool::new(false),
     sequence: AtomicUsize::new(1),
     start: AtomicUsize::new(0),
@@ -379,18 +379,18 @@ const FREE: GuardedRange = GuardedRange {
     page: AtomicUsize::new(0),
     is_lost: AtomicBool::new(false),
 };
-static RANGES: [GuardedRange; RANGES_MAX] = [FREE; RANGES_MAX];
+static RANGES: [TrappedRange; RANGES_MAX] = [FREE; RANGES_MAX];
 
 /// Registers a mapping with the SIGBUS handler. It must be dropped before the mapping is unmapped.
 #[derive(Debug)]
-struct FaultGuard(usize);
+struct FaultTrap(usize);
 
-impl FaultGuard {
-    /// Guards a whole mapping with the given page size.
-    pub fn new(start: usize, len: usize, page: usize) -> io::Result<FaultGuard> {
+impl FaultTrap {
+    /// Traps faults in a whole mapping with the given page size.
+    pub fn new(start: usize, len: usize, page: usize) -> io::Result<FaultTrap> {
         static INSTALLED: Once = Once::new();
         INSTALLED.call_once(install_sigbus_handler);
-        let free = |range: &GuardedRange| !range.is_taken.swap(true, Ordering::AcqRel);
+        let free = |range: &TrappedRange| !range.is_taken.swap(true, Ordering::AcqRel);
         let index = RANGES.iter().position(free).ok_or(io::ErrorKind::QuotaExceeded)?;
         let range = &RANGES[index];
         range.is_lost.store(false, Ordering::Relaxed);
@@ -400,7 +400,7 @@ impl FaultGuard {
         range.page.store(page, Ordering::Release);
         // Last, because it publishes the entry to the handler.
         range.sequence.fetch_add(1, Ordering::Release);
-        Ok(FaultGuard(index))
+        Ok(FaultTrap(index))
     }
 
     /// Whether an access to the mapping has faulted.
@@ -409,7 +409,7 @@ impl FaultGuard {
     }
 }
 
-impl Drop for FaultGuard {
+impl Drop for FaultTrap {
     fn drop(&mut self) {
         let range = &RANGES[self.0];
         range.sequence.fetch_add(1, Ordering::Release);
@@ -417,7 +417,7 @@ impl Drop for FaultGuard {
     }
 }
 
-impl GuardedRange {
+impl TrappedRange {
     /// Start, length and page size, if the entry is valid. An entry that changes concurrently
     /// cannot be the faulting one, because the faulting thread keeps its mapping alive.
     fn load(&self) -> Option<[usize; 3]> {
@@ -438,7 +438,7 @@ impl GuardedRange {
         // Under strict overcommit the kernel may refuse the whole range. Then only the faulting
         // page is replaced, and the next page faults again.
         // SAFETY: the range is a whole, page-aligned mapping of ours that stays mapped while it is
-        // guarded, and no reference to shared memory exists.
+        // trapped, and no reference to shared memory exists.
         unsafe { map_anonymous(start, len) || map_anonymous(at - (at - start) % page, page) }
     }
 }

@@ -122,7 +122,7 @@ impl Shared {
     /// Runs work whose blocking system calls fail with `EINTR` within a tick.
     ///
     /// The client owns the eventfds and can make an access to one block at any time. The guest
-    /// thread may then hold grants that other hosts wait for, and has other guests.
+    /// thread may then hold permits that other hosts wait for, and has other guests.
     pub fn interruptible<T>(&self, work: impl FnOnce() -> T) -> T {
         thread_local!(static ID: i32 = rustix::thread::gettid().as_raw_nonzero().get());
         self.thread.store(ID.with(|id| *id), Ordering::Relaxed);

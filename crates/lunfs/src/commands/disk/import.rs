@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use anyhow::{Context, Result, anyhow, ensure};
 use lunfs_host::sys::ofd;
 use lunfs_host::sys::text::decode;
-use lunfs_host::sys::trusted_path::PinnedPath;
+use lunfs_host::sys::trusted_path::PathHandle;
 use lunfs_image::chain::{Graph, Scope, format_of};
 use lunfs_image::detect::{HEAD, Kind, kind};
 use lunfs_image::file::{ImageFile, memory};
@@ -132,12 +132,12 @@ impl Opened {
 }
 
 /// Follows a user's symlink only to that user's files; otherwise the disk could leak other data.
-fn resolve(from: &Path) -> Result<PinnedPath> {
+fn resolve(from: &Path) -> Result<PathHandle> {
     let is_snapshot = |text: &str| {
         let named = text.parse::<DiskAt>();
         named.is_ok_and(|at| at.snapshot.is_some() && at.disk.exists())
     };
-    let missing = match PinnedPath::find(from) {
+    let missing = match PathHandle::find(from) {
         Ok(found) => return Ok(found),
         Err(missing) => anyhow!("{}", lunfs_host::HostError::from(missing).full_message()),
     };
@@ -147,7 +147,7 @@ fn resolve(from: &Path) -> Result<PinnedPath> {
     })
 }
 
-fn local_image(from: &Path, found: &PinnedPath, declared: &ImportOptions) -> Result<Opened> {
+fn local_image(from: &Path, found: &PathHandle, declared: &ImportOptions) -> Result<Opened> {
     if declared.format.is_none() {
         raw::ensure_finished(&found.display(), |notes| Path::new(&decode(notes)).exists())?;
     }
@@ -166,9 +166,9 @@ fn local_image(from: &Path, found: &PinnedPath, declared: &ImportOptions) -> Res
 /// Directories for resolving names in an image: that of the given path, as in QEMU, then that of
 /// the symlink's target. The latter is omitted for a user's symlink, which could select any
 /// directory.
-fn directories(from: &Path, found: &PinnedPath) -> Result<Vec<PathBuf>> {
+fn directories(from: &Path, found: &PathHandle) -> Result<Vec<PathBuf>> {
     let given = from.parent().filter(|dir| !dir.as_os_str().is_empty());
-    let given = PinnedPath::find(given.unwrap_or(Path::new(".")))?.name().to_owned();
+    let given = PathHandle::find(given.unwrap_or(Path::new(".")))?.name().to_owned();
     let real = found.name().parent().filter(|dir| !found.has_user_links() && *dir != given);
     Ok([Some(given.clone()), real.map(Path::to_owned)].into_iter().flatten().collect())
 }

@@ -13,7 +13,7 @@ use lunfs_host::control;
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_image::detect::driver_of;
 use lunfs_mover::disk::{Disk, LINEAGE_XATTR};
-use lunfs_mover::instant::{self, Pinned, identity_of};
+use lunfs_mover::instant::{self, SourceClone, identity_of};
 use lunfs_mover::nbd;
 use lunfs_mover::supply::{self, Daemon, volume_of};
 
@@ -226,9 +226,9 @@ fn supply_from(options: &Supply, source: &Description, daemon: &Daemon) -> Resul
         return Ok(());
     }
     match &source.origin {
-        Origin::Disk { path, id } if release => Pinned::release(point, path, id),
+        Origin::Disk { path, id } if release => SourceClone::release(point, path, id),
         Origin::Disk { path, id } => {
-            daemon.serve(&Pinned::open(point, path, id)?, point, source.rate)
+            daemon.serve(&SourceClone::open(point, path, id)?, point, source.rate)
         }
         Origin::Image { .. } if release => Ok(()),
         Origin::Image { location, format, is_trusted } => {

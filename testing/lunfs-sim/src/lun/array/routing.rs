@@ -43,7 +43,7 @@ impl SharedLun {
     }
 
     /// Lets most plain writes find the thin pool full until then.
-    pub fn fill_pool(&self, until: u64) {
+    pub fn exhaust_pool(&self, until: u64) {
         self.array_mut().pool_full_until = until;
     }
 

@@ -377,5 +377,5 @@ fn backup_in(tail: &[u8]) -> Option<&'static str> {
 }
 
 #[cfg(test)]
-#[path = "format_guard_tests.rs"]
+#[path = "preflight_tests.rs"]
 mod tests;

@@ -1,4 +1,4 @@
-//! The format guard on synthetic and real sources.
+//! The preflight checks on synthetic and real sources.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -16,7 +16,7 @@ use crate::scratch::{LoopDevice, Scratch, block_on};
 const SIZE: u64 = 64 << 20;
 
 fn with_bytes(at: usize, bytes: &[u8]) -> Option<String> {
-    let scratch = Scratch::image("guard", SIZE);
+    let scratch = Scratch::image("preflight", SIZE);
     scratch.open().write_all_at(bytes, at as u64).unwrap();
     data_or_user(scratch.path()).unwrap()
 }
@@ -72,7 +72,7 @@ fn a_device_is_sampled_between_its_ends() {
     assert!(offsets.iter().all(|at| *at >= END && at + SAMPLE_LEN as u64 <= size - END));
     assert!(offsets.is_sorted() && offsets[255] > size - END - (2 << 20));
     for at in [END - 1, offsets[0] + 5, offsets[128], offsets[255] + 7, size - END, size - 1] {
-        // Write through the device, since the guard reads it with direct I/O.
+        // Write through the device, since the check reads it with direct I/O.
         let node = OpenOptions::new().write(true).open(device.path()).unwrap();
         node.write_all_at(&[1], at).unwrap();
         node.sync_all().unwrap();
