@@ -3,7 +3,8 @@
 use lunfs_core::{Fallocate, FileId, Kind, Seek, Writer};
 use rustix::io::Errno;
 
-use super::server::{FuseResult, Server};
+use super::device::FuseResult;
+use super::server::Server;
 use crate::fuse_wire::translate::OrErrno as _;
 
 /// The chunk size of a copy, and the most data that one request copies.

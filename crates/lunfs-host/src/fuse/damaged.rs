@@ -4,7 +4,8 @@ use lunfs_core::{Attr, FileKind};
 use lunfs_format::Timestamp;
 use rustix::io::Errno;
 
-use super::server::{FuseResult, Server};
+use super::device::FuseResult;
+use super::server::Server;
 use crate::fuse_wire::encode::Entry;
 use crate::fuse_wire::translate::OrErrno as _;
 

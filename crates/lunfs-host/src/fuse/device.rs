@@ -22,6 +22,9 @@ use crate::fuse_wire::request::{Operation, Request};
 use crate::sys::clock::boottime;
 use crate::sys::polling::{POLL_TIME, Polling};
 
+/// Result of an operation.
+pub type FuseResult<T> = Result<T, Errno>;
+
 /// Maximum size of a request.
 const REQUEST_MAX: usize = WRITE_MAX as usize + 4096;
 /// Asynchronous requests that the kernel may have outstanding.

@@ -1,19 +1,21 @@
 //! Dispatches FUSE requests to the server and encodes the results.
 
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use lunfs_core::env::Bytes;
-use lunfs_core::{FileKind, NewFile, RenameMode, Writer};
+use lunfs_core::{FileKind, Interrupt, NewFile, RenameMode, Writer};
 use lunfs_format::Timestamp;
 use rustix::io::Errno;
 
 use super::caching::Recipient;
 use super::credentials::Credentials;
-use super::device::Reply;
-use super::interrupts::{Caller, Effect};
+use super::device::{FuseResult, Reply};
+use super::interrupts::{Caller, Effect, until_aborted};
 use super::page_cache::{HandleMode, IoMode};
-use super::server::{FuseResult, Server};
+use super::server::Server;
 use crate::fuse_wire::encode::{self, DirBuffer};
 use crate::fuse_wire::request::{Operation, Request, SetTime};
 use crate::sys::clock::boottime;
@@ -52,6 +54,51 @@ pub async fn dispatch(server: Rc<Server>, request: Request, reply: Reply) {
             } else {
                 server.run_interruptible(caller, effect, server.for_user(work), reply).await;
             }
+        }
+    }
+}
+
+impl Server {
+    /// Runs `work` and replies when it completes or is interrupted.
+    async fn run_interruptible(
+        &self,
+        caller: Caller,
+        effect: Effect,
+        work: impl Future<Output = FuseResult<Bytes>>,
+        reply: Reply,
+    ) {
+        let interrupt = Rc::new(Interrupt::default());
+        let signalled = self.interrupts.register(caller.unique);
+        let work = async {
+            if effect == Effect::Changes && self.volume.is_lease_expired() {
+                // Nothing has started yet, so this wait can be interrupted safely.
+                self.volume
+                    .ready(&interrupt)
+                    .await
+                    .map_err(|e| crate::fuse_wire::translate::errno(&e))?;
+            }
+            work.await
+        };
+        let mut work = pin!(self.volume.interruptible(&interrupt, work));
+        let done = match select(&mut work, pin!(until_aborted(caller.thread, signalled))).await {
+            Either::Left((done, _)) => Some(done),
+            Either::Right(_) => None,
+        };
+        self.interrupts.unregister(caller.unique);
+        if let Some(done) = done {
+            return reply.send_bytes(done);
+        }
+        interrupt.raise();
+        if matches!(effect, Effect::Changes | Effect::Handles) {
+            // Its effects must not follow its reply.
+            return reply.send_bytes(work.await);
+        }
+        reply.send(Err(Errno::INTR));
+        // Run it to completion: it may be recovering a host.
+        let late = work.await;
+        if let (Effect::LookupCount, Ok(reply)) = (effect, late) {
+            // The kernel never saw these lookups, so undo them.
+            encode::looked_up(&reply).into_iter().for_each(|node| self.forget(node, 1));
         }
     }
 }

@@ -12,19 +12,12 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
-use lunfs_core::Interrupt;
-use lunfs_core::env::Bytes;
-use rustix::io::Errno;
+use lunfs_core::LockWaiter;
 use tokio::sync::oneshot;
 
-use super::device::Reply;
-use super::server::{FuseResult, Server};
-use crate::fuse_wire::encode;
 use crate::fuse_wire::request::Operation;
 
 /// How long an operation runs before a handled signal may interrupt it.
@@ -37,6 +30,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Interrupts(RefCell<BTreeMap<u64, oneshot::Sender<()>>>);
 
 impl Interrupts {
+    /// Opens the channel of a request that begins.
+    pub fn register(&self, unique: u64) -> oneshot::Receiver<()> {
+        let (sender, signalled) = oneshot::channel();
+        self.0.borrow_mut().insert(unique, sender);
+        signalled
+    }
+
+    /// Closes the channel of a request.
+    pub fn unregister(&self, unique: u64) {
+        self.0.borrow_mut().remove(&unique);
+    }
+
     /// Reports that the caller of this request has received a signal.
     pub fn notify(&self, unique: u64) {
         if let Some(waiting) = self.0.borrow_mut().remove(&unique) {
@@ -46,6 +51,12 @@ impl Interrupts {
     }
 }
 
+/// A lock request that a signal may cancel.
+pub struct PendingLock {
+    pub waiter: Rc<LockWaiter>,
+    pub cancel: oneshot::Sender<()>,
+}
+
 /// The caller of a request.
 #[derive(Clone, Copy)]
 pub struct Caller {
@@ -53,52 +64,6 @@ pub struct Caller {
     pub unique: u64,
     /// The thread id; 0 if it is outside our pid namespace.
     pub thread: u32,
-}
-
-impl Server {
-    /// Runs `work` and replies when it completes or is interrupted.
-    pub async fn run_interruptible(
-        &self,
-        caller: Caller,
-        effect: Effect,
-        work: impl Future<Output = FuseResult<Bytes>>,
-        reply: Reply,
-    ) {
-        let interrupt = Rc::new(Interrupt::default());
-        let (sender, signalled) = oneshot::channel();
-        self.interrupts.0.borrow_mut().insert(caller.unique, sender);
-        let work = async {
-            if effect == Effect::Changes && self.volume.is_lease_expired() {
-                // Nothing has started yet, so this wait can be interrupted safely.
-                self.volume
-                    .ready(&interrupt)
-                    .await
-                    .map_err(|e| crate::fuse_wire::translate::errno(&e))?;
-            }
-            work.await
-        };
-        let mut work = pin!(self.volume.interruptible(&interrupt, work));
-        let done = match select(&mut work, pin!(until_aborted(caller.thread, signalled))).await {
-            Either::Left((done, _)) => Some(done),
-            Either::Right(_) => None,
-        };
-        self.interrupts.0.borrow_mut().remove(&caller.unique);
-        if let Some(done) = done {
-            return reply.send_bytes(done);
-        }
-        interrupt.raise();
-        if matches!(effect, Effect::Changes | Effect::Handles) {
-            // Its effects must not follow its reply.
-            return reply.send_bytes(work.await);
-        }
-        reply.send(Err(Errno::INTR));
-        // Run it to completion: it may be recovering a host.
-        let late = work.await;
-        if let (Effect::LookupCount, Ok(reply)) = (effect, late) {
-            // The kernel never saw these lookups, so undo them.
-            encode::looked_up(&reply).into_iter().for_each(|node| self.forget(node, 1));
-        }
-    }
 }
 
 /// The side effects of an operation.
@@ -139,7 +104,7 @@ impl Effect {
 }
 
 /// Resolves when a pending signal should abort the request.
-async fn until_aborted(thread: u32, signalled: oneshot::Receiver<()>) {
+pub async fn until_aborted(thread: u32, signalled: oneshot::Receiver<()>) {
     let started = tokio::time::Instant::now();
     if signalled.await.is_err() {
         // The request has completed.
@@ -170,7 +135,6 @@ fn should_abort(pending: Option<u64>, waited: Duration) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
 
     #[test]
     fn only_terminating_signals_abort_a_request() {

@@ -6,7 +6,8 @@
 use lunfs_core::{DirEntry, FileId, FileKind};
 
 use super::caching::Recipient;
-use super::server::{FuseResult, Server};
+use super::device::FuseResult;
+use super::server::Server;
 use crate::fuse_wire::encode::{DirBuffer, Entry};
 use crate::fuse_wire::translate::OrErrno as _;
 

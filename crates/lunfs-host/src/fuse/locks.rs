@@ -12,17 +12,12 @@ use lunfs_core::LockWaiter;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
-use super::device::Reply;
-use super::server::{FuseResult, Server};
+use super::device::{FuseResult, Reply};
+use super::interrupts::PendingLock;
+use super::server::Server;
 use crate::fuse_wire::encode::LockConflict;
 use crate::fuse_wire::request::Lock;
 use crate::fuse_wire::translate::OrErrno;
-
-/// A lock request that a signal may cancel.
-pub struct PendingLock {
-    waiter: Rc<LockWaiter>,
-    cancel: oneshot::Sender<()>,
-}
 
 impl Server {
     /// Locks or unlocks a range. An interrupted caller gets EINTR at once, whatever the volume is

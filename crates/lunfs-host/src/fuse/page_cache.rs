@@ -70,11 +70,11 @@ use rustix::io::Errno;
 use tokio::task;
 use tokio::time::timeout;
 
+use super::device::FuseResult;
 use super::in_flight::WritePath;
 use super::notify::Notifier;
 use super::open_file::{ALL, LOCKED_PAGE_TIMEOUT, OpenFile};
 use super::page_ranges::{STALE, pages_in, pages_of};
-use super::server::FuseResult;
 use crate::fuse_wire::translate::OrErrno as _;
 
 /// How long a lock release waits for the next write-back of possibly dirty pages, and for how many

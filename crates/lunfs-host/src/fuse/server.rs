@@ -17,8 +17,8 @@ use rustix::io::Errno;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::credentials::Writers;
-use super::interrupts::Interrupts;
-use super::locks::PendingLock;
+use super::device::FuseResult;
+use super::interrupts::{Interrupts, PendingLock};
 use super::nodes::{Handles, Nodes, OpenHandle};
 use super::notify::Notifier;
 use super::page_cache::{HandleMode, OpenContext, OpenFiles};
@@ -33,9 +33,6 @@ use crate::sys::identity::process_of;
 /// How long after a failed write the kernel's truncate is expected. The kernel sends it at once,
 /// and allows no local change of the file in between.
 const TRUNCATE_WINDOW: Duration = Duration::from_secs(5);
-
-/// Result of an operation.
-pub type FuseResult<T> = Result<T, Errno>;
 
 /// One mounted volume as the kernel sees it.
 pub struct Server {

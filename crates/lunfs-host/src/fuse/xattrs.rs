@@ -3,7 +3,8 @@
 use lunfs_core::{RAW_XATTR, XattrMode};
 use rustix::io::Errno;
 
-use super::server::{FuseResult, Server};
+use super::device::FuseResult;
+use super::server::Server;
 use crate::fuse_wire::encode;
 use crate::fuse_wire::translate::{OrErrno as _, acl_kind};
 
