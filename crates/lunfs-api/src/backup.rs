@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::names::names;
+use crate::record;
 
 /// The file with a list of [`Finding`].
 pub const FINDINGS: &str = "/var/lib/lunfs/backup-findings.json";
@@ -46,24 +47,25 @@ names! {
     }
 }
 
-/// Something that is wrong in a repository.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Finding {
-    /// Its kind.
-    pub code: Code,
-    /// The ID of the repository; empty if it concerns all.
-    pub repository: String,
-    /// The backup, disk, pin or mount.
-    pub name: String,
-    /// The mount that it concerns; empty if that is any.
-    pub mountpoint: String,
-    /// For people.
-    pub what: String,
-    /// What to do.
-    pub advice: String,
-    /// From when on it counts, since 1970.
-    pub due_ms: u64,
+record! {
+    /// Something that is wrong in a repository.
+    pub struct Finding {
+        /// Its kind, which is also a code of `lunfs status`.
+        pub code: Code,
+        /// The ID of the repository; empty if it concerns all.
+        pub repository: String,
+        /// The backup, disk, pin or mount.
+        pub name: String,
+        /// The mount that it concerns; empty if that is any.
+        pub mountpoint: String,
+        /// For people.
+        pub what: String,
+        /// What to do.
+        pub advice: String,
+        /// From when on it counts, since 1970.
+        #[unit(ms)]
+        pub due_ms: u64,
+    }
 }
 
 impl Finding {

@@ -121,3 +121,11 @@ impl<T: Shape> Shape for Vec<T> {
         }
     }
 }
+
+impl<T: Shape, const N: usize> Shape for [T; N] {
+    const KIND: &str = "array";
+
+    fn contents(path: &str, notes: &Notes) -> Vec<Key> {
+        Vec::<T>::contents(path, notes)
+    }
+}

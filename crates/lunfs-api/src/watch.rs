@@ -325,6 +325,10 @@ pub struct File {
     pub snapshots: Vec<Snapshot>,
     /// What it was cloned from, if the caller may list that.
     pub origin: Option<Origin>,
+    /// Why it admits no users, if it does not.
+    pub role: Option<crate::transfer::RoleKind>,
+    /// Why not all of its data is on the volume, if it is not.
+    pub source_state: Option<crate::source::SourceState>,
 }
 
 /// A host as the owner of something.

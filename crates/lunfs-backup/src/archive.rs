@@ -12,10 +12,14 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use clap::Args;
 use lunfs_api::reply::JobKind;
 use lunfs_api::request;
 use lunfs_api::transfer::Step;
+use lunfs_cli::backup::Archive;
+use lunfs_cli::backup::output::{Archived, Examined};
+use lunfs_cli::out::{errln, outln};
+use lunfs_cli::size::Size;
+use lunfs_cli::transfer::Rate;
 use lunfs_host::sys::text::decode;
 use lunfs_mover::disk::Disk;
 use lunfs_mover::disk_state::{Condition, Operation};
@@ -28,46 +32,14 @@ use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::lock::Held;
 use lunfs_restic::repository::Repository;
-use serde::Serialize;
 
 use crate::catalogue::Catalogue;
 use crate::create::{self, SNAPSHOTS};
 use crate::manifest::Layout;
-use crate::output::{self, size, warn};
 use crate::pin::Pins;
 use crate::settings::Settings;
 use crate::source::shares_volume;
 use crate::{damage, variables, watch};
-
-/// Command-line arguments.
-#[derive(Args)]
-pub struct Options {
-    /// Disks, and directories whose disks are examined
-    #[arg(required = true)]
-    paths: Vec<PathBuf>,
-    /// Only disks that were not written for this long, as in 90d; also s, min, h and w
-    #[arg(long, value_name = "TIME", value_parser = output::seconds)]
-    idle: u64,
-    /// Only list what would be archived
-    #[arg(short = 'n', long)]
-    dry_run: bool,
-    /// Read at most this many bytes per second, as in 100M
-    #[arg(long, value_name = "SIZE", value_parser = output::rate)]
-    rate: Option<u64>,
-}
-
-/// The result for one disk.
-#[derive(Default, Serialize)]
-struct Examined {
-    path: String,
-    /// The backup that has it now.
-    id: Option<Id>,
-    /// The space that only it had.
-    freed: u64,
-    /// Why it stays.
-    skipped: Option<&'static str>,
-    error: Option<String>,
-}
 
 /// The files below a path. Hidden names and links are left out.
 fn files(path: &Path, all: &mut Vec<PathBuf>) -> Result<()> {
@@ -84,45 +56,42 @@ fn files(path: &Path, all: &mut Vec<PathBuf>) -> Result<()> {
     Ok(())
 }
 
-impl Options {
-    fn disks(&self) -> Result<Vec<Disk>> {
-        let mut disks = Vec::new();
-        for path in &self.paths {
-            if path.is_dir() {
-                Disk::named(&path.join("any"))?;
-                let mut all = Vec::new();
-                files(path, &mut all)?;
-                disks.extend(
-                    all.iter().flat_map(|it| Disk::find(it)).filter(|it| it.history().is_ok()),
-                );
-            } else {
-                disks.push(Disk::find(path).and_then(|disk| disk.history().map(|_| disk))?);
-            }
+fn disks(options: &Archive) -> Result<Vec<Disk>> {
+    let mut disks = Vec::new();
+    for path in &options.paths {
+        if path.is_dir() {
+            Disk::named(&path.join("any"))?;
+            let mut all = Vec::new();
+            files(path, &mut all)?;
+            disks
+                .extend(all.iter().flat_map(|it| Disk::find(it)).filter(|it| it.history().is_ok()));
+        } else {
+            disks.push(Disk::find(path).and_then(|disk| disk.history().map(|_| disk))?);
         }
-        Ok(disks)
     }
+    Ok(disks)
+}
 
-    /// Why a disk stays, if it does, and its space. The daemon decides again, under its locks.
-    fn examine(&self, disk: &Disk) -> Result<(Option<&'static str>, u64)> {
-        let found = disk.call(request::Disk { path: disk.path(), space: false })?;
-        let age =
-            (lunfs_host::now_ms() / 1000).saturating_sub_signed(disk.handle()?.metadata()?.mtime());
-        let obstacles = [
-            (age < self.idle, "it was written too recently"),
-            (
-                found.snapshots.iter().any(|it| !it.snapshot.name.starts_with(SNAPSHOTS)),
-                "it has snapshots",
-            ),
-            (found.size == 0, "it is empty"),
-            (
-                Path::new(&decode(&disk.shown())).ancestors().any(is_repository),
-                "it is part of a repository",
-            ),
-        ];
-        let obstacle = obstacles.into_iter().find_map(|(holds, why)| holds.then_some(why));
-        let obstacle = if obstacle.is_some() { obstacle } else { refusal(disk)? };
-        Ok((obstacle, space_of(disk)?))
-    }
+/// Why a disk stays, if it does, and its space. The daemon decides again, under its locks.
+fn examine(options: &Archive, disk: &Disk) -> Result<(Option<&'static str>, u64)> {
+    let found = disk.call(request::Disk { path: disk.path(), space: false })?;
+    let age =
+        (lunfs_host::now_ms() / 1000).saturating_sub_signed(disk.handle()?.metadata()?.mtime());
+    let obstacles = [
+        (age < options.idle.as_secs(), "it was written too recently"),
+        (
+            found.snapshots.iter().any(|it| !it.snapshot.name.starts_with(SNAPSHOTS)),
+            "it has snapshots",
+        ),
+        (found.size == 0, "it is empty"),
+        (
+            Path::new(&decode(&disk.shown())).ancestors().any(is_repository),
+            "it is part of a repository",
+        ),
+    ];
+    let obstacle = obstacles.into_iter().find_map(|(holds, why)| holds.then_some(why));
+    let obstacle = if obstacle.is_some() { obstacle } else { refusal(disk)? };
+    Ok((obstacle, space_of(disk)?))
 }
 
 fn is_repository(dir: &Path) -> bool {
@@ -154,8 +123,8 @@ fn space_of(disk: &Disk) -> Result<u64> {
 }
 
 /// Archives each disk, even if another one fails.
-pub fn run(settings: &Settings, options: &Options) -> Result<()> {
-    let (disks, repository) = (options.disks()?, &settings.open()?);
+pub fn run(settings: &Settings, options: &Archive) -> Result<()> {
+    let (disks, repository) = (disks(options)?, &settings.open()?);
     ensure!(
         variables::is_configured(repository),
         "a recall must find {} at any time; nothing was done: {}",
@@ -167,25 +136,8 @@ pub fn run(settings: &Settings, options: &Options) -> Result<()> {
         "{} is on the volume itself, so nothing would be freed; nothing was done",
         repository.shown
     );
-    let mut all = Vec::new();
-    for disk in &disks {
-        let mut done = Examined { path: disk.shown(), ..Examined::default() };
-        let result = options.examine(disk).and_then(|found| {
-            (done.skipped, done.freed) = (found.0, found.0.map_or(found.1, |_| 0));
-            if done.skipped.is_none() && !options.dry_run {
-                done.id =
-                    Some(settings.locked(repository, |lock| {
-                        archive(disk, (repository, lock), options.rate)
-                    })?);
-                // Its first and last MiB stay.
-                done.freed = done.freed.saturating_sub(space_of(disk).unwrap_or(0));
-            }
-            Ok(())
-        });
-        done.error = result.err().map(|why| format!("{why:#}"));
-        all.push(done.print(settings)?);
-    }
-    settings.print(&serde_json::json!({ "disks": all }), "")?;
+    let all = Vec::from_iter(disks.iter().map(|disk| one(settings, options, repository, disk)));
+    settings.print(&Archived { disks: all.clone() }, "");
     if !options.dry_run {
         watch::one(settings, repository, false);
     }
@@ -194,33 +146,36 @@ pub fn run(settings: &Settings, options: &Options) -> Result<()> {
     Ok(())
 }
 
-impl Examined {
-    fn print(mut self, settings: &Settings) -> Result<Examined> {
-        let (path, freed) = (&self.path, size(self.freed));
-        match (&self.error, self.skipped, self.id) {
-            (Some(why), ..) => {
-                warn(&format!("{path}: {why}"));
-                self.freed = 0;
-            }
-            _ if settings.json => {}
-            (_, Some(why), _) => output::say(&format!("{path} stays: {why}"))?,
-            (.., Some(id)) => output::say(&format!(
-                "{path} is archived as the backup {}, {freed} freed",
-                id.short()
-            ))?,
-            _ => output::say(&format!("{path} would be archived, {freed} freed"))?,
+/// Archives a disk if it is idle, and prints the result.
+fn one(settings: &Settings, options: &Archive, repository: &Repository, disk: &Disk) -> Examined {
+    let (path, mut done) = (disk.shown(), Examined::default());
+    let result = examine(options, disk).and_then(|(obstacle, space)| {
+        if let Some(why) = obstacle {
+            done.skipped = Some(why.into());
+            return Ok(format!("stays: {why}"));
         }
-        Ok(self)
+        if options.dry_run {
+            done.freed = space;
+            return Ok(format!("would be archived, {} freed", Size(space)));
+        }
+        let id =
+            settings.locked(repository, |lock| archive(disk, repository, lock, options.rate))?;
+        done.id = Some(id.to_string());
+        // Its first and last MiB stay.
+        done.freed = space.saturating_sub(space_of(disk).unwrap_or(0));
+        Ok(format!("is archived as the backup {}, {} freed", id.short(), Size(done.freed)))
+    });
+    match &result {
+        Err(why) => errln!("{path}: {why:#}"),
+        Ok(_) if settings.options.json => {}
+        Ok(outcome) => outln!("{path} {outcome}"),
     }
+    Examined { path, error: result.err().map(|why| format!("{why:#}")), ..done }
 }
 
-fn archive(
-    disk: &Disk,
-    (repository, lock): (&Repository, &Held<'_>),
-    rate: Option<u64>,
-) -> Result<Id> {
+fn archive(disk: &Disk, repository: &Repository, lock: &Held<'_>, rate: Rate) -> Result<Id> {
     let pins = Pins { repository, lock: Some(lock), variables: None, rate: None };
-    let id = create::whole(disk, (repository, lock), rate)?;
+    let id = create::whole(disk, repository, lock, rate)?;
     let (all, index) = (Catalogue::load(repository)?, &Index::load(repository)?);
     let backup =
         all.backups.iter().find(|it| it.id == id).context("the new backup cannot be read")?;
@@ -234,7 +189,7 @@ fn archive(
         disk.history()?.versions.into_iter().find(|it| id_of(&lineage, it) == stored.version);
     let snapshot = read.context("the snapshot of its backup is gone")?.name;
     disk.delete_snapshots(|it| it.name.starts_with(SNAPSHOTS) && it.name != snapshot)?;
-    let source = pins.add((backup, &stored), disk)?;
+    let source = pins.add(backup, &stored, disk)?;
     let request =
         request::ArchiveDisk { path: disk.path(), snapshot, source: Box::new(source.clone()) };
     instant::attach(disk, &source, request, || pins.remove(&source)).map(|_| id)
@@ -242,7 +197,7 @@ fn archive(
 
 fn read_back(disk: &Disk, index: &Index<'_>, layout: &Layout) -> Result<()> {
     let (ids, chunk) = (BTreeSet::from_iter(layout.data().map(|(_, id)| id)), layout.chunk);
-    let job = Job::start(JobKind::Backup, &Disks::Reads(disk), &output::mover(None))?;
+    let job = Job::start(JobKind::Backup, &Disks::Reads(disk), &Rate::default().options())?;
     job.pace.ignore_guests();
     job.pace.begin(Step::Verifying, ids.len() as u64 * chunk);
     let read = |id| {

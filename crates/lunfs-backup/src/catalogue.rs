@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 use anyhow::{Result, bail};
 use jiff::{SignedDuration, Timestamp};
 use lunfs_api::ErrorKind;
+use lunfs_cli::backup::output::Named;
+use lunfs_cli::out::errln;
 use lunfs_mover::failure::refused;
 use lunfs_mover::plan::digest;
 use lunfs_restic::backend::Kind;
@@ -18,7 +20,6 @@ use lunfs_restic::index::Index;
 use lunfs_restic::repository::Repository;
 
 use crate::manifest::Contents;
-use crate::output::warn;
 use crate::source;
 
 /// The host of all backups, whichever machine has made them.
@@ -70,6 +71,11 @@ pub fn place(snapshot: &Snapshot) -> impl Iterator<Item = String> {
 }
 
 impl Backup {
+    /// Its ID and name, for scripts.
+    pub fn named(&self) -> Named {
+        Named { id: self.id.to_string(), name: self.name.clone() }
+    }
+
     /// Its name is empty if `restic tag` has removed it.
     fn new(id: Id, snapshot: Snapshot) -> Option<Backup> {
         let time = snapshot.time.parse().ok()?;
@@ -144,7 +150,7 @@ impl Catalogue {
             |id, it| match it {
                 Ok(snapshot) => all.extend(Backup::new(id, snapshot)),
                 Err(why) => {
-                    warn(&format!("{why:#}"));
+                    errln!("{why:#}");
                     unread += 1;
                 }
             },
@@ -242,28 +248,23 @@ impl Catalogue {
             bail!("{why}: give an ID from `lunfs backup list {name}`, such as {}", last.id.short());
         }
         if let Some(larger) = larger {
-            warn(&format!("the earlier backup {} has more disks", larger.id.short()));
+            errln!("the earlier backup {} has more disks", larger.id.short());
         }
         if here.is_some() && last.series.is_some() && !is_own {
-            warn(&format!("this backup is of another volume or domain than {name} is now"));
+            errln!("this backup is of another volume or domain than {name} is now");
         }
         Ok(last)
     }
 
     /// The snapshot that continues a series at this time, without its tree and its disks.
-    pub fn next(
-        &self,
-        (name, series): (&str, &str),
-        time: &str,
-        is_archive: bool,
-    ) -> Result<Snapshot> {
+    pub fn next(&self, name: &str, series: &str, time: &str, is_archive: bool) -> Result<Snapshot> {
         let mut tags = vec![format!("{TAG}{name}"), format!("{SERIES}{series}")];
         tags.extend(is_archive.then(|| ARCHIVE.into()));
         let (own, now) = (self.of(name, Some(series)), time.parse::<Timestamp>()?);
         if let Some(last) = own.first().filter(|it| it.rank >= now) {
             tags.push(format!("{RANK}{}", last.rank.checked_add(SignedDuration::from_nanos(1))?));
             if last.time > now + SKEW {
-                warn(&format!("{name}: a clock is wrong: the last backup is of {:.0}", last.time));
+                errln!("{name}: a clock is wrong: the last backup is of {:.0}", last.time);
             }
         }
         let is_rival =
@@ -271,7 +272,7 @@ impl Catalogue {
         let is_taken = self.of(name, None).iter().any(|it| is_rival(it) && !it.has_own_group());
         let had_group = own.iter().any(|it| it.has_own_group());
         if is_taken && !had_group {
-            warn(&format!("{name}: another volume or domain uses this name; both are kept apart"));
+            errln!("{name}: another volume or domain uses this name; both are kept apart");
         }
         Ok(Snapshot {
             time: time.into(),
@@ -297,7 +298,7 @@ mod tests {
         for (n, (series, year, disks)) in (0..).zip(made) {
             let (before, time) =
                 (Catalogue::new(all.clone(), 0), format!("{year}-01-01T00:00:00Z"));
-            let mut snapshot = before.next(("vm", series), &time, *disks == 0).unwrap();
+            let mut snapshot = before.next("vm", series, &time, *disks == 0).unwrap();
             snapshot.paths.as_mut()?.extend(vec!["/d".into(); *disks]);
             edit(n, &mut snapshot);
             all.extend(Backup::new(Id([n; 32]), snapshot));

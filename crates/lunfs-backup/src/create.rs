@@ -8,13 +8,18 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use clap::{ArgGroup, Args};
 use jiff::Timestamp;
+use lunfs_api::ErrorKind;
 use lunfs_api::reply::JobKind;
 use lunfs_api::source::{Origin, StoredDisk};
 use lunfs_api::transfer::{Scratch, Version};
+use lunfs_cli::backup::Create;
+use lunfs_cli::backup::output::{Created, CreatedBackup};
+use lunfs_cli::out::{errln, outln};
+use lunfs_cli::size::Size;
+use lunfs_cli::transfer::Rate;
 use lunfs_host::sys::text::{decode, encode};
-use lunfs_mover::disk::Disk;
+use lunfs_mover::disk::{Disk, is_reply};
 use lunfs_mover::disk_state::Operation;
 use lunfs_mover::job::{self, Disks, Job};
 use lunfs_mover::plan::{digest, id_of};
@@ -27,7 +32,6 @@ use lunfs_restic::index::Index;
 use lunfs_restic::lock::Held;
 use lunfs_restic::repository::{Repository, now};
 use lunfs_restic::writer::{Files, Writer};
-use serde::Serialize;
 
 use crate::catalogue::{Backup, Catalogue, place, series_of};
 use crate::chunks::{Chunks, Parent};
@@ -35,7 +39,6 @@ use crate::daemons::Daemons;
 use crate::manifest::{
     DEFINITION, Layout, MANIFEST, Manifest, NVRAM, Proof, Stored, chunk_for, map_of, map_path,
 };
-use crate::output::{self, size, warn};
 use crate::settings::Settings;
 use crate::source::{Source, running_domains, shares_volume};
 use crate::{damage, monitor, pin, retention};
@@ -44,81 +47,39 @@ use crate::{damage, monitor, pin, retention};
 pub const SNAPSHOTS: &str = "lunfs-backup-";
 /// How many daemons a backup may outlive.
 const RESTARTS_MAX: u32 = 8;
-const WHAT: [&str; 3] = ["disks", "domain", "running_domains"];
-
-/// Command-line arguments.
-#[derive(Args)]
-#[command(group(ArgGroup::new("what").required(true).multiple(true).args(WHAT)))]
-pub struct Options {
-    /// Disks that form one backup, at one instant. Its name is the path of the first
-    disks: Vec<PathBuf>,
-    /// Make a backup of each of those disks instead
-    #[arg(long, requires = "disks")]
-    each: bool,
-    /// Back up this domain of libvirt, with its definition; may be repeated
-    #[arg(long, value_name = "NAME")]
-    domain: Vec<String>,
-    /// Back up each domain that runs on this machine
-    #[arg(long)]
-    running_domains: bool,
-    /// Read all data, not only the changes
-    #[arg(long)]
-    full: bool,
-    /// Read at most this many bytes per second, as in 100M
-    #[arg(long, value_name = "SIZE", value_parser = output::rate)]
-    rate: Option<u64>,
-    /// From now on, `lunfs status` and the metrics expect exactly these backups, at most this old
-    #[arg(long, value_name = "HOURS")]
-    monitor: Option<u32>,
-    /// Then remove their old backups by the policy in $LUNFS_KEEP, if that is set
-    #[arg(long)]
-    forget: bool,
-}
 
 /// The result of one backup.
-#[derive(Default, Serialize)]
+#[derive(Default)]
 struct Made {
-    name: String,
+    row: CreatedBackup,
     id: Option<Id>,
-    error: Option<String>,
-    /// Bytes that were read from the disks, and added to the repository.
-    read: u64,
-    stored: u64,
-    frozen: bool,
-    /// The previous backup differed where no change was known.
-    mismatch: bool,
     /// The time of the oldest snapshot of a replica in it.
-    #[serde(skip)]
     as_of: Option<Timestamp>,
     /// The mount point of each disk.
-    #[serde(skip)]
     points: Vec<PathBuf>,
 }
 
-impl Options {
-    /// The name of each backup, and its disks; none for a domain.
-    fn orders(&self) -> Vec<(String, &[PathBuf])> {
-        let name =
-            |path: &PathBuf| Disk::find(path).map_or_else(|_| encode(path), |disk| disk.shown());
-        let groups = self.disks.chunks(if self.each { 1 } else { self.disks.len().max(1) });
-        let mut domains = BTreeSet::from_iter(self.domain.iter().cloned());
-        if self.running_domains {
-            // Without a list, this stands for them: it fails too, and so shows in `status`.
-            domains.extend(running_domains().unwrap_or_else(|_| vec!["(running domains)".into()]));
-        }
-        let domains = domains.into_iter().map(|name| (name, &[][..]));
-        groups.map(|disks| (name(&disks[0]), disks)).chain(domains).collect()
+/// The name of each backup, and its disks; none for a domain.
+fn orders(options: &Create) -> Vec<(String, &[PathBuf])> {
+    let name = |path: &PathBuf| Disk::find(path).map_or_else(|_| encode(path), |disk| disk.shown());
+    let groups = options.disks.chunks(if options.each { 1 } else { options.disks.len().max(1) });
+    let mut domains = BTreeSet::from_iter(options.domain.iter().cloned());
+    if options.running_domains {
+        // Without a list, this stands for them: it fails too, and so shows in `status`.
+        domains.extend(running_domains().unwrap_or_else(|_| vec!["(running domains)".into()]));
     }
+    let domains = domains.into_iter().map(|name| (name, &[][..]));
+    groups.map(|disks| (name(&disks[0]), disks)).chain(domains).collect()
 }
 
 /// Makes each backup, even if another one fails.
-pub fn run(settings: &Settings, options: &Options) -> Result<()> {
-    let (mut daemons, orders) = (Daemons::now(), options.orders());
+pub fn run(settings: &Settings, options: &Create) -> Result<()> {
+    let (mut daemons, orders) = (Daemons::now(), orders(options));
     let names = orders.iter().map(|(name, _)| name.clone()).collect();
     // The backups matter more than their record.
     let (expected, mut made) = (options.monitor.map(|it| monitor::expect(names, it)), Vec::new());
     let mover =
-        job::Options { makes_way: Some(daemons.makes_way.clone()), ..output::mover(options.rate) };
+        job::Options { makes_way: Some(daemons.makes_way.clone()), ..options.rate.options() };
     let mut all = || {
         let repository = settings.open()?;
         settings.locked(&repository, |lock| {
@@ -131,10 +92,10 @@ pub fn run(settings: &Settings, options: &Options) -> Result<()> {
                 lock,
                 catalogue,
             };
-            orders.iter().try_for_each(|(name, disks)| {
-                made.push(run.one((name, disks), &mut daemons)?);
-                made.last().filter(|_| !settings.json).map_or(Ok(()), Made::print)
-            })?;
+            for (name, disks) in &orders {
+                made.push(run.one(name, disks, &mut daemons)?);
+                made.last().filter(|_| !settings.options.json).inspect(|it| it.print());
+            }
             damage::remember(index);
             Ok(())
         })
@@ -142,10 +103,10 @@ pub fn run(settings: &Settings, options: &Options) -> Result<()> {
     if let Err(error) = all() {
         return monitor::conclude(None, |it| it.error = Some(format!("{error:#}"))).and(Err(error));
     }
-    settings.print(&serde_json::json!({ "backups": made }), "")?;
+    settings.print(&Created { backups: made.iter().map(Made::to_row).collect() }, "");
     let good = Vec::from_iter(made.iter().filter_map(|made| made.id));
-    let forgotten = options.forget.then(|| retention::after(settings, &good));
-    let failed = made.iter().filter(|made| made.error.is_some()).count();
+    let forgotten = options.prune.then(|| retention::after(settings, &good));
+    let failed = made.iter().filter(|made| made.row.error.is_some()).count();
     ensure!(
         failed == 0,
         "{failed} of {} backups have failed; all earlier ones are intact",
@@ -155,35 +116,30 @@ pub fn run(settings: &Settings, options: &Options) -> Result<()> {
 }
 
 /// Makes the backup of a disk for the archive, and returns its ID.
-pub fn whole(
-    disk: &Disk,
-    (repository, lock): (&Repository, &Held<'_>),
-    rate: Option<u64>,
-) -> Result<Id> {
-    let mut made = Made { name: disk.shown(), ..Made::default() };
+pub fn whole(disk: &Disk, repository: &Repository, lock: &Held<'_>, rate: Rate) -> Result<Id> {
+    let mut made = Made::new(disk.shown());
     let (catalogue, index) = (&Catalogue::load(repository)?, &damage::index(repository)?);
-    let run = Run {
-        is_full: true,
-        is_archive: true,
-        mover: &output::mover(rate),
-        index,
-        lock,
-        catalogue,
-    };
+    let run =
+        Run { is_full: true, is_archive: true, mover: &rate.options(), index, lock, catalogue };
     run.back_up(&Source { disks: vec![disk.clone()], domain: None }, &mut made)?;
     made.id.context("the backup has no ID")
 }
 
 impl Made {
-    fn print(&self) -> Result<()> {
-        let Some(id) = self.id else { return Ok(()) };
-        let (name, read, stored) = (&self.name, size(self.read), size(self.stored));
-        let frozen = if self.frozen { ", file systems frozen" } else { "" };
+    fn new(name: String) -> Made {
+        Made { row: CreatedBackup { name, ..CreatedBackup::default() }, ..Made::default() }
+    }
+
+    fn to_row(&self) -> CreatedBackup {
+        CreatedBackup { id: self.id.map(|id| id.to_string()), ..self.row.clone() }
+    }
+
+    fn print(&self) {
+        let Some(id) = self.id else { return };
+        let (name, read, stored) = (&self.row.name, Size(self.row.read), Size(self.row.stored));
+        let frozen = if self.row.frozen { ", file systems frozen" } else { "" };
         let age = self.as_of.map(|it| format!(", replicated as of {it}")).unwrap_or_default();
-        output::say(&format!(
-            "{name}: backup {}, {read} read, {stored} added{frozen}{age}",
-            id.short()
-        ))
+        outln!("{name}: backup {}, {read} read, {stored} added{frozen}{age}", id.short());
     }
 }
 
@@ -208,7 +164,7 @@ struct Making<'a> {
 }
 
 impl Run<'_> {
-    fn one(&self, (name, disks): (&str, &[PathBuf]), daemons: &mut Daemons) -> Result<Made> {
+    fn one(&self, name: &str, disks: &[PathBuf], daemons: &mut Daemons) -> Result<Made> {
         let began = lunfs_host::now_ms();
         let (mut made, mut result) = self.attempt(name, disks);
         for _ in 0..RESTARTS_MAX {
@@ -216,24 +172,24 @@ impl Run<'_> {
             if result.is_ok() || !daemons.wait_for_successor(is_used) {
                 break;
             }
-            warn(&format!("{name}: a daemon was restarted, so this backup begins again"));
+            errln!("{name}: a daemon was restarted, so this backup begins again");
             // It has the data that the last attempt has stored.
             let index = &damage::index(self.index.repository)?;
             (made, result) = Run { index, ..*self }.attempt(name, disks);
         }
         let point = made.points.first().map(encode);
         if let Err(error) = result {
-            warn(&format!("{name}: {error:#}"));
-            made.error = Some(format!("{error:#}"));
+            errln!("{name}: {error:#}");
+            made.row.error = Some(format!("{error:#}"));
         }
         // A replica that receives nothing must not pass for backed up.
         let began = made.as_of.map_or(began, |it| began.min(it.as_millisecond().unsigned_abs()));
         let noted = monitor::conclude(Some(name), |it| {
             it.mountpoint = point.clone().unwrap_or_else(|| it.mountpoint.clone());
             it.last_good_ms = if made.id.is_some() { began } else { it.last_good_ms };
-            it.error.clone_from(&made.error);
+            it.error.clone_from(&made.row.error);
         });
-        noted.unwrap_or_else(|why| warn(&format!("{why:#}")));
+        noted.unwrap_or_else(|why| errln!("{why:#}"));
         made.id.inspect(|_| damage::clear(self.index.repository, name));
         Ok(made)
     }
@@ -242,23 +198,27 @@ impl Run<'_> {
         let source =
             if disks.is_empty() { Source::of_domain(name) } else { Source::of_disks(disks) };
         let points = source.iter().flat_map(|it| &it.disks).map(|disk| disk.mount.point.clone());
-        let mut made = Made { name: name.into(), points: points.collect(), ..Made::default() };
+        let mut made = Made { points: points.collect(), ..Made::new(name.into()) };
         let result = source.and_then(|source| self.back_up(&source, &mut made));
         (made, result)
     }
 
     fn back_up(&self, source: &Source, made: &mut Made) -> Result<()> {
-        let user = digest(&format!("{}/{}", self.index.repository.config.id, made.name));
+        let user = digest(&format!("{}/{}", self.index.repository.config.id, made.row.name));
         let prefix = format!("{SNAPSHOTS}{}-", &user[..8]);
         let snapshot = format!("{prefix}{}", Id(random()).short());
         if source.disks.iter().any(|disk| shares_volume(&self.index.repository.shown, disk)) {
-            warn(&format!("{}: the repository is on its volume, and would be lost too", made.name));
+            errln!("{}: the repository is on its volume, and would be lost too", made.row.name);
         }
-        let series = series_of(&made.name, &source.owner()?);
-        let next = self.catalogue.next((&made.name, &series), &now(), self.is_archive)?;
+        let series = series_of(&made.row.name, &source.owner()?);
+        let next = self.catalogue.next(&made.row.name, &series, &now(), self.is_archive)?;
         let job = Job::start(JobKind::Backup, &Disks::Reads(&source.disks[0]), self.mover)?;
-        let last =
-            self.catalogue.of(&made.name, Some(&series)).first().copied().filter(|_| !self.is_full);
+        let last = self
+            .catalogue
+            .of(&made.row.name, Some(&series))
+            .first()
+            .copied()
+            .filter(|_| !self.is_full);
         // A damaged parent only costs time.
         let parent = last.and_then(|last| Some((last, last.contents(self.index).manifest().ok()?)));
         let (index, writer) = (self.index, Writer::new(self.index));
@@ -266,15 +226,18 @@ impl Run<'_> {
         let result =
             making.store(source, next, self.lock).inspect_err(|_| drop(making.writer.list()));
         // The snapshots of a replica are its original's.
-        for disk in source.disks.iter().filter(|it| !it.history().is_ok_and(|it| it.role.is_some()))
-        {
+        let has_own = |disk: &&Disk| match disk.history() {
+            Ok(history) => history.role.is_none(),
+            Err(why) => !is_reply(&why, &ErrorKind::NotADisk),
+        };
+        for disk in source.disks.iter().filter(has_own) {
             let is_unwanted =
                 |name: &str| name.starts_with(&prefix) && (name == snapshot) != result.is_ok();
             if let Err(why) = disk.delete_snapshots(|version| is_unwanted(&version.name)) {
-                warn(&format!("the next backup deletes a snapshot that is left: {why:#}"));
+                errln!("the next backup deletes a snapshot that is left: {why:#}");
             }
         }
-        made.read = job.end(result, format!("{} is backed up", made.name))?.bytes;
+        made.row.read = job.end(result, format!("{} is backed up", made.row.name))?.bytes;
         Ok(())
     }
 }
@@ -285,7 +248,7 @@ impl Making<'_> {
         let held = self.freeze(source)?;
         let round = self.parent.as_ref().map_or(0, |(_, manifest)| manifest.round.wrapping_add(1));
         let mut manifest =
-            Manifest { version: 1, round, is_frozen: self.made.frozen, ..Manifest::default() };
+            Manifest { version: 1, round, is_frozen: self.made.row.frozen, ..Manifest::default() };
         for (disk, (name, _)) in source.disks.iter().zip(&held) {
             let (mut stored, Layout { node, ids, chunk, .. }) = self
                 .disk(disk, &disk.version(name)?, round)
@@ -316,7 +279,7 @@ impl Making<'_> {
             .get_or_insert_default()
             .splice(..0, manifest.disks.into_iter().map(|it| it.path));
         let (id, stored) = self.writer.finish(&next, lock)?;
-        (self.made.id, self.made.stored) = (Some(id), stored);
+        (self.made.id, self.made.row.stored) = (Some(id), stored);
         Ok(())
     }
 
@@ -332,7 +295,7 @@ impl Making<'_> {
             live.extend(scratch.is_some().then_some(disk));
             held.push((name.clone(), Hold::new(disk, &name, scratch)?));
         }
-        self.made.frozen = source.snapshot(&live, self.snapshot)?;
+        self.made.row.frozen = source.snapshot(&live, self.snapshot)?;
         Ok(held)
     }
 
@@ -401,12 +364,12 @@ impl Making<'_> {
             .map(|it| chunks.changed(it, round))
             .transpose()?;
         if changed == Some(None) {
-            warn(&format!(
+            errln!(
                 "{} differs from its last backup where it was not written, so all of it is read. \
                  Earlier backups may be wrong, or the storage has changed data: run `lunfs check`",
                 disk.shown()
-            ));
-            self.made.mismatch = true;
+            );
+            self.made.row.mismatch = true;
         }
         let of_source = source
             .filter(|it| it.chunk == chunk)

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use lunfs_api::backup::{Code, Finding};
+use lunfs_cli::out::errln;
 use lunfs_host::control;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
@@ -16,7 +17,6 @@ use lunfs_restic::repository::Repository;
 
 use crate::catalogue::{Backup, Catalogue};
 use crate::monitor::{self, STATE};
-use crate::output::warn;
 
 fn directories(repository: &Repository) -> Vec<PathBuf> {
     let mounts = control::lunfs_mounts().unwrap_or_default().into_iter();
@@ -59,13 +59,13 @@ pub fn remember(index: &Index<'_>) {
     if packs.is_empty() {
         return;
     }
-    warn(&advice(&packs));
+    errln!("{}", advice(&packs));
     for dir in directories(index.repository) {
         let mut new = packs.iter().map(|it| dir.join(it.to_string())).filter(|it| !it.exists());
         let marked =
             fs::create_dir_all(&dir).and_then(|()| new.try_for_each(|it| fs::write(it, shown)));
         if let Err(why) = marked.and_then(|()| Ok(rustix::fs::syncfs(fs::File::open(&dir)?)?)) {
-            warn(&format!("backups may not learn of that: cannot write {}: {why}", dir.display()));
+            errln!("backups may not learn of that: cannot write {}: {why}", dir.display());
         }
     }
 }
@@ -77,7 +77,10 @@ pub fn report(repository: &Repository, Backup { id, name, .. }: &Backup, why: &s
                   `lunfs backup verify --all` still names it";
     monitor::report(
         |_| false,
-        [monitor::finding(Code::Damaged, (repository.config.id, name), what, advice)],
+        [Finding {
+            repository: repository.config.id.to_string(),
+            ..monitor::finding(Code::Damaged, name, what, advice)
+        }],
     );
 }
 

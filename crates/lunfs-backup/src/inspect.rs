@@ -3,42 +3,20 @@
 use std::collections::HashSet;
 
 use anyhow::{Context, Result, ensure};
-use clap::Args;
 use lunfs_api::transfer::Step;
+use lunfs_cli::backup::output::{ListedBackup, Listing, Verified, VerifiedBackup};
+use lunfs_cli::backup::{List, Verify};
+use lunfs_cli::out::{errln, outln};
+use lunfs_cli::transfer::Rate;
 use lunfs_mover::pipeline;
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::Id;
 use lunfs_restic::repository::is_damage;
-use serde_json::json;
 
 use crate::catalogue::{Backup, Catalogue};
 use crate::manifest::{Contents, DEFINITION, NVRAM, Stored, map_path};
-use crate::output::{self, say, warn};
 use crate::settings::Settings;
 use crate::{damage, watch};
-
-/// The arguments of `list`.
-#[derive(Args)]
-pub struct List {
-    /// Only the backups of this name
-    name: Option<String>,
-    /// List the pins instead, with the disks for which they were made
-    #[arg(long)]
-    pins: bool,
-}
-
-/// The arguments of `verify`.
-#[derive(Args)]
-pub struct Verify {
-    /// Names of backups, or the starts of IDs [default: the last of each name, and pinned ones]
-    backups: Vec<String>,
-    /// Every backup
-    #[arg(long, conflicts_with = "backups")]
-    all: bool,
-    /// Take no lock, as in a repository that is full or read-only
-    #[arg(long)]
-    no_lock: bool,
-}
 
 /// Lists the backups, oldest first.
 pub fn list(settings: &Settings, List { name, pins }: &List) -> Result<()> {
@@ -46,39 +24,37 @@ pub fn list(settings: &Settings, List { name, pins }: &List) -> Result<()> {
     let name = name.as_deref().map(|it| catalogue.name(it));
     let all = if *pins { &catalogue.pins } else { &catalogue.backups };
     let all = all.iter().filter(|it| name.as_ref().is_none_or(|name| *name == it.name));
-    let row = |it @ Backup { id, name, time, series, .. }: &Backup| {
-        let (time, disks) = (time.to_string(), Vec::from_iter(it.disks()));
-        json!({ "id": id, "name": name, "time": time, "disks": disks, "series": series })
+    let row = |it: &Backup| ListedBackup {
+        backup: it.named(),
+        time: it.time.to_string(),
+        disks: it.disks().map(Into::into).collect(),
+        series: it.series.clone(),
     };
-    settings.print(
-        &json!({ "backups": all.clone().map(row).collect::<Vec<_>>() }),
-        "ID        time                  disks  name",
-    )?;
-    for it @ Backup { id, name, time, series, .. } in all.filter(|_| !settings.json) {
+    let listing = Listing { backups: all.clone().map(row).collect() };
+    settings.print(&listing, "ID        time                  disks  name");
+    for it @ Backup { id, name, time, series, .. } in all.filter(|_| !settings.options.json) {
         let remark = match (it.pin(), series) {
             (Some((disk, _)), _) if *pins => format!(", made for the disk that was then {disk}"),
             (_, Some(series)) if catalogue.series(name).len() > 1 => format!(" (series {series})"),
             _ => String::new(),
         };
-        say(&format!("{}  {time:.0}  {:5}  {name}{remark}", id.short(), it.disks().count()))?;
+        outln!("{}  {time:.0}  {:5}  {name}{remark}", id.short(), it.disks().count());
     }
     ensure!(catalogue.unread == 0, "the list is incomplete");
     Ok(())
 }
 
-impl Verify {
-    fn wanted<'a>(&self, catalogue: &'a Catalogue) -> Result<Vec<&'a Backup>> {
-        if !self.backups.is_empty() {
-            return self.backups.iter().map(|key| catalogue.find(key)).collect();
-        }
-        let needed = catalogue.lasts().into_iter().chain(&catalogue.pins);
-        let trees: HashSet<Id> = needed.map(|it| it.snapshot.tree).collect();
-        Ok(catalogue
-            .backups
-            .iter()
-            .filter(|it| self.all || trees.contains(&it.snapshot.tree))
-            .collect())
+fn wanted<'a>(options: &Verify, catalogue: &'a Catalogue) -> Result<Vec<&'a Backup>> {
+    if !options.backups.is_empty() {
+        return options.backups.iter().map(|key| catalogue.find(key)).collect();
     }
+    let needed = catalogue.lasts().into_iter().chain(&catalogue.pins);
+    let trees: HashSet<Id> = needed.map(|it| it.snapshot.tree).collect();
+    Ok(catalogue
+        .backups
+        .iter()
+        .filter(|it| options.all || trees.contains(&it.snapshot.tree))
+        .collect())
 }
 
 /// Reads each blob of the backups once, and examines the pins.
@@ -86,29 +62,30 @@ pub fn verify(settings: &Settings, options: &Verify) -> Result<()> {
     let repository = &settings.open()?;
     let verified = settings.reading(repository, options.no_lock, |_| {
         let catalogue = &Catalogue::load(repository)?;
-        let (wanted, index) = (options.wanted(catalogue)?, &damage::index(repository)?);
+        let (wanted, index) = (wanted(options, catalogue)?, &damage::index(repository)?);
         let (mut sound, mut rows, mut failed) = (HashSet::new(), Vec::new(), Vec::new());
         for backup @ Backup { id, name, .. } in &wanted {
             let error = read(backup.contents(index), &mut sound).err();
             match &error {
                 Some(why) => {
-                    warn(&format!("{name}: backup {} cannot be restored: {why:#}", id.short()));
+                    errln!("{name}: backup {} cannot be restored: {why:#}", id.short());
                     is_damage(why).then(|| damage::report(repository, backup, &format!("{why:#}")));
                     failed.push(name);
                 }
-                None if settings.json => {}
-                None => say(&format!("{name}: backup {} is intact", id.short()))?,
+                None if settings.options.json => {}
+                None => outln!("{name}: backup {} is intact", id.short()),
             }
-            rows.push(
-                json!({ "id": id, "name": name, "error": error.map(|it| format!("{it:#}")) }),
-            );
+            rows.push(VerifiedBackup {
+                backup: backup.named(),
+                error: error.map(|it| format!("{it:#}")),
+            });
         }
         damage::remember(index);
         for last in catalogue.lasts().iter().filter(|it| options.all && !failed.contains(&&it.name))
         {
             damage::clear(repository, &last.name);
         }
-        settings.print(&json!({ "backups": rows }), "")?;
+        settings.print(&Verified { backups: rows }, "");
         let failed = failed.len() + catalogue.unread;
         ensure!(failed == 0, "{failed} backups are damaged; `restore --keep-going` saves the rest");
         ensure!(!wanted.is_empty(), "{} has no backups", repository.shown);
@@ -135,7 +112,7 @@ fn read(contents: Contents<'_>, sound: &mut HashSet<Id>) -> Result<()> {
 }
 
 fn read_disk(contents: Contents<'_>, disk: &Stored, sound: &mut HashSet<Id>) -> Result<()> {
-    let (mut layout, display) = (contents.layout(disk)?, output::mover(None).display);
+    let (mut layout, display) = (contents.layout(disk)?, Rate::default().options().display);
     let (mut ids, mut seen) = (layout.node.content.take().unwrap_or_default(), HashSet::new());
     ids.retain(|id| !sound.contains(id) && seen.insert(*id));
     let (total, mut done, mut damage) = (ids.len() as u64 * disk.chunk, 0, Ok(()));
@@ -146,7 +123,7 @@ fn read_disk(contents: Contents<'_>, disk: &Stored, sound: &mut HashSet<Id>) -> 
             id => sound.extend([id?]),
         }
         done += disk.chunk;
-        display.iter().for_each(|display| display(Some((Step::Copying, done, total))));
+        display.iter().for_each(|display| display(Some((Step::Verifying, done, total))));
         Ok(())
     });
     display.iter().for_each(|display| display(None));

@@ -4,7 +4,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `output`, `daemons`, `env_file`, `manifest` | text; restarts; shell syntax; contents |
+//! | `daemons`, `env_file`, `manifest` | restarts; shell syntax; contents |
 //! | `variables`, `source`, `monitor` | repositories; disks; outcomes |
 //! | `chunks`, `settings`, `catalogue`, `placement` | what is read; options; backups; new paths |
 //! | `pin`, `damage` | a backup as the source of a disk; packs that must not be relied on |
@@ -25,7 +25,6 @@ mod env_file;
 mod inspect;
 mod manifest;
 mod monitor;
-mod output;
 mod pin;
 mod placement;
 mod restore;
@@ -39,51 +38,15 @@ mod watch;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Result;
-use clap::{Parser, Subcommand};
+use anyhow::{Result, ensure};
+use lunfs_api::reply::JobKind;
+use lunfs_cli::backup::output::Initialised;
+use lunfs_cli::backup::{Arguments, Command};
+use lunfs_cli::{out, program};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 use crate::settings::Settings;
-
-/// Backups of disks and VMs that read only what has changed, in a repository of restic.
-///
-/// The repository and its secrets come from restic's variables, in the environment or in
-/// /etc/lunfs/backup.env.
-#[derive(Parser)]
-#[command(name = "lunfs backup", bin_name = "lunfs backup", version, max_term_width = 100)]
-struct Arguments {
-    #[command(flatten)]
-    settings: Settings,
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Subcommand)]
-enum Command {
-    /// Create a repository
-    Init,
-    /// Back up disks or libvirt domains, also while they run
-    Create(create::Options),
-    /// List the backups
-    #[command(visible_alias = "ls")]
-    List(inspect::List),
-    /// Read backups completely, and check every byte
-    Verify(inspect::Verify),
-    /// Restore a backup as new disks; nothing is overwritten
-    Restore(restore::Options),
-    /// Offer a backup as disks without copying it, to fetch a file or to test that it boots
-    Mount(restore::Mount),
-    /// Have restic remove old backups by the policy in $LUNFS_KEEP, but no pin and no last backup
-    Forget(retention::Options),
-    /// Check that archived disks can be recalled, and renew lost pins; a timer runs this
-    Watch,
-    /// Move idle disks into the repository; the next start of a VM recalls them
-    #[command(hide = true, override_usage = "lunfs archive [OPTIONS] --idle <TIME> <PATHS>...")]
-    Archive(archive::Options),
-    #[command(hide = true)]
-    Supply(supply::Options),
-}
 
 /// Removes this process's locks before a signal ends it: they would keep restic from pruning.
 fn handle_signals() -> Result<()> {
@@ -99,21 +62,37 @@ fn handle_signals() -> Result<()> {
     Ok(())
 }
 
-fn run(Arguments { settings, command }: &Arguments) -> Result<()> {
+fn start(Arguments { common, command }: Arguments) -> Result<ExitCode> {
+    let detached = match &command {
+        Command::Create(it) => it.waiting.detach(JobKind::Backup, common.json)?,
+        Command::Archive(it) => it.waiting.detach(JobKind::Backup, common.json)?,
+        Command::Restore(it) => it.waiting.detach(JobKind::Restore, common.json)?,
+        _ => None,
+    };
+    if let Some(code) = detached {
+        return Ok(code);
+    }
+    run(&Settings::new(common), &command)?;
+    ensure!(!out::has_failed(), "the work is done, but its output is incomplete");
+    Ok(ExitCode::SUCCESS)
+}
+
+fn run(settings: &Settings, command: &Command) -> Result<()> {
     handle_signals()?;
     match command {
         Command::Init => {
             let repository = settings.create()?;
             let text =
                 format!("{} is a repository; keep its password elsewhere, too", repository.shown);
-            settings.print(&serde_json::json!({ "id": repository.config.id }), &text)
+            settings.print(&Initialised { id: repository.config.id.to_string() }, &text);
+            Ok(())
         }
         Command::Create(options) => create::run(settings, options),
         Command::List(options) => inspect::list(settings, options),
         Command::Verify(options) => inspect::verify(settings, options),
         Command::Restore(options) => restore::run(settings, options),
         Command::Mount(options) => restore::mount(settings, options),
-        Command::Forget(options) => retention::run(settings, options),
+        Command::Prune(options) => retention::run(settings, options),
         Command::Watch => watch::run(settings),
         Command::Archive(options) => archive::run(settings, options),
         Command::Supply(options) => supply::run(options),
@@ -122,12 +101,5 @@ fn run(Arguments { settings, command }: &Arguments) -> Result<()> {
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    match run(&Arguments::parse()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            output::warn(&format!("{error:#}"));
-            lunfs_mover::failure::print_json(&error);
-            ExitCode::FAILURE
-        }
-    }
+    program::finish(start(program::arguments(&Vec::from_iter(std::env::args_os()))))
 }

@@ -3,14 +3,14 @@
 use std::fs::{self, File};
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use lunfs_api::backup::{Code, FILE, FINDINGS, Finding, Monitored};
+use lunfs_cli::out::errln;
 use lunfs_host::sys::replace::{Outlives, replace};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-
-use crate::output::warn;
 
 /// The directory of both files.
 pub const STATE: &str = "/var/lib/lunfs";
@@ -37,13 +37,13 @@ fn edit<T: Serialize + DeserializeOwned>(
 }
 
 /// Expects exactly these backups from now on.
-pub fn expect(names: Vec<String>, hours: u32) -> Result<()> {
+pub fn expect(names: Vec<String>, age_max: Duration) -> Result<()> {
     let mut pending = pending();
     *pending = names;
     edit(FILE, |all: &mut Vec<Monitored>| {
         let entry = |name: &String| {
             let found = all.iter().find(|it| it.name == *name).cloned().unwrap_or_default();
-            Monitored { name: name.clone(), age_max_ms: u64::from(hours) * 3_600_000, ..found }
+            Monitored { name: name.clone(), age_max_ms: lunfs_cli::time::ms(age_max), ..found }
         };
         *all = pending.iter().map(entry).collect();
     })
@@ -61,15 +61,10 @@ pub fn conclude(name: Option<&str>, change: impl Fn(&mut Monitored)) -> Result<(
     })
 }
 
-/// A finding that counts from now on.
-pub fn finding(
-    code: Code,
-    (repository, name): (impl ToString, &str),
-    what: String,
-    advice: &str,
-) -> Finding {
-    let (repository, name, due_ms) = (repository.to_string(), name.into(), lunfs_host::now_ms());
-    Finding { code, repository, name, what, advice: advice.into(), due_ms, ..Finding::default() }
+/// A finding that counts from now on, and concerns all repositories.
+pub fn finding(code: Code, name: &str, what: String, advice: &str) -> Finding {
+    let (name, due_ms) = (name.into(), lunfs_host::now_ms());
+    Finding { code, name, what, advice: advice.into(), due_ms, ..Finding::default() }
 }
 
 /// The findings so far.
@@ -88,5 +83,5 @@ pub fn report(is_outdated: impl Fn(&Finding) -> bool, new: impl IntoIterator<Ite
             all.push(new);
         }
     });
-    edited.unwrap_or_else(|why| warn(&format!("`lunfs status` will not show this: {why:#}")));
+    edited.unwrap_or_else(|why| errln!("`lunfs status` will not show this: {why:#}"));
 }

@@ -72,7 +72,7 @@ pub struct Pins<'a> {
 
 impl Pins<'_> {
     /// Pins a disk of a backup as the source of `disk`.
-    pub fn add(&self, (backup, stored): (&Backup, &Stored), disk: &Disk) -> Result<Description> {
+    pub fn add(&self, backup: &Backup, stored: &Stored, disk: &Disk) -> Result<Description> {
         let (key, location) = (Id(random()), self.repository.shown.clone());
         let name = format!("the backup {} of {} in {location}", backup.id.short(), stored.path);
         let mut source = StoredDisk {
@@ -88,7 +88,8 @@ impl Pins<'_> {
             let tags =
                 place(&backup.snapshot).chain([format!("{PIN_OF}{}", backup.name)]).collect();
             let pin = Snapshot { tags: Some(tags), parent: None, ..backup.snapshot.clone() };
-            source.pin = Some(save((self.repository, lock), pin, disk, [key; 2])?.to_string());
+            source.pin =
+                Some(save(self.repository, lock, &labelled(pin, disk, key, key)?)?.to_string());
         }
         if let Some(variables) = &self.variables {
             DirBuilder::new().recursive(true).mode(0o700).create(LEFT)?;
@@ -131,31 +132,27 @@ pub fn unused(repository: &Repository, pin: &Backup) -> Finding {
         "unless that disk is on a volume that this machine lacks, run `restic forget {id}` and \
          `lunfs backup watch`"
     );
-    monitor::finding(Code::PinUnused, (repository.config.id, &id), what, &advice)
+    let repository = repository.config.id.to_string();
+    Finding { repository, ..monitor::finding(Code::PinUnused, &id, what, &advice) }
 }
 
-/// Adds a snapshot as the pin with this key, in a group of `restic forget` that `host` names.
-fn save(
-    (repository, lock): (&Repository, &Held<'_>),
-    mut pin: Snapshot,
-    disk: &Disk,
-    [key, host]: [Id; 2],
-) -> Result<Id> {
+/// Makes a snapshot the pin with this key, in a group of `restic forget` that `host` names.
+fn labelled(mut pin: Snapshot, disk: &Disk, key: Id, host: Id) -> Result<Snapshot> {
     pin.hostname = format!("{TAG}-{}", host.short());
     pin.paths = Some(vec![format!("{}{PIN}{}", disk.shown(), key.short())]);
     let volume = format!("{VOLUME}{}", volume_of(&disk.mount)?);
     pin.tags.get_or_insert_default().extend([TAG.into(), pin.hostname.clone(), volume]);
-    let id = repository.save(Kind::Snapshot, &pin)?;
+    Ok(pin)
+}
+
+fn save(repository: &Repository, lock: &Held<'_>, pin: &Snapshot) -> Result<Id> {
+    let id = repository.save(Kind::Snapshot, pin)?;
     // Otherwise a prune may have missed the pin.
     lock.ensure_held().map(|()| id)
 }
 
 /// Pins the source of a disk again.
-pub fn renew(
-    index: &Index<'_>,
-    lock: &Held<'_>,
-    (stored, disk): (&StoredDisk, &Disk),
-) -> Result<()> {
+pub fn renew(index: &Index<'_>, lock: &Held<'_>, stored: &StoredDisk, disk: &Disk) -> Result<()> {
     let contents @ Contents { tree, .. } =
         Contents { index, tree: id(&stored.tree)?, follows_repair: false };
     ensure!(index.lists_all(tree)?, "parts of its backup are gone");
@@ -163,7 +160,7 @@ pub fn renew(
     let name = manifest.domain.or(manifest.disks.into_iter().next().map(|it| it.path));
     let tags = name.map(|name| [manifest.tags, vec![format!("{PIN_OF}{name}")]].concat());
     let pin = Snapshot { time, tree, tags, ..Snapshot::default() };
-    save((index.repository, lock), pin, disk, [id(&stored.key)?, Id(random())]).map(drop)
+    save(index.repository, lock, &labelled(pin, disk, id(&stored.key)?, Id(random()))?).map(drop)
 }
 
 /// Whether a pin is that of a source, whatever restic has made of its ID, tags and host.

@@ -6,13 +6,13 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use lunfs_cli::out::errln;
 use lunfs_ha::definition::{Layer, Place, Xml};
 use lunfs_host::export::FILE_EXPORTS;
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::Disk;
 
 use crate::manifest::{Manifest, Stored};
-use crate::output::warn;
 
 fn old(disk: &Stored) -> PathBuf {
     decode(&disk.path).into()
@@ -80,9 +80,7 @@ pub fn define(
     let (xml, mut edits) = (Xml::parse(&xml)?, Vec::new());
     let mut point = |is_it: &dyn Fn(&Layer<'_>) -> bool, new: String| {
         if !xml.layers().any(|it| is_it(&it)) {
-            warn(&format!(
-                "the definition does not name {new}: add it, or export it at its socket"
-            ));
+            errln!("the definition does not name {new}: add it, or export it at its socket");
         }
         for layer in xml.layers().filter(is_it) {
             let export = if layer.path() == layer.file() { "" } else { FILE_EXPORTS };

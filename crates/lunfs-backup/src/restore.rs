@@ -1,16 +1,19 @@
 //! `lunfs backup restore` and `lunfs backup mount`.
 //!
-//! Each disk is filled as `NAME.partial`, with a role that keeps users away. All get their names
+//! Each disk is written as `NAME.partial`, with a role that keeps users away. All get their names
 //! only when all are complete. An instant or mounted disk has the backup as its source instead.
 
 use std::cell::RefCell;
-use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use clap::Args;
 use lunfs_api::reply::JobKind;
 use lunfs_api::source::{Origin, Properties, SourceState, StoredDisk};
 use lunfs_api::transfer::{Peer, Role, RoleKind, Step, Traits, Version};
+use lunfs_cli::background::Waiting;
+use lunfs_cli::backup::output::{Lost, Restored};
+use lunfs_cli::backup::{Mount, Restore as Options};
+use lunfs_cli::out::errln;
+use lunfs_cli::transfer::Rate;
 use lunfs_mover::disk::{Disk, LINEAGE_XATTR};
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::pipeline::Piece;
@@ -23,7 +26,6 @@ use lunfs_restic::format::{BlobKind, Node};
 use lunfs_restic::index::Index;
 use lunfs_restic::lock::Held;
 use lunfs_restic::repository::{Damage, Repository, is_damage};
-use serde::Serialize;
 
 use crate::catalogue::{Backup, Catalogue};
 use crate::manifest::{
@@ -31,50 +33,7 @@ use crate::manifest::{
 };
 use crate::pin::Pins;
 use crate::settings::Settings;
-use crate::{damage, output, placement, variables};
-
-/// Command-line arguments.
-#[derive(Args)]
-pub struct Options {
-    /// The name of a backup, for its last one; or the start of an ID
-    backup: String,
-    /// A directory on a lunfs volume, or the new name of a single disk [default: the old paths]
-    #[arg(long, value_name = "PATH")]
-    to: Option<PathBuf>,
-    /// Only the disk that had this path or file name; may be repeated
-    #[arg(long, value_name = "PATH")]
-    file: Vec<PathBuf>,
-    /// Write at most this many bytes per second, as in 100M
-    #[arg(long, value_name = "SIZE", value_parser = output::rate)]
-    rate: Option<u64>,
-    /// Take no lock, as in a repository that is full or read-only
-    #[arg(long)]
-    no_lock: bool,
-    /// Return at once with usable disks, whose data arrives as it is read, and in the background
-    #[arg(long)]
-    instant: bool,
-    /// Restore what a damaged backup still has: lost ranges become zeroes, and are listed
-    #[arg(long, conflicts_with = "instant")]
-    keep_going: bool,
-}
-
-/// The arguments of `mount`.
-#[derive(Args)]
-pub struct Mount {
-    /// The name of a backup, for its last one; or the start of an ID
-    backup: String,
-    /// A directory on a lunfs volume, or the name of a single disk
-    path: PathBuf,
-    /// Only the disk that had this path or file name; may be repeated
-    #[arg(long, value_name = "PATH")]
-    file: Vec<PathBuf>,
-    /// Accept writes, which are thrown away with the disk
-    #[arg(long)]
-    writable: bool,
-    /// Take no lock, as in a repository that is full or read-only
-    #[arg(long)]
-    no_lock: bool,
-}
+use crate::{damage, placement, variables};
 
 /// Offers the disks of a backup without copying them.
 pub fn mount(
@@ -89,7 +48,8 @@ pub fn mount(
             backup,
             to,
             file,
-            rate: None,
+            rate: Rate::default(),
+            waiting: Waiting::default(),
             no_lock: *no_lock,
             instant: true,
             keep_going: false,
@@ -142,24 +102,12 @@ fn pins<'a>(
         (!variables::is_configured(repository)).then(|| settings.variables()).transpose()?;
     if variables.is_some() {
         let advice = variables::advice();
-        output::warn(&format!(
-            "only this machine can read the repository, until it restarts: {advice}"
-        ));
+        errln!("only this machine can read the repository, until it restarts: {advice}");
     }
     if lock.is_none() {
-        output::warn("the backup is not pinned: do not let restic forget it while a disk needs it");
+        errln!("the backup is not pinned: do not let restic forget it while a disk needs it");
     }
     Ok(Pins { repository, lock, variables, rate })
-}
-
-/// A part of a backup that was not restored, or not with certainty.
-#[derive(Serialize)]
-struct Lost {
-    /// In the backup.
-    path: String,
-    /// Its start and end, now zeroes. `None`: this concerns the whole file.
-    range: Option<[u64; 2]>,
-    why: String,
 }
 
 struct Restore<'a> {
@@ -172,14 +120,14 @@ struct Restore<'a> {
 impl Restore<'_> {
     fn run(&self, settings: &Settings, lock: Option<&Held<'_>>, state: &SourceState) -> Result<()> {
         let (options, is_kept) = (self.options, *state == SourceState::Filling);
-        let manifest = self.tolerate((MANIFEST, None), self.contents.manifest())?;
+        let manifest = self.tolerate(MANIFEST, None, self.contents.manifest())?;
         let (manifest, mut targets) = (manifest.unwrap_or_else(|| self.guess()), Vec::new());
         for (stored, new) in placement::targets(&manifest, &options.file, options.to.as_deref())? {
-            let layout = self.tolerate((&stored.path, None), self.contents.layout(stored))?;
+            let layout = self.tolerate(&stored.path, None, self.contents.layout(stored))?;
             // A pin would not keep the chunks that restic has cut out.
             if let Some(it) = layout.as_ref().filter(|it| options.instant || it.proof != Proof::Cut)
             {
-                self.tolerate((&stored.path, None), it.ensure_whole())?;
+                self.tolerate(&stored.path, None, it.ensure_whole())?;
             }
             targets.extend(layout.map(|_| (stored, new)));
         }
@@ -188,27 +136,27 @@ impl Restore<'_> {
         }
         let define = || if is_kept { self.domain(&manifest, &targets) } else { Ok(None) };
         let definition = if options.instant {
-            let pins = pins(settings, self.contents.index.repository, lock, options.rate)?;
-            self.attach_all(&pins, &targets, (state, define))?
+            let pins = pins(settings, self.contents.index.repository, lock, options.rate.limit)?;
+            self.attach_all(&pins, &targets, state, define)?
         } else {
             self.copy_all(&targets, define)?
         };
         let disks: Vec<String> = targets.iter().map(|(_, new)| new.shown()).collect();
-        let mut text: String = targets.iter().map(|it| self.line(it, is_kept)).collect();
+        let mut text: String =
+            targets.iter().map(|(stored, new)| self.line(stored, new, is_kept)).collect();
         let (id, lost) = (self.backup.id, self.lost.take());
         text.extend(lost.iter().map(|Lost { path, range, why }| match range {
             Some([at, end]) => format!("lost: {} bytes at {at} of {path}, now zeroes\n", end - at),
             None => format!("lost or in doubt: {path}: {why}\n"),
         }));
         text.extend(definition.iter().map(|path| format!("next: virsh define {path}")));
-        let json =
-            serde_json::json!({ "id": id, "disks": disks, "definition": definition, "lost": lost });
-        settings.print(&json, &text)?;
+        settings
+            .print(&Restored { id: id.to_string(), disks, definition, lost: lost.clone() }, &text);
         ensure!(lost.is_empty(), Damage(format!("{} parts are lost or in doubt", lost.len())));
         Ok(())
     }
 
-    fn line(&self, (stored, new): &(&Stored, Disk), is_kept: bool) -> String {
+    fn line(&self, stored: &Stored, new: &Disk, is_kept: bool) -> String {
         let as_of = stored.as_of.and_then(|it| jiff::Timestamp::from_second(it).ok());
         let (disk, time) = (new.shown(), format!("{:.0}", as_of.unwrap_or(self.backup.time)));
         match (is_kept, self.options.instant) {
@@ -224,7 +172,8 @@ impl Restore<'_> {
     /// With `--keep-going`, notes damage instead of failing.
     fn tolerate<T>(
         &self,
-        (path, range): (&str, Option<[u64; 2]>),
+        path: &str,
+        range: Option<[u64; 2]>,
         result: Result<T>,
     ) -> Result<Option<T>> {
         let why = match result {
@@ -276,7 +225,7 @@ impl Restore<'_> {
                 layout.data().count() as u64 * layout.chunk
             };
             if let Err(why) = Room::of(new)?.ensure(*sum) {
-                output::warn(&format!("it may not fit: at most, {why}"));
+                errln!("it may not fit: at most, {why}");
             }
         }
         Ok(())
@@ -297,7 +246,7 @@ impl Restore<'_> {
                 unnamed.push((stored, new));
             }
         }
-        unnamed.iter().try_for_each(|(stored, new)| self.fill(stored, &new.partial()))?;
+        unnamed.iter().try_for_each(|(stored, new)| self.copy(stored, &new.partial()))?;
         let defined = define()?;
         unnamed.iter().try_for_each(|(_, new)| new.partial().rename(new))?;
         // Last: after a crash before this, the same command finds them by their roles.
@@ -310,7 +259,7 @@ impl Restore<'_> {
         targets
             .iter()
             .filter_map(|(_, new)| traits::allocate(new, false))
-            .for_each(|why| output::warn(&why));
+            .for_each(|why| errln!("{why}"));
         Ok(defined)
     }
 
@@ -319,7 +268,8 @@ impl Restore<'_> {
         &self,
         pins: &Pins<'_>,
         targets: &[(&Stored, Disk)],
-        (state, define): (&SourceState, impl Fn() -> Result<T>),
+        state: &SourceState,
+        define: impl Fn() -> Result<T>,
     ) -> Result<T> {
         let mut missing = Vec::new();
         for (stored, new) in targets {
@@ -335,7 +285,7 @@ impl Restore<'_> {
         }
         let defined = define()?;
         for (stored, new, node) in missing {
-            let source = pins.add((self.backup, stored), new)?;
+            let source = pins.add(self.backup, stored, new)?;
             let is_kept = *state == SourceState::Filling;
             let lineage = stored.lineage_for(&new.shown()).filter(|_| is_kept);
             let properties = Properties {
@@ -371,7 +321,7 @@ impl Restore<'_> {
         Role { kind: RoleKind::Copying, peer: Some(peer), ..Role::default() }
     }
 
-    fn fill(&self, stored: &Stored, partial: &Disk) -> Result<()> {
+    fn copy(&self, stored: &Stored, partial: &Disk) -> Result<()> {
         let (layout, may_skip) = (&self.contents.layout(stored)?, self.options.keep_going);
         let (node, role) = (&layout.node, self.role(stored, may_skip));
         let earlier = partial.history().ok().and_then(|it| it.role?.peer);
@@ -383,14 +333,14 @@ impl Restore<'_> {
         let job = Job::start(
             JobKind::Restore,
             &Disks::Writes(partial, None),
-            &output::mover(self.options.rate),
+            &self.options.rate.options(),
         )?;
         let version =
             [Version { name: format!("{TEMPORARY}restore"), created: (0, 0), size: node.size }];
-        let fill = || {
+        let write = || {
             let mut target = Target::new(partial, &job, &lineage)?;
             for delta in plan(&lineage, &version, &version, &target.state()?) {
-                self.write(&mut target, &delta, (&stored.path, layout))?;
+                self.write(&mut target, &delta, &stored.path, layout)?;
             }
             match &stored.traits {
                 Some(all) => traits::apply(all, partial, Scope::Other)?,
@@ -408,17 +358,18 @@ impl Restore<'_> {
             target.complete()
         };
         let shown = partial.shown();
-        let filled = fill().with_context(|| {
+        let written = write().with_context(|| {
             format!("{shown} is unfinished (the same command resumes it; or delete it)")
         });
-        job.end(filled, format!("{shown} is complete")).map(drop)
+        job.end(written, format!("{shown} is complete")).map(drop)
     }
 
     fn write(
         &self,
         target: &mut Target<'_>,
         delta: &Delta,
-        (path, layout): (&str, &Layout),
+        path: &str,
+        layout: &Layout,
     ) -> Result<()> {
         let (index, chunk, pace) = (self.contents.index, layout.chunk, &target.job.pace);
         let chunks = || layout.data().filter(|(at, _)| *at >= delta.offset);
@@ -437,7 +388,7 @@ impl Restore<'_> {
                 Ok(([at, at + len], read.map(drop)))
             };
             pipeline::run(chunks().map(Ok), write, |(range, read)| {
-                self.tolerate((path, Some(range)), read)?;
+                self.tolerate(path, Some(range), read)?;
                 progress.reach(range[1])
             })
         })
@@ -449,11 +400,11 @@ impl Restore<'_> {
             return Ok(None);
         };
         if !self.options.file.is_empty() && targets.len() < manifest.disks.len() {
-            output::warn("the definition of the domain is restored only with all of its disks");
+            errln!("the definition of the domain is restored only with all of its disks");
             return Ok(None);
         }
         let file =
-            |path| self.tolerate((path, None), self.contents.file(path, manifest.files.get(path)));
+            |path| self.tolerate(path, None, self.contents.file(path, manifest.files.get(path)));
         let nvram = if manifest.nvram.is_some() { file(NVRAM)? } else { None };
         placement::define(name, [file(DEFINITION)?, nvram], targets)
     }

@@ -1,4 +1,4 @@
-//! `lunfs backup forget`: restic applies a policy to each series, and removes what lunfs approves.
+//! `lunfs backup prune`: restic applies a policy to each series, and removes what lunfs approves.
 //!
 //! Invariants:
 //! - restic forgets only by ID, and never a pin or the last sound backup of a series.
@@ -9,16 +9,17 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use clap::Args;
 use lunfs_api::backup::Code;
+use lunfs_cli::background;
+use lunfs_cli::backup::Prune;
+use lunfs_cli::backup::output::Pruned;
+use lunfs_cli::out::{errln, outln};
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::repository::Repository;
 use serde::Deserialize;
-use serde_json::json;
 
 use crate::catalogue::{Backup, Catalogue, SERIES};
-use crate::output::{say, warn};
 use crate::settings::Settings;
 use crate::variables::{FILE, REPOSITORY, Variables};
 use crate::{damage, env_file, monitor, watch};
@@ -28,16 +29,6 @@ const EXAMPLE: &str = "LUNFS_KEEP='--keep-daily 14 --keep-monthly 12'";
 const LOCK_POLL: Duration = Duration::from_secs(10);
 /// On one command line.
 const IDS_MAX: usize = 1000;
-
-/// Command-line arguments.
-#[derive(Args)]
-pub struct Options {
-    /// Only the backups of these names
-    names: Vec<String>,
-    /// Only list what would be removed
-    #[arg(short = 'n', long)]
-    dry_run: bool,
-}
 
 /// The options of a policy. Others could make restic remove something itself.
 fn policy(text: &str) -> Option<Vec<String>> {
@@ -86,9 +77,11 @@ fn command(Variables(all): &Variables) -> Command {
 
 /// Returns its output. Waits while backups have the repository locked.
 fn restic(settings: &Settings, verb: &[&str], more: &[String]) -> Result<Vec<u8>> {
-    let (began, patience) = (Instant::now(), Duration::from_secs(settings.retry_lock.into()));
+    let (began, patience) = (Instant::now(), settings.options.retry_lock);
     loop {
-        let output = command(&settings.variables()?).args(verb).args(more).output();
+        let mut restic = command(&settings.variables()?);
+        // An orphaned restic would go on deleting, or leave its exclusive lock.
+        let output = background::uninterrupted(|| restic.args(verb).args(more).output())?;
         let output = output.context("cannot run restic: install it")?;
         if output.status.success() {
             return Ok(output.stdout);
@@ -99,7 +92,7 @@ fn restic(settings: &Settings, verb: &[&str], more: &[String]) -> Result<Vec<u8>
         let said = Vec::from_iter(words.take(80)).join(" ");
         let waits = said.contains("already locked") && began.elapsed() < patience;
         ensure!(waits, "`restic {}` has failed: {said}", verb[0]);
-        (began.elapsed() < LOCK_POLL).then(|| warn(&format!("waiting: {said}")));
+        (began.elapsed() < LOCK_POLL).then(|| errln!("waiting: {said}"));
         std::thread::sleep(LOCK_POLL);
     }
 }
@@ -107,7 +100,8 @@ fn restic(settings: &Settings, verb: &[&str], more: &[String]) -> Result<Vec<u8>
 /// The backups that the policy drops from the series that ends with `last`.
 fn expired<'a>(
     settings: &Settings,
-    (catalogue, index): (&'a Catalogue, &Index<'_>),
+    catalogue: &'a Catalogue,
+    index: &Index<'_>,
     last: &Backup,
 ) -> Result<Vec<&'a Backup>> {
     #[derive(Deserialize)]
@@ -143,10 +137,10 @@ fn expired<'a>(
     Ok(older.filter(|it| it.pin().is_none() && ids.contains(&it.id)).collect())
 }
 
-fn list(settings: &Settings, all: &[Backup], verb: &str) -> Result<()> {
-    all.iter().filter(|_| !settings.json).try_for_each(|Backup { id, name, time, .. }| {
-        say(&format!("{name}: backup {} of {time:.0} {verb} removed", id.short()))
-    })
+fn list(settings: &Settings, all: &[Backup], verb: &str) {
+    for Backup { id, name, time, .. } in all.iter().filter(|_| !settings.options.json) {
+        outln!("{name}: backup {} of {time:.0} {verb} removed", id.short());
+    }
 }
 
 /// An ID must not stand for its name: its user would want the opposite.
@@ -167,7 +161,7 @@ fn remove(settings: &Settings, repository: &Repository, all: &[Backup]) -> Resul
     let left =
         Catalogue::load(repository)?.backups.iter().any(|it| ids.contains(&it.id.to_string()));
     ensure!(!left, "the server refuses to delete");
-    list(settings, all, "is")?;
+    list(settings, all, "is");
     let is_gone = |what: &str| all.iter().any(|it| what.contains(&it.id.short()));
     monitor::report(|it| it.code == Code::Damaged && is_gone(&it.what), []);
     // The wait for the lock may have been long, and another `forget` may have had it.
@@ -188,13 +182,13 @@ fn apply(
     ensure!(catalogue.unread == 0, "a snapshot cannot be read");
     let index = settings.reading(repository, is_dry, |_| damage::index(repository))?;
     for last in select(catalogue)? {
-        all.extend(expired(settings, (catalogue, &index), last)?.into_iter().cloned());
+        all.extend(expired(settings, catalogue, &index, last)?.into_iter().cloned());
     }
     drop(index);
     all.sort_by_key(|it| (it.time, it.id));
     all.dedup_by_key(|it| it.id);
     if is_dry {
-        list(settings, &all, "would be")?;
+        list(settings, &all, "would be");
     } else {
         let has_failed = monitor::findings().iter().any(|it| it.code == Code::RetentionFailed);
         if has_failed || !all.is_empty() {
@@ -211,22 +205,23 @@ pub fn after(settings: &Settings, new: &[Id]) -> Result<()> {
         monitor::report(|it| it.code == Code::RetentionFailed, []);
         return Ok(());
     }
+    background::ensure_not_cancelled()?;
     let applied = apply(
         settings,
         |all| Ok(all.backups.iter().filter(|it| new.contains(&it.id)).collect()),
         false,
     );
     applied.map(drop).context("old backups still take space").inspect_err(|why| {
-        let advice = "mend that, and run `lunfs backup forget`";
+        let advice = "mend that, and run `lunfs backup prune`";
         monitor::report(
             |_| false,
-            [monitor::finding(Code::RetentionFailed, ("", ""), format!("{why:#}"), advice)],
+            [monitor::finding(Code::RetentionFailed, "", format!("{why:#}"), advice)],
         );
     })
 }
 
 /// Applies the policy.
-pub fn run(settings: &Settings, Options { names, dry_run }: &Options) -> Result<()> {
+pub fn run(settings: &Settings, Prune { names, dry_run }: &Prune) -> Result<()> {
     let all = apply(
         settings,
         |all| {
@@ -238,9 +233,9 @@ pub fn run(settings: &Settings, Options { names, dry_run }: &Options) -> Result<
         },
         *dry_run,
     )?;
-    let rows = Vec::from_iter(all.iter().map(|it| json!({ "id": it.id, "name": it.name })));
-    settings
-        .print(&json!({ "backups": rows }), if all.is_empty() { "all backups stay" } else { "" })
+    let pruned = Pruned { backups: all.iter().map(Backup::named).collect() };
+    settings.print(&pruned, if all.is_empty() { "all backups stay" } else { "" });
+    Ok(())
 }
 
 #[cfg(test)]

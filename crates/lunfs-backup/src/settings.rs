@@ -1,41 +1,29 @@
 //! The options of all commands. No secret comes from the command line.
 
-use std::path::PathBuf;
 use std::sync::OnceLock;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use clap::Args;
+use lunfs_cli::backup::Common;
+use lunfs_cli::out::{self, outln};
 use lunfs_restic::lock::{self, Held};
 use lunfs_restic::repository::Repository;
 use serde::Serialize;
 
-use crate::output;
 use crate::variables::{Open, PASSWORD, REPOSITORY, Variables};
 
-/// The options of all commands.
-#[derive(Args)]
+/// The options of all commands, and the variables that complete them.
 pub struct Settings {
-    /// A directory, rest:URL or s3:URL [default: $RESTIC_REPOSITORY]
-    #[arg(short, long, global = true, value_name = "LOCATION")]
-    repo: Option<String>,
-    /// A file with its password [default: $RESTIC_PASSWORD_FILE, or $RESTIC_PASSWORD itself]
-    #[arg(short, long, global = true, value_name = "FILE")]
-    password_file: Option<PathBuf>,
-    /// Repeat a request whose connection stands still for this time
-    #[arg(long, global = true, value_name = "SECONDS", default_value_t = 300)]
-    timeout: u32,
-    /// Wait this long while restic prunes or checks
-    #[arg(long, global = true, value_name = "SECONDS", default_value_t = 7200)]
-    pub retry_lock: u32,
-    /// Print JSON
-    #[arg(long, global = true)]
-    pub json: bool,
-    #[arg(skip)]
+    /// As on the command line.
+    pub options: Common,
     variables: OnceLock<Variables>,
 }
 
 impl Settings {
+    /// Reads no variables yet.
+    pub fn new(options: Common) -> Settings {
+        Settings { options, variables: OnceLock::new() }
+    }
+
     /// Creates the repository.
     pub fn create(&self) -> Result<Repository> {
         self.connect(Repository::create)
@@ -52,7 +40,7 @@ impl Settings {
         repository: &Repository,
         work: impl FnOnce(&Held<'_>) -> Result<T>,
     ) -> Result<T> {
-        lock::shared(repository, Duration::from_secs(self.retry_lock.into()), work)
+        lock::shared(repository, self.options.retry_lock, work)
     }
 
     /// The same for a reader, which also does without, as on a full or read-only repository.
@@ -76,14 +64,14 @@ impl Settings {
         }
         let is_public = |it: &String| !(it.contains("://") && it.contains('@'));
         ensure!(
-            self.repo.iter().all(is_public),
+            self.options.repo.iter().all(is_public),
             "all users can read a command line: put this location into RESTIC_REPOSITORY"
         );
         let given = [
-            (REPOSITORY.into(), self.repo.clone()),
+            (REPOSITORY.into(), self.options.repo.clone()),
             (
                 format!("{PASSWORD}_FILE"),
-                self.password_file.as_ref().map(|it| it.to_string_lossy().into()),
+                self.options.password_file.as_ref().map(|it| it.to_string_lossy().into()),
             ),
         ];
         let given =
@@ -92,14 +80,14 @@ impl Settings {
     }
 
     fn connect(&self, open: Open) -> Result<Repository> {
-        self.variables()?.connect(open, Duration::from_secs(self.timeout.into()))
+        self.variables()?.connect(open, self.options.timeout)
     }
 
     /// Prints a result as JSON, or else its text, if any.
-    pub fn print(&self, value: &impl Serialize, text: &str) -> Result<()> {
-        match self.json {
-            true => output::json(value),
-            false => text.lines().try_for_each(output::say),
+    pub fn print(&self, value: &impl Serialize, text: &str) {
+        match self.options.json {
+            true => out::json(value),
+            false => text.lines().for_each(|line| outln!("{line}")),
         }
     }
 }

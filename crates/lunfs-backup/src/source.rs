@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request::{self, SnapshotName};
+use lunfs_cli::out::errln;
 use lunfs_ha::definition::{Layer, Place, Xml, child, exported_file};
 use lunfs_ha::virsh;
 use lunfs_host::control;
@@ -15,7 +16,6 @@ use lunfs_mover::disk::{Disk, call};
 use lunfs_mover::supply::volume_of;
 
 use crate::manifest::Stored;
-use crate::output::warn;
 
 /// Undoes a freeze or a pause when its input ends, however the backup has ended. libvirt may
 /// refuse that while it restarts, or while the freeze is still at work.
@@ -106,7 +106,7 @@ fn disk_of(layer: &Layer<'_>) -> Result<Option<(Disk, Stored)>> {
     // libvirt itself gives this attribute to every disk on vhost-user.
     let is_ours = disk.attribute("type") == Some("vhostuser") && file_of(layer).is_ok();
     if disk.attribute("snapshot") == Some("no") && !is_ours {
-        warn(&format!("the disk {name} has snapshot='no', and is left out"));
+        errln!("the disk {name} has snapshot='no', and is left out");
         return Ok(None);
     }
     let mut named = Stored { named: layer.file().map(Into::into), ..Stored::default() };
@@ -132,7 +132,7 @@ fn nvram_of(xml: &Xml<'_>, is_running: bool) -> Result<Option<(String, Vec<u8>)>
     match file_of(&layer) {
         Ok(path) if path.try_exists()? => return Ok(Some((encode(&path), std::fs::read(path)?))),
         Ok(_) if !is_running => {}
-        _ => warn("the UEFI variables are in no file, and are left out"),
+        _ => errln!("the UEFI variables are in no file, and are left out"),
     }
     Ok(None)
 }
@@ -161,7 +161,7 @@ impl Source {
         let is_new =
             |it: &Layer<'_>| it.is_disk() && live.layers().all(|old| old.target() != it.target());
         for layer in Xml::parse(&xml)?.layers().filter(is_new) {
-            let new = disk_of(&layer).inspect_err(|why| warn(&format!("{name}: {why:#}"))).ok();
+            let new = disk_of(&layer).inspect_err(|why| errln!("{name}: {why:#}")).ok();
             let new =
                 new.flatten().filter(|new| found.iter().all(|it| it.0.shown() != new.0.shown()));
             found.extend(new);
@@ -195,9 +195,7 @@ impl Source {
         let frozen =
             running.filter(|it| it.has_agent).map(|it| Still::new(it, "domfsfreeze", "domfsthaw"));
         let frozen = frozen.and_then(|frozen| {
-            frozen
-                .inspect_err(|why| warn(&format!("the backup is as after a power loss: {why:#}")))
-                .ok()
+            frozen.inspect_err(|why| errln!("the backup is as after a power loss: {why:#}")).ok()
         });
         // Two volumes have no common instant, unless the guest stands still.
         let paused =

@@ -2,12 +2,11 @@
 //! that finds its pack gone fails, and the daemon's next process loads the new index.
 
 use std::collections::VecDeque;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Result, bail, ensure};
-use clap::Args;
 use lunfs_api::source::{Description, Origin};
+use lunfs_cli::backup::Supply;
 use lunfs_mover::supply::{Daemon, Image};
 use lunfs_restic::format::{BlobKind, Node};
 use lunfs_restic::id::Id;
@@ -18,15 +17,6 @@ use crate::{pin, variables};
 
 /// Chunks that stay in memory, if one has several pieces.
 const CHUNKS_MAX: usize = 4;
-
-/// Command-line arguments.
-#[derive(Args)]
-pub struct Options {
-    #[arg(long)]
-    release: bool,
-    point: PathBuf,
-    description: String,
-}
 
 /// Empty until it is read.
 type Chunk = Arc<Mutex<Vec<u8>>>;
@@ -85,7 +75,7 @@ impl Image for Chunks<'_> {
 }
 
 /// Serves the source, or releases it.
-pub fn run(options: &Options) -> Result<()> {
+pub fn run(options: &Supply) -> Result<()> {
     let source: Description = serde_json::from_str(&options.description)?;
     let Origin::Backup(stored) = &source.origin else { bail!("it is no backup") };
     let daemon = Daemon::of(&source)?;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
+use lunfs_cli::out::errln;
 use lunfs_restic::backend::Access;
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::Id;
@@ -17,7 +18,6 @@ use lunfs_restic::repository::{Repository, WRONG_PASSWORD};
 use serde::{Deserialize, Serialize};
 
 use crate::env_file::{self, Parsed};
-use crate::output::warn;
 
 /// Variables, for the timer and for commands.
 pub const FILE: &str = "/etc/lunfs/backup.env";
@@ -66,7 +66,7 @@ impl Variables {
     /// These, then those of the environment, then those of [`FILE`].
     pub fn before_defaults(self) -> Result<Variables> {
         let file = parsed(Path::new(FILE))?;
-        file.doubts.iter().for_each(|doubt| warn(&format!("{FILE}: {doubt}")));
+        file.doubts.iter().for_each(|doubt| errln!("{FILE}: {doubt}"));
         let own = env::vars_os().filter_map(|(name, value)| {
             let (name, value) = (name.into_string().ok()?, value.into_string().ok()?);
             // systemd has read the same line in its own way.
@@ -126,13 +126,13 @@ impl Variables {
     pub fn connect(&self, open: Open, timeout: Duration) -> Result<Repository> {
         let (variable, password) = (|name: &str| self.0.get(name).cloned(), &self.0[PASSWORD]);
         ensure!(!password.is_empty(), "the password is empty");
-        let access = Access { variable: &variable, timeout, notify: warn };
+        let access = Access { variable: &variable, timeout, notify: |line| errln!("{line}") };
         let open = |password: &String| open(&self.0[REPOSITORY], access, password.as_bytes());
         open(password).or_else(|why| {
             let is_wrong = why.to_string().starts_with(WRONG_PASSWORD);
             let former = self.0.get(FORMER).filter(|it| is_wrong && *it != password);
             let repository = former.and_then(|it| open(it).ok()).ok_or(why)?;
-            warn("restic would misread the password: write all of it as RESTIC_PASSWORD='...'");
+            errln!("restic would misread the password: write all of it as RESTIC_PASSWORD='...'");
             Ok(repository)
         })
     }

@@ -9,6 +9,8 @@ use anyhow::{Context, Result, ensure};
 use lunfs_api::backup::{Code, FINDINGS, Finding};
 use lunfs_api::request;
 use lunfs_api::source::{Origin, StoredDisk};
+use lunfs_cli::backup::output::Watched;
+use lunfs_cli::out::errln;
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_host::{Mount, control, now_ms};
 use lunfs_mover::disk::{Disk, call};
@@ -22,7 +24,6 @@ use lunfs_restic::repository::Repository;
 use crate::catalogue::{Backup, Catalogue};
 use crate::manifest::{Layout, Proof};
 use crate::monitor::{self, finding};
-use crate::output::warn;
 use crate::settings::Settings;
 use crate::{daemons, damage, pin, source, variables};
 
@@ -72,7 +73,8 @@ impl User {
     fn finding(&self, code: Code, what: &str, advice: &str) -> Finding {
         let (name, mountpoint) = (encode(&self.path), self.mountpoint.clone());
         let what = format!("{name} needs its backup in {}, {what}", self.stored.location);
-        Finding { mountpoint, ..finding(code, (&self.stored.repository, &name), what, advice) }
+        let repository = self.stored.repository.clone();
+        Finding { repository, mountpoint, ..finding(code, &name, what, advice) }
     }
 
     fn unreadable(&self, why: &anyhow::Error) -> Finding {
@@ -108,7 +110,7 @@ impl User {
             return None;
         }
         let lock = lock.context("the repository is not locked");
-        Some(match lock.and_then(|lock| pin::renew(index, lock, (stored, &Disk::named(path)?))) {
+        Some(match lock.and_then(|lock| pin::renew(index, lock, stored, &Disk::named(path)?)) {
             Ok(()) => self.finding(
                 Code::PinRenewed,
                 "whose pin was lost, and has been renewed",
@@ -149,7 +151,7 @@ impl<'a> Watch<'a> {
                 Err(why) => (format!("cannot be listed: {why:#}"), 0),
             };
             let what = format!("the archived disks of {point} {what}");
-            let new = finding(Code::Unchecked, ("", &point), what, TIMER);
+            let new = finding(Code::Unchecked, &point, what, TIMER);
             watch.findings.push(Finding { mountpoint: point, due_ms: new.due_ms + delay, ..new });
         }
         Ok(watch)
@@ -273,7 +275,7 @@ impl<'a> Watch<'a> {
         });
         let advice = format!("mount its volume, or if that is gone, delete {FINDINGS}");
         all.extend(unseen.into_iter().map(|it| Finding { advice: advice.clone(), ..it }));
-        all.into_iter().inspect(|it| warn(&format!("{}; {}", it.what, it.advice))).collect()
+        all.into_iter().inspect(|it| errln!("{}; {}", it.what, it.advice)).collect()
     }
 }
 
@@ -290,7 +292,7 @@ pub fn one(settings: &Settings, repository: &Repository, no_lock: bool) -> bool 
         watch.findings.extend(watch.examine(repository, &id)?);
         Ok(!watch.conclude(Some(&id)).iter().any(Finding::is_critical) && is_listed)
     });
-    all.inspect_err(|why| warn(&format!("cannot examine the pins: {why:#}"))).unwrap_or(false)
+    all.inspect_err(|why| errln!("cannot examine the pins: {why:#}")).unwrap_or(false)
 }
 
 /// Examines all repositories that this machine or its disks name.
@@ -307,16 +309,16 @@ pub fn run(settings: &Settings) -> Result<()> {
         match examined.map_err(|why| format!("a repository cannot be examined: {why:#}")) {
             Ok(new) => found.extend(new),
             Err(why) if watch.users.is_empty() || found.iter().any(Finding::is_critical) => {
-                warn(&why);
+                errln!("{why}");
             }
             // A copy may have answered in its place.
-            Err(why) => found.push(finding(Code::Unchecked, ("", ""), why, TIMER)),
+            Err(why) => found.push(finding(Code::Unchecked, "", why, TIMER)),
         }
     }
     watch.findings.extend(found);
     let (disks, findings) = (watch.users.len(), watch.conclude(None));
     let text = format!("{disks} disks need a backup; {} findings", findings.len());
-    settings.print(&serde_json::json!({ "disks": disks, "findings": findings }), &text)?;
+    settings.print(&Watched { disks, findings: findings.clone() }, &text);
     let is_bad = |it: &Finding| it.is_critical() || it.code == Code::Unchecked;
     ensure!(!findings.iter().any(is_bad), "not all disks are known to be safe");
     Ok(())

@@ -20,7 +20,10 @@ use lunfs_format::{
     RangeLock, RangeState, Snapshot, Timestamp, Tree,
 };
 
+use crate::chain::source::{SOURCE_XATTR, SourceMode};
 use crate::error::{Error, Kind, Result};
+use crate::file::attributes::read_value;
+use crate::file::state::ROLE_XATTR;
 use crate::range_lock::image_rules::{EXPORT, is_qemu_lock};
 use crate::store::cache::{Cached, Meta};
 use crate::store::tree::{self, NodeStore};
@@ -92,6 +95,10 @@ pub struct SurveyedFile {
     pub snapshots: Vec<SurveyedSnapshot>,
     /// Of a clone: the disk, and the snapshot if there still is one, that it shares data with.
     pub origin: Option<(FileId, Option<Vec<u8>>)>,
+    /// The stored role of a disk that admits no users, such as a replica.
+    pub role: Option<Vec<u8>>,
+    /// The mode of its source, if not all of its data is on the volume.
+    pub source: Option<SourceMode>,
 }
 
 /// A process with QEMU's image locks on a file.
@@ -212,6 +219,10 @@ impl Reader<'_> {
     async fn scan(&self, id: FileId, tree: &Tree, after: Option<&[u8]>, max: usize) -> Vec<Entry> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         tree::scan(&Nodes(self, id.addr), tree, from, max).await.unwrap_or_default()
+    }
+
+    async fn attribute(&self, id: FileId, inode: &Inode, name: &[u8]) -> Option<Vec<u8>> {
+        read_value(&Nodes(self, id.addr), &inode.xattrs, name).await.ok()?
     }
 
     async fn image_holders(&self, id: FileId, inode: &Inode) -> Vec<ImageHolder> {
@@ -345,8 +356,13 @@ impl Walk<'_> {
             locked_by: self.reader.image_holders(id, &inode).await,
             snapshots: Vec::new(),
             origin: None,
+            role: None,
+            source: None,
         };
         if let Some(top) = inode.top {
+            file.role = self.reader.attribute(id, &inode, ROLE_XATTR).await;
+            let source = self.reader.attribute(id, &inode, SOURCE_XATTR).await;
+            file.source = source.and_then(|it| SourceMode::of(&it));
             file.snapshots = self.snapshots(id, &inode).await;
             if let Some(top) = self.reader.inode(top.into()).await {
                 (file.size, file.blocks) = (top.size, top.blocks);

@@ -167,8 +167,7 @@ pub(crate) struct HeaderFields {
     pub owner: BlockNo,
 }
 
-/// Encodes a structure: `set_fields` sets the fields of a zeroed buffer, then header and checksum are
-/// added.
+/// Encodes a structure: `set_fields` gets a zeroed buffer, then header and checksum are added.
 pub(crate) fn encode_with<R: Structure, const SIZE: usize>(
     fields: HeaderFields,
     set_fields: impl FnOnce(&mut R),

@@ -389,10 +389,29 @@ pub fn format_of(file: &ImageFile, declared: Option<&str>) -> Result<&'static st
         return Ok("raw");
     }
     if declared.is_none() && file.is_raw {
+        // Either guess is harmful: a header that a guest has written may name other VMs' disks.
+        ensure!(
+            !file.may_have_any_format() || matches!(probe(file), Ok("raw")),
+            "{shown} is a disk that does not look raw, which its guest could have faked. Name its \
+             format, as in --from-format qcow2 or raw, or for a backing file by `qemu-img rebase \
+             -u -F`. If it is packed, import a copy from outside its marked directory"
+        );
         return Ok("raw");
     }
+    let found = probe(file)?;
+    match declared {
+        Some(declared) if declared != found => {
+            bail!("{shown} is {}, not {}", format_name(found), format_name(declared))
+        }
+        _ => Ok(found),
+    }
+}
+
+/// The format by the contents alone.
+fn probe(file: &ImageFile) -> Result<&'static str> {
+    let shown = &file.shown;
     ensure!(file.len > 0, "{shown} is empty");
-    let found = match kind(&file.bytes_up_to(0, HEAD)?, Some(file.len)) {
+    Ok(match kind(&file.bytes_up_to(0, HEAD)?, Some(file.len)) {
         Kind::Image("luks") => bail!(
             "{shown} is encrypted (LUKS). If the guest decrypts it, import it unchanged with \
              --from-format raw"
@@ -406,13 +425,7 @@ pub fn format_of(file: &ImageFile, declared: Option<&str>) -> Result<&'static st
         Kind::Raw if vhd::has_footer(file)? => "vpc",
         Kind::Raw if file.bytes_up_to(file.len.saturating_sub(512), 4)? == b"koly" => "dmg",
         Kind::Raw => "raw",
-    };
-    match declared {
-        Some(declared) if declared != found => {
-            bail!("{shown} is {}, not {}", format_name(found), format_name(declared))
-        }
-        _ => Ok(found),
-    }
+    })
 }
 
 #[cfg(test)]

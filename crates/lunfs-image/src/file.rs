@@ -23,6 +23,8 @@ const TICK: Duration = Duration::from_millis(20);
 /// Attribute by which lunfs reports a file as raw regardless of its contents: a disk, or a file to
 /// which an export client wrote an image header.
 const IS_RAW: &str = "trusted.lunfs-raw";
+/// Set on a disk of a marked directory, into which any program may have written any format.
+const ANY_FORMAT: &str = "trusted.lunfs-any-format";
 /// `TMPFS_MAGIC`.
 const TMPFS: u64 = 0x0102_1994;
 
@@ -87,6 +89,12 @@ impl ImageFile {
         }
         let (is_raw, is_guessed) = (false, false);
         Ok(ImageFile { file, shown, dirs, len, is_raw, is_guessed, is_device, changed })
+    }
+
+    /// Whether a file that counts as raw may be an image nevertheless.
+    pub(crate) fn may_have_any_format(&self) -> bool {
+        let has = |name| fgetxattr(&self.file, name, &mut [0; 16]).is_ok();
+        has(ANY_FORMAT) && !has(IS_RAW)
     }
 
     /// A private in-memory copy of the first `len` bytes.

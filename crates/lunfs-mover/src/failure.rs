@@ -71,14 +71,3 @@ fn kind_of(cause: Option<io::ErrorKind>) -> ErrorKind {
 pub fn is_refused_by(error: &anyhow::Error, condition: Condition) -> bool {
     failure_of(error).condition.as_deref() == Some(condition.name())
 }
-
-/// With `--json`, the last line of stderr. Released scripts expect nothing on stdout.
-pub fn print_json(error: &anyhow::Error) {
-    use io::Write as _;
-    if std::env::args_os().take_while(|it| it != "--").any(|it| it == "--json") {
-        let Failure { kind, condition, message } = failure_of(error);
-        let message = lunfs_host::sys::text::printable(&message);
-        let line = serde_json::json!({ "error": message, "kind": kind, "condition": condition });
-        drop(writeln!(io::stderr(), "{line}"));
-    }
-}

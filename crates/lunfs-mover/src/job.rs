@@ -32,6 +32,8 @@ pub struct Options {
     pub makes_way: Option<Arc<AtomicBool>>,
     /// Shows the step, its complete bytes and all of them; `None` at the end.
     pub display: Option<Arc<dyn Fn(Option<(Step, u64, u64)>) + Send + Sync>>,
+    /// Sends the request that starts each job, and so can follow or refuse it.
+    pub starter: Option<fn(&Mount, &dyn Fn() -> Result<reply::Job>) -> Result<reply::Job>>,
 }
 
 /// What a transfer has done.
@@ -213,21 +215,28 @@ impl Job {
             Disks::Writes(disk, source) => (disk, source, true),
         };
         let (makes_way, repeats) = (options.makes_way.clone(), options.makes_way.is_some());
-        let reply::Job { id, .. } =
-            disk.call(request::StartTransfer { kind, path: disk.path(), fills, repeats, pid: 0 })?;
+        let start = || {
+            let (kind, path) = (kind.clone(), disk.path());
+            disk.call(request::StartTransfer { kind, path, fills, repeats, pid: 0 })
+        };
+        let id = options.starter.map_or_else(start, |starter| starter(&disk.mount, &start))?.id;
         let (mount, own, display) = (disk.mount.clone(), id.clone(), options.display.clone());
+        let pace = Arc::new(Pace::new(options.rate));
+        let shared = Arc::clone(&pace);
         let report = move |progress| {
             display.iter().for_each(|display| display(Some(progress)));
             let report = request::ReportTransfer { id: own.clone(), progress, ending: None };
-            // The work itself notices a daemon that hangs or has died.
             let job = control::poll(&mount, report, REPORT_TIMEOUT);
+            // The work itself notices a daemon that has died, but not while it waits for its rate.
+            if job.is_err() && control::saved_job(&own).is_some_and(|it| it.has_ended()) {
+                shared.set_urgent(true);
+            }
             if job.as_ref().is_ok_and(|job| job.step == MAKING_WAY) {
                 makes_way.iter().for_each(|it| it.store(true, Ordering::SeqCst));
             }
             !job.is_ok_and(|job| job.state != JobState::Running)
         };
         let mounts = [disk].into_iter().chain(other).map(|disk| disk.mount.clone()).collect();
-        let pace = Arc::new(Pace::new(options.rate));
         let follower = pace.follow(mounts, report);
         Ok(Job { id, pace, options: options.clone(), mount: disk.mount.clone(), follower })
     }

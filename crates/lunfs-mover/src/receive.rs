@@ -9,10 +9,11 @@ use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{Role, RoleKind, Step, Traits, Version};
-use lunfs_core::disk_state::Operation;
+use lunfs_core::disk_state::{Condition, Operation};
 use lunfs_core::{SHARED_XATTR, THICK_XATTR};
 
 use crate::disk::{Disk, LINEAGE_XATTR, is_reply};
+use crate::failure::is_refused_by;
 use crate::job::{Disks, Job, Options, Summary};
 use crate::pipeline;
 use crate::plan::{Delta, State, TEMPORARY, id_of};
@@ -43,6 +44,14 @@ pub struct Order<'a> {
     pub has_new_source: bool,
 }
 
+/// After a failover, the schedule of the first site sends to the disk that is in production now.
+fn ensure_replica(disk: &Disk) -> Result<()> {
+    disk.check(Operation::Receive).map_err(|why| match is_refused_by(&why, Condition::Ordinary) {
+        true => why.context("if this disk was promoted, it has the newer data: do not demote it"),
+        false => why,
+    })
+}
+
 /// Applies a stream to a replica, which a full stream creates.
 pub fn receive(order: &Order<'_>, from: impl Read, options: &Options) -> Result<Summary> {
     let Order { to, promotes, has_new_source } = *order;
@@ -60,7 +69,7 @@ pub fn receive(order: &Order<'_>, from: impl Read, options: &Options) -> Result<
         let role = Role { kind: RoleKind::Replica, ..Role::default() };
         target::create(&disk, &first.lineage, &role)?;
     }
-    disk.check(Operation::Receive)?;
+    ensure_replica(&disk)?;
     let job = Job::start(JobKind::Receive, &Disks::Writes(&disk, None), options)?;
     let mut last = String::new();
     let all = || {

@@ -96,7 +96,7 @@ pub struct OpenTarget<'a> {
     pub room: &'a Room,
 }
 
-/// Records how far a [`OpenTarget`] has come.
+/// Records how far an [`OpenTarget`] has come.
 pub struct Progress<'a> {
     of: &'a OpenTarget<'a>,
     target: &'a Target<'a>,

@@ -4,7 +4,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `error`, `output`, `http` | exit codes; text, sizes and names for people; a server for GET |
+//! | `http` | a server for GET |
 //! | `runtime`, `logging` | the core's environment; the log, and long waits |
 //! | `client` | finding a mount, and asking its daemon |
 //! | `source`, `systemd` | a volume without a daemon; units and notifications |
@@ -21,10 +21,8 @@
 
 mod client;
 mod commands;
-mod error;
 mod http;
 mod logging;
-mod output;
 mod programs;
 mod runtime;
 mod source;
@@ -33,12 +31,10 @@ mod systemd;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::{CommandFactory as _, Parser as _};
-use lunfs_host::sys::text::{encode, printable};
+use clap::CommandFactory as _;
+use lunfs_cli::program;
 
 use crate::commands::Arguments;
-use crate::error::CouldNotRun;
-use crate::output::out;
 
 /// The command line, with `mount` inserted if needed: for the type `fuse.lunfs`, libfuse's mount
 /// helper calls `lunfs SOURCE DIR -o LIST`.
@@ -51,32 +47,11 @@ fn argv() -> Vec<OsString> {
     argv
 }
 
-/// Parses the command line. Errors quote arguments, which may be untrusted names.
-fn arguments() -> Arguments {
-    Arguments::try_parse_from(argv()).unwrap_or_else(|error| {
-        if !error.use_stderr() {
-            error.exit();
-        }
-        // Parse the escaped arguments to get an error message that is safe to print.
-        let argv = argv().into_iter().map(|argument| printable(&encode(argument)));
-        match Arguments::try_parse_from(argv) {
-            Err(error) => out::lines_to_stderr(&error.render().to_string()),
-            // Escaping removed the error, so escape the original message instead.
-            Ok(_) => out::errln!("{}", error.render().to_string().trim_end()),
-        }
-        std::process::exit(error.exit_code())
-    })
-}
-
 fn main() -> ExitCode {
     if let Some(code) = programs::run_by_name() {
         return code;
     }
-    let result = commands::run(arguments());
+    let result = commands::run(program::arguments(&argv()));
     logging::finish();
-    result.unwrap_or_else(|error| {
-        out::errln!("{error:#}");
-        lunfs_mover::failure::print_json(&error);
-        ExitCode::from(if error.is::<CouldNotRun>() { 2 } else { 1 })
-    })
+    program::finish(result)
 }

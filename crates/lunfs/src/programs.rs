@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser as _;
+use lunfs_cli::out::errln;
 
 use crate::commands::{mount, unmount};
-use crate::output::out::errln;
 use crate::systemd;
 
 /// The exit code of mount(8) and umount(8) for a failure.

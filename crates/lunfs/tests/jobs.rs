@@ -318,7 +318,7 @@ fn a_cancelled_merge_leaves_the_disk_intact_and_can_be_resumed() {
     const SIZE: u64 = 16 << 30;
     let fixture = large("merge-cancel");
     let _a = fixture.mount("a");
-    run_ok(&fixture, &format!("disk create a/d --size {SIZE} --format lazy"));
+    run_ok(&fixture, &format!("disk create a/d --size {SIZE} --format raw --provision thick"));
     open(&fixture, "a/d").write_all_at(b"old", SIZE - MIB).unwrap();
     run_ok(&fixture, "snapshot create a/d@s");
     // An open disk is merged slowly, and two full maps take a thousand steps.
@@ -348,7 +348,7 @@ fn freeing_a_large_disk_is_a_job_and_shows_in_df() {
     let _a = fixture.mount("a");
     let df = || json(&fixture, "df a")["mounts"][0].clone();
     let used = df()["used"].clone();
-    run_ok(&fixture, &format!("disk create a/d --size {SIZE} --format lazy"));
+    run_ok(&fixture, &format!("disk create a/d --size {SIZE} --format raw --provision thick"));
     let disk = open(&fixture, "a/d");
     fs::remove_file(fixture.0.join("a/d")).unwrap();
     assert!(df()["freeing"].as_u64() >= Some(SIZE), "{}", df());

@@ -52,3 +52,20 @@ fn the_writer_of_a_disk_is_shown_until_it_is_shared() {
     assert_eq!(ok(&fixture, "head -c 3 b/d"), "abc");
     assert!(writer().is_null() && ok(&fixture, "lunfs disk info b/d").contains("(any)"));
 }
+
+/// The new disk held the bytes of the qcow2 file, and the command exited with 0.
+#[test_needs(fuse, qemu)]
+fn an_image_in_a_marked_directory_is_not_imported_as_raw() {
+    let fixture = Fixture::new("marked-import");
+    let _a = fixture.mount("a");
+    ok(&fixture, "mkdir a/p; lunfs disk mark a/p; head -c 1M /dev/urandom >a/p/raw");
+    for format in ["qcow2", "vmdk", "vhdx"] {
+        ok(&fixture, &format!("qemu-img convert -O {format} a/p/raw a/p/{format}"));
+        let import = format!("lunfs disk create a/{format} --from a/p/{format}");
+        refused(&fixture, &import, "--from-format");
+        refused(&fixture, &format!("{import} --instant"), "--from-format");
+        ok(&fixture, &format!("{import} --from-format {format}; cmp a/{format} a/p/raw"));
+    }
+    refused(&fixture, "gzip <a/p/raw >a/p/gz; lunfs disk create a/d --from a/p/gz", "packed");
+    ok(&fixture, "lunfs disk create a/d --from a/p/raw; cmp a/d a/p/raw");
+}

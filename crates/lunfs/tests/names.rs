@@ -238,11 +238,8 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
         all.run_err(line);
     }
     // Every new command must be added above.
-    let help = all.run_ok("--help");
-    let (_, commands) = help.split_once("Commands:\n").expect("a list");
-    let commands = commands.lines().take_while(|line| !line.is_empty());
-    for command in commands.filter_map(|line| line.split_whitespace().next()) {
+    for command in lunfs_cli::help::groups().flat_map(|(_, names)| names) {
         let is_tried = all.tried.iter().any(|line| line.split(' ').next() == Some(command));
-        assert!(is_tried || ["help", "demo"].contains(&command), "{command} has not been tried");
+        assert!(is_tried || command == "demo", "{command} has not been tried");
     }
 }

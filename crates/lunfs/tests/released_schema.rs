@@ -76,16 +76,21 @@ fn released_keys_and_exit_codes_are_kept() {
     assert!(broken.is_empty(), "{broken:#?}");
 }
 
+/// Whether a command takes an option, even one that its help no longer shows. It does not run.
+pub fn has_option(command: &str, option: &str) -> bool {
+    let mut lunfs = Command::new(env!("CARGO_BIN_EXE_lunfs"));
+    let output = lunfs.args(command.split(' ')).args([option, "--help"]).output();
+    let output = output.expect("lunfs starts");
+    output.status.success() || lunfs_harness::stderr_of(&output).contains("a value is required")
+}
+
 #[test]
 fn released_options_exist() {
+    assert!(!has_option("disk share", "--of"));
     for line in RELEASED.lines().filter_map(|line| line.strip_prefix("options ")) {
         let (command, options) = line.split_once(": ").expect(line);
-        let help = output(command, "--help");
-        // A description may mention the option of another command.
-        let declared = help.lines().map(str::trim_start).filter(|line| line.starts_with('-'));
-        let declared: Vec<_> = declared.flat_map(|line| line.split([' ', ',']).take(3)).collect();
         for option in options.split(' ') {
-            assert!(declared.contains(&option), "{command} {option}");
+            assert!(has_option(command, option), "{command} {option}");
         }
     }
 }

@@ -18,6 +18,7 @@ const OTHER_PACKAGES: &[(&str, &[&str])] = &[
     ("crates/lunfs-core/src/", &["lunfs-core-tests"]),
     ("testing/lunfs-testkit/", &["lunfs-core-tests"]),
     ("crates/lunfs-features/", &["xtask"]),
+    ("crates/lunfs-cli/", &["lunfs"]),
     ("docs/format.md", &["lunfs-format"]),
     ("Cargo.", &["xtask"]),
 ];
@@ -68,6 +69,7 @@ const MODULES: &[(&str, &str, &[&str])] = &[
     ("crates/lunfs-api/", "", &["scripts::schema"]),
     ("testing/lunfs-harness/", "", &["released_interface"]),
     ("testing/lunfs-needs/", "", &["released_interface"]),
+    ("crates/lunfs-cli/", "", &["backup::background", "names", "output_errors"]),
     ("crates/lunfs-ha/", "", &["ha", "named_locks"]),
     ("crates/lunfs-mover/", "", &["moves", "replicas"]),
     ("crates/lunfs-backup/", "", &["backup"]),

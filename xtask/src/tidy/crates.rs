@@ -29,10 +29,19 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("lunfs-mover", &["lunfs-format", "lunfs-core", "lunfs-api", "lunfs-host"]),
+    ("lunfs-cli", &["lunfs-format", "lunfs-api", "lunfs-host", "lunfs-mover"]),
     ("lunfs-restic", &[]),
     (
         "lunfs-backup",
-        &["lunfs-format", "lunfs-api", "lunfs-host", "lunfs-ha", "lunfs-mover", "lunfs-restic"],
+        &[
+            "lunfs-format",
+            "lunfs-api",
+            "lunfs-host",
+            "lunfs-ha",
+            "lunfs-mover",
+            "lunfs-restic",
+            "lunfs-cli",
+        ],
     ),
     ("lunfs-ha", &["lunfs-core", "lunfs-api", "lunfs-host"]),
     (
@@ -44,6 +53,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lunfs-host",
             "lunfs-ha",
             "lunfs-backup",
+            "lunfs-cli",
             "lunfs-image",
             "lunfs-mover",
         ],

@@ -7,12 +7,13 @@ use super::{File, Finding};
 /// The modules of each layer, lowest first.
 type Layers = &'static [&'static [&'static str]];
 
-const CRATES: [(&str, Layers); 7] = [
+const CRATES: [(&str, Layers); 8] = [
     ("crates/lunfs-core/src/", CORE),
     ("crates/lunfs-host/src/", HOST),
     ("crates/lunfs-ha/src/", HA),
     ("crates/lunfs-mover/src/", MOVER),
     ("crates/lunfs-restic/src/", RESTIC),
+    ("crates/lunfs-cli/src/", CLI),
     ("crates/lunfs-backup/src/", BACKUP),
     ("crates/lunfs/src/", PROGRAM),
 ];
@@ -92,8 +93,18 @@ const RESTIC: Layers = &[
     &["lib"],
 ];
 
+const CLI: Layers = &[
+    &["error", "out"],
+    &["size", "time", "name"],
+    &["progress", "help"],
+    &["background"],
+    &["transfer", "program"],
+    &["backup"],
+    &["lib"],
+];
+
 const BACKUP: Layers = &[
-    &["output", "daemons", "env_file", "manifest"],
+    &["daemons", "env_file", "manifest"],
     &["variables", "source", "monitor"],
     &["chunks", "settings", "catalogue", "placement"],
     &["pin", "damage"],
@@ -119,7 +130,7 @@ const HA: Layers = &[
 ];
 
 const PROGRAM: Layers = &[
-    &["error", "output", "http"],
+    &["http"],
     &["runtime", "logging"],
     &["client"],
     &["source", "systemd"],

@@ -16,10 +16,8 @@ impl Device {
         let mut attempts = Attempts::new(Origin::Background, Request::Write);
         loop {
             let until = self.wait_for_lease().await?;
-            let e = match self
-                .track(self.env.lun.offload(at.offset(), blocks * BLOCK as u64, what, until))
-                .await
-            {
+            let len = blocks * BLOCK as u64;
+            let e = match self.track(self.env.lun.offload(at.offset(), len, what, until)).await {
                 Ok(()) => return Ok(()),
                 Err(IoError::LeaseExpired) => IoError::LeaseExpired,
                 // Some arrays refuse a copy into any reserved LUN. The write shows what it means.

@@ -478,7 +478,7 @@ impl FileLocks {
     pub(crate) fn wake_waiters(&self, locks: &[lunfs_format::BlockNo]) {
         for file in self.lock_owners.borrow().files_at(locks) {
             if !self.lock_owners.borrow().wake(file) {
-                // The request was cancelled in the meantime; once granted, it must not block others.
+                // The request was cancelled meanwhile; once granted, it must not block others.
                 self.spawn_clean_up(file);
             }
         }

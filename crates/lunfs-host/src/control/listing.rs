@@ -13,9 +13,9 @@ use lunfs_core::{
 
 use super::disks::{bytes, snapshot};
 use super::error::Outcome;
-use super::jobs::{decode_description, state_of};
-use super::roles::decode_role;
+use super::jobs::decode_description;
 use super::server::Server;
+use crate::observe::attributes::{decode_role, state_of};
 use crate::sys::identity::process_name;
 use crate::sys::text::encode;
 

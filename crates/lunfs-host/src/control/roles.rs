@@ -11,11 +11,7 @@ use lunfs_core::{Kind, ROLE_XATTR, SnapshotStatus};
 use super::disks::id;
 use super::error::{Outcome, RequestError};
 use super::server::Server;
-
-/// A value that cannot be decoded is a role of an unknown kind.
-pub(super) fn decode_role(value: &[u8]) -> Role {
-    serde_json::from_slice(value).unwrap_or_default()
-}
+use crate::observe::attributes::decode_role;
 
 impl Server {
     pub(super) async fn history(&self, path: &str) -> Outcome<History> {

@@ -135,6 +135,7 @@ fn should_abort(pending: Option<u64>, waited: Duration) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
 
     #[test]
     fn only_terminating_signals_abort_a_request() {

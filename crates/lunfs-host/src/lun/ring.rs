@@ -74,8 +74,8 @@ impl Ring {
         self.vacant.len() == DEPTH && self.waiting.is_empty()
     }
 
-    /// Registers the region of `arena::prepare_for_registration`. Fails if the process may not pin that
-    /// much memory.
+    /// Registers the region of `arena::prepare_for_registration`. Fails if the process may not
+    /// lock that much memory.
     pub fn register_arena(&mut self, region: Range<usize>) -> io::Result<()> {
         let iov_base = std::ptr::with_exposed_provenance_mut(region.start);
         let region = libc::iovec { iov_base, iov_len: region.len() };

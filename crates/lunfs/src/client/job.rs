@@ -1,4 +1,4 @@
-//! Starts, finds and follows the jobs of daemons.
+//! Starts, finds and follows jobs: those of daemons, and those of workers (`--no-wait`).
 //!
 //! A job is polled, so that a waiting command holds no connection of the daemon. If no daemon knows
 //! it any more, its result is read from the file that its daemon has left.
@@ -7,19 +7,19 @@ use std::io::ErrorKind::{ConnectionRefused, NotFound};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow, bail};
-use clap::Args;
+use anyhow::{Context, Result, anyhow, bail};
 use lunfs_api::reply::{Job, JobState};
 use lunfs_api::{Call, ErrorKind, request};
+use lunfs_cli::background::{self, Directory, Waiting};
+use lunfs_cli::error::CouldNotRun;
+use lunfs_cli::out::errln;
+use lunfs_cli::progress::Progress;
 use lunfs_host::control::{self, SILENCE_TIMEOUT};
 use lunfs_host::sys::text::encode;
 use lunfs_host::{HostError, Mount, Signals};
 
 use crate::client::location;
-use crate::error::CouldNotRun;
 use crate::logging::waits::Stall;
-use crate::output::out::{self, errln, outln};
-use crate::output::progress::Progress;
 use crate::runtime;
 
 /// The pause between two polls doubles from the first to the second.
@@ -29,40 +29,27 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Signals within this time count as one: timeout(1) signals the process and its group.
 const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
 
-/// The option of all commands that start a job.
-#[derive(Args)]
-pub struct Waiting {
-    /// Print the ID of the job and return at once; see `lunfs job`
-    #[arg(long)]
-    pub no_wait: bool,
-}
-
-impl Waiting {
-    /// Starts a job, and waits until it has succeeded. SIGINT and SIGTERM cancel it meanwhile.
-    /// `None`: the job is printed instead, and the command has nothing more to do.
-    pub fn run(
-        &self,
-        mount: &Mount,
-        start: impl Call<Reply = Job>,
-        json: bool,
-    ) -> Result<Option<Job>> {
-        if self.no_wait {
-            match location::call(mount, start)? {
-                job if json => out::json(job),
-                job => outln!("{}", job.id),
-            }
-            return Ok(None);
+/// Starts a job, and waits until it has succeeded. SIGINT and SIGTERM cancel it meanwhile.
+/// `None`: the job is printed instead, and the command has nothing more to do.
+pub fn run(
+    waiting: &Waiting,
+    mount: &Mount,
+    start: impl Call<Reply = Job>,
+    json: bool,
+) -> Result<Option<Job>> {
+    if waiting.no_wait {
+        background::print_started(&location::call(mount, start)?, json);
+        return Ok(None);
+    }
+    let signalled = catch_signals()?;
+    let found = Found::on(mount, location::call(mount, start)?);
+    let job = found.follow(|| signalled.get().is_some(), None)?;
+    match (&job.state, &job.result) {
+        (JobState::Done, _) => Ok(Some(job)),
+        (JobState::Cancelled, Some(left)) if signalled.get().is_some() => {
+            bail!("{job} was interrupted by a signal; {left}")
         }
-        let signalled = catch_signals()?;
-        let found = Found::on(mount, location::call(mount, start)?);
-        let job = found.follow(|| signalled.get().is_some(), None)?;
-        match (&job.state, &job.result) {
-            (JobState::Done, _) => Ok(Some(job)),
-            (JobState::Cancelled, Some(left)) if signalled.get().is_some() => {
-                bail!("{job} was interrupted by a signal; {left}")
-            }
-            _ => bail!("{}", outcome(&job)),
-        }
+        _ => bail!("{}", outcome(&job)),
     }
 }
 
@@ -116,15 +103,27 @@ pub fn state(job: &Job) -> String {
 pub struct Found {
     /// The job.
     pub job: Job,
-    /// The mount that knows it; `None` if it was read from its file.
-    mount: Option<Mount>,
+    runner: Runner,
+}
+
+/// What runs a job.
+enum Runner {
+    Daemon(Mount),
+    Worker(Directory),
+    /// The job has ended, and was read from its file.
+    Gone,
 }
 
 /// Finds a job among all mounts of this machine.
 pub fn find(id: &str) -> Result<Found> {
+    if let Some(directory) = Directory::of(id)
+        && let Some(saved) = directory.read()
+    {
+        return Ok(Found { job: saved.job, runner: Runner::Worker(directory) });
+    }
     let saved = control::saved_job(id);
     if let Some(job) = saved.clone().filter(Job::has_ended) {
-        return Ok(Found { job, mount: None });
+        return Ok(Found { job, runner: Runner::Gone });
     }
     let mut mounts = control::lunfs_mounts()?;
     // Its own mount first, so that a hung daemon of another does not delay the answer.
@@ -133,14 +132,14 @@ pub fn find(id: &str) -> Result<Found> {
     let mut failures = Vec::new();
     for mount in mounts {
         match location::call(&mount, request::Job { id: id.into() }) {
-            Ok(job) => return Ok(Found { job, mount: Some(mount) }),
+            Ok(job) => return Ok(Found { job, runner: Runner::Daemon(mount) }),
             Err(e) if location::is_reply(&e, &ErrorKind::NotFound) => {}
             Err(e) if location::is_reply(&e, &ErrorKind::UnknownRequest) => {}
             Err(e) => failures.push(e),
         }
     }
     let missing = match control::saved_job(id) {
-        Some(job) if job.has_ended() => return Ok(Found { job, mount: None }),
+        Some(job) if job.has_ended() => return Ok(Found { job, runner: Runner::Gone }),
         Some(job) => format!("{job} runs, but the daemon of {} is out of reach", job.mountpoint),
         None => format!(
             "no job {id} is known on this machine; `lunfs job list` shows the running jobs and the \
@@ -157,18 +156,24 @@ pub fn find(id: &str) -> Result<Found> {
 impl Found {
     /// A job of the daemon of `mount`.
     pub fn on(mount: &Mount, job: Job) -> Found {
-        Found { job, mount: Some(mount.clone()) }
+        Found { job, runner: Runner::Daemon(mount.clone()) }
     }
 
-    /// Asks the daemon to stop the job.
+    /// Asks the job to stop.
     pub fn cancel(self) -> Result<Found> {
-        let Some(mount) = &self.mount else { return Ok(self) };
-        Ok(Found { job: location::call(mount, request::CancelJob { id: self.job.id })?, ..self })
+        let job = match &self.runner {
+            Runner::Daemon(mount) => location::call(mount, request::CancelJob { id: self.job.id })?,
+            Runner::Worker(directory) if !self.job.has_ended() => {
+                directory.cancel().context("cannot cancel the job").map(|()| self.job)?
+            }
+            _ => self.job,
+        };
+        Ok(Found { job, ..self })
     }
 
     /// Shows the progress of the job until it ends, and cancels it once `is_cancelled`.
     pub fn follow(self, is_cancelled: impl Fn() -> bool, limit: Option<Duration>) -> Result<Job> {
-        let Found { mut job, mount: Some(mount) } = self else { return Ok(self.job) };
+        let Found { mut job, runner } = self;
         let (began, mut answered, mut pause) = (Instant::now(), Instant::now(), PAUSE_MIN);
         let mut display = Display::default();
         while !job.has_ended() {
@@ -177,11 +182,21 @@ impl Found {
             }
             std::thread::sleep(pause);
             pause = PAUSE_MAX.min(pause * 2);
-            match poll(&mount, &job, is_cancelled()) {
+            let mount = match &runner {
+                Runner::Daemon(mount) => mount,
+                Runner::Worker(directory) => {
+                    job =
+                        directory.read().with_context(|| format!("{job} is no longer known"))?.job;
+                    display.show(None, &job);
+                    continue;
+                }
+                Runner::Gone => break,
+            };
+            match poll(mount, &job, is_cancelled()) {
                 Ok(now) => (job, answered) = (now, Instant::now()),
-                Err(e) => job = after_failure(&mount, job, &e, answered.elapsed())?,
+                Err(e) => job = after_failure(mount, job, &e, answered.elapsed())?,
             }
-            display.show(&mount, &job);
+            display.show(Some(mount), &job);
         }
         Ok(job)
     }
@@ -204,7 +219,7 @@ pub fn after_failure(mount: &Mount, job: Job, error: &HostError, silence: Durati
     match control::saved_job(id) {
         Some(saved) if saved.has_ended() => Ok(saved),
         None if is_gone => bail!(CouldNotRun(format!(
-            "the daemon of {job} has ended; `lunfs job show {id}` as root tells its outcome"
+            "the daemon of {job} has ended; `lunfs job info {id}` as root tells its outcome"
         ))),
         _ if silence < SILENCE_TIMEOUT => Ok(job),
         _ => bail!(CouldNotRun(format!(
@@ -225,7 +240,7 @@ pub struct Display {
 
 impl Display {
     /// Shows the job as it is now.
-    pub fn show(&mut self, mount: &Mount, job: &Job) {
+    pub fn show(&mut self, mount: Option<&Mount>, job: &Job) {
         let now = (job.step.clone(), job.total, job.done);
         let before = std::mem::replace(&mut self.seen, now);
         if (&before.0, before.1) != (&job.step, job.total) {
@@ -234,7 +249,7 @@ impl Display {
         if before != self.seen {
             self.stall = Stall::default();
         }
-        for wait in self.stall.due(mount) {
+        for wait in mount.map(|it| self.stall.due(it)).unwrap_or_default() {
             self.bar = None;
             errln!("{wait}");
         }

@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use lunfs_api::reply::Overview;
 use lunfs_api::{Call, ErrorKind, request};
+use lunfs_cli::error::CouldNotRun;
 use lunfs_host::control;
 use lunfs_host::sys::device_name;
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_host::sys::trusted_path::{self, PathHandle};
 use lunfs_host::{HostError, Mount};
 
-use crate::error::CouldNotRun;
 use crate::logging::waits;
 
 /// A source that may or may not be mounted, or a mount.

@@ -8,9 +8,8 @@ use anyhow::{Result, bail};
 use lunfs_api::record;
 use lunfs_api::record::Record;
 use lunfs_api::reply::{Page, Run};
+use lunfs_cli::out::{self, outln};
 use serde::Serialize;
-
-use crate::output::out::{self, outln};
 
 record! {
     /// The disk that a list of runs describes.

@@ -2,8 +2,7 @@
 
 use lunfs_api::record;
 use lunfs_api::reply::MountState;
-
-use crate::output::out::outln;
+use lunfs_cli::out::outln;
 
 /// The version of the release.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

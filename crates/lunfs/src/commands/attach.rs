@@ -10,12 +10,12 @@ use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use lunfs_api::request::{self, Occasion};
 use lunfs_api::{ErrorKind, record};
+use lunfs_cli::out::{self, errln, outln};
 use lunfs_core::SHARED_XATTR;
 use lunfs_host::export::FILE_EXPORTS;
 
 use self::attachment::{Attachment, Content};
 use crate::client::location;
-use crate::output::out::{self, errln, outln};
 
 /// Command-line arguments of `attach`.
 #[derive(Args)]

@@ -6,10 +6,10 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_api::request;
+use lunfs_cli::name::DiskAt;
+use lunfs_cli::out::{self, outln};
 
 use crate::client::location;
-use crate::output::name::DiskAt;
-use crate::output::out::{self, outln};
 
 /// Command-line arguments.
 #[derive(Args)]

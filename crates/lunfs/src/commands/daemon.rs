@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Args;
+use lunfs_cli::name;
+use lunfs_cli::out::errln;
 use lunfs_core::{Kind, MountOptions, Volume, ensure_may_write, read_superblock};
 use lunfs_format::Holder;
 use lunfs_format::{Locking, Superblock};
@@ -31,8 +33,6 @@ use crate::client::version;
 use crate::commands::mount::succession;
 use crate::commands::{keeper, mount};
 use crate::logging::Keep;
-use crate::output::name;
-use crate::output::out::errln;
 use crate::source::{locking, sharing};
 use crate::systemd::notify;
 use crate::{logging, runtime};

@@ -16,9 +16,9 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_api::record;
+use lunfs_cli::error::CouldNotRun;
+use lunfs_cli::out::outln;
 
-use crate::error::CouldNotRun;
-use crate::output::out::outln;
 use sandbox::{Host, Sandbox};
 
 const SIZE: &str = "1G";
@@ -62,7 +62,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     rustix::stdio::dup2_stdout(std::io::stderr())?;
     let result = narrate(options)?;
     rustix::stdio::dup2_stdout(stdout)?;
-    crate::output::out::json(result);
+    lunfs_cli::out::json(result);
     Ok(ExitCode::SUCCESS)
 }
 

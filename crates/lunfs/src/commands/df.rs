@@ -7,12 +7,12 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::{Fullness, MountState, Overview};
 use lunfs_api::{record, request};
+use lunfs_cli::out::{self, errln, or_dash, outln};
+use lunfs_cli::size::Size;
 use lunfs_format::BLOCK;
 use lunfs_host::control;
 
 use crate::client::location;
-use crate::output::out::{self, errln, or_dash, outln};
-use crate::output::size::Size;
 
 /// Command-line arguments.
 #[derive(Args)]

@@ -3,8 +3,8 @@
 mod copy;
 mod create;
 mod delete;
-mod fill;
 mod import;
+mod import_job;
 pub mod instant;
 mod list;
 pub mod map;
@@ -23,6 +23,8 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use lunfs_api::reply::ListedDisk;
 use lunfs_api::{ErrorKind, record, request};
+use lunfs_cli::out::{self, outln};
+use lunfs_cli::size::{Change, Size};
 use lunfs_host::Mount;
 
 pub use self::delete::{Delete, delete};
@@ -30,8 +32,6 @@ pub use self::list::{List, find_all, list};
 use crate::client::location;
 use crate::client::location::shown;
 use crate::commands::export::ImageFormat;
-use crate::output::out::{self, outln};
-use crate::output::size::{Change, Size};
 
 /// Each attempt at a resize fails only because another one has succeeded.
 const RESIZE_ATTEMPTS: u32 = 1000;
@@ -50,12 +50,12 @@ enum Command {
     /// Create a disk, empty or from an image
     Create(create::Create),
     /// Convert a plain file to a disk without copying it
-    #[command(visible_alias = "adopt")]
+    #[command(alias = "adopt")]
     Convert(Convert),
     /// Copy a disk or snapshot to any volume, with its own blocks
     #[command(visible_alias = "cp")]
     Copy(copy::Copy),
-    /// Move a disk to another volume, with its snapshots, serial and exports, also under a VM
+    /// Move a disk to another volume, with its snapshots, serial and exports
     #[command(visible_alias = "mv")]
     Move(copy::Move),
     /// Fetch all data of an instant or archived disk, or wait until that is done
@@ -68,7 +68,7 @@ enum Command {
     #[command(visible_alias = "ls")]
     List(List),
     /// Show the size, space usage and snapshots of a disk
-    #[command(visible_alias = "status")]
+    #[command(aliases = ["status", "show"])]
     Info(list::Describe),
     /// Show the layer and volume offset of each range of a disk
     Map(map::Options),

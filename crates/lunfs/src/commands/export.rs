@@ -13,14 +13,14 @@ use clap::{Args, Subcommand, ValueEnum};
 use lunfs_api::record;
 use lunfs_api::reply::{self, NewExport};
 use lunfs_api::request::{self, Protocol};
+use lunfs_cli::name::DiskAt;
+use lunfs_cli::out::{self, errln, outln};
 use lunfs_host::control;
 use lunfs_host::export::{FILE_EXPORTS, create_directories, file_exports};
 use lunfs_host::sys::text::encode;
 
 use crate::client::location;
 use crate::commands::exports;
-use crate::output::name::DiskAt;
-use crate::output::out::{self, errln, outln};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -40,6 +40,16 @@ enum Command {
     /// export whose line has other options is replaced unless it has clients. A missing socket is
     /// created, with its directory.
     All(configured::Options),
+    /// List the exports
+    #[command(visible_alias = "ls")]
+    List(super::exports::Options),
+}
+
+impl Options {
+    /// Whether the output is its only result.
+    pub fn only_prints(&self) -> bool {
+        matches!(self.command, Command::List(_))
+    }
 }
 
 #[derive(Subcommand)]
@@ -134,6 +144,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let export = match &options.command {
         Command::Single(export) => export,
         Command::All(options) => return configured::run(options),
+        Command::List(options) => return super::exports::run(options),
     };
     let reply = export.start()?;
     if export.common().json {

@@ -1,4 +1,4 @@
-//! `lunfs exports`: lists the exports of this server.
+//! `lunfs export list`: lists the exports of this machine.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -7,18 +7,18 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::{record, request};
+use lunfs_cli::error::CouldNotRun;
+use lunfs_cli::out::{self, errln, outln};
 use lunfs_host::Mount;
 use lunfs_host::control;
 use lunfs_host::sys::text::{decode, encode};
 
 use crate::client::location;
-use crate::error::CouldNotRun;
-use crate::output::out::{self, errln, outln};
 
 /// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
-    /// Mount point [default: all mounts of this server]
+    /// Mount point [default: all mounts of this machine]
     dir: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
@@ -32,7 +32,7 @@ record! {
         pub exports: Vec<Served>,
     }
 
-    /// An export of this server.
+    /// An export of this machine.
     pub struct Served {
         /// The mount that serves it.
         pub mountpoint: String,

@@ -7,12 +7,12 @@ use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_api::reply::Fenced;
 use lunfs_api::{record, request};
+use lunfs_cli::name;
+use lunfs_cli::out::{self, outln};
 use lunfs_host::Mount;
 use lunfs_host::control;
 
 use crate::client::location;
-use crate::output::name;
-use crate::output::out::{self, outln};
 
 /// Command-line arguments.
 #[derive(Args)]

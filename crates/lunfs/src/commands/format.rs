@@ -10,6 +10,9 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
 use lunfs_api::record;
+use lunfs_cli::name;
+use lunfs_cli::out::{self, errln, outln};
+use lunfs_cli::size::Size;
 use lunfs_core::env::{Env, Instant};
 use lunfs_core::{FormatOptions, exclude_hosts, exclude_hosts_without_fence, format_volume};
 use lunfs_format::{Geometry, Locking, POSITIONS, PlanError, Sizes, Superblock};
@@ -22,9 +25,6 @@ use lunfs_host::sys::trusted_path::{PathHandle, Target};
 use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, openat, unlinkat};
 
 use crate::client::location::shown;
-use crate::output::name;
-use crate::output::out::{self, errln, outln};
-use crate::output::size::Size;
 use crate::runtime::{self, offline_env};
 use crate::source::locking::{self, LockingMethod};
 use crate::source::sharing::{self, FenceMethod, MaybeArray, TimingPreset};
@@ -59,7 +59,7 @@ pub struct Options {
     /// Logical block size, eight per slot: 512 or 4096 [default: 4096 on devices with 4096-byte
     /// physical sectors, else 512]. Both work on every device; versions without this option need
     /// the device's sector size to match
-    #[arg(long, value_parser = logical_block)]
+    #[arg(long, value_name = "512|4096", value_parser = logical_block)]
     logical_block: Option<u32>,
     /// How hosts are fenced [default: reservation if the device supports it, else local]. `local`
     /// ends a reservation: first power off machines that were fenced
@@ -71,9 +71,9 @@ pub struct Options {
     locking: Option<LockingMethod>,
     #[command(flatten)]
     flag: locking::Override,
-    /// How soon a silent host is taken over: after 6, 12 or 16 s, or as given
-    /// [default: quick on SCSI arrays, by the keep-alive on NVMe, else fast]
-    #[arg(long, value_name = "quick|fast|calm|SECONDS")]
+    /// The silence after which a host is taken over: from 6s to 1h, or one of quick (6s), fast
+    /// (12s) and calm (16s) [default: quick on SCSI arrays, by the keep-alive on NVMe, else fast]
+    #[arg(long, value_name = "TIME")]
     timing: Option<TimingPreset>,
     /// Omit the features that this older release lacks, so that it can mount the volume
     #[arg(long, value_enum, value_name = "RELEASE")]
@@ -121,7 +121,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
                 let formatted = overwrite(&source, options)?;
                 (source, formatted)
             }
-            (Target::Free { dir, name }, Some(size)) => create((&dir, &name), options, size)?,
+            (Target::Free { dir, name }, Some(size)) => create(&dir, &name, options, size)?,
             (Target::Free { .. }, None) => {
                 let shown = shown(&options.source);
                 bail!("{shown} does not exist; give --size to create an image")
@@ -164,7 +164,8 @@ fn overwrite(source: &PathHandle, options: &Options) -> Result<Formatted> {
 
 /// Creates and formats an image, and deletes it on failure.
 fn create(
-    (dir, name): (&OwnedFd, &OsStr),
+    dir: &OwnedFd,
+    name: &OsStr,
     options: &Options,
     Size(size): Size,
 ) -> Result<(PathHandle, Formatted)> {
@@ -212,9 +213,9 @@ fn exactly(bytes: u64) -> String {
 }
 
 fn logical_block(text: &str) -> Result<u32, &'static str> {
-    match text {
-        "512" => Ok(512),
-        "4096" => Ok(4096),
+    match text.parse() {
+        Ok(Size(512)) => Ok(512),
+        Ok(Size(4096)) => Ok(4096),
         _ => Err("512 or 4096"),
     }
 }

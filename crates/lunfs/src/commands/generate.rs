@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::{Args, Command, CommandFactory as _};
 use clap_complete::Shell;
+use lunfs_cli::help;
 
 use crate::client::version;
 use crate::commands::{mount, unmount};
@@ -28,6 +29,8 @@ pub fn run(options: &Options, lunfs: Command) -> Result<ExitCode> {
     for dir in [&pages, &completions] {
         fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
+    // The name of a page has no space.
+    let lunfs = help::add_to(lunfs).mut_subcommand("backup", |it| it.display_name("lunfs-backup"));
     let mut visible = without_hidden(&lunfs);
     for shell in [Shell::Bash, Shell::Fish, Shell::Zsh] {
         clap_complete::generate_to(shell, &mut visible, "lunfs", &completions)?;

@@ -10,6 +10,9 @@ use clap::Args;
 use lunfs_api::reply::Grown;
 use lunfs_api::watch::Status;
 use lunfs_api::{ErrorKind, request};
+use lunfs_cli::out::{self, errln, outln};
+use lunfs_cli::size::Size;
+use lunfs_cli::time;
 use lunfs_core::grow_unmounted;
 use lunfs_format::BLOCK;
 use lunfs_host::Mount;
@@ -17,8 +20,6 @@ use lunfs_host::sys::text::decode;
 
 use crate::client::location::{self, shown};
 use crate::client::volume;
-use crate::output::out::{self, errln, outln};
-use crate::output::size::Size;
 use crate::source::reader::Reader;
 use crate::source::unmounted;
 
@@ -32,8 +33,8 @@ pub struct Options {
     #[arg(long)]
     size: Option<Size>,
     /// How long to wait for machines that have not rescanned, and for hosts of an older version
-    #[arg(long, value_name = "SECONDS", default_value_t = 20)]
-    timeout: u64,
+    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = time::parse)]
+    timeout: Duration,
     /// For an unmounted volume: confirm that the machines of silent hosts were powered off or
     /// rebooted. Also takes the LUN from any other software that has reserved it
     #[arg(long)]
@@ -74,7 +75,7 @@ fn grow(options: &Options) -> Result<Grown> {
         let properties = location::call(&mount, request::Info)?.properties;
         extend_image(Path::new(&decode(&properties.source)), size)?;
     }
-    wait_and_grow(&mount, size, Duration::from_secs(options.timeout))
+    wait_and_grow(&mount, size, options.timeout)
 }
 
 /// Extends the image of a volume to `size`. Does nothing to a device.

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use lunfs_api::ha::{self, WorkloadState};
+use lunfs_cli::out::{self, errln, outln};
 use lunfs_core::ha::records::Wanted;
 use lunfs_ha::site::Site;
 use lunfs_ha::snapshots::Snapshots;
@@ -22,7 +23,6 @@ use lunfs_ha::virsh::Domain;
 use lunfs_ha::{agent, locks, markers, merge, view};
 
 use super::guard::{self, Volume};
-use crate::output::out::{self, errln, outln};
 use crate::systemd;
 
 /// How long a command waits for an agent, beyond the time for a shutdown.
@@ -42,7 +42,7 @@ enum Action {
     /// Put a libvirt domain or a command under HA, or change its settings
     Add(add::Options),
     /// Take a workload out of HA. A domain keeps running; a command must be stopped
-    #[command(alias = "rm")]
+    #[command(visible_alias = "rm", alias = "delete")]
     Remove(Named),
     /// Start a workload on the best machine, also after it has failed
     Start {
@@ -61,14 +61,15 @@ enum Action {
         force: bool,
     },
     /// Show workloads, machines and problems: exit code 0 ok, 1 warning, 2 critical
-    #[command(alias = "ls", alias = "list")]
+    #[command(visible_aliases = ["list", "ls"])]
     Status {
         /// Print JSON
         #[arg(long)]
         json: bool,
     },
     /// Print the stored XML of a domain, or the words of a command
-    Show {
+    #[command(alias = "show")]
+    Info {
         /// Name of the workload
         #[arg(value_parser = table::name)]
         name: String,
@@ -123,7 +124,7 @@ impl Options {
     pub fn only_prints(&self) -> bool {
         matches!(
             self.action,
-            Action::Status { .. } | Action::Show { .. } | Action::Rule(rules::Action::List { .. })
+            Action::Status { .. } | Action::Info { .. } | Action::Rule(rules::Action::List { .. })
         )
     }
 }
@@ -143,7 +144,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Action::Evacuate(options) => return moves::evacuate(&site()?, options),
         Action::Balance(balance) => return moves::balance(&options.volume, balance),
         Action::Rule(action) => rules::run(&site()?, action)?,
-        Action::Show { name } => show(&site()?, name)?,
+        Action::Info { name } => show(&site()?, name)?,
         Action::Activate { json } => activate(&site()?, *json)?,
         Action::Forget { host } => moves::forget(&site()?, host)?,
         Action::Agent { uri } => serve(&options.volume, uri.as_deref())?,

@@ -7,10 +7,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use lunfs_api::record;
+use lunfs_cli::out::{self, outln};
+use lunfs_cli::time;
 use lunfs_host::observe::hooks::{self, Directories, Hook, Notice, Origin};
 use lunfs_host::sys::text::encode;
-
-use crate::output::out::{self, outln};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -32,7 +32,7 @@ impl Options {
 #[derive(Subcommand)]
 enum Action {
     /// List the hooks, their pending events and their last failure (the default)
-    #[command(alias = "ls")]
+    #[command(visible_alias = "ls")]
     List,
     /// Call the hooks for their pending events now: exit code 1 if one fails. Daemons do this
     /// by themselves
@@ -46,8 +46,8 @@ struct Selection {
     /// Only this hook
     name: Option<String>,
     /// Kill a call after this time
-    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
-    timeout: u32,
+    #[arg(long, value_name = "TIME", default_value = "1min", value_parser = time::parse)]
+    timeout: Duration,
 }
 
 record! {
@@ -123,7 +123,7 @@ fn run_all(all: &Directories, selection: &Selection, new: Option<&Notice>) -> Re
     for hook in hooks.iter().filter(|hook| hook.objection.is_none()) {
         let queued = new.map_or(Ok(()), |notice| hook.queue.put(notice).map(drop));
         queued
-            .and_then(|()| hooks::run(hook, Duration::from_secs(selection.timeout.into())))
+            .and_then(|()| hooks::run(hook, selection.timeout))
             .with_context(|| format!("cannot use the queue {}", hook.queue.0.display()))?;
     }
     Ok(hooks)

@@ -9,12 +9,12 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::{Host, HostState, Overview, Reservation};
 use lunfs_api::{record, request};
+use lunfs_cli::out::{self, or_dash, outln};
 use lunfs_format::{DecodeError, Heartbeat, SlotNo};
 use lunfs_host::control::describe;
 use lunfs_host::{Presence, array, presences};
 
 use crate::client::location::{self, Location};
-use crate::output::out::{self, or_dash, outln};
 use crate::source::reader::Reader;
 use crate::source::sharing;
 

@@ -11,6 +11,8 @@ use lunfs_api::reply::{
     Counters, Fullness, MountState, Overview, Properties, Reservation, UpgradeState,
 };
 use lunfs_api::{record, request};
+use lunfs_cli::out::{self, outln};
+use lunfs_cli::size::Size;
 use lunfs_format::BLOCK;
 use lunfs_host::Mount;
 use lunfs_host::control::describe;
@@ -19,8 +21,6 @@ use lunfs_host::sys::text::encode;
 
 use crate::client::location::{self, Location};
 use crate::client::version;
-use crate::output::out::{self, outln};
-use crate::output::size::Size;
 use crate::source::reader::Reader;
 use crate::source::sharing;
 

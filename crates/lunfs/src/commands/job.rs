@@ -1,4 +1,4 @@
-//! `lunfs job`: lists, follows and cancels the long work of this machine's daemons.
+//! `lunfs job`: lists, follows and cancels the long work of this machine.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -8,13 +8,15 @@ use anyhow::Result;
 use clap::{Args, Subcommand};
 use lunfs_api::reply::{Job, JobState};
 use lunfs_api::{ErrorKind, record, request};
+use lunfs_cli::background::{self, Saved};
+use lunfs_cli::error::CouldNotRun;
+use lunfs_cli::out::{self, errln, or_dash, outln};
+use lunfs_cli::size::Size;
+use lunfs_cli::time::{self, duration};
+use lunfs_host::sys::text::encode;
 use lunfs_host::{control, now_ms};
 
 use crate::client::{job, location};
-use crate::error::CouldNotRun;
-use crate::output::out::{self, errln, or_dash, outln};
-use crate::output::progress::duration;
-use crate::output::size::Size;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -26,7 +28,7 @@ pub struct Options {
 impl Options {
     /// Whether the output is its only result.
     pub fn only_prints(&self) -> bool {
-        matches!(self.command, Command::List(_) | Command::Show(_))
+        matches!(self.command, Command::List(_) | Command::Info(_) | Command::Show(_))
     }
 }
 
@@ -36,6 +38,9 @@ enum Command {
     #[command(visible_alias = "ls")]
     List(List),
     /// Show the progress or the result of a job
+    Info(Named),
+    /// The same as `job info`
+    #[command(hide = true)]
     Show(Named),
     /// Follow a job until it ends: exit code 0 if it has succeeded. A signal ends only this command
     Wait(Wait),
@@ -66,8 +71,8 @@ struct Wait {
     #[command(flatten)]
     job: Named,
     /// Exit with 2 after this time; the job continues
-    #[arg(long, value_name = "SECONDS")]
-    timeout: Option<u64>,
+    #[arg(long, value_name = "TIME", value_parser = time::parse)]
+    timeout: Option<Duration>,
 }
 
 record! {
@@ -82,9 +87,9 @@ record! {
 pub fn run(options: &Options) -> Result<ExitCode> {
     match &options.command {
         Command::List(options) => list(options),
-        Command::Show(options) => show(options),
+        Command::Info(options) | Command::Show(options) => show(options),
         Command::Wait(Wait { job: Named { id, json }, timeout }) => {
-            let job = job::find(id)?.follow(|| false, timeout.map(Duration::from_secs))?;
+            let job = job::find(id)?.follow(|| false, *timeout)?;
             Ok(report(&job, &JobState::Done, *json))
         }
         Command::Cancel(Named { id, json }) => {
@@ -114,7 +119,13 @@ fn list(List { dir, json }: &List) -> Result<ExitCode> {
         Some(dir) => vec![location::mount_around(dir)?],
         None => control::lunfs_mounts()?,
     };
-    let (mut jobs, mut status) = (Vec::new(), ExitCode::SUCCESS);
+    let mut workers = background::list();
+    if dir.is_some() {
+        let point = encode(location::whole_mount(&mounts[0]).point);
+        workers.retain(|worker| worker.mountpoints.contains(&point));
+    }
+    let mut jobs = Vec::from_iter(workers.iter().map(|worker| worker.job.clone()));
+    let mut status = ExitCode::SUCCESS;
     for mount in mounts {
         match location::call(&mount, request::Jobs) {
             Ok(found) => jobs.extend(found),
@@ -132,18 +143,20 @@ fn list(List { dir, json }: &List) -> Result<ExitCode> {
     jobs.sort_by_key(|job| job.started_ms);
     match json {
         true => out::json(Listing { jobs }),
-        false => print_table(&jobs),
+        false => print_table(&jobs, &workers),
     }
     Ok(status)
 }
 
-fn print_table(jobs: &[Job]) {
-    outln!("{:12}  {:6}  {:19}  {:>14}  {:>10}  disk", "job", "kind", "state", "started", "time");
+fn print_table(jobs: &[Job], workers: &[Saved]) {
+    outln!("{:12}  {:9}  {:19}  {:>14}  {:>10}  disk", "job", "kind", "state", "started", "time");
     for job in jobs {
         let (Job { id, kind, .. }, state) = (job, job::state(job));
         let (started, time) = (started(job), or_dash(time(job)));
         let disk = job.path.clone().unwrap_or_else(|| format!("(on {})", job.mountpoint));
-        outln!("{id:12}  {kind:6}  {state:19}  {started:>14}  {time:>10}  {disk}");
+        let whole = workers.iter().find(|worker| worker.parts.contains(id));
+        let part = whole.map(|it| format!(" (part of {})", it.job.id)).unwrap_or_default();
+        outln!("{id:12}  {kind:9}  {state:19}  {started:>14}  {time:>10}  {disk}{part}");
     }
 }
 

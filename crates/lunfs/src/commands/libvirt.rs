@@ -17,13 +17,13 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use lunfs_cli::out::errln;
 use lunfs_ha::domains::{self, Call, REVERT};
 use lunfs_host::control;
 
 use self::domain::{Below, Source};
 use super::attach::attachment::{Attachment, Content};
 use super::attach::backing::{Backing, chain_of};
-use crate::output::out::errln;
 
 /// The arguments that libvirt gives to a hook.
 #[derive(Args)]

@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::Args;
+use lunfs_cli::out::errln;
+use lunfs_cli::time;
 use lunfs_core::ha::lock::{Mode, Outcome};
 use lunfs_ha::cgroup::Cgroup;
 use lunfs_ha::locks::{self, Claim, POLL, Request};
@@ -20,7 +22,6 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::guard::Volume;
 use crate::client::location::shown;
-use crate::output::out::errln;
 use crate::runtime;
 
 /// `EX_TEMPFAIL`: the lock is held, or the other side has won.
@@ -47,12 +48,11 @@ pub struct Options {
     #[arg(short, long, visible_alias = "no-wait")]
     nonblock: bool,
     /// Exit with 75 if it is not granted in this time
-    #[arg(short = 'w', long, value_name = "SECONDS")]
-    timeout: Option<u32>,
+    #[arg(short = 'w', long, value_name = "TIME", value_parser = time::parse)]
+    timeout: Option<Duration>,
     /// Let the command run for this long after the lease has ended; others then wait as much longer
-    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
-    #[arg(value_parser = clap::value_parser!(u32).range(..=240))]
-    delay: u32,
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = time::within(0..=240))]
+    delay: Duration,
     /// Succeed, and run the command if there is one, only for the first caller ever with this name
     #[arg(long, conflicts_with_all = ["shared", "nonblock", "delay"])]
     once: bool,
@@ -72,14 +72,14 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         "names that begin with ha: are those of workloads; nothing was done"
     );
     let (site, name) = (options.volume.site()?, &options.name);
-    let timer = options.timeout.map(|seconds| give_up_after(seconds, name));
+    let timer = options.timeout.map(|time| give_up_after(time, name));
     if options.once {
         let winner = locks::decide_once(&site, name)?;
         drop(timer);
         return Ok(end_once(options, winner));
     }
     let mode = if options.shared { Mode::Shared } else { Mode::Exclusive };
-    let (delay, queues) = (Duration::from_secs(options.delay.into()), !options.nonblock);
+    let (delay, queues) = (options.delay, !options.nonblock);
     let request = Request { mode, delay, queues, ..Request::new(name.clone()) };
     let claim = Claim::new(&site, request, |id| Ok(Target::Cgroup(Cgroup::below_own(id)?)))?;
     let Some(token) = wait(&site, &claim, options)? else {
@@ -99,9 +99,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 
 /// Ends the process unless the result is dropped in time, since the storage may block the request.
 /// The guard then withdraws it.
-fn give_up_after(seconds: u32, name: &str) -> Sender<()> {
+fn give_up_after(time: Duration, name: &str) -> Sender<()> {
     let ((timer, dropped), name) = (channel(), name.to_owned());
-    let limit = Duration::from_secs(seconds.into()).max(POLL * 5);
+    let (limit, seconds) = (time.max(POLL * 5), time.as_secs_f64());
     std::thread::spawn(move || {
         if dropped.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
             errln!("the lock {name} was not granted within {seconds} s; see `lunfs locks`");

@@ -7,12 +7,12 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::{Lock, RangeLock};
 use lunfs_api::{record, request};
+use lunfs_cli::out::{self, errln, or_dash, outln};
 use lunfs_core::ha::lock::{Mode, Presence};
 use lunfs_host::Mount;
 use lunfs_host::sys::text::encode;
 
 use crate::client::location;
-use crate::output::out::{self, errln, or_dash, outln};
 
 /// Command-line arguments.
 #[derive(Args)]

@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use clap::Args;
 use lunfs_api::record;
+use lunfs_cli::error::CouldNotRun;
+use lunfs_cli::out::{self, outln};
 
 use self::series::Family;
 use self::text::Format;
 use crate::client::monitor;
-use crate::error::CouldNotRun;
 use crate::http::{Address, Listener, Request, Response};
-use crate::output::out::{self, outln};
 
 /// The least time between two queries of the daemons, however many clients ask.
 const INTERVAL: Duration = Duration::from_millis(100);

@@ -1,5 +1,5 @@
-//! One module for each subcommand. A new one also gets a variant of `Command`, and its output a
-//! section in `schema.txt`.
+//! One module for each subcommand. A new one also gets a variant of `Command`, a section in
+//! `schema.txt` for its output, and a group and an example in the `help.txt` of `lunfs-cli`.
 
 mod attach;
 mod backup;
@@ -37,6 +37,8 @@ mod schema;
 mod send;
 mod snapshot;
 mod status;
+#[cfg(test)]
+mod tests;
 mod transfer;
 mod trim;
 mod tune;
@@ -49,9 +51,9 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{CommandFactory as _, Parser, Subcommand};
+use lunfs_cli::out;
 
 use crate::client::version;
-use crate::output::out;
 use crate::systemd;
 
 /// A clustered file system for virtual machine disks: one volume, mounted by many hosts at once.
@@ -75,8 +77,9 @@ enum Command {
     Unmount(unmount::Options),
     /// Replace the daemon of a mount under running VMs, as after an upgrade
     Restart(restart::Options),
-    /// Say whether all is well, and what to do if not: exit code 0 ok, 1 warning, 2 critical, 3
-    /// unknown
+    /// Say whether all is well, and what to do if not
+    ///
+    /// Exit code 0: ok. 1: warning. 2: critical. 3: unknown.
     Status(status::Options),
     /// Show the space of mounted volumes
     Df(df::Options),
@@ -98,7 +101,7 @@ enum Command {
     /// Run a guarded command, and outlast all its processes; started by `lock` and the HA agent
     #[command(hide = true)]
     Reaper(lock::Reap),
-    /// Create, list, resize and delete disks on a mounted volume
+    /// Create, import, list, resize, copy, move and delete disks
     Disk(disk::Options),
     /// Short for `disk list`
     Ls(disk::List),
@@ -110,22 +113,22 @@ enum Command {
     Clone(clone::Options),
     /// List the ranges of a disk that may have changed since a snapshot
     Diff(diff::Options),
-    /// Write snapshots to stdout, whole or as changes, for a replica at another site
+    /// Write snapshots to a stream, whole or as changes, for a replica at another site
     Send(send::Options),
     /// Apply the output of `lunfs send` to a replica
     Receive(receive::Options),
-    /// Back up and restore disks and VMs, in a repository of restic
-    Backup(backup::Options),
+    Backup(lunfs_cli::backup::Arguments),
     /// Move idle disks into the repository of the backups; the next start of a VM recalls them
-    Archive(backup::Archive),
+    Archive(backup::Options),
     /// Read the source of a disk; started by a daemon
     #[command(hide = true)]
     Supply(disk::instant::Supply),
     /// List, follow and cancel long work, such as creating and merging disks
     Job(job::Options),
-    /// Export a disk as a file, or over vhost-user-blk or NBD
+    /// Export a disk as a file, or over vhost-user-blk or NBD; list the exports
     Export(export::Options),
-    /// List the exports
+    /// The same as `export list`
+    #[command(hide = true)]
     Exports(exports::Options),
     /// Stop an export
     Unexport(unexport::Options),
@@ -157,8 +160,9 @@ enum Command {
     Grow(grow::Options),
     /// Give all free space back to a thin array, or to the file system of an image
     Trim(trim::Options),
-    /// Give a volume the features of this version, also under running VMs. This cannot be undone:
-    /// older versions no longer mount it
+    /// Give a volume the features of this version, also under running VMs
+    ///
+    /// This cannot be undone: older versions no longer mount the volume.
     Upgrade(upgrade::Options),
     /// Dump on-disk structures
     Inspect(inspect::Options),
@@ -188,6 +192,7 @@ impl Command {
             Command::Snapshot(options) => options.only_prints(),
             Command::Job(options) => options.only_prints(),
             Command::Hooks(options) => options.only_prints(),
+            Command::Export(options) => options.only_prints(),
             Command::Ha(options) => options.only_prints(),
             Command::Df(_)
             | Command::Info(_)
@@ -235,8 +240,7 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Diff(options) => diff::run(&options),
         Command::Send(options) => send::run(&options),
         Command::Receive(options) => receive::run(&options),
-        Command::Backup(options) => backup::run(&options),
-        Command::Archive(options) => backup::archive(&options),
+        Command::Backup(_) | Command::Archive(_) => backup::run(),
         Command::Supply(options) => disk::instant::supply(&options),
         Command::Job(options) => job::run(&options),
         Command::Export(options) => export::run(&options),

@@ -29,6 +29,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_api::record;
+use lunfs_cli::error::CouldNotRun;
+use lunfs_cli::name;
+use lunfs_cli::out::{self, errln, outln};
 use lunfs_format::{Heartbeat, Holder};
 use lunfs_host::daemon::cause;
 use lunfs_host::daemon::parent::{self, DaemonExit};
@@ -44,10 +47,7 @@ use rustix::process::{
 
 use crate::client::location;
 use crate::commands::export;
-use crate::error::CouldNotRun;
 use crate::logging::Keep;
-use crate::output::name;
-use crate::output::out::{self, errln, outln};
 use crate::source::locking;
 use crate::systemd::notify;
 use crate::{logging, runtime};
@@ -267,7 +267,8 @@ fn run_parent(options: &Options) -> Result<ExitCode> {
     logging::start(&log, Keep::Closed, options.foreground)?;
     succession::lift_seal(&point);
     raise_limits();
-    let mut daemon = start_daemon(options, (&source, file), (&host, &log), is_copy)?;
+    let resolved = Resolved { source: &source, host: &host, log: &log, is_copy };
+    let mut daemon = start_daemon(options, resolved, file)?;
     // The parent outlives the daemon, whose PID may then be reused.
     let process = pidfd_open(Pid::from_child(&daemon), PidfdFlags::empty())?;
     // Forward termination signals: the daemon unmounts, and then the parent exits.
@@ -302,7 +303,7 @@ fn run_parent(options: &Options) -> Result<ExitCode> {
         if !options.resume {
             export::configured::start_on(&point);
         }
-        let status_line = status_line(options, &source, (&host, &log), is_copy);
+        let status_line = status_line(options, resolved);
         if options.foreground {
             notify::ready(&status_line);
         }
@@ -350,16 +351,20 @@ fn run_parent(options: &Options) -> Result<ExitCode> {
         tracing::warn!(event = "restart", ?ended, "the service manager starts another daemon");
         return Ok(ExitCode::from(succession::CRASHED));
     }
-    report_exit((&ended?, status), was_mounted, &host)
+    report_exit(&ended?, status, was_mounted, &host)
+}
+
+/// What the options of a mount come to, with their defaults.
+#[derive(Clone, Copy)]
+struct Resolved<'a> {
+    source: &'a Path,
+    host: &'a str,
+    log: &'a Path,
+    is_copy: bool,
 }
 
 /// The line that reports a new mount.
-fn status_line(
-    options: &Options,
-    source: &Path,
-    (host, log): (&str, &Path),
-    is_copy: bool,
-) -> String {
+fn status_line(options: &Options, Resolved { source, host, log, is_copy }: Resolved<'_>) -> String {
     let dir = options.dir();
     let line = match options.json {
         true => out::json_line(Output {
@@ -425,9 +430,8 @@ fn raise_limits() {
 /// Executes this binary again, so that the daemon shares no memory or file descriptors.
 fn start_daemon(
     options: &Options,
-    (source, file): (&Path, FileKey),
-    (host, log): (&str, &Path),
-    is_copy: bool,
+    Resolved { source, host, log, is_copy }: Resolved<'_>,
+    file: FileKey,
 ) -> Result<Child> {
     let mut daemon = succession::own_program()?;
     daemon.arg("daemon").arg(source).arg(options.dir()).args(["--host", host]);
@@ -456,7 +460,8 @@ fn start_daemon(
 }
 
 fn report_exit(
-    (ended, status): (&DaemonExit, ExitStatus),
+    ended: &DaemonExit,
+    status: ExitStatus,
     was_mounted: bool,
     host: &str,
 ) -> Result<ExitCode> {

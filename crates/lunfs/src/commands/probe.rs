@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::Result;
 use clap::Args;
 use lunfs_api::record;
+use lunfs_cli::error::CouldNotRun;
+use lunfs_cli::out::{self, errln, outln};
 use lunfs_host::Signals;
 use lunfs_host::array::probe::{self, Finding, Findings, Machines, Verdict};
 use lunfs_host::sys::device_name;
@@ -17,8 +19,6 @@ use serde::Serialize;
 
 use crate::client::location::shown;
 use crate::client::version;
-use crate::error::CouldNotRun;
-use crate::output::out::{self, errln, outln};
 use crate::runtime;
 
 /// Command-line arguments.

@@ -6,11 +6,15 @@ use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
 use clap::Args;
+use lunfs_api::reply::JobKind;
+use lunfs_cli::background::Waiting;
+use lunfs_cli::out::outln;
+use lunfs_cli::transfer::Rate;
 use lunfs_mover::disk::Disk;
 use lunfs_mover::receive;
+use rustix::fs::{FileType, fstat};
 
-use super::transfer::{Rate, report};
-use crate::output::out::outln;
+use super::transfer::{self, report};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -18,7 +22,7 @@ pub struct Options {
     /// The replica. A full stream creates it
     disk: PathBuf,
     /// Only print what it has, for `lunfs send --for`
-    #[arg(long, conflicts_with_all = ["promote", "json", "rate"])]
+    #[arg(long, conflicts_with_all = ["promote", "json", "rate", "no_wait"])]
     state: bool,
     /// Make it an ordinary disk afterwards
     #[arg(long)]
@@ -31,6 +35,8 @@ pub struct Options {
     force: bool,
     #[command(flatten)]
     rate: Rate,
+    #[command(flatten)]
+    waiting: Waiting,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -38,7 +44,7 @@ pub struct Options {
 
 /// Reads the stream from stdin.
 pub fn run(
-    Options { disk, state, promote, new_source, force, rate, json }: &Options,
+    Options { disk, state, promote, new_source, force, rate, waiting, json }: &Options,
 ) -> Result<ExitCode> {
     let disk = Disk::named(disk)?;
     if *state {
@@ -46,10 +52,18 @@ pub fn run(
         return Ok(ExitCode::SUCCESS);
     }
     ensure!(!io::stdin().is_terminal(), "pipe the output of `lunfs send` to this command");
-    let mut options = rate.options("`lunfs send --for` resumes the stream")?;
+    // A pipe would break as soon as this command returns, and with it ssh.
+    ensure!(
+        !waiting.no_wait || FileType::from_raw_mode(fstat(io::stdin())?.st_mode).is_file(),
+        "--no-wait needs the stream in a file, as in `< db.stream`; nothing was done"
+    );
+    if let Some(code) = waiting.detach(JobKind::Receive, *json)? {
+        return Ok(code);
+    }
+    let mut options = transfer::options(*rate, "`lunfs send --for` resumes the stream")?;
     options.is_forced = *force;
     let order = receive::Order { to: &disk, promotes: *promote, has_new_source: *new_source };
     let receive = || receive::receive(&order, io::stdin().lock(), &options);
-    report(&disk, ("is received", *json), receive)?;
+    report(disk.shown(), "is received", *json, receive)?;
     Ok(ExitCode::SUCCESS)
 }

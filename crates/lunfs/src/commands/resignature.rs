@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use lunfs_cli::out::{self, errln, outln};
 use lunfs_core::env::Instant;
 use lunfs_format::Superblock;
 use lunfs_host::control::describe;
@@ -16,7 +17,6 @@ use lunfs_host::{Duplicate, ImageFence, find_duplicate, identity};
 
 use crate::client::location;
 use crate::commands::mount::COPY_WARNING;
-use crate::output::out::{self, errln, outln};
 use crate::runtime;
 use crate::source::sharing;
 

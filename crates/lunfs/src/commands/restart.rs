@@ -10,6 +10,8 @@ use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_api::reply::{Job, JobKind, MountState, Restarted};
 use lunfs_api::{record, request};
+use lunfs_cli::error::CouldNotRun;
+use lunfs_cli::out::{self, errln, outln};
 use lunfs_ha::site::Site;
 use lunfs_host::Mount;
 use lunfs_host::control;
@@ -19,8 +21,6 @@ use lunfs_host::sys::text::{decode, encode};
 use crate::client::{location, version};
 use crate::commands::guard;
 use crate::commands::mount::succession::Offer;
-use crate::error::CouldNotRun;
-use crate::output::out::{self, errln, outln};
 use crate::runtime::poll;
 
 /// How long the new daemon may take to mount.

@@ -11,14 +11,15 @@ use clap::{Args, CommandFactory as _};
 use lunfs_api::record::Record as _;
 use lunfs_api::schema::Key;
 use lunfs_api::{record, reply};
+use lunfs_cli::backup::output as backup;
+use lunfs_cli::error::CouldNotRun;
+use lunfs_cli::out::{self, outln};
 
 use crate::commands::{
     Arguments, attach, check, demo, df, diff, disk, export, exports, fence, format, ha, hooks,
     hosts, info, inspect, job, locks, metrics, mount, probe, restart, schema, snapshot, status,
     transfer, ui, unexport, unmount,
 };
-use crate::error::CouldNotRun;
-use crate::output::out::{self, outln};
 use crate::source::sharing;
 
 /// The description.
@@ -32,6 +33,14 @@ macro_rules! by_name {
 
 /// The records that `schema.txt` may name.
 const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
+    backup::Archived,
+    backup::Created,
+    backup::Initialised,
+    backup::Listing,
+    backup::Pruned,
+    backup::Restored,
+    backup::Verified,
+    backup::Watched,
     check::Output,
     demo::Output,
     df::Output,
@@ -252,21 +261,19 @@ mod tests {
 
     /// Commands without `--json`, and why.
     const WITHOUT_JSON: &[(&str, &str)] = &[
-        ("archive", "another program has the option; docs/instant.md has its keys"),
-        ("backup", "another program has the option; docs/backup.md has its keys"),
+        ("backup", "its subcommands have it"),
         ("daemon", "hidden; it runs as long as its mount, and its log is JSON"),
         ("detach", "it prints nothing"),
         ("generate", "hidden; it writes files for the package"),
         ("guard", "hidden; it runs as long as its locks, and its log is JSON"),
         ("ha agent", "it runs as a service, and its log is JSON"),
         ("ha forget", "it has no result but its exit code"),
-        ("ha show", "it prints XML"),
+        ("ha info", "it prints XML"),
         ("reaper", "hidden; the output is that of its command"),
         ("lock", "the output is that of its command"),
         ("keeper", "hidden; it prints nothing"),
         ("libvirt-hook", "hidden; libvirt takes its output for XML"),
         ("libvirt-xml", "it prints XML"),
-        ("send", "it prints the stream"),
         ("supply", "hidden; a daemon reads its output"),
         ("service", "hidden; systemd runs it as long as its mount"),
     ];
@@ -274,6 +281,12 @@ mod tests {
     /// Each command that can be run, and whether it has `--json`.
     fn commands() -> BTreeMap<String, bool> {
         fn walk(command: &clap::Command, name: &str, found: &mut BTreeMap<String, bool>) {
+            // Only `lunfs-backup` needs these, as the other names of `archive` and `supply`.
+            if ["backup archive", "backup supply"].contains(&name) {
+                return;
+            }
+            // A released schema has a section for it.
+            found.extend((name == "backup").then(|| (name.into(), false)));
             if !command.is_subcommand_required_set() {
                 let has_json = command.get_arguments().any(|it| it.get_long() == Some("json"));
                 found.insert(name.into(), has_json);

@@ -1,19 +1,28 @@
 //! `lunfs send`: writes snapshots to a stream.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, BufWriter, IsTerminal as _};
 use std::os::fd::AsFd as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
+use lunfs_api::reply::JobKind;
+use lunfs_cli::background::Waiting;
+use lunfs_cli::name::DiskAt;
+use lunfs_cli::out::errln;
+use lunfs_cli::transfer::Rate;
+use lunfs_host::sys::text::encode;
 use lunfs_mover::disk::Disk;
+use lunfs_mover::job::Summary;
 use lunfs_mover::plan::State;
 use lunfs_mover::send::{Order, send};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
 
-use super::transfer::Rate;
-use crate::output::name::DiskAt;
-use crate::output::out::errln;
+use super::transfer::{self, report};
 
 /// Small changes share one write.
 const BUFFER: usize = 64 << 10;
@@ -34,14 +43,26 @@ pub struct Options {
     /// Send the snapshots in between too
     #[arg(long)]
     snapshots: bool,
+    /// Write a new file instead of stdout. It is called FILE.partial until it is complete
+    #[arg(short, long, value_name = "FILE", required_if_eq("no_wait", "true"))]
+    output: Option<PathBuf>,
     #[command(flatten)]
     rate: Rate,
+    #[command(flatten)]
+    waiting: Waiting,
+    /// With --output: print JSON
+    #[arg(long, requires = "output")]
+    json: bool,
 }
 
-/// Writes the stream to stdout.
-pub fn run(Options { source, state, since, snapshots, rate }: &Options) -> Result<ExitCode> {
+/// Writes the stream to stdout or a file.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    let Options { source, state, since, snapshots, output, rate, waiting, json } = options;
+    if let Some(code) = waiting.detach(JobKind::Send, *json)? {
+        return Ok(code);
+    }
     ensure!(
-        !io::stdout().is_terminal(),
+        output.is_some() || !io::stdout().is_terminal(),
         "the stream is binary: pipe it to `lunfs receive` or a file"
     );
     let order = Order {
@@ -51,11 +72,45 @@ pub fn run(Options { source, state, since, snapshots, rate }: &Options) -> Resul
         state: state.clone().unwrap_or_default(),
         with_snapshots: *snapshots,
     };
+    if let Some(path) = output {
+        let options = transfer::options(*rate, "delete the file that ends in .partial")?;
+        let path = std::path::absolute(path)?;
+        let write = |file: &File| send(&order, BufWriter::with_capacity(BUFFER, file), &options);
+        report(encode(&path), "is written", *json, || into_new_file(&path, write))?;
+        return Ok(ExitCode::SUCCESS);
+    }
     let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-    let options = rate.options("--for resumes the stream")?;
+    let options = transfer::options(*rate, "--for resumes the stream")?;
     if let Some(warning) = send(&order, BufWriter::with_capacity(BUFFER, stdout), &options)?.warning
     {
         errln!("{warning}");
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn into_new_file(path: &Path, write: impl FnOnce(&File) -> Result<Summary>) -> Result<Summary> {
+    let ensure_free = || {
+        ensure!(path.symlink_metadata().is_err(), "{} exists, and is left as it is", encode(path));
+        Ok(())
+    };
+    ensure_free()?;
+    let partial = path.with_added_extension("partial");
+    let file = File::options().write(true).create_new(true).mode(0o600).open(&partial);
+    let file = file.with_context(|| {
+        format!("cannot create {} (delete it if a killed run has left it)", encode(&partial))
+    })?;
+    let written = write(&file).and_then(|summary| {
+        // Before the rename: a crash in between must not leave a short stream under the name.
+        file.sync_all()?;
+        ensure_free()?;
+        match renameat_with(CWD, &partial, CWD, path, RenameFlags::NOREPLACE) {
+            // NFS lacks the flag.
+            Err(Errno::INVAL) => fs::rename(&partial, path)?,
+            renamed => renamed?,
+        }
+        Ok(summary)
+    });
+    let summary = written.inspect_err(|_| drop(fs::remove_file(&partial)))?;
+    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())?;
+    Ok(summary)
 }

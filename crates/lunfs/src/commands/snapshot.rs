@@ -11,16 +11,16 @@ use clap::{Args, Subcommand};
 use lunfs_api::reply::{Disk, ListedDisk, ListedSnapshot, NewSnapshot, Snapshot, SnapshotSpace};
 use lunfs_api::request::{self, SnapshotName};
 use lunfs_api::{ErrorKind, record};
+use lunfs_cli::error::CouldNotRun;
+use lunfs_cli::name::SnapshotAt;
+use lunfs_cli::out::{self, errln, or_dash, outln};
+use lunfs_cli::size::Size;
 use lunfs_core::DISKS_AT_ONCE_MAX;
 use lunfs_host::Mount;
 use lunfs_host::sys::text::decode;
 
 use crate::client::location;
 use crate::commands::disk;
-use crate::error::CouldNotRun;
-use crate::output::name::SnapshotAt;
-use crate::output::out::{self, errln, or_dash, outln};
-use crate::output::size::Size;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -35,7 +35,7 @@ enum Command {
     /// running, on any host
     Create(Several),
     /// List the snapshots of a disk, or of all disks in a directory and below it, oldest first
-    #[command(visible_aliases = ["ls", "status"])]
+    #[command(visible_alias = "ls", alias = "status")]
     List(List),
     /// Roll an unused disk back to a snapshot. Changes since then are lost; later snapshots remain,
     /// and the disk can be rolled to them too

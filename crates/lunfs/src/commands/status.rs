@@ -13,7 +13,7 @@ mod sources;
 #[cfg(test)]
 mod tests;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -22,12 +22,13 @@ use clap::Args;
 use lunfs_api::record;
 use lunfs_api::reply::{Host, HostState, Job, UpgradeState};
 use lunfs_api::watch::Status;
+use lunfs_cli::out::{self, or_dash, outln};
+use lunfs_cli::size::Size;
+use lunfs_cli::time;
 use lunfs_format::BLOCK;
 use lunfs_host::sys::text::encode;
 
 use crate::client::{job, location};
-use crate::output::out::{self, or_dash, outln};
-use crate::output::size::Size;
 use diagnose::{Level, Problem, diagnose};
 use observe::{Facts, Observation};
 
@@ -37,9 +38,8 @@ pub struct Options {
     /// Mount point [default: all mounts of this machine, and those in /etc/fstab]
     dir: Option<PathBuf>,
     /// How long a daemon may take to answer
-    #[arg(long, value_name = "SECONDS", default_value_t = 9)]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=3600))]
-    timeout: u64,
+    #[arg(long, value_name = "TIME", default_value = "9s", value_parser = time::within(1..=3600))]
+    timeout: Duration,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -113,11 +113,9 @@ struct Report {
 
 /// Exit code 0: all is well. 1: warning. 2: critical. 3: unknown.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let observed = observe::all(options.dir.as_deref(), Duration::from_secs(options.timeout));
-    let (reports, (level, summary)) = match observed {
-        Ok(observed) => {
-            let mut reports: Vec<Report> = observed.into_iter().map(Report::new).collect();
-            add_backups(&mut reports, options.dir.is_none());
+    let (reports, (level, summary)) = match reports(options.dir.as_deref(), options.timeout) {
+        Ok(mut reports) => {
+            add_backups(&mut reports, |point| options.dir.is_none() || point.is_empty());
             let verdict = verdict(&reports);
             (reports, verdict)
         }
@@ -134,9 +132,21 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     Ok(ExitCode::from(level.exit_code()))
 }
 
-/// Gives the problem of each backup to its mount, or else to the first one if these are all, or if
-/// its mount is unknown.
-fn add_backups(reports: &mut [Report], is_all: bool) {
+fn reports(dir: Option<&Path>, timeout: Duration) -> Result<Vec<Report>> {
+    let observed = observe::all(dir, timeout)?.into_iter();
+    Ok(observed.map(|(point, seen)| Report::new(point, seen)).collect())
+}
+
+/// The problems of one mount, for the page.
+pub fn problems_of(point: &Path, timeout: Duration) -> Result<Vec<ProblemRow>> {
+    let mut reports = reports(Some(point), timeout)?;
+    add_backups(&mut reports, crate::client::backups::lacks_mount());
+    Ok(reports.iter().flat_map(|it| it.to_row().problems).collect())
+}
+
+/// Gives the problem of each backup to its mount, or else to the first one if its mount point
+/// `is_wanted`.
+fn add_backups(reports: &mut [Report], is_wanted: impl Fn(&str) -> bool) {
     use crate::client::backups::{findings, monitored};
 
     let examine = |it| Some((backups::examine(&it, lunfs_host::now_ms())?, it.mountpoint));
@@ -144,7 +154,7 @@ fn add_backups(reports: &mut [Report], is_all: bool) {
     for (problem, point) in monitored().into_iter().filter_map(examine).chain(found) {
         let own = reports.iter().position(|report| report.point == point);
         if let Some(report) =
-            own.or((is_all || point.is_empty()).then_some(0)).and_then(|at| reports.get_mut(at))
+            own.or(is_wanted(&point).then_some(0)).and_then(|at| reports.get_mut(at))
         {
             report.problems.push(problem);
             report.problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
@@ -172,7 +182,7 @@ fn verdict(reports: &[Report]) -> (Level, String) {
 }
 
 impl Report {
-    fn new((point, observation): (PathBuf, Observation)) -> Report {
+    fn new(point: PathBuf, observation: Observation) -> Report {
         let point = encode(point);
         let mut problems = diagnose(&point, &observation);
         problems.extend(exports::examine(&point, &observation));

@@ -1,35 +1,23 @@
-//! What `disk copy`, `disk move`, `send` and `receive` share: options, progress and the result.
+//! What `disk copy`, `disk move`, `send` and `receive` share: signals and the result.
 
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
-use clap::Args;
+use anyhow::Result;
 use lunfs_api::record;
-use lunfs_api::transfer::Step;
+use lunfs_cli::out::{self, errln, outln};
+use lunfs_cli::size::Size;
+use lunfs_cli::time::ms;
+use lunfs_cli::transfer::Rate;
 use lunfs_host::Signals;
-use lunfs_mover::disk::Disk;
 use lunfs_mover::job::{Options, Summary};
 use lunfs_mover::relocate::SWITCHING;
 
-use crate::output::out::{self, errln, outln};
-use crate::output::progress::Progress;
-use crate::output::size::Size;
 use crate::runtime;
-
-/// The option of all transfers.
-#[derive(Args, Default)]
-pub struct Rate {
-    /// Move at most this many bytes per second, as in 100M. Without it, only the latency of this
-    /// machine's guests slows the work
-    #[arg(long, value_name = "SIZE")]
-    rate: Option<Size>,
-}
 
 record! {
     /// The output of a transfer with `--json`.
     pub struct Output {
-        /// Absolute path of the disk that was written.
+        /// Absolute path of the disk or the stream that was written.
         pub path: String,
         /// The data that this run has transferred.
         #[unit(bytes)]
@@ -49,36 +37,22 @@ record! {
     }
 }
 
-impl Rate {
-    /// The options of the mover. From now on a signal ends the process, and prints `left`.
-    pub fn options(&self, left: &'static str) -> Result<Options> {
-        let rate = self.rate.map(|Size(rate)| rate);
-        ensure!(rate != Some(0), "--rate must not be 0");
-        // Every step is safe against a kill.
-        runtime::on_signals(Signals::listen_without_hang_up, move || {
-            let _no_guest_waits = SWITCHING.lock();
-            errln!("interrupted by a signal; {left}");
-            std::process::exit(1);
-        })?;
-        let bar = Mutex::new(None::<((Step, u64), Progress)>);
-        let display = move |progress: Option<(Step, u64, u64)>| {
-            let mut bar = bar.lock().unwrap_or_else(PoisonError::into_inner);
-            bar.take_if(|(shown, _)| {
-                progress.is_none_or(|(step, _, total)| *shown != (step, total))
-            });
-            if let Some((step, done, total @ 1..)) = progress {
-                let new = || ((step, total), Progress::new(step.name(), total));
-                bar.get_or_insert_with(new).1.reach(done);
-            }
-        };
-        Ok(Options { rate, display: Some(Arc::new(display)), ..Options::default() })
-    }
+/// The options of the mover. From now on a signal ends the process, and prints `left`.
+pub fn options(rate: Rate, left: &'static str) -> Result<Options> {
+    // Every step is safe against a kill.
+    runtime::on_signals(Signals::listen_without_hang_up, move || {
+        let _no_guest_waits = SWITCHING.lock();
+        errln!("interrupted by a signal; {left}");
+        std::process::exit(1);
+    })?;
+    Ok(rate.options())
 }
 
-/// Runs a transfer to a disk, and prints its result after the disk's name and `what`.
+/// Runs a transfer, and prints its result after the path of its target and `what`.
 pub fn report(
-    to: &Disk,
-    (what, json): (&str, bool),
+    path: String,
+    what: &str,
+    json: bool,
     work: impl FnOnce() -> Result<Summary>,
 ) -> Result<()> {
     let began = Instant::now();
@@ -86,8 +60,7 @@ pub fn report(
     if let Some(warning) = warning {
         errln!("{warning}");
     }
-    let ms = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let (path, duration_ms, pause_ms) = (to.shown(), ms(began.elapsed()), pause.map(ms));
+    let (duration_ms, pause_ms) = (ms(began.elapsed()), pause.map(ms));
     if json {
         out::json(Output { path, transferred: bytes, offloaded, snapshots, duration_ms, pause_ms });
         return Ok(());

@@ -2,9 +2,12 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{ArgGroup, Args};
+use lunfs_cli::out::{self, outln};
+use lunfs_cli::time;
 use lunfs_core::{Tuning, exclude_hosts, read_superblock};
 use lunfs_format::{Locking, Superblock};
 use lunfs_host::identity;
@@ -12,7 +15,6 @@ use lunfs_host::lun::{Access, UringLun};
 use lunfs_host::machine::preflight;
 
 use crate::client::location;
-use crate::output::out::{self, outln};
 use crate::runtime;
 use crate::source::locking::{self, LockingMethod};
 use crate::source::sharing::{self, FenceMethod, MaybeArray, TimingPreset};
@@ -35,16 +37,16 @@ pub struct Options {
     locking: Option<LockingMethod>,
     #[command(flatten)]
     flag: locking::Override,
-    /// How soon a silent host is taken over: after 6, 12 or 16 s, or as given
-    /// [default: unchanged; with --fence, a default timing
-    /// becomes that of the new fence]
-    #[arg(long, value_name = "quick|fast|calm|SECONDS")]
+    /// The silence after which a host is taken over: from 6s to 1h, or one of quick (6s), fast
+    /// (12s) and calm (16s) [default: unchanged; with --fence, a default timing becomes that of the
+    /// new fence]
+    #[arg(long, value_name = "TIME")]
     timing: Option<TimingPreset>,
     /// How long the array may hold a write that it has accepted: a takeover waits so long, unless
-    /// the array proves that the writes have ended. From 1 to 600; Linux itself waits 30. It has no
-    /// effect on an image [default: unchanged; 40 on a new volume]
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(1..=600))]
-    late_writes: Option<u16>,
+    /// the array proves that the writes have ended. From 1s to 10min; Linux itself waits 30s. It
+    /// has no effect on an image [default: unchanged; 40s on a new volume]
+    #[arg(long, value_name = "TIME", value_parser = time::within(1..=600))]
+    late_writes: Option<Duration>,
     /// Confirm that the machines of silent hosts were powered off or rebooted. Also takes the LUN
     /// from any other software that has reserved it
     #[arg(long)]
@@ -102,7 +104,9 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
         .filter(|_| is_default)
         .map(|uses| TimingPreset::default_on(array.as_ref().ok().filter(|_| uses)));
     let timing = options.timing.or(default).map(TimingPreset::timing);
-    let tuning = Tuning { uses_reservations, timing, locking, late_writes: options.late_writes };
+    let late_writes =
+        options.late_writes.map(|it| time::whole_seconds(it).try_into()).transpose()?;
+    let tuning = Tuning { uses_reservations, timing, locking, late_writes };
     let after = lunfs_core::tune(&env, &identity, options.others_are_gone, tuning).await?;
     Ok((after, array))
 }

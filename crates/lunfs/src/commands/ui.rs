@@ -10,32 +10,39 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
+use lunfs_api::backup::Monitored;
 use lunfs_api::record;
 use lunfs_api::watch::{Cursor, Status};
+use lunfs_cli::error::CouldNotRun;
+use lunfs_cli::out::{self, outln};
 use lunfs_host::random_bytes;
 use lunfs_host::sys::text::{encode, hex, printable};
 use serde::Serialize;
 use serde_json::Value;
 
+use crate::client::backups;
 use crate::client::monitor::{self, Failure, Target};
-use crate::error::CouldNotRun;
+use crate::commands::status;
 use crate::http::{Address, Listener, Request, Response};
-use crate::output::out::{self, outln};
 
 /// Path, media type and text of the page's files.
-const FILES: [(&str, &str, &str); 6] = [
+const FILES: [(&str, &str, &str); 7] = [
     ("/", "text/html; charset=utf-8", include_str!("ui/index.html")),
     ("/page.css", "text/css; charset=utf-8", include_str!("ui/page.css")),
     ("/page.js", SCRIPT, include_str!("ui/page.js")),
     ("/views.js", SCRIPT, include_str!("ui/views.js")),
+    ("/safety.js", SCRIPT, include_str!("ui/safety.js")),
     ("/draw.js", SCRIPT, include_str!("ui/draw.js")),
     ("/icon.svg", "image/svg+xml", include_str!("ui/icon.svg")),
 ];
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 const TOKEN_MIN: usize = 16;
+/// As for `lunfs status`.
+const PROBLEMS_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -86,6 +93,8 @@ struct Chosen<'t> {
     /// Its key.
     mount: String,
     source: Option<&'t str>,
+    /// The monitored backups of its disks, and those that have no mount.
+    backups: Vec<Monitored>,
     #[serde(flatten)]
     answer: Answer,
 }
@@ -154,15 +163,20 @@ fn respond(request: &Request<'_>, token: &str, dirs: &[PathBuf]) -> Response {
     if let Some((_, content_type, text)) = FILES.iter().find(|(path, ..)| *path == request.path) {
         return Response::ok(content_type, *text);
     }
-    if request.path != "/state" {
-        return Response::error("404 Not Found", "the page is at /");
-    }
+    let answer: fn(&Request<'_>, &[Target]) -> Result<Value> = match request.path {
+        "/state" => |request, targets| Ok(state(request, targets)),
+        "/problems" => problems,
+        _ => return Response::error("404 Not Found", "the page is at /"),
+    };
     let given = request.header("Authorization").strip_prefix("Bearer ").unwrap_or_default();
     if !is_same_secret(given, token) {
         return Response::error("403 Forbidden", "this needs the token of `lunfs ui`");
     }
-    match monitor::targets(dirs) {
-        Ok(targets) => Response::ok("application/json", state(request, &targets).to_string()),
+    match monitor::targets(dirs).and_then(|targets| answer(request, &targets)) {
+        Ok(mut value) => {
+            make_printable(&mut value);
+            Response::ok("application/json", value.to_string())
+        }
         Err(error) => Response::error("500 Internal Server Error", format!("{error:#}")),
     }
 }
@@ -175,20 +189,36 @@ fn is_same_secret(a: &str, b: &str) -> bool {
 
 /// The list of mounts, and the state of the chosen one.
 fn state(request: &Request<'_>, targets: &[Target]) -> Value {
-    let key = |target: &Target| hex(target.point.as_os_str().as_bytes());
     let mounts = targets.iter().map(|it| Choice { key: key(it), point: encode(&it.point) });
-    let chosen = targets.iter().find(|target| key(target) == request.parameter("mount"));
-    let chosen = chosen.or(targets.first()).map(|target| Chosen {
+    let chosen = chosen(request, targets).map(|target| Chosen {
         mount: key(target),
         source: target.mount.as_ref().map(|mount| &*mount.source),
+        backups: backups_of(&encode(&target.point)),
         answer: match target.status(Some(cursor(request))) {
             Ok(status) => Answer::Status(Box::new(status)),
             Err(failure) => Answer::Failure(failure),
         },
     });
-    let mut state = out::to_value(State { mounts: mounts.collect(), chosen });
-    make_printable(&mut state);
-    state
+    out::to_value(State { mounts: mounts.collect(), chosen })
+}
+
+/// What `lunfs status` says about the chosen mount. This reads the volume, so the page asks rarely.
+fn problems(request: &Request<'_>, targets: &[Target]) -> Result<Value> {
+    let target = chosen(request, targets).context("no lunfs volume is mounted")?;
+    status::problems_of(&target.point, PROBLEMS_TIMEOUT).map(out::to_value)
+}
+
+fn key(target: &Target) -> String {
+    hex(target.point.as_os_str().as_bytes())
+}
+
+fn chosen<'t>(request: &Request<'_>, targets: &'t [Target]) -> Option<&'t Target> {
+    targets.iter().find(|target| key(target) == request.parameter("mount")).or(targets.first())
+}
+
+fn backups_of(point: &str) -> Vec<Monitored> {
+    let (all, lacks_mount) = (backups::monitored().into_iter(), backups::lacks_mount());
+    all.filter(|it| it.mountpoint == point || lacks_mount(&it.mountpoint)).collect()
 }
 
 fn cursor(request: &Request<'_>) -> Cursor {

@@ -7,6 +7,9 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use lunfs_api::reply::Unexported;
 use lunfs_api::{record, request};
+use lunfs_cli::error::CouldNotRun;
+use lunfs_cli::name::DiskAt;
+use lunfs_cli::out::{self, outln};
 use lunfs_host::Mount;
 use lunfs_host::control;
 use lunfs_host::export::{abort_file_export, file_exports};
@@ -14,9 +17,6 @@ use lunfs_host::sys::text::encode;
 
 use crate::client::location;
 use crate::commands::exports;
-use crate::error::CouldNotRun;
-use crate::output::name::DiskAt;
-use crate::output::out::{self, outln};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -47,8 +47,11 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let output = match file_export_at(&options.target)? {
         Some(file) => end_file_export(&file, options.force)?,
         None => match of_file(&options.target)? {
-            Some((mount, path)) => end(&mount, (None, Some(path)), options.force)?,
-            None => end_at(at_socket(&options.target)?, options.force)?,
+            Some((mount, path)) => end(&mount, None, Some(path), options.force)?,
+            None => {
+                let (mount, socket) = at_socket(&options.target)?;
+                end(&mount, Some(socket), None, options.force)?
+            }
         },
     };
     match options.json {
@@ -58,17 +61,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn end(
-    mount: &Mount,
-    (socket, path): (Option<String>, Option<String>),
-    force: bool,
-) -> Result<Output> {
+fn end(mount: &Mount, socket: Option<String>, path: Option<String>, force: bool) -> Result<Output> {
     let reply = location::call(mount, request::Unexport { socket, path, force })?;
     Ok(Output { mountpoint: encode(&mount.point), reply })
-}
-
-fn end_at((mount, socket): (Mount, String), force: bool) -> Result<Output> {
-    end(&mount, (Some(socket), None), force)
 }
 
 /// Does not access the file, which waits while its daemon is dead.
@@ -81,8 +76,8 @@ fn file_export_at(path: &Path) -> Result<Option<Mount>> {
 }
 
 fn end_file_export(file: &Mount, force: bool) -> Result<Output> {
-    if let Ok(found) = at_socket(&file.point) {
-        return end_at(found, force);
+    if let Ok((mount, socket)) = at_socket(&file.point) {
+        return end(&mount, Some(socket), None, force);
     }
     let (shown, mountpoint) = (file.point.display(), file.source.clone());
     ensure!(

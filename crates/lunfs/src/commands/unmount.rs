@@ -10,6 +10,8 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_api::reply::Unmounted;
 use lunfs_api::{record, request};
+use lunfs_cli::out::{self, errln, outln};
+use lunfs_cli::time;
 use lunfs_host::Mount;
 use lunfs_host::control;
 use lunfs_host::daemon::force::{self, DaemonFate, ForcedUnmount};
@@ -18,7 +20,6 @@ use lunfs_host::sys::text::encode;
 use rustix::mount::UnmountFlags;
 
 use crate::logging::waits;
-use crate::output::out::{self, errln, outln};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -29,7 +30,8 @@ pub struct Options {
     #[arg(long)]
     force: bool,
     /// With --force: how long to wait for users of the mount, as in 10s or 500ms
-    #[arg(long, default_value = "10s", value_parser = duration, requires = "force")]
+    #[arg(long, value_name = "TIME", default_value = "10s", requires = "force")]
+    #[arg(value_parser = time::parse)]
     deadline: Duration,
     /// Print JSON
     #[arg(long)]
@@ -172,30 +174,4 @@ fn force_unmount(mount: &Mount, options: &Options) -> Result<ExitCode> {
         "the mount at {point} is gone, but not cleanly: {daemon}. Synced data is safe; another \
          host or the next mount recovers it. Its log shows what it waited for"
     )
-}
-
-fn duration(text: &str) -> Result<Duration> {
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let number: u64 = digits.parse().context("a time is a number and ms, s or m")?;
-    match &text[digits.len()..] {
-        "ms" => Ok(Duration::from_millis(number)),
-        "" | "s" => Ok(Duration::from_secs(number)),
-        "m" => Ok(Duration::from_secs(number.saturating_mul(60))),
-        unit => anyhow::bail!("{unit} is not a unit; a time is a number and ms, s or m"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn durations_are_parsed_with_units() {
-        assert_eq!(duration("10s").ok(), Some(Duration::from_secs(10)));
-        assert_eq!(duration("500ms").ok(), Some(Duration::from_millis(500)));
-        assert_eq!(duration("2m").ok(), Some(Duration::from_secs(120)));
-        assert_eq!(duration("7").ok(), Some(Duration::from_secs(7)));
-        assert!(duration("7h").is_err());
-        assert!(duration("soon").is_err());
-    }
 }

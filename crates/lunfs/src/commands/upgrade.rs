@@ -7,11 +7,11 @@ use anyhow::{Context, Result};
 use clap::Args;
 use lunfs_api::reply::Upgraded;
 use lunfs_api::request;
+use lunfs_cli::out::{self, outln};
 use lunfs_core::upgrade_unmounted;
 
 use crate::client::location::shown;
 use crate::client::volume;
-use crate::output::out::{self, outln};
 use crate::source::unmounted;
 
 /// Command-line arguments.

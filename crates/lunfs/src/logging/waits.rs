@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use lunfs_api::request;
 use lunfs_api::watch::LongWait;
+use lunfs_cli::out::errln;
 use lunfs_core::WAIT_SPAN;
 use lunfs_host::Mount;
 use lunfs_host::control;
@@ -18,8 +19,6 @@ use tracing_subscriber::filter::{LevelFilter, filter_fn};
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
-
-use crate::output::out::errln;
 
 /// How long a daemon may take to name its waits.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);

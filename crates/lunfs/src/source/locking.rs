@@ -2,9 +2,9 @@
 
 use anyhow::{Result, bail};
 use clap::{Args, ValueEnum};
+use lunfs_cli::out::errln;
 use lunfs_format::Locking;
 
-use crate::output::out::errln;
 use crate::source::sharing::MaybeArray;
 
 /// The locking of a volume for several machines.

@@ -8,6 +8,8 @@ use anyhow::{Result, bail};
 use clap::ValueEnum;
 use lunfs_api::record;
 use lunfs_api::reply::{Properties, Reservation};
+use lunfs_cli::out::{errln, outln};
+use lunfs_cli::time;
 use lunfs_format::{Superblock, Timing};
 use lunfs_host::ImageFence;
 use lunfs_host::array::{self, Array, Support};
@@ -16,7 +18,6 @@ use lunfs_host::lun::{Source, SourceKind};
 use lunfs_host::sys::text::encode;
 use lunfs_host::sys::trusted_path::PathHandle;
 
-use crate::output::out::{errln, outln};
 use crate::runtime;
 use crate::source::reader::Reader;
 use crate::source::reader::Slot;
@@ -53,13 +54,13 @@ impl FromStr for TimingPreset {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<TimingPreset, Self::Err> {
-        match (text, text.strip_suffix('s').unwrap_or(text).parse()) {
+        match (text, time::within(6..=3600)(text).map(time::whole_seconds).map(u32::try_from)) {
             ("quick", _) => Ok(TimingPreset::Quick),
             ("fast", _) => Ok(TimingPreset::Fast),
             ("calm", _) => Ok(TimingPreset::Calm),
             // Older versions accept no more.
-            (_, Ok(seconds @ 6..=3600)) => Ok(TimingPreset::Seconds(seconds)),
-            _ => Err("give `quick` (6 s), `fast` (12 s), `calm` (16 s), or 6 to 3600 seconds"),
+            (_, Ok(Ok(seconds))) => Ok(TimingPreset::Seconds(seconds)),
+            _ => Err("give `quick` (6 s), `fast` (12 s), `calm` (16 s), or a time from 6s to 1h"),
         }
     }
 }
@@ -255,12 +256,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timing_is_a_name_or_a_number_of_seconds() {
+    fn a_timing_is_a_name_or_a_time() {
         let ms = |text: &str| text.parse().ok().map(|it: TimingPreset| it.timing().claim_ms);
         assert_eq!(
             ["calm", "6", "90s", "3600"].map(ms),
             [16_000, 6000, 90_000, 3_600_000].map(Some)
         );
-        assert_eq!(["5", "3601", "1m", "s", ""].map(ms), [None; 5]);
+        assert_eq!(["5", "3601", "2h", "s", ""].map(ms), [None; 5]);
     }
 }

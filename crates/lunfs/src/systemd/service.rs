@@ -12,12 +12,12 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use lunfs_cli::out::lines_to_stderr;
 use lunfs_host::control;
 use lunfs_host::daemon::force;
 
 use super::request::{MountRequest, REQUESTS, path};
 use super::{escape, generator, query, systemctl};
-use crate::output::out::lines_to_stderr;
 use crate::runtime::poll;
 
 /// How long the service of the previous mount may take to exit.

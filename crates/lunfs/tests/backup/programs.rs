@@ -25,3 +25,13 @@ fn a_missing_backup_program_is_named_with_its_place() {
         assert!(output.status.code() == Some(2) && names_it, "{output:?}");
     }
 }
+
+#[lunfs_needs::test_needs(fuse)]
+fn lost_output_is_a_failure_but_prevents_no_backup() {
+    let site = super::site::Site::new("output");
+    site.ok("lunfs backup init; for d in a/d a/e; do lunfs disk create $d --size 1M; done");
+    for line in ["create --each a/d a/e", "list --json"] {
+        site.refused(&format!("lunfs backup {line} >/dev/full"), "cannot write the output");
+    }
+    site.ok("lunfs backup verify a/d a/e");
+}

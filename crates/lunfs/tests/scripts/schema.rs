@@ -77,6 +77,14 @@ impl Comparison<'_> {
         self.compare_fields(&command, "", &printed);
     }
 
+    /// Runs a line of shell that prints a job, and waits for that.
+    fn run_job(&mut self, line: &str) {
+        let printed = crate::lines::ok(self.fixture, &format!("lunfs {line} --json"));
+        let job: Value = serde_json::from_str(&printed).unwrap();
+        self.compare_fields(&self.command(line), "", &job);
+        self.run(&[&format!("job wait {}", job["id"].as_str().unwrap())]);
+    }
+
     /// The entry with the longest name that the line begins with.
     fn command(&self, line: &str) -> Value {
         let name = |command: &&Value| format!("{} ", command["command"].as_str().unwrap());
@@ -170,7 +178,7 @@ impl Comparison<'_> {
     }
 }
 
-#[test_needs(fuse, cgroups)]
+#[test_needs(fuse, cgroups, restic)]
 fn the_schema_matches_the_output_of_every_command() {
     with_group(|fixture| {
         // More than fits into the pipe of `Fixture::lunfs`.
@@ -222,6 +230,7 @@ fn run_all_commands(all: &mut Comparison<'_>) {
     run_monitoring_commands(all);
     run_ha_commands(all);
     run_transfer_commands(all);
+    run_backup_commands(all);
     all.run(&["fence b a"]);
     all.run_with_code("status --timeout 120", 2);
     all.run(&["unmount b"]);
@@ -272,7 +281,7 @@ fn run_disk_commands(all: &mut Comparison<'_>) {
     let jobs = lunfs_harness::json(fixture, &["job", "list", "a"]);
     for job in jobs["jobs"].as_array().unwrap() {
         let id = job["id"].as_str().unwrap();
-        all.run(&[&format!("job show {id}"), &format!("job wait {id}")]);
+        all.run(&[&format!("job show {id}"), &format!("job info {id}"), &format!("job wait {id}")]);
         all.run_with_code(&format!("job cancel {id}"), 1);
     }
 }
@@ -300,6 +309,30 @@ fn run_transfer_commands(all: &mut Comparison<'_>) {
     all.run(&["disk demote a/t", "disk info a/t", "disk list a", "ls a", "disk promote a/t"]);
     let received = crate::lines::ok(fixture, "lunfs send a/t | lunfs receive --json second/t");
     all.compare_fields(&all.command("receive"), "", &serde_json::from_str(&received).unwrap());
+    all.run(&["send a/t --output first"]);
+    all.run_job("send --no-wait a/t --output stream");
+    all.run_job("receive --no-wait second/r < stream");
+    all.run_job("disk copy --no-wait a/t a/x");
+    all.run_job("disk move --no-wait a/x second");
+}
+
+fn run_backup_commands(all: &mut Comparison<'_>) {
+    let fixture = all.fixture;
+    let shell = |line| crate::lines::ok(fixture, line);
+    shell(
+        "printf '%s\\n' RESTIC_REPOSITORY=$PWD/repo RESTIC_PASSWORD=x LUNFS_KEEP=--keep-last=1 \
+         >/etc/lunfs/backup.env
+         lunfs disk create a/b --size 4M; head -c 4M /dev/urandom 1<>a/b",
+    );
+    all.run(&["backup init", "backup create a/b"]);
+    all.run_job("backup create --no-wait a/b");
+    all.run_job("backup restore --no-wait a/b --to a/restored");
+    all.run(&["backup list", "backup verify", "backup prune -n", "backup mount a/b a/view"]);
+    all.run_job("archive --no-wait a/restored --idle 0s");
+    all.run(&["archive a/b --idle 1d"]);
+    shell("rm $(ls -S $(find repo/data -type f) | head -n 1)");
+    all.run_with_code("backup restore a/b --keep-going --to a/rest", 1);
+    all.run_with_code("backup watch", 1);
 }
 
 fn run_ha_commands(all: &mut Comparison<'_>) {
@@ -341,6 +374,7 @@ fn run_export_commands(all: &mut Comparison<'_>) {
         "attach a/d --no-export",
         "export vhost-user-blk a/d --socket d",
         "exports",
+        "export list",
         "unexport a/d",
     ]);
     let line = format!("nbd {0}/a/d --socket {0}/d", all.fixture.0.display());

@@ -12,14 +12,17 @@ use super::namespace::{DIR, GROUP, PROGRAM, with_group};
 use super::server::Server;
 use super::words;
 
+fn get(server: &Server, path: &str) -> Value {
+    let header = format!("Authorization: Bearer {}", server.printed["token"].as_str().unwrap());
+    serde_json::from_str(&server.send(&format!("GET {path}"), &header).1).unwrap()
+}
+
 /// Asks as a page that was just opened, until the status satisfies `is_wanted`.
 fn status_when(server: &Server, is_wanted: impl Fn(&Value) -> bool) -> Value {
-    let header = format!("Authorization: Bearer {}", server.printed["token"].as_str().unwrap());
     let mut status = Value::Null;
     wait_until("the status", || {
         std::thread::sleep(std::time::Duration::from_millis(100));
-        let state: Value = serde_json::from_str(&server.send("GET /state", &header).1).unwrap();
-        status = state["status"].clone();
+        status = get(server, "/state")["status"].take();
         is_wanted(&status)
     });
     status
@@ -88,6 +91,7 @@ fn data_needs_the_token_and_nothing_can_be_changed() {
             ("GET /state", &token[1..], "403"),
             ("GET /state", &token[..16], "403"),
             ("GET /state", token, "200"),
+            ("GET /problems", "", "403"),
             ("POST /state", token, "405"),
             ("GET /../token", token, "404"),
         ] {
@@ -138,5 +142,28 @@ fn members_of_the_group_see_only_names_that_they_could_list() {
                 String::from_utf8(printed).unwrap().contains(&format!("state=\"{state}\"}} 1"))
             });
         }
+    });
+}
+
+/// The page said that all is well while `status` reported a failed backup or a lost socket.
+#[test_needs(fuse)]
+fn the_page_gets_replicas_backups_and_the_problems_of_status() {
+    with_group(|fixture| {
+        let _a = fixture.mount("a");
+        crate::lines::ok(
+            fixture,
+            "lunfs disk create a/d --size 8M; yes | head -c 8M 1<>a/d
+            lunfs send a/d | lunfs receive a/r; lunfs disk copy a/d a/i --instant --rate 1K
+            lunfs export nbd a/d --socket s; rm s; ! lunfs backup create a/d --monitor 90min",
+        );
+        let server = Server::start(fixture.command(&words("ui a --listen 0")));
+        let status = status_when(&server, |it| file(it, "r")["role"] == "replica");
+        assert_eq!(file(&status, "i")["source_state"], "filling");
+        assert_eq!(get(&server, "/state")["backups"][0]["age_max_ms"], 5_400_000);
+        let problems = get(&server, "/problems").to_string();
+        assert!(
+            ["backup_failed", "export_socket_lost"].iter().all(|it| problems.contains(it)),
+            "{problems}"
+        );
     });
 }

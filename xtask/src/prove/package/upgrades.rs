@@ -1,4 +1,4 @@
-//! The upgrades from released versions, as docs/installing.md describes them. `old.deb` is the
+//! The upgrades from released versions, as docs/upgrading.md describes them. `old.deb` is the
 //! package of the last release.
 
 use std::fs;

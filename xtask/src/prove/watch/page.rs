@@ -10,8 +10,8 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use super::browser::Browser;
-use super::{Load, MIB, create_disks, serve};
-use crate::prove::world::{Host, World};
+use super::{Load, MIB, create_disks, lunfs_in, serve};
+use crate::prove::world::{Host, World, in_memory};
 use crate::prove::writer::Rng;
 use crate::prove::{Measurement, Params, median, wait_until};
 use crate::root;
@@ -31,6 +31,8 @@ const EXPECTED_TREE: &str = "templates/debian.raw -@base --vms/web1.raw --vms/we
 
 /// Watches the volume from one host, and kills the other one repeatedly.
 pub fn run(params: &Params) -> Result<Measurement> {
+    // The outcome of backups belongs to the machine.
+    in_memory(&["/run/lunfs", "/var/lib/lunfs", "/etc/lunfs"])?;
     let mut world = World::new("ui", params.is_slice)?;
     world.format_image("8G")?;
     let own = world.mount("node1")?;
@@ -40,6 +42,8 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let mut browser = Browser::start(&world.path("chromium"))?;
     log_in(&mut browser, &url)?;
     check_disks(&mut browser, &own)?;
+    check_backups(&world, &own, &mut browser)?;
+    check_replica_and_space(&world, &own, &mut browser)?;
     let (mut after_kill, mut after_takeover) = (Vec::new(), Vec::new());
     for round in 1..=params.rounds.unwrap_or(ROUNDS) {
         let [kill, takeover] = kill_other_host(&world, &own, &mut browser, round, params.seed)?;
@@ -86,7 +90,7 @@ fn log_in(browser: &mut Browser, url: &str) -> Result<()> {
 }
 
 fn check_disks(browser: &mut Browser, own: &Host) -> Result<()> {
-    browser.wait_for("#machines", "vhost-user-blk, 0 clients")?;
+    browser.wait_for("#users", "vhost-user-blk, 0 clients")?;
     browser.wait_for("#disks", "@tuesday")?;
     let tree = browser.evaluate(TREE)?;
     ensure!(tree == EXPECTED_TREE, "the tree of disks is {tree}");
@@ -97,6 +101,32 @@ fn check_disks(browser: &mut Browser, own: &Host) -> Result<()> {
     fs::remove_file(hostile)?;
     browser.wait_for("#space", "available")?;
     browser.wait_for("#latency", "99 % within").map(drop)
+}
+
+fn check_backups(world: &World, own: &Host, browser: &mut Browser) -> Result<()> {
+    let repository = world.path("repository");
+    let settings = format!("RESTIC_REPOSITORY='{}'\nRESTIC_PASSWORD=prove\n", repository.display());
+    fs::write("/etc/lunfs/backup.env", settings)?;
+    let back_up = || lunfs_in(world, own, "backup create vms/db.raw --monitor 36h");
+    ensure!(back_up().is_err(), "a backup has succeeded without a repository");
+    browser.wait_for("#backups", "failed")?;
+    browser.wait_for("#notices", "has failed, and there is no good one")?;
+    lunfs_in(world, own, "backup init")?;
+    back_up()?;
+    browser.wait_for("#backups", "last good")?;
+    browser.wait_for("#jobs", "is backed up")?;
+    browser.wait_for("#health", "All is well").map(drop)
+}
+
+fn check_replica_and_space(world: &World, own: &Host, browser: &mut Browser) -> Result<()> {
+    lunfs_in(world, own, "send vms/db.raw@monday --output ../stream")?;
+    let mut receive = world.lunfs(["receive"]);
+    receive.arg(own.point.join("replica.raw")).stdin(File::open(world.path("stream"))?);
+    ensure!(receive.status()?.success(), "the stream was not received");
+    browser.wait_for("#replicas", "@monday")?;
+    browser.wait_for("#space", "MiB in snapshots")?;
+    File::options().write(true).open(world.path("volume.img"))?.set_len(12 << 30)?;
+    browser.wait_for("#space", "Room to grow by 4 GiB").map(drop)
 }
 
 /// Returns the seconds until the page shows the takeover: from the kill, and from its end.
@@ -116,7 +146,7 @@ fn kill_other_host(
     browser.wait_for("[data-host=node2]", "live")?;
     // That takes until its next checkpoint.
     if round == 1 {
-        browser.wait_for("#machines", "node2")?;
+        browser.wait_for("#users", "node2")?;
     }
     std::thread::sleep(Duration::from_millis(Rng((seed << 8) + u64::from(round)).below(1000)));
     let killed = other.kill();
@@ -125,8 +155,8 @@ fn kill_other_host(
     browser.wait_for("[data-host=node2]", "taken over")?;
     browser.wait_for("#notices", "Host node2 was taken over by node1")?;
     let took = [killed, ended].map(|since| since.elapsed().as_secs_f64());
-    let machines = browser.evaluate("document.getElementById('machines').innerText")?;
-    ensure!(!machines.to_string().contains("node2"), "the dead host still uses a disk");
+    let users = browser.evaluate("document.getElementById('users').innerText")?;
+    ensure!(!users.to_string().contains("node2"), "the dead host still uses a disk");
     browser.wait_for("#events", "dead host recovered")?;
     world.clear_mount(&other)?;
     Ok(took)

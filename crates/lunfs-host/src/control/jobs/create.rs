@@ -3,8 +3,8 @@
 //! Invariant: a disk gets its name only when it is complete and durable, so no VM starts from half
 //! a disk. Until then it is called `NAME.partial`, which also keeps other hosts from creating the
 //! same disk. That file is deleted on failure, and remains only if the daemon dies. While it is
-//! written it has an export's locks, which keep its name in place and VMs away from it, and a marker
-//! for which every host refuses to resize, snapshot, clone, link or export it.
+//! written it has an export's locks, which keep its name in place and VMs away from it, and a
+//! marker for which every host refuses to resize, snapshot, clone, link or export it.
 
 use std::rc::Rc;
 

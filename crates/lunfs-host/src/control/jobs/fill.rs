@@ -22,6 +22,7 @@ use crate::control::error::{Outcome, RequestError};
 use crate::control::server::Server;
 use crate::control::supplier::Suppliers;
 use crate::export::serial_attribute;
+use crate::observe::attributes::state_of;
 use crate::sys::socket::Owner;
 
 const RESUMES: &str = "the disk stays usable, and its next user or `lunfs disk fill` continues";
@@ -75,15 +76,6 @@ impl Sources for Fills {
 
 fn plan(path: Option<String>) -> Plan {
     Plan { kind: JobKind::Fill, path, keeps_mount_busy: false, if_lost: RESUMES.into() }
-}
-
-pub(in crate::control) fn state_of(mode: SourceMode) -> SourceState {
-    match mode {
-        SourceMode::Filling => SourceState::Filling,
-        SourceMode::Archived => SourceState::Archived,
-        SourceMode::View => SourceState::Mounted,
-        SourceMode::ReadOnlyView => SourceState::MountedReadOnly,
-    }
 }
 
 /// `None`: it is of a later version, or damaged.

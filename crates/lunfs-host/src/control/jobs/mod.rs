@@ -39,7 +39,7 @@ use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
 pub(super) use self::create::Order;
-pub(super) use self::fill::{Fills, decode_description, state_of};
+pub(super) use self::fill::{Fills, decode_description};
 pub(super) use self::merge::DiskNames;
 use self::saved::{Lock, Saved, SavedJobs};
 pub(super) use self::transfer::Transfers;

@@ -72,7 +72,8 @@ pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
             Some(()) = loads.next() => {}
             Some(command) = received.recv() => {
                 let command = permits.end_or_pass(file, command);
-                let context = Context { file, cache: &mailbox.cache, permits: &permits, gone: &gone };
+                let cache = &*mailbox.cache;
+                let context = Context { file, cache, permits: &permits, gone: &gone };
                 pending.extend(command.map(|it| execute(context, &answer, it)));
             }
         }

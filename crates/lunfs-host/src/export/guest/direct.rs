@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!  try_direct --map cache--------------------> queue_direct --> finish_direct --> finish
-//!       +-----miss--> Command::Map ----permit------^   |               |
-//!                         | no permit                  | ring full     | late, short I/O
+//!       +-----miss--> Command::Map ---permit------^   |               |
+//!                         | no permit                 | ring full     | late, short I/O
 //!                         +---------------------------+---------------+--> the copying path
 //! ```
 

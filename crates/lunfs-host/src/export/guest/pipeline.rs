@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  start --> the direct path (direct.rs) ---------------------------> finish
-//!    |                    | no permit, too late, short I/O               ^
+//!    |                    | no permit, too late, short I/O              ^
 //!    +--------------------+--> forward_to_core --> Op::Write, ... (core)+
 //! ```
 //!

@@ -7,9 +7,9 @@
 //! - Input from the client or guest can at worst end this connection with an error.
 //! - A queue is reported as stopped only when it has nothing in flight, so that no old request
 //!   lands after its resubmission.
-//! - A permit holds the file's lock, and the thread has other guests. So memory other than local RAM
-//!   is used only without permits, and on a thread of its own. An eventfd can block a shared thread
-//!   for one round, until the core thread interrupts it.
+//! - A permit holds the file's lock, and the thread has other guests. So memory other than local
+//!   RAM is used only without permits, and on a thread of its own. An eventfd can block a shared
+//!   thread for one round, until the core thread interrupts it.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};

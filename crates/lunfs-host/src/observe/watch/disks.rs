@@ -15,6 +15,7 @@ use lunfs_format::{BLOCK, Holder};
 use tokio::time::{Instant, sleep};
 
 use super::Viewer;
+use crate::observe::attributes::{decode_role, state_of};
 use crate::sys::text::encode;
 
 /// The least pause after a survey, absolute and relative to its length.
@@ -95,6 +96,8 @@ fn row(directory: &str, file: &SurveyedFile, visible: &BTreeSet<FileId>) -> File
         user: file.user.map(holder),
         locked_by: locked_by.collect(),
         snapshots: snapshots.collect(),
+        role: file.role.as_deref().map(|it| decode_role(it).kind),
+        source_state: file.source.map(state_of),
         origin: origin
             .map(|(disk, of)| Origin { file: id(*disk), snapshot: of.as_deref().map(name) }),
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
+use lunfs_cli::out::errln;
 use lunfs_host::export::{FILE_EXPORTS, change_name, file_exports};
 use lunfs_mover::plan::digest;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
@@ -18,7 +19,6 @@ use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
 use super::backing::{Backing, chain_of};
 use crate::client::location;
 use crate::commands::export::create_directories_of;
-use crate::output::out::errln;
 
 const LOCKS: &str = "/run/lunfs/attaching";
 /// How long a VM may take to open its path.

@@ -3,10 +3,10 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
+use lunfs_cli::out::outln;
 
 use super::migration::DISK;
 use super::sandbox::{Host, REPOSITORY, Sandbox};
-use crate::output::out::outln;
 
 /// Backs up the disk of the client, and compares every byte of the restored one.
 pub fn back_up_and_restore(sandbox: &Sandbox, host: &Host) -> Result<()> {

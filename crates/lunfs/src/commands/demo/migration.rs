@@ -6,10 +6,10 @@ use std::os::unix::fs::FileExt as _;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use lunfs_cli::out::outln;
 use lunfs_host::sys::ofd;
 
 use super::sandbox::{self, Host, Sandbox};
-use crate::output::out::outln;
 
 /// The name of the client's disk.
 pub const DISK: &str = "vm.raw";

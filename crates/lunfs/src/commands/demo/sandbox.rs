@@ -10,11 +10,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
 use anyhow::{Context, Result, bail};
+use lunfs_cli::out::{self, outln};
 use lunfs_host::Signals;
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 
-use crate::output::out::{self, outln};
 use crate::runtime;
 
 /// The directory of the backups.

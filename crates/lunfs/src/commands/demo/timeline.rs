@@ -1,15 +1,13 @@
 //! The failover timeline, built from the JSON logs of the hosts.
 
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use anyhow::{Context, Result};
+use jiff::Timestamp;
+use lunfs_cli::out::outln;
 use serde::Deserialize;
 use serde_json::{Map, Value};
-
-use crate::output::out::outln;
-
-const SECONDS_OF_A_DAY: f64 = 86_400.0;
 
 /// A line of a host's log.
 #[derive(Deserialize)]
@@ -47,11 +45,11 @@ pub fn read(log: &Path, since: SystemTime) -> Result<Vec<Event>> {
     let text = std::fs::read_to_string(log)
         .with_context(|| format!("cannot read the log {}", log.display()))?;
     let host = log.file_stem().unwrap_or_default().to_string_lossy();
-    let start = second_of_day(since);
+    let start = Timestamp::try_from(since)?;
     Ok(text
         .lines()
         .filter_map(|line| serde_json::from_str::<LogLine>(line).ok())
-        .filter_map(|line| Some((seconds_between(start, time_of(&line)?), describe(&line)?)))
+        .filter_map(|line| Some((seconds_after(start, &line)?, describe(&line)?)))
         .filter(|(at, _)| *at >= 0.0)
         .map(|(at, description)| Event::new(at, &host, description))
         .collect())
@@ -98,25 +96,8 @@ fn with_fields(message: &str, fields: &Map<String, Value>) -> String {
     if rest.is_empty() { message.into() } else { format!("{message} ({})", rest.join(", ")) }
 }
 
-/// Second of the day in `"timestamp":"2026-11-22T16:03:08.123456Z"`.
-fn time_of(line: &LogLine) -> Option<f64> {
-    let (_, time) = line.timestamp.split_once('T')?;
-    let mut parts = time.trim_end_matches('Z').split(':');
-    let hours: f64 = parts.next()?.parse().ok()?;
-    let minutes: f64 = parts.next()?.parse().ok()?;
-    let seconds: f64 = parts.next()?.parse().ok()?;
-    Some(hours * 3600.0 + minutes * 60.0 + seconds)
-}
-
-fn second_of_day(time: SystemTime) -> f64 {
-    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    since.as_secs_f64() % SECONDS_OF_A_DAY
-}
-
-/// Difference between two times less than 12 hours apart, across midnight if necessary.
-fn seconds_between(from: f64, to: f64) -> f64 {
-    let difference = (to - from).rem_euclid(SECONDS_OF_A_DAY);
-    if difference > SECONDS_OF_A_DAY / 2.0 { difference - SECONDS_OF_A_DAY } else { difference }
+fn seconds_after(start: Timestamp, line: &LogLine) -> Option<f64> {
+    Some(start.duration_until(line.timestamp.parse().ok()?).as_secs_f64())
 }
 
 #[cfg(test)]
@@ -134,7 +115,7 @@ mod tests {
             "fields": {"message": "replayed", "event": "new", "images": 12, "slot": "0"},
         }));
         assert_eq!(describe(&line).expect("a message"), "replayed (images 12, slot 0)");
-        assert_eq!(time_of(&line), Some(57_788.5));
+        assert_eq!(seconds_after("2026-11-21T23:59:59Z".parse().unwrap(), &line), Some(57_789.5));
     }
 
     #[test]
@@ -144,11 +125,5 @@ mod tests {
             "fields": {"message": "m", "event": "claim", "slot": 3, "name": "alpha"},
         }));
         assert_eq!(describe(&line).expect("a sentence"), "claims slot 3 of alpha");
-    }
-
-    #[test]
-    fn midnight_does_not_turn_time_back() {
-        assert_eq!(seconds_between(86_399.0, 1.0), 2.0);
-        assert_eq!(seconds_between(1.0, 86_399.0), -2.0);
     }
 }

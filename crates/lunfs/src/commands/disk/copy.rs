@@ -6,12 +6,16 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
+use lunfs_api::reply::JobKind;
+use lunfs_cli::background::Waiting;
+use lunfs_cli::name::DiskAt;
+use lunfs_cli::time;
+use lunfs_cli::transfer::Rate;
 use lunfs_mover::disk::Disk;
 use lunfs_mover::job::{Options, Summary};
 use lunfs_mover::{copy, relocate};
 
-use crate::commands::transfer::{Rate, report};
-use crate::output::name::DiskAt;
+use crate::commands::transfer::{self, report};
 
 const LEFT: &str = "the same command resumes the work, and with --abort removes what is left";
 
@@ -27,7 +31,7 @@ pub struct Copy {
     #[arg(long)]
     snapshots: bool,
     /// Return at once with a usable disk, whose data arrives as it is read, and in the background
-    #[arg(long, conflicts_with_all = ["snapshots", "offload", "abort"])]
+    #[arg(long, conflicts_with_all = ["snapshots", "offload", "abort", "no_wait"])]
     instant: bool,
 }
 
@@ -39,9 +43,8 @@ pub struct Move {
     #[command(flatten)]
     to: Destination,
     /// Give up if the guest writes so fast that it would have to wait for longer
-    #[arg(long, value_name = "SECONDS", default_value_t = 5)]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=240))]
-    max_pause: u64,
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = time::within(1..=240))]
+    max_pause: Duration,
     /// Treat all clients of its exports as able to reconnect
     #[arg(long)]
     assume_reconnect: bool,
@@ -53,6 +56,8 @@ struct Destination {
     path: PathBuf,
     #[command(flatten)]
     rate: Rate,
+    #[command(flatten)]
+    waiting: Waiting,
     /// Let the array copy, if both volumes are on it. Read docs/moving.md first
     #[arg(long)]
     offload: bool,
@@ -60,7 +65,7 @@ struct Destination {
     #[arg(long)]
     force: bool,
     /// Remove what an unfinished run with these names has left
-    #[arg(long)]
+    #[arg(long, conflicts_with = "no_wait")]
     abort: bool,
     /// Print JSON
     #[arg(long)]
@@ -71,20 +76,21 @@ impl Destination {
     fn run(
         &self,
         source: &Path,
-        (what, abort): (&str, fn(&Disk, &Disk) -> Result<()>),
+        what: &str,
+        abort: fn(&Disk, &Disk) -> Result<()>,
         work: impl FnOnce(&Disk, &Disk, &Options) -> Result<Summary>,
     ) -> Result<ExitCode> {
         let name = source.file_name().filter(|_| self.path.is_dir());
         let to = Disk::named(&name.map_or_else(|| self.path.clone(), |name| self.path.join(name)))?;
         let find = if self.abort && !source.exists() { Disk::named } else { Disk::find };
-        let (source, options) = (find(source)?, self.rate.options(LEFT)?);
+        let (source, options) = (find(source)?, transfer::options(self.rate, LEFT)?);
         let options = Options { offload: self.offload, is_forced: self.force, ..options };
-        let (what, removed) = (format!("{what} {}", source.shown()), ("is removed", self.json));
+        let what = format!("{what} {}", source.shown());
         match self.abort {
-            true => {
-                report(&to.partial(), removed, || abort(&source, &to).map(|()| Summary::default()))
-            }
-            false => report(&to, (&what, self.json), || work(&source, &to, &options)),
+            true => report(to.partial().shown(), "is removed", self.json, || {
+                abort(&source, &to).map(|()| Summary::default())
+            }),
+            false => report(to.shown(), &what, self.json, || work(&source, &to, &options)),
         }?;
         Ok(ExitCode::SUCCESS)
     }
@@ -92,11 +98,15 @@ impl Destination {
 
 /// Copies a disk.
 pub fn copy(Copy { source, to, snapshots, instant }: &Copy) -> Result<ExitCode> {
+    if let Some(code) = to.waiting.detach(JobKind::Copy, to.json)? {
+        return Ok(code);
+    }
     let (snapshot, with_snapshots) = (source.snapshot.as_deref(), *snapshots);
     if *instant {
         return to.run(
             &source.disk,
-            ("is an instant copy of", copy::abort),
+            "is an instant copy of",
+            copy::abort,
             |source, to, options| {
                 // A signal in between would leave the clone that is to be its source.
                 let _whole = relocate::SWITCHING.lock();
@@ -110,7 +120,7 @@ pub fn copy(Copy { source, to, snapshots, instant }: &Copy) -> Result<ExitCode> 
             },
         );
     }
-    to.run(&source.disk, ("is a copy of", copy::abort), |source, to, options| {
+    to.run(&source.disk, "is a copy of", copy::abort, |source, to, options| {
         copy::copy(
             &copy::Order { source, snapshot, to, with_snapshots, with_traits: true },
             options,
@@ -120,8 +130,11 @@ pub fn copy(Copy { source, to, snapshots, instant }: &Copy) -> Result<ExitCode> 
 
 /// Moves a disk.
 pub fn relocate(Move { source, to, max_pause, assume_reconnect }: &Move) -> Result<ExitCode> {
-    let (pause_max, assume_reconnect) = (Duration::from_secs(*max_pause), *assume_reconnect);
-    to.run(source, ("replaces", relocate::abort), |source, to, options| {
+    if let Some(code) = to.waiting.detach(JobKind::Move, to.json)? {
+        return Ok(code);
+    }
+    let (pause_max, assume_reconnect) = (*max_pause, *assume_reconnect);
+    to.run(source, "replaces", relocate::abort, |source, to, options| {
         relocate::relocate(&relocate::Order { source, to, pause_max, assume_reconnect }, options)
     })
 }

@@ -10,25 +10,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, anyhow, bail};
-use clap::Args;
-use lunfs_api::reply::Disk;
+use clap::{Args, ValueEnum as _};
+use lunfs_api::reply::{Disk, JobKind};
 use lunfs_api::request;
+use lunfs_cli::background::{self, Waiting};
+use lunfs_cli::error::CouldNotRun;
+use lunfs_cli::name::DiskAt;
+use lunfs_cli::out::{self, errln, outln};
+use lunfs_cli::size::Size;
+use lunfs_cli::transfer::Rate;
 use lunfs_format::SIZE_MAX;
 use lunfs_host::{Mount, Signals};
 use lunfs_image::detect::driver_of;
 use lunfs_mover::{copy, disk};
 
 use super::checked_size;
-use super::fill::{Fill, Format, ensure_room};
 use super::import::{Image, ImportOptions, Opened, Pending, advice};
+use super::import_job::{Import, ensure_room};
 use super::instant;
+use super::provision::Provisioning;
 use super::target::ensure_no_partial;
-use crate::client::job::{self, Waiting};
-use crate::client::location;
-use crate::commands::transfer::Rate;
-use crate::output::name::DiskAt;
-use crate::output::out::{self, errln, outln};
-use crate::output::size::Size;
+use crate::client::{job, location};
+use crate::commands::transfer;
 use crate::runtime;
 
 /// Command-line arguments.
@@ -41,16 +44,19 @@ pub struct Create {
     /// size of the image]
     #[arg(long, required_unless_present = "from")]
     size: Option<Size>,
-    /// When space is allocated
-    #[arg(long, value_enum, default_value_t = Format::Thin)]
-    format: Format,
+    /// When space is allocated [default: thin]
+    #[arg(long, value_enum, value_name = "HOW")]
+    provision: Option<Provisioning>,
+    /// The released name of --provision; or `raw`, as for qemu-img
+    #[arg(long, hide = true, value_parser = Format::parse)]
+    format: Option<Format>,
     /// Let the array write the zeroes of an eager disk, if it can
     #[arg(long, conflicts_with = "from")]
     offload: bool,
     /// Import this image: raw, qcow2, vmdk or another format of qemu-img, optionally compressed
     /// (gz, xz, zst, bz2) or in an archive (ova, tar, zip). URLs: http, https, nbd, nbd+unix or
     /// another protocol of qemu-img. DISK@NAME copies a snapshot from any volume
-    #[arg(long, value_name = "FILE|URL", conflicts_with = "no_wait")]
+    #[arg(long, value_name = "FILE|URL")]
     from: Option<PathBuf>,
     /// Format of the image, instead of detecting it: raw, qcow2, qcow, qed, vmdk, vhd, vhdx, vdi,
     /// parallels, dmg, bochs or cloop
@@ -65,7 +71,8 @@ pub struct Create {
     from_trusted: bool,
     /// Return at once with a usable disk, whose data arrives from the image as it is read, and in
     /// the background. For files, and raw disks over NBD
-    #[arg(long, requires = "from", conflicts_with_all = ["format", "from_member"])]
+    #[arg(long, requires = "from")]
+    #[arg(conflicts_with_all = ["provision", "format", "from_member", "no_wait"])]
     instant: bool,
     /// With --instant: nothing writes this device or NBD source until the disk is complete
     #[arg(long, requires = "instant")]
@@ -77,30 +84,54 @@ pub struct Create {
     json: bool,
 }
 
-/// Creates, fills and syncs the disk.
+/// The value of `--format`.
+#[derive(Clone, Copy)]
+enum Format {
+    Raw,
+    Provisioned(Provisioning),
+}
+
+impl Format {
+    fn parse(text: &str) -> Result<Format, &'static str> {
+        match Provisioning::from_str(text, false) {
+            Ok(provisioning) => Ok(Format::Provisioned(provisioning)),
+            Err(_) if text == "raw" => Ok(Format::Raw),
+            Err(_) => Err("a new disk is raw; see --provision and --from-format"),
+        }
+    }
+}
+
+/// Creates, writes and syncs the disk.
 pub fn run(options: &Create) -> Result<ExitCode> {
+    let (provisioning, Create { waiting, json, .. }) = (options.provisioning()?, options);
+    if options.from.is_some()
+        && let Some(code) = waiting.detach(JobKind::Import, *json)?
+    {
+        return Ok(code);
+    }
     let (mount, path) = location::name_on_mount(&options.path)?;
     let target = disk::Disk::named(&options.path)?;
     target.ensure_free()?;
     options.ensure_within_limits(&target)?;
-    let (dir, Create { format, waiting, json, .. }) = (target.dir().metadata()?.ino(), options);
+    let (dir, is_thin) = (target.dir().metadata()?.ino(), provisioning == Provisioning::Thin);
     let mut reply = match (&options.from, options.size) {
         (Some(from), _) if options.instant => {
             if snapshot_at(from).is_some() {
                 bail!("`lunfs disk copy --instant` copies a snapshot; nothing was done");
             }
-            let to = (&*options.path, |image: &Image| size_of(options, image));
-            instant::import((from, &options.import_options()?), to, options.source_is_frozen)?
+            let declared = &options.import_options()?;
+            let image = instant::open_stable(from, declared, options.source_is_frozen)?;
+            instant::import(from, declared, &target, size_of(options, &image)?)?
         }
-        (Some(from), None) if *format == Format::Thin && copy_snapshot(from, &options.path)? => {
+        (Some(from), None) if is_thin && copy_snapshot(from, &options.path)? => {
             location::call(&mount, request::Disk { path, space: false })?
         }
         (Some(from), _) => {
             let image = Opened::of(from, &options.import_options()?)?;
             let size = runtime::block_on(import(&mount, target, options, image))?;
-            describe(&mount, (dir, &path), size)
+            describe(&mount, dir, &path, size)
         }
-        (None, Some(Size(size))) if *format == Format::Thin && !waiting.no_wait => {
+        (None, Some(Size(size))) if is_thin && !waiting.no_wait => {
             location::call(&mount, request::CreateDisk { path, size })?
         }
         (None, Some(Size(size))) => {
@@ -109,14 +140,13 @@ pub fn run(options: &Create) -> Result<ExitCode> {
             let start = request::StartCreate {
                 path: path.clone(),
                 size,
-                provisioning: (*format).into(),
+                provisioning: provisioning.into(),
                 offload: options.offload,
             };
-            match waiting
-                .run(&mount, start, *json)
+            match job::run(waiting, &mount, start, *json)
                 .map_err(|e| job::explain_if_too_old(&mount, e))?
             {
-                Some(_) => describe(&mount, (dir, &path), size),
+                Some(_) => describe(&mount, dir, &path, size),
                 None => return Ok(ExitCode::SUCCESS),
             }
         }
@@ -152,12 +182,13 @@ fn copy_snapshot(from: &Path, to: &Path) -> Result<bool> {
         with_snapshots: false,
         with_traits: false,
     };
-    copy::copy(&order, &Rate::default().options("the same command resumes it")?).map(|_| true)
+    copy::copy(&order, &transfer::options(Rate::default(), "the same command resumes it")?)
+        .map(|_| true)
 }
 
 /// Describes the disk that a job has created at `path`, in the directory with that inode number.
 /// The creation has succeeded, whatever became of both since.
-fn describe(mount: &Mount, (inode, path): (u64, &str), size: u64) -> Disk {
+fn describe(mount: &Mount, inode: u64, path: &str, size: u64) -> Disk {
     let name = path.rsplit('/').next().unwrap_or(path);
     let dir = location::call(mount, request::DirectoryPath { inode });
     let path = dir.map_or_else(|_| path.to_owned(), |dir| format!("{dir}/{name}"));
@@ -168,11 +199,21 @@ fn describe(mount: &Mount, (inode, path): (u64, &str), size: u64) -> Disk {
 }
 
 impl Create {
+    fn provisioning(&self) -> Result<Provisioning> {
+        match (self.provision, self.format) {
+            (Some(new), Some(Format::Provisioned(old))) if new != old => {
+                bail!(CouldNotRun("--provision and --format differ; nothing was done".into()))
+            }
+            (Some(given), _) | (_, Some(Format::Provisioned(given))) => Ok(given),
+            _ => Ok(Provisioning::Thin),
+        }
+    }
+
     /// Refuses an impossible `--size` before a job starts, or an image is fetched or unpacked.
     fn ensure_within_limits(&self, target: &disk::Disk) -> Result<()> {
         let Some(Size(size)) = self.size else { return Ok(()) };
         possible_size(size)?;
-        if self.format != Format::Thin {
+        if self.provisioning()? != Provisioning::Thin {
             // A leftover may have taken the room.
             ensure_no_partial(target)?;
             let refused = || format!("cannot create {}; nothing was done", target.shown());
@@ -186,6 +227,7 @@ impl Create {
             format: self.from_format.as_deref().map(driver_of).transpose()?,
             member: self.from_member.clone(),
             is_trusted: self.from_trusted,
+            is_attached: false,
         })
     }
 }
@@ -217,12 +259,16 @@ async fn import(mount: &Mount, target: disk::Disk, options: &Create, image: Open
     // From here on signals are caught, so that the command can say what is left.
     let mut signals = Signals::listen()?;
     let image = match image {
-        Opened::Pending(image) => read(image, options, target.clone(), &mut signals).await?,
+        Opened::Pending(image) => {
+            background::begin_fetching(mount, &target.shown());
+            read(image, options, target.clone(), &mut signals).await?
+        }
         Opened::Ready(image) => image,
     };
     let size = size_of(options, &image)?;
-    let fill = Fill { mount: mount.clone(), target, size, format: options.format, image };
-    until_signal(&mut signals, move |signalled| fill.run(signalled)).await.map(|()| size)
+    let import =
+        Import { mount: mount.clone(), target, size, provisioning: options.provisioning()?, image };
+    until_signal(&mut signals, move |signalled| import.run(signalled)).await.map(|()| size)
 }
 
 /// Fetches and unpacks an image.

@@ -7,13 +7,13 @@ use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_api::reply::DeletedDisk;
 use lunfs_api::{ErrorKind, request};
+use lunfs_cli::out::{self, outln};
 use lunfs_core::NEEDED_BY_XATTR;
 use lunfs_mover::disk::Disk;
 use lunfs_mover::failure::refused;
 use lunfs_mover::{copy, overlay, reader};
 
 use crate::client::location::{self, shown};
-use crate::output::out::{self, outln};
 
 /// Arguments of `disk delete`.
 #[derive(Args)]

@@ -18,6 +18,9 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use lunfs_cli::name::DiskAt;
+use lunfs_cli::progress::Progress;
+use lunfs_cli::size::Size;
 use lunfs_host::sys::ofd;
 use lunfs_host::sys::text::decode;
 use lunfs_host::sys::trusted_path::PathHandle;
@@ -38,9 +41,6 @@ use super::qemu_img::{self, Described, Measure};
 use super::source::{NbdkitMissing, Source};
 use super::target::temporary_file;
 use crate::client::location;
-use crate::output::name::DiskAt;
-use crate::output::progress::Progress;
-use crate::output::size::Size;
 
 /// Fragments of the errors of qemu-img and nbdkit, and the advice to append.
 const ADVICE: &[(&str, &str)] = &[
@@ -89,6 +89,8 @@ pub struct ImportOptions {
     pub member: Option<String>,
     /// The image may refer to any file on this server.
     pub is_trusted: bool,
+    /// It is the source of a disk already, and so must be read as before.
+    pub is_attached: bool,
 }
 
 /// The result of opening an image.
@@ -160,7 +162,8 @@ fn local_image(from: &Path, found: &PathHandle, declared: &ImportOptions) -> Res
     }
     ensure!(declared.member.is_none(), "it is not an archive: omit --from-member");
     let scope = if declared.is_trusted { Scope::Trusted } else { Scope::Below(dirs) };
-    Image::of(file, declared.format, scope).map(Opened::Ready)
+    let format = declared.format.or((is_raw && declared.is_attached).then_some("raw"));
+    Image::of(file, format, scope).map(Opened::Ready)
 }
 
 /// Directories for resolving names in an image: that of the given path, as in QEMU, then that of

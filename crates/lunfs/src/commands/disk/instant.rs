@@ -1,7 +1,6 @@
 //! Disks that are usable before their data has arrived: instant imports, `lunfs disk fill`, and
 //! the process that reads a source for a daemon.
 
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -9,6 +8,9 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use lunfs_api::source::{Description, Origin, Properties, SourceState};
 use lunfs_api::{reply, request};
+use lunfs_cli::background::Waiting;
+use lunfs_cli::out::{self, outln};
+use lunfs_cli::size::Size;
 use lunfs_host::control;
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_image::detect::driver_of;
@@ -19,11 +21,8 @@ use lunfs_mover::supply::{self, Daemon, volume_of};
 
 use super::import::{Image, ImportOptions, Opened};
 use super::source::Source;
-use crate::client::job::Waiting;
-use crate::client::location;
+use crate::client::{job, location};
 use crate::commands::backup;
-use crate::output::out::{self, outln};
-use crate::output::size::Size;
 
 /// The arguments of `disk fill`.
 #[derive(Args)]
@@ -93,7 +92,9 @@ fn origin(from: &Path, options: &ImportOptions) -> Result<(Origin, String)> {
     Ok((Origin::Image { location: location.clone(), format, is_trusted }, location))
 }
 
-fn ensure_stable(image: &Image, from: &Path, is_frozen: bool) -> Result<()> {
+/// Opens an image whose changes would be noticed, or that is declared to have none.
+pub fn open_stable(from: &Path, options: &ImportOptions, is_frozen: bool) -> Result<Image> {
+    let image = open(from, options)?;
     let has_times =
         image.graph().is_some_and(|it| it.stamps().iter().all(|(_, time)| time.is_some()));
     ensure!(
@@ -102,21 +103,16 @@ fn ensure_stable(image: &Image, from: &Path, is_frozen: bool) -> Result<()> {
          writes it until the disk is complete, add --source-is-frozen",
         location::shown(from)
     );
-    Ok(())
+    Ok(image)
 }
 
 /// Creates a disk of at least `size` bytes from an image.
-pub fn import(
-    (from, options): (&Path, &ImportOptions),
-    (to, size): (&Path, impl FnOnce(&Image) -> Result<u64>),
-    is_frozen: bool,
-) -> Result<reply::Disk> {
-    let (image, to) = (open(from, options)?, Disk::named(to)?);
-    ensure_stable(&image, from, is_frozen)?;
-    let (size, source) = (size(&image)?, instant::describe(&to, origin(from, options)?, None)?);
+pub fn import(from: &Path, options: &ImportOptions, to: &Disk, size: u64) -> Result<reply::Disk> {
+    let (origin, name) = origin(from, options)?;
+    let source = instant::describe(to, origin, name, None)?;
     let properties =
         Properties { state: SourceState::Filling, is_raw: true, ..Properties::default() };
-    let made = instant::create(&to, &source, properties, || Ok(()))?;
+    let made = instant::create(to, &source, properties, || Ok(()))?;
     if size > made.size {
         to.call(request::ResizeDisk { path: to.path(), size })?;
     }
@@ -137,12 +133,14 @@ pub fn fill(options: &Fill) -> Result<ExitCode> {
     let mut source = None;
     if let Some(from) = &options.from {
         let format = options.from_format.as_deref().map(driver_of).transpose()?;
-        let declared = ImportOptions { format, member: None, is_trusted: false };
-        ensure_stable(&open(from, &declared)?, from, options.source_is_frozen)?;
-        source = Some(Box::new(instant::describe(&disk, origin(from, &declared)?, None)?));
+        let declared =
+            ImportOptions { format, member: None, is_trusted: false, is_attached: false };
+        open_stable(from, &declared, options.source_is_frozen)?;
+        let (origin, name) = origin(from, &declared)?;
+        source = Some(Box::new(instant::describe(&disk, origin, name, None)?));
     }
     let start = request::StartFill { path: disk.path(), source, lifts_rate: options.full_speed };
-    match options.waiting.run(&disk.mount, start, options.json)? {
+    match job::run(&options.waiting, &disk.mount, start, options.json)? {
         Some(job) if options.json => out::json(job),
         Some(_) => outln!("all data of {} is on the volume", disk.shown()),
         None => {}
@@ -233,14 +231,12 @@ fn supply_from(options: &Supply, source: &Description, daemon: &Daemon) -> Resul
         Origin::Image { .. } if release => Ok(()),
         Origin::Image { location, format, is_trusted } => {
             let format = format.as_deref().map(driver_of).transpose()?;
-            let declared = ImportOptions { format, member: None, is_trusted: *is_trusted };
+            let declared =
+                ImportOptions { format, member: None, is_trusted: *is_trusted, is_attached: true };
             let image = open(Path::new(&decode(location)), &declared)?;
             let server = nbd::Server::start(&mut image.server())?;
             daemon.serve(&Served { image, server }, point, source.rate)
         }
-        Origin::Backup(_) => {
-            let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
-            backup::exec(&arguments).map(drop)
-        }
+        Origin::Backup(_) => backup::run().map(drop),
     }
 }

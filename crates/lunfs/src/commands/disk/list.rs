@@ -9,14 +9,14 @@ use lunfs_api::reply::{DiskCondition, DiskUsage, ListedDisk};
 use lunfs_api::request;
 use lunfs_api::source::SourceState;
 use lunfs_api::transfer::RoleKind;
+use lunfs_cli::out::{self, errln, or_dash, outln};
+use lunfs_cli::size::Size;
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_host::{Mount, control};
 
 use super::Disks;
 use crate::client::location::{self, shown};
 use crate::commands::snapshot;
-use crate::output::out::{self, errln, or_dash, outln};
-use crate::output::size::Size;
 
 /// Maximum directory depth of `list`. Symlinks are not followed.
 const DEPTH_MAX: usize = 256;

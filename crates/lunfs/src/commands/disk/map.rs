@@ -7,11 +7,11 @@ use clap::Args;
 use lunfs_api::record;
 use lunfs_api::reply::MappedRun;
 use lunfs_api::request;
+use lunfs_cli::name::DiskAt;
+use lunfs_cli::out::outln;
 
 use crate::client::location;
 use crate::client::runs::{Origin, RunList};
-use crate::output::name::DiskAt;
-use crate::output::out::outln;
 
 /// Command-line arguments.
 #[derive(Args)]

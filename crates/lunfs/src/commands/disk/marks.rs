@@ -6,17 +6,17 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Args;
 use lunfs_api::{record, request};
+use lunfs_cli::out::{self, outln};
 
 use crate::client::location::{self, shown};
-use crate::output::out::{self, outln};
 
 #[derive(Args)]
 pub struct Share {
     /// Disk on a mounted volume
     disk: PathBuf,
     /// Allow one writing host at a time again
-    #[arg(long)]
-    off: bool,
+    #[arg(long, alias = "off")]
+    undo: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -27,10 +27,10 @@ pub struct Mark {
     /// Directory on a mounted volume
     dir: PathBuf,
     /// Remove the mark; disks stay disks
-    #[arg(long)]
-    off: bool,
+    #[arg(long, alias = "off")]
+    undo: bool,
     /// Only say whether it is marked
-    #[arg(long, conflicts_with = "off")]
+    #[arg(long, conflicts_with = "undo")]
     pub show: bool,
     /// Print JSON
     #[arg(long)]
@@ -55,20 +55,20 @@ record! {
     }
 }
 
-pub fn share(Share { disk, off, json }: &Share) -> Result<ExitCode> {
+pub fn share(Share { disk, undo, json }: &Share) -> Result<ExitCode> {
     let (mount, path) = location::file_to_change(disk)?;
-    location::call(&mount, request::ShareDisk { path, shared: !off })?;
-    match (json, off) {
-        (true, _) => out::json(Shared { path: location::absolute(disk), multi_writer: !off }),
+    location::call(&mount, request::ShareDisk { path, shared: !undo })?;
+    match (json, undo) {
+        (true, _) => out::json(Shared { path: location::absolute(disk), multi_writer: !undo }),
         (false, true) => outln!("one host at a time may write {}", shown(disk)),
         (false, false) => outln!("several hosts may write {} at once", shown(disk)),
     }
     Ok(ExitCode::SUCCESS)
 }
 
-pub fn mark(Mark { dir, off, show, json }: &Mark) -> Result<ExitCode> {
+pub fn mark(Mark { dir, undo, show, json }: &Mark) -> Result<ExitCode> {
     let (mount, path) = if *show { location::file(dir)? } else { location::file_to_change(dir)? };
-    let change = (!show).then_some(!off);
+    let change = (!show).then_some(!undo);
     let marked = location::call(&mount, request::MarkDirectory { path, marked: change })?;
     match json {
         true => out::json(Marked { path: location::absolute(dir), marked }),

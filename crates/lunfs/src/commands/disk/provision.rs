@@ -6,17 +6,32 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 use lunfs_api::request;
+use lunfs_cli::background::Waiting;
+use lunfs_cli::error::CouldNotRun;
+use lunfs_cli::out::{self, outln};
 
-use crate::client::job::{self, Waiting};
-use crate::client::location;
-use crate::output::out::{self, outln};
+use crate::client::{job, location};
 
+/// When the space of a disk is allocated.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Provisioning {
-    /// Allocate all of it now, and keep it so when it grows or is trimmed
-    Thick,
-    /// Let trims free its space from now on
+pub enum Provisioning {
+    /// When a guest writes; a guest's trim frees it again
     Thin,
+    /// All of it now, and it stays allocated when the disk grows or is trimmed
+    #[value(alias = "lazy")]
+    Thick,
+    /// Like thick, and zeroes are written to all of it; only for a new disk
+    Eager,
+}
+
+impl From<Provisioning> for request::Provisioning {
+    fn from(provisioning: Provisioning) -> Self {
+        match provisioning {
+            Provisioning::Thin => Self::Thin,
+            Provisioning::Thick => Self::Lazy,
+            Provisioning::Eager => Self::Eager,
+        }
+    }
 }
 
 /// Command-line arguments.
@@ -24,7 +39,7 @@ enum Provisioning {
 pub struct Options {
     /// Disk on a mounted volume that no other host uses
     disk: PathBuf,
-    /// What it is to be
+    /// When its space is allocated
     provisioning: Provisioning,
     #[command(flatten)]
     waiting: Waiting,
@@ -35,9 +50,14 @@ pub struct Options {
 
 /// Starts the job, and waits for it.
 pub fn run(Options { disk, provisioning, waiting, json }: &Options) -> Result<ExitCode> {
+    if *provisioning == Provisioning::Eager {
+        let why = "only `disk create` writes zeroes; nothing was done. `thick` allocates the same \
+                   space, which reads as zeroes too";
+        return Err(CouldNotRun(why.into()).into());
+    }
     let (mount, path) = location::file_to_change(disk)?;
     let thick = *provisioning == Provisioning::Thick;
-    let ended = waiting.run(&mount, request::StartProvision { path, thick }, *json);
+    let ended = job::run(waiting, &mount, request::StartProvision { path, thick }, *json);
     match ended.map_err(|e| job::explain_if_too_old(&mount, e))? {
         Some(job) if *json => out::json(job),
         Some(_) => outln!("{} is {}", location::shown(disk), if thick { "thick" } else { "thin" }),

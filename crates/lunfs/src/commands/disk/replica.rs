@@ -6,11 +6,10 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Args;
 use lunfs_api::record;
+use lunfs_cli::name::DiskAt;
+use lunfs_cli::out::{self, errln, outln};
 use lunfs_mover::disk::Disk;
 use lunfs_mover::{receive, traits};
-
-use crate::output::name::DiskAt;
-use crate::output::out::{self, errln, outln};
 
 /// The arguments of `disk promote`.
 #[derive(Args)]

@@ -15,13 +15,13 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, Parser};
 use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::{ErrorKind as ApiError, record, request};
+use lunfs_cli::out::{self, errln};
 use lunfs_host::Mount;
 use lunfs_host::control;
 use lunfs_host::sys::text::encode;
 
 use super::{Single, Started, words};
 use crate::client::location;
-use crate::output::out::{self, errln};
 
 const DIRECTORY: &str = "/etc/lunfs";
 /// For each mount, a link to another directory of lists in which a line has failed.

@@ -2,9 +2,13 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use lunfs_cli::out::errln;
+use lunfs_cli::size::Size;
+use lunfs_cli::time;
 use lunfs_core::ha::lock::{Mode, Outcome};
 use lunfs_core::ha::records::{Needs, Wanted, Workload};
 use lunfs_core::ha::view::Availability;
@@ -19,8 +23,6 @@ use lunfs_host::sys::text::{decode, encode};
 use super::Named;
 use crate::commands::attach::backing::chain_of;
 use crate::commands::guard;
-use crate::output::out::errln;
-use crate::output::size::Size;
 
 const ATTEMPTS: u32 = 3;
 const STOP_MS: u64 = 120_000;
@@ -43,12 +45,12 @@ pub struct Options {
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
     attempts: Option<u32>,
     /// Let it run for this long after the lease has ended, from its next start on; its failover
-    /// takes as much longer [default: 0]
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(..=240))]
-    delay: Option<u32>,
-    /// End it if its shutdown takes longer [default: 120]
-    #[arg(long, value_name = "SECONDS")]
-    stop_timeout: Option<u32>,
+    /// takes as much longer [default: 0s]
+    #[arg(long, value_name = "TIME", value_parser = time::within(0..=240))]
+    delay: Option<Duration>,
+    /// End it if its shutdown takes longer [default: 2min]
+    #[arg(long, value_name = "TIME", value_parser = time::parse)]
+    stop_timeout: Option<Duration>,
     /// Do not start a new workload that is not running
     #[arg(long)]
     stopped: bool,
@@ -66,12 +68,11 @@ pub struct Options {
 
 impl Options {
     fn configure(&self, it: &mut Workload) {
-        let ms = |seconds: Option<u32>| seconds.map(|seconds| u64::from(seconds) * 1000);
         it.priority = self.priority.unwrap_or(it.priority);
         it.memory = self.memory.map_or(it.memory, |size| size.0);
         it.attempts = self.attempts.unwrap_or(it.attempts);
-        it.delay_ms = ms(self.delay).unwrap_or(it.delay_ms);
-        it.stop_ms = ms(self.stop_timeout).unwrap_or(it.stop_ms);
+        it.delay_ms = self.delay.map_or(it.delay_ms, time::ms);
+        it.stop_ms = self.stop_timeout.map_or(it.stop_ms, time::ms);
     }
 }
 
@@ -97,7 +98,7 @@ pub fn run(site: &Site, options: &Options) -> Result<()> {
     options.configure(&mut new);
     // The table comes last: after a crash before it, the others are records that nothing reads.
     let domain = match is_domain {
-        true => Some(add_domain(site, options, old.is_none(), (&mut new, &mut needs))?),
+        true => Some(add_domain(site, options, old.is_none(), &mut new, &mut needs)?),
         false => None,
     };
     if !options.command.is_empty() {
@@ -169,7 +170,8 @@ fn add_domain(
     site: &Site,
     options: &Options,
     is_new: bool,
-    (workload, needs): (&mut Workload, &mut Needs),
+    workload: &mut Workload,
+    needs: &mut Needs,
 ) -> Result<Domain> {
     let name = &options.named.name;
     // The record may have been deleted after damage.

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lunfs_api::ha::WorkloadState;
 use lunfs_api::record;
+use lunfs_cli::out::{self, errln, outln};
 use lunfs_core::ha::placement::Move;
 use lunfs_core::ha::records::{Report, Table};
 use lunfs_core::ha::view::{Availability, Departure, Member};
@@ -15,7 +16,6 @@ use lunfs_ha::site::Site;
 use lunfs_ha::{table, view};
 
 use crate::commands::guard::{self, Volume};
-use crate::output::out::{self, errln, outln};
 
 /// Longer than an agent lets a migration take.
 const MOVE_MAX: Duration = Duration::from_secs(7 * 3600);
@@ -117,7 +117,8 @@ pub fn evacuate(site: &Site, options: &Evacuate) -> Result<ExitCode> {
         (true, _) => {}
         (false, true) => outln!("host {host} takes workloads again"),
         (false, false) => {
-            outln!("host {host} takes no workloads until `lunfs ha evacuate --undo {host}`");
+            let undo = format!("lunfs ha evacuate --undo {host} --volume {}", site.point.display());
+            outln!("host {host} takes no workloads until `{undo}`");
         }
     }
     Ok(code)

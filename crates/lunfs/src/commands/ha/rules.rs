@@ -3,21 +3,20 @@
 use anyhow::{Result, bail, ensure};
 use clap::{ArgGroup, Args, Subcommand};
 use lunfs_api::record;
+use lunfs_cli::out::{self, errln, outln};
 use lunfs_core::ha::records::AGENT_VERSION;
 use lunfs_core::ha::rules::{self, Demand, Rule};
 use lunfs_core::ha::view::View;
 use lunfs_ha::site::Site;
 use lunfs_ha::{store, table, view};
 
-use crate::output::out::{self, errln, outln};
-
 /// The subcommands. Each prints all rules.
 #[derive(Subcommand)]
 pub enum Action {
     /// Create or replace a rule. `lunfs ha balance` moves the domains that break it
     Add(Add),
-    /// Delete a rule
-    #[command(alias = "rm")]
+    /// Remove a rule
+    #[command(visible_alias = "rm", alias = "delete")]
     Remove {
         /// Name of the rule
         name: String,
@@ -26,7 +25,7 @@ pub enum Action {
         json: bool,
     },
     /// Show the rules, and whether each holds
-    #[command(alias = "ls")]
+    #[command(visible_alias = "ls")]
     List {
         /// Print JSON
         #[arg(long)]

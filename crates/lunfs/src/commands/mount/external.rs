@@ -5,12 +5,12 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
+use lunfs_cli::out::outln;
 use lunfs_host::control;
 use lunfs_host::daemon::force;
 
 use super::{MountOptions, point};
 use crate::client::{location, version};
-use crate::output::out::outln;
 use crate::systemd::request::MountRequest;
 use crate::systemd::service;
 

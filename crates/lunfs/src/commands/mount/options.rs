@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request;
+use lunfs_cli::name;
 use lunfs_format::Holder;
 use lunfs_host::Mount;
 use rustix::mount::MountFlags;
 
 use crate::client::location;
-use crate::output::name;
 
 /// Option name, flags set, flags cleared.
 const FLAGS: &[(&str, MountFlags, MountFlags)] = &{
@@ -124,7 +124,7 @@ impl MountOptions {
         } else if option == "offload" {
             self.offload = true;
         } else if let Some(size) = value("map-cache=") {
-            let size = size.parse::<crate::output::size::Size>().ok().filter(|it| it.0 >= 1 << 20);
+            let size = size.parse::<lunfs_cli::size::Size>().ok().filter(|it| it.0 >= 1 << 20);
             self.map_cache =
                 Some(size.with_context(|| format!("{}: it needs a size from 1M on", invalid()))?.0);
         } else if option == "copy" {

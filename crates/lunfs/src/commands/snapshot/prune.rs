@@ -12,6 +12,9 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use lunfs_api::reply::{ListedSnapshot, Snapshot};
 use lunfs_api::{ErrorKind, record, request};
+use lunfs_cli::error::CouldNotRun;
+use lunfs_cli::out::{self, errln, outln};
+use lunfs_cli::time;
 use lunfs_core::disk_state::{Condition, Operation};
 use lunfs_format::Timestamp;
 use lunfs_host::control::rfc3339;
@@ -21,15 +24,9 @@ use lunfs_mover::failure::is_refused_by;
 use super::{by_age, of_disk, snapshots_of};
 use crate::client::location::{self, shown};
 use crate::commands::disk;
-use crate::error::CouldNotRun;
-use crate::output::out::{self, errln, outln};
 
 /// The snapshots that lunfs makes for itself begin so.
 const OWN: [&str; 2] = [lunfs_mover::plan::TEMPORARY, "lunfs-backup-"];
-
-/// The units of an age, in seconds. `m` is missing since it could mean minutes or months.
-const UNITS: [(&str, u64); 5] =
-    [("s", 1), ("min", 60), ("h", 3600), ("d", 24 * 3600), ("w", 7 * 24 * 3600)];
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -42,14 +39,14 @@ pub struct Options {
     /// Keep the newest N snapshots of each disk
     #[arg(long, value_name = "N", group = "rule")]
     keep_last: Option<usize>,
-    /// Keep the snapshots that are at most this old now, as in 30d; s, min, h, d or w
-    #[arg(long, value_name = "AGE", group = "rule", value_parser = age)]
+    /// Keep the snapshots that are at most this old now, as in 30d
+    #[arg(long, value_name = "AGE", group = "rule", value_parser = time::age)]
     keep_within: Option<Duration>,
     /// Count and delete only the snapshots whose names begin with this
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     prefix: Option<String>,
     /// Show what would be deleted, and delete nothing
-    #[arg(long)]
+    #[arg(short = 'n', long)]
     dry_run: bool,
     /// Print JSON
     #[arg(long)]
@@ -250,14 +247,6 @@ fn time_text(time: Duration) -> String {
     rfc3339(Timestamp { seconds: time.as_secs().cast_signed(), nanos: time.subsec_nanos() })
 }
 
-fn age(text: &str) -> Result<Duration, &'static str> {
-    let digits = text.find(|it: char| !it.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let unit = UNITS.iter().find(|(name, _)| *name == unit);
-    let seconds = number.parse::<u64>().ok().zip(unit).and_then(|(n, (_, s))| n.checked_mul(*s));
-    seconds.map(Duration::from_secs).ok_or("a whole number with s, min, h, d or w, as in 30d")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -280,14 +269,6 @@ mod tests {
         ] {
             let rules = Rules { last, since: since.map(day) };
             assert_eq!(rules.expired(&snapshots), expired, "{last}, {since:?}");
-        }
-    }
-
-    #[test]
-    fn an_age_needs_an_unambiguous_unit() {
-        assert_eq!(["90min", "2w"].map(|text| age(text).unwrap().as_secs()), [5400, 1_209_600]);
-        for text in ["", "30", "d", "1m", "-1d", "1.5d", "1d2h", "99999999999999999w"] {
-            assert!(age(text).is_err(), "{text}");
         }
     }
 }

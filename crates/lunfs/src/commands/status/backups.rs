@@ -1,17 +1,16 @@
 //! The problems of monitored backups, and of repositories. No I/O.
 
 use lunfs_api::backup::{Code, Finding, Monitored};
+use lunfs_cli::time::duration;
 
 use super::diagnose::{Level, Problem};
-
-const HOUR_MS: u64 = 3_600_000;
 
 /// What is wrong with a backup at this time, if anything.
 pub fn examine(backup: &Monitored, now_ms: u64) -> Option<Problem> {
     let (name, age) = (&backup.name, now_ms.saturating_sub(backup.last_good_ms));
     let last = match backup.last_good_ms {
         0 => "there is no good one".into(),
-        _ => format!("the last good one is {} h old", age / HOUR_MS),
+        _ => format!("the last good one is {} old", duration(age / 1000)),
     };
     let (code, what) = match &backup.error {
         Some(why) => {

@@ -150,7 +150,7 @@ fn of_job(job: &Job) -> Option<Problem> {
     let has_failed =
         matches!(job.error, Some(ErrorKind::NoSpace | ErrorKind::Corrupt | ErrorKind::Io));
     (is_lost || has_failed).then(|| {
-        let advice = format!("`lunfs job show {}` says what is left, and what to do", job.id);
+        let advice = format!("`lunfs job info {}` says what is left, and what to do", job.id);
         Level::Warning.problem("job_failed", format!("{job} has ended as {}", job.state), advice)
     })
 }

@@ -128,7 +128,7 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
     };
     let wait = json!([{ "what": "a lock", "seconds": 7 }]);
     let table = [
-        (job("merge", "failed", "no_space".into()), Warning, "job_failed", "job show j1"),
+        (job("merge", "failed", "no_space".into()), Warning, "job_failed", "job info j1"),
         (job("create", "lost", Value::Null), Warning, "job_failed", "ended as lost"),
         (
             changed(|it| it.watch["unsound_locking"] = "LIO".into()),
@@ -216,7 +216,11 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
 #[test]
 fn the_first_of_the_worst_problems_is_the_verdict() {
     let verdict_of = |all: Vec<Observation>| {
-        let reports = ["/a", "/b", "/c"].map(PathBuf::from).into_iter().zip(all).map(Report::new);
+        let reports = ["/a", "/b", "/c"]
+            .map(PathBuf::from)
+            .into_iter()
+            .zip(all)
+            .map(|(point, seen)| Report::new(point, seen));
         let (level, summary) = verdict(&reports.collect::<Vec<_>>());
         (level.exit_code(), summary)
     };

@@ -17,6 +17,8 @@ function svg(tag, attributes, ...children) {
 // A name that somebody else chose. It cannot change the direction of the text around it.
 export const name = (text) => el("bdi", "", text);
 export const pill = (tone, ...text) => el("span", `pill ${tone}`, ...text);
+export const empty = (text) => el("p", "empty", text);
+export const cell = (classes, ...children) => el("td", classes, ...children);
 export const count = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
 export const round = (number) => Number(number.toFixed(number < 10 ? 1 : 0)).toLocaleString("en");
 
@@ -32,6 +34,15 @@ export const date = timeFormat({ dateStyle: "medium", timeStyle: "short" });
 export function bytes(number) {
   const power = Math.min(Math.floor(Math.log2(Math.max(number, 1)) / 10), 6);
   return `${round(number / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][power]}`;
+}
+
+// How long ago something was, with its date as a tooltip.
+export function age(ms, now) {
+  const minutes = Math.floor((now - ms) / 60_000);
+  const length = minutes < 120 ? `${minutes} min` : minutes < 2880 ? `${Math.floor(minutes / 60)} h` : `${Math.floor(minutes / 1440)} days`;
+  const element = el("span", "", minutes < -1 ? "in the future" : minutes < 1 ? "just now" : `${length} ago`);
+  element.title = date(ms);
+  return element;
 }
 
 export function micros(us) {

@@ -1,11 +1,14 @@
 // Polls `lunfs ui`, keeps the history that it sends piecemeal, and shows the views.
 
 import { el, pill } from "./draw.js";
+import * as safety from "./safety.js";
 import * as views from "./views.js";
 
 const POLL_MS = 400;
 // For a hidden tab, and for an older daemon, which reads all slots for each request.
 const SLOW_POLL_MS = 3000;
+// The checks of `lunfs status` read the volume.
+const DIAGNOSE_MS = 15_000;
 const TIMEOUT_MS = 15_000;
 // After a longer pause between two polls, the heartbeats in between are shown as unknown.
 const GAP_SECONDS = 4;
@@ -56,8 +59,8 @@ function render() {
   if (!status && !failure) return;
   const problems = views.problems(model);
   const notices = problems.map(([tone, ...text]) => el("p", `notice ${tone}`, text));
-  const [tone, health] = { bad: ["bad", "Needs action"], warn: ["warn", "Needs attention"] }[problems[0]?.[0]] ?? ["good", "All is well"];
-  document.title = `${tone === "good" ? "" : "(!) "}${status?.label ?? ""} lunfs`;
+  const [tone, health] = { bad: ["bad", "Needs action"], warn: ["warn", "Needs attention"] }[problems[0]?.[0]] ?? (model.diagnosed ? ["good", "All is well"] : ["idle", "Checking"]);
+  document.title = `${["bad", "warn"].includes(tone) ? "(!) " : ""}${status?.label ?? ""} lunfs`;
   show("health", tone, () => [pill(tone, health)]);
   show("notices", notices.map((notice) => notice.textContent), () => notices);
   show("mounts", [model.mounts, model.mount], mounts);
@@ -68,11 +71,14 @@ function render() {
   const second = Math.floor(status.now_ms / 1000);
   const users = [model.surveyText, status.started_ms, status.exports.map((it) => ({ ...it, io: null })), status.hosts.map((host) => [views.hostKey(host), host.left_ms])];
   show("hosts", [second, status.hosts, status.paths], views.hosts);
-  show("space", [status.space, model.surveyText], views.space);
+  show("space", [status.space, status.room, status.hosts.map((host) => host.device_size), model.surveyText], views.space);
   show("latency", [second, status.started_ms, model.pointed], () => views.latency(model, point));
-  show("machines", [users, [...model.traffic.values()].map((it) => it.rates)], views.machines);
+  show("users", [users, [...model.traffic.values()].map((it) => it.rates)], views.users);
   byId("ha").parentElement.hidden = !status.ha?.summary.workloads.length;
-  show("ha", status.ha, views.ha);
+  show("ha", status.ha, safety.ha);
+  show("backups", [Math.floor(second / 10), model.backups], safety.backups);
+  byId("replicas").parentElement.hidden = safety.replicasOf(model).length === 0;
+  show("replicas", [Math.floor(second / 10), model.surveyText], safety.replicas);
   byId("jobs").parentElement.hidden = !status.jobs?.length;
   show("jobs", status.jobs, views.jobs);
   show("disks", users, views.disks);
@@ -106,14 +112,16 @@ function noteTraffic({ exports, now_ms }) {
   }));
 }
 
-function apply({ mounts, mount, source, status, failure }) {
+function apply({ mounts, mount, source, backups = [], status, failure }) {
   const hasRestarted = status && model.status && status.started_ms !== model.status.started_ms;
   if (mount !== model.mount || hasRestarted) model = fresh(mount);
   sessionStorage.mount = mount ?? "";
-  Object.assign(model, { mounts, source, point: mounts.find(({ key }) => key === mount)?.point });
+  Object.assign(model, { mounts, source, backups, point: mounts.find(({ key }) => key === mount)?.point });
   model.failure = failure && { title: FAILURES[failure.state] ?? "No state", why: failure.why };
+  if (failure) Object.assign(model, { diagnosed: undefined, diagnoseAt: 0 });
   if (!mount) model.failure = { title: FAILURES.unmounted, why: "This machine has no lunfs mount." };
   if (!status) return;
+  diagnose(model);
   model.status = status;
   noteBeats(status);
   noteTraffic(status);
@@ -125,13 +133,30 @@ function apply({ mounts, mount, source, status, failure }) {
   if (survey) Object.assign(model, { survey, surveyText: JSON.stringify(survey) });
 }
 
+function ask(path, parameters) {
+  const headers = { Authorization: `Bearer ${encodeURI(sessionStorage.token ?? "")}` };
+  return fetch(`${path}?${new URLSearchParams(parameters)}`, { headers, signal: AbortSignal.timeout(TIMEOUT_MS) });
+}
+
+// Asks for the problems that `lunfs status` finds, if that is due. No poll waits for it.
+async function diagnose(asked) {
+  if (performance.now() < asked.diagnoseAt) return;
+  asked.diagnoseAt = Infinity;
+  try {
+    const response = await ask("problems", { mount: asked.mount });
+    if (!response.ok) throw new Error(await response.text());
+    asked.diagnosed = await response.json();
+  } catch (error) {
+    asked.diagnosed = [{ what: `not everything could be checked (${error.message})`, advice: "run lunfs status" }];
+  }
+  asked.diagnoseAt = performance.now() + DIAGNOSE_MS;
+}
+
 // Returns whether the token was accepted.
 async function poll() {
   const asked = model;
   try {
-    const query = new URLSearchParams({ mount: model.mount ?? "", ...model.cursor });
-    const headers = { Authorization: `Bearer ${encodeURI(sessionStorage.token ?? "")}` };
-    const response = await fetch(`state?${query}`, { headers, signal: AbortSignal.timeout(TIMEOUT_MS) });
+    const response = await ask("state", { mount: model.mount ?? "", ...model.cursor });
     if (response.status === 403) return false;
     if (!response.ok) throw new Error(await response.text());
     const state = await response.json();

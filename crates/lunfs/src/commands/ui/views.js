@@ -1,16 +1,18 @@
 // The parts of the page: each turns the model of page.js into elements.
 
-import { bytes, chart, clock, count, date, el, micros, name, pill, round } from "./draw.js";
+import { bytes, cell, chart, clock, count, date, el, empty, micros, name, pill, round } from "./draw.js";
 
 export const BEATS = 40;
 const HOUR_MS = 3_600_000;
 // How long a takeover is announced at the top of the page.
 const NOTICE_MS = 600_000;
 const OPS = { read: "Read", write: "Write", flush: "Flush", compare_and_write: "Locks, heartbeats" };
+// The problems of `lunfs status` that each poll shows too, and so sooner.
+const SEEN_AT_ONCE = /^(pool_full|damaged|lease_expired|waiting|reservation_renewed|locking_unsound|slot_damaged|late_writes|takeover|host_(dead|silent)|space_(low|critical|lagging)|lock_frozen|ha(_.*)?)$/;
+const ROLES = { copying: "unfinished copy", incoming: "unfinished move" };
+const SOURCES = { filling: "data still arriving", mounted: "mounted backup", "mounted-read-only": "mounted backup" };
 const OLD_DAEMON = "The daemon is of an older version: mount again to see this.";
 
-const empty = (text) => el("p", "empty", text);
-const cell = (classes, ...children) => el("td", classes, ...children);
 const hostName = (host) => name(host.name || `slot ${host.slot}`);
 export const hostKey = (host) => `${host.slot}/${host.incarnation}`;
 
@@ -20,7 +22,7 @@ function present(status, holder) {
 }
 
 // What needs attention, worst first, each as tone and text.
-export function problems({ status, failure }) {
+export function problems({ status, failure, diagnosed }) {
   if (failure) return [["bad", el("b", "", `${failure.title}. `), failure.why]];
   const all = [];
   if (status.pool_full) all.push(["bad", "The array's thin pool is full: writes that need space wait. Extend the pool."]);
@@ -41,7 +43,7 @@ export function problems({ status, failure }) {
     else if (host.is_silent) all.push(["warn", who, ` sends no heartbeats; it is taken over unless they resume${host.timeout_ms ? ` within ${Math.round(host.timeout_ms / 1000)} s of its last` : ""}.`]);
     else if (host.state === "recovered" && status.now_ms - host.left_ms < NOTICE_MS) {
       const by = host.claimed_by ? [" by ", name(host.claimed_by)] : [];
-      all.push(["warn", who, " was taken over", ...by, ` at ${clock(host.left_ms)}. Its synced data is safe, and its machines can be started elsewhere.`]);
+      all.push(["warn", who, " was taken over", ...by, ` at ${clock(host.left_ms)}. Its synced data is safe, and its VMs can be started elsewhere.`]);
     }
   }
   const tone = { low: "warn", critical: "bad" }[status.space?.fullness];
@@ -58,6 +60,9 @@ export function problems({ status, failure }) {
   if (status.ha?.is_running || status.ha?.is_read) for (const { is_critical, what, advice } of status.ha.summary.problems) all.push([is_critical ? "bad" : "warn", name(what), ": ", name(advice), "."]);
   else if (status.ha?.summary.workloads.length) all.push(["warn", "The HA agent of this machine does not run: start lunfs-ha."]);
   if (status.hook_events_pending > 0) all.push(["info", `${count(status.hook_events_pending, "event")} in the queues of hooks: see lunfs hooks.`]);
+  for (const { level, code, what, advice } of diagnosed ?? []) {
+    if (!SEEN_AT_ONCE.test(code)) all.push([level === "critical" ? "bad" : "warn", name(what[0].toUpperCase() + what.slice(1)), ". To do: ", name(advice), "."]);
+  }
   const rank = ([tone]) => ["bad", "warn", "info"].indexOf(tone);
   return all.sort((a, b) => rank(a) - rank(b));
 }
@@ -97,20 +102,42 @@ export function hosts({ status, beats }) {
   });
 }
 
-export function space({ status: { space }, survey }) {
+function growth({ room, hosts }) {
+  if (!(room > 0)) return room === 0 && "The volume fills its device.";
+  const running = hosts.filter((host) => ["live", "joining"].includes(host.state));
+  const largest = Math.max(...running.map((host) => host.device_size ?? 0));
+  const behind = running.filter((host) => (host.device_size ?? 0) < largest).map((host) => host.name);
+  return [el("b", "", `Room to grow by ${bytes(room)}`), ": ", ...(behind.length > 0 ? ["rescan or upgrade ", name(behind.join(", ")), ", then "] : []), "run lunfs grow."];
+}
+
+export function space({ status, survey }) {
+  const { space } = status;
   if (!space) return [el("span", "dim", "Not read yet.")];
-  const used = space.total - space.free;
-  const fill = el("i");
-  fill.style.width = `${100 - (100 * space.available) / space.total}%`;
+  const sum = (all, key) => all.reduce((total, it) => total + it[key], 0);
   const files = survey?.files ?? [];
-  const promised = files.reduce((sum, file) => sum + file.size, 0);
+  const used = space.total - space.free;
+  const frozen = Math.min(used, sum(files.flatMap((file) => file.snapshots), "allocated"));
+  const atLeast = !survey || survey.is_truncated || survey.hidden > 0 ? "at least " : "";
+  const parts = [
+    ["", used - frozen, "", "in disks and files", "With metadata, and data that clones share"],
+    ["snapshots", frozen, atLeast, "in snapshots", "Disks and clones may still read it: lunfs snapshot list shows what a deletion frees"],
+    ["reserved", space.free - space.available, "", "reserved", "Lets hosts delete and recover on a full volume"],
+  ];
+  const tone = { low: "warn", critical: "bad" }[space.fullness] ?? "info";
   return [
     el("div", "row", el("span", "", el("span", "figure", bytes(space.available)), el("small", "", " available")),
-      el("small", "", `${Math.floor((100 * space.available) / space.total)} % of ${bytes(space.total)}`)),
-    el("div", `bar ${{ low: "warn", critical: "bad" }[space.fullness] ?? "info"}`, fill),
-    el("div", "row dim", el("span", "", `${bytes(used)} used, ${bytes(space.free - space.available)} reserved`),
-      files.length > 0 && el("span", "", `${bytes(promised)} provisioned`)),
+      el("small", "", `${Math.ceil(100 - (100 * space.available) / space.total)} % of ${bytes(space.total)} taken`)),
+    el("div", `bar ${tone}`, parts.map(([kind, size]) => segment(kind, size / space.total))),
+    el("div", `legend dim ${tone}`, parts.map(([kind, size, bound, label, title]) => Object.assign(el("span", "", el("i", kind), `${bound}${bytes(size)} ${label}`), { title })),
+      space.freeing > 0 && el("span", "", `${bytes(space.freeing)} being freed`)),
+    el("div", "row dim", el("span", "", growth(status)), files.length > 0 && el("span", "", `${atLeast}${bytes(sum(files, "size"))} provisioned`)),
   ];
+}
+
+function segment(kind, share) {
+  const element = el("i", kind);
+  element.style.width = `${100 * share}%`;
+  return element;
 }
 
 export function latency({ status, samples, events, pointed }, onPoint) {
@@ -160,7 +187,7 @@ function uses({ status, survey, traffic }) {
 const usePill = (use) => pill(use.isIdle ? "idle" : "good", hostName(use.host));
 const useRates = ({ rates }) => rates ? el("div", "dim", `${round(rates.iops)} IOPS, ${bytes(rates.bytes)}/s, ${micros(rates.us)}`) : "";
 
-export function machines(model) {
+export function users(model) {
   const all = uses(model).sort((a, b) => a.host.name.localeCompare(b.host.name) || a.path.localeCompare(b.path));
   if (all.length === 0) return [empty("No disk is exported or in use.")];
   return [el("table", "", all.map((use) => el("tr", "", cell("fit", usePill(use)), cell("", name(use.path), useRates(use)), cell("dim number", use.how))))];
@@ -185,13 +212,14 @@ function forest(files) {
 function treeRows(node, lines, allUses) {
   const { file, snapshot } = node;
   const note = snapshot ? date(snapshot.created_ms) : !file.is_disk ? "plain file" : file.origin && "clone";
-  const label = el("span", "", name(file ? file.path : `@${snapshot.name}`), " ", note && el("small", "", note));
-  const users = new Map(allUses.filter((use) => use.file === file?.file).map((use) => [use.host, use]));
+  const states = [ROLES[file?.role] ?? file?.role, SOURCES[file?.source_state] ?? file?.source_state].filter(Boolean);
+  const label = el("span", "", name(file ? file.path : `@${snapshot.name}`), " ", note && el("small", "", note), states.flatMap((state) => [" ", pill("info", state)]));
+  const byHost = new Map(allUses.filter((use) => use.file === file?.file).map((use) => [use.host, use]));
   const row = el("tr", file ? "disk" : "snapshot",
     cell("", el("div", "branch", lines.map((line) => el("i", line)), label)),
     cell("number", file && bytes(file.size)),
     cell("number", bytes((file ?? snapshot).allocated)),
-    cell("fit", [...users.values()].map(usePill)));
+    cell("fit", [...byHost.values()].map(usePill)));
   const above = lines.map((line) => (line === "fork" ? "through" : line === "last" ? "" : line));
   const below = (child, index) => treeRows(child, [...above, index === node.children.length - 1 ? "last" : "fork"], allUses);
   return [row, ...node.children.flatMap(below)];
@@ -213,19 +241,7 @@ export function disks(model) {
 }
 
 function jobProgress({ step, done, total }) {
-  const fill = el("i");
-  fill.style.width = `${total ? (100 * done) / total : 0}%`;
-  return [el("span", "dim", name(step), total > 0 && `: ${bytes(done)} of ${bytes(total)}`), el("div", "bar info", fill)];
-}
-
-export function ha({ status }) {
-  const tones = { running: "good", stopped: "idle", failed: "bad", unplaced: "bad", stalled: "bad", paused: "warn", dormant: "idle", unknown: "warn" };
-  const state = (workload) => (status.ha.is_running || status.ha.is_read ? workload.state : "unknown");
-  return [el("table", "", (status.ha?.summary.workloads ?? []).map((workload) => el("tr", "",
-    cell("fit", pill(tones[state(workload)] ?? "info", state(workload))),
-    cell("", name(workload.name), " ", el("small", "", workload.kind)),
-    cell("fit", workload.host && name(workload.host)),
-    cell("text dim", workload.error && name(workload.error)))))];
+  return [el("span", "dim", name(step), total > 0 && `: ${bytes(done)} of ${bytes(total)}`), el("div", "bar info", segment("", total ? done / total : 0))];
 }
 
 export function jobs({ status }) {

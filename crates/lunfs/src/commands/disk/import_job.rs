@@ -7,9 +7,11 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
-use clap::ValueEnum;
 use lunfs_api::reply::{Job, JobState};
-use lunfs_api::request::{self, ImportReport, Provisioning};
+use lunfs_api::request::{self, ImportReport};
+use lunfs_cli::background;
+use lunfs_cli::out::errln;
+use lunfs_cli::size::Size;
 use lunfs_host::{Mount, control};
 use lunfs_mover::disk::Disk;
 use lunfs_mover::job::Pace;
@@ -17,12 +19,11 @@ use rustix::fs::StatVfs;
 use rustix::io::Errno;
 
 use super::import::{Image, advice};
+use super::provision::Provisioning;
 use super::qemu_img;
 use super::target::{Partial, open_partial};
 use crate::client::job::{self, Display, Found};
 use crate::client::location;
-use crate::output::out::errln;
-use crate::output::size::Size;
 
 /// The pause between two reports before and during the copy, and how long one may take.
 const WAIT_PAUSE: Duration = Duration::from_millis(20);
@@ -32,29 +33,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The text of ENOSPC in the output of qemu-img.
 const NO_SPACE: &str = "No space left on device";
 
-/// Provisioning mode of a disk.
-#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Format {
-    /// When a guest writes
-    Thin,
-    /// At creation, as unwritten blocks
-    Lazy,
-    /// At creation, filled with zeroes
-    Eager,
-}
-
-impl From<Format> for Provisioning {
-    fn from(format: Format) -> Provisioning {
-        match format {
-            Format::Thin => Provisioning::Thin,
-            Format::Lazy => Provisioning::Lazy,
-            Format::Eager => Provisioning::Eager,
-        }
-    }
-}
-
 /// An import.
-pub struct Fill {
+pub struct Import {
     /// The mount of the new disk.
     pub mount: Mount,
     /// Its name.
@@ -62,18 +42,20 @@ pub struct Fill {
     /// Size in bytes.
     pub size: u64,
     /// Provisioning mode.
-    pub format: Format,
+    pub provisioning: Provisioning,
     /// Image to copy.
     pub image: Image,
 }
 
-impl Fill {
+impl Import {
     /// Starts the job, and returns when it has ended. It is interrupted once `signalled`.
     pub fn run(&self, signalled: &AtomicBool) -> Result<()> {
         let room = self.check_room()?;
-        let (path, size) = (self.target.path(), self.size);
-        let start = request::StartImport { path, size, provisioning: self.format.into(), pid: 0 };
-        let job = location::call(&self.mount, start);
+        let job = background::start_part(&self.mount, &|| {
+            let (path, size, provisioning) =
+                (self.target.path(), self.size, self.provisioning.into());
+            location::call(&self.mount, request::StartImport { path, size, provisioning, pid: 0 })
+        });
         let job = job.map_err(|e| job::explain_if_too_old(&self.mount, e))?;
         let mut reporter = Reporter {
             mount: &self.mount,
@@ -108,10 +90,11 @@ impl Fill {
 
     /// Refuses or warns if the disk may not fit. Returns both sizes, for a later error.
     fn check_room(&self) -> Result<String> {
-        let needed = if self.format == Format::Thin { self.image.data_max() } else { self.size };
+        let needed =
+            if self.provisioning == Provisioning::Thin { self.image.data_max() } else { self.size };
         let stats = self.target.space_for(needed)?;
         let [needed_shown, free_shown] = Size::contrasted(needed, free_space(&stats));
-        if self.format != Format::Thin {
+        if self.provisioning != Provisioning::Thin {
             let refused = || format!("cannot create {}; nothing was done", self.target.shown());
             ensure_room(needed, &stats).with_context(refused)?;
         } else if needed > free_space(&stats) {
@@ -201,7 +184,7 @@ impl Reporter<'_> {
                     job::after_failure(self.mount, self.job.clone(), &e, self.answered.elapsed())?;
             }
         }
-        self.display.show(self.mount, &self.job);
+        self.display.show(Some(self.mount), &self.job);
         Ok(inode)
     }
 

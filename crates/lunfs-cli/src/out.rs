@@ -10,21 +10,26 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use lunfs_api::Failure;
 use lunfs_host::sys::text::{decode, printable};
 use serde::Serialize;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 /// Prints a line to stdout.
+#[macro_export]
 macro_rules! outln {
-    ($($args:tt)*) => { $crate::output::out::line(format_args!($($args)*)) };
+    ($($args:tt)*) => { $crate::out::line(format_args!($($args)*)) };
 }
-pub(crate) use outln;
+pub use outln;
 
 /// Prints a line to stderr, prefixed with `lunfs: `.
+#[macro_export]
 macro_rules! errln {
-    ($($args:tt)*) => { $crate::output::out::warning(format_args!($($args)*)) };
+    ($($args:tt)*) => { $crate::out::warning(format_args!($($args)*)) };
 }
-pub(crate) use errln;
+pub use errln;
 
 /// Cleanup to run before exiting because stdout is closed.
 pub static ON_BROKEN_PIPE: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
@@ -38,9 +43,14 @@ pub fn is_only_result() {
     IS_ONLY_RESULT.store(true, Ordering::Relaxed);
 }
 
+/// Whether a line could not be written.
+pub fn has_failed() -> bool {
+    HAS_FAILED.load(Ordering::Relaxed)
+}
+
 /// Prints a line. The first failure is named on stderr, and no line follows the gap.
 pub fn line(args: Arguments<'_>) {
-    if HAS_FAILED.load(Ordering::Relaxed) {
+    if has_failed() {
         return;
     }
     let Err(error) = writeln!(std::io::stdout().lock(), "{}", printable(&args.to_string())) else {
@@ -78,6 +88,14 @@ pub fn json(value: impl Serialize) {
     line(format_args!("{}", json_line(value)));
 }
 
+/// With `--json`, prints the last line of stderr. Released scripts expect nothing on stdout.
+pub(crate) fn json_failure(Failure { kind, condition, message }: &Failure) {
+    if std::env::args_os().take_while(|it| it != "--").any(|it| it == "--json") {
+        let line = json!({ "error": printable(message), "kind": kind, "condition": condition });
+        drop(writeln!(std::io::stderr(), "{line}"));
+    }
+}
+
 /// The text that `json` prints, before escaping.
 pub fn json_line(value: impl Serialize) -> String {
     with_bytes(to_value(value)).to_string()
@@ -95,9 +113,7 @@ fn with_bytes(value: Value) -> Value {
         Value::Object(fields) => {
             let mut all = Map::new();
             for (key, value) in fields {
-                if let Some(name) = value.as_str().and_then(not_utf8) {
-                    all.insert(format!("{key}_b64"), base64(name.as_bytes()).into());
-                }
+                all.extend(in_base64(&value).map(|exact| (format!("{key}_b64"), exact)));
                 all.insert(key, with_bytes(value));
             }
             all.into()
@@ -111,24 +127,20 @@ fn with_bytes(value: Value) -> Value {
     }
 }
 
+/// The bytes of a name, or of each name in a list, if any of them is not UTF-8.
+fn in_base64(value: &Value) -> Option<Value> {
+    let is_lossy = |name: &Value| name.as_str().and_then(not_utf8).is_some();
+    let encode = |name: &Value| name.as_str().map(|it| STANDARD.encode(decode(it).as_bytes()));
+    match value {
+        Value::Array(all) => all.iter().any(is_lossy).then(|| all.iter().map(encode).collect()),
+        name => is_lossy(name).then(|| encode(name).into()),
+    }
+}
+
 fn not_utf8(text: &str) -> Option<OsString> {
     let is_plain = !text.contains('\0');
     let name = (!is_plain).then(|| decode(text))?;
     (OsStr::to_str(&name).is_none()).then_some(name)
-}
-
-fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::new();
-    for three in bytes.chunks(3) {
-        let byte = |at: usize| u32::from(three.get(at).copied().unwrap_or(0));
-        let bits = byte(0) << 16 | byte(1) << 8 | byte(2);
-        for at in 0..4 {
-            let digit = DIGITS[(bits >> (18 - 6 * at) & 63) as usize];
-            text.push(if at <= three.len() { char::from(digit) } else { '=' });
-        }
-    }
-    text
 }
 
 /// Reformats `Debug` output with one line per top-level field.
@@ -172,18 +184,17 @@ mod tests {
 
     #[test]
     fn names_that_are_not_utf8_keep_their_bytes_for_scripts() {
-        let reply = serde_json::json!({ "disks": [
+        let reply = json!({ "disks": [
             { "path": "/a/caf\0e9", "size": 1 },
             { "path": "/a/caf\u{e9}", "size": 2 },
         ]});
-        let shown = serde_json::json!({ "disks": [
+        let shown = json!({ "disks": [
             { "path": "/a/caf\u{fffd}", "path_b64": "L2EvY2Fm6Q==", "size": 1 },
             { "path": "/a/caf\u{e9}", "size": 2 },
         ]});
         assert_eq!(with_bytes(reply), shown);
-        for (bytes, text) in [(&b""[..], ""), (b"a", "YQ=="), (b"ab", "YWI="), (b"abc", "YWJj")] {
-            assert_eq!(base64(bytes), text);
-        }
+        let list = with_bytes(json!({ "disks": ["a", "/a/caf\0e9"] }));
+        assert_eq!(list["disks_b64"], json!(["YQ==", "L2EvY2Fm6Q=="]));
     }
 
     #[test]

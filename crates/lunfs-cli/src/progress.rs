@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use lunfs_host::sys::text::printable;
 
+use crate::time::duration;
+
 const BAR_WIDTH: usize = 25;
 /// The time left is estimated after this much, and updated at least as often.
 const ESTIMATE_INTERVAL: Duration = Duration::from_secs(2);
@@ -64,16 +66,6 @@ fn seconds_left(done: u64, rest: u64, time: Duration) -> Option<u64> {
     u64::try_from(ms / 1000).ok().filter(|_| rest > 0 && time >= ESTIMATE_INTERVAL)
 }
 
-/// A length of time in its two largest units.
-pub fn duration(seconds: u64) -> String {
-    match seconds {
-        ..60 => format!("{seconds}s"),
-        60..3600 => format!("{}m {:02}s", seconds / 60, seconds % 60),
-        3600..86_400 => format!("{}h {:02}m", seconds / 3600, seconds / 60 % 60),
-        _ => format!("{}d {:02}h", seconds / 86_400, seconds / 3600 % 24),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -90,6 +82,5 @@ mod tests {
         let left = |done, rest, seconds| seconds_left(done, rest, Duration::from_secs(seconds));
         let all = [left(1, 3, 10), left(0, 3, 10), left(1, 3, 1), left(4, 0, 10)];
         assert_eq!(all, [Some(30), None, None, None]);
-        assert_eq!([59, 60, 3661, 90_000].map(duration), ["59s", "1m 00s", "1h 01m", "1d 01h"]);
     }
 }

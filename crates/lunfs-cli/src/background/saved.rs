@@ -1,0 +1,156 @@
+//! The directory of a worker's job, which lasts until the machine reboots.
+//!
+//! | file | writer | contents |
+//! |---|---|---|
+//! | `job` | the worker, by a rename | [`Saved`] |
+//! | `output` | the worker | its stdout and stderr |
+//! | `cancel` | `lunfs job cancel` | nothing |
+//!
+//! Invariant: the worker has an `flock` on the directory from before `job` exists until it exits.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use lunfs_api::reply::{Job, JobState};
+use lunfs_api::{ErrorKind, Failure};
+use lunfs_host::sys::replace::{Outlives, replace};
+use lunfs_host::sys::text::hex;
+use lunfs_host::{now_ms, random_bytes};
+use serde::{Deserialize, Serialize};
+
+/// Only root can open it.
+const DIRECTORY: &str = "/run/lunfs/workers";
+/// The ended jobs that are kept.
+const HISTORY_MAX: usize = 500;
+/// The lines of output that a result quotes.
+const LINES_MAX: usize = 20;
+
+/// The state of a worker.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Saved {
+    /// The job, with the progress of its current part.
+    pub job: Job,
+    /// The IDs of its parts so far.
+    pub parts: Vec<String>,
+    /// The mount points of those.
+    pub mountpoints: Vec<String>,
+    /// The worker has left the session of its caller.
+    pub(super) has_begun: bool,
+    pub(super) saved_ms: u64,
+    /// The error that has ended it, and the condition of a disk that has caused that.
+    pub(super) message: Option<String>,
+    pub(super) condition: Option<String>,
+}
+
+impl Saved {
+    pub(super) fn failure(self) -> Option<Failure> {
+        Some(Failure { kind: self.job.error?, condition: self.condition, message: self.message? })
+    }
+}
+
+/// The directory of one job, by its ID.
+pub struct Directory(String);
+
+/// The jobs of all workers. Users other than root find none.
+pub fn list() -> Vec<Saved> {
+    let entries = fs::read_dir(DIRECTORY).into_iter().flatten().flatten();
+    entries.filter_map(|entry| Directory::of(entry.file_name().to_str()?)?.read()).collect()
+}
+
+impl Directory {
+    /// `None`: this is no ID.
+    pub fn of(id: &str) -> Option<Directory> {
+        id.bytes().all(|it| it.is_ascii_hexdigit()).then(|| Directory(id.into()))
+    }
+
+    /// Creates one, and removes those of the jobs that ended first.
+    pub(super) fn create() -> Result<Directory> {
+        let mut ended = Vec::from_iter(list().into_iter().map(|it| it.job).filter(Job::has_ended));
+        ended.sort_by_key(|job| std::cmp::Reverse(job.ended_ms));
+        ended.into_iter().skip(HISTORY_MAX).for_each(|job| Directory(job.id).remove());
+        let new = Directory(hex(&random_bytes::<6>()));
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(new.path());
+        created.with_context(|| format!("cannot keep a job in {DIRECTORY}; nothing was done"))?;
+        Ok(new)
+    }
+
+    pub(super) fn id(&self) -> &str {
+        &self.0
+    }
+
+    fn path(&self) -> PathBuf {
+        Path::new(DIRECTORY).join(&self.0)
+    }
+
+    pub(super) fn output(&self) -> PathBuf {
+        self.path().join("output")
+    }
+
+    pub(super) fn remove(&self) {
+        drop(fs::remove_dir_all(self.path()));
+    }
+
+    pub(super) fn lock(&self) -> io::Result<File> {
+        File::open(self.path()).and_then(|dir| dir.lock().map(|()| dir))
+    }
+
+    pub(super) fn save(&self, saved: &Saved) -> io::Result<()> {
+        let bytes = serde_json::to_vec(&Saved { saved_ms: now_ms(), ..saved.clone() })?;
+        replace(&self.path().join("job"), &bytes, Outlives::Process).map(drop)
+    }
+
+    /// Asks the worker to stop.
+    pub fn cancel(&self) -> io::Result<()> {
+        File::create(self.path().join("cancel")).map(drop)
+    }
+
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.path().join("cancel").exists()
+    }
+
+    /// The job as it is now, also if its worker has died.
+    pub fn read(&self) -> Option<Saved> {
+        // In this order: a worker that has not locked yet has no file, and one that has exited
+        // has saved its last state.
+        let path = Some(self.path().join("job")).filter(|it| it.exists())?;
+        let has_exited = File::open(self.path()).ok()?.try_lock_shared().is_ok();
+        let mut saved: Saved = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
+        match saved.job.has_ended() {
+            false if has_exited => {
+                saved.job = self.ended(saved.job, Some(ErrorKind::Failed));
+                saved.job.ended_ms = Some(saved.saved_ms);
+                let said = saved.job.result.map(|it| format!(" ({it})")).unwrap_or_default();
+                saved.job.result =
+                    Some(format!("its process ended early{said}; repeat the command to finish"));
+            }
+            false if self.is_cancelled() => saved.job.state = JobState::Cancelling,
+            _ => {}
+        }
+        Some(saved)
+    }
+
+    /// The final state of the job, with the worker's output as its result.
+    pub(super) fn ended(&self, job: Job, error: Option<ErrorKind>) -> Job {
+        let (state, error) = match error {
+            None => (JobState::Done, None),
+            Some(_) if self.is_cancelled() => (JobState::Cancelled, None),
+            error => (JobState::Failed, error),
+        };
+        Job { state, error, result: self.last_lines(), ended_ms: Some(now_ms()), ..job }
+    }
+
+    fn last_lines(&self) -> Option<String> {
+        let text = String::from_utf8_lossy(&fs::read(self.output()).ok()?).into_owned();
+        let lines = Vec::from_iter(text.lines().map(|line| line.trim_start_matches("lunfs: ")));
+        let (earlier, last) = lines.split_at(lines.len().saturating_sub(LINES_MAX));
+        let mut result = last.join("; ");
+        if !earlier.is_empty() {
+            result += &format!("; {} has {} lines more", self.output().display(), earlier.len());
+        }
+        Some(result).filter(|it| !it.is_empty())
+    }
+}

@@ -1,0 +1,159 @@
+//! Rules for all commands of both programs. They walk the definitions, and so cover new ones.
+
+use std::any::TypeId;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use clap::{Arg, Command, CommandFactory as _, Parser as _};
+use lunfs_cli::help;
+use lunfs_cli::size::{Change, Size};
+
+use super::Arguments;
+use crate::source::sharing::TimingPreset;
+
+/// Each command that `--help` shows, with its words.
+fn commands() -> Vec<(String, Command)> {
+    fn walk(command: &Command, name: &str, all: &mut Vec<(String, Command)>) {
+        for below in command.get_subcommands().filter(|it| !it.is_hide_set()) {
+            let name = format!("{name} {}", below.get_name()).trim_start().to_owned();
+            walk(below, &name, all);
+            all.push((name, below.clone()));
+        }
+    }
+    let mut all = Vec::new();
+    walk(&Arguments::command(), "", &mut all);
+    all
+}
+
+/// Each argument, named as in `job wait timeout`.
+fn arguments() -> Vec<(String, Arg)> {
+    let mut all = Vec::new();
+    for (name, command) in commands() {
+        all.extend(
+            command.get_arguments().map(|it| (format!("{name} {}", it.get_id()), it.clone())),
+        );
+    }
+    all
+}
+
+fn is<T: 'static>(argument: &Arg) -> bool {
+    argument.get_value_parser().type_id() == TypeId::of::<T>()
+}
+
+fn is_named(argument: &Arg, name: &str) -> bool {
+    argument.get_value_names().is_some_and(|names| names[0] == name)
+}
+
+/// The value in milliseconds or bytes; `None` if it is refused.
+fn read(argument: &Arg, text: &str) -> Option<u64> {
+    let alone = Arg::new("it").value_parser(argument.get_value_parser().clone());
+    let found = Command::new("").arg(alone).try_get_matches_from(["", "--", text]).ok()?;
+    match argument {
+        it if is::<Duration>(it) => found.get_one("it").copied().map(lunfs_cli::time::ms),
+        it if is::<TimingPreset>(it) => {
+            Some(found.get_one::<TimingPreset>("it")?.timing().claim_ms.into())
+        }
+        it if is::<Size>(it) => Some(found.get_one::<Size>("it")?.0),
+        it if is::<Change>(it) => found.get_one::<Change>("it")?.of(0),
+        _ => found.get_one("it").copied(),
+    }
+}
+
+#[test]
+fn every_time_takes_the_same_spellings() {
+    let mut all = arguments();
+    all.retain(|(_, it)| is::<Duration>(it) || is::<TimingPreset>(it));
+    assert!(all.len() >= 20, "{}", all.len());
+    for (name, it) in &all {
+        for text in ["120s", "2min", "2 minutes", "120000ms", "1m60s", "0h2m", "0w0d2min", "2.0min"]
+        {
+            assert_eq!(read(it, text), Some(120_000), "{name} {text}");
+        }
+        for text in ["", "soon", "-2min", "2M", "2mo", "2G"] {
+            assert_eq!(read(it, text), None, "{name} {text}");
+        }
+        let wanted = match &**name {
+            "snapshot prune keep_within" | "archive idle" => ("AGE", [None, None]),
+            "backup create monitor" => ("TIME", [Some(120_000), Some(120 * 3_600_000)]),
+            _ => ("TIME", [Some(120_000); 2]),
+        };
+        assert!(is_named(it, wanted.0), "{name}");
+        assert_eq!([read(it, "2m"), read(it, "120")], wanted.1, "{name}");
+    }
+}
+
+#[test]
+fn every_size_and_rate_takes_the_same_spellings() {
+    let mut all = arguments();
+    all.retain(|(_, it)| is::<Size>(it) || is::<Change>(it) || is_named(it, "RATE"));
+    assert!(all.len() >= 12, "{}", all.len());
+    for (name, it) in &all {
+        for text in ["1610612736", "1536M", "1536MB", "1536m", "1536Mi", "1.5G", "1.5 GiB"] {
+            assert_eq!(read(it, text), Some(1536 << 20), "{name} {text}");
+        }
+        for text in ["", "much", "1,5G", "2min", "100Mb/s", "100Mbit"] {
+            assert_eq!(read(it, text), None, "{name} {text}");
+        }
+        assert_eq!(read(it, "1MB/s"), is_named(it, "RATE").then_some(1 << 20), "{name}");
+    }
+}
+
+/// A time or a size that is declared as an integer would escape the tests above.
+#[test]
+fn plain_numbers_are_neither_times_nor_sizes() {
+    let counts = "attempts keep_last logical_block mode number priority queues slot slots";
+    for (name, it) in arguments().iter().filter(|(_, it)| !is_named(it, "RATE")) {
+        let kinds = [is::<u16>, is::<u32>, is::<u64>, is::<usize>, is::<i32>, is::<i64>, is::<f64>];
+        let is_number = kinds.iter().any(|is| is(it));
+        assert!(!is_number || counts.split(' ').any(|id| it.get_id() == id), "{name}");
+    }
+}
+
+#[test]
+fn every_command_is_in_one_group() {
+    let mut grouped = Vec::from_iter(help::groups().flat_map(|(_, names)| names));
+    grouped.sort_unstable();
+    let names = commands().into_iter().map(|(name, _)| name).filter(|name| !name.contains(' '));
+    assert_eq!(grouped, Vec::from_iter(BTreeSet::from_iter(names)));
+}
+
+/// The commands that the calls of lunfs in a line of shell name.
+fn called_by(line: &str) -> Vec<String> {
+    let call = |text: &str| {
+        let words = text.split(' ').skip_while(|it| *it != "lunfs").take_while(|it| *it != "<");
+        let found = Arguments::command().try_get_matches_from(words).expect(line);
+        let path = std::iter::successors(found.subcommand(), |(_, below)| below.subcommand());
+        path.map(|(name, _)| format!("{name} ")).collect()
+    };
+    line.split(" | ").filter(|it| it.contains("lunfs ")).map(call).collect()
+}
+
+#[test]
+fn every_command_has_examples_that_parse_and_call_it() {
+    for (name, _) in commands() {
+        assert!(!help::examples(&name).is_empty(), "help.txt lacks [{name}]");
+        for line in help::examples(&name) {
+            assert!(called_by(line).iter().any(|it| it.starts_with(&format!("{name} "))), "{line}");
+        }
+    }
+}
+
+#[test]
+fn earlier_spellings_still_parse() {
+    for line in [
+        "job show 1",
+        "exports",
+        "ha show web",
+        "disk share d --off",
+        "disk mark d --off",
+        "disk create d --size 1M --format lazy",
+        "backup forget",
+        "backup create d --forget",
+        "backup archive d --idle 1w",
+    ] {
+        assert!(
+            Arguments::try_parse_from(["lunfs"].into_iter().chain(line.split(' '))).is_ok(),
+            "{line}"
+        );
+    }
+}
