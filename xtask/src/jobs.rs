@@ -16,7 +16,7 @@ use lunfs_harness::wait_within;
 use crate::root;
 
 /// A job that runs longer is considered hung.
-pub const TIMEOUT: Duration = Duration::from_secs(1800);
+pub const TIMEOUT: Duration = Duration::from_secs(2700);
 
 /// A program to run.
 pub struct Job {

@@ -79,7 +79,8 @@ fn released_keys_and_exit_codes_are_kept() {
 /// Whether a command takes an option, even one that its help no longer shows. It does not run.
 pub fn has_option(command: &str, option: &str) -> bool {
     let mut lunfs = Command::new(env!("CARGO_BIN_EXE_lunfs"));
-    let output = lunfs.args(command.split(' ')).args([option, "--help"]).output();
+    let output =
+        lunfs.args(command.split(' ').filter(|it| *it != option)).args([option, "--help"]).output();
     let output = output.expect("lunfs starts");
     output.status.success() || lunfs_harness::stderr_of(&output).contains("a value is required")
 }
