@@ -2,10 +2,12 @@
 
 mod backup;
 mod cluster;
+mod cpu;
 mod disks;
 mod files;
 mod mover;
 mod one_host;
+mod qemu;
 mod scale;
 mod site;
 mod subject;
@@ -14,7 +16,7 @@ mod two_hosts;
 
 use std::path::PathBuf;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 
 use crate::TaskResult;
@@ -33,6 +35,8 @@ enum Benchmark {
     Files(files::Options),
     /// Disk I/O by each protocol, beside a bare file and qemu-storage-daemon
     Disks(disks::Options),
+    /// A file export beside a raw device and a qcow2 chain, through QEMU's block layer
+    Qemu(qemu::Options),
     /// Copies and sends between two volumes, beside qemu-img, nbdcopy and dd
     Mover(mover::Options),
     /// Backups, beside restic and borg (Debian: restic, borgbackup)
@@ -59,11 +63,23 @@ impl Binary {
     }
 }
 
+/// The items whose name contains one of `filters`, or all if there are no filters.
+fn select<T: Copy>(all: &[T], filters: &[String], name: fn(T) -> String) -> Result<Vec<T>> {
+    let names: Vec<String> = all.iter().copied().map(name).collect();
+    for filter in filters {
+        let is_known = names.iter().any(|name| name.contains(filter));
+        ensure!(is_known, "{filter:?} matches none of: {}", names.join(", "));
+    }
+    let matches = |item: &T| filters.iter().any(|filter| name(*item).contains(filter));
+    Ok(all.iter().copied().filter(|item| filters.is_empty() || matches(item)).collect())
+}
+
 /// Runs a benchmark and prints its table.
 pub fn run(options: &Options) -> Result<TaskResult> {
     match &options.benchmark {
         Benchmark::Files(options) => files::run(options)?,
         Benchmark::Disks(options) => disks::run(options)?,
+        Benchmark::Qemu(options) => qemu::run(options)?,
         Benchmark::Mover(options) => mover::run(options)?,
         Benchmark::Backup(options) => backup::run(options)?,
         Benchmark::Cluster(options) => cluster::run(options)?,

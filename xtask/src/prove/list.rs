@@ -5,9 +5,9 @@ use anyhow::Result;
 use super::plan::Plan;
 use super::{
     MOUNTS, Measurement, Params, Prerequisite, callers, copy_tree, demo, disk_many, disk_sizes,
-    disk_speed, disk_verify, disks, enumerate, fuzz, guest, ha, kill_daemon, kill_group,
-    last_release, lifecycle, locks, model, mutations, nbd, package, qemu, readme, reports, san,
-    simulator, stop, suites, tools, torture, watch,
+    disk_verify, disks, enumerate, fuzz, guest, ha, kill_daemon, kill_group, last_release,
+    lifecycle, locks, model, mutations, nbd, package, qemu, readme, reports, san, simulator, stop,
+    suites, tools, torture, watch,
 };
 use crate::released::{FIRST, LAST};
 
@@ -117,13 +117,6 @@ pub const SCENARIOS: &[Scenario] = &[
         plan: Plan::takes(15).rounds(lifecycle::STEPS),
         needs: MOUNTS,
         run: lifecycle::run,
-    },
-    Scenario {
-        name: "disk-speed",
-        about: "first random writes to disks and clones cost no more than those to qcow2",
-        plan: Plan::takes(8).rounds(disk_speed::ROUNDS),
-        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Fio],
-        run: disk_speed::run,
     },
     Scenario {
         name: "disk-verify",

@@ -9,7 +9,6 @@ mod copy_tree;
 mod demo;
 mod disk_many;
 mod disk_sizes;
-mod disk_speed;
 mod disk_verify;
 mod disks;
 mod enumerate;

@@ -20,6 +20,8 @@ use serde_json::Value;
 use super::TIMEOUT;
 use crate::{root, shell};
 
+const REDO_LOGS: &str = "/run/lunfs/unflushed";
+
 /// A scenario's directory and everything started in it.
 pub struct World {
     dir: PathBuf,
@@ -67,10 +69,15 @@ impl World {
     pub fn format_loop(&mut self, bytes: u64) -> Result<()> {
         let backing = self.path("loop.img");
         fs::File::create(&backing)?.set_len(bytes)?;
-        self.source = self.loop_device.insert(LoopDevice::over(&backing)?).path().into();
-        println!("loop device {} over {}", self.source.display(), backing.display());
-        let source = self.source.clone();
-        shell::run(self.lunfs(["format", "--label", "prove"]).arg(source))
+        let device = self.loop_device.insert(LoopDevice::over(&backing)?).path().to_owned();
+        println!("loop device {} over {}", device.display(), backing.display());
+        self.format_device(device)
+    }
+
+    /// Makes an empty volume on a block device.
+    pub fn format_device(&mut self, device: PathBuf) -> Result<()> {
+        self.source = device;
+        shell::run(self.lunfs(["format", "--force", "--label", "prove"]).arg(&self.source))
     }
 
     /// A `lunfs` command.
@@ -95,6 +102,22 @@ impl World {
             bail!("{name} did not mount: {mounted:?} {text}");
         }
         Ok(host)
+    }
+
+    /// Mounts two hosts that keep their redo logs apart, as two machines do.
+    pub fn mount_apart(&self) -> Result<[Host; 2]> {
+        let mount =
+            |arguments: &[&str]| shell::run_quietly(&mut shell::command("mount", arguments));
+        in_memory(&[REDO_LOGS])?;
+        // All other mounts of the second host then show here too.
+        mount(&["--make-rshared", "/"]).and_then(|()| mount(&["--make-private", REDO_LOGS]))?;
+        let second = || {
+            unshare_mounts()?;
+            mount(&["-t", "tmpfs", "tmpfs", REDO_LOGS]).and_then(|()| self.mount("b"))
+        };
+        let first = self.mount("a")?;
+        let second = std::thread::scope(|scope| scope.spawn(second).join());
+        Ok([first, second.ok().context("a thread has panicked")??])
     }
 
     /// Starts to mount the volume as `name`, and does not wait for it.
@@ -178,14 +201,13 @@ pub fn keep_redo_logs_in_memory() -> Result<()> {
     if rustix::fs::statfs("/run")?.f_type == TMPFS {
         return Ok(());
     }
-    in_memory(&["/run/lunfs/unflushed"])
+    in_memory(&[REDO_LOGS])
 }
 
 /// Mounts an empty tmpfs on each directory, for this thread and the processes that it starts.
 pub fn in_memory(directories: &[&str]) -> Result<()> {
     // In the machine's namespace, the mounts would hide the files of other daemons.
-    // SAFETY: only the mount namespace is unshared, not the table of descriptors.
-    unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }?;
+    unshare_mounts()?;
     shell::run(&mut shell::command("mount", ["--make-rslave", "/"]))?;
     directories.iter().try_for_each(|dir| {
         fs::create_dir_all(dir)?;
@@ -193,8 +215,13 @@ pub fn in_memory(directories: &[&str]) -> Result<()> {
     })
 }
 
+fn unshare_mounts() -> Result<()> {
+    // SAFETY: only the mount namespace is unshared, not the table of descriptors.
+    Ok(unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }?)
+}
+
 /// Writes each block of a file with its present contents, and leaves none in the page cache.
-fn rewrite_blocks(path: &Path) -> Result<()> {
+pub fn rewrite_blocks(path: &Path) -> Result<()> {
     const CHUNK: u64 = 8 << 20;
     let file = fs::File::options().read(true).write(true).open(path)?;
     let (len, mut buffer) = (file.metadata()?.len(), vec![0; CHUNK as usize]);

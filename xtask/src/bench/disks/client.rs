@@ -1,14 +1,19 @@
 //! The client interface of all protocols, and its implementation with `blkio` for vhost-user-blk
 //! and files. Clients block while they wait, so that the processors are free for the server.
 
-use std::fs;
+use std::fs::File;
+use std::io::Write as _;
 use std::mem::MaybeUninit;
+use std::os::fd::IntoRawFd as _;
 use std::path::Path;
+use std::ptr::null_mut;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use blkio::{Blkio, Blkioq, Completion, MemoryRegion, ReqFlags};
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::mm::{MapFlags, ProtFlags, mmap, mmap_anonymous};
 
 use crate::prove::TIMEOUT;
 
@@ -16,6 +21,7 @@ use crate::prove::TIMEOUT;
 const DEPTH_MAX: usize = 32;
 /// The most bytes in flight.
 const BYTES_MAX: usize = 8 << 20;
+const HUGE_PAGE: usize = 2 << 20;
 /// The value of each written byte. A server could skip zeroes.
 pub const PATTERN: u8 = 0x5a;
 
@@ -126,20 +132,29 @@ impl Client for BlkioClient {
 }
 
 /// The buffers of all clients. The speed of large requests depends on how contiguous their pages
-/// are, so separate buffers would favour one side for a whole run.
+/// are. So these are huge pages, like the buffers of lunfs and the memory of most guests.
 fn shared_buffers() -> Result<MemoryRegion> {
-    static BUFFERS: LazyLock<Result<(Blkio, MemoryRegion)>> = LazyLock::new(allocate_buffers);
-    let (_, region) = BUFFERS.as_ref().map_err(|error| anyhow!("no buffers: {error:#}"))?;
-    Ok(*region)
+    static BUFFERS: LazyLock<Result<MemoryRegion>> = LazyLock::new(allocate_buffers);
+    BUFFERS.as_ref().copied().map_err(|error| anyhow!("no buffers: {error:#}"))
 }
 
-/// Returns the buffers and their owner. Only a connected driver allocates; any file will do.
-fn allocate_buffers() -> Result<(Blkio, MemoryRegion)> {
-    let mut owner = Blkio::new("io_uring")?;
-    owner.set_str("path", "/proc/self/exe")?;
-    owner.set_bool("read-only", true)?;
-    owner.connect()?;
-    let region = owner.alloc_mem_region(2 * BYTES_MAX)?;
-    fs::write(format!("/proc/self/fd/{}", region.fd), vec![PATTERN; region.len])?;
-    Ok((owner, region))
+/// They last as long as the process.
+fn allocate_buffers() -> Result<MemoryRegion> {
+    let (mut file, len) =
+        (File::from(memfd_create("buffers", MemfdFlags::CLOEXEC)?), 2 * BYTES_MAX);
+    file.write_all(&vec![PATTERN; len])?;
+    let access = ProtFlags::READ | ProtFlags::WRITE;
+    // SAFETY: the second mapping replaces a part of the first, which nothing else uses.
+    let start = unsafe {
+        let room = mmap_anonymous(null_mut(), len + HUGE_PAGE, access, MapFlags::PRIVATE)?;
+        let start = room.map_addr(|address| address.next_multiple_of(HUGE_PAGE));
+        mmap(start, len, access, MapFlags::SHARED | MapFlags::FIXED, &file, 0)?
+    };
+    // SAFETY: the advice changes no contents.
+    if unsafe { libc::madvise(start, len, libc::MADV_COLLAPSE) } != 0 {
+        let why = std::io::Error::last_os_error();
+        println!("no huge pages, so large requests favour lunfs: {why}");
+    }
+    let (addr, fd) = (start.expose_provenance(), file.into_raw_fd());
+    Ok(MemoryRegion { addr, iova: 0, len, fd, fd_offset: 0, flags: 0 })
 }

@@ -11,20 +11,18 @@ mod statistics;
 mod target;
 mod workload;
 
-use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt as _;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use clap::Args;
-use rustix::fs::{major, minor};
 
 use self::report::Report;
-use self::target::{Protocol, Side, Target};
-use self::workload::{Access, DISK_SIZE, LARGE_SIZE, Operation, POINTS, Point, STREAM_FACTOR};
-use super::Binary;
-use crate::prove::wait_until;
+pub use self::target::{Export, Protocol};
+use self::target::{Side, Target};
+use self::workload::{Access, DISK_SIZE, LARGE_SIZE, Operation, POINTS, Point};
+use super::{Binary, select};
 use crate::prove::world::{Host, World, keep_redo_logs_in_memory};
 use crate::{shell, tools};
 
@@ -32,9 +30,6 @@ use crate::{shell, tools};
 const VOLUME_SIZE: &str = "64G";
 /// The length of each point's first run on a connection, which is not recorded.
 const WARM_UP: Duration = Duration::from_millis(30);
-/// A device is idle if its counters stand still for this long.
-const IDLE_TIME: Duration = Duration::from_millis(30);
-const IDLE_CHECKS_MAX: u32 = 300;
 const SNAPSHOTS: usize = 30;
 
 /// Options of `bench disks`.
@@ -43,14 +38,14 @@ pub struct Options {
     /// Rounds; the tables have their medians
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Length of one measurement, in milliseconds; five times that for first writes in sequence
+    /// Length of one measurement, in milliseconds
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u64).range(1..))]
     millis: u64,
     /// Run only the protocols whose name contains one of these: vhost-user-blk, nbd, file,
     /// file-export
     #[arg(long, value_delimiter = ',', default_value = "vhost-user-blk,file-export")]
     protocols: Vec<String>,
-    /// Run only the points whose name contains one of these, as in "depth 32,first"
+    /// Run only the points whose name contains one of these, as in "depth 32,flush"
     #[arg(long, value_delimiter = ',')]
     points: Vec<String>,
     /// Leave out the large disks, with and without snapshots
@@ -96,17 +91,6 @@ pub fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// The items whose name contains one of `filters`, or all if there are no filters.
-fn select<T: Copy>(all: &[T], filters: &[String], name: fn(T) -> String) -> Result<Vec<T>> {
-    let names: Vec<String> = all.iter().copied().map(name).collect();
-    for filter in filters {
-        let is_known = names.iter().any(|name| name.contains(filter));
-        ensure!(is_known, "{filter:?} matches none of: {}", names.join(", "));
-    }
-    let matches = |item: &T| filters.iter().any(|filter| name(*item).contains(filter));
-    Ok(all.iter().copied().filter(|item| filters.is_empty() || matches(item)).collect())
-}
-
 /// Whether a point is measured on a side. A write would move data into the top layer.
 fn applies(point: Point, side: Side) -> bool {
     match side {
@@ -119,14 +103,11 @@ fn applies(point: Point, side: Side) -> bool {
 
 impl Bench<'_> {
     fn run(mut self, protocols: &[Protocol], points: &[Point]) -> Result<Report> {
-        let (on_fresh, on_written): (Vec<Point>, Vec<Point>) =
-            points.iter().partition(|point| point.operation == Operation::FirstWrite);
-        for side in self.sides(&on_written) {
+        for side in self.sides(points) {
             self.create_written(side).with_context(|| format!("cannot prepare {side:?}"))?;
         }
         for protocol in protocols {
-            self.run_on_written(*protocol, &on_written)?;
-            self.run_on_fresh(*protocol, &on_fresh)?;
+            self.run_protocol(*protocol, points)?;
         }
         Ok(self.report)
     }
@@ -141,9 +122,9 @@ impl Bench<'_> {
         sides
     }
 
-    fn run_on_written(&mut self, protocol: Protocol, points: &[Point]) -> Result<()> {
+    fn run_protocol(&mut self, protocol: Protocol, points: &[Point]) -> Result<()> {
         let sides = self.served_sides(protocol, points).into_iter();
-        let targets = sides.map(|side| self.connect(protocol, side, "written"));
+        let targets = sides.map(|side| self.connect(protocol, side));
         let mut targets = targets.collect::<Result<Vec<_>>>()?;
         for target in &mut targets {
             warm_up(target, points)?;
@@ -153,32 +134,6 @@ impl Bench<'_> {
             for point in points {
                 self.measure_all(protocol, *point, round, &mut targets)?;
             }
-        }
-        Ok(())
-    }
-
-    fn run_on_fresh(&mut self, protocol: Protocol, points: &[Point]) -> Result<()> {
-        for round in 0..self.options.rounds {
-            points.iter().try_for_each(|point| self.measure_fresh(protocol, *point, round))?;
-        }
-        Ok(())
-    }
-
-    /// One side at a time, since each may fill its disk.
-    fn measure_fresh(&mut self, protocol: Protocol, point: Point, round: u32) -> Result<()> {
-        let mut sides = self.served_sides(protocol, &[point]);
-        let first = round as usize % sides.len();
-        sides.rotate_left(first);
-        for side in sides {
-            let path = self.path(side, "fresh");
-            self.create(side, &path, point.span())?;
-            let mut target = self.connect(protocol, side, "fresh")?;
-            // The first request acquires a lunfs disk.
-            target.load.run_count(Point::random(Operation::Read, 1), 1)?;
-            wait_for_idle_device(&self.world.path("."))?;
-            self.measure_all(protocol, point, round, std::slice::from_mut(&mut target))?;
-            drop(target);
-            self.delete(side, &path)?;
         }
         Ok(())
     }
@@ -197,8 +152,7 @@ impl Bench<'_> {
         if round % 2 == 1 {
             targets.reverse();
         }
-        let factor = if point.is_stream() { STREAM_FACTOR } else { 1 };
-        let duration = Duration::from_millis(self.options.millis) * factor;
+        let duration = Duration::from_millis(self.options.millis);
         for target in targets {
             let (side, sample) = (target.side, target.measure(point, duration));
             let sample = sample.with_context(|| format!("{side:?}, {}", point.name()))?;
@@ -213,8 +167,8 @@ impl Bench<'_> {
         sides
     }
 
-    fn connect(&self, protocol: Protocol, side: Side, name: &str) -> Result<Target> {
-        match (side, self.path(side, name)) {
+    fn connect(&self, protocol: Protocol, side: Side) -> Result<Target> {
+        match (side, self.path(side, "written")) {
             (Side::Bare, file) => Target::bare(&file),
             (Side::Qemu, file) => Target::of_qemu(&file, protocol, self.options.iothread),
             (_, disk) => Target::of_lunfs(self.world, self.host, side, &disk, protocol),
@@ -235,18 +189,6 @@ impl Bench<'_> {
         shell::output(self.world.lunfs(["disk", "create", "--size", &size]).arg(path)).map(drop)
     }
 
-    /// Deletes a file or disk, and commits that before the next measurement.
-    fn delete(&self, side: Side, path: &Path) -> Result<()> {
-        if side.is_raw_file() {
-            fs::remove_file(path)?;
-        } else {
-            // The kernel closes the file of an io_uring client asynchronously.
-            let delete = || shell::output(self.world.lunfs(["disk", "delete"]).arg(path));
-            wait_until("disk delete", || Ok(delete().is_ok()))?;
-        }
-        Ok(File::open(path.with_file_name("."))?.sync_all()?)
-    }
-
     fn create_written(&self, side: Side) -> Result<()> {
         let path = self.path(side, "written");
         self.create(side, &path, if side.is_large() { LARGE_SIZE } else { DISK_SIZE })?;
@@ -264,21 +206,6 @@ impl Bench<'_> {
         }
         load.flush()
     }
-}
-
-/// Waits a bounded time for the block device under a file. It discards the blocks of deleted files
-/// in the background, which would slow the side that runs first.
-fn wait_for_idle_device(file: &Path) -> Result<()> {
-    let device = fs::metadata(file)?.dev();
-    let path = format!("/sys/dev/block/{}:{}/stat", major(device), minor(device));
-    let mut counters = fs::read(&path).ok();
-    for _ in 0..IDLE_CHECKS_MAX {
-        std::thread::sleep(IDLE_TIME);
-        if std::mem::replace(&mut counters, fs::read(&path).ok()) == counters {
-            break;
-        }
-    }
-    Ok(())
 }
 
 /// Loads the maps of the whole disk, and starts the threads that the points need.

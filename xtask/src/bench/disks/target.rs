@@ -1,7 +1,5 @@
 //! A disk under test: its server, the client that is connected to it, and one measurement.
 
-use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -13,6 +11,7 @@ use rustix::process::{Pid, Signal};
 use super::client::{BlkioClient, Client};
 use super::nbd::NbdClient;
 use super::workload::{Load, Operation, Point};
+use crate::bench::cpu;
 use crate::prove::wait_until;
 use crate::prove::world::{Host, World};
 use crate::shell;
@@ -149,33 +148,18 @@ impl Target {
     /// Runs a point. A flush follows writes, outside of the measurement, so that the next one does
     /// not pay for them.
     pub fn measure(&mut self, point: Point, duration: Duration) -> Result<Sample> {
-        let (before, started) = (self.thread_times()?, Instant::now());
+        let (before, started) = (cpu::of_process(self.process)?, Instant::now());
         let count = self.load.run_for(point, duration)? as f64;
         let iops = count / started.elapsed().as_secs_f64();
-        let after = self.thread_times()?;
-        let used =
-            after.iter().map(|(id, time)| time.saturating_sub(*before.get(id).unwrap_or(&0)));
+        let used = cpu::of_process(self.process)? - before;
         if point.operation != Operation::Read {
             self.load.flush()?;
         }
         Ok(Sample {
             iops,
             p99_micros: self.load.p99().as_secs_f64() * 1e6,
-            cpu_micros: used.sum::<u64>() as f64 / 1e3 / count,
+            cpu_micros: used.as_secs_f64() * 1e6 / count,
         })
-    }
-
-    /// Nanoseconds on a processor for each thread of the server, including io_uring workers. A sum
-    /// would drop whenever an idle worker exits.
-    fn thread_times(&self) -> Result<BTreeMap<OsString, u64>> {
-        let Some(process) = self.process else { return Ok(BTreeMap::new()) };
-        let threads = fs::read_dir(format!("/proc/{process}/task"))?.flatten();
-        let times = BTreeMap::from_iter(threads.filter_map(|thread| {
-            let text = fs::read_to_string(thread.path().join("schedstat")).ok()?;
-            Some((thread.file_name(), text.split(' ').next()?.parse().ok()?))
-        }));
-        ensure!(!times.is_empty(), "the kernel has no /proc/PID/schedstat");
-        Ok(times)
     }
 }
 

@@ -11,9 +11,6 @@ use crate::prove::writer::Rng;
 
 /// The size of a large disk. It has as many written blocks as another, far apart.
 pub const LARGE_SIZE: u64 = 64 << 30;
-/// The size of a disk for first writes in sequence, and how many times longer they are measured.
-pub const STREAM_SIZE: u64 = 16 << 30;
-pub const STREAM_FACTOR: u32 = 5;
 /// The size of the other disks.
 pub const DISK_SIZE: u64 = 512 << 20;
 const BLOCK: usize = 4096;
@@ -45,8 +42,6 @@ pub enum Operation {
     Mixed,
     /// A write and a flush count as one operation.
     WriteFlush,
-    /// Writes to a fresh disk.
-    FirstWrite,
 }
 
 /// A workload: one row of a table.
@@ -58,7 +53,7 @@ pub struct Point {
 }
 
 /// All points.
-pub const POINTS: [Point; 10] = [
+pub const POINTS: [Point; 8] = [
     Point::random(Operation::Read, 1),
     Point::random(Operation::Write, 1),
     Point::random(Operation::Read, 32),
@@ -67,8 +62,6 @@ pub const POINTS: [Point; 10] = [
     Point::sequential(Operation::Read),
     Point::sequential(Operation::Write),
     Point::random(Operation::WriteFlush, 1),
-    Point::random(Operation::FirstWrite, 32),
-    Point::sequential(Operation::FirstWrite),
 ];
 
 impl Point {
@@ -90,24 +83,13 @@ impl Point {
             Operation::Write => "write",
             Operation::Mixed => "70/30",
             Operation::WriteFlush => "write + flush",
-            Operation::FirstWrite => "first write",
         };
         format!("{access} {operation} at depth {}", self.depth)
     }
 
     /// The number of requests that cover a disk once.
     pub fn one_pass(self) -> usize {
-        self.span() as usize / if self.access == Access::Random { BLOCK } else { MIB }
-    }
-
-    /// Whether it fills a disk in sequence.
-    pub fn is_stream(self) -> bool {
-        self == Point::sequential(Operation::FirstWrite)
-    }
-
-    /// The size of its disk.
-    pub fn span(self) -> u64 {
-        if self.is_stream() { STREAM_SIZE } else { DISK_SIZE }
+        DISK_SIZE as usize / if self.access == Access::Random { BLOCK } else { MIB }
     }
 }
 
@@ -155,13 +137,10 @@ impl Load {
         *self.latencies.select_nth_unstable(index).1
     }
 
-    /// Submits requests for `duration`, but first writes only until the disk is covered. Returns
-    /// their number when all are complete.
+    /// Submits requests for `duration`. Returns their number when all are complete.
     pub fn run_for(&mut self, point: Point, duration: Duration) -> Result<usize> {
-        let (started, repeats) = (Instant::now(), point.operation != Operation::FirstWrite);
-        self.run_while(point, |count| {
-            count == 0 || (repeats || count < point.one_pass()) && started.elapsed() < duration
-        })
+        let started = Instant::now();
+        self.run_while(point, |count| count == 0 || started.elapsed() < duration)
     }
 
     /// Runs `count` requests.

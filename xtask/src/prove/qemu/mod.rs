@@ -4,7 +4,6 @@
 //! command runs on the mount and locally and must give the same output. The images must then be
 //! equal, also through another host. The image of a running VM must be locked on every host.
 
-mod bench;
 mod dir_pair;
 mod images;
 mod locks;
@@ -21,7 +20,7 @@ use dir_pair::DirPair;
 /// From the death of a host until the images of its VMs are unlocked.
 const FREE_PLANNED: Duration = Duration::from_secs(2);
 
-/// Runs all commands on both sides, then the lock checks and benchmarks.
+/// Runs all commands on both sides, then the lock checks.
 pub fn run(params: &Params) -> Result<Measurement> {
     let mut world = World::new("qemu", params.is_slice)?;
     world.format_image("8G")?;
@@ -38,7 +37,6 @@ pub fn run(params: &Params) -> Result<Measurement> {
     images::same_contents(&mut dir_pair)?;
     images::zeroing(&dir_pair)?;
     let locks = locks::check(&world, &a, &b)?;
-    bench::report(&dir_pair)?;
 
     let DirPair { commands, differences, times, .. } = dir_pair;
     let longest = times.iter().map(|(_, mount, _)| *mount).max().unwrap_or_default();

@@ -29,8 +29,12 @@ pub struct Hosts {
 impl Hosts {
     /// Mounts the volume of `world` twice.
     pub fn mount(world: World) -> Result<Hosts> {
+        Hosts::on([world.mount("a")?, world.mount("b")?], world)
+    }
+
+    /// Uses two mounts of that volume.
+    pub fn on(mounts: [Host; 2], world: World) -> Result<Hosts> {
         let boot = vm::boot_images(&world, &[])?;
-        let mounts = [world.mount("a")?, world.mount("b")?];
         Ok(Hosts { world, boot, mounts, sockets: Default::default() })
     }
 
@@ -155,6 +159,11 @@ impl Hosts {
     fn start(&mut self, guest: &Guest, host: usize, is_incoming: bool) -> Result<Qemu> {
         let mut command = guest.command(&self.boot);
         for (index, disk) in guest.disks.iter().enumerate() {
+            if guest.attachment == Attachment::Announced {
+                let occasion = if is_incoming { "incoming" } else { "start" };
+                let mut attach = self.world.lunfs(["attach", "--no-export", "--vm", occasion]);
+                shell::output(attach.arg(self.mounts[host].point.join(disk)))?;
+            }
             let mut path = match guest.attachment.is_export() {
                 true => self.export(host, disk, guest.attachment, is_incoming)?,
                 false => self.mounts[host].point.join(disk),

@@ -16,7 +16,7 @@ use super::super::blocks::Pages;
 use super::attachments;
 use super::hosts::Hosts;
 use super::qemu::{Attachment, Guest, Qemu};
-use crate::prove::world::{World, keep_redo_logs_in_memory};
+use crate::prove::world::World;
 use crate::prove::{Measurement, Params, TIMEOUT, median, wait_until};
 use crate::vm::BOOT_LIMIT;
 use crate::vm::early::report;
@@ -27,6 +27,9 @@ const DISKS: [&str; 4] = ["/dev/vda", "/dev/vdb", "/dev/vdc", "/dev/vdd"];
 const DISK_MB: u64 = 64;
 const BLOCK: usize = 4096;
 const PLANNED_MS: f64 = 20.0;
+/// A real guest's memory takes longer. By then the hosts no longer poll faster for the requests
+/// that the start of the destination has caused.
+const COPY_TIME: Duration = Duration::from_secs(1);
 
 /// A guest and its pauses in milliseconds.
 struct Subject {
@@ -40,16 +43,19 @@ struct Subject {
 
 /// Measures the pauses.
 pub fn run(params: &Params) -> Result<Measurement> {
-    keep_redo_logs_in_memory()?;
     let mut world = World::new("migration-pause", params.is_slice)?;
     world.format_written_image("1G")?;
     let guest =
         |attachment| Guest::new(attachment, DISKS.len(), "--seed 0 write-on-request".into());
     let mut plain = guest(Attachment::File);
     plain.disks.iter_mut().for_each(|disk| *disk = world.path("").join(&*disk));
-    let mut hosts = Hosts::mount(world)?;
+    let mut hosts = Hosts::on(world.mount_apart()?, world)?;
     let mut subjects = vec![Subject::boot(&mut hosts, "plain files", &plain)?];
-    for attachment in attachments(params)? {
+    let mut attachments = attachments(params)?;
+    if attachments.contains(&Attachment::FileExport) {
+        attachments.push(Attachment::Announced);
+    }
+    for attachment in attachments {
         subjects.push(Subject::boot(&mut hosts, attachment.name(), &guest(attachment))?);
     }
     for _ in 0..params.rounds.unwrap_or(ROUNDS) {
@@ -89,8 +95,11 @@ impl Subject {
         let Subject { name, qemu: mut source, mut running, mut written } = self;
         let mut destination = hosts.start_destination(&source)?;
         source.begin_migration(&destination)?;
-        source.vm.press_enter()?;
-        source.vm.wait_for_line("written", TIMEOUT)?;
+        for pause in [COPY_TIME, Duration::ZERO] {
+            source.vm.press_enter()?;
+            source.vm.wait_for_line("written", TIMEOUT)?;
+            std::thread::sleep(pause);
+        }
         source.lift_bandwidth_limit()?;
         source.wait_for_migration("completed")?;
         destination.wait_for_migration("completed")?;

@@ -34,6 +34,8 @@ pub enum Attachment {
     FileAutoReadOnly,
     /// A file export, opened in the same way.
     FileExport,
+    /// A file export without image locks, whose VM is announced: that of Proxmox VE.
+    Announced,
     /// An export over vhost-user-blk.
     Vhost,
     /// An export over NBD.
@@ -41,7 +43,7 @@ pub enum Attachment {
 }
 
 impl Attachment {
-    /// All of them.
+    /// Those that need no VM manager.
     pub const ALL: [Attachment; 5] = [
         Attachment::File,
         Attachment::FileAutoReadOnly,
@@ -56,6 +58,7 @@ impl Attachment {
             Attachment::File => "file",
             Attachment::FileAutoReadOnly => "file-auto-read-only",
             Attachment::FileExport => "file-export",
+            Attachment::Announced => "file-export-announced",
             Attachment::Vhost => "vhost-user-blk",
             Attachment::Nbd => "nbd",
         }
@@ -63,12 +66,15 @@ impl Attachment {
 
     /// Whether it needs an export.
     pub fn is_export(self) -> bool {
-        matches!(self, Attachment::FileExport | Attachment::Vhost | Attachment::Nbd)
+        !matches!(self, Attachment::File | Attachment::FileAutoReadOnly)
     }
 
     /// The subcommand of `lunfs export`, and its option for the path that QEMU opens.
     pub fn export_words(self) -> [&'static str; 2] {
-        if self == Attachment::FileExport { ["file", "--at"] } else { [self.name(), "--socket"] }
+        match self {
+            Attachment::FileExport | Attachment::Announced => ["file", "--at"],
+            _ => [self.name(), "--socket"],
+        }
     }
 
     /// QEMU's options for disk `index`, which is the file or socket at `path`.
@@ -77,6 +83,7 @@ impl Attachment {
         let source = match self {
             Attachment::File => format!("file={path},auto-read-only=off"),
             Attachment::FileAutoReadOnly | Attachment::FileExport => format!("file={path}"),
+            Attachment::Announced => format!("file={path},auto-read-only=off,file.locking=off"),
             Attachment::Nbd => format!("file=nbd:unix:{path}"),
             Attachment::Vhost => {
                 let socket = format!("socket,id={id},path={path},reconnect-ms=200");
