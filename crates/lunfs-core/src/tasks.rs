@@ -18,8 +18,9 @@ use crate::membership::liveness::interval;
 use crate::types::{Boxed, StopReason};
 use crate::volume::Volume;
 
-/// Doorbell polling interval: when idle, after a request, and directly after it.
+/// Doorbell polling interval: idle, during a migration, after a request, and directly after it.
 const IDLE_POLL: Duration = Duration::from_millis(200);
+const ALERT_POLL: Duration = Duration::from_millis(5);
 const FAST_POLL: Duration = Duration::from_millis(2);
 const HOT_POLL: Duration = Duration::from_micros(500);
 /// Pause before retrying a failed query.
@@ -169,7 +170,7 @@ impl Volume {
                 self.members.end_work(Service::Doorbell);
             }
             let since_request = (rung != Instant(0)).then(|| self.device.now().since(rung));
-            self.device.sleep(poll_interval(since_request)).await;
+            self.device.sleep(poll_interval(since_request, self.files.has_leaving_vm())).await;
         }
     }
 
@@ -384,10 +385,11 @@ impl Volume {
 }
 
 /// The doorbell's polling interval at this time after the last request.
-fn poll_interval(since_request: Option<Duration>) -> Duration {
+fn poll_interval(since_request: Option<Duration>, expects_request: bool) -> Duration {
     match since_request {
         Some(since) if since < HOT_POLL_TIME => HOT_POLL,
         Some(since) if since < FAST_POLL_TIME => FAST_POLL,
+        Some(_) | None if expects_request => ALERT_POLL,
         Some(_) | None => IDLE_POLL,
     }
 }

@@ -41,6 +41,7 @@ impl LockCallbacks for Volume {
         // The value block of a stale lock does not cover what its last holder wrote.
         let lvb_is_valid = before.holder.is_none_or(|holder| holder == self.members.me());
         self.inodes.note_lock(file, before, lvb_is_valid);
+        self.files.spawn_look_for_successor(file);
         Box::pin(self.store.load_protected(entry, lock, block))
     }
 

@@ -1,16 +1,18 @@
 //! The hand-over of a disk between two hosts, for each attachment.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join;
-use lunfs_core::env::{Env, IoFuture};
+use lunfs_core::env::{Env, Instant, IoFuture};
 use lunfs_core::export::machine::Client;
 use lunfs_core::export::redo_log::{LogLocation, RedoLog};
 use lunfs_core::export::{
     Admission, Attachment, BlockFile, Guest, Origin, Position, Rings, Writable,
 };
-use lunfs_core::{FileId, Kind, LockWaiter, RangeRequest, Volume};
+use lunfs_core::range_lock::ClosedOwner;
+use lunfs_core::{CacheMiss, FileId, Kind, LockWaiter, RangeRequest, Volume};
 use lunfs_format::{Access, LockCall, RangeMode};
 use lunfs_testkit::{Daemon, MemoryMachine};
 
@@ -84,6 +86,72 @@ fn a_disk_follows_the_image_locks_of_qemu() {
                 assert_eq!(from.counters().rings_served, asked, "the source may be dead by now");
             }
             assert_eq!(write(b, disk, 7).await, Err(Kind::Busy));
+        })
+        .await;
+    });
+}
+
+/// The source kept the top's lock if its guest had a map cache, and both locks if QEMU dropped its
+/// own by a close. The paused destination then waited for the source to read its doorbell.
+#[test]
+fn the_destination_need_not_ask_after_cached_reads_or_with_auto_read_only() {
+    on_a_disk(async |_, a, b, disk| {
+        while_open([a, b], disk, async {
+            for (has_cache, closes) in [(true, false), (false, true), (true, true)] {
+                activate(a, disk).await.unwrap();
+                write(a, disk, 1).await.unwrap();
+                let (cache, miss) = (Arc::default(), CacheMiss { range: 0..4096, is_write: false });
+                if has_cache {
+                    a.data.load_cache(disk, &cache, miss, &|_| true).await.unwrap();
+                }
+                let is_cached = || cache.begin(0..4096, false, Instant(0)).is_some();
+                assert_eq!(is_cached(), has_cache);
+                if closes {
+                    a.file_locks.unlock_on_close(disk, ClosedOwner::Handle(1)).await;
+                }
+                inactivate(a, disk).await;
+                let asked = a.counters().rings_served;
+                activate(b, disk).await.unwrap();
+                assert_eq!((first_byte(b, disk).await, write(b, disk, 2).await), (1, Ok(())));
+                assert_eq!(a.counters().rings_served, asked, "{has_cache} {closes}");
+                assert!(!is_cached());
+                inactivate(b, disk).await;
+            }
+        })
+        .await;
+    });
+}
+
+/// QEMU goes on reading an inactive qcow2 image, and has two more bytes to unlock.
+#[test]
+fn the_destination_need_not_ask_for_a_qcow2_image_with_auto_read_only() {
+    on_a_disk(async |_, a, b, disk| {
+        while_open([a, b], disk, async {
+            activate(a, disk).await.unwrap();
+            write(a, disk, 1).await.unwrap();
+            let reopened = |at| RangeRequest { id: 2, handle: 2, ..byte(at) };
+            a.file_locks.lock_range(disk, &reopened(100), &LockWaiter::new(false)).await.unwrap();
+            a.file_locks.unlock_on_close(disk, ClosedOwner::Handle(1)).await;
+            for at in [101, 103, 201, 203] {
+                a.file_locks.unlock_range(disk, &reopened(at)).await.unwrap();
+            }
+            let asked = a.counters().rings_served;
+            activate(b, disk).await.unwrap();
+            assert_eq!((first_byte(b, disk).await, a.counters().rings_served), (1, asked));
+        })
+        .await;
+    });
+}
+
+#[test]
+fn the_unlocks_of_a_process_without_locks_leave_the_disk_with_its_writer() {
+    on_a_disk(async |_, a, b, disk| {
+        while_open([a, b], disk, async {
+            write(a, disk, 1).await.unwrap();
+            let released = a.counters().locks_released;
+            inactivate(a, disk).await;
+            assert_eq!(a.counters().locks_released, released);
+            assert_eq!(write(b, disk, 2).await, Err(Kind::Busy));
         })
         .await;
     });

@@ -77,6 +77,35 @@ fn a_source_writes_until_its_destination_has_and_never_again() {
     });
 }
 
+/// The source read its doorbell every 200 ms, for which the paused destination waited. These times
+/// are virtual.
+#[test]
+fn a_source_answers_at_once_while_it_expects_its_destination() {
+    on_a_disk(async |env, a, b, id| {
+        let source = Vm::new(a, id, Start).await;
+        source.write(1).await.unwrap();
+        let longest_wait = async || {
+            let mut longest = 0;
+            for pause in [1000, 1050, 1100, 1150] {
+                // A guest that only reads takes the locks back too.
+                a.data.read(id, 0, 4096).await.unwrap();
+                sleep(env, pause).await;
+                let began = env.clock.now();
+                b.files.getattr(id).await.unwrap();
+                longest = longest.max(env.clock.now().since(began).as_millis());
+            }
+            longest
+        };
+        assert!(longest_wait().await > 100, "no migration is announced");
+        let destination = Vm::new(b, id, Incoming).await;
+        assert!(longest_wait().await < 30);
+        destination.exit().await;
+        sleep(env, 600_000).await;
+        assert!(longest_wait().await > 100, "it was cancelled");
+        source.exit().await;
+    });
+}
+
 #[test]
 fn a_vm_that_has_not_written_excludes_all_others_and_cannot_take_the_file_back() {
     on_both_kinds(async |_, a, b, id| {

@@ -245,13 +245,15 @@ impl Chains {
     }
 
     async fn release_with_tops(&self, mut guards: Vec<WriteGuard>) -> Result<()> {
-        let top = |guard| {
-            let top = FileId::from(self.inodes.current_ref(file_of(guard)).top?);
-            // Do not wait for the top's guard: its holder may be waiting for the disk.
-            let entry = self.locks.table.find_exact(top.into())?;
-            entry.held().and_then(|_| entry.try_write())
-        };
-        let tops: Vec<WriteGuard> = guards.iter().filter_map(top).collect();
+        let mut tops = Vec::new();
+        for guard in &guards {
+            let top = self.inodes.current_ref(file_of(guard)).top.map(FileId::from);
+            if let Some(entry) = top.and_then(|top| self.locks.table.find_exact(top.into())) {
+                // Do not wait for the top's guard: its holder may be waiting for the disk. Its map
+                // caches have no I/O in flight, since the disk's guard has recalled them.
+                tops.extend(entry.try_write_recalling().await);
+            }
+        }
         guards.splice(..0, tops);
         if guards.is_empty() { Ok(()) } else { self.locks.release_held(guards).await }
     }

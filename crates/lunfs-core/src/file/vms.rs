@@ -7,6 +7,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
 use tokio::sync::Mutex;
 
@@ -23,6 +24,9 @@ use crate::types::FileId;
 
 /// The attribute with the counters. Changing it keeps the file's change time.
 pub(crate) const TOKENS_XATTR: &[u8] = b"trusted.lunfs-tokens";
+
+/// How long a source expects its destination. It does not learn that a migration was cancelled.
+const MIGRATION_MAX: Duration = Duration::from_secs(600);
 
 /// A process that has a file open with a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +52,8 @@ pub(crate) struct Vm {
     pub had_writer: Cell<bool>,
     pub has_redeemed: Cell<bool>,
     was_refused: Cell<bool>,
+    /// The highest number that it has seen drawn, and until when that VM is expected to follow it.
+    successor: Cell<(u64, Instant)>,
     /// Held while its marker or the counters change.
     pub changing: Mutex<()>,
 }
@@ -63,6 +69,7 @@ impl Vm {
             had_writer: Cell::default(),
             has_redeemed: Cell::default(),
             was_refused: Cell::default(),
+            successor: Cell::new((token.number, Instant(0))),
             changing: Mutex::default(),
         })
     }
@@ -97,6 +104,26 @@ impl Files {
     /// Whether that process has tried to write, and never can.
     pub fn has_fenced_vm(&self, file: FileId) -> bool {
         self.vm(file).is_some_and(|vm| vm.is_open() && vm.was_refused.get())
+    }
+
+    /// Follows each acquisition of a file's lock, under which another host may have announced the
+    /// destination of its VM.
+    pub(crate) fn spawn_look_for_successor(&self, file: FileId) {
+        let Some(vm) = self.vm(file).filter(|vm| vm.is_writer.get()) else { return };
+        self.lifecycle.spawn(&self.weak, move |files| async move {
+            if let Some(_guard) = files.locks.shared_if_held(file.into()).await
+                && let Ok(tokens) = files.tokens(file).await
+                && tokens.drawn > vm.successor.get().0
+            {
+                vm.successor.set((tokens.drawn, files.device.now() + MIGRATION_MAX));
+            }
+        });
+    }
+
+    /// Whether a VM is migrating away. Its destination will ask for its files while it is paused.
+    pub(crate) fn has_leaving_vm(&self) -> bool {
+        let now = self.device.now();
+        self.vms.borrow().values().any(|vm| vm.is_open() && now < vm.successor.get().1)
     }
 
     /// The caller holds the guard. `setxattr` may have stored anything.

@@ -111,6 +111,14 @@ impl Entry {
         Some(WriteGuard { entry: self.clone(), _guard: guard })
     }
 
+    /// Like `try_write`, but recalls the map caches, and so may wait for their I/O (R19).
+    pub async fn try_write_recalling(self: &Rc<Self>) -> Option<WriteGuard> {
+        let guard = self.rw.clone().try_write_owned().ok()?;
+        self.held.get()?;
+        self.map_caches.recall(Recall::DropMap).await;
+        Some(WriteGuard { entry: self.clone(), _guard: guard })
+    }
+
     /// Waits until no other task has a guard and no cached I/O is in flight (R19).
     pub(super) async fn exclude(&self, recall: Recall) -> OwnedRwLockWriteGuard<()> {
         let guard = self.rw.clone().write_owned().await;

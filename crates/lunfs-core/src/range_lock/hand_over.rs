@@ -12,7 +12,7 @@ use std::time::Duration;
 use lunfs_format::{RangeLock, RangeState};
 
 use super::FileLocks;
-use super::image_rules::{excludes_writers, is_qemu_lock, may_write};
+use super::image_rules::{NO_WRITERS_BYTE, excludes_writers, is_qemu_lock, may_write};
 use super::table::RangeLocks;
 use crate::error::{Kind, Result};
 use crate::file::exported::{WRITE_BYTE, is_of_daemon};
@@ -69,21 +69,34 @@ impl FileLocks {
 
     /// Unlocks a range. After the last byte of a QEMU that stops, the file is free for any host.
     pub(super) async fn unlock_and_hand_over(&self, file: FileId, range: &RangeLock) -> Result<()> {
-        let is_ours = |lock: &RangeLock| {
-            lock.lock_owner.host == self.members.me()
-                && is_qemu_lock(lock)
-                && lock.last >= WRITE_BYTE
-        };
         let unlock = |table: &mut RangeLocks| {
-            let was_locked = held(table).any(is_ours);
+            let was_locked = self.has_active_qemu(table);
             table.unlock(range);
-            was_locked && !held(table).any(is_ours)
+            was_locked && !self.has_active_qemu(table)
         };
         if self.update_table(file, unlock).await? {
             // After a failure the next host asks for the locks.
             drop(Box::pin(self.chains.hand_over(file)).await);
         }
         Ok(())
+    }
+
+    /// The same for a range that its owner has not locked. With `auto-read-only`, QEMU closes the
+    /// descriptor that has the locks, and then unlocks each byte through a new one.
+    pub(super) async fn hand_over_after_close(&self, file: FileId, range: &RangeLock) {
+        let is_last_byte = is_qemu_lock(range) && [range.first, range.last] == [NO_WRITERS_BYTE; 2];
+        if is_last_byte
+            && self.locks.is_held(file.into())
+            && self.update_table(file, |table| self.has_active_qemu(table)).await == Ok(false)
+        {
+            drop(Box::pin(self.chains.hand_over(file)).await);
+        }
+    }
+
+    /// Whether this host has an image lock other than that for reading.
+    fn has_active_qemu(&self, table: &RangeLocks) -> bool {
+        let mut ours = held(table).filter(|lock| lock.lock_owner.host == self.members.me());
+        ours.any(|lock| is_qemu_lock(lock) && lock.last >= WRITE_BYTE)
     }
 }
 

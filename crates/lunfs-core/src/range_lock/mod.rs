@@ -298,7 +298,8 @@ impl FileLocks {
     ) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             let range = self.range_lock(request);
-            if !self.lock_owners.borrow().holds_any(file, request.id, request.call) {
+            if !self.lock_owners.borrow().holds_any(file, &range) {
+                self.hand_over_after_close(file, &range).await;
                 return Ok(());
             }
             match self.unlock_and_hand_over(file, &range).await {

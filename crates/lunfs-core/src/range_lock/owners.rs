@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use lunfs_format::{BlockNo, Holder, LockCall, LockOwner, RangeLock, RangeState};
+use lunfs_format::{BlockNo, Holder, LockOwner, RangeLock, RangeState};
 use tokio::sync::Notify;
 
 use super::table::{self, ClosedOwner, RangeLocks, conflict};
@@ -138,10 +138,13 @@ impl LockOwners {
         held.filter(|lock| !local.closed.iter().any(|closed| closed.releases(lock))).collect()
     }
 
-    /// Whether the owner holds a lock on the file.
-    pub fn holds_any(&self, file: FileId, id: u64, call: LockCall) -> bool {
+    /// Whether the owner of `range` holds a lock on any of its bytes.
+    pub fn holds_any(&self, file: FileId, range: &RangeLock) -> bool {
         let matches = |lock: &RangeLock| {
-            (lock.lock_owner.id, lock.call) == (id, call) && lock.state == RangeState::Held
+            (lock.lock_owner.id, lock.call) == (range.lock_owner.id, range.call)
+                && lock.state == RangeState::Held
+                && lock.first <= range.last
+                && range.first <= lock.last
         };
         self.files.get(&file).is_some_and(|local| local.own.iter().any(|(_, lock)| matches(lock)))
     }
