@@ -16,7 +16,8 @@ pub fn stored_checksum(block: &[u8]) -> u32 {
 
 /// Whether all bytes are zero, as in a block that was never written or was discarded.
 pub fn is_blank(bytes: &[u8]) -> bool {
-    bytes.iter().all(|byte| *byte == 0)
+    // A comparison of slices takes many bytes at a time.
+    bytes.chunks(512).all(|chunk| [0; 512].starts_with(chunk))
 }
 
 /// Computes the CRC of `bytes` with the checksum field taken as zero.

@@ -18,8 +18,6 @@ const WORKERS: usize = 16;
 /// Pieces that are begun and not taken yet.
 const WINDOW: usize = 32;
 
-thread_local!(static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; PIECE as usize]));
-
 /// A range of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Piece {
@@ -92,6 +90,21 @@ pub fn run<T: Send, R: Send>(
     })
 }
 
+/// Lends this thread's memory for a piece, which begins at a page.
+fn with_buffer<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
+    thread_local!(static BUFFER: RefCell<Vec<u8>> = vec![0; PIECE as usize + BLOCK].into());
+    BUFFER.with_borrow_mut(|buffer| {
+        let start = buffer.as_ptr().align_offset(BLOCK);
+        work(&mut buffer[start..])
+    })
+}
+
+/// The most bytes of a system call on this memory. FUSE cuts one after 256 pages. If that is within
+/// a block, the daemon copies both parts, and reads the block in order to write it.
+fn request_len(bytes: &[u8]) -> usize {
+    PIECE as usize / if bytes.as_ptr().addr().is_multiple_of(BLOCK) { 1 } else { 2 }
+}
+
 /// Copies a piece to the same offset. `is_zeroed`: the target reads as zeroes there.
 pub fn copy(
     piece: Piece,
@@ -99,7 +112,7 @@ pub fn copy(
     to: &File,
     is_zeroed: bool,
 ) -> Result<()> {
-    BUFFER.with_borrow_mut(|buffer| {
+    with_buffer(|buffer| {
         let bytes = &mut buffer[..usize::try_from(piece.data())?];
         read(piece.at, bytes)?;
         write(to, piece, bytes, is_zeroed)
@@ -108,7 +121,7 @@ pub fn copy(
 
 /// Copies a piece of data onto zeroes, and leaves out each of its blocks that has only zeroes.
 pub fn copy_sparse(piece: Piece, from: &File, to: &File) -> Result<()> {
-    BUFFER.with_borrow_mut(|buffer| {
+    with_buffer(|buffer| {
         let bytes = &mut buffer[..usize::try_from(piece.len)?];
         read(from, piece.at, bytes)?;
         write_sparse(to, piece.at, bytes)
@@ -122,7 +135,7 @@ pub fn write_sparse(to: &File, mut at: u64, bytes: &[u8]) -> Result<()> {
         let rest = &bytes[usize::try_from(at - first)?..];
         let part = &rest[..rest.len().min(run.len() * BLOCK)];
         if !run[0] {
-            to.write_all_at(part, at).with_context(|| format!("cannot write at offset {at}"))?;
+            write_data(to, at, part).with_context(|| format!("cannot write at offset {at}"))?;
         }
         at += part.len() as u64;
     }
@@ -131,7 +144,16 @@ pub fn write_sparse(to: &File, mut at: u64, bytes: &[u8]) -> Result<()> {
 
 /// Fills a buffer.
 pub fn read(from: &File, at: u64, bytes: &mut [u8]) -> Result<()> {
-    from.read_exact_at(bytes, at).with_context(|| format!("cannot read at offset {at}"))
+    let len = request_len(bytes);
+    (at..).step_by(len).zip(bytes.chunks_mut(len)).try_for_each(|(at, part)| {
+        from.read_exact_at(part, at).with_context(|| format!("cannot read at offset {at}"))
+    })
+}
+
+fn write_data(to: &File, at: u64, bytes: &[u8]) -> std::io::Result<()> {
+    let len = request_len(bytes);
+    let mut parts = (at..).step_by(len).zip(bytes.chunks(len));
+    parts.try_for_each(|(at, part)| to.write_all_at(part, at))
 }
 
 /// Writes a piece. Zeroes, or no bytes at all, become a hole.
@@ -140,7 +162,7 @@ pub fn write(to: &File, piece: Piece, bytes: &[u8], is_zeroed: bool) -> Result<(
     let written = match is_blank(bytes) {
         true if is_zeroed => Ok(()),
         true => fallocate(to, hole, piece.at, piece.len).map_err(Into::into),
-        false => to.write_all_at(bytes, piece.at),
+        false => write_data(to, piece.at, bytes),
     };
     written.with_context(|| format!("cannot write at offset {}", piece.at))
 }
@@ -150,6 +172,23 @@ mod tests {
     use anyhow::{anyhow, ensure};
 
     use super::*;
+
+    #[test]
+    fn no_request_is_cut_within_a_block_and_all_bytes_arrive() {
+        let file = rustix::fs::memfd_create("disk", rustix::fs::MemfdFlags::CLOEXEC).unwrap();
+        let (file, len) = (File::from(file), PIECE as usize + 5);
+        let (data, mut found) =
+            (Vec::from_iter((0..2 * len).map(|n| (n % 251) as u8)), vec![0; len]);
+        for skew in [0, 16, 4095] {
+            let bytes = &data[data.as_ptr().align_offset(BLOCK) + skew..][..len];
+            let request = request_len(bytes);
+            assert!(request.is_multiple_of(BLOCK) && (skew + request).div_ceil(4096) <= 256);
+            write_data(&file, 8192, bytes).unwrap();
+            read(&file, 8192, &mut found).unwrap();
+            assert!(found == bytes, "{skew}");
+        }
+        assert_eq!(with_buffer(|buffer| request_len(buffer)), PIECE as usize);
+    }
 
     #[test]
     fn results_are_taken_in_order_up_to_the_first_error() {

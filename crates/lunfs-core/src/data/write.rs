@@ -40,7 +40,12 @@ const WITHIN_SIZE: Conditions =
 impl DataPath {
     /// Writes all of `data`. It is durable after `fsync`.
     pub fn write(&self, file: FileId, at: u64, data: Vec<u8>) -> Boxed<'_, Result<()>> {
-        self.write_if(file, at, data.into(), Conditions { may_grow: true, ..WITHIN_SIZE })
+        self.write_bytes(file, at, data.into())
+    }
+
+    /// Like `write`. The LUN gets whole blocks from this very memory.
+    pub fn write_bytes(&self, file: FileId, at: u64, data: Bytes) -> Boxed<'_, Result<()>> {
+        self.write_if(file, at, data, Conditions { may_grow: true, ..WITHIN_SIZE })
     }
 
     /// Like `write`, but never extends the file: a guest may not know yet that its disk has shrunk.

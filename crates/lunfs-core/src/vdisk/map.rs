@@ -73,9 +73,14 @@ impl Default for BlockSources {
 
 impl Collector for BlockSources {
     fn add(&mut self, mask: u64, entry: &MapEntry, _: u64, depth: usize) {
-        for (block, source) in (0..).zip(&mut self.0).filter(|(block, _)| mask >> block & 1 == 1) {
-            let offset = entry.parts(entry.mask & 1 << block).next().map(|run| run.start.offset());
-            *source = Some(MappingSource { depth, offset, is_absent: false });
+        let source = |offset| Some(MappingSource { depth, offset, is_absent: false });
+        for blocks in lunfs_format::ranges_of(mask) {
+            self.0[blocks.start as usize..blocks.end as usize].fill(source(None));
+        }
+        for run in entry.parts(entry.mask & mask) {
+            for block in 0..run.len {
+                self.0[(run.first + block) as usize] = source(Some(run.start.plus(block).offset()));
+            }
         }
     }
 

@@ -72,6 +72,6 @@ impl Server {
             self.load_map_cache(file, missed, CacheMiss { range, is_write: true }).await;
             return Ok(());
         }
-        data.write(file, at, bytes.into()).await
+        data.write_bytes(file, at, bytes).await
     }
 }
