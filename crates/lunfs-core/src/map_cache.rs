@@ -355,7 +355,7 @@ impl MapCaches {
 
     /// Drops an extent.
     pub fn forget(&self, extent: &Range<u64>) {
-        self.all().iter().for_each(|cache| cache.forget(extent));
+        self.0.borrow().iter().filter_map(Weak::upgrade).for_each(|cache| cache.forget(extent));
     }
 
     /// Waits for the writes to a range, which is suspended or dropped.

@@ -136,7 +136,7 @@ impl Bitmap {
 
     /// Whether `len` blocks from `start` on lie within the group, and are all used or all free.
     pub fn is_run(&self, start: u32, len: u32, used: bool) -> bool {
-        start.checked_add(len).is_some_and(|end| end <= self.next(start, !used))
+        start.checked_add(len).is_some_and(|end| end <= self.next_before(start..end, !used))
     }
 
     /// The number of consecutive free blocks from `start` on.
@@ -204,8 +204,13 @@ impl Bitmap {
 
     /// The first block at or after `from` whose bit equals `used`, or the end of the group.
     fn next(&self, from: u32, used: bool) -> u32 {
-        let mut at = from;
-        while at < self.blocks {
+        self.next_before(from..self.blocks, used)
+    }
+
+    /// The same if that block is in `range`. Otherwise the search may end early, without a result.
+    fn next_before(&self, range: std::ops::Range<u32>, used: bool) -> u32 {
+        let mut at = range.start;
+        while at < self.blocks.min(range.end) {
             let word = self.word(at / WORD);
             let wanted = if used { word } else { !word } >> (at % WORD);
             if wanted != 0 {

@@ -141,8 +141,9 @@ impl DataPath {
         if !is_aligned || !fits(&old) {
             drop(guard);
             guard = state.extent_guards.exclusive(index).await;
-            // Another write may have allocated the blocks meanwhile.
-            old = self.current_entry(state.id, index).await?;
+            // Another write may have allocated the blocks meanwhile. Its entry is still pending,
+            // since the caller's guard excludes a write-back.
+            old = self.pending_entry(state.id, index).unwrap_or(old);
         }
         let space = match fits(&old) {
             true => NewSpace::default(),

@@ -22,8 +22,11 @@ impl Inodes {
 
     /// Notes the extents and the old and new size of the transaction that was just applied.
     pub(crate) fn note_logged(&self, state: &InodeState, extents: &[u64], [old, new]: [u64; 2]) {
-        self.forget_committed(state);
         let record = self.store.journal().last_sequence();
+        // Once for each record: a write-back may add hundreds of transactions to it.
+        if state.last_record.replace(record) != record {
+            self.forget_committed(state);
+        }
         let resized = (old != new).then_some(old.min(new) / EXTENT);
         let changed = extents.iter().copied().chain(resized);
         state.logged.borrow_mut().extend(changed.map(|index| (index, record)));

@@ -126,6 +126,7 @@ impl Inodes {
                     direct_writes: Cell::new(0),
                     has_cached_writes: Cell::new(false),
                     logged: RefCell::default(),
+                    last_record: Cell::new(0),
                     remote: Cell::default(),
                 })
             })

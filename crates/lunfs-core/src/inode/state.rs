@@ -94,6 +94,8 @@ pub struct InodeState {
     pub has_cached_writes: Cell<bool>,
     /// The record that changes an extent's entry, or a size within it. Kept until it is durable.
     pub logged: RefCell<BTreeMap<u64, u64>>,
+    /// The record of its last write-back.
+    pub last_record: Cell<u64>,
     /// Changes by other hosts.
     pub remote: Cell<RemoteChanges>,
 }

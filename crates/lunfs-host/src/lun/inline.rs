@@ -20,7 +20,7 @@ use super::request::Request;
 use super::ring::Ring;
 use super::source::Source;
 use crate::sys::clock::boottime;
-use crate::sys::polling::IoPolling;
+use crate::sys::polling::{IoPolling, Wait};
 
 /// How long the registration of the arena waits for an idle ring.
 const IDLE_CHECKS_MAX: u32 = 100;
@@ -83,15 +83,16 @@ impl InlineRing {
     /// Runs for as long as the thread's tasks do.
     pub async fn drive(&self) {
         let _abort = AbortOnPanic;
-        let mut io_polling = IoPolling::default();
+        let mut polling = IoPolling::default();
         loop {
-            let (polling, time) = io_polling.select(!self.ring.borrow().is_idle());
-            if polling.is_worthwhile() {
+            let is_lun_fast = self.ring.borrow().speed.is_fast();
+            let wait = Wait { is_for_lun: !self.ring.borrow().is_idle(), is_lun_fast };
+            if let Some(time) = polling.begin(wait) {
                 if self.poll(time).await {
-                    polling.note_hit();
+                    polling.history(wait).note_hit();
                     continue;
                 }
-                polling.note_miss();
+                polling.history(wait).note_miss();
             }
             while !self.advance() {
                 self.sleep().await;

@@ -26,6 +26,7 @@ use super::errno::{Op, Storage};
 use super::request::Request;
 use super::source::Source;
 use crate::sys::clock::boottime;
+use crate::sys::polling::LunSpeed;
 
 /// Requests in flight; more wait.
 const DEPTH: usize = 256;
@@ -37,12 +38,14 @@ pub struct Ring {
     ring: IoUring,
     source: Arc<Source>,
     waiting: VecDeque<Request>,
-    in_flight: Vec<Option<Request>>,
+    /// Each with the time of its submission.
+    in_flight: Vec<Option<(Request, Instant)>>,
     vacant: Vec<usize>,
     /// The earliest deadline of the writes that the kernel has not accepted yet.
     until: Instant,
     /// The arena is the registered buffer.
     has_arena: bool,
+    pub speed: LunSpeed,
 }
 
 /// What `reap` has found.
@@ -62,6 +65,7 @@ impl Ring {
             vacant: (0..DEPTH).rev().collect(),
             until: Instant::FAR,
             has_arena: false,
+            speed: LunSpeed::default(),
         })
     }
 
@@ -92,14 +96,15 @@ impl Ring {
 
     /// Submits the waiting requests in one system call, then waits for `completions` events.
     pub fn submit(&mut self, completions: usize) {
+        let now = boottime();
         // Entries that the kernel has left cannot be withdrawn, so the process must end.
-        assert!(boottime() < self.until, "the kernel refused writes until the lease expired");
+        assert!(now < self.until, "the kernel refused writes until the lease expired");
         while !self.vacant.is_empty()
             && let Some(request) = self.waiting.pop_front()
         {
             match request.deadline_error() {
                 Some(late) => request.complete(&self.source, Err(late)),
-                None => self.start(request),
+                None => self.start(request, now),
             }
         }
         match self.ring.submit_and_wait(completions).map_err(|e| e.raw_os_error()) {
@@ -111,13 +116,13 @@ impl Ring {
         }
     }
 
-    fn start(&mut self, mut request: Request) {
+    fn start(&mut self, mut request: Request, now: Instant) {
         let index = self.vacant.pop().expect("the caller has checked");
         let entry = entry(&mut request, &self.source, self.has_arena).user_data(index as u64);
         if let (Op::Write { until, .. }, ..) = request.rest() {
             self.until = self.until.min(until);
         }
-        self.in_flight[index] = Some(request);
+        self.in_flight[index] = Some((request, now));
         self.push_entry(&entry);
     }
 
@@ -138,6 +143,7 @@ impl Ring {
     /// Replies to completed requests, and queues the remainders of others.
     pub fn reap(&mut self) -> Reaped {
         let (mut reaped, unit) = (Reaped::default(), self.source.capabilities().logical_block);
+        let (now, depth) = (boottime(), DEPTH - self.vacant.len());
         for completion in self.ring.completion() {
             if completion.user_data() == WATCHED {
                 reaped.is_watched_readable = true;
@@ -145,8 +151,10 @@ impl Ring {
             }
             reaped.has_completions = true;
             let index = usize::try_from(completion.user_data()).expect("user_data is an index");
-            let mut request = self.in_flight[index].take().expect("each request completes once");
+            let (mut request, began) =
+                self.in_flight[index].take().expect("each request completes once");
             self.vacant.push(index);
+            self.speed.note(now.since(began), depth);
             match request.advance(completion.result(), unit as usize, || Storage::of(&self.source))
             {
                 Some(outcome) => request.complete(&self.source, outcome),

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use lunfs_api::watch::{BOUNDS_US, BUCKETS, Histogram};
 
@@ -79,9 +79,10 @@ impl Timer {
         Timer::start(if is_write { Op::Write } else { Op::Read })
     }
 
-    /// Records the request with the bytes that it moved; `None` if it failed.
-    pub fn finish(&self, bytes: Option<u64>) {
-        let nanos = u64::try_from(self.1.elapsed().as_nanos()).unwrap_or(u64::MAX);
+    /// Records the request with the bytes that it moved; `None` if it failed. Returns its latency.
+    pub fn finish(&self, bytes: Option<u64>) -> Duration {
+        let latency = self.1.elapsed();
+        let nanos = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
         let cells = cells(self.0);
         cells.buckets[bucket_of(nanos)].fetch_add(1, Relaxed);
         cells.nanos.fetch_add(nanos, Relaxed);
@@ -89,6 +90,7 @@ impl Timer {
             Some(bytes) => cells.bytes.fetch_add(bytes, Relaxed),
             None => cells.errors.fetch_add(1, Relaxed),
         };
+        latency
     }
 }
 
@@ -99,7 +101,9 @@ pub(crate) async fn timed<T, E>(
     request: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
     let timer = Timer::start(op);
-    request.await.inspect(|_| timer.finish(Some(bytes))).inspect_err(|_| timer.finish(None))
+    let result = request.await;
+    timer.finish(result.is_ok().then_some(bytes));
+    result
 }
 
 fn bucket_of(nanos: u64) -> usize {

@@ -7,13 +7,13 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::io;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::{io, iter};
 
-use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use lunfs_core::{CacheMiss, DirectIo, DirectPermit, Error, Interrupt, Kind, MapCache};
 use tokio::sync::{mpsc, oneshot};
 
@@ -28,6 +28,8 @@ use crate::lun::Buffer;
 
 /// Cache loads at a time. Further misses leave the cache as it is.
 const LOADS_MAX: usize = 32;
+/// Commands that start before their I/O is submitted.
+const BATCH_MAX: usize = 8;
 
 /// What the commands of one connection share.
 #[derive(Clone, Copy)]
@@ -56,7 +58,7 @@ pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
 
     let (permits, gone) = (Permits::default(), Rc::new(Interrupt::of_sources()));
     let (mut pending, mut loads) = (FuturesUnordered::new(), FuturesUnordered::new());
-    let mut ended = pin!(ended);
+    let (mut ended, mut batch, mut has_full_batch) = (pin!(ended), Vec::new(), false);
     let mut outdated = file.caches_outdated.subscribe();
     let outcome = loop {
         tokio::select! {
@@ -64,17 +66,26 @@ pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
             outcome = &mut exited => break outcome,
             () = &mut ended, if !mailbox.is_closed() => mailbox.close(),
             Ok(()) = outdated.changed() => mailbox.cache.clear(),
-            Some((reply, missed)) = pending.next() => {
-                mailbox.post(reply);
-                let missed = Option::filter(missed, |_| loads.len() < LOADS_MAX);
+            Some(first) = pending.next() => {
+                // Together, so that the guest thread wakes once.
+                let others = iter::from_fn(|| pending.next().now_or_never().flatten());
+                let (replies, missed): (Vec<_>, Vec<_>) = iter::once(first).chain(others).unzip();
+                mailbox.post(replies);
+                let missed = missed.into_iter().flatten().take(LOADS_MAX - loads.len());
                 loads.extend(missed.map(|miss| file.load_cache(&mailbox.cache, miss)));
             }
             Some(()) = loads.next() => {}
-            Some(command) = received.recv() => {
-                let command = permits.end_or_pass(file, command);
+            () = async {}, if has_full_batch => {
+                // The LUN and the client then work on one batch while the next starts here.
+                has_full_batch = false;
+                lunfs_core::yield_now().await;
+            }
+            count @ 1.. = received.recv_many(&mut batch, BATCH_MAX) => {
+                has_full_batch = count == BATCH_MAX;
+                let commands = batch.drain(..).filter_map(|it| permits.end_or_pass(file, it));
                 let cache = &*mailbox.cache;
                 let context = Context { file, cache, permits: &permits, gone: &gone };
-                pending.extend(command.map(|it| execute(context, &answer, it)));
+                pending.extend(commands.map(|it| execute(context, &answer, it)));
             }
         }
     };

@@ -68,6 +68,10 @@ impl<F: Frontend> Connection for Served<F> {
         }
     }
 
+    fn has_fast_lun(&self) -> bool {
+        self.frontend.pipeline().uring.as_ref().is_some_and(|uring| uring.speed.is_fast())
+    }
+
     fn prepare_to_sleep(&mut self) -> bool {
         let pipeline = self.frontend.pipeline_mut();
         if self.result.is_some() {

@@ -86,14 +86,14 @@ impl<R: GuestRequest> Mailbox<R> {
         }))
     }
 
-    pub(super) fn post(&self, reply: Reply<R>) {
-        self.lock().push(reply);
+    pub(super) fn post(&self, replies: impl IntoIterator<Item = Reply<R>>) {
+        self.lock().extend(replies);
         self.bell.wake();
     }
 
     /// Sends an answer for which no message has asked.
     pub fn announce(&self, answer: R::Answer) {
-        self.post(Reply::Answer(answer));
+        self.post([Reply::Answer(answer)]);
     }
 
     pub(super) fn has_replies(&self) -> bool {

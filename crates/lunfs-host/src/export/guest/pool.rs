@@ -147,6 +147,10 @@ mod tests {
             Awaited::Client
         }
 
+        fn has_fast_lun(&self) -> bool {
+            true
+        }
+
         fn prepare_to_sleep(&mut self) -> bool {
             self.1.prepare_wait();
             self.0.lock().unwrap().0 != Round::Idle

@@ -18,7 +18,7 @@ use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 
 use super::pool::{Inbox, Pool};
-use crate::sys::polling::IoPolling;
+use crate::sys::polling::{IoPolling, Wait};
 
 /// How often a thread that never sleeps looks at its descriptors.
 const CHECK_INTERVAL: Duration = Duration::from_micros(250);
@@ -57,6 +57,8 @@ pub(super) trait Connection: Send {
     /// Does a bounded amount of work, without blocking.
     fn run(&mut self) -> Round;
     fn awaited(&self) -> Awaited;
+    /// Whether the LUN has answered its last requests fast enough to poll for the next.
+    fn has_fast_lun(&self) -> bool;
     /// Enables notifications. Returns `true` if an event came before that, and so without one.
     fn prepare_to_sleep(&mut self) -> bool;
     fn descriptors<'a>(&'a self, all: &mut Vec<Descriptor<'a>>);
@@ -122,21 +124,23 @@ impl GuestThread {
     /// Returns `true` if work has arrived. Clients need not notify meanwhile.
     fn poll_for_work(&mut self) -> bool {
         let awaited = self.active.iter().map(|it| it.connection.awaited()).max();
-        let awaits_lun = awaited == Some(Awaited::Lun);
-        let (polling, time) = self.polling.select(awaits_lun);
         // The core thread may need this processor.
-        if matches!(awaited, None | Some(Awaited::Core)) || !polling.is_worthwhile() {
+        if matches!(awaited, None | Some(Awaited::Core)) {
             return false;
         }
+        let mut waiting = self.active.iter().filter(|it| Some(it.connection.awaited()) == awaited);
+        let is_lun_fast = waiting.any(|it| it.connection.has_fast_lun());
+        let wait = Wait { is_for_lun: awaited == Some(Awaited::Lun), is_lun_fast };
+        let Some(time) = self.polling.begin(wait) else { return false };
         let deadline = Instant::now() + time;
         while Instant::now() < deadline {
             if self.turn() {
-                self.polling.select(awaits_lun).0.note_hit();
+                self.polling.history(wait).note_hit();
                 return true;
             }
             std::hint::spin_loop();
         }
-        self.polling.select(awaits_lun).0.note_miss();
+        self.polling.history(wait).note_miss();
         false
     }
 

@@ -20,9 +20,10 @@ use rustix::event::{PollFd, PollFlags, poll};
 use crate::lun::{Limits, Op, Source, Storage, translate};
 use crate::sys::clock::boottime;
 use crate::sys::latency::Timer;
+use crate::sys::polling::LunSpeed;
 
-/// Submissions in flight.
-const SUBMISSIONS_MAX: usize = 256;
+/// Submissions in flight. A large read of scattered blocks needs dozens.
+const SUBMISSIONS_MAX: usize = 1024;
 /// The smallest batch that is submitted while more requests may follow.
 const BATCH_MIN: usize = 8;
 /// Bytes and buffers per submission, which together span at most 256 pages. The kernel splits
@@ -69,6 +70,7 @@ pub struct GuestUring {
     ended: Vec<(usize, Vec<IoError>)>,
     /// By tag: the number of outstanding submissions, and the errors so far.
     requests: BTreeMap<usize, (usize, Vec<IoError>)>,
+    pub speed: LunSpeed,
 }
 
 impl GuestUring {
@@ -78,8 +80,8 @@ impl GuestUring {
         let ring = IoUring::builder().setup_coop_taskrun().setup_taskrun_flag().build(entries);
         let ring = ring.or_else(|_| IoUring::new(entries))?;
         ring.submitter().register_files(&[source.as_fd().as_raw_fd()])?;
-        let (queued, submissions, ended, requests) = Default::default();
-        Ok(GuestUring { ring, source, queued, submissions, next: 0, ended, requests })
+        let (queued, submissions, ended, requests, speed) = Default::default();
+        Ok(GuestUring { ring, source, queued, submissions, next: 0, ended, requests, speed })
     }
 
     /// The alignment that direct I/O requires of addresses and lengths.
@@ -194,10 +196,12 @@ impl GuestUring {
     /// Reaps completions, and returns the requests that have no submission left in flight, with
     /// their errors.
     pub fn reap(&mut self) -> Vec<(usize, Vec<IoError>)> {
+        let depth = self.submissions.len();
         while let Some(completion) = { self.ring.completion().next() } {
             let submission = self.submissions.remove(&completion.user_data());
             let submission = submission.expect("each submission completes once");
-            submission.timer.finish(u64::try_from(completion.result()).ok());
+            let latency = submission.timer.finish(u64::try_from(completion.result()).ok());
+            self.speed.note(latency, depth);
             if submission.is_write {
                 self.source.count_cached_write();
             }

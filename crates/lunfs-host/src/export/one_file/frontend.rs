@@ -30,6 +30,8 @@ use crate::lun::Buffer;
 /// Requests and bytes that start in one round, and so reach the LUN in one system call.
 const STARTS_MAX: usize = 32;
 const STARTED_BYTES_MAX: usize = 1 << 20;
+/// Bytes that complete in one round. The LUN must not idle while a whole queue is copied out.
+const COMPLETED_BYTES_MAX: usize = 1 << 20;
 /// No request starts while the data of those in flight exceeds this.
 const BYTES_MAX: usize = 16 << 20;
 /// Unanswered messages.
@@ -259,7 +261,10 @@ impl FileFrontend {
         for answer in self.pipeline.receive()? {
             self.take_answer(answer)?;
         }
-        while let Some(finished) = self.pipeline.next_finished() {
+        let before = self.bytes;
+        while before - self.bytes < COMPLETED_BYTES_MAX
+            && let Some(finished) = self.pipeline.next_finished()
+        {
             self.complete(finished);
         }
         Ok(())
