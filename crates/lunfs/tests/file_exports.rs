@@ -77,6 +77,30 @@ fn wait_until_unused(fixture: &Fixture, host: &str) {
     wait_until("the close", || json(fixture, &["exports", host])["exports"][0]["clients"] == 0);
 }
 
+/// Each open resolved the disk's name, so the paused destination of a migration waited for
+/// whichever host had the directory.
+#[test_needs(fuse)]
+fn only_the_first_open_of_a_process_depends_on_the_name() {
+    let fixture = Fixture::new("file-reopened");
+    let a = fixture.mount("a");
+    let create = || {
+        fs::create_dir(a.path("vm")).unwrap();
+        run_ok(&fixture, &["disk", "create", "a/vm/disk", "--size", "1M"]);
+    };
+    create();
+    run_ok(&fixture, &["export", "file", "a/vm/disk", "--at", "a.raw"]);
+    let reader = File::open(fixture.0.join("a.raw")).unwrap();
+    fs::rename(a.path("vm"), a.path("old")).unwrap();
+    create();
+    open(&fixture, "a.raw").write_all_at(&[7], 0).unwrap();
+    let first_byte = |name| fs::read(a.path(name)).unwrap()[0];
+    assert_eq!(["old/disk", "vm/disk"].map(first_byte), [7, 0]);
+    drop(reader);
+    wait_until_unused(&fixture, "a");
+    assert!(File::open(fixture.0.join("a.raw")).is_err(), "the name leads to another file");
+    fixture.unmount(a);
+}
+
 #[test_needs(fuse)]
 fn it_behaves_like_the_file_of_its_disk() {
     let fixture = Fixture::new("file");

@@ -52,7 +52,8 @@ pub enum Step {
     SetMode(Path, u32),
     /// `Files::setattr` of the size.
     SetSize(Path, u64),
-    /// `DataPath::write`, and `DataPath::write_within_size` where the file need not grow.
+    /// `DataPath::write` with `DataPath::write_bytes`, and `DataPath::write_within_size` where the
+    /// file need not grow.
     Write {
         /// The file.
         path: Path,

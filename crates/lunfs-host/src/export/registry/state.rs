@@ -151,6 +151,13 @@ impl Export {
         Ok(None)
     }
 
+    /// Whether a process has a handle of this file export. The destination of a migration opens it
+    /// again while its guest is paused, and must not wait for the lock of a directory then.
+    fn is_open_in(&self, client: Option<Client>) -> bool {
+        let state = self.file_state().filter(|_| client.is_some());
+        state.is_some_and(|it| it.table.borrow().handles.values().any(|it| it.client == client))
+    }
+
     /// A process that has the file already keeps it, whatever became of its name.
     pub(super) async fn ensure_admissible(
         &self,
@@ -160,7 +167,7 @@ impl Export {
         if let Some(readers) = self.complete_locks(&file.volume).await? {
             return Err(Error::new(Kind::Locked, format!("the file is locked by {readers}")));
         }
-        if file.has_served(client) {
+        if file.has_served(client) || self.is_open_in(client) {
             return Ok(());
         }
         let why = match refusal(&self.state_of_name(&file.volume).await?) {
