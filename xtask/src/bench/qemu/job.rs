@@ -94,8 +94,12 @@ impl Job {
         Job { count: 10_000, start: number * MIB, step: SNAPSHOT_STEP * BLOCK, ..Job::DAY }
     }
 
+    pub fn is_small(self) -> bool {
+        self.len == BLOCK
+    }
+
     pub fn name(self) -> String {
-        let access = if self.len == BLOCK { "4 KiB" } else { "1 MiB sequential" };
+        let access = if self.is_small() { "4 KiB" } else { "1 MiB sequential" };
         let operation = match self.operation {
             Operation::Read => "read",
             Operation::Overwrite => "overwrite",

@@ -73,7 +73,10 @@ struct Sides<'a> {
 }
 
 pub fn run(options: &Options) -> Result<()> {
-    let jobs = select(&JOBS, &options.points, Job::name)?;
+    // qemu-img does not align its buffer, so a part of it has small pages. On a local disk that
+    // slows large requests of the other sides; `bench disks` measures those.
+    let fair = JOBS.into_iter().filter(|job| job.is_small() || options.latency.is_some());
+    let jobs = select(&Vec::from_iter(fair), &options.points, Job::name)?;
     tools::install_disk_benchmark()?;
     let mut world = options.binary.world("bench-qemu")?;
     keep_redo_logs_in_memory()?;
