@@ -53,6 +53,8 @@ pub struct Order<'a> {
     pub pause_max: Duration,
     /// Treat all clients as able to reconnect.
     pub assume_reconnect: bool,
+    /// The old name still finds the disk, as in a pool. Its exports keep their paths.
+    pub keeps_name: bool,
 }
 
 impl Order<'_> {
@@ -66,12 +68,12 @@ impl Order<'_> {
 
 /// Moves the disk, or finishes that.
 pub fn relocate(order: &Order<'_>, options: &Options) -> Result<Summary> {
-    let Order { source, to, .. } = *order;
+    let Order { source, to, keeps_name, .. } = *order;
     let history = source.history()?;
     match &history.role {
         Some(role) if role.kind == RoleKind::Moved => {
             outlast_job(&to.partial(), &history.id)?;
-            let warning = publish(source, to, role)?;
+            let warning = publish(source, to, role, keeps_name)?;
             let short = clean_up(source, to, false)?;
             return Ok(Summary { warning: warning.or(short), ..Summary::default() });
         }
@@ -141,7 +143,7 @@ fn move_replica(mirror: &mut Mirror<'_>, to: &Disk) -> Result<()> {
         // The snapshots of the target are durable: after a crash from here on, it has everything.
         Target::new(source, &job, &lineage)?.set_role(&role)?;
         mirror.target.release()?;
-        publish(source, to, &role)
+        publish(source, to, &role, true)
     };
     let committed = commit();
     job.end(committed, format!("{} has moved to {}", source.shown(), to.shown())).map(drop)
@@ -227,14 +229,14 @@ fn switch(mirror: &mut Mirror<'_>, order: &Order<'_>) -> Result<Option<anyhow::E
         }
     };
     mirror.target.release()?;
-    publish(source, to, &role)?;
+    publish(source, to, &role, order.keeps_name)?;
     pace.summarise(|it| it.pause = (!role.exports.is_empty()).then(|| began.elapsed()));
     Ok(None)
 }
 
 /// Makes the target of a committed move usable. Each step may be done already. Returns a
 /// warning about exports that another machine or boot had.
-fn publish(source: &Disk, to: &Disk, role: &Role) -> Result<Option<String>> {
+fn publish(source: &Disk, to: &Disk, role: &Role, keeps_name: bool) -> Result<Option<String>> {
     let (peer, partial) = (role.peer.clone().unwrap_or_default(), to.partial());
     if partial.history().is_ok_and(|it| it.id == peer.id) {
         partial.rename(to)?;
@@ -254,7 +256,8 @@ fn publish(source: &Disk, to: &Disk, role: &Role) -> Result<Option<String>> {
     for mut export in role.exports.iter().cloned() {
         let Request::Export { path, socket, protocol, .. } = &mut export else { continue };
         *path = to.path();
-        if is_here && *protocol == Protocol::File && Path::new(socket).starts_with(FILE_EXPORTS) {
+        let is_named = *protocol == Protocol::File && Path::new(socket).starts_with(FILE_EXPORTS);
+        if is_here && is_named && !keeps_name {
             // That path names its disk, and has no client.
             *socket = format!("{FILE_EXPORTS}{}", to.shown());
             create_directories(decode(socket).as_ref())?;

@@ -136,6 +136,7 @@ pub fn relocate(Move { source, to, max_pause, assume_reconnect }: &Move) -> Resu
     }
     let (pause_max, assume_reconnect) = (*max_pause, *assume_reconnect);
     to.run(source, "replaces", relocate::abort, |source, to, options| {
-        relocate::relocate(&relocate::Order { source, to, pause_max, assume_reconnect }, options)
+        let order = relocate::Order { source, to, pause_max, assume_reconnect, keeps_name: false };
+        relocate::relocate(&order, options)
     })
 }
