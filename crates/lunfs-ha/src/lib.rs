@@ -15,6 +15,7 @@
 //! | `store`, `process`, `definition` | records on the volume; processes; a domain's XML |
 //! | `cgroup`, `virsh` | the processes of a command; libvirt's client and files |
 //! | `site`, `ticket` | a mount point and its daemon; an order to the guard |
+//! | `pool` | volumes that share one set of names |
 //! | `table`, `reaper` | the stored state of HA; the parent of a guarded command |
 //! | `machines` | the reports and rosters, of which only changed ones are read again |
 //! | `storage` | the volumes, files and devices that a workload needs |
@@ -36,6 +37,7 @@ pub mod locks;
 mod machines;
 pub mod markers;
 pub mod merge;
+pub mod pool;
 mod process;
 pub mod reaper;
 pub mod site;

@@ -170,6 +170,17 @@ impl<T: Stored> Shelf<T> {
         Ok(())
     }
 
+    /// Takes the `flock` of an empty file beside the records, unless another process has it. The
+    /// mount is busy until the result is closed.
+    pub fn try_lock(&self, name: &str, is_shared: bool) -> Result<Option<File>> {
+        let name = &format!(".{name}.lock");
+        let file = self.file(name, OFlags::RDWR | OFlags::CREATE)?.context("no directory")?;
+        match if is_shared { file.try_lock_shared() } else { file.try_lock() } {
+            Err(std::fs::TryLockError::WouldBlock) => Ok(None),
+            locked => locked.map(|()| Some(file)).with_context(|| self.failure("lock", name)),
+        }
+    }
+
     fn announce(&self) {
         if T::IS_CACHED {
             // An older daemon has no entry on the board, and a dead one loses its slot.

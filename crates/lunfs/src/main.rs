@@ -8,6 +8,7 @@
 //! | `runtime`, `logging` | the core's environment; the log, and long waits |
 //! | `client` | finding a mount, and asking its daemon |
 //! | `source`, `systemd` | a volume without a daemon; units and notifications |
+//! | `pool` | moves between the members of a pool |
 //! | `commands` | one module for each subcommand |
 //! | `programs` | the other names of this program, such as `mount.lunfs` |
 //!
@@ -23,6 +24,7 @@ mod client;
 mod commands;
 mod http;
 mod logging;
+mod pool;
 mod programs;
 mod runtime;
 mod source;

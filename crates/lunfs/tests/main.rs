@@ -41,6 +41,7 @@ mod named_locks;
 mod names;
 mod options;
 mod output_errors;
+mod pools;
 mod races;
 mod read_only;
 mod refusals;

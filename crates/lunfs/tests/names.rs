@@ -161,6 +161,13 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
         all.run_ok(line);
         all.json(line);
     }
+    all.run_ok("pool create p %mnt");
+    all.run_ok("disk create --size 1M /@p/new%/%");
+    let found = all.json("pool locate /@p/new%/%");
+    assert_eq!(bytes_of(&found, "path"), all.path("%mnt/new%/%").as_os_str().as_bytes());
+    all.run_ok("pool place /@p/new%/b%");
+    all.run_err("pool locate /@%/%");
+    all.run_err("pool remove %mnt");
     // The exit code depends on the machine's load.
     all.run("status %mnt");
     all.run_ok("inspect %.img");

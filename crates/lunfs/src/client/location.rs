@@ -16,6 +16,7 @@ use lunfs_host::sys::text::{decode, encode};
 use lunfs_host::sys::trusted_path::{self, PathHandle};
 use lunfs_host::{HostError, Mount};
 
+use crate::client::pools;
 use crate::logging::waits;
 
 /// A source that may or may not be mounted, or a mount.
@@ -120,6 +121,7 @@ fn resolve(
     path: &Path,
     lookup: fn(&Path) -> lunfs_host::Result<(Mount, PathBuf)>,
 ) -> Result<(Mount, String)> {
+    let path = &pools::real(path)?;
     let (mount, inside) = look_up(path, lookup).or_else(|error| {
         let may_help = path.is_relative() && !error.is::<CouldNotRun>();
         match may_help.then(renamed_working_directory).flatten() {
@@ -158,6 +160,7 @@ pub fn is_disk(path: &Path) -> Result<bool> {
 /// Resolves a name that need not exist, in a directory that does. The last component is not
 /// followed; the directory is resolved as by `file_to_change`.
 pub fn name_on_mount(path: &Path) -> Result<(Mount, String)> {
+    let path = &pools::entry(path)?;
     let name = file_name(path)?;
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let (mount, inside) = file_to_change(dir)?;

@@ -4,6 +4,7 @@ pub mod backups;
 pub mod job;
 pub mod location;
 pub mod monitor;
+pub mod pools;
 pub mod runs;
 pub mod version;
 pub mod volume;

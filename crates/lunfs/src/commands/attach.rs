@@ -15,12 +15,13 @@ use lunfs_core::SHARED_XATTR;
 use lunfs_host::export::FILE_EXPORTS;
 
 use self::attachment::{Attachment, Content};
-use crate::client::location;
+use crate::client::{location, pools};
+use crate::pool::finish;
 
 /// Command-line arguments of `attach`.
 #[derive(Args)]
 pub struct Attach {
-    /// A disk or a plain file on a mounted volume
+    /// A disk or a plain file on a mounted volume, or in a pool
     path: PathBuf,
     /// What it holds
     #[arg(long, value_enum, default_value = "raw")]
@@ -65,10 +66,10 @@ record! {
     }
 }
 
-fn attachment_of(path: &Path, content: Content) -> Result<Attachment> {
+fn attachment_of(path: &Path, real: &Path, content: Content) -> Result<Attachment> {
     let disk = std::path::absolute(path)?.into_os_string().into_string();
     let disk = disk.ok().context("the path is not UTF-8")?;
-    let is_shared = rustix::fs::getxattr(path, SHARED_XATTR, &mut [0; 0]).is_ok();
+    let is_shared = rustix::fs::getxattr(real, SHARED_XATTR, &mut [0; 0]).is_ok();
     Ok(Attachment { disk, content, is_shared, is_exclusive: true })
 }
 
@@ -83,8 +84,9 @@ fn announce(path: &Path, occasion: Option<Occasion>, tpm: bool) -> Result<bool> 
 
 /// Announces the VM, and starts the exports. Only a refused VM is a failure.
 pub fn attach(options: &Attach) -> Result<ExitCode> {
-    location::trusted_file(&options.path)?;
-    let attachment = attachment_of(&options.path, options.format)?;
+    let real = &finish::usable(&std::path::absolute(&options.path)?)?;
+    location::trusted_file(real)?;
+    let attachment = attachment_of(&options.path, real, options.format)?;
     // Before the announcement, which would take this process for the VM.
     let backing = attachment.backing();
     let occasion = options.vm.map(|vm| match vm {
@@ -93,18 +95,23 @@ pub fn attach(options: &Attach) -> Result<ExitCode> {
         Vm::Running => Occasion::Running,
     });
     let is_tpm = options.format == Content::Tpm;
-    let announced = occasion.is_some() && announce(&options.path, occasion, is_tpm)?;
+    let announced = occasion.is_some() && announce(real, occasion, is_tpm)?;
     let export = || {
         let is_too_old = is_tpm && occasion.is_some() && !announced;
         anyhow::ensure!(!is_too_old, "the daemon is too old: run `lunfs restart`");
         backing?.iter().try_for_each(Attachment::start)?;
-        attachment.export()
+        attachment.export(real)
     };
-    let (prefix, warning) = match (!options.no_export).then(export) {
-        Some(Ok(())) => (FILE_EXPORTS, None),
-        failed => ("", failed.and_then(Result::err).map(|why| format!("{why:#}"))),
+    let (path, warning) = match (!options.no_export).then(export) {
+        Some(Ok(())) => (format!("{FILE_EXPORTS}{}", attachment.disk), None),
+        failed => {
+            (location::shown(real), failed.and_then(Result::err).map(|why| format!("{why:#}")))
+        }
     };
-    let path = format!("{prefix}{}", attachment.disk);
+    if warning.is_some() {
+        let has_stayed = finish::usable(Path::new(&attachment.disk))? == *real;
+        anyhow::ensure!(has_stayed, "{} has just moved; try again", attachment.disk);
+    }
     if options.json {
         out::json(Output { path, warning, announced });
         return Ok(ExitCode::SUCCESS);
@@ -119,9 +126,11 @@ pub fn attach(options: &Attach) -> Result<ExitCode> {
 
 /// Withdraws an announcement, and ends the export. That fails while it has clients.
 pub fn detach(Detach { path }: &Detach) -> Result<ExitCode> {
-    if path.try_exists()? {
-        announce(path, None, false)?;
+    // The export ends even if its name no longer leads to one file.
+    let real = &pools::locate(path).ok().flatten().map_or_else(|| path.clone(), |it| it.path);
+    if real.try_exists()? {
+        announce(real, None, false)?;
     }
-    attachment_of(path, Content::Raw)?.end().context("`lunfs unexport` has failed")?;
+    attachment_of(path, real, Content::Raw)?.end().context("`lunfs unexport` has failed")?;
     Ok(ExitCode::SUCCESS)
 }

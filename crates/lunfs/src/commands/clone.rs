@@ -9,7 +9,7 @@ use lunfs_api::request;
 use lunfs_cli::name::DiskAt;
 use lunfs_cli::out::{self, outln};
 
-use crate::client::location;
+use crate::client::{location, pools};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -29,7 +29,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let DiskAt { disk, snapshot } = &options.source;
     // Restrict symlinks in the source too: the owner of the clone's directory could read it.
     let (from, source) = location::trusted_file(disk)?;
-    let (mount, path) = location::name_on_mount(&options.path)?;
+    let (mount, path) = location::name_on_mount(&pools::place_on(&options.path, &from)?)?;
     if from.device != mount.device {
         bail!(
             "{} and {} are on different mounts; nothing was done: create the clone on the mount of \

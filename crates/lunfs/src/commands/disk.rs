@@ -29,8 +29,8 @@ use lunfs_host::Mount;
 
 pub use self::delete::{Delete, delete};
 pub use self::list::{List, find_all, list};
-use crate::client::location;
 use crate::client::location::shown;
+use crate::client::{location, pools};
 use crate::commands::export::ImageFormat;
 
 /// Each attempt at a resize fails only because another one has succeeded.
@@ -218,7 +218,7 @@ fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
             );
         }
         if size < now {
-            lunfs_mover::overlay::ensure_no_overlay(&lunfs_mover::disk::Disk::find(disk)?)?;
+            lunfs_mover::overlay::ensure_no_overlay(&pools::disk(disk)?)?;
         }
         if resize_from(&mount, &path, now, size)? {
             match json {

@@ -19,11 +19,14 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lunfs_cli::out::errln;
 use lunfs_ha::domains::{self, Call, REVERT};
+use lunfs_ha::pool;
 use lunfs_host::control;
 
 use self::domain::{Below, Source};
 use super::attach::attachment::{Attachment, Content};
 use super::attach::backing::{Backing, chain_of};
+use crate::client::pools;
+use crate::pool::finish;
 
 /// The arguments that libvirt gives to a hook.
 #[derive(Args)]
@@ -82,7 +85,7 @@ pub fn hook(options: &Hook) -> Result<ExitCode> {
 pub fn xml(options: &Xml) -> Result<ExitCode> {
     let old = read_xml()?;
     let new = match options.undo {
-        true => domain::with_mount(&old)?,
+        true => domain::with_mount(&old, on_mount)?,
         false => domain::with_exports(&old, &Volumes)?,
     };
     if options.start {
@@ -100,15 +103,25 @@ fn read_xml() -> Result<String> {
     io::read_to_string(io::stdin()).context("cannot read the XML on stdin")
 }
 
+/// Where a file is now, for a domain that opens it without the hook.
+fn on_mount(path: &str) -> Result<String> {
+    match pool::locate(Path::new(path)) {
+        Ok(Some(found)) => Ok(found.path.to_str().context("its path is not UTF-8")?.into()),
+        Err(error) if !pool::is_missing(&error) => Err(pools::typed(error)),
+        _ => Ok(path.into()),
+    }
+}
+
 struct Volumes;
 
 impl domain::Files for Volumes {
     fn is_on_volume(&self, path: &str) -> bool {
         control::containing_mount(Path::new(path)).is_ok_and(|mount| mount.is_some())
+            || !matches!(pool::locate(Path::new(path)), Ok(None))
     }
 
     fn chain_of(&self, path: &str, content: Content) -> Result<Vec<Backing>> {
-        ensure!(Path::new(path).is_file(), "it does not exist yet");
+        ensure!(finish::usable(Path::new(path))?.is_file(), "it does not exist yet");
         if content == Content::Qcow2 { chain_of(path) } else { Ok(Vec::new()) }
     }
 
@@ -132,7 +145,7 @@ fn start_all(xml: &str) -> Result<()> {
 /// libvirt prefers the XML to the header, so an image that was replaced or rebased since
 /// `libvirt-xml` would show another file's data.
 fn ensure_backing_file(image: &str, named: &str) -> Result<()> {
-    let real = |path: &str| Path::new(path).canonicalize().ok();
+    let real = |path: &str| finish::usable(Path::new(path)).ok()?.canonicalize().ok();
     let own = chain_of(image)?.into_iter().next().map(|it| it.path);
     ensure!(
         own.as_deref().is_some_and(|own| real(own) == real(named)),

@@ -29,6 +29,7 @@ mod lock;
 mod locks;
 mod metrics;
 pub mod mount;
+mod pool;
 mod probe;
 mod receive;
 mod resignature;
@@ -76,6 +77,8 @@ enum Command {
     /// Unmount cleanly, or remove a dead mount
     #[command(visible_alias = "umount")]
     Unmount(unmount::Options),
+    /// Join volumes in a pool, in which disks move under running VMs and keep their names
+    Pool(pool::Options),
     /// Replace the daemon of a mount under running VMs, as after an upgrade
     Restart(restart::Options),
     /// Say whether all is well, and what to do if not
@@ -197,6 +200,7 @@ impl Command {
             Command::Hooks(options) => options.only_prints(),
             Command::Export(options) => options.only_prints(),
             Command::Ha(options) => options.only_prints(),
+            Command::Pool(options) => options.only_prints(),
             Command::Df(_)
             | Command::Info(_)
             | Command::Hosts(_)
@@ -224,6 +228,7 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Format(options) => format::run(&options),
         Command::Mount(options) => mount::run(&options),
         Command::Unmount(options) => unmount::run(&options),
+        Command::Pool(options) => pool::run(&options),
         Command::Restart(options) => restart::run(&options),
         Command::Status(options) => status::run(&options),
         Command::Df(options) => df::run(&options),

@@ -15,6 +15,7 @@ use lunfs_mover::receive;
 use rustix::fs::{FileType, fstat};
 
 use super::transfer::{self, report};
+use crate::client::pools;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -46,7 +47,7 @@ pub struct Options {
 pub fn run(
     Options { disk, state, promote, new_source, force, rate, waiting, json }: &Options,
 ) -> Result<ExitCode> {
-    let disk = Disk::named(disk)?;
+    let disk = Disk::named(&pools::place(disk, 0)?)?;
     if *state {
         outln!("{}", receive::state(&disk)?);
         return Ok(ExitCode::SUCCESS);

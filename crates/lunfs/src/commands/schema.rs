@@ -17,8 +17,8 @@ use lunfs_cli::out::{self, outln};
 
 use crate::commands::{
     Arguments, attach, check, demo, df, diff, disk, export, exports, fence, format, ha, hooks,
-    hosts, info, inspect, job, locks, metrics, mount, probe, restart, schema, scrub, snapshot,
-    status, transfer, ui, unexport, unmount,
+    hosts, info, inspect, job, locks, metrics, mount, pool, probe, restart, schema, scrub,
+    snapshot, status, transfer, ui, unexport, unmount,
 };
 use crate::source::sharing;
 
@@ -69,6 +69,8 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     locks::Output,
     metrics::Output,
     mount::Output,
+    pool::Location,
+    pool::list::Output,
     probe::Output,
     reply::DeletedDisk,
     reply::Disk,

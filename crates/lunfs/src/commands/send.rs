@@ -15,7 +15,6 @@ use lunfs_cli::name::DiskAt;
 use lunfs_cli::out::errln;
 use lunfs_cli::transfer::Rate;
 use lunfs_host::sys::text::encode;
-use lunfs_mover::disk::Disk;
 use lunfs_mover::job::Summary;
 use lunfs_mover::plan::State;
 use lunfs_mover::send::{Order, send};
@@ -23,6 +22,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
 use super::transfer::{self, report};
+use crate::client::pools;
 
 /// Small changes share one write.
 const BUFFER: usize = 64 << 10;
@@ -66,7 +66,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         "the stream is binary: pipe it to `lunfs receive` or a file"
     );
     let order = Order {
-        source: &Disk::find(&source.disk)?,
+        source: &pools::disk(&source.disk)?,
         snapshot: source.snapshot.as_deref(),
         since: since.as_deref().map(|name| name.trim_start_matches('@')),
         state: state.clone().unwrap_or_default(),

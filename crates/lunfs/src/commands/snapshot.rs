@@ -19,7 +19,7 @@ use lunfs_core::DISKS_AT_ONCE_MAX;
 use lunfs_host::Mount;
 use lunfs_host::sys::text::decode;
 
-use crate::client::location;
+use crate::client::{location, pools};
 use crate::commands::disk;
 
 /// Command-line arguments.
@@ -243,7 +243,7 @@ fn delete_one(SnapshotAt(disk, name): &SnapshotAt, force: bool) -> Result<Delete
 fn ensure_no_finding(mount: &Mount, disk: &Path, name: &str) -> Result<()> {
     match location::call(mount, request::Watch { since: None }).map(|status| status.scrub) {
         Ok(Some(scrub)) if scrub.damaged_ranges > 0 => {
-            lunfs_mover::scrub::ensure_no_finding(&lunfs_mover::disk::Disk::find(disk)?, name)
+            lunfs_mover::scrub::ensure_no_finding(&pools::disk(disk)?, name)
         }
         Err(error) if error.is::<CouldNotRun>() => Err(error),
         _ => Ok(()),

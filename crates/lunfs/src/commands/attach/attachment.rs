@@ -9,9 +9,10 @@ use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
 use lunfs_cli::out::errln;
+use lunfs_ha::pool;
 use lunfs_host::export::{FILE_EXPORTS, change_name, file_exports};
 use lunfs_mover::plan::digest;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
@@ -19,8 +20,11 @@ use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
 use super::backing::{Backing, chain_of};
 use crate::client::location;
 use crate::commands::export::create_directories_of;
+use crate::pool::finish;
 
 const LOCKS: &str = "/run/lunfs/attaching";
+/// Moves of a file within its pool that one start follows.
+const MOVES_MAX: u32 = 3;
 /// How long a VM may take to open its path.
 const START_MAX: Duration = Duration::from_secs(120);
 
@@ -41,7 +45,7 @@ pub enum Content {
 /// A file of a VM below [`FILE_EXPORTS`].
 #[derive(Debug)]
 pub struct Attachment {
-    /// The absolute path of the file on the mount.
+    /// The absolute path of the file on the mount, or any of its names in a pool.
     pub disk: String,
     /// As the manager declares it.
     pub content: Content,
@@ -70,18 +74,35 @@ impl Attachment {
         if !is_export(&path)? {
             ensure_no_image(&path)?;
         }
-        location::trusted_file(Path::new(&self.disk))?;
-        ensure!(Path::new(&self.disk).is_file(), "{} is not a regular file", self.disk);
-        let _alone = lock(&path)?;
-        if is_export(&path)? {
-            return self.export_locked();
+        let mut real = finish::usable(Path::new(&self.disk))?;
+        for _ in 0..MOVES_MAX {
+            let result = self.start_at(&path, &real);
+            // An export follows a move. A link does not, and a failure may be due to one.
+            if result.is_ok() && is_export(&path)? {
+                return result;
+            }
+            let before = std::mem::replace(&mut real, finish::usable(Path::new(&self.disk))?);
+            if before == real {
+                return result;
+            }
         }
-        if self.is_linked(&path) && !self.is_exclusive && is_recent(&path) {
-            return touch(&path);
+        bail!("{} keeps moving; try again", self.disk)
+    }
+
+    /// Makes `path` lead to the file `real`.
+    fn start_at(&self, path: &Path, real: &Path) -> Result<()> {
+        location::trusted_file(real)?;
+        ensure!(real.is_file(), "{} is not a regular file", self.disk);
+        let _alone = lock(path)?;
+        if is_export(path)? {
+            return self.export_locked(real);
         }
-        self.export_locked().or_else(|why| {
+        if fs::read_link(path).is_ok_and(|it| it == real) && !self.is_exclusive && is_recent(path) {
+            return touch(path);
+        }
+        self.export_locked(real).or_else(|why| {
             errln!("{} is attached through the mount: {why:#}", self.disk);
-            self.link(&path).with_context(|| format!("cannot create {}", path.display()))
+            link(path, real).with_context(|| format!("cannot create {}", path.display()))
         })
     }
 
@@ -104,15 +125,16 @@ impl Attachment {
         Ok(path)
     }
 
-    /// Starts the export, in place of a link.
-    pub fn export(&self) -> Result<()> {
+    /// Starts the export of the file `real`, in place of a link.
+    pub fn export(&self, real: &Path) -> Result<()> {
         let _alone = lock(&self.path()?)?;
-        self.export_locked()
+        self.export_locked(real)
     }
 
-    fn export_locked(&self) -> Result<()> {
+    fn export_locked(&self, real: &Path) -> Result<()> {
         let (path, mut export) = (self.path()?, lunfs());
-        export.args(["export", "file", &format!("{}@", self.disk), "--managed"]);
+        export.args(["export", "file", "--managed", "--at"]).arg(&path);
+        export.arg(pool::tree::with_suffix(real, "@"));
         export.args((self.content != Content::Other).then_some("--format=raw"));
         export.args((self.content == Content::Tpm).then_some("--tpm"));
         export.args(self.is_shared.then_some("--shared"));
@@ -122,15 +144,17 @@ impl Attachment {
         run(&mut export)
     }
 
-    fn link(&self, path: &Path) -> Result<()> {
-        // An export whose command timed out may have started nevertheless.
-        ensure!(!is_export(path)?, "it is an export");
-        Ok(change_name(path, || symlink(&self.disk, path))?)
-    }
-
+    /// In a pool, the link may lead to a member that the file has left since.
     fn is_linked(&self, path: &Path) -> bool {
-        fs::read_link(path).is_ok_and(|target| target == Path::new(&self.disk))
+        let disk = Path::new(&self.disk);
+        fs::read_link(path).is_ok_and(|to| to == disk || matches!(pool::of(disk), Ok(Some(_))))
     }
+}
+
+fn link(path: &Path, real: &Path) -> Result<()> {
+    // An export whose command timed out may have started nevertheless.
+    ensure!(!is_export(path)?, "it is an export");
+    Ok(change_name(path, || symlink(real, path))?)
 }
 
 /// libvirt creates the overlay of an external snapshot beside its disk, unless it is given a path.

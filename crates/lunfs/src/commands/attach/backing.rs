@@ -5,9 +5,12 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use lunfs_ha::pool;
 use lunfs_host::export::FILE_EXPORTS;
 use lunfs_mover::overlay;
 use rustix::fs::OFlags;
+
+use crate::pool::finish;
 
 const DEPTH_MAX: usize = 200;
 
@@ -37,7 +40,7 @@ pub fn chain_of(image: &str) -> Result<Vec<Backing>> {
 
 fn header_of(path: &Path) -> Result<Vec<u8>> {
     let flags = OFlags::NONBLOCK.bits().cast_signed();
-    let file = File::options().read(true).custom_flags(flags).open(path);
+    let file = File::options().read(true).custom_flags(flags).open(finish::usable(path)?);
     let file = file.with_context(|| format!("cannot open {}", path.display()))?;
     ensure!(file.metadata()?.is_file(), "{} is not a regular file", path.display());
     overlay::header_of(&file)
@@ -72,6 +75,14 @@ fn beside(image: &Path, name: &Path) -> Result<PathBuf> {
             Component::Normal(part) => (path, has_descended) = (path.join(part), true),
             _ => ensure!(!has_descended && path.pop(), "{} has a needless `..`", name.display()),
         }
+    }
+    // In a pool the two may be on different members, so their names there must agree.
+    if let Some(found) = pool::locate(dir)?
+        && let Some(inside) = pool::tree::beside(&found.named.name.join("image"), name)
+    {
+        let is_same = finish::usable(&found.named.root.join(inside))? == finish::usable(&path)?;
+        ensure!(is_same, "{} leads out of a symbolic link", name.display());
+        return Ok(path);
     }
     let real = dir.join(name).canonicalize();
     let real = real.with_context(|| format!("cannot find {}", name.display()))?;

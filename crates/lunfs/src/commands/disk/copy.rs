@@ -15,7 +15,9 @@ use lunfs_mover::disk::Disk;
 use lunfs_mover::job::{Options, Summary};
 use lunfs_mover::{copy, relocate};
 
+use crate::client::pools;
 use crate::commands::transfer::{self, report};
+use crate::pool::manual;
 
 const LEFT: &str = "the same command resumes the work, and with --abort removes what is left";
 
@@ -74,15 +76,21 @@ struct Destination {
 }
 
 impl Destination {
+    /// The path of the new disk.
+    fn path_for(&self, source: &Path) -> PathBuf {
+        let is_dir = pools::real(&self.path).is_ok_and(|it| it.is_dir());
+        let name = source.file_name().filter(|_| is_dir);
+        name.map_or_else(|| self.path.clone(), |name| self.path.join(name))
+    }
+
     fn run(
         &self,
-        source: &Path,
+        [source, to]: [&Path; 2],
         what: &str,
         abort: fn(&Disk, &Disk) -> Result<()>,
         work: impl FnOnce(&Disk, &Disk, &Options) -> Result<Summary>,
     ) -> Result<ExitCode> {
-        let name = source.file_name().filter(|_| self.path.is_dir());
-        let to = Disk::named(&name.map_or_else(|| self.path.clone(), |name| self.path.join(name)))?;
+        let to = Disk::named(to)?;
         let find = if self.abort && !source.exists() { Disk::named } else { Disk::find };
         let (source, options) = (find(source)?, transfer::options(self.rate, LEFT)?);
         let options = Options { offload: self.offload, is_forced: self.force, ..options };
@@ -103,9 +111,11 @@ pub fn copy(Copy { source, to, snapshots, instant }: &Copy) -> Result<ExitCode> 
         return Ok(code);
     }
     let (snapshot, with_snapshots) = (source.snapshot.as_deref(), *snapshots);
+    let from = pools::real(&source.disk)?;
+    let new = pools::place(&to.path_for(&source.disk), from.metadata().map_or(0, |it| it.len()))?;
     if *instant {
         return to.run(
-            &source.disk,
+            [&from, &new],
             "is an instant copy of",
             copy::abort,
             |source, to, options| {
@@ -121,7 +131,7 @@ pub fn copy(Copy { source, to, snapshots, instant }: &Copy) -> Result<ExitCode> 
             },
         );
     }
-    to.run(&source.disk, "is a copy of", copy::abort, |source, to, options| {
+    to.run([&from, &new], "is a copy of", copy::abort, |source, to, options| {
         copy::copy(
             &copy::Order { source, snapshot, to, with_snapshots, with_traits: true },
             options,
@@ -135,8 +145,11 @@ pub fn relocate(Move { source, to, max_pause, assume_reconnect }: &Move) -> Resu
         return Ok(code);
     }
     let (pause_max, assume_reconnect) = (*max_pause, *assume_reconnect);
-    to.run(source, "replaces", relocate::abort, |source, to, options| {
-        let order = relocate::Order { source, to, pause_max, assume_reconnect, keeps_name: false };
+    let [from, new] = manual::ends(source, &to.path, to.path_for(source))?;
+    to.run([&from, &new], "replaces", relocate::abort, |source, to, options| {
+        let within_pool = manual::admit(source, to)?;
+        let keeps_name = within_pool.is_some();
+        let order = relocate::Order { source, to, pause_max, assume_reconnect, keeps_name };
         relocate::relocate(&order, options)
     })
 }

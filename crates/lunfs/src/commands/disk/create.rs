@@ -30,6 +30,7 @@ use super::import_job::{Import, ensure_room};
 use super::instant;
 use super::provision::Provisioning;
 use super::target::ensure_no_partial;
+use crate::client::pools;
 use crate::client::{job, location};
 use crate::commands::transfer;
 use crate::runtime;
@@ -109,8 +110,9 @@ pub fn run(options: &Create) -> Result<ExitCode> {
     {
         return Ok(code);
     }
-    let (mount, path) = location::name_on_mount(&options.path)?;
-    let target = disk::Disk::named(&options.path)?;
+    let real = &pools::place(&options.path, options.size.map_or(0, |Size(size)| size))?;
+    let (mount, path) = location::name_on_mount(real)?;
+    let target = disk::Disk::named(real)?;
     target.ensure_free()?;
     options.ensure_within_limits(&target)?;
     let (dir, is_thin) = (target.dir().metadata()?.ino(), provisioning == Provisioning::Thin);
@@ -123,7 +125,7 @@ pub fn run(options: &Create) -> Result<ExitCode> {
             let image = instant::open_stable(from, declared, options.source_is_frozen)?;
             instant::import(from, declared, &target, size_of(options, &image)?)?
         }
-        (Some(from), None) if is_thin && copy_snapshot(from, &options.path)? => {
+        (Some(from), None) if is_thin && copy_snapshot(from, real)? => {
             location::call(&mount, request::Disk { path, space: false })?
         }
         (Some(from), _) => {
@@ -168,13 +170,15 @@ pub fn run(options: &Create) -> Result<ExitCode> {
 /// The snapshot that `from` names, if any.
 fn snapshot_at(from: &Path) -> Option<DiskAt> {
     let named = from.to_str().and_then(|text| text.parse::<DiskAt>().ok());
-    named.filter(|it| it.snapshot.is_some() && it.disk.exists() && !from.exists())
+    named.filter(|it| {
+        it.snapshot.is_some() && pools::real(&it.disk).is_ok_and(|it| it.exists()) && !from.exists()
+    })
 }
 
 /// Copies `from` if that names a snapshot, and returns whether it does.
 fn copy_snapshot(from: &Path, to: &Path) -> Result<bool> {
     let Some(DiskAt { disk, snapshot }) = snapshot_at(from) else { return Ok(false) };
-    let (source, to) = (&disk::Disk::find(&disk)?, &disk::Disk::named(to)?);
+    let (source, to) = (&pools::disk(&disk)?, &disk::Disk::named(to)?);
     let order = copy::Order {
         source,
         snapshot: snapshot.as_deref(),

@@ -14,6 +14,7 @@ use lunfs_mover::failure::refused;
 use lunfs_mover::{copy, overlay, reader};
 
 use crate::client::location::{self, shown};
+use crate::client::pools;
 
 /// Arguments of `disk delete`.
 #[derive(Args)]
@@ -34,9 +35,10 @@ pub struct Delete {
 /// Deletes a disk with its snapshots.
 pub fn delete(Delete { disk, if_no_snapshots, force, json }: &Delete) -> Result<ExitCode> {
     // A symlink is not followed: it would be left dangling.
-    let (mount, path) = location::name_on_mount(disk)?;
+    let real = &pools::entry(disk)?;
+    let (mount, path) = location::name_on_mount(real)?;
     let shown = shown(disk);
-    if let Err(e) = std::fs::symlink_metadata(disk)
+    if let Err(e) = std::fs::symlink_metadata(real)
         && rustix::io::Errno::from_io_error(&e) != Some(rustix::io::Errno::UCLEAN)
     {
         let hint = match disk.to_str().and_then(|text| text.rsplit_once('@')) {
@@ -56,7 +58,7 @@ pub fn delete(Delete { disk, if_no_snapshots, force, json }: &Delete) -> Result<
         true => location::call(&mount, request::DeleteDiskIfNoSnapshots { path: path.clone() }),
         false => location::call(&mount, request::DeleteDisk { path: path.clone() }),
     };
-    let mut reply = with_relatives(&Disk::named(disk)?, *force, delete)?;
+    let mut reply = with_relatives(&Disk::named(real)?, *force, delete)?;
     if *json {
         reply.path = location::absolute(disk);
         out::json(reply);

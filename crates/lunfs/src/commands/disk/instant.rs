@@ -21,6 +21,7 @@ use lunfs_mover::supply::{self, Daemon, volume_of};
 
 use super::import::{Image, ImportOptions, Opened};
 use super::source::Source;
+use crate::client::pools;
 use crate::client::{job, location};
 use crate::commands::backup;
 
@@ -126,7 +127,7 @@ pub fn advice(disk: &str) -> String {
 
 /// Has this host fetch the rest, and waits for that.
 pub fn fill(options: &Fill) -> Result<ExitCode> {
-    let disk = Disk::find(&options.disk)?;
+    let disk = pools::disk(&options.disk)?;
     if options.give_up {
         return give_up(&disk);
     }

@@ -11,11 +11,13 @@ use lunfs_api::source::SourceState;
 use lunfs_api::transfer::RoleKind;
 use lunfs_cli::out::{self, errln, or_dash, outln};
 use lunfs_cli::size::Size;
+use lunfs_ha::pool::Named;
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_host::{Mount, control};
 
 use super::Disks;
 use crate::client::location::{self, shown};
+use crate::client::pools;
 use crate::commands::snapshot;
 
 /// Maximum directory depth of `list`. Symlinks are not followed.
@@ -139,11 +141,12 @@ pub fn list(List { dir, space, json }: &List) -> Result<ExitCode> {
 /// The disks below a directory or of all mounts, and whether none was left out. Those with an
 /// error are among them. With `space`, their maps are scanned.
 pub fn find_all(dir: Option<&Path>, space: bool) -> Result<(Vec<ListedDisk>, bool)> {
-    let roots = match dir {
-        Some(dir) => vec![(std::path::absolute(dir)?, location::file(dir)?)],
-        None => mounts()?,
+    let (roots, mut is_complete) = match (dir, dir.map(pools::spelled).transpose()?.flatten()) {
+        (_, Some(named)) => members(&named)?,
+        (Some(dir), _) => (vec![(std::path::absolute(dir)?, location::file(dir)?)], true),
+        (None, _) => (mounts()?, true),
     };
-    let (mut disks, mut is_complete) = (Vec::new(), true);
+    let mut disks = Vec::new();
     for (shown, (mount, path)) in roots {
         match disks_below(&mount, path, &shown, space) {
             Ok(Listing { found, unreadable }) => {
@@ -162,6 +165,19 @@ pub fn find_all(dir: Option<&Path>, space: bool) -> Result<(Vec<ListedDisk>, boo
         }
     }
     Ok((disks, is_complete))
+}
+
+/// A directory of a pool on each member, and whether all of them are reachable.
+fn members(named: &Named) -> Result<(Vec<(PathBuf, (Mount, String))>, bool)> {
+    named.find().map_err(pools::typed)?;
+    let (Named { pool, name, .. }, mut roots) = (named, Vec::new());
+    for member in &pool.members {
+        match member.mount() {
+            Ok(mount) => roots.push((member.point.join(name), (mount.clone(), encode(name)))),
+            Err(why) => errln!("{why}"),
+        }
+    }
+    Ok((roots, pool.ensure_complete().is_ok()))
 }
 
 fn mounts() -> Result<Vec<(PathBuf, (Mount, String))>> {

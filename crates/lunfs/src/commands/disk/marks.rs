@@ -7,8 +7,10 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::{record, request};
 use lunfs_cli::out::{self, outln};
+use lunfs_ha::pool::{Named, tree};
 
 use crate::client::location::{self, shown};
+use crate::client::pools;
 
 #[derive(Args)]
 pub struct Share {
@@ -68,8 +70,18 @@ pub fn share(Share { disk, undo, json }: &Share) -> Result<ExitCode> {
 
 pub fn mark(Mark { dir, undo, show, json }: &Mark) -> Result<ExitCode> {
     let (mount, path) = if *show { location::file(dir)? } else { location::file_to_change(dir)? };
+    let named = pools::spelled(dir)?.filter(|_| !show);
+    named.iter().try_for_each(|it| it.pool.ensure_complete()).map_err(pools::typed)?;
     let change = (!show).then_some(!undo);
     let marked = location::call(&mount, request::MarkDirectory { path, marked: change })?;
+    if let Some(Named { pool, name, .. }) = named {
+        for member in &pool.members {
+            if tree::directory(member.mount()?, &name)?.is_some() {
+                let request = request::MarkDirectory { path: shown(&name), marked: change };
+                location::call(member.mount()?, request)?;
+            }
+        }
+    }
     match json {
         true => out::json(Marked { path: location::absolute(dir), marked }),
         false if marked => outln!("new files in {} are disks", shown(dir)),

@@ -8,8 +8,9 @@ use clap::Args;
 use lunfs_api::record;
 use lunfs_cli::name::DiskAt;
 use lunfs_cli::out::{self, errln, outln};
-use lunfs_mover::disk::Disk;
 use lunfs_mover::{receive, traits};
+
+use crate::client::pools;
 
 /// The arguments of `disk promote`.
 #[derive(Args)]
@@ -50,7 +51,7 @@ record! {
 pub fn promote(
     Promote { disk: DiskAt { disk, snapshot }, force, json }: &Promote,
 ) -> Result<ExitCode> {
-    let disk = Disk::find(disk)?;
+    let disk = pools::disk(disk)?;
     let snapshot = receive::promote(&disk, snapshot.as_deref(), *force)?.map(|it| it.name);
     if let Some(warning) = traits::allocate(&disk, false) {
         errln!("{warning}");
@@ -68,7 +69,7 @@ pub fn promote(
 
 /// Makes a disk a replica.
 pub fn demote(Demote { disk, json }: &Demote) -> Result<ExitCode> {
-    let disk = Disk::find(disk)?;
+    let disk = pools::disk(disk)?;
     let (path, name) = (disk.shown(), receive::demote(&disk)?.name);
     match json {
         true => out::json(Output { path, snapshot: Some(name) }),

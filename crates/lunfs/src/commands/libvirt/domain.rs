@@ -121,11 +121,11 @@ fn backing_stores(chain: &[Backing], files: &dyn Files) -> String {
 }
 
 /// Switches all exports to their files on the mount.
-pub fn with_mount(xml: &str) -> Result<String> {
+pub fn with_mount(xml: &str, on_mount: fn(&str) -> Result<String>) -> Result<String> {
     let (xml, mut edits) = (Xml::parse(xml)?, Vec::new());
     for layer in xml.layers() {
         let Some(disk) = layer.path().and_then(exported_file) else { continue };
-        edits.extend(layer.set_path(disk));
+        edits.extend(layer.set_path(&on_mount(disk)?));
         let mode = layer.node.attribute_node("snapshot").filter(|it| it.value() == SNAPSHOT_MODE);
         edits.extend(mode.map(|it| (it.range().start - 1..it.range().end, String::new())));
     }
@@ -174,7 +174,7 @@ mod tests {
                    <source type='file' path='/m/tpm'/></backend></tpm></devices></domain>";
         let new = switched(old);
         assert_eq!(new, old.replace("/m/", "/run/lunfs-disks/m/"));
-        assert_eq!(with_mount(&new).unwrap(), old);
+        assert_eq!(with_mount(&new, |it| Ok(it.into())).unwrap(), old);
         let found = sources(&new).unwrap().into_iter().map(|it| it.attachment.content);
         assert_eq!(Vec::from_iter(found), [Content::Raw, Content::Tpm]);
     }
@@ -185,7 +185,7 @@ mod tests {
         let new = "<disk snapshot='internal' type='file'>\n \
                    <source file='/run/lunfs-disks/m/\u{e9}&#38;&#39;'/></disk>";
         assert_eq!([switched(old), switched(new)], [new, new]);
-        assert_eq!(with_mount(new).unwrap(), old);
+        assert_eq!(with_mount(new, |it| Ok(it.into())).unwrap(), old);
         assert_eq!(sources(new).unwrap()[0].attachment.disk, "/m/\u{e9}&'");
     }
 

@@ -12,6 +12,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use lunfs_ha::definition::{Layer, Xml, child, exported_file};
+use lunfs_ha::pool;
 use lunfs_ha::snapshots::Snapshots;
 use lunfs_ha::virsh::Domain;
 use lunfs_host::export::{FILE_EXPORTS, change_name};
@@ -66,8 +67,15 @@ fn link(file: &str, seconds: RangeInclusive<u64>) -> Result<()> {
             drop(change_name(&path, || fs::remove_file(&path)));
         }
     }
+    let located = pool::locate(Path::new(file)).ok().flatten();
     for second in seconds {
         let (path, target) = (format!("{prefix}{second}"), format!("{stem}.{second}"));
+        // In a pool, the overlay goes beside its disk, unless any member has its name.
+        let target = match located.as_ref().zip(Path::new(&target).file_name()) {
+            Some(_) if pool::locate(Path::new(&target)).is_ok() => continue,
+            Some((disk, name)) => disk.path.with_file_name(name).to_string_lossy().into(),
+            None => target,
+        };
         // libvirt would overwrite a file that it has not seen.
         if [&path, &target].iter().all(|it| fs::symlink_metadata(it).is_err()) {
             let linked = change_name(Path::new(&path), || symlink(&target, &path));

@@ -19,12 +19,12 @@ use lunfs_core::disk_state::{Condition, Operation};
 use lunfs_format::Timestamp;
 use lunfs_host::control::rfc3339;
 use lunfs_host::sys::text::decode;
-use lunfs_mover::disk::Disk;
 use lunfs_mover::failure::is_refused_by;
 use lunfs_mover::scrub;
 
 use super::{by_age, of_disk, snapshots_of};
 use crate::client::location::{self, shown};
+use crate::client::pools;
 use crate::commands::disk;
 
 /// The snapshots that lunfs makes for itself begin so.
@@ -192,7 +192,7 @@ impl Pruning<'_> {
         let expired = self.rules.expired(&snapshots);
         if expired > 0 && !self.options.dry_run {
             // A full volume must still be pruned. The next scrub then makes new checksums.
-            let passed = Disk::find(disk).and_then(|disk| scrub::pass_on(&disk));
+            let passed = pools::disk(disk).and_then(|disk| scrub::pass_on(&disk));
             passed.err().filter(scrub::is_damage).map_or(Ok(()), Err)?;
         }
         for (index, ListedSnapshot { snapshot, .. }) in snapshots.into_iter().enumerate() {

@@ -1,0 +1,140 @@
+//! Pools: independent volumes that share one set of names (docs/pools.md).
+//!
+//! A file's name is its path below the root of the member that has it. `/@POOL/NAME` spells it,
+//! and so does NAME below the mount point of any present or former member. There is no catalogue:
+//! each lookup asks the members.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`record`] | the list of members, its changes, and the newest of its copies. No I/O |
+//! | [`verdict`] | which member has a name. No I/O |
+//! | `memory` | what this machine has last seen of its pools |
+//! | `survey` | reads the pools from this machine's mounts |
+//! | `lookup` | finds a name |
+//! | [`tree`] | walks and creates directories |
+//! | [`placement`] | the member for a new file |
+//! | [`membership`] | creates pools, and adds and removes members |
+//!
+//! Invariant: a lookup asks a daemon before it accesses that daemon's mount, and gives up on both
+//! after a time. So a member that hangs delays the files of the others, but does not block them.
+
+mod lookup;
+pub mod membership;
+mod memory;
+pub mod placement;
+pub mod record;
+mod survey;
+pub mod tree;
+pub mod verdict;
+
+use std::path::{Component, Path, PathBuf};
+
+use anyhow::Result;
+use lunfs_host::Mount;
+use lunfs_host::sys::text::encode;
+
+pub use self::lookup::{Located, Named, Unfinished, locate, named, of};
+pub use self::memory::{Backlog, note_backlog, remembered};
+pub use self::survey::all;
+
+/// A pool as this machine sees it now.
+#[derive(Clone, Debug)]
+pub struct Pool {
+    /// Its newest record.
+    pub record: record::Record,
+    /// Its members, in the order of the record.
+    pub members: Vec<Member>,
+    /// Two groups of members have removed each other by force. No name is resolved then.
+    pub is_split: bool,
+}
+
+/// A volume of a pool.
+#[derive(Clone, Debug)]
+pub struct Member {
+    /// Its identity.
+    pub volume: String,
+    /// Its mount point on all machines.
+    pub point: PathBuf,
+    /// It gets no new files, and its own move away.
+    pub is_draining: bool,
+    /// Its mount, or why it cannot be used, as in "is not mounted".
+    pub reached: Result<Mount, String>,
+}
+
+/// Why a name leads to no file. Callers find it with `downcast_ref`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Unresolved {
+    /// All members have answered, and none has it.
+    Missing(String),
+    /// A member that may have it is down.
+    Unreachable(String),
+    /// It stands for two files.
+    Duplicate(String),
+}
+
+impl std::fmt::Display for Unresolved {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (Self::Missing(why) | Self::Unreachable(why) | Self::Duplicate(why)) = self;
+        f.write_str(why)
+    }
+}
+
+impl std::error::Error for Unresolved {}
+
+/// Whether an error says that no member has a name.
+pub fn is_missing(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(Unresolved::Missing(_)))
+}
+
+/// The pool and the name in `/@POOL/NAME`.
+pub fn spelled(path: &Path) -> Option<(&str, &Path)> {
+    let mut parts = path.strip_prefix("/").ok()?.components();
+    let Component::Normal(first) = parts.next()? else { return None };
+    Some((first.to_str()?.strip_prefix('@')?, parts.as_path()))
+}
+
+impl Member {
+    /// Its mount.
+    pub fn mount(&self) -> Result<&Mount> {
+        self.reached.as_ref().map_err(|why| {
+            Unresolved::Unreachable(format!("the member {} {why}", encode(&self.point))).into()
+        })
+    }
+}
+
+impl Pool {
+    /// The spelling of a name: `/@POOL/NAME`.
+    pub fn path(&self, name: &Path) -> PathBuf {
+        Path::new(&format!("/@{}", self.record.name)).join(name)
+    }
+
+    /// The member with this identity.
+    pub fn member(&self, volume: &str) -> Option<&Member> {
+        self.members.iter().find(|it| it.volume == volume)
+    }
+
+    /// Fails unless this machine reaches all members. Only then is the record the newest one, and
+    /// a name that none of them has is free.
+    pub fn ensure_complete(&self) -> Result<()> {
+        self.ensure_united()?;
+        let Some(why) = self.members.iter().find_map(|it| it.mount().err()) else { return Ok(()) };
+        Err(Unresolved::Unreachable(format!(
+            "this needs all members of the pool {}, and {why}; if it is lost, use `lunfs pool \
+             remove --force`",
+            self.record.name
+        ))
+        .into())
+    }
+
+    fn ensure_united(&self) -> Result<()> {
+        anyhow::ensure!(
+            !self.is_split,
+            Unresolved::Duplicate(format!(
+                "members of the pool {} have removed each other by force: give up one side with \
+                 `lunfs pool remove --force`",
+                self.record.name
+            ))
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,185 @@
+//! `lunfs pool`: several volumes with one set of names.
+
+pub mod list;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, ensure};
+use clap::{Args, Subcommand};
+use lunfs_api::{ErrorKind, record};
+use lunfs_cli::out::{self, outln};
+use lunfs_cli::size::Size;
+use lunfs_ha::pool::membership::{self, Removal};
+use lunfs_ha::pool::{self, Named};
+use lunfs_host::control;
+use lunfs_mover::failure::refused;
+
+use crate::client::location::shown;
+use crate::client::pools;
+use crate::pool::remains;
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Make a pool of mounted volumes. Their files stay in place, also under running VMs
+    Create(Join),
+    /// Add mounted volumes to a pool
+    Add(Join),
+    /// Show the members of pools, with their space, latency and load
+    #[command(visible_alias = "ls")]
+    List(list::Options),
+    /// Print where a file of a pool is now
+    Locate(Locate),
+    /// Choose the member for a new file, create its directory there, and print its path
+    Place(Place),
+    /// Take drained or lost members out of their pool
+    Remove(Remove),
+}
+
+#[derive(Args)]
+struct Join {
+    /// Name of the pool, whose files are called /@POOL/PATH
+    #[arg(value_parser = membership::name)]
+    pool: String,
+    /// Mount points, which must be the same on all machines
+    #[arg(required = true)]
+    dirs: Vec<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Args)]
+struct Remove {
+    /// Mount points of the members
+    #[arg(required = true)]
+    dirs: Vec<PathBuf>,
+    /// Even if they are down or have files, which the pool loses. Nothing is deleted
+    #[arg(long)]
+    force: bool,
+    /// Paths below these mount points no longer name the files of the pool. Also for members that
+    /// were removed earlier
+    #[arg(long)]
+    forget: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Args)]
+struct Locate {
+    /// /@POOL/PATH, or PATH below the mount point of a present or former member
+    name: PathBuf,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Args)]
+struct Place {
+    #[command(flatten)]
+    file: Locate,
+    /// The space that it will take, as in 20G
+    #[arg(long, default_value = "0")]
+    size: Size,
+    /// Choose the member that has this file, as for a clone or an overlay
+    #[arg(long, value_name = "NAME")]
+    beside: Option<PathBuf>,
+}
+
+record! {
+    /// The output of `locate` and `place`.
+    pub struct Location {
+        /// The name that no move changes: /@POOL/PATH.
+        pub name: String,
+        /// Absolute path on its member.
+        pub path: String,
+        /// Mount point of that member.
+        pub mountpoint: String,
+        /// Identity of that member.
+        pub volume: String,
+        /// A move must end before the path can be opened; `lunfs attach` sees to that.
+        pub moving: bool,
+    }
+}
+
+impl Options {
+    /// Whether the output is its only result.
+    pub fn only_prints(&self) -> bool {
+        matches!(self.command, Command::List(_) | Command::Locate(_))
+    }
+}
+
+/// Runs the subcommand.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    let why = || refused(ErrorKind::Denied, "only root may use pools; use sudo".into());
+    ensure!(rustix::process::geteuid().is_root(), why());
+    dispatch(&options.command).map_err(pools::typed)
+}
+
+fn dispatch(command: &Command) -> Result<ExitCode> {
+    match command {
+        Command::Create(Join { pool, dirs, json }) => {
+            list::changed(&membership::create(pool, &points(dirs)?)?, *json)
+        }
+        Command::Add(Join { pool, dirs, json }) => {
+            list::changed(&membership::add(pool, &points(dirs)?)?, *json)
+        }
+        Command::Remove(Remove { dirs, force, forget, json }) => {
+            let removal = Removal { is_forced: *force, forgets: *forget };
+            let record = membership::remove(&points(dirs)?, removal, remains::ensure_unused)?;
+            list::changed(&record, *json)
+        }
+        Command::List(options) => list::run(options),
+        Command::Locate(Locate { name, json }) => {
+            let found = pool::locate(name)?.with_context(|| outside(name))?;
+            print(&found.named, &found.path, found.unfinished.is_some(), *json)
+        }
+        Command::Place(options) => place(options),
+    }
+}
+
+/// The mount points, which need not have mounts.
+fn points(dirs: &[PathBuf]) -> Result<Vec<PathBuf>> {
+    let point = |dir: &PathBuf| match control::mount_at(dir)? {
+        Some(mount) => Ok(mount.point),
+        None => Ok(std::path::absolute(dir)?.components().collect()),
+    };
+    dirs.iter().map(point).collect()
+}
+
+fn outside(path: &Path) -> String {
+    format!("{} is in no pool", shown(path))
+}
+
+fn place(Place { file: Locate { name, json }, size, beside }: &Place) -> Result<ExitCode> {
+    let named = pool::named(name)?.with_context(|| outside(name))?;
+    let volume = |it: &PathBuf| anyhow::Ok(pool::locate(it)?.with_context(|| outside(it))?.volume);
+    let wanted = beside.as_ref().map(volume).transpose()?;
+    let path = named.pool.place(&named.name, size.0, wanted.as_deref())?;
+    lunfs_mover::disk::Disk::named(&path)?.ensure_free()?;
+    print(&named, &path, false, *json)
+}
+
+fn print(
+    Named { pool, name, .. }: &Named,
+    path: &Path,
+    moving: bool,
+    json: bool,
+) -> Result<ExitCode> {
+    let member = pool.members.iter().find(|it| it.point.join(name) == path).context("no member")?;
+    let (mountpoint, volume) = (shown(&member.point), member.volume.clone());
+    let (name, path) = (shown(pool.path(name)), shown(path));
+    match json {
+        true => out::json(Location { name, path, mountpoint, volume, moving }),
+        false => outln!("{path}"),
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,154 @@
+//! `lunfs pool list`.
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::Args;
+use lunfs_api::record;
+use lunfs_api::watch::Rates;
+use lunfs_cli::out::{self, or_dash, outln};
+use lunfs_cli::size::Size;
+use lunfs_ha::pool::record::Record;
+use lunfs_ha::pool::{self, Member, Pool, membership};
+
+use crate::client::location::shown;
+use crate::client::monitor::Target;
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Name of a pool [default: all that this machine knows]
+    pool: Option<String>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+record! {
+    /// The output of `--json`.
+    pub struct Output {
+        /// The pools, by name.
+        pub pools: Vec<PoolRow>,
+    }
+
+    /// A pool in the output.
+    pub struct PoolRow {
+        /// Its name.
+        pub name: String,
+        /// Its identity.
+        pub id: String,
+        /// Members have removed each other by force, so no name is resolved.
+        pub split: bool,
+        /// Its members, oldest first.
+        pub members: Vec<MemberRow>,
+        /// Where removed members were. Paths below these still name its files.
+        #[each("a mount point")]
+        pub former: Vec<String>,
+    }
+
+    /// A member in the output.
+    pub struct MemberRow {
+        /// Absolute path.
+        pub mountpoint: String,
+        /// Identity of the volume.
+        pub volume: String,
+        /// `active` or `draining`; `unreachable` if this machine cannot use it.
+        pub state: String,
+        /// Why it is unreachable, for people; null otherwise.
+        pub why: Option<String>,
+        /// Space for files; null if unknown, like the following keys.
+        #[unit(bytes)]
+        pub total: Option<u64>,
+        /// Free space without the reserves.
+        #[unit(bytes)]
+        pub available: Option<u64>,
+        /// Median time of this machine's recent requests to the LUN, averaged over their kinds.
+        #[unit(us)]
+        pub latency_us: Option<u64>,
+        /// Those requests, per second.
+        #[unit(count)]
+        pub requests: Option<u64>,
+        /// Their data, per second.
+        #[unit(bytes)]
+        pub throughput: Option<u64>,
+    }
+}
+
+/// Lists the pools.
+pub fn run(Options { pool, json }: &Options) -> Result<ExitCode> {
+    let pools = match pool {
+        Some(name) => vec![membership::called(pool::all()?, name)?],
+        None => pool::all()?,
+    };
+    print(&pools, *json, "this machine knows no pool")
+}
+
+/// Lists a pool after a change.
+pub fn changed(record: &Record, json: bool) -> Result<ExitCode> {
+    let pools = Vec::from_iter(pool::all()?.into_iter().filter(|it| it.record.id == record.id));
+    print(&pools, json, &format!("the pool {} is dissolved", record.name))
+}
+
+fn print(pools: &[Pool], json: bool, if_none: &str) -> Result<ExitCode> {
+    let row = |pool: &Pool| PoolRow {
+        name: pool.record.name.clone(),
+        id: pool.record.id.clone(),
+        split: pool.is_split,
+        members: pool.members.iter().map(row_of).collect(),
+        former: pool.record.former.iter().map(|it| it.point.clone()).collect(),
+    };
+    let pools = Vec::from_iter(pools.iter().map(row));
+    match json {
+        true => out::json(Output { pools }),
+        false if pools.is_empty() => outln!("{if_none}"),
+        false => pools.iter().for_each(print_pool),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn row_of(member: &Member) -> MemberRow {
+    let target = Target { point: member.point.clone(), mount: member.reached.clone().ok() };
+    let (space, sample) = (member.space().ok(), target.status(None).ok().and_then(|it| it.io_now));
+    let sum = |of: fn(&Rates) -> f64| Some(sample.as_ref()?.ops.values().map(of).sum::<f64>());
+    let (requests, time) = (sum(|it| it.requests), sum(|it| it.requests * it.p50_us as f64));
+    let state = match member.reached {
+        Err(_) => "unreachable",
+        Ok(_) if member.is_draining => "draining",
+        Ok(_) => "active",
+    };
+    MemberRow {
+        mountpoint: shown(&member.point),
+        volume: member.volume.clone(),
+        state: state.into(),
+        why: member.reached.as_ref().err().map(|why| format!("it {why}")),
+        total: space.map(|it| it.total),
+        available: space.map(|it| it.available),
+        latency_us: time
+            .zip(requests.filter(|it| *it > 0.0))
+            .map(|(time, all)| (time / all) as u64),
+        requests: requests.map(|it| it as u64),
+        throughput: sum(|it| it.bytes).map(|it| it as u64),
+    }
+}
+
+fn print_pool(pool: &PoolRow) {
+    let line = |[state, size, available, latency, requests, data, member]: [&str; 7]| {
+        outln!(
+            "  {state:11} {size:>10} {available:>10} {latency:>9} {requests:>7} {data:>10}  {member}"
+        );
+    };
+    outln!("/@{}{}", pool.name, if pool.split { " is split; see docs/pools.md" } else { "" });
+    line(["state", "size", "available", "latency", "IOPS", "per second", "member"]);
+    for it in &pool.members {
+        let [size, available, data] =
+            [it.total, it.available, it.throughput].map(|it| or_dash(it.map(Size)));
+        let latency = or_dash(it.latency_us.map(|us| format!("{:.2} ms", us as f64 / 1000.0)));
+        let why = it.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+        let member = format!("{}{why}", it.mountpoint);
+        line([&it.state, &size, &available, &latency, &or_dash(it.requests), &data, &member]);
+    }
+    let is_reused = |point: &String| pool.members.iter().any(|it| it.mountpoint == *point);
+    for point in pool.former.iter().filter(|it| !is_reused(it)) {
+        line(["removed", "-", "-", "-", "-", "-", point]);
+    }
+}

@@ -1,0 +1,7 @@
+//! `lunfs pool`.
+
+#![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
+
+mod members;
+mod names;
+mod site;
