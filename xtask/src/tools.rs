@@ -32,6 +32,7 @@ const DEBIAN: &[(&str, &str)] = &[
     ("rclone", "rclone"),
     ("openssl", "openssl"),
     ("logrotate", "logrotate"),
+    ("strace", "strace"),
     ("shellcheck", "shellcheck"),
     ("pkill", "procps"),
 ];

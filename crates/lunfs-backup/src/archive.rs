@@ -58,7 +58,11 @@ fn files(path: &Path, all: &mut Vec<PathBuf>) -> Result<()> {
 
 fn disks(options: &Archive) -> Result<Vec<Disk>> {
     let mut disks = Vec::new();
+    let mut paths = Vec::new();
     for path in &options.paths {
+        paths.extend(crate::pools::on_members(path)?);
+    }
+    for path in &paths {
         if path.is_dir() {
             Disk::named(&path.join("any"))?;
             let mut all = Vec::new();

@@ -42,7 +42,7 @@ use crate::manifest::{
 };
 use crate::settings::Settings;
 use crate::source::{Source, running_domains, shares_volume};
-use crate::{damage, monitor, pin, retention};
+use crate::{damage, monitor, pin, pools, retention};
 
 /// Begins the names of the snapshots that backups keep.
 pub const SNAPSHOTS: &str = "lunfs-backup-";
@@ -62,7 +62,7 @@ struct Made {
 
 /// The name of each backup, and its disks; none for a domain.
 fn orders(options: &Create) -> Vec<(String, &[PathBuf])> {
-    let name = |path: &PathBuf| Disk::find(path).map_or_else(|_| encode(path), |disk| disk.shown());
+    let name = |path: &PathBuf| pools::find(path).map_or_else(|_| encode(path), |(_, name)| name);
     let groups = options.disks.chunks(if options.each { 1 } else { options.disks.len().max(1) });
     let mut domains = BTreeSet::from_iter(options.domain.iter().cloned());
     if options.running_domains {
@@ -122,7 +122,10 @@ pub fn whole(disk: &Disk, repository: &Repository, lock: &Held<'_>, rate: Rate) 
     let (catalogue, index) = (&Catalogue::load(repository)?, &damage::index(repository)?);
     let run =
         Run { is_full: true, is_archive: true, mover: &rate.options(), index, lock, catalogue };
-    run.back_up(&Source { disks: vec![disk.clone()], domain: None }, &mut made)?;
+    run.back_up(
+        &Source { disks: vec![disk.clone()], paths: vec![disk.shown()], domain: None },
+        &mut made,
+    )?;
     made.id.context("the backup has no ID")
 }
 
@@ -250,10 +253,11 @@ impl Making<'_> {
         let round = self.parent.as_ref().map_or(0, |(_, manifest)| manifest.round.wrapping_add(1));
         let mut manifest =
             Manifest { version: 1, round, is_frozen: self.made.row.frozen, ..Manifest::default() };
-        for (disk, (name, _)) in source.disks.iter().zip(&held) {
+        for ((disk, path), (name, _)) in source.disks.iter().zip(&source.paths).zip(&held) {
             let (mut stored, Layout { node, ids, chunk, .. }) = self
                 .disk(disk, &disk.version(name)?, round)
                 .with_context(|| format!("cannot back up {}", disk.shown()))?;
+            stored.path.clone_from(path);
             let map = map_of(&ids);
             let order = Id::of(&map);
             (stored.size, stored.order, stored.chunk) = (Some(node.size), Some(order), chunk);
@@ -309,8 +313,7 @@ impl Making<'_> {
     fn disk(&mut self, disk: &Disk, version: &Version, round: u64) -> Result<(Stored, Layout)> {
         let (serial, is_raw, mut traits) =
             (disk.serial()?, disk.is_raw()?, traits::of(disk, Scope::Other)?);
-        let (path, boot_trace, lineage) =
-            (disk.shown(), disk.boot_trace()?, disk.ensure_lineage()?);
+        let (boot_trace, lineage) = (disk.boot_trace()?, disk.ensure_lineage()?);
         let needed = disk.source()?;
         // The current state of a replica says nothing about its snapshot.
         let is_unchanged =
@@ -329,7 +332,7 @@ impl Making<'_> {
         let as_of = (version.name != self.snapshot).then_some(version.created.0);
         let time = as_of.and_then(|it| Timestamp::from_second(it).ok());
         self.made.as_of = self.made.as_of.into_iter().chain(time).min();
-        let stored = Stored { as_of, path, serial, is_raw, boot_trace, lineage, traits, ..stored };
+        let stored = Stored { as_of, serial, is_raw, boot_trace, lineage, traits, ..stored };
         layout.node = Node { uid, gid, mode: mode & 0o777, ..layout.node };
         Ok((stored, layout))
     }

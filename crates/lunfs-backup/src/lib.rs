@@ -4,6 +4,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | `pools` | the paths that name a disk of a pool wherever it is |
 //! | `daemons`, `env_file`, `manifest` | restarts; shell syntax; contents |
 //! | `variables`, `source`, `monitor` | repositories; disks; outcomes |
 //! | `chunks`, `settings`, `catalogue`, `placement` | what is read; options; backups; new paths |
@@ -28,6 +29,7 @@ mod mend;
 mod monitor;
 mod pin;
 mod placement;
+mod pools;
 mod restore;
 mod retention;
 mod settings;

@@ -13,6 +13,7 @@ use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::Disk;
 
 use crate::manifest::{Manifest, Stored};
+use crate::pools;
 
 fn old(disk: &Stored) -> PathBuf {
     decode(&disk.path).into()
@@ -26,7 +27,8 @@ fn distinct<'p>(path: &'p Path, all: &[&Stored]) -> &'p Path {
 }
 
 /// Creates the directories of a new disk, but only on a volume.
-fn prepared(path: &Path) -> Result<Disk> {
+fn prepared(path: &Path, size: u64) -> Result<Disk> {
+    let path = &pools::place(path, size)?;
     let absolute = std::path::absolute(path)?;
     let dir = absolute.parent().unwrap_or(&absolute);
     Disk::named(&dir.ancestors().find(|it| it.exists()).unwrap_or(dir).join("any"))?;
@@ -47,7 +49,9 @@ pub fn targets<'m>(
     let is_wanted =
         |it: &&Stored| files.is_empty() || files.iter().any(|file| old(it).ends_with(file));
     let wanted = Vec::from_iter(manifest.disks.iter().filter(is_wanted));
-    let is_dir = |to: &Path| to.is_dir() || wanted.len() > 1 || encode(to).ends_with('/');
+    let is_dir = |to: &Path| {
+        pools::real(to).is_ok_and(|it| it.is_dir()) || wanted.len() > 1 || encode(to).ends_with('/')
+    };
     let target = |stored: &&'m Stored| {
         let new = match (to, old(stored)) {
             (Some(dir), old) if is_dir(dir) => dir.join(distinct(&old, &wanted)),
@@ -55,7 +59,7 @@ pub fn targets<'m>(
         };
         let advice =
             || format!("cannot create {} (--to names a place on a lunfs volume)", encode(&new));
-        Ok((*stored, prepared(&new).with_context(advice)?))
+        Ok((*stored, prepared(&new, stored.size.unwrap_or(0)).with_context(advice)?))
     };
     wanted.iter().map(target).collect()
 }
@@ -98,6 +102,8 @@ pub fn define(
 
 /// Writes a file, or completes what an earlier run has left of it.
 fn write_new(path: &str, bytes: &[u8]) -> Result<()> {
+    let real = pools::real(decode(path).as_ref()).map_or_else(|_| path.into(), encode);
+    ensure!(real == path, "{real} exists in its pool: move it away, and repeat the command");
     let mut options = fs::File::options();
     options.read(true).append(true).create(true).mode(0o600);
     let flags = rustix::fs::OFlags::NOFOLLOW.bits().cast_signed();

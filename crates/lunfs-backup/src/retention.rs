@@ -14,7 +14,6 @@ use lunfs_cli::background;
 use lunfs_cli::backup::Prune;
 use lunfs_cli::backup::output::Pruned;
 use lunfs_cli::out::{errln, outln};
-use lunfs_mover::disk::Disk;
 use lunfs_mover::scrub;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
@@ -146,7 +145,7 @@ fn expired<'a>(
 
 /// What is known of the disk at this path, if this machine has it.
 fn damage_of(path: &str) -> Option<anyhow::Error> {
-    let disk = Disk::find(lunfs_host::sys::text::decode(path).as_ref()).ok()?;
+    let (disk, _) = crate::pools::find(lunfs_host::sys::text::decode(path).as_ref()).ok()?;
     scrub::ensure_sound(&disk, &disk.history().ok()?.versions).err().filter(scrub::is_damage)
 }
 

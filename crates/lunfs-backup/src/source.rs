@@ -9,13 +9,14 @@ use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request::{self, SnapshotName};
 use lunfs_cli::out::errln;
 use lunfs_ha::definition::{Layer, Place, Xml, child, exported_file};
-use lunfs_ha::virsh;
+use lunfs_ha::{pool, virsh};
 use lunfs_host::control;
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::{Disk, call};
 use lunfs_mover::supply::volume_of;
 
 use crate::manifest::Stored;
+use crate::pools;
 
 /// Undoes a freeze or a pause when its input ends, however the backup has ended. libvirt may
 /// refuse that while it restarts, or while the freeze is still at work.
@@ -30,6 +31,8 @@ exit 1"#;
 pub struct Source {
     /// Its disks.
     pub disks: Vec<Disk>,
+    /// The path of each in the backup.
+    pub paths: Vec<String>,
     /// Their domain.
     pub domain: Option<Domain>,
 }
@@ -71,7 +74,7 @@ pub fn volume_at(path: &str) -> Option<String> {
 /// The identity of the volume or the domain that has a backup's name now.
 pub fn owner_of(name: &str) -> Option<String> {
     if name.starts_with('/') {
-        return volume_at(name);
+        return pools::owner(name).ok()?.or_else(|| volume_at(name));
     }
     let xml = virsh::run(&["dumpxml", "--domain", name], "").ok()?;
     Xml::parse(&xml).ok()?.text("uuid").map(Into::into)
@@ -94,7 +97,7 @@ fn file_of(layer: &Layer<'_>) -> Result<PathBuf> {
         if let Some((path, settings)) = found.into_iter().find_map(|it| it.path.zip(it.settings)) {
             let file = mount.point.join(decode(&path));
             ensure!(Disk::find(&file)?.history()?.inode == settings.inode, "its file was renamed");
-            return Ok(file);
+            return Ok(pool::locate(&file)?.map_or(file, |it| it.named.pool.path(&it.named.name)));
         }
     }
     bail!("no lunfs volume is exported at {socket}")
@@ -116,8 +119,8 @@ fn disk_of(layer: &Layer<'_>) -> Result<Option<(Disk, Stored)>> {
     let find = || {
         let backing = child(disk, "backingStore").and_then(|it| child(it, "source"));
         ensure!(backing.is_none(), "it has a backing file");
-        let found = Disk::find(&file_of(layer)?)?;
-        found.history().map(|_| Some((found, named)))
+        let (found, path) = pools::find(&file_of(layer)?)?;
+        found.history().map(|_| Some((found, Stored { path, ..named })))
     };
     find().with_context(|| {
         format!("its disk {name} cannot be backed up (snapshot='no' leaves it out)")
@@ -129,7 +132,12 @@ fn nvram_of(xml: &Xml<'_>, is_running: bool) -> Result<Option<(String, Vec<u8>)>
     let Some(layer) = xml.layers().find(|it| it.node.has_tag_name("nvram")) else {
         return Ok(None);
     };
-    match file_of(&layer) {
+    let file = match file_of(&layer).map(|path| (pools::real(&path), path)) {
+        Ok((Err(error), path)) if pool::is_missing(&error) => Ok(path),
+        Ok((real, _)) => Ok(real?),
+        Err(why) => Err(why),
+    };
+    match file {
         Ok(path) if path.try_exists()? => return Ok(Some((encode(&path), std::fs::read(path)?))),
         Ok(_) if !is_running => {}
         _ => errln!("the UEFI variables are in no file, and are left out"),
@@ -140,13 +148,14 @@ fn nvram_of(xml: &Xml<'_>, is_running: bool) -> Result<Option<(String, Vec<u8>)>
 impl Source {
     /// Disks of one mount.
     pub fn of_disks(paths: &[PathBuf]) -> Result<Source> {
-        let disks = paths.iter().map(|path| Disk::find(path)).collect::<Result<Vec<_>>>()?;
+        let (disks, paths): (Vec<_>, _) =
+            paths.iter().map(|it| pools::find(it)).collect::<Result<_>>()?;
         let is_together = disks.iter().all(|disk| disk.mount.device == disks[0].mount.device);
         ensure!(
             is_together,
             "disks of several mounts have no common instant: use --domain or --each"
         );
-        Ok(Source { disks, domain: None })
+        Ok(Source { disks, paths, domain: None })
     }
 
     /// A domain of this machine's libvirt.
@@ -178,13 +187,15 @@ impl Source {
             is_running,
             has_agent: live.has_agent(),
         };
-        Ok(Source { disks, domain: Some(domain) })
+        let paths = domain.files.iter().map(|it| it.path.clone()).collect();
+        Ok(Source { disks, paths, domain: Some(domain) })
     }
 
     /// The identity of its domain, or else of its volume.
     pub fn owner(&self) -> Result<String> {
         let uuid = self.domain.as_ref().and_then(|it| it.uuid.clone());
-        uuid.map_or_else(|| volume_of(&self.disks[0].mount), Ok)
+        let owner = if uuid.is_some() { uuid } else { pools::owner(&self.paths[0])? };
+        owner.map_or_else(|| volume_of(&self.disks[0].mount), Ok)
     }
 
     /// Snapshots these disks under one name. Returns whether the guest's file systems were frozen.

@@ -132,7 +132,7 @@ fn an_unfinished_copy_admits_nobody_and_is_resumed_or_aborted() {
 }
 
 /// Stands between commands and the daemons, and stops a command at its next request.
-struct Gate {
+pub struct Gate {
     listeners: Vec<(UnixListener, PathBuf)>,
     /// The process that the daemon takes for the command.
     stand_in: Option<Child>,
@@ -140,7 +140,7 @@ struct Gate {
 
 impl Gate {
     /// The tests of mounts have a `/run` of their own.
-    fn new() -> Gate {
+    pub fn new() -> Gate {
         let sockets = std::fs::read_dir("/run/lunfs").unwrap().map(|it| it.unwrap().path());
         let is_roots = |path: &PathBuf| {
             let stem =
@@ -165,7 +165,11 @@ impl Gate {
     }
 
     /// Forwards requests up to a change that `is_last`. `false`: the command has ended first.
-    fn run_until(&mut self, command: &mut Child, mut is_last: impl FnMut(&str) -> bool) -> bool {
+    pub fn run_until(
+        &mut self,
+        command: &mut Child,
+        mut is_last: impl FnMut(&str) -> bool,
+    ) -> bool {
         while command.try_wait().unwrap().is_none() {
             for (listener, path) in &self.listeners {
                 let Ok((client, _)) = listener.accept() else { continue };

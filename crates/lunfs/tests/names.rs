@@ -168,6 +168,7 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
     all.run_ok("pool place /@p/new%/b%");
     all.run_err("pool locate /@%/%");
     all.run_err("pool remove %mnt");
+    all.run_err("pool drain %mnt --dry-run");
     // The exit code depends on the machine's load.
     all.run("status %mnt");
     all.run_ok("inspect %.img");

@@ -33,6 +33,7 @@ pub const ALL: &[(&str, &str, fn() -> bool)] = &[
     ("current_restic", "micromamba, for a current restic and rclone", || {
         Path::new(CURRENT).exists()
     }),
+    ("strace", "strace", || has("strace")),
     ("logrotate", "logrotate", || has("logrotate")),
     ("packers", "xz, zstd, bzip2 and zip", || ["xz", "zstd", "bzip2", "zip"].into_iter().all(has)),
     ("qemu", "qemu-img, qemu-io and qemu-nbd", || {

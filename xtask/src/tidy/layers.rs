@@ -105,6 +105,7 @@ const CLI: Layers = &[
 ];
 
 const BACKUP: Layers = &[
+    &["pools"],
     &["daemons", "env_file", "manifest"],
     &["variables", "source", "monitor"],
     &["chunks", "settings", "catalogue", "placement"],

@@ -163,7 +163,7 @@ mod tests {
     /// What the two members have in each state of a move, and the verdict then.
     fn moves() -> [Vec<([Sight; 2], Verdict)>; 3] {
         let (old, committed) = (|| Disk("old".into()), Moving { from: 0, to: 1 });
-        let plain = vec![
+        let plain = [
             ([File, Absent], At(0)),
             ([File, Arriving], At(0)),
             ([Leaving, Arriving], Moving { from: 0, to: 0 }),

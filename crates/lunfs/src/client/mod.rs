@@ -3,6 +3,7 @@
 pub mod backups;
 pub mod job;
 pub mod location;
+pub mod members;
 pub mod monitor;
 pub mod pools;
 pub mod runs;

@@ -1,6 +1,7 @@
 //! `lunfs pool`: several volumes with one set of names.
 
 pub mod list;
+pub mod moves;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -39,6 +40,12 @@ enum Command {
     Locate(Locate),
     /// Choose the member for a new file, create its directory there, and print its path
     Place(Place),
+    /// Move all files off members, also under running VMs, and give those no new ones
+    Drain(moves::Drain),
+    /// Even out the used space of the members, also under running VMs
+    Balance(moves::Balance),
+    /// Make this machine's share of the planned moves; lunfs-pool.timer runs this every minute
+    Work(moves::Work),
     /// Take drained or lost members out of their pool
     Remove(Remove),
 }
@@ -134,7 +141,7 @@ fn dispatch(command: &Command) -> Result<ExitCode> {
         }
         Command::Remove(Remove { dirs, force, forget, json }) => {
             let removal = Removal { is_forced: *force, forgets: *forget };
-            let record = membership::remove(&points(dirs)?, removal, remains::ensure_unused)?;
+            let record = membership::remove(&points(dirs)?, removal, remains::prepare_removal)?;
             list::changed(&record, *json)
         }
         Command::List(options) => list::run(options),
@@ -143,6 +150,9 @@ fn dispatch(command: &Command) -> Result<ExitCode> {
             print(&found.named, &found.path, found.unfinished.is_some(), *json)
         }
         Command::Place(options) => place(options),
+        Command::Drain(options) => moves::drain(options),
+        Command::Balance(options) => moves::balance(options),
+        Command::Work(options) => moves::work(options),
     }
 }
 

@@ -71,6 +71,7 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     mount::Output,
     pool::Location,
     pool::list::Output,
+    pool::moves::Output,
     probe::Output,
     reply::DeletedDisk,
     reply::Disk,

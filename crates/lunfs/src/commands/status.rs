@@ -9,6 +9,7 @@ mod diagnose;
 mod exports;
 mod ha;
 mod observe;
+mod pools;
 mod sources;
 #[cfg(test)]
 mod tests;
@@ -28,7 +29,7 @@ use lunfs_cli::time;
 use lunfs_format::BLOCK;
 use lunfs_host::sys::text::encode;
 
-use crate::client::{job, location};
+use crate::client::{job, location, members};
 use diagnose::{Level, Problem, diagnose};
 use observe::{Facts, Observation};
 
@@ -98,6 +99,7 @@ record! {
         /// `repaired`, `damaged`; backups:
         /// `backup_failed`, `backup_overdue`, `backup_damaged`, `retention_failed`,
         /// `archive_unreadable`, `archive_unchecked`, `pin_lost`, `pin_renewed`, `pin_unused`;
+        /// pools: `member_missing`, `moves_blocked`;
         /// named locks: `lock_frozen`, and the codes of `ha status`.
         pub code: String,
         /// What is wrong, for people.
@@ -193,6 +195,8 @@ impl Report {
         problems.extend(damage::examine(&point, &observation));
         if let Observation::Answered(facts) = &observation {
             problems.extend(ha::examine(&facts.watch));
+            let volume = facts.info.as_ref().and_then(|it| it.properties.volume.as_deref());
+            problems.extend(pools::examine(&point, volume, &members::beside(&point)));
             problems
                 .extend(facts.watch.sources.iter().filter_map(|it| sources::examine(&point, it)));
         }
@@ -259,6 +263,9 @@ fn print_facts(
     let size = |blocks: u64| Size(blocks.saturating_mul(BLOCK as u64));
     if let Some((available, total)) = info.mount.blocks_available.zip(info.mount.blocks_total) {
         line("space", format!("{} of {} available", size(available), size(total)));
+    }
+    if let Some(pool) = pools::line(point, &members::beside(point)) {
+        line("pool", pool);
     }
     for advice in super::grow::advice(point, &info.properties.source, watch) {
         line("grow", advice);

@@ -25,6 +25,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::client::backups;
+use crate::client::members::{self, Watched};
 use crate::client::monitor::{self, Failure, Target};
 use crate::commands::status;
 use crate::http::{Address, Listener, Request, Response};
@@ -95,6 +96,8 @@ struct Chosen<'t> {
     source: Option<&'t str>,
     /// The monitored backups of its disks, and those that have no mount.
     backups: Vec<Monitored>,
+    /// The members of its pool.
+    pool: Vec<Watched>,
     #[serde(flatten)]
     answer: Answer,
 }
@@ -194,6 +197,7 @@ fn state(request: &Request<'_>, targets: &[Target]) -> Value {
         mount: key(target),
         source: target.mount.as_ref().map(|mount| &*mount.source),
         backups: backups_of(&encode(&target.point)),
+        pool: members::beside(&encode(&target.point)),
         answer: match target.status(Some(cursor(request))) {
             Ok(status) => Answer::Status(Box::new(status)),
             Err(failure) => Answer::Failure(failure),

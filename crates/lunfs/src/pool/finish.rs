@@ -23,12 +23,20 @@ use crate::client::pools;
 /// How long a running command gets for those steps.
 const GRACE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(100);
-const ATTEMPTS: u32 = 3;
+/// Outlasts a worker that only finds that a move is for another machine.
+const PATIENCE: Duration = Duration::from_secs(2);
+const ATTEMPTS: u32 = 5;
 
 /// The lock that the mover of a name has on its source. Names share 256 of them.
 pub fn try_lock(source: &Member, name: &Path) -> Result<Option<File>> {
     let lock = format!("move-{}", &digest(&encode(name))[..2]);
-    Shelf::<Label>::create(source.mount()?)?.try_lock(&lock, false)
+    let (shelf, began) = (Shelf::<Label>::create(source.mount()?)?, Instant::now());
+    loop {
+        match shelf.try_lock(&lock, false)? {
+            None if began.elapsed() < PATIENCE => std::thread::sleep(POLL),
+            lock => return Ok(lock),
+        }
+    }
 }
 
 /// The name of this machine's host on a member.
@@ -55,7 +63,7 @@ pub fn finish_disk(from: &Member, to: &Member, name: &Path) -> Result<()> {
     let (source, to, host) = (&disk_on(from, name)?, &disk_on(to, name)?, host_on(from)?);
     // Its guest waits there, and would find the new disk in other hands.
     if let Some(other) = users_of(source)?.iter().find(|it| **it != host) {
-        bail!("host {other} still uses it: run `lunfs pool work` there");
+        bail!("host {other} still uses it: repeat the command of the move there");
     }
     let order = Order { source, to, pause_max: GRACE, assume_reconnect: false, keeps_name: true };
     relocate(&order, &Options::default())?.warning.inspect(|it| errln!("{}: {it}", to.shown()));
@@ -73,15 +81,17 @@ pub fn usable(path: &Path) -> Result<PathBuf> {
             bail!(what);
         }
         let [from, to] = [source, volume].map(|it| named.pool.member(&it).expect("it is a member"));
-        let (name, lock) = (&named.name, try_lock(from, &named.name)?);
+        if last.is_err() {
+            // The locks of a dead host last until its takeover.
+            std::thread::sleep(PATIENCE);
+        }
+        let (name, is_undone) = (&named.name, from.volume == to.volume);
+        let lock = if is_undone { None } else { try_lock(from, name)? };
         // A failure may only mean that another process was faster.
         last = match is_disk {
-            true if lock.is_none() && began.elapsed() < GRACE => {
-                std::thread::sleep(POLL);
-                continue;
-            }
+            true if lock.is_none() && began.elapsed() < GRACE => continue,
             true => finish_disk(from, to, name),
-            false if from.volume == to.volume => plain::undo(&Side::of(from, name)?),
+            false if is_undone => plain::undo(&Side::of(from, name)?),
             false if lock.is_none() => plain::publish(&Side::of(from, name)?, &Side::of(to, name)?),
             false => plain::conclude(&Side::of(from, name)?, &Side::of(to, name)?),
         };

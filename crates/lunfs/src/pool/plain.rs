@@ -15,19 +15,29 @@
 //!   starts therefore takes the file back without a lock.
 //! - No rename replaces a file.
 
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::ErrorKind;
+use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::fs::{MetadataExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request::{self, Occasion};
+use lunfs_api::transfer::Step;
 use lunfs_ha::pool::verdict::{ARRIVING, LEAVING, LEFT};
 use lunfs_ha::pool::{Member, tree};
 use lunfs_host::Mount;
 use lunfs_host::sys::text::encode;
 use lunfs_host::sys::trusted_path::PathHandle;
-use lunfs_mover::disk::call;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+use lunfs_mover::disk::{Disk, call};
+use lunfs_mover::import::import;
+use lunfs_mover::job::{Options, Pace};
+use lunfs_mover::pipeline::{self, PIECE};
+use lunfs_mover::room::Room;
+use rustix::fs::{CWD, Mode, OFlags, RenameFlags, SeekFrom, renameat_with, seek};
+use rustix::io::Errno;
 
 /// The forms of a name on one member.
 pub struct Side {
@@ -66,6 +76,23 @@ impl Side {
         }
     }
 
+    fn open(&self, suffix: &str) -> Result<File> {
+        let flags = OFlags::DIRECT | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = File::from(rustix::fs::open(self.path(suffix), flags, Mode::empty())?);
+        let found = file.metadata()?;
+        ensure!(found.is_file() && found.nlink() == 1, "it is no regular file with one name");
+        Ok(file)
+    }
+
+    /// Makes a file where users cannot reach it, and where it becomes no disk. Then gives it a form
+    /// of the name.
+    fn create<T>(&self, suffix: &str, make: impl FnOnce(&Path) -> Result<T>) -> Result<T> {
+        let root = tree::directory(&self.mount, Path::new(""))?.context("it has no root")?;
+        let path = root.join(tree::scratch_name());
+        let made = make(&path).and_then(|made| self.take(&path, suffix).map(|()| made));
+        made.inspect_err(|_| drop(fs::remove_file(&path)))
+    }
+
     fn sync(&self) -> Result<()> {
         File::open(&self.dir)?.sync_all().with_context(|| format!("cannot sync {}", self.shown("")))
     }
@@ -93,7 +120,8 @@ impl Side {
         }
     }
 
-    fn ensure_unlocked(&self, suffix: &str) -> Result<()> {
+    /// Fails if any host has a lock or an export of a form.
+    pub fn ensure_unlocked(&self, suffix: &str) -> Result<()> {
         let locks = call(&self.mount, request::RangeLocks { path: Some(self.in_request(suffix)) })?;
         ensure!(locks.is_empty(), IN_USE);
         Ok(())
@@ -119,6 +147,7 @@ const IN_USE: &str = "a plain file moves only while it is unused (stop its VM, o
 pub fn publish(from: &Side, to: &Side) -> Result<()> {
     // The commit of a killed command may not be durable, and a crash would leave the name twice.
     from.sync()?;
+    ensure!(from.has(LEFT)?, "the move of {} has not committed", from.shown(""));
     to.restore(ARRIVING)
 }
 
@@ -133,4 +162,109 @@ pub fn conclude(from: &Side, to: &Side) -> Result<()> {
 /// Gives the original its name back, unless the move has committed.
 pub fn undo(from: &Side) -> Result<()> {
     from.restore(LEAVING)
+}
+
+/// Moves a plain file. The caller has the lock of its name, and no member has a copy of it.
+pub fn move_file(from: &Side, to: &Side, options: &Options) -> Result<()> {
+    from.ensure_unlocked("")?;
+    let (original, room) =
+        (from.open("")?, Room::of(&Disk::named(&to.mount.point.join(&to.name))?)?);
+    room.ensure(original.metadata()?.blocks() * 512)?;
+    let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::DIRECT | OFlags::CLOEXEC;
+    let copy =
+        to.create(ARRIVING, |it| Ok(File::from(rustix::fs::open(it, flags, Mode::RUSR)?)))?;
+    let (pace, display) = (Arc::new(Pace::new(options.rate)), options.display.clone());
+    let follower = pace.follow(vec![from.mount.clone(), to.mount.clone()], move |progress| {
+        display.iter().for_each(|display| display(Some(progress)));
+        true
+    });
+    let filled = fill(&original, &copy, &room, &pace);
+    drop(follower);
+    options.display.iter().for_each(|display| display(None));
+    let inode = original.metadata()?.ino();
+    drop((original, copy));
+    if let Err(error) = filled.and_then(|()| commit(from, to, inode)) {
+        // First: a rename that has reported an error may have committed all the same.
+        undo(from)?;
+        if !from.has(LEFT)? {
+            return to.remove(ARRIVING).and(Err(error));
+        }
+    }
+    conclude(from, to)
+}
+
+fn fill(original: &File, copy: &File, room: &Room, pace: &Pace) -> Result<()> {
+    let found = original.metadata()?;
+    pace.begin(Step::Copying, found.len().min(found.blocks() * 512));
+    copy.set_len(found.len())?;
+    import(original, found.len(), copy, pace, |_| room.ensure(1).map(drop))?;
+    Ok(copy.sync_all()?)
+}
+
+fn commit(from: &Side, to: &Side, inode: u64) -> Result<()> {
+    const CHANGED: &str = "it has changed while it was copied";
+    from.ensure_unlocked("")?;
+    from.take(&from.path(""), LEAVING)?;
+    from.ensure_unused(LEAVING)?;
+    let (original, copy) = (from.open(LEAVING)?, to.open(ARRIVING)?);
+    let before = original.metadata()?;
+    // A disk that has replaced it may have the same bytes, and snapshots besides.
+    let is_disk = call(&from.mount, request::History { path: from.in_request(LEAVING) }).is_ok();
+    ensure!(before.ino() == inode && !is_disk && are_equal(&original, &copy)?, CHANGED);
+    let serial =
+        call(&from.mount, request::Serial { path: from.in_request(LEAVING), change: None })?;
+    call(
+        &to.mount,
+        request::Serial { path: to.in_request(ARRIVING), change: Some(serial.serial) },
+    )?;
+    tree::copy_attributes(&original, &copy)?;
+    // Before the commit: after a crash from there on, the copy is the file.
+    copy.sync_all()?;
+    drop((original, copy));
+    // An open that had found the name may have been slow.
+    from.ensure_unused(LEAVING)?;
+    let after = from.path(LEAVING).symlink_metadata()?;
+    ensure!((after.ino(), after.modified()?) == (inode, before.modified()?), CHANGED);
+    from.take(&from.path(LEAVING), LEFT)
+}
+
+/// Reads all that either file has of data.
+fn are_equal(a: &File, b: &File) -> Result<bool> {
+    let (len, mut at) = (a.metadata()?.len(), 0);
+    let next_data = |file, at| match seek(file, SeekFrom::Data(at)) {
+        Err(Errno::NXIO) => Ok(len),
+        found => found,
+    };
+    let mut is_equal = len == b.metadata()?.len();
+    while is_equal && at < len {
+        at = next_data(a, at)?.min(next_data(b, at)?).clamp(at, len);
+        let [mut ours, mut theirs] = [(); 2].map(|()| vec![0; PIECE.min(len - at) as usize]);
+        pipeline::read(a, at, &mut ours).and_then(|()| pipeline::read(b, at, &mut theirs))?;
+        (is_equal, at) = (ours == theirs, at + ours.len() as u64);
+    }
+    Ok(is_equal)
+}
+
+/// Moves a symbolic link. Equal links count as one, so its name never goes away.
+pub fn move_link(from: &Side, to: &Side) -> Result<()> {
+    let read = |side: &Side, suffix| {
+        let link =
+            rustix::fs::open(side.path(suffix), OFlags::PATH | OFlags::NOFOLLOW, Mode::empty())?;
+        let (found, target) = (rustix::fs::fstat(&link)?, rustix::fs::readlinkat(&link, "", [])?);
+        anyhow::Ok((OsString::from_vec(target.into_bytes()), found.st_uid, found.st_gid))
+    };
+    let (target, uid, gid) = read(from, "")?;
+    if !to.has("")? {
+        to.create("", |it| {
+            Ok(symlink(target, it).and_then(|()| lchown(it, Some(uid), Some(gid)))?)
+        })?;
+    }
+    // Before the original goes: a crash in between leaves both.
+    to.sync()?;
+    // A user may have put a file in its place, which an unlink would destroy.
+    from.take(&from.path(""), LEAVING)?;
+    match read(from, LEAVING).and_then(|own| Ok(own.0 == read(to, "")?.0)) {
+        Ok(true) => from.remove(LEAVING),
+        _ => undo(from).and_then(|()| bail!("it was replaced while it moved")),
+    }
 }

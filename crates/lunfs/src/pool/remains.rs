@@ -57,8 +57,22 @@ pub fn besides_files(pool: &Pool, member: &Member) -> Result<Vec<Obstacle>> {
     Ok(all)
 }
 
-/// Fails if a member has anything but directories.
-pub fn ensure_unused(pool: &Pool, member: &Member) -> Result<()> {
+/// Copies the directories that no remaining member has to one of those.
+pub fn keep_directories(pool: &Pool, member: &Member) -> Result<()> {
+    let heirs = Vec::from_iter(
+        pool.members.iter().filter(|it| !it.is_draining && it.volume != member.volume),
+    );
+    let Some(first) = heirs.first() else { return Ok(()) };
+    for (name, _) in tree::walk(member.mount()?)?.iter().filter(|it| it.1.is_dir()) {
+        if !heirs.iter().any(|it| it.point.join(name).is_dir()) {
+            pool.create_directory(first, name, Some(member))?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a member has anything but directories, and keeps those for the pool.
+pub fn prepare_removal(pool: &Pool, member: &Member) -> Result<()> {
     let (mut files, point) = (tree::walk(member.mount()?)?, encode(&member.point));
     files.retain(|(_, it)| !it.is_dir());
     let why = match (files.first(), besides_files(pool, member)?.first()) {
@@ -68,7 +82,7 @@ pub fn ensure_unused(pool: &Pool, member: &Member) -> Result<()> {
             encode(name)
         ),
         (_, Some(Obstacle { path, why })) => format!("{path}: {why}"),
-        _ => return Ok(()),
+        _ => return keep_directories(pool, member),
     };
     bail!(refused(ErrorKind::NotEmpty, format!("nothing was done: {why}")))
 }

@@ -85,3 +85,18 @@ fn volumes_of_pools_equal_names_and_a_source_of_variables_return_on_an_empty_vol
         assert_eq!(site.ok(&format!("grep -c \"file='$PWD/{to}/[xy]/\" {to}/x/vm.xml")), "3");
     }
 }
+
+#[test_needs(fuse, restic)]
+fn a_domain_is_backed_up_and_restored_after_its_files_have_moved_within_their_pool() {
+    let site = Site::new("pool");
+    site.ok("lunfs format --size 256M b.img; lunfs backup init");
+    let _b = lunfs_harness::Mount::new(&site.fixture, "b.img", "b");
+    site.ok(&format!("mkdir bin; echo '{VIRSH}' >bin/virsh; chmod +x bin/virsh; echo 1 >a/vars"));
+    site.ok("echo \"<domain><os><nvram>/run/lunfs-disks$PWD/a/vars</nvram></os><devices><disk>
+        <source file='/run/lunfs-disks$PWD/a/d'/></disk></devices></domain>\" >domain.xml
+        lunfs disk create a/d --size 40M; put a/d 0 10240");
+    assert_eq!(site.back_up("--domain vm").1, 40);
+    site.ok("lunfs pool create p a b; lunfs pool drain a; put b/d 3 1");
+    assert!(site.back_up("--domain vm").1 < 20);
+    site.ok("lunfs backup restore vm --to /@p/new/; cmp b/d b/new/d; cmp b/vars b/new/vm.nvram");
+}

@@ -40,7 +40,8 @@ fn commands_take_the_names_of_a_pool_and_duplicate_none() {
     one.refused("lunfs pool place /@p/.lunfs/x", "no valid name");
     one.refused("touch b/web/d; lunfs rm /@p/web/d --json", "\"duplicate\"");
     // A second machine must get the same answer, although the first has not created the file yet.
-    one.ok("first=$(lunfs pool place /@p/y/d); new b/filler 40; [ $(lunfs pool place /@p/y/d) = $first ]");
+    one.ok("first=$(lunfs pool place /@p/y/d); new b/filler 40
+        [ $(lunfs pool place /@p/y/d) = $first ]");
 }
 
 #[test_needs(fuse)]
@@ -91,4 +92,13 @@ fn a_domain_finds_its_disk_by_the_path_that_it_had_before_the_pool() {
     two.ok("lunfs unmount c; lunfs mount c.img a --host two --log new.log; new a/own 1");
     two.ok("hook prepare $PWD/a/own; cmp a/own $X$PWD/a/own");
     two.refused("new a/d 1; hook prepare $PWD/a/d", "names two files");
+}
+
+#[test_needs(fuse)]
+fn a_listed_export_starts_with_whichever_member_has_its_disk() {
+    let fixture = images("listed");
+    let one = Machine::first(&fixture);
+    one.ok("new a/d 1; lunfs pool create p a b; lunfs disk move a/d b
+        echo nbd /@p/d --socket /run/lunfs/s >/etc/lunfs/exports
+        lunfs unmount a; lunfs unmount b; up b a; [ -S /run/lunfs/s ]; lunfs export all");
 }

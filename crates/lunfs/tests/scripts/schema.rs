@@ -156,7 +156,10 @@ impl Comparison<'_> {
             // These share one description and one printer.
             let is_alike = |other: &str| {
                 let shares = |form: &str| [other, name].iter().all(|it| it.starts_with(form));
-                other == name || shares("inspect") || (name, other) == ("ha balance", "ha evacuate")
+                other == name
+                    || shares("inspect")
+                    || shares("pool")
+                    || (name, other) == ("ha balance", "ha evacuate")
             };
             if !keys_of(command).is_empty() && !self.seen.iter().any(|seen| seen.0 == name) {
                 self.mismatches.insert(format!("{name}: no step runs it"));
@@ -230,6 +233,7 @@ fn run_all_commands(all: &mut Comparison<'_>) {
     run_monitoring_commands(all);
     run_ha_commands(all);
     run_transfer_commands(all);
+    run_pool_commands(all);
     run_backup_commands(all);
     all.run(&["fence b a"]);
     all.run_with_code("status --timeout 120", 2);
@@ -315,6 +319,18 @@ fn run_transfer_commands(all: &mut Comparison<'_>) {
     all.run_job("receive --no-wait second/r < stream");
     all.run_job("disk copy --no-wait a/t a/x");
     all.run_job("disk move --no-wait a/x second");
+}
+
+fn run_pool_commands(all: &mut Comparison<'_>) {
+    let _members = ["x", "y"].map(|it| {
+        crate::lines::ok(all.fixture, &format!("lunfs format --size 256M {it}.img"));
+        lunfs_harness::Mount::new(all.fixture, &format!("{it}.img"), it)
+    });
+    all.run(&["pool create p x", "disk create /@p/d --size 1M", "pool add p y", "pool list"]);
+    all.run(&["pool locate /@p/d", "pool place /@p/e", "pool balance p"]);
+    all.run_with_code("pool drain x y --dry-run", 1);
+    all.run(&["pool balance --no-wait p", "pool drain --no-wait x", "pool work"]);
+    all.run(&["pool remove x", "pool remove --force y"]);
 }
 
 fn run_backup_commands(all: &mut Comparison<'_>) {

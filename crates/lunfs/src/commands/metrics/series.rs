@@ -11,6 +11,7 @@ use lunfs_host::sys::text::{encode, printable};
 
 use self::Kind::{Counter, Gauge};
 use crate::client::backups;
+use crate::client::members::{self, Watched};
 use crate::client::monitor::{Failure, STATES, Target};
 
 /// The states of a slot in use.
@@ -407,6 +408,7 @@ pub fn families(targets: &[Target], statuses: &[Result<Status, Failure>]) -> Vec
             Code::NAMES.iter().filter_map(of_code).collect(),
         ),
     ]);
+    families.extend(of_pools());
     families.extend(DEFINITIONS.iter().map(|&(name, kind, help, of)| {
         let running = mounts().filter_map(|(point, status)| Some((point, status.as_ref().ok()?)));
         let samples = running.flat_map(|(point, status)| {
@@ -420,4 +422,22 @@ pub fn families(targets: &[Target], statuses: &[Result<Status, Failure>]) -> Vec
         Family { name, kind, help, samples: samples.collect() }
     }));
     families
+}
+
+/// The gauges of each member of a pool.
+const OF_MEMBERS: [(&str, &str, fn(&Watched) -> usize); 4] = [
+    ("lunfs_member_mounted", "1 if a volume is mounted in its place.", |it| it.is_mounted.into()),
+    ("lunfs_member_draining", "1 while the member of a pool drains.", |it| it.is_draining.into()),
+    ("lunfs_member_moves_pending", "Files that are to leave it.", |it| it.backlog.pending),
+    ("lunfs_member_moves_blocked", "Further files, which cannot.", |it| it.backlog.blocked),
+];
+
+fn of_pools() -> [Family; 4] {
+    let members = members::all();
+    OF_MEMBERS.map(|(name, help, value)| {
+        let sample = |it: &Watched| {
+            Sample::count(value(it) as u64).with("mountpoint", &it.point).with("pool", &it.pool)
+        };
+        Family { name, kind: Gauge, help, samples: members.iter().map(sample).collect() }
+    })
 }

@@ -134,7 +134,8 @@ fn row_of(member: &Member) -> MemberRow {
 fn print_pool(pool: &PoolRow) {
     let line = |[state, size, available, latency, requests, data, member]: [&str; 7]| {
         outln!(
-            "  {state:11} {size:>10} {available:>10} {latency:>9} {requests:>7} {data:>10}  {member}"
+            "  {state:11} {size:>10} {available:>10} {latency:>9} {requests:>7} {data:>10}  \
+             {member}"
         );
     };
     outln!("/@{}{}", pool.name, if pool.split { " is split; see docs/pools.md" } else { "" });

@@ -79,6 +79,8 @@ function render() {
   show("backups", [Math.floor(second / 10), model.backups], safety.backups);
   byId("replicas").parentElement.hidden = safety.replicasOf(model).length === 0;
   show("replicas", [Math.floor(second / 10), model.surveyText], safety.replicas);
+  byId("pool").parentElement.hidden = model.pool.length === 0;
+  show("pool", model.pool, safety.pool);
   byId("jobs").parentElement.hidden = !status.jobs?.length;
   show("jobs", status.jobs, views.jobs);
   show("disks", users, views.disks);
@@ -112,11 +114,11 @@ function noteTraffic({ exports, now_ms }) {
   }));
 }
 
-function apply({ mounts, mount, source, backups = [], status, failure }) {
+function apply({ mounts, mount, source, backups = [], pool = [], status, failure }) {
   const hasRestarted = status && model.status && status.started_ms !== model.status.started_ms;
   if (mount !== model.mount || hasRestarted) model = fresh(mount);
   sessionStorage.mount = mount ?? "";
-  Object.assign(model, { mounts, source, backups, point: mounts.find(({ key }) => key === mount)?.point });
+  Object.assign(model, { mounts, source, backups, pool, point: mounts.find(({ key }) => key === mount)?.point });
   model.failure = failure && { title: FAILURES[failure.state] ?? "No state", why: failure.why };
   if (failure) Object.assign(model, { diagnosed: undefined, diagnoseAt: 0 });
   if (!mount) model.failure = { title: FAILURES.unmounted, why: "This machine has no lunfs mount." };

@@ -1,6 +1,6 @@
-// The parts of the page about what survives a loss: workloads under HA, backups and replicas.
+// The parts of the page about what survives a loss: workloads under HA, backups, replicas and pools.
 
-import { age, cell, el, empty, name, pill } from "./draw.js";
+import { age, cell, count, el, empty, name, pill } from "./draw.js";
 
 export function ha({ status }) {
   const tones = { running: "good", stopped: "idle", failed: "bad", unplaced: "bad", stalled: "bad", paused: "warn", dormant: "idle", unknown: "warn" };
@@ -37,4 +37,13 @@ export function replicas(model) {
       cell("", name(path), " ", newest && el("small", "", name(`@${newest.name}`))),
       cell("number dim", newest ? ["as of ", age(newest.created_ms, model.status.now_ms)] : "nothing received"));
   }))];
+}
+
+export function pool({ pool: members }) {
+  const state = ({ is_mounted, is_draining }) => (!is_mounted ? ["bad", "not mounted"] : is_draining ? ["info", "draining"] : ["good", "mounted"]);
+  return [el("table", "", members.map((member) => el("tr", "",
+    cell("fit", pill(...state(member))),
+    cell("", name(member.point), " ", el("small", "", name(`/@${member.pool}`))),
+    cell("number dim", member.pending ? `${count(member.pending, "file")} to move` : ""),
+    cell("fit", member.blocked ? pill("warn", `${member.blocked} cannot move`) : ""))))];
 }

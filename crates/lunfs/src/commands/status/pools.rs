@@ -1,0 +1,44 @@
+//! The problems of a mount's pool. No I/O.
+
+use super::diagnose::{Level, Problem};
+use crate::client::members::Watched;
+
+/// `volume`: the identity of the volume at `point`, if known. A member that hangs or is dead has
+/// the problems of any such mount.
+pub fn examine(point: &str, volume: Option<&str>, members: &[Watched]) -> Vec<Problem> {
+    let mut all = Vec::new();
+    for it in members {
+        let (pool, at, blocked) = (&it.pool, &it.point, it.backlog.blocked);
+        let is_replaced = at == point && volume.is_some_and(|volume| volume != it.volume);
+        if is_replaced || !it.is_mounted {
+            let how = if is_replaced { "was replaced by another volume" } else { "is not mounted" };
+            all.push(Problem {
+                level: Level::Critical,
+                code: "member_missing",
+                what: format!("the member {at} {how}, so the pool {pool} takes no new disks"),
+                advice: format!("mount it; if it is lost, run `lunfs pool remove --force {at}`"),
+            });
+        } else if at == point && blocked > 0 {
+            let command =
+                if it.is_draining { format!("drain {at}") } else { format!("balance {pool}") };
+            all.push(Problem {
+                level: Level::Warning,
+                code: "moves_blocked",
+                what: format!("files that are to leave this member cannot move: {blocked}"),
+                advice: format!("run `lunfs pool {command}` again, which says why, or add --undo"),
+            });
+        }
+    }
+    all
+}
+
+/// The line about a mount's pool, if it has one.
+pub fn line(point: &str, members: &[Watched]) -> Option<String> {
+    let own = members.iter().find(|it| it.point == point)?;
+    let mut text = format!("/@{}, members: {}", own.pool, members.len());
+    text.extend(own.is_draining.then_some("; this one is draining"));
+    text.extend(
+        (own.backlog.pending > 0).then(|| format!("; files to move: {}", own.backlog.pending)),
+    );
+    Some(text)
+}

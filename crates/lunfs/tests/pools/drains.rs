@@ -1,0 +1,177 @@
+//! Drains and balances.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::process::Stdio;
+
+use lunfs_harness::nbd::Client;
+use lunfs_harness::{problems, stderr_of, wait_until};
+use lunfs_needs::test_needs;
+
+use super::site::{Machine, images};
+
+/// Prints the attributes and checksums of all below the current directory.
+const DESCRIBE: &str = "find * -printf '%p %y %m %U:%G %l\\n' -type f -printf '%p %T@\\n' \
+    -exec cksum {} + | sort";
+
+#[test_needs(fuse, qemu, linux_6_9)]
+fn a_drain_takes_disks_plain_files_links_and_directories_along() {
+    let fixture = images("drain");
+    let one = Machine::first(&fixture);
+    one.ok("mkdir -m 750 a/vm a/base a/empty; new a/vm/d 4; lunfs snapshot create a/vm/d@s
+        lunfs clone a/vm/d@s a/vm/clone; head -c 1234567 /dev/urandom >a/vm/odd; : >a/vm/none
+        truncate -s 9M a/sparse.iso; echo end >>a/sparse.iso; ln -s d a/vm/link
+        qemu-img create -f qcow2 a/base/b.qcow2 4M; qemu-io -c 'write -P 7 0 1M' a/base/b.qcow2
+        lunfs disk mark a/vm; qemu-img create -f qcow2 -F qcow2 -b ../base/b.qcow2 a/vm/a.qcow2
+        chown -hR 7:8 a/vm; chmod 4711 a/vm/odd; lunfs pool create p a b");
+    let before = one.ok(&format!("cd a; {DESCRIBE}; lunfs disk serial vm/odd"));
+    let plan = one.json("pool drain a --dry-run")["pending"].take();
+    let clone = plan.as_array().unwrap().iter().find(|it| it["name"] == "/@p/vm/clone").unwrap();
+    assert!(clone["growth"].as_u64() >= Some(4 << 20), "{plan}");
+    assert_eq!(one.members() + &one.ok("ls b"), "a:active b:active");
+    assert_eq!(one.json("pool drain a")["moved"].as_array().unwrap().len(), 8);
+    assert_eq!(one.ok(&format!("cd b; {DESCRIBE}; lunfs disk serial vm/odd")), before);
+    assert_eq!(one.json("disk info b/vm/d")["snapshots"][0]["name"], "s");
+    assert_eq!(one.json("disk mark b/vm --show")["marked"], true);
+    one.refused("lunfs disk info b/vm/odd", "a plain file");
+    one.refused("lunfs pool drain b", "no member would be left");
+    one.ok("lunfs disk create /@p/new --size 1M; lunfs pool remove a; lunfs unmount a");
+    // Through exports, the images of a chain may even be on different members.
+    one.ok("lunfs pool add p c; lunfs disk move --force /@p/vm/a.qcow2 c
+        hook prepare $PWD/a/vm/a.qcow2 qcow2; qemu-io -c 'read -P 7 0 1M' $X$PWD/a/vm/a.qcow2");
+}
+
+#[test_needs(fuse, qemu, cgroups)]
+fn what_cannot_move_is_listed_and_stays_whole() {
+    let fixture = images("obstacles");
+    let [one, two] = Machine::pair(&fixture);
+    one.ok("lunfs pool create p a b; mkfifo a/pipe; echo 1 >a/h1; ln a/h1 a/h2; echo 1 >a/open
+        echo 1 >a/locked; echo 1 >a/twice; echo 2 >b/twice; new a/base.raw 1
+        qemu-img create -f qcow2 -F raw -b $PWD/a/base.raw b/top.qcow2
+        lunfs ha add --volume a w --stopped -- sleep 1");
+    let (open, locked) =
+        (lunfs_harness::open(&fixture, "a/open"), File::open(fixture.0.join("a/locked")).unwrap());
+    locked.lock_shared().unwrap();
+    let before = one.ok("files");
+    for machine in [&two, &one] {
+        let said = machine.ok("! lunfs pool drain a");
+        for (name, why) in [
+            ("pipe", "delete it"),
+            ("h1", "several names"),
+            ("open", "while it is unused"),
+            ("locked", "while it is unused"),
+            ("twice", "that name too"),
+            ("base.raw", "qemu-img rebase"),
+            (".lunfs", "ha move-records"),
+        ] {
+            let is_it = |line: &str| line.contains(&format!("/a/{name}: ")) && line.contains(why);
+            assert!(said.lines().any(is_it), "{name}: {said}");
+        }
+    }
+    assert_eq!(one.ok("files"), before);
+    assert!(problems(&fixture, "a").contains(&"moves_blocked".into()));
+    one.ok("lunfs metrics | grep '^lunfs_member_moves_blocked.*/a\",pool=\"p\"} 8$'");
+    open.write_all_at(b"2", 0).unwrap();
+    drop((open, locked));
+    two.ok("rm a/pipe a/h2 b/twice b/top.qcow2; ! lunfs pool drain a");
+    two.refused("[ $(cat b/open) = 2 ]; lunfs pool remove a", "ha move-records");
+    one.ok("lunfs ha remove --volume a w; lunfs pool drain a; lunfs unmount b");
+    assert!(problems(&fixture, "a").contains(&"member_missing".into()));
+}
+
+#[test_needs(fuse)]
+fn a_plain_file_that_is_written_during_its_copy_keeps_that_write() {
+    let fixture = images("written");
+    let [one, two] = Machine::pair(&fixture);
+    one.ok("head -c 6M /dev/urandom >a/f; cp -p a/f expected; lunfs pool create p a b");
+    let mut drain =
+        one.shell("lunfs pool drain a --rate 1M").stdout(Stdio::null()).spawn().unwrap();
+    wait_until("a part is copied", || one.ok("du -m b/f.lunfs-arriving | cut -c1").as_str() >= "2");
+    // Neither its size nor its time tells.
+    two.ok("head -c 6M /dev/urandom >new; cat new 1<>a/f; touch -r expected a/f");
+    assert_eq!((drain.wait().unwrap().code(), &*one.ok("files")), (Some(1), "a/f"));
+    one.ok("lunfs pool drain a; cmp new b/f");
+}
+
+#[test_needs(fuse)]
+fn a_disk_in_use_moves_on_its_own_machine_and_the_command_waits_for_that() {
+    let fixture = images("machines");
+    let [one, two] = Machine::pair(&fixture);
+    one.ok(
+        "new a/d 1; new a/e 1; lunfs pool create p a b; lunfs export nbd a/d --socket /run/lunfs/s",
+    );
+    let mut guest = Client::connect("/run/lunfs/s".as_ref());
+    guest.write(0, 0, &[7; 512]).unwrap();
+    two.refused("lunfs pool drain a --timeout 0s", "on host one");
+    assert_eq!(one.ok("files"), "a/d b/e");
+    two.ok("lunfs pool drain a --undo; new a/f 1");
+    assert_eq!(one.ok("lunfs pool work; files") + &one.members(), "a/d a/f b/ea:active b:active");
+    let mut drain = two.shell("lunfs pool drain a --assume-reconnect");
+    let drain = drain.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    wait_until("its own share", || fixture.0.join("b/f").exists());
+    wait_until("the other's", || one.ok("lunfs pool work").contains("moved /@p/d"));
+    let output = drain.wait_with_output().unwrap();
+    assert!(output.status.success(), "{}", stderr_of(&output));
+    assert_eq!(Client::connect("/run/lunfs/s".as_ref()).read(0, 512).unwrap(), [7; 512]);
+    two.ok("lunfs pool remove a");
+}
+
+#[test_needs(fuse)]
+fn a_full_member_gets_nothing_and_can_be_drained() {
+    let fixture = images("full");
+    let one = Machine::first(&fixture);
+    one.ok("new b/d 30; lunfs pool create p a b; lunfs pool drain b --no-wait");
+    one.ok("fallocate -l $(($(stat -f -c '%a * %S' a) - 4096)) a/filler");
+    assert!(one.ok("lunfs pool work").contains("MiB are free"));
+    assert!(one.ok("! lunfs pool drain b").contains("no member has room"));
+    assert_eq!(one.ok("files"), "a/filler b/d");
+    one.ok("lunfs pool drain b --undo; lunfs disk create /@p/filler-2 --size 1M");
+    one.ok("truncate -s 512M c.img; lunfs grow c; lunfs pool add p c; lunfs pool drain a");
+    assert_eq!(one.ok("files"), "b/d b/filler-2 c/filler");
+}
+
+#[test_needs(fuse)]
+fn a_balance_moves_whole_vms_once() {
+    let fixture = images("balance");
+    let [one, two] = Machine::pair(&fixture);
+    one.ok("for it in x y; do mkdir a/$it; new a/$it/d 12; new a/$it/e 12; done");
+    one.ok("lunfs pool create p a b; lunfs pool balance p --no-wait; lunfs pool balance p --undo");
+    assert_eq!(two.ok("lunfs pool work; ls b"), "");
+    one.ok("lunfs pool balance p --no-wait");
+    assert_eq!(two.json("pool balance p")["moved"].as_array().unwrap().len(), 2);
+    assert_eq!(one.ok("lunfs pool balance p"), "nothing is left to move");
+    assert_eq!(one.ok("files"), "a/x/d a/x/e b/y/d b/y/e");
+}
+
+#[test_needs(fuse, restic)]
+fn a_series_of_backups_goes_on_incrementally_after_its_member_has_left() {
+    let fixture = images("backup");
+    let one = Machine::first(&fixture);
+    one.ok("new a/d 40; lunfs backup init; lunfs backup create a/d; lunfs pool create p a b
+        lunfs backup create /@p/d; lunfs pool drain a; lunfs pool remove a; lunfs unmount a
+        echo new 1<>b/d; cp b/d expected");
+    for name in ["a/d", "/@p/d"] {
+        let made = one.json(&format!("backup create {name}"))["backups"][0].take();
+        assert!(made["read"].as_u64() < Some(20 << 20), "{made}");
+    }
+    assert_eq!(
+        one.ok("restic --no-cache snapshots --group-by paths | grep -c '^2 snapshots'"),
+        "2"
+    );
+    one.refused("lunfs backup restore a/d", "exists");
+    one.ok("lunfs rm b/d; lunfs backup restore a/d; cmp expected b/d");
+    one.ok("lunfs backup restore /@p/d --to /@p/vm/e; cmp expected b/vm/e");
+}
+
+#[test_needs(fuse)]
+fn a_drain_is_refused_while_a_domain_names_the_member_without_an_export() {
+    let fixture = images("direct");
+    let one = Machine::first(&fixture);
+    one.ok(
+        "mkdir upper work; mount -t overlay -o lowerdir=/etc,upperdir=upper,workdir=work etc /etc
+        mkdir -p /etc/libvirt/qemu; new a/d 1; lunfs pool create p a b",
+    );
+    one.refused("domain $PWD/a/d >/etc/libvirt/qemu/vm.xml; lunfs pool drain a", "libvirt-xml");
+    assert_eq!(one.members(), "a:active b:active");
+    one.ok("domain $X$PWD/a/d >/etc/libvirt/qemu/vm.xml; lunfs pool drain a; umount -l /etc");
+}
