@@ -3,11 +3,15 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_api::request;
+use lunfs_cli::error::CouldNotRun;
 use lunfs_cli::name::DiskAt;
 use lunfs_cli::out::{self, outln};
+use lunfs_host::Mount;
+use lunfs_mover::disk::Disk;
+use lunfs_mover::scrub;
 
 use crate::client::{location, pools};
 
@@ -19,6 +23,9 @@ pub struct Options {
     source: DiskAt,
     /// Name of the new disk, on the same mount
     path: PathBuf,
+    /// Clone it although a scrub or a repair has found it damaged. The clone has no such warning
+    #[arg(long)]
+    force: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -38,6 +45,10 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             options.path.display()
         );
     }
+    if !options.force {
+        ensure_sound(&from, &options.source)
+            .context("nothing was done (--force clones it anyway)")?;
+    }
     let request = request::CloneDisk { source, snapshot: snapshot.clone(), path };
     let mut reply = location::call(&mount, request)?;
     if options.json {
@@ -51,4 +62,20 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         None => outln!("{path} is a clone of {disk}"),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// A finding belongs to the snapshots of one disk, so a clone would carry the damage into backups.
+fn ensure_sound(mount: &Mount, DiskAt { disk, snapshot }: &DiskAt) -> Result<()> {
+    let status = match location::call(mount, request::Watch { since: None }) {
+        Err(error) if error.is::<CouldNotRun>() => return Err(error),
+        status => status.unwrap_or_default(),
+    };
+    if status.repaired_ms.is_none() && status.scrub.is_none_or(|it| it.damaged_ranges == 0) {
+        return Ok(());
+    }
+    let disk = Disk::find(disk)?;
+    // The current state may share data with any snapshot.
+    let mut versions = disk.history()?.versions;
+    versions.retain(|it| snapshot.as_ref().is_none_or(|name| *name == it.name));
+    scrub::ensure_sound(&disk, &versions)
 }

@@ -59,6 +59,9 @@ fn a_flipped_bit_is_found_named_and_mended_from_a_backup() {
     site.refused("lunfs backup create a/d", "damaged in the range 1048576+262144");
     site.refused("lunfs disk copy a/d@t a/copy", "lunfs backup mend");
     site.refused("cmp a/d right >&2", "differ");
+    // A clone has no finding, and was backed up with the damage.
+    site.refused("lunfs clone b/d@t b/clone", "damaged in the range 1048576+262144");
+    site.refused("lunfs clone b/d b/clone", "--force");
 
     assert!(site.ok("lunfs backup mend a/d").contains("d@s: the range 1048576+262144 is mended"));
     site.ok("cmp a/d right; cmp b/d right");
