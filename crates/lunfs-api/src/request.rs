@@ -500,7 +500,26 @@ requests! {
         limit_ms: u64,
         /// Treat all clients as able to reconnect.
         assume_reconnect: bool,
+        /// Park the file exports that are open or managed: the caller will pass them on.
+        #[serde(default)]
+        parks: bool,
     } -> Vec<Request>,
+    /// Offer the parked exports of a disk that has moved. The reply is a socket, if it has any.
+    OfferExports {
+        /// The old disk.
+        path: String,
+        /// The mount point of the new one.
+        to: String,
+    } -> Option<String>,
+    /// Take such an offer, and wait until all clients of the disk's file exports have their locks.
+    AdoptExports {
+        /// The new disk.
+        path: String,
+        /// Its ID.
+        id: String,
+        /// The socket. Without one, the daemon also prepares for an offer.
+        offer: Option<String>,
+    } -> reply::Done,
     /// Create a disk that is usable before the data of its source has arrived.
     CreateFromSource {
         /// Its path below the mount point.

@@ -39,6 +39,9 @@ pub struct Role {
     pub is_complete: bool,
     /// The requests that export a moved disk as before.
     pub exports: Vec<Request>,
+    /// The ID and path of each file export that was parked at the commit. The daemon sets this.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub parked: Vec<(u64, String)>,
     /// The boot of the machine that had those exports.
     pub boot: Option<String>,
     /// Those of a replica's original, without its attributes.

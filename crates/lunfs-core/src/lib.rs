@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `env`, `error`, `types`, `counters`, `waits` | environment traits, errors, plain values |
 //! | `disk_state` | the state of a disk, and which operations it admits (R36) |
+//! | `relocation` | the steps that move a disk to another volume (R31, R40) |
 //! | `lifecycle`, `interrupt` | mount phase, operations and tasks in flight, signals |
 //! | `ha` | named locks, their guard and placement, as pure decisions (R30) |
 //! | `budget` | the memory that all caches of maps share |
@@ -36,7 +37,7 @@
 //! identity or fence, and `check` is the checker, which shares with the layers only the reading of
 //! a journal without headers.
 //!
-//! Rules R1..R39 and write ordering: docs/protocol.md.
+//! Rules R1..R41 and write ordering: docs/protocol.md.
 #![forbid(unsafe_code)]
 
 mod base;
@@ -69,6 +70,7 @@ mod map_cache;
 mod membership;
 mod overlay;
 pub mod range_lock;
+pub mod relocation;
 pub mod reservation;
 mod resignature;
 mod store;

@@ -5,10 +5,13 @@ use std::rc::Rc;
 
 use lunfs_core::export::{HandleTable, Handles, TableStore, handle_id};
 use lunfs_core::range_lock::ClosedOwner;
+use lunfs_core::relocation::Stage;
 use lunfs_core::{Boxed, FileId, Kind, RangeRequest, Volume};
 use lunfs_format::{Access, RangeMode};
 
-use crate::migration::{SOURCE, TARGET, activate, byte, export, inactivate, on_a_disk, write};
+use crate::migration::{
+    SOURCE, TARGET, activate, byte, export, export_with_log, inactivate, on_a_disk, write,
+};
 
 #[derive(Default)]
 pub struct Store {
@@ -156,5 +159,56 @@ fn a_writer_without_a_redo_log_is_refused() {
         assert!(handles.prepare_write(handle_id(1)).await.is_err());
         assert!(handles.open(handle_id(2), SOURCE, Access::Write).await.is_err());
         handles.open(handle_id(2), TARGET, Access::Write).await.unwrap();
+    });
+}
+
+#[test]
+fn a_move_commits_under_a_writer_only_while_that_is_parked() {
+    with_a_handle(async |handles, store, b, disk| {
+        let disks = &handles.file.volume.disks;
+        let moved = Some(&br#"{"kind":"moved"}"#[..]);
+        let commit = async || disks.set_role(disk, moved, Some(b"s")).await.map_err(|e| e.kind);
+        handles.lock(&lock(1, 101)).await.unwrap();
+        disks.snapshot(disk, b"s").await.unwrap();
+        assert_eq!(commit().await, Err(Kind::Busy));
+        handles.park(77).await.unwrap();
+        assert!(disks.set_role(disk, Some(br#"{"kind":"replica"}"#), Some(b"s")).await.is_err());
+        assert!(b.disks.set_role(disk, moved, Some(b"s")).await.is_err(), "it keeps its locks");
+        assert_eq!((handles.unpark().await, commit().await), (Ok(true), Err(Kind::Busy)));
+        assert!(handles.leave().await.is_err());
+        handles.park(77).await.unwrap();
+        assert_eq!((commit().await, handles.unpark().await), (Ok(()), Ok(false)));
+        handles.leave().await.unwrap();
+        assert_eq!((store.counts(), handles.file.has_served(SOURCE)), ([1, 1, 1], false));
+        disks.set_role(disk, None, None).await.unwrap();
+        assert_eq!(handles.unpark().await, Ok(false), "another daemon may have its connection");
+    });
+}
+
+#[test]
+fn a_writer_that_arrives_after_the_role_has_ended_is_refused() {
+    with_a_handle(async |handles, store, _, _| {
+        handles.lock(&lock(1, 101)).await.unwrap();
+        lose_daemon(handles, store).await;
+        store.table.borrow_mut().stage = Stage::Arriving;
+        handles.resume().await.unwrap();
+        assert!(handles.prepare_write(handle_id(1)).await.is_err());
+        assert_eq!(store.counts(), [1, 0, 0]);
+    });
+}
+
+/// Parking drops the replies in flight, and the repeated flush then succeeded.
+#[test]
+fn a_failed_flush_prevents_a_move_and_is_reported_again() {
+    on_a_disk(async |_, a, _, disk| {
+        let ((file, log), store) = (export_with_log(a, disk).await, Store::default());
+        let handles = Handles { file: &file, store: &store };
+        handles.open(handle_id(1), SOURCE, Access::Write).await.unwrap();
+        handles.prepare_write(handle_id(1)).await.unwrap();
+        log.set_lost_writes();
+        assert!(file.flush_for_client().await.is_err());
+        assert_eq!(handles.park(77).await.unwrap_err().kind, Kind::Busy);
+        assert!(file.flush_for_client().await.is_err());
+        handles.close_all().await.unwrap();
     });
 }

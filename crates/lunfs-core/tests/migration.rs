@@ -211,12 +211,20 @@ impl Daemon for NoTasks {
 
 /// An export on a machine of its own.
 pub async fn export(host: &Rc<Volume>, disk: FileId) -> BlockFile {
+    export_with_log(host, disk).await.0
+}
+
+pub async fn export_with_log(host: &Rc<Volume>, disk: FileId) -> (BlockFile, Rc<RedoLog>) {
     let machine = MemoryMachine::new([host.me().slot.0 as u8; 16], 1 << 20);
     machine.processes.borrow_mut().extend([1, 2]);
     let machine = machine.seen_by(Rc::new(NoTasks));
     let location = LogLocation { machine: Rc::clone(&machine), path: "log".into() };
-    let writable = Writable { redo_log: Rc::new(RedoLog::new(location)), writer_lock: Some(1) };
-    BlockFile::open(host, &machine, disk, Some(writable)).await.expect("no fault is injected")
+    let log = Rc::new(RedoLog::new(location));
+    let writable = Writable { redo_log: Rc::clone(&log), writer_lock: Some(1) };
+    (
+        BlockFile::open(host, &machine, disk, Some(writable)).await.expect("no fault is injected"),
+        log,
+    )
 }
 
 async fn connect(file: &BlockFile, client: Option<Client>) -> Guest {

@@ -12,6 +12,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_core::ha::lock::{Mode, Outcome};
 use lunfs_core::ha::records::{Needs, Wanted, Workload};
+use lunfs_core::ha::rehoming::NewHome;
+use lunfs_host::sys::text::decode;
 
 use crate::definition::Xml;
 use crate::locks::{self, Claim, Request};
@@ -89,7 +91,7 @@ pub fn hook(call: &Call<'_>, launch: Launch) -> Result<()> {
         ensure_not_renamed(&domain)?;
     }
     let marked = crate::table::name(name).ok().and_then(|name| markers::point_of(&name));
-    let Some(site) = marked.map(|point| Site::new(point, launch)) else {
+    let Some(site) = marked.map(|point| home_of(Site::new(point, launch), name)) else {
         // `ha remove` leaves a running domain its ticket, which the guard ends.
         return Ok(());
     };
@@ -109,6 +111,24 @@ pub fn hook(call: &Call<'_>, launch: Launch) -> Result<()> {
         "release" => tickets(&site, &domain)?.iter().try_for_each(|it| release(&site, it, call)),
         _ => Ok(()),
     }
+}
+
+/// Follows the records of a workload that have moved, until the agent here marks it anew.
+fn home_of(site: Site, name: &str) -> Site {
+    let is_listed = || site.table().is_ok_and(|it| it.workloads.contains_key(name));
+    let home = site.catalog().ok().and_then(|it| it.new_home).unwrap_or_default();
+    match home.moved.get(name).filter(|_| !home.leaving.contains_key(name) && !is_listed()) {
+        Some(point) => Site::new(decode(point).into(), site.launch),
+        None => site,
+    }
+}
+
+/// Neither lock would keep other machines from starting such a workload.
+fn ensure_not_moving(site: &Site, name: &str) -> Result<()> {
+    let is_listed = site.table()?.workloads.contains_key(name);
+    let home = site.catalog()?.new_home.filter(|it| !is_listed && it.knows(name));
+    let Some(NewHome { point, .. }) = home else { return Ok(()) };
+    bail!("{name} is under HA, and its records are moving to {point}; see `lunfs ha status`")
 }
 
 /// After `virsh domrename`, a domain would run beside its workload.
@@ -134,7 +154,7 @@ fn workload_of(site: &Site, domain: &Domain, xml: &Xml<'_>) -> Result<Option<Wor
         )
     })?;
     let Some(workload) = site.table()?.workloads.remove(name).filter(|it| it.is_domain) else {
-        return Ok(None);
+        return ensure_not_moving(site, name).map(|()| None);
     };
     let stored: Definition = site.read(name)?;
     if domain.has_uuid(&stored.uuid()) {
@@ -177,6 +197,8 @@ impl Start<'_> {
         );
         let claim = self.take_lock(last, is_incoming)?;
         let started = || {
+            // With the lock, which a move of the records needs for itself.
+            ensure_not_moving(site, name)?;
             if is_revert {
                 claim.ticket.note(Fact::Reverting)?;
             }

@@ -24,6 +24,7 @@
 //! | `locks` | taking and releasing a named lock |
 //! | `view`, `markers` | reading the state of HA; what libvirt's hook knows of it |
 //! | `domains` | libvirt's hook |
+//! | `rehoming` | moves workloads to the records of another volume |
 //! | `agent` | starts, stops and moves the workloads of one machine |
 
 #![forbid(unsafe_code)]
@@ -40,6 +41,7 @@ pub mod merge;
 pub mod pool;
 mod process;
 pub mod reaper;
+pub mod rehoming;
 pub mod site;
 pub mod snapshots;
 pub mod storage;

@@ -62,7 +62,10 @@ pub fn mark(site: &Site, domain: &Domain) -> Result<()> {
 /// Makes it forget those of a volume that are not in its table.
 pub fn unmark_others(site: &Site, table: &Table) -> Result<()> {
     let is_domain = |name: &str| table.workloads.get(name).is_some_and(|it| it.is_domain);
-    let is_gone = |name: &String| !is_domain(name) && point_of(name).as_ref() == Some(&site.point);
+    let home = site.catalog()?.new_home.unwrap_or_default();
+    let is_gone = |name: &String| {
+        !is_domain(name) && !home.knows(name) && point_of(name).as_ref() == Some(&site.point)
+    };
     for name in names_in(NAMES, "").into_iter().filter(is_gone) {
         let own = names_in(UUIDS, "").into_iter().filter(|it| name_of(it).as_ref() == Some(&name));
         own.for_each(|uuid| drop(fs::remove_file(Path::new(UUIDS).join(uuid))));

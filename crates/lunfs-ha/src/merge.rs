@@ -160,6 +160,7 @@ pub(crate) fn update(site: &Site, domain: &Domain, seen: &Seen<'_>) -> Result<De
     if new != old {
         let merge = |stored: &mut Definition| Ok((local.merge(stored, seen)?, stored.clone()));
         (origin, new) = site.shelf()?.update(name, merge)?;
+        warn(name, seen.ticket.map_or(Ok(()), |ticket| mirror(ticket, name, &old, &new)));
     }
     // After the record. A crash in between leaves an origin that counts as outdated; in the other
     // order, an edit would count as stored.
@@ -167,6 +168,24 @@ pub(crate) fn update(site: &Site, domain: &Domain, seen: &Seen<'_>) -> Result<De
     drop(local);
     warn(name, follow_memory(site, name, &old, &new));
     Ok(new)
+}
+
+/// While its records move, a domain has a ticket on each volume but one origin, with which only the
+/// first of them would find an edit.
+fn mirror(ticket: &Ticket, name: &str, old: &Definition, new: &Definition) -> Result<()> {
+    let is_twin = |it: &Ticket| {
+        (&it.order.target, &it.order.uuid) == (&ticket.order.target, &ticket.order.uuid)
+            && it.order.volume != ticket.order.volume
+            && it.is(Fact::Held)
+            && !it.is(Fact::Superseded)
+    };
+    for twin in Ticket::ids()?.into_iter().filter_map(Ticket::read).filter(is_twin) {
+        let site = Site::for_records(twin.order.point());
+        if site.read::<Definition>(name)? == *old && is_current(&site, name, &twin, true)? {
+            site.replace(name, new.clone())?;
+        }
+    }
+    Ok(())
 }
 
 /// Unless an administrator has set another amount.

@@ -90,11 +90,6 @@ impl Process {
         poll(&mut polled, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
     }
 
-    /// Whether it has a file open below one of these directories.
-    pub fn uses(&self, dirs: &[&Path]) -> bool {
-        self.open_files().any(|(_, file)| dirs.iter().any(|dir| file.starts_with(dir)))
-    }
-
     /// Sends a signal, unless it has exited.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
         match pidfd_send_signal(&self.handle, signal) {

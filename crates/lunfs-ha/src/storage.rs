@@ -8,13 +8,16 @@ use lunfs_core::env::Instant;
 use lunfs_core::ha::cause::{Cause, Kind};
 use lunfs_core::ha::records::Needs;
 use lunfs_host::control;
+use lunfs_host::export::file_exports;
 use lunfs_host::sys::text::{decode, encode};
 
-use crate::definition::{Layer, Place, Xml, child};
+use crate::definition::{Layer, Place, Xml, child, exported_file};
+use crate::pool::{self, record::Record};
 use crate::site::{Answer, ask, mount_at};
 use crate::virsh::{self, Domain};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
+const LINKS_MAX: usize = 16;
 
 /// What a domain uses.
 #[derive(Clone, Debug, Default)]
@@ -23,6 +26,8 @@ pub struct Storage {
     files: BTreeMap<String, bool>,
     /// Those of them without which a guest cannot continue: those of its disks.
     pub(crate) disks: BTreeSet<String>,
+    /// Those that it gets through the hook, which finds them in a pool of volumes.
+    exported: BTreeSet<String>,
     /// The directories of its pools.
     pools: BTreeMap<String, String>,
     /// Devices, servers and the volumes of other pools, and whether the guest writes each.
@@ -49,6 +54,34 @@ fn point_of(file: &str) -> Option<PathBuf> {
     let around = |path: &Path| control::containing_mount(path).ok().flatten();
     let real = || Path::new(file).canonicalize().ok();
     Some(around(Path::new(file)).or_else(|| around(&real()?))?.point)
+}
+
+/// The mount points of the volumes that serve this machine's exports, by the files that they name.
+fn servers() -> BTreeMap<String, PathBuf> {
+    let all = file_exports().unwrap_or_default().into_iter();
+    all.filter_map(|it| {
+        Some((exported_file(it.point.to_str()?)?.into(), decode(&it.source).into()))
+    })
+    .collect()
+}
+
+/// The same for each link that moves have left for a file, and last for the file itself.
+fn points_behind(file: &str) -> impl Iterator<Item = PathBuf> {
+    let next = |link: &PathBuf| Some(link.parent()?.join(link.read_link().ok()?));
+    let names = std::iter::successors(Some(file.into()), next).take(LINKS_MAX);
+    names.filter_map(|name| point_of(name.to_str()?))
+}
+
+fn is_in_pool(file: &str) -> bool {
+    pool::spelled(file.as_ref()).is_some() || matches!(pool::of(file.as_ref()), Ok(Some(_)))
+}
+
+/// The pool of a path, as this machine remembers it. That costs no I/O on a volume.
+fn remembered_pool(path: &Path) -> Option<Record> {
+    pool::remembered().into_iter().map(|(record, _)| record).find(|it| {
+        pool::spelled(path).is_some_and(|(name, _)| name == it.name)
+            || it.members.iter().chain(&it.former).any(|it| path.starts_with(decode(&it.point)))
+    })
 }
 
 impl Storage {
@@ -84,6 +117,7 @@ impl Storage {
                 None
             }
         };
+        self.exported.extend(layer.path().and_then(exported_file).map(Into::into));
         // libvirt creates firmware variables and the state of a TPM.
         let is_required = disk.is_some() && of_source("startupPolicy").is_none();
         file.into_iter().for_each(|file| self.add_file(file, is_required, is_medium));
@@ -91,18 +125,30 @@ impl Storage {
 
     /// Adds one file, such as a backing file that only an image names.
     pub fn add_file(&mut self, file: String, is_required: bool, is_medium: bool) {
+        self.exported.extend(pool::spelled(file.as_ref()).map(|_| file.clone()));
         self.disks.extend((!is_medium).then(|| file.clone()));
         self.files.insert(file, is_required);
     }
 
     /// All that is on no mounted volume.
     pub fn outside(&self) -> Vec<&String> {
-        self.files.keys().filter(|it| point_of(it).is_none()).chain(self.devices.keys()).collect()
+        self.files
+            .keys()
+            .filter(|it| point_of(it).is_none() && !is_in_pool(it))
+            .chain(self.devices.keys())
+            .collect()
     }
 
-    /// The mount points of its disks.
+    /// The mount points of the volumes that have its disks now.
     pub(crate) fn points(&self) -> BTreeSet<PathBuf> {
-        self.disks.iter().filter_map(|file| point_of(file)).collect()
+        let (mut servers, located) = (servers(), |file: &str| pool::locate(file.as_ref()).ok()?);
+        let point = |file: &String| {
+            servers
+                .remove(file)
+                .or_else(|| Some(located(file)?.point))
+                .or_else(|| points_behind(file).last())
+        };
+        self.disks.iter().filter_map(point).collect()
     }
 
     /// What follows `old`. A known mount point keeps its volume: another one there has other disks.
@@ -110,21 +156,33 @@ impl Storage {
         let declared = old.volumes.iter().filter(|(point, _)| old.declared.contains(*point));
         let mut new = Needs {
             volumes: declared.map(|(point, id)| (point.clone(), id.clone())).collect(),
+            files: BTreeSet::new(),
             local: BTreeSet::new(),
             pools: self.pools.clone(),
             unfenced: self.devices.iter().filter(|it| *it.1).map(|it| it.0.clone()).collect(),
             ..old.clone()
         };
+        let mut servers = servers();
         for (file, is_required) in &self.files {
+            // One that libvirt opens on the mount needs its volume, even in a pool.
+            if self.exported.contains(file) && is_in_pool(file) {
+                new.files.insert(encode(file));
+                continue;
+            }
             let known =
                 old.volumes.keys().rfind(|point| Path::new(file).starts_with(decode(point)));
             let Some(point) = point_of(file).map(encode).or(known.cloned()) else {
                 new.local.extend(is_required.then(|| encode(file)));
                 continue;
             };
-            let identity = old.volumes.get(&point).cloned();
-            let identity = identity.or_else(|| volumes.identity(Path::new(&decode(&point))));
-            new.volumes.insert(point, identity.unwrap_or_default());
+            new.files.extend(self.exported.get(file).map(encode));
+            // The export has its new volume before the link exists.
+            let others = points_behind(file).chain(servers.remove(file)).map(encode);
+            for point in others.chain([point]) {
+                let identity = old.volumes.get(&point).cloned();
+                let identity = identity.or_else(|| volumes.identity(Path::new(&decode(&point))));
+                new.volumes.insert(point, identity.unwrap_or_default());
+            }
         }
         new
     }
@@ -157,6 +215,44 @@ impl Volumes {
         Some(Cause::new(Kind::NoVolume, format!("the volume at {} {what}", encode(point))))
     }
 
+    /// The needs of a stopped domain may be older than the pool that its volume has joined.
+    fn fault_of_needed(&mut self, point: &str, needs: &Needs) -> Option<Cause> {
+        let (path, identity) = (PathBuf::from(decode(point)), &needs.volumes[point]);
+        let fault = self.fault(&path, identity)?;
+        let Some(export) = needs.files.iter().find(|it| Path::new(it).starts_with(point)) else {
+            return Some(fault);
+        };
+        let pool = || {
+            remembered_pool(&path).or_else(|| Some(pool::of(decode(export).as_ref()).ok()??.record))
+        };
+        let has_joined =
+            |it: Record| it.members.iter().chain(&it.former).any(|it| it.volume == *identity);
+        let is_pooled = !needs.declared.contains(point) && pool().is_some_and(has_joined);
+        (!is_pooled).then_some(fault)
+    }
+
+    /// Looks for a file only if it may be on a member that is down.
+    fn fault_in_pool(&mut self, file: &str, needs: &Needs) -> Option<Cause> {
+        let path = PathBuf::from(decode(file));
+        let is_reached = match remembered_pool(&path) {
+            Some(pool) => pool
+                .members
+                .iter()
+                .all(|it| self.fault(decode(&it.point).as_ref(), &it.volume).is_none()),
+            None => needs.volumes.keys().any(|point| path.starts_with(decode(point))),
+        };
+        match (!is_reached).then(|| pool::locate(&path))? {
+            Ok(None) if !path.exists() => {
+                Some(Cause::new(Kind::NoVolume, format!("{file} is on no mounted volume")))
+            }
+            Ok(_) => None,
+            Err(why) if pool::is_missing(&why) => {
+                Some(Cause::new(Kind::NoFile, format!("{why:#}")))
+            }
+            Err(why) => Some(Cause::new(Kind::NoVolume, format!("{why:#}"))),
+        }
+    }
+
     /// Why this machine cannot start a workload.
     pub fn obstacle(&mut self, domain: Option<&Domain>, needs: &Needs) -> Option<Cause> {
         if let Some(domain) = domain.filter(|it| !it.has_uuid(&Domain::named(&it.name).uuid)) {
@@ -165,8 +261,9 @@ impl Volumes {
                 format!("another domain is called {}", domain.name),
             ));
         }
-        let mut volumes = needs.volumes.iter();
-        let fault = volumes.find_map(|(point, id)| self.fault(Path::new(&decode(point)), id));
+        let fault = needs.volumes.keys().find_map(|point| self.fault_of_needed(point, needs));
+        let fault =
+            fault.or_else(|| needs.files.iter().find_map(|it| self.fault_in_pool(it, needs)));
         // A pool of the same name may have another file of the same name.
         let mut pools = needs.pools.iter();
         let fault = fault.or_else(|| {

@@ -75,6 +75,8 @@ pub enum Fact {
     Ended,
     /// The guard kills its workload.
     Lost,
+    /// A ticket on another volume guards its domain, so the guard releases this one.
+    Superseded,
 }
 
 /// A filed order. Its ID is that of its entry in the record.

@@ -106,6 +106,11 @@ impl Disk {
         &self.dir
     }
 
+    /// Its name in that directory, wherever the directory is now.
+    pub(crate) fn entry(&self) -> PathBuf {
+        self.dir().join(&self.name)
+    }
+
     /// The files beside it, and itself, whose names are wanted. An unreadable directory has none.
     pub(crate) fn siblings(&self, is_wanted: impl Fn(&[u8]) -> bool) -> Vec<Disk> {
         let entries = std::fs::read_dir(self.dir()).into_iter().flatten().flatten();

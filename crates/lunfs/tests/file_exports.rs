@@ -13,10 +13,10 @@ use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// A qemu-io that flushes only when it is told to.
-struct Qemu(Child, BufReader<ChildStdout>);
+pub struct Qemu(Child, BufReader<ChildStdout>);
 
 impl Qemu {
-    fn start(fixture: &Fixture, arguments: &str) -> Qemu {
+    pub fn start(fixture: &Fixture, arguments: &str) -> Qemu {
         let mut command = Command::new("sh");
         command.args(["-c", &format!("exec qemu-io -f raw -t none -d unmap {arguments} 2>&1")]);
         command.current_dir(&fixture.0).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -27,20 +27,20 @@ impl Qemu {
         qemu
     }
 
-    fn send(&mut self, command: &str) {
+    pub fn send(&mut self, command: &str) {
         let stdin = self.0.stdin.as_mut().expect("it is piped");
         stdin.write_all(format!("{command}\n").as_bytes()).expect("qemu-io runs");
     }
 
     /// Up to the next prompt.
-    fn output(&mut self) -> String {
+    pub fn output(&mut self) -> String {
         let mut output = Vec::new();
         self.1.read_until(b'>', &mut output).expect("a pipe");
         String::from_utf8_lossy(&output).trim().into()
     }
 
     #[track_caller]
-    fn run(&mut self, commands: &[&str]) {
+    pub fn run(&mut self, commands: &[&str]) {
         for command in commands {
             self.send(command);
             assert_eq!(self.output(), "qemu-io>", "{command}");
@@ -54,7 +54,7 @@ impl Qemu {
         assert!(output.contains(message), "{command}: {output}");
     }
 
-    fn kill(&mut self) {
+    pub fn kill(&mut self) {
         self.0.kill().expect("it is our child");
         wait_until("qemu-io dies", || self.0.try_wait().expect("a child").is_some());
     }

@@ -275,3 +275,42 @@ fn a_volume_of_a_pool_is_its_file_and_needs_the_same_pool() {
     pool("/local");
     refused(&bed.fixture, "virsh start", "the pool p is not the directory");
 }
+
+#[test_needs(fuse, cgroups)]
+fn the_records_of_a_running_domain_move_to_another_volume() {
+    let bed = Bed::new("rehoming");
+    bed.ok("lunfs format --size 256M other.img");
+    let _new = lunfs_harness::Mount::new(&bed.fixture, "other.img", "c");
+    bed.ok("virsh start; lunfs ha add --volume a vm --priority 7
+        lunfs ha add --volume a idle --stopped -- true
+        lunfs ha rule add --volume a far --apart vm idle");
+    refused(&bed.fixture, "lunfs ha move-records --volume b c --timeout 0s", "not moved yet: vm");
+    let problems = status(&bed.fixture, "b")["problems"].to_string();
+    assert!(problems.contains("ha_moving"), "{problems}");
+    let _agents = ["a", "c"].map(|volume| Agent::start(&bed.fixture, volume));
+    wait_until("the move", || {
+        !status(&bed.fixture, "b")["problems"].to_string().contains("ha_moving")
+    });
+    bed.ok("lunfs ha rule list --volume c | grep far");
+    bed.ok("lunfs ha remove --volume c idle");
+    wait_for_state(&bed.fixture, "c", "running", Some("c"));
+    assert_eq!(status(&bed.fixture, "c")["workloads"][0]["priority"], 7);
+    wait_until("the old lock is free", || bed.holders() == "0");
+    assert_eq!(bed.boots(), "old");
+    bed.ok("virsh destroy");
+    wait_until("a restart", || bed.boots() == "old old");
+    assert_eq!(bed.holders(), "0");
+}
+
+/// The guard watched the volume that the domain names, which has only a link.
+#[test_needs(fuse, cgroups, linux_6_9)]
+fn a_domain_needs_the_volume_to_which_its_disk_has_moved() {
+    let bed = Bed::new("moved");
+    bed.ok("lunfs format --size 256M other.img; lunfs disk create a/d --size 1M");
+    let _new = lunfs_harness::Mount::new(&bed.fixture, "other.img", "c");
+    fs::write(CONFIG, bed.xml("d", "").replace("file='", "file='/run/lunfs-disks")).unwrap();
+    bed.ok("virsh start; lunfs ha add --volume a vm; lunfs disk move a/d c");
+    wait_until("its needs", || bed.ok("sed -n 2p b/.lunfs/ha/catalog").contains("/c\":"));
+    bed.ok("virsh destroy; virsh start; lunfs exports c | grep a/d; lunfs unmount --force c");
+    wait_until("the report", || bed.cause() == "no_volume");
+}

@@ -3,14 +3,13 @@
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
 use lunfs_harness::{Fixture, LoopDevice, Mount, json, run_ok, wait_until};
 use lunfs_needs::test_needs;
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::gate::Gate;
 use crate::lines::{ok, refused};
 
 /// Makes `a/d` with a history of writes, a trim, resizes and a rollback.
@@ -76,7 +75,7 @@ fn a_copy_equals_its_source_with_or_without_snapshots() {
     ok(&fixture, "cmp a/d b/offloaded");
 }
 
-fn start(fixture: &Fixture, line: &str) -> Child {
+pub fn start(fixture: &Fixture, line: &str) -> Child {
     let mut command = fixture.command(&line.split(' ').collect::<Vec<_>>());
     command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
 }
@@ -129,110 +128,6 @@ fn an_unfinished_copy_admits_nobody_and_is_resumed_or_aborted() {
     assert_eq!(everything(&fixture, "a/d").1, before.1);
     ok(&fixture, "echo changed 1<>a/d; lunfs disk copy a/d b/kept; cmp a/d b/kept");
     assert_eq!((snapshots(&fixture, "a/d"), ok(&fixture, "ls -A b")), (before.0, "kept".into()));
-}
-
-/// Stands between commands and the daemons, and stops a command at its next request.
-pub struct Gate {
-    listeners: Vec<(UnixListener, PathBuf)>,
-    /// The process that the daemon takes for the command.
-    stand_in: Option<Child>,
-}
-
-impl Gate {
-    /// The tests of mounts have a `/run` of their own.
-    pub fn new() -> Gate {
-        let sockets = std::fs::read_dir("/run/lunfs").unwrap().map(|it| it.unwrap().path());
-        let is_roots = |path: &PathBuf| {
-            let stem =
-                path.to_str().and_then(|it| it.strip_prefix("/run/lunfs/")?.strip_suffix(".sock"));
-            stem.is_some_and(|stem| stem.split('-').all(|part| part.parse::<u32>().is_ok()))
-        };
-        let intercept = |path: PathBuf| {
-            std::fs::rename(&path, path.with_extension("real")).unwrap();
-            let listener = UnixListener::bind(&path).unwrap();
-            listener.set_nonblocking(true).unwrap();
-            (listener, path)
-        };
-        Gate {
-            stand_in: None,
-            listeners: sockets
-                .filter(is_roots)
-                .collect::<Vec<_>>()
-                .into_iter()
-                .map(intercept)
-                .collect(),
-        }
-    }
-
-    /// Forwards requests up to a change that `is_last`. `false`: the command has ended first.
-    pub fn run_until(
-        &mut self,
-        command: &mut Child,
-        mut is_last: impl FnMut(&str) -> bool,
-    ) -> bool {
-        while command.try_wait().unwrap().is_none() {
-            for (listener, path) in &self.listeners {
-                let Ok((client, _)) = listener.accept() else { continue };
-                let mut line = String::new();
-                BufReader::new(&client).read_line(&mut line).unwrap();
-                let is_change = ["create", "set_role", "fill", "suspend", "delete", "export\""]
-                    .iter()
-                    .any(|op| line.contains(&format!("\"op\":\"{op}")));
-                if is_change && is_last(&line) {
-                    return true;
-                }
-                match line.contains("start_transfer") {
-                    true => {
-                        self.stand_in = Some(stand_in(&line, client, &path.with_extension("real")));
-                    }
-                    false if line.contains("\"op\":\"hold") => {
-                        relay(&line, client, &path.with_extension("real"));
-                    }
-                    false => forward(&line, client, &path.with_extension("real")),
-                }
-            }
-            std::thread::sleep(std::time::Duration::from_micros(200));
-        }
-        false
-    }
-}
-
-fn forward(line: &str, mut client: UnixStream, daemon: &Path) {
-    let mut daemon = UnixStream::connect(daemon).unwrap();
-    daemon.write_all(line.as_bytes()).unwrap();
-    drop(std::io::copy(&mut daemon, &mut client));
-}
-
-/// Forwards a connection in both directions, as long as it lasts.
-fn relay(line: &str, client: UnixStream, daemon: &Path) {
-    let mut daemon = UnixStream::connect(daemon).unwrap();
-    daemon.write_all(line.as_bytes()).unwrap();
-    let back = (daemon.try_clone().unwrap(), client.try_clone().unwrap());
-    for (mut from, mut to) in [(client, daemon), back] {
-        std::thread::spawn(move || {
-            drop(std::io::copy(&mut from, &mut to));
-            drop(to.shutdown(std::net::Shutdown::Write));
-        });
-    }
-}
-
-/// Forwards from a process that lives until its input ends.
-fn stand_in(line: &str, client: UnixStream, daemon: &Path) -> Child {
-    let script = "import os, socket, sys; s = socket.socket(socket.AF_UNIX); \
-        s.connect(sys.argv[1]); s.sendall(sys.argv[2].encode()); \
-        os.write(1, s.makefile('rb').read()); sys.stdin.read()";
-    let mut python = std::process::Command::new("python3");
-    python.args(["-c", script]).arg(daemon).arg(line).stdin(Stdio::piped());
-    python.stdout(std::os::fd::OwnedFd::from(client)).spawn().unwrap()
-}
-
-impl Drop for Gate {
-    fn drop(&mut self) {
-        drop(self.stand_in.as_mut().map(Child::wait));
-        for (_, path) in &self.listeners {
-            drop(std::fs::rename(path.with_extension("real"), path));
-        }
-    }
 }
 
 /// Kills the command, and with `daemon` that mount, before each change that a move asks for.

@@ -241,6 +241,7 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
         "lock --volume % a -- true",
         "ha add %",
         "ha status --volume %",
+        "ha move-records --volume % %",
         "grow %",
         "trim %",
         "probe %",

@@ -8,6 +8,7 @@ use crate::hosts::Fence::{LivenessLock, Reservation};
 use crate::hosts::{self, Granularity, Hosts};
 use crate::intents::{self, Positions, Sector, Succession};
 use crate::redo::{self, Redo};
+use crate::rehoming::{self, Rehoming};
 use crate::relocation::{self, Relocation};
 use crate::reservations::{self, Reservations};
 use crate::timing::{self, Timing};
@@ -39,6 +40,8 @@ pub enum Protocol {
     Succession(Succession),
     /// Named locks and their guard.
     Guarded(Guarded),
+    /// The move of the records of HA.
+    Rehoming(Rehoming),
     /// The move of a disk.
     Relocation(Relocation),
     /// The hand-over between VMs without image locks.
@@ -74,6 +77,7 @@ impl Case {
             Protocol::Succession(model) => safety_and_goals(model),
             Protocol::Guarded(model) => safety_and_goals(model),
             Protocol::Tokens(model) => safety_and_goals(model),
+            Protocol::Rehoming(model) => safety_and_goals(model),
             Protocol::Relocation(model) => safety_and_goals(model),
             Protocol::Redo(model) => safety_and_goals(model),
             Protocol::Merging(model) => (merging(model), None),
@@ -152,6 +156,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(reservations::cases::cases());
     cases.extend(intents::cases());
     cases.extend(guard::cases());
+    cases.extend(rehoming::cases());
     cases.extend(relocation::cases());
     cases.extend(tokens::cases());
     cases.extend(redo::cases());

@@ -10,7 +10,7 @@
 //! | `reservations` | keys, paths, preemption and registering again; untimed |
 //! | `intents` | locking by intent records, late writes of live hosts, positions; untimed |
 //! | `guard` | named locks, their guard and the hold-off |
-//! | `relocation` | the move of a disk to another volume |
+//! | `relocation`, `rehoming` | the move of a disk, and of the records of HA, to another volume |
 //! | `redo` | the replay of a redo log beside other writers |
 //! | `tokens` | the hand-over between VMs without image locks |
 //! | `cases` | the configurations and their expected results |
@@ -27,6 +27,7 @@ pub mod hosts;
 pub mod image;
 pub mod intents;
 pub mod redo;
+pub mod rehoming;
 pub mod relocation;
 pub mod reservations;
 pub mod timing;

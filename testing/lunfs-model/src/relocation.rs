@@ -1,9 +1,11 @@
-//! The move of a disk between two volumes, under a guest that writes (R31).
+//! The move of a disk between two volumes, under a guest that writes (R31, R40).
 //!
-//! A disk's contents are the number of the last write that it has. The command and the target's
-//! daemon crash at any step; the command is repeated. The exports return at any time, as after
-//! their time limit, so the guest may write whichever disk has no role.
+//! A disk's contents are the number of the last write that it has. The command and the daemons
+//! crash at any step, and the keepers preserve the stages; the command is repeated. A parked export
+//! returns at any time, as after its time limit. A second VM takes the target whenever it can, and
+//! an administrator may force the source back into use.
 
+use lunfs_core::relocation::{Outcome, Stage, Step};
 use stateright::{Model, Property};
 
 use crate::cases::{Case, Expect, Protocol};
@@ -11,6 +13,7 @@ use crate::explore::{Goal, Goals};
 
 const WRITES_MAX: u8 = 3;
 const SAFE: &str = "at most one disk is writable, and it has every write";
+const ALONE: &str = "at most one daemon serves the guest, and no other VM takes its disk";
 
 /// A rule that can be taken out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +24,10 @@ pub enum Rule {
     Sync,
     /// The target's role ends only after the commit.
     Order,
+    /// The target's role ends only after the guest has its locks there.
+    Arrive,
+    /// The source never serves a connection that it has offered.
+    Leave,
 }
 
 /// The parameters.
@@ -28,17 +35,6 @@ pub enum Rule {
 pub struct Relocation {
     /// The rule that is taken out.
     pub without: Option<Rule>,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-enum Command {
-    #[default]
-    Starts,
-    /// It has a snapshot with these contents.
-    Copies(u8),
-    Syncs(u8),
-    Commits(u8),
-    Publishes,
 }
 
 /// Both disks, and the command.
@@ -51,7 +47,15 @@ pub struct State {
     /// What a crash leaves of the target.
     durable: u8,
     is_published: bool,
-    command: Command,
+    is_promoted: bool,
+    /// The next step of the command, if one runs.
+    command: Option<Step>,
+    snapshot: u8,
+    is_parked: bool,
+    /// The guest's connection at the source, and at the target.
+    old: Option<Stage>,
+    new: Option<Stage>,
+    has_rival: bool,
 }
 
 /// A step.
@@ -61,34 +65,69 @@ pub enum Action {
     Write,
     /// The command takes its next step.
     Step,
-    /// The command and the target's daemon crash.
+    /// The command and the daemons crash.
     Crash,
+    /// The time of the parking ends.
+    Unpark,
+    /// A second VM starts on the target.
+    Rival,
+    /// `disk promote --force` on the source.
+    Promote,
+}
+
+impl State {
+    fn is_served_by_source(&self) -> bool {
+        !self.is_parked
+            && self.old.is_some_and(|it| it.may_serve(self.is_moved && !self.is_promoted))
+    }
+
+    fn is_served_by_target(&self) -> bool {
+        self.new.is_some_and(|it| it.may_serve(!self.is_published))
+    }
 }
 
 impl Relocation {
-    fn step(&self, state: &mut State) {
-        let lacks = |rule| self.without == Some(rule);
-        state.command = match state.command {
-            Command::Starts if state.is_moved => Command::Publishes,
-            Command::Starts => Command::Copies(state.source),
-            Command::Copies(snapshot) => {
-                state.target = snapshot;
-                Command::Syncs(snapshot)
+    fn lacks(&self, rule: Rule) -> bool {
+        self.without == Some(rule)
+    }
+
+    /// `None`: the step goes on.
+    fn execute(&self, step: Step, state: &mut State) -> Option<Outcome> {
+        match step {
+            Step::Copy | Step::CopyRest => {
+                (state.snapshot, state.target) = (state.source, state.source);
+                state.durable = if self.lacks(Rule::Sync) { state.durable } else { state.target };
+                state.is_published = self.lacks(Rule::Order);
             }
-            Command::Syncs(snapshot) => {
-                state.durable = if lacks(Rule::Sync) { state.durable } else { state.target };
-                state.is_published = lacks(Rule::Order);
-                Command::Commits(snapshot)
+            Step::Suspend | Step::Resume => state.is_parked = step == Step::Suspend,
+            Step::Commit => {
+                let is_unchanged = state.is_parked && state.snapshot == state.source;
+                state.is_moved = is_unchanged || self.lacks(Rule::Compare);
+                if !state.is_moved {
+                    return Some(Outcome::NotYet);
+                }
             }
-            Command::Commits(snapshot) => {
-                state.is_moved = snapshot == state.source || lacks(Rule::Compare);
-                Command::Starts
+            Step::Name => state.is_published |= self.lacks(Rule::Arrive),
+            Step::Pass => return self.pass(state),
+            Step::Open => state.is_published = true,
+            Step::Export | Step::Retire => {}
+        }
+        Some(Outcome::Done)
+    }
+
+    /// The command goes on once the target has confirmed, which the source may never learn.
+    fn pass(&self, state: &mut State) -> Option<Outcome> {
+        match (state.old, state.new) {
+            (_, Some(Stage::Settled)) => return Some(Outcome::Done),
+            (Some(Stage::Settled), None) if state.is_promoted => {}
+            (Some(Stage::Settled), None) if !self.lacks(Rule::Leave) => {
+                state.old = Some(Stage::Left);
             }
-            Command::Publishes => {
-                state.is_published = true;
-                Command::Starts
-            }
-        };
+            (_, None) => state.new = Some(Stage::Arriving),
+            (_, Some(stage)) if stage.is_too_late(!state.is_published) => {}
+            (_, Some(_)) => state.new = Some(Stage::Settled),
+        }
+        None
     }
 }
 
@@ -97,45 +136,68 @@ impl Model for Relocation {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        vec![State::default()]
+        vec![State { old: Some(Stage::Settled), ..State::default() }]
     }
 
     fn actions(&self, _: &State, actions: &mut Vec<Action>) {
         actions.extend([Action::Write, Action::Step, Action::Crash]);
+        actions.extend([Action::Unpark, Action::Rival, Action::Promote]);
     }
 
     fn next_state(&self, before: &State, action: Action) -> Option<State> {
         let (mut state, next) = (before.clone(), before.writes + 1);
         match action {
             Action::Write if next > WRITES_MAX => {}
-            Action::Write if !state.is_moved => (state.writes, state.source) = (next, next),
-            Action::Write if state.is_published => {
+            Action::Write if state.is_served_by_source() => {
+                (state.writes, state.source) = (next, next);
+            }
+            Action::Write if state.is_served_by_target() => {
                 (state.writes, state.target, state.durable) = (next, next, next);
             }
             Action::Write => {}
-            Action::Step => self.step(&mut state),
-            Action::Crash => (state.command, state.target) = (Command::Starts, state.durable),
+            Action::Step => {
+                let step = state.command.unwrap_or(Step::first(state.is_moved));
+                state.command =
+                    self.execute(step, &mut state).map_or(Some(step), |it| step.after(it));
+            }
+            Action::Crash => (state.command, state.target) = (None, state.durable),
+            Action::Unpark => state.is_parked = false,
+            Action::Rival => {
+                state.has_rival |= state.is_published && state.new != Some(Stage::Settled);
+            }
+            Action::Promote => state.is_promoted = state.is_moved,
         }
         (state != *before).then_some(state)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![Property::always(SAFE, |_, state: &State| {
-            match (state.is_moved, state.is_published) {
-                (false, is_published) => !is_published && state.source == state.writes,
-                (true, is_published) => !is_published || state.target == state.writes,
-            }
-        })]
+        let is_safe = |_: &Self, state: &State| match (state.is_moved, state.is_published) {
+            (false, is_published) => !is_published && state.source == state.writes,
+            (true, is_published) => !is_published || state.target == state.writes,
+        };
+        let is_alone = |_: &Self, state: &State| {
+            !(state.has_rival || state.is_served_by_source() && state.is_served_by_target())
+        };
+        let mut all = vec![Property::always(SAFE, is_safe), Property::always(ALONE, is_alone)];
+        all.retain(|it| self.without.is_none_or(|rule| it.name == rule.property()));
+        all
+    }
+}
+
+impl Rule {
+    fn property(self) -> &'static str {
+        if matches!(self, Rule::Arrive | Rule::Leave) { ALONE } else { SAFE }
     }
 }
 
 impl Goals for Relocation {
     fn is_fault(&self, action: &Action) -> bool {
-        *action == Action::Crash
+        matches!(action, Action::Crash | Action::Promote)
     }
 
     fn goals(&self) -> Vec<Goal<State>> {
-        vec![("the target is writable".into(), Box::new(|state: &State| state.is_published))]
+        let has_ended = |state: &State| state.is_served_by_target() || state.is_promoted;
+        vec![("the target serves the guest".into(), Box::new(has_ended))]
     }
 }
 
@@ -144,7 +206,7 @@ pub fn cases() -> Vec<Case> {
     let case = |name, without: Option<Rule>| Case {
         name,
         protocol: Protocol::Relocation(Relocation { without }),
-        expect: without.map_or(Expect::Holds, |_| Expect::Violates(SAFE)),
+        expect: without.map_or(Expect::Holds, |rule| Expect::Violates(rule.property())),
         is_slice: true,
     };
     vec![
@@ -152,5 +214,7 @@ pub fn cases() -> Vec<Case> {
         case("relocation that commits blindly", Some(Rule::Compare)),
         case("relocation without a sync", Some(Rule::Sync)),
         case("relocation that publishes first", Some(Rule::Order)),
+        case("relocation that opens before the guest arrives", Some(Rule::Arrive)),
+        case("relocation whose source keeps the guest", Some(Rule::Leave)),
     ]
 }

@@ -516,6 +516,13 @@ pub const SCENARIOS: &[Scenario] = &[
         run: guest::moves::run,
     },
     Scenario {
+        name: "file-moves",
+        about: "the same under a file export, with and without image locks; then it migrates",
+        plan: Plan::takes(4).rounds(guest::moves::ROUNDS),
+        needs: GUESTS,
+        run: guest::live::moves::run,
+    },
+    Scenario {
         name: "ha-tokens",
         about: "under kills, pauses and crashes no token falls; `lock --once` has one winner",
         plan: Plan::takes(6).rounds(ha::tokens::ROUNDS),
@@ -528,6 +535,13 @@ pub const SCENARIOS: &[Scenario] = &[
         plan: Plan::takes(6).rounds(ha::libvirt::KILLS),
         needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Guest],
         run: ha::libvirt::run,
+    },
+    Scenario {
+        name: "ha-pool",
+        about: "the volume of four guests under HA is drained and removed, while a machine dies",
+        plan: Plan::takes(6),
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Guest],
+        run: ha::pool::run,
     },
     Scenario {
         name: "ha-habits",

@@ -24,6 +24,7 @@ const CORE: Layers = &[
         "error",
         "disk_state",
         "token",
+        "relocation",
         "types",
         "counters",
         "waits",
@@ -128,6 +129,7 @@ const HA: Layers = &[
     &["locks"],
     &["view", "markers"],
     &["domains"],
+    &["rehoming"],
     &["agent"],
     &["lib"],
 ];

@@ -66,6 +66,8 @@ impl Request {
             | Request::StartTransfer { .. }
             | Request::FillDisk { .. }
             | Request::SuspendExports { .. }
+            | Request::OfferExports { .. }
+            | Request::AdoptExports { .. }
             | Request::CreateFromSource { .. }
             | Request::ArchiveDisk { .. }
             | Request::StartFill { .. }

@@ -68,6 +68,8 @@ pub struct BlockFile {
     pub(super) refused: Cell<Option<Client>>,
     /// See `expect_migration`.
     pub(super) incoming: Incoming,
+    /// The handle of its marker, while it is parked.
+    pub(super) parked_as: Cell<Option<u64>>,
     /// Its handle is writable, and marked as idle.
     is_idle: Cell<bool>,
     /// Its mount has become read-only.
@@ -101,6 +103,7 @@ impl BlockFile {
             standbys: RefCell::default(),
             refused: Cell::new(None),
             incoming: Incoming::default(),
+            parked_as: Cell::new(None),
             is_idle: Cell::new(false),
             is_write_protected: Cell::new(false),
         }
@@ -125,6 +128,27 @@ impl BlockFile {
             file.is_disk = volume.files.getattr(id).await?.is_disk;
             Ok(file)
         })
+    }
+
+    /// The same for either disk of a move. Nothing is served until `Handles::unpark` allows it.
+    pub fn open_in_move<'a>(
+        volume: &'a Rc<Volume>,
+        machine: &'a Rc<dyn Machine>,
+        id: FileId,
+        writable: Option<Writable>,
+    ) -> Boxed<'a, Result<BlockFile>> {
+        Box::pin(async move {
+            volume.files.admit_transfer(id, writable.is_some());
+            let opened = BlockFile::open(volume, machine, id, writable).await;
+            volume.files.admit_transfer(id, false);
+            opened
+        })
+    }
+
+    pub(super) fn end_parking(&self) {
+        if let Some(marker) = self.parked_as.take() {
+            self.volume.files.parked.borrow_mut().retain(|it| it.marker != marker);
+        }
     }
 
     /// Whether clients may only read.
@@ -222,6 +246,7 @@ impl BlockFile {
 
 impl Drop for BlockFile {
     fn drop(&mut self) {
+        self.end_parking();
         if let Some(log) = self.redo_log() {
             if self.volume.has_lost_writes() {
                 log.set_lost_writes();

@@ -6,10 +6,14 @@ use std::hash::Hasher as _;
 use lunfs_format::RangeLock;
 use siphasher::sip::SipHasher24;
 
+use crate::types::FileId;
+
 /// Set in the handle of an export's locks. Handles of open files count up from 1.
 pub(crate) const EXPORT: u64 = 1 << 63;
 /// Set in the handle of a process's image locks by versions that give a disk up with `WRITE_BYTE`.
 pub(crate) const GIVES_UP: u64 = 1 << 61;
+/// Set in the handles of a file export's clients.
+pub(crate) const THROUGH_EXPORT: u64 = 1 << 60;
 /// The byte that QEMU locks while it may read.
 pub(crate) const READ_BYTE: u64 = 100;
 /// The byte that QEMU locks while it may write.
@@ -38,4 +42,15 @@ pub fn is_of_daemon(lock: &RangeLock) -> bool {
 /// Whether the lock keeps a snapshot, and says nothing about the disk's current state.
 pub fn is_snapshot_marker(lock: &RangeLock) -> bool {
     is_of_daemon(lock) && lock.first >= SNAPSHOT_BYTES
+}
+
+/// A file export that serves nothing until it has looked at the role of its disk (R40).
+pub(crate) struct Parked {
+    pub disk: FileId,
+    /// The handle of its marker.
+    pub marker: u64,
+    /// That of its writer lock.
+    pub writer_lock: Option<u64>,
+    /// It has the disk open for writing.
+    pub is_writable: bool,
 }

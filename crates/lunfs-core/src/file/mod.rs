@@ -92,6 +92,7 @@ pub struct Files {
     freeing: Freeing,
     /// The disks with a role that may be opened once.
     admitted: RefCell<Vec<FileId>>,
+    pub(crate) parked: RefCell<Vec<exported::Parked>>,
     vms: RefCell<BTreeMap<FileId, Rc<Vm>>>,
 }
 
@@ -123,6 +124,7 @@ impl Files {
             backlog: Backlog::default(),
             freeing: Freeing::default(),
             admitted: RefCell::default(),
+            parked: RefCell::default(),
             vms: RefCell::default(),
         })
     }

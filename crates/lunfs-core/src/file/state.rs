@@ -6,7 +6,7 @@ use lunfs_format::{Access, Holder, Inode, RangeLock, RangeMode};
 use super::Files;
 use super::attributes::{read_lock_entries, read_value};
 use super::exported::{AWAITED, CREATING, GIVES_UP, READ_BYTE, VM_OPEN, WRITE_BYTE};
-use super::exported::{is_of_daemon, is_snapshot_marker, snapshot_byte};
+use super::exported::{Parked, THROUGH_EXPORT, is_of_daemon, is_snapshot_marker, snapshot_byte};
 use super::openers::read_opener_entries;
 use crate::chain::source::{SOURCE_XATTR, SourceMode};
 use crate::chain::user::SHARED_XATTR;
@@ -14,6 +14,7 @@ use crate::data::thick::THICK_XATTR;
 use crate::disk_state::{Condition, DiskState, Fact, Operation, User};
 use crate::error::{Error, Kind, Result};
 use crate::inode::handles::decode_openers;
+use crate::store::load::HeldTree;
 use crate::store::tree::NodeStore;
 use crate::types::FileId;
 
@@ -37,11 +38,12 @@ pub(crate) struct Subject<'a, S> {
 struct Reading<'a, S> {
     files: &'a Files,
     of: Subject<'a, S>,
+    operation: Option<Operation>,
     state: DiskState,
     damage: Option<Error>,
 }
 
-fn role_of(value: Option<&[u8]>) -> Condition {
+pub(crate) fn role_of(value: Option<&[u8]>) -> Condition {
     match value {
         None => Condition::Ordinary,
         Some(role) if role.starts_with(br#"{"kind":"replica""#) => Condition::Replica,
@@ -67,6 +69,13 @@ fn use_by_process(lock: &RangeLock, all: &[RangeLock]) -> Condition {
 }
 
 impl Files {
+    /// The condition that stands for the role of a disk. The caller holds the guard.
+    pub(crate) async fn role(&self, disk: FileId) -> Result<Condition> {
+        let (store, inode) =
+            (HeldTree { store: &self.store, id: disk }, self.inodes.current_ref(disk));
+        Ok(role_of(read_value(&store, &inode.xattrs, ROLE_XATTR).await?.as_deref()))
+    }
+
     /// The state of a file, and the damage that hides a part of it. Its users may have died. It
     /// counts as `Incomplete` while it has the record of a source, which outlasts the fill.
     pub(crate) async fn read_state(
@@ -82,7 +91,8 @@ impl Files {
         of: Subject<'_, impl NodeStore>,
         operation: Option<Operation>,
     ) -> Result<(DiskState, Option<Error>)> {
-        let mut reading = Reading { files: self, of, state: DiskState::default(), damage: None };
+        let mut reading =
+            Reading { files: self, of, operation, state: DiskState::default(), damage: None };
         reading.add_inode();
         let is_disk = reading.of.inode.top.is_some();
         let has_role = is_disk && reading.add_attributes().await?;
@@ -122,6 +132,27 @@ impl<S: NodeStore> Reading<'_, S> {
         self.unless_damaged(value)
     }
 
+    /// Counts the parked exports that the operation passes over.
+    fn parked(&self, is_wanted: impl Fn(&Parked) -> bool) -> usize {
+        let all = self.files.parked.borrow();
+        let all = all.iter().filter(|_| self.operation == Some(Operation::Demote));
+        all.filter(|it| it.disk == self.of.file && is_wanted(it)).count()
+    }
+
+    /// Whether a lock of this host follows the disk in a move, with its file export.
+    fn follows_move(&self, lock: &RangeLock) -> bool {
+        let is_of_client = |handle: &u64| handle & THROUGH_EXPORT != 0;
+        let vm = self.files.vm(self.of.file);
+        match lock.first {
+            _ if self.operation != Some(Operation::Move) && self.parked(|_| true) == 0 => false,
+            _ if !is_of_daemon(lock) => is_of_client(&lock.handle),
+            VM_OPEN => vm.is_some_and(|vm| vm.handles.borrow().iter().all(is_of_client)),
+            _ => {
+                self.parked(|it| [Some(it.marker), it.writer_lock].contains(&Some(lock.handle))) > 0
+            }
+        }
+    }
+
     fn add_inode(&mut self) {
         let (inode, me) = (self.of.inode, self.files.members.me());
         self.add_if(inode.nlink == 0, Condition::Deleted);
@@ -132,9 +163,10 @@ impl<S: NodeStore> Reading<'_, S> {
         let Some(own) = self.files.inodes.states.borrow().get(&self.of.file).cloned() else {
             return;
         };
+        let parked = self.parked(|it| it.is_writable);
         for (holds, condition) in [
             (own.handles.has_writer(), Condition::WrittenHere),
-            (own.handles.writing.get() > 0, Condition::OpenForWriting),
+            (own.handles.writing.get() as usize > parked, Condition::OpenForWriting),
             (own.handles.is_open(), Condition::OpenHere),
         ] {
             if holds {
@@ -193,6 +225,7 @@ impl<S: NodeStore> Reading<'_, S> {
             let host = lock.lock_owner.host;
             let is_local = host == self.files.members.me();
             let condition = match lock.first {
+                _ if is_local && self.follows_move(lock) => continue,
                 _ if !is_of_daemon(lock) => match use_by_process(lock, &of_vms) {
                     // libvirt removes the scratch file of a backup before QEMU closes it.
                     Condition::VmWrites if is_local && self.of.inode.top.is_none() => {

@@ -61,7 +61,7 @@ pub struct Problem {
 }
 
 /// The codes of all problems.
-pub const CODES: [&str; 15] = [
+pub const CODES: [&str; 16] = [
     "ha_failed",
     "ha_unplaced",
     "ha_stalled",
@@ -75,6 +75,7 @@ pub const CODES: [&str; 15] = [
     "ha_unfenced",
     "ha_rejected",
     "ha_copy",
+    "ha_moving",
     "ha_old_agent",
     "ha_same_name",
 ];
@@ -153,8 +154,18 @@ pub fn problems(view: &View, standings: &[Standing]) -> Vec<Problem> {
     let mut all: Vec<_> = standings.iter().filter_map(of_workload).collect();
     all.extend(view.members().iter().flat_map(|member| of_member(view, member)));
     all.extend(of_reserve(view).chain(of_rules(view)).chain(of_devices(view)));
+    all.extend(of_new_home(view));
     all.sort_by_key(|problem| !problem.is_critical);
     all
+}
+
+fn of_new_home(view: &View) -> Option<Problem> {
+    let home = view.catalog.new_home.as_ref()?;
+    let (names, point) = (Vec::from_iter(home.pending(&view.table)).join(", "), &home.point);
+    let risk = if home.leaving.is_empty() { "" } else { ", and some are not restarted until then" };
+    let what = format!("the records of {names} have yet to move to {point}{risk}");
+    let advice = "repeat `lunfs ha move-records` where they run, which says what it waits for";
+    (!names.is_empty()).then(|| warning("ha_moving", what, advice))
 }
 
 fn of_workload(Standing { name, state, host, cause }: &Standing) -> Option<Problem> {

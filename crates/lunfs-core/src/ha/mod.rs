@@ -16,6 +16,7 @@
 //! | [`definition`] | which definition of a domain is stored, and whether one may start |
 //! | [`cause`], [`records`] | nothing: the stored state as types |
 //! | [`rules`], [`placement`] | where workloads start, and which ones move |
+//! | [`rehoming`] | how a workload moves to the records of another volume (R41) |
 //! | [`view`], [`health`] | what runs where; states and problems |
 //! | [`agent`] | what the agent of one machine does next |
 
@@ -26,6 +27,7 @@ pub mod health;
 pub mod lock;
 pub mod placement;
 pub mod records;
+pub mod rehoming;
 pub mod rules;
 pub mod view;
 pub mod ward;

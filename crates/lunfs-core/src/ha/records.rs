@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::MountId;
 use super::cause::Cause;
+use super::rehoming::NewHome;
 use super::rules::Rules;
 
 /// The version of today's agents, which know the catalog.
@@ -80,6 +81,9 @@ pub struct Catalog {
     pub needs: BTreeMap<String, Needs>,
     /// By name.
     pub rules: Rules,
+    /// Set by `lunfs ha move-records`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub new_home: Option<NewHome>,
 }
 
 /// The storage of a workload. Paths are encoded.
@@ -91,6 +95,9 @@ pub struct Needs {
     /// Those that an administrator has named. The others follow from its definition.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub declared: BTreeSet<String>,
+    /// Its files that have exports. In a pool, any member may have them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub files: BTreeSet<String>,
     /// Its files and devices outside all volumes.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub local: BTreeSet<String>,

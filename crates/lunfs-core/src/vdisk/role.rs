@@ -1,7 +1,8 @@
 //! Gives disks a role and takes it away, and makes the changes that only their transfer may (R31).
 //!
 //! Invariants:
-//! - A disk gets a role only while no host has it open for writing.
+//! - A disk gets a role only while no host has it open for writing, other than through the parked
+//!   file exports that follow it in a move (R40).
 //! - The comparison with a snapshot and the change of the role happen under one hold of the locks
 //!   of the disk and its top. So a move commits only what it has copied.
 
@@ -9,9 +10,9 @@ use lunfs_format::Timestamp;
 
 use super::Disks;
 use super::snapshot::{no_snapshot, validate_name};
-use crate::disk_state::Operation;
+use crate::disk_state::{Condition, Operation};
 use crate::error::{Error, Kind, Result};
-use crate::file::state::ROLE_XATTR;
+use crate::file::state::{ROLE_XATTR, role_of};
 use crate::types::{Boxed, FileId};
 
 /// Longest role in bytes.
@@ -36,6 +37,10 @@ impl Disks {
                 let has_role = self.chains.has_flag(disk, ROLE_XATTR).await?;
                 if unchanged_since.is_some() || (role.is_some() && !has_role) {
                     self.files.admit(disk, Operation::Demote).await?;
+                    let is_move = role_of(role) == Condition::Moved && unchanged_since.is_some();
+                    if !is_move && self.files.parked.borrow().iter().any(|it| it.disk == disk) {
+                        return Err(Error::new(Kind::Busy, "the disk is in use by a move"));
+                    }
                 }
                 self.inodes.write_back(&top_guard).await?;
                 self.inodes.write_back(&guard).await?;

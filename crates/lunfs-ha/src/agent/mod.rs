@@ -19,7 +19,7 @@ mod work;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::thread::Scope;
+use std::thread::{Scope, ScopedJoinHandle};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -33,11 +33,12 @@ use self::probe::Probe;
 use self::report::Published;
 use self::sight::Reader;
 use self::work::Work;
-use crate::guard;
 use crate::locks::Claim;
 use crate::site::Site;
+use crate::{guard, rehoming};
 
 const TICK: Duration = Duration::from_millis(200);
+const REHOMING_PAUSE: Duration = Duration::from_secs(1);
 const EVENTS_MAX: usize = 256;
 
 /// How an agent runs.
@@ -59,6 +60,8 @@ struct Agent<'a, 'e> {
     reader: Reader,
     published: Published,
     probe: Probe,
+    /// The last attempt to move workloads to the records of another volume. It returns its warnings.
+    rehoming: Option<ScopedJoinHandle<'a, BTreeMap<String, String>>>,
     done: (Sender<Event>, Receiver<Event>),
     /// The locks of the starts that wait for a job, with their tokens.
     claims: BTreeMap<String, (Claim<'e>, u64)>,
@@ -81,6 +84,7 @@ pub fn run(site: &Site, options: &Options<'_>) {
             reader: Reader::default(),
             published: Published::default(),
             probe: Probe::start(site.point.clone()),
+            rehoming: None,
             done: channel(),
             claims: BTreeMap::new(),
             edits: VecDeque::new(),
@@ -128,6 +132,7 @@ impl<'e> Agent<'_, 'e> {
         let stored = self.store_edits();
         // A new lease, which announces those edits and all that the jobs have written.
         self.look(&self.site.lease()?)?;
+        self.rehome();
         // A full volume may refuse the report, and yet allow a start.
         let published = self.publish(false);
         if stored.is_ok() {
@@ -135,6 +140,29 @@ impl<'e> Agent<'_, 'e> {
         }
         let stored = stored.and_then(|()| self.store_edits());
         published.and_then(|()| self.publish(false)).and(self.tell_daemon(true)).and(stored)
+    }
+
+    fn rehome(&mut self) {
+        let ended = self.rehoming.take_if(|thread| thread.is_finished());
+        for (name, error) in ended.and_then(|thread| thread.join().ok()).unwrap_or_default() {
+            self.warn(&name, &error);
+        }
+        let (view, site) = (&self.sight.view, self.site);
+        let is_due =
+            view.catalog.new_home.as_ref().is_some_and(|it| it.is_active || !it.leaving.is_empty());
+        if is_due && self.rehoming.is_none() && view.catalog.volume == view.volume {
+            self.rehoming = Some(self.threads.spawn(move || {
+                let left = rehoming::work(site);
+                std::thread::sleep(REHOMING_PAUSE);
+                left.unwrap_or_else(|error| [(String::new(), format!("{error:#}"))].into())
+            }));
+        }
+    }
+
+    fn warn(&mut self, name: &str, error: &str) {
+        if self.warnings.insert(name.into(), error.into()).as_deref() != Some(error) {
+            tracing::warn!(event = "ha_agent", name, error, "retrying");
+        }
     }
 
     fn store_edits(&mut self) -> Result<()> {
@@ -157,11 +185,7 @@ impl<'e> Agent<'_, 'e> {
                 Action::Release(name) => drop(self.claims.remove(&name).map(|it| it.0.release())),
                 Action::Run(name, job) => self.spawn(name, job),
                 Action::Edit(name, edit) => self.edits.push_back((name, edit)),
-                Action::Warn(name, error) => {
-                    if self.warnings.insert(name.clone(), error.clone()).as_ref() != Some(&error) {
-                        tracing::warn!(event = "ha_agent", name, error, "retrying");
-                    }
-                }
+                Action::Warn(name, error) => self.warn(&name, &error),
                 Action::Note { name, state, message } => {
                     tracing::info!(event = "ha", name, state, "{message}");
                     self.warnings.remove(&name);

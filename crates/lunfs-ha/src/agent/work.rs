@@ -70,7 +70,7 @@ impl<'s> Work<'s> {
                     .start(&claim, token)
                     .inspect_err(|_| drop(claim.ticket.note(Fact::Ended)));
             }
-            Job::Adopt => self.claim().and_then(|claim| claim.ask()).map(drop),
+            Job::Adopt => self.adopt(),
             Job::Shutdown if self.workload.is_domain => virsh("shutdown"),
             Job::Shutdown => self.signal(Signal::TERM),
             // If libvirt is down, it finds the end later.
@@ -83,6 +83,12 @@ impl<'s> Work<'s> {
             Job::Reconcile => self.reconcile(),
         }
         .map_err(failure)
+    }
+
+    /// Its records may have moved since the agent has looked.
+    fn adopt(&self) -> Result<()> {
+        let is_listed = self.site.table()?.workloads.contains_key(&self.domain.name);
+        if is_listed { self.claim()?.ask().map(drop) } else { Ok(()) }
     }
 
     fn tickets(&self) -> Result<Vec<Ticket>> {

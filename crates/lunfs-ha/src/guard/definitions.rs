@@ -13,6 +13,7 @@ use anyhow::Result;
 use lunfs_core::env::Instant;
 use lunfs_core::ha::definition::{Recorder, Usage};
 use lunfs_host::boottime;
+use lunfs_host::export::last_move;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify;
 
@@ -54,6 +55,8 @@ struct Followed {
     /// The search for its volumes, which may wait for any of them, and whether another is due.
     locating: Option<JoinHandle<Result<()>>>,
     must_locate: bool,
+    /// `last_move` before the last search.
+    moved: Option<SystemTime>,
     next_try: Instant,
     exited: Option<Instant>,
     last_write: Option<JoinHandle<Result<()>>>,
@@ -149,6 +152,7 @@ impl Followed {
             };
             self.writing = spawn(ticket, write).map(|thread| (request, thread));
         }
+        self.must_locate |= std::mem::replace(&mut self.moved, last_move()) != self.moved;
         if self.must_locate && self.locating.is_none() && now >= self.next_try {
             (self.locating, self.must_locate) = (locate(table, ticket, text.clone()), false);
         }

@@ -59,7 +59,7 @@ fn serve(table: &Table, ticket: &Ticket, answer: &Answer) {
     let is_foreign = matches!(answer, Answer::Lease(it, _) if it.volume != ticket.order.volume);
     if let Target::Proxmox(images) = &ticket.order.target {
         if let Answer::Fenced = answer {
-            proxmox::kill_users(images);
+            proxmox::kill_users(images, &ticket.order.point);
         }
         if is_foreign || matches!(answer, Answer::Fenced | Answer::Unmounted) {
             ticket.remove();

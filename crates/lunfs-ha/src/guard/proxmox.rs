@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use lunfs_host::export::FILE_EXPORTS;
+use lunfs_host::export::{FILE_EXPORTS, file_exports};
 use lunfs_host::sys::text::encode;
 use rustix::process::Signal;
 
@@ -37,13 +37,21 @@ pub fn watch(site: &Site, images: &Path, is_on: bool) -> Result<()> {
     super::ensure(site.launch).map(drop)
 }
 
-/// Kills the VMs that have a disk in `images` open, on the mount or through an export.
-pub(super) fn kill_users(images: &Path) {
-    let exports = PathBuf::from(format!("{FILE_EXPORTS}{}", images.display()));
+/// Kills the VMs that have a disk open in `images`, or through an export of the volume at `point`.
+pub(super) fn kill_users(images: &Path, point: &str) {
+    let named = PathBuf::from(format!("{FILE_EXPORTS}{}", images.display()));
+    let exports = file_exports().unwrap_or_default();
+    // An export keeps its path when its disk moves, and one in a pool names no volume.
+    let is_image =
+        |file: &Path| file.ancestors().nth(2).and_then(Path::file_name) == images.file_name();
+    let is_lost = |file: &Path| match exports.iter().rfind(|it| it.point == file) {
+        Some(export) => export.source == point && (file.starts_with(&named) || is_image(file)),
+        None => file.starts_with(images) || file.starts_with(&named),
+    };
     let files = fs::read_dir(RUNNING).into_iter().flatten().flatten().map(|entry| entry.path());
     for file in files.filter(|file| file.extension().is_some_and(|it| it == "pid")) {
         let qemu = Process::of_file(&file, &file.to_string_lossy());
-        if let Some(qemu) = qemu.filter(|qemu| qemu.uses(&[images, &exports])) {
+        if let Some(qemu) = qemu.filter(|qemu| qemu.open_files().any(|(_, file)| is_lost(&file))) {
             let name = file.file_stem().unwrap_or_default().to_string_lossy();
             let result = qemu.signal(Signal::KILL);
             tracing::error!(event = "killed", %name, ?result, "this node is fenced: its VM ends");

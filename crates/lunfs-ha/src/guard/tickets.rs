@@ -67,7 +67,22 @@ impl Follower {
         Some(locked(&self.table).entry(id).or_insert(guarded).ticket.clone())
     }
 
+    /// Leaves a running domain to its other ticket, whose verdict this one may have overridden.
+    fn supersede(&mut self, ticket: &Ticket) {
+        let mut all = locked(&self.table);
+        let own = all.get_mut(&ticket.id).filter(|it| !it.has_ended);
+        let is_new = own.map(|it| (it.qemu, it.has_ended) = (None, true)).is_some();
+        let same =
+            all.values_mut().filter(|it| is_new && it.ticket.order.target == ticket.order.target);
+        same.for_each(|it| it.enforced = None);
+        drop(all);
+        self.poll(ticket.order.point(), is_new);
+    }
+
     fn follow(&mut self, ticket: &Ticket) {
+        if ticket.is(Fact::Superseded) {
+            return self.supersede(ticket);
+        }
         let state = |it: &Guarded| (it.ward, it.qemu.clone(), it.enforced, it.is_recorded);
         let Some((ward, known, enforced, is_recorded)) =
             locked(&self.table).get(&ticket.id).map(state)

@@ -130,6 +130,8 @@ pub(super) fn is_open_to_group(request: &Request) -> bool {
         | Request::StartTransfer { .. }
         | Request::FillDisk { .. }
         | Request::SuspendExports { .. }
+        | Request::OfferExports { .. }
+        | Request::AdoptExports { .. }
         | Request::CancelJob { .. } => false,
     }
 }

@@ -447,10 +447,15 @@ impl Server {
                 respond::<request::Locate>(self.locate(inode, at, len).await)
             }
             Request::GuestLoad => Response::ok::<request::GuestLoad>(&self.guest_load()),
-            Request::SuspendExports { path, limit_ms, assume_reconnect } => {
-                let limit = Duration::from_millis(limit_ms);
-                let suspended = self.suspend_exports(&path, limit, assume_reconnect).await;
-                respond::<request::SuspendExports>(suspended)
+            Request::SuspendExports { path, limit_ms, assume_reconnect, parks } => {
+                let asked = request::SuspendExports { path, limit_ms, assume_reconnect, parks };
+                respond::<request::SuspendExports>(self.suspend_exports(&asked).await)
+            }
+            Request::OfferExports { path, to } => {
+                respond::<request::OfferExports>(self.offer_exports(&path, &to).await)
+            }
+            Request::AdoptExports { path, id, offer } => {
+                respond::<request::AdoptExports>(self.adopt_exports(&path, &id, offer).await)
             }
             Request::StartProvision { path, thick } => {
                 respond::<request::StartProvision>(self.start_provisioning(path, thick).await)

@@ -21,8 +21,10 @@ mod accept;
 mod clients;
 mod end;
 mod files;
+mod passage;
 mod read_only;
 mod saved;
+mod served;
 mod start;
 mod state;
 mod suspend;
@@ -40,7 +42,7 @@ use lunfs_core::export::redo_log::{RedoLog, sweep};
 use lunfs_core::export::unlist_all;
 use lunfs_core::{FileId, Volume};
 use rustix::fs::{OFlags, fcntl_getfl};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Mutex, Notify, watch};
 use tokio::task;
 
 use super::counts::IoCounts;
@@ -119,6 +121,8 @@ pub(crate) struct Exports {
     /// The mount of this daemon, once it is known.
     mount: OnceCell<Mount>,
     keeper: OnceCell<Rc<Keeper>>,
+    /// Held while connections come from the keeper or another daemon, or are offered to one.
+    passing: Mutex<()>,
     /// Ended exports that may still have requests in flight.
     ended: RefCell<Vec<Rc<Export>>>,
     is_closed: Cell<bool>,
@@ -181,6 +185,7 @@ impl Exports {
         Rc::new_cyclic(|weak| Exports {
             weak: weak.clone(),
             keeper: OnceCell::new(),
+            passing: Mutex::default(),
             volume: Rc::clone(volume),
             log_paths,
             luns,

@@ -2,6 +2,7 @@
 
 mod add;
 pub mod moves;
+mod records;
 pub mod rules;
 mod status;
 
@@ -87,6 +88,8 @@ enum Action {
         #[arg(long)]
         json: bool,
     },
+    /// Move the locks and definitions of all workloads to another volume; domains keep running
+    MoveRecords(records::Options),
     /// Remove a machine that is gone for good from the list
     Forget {
         /// Name of its host
@@ -146,6 +149,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Action::Rule(action) => rules::run(&site()?, action)?,
         Action::Info { name } => show(&site()?, name)?,
         Action::Activate { json } => activate(&site()?, *json)?,
+        Action::MoveRecords(options) => records::run(&site()?, options)?,
         Action::Forget { host } => moves::forget(&site()?, host)?,
         Action::Agent { uri } => serve(&options.volume, uri.as_deref())?,
     }
@@ -194,6 +198,7 @@ fn show(site: &Site, name: &str) -> Result<()> {
 }
 
 fn remove(site: &Site, Named { name, json }: &Named) -> Result<()> {
+    lunfs_ha::rehoming::give_up(site, name)?;
     let last = row(site, name)?;
     let is_free = locks::peek(site, &table::lock_of(name))?.is_free;
     let table = site.change_table(|table| {
@@ -205,13 +210,18 @@ fn remove(site: &Site, Named { name, json }: &Named) -> Result<()> {
         table.workloads.remove(name);
         Ok(table.clone())
     })?;
-    markers::unmark_others(site, &table)?;
     // The table comes first: after a crash in between, these are records that nothing reads.
     site.change_catalog(|catalog| {
         catalog.needs.remove(name);
+        if let Some(home) = &mut catalog.new_home {
+            home.leaving.remove(name);
+            home.confirmed.remove(name);
+            home.moved.remove(name);
+        }
         catalog.rules.retain(|_, rule| !rule.workloads.remove(name) || !rule.workloads.is_empty());
         Ok(())
     })?;
+    markers::unmark_others(site, &table)?;
     site.shelf::<Definition>()?.remove(name)?;
     site.find::<Snapshots>()?.map(|shelf| shelf.remove(name)).transpose()?;
     if last.kind == "domain" && last.state != WorkloadState::Dormant {

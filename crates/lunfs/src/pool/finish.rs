@@ -15,7 +15,7 @@ use lunfs_host::sys::text::encode;
 use lunfs_mover::disk::{Disk, call};
 use lunfs_mover::job::Options;
 use lunfs_mover::plan::digest;
-use lunfs_mover::relocate::{Order, relocate};
+use lunfs_mover::relocate::{Order, relocate, unfinished};
 
 use super::plain::{self, Side};
 use crate::client::pools;
@@ -97,5 +97,21 @@ pub fn usable(path: &Path) -> Result<PathBuf> {
         };
         attempts += 1;
     }
-    Ok(path.into())
+    finish_outside_pools(path).map(|()| path.into())
+}
+
+fn finish_outside_pools(path: &Path) -> Result<()> {
+    // The caller explains a path that leads to no disk.
+    let (began, find) = (Instant::now(), || Disk::find(path).and_then(unfinished).ok().flatten());
+    while let Some([source, to]) = &find() {
+        if began.elapsed() > GRACE / 2 {
+            let order =
+                Order { source, to, pause_max: GRACE, assume_reconnect: false, keeps_name: false };
+            let finished = relocate(&order, &Options::default()).map(drop);
+            // Another process may have been faster.
+            return if find().is_some() { finished } else { Ok(()) };
+        }
+        std::thread::sleep(GRACE / 100);
+    }
+    Ok(())
 }

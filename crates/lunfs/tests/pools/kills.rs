@@ -5,7 +5,7 @@ use std::process::Stdio;
 use lunfs_needs::test_needs;
 
 use super::site::{Machine, images};
-use crate::moves::Gate;
+use crate::gate::Gate;
 
 /// Runs a command, and kills it on entering the `count`th of these system calls. Returns whether it
 /// has come that far.

@@ -370,6 +370,7 @@ fn run_ha_commands(all: &mut Comparison<'_>) {
         "ha rule add r w --on a --volume a",
         "ha rule list --volume a",
         "ha activate --volume a",
+        "ha move-records --volume a --abort",
         "ha rule add s w --on a --volume a",
         "ha rule remove r --volume a",
         "ha stop --no-wait w --volume a",

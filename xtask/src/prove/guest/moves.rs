@@ -62,7 +62,8 @@ fn snapshot(disk: &Path, round: u32) -> String {
     format!("{}@{round}", disk.display())
 }
 
-fn sum(world: &World, disk: &Path, round: u32) -> Result<String> {
+/// The checksum of the snapshot of a round.
+pub fn sum(world: &World, disk: &Path, round: u32) -> Result<String> {
     let clone = disk.with_extension("clone");
     shell::output(world.lunfs(["clone"]).arg(snapshot(disk, round)).arg(&clone))?;
     shell::output(shell::command("sh", ["-c", "cksum <\"$0\" && rm \"$0\""]).arg(&clone))

@@ -103,7 +103,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
             virsh start {name}; lunfs ha add {name} --priority {priority}"
         ))?;
     }
-    let (mut delays, mut durable) = (Vec::new(), wait_for_records(&world, [0; 3])?);
+    let (mut delays, mut durable) = (Vec::new(), wait_for_records(&world, VMS)?);
     let refused = machines[1].run("virsh define domain.xml; ! virsh start db 2>&1")?;
     ensure!(refused.contains("runs already"), "a second copy: {refused}");
     for _ in 0..params.rounds.unwrap_or(KILLS) {
@@ -113,13 +113,13 @@ pub fn run(params: &Params) -> Result<Measurement> {
         delays.push(killed.elapsed().as_secs_f64());
         println!("all run on {} {:.1} s after the kill", survivor.name, delays[delays.len() - 1]);
         *victim = boot(&world, victim.name, &tree)?;
-        durable = wait_for_records(&world, VMS.map(|name| console(&world, name).0))?;
+        durable = wait_for_records(&world, VMS)?;
         machines.swap(0, 1);
     }
     let [source, destination] = &machines;
     print!("{}", destination.run(&format!("lunfs ha evacuate {}", source.name))?);
     wait_for_all(source, |host| host == destination.name)?;
-    wait_for_records(&world, VMS.map(|name| console(&world, name).0))?;
+    wait_for_records(&world, VMS)?;
     print!("{}", destination.run(BACKUP)?);
     for name in VMS {
         let (_, boots, lost) = console(&world, name);
@@ -157,7 +157,8 @@ pub fn boot(world: &World, name: &'static str, tree: &Path) -> Result<Machine> {
     machine.start_agent().map(|()| machine)
 }
 
-fn domain(world: &World, images: &Boot, name: &str, seed: u64) -> String {
+/// A guest that writes records. The length of its name makes its UUID.
+pub fn domain(world: &World, images: &Boot, name: &str, seed: u64) -> String {
     let qemu =
         images.qemu("", NO_TRACING, &format!("prove-guest --layout raw --seed {seed} write"));
     let line = qemu.get_args().skip_while(|it| *it != "-append").nth(1).unwrap_or_default();
@@ -179,7 +180,7 @@ fn domain(world: &World, images: &Boot, name: &str, seed: u64) -> String {
 }
 
 /// The last durable record of a guest, its boots, and the durable records that they did not find.
-fn console(world: &World, name: &str) -> (u64, usize, u64) {
+pub fn console(world: &World, name: &str) -> (u64, usize, u64) {
     let bytes = fs::read(world.path(&format!("logs/{name}.console"))).unwrap_or_default();
     let (mut durable, mut boots, mut lost) = (0, 0, 0);
     for line in String::from_utf8_lossy(&bytes).lines() {
@@ -192,8 +193,10 @@ fn console(world: &World, name: &str) -> (u64, usize, u64) {
     (durable, boots, lost)
 }
 
-fn wait_for_records(world: &World, after: [u64; 3]) -> Result<[u64; 3]> {
-    let now = || VMS.map(|name| console(world, name).0);
+/// Waits until each guest has written further records.
+pub fn wait_for_records<const N: usize>(world: &World, names: [&str; N]) -> Result<[u64; N]> {
+    let now = || names.map(|name| console(world, name).0);
+    let after = now();
     wait_within("records of all guests", BOOT_LIMIT / 3, || {
         std::thread::sleep(super::PAUSE);
         Ok(now().iter().zip(after).all(|(now, before)| *now > before + 20))

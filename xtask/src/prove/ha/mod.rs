@@ -3,6 +3,7 @@
 pub mod habits;
 pub mod libvirt;
 pub mod machine;
+pub mod pool;
 pub mod tokens;
 
 use std::time::Duration;
@@ -18,10 +19,20 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 /// Waits until `machine` sees all workloads run, and each on a host that `is_wanted`.
 fn wait_for_all(machine: &Machine, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<Value>> {
+    wait_for_all_of(machine, machine::DIR, is_wanted)
+}
+
+/// The same for the workloads of the volume at `dir`.
+fn wait_for_all_of(
+    machine: &Machine,
+    dir: &str,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<Vec<Value>> {
+    let query = format!("lunfs ha status --volume {dir} --json || :");
     let mut workloads = Vec::new();
     wait_until("all workloads run", || {
         std::thread::sleep(PAUSE);
-        let status: Value = serde_json::from_str(&machine.run("lunfs ha status --json || :")?)?;
+        let status: Value = serde_json::from_str(&machine.run(&query)?)?;
         workloads = status["workloads"].as_array().cloned().unwrap_or_default();
         let runs =
             |it: &Value| it["state"] == "running" && it["host"].as_str().is_some_and(&is_wanted);

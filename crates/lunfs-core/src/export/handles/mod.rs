@@ -14,6 +14,7 @@
 //!   again, so each may be repeated.
 //! - The caller makes one call at a time, and none while a write is in flight.
 
+mod passage;
 mod resume;
 
 use std::cell::RefCell;
@@ -26,11 +27,12 @@ use super::redo_log::nanoseconds;
 use super::writer::is_taken;
 use super::{Attachment, BlockFile};
 use crate::error::{Error, Kind, Result};
-use crate::file::exported::WRITE_BYTE;
+use crate::file::exported::{THROUGH_EXPORT, WRITE_BYTE};
 use crate::file::vms::VmProcess;
 use crate::range_lock::image_rules::NO_WRITERS_BYTE;
 use crate::range_lock::owners::LockWaiter;
 use crate::range_lock::{ClosedOwner, RangeRequest};
+use crate::relocation::Stage;
 use crate::token::Token;
 use crate::types::{Boxed, Fallocate, SetAttr};
 
@@ -40,7 +42,7 @@ const ENTRIES_MAX: usize = 600;
 /// The ID of a handle, from a random number. Those of the mount count up from 1, and the locks of
 /// exports have higher bits.
 pub fn handle_id(random: u64) -> u64 {
-    (1 << 60) + random % (1 << 60)
+    THROUGH_EXPORT + random % THROUGH_EXPORT
 }
 
 /// An open file description.
@@ -69,6 +71,8 @@ pub struct HandleTable {
     pub vm: Option<VmProcess>,
     /// The token that waits for its process.
     pub expected: Option<Token>,
+    /// Its place in a move. Once it has left, it does not change.
+    pub stage: Stage,
 }
 
 fn covers(lock: &RangeRequest, byte: u64) -> bool {

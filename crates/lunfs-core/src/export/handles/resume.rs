@@ -14,28 +14,45 @@ use crate::file::exported::{GIVES_UP, WRITE_BYTE, is_of_daemon};
 use crate::range_lock::image_rules::{NO_WRITERS_BYTE, excludes_writers, may_write};
 use crate::range_lock::owners::LockWaiter;
 use crate::range_lock::{ClosedOwner, RangeRequest};
+use crate::relocation::Stage;
 use crate::types::Boxed;
 
 impl Handles<'_> {
     /// Precedes all other calls. After an error, requests must wait for another attempt.
     pub fn resume(&self) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
+            let stage = self.table().borrow().stage;
+            match stage {
+                Stage::Settled => {}
+                Stage::Left => return self.leave_redo_log().await,
+                Stage::Arriving => self.prepare_arrival().await?,
+            }
             let (volume, expected) = (&self.file.volume, self.table().borrow().expected);
             if let Some(token) = expected.filter(|_| volume.files.vm(self.file.id).is_none()) {
                 volume.file_locks.expect_vm(self.file.id, token);
             }
-            let mut clients = Vec::new();
-            for handle in self.table().borrow().handles.values().filter(|it| !it.is_refused) {
-                clients.extend((!clients.contains(&handle.client)).then_some(handle.client));
-            }
-            for client in clients {
+            for client in self.clients() {
                 if let Some(why) = self.resume_process(client).await? {
                     self.refuse(client, &why).await;
                 }
             }
+            if stage == Stage::Arriving {
+                // Again with the locks, which keep other writers away from now on.
+                self.refuse_if_late().await?;
+                self.table().borrow_mut().stage = Stage::Settled;
+            }
             self.save().await;
             self.give_up_before(Release::Nothing).await
         })
+    }
+
+    /// The processes that are not refused.
+    pub(super) fn clients(&self) -> Vec<Option<Client>> {
+        let mut clients = Vec::new();
+        for handle in self.table().borrow().handles.values().filter(|it| !it.is_refused) {
+            clients.extend((!clients.contains(&handle.client)).then_some(handle.client));
+        }
+        clients
     }
 
     /// Returns why the process is refused, if so.
@@ -58,8 +75,12 @@ impl Handles<'_> {
             return Err(Error::new(Kind::Locked, "another process has locked the disk: stop one"));
         }
         let locked_mtime = self.table().borrow().locked_mtime.filter(|_| holds(NO_WRITERS_BYTE));
+        let is_arriving = self.table().borrow().stage == Stage::Arriving;
         let resuming = async {
-            self.resume_writer(client, is_writer).await?;
+            match is_writer && is_arriving {
+                true => self.admit_arriving_writer(client).await?,
+                false => self.resume_writer(client, is_writer).await?,
+            }
             for lock in &locks {
                 let waiter = LockWaiter::new(false);
                 self.file.volume.file_locks.lock_range(self.file.id, lock, &waiter).await?;
@@ -71,7 +92,7 @@ impl Handles<'_> {
             Ok((self.mtime().await? != mtime).then(|| why.into()))
         };
         resuming.await.or_else(|e: Error| {
-            let is_final = matches!(e.kind, Kind::Invalid | Kind::Stale);
+            let is_final = matches!(e.kind, Kind::Invalid | Kind::Stale) && !is_arriving;
             if is_final { Ok(Some(e.to_string())) } else { Err(e) }
         })
     }
@@ -102,8 +123,16 @@ impl Handles<'_> {
             let why = "the redo log of its daemon is missing, or another writer has used the disk";
             return if is_writer { Err(Error::new(Kind::Invalid, why)) } else { Ok(()) };
         }
-        self.file.enter(client, Attachment::Client).await?;
+        self.enter_once(client).await?;
         self.table().borrow_mut().writers.extend((!is_writer).then_some(client));
+        Ok(())
+    }
+
+    pub(super) async fn enter_once(&self, client: Option<Client>) -> Result<()> {
+        if self.file.admitted.borrow().contains(&client) {
+            return Ok(());
+        }
+        self.file.enter(client, Attachment::Client).await?;
         // The replay for another process has carried this one over already.
         if self.file.logged_clients().iter().filter(|it| Some(**it) == client).count() > 1 {
             self.file.redo_log().into_iter().for_each(|log| log.leave(client));
@@ -111,7 +140,7 @@ impl Handles<'_> {
         Ok(())
     }
 
-    async fn refuse(&self, client: Option<Client>, why: &str) {
+    pub(super) async fn refuse(&self, client: Option<Client>, why: &str) {
         let (name, pid) = (&self.file.name, client.map_or(0, |client| client.pid));
         tracing::error!(event = "export", "{name}: process {pid} gets I/O errors: {why}");
         self.table().borrow_mut().writers.retain(|writer| *writer != client);

@@ -47,6 +47,13 @@ impl RedoLog {
         !self.state.borrow().uninformed.iter().any(|(it, _)| it.is(client))
     }
 
+    /// Notes that replies may have been dropped. Returns whether a client that still runs must
+    /// learn of a failure.
+    pub(in crate::export) fn report_all_again(&self) -> bool {
+        self.state.borrow_mut().uninformed.iter_mut().for_each(|it| it.1 = None);
+        self.state.borrow().uninformed.iter().any(|(it, _)| self.location.machine.is_alive(it))
+    }
+
     fn forget_informed(&self, has_arrived: impl Fn(&Client, Instant) -> bool) {
         let mut state = self.state.borrow_mut();
         state.uninformed.retain(|(it, reported)| !reported.is_some_and(|at| has_arrived(it, at)));

@@ -11,7 +11,7 @@ use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ struct Link {
 
 /// The keeper of one mount point.
 pub struct Keeper {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     command: KeeperCommand,
     /// What a new keeper must get.
     records: RefCell<BTreeMap<u64, (Record, Arc<File>)>>,
@@ -71,7 +71,7 @@ impl Keeper {
     /// Takes the connections that earlier daemons have left.
     pub async fn claim(self: &Rc<Self>) -> Vec<(Record, Arc<File>)> {
         let _sending = self.sending.lock().await;
-        let Ok(socket) = self.connect() else { return Vec::new() };
+        let Ok(socket) = connect_to(&self.path) else { return Vec::new() };
         match greet(socket, true).await {
             Ok((link, claimed)) => {
                 self.records.borrow_mut().extend(claimed.iter().map(|it| (it.0.id, it.clone())));
@@ -92,6 +92,16 @@ impl Keeper {
         let _sending = self.sending.lock().await;
         self.records.borrow_mut().insert(record.id, (record.clone(), Arc::clone(fuse)));
         self.send(&Message::Keep(record), Some(fuse)).await;
+        self.start_once().await;
+    }
+
+    /// Starts the process now, so that no guest waits for that.
+    pub async fn prepare(self: &Rc<Self>) {
+        let _sending = self.sending.lock().await;
+        self.start_once().await;
+    }
+
+    async fn start_once(self: &Rc<Self>) {
         if !self.is_supervised.get() {
             self.start().await;
             self.supervise();
@@ -148,7 +158,7 @@ impl Keeper {
     /// Links to a keeper, and sends it all records. The caller holds `sending`.
     async fn start(&self) {
         let linking = async {
-            let socket = match self.connect() {
+            let socket = match connect_to(&self.path) {
                 Ok(socket) => socket,
                 Err(e)
                     if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) =>
@@ -172,22 +182,10 @@ impl Keeper {
         }
     }
 
-    fn connect(&self) -> io::Result<OwnedFd> {
-        let socket = new_socket()?;
-        connect(&socket, &SocketAddrUnix::new(&self.path)?)?;
-        Ok(socket)
-    }
-
     async fn spawn(&self) -> io::Result<OwnedFd> {
         self.children.borrow_mut().retain_mut(|child| matches!(child.try_wait(), Ok(None)));
-        let dir = self.path.parent().ok_or(ErrorKind::InvalidInput)?;
-        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        // It exists if a keeper was killed.
-        drop(fs::remove_file(&self.path));
-        let listener = new_socket()?;
-        bind(&listener, &SocketAddrUnix::new(&self.path)?)?;
-        listen(&listener, 16)?;
-        let (socket, command) = (self.connect()?, self.command);
+        let listener = listen_at(&self.path)?;
+        let (socket, command) = (connect_to(&self.path)?, self.command);
         let spawn = move || {
             let mut keeper = command()?;
             keeper.stdin(listener).stdout(Stdio::null()).stderr(Stdio::null());
@@ -204,11 +202,32 @@ fn new_socket() -> io::Result<OwnedFd> {
     Ok(rustix::net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?)
 }
 
-async fn greet(socket: OwnedFd, claims: bool) -> io::Result<(Rc<Link>, Vec<(Record, Arc<File>)>)> {
-    send(&socket, &Message::Hello { claims }, None)?;
+pub(super) fn connect_to(path: &Path) -> io::Result<OwnedFd> {
+    let socket = new_socket()?;
+    connect(&socket, &SocketAddrUnix::new(path)?)?;
+    Ok(socket)
+}
+
+pub(super) fn listen_at(path: &Path) -> io::Result<OwnedFd> {
+    let dir = path.parent().ok_or(ErrorKind::InvalidInput)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    // It exists if a keeper was killed.
+    drop(fs::remove_file(path));
+    let listener = new_socket()?;
+    bind(&listener, &SocketAddrUnix::new(path)?)?;
+    listen(&listener, 16)?;
+    Ok(listener)
+}
+
+pub(super) fn register(socket: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     let interest = Interest::READABLE | Interest::WRITABLE;
     // SAFETY: the `OwnedFd` keeps its descriptor open and unchanged.
-    let socket = unsafe { AsyncFd::register_with_interest(socket, interest) }?;
+    Ok(unsafe { AsyncFd::register_with_interest(socket, interest) }?)
+}
+
+async fn greet(socket: OwnedFd, claims: bool) -> io::Result<(Rc<Link>, Vec<(Record, Arc<File>)>)> {
+    send(&socket, &Message::Hello { claims }, None)?;
+    let socket = register(socket)?;
     let mut claimed = Vec::new();
     loop {
         match timeout(REPLY_MAX, socket.async_io(Interest::READABLE, |it| receive(it))).await?? {

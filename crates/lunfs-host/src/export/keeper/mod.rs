@@ -1,5 +1,6 @@
 //! The keeper: a process that has the FUSE connections of a mount's file exports, with their state,
 //! while one daemon follows another. `process` is that process, and `link` the daemon's side.
+//! `offer` passes connections to the daemon of another volume, with the same messages.
 //!
 //! Invariants:
 //! - A connection belongs to at most one daemon. The next gets it only after the keeper has read
@@ -7,6 +8,7 @@
 //! - The keeper outlives upgrades, so every later version must speak these messages.
 
 mod link;
+mod offer;
 mod process;
 
 use std::fs::File;
@@ -24,6 +26,7 @@ use serde::{Deserialize, Serialize};
 use super::one_file::FileMount;
 use crate::sys::text::decode;
 pub use link::{Keeper, KeeperCommand};
+pub use offer::{Offer, Peer};
 pub use process::run_keeper;
 
 /// Larger than any record, and within the default size of a socket's buffer.

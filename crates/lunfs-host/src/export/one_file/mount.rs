@@ -19,6 +19,7 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 
 use super::directory::change_name;
+use super::moved::{forget_server, new_server_of};
 use crate::error::Result;
 use crate::fuse_wire::channel::{self, flag};
 use crate::fuse_wire::request::{Operation, Request};
@@ -126,6 +127,7 @@ impl FileMount {
             started.inspect_err(|_| drop(entry.unmount(UnmountFlags::empty())))
         });
         let (offered, device) = mounted.inspect_err(|_| drop(entry.remove_placeholder()))?;
+        forget_server(device);
         let can_resend = offered & flag::HAS_RESEND != 0;
         Ok(FileMount { path, device, fuse: Arc::new(fuse), can_resend })
     }
@@ -180,6 +182,7 @@ impl MountName {
         let entry = Entry::of(&self.path)?;
         let is_connected = self.fuse.upgrade().is_some_and(|fuse| is_connected(&fuse));
         if is_connected && entry.device() == Ok(self.device) {
+            forget_server(self.device);
             entry.unmount(UnmountFlags::empty())?;
         }
         entry.remove_placeholder()
@@ -188,7 +191,8 @@ impl MountName {
 
 /// The mounts of all file exports. The source of each is the mount point of its volume.
 pub fn file_exports() -> Result<Vec<Mount>> {
-    Ok(mounts()?.into_iter().filter(|mount| mount.kind == KIND).collect())
+    let current = |it: Mount| Mount { source: new_server_of(it.device).unwrap_or(it.source), ..it };
+    Ok(mounts()?.into_iter().filter(|mount| mount.kind == KIND).map(current).collect())
 }
 
 /// Ends one of them without its daemon. All requests of its clients fail.

@@ -1,11 +1,12 @@
 //! The state of a file export, which the keeper has for the next daemon. That may be of a later
 //! version, so new fields need defaults.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use lunfs_core::export::machine::Client;
 use lunfs_core::export::{Handle, HandleTable, TableStore};
+use lunfs_core::relocation::Stage;
 use lunfs_core::token::Token;
 use lunfs_core::{Boxed, RangeRequest, VmProcess};
 use lunfs_format::{LockCall, RangeMode};
@@ -13,6 +14,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::mount::FileMount;
+use super::orders::Orders;
+use crate::error::{HostError, Result};
 use crate::export::keeper::{Keeper, Record};
 use crate::export::registry::SavedExport;
 use crate::sys::text::encode;
@@ -29,16 +32,46 @@ pub struct FileState {
     pub keeper: Rc<Keeper>,
     /// Notified at each change.
     pub changed: watch::Sender<()>,
+    pub orders: Orders,
+    /// It serves nothing, because its disk moves.
+    pub is_parked: Cell<bool>,
+    /// The mount point of the only daemon that it may pass to, once it has left.
+    pub offered_to: RefCell<String>,
+    /// That daemon has it, so it ends here without its mount.
+    pub is_passed: Cell<bool>,
 }
 
 impl FileState {
+    /// An export without clients.
+    pub fn new(
+        id: u64,
+        mount: FileMount,
+        export: SavedExport,
+        storage: &str,
+        keeper: &Rc<Keeper>,
+    ) -> FileState {
+        FileState {
+            id,
+            mount,
+            export: RefCell::new(export),
+            storage: storage.into(),
+            table: RefCell::default(),
+            keeper: Rc::clone(keeper),
+            changed: watch::Sender::new(()),
+            orders: Orders::default(),
+            is_parked: Cell::new(false),
+            offered_to: RefCell::default(),
+            is_passed: Cell::new(false),
+        }
+    }
+
     /// The process of each handle; 0 if it is unknown.
     pub fn pids(&self) -> Vec<i32> {
         let pid = |it: &Handle| it.client.and_then(|it| it.pid.try_into().ok()).unwrap_or(0);
         self.table.borrow().handles.values().map(pid).collect()
     }
 
-    fn record(&self) -> Record {
+    pub fn record(&self) -> Record {
         let table = self.table.borrow();
         let state = SavedState {
             export: self.export.borrow().clone(),
@@ -53,6 +86,8 @@ impl FileState {
             locked_mtime: table.locked_mtime,
             vm: table.vm.map(SavedVm::of),
             expected: table.expected.map(SavedToken::of),
+            left_for: (table.stage == Stage::Left).then(|| self.offered_to.borrow().clone()),
+            is_arriving: table.stage == Stage::Arriving,
         };
         Record {
             id: self.id,
@@ -72,7 +107,7 @@ impl TableStore for FileState {
     fn save(&self) -> Boxed<'_, ()> {
         Box::pin(async move {
             self.changed.send_replace(());
-            if self.mount.can_resend {
+            if self.mount.can_resend && !self.is_passed.get() {
                 self.keeper.keep(self.record(), &self.mount.fuse).await;
             }
         })
@@ -90,9 +125,17 @@ pub struct SavedState {
     locked_mtime: Option<u64>,
     vm: Option<SavedVm>,
     expected: Option<SavedToken>,
+    pub left_for: Option<String>,
+    #[serde(default)]
+    pub is_arriving: bool,
 }
 
 impl SavedState {
+    pub fn of(record: &Record) -> Result<SavedState> {
+        serde_json::from_value(record.state.clone())
+            .map_err(|e| HostError::new(format!("its state is not understood: {e}")))
+    }
+
     pub fn table(&self) -> HandleTable {
         let handle = |&SavedHandle { id, client: saved, may_write, is_refused }| {
             (id, Handle { client: saved.map(client), may_write, is_refused })
@@ -104,6 +147,11 @@ impl SavedState {
             locked_mtime: self.locked_mtime,
             vm: self.vm.as_ref().map(SavedVm::restore),
             expected: self.expected.as_ref().map(SavedToken::token),
+            stage: match (&self.left_for, self.is_arriving) {
+                (Some(_), _) => Stage::Left,
+                (None, true) => Stage::Arriving,
+                (None, false) => Stage::Settled,
+            },
         }
     }
 }

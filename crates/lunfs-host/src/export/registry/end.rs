@@ -44,7 +44,8 @@ impl Exports {
         self.list.borrow_mut().retain(|export| !matching.iter().any(|it| Rc::ptr_eq(it, export)));
         self.save();
         // Unlink before the listener closes, so that an existing socket always has one.
-        remove(matching.iter().map(|export| export.socket_name()).collect()).await;
+        let ours = matching.iter().filter(|export| !export.is_passed());
+        remove(ours.map(|export| export.socket_name()).collect()).await;
         for export in &matching {
             export.end();
         }
@@ -110,7 +111,8 @@ impl Exports {
 
     /// A file export that may continue keeps its name, by which QEMU opens it at any time.
     fn names_to_remove(&self, all: &[Rc<Export>]) -> Vec<Name> {
-        let continues = |it: &Export| self.has_successor.get() || it.clients.get() > 0;
+        let continues =
+            |it: &Export| self.has_successor.get() || it.clients.get() > 0 || it.is_passed();
         let ending = all.iter().filter(|it| it.protocol != Protocol::File || !continues(it));
         ending.map(|export| export.socket_name()).collect()
     }

@@ -1,39 +1,26 @@
-//! The life of a file export: its mount, the resumption after another daemon, and its end.
+//! The start of a file export: its mount, or the resumption after another daemon.
 //!
 //! Its clients take QEMU's image locks themselves. The export only has a marker, which keeps the
 //! file's name in place.
 
-use std::cell::RefCell;
 use std::fs::File;
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use lunfs_api::reply::{self, ExportState, NewExport};
-use lunfs_core::export::{Admission, TableStore as _};
-use lunfs_core::range_lock::TPM_EXPECTED_MAX;
-use lunfs_core::{Boxed, FileId, Kind, SHARED_XATTR};
-use tokio::sync::watch;
-use tokio::task;
-use tokio::time::timeout;
+use lunfs_core::export::TableStore as _;
+use lunfs_core::{FileId, SHARED_XATTR};
 
-use super::{
-    Endpoint, Export, ExportOptions, ExportSelector, Exports, SavedExport, SavedList, Start,
-};
+use super::{Endpoint, Export, ExportOptions, Exports, SavedExport, SavedList, Start};
 use crate::error::{HostError, Result};
 use crate::export::file::ExportedFile;
 use crate::export::keeper::{Keeper, KeeperCommand, Record};
-use crate::export::locks::while_locked;
-use crate::export::one_file::{FileState, SavedState, Session, is_connected};
+use crate::export::one_file::{FileState, SavedState, new_server_of};
 use crate::export::sockets::{Name, mount, remove};
-use crate::fuse_wire::channel::resend;
 use crate::sys::identity::is_exiting;
+use crate::sys::mount_table::Mount;
 use crate::sys::rng::random_bytes;
-
-/// How long a managed export lasts without a client.
-const UNUSED_MAX: Duration = Duration::from_secs(120);
-/// The pause before another attempt to resume or to serve.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+use crate::sys::text::encode;
 
 fn use_the_mount(why: &str) -> HostError {
     HostError::new(format!("{why}; nothing was done: give the VM the file on the mount"))
@@ -43,10 +30,12 @@ impl Exports {
     /// Continues the file exports that earlier daemons of this mount point have left. Returns
     /// their paths.
     pub async fn resume_files(&self, list: &SavedList, command: KeeperCommand) -> Vec<String> {
-        let mut paths = Vec::new();
+        let (mut paths, _passing) = (Vec::new(), self.passing.lock().await);
         let keeper = self.keeper.get_or_init(|| Keeper::new(list.keeper_socket(), command));
         for (record, fuse) in keeper.claim().await {
-            if let Err(error) = self.resume_file(keeper, &record, fuse).await {
+            let resuming =
+                async { self.resume_file(&record, SavedState::of(&record)?, fuse).await };
+            if let Err(error) = resuming.await {
                 let (why, path) = (error.full_message(), &record.path);
                 tracing::error!(event = "export", why, "{path} is not restored: its clients wait");
                 keeper.disown(record.id).await;
@@ -56,29 +45,34 @@ impl Exports {
         paths
     }
 
-    async fn resume_file(
+    pub(super) fn keeper_and_mount(&self) -> Result<(&Rc<Keeper>, &Mount)> {
+        let starting = || HostError::new("the daemon is still starting; nothing was done");
+        self.keeper.get().zip(self.mount.get()).ok_or_else(starting)
+    }
+
+    pub(super) async fn resume_file(
         &self,
-        keeper: &Rc<Keeper>,
         record: &Record,
+        saved: SavedState,
         fuse: Arc<File>,
     ) -> Result<()> {
-        let saved: SavedState = serde_json::from_value(record.state.clone())
-            .map_err(|e| HostError::new(format!("its state is not understood: {e}")))?;
-        let (table, storage) = (saved.table(), self.log_paths.storage().to_owned());
+        let (keeper, volume) = self.keeper_and_mount()?;
+        let server = new_server_of(record.device);
+        if saved.left_for.is_some() && server.is_some_and(|it| it != encode(&volume.point)) {
+            keeper.forget(record.id).await;
+            return Ok(());
+        }
+        let (table, storage) = (saved.table(), self.log_paths.storage());
         // For a writer, the redo log tells a copy from the same LUN under another number.
         let may_be_copy = saved.storage != storage && table.writers.is_empty();
         if may_be_copy || (self.read_only && !saved.export.read_only) {
             return Err(HostError::new("the volume is now read-only, or on another device"));
         }
-        let state = FileState {
-            id: record.id,
-            mount: record.mount(fuse),
-            export: RefCell::new(saved.export.clone()),
-            storage,
-            table: RefCell::new(table),
-            keeper: Rc::clone(keeper),
-            changed: watch::Sender::new(()),
-        };
+        let state =
+            FileState::new(record.id, record.mount(fuse), saved.export.clone(), storage, keeper);
+        state.is_parked.set(self.is_in_move(record.id, &saved).await);
+        state.offered_to.replace(saved.left_for.unwrap_or_default());
+        state.table.replace(table);
         self.restore_one(saved.export, Start::Resumed(Rc::new(state))).await
     }
 
@@ -102,8 +96,7 @@ impl Exports {
         options: &ExportOptions,
         saved: &SavedExport,
     ) -> Result<Rc<FileState>> {
-        let starting = || HostError::new("the daemon is still starting; nothing was done");
-        let (keeper, volume) = self.keeper.get().zip(self.mount.get()).ok_or_else(starting)?;
+        let (keeper, volume) = self.keeper_and_mount()?;
         let is_shared = self.volume.files.get_xattr(file.id, SHARED_XATTR).await.is_ok();
         if options.managed && is_shared && !options.shared {
             return Err(use_the_mount("it is a shared disk, and the export is not"));
@@ -114,141 +107,8 @@ impl Exports {
             remove(vec![Name::File(mount.name())]).await;
             return Err(use_the_mount("before Linux 6.9, a file export ends with its daemon"));
         }
-        Ok(Rc::new(FileState {
-            id: u64::from_le_bytes(random_bytes()),
-            mount,
-            export: RefCell::new(saved.clone()),
-            storage: self.log_paths.storage().into(),
-            table: RefCell::default(),
-            keeper: Rc::clone(keeper),
-            changed: watch::Sender::new(()),
-        }))
-    }
-
-    /// Neither async nor generic, or the program would compile it with less optimisation.
-    pub(super) fn serve_file(
-        &self,
-        export: Rc<Export>,
-        file: Rc<ExportedFile>,
-        state: Rc<FileState>,
-    ) {
-        let served = ServedFile { exports: self.weak.clone(), export, file, state };
-        served.count_clients();
-        task::spawn_local(async move {
-            tokio::select! {
-                biased;
-                () = served.run() => {}
-                never = served.follow_clients() => never,
-            }
-            served.export.set_clients(Vec::new());
-        });
-    }
-}
-
-struct ServedFile {
-    exports: Weak<Exports>,
-    export: Rc<Export>,
-    file: Rc<ExportedFile>,
-    state: Rc<FileState>,
-}
-
-impl ServedFile {
-    async fn run(&self) {
-        let ServedFile { export, file, state, .. } = self;
-        let check = |client| Box::pin(export.ensure_admissible(file, client)) as Boxed<'_, _>;
-        let session = Session::new(file, state, &check);
-        let serving = async {
-            if self.resume(&session).await {
-                self.serve(&session).await;
-            }
-            Ok(())
-        };
-        if let Err(error) =
-            while_locked(&file.volume, file.id, &file.snapshot_markers(), serving).await
-        {
-            tracing::error!(event = "export", "{} cannot be served: {error}", export.label());
-        }
-        // The clients of a daemon that leaves stay with the keeper, and in the redo log.
-        if export.is_left_to_successor.get() || file.volume.stopped().is_some() {
-            return;
-        }
-        // After a crash in between, the next daemon fails the I/O of the closed handles.
-        drop(session.handles.close_all().await);
-        state.keeper.forget(state.id).await;
-        self.spawn_end();
-    }
-
-    async fn ended(&self) {
-        drop(self.export.ending.subscribe().wait_for(|it| *it).await);
-    }
-
-    /// Pauses, and returns whether another attempt makes sense.
-    async fn pause(&self) -> bool {
-        timeout(RETRY_PAUSE, self.ended()).await.is_err()
-            && self.file.volume.stopped().is_none()
-            && is_connected(&self.state.mount.fuse)
-    }
-
-    /// Returns `false` if the export ends first, or all clients are killed while they wait.
-    async fn resume(&self, session: &Session<'_>) -> bool {
-        while let Err(error) = session.handles.resume().await {
-            let is_first = self.file.guest.replace(Some(Admission::Waits)).is_none();
-            if is_first && error.kind != Kind::Stopped {
-                tracing::error!(event = "export", "{}: a guest waits: {error}", self.file.name);
-            }
-            if !self.pause().await || self.state.pids().into_iter().all(is_exiting) {
-                return false;
-            }
-        }
-        self.file.guest.set(None);
-        let is_over = |exports: &Rc<Exports>| exports.held.waiting_for(self.file.id).is_none();
-        if let Some(exports) = self.exports.upgrade().filter(is_over) {
-            // At once: QEMU would take these locks for those of another VM.
-            exports.held.release(self.file.id).await;
-        }
-        true
-    }
-
-    /// After a failure of its guest thread, the export continues as the next daemon would.
-    async fn serve(&self, session: &Session<'_>) {
-        let mount = &self.state.mount;
-        let serve = async || {
-            if mount.can_resend {
-                resend(&mount.fuse)?;
-            }
-            session.serve(self.ended()).await
-        };
-        while let Err(error) = serve().await
-            && self.pause().await
-            && mount.can_resend
-        {
-            tracing::warn!(event = "export", "{} was interrupted: {error}", self.export.label());
-        }
-    }
-
-    fn count_clients(&self) {
-        self.export.set_clients(self.state.pids());
-    }
-
-    /// Keeps the number of clients current, and ends a managed export that has none for too long.
-    async fn follow_clients(&self) -> ! {
-        let mut changes = self.state.changed.subscribe();
-        let unused_max = if self.export.saved.tpm { TPM_EXPECTED_MAX } else { UNUSED_MAX };
-        loop {
-            self.count_clients();
-            if !self.export.saved.managed || self.export.clients.get() > 0 {
-                drop(changes.changed().await);
-            } else if timeout(unused_max, changes.changed()).await.is_err() {
-                self.spawn_end();
-            }
-        }
-    }
-
-    /// Ends the export, unless it has ended or has clients.
-    fn spawn_end(&self) {
-        let Some(exports) = self.exports.upgrade() else { return };
-        let selector = ExportSelector::Number(self.export.number);
-        task::spawn_local(async move { exports.end(&selector, false).await });
+        let (id, storage) = (u64::from_le_bytes(random_bytes()), self.log_paths.storage());
+        Ok(Rc::new(FileState::new(id, mount, saved.clone(), storage, keeper)))
     }
 }
 
@@ -260,7 +120,12 @@ impl Export {
         }
     }
 
-    fn set_clients(&self, pids: Vec<i32>) {
+    /// Whether the daemon of another volume has its connection and its mount.
+    pub(super) fn is_passed(&self) -> bool {
+        self.file_state().is_some_and(|state| state.is_passed.get())
+    }
+
+    pub(super) fn set_clients(&self, pids: Vec<i32>) {
         self.clients.set(pids.len());
         self.pids.replace(pids);
         self.client_left.notify_waiters();

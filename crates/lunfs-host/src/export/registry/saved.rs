@@ -112,6 +112,11 @@ impl SavedExport {
         FileId { addr: BlockNo(self.file.0), birth: self.file.1 }
     }
 
+    /// The same export of the disk that has replaced its own.
+    pub(super) fn moved_to(self, disk: FileId, path: &str) -> SavedExport {
+        SavedExport { file: numbers(disk), path: path.into(), ..self }
+    }
+
     pub(super) fn is_of_snapshot(&self) -> bool {
         self.snapshot.is_some()
     }
@@ -243,8 +248,8 @@ impl Exports {
 
     pub(super) fn save(&self) {
         let Some(list) = &*self.saved_in.borrow() else { return };
-        let mut all: Vec<_> =
-            self.list.borrow().iter().map(|export| export.saved.clone()).collect();
+        let ours = |it: &Rc<Export>| (!it.is_passed()).then(|| it.saved.clone());
+        let mut all: Vec<_> = self.list.borrow().iter().filter_map(ours).collect();
         for export in self.suspended.borrow().values().flat_map(|it| &it.exports) {
             if all.iter().all(|it| it.socket != export.socket) {
                 all.push(export.clone());

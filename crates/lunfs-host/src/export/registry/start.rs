@@ -59,15 +59,10 @@ impl Exports {
         let queues = vhost_user_blk::queues(&options)?;
         self.ensure_drained(id)?;
         let cannot = |e| HostError::new(format!("cannot export it: {e}"));
-        let file = Rc::new(self.open(id, &options).await.map_err(cannot)?);
+        let is_parked = matches!(&start, Start::Resumed(state) if state.is_parked.get());
+        let file = Rc::new(self.open(id, &options, is_parked).await.map_err(cannot)?);
         file.size().await.map_err(cannot)?;
-        let max = exports_max();
-        if self.list.borrow().len() >= max {
-            return Err(HostError::new(format!(
-                "{max} files of this mount are exported already: end one of them. A higher limit \
-                 of open files admits up to 4096"
-            )));
-        }
+        self.ensure_room()?;
         self.ensure_socket_free(&options.socket)?;
         let number = next_number();
         let locking = self.lock(&file, number, &options, is_restored);
@@ -212,6 +207,17 @@ impl Exports {
         Some(warning)
     }
 
+    pub(super) fn ensure_room(&self) -> Result<()> {
+        let max = exports_max();
+        if self.list.borrow().len() < max {
+            return Ok(());
+        }
+        Err(HostError::new(format!(
+            "{max} files of this mount are exported already: end one of them. A higher limit of \
+             open files admits up to 4096"
+        )))
+    }
+
     fn ensure_drained(&self, id: FileId) -> Result<()> {
         let mut ended = self.ended.borrow_mut();
         ended.retain(|export| export.clients.get() > 0);
@@ -236,11 +242,16 @@ impl Exports {
         )))
     }
 
-    async fn open(&self, id: FileId, options: &ExportOptions) -> lunfs_core::Result<ExportedFile> {
+    async fn open(
+        &self,
+        id: FileId,
+        options: &ExportOptions,
+        is_parked: bool,
+    ) -> lunfs_core::Result<ExportedFile> {
         let snapshot = options.snapshot.as_deref();
         // First, before any other await, so that no other user can get the file.
-        let block = self.open_block(id, options).await?;
-        if snapshot.is_none() {
+        let block = self.open_block(id, options, is_parked).await?;
+        if snapshot.is_none() && !is_parked {
             self.volume.files.admit_reader(id).await?;
         }
         let mut file = ExportedFile::new(block, snapshot, self.luns.clone()).await?;
@@ -250,7 +261,10 @@ impl Exports {
             self.volume.files.clear_privileges(id, client).await?;
         }
         if !options.raw {
-            ensure_raw(&self.volume, id).await?;
+            // Its guest may have made the old disk resemble an image just before the commit.
+            if !is_parked {
+                ensure_raw(&self.volume, id).await?;
+            }
             if !file.is_read_only() && !self.volume.files.is_raw(id).await? {
                 file.probe.set(Some(resembles_image));
             }
@@ -274,6 +288,7 @@ impl Exports {
         &self,
         id: FileId,
         options: &ExportOptions,
+        is_parked: bool,
     ) -> lunfs_core::Result<BlockFile> {
         let (volume, machine) = (&self.volume, &self.log_paths.machine);
         let is_writable = !options.read_only && !self.read_only;
@@ -281,9 +296,10 @@ impl Exports {
             redo_log: self.redo_log(id),
             writer_lock: (!options.shared).then(next_number),
         };
+        let open = if is_parked { BlockFile::open_in_move } else { BlockFile::open };
         let mut block = match options.snapshot {
             Some(_) => BlockFile::of_snapshot(volume, machine, id),
-            None => BlockFile::open(volume, machine, id, is_writable.then(writable)).await?,
+            None => open(volume, machine, id, is_writable.then(writable)).await?,
         };
         let name = options.snapshot.as_deref().or(options.path.rsplit('/').next());
         block.name = name.unwrap_or_default().to_owned();

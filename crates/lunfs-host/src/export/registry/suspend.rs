@@ -1,15 +1,16 @@
-//! Ends the exports of a disk for the last step of its move.
+//! Ends or parks the exports of a disk for the last step of its move.
 //!
 //! Invariant: unless the move commits, they return: after a time, and after a crash of the daemon.
 
 use std::time::{Duration, Instant};
 
-use lunfs_api::Request;
+use lunfs_api::{Request, request};
 use lunfs_core::FileId;
 use tokio::task;
 
 use super::{ExportSelector, Exports, Protocol, SavedExport, Start};
 use crate::error::Result;
+use crate::export::one_file::Order;
 
 /// How often, and for how long after its time, an export that does not start is tried again.
 const RETRY: Duration = Duration::from_millis(200);
@@ -23,23 +24,37 @@ pub(super) struct Suspended {
 
 impl Exports {
     /// Describes the exports of a disk that could not follow it to another volume.
-    pub async fn obstacles_to_move(&self, disk: FileId, assume_reconnect: bool) -> Vec<String> {
+    pub async fn obstacles_to_move(
+        &self,
+        disk: FileId,
+        asked: &request::SuspendExports,
+    ) -> Vec<String> {
         let (all, mut found) = (self.list.borrow().clone(), Vec::new());
         for export in all.iter().filter(|export| export.id == disk) {
+            let is_open_file = export.protocol == Protocol::File && export.clients.get() > 0;
             let why = if export.saved.is_of_snapshot() {
                 Some("unexport this snapshot first".into())
-            } else if export.protocol == Protocol::File && export.clients.get() > 0 {
-                Some("an open file cannot follow: stop its VM, or let QEMU mirror the disk".into())
+            } else if is_open_file && !asked.parks {
+                Some("an open file follows only if the command and both daemons are new".into())
+            } else if is_open_file
+                && export.file.upgrade().is_some_and(|it| it.guest.get().is_some())
+            {
+                Some("its guest waits; `lunfs status` says why".into())
             } else {
-                self.obstacle(export, assume_reconnect).await
+                self.obstacle(export, asked.assume_reconnect).await
             };
             found.extend(why.map(|why| format!("{}: {why}", export.label())));
         }
         found
     }
 
-    /// Ends the exports of a disk for `limit`, and returns the requests that start them.
-    pub async fn suspend(&self, disk: FileId, limit: Duration) -> Result<Vec<Request>> {
+    /// Ends or parks the exports of a disk for `limit`, and returns the requests that start them.
+    pub async fn suspend(
+        &self,
+        disk: FileId,
+        limit: Duration,
+        parks: bool,
+    ) -> Result<Vec<Request>> {
         let mut exports = self.to_saved().await;
         exports.retain(|export| export.file() == disk);
         if limit.is_zero() {
@@ -51,16 +66,17 @@ impl Exports {
         let until = Instant::now() + limit.min(RETRY_MAX);
         // Before they end, which saves the list: the next daemon must restore them.
         self.suspended.borrow_mut().insert(disk, Suspended { exports, until });
-        let numbers = self
-            .list
-            .borrow()
-            .iter()
-            .filter(|it| it.id == disk)
-            .map(|it| it.number)
-            .collect::<Vec<_>>();
-        let mut result = Ok(requests);
-        for number in numbers {
-            result = self.end(&ExportSelector::Number(number), true).await.and(result);
+        let (all, mut result) = (self.list.borrow().clone(), Ok(requests));
+        for export in all.iter().filter(|it| it.id == disk) {
+            // A VM may be about to open a managed one.
+            let is_parked = parks && (export.clients.get() > 0 || export.saved.managed);
+            let suspended = match export.file_state() {
+                Some(state) if is_parked => state.order_within(Order::Park, limit).await,
+                file => {
+                    self.end(&ExportSelector::Number(export.number), file.is_none()).await.map(drop)
+                }
+            };
+            result = suspended.and(result);
         }
         self.resume_at(disk, until);
         result
@@ -87,6 +103,7 @@ impl Exports {
 
     /// Starts the suspended exports of a disk. Those that fail stay suspended.
     pub async fn resume(&self, disk: FileId) {
+        self.unpark(disk);
         let all = self.suspended.borrow().get(&disk).map(|it| it.exports.clone());
         for export in all.unwrap_or_default() {
             let socket = export.socket.clone();

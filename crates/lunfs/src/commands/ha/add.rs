@@ -82,6 +82,7 @@ pub fn run(site: &Site, options: &Options) -> Result<()> {
     view::ensure_no_copy(site)?;
     let name = &options.named.name;
     let old = site.table()?.workloads.remove(name);
+    ensure_not_moving(site, name)?;
     let is_domain = options.command.is_empty() && old.as_ref().is_none_or(|old| old.is_domain);
     if old.as_ref().is_some_and(|old| old.is_domain != is_domain) {
         bail!("{name} is a domain; remove it first to make it a command");
@@ -124,6 +125,16 @@ pub fn run(site: &Site, options: &Options) -> Result<()> {
     Ok(())
 }
 
+fn ensure_not_moving(site: &Site, name: &str) -> Result<()> {
+    let home = site.catalog()?.new_home.unwrap_or_default();
+    ensure!(
+        !home.leaving.contains_key(name),
+        "{name} is moving to {}; nothing was done",
+        home.point
+    );
+    Ok(())
+}
+
 /// The known needs with those of the options. Each mount point gets the volume that it has now.
 fn declared(known: &Needs, options: &Options) -> Result<Needs> {
     let (mut needs, mut volumes) = (known.clone(), Volumes::default());
@@ -150,7 +161,9 @@ pub fn ensure_unique(site: &Site, Domain { name, uuid }: &Domain) -> Result<()> 
         if view::ensure_no_copy(&other).is_err() {
             continue;
         }
-        for (known, _) in other.table()?.workloads.iter().filter(|(_, it)| it.is_domain) {
+        let table = other.table()?;
+        ensure_not_moving(&other, name)?;
+        for (known, _) in table.workloads.iter().filter(|(_, it)| it.is_domain) {
             let has_uuid = || other.read::<Definition>(known).is_ok_and(|it| it.uuid() == *uuid);
             let is_same =
                 if known == name { lease.volume != own } else { !uuid.is_empty() && has_uuid() };

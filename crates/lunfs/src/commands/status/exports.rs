@@ -98,7 +98,9 @@ fn of_state(export: &Export) -> Option<Problem> {
             Level::Critical,
             "guest_waits",
             "has a guest whose requests wait, as when another export's client has the disk",
-            "the log says why: stop one of the two VMs, or free space if the volume is full".into(),
+            "the log says why: stop one of the two VMs, free space if the volume is full, or \
+             repeat an unfinished `lunfs disk move`"
+                .into(),
         ),
         ExportState::GuestRefused => (
             Level::Critical,

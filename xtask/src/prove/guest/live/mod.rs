@@ -9,6 +9,7 @@
 mod failures;
 mod hosts;
 pub mod instant;
+pub mod moves;
 pub mod pause;
 pub mod proxmox;
 mod qemu;

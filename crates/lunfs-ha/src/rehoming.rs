@@ -1,0 +1,311 @@
+//! Moves the workloads of one volume to the records of another, by the steps of
+//! `lunfs_core::ha::rehoming`. Each machine moves its running domains, and any machine the others.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use lunfs_core::ha::lock::{Mode, Outcome, Record};
+use lunfs_core::ha::records::{AGENT_VERSION, Report, Table, Workload};
+use lunfs_core::ha::rehoming::{NewHome, Step, steps};
+use lunfs_core::ha::view::View;
+use lunfs_host::boottime;
+use lunfs_host::sys::text::{decode, encode};
+
+use crate::cgroup::Cgroup;
+use crate::locks::{self, Claim, Request};
+use crate::site::Site;
+use crate::snapshots::Snapshots;
+use crate::table::{Definition, lock_of};
+use crate::ticket::{self, Fact, Target, Ticket};
+use crate::virsh::{Alone, Domain};
+use crate::{domains, markers, view};
+
+/// How long the guard may take to follow a new ticket, or to release an old one.
+const GUARD_MAX: Duration = Duration::from_secs(10);
+
+/// One workload.
+struct Move<'s> {
+    old: &'s Site,
+    new: &'s Site,
+    /// Of a command, only the name counts.
+    domain: Domain,
+}
+
+/// Orders the move of all workloads, and copies their rules. May be repeated.
+pub fn begin(old: &Site, new: &Site) -> Result<()> {
+    let (point, volume) = (encode(&new.point), new.lease()?.volume);
+    ensure!(old.lease()?.volume != volume, "both are one volume; nothing was done");
+    [old, new].into_iter().try_for_each(view::ensure_no_copy)?;
+    ensure_machines_follow(old, new)?;
+    let (table, catalog, theirs) = (old.table()?, old.catalog()?, new.table()?);
+    if let Some(name) = table.workloads.keys().find(|it| theirs.workloads.contains_key(*it))
+        && old.table()?.workloads.contains_key(name)
+    {
+        bail!("{point} has another workload {name}; nothing was done");
+    }
+    new.change_catalog(|it| {
+        let is_leaving =
+            it.new_home.as_ref().is_some_and(|it| it.is_active || !it.leaving.is_empty());
+        ensure!(!is_leaving, "the records of {point} are moving away; nothing was done");
+        for (name, rule) in catalog.rules {
+            let is_same = *it.rules.entry(name.clone()).or_insert(rule.clone()) == rule;
+            ensure!(is_same, "{point} has another rule {name}; nothing was done");
+        }
+        it.volume.clone_from(&volume);
+        Ok(())
+    })?;
+    if !table.workloads.is_empty() {
+        new.change_table(|it| {
+            it.evacuated.extend(table.evacuated);
+            Ok(())
+        })?;
+    }
+    let own = old.lease()?.volume;
+    // 0.4.0 has not noted it, and a copy of this volume must not move the workloads too.
+    old.change_catalog(|it| Ok(std::mem::replace(&mut it.volume, own)))?;
+    // Last: after a crash in between, no workload is without its rules.
+    change_home(old, |home| {
+        if home.volume != volume {
+            let is_idle = !home.is_active && home.leaving.is_empty();
+            ensure!(is_idle, "they are moving to {}: finish that, or add --abort", home.point);
+        }
+        (home.point, home.volume, home.is_active) = (point, volume, true);
+        Ok(())
+    })
+}
+
+/// The hook of 0.4.0 starts a workload without a lock once that has left its table.
+fn ensure_machines_follow(old: &Site, new: &Site) -> Result<()> {
+    let (ours, theirs) = (view::read(old)?, view::read(new)?);
+    if let Some(Report { host, .. }) = ours.reports.iter().find(|it| it.version < AGENT_VERSION) {
+        bail!(
+            "host {host} has an older agent: upgrade it, or `lunfs ha forget` it; nothing was done"
+        );
+    }
+    let agents = |view: &View| view.reports.iter().filter(|it| view.is_current(it)).count();
+    let (before, after, point) = (agents(&ours), agents(&theirs), new.point.display());
+    ensure!(
+        after >= before,
+        "only {after} of {before} agents serve {point}: mount it on all machines; nothing was done"
+    );
+    Ok(())
+}
+
+/// Lets the workloads stay that the new volume has not got yet.
+pub fn abort(old: &Site) -> Result<()> {
+    change_home(old, |home| Ok(std::mem::take(&mut home.is_active))).map(drop)
+}
+
+/// Returns a workload whose new volume is lost to the old table, as failed, for its removal.
+pub fn give_up(old: &Site, name: &str) -> Result<()> {
+    let mut home = old.catalog()?.new_home.unwrap_or_default();
+    let Some(workload) = home.leaving.remove(name) else { return Ok(()) };
+    let lease = Site::for_records(decode(&home.point).into()).lease();
+    let is_there = lease.is_ok_and(|it| it.volume == home.volume && it.left_ms > 0);
+    ensure!(
+        !is_there && !home.is_active,
+        "{name} is moving to {}; nothing was done. If that is lost, abort the move first",
+        home.point
+    );
+    let failed = Workload { attempts: 0, ..workload };
+    old.change_table(|table| Ok(table.workloads.insert(name.into(), failed))).map(drop)
+}
+
+fn change_home<R>(old: &Site, change: impl FnOnce(&mut NewHome) -> Result<R>) -> Result<R> {
+    old.change_catalog(|catalog| change(catalog.new_home.get_or_insert_default()))
+}
+
+/// Moves what this machine can. Returns why each other workload has not moved.
+pub fn work(old: &Site) -> Result<BTreeMap<String, String>> {
+    ticket::create_directory()?;
+    let alone = File::create(Path::new(ticket::DIRECTORY).join("rehoming"))?;
+    alone.lock()?;
+    // In this order, since a workload passes from the table to the catalog.
+    let (table, home) = (old.table()?, old.catalog()?.new_home.unwrap_or_default());
+    let (new, mut left) = (&Site::new(decode(&home.point).into(), old.launch), BTreeMap::new());
+    for name in home.pending(&table) {
+        let uuid = old.read::<Definition>(&name).unwrap_or_default().uuid();
+        let moved = Move { old, new, domain: Domain { name: name.clone(), uuid } }.run();
+        left.extend(moved.err().map(|why| (name, format!("{why:#}"))));
+    }
+    if left.is_empty() && home.is_active {
+        old.change_table(|table| {
+            if table.workloads.is_empty() {
+                old.change_catalog(|it| Ok(std::mem::take(&mut it.rules)))?;
+                abort(old)?;
+                table.evacuated.clear();
+            }
+            Ok(())
+        })?;
+    }
+    Ok(left)
+}
+
+fn wait_for_guard(is_done: impl Fn() -> bool) -> Result<()> {
+    let began = boottime();
+    while !is_done() {
+        ensure!(boottime().since(began) < GUARD_MAX, "its guard or libvirt is busy with it");
+        std::thread::sleep(locks::POLL / 10);
+    }
+    Ok(())
+}
+
+impl Move<'_> {
+    fn run(&self) -> Result<()> {
+        if let Some(ticket) = self.ticket_on(self.old)?.filter(|it| it.is(Fact::Arrived)) {
+            self.take_steps(&ticket, true)?;
+        }
+        let lock = lock_of(&self.domain.name);
+        let held = || {
+            let cure = match self.domain.uuid.is_empty() {
+                true => "a command moves only after `lunfs ha stop`",
+                false => "the agent of that machine moves it",
+            };
+            format!("it runs under the lock of {}; {cure}", locks::holders(self.old, &lock))
+        };
+        ensure!(locks::peek(self.old, &lock)?.is_free, held());
+        let empty = |id| Ok(Target::Cgroup(Cgroup::detached(&format!("{id:016x}"))?));
+        let claim = Claim::new(self.old, Request::new(lock.clone()), empty)?;
+        ensure!(matches!(claim.ask()?, Outcome::Granted(_)), held());
+        self.take_steps(&claim.ticket, false)?;
+        claim.release()
+    }
+
+    /// The ticket under which the domain runs here.
+    fn ticket_on(&self, site: &Site) -> Result<Option<Ticket>> {
+        let ends = [Fact::Released, Fact::Reverting, Fact::Ended, Fact::Lost, Fact::Superseded];
+        let is_steady = |it: &Ticket| it.is(Fact::Held) && !ends.iter().any(|fact| it.is(*fact));
+        let found = domains::tickets(site, &self.domain)?.into_iter().find(is_steady);
+        Ok(found.filter(|_| self.domain.is_running()))
+    }
+
+    fn take_steps(&self, ticket: &Ticket, runs_here: bool) -> Result<()> {
+        let (name, table) = (&self.domain.name, self.old.table()?);
+        let home = self.old.catalog()?.new_home.unwrap_or_default();
+        if !home.pending(&table).contains(name) {
+            return Ok(());
+        }
+        for step in steps(runs_here, home.confirmed.contains(name), home.is_active) {
+            self.ensure_sole_holder(ticket)?;
+            let is_reached = *step == Step::Restore || self.new.lease()?.volume == home.volume;
+            ensure!(is_reached, "{} has another volume here", home.point);
+            match step {
+                Step::Restore => self.restore(),
+                Step::Withdraw => self.withdraw(),
+                Step::Copy => self.copy(),
+                Step::Guard => self.guard(ticket),
+                Step::Confirm => self.confirm(),
+                Step::Release => {
+                    ticket.note(Fact::Superseded)?;
+                    wait_for_guard(|| Ticket::read(ticket.id).is_none())
+                }
+                Step::List => self.list(),
+                Step::Forget => self.forget(),
+            }?;
+        }
+        Ok(())
+    }
+
+    /// The destination of a migration joins the lock, and is refused after `withdraw`.
+    fn ensure_sole_holder(&self, ticket: &Ticket) -> Result<()> {
+        let record: Record = self.old.read(&ticket.order.lock)?;
+        ensure!(record.holders.iter().any(|it| it.id == ticket.id), "its lock was lost");
+        for other in record.holders.iter().filter(|it| it.id != ticket.id) {
+            let left = other.hold_off_left(self.old.presence(other.mount)?);
+            ensure!(left == Some(Duration::ZERO), "it is migrating");
+        }
+        Ok(())
+    }
+
+    fn withdraw(&self) -> Result<()> {
+        let name = &self.domain.name;
+        self.old.change_table(|table| {
+            let Some(workload) = table.workloads.remove(name) else {
+                return self.leaving().map(drop);
+            };
+            // Before the table: after a crash in between, it would be lost.
+            change_home(self.old, |home| Ok(home.leaving.insert(name.clone(), workload))).map(drop)
+        })
+    }
+
+    fn restore(&self) -> Result<()> {
+        let (name, workload) = (&self.domain.name, self.leaving()?);
+        domains::tickets(self.new, &self.domain)?
+            .iter()
+            .try_for_each(|it| it.note(Fact::Superseded))?;
+        self.old.change_table(|table| {
+            Ok(table.workloads.entry(name.clone()).or_insert(workload).is_domain)
+        })?;
+        // After the table, as in `withdraw`.
+        change_home(self.old, |home| Ok(home.leaving.remove(name))).map(drop)
+    }
+
+    fn leaving(&self) -> Result<Workload> {
+        let mut home = self.old.catalog()?.new_home.unwrap_or_default();
+        home.leaving.remove(&self.domain.name).context("it has just been removed")
+    }
+
+    fn copy(&self) -> Result<()> {
+        let (old, new, name) = (self.old, self.new, &self.domain.name);
+        let _alone = Alone::with(&self.domain)?;
+        let needs = old.catalog()?.needs.remove(name).unwrap_or_default();
+        // Under the table's lock: a machine that was paused here must not overwrite a live record.
+        new.change_table(|table| {
+            ensure!(!table.workloads.contains_key(name), "the new volume has its name already");
+            new.replace(name, old.read::<Definition>(name)?)?;
+            new.replace(name, old.read::<Snapshots>(name)?)?;
+            let last = old.read::<Record>(&lock_of(name))?.token;
+            new.shelf()?.update(&lock_of(name), |record: &mut Record| {
+                record.token = record.token.max(last);
+                Ok(())
+            })?;
+            new.change_catalog(|catalog| Ok(catalog.needs.insert(name.clone(), needs))).map(drop)
+        })
+    }
+
+    fn guard(&self, old: &Ticket) -> Result<()> {
+        let ticket = match self.ticket_on(self.new)? {
+            Some(ticket) => ticket,
+            None => {
+                let workload = Workload { delay_ms: old.order.delay_ms, ..Workload::default() };
+                let claim = domains::claim(self.new, &self.domain, &workload, Mode::Exclusive)?;
+                // Otherwise the guard would wait for a start, if the domain has just ended.
+                claim.ticket.note(Fact::Attached)?;
+                let is_granted = matches!(claim.ask_through_hold_off()?, Outcome::Granted(_));
+                ensure!(is_granted, "its lock on the new volume is held");
+                claim.ticket.clone()
+            }
+        };
+        wait_for_guard(|| ticket.is(Fact::Running) && ticket.is(Fact::Arrived))
+    }
+
+    fn confirm(&self) -> Result<()> {
+        let (name, _alone) = (&self.domain.name, Alone::with(&self.domain)?);
+        let is_equal = self.old.read::<Definition>(name)? == self.new.read(name)?;
+        ensure!(is_equal, "its definition is changing");
+        change_home(self.old, |home| Ok(home.confirmed.insert(name.clone()))).map(drop)
+    }
+
+    fn list(&self) -> Result<()> {
+        let (name, workload) = (self.domain.name.clone(), self.leaving()?);
+        let add = |table: &mut Table| Ok(table.workloads.entry(name).or_insert(workload).is_domain);
+        if self.new.change_table(add)? { markers::mark(self.new, &self.domain) } else { Ok(()) }
+    }
+
+    fn forget(&self) -> Result<()> {
+        let name = &self.domain.name;
+        self.old.change_catalog(|catalog| {
+            let home = catalog.new_home.get_or_insert_default();
+            home.leaving.remove(name);
+            home.confirmed.remove(name);
+            home.moved.insert(name.clone(), home.point.clone());
+            Ok(catalog.needs.remove(name))
+        })?;
+        // After a crash in between, these are records that nothing reads.
+        self.old.shelf::<Definition>()?.remove(name)?;
+        self.old.find::<Snapshots>()?.map_or(Ok(()), |shelf| shelf.remove(name))
+    }
+}

@@ -1,0 +1,191 @@
+//! The steps of a move after its commit. Each may be done already.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, bail, ensure};
+use lunfs_api::request::Protocol;
+use lunfs_api::transfer::{History, Role, RoleKind};
+use lunfs_api::{Request, request};
+use lunfs_core::disk_state::{Condition, Operation};
+use lunfs_core::relocation::{Outcome, Step};
+use lunfs_host::export::{FILE_EXPORTS, create_directories, file_exports};
+use lunfs_host::sys::text::{decode, encode};
+
+use super::{Order, PREDECESSOR_XATTR, boot, link};
+use crate::failure::is_refused_by;
+use crate::mirror::{self, has_role};
+use crate::{archived, traits};
+
+/// Checks of a second each, while the exports that were passed on release the old disk.
+const CHECKS_MAX: usize = 10;
+
+pub(super) struct Finish<'a> {
+    order: &'a Order<'a>,
+    /// The source was thick, and had all its space.
+    was_allocated: bool,
+    /// That of the source, from `Step::Name` on.
+    role: Role,
+    /// The target still had its role then.
+    is_incoming: bool,
+    warnings: Vec<String>,
+}
+
+impl<'a> Finish<'a> {
+    pub fn new(order: &'a Order<'a>, was_allocated: bool) -> Finish<'a> {
+        let (role, is_incoming, warnings) = Default::default();
+        Finish { order, was_allocated, role, is_incoming, warnings }
+    }
+
+    pub fn execute(&mut self, step: Step) -> Result<Outcome> {
+        match step {
+            Step::Name => self.name(),
+            Step::Pass => self.pass(),
+            Step::Open => self.open(),
+            Step::Export => self.export(),
+            Step::Retire => self.retire(),
+            _ => unreachable!("R31: a move that has committed does not go back"),
+        }?;
+        Ok(Outcome::Done)
+    }
+
+    pub fn had_exports(&self) -> bool {
+        !self.role.exports.is_empty()
+    }
+
+    pub fn warning(self) -> Option<String> {
+        (!self.warnings.is_empty()).then(|| self.warnings.join(". "))
+    }
+
+    fn name(&mut self) -> Result<()> {
+        let Order { source, to, .. } = *self.order;
+        let History { id, role, .. } = source.history()?;
+        let promoted = || format!("{} has just been promoted", source.shown());
+        self.role = role.filter(|it| it.kind == RoleKind::Moved).with_context(promoted)?;
+        let (peer, partial) = (self.role.peer.clone().unwrap_or_default(), to.partial());
+        if partial.history().is_ok_and(|it| it.id == peer.id) {
+            link::rename(&partial, to, source)?;
+        }
+        let Some(history) = to.history().ok().filter(|it| it.id == peer.id) else {
+            let (from, path, here) = (source.shown(), &peer.path, to.shown());
+            bail!(
+                "{from} has moved to {path}, and {here} is not that disk. If it is lost, `lunfs \
+                 disk promote --force {from}` goes back to the state at the move"
+            );
+        };
+        self.is_incoming = has_role(&history, &RoleKind::Incoming, &id);
+        Ok(())
+    }
+
+    fn was_parked(&self, export: &str) -> bool {
+        self.role.parked.iter().any(|(_, path)| path == export)
+    }
+
+    fn is_served(&self, export: &str) -> Result<bool> {
+        Ok(!self.order.to.call(request::FindExports { key: export.into() })?.is_empty())
+    }
+
+    fn pass(&mut self) -> Result<()> {
+        let Order { source, to, .. } = *self.order;
+        if self.role.parked.is_empty() {
+            return Ok(());
+        }
+        let (path, point) = (source.path(), encode(&to.mount.point));
+        let offer = source.call(request::OfferExports { path, to: point })?;
+        let id = self.role.peer.clone().unwrap_or_default().id;
+        to.call(request::AdoptExports { path: to.path(), id, offer })?;
+        for path in file_exports()?.iter().map(|mount| encode(&mount.point)) {
+            if !self.was_parked(&path) || self.is_served(&path)? {
+                continue;
+            }
+            self.warnings.push(format!("the guest at {path} has lost its disk: restart that VM"));
+            ensure!(
+                !self.is_incoming,
+                "neither daemon has continued {path}; their logs say why. `lunfs restart` tries \
+                 again; otherwise stop its VM, and run `lunfs unexport --force {path}`"
+            );
+        }
+        Ok(())
+    }
+
+    fn open(&self) -> Result<()> {
+        let Order { source, to, .. } = *self.order;
+        // Another command may have finished this move, and have begun the next.
+        if self.is_incoming && has_role(&to.history()?, &RoleKind::Incoming, &source.history()?.id)
+        {
+            to.set_role(self.role.before.as_deref(), None)?;
+        }
+        Ok(())
+    }
+
+    fn export(&mut self) -> Result<()> {
+        let (to, mut left) = (self.order.to, Vec::new());
+        let is_here = self.role.boot.is_some() && self.role.boot == boot();
+        for mut export in self.role.exports.iter().cloned() {
+            let Request::Export { path, socket, protocol, .. } = &mut export else { continue };
+            if self.was_parked(socket) {
+                continue;
+            }
+            *path = to.path();
+            let is_named =
+                *protocol == Protocol::File && Path::new(socket).starts_with(FILE_EXPORTS);
+            if is_here && is_named && !self.order.keeps_name {
+                // That path names its disk, and has no client.
+                *socket = format!("{FILE_EXPORTS}{}", to.shown());
+                create_directories(decode(socket).as_ref())?;
+            }
+            if !is_here {
+                left.push(socket.clone());
+            } else if !self.is_served(socket)? {
+                to.call(&export)?;
+            }
+        }
+        let warn = || {
+            format!("if its VM waits on another machine, export it there at {}", left.join(", "))
+        };
+        self.warnings.extend((!left.is_empty()).then(warn));
+        Ok(())
+    }
+
+    fn retire(&mut self) -> Result<()> {
+        let Order { source, to, .. } = *self.order;
+        let new = to.history()?;
+        let is_published = new.role.as_ref().is_none_or(|role| role.kind == RoleKind::Replica);
+        let has_moved = is_published && has_role(&source.history()?, &RoleKind::Moved, &new.id);
+        ensure!(has_moved, "{} is not the old disk of {}", source.shown(), to.shown());
+        let prefix = mirror::prefix_for(&new);
+        to.delete_snapshots(|version| version.name.starts_with(&prefix))?;
+        archived::adopt_source(source, to)?;
+        self.remove_source()?;
+        to.set_xattr(PREDECESSOR_XATTR, None)?;
+        // Last, since it may take long, and no VM starts by the old name before the link exists.
+        let short = new.role.is_none().then(|| traits::allocate(to, self.was_allocated));
+        self.warnings.extend(short.flatten());
+        Ok(())
+    }
+
+    fn remove_source(&mut self) -> Result<()> {
+        let Order { source, to, keeps_name, .. } = *self.order;
+        let has_vm = !self.role.parked.is_empty();
+        for _ in 0..if has_vm { CHECKS_MAX } else { 0 } {
+            if !source
+                .check(Operation::Delete)
+                .is_err_and(|e| is_refused_by(&e, Condition::Receiving))
+            {
+                break;
+            }
+        }
+        let is_linked = has_vm && !keeps_name || link::is_linked(source)?;
+        if is_linked {
+            // First: after a crash in between, the next move would leave that link dangling.
+            link::note_linked(to)?;
+        }
+        if keeps_name || !is_linked {
+            return source.delete();
+        }
+        link::replace(source, to)?;
+        let old = source.shown();
+        self.warnings
+            .push(format!("{old} is now a link to it: keep that while a VM has the old name"));
+        Ok(())
+    }
+}

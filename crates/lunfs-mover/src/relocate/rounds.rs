@@ -1,0 +1,148 @@
+//! The steps of a move up to its commit.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use lunfs_api::request::Protocol;
+use lunfs_api::transfer::{self, Role, Version};
+use lunfs_api::{ErrorKind, Request, request};
+use lunfs_core::relocation::{Outcome, Step};
+
+use super::{Order, boot, prepare_commit};
+use crate::disk::is_reply;
+use crate::failure::is_too_old;
+use crate::mirror::Mirror;
+use crate::plan::TEMPORARY;
+use crate::{archived, traits};
+
+/// A round that is this quick is followed by the last one.
+const QUICK: Duration = Duration::from_millis(100);
+const ROUNDS_MAX: u32 = 30;
+/// Commits that find the source changed or open.
+const COMMITS_MAX: u32 = 3;
+/// How long the exports stay away beyond the longest pause, if the command dies.
+const SUSPENSION: Duration = Duration::from_secs(5);
+
+pub(super) struct Rounds<'a, 'b> {
+    mirror: &'a mut Mirror<'b>,
+    order: &'a Order<'a>,
+    round: u32,
+    commits: u32,
+    /// The duration of the last round.
+    took: Duration,
+    /// The snapshot of that round.
+    last: Version,
+    /// The role that commits.
+    role: Role,
+    /// The file exports can be passed to the target's daemon.
+    parks: bool,
+}
+
+impl<'a, 'b> Rounds<'a, 'b> {
+    pub fn new(mirror: &'a mut Mirror<'b>, order: &'a Order<'a>) -> Rounds<'a, 'b> {
+        let (round, commits, last, role, parks) = Default::default();
+        Rounds { mirror, order, round, commits, took: Duration::MAX, last, role, parks }
+    }
+
+    /// `None`: the step follows the commit.
+    pub fn execute(&mut self, step: Step) -> Option<Result<Outcome>> {
+        let result = match step {
+            Step::Copy => return Some(self.copy_round()),
+            Step::Suspend => self.suspend(),
+            Step::CopyRest => self.copy(transfer::Step::CatchingUp),
+            Step::Commit => self.commit(),
+            Step::Resume => {
+                self.resume();
+                Ok(())
+            }
+            Step::Name | Step::Pass | Step::Open | Step::Export | Step::Retire => return None,
+        };
+        Some(match result {
+            Ok(()) if step == Step::Commit => self.mirror.target.release().map(|()| Outcome::Done),
+            Ok(()) => Ok(Outcome::Done),
+            Err(e) if is_reply(&e, &ErrorKind::Busy) && self.commits < COMMITS_MAX => {
+                Ok(Outcome::NotYet)
+            }
+            Err(error) => {
+                self.resume();
+                Err(error)
+            }
+        })
+    }
+
+    fn copy_round(&mut self) -> Result<Outcome> {
+        ensure!(
+            self.round < ROUNDS_MAX,
+            "its guest writes faster than the disk is copied, so the last round would take {:.1} \
+             s: raise --rate or --max-pause, or wait for a quieter time",
+            self.took.as_secs_f64()
+        );
+        let step = match self.round {
+            0 => self.check_exports().map(|_| transfer::Step::Copying)?,
+            _ => transfer::Step::CatchingUp,
+        };
+        let (began, before) = (Instant::now(), self.took);
+        self.copy(step)?;
+        (self.took, self.round) = (began.elapsed(), self.round + 1);
+        self.mirror.prune(Some(&self.last))?;
+        let is_idle = self.check_exports()?.is_empty();
+        let has_settled =
+            self.took > before.saturating_sub(before / 4) && self.took <= self.order.pause_max;
+        // A throttled mover may never catch up with the guest that throttles it.
+        self.mirror.target.job.pace.ignore_guests();
+        if !(is_idle || self.took <= QUICK || has_settled) {
+            return Ok(Outcome::NotYet);
+        }
+        let is_outdated = |it: &Version| it.name.starts_with(TEMPORARY) && *it != self.last;
+        self.mirror.target.disk.delete_snapshots(is_outdated)?;
+        self.role = Role { boot: boot(), ..prepare_commit(self.mirror, self.order.to)? };
+        self.commits += 1;
+        Ok(Outcome::Done)
+    }
+
+    /// Returns the exports, or fails if they could not follow.
+    fn check_exports(&mut self) -> Result<Vec<Request>> {
+        let (exports, target) =
+            (self.order.suspend(Duration::ZERO, true)?, &self.mirror.target.disk);
+        self.parks =
+            exports.iter().any(|it| matches!(it, Request::Export { protocol: Protocol::File, .. }));
+        if !self.parks {
+            return Ok(exports);
+        }
+        let (path, id) = (target.path(), target.history()?.id);
+        match target.call(request::AdoptExports { path, id, offer: None }) {
+            Err(too_old) if is_too_old(&too_old) => {
+                self.parks = false;
+                self.order.suspend(Duration::ZERO, false).context(too_old)
+            }
+            prepared => prepared.map(|_| exports),
+        }
+    }
+
+    fn copy(&mut self, step: transfer::Step) -> Result<()> {
+        self.last = self.order.source.snapshot(&self.mirror.prefix)?;
+        if step == transfer::Step::Copying {
+            archived::seed(self.order.source, &self.mirror.target, &self.last)?;
+        }
+        self.mirror.reach(&self.last, |_| true, step)
+    }
+
+    fn suspend(&mut self) -> Result<()> {
+        self.role.exports = self.order.suspend(self.order.pause_max + SUSPENSION, self.parks)?;
+        self.mirror.target.job.pace.set_urgent(!self.role.exports.is_empty());
+        Ok(())
+    }
+
+    fn commit(&self) -> Result<()> {
+        let (source, target) = (self.order.source, &self.mirror.target.disk);
+        traits::set_modified(target, traits::modified(source)?)?;
+        archived::disown_source(source, target)?;
+        source.set_role(Some(&self.role), Some(&self.last.name))
+    }
+
+    fn resume(&self) {
+        self.mirror.target.job.pace.set_urgent(false);
+        // Otherwise they return after their time, or with the next daemon.
+        drop(self.order.suspend(Duration::ZERO, true));
+    }
+}

@@ -1,0 +1,68 @@
+//! `lunfs ha move-records`: the workloads of a volume move to another, without a restart.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use clap::Args;
+use lunfs_cli::out::{self, errln, outln};
+use lunfs_cli::time;
+use lunfs_ha::site::Site;
+use lunfs_ha::{locks, rehoming, view};
+
+use crate::commands::guard;
+
+/// Agents usually take less, so only a longer wait is explained.
+const NOTICE: Duration = Duration::from_secs(5);
+
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Mount point of the other volume, which must be the same on all machines
+    #[arg(value_name = "DIR", required_unless_present = "abort")]
+    to: Option<PathBuf>,
+    /// Let the workloads stay that the other volume has not got yet
+    #[arg(long)]
+    abort: bool,
+    /// Stop waiting when no workload has moved for this long; the order stands
+    #[arg(long, value_name = "TIME", default_value = "1min", value_parser = time::parse)]
+    timeout: Duration,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Orders the move, does this machine's share, and waits for the others.
+pub fn run(old: &Site, options: &Options) -> Result<()> {
+    let new = options.to.as_deref().filter(|_| !options.abort).map(guard::site_of).transpose()?;
+    new.as_ref().map_or_else(|| rehoming::abort(old), |new| rehoming::begin(old, new))?;
+    wait(old, options.timeout)?;
+    match new {
+        _ if options.json => out::json(view::summary(&view::read(new.as_ref().unwrap_or(old))?)),
+        Some(new) => outln!("the workloads now belong to {}", new.point.display()),
+        None => outln!("the remaining workloads stay on {}", old.point.display()),
+    }
+    Ok(())
+}
+
+fn wait(old: &Site, limit: Duration) -> Result<()> {
+    let (mut since, mut fewest, mut shown) = (Instant::now(), usize::MAX, BTreeMap::new());
+    loop {
+        let left = rehoming::work(old)?;
+        if left.is_empty() {
+            return Ok(());
+        } else if left.len() < fewest {
+            (since, fewest) = (Instant::now(), left.len());
+        }
+        let waited = since.elapsed();
+        for (name, why) in left.iter().filter(|_| waited >= NOTICE.min(limit)) {
+            if shown.insert(name.clone(), why.clone()).as_ref() != Some(why) {
+                errln!("waiting for {name}: {why}");
+            }
+        }
+        let names = Vec::from_iter(left.into_keys()).join(", ");
+        ensure!(waited < limit, "not moved yet: {names}. The order stands until you add --abort");
+        std::thread::sleep(locks::POLL);
+    }
+}
