@@ -196,8 +196,7 @@ fn ensure_distinct(mounts: &BTreeMap<String, Mount>, old: &Record) -> Result<()>
     for (volume, mount) in members.into_iter().chain(new) {
         for (name, found) in tree::walk(mount)? {
             let name = encode(name);
-            let whole =
-                SUFFIXES.iter().rev().find_map(|it| name.strip_suffix(it)).map(String::from);
+            let whole = SUFFIXES[1..].iter().find_map(|it| name.strip_suffix(it)).map(String::from);
             let (first, theirs) = *names.entry(whole).or_insert((&mount.point, access(&found)));
             let is_alike = theirs.is_some() && theirs == access(&found);
             if *first != mount.point && !old.has(volume) && !is_alike {

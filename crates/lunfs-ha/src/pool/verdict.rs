@@ -23,8 +23,9 @@ pub const ARRIVING: &str = ".lunfs-arriving";
 pub const LEAVING: &str = ".lunfs-leaving";
 /// The same after the commit.
 pub const LEFT: &str = ".lunfs-left";
-/// The forms of a name, in the order in which they are looked for.
-pub const SUFFIXES: [&str; 5] = ["", PARTIAL_SUFFIX, LEAVING, LEFT, ARRIVING];
+/// The forms of a name, in the order in which they are looked for. Each rename leads to a later
+/// one, so none hides a file.
+pub const SUFFIXES: [&str; 6] = ["", PARTIAL_SUFFIX, LEAVING, LEFT, ARRIVING, ""];
 const ROUNDS_MAX: u32 = 12;
 
 /// What a member has under a name, or else under another form of it.
@@ -195,7 +196,7 @@ mod tests {
     /// All ways to put `steps` steps between the first requests.
     fn schedules(steps: usize) -> Vec<Vec<usize>> {
         let extend = |old: Vec<usize>| {
-            (old.last().copied().unwrap_or(0)..22).map(move |at| [&old[..], &[at]].concat())
+            (old.last().copied().unwrap_or(0)..25).map(move |at| [&old[..], &[at]].concat())
         };
         (0..steps).fold(vec![Vec::new()], |all, _| all.into_iter().flat_map(extend).collect())
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use lunfs_api::record;
 use lunfs_cli::size::Size;
 use lunfs_ha::pool::{Member, Pool, tree};
@@ -177,11 +177,17 @@ impl<'p> Plan<'p> {
             if member.is_draining != self.is_drain && (is_idle || !self.is_drain) {
                 continue;
             }
+            // A full member that has no part in the plan must not fail it.
+            if !member.is_draining && share.moves.is_empty() && Queue::of(member)?.moves.is_empty()
+            {
+                continue;
+            }
             Queue::change(member, |queue| {
                 queue.replace(share.moves.iter().map(|it| it.0.clone()).collect(), since_ms);
                 (queue.planned_ms, queue.obstacles) = (now_ms(), share.obstacles.len());
                 queue.limits = limits.unwrap_or(queue.limits);
-            })?;
+            })
+            .context("cannot store the plan (a full member needs a few MiB, or `lunfs grow`)")?;
             if member.is_draining && share.moves.is_empty() {
                 remains::keep_directories(self.pool, member)?;
             }

@@ -117,7 +117,7 @@ fn a_disk_in_use_moves_on_its_own_machine_and_the_command_waits_for_that() {
 }
 
 #[test_needs(fuse)]
-fn a_full_member_gets_nothing_and_can_be_drained() {
+fn a_full_member_gets_nothing_and_holds_up_no_other() {
     let fixture = images("full");
     let one = Machine::first(&fixture);
     one.ok("new b/d 30; lunfs pool create p a b; lunfs pool drain b --no-wait");
@@ -125,9 +125,12 @@ fn a_full_member_gets_nothing_and_can_be_drained() {
     assert!(one.ok("lunfs pool work").contains("MiB are free"));
     assert!(one.ok("! lunfs pool drain b").contains("no member has room"));
     assert_eq!(one.ok("files"), "a/filler b/d");
-    one.ok("lunfs pool drain b --undo; lunfs disk create /@p/filler-2 --size 1M");
-    one.ok("truncate -s 512M c.img; lunfs grow c; lunfs pool add p c; lunfs pool drain a");
-    assert_eq!(one.ok("files"), "b/d b/filler-2 c/filler");
+    one.ok("truncate -s 512M c.img; lunfs grow c; lunfs pool add p c; ! cat /dev/zero >>a/filler");
+    one.ok("lunfs disk create /@p/filler-2 --size 1M; lunfs pool drain b");
+    one.ok("truncate -s 190M a/filler");
+    wait_until("space is free", || one.ok("stat -f -c %a a") != "0");
+    one.ok("lunfs pool drain a");
+    assert_eq!(one.ok("files"), "c/d c/filler c/filler-2");
 }
 
 #[test_needs(fuse)]

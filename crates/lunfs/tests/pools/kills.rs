@@ -50,13 +50,19 @@ fn a_plain_file_and_a_link_survive_a_kill_after_each_change() {
     let fixture = images("kill-plain");
     let [one, two] = Machine::pair(&fixture);
     one.ok("mkdir -m 710 a/vm; lunfs pool create p a b");
+    let mut has_no_name = false;
     for step in 2.. {
+        // A starting VM makes a difference only then.
+        if step % 2 == 1 && !has_no_name {
+            continue;
+        }
         one.ok("rm -rf b/vm; head -c 9000 /dev/urandom | tee a/vm/d >expected; ln -s d a/vm/link");
         one.ok("lunfs pool drain a --no-wait");
         if !is_killed(&one, "pool work", "fsync", step / 2) {
             return assert!(step > 20, "{step}");
         }
-        recover(&two, step % 2 == 0);
+        has_no_name = two.ok("files").contains("d.lunfs-le");
+        recover(&two, step % 2 == 1);
         assert_eq!(two.ok("files"), "b/vm/d b/vm/link", "step {step}");
     }
 }
