@@ -178,3 +178,22 @@ fn a_drain_is_refused_while_a_domain_names_the_member_without_an_export() {
     assert_eq!(one.members(), "a:active b:active");
     one.ok("domain $X$PWD/a/d >/etc/libvirt/qemu/vm.xml; lunfs pool drain a; umount -l /etc");
 }
+
+#[test_needs(fuse, linux_6_9)]
+fn a_member_is_drained_and_unmounted_under_a_domain_that_is_older_than_the_pool() {
+    let fixture = images("live");
+    let [one, two] = Machine::pair(&fixture);
+    let path = one.ok("new a/d 2; hook prepare $PWD/a/d; echo $X$PWD/a/d");
+    let guest = File::options().write(true).open(path).unwrap();
+    guest.write_all_at(b"before ", 0).unwrap();
+    two.refused("lunfs pool create p a b; lunfs pool drain a --timeout 0s", "on host one");
+    assert!(one.ok("lunfs pool work").contains("moved /@p/d"));
+    two.ok("lunfs pool remove a; lunfs unmount a");
+    one.ok("lunfs unmount a");
+    guest.write_all_at(b"after", 7).and_then(|()| guest.sync_all()).unwrap();
+    one.ok("hook prepare $PWD/a/d");
+    two.ok("hook migrate $PWD/a/d");
+    drop(guest);
+    wait_until("its end", || one.ok("hook release $PWD/a/d; ls $X$PWD/a || :").is_empty());
+    assert_eq!(two.ok("head -c 12 $X$PWD/a/d"), "before after");
+}

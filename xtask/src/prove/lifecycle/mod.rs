@@ -5,6 +5,7 @@
 
 mod changes;
 mod model;
+mod pools;
 mod site;
 mod transfers;
 
@@ -44,6 +45,9 @@ const CHOICES: &[(u64, Step)] = &[
     (5, Lives::copy),
     (3, Lives::copy_instantly),
     (8, Lives::relocate),
+    (4, Lives::relocate_under_client),
+    (1, |lives, _| lives.toggle_pool()),
+    (3, Lives::drain),
     (6, Lives::replicate),
     (6, Lives::change_role),
     (3, Lives::back_up),

@@ -59,6 +59,8 @@ pub struct Lives {
     pub disks: Vec<Disk>,
     /// The ID and the contents of the last ones.
     pub backups: Vec<(String, Image)>,
+    /// The volumes are the members of the pool `p`.
+    pub is_pooled: bool,
     names: u32,
 }
 
@@ -74,7 +76,7 @@ fn read(client: &mut Client, at: usize, len: usize) -> Result<Vec<u8>> {
 
 impl Lives {
     pub fn new(site: Site, rng: Rng) -> Lives {
-        Lives { site, rng, disks: Vec::new(), backups: Vec::new(), names: 0 }
+        Lives { site, rng, disks: Vec::new(), backups: Vec::new(), is_pooled: false, names: 0 }
     }
 
     pub fn below(&mut self, limit: usize) -> usize {
@@ -115,6 +117,9 @@ impl Lives {
     /// Compares a disk, and adds it to the others.
     pub fn add(&mut self, mut disk: Disk) -> Result<()> {
         self.compare(&mut disk).with_context(|| format!("{}/{}", disk.volume, disk.name))?;
+        if self.is_pooled {
+            self.compare_name(&disk)?;
+        }
         self.disks.push(disk);
         Ok(())
     }

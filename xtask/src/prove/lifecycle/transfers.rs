@@ -78,9 +78,7 @@ impl Lives {
         if gives_up && self.site.run(&format!("{line} --abort"))?.status.success() {
             return Ok(());
         }
-        if self.exists(&from) {
-            self.site.ok(&line)?;
-        }
+        self.complete_move(&line, &from)?;
         disk.volume = volume;
         let is_kept = self.site.path(&to).metadata()?.modified()? == time;
         ensure!(is_kept || !disk.is_idle(), "{to} has another time");
