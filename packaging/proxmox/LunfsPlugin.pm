@@ -1,10 +1,14 @@
-# Proxmox VE storage plugin for a mounted lunfs volume. Its place is
+# Proxmox VE storage plugin for a mounted lunfs volume, or a pool of them. Its place is
 # /usr/share/perl5/PVE/Storage/Custom/LunfsPlugin.pm; docs/proxmox.md is its manual.
 #
 # The storage is a directory storage whose raw images are lunfs disks. All other content is plain
 # files, left to the base class.
 #
+# A file's *name* is the storage's path with the file's place in the layout. It never changes, and
+# gives the export its path. In a pool, or behind the link of a move, the file is elsewhere.
+#
 # Invariants:
+# - A name of a pool is missing only if all members say so. Otherwise the call dies.
 # - Nothing is created, deleted or listed unless the path is on a lunfs mount.
 # - A disk is never read to describe it, as qemu-img would: that stalls its VM on another host.
 # - A new or changed name is durable before Proxmox VE records it.
@@ -18,13 +22,16 @@ use strict;
 use warnings;
 
 use Cwd qw(realpath);
+use Digest::SHA qw(sha256_hex);
 use Errno qw(ENOENT);
 use Fcntl qw(O_RDONLY O_WRONLY SEEK_SET);
 use File::Basename qw(basename dirname);
 use File::Path qw(make_path);
 use File::Spec;
+use File::Temp;
 use IO::Handle;
 use JSON::PP;
+use List::Util qw(any first sum0 uniq);
 use POSIX qw(ceil);
 use Time::HiRes qw(sleep);
 use Time::Local qw(timegm);
@@ -53,6 +60,13 @@ my @ATTACHES_DRIVE = qw(get_path_and_format print_drive_commandline_full
     print_ovmf_drive_commandlines qemu_drive_mirror);
 # The images that no VM writes as a disk. They never get snapshots.
 my $AUXILIARY = qr!/vm-\d+-(?:cloudinit\.|state-)!;
+# The records of the pools that this node has seen.
+my $KNOWN_POOLS = '/var/lib/lunfs/pools';
+# A move within a pool appends these to the name of its original, and of its copy.
+my @ORIGINAL = qw(.lunfs-leaving .lunfs-left);
+my @COPY = qw(.partial .lunfs-arriving);
+# The most links, or steps of moves, that one lookup follows.
+my $HOPS_MAX = 16;
 
 # A stopped VM's disk is released asynchronously: this often it is tried, 0.1 s apart.
 our $BUSY_ATTEMPTS = 30;
@@ -74,16 +88,25 @@ my sub run {
     return ($output, $status ? $errors || "'@command' failed with status $status\n" : undef);
 }
 
+# With --json, the last line repeats the error for programs.
+my sub message_of { return $_[0] =~ s/\n\K\{.*\}\n\z//r }
+
 my sub run_or_die {
     my ($output, $error) = run(@_);
-    # With --json, the last line repeats the error for programs.
-    die $error =~ s/\n\K\{.*\}\n\z//r if $error;
+    die message_of($error) if $error;
     return $output;
 }
 
 my sub lunfs { return run_or_die('lunfs', @_) }
 
 my sub lunfs_json { return JSON::PP->new->decode(lunfs(@_, '--json')) }
+
+# The bytes of a path that lunfs has printed. Also untaints.
+my sub decode_path {
+    my ($path) = $_[0] =~ m!^(/.*)\z!s or die "lunfs printed an unexpected path\n";
+    utf8::downgrade($path);
+    return $path =~ s/\0([0-9a-f]{2})/chr(hex($1))/ger;
+}
 
 # Repeats $attempt while it returns a reason, then dies with that.
 my sub retry_while_busy {
@@ -107,30 +130,28 @@ my sub lunfs_when_unused {
 
 # The mount and its files
 
-# Reads only the mount table, which cannot hang on unreachable storage.
-my sub file_system_of {
+# The type and the point, with a final slash. Reads only the mount table, which cannot hang.
+my sub mount_of {
     my ($path) = @_;
     open(my $table, '<', '/proc/self/mountinfo') or die "cannot read the mount table: $!\n";
-    my ($longest, $type) = (0, '');
+    my ($longest, $type) = ('', '');
     while (my $line = <$table>) {
         my ($point, $found) = $line =~ /^(?:\S+ ){4}(\S+) .*? - (\S+)/ or next;
         $point =~ s/\\([0-7]{3})/chr(oct($1))/ge;
         $point =~ s!/?$!/!;
-        next if index("$path/", $point) != 0 || length($point) < $longest;
-        ($longest, $type) = (length($point), $found);
+        next if index("$path/", $point) != 0 || length($point) < length($longest);
+        ($longest, $type) = ($point, $found);
     }
-    return $type;
+    return ($type, $longest);
 }
 
-my sub is_mounted { return file_system_of($_[0]{path}) eq 'fuse.lunfs' }
-
-my sub is_on_volume { return file_system_of(realpath($_[0]) // '') eq 'fuse.lunfs' }
+my sub is_mounted { return (mount_of($_[0]))[0] eq 'fuse.lunfs' }
 
 my sub assert_mounted {
-    my ($scfg) = @_;
-    die "no lunfs volume is mounted at '$scfg->{path}'; nothing was done: mount it, and give "
+    my ($path) = @_;
+    die "no lunfs volume is mounted at '$path'; nothing was done: mount it, and give "
         . "the storage a path without symbolic links\n"
-        if !is_mounted($scfg);
+        if !is_mounted($path);
 }
 
 # Unlike -e, does not take a dead mount for an empty one. That may answer from the kernel's cache
@@ -144,9 +165,8 @@ my sub exists_or_die {
 
 my sub names_in {
     my ($dir) = @_;
-    return () if !exists_or_die($dir);
-    opendir(my $handle, $dir) or die "cannot list '$dir': $!\n";
-    return map { /^(.+)\z/s } sort(readdir($handle));
+    opendir(my $handle, $dir) or return $! == ENOENT ? () : die "cannot list '$dir': $!\n";
+    return map { /^(?!\.\.?\z)(.+)\z/s } sort(readdir($handle));
 }
 
 my sub sync_path {
@@ -162,8 +182,205 @@ my sub disks_in {
     my ($output, $error) = run('lunfs', 'disk', 'list', '--json', $dir);
     die $error if $output eq '';
     my $disks = JSON::PP->new->decode($output)->{disks};
-    return { map { File::Spec->canonpath($_->{path}) => $_ } @$disks };
+    return { map { File::Spec->canonpath(decode_path($_->{path})) => $_ } @$disks };
 }
+
+# Pools. A member may hang, so it is accessed only after lunfs has reached it.
+
+# Whether this node has seen a pool at a name. Accesses no mount.
+my sub has_known_pool {
+    my ($name) = @_;
+    my @files = grep { /\.members\z/ } names_in($KNOWN_POOLS);
+    my $read = sub { JSON::PP->new->decode(PVE::Tools::file_get_contents("$KNOWN_POOLS/$_")) };
+    my @records = map { eval { $read->() } } @files;
+    my @points = map { $_->{point} } map { ($_->{members}->@*, $_->{former}->@*) } @records;
+    return any { index("$name/", decode_path($_) . '/') == 0 } @points,
+        map { "/\@$_->{name}" } @records;
+}
+
+# Spares the volumes outside pools any command. Without $may_block, it misses a pool that another
+# node has created since the last activation.
+my sub may_be_pooled {
+    my ($name, $may_block) = @_;
+    my ($type, $point) = mount_of($name);
+    return 1 if $type ne 'fuse.lunfs' || has_known_pool($name);
+    return $may_block && -e "$point.lunfs/pool/members";
+}
+
+# The entry of `pool list` for a name, or undef. Its `members` are those that are up, each with the
+# `path` of the name there. `error` tells of the others.
+my sub pool_of {
+    my $name = File::Spec->canonpath($_[0]);
+    return undef if !may_be_pooled($name, 1);
+    my ($mount, @found) = (mount_of($name))[1];
+    for my $pool (lunfs_json('pool', 'list')->{pools}->@*) {
+        my @members = $pool->{members}->@*;
+        my @roots = ("/\@$pool->{name}", $pool->{former}->@*, map { $_->{mountpoint} } @members);
+        my $root = first { index("$name/", "$_/") == 0 && length("$_/") >= length($mount) }
+            sort { $b cmp $a } map { decode_path($_) } @roots;
+        next if !$root;
+        die "the pool '$pool->{name}' is split; see `lunfs pool list`\n" if $pool->{split};
+        $_->{path} = decode_path($_->{mountpoint}) . substr($name, length($root)) for @members;
+        $pool->{error} .= "the member '$_->{mountpoint}' is unreachable: $_->{why}\n"
+            for grep { $_->{state} eq 'unreachable' } @members;
+        push @found, { %$pool, members => [grep { $_->{state} ne 'unreachable' } @members] };
+    }
+    die "'$name' belongs to two pools; see `lunfs pool remove --forget`\n" if @found > 1;
+    return $found[0];
+}
+
+# The paths at which a name may have a file, without the members that are down.
+my sub paths_of {
+    my $pool = pool_of($_[0]) // return $_[0];
+    return map { $_->{path} } $pool->{members}->@*;
+}
+
+my sub is_available { return is_mounted($_[0]) || has_known_pool($_[0]) || pool_of($_[0]) }
+
+my sub assert_available { is_available($_[0]{path}) or assert_mounted($_[0]{path}) }
+
+# The path of a name on its member, or undef if no member has it. Outside pools, the name itself.
+# Ends a move that is in its last steps, unless $is_probe.
+my sub locate {
+    my ($name, $is_probe) = @_;
+    return $name if !may_be_pooled($name, 1);
+    for (1 .. $HOPS_MAX) {
+        my ($output, $error) = run('lunfs', 'pool', 'locate', '--json', $name);
+        return undef if $error && $error =~ /"kind":"not_found"/;
+        return pool_of($name) ? die message_of($error) : $name if $error;
+        my $found = JSON::PP->new->decode($output);
+        return decode_path($found->{path}) if !$found->{moving} || $is_probe;
+        lunfs('attach', '--no-export', $name);
+    }
+    die "'$name' keeps moving; try again\n";
+}
+
+# The path for a new name of a pool, whose directory then exists. Needs all members.
+my sub place { return decode_path(lunfs_json('pool', 'place', @_)->{path}) }
+
+# The same for a file in a directory, whose name is not known yet. Returns the directory.
+my sub place_directory {
+    my ($dir, @options) = @_;
+    return dirname(place("$dir/new" . int(rand(1e9)), @options));
+}
+
+# A directory for `entries_in` and `inspect`: its name, and its paths on all members.
+my sub whole_tree {
+    my ($name) = @_;
+    my $pool = pool_of($name) // return { name => $name, paths => [$name] };
+    die $pool->{error} if $pool->{error};
+    return { name => $name, paths => [map { $_->{path} } $pool->{members}->@*], is_pool => 1 };
+}
+
+my sub entries_in {
+    my ($tree, $dir) = @_;
+    return names_in("$tree->{name}/$dir") if !$tree->{is_pool};
+    my ($suffix, @paths) = (join('|', map { quotemeta } @ORIGINAL, @COPY), $tree->{paths}->@*);
+    # Twice: a file may move to a member that was read already.
+    my @entries = map { s/.\K(?:$suffix)\z//r } map { names_in("$_/$dir") } @paths, @paths;
+    assert_mounted($_) for @paths;
+    return uniq(sort @entries);
+}
+
+# Returns what $describe says of an entry's file, without disturbing its move. One damaged or just
+# deleted file gives nothing, and must not hide the others.
+my sub inspect {
+    my ($tree, $entry, $describe) = @_;
+    my @paths = map { "$_/$entry" } $tree->{paths}->@*;
+    my @forms = map { my $suffix = $_; map { "$_$suffix" } @paths } '', @ORIGINAL;
+    my %failures = map { $_ => 0 } @paths;
+    for (1 .. $HOPS_MAX) {
+        my $path = $tree->{is_pool} ? first { exists_or_die($_) } @forms : $paths[0];
+        my @description = $path ? eval { $describe->($path) } : ();
+        return @description if defined($description[0]);
+        # A move may have caused a single failure, or one under another name.
+        if (!$tree->{is_pool} || $path && exists($failures{$path}) && $failures{$path}++) {
+            warn $@ if $@;
+            return;
+        }
+        locate("$tree->{name}/$entry", 1) // return;
+    }
+    die "'$tree->{name}/$entry' keeps moving; try again\n";
+}
+
+my sub images_in {
+    my ($tree, $vmid) = @_;
+    my @images;
+    for my $owner ($vmid // grep { /^\d+\z/ } entries_in($tree, '')) {
+        push @images, map { "$owner/$_" } entries_in($tree, $owner);
+    }
+    return grep { m!/[^.\s]\S*\.(?:raw|qcow2)\z! } @images;
+}
+
+# The name of the directory for a type of content.
+my sub directory_of { return File::Spec->canonpath(PVE::Storage::DirPlugin->get_subdir(@_)) }
+
+# A configuration with which the base class works in one directory, and looks nothing up.
+my sub confined_to { return { $_[0]->%*, 'lunfs-directory' => $_[1] } }
+
+# Links. Outside pools, a move under a VM leaves one at the old name, and marks the disk.
+
+# The target of a link such as a move leaves: root's, and absolute.
+my sub target_of {
+    my ($path) = @_;
+    return undef if !-l $path || (lstat(_))[4] != 0;
+    return (readlink($path) // '') =~ m!^(/.*)\z!s ? File::Spec->canonpath("$1") : undef;
+}
+
+# Like `locate`, and follows such links while they lead to lunfs.
+my sub follow {
+    my ($name) = @_;
+    for (1 .. $HOPS_MAX) {
+        my $path = locate($name) // return undef;
+        $name = target_of($path) // return $path;
+        next if is_available($name);
+        return $path if -e $path;
+        die "'$path' is unreachable: it leads to '$name', where no lunfs volume is mounted\n";
+    }
+    die "'$name' leads through too many symbolic links\n";
+}
+
+# The paths of such links from a name to its file, in that order.
+my sub links_from {
+    my ($name, @links) = @_;
+    for (1 .. $HOPS_MAX) {
+        my @equal = grep { target_of($_) } paths_of($name) or last;
+        push @links, @equal;
+        $name = target_of($equal[0]);
+    }
+    return @links;
+}
+
+my sub is_linked {
+    my ($path) = @_;
+    return 0 if -l $path;
+    return 1 if defined(PVE::Tools::getxattr($path, 'trusted.lunfs-linked'));
+    return $!{ENODATA} || $!{ENOENT} || $!{EOPNOTSUPP} ? 0 : die "cannot access '$path': $!\n";
+}
+
+# Dies if a storage has a link to a disk, besides those from $name.
+my sub assert_no_other_link {
+    my ($name, $disk) = @_;
+    # Without the device: a volume may have several mounts.
+    my $link_id = sub { join(' ', (lstat($_[0]))[1, 9], readlink($_[0])) };
+    my $file_id = sub { join(' ', (stat($_[0] // ''))[0, 1]) };
+    my %own = map { $link_id->($_) => 1 } links_from($name);
+    my $storages = PVE::Storage::config()->{ids};
+    for my $storeid (grep { $storages->{$_}{type} eq type() } sort keys %$storages) {
+        die "'$disk' has moved, and may belong to the storage '$storeid', which is not mounted\n"
+            if !is_available($storages->{$storeid}{path});
+        my $tree = whole_tree(directory_of($storages->{$storeid}, 'images'));
+        for my $image (images_in($tree)) {
+            my $link = first { target_of($_) } map { "$_/$image" } $tree->{paths}->@*;
+            die "'$disk' is in use as '$storeid:$image', which is a link to it\n"
+                if $link
+                && !$own{ $link_id->($link) }
+                && $file_id->(follow($link)) eq $file_id->($disk);
+        }
+    }
+}
+
+# Volumes
 
 my sub is_raw_image {
     my ($class, $volname) = @_;
@@ -171,18 +388,34 @@ my sub is_raw_image {
     return $vtype eq 'images' && $format eq 'raw';
 }
 
+my sub name_of {
+    my ($scfg, $volname) = @_;
+    return File::Spec->canonpath(scalar(PVE::Storage::DirPlugin->filesystem_path($scfg, $volname)));
+}
+
+# The path of a volume's file. If that is missing, undef in a pool.
 my sub file_of {
     my ($class, $scfg, $volname) = @_;
-    return File::Spec->canonpath(scalar($class->filesystem_path($scfg, $volname)));
+    my $name = name_of($scfg, $volname);
+    return ($class->parse_volname($volname))[0] eq 'images' ? follow($name) : locate($name);
 }
+
+my sub is_present { return defined($_[0]) && exists_or_die($_[0]) }
 
 # The path of a volume that is a lunfs disk, else undef.
 my sub disk_path {
     my ($class, $scfg, $volname) = @_;
-    assert_mounted($scfg);
+    assert_available($scfg);
     return undef if !is_raw_image($class, $volname);
-    my $path = file_of($class, $scfg, $volname);
-    return disks_in(dirname($path))->{$path} ? $path : undef;
+    my $before = '';
+    # A disk that has just moved must not pass for a plain file.
+    for (1 .. $HOPS_MAX) {
+        my $path = file_of($class, $scfg, $volname) // return undef;
+        return undef if $path eq $before;
+        return $path if disks_in(dirname($path))->{$path};
+        $before = $path;
+    }
+    die "'$volname' keeps moving; try again\n";
 }
 
 # Also untaints.
@@ -223,12 +456,13 @@ my sub snapshot_argument {
 
 # A snapshot has no path, so Proxmox VE reads it through a view: a hidden clone next to the disk.
 # Its name has the snapshot's ID, which is never reused, so a leftover view cannot pass for a later
-# snapshot of the same name.
+# snapshot of the same name. The digest is for a view that a drain brings from another volume.
 my sub view_prefix { return dirname($_[0]) . '/.' . basename($_[0]) . '.view-' }
 
 my sub view_path {
     my ($disk, $snapshot) = @_;
-    $snapshot->{id} =~ /^([\w-]+)\z/a or die "lunfs printed an unexpected snapshot ID\n";
+    my $digest = substr(sha256_hex($snapshot->@{qw(name created)}), 0, 8);
+    "$snapshot->{id}-$digest" =~ /^([\w-]+)\z/a or die "lunfs printed an unexpected snapshot ID\n";
     return view_prefix($disk) . $1;
 }
 
@@ -245,10 +479,12 @@ my sub create_view {
 # Deletes a disk's views, except those of the snapshots in @keep.
 my sub delete_views {
     my ($disk, @keep) = @_;
-    my ($dir, $prefix) = (dirname($disk), view_prefix($disk));
     my %kept = map { view_path($disk, $_) => 1 } @keep;
-    my @views = grep { /^\Q$prefix\E[\w-]+\z/ && !$kept{$_} } map { "$dir/$_" } names_in($dir);
-    lunfs_when_unused('disk', 'delete', $_) for @views;
+    for my $path (paths_of($disk)) {
+        my ($dir, $prefix) = (dirname($path), view_prefix($path));
+        my @views = grep { /^\Q$prefix\E[\w-]+\z/ && !$kept{$_} } map { "$dir/$_" } names_in($dir);
+        lunfs_when_unused('disk', 'delete', $_) for @views;
+    }
 }
 
 # Each clone of a disk's current state lengthens its backing chain, so the clones of a template
@@ -309,42 +545,44 @@ my sub names_exiting_process {
 # Prepares a volume for a VM, and returns the output of `lunfs attach`. Dies if another VM has it.
 my sub attach {
     my ($class, $scfg, $volname, $format) = @_;
-    assert_mounted($scfg);
-    my $path = file_of($class, $scfg, $volname);
+    assert_available($scfg);
+    my $name = name_of($scfg, $volname);
+    my $path = $class->filesystem_path($scfg, $volname);
     $format //= ($class->parse_volname($volname))[6] // 'raw';
     # A missing cloud-init image is created at the start, and a link may lead to another storage.
-    return { path => $path }
-        if $format !~ /^(?:raw|qcow2|tpm)\z/ || !exists_or_die($path) || !is_on_volume($path);
+    return { path => $path } if $format !~ /^(?:raw|qcow2|tpm)\z/;
+    my $file = exists_or_die($path) ? realpath($path) : follow($name);
+    return { path => $path } if !is_present($file) || !is_mounted($file);
     my @options = ('--format', $format);
     push @options, '--vm', occasion() if !is_common($class, $volname) && $volname !~ $AUXILIARY;
     push @options, '--no-export' if !($scfg->{'lunfs-export'} // 1);
     my $attached;
     retry_while_busy(sub {
-        return undef if $attached = eval { lunfs_json('attach', $path, @options) };
+        return undef if $attached = eval { lunfs_json('attach', $name, @options) };
         return names_exiting_process($@) ? $@ : die $@;
     });
     warn "'$volname' is attached through the mount: $attached->{warning}\n" if $attached->{warning};
-    # Not the output, which is tainted.
-    return { %$attached, path => $attached->{path} =~ /^\Q$EXPORTS/ ? "$EXPORTS$path" : $path };
+    $path = $attached->{path} =~ /^\Q$EXPORTS/ ? "$EXPORTS$name" : file_of($class, $scfg, $volname);
+    return { %$attached, path => $path };
 }
 
-my sub is_exported { return file_system_of("$EXPORTS$_[0]") eq 'fuse.lunfs-file' }
+my sub is_exported { return (mount_of("$EXPORTS$_[0]"))[0] eq 'fuse.lunfs-file' }
 
 # Ends this node's loop devices and export of a file. Dies while a VM has the export open.
 my sub end_export {
-    my ($disk) = @_;
-    if (-e $disk) {
-        detach_loop_devices($_) for $disk, is_exported($disk) ? "$EXPORTS$disk" : ();
+    my ($name, $path) = @_;
+    if ($path && -e $path) {
+        detach_loop_devices($_) for $path, is_exported($name) ? "$EXPORTS$name" : ();
     }
     # Each attempt itself waits for clients that are leaving.
     local $BUSY_ATTEMPTS = ceil($BUSY_ATTEMPTS / 10);
     retry_while_busy(sub {
-        return undef if !is_exported($disk);
-        my (undef, $error) = run('lunfs', 'unexport', "$EXPORTS$disk");
+        return undef if !is_exported($name);
+        my (undef, $error) = run('lunfs', 'unexport', "$EXPORTS$name");
         # It may just have ended by itself.
-        return undef if !$error || !is_exported($disk);
+        return undef if !$error || !is_exported($name);
         die $error if $error !~ /end them/;
-        return "'$disk' is in use: $error";
+        return "'$name' is in use: $error";
     });
 }
 
@@ -395,86 +633,178 @@ sub options {
 
 # The storage. The mount belongs to systemd, so there is nothing to deactivate.
 
+# The directories of a pool are created by lunfs, which keeps them alike on all members.
+my sub activate_pool {
+    my ($storeid, $scfg, $pool) = @_;
+    my @members =
+        grep { -d $_->{path} } map { +{ %$scfg, path => $_->{path} } } $pool->{members}->@*;
+    die $pool->{error} // "the pool has no directory '$scfg->{path}'\n" if !@members;
+    return if $pool->{error} || !($scfg->{'create-subdirs'} // 1);
+    for my $vtype (grep { $_ ne 'none' } sort keys(($scfg->{content} // {})->%*)) {
+        next if any { -d directory_of($_, $vtype) } @members;
+        eval { place_directory(directory_of($scfg, $vtype)) } or warn "'$storeid': $@";
+    }
+}
+
 sub activate_storage {
     my ($class, $storeid, $scfg, $cache) = @_;
-    assert_mounted($scfg);
-    my $result =
+    my $pool = may_be_pooled($scfg->{path}) && pool_of($scfg->{path});
+    if ($pool) {
+        activate_pool($storeid, $scfg, $pool);
+    } else {
+        assert_mounted($scfg->{path});
+        # First: it gives up on a mount that hangs.
         $class->SUPER::activate_storage($storeid, { %$scfg, 'create-base-path' => 0 }, $cache);
+        $pool = pool_of($scfg->{path});
+    }
     # pvestatd repeats this, and so also replaces a guard that has ended.
-    my $images = File::Spec->canonpath($class->get_subdir($scfg, 'images'));
     my @off = ($scfg->{'lunfs-guard'} // 1) ? () : '--off';
-    my (undef, $error) = run('lunfs', 'guard', '--proxmox', $images, @off);
-    warn "the VMs on '$storeid' are not guarded: $error" if $error;
-    return $result;
+    for my $member ($pool ? $pool->{members}->@* : $scfg) {
+        my $images = directory_of({ %$scfg, path => $member->{path} }, 'images');
+        my (undef, $error) = run('lunfs', 'guard', '--proxmox', $images, @off);
+        warn "the VMs on '$storeid' are not guarded: $error" if $error;
+    }
+    return;
 }
 
 sub status {
     my ($class, $storeid, $scfg, $cache) = @_;
-    return undef if !is_mounted($scfg);
+    if (my $pool = may_be_pooled($scfg->{path}) && pool_of($scfg->{path})) {
+        my $total = sum0(map { $_->{total} // 0 } $pool->{members}->@*);
+        my $available = sum0(map { $_->{available} // 0 } $pool->{members}->@*);
+        return $total ? ($total, $available, $total - $available, 1) : undef;
+    }
+    return undef if !is_mounted($scfg->{path});
     return $class->SUPER::status($storeid, $scfg, $cache);
 }
 
 sub get_identity {
     my ($class, $scfg, $storeid) = @_;
-    assert_mounted($scfg);
-    return lunfs_json('info', $scfg->{path})->{volume};
+    assert_available($scfg);
+    my $pool = pool_of($scfg->{path});
+    return $pool ? $pool->{id} : lunfs_json('info', $scfg->{path})->{volume};
+}
+
+# Uploads and vzdump write into this directory, without telling the name of their file.
+sub get_subdir {
+    my ($class, $scfg, $vtype) = @_;
+    return $scfg->{'lunfs-directory'} if $scfg->{'lunfs-directory'};
+    my $dir = $class->SUPER::get_subdir($scfg, $vtype);
+    # These callers write nothing, and the first asks all storages.
+    return $dir if is_called_by(qw(path_to_volume_id list_volumes)) || !may_be_pooled($dir);
+    my $pool = pool_of($dir) // return $dir;
+    my @active = grep { $_->{state} eq 'active' } $pool->{members}->@*;
+    my @paths =
+        map { $_->{path} } sort { ($b->{available} // 0) <=> ($a->{available} // 0) } @active;
+    # The name of a backup has its time, so no member that is down has it.
+    return (first { $vtype eq 'backup' && -d } @paths) // die $pool->{error} if $pool->{error};
+    # An upload replaces a file only on the same member, so such files stay together.
+    my $used = $vtype !~ /^(?:backup|images)\z/ && first { names_in($_) } @paths;
+    # No member has this size, so the one with the most room is chosen.
+    return $used || place_directory($dir, '--size', 1 << 60);
 }
 
 # Describing volumes
 
 sub filesystem_path {
     my ($class, $scfg, $volname, $snap) = @_;
-    my $disk = $snap ? disk_path($class, $scfg, $volname) : undef;
-    return $class->SUPER::filesystem_path($scfg, $volname, $snap) if !$disk;
-    my $view = view_path($disk, snapshot_or_die($disk, $snap));
-    return wantarray ? ($view, ($class->parse_volname($volname))[2, 0]) : $view;
+    return $class->SUPER::filesystem_path($scfg, $volname, $snap) if $scfg->{'lunfs-directory'};
+    my ($vtype, $vmid) = ($class->parse_volname($volname))[0, 2];
+    my $path;
+    if (my $disk = $snap && disk_path($class, $scfg, $volname)) {
+        $path = view_path($disk, snapshot_or_die($disk, $snap));
+    } else {
+        my $name = PVE::Storage::DirPlugin->filesystem_path($scfg, $volname, $snap);
+        # The path of a cloud-init image is asked for before its allocation, which gets the same.
+        # A disk inside an OVA has no file.
+        $path = file_of($class, $scfg, $volname) // ($volname =~ m!\.ova/! ? $name : place($name));
+    }
+    return wantarray ? ($path, $vmid, $vtype) : $path;
 }
 
 sub volume_size_info {
     my ($class, $scfg, $storeid, $volname, $timeout) = @_;
-    assert_mounted($scfg);
+    assert_available($scfg);
     return $class->SUPER::volume_size_info($scfg, $storeid, $volname, $timeout)
         if !is_raw_image($class, $volname);
-    my $path = file_of($class, $scfg, $volname);
-    return undef if !exists_or_die($path);
-    my @description = describe_raw($path, disks_in(dirname($path))->{$path});
-    return wantarray ? @description : $description[0];
+    # Twice: it may just have moved.
+    for (1, 2) {
+        my $path = file_of($class, $scfg, $volname) // last;
+        my $disk = disks_in(dirname($path))->{$path};
+        next if !exists_or_die($path);
+        my @description = describe_raw($path, $disk);
+        return wantarray ? @description : $description[0];
+    }
+    return undef;
 }
 
 sub list_images {
     my ($class, $storeid, $scfg, $vmid, $vollist, $cache) = @_;
-    assert_mounted($scfg);
-    my $root = File::Spec->canonpath($class->get_subdir($scfg, 'images'));
+    my $tree = whole_tree(directory_of($scfg, 'images'));
+    assert_available($scfg);
     my $only = $vollist ? undef : $vmid;
-    my $disks = disks_in(defined($only) ? "$root/$only" : $root);
+    my %disks = map { disks_in(defined($only) ? "$_/$only" : $_)->%* } $tree->{paths}->@*;
     my @images;
-    for my $owner ($only // grep { /^\d+\z/ } names_in($root)) {
-        for my $name (grep { /^[^.\s]\S*\.(?:raw|qcow2)\z/ } names_in("$root/$owner")) {
-            my $path = "$root/$owner/$name";
-            my ($size, $format, $used, $parent, $ctime) = eval {
-                $name =~ /\.raw\z/
-                    ? describe_raw($path, $disks->{$path})
-                    : $class->volume_size_info($scfg, $storeid, "$owner/$name");
-            };
-            # One damaged or just deleted image must not hide the others.
-            warn $@ if $@;
-            next if !defined($size);
-            # Proxmox VE protects the base of a qcow2 clone by finding it in the clone's ID.
-            my $base = ($parent // '') =~ m!^\.\./(\d+/[^/]+)\z! ? "$1/" : '';
-            my $volid = "$storeid:$base$owner/$name";
-            next if $vollist && !grep { $_ eq $volid } @$vollist;
-            my %image = (volid => $volid, vmid => $owner, format => $format, parent => $parent);
-            push @images, { %image, size => $size, used => $used, ctime => $ctime };
-        }
+    for my $volname (images_in($tree, $only)) {
+        my ($size, $format, $used, $parent, $ctime) = inspect($tree, $volname, sub {
+            my $path = -l $_[0] ? follow($_[0]) // return : $_[0];
+            return PVE::Storage::Plugin::file_size_info($path, undef, 'qcow2')
+                if $volname !~ /raw\z/;
+            my $disks = $path eq $_[0] ? \%disks : disks_in(dirname($path));
+            return describe_raw($path, $disks->{$path});
+        });
+        next if !defined($size);
+        # Proxmox VE protects the base of a qcow2 clone by finding it in the clone's ID.
+        my $base = ($parent // '') =~ m!^\.\./(\d+/[^/]+)\z! ? "$1/" : '';
+        my $volid = "$storeid:$base$volname";
+        next if $vollist && !grep { $_ eq $volid } @$vollist;
+        my %image = (volid => $volid, vmid => dirname($volname), format => $format);
+        push @images, { %image, parent => $parent, size => $size, used => $used, ctime => $ctime };
     }
     return \@images;
 }
 
+# The base class lists one directory, and expects a backup's notes and protection beside it. So it
+# gets a temporary directory with a stub for each file of the pool.
+my sub list_pooled_files {
+    my ($class, $storeid, $scfg, $vmid, $vtype) = @_;
+    my $tree = whole_tree(directory_of($scfg, $vtype));
+    my ($stubs, %files) = File::Temp->newdir();
+    for my $entry (entries_in($tree, '')) {
+        my ($size, $ctime, $notes) = inspect($tree, $entry, sub {
+            my $path = -l $_[0] ? locate($_[0], 1) // return : $_[0];
+            return if !-f $path;
+            my @stat = (stat(_))[7, 10];
+            return (@stat, $entry =~ /\.notes\z/ && PVE::Tools::file_get_contents($path));
+        }) or next;
+        open(my $stub, '>', "$stubs/$entry") or die "cannot write to '$stubs': $!\n";
+        print($stub $notes) && close($stub) or die "cannot write to '$stubs': $!\n";
+        my $is_dated = $vtype eq 'backup' && eval { PVE::Storage::archive_info($entry)->{ctime} };
+        $files{$entry} = { size => $size, $is_dated ? () : (ctime => $ctime) };
+    }
+    my $listed =
+        $class->SUPER::list_volumes($storeid, confined_to($scfg, "$stubs"), $vmid, [$vtype]);
+    return [map { +{ %$_, $files{ basename($_->{volid}) }->%* } } @$listed];
+}
+
+sub list_volumes {
+    my ($class, $storeid, $scfg, $vmid, $vtypes) = @_;
+    return $class->SUPER::list_volumes($storeid, $scfg, $vmid, $vtypes) if !pool_of($scfg->{path});
+    my @lists = map {
+        /^(?:images|rootdir)\z/
+            ? $class->SUPER::list_volumes($storeid, $scfg, $vmid, [$_])
+            : list_pooled_files($class, $storeid, $scfg, $vmid, $_)
+    } @$vtypes;
+    return [map { @$_ } @lists];
+}
+
 sub volume_has_feature {
     my ($class, $scfg, $feature, $storeid, $volname, $snap, $running, @more) = @_;
-    return $class->SUPER::volume_has_feature(
+    disk_path($class, $scfg, $volname) // return $class->SUPER::volume_has_feature(
         $scfg, $feature, $storeid, $volname, $snap, $running, @more,
-    ) if !disk_path($class, $scfg, $volname);
+    );
+    # A clone would be on the volume that the link leads to.
+    return undef if $feature eq 'clone' && -l locate(name_of($scfg, $volname));
     my $is_base = ($class->parse_volname($volname))[5];
     my %has = (
         snapshot => !$is_base,
@@ -488,29 +818,83 @@ sub volume_has_feature {
     return $has{$feature} ? 1 : undef;
 }
 
+# Backups. A drain may put their notes, protection and logs on other members.
+
+# The name of the file with an attribute of a backup in a pool, else undef.
+my sub attribute_name {
+    my ($scfg, $volname, $attribute) = @_;
+    return undef if $volname !~ m!^backup/! || !pool_of($scfg->{path});
+    return $attribute =~ /^(notes|protected)\z/ ? name_of($scfg, $volname) . ".$1" : undef;
+}
+
+sub get_volume_attribute {
+    my ($class, $scfg, $storeid, $volname, $attribute) = @_;
+    if (my $name = attribute_name($scfg, $volname, $attribute)) {
+        return locate($name, 1) ? 1 : 0 if $attribute eq 'protected';
+        $scfg = confined_to($scfg, dirname(locate($name) // return ''));
+    }
+    return $class->SUPER::get_volume_attribute($scfg, $storeid, $volname, $attribute);
+}
+
+sub update_volume_attribute {
+    my ($class, $scfg, $storeid, $volname, $attribute, $value) = @_;
+    if (my $name = attribute_name($scfg, $volname, $attribute)) {
+        my $path = locate($name) // place($name, '--beside', name_of($scfg, $volname));
+        $scfg = confined_to($scfg, dirname($path));
+    }
+    return $class->SUPER::update_volume_attribute($scfg, $storeid, $volname, $attribute, $value);
+}
+
+my sub delete_notes_and_log {
+    my $pool = pool_of(name_of(@_)) // return;
+    PVE::Storage::archive_auxiliaries_remove($_->{path}) for $pool->{members}->@*;
+}
+
+sub prune_backups {
+    my ($class, $scfg, $storeid, $keep, $vmid, $type, $is_dry_run, $log) = @_;
+    return $class->SUPER::prune_backups(@_[1 .. $#_]) if $is_dry_run || !pool_of($scfg->{path});
+    my $backups = $class->SUPER::prune_backups($scfg, $storeid, $keep, $vmid, $type, 1, $log);
+    $log //= sub { print "$_[1]\n" };
+    my $errors = '';
+    for my $volid (map { $_->{volid} } grep { $_->{mark} eq 'remove' } @$backups) {
+        $log->('info', "removing backup '$volid'");
+        eval { $class->free_image($storeid, $scfg, $volid =~ /:(.*)/s); 1 } or $errors .= $@;
+    }
+    return $errors ? die $errors : $backups;
+}
+
 # Creating, renaming and deleting volumes
 
-# Returns the name and the unused path for a new image, whose directory then exists.
+# Returns the name and the unused path for a new image, whose directory then exists. @placement has
+# options of `pool place`.
 my sub prepare_image {
-    my ($class, $storeid, $scfg, $vmid, $format, $name) = @_;
+    my ($class, $storeid, $scfg, $vmid, $format, $name, @placement) = @_;
     die "a lunfs storage holds raw and qcow2 images, not '$format'\n"
         if $format ne 'raw' && $format ne 'qcow2';
     $name ||= $class->find_free_diskname($storeid, $scfg, $vmid, $format, 1);
     my ($volname) = "$vmid/$name" =~ m!^(\d+/\w[\w.+=-]*\.\Q$format\E)\z!a
         or die "invalid name '$name' for a $format image of guest '$vmid'\n";
-    my $path = $class->filesystem_path($scfg, $volname);
-    die "volume '$storeid:$volname' already exists\n" if exists_or_die($path);
+    my $path = name_of($scfg, $volname);
+    die "volume '$storeid:$volname' already exists\n" if is_present(locate($path, 1));
+    return ($volname, place($path, @placement)) if pool_of($path);
+    assert_mounted($path);
     make_path(dirname($path));
     return ($volname, $path);
 }
 
 sub alloc_image {
     my ($class, $storeid, $scfg, $vmid, $format, $name, $kib) = @_;
-    assert_mounted($scfg);
+    assert_available($scfg);
     $kib = number(sprintf('%.0f', ceil($kib)));
-    my ($volname, $path) = prepare_image($class, $storeid, $scfg, $vmid, $format, $name);
+    my @placement = ('--size', "${kib}K");
+    # The import of an OVA renames a file from there to the new image.
+    push @placement, '--beside', directory_of($scfg, 'images') . "/$vmid/tmp_$$\_$vmid"
+        if is_called_by('extract_disk_from_import_file');
+    my ($volname, $path) =
+        prepare_image($class, $storeid, $scfg, $vmid, $format, $name, @placement);
     if ($format ne 'raw' || $volname =~ $AUXILIARY) {
-        $class->SUPER::alloc_image($storeid, $scfg, $vmid, $format, basename($path), $kib);
+        my $there = confined_to($scfg, dirname(dirname($path)));
+        $class->SUPER::alloc_image($storeid, $there, $vmid, $format, basename($path), $kib);
         sync_path($path);
     } else {
         my $allocation = $ALLOCATION{ $scfg->{preallocation} // '' } // 'thin';
@@ -527,20 +911,31 @@ sub alloc_image {
 # Clones of a disk do not depend on it, so deleting a template needs no check for them.
 sub free_image {
     my ($class, $storeid, $scfg, $volname, $is_base, $format) = @_;
-    if (my $disk = disk_path($class, $scfg, $volname)) {
-        end_export($disk);
-        delete_views($disk);
-        lunfs_when_unused('disk', 'delete', $disk);
-        rmdir(dirname($disk));
-        return undef;
+    my ($name, $disk) = (name_of($scfg, $volname), disk_path($class, $scfg, $volname));
+    my ($path, @paths) = ($disk // file_of($class, $scfg, $volname), paths_of($name));
+    my $is_image = ($class->parse_volname($volname))[0] eq 'images';
+    die "cannot remove protected volume '$volname' on '$storeid'\n"
+        if $class->get_volume_attribute($scfg, $storeid, $volname, 'protected');
+    my @links = grep { -l } @paths;
+    # Any other link goes alone.
+    my $has_moved = $is_image && $path && is_linked($path) && !any { !target_of($_) } @links;
+    if ($has_moved) {
+        assert_no_other_link($name, $path);
+        @links = links_from($name);
     }
-    my $path = file_of($class, $scfg, $volname);
-    end_export($path);
-    # Not as a base: there is no immutable flag to clear.
-    my $worker = $class->SUPER::free_image($storeid, $scfg, $volname, 0, $format);
-    # On a dead mount the base class reports the file as gone.
-    die "cannot delete '$path'\n" if !$worker && exists_or_die($path);
-    return $worker;
+    end_export($name, $path);
+    if ($has_moved || $disk && !@links) {
+        delete_views($_) for $path, @links;
+        lunfs_when_unused('disk', 'delete', $path);
+    } elsif (!@links) {
+        is_present($path) ? push(@links, $path) : warn "disk image '$name' does not exist\n";
+    }
+    # Last: after a crash, no disk is left without its link.
+    unlink($_) or die "cannot delete '$_': $!\n" for reverse @links;
+    die "'$name' has just moved; try again\n" if !$disk && is_present(locate($name, 1));
+    delete_notes_and_log($scfg, $volname) if $volname =~ m!^backup/!;
+    rmdir(dirname($_)) for $is_image ? @paths : ();
+    return undef;
 }
 
 # Returns the new volume name. The caller holds the storage's lock, so the new name stays unused.
@@ -549,11 +944,19 @@ my sub move_image {
     my ($vtype, $base, $base_vmid, $format) = ($class->parse_volname($volname))[0, 3, 4, 6];
     die "'$volname' is no image\n" if $vtype ne 'images';
     my $disk = disk_path($class, $scfg, $volname);
-    my $old = file_of($class, $scfg, $volname);
-    die "volume '$storeid:$volname' does not exist\n" if !exists_or_die($old);
-    end_export($old);
-    my ($moved, $new) = prepare_image($class, $storeid, $scfg, $vmid, $format, $name);
-    delete_views($disk) if $disk;
+    my ($old_name, $path) = (name_of($scfg, $volname), $disk // file_of($class, $scfg, $volname));
+    die "volume '$storeid:$volname' does not exist\n" if !is_present($path);
+    assert_no_other_link($old_name, $path) if is_linked($path);
+    my $tree = whole_tree($old_name);
+    for my $suffix ($tree->{is_pool} ? @COPY : ()) {
+        die "volume '$storeid:$volname' is moving to another member; try again afterwards\n"
+            if any { exists_or_die("$_$suffix") } $tree->{paths}->@*;
+    }
+    my $old = (first { -l } $tree->{paths}->@*) // $path;
+    end_export($old_name, $path);
+    my ($moved, $new) =
+        prepare_image($class, $storeid, $scfg, $vmid, $format, $name, '--beside', $old_name);
+    delete_views($_) for $disk ? uniq($disk, $old) : ();
     rename($old, $new) or die "cannot rename '$old' to '$new': $!\n";
     sync_path(dirname($new));
     rmdir(dirname($old));
@@ -578,7 +981,13 @@ sub create_base {
 sub clone_image {
     my ($class, $scfg, $storeid, $volname, $vmid, $snap) = @_;
     my $disk = disk_path($class, $scfg, $volname);
+    my @beside = ('--beside', name_of($scfg, $volname));
     if (!$disk) {
+        if (pool_of($scfg->{path})) {
+            my (undef, $path) =
+                prepare_image($class, $storeid, $scfg, $vmid, 'qcow2', undef, @beside);
+            $scfg = confined_to($scfg, dirname(dirname($path)));
+        }
         my $overlay = $class->SUPER::clone_image($scfg, $storeid, $volname, $vmid, $snap);
         sync_path(scalar($class->filesystem_path($scfg, $overlay)));
         return $overlay;
@@ -589,7 +998,7 @@ sub clone_image {
         refresh_base_snapshot($disk);
         $snap = $BASE_SNAPSHOT;
     }
-    my ($clone, $path) = prepare_image($class, $storeid, $scfg, $vmid, 'raw', undef);
+    my ($clone, $path) = prepare_image($class, $storeid, $scfg, $vmid, 'raw', undef, @beside);
     lunfs('clone', $snap ? snapshot_argument($disk, $snap) : "$disk\@", $path);
     sync_path(dirname($path));
     return $clone;
@@ -637,11 +1046,12 @@ sub deactivate_volume {
     if (!$snap) {
         # Another VM may be about to open its export.
         return 1 if is_common($class, $volname);
-        my $path = file_of($class, $scfg, $volname);
+        # The export ends even if its member is down.
+        my ($name, $path) = (name_of($scfg, $volname), eval { file_of($class, $scfg, $volname) });
         # An export that is still open ends by itself later.
-        eval { end_export($path); 1 } or warn $@;
+        eval { end_export($name, $path); 1 } or warn $@;
         # Otherwise an announcement ends by itself, too.
-        run('lunfs', 'detach', $path) if is_mounted($scfg);
+        run('lunfs', 'detach', $name) if $path && is_mounted($path);
         return 1;
     }
     my $disk = disk_path($class, $scfg, $volname) // return 1;
@@ -690,8 +1100,8 @@ my sub loop_device_by {
 # swtpm maps its state into memory, which a disk allows through an export or a loop device.
 my sub attach_tpm {
     my ($class, $scfg, $volname, $disk) = @_;
-    my $file = file_of($class, $scfg, $volname);
-    end_export($file);
+    my $file = $disk // $class->filesystem_path($scfg, $volname);
+    end_export(name_of($scfg, $volname), $file);
     # The plugin of 0.4.0 has shared it.
     lunfs_when_unused('disk', 'share', '--off', $disk) if $disk && occasion() eq 'start';
     my $is_new = occasion() ne 'incoming' && is_blank_tpm($file);
@@ -717,8 +1127,8 @@ sub map_volume {
 
 sub unmap_volume {
     my ($class, $storeid, $scfg, $volname, $snap) = @_;
-    my $path = file_of($class, $scfg, $volname);
-    detach_loop_devices($path) if !$snap && is_mounted($scfg) && -e $path;
+    my $path = eval { file_of($class, $scfg, $volname) };
+    detach_loop_devices($path) if !$snap && $path && is_mounted($path) && -e $path;
     return 1;
 }
 
@@ -747,7 +1157,7 @@ sub volume_snapshot_rollback {
     my ($class, $scfg, $storeid, $volname, $snap) = @_;
     my $disk = disk_path($class, $scfg, $volname)
         // return $class->SUPER::volume_snapshot_rollback($scfg, $storeid, $volname, $snap);
-    end_export($disk);
+    end_export(name_of($scfg, $volname), $disk);
     lunfs_when_unused('snapshot', 'rollback', snapshot_argument($disk, $snap));
     return undef;
 }
@@ -864,7 +1274,7 @@ my sub lunfs_on_stream {
 
 sub volume_export {
     my ($class, $scfg, $storeid, $stream, $volname, $format, $snap, @options) = @_;
-    assert_mounted($scfg);
+    assert_available($scfg);
     return $class->SUPER::volume_export(@_[1 .. $#_]) if !is_raw_image($class, $volname);
     assert_raw_stream($format, @options);
     my $disk = $class->filesystem_path($scfg, $volname);
@@ -890,7 +1300,7 @@ sub volume_export {
 sub volume_import {
     my ($class, $scfg, $storeid, $stream, $volname, $format, $snap, @options) = @_;
     my ($base_snap, $with_snapshots, $may_rename) = @options;
-    assert_mounted($scfg);
+    assert_available($scfg);
     if (!is_raw_image($class, $volname)) {
         my $volid = $class->SUPER::volume_import(@_[1 .. $#_]);
         sync_path(scalar($class->filesystem_path($scfg, $volid =~ s/^[^:]+://r)));
@@ -898,7 +1308,7 @@ sub volume_import {
     }
     assert_raw_stream($format, $base_snap);
     my ($name, $vmid) = ($class->parse_volname($volname))[1, 2];
-    $name = undef if $may_rename && exists_or_die(scalar($class->filesystem_path($scfg, $volname)));
+    $name = undef if $may_rename && is_present(locate(name_of($scfg, $volname), 1));
     if ($with_snapshots) {
         my ($new, $path) = prepare_image($class, $storeid, $scfg, $vmid, 'raw', $name);
         # Proxmox VE never resumes a stream.

@@ -12,6 +12,15 @@ package PVE::Tools {
     use File::Temp qw(tempfile);
     use IPC::Open3 qw(open3);
 
+    sub file_get_contents { open(my $file, '<', $_[0]) or die "$!\n"; local $/; return <$file> }
+
+    sub getxattr {
+        my ($path, $name, $value) = (@_, "\0" x 1024);
+        require 'syscall.ph';
+        my $length = syscall(SYS_getxattr(), $path, $name, $value, length($value));
+        return $length < 0 ? undef : substr($value, 0, $length);
+    }
+
     sub run_command {
         my ($command, %options) = @_;
         my $errors = tempfile();
@@ -32,17 +41,20 @@ package PVE::Storage::DirPlugin {
     use List::Util qw(first);
 
     sub parse_volname {
-        return ('iso', $1) if $_[1] =~ m!^iso/([^/]+)\z!;
+        return ($1, $2) if $_[1] =~ m!^(iso|backup)/([^/]+)\z!;
         my ($vmid, $name, $format) = $_[1] =~ m!^(\d+)/([^/]+\.(\w+))\z! or die "no image: $_[1]\n";
         return ('images', $name, $vmid, undef, undef, scalar($name =~ /^base-/), $format);
     }
 
-    sub get_subdir { return "$_[1]{path}/$_[2]" }
+    sub get_subdir {
+        return "$_[1]{path}/" . ({ iso => 'template/iso', backup => 'dump' }->{ $_[2] } // $_[2]);
+    }
 
     sub filesystem_path {
         my ($class, $scfg, $volname, $snap) = @_;
         die "a plain file has no snapshots\n" if $snap;
-        my $path = "$scfg->{path}/" . ($volname =~ m!^iso/! ? 'template' : 'images') . "/$volname";
+        my ($vtype, $name, $vmid) = $class->parse_volname($volname);
+        my $path = join('/', $class->get_subdir($scfg, $vtype), $vmid // (), $name);
         return wantarray ? ($path, ($class->parse_volname($volname))[2, 0]) : $path;
     }
 
@@ -65,7 +77,14 @@ package PVE::Storage::DirPlugin {
         system('qemu-img', 'create', '-q', '-f', $format, $path, "${kib}K") == 0 or die "failed\n";
     }
 
-    sub free_image { unlink(scalar($_[0]->filesystem_path(@_[2, 3]))); return undef }
+    sub get_volume_attribute { return undef }
+
+    sub list_volumes {
+        my ($class, $storeid, $scfg, $vmid, $vtypes) = @_;
+        my @files = glob($class->get_subdir($scfg, @$vtypes) . '/*.{iso,zst}');
+        my $prefix = "$storeid:@$vtypes/";
+        return [map { +{ volid => s!.*/!$prefix!r, protected => -e "$_.protected" } } @files];
+    }
 
     sub activate_storage { make_path("$_[2]{path}/images", "$_[2]{path}/template/iso") }
 
@@ -84,6 +103,8 @@ package PVE::Storage {
     my $plugin = 'PVE::Storage::Custom::LunfsPlugin';
 
     sub APIVER { return 11 }
+
+    sub archive_auxiliaries_remove { unlink("$_[0].notes") }
 
     # Each function takes the configuration and a volume ID. The arguments of its method are
     # the storage's configuration (c) and ID (s), the volume name (v), and further ones by number.

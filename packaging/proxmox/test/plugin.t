@@ -3,7 +3,8 @@
 #     LUNFS=/usr/bin/lunfs perl -T plugin.t MOUNT_A MOUNT_B
 #
 # The last test kills the daemon of MOUNT_B. LUNFS_PVE_MODULES names the directories with Proxmox
-# VE's modules, separated by colons; without it, StandIn.pm replaces them.
+# VE's modules, separated by colons; without it, StandIn.pm replaces them. moves.pl has the tests
+# with several volumes.
 
 use strict;
 use warnings;
@@ -20,11 +21,11 @@ sub trusted { return $_[0] =~ /^(.*)\z/s && $1 }
 my $here = trusted(File::Spec->rel2abs(dirname(__FILE__)));
 my ($mount_a, $mount_b) = map { trusted(File::Spec->rel2abs($_)) } @ARGV;
 my $modules = trusted($ENV{LUNFS_PVE_MODULES} // '');
-my $is_real = $modules ne '';
+our $is_real = $modules ne '';
 $ENV{PATH} = trusted(dirname($ENV{LUNFS})) . ':/usr/sbin:/usr/bin:/sbin:/bin';
 delete @ENV{qw(IFS CDPATH ENV BASH_ENV)};
 
-my $plugin = 'PVE::Storage::Custom::LunfsPlugin';
+our $plugin = 'PVE::Storage::Custom::LunfsPlugin';
 unshift @INC, $here, split(/:/, $modules);
 $is_real ? require PVE::Storage : require StandIn;
 # PVE::Storage has loaded an installed plugin.
@@ -37,10 +38,10 @@ if (!$plugin->can('api')) {
 my $empty = tempdir(CLEANUP => 1);
 my %paths = (n1 => $mount_a, n2 => $mount_b, unmounted => $empty);
 my %content = map { $_ => 1 } qw(images rootdir iso vztmpl backup snippets);
-my $cfg = { ids => {} };
+our $cfg = { ids => {} };
 $cfg->{ids}{$_} = { type => 'lunfs', path => $paths{$_}, content => \%content } for keys %paths;
 
-my $MIB = 1 << 20;
+our $MIB = 1 << 20;
 
 sub pve { my $function = shift; return PVE::Storage->can($function)->($cfg, @_) }
 
@@ -121,7 +122,7 @@ sub exports {
 }
 
 my ($major, $minor) = contents('/proc/sys/kernel/osrelease') =~ /(\d+)\.(\d+)/;
-my $has_exports = ($major <=> 6 || $minor <=> 9) >= 0;
+our $has_exports = ($major <=> 6 || $minor <=> 9) >= 0;
 
 # A loaded machine may release a disk late. Calls that must be refused need not wait for that.
 $PVE::Storage::Custom::LunfsPlugin::BUSY_ATTEMPTS = 1000;
@@ -567,6 +568,8 @@ subtest 'an unused export hinders nothing on its node' => sub {
     pve('vdisk_free', $volid);
     is_deeply(exports(), [], 'vdisk_free');
 };
+
+require "$here/moves.pl";
 
 subtest 'a VM of a dead host starts on another' => sub {
     my ($volid, $plain) = (alloc(190), alloc(190, 'vm-190-cloudinit.raw'));
