@@ -107,7 +107,10 @@ fn refusal(disk: &Disk) -> Result<Option<&'static str>> {
     let Err(error) = disk.check(Operation::Archive) else {
         let features = disk.call(request::Info)?.properties.features.unwrap_or_default();
         ensure!(features.iter().any(|it| it == "subextents"), "run `lunfs upgrade` first");
-        return Ok(overlay::ensure_no_overlay(disk).err().map(|_| "it is a backing file"));
+        let named = lunfs_ha::pool::named(decode(&disk.shown()).as_ref())?;
+        let twins =
+            named.map(|it| it.pool.twins(&it.root, &it.name)).transpose()?.unwrap_or_default();
+        return Ok(overlay::ensure_no_overlay(disk, &twins).err().map(|_| "it is a backing file"));
     };
     let condition = Condition::ALL.iter().find(|it| is_refused_by(&error, **it));
     Ok(Some(match condition.ok_or(error)? {

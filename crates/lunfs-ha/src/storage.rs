@@ -72,8 +72,20 @@ fn points_behind(file: &str) -> impl Iterator<Item = PathBuf> {
     names.filter_map(|name| point_of(name.to_str()?))
 }
 
-fn is_in_pool(file: &str) -> bool {
-    pool::spelled(file.as_ref()).is_some() || matches!(pool::of(file.as_ref()), Ok(Some(_)))
+/// The name of a file in its pool. Another volume may be mounted where a member was.
+fn name_in_pool(file: &str, known: &Needs) -> Option<PathBuf> {
+    let path = Path::new(file);
+    let named = match pool::locate(path) {
+        _ if pool::spelled(path).is_some() => return Some(path.into()),
+        Ok(found) => found.and(pool::named(path).ok()?)?,
+        Err(_) => pool::named(path).ok()??,
+    };
+    let volume = known.volumes.get(&encode(&named.root)).filter(|it| !it.is_empty());
+    volume.is_none_or(|it| has_joined(&named.pool.record, it)).then(|| named.pool.path(&named.name))
+}
+
+fn has_joined(pool: &Record, volume: &str) -> bool {
+    pool.members.iter().chain(&pool.former).any(|it| it.volume == volume)
 }
 
 /// The pool of a path, as this machine remembers it. That costs no I/O on a volume.
@@ -134,7 +146,7 @@ impl Storage {
     pub fn outside(&self) -> Vec<&String> {
         self.files
             .keys()
-            .filter(|it| point_of(it).is_none() && !is_in_pool(it))
+            .filter(|it| point_of(it).is_none() && name_in_pool(it, &Needs::default()).is_none())
             .chain(self.devices.keys())
             .collect()
     }
@@ -165,8 +177,8 @@ impl Storage {
         let mut servers = servers();
         for (file, is_required) in &self.files {
             // One that libvirt opens on the mount needs its volume, even in a pool.
-            if self.exported.contains(file) && is_in_pool(file) {
-                new.files.insert(encode(file));
+            if let Some(name) = self.exported.get(file).and_then(|it| name_in_pool(it, old)) {
+                new.files.insert(encode(name));
                 continue;
             }
             let known =
@@ -175,7 +187,12 @@ impl Storage {
                 new.local.extend(is_required.then(|| encode(file)));
                 continue;
             };
-            new.files.extend(self.exported.get(file).map(encode));
+            // Such a path lets a later pool stand in for its volume.
+            let mut beside =
+                self.files.keys().filter(|it| Path::new(it).starts_with(decode(&point)));
+            let are_exported =
+                self.exported.contains(file) && beside.all(|it| self.exported.contains(it));
+            new.files.extend(are_exported.then(|| encode(file)));
             // The export has its new volume before the link exists.
             let others = points_behind(file).chain(servers.remove(file)).map(encode);
             for point in others.chain([point]) {
@@ -225,9 +242,8 @@ impl Volumes {
         let pool = || {
             remembered_pool(&path).or_else(|| Some(pool::of(decode(export).as_ref()).ok()??.record))
         };
-        let has_joined =
-            |it: Record| it.members.iter().chain(&it.former).any(|it| it.volume == *identity);
-        let is_pooled = !needs.declared.contains(point) && pool().is_some_and(has_joined);
+        let is_pooled =
+            !needs.declared.contains(point) && pool().is_some_and(|it| has_joined(&it, identity));
         (!is_pooled).then_some(fault)
     }
 

@@ -4,7 +4,7 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
@@ -78,7 +78,7 @@ pub fn needed_by(file: &File) -> Result<Vec<PathBuf>> {
 /// Reads the start of a file.
 pub fn header_of(file: &File) -> Result<Vec<u8>> {
     let mut header = vec![0; file.metadata()?.len().min(HEADER as u64) as usize];
-    file.read_exact_at(&mut header, 0)?;
+    crate::pipeline::read(file, 0, &mut header)?;
     Ok(header)
 }
 
@@ -100,8 +100,9 @@ pub fn ensure_same_files(needed: &[PathBuf], source: &Disk, to: &Disk) -> Result
     bail!(refused(ErrorKind::Invalid, why))
 }
 
-/// Fails if an image in the directory of a disk needs it.
-pub fn ensure_no_overlay(disk: &Disk) -> Result<()> {
+/// Fails if an image in the directory of a disk needs it. `twins`: its name on the other members of
+/// its pool, whose images find it there.
+pub fn ensure_no_overlay(disk: &Disk, twins: &[PathBuf]) -> Result<()> {
     let Some(own) = disk.handle().ok().and_then(|handle| identity(&handle)) else { return Ok(()) };
     let needs_it = |other: &Disk| -> Result<bool> {
         // The header of a raw disk is its guest's, and a read may wait for a source.
@@ -114,7 +115,11 @@ pub fn ensure_no_overlay(disk: &Disk) -> Result<()> {
         let names = needed_by(&other.open(OFlags::RDONLY | OFlags::DIRECT)?)?;
         Ok(names.iter().any(|name| identity(&disk.dir().join(name)) == Some(own)))
     };
-    let images = disk.siblings(|name| !name.ends_with(b".raw") && !name.ends_with(b".iso"));
+    let may_be_image = |name: &[u8]| !name.ends_with(b".raw") && !name.ends_with(b".iso");
+    let mut images = disk.siblings(may_be_image);
+    for twin in twins {
+        images.extend(Disk::named(twin)?.siblings(may_be_image));
+    }
     let Some(overlay) = images.iter().find(|it| needs_it(it).unwrap_or(false)) else {
         return Ok(());
     };

@@ -144,6 +144,13 @@ pub fn write_sparse(to: &File, mut at: u64, bytes: &[u8]) -> Result<()> {
 
 /// Fills a buffer.
 pub fn read(from: &File, at: u64, bytes: &mut [u8]) -> Result<()> {
+    // A mount refuses a direct read of the first byte alone, by which QEMU probes the alignment.
+    if let (0, [only]) = (at, &mut *bytes) {
+        let mut two = [0; 2];
+        anyhow::ensure!(from.read_at(&mut two, 0)? > 0, "the file is empty");
+        *only = two[0];
+        return Ok(());
+    }
     let len = request_len(bytes);
     (at..).step_by(len).zip(bytes.chunks_mut(len)).try_for_each(|(at, part)| {
         from.read_exact_at(part, at).with_context(|| format!("cannot read at offset {at}"))

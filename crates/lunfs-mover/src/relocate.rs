@@ -90,7 +90,7 @@ pub fn relocate(order: &Order<'_>, options: &Options) -> Result<Summary> {
         to.ensure_new_daemon()?;
     }
     if !options.is_forced {
-        overlay::ensure_no_overlay(source)?;
+        overlay::ensure_no_overlay(source, &[])?;
     }
     let (lineage, partial) = (source.ensure_lineage()?, to.partial());
     let role = role_for(RoleKind::Incoming, source, &history);

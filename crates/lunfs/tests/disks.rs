@@ -490,7 +490,7 @@ fn proxmox_plugin_passes_its_tests() {
     let (a, b) = (fixture.mount("a"), fixture.mount("b"));
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/proxmox/test/plugin.t");
     let output = Command::new("timeout")
-        .args(["300", "perl", "-T", script])
+        .args(["600", "perl", "-T", script])
         .args([&a.point, &b.point])
         .env("LUNFS", env!("CARGO_BIN_EXE_lunfs"))
         .output()

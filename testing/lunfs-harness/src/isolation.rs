@@ -17,8 +17,14 @@ const OUTER: &str = "LUNFS_TEST_OUTER_NAMESPACE";
 /// Exists in a namespace that [`enter`] has prepared.
 const PREPARED: &str = "/run/lunfs/.isolated";
 /// Made if missing: a daemon would make them, and share them with all others.
-const STATE: [&str; 5] =
-    ["/run/lunfs", "/run/lunfs-disks", "/run/lunfs-group", "/var/lib/lunfs", "/etc/lunfs"];
+const STATE: [&str; 6] = [
+    "/run/lunfs",
+    "/run/lunfs-disks",
+    "/run/lunfs-group",
+    "/run/lunfs-moved",
+    "/var/lib/lunfs",
+    "/etc/lunfs",
+];
 const CONFIGURATION: [&str; 1] = ["/run/mount"];
 
 /// A command that starts `program` in a new namespace. The program calls [`enter`] first.

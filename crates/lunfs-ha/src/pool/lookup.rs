@@ -12,7 +12,7 @@ use lunfs_host::sys::text::{decode, encode};
 use lunfs_host::sys::trusted_path::is_trusted;
 use lunfs_host::{Mount, control};
 
-use super::survey::{TIMEOUT, access, all, ask, at_once};
+use super::survey::{TIMEOUT, access, all, ask, at_once, is_outside_pools};
 use super::verdict::{ARRIVING, LEAVING, LEFT, SUFFIXES, Sight, Verdict, judge, settle};
 use super::{Pool, Unresolved, is_missing, spelled, tree};
 
@@ -61,6 +61,9 @@ pub fn of(path: &Path) -> Result<Option<Pool>> {
 /// The same with the name there. A pool that has a member at that mount point goes before one that
 /// had.
 pub fn named(path: &Path) -> Result<Option<Named>> {
+    if is_outside_pools(path) {
+        return Ok(None);
+    }
     let pools = all()?;
     Ok(names_of(&pools, &through_links(&pools, path)?)?.into_iter().next())
 }
@@ -68,6 +71,9 @@ pub fn named(path: &Path) -> Result<Option<Named>> {
 /// Finds a file. `None`: the path is no name of a pool, and means what it says. Otherwise an error
 /// is an [`Unresolved`], unless the path is invalid.
 pub fn locate(path: &Path) -> Result<Option<Located>> {
+    if is_outside_pools(path) {
+        return Ok(None);
+    }
     let pools = all()?;
     match follow(&pools, path) {
         // It may have moved to a member that has joined since.
@@ -80,7 +86,15 @@ pub fn locate(path: &Path) -> Result<Option<Located>> {
 fn follow(pools: &[Pool], path: &Path) -> Result<Option<Located>> {
     let (mut next, mut last, mut makers) = (through_links(pools, path)?, None, Vec::new());
     for _ in 0..LINKS_MAX {
-        let Some((located, sight)) = find(pools, &next)? else { return trusted(last, &makers) };
+        let Some((located, sight)) = find(pools, &next)? else {
+            // A move from a volume outside the pool has left a link to a member.
+            let is_trusted_link = |it: fs::Metadata| it.is_symlink() && is_trusted(it.uid());
+            if pools.is_empty() || !next.symlink_metadata().is_ok_and(is_trusted_link) {
+                return trusted(last, &makers);
+            }
+            next = next.with_file_name(fs::read_link(&next)?);
+            continue;
+        };
         let Sight::Link { at, target, uid } = sight else { return trusted(Some(located), &makers) };
         makers.extend((!is_trusted(uid)).then_some(uid));
         let Named { root, name, .. } = &located.named;

@@ -210,7 +210,11 @@ fn ensure_distinct(mounts: &BTreeMap<String, Mount>, old: &Record) -> Result<()>
         }
     }
     let (count, shown) = (clashes.len(), clashes[..clashes.len().min(SHOWN_MAX)].join("; "));
-    ensure!(count == 0, "a name may exist once in a pool, and {count} collide: {shown}");
+    ensure!(
+        count == 0,
+        "a name may exist once in a pool, and {count} collide: {shown}. If one is a link that a \
+         move has left to the other, delete the link: the pool does its job"
+    );
     Ok(())
 }
 
@@ -294,8 +298,22 @@ pub fn remove(
 }
 
 impl Pool {
+    /// Completes the writes of a killed command. Until then, losing one member may hide another.
+    pub fn complete_change(&self) -> Result<()> {
+        let survey = Survey::take()?;
+        let is_behind = |member: &Member| {
+            let label = survey.at(&member.point).ok().and_then(|(_, it)| it.label.as_ref());
+            label.is_some_and(|it| !it.pool.follows(&self.record))
+        };
+        match self.members.iter().any(is_behind) {
+            true => set_draining(self, &[], false).map(drop),
+            false => Ok(()),
+        }
+    }
+
     /// Keeps a member in the pool while the result is open, for a move to it.
     pub fn hold(&self, member: &Member) -> Result<File> {
+        self.complete_change()?;
         let (_, lock) = wait_for_lock(member.mount()?, ARRIVALS, true)?;
         let is_member = self.reload()?.record.has(&member.volume);
         ensure!(is_member, "{} has just left the pool", encode(&member.point));

@@ -126,6 +126,14 @@ impl Pool {
         .into())
     }
 
+    /// The path of a name on each member other than that at `point` that has its directory.
+    pub fn twins(&self, point: &Path, name: &Path) -> Result<Vec<PathBuf>> {
+        self.ensure_complete()?;
+        let others =
+            self.members.iter().filter(|it| it.point != point).map(|it| it.point.join(name));
+        Ok(others.filter(|it| it.parent().is_some_and(Path::is_dir)).collect())
+    }
+
     fn ensure_united(&self) -> Result<()> {
         anyhow::ensure!(
             !self.is_split,

@@ -117,6 +117,7 @@ impl Pool {
             ensure!(wanted.is_none_or(|it| it == holder.volume), Unresolved::Duplicate(why));
             return Ok(holder.point.join(name));
         }
+        self.complete_change()?;
         let mut chosen = None;
         let noted = Shelf::<Placed>::create(self.members[0].mount()?)?.update(FILE, |placed| {
             placed.notes.retain(|it| it.time_ms.abs_diff(now_ms()) < NOTED_MS);

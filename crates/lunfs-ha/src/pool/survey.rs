@@ -96,6 +96,16 @@ fn read(mount: &Mount) -> Result<Volume, String> {
     Ok(Volume { label: label.filter(|it| it.volume == lease.volume), identity: lease.volume })
 }
 
+/// Whether a file is in no pool, as far as its own volume tells. A site without pools must not wait
+/// for its other mounts.
+pub(super) fn is_outside_pools(file: &Path) -> bool {
+    let mount =
+        control::containing_mount(file).ok().flatten().filter(|it| it.root == Path::new("/"));
+    let is_own = |it: &Mount| file.canonicalize().is_ok_and(|real| real.starts_with(&it.point));
+    memory::remembered().is_empty()
+        && mount.is_some_and(|it| read(&it).is_ok_and(|it| it.label.is_none()) && is_own(&it))
+}
+
 /// The pools that this machine knows, by name.
 pub fn all() -> Result<Vec<Pool>> {
     let pools = Survey::take()?.pools();

@@ -95,3 +95,10 @@ pub fn place_on(path: &Path, mount: &Mount) -> Result<PathBuf> {
     let member = member.context("its source is not in that pool; use `lunfs disk copy`")?;
     pool.place(&name, 0, Some(&member.volume)).map_err(typed)
 }
+
+/// Fails if an image in the directory of a disk needs it, on any member of its pool.
+pub fn ensure_no_overlay(disk: &Disk) -> Result<()> {
+    let twins = spot_of(disk)?.map(|it| it.pool.twins(&it.member.point, &it.name));
+    let twins = twins.transpose().map_err(typed).context("an image may need it")?;
+    lunfs_mover::overlay::ensure_no_overlay(disk, &twins.unwrap_or_default())
+}

@@ -218,7 +218,7 @@ fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
             );
         }
         if size < now {
-            lunfs_mover::overlay::ensure_no_overlay(&pools::disk(disk)?)?;
+            pools::ensure_no_overlay(&pools::disk(disk)?)?;
         }
         if resize_from(&mount, &path, now, size)? {
             match json {

@@ -74,7 +74,10 @@ pub fn finish_disk(from: &Member, to: &Member, name: &Path) -> Result<()> {
 pub fn usable(path: &Path) -> Result<PathBuf> {
     let (began, mut attempts, mut last) = (Instant::now(), 0, Ok(()));
     while let Some(Located { path: real, named, volume, unfinished, .. }) = pools::locate(path)? {
-        let Some(Unfinished { volume: source, is_disk }) = unfinished else { return Ok(real) };
+        let Some(Unfinished { volume: source, is_disk }) = unfinished else {
+            // A move to another name is none of the pool.
+            return finish_outside_pools(&real).map(|()| real);
+        };
         if attempts == ATTEMPTS {
             let what = format!("the move of {} is unfinished", encode(path));
             last.context(what.clone())?;
@@ -102,7 +105,12 @@ pub fn usable(path: &Path) -> Result<PathBuf> {
 
 fn finish_outside_pools(path: &Path) -> Result<()> {
     // The caller explains a path that leads to no disk.
-    let (began, find) = (Instant::now(), || Disk::find(path).and_then(unfinished).ok().flatten());
+    let (began, find) = (Instant::now(), || {
+        let ends = Disk::find(path).and_then(unfinished).ok()??;
+        let name = |disk| pools::spot_of(disk).ok()?.map(|it| it.pool.path(&it.name));
+        let keeps_name = name(&ends[0]).is_some_and(|it| Some(it) == name(&ends[1]));
+        (!keeps_name).then_some(ends)
+    });
     while let Some([source, to]) = &find() {
         if began.elapsed() > GRACE / 2 {
             let order =

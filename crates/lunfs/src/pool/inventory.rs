@@ -80,6 +80,13 @@ impl Entry {
             return Ok(());
         }
         ensure!(found.is_file(), "it is a device, a socket or a pipe: delete it");
+        let is_repository = |dir: &Path| {
+            ["config", "keys", "index"].iter().all(|it| member.point.join(dir).join(it).exists())
+        };
+        ensure!(
+            !self.name.ancestors().skip(1).any(is_repository),
+            "it is in a repository of backups: move that as a whole, and change its users"
+        );
         // swtpm keeps it closed while its VM runs, and would create another.
         ensure!(
             !["tpm-00.permall", "tpm2-00.permall"].iter().any(|it| self.name.ends_with(it)),

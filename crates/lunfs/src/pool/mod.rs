@@ -10,7 +10,7 @@
 //! | `planner` | which files move where. No I/O |
 //! | `inventory` | the files of all members |
 //! | [`queue`], [`plan`] | the planned moves, on their sources; a drain or a balance |
-//! | [`worker`] | carries out this machine's share |
+//! | `task`, [`worker`] | carries out this machine's share |
 
 pub mod domains;
 pub mod finish;
@@ -21,4 +21,5 @@ pub mod plan;
 mod planner;
 pub mod queue;
 pub mod remains;
+mod task;
 pub mod worker;

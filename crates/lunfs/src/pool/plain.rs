@@ -159,6 +159,11 @@ pub fn conclude(from: &Side, to: &Side) -> Result<()> {
     from.ensure_unused(LEFT).and_then(|()| from.remove(LEFT))
 }
 
+/// Whether the file with the name equals the original of a committed move.
+pub fn is_published(from: &Side, to: &Side) -> Result<bool> {
+    are_equal(&from.open(LEFT)?, &to.open("")?)
+}
+
 /// Gives the original its name back, unless the move has committed.
 pub fn undo(from: &Side) -> Result<()> {
     from.restore(LEAVING)

@@ -3,6 +3,8 @@
 //! An entry is only an order: its worker takes the state of the move from the files. So an entry
 //! may be outdated or repeated.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use anyhow::Result;
 use lunfs_ha::pool::Member;
 use lunfs_ha::store::{Shelf, Stored};
@@ -24,6 +26,9 @@ pub struct Queue {
     pub limits: Limits,
     /// The obstacles that the plan has found.
     pub obstacles: usize,
+    /// By host: the files and directories of this member that its domains name without an export.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub direct: BTreeMap<String, BTreeSet<String>>,
     /// In their order.
     pub moves: Vec<Move>,
 }
@@ -35,6 +40,9 @@ pub struct Limits {
     pub rate: Option<u64>,
     pub pause_max_ms: u64,
     pub assume_reconnect: bool,
+    /// The files in `Queue::direct` move too.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_forced: bool,
 }
 
 /// An entry.
@@ -65,7 +73,7 @@ impl Stored for Queue {
 
 impl Default for Limits {
     fn default() -> Limits {
-        Limits { rate: None, pause_max_ms: 5000, assume_reconnect: false }
+        Limits { rate: None, pause_max_ms: 5000, assume_reconnect: false, is_forced: false }
     }
 }
 

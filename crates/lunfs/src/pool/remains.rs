@@ -40,7 +40,9 @@ pub fn besides_files(pool: &Pool, member: &Member) -> Result<Vec<Obstacle>> {
     let heir = pool.members.iter().find(|it| !it.is_draining && it.volume != member.volume);
     let heir = heir.map_or("NEW".into(), |it| encode(&it.point));
     let cure = format!("`lunfs ha move-records --volume {point} {heir}`");
-    let workloads = Vec::from_iter(site.table()?.workloads.into_keys());
+    let workloads = site.table()?.workloads.into_keys();
+    let leaving = site.catalog()?.new_home.unwrap_or_default().leaving;
+    let workloads = Vec::from_iter(workloads.chain(leaving.into_keys()));
     let is_listed = |lock: &String| workloads.iter().any(|it| table::lock_of(it) == *lock);
     let held = locks::list(&site)?.into_iter().filter(|it| !it.1.holders.is_empty());
     let held = Vec::from_iter(held.map(|it| it.0).filter(|it| !is_listed(it)));
@@ -50,8 +52,7 @@ pub fn besides_files(pool: &Pool, member: &Member) -> Result<Vec<Obstacle>> {
         all.push(Obstacle { path: path.clone(), why });
     }
     if !held.is_empty() {
-        let why =
-            format!("the locks {} are held: end their holders, or run {cure}", held.join(", "));
+        let why = format!("the locks {} are held: end their holders", held.join(", "));
         all.push(Obstacle { path, why });
     }
     Ok(all)

@@ -197,3 +197,55 @@ fn a_member_is_drained_and_unmounted_under_a_domain_that_is_older_than_the_pool(
     wait_until("its end", || one.ok("hook release $PWD/a/d; ls $X$PWD/a || :").is_empty());
     assert_eq!(two.ok("head -c 12 $X$PWD/a/d"), "before after");
 }
+
+/// Each of these was moved, or stopped the drain with "Invalid argument".
+#[test_needs(fuse)]
+fn a_drain_spares_what_would_break_on_another_member() {
+    let fixture = images("spared");
+    let [one, two] = Machine::pair(&fixture);
+    one.ok(
+        "mkdir -p a/own a/repo/keys a/repo/index b/own; lunfs pool create p a b; chmod 700 a/own
+        for it in own/f repo/config vars byte gone; do echo >a/$it; done",
+    );
+    two.ok(
+        "mkdir upper work; mount -t overlay -o lowerdir=/etc,upperdir=upper,workdir=work etc /etc
+        mkdir -p /etc/libvirt/qemu; domain $PWD/a/vars >/etc/libvirt/qemu/vm.xml; lunfs pool work",
+    );
+    let said = one.ok("lunfs pool drain a --no-wait || :; mv a/gone b/gone.lunfs-arriving
+        lunfs pool work");
+    for why in ["owner and mode", "repository", "a domain of host two", "its unfinished copy"] {
+        assert!(said.contains(why), "{why}: {said}");
+    }
+    assert_eq!(one.ok("files"), "a/own/f a/repo/config a/vars b/byte b/gone.lunfs-arriving");
+}
+
+#[test_needs(fuse, qemu)]
+fn a_backing_file_and_a_link_from_outside_are_found_on_another_member() {
+    let fixture = images("parted");
+    let one = Machine::first(&fixture);
+    one.ok("new a/base.raw 1; qemu-img create -f qcow2 -F raw -b base.raw a/top.qcow2
+        ln -s $PWD/a/base.raw c/old; lunfs pool create p a b
+        lunfs disk move --force /@p/base.raw b");
+    one.refused("lunfs disk delete /@p/base.raw", "top.qcow2");
+    one.ok("cmp $(lunfs attach c/old) b/base.raw");
+}
+
+/// A restored file of that name was taken for the copy, and the newer original deleted.
+#[test_needs(fuse)]
+fn the_original_of_a_move_to_a_lost_member_stays() {
+    let fixture = images("original");
+    let one = Machine::first(&fixture);
+    one.ok(
+        "lunfs pool create p a b; echo new >a/f.lunfs-left; echo old >b/f; ! lunfs pool drain a",
+    );
+    assert_eq!(one.ok("files"), "a/f.lunfs-left b/f");
+}
+
+/// Only the first member knew the new one, which was lost with it.
+#[test_needs(fuse)]
+fn a_killed_change_is_completed_before_a_new_member_gets_a_file() {
+    let fixture = images("completed");
+    let one = Machine::first(&fixture);
+    one.ok("lunfs pool create p a b; cp b/.lunfs/pool/members old; lunfs pool add p c
+        cat old 1<>b/.lunfs/pool/members; new c/d 1; cmp b/.lunfs/pool/members old && exit 1; :");
+}

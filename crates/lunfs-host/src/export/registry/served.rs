@@ -19,6 +19,7 @@ use super::{Export, ExportSelector, Exports};
 use crate::export::file::ExportedFile;
 use crate::export::locks::while_locked;
 use crate::export::one_file::{FileState, Order, Ordered, Session, is_connected};
+use crate::export::sockets::remove;
 use crate::fuse_wire::channel::resend;
 use crate::sys::identity::is_exiting;
 
@@ -79,6 +80,10 @@ impl ServedFile {
         // After a crash in between, the next daemon fails the I/O of the closed handles.
         drop(session.handles.close_all().await);
         if !state.is_passed.get() {
+            if !*export.ending.borrow() {
+                // Once the connection has ended, nothing tells that the mount is ours.
+                remove(vec![export.socket_name()]).await;
+            }
             state.keeper.forget(state.id).await;
         }
         self.spawn_end();

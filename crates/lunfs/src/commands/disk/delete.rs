@@ -11,7 +11,7 @@ use lunfs_cli::out::{self, outln};
 use lunfs_core::NEEDED_BY_XATTR;
 use lunfs_mover::disk::Disk;
 use lunfs_mover::failure::refused;
-use lunfs_mover::{copy, overlay, reader};
+use lunfs_mover::{copy, reader};
 
 use crate::client::location::{self, shown};
 use crate::client::pools;
@@ -89,7 +89,7 @@ fn with_relatives(
     match mark {
         Some(_) => disk.set_xattr(NEEDED_BY_XATTR, None)?,
         None if force => {}
-        None => overlay::ensure_no_overlay(disk)?,
+        None => crate::client::pools::ensure_no_overlay(disk)?,
     }
     let deleted = delete().inspect_err(|_| {
         mark.iter().for_each(|mark| drop(disk.set_xattr(NEEDED_BY_XATTR, Some(mark))));

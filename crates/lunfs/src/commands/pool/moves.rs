@@ -23,7 +23,7 @@ use crate::pool::domains::direct_files;
 use crate::pool::plan::{MoveRow, Plan};
 use crate::pool::queue::{Limits, Move, Queue};
 use crate::pool::remains::Obstacle;
-use crate::pool::worker::{Pass, Worker, note_backlog};
+use crate::pool::worker::{Pass, Worker, note_backlog, with_rescue};
 
 const LEFT: &str = "the workers go on, unless the command is repeated with --undo";
 /// The shortest and the longest time between two passes that find work only for other machines.
@@ -39,7 +39,7 @@ pub struct Drain {
     /// Mount points of the members
     #[arg(required = true)]
     dirs: Vec<PathBuf>,
-    /// Even if a domain of this machine names a file there without an export
+    /// Even if a domain names a file there without an export
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -165,10 +165,14 @@ impl<'a> Run<'a> {
     }
 
     /// Stores a plan, and follows it.
-    fn execute(&mut self, plan: &Plan<'_>) -> Result<()> {
+    fn execute(&mut self, plan: &Plan<'_>, is_forced: bool) -> Result<()> {
         let How { rate, max_pause, assume_reconnect, dry_run, .. } = *self.how;
-        let limits =
-            Limits { rate: rate.limit, pause_max_ms: time::ms(max_pause), assume_reconnect };
+        let limits = Limits {
+            rate: rate.limit,
+            pause_max_ms: time::ms(max_pause),
+            assume_reconnect,
+            is_forced,
+        };
         (self.output.pending, self.output.obstacles) = (plan.rows(), plan.obstacles());
         if !dry_run {
             plan.store(Some(limits), self.began_ms)?;
@@ -262,7 +266,7 @@ pub fn drain(Drain { dirs, force, how }: &Drain) -> Result<ExitCode> {
         let is_wanted = volumes.iter().all(|it| pool.member(it).is_none_or(|it| it.is_draining));
         ensure!(is_wanted, "another command has called the drain off");
         let plan = Plan::drain(&pool)?;
-        run.execute(&plan)?;
+        run.execute(&plan, *force)?;
         // Only a plan without moves proves that the members are empty.
         let is_stuck = round > 0 && run.output.moved.len() == before;
         let has_failures = run.output.obstacles.len() > plan.obstacles().len();
@@ -289,7 +293,7 @@ pub fn balance(Balance { pool, how }: &Balance) -> Result<ExitCode> {
         let failed =
             failed.iter().map(|(it, row)| decode(&format!("{}/{}", row.from, it.name)).into());
         let spared = failed.chain(direct_files().into_keys()).collect();
-        run.execute(&Plan::balance(&pool, &spared)?)?;
+        run.execute(&Plan::balance(&pool, &spared)?, false)?;
     } else {
         run.output.pending = pending.into_iter().map(|it| it.1).collect();
         run.follow()?;
@@ -305,7 +309,7 @@ pub fn work(Work { json }: &Work) -> Result<ExitCode> {
     let (worker, mut output, mut code) =
         (Worker { options, since_ms, report }, Output::default(), ExitCode::SUCCESS);
     for pool in pool::all()? {
-        if let Err(why) = work_on(&pool, &worker, &mut output) {
+        if let Err(why) = with_rescue(&pool, || work_on(&pool, &worker, &mut output)) {
             errln!("the pool {}: {why:#}", pool.record.name);
             code = ExitCode::FAILURE;
         }
@@ -321,6 +325,9 @@ fn work_on(pool: &Pool, worker: &Worker<'_>, output: &mut Output) -> Result<()> 
     let is_due = |it: Queue| is_drained || it.planned_ms.abs_diff(now_ms()) > RETRY_MS;
     let may_plan = pool.members.iter().all(|it| it.mount().is_ok_and(|it| !it.is_read_only()));
     output.moved.append(&mut pass.done);
+    if may_plan {
+        pool.complete_change()?;
+    }
     if may_plan && pool.members.iter().any(|it| it.is_draining && Queue::of(it).is_ok_and(is_due)) {
         Plan::drain(pool)?.store(None, worker.since_ms)?;
         pass = worker.pass(pool)?;
