@@ -1,5 +1,6 @@
-//! The disks of pools. A backup knows one by the path that its user or its domain has given, which
-//! no move changes. So its series goes on, and stays one group for restic's retention.
+//! The disks of pools, and those for which a move has left a link. A backup knows one by the path
+//! that its user or its domain has given, which no move changes. So its series goes on, and stays
+//! one group for restic's retention.
 
 use std::path::{Path, PathBuf};
 
@@ -7,6 +8,7 @@ use anyhow::Result;
 use lunfs_ha::pool::{self, Located, Named};
 use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::Disk;
+use lunfs_mover::relocate::old_name;
 
 /// Where a file is now.
 pub fn real(path: &Path) -> Result<PathBuf> {
@@ -24,6 +26,7 @@ pub fn find(path: &Path) -> Result<(Disk, String)> {
         }
         _ => disk.shown(),
     };
+    let name = old_name(path, &disk).unwrap_or(name);
     Ok((disk, name))
 }
 
@@ -51,10 +54,13 @@ pub fn place(path: &Path, size: u64) -> Result<PathBuf> {
     pool.place(&name, size, wanted.map(|it| &*it.volume))
 }
 
-/// Whether two paths are equal, or one name of a pool.
+/// Whether two paths are equal or one name of a pool, or the first is a link to the second.
 pub fn is_same(a: &str, b: &str) -> bool {
     let key = |path| named(decode(path).as_ref()).ok()?.map(|it| (it.pool.record.id, it.name));
-    a == b || key(a).is_some_and(|it| Some(it) == key(b))
+    let leads_to = |link: &str, to: &str| {
+        Path::new(&decode(link)).canonicalize().is_ok_and(|it| encode(it) == to)
+    };
+    a == b || leads_to(a, b) || key(a).is_some_and(|it| Some(it) == key(b))
 }
 
 /// The file that `/@POOL/NAME` leads to, or that directory on each member. Any other path stays.

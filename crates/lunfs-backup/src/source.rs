@@ -61,6 +61,9 @@ pub fn running_domains() -> Result<Vec<String>> {
 /// A path as the name of a backup, even if its file is gone.
 pub fn absolute(path: &str) -> String {
     let path = std::path::absolute(decode(path)).unwrap_or_default();
+    if let Some(Ok((_, name))) = path.is_symlink().then(|| pools::find(&path)) {
+        return name;
+    }
     let resolve = |it: &Path| Some(it.canonicalize().ok()?.join(path.strip_prefix(it).ok()?));
     encode(path.ancestors().find_map(resolve).unwrap_or_default().components().as_path())
 }
@@ -195,6 +198,7 @@ impl Source {
     pub fn owner(&self) -> Result<String> {
         let uuid = self.domain.as_ref().and_then(|it| it.uuid.clone());
         let owner = if uuid.is_some() { uuid } else { pools::owner(&self.paths[0])? };
+        let owner = owner.or_else(|| volume_at(&self.paths[0]));
         owner.map_or_else(|| volume_of(&self.disks[0].mount), Ok)
     }
 

@@ -15,17 +15,19 @@ use std::fs;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{self, History, Role, RoleKind};
 use lunfs_api::{ErrorKind, Request, request};
-use lunfs_core::disk_state::Operation;
+use lunfs_core::disk_state::{Condition, Operation};
 use lunfs_core::relocation::{Outcome, Step};
 use lunfs_host::sys::text::decode;
 
 use self::finish::Finish;
+pub use self::link::old_name;
 use self::rounds::Rounds;
 use crate::disk::{Disk, is_reply};
+use crate::failure::{is_refused_by, refused};
 use crate::job::{Disks, Job, Options, Summary};
 use crate::mirror::{self, Mirror, has_role, role_for};
 use crate::plan::id_of;
@@ -77,6 +79,12 @@ pub fn relocate(order: &Order<'_>, options: &Options) -> Result<Summary> {
             outlast_job(&to.partial(), &history.id)?;
             return Ok(Summary { warning: finish(order, false)?, ..Summary::default() });
         }
+        _ if source.shown() == to.shown() => {
+            bail!(refused(
+                ErrorKind::Exists,
+                format!("{} exists, and is that disk already", to.shown())
+            ))
+        }
         _ => link::ensure_free(to, source)?,
     }
     let volume_of = |disk: &Disk| disk.call(request::Info).map(|info| info.properties.volume);
@@ -84,7 +92,7 @@ pub fn relocate(order: &Order<'_>, options: &Options) -> Result<Summary> {
         volume_of(source)? != volume_of(to)?,
         "both are on one volume, within which `mv` moves a disk"
     );
-    order.suspend(Duration::ZERO, true)?;
+    order.suspend(Duration::ZERO, true).map_err(advise)?;
     source.check(Operation::Move)?;
     if history.role.is_some() || source.source()?.is_some() {
         to.ensure_new_daemon()?;
@@ -134,6 +142,17 @@ pub fn unfinished(disk: Disk) -> Result<Option<[Disk; 2]>> {
         }
         _ => None,
     })
+}
+
+/// The usual remedy of these refusals is to stop the VM.
+fn advise(error: anyhow::Error) -> anyhow::Error {
+    let of_vms = [Condition::VmWrites, Condition::VmOpen, Condition::ExportedElsewhere];
+    match of_vms.into_iter().any(|it| is_refused_by(&error, it)) {
+        true => {
+            error.context("a VM can keep running if it has an export, and its machine runs this")
+        }
+        false => error,
+    }
 }
 
 fn explain(error: anyhow::Error, Order { source, to, .. }: &Order<'_>) -> anyhow::Error {

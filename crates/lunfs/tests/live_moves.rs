@@ -314,3 +314,68 @@ fn an_unfinished_move_precedes_the_next_and_a_start_finishes_it() {
     ok(&fixture, "lunfs disk move a/d a; test -L b/d");
     writer.stop();
 }
+
+/// The backups went on under the new name, so a restore by the old one returned stale data.
+#[test_needs(fuse, linux_6_9)]
+fn backups_and_replicas_go_on_by_the_old_name() {
+    let fixture = Fixture::new("live-backups");
+    let _mounts = two_volumes(&fixture);
+    let with_repository = |line: &str| {
+        ok(&fixture, &format!("export RESTIC_REPOSITORY=repo RESTIC_PASSWORD=x; {line}"))
+    };
+    with_repository(
+        "lunfs disk create a/v --size 16M; head -c 16M /dev/urandom 1<>a/v
+        lunfs backup init; lunfs backup create a/v; lunfs snapshot create a/v@1
+        lunfs send a/v@1 | lunfs receive a/replica
+        at=$(lunfs attach a/v); lunfs disk move a/v b; echo new 1<>$at",
+    );
+    let made: serde_json::Value =
+        serde_json::from_str(&with_repository("lunfs backup create a/v --json")).unwrap();
+    assert!(made["backups"][0]["read"].as_u64().unwrap() < 12 << 20, "{made}");
+    with_repository(
+        "lunfs backup restore $PWD/a/v --to b/1; cmp b/v b/1
+        lunfs backup restore a/v --to b/2; cmp b/v b/2; lunfs snapshot create a/v@2
+        lunfs send a/v@2 --for $(lunfs receive --state a/replica) >stream
+        [ $(wc -c <stream) -lt 999999 ]; lunfs receive a/replica <stream",
+    );
+}
+
+/// Runs a move, and `meanwhile` before its first request with these words.
+fn move_beside(fixture: &Fixture, words: &str, meanwhile: &str) -> bool {
+    let (mut gate, mut command) = (Gate::new(), start(fixture, "disk move a/d b/d"));
+    let mut meanwhile = Some(meanwhile);
+    gate.run_until(&mut command, |line| {
+        meanwhile.take_if(|_| line.contains(words)).map(|it| ok(fixture, it));
+        false
+    });
+    command.wait().unwrap().success()
+}
+
+/// The margin was checked only while data was copied.
+#[test_needs(fuse, python, linux_6_9)]
+fn a_guest_does_not_move_to_a_volume_that_has_filled_up() {
+    let fixture = Fixture::new("live-full");
+    let _mounts = two_volumes(&fixture);
+    ok(&fixture, "lunfs attach a/d");
+    let fill = "fallocate -l $(($(stat -f -c '%a * %S' b) - 2000000)) b/filler";
+    assert!(!move_beside(&fixture, "{\"snapshot\":{\"name\":\"lunfs-transfer", fill));
+    ok(&fixture, "test ! -L a/d; rm b/filler");
+}
+
+/// The nightly backup ended a drain.
+#[test_needs(fuse)]
+fn a_move_outlasts_the_deletion_of_a_snapshot_that_it_has_yet_to_copy() {
+    let fixture = Fixture::new("live-pruned");
+    let _mounts = two_volumes(&fixture);
+    let mut command = start(&fixture, "disk move a/d b/d --rate 1M");
+    wait_until("the copy", || {
+        fixture.0.join("b/d.partial").metadata().is_ok_and(|it| it.len() > 0)
+    });
+    wait_until("the deletion", || {
+        run(&fixture, "lunfs snapshot delete a/d@three || lunfs snapshot delete b/d@three")
+            .status
+            .success()
+    });
+    assert!(command.wait().unwrap().success());
+    assert_eq!(snapshots(&fixture, "b/d").len(), 2);
+}

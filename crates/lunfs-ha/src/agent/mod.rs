@@ -60,7 +60,7 @@ struct Agent<'a, 'e> {
     reader: Reader,
     published: Published,
     probe: Probe,
-    /// The last attempt to move workloads to the records of another volume. It returns its warnings.
+    /// The last attempt to move workloads to the records of another volume. It returns warnings.
     rehoming: Option<ScopedJoinHandle<'a, BTreeMap<String, String>>>,
     done: (Sender<Event>, Receiver<Event>),
     /// The locks of the starts that wait for a job, with their tokens.

@@ -213,7 +213,7 @@ fn ensure_distinct(mounts: &BTreeMap<String, Mount>, old: &Record) -> Result<()>
     ensure!(
         count == 0,
         "a name may exist once in a pool, and {count} collide: {shown}. If one is a link that a \
-         move has left to the other, delete the link: the pool does its job"
+         move has left (`ls -l` tells), delete only that link: the pool does its job"
     );
     Ok(())
 }

@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, symlink};
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use lunfs_api::request;
@@ -15,6 +16,7 @@ use crate::traits::set_flag;
 
 /// Set on a disk to which such a link may lead, so that each later move leaves one too.
 const LINKED_XATTR: &[u8] = b"trusted.lunfs-linked";
+const LINKS_MAX: usize = 16;
 
 pub(super) fn is_linked(disk: &Disk) -> Result<bool> {
     Ok(disk.xattr(LINKED_XATTR)?.is_some())
@@ -23,6 +25,17 @@ pub(super) fn is_linked(disk: &Disk) -> Result<bool> {
 pub(super) fn note_linked(disk: &Disk) -> Result<()> {
     set_flag(disk, LINKED_XATTR, true)?;
     disk.call(request::Sync).map(drop)
+}
+
+/// The old name of a disk, if `path` leads to it through such a link.
+pub fn old_name(path: &Path, disk: &Disk) -> Option<String> {
+    let next = |link: &PathBuf| Some(link.with_file_name(link.read_link().ok()?));
+    let links = std::iter::successors(Some(path.into()), next).take(LINKS_MAX);
+    let mut absolute = links.filter(|it| it.read_link().is_ok_and(|to| to.is_absolute()));
+    absolute
+        .find_map(|it| Disk::named(&it).ok())
+        .filter(|_| is_linked(disk).unwrap_or(false))
+        .map(|it| it.shown())
 }
 
 fn leads_to(name: &Disk, disk: &Disk) -> bool {

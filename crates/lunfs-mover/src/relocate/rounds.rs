@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::request::Protocol;
-use lunfs_api::transfer::{self, Role, Version};
+use lunfs_api::transfer::{self, History, Role, Version};
 use lunfs_api::{ErrorKind, Request, request};
 use lunfs_core::relocation::{Outcome, Step};
 
@@ -13,6 +13,7 @@ use crate::disk::is_reply;
 use crate::failure::is_too_old;
 use crate::mirror::Mirror;
 use crate::plan::TEMPORARY;
+use crate::room::Room;
 use crate::{archived, traits};
 
 /// A round that is this quick is followed by the last one.
@@ -77,13 +78,21 @@ impl<'a, 'b> Rounds<'a, 'b> {
              s: raise --rate or --max-pause, or wait for a quieter time",
             self.took.as_secs_f64()
         );
-        let step = match self.round {
-            0 => self.check_exports().map(|_| transfer::Step::Copying)?,
+        let step = match self.took {
+            Duration::MAX => self.check_exports().map(|_| transfer::Step::Copying)?,
             _ => transfer::Step::CatchingUp,
         };
         let (began, before) = (Instant::now(), self.took);
-        self.copy(step)?;
-        (self.took, self.round) = (began.elapsed(), self.round + 1);
+        let planned = self.order.source.history()?.versions;
+        self.round += 1;
+        if let Err(error) = self.copy(step) {
+            // A backup deletes the snapshot of the one before.
+            let has_lost_one = |now: History| planned.iter().any(|it| !now.versions.contains(it));
+            let may_pass =
+                self.round < ROUNDS_MAX && self.order.source.history().is_ok_and(has_lost_one);
+            return if may_pass { Ok(Outcome::NotYet) } else { Err(error) };
+        }
+        self.took = began.elapsed();
         self.mirror.prune(Some(&self.last))?;
         let is_idle = self.check_exports()?.is_empty();
         let has_settled =
@@ -92,6 +101,10 @@ impl<'a, 'b> Rounds<'a, 'b> {
         self.mirror.target.job.pace.ignore_guests();
         if !(is_idle || self.took <= QUICK || has_settled) {
             return Ok(Outcome::NotYet);
+        }
+        if !is_idle {
+            let full = "the new volume has filled up, and its guest would run out of space";
+            Room::of(&self.mirror.target.disk)?.ensure(1).context(full)?;
         }
         let is_outdated = |it: &Version| it.name.starts_with(TEMPORARY) && *it != self.last;
         self.mirror.target.disk.delete_snapshots(is_outdated)?;

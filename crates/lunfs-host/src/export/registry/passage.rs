@@ -18,18 +18,17 @@ use super::{ExportSelector, Exports};
 use crate::error::{HostError, Result};
 use crate::export::keeper::{Offer, Peer, Record};
 use crate::export::one_file::{FileState, Order, SavedState, note_server};
-use crate::observe::attributes::decode_role;
 use crate::sys::text::{decode, encode};
 
 /// How long an export may take to leave or to arrive.
 const ORDER_MAX: Duration = Duration::from_secs(30);
 
 impl Exports {
-    /// The role of a disk.
+    /// The role of a disk. One that cannot be decoded is of an unknown kind.
     pub async fn role_of(&self, disk: FileId) -> lunfs_core::Result<Option<Role>> {
         match self.volume.files.get_xattr(disk, ROLE_XATTR).await {
             Err(e) if e.kind == Kind::NoAttribute => Ok(None),
-            value => Ok(Some(decode_role(&value?))),
+            value => Ok(Some(serde_json::from_slice(&value?).unwrap_or_default())),
         }
     }
 
@@ -113,6 +112,10 @@ impl Exports {
         let _passing = self.passing.lock().await;
         self.keeper_and_mount()?.0.prepare().await;
         let Some(offer) = offer else {
+            // The first export of a mount would do that while its guest waits.
+            if let (_, Some(lun)) = &self.luns {
+                lun.register_arena().await;
+            }
             return match self.files_of(disk).is_empty() {
                 true => self.ensure_room(),
                 false => self.await_arrival(disk).await,
