@@ -314,3 +314,19 @@ fn a_domain_needs_the_volume_to_which_its_disk_has_moved() {
     bed.ok("virsh destroy; virsh start; lunfs exports c | grep a/d; lunfs unmount --force c");
     wait_until("the report", || bed.cause() == "no_volume");
 }
+
+/// A workload that had left the old table could be neither started nor removed.
+#[test_needs(fuse, cgroups)]
+fn an_aborted_move_of_the_records_returns_a_domain_to_its_table() {
+    let bed = Bed::new("rehoming-aborted");
+    bed.ok("lunfs format --size 256M other.img");
+    let _new = lunfs_harness::Mount::new(&bed.fixture, "other.img", "c");
+    bed.ok("virsh start; lunfs ha add --volume a vm");
+    wait_for_state(&bed.fixture, "b", "running", Some("a"));
+    let blocked = "lunfs lock --volume c x -- cp c/.lunfs/locks/x c/.lunfs/locks/ha:vm
+        lunfs ha move-records --volume a c --timeout 0s";
+    refused(&bed.fixture, blocked, "its lock on the new volume is held");
+    refused(&bed.fixture, "virsh destroy; virsh start", "its records are moving");
+    bed.ok("lunfs unmount --force c; lunfs ha move-records --volume a --abort; virsh start");
+    assert_eq!((&*bed.boots(), &*bed.holders()), ("old old", "1"));
+}

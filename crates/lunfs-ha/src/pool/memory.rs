@@ -66,6 +66,17 @@ pub(super) fn note(record: &Record) {
     }
 }
 
+/// Remembers whether members of a pool have removed each other.
+pub(super) fn note_split(record: &Record, is_split: bool) {
+    let file = file_of(&record.id, "split");
+    drop(if is_split { write(&file, &true) } else { fs::remove_file(file) });
+}
+
+/// Whether they had, when this machine last read the pool.
+pub fn was_split(record: &Record) -> bool {
+    file_of(&record.id, "split").exists()
+}
+
 /// Remembers the backlogs of a pool.
 pub fn note_backlog(record: &Record, backlogs: &BTreeMap<String, Backlog>) {
     drop(write(&file_of(&record.id, "backlog"), backlogs));

@@ -34,7 +34,7 @@ use lunfs_host::Mount;
 use lunfs_host::sys::text::encode;
 
 pub use self::lookup::{Located, Named, Unfinished, locate, named, of};
-pub use self::memory::{Backlog, note_backlog, remembered};
+pub use self::memory::{Backlog, note_backlog, remembered, was_split};
 pub use self::survey::all;
 
 /// A pool as this machine sees it now.

@@ -109,6 +109,7 @@ pub(super) fn is_outside_pools(file: &Path) -> bool {
 /// The pools that this machine knows, by name.
 pub fn all() -> Result<Vec<Pool>> {
     let pools = Survey::take()?.pools();
+    pools.iter().for_each(|it| memory::note_split(&it.record, it.is_split));
     pools.iter().filter(|it| !it.is_split).for_each(|it| memory::note(&it.record));
     Ok(pools.into_iter().filter(|it| !it.members.is_empty()).collect())
 }

@@ -18,6 +18,9 @@ pub struct Watched {
     pub point: String,
     #[serde(skip)]
     pub volume: String,
+    /// No name of its pool is resolved.
+    #[serde(skip)]
+    pub is_split: bool,
     pub is_draining: bool,
     /// Some volume is mounted there now.
     pub is_mounted: bool,
@@ -34,10 +37,12 @@ fn mount_at(point: &str) -> Option<Mount> {
 pub fn all() -> Vec<Watched> {
     let mut all = Vec::new();
     for (record, backlogs) in pool::remembered() {
+        let is_split = pool::was_split(&record);
         all.extend(record.members.into_iter().map(|it| Watched {
             pool: record.name.clone(),
             is_mounted: mount_at(&it.point).is_some(),
             backlog: backlogs.get(&it.volume).copied().unwrap_or_default(),
+            is_split,
             point: it.point,
             volume: it.volume,
             is_draining: it.is_draining,

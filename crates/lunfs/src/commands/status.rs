@@ -99,7 +99,7 @@ record! {
         /// `repaired`, `damaged`; backups:
         /// `backup_failed`, `backup_overdue`, `backup_damaged`, `retention_failed`,
         /// `archive_unreadable`, `archive_unchecked`, `pin_lost`, `pin_renewed`, `pin_unused`;
-        /// pools: `member_missing`, `moves_blocked`;
+        /// pools: `member_missing`, `members_split`, `moves_blocked`;
         /// named locks: `lock_frozen`, and the codes of `ha status`.
         pub code: String,
         /// What is wrong, for people.

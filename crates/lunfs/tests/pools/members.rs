@@ -75,6 +75,7 @@ fn members_that_have_removed_each_other_resolve_nothing_until_one_is_given_up() 
     one.ok("new a/d 1; lunfs pool create p a b; lunfs unmount b; lunfs pool remove --force b");
     two.ok("lunfs unmount a; lunfs pool remove --force a; up a");
     two.refused("lunfs pool locate /@p/d", "removed each other");
+    two.ok("lunfs status b --json | grep members_split");
     one.ok("up b; lunfs pool remove --force b");
     assert_eq!([one.ok("at /@p/d"), two.ok("at /@p/d")], ["a"; 2]);
 }

@@ -18,6 +18,13 @@ pub fn examine(point: &str, volume: Option<&str>, members: &[Watched]) -> Vec<Pr
                 what: format!("the member {at} {how}, so the pool {pool} takes no new disks"),
                 advice: format!("mount it; if it is lost, run `lunfs pool remove --force {at}`"),
             });
+        } else if at == point && it.is_split {
+            all.push(Problem {
+                level: Level::Critical,
+                code: "members_split",
+                what: format!("members of the pool {pool} have removed each other: no VM starts"),
+                advice: "give up one side with `lunfs pool remove --force`".into(),
+            });
         } else if at == point && blocked > 0 {
             let command =
                 if it.is_draining { format!("drain {at}") } else { format!("balance {pool}") };
