@@ -322,7 +322,7 @@ fn an_aborted_move_of_the_records_returns_a_domain_to_its_table() {
     bed.ok("lunfs format --size 256M other.img");
     let _new = lunfs_harness::Mount::new(&bed.fixture, "other.img", "c");
     bed.ok("virsh start; lunfs ha add --volume a vm");
-    wait_for_state(&bed.fixture, "b", "running", Some("a"));
+    wait_until("the guard", || bed.ok("find /run/lunfs/guard -name arrived").contains("arrived"));
     let blocked = "lunfs lock --volume c x -- cp c/.lunfs/locks/x c/.lunfs/locks/ha:vm
         lunfs ha move-records --volume a c --timeout 0s";
     refused(&bed.fixture, blocked, "its lock on the new volume is held");

@@ -357,7 +357,8 @@ fn a_guest_does_not_move_to_a_volume_that_has_filled_up() {
     let fixture = Fixture::new("live-full");
     let _mounts = two_volumes(&fixture);
     ok(&fixture, "lunfs attach a/d");
-    let fill = "fallocate -l $(($(stat -f -c '%a * %S' b) - 2000000)) b/filler";
+    let fill = "n=0; while free=$(stat -f -c %a b); [ $free -gt 500 ]; do
+        n=$((n + free * 2048)); fallocate -l $n b/filler; done";
     assert!(!move_beside(&fixture, "{\"snapshot\":{\"name\":\"lunfs-transfer", fill));
     ok(&fixture, "test ! -L a/d; rm b/filler");
 }

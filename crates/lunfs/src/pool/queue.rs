@@ -62,6 +62,9 @@ pub struct Move {
     pub after: Option<Vec<String>>,
     /// The host that has last worked on it.
     pub host: Option<String>,
+    /// The target of that work, which a new plan keeps.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub begun: Option<String>,
     /// Why that has failed, and when.
     pub failure: Option<String>,
     pub failed_ms: u64,
@@ -104,6 +107,7 @@ impl Queue {
             match new.iter_mut().find(|it| it.name == old.name) {
                 Some(it) => {
                     (it.host, it.failure, it.failed_ms) = (old.host, failure, old.failed_ms);
+                    it.begun = old.begun;
                 }
                 None => new.insert(0, Move { to: None, failure, ..old }),
             }

@@ -106,7 +106,7 @@ impl Task<'_> {
             },
             (Step::FinishFile(to), _) => {
                 let is_copy = sights[to] == Sight::Arriving
-                    || self.entry.to.as_ref() == Some(&members[to].volume);
+                    || self.entry.begun.as_ref() == Some(&members[to].volume);
                 let (old, new) = (self.side(from)?, self.side(&members[to])?);
                 ensure!(
                     is_copy || plain::is_published(&old, &new)?,
@@ -189,6 +189,7 @@ impl Task<'_> {
         // Before the move: after a crash, only this tells on which machine a guest waits.
         Queue::edit(from, &entry.name, |it| {
             (it.host, it.failure) = (Some(self.host.clone()), None);
+            it.begun = Some(to.volume.clone());
         })?;
         pool.create_directory(to, self.dir(), Some(from))?;
         self.ensure_same_access(to)?;
