@@ -1,6 +1,6 @@
 //! Development and CI tasks of the workspace.
 //!
-//! `test` runs everything a change must pass and `quick` its nearest part, `tidy` checks project
+//! `test` runs the tests and lints and `quick` those of a change, `tidy` checks project
 //! conventions, `prove` runs scenarios on real mounts, `san` controls a SAN of virtual machines,
 //! `bench` measures speed, and `fuzz` runs libFuzzer. See docs/testing.md.
 
@@ -22,10 +22,17 @@ mod tidy;
 mod tools;
 mod vm;
 
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, symlink};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use sha2::{Digest as _, Sha256};
+
+/// The profile of benchmarks, the simulator and whole scenarios.
+const OPTIMISED: &str = "optimised";
 
 /// Tasks of the lunfs workspace.
 #[derive(Parser)]
@@ -37,9 +44,9 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Run everything a change must pass, as CI does
+    /// Run the fast tests, or with --deep all that CI runs
     Test(test::Options),
-    /// Check a change before its commit: format, tidy, clippy and the nearest tests
+    /// Check a change before its commit: format, tidy, and the lints and tests of the changed files
     Quick(test::quick::Options),
     /// Check the rules of CONTRIBUTING.md that no other tool checks
     Tidy,
@@ -125,6 +132,23 @@ fn root() -> PathBuf {
 /// Where cargo puts what it builds.
 fn target_dir() -> PathBuf {
     root().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
+}
+
+/// The directory for the volumes, sockets and logs of scenarios, to which `target/NAME` links. It is
+/// outside the checkout, because the path of a socket has at most 107 bytes.
+fn work_dir(name: &str) -> anyhow::Result<PathBuf> {
+    let digest = Sha256::digest(root().as_os_str().as_encoded_bytes());
+    let checkout: String = digest[..3].iter().map(|byte| format!("{byte:02x}")).collect();
+    let dir = lunfs_harness::scratch_root().join(format!("lunfs-{name}-{checkout}"));
+    fs::DirBuilder::new().recursive(true).mode(0o755).create(&dir)?;
+    // Any user can create a name in /var/tmp, and scenarios write there as root.
+    let is_own = fs::symlink_metadata(&dir)?.uid() == rustix::process::geteuid().as_raw();
+    anyhow::ensure!(is_own, "{} belongs to another user: set LUNFS_TEST_DIR", dir.display());
+    fs::create_dir_all(target_dir())?;
+    match symlink(&dir, target_dir().join(name)) {
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error.into()),
+        _ => Ok(dir),
+    }
 }
 
 /// Whether a skipped part counts as a failure.

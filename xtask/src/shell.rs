@@ -20,7 +20,12 @@ where
 
 /// A command for the cargo that started xtask.
 pub fn cargo<const N: usize>(arguments: [&str; N]) -> Command {
-    let mut cargo = command(cargo_program(), arguments);
+    cargo_tool(cargo_program(), arguments)
+}
+
+/// A command for a program that runs cargo.
+pub fn cargo_tool<const N: usize>(program: impl AsRef<OsStr>, arguments: [&str; N]) -> Command {
+    let mut cargo = command(program, arguments);
     // The outer cargo has set these for xtask. Build scripts watch them, and would run again.
     let is_own = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_own)) {

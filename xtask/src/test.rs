@@ -1,11 +1,13 @@
-//! `cargo xtask test`: everything a change must pass, with a planned time for each part.
+//! `cargo xtask test`: the checks of a change, with a planned time for each part.
 //!
-//! `--deep` runs short slices of the scenarios, with fixed seeds. Searches belong to `soak`.
+//! It runs the fast tests. `--deep` adds the lints, the slow tests, and short slices of the
+//! scenarios with fixed seeds. Searches and the exhaustive forms of tests belong to `soak`.
 
 #[cfg(test)]
 mod features;
+mod lints;
 mod nearest;
-mod programs;
+pub mod nextest;
 pub mod quick;
 
 use std::time::{Duration, Instant};
@@ -15,15 +17,16 @@ use clap::Args;
 
 use crate::jobs::{self, Finished, Job};
 use crate::prove::{self, world};
-use crate::{TaskResult, deny, in_ci, root, shell, tidy, tools};
+use crate::{TaskResult, deny, in_ci, root, shell, tools};
+use nextest::Tier;
 
 /// Which parts to run.
 #[derive(Args)]
 pub struct Options {
-    /// Run only the parts whose names contain this, deep ones included
+    /// Run only the parts whose names contain this, such as `lint`, `slow` or `prove`
     only: Option<String>,
-    /// Run slices of the scenarios on real mounts, with fixed seeds
-    #[arg(long)]
+    /// Run all that CI runs: also the lints, the slow tests, and slices of the scenarios
+    #[arg(long, conflicts_with = "only")]
     deep: bool,
 }
 
@@ -41,29 +44,42 @@ pub struct Slice {
     planned: u64,
 }
 
-/// The parts that every change must pass, cheap ones first.
-const PARTS: &[Part] = &[
-    Part { name: "install", planned: 30, run: || tools::with_retries(tools::install_for_tests) },
-    Part { name: "fmt", planned: 5, run: fmt },
-    Part { name: "tidy", planned: 5, run: tidy },
-    Part { name: "typos", planned: 3, run: typos },
-    Part { name: "shellcheck", planned: 2, run: shellcheck },
-    Part { name: "deny", planned: 10, run: || deny::check().map(|()| String::new()) },
-    Part { name: "clippy", planned: 110, run: clippy },
-    Part {
-        name: "build tests",
-        planned: 450,
-        run: || programs::build_all().map(|_| String::new()),
-    },
-    Part { name: "run tests", planned: 280, run: programs::run_all },
+const INSTALL: Part = Part {
+    name: "install for tests",
+    planned: 60,
+    run: || tools::with_retries(tools::install_for_tests),
+};
+
+/// The README's command, after the demo has built the programs.
+const FAST_PARTS: &[Part] = &[
+    INSTALL,
+    Part { name: "build fast tests", planned: 200, run: || Tier::Fast.build() },
+    Part { name: "fast tests", planned: 180, run: || Tier::Fast.run() },
 ];
 
-/// The parts that `--deep` runs before the slices.
+/// The parts that `--deep` runs before the slices. Downloads come first, so that no test waits for
+/// a mirror or runs beside the build of a tool.
 const DEEP_PARTS: &[Part] = &[
+    INSTALL,
+    Part {
+        name: "install for lints",
+        planned: 20,
+        run: || tools::with_retries(tools::install_for_lints),
+    },
     Part { name: "install for slices", planned: 120, run: || install_for(deep_slices()) },
-    Part { name: "doc", planned: 70, run: doc },
-    Part { name: "build programs", planned: 10, run: build },
+    Part { name: "lint fmt", planned: 10, run: lints::fmt },
+    Part { name: "lint tidy", planned: 10, run: lints::tidy },
+    Part { name: "lint typos", planned: 3, run: lints::typos },
+    Part { name: "lint shellcheck", planned: 2, run: lints::shellcheck },
+    Part { name: "lint deny", planned: 10, run: || deny::check().map(|()| String::new()) },
+    Part { name: "lint clippy", planned: 200, run: lints::clippy },
+    Part { name: "lint doc", planned: 70, run: lints::doc },
+    Part { name: "build all tests", planned: 450, run: || Tier::All.build() },
+    Part { name: "all tests", planned: 700, run: || Tier::All.run() },
 ];
+
+/// Runs only by its name: `--deep` has these tests in one queue with the fast ones.
+const SLOW_PART: Part = Part { name: "slow tests", planned: 600, run: || Tier::Slow.run() };
 
 /// These run in parallel, longest first.
 const SLICES: &[Slice] = &[
@@ -91,13 +107,14 @@ const LONG_SLICES: &[Slice] = &[
     Slice { scenario: "san-solo", rounds: None, planned: 240 },
 ];
 
-/// The time planned for all parts of a run, in seconds.
-const PLANNED: u64 = 15 * 60;
-const PLANNED_DEEP: u64 = 6 * 60;
+/// The time planned for all slices together, in seconds.
+const SLICES_PLANNED: u64 = 200;
 
 /// The summary printed at the end.
-#[derive(Default)]
 struct Summary {
+    task: &'static str,
+    planned: u64,
+    began: Instant,
     rows: Vec<String>,
     failed: u32,
 }
@@ -106,8 +123,9 @@ struct Summary {
 /// reports all problems.
 pub fn run(options: &Options) -> Result<TaskResult> {
     let (parts, slices) = select(options)?;
-    let mut summary = Summary::default();
-    let began = Instant::now();
+    let for_slices = slices.iter().map(|slice| slice.planned).sum::<u64>().min(SLICES_PLANNED);
+    let planned = parts.iter().map(|part| part.planned).sum::<u64>() + for_slices;
+    let mut summary = Summary::begin("test", planned);
     for part in parts {
         summary.run(part.name, part.planned, part.run);
     }
@@ -120,7 +138,7 @@ pub fn run(options: &Options) -> Result<TaskResult> {
             summary.add(&done.name, &outcome(done), done.took, planned);
         });
     }
-    Ok(summary.print("test", began, if options.deep { PLANNED_DEEP } else { PLANNED }))
+    Ok(summary.print())
 }
 
 /// Selects the parts to run. A filter that matches nothing is an error, not an empty pass.
@@ -129,14 +147,14 @@ fn select(options: &Options) -> Result<(Vec<&'static Part>, Vec<&'static Slice>)
         return Ok(if options.deep {
             (DEEP_PARTS.iter().collect(), deep_slices().collect())
         } else {
-            (PARTS.iter().collect(), Vec::new())
+            (FAST_PARTS.iter().collect(), Vec::new())
         });
     };
-    let parts = PARTS.iter().chain(DEEP_PARTS).filter(|part| part.name.contains(only));
-    let parts: Vec<_> = parts.collect();
+    let all = || DEEP_PARTS.iter().chain(&FAST_PARTS[1..]).chain([&SLOW_PART]);
+    let parts: Vec<_> = all().filter(|part| part.name.contains(only)).collect();
     let slices: Vec<_> = deep_slices().filter(|slice| slice.name().contains(only)).collect();
     if parts.is_empty() && slices.is_empty() {
-        let names = PARTS.iter().chain(DEEP_PARTS).map(|part| part.name.to_owned());
+        let names = all().map(|part| part.name.to_owned());
         let names: Vec<_> = names.chain(deep_slices().map(Slice::name)).collect();
         bail!("no part is called {only:?}; the parts are {}", names.join(", "));
     }
@@ -190,16 +208,23 @@ fn outcome(done: &Finished) -> Result<String, String> {
 }
 
 impl Summary {
+    fn begin(task: &'static str, planned: u64) -> Summary {
+        let time = about(planned);
+        println!("xtask {task}: {time} on two cores, less if most is built already");
+        Summary { task, planned, began: Instant::now(), rows: Vec::new(), failed: 0 }
+    }
+
     /// Runs a part, and returns whether it passed.
     fn run(&mut self, name: &str, planned: u64, part: impl FnOnce() -> Result<String>) -> bool {
-        println!("\n== {name}");
+        println!("\n== {name} ({})", about(planned));
         let started = Instant::now();
         let outcome = part().map_err(|error| format!("{error:#}"));
         self.add(name, &outcome, started.elapsed(), planned);
         outcome.is_ok()
     }
 
-    fn print(&self, task: &str, began: Instant, planned: u64) -> TaskResult {
+    fn print(&self) -> TaskResult {
+        let Summary { task, planned, began, .. } = self;
         println!("\n{:24}{:>8}{:>8}", "part", "seconds", "planned");
         self.rows.iter().for_each(|row| println!("{row}"));
         println!("{:24}{:8.1}{planned:8}  for all parts", "sum", began.elapsed().as_secs_f64());
@@ -228,41 +253,11 @@ fn format_verdict(outcome: &Result<String, String>, took: Duration, planned: u64
     }
 }
 
-fn fmt() -> Result<String> {
-    shell::run(&mut shell::cargo(["fmt", "--all", "--check"])).map(|()| String::new())
-}
-
-fn clippy() -> Result<String> {
-    let mut clippy = shell::cargo(["clippy", "--workspace", "--all-targets", "--quiet"]);
-    shell::run(clippy.args(["--", "-D", "warnings"])).map(|()| String::new())
-}
-
-fn tidy() -> Result<String> {
-    match tidy::run()? {
-        TaskResult::Passed => Ok(String::new()),
-        _ => bail!("see the findings above"),
+fn about(seconds: u64) -> String {
+    match seconds {
+        ..90 => format!("about {seconds} s"),
+        _ => format!("about {} min", (seconds + 30) / 60),
     }
-}
-
-fn typos() -> Result<String> {
-    let typos = tools::wheel("typos")?;
-    shell::run(&mut shell::command(typos, ["--format", "brief", "--color", "never"]))
-        .map(|()| String::new())
-}
-
-fn doc() -> Result<String> {
-    let mut doc = shell::cargo(["doc", "--workspace", "--no-deps", "--quiet"]);
-    shell::run(doc.args(["--document-private-items"]).env("RUSTDOCFLAGS", "-D warnings"))
-        .map(|()| String::new())
-}
-
-fn shellcheck() -> Result<String> {
-    let is_script = |path: &String| {
-        let text = std::fs::read_to_string(root().join(path)).unwrap_or_default();
-        text.lines().next().is_some_and(|line| line.starts_with("#!") && line.ends_with("sh"))
-    };
-    let scripts = tidy::tracked()?.into_iter().filter(is_script);
-    shell::run(&mut shell::command("shellcheck", scripts)).map(|()| String::new())
 }
 
 /// Downloads and builds the tools of these slices.
@@ -289,8 +284,8 @@ mod tests {
     #[test]
     fn a_filter_that_matches_no_part_is_refused() {
         let refused = parts_of("tdiy").expect_err("nothing would have run");
-        assert!(refused.to_string().contains("fmt, tidy, typos"), "{refused}");
-        assert_eq!(parts_of("tests").ok(), Some((2, 0)));
+        assert!(refused.to_string().contains("lint fmt, lint tidy"), "{refused}");
+        assert_eq!(parts_of("fast").ok(), Some((2, 0)));
         assert_eq!(parts_of("prove kill").ok(), Some((0, 2)));
     }
 
@@ -306,10 +301,5 @@ mod tests {
             format_verdict(&Ok(String::new()), Duration::from_secs(11), 10),
             "ok longer than planned"
         );
-    }
-
-    #[test]
-    fn all_parts_together_are_planned_to_take_a_quarter_of_an_hour() {
-        assert!(PARTS.iter().map(|part| part.planned).sum::<u64>() <= PLANNED);
     }
 }

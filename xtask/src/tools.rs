@@ -33,7 +33,6 @@ const DEBIAN: &[(&str, &str)] = &[
     ("openssl", "openssl"),
     ("logrotate", "logrotate"),
     ("strace", "strace"),
-    ("shellcheck", "shellcheck"),
     ("pkill", "procps"),
 ];
 
@@ -68,39 +67,60 @@ const FIO: &[(&str, &str)] =
 /// Tools that come prebuilt from the Python package index, pinned.
 const WHEELS: &[(&str, &str)] = &[("typos", "1.52.0"), ("cargo-deny", "0.14.2")];
 
-/// Test suites for file systems that come from crates.io, pinned.
-const CRATES: &[(&str, &str)] = &[("pjdfstest", "0.2.2"), ("fsx", "0.3.2")];
+/// Programs that come from crates.io, pinned.
+const CRATES: &[(&str, &str)] = &[("pjdfstest", "0.2.2"), ("fsx", "0.3.2"), (NEXTEST, "0.9.132")];
+
+/// The test runner.
+const NEXTEST: &str = "cargo-nextest";
 
 /// A header needed to build the suites, and its Debian package.
 const SUITES: (&str, &str) = ("/usr/include/sys/acl.h", "libacl1-dev");
 
 /// Installs missing packages, or fails with a list of them if that is not possible.
 pub fn install() -> Result<String> {
-    let mut packages = missing_packages(DEBIAN);
-    if !has_venv() {
-        packages.push("python3-venv");
-    }
-    install_current_restic()?;
-    install_packages(&packages)
+    // Debian's restic cannot repair, and its rclone serves no S3.
+    conda_environment("restic", &["restic>=0.17", "rclone>=1.65"])?;
+    install_packages(&missing_packages(DEBIAN))
 }
 
-/// Debian's restic cannot repair, and its rclone serves no S3.
-fn install_current_restic() -> Result<()> {
-    let dir = packages::dir("restic");
-    if dir.join("bin/restic").exists() || !shell::exists("micromamba") {
-        return Ok(());
+/// The directory under `target/tools` with these packages of conda-forge; none without micromamba.
+fn conda_environment(name: &str, wanted: &[&str]) -> Result<Option<PathBuf>> {
+    let dir = packages::dir(name);
+    if !dir.join("bin").join(name).exists() {
+        if !shell::exists("micromamba") {
+            return Ok(None);
+        }
+        let mut create = shell::command("micromamba", ["create", "--yes", "--quiet"]);
+        shell::run(create.args(["-c", "conda-forge"]).args(wanted).arg("--prefix").arg(&dir))?;
     }
-    let create =
-        ["create", "--yes", "--quiet", "-c", "conda-forge", "restic>=0.17", "rclone>=1.65"];
-    shell::run(shell::command("micromamba", create).arg("--prefix").arg(dir))
+    Ok(Some(dir))
 }
 
-/// Downloads everything that the tests and linters need.
+/// Downloads everything that the tests need.
 pub fn install_for_tests() -> Result<String> {
     let summary = install()?;
-    WHEELS.iter().try_for_each(|(name, _)| wheel(name).map(drop))?;
+    nextest()?;
     shell::run(&mut shell::cargo(["fetch", "--quiet", "--locked"]))?;
     Ok(summary)
+}
+
+/// Downloads the linters that do not come with Rust.
+pub fn install_for_lints() -> Result<String> {
+    let summary = install_packages(&missing_packages(&[("shellcheck", "shellcheck")]))?;
+    WHEELS.iter().try_for_each(|(name, _)| wheel(name).map(drop))?;
+    Ok(summary)
+}
+
+/// Path of nextest: this machine's, a prebuilt one from conda-forge, or else one built from source.
+pub fn nextest() -> Result<PathBuf> {
+    if shell::exists(NEXTEST) {
+        return Ok(NEXTEST.into());
+    }
+    if let Some(dir) = conda_environment(NEXTEST, &["cargo-nextest>=0.9.100"])? {
+        return Ok(dir.join("bin").join(NEXTEST));
+    }
+    println!("{NEXTEST} is missing; it is built once, which takes several minutes");
+    crate_binary(NEXTEST)
 }
 
 /// Repeats an installation that fails, as mirrors do at times. Tests are never repeated.
@@ -255,7 +275,7 @@ pub fn install_suites() -> Result<String> {
     let (header, package) = SUITES;
     let missing = if PathBuf::from(header).exists() { vec![] } else { vec![package] };
     let summary = install_packages(&missing)?;
-    CRATES.iter().try_for_each(|(name, _)| crate_binary(name).map(drop))?;
+    ["pjdfstest", "fsx"].into_iter().try_for_each(|name| crate_binary(name).map(drop))?;
     Ok(summary)
 }
 
@@ -301,6 +321,7 @@ fn in_venv(dir: &str, program: &str, packages: &[&str]) -> Result<PathBuf> {
     let dir = root().join("target/tools").join(dir);
     let program = dir.join("bin").join(program);
     if !program.is_file() {
+        install_packages(&Vec::from_iter((!has_venv()).then_some("python3-venv")))?;
         shell::run(shell::command("/usr/bin/python3", ["-m", "venv"]).arg(&dir))?;
         let quiet = ["install", "--quiet", "--disable-pip-version-check", "--only-binary=:all:"];
         shell::run(shell::command(dir.join("bin/pip"), quiet).args(packages))?;

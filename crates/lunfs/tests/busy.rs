@@ -4,16 +4,9 @@ use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use lunfs_harness::{Fixture, Host, LoopDevice, Mounted, stderr_of, wait_until};
 use lunfs_needs::test_needs;
-
-/// A namespace created by one test would pin the mounts of all concurrent tests.
-fn one_at_a_time() -> MutexGuard<'static, ()> {
-    static ONE: Mutex<()> = Mutex::new(());
-    ONE.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// A process with an open file in its own mount namespace, like a container or QEMU.
 struct NamespacedProcess {
@@ -74,7 +67,6 @@ fn text(path: &Path) -> &str {
 /// Regression: `unmount` reported success, and the process in the container lost its file.
 #[test_needs(fuse)]
 fn process_in_another_namespace_keeps_its_files() {
-    let _alone = one_at_a_time();
     let fixture = Fixture::new("namespace");
     let mut a = fixture.mount("a");
     let mut writer = NamespacedProcess::start(&a, "exec 3>>$1/file");
@@ -93,7 +85,6 @@ fn process_in_another_namespace_keeps_its_files() {
 /// A namespace without open files may still access its copy of the mount later.
 #[test_needs(fuse)]
 fn idle_namespace_is_reported() {
-    let _alone = one_at_a_time();
     let fixture = Fixture::new("copy");
     let a = fixture.mount("a");
     let mut idle = NamespacedProcess::start(&a, "exec 3>/dev/null");
@@ -109,7 +100,6 @@ fn idle_namespace_is_reported() {
 
 #[test_needs(fuse)]
 fn bind_mount_is_reported() {
-    let _alone = one_at_a_time();
     let fixture = Fixture::new("bind");
     let a = fixture.mount("a");
     fs::create_dir(fixture.0.join("other")).expect("a mount point");
@@ -124,7 +114,6 @@ fn bind_mount_is_reported() {
 /// umount(8) leaves bind mounts in place; the daemon exits after the last one.
 #[test_needs(fuse)]
 fn daemon_serves_bind_mounts_after_umount() {
-    let _alone = one_at_a_time();
     let fixture = Fixture::new("plain");
     let mut a = fixture.mount("a");
     fs::create_dir(fixture.0.join("other")).expect("a mount point");
@@ -143,7 +132,6 @@ fn daemon_serves_bind_mounts_after_umount() {
 
 #[test_needs(fuse)]
 fn submount_is_reported_and_never_detached() {
-    let _alone = one_at_a_time();
     let fixture = Fixture::new("below");
     let mut a = fixture.mount("a");
     fs::create_dir(a.point.join("tmp")).expect("a mount point");
@@ -162,7 +150,6 @@ fn submount_is_reported_and_never_detached() {
 
 #[test_needs(fuse, loop_device, ext4)]
 fn loop_device_is_reported_and_its_mount_is_kept() {
-    let _alone = one_at_a_time();
     let fixture = Fixture::new("loops");
     let mut a = fixture.mount("a");
     let disk = a.point.join("disk.img");
@@ -199,7 +186,6 @@ fn loop_device_is_reported_and_its_mount_is_kept() {
 /// any mounted loop device prevented the unmount.
 #[test_needs(fuse, loop_device, ext4)]
 fn chroot_on_the_mount_does_not_match_unrelated_loop_devices() {
-    let _alone = one_at_a_time();
     let fixture = Fixture::new("container");
     let mut a = fixture.mount("a");
     let disk = fixture.0.join("disk.img");
@@ -221,7 +207,6 @@ fn chroot_on_the_mount_does_not_match_unrelated_loop_devices() {
 
 #[test_needs(fuse)]
 fn a_path_inside_is_not_the_mount() {
-    let _alone = one_at_a_time();
     let fixture = Fixture::new("path");
     let a = fixture.mount("a");
     fs::create_dir(a.point.join("dir")).expect("a directory");
@@ -249,7 +234,6 @@ fn a_path_inside_is_not_the_mount() {
 /// A namespace pinned by a file has no process, so it cannot be discovered.
 #[test_needs(fuse)]
 fn daemon_serves_an_undiscovered_namespace() {
-    let _alone = one_at_a_time();
     let fixture = Fixture::new("unseen");
     let mut a = fixture.mount("a");
     // The kernel pins a namespace only on a mount that is not shared.

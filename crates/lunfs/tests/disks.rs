@@ -431,7 +431,7 @@ fn renamed_working_directory_is_not_confused_with_its_replacement() {
     fs::copy(b.point.join("old/db"), b.point.join("vms/db")).expect("a copy");
     assert!(fixture.lunfs(&["disk", "convert", "b/vms/db"]).status.success());
     shell.stdin.take().expect("piped").write_all(b"go\n").expect("it reads");
-    let message = shell.wait_with_output().expect("it ends").stdout;
+    let message = lunfs_harness::finish(shell).stdout;
     assert_eq!(message, b"db is deleted\n0\n");
     assert!(b.point.join("vms/db").exists() && !b.point.join("old/db").exists());
 }
@@ -482,18 +482,4 @@ fn symlink_to_another_users_disk_is_not_followed() {
     assert_eq!(json(&fixture, &["disk", "info", "a/alice/disk"])["size"], MIB);
     run_ok(&fixture, &["disk", "resize", "--shrink", "a/alice/of-root", "1M"]);
     assert_eq!(json(&fixture, &["disk", "info", "a/bob/disk"])["size"], MIB);
-}
-
-#[test_needs(fuse)]
-fn proxmox_plugin_passes_its_tests() {
-    let fixture = Fixture::new("proxmox");
-    let (a, b) = (fixture.mount("a"), fixture.mount("b"));
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/proxmox/test/plugin.t");
-    let output = Command::new("timeout")
-        .args(["600", "perl", "-T", script])
-        .args([&a.point, &b.point])
-        .env("LUNFS", env!("CARGO_BIN_EXE_lunfs"))
-        .output()
-        .expect("perl starts");
-    assert!(output.status.success(), "{}", stderr_of(&output));
 }

@@ -132,7 +132,7 @@ fn unpacking_that_is_interrupted_leaves_nothing() {
         fs::read_dir(&fds).is_ok_and(|mut fds| fds.any(|fd| fd.is_ok_and(is_unpacking)))
     });
     kill_process(Pid::from_child(&child), Signal::INT).expect("it runs");
-    let output = child.wait_with_output().expect("it ends");
+    let output = lunfs_harness::finish(child);
     assert_eq!(output.status.code(), Some(1));
     assert!(
         stderr_of(&output).contains("interrupted by a signal; nothing was done"),
@@ -172,12 +172,13 @@ fn truncated_image_is_refused() {
         "head -c 1M /dev/urandom | dd of=image.raw bs=1M seek=7 conv=notrunc status=none",
     );
     let raw = read(&fixture, "image.raw");
-    for (format, script) in FORMATS {
+    for (number, (format, script)) in FORMATS.iter().enumerate() {
         shell(&fixture, script);
         assert!(import(&fixture, "whole", &[]).expect(format) == raw, "{format}");
         let whole = read(&fixture, "whole");
         let len = whole.len();
-        for cut in [len - 1, len - 513, len - 70_000, len * 6 / 10, len / 5, 700] {
+        let cuts = [len - 1, len - 513, len - 70_000, len * 6 / 10, len / 5, 700];
+        for cut in lunfs_harness::steps(number).map_while(|step| cuts.get(step).copied()) {
             fs::write(fixture.0.join("part"), &whole[..cut]).expect("an image");
             // Some formats can lose their trailing padding harmlessly.
             match import(&fixture, "part", &[]) {

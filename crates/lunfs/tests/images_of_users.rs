@@ -143,7 +143,7 @@ fn undetected_header_change_leaks_no_file() {
 }
 
 fn is_precious(victim: &[u8]) -> bool {
-    victim.chunks(9).all(|line| b"precious\n".starts_with(line))
+    b"precious\n".repeat(victim.len().div_ceil(9)).starts_with(victim)
 }
 
 /// Regression: root overwrote one of its own files with the image.
@@ -192,10 +192,10 @@ fn exchange(dir: &Path, after: usize) -> thread::JoinHandle<()> {
 fn format_writes_only_the_checked_file() {
     let fixture = Fixture::new("users-format");
     let dir = fixture.0.join("alice");
+    shell(&fixture, "yes precious | head -c 64M > victim");
     for (after, is_there) in (1..8).flat_map(|after| [(after, true), (after, false)]) {
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir(&dir).expect("a directory");
-        shell(&fixture, "yes precious | head -c 64M > victim");
         if is_there {
             shell(&fixture, "truncate -s 64M alice/new.img");
         }

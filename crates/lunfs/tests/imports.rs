@@ -372,10 +372,9 @@ fn start_hung_import(fixture: &Fixture) -> (Child, Pid) {
     (child, tool.and_then(Pid::from_raw).expect("a process"))
 }
 
-fn signal_and_wait(mut child: Child, signal: Signal) -> Output {
+fn signal_and_wait(child: Child, signal: Signal) -> Output {
     kill_process(Pid::from_child(&child), signal).expect("it runs");
-    wait_until("the command exits", || child.try_wait().expect("a child").is_some());
-    child.wait_with_output().expect("it has ended")
+    lunfs_harness::finish(child)
 }
 
 #[test_needs(fuse, qemu)]
@@ -419,7 +418,7 @@ fn an_import_is_a_job_whose_disk_nobody_can_use() {
     let id = id_of_import(&fixture);
     crate::jobs::assert_is_protected(&fixture, &id);
     run_ok(&fixture, &["job", "cancel", &id]);
-    let output = child.wait_with_output().expect("it ends");
+    let output = lunfs_harness::finish(child);
     assert!(stderr_of(&output).contains("was cancelled"), "{output:?}");
     assert!(test_kill_process(tool).is_err(), "qemu-img has ended, too");
     assert_volume_empty(&fixture);

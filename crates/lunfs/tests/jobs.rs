@@ -45,9 +45,8 @@ fn spawn(fixture: &Fixture, line: &str) -> Child {
 }
 
 /// The exit code and stderr of a command.
-fn end_of(mut command: Child) -> (Option<i32>, String) {
-    wait_until("the command exits", || command.try_wait().unwrap().is_some());
-    let output = command.wait_with_output().unwrap();
+fn end_of(command: Child) -> (Option<i32>, String) {
+    let output = lunfs_harness::finish(command);
     (output.status.code(), stderr_of(&output))
 }
 

@@ -5,7 +5,7 @@
 use std::fs;
 use std::process::{Command, Output};
 
-use lunfs_harness::{Fixture, program, stderr_of};
+use lunfs_harness::{Fixture, output_of, program, stderr_of};
 
 /// A shell in the fixture's directory, in which `lunfs` is the program.
 pub fn shell(fixture: &Fixture, line: &str) -> Command {
@@ -15,8 +15,9 @@ pub fn shell(fixture: &Fixture, line: &str) -> Command {
     command
 }
 
+#[track_caller]
 pub fn run(fixture: &Fixture, line: &str) -> Output {
-    shell(fixture, line).output().expect("sh starts")
+    output_of(&mut shell(fixture, line))
 }
 
 /// The output of a line that must succeed.

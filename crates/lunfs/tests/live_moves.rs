@@ -7,7 +7,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::process::{Child, Command, Stdio};
 
-use lunfs_harness::{Fixture, Mount, json, open, problems, wait_until};
+use lunfs_harness::{Fixture, Mount, json, open, problems, sample_or, steps, wait_until};
 use lunfs_needs::test_needs;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -25,7 +25,7 @@ for n in itertools.count():
     signal.alarm(120)
     assert n < 31 or os.pread(file, 4096, n % 31 * 4096) == block(n - 31), n
     os.pwrite(file, block(n), n % 31 * 4096)
-    if select.select([0], [], [], 0.002)[0]: due = n + 31 if os.read(0, 1) else sys.exit()
+    if select.select([0], [], [], 0.01)[0]: due = n + 31 if os.read(0, 1) else sys.exit()
     if n == due: print('ok', flush=True)";
 
 /// An announced VM without image locks. It is a process of its own, since a child of the test would
@@ -147,14 +147,14 @@ fn a_vm_without_locks_keeps_its_token_and_migrates_afterwards() {
 }
 
 /// Moves a disk to and fro under one writer. The command is killed before each change from the
-/// parking on, and `fault` then gets the source and the target.
-fn fail_at_each_step(test: &str, fault: impl Fn(&Fixture, [&str; 2])) {
+/// parking on, and `fault` then gets the source and the target. `phase` is that of [`steps`].
+fn fail_at_each_step(test: &str, phase: usize, fault: impl Fn(&Fixture, [&str; 2])) {
     let fixture = Fixture::new(test);
     let _mounts = two_volumes(&fixture);
     ok(&fixture, "lunfs disk create a/v --size 1M; lunfs snapshot create a/v@s");
     let (mut writer, before) = (Writer::start(&fixture, "a/v"), snapshots(&fixture, "a/v"));
-    for step in 0.. {
-        let [from, to] = if step % 2 == 0 { ["a", "b"] } else { ["b", "a"] };
+    for (round, step) in steps(phase).enumerate() {
+        let [from, to] = if round % 2 == 0 { ["a", "b"] } else { ["b", "a"] };
         let line = format!("disk move {from}/v {to}/v");
         let (mut gate, mut command, mut count) = (Gate::new(), start(&fixture, &line), 0);
         let is_stopped = gate.run_until(&mut command, |request| {
@@ -180,12 +180,12 @@ fn fail_at_each_step(test: &str, fault: impl Fn(&Fixture, [&str; 2])) {
 
 #[test_needs(fuse, python, linux_6_9)]
 fn a_guest_outlives_a_command_that_is_killed_at_any_step() {
-    fail_at_each_step("live-command", |_, _| {});
+    fail_at_each_step("live-command", 0, |_, _| {});
 }
 
 #[test_needs(fuse, python, linux_6_9)]
 fn a_guest_outlives_the_daemon_of_the_source_at_any_step() {
-    fail_at_each_step("live-source", |fixture, [source, _]| {
+    fail_at_each_step("live-source", 1, |fixture, [source, _]| {
         kill_daemon(fixture, source);
         mount_again(fixture, source);
     });
@@ -193,7 +193,7 @@ fn a_guest_outlives_the_daemon_of_the_source_at_any_step() {
 
 #[test_needs(fuse, python, linux_6_9)]
 fn a_guest_outlives_the_daemon_of_the_target_at_any_step() {
-    fail_at_each_step("live-target", |fixture, [_, target]| {
+    fail_at_each_step("live-target", 2, |fixture, [_, target]| {
         kill_daemon(fixture, target);
         mount_again(fixture, target);
     });
@@ -201,7 +201,7 @@ fn a_guest_outlives_the_daemon_of_the_target_at_any_step() {
 
 #[test_needs(fuse, python, linux_6_9)]
 fn a_guest_outlives_both_keepers_at_any_step() {
-    fail_at_each_step("live-keepers", |fixture, hosts| {
+    fail_at_each_step("live-keepers", 3, |fixture, hosts| {
         let old = keepers();
         assert_eq!(old.len(), 2);
         old.iter().copied().for_each(kill);
@@ -221,7 +221,7 @@ fn a_guest_outlives_a_daemon_that_dies_while_its_connection_is_passed() {
     let _mounts = two_volumes(&fixture);
     ok(&fixture, "lunfs disk create a/v --size 1M");
     let mut writer = Writer::start(&fixture, "a/v");
-    for round in 0..16 {
+    for round in sample_or(6..10, 0..16) {
         let line = if round % 2 == 0 { "disk move a/v b/v" } else { "disk move b/v a/v" };
         let pid = json(&fixture, &["info", "a"])["pid"].as_i64().unwrap();
         let (mut gate, mut command, mut killer) = (Gate::new(), start(&fixture, line), None);
@@ -324,7 +324,7 @@ fn backups_and_replicas_go_on_by_the_old_name() {
         ok(&fixture, &format!("export RESTIC_REPOSITORY=repo RESTIC_PASSWORD=x; {line}"))
     };
     with_repository(
-        "lunfs disk create a/v --size 16M; head -c 16M /dev/urandom 1<>a/v
+        "lunfs disk create a/v --size 16M; dd if=/dev/urandom bs=1M count=16 1<>a/v
         lunfs backup init; lunfs backup create a/v; lunfs snapshot create a/v@1
         lunfs send a/v@1 | lunfs receive a/replica
         at=$(lunfs attach a/v); lunfs disk move a/v b; echo new 1<>$at",

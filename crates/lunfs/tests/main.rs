@@ -44,6 +44,7 @@ mod names;
 mod options;
 mod output_errors;
 mod pools;
+mod proxmox;
 mod races;
 mod read_only;
 mod refusals;

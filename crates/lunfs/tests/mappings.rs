@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader};
 
 use lunfs_harness::nbd::Client;
 use lunfs_harness::python::{run, start};
-use lunfs_harness::{Fixture, Host, run_ok, wait_until};
+use lunfs_harness::{Fixture, Host, run_ok};
 use lunfs_needs::test_needs;
 
 /// Regression: the kernel wrote back the last page, clipped at the old EOF, after the file had
@@ -472,7 +472,7 @@ fn read_only_export_sees_mapped_stores() {
         assert_eq!(client.read(5000, 1), Ok(vec![stored]));
     }
     drop(stdin);
-    wait_until("its end", || child.try_wait().expect("a child").is_some());
+    assert!(lunfs_harness::finish(child).status.success());
 }
 
 const STORE_AND_WAIT: &str = "

@@ -14,7 +14,8 @@ use crate::lines::{ok, refused};
 
 /// Makes `a/d` with a history of writes, a trim, resizes and a rollback.
 const HISTORY: &str = r#"
-put() { dd if=/dev/urandom of=a/d bs=512 seek=$1 count=$2 conv=notrunc status=none; }
+put() { dd if=/dev/urandom of=a/d ibs=512 obs=37K oflag=seek_bytes seek=$(($1 * 512)) count=$2 \
+    conv=notrunc status=none; }
 lunfs disk create a/d --size 8M; put 0 5000; put 9001 3; lunfs snapshot create a/d@one
 put 100 9; fallocate -p -o 1M -l 300K a/d; lunfs disk resize a/d 12M; put 20000 700
 lunfs snapshot create a/d@two; lunfs snapshot rollback a/d@one
@@ -131,12 +132,12 @@ fn an_unfinished_copy_admits_nobody_and_is_resumed_or_aborted() {
 }
 
 /// Kills the command, and with `daemon` that mount, before each change that a move asks for.
-fn kill_at_each_step(test: &str, daemon: Option<&str>) {
+fn kill_at_each_step(test: &str, phase: usize, daemon: Option<&str>) {
     let fixture = Fixture::new(test);
     run_ok(&fixture, &["format", "--size", "256M", "other.img"]);
     let _mounts = [Mount::new(&fixture, "volume.img", "a"), Mount::new(&fixture, "other.img", "b")];
     ok(&fixture, "lunfs disk create a/o --size 1M; head -c 9K /dev/urandom 1<>a/o");
-    for step in 0.. {
+    for step in lunfs_harness::steps(phase) {
         ok(
             &fixture,
             "lunfs clone a/o a/d; lunfs snapshot create a/d@s; echo new 1<>a/d; cp a/d expected",
@@ -179,7 +180,7 @@ fn kill_at_each_step(test: &str, daemon: Option<&str>) {
 
 #[test_needs(fuse, python)]
 fn a_move_whose_command_is_killed_at_any_step_is_finished_by_the_next() {
-    kill_at_each_step("kill-command", None);
+    kill_at_each_step("kill-command", 0, None);
 }
 
 /// Regression: the rename of the target failed until the daemon had noticed the command's end.
@@ -202,12 +203,12 @@ fn a_committed_move_waits_for_the_job_of_its_killed_command() {
 
 #[test_needs(fuse, python)]
 fn a_move_whose_source_dies_at_any_step_is_finished_by_the_next() {
-    kill_at_each_step("kill-source", Some("a"));
+    kill_at_each_step("kill-source", 1, Some("a"));
 }
 
 #[test_needs(fuse, python)]
 fn a_move_whose_target_dies_at_any_step_is_finished_by_the_next() {
-    kill_at_each_step("kill-target", Some("b"));
+    kill_at_each_step("kill-target", 2, Some("b"));
 }
 
 #[test_needs(fuse, qemu)]
@@ -241,11 +242,11 @@ fn a_move_keeps_snapshots_attributes_and_the_clients_that_reconnect() {
     };
     let plain = client("");
     refused(&fixture, "lunfs disk move a/d b", "not known to reconnect");
-    plain.wait_with_output().unwrap();
+    lunfs_harness::finish(plain);
     let mut guest = client(",reconnect-delay=600");
     assert!(json(&fixture, &["disk", "move", "a/d", "b"])["pause_ms"].is_u64());
     writeln!(guest.stdin.as_mut().unwrap(), "write -P 2 4k 4k").unwrap();
-    assert!(guest.wait_with_output().unwrap().status.success());
+    assert!(lunfs_harness::finish(guest).status.success());
     ok(
         &fixture,
         "qemu-io -f raw -c 'write -P 1 0 4k' -c 'write -P 2 4k 4k' expected; cmp expected b/d",

@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
-use lunfs_harness::{Fixture, stderr_of, wait_until};
+use lunfs_harness::{Fixture, stderr_of};
 use lunfs_host::sys::text::printable;
 use lunfs_needs::test_needs;
 use serde_json::Value;
@@ -39,10 +39,7 @@ impl Commands {
     fn run(&mut self, line: &str) -> Output {
         self.tried.push(line.to_owned());
         let mut command = self.fixture.command(&[]);
-        command.args(line.split(' ').map(argument)).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().expect("lunfs starts");
-        wait_until("the command exits", || child.try_wait().expect("a child").is_some());
-        let output = child.wait_with_output().expect("it has ended");
+        let output = lunfs_harness::output_of(command.args(line.split(' ').map(argument)));
         for message in [&output.stdout, &output.stderr] {
             let message = std::str::from_utf8(message).expect("it is UTF-8");
             for shown in message.lines() {

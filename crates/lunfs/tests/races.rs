@@ -27,7 +27,6 @@ const COMMANDS: [&str; 14] = [
     "lunfs export nbd $d --socket $socket",
     "mv -T $d $dir/moved",
 ];
-const ROUNDS: usize = 40;
 
 /// Which commands succeed on a new disk, and what is left. Those of one group run at once, the
 /// first command on host `a` and the second on `b`.
@@ -59,7 +58,7 @@ fn outcome(
             )
         };
         for (at, child) in group.iter().map(start).collect::<Vec<_>>() {
-            let output = child.wait_with_output().unwrap();
+            let output = lunfs_harness::finish(child);
             succeeded[at] = output.status.success();
             said += &stderr_of(&output);
         }
@@ -73,7 +72,7 @@ fn two_commands_at_once_act_as_in_one_of_their_orders() {
     let fixture = Fixture::new("pairs");
     let _hosts = [fixture.mount("a"), fixture.mount("b")];
     let mut random = std::env::var("LUNFS_SEED").map_or(1, |seed| seed.parse::<u64>().unwrap());
-    for round in 0..ROUNDS {
+    for round in 0..lunfs_harness::sample_or(12, 100) {
         let pair = [(); 2].map(|()| {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             COMMANDS[(random >> 33) as usize % COMMANDS.len()]

@@ -1,13 +1,13 @@
-//! Today's commands offer all that `released_0.4.0.txt` lists. They are compared through `lunfs
+//! Today's commands offer all that `released_0.5.0.txt` lists. They are compared through `lunfs
 //! schema`, which `scripts/schema.rs` in turn compares with the real output of every command.
 
 use std::process::Command;
 
 use serde_json::Value;
 
-const RELEASED: &str = include_str!("released_0.4.0.txt");
+const RELEASED: &str = include_str!("released_0.5.0.txt");
 
-/// Other names of commands in 0.4.0.
+/// Other names of commands in 0.5.0.
 const ALIASES: &[(&str, &str)] = &[
     ("umount", "unmount"),
     ("disk adopt", "disk convert"),
@@ -25,6 +25,15 @@ const ALIASES: &[(&str, &str)] = &[
     ("ha list", "ha status"),
     ("backup ls", "backup list"),
     ("job ls", "job list"),
+    ("backup forget", "backup prune"),
+    ("disk show", "disk info"),
+    ("export ls", "export list"),
+    ("ha delete", "ha remove"),
+    ("ha show", "ha info"),
+    ("ha rule delete", "ha rule remove"),
+    ("ha rule ls", "ha rule list"),
+    ("ha rule rm", "ha rule remove"),
+    ("pool ls", "pool list"),
 ];
 
 fn output(command: &str, option: &str) -> String {
@@ -71,7 +80,7 @@ fn released_keys_and_exit_codes_are_kept() {
             _ => !is_kept(line, &today["keys"]),
         }
     };
-    assert!(released().count() > 500, "the list was not read");
+    assert!(released().count() > 1000, "the list was not read");
     let broken: Vec<_> = released().filter(is_broken).collect();
     assert!(broken.is_empty(), "{broken:#?}");
 }
@@ -85,12 +94,21 @@ pub fn has_option(command: &str, option: &str) -> bool {
     output.status.success() || lunfs_harness::stderr_of(&output).contains("a value is required")
 }
 
+/// The names at the start of a line such as `  -r, --repo <URL>`. Explanations are indented further.
+fn options_defined_by(line: &str) -> impl Iterator<Item = &str> {
+    let is_definition = line.starts_with("  -") || line.starts_with("      --");
+    let words = line.split([' ', ',']).filter(|word| !word.is_empty());
+    words.take_while(move |word| is_definition && word.starts_with('-'))
+}
+
 #[test]
 fn released_options_exist() {
     assert!(!has_option("disk share", "--of"));
     for line in RELEASED.lines().filter_map(|line| line.strip_prefix("options ")) {
         let (command, options) = line.split_once(": ").expect(line);
-        for option in options.split(' ') {
+        let help = output(command, "--help");
+        let shown = Vec::from_iter(help.lines().flat_map(options_defined_by));
+        for option in options.split(' ').filter(|option| !shown.contains(option)) {
             assert!(has_option(command, option), "{command} {option}");
         }
     }

@@ -65,6 +65,12 @@ fn quoted(bytes: &[u8], is_text: bool) -> String {
     shown
 }
 
+/// Skips zeroes by sectors: a loop over all bytes of the thick disks takes long in a debug build.
+fn last_non_zero(bytes: &[u8]) -> Option<usize> {
+    let sector = bytes.chunks(512).rposition(|sector| *sector != [0; 512][..sector.len()])?;
+    bytes[..bytes.len().min(512 * (sector + 1))].iter().rposition(|byte| *byte != 0)
+}
+
 fn contents(path: &Path) -> String {
     let mut file = File::open(path).expect("it can be opened");
     let (size, mut digest) = (file.metadata().expect("its size").len(), Sha256::new());
@@ -80,7 +86,7 @@ fn contents(path: &Path) -> String {
             let mut piece = vec![0; (PIECE - at % PIECE).min(end - at) as usize];
             file.seek(std::io::SeekFrom::Start(at)).expect("a seek");
             file.read_exact(&mut piece).expect("a read");
-            if let Some(last) = piece.iter().rposition(|byte| *byte != 0) {
+            if let Some(last) = last_non_zero(&piece) {
                 digest.update(format!("{at}:"));
                 digest.update(&piece[..=last]);
             }

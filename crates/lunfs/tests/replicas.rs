@@ -53,7 +53,7 @@ fn a_replica_is_kept_current_promoted_and_sent_back_without_losing_a_write() {
 fn a_bad_stream_is_refused_with_its_cause_and_changes_no_snapshot() {
     let fixture = Fixture::new("bad");
     let _mounts = two_volumes(&fixture);
-    ok(&fixture, "head -c 5M /dev/urandom 1<>a/d; lunfs snapshot create a/d@four");
+    ok(&fixture, "dd if=/dev/urandom bs=1M count=5 1<>a/d; lunfs snapshot create a/d@four");
     ok(&fixture, "lunfs send -i three a/d@four >good; lunfs send a/d@three | lunfs receive b/d");
     let (good, before) = (fs::read(fixture.0.join("good")).unwrap(), snapshots(&fixture, "b/d"));
     let (frame, first) = ((1 << 20) + 36, good.len() - 72 - 5 * ((1 << 20) + 36));

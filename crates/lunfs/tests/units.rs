@@ -279,8 +279,7 @@ fn export_of_a_replaced_snapshot_is_not_restored() {
 fn guest_is_refused_if_another_host_writes_during_a_restart() {
     let fixture = Fixture::new("between");
     let _b = fixture.mount("b");
-    let (program, point) = (fixture.0.join("lunfs"), fixture.0.join("a"));
-    fs::hard_link(LUNFS, &program).expect("a link");
+    let (program, point) = (fixture.own_program(), fixture.0.join("a"));
     fs::create_dir(&point).expect("a mount point");
     let mut mount = Command::new(&program);
     mount.args(["mount", "--foreground", "--host=a", "--log=a.log", "volume.img", "a"]);

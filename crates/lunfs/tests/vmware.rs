@@ -180,7 +180,7 @@ fn a_killed_import_resumes_and_notices_a_vm_that_has_run_meanwhile() {
     wait_for(&format!("lunfs job list --json | grep -w running; kill -STOP {}", import.id()));
     write(&mut vm, Delta::Se, 4);
     ok(&fixture, &format!("kill -CONT {}", import.id()));
-    let said = lunfs_harness::stderr_of(&import.wait_with_output().unwrap());
+    let said = lunfs_harness::stderr_of(&lunfs_harness::finish(import));
     assert!(said.contains("started or changed"), "{said}");
     assert_eq!(ok(&fixture, "ls a/web"), "web-0.raw.partial\nweb-1.raw.partial");
     assert!(transferred(&fixture, "--snapshots", 0) < 4 << 20);

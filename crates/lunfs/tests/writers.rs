@@ -154,9 +154,9 @@ fn a_disk_that_another_host_deletes_stays_whole_for_its_reader() {
 fn a_guest_resumes_after_a_reader_has_locked_its_disk_during_a_restart() {
     let fixture = Fixture::new("restart");
     let _b = fixture.mount("b");
-    let (program, point) = (fixture.0.join("lunfs"), fixture.0.join("a"));
+    let (program, point) = (fixture.own_program(), fixture.0.join("a"));
     let lunfs = env!("CARGO_BIN_EXE_lunfs");
-    fs::hard_link(lunfs, &program).and_then(|()| fs::create_dir(&point)).expect("two names");
+    fs::create_dir(&point).expect("a mount point");
     let mut mount = Command::new(&program);
     mount.args(["mount", "--foreground", "--host=a", "--log=a.log", "volume.img", "a"]);
     mount.current_dir(&fixture.0).process_group(0).stdin(Stdio::null());

@@ -8,7 +8,7 @@ use std::process::{Command, Output, Stdio};
 use rustix::process::Pid;
 use serde_json::Value;
 
-use crate::{Host, needs, scratch, wait_until};
+use crate::{Host, needs, output_of, scratch, wait_until};
 
 /// A test's directory, with a formatted image and mount points.
 pub struct Fixture(pub PathBuf);
@@ -23,16 +23,13 @@ impl Fixture {
     }
 
     /// A directory with a formatted `volume.img`. Needs `fuse`.
-    #[track_caller]
     pub fn new(test: &str) -> Fixture {
         Fixture::empty(test).formatted("256M")
     }
 
-    /// Like `new`, with 1 GiB, in a directory that all users can reach.
+    /// Like `new`, with 1 GiB.
     pub fn public() -> Fixture {
-        let dir = scratch::unique_path("public");
-        fs::create_dir(&dir).expect("a directory for the test");
-        Fixture(dir).formatted("1G")
+        Fixture::empty("public").formatted("1G")
     }
 
     fn formatted(self, size: &str) -> Fixture {
@@ -42,15 +39,9 @@ impl Fixture {
     }
 
     /// A directory without an image.
-    #[track_caller]
     pub fn empty(test: &str) -> Fixture {
-        // Not in /tmp, which may be tmpfs without direct I/O. The file name is included because
-        // test programs run concurrently and may use the same test name.
-        let file = Path::new(std::panic::Location::caller().file()).file_stem();
-        let name = format!("{}-{test}", file.unwrap_or_default().display());
-        let dir = profile_dir().with_file_name("tmp").join(name);
-        let _ = fs::remove_dir_all(&dir);
-        fs::create_dir_all(&dir).expect("a directory for the test");
+        let dir = scratch::unique_path(test);
+        fs::create_dir(&dir).expect("a directory for the test");
         Fixture(dir)
     }
 
@@ -62,13 +53,21 @@ impl Fixture {
         command
     }
 
+    /// Gives the program a second name here, which the test may replace or remove.
+    pub fn own_program(&self) -> PathBuf {
+        let own = self.0.join("lunfs");
+        // The checkout may be on another file system. A child copies it, because a child of another
+        // thread could inherit the open file, and keep the program from starting.
+        if fs::hard_link(program(), &own).is_err() {
+            assert!(output_of(Command::new("cp").arg(program()).arg(&own)).status.success());
+        }
+        own
+    }
+
     /// Runs a command with a timeout.
+    #[track_caller]
     pub fn lunfs(&self, arguments: &[&str]) -> Output {
-        let mut command = self.command(arguments);
-        let mut child =
-            command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("lunfs starts");
-        wait_until("the command exits", || child.try_wait().expect("a child").is_some());
-        child.wait_with_output().expect("it has ended")
+        output_of(&mut self.command(arguments))
     }
 
     /// Runs a command that must exit with 1 and returns its stderr.
@@ -152,15 +151,10 @@ impl Drop for Mount<'_> {
     }
 }
 
-/// The `lunfs` that cargo has built for the running test program.
+/// The `lunfs` that cargo has built for the running test program, which is in `target/debug/deps`.
 pub fn program() -> PathBuf {
-    profile_dir().join("lunfs")
-}
-
-/// Test programs are in `target/debug/deps`.
-fn profile_dir() -> PathBuf {
     let test = std::env::current_exe().expect("a test has a program");
-    test.ancestors().nth(2).expect("it is in cargo's directory").to_owned()
+    test.ancestors().nth(2).expect("it is in cargo's directory").join("lunfs")
 }
 
 pub fn stderr_of(output: &Output) -> String {

@@ -19,7 +19,9 @@ pub fn setup(test: &str) -> (Fixture, Host) {
 }
 
 pub fn data() -> Vec<u8> {
-    (0..MIB).map(|at| u8::try_from(at % 241).expect("small") + 1).collect()
+    let mut data = Vec::from_iter(1..=241).repeat(MIB.div_ceil(241) as usize);
+    data.truncate(MIB as usize);
+    data
 }
 
 pub fn qemu_img(fixture: &Fixture, arguments: &[&str]) {

@@ -5,13 +5,18 @@
 
 use std::ffi::OsStr;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::mpsc;
+use std::time::Duration;
 use std::{fs, io};
 
 use rustix::mount::{MountFlags, UnmountFlags};
+use rustix::process::{Pid, Signal, kill_process};
 
-use crate::mounts;
+use crate::{hang, mounts};
 
+/// Shorter than the limit in `.config/nextest.toml`, at which the test's output would be lost.
+const TEST_LIMIT: Duration = Duration::from_secs(480);
 /// Names the namespace of the process that called [`command`].
 const OUTER: &str = "LUNFS_TEST_OUTER_NAMESPACE";
 /// Exists in a namespace that [`enter`] has prepared.
@@ -33,6 +38,11 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
     command.args(["--mount", "--propagation=private"]).arg(program);
     command.env(OUTER, fs::read_link("/proc/self/ns/mnt").unwrap_or_default());
     command
+}
+
+/// Lets the tests that `runner` starts make namespaces of their own, although this process has one.
+pub fn allow_nesting(runner: &mut Command) {
+    runner.env_remove(OUTER);
 }
 
 /// Prepares the namespace, once. Returns false if no ancestor was started by [`command`].
@@ -75,10 +85,26 @@ pub fn has_run_test() -> bool {
     let mut again = command(std::env::current_exe().expect("a test has a program"));
     again.args(["--exact", "--include-ignored", "--nocapture", test]).stdin(Stdio::null());
     again.stdout(output.try_clone().expect("a descriptor")).stderr(output);
-    let status = again.status().expect("unshare starts");
+    let outcome = supervise(again.spawn().expect("unshare starts"));
     let report = fs::read(log.path()).expect("the report");
     let report = String::from_utf8_lossy(&report);
     print!("{report}");
+    let status = outcome.unwrap_or_else(|hang| panic!("{hang}"));
     assert!(status.success() && report.contains("ok. 1 passed"), "see above: {status}");
     true
+}
+
+/// Waits for the process of a test. After [`TEST_LIMIT`] it kills all of the test's processes, and
+/// returns their report.
+fn supervise(mut test: Child) -> Result<ExitStatus, String> {
+    let (pid, (sender, receiver)) = (Pid::from_child(&test), mpsc::channel());
+    std::thread::spawn(move || sender.send(test.wait().expect("it is our child")));
+    let limit = if crate::is_exhaustive() { Duration::MAX } else { TEST_LIMIT };
+    receiver.recv_timeout(limit).map_err(|_| {
+        let processes = [vec![pid], hang::started_by(pid)].concat();
+        let what = format!("the end of the test: not within {} s", limit.as_secs());
+        let report = hang::report(&what, &processes);
+        processes.into_iter().for_each(|pid| _ = kill_process(pid, Signal::KILL));
+        report
+    })
 }

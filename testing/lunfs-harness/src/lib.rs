@@ -4,7 +4,8 @@
 //! |---|---|
 //! | [`needs`] | probes for root, devices and programs |
 //! | [`isolation`] | a mount namespace without the lunfs mounts and state of the machine |
-//! | `wait` | polling, and the time after which anything counts as hung |
+//! | `wait`, [`hang`] | waits for conditions and children, and the report when one takes too long |
+//! | `effort` | how much of a search a test runs |
 //! | [`notes`] | what a scenario tells its supervisor |
 //! | `scratch`, `loop_device`, [`mounts`] | temporary files, devices and mounts, removed on drop |
 //! | [`process`] | starting, signalling and observing the processes of a host |
@@ -18,8 +19,10 @@
 #![forbid(unsafe_code)]
 #![expect(missing_docs, reason = "the constants and accessors of fixtures need no comment")]
 
+mod effort;
 mod fixture;
 pub mod guest;
+pub mod hang;
 mod host;
 pub mod images;
 pub mod isolation;
@@ -36,6 +39,7 @@ pub mod vmfs;
 mod wait;
 pub mod web;
 
+pub use effort::{EXHAUSTIVE, is_exhaustive, sample_or, steps};
 pub use fixture::{
     Fixture, Mount, daemon_of, json, number_after, open, problems, program, run_ok, slot_of,
     stderr_of,
@@ -44,5 +48,5 @@ pub use host::Host;
 pub use loop_device::LoopDevice;
 pub use mounts::{Mounted, is_mounted};
 pub use process::{is_blocked_in_fuse, is_blocked_on_socket, is_running, parent_of};
-pub use scratch::Scratch;
-pub use wait::{LIMIT, try_wait_until, wait_until, wait_within};
+pub use scratch::{Scratch, scratch_root};
+pub use wait::{LIMIT, finish, output_of, try_wait_until, wait_until, wait_within};

@@ -35,26 +35,32 @@ pub fn kill_group(leader: &mut Child) {
 
 /// The processes of a group that are still running, zombies not counted.
 pub fn members(group: u32) -> Vec<u32> {
-    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
-    entries
-        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
-        .filter(|pid| stat(pid).is_some_and(|stat| stat.group == group && !stat.is_zombie))
-        .collect()
+    let is_member = |stat: Stat| stat.group == group && !stat.is_zombie;
+    let members = all().filter(|pid| stat(pid).is_some_and(is_member));
+    members.map(|pid| pid.as_raw_pid().unsigned_abs()).collect()
 }
 
-/// The descendants of this process, parents first and zombies included, without the processes in
+/// The descendants of a process, parents first and zombies included, without the processes in
 /// `except` and theirs.
-pub fn descendants(except: &[Pid]) -> Vec<Pid> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
-    let pids = pids.filter(|pid| !except.contains(pid));
+pub fn descendants_of(ancestor: Pid, except: &[Pid]) -> Vec<Pid> {
+    let pids = all().filter(|pid| !except.contains(pid));
     let mut others: Vec<_> = pids.filter_map(|pid| Some((pid, stat(pid)?.parent))).collect();
-    let (mut found, mut next) = (vec![rustix::process::getpid()], 0);
-    while let Some(parent) = found.get(next).map(|pid| pid.as_raw_pid()) {
-        found.extend(others.extract_if(.., |other| other.1 == parent).map(|(pid, _)| pid));
+    let (mut found, mut next) = (vec![ancestor], 0);
+    while let Some(current) = found.get(next).map(|pid| pid.as_raw_pid()) {
+        found.extend(others.extract_if(.., |(_, parent)| *parent == current).map(|(pid, _)| pid));
         next += 1;
     }
     found.split_off(1)
+}
+
+pub(crate) fn all() -> impl Iterator<Item = Pid> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))
+}
+
+/// A file of the process in `/proc`; empty if the process is gone.
+pub fn read(pid: Pid, file: &str) -> String {
+    String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default()).into()
 }
 
 pub fn parent_of(process: Pid) -> Pid {
@@ -85,7 +91,7 @@ pub fn is_blocked_on_socket(process: &Child) -> bool {
 }
 
 fn wait_channel(process: &Child) -> String {
-    fs::read_to_string(format!("/proc/{}/wchan", process.id())).unwrap_or_default()
+    read(Pid::from_child(process), "wchan")
 }
 
 struct Stat {

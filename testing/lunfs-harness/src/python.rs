@@ -2,7 +2,7 @@
 
 use std::process::{Child, Command, Stdio};
 
-use crate::{Fixture, program, wait_until};
+use crate::{Fixture, finish, program};
 
 /// Starts a script with the path of one file on each host.
 pub fn start(fixture: &Fixture, script: &str, hosts: &[&str]) -> Child {
@@ -20,9 +20,7 @@ pub fn start(fixture: &Fixture, script: &str, hosts: &[&str]) -> Child {
 
 /// Runs a script that must succeed.
 pub fn run(fixture: &Fixture, script: &str, hosts: &[&str]) {
-    let mut child = start(fixture, script, hosts);
-    wait_until("the script exits", || child.try_wait().expect("a child").is_some());
-    let output = child.wait_with_output().expect("it has ended");
+    let output = finish(start(fixture, script, hosts));
     let message = [output.stdout, output.stderr].concat();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&message));
 }

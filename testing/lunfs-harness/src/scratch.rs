@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::UNIX_EPOCH;
 
-/// A file or directory in `LUNFS_TEST_DIR` or the system's temporary directory, removed on drop.
+/// A file or directory in [`scratch_root`], removed on drop.
 pub struct Scratch(PathBuf);
 
 impl Scratch {
@@ -42,11 +42,16 @@ impl Drop for Scratch {
     }
 }
 
+/// `LUNFS_TEST_DIR`, or `/var/tmp`. Not the checkout, since the path of a socket has at most 107
+/// bytes, and not `/tmp`, which may be a tmpfs without direct I/O.
+pub fn scratch_root() -> PathBuf {
+    std::env::var_os("LUNFS_TEST_DIR").map_or_else(|| "/var/tmp".into(), PathBuf::from)
+}
+
 /// Includes the time, because a killed test leaves its files and its PID is reused.
 pub(crate) fn unique_path(name: &str) -> PathBuf {
     static COUNT: AtomicU32 = AtomicU32::new(0);
-    let dir = std::env::var_os("LUNFS_TEST_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
     let (pid, count) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
     let seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    dir.join(format!("lunfs-{name}-{seconds:x}-{pid}-{count}"))
+    scratch_root().join(format!("lunfs-{name:.24}-{seconds:x}-{pid:06x}-{count}"))
 }

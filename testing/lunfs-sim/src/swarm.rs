@@ -84,7 +84,7 @@ impl Arguments {
     fn again(&self, seed: u64, reduction: &Reduction) -> String {
         let twice = if self.twice { " --twice" } else { "" };
         let arguments = reduction.arguments();
-        format!("cargo run --release -p lunfs-sim -- --seed {seed}{arguments}{twice}")
+        format!("cargo sim --seed {seed}{arguments}{twice}")
     }
 
     /// `left` is the rest of a timed run.
@@ -168,7 +168,7 @@ fn shrink_and_report(arguments: &Arguments, run: &Run) {
         reduction = smaller.reduction;
     }
     let (seed, less) = (run.seed, reduction.arguments());
-    println!("  story: cargo run --release -p lunfs-sim -- explain --seed {seed}{less}");
+    println!("  story: cargo sim explain --seed {seed}{less}");
 }
 
 #[cfg(test)]
@@ -194,7 +194,7 @@ mod tests {
         ] {
             let run = parsed(run);
             let again = run.again(4711, &run.reduction);
-            let (_, arguments) = again.split_once(" -- ").expect("arguments after cargo's");
+            let arguments = again.strip_prefix("cargo sim ").expect("the alias of the simulator");
             let repeated = parsed(arguments);
             assert_eq!(repeated.range(), (4711, 4712));
             assert_eq!(repeated.reduction, run.reduction);

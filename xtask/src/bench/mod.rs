@@ -16,13 +16,14 @@ mod subject;
 mod table;
 mod two_hosts;
 
-use std::path::PathBuf;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 
-use crate::TaskResult;
 use crate::prove::world::World;
+use crate::{OPTIMISED, TaskResult, shell};
 
 /// Options of `cargo xtask bench`.
 #[derive(Args)]
@@ -33,7 +34,7 @@ pub struct Options {
 
 #[derive(Subcommand)]
 enum Benchmark {
-    /// File operations on one and two hosts, beside bindfs over the file system of `target`
+    /// File operations on one and two hosts, beside bindfs over the file system of /var/tmp
     Files(files::Options),
     /// Disk I/O by each protocol, beside a bare file and qemu-storage-daemon
     Disks(disks::Options),
@@ -56,7 +57,7 @@ enum Benchmark {
 /// The `lunfs` that is measured.
 #[derive(Args)]
 struct Binary {
-    /// Use this binary instead of building one
+    /// Use this binary instead of building one; it must be optimised
     #[arg(long, value_name = "PATH")]
     lunfs: Option<PathBuf>,
 }
@@ -65,8 +66,34 @@ impl Binary {
     fn world(&self, name: &str) -> Result<World> {
         let Some(path) = &self.lunfs else { return World::new(name, false) };
         let binary = path.canonicalize().with_context(|| format!("no {}", path.display()))?;
+        ensure_optimised(&binary)?;
         World::with_binary(name, binary)
     }
+}
+
+/// Refuses a debug build, whose figures say nothing about the product.
+///
+/// `lunfs --version` does not tell, but only a debug build has the standard library's checks of
+/// unsafe calls, and so their message.
+fn ensure_optimised(program: &Path) -> Result<()> {
+    let mut grep = shell::command("grep", ["--quiet", "--text", "--extended-regexp"]);
+    match grep.arg(r"unsafe precondition\(s\) violated").arg(program).status()?.code() {
+        Some(1) => Ok(()),
+        Some(0) => bail!(
+            "{} is a debug build: leave out --lunfs, or build with `cargo build --profile {OPTIMISED}`",
+            program.display()
+        ),
+        _ => bail!("cannot read {}", program.display()),
+    }
+}
+
+/// Runs this command again in an optimised xtask, which has the clients and the emulated LUN.
+fn run_optimised() -> Result<TaskResult> {
+    println!("building with the profile `{OPTIMISED}`; the first time takes about 10 min");
+    let mut cargo = shell::cargo(["run", "--profile", OPTIMISED, "--manifest-path"]);
+    cargo.arg(crate::root().join("xtask/Cargo.toml")).arg("--").args(std::env::args_os().skip(1));
+    // A relative `--lunfs` starts at the caller's directory.
+    Err(cargo.current_dir(std::env::current_dir()?).exec()).context("cannot start cargo")
 }
 
 /// The items whose name contains one of `filters`, or all if there are no filters.
@@ -82,6 +109,9 @@ fn select<T: Copy>(all: &[T], filters: &[String], name: fn(T) -> String) -> Resu
 
 /// Runs a benchmark and prints its table.
 pub fn run(options: &Options) -> Result<TaskResult> {
+    if cfg!(debug_assertions) {
+        return run_optimised();
+    }
     match &options.benchmark {
         Benchmark::Files(options) => files::run(options)?,
         Benchmark::Disks(options) => disks::run(options)?,
@@ -94,4 +124,17 @@ pub fn run(options: &Options) -> Result<TaskResult> {
         Benchmark::Scale(options) => scale::run(options)?,
     }
     Ok(TaskResult::Passed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_debug_build_is_refused() {
+        let this = ensure_optimised(&std::env::current_exe().unwrap());
+        assert_eq!(this.is_err(), cfg!(debug_assertions), "{this:?}");
+        ensure_optimised(Path::new("/bin/sh")).unwrap();
+        ensure_optimised(Path::new("/no/such/program")).unwrap_err();
+    }
 }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use super::guest::vm::{self, Attachment, Disk, Vm};
 use super::guest::workers;
 use super::workload::Workload;
-use super::world::{Host, World};
+use super::world::{self, Host, World};
 use super::{Measurement, Params, kill_daemon, kill_group, wait_until};
 use crate::released::LAST;
 use crate::vm::BOOT_LIMIT;
@@ -136,7 +136,10 @@ impl Version {
 
 /// Runs all steps on a volume of each version.
 pub fn run(params: &Params) -> Result<Measurement> {
-    let today = package::binary(params.binary.as_deref())?;
+    let today = match &params.binary {
+        Some(given) => package::binary(Some(given))?,
+        None => world::build("lunfs", params.is_slice)?,
+    };
     let (mut files, mut replayed) = (0, 0);
     for (formatter, protocol) in [(0, "vhost-user-blk"), (1, "nbd")] {
         let old = World::with_binary("last-release/old", LAST.program())?;

@@ -5,9 +5,9 @@ use anyhow::Result;
 use super::plan::Plan;
 use super::{
     MOUNTS, Measurement, Params, Prerequisite, callers, copy_tree, demo, disk_many, disk_sizes,
-    disk_verify, disks, enumerate, fuzz, guest, ha, kill_daemon, kill_group, last_release,
-    lifecycle, locks, model, mutations, nbd, package, qemu, readme, reports, san, simulator, stop,
-    suites, tools, torture, vmfs, vmware, watch,
+    disk_verify, disks, enumerate, exhaustive, fuzz, guest, ha, kill_daemon, kill_group,
+    last_release, lifecycle, locks, model, mutations, nbd, package, qemu, readme, reports, san,
+    simulator, stop, suites, tools, torture, vmfs, vmware, watch,
 };
 use crate::released::{FIRST, LAST};
 
@@ -47,6 +47,13 @@ pub const SCENARIOS: &[Scenario] = &[
         plan: Plan::takes(1),
         needs: MOUNTS,
         run: demo::run,
+    },
+    Scenario {
+        name: "exhaustive",
+        about: "the tests of which CI runs a sample pass in full, such as a kill at every step",
+        plan: Plan::takes(6),
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Tools],
+        run: exhaustive::run,
     },
     Scenario {
         name: "copy-tree",

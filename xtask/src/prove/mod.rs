@@ -12,6 +12,7 @@ mod disk_sizes;
 mod disk_verify;
 mod disks;
 mod enumerate;
+mod exhaustive;
 pub mod fio;
 mod fuzz;
 pub mod guest;
@@ -91,7 +92,7 @@ pub struct Options {
     /// Run the short slice of `cargo xtask test --deep`, with the debug binaries
     #[arg(long)]
     slice: bool,
-    /// For `package`, `tutorial` and `last-release`: use this lunfs instead of a release build
+    /// For `package`, `tutorial` and `last-release`: use this lunfs instead of building one
     #[arg(long)]
     binary: Option<std::path::PathBuf>,
     /// For `vmfs`: a directory with images of datastores, which zstd may have compressed
@@ -115,7 +116,7 @@ pub struct Params {
     pub seed: u64,
     /// Runs only the parts whose names contain this.
     pub only: Option<String>,
-    /// Today's program, instead of a release build.
+    /// Today's program, instead of a new build.
     pub binary: Option<std::path::PathBuf>,
     /// A directory with images of VMFS.
     pub images: Option<std::path::PathBuf>,

@@ -15,7 +15,7 @@ use crate::{root, shell};
 /// `cargo xtask test` is skipped: it takes long and runs separately.
 /// A slice builds nothing: it runs the other commands of this checkout, with the debug programs.
 pub fn run(params: &Params) -> Result<Measurement> {
-    let scratch = root().join("target/prove/readme-commands");
+    let scratch = crate::work_dir("prove")?.join("readme-commands");
     if scratch.exists() {
         fs::remove_dir_all(&scratch)?;
     }
@@ -29,7 +29,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     }
     let readme = fs::read_to_string(clone.join("README.md"))?;
     let commands = commands(&readme);
-    if !commands.contains("cargo run --release -- demo") {
+    if !commands.contains("cargo run -- demo") {
         bail!("README has no demo command");
     }
     let commands = commands.lines().filter(|line| !params.is_slice || !line.starts_with("cargo "));
@@ -48,10 +48,10 @@ pub fn run(params: &Params) -> Result<Measurement> {
     })
 }
 
-/// Makes `dir` look like a clone after a release build.
+/// Makes `dir` look like a clone after the build of the demo.
 fn link_checkout(dir: &Path) -> Result<()> {
     fs::create_dir(dir.join("target"))?;
-    symlink(world::build("lunfs", true)?.with_file_name(""), dir.join("target/release"))?;
+    symlink(world::build("lunfs", true)?.with_file_name(""), dir.join("target/debug"))?;
     ["README.md", "docs"]
         .iter()
         .try_for_each(|name| Ok(symlink(root().join(name), dir.join(name))?))
@@ -166,7 +166,7 @@ fn relocate(examples: &str, scratch: &Path) -> String {
         .replace("DIR PATH", "DIR .")
         .replace("DIR", &dir.to_string());
     format!(
-        "lunfs() {{ target/release/lunfs \"$@\"; }}\n\
+        "lunfs() {{ target/debug/lunfs \"$@\"; }}\n\
          trap 'umount {dir} 2> /dev/null || true' EXIT\n\
          mkdir -p {dir}\n{commands}"
     )

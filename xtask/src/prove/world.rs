@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
 use super::TIMEOUT;
-use crate::{root, shell};
+use crate::shell;
 
 const REDO_LOGS: &str = "/run/lunfs/unflushed";
 
@@ -39,7 +39,7 @@ impl World {
 
     /// Creates an empty directory for `scenario`, which runs the given `lunfs`.
     pub fn with_binary(scenario: &str, binary: PathBuf) -> Result<World> {
-        let dir = root().join("target/prove").join(scenario);
+        let dir = crate::work_dir("prove")?.join(scenario);
         clear(&dir)?;
         fs::create_dir_all(dir.join("logs"))?;
         let source = dir.join("volume.img");
@@ -234,10 +234,10 @@ pub fn rewrite_blocks(path: &Path) -> Result<()> {
     Ok(rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?)
 }
 
-/// Builds a program and returns its path. Slices reuse the debug build of the tests; full runs use
-/// the release build.
+/// Builds a program and returns its path. Slices reuse the debug build of the tests; all else gets
+/// the profile `optimised`.
 pub fn build(program: &str, is_slice: bool) -> Result<PathBuf> {
-    let (profile, folder) = if is_slice { ("dev", "debug") } else { ("release", "release") };
+    let profile = if is_slice { "dev" } else { crate::OPTIMISED };
     shell::run(&mut shell::cargo([
         "build",
         "--quiet",
@@ -246,7 +246,12 @@ pub fn build(program: &str, is_slice: bool) -> Result<PathBuf> {
         "--package",
         program,
     ]))?;
-    Ok(crate::target_dir().join(folder).join(program))
+    Ok(built(program, is_slice))
+}
+
+/// The path of a program after [`build`].
+pub fn built(program: &str, is_slice: bool) -> PathBuf {
+    crate::target_dir().join(if is_slice { "debug" } else { crate::OPTIMISED }).join(program)
 }
 
 /// A unique suffix for names.

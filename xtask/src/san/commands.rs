@@ -12,8 +12,8 @@ use super::guests::ARRAY;
 use super::job::Shell;
 use super::processes::Watchdog;
 use super::{Bed, Layout, Machine, PATHS, Settings};
+use crate::TaskResult;
 use crate::vm::kernel::Release;
-use crate::{TaskResult, root};
 
 /// What to do with which bed.
 #[derive(Args)]
@@ -116,7 +116,7 @@ struct Paths {
 
 /// Runs the action.
 pub fn run(options: &Options) -> Result<TaskResult> {
-    let dir = root().join("target/san").join(&options.bed);
+    let dir = crate::work_dir("san")?.join(&options.bed);
     match &options.action {
         Action::Up(up) => start(&dir, up)?,
         Action::Down => super::remove(&dir)?,

@@ -34,8 +34,8 @@ pub use layout::Layout;
 pub use machine::Machine;
 use processes::Watchdog;
 
+use crate::tools;
 use crate::vm::kernel::Release;
-use crate::{shell, tools};
 
 /// The paths of each machine to the array.
 pub const PATHS: [u8; 2] = [1, 2];
@@ -223,10 +223,9 @@ fn lunfs_binary(given: Option<&Path>) -> Result<PathBuf> {
     }
 }
 
-/// Always a release build: a debug build is too slow under emulation.
+/// Always optimised: a debug build is too slow under emulation.
 fn build(package: &str) -> Result<PathBuf> {
-    shell::run(&mut shell::cargo(["build", "--quiet", "--release", "--package", package]))?;
-    Ok(crate::target_dir().join("release").join(package))
+    crate::prove::world::build(package, false)
 }
 
 /// A TCP port of the loopback that is unused now. None is returned twice: the guest that got it

@@ -7,7 +7,8 @@ use clap::ValueEnum;
 
 use crate::jobs::Job;
 use crate::prove::world;
-use crate::{fuzz, root, shell, target_dir, test};
+use crate::test::nextest::Tier;
+use crate::{OPTIMISED, fuzz, root, shell, test, tools};
 
 /// A trial that ends by itself hangs if it is this late. It exceeds libFuzzer's limit for an input.
 const OVERRUN_MAX: Duration = Duration::from_secs(75);
@@ -19,6 +20,8 @@ const INPUTS: u64 = 50;
 /// The searches, in the order in which they run.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Search {
+    /// The tests that have a longer form, such as a kill at every step; needs root
+    Exhaustive,
     /// Every order of events on small volumes
     Model,
     /// Operations and pairs of them, crashed at every write
@@ -51,21 +54,21 @@ impl Search {
     /// Its share of the time, in percent if all run.
     pub fn weight(self) -> u32 {
         match self {
-            Search::Model | Search::Inputs | Search::Determinism => 5,
-            Search::Enumeration | Search::Fuzz | Search::Mutations => 10,
-            Search::Scenarios => 15,
+            Search::Model | Search::Inputs | Search::Determinism | Search::Enumeration => 5,
+            Search::Exhaustive | Search::Fuzz | Search::Mutations | Search::Scenarios => 10,
             Search::Simulator => 40,
         }
     }
 
     /// Whether one trial takes all of its time and processors.
     pub fn is_one_trial(self) -> bool {
-        matches!(self, Search::Mutations | Search::Determinism | Search::Simulator)
+        use Search::{Determinism, Exhaustive, Mutations, Simulator};
+        matches!(self, Exhaustive | Mutations | Determinism | Simulator)
     }
 
     /// Whether its trials are told their time.
     pub fn ends_by_itself(self) -> bool {
-        self.is_one_trial() || self == Search::Fuzz
+        matches!(self, Search::Fuzz | Search::Mutations | Search::Determinism | Search::Simulator)
     }
 
     /// How many of its trials run at once.
@@ -81,7 +84,7 @@ impl Search {
                 Some(("lunfs-sim", false))
             }
             Search::Inputs => Some(("lunfs-fuzz", true)),
-            Search::Fuzz | Search::Mutations | Search::Scenarios => None,
+            Search::Exhaustive | Search::Fuzz | Search::Mutations | Search::Scenarios => None,
         }
     }
 
@@ -90,6 +93,9 @@ impl Search {
         match (self, self.package()) {
             (_, Some((package, is_debug))) => world::build(package, is_debug).map(drop),
             (Search::Fuzz, _) => fuzz::build(None).and(Search::Inputs.prepare(seed, jobs)),
+            (Search::Exhaustive, _) => {
+                tools::install_for_tests().and_then(|_| Tier::Exhaustive.build()).map(drop)
+            }
             (Search::Mutations, _) => {
                 let arguments = mutants(seed, jobs) + " --prepare";
                 shell::run(&mut shell::command(shell::xtask(), arguments.split(' ')))
@@ -104,6 +110,7 @@ impl Search {
         let pick = |mut all: Vec<String>| all.swap_remove(seed as usize % all.len());
         let swarm = format!("--from {seed} --minutes {minutes:.2} --jobs {jobs} --keep-going");
         let arguments = match self {
+            Search::Exhaustive => "prove exhaustive".into(),
             Search::Model if left >= WHOLE_MODEL => format!("--whole --case {seed}"),
             Search::Model => format!("--case {seed}"),
             Search::Enumeration if seed % 2 == 1 => format!("enumerate --case {}", seed / 2),
@@ -139,9 +146,10 @@ impl Trial {
 
     /// Its process. Trials that run at once differ in their `lane`.
     pub fn job(&self, lane: u32) -> Job {
-        let program = self.search.package().map_or_else(shell::xtask, |(package, is_debug)| {
-            target_dir().join(if is_debug { "debug" } else { "release" }).join(package)
-        });
+        let program = self
+            .search
+            .package()
+            .map_or_else(shell::xtask, |(package, is_debug)| world::built(package, is_debug));
         let arguments = self.arguments.split(' ').map(Into::into).collect();
         let (name, dir) = (format!("soak {lane}"), root().join("xtask"));
         Job { name, program, arguments, dir, limit: self.limit() }
@@ -152,7 +160,9 @@ impl Trial {
         let arguments = &self.arguments;
         match self.search.package() {
             Some((package, true)) => format!("cargo run -p {package} -- {arguments}"),
-            Some((package, false)) => format!("cargo run --release -p {package} -- {arguments}"),
+            Some((package, false)) => {
+                format!("cargo run --profile {OPTIMISED} -p {package} -- {arguments}")
+            }
             None => format!("cargo xtask {arguments}"),
         }
     }

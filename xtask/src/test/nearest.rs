@@ -1,188 +1,188 @@
-//! Which tests are nearest to a changed file.
+//! Which tests belong to a changed file.
 //!
-//! Each file selects the tests of its own package. The program's tests on real mounts take minutes
-//! together, so they are selected by module.
+//! A source file selects the unit tests of its top module, and the integration tests that
+//! `nearest.txt` lists for it. A file of tests selects itself.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::root;
 
-/// The program's tests on real mounts.
-const MOUNT_TESTS: &str = "crates/lunfs/tests/";
-const HOST: &str = "crates/lunfs-host/src/";
-const PROGRAM: &str = "crates/lunfs/src/";
+const RULES: &str = include_str!("nearest.txt");
 
-/// Packages whose tests are selected besides the file's own, by the start of its path.
-const OTHER_PACKAGES: &[(&str, &[&str])] = &[
-    ("crates/lunfs-core/src/", &["lunfs-core-tests"]),
-    ("testing/lunfs-testkit/", &["lunfs-core-tests"]),
-    ("crates/lunfs-features/", &["xtask"]),
-    ("crates/lunfs-cli/", &["lunfs"]),
-    ("docs/format.md", &["lunfs-format"]),
-    ("Cargo.", &["xtask"]),
+/// The packages whose integration tests are selected by module, and the directories of those tests.
+/// In any other package, a change selects all of them.
+const SUITES: [(&str, &str); 2] =
+    [("lunfs", "crates/lunfs/tests/"), ("lunfs-core-tests", "crates/lunfs-core/tests/")];
+
+/// Files that tests of another package read, by the start of their paths.
+const INPUTS: &[(&str, &str)] = &[
+    (".config/nextest.toml", "xtask"),
+    ("Cargo.", "xtask"),
+    ("crates/lunfs-features/", "xtask"),
+    ("docs/format.md", "lunfs-format"),
 ];
 
-/// Modules of [`MOUNT_TESTS`], by a directory and the start of a path there. The first match
-/// counts.
-const MODULES: &[(&str, &str, &[&str])] = &[
-    (HOST, "array/", &["fence_and_tune", "media"]),
-    (HOST, "control/jobs/", &["jobs"]),
-    (HOST, "control/", &["files::control", "disks", "scripts::group"]),
-    (HOST, "daemon/", &["mounts", "hosts"]),
-    (HOST, "export/nbd/", &["exports"]),
-    (HOST, "export/vhost_user_blk/", &["guests"]),
-    (HOST, "export/", &["exports", "writers"]),
-    (HOST, "fuse/", &["files", "deleted", "sizes"]),
-    (HOST, "lun/", &["media"]),
-    (HOST, "machine/", &["busy", "hosts", "refusals"]),
-    (HOST, "observe/", &["fullness", "scripts::hooks", "scripts::metrics"]),
-    (HOST, "", &["released_interface", "files::mounted"]),
-    (PROGRAM, "commands/disk/import", &["imports"]),
-    (PROGRAM, "commands/disk/qemu_img", &["imports"]),
-    (PROGRAM, "commands/disk/source", &["imports"]),
-    (PROGRAM, "commands/disk", &["disks"]),
-    (PROGRAM, "commands/clone", &["disks"]),
-    (PROGRAM, "commands/snapshot", &["scripts::snapshots"]),
-    (PROGRAM, "commands/diff", &["maps"]),
-    (PROGRAM, "commands/export", &["exports"]),
-    (PROGRAM, "commands/unexport", &["exports"]),
-    (PROGRAM, "commands/fence", &["fence_and_tune"]),
-    (PROGRAM, "commands/tune", &["fence_and_tune"]),
-    (PROGRAM, "commands/ha", &["ha"]),
-    (PROGRAM, "commands/lock", &["named_locks"]),
-    (PROGRAM, "commands/guard", &["named_locks"]),
-    (PROGRAM, "commands/hooks", &["scripts::hooks"]),
-    (PROGRAM, "commands/job", &["jobs"]),
-    (PROGRAM, "commands/metrics", &["scripts::metrics"]),
-    (PROGRAM, "commands/mount", &["options", "refusals"]),
-    (PROGRAM, "commands/unmount", &["busy"]),
-    (PROGRAM, "commands/libvirt", &["libvirt"]),
-    (PROGRAM, "commands/restart", &["units"]),
-    (PROGRAM, "commands/status", &["scripts::status"]),
-    (PROGRAM, "commands/ui", &["scripts::ui"]),
-    (PROGRAM, "commands/grow", &["growth"]),
-    (PROGRAM, "commands/trim", &["trims"]),
-    (PROGRAM, "commands/upgrade", &["upgrades"]),
-    (PROGRAM, "logging", &["logs"]),
-    (PROGRAM, "systemd/", &["units"]),
-    ("crates/lunfs-api/", "", &["scripts::schema"]),
-    ("testing/lunfs-harness/", "", &["released_interface"]),
-    ("testing/lunfs-needs/", "", &["released_interface"]),
-    ("crates/lunfs-cli/", "", &["backup::background", "names", "output_errors"]),
-    ("crates/lunfs-ha/", "", &["ha", "named_locks"]),
-    ("crates/lunfs-mover/", "", &["moves", "replicas"]),
-    ("crates/lunfs-backup/", "", &["backup"]),
-    ("crates/lunfs-restic/", "", &["backup"]),
-    ("crates/lunfs-image/", "", &["image_formats"]),
-    ("crates/lunfs-local/", "", &["names"]),
-    (MOUNT_TESTS, "volumes/", &["released_volumes", "backup::released"]),
-    (MOUNT_TESTS, "released_0", &["released_schema"]),
-    ("packaging/", "etc/libvirt/", &["libvirt"]),
-    ("packaging/", "proxmox/", &["disks"]),
-    ("packaging/", "", &["units"]),
-];
+/// Some tests of one package.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Selection {
+    package: String,
+    tests: Tests,
+}
 
-/// These run every command, and so follow each change of the program.
-const ALL_COMMANDS: &[&str] =
-    &["commands", "released_interface", "released_schema", "scripts::schema"];
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Tests {
+    All,
+    AllUnit,
+    AllIntegration,
+    Unit { module: String },
+    Integration { module: String },
+}
 
-/// The tests to run.
-#[derive(Debug, Default, PartialEq, Eq)]
+/// A line of `nearest.txt`, for one start of a path.
+struct Rule {
+    section: &'static str,
+    start: String,
+    package: &'static str,
+    modules: &'static str,
+}
+
+/// What to check after a change.
+#[derive(Default)]
 pub struct Plan {
-    /// Packages with all their tests, except for [`MOUNT_TESTS`].
-    pub packages: BTreeSet<String>,
-    /// Modules of [`MOUNT_TESTS`].
-    pub modules: BTreeSet<String>,
+    /// The packages with changed files.
+    pub changed: BTreeSet<String>,
+    selections: BTreeSet<Selection>,
 }
 
 impl Plan {
-    /// The tests nearest to `paths`, which start at the root of the workspace.
+    /// The plan for `paths`, which start at the root of the workspace.
     pub fn of<'a>(paths: impl IntoIterator<Item = &'a str>) -> Plan {
         let mut plan = Plan::default();
         paths.into_iter().for_each(|path| plan.add(path));
-        plan.packages.retain(|package| all_packages().contains(package));
         plan
     }
 
     fn add(&mut self, path: &str) {
-        let others = OTHER_PACKAGES.iter().filter(|(start, _)| path.starts_with(start));
-        let others = others.flat_map(|(_, packages)| packages.iter().copied());
-        self.packages.extend(others.chain(package_of(path)).map(str::to_owned));
-        let listed =
-            MODULES.iter().find(|(dir, start, _)| path.starts_with(&format!("{dir}{start}")));
-        let listed = listed.map_or(&[][..], |(.., modules)| modules);
-        let general = if path.starts_with(PROGRAM) { ALL_COMMANDS } else { &[] };
-        self.modules.extend(listed.iter().chain(general).map(|&module| module.to_owned()));
-        self.modules.extend(module_of(path));
+        for rule in rules_for(path) {
+            for module in rule.modules.split(' ') {
+                self.select(rule.package, Tests::Integration { module: module.into() });
+            }
+        }
+        for (_, package) in INPUTS.iter().filter(|(start, _)| path.starts_with(start)) {
+            self.select(package, Tests::All);
+        }
+        let Some((package, inner)) = package_of(path) else { return };
+        self.changed.insert(package.into());
+        match SUITES.iter().find(|(_, dir)| path.starts_with(dir)) {
+            Some((_, dir)) => {
+                let module = integration_module(dir, &path[dir.len()..]);
+                module
+                    .into_iter()
+                    .for_each(|module| self.select(package, Tests::Integration { module }));
+            }
+            None => self.add_source(package, inner),
+        }
     }
 
-    /// Whether it has no tests.
-    pub fn is_empty(&self) -> bool {
-        self.packages.is_empty() && self.modules.is_empty()
+    fn add_source(&mut self, package: &str, inner: &str) {
+        match inner.strip_prefix("src/").and_then(|rest| rest.split(['/', '.']).next()) {
+            Some("lib" | "main") => self.select(package, Tests::AllUnit),
+            Some(module) => self.select(package, Tests::Unit { module: module.into() }),
+            None if inner.starts_with("tests/") => {}
+            None => self.select(package, Tests::AllUnit),
+        }
+        // Their integration tests are the suites.
+        if !["lunfs", "lunfs-core"].contains(&package) {
+            self.select(package, Tests::AllIntegration);
+        }
     }
 
-    /// Names the packages and modules whose tests it lacks.
-    pub fn left_out(&self) -> String {
-        let packages = &all_packages() - &self.packages;
-        let modules = names_in(MOUNT_TESTS).into_iter();
-        let modules = modules.filter_map(|name| match &*name {
-            "backup" | "files" | "scripts" => Some(name),
-            _ => module_of(&format!("{MOUNT_TESTS}{name}")),
-        });
-        let modules = modules.filter(|module| !self.modules.contains(module)).map(|module| {
-            let has_part = self.modules.iter().any(|it| it.starts_with(&format!("{module}::")));
-            if has_part { format!("the rest of {module}") } else { module }
-        });
-        Plan { packages, modules: modules.collect() }.to_string()
+    fn select(&mut self, package: &str, tests: Tests) {
+        self.selections.insert(Selection { package: package.into(), tests });
+    }
+
+    /// The packages whose tests it needs.
+    pub fn packages(&self) -> BTreeSet<&str> {
+        self.selections.iter().map(|selection| selection.package.as_str()).collect()
+    }
+
+    /// Its tests as a filter of nextest.
+    pub fn filter(&self) -> String {
+        let filter = |Selection { package, tests }: &Selection| {
+            let tests = match tests {
+                Tests::All => "all()".into(),
+                Tests::AllUnit => "not kind(test)".into(),
+                Tests::AllIntegration => "kind(test)".into(),
+                Tests::Unit { module } => format!("not kind(test) & test(/^{module}::/)"),
+                Tests::Integration { module } => format!("kind(test) & test(/^{module}::/)"),
+            };
+            format!("(package(={package}) & {tests})")
+        };
+        Vec::from_iter(self.selections.iter().map(filter)).join(" | ")
     }
 }
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let list = |names: &BTreeSet<String>| match Vec::from_iter(names.iter().cloned()) {
-            names if names.is_empty() => "none".to_owned(),
-            names => names.join(", "),
+        let describe = |Selection { package, tests }: &Selection| match tests {
+            Tests::All => package.clone(),
+            Tests::AllUnit => format!("{package}/src"),
+            Tests::AllIntegration => format!("{package}/tests"),
+            Tests::Unit { module } => format!("{package}/src/{module}"),
+            Tests::Integration { module } => format!("{package}/tests/{module}"),
         };
-        write!(f, "packages: {}; on mounts: {}", list(&self.packages), list(&self.modules))
+        match Vec::from_iter(self.selections.iter().map(describe)) {
+            names if names.is_empty() => f.write_str("none"),
+            names => f.write_str(&names.join(", ")),
+        }
     }
 }
 
-fn package_of(path: &str) -> Option<&str> {
-    match path.split('/').collect::<Vec<_>>()[..] {
-        ["xtask", ..] => Some("xtask"),
-        ["crates", "lunfs-core", "tests", ..] => Some("lunfs-core-tests"),
-        ["crates", "lunfs", "tests", ..] => None,
-        ["crates" | "testing", package, _, ..] => Some(package),
-        _ => None,
+fn rules() -> Vec<Rule> {
+    let (mut rules, mut section) = (Vec::new(), "");
+    for line in RULES.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        if line.starts_with('[') {
+            section = line.trim_matches(['[', ']']);
+            continue;
+        }
+        let (dir, package) = section.split_once(" -> ").expect("a section has a package");
+        let (starts, modules) = line.split_once(": ").expect("a rule has modules");
+        let starts = starts.split(' ').map(|start| format!("{dir}{}", start.trim_matches('*')));
+        rules.extend(starts.map(|start| Rule { section, start, package, modules }));
     }
+    rules
 }
 
-/// The module whose tests a file of [`MOUNT_TESTS`] has or serves.
-fn module_of(path: &str) -> Option<String> {
-    let name = path.strip_prefix(MOUNT_TESTS)?.strip_suffix(".rs")?;
-    let name = name.trim_end_matches("/mod");
-    let text = std::fs::read_to_string(root().join(path)).ok()?;
-    let is_own = text.contains("#[test") || path.ends_with("/mod.rs");
+/// The longest match of each section.
+fn rules_for(path: &str) -> Vec<Rule> {
+    let mut matches = rules();
+    matches.retain(|rule| path.starts_with(&rule.start));
+    matches.sort_by_key(|rule| (rule.section, std::cmp::Reverse(rule.start.len())));
+    matches.dedup_by_key(|rule| rule.section);
+    matches
+}
+
+/// The package of a file, unless it was deleted, and the file's path in it.
+fn package_of(path: &str) -> Option<(&str, &str)> {
+    if let Some(inner) = path.strip_prefix("crates/lunfs-core/tests/") {
+        return Some(("lunfs-core-tests", inner));
+    }
+    let (package, inner) = match path.split_once('/')? {
+        ("xtask", inner) => ("xtask", inner),
+        ("crates" | "testing", rest) => rest.split_once('/')?,
+        _ => return None,
+    };
+    root().join(path.strip_suffix(inner)?).join("Cargo.toml").exists().then_some((package, inner))
+}
+
+/// The module whose tests a file of a suite has or serves.
+fn integration_module(dir: &str, inner: &str) -> Option<String> {
+    let name = inner.strip_suffix(".rs")?.trim_end_matches("/mod");
+    let text = std::fs::read_to_string(root().join(dir).join(inner)).ok()?;
+    let is_own = text.contains("#[test") || inner.ends_with("/mod.rs");
     let module = if is_own { name } else { name.split('/').next()? };
     (module != "main").then(|| module.replace('/', "::"))
-}
-
-/// Those that have tests.
-fn all_packages() -> BTreeSet<String> {
-    let has_tests = |dir: &str, name: &str| {
-        let manifest = std::fs::read_to_string(root().join(dir).join(name).join("Cargo.toml"));
-        manifest.is_ok_and(|it| it.contains("[[test]]") || !it.contains("\ntest = false"))
-    };
-    let crates = ["crates", "testing"]
-        .into_iter()
-        .flat_map(|dir| names_in(dir).into_iter().filter(move |name| has_tests(dir, name)));
-    crates.chain(["lunfs-core-tests", "xtask"].map(str::to_owned)).collect()
-}
-
-fn names_in(dir: &str) -> Vec<String> {
-    let entries = std::fs::read_dir(root().join(dir)).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
 #[cfg(test)]
@@ -190,41 +190,68 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_selects_its_nearest_tests() {
+    fn a_file_selects_its_own_tests_and_no_others() {
         for (path, plan) in [
-            ("README.md", "packages: none; on mounts: none"),
-            ("testing/lunfs-sim/src/lib.rs", "packages: lunfs-sim; on mounts: none"),
-            ("crates/gone/src/lib.rs", "packages: none; on mounts: none"),
+            ("README.md", "none"),
+            ("crates/gone/src/lib.rs", "none"),
+            ("testing/lunfs-sim/src/lib.rs", "lunfs-sim/src, lunfs-sim/tests"),
             (
-                "crates/lunfs-core/src/env.rs",
-                "packages: lunfs-core, lunfs-core-tests; on mounts: none",
+                "crates/lunfs-core/src/vdisk/source/filler.rs",
+                "lunfs-core/src/vdisk, lunfs-core-tests/tests/sources",
             ),
-            ("crates/lunfs-core/tests/races.rs", "packages: lunfs-core-tests; on mounts: none"),
-            ("crates/lunfs-host/src/export/nbd/mod.rs", "packages: lunfs-host; on mounts: exports"),
-            ("crates/lunfs/tests/scripts/ui.rs", "packages: none; on mounts: scripts::ui"),
-            ("crates/lunfs/tests/scripts/server.rs", "packages: none; on mounts: scripts"),
-            ("crates/lunfs/tests/files/posix/mod.rs", "packages: none; on mounts: files::posix"),
+            ("crates/lunfs-core/tests/races.rs", "lunfs-core-tests/tests/races"),
+            ("crates/lunfs/tests/scripts/ui.rs", "lunfs/tests/scripts::ui"),
+            ("crates/lunfs/tests/scripts/server.rs", "lunfs/tests/scripts"),
+            ("crates/lunfs/tests/files/posix/mod.rs", "lunfs/tests/files::posix"),
         ] {
             assert_eq!(Plan::of([path]).to_string(), plan, "{path}");
         }
-        let command = Plan::of(["crates/lunfs/src/commands/job.rs"]);
-        assert!(command.modules.contains("jobs") && command.modules.contains("released_interface"));
-        let left_out = command.left_out();
-        assert!(left_out.contains("lunfs-core,") && left_out.contains("the rest of scripts"));
-        assert!(!left_out.contains("jobs"), "{left_out}");
     }
 
-    /// A rule with an old name would select nothing, and pass.
+    /// Regression: these edits ran none of their tests.
     #[test]
-    fn all_rules_name_files_that_exist() {
-        let files = crate::tidy::tracked().unwrap();
-        let exists = |start: &str| files.iter().any(|path| path.starts_with(start));
-        for (dir, start, modules) in MODULES {
-            assert!(exists(&format!("{dir}{start}")), "{dir}{start}");
-            for module in modules.iter().chain(ALL_COMMANDS) {
-                let path = format!("{MOUNT_TESTS}{}", module.replace("::", "/"));
-                assert!(exists(&format!("{path}.rs")) || exists(&format!("{path}/")), "{module}");
-            }
+    fn pools_the_mover_and_vmfs_select_their_tests_on_mounts() {
+        for (path, module) in [
+            ("crates/lunfs/src/pool/plain.rs", "pools"),
+            ("crates/lunfs-ha/src/pool/survey.rs", "pools"),
+            ("crates/lunfs-mover/src/relocate/link.rs", "live_moves"),
+            ("crates/lunfs-vmfs/src/map.rs", "vmfs"),
+        ] {
+            let wanted = format!("(package(=lunfs) & kind(test) & test(/^{module}::/))");
+            assert!(Plan::of([path]).filter().contains(&wanted), "{path}");
+        }
+    }
+
+    /// Each module of a suite that has tests, with its package.
+    fn modules_with_tests(files: &[String]) -> Vec<(&'static str, String)> {
+        let has_tests = |path: &&String| {
+            std::fs::read_to_string(root().join(path)).is_ok_and(|text| text.contains("#[test"))
+        };
+        let module = |path: &String| {
+            let (package, dir) = SUITES.into_iter().find(|(_, dir)| path.starts_with(dir))?;
+            Some((package, integration_module(dir, &path[dir.len()..])? + "::"))
+        };
+        files.iter().filter(has_tests).filter_map(module).collect()
+    }
+
+    /// A rule with an old name, or tests without a rule, would let `quick` pass without them.
+    #[test]
+    fn the_rules_name_exactly_the_files_and_tests_that_exist() {
+        let (files, rules) = (crate::tidy::tracked().unwrap(), rules());
+        let mut listed = Vec::new();
+        for Rule { start, package, modules, .. } in &rules {
+            assert!(files.iter().any(|path| path.starts_with(start)), "no file {start}");
+            listed.extend(modules.split(' ').map(|module| (*package, format!("{module}::"))));
+        }
+        let existing = modules_with_tests(&files);
+        let covers = |(package, module): &(&str, String), (owner, test): &(&str, String)| {
+            package == owner && test.starts_with(module)
+        };
+        for rule in &listed {
+            assert!(existing.iter().any(|tests| covers(rule, tests)), "no tests {rule:?}");
+        }
+        for tests in &existing {
+            assert!(listed.iter().any(|rule| covers(rule, tests)), "no rule selects {tests:?}");
         }
     }
 }

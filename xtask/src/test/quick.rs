@@ -1,13 +1,12 @@
-//! `cargo xtask quick`: the check before a commit. It runs the tests nearest to what has changed.
+//! `cargo xtask quick`: the check before a commit. It lints and tests only what has changed.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
 
 use anyhow::{Context, Result};
 use clap::Args;
 
 use super::nearest::Plan;
-use super::{Summary, clippy, fmt, programs, tidy};
+use super::{Summary, lints, nextest};
 use crate::{TaskResult, shell};
 
 /// What to compare with.
@@ -18,25 +17,28 @@ pub struct Options {
     commit: String,
 }
 
-/// Checks the format, the rules and the lints of all files, and runs the nearest tests. Cargo
-/// repeats only the lints that a change can affect.
+/// Checks the format and the rules of all files, lints the changed packages, and runs the tests of
+/// the changed files, slow ones included.
 pub fn run(options: &Options) -> Result<TaskResult> {
     let changed = changed_paths(&options.commit)?;
     let plan = Plan::of(changed.iter().map(String::as_str));
     println!("{} files differ from {}; tests: {plan}", changed.len(), options.commit);
-    let (mut summary, began) = (Summary::default(), Instant::now());
-    summary.run("fmt", 5, fmt);
-    summary.run("tidy", 5, tidy);
+    let mut summary = Summary::begin("quick", 240);
+    summary.run("lint fmt", 5, lints::fmt);
+    summary.run("lint tidy", 5, lints::tidy);
+    let clippy = || lints::clippy_of(&selection(plan.changed.iter().map(String::as_str)));
     // Code that does not compile would only fail a second time.
-    let plan = if summary.run("clippy", 60, clippy) { plan } else { Plan::default() };
-    if !plan.is_empty() {
-        summary.run("nearest tests", 120, || programs::run_nearest(&plan));
+    let compiles = plan.changed.is_empty() || summary.run("lint clippy", 80, clippy);
+    if compiles && !plan.packages().is_empty() {
+        let tests = || nextest::run_matching(&selection(plan.packages()), &plan.filter());
+        summary.run("nearest tests", 150, tests);
     }
-    println!(
-        "\nleft to `cargo xtask test`: typos, shellcheck, deny, and the tests of {}",
-        plan.left_out()
-    );
-    Ok(summary.print("quick", began, 180))
+    println!("\n`cargo xtask test` and `test --deep` have all other packages, tests and lints.");
+    Ok(summary.print())
+}
+
+fn selection<'a>(packages: impl IntoIterator<Item = &'a str>) -> Vec<String> {
+    packages.into_iter().map(|package| format!("--package={package}")).collect()
 }
 
 /// Changed, deleted and new files, whether committed, staged or neither.

@@ -99,6 +99,9 @@ enum Release {
     /// With all features
     #[value(name = "0.4", alias = "0.4.0")]
     V0_4,
+    /// The same as 0.4
+    #[value(name = "0.5", alias = "0.5.0")]
+    V0_5,
 }
 
 /// A new volume.

@@ -47,7 +47,7 @@ fn a_refusal_reaches_the_caller_as_it_does_in_the_foreground() {
 #[test_needs(fuse)]
 fn a_job_is_done_only_if_its_whole_command_has_succeeded() {
     let site = site("whole");
-    site.ok("lunfs backup init; lunfs backup create --each a/d a/none --no-wait >id");
+    site.ok("init; lunfs backup create --each a/d a/none --no-wait >id");
     site.refused("lunfs job wait $(cat id)", "1 of 2 backups have failed");
     site.ok("lunfs backup create a/e a/d; mkdir a/to
         lunfs job wait $(lunfs backup restore a/e --to a/to --rate 8M --no-wait)
@@ -57,7 +57,7 @@ fn a_job_is_done_only_if_its_whole_command_has_succeeded() {
 #[test_needs(fuse)]
 fn a_cancelled_job_begins_no_further_backup() {
     let site = site("cancelled");
-    site.ok("lunfs backup init; lunfs disk create a/empty --size 1M
+    site.ok("init; lunfs disk create a/empty --size 1M
         lunfs job cancel $(lunfs backup create --each a/d a/empty --rate 1K --no-wait)");
     assert_eq!(site.ok("lunfs backup list --json; ls repo/locks"), r#"{"backups":[]}"#);
 }
@@ -65,7 +65,7 @@ fn a_cancelled_job_begins_no_further_backup() {
 #[test_needs(fuse)]
 fn a_backup_keeps_its_id_over_a_restart_of_the_daemon() {
     let site = site("restarted");
-    site.ok("lunfs backup init; id=$(lunfs backup create a/d --rate 2M --no-wait)
+    site.ok("init; id=$(lunfs backup create a/d --rate 2M --no-wait)
         lunfs restart a; lunfs job wait $id
         lunfs backup restore a/d --to a/r; cmp a/d a/r");
 }
@@ -82,7 +82,7 @@ fn images_and_streams_arrive_in_the_background() {
 #[test_needs(fuse)]
 fn a_cancellation_waits_for_restic() {
     let site = site("pruning");
-    site.ok(r"lunfs backup init; mkdir bin
+    site.ok(r"init; mkdir bin
         printf '#!/bin/sh\ntouch began; sleep 5; touch ended' >bin/restic; chmod +x bin/restic
         LUNFS_KEEP=--keep-last=1 lunfs backup create --each a/d a/e --prune --no-wait >id");
     lunfs_harness::wait_until("restic", || site.fixture.0.join("began").exists());

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::site::Site;
 
-const DISK: &str = "lunfs backup init; lunfs disk create a/d --size 8200K; put a/d 1 1280";
+const DISK: &str = "init; lunfs disk create a/d --size 8200K; put a/d 1 1280";
 
 /// Restores what is left of `a/d`, and compares it. Returns the lost bytes, unless all is in doubt.
 fn salvage(site: &Site, id: &str) -> Option<usize> {
@@ -75,7 +75,8 @@ fn damage_neither_displaces_the_last_sound_backup_nor_hangs_the_next() {
 /// `LUNFS_DAMAGES` selects the rounds, as in `0..200`.
 #[test_needs(fuse, current_restic)]
 fn after_random_damage_a_restore_is_exact_or_says_what_is_missing() {
-    let rounds = std::env::var("LUNFS_DAMAGES").unwrap_or_else(|_| "0..4".into());
+    let rounds =
+        std::env::var("LUNFS_DAMAGES").unwrap_or(lunfs_harness::sample_or("0..4", "0..40").into());
     let (site, (from, to)) = (Site::current(&rounds), rounds.split_once("..").unwrap());
     site.ok(&format!("{DISK}; for n in 3 7; do lunfs backup create a/d; put a/d $n 258; done"));
     let (id, _) = site.back_up("a/d");

@@ -28,7 +28,7 @@ fn a_domain_is_frozen_for_its_snapshot_thawed_in_any_case_and_restored_with_its_
     site.ok(&format!(
         "mkdir bin a/new; echo '{VIRSH}' >bin/virsh; chmod +x bin/virsh; echo variables >vars"
     ));
-    site.ok(&format!("cat >domain.xml <<END\n{DOMAIN}\nEND\nlunfs backup init"));
+    site.ok(&format!("cat >domain.xml <<END\n{DOMAIN}\nEND\ninit"));
     site.ok("lunfs disk create a/d --size 1M; lunfs disk create 'a/e \\ \u{e9}' --size 3M; chown \
          7:8 a/d");
     site.back_up("--running-domains");
@@ -56,7 +56,7 @@ fn a_domain_is_frozen_for_its_snapshot_thawed_in_any_case_and_restored_with_its_
 #[test_needs(fuse, qemu)]
 fn an_overlay_is_refused_and_an_export_over_vhost_user_is_not_left_out() {
     let site = Site::new("overlay");
-    site.ok("mkdir bin a/pool; lunfs backup init; lunfs disk mark a/pool; lunfs disk create a/d \
+    site.ok("mkdir bin a/pool; init; lunfs disk mark a/pool; lunfs disk create a/d \
          --size 1M");
     site.ok("qemu-img create -f qcow2 -b $PWD/a/d -F raw a/pool/top");
     site.refused("lunfs backup create a/pool/top", "backing");
@@ -78,7 +78,7 @@ fn volumes_of_pools_equal_names_and_a_source_of_variables_return_on_an_empty_vol
     site.ok(
         "for d in x y; do lunfs disk create a/$d/d --size 1M; put a/$d/d 0 9; cp a/$d/d $d; done",
     );
-    site.ok("chmod +x bin/*; echo v >vars; lunfs backup init; lunfs backup create --domain vm");
+    site.ok("chmod +x bin/*; echo v >vars; init; lunfs backup create --domain vm");
     site.ok("rm -r a/x a/y; lunfs backup restore vm; lunfs backup restore vm --to a/new");
     for to in ["a", "a/new"] {
         site.ok(&format!("cmp x {to}/x/d; cmp y {to}/y/d; cmp vars {to}/x/vm.nvram"));
@@ -89,7 +89,7 @@ fn volumes_of_pools_equal_names_and_a_source_of_variables_return_on_an_empty_vol
 #[test_needs(fuse, restic)]
 fn a_domain_is_backed_up_and_restored_after_its_files_have_moved_within_their_pool() {
     let site = Site::new("pool");
-    site.ok("lunfs format --size 256M b.img; lunfs backup init");
+    site.ok("lunfs format --size 256M b.img; init");
     let _b = lunfs_harness::Mount::new(&site.fixture, "b.img", "b");
     site.ok(&format!("mkdir bin; echo '{VIRSH}' >bin/virsh; chmod +x bin/virsh; echo 1 >a/vars"));
     site.ok("echo \"<domain><os><nvram>/run/lunfs-disks$PWD/a/vars</nvram></os><devices><disk>

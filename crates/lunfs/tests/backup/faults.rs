@@ -53,7 +53,7 @@ fn a_full_repository_fails_the_backup_and_status_says_so() {
 #[test_needs(fuse, restic)]
 fn a_change_that_no_write_has_made_is_found_within_thirty_backups() {
     let site = Site::new("missed");
-    site.ok("lunfs backup init; lunfs disk create a/d --size 30M; put a/d 2 1; put a/d 20 1");
+    site.ok("init; lunfs disk create a/d --size 30M; put a/d 2 1; put a/d 20 1");
     site.back_up("a/d");
     let map = lunfs_harness::json(&site.fixture, &["disk", "map", "a/d"])["map"].take();
     let offset = map.as_array().unwrap().iter().find_map(|run| run["offset"].as_u64()).unwrap();
@@ -69,7 +69,7 @@ fn a_change_that_no_write_has_made_is_found_within_thirty_backups() {
 #[test_needs(fuse, restic)]
 fn a_backup_and_a_prune_exclude_each_other() {
     let site = Site::new("prune");
-    site.ok(&format!("lunfs backup init; {DISK}; lunfs backup create a/d; put a/d 0 1280"));
+    site.ok(&format!("init; {DISK}; lunfs backup create a/d; put a/d 0 1280"));
     let start = || {
         let mut slow = site.shell("exec lunfs backup create a/d --rate 1K");
         let slow = slow.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
@@ -91,7 +91,7 @@ fn a_backup_and_a_prune_exclude_each_other() {
 #[test_needs(fuse, restic)]
 fn a_backup_makes_way_for_a_restart_and_completes_with_the_next_daemon() {
     let site = Site::new("restart");
-    site.ok("lunfs backup init; lunfs disk create a/d --size 64M; put a/d 0 8192");
+    site.ok("init; lunfs disk create a/d --size 64M; put a/d 0 8192");
     let mut command = site.shell("lunfs backup create a/d --rate 4M 2>said");
     let mut backup = command.spawn().unwrap();
     wait_until("the job", || site.ok("lunfs job list a --json").contains("running"));
@@ -105,7 +105,7 @@ fn a_backup_makes_way_for_a_restart_and_completes_with_the_next_daemon() {
 #[test_needs(fuse, restic)]
 fn a_lock_outlasts_a_namesake_and_ends_with_a_signal() {
     let site = Site::new("stopped");
-    site.ok(&format!("lunfs backup init; {DISK}"));
+    site.ok(&format!("init; {DISK}"));
     let mut slow =
         site.shell("exec lunfs backup create a/d --rate 1K --monitor 9").spawn().unwrap();
     wait_until("the job", || site.ok("lunfs job list a --json").contains("running"));

@@ -5,7 +5,7 @@ use lunfs_needs::test_needs;
 
 use super::site::Site;
 
-const DISK: &str = "lunfs backup init; mkdir a/vms; lunfs disk create a/vms/d --size 30M
+const DISK: &str = "init; mkdir a/vms; lunfs disk create a/vms/d --size 30M
 put a/vms/d 0 1500; put a/vms/d 20 700; chown 7:8 a/vms/d; cp a/vms/d expected";
 const PINS: &str = "restic snapshots --tag lunfs-pin --json | grep -o '\"short_id\"' | wc -l";
 /// Leaves only the pins.

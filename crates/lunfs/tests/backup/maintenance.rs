@@ -1,11 +1,11 @@
 //! restic's commands between backups, restores and recalls; lost pins; retention.
 
-use lunfs_harness::{Mount, run_ok, wait_until};
+use lunfs_harness::{Mount, run_ok, sample_or, wait_until};
 use lunfs_needs::test_needs;
 
 use super::site::Site;
 
-const SETUP: &str = "configure; lunfs backup init; for disk in d 'i<&\u{e9}'; do
+const SETUP: &str = "configure; init; for disk in d 'i<&\u{e9}'; do
 lunfs disk create a/$disk --size 4M; put a/$disk 0 700; done; cp a/i* idle";
 const PRUNE: &str = "restic prune --max-unused 0";
 const COMMANDS: [&str; 8] = [
@@ -24,10 +24,10 @@ const LATER_COMMANDS: [&str; 3] = [
     "restic rewrite --forget --exclude 'chunks-*'",
 ];
 
-/// With `LUNFS_EACH`, each command has a round of its own.
+/// In the exhaustive form, each command has a round of its own.
 fn maintain(site: &Site, commands: &[&str]) {
     site.ok(SETUP);
-    for commands in commands.chunks(std::env::var("LUNFS_EACH").map_or(commands.len(), |_| 1)) {
+    for commands in commands.chunks(sample_or(commands.len(), 1)) {
         site.ok("put a/d 1 9; lunfs backup create a/d; lunfs archive a/i* --idle 0s | grep freed");
         site.ok(&format!("{}; {PRUNE}", commands.join("; ")));
         site.ok("lunfs backup verify --all; lunfs backup watch");

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use lunfs_harness::{Fixture, program, stderr_of};
+use lunfs_harness::{Fixture, stderr_of};
 
 /// Both programs have the same dependencies, so a single `use` would link these into the daemon.
 #[test]
@@ -17,11 +17,11 @@ fn only_the_backup_program_has_network_clients_ciphers_and_c() {
 #[test]
 fn a_missing_backup_program_is_named_with_its_place() {
     let fixture = Fixture::empty("alone");
-    let alone = fixture.0.join("lunfs");
-    std::fs::hard_link(program(), &alone).unwrap();
+    let alone = fixture.own_program();
     for arguments in [&["backup", "list"][..], &["demo"]] {
         let output = Command::new(&alone).args(arguments).output().unwrap();
-        let names_it = stderr_of(&output).contains("alone/lunfs-backup is missing");
+        let names_it =
+            stderr_of(&output).contains(&format!("{}-backup is missing", alone.display()));
         assert!(output.status.code() == Some(2) && names_it, "{output:?}");
     }
 }
@@ -29,7 +29,7 @@ fn a_missing_backup_program_is_named_with_its_place() {
 #[lunfs_needs::test_needs(fuse)]
 fn lost_output_is_a_failure_but_prevents_no_backup() {
     let site = super::site::Site::new("output");
-    site.ok("lunfs backup init; for d in a/d a/e; do lunfs disk create $d --size 1M; done");
+    site.ok("init; for d in a/d a/e; do lunfs disk create $d --size 1M; done");
     for line in ["create --each a/d a/e", "list --json"] {
         site.refused(&format!("lunfs backup {line} >/dev/full"), "cannot write the output");
     }

@@ -5,33 +5,52 @@ use lunfs_needs::test_needs;
 
 use super::site::Site;
 
-const STORED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/volumes/stored-0.4.0.tar.zst");
+const VOLUMES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/volumes");
 
-fn unpack(site: &Site) -> Mount<'_> {
-    assert!(site.shell("tar -xf \"$1\"").arg(STORED).status().unwrap().success());
+/// Unpacks what `version` has stored, and mounts its volume at `point`.
+fn unpack<'s>(site: &'s Site, version: &str, point: &'static str) -> Mount<'s> {
+    let archive = format!("{VOLUMES}/stored-{version}.tar.zst");
+    assert!(site.shell("tar -xf \"$1\"").arg(archive).status().unwrap().success());
     // The daemon finds the repository of the archived disk through this file.
     site.ok("umask 077; printf '%s\\n' RESTIC_REPOSITORY=$PWD/repo RESTIC_PASSWORD=golden \
          >/etc/lunfs/backup.env");
-    Mount::new(&site.fixture, "v.img", "old")
+    Mount::new(&site.fixture, "v.img", point)
 }
 
-#[test_needs(fuse, packers, current_restic)]
-fn backups_streams_replicas_archives_and_workloads_of_0_4_0_are_read_back() {
-    let mut site = Site::current("released");
-    site.variables.push(("RESTIC_PASSWORD", "golden"));
-    let mount = unpack(&site);
+/// Reads the backup, the streams, the replica, the archived disk and the workload of `old`.
+fn read_back(site: &Site) {
     site.ok("lunfs backup verify --all");
     site.ok("lunfs backup restore $(cat backup-id) --file d --to old/restored");
     site.ok("for part in full changes; do lunfs receive old/received <$part.stream; done");
     site.ok("lunfs clone old/received@one old/one; lunfs clone old/received@two old/two");
     site.ok("lunfs receive --promote old/replica <changes.stream");
     site.ok("lunfs disk fill old/idle");
-    assert_eq!(site.ok("cd old; sha256sum --check ../sums").lines().count(), 5);
+    assert_eq!(site.ok("exec <sums; cd old; sha256sum --check").lines().count(), 5);
     assert!(site.ok("lunfs ha status --volume old").contains("golden"));
+}
+
+#[test_needs(fuse, packers)]
+fn backups_streams_replicas_checksums_and_pools_of_0_5_0_are_read_back() {
+    let mut site = Site::new("released");
+    site.variables.push(("RESTIC_PASSWORD", "golden"));
+    // The pool has recorded this mount point.
+    site.ok("mount -t tmpfs tmpfs /mnt; ln -s /mnt/golden old");
+    let _mount = unpack(&site, "0.5.0", "/mnt/golden");
+    site.ok("lunfs scrub /mnt/golden");
+    assert!(site.ok("lunfs pool list").contains("golden"));
+    read_back(&site);
+}
+
+#[test_needs(fuse, packers, current_restic)]
+fn backups_streams_replicas_archives_and_workloads_of_0_4_0_are_read_back() {
+    let mut site = Site::current("released");
+    site.variables.push(("RESTIC_PASSWORD", "golden"));
+    let mount = unpack(&site, "0.4.0", "old");
+    read_back(&site);
 
     drop(mount);
     site.ok("rm -r repo v.img");
-    let _mount = unpack(&site);
+    let _mount = unpack(&site, "0.4.0", "old");
     site.ok("restic repair snapshots --forget; restic prune --max-unused 0; lunfs backup watch");
     let restore = "lunfs backup restore $(cat backup-id) --file d --to old/restored";
     site.refused(restore, "no size is recorded");

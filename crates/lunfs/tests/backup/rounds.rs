@@ -1,11 +1,10 @@
-//! Rounds of changes, each with a backup that may be killed first. `LUNFS_ROUNDS` sets their
-//! number.
+//! Rounds of changes, each with a backup that may be killed first.
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use lunfs_harness::{Mount, run_ok};
+use lunfs_harness::{Mount, run_ok, sample_or};
 use lunfs_needs::test_needs;
 
 use super::proxy::{ANSWERS, Server, spoiling};
@@ -19,13 +18,13 @@ const CHANGES: [&str; 5] = [
     "lunfs snapshot rollback a/d@$((round - 4))",
 ];
 
-/// lunfs reaches the repository at `spoilt`, and restic at that of the site.
-fn rounds(site: &Site, spoilt: &str) {
-    let count = std::env::var("LUNFS_ROUNDS").map_or(CHANGES.len(), |it| it.parse().unwrap());
+/// lunfs reaches the repository at `spoilt`, and restic at that of the site. `sample` is the number
+/// of rounds unless the test is exhaustive.
+fn rounds(site: &Site, spoilt: &str, sample: usize) {
+    let count = sample_or(sample, 2 * CHANGES.len());
     let backup = format!("--repo {spoilt} --timeout 3");
-    site.ok(&format!(
-        "lunfs backup init {backup}; lunfs disk create a/d --size 16M; put a/d 0 2000"
-    ));
+    let init = if spoilt == "repo" { "init".into() } else { format!("lunfs backup init {backup}") };
+    site.ok(&format!("{init}; lunfs disk create a/d --size 16M; put a/d 0 2000"));
     let mut done = Vec::new();
     for round in 0..count {
         site.ok(&format!(
@@ -60,7 +59,7 @@ fn rounds(site: &Site, spoilt: &str) {
 
 #[test_needs(fuse, restic)]
 fn every_backup_in_a_directory_restores() {
-    rounds(&Site::new("directory"), "repo");
+    rounds(&Site::new("directory"), "repo", CHANGES.len());
 }
 
 #[test_needs(fuse, restic)]
@@ -76,7 +75,7 @@ fn every_backup_on_a_failing_rest_server_restores() {
     site.refused("lunfs backup list --repo $RESTIC_REPOSITORY", "command line");
     site.refused(&format!("lunfs backup list --repo rest:http://127.0.0.1:{port}"), "credentials");
     site.variables = vec![("RESTIC_REST_USERNAME", "me"), ("RESTIC_REST_PASSWORD", "p@ss")];
-    rounds(&site, &format!("rest:http://127.0.0.1:{}", spoiling(port)));
+    rounds(&site, &format!("rest:http://127.0.0.1:{}", spoiling(port)), 2);
     assert!(ANSWERS.load(Ordering::Relaxed) > 100);
 }
 
@@ -92,5 +91,5 @@ fn every_backup_on_a_failing_s3_server_restores() {
     });
     site.repository = format!("s3:http://127.0.0.1:{port}/bucket/a+b");
     site.refused("AWS_SECRET_ACCESS_KEY=hunter2 lunfs backup init", "SignatureDoesNotMatch");
-    rounds(&site, &format!("s3:http://127.0.0.1:{}/bucket/a+b", spoiling(port)));
+    rounds(&site, &format!("s3:http://127.0.0.1:{}/bucket/a+b", spoiling(port)), 2);
 }

@@ -49,7 +49,7 @@ fn wait_for_code(site: &Site, mount: &str, code: &str, is_shown: bool) {
 fn a_flipped_bit_is_found_named_and_mended_from_a_backup() {
     let site = Site::new("mend");
     let _b = site.fixture.mount("b");
-    site.ok(&format!("{DISK}; cp a/d right; lunfs backup init; lunfs backup create a/d"));
+    site.ok(&format!("{DISK}; cp a/d right; init; lunfs backup create a/d"));
     assert_eq!(json(&site.fixture, &["scrub", "b"])["read"], 2 * MIB, "shared data is read once");
     flip(&site, "a/d@s", MIB + 5000);
     site.ok("put a/d 1 1; dd if=a/d of=right bs=4k skip=256 seek=256 count=1 conv=notrunc");
@@ -76,7 +76,7 @@ fn a_flipped_bit_is_found_named_and_mended_from_a_backup() {
 fn checksums_outlive_the_snapshots_that_backups_replace() {
     let site = Site::new("inherit");
     site.ok("lunfs disk create a/d --size 1M; put a/d 0 256; lunfs clone a/d a/keeps-the-layer
-        lunfs backup init; lunfs backup create a/d; lunfs scrub a; lunfs backup create a/d");
+        init; lunfs backup create a/d; lunfs scrub a; lunfs backup create a/d");
     flip(&site, "a/d", 0);
     assert_eq!(scrub(&site), "d@l 0+262144");
 }
@@ -84,7 +84,7 @@ fn checksums_outlive_the_snapshots_that_backups_replace() {
 #[test_needs(fuse)]
 fn damage_from_before_the_checksums_is_mended_from_a_named_backup() {
     let site = Site::new("ranges");
-    site.ok(&format!("{DISK}; cp a/d right; lunfs backup init; lunfs backup create a/d"));
+    site.ok(&format!("{DISK}; cp a/d right; init; lunfs backup create a/d"));
     flip(&site, "a/d@s", 5000);
     site.ok("lunfs clone a/d@s a/c; lunfs snapshot create a/c@s; lunfs scrub a; put a/d 1 1");
     site.refused("lunfs backup mend a/d@s --from a/d --range 4096+4K", "add --force");
@@ -140,7 +140,7 @@ fn what_a_repair_has_lost_is_found_and_mended() {
     let site = Site::new("repaired");
     let _b = crate::scripts::Detached(&site.fixture, "b");
     site.ok("lunfs format --size 64M --slots 64 small.img; mkdir b; lunfs mount small.img b
-        lunfs disk create b/d --size 3M; put b/d 0 512; lunfs backup init; lunfs backup create b/d
+        lunfs disk create b/d --size 3M; put b/d 0 512; init; lunfs backup create b/d
         lunfs scrub b; put b/d 1 3; cp b/d right; lunfs unmount b");
     crate::repairs::lose_frozen_layers(&site.fixture, "small.img");
     assert!(site.ok("lunfs check --repair small.img").contains("lost: /d: data is lost"));
@@ -157,7 +157,7 @@ fn what_a_repair_has_lost_is_found_and_mended() {
 #[test_needs(fuse)]
 fn the_backup_of_another_disk_mends_nothing() {
     let site = Site::new("stranger");
-    site.ok(&format!("{DISK}; lunfs backup init; lunfs backup create a/d"));
+    site.ok(&format!("{DISK}; init; lunfs backup create a/d"));
     site.ok("lunfs disk create a/e --size 3M");
     site.refused("lunfs backup mend a/e --from a/d --range 0+4K", "lacks this disk");
     site.refused(
@@ -170,7 +170,7 @@ fn the_backup_of_another_disk_mends_nothing() {
 #[test_needs(fuse)]
 fn a_finding_outlasts_the_mend_of_another_snapshot_and_a_prune() {
     let site = Site::new("outlasts");
-    site.ok(&format!("{DISK}; lunfs backup init; lunfs backup create a/d"));
+    site.ok(&format!("{DISK}; init; lunfs backup create a/d"));
     site.ok("put a/d 0 64; lunfs snapshot create a/d@t; lunfs scrub a");
     flip(&site, "a/d@t", 0);
     assert_eq!(scrub(&site), "d@t 0+262144");
@@ -210,7 +210,7 @@ fn a_finding_passes_to_a_snapshot_that_replaces_its_own_during_the_scrub() {
 fn a_write_beside_unnoticed_damage_does_not_hide_it() {
     let site = Site::new("beside");
     site.ok("lunfs disk create a/d --size 1M; put a/d 0 256
-        lunfs backup init; lunfs backup create a/d; lunfs scrub a");
+        init; lunfs backup create a/d; lunfs scrub a");
     flip(&site, "a/d", 9000);
     site.refused("put a/d 0 1; lunfs backup create a/d", "is damaged at 0");
     assert!(scrub(&site).starts_with("d@l 0+262144"));
@@ -220,9 +220,7 @@ fn a_write_beside_unnoticed_damage_does_not_hide_it() {
 #[test_needs(fuse, restic)]
 fn the_retention_keeps_all_backups_of_a_damaged_disk() {
     let site = Site::new("retained");
-    site.ok(&format!(
-        "{DISK}; lunfs backup init; lunfs backup create a/d; lunfs backup create a/d"
-    ));
+    site.ok(&format!("{DISK}; init; lunfs backup create a/d; lunfs backup create a/d"));
     let prune = "LUNFS_KEEP='--keep-last 1' lunfs backup prune --dry-run";
     assert!(site.ok(&format!("lunfs scrub a; {prune}")).contains("would be removed"));
     flip(&site, "a/d@s", 0);

@@ -5,13 +5,26 @@ use std::process::{Command, Output, Stdio};
 use lunfs_harness::{Fixture, Host, program, stderr_of};
 use serde_json::Value;
 
+/// The `config` and key of an empty repository with the password `hunter2`. Its scrypt has N = 16:
+/// with the usual effort, opening the repository would take most of the time of these tests.
+const EMPTY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup/empty-repository");
+
+/// `init` creates the repository, and replaces its key with that of [`EMPTY`].
+/// `cmp` compares copies, since the program would read a disk in requests of 4 KiB.
 /// `put DISK MIB COUNT` writes that many random blocks. `same BACKUP FILE` compares what restic and
 /// lunfs restore of `a/d` with a file. `configure` writes the machine's settings. `spoil`
 /// damages the largest pack, and sets `pack`.
 const FUNCTIONS: &str = r#"
 PATH=$PWD/bin:$(dirname "$0"):$PATH
+init() { lunfs backup init; rm repo/config repo/keys/*; cp -r "$EMPTY"/* repo; }
+cmp() (
+    [ $# = 2 ] || exec cmp "$@"
+    copies=$(mktemp -d); trap 'rm -r "$copies"' EXIT
+    cat "$1" >"$copies/first" && cat "$2" >"$copies/second" || exit 2
+    command cmp "$copies/first" "$copies/second"
+)
 restic() { command restic --no-cache --quiet "$@"; }
-put() { dd if=/dev/urandom of=$1 bs=4k seek=$(($2 * 256)) count=$3 conv=notrunc status=none; }
+put() { dd if=/dev/urandom of=$1 ibs=4k obs=1M seek=$2 count=$3 conv=notrunc status=none; }
 configure() {
     printf 'RESTIC_REPOSITORY=%s\nRESTIC_PASSWORD=hunter2\n' $PWD/repo >/etc/lunfs/backup.env
 }
@@ -69,14 +82,15 @@ impl Site {
             .current_dir(&self.fixture.0);
         sh.env("RESTIC_REPOSITORY", &self.repository).env("RESTIC_PASSWORD", "hunter2");
         sh.env("AWS_ACCESS_KEY_ID", "access").env("AWS_SECRET_ACCESS_KEY", "secret");
-        sh.env("RESTIC_CACHE_DIR", "cache")
+        sh.env("EMPTY", EMPTY)
+            .env("RESTIC_CACHE_DIR", "cache")
             .envs(self.variables.iter().copied())
             .stdin(Stdio::null());
         sh
     }
 
     pub fn run(&self, line: &str) -> Output {
-        self.shell(line).output().unwrap()
+        lunfs_harness::output_of(&mut self.shell(line))
     }
 
     #[track_caller]

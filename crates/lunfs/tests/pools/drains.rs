@@ -83,7 +83,7 @@ fn what_cannot_move_is_listed_and_stays_whole() {
 fn a_plain_file_that_is_written_during_its_copy_keeps_that_write() {
     let fixture = images("written");
     let [one, two] = Machine::pair(&fixture);
-    one.ok("head -c 6M /dev/urandom >a/f; cp -p a/f expected; lunfs pool create p a b");
+    one.ok("dd if=/dev/urandom bs=1M count=6 >a/f; cp -p a/f expected; lunfs pool create p a b");
     let mut drain =
         one.shell("lunfs pool drain a --rate 1M").stdout(Stdio::null()).spawn().unwrap();
     wait_until("a part is copied", || one.ok("du -m b/f.lunfs-arriving | cut -c1").as_str() >= "2");
@@ -110,7 +110,7 @@ fn a_disk_in_use_moves_on_its_own_machine_and_the_command_waits_for_that() {
     let drain = drain.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     wait_until("its own share", || fixture.0.join("b/f").exists());
     wait_until("the other's", || one.ok("lunfs pool work").contains("moved /@p/d"));
-    let output = drain.wait_with_output().unwrap();
+    let output = lunfs_harness::finish(drain);
     assert!(output.status.success(), "{}", stderr_of(&output));
     assert_eq!(Client::connect("/run/lunfs/s".as_ref()).read(0, 512).unwrap(), [7; 512]);
     two.ok("lunfs pool remove a");

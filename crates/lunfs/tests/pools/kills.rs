@@ -2,6 +2,7 @@
 
 use std::process::Stdio;
 
+use lunfs_harness::steps;
 use lunfs_needs::test_needs;
 
 use super::site::{Machine, images};
@@ -9,7 +10,7 @@ use crate::gate::Gate;
 
 /// Runs a command, and kills it on entering the `count`th of these system calls. Returns whether it
 /// has come that far.
-fn is_killed(machine: &Machine<'_>, line: &str, call: &str, count: u32) -> bool {
+fn is_killed(machine: &Machine<'_>, line: &str, call: &str, count: usize) -> bool {
     let kill =
         format!("strace -o /dev/null -e trace={call} -e inject={call}:signal=KILL:when={count}");
     let code = machine.ok(&format!("{kill} lunfs {line} >&2 && echo 0 || echo $?"));
@@ -22,7 +23,7 @@ fn a_change_of_the_members_is_completed_by_another_machine() {
     let fixture = images("kill-members");
     let [one, two] = Machine::pair(&fixture);
     one.ok("new a/d 1; lunfs pool create p a b");
-    for count in 1.. {
+    for count in steps(0).map(|step| step + 1) {
         let were_killed = [("add p c", " c:active"), ("remove c", "")].map(|(change, more)| {
             let was_killed = is_killed(&one, &format!("pool {change}"), "pwrite64", count);
             assert_eq!(one.members(), two.members());
@@ -51,7 +52,7 @@ fn a_plain_file_and_a_link_survive_a_kill_after_each_change() {
     let [one, two] = Machine::pair(&fixture);
     one.ok("mkdir -m 710 a/vm; lunfs pool create p a b");
     let mut has_no_name = false;
-    for step in 2.. {
+    for step in steps(0).flat_map(|step| [2 * step + 2, 2 * step + 3]) {
         // A starting VM makes a difference only then.
         if step % 2 == 1 && !has_no_name {
             continue;
@@ -72,7 +73,7 @@ fn a_vm_starts_on_another_machine_after_a_death_at_any_step_of_its_move() {
     let fixture = images("kill-disk");
     let [one, two] = Machine::pair(&fixture);
     one.ok("mkdir -m 710 a/vm; lunfs pool create p a b");
-    for step in 0.. {
+    for step in steps(0) {
         one.ok("rm -rf b/vm; new a/vm/d 1; cp a/vm/d expected; lunfs pool drain a --no-wait");
         let daemons = one.ok("echo $(daemon a) $(daemon b)");
         let (mut gate, mut changes) = (Gate::new(), 0..);

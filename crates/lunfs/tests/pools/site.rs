@@ -11,7 +11,10 @@ const FUNCTIONS: &str = r#"
 PATH=$(dirname "$0"):$PATH; cd "$1"; host=$2; X=/run/lunfs-disks
 up() { for it; do lunfs mount $it.img $it --host $host --log $host-$it.log >/dev/null; done; }
 daemon() { lunfs info $1 --json | sed 's/.*"pid":\([0-9]*\).*/\1/'; }
-new() { lunfs disk create $1 --size $2M >/dev/null; head -c $2M /dev/urandom 1<>$1; sync $1; }
+new() {
+    lunfs disk create $1 --size $2M >/dev/null
+    dd if=/dev/urandom of=$1 bs=1M count=$2 iflag=fullblock conv=notrunc,fsync status=none
+}
 at() { it=$(lunfs pool locate $1); it=${it#$PWD/}; echo ${it%%/*}; }
 files() { echo $(find a b c -name .lunfs -prune -o ! -type d -print | LC_ALL=C sort); }
 domain() {
@@ -74,7 +77,7 @@ impl<'f> Machine<'f> {
 
     #[track_caller]
     pub fn ok(&self, line: &str) -> String {
-        let output = self.shell(line).output().unwrap();
+        let output = lunfs_harness::output_of(&mut self.shell(line));
         let text = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success(), "{line}: {text} {}", stderr_of(&output));
         text.trim().into()
@@ -87,7 +90,7 @@ impl<'f> Machine<'f> {
 
     #[track_caller]
     pub fn refused(&self, line: &str, why: &str) {
-        let output = self.shell(line).output().unwrap();
+        let output = lunfs_harness::output_of(&mut self.shell(line));
         let said = stderr_of(&output);
         assert!(output.status.code() == Some(1) && said.contains(why), "{line}: {output:?}");
     }

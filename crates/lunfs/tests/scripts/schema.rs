@@ -351,7 +351,7 @@ fn run_backup_commands(all: &mut Comparison<'_>) {
     shell(
         "printf '%s\\n' RESTIC_REPOSITORY=$PWD/repo RESTIC_PASSWORD=x LUNFS_KEEP=--keep-last=1 \
          >/etc/lunfs/backup.env
-         lunfs disk create a/b --size 4M; head -c 4M /dev/urandom 1<>a/b",
+         lunfs disk create a/b --size 4M; dd if=/dev/urandom bs=1M count=4 1<>a/b",
     );
     all.run(&["backup init", "backup create a/b"]);
     all.run_job("scrub --no-wait a");

@@ -29,7 +29,7 @@ use lunfs_harness::LoopDevice;
 
 use super::{Measurement, Params};
 use crate::released::LAST;
-use crate::{package, root, shell, target_dir};
+use crate::{package, root, shell};
 use container::Container;
 
 const RELEASES: [&str; 2] = ["bookworm", "trixie"];
@@ -111,7 +111,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
 
 /// The path for the files of `scenario`, without those of an earlier run.
 fn new_scratch(scenario: &str) -> Result<PathBuf> {
-    let scratch = target_dir().join("prove").join(scenario);
+    let scratch = crate::work_dir("prove")?.join(scenario);
     if scratch.exists() {
         fs::remove_dir_all(&scratch)?;
     }

@@ -13,7 +13,6 @@ use serde_json::Value;
 use super::Options;
 use super::workload::{FIRST_WRITE, RUNNING};
 use crate::prove::wait_within;
-use crate::root;
 use crate::san::{self, Bed, COMMAND_LIMIT, Job, Layout, Machine, Output, Settings};
 
 /// Lets `--locking compare-and-write` show the faults of LIO. It changes nothing elsewhere.
@@ -87,7 +86,7 @@ impl Cluster {
 
     /// Starts a bed.
     pub fn blank(scenario: &str, settings: &Settings) -> Result<Cluster> {
-        let bed = Bed::start(&root().join("target/prove").join(scenario), settings)?;
+        let bed = Bed::start(&crate::work_dir("prove")?.join(scenario), settings)?;
         Ok(Cluster { bed, is_done: false })
     }
 

@@ -11,7 +11,6 @@ use anyhow::{Context, Result, ensure};
 
 use super::cluster::Cluster;
 use super::{Locking, Options};
-use crate::root;
 use crate::san::{Bed, Layout, Machine};
 
 /// The initiator's kernel drops a session after 10 s without a reply, and logs in again at once.
@@ -51,7 +50,7 @@ pub fn rounds(
         let (result, is_hung) = watched(&cluster.bed, || round(&cluster.bed, number));
         if is_hung {
             (hangs, attempts) = (hangs + 1, attempts + 1);
-            let saved = root().join(format!("target/prove/{scenario}-hang-{hangs}.log"));
+            let saved = crate::work_dir("prove")?.join(format!("{scenario}-hang-{hangs}.log"));
             std::fs::write(&saved, cluster.bed.lio_console())?;
             println!("round {number}: LIO has hung; its stacks: {}", saved.display());
             let is_expected = options.locking == Some(Locking::CompareAndWrite);

@@ -14,7 +14,6 @@ use super::{Load, MIB, create_disks, lunfs_in, serve};
 use crate::prove::world::{Host, World, in_memory};
 use crate::prove::writer::Rng;
 use crate::prove::{Measurement, Params, median, wait_until};
-use crate::root;
 
 /// The default of `--rounds`.
 pub const ROUNDS: u32 = 10;
@@ -168,7 +167,7 @@ fn take_pictures(browser: &mut Browser) -> Result<()> {
         browser.set_window(width, scheme)?;
         let fits = browser.evaluate("document.documentElement.scrollWidth <= innerWidth")?;
         ensure!(fits == true, "the page is wider than a window of {width} pixels");
-        browser.screenshot(&root().join(format!("target/prove/ui-{width}-{scheme}.png")))?;
+        browser.screenshot(&crate::work_dir("prove")?.join(format!("ui-{width}-{scheme}.png")))?;
     }
     Ok(())
 }

@@ -1,0 +1,13 @@
+//! `exhaustive`: the longer forms of tests. As a scenario, they leave nothing behind when a soak
+//! cuts them off.
+
+use anyhow::Result;
+
+use super::{Measurement, Params};
+use crate::test::nextest::Tier;
+
+/// Runs each test that has a longer form, in that form.
+pub fn run(_: &Params) -> Result<Measurement> {
+    Tier::Exhaustive.build()?;
+    Ok(Measurement { measured: Tier::Exhaustive.run()?, bound: "all pass".into(), passed: true })
+}

@@ -1,0 +1,161 @@
+//! Builds and runs the tests with nextest. `.config/nextest.toml` has the tiers.
+
+use std::fs;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use lunfs_harness::{EXHAUSTIVE, isolation, needs};
+
+use crate::{root, shell, tools};
+
+/// The packages that only test. Their own tests count as slow, so that the README's command need
+/// not build them.
+const TOOLS: [&str; 8] = [
+    "lunfs-array",
+    "lunfs-fuzz",
+    "lunfs-harness",
+    "lunfs-model",
+    "lunfs-needs",
+    "lunfs-sim",
+    "lunfs-testkit",
+    "xtask",
+];
+const SLOWEST_SHOWN: usize = 10;
+
+/// A set of tests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Tier {
+    /// The README's command.
+    Fast,
+    /// All others.
+    Slow,
+    /// Both from one queue, as in CI.
+    All,
+    /// The tests that have a longer form, in that form.
+    Exhaustive,
+}
+
+/// A test that has run.
+#[derive(Debug, PartialEq)]
+struct Timed {
+    name: String,
+    seconds: f64,
+}
+
+impl Tier {
+    /// Its profile of nextest.
+    fn profile(self) -> &'static str {
+        match self {
+            Tier::Fast | Tier::Slow => "fast",
+            Tier::All => "default",
+            Tier::Exhaustive => "exhaustive",
+        }
+    }
+
+    fn packages(self) -> Vec<String> {
+        let excluded = if matches!(self, Tier::Slow | Tier::All) { &[][..] } else { &TOOLS };
+        let excluded = excluded.iter().map(|package| format!("--exclude={package}"));
+        ["--workspace".into()].into_iter().chain(excluded).collect()
+    }
+
+    /// Builds its test programs.
+    pub fn build(self) -> Result<String> {
+        shell::run(shell::cargo(["test", "--no-run", "--tests"]).args(self.packages()))?;
+        Ok(String::new())
+    }
+
+    /// Runs its tests, and prints the slowest.
+    pub fn run(self) -> Result<String> {
+        let mut nextest = command(self.profile(), &self.packages())?;
+        match self {
+            Tier::Fast | Tier::All => &mut nextest,
+            Tier::Slow => nextest.args(["--ignore-default-filter", &slow_filter()]),
+            Tier::Exhaustive => nextest.env(EXHAUSTIVE, "1"),
+        };
+        run(&mut nextest, self.profile())
+    }
+}
+
+/// Builds the tests of `packages`, and runs those that match a filter, which may be none.
+pub fn run_matching(packages: &[String], filter: &str) -> Result<String> {
+    let profile = Tier::All.profile();
+    run(command(profile, packages)?.args(["--no-tests=pass", "--filterset", filter]), profile)
+}
+
+/// The complement of [`Tier::Fast`].
+fn slow_filter() -> String {
+    let tools = TOOLS.map(|package| format!(" | package(={package})"));
+    format!("--filterset=not default(){}", tools.concat())
+}
+
+fn command(profile: &str, packages: &[String]) -> Result<Command> {
+    let mut nextest =
+        shell::cargo_tool(tools::nextest()?, ["nextest", "run", "--profile", profile]);
+    nextest.args(packages);
+    // The environment could override the configuration.
+    nextest.arg("--retries=0");
+    isolation::allow_nesting(&mut nextest);
+    Ok(nextest)
+}
+
+fn run(nextest: &mut Command, profile: &str) -> Result<String> {
+    let report = root().join("target/nextest").join(profile).join("junit.xml");
+    if report.exists() {
+        fs::remove_file(&report)?;
+    }
+    let result = shell::run_quietly(nextest);
+    // A failed build leaves no report.
+    let tests = if report.exists() { by_time(&fs::read_to_string(&report)?)? } else { Vec::new() };
+    if !tests.is_empty() {
+        println!("\nThe slowest tests; {} has all times:", report.display());
+    }
+    for Timed { name, seconds } in tests.iter().take(SLOWEST_SHOWN) {
+        println!("{seconds:7.1} s  {name}");
+    }
+    for why in needs::ALL.iter().filter_map(|(need, ..)| needs::unmet(need)) {
+        println!("cannot run here: each test that {why}");
+    }
+    result.map(|()| format!("{} tests", tests.len()))
+}
+
+/// The tests of a JUnit report, slowest first.
+fn by_time(report: &str) -> Result<Vec<Timed>> {
+    let report = roxmltree::Document::parse(report)?;
+    let timed = |case: roxmltree::Node<'_, '_>| {
+        let name = format!("{} {}", case.attribute("classname")?, case.attribute("name")?);
+        Some(Timed { name, seconds: case.attribute("time")?.parse().ok()? })
+    };
+    let cases = report.descendants().filter(|node| node.has_tag_name("testcase"));
+    let tests: Option<Vec<_>> = cases.map(timed).collect();
+    let mut tests = tests.context("a test of the report lacks its name or time")?;
+    tests.sort_by(|one, other| other.seconds.total_cmp(&one.seconds));
+    Ok(tests)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tests_of_all_programs_are_ordered_by_time() {
+        let report = r#"<testsuites>
+            <testsuite><testcase classname="a" name="quick" time="0.5"/></testsuite>
+            <testsuite><testcase classname="b" name="long" time="12.0"><failure/></testcase>
+            </testsuite></testsuites>"#;
+        let timed = |name: &str, seconds| Timed { name: name.into(), seconds };
+        assert_eq!(by_time(report).unwrap(), [timed("b long", 12.0), timed("a quick", 0.5)]);
+    }
+
+    /// After a rename, a tier would lose the test without a word.
+    #[test]
+    fn the_tiers_name_only_tests_and_modules_that_exist() {
+        let mut grep = shell::command("git", ["grep", "-hE", r"^\s*(pub )?(fn|mod) ", "--"]);
+        let names = shell::output(grep.args(["crates/lunfs/tests", "crates/lunfs-core/tests"]));
+        let (names, tiers) = (names.unwrap(), include_str!("../../../.config/nextest.toml"));
+        let patterns = tiers.split("test(/").skip(1).map(|rest| rest.split_once("/)").unwrap());
+        let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
+        let words = Vec::from_iter(patterns.flat_map(|(pattern, _)| pattern.split(is_separator)));
+        assert!(words.len() > 50, "the configuration was not read");
+        words.iter().for_each(|word| assert!(names.contains(word), "{word}"));
+    }
+}
