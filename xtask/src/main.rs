@@ -23,7 +23,6 @@ mod tools;
 mod vm;
 
 use std::fs;
-use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, symlink};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -134,21 +133,27 @@ fn target_dir() -> PathBuf {
     root().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
-/// The directory for the volumes, sockets and logs of scenarios, to which `target/NAME` links. It is
-/// outside the checkout, because the path of a socket has at most 107 bytes.
+/// The directory for the volumes, sockets and logs of scenarios, to which `target/NAME` links. It
+/// is outside the checkout, because the path of a socket has at most 107 bytes.
 fn work_dir(name: &str) -> anyhow::Result<PathBuf> {
-    let digest = Sha256::digest(root().as_os_str().as_encoded_bytes());
+    let user = rustix::process::geteuid().as_raw();
+    let digest = Sha256::digest(format!("{user} {}", root().display()));
     let checkout: String = digest[..3].iter().map(|byte| format!("{byte:02x}")).collect();
     let dir = lunfs_harness::scratch_root().join(format!("lunfs-{name}-{checkout}"));
     fs::DirBuilder::new().recursive(true).mode(0o755).create(&dir)?;
     // Any user can create a name in /var/tmp, and scenarios write there as root.
-    let is_own = fs::symlink_metadata(&dir)?.uid() == rustix::process::geteuid().as_raw();
+    let is_own = fs::symlink_metadata(&dir)?.uid() == user;
     anyhow::ensure!(is_own, "{} belongs to another user: set LUNFS_TEST_DIR", dir.display());
     fs::create_dir_all(target_dir())?;
-    match symlink(&dir, target_dir().join(name)) {
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error.into()),
-        _ => Ok(dir),
+    let link = target_dir().join(name);
+    if fs::read_link(&link).is_ok_and(|old| old != dir) {
+        fs::remove_file(&link)?;
     }
+    // Scenarios that start together all try this.
+    if symlink(&dir, &link).is_err() && !link.is_symlink() {
+        println!("{} is not used; the files are in {}", link.display(), dir.display());
+    }
+    Ok(dir)
 }
 
 /// Whether a skipped part counts as a failure.

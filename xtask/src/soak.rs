@@ -19,13 +19,15 @@ use search::{Search, Trial};
 
 /// No trial starts with less time.
 const TRIAL_MIN: Duration = Duration::from_secs(2);
+/// That of the scenario, which then reports what hangs.
+const EXHAUSTIVE_LIMIT: Duration = Duration::from_secs(20 * 60);
 /// A search ends after this many findings: they are likely to have one cause.
 const FINDINGS_MAX: usize = 20;
 
 /// Options of `cargo xtask soak`.
 #[derive(Args)]
 pub struct Options {
-    /// Time for all searches together; installing and building come first, and are not counted
+    /// Time for all searches; installing, building and the exhaustive tests are not counted
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     minutes: u32,
     /// Processors to use
@@ -65,8 +67,13 @@ pub fn run(options: &Options) -> Result<TaskResult> {
     searches.retain(|search| options.only.is_empty() || options.only.contains(search));
     searches.iter().try_for_each(|search| search.prepare(from, soak.jobs))?;
 
-    let (started, time) = (Instant::now(), Duration::from_secs(60) * options.minutes);
     let mut tallies = Vec::new();
+    // CI runs only a sample of these tests. A share of the time would always cut off the same ones.
+    for search in searches.extract_if(.., |search| *search == Search::Exhaustive) {
+        println!("== {}: to its end", san::name(&search));
+        tallies.push((search, soak.search(search, Instant::now() + EXHAUSTIVE_LIMIT)?));
+    }
+    let (started, time) = (Instant::now(), Duration::from_secs(60) * options.minutes);
     for (index, search) in searches.iter().enumerate() {
         let share = share(&searches[index..], time.saturating_sub(started.elapsed()));
         println!("== {}: {} s", san::name(search), share.as_secs());
@@ -164,6 +171,7 @@ mod tests {
             (Search::Model, None, 0, (0, 1)),
             (Search::Model, None, 1, (1, 0)),
             (Search::Simulator, None, 9, (0, 1)),
+            (Search::Exhaustive, None, 9, (0, 1)),
         ] {
             let tally = tally(search, code, minutes, "");
             assert_eq!((tally.cut_off, tally.findings.len()), counts, "{code:?} {minutes}");

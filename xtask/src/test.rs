@@ -53,8 +53,8 @@ const INSTALL: Part = Part {
 /// The README's command, after the demo has built the programs.
 const FAST_PARTS: &[Part] = &[
     INSTALL,
-    Part { name: "build fast tests", planned: 200, run: || Tier::Fast.build() },
-    Part { name: "fast tests", planned: 180, run: || Tier::Fast.run() },
+    Part { name: "build fast tests", planned: 180, run: || Tier::Fast.build() },
+    Part { name: "fast tests", planned: 250, run: || Tier::Fast.run() },
 ];
 
 /// The parts that `--deep` runs before the slices. Downloads come first, so that no test waits for

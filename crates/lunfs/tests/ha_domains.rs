@@ -64,7 +64,8 @@ impl Bed {
             &fixture,
             "mount -t tmpfs -o mode=755 tmpfs /run; mkdir -p /run/libvirt/qemu /run/etc /run/work
             mount -t overlay overlay -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/work /etc
-            mount -t tmpfs tmpfs /usr/local/bin; mount -t tmpfs tmpfs /var/lib
+            mount -t tmpfs tmpfs /usr/local/bin
+            mkdir -p /var/lib/libvirt; mount -t tmpfs tmpfs /var/lib/libvirt
             mkdir -p /etc/libvirt/qemu",
         );
         fs::write("/usr/local/bin/virsh", VIRSH).unwrap();
@@ -176,7 +177,7 @@ fn a_switch_of_disks_freezes_its_guest_until_the_volume_has_it_and_no_longer() {
     let record = fs::File::open(bed.fixture.0.join("b/.lunfs/workloads/vm")).unwrap();
     record.lock().unwrap();
     fs::write("/run/live", bed.xml("old", "")).unwrap();
-    bed.ok("mount -o remount,bind,ro /var/lib; virsh save running booted");
+    bed.ok("mount -o remount,bind,ro /var/lib/lunfs; virsh save running booted");
     wait_until("the cause", || bed.cause() == "unrecorded");
     let is_frozen = || bed.ok("ps -o s= $(cat /run/libvirt/qemu/vm.pid)") == "T";
     assert!(is_frozen());

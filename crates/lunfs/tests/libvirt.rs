@@ -159,7 +159,8 @@ fn the_overlay_that_a_revert_names_after_an_export_is_created_on_the_volume() {
     ok(
         &fixture,
         "lunfs disk create a/d.raw --size 1M; dir=/var/lib/libvirt/qemu/snapshot/-vm
-        mount -t tmpfs tmpfs /var/lib; mkdir -p $dir; date +%s >second
+        mkdir -p /var/lib/libvirt; mount -t tmpfs tmpfs /var/lib/libvirt
+        mkdir -p $dir; date +%s >second
         echo \"<domainsnapshot><disks><disk snapshot='external'/></disks>$(cat domain.xml)\\
             </domainsnapshot>\" >$dir/s.xml",
     );

@@ -27,7 +27,7 @@ fn the_plugin_starts_and_migrates_vms() {
     run_part("vms");
 }
 
-#[test_needs(fuse, qemu)]
+#[test_needs(fuse, qemu, linux_6_9)]
 fn the_plugin_follows_moves_and_serves_a_pool() {
     run_part("moves");
 }

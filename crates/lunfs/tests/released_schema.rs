@@ -94,7 +94,7 @@ pub fn has_option(command: &str, option: &str) -> bool {
     output.status.success() || lunfs_harness::stderr_of(&output).contains("a value is required")
 }
 
-/// The names at the start of a line such as `  -r, --repo <URL>`. Explanations are indented further.
+/// The names at the start of a line such as `  -r, --repo <URL>`. Explanations have more indent.
 fn options_defined_by(line: &str) -> impl Iterator<Item = &str> {
     let is_definition = line.starts_with("  -") || line.starts_with("      --");
     let words = line.split([' ', ',']).filter(|word| !word.is_empty());

@@ -41,7 +41,7 @@ impl Host {
         let dir = lunfs.get_current_dir().unwrap_or(Path::new(""));
         let (point, log) = (dir.join(point), dir.join(log));
         fs::create_dir_all(&point)?;
-        let leader = process::start_group(&mut lunfs)?;
+        let leader = process::start_announcing(&mut lunfs)?;
         Ok(Host { name: name.into(), point, log, leader, ends_on_drop: true })
     }
 

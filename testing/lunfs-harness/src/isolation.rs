@@ -13,7 +13,7 @@ use std::{fs, io};
 use rustix::mount::{MountFlags, UnmountFlags};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::{hang, mounts};
+use crate::{hang, mounts, process, scratch};
 
 /// Shorter than the limit in `.config/nextest.toml`, at which the test's output would be lost.
 const TEST_LIMIT: Duration = Duration::from_secs(480);
@@ -86,6 +86,7 @@ pub fn has_run_test() -> bool {
     again.args(["--exact", "--include-ignored", "--nocapture", test]).stdin(Stdio::null());
     again.stdout(output.try_clone().expect("a descriptor")).stderr(output);
     let outcome = supervise(again.spawn().expect("unshare starts"));
+    scratch::remove_abandoned();
     let report = fs::read(log.path()).expect("the report");
     let report = String::from_utf8_lossy(&report);
     print!("{report}");
@@ -101,10 +102,13 @@ fn supervise(mut test: Child) -> Result<ExitStatus, String> {
     std::thread::spawn(move || sender.send(test.wait().expect("it is our child")));
     let limit = if crate::is_exhaustive() { Duration::MAX } else { TEST_LIMIT };
     receiver.recv_timeout(limit).map_err(|_| {
-        let processes = [vec![pid], hang::started_by(pid)].concat();
+        let processes = || [vec![pid], hang::started_by(pid)].concat();
         let what = format!("the end of the test: not within {} s", limit.as_secs());
-        let report = hang::report(&what, &processes);
-        processes.into_iter().for_each(|pid| _ = kill_process(pid, Signal::KILL));
+        let report = hang::report(&what, &processes());
+        // A shell that has entered the namespace to look at the hang lacks the variable.
+        let own =
+            processes().into_iter().filter(|pid| process::read(*pid, "environ").contains(OUTER));
+        own.for_each(|pid| _ = kill_process(pid, Signal::KILL));
         report
     })
 }

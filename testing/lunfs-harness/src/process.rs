@@ -7,8 +7,13 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal};
 
-/// Starts `command` as the leader of a new group.
+/// Starts `command` as the leader of a new group, and discards its output.
 pub fn start_group(command: &mut Command) -> io::Result<Child> {
+    command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).spawn()
+}
+
+/// Like [`start_group`], for a leader whose [`first_line`] is read.
+pub fn start_announcing(command: &mut Command) -> io::Result<Child> {
     command.process_group(0).stdin(Stdio::null()).stdout(Stdio::piped()).spawn()
 }
 

@@ -1,6 +1,7 @@
 //! Temporary images and directories.
 
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::UNIX_EPOCH;
@@ -54,4 +55,40 @@ pub(crate) fn unique_path(name: &str) -> PathBuf {
     let (pid, count) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
     let seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     scratch_root().join(format!("lunfs-{name:.24}-{seconds:x}-{pid:06x}-{count}"))
+}
+
+/// Removes the files of this user's tests that have ended without their cleanup.
+pub(crate) fn remove_abandoned() {
+    let user = rustix::process::geteuid().as_raw();
+    for entry in fs::read_dir(scratch_root()).into_iter().flatten().flatten() {
+        let maker = entry.file_name().to_str().and_then(maker_of);
+        let is_gone = |pid| matches!(fs::exists(format!("/proc/{pid}")), Ok(false));
+        if maker.is_some_and(is_gone) && entry.metadata().is_ok_and(|file| file.uid() == user) {
+            // Another test may be removing it, too.
+            let _ = fs::remove_dir_all(entry.path()).or_else(|_| fs::remove_file(entry.path()));
+        }
+    }
+}
+
+/// The PID in a name of [`unique_path`]; none for any other name.
+fn maker_of(name: &str) -> Option<u32> {
+    let mut parts = name.strip_prefix("lunfs-")?.trim_end_matches(".img").rsplit('-');
+    let (count, pid, seconds) = (parts.next()?, parts.next()?, parts.next()?);
+    let hexadecimal =
+        |text: &str, len| u32::from_str_radix(text, 16).ok().filter(|_| text.len() == len);
+    count.parse::<u32>().ok().and(hexadecimal(seconds, 8)).and(hexadecimal(pid, 6))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_names_of_scratch_files_have_a_maker() {
+        let own = unique_path("a-test").with_added_extension("img");
+        assert_eq!(maker_of(own.file_name().unwrap().to_str().unwrap()), Some(std::process::id()));
+        for name in ["lunfs-demo-4711", "lunfs-prove-abc123", "lunfs-vm-2027-01-2", "ds1.img"] {
+            assert_eq!(maker_of(name), None, "{name}");
+        }
+    }
 }

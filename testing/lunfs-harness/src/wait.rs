@@ -100,7 +100,7 @@ mod tests {
     fn the_report_of_a_hang_names_the_command_and_its_children() {
         let mut shell = Command::new("sh");
         shell.args(["-c", "sh -c 'echo started; exec sleep 4711'; exit"]);
-        let mut child = crate::process::start_group(&mut shell).unwrap();
+        let mut child = crate::process::start_announcing(&mut shell).unwrap();
         assert_eq!(crate::process::first_line(&mut child).unwrap(), "started");
         let group = Pid::from_child(&child);
         let sleeps = |line: &str| line.ends_with("] sleep 4711");

@@ -80,7 +80,7 @@ fn ensure_optimised(program: &Path) -> Result<()> {
     match grep.arg(r"unsafe precondition\(s\) violated").arg(program).status()?.code() {
         Some(1) => Ok(()),
         Some(0) => bail!(
-            "{} is a debug build: leave out --lunfs, or build with `cargo build --profile {OPTIMISED}`",
+            "{} is a debug build: leave out --lunfs, or build with --profile {OPTIMISED}",
             program.display()
         ),
         _ => bail!("cannot read {}", program.display()),

@@ -1,5 +1,5 @@
-//! `exhaustive`: the longer forms of tests. As a scenario, they leave nothing behind when a soak
-//! cuts them off.
+//! `exhaustive`: the longer forms of tests. They have no time limit of their own; as a scenario,
+//! they get one, with a report of what hangs.
 
 use anyhow::Result;
 

@@ -4,6 +4,7 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 
@@ -12,7 +13,7 @@ use super::guest::workers;
 use super::workload::Workload;
 use super::world::{self, Host, World};
 use super::{Measurement, Params, kill_daemon, kill_group, wait_until};
-use crate::released::LAST;
+use crate::released::{LAST, Released, V0_4};
 use crate::vm::BOOT_LIMIT;
 use crate::{package, shell};
 
@@ -104,7 +105,7 @@ holds "$there/restored" 3 6
 /// `$old` is replaced by `$new` under a guest, whose unflushed write `dd` has partly overwritten.
 const UPGRADE: &str = r#"
 trap './lunfs unmount --force --deadline 1s upgraded' EXIT
-mkdir upgraded && ln -f "$old" lunfs
+mkdir upgraded && cp --remove-destination "$old" lunfs
 ./lunfs mount volume.img upgraded --log upgraded.log
 ./lunfs disk create upgraded/overwritten --size 8M
 ./lunfs export nbd upgraded/overwritten --socket upgraded.sock
@@ -166,6 +167,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
         upgrade(old, new).context("the upgrade")?;
         versions.into_iter().for_each(|version| version.world.done());
     }
+    upgrade_from_0_4(today).context("the upgrade from 0.4.0")?;
     Ok(Measurement {
         measured: format!(
             "with {}: {files} durable files verified across versions; {replayed} unflushed changes \
@@ -177,11 +179,24 @@ pub fn run(params: &Params) -> Result<Measurement> {
     })
 }
 
-/// Runs [`UPGRADE`]. Both versions have the same features, so `lunfs upgrade` keeps no host away.
-fn upgrade(old: &Version, new: &Version) -> Result<()> {
+/// Runs [`UPGRADE`] on the volume of `new`.
+fn replace_daemon(old: &Released, new: &World) -> Result<()> {
     let mut bash = shell::command("timeout", ["300", "bash", "-euxc", UPGRADE]);
-    bash.env("old", LAST.program()).env("new", new.world.lunfs([]).get_program());
-    shell::output(bash.current_dir(new.world.path("")))?;
+    bash.env("old", old.program()).env("new", new.lunfs([]).get_program());
+    shell::output(bash.current_dir(new.path(""))).map(drop)
+}
+
+/// A daemon of 0.4.0 does not note the other writers of a guest's disk, so it takes another path.
+fn upgrade_from_0_4(today: PathBuf) -> Result<()> {
+    let world = World::with_binary("last-release/new", today)?;
+    shell::output(world.lunfs(["format", "--size=1G", "--compat=0.4"]).arg(world.path(IMAGE)))?;
+    replace_daemon(&V0_4, &world)?;
+    world.check().map(|()| world.done())
+}
+
+/// Both versions have the same features, so `lunfs upgrade` keeps no host away.
+fn upgrade(old: &Version, new: &Version) -> Result<()> {
+    replace_daemon(&LAST, &new.world)?;
     let here = new.mount()?;
     let reply = new.world.json(["upgrade"], &here.point)?;
     ensure!(reply["changed"] == false, "{reply}");

@@ -9,7 +9,7 @@ use super::{
     last_release, lifecycle, locks, model, mutations, nbd, package, qemu, readme, reports, san,
     simulator, stop, suites, tools, torture, vmfs, vmware, watch,
 };
-use crate::released::{FIRST, LAST};
+use crate::released::{FIRST, LAST, V0_4};
 
 /// An entry of [`SCENARIOS`].
 pub struct Scenario {
@@ -287,6 +287,7 @@ pub const SCENARIOS: &[Scenario] = &[
             Prerequisite::Fuse,
             Prerequisite::Qemu,
             Prerequisite::Guest,
+            Prerequisite::Program(&V0_4),
             Prerequisite::Program(&LAST),
         ],
         run: last_release::run,

@@ -48,7 +48,7 @@ enum Action {
     Get { machine: String, from: String, to: PathBuf },
     /// Replace lunfs on the machines without a reboot
     Push {
-        /// The binary [default: a release build of the workspace]
+        /// The binary [default: an optimised build of the workspace]
         #[arg(long)]
         lunfs: Option<PathBuf>,
     },
@@ -98,7 +98,7 @@ struct Up {
     /// An array without persistent reservations
     #[arg(long)]
     no_reservations: bool,
-    /// The binary for the machines [default: a release build of the workspace]
+    /// The binary for the machines [default: an optimised build of the workspace]
     #[arg(long)]
     lunfs: Option<PathBuf>,
     /// Further options of `lunfs-array serve`

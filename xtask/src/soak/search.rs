@@ -20,7 +20,7 @@ const INPUTS: u64 = 50;
 /// The searches, in the order in which they run.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Search {
-    /// The tests that have a longer form, such as a kill at every step; needs root
+    /// The tests that have a longer form, such as a kill at every step; not counted; needs root
     Exhaustive,
     /// Every order of events on small volumes
     Model,
@@ -54,8 +54,10 @@ impl Search {
     /// Its share of the time, in percent if all run.
     pub fn weight(self) -> u32 {
         match self {
-            Search::Model | Search::Inputs | Search::Determinism | Search::Enumeration => 5,
-            Search::Exhaustive | Search::Fuzz | Search::Mutations | Search::Scenarios => 10,
+            Search::Exhaustive => 0,
+            Search::Model | Search::Inputs | Search::Determinism => 5,
+            Search::Enumeration | Search::Fuzz | Search::Mutations => 10,
+            Search::Scenarios => 15,
             Search::Simulator => 40,
         }
     }
@@ -66,9 +68,9 @@ impl Search {
         matches!(self, Exhaustive | Mutations | Determinism | Simulator)
     }
 
-    /// Whether its trials are told their time.
+    /// Whether its trials keep to a time, so that an overrun is a hang.
     pub fn ends_by_itself(self) -> bool {
-        matches!(self, Search::Fuzz | Search::Mutations | Search::Determinism | Search::Simulator)
+        self.is_one_trial() || self == Search::Fuzz
     }
 
     /// How many of its trials run at once.

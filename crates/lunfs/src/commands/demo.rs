@@ -71,7 +71,7 @@ fn narrate(options: &Options) -> Result<Output> {
     let started = Instant::now();
     let mut sandbox = Sandbox::new()?;
     outln!("lunfs demo: two hosts share one volume; one of them dies while it writes.");
-    outln!("It takes about half a minute.");
+    outln!("It takes under half a minute.");
     outln!("");
 
     outln!("1. A volume: a sparse image of {SIZE}iB");

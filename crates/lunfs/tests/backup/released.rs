@@ -34,7 +34,7 @@ fn backups_streams_replicas_checksums_and_pools_of_0_5_0_are_read_back() {
     let mut site = Site::new("released");
     site.variables.push(("RESTIC_PASSWORD", "golden"));
     // The pool has recorded this mount point.
-    site.ok("mount -t tmpfs tmpfs /mnt; ln -s /mnt/golden old");
+    site.ok("ln -s /mnt/golden old");
     let _mount = unpack(&site, "0.5.0", "/mnt/golden");
     site.ok("lunfs scrub /mnt/golden");
     assert!(site.ok("lunfs pool list").contains("golden"));

@@ -51,7 +51,7 @@ fn a_plain_file_and_a_link_survive_a_kill_after_each_change() {
     let fixture = images("kill-plain");
     let [one, two] = Machine::pair(&fixture);
     one.ok("mkdir -m 710 a/vm; lunfs pool create p a b");
-    let mut has_no_name = false;
+    let (mut has_no_name, mut starts) = (false, 0);
     for step in steps(0).flat_map(|step| [2 * step + 2, 2 * step + 3]) {
         // A starting VM makes a difference only then.
         if step % 2 == 1 && !has_no_name {
@@ -60,10 +60,11 @@ fn a_plain_file_and_a_link_survive_a_kill_after_each_change() {
         one.ok("rm -rf b/vm; head -c 9000 /dev/urandom | tee a/vm/d >expected; ln -s d a/vm/link");
         one.ok("lunfs pool drain a --no-wait");
         if !is_killed(&one, "pool work", "fsync", step / 2) {
-            return assert!(step > 20, "{step}");
+            return assert!(step > 20 && starts > 0, "{step} steps, {starts} VMs");
         }
         has_no_name = two.ok("files").contains("d.lunfs-le");
         recover(&two, step % 2 == 1);
+        starts += step % 2;
         assert_eq!(two.ok("files"), "b/vm/d b/vm/link", "step {step}");
     }
 }

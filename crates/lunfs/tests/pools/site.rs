@@ -59,7 +59,7 @@ impl<'f> Machine<'f> {
     pub fn pair(fixture: &'f Fixture) -> [Machine<'f>; 2] {
         let mut unshare = Command::new("unshare");
         unshare.args(["--mount", "--propagation=private", "sh", "-ec", BOOT]);
-        let mut keeper = process::start_group(&mut unshare).unwrap();
+        let mut keeper = process::start_announcing(&mut unshare).unwrap();
         assert_eq!(process::first_line(&mut keeper).unwrap(), "up");
         let second = Machine { fixture, name: "two", keeper: Some(keeper) };
         second.ok("up a b c");

@@ -36,7 +36,7 @@ impl Machine {
         );
         let (program, dir) = (world.lunfs([]).get_program().to_owned(), world.path(""));
         let mut unshare = shell::command("unshare", ["--mount", "--uts", "sh", "-ec", &script]);
-        let mut init = process::start_group(unshare.arg(program).current_dir(&dir))?;
+        let mut init = process::start_announcing(unshare.arg(program).current_dir(&dir))?;
         anyhow::ensure!(process::first_line(&mut init)? == "up", "{name} does not boot");
         let machine = Machine { name, init, dir };
         machine.mount().map(|()| machine)

@@ -107,7 +107,7 @@ impl Site {
     pub fn interrupt(&mut self, line: &str, after: Duration, victim: Option<&str>) -> Result<()> {
         let daemon = victim.map(|mount| self.daemon(mount)).transpose()?;
         let mut shell = self.shell(&format!("{line} # killed after {after:?}"))?;
-        let mut group = start_group(shell.stdout(Stdio::null()).stderr(self.log.try_clone()?))?;
+        let mut group = start_group(shell.stderr(self.log.try_clone()?))?;
         std::thread::sleep(after);
         daemon.iter().try_for_each(|pid| self.ok(&format!("kill -9 {pid}")))?;
         self.kills += u32::from(!members(group.id()).is_empty());

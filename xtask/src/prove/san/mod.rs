@@ -56,7 +56,7 @@ pub struct Options {
     /// The kernel of the guests; NVMe and failovers always have that of the backports
     #[arg(long, default_value = "stable")]
     kernel: Release,
-    /// The binary for the machines [default: a release build of the workspace]
+    /// The binary for the machines [default: an optimised build of the workspace]
     #[arg(long)]
     lunfs: Option<PathBuf>,
     /// Passed to `lunfs format`; a slower timing avoids takeovers by stalls of a loaded machine

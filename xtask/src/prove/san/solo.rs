@@ -19,7 +19,7 @@ const TIMING: &str = "calm";
 /// Shares files, kills one machine and pauses another.
 pub fn run(params: &Params) -> Result<Measurement> {
     let timing = params.san.timing.clone().or(Some(TIMING.into()));
-    // A release build would take longer than the whole slice.
+    // An optimised build would take longer than the whole slice.
     let debug = params.is_slice.then(|| world::build("lunfs", true)).transpose()?;
     let lunfs = params.san.lunfs.clone().or(debug);
     let array = if params.san.array.is_nvme() { Layout::NvmeSolo } else { Layout::Solo };
