@@ -67,7 +67,7 @@ pub fn run(options: &Options) -> Result<TaskResult> {
     searches.retain(|search| options.only.is_empty() || options.only.contains(search));
     searches.iter().try_for_each(|search| search.prepare(from, soak.jobs))?;
 
-    let mut tallies = Vec::new();
+    let (began, mut tallies) = (Instant::now(), Vec::new());
     // CI runs only a sample of these tests. A share of the time would always cut off the same ones.
     for search in searches.extract_if(.., |search| *search == Search::Exhaustive) {
         println!("== {}: to its end", san::name(&search));
@@ -79,7 +79,7 @@ pub fn run(options: &Options) -> Result<TaskResult> {
         println!("== {}: {} s", san::name(search), share.as_secs());
         tallies.push((*search, soak.search(*search, Instant::now() + share)?));
     }
-    Ok(soak.report(&tallies, started.elapsed()))
+    Ok(soak.report(&tallies, began.elapsed()))
 }
 
 /// The time of the first of `searches`. The others make up for what it leaves or overruns.

@@ -68,18 +68,18 @@ const DEEP_PARTS: &[Part] = &[
     },
     Part { name: "install for slices", planned: 120, run: || install_for(deep_slices()) },
     Part { name: "lint fmt", planned: 10, run: lints::fmt },
-    Part { name: "lint tidy", planned: 10, run: lints::tidy },
+    Part { name: "lint tidy", planned: 25, run: lints::tidy },
     Part { name: "lint typos", planned: 3, run: lints::typos },
     Part { name: "lint shellcheck", planned: 2, run: lints::shellcheck },
     Part { name: "lint deny", planned: 10, run: || deny::check().map(|()| String::new()) },
     Part { name: "lint clippy", planned: 200, run: lints::clippy },
     Part { name: "lint doc", planned: 70, run: lints::doc },
-    Part { name: "build all tests", planned: 450, run: || Tier::All.build() },
-    Part { name: "all tests", planned: 700, run: || Tier::All.run() },
+    Part { name: "build all tests", planned: 520, run: || Tier::All.build() },
+    Part { name: "all tests", planned: 900, run: || Tier::All.run() },
 ];
 
 /// Runs only by its name: `--deep` has these tests in one queue with the fast ones.
-const SLOW_PART: Part = Part { name: "slow tests", planned: 600, run: || Tier::Slow.run() };
+const SLOW_PART: Part = Part { name: "slow tests", planned: 700, run: || Tier::Slow.run() };
 
 /// These run in parallel, longest first.
 const SLICES: &[Slice] = &[

@@ -258,7 +258,7 @@ fn unmount_between_two_daemons_is_not_undone() {
 #[test_needs(fuse)]
 fn export_of_a_replaced_snapshot_is_not_restored() {
     let fixture = Fixture::new("replaced");
-    let _a = fixture.mount("a");
+    let a = fixture.mount("a");
     create_disk(&fixture, "a/vm.raw");
     for (snapshot, socket) in [("a/vm.raw@kept", "kept.sock"), ("a/vm.raw@daily", "daily.sock")] {
         run_ok(&fixture, &["snapshot", "create", snapshot]);
@@ -272,6 +272,9 @@ fn export_of_a_replaced_snapshot_is_not_restored() {
     restart.kill().expect("it is killed");
     restart.wait().expect("it ends");
     assert!(fixture.0.join("kept.sock").exists() && !fixture.0.join("daily.sock").exists());
+    // The interrupted restart may leave the mount point immutable, and the fixture undeletable.
+    drop(a);
+    crate::lines::run(&fixture, "chattr -i a");
 }
 
 /// The new program is a script that lets another host write before it runs lunfs.

@@ -24,8 +24,8 @@ pub fn run(options: &Options) -> Result<TaskResult> {
     let plan = Plan::of(changed.iter().map(String::as_str));
     println!("{} files differ from {}; tests: {plan}", changed.len(), options.commit);
     let mut summary = Summary::begin("quick", 240);
-    summary.run("lint fmt", 5, lints::fmt);
-    summary.run("lint tidy", 5, lints::tidy);
+    summary.run("lint fmt", 10, lints::fmt);
+    summary.run("lint tidy", 25, lints::tidy);
     let clippy = || lints::clippy_of(&selection(plan.changed.iter().map(String::as_str)));
     // Code that does not compile would only fail a second time.
     let compiles = plan.changed.is_empty() || summary.run("lint clippy", 80, clippy);
