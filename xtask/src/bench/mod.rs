@@ -89,7 +89,7 @@ fn ensure_optimised(program: &Path) -> Result<()> {
 
 /// Runs this command again in an optimised xtask, which has the clients and the emulated LUN.
 fn run_optimised() -> Result<TaskResult> {
-    println!("building with the profile `{OPTIMISED}`; the first time takes about 10 min");
+    println!("building with the profile `{OPTIMISED}`; the first time takes many minutes");
     let mut cargo = shell::cargo(["run", "--profile", OPTIMISED, "--manifest-path"]);
     cargo.arg(crate::root().join("xtask/Cargo.toml")).arg("--").args(std::env::args_os().skip(1));
     // A relative `--lunfs` starts at the caller's directory.
