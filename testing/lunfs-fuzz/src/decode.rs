@@ -25,7 +25,7 @@ const BELL_ADDRESS: u64 = HEARTBEAT_ADDRESS + 1 + ENTRY as u64;
 
 macro_rules! golden_file {
     ($name:literal) => {
-        include_bytes!(concat!("../../../crates/lunfs-format/tests/golden/", $name, ".bin"))
+        include_bytes!(concat!("../../../crates/shared/lunfs-format/tests/golden/", $name, ".bin"))
     };
 }
 

@@ -19,7 +19,8 @@ use super::{Options, hash, parallel_map, work_dir};
 use crate::shell;
 
 /// Dependencies of every check, apart from the core.
-const COMMON: &[&str] = &["crates/lunfs-format/src/", "testing/lunfs-testkit/src/", "Cargo.lock"];
+const COMMON: &[&str] =
+    &["crates/shared/lunfs-format/src/", "testing/lunfs-testkit/src/", "Cargo.lock"];
 const SHORT_WORLDS_PER_CHECK: usize = 4;
 
 #[derive(Clone)]
@@ -114,7 +115,7 @@ impl Check {
     pub fn command(&self, mutations: &[Id]) -> Command {
         let ids: Vec<String> = mutations.iter().map(Id::to_string).collect();
         let mut command = Command::new(&self.executable);
-        command.args(&self.arguments).current_dir(work_dir().join("copy/crates/lunfs-core"));
+        command.args(&self.arguments).current_dir(work_dir().join("copy/crates/daemon/lunfs-core"));
         command.env("RUST_BACKTRACE", "0").env("LUNFS_MUTANT", ids.join(","));
         // By default glibc grows and trims the heap in small steps, with a system call for each.
         command.env("MALLOC_ARENA_MAX", "1").env("MALLOC_TOP_PAD_", (64 << 20).to_string());

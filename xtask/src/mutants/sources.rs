@@ -10,8 +10,8 @@ use crate::{root, tidy};
 
 /// Starts the annotation of a mutation that cannot make a difference.
 pub const MARKER: &str = "// Equivalent mutation";
-pub const CORE: &str = "crates/lunfs-core/src/";
-pub const TESTS: &str = "crates/lunfs-core/tests/";
+pub const CORE: &str = "crates/daemon/lunfs-core/src/";
+pub const TESTS: &str = "crates/daemon/lunfs-core/tests/";
 
 /// All files, read once so that an edit during a run cannot affect it.
 pub struct Sources {

@@ -13,13 +13,13 @@ const RULES: &str = include_str!("nearest.txt");
 /// The packages whose integration tests are selected by module, and the directories of those tests.
 /// In any other package, a change selects all of them.
 const SUITES: [(&str, &str); 2] =
-    [("lunfs", "crates/lunfs/tests/"), ("lunfs-core-tests", "crates/lunfs-core/tests/")];
+    [("lunfs", "crates/lunfs/tests/"), ("lunfs-core-tests", "crates/daemon/lunfs-core/tests/")];
 
 /// Files that tests of another package read, by the start of their paths.
 const INPUTS: &[(&str, &str)] = &[
     (".config/nextest.toml", "xtask"),
     ("Cargo.", "xtask"),
-    ("crates/lunfs-features/", "xtask"),
+    ("crates/shared/lunfs-features/", "xtask"),
     ("docs/format.md", "lunfs-format"),
 ];
 
@@ -165,15 +165,13 @@ fn rules_for(path: &str) -> Vec<Rule> {
 
 /// The package of a file, unless it was deleted, and the file's path in it.
 fn package_of(path: &str) -> Option<(&str, &str)> {
-    if let Some(inner) = path.strip_prefix("crates/lunfs-core/tests/") {
+    if let Some(inner) = path.strip_prefix("crates/daemon/lunfs-core/tests/") {
         return Some(("lunfs-core-tests", inner));
     }
-    let (package, inner) = match path.split_once('/')? {
-        ("xtask", inner) => ("xtask", inner),
-        ("crates" | "testing", rest) => rest.split_once('/')?,
-        _ => return None,
-    };
-    root().join(path.strip_suffix(inner)?).join("Cargo.toml").exists().then_some((package, inner))
+    let mut splits = path.match_indices('/').map(|(at, _)| (&path[..at], &path[at + 1..]));
+    let (dir, inner) = splits.find(|(dir, _)| root().join(dir).join("Cargo.toml").exists())?;
+    // `fuzz` is a workspace of its own.
+    dir.rsplit('/').next().filter(|package| *package != "fuzz").map(|package| (package, inner))
 }
 
 /// The module whose tests a file of a suite has or serves.
@@ -196,10 +194,10 @@ mod tests {
             ("crates/gone/src/lib.rs", "none"),
             ("testing/lunfs-sim/src/lib.rs", "lunfs-sim/src, lunfs-sim/tests"),
             (
-                "crates/lunfs-core/src/vdisk/source/filler.rs",
+                "crates/daemon/lunfs-core/src/vdisk/source/filler.rs",
                 "lunfs-core/src/vdisk, lunfs-core-tests/tests/sources",
             ),
-            ("crates/lunfs-core/tests/races.rs", "lunfs-core-tests/tests/races"),
+            ("crates/daemon/lunfs-core/tests/races.rs", "lunfs-core-tests/tests/races"),
             ("crates/lunfs/tests/scripts/ui.rs", "lunfs/tests/scripts::ui"),
             ("crates/lunfs/tests/scripts/server.rs", "lunfs/tests/scripts"),
             ("crates/lunfs/tests/files/posix/mod.rs", "lunfs/tests/files::posix"),
@@ -213,9 +211,9 @@ mod tests {
     fn pools_the_mover_and_vmfs_select_their_tests_on_mounts() {
         for (path, module) in [
             ("crates/lunfs/src/pool/plain.rs", "pools"),
-            ("crates/lunfs-ha/src/pool/survey.rs", "pools"),
-            ("crates/lunfs-mover/src/relocate/link.rs", "live_moves"),
-            ("crates/lunfs-vmfs/src/map.rs", "vmfs"),
+            ("crates/clients/lunfs-ha/src/pool/survey.rs", "pools"),
+            ("crates/clients/lunfs-mover/src/relocate/link.rs", "live_moves"),
+            ("crates/clients/lunfs-vmfs/src/map.rs", "vmfs"),
         ] {
             let wanted = format!("(package(=lunfs) & kind(test) & test(/^{module}::/))");
             assert!(Plan::of([path]).filter().contains(&wanted), "{path}");

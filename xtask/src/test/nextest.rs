@@ -150,7 +150,8 @@ mod tests {
     #[test]
     fn the_tiers_name_only_tests_and_modules_that_exist() {
         let mut grep = shell::command("git", ["grep", "-hE", r"^\s*(pub )?(fn|mod) ", "--"]);
-        let names = shell::output(grep.args(["crates/lunfs/tests", "crates/lunfs-core/tests"]));
+        let names =
+            shell::output(grep.args(["crates/lunfs/tests", "crates/daemon/lunfs-core/tests"]));
         let (names, tiers) = (names.unwrap(), include_str!("../../../.config/nextest.toml"));
         let patterns = tiers.split("test(/").skip(1).map(|rest| rest.split_once("/)").unwrap());
         let is_separator = |c: char| !c.is_alphanumeric() && c != '_';

@@ -119,7 +119,7 @@ mod tests {
     fn the_core_must_not_depend_on_the_host() {
         let text = "[package]\nname = \"lunfs-core\"\n[dependencies]\nlunfs-format.workspace = \
                     true\nlunfs-host.workspace = true\n[lints]\nworkspace = true\n";
-        let file = File { path: "crates/lunfs-core/Cargo.toml".into(), text: text.into() };
+        let file = File { path: "crates/daemon/lunfs-core/Cargo.toml".into(), text: text.into() };
         let found = check(&[file]);
         assert_eq!(found.len(), 1);
         assert_eq!(found[0].line, 5);

@@ -8,13 +8,13 @@ use super::{File, Finding};
 type Layers = &'static [&'static [&'static str]];
 
 const CRATES: [(&str, Layers); 8] = [
-    ("crates/lunfs-core/src/", CORE),
-    ("crates/lunfs-host/src/", HOST),
-    ("crates/lunfs-ha/src/", HA),
-    ("crates/lunfs-mover/src/", MOVER),
-    ("crates/lunfs-restic/src/", RESTIC),
-    ("crates/lunfs-cli/src/", CLI),
-    ("crates/lunfs-backup/src/", BACKUP),
+    ("crates/daemon/lunfs-core/src/", CORE),
+    ("crates/daemon/lunfs-host/src/", HOST),
+    ("crates/clients/lunfs-ha/src/", HA),
+    ("crates/clients/lunfs-mover/src/", MOVER),
+    ("crates/clients/lunfs-restic/src/", RESTIC),
+    ("crates/clients/lunfs-cli/src/", CLI),
+    ("crates/clients/lunfs-backup/src/", BACKUP),
     ("crates/lunfs/src/", PROGRAM),
 ];
 
@@ -209,7 +209,8 @@ mod tests {
     use super::*;
 
     fn findings(path: &str, text: &str) -> usize {
-        check(&[File { path: format!("crates/lunfs-core/src/{path}"), text: text.into() }]).len()
+        check(&[File { path: format!("crates/daemon/lunfs-core/src/{path}"), text: text.into() }])
+            .len()
     }
 
     #[test]
@@ -230,9 +231,9 @@ mod tests {
     #[test]
     fn the_host_crate_and_the_program_have_layers_too() {
         for (path, text, count) in [
-            ("lunfs-host/src/export/raw.rs", "use crate::{array, lun};", 0),
-            ("lunfs-host/src/export/raw.rs", "use crate::{control, lun};", 1),
-            ("lunfs-host/src/export/raw.rs", "use crate::fuse::mount;", 1),
+            ("daemon/lunfs-host/src/export/raw.rs", "use crate::{array, lun};", 0),
+            ("daemon/lunfs-host/src/export/raw.rs", "use crate::{control, lun};", 1),
+            ("daemon/lunfs-host/src/export/raw.rs", "use crate::fuse::mount;", 1),
             ("lunfs/src/output/out.rs", "use crate::commands::info;", 1),
         ] {
             let file = File { path: format!("crates/{path}"), text: text.into() };

@@ -7,7 +7,7 @@ const COLUMNS_MAX: usize = 100;
 
 /// Files that may be longer than `LINES_MAX`: path, lines, reason.
 const LONG_FILES: &[(&str, usize, &str)] =
-    &[("crates/lunfs-core/src/store/tree/tests.rs", 950, "tests with their own checker")];
+    &[("crates/daemon/lunfs-core/src/store/tree/tests.rs", 950, "tests with their own checker")];
 
 /// Meaningless suffixes of type names.
 const VAGUE_SUFFIXES: &[&str] = &["Manager", "Helper", "Util", "Utils", "Handler", "Info", "Data"];
@@ -96,7 +96,7 @@ fn unbuilt_file(file: &File, files: &[File], findings: &mut Vec<Finding>) {
 /// `lunfs-features` gives the core all of tokio, of which only `sync` has no clock and no threads.
 fn runtime_in_core(file: &File, line: &str) -> Option<String> {
     let is_runtime = line.split("tokio::").skip(1).any(|path| !path.starts_with("sync"));
-    (is_runtime && file.path.starts_with("crates/lunfs-core/src/"))
+    (is_runtime && file.path.starts_with("crates/daemon/lunfs-core/src/"))
         .then(|| "the core uses only `tokio::sync`: time and tasks come from `env`".into())
 }
 

@@ -505,7 +505,7 @@ mod tests {
     fn every_operation_of_a_volume_is_a_step_or_changes_nothing() {
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
         let (mut core, steps) = (String::new(), include_str!("step.rs"));
-        sources(&root.join("../../crates/lunfs-core/src"), &mut core);
+        sources(&root.join("../../crates/daemon/lunfs-core/src"), &mut core);
         let layers =
             ["Volume", "Store", "Inodes", "DataPath", "Files", "Directories", "FileLocks", "Disks"];
         let is_layer =

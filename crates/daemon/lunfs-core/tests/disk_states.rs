@@ -15,7 +15,7 @@ use crate::support::disks::*;
 use crate::support::sources::Remote;
 use crate::support::*;
 
-const MANUAL: &str = include_str!("../../../docs/states.md");
+const MANUAL: &str = include_str!("../../../../docs/states.md");
 const SIZE: u64 = 8192;
 
 /// The operations that a condition refuses, by the manual.
