@@ -9,7 +9,7 @@ pub type Id = u32;
 
 /// Orders insertions at the same offset by the length of the text that they enclose.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Order {
+enum InsertionOrder {
     /// Closing text, innermost first.
     Close(usize, Reverse<usize>),
     /// A separate statement, before any opening text.
@@ -20,7 +20,7 @@ enum Order {
 
 struct Edit {
     replaced: Range<usize>,
-    order: Order,
+    order: InsertionOrder,
     text: String,
     of: Id,
 }
@@ -36,37 +36,42 @@ pub struct Rewritten {
 }
 
 impl Edits {
-    fn push(&mut self, replaced: Range<usize>, order: Order, of: Id, text: String) {
+    fn push(&mut self, replaced: Range<usize>, order: InsertionOrder, of: Id, text: String) {
         self.0.push(Edit { replaced, order, text, of });
     }
 
     /// Puts text around a range.
     pub fn wrap(&mut self, range: &Range<usize>, of: Id, open: String, close: impl Into<String>) {
         let (length, number) = (range.len(), self.0.len());
-        self.push(range.start..range.start, Order::Open(Reverse(length), number), of, open);
-        let order = Order::Close(length, Reverse(number));
+        self.push(
+            range.start..range.start,
+            InsertionOrder::Open(Reverse(length), number),
+            of,
+            open,
+        );
+        let order = InsertionOrder::Close(length, Reverse(number));
         self.push(range.end..range.end, order, of, close.into());
     }
 
     /// Inserts text before all wrappers that open at this offset.
     pub fn open(&mut self, at: usize, of: Id, text: impl Into<String>) {
-        let order = Order::Open(Reverse(usize::MAX), self.0.len());
+        let order = InsertionOrder::Open(Reverse(usize::MAX), self.0.len());
         self.push(at..at, order, of, text.into());
     }
 
     /// Inserts text before all wrappers that close at this offset.
     pub fn close(&mut self, at: usize, of: Id, text: impl Into<String>) {
-        self.push(at..at, Order::Close(0, Reverse(self.0.len())), of, text.into());
+        self.push(at..at, InsertionOrder::Close(0, Reverse(self.0.len())), of, text.into());
     }
 
     /// Inserts a statement in front of another one.
     pub fn before(&mut self, at: usize, of: Id, text: impl Into<String>) {
-        self.push(at..at, Order::Before(self.0.len()), of, text.into());
+        self.push(at..at, InsertionOrder::Before(self.0.len()), of, text.into());
     }
 
     /// Replaces the text between two expressions.
     pub fn replace(&mut self, range: Range<usize>, of: Id, text: impl Into<String>) {
-        let order = Order::Close(usize::MAX, Reverse(self.0.len()));
+        let order = InsertionOrder::Close(usize::MAX, Reverse(self.0.len()));
         self.push(range, order, of, text.into());
     }
 

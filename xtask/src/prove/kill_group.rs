@@ -192,11 +192,11 @@ pub struct Traversal {
     /// Total time.
     pub took: Duration,
     entries: u32,
-    steps: Vec<Step>,
+    timings: Vec<DirectoryTiming>,
 }
 
 /// Timings for one directory.
-struct Step {
+struct DirectoryTiming {
     dir_path: PathBuf,
     listed: Duration,
     wrote: Duration,
@@ -204,17 +204,17 @@ struct Step {
 
 impl std::fmt::Display for Traversal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let longest = self.steps.iter().max_by_key(|step| step.listed + step.wrote);
-        let longest = longest.map_or(String::new(), Step::to_string);
-        let (took, directories) = (self.took.as_millis(), self.steps.len());
+        let longest = self.timings.iter().max_by_key(|timing| timing.listed + timing.wrote);
+        let longest = longest.map_or(String::new(), DirectoryTiming::to_string);
+        let (took, directories) = (self.took.as_millis(), self.timings.len());
         let entries = self.entries;
         write!(f, "{took:4} ms ({directories} directories, {entries} entries, longest {longest})")
     }
 }
 
-impl std::fmt::Display for Step {
+impl std::fmt::Display for DirectoryTiming {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Step { dir_path, listed, wrote } = self;
+        let DirectoryTiming { dir_path, listed, wrote } = self;
         let (dir_path, listed, wrote) = (dir_path.display(), listed.as_millis(), wrote.as_millis());
         write!(f, "/{dir_path} listed in {listed} ms, written in {wrote} ms")
     }
@@ -231,7 +231,7 @@ pub fn touch_everywhere(top: &Path, round: u32, since: Instant) -> Result<Traver
         let listed = last.elapsed();
         write_into(&dir, round)?;
         let wrote = last.elapsed() - listed;
-        traversal.steps.push(Step {
+        traversal.timings.push(DirectoryTiming {
             dir_path: dir.strip_prefix(top)?.to_path_buf(),
             listed,
             wrote,
@@ -270,8 +270,8 @@ fn measurement(kills: &[Kill]) -> Measurement {
     histogram(kills);
     let slowest = kills.iter().map(|kill| &kill.takeover).max_by_key(|takeover| takeover.took);
     println!("the slowest takeover, step by step:");
-    for step in slowest.iter().flat_map(|takeover| &takeover.steps) {
-        println!("  {step}");
+    for timing in slowest.iter().flat_map(|takeover| &takeover.timings) {
+        println!("  {timing}");
     }
     let slowest = slowest.map_or(Duration::ZERO, |takeover| takeover.took);
     let replaying = kills.iter().filter(|kill| kill.images > 0).count();

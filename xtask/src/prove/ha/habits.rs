@@ -30,8 +30,8 @@ pivot() {
 }
 "#;
 
-type Step = fn(&mut Bed<'_>) -> Result<()>;
-const STEPS: [(&str, Step); 5] = [
+type Habit = fn(&mut Bed<'_>) -> Result<()>;
+const HABITS: [(&str, Habit); 5] = [
     ("blockcopy", blockcopy),
     ("doubt", doubt),
     ("internal", internal),
@@ -53,7 +53,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let mut bed = Bed { machines: [boot("m1")?, boot("m2")?], boot: &boot };
     let mut names = Vec::new();
     for (name, step) in
-        STEPS.iter().filter(|it| it.0.contains(params.only.as_deref().unwrap_or("")))
+        HABITS.iter().filter(|it| it.0.contains(params.only.as_deref().unwrap_or("")))
     {
         println!("== {name}");
         step(&mut bed)?;

@@ -25,10 +25,10 @@ const SCRUB_EVERY: u32 = 25;
 const DISKS: std::ops::Range<usize> = 2..8;
 
 /// A step with a disk, which is not among the others meanwhile.
-type Step = fn(&mut Lives, &mut Disk) -> Result<()>;
+type DiskOperation = fn(&mut Lives, &mut Disk) -> Result<()>;
 
 /// Each step with its weight.
-const CHOICES: &[(u64, Step)] = &[
+const CHOICES: &[(u64, DiskOperation)] = &[
     (40, Lives::write),
     (8, Lives::toggle_guest),
     (14, Lives::snapshot),

@@ -30,7 +30,7 @@ apt-get update -qq
 
 /// What a reader does.
 #[derive(Debug, PartialEq, Eq)]
-enum Step {
+enum TutorialStep {
     /// Runs a command in the first terminal; its output has the text.
     Host(String, String),
     /// Runs QEMU in the second terminal.
@@ -54,7 +54,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     }
     ensure!(!followed.is_empty(), "the releases are {RELEASES:?}");
     fs::remove_dir_all(scratch)?;
-    let boots = steps.iter().filter(|step| matches!(step, Step::Boot(_))).count();
+    let boots = steps.iter().filter(|step| matches!(step, TutorialStep::Boot(_))).count();
     Ok(Measurement {
         measured: format!("{} steps with {boots} boots on {}", steps.len(), followed.join(", ")),
         bound: "all commands succeed and print what the page shows".into(),
@@ -62,7 +62,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     })
 }
 
-fn steps(page: &str) -> Vec<Step> {
+fn steps(page: &str) -> Vec<TutorialStep> {
     let page = page.replace("\\\n", "");
     let (mut steps, mut qemu) = (Vec::new(), String::new());
     let (mut is_fenced, mut has_booted) = (false, false);
@@ -73,23 +73,23 @@ fn steps(page: &str) -> Vec<Step> {
         if line.starts_with("```") {
             (is_fenced, has_booted) = (!is_fenced, false);
         } else if let Some(command) = line.strip_prefix(PROMPT) {
-            steps.extend((!has_booted).then(|| Step::Boot(qemu.clone())));
-            steps.push(Step::Guest(command.into(), output));
+            steps.extend((!has_booted).then(|| TutorialStep::Boot(qemu.clone())));
+            steps.push(TutorialStep::Guest(command.into(), output));
             has_booted = true;
         } else if let Some(command) = line.strip_prefix("# ").filter(|_| is_fenced) {
-            steps.push(Step::Host(command.into(), output));
+            steps.push(TutorialStep::Host(command.into(), output));
         } else if let Some(command) = line.strip_prefix("    ").filter(|_| !is_fenced) {
             if command.starts_with("qemu-system") {
                 qemu = command.replace("-accel kvm ", "");
             } else if command != "cargo xtask package" {
-                steps.push(Step::Host(command.into(), String::new()));
+                steps.push(TutorialStep::Host(command.into(), String::new()));
             }
         }
     }
     steps
 }
 
-fn follow(bed: &Bed, steps: &[Step]) -> Result<()> {
+fn follow(bed: &Bed, steps: &[TutorialStep]) -> Result<()> {
     let system = bed.boot()?;
     bed.mount_device(&system, "/var/tmp")?;
     type_on_host(&system, SETUP, "")?;
@@ -97,12 +97,14 @@ fn follow(bed: &Bed, steps: &[Step]) -> Result<()> {
     for step in steps {
         println!("{step:?}");
         match step {
-            Step::Host(command, wanted) => type_on_host(&system, command, wanted)?,
-            Step::Boot(qemu) => {
+            TutorialStep::Host(command, wanted) => type_on_host(&system, command, wanted)?,
+            TutorialStep::Boot(qemu) => {
                 vm.take().map(Terminal::wait_for_exit).transpose()?;
                 vm = Some(Terminal::boot(&system, qemu, bed.dir.join("guest-console"))?);
             }
-            Step::Guest(command, wanted) => vm.as_mut().context("no VM")?.enter(command, wanted)?,
+            TutorialStep::Guest(command, wanted) => {
+                vm.as_mut().context("no VM")?.enter(command, wanted)?;
+            }
         }
     }
     vm.map(Terminal::wait_for_exit).transpose()?;
@@ -171,9 +173,10 @@ mod tests {
     fn each_block_of_guest_commands_boots_the_vm() {
         let page = "# Title\n    a\n    qemu-system -accel kvm \\\n-m 1\n```text\n/ # b\n/ # c\nd\n\
                     ```\n```text\n# e\nf\n    g\n```\n```text\n/ # h\n```\n";
-        let boot = || Step::Boot("qemu-system -m 1".into());
-        let host = |command: &str, output: &str| Step::Host(command.into(), output.into());
-        let guest = |command: &str, output: &str| Step::Guest(command.into(), output.into());
+        let boot = || TutorialStep::Boot("qemu-system -m 1".into());
+        let host = |command: &str, output: &str| TutorialStep::Host(command.into(), output.into());
+        let guest =
+            |command: &str, output: &str| TutorialStep::Guest(command.into(), output.into());
         let [b, c, h] = [guest("b", ""), guest("c", "d"), guest("h", "")];
         assert_eq!(steps(page), [host("a", ""), boot(), b, c, host("e", "f"), boot(), h]);
     }

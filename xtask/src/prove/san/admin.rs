@@ -12,9 +12,9 @@ use crate::prove::{Measurement, Params};
 use crate::san::{COMMAND_LIMIT, Machine, PATHS};
 
 /// One step, which begins and ends with both machines mounted.
-type Step = fn([Machine; 2], u64) -> Result<()>;
+type AdminStep = fn([Machine; 2], u64) -> Result<()>;
 
-const STEPS: [(&str, Step); 6] = [
+const STEPS: [(&str, AdminStep); 6] = [
     ("hosts and info", show),
     ("fence by order", fence),
     ("new sessions", log_in_again),

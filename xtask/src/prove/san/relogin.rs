@@ -20,10 +20,10 @@ const SWEEP_AND_FENCE: Duration = Duration::from_secs(40);
 const PATH_SETS: [&[u8]; 3] = [&[PATHS[0]], &[PATHS[1]], &PATHS];
 
 /// One step, which begins and ends with both machines mounted.
-type Step = fn([Machine; 2]) -> Result<()>;
+type ReloginStep = fn([Machine; 2]) -> Result<()>;
 
 /// LIO treats the first machine to mount differently, so its steps come after the other's.
-const STEPS: [(&str, Step); 5] = [
+const STEPS: [(&str, ReloginStep); 5] = [
     ("mounted, second machine", |[a, b]| while_mounted(b, &[a, b])),
     ("unmounted, second machine", |[_, b]| while_unmounted(b)),
     ("mounted, first machine", |[a, b]| while_mounted(a, &[a, b])),
