@@ -34,11 +34,6 @@ pub fn cargo_tool<const N: usize>(program: impl AsRef<OsStr>, arguments: [&str; 
     cargo
 }
 
-/// This program. Not its path: a build may have replaced the file since this process started.
-pub fn xtask() -> std::path::PathBuf {
-    format!("/proc/{}/exe", std::process::id()).into()
-}
-
 /// Path of cargo itself.
 pub fn cargo_program() -> std::ffi::OsString {
     std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into())

@@ -16,8 +16,7 @@ use anyhow::{Result, bail};
 use clap::Args;
 
 use crate::jobs::{self, Finished, Job};
-use crate::prove::{self, world};
-use crate::{TaskResult, deny, in_ci, root, shell, tools};
+use crate::{TaskResult, deny, in_ci, lab, root, shell, tools};
 use nextest::Tier;
 
 /// Which parts to run.
@@ -39,7 +38,8 @@ struct Part {
 
 /// A short run of a `cargo xtask prove` scenario, with the programs that the tests have built.
 pub struct Slice {
-    scenario: &'static str,
+    /// The name of the scenario.
+    pub scenario: &'static str,
     rounds: Option<u32>,
     planned: u64,
 }
@@ -66,7 +66,7 @@ const DEEP_PARTS: &[Part] = &[
         planned: 20,
         run: || tools::with_retries(tools::install_for_lints),
     },
-    Part { name: "install for slices", planned: 120, run: || install_for(deep_slices()) },
+    Part { name: "install for slices", planned: 150, run: install_for_slices },
     Part { name: "lint fmt", planned: 10, run: lints::fmt },
     Part { name: "lint tidy", planned: 25, run: lints::tidy },
     Part { name: "lint typos", planned: 3, run: lints::typos },
@@ -80,6 +80,10 @@ const DEEP_PARTS: &[Part] = &[
 
 /// Runs only by its name: `--deep` has these tests in one queue with the fast ones.
 const SLOW_PART: Part = Part { name: "slow tests", planned: 700, run: || Tier::Slow.run() };
+
+/// Runs before any slice. With `--deep`, the installation for the slices has done its work.
+const BUILD_LAB: Part =
+    Part { name: "build lab", planned: 30, run: || lab::build().map(|()| String::new()) };
 
 /// These run in parallel, longest first.
 const SLICES: &[Slice] = &[
@@ -124,10 +128,15 @@ struct Summary {
 pub fn run(options: &Options) -> Result<TaskResult> {
     let (parts, slices) = select(options)?;
     let for_slices = slices.iter().map(|slice| slice.planned).sum::<u64>().min(SLICES_PLANNED);
-    let planned = parts.iter().map(|part| part.planned).sum::<u64>() + for_slices;
+    let for_lab = if slices.is_empty() { 0 } else { BUILD_LAB.planned };
+    let planned = parts.iter().map(|part| part.planned).sum::<u64>() + for_lab + for_slices;
     let mut summary = Summary::begin("test", planned);
     for part in parts {
         summary.run(part.name, part.planned, part.run);
+    }
+    // After a failed build, the slices would run in an old lab.
+    if slices.is_empty() || !summary.run(BUILD_LAB.name, BUILD_LAB.planned, BUILD_LAB.run) {
+        return Ok(summary.print());
     }
     for together in slices.chunk_by(|_, next| next.scenario != LAST_SLICE.scenario) {
         let jobs: Vec<Job> = together.iter().map(|slice| slice.job()).collect();
@@ -161,7 +170,8 @@ fn select(options: &Options) -> Result<(Vec<&'static Part>, Vec<&'static Slice>)
     Ok((parts, slices))
 }
 
-fn deep_slices() -> impl Iterator<Item = &'static Slice> {
+/// The slices of `--deep`.
+pub fn deep_slices() -> impl Iterator<Item = &'static Slice> {
     SLICES.iter().chain([&LAST_SLICE])
 }
 
@@ -183,7 +193,7 @@ impl Slice {
 
     fn job(&self) -> Job {
         let arguments = self.arguments().split(' ').map(Into::into).collect();
-        let (program, dir) = (shell::xtask(), root().join("xtask"));
+        let (program, dir) = (lab::program(), root().join(lab::DIR));
         Job { name: self.name(), program, arguments, dir, limit: jobs::TIMEOUT }
     }
 }
@@ -260,15 +270,9 @@ fn about(seconds: u64) -> String {
     }
 }
 
-/// Downloads and builds the tools of these slices.
-pub fn install_for(mut slices: impl Iterator<Item = &'static Slice>) -> Result<String> {
-    slices.try_for_each(|slice| tools::with_retries(|| prove::install(slice.scenario)))?;
-    Ok(String::new())
-}
-
-/// Builds the programs up front, so that no slice runs beside a compiler.
-pub fn build() -> Result<String> {
-    world::build("lunfs", true).map(|_| String::new())
+/// Builds the lab, which downloads and builds the tools of the slices.
+fn install_for_slices() -> Result<String> {
+    shell::run(lab::command("dev").arg(lab::INSTALL_FOR_SLICES)).map(|()| String::new())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Checks that `lunfs-features` does its job.
+//! Checks that no build compiles a crate again only because its features differ.
 
 use std::collections::BTreeSet;
 
@@ -19,4 +19,13 @@ fn each_package_builds_its_dependencies_as_the_workspace_does() {
         let differing: Vec<_> = alone.difference(&together).collect();
         assert!(differing.is_empty(), "{package}: add features to lunfs-features: {differing:#?}");
     }
+}
+
+/// Otherwise the first scenario would compile xtask and some of its dependencies a second time.
+#[test]
+fn the_lab_reuses_the_build_of_xtask() {
+    let lab = units("--package=lunfs-lab", "normal,build");
+    let alone = units("--package=xtask", "normal,build");
+    let differing: Vec<_> = alone.difference(&lab).collect();
+    assert!(differing.is_empty(), "add features to xtask/Cargo.toml: {differing:#?}");
 }

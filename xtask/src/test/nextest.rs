@@ -10,10 +10,11 @@ use crate::{root, shell, tools};
 
 /// The packages that only test. Their own tests count as slow, so that the README's command need
 /// not build them.
-const TOOLS: [&str; 8] = [
+const TOOLS: [&str; 9] = [
     "lunfs-array",
     "lunfs-fuzz",
     "lunfs-harness",
+    "lunfs-lab",
     "lunfs-model",
     "lunfs-needs",
     "lunfs-sim",

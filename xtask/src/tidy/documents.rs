@@ -5,10 +5,12 @@ use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 
 use super::{File, Finding, events};
-use crate::root;
+use crate::{lab, root};
 
 /// Documents whose names of tests and functions are checked.
 const NAME_CHECKED: &[&str] = &["docs/protocol.md"];
+/// A name that only these define is no test or function of the protocol.
+const TASK_CRATES: [&str; 2] = ["xtask/", lab::DIR];
 
 /// Finds broken links, unlisted documents and references to removed code.
 pub fn check(files: &[File]) -> Vec<Finding> {
@@ -123,7 +125,7 @@ fn unlisted(files: &[File]) -> Vec<Finding> {
 fn unknown_names(files: &[File]) -> Vec<Finding> {
     let mut defined: BTreeSet<&str> = files
         .iter()
-        .filter(|file| file.is_rust() && !file.path.starts_with("xtask/"))
+        .filter(|file| file.is_rust() && !TASK_CRATES.iter().any(|dir| file.path.starts_with(dir)))
         .flat_map(|file| file.lines().filter_map(|(_, line)| defined_in(line)))
         .collect();
     defined.extend(events::emitted(files).keys());

@@ -1,0 +1,286 @@
+//! Writes and builds a copy of the workspace with a switch for each selected mutation.
+//!
+//! Mutations are generated without type information, so the compiler rejects a few. Rounds of
+//! `cargo check` remove them. The core is rebuilt only if its code changed or a switch is missing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::{Value, json};
+use xtask::shell;
+
+use super::find::{Point, find};
+use super::rewrite::{Edits, Id, Rewritten};
+use super::sources::{CORE, Sources, TESTS};
+use super::unit::UnitTests;
+use super::{Options, hash, work_dir};
+
+/// Path prefixes of the code that is mutated: the code in which a bug loses data.
+const CHANGED: &[&str] = &[
+    // Journal and allocation.
+    "device/",
+    "file/orphans.rs",
+    "journal/",
+    "store/",
+    // Recovery and locks.
+    "join",
+    "leave.rs",
+    "lock/",
+    "membership/",
+    "reservation/",
+    "resignature.rs",
+    "tasks.rs",
+    "upcalls.rs",
+    // Data path and merging.
+    "chain/",
+    "data/",
+    "inode/",
+    "vdisk/merge",
+    // Exports.
+    "export/",
+    "file/listings.rs",
+];
+const CHECK_ROUNDS_MAX: u32 = 20;
+const SWITCH: &str = include_str!("switch.rs");
+
+pub struct Build {
+    /// Fingerprint of the core's code and of the meaning of the ids.
+    pub core: u64,
+    /// Fingerprint of `core` and of the set of switches.
+    pub switches: u64,
+    /// Mutations that do not compile.
+    pub rejected: BTreeSet<Id>,
+    pub tests: Option<PathBuf>,
+    pub simulator: Option<PathBuf>,
+}
+
+/// All points, ordered by id. Ids depend on the code only, not on comments or on the selection.
+pub fn points(sources: &Sources) -> Result<Vec<Point>> {
+    for prefix in CHANGED {
+        let exists = sources.core().any(|(path, _)| path[CORE.len()..].starts_with(prefix));
+        ensure!(exists, "no file matches {CORE}{prefix}; update CHANGED in {}", file!());
+    }
+    let mut points = Vec::new();
+    for (path, text) in sources.core() {
+        let is_changed = CHANGED.iter().any(|prefix| path[CORE.len()..].starts_with(prefix));
+        if is_changed && !path.contains("/tests") {
+            let first = Id::try_from(points.len() + 1)?;
+            points.extend(find(path, text, first, &|_| false, &mut Edits::default())?);
+        }
+    }
+    Ok(points)
+}
+
+/// Mutations that an earlier build rejected, in files that have not changed since.
+pub fn rejected(sources: &Sources, points: &[Point]) -> BTreeSet<Id> {
+    let text = fs::read_to_string(work_dir().join("rejected")).unwrap_or_default();
+    let files: BTreeMap<&str, &str> = text.lines().filter_map(|l| l.rsplit_once(' ')).collect();
+    let is_rejected = |point: &&Point| {
+        let file = files.get(&*point.key());
+        file.is_some_and(|file| file.parse() == Ok(sources.fingerprint(&[&point.file])))
+    };
+    points.iter().filter(is_rejected).map(|point| point.id).collect()
+}
+
+fn save_rejected(sources: &Sources, points: &[Point], ids: &BTreeSet<Id>) -> Result<()> {
+    let line = |p: &Point| format!("{} {}\n", p.key(), sources.fingerprint(&[&p.file]));
+    let text: String = points.iter().filter(|point| ids.contains(&point.id)).map(line).collect();
+    Ok(fs::write(work_dir().join("rejected"), text)?)
+}
+
+/// Builds the tests and the simulator with switches for at least the `wanted` points that compile.
+pub fn build(
+    sources: &Sources,
+    points: &[Point],
+    wanted: &[&Point],
+    options: &Options,
+) -> Result<Build> {
+    let keys: Vec<String> = points.iter().map(Point::key).collect();
+    let core = hash((sources.fingerprint(&[CORE]), keys, SWITCH));
+    let wanted: BTreeSet<Id> = wanted.iter().map(|point| point.id).collect();
+    let mut rejected = rejected(sources, points);
+    copy_workspace(sources)?;
+    // The legend for running the executables by hand with `LUNFS_MUTANT`.
+    let names: String = points.iter().map(|point| point.name() + "\n").collect();
+    fs::write(work_dir().join("points"), names)?;
+
+    let manifest = work_dir().join("switches.json");
+    let previous =
+        serde_json::from_slice::<(u64, BTreeSet<Id>)>(&fs::read(&manifest).unwrap_or_default());
+    let switches = match previous {
+        Ok((code, built)) if code == core && (&wanted - &rejected).is_subset(&built) => built,
+        _ => {
+            fs::write(&manifest, [])?;
+            let switches = instrument(sources, points, &wanted, &mut rejected)?;
+            fs::write(&manifest, json!([core, switches]).to_string())?;
+            switches
+        }
+    };
+
+    // One invocation for both, so that cargo unifies features and builds the core once.
+    let mut arguments = vec!["build", "-p", "lunfs-core-tests", "-p", "lunfs-sim"];
+    if !options.simulator_only {
+        arguments.extend(["--test", "mutated"]);
+    }
+    if options.seeds + options.long_seeds > 0 {
+        arguments.extend(["--bin", "lunfs-sim"]);
+    }
+    let messages = cargo(&arguments)?;
+    ensure!(errors(&messages).is_empty(), "the copy does not build:\n{}", render(&messages));
+    let executable = |name: &str| {
+        let mut artifacts = messages.iter().filter(|message| message["target"]["name"] == name);
+        artifacts.find_map(|artifact| artifact["executable"].as_str()).map(PathBuf::from)
+    };
+    let (tests, simulator) = (executable("mutated"), executable("lunfs-sim"));
+    Ok(Build { core, switches: hash((core, switches)), rejected, tests, simulator })
+}
+
+/// Rewrites the core until it compiles. Returns the points that have a switch.
+fn instrument(
+    sources: &Sources,
+    points: &[Point],
+    wanted: &BTreeSet<Id>,
+    rejected: &mut BTreeSet<Id>,
+) -> Result<BTreeSet<Id>> {
+    for _ in 0..CHECK_ROUNDS_MAX {
+        let switches = wanted - rejected;
+        let files = write_core(sources, points, &switches)?;
+        let messages = cargo(&["check", "-p", "lunfs-core"])?;
+        let errors = errors(&messages);
+        if errors.is_empty() {
+            return Ok(switches);
+        }
+        let blamed: BTreeSet<Id> = errors.iter().flat_map(|e| blame(e, &files, points)).collect();
+        ensure!(!blamed.is_empty(), "the copy does not compile:\n{}", render(&messages));
+        println!("dropping {} mutations that do not compile", blamed.len());
+        rejected.extend(blamed);
+        save_rejected(sources, points, rejected)?;
+    }
+    bail!("the compiler still rejects mutations after {CHECK_ROUNDS_MAX} rounds")
+}
+
+/// Copies everything but the core's code, and removes files that the workspace no longer has.
+fn copy_workspace(sources: &Sources) -> Result<()> {
+    let listing = work_dir().join("files");
+    for path in fs::read_to_string(&listing).unwrap_or_default().lines() {
+        let copied = work_dir().join("copy").join(path);
+        if !sources.files.contains_key(path) && copied.is_file() {
+            fs::remove_file(copied)?;
+        }
+    }
+    fs::write(listing, sources.files.keys().cloned().collect::<Vec<_>>().join("\n"))?;
+    for (path, bytes) in &sources.files {
+        if path.strip_prefix(TESTS) == Some("Cargo.toml") {
+            // `--test all` would also build the simulator's tests.
+            write(path, str::from_utf8(bytes)?.replace("name = \"all\"", "name = \"mutated\""))?;
+        } else if path.strip_prefix(TESTS) == Some("main.rs") {
+            write(path, [bytes, &b"mod unit;\n"[..]].concat())?;
+        } else if !(path.starts_with(CORE) && path.ends_with(".rs")) {
+            write(path, bytes)?;
+        }
+    }
+    Ok(())
+}
+
+fn write_core<'a>(
+    sources: &'a Sources,
+    points: &[Point],
+    switches: &BTreeSet<Id>,
+) -> Result<BTreeMap<&'a str, Rewritten>> {
+    let (mut files, mut unit_tests) = (BTreeMap::new(), UnitTests::default());
+    let lib = format!("{CORE}lib.rs");
+    for (path, text) in sources.core().filter(|(path, _)| *path != lib) {
+        let mut edits = Edits::default();
+        if let Some(first) = points.iter().find(|point| point.file == path) {
+            find(path, text, first.id, &|id| switches.contains(&id), &mut edits)?;
+        }
+        // The checker is not mutated, so its unit tests would only add build time.
+        if !path.contains("/check/") {
+            unit_tests.expose(&path[CORE.len()..], text, &mut edits)?;
+        }
+        let rewritten = edits.apply(text);
+        write(path, &rewritten.text)?;
+        files.insert(path, rewritten);
+    }
+    let text = str::from_utf8(&sources.files[&lib])?;
+    // These lints reject mutated constant expressions, and `cargo check` does not run them.
+    let allow = "#![allow(warnings, arithmetic_overflow, unconditional_panic)]";
+    write(&lib, format!("{allow} {text}mod switch;\n{}", unit_tests.runner()))?;
+    write(format!("{CORE}switch.rs"), SWITCH)?;
+    write(format!("{TESTS}unit.rs"), unit_tests.callers())?;
+    Ok(files)
+}
+
+/// Writes a file of the copy. An unchanged file keeps its mtime, so cargo does not rebuild it.
+fn write(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> Result<()> {
+    let path = work_dir().join("copy").join(path);
+    if fs::read(&path).is_ok_and(|old| old == bytes.as_ref()) {
+        return Ok(());
+    }
+    fs::create_dir_all(path.parent().context("a file has a parent")?)?;
+    Ok(fs::write(path, bytes)?)
+}
+
+/// The mutations that caused a compiler error.
+fn blame(error: &Value, files: &BTreeMap<&str, Rewritten>, points: &[Point]) -> Vec<Id> {
+    let mut spans: Vec<&Value> = error["spans"].as_array().into_iter().flatten().collect();
+    spans.sort_by_key(|span| span["is_primary"] != true);
+    let mut names = spans.iter().filter_map(|span| span["file_name"].as_str());
+    let Some(file) = names.find(|name| files.contains_key(name)) else { return Vec::new() };
+    spans.retain(|span| span["file_name"] == file);
+    // A deleted assignment is reported at the variable's next use; a label marks the cause.
+    let is_skipped = |span: &Value| {
+        let label = span["label"].as_str().unwrap_or_default();
+        label.ends_with("might get skipped") || label.ends_with("in some conditions")
+    };
+    spans.sort_by_key(|span| !is_skipped(span));
+    let offset = |value: &Value| usize::try_from(value.as_u64()?).ok();
+    let ranges: Vec<Range<usize>> = spans
+        .iter()
+        .filter_map(|span| Some(offset(&span["byte_start"])?..offset(&span["byte_end"])?))
+        .collect();
+    files[file].blamed(&ranges, |id| {
+        let change = &points[id as usize - 1].change;
+        change.starts_with("run ") || change.starts_with("read ")
+    })
+}
+
+/// Runs cargo in the copy and returns its messages. A compiler error is not a failure.
+fn cargo(arguments: &[&str]) -> Result<Vec<Value>> {
+    let mut cargo = shell::cargo(["--quiet"]);
+    cargo.args(arguments).arg("--message-format=json").current_dir(work_dir().join("copy"));
+    // A directory of its own, so that this long build blocks no other.
+    cargo.env("CARGO_TARGET_DIR", work_dir().join("build"));
+    cargo.env("CARGO_INCREMENTAL", "0");
+    for package in ["lunfs-core", "lunfs-core-tests", "lunfs-sim"] {
+        cargo.arg(format!("--config=profile.dev.package.{package}.debug=0"));
+    }
+    // Here the tests run thousands of times, which repays optimising them.
+    for setting in ["opt-level=1", "codegen-units=1"] {
+        cargo.arg(format!("--config=profile.dev.package.lunfs-core-tests.{setting}"));
+    }
+    println!("$ cargo {}", arguments.join(" "));
+    let started = Instant::now();
+    let output = cargo.output().context("cannot start cargo")?;
+    println!("    {:.0?}", started.elapsed());
+    fs::write(work_dir().join(format!("cargo-{}.json", arguments[0])), &output.stdout)?;
+    let messages: Vec<Value> = String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .filter_map(|line| serde_json::from_str(line).ok())
+        .collect();
+    let is_explained = output.status.success() || !errors(&messages).is_empty();
+    ensure!(is_explained, "cargo failed:\n{}", String::from_utf8_lossy(&output.stderr));
+    Ok(messages)
+}
+
+fn errors(messages: &[Value]) -> Vec<&Value> {
+    messages.iter().map(|m| &m["message"]).filter(|m| m["level"] == "error").collect()
+}
+
+fn render(messages: &[Value]) -> String {
+    errors(messages).iter().filter_map(|error| error["rendered"].as_str()).take(10).collect()
+}

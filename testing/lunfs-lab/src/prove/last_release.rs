@@ -1,0 +1,306 @@
+//! `last-release`: a host of the last release and one of today share a volume.
+//!
+//! Each version formats a volume. On both volumes every step runs twice, with the roles swapped.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use xtask::{package, shell};
+
+use super::guest::vm::{self, Attachment, Disk, Vm};
+use super::guest::workers;
+use super::workload::Workload;
+use super::world::{self, Host, World};
+use super::{Measurement, Params, kill_daemon, kill_group, wait_until};
+use crate::released::{LAST, Released, V0_4};
+use crate::vm::BOOT_LIMIT;
+
+const IMAGE: &str = "volume.img";
+/// Durable operations of each writer before a kill, and of the survivor's after it.
+const OPERATIONS: usize = 30;
+/// A kill right after a flush leaves nothing to replay, so it is repeated.
+const LAPS_MAX: u32 = 10;
+
+/// `$here` is a mount of one version, and `$there` of the other. `lunfs` is the other's program, so
+/// each command on `$here` crosses the versions, as do the data between the mounts. `$own` is the
+/// program of `$here`.
+const COMMANDS: &str = r#"
+io() { qemu-io --format=raw "$@"; }
+holds() { io --read-only --force-share -c "read -P $2 0 1M" -c "read -P $3 1M 1M" "$1"; }
+nbd="nbd+unix:///?socket=$socket"
+mkdir "$here/$name" && cd "$here/$name" && there=$there/$name
+
+for command in status df info hosts locks metrics 'disk list'; do
+    lunfs $command "$here"
+    lunfs $command "$here" --json
+done
+
+lunfs disk create disk --size 64M
+io -c 'write -P 1 0 2M' disk
+holds "$there/disk" 1 1
+lunfs snapshot create disk@1
+io -c 'write -P 2 1M 1M' "$there/disk"
+lunfs clone "$there/disk@1" "$there/clone"
+io -c 'write -P 3 0 1M' clone
+holds disk 1 2
+holds "$there/clone" 3 1
+lunfs diff disk@1
+lunfs disk resize disk +1M
+for command in 'disk info' 'disk map' 'disk serial' 'snapshot list'; do lunfs $command disk; done
+
+# The other host takes snapshots and merges them while a client writes.
+lunfs export nbd disk --socket "$socket"
+lunfs exports "$here" | grep -F "$socket"
+io -c 'write -P 4 0 2M' "$nbd"
+(until [ -e stop ]; do echo 'write -q -P 5 1M 1M'; sleep 0.05; done) | io "$nbd" &
+until holds "$nbd" 4 5; do kill -0 $!; done
+for number in 2 3 4; do lunfs snapshot create "$there/disk@$number"; done
+for number in 2 3; do lunfs snapshot delete "$there/disk@$number"; done
+lunfs export nbd "$there/disk@4" --socket "$socket.2"
+holds "$nbd.2" 4 5
+touch stop && wait $!
+lunfs unexport "$socket.2"
+lunfs unexport "$socket"
+holds "$there/disk" 4 5
+
+lunfs snapshot delete disk@4
+lunfs snapshot rollback disk@1
+holds "$there/disk" 1 1
+lunfs clone disk second
+lunfs disk delete disk
+holds "$there/second" 1 1
+holds "$there/clone" 3 1
+
+cp "$there/clone" "$there/plain"
+lunfs disk convert plain
+holds "$there/plain" 3 1
+lunfs disk create imported --from "$there/plain" --from-format raw
+holds "$there/imported" 3 1
+lunfs export vhost-user-blk imported --socket "$socket"
+lunfs unexport "$socket"
+
+# Each version reads the streams and backups of the other, and continues them.
+export RESTIC_REPOSITORY=$socket.repository RESTIC_PASSWORD=prove
+lunfs disk copy imported copied
+holds "$there/copied" 3 1
+lunfs snapshot create copied@1
+lunfs send copied@1 | "$own" receive --promote received
+holds "$there/received" 3 1
+lunfs disk demote received
+lunfs send copied | lunfs receive --promote received
+holds "$there/received" 3 1
+lunfs backup init
+lunfs backup create copied
+io -c 'write -P 6 1M 1M' copied
+id=$("$own" backup create copied | sed -n 's/.*: backup \([0-9a-f]*\),.*/\1/p')
+lunfs backup verify --all
+lunfs backup restore "$id" --to restored --instant
+holds restored 3 6
+lunfs disk fill restored
+holds "$there/restored" 3 6
+"#;
+
+/// `$old` is replaced by `$new` under a guest, whose unflushed write `dd` has partly overwritten.
+const UPGRADE: &str = r#"
+trap './lunfs unmount --force --deadline 1s upgraded' EXIT
+mkdir upgraded && cp --remove-destination "$old" lunfs
+./lunfs mount volume.img upgraded --log upgraded.log
+./lunfs disk create upgraded/overwritten --size 8M
+./lunfs export nbd upgraded/overwritten --socket upgraded.sock
+server="server.type=unix,server.path=$PWD/upgraded.sock"
+coproc qemu-io -t none --image-opts "driver=nbd,$server,reconnect-delay=60"
+guest() { echo "$1" >&"${COPROC[1]}"; read -rd '>' said <&"${COPROC[0]}"; [ "$said" = qemu-io ]; }
+read -rd '>' <&"${COPROC[0]}"
+guest 'write -q -P 1 0 8k'
+dd if=/dev/zero of=upgraded/overwritten bs=4k count=1 conv=notrunc,fsync
+cp --remove-destination "$new" lunfs
+./lunfs restart upgraded
+guest 'read -q -P 0 0 4k'
+guest 'read -q -P 1 4k 4k'
+echo quit >&"${COPROC[1]}"
+wait
+"#;
+
+/// One version's program, in a world of its own. The images of both worlds are one file.
+struct Version {
+    name: &'static str,
+    world: World,
+}
+
+impl Version {
+    fn mount(&self) -> Result<Host> {
+        self.world.mount(self.name)
+    }
+}
+
+/// Runs all steps on a volume of each version.
+pub fn run(params: &Params) -> Result<Measurement> {
+    let today = match &params.binary {
+        Some(given) => package::binary(Some(given))?,
+        None => world::build("lunfs", params.is_slice)?,
+    };
+    let (mut files, mut replayed) = (0, 0);
+    for (formatter, protocol) in [(0, "vhost-user-blk"), (1, "nbd")] {
+        let old = World::with_binary("last-release/old", LAST.program())?;
+        let new = World::with_binary("last-release/new", today.clone())?;
+        let mut versions =
+            [Version { name: LAST.version, world: old }, Version { name: "today", world: new }];
+        versions.rotate_left(formatter);
+        let [a, b] = &versions;
+        let mut format = a.world.lunfs(["format", "--label=prove", "--size=4G", "--timing=calm"]);
+        format.args((a.name != LAST.version).then(|| format!("--compat={}", LAST.version)));
+        println!("== formatted by {}", a.name);
+        shell::output(format.arg(a.world.path(IMAGE)))?;
+        symlink(a.world.path(IMAGE), b.world.path(IMAGE))?;
+        for (number, (one, other)) in (0..).zip([(a, b), (b, a)]) {
+            cross_commands(one, other).with_context(|| format!("commands of {}", other.name))?;
+            files += kill_and_recover(one, other, number, params.seed)
+                .with_context(|| format!("{} is killed", one.name))?;
+        }
+        replayed += swap_under_guest([a, b], protocol, params.seed).context(protocol)?;
+        for version in &versions {
+            version.world.check().context(version.name)?;
+        }
+        let [old, new] = if formatter == 0 { [a, b] } else { [b, a] };
+        upgrade(old, new).context("the upgrade")?;
+        versions.into_iter().for_each(|version| version.world.done());
+    }
+    upgrade_from_0_4(today).context("the upgrade from 0.4.0")?;
+    Ok(Measurement {
+        measured: format!(
+            "with {}: {files} durable files verified across versions; {replayed} unflushed changes \
+             of guests replayed by the other version",
+            LAST.version
+        ),
+        bound: "every command works, no data is lost, both checks are clean".into(),
+        passed: files > 0,
+    })
+}
+
+/// Runs [`UPGRADE`] on the volume of `new`.
+fn replace_daemon(old: &Released, new: &World) -> Result<()> {
+    let mut bash = shell::command("timeout", ["300", "bash", "-euxc", UPGRADE]);
+    bash.env("old", old.program()).env("new", new.lunfs([]).get_program());
+    shell::output(bash.current_dir(new.path(""))).map(drop)
+}
+
+/// A daemon of 0.4.0 does not note the other writers of a guest's disk, so it takes another path.
+fn upgrade_from_0_4(today: PathBuf) -> Result<()> {
+    let world = World::with_binary("last-release/new", today)?;
+    shell::output(world.lunfs(["format", "--size=1G", "--compat=0.4"]).arg(world.path(IMAGE)))?;
+    replace_daemon(&V0_4, &world)?;
+    world.check().map(|()| world.done())
+}
+
+/// Both versions have the same features, so `lunfs upgrade` keeps no host away.
+fn upgrade(old: &Version, new: &Version) -> Result<()> {
+    replace_daemon(&LAST, &new.world)?;
+    let here = new.mount()?;
+    let reply = new.world.json(["upgrade"], &here.point)?;
+    ensure!(reply["changed"] == false, "{reply}");
+    old.world.unmount(old.mount()?)?;
+    new.world.unmount(here)
+}
+
+/// Runs [`COMMANDS`] and an unmount with the program of `other` against the daemon of `one`.
+fn cross_commands(one: &Version, other: &Version) -> Result<()> {
+    let (here, there) = (one.mount()?, other.mount()?);
+    let script = format!("lunfs() {{ \"$0\" \"$@\"; }}{COMMANDS}");
+    let log = one.world.path("logs/commands");
+    let output = fs::File::create(&log)?;
+    let mut bash = shell::command("timeout", ["600", "bash", "-euxo", "pipefail", "-c", &script]);
+    bash.arg(other.world.lunfs([]).get_program()).env("name", one.name);
+    bash.env("own", one.world.lunfs([]).get_program());
+    bash.env("here", &here.point).env("there", &there.point).env("socket", one.world.path("sock"));
+    here.add_to_group(bash.stdout(output.try_clone()?).stderr(output));
+    ensure!(bash.status()?.success(), "see the end of {}", log.display());
+    other.world.unmount(here)?;
+    other.world.unmount(there)?;
+    println!("the commands of {} work on a host of {}", other.name, one.name);
+    Ok(())
+}
+
+/// Both write in the same directories, until `victim` is killed. Returns the number of files that
+/// each found of the other.
+fn kill_and_recover(victim: &Version, survivor: &Version, number: u32, seed: u64) -> Result<u64> {
+    let (mut dying, living) = (victim.mount()?, survivor.mount()?);
+    let seed = seed.wrapping_add(u64::from(number) * 4);
+    let mut cut = Workload::shared(&victim.world, &dying, 2 * number, seed)?;
+    let mut continuing = Workload::shared(&survivor.world, &living, 2 * number + 1, seed ^ 2)?;
+    wait_for_operations(&mut cut)?;
+    wait_for_operations(&mut continuing)?;
+    let killed = dying.kill();
+    kill_group::touch_everywhere(&living.point.join("shared"), number, killed)?;
+    wait_until("the recovery", || {
+        Ok(living.log_lines()?.iter().any(|line| line["fields"]["event"] == "recovered"))
+    })?;
+    wait_for_operations(&mut continuing)?;
+    cut.end()?;
+    continuing.end()?;
+    survivor.world.clear_mount(&dying)?;
+    let returned = victim.mount()?;
+    let files = cut.verify(&living)?.files + continuing.verify(&returned)?.files;
+    victim.world.unmount(returned)?;
+    survivor.world.unmount(living)?;
+    println!("{} has recovered {}: {files} files verified", survivor.name, victim.name);
+    Ok(files)
+}
+
+fn wait_for_operations(workload: &mut Workload) -> Result<()> {
+    let wanted = workload.count_done()? + OPERATIONS;
+    wait_until("durable files", || {
+        let message = workload.exit_message()?;
+        ensure!(message.is_none(), "a writer ended: {}", message.unwrap_or_default());
+        Ok(workload.count_done()? >= wanted)
+    })
+    .map(drop)
+}
+
+/// Kills the daemon under a guest that rarely flushes and reads every write back, and exports its
+/// disk from the other version, until each has replayed the other's redo log. Returns the number of
+/// replayed changes.
+fn swap_under_guest(versions: [&Version; 2], protocol: &'static str, seed: u64) -> Result<u64> {
+    let [first, second] = versions;
+    let boot = vm::boot_images(&first.world, &[])?;
+    let mut host = first.mount()?;
+    let (attachment, log) = (Attachment::Export(protocol), first.world.path("logs/console"));
+    let mut disk = Disk { file: host.point.join("guest"), attachment, log };
+    shell::output(first.world.lunfs(["disk", "create", "--size=512M"]).arg(&disk.file))?;
+    disk.export(&first.world)?;
+    let mut vm =
+        Vm::start(&boot, &disk, &host, &format!("--layout raw --seed {seed} write-blocks"))?;
+    vm.wait_for_line("disk of", BOOT_LIMIT)?;
+    workers::wait_for_steps(&mut vm, 20)?;
+    let mut replayed = [0; 2];
+    for _ in 0..LAPS_MAX {
+        for (sum, (from, to)) in replayed.iter_mut().zip([(first, second), (second, first)]) {
+            kill_daemon::kill_and_clear(&from.world, &mut host)?;
+            host = to.mount()?;
+            disk.file = host.point.join("guest");
+            disk.export(&to.world)?;
+            workers::wait_for_steps(&mut vm, 20).with_context(|| format!("on {}", to.name))?;
+            let count = replayed_changes(&host)?;
+            println!("{protocol}: {} replayed {count} changes of {}", to.name, from.name);
+            *sum += count;
+        }
+        if !replayed.contains(&0) {
+            break;
+        }
+    }
+    println!("{protocol}: the guest has read back {} writes", workers::stop(vm)?);
+    ensure!(!replayed.contains(&0), "a version has never logged the replay of a redo log");
+    disk.unexport(&first.world)?;
+    first.world.unmount(host)?;
+    Ok(replayed.iter().sum())
+}
+
+/// Released versions have this number only in the text of their log.
+fn replayed_changes(host: &Host) -> Result<u64> {
+    let count = |line: &str| {
+        let (before, _) = line.split_once(" unflushed changes")?;
+        before.rsplit_once("replayed ")?.1.parse::<u64>().ok()
+    };
+    Ok(fs::read_to_string(&host.log)?.lines().filter_map(count).sum())
+}
