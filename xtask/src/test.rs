@@ -68,7 +68,7 @@ const DEEP_PARTS: &[Part] = &[
     },
     Part { name: "install for slices", planned: 150, run: install_for_slices },
     Part { name: "lint fmt", planned: 10, run: lints::fmt },
-    Part { name: "lint tidy", planned: 25, run: lints::tidy },
+    Part { name: "lint tidy", planned: 5, run: lints::tidy },
     Part { name: "lint typos", planned: 3, run: lints::typos },
     Part { name: "lint shellcheck", planned: 2, run: lints::shellcheck },
     Part { name: "lint deny", planned: 10, run: || deny::check().map(|()| String::new()) },

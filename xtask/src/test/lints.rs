@@ -5,7 +5,12 @@ use anyhow::{Result, bail};
 use crate::{TaskResult, root, shell, tools};
 
 pub fn fmt() -> Result<String> {
-    shell::run(&mut shell::cargo(["fmt", "--all", "--check"])).map(|()| String::new())
+    fmt_of(&["--all".into()])
+}
+
+/// Checks the format of the packages that these arguments of cargo select.
+pub fn fmt_of(packages: &[String]) -> Result<String> {
+    shell::run(shell::cargo(["fmt", "--check"]).args(packages)).map(|()| String::new())
 }
 
 pub fn clippy() -> Result<String> {

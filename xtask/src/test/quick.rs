@@ -9,6 +9,9 @@ use super::nearest::Plan;
 use super::{Summary, lints, nextest};
 use crate::{TaskResult, shell};
 
+/// A change of one of these can change the format of every package.
+const FORMAT_INPUTS: [&str; 3] = ["Cargo.toml", "rust-toolchain.toml", "rustfmt.toml"];
+
 /// What to compare with.
 #[derive(Args)]
 pub struct Options {
@@ -17,16 +20,21 @@ pub struct Options {
     commit: String,
 }
 
-/// Checks the format and the rules of all files, lints the changed packages, and runs the tests of
-/// the changed files, slow ones included.
+/// Checks the rules of all files and the format and lints of the changed packages, and runs the
+/// tests of the changed files, slow ones included.
 pub fn run(options: &Options) -> Result<TaskResult> {
     let changed = changed_paths(&options.commit)?;
     let plan = Plan::of(changed.iter().map(String::as_str));
     println!("{} files differ from {}; tests: {plan}", changed.len(), options.commit);
     let mut summary = Summary::begin("quick", 240);
-    summary.run("lint fmt", 10, lints::fmt);
-    summary.run("lint tidy", 25, lints::tidy);
-    let clippy = || lints::clippy_of(&selection(plan.changed.iter().map(String::as_str)));
+    let packages = selection(plan.changed.iter().map(String::as_str));
+    if FORMAT_INPUTS.iter().any(|path| changed.contains(*path)) {
+        summary.run("lint fmt", 10, lints::fmt);
+    } else if !packages.is_empty() {
+        summary.run("lint fmt", 5, || lints::fmt_of(&packages));
+    }
+    summary.run("lint tidy", 5, lints::tidy);
+    let clippy = || lints::clippy_of(&packages);
     // Code that does not compile would only fail a second time.
     let compiles = plan.changed.is_empty() || summary.run("lint clippy", 80, clippy);
     if compiles && !plan.packages().is_empty() {

@@ -2,6 +2,8 @@
 //!
 //! Each rule maps the files of the workspace to findings. Exceptions are listed next to their rule,
 //! with a reason, and removed when no longer needed.
+//!
+//! xtask is not optimised, so a rule searches for candidates before it takes a line apart.
 
 mod crates;
 mod documents;
@@ -57,23 +59,35 @@ impl fmt::Display for Finding {
     }
 }
 
+const RULES: &[fn(&[File]) -> Vec<Finding>] = &[
+    sources::check,
+    sources::stale_exceptions,
+    parameters::check,
+    skips::check,
+    documents::check,
+    events::check,
+    terms::check,
+    crates::check,
+    layers::check,
+];
+
 /// Checks the whole workspace and prints the findings.
 pub fn run() -> Result<TaskResult> {
     let files = files()?;
-    let mut findings = sources::check(&files);
-    findings.extend(sources::stale_exceptions(&files));
-    findings.extend(parameters::check(&files));
-    findings.extend(skips::check(&files));
-    findings.extend(documents::check(&files));
-    findings.extend(events::check(&files));
-    findings.extend(terms::check(&files));
-    findings.extend(crates::check(&files));
-    findings.extend(layers::check(&files));
+    let findings = check(&files);
     for finding in &findings {
         println!("{finding}");
     }
     println!("tidy: {} files, {} findings", files.len(), findings.len());
     Ok(if findings.is_empty() { TaskResult::Passed } else { TaskResult::Failed })
+}
+
+/// Runs each rule in a thread of its own. The findings are in the order of the rules.
+fn check(files: &[File]) -> Vec<Finding> {
+    std::thread::scope(|scope| {
+        let threads = Vec::from_iter(RULES.iter().map(|rule| scope.spawn(|| rule(files))));
+        threads.into_iter().flat_map(|thread| thread.join().expect("no rule panics")).collect()
+    })
 }
 
 /// Every text file that git tracks or would track.

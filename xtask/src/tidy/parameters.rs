@@ -14,7 +14,11 @@ pub fn check(files: &[File]) -> Vec<Finding> {
 
 fn check_file(file: &File) -> Vec<Finding> {
     // Parsing is slow, and formatted code has this text at the end of each such pattern.
-    if !file.text.contains("): ") {
+    let is_in_code = |at: usize| {
+        let line = file.text[..at].rsplit('\n').next().unwrap_or_default();
+        !line.trim_start().starts_with("//")
+    };
+    if !file.text.match_indices("): ").any(|(at, _)| is_in_code(at)) {
         return Vec::new();
     }
     let mut search = Search { file, findings: Vec::new() };

@@ -1,5 +1,7 @@
 //! Rules for `.rs` files: length, width, words, characters, and that each file is built.
 
+use std::collections::BTreeMap;
+
 use super::{File, Finding};
 
 const LINES_MAX: usize = 600;
@@ -15,12 +17,20 @@ const VAGUE_SUFFIXES: &[&str] = &["Manager", "Helper", "Util", "Utils", "Handler
 /// Names of catch-all modules.
 const VAGUE_MODULES: &[&str] = &["util", "utils", "common", "helper", "helpers", "misc"];
 
+/// Marks of open work, in halves so that this file has none.
+const OPEN_WORK: [&str; 2] = [concat!("TO", "DO"), concat!("FIX", "ME")];
+
+/// The paths of the files that declare a module, by the name of its file.
+type Declarations<'a> = BTreeMap<&'a str, Vec<&'a str>>;
+
 /// Checks all source files.
 pub fn check(files: &[File]) -> Vec<Finding> {
     let mut findings = Vec::new();
+    let declarations = declarations(files);
     for file in files.iter().filter(|file| file.is_rust()) {
         long_file(file, &mut findings);
-        unbuilt_file(file, files, &mut findings);
+        unbuilt_file(file, &declarations, &mut findings);
+        let has_open_work = OPEN_WORK.iter().any(|word| file.text.contains(word));
         let mut drawing = false;
         for (number, line) in file.lines() {
             if is_fence(line) {
@@ -30,7 +40,7 @@ pub fn check(files: &[File]) -> Vec<Finding> {
             let violations = [
                 wide(line),
                 characters(line, ascii_only),
-                open_work(line),
+                if has_open_work { open_work(line) } else { None },
                 vague_name(line),
                 vague_verb(line),
                 runtime_in_core(file, line),
@@ -72,8 +82,21 @@ fn stale(exceptions: &[(&str, usize, &str)], files: &[File]) -> Vec<Finding> {
         .collect()
 }
 
+fn declarations(files: &[File]) -> Declarations<'_> {
+    let mut declarations = Declarations::new();
+    for file in files.iter().filter(|file| file.is_rust()) {
+        for (start, end) in [("mod ", ";"), ("#[path = \"", ".rs\"]")] {
+            let lines = file.text.split(start).skip(1).filter_map(|rest| rest.lines().next());
+            for (name, _) in lines.filter_map(|line| line.split_once(end)) {
+                declarations.entry(name).or_default().push(&file.path);
+            }
+        }
+    }
+    declarations
+}
+
 /// A file without a `mod` declaration is silently left out of the build.
-fn unbuilt_file(file: &File, files: &[File], findings: &mut Vec<Finding>) {
+fn unbuilt_file(file: &File, declarations: &Declarations<'_>, findings: &mut Vec<Finding>) {
     let folder = if file.path.starts_with("crates/lunfs/tests/") { "/tests/" } else { "/src/" };
     let Some((package, inside)) = file.path.split_once(folder) else { return };
     let stem = inside.trim_end_matches(".rs");
@@ -81,22 +104,16 @@ fn unbuilt_file(file: &File, files: &[File], findings: &mut Vec<Finding>) {
     if stem == "main" || stem == "lib" || inside.starts_with("bin/") {
         return;
     }
-    let declaration = format!("mod {name};");
     let prefix = format!("{package}{folder}");
-    let by_path = format!("#[path = \"{name}.rs\"]");
-    let named = files
-        .iter()
-        .filter(|other| other.path.starts_with(&prefix))
-        .any(|other| other.text.contains(&declaration) || other.text.contains(&by_path));
-    if !named {
-        findings.push(file.finding(1, format!("is not built: no `{declaration}`")));
+    if !declarations.get(name).into_iter().flatten().any(|path| path.starts_with(&prefix)) {
+        findings.push(file.finding(1, format!("is not built: no `mod {name};`")));
     }
 }
 
 /// `lunfs-features` gives the core all of tokio, of which only `sync` has no clock and no threads.
 fn runtime_in_core(file: &File, line: &str) -> Option<String> {
-    let is_runtime = line.split("tokio::").skip(1).any(|path| !path.starts_with("sync"));
-    (is_runtime && file.path.starts_with("crates/daemon/lunfs-core/src/"))
+    let is_runtime = || line.split("tokio::").skip(1).any(|path| !path.starts_with("sync"));
+    (file.path.starts_with("crates/daemon/lunfs-core/src/") && is_runtime())
         .then(|| "the core uses only `tokio::sync`: time and tasks come from `env`".into())
 }
 
@@ -106,15 +123,16 @@ fn wide(line: &str) -> Option<String> {
 }
 
 fn characters(line: &str, ascii_only: bool) -> Option<String> {
+    if !ascii_only || line.is_ascii() {
+        return None;
+    }
     let odd = line.chars().find(|c| !c.is_ascii())?;
-    ascii_only.then(|| format!("{odd:?} is not ASCII and not in a drawing"))
+    Some(format!("{odd:?} is not ASCII and not in a drawing"))
 }
 
 fn open_work(line: &str) -> Option<String> {
-    for word in
-        ["TO", "FIX"].map(|start| start.to_owned() + if start == "TO" { "DO" } else { "ME" })
-    {
-        let Some(at) = line.find(&word) else { continue };
+    for word in OPEN_WORK {
+        let Some(at) = line.find(word) else { continue };
         let rest = &line[at + word.len()..];
         let numbered = rest.strip_prefix("(#").is_some_and(|rest| rest.starts_with(is_digit));
         if !numbered {
@@ -211,10 +229,12 @@ mod tests {
     #[test]
     fn an_undeclared_module_is_found() {
         let file = |path: &str, text: &str| File { path: path.into(), text: text.into() };
-        let lib = file("crates/a/src/lib.rs", "mod used;\n");
+        let lib = file("crates/a/src/lib.rs", "mod used;\n#[path = \"a-b.rs\"]\nmod other;\n");
+        let by_path = file("crates/a/src/a-b.rs", "");
+        let elsewhere = file("crates/b/src/lib.rs", "mod lost;\n");
         let used = file("crates/a/src/used.rs", "");
         let lost = file("crates/a/src/lost.rs", "");
-        let found = check(&[lib, used, lost]);
+        let found = check(&[lib, by_path, elsewhere, used, lost]);
         assert_eq!(found.len(), 1);
         assert_eq!(found[0].path, "crates/a/src/lost.rs");
     }

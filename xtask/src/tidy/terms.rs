@@ -1,6 +1,8 @@
 //! Rejects retired terms and references to old finding numbers in identifiers, comments and
 //! documents. String literals, code spans and code blocks are exempt: they hold released names.
 
+use std::collections::BTreeSet;
+
 use super::{File, Finding};
 
 /// Retired terms that have no other meaning here, with their replacements.
@@ -21,6 +23,9 @@ const SUFFIXES: &[&str] = &["", "s", "es", "d", "ed"];
 /// Identifiers that are released as counter names, JSON keys or log fields.
 const RELEASED: &[&str] = &["pulses", "pulse_ms", "last_word"];
 
+/// A finding number starts with one of these.
+const FINDING_LETTERS: [char; 2] = ['N', 'H'];
+
 /// Finds retired terms and finding numbers.
 pub fn check(files: &[File]) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -30,11 +35,27 @@ pub fn check(files: &[File]) -> Vec<Finding> {
         } else {
             without_code_blocks(&file.text)
         };
-        for (index, line) in text.lines().enumerate() {
-            findings.extend(violation(&file.path, line).map(|what| file.finding(index + 1, what)));
+        let (mut number, mut counted) = (1, 0);
+        for start in candidate_lines(&text) {
+            number += text[counted..start].matches('\n').count();
+            counted = start;
+            let line = text[start..].lines().next().unwrap_or_default();
+            findings.extend(violation(&file.path, line).map(|what| file.finding(number, what)));
         }
     }
     findings
+}
+
+/// The offsets of the lines that have the first word of a retired term or the start of a finding
+/// number, even within another word.
+fn candidate_lines(text: &str) -> BTreeSet<usize> {
+    let lower = text.to_ascii_lowercase();
+    let words = RETIRED.iter().filter_map(|(old, _)| old.split(' ').next());
+    let terms = words.flat_map(|word| lower.match_indices(word));
+    let letters = FINDING_LETTERS.into_iter().flat_map(|letter| text.match_indices(letter));
+    let numbers =
+        letters.filter(|(at, _)| text[at + 1..].starts_with(|c: char| c.is_ascii_digit()));
+    terms.chain(numbers).map(|(at, _)| text[..at].rfind('\n').map_or(0, |end| end + 1)).collect()
 }
 
 fn violation(path: &str, line: &str) -> Option<String> {
@@ -71,7 +92,7 @@ fn split_identifier(token: &str) -> String {
 
 /// Matches `N153` and `H11`, but not the protocol's rules, such as `R14`.
 fn is_finding_number(token: &str) -> bool {
-    token.strip_prefix(['N', 'H']).is_some_and(|number| number.parse::<u16>().is_ok())
+    token.strip_prefix(FINDING_LETTERS).is_some_and(|number| number.parse::<u16>().is_ok())
 }
 
 /// Blanks fenced and indented code blocks; line numbers stay.
@@ -93,7 +114,11 @@ fn without_strings(source: &str) -> String {
             '"' => string_len(&code, rest).unwrap_or(rest.len()),
             '/' if rest.starts_with("//") => rest.find('\n').unwrap_or(rest.len()),
             '\'' if rest.starts_with("'\"'") || rest.starts_with("'\\\"") => 3,
-            _ => first.len_utf8(),
+            '/' | '\'' => 1,
+            _ => rest
+                .bytes()
+                .position(|byte| matches!(byte, b'"' | b'/' | b'\''))
+                .unwrap_or(rest.len()),
         };
         let (token, tail) = rest.split_at(len);
         if first == '"' {
