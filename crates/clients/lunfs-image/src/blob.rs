@@ -111,7 +111,8 @@ impl Blob for Joined {
     }
 
     fn version(&self) -> String {
-        let each = self.parts.iter().map(|(file, it)| format!("{}+{}", file.version(), it.start));
+        let each =
+            self.parts.iter().map(|(file, range)| format!("{}+{}", file.version(), range.start));
         Vec::from_iter(each).join(",")
     }
 

@@ -121,7 +121,7 @@ impl Graph {
     }
 
     fn files(&self) -> impl Iterator<Item = &ImageFile> {
-        self.files.iter().map(|it| &**it)
+        self.files.iter().map(|file| &**file)
     }
 
     /// The stamps of its files.
@@ -292,7 +292,7 @@ impl Graph {
         Ok(self.files[text].node())
     }
 
-    /// Like `open_referenced`, for a name in the descriptor's encoding.
+    /// Opens a file that `owner` refers to by a name in the descriptor's encoding.
     fn open_encoded(
         &self,
         descriptor: &Descriptor,

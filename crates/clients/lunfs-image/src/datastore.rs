@@ -100,10 +100,10 @@ impl Blob for Opened {
     }
 
     fn data_from(&self, at: u64) -> Result<u64> {
-        Ok(self.file.data(at).next().map_or(self.size(), |it| it.start).max(at))
+        Ok(self.file.data(at).next().map_or(self.size(), |range| range.start).max(at))
     }
 
     fn stored(&self) -> u64 {
-        self.file.data(0).map(|it| it.end - it.start).sum()
+        self.file.data(0).map(|range| range.end - range.start).sum()
     }
 }

@@ -88,7 +88,8 @@ impl ImageFile {
         let (changed, modified) = (changed(&found), found.stx_mtime.tv_sec);
         let len = if is_device { seek(&file, SeekFrom::End(0))? } else { found.stx_size };
         if is_shared {
-            wait_for_next_tick(changed.0, changed.1);
+            let (seconds, nanos) = changed;
+            wait_for_next_tick(seconds, nanos);
         }
         let (is_raw, is_guessed) = (false, false);
         Ok(ImageFile { file, shown, dirs, len, is_raw, is_guessed, is_device, changed, modified })
@@ -156,7 +157,8 @@ impl Blob for ImageFile {
     }
 
     fn version(&self) -> String {
-        format!("{}/{}/{}.{}", self.len, self.modified, self.changed.0, self.changed.1)
+        let (seconds, nanos) = self.changed;
+        format!("{}/{}/{seconds}.{nanos}", self.len, self.modified)
     }
 
     fn modified(&self) -> i64 {
@@ -187,7 +189,7 @@ impl Blob for ImageFile {
 
     fn stored(&self) -> u64 {
         let found = self.file.metadata().ok().filter(|_| !self.is_device);
-        found.map_or(self.len, |it| it.blocks().saturating_mul(512))
+        found.map_or(self.len, |stat| stat.blocks().saturating_mul(512))
     }
 }
 

@@ -62,7 +62,7 @@ impl Given {
         Ok(Given { datastore, shown: encode(path), contents: contents(path)? })
     }
 
-    /// That of a device with VMFS.
+    /// The identity of its device, if that has VMFS.
     pub fn identity(&self) -> Option<&Identity> {
         if let Contents::Part(_, identity) = &self.contents { Some(identity) } else { None }
     }
@@ -95,7 +95,7 @@ fn contents(path: &Path) -> Result<Contents> {
 /// Each source has the index of its first path.
 pub fn open_all(given: Vec<Given>, purpose: Purpose) -> Result<Sources> {
     let (mut all, mut volumes) = (BTreeMap::new(), BTreeMap::new());
-    let aliases = Vec::from_iter(given.iter().map(|it| it.datastore.clone()));
+    let aliases = Vec::from_iter(given.iter().map(|path| path.datastore.clone()));
     for (index, Given { shown, contents, .. }) in given.into_iter().enumerate() {
         match contents {
             Contents::Whole(source) => drop(all.insert(index, source)),
@@ -127,8 +127,10 @@ pub fn open_all(given: Vec<Given>, purpose: Purpose) -> Result<Sources> {
         }
         all.insert(indices[0], first);
     }
-    for (source, alias) in all.values_mut().zip(aliases).filter(|it| it.0.first.is_none()) {
-        if let Some(name) = alias {
+    for (source, alias) in all.values_mut().zip(aliases) {
+        if let Some(name) = alias
+            && source.first.is_none()
+        {
             source.names.push(name);
             source.start = None;
         }

@@ -57,7 +57,8 @@ impl<'a> Holes<'a> {
         let mut number = || {
             let mut line = Vec::new();
             read += data.by_ref().take(BLOCK).read_until(b'\n', &mut line)? as u64;
-            let number = std::str::from_utf8(&line).ok().and_then(|it| it.trim_end().parse().ok());
+            let number =
+                std::str::from_utf8(&line).ok().and_then(|text| text.trim_end().parse().ok());
             number.ok_or_else(|| io::Error::other("its sparse map is damaged"))
         };
         let count: u64 = number()?;

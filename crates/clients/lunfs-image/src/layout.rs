@@ -43,7 +43,7 @@ pub fn is_pool_member(head: &[u8]) -> bool {
 }
 
 fn has(head: &[u8], at: usize, magic: &[u8]) -> bool {
-    head.get(at..).is_some_and(|it| it.starts_with(magic))
+    head.get(at..).is_some_and(|rest| rest.starts_with(magic))
 }
 
 /// `count` units of two to the power of `shift`.
@@ -133,7 +133,7 @@ fn gpt_end(head: &[u8]) -> Option<u64> {
 }
 
 fn is_valid_gpt(header: &[u8]) -> bool {
-    let Some(header) = header.get(..92).filter(|it| Number::Le32.at(it, 12) == 92) else {
+    let Some(header) = header.get(..92).filter(|bytes| Number::Le32.at(bytes, 12) == 92) else {
         return false;
     };
     let mut sum = flate2::Crc::new();

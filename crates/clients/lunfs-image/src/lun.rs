@@ -71,7 +71,7 @@ impl Device for Lun {
 pub struct Identity {
     /// The UUID of its extent.
     pub id: String,
-    /// That of its LUN. An image, and a device without one, is looked for by its size.
+    /// The WWID of its LUN. An image, and a device without one, is looked for by its size.
     pub wwid: Option<String>,
     /// Bytes.
     pub size: u64,

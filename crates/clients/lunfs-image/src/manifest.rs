@@ -12,11 +12,16 @@ use crate::refusal::Reason;
 
 /// The most bytes of a manifest.
 pub const LEN_MAX: usize = 1 << 20;
-const ALGORITHMS: [(&str, fn() -> Box<dyn DynDigest>); 3] = [
-    ("SHA1", || Box::new(sha1::Sha1::default())),
-    ("SHA256", || Box::new(sha2::Sha256::default())),
-    ("SHA512", || Box::new(sha2::Sha512::default())),
+const ALGORITHMS: [Algorithm; 3] = [
+    Algorithm { name: "SHA1", begin: || Box::new(sha1::Sha1::default()) },
+    Algorithm { name: "SHA256", begin: || Box::new(sha2::Sha256::default()) },
+    Algorithm { name: "SHA512", begin: || Box::new(sha2::Sha512::default()) },
 ];
+
+struct Algorithm {
+    name: &'static str,
+    begin: fn() -> Box<dyn DynDigest>,
+}
 
 struct Line {
     /// The directory of its manifest, with a final slash.
@@ -39,8 +44,9 @@ pub(crate) struct Summed<'a, R>(pub R, pub &'a mut Sums);
 
 impl<R: Read> Read for Summed<'_, R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let len = self.0.read(into)?;
-        self.1.0.iter_mut().for_each(|(_, sum)| sum.update(&into[..len]));
+        let Summed(stream, Sums(sums)) = self;
+        let len = stream.read(into)?;
+        sums.iter_mut().for_each(|(_, sum)| sum.update(&into[..len]));
         Ok(len)
     }
 }
@@ -60,23 +66,24 @@ fn key(path: &str) -> String {
     unescaped(path.rsplit(['/', '\\']).next().unwrap_or(path).trim()).to_lowercase()
 }
 
-/// The algorithm, name and checksum of a line.
+/// The algorithm, name and checksum of a line such as `SHA1(name)= sum`.
 fn tagged(line: &str) -> Option<[&str; 3]> {
     let (algorithm, rest) = line.split_once('(')?;
     let (name, sum) = rest.rsplit_once(')')?;
     // OpenSSL 3 writes SHA2-256.
     let algorithm = algorithm.trim().to_uppercase().replace("2-", "").replace('-', "");
     Some([
-        ALGORITHMS.iter().find(|it| it.0 == algorithm)?.0,
+        ALGORITHMS.iter().find(|known| known.name == algorithm)?.name,
         name,
         sum.trim().strip_prefix('=')?.trim(),
     ])
 }
 
-/// The same for a line of `sha256sum`.
+/// The algorithm, name and checksum of a line of `sha256sum`.
 fn untagged(line: &str) -> Option<[&str; 3]> {
     let (sum, name) = line.split_once(' ')?;
-    let algorithm = ALGORITHMS.iter().find(|it| it.1().output_size() * 2 == sum.len())?.0;
+    let fits = |known: &&Algorithm| (known.begin)().output_size() * 2 == sum.len();
+    let algorithm = ALGORITHMS.iter().find(fits)?.name;
     Some([algorithm, name.trim_start_matches('*'), sum])
 }
 
@@ -84,10 +91,10 @@ impl Manifest {
     /// Adds the lines of the file at a path.
     pub fn add(&mut self, path: &str, bytes: &[u8]) -> Result<()> {
         ensure!(bytes.len() <= LEN_MAX && self.0.len() < LEN_MAX / 64, "the manifest is too long");
-        let dir = Rc::from(path.trim_start_matches("./").trim_end_matches(|it| it != '/'));
+        let dir = Rc::from(path.trim_start_matches("./").trim_end_matches(|c| c != '/'));
         let text = from_wide_units(bytes).unwrap_or_else(|| String::from_utf8_lossy(bytes).into());
         let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']).map(str::trim);
-        for line in lines.filter(|it| !it.is_empty() && !it.starts_with('#')) {
+        for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
             let parsed = tagged(line).or_else(|| untagged(line));
             let [algorithm, name, sum] =
                 parsed.with_context(|| format!("the manifest has an invalid line: {line:.80}"))?;
@@ -113,24 +120,21 @@ impl Manifest {
 
     /// Begins the checksums of a file: all of them if its line `may_follow`.
     pub(crate) fn begin(&self, name: &str, may_follow: bool) -> Sums {
-        let is_used = |it: &str| {
-            may_follow && !self.lists(name) || self.lines(name).any(|line| line.algorithm == it)
+        let is_used = |algorithm: &str| {
+            may_follow && !self.lists(name)
+                || self.lines(name).any(|line| line.algorithm == algorithm)
         };
-        Sums(
-            ALGORITHMS
-                .iter()
-                .filter(|it| is_used(it.0))
-                .map(|(name, new)| (*name, new()))
-                .collect(),
-        )
+        let used = ALGORITHMS.iter().filter(|algorithm| is_used(algorithm.name));
+        Sums(used.map(|algorithm| (algorithm.name, (algorithm.begin)())).collect())
     }
 
-    /// Compares those of a whole file.
-    pub(crate) fn compare(&self, name: &str, sums: Sums) -> Result<()> {
-        for (algorithm, sum) in sums.0 {
+    /// Compares the checksums of a whole file with its lines.
+    pub(crate) fn compare(&self, name: &str, Sums(sums): Sums) -> Result<()> {
+        for (algorithm, sum) in sums {
             let sum = hex(&sum.finalize());
             let why = format!("{name} differs from its {algorithm} in the manifest");
-            let is_equal = self.lines(name).all(|it| it.algorithm != algorithm || it.sum == sum);
+            let is_equal =
+                self.lines(name).all(|line| line.algorithm != algorithm || line.sum == sum);
             ensure!(is_equal, Reason::Manifest.error(why));
         }
         Ok(())

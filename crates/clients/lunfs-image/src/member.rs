@@ -61,7 +61,7 @@ pub fn rank(name: &str, head: &[u8], mut size: u64, window_max: u64) -> Rank {
 
 fn rank_of_contents(name: &str, head: &[u8], size: u64) -> Rank {
     let has = |magics: &[(usize, &[u8])]| {
-        magics.iter().any(|(at, magic)| head.get(*at..).is_some_and(|it| it.starts_with(magic)))
+        magics.iter().any(|(at, magic)| head.get(*at..).is_some_and(|rest| rest.starts_with(magic)))
     };
     let name = name.to_ascii_lowercase();
     let has_name = |end: &str| NAMES.iter().any(|its| name.ends_with(&format!("{its}{end}")));

@@ -99,7 +99,7 @@ pub fn ensure_not_part(file: &ImageFile, least: Naming, advice: &str) -> Result<
     }
 }
 
-/// The same check for individually compressed parts, whose lengths are not comparable.
+/// Refuses one of several individually compressed parts, whose lengths are not comparable.
 pub fn ensure_not_packed_part(packed: &str, unpacked: &ImageFile, advice: &str) -> Result<()> {
     let piece = Piece { len: 1, start: Piece::of(unpacked)?.start };
     let probe = |path: &str| Piece::at(path).map(|_| Piece { len: 1, start: Start::Unknown });
@@ -124,7 +124,7 @@ pub const XVA: &str = "one part of a disk in a XenServer export. Export the disk
 
 /// XenServer omits all-zero chunks, so a chunk need not have a sibling.
 pub fn is_xva_chunk(path: &str) -> bool {
-    let is_number = |it: &str| !it.is_empty() && it.bytes().all(|byte| byte.is_ascii_digit());
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let mut names = path.rsplit('/');
     let (file, dir) = (names.next().unwrap_or_default(), names.next().unwrap_or_default());
     is_number(file) && dir.strip_prefix("Ref:").is_some_and(is_number)
@@ -145,8 +145,8 @@ pub fn other_part(
     };
     counters(file).into_iter().filter(|counter| counter.naming >= least).find_map(|counter| {
         let (next, before) = (found(counter.adjacent(true)), found(counter.adjacent(false)));
-        let is_known = |it: &Option<(String, Piece)>| {
-            it.as_ref().is_some_and(|(_, piece)| piece.start != Start::Unknown)
+        let is_known = |adjacent: &Option<(String, Piece)>| {
+            adjacent.as_ref().is_some_and(|(_, piece)| piece.start != Start::Unknown)
         };
         let is_any_known = piece.start != Start::Unknown || is_known(&next) || is_known(&before);
         if counter.naming == Naming::Counted && is_any_known {
@@ -154,8 +154,8 @@ pub fn other_part(
         }
         let next =
             next.filter(|(_, next)| next.len <= piece.len && !are_separate_disks(&piece, next));
-        let before =
-            before.filter(|(_, it)| it.len >= piece.len && !are_separate_disks(it, &piece));
+        let before = before
+            .filter(|(_, before)| before.len >= piece.len && !are_separate_disks(before, &piece));
         let (other, _) = next.or(before)?;
         let first = counter.first();
         let has_first = first.is_empty() || found(first).is_some();
@@ -189,10 +189,10 @@ const SEPARATORS: &[char] = &['-', '_', '.', ' '];
 
 /// Candidate counters in a name: at its end and before its extension.
 fn counters(file: &str) -> Vec<Counter<'_>> {
-    let is_extension = |it: &str| {
-        (1..=5).contains(&it.len()) && it.as_bytes()[0].is_ascii_alphabetic() && it.is_ascii()
+    let is_extension = |text: &str| {
+        (1..=5).contains(&text.len()) && text.as_bytes()[0].is_ascii_alphabetic() && text.is_ascii()
     };
-    let stem = file.rsplit_once('.').filter(|(_, it)| is_extension(it)).map(|(stem, _)| stem);
+    let stem = file.rsplit_once('.').filter(|(_, end)| is_extension(end)).map(|(stem, _)| stem);
     let texts = [Some(file), stem].into_iter().flatten();
     let texts = texts.flat_map(|text| [Some(text), before_total(text)]).flatten();
     let counter = |text| {
@@ -248,7 +248,7 @@ fn is_date(before: &str) -> bool {
 fn lettered<'a>(text: &'a str, file: &'a str) -> Option<Counter<'a>> {
     let before = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let (count, after) = (&text[before.len()..], &file[text.len()..]);
-    let letters = ["x", "part"].iter().find_map(|it| count.strip_prefix(it)).unwrap_or(count);
+    let letters = ["x", "part"].iter().find_map(|word| count.strip_prefix(word)).unwrap_or(count);
     let naming = match count.len() {
         1 if before.ends_with('.') => Naming::Counted,
         0 | 1 => return None,
@@ -352,7 +352,7 @@ mod tests {
     /// Whether the first of these files is a part, if all but the last have 5 bytes.
     fn is_part(names: &[&str], start: &[Start]) -> bool {
         let probe = |name: &str| {
-            let at = names.iter().position(|it| *it == name)?;
+            let at = names.iter().position(|other| *other == name)?;
             let len = if at + 1 == names.len() { 3 } else { 5 };
             Some(Piece { len, start: start.get(at).copied().unwrap_or(Start::Unknown) })
         };

@@ -33,10 +33,10 @@ fn has_extension(name: &str, ends: &[&str]) -> bool {
 
 /// Advice in case a refused raw disk is in fact complete.
 pub const ADD_FORMAT: &str = "If it really is a raw disk, add --from-format raw";
-/// The same for a disk from a compressed file or an archive.
+/// Advice in case a refused disk from a compressed file or an archive is in fact complete.
 pub const UNPACK: &str =
     "If it really is a raw disk, unpack it manually, and add --from-format raw";
-/// The same for a backing file.
+/// Advice in case a refused backing file is in fact complete.
 pub const JOIN: &str =
     "If it is complete, flatten the backing chain with `qemu-img convert`, and import that";
 
@@ -56,9 +56,9 @@ pub fn ensure_finished(name: &str, exists: impl Fn(&str) -> bool) -> Result<()> 
 pub fn ensure_not_headless(name: &str, start: Start) -> Result<()> {
     let lower = name.split(['?', '#']).next().unwrap_or(name).to_ascii_lowercase();
     let extent =
-        lower.strip_suffix(".vmdk").map(|it| it.trim_end_matches(|c: char| c.is_ascii_digit()));
+        lower.strip_suffix(".vmdk").map(|stem| stem.trim_end_matches(|c: char| c.is_ascii_digit()));
     let is_extent = extent
-        .is_some_and(|it| ["-flat", "-f", "-rdm", "-rdmp"].iter().any(|end| it.ends_with(end)));
+        .is_some_and(|stem| ["-flat", "-f", "-rdm", "-rdmp"].iter().any(|end| stem.ends_with(end)));
     if start == Start::Unknown && has_extension(name, WITH_HEADER) && !is_extent {
         bail!("{name} is damaged or not an image: its header is missing. {ADD_FORMAT}");
     }

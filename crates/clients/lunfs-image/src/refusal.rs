@@ -28,8 +28,8 @@ impl Reason {
     /// The reason of an error, if it has one. A stream's own reason overrides that of its reader.
     pub fn of(error: &anyhow::Error) -> Option<Reason> {
         let mut of_streams =
-            error.chain().filter_map(|it| it.downcast_ref::<io::Error>()?.get_ref());
-        let of_stream = of_streams.find_map(|it| it.downcast_ref::<Refusal>());
+            error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>()?.get_ref());
+        let of_stream = of_streams.find_map(|inner| inner.downcast_ref::<Refusal>());
         of_stream.or_else(|| error.downcast_ref()).map(|refusal| refusal.reason)
     }
 

@@ -2,9 +2,11 @@
 //! chain, or differs from a manifest.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use lunfs_local::text::{decode, encode};
 use lunfs_local::trusted_path::PathHandle;
 
@@ -23,11 +25,13 @@ const DATA: [&str; 6] =
 pub(crate) struct Descriptors(BTreeMap<String, Descriptor>);
 
 fn is_same_name(path: &str, name: &str) -> bool {
-    path.rsplit(['/', '\\']).next().is_some_and(|it| it.to_lowercase() == name.to_lowercase())
+    path.rsplit(['/', '\\']).next().is_some_and(|last| last.to_lowercase() == name.to_lowercase())
 }
 
 fn refers_to(descriptor: &Descriptor, path: &[u8], name: &str) -> bool {
-    descriptor.find(path, |it| is_same_name(&encode(it), name).then_some(()).context("")).is_ok()
+    let decoded = descriptor.in_utf8(path);
+    is_same_name(&encode(OsStr::from_bytes(path)), name)
+        || decoded.is_some_and(|decoded| is_same_name(&encode(OsStr::new(&decoded)), name))
 }
 
 impl Descriptors {
@@ -49,8 +53,8 @@ impl Descriptors {
     pub fn children<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, bool)> {
         self.0.iter().filter_map(move |(child, descriptor)| {
             let hint = descriptor.parent.as_ref()?;
-            let fits = self.0.get(name).is_some_and(|it| it.cid == descriptor.parent_cid);
-            let is_here = fits || !hint.iter().any(|it| b"/\\".contains(it));
+            let fits = self.0.get(name).is_some_and(|parent| parent.cid == descriptor.parent_cid);
+            let is_here = fits || !hint.iter().any(|byte| b"/\\".contains(byte));
             (child != name && is_here && refers_to(descriptor, hint, name))
                 .then_some((&**child, fits))
         })
@@ -58,14 +62,14 @@ impl Descriptors {
 
     /// A delta that has all that this link has, and more.
     pub fn successor<'a>(&'a self, name: &'a str) -> Option<&'a str> {
-        self.children(name).find(|it| it.1).map(|it| it.0)
+        self.children(name).find_map(|(child, fits)| fits.then_some(child))
     }
 
     fn base<'a>(&'a self, name: &'a str) -> &'a str {
         let parent = |name: &&str| {
             let own = self.0.get(*name)?;
             let hint = own.parent.as_ref()?;
-            self.0.keys().map(|it| &**it).find(|it| refers_to(own, hint, it))
+            self.0.keys().map(String::as_str).find(|other| refers_to(own, hint, other))
         };
         std::iter::successors(Some(name), parent).take(LINKS_MAX).last().unwrap_or(name)
     }
@@ -78,18 +82,21 @@ impl Descriptors {
         current: &'a [String],
         names: &'a [String],
     ) -> Option<&'a str> {
-        let has_file = |it: &Descriptor| {
-            !it.is_embedded && it.extents.iter().any(|extent| refers_to(it, &extent.name, file))
+        let has_file = |descriptor: &Descriptor| {
+            !descriptor.is_embedded
+                && descriptor.extents.iter().any(|extent| refers_to(descriptor, &extent.name, file))
         };
-        let own = self.0.iter().find(|it| has_file(it.1)).map_or(file, |it| it.0);
-        let is_current = |name: &str| current.iter().any(|it| is_same_name(it, name));
+        let owner = self.0.iter().find(|(_, descriptor)| has_file(descriptor));
+        let own = owner.map_or(file, |(name, _)| name);
+        let is_current = |name: &str| current.iter().any(|link| is_same_name(link, name));
         if is_current(own) {
             return self.successor(own);
         }
-        let mut all = self.0.keys().map(|it| &**it);
-        let line = std::iter::successors(Some(own), |it| Some(self.children(it).last()?.0));
-        all.find(|it| is_current(it) && self.base(it) == self.base(own))
-            .or_else(|| line.take(LINKS_MAX).skip(1).last())
+        let mut all = self.0.keys().map(String::as_str);
+        let last_child = |link: &&'a str| self.children(link).last().map(|(child, _)| child);
+        let descendants = std::iter::successors(Some(own), last_child);
+        all.find(|link| is_current(link) && self.base(link) == self.base(own))
+            .or_else(|| descendants.take(LINKS_MAX).skip(1).last())
             .or_else(|| named_after(file, current.iter().chain(names)))
     }
 }
@@ -104,11 +111,11 @@ pub(crate) fn named_after<'a>(
     let is_delta = |name: &str| {
         let (number, end) = name.strip_prefix(stem)?.strip_prefix("-00")?.split_at_checked(4)?;
         Some(
-            number.bytes().all(|it| it.is_ascii_digit())
+            number.bytes().all(|byte| byte.is_ascii_digit())
                 && [".vmdk", DATA[1], DATA[2]].contains(&end),
         )
     };
-    names.find(|it| is_delta(&it.to_lowercase()) == Some(true)).map(|it| &**it)
+    names.find(|name| is_delta(&name.to_lowercase()) == Some(true)).map(String::as_str)
 }
 
 /// The error for a file that lacks what was written since a snapshot.
@@ -117,10 +124,10 @@ pub(crate) fn outdated(file: &str, newer: &str) -> anyhow::Error {
     Reason::Outdated.error(why).into()
 }
 
-/// Refuses a file with an absolute name if it is such an old link, or differs from a manifest.
+/// Refuses a file with an absolute name if it has a newer delta, or differs from a manifest.
 pub fn check(file: &dyn Blob, admit: &mut dyn FnMut(u64) -> Result<()>) -> Result<()> {
     let Some((dir, name)) =
-        file.shown().rsplit_once('/').filter(|it| ends_with(it.1, &[".vmdk", ".vmdk.gz"]))
+        file.shown().rsplit_once('/').filter(|(_, name)| ends_with(name, &[".vmdk", ".vmdk.gz"]))
     else {
         return Ok(());
     };

@@ -41,7 +41,8 @@ pub struct Location {
 
 impl Location {
     pub(crate) fn dir(&self) -> Location {
-        Location { path: self.path.rsplit_once('/').unwrap_or_default().0.into(), ..*self }
+        let (dir, _) = self.path.rsplit_once('/').unwrap_or_default();
+        Location { path: dir.into(), ..*self }
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -90,7 +91,11 @@ pub struct Opened {
 impl Sources {
     /// The name of a file in messages.
     pub fn shown(&self, at: &Location) -> String {
-        self.0[at.source].store.shown(&at.path)
+        self.store(at).shown(&at.path)
+    }
+
+    pub(crate) fn store(&self, at: &Location) -> &dyn Store {
+        &*self.0[at.source].store
     }
 
     pub(crate) fn open(&self, at: &Location) -> Result<Arc<dyn Blob>> {
@@ -99,7 +104,7 @@ impl Sources {
 
     /// Opens a file that may be in chunks.
     pub fn open_joined(&self, chunks: &[Location]) -> Result<Arc<dyn Blob>> {
-        let mut files = chunks.iter().map(|it| self.open(it)).collect::<Result<Vec<_>>>()?;
+        let mut files = chunks.iter().map(|chunk| self.open(chunk)).collect::<Result<Vec<_>>>()?;
         let shown = files.first().context("the disk has no file")?.shown().into();
         if files.len() == 1 {
             return Ok(files.remove(0));
@@ -109,29 +114,29 @@ impl Sources {
     }
 
     pub(crate) fn names(&self, dir: &Location) -> Result<Vec<String>> {
-        Ok(self.0[dir.source].store.list(&dir.path)?.into_iter().map(|it| it.name).collect())
+        Ok(self.store(dir).list(&dir.path)?.into_iter().map(|entry| entry.name).collect())
     }
 
     /// An entry of a directory. Files from Windows may differ from their names in letter case.
     pub(crate) fn entry(&self, dir: &Location, name: &str) -> Result<Option<Location>> {
         let (mut alike, lower) = (self.names(dir)?, name.to_lowercase());
-        alike.retain(|it| it.to_lowercase() == lower);
-        if alike.iter().any(|it| it == name) {
+        alike.retain(|other| other.to_lowercase() == lower);
+        if alike.iter().any(|other| other == name) {
             return Ok(Some(dir.join(name)));
         }
         ensure!(alike.len() < 2, "{name} could be any of {}", alike.join(", "));
-        Ok(alike.first().map(|it| dir.join(it)))
+        Ok(alike.first().map(|other| dir.join(other)))
     }
 
     fn roots(&self) -> impl Iterator<Item = Location> + Clone {
-        let own = (0..self.0.len()).filter(|it| self.0[*it].first.is_none());
+        let own = (0..self.0.len()).filter(|index| self.0[*index].first.is_none());
         own.map(|source| Location { source, path: String::new() })
     }
 
     /// The indices of the sources that these files need.
     pub fn needed_by(&self, files: &[Location]) -> Vec<usize> {
         let is_needed = |index: &usize| {
-            files.iter().any(|it| it.source == self.0[*index].first.unwrap_or(*index))
+            files.iter().any(|file| file.source == self.0[*index].first.unwrap_or(*index))
         };
         (0..self.0.len()).filter(is_needed).collect()
     }
@@ -141,10 +146,14 @@ impl Sources {
         let (mut dirs, mut count) = (VecDeque::from_iter(self.roots()), 0);
         while let Some(dir) = dirs.pop_front() {
             ensure!(dir.path.len() <= PATH_MAX, "{:.80}... is too deep", self.shown(&dir));
-            let entries = self.0[dir.source].store.list(&dir.path);
-            for entry in
-                entries.map_err(|why| visit(self.shown(&dir), Err(why))).unwrap_or_default()
-            {
+            let entries = match self.store(&dir).list(&dir.path) {
+                Ok(entries) => entries,
+                Err(why) => {
+                    visit(self.shown(&dir), Err(why));
+                    continue;
+                }
+            };
+            for entry in entries {
                 count += 1;
                 ensure!(count <= FILES_MAX, "there are more than {FILES_MAX} files");
                 let at = dir.join(&entry.name);
@@ -161,8 +170,10 @@ impl Sources {
     /// Opens a file by its name in messages or on ESXi, or by its path in the only source.
     pub fn open_named(&self, name: &str) -> Result<Arc<dyn Blob>> {
         let within = |root: Location| {
-            let names = self.0[root.source].names.iter().map(|it| format!("/vmfs/volumes/{it}/"));
-            let path = names.chain([self.shown(&root)]).find_map(|it| name.strip_prefix(&it));
+            let names =
+                self.0[root.source].names.iter().map(|alias| format!("/vmfs/volumes/{alias}/"));
+            let path =
+                names.chain([self.shown(&root)]).find_map(|prefix| name.strip_prefix(&prefix));
             Some(root.join(path.or((self.roots().count() == 1).then_some(name))?))
         };
         let found = Vec::from_iter(self.roots().filter_map(within));
@@ -177,10 +188,12 @@ impl Sources {
     fn datastore(&self, name: &str) -> Result<Location> {
         let roots = self.roots();
         let mut found = Vec::from_iter(
-            roots.clone().filter(|it| self.0[it.source].names.iter().any(|it| it == name)),
+            roots
+                .clone()
+                .filter(|root| self.0[root.source].names.iter().any(|alias| alias == name)),
         );
-        if found.iter().any(|it| self.0[it.source].start.is_none()) {
-            found.retain(|it| self.0[it.source].start.is_none());
+        if found.iter().any(|root| self.0[root.source].start.is_none()) {
+            found.retain(|root| self.0[root.source].start.is_none());
         }
         if found.is_empty() {
             found.extend(roots.filter_map(|root| self.entry(&root, name).ok()?));
@@ -203,18 +216,21 @@ impl Sources {
         const OUTSIDE: &str = "it is outside the source. Give a source that has both files, and \
                                refer to it by a relative path";
         let (is_of_windows, name) = (name.contains('\\'), &*name.replace('\\', "/"));
-        let on_datastore = name.strip_prefix("/vmfs/volumes/").and_then(|it| it.split_once('/'));
-        let bracketed = name.strip_prefix('[').and_then(|it| it.split_once("] "));
-        let (mut at, rest) = match on_datastore.or(bracketed.filter(|it| it.1.contains('/'))) {
+        let on_datastore =
+            name.strip_prefix("/vmfs/volumes/").and_then(|path| path.split_once('/'));
+        let bracketed = name.strip_prefix('[').and_then(|path| path.split_once("] "));
+        let (mut at, rest) = match on_datastore.or(bracketed.filter(|(_, rest)| rest.contains('/')))
+        {
             Some((datastore, rest)) => (self.datastore(datastore)?, rest),
             None if name.starts_with('/') || name.contains(":/") => bail!(OUTSIDE),
             None => (dir, name),
         };
-        let mut parts = rest.split('/').filter(|it| !matches!(*it, "" | ".")).peekable();
+        let mut parts = rest.split('/').filter(|part| !matches!(*part, "" | ".")).peekable();
         while let Some(part) = parts.next() {
             ensure!(part != ".." || !at.path.is_empty(), OUTSIDE);
             // On ESXi, a directory in other letters belongs to another VM.
-            let fits = |it: &Location| it.name() == part || is_of_windows || parts.peek().is_none();
+            let fits =
+                |entry: &Location| entry.name() == part || is_of_windows || parts.peek().is_none();
             at = match part {
                 ".." => at.dir(),
                 _ => self.entry(&at, part)?.filter(fits).context("it is missing")?,
@@ -239,7 +255,11 @@ impl Sources {
                 file.shown()
             );
             let descriptor = Descriptor::of(&*file)?;
-            next = descriptor.parent.as_ref().map(|it| open(&at, &descriptor, it)).transpose()?;
+            next = descriptor
+                .parent
+                .as_ref()
+                .map(|parent| open(&at, &descriptor, parent))
+                .transpose()?;
             found.push((descriptor, file, at));
         }
         let (mut chain, mut links, mut size) = (Chain::default(), Vec::new(), 0);
@@ -248,8 +268,8 @@ impl Sources {
                 chain.ensure_parent_of(&descriptor, file.shown())?;
                 size = descriptor.size();
             } else {
-                let mut link = Link::open(descriptor.clone(), file, &mut |it| {
-                    Ok(open(&at, &descriptor, &it.name)?.0)
+                let mut link = Link::open(descriptor.clone(), file, &mut |extent| {
+                    open(&at, &descriptor, &extent.name).map(|(file, _)| file)
                 })?;
                 (size, link.is_last) = (link.size, found.is_empty());
                 chain.push(link)?;

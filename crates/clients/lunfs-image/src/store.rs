@@ -57,7 +57,7 @@ impl Directory {
         let (flags, how) =
             (OFlags::PATH | OFlags::CLOEXEC, ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS);
         let open = |_| openat2(&self.0, decode(&format!("./{path}")), flags, Mode::empty(), how);
-        let found = (0..LOOKUPS_MAX).map(open).find(|it| !matches!(it, Err(Errno::AGAIN)));
+        let found = (0..LOOKUPS_MAX).map(open).find(|result| !matches!(result, Err(Errno::AGAIN)));
         match found.unwrap_or(Err(Errno::AGAIN)) {
             Err(Errno::XDEV) => bail!(
                 "{} is behind a link that is absolute, or leads outside the source",
@@ -134,10 +134,11 @@ fn members_of(file: &dyn Blob) -> Result<BTreeMap<String, Option<Range<u64>>>> {
         let sparse = crate::holes::Sparse::of(&mut entry)?;
         let is_plain =
             matches!(kind, EntryType::Regular | EntryType::Continuous) && sparse.is_none();
-        let name = sparse.map_or(encode(&*entry.path()?), |it| it.name);
+        let name = sparse.map_or(encode(&*entry.path()?), |sparse| sparse.name);
         let range = is_plain.then_some(start..start.saturating_add(entry.size()));
-        file.ensure_len(range.as_ref().map_or(0, |it| it.end), &format!("member {name}"))?;
-        let name = Vec::from_iter(name.split('/').filter(|it| !matches!(*it, "" | "."))).join("/");
+        file.ensure_len(range.as_ref().map_or(0, |range| range.end), &format!("member {name}"))?;
+        let name =
+            Vec::from_iter(name.split('/').filter(|part| !matches!(*part, "" | "."))).join("/");
         members.entry(name).and_modify(|twice| *twice = None).or_insert(range);
     }
     Ok(members)
@@ -151,7 +152,7 @@ impl Store for Archive {
     fn list(&self, dir: &str) -> Result<BTreeSet<Entry>> {
         let prefix = if dir.is_empty() { String::new() } else { format!("{dir}/") };
         let below =
-            self.members.range(prefix.clone()..).map_while(|(it, _)| it.strip_prefix(&prefix));
+            self.members.range(prefix.clone()..).map_while(|(path, _)| path.strip_prefix(&prefix));
         let entry = |path: &str| Entry {
             name: path.split('/').next().unwrap_or(path).into(),
             is_dir: path.contains('/'),

@@ -64,9 +64,9 @@ pub struct VmDisk {
 impl Survey {
     /// Searches all sources.
     pub fn of(sources: &Sources) -> Result<Survey> {
-        let mut survey = Survey::default();
-        for (source, it) in sources.0.iter().enumerate() {
-            match it.start.clone().map(|path| Location { source, path }) {
+        let (mut survey, Sources(all)) = (Survey::default(), sources);
+        for (source, searched) in all.iter().enumerate() {
+            match searched.start.clone().map(|path| Location { source, path }) {
                 Some(root) if root.path.is_empty() => survey.search(sources, &root, 0)?,
                 Some(file) => survey.vms.extend(Found::read(sources, &file)),
                 None => {}
@@ -77,7 +77,7 @@ impl Survey {
 
     fn search(&mut self, sources: &Sources, dir: &Location, depth: usize) -> Result<()> {
         ensure!(depth <= DEPTH_MAX, "{} is too deep to be searched", sources.shown(dir));
-        for entry in sources.0[dir.source].store.list(&dir.path)? {
+        for entry in sources.store(dir).list(&dir.path)? {
             ensure!(self.vms.len() < VMS_MAX, "there are more than {VMS_MAX} VMs");
             let (at, name) = (dir.join(&entry.name), &*entry.name);
             // A filer shows old copies of all VMs in `.snapshot` and the like.
@@ -101,7 +101,7 @@ impl Survey {
 }
 
 fn stem(at: &Location) -> &str {
-    at.name().rsplit_once('.').unwrap_or_default().0
+    at.name().rsplit_once('.').map_or("", |(stem, _)| stem)
 }
 
 impl Found {
@@ -133,8 +133,8 @@ impl Found {
     /// A file that VMware has only while the VM runs: a lock of NFS or of the VM, or its swap.
     /// In a source that `is_frozen`, only one that ESXi has locked counts.
     pub fn sign_of_life(&self, sources: &Sources, is_frozen: bool) -> Result<Option<String>> {
-        let is_sign = |it: &String| {
-            it.starts_with(".lck-") || ends_with(it, &[".vmx.lck", ".vmdk.lck", ".vswp"])
+        let is_sign = |name: &String| {
+            name.starts_with(".lck-") || ends_with(name, &[".vmx.lck", ".vmdk.lck", ".vswp"])
         };
         let files = self.vm.disks.iter().filter_map(|it| it.file.as_ref());
         let tops = files.flat_map(|it| sources.resolve(&self.at, &it.name));
@@ -158,9 +158,10 @@ impl Found {
         let Some(list) = list.filter(|_| !self.is_ovf()) else { return Ok(Vec::new()) };
         let all = vmsd::parse(&sources.open(&list)?.whole(TEXT_MAX)?)
             .with_context(|| sources.shown(&list))?;
-        let with_links = |it: Snapshot| {
-            let links = it.files.iter().flat_map(|name| sources.resolve(&list, name)).collect();
-            (it, links)
+        let with_links = |snapshot: Snapshot| {
+            let links =
+                snapshot.files.iter().flat_map(|name| sources.resolve(&list, name)).collect();
+            (snapshot, links)
         };
         Ok(all.into_iter().map(with_links).collect())
     }
@@ -187,7 +188,7 @@ impl Found {
         }
         opened.take(sources.chain(&top, file, is_running)?);
         let beside = Descriptors::of(sources, &top.dir())?;
-        opened.orphans = beside.children(top.name()).map(|it| it.0.into()).collect();
+        opened.orphans = beside.children(top.name()).map(|(child, _)| child.into()).collect();
         if let Some(newer) = beside.successor(top.name()) {
             bail!(
                 "the VM names {}, but {newer} has later writes to that. If they count, put that \
@@ -231,16 +232,17 @@ impl Found {
         }
         let (dir, mut manifest) = (self.at.dir(), Manifest::default());
         let own = sources.entry(&dir, &format!("{}.mf", stem(&self.at)))?;
-        let any = sources.names(&dir)?.into_iter().filter(|it| is_manifest(it) && own.is_none());
-        for at in any.map(|it| dir.join(&it)).chain(own.clone()) {
+        let any =
+            sources.names(&dir)?.into_iter().filter(|name| is_manifest(name) && own.is_none());
+        for at in any.map(|name| dir.join(&name)).chain(own.clone()) {
             manifest
                 .add(at.name(), &sources.open(&at)?.whole(manifest::LEN_MAX)?)
                 .with_context(|| sources.shown(&at))?;
         }
         let (mut listed, mut unlisted) = (Vec::new(), Vec::new());
-        let whole = |disk: &VmDisk| disk.top.first().map(|it| stem(it).to_owned());
+        let whole = |disk: &VmDisk| disk.top.first().map(|at| stem(at).to_owned());
         for disk in disks {
-            let joined = whole(disk).filter(|it| disk.top.len() > 1 && manifest.lists(it));
+            let joined = whole(disk).filter(|name| disk.top.len() > 1 && manifest.lists(name));
             for at in disk.top.iter().filter(|_| joined.is_none()).chain(&disk.others) {
                 match manifest.lists(at.name()) {
                     true => listed.push((at.name().to_owned(), sources.open(at)?)),
@@ -253,7 +255,7 @@ impl Found {
         }
         manifest.verify(self.at.name(), &*sources.open(&self.at)?, &mut |_| Ok(()))?;
         let (mut done, total) =
-            (0, listed.iter().fold(0, |sum, it| it.1.size().saturating_add(sum)));
+            (0, listed.iter().fold(0, |sum, (_, file)| file.size().saturating_add(sum)));
         for (name, file) in listed {
             manifest.verify(&name, &*file, &mut |len| {
                 done += len;
@@ -276,7 +278,7 @@ impl VmDisk {
         let names = Vec::from_iter(self.links[..depth].iter().map(Location::name)).join("/");
         self.packed
             .as_ref()
-            .map_or_else(|| names + &self.chain.prefix(depth).version(), |it| it.version())
+            .map_or_else(|| names + &self.chain.prefix(depth).version(), |file| file.version())
     }
 
     /// Unpacks it into an empty file. `admit` gets the length of each write.

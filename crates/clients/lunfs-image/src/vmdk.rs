@@ -69,7 +69,7 @@ impl Descriptor {
         } else if head.starts_with(b"COWD") || head.starts_with(b"\xbe\xba\xfe\xca") {
             Vec::new()
         } else {
-            let is_other = matches!(kind(&head, None), Kind::Image(it) if it != "vmdk");
+            let is_other = matches!(kind(&head, None), Kind::Image(format) if format != "vmdk");
             ensure!(
                 !is_other && file.size() <= DESCRIPTOR_MAX as u64,
                 "{shown} is no VMDK descriptor. `lunfs disk create --from` reads other formats"
@@ -94,17 +94,28 @@ impl Descriptor {
 
     /// Bytes of the disk.
     pub fn size(&self) -> u64 {
-        self.extents.iter().fold(0, |sum, it| it.sectors.saturating_mul(SECTOR).saturating_add(sum))
+        self.extents
+            .iter()
+            .fold(0, |sum, extent| extent.sectors.saturating_mul(SECTOR).saturating_add(sum))
     }
 
     /// Looks for one of its files, also by its name in UTF-8: files copied from Windows usually
     /// have their names converted.
     pub fn find<T>(&self, name: &[u8], find: impl Fn(&OsStr) -> Result<T>) -> Result<T> {
-        let (found, label) = (find(OsStr::from_bytes(name)), &self.encoding);
-        let foreign = Encoding::for_label(label.as_bytes()).filter(|it| *it != encoding_rs::UTF_8);
-        let Some(encoding) = foreign.filter(|_| !name.is_ascii()) else { return found };
-        let found = found.or_else(|_| find(OsStr::new(&*encoding.decode(name).0)));
-        found.with_context(|| format!("its names are in the encoding {label}"))
+        let found = find(OsStr::from_bytes(name));
+        let Some(decoded) = self.in_utf8(name) else { return found };
+        let found = found.or_else(|_| find(OsStr::new(&decoded)));
+        found.with_context(|| format!("its names are in the encoding {}", self.encoding))
+    }
+
+    /// The name of one of its files in UTF-8, if its encoding spells that differently.
+    pub fn in_utf8(&self, name: &[u8]) -> Option<String> {
+        let encoding = Encoding::for_label(self.encoding.as_bytes())?;
+        if encoding == encoding_rs::UTF_8 || name.is_ascii() {
+            return None;
+        }
+        let (decoded, ..) = encoding.decode(name);
+        Some(decoded.into())
     }
 
     /// Renders the descriptor with `files` as its extents.
@@ -171,7 +182,7 @@ fn parse(text: &[u8]) -> Result<Descriptor> {
                 b"encoding" => found.encoding = word(),
                 b"parentfilenamehint" if !value.is_empty() => found.parent = Some(value.to_vec()),
                 // VirtualBox names a parent only so.
-                b"ddb.uuid.parent" => is_overlay = value.iter().any(|it| !b"0-".contains(it)),
+                b"ddb.uuid.parent" => is_overlay = value.iter().any(|byte| !b"0-".contains(byte)),
                 // The keys of Workstation and vSphere, respectively.
                 _ if key.starts_with(b"encrypt") => bail!(ENCRYPTED),
                 b"ddb.iofilters" if word().to_ascii_lowercase().contains("crypt") => {
@@ -210,9 +221,9 @@ fn extent(line: &[u8]) -> Result<Option<Extent>> {
         return Ok(None);
     }
     let shown = || String::from_utf8_lossy(line).into_owned();
-    let (sectors, kind) = (words.next().and_then(|it| it.parse().ok()), words.next());
+    let (sectors, kind) = (words.next().and_then(|word| word.parse().ok()), words.next());
     let (Some(sectors), Some(kind)) = (sectors, kind) else { bail!("invalid extent: {}", shown()) };
-    let is_object = ["\"vsan://", "\"vvol://"].iter().any(|it| shown().contains(it));
+    let is_object = ["\"vsan://", "\"vvol://"].iter().any(|scheme| shown().contains(scheme));
     match kind {
         _ if is_object || kind == "VSANSPARSE" => bail!(
             "its data is an object of vSAN or vVols. Move the VM to an NFS or VMFS datastore, or \
@@ -272,7 +283,7 @@ mod tests {
             let text = format!("encoding=\"{encoding}\"\ncreateType=\"a\"");
             let descriptor = parse(text.as_bytes()).expect("a descriptor");
             descriptor
-                .find(name, |it| (it == file).then_some(()).context("missing"))
+                .find(name, |tried| (tried == file).then_some(()).context("missing"))
                 .expect(encoding);
         }
     }

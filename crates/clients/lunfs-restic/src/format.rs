@@ -81,7 +81,7 @@ pub struct Snapshot {
     pub tree: Id,
     /// With `hostname`, the group in which `restic forget` counts it.
     pub paths: Option<Vec<String>>,
-    /// See `paths`.
+    /// With `paths`, the group in which `restic forget` counts it.
     #[serde(default)]
     pub hostname: String,
     /// Its tags.
@@ -135,11 +135,11 @@ pub struct Node {
     /// Its permissions, and [`DIRECTORY`].
     #[serde(skip_serializing_if = "is_zero")]
     pub mode: u32,
-    /// RFC 3339.
+    /// The modification time, in RFC 3339.
     pub mtime: String,
-    /// The same.
+    /// The access time, in RFC 3339.
     pub atime: String,
-    /// The same.
+    /// The change time, in RFC 3339.
     pub ctime: String,
     /// Its owner.
     pub uid: u32,
@@ -190,7 +190,7 @@ pub fn escaped(name: &[u8]) -> String {
     text
 }
 
-/// The inverse, also of the escapes that other versions choose.
+/// The inverse of [`escaped`], also of the escapes that other versions choose.
 pub fn unescaped(mut text: &str) -> Option<Vec<u8>> {
     let mut name = Vec::new();
     while let Some((plain, rest)) = text.split_once('\\') {
@@ -211,11 +211,12 @@ pub fn unescaped(mut text: &str) -> Option<Vec<u8>> {
 /// The header of a pack.
 pub fn pack_header(blobs: &[Blob]) -> Vec<u8> {
     let mut header = Vec::new();
-    for Blob { id, kind, length, uncompressed_length, .. } in blobs {
+    for Blob { id: Id(id), kind, length, uncompressed_length, .. } in blobs {
         header
             .push(u8::from(*kind == BlobKind::Tree) + 2 * u8::from(uncompressed_length.is_some()));
-        header.extend([*length].iter().chain(uncompressed_length).flat_map(|it| it.to_le_bytes()));
-        header.extend(id.0);
+        header
+            .extend([*length].iter().chain(uncompressed_length).flat_map(|len| len.to_le_bytes()));
+        header.extend(id);
     }
     header
 }

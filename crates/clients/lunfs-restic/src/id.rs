@@ -18,12 +18,13 @@ impl Id {
 
     /// From its text.
     pub fn parse(text: &str) -> Option<Id> {
-        let (mut id, digits) = (Id::default(), <&[u8; 64]>::try_from(text.as_bytes()).ok()?);
-        for (byte, [high, low]) in id.0.iter_mut().zip(digits.as_chunks().0) {
+        let (mut id, digits) = ([0; 32], <&[u8; 64]>::try_from(text.as_bytes()).ok()?);
+        let (pairs, _) = digits.as_chunks();
+        for (byte, [high, low]) in id.iter_mut().zip(pairs) {
             let value = |digit: &u8| char::from(*digit).to_digit(16);
             *byte = (value(high)? << 4 | value(low)?) as u8;
         }
-        Some(id)
+        Some(Id(id))
     }
 
     /// The first digits, as restic shows them.
@@ -34,8 +35,9 @@ impl Id {
 
 impl fmt::Display for Id {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let digits =
-            self.0.map(|byte| [byte >> 4, byte & 15].map(|it| b"0123456789abcdef"[it as usize]));
+        let digits = self
+            .0
+            .map(|byte| [byte >> 4, byte & 15].map(|digit| b"0123456789abcdef"[digit as usize]));
         f.write_str(str::from_utf8(digits.as_flattened()).map_err(|_| fmt::Error)?)
     }
 }

@@ -165,9 +165,9 @@ impl<'r> Index<'r> {
         let mut node = Node { subtree: Some(root), ..Node::default() };
         for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
             let lacks = || Damage(format!("the backup has no {}", String::from_utf8_lossy(path)));
-            let is_it = |it: &Node| unescaped(&it.name).is_some_and(|it| it == name);
+            let has_name = |entry: &Node| unescaped(&entry.name).as_deref() == Some(name);
             let all = self.entries(node.subtree.ok_or_else(lacks)?)?;
-            node = all.into_iter().find(is_it).ok_or_else(lacks)?;
+            node = all.into_iter().find(has_name).ok_or_else(lacks)?;
         }
         Ok(node)
     }
@@ -178,10 +178,10 @@ impl<'r> Index<'r> {
             (vec![root], |id: &Id| self.places().blobs.contains_key(&(BlobKind::Data, *id)));
         while let Some(tree) = trees.pop() {
             let nodes = self.entries(tree)?;
-            if !nodes.iter().flat_map(|it| it.content.iter().flatten()).all(is_listed) {
+            if !nodes.iter().flat_map(|node| node.content.iter().flatten()).all(is_listed) {
                 return Ok(false);
             }
-            trees.extend(nodes.iter().filter_map(|it| it.subtree));
+            trees.extend(nodes.iter().filter_map(|node| node.subtree));
         }
         Ok(true)
     }

@@ -39,8 +39,8 @@ pub struct KeyFile {
 impl Key {
     /// From the three parts, one after the other.
     pub fn from_bytes(bytes: &[u8; 64]) -> Key {
-        let parts = bytes.as_chunks().0;
-        Key { encrypt: bytes.as_chunks().0[0], k: parts[2], r: parts[3] }
+        let ((halves, _), (quarters, _)) = (bytes.as_chunks(), bytes.as_chunks());
+        Key { encrypt: halves[0], k: quarters[2], r: quarters[3] }
     }
 
     /// Encrypts with a new nonce.
@@ -81,7 +81,7 @@ impl KeyFile {
         let mut file =
             KeyFile { created, kdf: "scrypt".into(), n: 1 << 15, r: 8, p: 1, salt, data };
         let [encrypt, k, r] =
-            [&master.encrypt[..], &master.k, &master.r].map(|it| STANDARD.encode(it));
+            [&master.encrypt[..], &master.k, &master.r].map(|part| STANDARD.encode(part));
         let plain = json!({ "mac": { "k": k, "r": r }, "encrypt": encrypt }).to_string();
         file.data = STANDARD.encode(file.derive(password)?.seal(plain.as_bytes()));
         Ok(file)

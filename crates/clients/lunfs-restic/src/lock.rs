@@ -18,8 +18,9 @@ use crate::id::Id;
 use crate::repository::{Repository, is_damage, now};
 
 const RENEWAL: Duration = Duration::from_secs(300);
-/// A lock that is older counts as lost, and one that is older still as stale.
+/// A lock of this process that is older counts as lost.
 const VALID: SignedDuration = SignedDuration::from_mins(22);
+/// A lock of another process that is older counts as stale.
 const STALE: SignedDuration = SignedDuration::from_mins(30);
 const POLL: Duration = Duration::from_secs(1);
 /// As in restic: the time in which a new lock appears in the listings of others.
@@ -49,7 +50,7 @@ fn scope() -> Option<String> {
 
 fn has_no_process(lock: &Lock) -> bool {
     let pid = i32::try_from(lock.pid.max(0)).ok().and_then(Pid::from_raw);
-    pid.is_some_and(|it| test_kill_process(it) == Err(Errno::SRCH))
+    pid.is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
 }
 
 /// restic's guess, which a wrong clock or a second machine of that name misleads.
@@ -63,13 +64,13 @@ fn is_abandoned(lock: &Lock) -> bool {
 }
 
 /// Removes the locks of this process, which is about to exit.
-pub fn release_all(patience: Duration) {
+pub fn release_all(timeout: Duration) {
     let (pending, done) = channel();
     for holder in HOLDERS.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
         drop(holder.send(Some(pending.clone())));
     }
     drop(pending);
-    let _ = done.recv_timeout(patience);
+    let _ = done.recv_timeout(timeout);
 }
 
 /// Ends the thread of a lock, also after a panic.
@@ -81,15 +82,15 @@ impl Drop for Running {
     }
 }
 
-/// Runs `work` under a lock, for which it waits up to `patience`.
+/// Runs `work` under a lock, for which it waits up to `timeout`.
 pub fn shared<T>(
     repository: &Repository,
-    patience: Duration,
+    timeout: Duration,
     work: impl FnOnce(&Held<'_>) -> Result<T>,
 ) -> Result<T> {
     let (running, ended) = channel();
     HOLDERS.lock().unwrap_or_else(PoisonError::into_inner).push(running.clone());
-    let held = &Held::acquire(repository, patience)?;
+    let held = &Held::acquire(repository, timeout)?;
     std::thread::scope(|threads| {
         let _running = Running(running);
         threads.spawn(move || {
@@ -106,7 +107,7 @@ pub fn shared<T>(
 }
 
 impl<'r> Held<'r> {
-    fn acquire(repository: &'r Repository, patience: Duration) -> Result<Held<'r>> {
+    fn acquire(repository: &'r Repository, timeout: Duration) -> Result<Held<'r>> {
         let (began, mut has_told) = (Instant::now(), false);
         loop {
             // Looking first leaves a waiting restic its turn.
@@ -122,7 +123,7 @@ impl<'r> Held<'r> {
             let Some(other @ Lock { pid, hostname, time, .. }) = &other else { continue };
             let by =
                 format!("process {pid} on {hostname} has locked {} at {time}", repository.shown);
-            if seems_stale(other) || began.elapsed() >= patience {
+            if seems_stale(other) || began.elapsed() >= timeout {
                 bail!("{by}; if that has ended, run `restic unlock`");
             }
             if !std::mem::replace(&mut has_told, true) {
@@ -185,7 +186,9 @@ fn write(repository: &Repository) -> Result<(Id, Timestamp)> {
 fn exclusive(repository: &Repository) -> Result<Option<Lock>> {
     'listing: for _ in 0..LISTINGS_MAX {
         // As in restic, an empty file is an upload that has failed.
-        for (id, _) in repository.backend.list(Kind::Lock)?.into_iter().filter(|it| it.1 > 0) {
+        for (id, _) in
+            repository.backend.list(Kind::Lock)?.into_iter().filter(|(_, size)| *size > 0)
+        {
             let loaded = repository.load::<Lock>(Kind::Lock, id);
             if let Some(why) = loaded.as_ref().err().filter(|why| is_damage(why)) {
                 bail!("{why}: when nothing uses the repository, run `restic unlock --remove-all`");

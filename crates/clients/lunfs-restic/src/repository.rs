@@ -35,7 +35,7 @@ impl std::error::Error for Damage {}
 
 /// Whether another attempt would fail in the same way.
 pub fn is_damage(error: &anyhow::Error) -> bool {
-    let is_bad_sector = |it: &std::io::Error| Errno::from_io_error(it) == Some(Errno::IO);
+    let is_bad_sector = |cause: &std::io::Error| Errno::from_io_error(cause) == Some(Errno::IO);
     error.is::<Damage>() || error.downcast_ref().is_some_and(is_bad_sector)
 }
 
@@ -63,7 +63,7 @@ pub fn now() -> String {
 fn read_checked(backend: &dyn Backend, kind: Kind, id: Id) -> Result<Option<Vec<u8>>> {
     let file = File::Of(kind, id);
     let bytes = backend.read(file, None)?;
-    ensure!(bytes.as_ref().is_none_or(|it| Id::of(it) == id), damaged(file));
+    ensure!(bytes.as_ref().is_none_or(|bytes| Id::of(bytes) == id), damaged(file));
     Ok(bytes)
 }
 
@@ -131,7 +131,7 @@ impl Repository {
     pub fn load<T: DeserializeOwned>(&self, kind: Kind, id: Id) -> Result<Option<T>> {
         let Some(sealed) = read_checked(&*self.backend, kind, id)? else { return Ok(None) };
         let parsed =
-            self.key.open(&sealed).context("it has another key").and_then(|it| document(&it));
+            self.key.open(&sealed).context("it has another key").and_then(|plain| document(&plain));
         parsed.map(Some).with_context(|| damaged(File::Of(kind, id)))
     }
 
@@ -154,7 +154,7 @@ impl Repository {
             for (id, result) in results {
                 match result.transpose() {
                     Some(Err(why)) if !is_damage(&why) => return Err(why),
-                    found => found.into_iter().for_each(|it| take(id, it)),
+                    found => found.into_iter().for_each(|loaded| take(id, loaded)),
                 }
             }
             Ok(())

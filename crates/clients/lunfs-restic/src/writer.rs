@@ -23,7 +23,7 @@ const PACK_SIZE: usize = 16 << 20;
 const PACK_BLOBS_MAX: usize = 10_000;
 /// The most uploads that a crash repeats.
 const INDEX_INTERVAL: Duration = Duration::from_secs(10);
-/// Of zstd.
+/// The compression level of zstd.
 const LEVEL: i32 = 1;
 
 /// The blobs of one snapshot. After any error, it writes none.
@@ -110,7 +110,7 @@ impl<'i> Writer<'i> {
     pub fn list(&self) -> Result<()> {
         let mut state = self.state();
         let file = IndexFile {
-            packs: Some(std::mem::take(&mut state.unlisted)).filter(|it| !it.is_empty()),
+            packs: Some(std::mem::take(&mut state.unlisted)).filter(|packs| !packs.is_empty()),
         };
         state.listed = Instant::now();
         drop(state);
@@ -128,7 +128,7 @@ impl<'i> Writer<'i> {
         for (path, node) in files {
             let path = path.strip_prefix(b"/").context("a path is not absolute")?;
             let (name, rest) =
-                path.split_at(path.iter().position(|it| *it == b'/').unwrap_or(path.len()));
+                path.split_at(path.iter().position(|byte| *byte == b'/').unwrap_or(path.len()));
             entries.entry(name.into()).or_default().insert(rest.into(), node);
         }
         let node = |(name, mut below): (Vec<u8>, Files)| {
@@ -159,7 +159,7 @@ impl<'i> Writer<'i> {
         let open = std::mem::take(&mut self.state().open);
         open.into_iter()
             .filter(|pack| !pack.blobs.is_empty())
-            .try_for_each(|it| self.upload(it))?;
+            .try_for_each(|pack| self.upload(pack))?;
         self.list()?;
         let is_complete = self.state().taken.iter().all(|(kind, id)| self.index.has(*kind, *id));
         ensure!(is_complete, "a blob was not stored");

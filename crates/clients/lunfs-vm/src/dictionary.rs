@@ -19,8 +19,8 @@ impl Dictionary {
     pub fn parse(bytes: &[u8]) -> Result<Self> {
         let unicode = value::unicode(bytes)?;
         let entries = entries(unicode.as_ref().map_or(bytes, String::as_bytes))?;
-        let declared = entries.iter().rfind(|it| it.0 == ".encoding" && unicode.is_none());
-        let label = declared.map(|it| it.1).unwrap_or_default();
+        let declared = entries.iter().rfind(|(key, _)| key == ".encoding" && unicode.is_none());
+        let label = declared.map(|(_, value)| *value).unwrap_or_default();
         ensure!(label.len() <= 64, "the name of the encoding is too long");
         let mut this = Self::default();
         for (key, raw) in entries {
@@ -74,13 +74,13 @@ impl Dictionary {
                 names.insert((numbers, &key[..prefix.len() + address.len()]));
             }
         }
-        Ok(names.into_iter().map(|it| it.1).collect())
+        Ok(names.into_iter().map(|(_, name)| name).collect())
     }
 }
 
 fn entries(bytes: &[u8]) -> Result<Vec<(String, &[u8])>> {
-    let lines = bytes.split(|it| *it == b'\n');
-    let lines = lines.flat_map(|line| line.trim_ascii_end().split(|it| *it == b'\r'));
+    let lines = bytes.split(|byte| *byte == b'\n');
+    let lines = lines.flat_map(|line| line.trim_ascii_end().split(|byte| *byte == b'\r'));
     let mut entries = Vec::new();
     for (line, number) in lines.map(<[u8]>::trim_ascii).zip(1..) {
         ensure!(!line.contains(&0), "line {number} is not text; the file is damaged");
@@ -99,15 +99,21 @@ fn is_blank(text: &[u8]) -> bool {
 }
 
 fn split_once(text: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
-    let mut parts = text.splitn(2, |it| *it == separator);
+    let mut parts = text.splitn(2, |byte| *byte == separator);
     parts.next().zip(parts.next())
 }
 
 fn entry(line: &[u8]) -> Option<(String, &[u8])> {
     let (key, rest) = split_once(line, b'=')?;
     let value = match rest.trim_ascii() {
-        [b'"', rest @ ..] => split_once(rest, b'"').filter(|it| is_blank(it.1))?.0,
-        rest => rest.split(|it| *it == b'#').next().filter(|it| !it.contains(&b'"'))?.trim_ascii(),
+        [b'"', rest @ ..] => {
+            let (quoted, after) = split_once(rest, b'"')?;
+            is_blank(after).then_some(quoted)?
+        }
+        rest => {
+            let bare = rest.split(|byte| *byte == b'#').next()?;
+            (!bare.contains(&b'"')).then_some(bare.trim_ascii())?
+        }
     };
     let key = String::from_utf8_lossy(key.trim_ascii()).to_ascii_lowercase();
     let is_key = key.starts_with(|c: char| c.is_ascii_graphic()) && !key.contains('"');

@@ -41,9 +41,10 @@ impl Guest {
     pub fn new(name: &str) -> Self {
         let name = name.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "");
         let name = name.replace("microsoft", "").replace("windows", "win").replace("server2", "2");
-        let is_any = |prefixes: &str| prefixes.split(' ').any(|it| name.starts_with(it));
+        let is_any = |prefixes: &str| prefixes.split(' ').any(|prefix| name.starts_with(prefix));
         let other = ("", if name.contains("linux") { "l26" } else { "other" }, SataE1000e);
-        let &(_, ostype, drivers) = SYSTEMS.iter().find(|it| is_any(it.0)).unwrap_or(&other);
+        let &(_, ostype, drivers) =
+            SYSTEMS.iter().find(|(prefixes, ..)| is_any(prefixes)).unwrap_or(&other);
         Self {
             ostype,
             drivers,

@@ -92,7 +92,7 @@ impl Platform {
     pub fn choose(&self, vm: &Vm, placement: &Placement) -> Result<Hardware> {
         check(vm, placement)?;
         let guest = Guest::new(&vm.guest_os);
-        let own = vm.disks.get(vm.boot_disk).map(|it| it.controller);
+        let own = vm.disks.get(vm.boot_disk).map(|disk| disk.controller);
         let is_old = guest.drivers != Drivers::SataE1000e && own != Some(Controller::Sata);
         // Q35 has no IDE, and Secure Boot needs Q35.
         let is_q35 = vm.firmware == Firmware::SecureBoot || !is_old && own != Some(Controller::Ide);
@@ -107,22 +107,23 @@ impl Platform {
             _ => common,
         };
         let disks = self.disk_ports(vm, bus)?;
-        let moved = vm.disks.iter().zip(&disks).filter(|it| it.1.bus != bus);
-        let moved = moved.map(|it| it.0.node.as_str()).collect::<Vec<_>>().join(", ");
+        let moved = vm.disks.iter().zip(&disks).filter(|(_, port)| port.bus != bus);
+        let moved = moved.map(|(disk, _)| disk.node.as_str()).collect::<Vec<_>>().join(", ");
         if !moved.is_empty() {
             lost.push(format!("one bus for all disks (another driver is needed for {moved})"));
         }
         let cd_ports = self.ports_of(if is_q35 { self.cd_bus } else { Bus::Ide });
         let cd_drives =
-            Vec::from_iter(cd_ports.filter(|it| !disks.contains(it)).take(vm.cd_drives));
+            Vec::from_iter(cd_ports.filter(|port| !disks.contains(port)).take(vm.cd_drives));
         if cd_drives.len() < vm.cd_drives {
             lost.push("CD drives for which no port is free".into());
         }
         let mut boot_order = Vec::from_iter(0..disks.len());
-        boot_order.sort_by_key(|it| *it != vm.boot_disk);
+        boot_order.sort_by_key(|index| *index != vm.boot_disk);
         let model = |nic| nic_model(nic, placement.devices, guest.drivers, is_q35);
         let nics = vm.nics.iter().map(model).collect();
-        let cores = Some(vm.cores_per_socket).filter(|it| vm.cpus.is_multiple_of(*it)).unwrap_or(1);
+        let cores =
+            Some(vm.cores_per_socket).filter(|cores| vm.cpus.is_multiple_of(*cores)).unwrap_or(1);
         let sockets = vm.cpus / cores;
         Ok(Hardware { guest, is_q35, sockets, cores, disks, boot_order, cd_drives, nics, lost })
     }
@@ -148,7 +149,8 @@ impl Platform {
             Bus::VirtioBlock | Bus::VirtioScsi => vec![self.virtio[1], Bus::Sata],
             _ => vec![Bus::Sata, Bus::Pvscsi, Bus::VirtioBlock],
         };
-        let others = others.into_iter().filter(|it| *it != first).flat_map(|it| self.ports_of(it));
+        let others =
+            others.into_iter().filter(|bus| *bus != first).flat_map(|bus| self.ports_of(bus));
         let mut ports: Vec<_> = self.ports_of(first).chain(others).take(vm.disks.len()).collect();
         ensure!(
             ports.len() == vm.disks.len(),
@@ -184,13 +186,13 @@ fn check(vm: &Vm, placement: &Placement) -> Result<()> {
     for bridge in placement.bridges.iter().flatten() {
         ensure!(bridge.len() < 16 && is_word(bridge), "invalid bridge name {}", shown(bridge));
     }
-    for mac in vm.nics.iter().filter_map(|it| it.mac.as_ref()) {
-        let is_valid = value::mac(mac).is_some_and(|it| it.eq_ignore_ascii_case(mac));
+    for mac in vm.nics.iter().filter_map(|nic| nic.mac.as_ref()) {
+        let is_valid = value::mac(mac).is_some_and(|normal| normal.eq_ignore_ascii_case(mac));
         ensure!(is_valid, "invalid MAC address {}", shown(mac));
     }
     for id in vm.uuid.iter().chain(&vm.generation_id) {
         let is_valid =
-            value::hex_bytes(id).is_some_and(|it| value::uuid(it).eq_ignore_ascii_case(id));
+            value::hex_bytes(id).is_some_and(|bytes| value::uuid(bytes).eq_ignore_ascii_case(id));
         ensure!(is_valid, "invalid UUID {}", shown(id));
     }
     Ok(())
@@ -207,7 +209,7 @@ pub fn example(disks: usize, prefix: &str) -> (Vm, Placement) {
     let disk = crate::Disk { controller: Controller::Pvscsi, ..Default::default() };
     let nics = vec![Nic { model: "vmxnet3".into(), ..Nic::default() }];
     let vm = Vm { cpus: 2, memory: 1 << 30, disks: vec![disk; disks], nics, ..Vm::default() };
-    let disks = (0..disks).map(|it| format!("{prefix}/{it}.raw")).collect();
+    let disks = (0..disks).map(|index| format!("{prefix}/{index}.raw")).collect();
     (vm, Placement { name: "web".into(), disks, bridges: vec![None], devices: Devices::Common })
 }
 

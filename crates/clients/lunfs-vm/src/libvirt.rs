@@ -131,7 +131,7 @@ fn drives(out: &mut Written, hardware: &Hardware, paths: &[String]) {
         out.line("      <driver name='qemu' type='raw' cache='none' discard='unmap'/>");
         out.line(format!("      <source file='{}'/>", escape(path)));
         target(out, *port, index);
-        let earlier = hardware.boot_order.iter().take_while(|it| **it != index).count();
+        let earlier = hardware.boot_order.iter().take_while(|other| **other != index).count();
         out.line(format!("      <boot order='{}'/>\n    </disk>", earlier + 1));
     }
     for (port, index) in hardware.cd_drives.iter().zip(paths.len()..) {
@@ -139,7 +139,7 @@ fn drives(out: &mut Written, hardware: &Hardware, paths: &[String]) {
         target(out, *port, index);
         out.line("      <readonly/>\n    </disk>");
     }
-    for port in hardware.disks.iter().filter(|it| it.index % TARGETS == 0) {
+    for port in hardware.disks.iter().filter(|port| port.index % TARGETS == 0) {
         let model = match port.bus {
             Bus::LsiSas => "lsisas1068",
             Bus::Pvscsi => "vmpvscsi",
@@ -177,7 +177,7 @@ fn letters(index: usize) -> String {
 }
 
 fn interface(out: &mut Written, nic: &Nic, model: &str, bridge: Option<&str>) {
-    let (kind, source) = bridge.map_or(("network", "default"), |it| ("bridge", it));
+    let (kind, source) = bridge.map_or(("network", "default"), |name| ("bridge", name));
     out.line(format!("    <interface type='{kind}'>"));
     if let Some(mac) = &nic.mac {
         out.line(format!("      <mac address='{mac}'/>"));
@@ -200,7 +200,7 @@ mod tests {
         let vm = Vm { name: "a\n<b>".into(), notes: "]]>&\r\n\0\u{ffff}".into(), ..vm };
         let xml = domain(&vm, &placement).unwrap().text;
         let document = roxmltree::Document::parse(&xml).unwrap();
-        let find = |tag| document.descendants().find(|it| it.has_tag_name(tag)).unwrap();
+        let find = |tag| document.descendants().find(|node| node.has_tag_name(tag)).unwrap();
         assert_eq!(find("title").text(), Some("a <b>"));
         assert_eq!(find("description").text(), Some("]]>&\n\u{fffd}\u{fffd}"));
         assert_eq!(find("source").attribute("file"), Some("/it's/0.raw"));
@@ -211,7 +211,7 @@ mod tests {
     fn many_disks_take_more_controllers() {
         let (vm, placement) = example(27, "");
         let xml = domain(&Vm { boot_disk: 26, ..vm }, &placement).unwrap().text;
-        let last = xml.split_once("dev='sdaa' bus='sata'").unwrap().1;
+        let (_, last) = xml.split_once("dev='sdaa' bus='sata'").unwrap();
         assert!(last.contains("controller='4'") && last.contains("order='1'"), "{last}");
     }
 }

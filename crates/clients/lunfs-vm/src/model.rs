@@ -219,7 +219,7 @@ impl Vm {
     /// VMware puts the bytes into SMBIOS as they are. Guests read the first three fields as
     /// little-endian if SMBIOS has version 2.7, while QEMU's guests see the UUID as it is written.
     pub(crate) fn set_uuid(&mut self, text: &str, has_smbios_2_7: bool) {
-        let bytes = value::hex_bytes(text).filter(|it| *it != [0; 16]);
+        let bytes = value::hex_bytes(text).filter(|bytes| *bytes != [0; 16]);
         self.uuid = bytes.map(value::uuid);
         match bytes {
             Some(bytes) if has_smbios_2_7 => {
@@ -233,14 +233,14 @@ impl Vm {
     /// Completes a VM that was read. Without a boot order, VMware's BIOS tries IDE first.
     pub(crate) fn finish(mut self, boot_disk: Option<usize>) -> Result<Self> {
         self.check()?;
-        let ide = self.disks.iter().position(|it| it.controller == Controller::Ide);
+        let ide = self.disks.iter().position(|disk| disk.controller == Controller::Ide);
         self.boot_disk = boot_disk.or(ide).unwrap_or(0);
         if self.firmware != Firmware::Bios {
             self.lose("UEFI variables (boot entries and custom keys)");
         }
         for list in [&mut self.lost, &mut self.obstacles] {
             let mut seen = BTreeSet::new();
-            list.retain(|it| seen.insert(it.clone()));
+            list.retain(|phrase| seen.insert(phrase.clone()));
         }
         Ok(self)
     }

@@ -20,12 +20,13 @@ pub fn parse(bytes: &[u8]) -> Result<Vec<Vm>> {
     let document = xml::parse(&text)?;
     let root = document.root_element();
     ensure!(xml::is(root, "Envelope"), "the file is not an OVF: it has no Envelope");
-    let systems: Vec<_> = root.descendants().filter(|it| xml::is(*it, "VirtualSystem")).collect();
+    let systems: Vec<_> =
+        root.descendants().filter(|node| xml::is(*node, "VirtualSystem")).collect();
     ensure!(!systems.is_empty(), "the OVF describes no VM");
     ensure!(systems.len() <= VMS_MAX, "the OVF has more than {VMS_MAX} VMs");
     let options = xml::all(root, "DeploymentOptionSection/Configuration");
-    let default = options.iter().find(|it| boolean(attribute(**it, "default")) == Some(true));
-    let option = default.or(options.first()).map_or("", |it| attribute(*it, "id"));
+    let default = options.iter().find(|node| boolean(attribute(**node, "default")) == Some(true));
+    let option = default.or(options.first()).map_or("", |node| attribute(*node, "id"));
     let mut storage = Storage::new(root, option)?;
     let read = |system| {
         read_vm(system, option, &mut storage)
@@ -57,7 +58,7 @@ fn read_vm(system: Node, option: &str, storage: &mut Storage) -> Result<Vm> {
         ..Vm::default()
     };
     let items = items::read(section, option)?;
-    for item in items.iter().filter(|it| !disks::is_disk(it)) {
+    for item in items.iter().filter(|item| !disks::is_disk(item)) {
         add_item(&mut vm, item)?;
     }
     let ids = storage.attach(&mut vm, &items)?;
@@ -65,7 +66,7 @@ fn read_vm(system: Node, option: &str, storage: &mut Storage) -> Result<Vm> {
     if let Some(machine) = xml::children(system, "Machine").next() {
         add_virtualbox(&mut vm, machine);
     }
-    let inherits = |path| system.ancestors().any(|it| !xml::all(it, path).is_empty());
+    let inherits = |path| system.ancestors().any(|node| !xml::all(node, path).is_empty());
     if inherits("ProductSection/Property") {
         vm.lose("vApp properties");
     }
@@ -75,8 +76,9 @@ fn read_vm(system: Node, option: &str, storage: &mut Storage) -> Result<Vm> {
     if inherits("EncryptionSection") {
         vm.refuse("the VM", Obstacle::Encryption);
     }
-    let mut order = xml::children(system, "BootOrderSection").map(|it| attribute(it, "instanceId"));
-    vm.finish(order.find_map(|id| ids.iter().position(|it| *it == id)))
+    let mut order =
+        xml::children(system, "BootOrderSection").map(|node| attribute(node, "instanceId"));
+    vm.finish(order.find_map(|id| ids.iter().position(|other| *other == id)))
 }
 
 fn guest_os(system: Node) -> String {
@@ -93,7 +95,7 @@ fn guest_os(system: Node) -> String {
         103 | 105 => "windows7",
         _ => "",
     };
-    let [virtualbox, description] = ["OSType", "Description"].map(|it| text_at(section, it));
+    let [virtualbox, description] = ["OSType", "Description"].map(|tag| text_at(section, tag));
     first_of([attribute(section, "osType"), &virtualbox, by_number, &description]).to_lowercase()
 }
 
@@ -134,7 +136,7 @@ fn add_item(vm: &mut Vm, item: &Item) -> Result<()> {
             vm.lose(format!("the device {}", shown(name)));
         }
     }
-    if ["reservation", "limit"].iter().any(|it| value::is_positive(item.text(it))) {
+    if ["reservation", "limit"].iter().any(|key| value::is_positive(item.text(key))) {
         vm.lose(RESERVATIONS);
     }
     Ok(())
@@ -143,10 +145,11 @@ fn add_item(vm: &mut Vm, item: &Item) -> Result<()> {
 fn add_vmware(vm: &mut Vm, section: Node) {
     let settings = Item::new(section);
     let secure = ["bootoptions.efisecurebootenabled", "uefi.secureboot.enabled"];
-    let is_secure = secure.iter().any(|it| settings.is_true(it));
+    let is_secure = secure.iter().any(|key| settings.is_true(key));
     vm.firmware = Firmware::new(&settings.keyword("firmware"), is_secure);
     let family = text_at(section, "System/VirtualSystemType").to_ascii_lowercase();
-    let is_recent = family.strip_prefix("vmx-").and_then(|it| it.parse().ok()) >= Some(13);
+    let is_recent =
+        family.strip_prefix("vmx-").and_then(|version| version.parse().ok()) >= Some(13);
     let has_smbios_2_7 = boolean(settings.text("acpi.smbiosversion2.7")).unwrap_or(is_recent);
     vm.set_uuid(settings.text("uuid"), has_smbios_2_7);
     for (key, phrase) in [
@@ -166,12 +169,12 @@ fn add_virtualbox(vm: &mut Vm, machine: Node) {
     vm.set_uuid(first_of([&keyword("Hardware", "uuid"), attribute(machine, "uuid")]), false);
     vm.firmware = Firmware::new(&keyword("Hardware/Firmware", "type"), false);
     let clocks = ["Hardware/RTC", "Hardware/Platform/RTC", "Platform/RTC"];
-    vm.has_local_time &= clocks.iter().all(|it| keyword(it, "localOrUTC") != "utc");
+    vm.has_local_time &= clocks.iter().all(|clock| keyword(clock, "localOrUTC") != "utc");
     if !matches!(keyword("Hardware/TrustedPlatformModule", "type").as_str(), "" | "none") {
         vm.refuse("the VM", Obstacle::Tpm);
     }
     let mut adapters = xml::all(machine, "Hardware/Network/Adapter");
-    adapters.retain(|it| boolean(attribute(*it, "enabled")) == Some(true));
+    adapters.retain(|adapter| boolean(attribute(*adapter, "enabled")) == Some(true));
     for (nic, adapter) in vm.nics.iter_mut().zip(adapters) {
         nic.mac = nic.mac.take().or_else(|| value::mac(attribute(adapter, "MACAddress")));
         nic.is_disconnected |= boolean(attribute(adapter, "cable")) == Some(false);
@@ -202,7 +205,7 @@ mod tests {
         assert_eq!((&*vm.name, vm.cpus, vm.firmware, vm.nics.len()), ("web", 4, Firmware::Uefi, 0));
         assert_eq!(vm.disks[0].file.as_ref().unwrap().name, "a%20b");
         assert_eq!((&*vm.disks[1].node, vm.disks[1].capacity), ("scsi0:10", Some(3072)));
-        assert!(vm.lost.iter().any(|it| it.contains("spare")));
+        assert!(vm.lost.iter().any(|loss| loss.contains("spare")));
     }
 
     #[test]
@@ -217,7 +220,8 @@ mod tests {
             ("<Envelope>", &"<a b='/>'><!--</a>-->".repeat(50_000), "levels"),
         ] {
             let result = parse(OVF.replace(old, new).as_bytes());
-            let text = result.map_or_else(|it| format!("{it:#}"), |it| it[0].obstacles.concat());
+            let text =
+                result.map_or_else(|why| format!("{why:#}"), |vms| vms[0].obstacles.concat());
             assert!(text.contains(cause), "{cause}: {text}");
         }
         assert!((0..OVF.len()).all(|len| parse(&OVF.as_bytes()[..len]).is_err()));

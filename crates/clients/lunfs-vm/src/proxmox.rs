@@ -41,7 +41,8 @@ pub fn config(vm: &Vm, placement: &Placement) -> Result<Written> {
     drives(&mut out, &hardware, &placement.disks);
     let nics = vm.nics.iter().zip(&hardware.nics).zip(&placement.bridges);
     for (index, ((nic, model), bridge)) in nics.enumerate() {
-        let mac = nic.mac.as_ref().map(|it| format!("={}", it.to_uppercase())).unwrap_or_default();
+        let mac =
+            nic.mac.as_ref().map(|mac| format!("={}", mac.to_uppercase())).unwrap_or_default();
         let bridge = bridge.as_deref().unwrap_or("vmbr0");
         let link = if nic.is_disconnected { ",link_down=1" } else { "" };
         out.line(format!("net{index}: {model}{mac},bridge={bridge}{link}"));
@@ -63,11 +64,11 @@ fn is_volume(id: &str) -> bool {
 fn dns_name(name: &str) -> String {
     let label = |text: &str| {
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
-        let mut label = words.filter(|it| !it.is_empty()).collect::<Vec<_>>().join("-");
+        let mut label = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-");
         label.truncate(63);
         label.trim_matches('-').to_owned()
     };
-    let labels: Vec<_> = name.split('.').map(label).filter(|it| !it.is_empty()).collect();
+    let labels: Vec<_> = name.split('.').map(label).filter(|label| !label.is_empty()).collect();
     first_of([&labels.join("."), "vm"]).into()
 }
 
@@ -110,7 +111,7 @@ fn firmware(out: &mut Written, firmware: Firmware, placement: &Placement) {
         Firmware::SecureBoot => ("Secure Boot", 1),
     };
     out.line("bios: ovmf");
-    let storage = placement.disks.first().and_then(|it| it.split(':').next()).unwrap_or("STORAGE");
+    let storage = placement.disks.first().and_then(|id| id.split(':').next()).unwrap_or("STORAGE");
     out.lost.push(format!(
         "{feature}, until you run `qm set VMID --efidisk0 \
          {storage}:1,efitype=4m,pre-enrolled-keys={keys}`"
@@ -128,11 +129,12 @@ fn key(port: Port) -> String {
 }
 
 fn drives(out: &mut Written, hardware: &Hardware, volumes: &[String]) {
-    let order: Vec<_> = hardware.boot_order.iter().map(|it| key(hardware.disks[*it])).collect();
+    let order: Vec<_> =
+        hardware.boot_order.iter().map(|index| key(hardware.disks[*index])).collect();
     if !order.is_empty() {
         out.line(format!("boot: order={}", order.join(";")));
     }
-    let has_pvscsi = hardware.disks.iter().any(|it| it.bus == Bus::Pvscsi);
+    let has_pvscsi = hardware.disks.iter().any(|port| port.bus == Bus::Pvscsi);
     out.line(if has_pvscsi { "scsihw: pvscsi" } else { "scsihw: virtio-scsi-single" });
     for (port, volume) in hardware.disks.iter().zip(volumes) {
         out.line(format!("{}: {volume},discard=on", key(*port)));
@@ -153,7 +155,8 @@ mod tests {
         let vm = Vm { notes: "[a]\rargs: 1%\nqmdump#".into(), ..vm };
         let text = config(&vm, &Placement { name: "-a, b..c".into(), ..placement }).unwrap().text;
         assert!(text.starts_with("#[a]\n#args%3A 1%25\n#qmdump%23\nname: a-b.c\n"), "{text}");
-        assert!(config(&vm, &example(1, "ds:100,ro=1").1).is_err());
+        let (_, with_option) = example(1, "ds:100,ro=1");
+        assert!(config(&vm, &with_option).is_err());
     }
 
     #[test]

@@ -19,7 +19,9 @@ pub fn unicode(bytes: &[u8]) -> Result<Option<String>> {
     ensure!(bytes.len() <= TEXT_MAX, "the file is longer than {} MiB", TEXT_MAX >> 20);
     let marked =
         || bytes.starts_with(b"\xef\xbb\xbf").then(|| String::from_utf8_lossy(bytes).into());
-    Ok(from_wide_units(bytes).or_else(marked).map(|it| it.trim_start_matches('\u{feff}').into()))
+    Ok(from_wide_units(bytes)
+        .or_else(marked)
+        .map(|text| text.trim_start_matches('\u{feff}').into()))
 }
 
 /// Decodes text. Invalid UTF-8 is taken for Windows-1252, which old products did not declare.
@@ -37,14 +39,15 @@ pub fn decode(bytes: &[u8], label: &[u8]) -> Result<String> {
         .output_encoding();
     let is_undeclared = encoding == UTF_8 && str::from_utf8(bytes).is_err();
     let encoding = if is_undeclared { WINDOWS_1252 } else { encoding };
-    Ok(encoding.decode_without_bom_handling(bytes).0.into())
+    let (text, _) = encoding.decode_without_bom_handling(bytes);
+    Ok(text.into())
 }
 
 /// Parses the setting `name`, unless it is empty.
 pub fn number<T: FromStr>(name: &str, text: &str) -> Result<Option<T>> {
     let invalid = || format!("{} has the invalid number {}", printable(name), shown(text));
     let parse = |text: &str| text.parse().ok().with_context(invalid);
-    Some(text.trim()).filter(|it| !it.is_empty()).map(parse).transpose()
+    Some(text.trim()).filter(|text| !text.is_empty()).map(parse).transpose()
 }
 
 pub fn boolean(text: &str) -> Option<bool> {
@@ -56,12 +59,12 @@ pub fn boolean(text: &str) -> Option<bool> {
 }
 
 pub fn is_positive(text: &str) -> bool {
-    text.parse::<u64>().is_ok_and(|it| it > 0)
+    text.parse::<u64>().is_ok_and(|number| number > 0)
 }
 
 /// The first text that is not empty.
 pub fn first_of<const N: usize>(texts: [&str; N]) -> &str {
-    texts.into_iter().find(|it| !it.is_empty()).unwrap_or_default()
+    texts.into_iter().find(|text| !text.is_empty()).unwrap_or_default()
 }
 
 pub fn hex_byte(high: u8, low: u8) -> Option<u8> {
@@ -70,15 +73,15 @@ pub fn hex_byte(high: u8, low: u8) -> Option<u8> {
 
 /// Parses exactly `N` bytes, with any separators.
 pub fn hex_bytes<const N: usize>(text: &str) -> Option<[u8; N]> {
-    let digits: Vec<u8> = text.bytes().filter(|it| !b" -:{}".contains(it)).collect();
+    let digits: Vec<u8> = text.bytes().filter(|byte| !b" -:{}".contains(byte)).collect();
     let (pairs, []) = digits.as_chunks::<2>() else { return None };
-    pairs.iter().map(|it| hex_byte(it[0], it[1])).collect::<Option<Vec<_>>>()?.try_into().ok()
+    pairs.iter().map(|pair| hex_byte(pair[0], pair[1])).collect::<Option<Vec<_>>>()?.try_into().ok()
 }
 
 /// Normalises a unicast address.
 pub fn mac(text: &str) -> Option<String> {
-    let bytes = hex_bytes::<6>(text).filter(|it| it[0] & 1 == 0 && *it != [0; 6])?;
-    Some(bytes.map(|it| hex(&[it])).join(":"))
+    let bytes = hex_bytes::<6>(text).filter(|bytes| bytes[0] & 1 == 0 && *bytes != [0; 6])?;
+    Some(bytes.map(|byte| hex(&[byte])).join(":"))
 }
 
 pub fn uuid(bytes: [u8; 16]) -> String {

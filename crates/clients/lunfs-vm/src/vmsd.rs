@@ -19,22 +19,22 @@ pub struct Snapshot {
 pub fn parse(bytes: &[u8]) -> Result<Vec<Snapshot>> {
     let keys = Dictionary::parse(bytes)?;
     // Entries beyond a count are left over from deleted snapshots.
-    let count = |key: &str| keys.number(key).map(|it| it.unwrap_or(usize::MAX));
+    let count = |key: &str| keys.number(key).map(|count| count.unwrap_or(usize::MAX));
     let mut snapshots = Vec::new();
     for entry in keys.numbered("snapshot")?.into_iter().take(count("snapshot.numsnapshots")?) {
         let disks = keys.numbered(&format!("{entry}.disk"))?;
         let disks = disks.iter().take(count(&format!("{entry}.numdisks"))?);
-        let files = disks.map(|it| keys.text(&format!("{it}.filename")).to_owned());
+        let files = disks.map(|disk| keys.text(&format!("{disk}.filename")).to_owned());
         let snapshot = Snapshot {
             name: keys.text(&format!("{entry}.displayname")).into(),
             created: created(&keys, entry),
-            files: files.filter(|it| !it.is_empty()).collect(),
+            files: files.filter(|name| !name.is_empty()).collect(),
         };
         snapshots.push((keys.number::<u64>(&format!("{entry}.uid"))?, snapshot));
     }
     // IDs only grow, while a clock can be set back.
-    snapshots.sort_by_key(|it| (it.0, it.1.created));
-    Ok(snapshots.into_iter().map(|it| it.1).collect())
+    snapshots.sort_by_key(|(uid, snapshot)| (*uid, snapshot.created));
+    Ok(snapshots.into_iter().map(|(_, snapshot)| snapshot).collect())
 }
 
 fn created(keys: &Dictionary, entry: &str) -> Option<(i64, u32)> {

@@ -24,13 +24,13 @@ pub fn parse(bytes: &[u8]) -> Result<Vm> {
     }
     add_obstacles(&mut vm, &keys)?;
     add_losses(&mut vm, &keys)?;
-    let version = first_of(["config.version", "virtualhw.version"].map(|it| keys.text(it)));
+    let version = first_of(["config.version", "virtualhw.version"].map(|key| keys.text(key)));
     ensure!(
         !(version.is_empty() && vm.disks.is_empty() && vm.obstacles.is_empty()),
         "config.version is missing; the file is truncated, or is not a VMX"
     );
     let order = keys.keyword("bios.hddorder");
-    let find = |node: &str| vm.disks.iter().position(|it| it.node == node.trim());
+    let find = |node: &str| vm.disks.iter().position(|disk| disk.node == node.trim());
     let boot_disk = order.split(',').take(crate::DISKS_MAX).find_map(find);
     vm.finish(boot_disk)
 }
@@ -56,7 +56,8 @@ fn machine(keys: &Dictionary) -> Result<Vm> {
 
 /// The guest reads two little-endian numbers, where QEMU stores a GUID.
 fn generation_id(keys: &Dictionary) -> Option<String> {
-    let half = |key| keys.text(key).parse::<i128>().ok().map(|it| it & i128::from(u64::MAX));
+    let half =
+        |key| keys.text(key).parse::<i128>().ok().map(|number| number & i128::from(u64::MAX));
     Some(value::guid((half("vm.genidx")? << 64 | half("vm.genid")?).to_le_bytes()))
 }
 
@@ -78,7 +79,7 @@ fn add_drive(vm: &mut Vm, keys: &Dictionary, bus: &str, node: &str) -> Result<()
         if is_disk && !file.is_empty() {
             vm.lose(format!("the detached disk {} at {node}", shown(file)));
         }
-    } else if ["passthru", "rdm", "rawdisk"].iter().any(|it| kind.contains(it)) {
+    } else if ["passthru", "rdm", "rawdisk"].iter().any(|word| kind.contains(word)) {
         vm.refuse(node, Obstacle::RawDevice);
     } else if is_cd {
         ensure!(!is_disk, "the CD drive has the disk {}; correct its deviceType", shown(file));
@@ -154,7 +155,10 @@ fn add_obstacles(vm: &mut Vm, keys: &Dictionary) -> Result<()> {
         (encryption.into_iter().any(has), Obstacle::Encryption),
         (keys.is_true("vtpm.present"), Obstacle::Tpm),
         (has("checkpoint.vmstate"), Obstacle::Suspended),
-        (present(keys, "nvdimm")?.iter().any(|it| it.contains(':')), Obstacle::PersistentMemory),
+        (
+            present(keys, "nvdimm")?.iter().any(|name| name.contains(':')),
+            Obstacle::PersistentMemory,
+        ),
     ] {
         if applies {
             vm.refuse("the VM", obstacle);
@@ -168,7 +172,7 @@ fn add_obstacles(vm: &mut Vm, keys: &Dictionary) -> Result<()> {
 }
 
 fn add_losses(vm: &mut Vm, keys: &Dictionary) -> Result<()> {
-    let has = |prefix| present(keys, prefix).map(|it| !it.is_empty());
+    let has = |prefix| present(keys, prefix).map(|names| !names.is_empty());
     let limits = ["sched.cpu.min", "sched.cpu.max", "sched.mem.min", "sched.mem.max"];
     for (applies, phrase) in [
         (has("floppy")?, "floppy drives"),
@@ -183,7 +187,7 @@ fn add_losses(vm: &mut Vm, keys: &Dictionary) -> Result<()> {
         (keys.is_true("vcpu.hotadd") || keys.is_true("mem.hotadd"), "hot-add of CPUs and memory"),
         (!keys.text("guestinfo.ovfenv").is_empty(), "vApp properties"),
         (keys.keyword("bios.bootorder").starts_with("ethernet"), "booting from the network"),
-        (limits.iter().any(|it| value::is_positive(keys.text(it))), RESERVATIONS),
+        (limits.iter().any(|key| value::is_positive(keys.text(key))), RESERVATIONS),
     ] {
         if applies {
             vm.lose(phrase);
@@ -215,7 +219,7 @@ mod tests {
     fn disks_are_in_numeric_order() {
         let disks = ["nvme0:0", "SCSI0:10", "ide1:0", "sata0:1"].map(disk).concat();
         let vm = with(&format!("{disks}bios.hddOrder=SATA0:1")).unwrap();
-        let nodes: Vec<_> = vm.disks.iter().map(|it| &it.node).collect();
+        let nodes: Vec<_> = vm.disks.iter().map(|disk| &disk.node).collect();
         assert_eq!(nodes, ["scsi0:2", "scsi0:10", "sata0:1", "ide1:0", "nvme0:0"]);
         assert_eq!(vm.boot_disk, 2);
     }

@@ -24,7 +24,7 @@ pub struct Chain(Vec<Arc<Link>>);
 impl Chain {
     /// Fails unless the last link is the parent of this descriptor.
     pub(crate) fn ensure_parent_of(&self, child: &Descriptor, shown: &str) -> Result<()> {
-        let Some(Link { descriptor: parent, file, .. }) = self.0.last().map(|it| &**it) else {
+        let Some(Link { descriptor: parent, file, .. }) = self.0.last().map(|link| &**link) else {
             return Ok(());
         };
         let name = file.shown();
@@ -55,7 +55,7 @@ impl Chain {
 
     /// The files with its data.
     pub fn files(&self) -> impl Iterator<Item = &dyn Blob> {
-        self.0.iter().flat_map(|link| link.files()).map(|it| &**it)
+        self.0.iter().flat_map(|link| link.files()).map(|file| &**file)
     }
 
     pub(crate) fn push(&mut self, link: Link) -> Result<()> {
@@ -82,7 +82,7 @@ impl Chain {
 
     /// When its last link was written, in seconds since 1970.
     pub fn modified(&self) -> i64 {
-        self.0.last().and_then(|link| link.files().map(|it| it.modified()).max()).unwrap_or(0)
+        self.0.last().and_then(|link| link.files().map(|file| file.modified()).max()).unwrap_or(0)
     }
 
     /// A text that changes with its contents. Volumes store its hash. It omits the times of
@@ -92,11 +92,14 @@ impl Chain {
         for link in &self.0 {
             words.push(link.descriptor.cid.clone());
             let extents = link.descriptor.extents.iter();
-            words.extend(extents.map(|it| format!("{}:{}+{}", it.kind, it.first, it.sectors)));
-            words.extend(link.files().map(|it| it.version()));
+            words.extend(
+                extents
+                    .map(|extent| format!("{}:{}+{}", extent.kind, extent.first, extent.sectors)),
+            );
+            words.extend(link.files().map(|file| file.version()));
             // A write in place may leave no other trace. A running VM also opens its frozen links.
-            let openings = link.files().filter(|_| link.is_last).filter_map(|it| it.openings());
-            words.extend(openings.map(|it| it.to_string()));
+            let openings = link.files().filter(|_| link.is_last).filter_map(|file| file.openings());
+            words.extend(openings.map(|count| count.to_string()));
         }
         words.join(" ")
     }
@@ -123,12 +126,13 @@ impl Chain {
         Ok(next)
     }
 
-    /// The ranges in which it may so differ, within one range. They may overlap.
+    /// The parts of a range in which it may differ from its prefix of `since` links. They may
+    /// overlap.
     pub fn changes(&self, since: usize, within: &Range<u64>) -> Result<Vec<Range<u64>>> {
         let mut all = Vec::new();
         for link in &self.0[since..] {
             let runs = link.runs(within)?.into_iter().map(|run| run.range);
-            all.extend(runs.map(|it| it.start.max(within.start)..it.end.min(within.end)));
+            all.extend(runs.map(|run| run.start.max(within.start)..run.end.min(within.end)));
         }
         Ok(all)
     }

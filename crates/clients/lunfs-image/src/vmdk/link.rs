@@ -10,8 +10,9 @@ use super::{Descriptor, Extent, SECTOR};
 use crate::blob::Blob;
 use crate::refusal::Reason;
 
-/// The last sparse extent may be rounded up to this size, and a flat file to that.
+/// The last sparse extent may be rounded up to this size.
 const SPARSE_UNIT: u64 = 64 << 10;
+/// A flat file may be rounded up to this size.
 const FLAT_UNIT: u64 = 1 << 20;
 /// The most bytes of a disk.
 const SIZE_MAX: u64 = 1 << 53;
@@ -85,7 +86,7 @@ impl Link {
         if let [(_, Part::Flat(file, 0))] = &self.parts[..]
             && (kind.starts_with("vmfs") || kind == "monolithicflat")
         {
-            let [has, own] = [file.size(), self.size].map(|it| it / SECTOR);
+            let [has, own] = [file.size(), self.size].map(|bytes| bytes / SECTOR);
             let why = format!(
                 "{} is longer than its descriptor says: {has} sectors, not {own}",
                 file.shown()
@@ -176,7 +177,9 @@ impl Link {
             (Stored::At(from), Part::Flat(file, _) | Part::Sparse(Sparse { file, .. })) => {
                 file.fill(from + (at - run.range.start), bytes)?;
             }
-            (Stored::Packed(from), Part::Sparse(it)) => it.unpack(from, at - range.start, bytes)?,
+            (Stored::Packed(from), Part::Sparse(sparse)) => {
+                sparse.unpack(from, at - range.start, bytes)?;
+            }
             (Stored::Zeroes, _) => bytes.fill(0),
             _ => unreachable!("a run is of the kind of its extent"),
         }

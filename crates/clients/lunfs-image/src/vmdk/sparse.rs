@@ -180,7 +180,7 @@ impl Sparse {
         let len = (indices.end - indices.start) * width;
         let at = table.saturating_add(indices.start * width);
         let bytes = self.file.bytes(at, len as usize, "table")?;
-        let all = indices.zip(bytes.chunks_exact(width as usize).map(|it| number.at(it, 0)));
+        let all = indices.zip(bytes.chunks_exact(width as usize).map(|field| number.at(field, 0)));
         Ok(all.filter(|(_, entry)| *entry != 0).collect())
     }
 

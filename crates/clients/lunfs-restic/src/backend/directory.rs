@@ -58,7 +58,8 @@ impl Backend for Directory {
     fn create(&self) -> Result<()> {
         let all = Kind::ALL.map(|kind| self.0.join(kind.directory()));
         let missing = self.0.ancestors().filter(|it| !it.as_os_str().is_empty() && !it.exists());
-        let mut dirs = Vec::from_iter(missing).into_iter().rev().chain(all.iter().map(|it| &**it));
+        let mut dirs =
+            Vec::from_iter(missing).into_iter().rev().chain(all.iter().map(|dir| &**dir));
         let made = dirs.try_for_each(|dir| make(dir, 0o700));
         made.with_context(|| format!("cannot create {}", self.0.display()))
     }

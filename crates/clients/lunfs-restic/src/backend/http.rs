@@ -20,10 +20,10 @@ const PAUSE: Duration = Duration::from_millis(100);
 const BODY_MAX: u64 = 1 << 32;
 const CONNECTIONS: usize = 16;
 /// Large uploads at once, as in restic. More would starve each other, and a lock, on a slow link.
-const LANES: usize = 5;
+const UPLOAD_SLOTS: usize = 5;
 const LARGE: usize = 1 << 20;
-/// The errors of S3 that pass, whatever their status.
-const PASSING: [&str; 6] = [
+/// The errors of S3 that are transient, whatever their status.
+const TRANSIENT: [&str; 6] = [
     "RequestTimeout",
     "InternalError",
     "SlowDown",
@@ -35,7 +35,7 @@ const PASSING: [&str; 6] = [
 /// A pool of connections.
 pub struct Client {
     agent: Agent,
-    lanes: [Mutex<()>; LANES],
+    upload_slots: [Mutex<()>; UPLOAD_SLOTS],
     uploads: AtomicUsize,
     notify: fn(&str),
 }
@@ -51,7 +51,7 @@ pub struct Request<'a> {
     pub body: &'a [u8],
 }
 
-/// An answer that is no passing failure.
+/// An answer that is no transient failure.
 pub struct Reply {
     pub status: u16,
     pub body: Vec<u8>,
@@ -62,8 +62,9 @@ pub struct Reply {
 
 /// The header that asks for a range.
 pub fn range_header(range: Option<&Range<u64>>) -> Headers {
-    let value =
-        |it: &Range<u64>| ("range", format!("bytes={}-{}", it.start, it.end.saturating_sub(1)));
+    let value = |range: &Range<u64>| {
+        ("range", format!("bytes={}-{}", range.start, range.end.saturating_sub(1)))
+    };
     range.map(value).into_iter().collect()
 }
 
@@ -84,19 +85,25 @@ impl Client {
             .max_idle_connections_per_host(CONNECTIONS);
         let agent =
             Agent::with_parts(config.build(), connector.chain(tls), DefaultResolver::default());
-        Ok(Client { agent, lanes: Default::default(), uploads: 0.into(), notify: access.notify })
+        Ok(Client {
+            agent,
+            upload_slots: Default::default(),
+            uploads: 0.into(),
+            notify: access.notify,
+        })
     }
 
     /// Sends a request, with fresh headers for each attempt.
     pub fn send(&self, request: &Request<'_>, headers: impl Fn() -> Headers) -> Result<Reply> {
         let shown = format!("{} {}", request.method, request.url);
-        let _lane = (request.body.len() >= LARGE).then(|| {
-            let lane = &self.lanes[self.uploads.fetch_add(1, Ordering::Relaxed) % LANES];
-            lane.lock().unwrap_or_else(PoisonError::into_inner)
+        let _slot = (request.body.len() >= LARGE).then(|| {
+            let slot =
+                &self.upload_slots[self.uploads.fetch_add(1, Ordering::Relaxed) % UPLOAD_SLOTS];
+            slot.lock().unwrap_or_else(PoisonError::into_inner)
         });
         for attempt in 1.. {
             let why = match self.send_once(request, headers()) {
-                Ok(reply) if reply.is_passing() => reply.describe(),
+                Ok(reply) if reply.is_transient() => reply.describe(),
                 Ok(reply) => return Ok(Reply { request: shown, ..reply }),
                 // A certificate that is refused will be refused again.
                 Err(Error::Io(e)) if e.kind() == std::io::ErrorKind::InvalidData => {
@@ -124,8 +131,9 @@ impl Client {
         let body = reply.body_mut().with_config().limit(BODY_MAX).read_to_vec()?;
         // S3 may fail an upload after it has sent the status.
         let is_error = !reply.status().is_success()
-            || request.method == Method::PUT && body.windows(7).any(|it| it == b"<Error>");
-        let (status, headers) = (reply.status().as_u16(), reply.into_parts().0.headers);
+            || request.method == Method::PUT && body.windows(7).any(|window| window == b"<Error>");
+        let (head, _) = reply.into_parts();
+        let (status, headers) = (head.status.as_u16(), head.headers);
         Ok(Reply { status, body, headers, is_error, request: String::new() })
     }
 }
@@ -135,7 +143,7 @@ pub fn unescaped(text: &str) -> Vec<u8> {
     let mut parts = text.split('%');
     let first = parts.next().unwrap_or_default().as_bytes().to_vec();
     parts.fold(first, |bytes, part| {
-        match part.get(..2).and_then(|it| u8::from_str_radix(it, 16).ok()) {
+        match part.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
             Some(byte) => [&bytes, &[byte][..], &part.as_bytes()[2..]].concat(),
             None => [&bytes, &b"%"[..], part.as_bytes()].concat(),
         }
@@ -151,12 +159,13 @@ impl Reply {
     /// The text of an element in an error of S3.
     pub fn element(&self, name: &str) -> Option<&str> {
         let text = self.is_error.then(|| str::from_utf8(&self.body))?.ok()?;
-        text.split_once(&format!("<{name}>"))?.1.split('<').next()
+        let (_, rest) = text.split_once(&format!("<{name}>"))?;
+        rest.split('<').next()
     }
 
-    fn is_passing(&self) -> bool {
+    fn is_transient(&self) -> bool {
         matches!(self.status, 408 | 429 | 500 | 502..=504)
-            || self.element("Code").is_some_and(|code| PASSING.contains(&code))
+            || self.element("Code").is_some_and(|code| TRANSIENT.contains(&code))
     }
 
     /// The status, and the first words of the server. S3 quotes signed headers after its message.
@@ -170,7 +179,7 @@ impl Reply {
     }
 
     /// The body of a success.
-    pub fn ok(self) -> Result<Vec<u8>> {
+    pub fn into_body(self) -> Result<Vec<u8>> {
         let advice = match (self.status, self.element("Code")) {
             _ if !self.is_error => return Ok(self.body),
             (_, Some("RequestTimeTooSkewed")) => "; check this machine's clock",
@@ -186,17 +195,17 @@ impl Reply {
         Err(anyhow!("{}: {}{advice}", self.request, self.describe()))
     }
 
-    /// The same for a file, or a range of it. Whatever the status, only the header tells which
-    /// bytes the server has sent.
+    /// The body as a file, or a range of it; `None` if the file does not exist. Whatever the
+    /// status, only the header tells which bytes the server has sent.
     pub fn found(self, range: Option<Range<u64>>) -> Result<Option<Vec<u8>>> {
         let range = match (self.status, range) {
             (404, _) => return Ok(None),
             (416, _) => return Ok(Some(Vec::new())),
             (200 | 206, Some(range)) => range,
-            _ => return self.ok().map(Some),
+            _ => return self.into_body().map(Some),
         };
         let sent = self.header("content-range").unwrap_or_default().split([' ', '=', '-', '/']);
-        let sent = Vec::from_iter(sent.filter_map(|it| it.parse::<u64>().ok()));
+        let sent = Vec::from_iter(sent.filter_map(|word| word.parse::<u64>().ok()));
         let first =
             sent.first().copied().unwrap_or(if self.status == 206 { range.start } else { 0 });
         let other = || format!("{}: the server has sent another range", self.request);

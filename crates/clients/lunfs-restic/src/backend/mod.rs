@@ -51,7 +51,7 @@ impl Kind {
 pub enum File {
     /// `config`.
     Config,
-    /// Any other, whose name is its hash.
+    /// A file other than `config`, whose name is its hash.
     Of(Kind, Id),
 }
 
@@ -60,7 +60,7 @@ impl File {
     pub fn path(self) -> String {
         match self {
             File::Config => "config".into(),
-            File::Of(Kind::Pack, id) => format!("data/{:02x}/{id}", id.0[0]),
+            File::Of(Kind::Pack, id @ Id([first, ..])) => format!("data/{first:02x}/{id}"),
             File::Of(kind, id) => format!("{}/{id}", kind.directory()),
         }
     }

@@ -31,8 +31,8 @@ enum Listed {
 /// The login of a URL without its scheme, and the rest. A path may have an `@` too.
 fn split_login(url: &str) -> (Option<&str>, &str) {
     let server = url.split('/').next().unwrap_or_default();
-    let is_port = |it: &str| it.ends_with(']') || it.parse::<u16>().is_ok();
-    let has_slash_in_password = server.rsplit_once(':').is_some_and(|(_, it)| !is_port(it));
+    let is_port = |text: &str| text.ends_with(']') || text.parse::<u16>().is_ok();
+    let has_slash_in_password = server.rsplit_once(':').is_some_and(|(_, port)| !is_port(port));
     let at = server.rfind('@').or(url.rfind('@').filter(|_| has_slash_in_password));
     at.map_or((None, url), |at| (Some(&url[..at]), &url[at + 1..]))
 }
@@ -46,9 +46,11 @@ impl Rest {
         let named =
             user.map(|user| format!("{user}:{}", password.unwrap_or_default()).into_bytes());
         let authorization = login
-            .map(|it| unescaped(&if it.contains(':') { it.into() } else { format!("{it}:") }))
+            .map(|login| {
+                unescaped(&if login.contains(':') { login.into() } else { format!("{login}:") })
+            })
             .or(named)
-            .map(|it| format!("Basic {}", STANDARD.encode(it)));
+            .map(|login| format!("Basic {}", STANDARD.encode(login)));
         let url = format!("{scheme}://{}", place.trim_end_matches('/'));
         Ok(Rest { client: Client::new(&url, access)?, url, authorization })
     }
@@ -83,7 +85,7 @@ fn path_of(file: File) -> String {
 
 impl Backend for Rest {
     fn create(&self) -> Result<()> {
-        self.send(Method::POST, "?create=true", None, &[])?.ok().map(drop)
+        self.send(Method::POST, "?create=true", None, &[])?.into_body().map(drop)
     }
 
     fn read(&self, file: File, range: Option<Range<u64>>) -> Result<Option<Vec<u8>>> {
@@ -96,7 +98,7 @@ impl Backend for Rest {
         if reply.status == 403 && self.read(file, None)?.is_some_and(|found| found == bytes) {
             return Ok(());
         }
-        reply.ok().map(drop)
+        reply.into_body().map(drop)
     }
 
     fn remove(&self, file: File) -> Result<()> {
@@ -114,7 +116,7 @@ impl Backend for Rest {
             let Some(id) = Id::parse(name) else { continue };
             match listed {
                 Listed::Version1(_) => {
-                    files.extend(self.size(File::Of(kind, id))?.map(|it| (id, it)));
+                    files.extend(self.size(File::Of(kind, id))?.map(|size| (id, size)));
                 }
                 Listed::Version2 { size, .. } => files.push((id, size)),
             }
@@ -133,7 +135,8 @@ mod tests {
             ("me:p@ss@h/me@x", Some("me:p@ss")),
             ("me:a/b@h/", Some("me:a/b")),
         ] {
-            assert_eq!(super::split_login(url).0, login);
+            let (found, _) = super::split_login(url);
+            assert_eq!(found, login);
         }
     }
 }

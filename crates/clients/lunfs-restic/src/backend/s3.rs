@@ -48,12 +48,12 @@ pub fn page(xml: &[u8]) -> Result<Page> {
     let root = document.root_element();
     ensure!(root.tag_name().name() == "ListBucketResult", "it is no listing");
     let text = |of: roxmltree::Node<'_, '_>, name| {
-        Some(of.children().find(|it| it.tag_name().name() == name)?.text()?.to_owned())
+        Some(of.children().find(|child| child.tag_name().name() == name)?.text()?.to_owned())
     };
     let file = |it| {
         Some((Id::parse(text(it, "Key")?.rsplit('/').next()?)?, text(it, "Size")?.parse().ok()?))
     };
-    let is_truncated = text(root, "IsTruncated").is_some_and(|it| it == "true");
+    let is_truncated = text(root, "IsTruncated").is_some_and(|value| value == "true");
     let next =
         is_truncated.then(|| text(root, "NextContinuationToken").context("it has no continuation"));
     Ok(Page { files: root.children().filter_map(file).collect(), next: next.transpose()? })
@@ -64,7 +64,7 @@ fn escaped(text: &str, kept: &str) -> String {
         byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) || kept.as_bytes().contains(&byte)
     };
     text.bytes()
-        .map(|it| if is_plain(it) { char::from(it).into() } else { format!("%{it:02X}") })
+        .map(|byte| if is_plain(byte) { char::from(byte).into() } else { format!("%{byte:02X}") })
         .collect()
 }
 
@@ -72,7 +72,8 @@ impl Signer {
     /// For the region that a refusal names, if that changes anything.
     fn corrected_by(self, reply: &Reply) -> Option<Signer> {
         let region = reply.header("x-amz-bucket-region").or(reply.element("Region"))?;
-        let is_word = region.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it));
+        let is_word =
+            region.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
         let host = match self.host.ends_with(".amazonaws.com") && !self.host.contains(region) {
             true => format!("s3.{region}.amazonaws.com"),
             false => self.host.clone(),
@@ -118,9 +119,9 @@ impl S3 {
         // restic decodes only the form with a scheme.
         let path =
             if url.contains("://") { String::from_utf8(unescaped(path))? } else { path.into() };
-        let mut parts = path.split('/').filter(|it| !matches!(*it, "" | "."));
+        let mut parts = path.split('/').filter(|part| !matches!(*part, "" | "."));
         let bucket = parts.next().context("s3: needs a bucket")?;
-        let prefix = parts.map(|it| format!("{it}/")).collect();
+        let prefix = parts.map(|part| format!("{part}/")).collect();
         let needed = |names: [&str; 4]| {
             names
                 .into_iter()
@@ -214,7 +215,7 @@ impl Backend for S3 {
         if reply.status == 409 {
             Ok(())
         } else {
-            reply.ok().map(drop).context("create the bucket first")
+            reply.into_body().map(drop).context("create the bucket first")
         }
     }
 
@@ -223,7 +224,7 @@ impl Backend for S3 {
     }
 
     fn write(&self, file: File, bytes: &[u8]) -> Result<()> {
-        self.send(Method::PUT, Some(file), "", None, bytes)?.ok().map(drop)
+        self.send(Method::PUT, Some(file), "", None, bytes)?.into_body().map(drop)
     }
 
     fn remove(&self, file: File) -> Result<()> {
@@ -240,7 +241,7 @@ impl Backend for S3 {
             if from.is_empty() && reply.element("Code") == Some("NoSuchKey") {
                 return Ok(all);
             }
-            let body = reply.ok()?;
+            let body = reply.into_body()?;
             let Page { files, next } = page(&body).context("the server's listing is invalid")?;
             all.extend(files);
             let Some(token) = next else { return Ok(all) };

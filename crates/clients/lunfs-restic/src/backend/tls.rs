@@ -78,7 +78,7 @@ impl ServerCertVerifier for Verifier {
         use CertificateError::{Other, UnknownIssuer};
         match self.usual.verify_server_cert(own, chain, name, ocsp, now) {
             Err(rustls::Error::InvalidCertificate(Other(_) | UnknownIssuer))
-                if self.trusted.iter().any(|it| **it == **own) =>
+                if self.trusted.iter().any(|trusted| **trusted == **own) =>
             {
                 verify_server_name(&own.try_into()?, name).map(|()| ServerCertVerified::assertion())
             }

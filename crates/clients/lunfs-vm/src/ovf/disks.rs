@@ -22,16 +22,17 @@ pub struct Storage<'a> {
 impl<'a> Storage<'a> {
     pub fn new(root: Node<'a>, option: &str) -> Result<Self> {
         let disks =
-            ["DiskSection/Disk", "SharedDiskSection/SharedDisk"].map(|it| xml::all(root, it));
+            ["DiskSection/Disk", "SharedDiskSection/SharedDisk"].map(|path| xml::all(root, path));
         let disks = index(disks.concat(), "diskId")?;
         let property = |node| {
-            let chosen = xml::children(node, "Value").filter(|it| items::applies(*it, option));
+            let chosen =
+                xml::children(node, "Value").filter(|value| items::applies(*value, option));
             (attribute(node, "key"), attribute(chosen.last().unwrap_or(node), "value"))
         };
-        let properties = root.descendants().filter(|it| xml::is(*it, "Property")).map(property);
+        let properties = root.descendants().filter(|node| xml::is(*node, "Property")).map(property);
         Ok(Self {
             files: index(xml::all(root, "References/File"), "id")?,
-            properties: properties.filter(|it| !it.1.starts_with("${")).collect(),
+            properties: properties.filter(|(_, value)| !value.starts_with("${")).collect(),
             unused: disks.keys().copied().collect(),
             disks,
         })
@@ -53,13 +54,13 @@ impl<'a> Storage<'a> {
             let controller = Controller::new(address.bus, &model);
             let mut disk = Disk { node: node.clone(), controller, ..Disk::default() };
             self.resolve(vm, &mut disk, item).context(node)?;
-            let sharing = parent.map(|it| it.keyword("sharedbus")).unwrap_or_default();
+            let sharing = parent.map(|parent| parent.keyword("sharedbus")).unwrap_or_default();
             if matches!(sharing.as_str(), "virtualsharing" | "physicalsharing")
                 || item.keyword("backing.sharing").contains("multi")
             {
                 vm.refuse(&disk.node, Obstacle::Shared);
             }
-            if disk.file.as_ref().is_some_and(|it| it.name.contains("://")) {
+            if disk.file.as_ref().is_some_and(|file| file.name.contains("://")) {
                 vm.refuse(&disk.node, Obstacle::Url);
             }
             if item.keyword("backing.diskmode").contains("nonpersistent") {
@@ -95,8 +96,8 @@ impl<'a> Storage<'a> {
         disk.file = (!file.is_empty()).then(|| self.file(file)).transpose()?;
         let amount = attribute(element, "capacity");
         if disk.file.is_none() || !amount.is_empty() {
-            let key = amount.strip_prefix("${").and_then(|it| it.strip_suffix('}'));
-            let amount = key.and_then(|it| self.properties.get(it)).unwrap_or(&amount);
+            let key = amount.strip_prefix("${").and_then(|rest| rest.strip_suffix('}'));
+            let amount = key.and_then(|key| self.properties.get(key)).unwrap_or(&amount);
             let units = attribute(element, "capacityAllocationUnits");
             disk.capacity = Some(items::bytes(amount, units)?);
         }
@@ -107,7 +108,7 @@ impl<'a> Storage<'a> {
         let element = *self.files.get(id).with_context(|| missing("file", id))?;
         let number = |name| value::number::<i64>(name, attribute(element, name));
         // Exporters write 0 or -1 for an unknown size.
-        let known = |size: i64| u64::try_from(size).ok().filter(|it| *it > 0);
+        let known = |size: i64| u64::try_from(size).ok().filter(|size| *size > 0);
         Ok(DiskFile {
             len: number("size")?.and_then(known),
             chunk: number("chunkSize")?.and_then(known),
@@ -162,31 +163,35 @@ fn bus(controller: &Item) -> Option<&'static str> {
     match controller.kind() {
         "5" => Some("ide"),
         "20" if controller.model().contains("nvme") => Some("nvme"),
-        "20" if !["sas", "scsi"].iter().any(|it| controller.model().contains(it)) => Some("sata"),
+        "20" if !["sas", "scsi"].iter().any(|word| controller.model().contains(word)) => {
+            Some("sata")
+        }
         "6" | "20" => Some("scsi"),
         _ => None,
     }
 }
 
 fn parent<'a>(item: &Item, items: &'a [Item]) -> Option<&'a Item> {
-    items.iter().find(|it| it.text("instanceid") == item.text("parent") && bus(it).is_some())
+    items
+        .iter()
+        .find(|other| other.text("instanceid") == item.text("parent") && bus(other).is_some())
 }
 
 /// A disk whose unit is missing or taken gets the next free one.
 fn addresses(items: &[Item]) -> BTreeMap<Address, &Item> {
     let number = |item: &Item, name| item.text(name).parse::<u16>().ok().map(usize::from);
     let controller = |own: &Item| {
-        let mut peers = items.iter().filter(|it| bus(it) == bus(own));
-        number(own, "address").or_else(|| peers.position(|it| std::ptr::eq(it, own)))
+        let mut peers = items.iter().filter(|other| bus(other) == bus(own));
+        number(own, "address").or_else(|| peers.position(|peer| std::ptr::eq(peer, own)))
     };
-    let mut disks: Vec<_> = items.iter().filter(|it| is_disk(it)).collect();
-    disks.sort_by_key(|it| number(it, "addressonparent").is_none());
+    let mut disks: Vec<_> = items.iter().filter(|item| is_disk(item)).collect();
+    disks.sort_by_key(|item| number(item, "addressonparent").is_none());
     let mut addresses = BTreeMap::new();
     for item in disks {
         let parent = parent(item, items);
         let bus = parent.and_then(bus).unwrap_or("scsi");
         let mut address = Address {
-            rank: Controller::BUSES.iter().position(|it| *it == bus),
+            rank: Controller::BUSES.iter().position(|other| *other == bus),
             bus,
             controller: parent.and_then(controller).unwrap_or(0),
             unit: number(item, "addressonparent").unwrap_or(0),

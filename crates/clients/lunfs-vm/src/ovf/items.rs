@@ -16,9 +16,9 @@ pub struct Item {
 
 impl Item {
     pub fn new(node: Node) -> Self {
-        let field = |it: Node| match attribute(it, "key") {
-            "" => (it.tag_name().name().to_ascii_lowercase(), xml::text(it)),
-            key => (key.to_ascii_lowercase(), attribute(it, "value").into()),
+        let field = |child: Node| match attribute(child, "key") {
+            "" => (child.tag_name().name().to_ascii_lowercase(), xml::text(child)),
+            key => (key.to_ascii_lowercase(), attribute(child, "value").into()),
         };
         let fields = node.children().filter(Node::is_element).map(field).collect();
         Self { fields, is_conditional: !attribute(node, "configuration").is_empty() }
@@ -45,7 +45,7 @@ impl Item {
     /// The first of the subtypes.
     pub fn model(&self) -> String {
         let chars = self.text("resourcesubtype").chars().take(64);
-        chars.take_while(|it| !" ,".contains(*it)).map(|it| it.to_ascii_lowercase()).collect()
+        chars.take_while(|c| !" ,".contains(*c)).map(|c| c.to_ascii_lowercase()).collect()
     }
 
     /// Some exporters give different devices one ID, so only deployment options override.
@@ -60,19 +60,21 @@ impl Item {
 /// Whether an element belongs to the deployment option.
 pub fn applies(node: Node, option: &str) -> bool {
     let options = attribute(node, "configuration");
-    options.is_empty() || option.is_empty() || options.split_whitespace().any(|it| it == option)
+    options.is_empty()
+        || option.is_empty()
+        || options.split_whitespace().any(|listed| listed == option)
 }
 
 pub fn read(section: Node, option: &str) -> Result<Vec<Item>> {
     let mut items: Vec<Item> = Vec::new();
     let names = ["Item", "StorageItem", "EthernetPortItem"];
-    let nodes = section.children().filter(|node| names.iter().any(|it| xml::is(*node, it)));
+    let nodes = section.children().filter(|node| names.iter().any(|name| xml::is(*node, name)));
     for (count, node) in nodes.enumerate() {
         ensure!(count < ITEMS_MAX, "the VM has more than {ITEMS_MAX} hardware items");
         let bound = attribute(node, "bound").to_ascii_lowercase();
         if applies(node, option) && bound != "min" && bound != "max" {
             let item = Item::new(node);
-            match items.iter_mut().find(|it| item.overrides(it)) {
+            match items.iter_mut().find(|earlier| item.overrides(earlier)) {
                 Some(earlier) => earlier.fields.extend(item.fields),
                 None => items.push(item),
             }
@@ -86,7 +88,10 @@ pub fn bytes(amount: &str, units: &str) -> Result<u64> {
     let product = || {
         let units = (amount.len() + units.len() <= 100).then(|| units.to_ascii_lowercase())?;
         let amount: u64 = amount.trim().parse().ok()?;
-        units.replace(' ', "").split('*').try_fold(amount, |all, it| all.checked_mul(factor(it)?))
+        units
+            .replace(' ', "")
+            .split('*')
+            .try_fold(amount, |all, unit| all.checked_mul(factor(unit)?))
     };
     product().with_context(|| format!("invalid size {} in units {}", shown(amount), shown(units)))
 }

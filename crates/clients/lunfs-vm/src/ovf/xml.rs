@@ -14,8 +14,9 @@ pub fn decode(bytes: &[u8]) -> Result<String> {
     }
     let head = String::from_utf8_lossy(&bytes[..bytes.len().min(200)]);
     let label = || {
-        let declaration = head.trim_start().strip_prefix("<?xml")?.split_once("?>")?.0;
-        declaration.split_once("encoding")?.1.split(['"', '\'']).nth(1)
+        let (declaration, _) = head.trim_start().strip_prefix("<?xml")?.split_once("?>")?;
+        let (_, rest) = declaration.split_once("encoding")?;
+        rest.split(['"', '\'']).nth(1)
     };
     value::decode(bytes, label().unwrap_or_default().as_bytes())
 }
@@ -33,7 +34,7 @@ fn check_nesting(mut text: &str) -> Result<()> {
     let mut open = Vec::new();
     while let Some((_, rest)) = text.split_once('<') {
         let marks = [("!--", "-->"), ("![CDATA[", "]]>"), ("?", "?>"), ("/", ">")];
-        if let Some((start, end)) = marks.iter().find(|it| rest.starts_with(it.0)) {
+        if let Some((start, end)) = marks.iter().find(|(start, _)| rest.starts_with(start)) {
             let (_, after) = rest[start.len()..].split_once(end).context(TRUNCATED)?;
             open.pop_if(|_| *start == "/");
             text = after;
@@ -61,7 +62,7 @@ fn skip_tag(mut text: &str) -> Option<(usize, &str)> {
         if mark == ">" {
             return Some((attributes, rest));
         }
-        text = rest.split_once(mark)?.1;
+        (_, text) = rest.split_once(mark)?;
         attributes += 1;
     }
 }
@@ -76,29 +77,32 @@ pub fn is(node: Node, name: &str) -> bool {
 }
 
 pub fn children<'a>(node: Node<'a>, name: &str) -> impl Iterator<Item = Node<'a>> {
-    node.children().filter(move |it| is(*it, name))
+    node.children().filter(move |child| is(*child, name))
 }
 
 /// All elements at a path such as `DiskSection/Disk`.
 pub fn all<'a>(node: Node<'a>, path: &str) -> Vec<Node<'a>> {
-    let step = |nodes: Vec<_>, name| nodes.into_iter().flat_map(|it| children(it, name)).collect();
+    let step =
+        |nodes: Vec<_>, name| nodes.into_iter().flat_map(|parent| children(parent, name)).collect();
     path.split('/').fold(vec![node], step)
 }
 
 /// Empty if the attribute is missing.
 pub fn attribute<'a>(node: Node<'a>, name: &str) -> &'a str {
-    node.attributes().find(|it| it.name().eq_ignore_ascii_case(name)).map_or("", |it| it.value())
+    node.attributes()
+        .find(|found| found.name().eq_ignore_ascii_case(name))
+        .map_or("", |found| found.value())
 }
 
 pub fn attribute_at<'a>(node: Node<'a>, path: &str, name: &str) -> &'a str {
-    all(node, path).first().map_or("", |it| attribute(*it, name))
+    all(node, path).first().map_or("", |first| attribute(*first, name))
 }
 
 pub fn text(node: Node) -> String {
-    let parts = node.children().filter(Node::is_text).filter_map(|it| it.text());
+    let parts = node.children().filter(Node::is_text).filter_map(|child| child.text());
     parts.collect::<String>().trim().into()
 }
 
 pub fn text_at(node: Node, path: &str) -> String {
-    all(node, path).first().map(|it| text(*it)).unwrap_or_default()
+    all(node, path).first().map(|first| text(*first)).unwrap_or_default()
 }
