@@ -1,15 +1,21 @@
 //! An inode, which VMware calls a file descriptor: a lock, the attributes, and data or addresses.
 
 use anyhow::{Result, bail, ensure};
+use zerocopy::little_endian::U32;
 
-use crate::layout::Layout;
+use crate::layout::{InodeLocation, Layout};
 use crate::lvm::Logical;
-use crate::{number, refusal, require, uuid};
+use crate::raw::{Attributes, Lock, decode};
+use crate::{refusal, require};
 
-const LOCK_TYPE: u64 = 0x10c0_0001;
+const LOCK_TYPE: u32 = 0x10c0_0001;
 const SIGNATURE: &[u8] = b"dmdf";
 /// The modes of a lock under which a file is complete on the LUN: free, and read-only.
-const SETTLED: [u64; 2] = [0, 2];
+const SETTLED: [u32; 2] = [0, 2];
+/// The bytes between the lock of an inode and its data or addresses.
+pub const ATTRIBUTES_LEN: u64 = 512;
+/// `S_IFDIR`.
+const MODE_DIRECTORY: u32 = 0o40000;
 
 /// The kinds of files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,59 +43,76 @@ pub struct Inode {
     pub modified: u64,
     /// The ESXi host that has locked it for writing.
     pub writer: Option<String>,
-    /// Its offset in the volume, and its address.
-    pub(crate) place: (u64, u64),
+    pub(crate) location: InodeLocation,
     pub(crate) generation: u64,
     pub(crate) changed: u64,
     /// Counts the changes of its lock.
     pub token: u64,
     /// Bytes for each entry of its map.
     pub(crate) block: u64,
-    /// ESXi's counts of those entries: all, the unzeroed ones, and those of copy-on-write.
-    pub(crate) counts: [u64; 3],
+    pub(crate) counts: Counts,
     /// How `data` is to be read.
     pub(crate) addressing: u64,
-    /// The shifts of its blocks and of their zeroing, on VMFS-6.
-    pub(crate) shifts: [u64; 2],
+    /// The shift of its blocks, on VMFS-6.
+    pub(crate) block_shift: u32,
+    /// The shift of the unit in which its blocks are zeroed, on VMFS-6.
+    pub(crate) zeroing_shift: u32,
     pub(crate) data: Vec<u8>,
 }
 
+/// ESXi's counts of the entries in the map of a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Counts {
+    pub used: u64,
+    pub unzeroed: u64,
+    pub copy_on_write: u64,
+}
+
 impl Inode {
-    pub(crate) fn read(volume: &Logical, layout: &Layout, place: (u64, u64)) -> Result<Inode> {
-        let bytes = volume.bytes(place.0, layout.inode)?;
-        let (lock, own) = bytes.split_at(layout.lock as usize);
-        let field = |at| number(own, at, 4);
-        let is_inode =
-            number(lock, 0, 4) == LOCK_TYPE && (!layout.is_6 || own[0x64..].starts_with(SIGNATURE));
-        let is_own = (number(lock, 4, 8), field(0)) == place && field(8) > 0;
-        require!(is_inode && is_own, "the inode at byte {} is damaged or deleted", place.0);
-        let kind = match field(0xc) {
+    pub(crate) fn read(
+        volume: &Logical,
+        layout: &Layout,
+        location: InodeLocation,
+    ) -> Result<Inode> {
+        let bytes = volume.bytes(location.offset, layout.inode)?;
+        let (lock, rest) = bytes.split_at(layout.lock as usize);
+        let (lock, own): (Lock, Attributes) = (decode(lock)?, decode(rest)?);
+        let is_inode = lock.kind.get() == LOCK_TYPE && (!layout.is_6 || own.signature == SIGNATURE);
+        let stored = InodeLocation { offset: lock.offset.get(), address: own.address.get().into() };
+        require!(
+            is_inode && stored == location && own.links.get() > 0,
+            "the inode at byte {} is damaged or deleted",
+            location.offset
+        );
+        let kind = match own.kind.get() {
             2 => Kind::Directory,
-            5 if field(0x40) & 0o40000 != 0 => Kind::Directory,
+            5 if own.mode.get() & MODE_DIRECTORY != 0 => Kind::Directory,
             3 => Kind::File,
             4 => Kind::Link,
             5 => Kind::System,
             6 => Kind::RawDevice,
             other => bail!(refusal(format!("a file has the unknown type {other}"))),
         };
+        let joined = |high: U32, low: U32| u64::from(high.get()) << 32 | u64::from(low.get());
         Ok(Inode {
             kind,
-            size: number(own, 0x14, 8),
-            modified: field(0x2c),
-            writer: (!SETTLED.contains(&number(lock, 0x24, 4))).then(|| uuid(lock, 0x28)),
-            place,
-            generation: field(4),
-            changed: field(0x30),
-            token: number(lock, 0x1c, 8),
-            block: number(own, 0x1c, 8),
-            counts: [
-                number(own, 0x24, 8),
-                field(0x54) << 32 | field(0x48),
-                field(0x58) << 32 | field(0x4c),
-            ],
-            addressing: field(0x44),
-            shifts: [own[0x89].into(), field(0x6c)],
-            data: own[512..].into(),
+            size: own.size.get(),
+            modified: own.modified.get().into(),
+            writer: (!SETTLED.contains(&lock.mode.get())).then(|| lock.holder.to_string()),
+            location,
+            generation: own.generation.get().into(),
+            changed: own.changed.get().into(),
+            token: lock.token.get(),
+            block: own.block_size.get(),
+            counts: Counts {
+                used: own.blocks.get(),
+                unzeroed: joined(own.unzeroed_high, own.unzeroed_low),
+                copy_on_write: joined(own.copy_on_write_high, own.copy_on_write_low),
+            },
+            addressing: own.addressing.get().into(),
+            block_shift: own.block_shift.into(),
+            zeroing_shift: own.zeroing_shift.get(),
+            data: rest[ATTRIBUTES_LEN as usize..].into(),
         })
     }
 

@@ -4,13 +4,16 @@ use std::ops::Range;
 
 use anyhow::Result;
 
-use crate::{MIB, name, number, require, uuid};
+use crate::raw::Superblock;
+use crate::{MIB, name, require};
 
 pub const SUPERBLOCK: u64 = 2 * MIB;
 /// VMFS and VMFS-L.
-pub const MAGICS: [u64; 2] = [0x2fab_f15e, 0x2fab_f15f];
+pub const MAGICS: [u32; 2] = [0x2fab_f15e, 0x2fab_f15f];
 /// The blocks of a large block, and of a cluster of small ones.
 pub const LARGE: u64 = 512;
+/// A flag of the superblock: a cluster has more than 16 sub-blocks.
+const DENSE_SUB_BLOCKS: u32 = 4;
 
 /// A system file whose items are all of one kind.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -21,7 +24,20 @@ pub enum Pool {
     Inodes,
 }
 
-/// An item of such a file.
+impl Pool {
+    pub const ALL: [Pool; 4] = [Pool::MorePointers, Pool::Pointers, Pool::SubBlocks, Pool::Inodes];
+}
+
+/// Where an inode is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct InodeLocation {
+    /// Its offset in the volume.
+    pub offset: u64,
+    /// The address by which a directory refers to it.
+    pub address: u64,
+}
+
+/// An item of a pool.
 #[derive(Clone, Copy)]
 pub struct Item {
     pub pool: Pool,
@@ -55,20 +71,25 @@ pub struct Layout {
     /// A cluster has more than 16 sub-blocks.
     is_dense: bool,
     first_inode: u64,
-    /// The offset and address of the inode of [`Pool::MorePointers`], which an upgrade adds.
-    more_pointers: (u64, u64),
+    /// The inode of [`Pool::MorePointers`], which an upgrade adds.
+    more_pointers: InodeLocation,
 }
 
 impl Layout {
-    pub fn of(superblock: &[u8]) -> Result<Layout> {
-        let field = |at, len| number(superblock, at, len);
-        require!(MAGICS.contains(&field(0, 4)), "it has no superblock of VMFS");
-        let (version, sector, block) = (field(4, 4), field(0x9d, 4), field(0xa1, 8));
+    pub fn of(superblock: &Superblock) -> Result<Layout> {
+        require!(MAGICS.contains(&superblock.magic.get()), "it has no superblock of VMFS");
+        let (version, sector) = (superblock.version.get(), superblock.sector_size.get());
+        let block = superblock.block_size.get();
         require!(matches!(version, 4..=14 | 24), "it has the unknown version {version} of VMFS");
         require!(sector == 512, "it has sectors of {sector} bytes, as on a 4Kn device");
         let is_6 = version == 24;
-        // The alignment, the shifts of large and pointer blocks, and the unit of zeroing.
-        let sizes = [block, field(0x134, 4), field(0x138, 2), field(0x13e, 2), field(0x144, 4)];
+        let sizes = [
+            block,
+            superblock.alignment.get().into(),
+            superblock.large_block_shift.get().into(),
+            superblock.pointer_block_shift.get().into(),
+            superblock.zeroing_unit.get().into(),
+        ];
         let is_known = match is_6 {
             true => sizes == [MIB, 4096, 9, 16, MIB],
             false => block.is_power_of_two() && (MIB / 16..=8 * MIB).contains(&block),
@@ -76,12 +97,18 @@ impl Layout {
         require!(is_known, "it has the unknown sizes {sizes:?}");
         let (lock, inode, pointers, width, heartbeats_end) =
             if is_6 { (4096, 8192, 65536, 8, 7 * MIB) } else { (512, 2048, 4096, 4, 4 * MIB) };
+        let first_group =
+            heartbeats_end.max(block) + u64::from(superblock.inodes_first_group.get());
+        let cluster_headers = u64::from(superblock.inodes_clusters_per_group.get()) * 2 * lock;
         Ok(Layout {
-            uuid: uuid(superblock, 9),
-            label: name(&superblock[0x1d..0x9d]).into(),
-            is_dense: field(0x19, 4) & 4 != 0,
-            first_inode: heartbeats_end.max(block) + field(0xd1, 4) + field(0xd5, 4) * 2 * lock,
-            more_pointers: (field(0xe1, 8), field(0xe9, 4)),
+            uuid: superblock.uuid.to_string(),
+            label: name(&superblock.label).into(),
+            is_dense: superblock.flags.get() & DENSE_SUB_BLOCKS != 0,
+            first_inode: first_group + cluster_headers,
+            more_pointers: InodeLocation {
+                offset: superblock.more_pointers_offset.get(),
+                address: superblock.more_pointers_address.get().into(),
+            },
             is_6,
             block,
             lock,
@@ -91,18 +118,18 @@ impl Layout {
         })
     }
 
-    /// The offset and address of one of the first inodes, which are found without their pool.
-    pub fn early_inode(&self, index: u64) -> (u64, u64) {
-        (self.first_inode + index * self.inode, index << 22 | 4)
+    /// One of the first inodes, which are found without their pool.
+    pub fn early_inode(&self, index: u64) -> InodeLocation {
+        InodeLocation { offset: self.first_inode + index * self.inode, address: index << 22 | 4 }
     }
 
-    /// The same for the file of a pool, if the volume has it.
-    pub fn inode_of(&self, pool: Pool) -> Option<(u64, u64)> {
+    /// The inode of the file of a pool, if the volume has it.
+    pub fn inode_of(&self, pool: Pool) -> Option<InodeLocation> {
         match pool {
             Pool::Inodes => Some(self.early_inode(2)),
             Pool::Pointers => Some(self.early_inode(3)),
             Pool::SubBlocks => Some(self.early_inode(4)),
-            Pool::MorePointers => Some(self.more_pointers).filter(|it| it.0 != 0),
+            Pool::MorePointers => Some(self.more_pointers).filter(|inode| inode.offset != 0),
         }
     }
 

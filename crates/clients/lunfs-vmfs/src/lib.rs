@@ -1,6 +1,7 @@
 //! Reads VMFS-3, 5 and 6, or says why it cannot.
 //!
 //! ```text
+//! raw         the structures on a device
 //! partition   finds VMFS on a device
 //! lvm         joins the extents of a datastore
 //! layout      the superblock, and the addresses of each version
@@ -24,6 +25,7 @@ mod layout;
 mod lvm;
 mod map;
 mod partition;
+mod raw;
 mod volume;
 
 use anyhow::{Result, anyhow};
@@ -60,23 +62,9 @@ macro_rules! require {
 }
 use require;
 
-/// A little-endian number of `len` bytes.
-fn number(bytes: &[u8], at: usize, len: usize) -> u64 {
-    let mut field = [0; 8];
-    field[..len].copy_from_slice(&bytes[at..at + len]);
-    u64::from_le_bytes(field)
-}
-
 /// A field up to its first zero.
 fn name(field: &[u8]) -> &[u8] {
     field.split(|byte| *byte == 0).next().unwrap_or(field)
-}
-
-/// A UUID as ESXi prints it.
-fn uuid(bytes: &[u8], at: usize) -> String {
-    let [time, counter] = [at, at + 4].map(|at| number(bytes, at, 4));
-    let (random, mac) = (number(bytes, at + 8, 2), number(bytes, at + 10, 6).swap_bytes() >> 16);
-    format!("{time:08x}-{counter:08x}-{random:04x}-{mac:012x}")
 }
 
 /// Bytes of a device; zeroes beyond its end.
@@ -102,9 +90,11 @@ impl Run {
     }
 
     fn append_to(self, runs: &mut Vec<Run>) {
-        match runs.last_mut().filter(|it| (it.end(), it.from + it.len) == (self.at, self.from)) {
-            Some(last) => last.len += self.len,
-            None => runs.push(self),
+        match runs.last_mut() {
+            Some(last) if last.end() == self.at && last.from + last.len == self.from => {
+                last.len += self.len;
+            }
+            _ => runs.push(self),
         }
     }
 }

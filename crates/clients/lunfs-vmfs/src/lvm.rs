@@ -10,18 +10,21 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::layout::{MAGICS, SUPERBLOCK};
-use crate::{Device, MIB, Run, name, number, padded, partition, require, uuid};
+use crate::raw::{LvmEntry, LvmHeader, LvmRegion, LvmVolume, Superblock, decode};
+use crate::{Device, MIB, Run, name, padded, partition, require};
 
-const MAGIC: u64 = 0xc001_d00d;
+const MAGIC: u32 = 0xc001_d00d;
+/// The state of a volume that is not being given a new signature.
+const READY: u32 = 1;
 /// Bytes between a header and its first map. The names of the devices end them.
 const VOLUME_TABLE: u64 = 512 << 10;
 const NAMES: usize = 32 * 256;
 /// Entries of a map, and their length.
 const ENTRIES: u64 = 8192;
-const ENTRY: usize = 128;
+const ENTRY: usize = size_of::<LvmEntry>();
 /// 64 TiB take four regions of eight maps.
 const REGIONS_MAX: usize = 5;
-const MAPS_MAX: u64 = 8;
+const MAPS_MAX: u32 = 8;
 const SIZE_MAX: u64 = 1 << 47;
 
 /// What one device has of a datastore.
@@ -53,8 +56,8 @@ impl Extent {
                 (Some(_), Some(_)) => bail!("{shown} has several datastores: give one partition"),
                 (_, next) => found = found.or(next),
             }
-            let mut runs = found.as_ref().map_or(Vec::new(), |it| it.runs.clone());
-            runs.sort_by_key(|it| it.from);
+            let mut runs = found.as_ref().map_or(Vec::new(), |extent| extent.runs.clone());
+            runs.sort_by_key(|run| run.from);
             require!(
                 runs.is_sorted_by(|a, b| a.from + a.len <= b.from),
                 "the ranges of {shown} overlap"
@@ -65,29 +68,29 @@ impl Extent {
 
     fn read(device: &Arc<dyn Device>, partition: &Range<u64>) -> Result<Option<Extent>> {
         let read = |at: u64, len| padded(&**device, partition.start.saturating_add(at), len);
-        let (header, device) = (read(MIB, 512)?, Arc::clone(device));
-        if number(&header, 0, 4) != MAGIC {
+        let (header, device) = (decode::<LvmHeader>(&read(MIB, 512)?)?, Arc::clone(device));
+        if header.magic.get() != MAGIC {
             // A dump of the logical volume.
-            let (superblock, size) =
-                (read(SUPERBLOCK, 512)?, partition.end.saturating_sub(partition.start));
-            let (id, runs) =
-                (uuid(&superblock, 9), vec![Run { at: 0, len: size, from: partition.start }]);
+            let superblock: Superblock = decode(&read(SUPERBLOCK, 512)?)?;
+            let (id, size) =
+                (superblock.uuid.to_string(), partition.end.saturating_sub(partition.start));
+            let runs = vec![Run { at: 0, len: size, from: partition.start }];
             let bare = Extent { volume: id.clone(), id, device, size, runs, names: Vec::new() };
-            return Ok(MAGICS.contains(&number(&superblock, 0, 4)).then_some(bare));
+            return Ok(MAGICS.contains(&superblock.magic.get()).then_some(bare));
         }
-        let [version, sector, volumes, alignment] =
-            [4, 0x5a, 0x66, 0xca].map(|at| number(&header, at, 4));
+        let (version, alignment) = (header.version.get(), header.alignment.get());
+        let (sector, volumes) = (header.sector_size.get(), header.volumes.get());
         require!(sector == 512, "it has sectors of {sector} bytes, as on a 4Kn device");
         let is_known = matches!((version, alignment), (3..=5, _) | (6, 4096)) && volumes == 1;
         require!(
             is_known,
             "its volume manager is of the unknown kind {version}/{alignment}/{volumes}"
         );
-        let unit = if version == 6 { alignment } else { 512 };
-        let volume = read(MIB + unit, 512)?;
-        require!(number(&volume, 0x10, 4) == 1, "ESXi has not finished giving it a new signature");
+        let unit = if version == 6 { alignment.into() } else { 512 };
+        let volume: LvmVolume = decode(&read(MIB + unit, 512)?)?;
+        require!(volume.state.get() == READY, "ESXi has not finished giving it a new signature");
         let mut runs = Vec::new();
-        for Run { at, len, from } in entries(&read, &header, unit, number(&volume, 0x70, 4))? {
+        for Run { at, len, from } in entries(&read, &header, unit, volume.id.get())? {
             let from = partition.start + from;
             ensure!(
                 from + len <= partition.end,
@@ -98,12 +101,12 @@ impl Extent {
             runs.push(Run { at, len, from });
         }
         let names = read(MIB + unit + VOLUME_TABLE - NAMES as u64, NAMES)?;
-        let names = names.chunks(256).map(name).filter(|it| !it.is_empty());
+        let names = names.chunks(256).map(name).filter(|name| !name.is_empty());
         Ok(Some(Extent {
-            id: uuid(&header, 0x82),
-            volume: format!("{}/{}", uuid(&volume, 0x54), number(&volume, 0x64, 4)),
-            names: names.map(|it| String::from_utf8_lossy(it).into()).collect(),
-            size: number(&volume, 0, 8),
+            id: header.uuid.to_string(),
+            volume: format!("{}/{}", volume.uuid, volume.snapshot_id.get()),
+            names: names.map(|name| String::from_utf8_lossy(name).into()).collect(),
+            size: volume.size.get(),
             device,
             runs,
         }))
@@ -113,19 +116,25 @@ impl Extent {
 /// The ranges of a partition. `unit` is the length of a header.
 fn entries(
     read: &dyn Fn(u64, usize) -> Result<Vec<u8>>,
-    header: &[u8],
+    header: &LvmHeader,
     unit: u64,
-    volume: u64,
+    volume_id: u32,
 ) -> Result<Vec<Run>> {
-    let (mut region, mut maps, mut next) = (MIB, number(header, 0xbe, 4), number(header, 0xc2, 8));
-    let (mut runs, mut left, bitmap) = (Vec::new(), number(header, 0x6e, 4) + 1, unit.max(1024));
+    let (mut region, mut maps, mut next) = (MIB, header.maps.get(), header.next_region.get());
+    let mut left = u64::from(header.last_entry.get()) + 1;
+    let (mut runs, bitmap) = (Vec::new(), unit.max(1024));
     for _ in 0..REGIONS_MAX {
-        for map in 0..maps.clamp(1, MAPS_MAX) {
+        for map in 0..u64::from(maps.clamp(1, MAPS_MAX)) {
             let at =
                 region + unit + VOLUME_TABLE + map * (bitmap + ENTRIES * ENTRY as u64) + bitmap;
             let table = read(at, left.min(ENTRIES) as usize * ENTRY)?;
-            for entry in table.chunks(ENTRY).filter(|it| it[0] != 0 && number(it, 5, 4) == volume) {
-                let [from, at, len] = [9, 0x11, 0x19].map(|at| number(entry, at, 8));
+            for bytes in table.chunks(ENTRY) {
+                let entry: LvmEntry = decode(bytes)?;
+                if entry.is_used == 0 || entry.volume_id.get() != volume_id {
+                    continue;
+                }
+                let (from, at) = (entry.partition_offset.get(), entry.volume_offset.get());
+                let len = entry.len.get();
                 require!(from.max(at).max(len) < SIZE_MAX && len > 0, "it has an invalid range");
                 Run { at, len, from }.append_to(&mut runs);
             }
@@ -134,9 +143,9 @@ fn entries(
         if next == 0 || left == 0 {
             break;
         }
-        let header = read(next, 512)?;
-        require!(number(&header, 0, 4) == MAGIC, "its table at byte {next} is missing");
-        (region, maps, next) = (next, number(&header, 4, 4), number(&header, 16, 8));
+        let header: LvmRegion = decode(&read(next, 512)?)?;
+        require!(header.magic.get() == MAGIC, "its table at byte {next} is missing");
+        (region, maps, next) = (next, header.maps.get(), header.next_region.get());
     }
     Ok(runs)
 }
@@ -152,10 +161,11 @@ pub struct Logical {
 impl Logical {
     /// Takes the extents in any order.
     pub fn join(extents: &[Extent]) -> Result<Logical> {
-        let all =
-            extents.iter().flat_map(|it| it.runs.iter().map(|run| (*run, Arc::clone(&it.device))));
+        let all = extents
+            .iter()
+            .flat_map(|extent| extent.runs.iter().map(|run| (*run, Arc::clone(&extent.device))));
         let (mut runs, mut end, mut last) = (Vec::from_iter(all), 0, "");
-        runs.sort_by_key(|it| it.0.at);
+        runs.sort_by_key(|(run, _)| run.at);
         for (run, device) in &runs {
             ensure!(
                 run.at >= end,
@@ -167,9 +177,9 @@ impl Logical {
                 (end, last) = (run.end(), device.shown());
             }
         }
-        let size = extents.iter().map(|it| it.size).max().unwrap_or(0);
-        let names = extents.iter().find(|it| !it.names.is_empty());
-        let names = names.map(|it| format!(", which ESXi calls {}", it.names.join(", ")));
+        let size = extents.iter().map(|extent| extent.size).max().unwrap_or(0);
+        let names = extents.iter().find(|extent| !extent.names.is_empty());
+        let names = names.map(|first| format!(", which ESXi calls {}", first.names.join(", ")));
         ensure!(
             end >= size,
             "an extent of the datastore is missing, from its byte {end} on. Give all its LUNs{}",
@@ -189,7 +199,7 @@ impl Logical {
             "byte {at} is outside the datastore"
         );
         while !bytes.is_empty() {
-            let (run, device) = &self.runs[self.runs.partition_point(|it| it.0.at <= at) - 1];
+            let (run, device) = &self.runs[self.runs.partition_point(|(run, _)| run.at <= at) - 1];
             let (part, rest) =
                 bytes.split_at_mut((run.end() - at).min(bytes.len() as u64) as usize);
             device

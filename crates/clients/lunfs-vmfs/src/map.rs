@@ -4,11 +4,13 @@
 use std::collections::HashMap;
 
 use anyhow::{Result, bail};
+use zerocopy::little_endian::{U32, U64};
 
-use crate::inode::{Inode, Kind};
-use crate::layout::{Address, Item, LARGE, Layout, Pool, SUPERBLOCK};
+use crate::inode::{ATTRIBUTES_LEN, Counts, Inode, Kind};
+use crate::layout::{Address, InodeLocation, Item, LARGE, Layout, Pool, SUPERBLOCK};
 use crate::lvm::Logical;
-use crate::{Run, number, refusal, require};
+use crate::raw::{Cluster5, Cluster6, PoolHeader, decode};
+use crate::{Run, refusal, require};
 
 /// Values of [`Inode::addressing`] besides the kinds of addresses.
 const TWO_LEVELS: u64 = 0x10d0;
@@ -16,6 +18,8 @@ const RESIDENT: u64 = 0x10d1;
 const SIZE_MAX: u64 = 1 << 47;
 /// Tells the offset of an item from the number of a block, in [`Claims`].
 const ITEM: u64 = 1 << 62;
+/// How often the opening of a pool is put off, since its pointer blocks may be in any other pool.
+const DEFERRALS_MAX: usize = 2;
 
 /// A set of blocks and items, as words of a bitmap.
 #[derive(Default)]
@@ -28,34 +32,37 @@ impl Claims {
     }
 
     /// Adds another set, and notes what both have in `twice`.
-    pub fn add(&mut self, other: &Claims, twice: &mut Claims) {
-        for (index, new) in &other.0 {
+    pub fn add(&mut self, Claims(other): &Claims, Claims(twice): &mut Claims) {
+        for (index, new) in other {
             let word = self.0.entry(*index).or_default();
             if *word & new != 0 {
-                *twice.0.entry(*index).or_default() |= *word & new;
+                *twice.entry(*index).or_default() |= *word & new;
             }
             *word |= new;
         }
     }
 
-    pub fn meets(&self, other: &Claims) -> bool {
-        self.0.iter().any(|(index, word)| other.0.get(index).is_some_and(|it| it & word != 0))
+    pub fn intersects(&self, Claims(other): &Claims) -> bool {
+        self.0.iter().any(|(index, word)| other.get(index).is_some_and(|bits| bits & word != 0))
     }
 }
 
 /// Where the written bytes of a file are in the volume, in order.
 #[derive(Default)]
-pub struct Map(pub(crate) Vec<Run>);
+pub struct Map {
+    pub(crate) runs: Vec<Run>,
+}
 
 impl Map {
     pub(crate) fn from(&self, at: u64) -> &[Run] {
-        &self.0[self.0.partition_point(|run| run.end() <= at)..]
+        &self.runs[self.runs.partition_point(|run| run.end() <= at)..]
     }
 
     pub fn read(&self, volume: &Logical, at: u64, bytes: &mut [u8]) -> Result<()> {
         let (end, mut done) = (at + bytes.len() as u64, 0);
         for run in self.from(at).iter().take_while(|run| run.at < end) {
-            let [from, to] = [run.at.max(at), run.end().min(end)].map(|it| (it - at) as usize);
+            let [from, to] =
+                [run.at.max(at), run.end().min(end)].map(|offset| (offset - at) as usize);
             bytes[done..from].fill(0);
             volume.read(run.from + at.saturating_sub(run.at), &mut bytes[from..to])?;
             done = to;
@@ -91,48 +98,63 @@ pub struct Space {
 
 impl Space {
     pub fn open(logical: Logical) -> Result<Space> {
-        let layout = Layout::of(&logical.bytes(SUPERBLOCK, 512)?)?;
+        let layout = Layout::of(&decode(&logical.bytes(SUPERBLOCK, 512)?)?)?;
         let mut space = Space { logical, layout, pools: Default::default() };
-        // The pointer blocks of one pool may be in any other.
-        for is_last in [false, false, true] {
-            for pool in [Pool::MorePointers, Pool::Pointers, Pool::SubBlocks, Pool::Inodes] {
-                let place =
-                    space.layout.inode_of(pool).filter(|_| space.pools[pool as usize].is_none());
-                match place.map(|place| space.open_pool(place)) {
-                    Some(Err(why)) if is_last => return Err(why),
-                    Some(Ok(file)) => space.pools[pool as usize] = Some(file),
-                    _ => {}
-                }
-            }
+        let mut pending = Vec::from(Pool::ALL);
+        for _ in 0..DEFERRALS_MAX {
+            pending.retain(|pool| space.open_pool(*pool).is_err());
         }
+        // The last attempt reports why a pool cannot be opened.
+        pending.into_iter().try_for_each(|pool| space.open_pool(pool))?;
         if space.layout.is_6 {
-            let (blocks, _) = space.map(&space.inode(space.layout.early_inode(1))?)?;
-            let header = |at| space.logical.bytes(blocks.locate(at, 64)?, 64);
-            let small = number(&header(number(&header(0)?, 0x34, 4))?, 0, 4);
-            require!(small == LARGE, "it has unknown clusters of {small} blocks");
+            space.check_small_blocks()?;
         }
         Ok(space)
     }
 
-    fn open_pool(&self, place: (u64, u64)) -> Result<PoolFile> {
-        const NESTED: u64 = 2;
-        let (map, _) = self.map(&self.inode(place)?)?;
-        let header = self.logical.bytes(map.locate(0, 64)?, 64)?;
-        let [per_cluster, per_group, first_group, item, group] =
-            [0, 4, 8, 12, 16].map(|at| number(&header, at, 4));
-        let is_plain = !self.layout.is_6
-            || header[0x20..].starts_with(b"dmfr") && number(&header, 0x28, 4) & NESTED == 0;
-        let fits = per_cluster <= 1024
-            && (1..=1024).contains(&per_group)
-            && item.is_power_of_two()
-            && (2048..=self.layout.block).contains(&item)
-            && group == per_group * (2 * self.layout.lock + per_cluster * item);
-        require!(is_plain && fits, "the system file {:#x} has an unknown header", place.1);
-        Ok(PoolFile { map, per_cluster, per_group, first_group, item, group })
+    /// The addresses of VMFS-6 are decoded for one size of the clusters of small blocks.
+    fn check_small_blocks(&self) -> Result<()> {
+        let (blocks, _) = self.map(&self.inode(self.layout.early_inode(1))?)?;
+        let large = self.pool_header(&blocks, 0)?;
+        let small = self.pool_header(&blocks, large.nested_header.get().into())?;
+        let count = u64::from(small.items_per_cluster.get());
+        require!(count == LARGE, "it has unknown clusters of {count} blocks");
+        Ok(())
     }
 
-    pub fn inode(&self, place: (u64, u64)) -> Result<Inode> {
-        Inode::read(&self.logical, &self.layout, place)
+    fn pool_header(&self, file: &Map, at: u64) -> Result<PoolHeader> {
+        let len = size_of::<PoolHeader>() as u64;
+        decode(&self.logical.bytes(file.locate(at, len)?, len)?)
+    }
+
+    /// Opens the file of a pool, if the volume has it.
+    fn open_pool(&mut self, pool: Pool) -> Result<()> {
+        const NESTED: u32 = 2;
+        let Some(location) = self.layout.inode_of(pool) else { return Ok(()) };
+        let (map, _) = self.map(&self.inode(location)?)?;
+        let header = self.pool_header(&map, 0)?;
+        let file = PoolFile {
+            map,
+            per_cluster: header.items_per_cluster.get().into(),
+            per_group: header.clusters_per_group.get().into(),
+            first_group: header.first_group.get().into(),
+            item: header.item_size.get().into(),
+            group: header.group_size.get().into(),
+        };
+        let is_plain =
+            !self.layout.is_6 || header.signature == *b"dmfr" && header.flags.get() & NESTED == 0;
+        let fits = file.per_cluster <= 1024
+            && (1..=1024).contains(&file.per_group)
+            && file.item.is_power_of_two()
+            && (2048..=self.layout.block).contains(&file.item)
+            && file.group == file.per_group * (2 * self.layout.lock + file.per_cluster * file.item);
+        require!(is_plain && fits, "the system file {:#x} has an unknown header", location.address);
+        self.pools[pool as usize] = Some(file);
+        Ok(())
+    }
+
+    pub fn inode(&self, location: InodeLocation) -> Result<Inode> {
+        Inode::read(&self.logical, &self.layout, location)
     }
 
     /// The offset of an item of `len` bytes. Its cluster must count it as used, which also tests
@@ -140,17 +162,23 @@ impl Space {
     pub fn locate(&self, Item { pool, cluster, index }: Item, len: u64) -> Result<u64> {
         let file = self.pools[pool as usize]
             .as_ref()
-            .filter(|it| it.item == len && index < it.per_cluster);
+            .filter(|file| file.item == len && index < file.per_cluster);
         let file = file.ok_or_else(|| refusal("an address does not fit its system file"))?;
         let (lock, within) = (self.layout.lock, cluster % file.per_group);
         let group =
             (cluster / file.per_group).saturating_mul(file.group).min(SIZE_MAX) + file.first_group;
         let header =
             self.logical.bytes(file.map.locate(group + (2 * within + 1) * lock, 512)?, 512)?;
-        let (own, free) = if self.layout.is_6 { (0x18, 0x80) } else { (0, 0x10) };
-        let is_used = header[free + index as usize / 8] >> (index % 8) & 1 == 0;
+        let (number, free) = if self.layout.is_6 {
+            let Cluster6 { number, free, .. } = decode(&header)?;
+            (number, free)
+        } else {
+            let Cluster5 { number, free, .. } = decode(&header)?;
+            (number, free)
+        };
+        let is_used = free[index as usize / 8] >> (index % 8) & 1 == 0;
         require!(
-            is_used && number(&header, own, 4) == cluster,
+            is_used && u64::from(number.get()) == cluster,
             "it uses item {index} of cluster {cluster}, which is free"
         );
         file.map.locate(
@@ -170,7 +198,7 @@ impl Space {
     /// can end the walk.
     pub fn claims(&self, inode: &Inode, is_new: &mut dyn FnMut(u64) -> bool) -> Claims {
         let mut walk = Walk::new(self, inode);
-        // Opening the file reports this.
+        // Opening the file reports its damage, and `Logical::has_failed` a failed read.
         drop(walk.run(is_new));
         walk.claims
     }
@@ -203,14 +231,15 @@ impl<'a> Walk<'a> {
 
     fn run(&mut self, is_new: &mut dyn FnMut(u64) -> bool) -> Result<()> {
         let (layout, inode) = (&self.space.layout, self.inode);
-        let Inode { size, block, counts: [used, unzeroed, shared], .. } = *inode;
+        let Inode { size, block, counts: Counts { used, unzeroed, copy_on_write }, .. } = *inode;
         let levels = match inode.addressing {
             _ if inode.kind == Kind::RawDevice => {
                 bail!("it is a raw device mapping. Import its LUN with `lunfs disk create --from`")
             }
             _ if size == 0 => return Ok(()),
             RESIDENT if size <= inode.data.len() as u64 => {
-                self.map.0.push(Run { at: 0, len: size, from: inode.place.0 + layout.lock + 512 });
+                let from = inode.location.offset + layout.lock + ATTRIBUTES_LEN;
+                self.map.runs.push(Run { at: 0, len: size, from });
                 return Ok(());
             }
             1 | 2 => 0,
@@ -218,10 +247,10 @@ impl<'a> Walk<'a> {
             TWO_LEVELS => 2,
             other => bail!(refusal(format!("it has the unknown addressing {other:#x}"))),
         };
-        require!(shared == 0, "it has blocks of copy-on-write");
-        let [shift, zeroing] = inode.shifts;
-        let is_plain = !layout.is_6
-            || shift == block.trailing_zeros().into() && (zeroing == shift || unzeroed == 0);
+        require!(copy_on_write == 0, "it has blocks of copy-on-write");
+        let (shift, zeroing) = (inode.block_shift, inode.zeroing_shift);
+        let is_plain =
+            !layout.is_6 || shift == block.trailing_zeros() && (zeroing == shift || unzeroed == 0);
         require!(
             is_plain && block.is_power_of_two() && block <= layout.block,
             "it has unknown blocks of {block} bytes"
@@ -233,12 +262,12 @@ impl<'a> Walk<'a> {
             "it is longer than its map"
         );
         self.table(top, 0, span, is_new)?;
-        for (what, own, its) in
+        for (what, found, counted) in
             [("blocks", self.used, used), ("unzeroed blocks", self.unzeroed, unzeroed)]
         {
             require!(
-                (own..=own + self.spare).contains(&its),
-                "its map has {own} {what}, but ESXi has counted {its}"
+                (found..=found + self.spare).contains(&counted),
+                "its map has {found} {what}, but ESXi has counted {counted}"
             );
         }
         Ok(())
@@ -254,7 +283,11 @@ impl<'a> Walk<'a> {
     ) -> Result<()> {
         let (space, layout) = (self.space, &self.space.layout);
         for (index, entry) in (0..).zip(bytes.chunks(layout.width)) {
-            let (raw, block) = (number(entry, 0, layout.width), first + index * span);
+            let raw = match layout.width {
+                8 => decode::<U64>(entry)?.get(),
+                _ => decode::<U32>(entry)?.get().into(),
+            };
+            let block = first + index * span;
             if raw == 0 {
                 continue;
             }
@@ -306,7 +339,7 @@ impl<'a> Walk<'a> {
             }
             _ => bail!(refusal(format!("its byte {at} is in the wrong kind of block"))),
         };
-        Run { at, len: len.min(self.inode.size - at), from }.append_to(&mut self.map.0);
+        Run { at, len: len.min(self.inode.size - at), from }.append_to(&mut self.map.runs);
         Ok(())
     }
 }

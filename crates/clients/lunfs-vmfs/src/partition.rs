@@ -4,36 +4,47 @@ use std::ops::Range;
 
 use anyhow::Result;
 
-use crate::{Device, number, padded};
+use crate::raw::{GptEntry, GptHeader, Mbr, MbrEntry, decode};
+use crate::{Device, padded};
 
 /// AA31E02A-400F-11DB-9590-000C2911D1B8.
 const GPT_TYPE: &[u8] = b"\x2a\xe0\x31\xaa\x0f\x40\xdb\x11\x95\x90\x00\x0c\x29\x11\xd1\xb8";
 const MBR_TYPE: u8 = 0xfb;
-const ENTRIES_MAX: u64 = 256;
+const ENTRIES_MAX: u32 = 256;
 
-/// The bytes of each; the whole device if it has no partitions. One of another type may still have
-/// the header of a former datastore.
+/// The bytes of each partition of type VMFS; the whole device if it has no partitions. One of
+/// another type may still have the header of a former datastore.
 pub fn find(device: &dyn Device) -> Result<Vec<Range<u64>>> {
-    let (head, size) = (padded(device, 0, 8192)?, device.size());
-    let bytes = |sectors: u64, sector: usize| sectors.saturating_mul(sector as u64).min(size);
+    let head = padded(device, 0, 8192)?;
     if let Some(sector) = [512, 4096].into_iter().find(|at| head[*at..].starts_with(b"EFI PART")) {
-        let header = &head[sector..];
-        let (count, len) =
-            (number(header, 80, 4).min(ENTRIES_MAX), number(header, 84, 4).clamp(128, 4096));
-        let table = padded(device, bytes(number(header, 72, 8), sector), (count * len) as usize)?;
-        let range = |it| {
-            bytes(number(it, 32, 8), sector)..bytes(number(it, 40, 8).saturating_add(1), sector)
-        };
-        return Ok(table
-            .chunks(len as usize)
-            .filter(|it| it.starts_with(GPT_TYPE))
-            .map(range)
-            .collect());
+        return in_gpt(device, &decode(&head[sector..])?, sector as u64);
     }
-    let entries = head[446..510].chunks(16);
-    if head[510..512] != [0x55, 0xaa] || entries.clone().all(|it| it[4] == 0) {
-        return Ok(Vec::from_iter(Some(0..size)));
+    Ok(in_mbr(&decode(&head)?, device.size()))
+}
+
+fn in_gpt(device: &dyn Device, header: &GptHeader, sector_size: u64) -> Result<Vec<Range<u64>>> {
+    let offset = |sector: u64| sector.saturating_mul(sector_size).min(device.size());
+    let count = header.entries.get().min(ENTRIES_MAX) as usize;
+    let len = header.entry_size.get().clamp(128, 4096) as usize;
+    let mut found = Vec::new();
+    for bytes in padded(device, offset(header.table_sector.get()), count * len)?.chunks(len) {
+        let entry: GptEntry = decode(bytes)?;
+        if entry.kind == GPT_TYPE {
+            let end = entry.last_sector.get().saturating_add(1);
+            found.push(offset(entry.first_sector.get())..offset(end));
+        }
     }
-    let range = |it| bytes(number(it, 8, 4), 512)..bytes(number(it, 8, 4) + number(it, 12, 4), 512);
-    Ok(entries.filter(|it| it[4] == MBR_TYPE).map(range).collect())
+    Ok(found)
+}
+
+fn in_mbr(mbr: &Mbr, size: u64) -> Vec<Range<u64>> {
+    if mbr.signature != [0x55, 0xaa] || mbr.entries.iter().all(|entry| entry.kind == 0) {
+        return Vec::from_iter(Some(0..size));
+    }
+    let offset = |sector: u64| (sector * 512).min(size);
+    let range = |entry: &MbrEntry| {
+        let first = u64::from(entry.first_sector.get());
+        offset(first)..offset(first + u64::from(entry.sectors.get()))
+    };
+    mbr.entries.iter().filter(|entry| entry.kind == MBR_TYPE).map(range).collect()
 }

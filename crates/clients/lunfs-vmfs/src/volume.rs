@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::directory::{self, Entry};
 use crate::inode::{Inode, Kind};
-use crate::layout::{Address, Pool};
+use crate::layout::{Address, InodeLocation, Pool};
 use crate::lvm::{Extent, Logical};
 use crate::map::{Claims, Map, Space};
 use crate::{refusal, require};
@@ -29,7 +29,10 @@ pub struct Volume {
 impl Volume {
     /// Takes all its extents, in any order.
     pub fn open(extents: &[Extent]) -> Result<Volume> {
-        assert!(extents.iter().all(|it| it.volume == extents[0].volume), "they are of one volume");
+        assert!(
+            extents.iter().all(|extent| extent.volume == extents[0].volume),
+            "they are of one volume"
+        );
         Ok(Volume {
             space: Arc::new(Space::open(Logical::join(extents)?)?),
             twice: OnceLock::new(),
@@ -56,18 +59,19 @@ impl Volume {
         ensure!(dir.kind == Kind::Directory, "it is no directory");
         require!(dir.size <= directory::LEN_MAX, "a directory has {} bytes", dir.size);
         let mut bytes = vec![0; dir.size as usize];
-        self.space.map(dir)?.0.read(&self.space.logical, 0, &mut bytes)?;
+        let (map, _) = self.space.map(dir)?;
+        map.read(&self.space.logical, 0, &mut bytes)?;
         directory::parse(&bytes, self.space.layout.is_6)
     }
 
     fn inode_of(&self, Entry { address, generation, .. }: &Entry) -> Result<Inode> {
-        let at = match self.space.layout.address(*address)? {
-            Address::Item(it) if it.pool == Pool::Inodes => {
-                self.space.locate(it, self.space.layout.inode)?
+        let offset = match self.space.layout.address(*address)? {
+            Address::Item(item) if item.pool == Pool::Inodes => {
+                self.space.locate(item, self.space.layout.inode)?
             }
             _ => bail!(refusal(format!("the address {address:#x} is no inode"))),
         };
-        let inode = self.space.inode((at, *address))?;
+        let inode = self.space.inode(InodeLocation { offset, address: *address })?;
         require!(inode.generation == *generation, "its inode belongs to another file");
         Ok(inode)
     }
@@ -75,7 +79,7 @@ impl Volume {
     /// The attributes of a file.
     pub fn inode(&self, path: &[u8]) -> Result<Inode> {
         let mut inode = self.space.inode(self.space.layout.early_inode(0))?;
-        for name in path.split(|byte| *byte == b'/').filter(|it| !it.is_empty()) {
+        for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
             inode = self.inode_of(self.entries(&inode)?.get(name).context("it does not exist")?)?;
         }
         Ok(inode)
@@ -86,8 +90,8 @@ impl Volume {
         let dir = self.inode(path)?;
         dir.ensure_unlocked()?;
         let entries = self.entries(&dir)?;
-        ensure!(self.space.inode(dir.place)? == dir, "ESXi is changing it; repeat the command");
-        Ok(entries.into_iter().map(|(name, it)| (name, it.is_dir)).collect())
+        ensure!(self.space.inode(dir.location)? == dir, "ESXi is changing it; repeat the command");
+        Ok(entries.into_iter().map(|(name, entry)| (name, entry.is_dir)).collect())
     }
 
     /// Opens a file or link.
@@ -100,18 +104,22 @@ impl Volume {
             Some(known) => known,
             None => self.find_overlaps().map(|found| self.twice.get_or_init(|| found))?,
         };
-        require!(!twice.meets(&claims), "its blocks overlap those of another file");
+        require!(!twice.intersects(&claims), "its blocks overlap those of another file");
         let file = File { space: Arc::clone(&self.space), inode, map };
         file.ensure_unchanged().map(|()| file)
     }
 
-    /// Walks all maps. A damaged file must not keep the others from being read.
+    /// Walks all maps. A damaged file must not keep the others from being read, so errors are
+    /// skipped. A failed read of a device is no damage, and fails the walk at its end.
     fn find_overlaps(&self) -> Result<Claims> {
         let (mut all, mut twice) = (Claims::default(), Claims::default());
         let (mut inodes, mut pointers, mut names) = (HashSet::new(), HashSet::new(), 0);
         let (root, mut listed) = (self.inode(b"")?, 0);
-        let mut queue =
-            vec![Entry { is_dir: true, address: root.place.1, generation: root.generation }];
+        let mut queue = vec![Entry {
+            is_dir: true,
+            address: root.location.address,
+            generation: root.generation,
+        }];
         while let Some(entry) = queue.pop() {
             let Ok(inode) = self.inode_of(&entry) else { continue };
             if !inodes.insert(entry.address) {
@@ -123,11 +131,12 @@ impl Volume {
             if inode.writer.is_none() || inode.kind != Kind::File {
                 all.add(&self.space.claims(&inode, &mut |at| pointers.insert(at)), &mut twice);
             }
-            listed +=
-                if inode.kind == Kind::Directory { inode.size.min(directory::LEN_MAX) } else { 0 };
+            if inode.kind != Kind::Directory {
+                continue;
+            }
+            listed += inode.size.min(directory::LEN_MAX);
             require!(listed <= LISTED_MAX, "its directories have more than {LISTED_MAX} bytes");
-            let entries = (inode.kind == Kind::Directory).then(|| self.entries(&inode).ok());
-            let entries = entries.flatten().unwrap_or_default();
+            let Ok(entries) = self.entries(&inode) else { continue };
             names += entries.len();
             require!(names <= NAMES_MAX, "the datastore has more than {NAMES_MAX} files");
             queue.extend(entries.into_values());
@@ -162,14 +171,14 @@ impl File {
 
     /// Numbers that change with its contents, but not when ESXi only reads it.
     pub fn fingerprint(&self) -> impl Iterator<Item = u64> {
-        let Inode { place, generation, size, modified, changed, .. } = self.inode;
-        let runs = self.map.0.iter().flat_map(|run| [run.at, run.len, run.from]);
-        [place.1, generation, size, modified, changed].into_iter().chain(runs)
+        let Inode { location, generation, size, modified, changed, .. } = self.inode;
+        let runs = self.map.runs.iter().flat_map(|run| [run.at, run.len, run.from]);
+        [location.address, generation, size, modified, changed].into_iter().chain(runs)
     }
 
     /// Fails if ESXi has locked, changed or deleted it since it was opened.
     pub fn ensure_unchanged(&self) -> Result<()> {
-        let now = self.space.inode(self.inode.place)?;
+        let now = self.space.inode(self.inode.location)?;
         now.ensure_unlocked()?;
         ensure!(
             now == self.inode,
