@@ -2,6 +2,7 @@
 //! image embeds it. "Descriptor", "extent" and "grain" have VMware's meaning in this module.
 
 mod chain;
+mod header;
 mod link;
 mod sparse;
 
@@ -15,10 +16,10 @@ use lunfs_local::text::from_wide_units;
 
 pub use self::chain::Chain;
 pub(crate) use self::chain::LINKS_MAX;
+use self::header::{HostedHeader, decode, in_bytes};
 pub(crate) use self::link::Link;
 use crate::blob::Blob;
 use crate::detect::{Kind, kind};
-use crate::tables::Number;
 
 const SECTOR: u64 = 512;
 /// Maximum length of a descriptor.
@@ -61,9 +62,10 @@ impl Descriptor {
     /// Reads a standalone or embedded descriptor.
     pub fn of(file: &dyn Blob) -> Result<Descriptor> {
         let (head, shown) = (file.bytes_up_to(0, 512)?, file.shown());
-        let is_hosted = head.starts_with(b"KDMV");
+        let hosted: HostedHeader = decode(&head);
+        let is_hosted = hosted.magic == *b"KDMV";
         let mut text = if is_hosted {
-            let [at, len] = [28, 36].map(|at| Number::Le64.at(&head, at).saturating_mul(SECTOR));
+            let (at, len) = (in_bytes(hosted.descriptor_offset), in_bytes(hosted.descriptor_size));
             let len = if at == 0 { 0 } else { len.min(DESCRIPTOR_MAX as u64) };
             file.bytes(at, len as usize, "descriptor")?
         } else if head.starts_with(b"COWD") || head.starts_with(b"\xbe\xba\xfe\xca") {
@@ -84,7 +86,7 @@ impl Descriptor {
              that names all parts"
         );
         let found = parse(&text).with_context(|| format!("cannot use {shown}"))?;
-        Ok(Descriptor { is_embedded: is_hosted && Number::Le64.at(&head, 12) != 0, ..found })
+        Ok(Descriptor { is_embedded: is_hosted && hosted.capacity.get() != 0, ..found })
     }
 
     /// Whether the image is an overlay.
@@ -141,7 +143,8 @@ impl Descriptor {
 /// would open it instead of the checked file.
 pub(crate) fn header_for_qemu(start: &[u8]) -> Vec<u8> {
     const PARENT: &[u8] = b"parentFileNameHint";
-    let end = Number::Le64.at(start, 28).saturating_add(Number::Le64.at(start, 36));
+    let hosted: HostedHeader = decode(start);
+    let end = hosted.descriptor_offset.get().saturating_add(hosted.descriptor_size.get());
     let end = usize::try_from(end.saturating_mul(SECTOR)).unwrap_or(usize::MAX).max(512);
     let mut header = start[..end.min(start.len() / 512 * 512)].to_vec();
     for at in 0..header.len() {

@@ -9,9 +9,12 @@ use anyhow::{Result, bail, ensure};
 use flate2::{Decompress, FlushDecompress, Status};
 
 use super::SECTOR;
+use super::header::{
+    EsxHeader, GrainMarker, HostedHeader, SeHeader, SeVolatileHeader, decode, in_bytes,
+};
 use crate::blob::Blob;
 use crate::refusal::Reason;
-use crate::tables::Number::{self, Le16, Le32, Le64};
+use crate::tables::Number::{self, Le32, Le64};
 
 /// The offset of the grain directory is in the footer.
 const IN_FOOTER: u64 = u64::MAX;
@@ -24,10 +27,8 @@ const TABLE_MAX: u64 = 1 << 16;
 const DIRECTORY_MAX: u64 = 1 << 26;
 /// Entries of the directory that are read at once.
 const BATCH: u64 = 1024;
-/// Bytes before a compressed grain: its sector, and its length.
-const MARKER: u64 = 12;
-/// The headers of a vmfsSparse extent.
-const ESX_HEADER: usize = 2048;
+const MARKER: u64 = size_of::<GrainMarker>() as u64;
+const ESX_HEADER: usize = size_of::<EsxHeader>();
 const REWRITE: &str = "Clone the disk on ESXi with `vmkfstools -i`, and import the clone";
 
 #[derive(Clone)]
@@ -88,9 +89,15 @@ impl Sparse {
     pub fn open(file: Arc<dyn Blob>) -> Result<Sparse> {
         let head = file.bytes(0, 512, "header")?;
         let (sparse, listed) = match &head[..4] {
-            b"KDMV" => (Sparse::hosted(file, head)?, DIRECTORY_MAX),
-            b"COWD" => (Sparse::esx(file)?, Le32.at(&head, 24)),
-            b"\xbe\xba\xfe\xca" => (Sparse::se(file, &head)?, sectors(&head, 136) / 8),
+            b"KDMV" => (Sparse::hosted(file, decode(&head))?, DIRECTORY_MAX),
+            b"COWD" => {
+                let header: EsxHeader = decode(&file.bytes(0, ESX_HEADER, "header")?);
+                (Sparse::esx(file, &header)?, header.directory_entries.get().into())
+            }
+            b"\xbe\xba\xfe\xca" => {
+                let header: SeHeader = decode(&head);
+                (Sparse::se(file, &header)?, in_bytes(header.directory_size) / 8)
+            }
             _ => bail!("{} is not the sparse extent that its descriptor declares", file.shown()),
         };
         let Sparse { file, size, grain, directory, entries, .. } = &sparse;
@@ -105,53 +112,69 @@ impl Sparse {
         Ok(sparse)
     }
 
-    fn hosted(file: Arc<dyn Blob>, mut head: Vec<u8>) -> Result<Sparse> {
-        const HAS_LINE_ENDS: u64 = 1;
-        const IS_COMPRESSED: u64 = 1 << 16;
-        let is_binary = Le32.at(&head, 8) & HAS_LINE_ENDS == 0 || &head[73..77] == b"\n \r\n";
+    fn hosted(file: Arc<dyn Blob>, mut header: HostedHeader) -> Result<Sparse> {
+        const HAS_LINE_ENDS: u32 = 1;
+        const IS_COMPRESSED: u32 = 1 << 16;
+        let is_binary = header.flags.get() & HAS_LINE_ENDS == 0 || header.line_ends == *b"\n \r\n";
         ensure!(is_binary, damaged(&*file, "a transfer has converted its line ends"));
-        if Le64.at(&head, 56) == IN_FOOTER {
+        if header.directory_offset.get() == IN_FOOTER {
             // The end-of-stream marker follows the footer.
-            head = file.bytes(file.size().saturating_sub(2 * SECTOR), 512, "footer")?;
+            header = decode(&file.bytes(file.size().saturating_sub(2 * SECTOR), 512, "footer")?);
             let message = format!("{} is truncated: it has no footer at its end", file.shown());
-            ensure!(head.starts_with(b"KDMV"), Reason::Truncated.error(message));
+            ensure!(header.magic == *b"KDMV", Reason::Truncated.error(message));
         }
-        let algorithm = Le16.at(&head, 77);
-        ensure_known(&*file, Le32.at(&head, 4) <= 3 && algorithm <= 1)?;
-        let is_compressed = algorithm == 1 || Le32.at(&head, 8) & IS_COMPRESSED != 0;
-        let [size, grain, directory] = [12, 20, 56].map(|at| sectors(&head, at));
-        let (kind, entries) = (Kind::Hosted { is_compressed }, Le32.at(&head, 44));
-        Ok(Sparse { file, size, kind, grain, directory, entries })
+        let algorithm = header.compression.get();
+        ensure_known(&*file, header.version.get() <= 3 && algorithm <= 1)?;
+        let is_compressed = algorithm == 1 || header.flags.get() & IS_COMPRESSED != 0;
+        Ok(Sparse {
+            file,
+            size: in_bytes(header.capacity),
+            kind: Kind::Hosted { is_compressed },
+            grain: in_bytes(header.grain_size),
+            directory: in_bytes(header.directory_offset),
+            entries: header.table_entries.get().into(),
+        })
     }
 
-    fn esx(file: Arc<dyn Blob>) -> Result<Sparse> {
-        let head = file.bytes(0, ESX_HEADER, "header")?;
-        ensure_known(&*file, Le32.at(&head, 4) == 1)?;
-        ensure_clean(&*file, Le32.at(&head, 1648) == 0)?;
-        let [size, grain, directory] = [12, 16, 20].map(|at| Le32.at(&head, at) * SECTOR);
-        Ok(Sparse { file, size, kind: Kind::Esx, grain, directory, entries: 4096 })
+    fn esx(file: Arc<dyn Blob>, header: &EsxHeader) -> Result<Sparse> {
+        ensure_known(&*file, header.version.get() == 1)?;
+        ensure_clean(&*file, header.is_unclean.get() == 0)?;
+        Ok(Sparse {
+            file,
+            size: u64::from(header.capacity.get()) * SECTOR,
+            kind: Kind::Esx,
+            grain: u64::from(header.grain_size.get()) * SECTOR,
+            directory: u64::from(header.directory_offset.get()) * SECTOR,
+            entries: 4096,
+        })
     }
 
-    fn se(file: Arc<dyn Blob>, head: &[u8]) -> Result<Sparse> {
-        let fields = [8, 24, 32, 40, 48, 56, 64, 72].map(|at| Le64.at(head, at));
-        // ESXi 8 writes 0x200 where earlier versions write 0.
-        let is_known = matches!(fields, [0x2_0000_0001, 8, 64, 0, 0 | 0x200, 0, 0, 0]);
-        ensure_known(&*file, is_known && head[208..].iter().all(|byte| *byte == 0))?;
-        let volatile = file.bytes(sectors(head, 80), 32, "header")?;
-        ensure!(Le64.at(&volatile, 0) == 0xcafe_cafe, damaged(&*file, "invalid second header"));
-        ensure_clean(&*file, Le64.at(&volatile, 24) == 0)?;
-        let [size, grain, directory, tables, len, grains] =
-            [16, 24, 128, 144, 152, 192].map(|at| sectors(head, at));
-        let tables = tables..tables.saturating_add(len);
+    fn se(file: Arc<dyn Blob>, header: &SeHeader) -> Result<Sparse> {
+        let is_known = header.version.get() == 0x2_0000_0001
+&& header.grain_size.get() == 8
+&& header.table_size.get() == 64
+&& header.flags.get() == 0
+// ESXi 8 writes 0x200 where earlier versions write 0.
+&& matches!(header.reserved.map(u64::from), [0 | 0x200, 0, 0, 0])
+&& header.padding.iter().all(|byte| *byte == 0);
+        ensure_known(&*file, is_known)?;
+        let (at, len) = (in_bytes(header.volatile_header_offset), size_of::<SeVolatileHeader>());
+        let volatile: SeVolatileHeader = decode(&file.bytes(at, len, "header")?);
+        ensure!(volatile.magic.get() == 0xcafe_cafe, damaged(&*file, "invalid second header"));
+        ensure_clean(&*file, volatile.must_replay_journal.get() == 0)?;
+        let (directory, grains) =
+            (in_bytes(header.directory_offset), in_bytes(header.grains_offset));
+        let first_table = in_bytes(header.tables_offset);
+        let tables = first_table..first_table.saturating_add(in_bytes(header.tables_size));
         ensure!(
             directory < tables.start && tables.end <= grains,
             damaged(&*file, "its areas overlap")
         );
         Ok(Sparse {
             file,
-            size,
+            size: in_bytes(header.capacity),
             kind: Kind::Se { tables, grains },
-            grain,
+            grain: in_bytes(header.grain_size),
             directory,
             entries: 4096,
         })
@@ -276,11 +299,11 @@ impl Sparse {
 
     /// Reads the bytes at `at` from the compressed grain that has them.
     pub fn unpack(&self, from: u64, at: u64, bytes: &mut [u8]) -> Result<()> {
-        let (marker, start) =
-            (self.file.bytes(from, MARKER as usize, "data")?, at - at % self.grain);
+        let marker: GrainMarker = decode(&self.file.bytes(from, MARKER as usize, "data")?);
+        let start = at - at % self.grain;
         let bad = || damaged(&*self.file, &format!("invalid data for byte {start} of the disk"));
-        let len = Le32.at(&marker, 8);
-        ensure!(sectors(&marker, 0) == start && len <= 2 * self.grain, bad());
+        let len = u64::from(marker.packed_bytes.get());
+        ensure!(in_bytes(marker.sector) == start && len <= 2 * self.grain, bad());
         let packed = self.file.bytes(from + MARKER, len as usize, "data")?;
         let mut grain = Vec::with_capacity(self.grain as usize + 1);
         let status =
@@ -293,9 +316,4 @@ impl Sparse {
         bytes.copy_from_slice(&grain[(at - start) as usize..][..bytes.len()]);
         Ok(())
     }
-}
-
-/// A field that counts sectors, in bytes.
-fn sectors(head: &[u8], at: usize) -> u64 {
-    Le64.at(head, at).saturating_mul(SECTOR)
 }
