@@ -19,13 +19,14 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_local::text::encode;
+use lunfs_local::trusted_path::PathHandle;
 use serde_json::{Value, json};
 
 use crate::blob::Blob;
 use crate::detect::{self, HEAD, Kind, format_name, kind};
 use crate::file::{ImageFile, IsDisk, find, memory};
 use crate::parts::{Naming, ensure_not_part};
-use crate::refusal::Reason;
+use crate::refusal::{NotFound, Reason};
 use crate::vmdk::{Chain, Descriptor, Link, TITLE};
 use crate::{parallels, qcow, raw, vdi, vhd, vhdx, vmdk};
 
@@ -326,16 +327,11 @@ impl Graph {
         let Some(path) = path_of(name).filter(|path| !path.as_os_str().is_empty()) else {
             bail!("{owner_shown} names {shown} as its {role}, which is not a file path. {trust}");
         };
-        let mut found = owner.dirs.iter().map(|dir| dir.join(path)).map(|path| (find(&path), path));
-        let (first, first_path) = found.next().context("the image has no directory")?;
-        let (found, path) = match first {
-            Ok(found) => (found, first_path),
-            Err(missing) => match found.find_map(|(found, path)| Some((found.ok()?, path))) {
-                Some(found) => found,
-                None => {
-                    bail!("{owner_shown} lacks its {role}, expected in its directory: {missing:#}")
-                }
-            },
+        let (found, path) = match find_in(&owner.dirs, path) {
+            Err(why) if why.is::<NotFound>() => bail!(NotFound(format!(
+                "{owner_shown} lacks its {role}, expected in its directory: {why:#}"
+            ))),
+            found => found.with_context(|| format!("cannot open the {role} of {owner_shown}"))?,
         };
         match &self.scope {
             Scope::Below(roots) if !roots.iter().any(|root| is_below(root, found.name())) => bail!(
@@ -348,6 +344,19 @@ impl Graph {
             }
         }
     }
+}
+
+/// Finds a file in the first directory that has it. A failed lookup ends the search, since a later
+/// directory may have another file of that name.
+fn find_in(dirs: &[PathBuf], name: &Path) -> Result<(PathHandle, PathBuf)> {
+    let mut missing = None;
+    for path in dirs.iter().map(|dir| dir.join(name)) {
+        match find(&path) {
+            Err(why) if why.is::<NotFound>() => missing = missing.or(Some(why)),
+            found => return Ok((found?, path)),
+        }
+    }
+    Err(missing.context("the image has no directory")?)
 }
 
 /// An in-memory replacement for a part of `owner`.
@@ -379,7 +388,7 @@ pub fn format_of(file: &ImageFile, declared: Option<&str>) -> Result<&'static st
     if declared.is_none() && file.is_raw {
         // Either guess is harmful: a header that a guest has written may name other VMs' disks.
         ensure!(
-            !file.may_have_any_format() || matches!(probe(file), Ok("raw")),
+            !file.may_have_any_format()? || looks_raw(file)?,
             "{shown} is a disk that does not look raw, which its guest could have faked. Name its \
              format, as in --from-format qcow2 or raw, or for a backing file by `qemu-img rebase \
              -u -F`. If it is packed, import a copy from outside its marked directory"
@@ -392,6 +401,13 @@ pub fn format_of(file: &ImageFile, declared: Option<&str>) -> Result<&'static st
             bail!("{shown} is {}, not {}", format_name(found), format_name(declared))
         }
         _ => Ok(found),
+    }
+}
+
+fn looks_raw(file: &ImageFile) -> Result<bool> {
+    match probe(file) {
+        Err(why) if why.is::<std::io::Error>() => Err(why),
+        probed => Ok(matches!(probed, Ok("raw"))),
     }
 }
 
@@ -419,6 +435,7 @@ fn probe(file: &ImageFile) -> Result<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{Scratch, assert_fails};
 
     #[test]
     fn name_with_a_protocol_is_not_a_path() {
@@ -435,5 +452,15 @@ mod tests {
         let is_below = |root: &str, path: &str| is_below(Path::new(root), Path::new(path));
         assert!(is_below("/a", "/a/b") && is_below("/a", "/a/b/c") && is_below("/", "/b"));
         assert!(!is_below("/a", "/ab") && !is_below("/a", "/b") && !is_below("/", "/etc/shadow"));
+    }
+
+    #[test]
+    fn unreadable_backing_file_is_not_replaced_by_that_of_another_directory() {
+        let scratch = Scratch::new("backing", "mkdir a b; touch b/base");
+        let dirs = ["a", "b"].map(|dir| scratch.dir.join(dir));
+        let (_, path) = find_in(&dirs, Path::new("base")).unwrap();
+        assert!(path.ends_with("b/base"));
+        scratch.run("ln -s base a/base");
+        assert_fails(find_in(&dirs, Path::new("base")), "a/base");
     }
 }

@@ -11,6 +11,7 @@ use lunfs_vmfs::{File, Kind, Volume};
 use sha2::{Digest as _, Sha256};
 
 use crate::blob::Blob;
+use crate::refusal::NotFound;
 use crate::store::{Entry, Store};
 
 /// ESXi locks a directory for each change.
@@ -44,8 +45,9 @@ impl Store for Volume {
             .collect())
     }
 
-    fn is_locked(&self, path: &str) -> bool {
-        self.inode(decode(path).as_bytes()).is_ok_and(|it| it.writer.is_some())
+    fn is_locked(&self, path: &str) -> Result<bool> {
+        let inode = self.inode(decode(path).as_bytes());
+        Ok(inode.with_context(|| format!("cannot read {}", self.shown(path)))?.writer.is_some())
     }
 
     fn open(&self, path: &str) -> Result<Arc<dyn Blob>> {
@@ -58,7 +60,10 @@ impl Store for Volume {
         let opened = Opened { file, shown, version: hex(&sum.finalize()) };
         if opened.file.inode.kind == Kind::Link {
             let target = encode(OsStr::from_bytes(&opened.whole(TARGET_MAX)?));
-            bail!("{} is a symbolic link: name its target {target} instead", opened.shown);
+            let shown = &opened.shown;
+            bail!(NotFound(format!(
+                "{shown} is a symbolic link: name its target {target} instead"
+            )));
         }
         Ok(Arc::new(opened))
     }

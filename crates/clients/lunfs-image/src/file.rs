@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use serde_json::{Value, json};
 
 use crate::blob::Blob;
-use crate::refusal::Reason;
+use crate::refusal::{Reason, lookup_error};
 
 /// Changes are detected by ctime, which advances in ticks of up to 10 ms.
 const TICK: Duration = Duration::from_millis(20);
@@ -54,7 +54,7 @@ pub struct ImageFile {
 /// Resolves a path with `O_PATH`: a real open may have side effects.
 pub fn find(path: &Path) -> Result<PathHandle> {
     let file = openat(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
-        .with_context(|| format!("cannot find {}", encode(path)))?;
+        .map_err(|cause| lookup_error(cause, format!("cannot find {}", encode(path))))?;
     Ok(PathHandle::new(file)?)
 }
 
@@ -96,9 +96,15 @@ impl ImageFile {
     }
 
     /// Whether a file that counts as raw may be an image nevertheless.
-    pub(crate) fn may_have_any_format(&self) -> bool {
-        let has = |name| fgetxattr(&self.file, name, &mut [0; 16]).is_ok();
-        has(ANY_FORMAT) && !has(IS_RAW)
+    pub(crate) fn may_have_any_format(&self) -> Result<bool> {
+        let has = |name| match fgetxattr(&self.file, name, &mut [0; 16]) {
+            Ok(_) | Err(Errno::RANGE) => Ok(true),
+            Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::NOSYS | Errno::PERM | Errno::ACCESS) => {
+                Ok(false)
+            }
+            Err(e) => Err(e).with_context(|| format!("cannot access {}", self.shown)),
+        };
+        Ok(has(ANY_FORMAT)? && !has(IS_RAW)?)
     }
 
     /// A private in-memory copy of the first `len` bytes.

@@ -77,6 +77,8 @@ enum State<'a> {
     Between(Input<'a>),
     Within(Frame<'a>),
     Ended,
+    /// An error has consumed the input.
+    Failed,
 }
 
 /// A decompressing reader. It reaches EOF only if all checksums match.
@@ -217,8 +219,12 @@ impl Read for Frames<'_> {
             return Ok(0);
         }
         loop {
-            self.state = match std::mem::replace(&mut self.state, State::Ended) {
-                State::Ended => return Ok(0),
+            self.state = match std::mem::replace(&mut self.state, State::Failed) {
+                State::Failed => return Err(io::Error::other("an earlier read has failed")),
+                State::Ended => {
+                    self.state = State::Ended;
+                    return Ok(0);
+                }
                 State::Between(packed) => self.next(packed)?,
                 State::Within(mut frame) => match frame.read(into)? {
                     0 => State::Between(frame.end()?),
@@ -280,5 +286,14 @@ mod tests {
         for len in 4..whole.len() {
             assert!(unpacked(&whole[..len]).is_err(), "{len} of {}", whole.len());
         }
+    }
+
+    /// Readers repeat an interrupted read, which would otherwise have ended the disk early.
+    #[test]
+    fn an_error_is_not_followed_by_the_end_of_the_stream() {
+        let whole = gzip(&[7; 100_000]);
+        let mut frames = Frames::new(CompressionFormat::Gzip, Input::new(&whole[..30]), 0);
+        assert!(frames.read_to_end(&mut Vec::new()).is_err());
+        assert!(frames.read(&mut [0]).is_err());
     }
 }

@@ -17,6 +17,7 @@
 //! Invariants:
 //! - qemu-img receives open files, never names from an image, so it cannot be redirected to a file
 //!   that was not checked here.
+//! - A file that cannot be read is an error, and never counts as absent or as another format.
 //! - An image is untrusted: no contents cause a panic. The `import_*` targets of `lunfs-fuzz` test
 //!   this.
 
@@ -44,6 +45,8 @@ pub mod sources;
 pub mod store;
 pub mod survey;
 mod tables;
+#[cfg(test)]
+mod testing;
 pub mod unpack;
 mod vdi;
 mod vhd;

@@ -6,6 +6,7 @@
 //! - A LUN with a WWID is never replaced by its snapshot or its original.
 
 use std::fs::{self, File};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -94,68 +95,133 @@ pub(crate) fn probe(found: &PathHandle) -> Result<Option<(Extent, Identity)>> {
         "/sys/dev/block/{}:{}",
         major(stat.rdev()),
         minor(stat.rdev())
-    )));
+    )))?;
     let device: Arc<dyn Device> = Arc::new(Lun { file, shown, size });
     let Some(extent) = Extent::probe(&device)? else { return Ok(None) };
     let identity = Identity { id: extent.id.clone(), wwid, size };
     Ok(Some((extent, identity)))
 }
 
-fn attribute(dir: &Path, name: &str) -> Option<String> {
-    Some(fs::read_to_string(dir.join(name)).ok()?.trim().to_owned()).filter(|it| !it.is_empty())
+/// `None` if sysfs has no such entry, or the device no value for it, as a dead path has no WWID.
+fn in_sysfs<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>> {
+    const NO_VALUE: [Errno; 5] =
+        [Errno::NOENT, Errno::NOTDIR, Errno::NXIO, Errno::NODEV, Errno::INVAL];
+    let has_no_value =
+        |e: &io::Error| Errno::from_io_error(e).is_some_and(|errno| NO_VALUE.contains(&errno));
+    match result {
+        Err(e) if has_no_value(&e) => Ok(None),
+        // Some devices report bytes that are no text.
+        Err(e) if e.kind() == ErrorKind::InvalidData => Ok(None),
+        result => result.map(Some).with_context(|| format!("cannot read {}", path.display())),
+    }
+}
+
+fn attribute(dir: &Path, name: &str) -> Result<Option<String>> {
+    let path = dir.join(name);
+    let text = in_sysfs(&path, fs::read_to_string(&path))?;
+    Ok(text.map(|text| text.trim().to_owned()).filter(|text| !text.is_empty()))
+}
+
+fn own_wwid(dir: &Path) -> Result<Option<String>> {
+    match attribute(dir, "wwid")? {
+        None => attribute(dir, "device/wwid"),
+        wwid => Ok(wwid),
+    }
+}
+
+/// The disk of a partition, or a path of a multipath map: a live one, if there is any.
+fn device_below(dir: &Path) -> Result<Option<PathBuf>> {
+    if !attribute(dir, "dm/uuid")?.is_some_and(|uuid| uuid.contains("mpath-")) {
+        return Ok(attribute(dir, "partition")?.map(|_| dir.join("..")));
+    }
+    let (slaves, mut live, mut any) = (dir.join("slaves"), None, None);
+    let listed = fs::read_dir(&slaves).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    for entry in in_sysfs(&slaves, listed)?.unwrap_or_default() {
+        any = Some(entry.path());
+        if own_wwid(&entry.path())?.is_some() {
+            live = Some(entry.path());
+        }
+    }
+    Ok(live.or(any))
 }
 
 /// The WWID of the LUN that a device in sysfs is, or is a partition or the multipath map of.
-fn wwid_of(dir: &Path) -> Option<String> {
-    let own = |dir: &Path| attribute(dir, "wwid").or_else(|| attribute(dir, "device/wwid"));
-    let below = |dir: &PathBuf| match attribute(dir, "dm/uuid") {
-        Some(map) if map.contains("mpath-") => {
-            // A dead path has no WWID.
-            let paths = fs::read_dir(dir.join("slaves")).ok()?.flatten().map(|it| it.path());
-            paths.max_by_key(|it| own(it).is_some())
+fn wwid_of(dir: &Path) -> Result<Option<String>> {
+    let mut dir = dir.to_owned();
+    for _ in 0..STACK_MAX {
+        if let Some(wwid) = own_wwid(&dir)? {
+            return Ok(Some(wwid));
         }
-        _ => attribute(dir, "partition").map(|_| dir.join("..")),
-    };
-    let mut stack = std::iter::successors(Some(dir.to_owned()), below).take(STACK_MAX);
-    stack.find_map(|dir| own(&dir))
+        let Some(below) = device_below(&dir)? else { break };
+        dir = below;
+    }
+    Ok(None)
+}
+
+fn is_missing(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 
 impl Identity {
     /// The names of the devices that may be it, multipath maps first. No other is opened.
     fn candidates(&self, class: &Path) -> Result<Vec<String>> {
-        let has_size = |dir: &Path| attribute(dir, "size") == Some((self.size / 512).to_string());
-        let fits = |dir: &Path| wwid_of(dir) == self.wwid && (self.wwid.is_some() || has_size(dir));
-        let all = fs::read_dir(class)?.flatten().filter(|it| fits(&it.path()));
-        let mut names =
-            Vec::from_iter(all.map(|it| it.file_name().to_string_lossy().replace('!', "/")));
+        let failed = || format!("cannot list {}", class.display());
+        let (sectors, mut names) = (Some((self.size / 512).to_string()), Vec::new());
+        for entry in fs::read_dir(class).with_context(failed)? {
+            let entry = entry.with_context(failed)?;
+            let dir = entry.path();
+            if wwid_of(&dir)? == self.wwid
+                && (self.wwid.is_some() || attribute(&dir, "size")? == sectors)
+            {
+                names.push(entry.file_name().to_string_lossy().replace('!', "/"));
+            }
+        }
         names.sort_by_key(|name| (!name.starts_with("dm-"), name.clone()));
         Ok(names)
     }
 
+    /// Whether a path leads to this device.
+    fn is_at(&self, path: &Path) -> Result<bool> {
+        let found = match PathHandle::find(path) {
+            Err(why) if why.source.as_ref().is_some_and(is_missing) => return Ok(false),
+            found => probe(&found?)?,
+        };
+        Ok(found.is_some_and(|(_, other)| other.id == self.id && other.wwid == self.wwid))
+    }
+
     /// Where the device is now that was at `path`.
     pub fn find(&self, path: &Path) -> Result<PathBuf> {
-        let is_it = |path: &PathBuf| {
-            let found = PathHandle::find(path).ok().and_then(|it| probe(&it).ok()?);
-            found.is_some_and(|(_, it)| (&it.id, &it.wwid) == (&self.id, &self.wwid))
+        let is_image = match fs::metadata(path) {
+            Err(e) if is_missing(&e) => false,
+            stat => stat.with_context(|| format!("cannot access {}", path.display()))?.is_file(),
         };
         // Only the name of an image tells it from its copy.
-        if path.is_file() && is_it(&path.into()) {
+        if is_image && self.is_at(path)? {
             return Ok(path.into());
         }
+        // A dead path, or an unrelated device of the same size, must not hide the LUN.
+        let mut failure = None;
+        let mut matches = |path: &Path| {
+            self.is_at(path).unwrap_or_else(|why| {
+                failure.get_or_insert(why);
+                false
+            })
+        };
         let names = self.candidates(Path::new("/sys/class/block"))?;
-        let found = names.iter().map(|name| Path::new("/dev").join(name)).filter(is_it);
-        let mut found =
-            Vec::from_iter(found.take(if self.wwid.is_some() { 1 } else { usize::MAX }));
-        if found.len() != 1 && is_it(&path.into()) {
+        let devices = names.iter().map(|name| Path::new("/dev").join(name));
+        let wanted = if self.wwid.is_some() { 1 } else { usize::MAX };
+        let mut found = Vec::from_iter(devices.filter(|device| matches(device)).take(wanted));
+        if found.len() != 1 && matches(path) {
             return Ok(path.into());
         }
         ensure!(
             found.len() == 1,
-            "{} devices of this machine are the LUN {} that was {}. Map it to this machine, or \
+            "{} devices of this machine are the LUN {} that was {}{}. Map it to this machine, or \
              name it with `lunfs disk fill --from`",
             found.len(),
             self.wwid.as_ref().unwrap_or(&self.id),
-            path.display()
+            path.display(),
+            failure.map(|why| format!(" ({why:#})")).unwrap_or_default()
         );
         Ok(found.remove(0))
     }
@@ -164,6 +230,7 @@ impl Identity {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{Scratch, assert_fails};
 
     #[test]
     fn a_lun_is_looked_for_by_its_wwid_and_through_its_multipath_map() {
@@ -182,5 +249,24 @@ mod tests {
         });
         fs::remove_dir_all(class).expect("the clean-up");
         assert_eq!(found, ["dm-1 dm-2 nvme0n1 sdb sdb1", "vda"]);
+    }
+
+    /// Without its WWID, a LUN could be replaced by its snapshot.
+    #[test]
+    fn an_unreadable_wwid_is_not_taken_for_none() {
+        let scratch = Scratch::new("wwid", "mkdir -p sda/device/wwid vda");
+        assert_eq!(wwid_of(&scratch.dir.join("vda")).unwrap(), None);
+        assert_fails(wwid_of(&scratch.dir.join("sda")), "device/wwid");
+    }
+
+    #[test]
+    fn an_unreadable_path_is_not_taken_for_another_device() {
+        let scratch = Scratch::new("lun", "touch empty; ln -s lun lun");
+        let identity = Identity { id: String::new(), wwid: None, size: u64::MAX };
+        for other in ["gone", "empty"] {
+            assert!(!identity.is_at(&scratch.dir.join(other)).unwrap());
+        }
+        assert_fails(identity.is_at(&scratch.dir.join("lun")), "cannot find");
+        assert_fails(identity.find(&scratch.dir.join("lun")), "cannot access");
     }
 }

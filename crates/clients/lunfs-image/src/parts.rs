@@ -4,11 +4,12 @@
 //! Complete disks have sequential names too, so the naming scheme and the contents both count: a
 //! later part has no partition table of its own.
 
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use anyhow::{Error, Result, anyhow, bail};
+use anyhow::{Context, Error, Result, anyhow, bail};
 use lunfs_local::text::decode;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
@@ -17,6 +18,7 @@ use crate::blob::Blob as _;
 use crate::detect::{HEAD, Kind, kind};
 use crate::file::{ImageFile, find};
 use crate::layout::{is_pool_member, layout};
+use crate::refusal::if_found;
 
 /// Allowed slack: file systems round down to a block, and CDs omit some sectors.
 const ROUNDING: u64 = 512 << 10;
@@ -77,11 +79,21 @@ impl Piece {
         Ok(Piece { len: file.len, start: Start::of(&file.bytes_up_to(0, HEAD)?, file.len) })
     }
 
-    fn at(path: &str) -> Option<Piece> {
-        let found = find(Path::new(&decode(path))).ok()?;
+    /// `None` if the path leads to no regular file.
+    fn at(path: &str) -> Result<Option<Piece>> {
+        let found = match if_found(find(Path::new(&decode(path)))) {
+            Ok(Some(found)) => found,
+            // The name of an unpacked member is no path.
+            Err(why) if path.starts_with('/') => return Err(why),
+            _ => return Ok(None),
+        };
+        let failed = || format!("cannot open {path}");
         // Opening other file types may have side effects.
-        let file = fs::metadata(&found).ok()?.is_file().then(|| File::open(&found))?;
-        Piece::of(&ImageFile::new(file.ok()?, String::new(), Vec::new()).ok()?).ok()
+        if !fs::metadata(&found).with_context(failed)?.is_file() {
+            return Ok(None);
+        }
+        let file = File::open(&found).with_context(failed)?;
+        Piece::of(&ImageFile::new(file, path.into(), Vec::new())?).map(Some)
     }
 }
 
@@ -91,23 +103,44 @@ pub fn ensure_not_part(file: &ImageFile, least: Naming, advice: &str) -> Result<
     if is_xva_chunk(path) {
         bail!("{path} is {XVA}. {advice}");
     }
-    match other_part(path, Piece::of(file)?, least, Piece::at) {
-        Some((naming, other)) if naming != Naming::Counted || !reads_zero(file)? => {
-            Err(refusal(path, &other, advice))
-        }
+    match refusal_by_siblings(path, Piece::of(file)?, least, Piece::at, advice) {
+        Some((naming, why)) if naming != Naming::Counted || !reads_zero(file)? => Err(why),
         _ => Ok(()),
     }
 }
 
 /// Refuses one of several individually compressed parts, whose lengths are not comparable.
 pub fn ensure_not_packed_part(packed: &str, unpacked: &ImageFile, advice: &str) -> Result<()> {
-    let piece = Piece { len: 1, start: Piece::of(unpacked)?.start };
-    let probe = |path: &str| Piece::at(path).map(|_| Piece { len: 1, start: Start::Unknown });
-    let other = || other_part(packed, piece, Naming::Split, probe);
-    match piece.start == Start::Unknown {
-        true => other().map_or(Ok(()), |(_, other)| Err(refusal(packed, &other, advice))),
-        false => Ok(()),
+    if Piece::of(unpacked)?.start != Start::Unknown {
+        return Ok(());
     }
+    let piece = Piece { len: 1, start: Start::Unknown };
+    let probe = |path: &str| Ok(Piece::at(path)?.map(|_| piece));
+    refusal_by_siblings(packed, piece, Naming::Split, probe, advice)
+        .map_or(Ok(()), |(_, why)| Err(why))
+}
+
+/// The error for a file that has another part on this machine. An unreadable sibling is assumed
+/// to look like a part, so it is an error only where its contents would decide.
+fn refusal_by_siblings(
+    path: &str,
+    piece: Piece,
+    least: Naming,
+    probe: impl Fn(&str) -> Result<Option<Piece>>,
+    advice: &str,
+) -> Option<(Naming, Error)> {
+    let failure = Cell::new(None);
+    let assume_part = |why| {
+        failure.set(Some(why));
+        Some(Piece { start: Start::Unknown, ..piece })
+    };
+    let (naming, other) =
+        other_part(path, piece, least, |name| probe(name).unwrap_or_else(assume_part))?;
+    let why = match failure.take() {
+        Some(why) => anyhow!("{path} may be one part of a split image: {why:#}. {advice}"),
+        None => refusal(path, &other, advice),
+    };
+    Some((naming, why))
 }
 
 /// The error for a part of a split image.
@@ -348,6 +381,7 @@ fn reads_zero(file: &ImageFile) -> Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{Scratch, assert_fails};
 
     /// Whether the first of these files is a part, if all but the last have 5 bytes.
     fn is_part(names: &[&str], start: &[Start]) -> bool {
@@ -439,5 +473,15 @@ mod tests {
         assert!(!is_part(&["disk.img.01", "disk.img.02"], &[disk, disk]));
         assert!(!is_part(&["disk.img.01", "disk.img.02"], &[Start::WholeDisk]));
         assert!(is_part(&["disk.img.01", "disk.img.02"], &[disk]));
+    }
+
+    #[test]
+    fn an_unreadable_sibling_is_an_error_only_if_it_could_be_a_part() {
+        let scratch = Scratch::new("parts", "echo >d.001; echo >vda; ln -s gone d.002");
+        let check = |name| ensure_not_part(&scratch.open(name), Naming::Counted, "");
+        check("d.001").unwrap();
+        scratch.run("rm d.002; ln -s d.002 d.002; ln -s vdb vdb");
+        assert_fails(check("d.001"), "may be one part");
+        check("vda").unwrap();
     }
 }

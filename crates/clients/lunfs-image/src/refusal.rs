@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 use std::{fmt, io};
 
+use rustix::io::Errno;
+
 /// Why an image is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
@@ -56,6 +58,37 @@ impl fmt::Display for Refusal {
 }
 
 impl std::error::Error for Refusal {}
+
+/// The error for a name that leads to no regular file within the sources.
+#[derive(Debug)]
+pub(crate) struct NotFound(pub String);
+
+impl fmt::Display for NotFound {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for NotFound {}
+
+/// Adds a message to the error of a system call that looks up a name.
+pub(crate) fn lookup_error(cause: Errno, message: String) -> anyhow::Error {
+    let error = anyhow::Error::new(cause);
+    match cause {
+        Errno::NOENT | Errno::NOTDIR => error.context(NotFound(message)),
+        // A file system has no file with a name that it cannot store.
+        Errno::NAMETOOLONG | Errno::ILSEQ | Errno::INVAL => error.context(NotFound(message)),
+        _ => error.context(message),
+    }
+}
+
+/// `None` if the file does not exist. All other errors stay errors.
+pub(crate) fn if_found<T>(result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+    match result {
+        Err(why) if why.is::<NotFound>() => Ok(None),
+        result => result.map(Some),
+    }
+}
 
 #[cfg(test)]
 mod tests {

@@ -1,28 +1,35 @@
 //! What the other files in the directory of a VMDK tell about it: that it is an old link of its
 //! chain, or differs from a manifest.
+//!
+//! Invariant: a file that cannot be read is an error, since it may name a newer delta. Files of
+//! other formats, directories and dangling links are skipped.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use lunfs_local::text::{decode, encode};
 use lunfs_local::trusted_path::PathHandle;
 
 use crate::blob::Blob;
 use crate::manifest::{self, Manifest, is_manifest};
-use crate::refusal::Reason;
+use crate::refusal::{Reason, if_found};
 use crate::sources::{Location, Source, Sources, ends_with};
-use crate::store::Directory;
+use crate::store::{Directory, Entry};
 use crate::vmdk::{Descriptor, LINKS_MAX};
 
 /// The ends of the names of ESXi's files without a descriptor. Opening one may wait for its lock.
 const DATA: [&str; 6] =
     ["-flat.vmdk", "-delta.vmdk", "-sesparse.vmdk", "-ctk.vmdk", "-rdm.vmdk", "-rdmp.vmdk"];
 
-/// The readable descriptors of a directory, by their names.
+/// The valid descriptors of a directory, by their names.
 pub(crate) struct Descriptors(BTreeMap<String, Descriptor>);
+
+fn unreadable(name: &str, role: &str) -> String {
+    format!("{name} may {role} of the disk; make it readable, or move it away")
+}
 
 fn is_same_name(path: &str, name: &str) -> bool {
     path.rsplit(['/', '\\']).next().is_some_and(|last| last.to_lowercase() == name.to_lowercase())
@@ -36,17 +43,19 @@ fn refers_to(descriptor: &Descriptor, path: &[u8], name: &str) -> bool {
 
 impl Descriptors {
     pub fn of(sources: &Sources, dir: &Location) -> Result<Descriptors> {
-        let names = sources.names(dir)?.into_iter();
-        let read = |name: String| {
-            let found = Descriptor::of(&*sources.open(&dir.join(&name)).ok()?).ok()?;
-            Some((name, found))
+        let read = |name: &str| match if_found(sources.open(&dir.join(name)))? {
+            Some(file) => Descriptor::probe(&*file),
+            None => Ok(None),
         };
-        Ok(Descriptors(
-            names
-                .filter(|it| ends_with(it, &[".vmdk"]) && !ends_with(it, &DATA))
-                .filter_map(read)
-                .collect(),
-        ))
+        let mut all = BTreeMap::new();
+        for Entry { name, is_dir } in sources.store(dir).list(&dir.path)? {
+            if is_dir || !ends_with(&name, &[".vmdk"]) || ends_with(&name, &DATA) {
+                continue;
+            }
+            let descriptor = read(&name).with_context(|| unreadable(&name, "be a newer delta"))?;
+            all.extend(descriptor.map(|descriptor| (name, descriptor)));
+        }
+        Ok(Descriptors(all))
     }
 
     /// The deltas of a link, and whether each builds on its present contents.
@@ -131,22 +140,68 @@ pub fn check(file: &dyn Blob, admit: &mut dyn FnMut(u64) -> Result<()>) -> Resul
     else {
         return Ok(());
     };
-    let sources = Sources(vec![Source::of(Directory(PathHandle::find(Path::new(&decode(
-        &format!("{dir}/"),
-    )))?))]);
-    let root = &Location::default();
+    let dir = PathHandle::find(Path::new(&decode(&format!("{dir}/"))))?;
+    let (sources, root) = (Sources(vec![Source::of(Directory(dir))]), &Location::default());
     let names = sources.names(root)?;
-    let read = |name: &str, max| sources.open(&root.join(name))?.whole(max);
-    let vms = names.iter().filter(|it| ends_with(it, &[".vmx", ".vmtx"]));
-    let vms = vms.flat_map(|it| lunfs_vm::vmx::parse(&read(it, lunfs_vm::TEXT_MAX)?));
-    let current = Vec::from_iter(vms.flat_map(|vm| vm.disks).filter_map(|it| Some(it.file?.name)));
+    let current = current_links(&sources, &names)?;
     if let Some(newer) = Descriptors::of(&sources, root)?.newer(name, &current, &names) {
         bail!(outdated(name, newer));
     }
     let mut manifest = Manifest::default();
-    for other in names.iter().filter(|it| is_manifest(it)) {
-        // It may belong to any other file of the directory.
-        drop(read(other, manifest::LEN_MAX).and_then(|it| manifest.add(other, &it)));
+    for other in names.iter().filter(|other| is_manifest(other)) {
+        let bytes = sources.read_if_small(&root.join(other), manifest::LEN_MAX);
+        if let Some(bytes) = bytes.with_context(|| unreadable(other, "have the checksum"))? {
+            // An invalid manifest may belong to any other file of the directory.
+            drop(manifest.add(other, &bytes));
+        }
     }
     if manifest.lists(name) { manifest.verify(name, file, admit) } else { Ok(()) }
+}
+
+/// The links that the valid VMX files among `names` refer to.
+fn current_links(sources: &Sources, names: &[String]) -> Result<Vec<String>> {
+    let mut links = Vec::new();
+    for name in names.iter().filter(|name| ends_with(name, &[".vmx", ".vmtx"])) {
+        let bytes = sources.read_if_small(&Location::default().join(name), lunfs_vm::TEXT_MAX);
+        let bytes = bytes.with_context(|| unreadable(name, "name a newer delta"))?;
+        if let Some(Ok(vm)) = bytes.as_deref().map(lunfs_vm::vmx::parse) {
+            links.extend(vm.disks.into_iter().filter_map(|disk| Some(disk.file?.name)));
+        }
+    }
+    Ok(links)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{Scratch, assert_fails};
+
+    const BASE: &str = "echo createType=vmfs >base.vmdk";
+
+    fn check_base(scratch: &Scratch) -> Result<()> {
+        check(&scratch.open("base.vmdk"), &mut |_| Ok(()))
+    }
+
+    /// Regression: such files were skipped, so an old or damaged disk was imported silently.
+    #[test]
+    fn an_unreadable_descriptor_vmx_or_manifest_is_an_error() {
+        for name in ["delta.vmdk", "web.vmx", "web.mf"] {
+            let scratch = Scratch::new(name, &format!("{BASE}; ln -s {name} {name}"));
+            assert_fails(check_base(&scratch), &format!("{name} may"));
+        }
+    }
+
+    #[test]
+    fn stray_files_are_skipped() {
+        let scratch = Scratch::new("stray", BASE);
+        scratch.run(
+            "for end in vmdk vmx mf; do
+                mkdir dir.$end; mkfifo pipe.$end; echo text >text.$end; truncate -s 9M long.$end
+                ln -s gone dangling.$end; ln -s $PWD/text.$end absolute.$end
+            done",
+        );
+        check_base(&scratch).unwrap();
+        scratch.run("(cat base.vmdk; echo parentFileNameHint=base.vmdk) >delta.vmdk");
+        assert_fails(check_base(&scratch), "its current contents are in delta.vmdk");
+    }
 }

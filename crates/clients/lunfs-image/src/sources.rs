@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use lunfs_local::text::encode;
 
 use crate::blob::{Blob, Joined};
+use crate::refusal::{NotFound, if_found};
 use crate::store::Store;
 use crate::vmdk::{Chain, Descriptor, LINKS_MAX, Link};
 
@@ -117,6 +118,12 @@ impl Sources {
         Ok(self.store(dir).list(&dir.path)?.into_iter().map(|entry| entry.name).collect())
     }
 
+    /// The contents of a file; `None` if it is no regular file, or has more than `max` bytes.
+    pub(crate) fn read_if_small(&self, at: &Location, max: usize) -> Result<Option<Vec<u8>>> {
+        let file = if_found(self.open(at))?.filter(|file| file.size() <= max as u64);
+        file.map(|file| file.whole(max)).transpose()
+    }
+
     /// An entry of a directory. Files from Windows may differ from their names in letter case.
     pub(crate) fn entry(&self, dir: &Location, name: &str) -> Result<Option<Location>> {
         let (mut alike, lower) = (self.names(dir)?, name.to_lowercase());
@@ -196,13 +203,15 @@ impl Sources {
             found.retain(|root| self.0[root.source].start.is_none());
         }
         if found.is_empty() {
-            found.extend(roots.filter_map(|root| self.entry(&root, name).ok()?));
+            for root in roots {
+                found.extend(self.entry(&root, name)?);
+            }
         }
-        ensure!(
-            found.len() == 1 && !name.is_empty(),
+        let why = format!(
             "it is on the datastore {name}: give its LUNs too, or mount it and add \
              --datastore '{name}=DIRECTORY'"
         );
+        ensure!(found.len() == 1 && !name.is_empty(), NotFound(why));
         Ok(found.remove(0))
     }
 
@@ -210,6 +219,15 @@ impl Sources {
     pub(crate) fn resolve(&self, owner: &Location, name: &str) -> Result<Location> {
         let found = self.walk(owner.dir(), name);
         found.with_context(|| format!("{} needs {name}", self.shown(owner)))
+    }
+
+    /// The files that `owner` refers to by these names, as far as the sources have them.
+    pub(crate) fn resolve_existing<'a>(
+        &self,
+        owner: &Location,
+        names: impl Iterator<Item = &'a String>,
+    ) -> Result<Vec<Location>> {
+        names.filter_map(|name| if_found(self.resolve(owner, name)).transpose()).collect()
     }
 
     fn walk(&self, dir: Location, name: &str) -> Result<Location> {
@@ -222,18 +240,21 @@ impl Sources {
         let (mut at, rest) = match on_datastore.or(bracketed.filter(|(_, rest)| rest.contains('/')))
         {
             Some((datastore, rest)) => (self.datastore(datastore)?, rest),
-            None if name.starts_with('/') || name.contains(":/") => bail!(OUTSIDE),
+            None if name.starts_with('/') || name.contains(":/") => bail!(NotFound(OUTSIDE.into())),
             None => (dir, name),
         };
         let mut parts = rest.split('/').filter(|part| !matches!(*part, "" | ".")).peekable();
         while let Some(part) = parts.next() {
-            ensure!(part != ".." || !at.path.is_empty(), OUTSIDE);
+            ensure!(part != ".." || !at.path.is_empty(), NotFound(OUTSIDE.into()));
             // On ESXi, a directory in other letters belongs to another VM.
             let fits =
                 |entry: &Location| entry.name() == part || is_of_windows || parts.peek().is_none();
             at = match part {
                 ".." => at.dir(),
-                _ => self.entry(&at, part)?.filter(fits).context("it is missing")?,
+                _ => self
+                    .entry(&at, part)?
+                    .filter(fits)
+                    .ok_or_else(|| NotFound("it is missing".into()))?,
             };
         }
         Ok(at)

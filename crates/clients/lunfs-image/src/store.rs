@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -18,6 +19,7 @@ use tar::EntryType;
 
 use crate::blob::{Blob, Joined, Stream};
 use crate::file::ImageFile;
+use crate::refusal::{NotFound, lookup_error};
 
 /// The most entries of a directory or an archive.
 const ENTRIES_MAX: usize = 100_000;
@@ -41,11 +43,11 @@ pub trait Store: Send + Sync {
     fn shown(&self, path: &str) -> String;
     /// The entries of a directory; the root is "".
     fn list(&self, dir: &str) -> Result<BTreeSet<Entry>>;
-    /// Opens a file.
+    /// Opens a regular file.
     fn open(&self, path: &str) -> Result<Arc<dyn Blob>>;
     /// Whether ESXi is known to have a file open for writing.
-    fn is_locked(&self, _path: &str) -> bool {
-        false
+    fn is_locked(&self, _path: &str) -> Result<bool> {
+        Ok(false)
     }
 }
 
@@ -59,13 +61,12 @@ impl Directory {
         let open = |_| openat2(&self.0, decode(&format!("./{path}")), flags, Mode::empty(), how);
         let found = (0..LOOKUPS_MAX).map(open).find(|result| !matches!(result, Err(Errno::AGAIN)));
         match found.unwrap_or(Err(Errno::AGAIN)) {
-            Err(Errno::XDEV) => bail!(
+            Err(Errno::XDEV) => bail!(NotFound(format!(
                 "{} is behind a link that is absolute, or leads outside the source",
                 self.shown(path)
-            ),
-            found => Ok(PathHandle::new(
-                found.with_context(|| format!("cannot find {}", self.shown(path)))?,
-            )?),
+            ))),
+            Err(cause) => Err(lookup_error(cause, format!("cannot find {}", self.shown(path)))),
+            Ok(found) => Ok(PathHandle::new(found)?),
         }
     }
 }
@@ -81,7 +82,11 @@ impl Store for Directory {
         for entry in fs::read_dir(&found).with_context(failed)? {
             ensure!(all.len() < ENTRIES_MAX, "{}: it has over {ENTRIES_MAX} entries", failed());
             let entry = entry.with_context(failed)?;
-            let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
+            let is_dir = match entry.file_type() {
+                // It was removed since it was listed.
+                Err(e) if e.kind() == ErrorKind::NotFound => false,
+                kind => kind.with_context(failed)?.is_dir(),
+            };
             all.insert(Entry { name: encode(entry.file_name()), is_dir });
         }
         Ok(all)
@@ -95,7 +100,8 @@ impl Store for Directory {
 /// Opens a file, unless it is a device or a pipe.
 pub(crate) fn open_regular(found: &PathHandle) -> Result<Arc<dyn Blob>> {
     let shown = found.display();
-    ensure!(fs::metadata(found)?.is_file(), "{shown} is not a regular file");
+    let stat = fs::metadata(found).with_context(|| format!("cannot access {shown}"))?;
+    ensure!(stat.is_file(), NotFound(format!("{shown} is not a regular file")));
     let file = File::open(found).with_context(|| format!("cannot open {shown}"))?;
     let dirs = found.name().parent().map(Into::into).into_iter().collect();
     Ok(Arc::new(ImageFile::new(file, shown, dirs)?))
@@ -104,8 +110,16 @@ pub(crate) fn open_regular(found: &PathHandle) -> Result<Arc<dyn Blob>> {
 /// A tar archive, which is read in place.
 pub struct Archive {
     file: Arc<dyn Blob>,
-    /// `None` for a link, a member with holes, and a name that occurs twice.
-    members: BTreeMap<String, Option<Range<u64>>>,
+    members: BTreeMap<String, Member>,
+}
+
+enum Member {
+    /// A file in this range of the archive.
+    Plain(Range<u64>),
+    /// A file with holes, or a name that occurs twice.
+    Unreadable,
+    /// A link, a device or a pipe.
+    Special,
 }
 
 impl Archive {
@@ -117,7 +131,7 @@ impl Archive {
     }
 }
 
-fn members_of(file: &dyn Blob) -> Result<BTreeMap<String, Option<Range<u64>>>> {
+fn members_of(file: &dyn Blob) -> Result<BTreeMap<String, Member>> {
     let (mut members, mut read) = (BTreeMap::new(), 0);
     let admit = &mut |len| {
         read += len;
@@ -139,7 +153,19 @@ fn members_of(file: &dyn Blob) -> Result<BTreeMap<String, Option<Range<u64>>>> {
         file.ensure_len(range.as_ref().map_or(0, |range| range.end), &format!("member {name}"))?;
         let name =
             Vec::from_iter(name.split('/').filter(|part| !matches!(*part, "" | "."))).join("/");
-        members.entry(name).and_modify(|twice| *twice = None).or_insert(range);
+        let member = match (range, kind) {
+            (Some(range), _) => Member::Plain(range),
+            (
+                None,
+                EntryType::Symlink
+                | EntryType::Link
+                | EntryType::Char
+                | EntryType::Block
+                | EntryType::Fifo,
+            ) => Member::Special,
+            (None, _) => Member::Unreadable,
+        };
+        members.entry(name).and_modify(|twice| *twice = Member::Unreadable).or_insert(member);
     }
     Ok(members)
 }
@@ -162,8 +188,13 @@ impl Store for Archive {
 
     fn open(&self, path: &str) -> Result<Arc<dyn Blob>> {
         let shown = self.shown(path);
-        let Some(Some(range)) = self.members.get(path).cloned() else {
-            bail!("{shown} is not one plain member. Unpack the archive, and import its directory")
+        let refusal = || {
+            format!("{shown} is not one plain member. Unpack the archive, and import its directory")
+        };
+        let range = match self.members.get(path) {
+            Some(Member::Plain(range)) => range.clone(),
+            Some(Member::Unreadable) => bail!(refusal()),
+            Some(Member::Special) | None => bail!(NotFound(refusal())),
         };
         Ok(Arc::new(Joined { shown, parts: vec![(Arc::clone(&self.file), range)] }))
     }

@@ -15,6 +15,7 @@ use lunfs_vm::{DiskFile, Snapshot, TEXT_MAX, Vm, ovf, vmsd, vmx};
 use crate::blob::{Blob, Stream};
 use crate::file::ImageFile;
 use crate::manifest::{self, Manifest, is_manifest, unescaped};
+use crate::refusal::{NotFound, if_found};
 use crate::siblings::Descriptors;
 use crate::sources::{Location, OF_VMS, Opened, Sources, ends_with};
 use crate::vmdk::Chain;
@@ -136,17 +137,18 @@ impl Found {
         let is_sign = |name: &String| {
             name.starts_with(".lck-") || ends_with(name, &[".vmx.lck", ".vmdk.lck", ".vswp"])
         };
-        let files = self.vm.disks.iter().filter_map(|it| it.file.as_ref());
-        let tops = files.flat_map(|it| sources.resolve(&self.at, &it.name));
+        if self.is_ovf() {
+            return Ok(None);
+        }
+        let names = self.vm.disks.iter().filter_map(|disk| Some(&disk.file.as_ref()?.name));
         // A disk in another directory may also be attached to the VM there.
-        for dir in
-            [self.at.dir()].into_iter().chain(tops.map(|it| it.dir())).filter(|_| !self.is_ovf())
-        {
-            let counts = |it: &String| {
-                !is_frozen || sources.0[dir.source].store.is_locked(&dir.join(it).path)
-            };
-            if let Some(sign) = sources.names(&dir)?.into_iter().filter(is_sign).find(counts) {
-                return Ok(Some(dir.join(&sign).path));
+        let tops = sources.resolve_existing(&self.at, names)?;
+        for dir in [&self.at].into_iter().chain(&tops).map(Location::dir) {
+            for name in sources.names(&dir)?.into_iter().filter(is_sign) {
+                let sign = dir.join(&name).path;
+                if !is_frozen || sources.store(&dir).is_locked(&sign)? {
+                    return Ok(Some(sign));
+                }
             }
         }
         Ok(None)
@@ -159,11 +161,10 @@ impl Found {
         let all = vmsd::parse(&sources.open(&list)?.whole(TEXT_MAX)?)
             .with_context(|| sources.shown(&list))?;
         let with_links = |snapshot: Snapshot| {
-            let links =
-                snapshot.files.iter().flat_map(|name| sources.resolve(&list, name)).collect();
-            (snapshot, links)
+            let links = sources.resolve_existing(&list, snapshot.files.iter())?;
+            Ok((snapshot, links))
         };
-        Ok(all.into_iter().map(with_links).collect())
+        all.into_iter().map(with_links).collect()
     }
 
     /// Opens one of its disks, and reads its headers.
@@ -202,13 +203,18 @@ impl Found {
 
     fn chunks(&self, sources: &Sources, file: &DiskFile) -> Result<Vec<Location>> {
         let find = |name: &str| match sources.resolve(&self.at, name) {
-            Err(why) if self.is_ovf() => sources.resolve(&self.at, &unescaped(name)).or(Err(why)),
+            Err(why) if self.is_ovf() && why.is::<NotFound>() => {
+                if_found(sources.resolve(&self.at, &unescaped(name)))?.ok_or(why)
+            }
             found => found,
         };
         let Some(len) = file.chunk else { return Ok(vec![find(&file.name)?]) };
         let chunk = |index| find(&format!("{}.{index:09}", file.name));
         let mut all = vec![chunk(0)?];
-        all.extend((1..CHUNKS_MAX).map_while(|index| chunk(index).ok()));
+        for index in 1..CHUNKS_MAX {
+            let Some(next) = if_found(chunk(index))? else { break };
+            all.push(next);
+        }
         for at in &all[..all.len() - 1] {
             ensure!(
                 sources.open(at)?.size() == len,
@@ -289,6 +295,7 @@ impl VmDisk {
         admit: &mut dyn FnMut(u64) -> Result<()>,
     ) -> Result<()> {
         let Some(file) = &self.packed.clone() else { return Ok(()) };
+        assert_eq!(into.metadata()?.len(), 0, "unpacking overwrites no data");
         let stream = Stream { file: &**file, at: 0, admit: &mut |_| Ok(()) };
         let mut stream = MultiGzDecoder::new(BufReader::with_capacity(BUFFER, stream));
         let mut piece = Vec::new();
@@ -303,5 +310,62 @@ impl VmDisk {
         ensure!(opened.files.is_empty(), "{}: it refers to other files", failed());
         self.take(opened);
         self.chain.check().map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::sources::Source;
+    use crate::store::{Entry, Store};
+    use crate::testing::{Scratch, assert_fails};
+
+    fn vm_with(path: &str, disk: &str) -> Found {
+        let file = Some(DiskFile { name: disk.into(), ..DiskFile::default() });
+        let vm = Vm { disks: vec![lunfs_vm::Disk { file, ..Default::default() }], ..Vm::default() };
+        Found { at: Location::default().join(path), vm }
+    }
+
+    #[test]
+    fn an_unreadable_directory_of_a_disk_does_not_mean_that_the_vm_is_off() {
+        let (scratch, vm) = (Scratch::new("running", "true"), vm_with("a.vmx", "other/a.vmdk"));
+        assert_eq!(vm.sign_of_life(&scratch.sources(), false).unwrap(), None);
+        scratch.run("ln -s other other");
+        assert_fails(vm.sign_of_life(&scratch.sources(), false), "needs other/a.vmdk");
+    }
+
+    #[test]
+    fn an_unreadable_lock_does_not_mean_that_the_vm_is_off() {
+        struct Failing;
+        impl Store for Failing {
+            fn shown(&self, path: &str) -> String {
+                path.into()
+            }
+
+            fn list(&self, _: &str) -> Result<BTreeSet<Entry>> {
+                Ok([Entry { name: "a.vswp".into(), is_dir: false }].into())
+            }
+
+            fn open(&self, _: &str) -> Result<Arc<dyn Blob>> {
+                bail!("timed out")
+            }
+
+            fn is_locked(&self, _: &str) -> Result<bool> {
+                bail!("timed out")
+            }
+        }
+        let sources = Sources(vec![Source::of(Failing)]);
+        assert_fails(vm_with("a.vmx", "a.vmdk").sign_of_life(&sources, true), "timed out");
+    }
+
+    #[test]
+    fn only_a_missing_chunk_ends_a_file() {
+        let (scratch, vm) = (Scratch::new("chunks", "echo >ab.000000000"), vm_with("a.ovf", "ab"));
+        let file = DiskFile { name: "ab".into(), chunk: Some(1), ..DiskFile::default() };
+        assert_eq!(vm.chunks(&scratch.sources(), &file).unwrap().len(), 1);
+        scratch.run("touch Ab.000000001 aB.000000001");
+        assert_fails(vm.chunks(&scratch.sources(), &file), "could be any of");
     }
 }

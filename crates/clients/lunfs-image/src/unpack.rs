@@ -82,6 +82,7 @@ pub struct Unpack<'a> {
 impl Unpack<'_> {
     /// Unpacks an image into an empty file.
     pub fn run(&self, packed: &ImageFile, into: File) -> Result<ImageFile> {
+        assert_eq!(into.metadata()?.len(), 0, "unpacking overwrites no data");
         let mut output = Output { file: &into, unpack: self, at: 0, data: 0, max: 0 };
         let member = match kind(&packed.bytes_up_to(0, HEAD)?, Some(packed.len)) {
             Kind::Zip => self.zip(packed, &mut output).map(Some),

@@ -8,6 +8,7 @@ mod sparse;
 
 use std::ffi::OsStr;
 use std::fmt::Write as _;
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -20,6 +21,7 @@ use self::header::{HostedHeader, decode, in_bytes};
 pub(crate) use self::link::Link;
 use crate::blob::Blob;
 use crate::detect::{Kind, kind};
+use crate::refusal::NotFound;
 
 const SECTOR: u64 = 512;
 /// Maximum length of a descriptor.
@@ -61,24 +63,25 @@ pub(crate) struct Extent {
 impl Descriptor {
     /// Reads a standalone or embedded descriptor.
     pub fn of(file: &dyn Blob) -> Result<Descriptor> {
-        let (head, shown) = (file.bytes_up_to(0, 512)?, file.shown());
-        let hosted: HostedHeader = decode(&head);
+        let head = file.bytes_up_to(0, 512)?;
+        let text = read_text(file, text_range(file, &head)?)?;
+        Descriptor::from_text(file.shown(), &head, text)
+    }
+
+    /// Reads a descriptor; `None` if the file has no valid one. Only a failed read is an error.
+    pub fn probe(file: &dyn Blob) -> Result<Option<Descriptor>> {
+        let head = file.bytes_up_to(0, 512)?;
+        let Ok(range) = text_range(file, &head) else { return Ok(None) };
+        let text = read_text(file, range)?;
+        Ok(Descriptor::from_text(file.shown(), &head, text).ok())
+    }
+
+    fn from_text(shown: &str, head: &[u8], mut text: Vec<u8>) -> Result<Descriptor> {
+        let hosted: HostedHeader = decode(head);
         let is_hosted = hosted.magic == *b"KDMV";
-        let mut text = if is_hosted {
-            let (at, len) = (in_bytes(hosted.descriptor_offset), in_bytes(hosted.descriptor_size));
-            let len = if at == 0 { 0 } else { len.min(DESCRIPTOR_MAX as u64) };
-            file.bytes(at, len as usize, "descriptor")?
-        } else if head.starts_with(b"COWD") || head.starts_with(b"\xbe\xba\xfe\xca") {
-            Vec::new()
-        } else {
-            let is_other = matches!(kind(&head, None), Kind::Image(format) if format != "vmdk");
-            ensure!(
-                !is_other && file.size() <= DESCRIPTOR_MAX as u64,
-                "{shown} is no VMDK descriptor. `lunfs disk create --from` reads other formats"
-            );
-            let text = file.whole(DESCRIPTOR_MAX)?;
-            from_wide_units(&text).map_or(text, String::into_bytes)
-        };
+        if !is_hosted {
+            text = from_wide_units(&text).map_or(text, String::into_bytes);
+        }
         text.truncate(text.iter().position(|byte| *byte == 0).unwrap_or(text.len()));
         ensure!(
             !text.is_empty(),
@@ -106,7 +109,10 @@ impl Descriptor {
     pub fn find<T>(&self, name: &[u8], find: impl Fn(&OsStr) -> Result<T>) -> Result<T> {
         let found = find(OsStr::from_bytes(name));
         let Some(decoded) = self.in_utf8(name) else { return found };
-        let found = found.or_else(|_| find(OsStr::new(&decoded)));
+        let found = match found {
+            Err(why) if why.is::<NotFound>() => find(OsStr::new(&decoded)),
+            found => found,
+        };
         found.with_context(|| format!("its names are in the encoding {}", self.encoding))
     }
 
@@ -137,6 +143,31 @@ impl Descriptor {
         }
         Ok(text)
     }
+}
+
+/// Where a file that starts with `head` has its descriptor; empty for a mere extent. No I/O.
+fn text_range(file: &dyn Blob, head: &[u8]) -> Result<Range<u64>> {
+    let hosted: HostedHeader = decode(head);
+    if hosted.magic == *b"KDMV" {
+        let (at, len) = (in_bytes(hosted.descriptor_offset), in_bytes(hosted.descriptor_size));
+        let end = if at == 0 { 0 } else { at.saturating_add(len.min(DESCRIPTOR_MAX as u64)) };
+        file.ensure_len(end, "descriptor")?;
+        return Ok(at..end);
+    }
+    if head.starts_with(b"COWD") || head.starts_with(b"\xbe\xba\xfe\xca") {
+        return Ok(0..0);
+    }
+    let is_other = matches!(kind(head, None), Kind::Image(format) if format != "vmdk");
+    ensure!(
+        !is_other && file.size() <= DESCRIPTOR_MAX as u64,
+        "{} is no VMDK descriptor. `lunfs disk create --from` reads other formats",
+        file.shown()
+    );
+    Ok(0..file.size())
+}
+
+fn read_text(file: &dyn Blob, range: Range<u64>) -> Result<Vec<u8>> {
+    file.bytes(range.start, (range.end - range.start) as usize, "descriptor")
 }
 
 /// Copies the header and embedded descriptor for QEMU. The parent's name is commented out, or QEMU
@@ -286,7 +317,9 @@ mod tests {
             let text = format!("encoding=\"{encoding}\"\ncreateType=\"a\"");
             let descriptor = parse(text.as_bytes()).expect("a descriptor");
             descriptor
-                .find(name, |tried| (tried == file).then_some(()).context("missing"))
+                .find(name, |tried| {
+                    (tried == file).then_some(()).context(NotFound("missing".into()))
+                })
                 .expect(encoding);
         }
     }
@@ -310,6 +343,25 @@ mod tests {
             "W 8 FLAT \"a\"",
         ] {
             assert!(parse(format!("createType=\"a\"\n{line}").as_bytes()).is_err(), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_failed_lookup_is_not_repeated_with_the_converted_name() {
+        let descriptor = parse(b"encoding=\"windows-1252\"\ncreateType=\"a\"").unwrap();
+        let found = descriptor.find(b"\xfc", |name| name.to_str().map(drop).context("timed out"));
+        crate::testing::assert_fails(found, "timed out");
+    }
+
+    #[test]
+    fn a_failed_read_is_not_taken_for_another_format() {
+        let file = crate::file::memory("descriptor").unwrap();
+        file.set_len(1024).unwrap();
+        let file = crate::file::ImageFile::new(file, "a.vmdk".into(), Vec::new()).unwrap();
+        assert!(Descriptor::probe(&file).unwrap().is_none());
+        for readable in [512, 0] {
+            file.reader().set_len(readable).unwrap();
+            crate::testing::assert_fails(Descriptor::probe(&file), "cannot read a.vmdk");
         }
     }
 }
