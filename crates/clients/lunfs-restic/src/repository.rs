@@ -95,12 +95,18 @@ impl Repository {
                 "{shown} is no repository, or is not mounted; `lunfs backup init` creates a new one"
             )
         })?;
-        let mut damage = String::new();
+        let (mut damage, mut failure) = (String::new(), None);
         for (id, _) in backend.list(Kind::Key)? {
             let open = |file: Vec<u8>| serde_json::from_slice::<KeyFile>(&file)?.open(password);
-            let key = match read_checked(&*backend, Kind::Key, id)
-                .and_then(|it| it.map_or(Ok(None), open))
-            {
+            let file = match read_checked(&*backend, Kind::Key, id) {
+                // Another key may have the same password.
+                Err(why) if !is_damage(&why) => {
+                    failure = Some(why);
+                    continue;
+                }
+                file => file,
+            };
+            let key = match file.and_then(|file| file.map_or(Ok(None), open)) {
                 Ok(Some(key)) => key,
                 Ok(None) => continue,
                 Err(why) => {
@@ -118,6 +124,9 @@ impl Repository {
                 config.version
             );
             return Ok(Repository { shown, config, backend, key, notify: access.notify });
+        }
+        if let Some(why) = failure {
+            return Err(why.context(format!("no readable key of {shown} has this password")));
         }
         bail!("{WRONG_PASSWORD} for {shown}{damage}")
     }
@@ -177,5 +186,28 @@ impl Repository {
 
     pub(crate) fn compresses(&self) -> bool {
         self.config.version >= 2
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn an_unreadable_key_is_not_taken_for_a_wrong_password() {
+        let dir = std::env::temp_dir().join(format!("lunfs-restic-key-{}", std::process::id()));
+        // The listing finds a key in a subdirectory, but its proper path is a directory.
+        let name = Id::of(b"").to_string();
+        let key = dir.join("keys").join(&name);
+        fs::create_dir_all(&key).unwrap();
+        fs::write(key.join(&name), "").unwrap();
+        fs::write(dir.join("config"), "").unwrap();
+        let access = Access { variable: &|_| None, timeout: Default::default(), notify: |_| {} };
+        let opened = Repository::open(dir.to_str().unwrap(), access, b"password");
+        fs::remove_dir_all(dir).unwrap();
+        let why = format!("{:#}", opened.err().unwrap());
+        assert!(why.contains("cannot read") && !why.contains(WRONG_PASSWORD), "{why}");
     }
 }

@@ -57,7 +57,8 @@ fn list_into(dir: &Path, depth: u32, all: &mut Vec<(Id, u64)>) -> io::Result<()>
 impl Backend for Directory {
     fn create(&self) -> Result<()> {
         let all = Kind::ALL.map(|kind| self.0.join(kind.directory()));
-        let missing = self.0.ancestors().filter(|it| !it.as_os_str().is_empty() && !it.exists());
+        // Where the lookup fails, `make` reports why.
+        let missing = self.0.ancestors().filter(|dir| !dir.as_os_str().is_empty() && !dir.exists());
         let mut dirs =
             Vec::from_iter(missing).into_iter().rev().chain(all.iter().map(|dir| &**dir));
         let made = dirs.try_for_each(|dir| make(dir, 0o700));
@@ -81,7 +82,10 @@ impl Backend for Directory {
         let new = path.with_extension(format!("tmp-{}", Id(random()).short()));
         let dir = path.parent().context("a file is in a directory")?;
         // As in restic, the group gets access if it can read `config`.
-        let has_group = self.0.join("config").metadata().is_ok_and(|it| it.mode() & 0o40 != 0);
+        let config = self.0.join("config");
+        let stat = unless_missing(config.metadata());
+        let stat = stat.with_context(|| format!("cannot access {}", config.display()))?;
+        let has_group = stat.is_some_and(|stat| stat.mode() & 0o40 != 0);
         let mode = if has_group { 0o770 } else { 0o700 };
         let write = || {
             // A copy of a repository may lack its empty directories.
@@ -103,6 +107,7 @@ impl Backend for Directory {
     }
 
     fn remove(&self, file: File) -> Result<()> {
+        file.assert_removable();
         let path = self.0.join(file.path());
         let removed = unless_missing(fs::remove_file(&path)).map(drop);
         removed.with_context(|| format!("cannot remove {}", path.display()))

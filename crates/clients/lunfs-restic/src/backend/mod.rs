@@ -56,6 +56,11 @@ pub enum File {
 }
 
 impl File {
+    /// Only restic removes data, indexes and keys.
+    fn assert_removable(self) {
+        assert!(matches!(self, File::Of(Kind::Lock | Kind::Snapshot, _)), "{self:?} must stay");
+    }
+
     /// Its path in a directory or bucket.
     pub fn path(self) -> String {
         match self {
@@ -74,7 +79,7 @@ pub trait Backend: Send + Sync {
     fn read(&self, file: File, range: Option<Range<u64>>) -> Result<Option<Vec<u8>>>;
     /// Adds a file.
     fn write(&self, file: File, bytes: &[u8]) -> Result<()>;
-    /// Removes a file, if it exists.
+    /// Removes a lock or a snapshot, if it exists.
     fn remove(&self, file: File) -> Result<()>;
     /// The files of a kind, with their sizes.
     fn list(&self, kind: Kind) -> Result<Vec<(Id, u64)>>;

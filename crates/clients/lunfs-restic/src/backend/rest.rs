@@ -57,7 +57,7 @@ impl Rest {
 
     fn size(&self, file: File) -> Result<Option<u64>> {
         let reply = self.send(Method::HEAD, &path_of(file), None, &[])?;
-        let size = reply.header("content-length").and_then(|it| it.parse().ok());
+        let size = reply.header("content-length").and_then(|len| len.parse().ok());
         reply.found(None)?.map(|_| size.context("the server names no size")).transpose()
     }
 
@@ -102,6 +102,7 @@ impl Backend for Rest {
     }
 
     fn remove(&self, file: File) -> Result<()> {
+        file.assert_removable();
         self.send(Method::DELETE, &path_of(file), None, &[])?.found(None).map(drop)
     }
 

@@ -50,13 +50,18 @@ pub fn page(xml: &[u8]) -> Result<Page> {
     let text = |of: roxmltree::Node<'_, '_>, name| {
         Some(of.children().find(|child| child.tag_name().name() == name)?.text()?.to_owned())
     };
-    let file = |it| {
-        Some((Id::parse(text(it, "Key")?.rsplit('/').next()?)?, text(it, "Size")?.parse().ok()?))
-    };
+    let mut files = Vec::new();
+    for object in root.children() {
+        let key = text(object, "Key").unwrap_or_default();
+        let Some(id) = key.rsplit('/').next().and_then(Id::parse) else { continue };
+        // An object that is left out could be an exclusive lock.
+        let size = text(object, "Size").and_then(|size| size.parse().ok());
+        files.push((id, size.with_context(|| format!("{key} has no valid size"))?));
+    }
     let is_truncated = text(root, "IsTruncated").is_some_and(|value| value == "true");
     let next =
         is_truncated.then(|| text(root, "NextContinuationToken").context("it has no continuation"));
-    Ok(Page { files: root.children().filter_map(file).collect(), next: next.transpose()? })
+    Ok(Page { files, next: next.transpose()? })
 }
 
 fn escaped(text: &str, kept: &str) -> String {
@@ -228,6 +233,7 @@ impl Backend for S3 {
     }
 
     fn remove(&self, file: File) -> Result<()> {
+        file.assert_removable();
         self.send(Method::DELETE, Some(file), "", None, &[])?.found(None).map(drop)
     }
 
@@ -273,5 +279,17 @@ mod tests {
         assert!(
             value.ends_with("f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41")
         );
+    }
+
+    #[test]
+    fn an_object_with_an_invalid_size_is_not_left_out() {
+        let listing = |key: &str, size: &str| {
+            let object = format!("<Contents><Key>locks/{key}</Key><Size>{size}</Size></Contents>");
+            page(format!("<ListBucketResult>{object}</ListBucketResult>").as_bytes())
+        };
+        let id = Id::of(b"");
+        assert_eq!(listing(&id.to_string(), "7").unwrap().files, [(id, 7)]);
+        assert!(listing(&id.to_string(), "").is_err());
+        assert_eq!(listing("stray", "").unwrap().files, []);
     }
 }

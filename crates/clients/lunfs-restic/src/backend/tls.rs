@@ -37,7 +37,7 @@ fn certificates(path: &str) -> anyhow::Result<Vec<CertificateDer<'static>>> {
 impl Tls {
     pub fn new(access: Access<'_>) -> anyhow::Result<Tls> {
         let named = ["RESTIC_CACERT", "SSL_CERT_FILE"].into_iter().find_map(access.variable);
-        let known = BUNDLES.into_iter().find(|path| std::fs::exists(path).unwrap_or(false));
+        let known = BUNDLES.into_iter().find(|path| !matches!(std::fs::exists(path), Ok(false)));
         let paths = named.or(known.map(Into::into)).context("no certificates are installed")?;
         let trusted = paths.split(',').map(certificates).collect::<Result<Vec<_>, _>>()?.concat();
         let mut roots = RootCertStore::empty();
