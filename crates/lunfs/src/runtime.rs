@@ -10,7 +10,8 @@ use lunfs_core::Identity;
 use lunfs_core::env::Env;
 use lunfs_host::array::{Array, ArrayLun};
 use lunfs_host::lun::UringLun;
-use lunfs_host::{HostClock, HostRng, ImageFence, Reload, Signals};
+use lunfs_host::{HostClock, HostRng, ImageFence};
+use lunfs_sys::{Reload, Signals};
 use tokio::runtime::Builder;
 use tokio::task::LocalSet;
 
@@ -30,7 +31,7 @@ pub fn block_on<T>(task: impl Future<Output = Result<T>>) -> Result<T> {
 
 /// Calls `act` on a separate thread for each termination signal, replacing the default action.
 pub fn on_signals(
-    listen: fn() -> lunfs_host::Result<Signals>,
+    listen: fn() -> lunfs_sys::Result<Signals>,
     mut act: impl FnMut() + Send + 'static,
 ) -> Result<()> {
     spawn_listener(move |is_ready| async move {

@@ -7,8 +7,8 @@ use std::os::unix::fs::FileExt as _;
 use std::process::{Child, Stdio};
 
 use lunfs_api::request::{Provisioning, StartCreate};
+use lunfs_client::control;
 use lunfs_harness::{Fixture, open, stderr_of, wait_until};
-use lunfs_host::control;
 use lunfs_needs::test_needs;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::process::{Pid, Signal, kill_process};

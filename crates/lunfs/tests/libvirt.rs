@@ -55,7 +55,7 @@ fn a_switched_domain_has_an_export_from_its_start_to_its_release() {
     // A link that was left behind does not keep the domain on the mount.
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     let link = || std::os::unix::fs::symlink(a.path("d @1"), &path);
-    lunfs_host::export::change_name(&path, link).unwrap();
+    lunfs_sys::run::export_names::change_name(&path, link).unwrap();
     ok(&fixture, &hook("prepare"));
     assert!(!path.is_symlink());
 

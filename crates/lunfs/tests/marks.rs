@@ -28,7 +28,7 @@ fn what_programs_create_in_a_marked_directory_is_a_disk() {
     ok(&fixture, "lunfs export nbd a/p/raw --socket s; lunfs unexport a/p/raw");
     refused(&fixture, "lunfs disk resize a/p/qcow2 1G", "qemu-img resize");
     let vm = File::open(fixture.0.join("a/p/raw")).unwrap();
-    assert!(lunfs_host::sys::ofd::try_share(&vm, 100, 1).unwrap());
+    assert!(lunfs_sys::ofd::try_share(&vm, 100, 1).unwrap());
     for line in ["rm a/p/raw", "rm b/p/raw", "mv b/p/after b/p/raw"] {
         refused(&fixture, line, "busy");
     }

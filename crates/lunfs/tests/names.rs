@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
 use lunfs_harness::{Fixture, stderr_of};
-use lunfs_host::sys::text::printable;
 use lunfs_needs::test_needs;
+use lunfs_sys::text::printable;
 use serde_json::Value;
 
 /// A colour escape, BEL, a bidi override, a C1 escape, a newline and invalid UTF-8.

@@ -10,9 +10,9 @@
 use std::time::Duration;
 
 use lunfs_core::env::Instant;
-use lunfs_core::ha::MountId;
-use lunfs_core::ha::lock::{Entry, Mode, Outcome, Presence, Record};
-use lunfs_core::ha::ward::{Verdict, Ward};
+use lunfs_rules::ha::MountId;
+use lunfs_rules::ha::lock::{Entry, Mode, Outcome, Presence, Record};
+use lunfs_rules::ha::ward::{Verdict, Ward};
 use stateright::{Model, Property};
 
 use crate::cases::{Case, Expect, Protocol};

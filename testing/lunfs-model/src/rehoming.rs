@@ -4,7 +4,7 @@
 //! it and its lock is free. A running copy switches its disk, and its guard stores that under each
 //! lock that it has. A machine dies, or only its mover does, at any step.
 
-use lunfs_core::ha::rehoming::{Step, steps};
+use lunfs_rules::ha::rehoming::{Step, steps};
 use stateright::{Model, Property};
 
 use crate::cases::{Case, Expect, Protocol};

@@ -5,7 +5,7 @@
 //! returns at any time, as after its time limit. A second VM takes the target whenever it can, and
 //! an administrator may force the source back into use.
 
-use lunfs_core::relocation::{Outcome, Stage, Step};
+use lunfs_rules::relocation::{Outcome, Stage, Step};
 use stateright::{Model, Property};
 
 use crate::cases::{Case, Expect, Protocol};

@@ -5,7 +5,8 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use lunfs_core::{Boxed, Error, Fetched, Kind, PIECE, Piece, Result, RunningFill, Source, Sources};
+use lunfs_core::{Boxed, Error, Fetched, Kind, Piece, Result, RunningFill, Source, Sources};
+use lunfs_rules::limits::PIECE;
 
 use crate::lun::faults::{MILLISECOND, SECOND};
 use crate::lun::index;

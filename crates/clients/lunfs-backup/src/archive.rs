@@ -20,9 +20,7 @@ use lunfs_cli::backup::output::{Archived, Examined};
 use lunfs_cli::out::{errln, outln};
 use lunfs_cli::size::Size;
 use lunfs_cli::transfer::Rate;
-use lunfs_host::sys::text::decode;
 use lunfs_mover::disk::Disk;
-use lunfs_mover::disk_state::{Condition, Operation};
 use lunfs_mover::failure::is_refused_by;
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::plan::id_of;
@@ -32,6 +30,8 @@ use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::lock::Held;
 use lunfs_restic::repository::Repository;
+use lunfs_rules::disk_state::{Condition, Operation};
+use lunfs_sys::text::decode;
 
 use crate::catalogue::Catalogue;
 use crate::create::{self, SNAPSHOTS};
@@ -80,7 +80,7 @@ fn disks(options: &Archive) -> Result<Vec<Disk>> {
 fn examine(options: &Archive, disk: &Disk) -> Result<(Option<&'static str>, u64)> {
     let found = disk.call(request::Disk { path: disk.path(), space: false })?;
     let age =
-        (lunfs_host::now_ms() / 1000).saturating_sub_signed(disk.handle()?.metadata()?.mtime());
+        (lunfs_sys::now_ms() / 1000).saturating_sub_signed(disk.handle()?.metadata()?.mtime());
     let obstacles = [
         (age < options.idle.as_secs(), "it was written too recently"),
         (

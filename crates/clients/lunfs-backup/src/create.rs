@@ -18,9 +18,7 @@ use lunfs_cli::backup::output::{Created, CreatedBackup};
 use lunfs_cli::out::{errln, outln};
 use lunfs_cli::size::Size;
 use lunfs_cli::transfer::Rate;
-use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::{Disk, is_reply};
-use lunfs_mover::disk_state::Operation;
 use lunfs_mover::job::{self, Disks, Job};
 use lunfs_mover::plan::{digest, id_of};
 use lunfs_mover::reader::{self, Hold, Reader};
@@ -33,6 +31,8 @@ use lunfs_restic::index::Index;
 use lunfs_restic::lock::Held;
 use lunfs_restic::repository::{Repository, now};
 use lunfs_restic::writer::{Files, Writer};
+use lunfs_rules::disk_state::Operation;
+use lunfs_sys::text::{decode, encode};
 
 use crate::catalogue::{Backup, Catalogue, place, series_of};
 use crate::chunks::{Chunks, Parent};
@@ -169,7 +169,7 @@ struct Making<'a> {
 
 impl Run<'_> {
     fn one(&self, name: &str, disks: &[PathBuf], daemons: &mut Daemons) -> Result<Made> {
-        let began = lunfs_host::now_ms();
+        let began = lunfs_sys::now_ms();
         let (mut made, mut result) = self.attempt(name, disks);
         for _ in 0..RESTARTS_MAX {
             let is_used = |point: &PathBuf| made.points.is_empty() || made.points.contains(point);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use lunfs_api::request;
-use lunfs_host::control;
+use lunfs_client::control;
 
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 /// How long the next daemon may take, and the interval at which it is looked for.
@@ -23,7 +23,7 @@ pub struct Daemons {
 }
 
 /// The daemon of a mount, if it answers.
-pub fn pid_of(mount: &lunfs_host::Mount) -> Option<u32> {
+pub fn pid_of(mount: &lunfs_sys::Mount) -> Option<u32> {
     Some(control::call_within(mount, request::Info, ANSWER_MAX).ok()?.mount.pid)
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lunfs_host::sys::text::from_wide_units;
+use lunfs_sys::text::from_wide_units;
 
 /// The starts of the names that mean something to this program.
 const KNOWN: [&str; 5] = ["RESTIC_", "AWS_", "MINIO_", "SSL_CERT_FILE", "LUNFS_KEEP"];

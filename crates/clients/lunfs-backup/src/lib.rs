@@ -53,7 +53,7 @@ use crate::settings::Settings;
 
 /// Removes this process's locks before a signal ends it: they would keep restic from pruning.
 fn handle_signals() -> Result<()> {
-    let hang_up = lunfs_host::sighup_unmounts().then_some(SIGHUP);
+    let hang_up = lunfs_sys::sighup_unmounts().then_some(SIGHUP);
     let mut signals = Signals::new([SIGTERM, SIGINT].into_iter().chain(hang_up))?;
     std::thread::spawn(move || {
         for signal in &mut signals {

@@ -9,11 +9,11 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::transfer::Traits;
-use lunfs_host::sys::text::decode;
 use lunfs_restic::format::{BlobKind, Node};
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::repository::Damage;
+use lunfs_sys::text::decode;
 use serde::{Deserialize, Serialize};
 
 /// The files beside the disks.

@@ -13,12 +13,12 @@ use lunfs_cli::backup::Mend;
 use lunfs_cli::backup::output::{Mended, MendedRange};
 use lunfs_cli::out::{errln, outln};
 use lunfs_mover::disk::Disk;
-use lunfs_mover::disk_state::Operation;
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::reader::Hold;
 use lunfs_mover::scrub::{EXTENT, Scrub, Snapshot, has_losses, ranges_of, sum_of};
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::index::Index;
+use lunfs_rules::disk_state::Operation;
 use rustix::fs::OFlags;
 
 use crate::catalogue::{Backup, Catalogue};

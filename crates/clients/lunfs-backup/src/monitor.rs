@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use lunfs_api::backup::{Code, FILE, FINDINGS, Finding, Monitored};
 use lunfs_cli::out::errln;
-use lunfs_host::sys::replace::{Outlives, replace};
+use lunfs_sys::replace::{Outlives, replace};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -63,7 +63,7 @@ pub fn conclude(name: Option<&str>, change: impl Fn(&mut Monitored)) -> Result<(
 
 /// A finding that counts from now on, and concerns all repositories.
 pub fn finding(code: Code, name: &str, what: String, advice: &str) -> Finding {
-    let (name, due_ms) = (name.into(), lunfs_host::now_ms());
+    let (name, due_ms) = (name.into(), lunfs_sys::now_ms());
     Finding { code, name, what, advice: advice.into(), due_ms, ..Finding::default() }
 }
 

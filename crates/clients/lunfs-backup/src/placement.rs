@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use lunfs_cli::out::errln;
 use lunfs_ha::definition::{Layer, Place, Xml};
-use lunfs_host::export::FILE_EXPORTS;
-use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::Disk;
+use lunfs_sys::FILE_EXPORTS;
+use lunfs_sys::text::{decode, encode};
 
 use crate::manifest::{Manifest, Stored};
 use crate::pools;

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use lunfs_ha::pool::{self, Located, Named};
-use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::Disk;
 use lunfs_mover::relocate::old_name;
+use lunfs_sys::text::{decode, encode};
 
 /// Where a file is now.
 pub fn real(path: &Path) -> Result<PathBuf> {
@@ -33,7 +33,7 @@ pub fn find(path: &Path) -> Result<(Disk, String)> {
 /// A path as a name of a pool, unless it is that of a volume which has replaced a member.
 fn named(path: &Path) -> Result<Option<Named>> {
     let Some(named) = pool::named(path)? else { return Ok(None) };
-    let is_replaced = named.is_former() && lunfs_host::control::containing_mount(path)?.is_some();
+    let is_replaced = named.is_former() && lunfs_client::control::containing_mount(path)?.is_some();
     let is_inside = match pool::locate(path) {
         Err(error) if pool::is_missing(&error) => !is_replaced,
         Err(_) => true,

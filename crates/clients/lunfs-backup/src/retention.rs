@@ -145,7 +145,7 @@ fn expired<'a>(
 
 /// What is known of the disk at this path, if this machine has it.
 fn damage_of(path: &str) -> Option<anyhow::Error> {
-    let (disk, _) = crate::pools::find(lunfs_host::sys::text::decode(path).as_ref()).ok()?;
+    let (disk, _) = crate::pools::find(lunfs_sys::text::decode(path).as_ref()).ok()?;
     scrub::ensure_sound(&disk, &disk.history().ok()?.versions).err().filter(scrub::is_damage)
 }
 

@@ -8,12 +8,12 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request::{self, SnapshotName};
 use lunfs_cli::out::errln;
+use lunfs_client::control;
 use lunfs_ha::definition::{Layer, Place, Xml, child, exported_file};
 use lunfs_ha::{pool, virsh};
-use lunfs_host::control;
-use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::{Disk, call};
 use lunfs_mover::supply::volume_of;
+use lunfs_sys::text::{decode, encode};
 
 use crate::manifest::Stored;
 use crate::pools;

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use lunfs_api::Failure;
-use lunfs_host::sys::text::{decode, printable};
+use lunfs_sys::text::{decode, printable};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Parser;
-use lunfs_host::sys::text::{encode, printable};
 use lunfs_mover::failure::failure_of;
+use lunfs_sys::text::{encode, printable};
 
 use crate::error::CouldNotRun;
 use crate::out::{self, errln};

@@ -3,7 +3,7 @@
 use std::io::{IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
-use lunfs_host::sys::text::printable;
+use lunfs_sys::text::printable;
 
 use crate::time::duration;
 

@@ -56,7 +56,7 @@ impl Cgroup {
     /// Starts a command in it.
     pub(crate) fn spawn(&self, mut command: Command) -> io::Result<Child> {
         let processes = File::options().write(true).open(self.0.join("cgroup.procs"))?;
-        lunfs_host::start_in_cgroup(&mut command, processes).spawn()
+        lunfs_sys::start_in_cgroup(&mut command, processes).spawn()
     }
 
     /// On return, no process runs in user space for long. One that waits in the kernel stays there.

@@ -6,7 +6,7 @@ mod disks;
 use std::ops::Range;
 
 use anyhow::{Context, Result};
-use lunfs_host::export::FILE_EXPORTS;
+use lunfs_sys::FILE_EXPORTS;
 use roxmltree::{Document, Node};
 
 /// A range of the XML, and its replacement.

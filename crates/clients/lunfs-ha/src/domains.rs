@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_core::ha::lock::{Mode, Outcome};
-use lunfs_core::ha::records::{Needs, Wanted, Workload};
-use lunfs_core::ha::rehoming::NewHome;
-use lunfs_host::sys::text::decode;
+use lunfs_rules::ha::lock::{Mode, Outcome};
+use lunfs_rules::ha::records::{Needs, Wanted, Workload};
+use lunfs_rules::ha::rehoming::NewHome;
+use lunfs_sys::text::decode;
 
 use crate::definition::Xml;
 use crate::locks::{self, Claim, Request};

@@ -1,5 +1,5 @@
 //! Named locks, their guard, and high availability, on top of a mount. The rules are in
-//! `lunfs_core::ha`.
+//! `lunfs_rules::ha`.
 //!
 //! ```text
 //!  lunfs lock, agent, libvirt's hook --record--> .lunfs on the volume <--regain, release,--.

@@ -9,11 +9,11 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use lunfs_core::ha::MountId;
-use lunfs_core::ha::lock::{Entry, Mode, Outcome, Presence, RESTART_MAX, Record, hold_off};
-use lunfs_core::ha::view::Lock;
-use lunfs_host::boottime;
-use lunfs_host::sys::text::encode;
+use lunfs_rules::ha::MountId;
+use lunfs_rules::ha::lock::{Entry, Mode, Outcome, Presence, RESTART_MAX, Record, hold_off};
+use lunfs_rules::ha::view::Lock;
+use lunfs_sys::boottime;
+use lunfs_sys::text::encode;
 
 use crate::guard;
 use crate::site::{Site, mount_of};
@@ -175,7 +175,7 @@ impl<'s> Claim<'s> {
         target: impl FnOnce(u64) -> Result<Target>,
     ) -> Result<Claim<'s>> {
         ensure!(rustix::process::geteuid().is_root(), "only root may take named locks; use sudo");
-        let id = u64::from_le_bytes(lunfs_host::random_bytes());
+        let id = u64::from_le_bytes(lunfs_sys::random_bytes());
         let (point, volume, target) = (encode(&site.point), site.lease()?.volume, target(id)?);
         let (lock, delay_ms) = (request.name.clone(), request.delay.as_millis().try_into()?);
         let uuid = request.uuid.clone();

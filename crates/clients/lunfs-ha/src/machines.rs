@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use lunfs_api::ha::{Lease, Peer};
-use lunfs_core::ha::MountId;
-use lunfs_core::ha::records::{Report, Roster};
-use lunfs_core::ha::view::View;
+use lunfs_rules::ha::MountId;
+use lunfs_rules::ha::records::{Report, Roster};
+use lunfs_rules::ha::view::View;
 
 use crate::site::Site;
 use crate::store::Stored;

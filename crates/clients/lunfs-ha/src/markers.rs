@@ -5,9 +5,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use lunfs_core::ha::records::Table;
-use lunfs_host::sys::replace::{Outlives, replace};
-use lunfs_host::sys::text::{decode, encode};
+use lunfs_rules::ha::records::Table;
+use lunfs_sys::replace::{Outlives, replace};
+use lunfs_sys::text::{decode, encode};
 
 use crate::site::Site;
 use crate::view;

@@ -1,4 +1,4 @@
-//! Keeps the stored definition of a domain current, by the rules of `lunfs_core::ha::definition`.
+//! Keeps the stored definition of a domain current, by the rules of `lunfs_rules::ha::definition`.
 //! The guard, the hook and the agent all come here, one at a time. Only `define` calls libvirt.
 
 use std::fs;
@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use lunfs_core::ha::definition::{Disks, Origin, Refusal, Sources, Version};
-use lunfs_core::ha::lock::Record;
-use lunfs_host::sys::replace::{Outlives, replace};
+use lunfs_rules::ha::definition::{Disks, Origin, Refusal, Sources, Version};
+use lunfs_rules::ha::lock::Record;
+use lunfs_sys::replace::{Outlives, replace};
 
 use crate::definition::Xml;
 use crate::site::Site;
@@ -138,7 +138,7 @@ fn warn(name: &str, result: Result<()>) {
 /// Whether a ticket may still speak for its domain.
 fn is_current(site: &Site, name: &str, ticket: &Ticket, is_running: bool) -> Result<bool> {
     let record: Record = site.read(&lock_of(name))?;
-    let is_own = |it: &lunfs_core::ha::lock::Entry| it.id == ticket.id;
+    let is_own = |it: &lunfs_rules::ha::lock::Entry| it.id == ticket.id;
     Ok(match is_running {
         true => record.holders.iter().any(is_own) && !ticket.is(Fact::Released),
         // The destination of a migration knows better.

@@ -22,8 +22,8 @@ pub struct Families(BTreeMap<u32, Vec<u32>>);
 impl Families {
     pub fn scan() -> Families {
         let mut children: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for pid in lunfs_host::processes() {
-            children.entry(lunfs_host::parent_of(pid).unwrap_or(0)).or_default().push(pid);
+        for pid in lunfs_sys::process::processes() {
+            children.entry(lunfs_sys::process::parent_of(pid).unwrap_or(0)).or_default().push(pid);
         }
         Families(children)
     }
@@ -37,7 +37,8 @@ impl Families {
             next += 1;
         }
         // Its ID may have been reused since the scan.
-        let is_kin = |pid: &&u32| lunfs_host::parent_of(**pid).is_some_and(|it| all.contains(&it));
+        let is_kin =
+            |pid: &&u32| lunfs_sys::process::parent_of(**pid).is_some_and(|it| all.contains(&it));
         all[members.len()..].iter().filter(is_kin).filter_map(|pid| Process::open(*pid)).collect()
     }
 }
@@ -75,7 +76,7 @@ impl Process {
 
     /// Whether a signal has stopped it.
     pub fn is_stopped(&self) -> bool {
-        lunfs_host::status_field(self.pid, "State:").is_some_and(|it| it.starts_with('T'))
+        lunfs_sys::process::status_field(self.pid, "State:").is_some_and(|it| it.starts_with('T'))
     }
 
     /// Its descriptors in `/proc`, each with the path of its file. No file is accessed.
@@ -106,7 +107,7 @@ impl Process {
         let threads = threads.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
         let threads: Vec<i32> = threads.collect();
         if !self.has_exited() {
-            threads.into_iter().for_each(|thread| lunfs_host::stop_thread(self.pid, thread));
+            threads.into_iter().for_each(|thread| lunfs_sys::stop_thread(self.pid, thread));
         }
         Ok(())
     }

@@ -10,8 +10,8 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use lunfs_host::sys::replace::{Outlives, replace};
-use lunfs_host::sys::text::{decode, encode};
+use lunfs_sys::replace::{Outlives, replace};
+use lunfs_sys::text::{decode, encode};
 use rustix::io::Errno;
 use rustix::process::{Pid, WaitOptions};
 

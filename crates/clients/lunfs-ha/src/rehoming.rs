@@ -1,5 +1,5 @@
 //! Moves the workloads of one volume to the records of another, by the steps of
-//! `lunfs_core::ha::rehoming`. Each machine moves its running domains, and any machine the others.
+//! `lunfs_rules::ha::rehoming`. Each machine moves its running domains, and any machine the others.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -7,12 +7,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_core::ha::lock::{Mode, Outcome, Record};
-use lunfs_core::ha::records::{AGENT_VERSION, Report, Table, Workload};
-use lunfs_core::ha::rehoming::{NewHome, Step, steps};
-use lunfs_core::ha::view::View;
-use lunfs_host::boottime;
-use lunfs_host::sys::text::{decode, encode};
+use lunfs_rules::ha::lock::{Mode, Outcome, Record};
+use lunfs_rules::ha::records::{AGENT_VERSION, Report, Table, Workload};
+use lunfs_rules::ha::rehoming::{NewHome, Step, steps};
+use lunfs_rules::ha::view::View;
+use lunfs_sys::boottime;
+use lunfs_sys::text::{decode, encode};
 
 use crate::cgroup::Cgroup;
 use crate::locks::{self, Claim, Request};

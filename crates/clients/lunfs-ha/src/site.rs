@@ -9,11 +9,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use lunfs_api::ha::{Hold, Lease};
 use lunfs_api::{Call, ErrorKind, request};
-use lunfs_core::env::Instant;
-use lunfs_core::ha::MountId;
-use lunfs_core::ha::lock::Presence;
-use lunfs_host::daemon::cause;
-use lunfs_host::{Mount, boottime, control};
+use lunfs_client::control;
+use lunfs_rules::Instant;
+use lunfs_rules::ha::MountId;
+use lunfs_rules::ha::lock::Presence;
+use lunfs_sys::run::cause;
+use lunfs_sys::{Mount, boottime};
 
 use crate::store::{Shelf, Stored};
 

@@ -10,7 +10,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use lunfs_host::sys::replace::{Outlives, replace};
+use lunfs_sys::replace::{Outlives, replace};
 use serde::{Deserialize, Serialize};
 
 use crate::definition::{Xml, child};

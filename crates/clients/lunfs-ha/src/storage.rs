@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lunfs_core::env::Instant;
-use lunfs_core::ha::cause::{Cause, Kind};
-use lunfs_core::ha::records::Needs;
-use lunfs_host::control;
-use lunfs_host::export::file_exports;
-use lunfs_host::sys::text::{decode, encode};
+use lunfs_client::control;
+use lunfs_rules::Instant;
+use lunfs_rules::ha::cause::{Cause, Kind};
+use lunfs_rules::ha::records::Needs;
+use lunfs_sys::file_exports;
+use lunfs_sys::text::{decode, encode};
 
 use crate::definition::{Layer, Place, Xml, child, exported_file};
-use crate::pool::{self, record::Record};
+use crate::pool;
+use crate::pool::record::Record;
 use crate::site::{Answer, ask, mount_at};
 use crate::virsh::{self, Domain};
 

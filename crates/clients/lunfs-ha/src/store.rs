@@ -16,7 +16,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request;
-use lunfs_host::{Mount, control};
+use lunfs_client::control;
+use lunfs_sys::Mount;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, fchmod, mkdirat, openat, unlinkat};
 use rustix::io::Errno;
 use serde::Serialize;

@@ -1,9 +1,9 @@
-//! Where the state of HA is stored (docs/format.md). Its types are those of `lunfs_core::ha`.
+//! Where the state of HA is stored (docs/format.md). Its types are those of `lunfs_rules::ha`.
 
 use anyhow::{Context, Result};
-use lunfs_core::ha::lock::Record;
-use lunfs_core::ha::records::{Catalog, Report, Roster, Table, Workload};
-use lunfs_host::sys::text::hex;
+use lunfs_rules::ha::lock::Record;
+use lunfs_rules::ha::records::{Catalog, Report, Roster, Table, Workload};
+use lunfs_sys::text::hex;
 use serde::{Deserialize, Serialize};
 
 use crate::definition::Xml;

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
-use lunfs_host::sys::text::{decode, encode};
+use lunfs_sys::text::{decode, encode};
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Cgroup;

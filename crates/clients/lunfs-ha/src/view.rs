@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 use lunfs_api::ha::{self, Lease, Summary, WorkloadState};
-use lunfs_core::ha::cause::Kind;
-use lunfs_core::ha::health::{self, Standing, State};
-use lunfs_core::ha::view::{Availability, Lock, Member, View};
-use lunfs_host::now_ms;
+use lunfs_rules::ha::cause::Kind;
+use lunfs_rules::ha::health::{self, Standing, State};
+use lunfs_rules::ha::view::{Availability, Lock, Member, View};
+use lunfs_sys::now_ms;
 
 use crate::locks;
 use crate::machines::{Machines, mount_of_peer};

@@ -18,8 +18,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_local::text::encode;
-use lunfs_local::trusted_path::PathHandle;
+use lunfs_sys::text::encode;
+use lunfs_sys::trusted_path::PathHandle;
 use serde_json::{Value, json};
 
 use crate::blob::Blob;
@@ -27,8 +27,8 @@ use crate::detect::{self, HEAD, Kind, format_name, kind};
 use crate::file::{ImageFile, IsDisk, find, memory};
 use crate::parts::{Naming, ensure_not_part};
 use crate::refusal::{NotFound, Reason};
-use crate::vmdk::{Chain, Descriptor, Link, TITLE};
-use crate::{parallels, qcow, raw, vdi, vhd, vhdx, vmdk};
+use crate::vmdk::{self, Chain, Descriptor, Link, TITLE};
+use crate::{parallels, qcow, raw, vdi, vhd, vhdx};
 
 /// Maximum length of a backing chain.
 const LAYERS_MAX: usize = 200;

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
-use lunfs_local::text::{decode, encode, hex};
+use lunfs_sys::text::{decode, encode, hex};
 use lunfs_vmfs::{File, Kind, Volume};
 use sha2::{Digest as _, Sha256};
 

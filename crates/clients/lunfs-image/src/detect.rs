@@ -3,11 +3,11 @@
 //! A raw disk can contain anything, so every other match must be certain. Unknown content is raw.
 
 use anyhow::{Context, Result};
-pub use lunfs_local::image_format::{CompressionFormat, is_skippable};
-use lunfs_local::image_format::{Content, content};
+use lunfs_sys::image_format::{Content, content};
 
 use crate::tables::Number;
 use crate::vmdk::TITLE;
+pub use lunfs_sys::image_format::{CompressionFormat, is_skippable};
 
 /// Leading bytes examined. The btrfs superblock lies after the first 64 KiB.
 pub const HEAD: usize = 128 << 10;

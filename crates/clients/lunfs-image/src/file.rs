@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_local::text::encode;
-use lunfs_local::trusted_path::{PathHandle, is_trusted};
+use lunfs_format::xattr::{ANY_FORMAT_XATTR, RAW_XATTR};
+use lunfs_sys::text::encode;
+use lunfs_sys::trusted_path::{PathHandle, is_trusted};
 use rustix::fs::{
     AtFlags, CWD, MemfdFlags, Mode, OFlags, SeekFrom, Statx, StatxFlags, fgetxattr, fstatfs,
     memfd_create, openat, seek, statx,
@@ -22,11 +23,6 @@ use crate::refusal::{Reason, lookup_error};
 
 /// Changes are detected by ctime, which advances in ticks of up to 10 ms.
 const TICK: Duration = Duration::from_millis(20);
-/// Attribute by which lunfs reports a file as raw regardless of its contents: a disk, or a file to
-/// which an export client wrote an image header.
-const IS_RAW: &str = "trusted.lunfs-raw";
-/// Set on a disk of a marked directory, into which any program may have written any format.
-const ANY_FORMAT: &str = "trusted.lunfs-any-format";
 /// `TMPFS_MAGIC`.
 const TMPFS: u64 = 0x0102_1994;
 
@@ -104,7 +100,7 @@ impl ImageFile {
             }
             Err(e) => Err(e).with_context(|| format!("cannot access {}", self.shown)),
         };
-        Ok(has(ANY_FORMAT)? && !has(IS_RAW)?)
+        Ok(has(ANY_FORMAT_XATTR)? && !has(RAW_XATTR)?)
     }
 
     /// A private in-memory copy of the first `len` bytes.
@@ -212,7 +208,7 @@ fn changed(found: &Statx) -> (i64, i64) {
 
 /// A guest can write the header of any format to its disk.
 fn is_raw(file: &File, found: &PathHandle, is_disk: IsDisk) -> Result<bool> {
-    match fgetxattr(file, IS_RAW, &mut [0; 16]) {
+    match fgetxattr(file, RAW_XATTR, &mut [0; 16]) {
         Ok(_) | Err(Errno::RANGE) => Ok(true),
         // Older daemons report the attribute for plain files only.
         Err(Errno::NODATA) => is_disk(found.name()),

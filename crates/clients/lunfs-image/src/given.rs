@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
-use lunfs_local::text::encode;
-use lunfs_local::trusted_path::PathHandle;
+use lunfs_sys::text::encode;
+use lunfs_sys::trusted_path::PathHandle;
 use lunfs_vmfs::{Extent, Volume};
 
 use crate::datastore::name_of;

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_local::trusted_path::PathHandle;
+use lunfs_sys::trusted_path::PathHandle;
 use lunfs_vmfs::{Device, Extent};
 use rustix::fs::{Mode, OFlags, SeekFrom, major, minor, open, seek};
 use rustix::io::Errno;
@@ -158,8 +158,8 @@ fn wwid_of(dir: &Path) -> Result<Option<String>> {
     Ok(None)
 }
 
-fn is_missing(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
+fn is_missing(error: ErrorKind) -> bool {
+    matches!(error, ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 
 impl Identity {
@@ -183,7 +183,7 @@ impl Identity {
     /// Whether a path leads to this device.
     fn is_at(&self, path: &Path) -> Result<bool> {
         let found = match PathHandle::find(path) {
-            Err(why) if why.source.as_ref().is_some_and(is_missing) => return Ok(false),
+            Err(why) if why.kind().is_some_and(is_missing) => return Ok(false),
             found => probe(&found?)?,
         };
         Ok(found.is_some_and(|(_, other)| other.id == self.id && other.wwid == self.wwid))
@@ -192,7 +192,7 @@ impl Identity {
     /// Where the device is now that was at `path`.
     pub fn find(&self, path: &Path) -> Result<PathBuf> {
         let is_image = match fs::metadata(path) {
-            Err(e) if is_missing(&e) => false,
+            Err(e) if is_missing(e.kind()) => false,
             stat => stat.with_context(|| format!("cannot access {}", path.display()))?.is_file(),
         };
         // Only the name of an image tells it from its copy.

@@ -4,7 +4,7 @@ use std::io::{self, BufReader, Read};
 use std::rc::Rc;
 
 use anyhow::{Context, Result, ensure};
-use lunfs_local::text::{from_wide_units, hex};
+use lunfs_sys::text::{from_wide_units, hex};
 use sha2::digest::DynDigest;
 
 use crate::blob::{Blob, Stream};

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use anyhow::{Context, Error, Result, anyhow, bail};
-use lunfs_local::text::decode;
+use lunfs_sys::text::decode;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 

@@ -10,8 +10,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use lunfs_local::text::{decode, encode};
-use lunfs_local::trusted_path::PathHandle;
+use lunfs_sys::text::{decode, encode};
+use lunfs_sys::trusted_path::PathHandle;
 
 use crate::blob::Blob;
 use crate::manifest::{self, Manifest, is_manifest};

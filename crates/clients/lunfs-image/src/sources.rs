@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_local::text::encode;
+use lunfs_sys::text::encode;
 
 use crate::blob::{Blob, Joined};
 use crate::refusal::{NotFound, if_found};

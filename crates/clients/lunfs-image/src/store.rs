@@ -11,8 +11,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_local::text::{decode, encode};
-use lunfs_local::trusted_path::PathHandle;
+use lunfs_sys::text::{decode, encode};
+use lunfs_sys::trusted_path::PathHandle;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use rustix::io::Errno;
 use tar::EntryType;

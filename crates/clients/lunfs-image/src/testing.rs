@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use lunfs_local::trusted_path::PathHandle;
+use lunfs_sys::trusted_path::PathHandle;
 
 use crate::file::{ImageFile, find};
 use crate::sources::{Source, Sources};

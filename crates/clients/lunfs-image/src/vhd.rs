@@ -4,7 +4,7 @@
 //! footer. On a block device larger than the image, zeroes follow the footer.
 
 use anyhow::{Result, bail, ensure};
-use lunfs_local::image_format::is_vhd_footer;
+use lunfs_sys::image_format::is_vhd_footer;
 use serde_json::{Value, json};
 
 use crate::blob::Blob as _;

@@ -13,15 +13,16 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::{Context, Result, bail, ensure};
 use encoding_rs::Encoding;
-use lunfs_local::text::from_wide_units;
+use lunfs_sys::text::from_wide_units;
 
-pub use self::chain::Chain;
-pub(crate) use self::chain::LINKS_MAX;
 use self::header::{HostedHeader, decode, in_bytes};
-pub(crate) use self::link::Link;
 use crate::blob::Blob;
 use crate::detect::{Kind, kind};
 use crate::refusal::NotFound;
+
+pub use self::chain::Chain;
+pub(crate) use self::chain::LINKS_MAX;
+pub(crate) use self::link::Link;
 
 const SECTOR: u64 = 512;
 /// Maximum length of a descriptor.

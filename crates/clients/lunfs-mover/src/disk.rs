@@ -14,20 +14,17 @@ use lunfs_api::request::{self, SnapshotName};
 use lunfs_api::source::Needed;
 use lunfs_api::transfer::{History, Role, RoleKind, Version};
 use lunfs_api::{Call, ErrorKind};
-use lunfs_core::disk_state::{Condition, DiskState, Fact, Operation};
-use lunfs_core::{ANY_FORMAT_XATTR, BOOT_XATTR, RAW_XATTR};
-use lunfs_host::sys::text::{encode, hex};
-use lunfs_host::sys::trusted_path::PathHandle;
-use lunfs_host::{HostError, Mount, control, random_bytes};
+use lunfs_client::control;
+use lunfs_format::xattr::{ANY_FORMAT_XATTR, BOOT_XATTR, LINEAGE_XATTR, RAW_XATTR};
+use lunfs_rules::disk_state::{Condition, DiskState, Fact, Operation};
+use lunfs_sys::text::{encode, hex};
+use lunfs_sys::trusted_path::PathHandle;
+use lunfs_sys::{HostError, Mount, random_bytes};
 use rustix::fs::{self, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 
 use crate::failure::{is_too_old, refused, refused_by};
 
-/// The attribute with a disk's lineage.
-pub const LINEAGE_XATTR: &[u8] = b"trusted.lunfs-lineage";
-/// The attribute with the identity of the VM from which a disk was imported.
-pub const IMPORTED_XATTR: &[u8] = b"trusted.lunfs-imported";
 /// The longest attribute, and list of attributes.
 const XATTR_MAX: usize = 64 << 10;
 
@@ -70,7 +67,7 @@ pub fn unique(prefix: &str) -> String {
 impl Disk {
     /// The disk that a path leads to.
     pub fn find(path: &Path) -> Result<Disk> {
-        Disk::named(PathHandle::find(path).map_err(HostError::from)?.name())
+        Disk::named(PathHandle::find(path)?.name())
     }
 
     /// A name that need not exist.

@@ -3,8 +3,8 @@
 use std::io;
 
 use lunfs_api::{ErrorKind, Failure};
-use lunfs_core::disk_state::{Condition, Fact};
-use lunfs_host::HostError;
+use lunfs_rules::disk_state::{Condition, Fact};
+use lunfs_sys::HostError;
 
 /// A refusal that a command has decided itself.
 #[derive(Debug)]

@@ -10,9 +10,10 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use lunfs_api::source::{Description, Origin, Properties, SourceState};
 use lunfs_api::{Call, request};
-use lunfs_core::NEEDED_BY_XATTR;
-use lunfs_host::sys::text::{decode, hex};
-use lunfs_host::{HostError, control, random_bytes};
+use lunfs_client::control;
+use lunfs_format::xattr::NEEDED_BY_XATTR;
+use lunfs_sys::text::{decode, hex};
+use lunfs_sys::{HostError, random_bytes};
 use rustix::fs::OFlags;
 
 use crate::disk::Disk;

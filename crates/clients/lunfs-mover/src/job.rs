@@ -11,7 +11,9 @@ use anyhow::{Result, ensure};
 use lunfs_api::reply::{self, JobKind, JobState};
 use lunfs_api::request;
 use lunfs_api::transfer::{Ending, Load, MAKING_WAY, Step};
-use lunfs_host::{Mount, control};
+use lunfs_client::control;
+use lunfs_sys::Mount;
+use lunfs_sys::run::jobs::saved_job;
 
 use crate::disk::{Disk, call};
 use crate::throttle::{TICKS, Throttle};
@@ -228,7 +230,7 @@ impl Job {
             let report = request::ReportTransfer { id: own.clone(), progress, ending: None };
             let job = control::poll(&mount, report, REPORT_TIMEOUT);
             // The work itself notices a daemon that has died, but not while it waits for its rate.
-            if job.is_err() && control::saved_job(&own).is_some_and(|it| it.has_ended()) {
+            if job.is_err() && saved_job(&own).is_some_and(|it| it.has_ended()) {
                 shared.set_urgent(true);
             }
             if job.as_ref().is_ok_and(|job| job.step == MAKING_WAY) {

@@ -46,5 +46,3 @@ pub mod supply;
 pub mod target;
 mod throttle;
 pub mod traits;
-
-pub use lunfs_core::disk_state;

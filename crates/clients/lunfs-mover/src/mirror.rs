@@ -3,8 +3,8 @@
 use anyhow::{Result, bail, ensure};
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{History, Peer, Role, RoleKind, Step, Version};
-use lunfs_core::OFFLOAD_MAX;
 use lunfs_format::Altered;
+use lunfs_rules::limits::OFFLOAD_MAX;
 
 use crate::disk::Disk;
 use crate::job::{Disks, Job, Options};

@@ -12,8 +12,8 @@ use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_host::sys::text::hex;
-use lunfs_host::{kill_on_parent_exit, random_bytes};
+use lunfs_sys::text::hex;
+use lunfs_sys::{kill_on_parent_exit, random_bytes};
 
 const CONNECTIONS: usize = 16;
 const START_POLL: Duration = Duration::from_millis(5);

@@ -6,8 +6,8 @@
 use anyhow::{Context, Result};
 use lunfs_api::transfer::TargetChange;
 use lunfs_api::{ErrorKind, request};
-use lunfs_core::OFFLOAD_MAX;
 use lunfs_format::{BLOCK, EXTENT_BLOCKS};
+use lunfs_rules::limits::OFFLOAD_MAX;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::disk::is_reply;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, bail};
 use lunfs_api::ErrorKind;
 use lunfs_api::source::SourceState;
-use lunfs_host::sys::text::encode;
+use lunfs_sys::text::encode;
 use rustix::fs::OFlags;
 
 use crate::disk::Disk;

@@ -16,9 +16,9 @@ use lunfs_api::reply::{ChangedRun, MappedRun, Page};
 use lunfs_api::source::{Answer, Ask};
 use lunfs_api::transfer::{Scratch, Version};
 use lunfs_api::{ErrorKind, request};
-use lunfs_core::disk_state::Condition;
+use lunfs_client::control;
 use lunfs_format::Altered;
-use lunfs_host::control;
+use lunfs_rules::disk_state::Condition;
 use rustix::fs::OFlags;
 
 use crate::disk::{Disk, unique};

@@ -9,10 +9,10 @@ use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{Role, RoleKind, Step, Traits, Version};
-use lunfs_core::disk_state::{Condition, Operation};
-use lunfs_core::{SHARED_XATTR, THICK_XATTR};
+use lunfs_format::xattr::{LINEAGE_XATTR, SHARED_XATTR, THICK_XATTR};
+use lunfs_rules::disk_state::{Condition, Operation};
 
-use crate::disk::{Disk, LINEAGE_XATTR, is_reply};
+use crate::disk::{Disk, is_reply};
 use crate::failure::is_refused_by;
 use crate::job::{Disks, Job, Options, Summary};
 use crate::pipeline;

@@ -1,6 +1,6 @@
 //! Moves a disk to another volume, also under the clients of its exports (R31).
 //!
-//! `lunfs_core::relocation` decides the order of the steps. `rounds` executes those up to the
+//! `lunfs_rules::relocation` decides the order of the steps. `rounds` executes those up to the
 //! commit, and `finish` the others.
 //!
 //! Invariants:
@@ -19,12 +19,12 @@ use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{self, History, Role, RoleKind};
 use lunfs_api::{ErrorKind, Request, request};
-use lunfs_core::disk_state::{Condition, Operation};
-use lunfs_core::relocation::{Outcome, Step};
-use lunfs_host::sys::text::decode;
+use lunfs_format::xattr::PREDECESSOR_XATTR;
+use lunfs_rules::disk_state::{Condition, Operation};
+use lunfs_rules::relocation::{Outcome, Step};
+use lunfs_sys::text::decode;
 
 use self::finish::Finish;
-pub use self::link::old_name;
 use self::rounds::Rounds;
 use crate::disk::{Disk, is_reply};
 use crate::failure::{is_refused_by, refused};
@@ -35,8 +35,7 @@ use crate::target::{self, Target};
 use crate::traits::{self, Scope};
 use crate::{archived, overlay, reader};
 
-/// On the target, with the path of the source, until that is deleted.
-const PREDECESSOR_XATTR: &[u8] = b"trusted.lunfs-predecessor";
+pub use self::link::old_name;
 
 /// Held while guests wait for this process, which should not exit then.
 pub static SWITCHING: Mutex<()> = Mutex::new(());

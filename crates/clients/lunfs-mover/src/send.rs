@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use anyhow::Result;
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{Scratch, Step, Traits, Version};
-use lunfs_core::disk_state::Operation;
 use lunfs_format::{BLOCK, is_blank};
+use lunfs_rules::disk_state::Operation;
 
 use crate::disk::{Disk, unique};
 use crate::job::{Disks, Job, Options, Summary};

@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use anyhow::{Context as _, Result, ensure};
 use lunfs_api::request;
 use lunfs_api::source::{Answer, Ask, Description};
-use lunfs_core::PIECE;
+use lunfs_client::control;
 use lunfs_format::is_blank;
-use lunfs_host::control;
+use lunfs_rules::limits::PIECE;
 
 use crate::disk::call;
 use crate::job::Pace;
@@ -117,6 +117,6 @@ fn piece(image: &dyn Image, at: u64, buffer: &mut Vec<u8>) -> Result<Answer> {
 }
 
 /// The identity of the volume at a mount point.
-pub fn volume_of(mount: &lunfs_host::Mount) -> Result<String> {
+pub fn volume_of(mount: &lunfs_sys::Mount) -> Result<String> {
     call(mount, request::Info)?.properties.volume.context("only root may use sources")
 }

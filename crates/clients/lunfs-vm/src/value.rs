@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use anyhow::{Context as _, Result, ensure};
 use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
-use lunfs_local::text::{from_wide_units, hex, printable};
+use lunfs_sys::text::{from_wide_units, hex, printable};
 
 use crate::TEXT_MAX;
 

@@ -6,10 +6,7 @@
 //! | module | owns |
 //! |---|---|
 //! | `env`, `error`, `types`, `counters`, `waits` | environment traits, errors, plain values |
-//! | `disk_state` | the state of a disk, and which operations it admits (R36) |
-//! | `relocation` | the steps that move a disk to another volume (R31, R40) |
 //! | `lifecycle`, `interrupt` | mount phase, operations and tasks in flight, signals |
-//! | `ha` | named locks, their guard and placement, as pure decisions (R30) |
 //! | `budget` | the memory that all caches of maps share |
 //! | `map_cache` | maps that other threads use for direct I/O, and their recall (R19) |
 //! | `reservation` | this process's key and its registration with the array |
@@ -50,14 +47,12 @@ mod damage;
 mod data;
 mod device;
 mod directory;
-pub mod disk_state;
 pub mod env;
 mod error;
 pub mod export;
 mod file;
 mod format;
 mod grow;
-pub mod ha;
 mod inode;
 pub mod intent;
 mod interrupt;
@@ -70,7 +65,6 @@ mod map_cache;
 mod membership;
 mod overlay;
 pub mod range_lock;
-pub mod relocation;
 pub mod reservation;
 mod resignature;
 mod store;
@@ -87,26 +81,20 @@ mod volume;
 mod waits;
 
 pub use budget::Budget;
-pub use chain::absent::PIECE;
 pub use chain::effect::{Changes, Effect};
-pub use chain::source::{SOURCE_XATTR, SourceMode, SourceRecord};
-pub use chain::user::SHARED_XATTR;
+pub use chain::source::{SourceMode, SourceRecord};
 pub use counters::Counters;
 pub use damage::{DamageMonitor, ShownDamage};
 pub use data::DataPath;
 pub use data::direct::DirectIo;
-pub use data::offload::OFFLOAD_MAX;
-pub use data::thick::THICK_XATTR;
 pub use data::transfer::{DirectEnd, DirectLun, DirectPermit, is_whole_blocks};
 pub use device::{OUTAGE_SILENCE, policy, settle};
 pub use directory::Directories;
 pub use error::{Error, Kind, Result};
 pub use file::Files;
-pub use file::attributes::{ANY_FORMAT_XATTR, BOOT_XATTR, DISKS_XATTR, GUEST_XATTR, RAW_XATTR};
 pub use file::freeing::RunningFree;
 pub use file::openers::Sharing;
 pub use file::privileges::Writer;
-pub use file::state::{NEEDED_BY_XATTR, OFFLOAD_XATTR, ROLE_XATTR};
 pub use file::vms::VmProcess;
 pub use format::{FormatOptions, ensure_may_write, format_volume, read_superblock};
 pub use grow::{ensure_may_grow, grow_unmounted};
@@ -128,7 +116,7 @@ pub use range_lock::RangeRequest;
 pub use range_lock::owners::LockWaiter;
 pub use resignature::{Tuning, resignature, tune};
 pub use store::Store;
-pub use survey::locate::{DamagedPath, Notes, SCRUB_XATTR};
+pub use survey::locate::{DamagedPath, Notes};
 pub use survey::{ImageHolder, Survey, SurveyedDirectory, SurveyedFile, SurveyedSnapshot};
 pub use traces::Traces;
 pub use types::{
@@ -142,7 +130,7 @@ pub use vdisk::diff::Change;
 pub use vdisk::map::{Mapping, MappingSource};
 pub use vdisk::merge::mend::Patch;
 pub use vdisk::merge::{MERGE_POSTPONEMENT, RunningMerge};
-pub use vdisk::snapshot::{DISKS_AT_ONCE_MAX, SnapshotStatus};
+pub use vdisk::snapshot::SnapshotStatus;
 pub use vdisk::source::{
     DiskSource, Fetched, NewSource, Piece, RunningFill, Source, SourceStatus, Sources,
 };

@@ -15,15 +15,15 @@ use std::ops::Bound;
 use std::rc::Rc;
 use std::time::Duration;
 
+use lunfs_format::xattr::{ROLE_XATTR, SOURCE_XATTR};
 use lunfs_format::{
     BlockNo, BoardEntry, Content, Entry, EntryValue, FileKind, Holder, Inode, LayerRef, Node,
     RangeLock, RangeState, Snapshot, Timestamp, Tree,
 };
 
-use crate::chain::source::{SOURCE_XATTR, SourceMode};
+use crate::chain::source::SourceMode;
 use crate::error::{Error, Kind, Result};
 use crate::file::attributes::read_value;
-use crate::file::state::ROLE_XATTR;
 use crate::range_lock::image_rules::{EXPORT, is_qemu_lock};
 use crate::store::cache::{Cached, Meta};
 use crate::store::tree::{self, NodeStore};

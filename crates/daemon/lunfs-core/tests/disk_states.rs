@@ -1,14 +1,15 @@
 //! Every state of a disk against every operation, and both against docs/states.md (R36).
 
 use futures_util::future::join;
-use lunfs_core::disk_state::Condition::{self, *};
-use lunfs_core::disk_state::{DiskState, Fact, Operation};
 use lunfs_core::range_lock::{ImagePart, ImageUse};
 use lunfs_core::token::Occasion;
 use lunfs_core::{
-    DiskVersion, FileId, LockWaiter, NEEDED_BY_XATTR, OFFLOAD_XATTR, RenameMode, Result,
-    SHARED_XATTR, SetAttr, SourceMode, THICK_XATTR, Volume,
+    DiskVersion, FileId, LockWaiter, RenameMode, Result, SetAttr, SourceMode, Volume,
 };
+use lunfs_format::xattr::{NEEDED_BY_XATTR, OFFLOAD_XATTR, SHARED_XATTR, THICK_XATTR};
+use lunfs_rules::disk_state::Condition;
+use lunfs_rules::disk_state::Condition::*;
+use lunfs_rules::disk_state::{DiskState, Fact, Operation};
 
 use crate::migration::byte;
 use crate::support::disks::*;

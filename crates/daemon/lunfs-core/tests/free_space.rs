@@ -4,7 +4,8 @@ use std::rc::Rc;
 
 use futures_util::future::join;
 use lunfs_core::env::Env;
-use lunfs_core::{Fallocate, Kind, Space, THICK_XATTR, Volume};
+use lunfs_core::{Fallocate, Kind, Space, Volume};
+use lunfs_format::xattr::THICK_XATTR;
 use lunfs_format::{BOARD_START, SUMMARY_START, kind, kind_of};
 
 use crate::support::crash::*;

@@ -5,9 +5,9 @@ use std::rc::Rc;
 
 use lunfs_core::export::{HandleTable, Handles, TableStore, handle_id};
 use lunfs_core::range_lock::ClosedOwner;
-use lunfs_core::relocation::Stage;
 use lunfs_core::{Boxed, FileId, Kind, RangeRequest, Volume};
 use lunfs_format::{Access, RangeMode};
+use lunfs_rules::relocation::Stage;
 
 use crate::migration::{
     SOURCE, TARGET, activate, byte, export, export_with_log, inactivate, on_a_disk, write,

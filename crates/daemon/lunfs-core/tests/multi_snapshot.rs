@@ -3,11 +3,13 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use crate::support::disks::*;
-use crate::support::*;
 use futures_util::future::join;
 use lunfs_core::env::Env;
-use lunfs_core::{DISKS_AT_ONCE_MAX, DiskVersion, FileId, Kind, Volume};
+use lunfs_core::{DiskVersion, FileId, Kind, Volume};
+use lunfs_rules::limits::DISKS_AT_ONCE_MAX;
+
+use crate::support::disks::*;
+use crate::support::*;
 
 /// One for each snapshot.
 const NAMES: &[u8; 20] = b"abcdefghijklmnopqrst";

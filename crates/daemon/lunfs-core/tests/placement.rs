@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lunfs_core::ha::lock::{Entry, Outcome, Presence, Record};
-use lunfs_core::ha::placement::{Machine, TURN, Workload, balance, place};
-use lunfs_core::ha::rules::Rules;
+use lunfs_rules::ha::lock::{Entry, Outcome, Presence, Record};
+use lunfs_rules::ha::placement::{Machine, TURN, Workload, balance, place};
+use lunfs_rules::ha::rules::Rules;
 
 use crate::support::disks::Lcg;
 use crate::support::*;

@@ -24,7 +24,7 @@ fn a_later_snapshot_of_the_same_name_is_spared() {
                     disk,
                     b"s",
                     Some(first),
-                    lunfs_core::disk_state::Operation::DeleteSnapshot,
+                    lunfs_rules::disk_state::Operation::DeleteSnapshot,
                 )
                 .await;
             assert_eq!(spared.map_err(|e| e.kind), Err(Kind::NotFound));
@@ -34,7 +34,7 @@ fn a_later_snapshot_of_the_same_name_is_spared() {
                         disk,
                         b"s",
                         Some(second),
-                        lunfs_core::disk_state::Operation::DeleteSnapshot
+                        lunfs_rules::disk_state::Operation::DeleteSnapshot
                     )
                     .await,
                 Ok(())

@@ -1,8 +1,9 @@
 //! The roles of disks, and writes that the array makes.
 
 use lunfs_core::env::Offload;
-use lunfs_core::{DiskVersion, FileId, Kind, OFFLOAD_XATTR, Volume};
+use lunfs_core::{DiskVersion, FileId, Kind, Volume};
 use lunfs_format::Timestamp;
+use lunfs_format::xattr::OFFLOAD_XATTR;
 
 use crate::support::disks::*;
 use crate::support::*;

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use futures_util::future::{Either, join, select};
 use lunfs_core::env::Env;
 use lunfs_core::{
-    BOOT_XATTR, CacheMiss, DiskVersion, Fallocate, FileId, Interrupt, Kind, MapCache, Seek,
-    SourceMode, Volume,
+    CacheMiss, DiskVersion, Fallocate, FileId, Interrupt, Kind, MapCache, Seek, SourceMode, Volume,
 };
+use lunfs_format::xattr::BOOT_XATTR;
 
 use crate::support::disks::*;
 use crate::support::sources::Remote;

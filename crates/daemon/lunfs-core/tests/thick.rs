@@ -2,7 +2,8 @@
 
 use std::rc::Rc;
 
-use lunfs_core::{Fallocate, FileId, Kind, THICK_XATTR, Volume};
+use lunfs_core::{Fallocate, FileId, Kind, Volume};
+use lunfs_format::xattr::THICK_XATTR;
 
 use crate::support::disks::*;
 use crate::support::*;

@@ -2,11 +2,11 @@
 
 use std::rc::Rc;
 
-use lunfs_core::disk_state::Condition;
 use lunfs_core::env::Env;
 use lunfs_core::export::{Handles, handle_id};
 use lunfs_core::token::Occasion::{self, Incoming, Running, Start};
 use lunfs_core::{Access, Fallocate, FileId, Kind, SetAttr, Volume};
+use lunfs_rules::disk_state::Condition;
 
 use crate::handles::Store;
 use crate::migration::{SOURCE, on_a_disk, write};

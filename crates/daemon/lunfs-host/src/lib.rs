@@ -1,10 +1,10 @@
-//! The Linux side of lunfs, and the only crate with `unsafe`.
+//! The Linux side of the daemon. Only this crate and `lunfs-sys` have `unsafe`.
 //!
 //! Each module imports only from earlier rows, which `cargo xtask tidy` enforces.
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `error`, `sys` | errors; the kernel and the C library |
+//! | `sys` | the kernel and the C library |
 //! | `lun` | image files and block devices through io_uring or threads; compare-and-write |
 //! | `machine` | other users of a LUN or a mount on this machine; the local fence |
 //! | `array` | reservations, locks and heartbeats on a SCSI or NVMe LUN of several machines |
@@ -27,7 +27,6 @@ pub mod array;
 mod config;
 pub mod control;
 pub mod daemon;
-mod error;
 pub mod export;
 pub mod fuse;
 mod fuse_wire;
@@ -36,23 +35,16 @@ pub mod machine;
 pub mod observe;
 #[cfg(test)]
 mod scratch;
-pub mod sys;
+mod sys;
 
 pub use config::MountConfig;
 pub use daemon::session::{MountExit, Succession, serve_in_succession, serve_mount};
-pub use error::{HostError, Result};
 pub use machine::busy::mounted_below;
 pub use machine::copy::{OpenCopy, open_copy};
 pub use machine::duplicates::{Duplicate, find_duplicate};
 pub use machine::fence::ImageFence;
 pub use machine::presence::{Presence, presences};
-pub use machine::users::processes;
 pub use sys::allocator::keep_freed_buffers;
-pub use sys::child::{ignore_sighup, kill_on_parent_exit};
-pub use sys::clock::{HostClock, boottime, now_ms};
-pub use sys::guard::{set_watchdog_timeout, start_in_cgroup, stop_thread};
+pub use sys::clock::HostClock;
 pub use sys::identity::identity;
-pub use sys::identity::{parent_of, status_field};
-pub use sys::mount_table::{Mount, mounts};
-pub use sys::rng::{HostRng, random_bytes};
-pub use sys::signals::{Reload, Signals, sighup_unmounts};
+pub use sys::rng::HostRng;

@@ -25,12 +25,12 @@ pub fn findings() -> Vec<Finding> {
         advice: "run `lunfs backup watch`".into(),
         ..Finding::default()
     });
-    all.retain(|it| it.due_ms <= lunfs_host::now_ms());
+    all.retain(|it| it.due_ms <= lunfs_sys::now_ms());
     all
 }
 
 /// Tells whether the mount point of a backup or finding is unknown, or has no mount now.
 pub fn lacks_mount() -> impl Fn(&str) -> bool {
-    let mounts = lunfs_host::control::lunfs_mounts().unwrap_or_default();
-    move |point| mounts.iter().all(|it| lunfs_host::sys::text::encode(&it.point) != point)
+    let mounts = lunfs_client::control::lunfs_mounts().unwrap_or_default();
+    move |point| mounts.iter().all(|it| lunfs_sys::text::encode(&it.point) != point)
 }

@@ -14,9 +14,10 @@ use lunfs_cli::background::{self, Directory, Waiting};
 use lunfs_cli::error::CouldNotRun;
 use lunfs_cli::out::errln;
 use lunfs_cli::progress::Progress;
-use lunfs_host::control::{self, SILENCE_TIMEOUT};
-use lunfs_host::sys::text::encode;
-use lunfs_host::{HostError, Mount, Signals};
+use lunfs_client::control::{self, SILENCE_TIMEOUT};
+use lunfs_sys::run::jobs::saved_job;
+use lunfs_sys::text::encode;
+use lunfs_sys::{HostError, Mount, Signals};
 
 use crate::client::location;
 use crate::logging::waits::Stall;
@@ -121,7 +122,7 @@ pub fn find(id: &str) -> Result<Found> {
     {
         return Ok(Found { job: saved.job, runner: Runner::Worker(directory) });
     }
-    let saved = control::saved_job(id);
+    let saved = saved_job(id);
     if let Some(job) = saved.clone().filter(Job::has_ended) {
         return Ok(Found { job, runner: Runner::Gone });
     }
@@ -138,7 +139,7 @@ pub fn find(id: &str) -> Result<Found> {
             Err(e) => failures.push(e),
         }
     }
-    let missing = match control::saved_job(id) {
+    let missing = match saved_job(id) {
         Some(job) if job.has_ended() => return Ok(Found { job, runner: Runner::Gone }),
         Some(job) => format!("{job} runs, but the daemon of {} is out of reach", job.mountpoint),
         None => format!(
@@ -202,7 +203,7 @@ impl Found {
     }
 }
 
-fn poll(mount: &Mount, job: &Job, is_cancelled: bool) -> lunfs_host::Result<Job> {
+fn poll(mount: &Mount, job: &Job, is_cancelled: bool) -> lunfs_sys::Result<Job> {
     let id = job.id.clone();
     match is_cancelled {
         true => control::poll(mount, request::CancelJob { id }, POLL_TIMEOUT),
@@ -216,7 +217,7 @@ pub fn after_failure(mount: &Mount, job: Job, error: &HostError, silence: Durati
         || error.is_reply(&ErrorKind::NotFound)
         || matches!(mount.is_mounted(), Ok(false));
     let (id, point) = (&job.id, &job.mountpoint);
-    match control::saved_job(id) {
+    match saved_job(id) {
         Some(saved) if saved.has_ended() => Ok(saved),
         None if is_gone => bail!(CouldNotRun(format!(
             "the daemon of {job} has ended; `lunfs job info {id}` as root tells its outcome"

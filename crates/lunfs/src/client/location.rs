@@ -10,11 +10,10 @@ use anyhow::{Context, Result, ensure};
 use lunfs_api::reply::Overview;
 use lunfs_api::{Call, ErrorKind, request};
 use lunfs_cli::error::CouldNotRun;
-use lunfs_host::control;
-use lunfs_host::sys::device_name;
-use lunfs_host::sys::text::{decode, encode};
-use lunfs_host::sys::trusted_path::{self, PathHandle};
-use lunfs_host::{HostError, Mount};
+use lunfs_client::control;
+use lunfs_sys::text::{decode, encode};
+use lunfs_sys::trusted_path::{self, PathHandle};
+use lunfs_sys::{HostError, Mount, device_name};
 
 use crate::client::pools;
 use crate::logging::waits;
@@ -57,10 +56,10 @@ pub fn is_reply(error: &anyhow::Error, kind: &ErrorKind) -> bool {
 }
 
 /// Runs a lookup, which may wait for a lock of another host.
-fn look_up<T>(path: &Path, lookup: fn(&Path) -> lunfs_host::Result<T>) -> Result<T> {
+fn look_up<T>(path: &Path, lookup: fn(&Path) -> lunfs_sys::Result<T>) -> Result<T> {
     waits::show();
     let what = format!("the mount of {} to find it; `lunfs status` says why", shown(path));
-    let _wait = lunfs_host::sys::waits::begin(what);
+    let _wait = lunfs_sys::waits::begin(what);
     lookup(path).map_err(map_timeout)
 }
 
@@ -119,7 +118,7 @@ pub fn file_to_change(path: &Path) -> Result<(Mount, String)> {
 
 fn resolve(
     path: &Path,
-    lookup: fn(&Path) -> lunfs_host::Result<(Mount, PathBuf)>,
+    lookup: fn(&Path) -> lunfs_sys::Result<(Mount, PathBuf)>,
 ) -> Result<(Mount, String)> {
     let path = &pools::real(path)?;
     let (mount, inside) = look_up(path, lookup).or_else(|error| {

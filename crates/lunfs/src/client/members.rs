@@ -4,10 +4,10 @@
 
 use std::path::PathBuf;
 
+use lunfs_client::control;
 use lunfs_ha::pool::{self, Backlog};
-use lunfs_host::Mount;
-use lunfs_host::control;
-use lunfs_host::sys::text::decode;
+use lunfs_sys::Mount;
+use lunfs_sys::text::decode;
 use serde::Serialize;
 
 /// A member, as of the last command or pass of the worker.

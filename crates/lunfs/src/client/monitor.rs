@@ -10,10 +10,9 @@ use anyhow::Result;
 use lunfs_api::reply::{self, Overview};
 use lunfs_api::request;
 use lunfs_api::watch::{Cursor, Export, Host, Space, Status};
+use lunfs_client::control;
 use lunfs_format::BLOCK;
-use lunfs_host::control;
-use lunfs_host::now_ms;
-use lunfs_host::{HostError, Mount};
+use lunfs_sys::{HostError, Mount, now_ms};
 use serde::Serialize;
 
 /// A daemon that does not answer in this time counts as hung. Prometheus waits for 10 s.
@@ -88,7 +87,7 @@ fn state_of(error: &HostError) -> &'static str {
 }
 
 /// A daemon from before `Request::Watch` has no latencies, paths, waits, events or disks.
-fn of_older_daemon(mount: &Mount) -> lunfs_host::Result<Status> {
+fn of_older_daemon(mount: &Mount) -> lunfs_sys::Result<Status> {
     let Overview { properties, fence, mount: state, .. } =
         control::poll(mount, request::Info, TIMEOUT)?;
     let hosts = control::poll(mount, request::Hosts, TIMEOUT)?;

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use lunfs_api::{ErrorKind, request};
 use lunfs_ha::pool::{self, Located, Member, Named, Pool, Unresolved, tree};
-use lunfs_host::Mount;
-use lunfs_host::sys::text::decode;
 use lunfs_mover::disk::{Disk, call};
 use lunfs_mover::failure::refused;
+use lunfs_sys::Mount;
+use lunfs_sys::text::decode;
 
 /// A name on a member, through whichever mount.
 pub struct Spot {

@@ -6,7 +6,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::{Call, ErrorKind, request};
-use lunfs_host::{Mount, control};
+use lunfs_client::control;
+use lunfs_sys::Mount;
 
 use crate::client::location::{self, shown};
 

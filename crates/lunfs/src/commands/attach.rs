@@ -11,8 +11,8 @@ use clap::{Args, ValueEnum};
 use lunfs_api::request::{self, Occasion};
 use lunfs_api::{ErrorKind, record};
 use lunfs_cli::out::{self, errln, outln};
-use lunfs_core::SHARED_XATTR;
-use lunfs_host::export::FILE_EXPORTS;
+use lunfs_format::xattr::SHARED_XATTR;
+use lunfs_sys::FILE_EXPORTS;
 
 use self::attachment::{Attachment, Content};
 use crate::client::{location, pools};

@@ -29,7 +29,7 @@ pub fn run() -> Result<ExitCode> {
     let arguments = std::env::args_os().skip(1).skip_while(|it| it == "backup");
     // restic sends SIGHUP to the holder of a lock, to see whether it lives.
     let mut command = Command::new(program()?);
-    Err(lunfs_host::ignore_sighup(&mut command).args(arguments).exec())
+    Err(lunfs_sys::ignore_sighup(&mut command).args(arguments).exec())
         .context("cannot run lunfs-backup")
 }
 

@@ -9,9 +9,9 @@ use lunfs_api::request;
 use lunfs_cli::error::CouldNotRun;
 use lunfs_cli::name::DiskAt;
 use lunfs_cli::out::{self, outln};
-use lunfs_host::Mount;
 use lunfs_mover::disk::Disk;
 use lunfs_mover::scrub;
+use lunfs_sys::Mount;
 
 use crate::client::{location, pools};
 

@@ -14,28 +14,28 @@ use clap::Args;
 use lunfs_cli::name;
 use lunfs_cli::out::errln;
 use lunfs_core::{Kind, MountOptions, Volume, ensure_may_write, read_superblock};
-use lunfs_format::Holder;
-use lunfs_format::{Locking, Superblock};
-use lunfs_host::MountConfig;
+use lunfs_format::{Holder, Locking, Superblock};
 use lunfs_host::array::{self, Array};
 use lunfs_host::daemon::parent::{Announcement, announce};
 use lunfs_host::daemon::seal::Seal;
 use lunfs_host::fuse::FuseOptions;
 use lunfs_host::lun::{Access, FileKey, Source, UringLun};
 use lunfs_host::machine::signature;
-use lunfs_host::sys::text::encode;
-use lunfs_host::sys::waits;
-use lunfs_host::{ImageFence, MountExit, Succession, identity, open_copy, serve_in_succession};
+use lunfs_host::{
+    ImageFence, MountConfig, MountExit, Succession, identity, open_copy, serve_in_succession,
+};
+use lunfs_sys::text::encode;
+use lunfs_sys::waits;
 use rustix::mount::MountFlags;
 use tokio::task::spawn_local;
 
 use crate::client::version;
-use crate::commands::mount::succession;
-use crate::commands::{keeper, mount};
-use crate::logging::Keep;
+use crate::commands::keeper;
+use crate::commands::mount::{self, succession};
+use crate::logging::{self, Keep};
+use crate::runtime;
 use crate::source::{locking, sharing};
 use crate::systemd::notify;
-use crate::{logging, runtime};
 
 /// Time allowed for reporting a panic before the process aborts.
 const PANIC_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -268,7 +268,7 @@ async fn serve(options: &Options) -> Result<MountExit> {
     let build = (version::VERSION, version::COMMIT);
     let config =
         MountConfig { name, source, lun: opened, direct, engine, fence, array, read_only, build };
-    let ready = |mount: &lunfs_host::Mount| report_ready(options, &mount.point);
+    let ready = |mount: &lunfs_sys::Mount| report_ready(options, &mount.point);
     if let Some(heartbeats) = copied {
         drop(spawn_local(async move {
             exit_now(&heartbeats.changed().await, "unmount it, and mount the volume without --copy")

@@ -9,8 +9,8 @@ use lunfs_api::reply::{Fullness, MountState, Overview};
 use lunfs_api::{record, request};
 use lunfs_cli::out::{self, errln, or_dash, outln};
 use lunfs_cli::size::Size;
+use lunfs_client::control;
 use lunfs_format::BLOCK;
-use lunfs_host::control;
 
 use crate::client::location;
 

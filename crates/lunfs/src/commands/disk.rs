@@ -25,13 +25,14 @@ use lunfs_api::reply::ListedDisk;
 use lunfs_api::{ErrorKind, record, request};
 use lunfs_cli::out::{self, outln};
 use lunfs_cli::size::{Change, Size};
-use lunfs_host::Mount;
+use lunfs_sys::Mount;
+
+use crate::client::location::{self, shown};
+use crate::client::pools;
+use crate::commands::export::ImageFormat;
 
 pub use self::delete::{Delete, delete};
 pub use self::list::{List, find_all, list};
-use crate::client::location::shown;
-use crate::client::{location, pools};
-use crate::commands::export::ImageFormat;
 
 /// Each attempt at a resize fails only because another one has succeeded.
 const RESIZE_ATTEMPTS: u32 = 1000;

@@ -15,9 +15,10 @@ use lunfs_api::reply::{self, NewExport};
 use lunfs_api::request::{self, Protocol};
 use lunfs_cli::name::DiskAt;
 use lunfs_cli::out::{self, errln, outln};
-use lunfs_host::control;
-use lunfs_host::export::{FILE_EXPORTS, create_directories, file_exports};
-use lunfs_host::sys::text::encode;
+use lunfs_client::control;
+use lunfs_sys::run::export_names::create_directories;
+use lunfs_sys::text::encode;
+use lunfs_sys::{FILE_EXPORTS, file_exports};
 
 use crate::client::location;
 use crate::commands::exports;

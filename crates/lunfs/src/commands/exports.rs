@@ -9,9 +9,9 @@ use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::{record, request};
 use lunfs_cli::error::CouldNotRun;
 use lunfs_cli::out::{self, errln, outln};
-use lunfs_host::Mount;
-use lunfs_host::control;
-use lunfs_host::sys::text::{decode, encode};
+use lunfs_client::control;
+use lunfs_sys::Mount;
+use lunfs_sys::text::{decode, encode};
 
 use crate::client::location;
 

@@ -9,8 +9,8 @@ use lunfs_api::reply::Fenced;
 use lunfs_api::{record, request};
 use lunfs_cli::name;
 use lunfs_cli::out::{self, outln};
-use lunfs_host::Mount;
-use lunfs_host::control;
+use lunfs_client::control;
+use lunfs_sys::Mount;
 
 use crate::client::location;
 

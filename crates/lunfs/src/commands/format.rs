@@ -20,8 +20,8 @@ use lunfs_host::array::{self, Array};
 use lunfs_host::identity;
 use lunfs_host::lun::{Access, Source, UringLun};
 use lunfs_host::machine::{preflight, signature};
-use lunfs_host::sys::device_name;
-use lunfs_host::sys::trusted_path::{PathHandle, Target};
+use lunfs_sys::device_name;
+use lunfs_sys::trusted_path::{PathHandle, Target};
 use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, openat, unlinkat};
 
 use crate::client::location::shown;

@@ -15,8 +15,8 @@ use lunfs_cli::size::Size;
 use lunfs_cli::time;
 use lunfs_core::grow_unmounted;
 use lunfs_format::BLOCK;
-use lunfs_host::Mount;
-use lunfs_host::sys::text::decode;
+use lunfs_sys::Mount;
+use lunfs_sys::text::decode;
 
 use crate::client::location::{self, shown};
 use crate::client::volume;

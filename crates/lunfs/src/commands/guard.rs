@@ -7,9 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
+use lunfs_client::control;
 use lunfs_ha::guard;
 use lunfs_ha::site::Site;
-use lunfs_host::{Signals, control};
+use lunfs_sys::Signals;
 
 use crate::client::location::{self, shown};
 use crate::commands::mount::succession;

@@ -16,12 +16,12 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use lunfs_api::ha::{self, WorkloadState};
 use lunfs_cli::out::{self, errln, outln};
-use lunfs_core::ha::records::Wanted;
 use lunfs_ha::site::Site;
 use lunfs_ha::snapshots::Snapshots;
 use lunfs_ha::table::{self, Definition};
 use lunfs_ha::virsh::Domain;
 use lunfs_ha::{agent, locks, markers, merge, view};
+use lunfs_rules::ha::records::Wanted;
 
 use super::guard::{self, Volume};
 use crate::systemd;

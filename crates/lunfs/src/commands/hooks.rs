@@ -10,7 +10,7 @@ use lunfs_api::record;
 use lunfs_cli::out::{self, outln};
 use lunfs_cli::time;
 use lunfs_host::observe::hooks::{self, Directories, Hook, Notice, Origin};
-use lunfs_host::sys::text::encode;
+use lunfs_sys::text::encode;
 
 /// Command-line arguments.
 #[derive(Args)]

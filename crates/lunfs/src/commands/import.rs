@@ -16,11 +16,11 @@ use lunfs_cli::out::{self, errln, outln};
 use lunfs_cli::size::Size;
 use lunfs_cli::time::ms;
 use lunfs_cli::transfer::Rate;
-use lunfs_host::sys::text::encode;
 use lunfs_image::given::Purpose;
 use lunfs_image::survey::{Found, Survey};
 use lunfs_mover::failure::refused;
 use lunfs_mover::job::Pace;
+use lunfs_sys::text::encode;
 use lunfs_vm::Devices;
 
 use self::report::{Imported, Listed, Listing};

@@ -6,18 +6,19 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
+use lunfs_api::record;
 use lunfs_api::record::{Record as _, Unknown};
 use lunfs_api::reply::{
     Counters, Fullness, MountState, Overview, Properties, Reservation, UpgradeState,
 };
-use lunfs_api::{record, request};
+use lunfs_api::request;
 use lunfs_cli::out::{self, outln};
 use lunfs_cli::size::Size;
 use lunfs_format::BLOCK;
-use lunfs_host::Mount;
 use lunfs_host::control::describe;
 use lunfs_host::lun::IoEngine;
-use lunfs_host::sys::text::encode;
+use lunfs_sys::Mount;
+use lunfs_sys::text::encode;
 
 use crate::client::location::{self, Location};
 use crate::client::version;

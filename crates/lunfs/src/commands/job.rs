@@ -13,8 +13,10 @@ use lunfs_cli::error::CouldNotRun;
 use lunfs_cli::out::{self, errln, or_dash, outln};
 use lunfs_cli::size::Size;
 use lunfs_cli::time::{self, duration};
-use lunfs_host::sys::text::encode;
-use lunfs_host::{control, now_ms};
+use lunfs_client::control;
+use lunfs_sys::now_ms;
+use lunfs_sys::run::jobs::saved_jobs;
+use lunfs_sys::text::encode;
 
 use crate::client::{job, location};
 
@@ -135,7 +137,7 @@ fn list(List { dir, json }: &List) -> Result<ExitCode> {
             // A dead or hung mount must hide neither its own jobs nor those of others.
             Err(e) => {
                 errln!("{e:#}");
-                jobs.extend(control::saved_jobs(&mount.point));
+                jobs.extend(saved_jobs(&mount.point));
                 status = ExitCode::FAILURE;
             }
         }

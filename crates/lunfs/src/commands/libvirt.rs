@@ -18,9 +18,9 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lunfs_cli::out::errln;
+use lunfs_client::control;
 use lunfs_ha::domains::{self, Call, REVERT};
 use lunfs_ha::pool;
-use lunfs_host::control;
 
 use self::domain::{Below, Source};
 use super::attach::attachment::{Attachment, Content};

@@ -11,12 +11,12 @@ use anyhow::{Context, Result};
 use clap::Args;
 use lunfs_cli::out::errln;
 use lunfs_cli::time;
-use lunfs_core::ha::lock::{Mode, Outcome};
 use lunfs_ha::cgroup::Cgroup;
 use lunfs_ha::locks::{self, Claim, POLL, Request};
 use lunfs_ha::reaper::{self, Reaper};
 use lunfs_ha::site::Site;
 use lunfs_ha::ticket::{Fact, Target};
+use lunfs_rules::ha::lock::{Mode, Outcome};
 use rustix::process::{Signal, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -8,9 +8,9 @@ use clap::Args;
 use lunfs_api::reply::{Lock, RangeLock};
 use lunfs_api::{record, request};
 use lunfs_cli::out::{self, errln, or_dash, outln};
-use lunfs_core::ha::lock::{Mode, Presence};
-use lunfs_host::Mount;
-use lunfs_host::sys::text::encode;
+use lunfs_rules::ha::lock::{Mode, Presence};
+use lunfs_sys::Mount;
+use lunfs_sys::text::encode;
 
 use crate::client::location;
 

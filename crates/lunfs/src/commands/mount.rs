@@ -32,14 +32,15 @@ use lunfs_api::record;
 use lunfs_cli::error::CouldNotRun;
 use lunfs_cli::name;
 use lunfs_cli::out::{self, errln, outln};
+use lunfs_client::control;
 use lunfs_format::{Heartbeat, Holder};
-use lunfs_host::daemon::cause;
 use lunfs_host::daemon::parent::{self, DaemonExit};
 use lunfs_host::lun::{Access, FileKey, Source};
 use lunfs_host::machine::preflight;
-use lunfs_host::sys::text::{encode, printable};
-use lunfs_host::{Duplicate, Signals, control, find_duplicate, ignore_sighup, sighup_unmounts};
-pub use options::MountOptions;
+use lunfs_host::{Duplicate, find_duplicate};
+use lunfs_sys::run::cause;
+use lunfs_sys::text::{encode, printable};
+use lunfs_sys::{Signals, ignore_sighup, sighup_unmounts};
 use rustix::process::{
     Pid, PidfdFlags, Resource, Rlimit, Signal, getpid, getrlimit, pidfd_open, pidfd_send_signal,
     setrlimit,
@@ -47,10 +48,12 @@ use rustix::process::{
 
 use crate::client::location;
 use crate::commands::export;
-use crate::logging::Keep;
+use crate::logging::{self, Keep};
+use crate::runtime;
 use crate::source::locking;
 use crate::systemd::notify;
-use crate::{logging, runtime};
+
+pub use options::MountOptions;
 
 /// The line that the daemon prints when the mount is ready.
 pub const READY: &str = "ready";

@@ -11,9 +11,9 @@ use clap::{Args, Subcommand};
 use lunfs_api::{ErrorKind, record};
 use lunfs_cli::out::{self, outln};
 use lunfs_cli::size::Size;
+use lunfs_client::control;
 use lunfs_ha::pool::membership::{self, Removal};
 use lunfs_ha::pool::{self, Named};
-use lunfs_host::control;
 use lunfs_mover::failure::refused;
 
 use crate::client::location::shown;

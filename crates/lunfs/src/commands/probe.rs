@@ -12,9 +12,8 @@ use clap::Args;
 use lunfs_api::record;
 use lunfs_cli::error::CouldNotRun;
 use lunfs_cli::out::{self, errln, outln};
-use lunfs_host::Signals;
 use lunfs_host::array::probe::{self, Finding, Findings, Machines, Verdict};
-use lunfs_host::sys::device_name;
+use lunfs_sys::{Signals, device_name};
 use serde::Serialize;
 
 use crate::client::location::shown;

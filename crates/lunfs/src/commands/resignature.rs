@@ -12,8 +12,8 @@ use lunfs_format::Superblock;
 use lunfs_host::control::describe;
 use lunfs_host::lun::{Access, Source, UringLun};
 use lunfs_host::machine::{preflight, signature};
-use lunfs_host::sys::text::encode;
 use lunfs_host::{Duplicate, ImageFence, find_duplicate, identity};
+use lunfs_sys::text::encode;
 
 use crate::client::location;
 use crate::commands::mount::COPY_WARNING;

@@ -12,11 +12,11 @@ use lunfs_api::reply::{Job, JobKind, MountState, Restarted};
 use lunfs_api::{record, request};
 use lunfs_cli::error::CouldNotRun;
 use lunfs_cli::out::{self, errln, outln};
+use lunfs_client::control;
 use lunfs_ha::site::Site;
-use lunfs_host::Mount;
-use lunfs_host::control;
 use lunfs_host::daemon::seal;
-use lunfs_host::sys::text::{decode, encode};
+use lunfs_sys::Mount;
+use lunfs_sys::text::{decode, encode};
 
 use crate::client::{location, version};
 use crate::commands::guard;

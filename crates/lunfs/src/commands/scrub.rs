@@ -14,12 +14,13 @@ use lunfs_cli::out::{self, errln, outln};
 use lunfs_cli::size::Size;
 use lunfs_cli::time;
 use lunfs_cli::transfer::Rate;
+use lunfs_client::control;
 use lunfs_core::{Kind, check};
 use lunfs_host::lun::{Access, UringLun};
-use lunfs_host::{Mount, control, now_ms};
 use lunfs_mover::failure::failure_of;
 use lunfs_mover::job;
 use lunfs_mover::scrub::Scrub;
+use lunfs_sys::{Mount, now_ms};
 
 use crate::client::location::shown;
 use crate::commands::transfer;

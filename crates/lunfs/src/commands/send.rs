@@ -14,10 +14,10 @@ use lunfs_cli::background::Waiting;
 use lunfs_cli::name::DiskAt;
 use lunfs_cli::out::errln;
 use lunfs_cli::transfer::Rate;
-use lunfs_host::sys::text::encode;
 use lunfs_mover::job::Summary;
 use lunfs_mover::plan::State;
 use lunfs_mover::send::{Order, send};
+use lunfs_sys::text::encode;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 

@@ -15,9 +15,9 @@ use lunfs_cli::error::CouldNotRun;
 use lunfs_cli::name::SnapshotAt;
 use lunfs_cli::out::{self, errln, or_dash, outln};
 use lunfs_cli::size::Size;
-use lunfs_core::DISKS_AT_ONCE_MAX;
-use lunfs_host::Mount;
-use lunfs_host::sys::text::decode;
+use lunfs_rules::limits::DISKS_AT_ONCE_MAX;
+use lunfs_sys::Mount;
+use lunfs_sys::text::decode;
 
 use crate::client::{location, pools};
 use crate::commands::disk;

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
+use diagnose::{Level, Problem, diagnose};
 use lunfs_api::record;
 use lunfs_api::reply::{Host, HostState, Job, UpgradeState};
 use lunfs_api::watch::Status;
@@ -27,11 +28,10 @@ use lunfs_cli::out::{self, or_dash, outln};
 use lunfs_cli::size::Size;
 use lunfs_cli::time;
 use lunfs_format::BLOCK;
-use lunfs_host::sys::text::encode;
+use lunfs_sys::text::encode;
+use observe::{Facts, Observation};
 
 use crate::client::{job, location, members};
-use diagnose::{Level, Problem, diagnose};
-use observe::{Facts, Observation};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -155,7 +155,7 @@ pub fn problems_of(point: &Path, timeout: Duration) -> Result<Vec<ProblemRow>> {
 fn add_backups(reports: &mut [Report], is_wanted: impl Fn(&str) -> bool) {
     use crate::client::backups::{findings, monitored};
 
-    let examine = |it| Some((backups::examine(&it, lunfs_host::now_ms())?, it.mountpoint));
+    let examine = |it| Some((backups::examine(&it, lunfs_sys::now_ms())?, it.mountpoint));
     let found = findings().into_iter().map(|it| (backups::problem_of(&it), it.mountpoint));
     for (problem, point) in monitored().into_iter().filter_map(examine).chain(found) {
         let own = reports.iter().position(|report| report.point == point);

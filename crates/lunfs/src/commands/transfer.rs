@@ -8,9 +8,9 @@ use lunfs_cli::out::{self, errln, outln};
 use lunfs_cli::size::Size;
 use lunfs_cli::time::ms;
 use lunfs_cli::transfer::Rate;
-use lunfs_host::Signals;
 use lunfs_mover::job::{Options, Summary};
 use lunfs_mover::relocate::SWITCHING;
+use lunfs_sys::Signals;
 
 use crate::runtime;
 

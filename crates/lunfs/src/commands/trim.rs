@@ -8,7 +8,8 @@ use clap::Args;
 use lunfs_api::request;
 use lunfs_cli::background::Waiting;
 use lunfs_cli::out::{self, errln, outln};
-use lunfs_host::{Mount, control};
+use lunfs_client::control;
+use lunfs_sys::Mount;
 
 use crate::client::job;
 use crate::client::location::{self, shown};

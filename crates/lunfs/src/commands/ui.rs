@@ -19,8 +19,8 @@ use lunfs_api::record;
 use lunfs_api::watch::{Cursor, Status};
 use lunfs_cli::error::CouldNotRun;
 use lunfs_cli::out::{self, outln};
-use lunfs_host::random_bytes;
-use lunfs_host::sys::text::{encode, hex, printable};
+use lunfs_sys::random_bytes;
+use lunfs_sys::text::{encode, hex, printable};
 use serde::Serialize;
 use serde_json::Value;
 

@@ -10,10 +10,10 @@ use lunfs_api::{record, request};
 use lunfs_cli::error::CouldNotRun;
 use lunfs_cli::name::DiskAt;
 use lunfs_cli::out::{self, outln};
-use lunfs_host::Mount;
-use lunfs_host::control;
-use lunfs_host::export::{abort_file_export, file_exports};
-use lunfs_host::sys::text::encode;
+use lunfs_client::control;
+use lunfs_host::export::abort_file_export;
+use lunfs_sys::text::encode;
+use lunfs_sys::{Mount, file_exports};
 
 use crate::client::location;
 use crate::commands::exports;

@@ -12,11 +12,11 @@ use lunfs_api::reply::Unmounted;
 use lunfs_api::{record, request};
 use lunfs_cli::out::{self, errln, outln};
 use lunfs_cli::time;
-use lunfs_host::Mount;
-use lunfs_host::control;
-use lunfs_host::daemon::force::{self, DaemonFate, ForcedUnmount};
+use lunfs_client::control;
+use lunfs_client::force::{self, DaemonFate, ForcedUnmount};
 use lunfs_host::daemon::seal;
-use lunfs_host::sys::text::encode;
+use lunfs_sys::Mount;
+use lunfs_sys::text::encode;
 use rustix::mount::UnmountFlags;
 
 use crate::logging::waits;

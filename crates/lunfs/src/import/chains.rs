@@ -6,7 +6,6 @@ use std::ops::Range;
 use anyhow::{Result, ensure};
 use lunfs_api::source::VmwareDisk;
 use lunfs_format::{BLOCK, is_blank};
-use lunfs_host::sys::ofd;
 use lunfs_image::sources::Location;
 use lunfs_image::vmdk::Chain;
 use lunfs_mover::instant::identity_of;
@@ -14,12 +13,10 @@ use lunfs_mover::job::Pace;
 use lunfs_mover::pipeline::{self, PIECE, Piece};
 use lunfs_mover::room::Room;
 use lunfs_mover::supply;
+use lunfs_rules::image_locks::{NO_WRITER_BYTE, WRITE_BYTE};
+use lunfs_sys::ofd;
 
 use super::origins::Origins;
-
-/// The bytes that QEMU locks while it may write an image, and while it admits no writer.
-const WRITER_BYTE: u64 = 101;
-const NO_WRITER_BYTE: u64 = 201;
 
 /// The advice if it has those locks.
 pub const STOP_VM: &str = "Stop the VM that uses the image, or import a copy of it";
@@ -27,7 +24,7 @@ pub const STOP_VM: &str = "Stop the VM that uses the image, or import a copy of 
 /// Locks a file as qemu-img would, and returns whether no QEMU writes it. `None`: it has no locks.
 pub fn exclude_writers(file: &File) -> Option<bool> {
     let is_locked = ofd::try_share(file, NO_WRITER_BYTE, 1).ok()?;
-    Some(is_locked && ofd::held_elsewhere(file, WRITER_BYTE, 1).ok()?.is_none())
+    Some(is_locked && ofd::held_elsewhere(file, WRITE_BYTE, 1).ok()?.is_none())
 }
 
 /// The same for all files of a chain.

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::{ErrorKind, request};
-use lunfs_host::sys::text::encode;
 use lunfs_mover::disk::{Disk, unique};
 use lunfs_mover::failure::refused;
+use lunfs_sys::text::encode;
 use lunfs_vm::{Devices, Placement, Vm, Written, libvirt, proxmox};
 use rustix::fs::OFlags;
 

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::source::{VmfsDevice, VmwareDisk, VmwareSource};
-use lunfs_host::sys::text::{decode, encode};
 use lunfs_image::given::{Given, NoSource, Purpose, open_all};
 use lunfs_image::lun::Identity;
 use lunfs_image::sources::Sources;
+use lunfs_sys::text::{decode, encode};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The open sources.

@@ -1,8 +1,8 @@
 //! Passes the log to `lunfs ui`, whatever `LUNFS_LOG` says.
 
 use lunfs_api::event::LogEntry;
-use lunfs_host::now_ms;
 use lunfs_host::observe::watch::record;
+use lunfs_sys::now_ms;
 use serde_json::{Map, Value};
 use tracing::Subscriber;
 use tracing::field::{Field, Visit};

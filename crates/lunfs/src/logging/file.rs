@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use lunfs_host::sys::trusted_path;
+use lunfs_sys::trusted_path;
 
 use super::sink::Target;
 use super::{LOG_DIR, make_log_dir};
@@ -27,7 +27,7 @@ pub struct LogFile {
 
 impl LogFile {
     /// Opens the file, or creates it in a directory that exists.
-    pub fn open(path: &Path, keep: Keep) -> lunfs_host::Result<LogFile> {
+    pub fn open(path: &Path, keep: Keep) -> lunfs_sys::Result<LogFile> {
         let file = Some(trusted_path::append(path)?).filter(|_| keep == Keep::Open);
         Ok(LogFile { path: path.to_owned(), file })
     }
@@ -37,8 +37,7 @@ impl LogFile {
         if self.path.parent() == Some(Path::new(LOG_DIR)) {
             make_log_dir()?;
         }
-        trusted_path::append(&self.path)
-            .map_err(|e| io::Error::other(lunfs_host::HostError::from(e).full_message()))
+        trusted_path::append(&self.path).map_err(|e| io::Error::other(e.full_message()))
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Instant;
 
-use lunfs_host::sys::text::printable;
+use lunfs_sys::text::printable;
 
 /// The destination of a sink.
 pub trait Target: Write + Send + 'static {

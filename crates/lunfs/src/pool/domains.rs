@@ -11,7 +11,7 @@ use anyhow::{Result, bail};
 use lunfs_ha::definition::{Layer, Place, Xml, child, exported_file};
 use lunfs_ha::pool::Member;
 use lunfs_ha::virsh;
-use lunfs_host::sys::text::{decode, encode};
+use lunfs_sys::text::{decode, encode};
 use roxmltree::Node;
 
 use super::finish::host_on;

@@ -11,11 +11,11 @@ use lunfs_cli::out::errln;
 use lunfs_ha::pool::record::Label;
 use lunfs_ha::pool::{Located, Member, Unfinished};
 use lunfs_ha::store::Shelf;
-use lunfs_host::sys::text::encode;
 use lunfs_mover::disk::{Disk, call};
 use lunfs_mover::job::Options;
 use lunfs_mover::plan::digest;
 use lunfs_mover::relocate::{Order, relocate, unfinished};
+use lunfs_sys::text::encode;
 
 use super::plain::{self, Side};
 use crate::client::pools;

@@ -12,11 +12,11 @@ use lunfs_api::{ErrorKind, reply};
 use lunfs_ha::pool::placement::group_of;
 use lunfs_ha::pool::verdict::{ARRIVING, LEAVING, LEFT};
 use lunfs_ha::pool::{Member, Pool, tree};
-use lunfs_host::export::FILE_EXPORTS;
-use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::{call, is_reply};
 use lunfs_mover::failure::failure_of;
 use lunfs_mover::overlay;
+use lunfs_sys::FILE_EXPORTS;
+use lunfs_sys::text::{decode, encode};
 use rustix::fs::OFlags;
 
 use super::finish::disk_on;

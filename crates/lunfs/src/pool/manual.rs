@@ -8,9 +8,9 @@ use lunfs_api::ErrorKind;
 use lunfs_api::transfer::RoleKind;
 use lunfs_ha::pool::Named;
 use lunfs_ha::pool::verdict::Sight;
-use lunfs_host::sys::text::encode;
 use lunfs_mover::disk::Disk;
 use lunfs_mover::failure::refused;
+use lunfs_sys::text::encode;
 
 use super::finish;
 use crate::client::pools::{self, Spot, typed};

@@ -27,21 +27,19 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request::{self, Occasion};
 use lunfs_api::transfer::Step;
+use lunfs_format::xattr::COMPARED_XATTR;
 use lunfs_ha::pool::verdict::{ARRIVING, LEAVING, LEFT};
 use lunfs_ha::pool::{Member, tree};
-use lunfs_host::Mount;
-use lunfs_host::sys::text::encode;
-use lunfs_host::sys::trusted_path::PathHandle;
 use lunfs_mover::disk::{Disk, call};
 use lunfs_mover::import::import;
 use lunfs_mover::job::{Options, Pace};
 use lunfs_mover::pipeline::{self, PIECE};
 use lunfs_mover::room::Room;
+use lunfs_sys::Mount;
+use lunfs_sys::text::encode;
+use lunfs_sys::trusted_path::PathHandle;
 use rustix::fs::{CWD, Mode, OFlags, RenameFlags, SeekFrom, XattrFlags, renameat_with, seek};
 use rustix::io::Errno;
-
-/// On a copy: the modification time that its original had when both were equal.
-const COMPARED_XATTR: &str = "trusted.lunfs-compared";
 
 /// The forms of a name on one member.
 pub struct Side {

@@ -7,8 +7,8 @@ use anyhow::{Context, Result};
 use lunfs_api::record;
 use lunfs_cli::size::Size;
 use lunfs_ha::pool::{Member, Pool, tree};
-use lunfs_host::now_ms;
-use lunfs_host::sys::text::encode;
+use lunfs_sys::now_ms;
+use lunfs_sys::text::encode;
 
 use super::inventory::{Entry, Inventory, Kind};
 use super::planner::{self, Targets};

@@ -7,8 +7,8 @@ use lunfs_api::{ErrorKind, record};
 use lunfs_ha::pool::{Member, Pool, tree};
 use lunfs_ha::site::Site;
 use lunfs_ha::{locks, table};
-use lunfs_host::sys::text::encode;
 use lunfs_mover::failure::refused;
+use lunfs_sys::text::encode;
 
 /// The directories outside the pool that may hold data, and what to do about them.
 const PRIVATE: [(&str, &str); 2] = [

@@ -9,13 +9,13 @@ use lunfs_api::{ErrorKind, request};
 use lunfs_cli::out::errln;
 use lunfs_ha::pool::verdict::{ARRIVING, LEAVING, LEFT, Sight};
 use lunfs_ha::pool::{Member, Pool, tree};
-use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::disk::Disk;
-use lunfs_mover::disk_state::Operation;
 use lunfs_mover::failure::failure_of;
 use lunfs_mover::job::Options;
 use lunfs_mover::relocate::{self, Order};
 use lunfs_mover::scrub;
+use lunfs_rules::disk_state::Operation;
+use lunfs_sys::text::{decode, encode};
 
 use super::domains;
 use super::finish::{disk_on, finish_disk, users_of};

@@ -13,9 +13,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use lunfs_ha::pool::verdict::Sight;
 use lunfs_ha::pool::{self, Backlog, Member, Pool, tree};
-use lunfs_host::now_ms;
-use lunfs_host::sys::text::{decode, encode};
 use lunfs_mover::job::Options;
+use lunfs_sys::now_ms;
+use lunfs_sys::text::{decode, encode};
 
 use super::domains;
 use super::finish::{self, host_on};

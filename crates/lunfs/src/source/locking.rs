@@ -54,8 +54,7 @@ pub async fn choose(
              --allow-unsafe-locking"
         );
     }
-    let _wait =
-        lunfs_host::sys::waits::begin("the array to pass the test of its COMPARE AND WRITE");
+    let _wait = lunfs_sys::waits::begin("the array to pass the test of its COMPARE AND WRITE");
     let fault = match array.test_compare_and_write().await? {
         None => array.race_compare_and_write().await?,
         fault => fault,

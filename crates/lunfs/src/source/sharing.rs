@@ -15,12 +15,11 @@ use lunfs_host::ImageFence;
 use lunfs_host::array::{self, Array, Support};
 use lunfs_host::control::describe;
 use lunfs_host::lun::{Source, SourceKind};
-use lunfs_host::sys::text::encode;
-use lunfs_host::sys::trusted_path::PathHandle;
+use lunfs_sys::text::encode;
+use lunfs_sys::trusted_path::PathHandle;
 
 use crate::runtime;
-use crate::source::reader::Reader;
-use crate::source::reader::Slot;
+use crate::source::reader::{Reader, Slot};
 
 /// The reason why a volume has no array, if one was not even looked for.
 const LOCAL: &str = "its fence is set to `local`";
@@ -124,7 +123,7 @@ pub fn usable(support: Support) -> Result<MaybeArray> {
 
 /// The array that is to fence the volume, once it has passed its self-test. All hosts are excluded.
 pub async fn self_test(array: MaybeArray, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
-    let _wait = lunfs_host::sys::waits::begin("the array to pass the test of its reservations");
+    let _wait = lunfs_sys::waits::begin("the array to pass the test of its reservations");
     let array = match array {
         Ok(_) if wanted == Some(FenceMethod::Local) => Err(LOCAL.into()),
         Ok(array) => match array.test_preempt().await? {

@@ -10,7 +10,7 @@ use lunfs_host::control::describe;
 use lunfs_host::identity;
 use lunfs_host::lun::{Access, UringLun};
 use lunfs_host::machine::preflight;
-use lunfs_host::sys::text::encode;
+use lunfs_sys::text::encode;
 
 use super::sharing;
 use crate::client::location;

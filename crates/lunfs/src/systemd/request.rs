@@ -4,7 +4,7 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use lunfs_host::sys::text::{decode, encode};
+use lunfs_sys::text::{decode, encode};
 use serde::{Deserialize, Serialize};
 
 pub(super) const REQUESTS: &str = "/run/lunfs/mounts";

@@ -13,8 +13,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_cli::out::lines_to_stderr;
-use lunfs_host::control;
-use lunfs_host::daemon::force;
+use lunfs_client::{control, force};
 
 use super::request::{MountRequest, REQUESTS, path};
 use super::{escape, generator, query, systemctl};

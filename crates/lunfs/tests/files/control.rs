@@ -6,8 +6,8 @@ use std::net::Shutdown;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 
+use lunfs_api::Request;
 use lunfs_harness::{Fixture, Host, LIMIT};
-use lunfs_host::control::Request;
 use lunfs_needs::test_needs;
 use lunfs_testkit::XorShift;
 use serde_json::Value;

@@ -9,10 +9,11 @@ mod posix;
 
 use std::path::Path;
 
-use lunfs_host::control::{Request, call, find_mount};
+use lunfs_api::Request;
+use lunfs_client::control::{call, find_mount};
 use serde_json::Value;
 
 /// Sends a request to the daemon of the mount that contains `path`.
-fn send_request(path: &Path, request: &Request) -> lunfs_host::Result<Value> {
+fn send_request(path: &Path, request: &Request) -> lunfs_sys::Result<Value> {
     call(&find_mount(path)?, request)
 }

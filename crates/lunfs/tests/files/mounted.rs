@@ -6,8 +6,9 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, sy
 use std::path::Path;
 use std::time::Duration;
 
+use lunfs_api::Request;
+use lunfs_client::control::{call, find_mount};
 use lunfs_harness::{Fixture, Host};
-use lunfs_host::control::{Request, call, find_mount};
 use lunfs_needs::test_needs;
 use rustix::fs::{FallocateFlags, fallocate};
 

@@ -40,6 +40,7 @@ mod superblock;
 #[cfg(test)]
 mod testing;
 mod units;
+pub mod xattr;
 
 pub use acl::{Acl, AclEntry, AclTag};
 pub use altered::{Altered, REPAIRED};

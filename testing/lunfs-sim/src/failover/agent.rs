@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use lunfs_core::env::Instant;
-use lunfs_core::ha::agent::{Action, Agent, Event, Failure, Found, Job, Phase, Sight};
-use lunfs_core::ha::cause::{Cause, Kind};
-use lunfs_core::ha::definition::Origin;
-use lunfs_core::ha::lock::Mode;
-use lunfs_core::ha::records::{AGENT_VERSION, Report};
-use lunfs_core::ha::rules;
+use lunfs_rules::ha::agent::{Action, Agent, Event, Failure, Found, Job, Phase, Sight};
+use lunfs_rules::ha::cause::{Cause, Kind};
+use lunfs_rules::ha::definition::Origin;
+use lunfs_rules::ha::lock::Mode;
+use lunfs_rules::ha::records::{AGENT_VERSION, Report};
+use lunfs_rules::ha::rules;
 
 use super::volume::Definition;
 use super::{Checked, World};

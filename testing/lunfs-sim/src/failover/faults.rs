@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use lunfs_core::ha::agent::Phase;
-use lunfs_core::ha::cause::Kind;
-use lunfs_core::ha::lock::RESTART_MAX;
-use lunfs_core::ha::records::Wanted;
+use lunfs_rules::ha::agent::Phase;
+use lunfs_rules::ha::cause::Kind;
+use lunfs_rules::ha::lock::RESTART_MAX;
+use lunfs_rules::ha::records::Wanted;
 
 use super::agent::Process;
 use super::machine::{Guest, usual_hold_off};

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use lunfs_core::env::Instant;
-use lunfs_core::ha::MountId;
-use lunfs_core::ha::cause::{Cause, Kind, Trouble};
-use lunfs_core::ha::definition::{Origin, Recorder, Side, Sources, Usage};
-use lunfs_core::ha::lock::{Entry, MARGIN, Mode, hold_off};
-use lunfs_core::ha::records::{Roster, Wanted};
-use lunfs_core::ha::view::View;
+use lunfs_rules::ha::MountId;
+use lunfs_rules::ha::cause::{Cause, Kind, Trouble};
+use lunfs_rules::ha::definition::{Origin, Recorder, Side, Sources, Usage};
+use lunfs_rules::ha::lock::{Entry, MARGIN, Mode, hold_off};
+use lunfs_rules::ha::records::{Roster, Wanted};
+use lunfs_rules::ha::view::View;
 
 use super::agent::Process;
 use super::volume::{Definition, disks};

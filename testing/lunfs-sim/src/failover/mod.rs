@@ -21,10 +21,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use lunfs_core::env::Instant;
-use lunfs_core::ha::cause::Kind;
-use lunfs_core::ha::health::{self, State};
-use lunfs_core::ha::records::Wanted;
-use lunfs_core::ha::view::View;
+use lunfs_rules::ha::cause::Kind;
+use lunfs_rules::ha::health::{self, State};
+use lunfs_rules::ha::records::Wanted;
+use lunfs_rules::ha::view::View;
 
 use self::machine::Machine;
 use self::volume::{Definition, Volume};

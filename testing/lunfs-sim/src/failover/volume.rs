@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use lunfs_core::env::Instant;
-use lunfs_core::ha::MountId;
-use lunfs_core::ha::definition::{Disks, Version};
-use lunfs_core::ha::lock::{Entry, Outcome, Presence, Record};
-use lunfs_core::ha::records::{Catalog, Report, Roster, Table, Wanted, Workload};
-use lunfs_core::ha::rules::{Demand, Rule};
-use lunfs_core::ha::view::{Lock, View};
+use lunfs_rules::ha::MountId;
+use lunfs_rules::ha::definition::{Disks, Version};
+use lunfs_rules::ha::lock::{Entry, Outcome, Presence, Record};
+use lunfs_rules::ha::records::{Catalog, Report, Roster, Table, Wanted, Workload};
+use lunfs_rules::ha::rules::{Demand, Rule};
+use lunfs_rules::ha::view::{Lock, View};
 
 use crate::rng::{SeededRng, mix};
 

@@ -10,9 +10,9 @@ use lunfs_core::export::machine::Client;
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{Attachment, BlockFile, Writable};
 use lunfs_core::{
-    Access, CacheMiss, DirectPermit, Fallocate, Kind, MapCache, Result, SetAttr, THICK_XATTR,
-    Volume,
+    Access, CacheMiss, DirectPermit, Fallocate, Kind, MapCache, Result, SetAttr, Volume,
 };
+use lunfs_format::xattr::THICK_XATTR;
 
 use super::contents::{DISK_SIZE, EXTENT, NO_GUEST, ZEROES, bytes};
 use super::daemon::Export;

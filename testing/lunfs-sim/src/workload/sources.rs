@@ -2,7 +2,8 @@
 
 use std::rc::Rc;
 
-use lunfs_core::{Error, FileId, FileKind, Kind, NewSource, PIECE, SourceMode};
+use lunfs_core::{Error, FileId, FileKind, Kind, NewSource, SourceMode};
+use lunfs_rules::limits::PIECE;
 
 use super::{Next, Worker, naming};
 use crate::model::content::{BLOCK, tagged_bytes};

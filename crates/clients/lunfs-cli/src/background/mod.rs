@@ -101,5 +101,5 @@ fn spawn(directory: &Directory) -> io::Result<Child> {
         worker.stdin(Stdio::null());
     }
     let output = File::options().append(true).create_new(true).open(directory.output())?;
-    lunfs_host::ignore_sighup(&mut worker).stdout(output.try_clone()?).stderr(output).spawn()
+    lunfs_sys::ignore_sighup(&mut worker).stdout(output.try_clone()?).stderr(output).spawn()
 }

@@ -16,9 +16,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use lunfs_api::reply::{Job, JobState};
 use lunfs_api::{ErrorKind, Failure};
-use lunfs_host::sys::replace::{Outlives, replace};
-use lunfs_host::sys::text::hex;
-use lunfs_host::{now_ms, random_bytes};
+use lunfs_sys::replace::{Outlives, replace};
+use lunfs_sys::text::hex;
+use lunfs_sys::{now_ms, random_bytes};
 use serde::{Deserialize, Serialize};
 
 /// Only root can open it.

@@ -9,8 +9,9 @@ use anyhow::{Context, Result, ensure};
 use lunfs_api::reply::{Job, JobKind, JobState};
 use lunfs_api::request::{self, PARTIAL_SUFFIX};
 use lunfs_api::{ErrorKind, Failure};
-use lunfs_host::sys::text::encode;
-use lunfs_host::{Mount, control, now_ms};
+use lunfs_client::control;
+use lunfs_sys::text::encode;
+use lunfs_sys::{Mount, now_ms};
 use rustix::process::{Signal, getpid, kill_process, setsid};
 
 use super::saved::{Directory, Saved};

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result};
-use lunfs_core::ha::records::Report;
+use lunfs_rules::ha::records::Report;
 
 /// Fills in memory and pressure. `promised`: the memory of the workloads, which a guest that has
 /// just started does not use yet.

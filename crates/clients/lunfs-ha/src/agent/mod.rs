@@ -1,5 +1,5 @@
 //! The agent of one mount: it observes its machine and the volume, and carries out what
-//! `lunfs_core::ha::agent` decides. It may be killed or replaced under running workloads.
+//! `lunfs_rules::ha::agent` decides. It may be killed or replaced under running workloads.
 //!
 //! | file | contents |
 //! |---|---|
@@ -24,10 +24,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use lunfs_api::ha::Change;
-use lunfs_core::ha::agent::{self, Action, Edit, Event, Job, Phase, Sight};
-use lunfs_core::ha::cause::{Cause, Kind};
-use lunfs_core::ha::lock::Outcome;
-use lunfs_host::boottime;
+use lunfs_rules::ha::agent::{self, Action, Edit, Event, Job, Phase, Sight};
+use lunfs_rules::ha::cause::{Cause, Kind};
+use lunfs_rules::ha::lock::Outcome;
+use lunfs_sys::boottime;
 
 use self::probe::Probe;
 use self::report::Published;

@@ -7,10 +7,10 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lunfs_core::env::Instant;
-use lunfs_core::ha::cause::{Cause, Kind};
-use lunfs_core::ha::records::{Catalog, Needs, Table};
-use lunfs_host::boottime;
+use lunfs_rules::Instant;
+use lunfs_rules::ha::cause::{Cause, Kind};
+use lunfs_rules::ha::records::{Catalog, Needs, Table};
+use lunfs_sys::boottime;
 
 use crate::markers;
 use crate::site::{Site, locked};

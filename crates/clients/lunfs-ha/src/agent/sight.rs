@@ -5,12 +5,12 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
 use lunfs_api::ha::{Lease, Peer};
-use lunfs_core::env::Instant;
-use lunfs_core::ha::MountId;
-use lunfs_core::ha::agent::{Event, Found};
-use lunfs_core::ha::records::Table;
-use lunfs_core::ha::view::View;
-use lunfs_host::boottime;
+use lunfs_rules::Instant;
+use lunfs_rules::ha::MountId;
+use lunfs_rules::ha::agent::{Event, Found};
+use lunfs_rules::ha::records::Table;
+use lunfs_rules::ha::view::View;
+use lunfs_sys::boottime;
 
 use super::Agent;
 use crate::machines::{Machines, are_changes_announced, mount_of_peer};

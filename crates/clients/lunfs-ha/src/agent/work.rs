@@ -5,10 +5,10 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lunfs_core::ha::agent::{Failure, Job};
-use lunfs_core::ha::lock::Mode;
-use lunfs_core::ha::records::{AGENT_VERSION, Report, Workload};
-use lunfs_host::sys::text::decode;
+use lunfs_rules::ha::agent::{Failure, Job};
+use lunfs_rules::ha::lock::Mode;
+use lunfs_rules::ha::records::{AGENT_VERSION, Report, Workload};
+use lunfs_sys::text::decode;
 use rustix::process::Signal;
 
 use super::probe;

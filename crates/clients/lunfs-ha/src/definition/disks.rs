@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
-use lunfs_core::ha::definition::{Chain, Disks, Merge, Side, Usage, Version};
+use lunfs_rules::ha::definition::{Chain, Disks, Merge, Side, Usage, Version};
 use roxmltree::Node;
 
 use super::{Layer, Xml, child, exported_file};
@@ -142,7 +142,7 @@ impl Xml<'_> {
 
 #[cfg(test)]
 mod tests {
-    use lunfs_core::ha::definition::{Origin, Sources};
+    use lunfs_rules::ha::definition::{Origin, Sources};
 
     use super::*;
 

@@ -10,10 +10,10 @@ use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
-use lunfs_core::env::Instant;
-use lunfs_core::ha::definition::{Recorder, Usage};
-use lunfs_host::boottime;
-use lunfs_host::export::last_move;
+use lunfs_rules::Instant;
+use lunfs_rules::ha::definition::{Recorder, Usage};
+use lunfs_sys::boottime;
+use lunfs_sys::run::moved::last_move;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify;
 

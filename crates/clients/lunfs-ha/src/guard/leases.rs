@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use lunfs_api::ha::{Hold, Lease};
-use lunfs_core::env::Instant;
-use lunfs_core::ha::lock::{Record, hold_off};
-use lunfs_core::ha::ward::Verdict;
-use lunfs_host::boottime;
-use lunfs_host::sys::text::encode;
+use lunfs_rules::Instant;
+use lunfs_rules::ha::lock::{Record, hold_off};
+use lunfs_rules::ha::ward::Verdict;
+use lunfs_sys::boottime;
+use lunfs_sys::text::encode;
 
 use super::roster::Publisher;
 use super::{Guarded, Table, proxmox};

@@ -34,18 +34,19 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use lunfs_core::env::Instant;
-use lunfs_core::ha::cause::Cause;
-use lunfs_core::ha::ward::{Verdict, Ward};
-use lunfs_host::boottime;
+use lunfs_rules::Instant;
+use lunfs_rules::ha::cause::Cause;
+use lunfs_rules::ha::ward::{Verdict, Ward};
+use lunfs_sys::boottime;
 use rustix::process::{Pid, Signal};
 
-pub(crate) use self::leases::remove_entry;
 use self::watchdog::Watchdog;
 use crate::cgroup::Cgroup;
 use crate::process::{Families, Process};
 use crate::site::{Launch, locked};
 use crate::ticket::{self, DIRECTORY, Target, Ticket};
+
+pub(crate) use self::leases::remove_entry;
 
 const TICK: Duration = Duration::from_millis(25);
 /// A guard that was started on demand exits after this time without a ticket.

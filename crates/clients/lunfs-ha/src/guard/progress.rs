@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::request;
-use lunfs_core::env::Instant;
-use lunfs_core::ha::cause::{Cause, Kind, Trouble};
-use lunfs_core::ha::ward::Verdict;
-use lunfs_host::sys::text::{decode, encode};
-use lunfs_host::{Mount, boottime, control};
+use lunfs_client::control;
+use lunfs_rules::Instant;
+use lunfs_rules::ha::cause::{Cause, Kind, Trouble};
+use lunfs_rules::ha::ward::Verdict;
+use lunfs_sys::text::{decode, encode};
+use lunfs_sys::{Mount, boottime};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statfs, statx};
 use rustix::io::Errno;
 
@@ -55,7 +56,7 @@ pub fn run(table: &Table) {
         if subjects.is_empty() {
             continue;
         }
-        let mounts = lunfs_host::mounts().unwrap_or_default();
+        let mounts = lunfs_sys::mounts().unwrap_or_default();
         let mut pass = Pass { volumes: Volumes::default(), mounts, exports: &mut exports };
         for mut subject in subjects {
             subject.volumes.extend(subject.ticket.declared().iter().map(|it| decode(it).into()));

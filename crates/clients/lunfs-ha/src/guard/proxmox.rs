@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use lunfs_host::export::{FILE_EXPORTS, file_exports};
-use lunfs_host::sys::text::encode;
+use lunfs_sys::text::encode;
+use lunfs_sys::{FILE_EXPORTS, file_exports};
 use rustix::process::Signal;
 
 use crate::process::Process;
@@ -31,7 +31,7 @@ pub fn watch(site: &Site, images: &Path, is_on: bool) -> Result<()> {
     }
     if known.is_empty() {
         let (point, volume, lock) = (encode(&site.point), site.lease()?.volume, String::new());
-        let id = u64::from_le_bytes(lunfs_host::random_bytes());
+        let id = u64::from_le_bytes(lunfs_sys::random_bytes());
         Ticket::file(id, Order { point, volume, lock, delay_ms: 0, target, uuid: String::new() })?;
     }
     super::ensure(site.launch).map(drop)

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use lunfs_api::ha::Lease;
-use lunfs_core::env::Instant;
-use lunfs_core::ha::cause::{Cause, Kind};
-use lunfs_core::ha::records::Roster;
-use lunfs_host::boottime;
+use lunfs_rules::Instant;
+use lunfs_rules::ha::cause::{Cause, Kind};
+use lunfs_rules::ha::records::Roster;
+use lunfs_sys::boottime;
 
 use super::{Guarded, Table};
 use crate::site::{Site, locked, mount_of};

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use lunfs_core::env::Instant;
-use lunfs_core::ha::ward::{Verdict, Ward};
-use lunfs_host::boottime;
+use lunfs_rules::Instant;
+use lunfs_rules::ha::ward::{Verdict, Ward};
+use lunfs_sys::boottime;
 
 use super::{Guarded, Table, leases};
 use crate::process::Process;

@@ -37,7 +37,7 @@ impl Watchdog {
             tracing::warn!(event = "watchdog", %error, "{} is not used", path.display());
         };
         let device = File::options().write(true).open(path).inspect_err(unused).ok()?;
-        let seconds = lunfs_host::set_watchdog_timeout(&device, SECONDS).inspect_err(unused);
+        let seconds = lunfs_sys::set_watchdog_timeout(&device, SECONDS).inspect_err(unused);
         let Ok(seconds) = seconds else {
             Watchdog { device, timeout: Duration::ZERO }.disarm();
             return None;

@@ -8,9 +8,10 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::{Result, bail, ensure};
 use lunfs_api::transfer::{History, RoleKind};
 use lunfs_api::{ErrorKind, request};
-use lunfs_host::sys::text::{decode, encode};
-use lunfs_host::sys::trusted_path::is_trusted;
-use lunfs_host::{Mount, control};
+use lunfs_client::control;
+use lunfs_sys::Mount;
+use lunfs_sys::text::{decode, encode};
+use lunfs_sys::trusted_path::is_trusted;
 
 use super::survey::{TIMEOUT, access, all, ask, at_once, is_outside_pools};
 use super::verdict::{ARRIVING, LEAVING, LEFT, SUFFIXES, Sight, Verdict, judge, settle};

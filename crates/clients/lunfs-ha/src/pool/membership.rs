@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use lunfs_host::sys::text::{encode, hex};
-use lunfs_host::{Mount, random_bytes};
+use lunfs_sys::text::{encode, hex};
+use lunfs_sys::{Mount, random_bytes};
 
 use super::record::{Entry, FILE, Label, Record, writes};
 use super::survey::{Survey, Volume};

@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use lunfs_host::sys::replace::{Outlives, replace};
+use lunfs_sys::replace::{Outlives, replace};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

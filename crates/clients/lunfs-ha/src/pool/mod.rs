@@ -30,8 +30,8 @@ pub mod verdict;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::Result;
-use lunfs_host::Mount;
-use lunfs_host::sys::text::encode;
+use lunfs_sys::Mount;
+use lunfs_sys::text::encode;
 
 pub use self::lookup::{Located, Named, Unfinished, locate, named, of};
 pub use self::memory::{Backlog, note_backlog, remembered, was_split};

@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request;
-use lunfs_host::sys::text::{decode, encode};
-use lunfs_host::{control, now_ms};
+use lunfs_client::control;
+use lunfs_sys::now_ms;
+use lunfs_sys::text::{decode, encode};
 use serde::{Deserialize, Serialize};
 
 use super::verdict::{Sight, Verdict, judge};

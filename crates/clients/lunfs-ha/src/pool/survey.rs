@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use lunfs_api::{Call, ErrorKind, request};
-use lunfs_host::sys::text::decode;
-use lunfs_host::{HostError, Mount, control};
+use lunfs_client::control;
+use lunfs_sys::text::decode;
+use lunfs_sys::{HostError, Mount};
 
 use super::record::{self, Entry, FILE, Label, Record};
 use super::{Member, Pool, memory};

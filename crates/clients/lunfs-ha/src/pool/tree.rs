@@ -10,10 +10,12 @@ use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::request;
-use lunfs_host::sys::text::{encode, hex};
-use lunfs_host::sys::trusted_path::PathHandle;
-use lunfs_host::{Mount, control, random_bytes};
-use rustix::fs::{self as sys, CWD, Mode, OFlags, RenameFlags, XattrFlags};
+use lunfs_client::control;
+use lunfs_sys::text::{encode, hex};
+use lunfs_sys::trusted_path::PathHandle;
+use lunfs_sys::{Mount, random_bytes};
+use rustix::fs as sys;
+use rustix::fs::{CWD, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 
 use super::{Member, Pool};

@@ -3,13 +3,14 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_api::request::Protocol;
+use lunfs_api::Request;
+use lunfs_api::request::{self, Protocol};
 use lunfs_api::transfer::{History, Role, RoleKind};
-use lunfs_api::{Request, request};
-use lunfs_core::disk_state::{Condition, Operation};
-use lunfs_core::relocation::{Outcome, Step};
-use lunfs_host::export::{FILE_EXPORTS, create_directories, file_exports};
-use lunfs_host::sys::text::{decode, encode};
+use lunfs_rules::disk_state::{Condition, Operation};
+use lunfs_rules::relocation::{Outcome, Step};
+use lunfs_sys::run::export_names::create_directories;
+use lunfs_sys::text::{decode, encode};
+use lunfs_sys::{FILE_EXPORTS, file_exports};
 
 use super::{Order, PREDECESSOR_XATTR, boot, link};
 use crate::failure::is_refused_by;

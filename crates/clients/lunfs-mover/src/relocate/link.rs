@@ -7,15 +7,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use lunfs_api::request;
-use lunfs_core::disk_state::Operation;
-use lunfs_host::sys::text::decode;
+use lunfs_format::xattr::LINKED_XATTR;
+use lunfs_rules::disk_state::Operation;
+use lunfs_sys::text::decode;
 
 use crate::disk::Disk;
 use crate::plan::digest;
 use crate::traits::set_flag;
 
-/// Set on a disk to which such a link may lead, so that each later move leaves one too.
-const LINKED_XATTR: &[u8] = b"trusted.lunfs-linked";
 const LINKS_MAX: usize = 16;
 
 pub(super) fn is_linked(disk: &Disk) -> Result<bool> {

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use lunfs_api::request::Protocol;
+use lunfs_api::request::{self, Protocol};
 use lunfs_api::transfer::{self, History, Role, Version};
-use lunfs_api::{ErrorKind, Request, request};
-use lunfs_core::relocation::{Outcome, Step};
+use lunfs_api::{ErrorKind, Request};
+use lunfs_rules::relocation::{Outcome, Step};
 
 use super::{Order, boot, prepare_commit};
 use crate::disk::is_reply;

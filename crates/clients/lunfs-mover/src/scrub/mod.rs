@@ -22,19 +22,20 @@ use anyhow::{Context, Result, ensure};
 use lunfs_api::reply::JobKind;
 use lunfs_api::request;
 use lunfs_api::scrub::{Finding, Summary};
-use lunfs_core::SCRUB_XATTR;
-use lunfs_host::Mount;
-use lunfs_host::sys::text::encode;
+use lunfs_format::xattr::SCRUB_XATTR;
+use lunfs_sys::Mount;
+use lunfs_sys::text::encode;
 use rustix::io::Errno;
 
-pub use self::inherit::{ensure_no_finding, ensure_sound, has_losses, is_damage, pass_on};
-pub use self::store::Snapshot;
 use self::store::{Store, each_disk};
-pub use self::sums::{EXTENT, ranges_of, sum_of};
 use self::sums::{Sums, TAINTED, UNKNOWN};
 use self::verify::{POSITION, Pass, Position};
 use crate::disk::{Disk, call};
 use crate::job::{Disks, Job, Options};
+
+pub use self::inherit::{ensure_no_finding, ensure_sound, has_losses, is_damage, pass_on};
+pub use self::store::Snapshot;
+pub use self::sums::{EXTENT, ranges_of, sum_of};
 
 /// The most findings in the stored summary, and its most bytes.
 const FINDINGS_MAX: usize = 16;
@@ -80,7 +81,7 @@ impl Scrub {
     pub fn run(&mut self, job: &Job) -> Result<()> {
         let (mut pass, mut unused) = (Pass::new(&self.store, job, None)?, self.store.keys()?);
         if self.repaired_ms.is_some_and(|ms| pass.position.began_ms / 1000 <= ms / 1000) {
-            pass.position = Position { began_ms: lunfs_host::now_ms(), ..Position::default() };
+            pass.position = Position { began_ms: lunfs_sys::now_ms(), ..Position::default() };
         }
         let resumed = "this has completed an interrupted scrub: to reread its part, scrub again";
         job.warn((!pass.position.next.is_empty()).then(|| resumed.into()));

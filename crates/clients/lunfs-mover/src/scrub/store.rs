@@ -12,9 +12,9 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use lunfs_api::transfer::{History, Version};
 use lunfs_api::{ErrorKind, request};
-use lunfs_host::Mount;
-use lunfs_host::sys::text::{decode, encode};
-use lunfs_host::sys::trusted_path::{PathHandle, is_trusted};
+use lunfs_sys::Mount;
+use lunfs_sys::text::{decode, encode};
+use lunfs_sys::trusted_path::{PathHandle, is_trusted};
 
 use super::sums::{self, HEADER, Sums};
 use crate::disk::{Disk, call, unique};
@@ -97,7 +97,7 @@ pub(super) struct Store {
 impl Store {
     /// `None`: the volume was never scrubbed.
     pub fn open(mount: &Mount) -> Result<Option<Store>> {
-        let mounts = lunfs_host::control::lunfs_mounts()?;
+        let mounts = lunfs_client::control::lunfs_mounts()?;
         let whole = mounts.iter().find(|it| it.device == mount.device).unwrap_or(mount);
         let point = if mount.root == whole.root { &mount.point } else { &whole.point };
         // A directory that a user has planted must not stop backups.

@@ -92,7 +92,7 @@ pub(super) struct Pass<'a> {
 impl<'a> Pass<'a> {
     pub fn new(store: &'a Store, job: &'a Job, only: Option<&'a BTreeSet<u64>>) -> Result<Self> {
         let stored = store.read(POSITION, u64::MAX)?.filter(|_| only.is_none());
-        let fresh = Position { began_ms: lunfs_host::now_ms(), ..Position::default() };
+        let fresh = Position { began_ms: lunfs_sys::now_ms(), ..Position::default() };
         let position = stored.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or(fresh);
         Ok(Pass { store, job, only, position, saved: Instant::now() })
     }

@@ -1,7 +1,7 @@
 //! XML within limits, addressed by local names in any letter case: dialects differ in both.
 
 use anyhow::{Context as _, Result, ensure};
-use lunfs_local::text::printable;
+use lunfs_sys::text::printable;
 use roxmltree::{Document, ParsingOptions};
 
 use crate::{XML_ATTRIBUTES_MAX, XML_DEPTH_MAX, XML_NODES_MAX, value};

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures_util::future::select;
 use lunfs_format::ranges_of;
+use lunfs_rules::limits::PIECE;
 use tokio::sync::Notify;
 
 use super::Chains;
@@ -22,8 +23,7 @@ use crate::error::{Error, Kind, Result};
 use crate::inode::map::{BLOCK_SIZE, EXTENT};
 use crate::types::FileId;
 
-/// Bytes that are fetched together.
-pub const PIECE: u64 = 4 * EXTENT;
+const _: () = assert!(PIECE == 4 * EXTENT);
 /// Fetched pieces in memory, of all disks.
 const PIECES_MAX: usize = 128;
 /// A task that waits restarts after this time, since another host may have stored its blocks.

@@ -3,15 +3,13 @@
 use std::ops::Bound;
 
 use lunfs_format::LayerRef;
+use lunfs_format::xattr::SOURCE_XATTR;
 
 use super::{Chains, decode_snapshot, snapshot_table};
 use crate::error::{Error, Result};
 use crate::store::load::HeldTree;
 use crate::store::tree;
 use crate::types::FileId;
-
-/// The attribute with the record. Its prefix is reserved, so no program reads or changes it.
-pub const SOURCE_XATTR: &[u8] = b"trusted.lunfs.source";
 
 /// When the data of a source is stored on the volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

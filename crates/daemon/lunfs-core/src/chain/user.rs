@@ -16,20 +16,19 @@
 
 use std::time::Duration;
 
+use lunfs_format::xattr::SHARED_XATTR;
 use lunfs_format::{Access, Holder, Inode};
+use lunfs_rules::disk_state::{Condition, Fact, User};
 
 use super::Chains;
 use super::absent::Demand;
 use super::effect::Effect;
-use crate::disk_state::{Condition, Fact, User};
 use crate::error::{Kind, Result};
 use crate::lock::table::WriteGuard;
 use crate::store::load::HeldTree;
 use crate::store::tree;
 use crate::types::FileId;
 
-/// Set on a disk that several hosts may write.
-pub const SHARED_XATTR: &[u8] = b"trusted.lunfs-shared";
 /// How long a host keeps the locks of another's disk, in case it needs them again.
 const BORROW_TIME: Duration = Duration::from_millis(20);
 /// Attempts to clear the user field, and the initial pause between them.

@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use lunfs_format::MapRun;
+use lunfs_rules::limits::OFFLOAD_MAX;
 
 use super::DataPath;
 use super::plan::ExtentWrite;
@@ -15,9 +16,6 @@ use crate::error::{Error, Kind, Result};
 use crate::inode::map::{BLOCK_SIZE, EXTENT};
 use crate::inode::state::InodeState;
 use crate::types::{Boxed, Fallocate, FileId};
-
-/// The most bytes of one call, which bounds what is in flight when the lease expires.
-pub const OFFLOAD_MAX: u64 = 4 << 20;
 
 fn unfit() -> Error {
     Error::new(Kind::Unsupported, "the range does not consist of whole extents")

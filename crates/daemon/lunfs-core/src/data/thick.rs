@@ -5,13 +5,13 @@
 
 use std::cell::{Cell, RefCell};
 
+use lunfs_format::xattr::THICK_XATTR;
+
 use super::DataPath;
 use crate::error::{Error, Kind, Result};
 use crate::inode::map::{BLOCK_SIZE, SIZE_MAX, extent_ranges};
 use crate::types::{FileId, Space};
 
-/// Set on a disk whose space stays allocated.
-pub const THICK_XATTR: &[u8] = b"trusted.lunfs-thick";
 /// Groups per step, during which the disk's guest waits.
 const GROUPS_PER_STEP: u64 = 16;
 

@@ -6,12 +6,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use lunfs_format::xattr::DISKS_XATTR;
 use lunfs_format::{Content, Inode, Lock, Tree, Version};
 
 use super::symlink::{self, TARGET_MAX};
 use super::{Directories, LINKS_MAX};
 use crate::error::{Error, Kind, Result};
-use crate::file::attributes::{DISKS_XATTR, edit_xattrs, flag};
+use crate::file::attributes::{edit_xattrs, flag};
 use crate::format::lock_block;
 use crate::lock::state::prepared;
 use crate::lock::table::{LockId, WriteGuard};

@@ -25,16 +25,16 @@ use std::hash::Hasher;
 use std::ops::Bound;
 use std::rc::{Rc, Weak};
 
+use lunfs_format::xattr::REPLACED_XATTR;
 use lunfs_format::{Content, EntryValue, Inode, Superblock, Timestamp, Tree};
+use lunfs_rules::disk_state::Operation;
 
 use self::prefetch::Listings;
 use crate::base::Base;
 use crate::chain::snapshot_table;
 use crate::device::Device;
-use crate::disk_state::Operation;
 use crate::error::{Error, Kind, RACES_MAX, Result};
 use crate::file::Files;
-use crate::file::openers::REPLACED_XATTR;
 use crate::inode::view::View;
 use crate::inode::{Inodes, tree_of};
 use crate::lifecycle::Lifecycle;

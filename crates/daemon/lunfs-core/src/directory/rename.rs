@@ -6,9 +6,9 @@
 //!   different hosts cannot create a cycle.
 
 use lunfs_format::{Inode, Lock, RENAME_LOCK};
+use lunfs_rules::disk_state::Operation;
 
 use super::{Dir, Directories, LINKS_MAX, drop_subdir_link, log_deleted_snapshots};
-use crate::disk_state::Operation;
 use crate::error::{Error, Kind, RACES_MAX, Result};
 use crate::lock::table::{LockId, LockKind};
 use crate::store::allocate::Purpose;

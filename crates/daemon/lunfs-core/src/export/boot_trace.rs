@@ -14,11 +14,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use lunfs_format::xattr::BOOT_XATTR;
+use lunfs_rules::limits::PIECE;
+
 use super::BlockFile;
-use crate::chain::absent::PIECE;
 use crate::env::Instant;
 use crate::error::{Kind, Result};
-use crate::file::attributes::BOOT_XATTR;
 use crate::types::{FileId, XattrMode};
 use crate::volume::Volume;
 

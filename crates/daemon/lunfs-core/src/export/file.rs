@@ -7,6 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use lunfs_format::xattr::RAW_XATTR;
 use lunfs_format::{Access, SECTOR};
 
 use super::ahead::Streams;
@@ -16,7 +17,6 @@ use super::redo_log::RedoLog;
 use super::standby::Incoming;
 use crate::env::Instant;
 use crate::error::Result;
-use crate::file::attributes::RAW_XATTR;
 use crate::map_cache::MapCache;
 use crate::types::{Boxed, FileId, XattrMode};
 use crate::volume::Volume;

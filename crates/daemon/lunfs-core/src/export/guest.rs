@@ -17,12 +17,12 @@
 use std::cell::Cell;
 use std::hash::Hasher as _;
 
+use lunfs_format::xattr::GUEST_XATTR;
 use siphasher::sip::SipHasher24;
 
 use super::BlockFile;
 use super::machine::Client;
 use crate::error::{Error, Kind, Result};
-use crate::file::attributes::GUEST_XATTR;
 use crate::range_lock::ignores_writer_lock;
 use crate::types::{FileId, XattrMode};
 use crate::volume::Volume;

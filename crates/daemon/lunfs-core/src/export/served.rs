@@ -9,6 +9,7 @@
 use std::hash::Hasher as _;
 
 use lunfs_format::Holder;
+use lunfs_format::xattr::{CLIENTS_XATTR, SERVED_XATTR};
 use siphasher::sip::SipHasher24;
 
 use super::BlockFile;
@@ -16,7 +17,7 @@ use super::machine::Client;
 use super::redo_log::{LogLocation, RedoLog, nanoseconds};
 use crate::error::{Error, Kind, Result};
 use crate::file::attributes::read_value;
-use crate::file::listings::{self, CLIENTS_XATTR, Listing, numbers};
+use crate::file::listings::{self, Listing, numbers};
 use crate::inode::ensure_file;
 use crate::store::load::HeldTree;
 use crate::types::FileId;
@@ -25,8 +26,6 @@ use crate::volume::Volume;
 /// The listings of dead daemons that are kept. Those of a machine that has rebooted never go
 /// otherwise.
 const ENDED_MAX: usize = 8;
-/// The list of versions before 0.5.0: a key, and then processes.
-const SERVED_XATTR: &[u8] = b"trusted.lunfs-served";
 
 fn process_of(client: &Client) -> [u64; 2] {
     [client.pid, client.start]

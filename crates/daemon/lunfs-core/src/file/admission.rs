@@ -8,10 +8,10 @@
 use std::time::Duration;
 
 use lunfs_format::{FileKind, Holder};
+use lunfs_rules::disk_state::{Condition, DiskState, Fact, Operation};
 
 use super::Files;
 use super::state::Subject;
-use crate::disk_state::{Condition, DiskState, Fact, Operation};
 use crate::error::{Error, Result};
 use crate::store::load::HeldTree;
 use crate::types::{Boxed, FileId};

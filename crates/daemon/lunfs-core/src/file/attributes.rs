@@ -8,6 +8,7 @@ mod acls;
 use std::ops::Bound;
 use std::rc::Rc;
 
+use lunfs_format::xattr::{ANY_FORMAT_XATTR, BOOT_XATTR, GUEST_XATTR, RAW_XATTR, REPLACED_XATTR};
 use lunfs_format::{
     BlockNo, Content, EntryBytes, FileKind as Stored, Inode, Node, Opener, RangeLock, Tree,
 };
@@ -40,18 +41,6 @@ const NAMES_FROM: &[u8] = &[1];
 
 /// A change to the xattr tree: a key and its new value, or `None` to remove it.
 pub(crate) type Edit = (Vec<u8>, Option<Vec<u8>>);
-
-/// Says whether a vhost-user-blk guest may have unflushed writes. Changing it keeps the file's
-/// change time, by which a restored volume is recognised.
-pub const GUEST_XATTR: &[u8] = b"trusted.lunfs-guest";
-/// The pieces that a guest has read while it booted. It keeps the change time too.
-pub const BOOT_XATTR: &[u8] = b"trusted.lunfs-boot";
-/// Set on a raw file whose client wrote data that resembles an image header or footer.
-pub const RAW_XATTR: &[u8] = b"trusted.lunfs-raw";
-/// Set on a directory whose new files are disks. New subdirectories inherit it.
-pub const DISKS_XATTR: &[u8] = b"trusted.lunfs-disks";
-/// Set on a disk that was created there, and so may have been filled with an image of any format.
-pub const ANY_FORMAT_XATTR: &[u8] = b"trusted.lunfs-any-format";
 
 impl Files {
     pub(crate) fn attr_of(&self, id: FileId, inode: &Inode) -> Attr {
@@ -314,7 +303,7 @@ impl Files {
             return Err(Error::new(kind, "this attribute name is reserved by lunfs"));
         }
         // Removal frees space, so it may use the reserve of a full volume.
-        let frees = value.is_none() || name == super::openers::REPLACED_XATTR;
+        let frees = value.is_none() || name == REPLACED_XATTR;
         let purpose = if frees { Purpose::Metadata } else { Purpose::New };
         self.store
             .with_space(async || {

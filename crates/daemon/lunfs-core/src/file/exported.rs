@@ -14,10 +14,6 @@ pub(crate) const EXPORT: u64 = 1 << 63;
 pub(crate) const GIVES_UP: u64 = 1 << 61;
 /// Set in the handles of a file export's clients.
 pub(crate) const THROUGH_EXPORT: u64 = 1 << 60;
-/// The byte that QEMU locks while it may read.
-pub(crate) const READ_BYTE: u64 = 100;
-/// The byte that QEMU locks while it may write.
-pub(crate) const WRITE_BYTE: u64 = 101;
 /// The byte that a job locks while it creates a disk. QEMU has no permission with its number.
 pub(crate) const CREATING: u64 = 198;
 /// The byte that a daemon locks for a guest that has outlived the previous one.

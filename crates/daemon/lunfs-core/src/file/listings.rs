@@ -5,6 +5,7 @@
 //!
 //! Invariant: the attribute changes only under the file's write guard, and durably.
 
+use lunfs_format::xattr::CLIENTS_XATTR;
 use lunfs_format::{Holder, Incarnation, SlotNo};
 
 use super::Files;
@@ -14,9 +15,6 @@ use crate::error::{Error, Kind, Result};
 use crate::lock::table::WriteGuard;
 use crate::store::load::HeldTree;
 use crate::types::FileId;
-
-/// The attribute. Changing it keeps the file's change time.
-pub(crate) const CLIENTS_XATTR: &[u8] = b"trusted.lunfs-clients";
 
 /// The clients that one daemon serves from a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -22,6 +22,7 @@ pub(super) mod deleted;
 use std::ops::Bound;
 use std::time::Duration;
 
+use lunfs_format::xattr::REPLACED_XATTR;
 use lunfs_format::{Access, Holder, Opener, Tree};
 
 use super::Files;
@@ -34,9 +35,6 @@ use crate::store::allocate::Purpose;
 use crate::store::load::HeldTree;
 use crate::store::tree::{self, NodeStore};
 use crate::types::{Boxed, FileId};
-
-/// Set on the original of a moved file. Once deleted, it admits no writer, even beside a reader.
-pub(crate) const REPLACED_XATTR: &[u8] = b"trusted.lunfs-replaced";
 
 /// Maximum number of stale opener entries removed in one update.
 const REMOVED_MAX: usize = 16;

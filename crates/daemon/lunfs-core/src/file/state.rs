@@ -1,29 +1,26 @@
 //! Reads the state of a disk from its inode, attributes, lock entries, openers and handles
 //! (docs/format.md). No other file interprets them to refuse an operation.
 
+use lunfs_format::xattr::{
+    NEEDED_BY_XATTR, OFFLOAD_XATTR, ROLE_XATTR, SHARED_XATTR, SOURCE_XATTR, THICK_XATTR,
+};
 use lunfs_format::{Access, Holder, Inode, RangeLock, RangeMode};
+use lunfs_rules::disk_state::{Condition, DiskState, Fact, Operation, User};
+use lunfs_rules::image_locks::{READ_BYTE, WRITE_BYTE};
 
 use super::Files;
 use super::attributes::{read_lock_entries, read_value};
-use super::exported::{AWAITED, CREATING, GIVES_UP, READ_BYTE, VM_OPEN, WRITE_BYTE};
-use super::exported::{Parked, THROUGH_EXPORT, is_of_daemon, is_snapshot_marker, snapshot_byte};
+use super::exported::{
+    AWAITED, CREATING, GIVES_UP, Parked, THROUGH_EXPORT, VM_OPEN, is_of_daemon, is_snapshot_marker,
+    snapshot_byte,
+};
 use super::openers::read_opener_entries;
-use crate::chain::source::{SOURCE_XATTR, SourceMode};
-use crate::chain::user::SHARED_XATTR;
-use crate::data::thick::THICK_XATTR;
-use crate::disk_state::{Condition, DiskState, Fact, Operation, User};
+use crate::chain::source::SourceMode;
 use crate::error::{Error, Kind, Result};
 use crate::inode::handles::decode_openers;
 use crate::store::load::HeldTree;
 use crate::store::tree::NodeStore;
 use crate::types::FileId;
-
-/// The attribute that holds the role (R31). Only its start is read here.
-pub const ROLE_XATTR: &[u8] = b"trusted.lunfs-role";
-/// Set while the array may copy into a disk, whose blocks must not be freed then (R32).
-pub const OFFLOAD_XATTR: &[u8] = b"trusted.lunfs-offload";
-/// Set on the source of an instant copy. It names that copy, for people.
-pub const NEEDED_BY_XATTR: &[u8] = b"trusted.lunfs-needed-by";
 
 /// A file whose state is wanted.
 pub(crate) struct Subject<'a, S> {

@@ -9,21 +9,19 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use lunfs_format::xattr::TOKENS_XATTR;
+use lunfs_rules::disk_state::{Condition, Fact, Operation};
 use tokio::sync::Mutex;
 
 use super::Files;
 use super::attributes::read_value;
 use super::listings::numbers;
-use crate::disk_state::{Condition, Fact, Operation};
 use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
 use crate::lock::table::WriteGuard;
 use crate::store::load::HeldTree;
 use crate::token::{Token, Tokens};
 use crate::types::FileId;
-
-/// The attribute with the counters. Changing it keeps the file's change time.
-pub(crate) const TOKENS_XATTR: &[u8] = b"trusted.lunfs-tokens";
 
 /// How long a source expects its destination. It does not learn that a migration was cancelled.
 const MIGRATION_MAX: Duration = Duration::from_secs(600);

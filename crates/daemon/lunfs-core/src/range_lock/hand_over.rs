@@ -10,12 +10,13 @@
 use std::time::Duration;
 
 use lunfs_format::{RangeLock, RangeState};
+use lunfs_rules::image_locks::WRITE_BYTE;
 
 use super::FileLocks;
 use super::image_rules::{NO_WRITERS_BYTE, excludes_writers, is_qemu_lock, may_write};
 use super::table::RangeLocks;
 use crate::error::{Kind, Result};
-use crate::file::exported::{WRITE_BYTE, is_of_daemon};
+use crate::file::exported::is_of_daemon;
 use crate::types::FileId;
 
 /// How long a lock waits for a user that may just have closed the disk, and the retry interval.

@@ -10,15 +10,16 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use lunfs_format::xattr::TOKENS_XATTR;
 use lunfs_format::{Access, RangeLock};
+use lunfs_rules::disk_state::{Fact, Operation};
 
 use super::FileLocks;
 use super::image_rules::{ImagePart, ImageUse, is_writer_lock};
 use super::table::RangeLocks;
-use crate::disk_state::{Fact, Operation};
 use crate::error::{Error, Kind, Result};
 use crate::file::exported::VM_OPEN;
-use crate::file::vms::{TOKENS_XATTR, Vm, VmProcess};
+use crate::file::vms::{Vm, VmProcess};
 use crate::inode::ensure_file;
 use crate::lock::table::WriteGuard;
 use crate::token::{Occasion, Token};

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
+use lunfs_format::xattr::SCRUB_XATTR;
 use lunfs_format::{
     Content, Damage, Entry, EntryValue, FileKind, Inode, LayerRef, LockObject, REPAIRED, Snapshot,
 };
@@ -18,9 +19,6 @@ use crate::volume::Volume;
 
 /// The most paths that are kept for one object.
 const PATHS_MAX: usize = 16;
-
-/// The attribute of the root directory that has the result of scrubs.
-pub const SCRUB_XATTR: &[u8] = b"trusted.lunfs-scrub";
 
 /// What scrubs and repairs have noted on the root directory.
 #[derive(Clone, Debug, Default)]

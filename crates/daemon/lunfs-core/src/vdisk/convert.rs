@@ -12,9 +12,9 @@
 //! - Handles on other hosts then refer to a layer and fail with `Stale`.
 
 use lunfs_format::{Content, FileKind as Stored, Inode, Layer, Tree};
+use lunfs_rules::disk_state::Operation;
 
 use super::Disks;
-use crate::disk_state::Operation;
 use crate::error::{Error, Kind, Result};
 use crate::store::allocate::Purpose;
 use crate::types::{Attr, Boxed, FileId, FileKind};

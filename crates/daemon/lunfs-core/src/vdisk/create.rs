@@ -4,7 +4,9 @@
 //! commits. One record holds the directory entry, the disk, its top and the backing layer's
 //! reference count.
 
+use lunfs_format::xattr::{ANY_FORMAT_XATTR, RAW_XATTR};
 use lunfs_format::{Content, Inode, Lock, Tree};
+use lunfs_rules::disk_state::Operation;
 
 use super::Disks;
 use super::layer::list_if_unnamed;
@@ -12,9 +14,8 @@ use super::snapshot::no_snapshot;
 use super::version::DiskVersion;
 use crate::chain::take_guard;
 use crate::directory::Directories;
-use crate::disk_state::Operation;
 use crate::error::{Error, Kind, Result};
-use crate::file::attributes::{ANY_FORMAT_XATTR, Edit, RAW_XATTR, edit_xattrs, flag};
+use crate::file::attributes::{Edit, edit_xattrs, flag};
 use crate::inode::tree_of;
 use crate::lock::table::LockId;
 use crate::store::allocate::Purpose;

@@ -6,9 +6,9 @@
 //! resumes.
 
 use lunfs_format::{FileKind, Inode};
+use lunfs_rules::disk_state::Operation;
 
 use super::Disks;
-use crate::disk_state::Operation;
 use crate::error::{Error, Kind, Result};
 use crate::store::allocate::Purpose;
 use crate::types::FileId;

@@ -53,7 +53,9 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 
+use lunfs_format::xattr::SHARED_XATTR;
 use lunfs_format::{BlockNo, Holder, Superblock};
+use lunfs_rules::disk_state::{Condition, Operation};
 use tokio::sync::{Mutex, mpsc};
 
 use self::family::search::ForkIndex;
@@ -62,11 +64,9 @@ use self::source::Fillers;
 use self::space::RecentScan;
 use crate::base::Base;
 use crate::chain::Chains;
-use crate::chain::user::SHARED_XATTR;
 use crate::data::DataPath;
 use crate::device::Device;
 use crate::directory::Directories;
-use crate::disk_state::{Condition, Operation};
 use crate::error::Result;
 use crate::file::Files;
 use crate::inode::Inodes;

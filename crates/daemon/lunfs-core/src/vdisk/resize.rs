@@ -13,9 +13,10 @@
 
 use std::cell::Cell;
 
+use lunfs_rules::disk_state::Operation;
+
 use super::Disks;
 use crate::chain::effect::Effect;
-use crate::disk_state::Operation;
 use crate::error::{Error, Kind, Result};
 use crate::types::{Boxed, FileId};
 

@@ -7,12 +7,13 @@
 //!   of the disk and its top. So a move commits only what it has copied.
 
 use lunfs_format::Timestamp;
+use lunfs_format::xattr::ROLE_XATTR;
+use lunfs_rules::disk_state::{Condition, Operation};
 
 use super::Disks;
 use super::snapshot::{no_snapshot, validate_name};
-use crate::disk_state::{Condition, Operation};
 use crate::error::{Error, Kind, Result};
-use crate::file::state::{ROLE_XATTR, role_of};
+use crate::file::state::role_of;
 use crate::types::{Boxed, FileId};
 
 /// Longest role in bytes.

@@ -12,10 +12,11 @@
 //! - The disk is closed: a running guest would write its cached state over different contents.
 //! - Later snapshots remain as a side branch, and are valid rollback targets.
 
+use lunfs_rules::disk_state::{Condition, Fact, Operation, User};
+
 use super::Disks;
 use crate::chain::effect::Effect;
 use crate::chain::take_guard;
-use crate::disk_state::{Condition, Fact, Operation, User};
 use crate::error::{Error, Kind, Result};
 use crate::lock::table::WriteGuard;
 use crate::store::allocate::Purpose;

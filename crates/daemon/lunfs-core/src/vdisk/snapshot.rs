@@ -11,13 +11,14 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
+use lunfs_format::xattr::ROLE_XATTR;
 use lunfs_format::{Content, Inode, LayerRef, Lock, Snapshot, Timestamp, Tree};
+use lunfs_rules::disk_state::{Condition, Fact, Operation};
+use lunfs_rules::limits::DISKS_AT_ONCE_MAX;
 
 use super::Disks;
 use crate::chain::{ancestors, decode_snapshot, snapshot_table, take_guard};
-use crate::disk_state::{Condition, Fact, Operation};
 use crate::error::{Error, Kind, Result};
-use crate::file::state::ROLE_XATTR;
 use crate::lock::table::WriteGuard;
 use crate::store::allocate::Purpose;
 use crate::store::load::HeldTree;
@@ -33,8 +34,6 @@ const NAME_MAX: usize = 255;
 const BATCH: usize = 256;
 /// Journal images to create or delete a snapshot: disk, both tops and a path in the table.
 const IMAGES: u64 = 12;
-/// Maximum number of disks in one atomic snapshot. The record must fit the smallest journal.
-pub const DISKS_AT_ONCE_MAX: usize = 32;
 
 /// An entry of a snapshot listing.
 #[derive(Clone, Debug, PartialEq, Eq)]

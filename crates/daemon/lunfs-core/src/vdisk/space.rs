@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use lunfs_format::Holder;
+use lunfs_rules::disk_state::{Condition, DiskState};
 
 use super::Disks;
 use super::census::{Account, Census, DiskSpace, SnapshotSpace};
@@ -21,7 +22,6 @@ use super::family::Family;
 use super::family::maps::MapScan;
 use super::family::peek::{Ask, PeekedTree};
 use super::snapshot::SnapshotStatus;
-use crate::disk_state::{Condition, DiskState};
 use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
 use crate::file::attributes::read_value;

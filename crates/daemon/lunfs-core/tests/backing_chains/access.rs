@@ -198,7 +198,7 @@ fn a_disk_reopened_at_once_stays_in_use_and_a_failed_close_is_retried() {
             sleep(env, 5000).await;
             lun.clear_rules();
             sleep(env, 8000).await;
-            assert_eq!(b.disks.check(d, lunfs_core::disk_state::Operation::Use).await, Ok(()));
+            assert_eq!(b.disks.check(d, lunfs_rules::disk_state::Operation::Use).await, Ok(()));
         })
         .await;
     });
@@ -358,7 +358,7 @@ fn a_failed_close_of_a_disk_that_is_then_deleted_does_not_delay_unmounting() {
             a.files.open(d, Access::Write).await.expect("open");
             put(a, d, 0, &[9]).await;
             assert_eq!(
-                b.disks.check(d, lunfs_core::disk_state::Operation::Use).await.map_err(|e| e.kind),
+                b.disks.check(d, lunfs_rules::disk_state::Operation::Use).await.map_err(|e| e.kind),
                 Err(Kind::Busy)
             );
             lun.set_rule(move |request| is_of(d, request.at).then_some(Fault::Fail));

@@ -5,9 +5,10 @@ use std::rc::{Rc, Weak};
 
 use lunfs_core::env::Env;
 use lunfs_core::{
-    Boxed, Error, Fetched, FileId, Kind, NewSource, PIECE, Piece, Result, RunningFill, Source,
-    SourceMode, Sources, Volume,
+    Boxed, Error, Fetched, FileId, Kind, NewSource, Piece, Result, RunningFill, Source, SourceMode,
+    Sources, Volume,
 };
+use lunfs_rules::limits::PIECE;
 
 use super::{file, sleep};
 

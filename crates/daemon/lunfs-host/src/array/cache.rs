@@ -11,11 +11,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lunfs_core::env::{Fabric, Instant, IoError, Lun, Reservations as _};
 use lunfs_format::ReservationKey;
+use lunfs_sys::boottime;
 use tokio::sync::Mutex;
 
 use super::Array;
 use super::path::Path;
-use crate::sys::clock::boottime;
 
 /// Flushes after which the array still does not list its keys.
 const ATTEMPTS: u32 = 120;

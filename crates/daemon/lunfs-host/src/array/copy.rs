@@ -1,13 +1,13 @@
 //! EXTENDED COPY between two LUNs of one array (SPC-4, with one segment and no list identifier).
 
 use lunfs_core::env::{Instant, IoError};
+use lunfs_sys::boottime;
 
 use super::Array;
 use super::outcome::Outcome;
 use super::path::{ATTEMPTS, Path};
 use super::paths::Needs;
 use super::protocol::{Command, Firmware, KERNEL_TIMEOUT, Transfer};
-use crate::sys::clock::boottime;
 
 /// A LUN, as a copy manager knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]

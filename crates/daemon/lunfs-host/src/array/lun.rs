@@ -6,6 +6,7 @@ use std::sync::Arc;
 use lunfs_core::env::{
     Bytes, Capabilities, Compared, Instant, IoError, IoFuture, Lun, Offload, Reservations,
 };
+use lunfs_sys::latency::{Op, timed};
 
 use super::Array;
 use super::outcome::without_effect;
@@ -13,7 +14,6 @@ use super::path::Path;
 use super::paths::PING_PERIOD;
 use super::protocol::{Blocks, Protocol, TRANSFER_MAX};
 use crate::lun::{UringLun, Window};
-use crate::sys::latency::{Op, timed};
 
 /// A LUN that several machines share.
 pub struct ArrayLun {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::sys::timeout::with_timeout;
+use lunfs_sys::timeout::with_timeout;
 
 const CONFIG: &str = "/etc/multipath.conf";
 const CONFIG_DIR: &str = "/etc/multipath/conf.d";
@@ -85,7 +85,7 @@ fn limit_in(maps: &str, name: &str) -> Option<String> {
 fn ask_daemon(arguments: &[&str]) -> Option<String> {
     let mut query = Command::new(DAEMON.into_iter().find(|path| Path::new(path).exists())?);
     query.args(arguments).stdin(Stdio::null());
-    let _wait = crate::sys::waits::begin("multipathd to answer");
+    let _wait = lunfs_sys::waits::begin("multipathd to answer");
     let answer = with_timeout(DAEMON_TIMEOUT, move || query.output().ok())?;
     Some(String::from_utf8_lossy(&answer.stdout).into_owned())
 }

@@ -8,17 +8,15 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lunfs_core::env::{IoError, Reservations as _};
 use lunfs_format::Locking;
+use lunfs_sys::{HostError, Result, boottime, waits};
 
 use super::path::Path;
 use super::paths::{Paths, TIMEOUT};
 use super::protocol::{Firmware, Probed, Properties, Unfit};
 use super::topology::{Sysfs, Topology};
 use super::{Array, multipath, nvme, scsi};
-use crate::error::{HostError, Result};
 use crate::lun::{Source, SourceKind};
 use crate::machine::heartbeats::superblock;
-use crate::sys::clock::boottime;
-use crate::sys::waits;
 
 /// Attempts to reach the LUN.
 const ATTEMPTS: u32 = 3;

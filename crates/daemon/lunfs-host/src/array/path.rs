@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use lunfs_core::env::{Instant, IoError, PathId};
 use lunfs_format::ReservationKey;
+use lunfs_sys::boottime;
 use tokio::sync::Notify;
 
 use super::health::{Health, Signs};
 use super::outcome::Outcome;
 use super::protocol::{Command, KERNEL_TIMEOUT, Transport};
 use super::topology::PathName;
-use crate::sys::clock::boottime;
 
 /// Attempts at a command that meets unit attentions or a busy array, and the pause between them.
 pub const ATTEMPTS: u32 = 10;

@@ -12,13 +12,13 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use lunfs_core::env::{Fabric, Instant, IoError, PathId};
+use lunfs_sys::boottime;
 
 use super::Array;
 use super::health::{OVERDUE, STALLED, Signs};
 use super::outcome::without_effect;
 use super::path::{Path, Shared};
 use super::topology::{Access, Topology};
-use crate::sys::clock::boottime;
 
 /// Jobs of one path. Locks may use fewer, so that they cannot starve heartbeats.
 const JOBS_MAX: usize = 24;

@@ -9,6 +9,7 @@ use lunfs_core::env::{
     ReservationType, Reservations,
 };
 use lunfs_format::ReservationKey;
+use lunfs_sys::{boottime, ofd, waits};
 
 use super::Array;
 use super::cache::Asked;
@@ -20,8 +21,6 @@ use super::protocol::{
     Blocks, Firmware, PREEMPT_TIMEOUT, Preemption, Properties, Protocol, Registrant,
 };
 use super::self_test::SCRATCH_BLOCK;
-use crate::sys::clock::boottime;
-use crate::sys::{ofd, waits};
 
 /// How long a path may take to name its key. Writes may be waiting, and the path may be dead.
 const KEY_TIMEOUT: Duration = Duration::from_secs(3);

@@ -5,13 +5,13 @@
 
 use lunfs_core::env::{Compared, Instant, IoError, ReservationType};
 use lunfs_format::{BlockNo, ReservationKey};
+use lunfs_sys::random_bytes;
 
 use super::Array;
 use super::outcome::Outcome;
 use super::path::Path;
 use super::paths::{Needs, TIMEOUT};
 use super::protocol::Preemption;
-use crate::sys::rng::random_bytes;
 
 /// A block that no volume uses.
 pub const SCRATCH_BLOCK: BlockNo = BlockNo(1);

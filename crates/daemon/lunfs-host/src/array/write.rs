@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_core::env::{Compared, Instant, IoError, PathId};
+use lunfs_sys::boottime;
+use lunfs_sys::latency::{Op, timed};
 
 use super::Array;
 use super::lun::read_blocks;
@@ -15,8 +17,6 @@ use super::paths::{Needs, PING_PERIOD, TIMEOUT};
 use super::protocol::{Blocks, Command, Firmware, Properties};
 use super::scsi::command;
 use crate::lun::{Source, Window};
-use crate::sys::clock::boottime;
-use crate::sys::latency::{Op, timed};
 
 /// How long a lock waits for its answer before it is read back. Heartbeats wait longer, since the
 /// next one does not wait for them.

@@ -4,9 +4,9 @@
 use lunfs_api::reply::{self, Host, HostHeartbeat, HostState, Lock, Monitored, Properties};
 use lunfs_core::{FileId, HostStatus, LockStatus};
 use lunfs_format::{Heartbeat, LOCK_LAST, RangeLock, SlotNo, Superblock};
+use lunfs_sys::text::hex;
 
 use crate::observe::watch::upgrade_state;
-use crate::sys::text::hex;
 
 /// The properties of the volume on `source`, an encoded path.
 pub fn properties(source: String, superblock: &Superblock) -> Properties {

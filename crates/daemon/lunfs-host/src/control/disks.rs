@@ -7,20 +7,20 @@ use std::os::unix::ffi::OsStringExt as _;
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::{DeletedDisk, Disk, Done, NewSnapshot, ResizedDisk, Serial, Snapshot};
 use lunfs_api::request::SnapshotName;
-use lunfs_core::disk_state::{Condition, Operation};
 use lunfs_core::{
     Attr, DiskVersion, Error, Figures, FileId, FileKind, Kind, NewFile, Result, SnapshotStatus,
 };
 use lunfs_format::{BLOCK, Timestamp};
+use lunfs_rules::disk_state::{Condition, Operation};
+use lunfs_sys::process::process_name;
+use lunfs_sys::text::{decode, encode};
 
 use super::error::{Outcome, RequestError};
 use super::listing::Detail;
 use super::server::Server;
 use super::timestamp::rfc3339;
 use crate::export::{ensure_convertible, ensure_raw, forget_guest};
-use crate::sys::identity::process_name;
 use crate::sys::socket::Owner;
-use crate::sys::text::{decode, encode};
 
 /// A new disk is accessible to its creator only.
 const MODE: u32 = 0o600;

@@ -2,8 +2,7 @@
 
 use lunfs_api::{Call, ErrorKind, Failure, Response};
 use lunfs_core::{Error, Kind};
-
-use crate::error::HostError;
+use lunfs_sys::HostError;
 
 /// A failed request.
 #[derive(Debug)]

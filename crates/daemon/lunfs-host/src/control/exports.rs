@@ -5,14 +5,14 @@ use std::path::Path;
 use lunfs_api::reply::{Done, NewExport, Unexported};
 use lunfs_api::{ErrorKind, Response, request};
 use lunfs_core::FileId;
-use lunfs_core::disk_state::Operation;
 use lunfs_core::range_lock::is_of_daemon;
+use lunfs_rules::disk_state::Operation;
+use lunfs_sys::text::decode;
+use lunfs_sys::{Mount, mount_table};
 
 use super::error::{Outcome, RequestError};
 use super::server::Server;
 use crate::export::{ExportOptions, ExportSelector, holders};
-use crate::sys::mount_table::{self, Mount};
-use crate::sys::text::decode;
 
 impl Server {
     pub(super) async fn export(&self, order: ExportOptions) -> Outcome<NewExport> {

@@ -23,6 +23,8 @@ use lunfs_api::reply::{DiskBatch, Export, Job};
 use lunfs_api::watch::{Cursor, Status};
 use lunfs_api::{ErrorKind, Failure, Request, Response, request};
 use lunfs_core::{AclKind, Attr, Kind, Result, SurveyedDirectory};
+use lunfs_sys::run::{GROUP, group_socket};
+use lunfs_sys::text::decode;
 use serde_json::Value;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Mutex;
@@ -36,12 +38,7 @@ use super::permission::{Caller, Permissions, READ, SEARCH};
 use super::server::{Listening, Server, accept_one, read_request, reject, write_response};
 use crate::observe::watch::Viewer;
 use crate::sys::socket::{Bound, Owner};
-use crate::sys::text::decode;
 
-/// The group whose members may query mounts.
-pub const GROUP: &str = "lunfs";
-/// The directory of the group's sockets.
-const DIRECTORY: &str = "/run/lunfs-group";
 /// Concurrent connections of all members, and of one user.
 const CALLERS_MAX: usize = 32;
 const CALLERS_PER_USER_MAX: usize = 8;
@@ -50,103 +47,12 @@ const CONNECTION_PAUSE: Duration = Duration::from_millis(2);
 /// The pause after a request that reads all slots, up to 32 MiB, from the LUN.
 const SCAN_PAUSE: Duration = Duration::from_millis(100);
 
-/// Whether members of the group may send the request. The match has no wildcard, so that a new
-/// request must be classified. One that takes or returns names also needs a case in
-/// `Server::answer_member`.
-pub(super) fn is_open_to_group(request: &Request) -> bool {
-    match request {
-        Request::Info
-        | Request::Hosts
-        | Request::Counters
-        | Request::Watch { .. }
-        | Request::Locks { path: None }
-        | Request::RangeLocks { path: None }
-        | Request::Exports
-        | Request::Jobs
-        | Request::Job { .. }
-        | Request::Disk { .. }
-        | Request::Disks { .. } => true,
-        // These change nothing, but take the locks of a file from the host that uses it.
-        Request::Locks { path: Some(_) }
-        | Request::RangeLocks { path: Some(_) }
-        | Request::Changes { .. }
-        | Request::Map { .. }
-        | Request::ConfirmSpace { .. }
-        | Request::Sync => false,
-        Request::Fence { .. }
-        | Request::Lease { .. }
-        | Request::Departure { .. }
-        | Request::ReportHa { .. }
-        | Request::AnnounceRecords
-        | Request::Upgrade
-        | Request::StartTrim
-        | Request::RecordScrub { .. }
-        | Request::AcceptRepair
-        | Request::Mend { .. }
-        | Request::Grow { .. }
-        // Reading the keys stalls some arrays.
-        | Request::ForgetKeys
-        | Request::Unmount { .. }
-        | Request::Restart { .. }
-        | Request::Export { .. }
-        | Request::Unexport { .. }
-        | Request::CreateDisk { .. }
-        | Request::AdoptDisk { .. }
-        | Request::Serial { .. }
-        | Request::AnnounceVm { .. }
-            | Request::ShareDisk { .. }
-        | Request::MarkDirectory { .. }
-        | Request::ResizeDisk { .. }
-        | Request::DeleteDisk { .. } | Request::DeleteOriginal { .. }
-        | Request::DeleteDiskIfNoSnapshots { .. }
-        | Request::CloneDisk { .. }
-        | Request::CreateSnapshots { .. }
-        | Request::Rollback { .. }
-        | Request::DeleteSnapshot { .. }
-        | Request::DeleteSnapshotWithId { .. }
-        | Request::StartCreate { .. }
-        | Request::StartImport { .. }
-        | Request::ReportImport { .. }
-        | Request::ResizeDiskFrom { .. }
-        | Request::ListenAgain { .. } | Request::FindExports { .. }
-        | Request::DirectoryPath { .. }
-        | Request::StartProvision { .. }
-        | Request::StartMerge { .. }
-        | Request::History { .. }
-        | Request::Check { .. }
-        | Request::DiscardSnapshot { .. }
-        | Request::Hold { .. }
-        | Request::PassSource { .. }
-        | Request::CreateFromSource { .. }
-        | Request::ArchiveDisk { .. }
-        | Request::SourceOf { .. }
-        | Request::StartFill { .. }
-        | Request::GiveUpSource { .. }
-        | Request::Extents { .. }
-        | Request::ReportTransfer { .. }
-        | Request::GuestLoad
-        | Request::Locate { .. }
-        | Request::SetRole { .. }
-        | Request::StartTransfer { .. }
-        | Request::FillDisk { .. }
-        | Request::SuspendExports { .. }
-        | Request::OfferExports { .. }
-        | Request::AdoptExports { .. }
-        | Request::CancelJob { .. } => false,
-    }
-}
-
-/// The group's socket of the file system with this device number.
-pub(super) fn socket_path(device: (u32, u32)) -> PathBuf {
-    PathBuf::from(format!("{DIRECTORY}/{}-{}.sock", device.0, device.1))
-}
-
 /// Serves the group, if it exists. A failure is only logged: root can still control the mount.
 pub(super) fn start(server: &Rc<Server>) -> Option<Listening> {
     // Not through NSS: a directory server that hangs would stop this thread's heartbeats.
     let groups = std::fs::read("/etc/group").ok()?;
     let gid = gid_in(&String::from_utf8_lossy(&groups))?;
-    let path = socket_path(server.mount.device);
+    let path = group_socket(server.mount.device);
     match Bound::for_group(&path, gid).and_then(Bound::listen) {
         Ok(socket) => {
             let accepting = accept(Rc::clone(&socket.listener), Rc::clone(server));
@@ -272,7 +178,7 @@ fn directory_of(path: &str) -> &str {
 
 impl Server {
     async fn answer_member(&self, request: Request, caller: &Caller) -> Response {
-        if !is_open_to_group(&request) {
+        if !request.is_open_to_group() {
             return Response::refused(ErrorKind::Denied, "only root may do this; nothing was done");
         }
         match request {

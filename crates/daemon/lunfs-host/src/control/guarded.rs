@@ -11,11 +11,11 @@ use lunfs_api::watch::Host;
 use lunfs_core::StopReason;
 use lunfs_core::env::Instant;
 use lunfs_format::{AgentState, BoardEntry, Holder, Incarnation, SlotNo};
+use lunfs_sys::boottime;
 
 use super::error::Outcome;
 use super::server::Server;
 use crate::observe::hooks;
-use crate::sys::clock::boottime;
 
 /// The guard reports four times a second.
 const HOLDS_VALID: Duration = Duration::from_secs(5);

@@ -9,7 +9,8 @@ use std::time::Duration;
 use lunfs_api::source::{Answer, Ask};
 use lunfs_api::transfer::Scratch;
 use lunfs_core::range_lock::{ImagePart, ImageUse};
-use lunfs_core::{DiskVersion, FileId, Interrupt, Kind, PIECE, Result};
+use lunfs_core::{DiskVersion, FileId, Interrupt, Kind, Result};
+use lunfs_rules::limits::PIECE;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 

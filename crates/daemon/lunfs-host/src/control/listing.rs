@@ -4,20 +4,20 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 
 use lunfs_api::reply::{self, Disk, DiskBatch, DiskUsage, ListedDisk, ListedSnapshot};
-use lunfs_core::disk_state::{Condition, DiskState, Fact};
 use lunfs_core::{
-    Attr, DirEntry, DiskStatus, Error, Figures, FileId, FileKind, Kind, NEEDED_BY_XATTR,
-    ROLE_XATTR, Result, SHARED_XATTR, SOURCE_XATTR, SnapshotSpace, SnapshotStatus, SourceMode,
-    SourceRecord,
+    Attr, DirEntry, DiskStatus, Error, Figures, FileId, FileKind, Kind, Result, SnapshotSpace,
+    SnapshotStatus, SourceMode, SourceRecord,
 };
+use lunfs_format::xattr::{NEEDED_BY_XATTR, ROLE_XATTR, SHARED_XATTR, SOURCE_XATTR};
+use lunfs_rules::disk_state::{Condition, DiskState, Fact};
+use lunfs_sys::process::process_name;
+use lunfs_sys::text::encode;
 
 use super::disks::{bytes, snapshot};
 use super::error::Outcome;
 use super::jobs::decode_description;
 use super::server::Server;
 use crate::observe::attributes::{decode_role, state_of};
-use crate::sys::identity::process_name;
-use crate::sys::text::encode;
 
 /// Directory entries per response. Each may cost a read from the LUN.
 const ENTRIES_MAX: usize = 100;

@@ -5,7 +5,6 @@
 //! daemon is dead. Only root can connect to it; members of the group `lunfs` have a socket for
 //! queries (group.rs).
 
-mod client;
 mod damaged;
 pub mod describe;
 mod disks;
@@ -22,7 +21,6 @@ mod offload;
 mod pace;
 mod paths;
 mod permission;
-mod poll;
 mod roles;
 mod scrub;
 mod server;
@@ -32,28 +30,10 @@ mod volume;
 mod workloads;
 mod writers;
 
-use std::path::PathBuf;
-
-pub(crate) use client::{Connection, reply_of};
-pub use client::{
-    SILENCE_TIMEOUT, call, call_and_stay, call_within, containing_mount, enclosing_mounts,
-    file_on_mount, file_to_change, find_mount, lunfs_mounts, mount_at, mounts_from,
-};
-pub use group::GROUP;
 pub(crate) use guarded::Reports;
 pub(crate) use jobs::Jobs;
-pub use jobs::saved::{saved_job, saved_jobs};
-pub use lunfs_api::Request;
-pub use poll::poll;
 pub(crate) use server::{Control, Ending, Unmount};
 pub use timestamp::rfc3339;
-
-use crate::sys::socket::DIRECTORY;
-
-/// The socket of the file system with this device number.
-fn socket_path(device: (u32, u32)) -> PathBuf {
-    PathBuf::from(format!("{DIRECTORY}/{}-{}.sock", device.0, device.1))
-}
 
 #[cfg(test)]
 #[path = "tests.rs"]

@@ -9,14 +9,16 @@ use std::time::{Duration, Instant};
 
 use lunfs_api::transfer::Location;
 use lunfs_core::env::Offload;
-use lunfs_core::{Error, FileId, Kind, OFFLOAD_MAX, OFFLOAD_XATTR, Result, Segment, XattrMode};
+use lunfs_core::{Error, FileId, Kind, Result, Segment, XattrMode};
+use lunfs_format::xattr::OFFLOAD_XATTR;
+use lunfs_rules::limits::OFFLOAD_MAX;
+use lunfs_sys::random_bytes;
 use tokio::sync::{Mutex, RwLock};
 
 use super::error::Outcome;
 use super::server::Server;
 use crate::array::Array;
 use crate::export::lock_for_job;
-use crate::sys::rng::random_bytes;
 
 /// How long an array is assumed to continue a copy at most.
 const HOLD: Duration = Duration::from_secs(120);

@@ -5,10 +5,10 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use lunfs_core::{Error, FileId, FileKind, Kind};
 use lunfs_format::BlockNo;
+use lunfs_sys::text::{decode, encode};
 
 use super::error::Outcome;
 use super::server::Server;
-use crate::sys::text::{decode, encode};
 
 /// Directories above one whose path is looked for, and entries per read of each.
 const DEPTH_MAX: usize = 2048;

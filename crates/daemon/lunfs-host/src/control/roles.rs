@@ -5,8 +5,8 @@ use std::time::Duration;
 use lunfs_api::reply::Done;
 use lunfs_api::transfer::{History, Load, Role, Version};
 use lunfs_api::{ErrorKind, Request, request};
-use lunfs_core::disk_state::Operation;
 use lunfs_core::{FileId, SnapshotStatus};
+use lunfs_rules::disk_state::Operation;
 
 use super::disks::id;
 use super::error::{Outcome, RequestError};

@@ -2,8 +2,9 @@
 
 use lunfs_api::reply::Done;
 use lunfs_api::scrub::Summary;
-use lunfs_core::{Patch, SCRUB_XATTR};
+use lunfs_core::Patch;
 use lunfs_format::REPAIRED;
+use lunfs_format::xattr::SCRUB_XATTR;
 
 use super::disks::{id, origin_of};
 use super::error::Outcome;

@@ -1,6 +1,5 @@
 //! The control server, on the core thread.
 
-use crate::config::MountConfig;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
@@ -11,24 +10,25 @@ use lunfs_api::reply::{Done, Job, KeysForgotten};
 use lunfs_api::watch::{Cursor, Status};
 use lunfs_api::{Dialect, ErrorKind, Failure, Request, Response, request};
 use lunfs_core::Volume;
-use lunfs_core::disk_state::Operation::{DeleteSnapshot, DiscardSnapshot};
+use lunfs_rules::disk_state::Operation::{DeleteSnapshot, DiscardSnapshot};
+use lunfs_sys::run::jobs::SavedJobs;
+use lunfs_sys::run::{self, control_socket};
+use lunfs_sys::text::decode;
+use lunfs_sys::{HostError, Mount, Result, mount_table};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task;
 
 use super::error::{Outcome, respond};
-use super::jobs::saved::{self, SavedJobs};
 use super::jobs::{DiskNames, Fills, Jobs, Order, Transfers};
 use super::offload::Doubts;
-use super::{Reports, group, keepalive, socket_path};
+use super::{Reports, group, keepalive};
 use crate::array::{Array, Firmware};
-use crate::error::{HostError, Result};
+use crate::config::MountConfig;
 use crate::export::{ExportOptions, Exports};
 use crate::observe::watch::{self, Viewer, Watch};
-use crate::sys::mount_table::{self, Mount};
 use crate::sys::socket::{Bound, Owner, Socket};
-use crate::sys::text::decode;
 
 /// Longest request line.
 const REQUEST_MAX: u64 = 2 << 20;
@@ -98,7 +98,7 @@ impl Control {
         mount: &Mount,
         exports: &Rc<Exports>,
     ) -> Result<(Control, mpsc::UnboundedReceiver<Unmount>)> {
-        let socket = listen(&socket_path(mount.device))?;
+        let socket = listen(&control_socket(mount.device))?;
         exports
             .follow_mounts(mount)
             .map_err(|e| HostError::io("cannot watch the mount table", e))?;
@@ -108,7 +108,8 @@ impl Control {
         let mount = mount.clone();
         let watch = Watch::start(&volume, &config);
         let identity = volume.superblock().identity.to_string();
-        let jobs = Jobs::new(SavedJobs::new(Path::new(saved::DIRECTORY), &identity, &mount.point));
+        let jobs =
+            Jobs::new(SavedJobs::new(Path::new(run::jobs::DIRECTORY), &identity, &mount.point));
         let server = Rc::new_cyclic(|weak| Server {
             weak: weak.clone(),
             fills: Fills::new(weak, &mount.point),

@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use lunfs_api::source::{Answer, Ask};
 use lunfs_core::env::Bytes;
-use lunfs_core::{Boxed, Error, Fetched, Kind, PIECE, Piece, Result, Source};
+use lunfs_core::{Boxed, Error, Fetched, Kind, Piece, Result, Source};
+use lunfs_rules::limits::PIECE;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};

@@ -1,16 +1,6 @@
-//! Finding a mount and its socket.
+//! The name of the control socket.
 
-use super::*;
-
-#[test]
-fn paths_outside_a_lunfs_mount_are_refused() {
-    let refused = |path| find_mount(std::path::Path::new(path)).unwrap_err().full_message();
-    for path in ["/", "/proc/self", "."] {
-        assert!(refused(path).contains("not on a mounted lunfs volume"), "{}", refused(path));
-    }
-    assert!(refused("no/such/path").starts_with("cannot find no/such/path: No such file"));
-    assert_eq!(socket_path((0, 41)), PathBuf::from("/run/lunfs/0-41.sock"));
-}
+use lunfs_sys::run::control_socket;
 
 /// The kernel reuses the device number of an unmounted file system at once, while the old daemon is
 /// still exiting.
@@ -18,7 +8,7 @@ fn paths_outside_a_lunfs_mount_are_refused() {
 fn an_ending_mount_leaves_the_socket_of_its_successor_alone() {
     crate::scratch::block_on(async {
         // No real mount has this device number.
-        let path = socket_path((u32::MAX, std::process::id()));
+        let path = control_socket((u32::MAX, std::process::id()));
         let listen = || crate::sys::socket::Bound::replacing(&path).unwrap().listen().unwrap();
         let (old, new) = (listen(), listen());
         old.name.remove().unwrap();

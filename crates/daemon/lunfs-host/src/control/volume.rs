@@ -8,12 +8,12 @@ use lunfs_api::reply::{
 };
 use lunfs_core::{LockStatus, StopReason};
 use lunfs_format::{BLOCK, BlockNo};
+use lunfs_sys::text::encode;
 
 use super::describe;
 use super::error::Outcome;
 use super::server::Server;
 use crate::observe::fullness::Level;
-use crate::sys::text::encode;
 
 impl Server {
     pub(super) async fn info(&self) -> Outcome<Overview> {

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use lunfs_api::ha::{Agent, Problem, Summary};
 use lunfs_core::env::Instant;
+use lunfs_sys::boottime;
 use tokio::sync::Notify;
 use tokio::task::{spawn_blocking, spawn_local};
 
 use super::server::Server;
-use crate::sys::clock::boottime;
 
 const TABLE: &str = ".lunfs/ha/table";
 /// A reading is reused for this long.

@@ -1,10 +1,10 @@
 //! Control requests about who writes a disk, and about what new files are.
 
-use lunfs_api::ErrorKind;
 use lunfs_api::reply::Done;
-use lunfs_api::request;
+use lunfs_api::{ErrorKind, request};
+use lunfs_core::FileKind;
 use lunfs_core::token::Occasion;
-use lunfs_core::{DISKS_XATTR, FileKind};
+use lunfs_format::xattr::DISKS_XATTR;
 
 use super::error::{Outcome, RequestError};
 use super::server::Server;

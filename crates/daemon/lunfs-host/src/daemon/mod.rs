@@ -8,8 +8,6 @@
 //! | `cause` | why the daemon of a dead mount has ended |
 //! | `force` | forced unmount of an unresponsive daemon |
 
-pub mod cause;
-pub mod force;
 pub mod parent;
 pub mod seal;
 pub(crate) mod session;

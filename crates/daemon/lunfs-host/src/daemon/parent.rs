@@ -27,18 +27,15 @@ use lunfs_core::exit_record::{ExitRecord, ExitStep, SkipReason};
 use lunfs_format::{
     Heartbeat, Incarnation, Locking, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock, VolumeId,
 };
+use lunfs_sys::fusectl::FuseConnection;
+use lunfs_sys::mount_table::mounted_at;
+use lunfs_sys::{HostError, Result, boottime, ofd, random_bytes};
 use rustix::event::{PollFd, PollFlags, poll};
 use serde::{Deserialize, Serialize};
 
 use crate::array::Array;
-use crate::error::{HostError, Result};
 use crate::lun::{Access, Exchange, FileKey, Source, SourceKind, compare_and_write_blocking};
 use crate::machine::fence::liveness_byte;
-use crate::sys::clock::boottime;
-use crate::sys::fusectl::FuseConnection;
-use crate::sys::mount_table::mounted_at;
-use crate::sys::ofd;
-use crate::sys::rng::random_bytes;
 
 /// How long the I/O of a dead daemon may take to land.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);

@@ -15,6 +15,7 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use lunfs_sys::mounts;
 use rustix::fs::{
     CWD, IFlags, Mode, OFlags, XattrFlags, fgetxattr, fremovexattr, fsetxattr, ioctl_getflags,
     ioctl_setflags, openat,
@@ -22,8 +23,6 @@ use rustix::fs::{
 use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
 use tokio::task::spawn_blocking;
-
-use crate::sys::mount_table::mounts;
 
 /// The extended attribute that marks the flag as ours.
 const MARK: &str = "trusted.lunfs.restart";

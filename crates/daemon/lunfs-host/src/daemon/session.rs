@@ -15,7 +15,6 @@
 
 mod restart;
 
-use crate::config::MountConfig;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -24,19 +23,20 @@ use std::time::Duration;
 use lunfs_api::reply::Unmounted;
 use lunfs_api::{ErrorKind, Response, request};
 use lunfs_core::{StopReason, Volume};
+use lunfs_sys::mount_table::mounted_at;
+use lunfs_sys::run::cause;
+use lunfs_sys::{Mount, Result, Signals};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 use tokio::task::{self, JoinHandle};
 
-use super::cause;
+use crate::config::MountConfig;
 use crate::control::{Control, Ending, Jobs, Reports, Unmount};
-use crate::error::Result;
 use crate::export::{Exports, SavedList};
 use crate::fuse::{FuseMount, FuseOptions};
 use crate::lun::ExclusiveOpen;
 use crate::machine::busy::{Busy, UnmountMode, Verdict};
-use crate::sys::mount_table::{Mount, mounted_at};
-use crate::sys::signals::Signals;
+
 pub use restart::Succession;
 
 /// How long users may keep a mount busy after SIGTERM.

@@ -4,8 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use lunfs_api::reply::ExportIo;
-
-use crate::sys::clock::boottime;
+use lunfs_sys::boottime;
 
 /// A guest repeats a request that found no space within this time.
 const RETRY_MAX: Duration = Duration::from_secs(10);

@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 use lunfs_core::range_lock::{ImagePart, ImageUse, writable_export};
 use lunfs_core::{Error, FileId, Kind, Result, Volume};
 use lunfs_format::RangeLock;
-
-use crate::sys::identity::process_name;
+use lunfs_sys::process::process_name;
 
 /// How long the locks of an exited process may linger, and the retry interval.
 const CLOSE_MAX: Duration = Duration::from_secs(1);

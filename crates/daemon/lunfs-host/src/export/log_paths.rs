@@ -23,12 +23,12 @@ use lunfs_core::FileId;
 use lunfs_core::export::machine::{Machine, Open};
 use lunfs_core::export::redo_log::LogLocation;
 use lunfs_format::{BlockNo, Holder, VolumeId};
+use lunfs_sys::{Mount, mounts};
 use rustix::fs::{CWD, FileType, RenameFlags, fstat, major, minor, renameat_with};
 
 use super::machine::HostMachine;
 use crate::lun::{Source, UringLun};
 use crate::machine::duplicates::identity_at;
-use crate::sys::mount_table::{Mount, mounts};
 
 /// The log paths of one mounted volume.
 pub struct LogPaths {

@@ -12,13 +12,14 @@ use std::time::Duration;
 
 use lunfs_core::env::IoFuture;
 use lunfs_core::export::machine::{Batch, Client, LogFile, Machine, Open};
+use lunfs_sys::process::{process_name, process_of};
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, fstatvfs};
 use rustix::io::Errno;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::lun::UringLun;
-use crate::sys::identity::{boot_id, process_name, process_of, process_start};
+use crate::sys::identity::{boot_id, process_start};
 
 /// The directory of the redo logs. It is in memory and shared by all daemons of one boot.
 pub const REDO_LOGS: &str = "/run/lunfs/unflushed";
@@ -211,7 +212,7 @@ mod tests {
 
     impl Fixture {
         fn new() -> Fixture {
-            let unique = u64::from_le_bytes(crate::sys::rng::random_bytes());
+            let unique = u64::from_le_bytes(lunfs_sys::random_bytes());
             let directory = Path::new("/dev/shm").join(format!("lunfs-unflushed-{unique:016x}"));
             let (path, pid) = (directory.join("f"), std::process::id());
             let machine = Rc::new(HostMachine { directory, lun: None, failed_flushes: 0 });

@@ -41,9 +41,7 @@ mod vhost_user_blk;
 pub use keeper::{KeeperCommand, run_keeper};
 pub(crate) use locks::{holders, image_use, lock_for_job, next_number, while_locked};
 pub(crate) use lunfs_core::export::forget_guest;
-pub use one_file::{
-    FILE_EXPORTS, abort_file_export, change_name, create_directories, file_exports, last_move,
-};
+pub use one_file::abort_file_export;
 pub(crate) use raw::{ensure_convertible, ensure_raw};
 pub(crate) use registry::{ExportOptions, ExportSelector, Exports, SavedExport, SavedList};
 pub(crate) use serials::serial_attribute;

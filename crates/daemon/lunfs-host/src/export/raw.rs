@@ -9,9 +9,9 @@
 //!   `RAW_XATTR`, whatever it contains.
 //! - The attribute is durable before a client's write makes a file resemble an image.
 
-use lunfs_core::{Error, FileId, Kind, RAW_XATTR, Result, Volume};
-
-use crate::sys::image_format::{
+use lunfs_core::{Error, FileId, Kind, Result, Volume};
+use lunfs_format::xattr::RAW_XATTR;
+use lunfs_sys::image_format::{
     HEAD, foreign_format, format_by_end, image_format, may_probe_as_image,
 };
 

@@ -37,11 +37,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_api::reply::{self, ExportState};
-pub(super) use lunfs_api::request::Protocol;
 use lunfs_core::export::redo_log::{RedoLog, sweep};
 use lunfs_core::export::unlist_all;
 use lunfs_core::{FileId, Volume};
+use lunfs_sys::Mount;
+use lunfs_sys::text::encode;
 use rustix::fs::{OFlags, fcntl_getfl};
+use start::Start;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::task;
 
@@ -55,12 +57,12 @@ use super::machine::REDO_LOGS;
 use super::one_file::{FileState, MountName};
 use super::serials::{Serials, legacy_serial};
 use super::sockets::Name;
-use crate::sys::mount_table::Mount;
 use crate::sys::socket::{Owner, Socket};
-use crate::sys::text::encode;
+
+pub(super) use lunfs_api::request::Protocol;
+
 pub(crate) use end::ExportSelector;
 pub(crate) use saved::{SavedExport, SavedList};
-use start::Start;
 
 /// Clients per NBD export. Further ones are refused.
 const CLIENTS_MAX: usize = 16;

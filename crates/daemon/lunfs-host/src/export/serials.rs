@@ -21,13 +21,12 @@ use std::rc::Rc;
 
 use lunfs_core::{Error, FileId, Kind, Result, SnapshotStatus, Volume, XattrMode};
 use lunfs_format::COMPAT_SERIALS;
+use lunfs_format::xattr::SERIAL_XATTR;
+use lunfs_sys::random_bytes;
 use siphasher::sip::SipHasher24;
 
 use super::file::ExportedFile;
-use crate::sys::rng::random_bytes;
 
-/// The attribute that stores a file's serial.
-const SERIAL_XATTR: &[u8] = b"trusted.lunfs-serial";
 /// The longest serial that virtio-blk supports.
 const SERIAL_MAX: usize = 20;
 

@@ -4,6 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use lunfs_sys::mount_table::{FILE_SYSTEM, mount_of};
+use lunfs_sys::{HostError, Result};
 use rustix::net::{RecvFlags, recv};
 use tokio::io::Interest;
 use tokio::net::UnixStream;
@@ -12,9 +14,6 @@ use tokio::task;
 use super::nbd;
 use super::one_file::{FileMount, MountName};
 use super::registry::Protocol;
-use crate::error::{HostError, Result};
-use crate::sys::mount_table::FILE_SYSTEM;
-use crate::sys::mount_table::mount_of;
 use crate::sys::socket::{Bound, Owner, Socket, SocketName};
 
 /// Timeouts for creating and unlinking a socket.

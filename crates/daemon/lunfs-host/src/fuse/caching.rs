@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use lunfs_core::env::Instant;
 use lunfs_core::{Attr, FileId, FileKind};
+use lunfs_sys::boottime;
 
 use super::grants::{Cached, Name};
 use super::server::Server;
 use crate::fuse_wire::encode::Entry;
-use crate::sys::clock::boottime;
 
 /// The kernel may drop a file's pages between a LOOKUP and the start of the name's timeout. For a
 /// larger file that could take so long that it looks like other work (threads.rs).

@@ -13,13 +13,13 @@ use std::io;
 use std::sync::Arc;
 
 use lunfs_core::env::Bytes;
+use lunfs_sys::boottime;
 use rustix::io::Errno;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use crate::fuse_wire::channel::{self, VERSION, WRITE_MAX, flag, init_reply};
 use crate::fuse_wire::request::{Operation, Request};
-use crate::sys::clock::boottime;
 use crate::sys::polling::{POLL_TIME, Polling};
 
 /// Result of an operation.

@@ -8,6 +8,7 @@ use futures_util::future::{Either, select};
 use lunfs_core::env::Bytes;
 use lunfs_core::{FileKind, Interrupt, NewFile, RenameMode, Writer};
 use lunfs_format::Timestamp;
+use lunfs_sys::boottime;
 use rustix::io::Errno;
 
 use super::caching::Recipient;
@@ -18,7 +19,6 @@ use super::page_cache::{HandleMode, IoMode};
 use super::server::Server;
 use crate::fuse_wire::encode::{self, DirBuffer};
 use crate::fuse_wire::request::{Operation, Request, SetTime};
-use crate::sys::clock::boottime;
 
 /// Executes a request and replies to it.
 pub async fn dispatch(server: Rc<Server>, request: Request, reply: Reply) {

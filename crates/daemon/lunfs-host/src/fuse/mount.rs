@@ -2,7 +2,6 @@
 //!
 //! Dropping does not unmount: a self-fenced host must leave a mount that returns ENOTCONN.
 
-use crate::sys::mount_table::FILE_SYSTEM;
 use std::ffi::CString;
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -12,6 +11,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use lunfs_core::Volume;
+use lunfs_sys::mount_table::{self, FILE_SYSTEM};
+use lunfs_sys::text::decode;
+use lunfs_sys::{HostError, Mount, Result};
 use rustix::mount::{MountFlags, UnmountFlags};
 use tokio::task::{self, JoinHandle};
 
@@ -19,10 +21,7 @@ use super::device::Requests;
 use super::dispatch::dispatch;
 use super::notify::Notifier;
 use super::server::Server;
-use crate::error::{HostError, Result};
 use crate::lun::UringLun;
-use crate::sys::mount_table::{self, Mount};
-use crate::sys::text::decode;
 
 /// How to mount.
 #[derive(Clone, Debug)]

@@ -17,12 +17,13 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use lunfs_core::env::{Clock as _, Instant};
 use lunfs_core::{Boxed, CACHE_TIME, FileId, KernelCache};
+use lunfs_sys::boottime;
 
 use super::grants::{Cached, GrantTable, Name, SHORT_TIME};
 use super::nodes::number;
 use super::notify::Notifier;
 use super::threads::{self, State};
-use crate::sys::clock::{HostClock, boottime};
+use crate::sys::clock::HostClock;
 
 /// How often threads that have not applied a grant are examined; how long a revocation waits for
 /// them; and how long they are watched after that.

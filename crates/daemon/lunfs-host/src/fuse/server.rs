@@ -13,6 +13,8 @@ use lunfs_core::{
     Seek, SetAttr, Sharing, Space, Volume, Writer,
 };
 use lunfs_format::BlockNo;
+use lunfs_sys::boottime;
+use lunfs_sys::process::process_of;
 use rustix::io::Errno;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -27,8 +29,7 @@ use crate::fuse_wire::encode::Entry;
 use crate::fuse_wire::request::WriteKind;
 use crate::fuse_wire::translate::{MODE_BITS, OrErrno};
 use crate::lun::UringLun;
-use crate::sys::clock::{HostClock, boottime};
-use crate::sys::identity::process_of;
+use crate::sys::clock::HostClock;
 
 /// How long after a failed write the kernel's truncate is expected. The kernel sends it at once,
 /// and allows no local change of the file in between.
@@ -161,7 +162,12 @@ impl Server {
     pub async fn create_node(&self, dir: u64, name: &[u8], new: NewFile) -> FuseResult<Entry> {
         let (dir, new) = self.inherit_group(dir, new).await?;
         let is_disk = new.kind == FileKind::File
-            && self.volume.files.has_flag(dir, lunfs_core::DISKS_XATTR).await.or_errno()?;
+            && self
+                .volume
+                .files
+                .has_flag(dir, lunfs_format::xattr::DISKS_XATTR)
+                .await
+                .or_errno()?;
         let creating = match is_disk {
             true => self.volume.disks.create_as_file(dir, name, new),
             false => self.volume.dirs.create_buffered(dir, name, new),

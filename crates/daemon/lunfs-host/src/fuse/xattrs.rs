@@ -1,6 +1,7 @@
 //! Extended attributes, including those that carry ACLs.
 
-use lunfs_core::{RAW_XATTR, XattrMode};
+use lunfs_core::XattrMode;
+use lunfs_format::xattr::RAW_XATTR;
 use rustix::io::Errno;
 
 use super::device::FuseResult;

@@ -38,6 +38,7 @@ use std::thread;
 use std::time::Duration;
 
 use lunfs_core::env::{Compared, Instant, IoError};
+use lunfs_sys::{boottime, ofd};
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
@@ -46,8 +47,6 @@ use super::buffer::AlignedBuffer;
 use super::errno::explain;
 use super::source::Source;
 use super::unit::Window;
-use crate::sys::clock::boottime;
-use crate::sys::ofd;
 
 /// How long a request waits for a lock that another process holds.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);

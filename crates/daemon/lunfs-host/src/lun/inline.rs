@@ -10,6 +10,7 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lunfs_sys::boottime;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
@@ -19,7 +20,6 @@ use super::driver::AbortOnPanic;
 use super::request::Request;
 use super::ring::Ring;
 use super::source::Source;
-use crate::sys::clock::boottime;
 use crate::sys::polling::{IoPolling, Wait};
 
 /// How long the registration of the arena waits for an idle ring.

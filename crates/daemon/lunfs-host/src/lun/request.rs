@@ -10,12 +10,12 @@
 //! Invariant: the deadline is checked before each submission, also of a remainder (R1).
 
 use lunfs_core::env::IoError;
+use lunfs_sys::boottime;
 use tokio::sync::oneshot;
 
 use super::buffer::Buffer;
 use super::errno::{Op, Storage, translate};
 use super::source::Source;
-use crate::sys::clock::boottime;
 
 /// Most resubmissions of one request after EAGAIN or EINTR.
 const ATTEMPTS_MAX: u32 = 100;

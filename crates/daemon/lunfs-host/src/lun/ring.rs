@@ -20,12 +20,12 @@ use std::sync::Arc;
 use io_uring::squeue::Entry;
 use io_uring::{IoUring, Probe, opcode, types};
 use lunfs_core::env::Instant;
+use lunfs_sys::boottime;
 
 use super::arena;
 use super::errno::{Op, Storage};
 use super::request::Request;
 use super::source::Source;
-use crate::sys::clock::boottime;
 use crate::sys::polling::LunSpeed;
 
 /// Requests in flight; more wait.

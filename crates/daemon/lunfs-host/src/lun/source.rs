@@ -1,23 +1,21 @@
 //! Opens a source, checks that all its hosts can see each other's locks, and probes its geometry.
 
-use std::fmt;
 use std::fs::{self, File, OpenOptions};
-use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fmt, io};
 
 use lunfs_core::env::{Capabilities, IoError};
+use lunfs_sys::{HostError, Result, device_name, mount_table, ofd, waits};
 use rustix::io::Errno;
 
 use super::buffer::AlignedBuffer;
 use super::errno::explain;
 use super::flush_errors::FlushErrors;
 use super::unit::{self, Units, Window};
-use crate::error::{HostError, Result};
-use crate::sys::{device_name, mount_table, ofd, waits};
 
 /// The access mode of a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -17,11 +17,11 @@ use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use lunfs_sys::{HostError, Result};
 use rustix::fs::{AtFlags, StatxFlags};
 use rustix::io::Errno;
 
 use super::buffer::AlignedBuffer;
-use crate::error::{HostError, Result};
 
 /// The unit of most storage.
 pub const SMALL: u32 = 512;

@@ -5,6 +5,7 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::sync::mpsc::Receiver;
 
 use lunfs_core::env::{Instant, IoError, UnmapUnit};
+use lunfs_sys::boottime;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
@@ -12,7 +13,6 @@ use tokio::sync::oneshot;
 use super::errno::device_attribute;
 use super::limits::queue_limit;
 use super::source::{Source, SourceKind};
-use crate::sys::clock::boottime;
 
 /// `_IO(0x12, 119)` of linux/fs.h.
 const BLKDISCARD: libc::Ioctl = 0x1277;

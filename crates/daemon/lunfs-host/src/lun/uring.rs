@@ -10,6 +10,8 @@ use std::sync::mpsc::{Sender, channel};
 use futures_util::future::join_all;
 use lunfs_core::env::{Bytes, Capabilities, Compared, Instant, IoError, IoFuture, Lun, Offload};
 use lunfs_format::{BLOCK, SECTOR};
+use lunfs_sys::latency::{Op, Timer, timed};
+use lunfs_sys::{HostError, Result};
 use tokio::sync::oneshot;
 
 use super::buffer::Buffer;
@@ -20,8 +22,6 @@ use super::request::{Completion, Request};
 use super::source::{Access, Source};
 use super::threads::{self, spawn};
 use super::{errno, limits, unmap};
-use crate::error::{HostError, Result};
-use crate::sys::latency::{Op, Timer, timed};
 use crate::sys::wakeup::Wakeup;
 
 /// Attempts at a read-modify-write while neighbouring sectors keep changing.

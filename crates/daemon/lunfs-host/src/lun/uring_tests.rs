@@ -6,14 +6,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use lunfs_needs::test_needs;
+use lunfs_sys::{boottime, ofd};
 
 use super::*;
 use crate::scratch::{
     LoopDevice, Scratch, block_on, child_argument, fail_flushes, fail_syscall, signal_parent,
     spawn_child, wait_for_child,
 };
-use crate::sys::clock::boottime;
-use crate::sys::ofd;
 
 const SIZE: u64 = 64 << 20;
 

@@ -5,10 +5,11 @@
 
 use std::fmt;
 
+use lunfs_sys::Mount;
+
 use crate::machine::propagation::{VisibleMount, all_mounts, surviving};
 use crate::machine::users::{User, name_of, subcommand_of, users_of};
 use crate::sys::loop_devices::{LoopDevice, loop_devices};
-use crate::sys::mount_table::Mount;
 
 /// Everything that depends on a mount.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -203,7 +204,7 @@ fn describe_copy(copy: &VisibleMount) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::mount_table::mounts;
+    use lunfs_sys::mounts;
 
     fn some_mount() -> Mount {
         mounts().unwrap().remove(0)

@@ -26,14 +26,13 @@ use std::time::Duration;
 use lunfs_core::env::{Env, Fence, FenceError, IoFuture, ProcessState};
 use lunfs_core::{Identity, Overlay};
 use lunfs_format::{Heartbeat, HeartbeatState, SLOT_COUNT_MAX, SlotNo};
+use lunfs_sys::{HostError, Result, boottime, ofd};
 
-use crate::error::{HostError, Result};
 use crate::lun::{IoEngine, Source, SourceKind, UringLun};
 use crate::machine::duplicates::{Duplicate, find_duplicate};
 use crate::machine::fence::may_be_running;
 use crate::machine::heartbeats::Heartbeats;
-use crate::sys::clock::{HostClock, boottime};
-use crate::sys::ofd;
+use crate::sys::clock::HostClock;
 use crate::sys::rng::HostRng;
 
 /// An open copy.

@@ -11,7 +11,6 @@
 //! Of two LUNs, the copy is the one whose slots name a process that uses the other. If the original
 //! was remounted after it was copied, neither does, and they cannot be told apart.
 
-use crate::sys::timeout::with_timeout;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -19,15 +18,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_format::{Heartbeat, HeartbeatState, SLOT_COUNT_MAX, SlotNo, VolumeId};
+use lunfs_sys::process::processes;
+use lunfs_sys::timeout::with_timeout;
+use lunfs_sys::{Result, boottime, ofd};
 
-use crate::error::Result;
 use crate::lun::{Access, FileKey, Source};
 use crate::machine::fence::{FenceState, liveness_byte, may_be_running};
 use crate::machine::heartbeats::Heartbeats;
-use crate::machine::users::processes;
-use crate::sys::clock::boottime;
 use crate::sys::identity::identity;
-use crate::sys::ofd;
 
 /// How long a process may take to exit after releasing its liveness lock.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -7,11 +7,11 @@ use std::sync::mpsc::channel;
 use lunfs_core::env::{Fence as _, ProcessState};
 use lunfs_format::{Geometry, Sizes, VolumeId};
 use lunfs_needs::test_needs;
+use lunfs_sys::random_bytes;
 
 use super::*;
 use crate::machine::fence::ImageFence;
 use crate::scratch::{self, LoopDevice, Scratch};
-use crate::sys::rng::random_bytes;
 
 const SLOT: SlotNo = SlotNo(5);
 

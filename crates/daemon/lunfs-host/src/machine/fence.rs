@@ -27,6 +27,7 @@ use std::time::Duration;
 use lunfs_core::Identity;
 use lunfs_core::env::{Fence, FenceError, IoFuture, ProcessState};
 use lunfs_format::{Heartbeat, HeartbeatState, Holder, SlotNo};
+use lunfs_sys::{boottime, ofd, random_bytes};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -34,10 +35,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use crate::lun::{Source, SourceKind};
 use crate::machine::duplicates::duplicate_in_use;
 use crate::machine::heartbeats::{Heartbeats, superblock};
-use crate::sys::clock::boottime;
 use crate::sys::identity::process_start;
-use crate::sys::ofd;
-use crate::sys::rng::random_bytes;
 
 /// Attempts when another LUN with the same identity is being mounted concurrently, and the unit of
 /// the random backoff (0 to 255 units).

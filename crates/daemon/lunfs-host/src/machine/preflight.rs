@@ -15,14 +15,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use lunfs_format::{BLOCK, BlockNo, SLOT_COUNT_MAX, SUPERBLOCK_COPIES, Superblock, kind, kind_of};
+use lunfs_sys::{HostError, Result, mount_table, ofd};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
-use crate::error::{HostError, Result};
 use crate::lun::{Access, Source, SourceKind};
 use crate::sys::loop_devices::loop_devices;
 use crate::sys::sysfs::multipath_name;
-use crate::sys::{mount_table, ofd};
 
 /// Bytes read at each end of a source. They are searched for signatures, and must be zero.
 const END: u64 = 16 << 20;

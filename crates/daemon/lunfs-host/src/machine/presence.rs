@@ -6,12 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_format::{Heartbeat, HeartbeatState};
+use lunfs_sys::{Result, boottime};
 
-use crate::error::Result;
 use crate::lun::{Access, Source, SourceKind};
 use crate::machine::fence::{FenceState, may_be_running};
 use crate::machine::heartbeats::Heartbeats;
-use crate::sys::clock::boottime;
 use crate::sys::identity::identity;
 
 /// Interval for polling a slot.

@@ -14,8 +14,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use crate::machine::users::processes;
-use crate::sys::mount_table::{Mount, mounts, mounts_in};
+use lunfs_sys::mount_table::mounts_in;
+use lunfs_sys::process::processes;
+use lunfs_sys::{Mount, mounts};
 
 /// A mount in any namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]

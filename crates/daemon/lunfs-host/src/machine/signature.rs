@@ -16,8 +16,7 @@ use lunfs_core::env::{Instant, IoError, Lun};
 use lunfs_format::{
     BLOCK, BlockNo, COMPAT_SERIALS, HEARTBEAT_START, SIGNATURE, SUPERBLOCK_COPIES, Superblock,
 };
-
-use crate::sys::clock::boottime;
+use lunfs_sys::boottime;
 
 /// Trailing RAID, GPT and similar metadata is within this distance of the end.
 const TAIL: u64 = 1 << 20;

@@ -9,12 +9,11 @@ use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
+use lunfs_sys::Mount;
+use lunfs_sys::process::{process_name, processes};
+use lunfs_sys::text::encode;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
-
-use crate::sys::identity::process_name;
-use crate::sys::mount_table::Mount;
-use crate::sys::text::encode;
 
 /// A process that uses a mount.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,12 +31,6 @@ pub fn users_of(mount: &Mount) -> Vec<User> {
     let mut users: Vec<User> = processes().filter_map(|pid| user(pid, mount)).collect();
     users.sort_by_key(|user| user.pid);
     users
-}
-
-/// The pids of all visible processes.
-pub fn processes() -> impl Iterator<Item = u32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten();
-    entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
 }
 
 /// The name of a process; empty if it has exited.
@@ -107,7 +100,7 @@ mod tests {
 
     use super::*;
     use crate::scratch::Scratch;
-    use crate::sys::mount_table::mount_of;
+    use lunfs_sys::mount_table::mount_of;
 
     #[test]
     fn an_open_file_names_its_process() {

@@ -10,10 +10,10 @@ use lunfs_api::event::{DamageChange, Event};
 use lunfs_api::watch::Damage;
 use lunfs_core::{DamageMonitor, DamagedPath, ShownDamage, SurveyedDirectory, Volume};
 use lunfs_format::Part;
+use lunfs_sys::text::encode;
 use tokio::time::{sleep, timeout};
 
 use super::hooks;
-use crate::sys::text::encode;
 
 /// How long a request waits for suspect blocks to be examined, and its polling interval.
 const CATCH_UP: Duration = Duration::from_millis(800);

@@ -4,19 +4,12 @@ use std::time::Duration;
 
 use lunfs_core::env::{Clock, Instant, IoFuture};
 use lunfs_format::Timestamp;
+use lunfs_sys::boottime;
 use rustix::time::{ClockId, clock_gettime};
 
 /// Longest single sleep. Timers stop during system suspend and `CLOCK_BOOTTIME` does not, so the
 /// clock is rechecked at least this often.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
-
-/// The current `CLOCK_BOOTTIME` in nanoseconds. Callable from any thread.
-pub fn boottime() -> Instant {
-    let now = clock_gettime(ClockId::Boottime);
-    let seconds = u64::try_from(now.tv_sec).expect("uptime is not negative");
-    let nanos = u64::try_from(now.tv_nsec).expect("nanoseconds are positive");
-    Instant(seconds * 1_000_000_000 + nanos)
-}
 
 /// This machine's clocks; sleeping needs a tokio runtime with timers.
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,12 +37,6 @@ impl Clock for HostClock {
         let nanos = u32::try_from(now.tv_nsec).expect("nanoseconds are below 10^9");
         Timestamp { seconds: now.tv_sec, nanos }
     }
-}
-
-/// The time of day in milliseconds since 1970.
-pub fn now_ms() -> u64 {
-    let since = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -8,10 +8,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use lunfs_core::Identity;
+use lunfs_sys::{HostError, Result, random_bytes};
 use siphasher::sip128::SipHasher24;
-
-use crate::error::{HostError, Result};
-use crate::sys::rng::random_bytes;
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 const MACHINE_ID: &str = "/etc/machine-id";
@@ -50,39 +48,6 @@ pub fn identity(has_parent: bool) -> Result<Identity> {
 /// Start time of a process in clock ticks since boot; `None` if it cannot be parsed.
 pub(crate) fn process_start(pid: u32) -> std::io::Result<Option<u64>> {
     Ok(parse_start_time(&fs::read_to_string(format!("/proc/{pid}/stat"))?))
-}
-
-/// A line of `/proc/ID/status`, by its name with the colon. Unlike `stat`, this file can be read
-/// while its process is stuck in `exec`.
-pub fn status_field(id: impl std::fmt::Display, name: &str) -> Option<String> {
-    let status = fs::read(format!("/proc/{id}/status")).ok()?;
-    let status = String::from_utf8_lossy(&status);
-    Some(status.lines().find_map(|line| line.strip_prefix(name))?.trim().to_owned())
-}
-
-/// The process of a thread.
-pub(crate) fn process_of(thread: u32) -> Option<u32> {
-    status_field(thread, "Tgid:")?.parse().ok()
-}
-
-/// The parent of a process.
-pub fn parent_of(pid: u32) -> Option<u32> {
-    status_field(pid, "PPid:")?.parse().ok()
-}
-
-/// Whether a process is gone, has given up its memory, or was killed.
-pub(crate) fn is_exiting(pid: i32) -> bool {
-    let is_killed = |name| {
-        let pending = status_field(pid, name).and_then(|it| u128::from_str_radix(&it, 16).ok());
-        pending.is_some_and(|signals| signals & 1 << (libc::SIGKILL - 1) != 0)
-    };
-    status_field(pid, "VmSize:").is_none() || is_killed("ShdPnd:") || is_killed("SigPnd:")
-}
-
-/// The name of a process; `None` if it has exited.
-pub(crate) fn process_name(pid: u64) -> Option<String> {
-    let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
-    Some(name.trim_end().to_owned()).filter(|name| !name.is_empty())
 }
 
 /// Field 22. The name in field 2 may contain spaces and parentheses, so count from its end.

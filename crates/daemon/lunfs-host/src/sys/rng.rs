@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 
 use lunfs_core::env::Rng;
-use rustix::rand::{GetRandomFlags, getrandom};
+use lunfs_sys::random_bytes;
 
 /// Numbers fetched by one system call.
 const BATCH: usize = 32;
@@ -24,20 +24,6 @@ impl Rng for HostRng {
         }
         buffer.pop().expect("the buffer was just filled")
     }
-}
-
-/// Random bytes for names that must be unique.
-pub fn random_bytes<const N: usize>() -> [u8; N] {
-    let mut bytes = [0; N];
-    let mut filled = 0;
-    while filled < N {
-        match getrandom(&mut bytes[filled..], GetRandomFlags::empty()) {
-            Ok(count) => filled += count,
-            Err(rustix::io::Errno::INTR) => {}
-            Err(e) => panic!("getrandom failed: {e}"),
-        }
-    }
-    bytes
 }
 
 #[cfg(test)]

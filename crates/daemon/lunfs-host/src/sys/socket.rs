@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use lunfs_sys::run::{CONTROL_LOCK, EXPORT_LOCK, lock_names};
+use lunfs_sys::trusted_path::Directory;
 use rustix::fs::{
     AtFlags, FileType, Gid, Mode, OFlags, Stat, Uid, chownat, fstat, openat, statat, unlinkat,
 };
@@ -25,13 +27,6 @@ use rustix::net::{
 };
 use tokio::net::UnixListener;
 
-use crate::sys::trusted_path::Directory;
-
-/// The directory of control sockets, accessible to root only.
-pub(crate) const DIRECTORY: &str = "/run/lunfs";
-/// Directories that are locked while a control socket or an export socket changes.
-const CONTROL_LOCK: &str = DIRECTORY;
-pub(crate) const EXPORT_LOCK: &str = "/run/lunfs/exports";
 /// The listen backlog.
 const BACKLOG: i32 = 128;
 
@@ -231,16 +226,6 @@ impl Bound {
 fn new_socket() -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     Ok(socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?)
-}
-
-/// Names change only while this is held.
-pub(crate) fn lock_names(path: &str) -> io::Result<File> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    let directory = File::open(path)?;
-    // Any user who can open the directory could lock it and block all daemons.
-    directory.set_permissions(Permissions::from_mode(0o700))?;
-    directory.lock()?;
-    Ok(directory)
 }
 
 /// Only ECONNREFUSED proves that there is no listener; a full backlog yields EAGAIN.

@@ -13,8 +13,9 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
 use lunfs_cli::out::errln;
 use lunfs_ha::pool;
-use lunfs_host::export::{FILE_EXPORTS, change_name, file_exports};
 use lunfs_mover::plan::digest;
+use lunfs_sys::run::export_names::change_name;
+use lunfs_sys::{FILE_EXPORTS, file_exports};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
 
 use super::backing::{Backing, chain_of};

@@ -6,8 +6,8 @@ use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_ha::pool;
-use lunfs_host::export::FILE_EXPORTS;
 use lunfs_mover::overlay;
+use lunfs_sys::FILE_EXPORTS;
 use rustix::fs::OFlags;
 
 use crate::pool::finish;

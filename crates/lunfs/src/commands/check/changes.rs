@@ -4,7 +4,7 @@ use lunfs_api::record;
 use lunfs_cli::out::outln;
 use lunfs_cli::size::Size;
 use lunfs_core::check::{Loss, Plan};
-use lunfs_host::sys::text::printable;
+use lunfs_sys::text::printable;
 
 /// Maximum length of a list in the text output, other than that of the losses.
 pub const PRINTED_MAX: usize = 100;

@@ -13,7 +13,7 @@ use lunfs_cli::out::errln;
 use lunfs_cli::progress::Progress;
 use lunfs_core::check::{Patch, Plan, UndoStore};
 use lunfs_core::{Error, Kind};
-use lunfs_host::sys::text::encode;
+use lunfs_sys::text::encode;
 use rustix::process::geteuid;
 
 use super::Options;

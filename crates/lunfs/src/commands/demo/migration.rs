@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use lunfs_cli::out::outln;
-use lunfs_host::sys::ofd;
+use lunfs_sys::ofd;
 
 use super::sandbox::{self, Host, Sandbox};
 

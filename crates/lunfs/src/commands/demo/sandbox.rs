@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 
 use anyhow::{Context, Result, bail};
 use lunfs_cli::out::{self, outln};
-use lunfs_host::Signals;
+use lunfs_sys::Signals;
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 

@@ -20,18 +20,16 @@ use lunfs_cli::out::{self, errln, outln};
 use lunfs_cli::size::Size;
 use lunfs_cli::transfer::Rate;
 use lunfs_format::SIZE_MAX;
-use lunfs_host::{Mount, Signals};
 use lunfs_image::detect::driver_of;
 use lunfs_mover::{copy, disk};
+use lunfs_sys::{Mount, Signals};
 
-use super::checked_size;
 use super::import::{Image, ImportOptions, Opened, Pending, advice};
 use super::import_job::{Import, ensure_room};
-use super::instant;
 use super::provision::Provisioning;
 use super::target::ensure_no_partial;
-use crate::client::pools;
-use crate::client::{job, location};
+use super::{checked_size, instant};
+use crate::client::{job, location, pools};
 use crate::commands::transfer;
 use crate::runtime;
 

@@ -8,7 +8,7 @@ use clap::Args;
 use lunfs_api::reply::DeletedDisk;
 use lunfs_api::{ErrorKind, request};
 use lunfs_cli::out::{self, outln};
-use lunfs_core::NEEDED_BY_XATTR;
+use lunfs_format::xattr::NEEDED_BY_XATTR;
 use lunfs_mover::disk::Disk;
 use lunfs_mover::failure::refused;
 use lunfs_mover::{copy, reader};

@@ -22,8 +22,6 @@ use lunfs_cli::name::DiskAt;
 use lunfs_cli::out::errln;
 use lunfs_cli::progress::Progress;
 use lunfs_cli::size::Size;
-use lunfs_host::sys::text::decode;
-use lunfs_host::sys::trusted_path::PathHandle;
 use lunfs_image::blob::Blob as _;
 use lunfs_image::chain::{Graph, Scope, format_of};
 use lunfs_image::detect::{HEAD, Kind, kind};
@@ -34,13 +32,14 @@ use lunfs_image::unpack::{self, Exceeded, Limits, Unpack};
 use lunfs_image::{raw, siblings};
 use lunfs_mover::disk::Disk;
 use lunfs_mover::job::Pace;
+use lunfs_sys::text::decode;
+use lunfs_sys::trusted_path::PathHandle;
 use rustix::fs::{Mode, OFlags};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::qemu_img::{self, Described, Measure};
 use super::source::{NbdkitMissing, Source};
-
 use crate::client::location;
 use crate::import::{chains, temporary_file};
 
@@ -141,7 +140,7 @@ fn resolve(from: &Path) -> Result<PathHandle> {
     };
     let missing = match PathHandle::find(from) {
         Ok(found) => return Ok(found),
-        Err(missing) => anyhow!("{}", lunfs_host::HostError::from(missing).full_message()),
+        Err(missing) => anyhow!("{}", missing.full_message()),
     };
     Err(match from.to_str().is_some_and(is_snapshot) {
         true => missing.context("a snapshot is copied only without --size and --format"),

@@ -12,9 +12,10 @@ use lunfs_api::request::{self, ImportReport};
 use lunfs_cli::background;
 use lunfs_cli::out::errln;
 use lunfs_cli::size::Size;
-use lunfs_host::{Mount, control};
+use lunfs_client::control;
 use lunfs_mover::disk::Disk;
 use lunfs_mover::job::Pace;
+use lunfs_sys::Mount;
 use rustix::fs::StatVfs;
 use rustix::io::Errno;
 

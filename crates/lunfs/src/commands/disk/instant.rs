@@ -11,18 +11,18 @@ use lunfs_api::{reply, request};
 use lunfs_cli::background::Waiting;
 use lunfs_cli::out::{self, outln};
 use lunfs_cli::size::Size;
-use lunfs_host::control;
-use lunfs_host::sys::text::{decode, encode};
+use lunfs_client::control;
+use lunfs_format::xattr::{IMPORTED_XATTR, LINEAGE_XATTR};
 use lunfs_image::detect::driver_of;
-use lunfs_mover::disk::{Disk, IMPORTED_XATTR, LINEAGE_XATTR};
+use lunfs_mover::disk::Disk;
 use lunfs_mover::instant::{self, SourceClone, identity_of};
 use lunfs_mover::nbd;
 use lunfs_mover::supply::{self, Daemon, volume_of};
+use lunfs_sys::text::{decode, encode};
 
 use super::import::{Image, ImportOptions, Opened};
 use super::source::Source;
-use crate::client::pools;
-use crate::client::{job, location};
+use crate::client::{job, location, pools};
 use crate::commands::backup;
 use crate::import::{chains, origins};
 

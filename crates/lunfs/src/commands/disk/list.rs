@@ -11,9 +11,10 @@ use lunfs_api::source::SourceState;
 use lunfs_api::transfer::RoleKind;
 use lunfs_cli::out::{self, errln, or_dash, outln};
 use lunfs_cli::size::Size;
+use lunfs_client::control;
 use lunfs_ha::pool::Named;
-use lunfs_host::sys::text::{decode, encode};
-use lunfs_host::{Mount, control};
+use lunfs_sys::Mount;
+use lunfs_sys::text::{decode, encode};
 
 use super::Disks;
 use crate::client::location::{self, shown};

@@ -1,15 +1,14 @@
 //! Runs qemu-img and collects its output, progress and errors.
 
-use std::fmt;
 use std::io::{BufReader, PipeReader, Read as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, ExitStatus};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::Duration;
+use std::{fmt, thread};
 
 use anyhow::{Context, Result, bail};
-use lunfs_host::kill_on_parent_exit;
+use lunfs_sys::kill_on_parent_exit;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

@@ -17,8 +17,8 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Result, anyhow};
-use lunfs_host::kill_on_parent_exit;
 use lunfs_image::chain::Graph;
+use lunfs_sys::kill_on_parent_exit;
 use serde_json::{Value, json};
 
 /// Schemes that qemu-img and nbdkit fetch with curl.

@@ -3,8 +3,8 @@
 use std::os::unix::fs::MetadataExt as _;
 
 use lunfs_api::reply::Export;
-use lunfs_host::Mount;
-use lunfs_host::control;
+use lunfs_client::control;
+use lunfs_sys::Mount;
 
 use super::Single;
 use crate::client::location;

@@ -16,9 +16,9 @@ use clap::{Args, Parser};
 use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::{ErrorKind as ApiError, record, request};
 use lunfs_cli::out::{self, errln};
-use lunfs_host::Mount;
-use lunfs_host::control;
-use lunfs_host::sys::text::encode;
+use lunfs_client::control;
+use lunfs_sys::Mount;
+use lunfs_sys::text::encode;
 
 use super::{Single, Started, words};
 use crate::client::location;

@@ -7,7 +7,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::{Result, ensure};
-use lunfs_host::sys::text::{decode, encode, from_wide_units};
+use lunfs_sys::text::{decode, encode, from_wide_units};
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 /// Ends a text file of DOS.

@@ -8,12 +8,12 @@ use clap::Args;
 use lunfs_api::ha::WorkloadState;
 use lunfs_api::record;
 use lunfs_cli::out::{self, errln, outln};
-use lunfs_core::ha::placement::Move;
-use lunfs_core::ha::records::{Report, Table};
-use lunfs_core::ha::view::{Availability, Departure, Member};
 use lunfs_ha::locks::POLL;
 use lunfs_ha::site::Site;
 use lunfs_ha::{table, view};
+use lunfs_rules::ha::placement::Move;
+use lunfs_rules::ha::records::{Report, Table};
+use lunfs_rules::ha::view::{Availability, Departure, Member};
 
 use crate::commands::guard::{self, Volume};
 
@@ -172,7 +172,7 @@ fn claim_plan(site: &Site, seen: &Table, first: &str) -> bool {
     let times = |table: &Table| table.workloads.values().map(|it| it.moved_ms).max();
     let claim = |table: &mut Table| {
         ensure!(times(table) == times(seen), "the plan is outdated");
-        table::get(table, first).map(|it| it.moved_ms = lunfs_host::now_ms())
+        table::get(table, first).map(|it| it.moved_ms = lunfs_sys::now_ms())
     };
     site.change_table(claim).inspect_err(|error| errln!("{error:#}")).is_ok()
 }
@@ -203,7 +203,7 @@ fn conclude(moves: Vec<Row>, options: &Common) -> ExitCode {
 
 /// Orders a move and waits for it. Returns why it has failed.
 fn order(site: &Site, name: &str, to: &str) -> Result<Option<String>> {
-    let now = lunfs_host::now_ms();
+    let now = lunfs_sys::now_ms();
     site.edit(name, |it| {
         (it.move_to, it.error, it.moved_ms) = (Some(to.into()), None, now);
     })?;

@@ -4,11 +4,11 @@ use anyhow::{Result, bail, ensure};
 use clap::{ArgGroup, Args, Subcommand};
 use lunfs_api::record;
 use lunfs_cli::out::{self, errln, outln};
-use lunfs_core::ha::records::AGENT_VERSION;
-use lunfs_core::ha::rules::{self, Demand, Rule};
-use lunfs_core::ha::view::View;
 use lunfs_ha::site::Site;
 use lunfs_ha::{store, table, view};
+use lunfs_rules::ha::records::AGENT_VERSION;
+use lunfs_rules::ha::rules::{self, Demand, Rule};
+use lunfs_rules::ha::view::View;
 
 /// The subcommands. Each prints all rules.
 #[derive(Subcommand)]

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use lunfs_ha::definition::{Edit, Layer, Xml, child, escape, exported_file};
-use lunfs_host::export::FILE_EXPORTS;
+use lunfs_sys::FILE_EXPORTS;
 use roxmltree::Node;
 
 use crate::commands::attach::attachment::{Attachment, Content};

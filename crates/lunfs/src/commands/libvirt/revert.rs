@@ -15,7 +15,8 @@ use lunfs_ha::definition::{Layer, Xml, child, exported_file};
 use lunfs_ha::pool;
 use lunfs_ha::snapshots::Snapshots;
 use lunfs_ha::virsh::Domain;
-use lunfs_host::export::{FILE_EXPORTS, change_name};
+use lunfs_sys::FILE_EXPORTS;
+use lunfs_sys::run::export_names::change_name;
 
 /// Seconds between libvirt's choice of a name and the hook before or after it.
 const SPAN: u64 = 30;
@@ -41,13 +42,13 @@ fn snapshots_of(name: &str) -> Result<Vec<Vec<String>>> {
 
 /// When a revert has ended QEMU. It may create the overlays without another hook.
 pub fn after_end(name: &str) -> Result<()> {
-    let (now, files) = (lunfs_host::now_ms() / 1000, snapshots_of(name)?.into_iter().flatten());
+    let (now, files) = (lunfs_sys::now_ms() / 1000, snapshots_of(name)?.into_iter().flatten());
     BTreeSet::from_iter(files).iter().try_for_each(|file| link(file, now..=now + SPAN))
 }
 
 /// Before a start, which is a revert if it has the disks of a snapshot.
 pub fn before_start(name: &str, xml: &str) -> Result<()> {
-    let (now, files) = (lunfs_host::now_ms() / 1000, exported(&Xml::parse(xml)?));
+    let (now, files) = (lunfs_sys::now_ms() / 1000, exported(&Xml::parse(xml)?));
     if files.is_empty() || !snapshots_of(name)?.contains(&files) {
         return Ok(());
     }

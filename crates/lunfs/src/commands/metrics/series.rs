@@ -7,7 +7,7 @@ use lunfs_api::backup::{Code, Monitored};
 use lunfs_api::ha::{Summary, Workload, WorkloadState};
 use lunfs_api::reply::{ExportIo, HostState, JobKind, JobState, UpgradeState};
 use lunfs_api::watch::{BOUNDS_US, Damage, Export, Histogram, Host, JobCount, Status};
-use lunfs_host::sys::text::{encode, printable};
+use lunfs_sys::text::{encode, printable};
 
 use self::Kind::{Counter, Gauge};
 use crate::client::backups;

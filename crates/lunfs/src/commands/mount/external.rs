@@ -6,8 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use lunfs_cli::out::outln;
-use lunfs_host::control;
-use lunfs_host::daemon::force;
+use lunfs_client::{control, force};
 
 use super::{MountOptions, point};
 use crate::client::{location, version};

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request;
 use lunfs_cli::name;
 use lunfs_format::Holder;
-use lunfs_host::Mount;
+use lunfs_sys::Mount;
 use rustix::mount::MountFlags;
 
 use crate::client::location;
@@ -211,7 +211,7 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
 
 /// The kernel refuses a read-only remount while a process writes, but knows no exports and jobs.
 fn ensure_no_writer(mount: &Mount) -> Result<()> {
-    let exports = match lunfs_host::control::call(mount, request::Exports) {
+    let exports = match lunfs_client::control::call(mount, request::Exports) {
         Err(e) if e.is_timeout() => bail!("{e}; nothing was done, since exports may be writing"),
         // A dead daemon has none.
         reply => reply.unwrap_or_default(),

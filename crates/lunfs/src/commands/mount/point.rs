@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use lunfs_host::daemon::force;
-use lunfs_host::{Mount, control};
+use lunfs_client::{control, force};
+use lunfs_sys::Mount;
 
 use crate::source::reader::Reader;
 

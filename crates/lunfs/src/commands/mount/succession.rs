@@ -20,8 +20,9 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lunfs_host::daemon::{force, seal};
-use lunfs_host::{control, ignore_sighup, sighup_unmounts};
+use lunfs_client::{control, force};
+use lunfs_host::daemon::seal;
+use lunfs_sys::{ignore_sighup, sighup_unmounts};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::mount::{MountFlags, UnmountFlags};
 
@@ -49,7 +50,7 @@ pub struct Offer {
 impl Offer {
     /// Offers the program of this process.
     pub fn of(daemon: u32) -> Result<Offer> {
-        let parent = lunfs_host::parent_of(daemon).context("it has no parent")?;
+        let parent = lunfs_sys::process::parent_of(daemon).context("it has no parent")?;
         let program = File::open(format!("/proc/{daemon}/exe"))?;
         let note = Path::new(OFFERS).join(parent.to_string());
         DirBuilder::new().recursive(true).mode(0o700).create(OFFERS)?;

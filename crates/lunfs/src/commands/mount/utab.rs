@@ -3,13 +3,14 @@
 //! Without one, umount(8) takes the type from statfs(2). That says only `fuse`, so it would not run
 //! `umount.fuse.lunfs`. A stale entry has no effect.
 
-use lunfs_host::sys::replace::{Outlives, replace};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::Duration;
+
+use lunfs_sys::replace::{Outlives, replace};
 
 const TABLE: &str = "/run/mount/utab";
 const HELPER: &str = "/sbin/umount.fuse.lunfs";

@@ -13,9 +13,9 @@ use lunfs_cli::size::Size;
 use lunfs_cli::time;
 use lunfs_cli::transfer::Rate;
 use lunfs_ha::pool::{self, Pool, membership};
-use lunfs_host::now_ms;
-use lunfs_host::sys::text::decode;
 use lunfs_mover::job::Options;
+use lunfs_sys::now_ms;
+use lunfs_sys::text::decode;
 
 use crate::client::location::shown;
 use crate::commands::transfer;

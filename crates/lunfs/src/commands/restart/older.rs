@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::request::{self, Protocol};
-use lunfs_host::Mount;
+use lunfs_sys::Mount;
 
 use crate::client::location;
 

@@ -15,12 +15,12 @@ use lunfs_api::{ErrorKind, record, request};
 use lunfs_cli::error::CouldNotRun;
 use lunfs_cli::out::{self, errln, outln};
 use lunfs_cli::time;
-use lunfs_core::disk_state::{Condition, Operation};
 use lunfs_format::Timestamp;
 use lunfs_host::control::rfc3339;
-use lunfs_host::sys::text::decode;
 use lunfs_mover::failure::is_refused_by;
 use lunfs_mover::scrub;
+use lunfs_rules::disk_state::{Condition, Operation};
+use lunfs_sys::text::decode;
 
 use super::{by_age, of_disk, snapshots_of};
 use crate::client::location::{self, shown};

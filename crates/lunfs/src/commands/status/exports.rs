@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::request;
-use lunfs_host::control;
-use lunfs_host::export::file_exports;
-use lunfs_host::sys::text::{decode, encode};
+use lunfs_client::control;
+use lunfs_sys::file_exports;
+use lunfs_sys::text::{decode, encode};
 
 use super::diagnose::{Level, Problem};
 use super::observe::Observation;

@@ -2,7 +2,7 @@
 
 use lunfs_api::ha::WorkloadState;
 use lunfs_api::watch::Status;
-use lunfs_core::ha::health::CODES;
+use lunfs_rules::ha::health::CODES;
 
 use super::diagnose::{Level, Problem};
 

@@ -12,11 +12,12 @@ use anyhow::Result;
 use lunfs_api::reply::{Counters, Export, Host, Overview};
 use lunfs_api::request;
 use lunfs_api::watch::Status;
+use lunfs_client::{control, force};
 use lunfs_host::array::Sysfs;
-use lunfs_host::control;
-use lunfs_host::daemon::{cause, force, seal};
-use lunfs_host::sys::text::decode;
-use lunfs_host::{HostError, Mount};
+use lunfs_host::daemon::seal;
+use lunfs_sys::run::cause;
+use lunfs_sys::text::decode;
+use lunfs_sys::{HostError, Mount};
 
 /// The state of a mount point.
 pub enum Observation {
@@ -126,7 +127,7 @@ fn time_left(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1))
 }
 
-fn ask(facts: &mut Facts, mount: &Mount, deadline: Instant) -> lunfs_host::Result<()> {
+fn ask(facts: &mut Facts, mount: &Mount, deadline: Instant) -> lunfs_sys::Result<()> {
     let watch = control::call_within(mount, request::Watch { since: None }, time_left(deadline));
     // An older daemon does not know this request.
     facts.watch = watch.unwrap_or_default();

@@ -3,12 +3,12 @@
 use std::fs;
 use std::path::Path;
 
+use Level::{Critical, Unknown, Warning};
 use lunfs_api::record::Record as _;
-use lunfs_host::HostError;
+use lunfs_sys::HostError;
 use serde_json::{Value, from_value, json};
 
 use super::*;
-use Level::{Critical, Unknown, Warning};
 
 /// Whether `lunfs schema status` lists the code of a problem.
 pub fn is_in_schema(code: &str) -> bool {

@@ -8,10 +8,9 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::Parser;
 use lunfs_api::request;
-use lunfs_host::Mount;
-use lunfs_host::control;
-use lunfs_host::daemon::force;
-use lunfs_host::sys::text::encode;
+use lunfs_client::{control, force};
+use lunfs_sys::Mount;
+use lunfs_sys::text::encode;
 
 use crate::client::version;
 use crate::systemd;

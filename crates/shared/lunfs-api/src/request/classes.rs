@@ -1,8 +1,96 @@
-//! What a request may do: take long, or change files.
+//! What a request may do: take long, change files, or come from a user other than root.
 
 use super::Request;
 
 impl Request {
+    /// Whether members of the group `lunfs` may send the request. The match has no wildcard, so
+    /// that a new request must be classified. One that takes or returns names also needs a case in
+    /// the daemon's `answer_member`.
+    pub fn is_open_to_group(&self) -> bool {
+        match self {
+            Request::Info
+            | Request::Hosts
+            | Request::Counters
+            | Request::Watch { .. }
+            | Request::Locks { path: None }
+            | Request::RangeLocks { path: None }
+            | Request::Exports
+            | Request::Jobs
+            | Request::Job { .. }
+            | Request::Disk { .. }
+            | Request::Disks { .. } => true,
+            // These change nothing, but take the locks of a file from the host that uses it.
+            Request::Locks { path: Some(_) }
+            | Request::RangeLocks { path: Some(_) }
+            | Request::Changes { .. }
+            | Request::Map { .. }
+            | Request::ConfirmSpace { .. }
+            | Request::Sync => false,
+            Request::Fence { .. }
+            | Request::Lease { .. }
+            | Request::Departure { .. }
+            | Request::ReportHa { .. }
+            | Request::AnnounceRecords
+            | Request::Upgrade
+            | Request::StartTrim
+            | Request::RecordScrub { .. }
+            | Request::AcceptRepair
+            | Request::Mend { .. }
+            | Request::Grow { .. }
+            // Reading the keys stalls some arrays.
+            | Request::ForgetKeys
+            | Request::Unmount { .. }
+            | Request::Restart { .. }
+            | Request::Export { .. }
+            | Request::Unexport { .. }
+            | Request::CreateDisk { .. }
+            | Request::AdoptDisk { .. }
+            | Request::Serial { .. }
+            | Request::AnnounceVm { .. }
+            | Request::ShareDisk { .. }
+            | Request::MarkDirectory { .. }
+            | Request::ResizeDisk { .. }
+            | Request::DeleteDisk { .. }
+            | Request::DeleteOriginal { .. }
+            | Request::DeleteDiskIfNoSnapshots { .. }
+            | Request::CloneDisk { .. }
+            | Request::CreateSnapshots { .. }
+            | Request::Rollback { .. }
+            | Request::DeleteSnapshot { .. }
+            | Request::DeleteSnapshotWithId { .. }
+            | Request::StartCreate { .. }
+            | Request::StartImport { .. }
+            | Request::ReportImport { .. }
+            | Request::ResizeDiskFrom { .. }
+            | Request::ListenAgain { .. }
+            | Request::FindExports { .. }
+            | Request::DirectoryPath { .. }
+            | Request::StartProvision { .. }
+            | Request::StartMerge { .. }
+            | Request::History { .. }
+            | Request::Check { .. }
+            | Request::DiscardSnapshot { .. }
+            | Request::Hold { .. }
+            | Request::PassSource { .. }
+            | Request::CreateFromSource { .. }
+            | Request::ArchiveDisk { .. }
+            | Request::SourceOf { .. }
+            | Request::StartFill { .. }
+            | Request::GiveUpSource { .. }
+            | Request::Extents { .. }
+            | Request::ReportTransfer { .. }
+            | Request::GuestLoad
+            | Request::Locate { .. }
+            | Request::SetRole { .. }
+            | Request::StartTransfer { .. }
+            | Request::FillDisk { .. }
+            | Request::SuspendExports { .. }
+            | Request::OfferExports { .. }
+            | Request::AdoptExports { .. }
+            | Request::CancelJob { .. } => false,
+        }
+    }
+
     /// Whether the request may take long, because it waits for locks or durability. A client waits
     /// for it as long as the daemon sends keepalives.
     pub fn may_take_long(&self) -> bool {

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lunfs_format::xattr::SOURCE_XATTR;
 use lunfs_format::{BlockNo, Content, FileKind, Layer, LayerRef, Snapshot};
 
 use super::Model;
@@ -17,7 +18,6 @@ use crate::check::loss::{Loss, Lost};
 use crate::check::report::Repair;
 use crate::error::Result;
 
-const SOURCE: &[u8] = b"trusted.lunfs.source";
 /// Its value for a source that an administrator has yet to name or to give up.
 const UNKNOWN_SOURCE: [u8; 9] = [3, 0, 0, 0, 0, 0, 0, 0, 0];
 /// The hint of a layer that lists its ancestors.
@@ -270,7 +270,7 @@ impl Model<'_> {
             .filter(|it| found.names == 0 && stored.filled.is_none() || self.file(*it).is_some());
         let disk = disk.filter(|_| found.frozen).or(found.disk);
         let owner = disk.and_then(|disk| self.file(disk));
-        let has_source = owner.is_some_and(|disk| !disk.xattrs.attribute(SOURCE).is_empty());
+        let has_source = owner.is_some_and(|disk| !disk.xattrs.attribute(SOURCE_XATTR).is_empty());
         let has_base =
             || self.layers().any(|it| it.inode.layer.filled.and(it.inode.layer.disk) == disk);
         let is_lost_base = has_source
@@ -278,7 +278,7 @@ impl Model<'_> {
             && (stored.below, found.names) == (None, 0)
             && !has_base();
         if let Some(disk) = disk.filter(|_| stored.filled.is_some() && !has_source) {
-            self.object(disk.addr).xattrs.set_attribute(SOURCE, &UNKNOWN_SOURCE);
+            self.object(disk.addr).xattrs.set_attribute(SOURCE_XATTR, &UNKNOWN_SOURCE);
             self.object(disk.addr).lost.insert(Lost::Source);
         }
         let Object { inode, map, trust, .. } = self.object(at);

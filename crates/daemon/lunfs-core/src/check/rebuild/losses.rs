@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use lunfs_format::xattr::CLIENTS_XATTR;
 use lunfs_format::{Altered, BlockNo, Damage, REPAIRED};
 
 use super::Model;
@@ -11,8 +12,6 @@ use super::object::{Extent, Object};
 use super::ranges::Ranges;
 use crate::check::loss::{Loss, Lost};
 use crate::error::Result;
-
-const CLIENTS: &[u8] = b"trusted.lunfs-clients";
 
 /// Notes in each listing of clients that the file was emptied, so that no waiting guest resumes.
 fn refuse_clients(mut listings: Vec<u8>) -> Vec<u8> {
@@ -122,7 +121,7 @@ impl Model<'_> {
         let inode = &mut self.object(top).inode;
         (inode.mtime, inode.ctime) = (now, now);
         let xattrs = &mut self.object(at).xattrs;
-        xattrs.set_attribute(CLIENTS, &refuse_clients(xattrs.attribute(CLIENTS)));
+        xattrs.set_attribute(CLIENTS_XATTR, &refuse_clients(xattrs.attribute(CLIENTS_XATTR)));
         if let Some(until) = snapshots.iter().map(|(_, it)| it.created).max() {
             let mut altered = Altered::decode(&xattrs.attribute(Altered::NAME)).unwrap_or_default();
             altered.add(until, ranges);

@@ -21,18 +21,19 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use lunfs_format::{Access, LockCall, RangeLock, RangeMode};
+use lunfs_rules::image_locks::WRITE_BYTE;
+use lunfs_rules::relocation::Stage;
 
 use super::machine::Client;
 use super::redo_log::nanoseconds;
 use super::writer::is_taken;
 use super::{Attachment, BlockFile};
 use crate::error::{Error, Kind, Result};
-use crate::file::exported::{THROUGH_EXPORT, WRITE_BYTE};
+use crate::file::exported::THROUGH_EXPORT;
 use crate::file::vms::VmProcess;
 use crate::range_lock::image_rules::NO_WRITERS_BYTE;
 use crate::range_lock::owners::LockWaiter;
 use crate::range_lock::{ClosedOwner, RangeRequest};
-use crate::relocation::Stage;
 use crate::token::Token;
 use crate::types::{Boxed, Fallocate, SetAttr};
 

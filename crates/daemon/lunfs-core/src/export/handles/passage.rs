@@ -11,13 +11,14 @@
 //! - `unpark` and the commit both hold the disk's guard, so only one of them succeeds.
 //! - At any moment a role or the clients' own locks keep other writers from either disk.
 
+use lunfs_rules::disk_state::Condition;
+use lunfs_rules::relocation::Stage;
+
 use super::Handles;
-use crate::disk_state::Condition;
 use crate::error::{Error, Kind, Result};
 use crate::export::machine::Client;
 use crate::file::exported::Parked;
 use crate::range_lock::image_rules::handle_of;
-use crate::relocation::Stage;
 use crate::types::Boxed;
 
 impl Handles<'_> {

@@ -4,17 +4,18 @@
 //! given back its writes and its locks, or refused.
 
 use lunfs_format::RangeLock;
+use lunfs_rules::disk_state::Operation;
+use lunfs_rules::image_locks::WRITE_BYTE;
+use lunfs_rules::relocation::Stage;
 
 use super::{Handles, Release, covers, pid_of};
-use crate::disk_state::Operation;
 use crate::error::{Error, Kind, Result};
 use crate::export::Attachment;
 use crate::export::machine::Client;
-use crate::file::exported::{GIVES_UP, WRITE_BYTE, is_of_daemon};
+use crate::file::exported::{GIVES_UP, is_of_daemon};
 use crate::range_lock::image_rules::{NO_WRITERS_BYTE, excludes_writers, may_write};
 use crate::range_lock::owners::LockWaiter;
 use crate::range_lock::{ClosedOwner, RangeRequest};
-use crate::relocation::Stage;
 use crate::types::Boxed;
 
 impl Handles<'_> {

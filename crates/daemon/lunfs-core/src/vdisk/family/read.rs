@@ -1,12 +1,12 @@
 //! Adds disks to a family, with all layers below their tops and snapshots.
 
 use futures_util::future::join_all;
+use lunfs_format::xattr::THICK_XATTR;
 use lunfs_format::{FileKind, Inode};
 
 use super::peek::{Ask, Peeked, PeekedTree};
 use super::{Family, Member, Owner, Relative};
 use crate::chain::ancestors;
-use crate::data::thick::THICK_XATTR;
 use crate::error::{Error, Kind, Result};
 use crate::file::attributes::read_value;
 use crate::inode::tree_of;

@@ -4,14 +4,16 @@
 
 use std::rc::Rc;
 
+use lunfs_format::xattr::SOURCE_XATTR;
 use lunfs_format::{Content, Inode, Lock};
+use lunfs_rules::disk_state::Operation;
+use lunfs_rules::limits::PIECE;
 
 use super::store::Base;
 use super::{FETCH_MAX, Source, Sources};
-use crate::chain::absent::{Demand, PIECE};
-use crate::chain::source::{SOURCE_XATTR, SourceMode, SourceRecord};
+use crate::chain::absent::Demand;
+use crate::chain::source::{SourceMode, SourceRecord};
 use crate::chain::{snapshot_table, take_guard};
-use crate::disk_state::Operation;
 use crate::env::Bytes;
 use crate::error::{Error, Kind, Result};
 use crate::file::attributes::{edit_xattrs, read_chunks, replacement_edits};

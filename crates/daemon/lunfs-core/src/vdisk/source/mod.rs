@@ -33,20 +33,23 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
+use lunfs_format::xattr::SOURCE_XATTR;
+use lunfs_rules::limits::PIECE;
 use tokio::sync::oneshot;
 
-pub use self::attach::{DiskSource, NewSource};
 use self::filler::FillerState;
 use super::Disks;
 use super::space::Figures;
-use crate::chain::absent::{Demand, PIECE};
-use crate::chain::source::{SOURCE_XATTR, SourceMode, SourceRecord};
+use crate::chain::absent::Demand;
+use crate::chain::source::{SourceMode, SourceRecord};
 use crate::env::Bytes;
 use crate::error::{Error, Kind, Result};
 use crate::file::attributes::read_value;
 use crate::interrupt::Progress;
 use crate::store::load::HeldTree;
 use crate::types::{Boxed, FileId};
+
+pub use self::attach::{DiskSource, NewSource};
 
 /// A fetch fails after this time, and a release after that.
 const FETCH_MAX: Duration = Duration::from_secs(300);

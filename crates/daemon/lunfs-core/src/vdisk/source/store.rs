@@ -11,9 +11,9 @@ use std::ops::{Bound, Range};
 
 use futures_util::future::join_all;
 use lunfs_format::{BLOCK, Content, MapEntry, MapRun, is_blank};
+use lunfs_rules::limits::PIECE;
 
 use super::plan::Pieces;
-use crate::chain::absent::PIECE;
 use crate::chain::take_guard;
 use crate::device::policy::Origin;
 use crate::env::Bytes;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use lunfs_core::env::{Reservation, ReservationType};
 use lunfs_format::ReservationKey;
+use lunfs_sys::text::hex;
 
 use crate::array::scsi::pages::printable;
-use crate::sys::text::hex;
 
 /// The size of the header of an extended reservation report, and of each entry.
 const ENTRY: usize = 64;

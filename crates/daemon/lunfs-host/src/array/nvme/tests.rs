@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use lunfs_core::env::{Env, Instant, PathId, Reservations as _};
 use lunfs_core::{FormatOptions, exclude_hosts, format_volume};
 use lunfs_format::{Locking, SUPERBLOCK_COPIES, Sizes, Timing};
+use lunfs_sys::boottime;
 
 use super::command::Entry;
 use super::*;
@@ -19,7 +20,7 @@ use crate::array::{Array, ArrayLun, Support};
 use crate::lun::{Access, Source, UringLun};
 use crate::machine::fence::ImageFence;
 use crate::scratch::{Scratch, block_on};
-use crate::sys::clock::{HostClock, boottime};
+use crate::sys::clock::HostClock;
 use crate::sys::identity::identity;
 use crate::sys::rng::HostRng;
 

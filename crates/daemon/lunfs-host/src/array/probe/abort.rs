@@ -8,13 +8,13 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use lunfs_core::env::{ReservationType, Reservations as _};
 use lunfs_format::ReservationKey;
+use lunfs_sys::boottime;
 
 use super::scratch::send;
 use super::trial::Result;
 use super::{Findings, usage};
 use crate::array::path::Path;
 use crate::array::{Array, Outcome};
-use crate::sys::clock::boottime;
 
 /// How long all paths get to learn of a preemption, and how often they are asked.
 const CONFIRM_TIME: Duration = Duration::from_secs(5);

@@ -6,15 +6,16 @@
 use std::sync::Arc;
 
 use lunfs_core::env::Reservations as _;
+use lunfs_sys::text::hex;
 
 use super::Findings;
 use super::Grade::{Failed, Info, Skipped, Warning};
-use super::Subject::{self, *};
+use super::Subject;
+use super::Subject::*;
 use super::scratch::send;
 use crate::array::path::Path;
 use crate::array::scsi::command::{self, VpdPage};
 use crate::array::{self, Array, Command, Outcome, Transfer};
-use crate::sys::text::hex;
 
 const NOT_TESTED: &str = "not tested";
 

@@ -29,12 +29,13 @@ mod usage;
 use std::path::Path;
 use std::sync::Arc;
 
-pub use findings::{Finding, Findings, Grade, Machines, Subject, Verdict};
+use lunfs_sys::Result;
 
 use super::{Array, Support};
-use crate::error::Result;
 use crate::lun::{Access, Source};
 use crate::machine::preflight;
+
+pub use findings::{Finding, Findings, Grade, Machines, Subject, Verdict};
 
 /// How to probe.
 pub struct Options<'a> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lunfs_core::env::Reservations as _;
+use lunfs_sys::boottime;
 
 use super::Grade::{self, Failed, Skipped};
 use super::Subject::{CompareAndWrite, Fua, ProvokedRace, Race, UnregisteredWrite};
@@ -16,7 +17,6 @@ use super::trial::{Result, Trial};
 use crate::array::path::Path;
 use crate::array::scsi::command;
 use crate::array::{Array, Command, Firmware, Outcome};
-use crate::sys::clock::boottime;
 
 /// Concurrent commands of a round.
 const RACERS: usize = 8;

@@ -4,14 +4,13 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use lunfs_core::env::IoError;
+use lunfs_sys::{boottime, random_bytes};
 
 use crate::array::path::Path;
 use crate::array::paths::{TIMEOUT, no_path};
 use crate::array::protocol::Blocks;
 use crate::array::self_test::SCRATCH_BLOCK;
 use crate::array::{Array, Command, Outcome};
-use crate::sys::clock::boottime;
-use crate::sys::rng::random_bytes;
 
 /// The start of everything that a probe writes.
 const MARK: &[u8] = b"written by lunfs probe";

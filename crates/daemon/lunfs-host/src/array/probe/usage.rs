@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use lunfs_core::env::{IoError, Reservations as _};
 use lunfs_format::{BLOCK, HeartbeatState, Locking, ReservationKey, SUPERBLOCK_COPIES, Superblock};
+use lunfs_sys::random_bytes;
 
 use super::scratch::{is_stamp, is_zero};
 use crate::array::Array;
@@ -12,7 +13,6 @@ use crate::array::self_test::SCRATCH_BLOCK;
 use crate::lun::{Source, SourceKind};
 use crate::machine::heartbeats::{Heartbeats, superblock};
 use crate::machine::preflight;
-use crate::sys::rng::random_bytes;
 
 /// The start of a probe's keys.
 const KEY_MARK: &[u8; 5] = b"probe";

@@ -2,10 +2,10 @@
 
 use lunfs_core::env::{Reservation, ReservationType};
 use lunfs_format::{DEVICE_IDENTITY_MAX, ReservationKey};
+use lunfs_sys::text::hex;
 
 use super::command::type_code;
 use crate::array::protocol::Registrant;
-use crate::sys::text::hex;
 
 /// What REPORT CAPABILITIES says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

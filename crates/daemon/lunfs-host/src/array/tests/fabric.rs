@@ -36,7 +36,7 @@ impl San {
             let ping = |path: &crate::array::path::Path| {
                 Ok(path.send_once(&scsi::command::test_unit_ready()))
             };
-            path.run(crate::sys::clock::boottime() + Duration::from_secs(30), ping).await.unwrap();
+            path.run(lunfs_sys::boottime() + Duration::from_secs(30), ping).await.unwrap();
             self.unit.inject(Rule::new(Fault::Hold).portal(portal));
         }
         a

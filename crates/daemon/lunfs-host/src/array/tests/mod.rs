@@ -20,16 +20,17 @@ use lunfs_core::env::{Compared, Env, Instant, IoError, Lun as _, PathId, Reserva
 use lunfs_core::{FormatOptions, MountOptions, Volume, exclude_hosts, format_volume};
 use lunfs_format::{Locking, ReservationKey, Sizes, Timing};
 use lunfs_needs::test_needs;
+use lunfs_sys::boottime;
 
 use super::outcome::Outcome;
 use super::protocol::{Command, Transfer, Transport};
-use super::scsi::{self, sense::Response};
+use super::scsi::sense::Response;
 use super::topology::{PathName, Port, Topology};
-use super::{Array, ArrayLun, Support};
+use super::{Array, ArrayLun, Support, scsi};
 use crate::lun::{Access, Source, UringLun};
 use crate::machine::fence::ImageFence;
 use crate::scratch::{LoopDevice, Scratch, block_on};
-use crate::sys::clock::{HostClock, boottime};
+use crate::sys::clock::HostClock;
 use crate::sys::identity::identity;
 use crate::sys::rng::HostRng;
 
@@ -106,7 +107,7 @@ impl San {
         Cables(Rc::new(RefCell::new(vec![cable(1), cable(2)])))
     }
 
-    async fn probe(&self, cables: &Cables) -> crate::error::Result<Support> {
+    async fn probe(&self, cables: &Cables) -> lunfs_sys::Result<Support> {
         let source = Arc::new(Source::open(self.image.path(), Access::ReadWrite).unwrap());
         Array::over(Box::new(cables.clone()), &source, scsi::probe).await
     }

@@ -13,9 +13,9 @@ use lunfs_api::reply::{Job, JobKind};
 use lunfs_api::request::{PARTIAL_SUFFIX, Provisioning};
 use lunfs_core::env::Offload;
 use lunfs_core::range_lock::ImagePart;
-use lunfs_core::{
-    Access, Error, Fallocate, FileId, Kind, OFFLOAD_MAX, Progress, Result, THICK_XATTR,
-};
+use lunfs_core::{Access, Error, Fallocate, FileId, Kind, Progress, Result};
+use lunfs_format::xattr::THICK_XATTR;
+use lunfs_rules::limits::OFFLOAD_MAX;
 use tokio::task::yield_now;
 
 use super::transfer::Transfer;

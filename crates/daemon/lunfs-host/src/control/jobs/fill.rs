@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::{Disk, Done, Job, JobKind, JobState};
 use lunfs_api::source::{Description, InUse, Needed, Origin, Properties, SourceState};
-use lunfs_core::disk_state::Operation;
 use lunfs_core::{
-    BOOT_XATTR, DiskSource, FileId, NewFile, NewSource, RunningFill, Source, SourceMode,
-    SourceStatus, Sources,
+    DiskSource, FileId, NewFile, NewSource, RunningFill, Source, SourceMode, SourceStatus, Sources,
 };
 use lunfs_format::HeartbeatState;
+use lunfs_format::xattr::BOOT_XATTR;
+use lunfs_rules::disk_state::Operation;
 use tokio::task::spawn_local;
 
 use super::{End, Plan};

@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use lunfs_api::reply::{Job, JobKind};
-use lunfs_core::disk_state::Operation;
 use lunfs_core::{Error, FileId, Kind, MERGE_POSTPONEMENT, Progress, RunningMerge};
+use lunfs_rules::disk_state::Operation;
 use tokio::task::spawn_local;
 
 use super::{End, Plan};

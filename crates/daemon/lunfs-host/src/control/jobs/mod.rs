@@ -2,7 +2,6 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `saved` | the files in `/run` by which a job's result outlives the daemon |
 //! | `create`, `import`, `provision`, `merge`, `free`, `trim`, `transfer`, `fill` | the kinds |
 //!
 //! **A new kind** is a name in `JobKind` and its `ALL`, a request that replies with a `Job`, and a
@@ -21,7 +20,6 @@ mod free;
 mod import;
 mod merge;
 mod provision;
-pub(super) mod saved;
 mod transfer;
 mod trim;
 
@@ -35,18 +33,18 @@ use lunfs_api::request::PARTIAL_SUFFIX;
 use lunfs_api::transfer::MAKING_WAY;
 use lunfs_api::watch::JobCount;
 use lunfs_core::Progress;
+use lunfs_sys::run::jobs::{Lock, Saved, SavedJobs, log};
+use lunfs_sys::text::hex;
+use lunfs_sys::{now_ms, random_bytes};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
+
+use super::error::{Outcome, RequestError};
 
 pub(super) use self::create::Order;
 pub(super) use self::fill::{Fills, decode_description};
 pub(super) use self::merge::DiskNames;
-use self::saved::{Lock, Saved, SavedJobs};
 pub(super) use self::transfer::Transfers;
-use super::error::{Outcome, RequestError};
-use crate::sys::clock::now_ms;
-use crate::sys::rng::random_bytes;
-use crate::sys::text::hex;
 
 /// Jobs that requests may have running at once.
 const RUNNING_MAX: usize = 128;
@@ -336,18 +334,6 @@ fn ended(job: Job, end: End, is_mount_ending: bool) -> Job {
         End::Cancelled(left) => (JobState::Cancelled, None, left),
     };
     Job { state, error, result: Some(result), ended_ms: Some(now_ms()), ..job }
-}
-
-fn log(job: &Job) {
-    let (id, kind, state) = (&job.id, job.kind.as_str(), job.state.as_str());
-    let (path, result) = (job.path.as_deref(), job.result.as_deref().unwrap_or_default());
-    let ms = job.ended_ms.unwrap_or_default().saturating_sub(job.started_ms);
-    match job.state {
-        JobState::Done | JobState::Cancelled => {
-            tracing::info!(event = "job", id, kind, state, path, ms, "{kind} {state}: {result}");
-        }
-        _ => tracing::warn!(event = "job", id, kind, state, path, ms, "{kind} {state}: {result}"),
-    }
 }
 
 /// The IDs of the jobs that the history has no room for: of each kind, those that ended first.

@@ -2,8 +2,9 @@
 
 use lunfs_api::reply::{Job, JobKind};
 use lunfs_api::request::Provisioning;
-use lunfs_core::disk_state::Operation;
-use lunfs_core::{Attr, Error, Kind, Progress, Result, THICK_XATTR};
+use lunfs_core::{Attr, Error, Kind, Progress, Result};
+use lunfs_format::xattr::THICK_XATTR;
+use lunfs_rules::disk_state::Operation;
 
 use super::{End, Plan};
 use crate::control::disks::bytes;

@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use lunfs_sys::run::jobs::{find_in, prune};
 use tokio::sync::oneshot;
 use tokio::task::{LocalSet, yield_now};
 
-use super::saved::{find_in, prune};
 use super::*;
 
 /// A directory for the files, removed on drop.

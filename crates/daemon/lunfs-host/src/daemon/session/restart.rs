@@ -27,6 +27,10 @@ use std::time::Duration;
 use lunfs_api::reply::Restarted;
 use lunfs_api::{ErrorKind, Response, request};
 use lunfs_core::StopReason;
+use lunfs_sys::mount_table::{FILE_SYSTEM, mounted_at};
+use lunfs_sys::process::parent_of;
+use lunfs_sys::run::cause;
+use lunfs_sys::{Mount, Result};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal, kill_process};
@@ -36,15 +40,10 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{
     BUSY_PAUSE, MAKE_WAY_TIMEOUT, MountExit, SCAN_TIMEOUT, Session, TRANSIENT_WAIT, stop_message,
 };
-use crate::daemon::cause;
 use crate::daemon::seal::Seal;
-use crate::error::Result;
 use crate::export::{KeeperCommand, SavedExport};
 use crate::machine::busy::Busy;
 use crate::machine::users::{User, subcommand_of};
-use crate::sys::identity::parent_of;
-use crate::sys::mount_table::FILE_SYSTEM;
-use crate::sys::mount_table::{Mount, mounted_at};
 
 /// How long the sync before a restart may take. Clients are served meanwhile.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);

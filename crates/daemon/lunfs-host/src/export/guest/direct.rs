@@ -11,13 +11,13 @@ use std::io;
 
 use lunfs_core::env::{Instant, IoError};
 use lunfs_core::{CachedIo, DirectEnd, Route, Segment};
+use lunfs_sys::boottime;
 
 use super::mailbox::{Command, Op};
 use super::pipeline::{Action, GuestRequest, Pipeline};
 use super::uring::{GuestUring, RUN_MAX, Run};
 use crate::export::file::{BLOCK, DIRECT_MAX};
 use crate::lun::Limits;
-use crate::sys::clock::boottime;
 
 /// Permission for direct I/O.
 #[derive(Debug)]

@@ -17,6 +17,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
+use lunfs_sys::boottime;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::direct::io_range;
@@ -25,7 +26,6 @@ use super::mailbox::{Command, Failure, Mailbox, Op, Outcome, Reply};
 use super::uring::{GuestUring, Vector};
 use crate::export::counts::IoKind;
 use crate::lun::Buffer;
-use crate::sys::clock::boottime;
 
 /// What a validated request does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -15,11 +15,11 @@ use std::sync::Arc;
 use io_uring::squeue::Entry;
 use io_uring::{IoUring, opcode, types};
 use lunfs_core::env::{Instant, IoError};
+use lunfs_sys::boottime;
+use lunfs_sys::latency::Timer;
 use rustix::event::{PollFd, PollFlags, poll};
 
 use crate::lun::{Limits, Op, Source, Storage, translate};
-use crate::sys::clock::boottime;
-use crate::sys::latency::Timer;
 use crate::sys::polling::LunSpeed;
 
 /// Submissions in flight. A large read of scattered blocks needs dozens.

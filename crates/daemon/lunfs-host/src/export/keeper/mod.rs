@@ -17,6 +17,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
+use lunfs_sys::text::decode;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
@@ -24,7 +25,7 @@ use rustix::net::{
 use serde::{Deserialize, Serialize};
 
 use super::one_file::FileMount;
-use crate::sys::text::decode;
+
 pub use link::{Keeper, KeeperCommand};
 pub use offer::{Offer, Peer};
 pub use process::run_keeper;

@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lunfs_sys::random_bytes;
+use lunfs_sys::text::hex;
 use rustix::net::{SocketFlags, accept_with};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -17,8 +19,6 @@ use tokio::time::timeout;
 
 use super::link::{connect_to, listen_at, register};
 use super::{Keeper, Message, Record, receive, send};
-use crate::sys::rng::random_bytes;
-use crate::sys::text::hex;
 
 /// How long either side waits for the other.
 const WAIT_MAX: Duration = Duration::from_secs(60);

@@ -12,12 +12,12 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lunfs_sys::process::is_exiting;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{SocketAddrUnix, accept, getsockname};
 
 use super::{Message, Record, receive, send};
 use crate::export::one_file::is_connected;
-use crate::sys::identity::is_exiting;
 
 /// How often the clients of connections without a daemon are examined.
 const INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };

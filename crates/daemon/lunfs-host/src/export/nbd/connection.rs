@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_core::{Error, Interrupt, Kind};
+use lunfs_sys::boottime;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
@@ -37,7 +38,6 @@ use super::request::{Action, Code, REQUEST, Refusal, Request};
 use crate::export::counts::IoKind;
 use crate::export::file::{ExportedFile, pieces};
 use crate::lun::Buffer;
-use crate::sys::clock::boottime;
 
 /// Requests in flight.
 const REQUESTS_MAX: u32 = 64;

@@ -13,21 +13,19 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
+use lunfs_sys::mount_table::FILE_EXPORT;
+use lunfs_sys::run::export_names::change_name;
+use lunfs_sys::run::moved::{forget_server, new_server_of};
+use lunfs_sys::trusted_path::Directory;
+use lunfs_sys::{Mount, Result, file_exports, mounts};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, Statx, StatxFlags, openat, statx, unlinkat};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 
-use super::directory::change_name;
-use super::moved::{forget_server, new_server_of};
-use crate::error::Result;
 use crate::fuse_wire::channel::{self, flag};
 use crate::fuse_wire::request::{Operation, Request};
-use crate::sys::mount_table::{Mount, mounts};
-use crate::sys::trusted_path::Directory;
 
-/// The type of these mounts.
-const KIND: &str = "fuse.lunfs-file";
 /// Asynchronous requests that the kernel may have outstanding.
 const BACKGROUND_MAX: u16 = 256;
 const FEATURES: u64 = flag::ASYNC_READ | flag::ASYNC_DIO | flag::BIG_WRITES | flag::MAX_PAGES;
@@ -145,7 +143,7 @@ fn mount(fuse: &File, source: &Path, placeholder: &OwnedFd) -> io::Result<()> {
     ))?;
     let point = format!("/proc/self/fd/{}", placeholder.as_raw_fd());
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC | MountFlags::NOATIME;
-    Ok(rustix::mount::mount(source, point, KIND, flags, &*data)?)
+    Ok(rustix::mount::mount(source, point, FILE_EXPORT, flags, &*data)?)
 }
 
 /// Answers INIT, and returns the kernel's features.
@@ -189,13 +187,7 @@ impl MountName {
     }
 }
 
-/// The mounts of all file exports. The source of each is the mount point of its volume.
-pub fn file_exports() -> Result<Vec<Mount>> {
-    let current = |it: Mount| Mount { source: new_server_of(it.device).unwrap_or(it.source), ..it };
-    Ok(mounts()?.into_iter().filter(|mount| mount.kind == KIND).map(current).collect())
-}
-
-/// Ends one of them without its daemon. All requests of its clients fail.
+/// Ends a file export without its daemon. All requests of its clients fail.
 pub fn abort_file_export(mount: &Mount) -> io::Result<()> {
     let entry = Entry::of(&mount.point)?;
     if entry.device()? != mount.device {

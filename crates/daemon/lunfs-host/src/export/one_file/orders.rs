@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use lunfs_sys::{HostError, Result};
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::state::FileState;
-use crate::error::{HostError, Result};
 
 /// Each stands for the method of `Handles` with its name.
 #[derive(Clone, Copy, PartialEq, Eq)]

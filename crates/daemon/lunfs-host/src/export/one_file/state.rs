@@ -6,19 +6,19 @@ use std::rc::Rc;
 
 use lunfs_core::export::machine::Client;
 use lunfs_core::export::{Handle, HandleTable, TableStore};
-use lunfs_core::relocation::Stage;
 use lunfs_core::token::Token;
 use lunfs_core::{Boxed, RangeRequest, VmProcess};
 use lunfs_format::{LockCall, RangeMode};
+use lunfs_rules::relocation::Stage;
+use lunfs_sys::text::encode;
+use lunfs_sys::{HostError, Result};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::mount::FileMount;
 use super::orders::Orders;
-use crate::error::{HostError, Result};
 use crate::export::keeper::{Keeper, Record};
 use crate::export::registry::SavedExport;
-use crate::sys::text::encode;
 
 /// A file export of this daemon.
 pub struct FileState {

@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use lunfs_core::FileId;
+use lunfs_sys::{HostError, Result};
 
 use super::{END_MAX, Export, Exports, Protocol};
-use crate::error::{HostError, Result};
 use crate::export::sockets::{Name, REMOVE_MAX, remove, remove_now};
 
 /// How long to wait for the disconnect of a client that has just exited.

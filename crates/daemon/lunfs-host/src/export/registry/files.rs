@@ -8,19 +8,19 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use lunfs_api::reply::{self, ExportState, NewExport};
+use lunfs_core::FileId;
 use lunfs_core::export::TableStore as _;
-use lunfs_core::{FileId, SHARED_XATTR};
+use lunfs_format::xattr::SHARED_XATTR;
+use lunfs_sys::process::is_exiting;
+use lunfs_sys::run::moved::new_server_of;
+use lunfs_sys::text::encode;
+use lunfs_sys::{HostError, Mount, Result, random_bytes};
 
 use super::{Endpoint, Export, ExportOptions, Exports, SavedExport, SavedList, Start};
-use crate::error::{HostError, Result};
 use crate::export::file::ExportedFile;
 use crate::export::keeper::{Keeper, KeeperCommand, Record};
-use crate::export::one_file::{FileState, SavedState, new_server_of};
+use crate::export::one_file::{FileState, SavedState};
 use crate::export::sockets::{Name, mount, remove};
-use crate::sys::identity::is_exiting;
-use crate::sys::mount_table::Mount;
-use crate::sys::rng::random_bytes;
-use crate::sys::text::encode;
 
 fn use_the_mount(why: &str) -> HostError {
     HostError::new(format!("{why}; nothing was done: give the VM the file on the mount"))

@@ -10,15 +10,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_api::transfer::{Role, RoleKind};
-use lunfs_core::relocation::Stage;
-use lunfs_core::{FileId, Kind, ROLE_XATTR};
+use lunfs_core::{FileId, Kind};
+use lunfs_format::xattr::ROLE_XATTR;
+use lunfs_rules::relocation::Stage;
+use lunfs_sys::run::moved::note_server;
+use lunfs_sys::text::{decode, encode};
+use lunfs_sys::{HostError, Result};
 use tokio::task;
 
 use super::{ExportSelector, Exports};
-use crate::error::{HostError, Result};
 use crate::export::keeper::{Offer, Peer, Record};
-use crate::export::one_file::{FileState, Order, SavedState, note_server};
-use crate::sys::text::{decode, encode};
+use crate::export::one_file::{FileState, Order, SavedState};
 
 /// How long an export may take to leave or to arrive.
 const ORDER_MAX: Duration = Duration::from_secs(30);

@@ -5,12 +5,12 @@ use std::fs::File;
 use std::io;
 use std::rc::Rc;
 
+use lunfs_sys::{Mount, mounts};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::task;
 
 use super::Exports;
-use crate::sys::mount_table::{Mount, mounts};
 
 impl Exports {
     /// Follows the mount table, in which `own` is the mount of this daemon.

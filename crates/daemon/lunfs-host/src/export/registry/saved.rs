@@ -18,18 +18,18 @@ use lunfs_api::Request;
 use lunfs_api::reply::ExportSettings;
 use lunfs_core::FileId;
 use lunfs_format::BlockNo;
+use lunfs_sys::replace::{Outlives, replace};
+use lunfs_sys::text::{decode, encode};
+use lunfs_sys::{HostError, Result};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher;
 use tokio::task;
 
 use super::clients::reconnects;
 use super::{Export, ExportOptions, Exports, Protocol, Start};
-use crate::error::{HostError, Result};
 use crate::export::file::ExportedFile;
 use crate::export::sockets::Name;
-use crate::sys::replace::{Outlives, replace};
 use crate::sys::socket::Owner;
-use crate::sys::text::{decode, encode};
 
 const DIRECTORY: &str = "/run/lunfs/saved";
 

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use lunfs_core::export::{Admission, TableStore as _};
 use lunfs_core::range_lock::TPM_EXPECTED_MAX;
-use lunfs_core::relocation::Stage;
 use lunfs_core::{Boxed, Kind};
+use lunfs_rules::relocation::Stage;
+use lunfs_sys::process::is_exiting;
 use tokio::task;
 use tokio::time::timeout;
 
@@ -21,7 +22,6 @@ use crate::export::locks::while_locked;
 use crate::export::one_file::{FileState, Order, Ordered, Session, is_connected};
 use crate::export::sockets::remove;
 use crate::fuse_wire::channel::resend;
-use crate::sys::identity::is_exiting;
 
 /// How long a managed export lasts without a client.
 const UNUSED_MAX: Duration = Duration::from_secs(120);

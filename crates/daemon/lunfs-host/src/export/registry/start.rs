@@ -6,17 +6,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use lunfs_api::reply::{self, ExportState, NewExport};
-use lunfs_core::disk_state::Operation;
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{BlockFile, Writable};
 use lunfs_core::range_lock::{ImagePart, ImageUse};
 use lunfs_core::{FileId, Kind, Writer};
+use lunfs_rules::disk_state::Operation;
+use lunfs_sys::{HostError, Result};
 use tokio::sync::{Notify, watch};
 use tokio::task;
 
 use super::accept::accept;
 use super::{CLIENTS_MAX, Endpoint, Export, ExportOptions, Exports, Protocol, SavedExport, state};
-use crate::error::{HostError, Result};
 use crate::export::file::ExportedFile;
 use crate::export::locks::{self, next_number};
 use crate::export::one_file::FileState;

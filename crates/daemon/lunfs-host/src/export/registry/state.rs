@@ -15,15 +15,15 @@ use lunfs_api::reply::{self, ExportState as State};
 use lunfs_core::export::Admission;
 use lunfs_core::export::machine::Client;
 use lunfs_core::{Error, FileId, Kind, Result, Volume};
+use lunfs_sys::HostError;
+use lunfs_sys::text::decode;
 use tokio::sync::Semaphore;
 use tokio::task;
 
 use super::{Endpoint, Export, Exports};
-use crate::error::HostError;
 use crate::export::file::ExportedFile;
 use crate::export::locks::{holders, image_use};
 use crate::export::sockets::{Name, bind, remove};
-use crate::sys::text::decode;
 
 /// How long a listing waits for the checks.
 const CHECK_MAX: Duration = Duration::from_secs(2);
@@ -54,7 +54,7 @@ impl Exports {
     }
 
     /// Binds the socket of an export again, if it was removed.
-    pub async fn listen_again(&self, path: &Path) -> crate::error::Result<()> {
+    pub async fn listen_again(&self, path: &Path) -> lunfs_sys::Result<()> {
         let export = self.at(path).ok_or_else(|| HostError::new("nothing is exported there"))?;
         if export.has_lost_socket().await {
             let Endpoint::Socket(current) = &export.endpoint else {

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use lunfs_api::{Request, request};
 use lunfs_core::FileId;
+use lunfs_sys::Result;
 use tokio::task;
 
 use super::{ExportSelector, Exports, Protocol, SavedExport, Start};
-use crate::error::Result;
 use crate::export::one_file::Order;
 
 /// How often, and for how long after its time, an export that does not start is tried again.

@@ -36,8 +36,9 @@ mod virtqueue;
 
 pub use session::serve;
 
+use lunfs_sys::{HostError, Result};
+
 use super::registry::{ExportOptions, Protocol};
-use crate::error::{HostError, Result};
 
 /// Default and maximum number of queues.
 const QUEUES: u16 = 64;

@@ -27,6 +27,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use lunfs_sys::now_ms;
+use lunfs_sys::text::hex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -34,8 +36,6 @@ pub use self::dispatch::{finish, start};
 pub(crate) use self::dispatch::{offer, pending};
 pub use self::queue::Queue;
 pub use self::run::run;
-use crate::sys::clock::now_ms;
-use crate::sys::text::hex;
 
 /// The variables that name the two directories, and their defaults.
 pub const HOOKS_VARIABLE: &str = "LUNFS_HOOKS";
@@ -111,7 +111,7 @@ impl Notice {
     pub fn new(event: &str, state: &str, subject: &str) -> Notice {
         let nanos = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
         Notice {
-            id: format!("{nanos:020}-{}", hex(&crate::sys::rng::random_bytes::<4>())),
+            id: format!("{nanos:020}-{}", hex(&lunfs_sys::random_bytes::<4>())),
             time_ms: now_ms(),
             event: event.into(),
             state: state.into(),

@@ -11,8 +11,9 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::PathBuf;
 
+use lunfs_sys::replace::{Outlives, replace};
+
 use super::Notice;
-use crate::sys::replace::{Outlives, replace};
 
 /// Events of one hook. Beyond that the oldest are dropped.
 const EVENTS_MAX: usize = 1000;

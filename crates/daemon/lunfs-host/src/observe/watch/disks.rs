@@ -12,11 +12,11 @@ use std::time::Duration;
 use lunfs_api::watch::{self, File, LockOwner, Origin, Snapshot};
 use lunfs_core::{FileId, Survey, SurveyedFile, Volume};
 use lunfs_format::{BLOCK, Holder};
+use lunfs_sys::text::encode;
 use tokio::time::{Instant, sleep};
 
 use super::Viewer;
 use crate::observe::attributes::{decode_role, state_of};
-use crate::sys::text::encode;
 
 /// The least pause after a survey, absolute and relative to its length.
 const PAUSE: Duration = Duration::from_secs(3);

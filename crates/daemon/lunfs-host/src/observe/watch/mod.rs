@@ -18,7 +18,6 @@ mod hosts;
 mod paths;
 mod ring;
 
-use crate::sys::clock::now_ms;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -26,19 +25,18 @@ use std::time::Duration;
 
 use lunfs_api::event::{Event, PathChange};
 use lunfs_api::record::Record as _;
-use lunfs_api::reply::{self, Counters};
-use lunfs_api::reply::{HostState, UpgradeState};
+use lunfs_api::reply::{self, Counters, HostState, UpgradeState};
 use lunfs_api::scrub::Summary;
 use lunfs_api::watch::{Cursor, Export, Host, Locks, Path, Space, Status, Updates};
 use lunfs_core::env::Instant;
 use lunfs_core::{DamageMonitor, SurveyedDirectory, Volume};
 use lunfs_format::{AgentState, BLOCK, Heartbeat, Superblock, Upgrade};
+use lunfs_sys::{boottime, latency, now_ms, waits};
 use tokio::sync::Mutex;
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
 
 use self::disks::Disks;
-pub use self::events::record;
 use self::history::History;
 use self::hosts::{Change, Hosts, Reading};
 use self::paths::Paths;
@@ -46,8 +44,8 @@ use crate::array::Sysfs;
 use crate::config::MountConfig;
 use crate::observe::fullness::{self, Polled};
 use crate::observe::{damage, hooks};
-use crate::sys::clock::boottime;
-use crate::sys::{latency, waits};
+
+pub use self::events::record;
 
 /// Intervals at which the slots and the paths are read.
 const HOSTS_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,0 +1,48 @@
+//! The names of the extended attributes in which lunfs keeps the state of a file.
+
+/// The role of a replica, or of a disk in a transfer (R31).
+pub const ROLE_XATTR: &[u8] = b"trusted.lunfs-role";
+/// Set while the array may copy into a disk, whose blocks must not be freed then (R32).
+pub const OFFLOAD_XATTR: &[u8] = b"trusted.lunfs-offload";
+/// Set on the source of an instant copy. It names that copy, for people.
+pub const NEEDED_BY_XATTR: &[u8] = b"trusted.lunfs-needed-by";
+/// Says whether a vhost-user-blk guest may have unflushed writes. Changing it keeps the file's
+/// change time, by which a restored volume is recognised.
+pub const GUEST_XATTR: &[u8] = b"trusted.lunfs-guest";
+/// The pieces that a guest has read while it booted. Changing it keeps the change time.
+pub const BOOT_XATTR: &[u8] = b"trusted.lunfs-boot";
+/// Set on a raw file whose client wrote data that resembles an image header or footer.
+pub const RAW_XATTR: &[u8] = b"trusted.lunfs-raw";
+/// Set on a directory whose new files are disks. New subdirectories inherit it.
+pub const DISKS_XATTR: &[u8] = b"trusted.lunfs-disks";
+/// Set on a disk that was created as a file, and so may hold an image of any format.
+pub const ANY_FORMAT_XATTR: &[u8] = b"trusted.lunfs-any-format";
+/// The source of an instant disk. Its prefix is reserved, so no program reads or changes it.
+pub const SOURCE_XATTR: &[u8] = b"trusted.lunfs.source";
+/// Set on a disk that several hosts may write.
+pub const SHARED_XATTR: &[u8] = b"trusted.lunfs-shared";
+/// Set on a disk whose space stays allocated.
+pub const THICK_XATTR: &[u8] = b"trusted.lunfs-thick";
+/// The clients that the exports of a file have served. Changing it keeps the file's change time.
+pub const CLIENTS_XATTR: &[u8] = b"trusted.lunfs-clients";
+/// Set on the original of a moved file. Once deleted, it admits no writer, even beside a reader.
+pub const REPLACED_XATTR: &[u8] = b"trusted.lunfs-replaced";
+/// The counters of the tokens of VMs (R37). Changing it keeps the file's change time.
+pub const TOKENS_XATTR: &[u8] = b"trusted.lunfs-tokens";
+/// The served clients as versions before 0.5.0 list them: a key, and then processes.
+pub const SERVED_XATTR: &[u8] = b"trusted.lunfs-served";
+/// On the root directory: the result of scrubs.
+pub const SCRUB_XATTR: &[u8] = b"trusted.lunfs-scrub";
+/// The serial that guests see.
+pub const SERIAL_XATTR: &[u8] = b"trusted.lunfs-serial";
+/// A random ID that a disk shares with its copies and replicas.
+pub const LINEAGE_XATTR: &[u8] = b"trusted.lunfs-lineage";
+/// The identity of the VM from which a disk was imported.
+pub const IMPORTED_XATTR: &[u8] = b"trusted.lunfs-imported";
+/// On the target of a move: the path of the source, until that is deleted.
+pub const PREDECESSOR_XATTR: &[u8] = b"trusted.lunfs-predecessor";
+/// Set on a disk whose move has left a symbolic link, so that each later move leaves one too.
+pub const LINKED_XATTR: &[u8] = b"trusted.lunfs-linked";
+/// On the copy of a plain file in a pool: the modification time of its original when both
+/// were equal.
+pub const COMPARED_XATTR: &[u8] = b"trusted.lunfs-compared";

@@ -1,0 +1,74 @@
+//! The state of a disk as one value, and the decision whether it admits an operation (R36). In the
+//! core, `file/state.rs` reads the state, and `file/admission.rs` acts on the decision.
+
+mod condition;
+mod operation;
+
+use lunfs_format::Holder;
+
+pub use self::condition::Condition;
+pub use self::operation::Operation;
+
+/// The host, and perhaps the process, that causes a condition.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct User {
+    /// Its host.
+    pub host: Holder,
+    /// That is this one.
+    pub is_local: bool,
+    /// The name of that host, once it is read.
+    pub name: Option<String>,
+    /// Its process there; 0 if unknown.
+    pub pid: u32,
+}
+
+/// A condition that holds.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Fact {
+    /// The condition.
+    pub condition: Condition,
+    /// Without one, it is stored with the disk, and does not end by itself.
+    pub user: Option<User>,
+}
+
+/// The state of a disk. A plain file has one too, with its names and users.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DiskState {
+    /// In any order.
+    pub facts: Vec<Fact>,
+}
+
+impl DiskState {
+    /// Admits an operation, or returns the fact that refuses it.
+    pub fn admit(&self, operation: Operation) -> Result<(), &Fact> {
+        let obstacles = self.facts.iter().filter(|it| operation.is_refused_by(it.condition));
+        obstacles.min().map_or(Ok(()), Err)
+    }
+}
+
+impl Fact {
+    /// Whether this host causes it.
+    pub fn is_local(&self) -> bool {
+        self.user.as_ref().is_some_and(|user| user.is_local)
+    }
+
+    /// The fact for people. `name_of` names a process of this machine.
+    pub fn describe(&self, name_of: impl Fn(u64) -> Option<String>) -> String {
+        let cause = self.condition.cause();
+        let Some(User { host, is_local, name, pid }) = &self.user else { return cause.into() };
+        let host = match name {
+            _ if *is_local => "this host".into(),
+            Some(name) => format!("host {name:?}, in slot {}", host.slot),
+            None => format!("the host in slot {}", host.slot),
+        };
+        if cause.contains("HOST") {
+            return cause.replace("HOST", &host);
+        }
+        let process = match (pid, is_local.then(|| name_of((*pid).into())).flatten()) {
+            (0, _) => format!("a process on {host}"),
+            (_, Some(name)) => format!("process {pid} ({name:?})"),
+            (_, None) => format!("process {pid} on {host}"),
+        };
+        cause.replace("PROCESS", &process)
+    }
+}

@@ -1,0 +1,22 @@
+//! The decisions that both the daemon and its clients make: pure functions over values, without I/O,
+//! clock or randomness. The simulator and the model call them as they ship.
+//!
+//! | module | decides |
+//! |---|---|
+//! | `instant`, `kind`, [`limits`], [`image_locks`] | nothing: values that both sides use |
+//! | [`disk_state`] | which operations the state of a disk admits (R36) |
+//! | [`relocation`] | the steps that move a disk to another volume (R31, R40) |
+//! | [`ha`] | named locks, their guard, and placement (R30) |
+
+#![forbid(unsafe_code)]
+
+pub mod disk_state;
+pub mod ha;
+pub mod image_locks;
+mod instant;
+mod kind;
+pub mod limits;
+pub mod relocation;
+
+pub use instant::Instant;
+pub use kind::Kind;
