@@ -1,14 +1,12 @@
-//! The `lunfs` command: file system rules live in the other crates.
+//! The `lunfs` command: arguments and output. All rules live in the other crates.
 //!
 //! Each module imports only from earlier rows, which `cargo xtask tidy` enforces.
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `http` | a server for GET |
-//! | `runtime`, `logging` | the core's environment; the log, and long waits |
-//! | `client` | finding a mount, and asking its daemon |
+//! | `http`, `runs`, `version` | a server for GET; lists of ranges; the version of this program |
+//! | `environment`, `logging` | the core's environment; the log, and long waits |
 //! | `source`, `systemd` | a volume without a daemon; units and notifications |
-//! | `pool` | moves between the members of a pool |
 //! | `commands` | one module for each subcommand |
 //! | `programs` | the other names of this program, such as `mount.lunfs` |
 //!
@@ -20,16 +18,15 @@
 // The print macros panic on a closed pipe and do not escape names. Use `out` instead.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
-mod client;
 mod commands;
+mod environment;
 mod http;
-mod import;
 mod logging;
-mod pool;
 mod programs;
-mod runtime;
+mod runs;
 mod source;
 mod systemd;
+mod version;
 
 use std::ffi::OsString;
 use std::process::ExitCode;

@@ -8,7 +8,7 @@
 //!   volume.
 //! - A completed repair is not proposed again.
 
-use lunfs_core::check::{Options, Report, check, repair};
+use lunfs_check::{Options, Report, check, repair};
 use lunfs_core::{DiskVersion, Fallocate, Identity, Kind, Seek, SetAttr, XattrMode};
 use lunfs_format::{JOURNAL_HEADERS, JOURNAL_RING, kind, peek_header};
 

@@ -1,6 +1,6 @@
 //! Named locks, their guard and the hold-off (R30), in ticks.
 //!
-//! The record and the guard's decisions are those of lunfs-core. The model abstracts:
+//! The record and the guard's decisions are those of lunfs-rules. The model abstracts:
 //! - Heartbeats: one gives a lease of `LEASE` ticks. A takeover may come at any time, as after an
 //!   exit record or `lunfs fence`, and the mount need not notice it.
 //! - The record: each change is atomic, as under its file lock. Its answer may be lost in a crash.

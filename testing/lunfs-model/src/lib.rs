@@ -15,7 +15,7 @@
 //! | `tokens` | the hand-over between VMs without image locks |
 //! | `cases` | the configurations and their expected results |
 //!
-//! The guards are the shipped decision functions of lunfs-core. Each model documents its
+//! The guards are the shipped decisions of lunfs-core and lunfs-rules. Each model documents its
 //! abstractions.
 #![forbid(unsafe_code)]
 

@@ -1,70 +1,43 @@
-//! Rules for manifests: allowed dependencies between crates, and shared workspace lints.
+//! Rules for manifests: the direction of dependencies, shared lints, and the one list of crates.
 
 use super::{File, Finding};
 
-/// The workspace crates that each crate may depend on.
-const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
+/// For the packages below each directory, the directories of those that they may depend on. So no
+/// client depends on the daemon, and an edit of the core rebuilds none of them.
+const SIDES: [(&str, &[&str]); 4] = [
+    (SHARED, &[SHARED]),
+    (DAEMON, &[SHARED, DAEMON]),
+    (CLIENTS, &[SHARED, CLIENTS]),
+    ("crates/lunfs/", &[SHARED, DAEMON, CLIENTS]),
+];
+const SHARED: &str = "crates/shared/";
+const DAEMON: &str = "crates/daemon/";
+const CLIENTS: &str = "crates/clients/";
+
+/// The packages that may depend only on these, mostly because they must stay free of the kernel.
+const NARROWER: &[(&str, &[&str])] = &[
+    ("lunfs-features", &[]),
     ("lunfs-format", &[]),
-    ("lunfs-array", &[]),
     ("lunfs-api", &[]),
+    ("lunfs-rules", &["lunfs-features", "lunfs-format"]),
+    ("lunfs-core", &["lunfs-features", "lunfs-format", "lunfs-rules"]),
+    ("lunfs-check", &["lunfs-format", "lunfs-core"]),
+    ("lunfs-vmfs", &[]),
+    ("lunfs-vm", &["lunfs-sys"]),
+    ("lunfs-image", &["lunfs-format", "lunfs-sys", "lunfs-vmfs", "lunfs-vm"]),
+    ("lunfs-restic", &[]),
+    ("lunfs-array", &[]),
     ("lunfs-harness", &[]),
     ("lunfs-needs", &[]),
-    ("lunfs-local", &[]),
-    ("lunfs-features", &[]),
-    ("lunfs-core", &["lunfs-format", "lunfs-features"]),
-    ("lunfs-testkit", &["lunfs-format", "lunfs-core"]),
-    ("lunfs-sim", &["lunfs-format", "lunfs-core", "lunfs-testkit"]),
-    ("lunfs-model", &["lunfs-format", "lunfs-core"]),
-    ("lunfs-host", &["lunfs-format", "lunfs-core", "lunfs-api", "lunfs-local"]),
-    ("lunfs-vm", &["lunfs-local"]),
-    ("lunfs-vmfs", &[]),
-    ("lunfs-image", &["lunfs-local", "lunfs-vmfs", "lunfs-vm"]),
-    (
-        "lunfs-fuzz",
-        &[
-            "lunfs-format",
-            "lunfs-core",
-            "lunfs-testkit",
-            "lunfs-image",
-            "lunfs-mover",
-            "lunfs-vmfs",
-            "lunfs-vm",
-            "lunfs-restic",
-            "lunfs-harness",
-        ],
-    ),
-    ("lunfs-mover", &["lunfs-format", "lunfs-core", "lunfs-api", "lunfs-host"]),
-    ("lunfs-cli", &["lunfs-format", "lunfs-api", "lunfs-host", "lunfs-mover"]),
-    ("lunfs-restic", &[]),
-    (
-        "lunfs-backup",
-        &[
-            "lunfs-format",
-            "lunfs-api",
-            "lunfs-host",
-            "lunfs-ha",
-            "lunfs-mover",
-            "lunfs-restic",
-            "lunfs-cli",
-        ],
-    ),
-    ("lunfs-ha", &["lunfs-core", "lunfs-api", "lunfs-host"]),
-    (
-        "lunfs",
-        &[
-            "lunfs-format",
-            "lunfs-core",
-            "lunfs-api",
-            "lunfs-host",
-            "lunfs-ha",
-            "lunfs-backup",
-            "lunfs-cli",
-            "lunfs-image",
-            "lunfs-mover",
-            "lunfs-vm",
-        ],
-    ),
+    ("lunfs-testkit", &["lunfs-format", "lunfs-core", "lunfs-check"]),
+    ("lunfs-sim", &["lunfs-format", "lunfs-rules", "lunfs-core", "lunfs-check", "lunfs-testkit"]),
+    ("lunfs-model", &["lunfs-format", "lunfs-rules", "lunfs-core"]),
+    ("lunfs-lab", &["lunfs-array", "lunfs-harness", "xtask"]),
+    ("xtask", &["lunfs-harness"]),
 ];
+
+/// The document that lists every package.
+const LIST: &str = "docs/architecture.md";
 
 /// Any crate may have these as development dependencies.
 const FOR_TESTS: &[&str] = &["lunfs-testkit", "lunfs-array", "lunfs-harness", "lunfs-needs"];
@@ -74,30 +47,44 @@ const OWN_WORKSPACE: &str = "fuzz/Cargo.toml";
 
 /// Finds manifests that break a rule.
 pub fn check(files: &[File]) -> Vec<Finding> {
+    let manifests = Vec::from_iter(
+        files
+            .iter()
+            .filter(|file| file.path.ends_with("/Cargo.toml") && file.path != OWN_WORKSPACE),
+    );
+    let list = files.iter().find(|file| file.path == LIST);
     let mut findings = Vec::new();
-    for file in files.iter().filter(|file| file.path.ends_with("/Cargo.toml")) {
-        let has_lints = file.text.contains("[lints]\nworkspace = true");
-        if !has_lints && file.path != OWN_WORKSPACE {
+    for file in &manifests {
+        if !file.text.contains("[lints]\nworkspace = true") {
             findings.push(file.finding(1, "does not use the lints of the workspace"));
         }
         let Some(name) = package(file) else { continue };
-        let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|(package, _)| *package == name)
-        else {
-            continue;
-        };
+        if list.is_some_and(|list| !list.text.contains(&format!("`{name}`"))) {
+            findings.push(file.finding(1, format!("{name} is not listed in {LIST}")));
+        }
         let mut is_for_tests = false;
         for (number, line) in file.lines() {
             if line.starts_with('[') {
                 is_for_tests = line == "[dev-dependencies]";
             }
-            let Some(named) = dependency(line) else { continue };
-            if !(allowed.contains(&named) || is_for_tests && FOR_TESTS.contains(&named)) {
-                let what = format!("{name} must not depend on {named}");
-                findings.push(file.finding(number, what));
+            let Some(used) = dependency(line) else { continue };
+            if !(may_depend(file, used, &manifests) || is_for_tests && FOR_TESTS.contains(&used)) {
+                findings.push(file.finding(number, format!("{name} must not depend on {used}")));
             }
         }
     }
     findings
+}
+
+fn may_depend(manifest: &File, used: &str, manifests: &[&File]) -> bool {
+    if let Some((_, only)) = NARROWER.iter().find(|(name, _)| package(manifest) == Some(name)) {
+        return only.contains(&used);
+    }
+    let Some((_, below)) = SIDES.iter().find(|(dir, _)| manifest.path.starts_with(dir)) else {
+        return !manifest.path.starts_with("crates/");
+    };
+    let used = manifests.iter().find(|other| package(other) == Some(used));
+    used.is_some_and(|used| below.iter().any(|dir| used.path.starts_with(dir)))
 }
 
 fn package(file: &File) -> Option<&str> {
@@ -108,20 +95,46 @@ fn package(file: &File) -> Option<&str> {
 fn dependency(line: &str) -> Option<&str> {
     let end = line.find(['.', ' ', '='])?;
     let name = &line[..end];
-    name.starts_with("lunfs").then_some(name)
+    (name.starts_with("lunfs") || name == "xtask").then_some(name)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn manifest(dir: &str, dependencies: &[&str]) -> File {
+        let name = dir.rsplit('/').next().unwrap();
+        let lines = dependencies.iter().map(|used| format!("{used}.workspace = true\n"));
+        let lines = String::from_iter(lines);
+        let text = format!("name = \"{name}\"\n[dependencies]\n{lines}[lints]\nworkspace = true\n");
+        File { path: format!("crates/{dir}/Cargo.toml"), text }
+    }
+
     #[test]
-    fn the_core_must_not_depend_on_the_host() {
-        let text = "[package]\nname = \"lunfs-core\"\n[dependencies]\nlunfs-format.workspace = \
-                    true\nlunfs-host.workspace = true\n[lints]\nworkspace = true\n";
-        let file = File { path: "crates/daemon/lunfs-core/Cargo.toml".into(), text: text.into() };
-        let found = check(&[file]);
-        assert_eq!(found.len(), 1);
-        assert_eq!(found[0].line, 5);
+    fn neither_side_of_the_control_socket_depends_on_the_other() {
+        let others = ["shared/lunfs-sys", "daemon/lunfs-host", "clients/lunfs-client"];
+        for (dir, used, is_allowed) in [
+            ("clients/lunfs-ha", "lunfs-client", true),
+            ("clients/lunfs-ha", "lunfs-sys", true),
+            ("clients/lunfs-ha", "lunfs-host", false),
+            ("daemon/lunfs-new", "lunfs-client", false),
+            ("shared/lunfs-new", "lunfs-host", false),
+            ("daemon/lunfs-core", "lunfs-sys", false),
+            ("lunfs-on-no-side", "lunfs-sys", false),
+            ("lunfs", "lunfs-host", true),
+            ("lunfs", "xtask", false),
+        ] {
+            let mut files = Vec::from(others.map(|other| manifest(other, &[])));
+            files.push(manifest(dir, &[used]));
+            assert_eq!(check(&files).is_empty(), is_allowed, "{dir} on {used}");
+        }
+    }
+
+    #[test]
+    fn each_package_is_in_the_list() {
+        let list = File { path: LIST.into(), text: "| `lunfs-ha` | HA |".into() };
+        let files = [list, manifest("clients/lunfs-ha", &[]), manifest("clients/lunfs-new", &[])];
+        let found = Vec::from_iter(check(&files).into_iter().map(|finding| finding.path));
+        assert_eq!(found, ["crates/clients/lunfs-new/Cargo.toml"]);
     }
 }

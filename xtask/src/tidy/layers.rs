@@ -1,4 +1,4 @@
-//! The layers of the core, the host crate and the program: imports point down only.
+//! The layers within the larger crates: imports point down only.
 //!
 //! Code that cannot name a higher layer cannot hold or call it either.
 
@@ -7,9 +7,11 @@ use super::{File, Finding};
 /// The modules of each layer, lowest first.
 type Layers = &'static [&'static [&'static str]];
 
-const CRATES: [(&str, Layers); 8] = [
+const CRATES: [(&str, Layers); 10] = [
     ("crates/daemon/lunfs-core/src/", CORE),
     ("crates/daemon/lunfs-host/src/", HOST),
+    ("crates/clients/lunfs-client/src/", CLIENT),
+    ("crates/clients/lunfs-import/src/", IMPORT),
     ("crates/clients/lunfs-ha/src/", HA),
     ("crates/clients/lunfs-mover/src/", MOVER),
     ("crates/clients/lunfs-restic/src/", RESTIC),
@@ -19,26 +21,14 @@ const CRATES: [(&str, Layers); 8] = [
 ];
 
 const CORE: Layers = &[
-    &[
-        "env",
-        "error",
-        "disk_state",
-        "token",
-        "relocation",
-        "types",
-        "counters",
-        "waits",
-        "interrupt",
-        "lifecycle",
-        "overlay",
-    ],
+    &["env", "error", "token", "types", "counters", "waits", "interrupt", "lifecycle", "overlay"],
     &["budget"],
-    &["map_cache", "ha"],
+    &["map_cache"],
     &["reservation"],
     &["intent"],
     &["device", "format", "traces"],
     &["journal", "board"],
-    &["membership", "resignature", "base"],
+    &["membership", "resignature", "base", "offline"],
     &["lock"],
     &["store"],
     &["inode"],
@@ -56,7 +46,6 @@ const CORE: Layers = &[
 ];
 
 const HOST: Layers = &[
-    &["error"],
     &["sys", "scratch"],
     &["lun"],
     &["machine"],
@@ -70,9 +59,29 @@ const HOST: Layers = &[
     &["lib"],
 ];
 
+const CLIENT: Layers = &[
+    &["control", "failure"],
+    &["runtime", "wait", "waits"],
+    &["location", "volume", "force"],
+    &["disk", "records"],
+    &["background", "job"],
+    &["monitor", "backups"],
+    &["lib"],
+];
+
+const IMPORT: Layers = &[
+    &["qemu_img", "source"],
+    &["partial", "origins"],
+    &["chains", "files"],
+    &["image"],
+    &["job", "instant"],
+    &["vm"],
+    &["lib"],
+];
+
 const MOVER: Layers = &[
-    &["pipeline", "throttle", "plan", "failure"],
-    &["stream", "disk"],
+    &["pipeline", "throttle", "plan"],
+    &["stream"],
     &["overlay", "room"],
     &["job", "reader", "traits"],
     &["target", "import", "supply"],
@@ -95,18 +104,10 @@ const RESTIC: Layers = &[
     &["lib"],
 ];
 
-const CLI: Layers = &[
-    &["error", "out"],
-    &["size", "time", "name"],
-    &["progress", "help"],
-    &["background"],
-    &["transfer", "program"],
-    &["backup"],
-    &["lib"],
-];
+const CLI: Layers =
+    &[&["name", "help"], &["waiting"], &["transfer", "program"], &["backup"], &["lib"]];
 
 const BACKUP: Layers = &[
-    &["pools"],
     &["daemons", "env_file", "manifest"],
     &["variables", "source", "monitor"],
     &["chunks", "settings", "catalogue", "placement"],
@@ -118,27 +119,25 @@ const BACKUP: Layers = &[
 ];
 
 const HA: Layers = &[
-    &["store", "process", "definition"],
+    &["process", "definition"],
     &["cgroup", "virsh"],
     &["site", "ticket"],
-    &["pool"],
     &["table", "reaper"],
     &["storage", "machines"],
     &["merge", "snapshots"],
     &["guard"],
     &["locks"],
     &["view", "markers"],
-    &["domains"],
+    &["pools", "domains"],
     &["rehoming"],
     &["agent"],
     &["lib"],
 ];
 
 const PROGRAM: Layers = &[
-    &["http"],
-    &["runtime", "logging"],
-    &["client"],
-    &["source", "systemd", "pool", "import"],
+    &["http", "runs", "version"],
+    &["environment", "logging"],
+    &["source", "systemd"],
     &["commands"],
     &["programs"],
     &["main"],
@@ -147,12 +146,30 @@ const PROGRAM: Layers = &[
 /// Modules of one layer that do not import each other.
 const APART: [[&str; 2]; 1] = [["fuse", "export"]];
 
-/// The checker shares no code with the layers that it checks: it uses none above this one.
-const CHECKER_MAY_USE: &str = "membership";
+/// The checker shares no code with the layers that it checks: it uses only this of the core.
+const CHECKER: &str = "crates/daemon/lunfs-check/src/";
+const CHECKER_MAY_USE: &[&str] = &[
+    "env",
+    "journal",
+    "claim",
+    "offline",
+    "ensure_may_write",
+    "Boxed",
+    "Error",
+    "FormatOptions",
+    "Identity",
+    "Kind",
+    "Overlay",
+    "Result",
+    "Traces",
+];
 
 /// Finds imports that point up, and modules that are in no layer.
 pub fn check(files: &[File]) -> Vec<Finding> {
     let of_file = |file: &File| {
+        if file.path.starts_with(CHECKER) {
+            return check_checker(file);
+        }
         let found =
             CRATES.iter().find_map(|(src, layers)| Some((file.path.strip_prefix(src)?, layers)));
         found.map_or_else(Vec::new, |(path, layers)| check_file(file, path, layers))
@@ -164,7 +181,7 @@ pub fn check(files: &[File]) -> Vec<Finding> {
 fn check_file(file: &File, path: &str, layers: Layers) -> Vec<Finding> {
     let rank = |module: &str| layers.iter().position(|modules| modules.contains(&module));
     let module = first_name(path);
-    let Some(own) = rank(if module == "check" { CHECKER_MAY_USE } else { module }) else {
+    let Some(own) = rank(module) else {
         return vec![file.finding(1, format!("{module} is in no layer: add it to tidy/layers.rs"))];
     };
     let is_allowed = |used: &str| {
@@ -181,6 +198,18 @@ fn check_file(file: &File, path: &str, layers: Layers) -> Vec<Finding> {
         let used = absolute.chain(relative.filter(|used| rank(used).is_some()));
         let upward = used.filter(|used| !is_allowed(used));
         findings.extend(upward.map(|used| file.finding(number, complaint(module, used))));
+    }
+    findings
+}
+
+fn check_checker(file: &File) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (number, line) in file.lines() {
+        let used = line.split("lunfs_core::").skip(1).flat_map(first_names);
+        let forbidden = used.filter(|used| !CHECKER_MAY_USE.contains(used));
+        findings.extend(forbidden.map(|used| {
+            file.finding(number, format!("the checker must not rely on lunfs_core::{used}"))
+        }));
     }
     findings
 }
@@ -234,7 +263,7 @@ mod tests {
             ("daemon/lunfs-host/src/export/raw.rs", "use crate::{array, lun};", 0),
             ("daemon/lunfs-host/src/export/raw.rs", "use crate::{control, lun};", 1),
             ("daemon/lunfs-host/src/export/raw.rs", "use crate::fuse::mount;", 1),
-            ("lunfs/src/output/out.rs", "use crate::commands::info;", 1),
+            ("lunfs/src/logging/sink.rs", "use crate::commands::info;", 1),
         ] {
             let file = File { path: format!("crates/{path}"), text: text.into() };
             assert_eq!(check(&[file]).len(), count, "{path}: {text}");
@@ -253,7 +282,10 @@ mod tests {
 
     #[test]
     fn the_checker_uses_no_code_that_it_checks() {
-        assert_eq!(findings("check/run.rs", "use crate::store::tree::insert;\n"), 1);
-        assert_eq!(findings("check/run.rs", "use crate::check::report::Report;\n"), 0);
+        for (text, count) in [("use lunfs_core::{Error, Store};", 1), ("use lunfs_core::Error;", 0)]
+        {
+            let file = File { path: format!("{CHECKER}run.rs"), text: text.into() };
+            assert_eq!(check(&[file]).len(), count, "{text}");
+        }
     }
 }

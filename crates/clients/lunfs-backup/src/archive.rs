@@ -17,11 +17,9 @@ use lunfs_api::request;
 use lunfs_api::transfer::Step;
 use lunfs_cli::backup::Archive;
 use lunfs_cli::backup::output::{Archived, Examined};
-use lunfs_cli::out::{errln, outln};
-use lunfs_cli::size::Size;
 use lunfs_cli::transfer::Rate;
-use lunfs_mover::disk::Disk;
-use lunfs_mover::failure::is_refused_by;
+use lunfs_client::disk::Disk;
+use lunfs_client::failure::is_refused_by;
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::plan::id_of;
 use lunfs_mover::{instant, overlay, pipeline};
@@ -32,6 +30,8 @@ use lunfs_restic::lock::Held;
 use lunfs_restic::repository::Repository;
 use lunfs_rules::disk_state::{Condition, Operation};
 use lunfs_sys::text::decode;
+use lunfs_terminal::out::{errln, outln};
+use lunfs_terminal::size::Size;
 
 use crate::catalogue::Catalogue;
 use crate::create::{self, SNAPSHOTS};
@@ -60,7 +60,7 @@ fn disks(options: &Archive) -> Result<Vec<Disk>> {
     let mut disks = Vec::new();
     let mut paths = Vec::new();
     for path in &options.paths {
-        paths.extend(crate::pools::on_members(path)?);
+        paths.extend(lunfs_pool::series::on_members(path)?);
     }
     for path in &paths {
         if path.is_dir() {
@@ -107,7 +107,7 @@ fn refusal(disk: &Disk) -> Result<Option<&'static str>> {
     let Err(error) = disk.check(Operation::Archive) else {
         let features = disk.call(request::Info)?.properties.features.unwrap_or_default();
         ensure!(features.iter().any(|it| it == "subextents"), "run `lunfs upgrade` first");
-        let named = lunfs_ha::pool::named(decode(&disk.shown()).as_ref())?;
+        let named = lunfs_pool::named(decode(&disk.shown()).as_ref())?;
         let twins =
             named.map(|it| it.pool.twins(&it.root, &it.name)).transpose()?.unwrap_or_default();
         return Ok(overlay::ensure_no_overlay(disk, &twins).err().map(|_| "it is a backing file"));

@@ -10,14 +10,14 @@ use anyhow::{Result, bail};
 use jiff::{SignedDuration, Timestamp};
 use lunfs_api::ErrorKind;
 use lunfs_cli::backup::output::Named;
-use lunfs_cli::out::errln;
-use lunfs_mover::failure::refused;
+use lunfs_client::failure::refused;
 use lunfs_mover::plan::digest;
 use lunfs_restic::backend::Kind;
 use lunfs_restic::format::Snapshot;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::repository::Repository;
+use lunfs_terminal::out::errln;
 
 use crate::manifest::Contents;
 use crate::source;

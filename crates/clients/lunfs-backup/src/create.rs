@@ -15,16 +15,16 @@ use lunfs_api::source::{Origin, StoredDisk};
 use lunfs_api::transfer::{Scratch, Version};
 use lunfs_cli::backup::Create;
 use lunfs_cli::backup::output::{Created, CreatedBackup};
-use lunfs_cli::out::{errln, outln};
-use lunfs_cli::size::Size;
 use lunfs_cli::transfer::Rate;
-use lunfs_mover::disk::{Disk, is_reply};
+use lunfs_client::disk::Disk;
+use lunfs_client::failure::is_reply;
 use lunfs_mover::job::{self, Disks, Job};
 use lunfs_mover::plan::{digest, id_of};
 use lunfs_mover::reader::{self, Hold, Reader};
 use lunfs_mover::receive::latest;
 use lunfs_mover::scrub;
 use lunfs_mover::traits::{self, Scope};
+use lunfs_pool::series;
 use lunfs_restic::format::{BlobKind, Node, Snapshot};
 use lunfs_restic::id::{Id, random};
 use lunfs_restic::index::Index;
@@ -33,6 +33,8 @@ use lunfs_restic::repository::{Repository, now};
 use lunfs_restic::writer::{Files, Writer};
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::text::{decode, encode};
+use lunfs_terminal::out::{errln, outln};
+use lunfs_terminal::size::Size;
 
 use crate::catalogue::{Backup, Catalogue, place, series_of};
 use crate::chunks::{Chunks, Parent};
@@ -42,7 +44,7 @@ use crate::manifest::{
 };
 use crate::settings::Settings;
 use crate::source::{Source, running_domains, shares_volume};
-use crate::{damage, monitor, pin, pools, retention};
+use crate::{damage, monitor, pin, retention};
 
 /// Begins the names of the snapshots that backups keep.
 pub const SNAPSHOTS: &str = "lunfs-backup-";
@@ -62,7 +64,7 @@ struct Made {
 
 /// The name of each backup, and its disks; none for a domain.
 fn orders(options: &Create) -> Vec<(String, &[PathBuf])> {
-    let name = |path: &PathBuf| pools::find(path).map_or_else(|_| encode(path), |(_, name)| name);
+    let name = |path: &PathBuf| series::find(path).map_or_else(|_| encode(path), |(_, name)| name);
     let groups = options.disks.chunks(if options.each { 1 } else { options.disks.len().max(1) });
     let mut domains = BTreeSet::from_iter(options.domain.iter().cloned());
     if options.running_domains {

@@ -9,11 +9,11 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use lunfs_api::backup::{Code, Finding};
-use lunfs_cli::out::errln;
 use lunfs_client::control;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::repository::Repository;
+use lunfs_terminal::out::errln;
 
 use crate::catalogue::{Backup, Catalogue};
 use crate::monitor::{self, STATE};

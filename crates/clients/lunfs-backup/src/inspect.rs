@@ -6,12 +6,12 @@ use anyhow::{Context, Result, ensure};
 use lunfs_api::transfer::Step;
 use lunfs_cli::backup::output::{ListedBackup, Listing, Verified, VerifiedBackup};
 use lunfs_cli::backup::{List, Verify};
-use lunfs_cli::out::{errln, outln};
 use lunfs_cli::transfer::Rate;
 use lunfs_mover::pipeline;
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::Id;
 use lunfs_restic::repository::is_damage;
+use lunfs_terminal::out::{errln, outln};
 
 use crate::catalogue::{Backup, Catalogue};
 use crate::manifest::{Contents, DEFINITION, NVRAM, Stored, map_path};

@@ -4,7 +4,6 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `pools` | the paths that name a disk of a pool wherever it is |
 //! | `daemons`, `env_file`, `manifest` | restarts; shell syntax; contents |
 //! | `variables`, `source`, `monitor` | repositories; disks; outcomes |
 //! | `chunks`, `settings`, `catalogue`, `placement` | what is read; options; backups; new paths |
@@ -29,7 +28,6 @@ mod mend;
 mod monitor;
 mod pin;
 mod placement;
-mod pools;
 mod restore;
 mod retention;
 mod settings;
@@ -45,7 +43,8 @@ use anyhow::{Result, ensure};
 use lunfs_api::reply::JobKind;
 use lunfs_cli::backup::output::Initialised;
 use lunfs_cli::backup::{Arguments, Command};
-use lunfs_cli::{out, program};
+use lunfs_cli::program;
+use lunfs_terminal::out;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 

@@ -11,14 +11,14 @@ use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::reply::JobKind;
 use lunfs_cli::backup::Mend;
 use lunfs_cli::backup::output::{Mended, MendedRange};
-use lunfs_cli::out::{errln, outln};
-use lunfs_mover::disk::Disk;
+use lunfs_client::disk::Disk;
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::reader::Hold;
 use lunfs_mover::scrub::{EXTENT, Scrub, Snapshot, has_losses, ranges_of, sum_of};
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::index::Index;
 use lunfs_rules::disk_state::Operation;
+use lunfs_terminal::out::{errln, outln};
 use rustix::fs::OFlags;
 
 use crate::catalogue::{Backup, Catalogue};
@@ -28,7 +28,7 @@ use crate::settings::Settings;
 
 /// Mends all that it can, and fails if damage is left.
 pub fn run(settings: &Settings, options: &Mend) -> Result<()> {
-    let (disk, repository) = (&crate::pools::find(&options.disk.disk)?.0, settings.open()?);
+    let (disk, repository) = (&lunfs_pool::series::find(&options.disk.disk)?.0, settings.open()?);
     let name = options.disk.snapshot.as_deref();
     name.map(|name| disk.version(name)).transpose()?;
     let mut snapshots = Snapshot::all(disk)?;
@@ -95,7 +95,7 @@ impl Mending<'_> {
         let (contents, lineage) = (backup.contents(self.index), self.disk.lineage()?);
         let all = contents.manifest()?.disks;
         let is_kin = |it: &&Stored| it.lineage.is_some() && it.lineage == lineage;
-        let is_named = |it: &&Stored| crate::pools::is_same(&it.path, &self.disk.shown());
+        let is_named = |it: &&Stored| lunfs_pool::series::is_same(&it.path, &self.disk.shown());
         // A name may have been reused. Without --range, the checksums decide.
         let is_open = self.options.force || self.options.range.is_empty();
         let is_stranger = |it: &&Stored| it.lineage.is_some() && lineage.is_some() && !is_open;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use lunfs_api::backup::{Code, FILE, FINDINGS, Finding, Monitored};
-use lunfs_cli::out::errln;
 use lunfs_sys::replace::{Outlives, replace};
+use lunfs_terminal::out::errln;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -43,7 +43,7 @@ pub fn expect(names: Vec<String>, age_max: Duration) -> Result<()> {
     edit(FILE, |all: &mut Vec<Monitored>| {
         let entry = |name: &String| {
             let found = all.iter().find(|it| it.name == *name).cloned().unwrap_or_default();
-            Monitored { name: name.clone(), age_max_ms: lunfs_cli::time::ms(age_max), ..found }
+            Monitored { name: name.clone(), age_max_ms: lunfs_terminal::time::ms(age_max), ..found }
         };
         *all = pending.iter().map(entry).collect();
     })

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow, ensure};
 use lunfs_api::backup::{Code, Finding};
 use lunfs_api::source::{Description, Origin, StoredDisk};
-use lunfs_mover::disk::Disk;
+use lunfs_client::disk::Disk;
 use lunfs_mover::instant;
 use lunfs_mover::supply::volume_of;
 use lunfs_restic::backend::Kind;

@@ -6,14 +6,14 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use lunfs_cli::out::errln;
+use lunfs_client::disk::Disk;
 use lunfs_ha::definition::{Layer, Place, Xml};
-use lunfs_mover::disk::Disk;
+use lunfs_pool::series;
 use lunfs_sys::FILE_EXPORTS;
 use lunfs_sys::text::{decode, encode};
+use lunfs_terminal::out::errln;
 
 use crate::manifest::{Manifest, Stored};
-use crate::pools;
 
 fn old(disk: &Stored) -> PathBuf {
     decode(&disk.path).into()
@@ -28,7 +28,7 @@ fn distinct<'p>(path: &'p Path, all: &[&Stored]) -> &'p Path {
 
 /// Creates the directories of a new disk, but only on a volume.
 fn prepared(path: &Path, size: u64) -> Result<Disk> {
-    let path = &pools::place(path, size)?;
+    let path = &series::place(path, size)?;
     let absolute = std::path::absolute(path)?;
     let dir = absolute.parent().unwrap_or(&absolute);
     Disk::named(&dir.ancestors().find(|it| it.exists()).unwrap_or(dir).join("any"))?;
@@ -50,7 +50,9 @@ pub fn targets<'m>(
         |it: &&Stored| files.is_empty() || files.iter().any(|file| old(it).ends_with(file));
     let wanted = Vec::from_iter(manifest.disks.iter().filter(is_wanted));
     let is_dir = |to: &Path| {
-        pools::real(to).is_ok_and(|it| it.is_dir()) || wanted.len() > 1 || encode(to).ends_with('/')
+        series::real(to).is_ok_and(|it| it.is_dir())
+            || wanted.len() > 1
+            || encode(to).ends_with('/')
     };
     let target = |stored: &&'m Stored| {
         let new = match (to, old(stored)) {
@@ -102,7 +104,7 @@ pub fn define(
 
 /// Writes a file, or completes what an earlier run has left of it.
 fn write_new(path: &str, bytes: &[u8]) -> Result<()> {
-    let real = pools::real(decode(path).as_ref()).map_or_else(|_| path.into(), encode);
+    let real = series::real(decode(path).as_ref()).map_or_else(|_| path.into(), encode);
     ensure!(real == path, "{real} exists in its pool: move it away, and repeat the command");
     let mut options = fs::File::options();
     options.read(true).append(true).create(true).mode(0o600);

@@ -9,13 +9,12 @@ use anyhow::{Context, Result, ensure};
 use lunfs_api::reply::JobKind;
 use lunfs_api::source::{Origin, Properties, SourceState, StoredDisk};
 use lunfs_api::transfer::{Peer, Role, RoleKind, Step, Traits, Version};
-use lunfs_cli::background::Waiting;
 use lunfs_cli::backup::output::{Lost, Restored};
 use lunfs_cli::backup::{Mount, Restore as Options};
-use lunfs_cli::out::errln;
 use lunfs_cli::transfer::Rate;
+use lunfs_cli::waiting::Waiting;
+use lunfs_client::disk::Disk;
 use lunfs_format::xattr::LINEAGE_XATTR;
-use lunfs_mover::disk::Disk;
 use lunfs_mover::instant;
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::pipeline::{self, Piece};
@@ -27,6 +26,7 @@ use lunfs_restic::format::{BlobKind, Node};
 use lunfs_restic::index::Index;
 use lunfs_restic::lock::Held;
 use lunfs_restic::repository::{Damage, Repository, is_damage};
+use lunfs_terminal::out::errln;
 
 use crate::catalogue::{Backup, Catalogue};
 use crate::manifest::{

@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::backup::Code;
-use lunfs_cli::background;
 use lunfs_cli::backup::Prune;
 use lunfs_cli::backup::output::Pruned;
-use lunfs_cli::out::{errln, outln};
+use lunfs_client::background;
 use lunfs_mover::scrub;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::repository::Repository;
+use lunfs_terminal::out::{errln, outln};
 use serde::Deserialize;
 
 use crate::catalogue::{Backup, Catalogue, SERIES};
@@ -145,7 +145,7 @@ fn expired<'a>(
 
 /// What is known of the disk at this path, if this machine has it.
 fn damage_of(path: &str) -> Option<anyhow::Error> {
-    let (disk, _) = crate::pools::find(lunfs_sys::text::decode(path).as_ref()).ok()?;
+    let (disk, _) = lunfs_pool::series::find(lunfs_sys::text::decode(path).as_ref()).ok()?;
     scrub::ensure_sound(&disk, &disk.history().ok()?.versions).err().filter(scrub::is_damage)
 }
 

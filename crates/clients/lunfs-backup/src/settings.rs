@@ -4,9 +4,9 @@ use std::sync::OnceLock;
 
 use anyhow::{Context, Result, ensure};
 use lunfs_cli::backup::Common;
-use lunfs_cli::out::{self, outln};
 use lunfs_restic::lock::{self, Held};
 use lunfs_restic::repository::Repository;
+use lunfs_terminal::out::{self, outln};
 use serde::Serialize;
 
 use crate::variables::{Open, PASSWORD, REPOSITORY, Variables};

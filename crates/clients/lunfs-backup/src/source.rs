@@ -7,16 +7,16 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request::{self, SnapshotName};
-use lunfs_cli::out::errln;
 use lunfs_client::control;
+use lunfs_client::disk::{Disk, call};
 use lunfs_ha::definition::{Layer, Place, Xml, child, exported_file};
-use lunfs_ha::{pool, virsh};
-use lunfs_mover::disk::{Disk, call};
+use lunfs_ha::virsh;
 use lunfs_mover::supply::volume_of;
+use lunfs_pool::series;
 use lunfs_sys::text::{decode, encode};
+use lunfs_terminal::out::errln;
 
 use crate::manifest::Stored;
-use crate::pools;
 
 /// Undoes a freeze or a pause when its input ends, however the backup has ended. libvirt may
 /// refuse that while it restarts, or while the freeze is still at work.
@@ -61,7 +61,7 @@ pub fn running_domains() -> Result<Vec<String>> {
 /// A path as the name of a backup, even if its file is gone.
 pub fn absolute(path: &str) -> String {
     let path = std::path::absolute(decode(path)).unwrap_or_default();
-    if let Some(Ok((_, name))) = path.is_symlink().then(|| pools::find(&path)) {
+    if let Some(Ok((_, name))) = path.is_symlink().then(|| series::find(&path)) {
         return name;
     }
     let resolve = |it: &Path| Some(it.canonicalize().ok()?.join(path.strip_prefix(it).ok()?));
@@ -77,7 +77,7 @@ pub fn volume_at(path: &str) -> Option<String> {
 /// The identity of the volume or the domain that has a backup's name now.
 pub fn owner_of(name: &str) -> Option<String> {
     if name.starts_with('/') {
-        return pools::owner(name).ok()?.or_else(|| volume_at(name));
+        return series::owner(name).ok()?.or_else(|| volume_at(name));
     }
     let xml = virsh::run(&["dumpxml", "--domain", name], "").ok()?;
     Xml::parse(&xml).ok()?.text("uuid").map(Into::into)
@@ -100,7 +100,9 @@ fn file_of(layer: &Layer<'_>) -> Result<PathBuf> {
         if let Some((path, settings)) = found.into_iter().find_map(|it| it.path.zip(it.settings)) {
             let file = mount.point.join(decode(&path));
             ensure!(Disk::find(&file)?.history()?.inode == settings.inode, "its file was renamed");
-            return Ok(pool::locate(&file)?.map_or(file, |it| it.named.pool.path(&it.named.name)));
+            return Ok(
+                lunfs_pool::locate(&file)?.map_or(file, |it| it.named.pool.path(&it.named.name))
+            );
         }
     }
     bail!("no lunfs volume is exported at {socket}")
@@ -122,7 +124,7 @@ fn disk_of(layer: &Layer<'_>) -> Result<Option<(Disk, Stored)>> {
     let find = || {
         let backing = child(disk, "backingStore").and_then(|it| child(it, "source"));
         ensure!(backing.is_none(), "it has a backing file");
-        let (found, path) = pools::find(&file_of(layer)?)?;
+        let (found, path) = series::find(&file_of(layer)?)?;
         found.history().map(|_| Some((found, Stored { path, ..named })))
     };
     find().with_context(|| {
@@ -135,8 +137,8 @@ fn nvram_of(xml: &Xml<'_>, is_running: bool) -> Result<Option<(String, Vec<u8>)>
     let Some(layer) = xml.layers().find(|it| it.node.has_tag_name("nvram")) else {
         return Ok(None);
     };
-    let file = match file_of(&layer).map(|path| (pools::real(&path), path)) {
-        Ok((Err(error), path)) if pool::is_missing(&error) => Ok(path),
+    let file = match file_of(&layer).map(|path| (series::real(&path), path)) {
+        Ok((Err(error), path)) if lunfs_pool::is_missing(&error) => Ok(path),
         Ok((real, _)) => Ok(real?),
         Err(why) => Err(why),
     };
@@ -152,7 +154,7 @@ impl Source {
     /// Disks of one mount.
     pub fn of_disks(paths: &[PathBuf]) -> Result<Source> {
         let (disks, paths): (Vec<_>, _) =
-            paths.iter().map(|it| pools::find(it)).collect::<Result<_>>()?;
+            paths.iter().map(|it| series::find(it)).collect::<Result<_>>()?;
         let is_together = disks.iter().all(|disk| disk.mount.device == disks[0].mount.device);
         ensure!(
             is_together,
@@ -197,7 +199,7 @@ impl Source {
     /// The identity of its domain, or else of its volume.
     pub fn owner(&self) -> Result<String> {
         let uuid = self.domain.as_ref().and_then(|it| it.uuid.clone());
-        let owner = if uuid.is_some() { uuid } else { pools::owner(&self.paths[0])? };
+        let owner = if uuid.is_some() { uuid } else { series::owner(&self.paths[0])? };
         let owner = owner.or_else(|| volume_at(&self.paths[0]));
         owner.map_or_else(|| volume_of(&self.disks[0].mount), Ok)
     }

@@ -9,12 +9,12 @@ use std::time::Duration;
 use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
-use lunfs_cli::out::errln;
 use lunfs_restic::backend::Access;
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::repository::{Repository, WRONG_PASSWORD};
+use lunfs_terminal::out::errln;
 use serde::{Deserialize, Serialize};
 
 use crate::env_file::{self, Parsed};

@@ -10,9 +10,8 @@ use lunfs_api::backup::{Code, FINDINGS, Finding};
 use lunfs_api::request;
 use lunfs_api::source::{Origin, StoredDisk};
 use lunfs_cli::backup::output::Watched;
-use lunfs_cli::out::errln;
 use lunfs_client::control;
-use lunfs_mover::disk::{Disk, call};
+use lunfs_client::disk::{Disk, call};
 use lunfs_mover::supply::volume_of;
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::random;
@@ -21,6 +20,7 @@ use lunfs_restic::lock::Held;
 use lunfs_restic::repository::Repository;
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::{Mount, now_ms};
+use lunfs_terminal::out::errln;
 
 use crate::catalogue::{Backup, Catalogue};
 use crate::manifest::{Layout, Proof};

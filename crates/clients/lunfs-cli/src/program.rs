@@ -5,12 +5,12 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Parser;
-use lunfs_mover::failure::failure_of;
+use lunfs_client::background;
+use lunfs_client::failure::{CouldNotRun, failure_of};
 use lunfs_sys::text::{encode, printable};
+use lunfs_terminal::out::{self, errln};
 
-use crate::error::CouldNotRun;
-use crate::out::{self, errln};
-use crate::{background, help};
+use crate::help;
 
 /// Parses the command line, or prints help or an error and exits.
 pub fn arguments<P: Parser>(argv: &[OsString]) -> P {

@@ -5,11 +5,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use anyhow::{Result, ensure};
 use clap::Args;
 use lunfs_api::transfer::Step;
+use lunfs_client::background;
 use lunfs_mover::job::Options;
-
-use crate::background;
-use crate::progress::Progress;
-use crate::size::Size;
+use lunfs_terminal::progress::Progress;
+use lunfs_terminal::size::Size;
 
 /// The option `--rate`.
 #[derive(Args, Clone, Copy, Default)]

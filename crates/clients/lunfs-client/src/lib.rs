@@ -1,6 +1,31 @@
-//! Finds the mounts of this machine, and talks to their daemons.
+//! Finds the mounts of this machine, and talks to their daemons. All other clients build on it.
+//!
+//! Each module imports only from earlier rows, which `cargo xtask tidy` enforces.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`control`], [`failure`] | mounts and their sockets; the kind of an error, for scripts |
+//! | [`runtime`], [`wait`], [`waits`] | signals; the bounded wait; saying what takes long |
+//! | [`location`], [`volume`], [`force`] | what an argument names; changing or ending a mount |
+//! | [`disk`], [`records`] | a disk, and requests about it; the records in `.lunfs` |
+//! | [`background`], [`job`] | the workers of `--no-wait`; finding and following jobs |
+//! | [`monitor`], [`backups`] | the state of daemons and of backups, for monitoring |
 
 #![forbid(unsafe_code)]
+// The print macros panic on a closed pipe and do not escape names. Use `lunfs_terminal::out`.
+#![deny(clippy::print_stdout, clippy::print_stderr)]
 
+pub mod background;
+pub mod backups;
 pub mod control;
+pub mod disk;
+pub mod failure;
 pub mod force;
+pub mod job;
+pub mod location;
+pub mod monitor;
+pub mod records;
+pub mod runtime;
+pub mod volume;
+pub mod wait;
+pub mod waits;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use lunfs_client::location::mounted_at;
 use lunfs_rules::ha::lock::{Mode, Outcome};
 use lunfs_rules::ha::records::{Needs, Wanted, Workload};
 use lunfs_rules::ha::rehoming::NewHome;
@@ -18,7 +19,7 @@ use lunfs_sys::text::decode;
 use crate::definition::Xml;
 use crate::locks::{self, Claim, Request};
 use crate::merge::{self, Seen};
-use crate::site::{Launch, Site, mount_at};
+use crate::site::{Launch, Site};
 use crate::storage::Volumes;
 use crate::table::{Definition, lock_of};
 use crate::ticket::{self, Fact, Target, Ticket};
@@ -146,7 +147,7 @@ fn ensure_not_renamed(Domain { name, uuid }: &Domain) -> Result<()> {
 /// The workload of a domain. One that only has its name is none, unless it would write its disks.
 fn workload_of(site: &Site, domain: &Domain, xml: &Xml<'_>) -> Result<Option<Workload>> {
     let name = &domain.name;
-    mount_at(&site.point).with_context(|| {
+    mounted_at(&site.point).with_context(|| {
         let marker = markers::path_of(name);
         format!(
             "{name} is under HA, and starts only with its volume or without {}",

@@ -12,10 +12,9 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `store`, `process`, `definition` | records on the volume; processes; a domain's XML |
+//! | `process`, `definition` | processes; a domain's XML |
 //! | `cgroup`, `virsh` | the processes of a command; libvirt's client and files |
 //! | `site`, `ticket` | a mount point and its daemon; an order to the guard |
-//! | `pool` | volumes that share one set of names |
 //! | `table`, `reaper` | the stored state of HA; the parent of a guarded command |
 //! | `machines` | the reports and rosters, of which only changed ones are read again |
 //! | `storage` | the volumes, files and devices that a workload needs |
@@ -23,6 +22,7 @@
 //! | `guard` | the process that freezes, kills and observes |
 //! | `locks` | taking and releasing a named lock |
 //! | `view`, `markers` | reading the state of HA; what libvirt's hook knows of it |
+//! | `pools` | what libvirt and HA have on the members of a pool |
 //! | `domains` | libvirt's hook |
 //! | `rehoming` | moves workloads to the records of another volume |
 //! | `agent` | starts, stops and moves the workloads of one machine |
@@ -38,14 +38,13 @@ pub mod locks;
 mod machines;
 pub mod markers;
 pub mod merge;
-pub mod pool;
+pub mod pools;
 mod process;
 pub mod reaper;
 pub mod rehoming;
 pub mod site;
 pub mod snapshots;
 pub mod storage;
-pub mod store;
 pub mod table;
 pub mod ticket;
 pub mod view;

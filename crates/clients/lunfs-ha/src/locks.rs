@@ -63,7 +63,7 @@ pub struct Claim<'s> {
 /// Lets the first caller with this name win. Returns the host of an earlier winner.
 pub fn decide_once(site: &Site, name: &str) -> Result<Option<String>> {
     let host = site.lease()?.host;
-    site.shelf()?.update(name, |decision: &mut Decision| {
+    site.records()?.update(name, |decision: &mut Decision| {
         let earlier = decision.winner.clone();
         decision.winner.get_or_insert(host);
         Ok(earlier)
@@ -102,7 +102,7 @@ pub fn peek(site: &Site, name: &str) -> Result<Lock> {
 
 /// Creates the record of a lock, so that taking it needs no free space.
 pub fn reserve(site: &Site, name: &str) -> Result<()> {
-    site.shelf::<Record>()?.update(name, |_| Ok(()))
+    site.records::<Record>()?.update(name, |_| Ok(()))
 }
 
 /// Lets the locks that are held on a mount outlast a restart of its daemon, or ends that.
@@ -122,7 +122,7 @@ pub fn allow_restart(site: &Site, is_allowed: bool) -> Result<()> {
             let (mount, wanted) = (mount_of(&lease), hold_off(length, delay, watchdog) + extra);
             let change = |record: &mut Record| Ok(record.set_hold_off(ticket.id, mount, wanted));
             // After a restart, the guard may not have written the new mount into the entry yet.
-            if !site.shelf()?.update(&ticket.order.lock, change)? {
+            if !site.records()?.update(&ticket.order.lock, change)? {
                 tickets.push(ticket);
             }
         }
@@ -132,10 +132,10 @@ pub fn allow_restart(site: &Site, is_allowed: bool) -> Result<()> {
 
 /// The locks that have holders or waiters, and the presence of their mounts.
 pub fn list(site: &Site) -> Result<Vec<(String, Record, BTreeMap<MountId, Presence>)>> {
-    let Some(shelf) = site.find::<Record>()? else { return Ok(Vec::new()) };
+    let Some(records) = site.find::<Record>()? else { return Ok(Vec::new()) };
     let mut all = Vec::new();
-    for name in shelf.names()? {
-        let record = shelf.read(&name)?;
+    for name in records.names()? {
+        let record = records.read(&name)?;
         let known = presences(site, &record)?;
         all.extend((!known.is_empty()).then_some((name, record, known)));
     }
@@ -207,8 +207,8 @@ impl<'s> Claim<'s> {
             hold_off_ms: hold_off.as_millis().try_into()?,
             token: 0,
         };
-        let shelf = self.site.shelf::<Record>()?;
-        let seen = shelf.read(name)?;
+        let records = self.site.records::<Record>()?;
+        let seen = records.read(name)?;
         let (known, mut trial) = (presences(self.site, &seen)?, seen.clone());
         let ask = |record: &mut Record| {
             self.predecessor.inspect(|id| record.release(*id));
@@ -216,7 +216,7 @@ impl<'s> Claim<'s> {
         };
         let mut outcome = ask(&mut trial);
         if trial != seen || matches!(outcome, Outcome::Granted(_)) {
-            outcome = shelf.update(name, |record| Ok(ask(record)))?;
+            outcome = records.update(name, |record| Ok(ask(record)))?;
         }
         if let Outcome::Granted(_) = outcome {
             // The record is durable first: a crash of the daemon must not take the token back.

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use lunfs_api::ha::{Lease, Peer};
+use lunfs_rules::Stored;
 use lunfs_rules::ha::MountId;
 use lunfs_rules::ha::records::{Report, Roster};
 use lunfs_rules::ha::view::View;
 
 use crate::site::Site;
-use crate::store::Stored;
 use crate::table::report_of;
 
 /// The records as they were last read, by their names.
@@ -45,10 +45,10 @@ fn refresh<T: Stored>(
     is_current: impl Fn(&str, &T) -> bool,
 ) -> Result<bool> {
     let (mut all, mut count) = (BTreeMap::new(), 0);
-    if let Some(shelf) = site.find::<T>()? {
-        for name in shelf.names()? {
+    if let Some(records) = site.find::<T>()? {
+        for name in records.names()? {
             let kept = known.remove(&name).filter(|it| is_current(&name, it));
-            all.extend(kept.or_else(|| shelf.read(&name).ok()).map(|it| (name, it)));
+            all.extend(kept.or_else(|| records.read(&name).ok()).map(|it| (name, it)));
             count += 1;
         }
     }

@@ -30,7 +30,7 @@ pub(crate) fn point_of(name: &str) -> Option<PathBuf> {
 
 /// The name that a workload with this UUID has or had.
 pub(crate) fn name_of(uuid: &str) -> Option<String> {
-    fs::read_to_string(Path::new(UUIDS).join(crate::store::name(uuid).ok()?)).ok()
+    fs::read_to_string(Path::new(UUIDS).join(lunfs_client::records::name(uuid).ok()?)).ok()
 }
 
 fn write(dir: &str, name: &str, text: &str) -> Result<()> {
@@ -56,7 +56,8 @@ pub fn mark(site: &Site, domain: &Domain) -> Result<()> {
         return Ok(());
     }
     write(NAMES, &domain.name, &encode(&site.point))?;
-    crate::store::name(&domain.uuid).map_or(Ok(()), |uuid| write(UUIDS, &uuid, &domain.name))
+    lunfs_client::records::name(&domain.uuid)
+        .map_or(Ok(()), |uuid| write(UUIDS, &uuid, &domain.name))
 }
 
 /// Makes it forget those of a volume that are not in its table.

@@ -159,7 +159,7 @@ pub(crate) fn update(site: &Site, domain: &Domain, seen: &Seen<'_>) -> Result<De
     let mut origin = local.merge(&mut new, seen)?;
     if new != old {
         let merge = |stored: &mut Definition| Ok((local.merge(stored, seen)?, stored.clone()));
-        (origin, new) = site.shelf()?.update(name, merge)?;
+        (origin, new) = site.records()?.update(name, merge)?;
         warn(name, seen.ticket.map_or(Ok(()), |ticket| mirror(ticket, name, &old, &new)));
     }
     // After the record. A crash in between leaves an origin that counts as outdated; in the other

@@ -258,7 +258,7 @@ impl Move<'_> {
             new.replace(name, old.read::<Definition>(name)?)?;
             new.replace(name, old.read::<Snapshots>(name)?)?;
             let last = old.read::<Record>(&lock_of(name))?.token;
-            new.shelf()?.update(&lock_of(name), |record: &mut Record| {
+            new.records()?.update(&lock_of(name), |record: &mut Record| {
                 record.token = record.token.max(last);
                 Ok(())
             })?;
@@ -305,7 +305,7 @@ impl Move<'_> {
             Ok(catalog.needs.remove(name))
         })?;
         // After a crash in between, these are records that nothing reads.
-        self.old.shelf::<Definition>()?.remove(name)?;
-        self.old.find::<Snapshots>()?.map_or(Ok(()), |shelf| shelf.remove(name))
+        self.old.records::<Definition>()?.remove(name)?;
+        self.old.find::<Snapshots>()?.map_or(Ok(()), |records| records.remove(name))
     }
 }

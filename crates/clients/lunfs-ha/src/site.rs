@@ -3,20 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use lunfs_api::ha::{Hold, Lease};
 use lunfs_api::{Call, ErrorKind, request};
 use lunfs_client::control;
-use lunfs_rules::Instant;
+use lunfs_client::location::mounted_at;
+use lunfs_client::records::Records;
 use lunfs_rules::ha::MountId;
 use lunfs_rules::ha::lock::Presence;
+use lunfs_rules::{Instant, Stored};
 use lunfs_sys::run::cause;
-use lunfs_sys::{Mount, boottime};
-
-use crate::store::{Shelf, Stored};
+use lunfs_sys::{boottime, locked};
 
 /// For a request that may read a slot.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,7 +52,7 @@ pub(crate) enum Answer {
 
 /// Asks the daemon of a mount point for its lease, which that has in memory.
 pub(crate) fn ask(point: &Path, holds: Option<Vec<Hold>>, timeout: Duration) -> Answer {
-    let Ok(mount) = mount_at(point) else { return Answer::Unmounted };
+    let Ok(mount) = mounted_at(point) else { return Answer::Unmounted };
     let sent = boottime();
     match control::poll(&mount, request::Lease { holds }, timeout) {
         Ok(lease) if lease.is_fenced => Answer::Fenced,
@@ -67,17 +67,6 @@ pub(crate) fn ask(point: &Path, holds: Option<Vec<Hold>>, timeout: Duration) -> 
         Err(_) if cause::is_fenced(&mount) => Answer::Fenced,
         Err(_) => Answer::Dead,
     }
-}
-
-/// Locks a mutex whose value stays valid after a panic.
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// The mount at `point`, from the mount table.
-pub(crate) fn mount_at(point: &Path) -> Result<Mount> {
-    let mount = control::containing_mount(point)?.filter(|mount| mount.point == point);
-    mount.with_context(|| format!("no lunfs volume is mounted at {}", point.display()))
 }
 
 /// The mount that has granted a lease.
@@ -98,32 +87,32 @@ impl Site {
     }
 
     /// The records of one type, if there are any.
-    pub fn find<T: Stored>(&self) -> Result<Option<Shelf<T>>> {
-        Shelf::find(&mount_at(&self.point)?)
+    pub fn find<T: Stored>(&self) -> Result<Option<Records<T>>> {
+        Records::find(&mounted_at(&self.point)?)
     }
 
     /// The same, for a change.
-    pub fn shelf<T: Stored>(&self) -> Result<Shelf<T>> {
-        Shelf::create(&mount_at(&self.point)?)
+    pub fn records<T: Stored>(&self) -> Result<Records<T>> {
+        Records::create(&mounted_at(&self.point)?)
     }
 
     /// Reads a record without its lock.
     pub fn read<T: Stored>(&self, name: &str) -> Result<T> {
-        self.find()?.map_or_else(|| Ok(T::default()), |shelf| shelf.read(name))
+        self.find()?.map_or_else(|| Ok(T::default()), |records| records.read(name))
     }
 
     /// Replaces a record that has one writer, also if it is damaged.
     pub fn replace<T: Stored>(&self, name: &str, value: T) -> Result<()> {
-        let shelf = self.shelf::<T>()?;
-        if shelf.read(name).is_err() {
-            shelf.remove(name)?;
+        let records = self.records::<T>()?;
+        if records.read(name).is_err() {
+            records.remove(name)?;
         }
-        shelf.update(name, |stored| Ok(std::mem::replace(stored, value))).map(drop)
+        records.update(name, |stored| Ok(std::mem::replace(stored, value))).map(drop)
     }
 
     /// Sends a request to the current daemon.
     pub(crate) fn call<C: Call>(&self, request: C) -> Result<C::Reply> {
-        match control::poll(&mount_at(&self.point)?, request, TIMEOUT) {
+        match control::poll(&mounted_at(&self.point)?, request, TIMEOUT) {
             Err(error) if error.is_reply(&ErrorKind::UnknownRequest) => {
                 bail!("the daemon of {} is too old: run `lunfs restart`", self.point.display())
             }

@@ -10,12 +10,12 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use lunfs_rules::Stored;
 use lunfs_sys::replace::{Outlives, replace};
 use serde::{Deserialize, Serialize};
 
 use crate::definition::{Xml, child};
 use crate::site::Site;
-use crate::store::Stored;
 use crate::virsh::{self, Alone, Domain};
 
 /// A file for each domain, with its [`Origin`].

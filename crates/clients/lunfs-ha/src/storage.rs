@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lunfs_client::control;
+use lunfs_client::location::mounted_at;
+use lunfs_pool::record::Record;
 use lunfs_rules::Instant;
 use lunfs_rules::ha::cause::{Cause, Kind};
 use lunfs_rules::ha::records::Needs;
@@ -12,9 +14,7 @@ use lunfs_sys::file_exports;
 use lunfs_sys::text::{decode, encode};
 
 use crate::definition::{Layer, Place, Xml, child, exported_file};
-use crate::pool;
-use crate::pool::record::Record;
-use crate::site::{Answer, ask, mount_at};
+use crate::site::{Answer, ask};
 use crate::virsh::{self, Domain};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -76,10 +76,10 @@ fn points_behind(file: &str) -> impl Iterator<Item = PathBuf> {
 /// The name of a file in its pool. Another volume may be mounted where a member was.
 fn name_in_pool(file: &str, known: &Needs) -> Option<PathBuf> {
     let path = Path::new(file);
-    let named = match pool::locate(path) {
-        _ if pool::spelled(path).is_some() => return Some(path.into()),
-        Ok(found) => found.and(pool::named(path).ok()?)?,
-        Err(_) => pool::named(path).ok()??,
+    let named = match lunfs_pool::locate(path) {
+        _ if lunfs_pool::spelled(path).is_some() => return Some(path.into()),
+        Ok(found) => found.and(lunfs_pool::named(path).ok()?)?,
+        Err(_) => lunfs_pool::named(path).ok()??,
     };
     let volume = known.volumes.get(&encode(&named.root)).filter(|it| !it.is_empty());
     volume.is_none_or(|it| has_joined(&named.pool.record, it)).then(|| named.pool.path(&named.name))
@@ -91,8 +91,8 @@ fn has_joined(pool: &Record, volume: &str) -> bool {
 
 /// The pool of a path, as this machine remembers it. That costs no I/O on a volume.
 fn remembered_pool(path: &Path) -> Option<Record> {
-    pool::remembered().into_iter().map(|(record, _)| record).find(|it| {
-        pool::spelled(path).is_some_and(|(name, _)| name == it.name)
+    lunfs_pool::remembered().into_iter().map(|(record, _)| record).find(|it| {
+        lunfs_pool::spelled(path).is_some_and(|(name, _)| name == it.name)
             || it.members.iter().chain(&it.former).any(|it| path.starts_with(decode(&it.point)))
     })
 }
@@ -138,7 +138,7 @@ impl Storage {
 
     /// Adds one file, such as a backing file that only an image names.
     pub fn add_file(&mut self, file: String, is_required: bool, is_medium: bool) {
-        self.exported.extend(pool::spelled(file.as_ref()).map(|_| file.clone()));
+        self.exported.extend(lunfs_pool::spelled(file.as_ref()).map(|_| file.clone()));
         self.disks.extend((!is_medium).then(|| file.clone()));
         self.files.insert(file, is_required);
     }
@@ -154,7 +154,8 @@ impl Storage {
 
     /// The mount points of the volumes that have its disks now.
     pub(crate) fn points(&self) -> BTreeSet<PathBuf> {
-        let (mut servers, located) = (servers(), |file: &str| pool::locate(file.as_ref()).ok()?);
+        let (mut servers, located) =
+            (servers(), |file: &str| lunfs_pool::locate(file.as_ref()).ok()?);
         let point = |file: &String| {
             servers
                 .remove(file)
@@ -218,7 +219,7 @@ impl Volumes {
 
     /// What is wrong with the volume at a mount point. An empty identity is any.
     pub(crate) fn fault(&mut self, point: &Path, identity: &str) -> Option<Cause> {
-        let is_read_only = || mount_at(point).is_ok_and(|mount| mount.is_read_only());
+        let is_read_only = || mounted_at(point).is_ok_and(|mount| mount.is_read_only());
         let what = match self.answer(point) {
             Answer::Lease(it, _) if !identity.is_empty() && it.volume != identity => {
                 "is not the one that it has used"
@@ -241,7 +242,8 @@ impl Volumes {
             return Some(fault);
         };
         let pool = || {
-            remembered_pool(&path).or_else(|| Some(pool::of(decode(export).as_ref()).ok()??.record))
+            remembered_pool(&path)
+                .or_else(|| Some(lunfs_pool::of(decode(export).as_ref()).ok()??.record))
         };
         let is_pooled =
             !needs.declared.contains(point) && pool().is_some_and(|it| has_joined(&it, identity));
@@ -258,12 +260,12 @@ impl Volumes {
                 .all(|it| self.fault(decode(&it.point).as_ref(), &it.volume).is_none()),
             None => needs.volumes.keys().any(|point| path.starts_with(decode(point))),
         };
-        match (!is_reached).then(|| pool::locate(&path))? {
+        match (!is_reached).then(|| lunfs_pool::locate(&path))? {
             Ok(None) if !path.exists() => {
                 Some(Cause::new(Kind::NoVolume, format!("{file} is on no mounted volume")))
             }
             Ok(_) => None,
-            Err(why) if pool::is_missing(&why) => {
+            Err(why) if lunfs_pool::is_missing(&why) => {
                 Some(Cause::new(Kind::NoFile, format!("{why:#}")))
             }
             Err(why) => Some(Cause::new(Kind::NoVolume, format!("{why:#}"))),

@@ -1,14 +1,14 @@
 //! Where the state of HA is stored (docs/format.md). Its types are those of `lunfs_rules::ha`.
 
 use anyhow::{Context, Result};
-use lunfs_rules::ha::lock::Record;
-use lunfs_rules::ha::records::{Catalog, Report, Roster, Table, Workload};
+use lunfs_client::records;
+use lunfs_rules::Stored;
+use lunfs_rules::ha::records::{Catalog, Table, Workload};
 use lunfs_sys::text::hex;
 use serde::{Deserialize, Serialize};
 
 use crate::definition::Xml;
 use crate::site::Site;
-use crate::store::{self, Stored};
 
 /// The names of the two records in `ha`.
 pub(crate) const TABLE: &str = "table";
@@ -39,32 +39,8 @@ impl Stored for Decision {
     const KIND: &str = "once";
 }
 
-impl Stored for Table {
-    const KIND: &str = "ha";
-    const IS_CACHED: bool = true;
-}
-
-impl Stored for Catalog {
-    const KIND: &str = "ha";
-    const IS_CACHED: bool = true;
-}
-
 impl Stored for Definition {
     const KIND: &str = "workloads";
-}
-
-impl Stored for Report {
-    const KIND: &str = "machines";
-    const IS_CACHED: bool = true;
-}
-
-impl Stored for Roster {
-    const KIND: &str = "guards";
-    const IS_CACHED: bool = true;
-}
-
-impl Stored for Record {
-    const KIND: &str = "locks";
 }
 
 /// The name of a workload's lock.
@@ -79,12 +55,12 @@ pub fn workload_of(lock: &str) -> Option<&str> {
 
 /// Accepts the name of a workload.
 pub fn name(text: &str) -> Result<String> {
-    store::name(&lock_of(text)).and_then(|_| store::name(text))
+    records::name(&lock_of(text)).and_then(|_| records::name(text))
 }
 
 /// The name of a host's report.
 pub fn report_of(host: &str) -> String {
-    store::name(host).unwrap_or_else(|_| format!("@{}", hex(host.as_bytes())))
+    records::name(host).unwrap_or_else(|_| format!("@{}", hex(host.as_bytes())))
 }
 
 /// A workload that must exist.
@@ -101,7 +77,7 @@ impl Site {
 
     /// Changes the table.
     pub fn change_table<R>(&self, change: impl FnOnce(&mut Table) -> Result<R>) -> Result<R> {
-        self.shelf()?.update(TABLE, change)
+        self.records()?.update(TABLE, change)
     }
 
     /// Changes one workload, which must exist.
@@ -116,7 +92,7 @@ impl Site {
 
     /// Changes the catalog.
     pub fn change_catalog<R>(&self, change: impl FnOnce(&mut Catalog) -> Result<R>) -> Result<R> {
-        self.shelf()?.update(CATALOG, change)
+        self.records()?.update(CATALOG, change)
     }
 }
 
@@ -139,6 +115,9 @@ impl Definition {
 
 #[cfg(test)]
 mod tests {
+    use lunfs_rules::ha::lock::Record;
+    use lunfs_rules::ha::records::Roster;
+
     use super::*;
 
     /// Every key of a stored record is read, and written again.

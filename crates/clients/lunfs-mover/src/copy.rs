@@ -6,11 +6,11 @@
 use anyhow::Result;
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{History, RoleKind, Step, Version};
+use lunfs_client::disk::Disk;
 use lunfs_format::xattr::LINEAGE_XATTR;
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::text::decode;
 
-use crate::disk::Disk;
 use crate::job::{Disks, Job, Options, Summary};
 use crate::mirror::{self, Mirror, has_role, prefix_for, role_for};
 use crate::plan::TEMPORARY;

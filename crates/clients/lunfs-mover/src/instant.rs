@@ -11,12 +11,12 @@ use anyhow::{Context, Result, ensure};
 use lunfs_api::source::{Description, Origin, Properties, SourceState};
 use lunfs_api::{Call, request};
 use lunfs_client::control;
+use lunfs_client::disk::Disk;
 use lunfs_format::xattr::NEEDED_BY_XATTR;
 use lunfs_sys::text::{decode, hex};
 use lunfs_sys::{HostError, random_bytes};
 use rustix::fs::OFlags;
 
-use crate::disk::Disk;
 use crate::import::data_from;
 use crate::job::Options;
 use crate::plan::digest;

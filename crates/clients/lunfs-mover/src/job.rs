@@ -12,10 +12,10 @@ use lunfs_api::reply::{self, JobKind, JobState};
 use lunfs_api::request;
 use lunfs_api::transfer::{Ending, Load, MAKING_WAY, Step};
 use lunfs_client::control;
+use lunfs_client::disk::{Disk, call};
 use lunfs_sys::Mount;
 use lunfs_sys::run::jobs::saved_job;
 
-use crate::disk::{Disk, call};
 use crate::throttle::{TICKS, Throttle};
 
 const TICK: Duration = Duration::from_millis(1000 / TICKS);

@@ -8,8 +8,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `pipeline`, `throttle`, `plan` | parallel work in order; its rate; which versions travel |
-//! | `failure` | the kind of an error, for scripts |
-//! | `stream`, `disk` | the format of `send`; a disk, and requests about it |
+//! | `stream` | the format of `send` |
 //! | `overlay`, `room` | images that need other files; the free space of a target |
 //! | `job`, `reader`, `traits` | progress and pace; a readable version; owner, time and the like |
 //! | `target`, `import`, `supply` | a disk that is being written; raw images; serving a source |
@@ -24,8 +23,6 @@
 
 mod archived;
 pub mod copy;
-pub mod disk;
-pub mod failure;
 pub mod import;
 pub mod instant;
 pub mod job;

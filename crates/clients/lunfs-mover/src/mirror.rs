@@ -3,10 +3,10 @@
 use anyhow::{Result, bail, ensure};
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{History, Peer, Role, RoleKind, Step, Version};
+use lunfs_client::disk::Disk;
 use lunfs_format::Altered;
 use lunfs_rules::limits::OFFLOAD_MAX;
 
-use crate::disk::Disk;
 use crate::job::{Disks, Job, Options};
 use crate::pipeline::{self, PIECE, Piece};
 use crate::plan::{Delta, TEMPORARY, digest, plan};

@@ -6,11 +6,11 @@
 use anyhow::{Context, Result};
 use lunfs_api::transfer::TargetChange;
 use lunfs_api::{ErrorKind, request};
+use lunfs_client::failure::is_reply;
 use lunfs_format::{BLOCK, EXTENT_BLOCKS};
 use lunfs_rules::limits::OFFLOAD_MAX;
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::disk::is_reply;
 use crate::job::Job;
 use crate::pipeline::{self, PIECE, Piece};
 use crate::reader::Reader;

@@ -10,11 +10,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, bail};
 use lunfs_api::ErrorKind;
 use lunfs_api::source::SourceState;
+use lunfs_client::disk::Disk;
+use lunfs_client::failure::refused;
 use lunfs_sys::text::encode;
 use rustix::fs::OFlags;
-
-use crate::disk::Disk;
-use crate::failure::refused;
 
 /// The start of an image that has those names.
 pub const HEADER: usize = 64 << 10;

@@ -17,12 +17,12 @@ use lunfs_api::source::{Answer, Ask};
 use lunfs_api::transfer::{Scratch, Version};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::control;
+use lunfs_client::disk::{Disk, unique};
+use lunfs_client::failure::{failure_of, is_refused_by};
 use lunfs_format::Altered;
 use lunfs_rules::disk_state::Condition;
 use rustix::fs::OFlags;
 
-use crate::disk::{Disk, unique};
-use crate::failure::{failure_of, is_refused_by};
 use crate::overlay;
 use crate::pipeline::{self, PIECE, Piece};
 use crate::plan::Delta;

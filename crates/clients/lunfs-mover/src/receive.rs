@@ -9,11 +9,11 @@ use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{Role, RoleKind, Step, Traits, Version};
+use lunfs_client::disk::Disk;
+use lunfs_client::failure::{is_refused_by, is_reply};
 use lunfs_format::xattr::{LINEAGE_XATTR, SHARED_XATTR, THICK_XATTR};
 use lunfs_rules::disk_state::{Condition, Operation};
 
-use crate::disk::{Disk, is_reply};
-use crate::failure::is_refused_by;
 use crate::job::{Disks, Job, Options, Summary};
 use crate::pipeline;
 use crate::plan::{Delta, State, TEMPORARY, id_of};

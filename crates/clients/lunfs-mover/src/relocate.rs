@@ -19,6 +19,8 @@ use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{self, History, Role, RoleKind};
 use lunfs_api::{ErrorKind, Request, request};
+use lunfs_client::disk::Disk;
+use lunfs_client::failure::{is_refused_by, is_reply, refused};
 use lunfs_format::xattr::PREDECESSOR_XATTR;
 use lunfs_rules::disk_state::{Condition, Operation};
 use lunfs_rules::relocation::{Outcome, Step};
@@ -26,8 +28,6 @@ use lunfs_sys::text::decode;
 
 use self::finish::Finish;
 use self::rounds::Rounds;
-use crate::disk::{Disk, is_reply};
-use crate::failure::{is_refused_by, refused};
 use crate::job::{Disks, Job, Options, Summary};
 use crate::mirror::{self, Mirror, has_role, role_for};
 use crate::plan::id_of;

@@ -1,15 +1,16 @@
 //! Keeps a transfer from filling its target's volume, which would stall the guests there.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{PoisonError, RwLock};
 
 use anyhow::{Result, ensure};
 use lunfs_api::{ErrorKind, request};
+use lunfs_client::disk::Disk;
+use lunfs_client::failure::refused;
 use lunfs_format::{BLOCK, EXTENT_BLOCKS};
 use rustix::fs::StatVfs;
 
-use crate::disk::Disk;
-use crate::failure::refused;
 use crate::pipeline::Piece;
 
 /// The part of a volume that stays available to its users, in percent and at most in bytes.

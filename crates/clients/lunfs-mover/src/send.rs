@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use anyhow::Result;
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{Scratch, Step, Traits, Version};
+use lunfs_client::disk::{Disk, unique};
 use lunfs_format::{BLOCK, is_blank};
 use lunfs_rules::disk_state::Operation;
 
-use crate::disk::{Disk, unique};
 use crate::job::{Disks, Job, Options, Summary};
 use crate::pipeline::{self, PIECE, Piece};
 use crate::plan::{Delta, State, TEMPORARY, id_of, plan};

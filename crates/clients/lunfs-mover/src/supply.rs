@@ -11,10 +11,10 @@ use anyhow::{Context as _, Result, ensure};
 use lunfs_api::request;
 use lunfs_api::source::{Answer, Ask, Description};
 use lunfs_client::control;
+use lunfs_client::disk::call;
 use lunfs_format::is_blank;
 use lunfs_rules::limits::PIECE;
 
-use crate::disk::call;
 use crate::job::Pace;
 
 /// As many as the daemon has requests in flight, so that a miss never queues.

@@ -14,10 +14,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request;
 use lunfs_api::transfer::{History, Pending, Role, TargetChange, Version};
+use lunfs_client::disk::Disk;
 use lunfs_format::xattr::LINEAGE_XATTR;
 use rustix::fs::OFlags;
 
-use crate::disk::Disk;
 use crate::job::Job;
 use crate::plan::{Delta, State, TEMPORARY, id_of};
 use crate::room::Room;

@@ -8,10 +8,10 @@ use anyhow::{Context, Result, ensure};
 use lunfs_api::reply::{Job, JobState};
 use lunfs_api::transfer::Traits;
 use lunfs_api::{Call, request};
+use lunfs_client::disk::Disk;
 use lunfs_format::xattr::{IMPORTED_XATTR, SHARED_XATTR, THICK_XATTR};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, utimensat};
 
-use crate::disk::Disk;
 use crate::room::Room;
 
 /// Bytes of attributes that another disk inherits.

@@ -65,7 +65,7 @@ impl Error {
     }
 
     /// The message without the advice to run the checker, for use by the checker.
-    pub(crate) fn cause(&self) -> &str {
+    pub fn cause(&self) -> &str {
         self.what.strip_suffix(RUN_CHECK_ADVICE).unwrap_or(&self.what)
     }
 }

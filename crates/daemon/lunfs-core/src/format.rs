@@ -30,13 +30,7 @@ pub struct FormatOptions {
 }
 
 /// A lock in its first generation.
-pub(crate) fn free_lock(
-    object: LockObject,
-    birth: u64,
-    lvb: Lvb,
-    payload: u64,
-    nonce: u64,
-) -> Lock {
+pub fn free_lock(object: LockObject, birth: u64, lvb: Lvb, payload: u64, nonce: u64) -> Lock {
     Lock {
         mode: LockMode::Free,
         object,
@@ -50,7 +44,7 @@ pub(crate) fn free_lock(
 }
 
 /// Encodes a lock sector, padded to a block.
-pub(crate) fn lock_block(volume: VolumeId, at: BlockNo, lock: &Lock) -> Vec<u8> {
+pub fn lock_block(volume: VolumeId, at: BlockNo, lock: &Lock) -> Vec<u8> {
     let mut block = vec![0; BLOCK];
     block[..SECTOR].copy_from_slice(&lock.encode(volume, at)[..]);
     block
@@ -94,7 +88,7 @@ pub(crate) fn empty_directory(
 }
 
 /// An empty inode without links or permissions.
-pub(crate) fn new_inode(id: LayerRef, kind: FileKind, now: Timestamp) -> Inode {
+pub fn new_inode(id: LayerRef, kind: FileKind, now: Timestamp) -> Inode {
     Inode {
         version: Version { birth: id.birth, count: 1 },
         owner: id.addr,
@@ -128,7 +122,7 @@ pub(crate) fn random16(env: &Env) -> [u8; 16] {
 }
 
 /// The superblock of a new volume on this LUN.
-pub(crate) fn new_superblock(env: &Env, options: &FormatOptions) -> Result<Superblock> {
+pub fn new_superblock(env: &Env, options: &FormatOptions) -> Result<Superblock> {
     let device = env.lun.capabilities();
     let geometry = Geometry::plan(device.size, device.logical_block, options.sizes)
         .map_err(|e| Error::new(Kind::Invalid, e.to_string()))?;
@@ -193,7 +187,7 @@ pub(crate) async fn ensure_same_locking(env: &Env, sb: &Superblock) -> Result<()
 
 /// Zeroes the intent area durably. It may hold anything before its first use. All hosts are
 /// excluded.
-pub(crate) async fn erase_intents(env: &Env) -> Result<()> {
+pub async fn erase_intents(env: &Env) -> Result<()> {
     let len = (HEARTBEAT_START.0 - INTENTS_START.0) as usize * BLOCK;
     Ok(env.lun.write(INTENTS_START.offset(), vec![0; len], true, Instant::FAR).await?)
 }
@@ -287,18 +281,18 @@ pub fn read_superblock(env: &Env) -> Boxed<'_, Result<Superblock>> {
 }
 
 /// The ID of the repair that has begun to write the volume: the upper half of `ro_compat`.
-pub(crate) fn repair_mark(superblock: &Superblock) -> Option<u32> {
+pub fn repair_mark(superblock: &Superblock) -> Option<u32> {
     Some((superblock.ro_compat >> 32) as u32).filter(|id| *id != 0)
 }
 
 /// Zero removes the mark.
-pub(crate) fn with_repair_mark(superblock: &Superblock, id: u32) -> Superblock {
+pub fn with_repair_mark(superblock: &Superblock, id: u32) -> Superblock {
     let ro_compat = u64::from(superblock.ro_compat as u32) | u64::from(id) << 32;
     Superblock { ro_compat, ..superblock.clone() }
 }
 
 /// What a mark means.
-pub(crate) const IN_REPAIR: &str = "a repair of the volume is running or was interrupted; run \
+pub const IN_REPAIR: &str = "a repair of the volume is running or was interrupted; run \
     `lunfs check --repair` again on the same machine";
 
 /// Fails if the volume has features that this version may only read, or is being repaired.

@@ -31,8 +31,7 @@
 //! | `export` | the redo log, flush and admission of exports (R23..R26) |
 //!
 //! Three modules work without a mount: `format` creates a volume, `resignature` changes its
-//! identity or fence, and `check` is the checker, which shares with the layers only the reading of
-//! a journal without headers.
+//! identity or fence, and `offline` lists what `lunfs-check` uses.
 //!
 //! Rules R1..R41 and write ordering: docs/protocol.md.
 #![forbid(unsafe_code)]
@@ -41,7 +40,6 @@ mod base;
 mod board;
 mod budget;
 mod chain;
-pub mod check;
 mod counters;
 mod damage;
 mod data;
@@ -63,6 +61,7 @@ mod lifecycle;
 pub mod lock;
 mod map_cache;
 mod membership;
+pub mod offline;
 mod overlay;
 pub mod range_lock;
 pub mod reservation;

@@ -27,7 +27,7 @@ impl Overlay {
     }
 
     /// The blocks that were written.
-    pub(crate) fn blocks(&self) -> BTreeSet<BlockNo> {
+    pub fn blocks(&self) -> BTreeSet<BlockNo> {
         self.written.borrow().keys().map(|at| BlockNo(at / BLOCK as u64)).collect()
     }
 }

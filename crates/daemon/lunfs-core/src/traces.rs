@@ -19,13 +19,15 @@ const SEARCH_END: u64 = START_MAX + 64 * ALIGN;
 pub struct Traces {
     /// The ID in its blocks.
     pub volume: VolumeId,
-    pub(crate) group_blocks: u32,
-    pub(crate) groups_start: BlockNo,
+    /// The blocks of a group.
+    pub group_blocks: u32,
+    /// The first block of the first group.
+    pub groups_start: BlockNo,
 }
 
 impl Traces {
     /// Searches a LUN without a usable superblock.
-    pub(crate) async fn find(lun: &dyn Lun) -> Result<Option<Traces>> {
+    pub async fn find(lun: &dyn Lun) -> Result<Option<Traces>> {
         let read = async |at: BlockNo| Ok(lun.read(at.offset(), BLOCK).await?);
         Traces::search(lun.capabilities().size, read).await
     }
@@ -84,7 +86,7 @@ impl Traces {
 }
 
 /// Replaces the error for a LUN without superblocks, if a repair can help.
-pub(crate) async fn explain(lun: &dyn Lun, error: Error) -> Error {
+pub async fn explain(lun: &dyn Lun, error: Error) -> Error {
     if error.kind == Kind::Corrupt
         && let Ok(Some(traces)) = Box::pin(Traces::find(lun)).await
     {

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use futures_util::future::{join, select};
-use lunfs_core::check::Repair;
+use lunfs_check::Repair;
 use lunfs_core::env::Env;
 use lunfs_core::{DamageMonitor, FileId, Kind, Result, Volume, XattrMode};
 use lunfs_format::{BLOCK, BlockNo, Content, Damage, Inode, NodeBlock, Part, Tree};

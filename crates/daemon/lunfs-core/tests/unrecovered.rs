@@ -3,12 +3,13 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use crate::support::*;
 use futures_util::future::join;
-use lunfs_core::check::{self, Repair};
+use lunfs_check::Repair;
 use lunfs_core::env::Env;
 use lunfs_core::{Interrupt, Kind, Volume};
 use lunfs_format::{BLOCK, BlockNo, JOURNAL_RING, RecordHead};
+
+use crate::support::*;
 
 const DAMAGED: [u8; BLOCK] = [7; BLOCK];
 
@@ -86,7 +87,8 @@ fn the_checker_reports_a_journal_that_recovery_refuses() {
 }
 
 async fn assert_refused(env: &Env) {
-    let report = check::check(&*env.lun, &check::Options::default()).await.expect("check");
+    let report =
+        lunfs_check::check(&*env.lun, &lunfs_check::Options::default()).await.expect("check");
     let errors: Vec<String> = report.errors().map(ToString::to_string).collect();
     let [error] = &errors[..] else { panic!("{errors:#?}") };
     assert!(error.contains("cannot be replayed: record 1 in the journal"), "{error}");
@@ -211,7 +213,7 @@ fn a_header_of_an_earlier_incarnation_is_damage() {
         block_on(&world.time, async {
             let env = &world.env;
             let b = read_only_host(&world, lost).await;
-            let report = check::check(&*env.lun, &check::Options::default()).await;
+            let report = lunfs_check::check(&*env.lun, &lunfs_check::Options::default()).await;
             let report = report.expect("checks");
             assert!(report.errors().any(|error| error.what.contains("of its header")), "{lost:?}");
             let done = repaired(env).await;

@@ -10,13 +10,15 @@ use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use lunfs_api::request::{self, Occasion};
 use lunfs_api::{ErrorKind, record};
-use lunfs_cli::out::{self, errln, outln};
+use lunfs_client::failure::is_reply;
+use lunfs_client::location;
 use lunfs_format::xattr::SHARED_XATTR;
+use lunfs_pool::moves::finish;
+use lunfs_pool::resolve;
 use lunfs_sys::FILE_EXPORTS;
+use lunfs_terminal::out::{self, errln, outln};
 
 use self::attachment::{Attachment, Content};
-use crate::client::{location, pools};
-use crate::pool::finish;
 
 /// Command-line arguments of `attach`.
 #[derive(Args)]
@@ -75,9 +77,9 @@ fn attachment_of(path: &Path, real: &Path, content: Content) -> Result<Attachmen
 
 /// Returns whether the daemon knows announcements.
 fn announce(path: &Path, occasion: Option<Occasion>, tpm: bool) -> Result<bool> {
-    let (mount, path) = location::trusted_file(path)?;
+    let (mount, path) = resolve::trusted_file(path)?;
     match location::call(&mount, request::AnnounceVm { path, occasion, tpm }) {
-        Err(why) if location::is_reply(&why, &ErrorKind::UnknownRequest) => Ok(false),
+        Err(why) if is_reply(&why, &ErrorKind::UnknownRequest) => Ok(false),
         announced => announced.map(|_| true),
     }
 }
@@ -85,7 +87,7 @@ fn announce(path: &Path, occasion: Option<Occasion>, tpm: bool) -> Result<bool> 
 /// Announces the VM, and starts the exports. Only a refused VM is a failure.
 pub fn attach(options: &Attach) -> Result<ExitCode> {
     let real = &finish::usable(&std::path::absolute(&options.path)?)?;
-    location::trusted_file(real)?;
+    resolve::trusted_file(real)?;
     let attachment = attachment_of(&options.path, real, options.format)?;
     // Before the announcement, which would take this process for the VM.
     let backing = attachment.backing();
@@ -127,7 +129,7 @@ pub fn attach(options: &Attach) -> Result<ExitCode> {
 /// Withdraws an announcement, and ends the export. That fails while it has clients.
 pub fn detach(Detach { path }: &Detach) -> Result<ExitCode> {
     // The export ends even if its name no longer leads to one file.
-    let real = &pools::locate(path).ok().flatten().map_or_else(|| path.clone(), |it| it.path);
+    let real = &resolve::locate(path).ok().flatten().map_or_else(|| path.clone(), |it| it.path);
     if real.try_exists()? {
         announce(real, None, false)?;
     }

@@ -7,9 +7,9 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, Result};
 use clap::Args;
 use lunfs_cli::backup::{Archive, Common};
-use lunfs_cli::error::CouldNotRun;
+use lunfs_client::failure::CouldNotRun;
+use lunfs_client::location::shown;
 
-use crate::client::location::shown;
 use crate::commands::mount::succession::program_name;
 
 /// Its places from the directory of this program: in a build, and in the package.

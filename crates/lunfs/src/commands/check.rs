@@ -10,25 +10,26 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_api::record;
-use lunfs_cli::error::CouldNotRun;
-use lunfs_cli::out::{self, outln};
-use lunfs_cli::progress::Progress;
-use lunfs_cli::size::Size;
-use lunfs_core::check::{self, RepairOptions, Report};
+use lunfs_check::{RepairOptions, Report};
+use lunfs_client::failure::CouldNotRun;
+use lunfs_client::location::{self, Location};
+use lunfs_client::runtime;
 use lunfs_core::env::Env;
 use lunfs_core::{Identity, Kind};
 use lunfs_format::BLOCK;
 use lunfs_host::lun::{Access, UringLun};
 use lunfs_host::machine::preflight;
 use lunfs_host::{Presence, identity};
+use lunfs_terminal::out::{self, outln};
+use lunfs_terminal::progress::Progress;
+use lunfs_terminal::size::Size;
 
 use self::changes::{Changes, print_some};
 use self::undo_file::Store;
-use crate::client::location::{self, Location};
 use crate::commands::hosts;
 use crate::source::reader::Reader;
 use crate::source::sharing::{self, FenceMethod};
-use crate::{logging, runtime};
+use crate::{environment, logging};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -235,7 +236,7 @@ fn unmounted<T>(
             true => None,
             false => sharing::array_for(&lun.source(), fence).await?.ok(),
         };
-        Ok(work(&runtime::offline_env(lun, &identity, array.as_ref()), &identity).await?)
+        Ok(work(&environment::offline_env(lun, &identity, array.as_ref()), &identity).await?)
     })
 }
 
@@ -256,15 +257,15 @@ fn repair(options: &Options) -> Result<Changes> {
         progress: Some(&progress),
     };
     unmounted(options, async |env, identity| match options.dry_run {
-        true => Ok(Changes::of(&check::dry_run(env, identity, how).await?)),
-        false => check::repair(env, identity, how).await.map(|_| store.changes.take()),
+        true => Ok(Changes::of(&lunfs_check::dry_run(env, identity, how).await?)),
+        false => lunfs_check::repair(env, identity, how).await.map(|_| store.changes.take()),
     })
 }
 
 fn undo(options: &Options, file: &Path) -> Result<()> {
     let (patch, _) = undo_file::read(file)?;
     unmounted(options, async |env, me| {
-        check::undo(env, me, options.others_are_gone, &patch).await
+        lunfs_check::undo(env, me, options.others_are_gone, &patch).await
     })?;
     if !options.json {
         outln!("the repair is undone: the volume is as damaged as before");
@@ -276,8 +277,8 @@ fn read(source: &Path, offline: bool) -> Result<Report> {
     let lun = UringLun::open(source, Access::ReadOnly)?;
     let display = RefCell::new(Progress::new("checking", 100));
     let progress = |done: u64, total: u64| display.borrow_mut().reach(done * 100 / total.max(1));
-    let options = check::Options { offline, progress: Some(&progress) };
-    runtime::block_on(async { Ok(check::check(&lun, &options).await?) })
+    let options = lunfs_check::Options { offline, progress: Some(&progress) };
+    runtime::block_on(async { Ok(lunfs_check::check(&lun, &options).await?) })
 }
 
 fn print(changes: &Changes, report: &Report) {

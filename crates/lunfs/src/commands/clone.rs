@@ -6,14 +6,14 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_api::request;
-use lunfs_cli::error::CouldNotRun;
 use lunfs_cli::name::DiskAt;
-use lunfs_cli::out::{self, outln};
-use lunfs_mover::disk::Disk;
+use lunfs_client::disk::Disk;
+use lunfs_client::failure::CouldNotRun;
+use lunfs_client::location;
 use lunfs_mover::scrub;
+use lunfs_pool::resolve;
 use lunfs_sys::Mount;
-
-use crate::client::{location, pools};
+use lunfs_terminal::out::{self, outln};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -35,8 +35,8 @@ pub struct Options {
 pub fn run(options: &Options) -> Result<ExitCode> {
     let DiskAt { disk, snapshot } = &options.source;
     // Restrict symlinks in the source too: the owner of the clone's directory could read it.
-    let (from, source) = location::trusted_file(disk)?;
-    let (mount, path) = location::name_on_mount(&pools::place_on(&options.path, &from)?)?;
+    let (from, source) = resolve::trusted_file(disk)?;
+    let (mount, path) = resolve::name_on_mount(&resolve::place_on(&options.path, &from)?)?;
     if from.device != mount.device {
         bail!(
             "{} and {} are on different mounts; nothing was done: create the clone on the mount of \

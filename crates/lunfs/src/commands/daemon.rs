@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_cli::name;
-use lunfs_cli::out::errln;
+use lunfs_client::runtime;
 use lunfs_core::{Kind, MountOptions, Volume, ensure_may_write, read_superblock};
 use lunfs_format::{Holder, Locking, Superblock};
 use lunfs_host::array::{self, Array};
@@ -26,16 +26,16 @@ use lunfs_host::{
 };
 use lunfs_sys::text::encode;
 use lunfs_sys::waits;
+use lunfs_terminal::out::errln;
 use rustix::mount::MountFlags;
 use tokio::task::spawn_local;
 
-use crate::client::version;
 use crate::commands::keeper;
 use crate::commands::mount::{self, succession};
 use crate::logging::{self, Keep};
-use crate::runtime;
 use crate::source::{locking, sharing};
 use crate::systemd::notify;
+use crate::{environment, version};
 
 /// Time allowed for reporting a panic before the process aborts.
 const PANIC_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -201,7 +201,7 @@ async fn serve(options: &Options) -> Result<MountExit> {
         array.iter().try_for_each(Array::ensure_sole_key_manager)?;
         let fence = ImageFence::for_mount(lun.source(), identity.clone(), options.gone.clone());
         fence.wait_for_exited_hosts().await;
-        (runtime::env(lun, fence, array.as_ref()), opened, engine, None, array)
+        (environment::env(lun, fence, array.as_ref()), opened, engine, None, array)
     };
     let read_only = options.read_only || options.copy;
     let fence = if array.is_some() { array::FENCE } else { env.fence.method() };

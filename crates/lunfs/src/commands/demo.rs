@@ -16,9 +16,8 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_api::record;
-use lunfs_cli::error::CouldNotRun;
-use lunfs_cli::out::outln;
-
+use lunfs_client::failure::CouldNotRun;
+use lunfs_terminal::out::outln;
 use sandbox::{Host, Sandbox};
 
 const SIZE: &str = "1G";
@@ -62,7 +61,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     rustix::stdio::dup2_stdout(std::io::stderr())?;
     let result = narrate(options)?;
     rustix::stdio::dup2_stdout(stdout)?;
-    lunfs_cli::out::json(result);
+    lunfs_terminal::out::json(result);
     Ok(ExitCode::SUCCESS)
 }
 
@@ -110,7 +109,7 @@ fn narrate(options: &Options) -> Result<Output> {
         sandbox.run_echoed(&["check"], &[&image])?;
     }
     outln!("");
-    let next = NEXT.replace("PROGRAM", &crate::client::location::shown(std::env::current_exe()?));
+    let next = NEXT.replace("PROGRAM", &lunfs_client::location::shown(std::env::current_exe()?));
     let done = format!("Done in {:.0} s.{next}", started.elapsed().as_secs_f64());
     done.lines().for_each(|line| outln!("{line}"));
     Ok(result)

@@ -7,12 +7,10 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::{Fullness, MountState, Overview};
 use lunfs_api::{record, request};
-use lunfs_cli::out::{self, errln, or_dash, outln};
-use lunfs_cli::size::Size;
-use lunfs_client::control;
+use lunfs_client::{control, location};
 use lunfs_format::BLOCK;
-
-use crate::client::location;
+use lunfs_terminal::out::{self, errln, or_dash, outln};
+use lunfs_terminal::size::Size;
 
 /// Command-line arguments.
 #[derive(Args)]

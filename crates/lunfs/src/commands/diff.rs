@@ -4,14 +4,14 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use lunfs_api::record;
 use lunfs_api::reply::ChangedRun;
-use lunfs_api::request;
+use lunfs_api::{record, request};
 use lunfs_cli::name::{DiskAt, SnapshotAt};
-use lunfs_cli::out::outln;
+use lunfs_client::location;
+use lunfs_pool::resolve;
+use lunfs_terminal::out::outln;
 
-use crate::client::location;
-use crate::client::runs::{Origin, RunList};
+use crate::runs::{Origin, RunList};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -43,8 +43,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let SnapshotAt(old, since) = &options.since;
     let same = DiskAt { disk: old.clone(), snapshot: None };
     let DiskAt { disk, snapshot } = options.disk.as_ref().unwrap_or(&same);
-    let (from, since_path) = location::file(old)?;
-    let (mount, path) = location::file(disk)?;
+    let (from, since_path) = resolve::file(old)?;
+    let (mount, path) = resolve::file(disk)?;
     if from.device != mount.device {
         bail!("{} and {} are on different mounts", old.display(), disk.display());
     }

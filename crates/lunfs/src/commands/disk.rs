@@ -3,18 +3,13 @@
 mod copy;
 mod create;
 mod delete;
-mod import;
-mod import_job;
-pub mod instant;
+pub mod fill;
 mod list;
 pub mod map;
 pub mod marks;
 mod merge;
 mod provision;
-mod qemu_img;
 pub mod replica;
-mod source;
-mod target;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -23,12 +18,13 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use lunfs_api::reply::ListedDisk;
 use lunfs_api::{ErrorKind, record, request};
-use lunfs_cli::out::{self, outln};
-use lunfs_cli::size::{Change, Size};
+use lunfs_client::failure::is_reply;
+use lunfs_client::location::{self, shown};
+use lunfs_pool::resolve;
 use lunfs_sys::Mount;
+use lunfs_terminal::out::{self, outln};
+use lunfs_terminal::size::{Change, Size};
 
-use crate::client::location::{self, shown};
-use crate::client::pools;
 use crate::commands::export::ImageFormat;
 
 pub use self::delete::{Delete, delete};
@@ -60,7 +56,7 @@ enum Command {
     #[command(visible_alias = "mv")]
     Move(copy::Move),
     /// Fetch all data of an instant or archived disk, or wait until that is done
-    Fill(instant::Fill),
+    Fill(fill::Fill),
     /// Make a replica an ordinary disk
     Promote(replica::Promote),
     /// Make a disk a replica, so that it can receive what the other site has written
@@ -179,7 +175,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Command::Convert(options) => convert(options),
         Command::Copy(options) => copy::copy(options),
         Command::Move(options) => copy::relocate(options),
-        Command::Fill(options) => instant::fill(options),
+        Command::Fill(options) => fill::fill(options),
         Command::Promote(options) => replica::promote(options),
         Command::Demote(options) => replica::demote(options),
         Command::List(options) => list(options),
@@ -204,7 +200,7 @@ fn checked_size(size: u64) -> Result<u64> {
 }
 
 fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
-    let (mount, path) = location::file_to_change(disk)?;
+    let (mount, path) = resolve::file_to_change(disk)?;
     let shown = shown(disk);
     for _ in 0..RESIZE_ATTEMPTS {
         let now = location::call(&mount, request::Disk { path: path.clone(), space: false })?.size;
@@ -219,7 +215,7 @@ fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
             );
         }
         if size < now {
-            pools::ensure_no_overlay(&pools::disk(disk)?)?;
+            resolve::ensure_no_overlay(&resolve::disk(disk)?)?;
         }
         if resize_from(&mount, &path, now, size)? {
             match json {
@@ -237,7 +233,7 @@ fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
 /// `false`: the disk no longer has the size `from`, on which the decision rests.
 fn resize_from(mount: &Mount, path: &str, from: u64, size: u64) -> Result<bool> {
     match location::call(mount, request::ResizeDiskFrom { path: path.into(), from, size }) {
-        Err(e) if location::is_reply(&e, &ErrorKind::UnknownRequest) => {
+        Err(e) if is_reply(&e, &ErrorKind::UnknownRequest) => {
             location::call(mount, request::ResizeDisk { path: path.into(), size }).map(|_| true)
         }
         resized => Ok(resized?.is_some()),
@@ -252,7 +248,7 @@ fn serial(Serial { disk, serial, new, json }: &Serial) -> Result<ExitCode> {
     );
     let is_change = change.is_some();
     let (mount, path) =
-        if is_change { location::file_to_change(disk)? } else { location::file(disk)? };
+        if is_change { resolve::file_to_change(disk)? } else { resolve::file(disk)? };
     let mut reply = location::call(&mount, request::Serial { path, change })?;
     if *json {
         reply.path = location::absolute(disk);
@@ -269,7 +265,7 @@ fn serial(Serial { disk, serial, new, json }: &Serial) -> Result<ExitCode> {
 
 fn convert(Convert { file, format, json }: &Convert) -> Result<ExitCode> {
     // The directory entry gets a new inode, so a symlink is not followed.
-    let (mount, path) = location::name_on_mount(file)?;
+    let (mount, path) = resolve::name_on_mount(file)?;
     let shown = shown(file);
     let metadata = std::fs::symlink_metadata(file);
     let metadata = metadata.with_context(|| format!("cannot access {shown}"))?;

@@ -14,13 +14,13 @@ use lunfs_api::record;
 use lunfs_api::reply::{self, NewExport};
 use lunfs_api::request::{self, Protocol};
 use lunfs_cli::name::DiskAt;
-use lunfs_cli::out::{self, errln, outln};
-use lunfs_client::control;
+use lunfs_client::{control, location};
+use lunfs_pool::resolve;
 use lunfs_sys::run::export_names::create_directories;
 use lunfs_sys::text::encode;
 use lunfs_sys::{FILE_EXPORTS, file_exports};
+use lunfs_terminal::out::{self, errln, outln};
 
-use crate::client::location;
 use crate::commands::exports;
 
 /// Command-line arguments.
@@ -189,7 +189,7 @@ impl Single {
         };
         let export = self.common();
         let DiskAt { disk, snapshot } = &export.path;
-        let (mount, path) = location::trusted_file(disk)?;
+        let (mount, path) = resolve::trusted_file(disk)?;
         if let Single::File { at: None, .. } = self {
             create_directories_of(&self.address())?;
         }

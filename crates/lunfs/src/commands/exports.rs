@@ -7,13 +7,11 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::{record, request};
-use lunfs_cli::error::CouldNotRun;
-use lunfs_cli::out::{self, errln, outln};
-use lunfs_client::control;
+use lunfs_client::failure::CouldNotRun;
+use lunfs_client::{control, location};
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
-
-use crate::client::location;
+use lunfs_terminal::out::{self, errln, outln};
 
 /// Command-line arguments.
 #[derive(Args)]

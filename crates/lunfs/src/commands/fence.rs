@@ -8,11 +8,9 @@ use clap::Args;
 use lunfs_api::reply::Fenced;
 use lunfs_api::{record, request};
 use lunfs_cli::name;
-use lunfs_cli::out::{self, outln};
-use lunfs_client::control;
+use lunfs_client::{control, location};
 use lunfs_sys::Mount;
-
-use crate::client::location;
+use lunfs_terminal::out::{self, outln};
 
 /// Command-line arguments.
 #[derive(Args)]

@@ -11,8 +11,8 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
 use lunfs_api::record;
 use lunfs_cli::name;
-use lunfs_cli::out::{self, errln, outln};
-use lunfs_cli::size::Size;
+use lunfs_client::location::shown;
+use lunfs_client::runtime;
 use lunfs_core::env::{Env, Instant};
 use lunfs_core::{FormatOptions, exclude_hosts, exclude_hosts_without_fence, format_volume};
 use lunfs_format::{Geometry, Locking, POSITIONS, PlanError, Sizes, Superblock};
@@ -22,10 +22,11 @@ use lunfs_host::lun::{Access, Source, UringLun};
 use lunfs_host::machine::{preflight, signature};
 use lunfs_sys::device_name;
 use lunfs_sys::trusted_path::{PathHandle, Target};
+use lunfs_terminal::out::{self, errln, outln};
+use lunfs_terminal::size::Size;
 use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, openat, unlinkat};
 
-use crate::client::location::shown;
-use crate::runtime::{self, offline_env};
+use crate::environment::offline_env;
 use crate::source::locking::{self, LockingMethod};
 use crate::source::sharing::{self, FenceMethod, MaybeArray, TimingPreset};
 

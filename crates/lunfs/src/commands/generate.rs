@@ -10,8 +10,8 @@ use clap::{Args, Command, CommandFactory as _};
 use clap_complete::Shell;
 use lunfs_cli::help;
 
-use crate::client::version;
 use crate::commands::{mount, unmount};
+use crate::version;
 
 /// The section for commands of administrators.
 const SECTION: &str = "8";

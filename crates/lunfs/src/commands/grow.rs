@@ -10,16 +10,17 @@ use clap::Args;
 use lunfs_api::reply::Grown;
 use lunfs_api::watch::Status;
 use lunfs_api::{ErrorKind, request};
-use lunfs_cli::out::{self, errln, outln};
-use lunfs_cli::size::Size;
-use lunfs_cli::time;
+use lunfs_client::failure::is_reply;
+use lunfs_client::location::{self, shown};
+use lunfs_client::volume;
 use lunfs_core::grow_unmounted;
 use lunfs_format::BLOCK;
 use lunfs_sys::Mount;
 use lunfs_sys::text::decode;
+use lunfs_terminal::out::{self, errln, outln};
+use lunfs_terminal::size::Size;
+use lunfs_terminal::time;
 
-use crate::client::location::{self, shown};
-use crate::client::volume;
 use crate::source::reader::Reader;
 use crate::source::unmounted;
 
@@ -103,7 +104,7 @@ fn wait_and_grow(mount: &Mount, size: Option<u64>, timeout: Duration) -> Result<
     let (began, mut told) = (Instant::now(), String::new());
     loop {
         match volume::change(mount, request::Grow { size }) {
-            Err(e) if location::is_reply(&e, &ErrorKind::Busy) => {
+            Err(e) if is_reply(&e, &ErrorKind::Busy) => {
                 let why = format!("{e:#}");
                 anyhow::ensure!(
                     began.elapsed() < timeout,

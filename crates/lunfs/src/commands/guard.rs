@@ -7,15 +7,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
-use lunfs_client::control;
+use lunfs_client::location::{self, shown};
+use lunfs_client::{control, runtime};
 use lunfs_ha::guard;
 use lunfs_ha::site::Site;
 use lunfs_sys::Signals;
 
-use crate::client::location::{self, shown};
 use crate::commands::mount::succession;
 use crate::logging::{self, Keep};
-use crate::{runtime, systemd};
+use crate::systemd;
 
 static STOP: AtomicBool = AtomicBool::new(false);
 

@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use lunfs_api::ha::{self, WorkloadState};
-use lunfs_cli::out::{self, errln, outln};
 use lunfs_ha::site::Site;
 use lunfs_ha::snapshots::Snapshots;
 use lunfs_ha::table::{self, Definition};
 use lunfs_ha::virsh::Domain;
 use lunfs_ha::{agent, locks, markers, merge, view};
 use lunfs_rules::ha::records::Wanted;
+use lunfs_terminal::out::{self, errln, outln};
 
 use super::guard::{self, Volume};
 use crate::systemd;
@@ -222,8 +222,8 @@ fn remove(site: &Site, Named { name, json }: &Named) -> Result<()> {
         Ok(())
     })?;
     markers::unmark_others(site, &table)?;
-    site.shelf::<Definition>()?.remove(name)?;
-    site.find::<Snapshots>()?.map(|shelf| shelf.remove(name)).transpose()?;
+    site.records::<Definition>()?.remove(name)?;
+    site.find::<Snapshots>()?.map(|records| records.remove(name)).transpose()?;
     if last.kind == "domain" && last.state != WorkloadState::Dormant {
         errln!("start or add {name} only where it has run last: elsewhere it may have old disks");
     }
@@ -244,7 +244,9 @@ fn start(site: &Site, options: &Switch, is_forced: bool) -> Result<()> {
         let domain = Domain { name: name.clone(), uuid: site.read::<Definition>(name)?.uuid() };
         match merge::update_idle(site, &domain)?.refusal(name) {
             Some(_) if is_forced => {
-                site.shelf()?.update(name, |it: &mut Definition| Ok(it.doubt.take())).map(drop)?;
+                site.records()?
+                    .update(name, |it: &mut Definition| Ok(it.doubt.take()))
+                    .map(drop)?;
             }
             Some(why) => bail!("{name} is not started: {why}"),
             None => {}

@@ -7,10 +7,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use lunfs_api::record;
-use lunfs_cli::out::{self, outln};
-use lunfs_cli::time;
 use lunfs_host::observe::hooks::{self, Directories, Hook, Notice, Origin};
 use lunfs_sys::text::encode;
+use lunfs_terminal::out::{self, outln};
+use lunfs_terminal::time;
 
 /// Command-line arguments.
 #[derive(Args)]

@@ -1,6 +1,5 @@
 //! `lunfs hosts`: lists the hosts in the heartbeat region.
 
-use crate::source::reader::Slot;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -9,13 +8,13 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::{Host, HostState, Overview, Reservation};
 use lunfs_api::{record, request};
-use lunfs_cli::out::{self, or_dash, outln};
+use lunfs_client::location::{self, Location};
 use lunfs_format::{DecodeError, Heartbeat, SlotNo};
 use lunfs_host::control::describe;
 use lunfs_host::{Presence, array, presences};
+use lunfs_terminal::out::{self, or_dash, outln};
 
-use crate::client::location::{self, Location};
-use crate::source::reader::Reader;
+use crate::source::reader::{Reader, Slot};
 use crate::source::sharing;
 
 /// Command-line arguments.
@@ -93,7 +92,7 @@ fn with_paths(host: Host, reservation: Option<&Reservation>) -> Row {
 
 /// The hosts, and of the overview only the fence and the reservation.
 fn of_source(source: &Path) -> Result<(Vec<Host>, Overview)> {
-    crate::logging::waits::show();
+    lunfs_client::waits::show();
     let reader = Reader::open(source)?;
     let heartbeats = reader.heartbeats()?;
     let known = presence(source, &heartbeats)?;

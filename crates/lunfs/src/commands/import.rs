@@ -11,24 +11,24 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::JobKind;
-use lunfs_cli::background::Waiting;
-use lunfs_cli::out::{self, errln, outln};
-use lunfs_cli::size::Size;
-use lunfs_cli::time::ms;
 use lunfs_cli::transfer::Rate;
+use lunfs_cli::waiting::Waiting;
+use lunfs_client::failure::refused;
 use lunfs_image::given::Purpose;
 use lunfs_image::survey::{Found, Survey};
-use lunfs_mover::failure::refused;
+use lunfs_import::origins::Origins;
+use lunfs_import::vm::Order;
+use lunfs_import::vm::inspect::Inspected;
+use lunfs_import::vm::layout::{Choices, Layout};
 use lunfs_mover::job::Pace;
 use lunfs_sys::text::encode;
+use lunfs_terminal::out::{self, errln, outln};
+use lunfs_terminal::size::Size;
+use lunfs_terminal::time::ms;
 use lunfs_vm::Devices;
 
 use self::report::{Imported, Listed, Listing};
 use super::transfer;
-use crate::import::Order;
-use crate::import::inspect::Inspected;
-use crate::import::layout::{Choices, Layout};
-use crate::import::origins::Origins;
 
 /// The exit code after the frozen links of a running VM.
 const UNFINISHED: u8 = 3;

@@ -6,24 +6,23 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
-use lunfs_api::record;
 use lunfs_api::record::{Record as _, Unknown};
 use lunfs_api::reply::{
     Counters, Fullness, MountState, Overview, Properties, Reservation, UpgradeState,
 };
-use lunfs_api::request;
-use lunfs_cli::out::{self, outln};
-use lunfs_cli::size::Size;
+use lunfs_api::{record, request};
+use lunfs_client::location::{self, Location};
 use lunfs_format::BLOCK;
 use lunfs_host::control::describe;
 use lunfs_host::lun::IoEngine;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
+use lunfs_terminal::out::{self, outln};
+use lunfs_terminal::size::Size;
 
-use crate::client::location::{self, Location};
-use crate::client::version;
 use crate::source::reader::Reader;
 use crate::source::sharing;
+use crate::version;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -96,7 +95,7 @@ fn of_mount(mount: &Mount) -> Result<Description> {
 
 /// The properties that can be read without mounting.
 fn of_source(source: &Path) -> Result<Description> {
-    crate::logging::waits::show();
+    lunfs_client::waits::show();
     let reader = Reader::open(source)?;
     let slots = reader.heartbeats()?;
     let (fence, reservation) = sharing::fence_of(&reader, &slots);

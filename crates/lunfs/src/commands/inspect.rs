@@ -9,11 +9,11 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use lunfs_api::record;
-use lunfs_cli::out::{self, fields, outln};
 use lunfs_format::{
     BlockNo, Doorbell, Group, Inode, JOURNAL_HEADERS, JOURNAL_RING, JournalHeader, Lock, NodeBlock,
     RecordHead, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock, is_blank, kind, kind_of,
 };
+use lunfs_terminal::out::{self, fields, outln};
 
 use crate::source::reader::Reader;
 

@@ -8,17 +8,15 @@ use anyhow::Result;
 use clap::{Args, Subcommand};
 use lunfs_api::reply::{Job, JobState};
 use lunfs_api::{ErrorKind, record, request};
-use lunfs_cli::background::{self, Saved};
-use lunfs_cli::error::CouldNotRun;
-use lunfs_cli::out::{self, errln, or_dash, outln};
-use lunfs_cli::size::Size;
-use lunfs_cli::time::{self, duration};
-use lunfs_client::control;
+use lunfs_client::background::{self, Saved};
+use lunfs_client::failure::{CouldNotRun, is_reply};
+use lunfs_client::{control, job, location};
 use lunfs_sys::now_ms;
 use lunfs_sys::run::jobs::saved_jobs;
 use lunfs_sys::text::encode;
-
-use crate::client::{job, location};
+use lunfs_terminal::out::{self, errln, or_dash, outln};
+use lunfs_terminal::size::Size;
+use lunfs_terminal::time::{self, duration};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -132,7 +130,7 @@ fn list(List { dir, json }: &List) -> Result<ExitCode> {
         match location::call(&mount, request::Jobs) {
             Ok(found) => jobs.extend(found),
             // An older daemon has none.
-            Err(e) if location::is_reply(&e, &ErrorKind::UnknownRequest) => {}
+            Err(e) if is_reply(&e, &ErrorKind::UnknownRequest) => {}
             Err(e) if dir.is_some() && e.is::<CouldNotRun>() => return Err(e),
             // A dead or hung mount must hide neither its own jobs nor those of others.
             Err(e) => {

@@ -5,9 +5,10 @@ use std::os::fd::AsFd as _;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
+use lunfs_client::runtime;
 
 use crate::commands::mount::succession;
-use crate::{runtime, systemd};
+use crate::systemd;
 
 /// Returns when it has neither a daemon nor an export.
 pub fn run() -> Result<ExitCode> {

@@ -17,16 +17,15 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use lunfs_cli::out::errln;
 use lunfs_client::control;
 use lunfs_ha::domains::{self, Call, REVERT};
-use lunfs_ha::pool;
+use lunfs_pool::moves::finish;
+use lunfs_pool::resolve;
+use lunfs_terminal::out::errln;
 
 use self::domain::{Below, Source};
 use super::attach::attachment::{Attachment, Content};
 use super::attach::backing::{Backing, chain_of};
-use crate::client::pools;
-use crate::pool::finish;
 
 /// The arguments that libvirt gives to a hook.
 #[derive(Args)]
@@ -105,9 +104,9 @@ fn read_xml() -> Result<String> {
 
 /// Where a file is now, for a domain that opens it without the hook.
 fn on_mount(path: &str) -> Result<String> {
-    match pool::locate(Path::new(path)) {
+    match lunfs_pool::locate(Path::new(path)) {
         Ok(Some(found)) => Ok(found.path.to_str().context("its path is not UTF-8")?.into()),
-        Err(error) if !pool::is_missing(&error) => Err(pools::typed(error)),
+        Err(error) if !lunfs_pool::is_missing(&error) => Err(resolve::typed(error)),
         _ => Ok(path.into()),
     }
 }
@@ -117,7 +116,7 @@ struct Volumes;
 impl domain::Files for Volumes {
     fn is_on_volume(&self, path: &str) -> bool {
         control::containing_mount(Path::new(path)).is_ok_and(|mount| mount.is_some())
-            || !matches!(pool::locate(Path::new(path)), Ok(None))
+            || !matches!(lunfs_pool::locate(Path::new(path)), Ok(None))
     }
 
     fn chain_of(&self, path: &str, content: Content) -> Result<Vec<Backing>> {

@@ -9,20 +9,20 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use lunfs_cli::out::errln;
-use lunfs_cli::time;
+use lunfs_client::location::shown;
+use lunfs_client::runtime;
 use lunfs_ha::cgroup::Cgroup;
 use lunfs_ha::locks::{self, Claim, POLL, Request};
 use lunfs_ha::reaper::{self, Reaper};
 use lunfs_ha::site::Site;
 use lunfs_ha::ticket::{Fact, Target};
 use lunfs_rules::ha::lock::{Mode, Outcome};
+use lunfs_terminal::out::errln;
+use lunfs_terminal::time;
 use rustix::process::{Signal, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::guard::Volume;
-use crate::client::location::shown;
-use crate::runtime;
 
 /// `EX_TEMPFAIL`: the lock is held, or the other side has won.
 const NOT_GRANTED: u8 = 75;
@@ -34,7 +34,7 @@ const NOTICE_AFTER: Duration = Duration::from_secs(5);
 #[derive(Args)]
 pub struct Options {
     /// Name of the lock: letters, digits and ._-+:@
-    #[arg(value_parser = lunfs_ha::store::name)]
+    #[arg(value_parser = lunfs_client::records::name)]
     name: String,
     /// The command, which gets a rising number in LUNFS_TOKEN
     #[arg(last = true, required_unless_present = "once")]

@@ -7,12 +7,11 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::{Lock, RangeLock};
 use lunfs_api::{record, request};
-use lunfs_cli::out::{self, errln, or_dash, outln};
+use lunfs_client::location;
 use lunfs_rules::ha::lock::{Mode, Presence};
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
-
-use crate::client::location;
+use lunfs_terminal::out::{self, errln, or_dash, outln};
 
 /// Command-line arguments.
 #[derive(Args)]

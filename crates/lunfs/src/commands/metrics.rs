@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use clap::Args;
 use lunfs_api::record;
-use lunfs_cli::error::CouldNotRun;
-use lunfs_cli::out::{self, outln};
+use lunfs_client::failure::CouldNotRun;
+use lunfs_client::monitor;
+use lunfs_terminal::out::{self, outln};
 
 use self::series::Family;
 use self::text::Format;
-use crate::client::monitor;
 use crate::http::{Address, Listener, Request, Response};
 
 /// The least time between two queries of the daemons, however many clients ask.

@@ -54,10 +54,9 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{CommandFactory as _, Parser, Subcommand};
-use lunfs_cli::out;
+use lunfs_terminal::out;
 
-use crate::client::version;
-use crate::systemd;
+use crate::{systemd, version};
 
 /// A clustered file system for virtual machine disks: one volume, mounted by many hosts at once.
 #[derive(Parser)]
@@ -129,7 +128,7 @@ enum Command {
     Archive(backup::Options),
     /// Read the source of a disk; started by a daemon
     #[command(hide = true)]
-    Supply(disk::instant::Supply),
+    Supply(disk::fill::Supply),
     /// List, follow and cancel long work, such as creating and merging disks
     Job(job::Options),
     /// Export a disk as a file, or over vhost-user-blk or NBD; list the exports
@@ -253,7 +252,7 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Receive(options) => receive::run(&options),
         Command::Import(options) => import::run(&options),
         Command::Backup(_) | Command::Archive(_) => backup::run(),
-        Command::Supply(options) => disk::instant::supply(&options),
+        Command::Supply(options) => disk::fill::supply(&options),
         Command::Job(options) => job::run(&options),
         Command::Export(options) => export::run(&options),
         Command::Exports(options) => exports::run(&options),

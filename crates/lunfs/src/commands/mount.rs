@@ -29,10 +29,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_api::record;
-use lunfs_cli::error::CouldNotRun;
 use lunfs_cli::name;
-use lunfs_cli::out::{self, errln, outln};
-use lunfs_client::control;
+use lunfs_client::failure::CouldNotRun;
+use lunfs_client::{control, location, runtime};
 use lunfs_format::{Heartbeat, Holder};
 use lunfs_host::daemon::parent::{self, DaemonExit};
 use lunfs_host::lun::{Access, FileKey, Source};
@@ -41,15 +40,14 @@ use lunfs_host::{Duplicate, find_duplicate};
 use lunfs_sys::run::cause;
 use lunfs_sys::text::{encode, printable};
 use lunfs_sys::{Signals, ignore_sighup, sighup_unmounts};
+use lunfs_terminal::out::{self, errln, outln};
 use rustix::process::{
     Pid, PidfdFlags, Resource, Rlimit, Signal, getpid, getrlimit, pidfd_open, pidfd_send_signal,
     setrlimit,
 };
 
-use crate::client::location;
 use crate::commands::export;
 use crate::logging::{self, Keep};
-use crate::runtime;
 use crate::source::locking;
 use crate::systemd::notify;
 
@@ -248,7 +246,7 @@ fn start_detached(options: &Options) -> Result<Result<String, ExitCode>> {
 fn run_parent(options: &Options) -> Result<ExitCode> {
     // Now, while the name still refers to this version.
     let program = succession::program_name()?;
-    logging::waits::show();
+    lunfs_client::waits::show();
     let source = location::source(&options.source)?;
     let opened = Arc::new(Source::open(&source, Access::ReadOnly)?);
     let copied = original_in_use(&opened, options.copy)?;

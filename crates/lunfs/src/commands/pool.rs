@@ -9,16 +9,15 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use lunfs_api::{ErrorKind, record};
-use lunfs_cli::out::{self, outln};
-use lunfs_cli::size::Size;
 use lunfs_client::control;
-use lunfs_ha::pool::membership::{self, Removal};
-use lunfs_ha::pool::{self, Named};
-use lunfs_mover::failure::refused;
-
-use crate::client::location::shown;
-use crate::client::pools;
-use crate::pool::remains;
+use lunfs_client::failure::refused;
+use lunfs_client::location::shown;
+use lunfs_ha::pools::TENANTS;
+use lunfs_pool::membership::{self, Removal};
+use lunfs_pool::moves::remains;
+use lunfs_pool::{Named, resolve};
+use lunfs_terminal::out::{self, outln};
+use lunfs_terminal::size::Size;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -128,7 +127,7 @@ impl Options {
 pub fn run(options: &Options) -> Result<ExitCode> {
     let why = || refused(ErrorKind::Denied, "only root may use pools; use sudo".into());
     ensure!(rustix::process::geteuid().is_root(), why());
-    dispatch(&options.command).map_err(pools::typed)
+    dispatch(&options.command).map_err(resolve::typed)
 }
 
 fn dispatch(command: &Command) -> Result<ExitCode> {
@@ -141,12 +140,14 @@ fn dispatch(command: &Command) -> Result<ExitCode> {
         }
         Command::Remove(Remove { dirs, force, forget, json }) => {
             let removal = Removal { is_forced: *force, forgets: *forget };
-            let record = membership::remove(&points(dirs)?, removal, remains::prepare_removal)?;
+            let record = membership::remove(&points(dirs)?, removal, |pool, member| {
+                remains::prepare_removal(pool, member, &TENANTS)
+            })?;
             list::changed(&record, *json)
         }
         Command::List(options) => list::run(options),
         Command::Locate(Locate { name, json }) => {
-            let found = pool::locate(name)?.with_context(|| outside(name))?;
+            let found = lunfs_pool::locate(name)?.with_context(|| outside(name))?;
             print(&found.named, &found.path, found.unfinished.is_some(), *json)
         }
         Command::Place(options) => place(options),
@@ -170,11 +171,12 @@ fn outside(path: &Path) -> String {
 }
 
 fn place(Place { file: Locate { name, json }, size, beside }: &Place) -> Result<ExitCode> {
-    let named = pool::named(name)?.with_context(|| outside(name))?;
-    let volume = |it: &PathBuf| anyhow::Ok(pool::locate(it)?.with_context(|| outside(it))?.volume);
+    let named = lunfs_pool::named(name)?.with_context(|| outside(name))?;
+    let volume =
+        |it: &PathBuf| anyhow::Ok(lunfs_pool::locate(it)?.with_context(|| outside(it))?.volume);
     let wanted = beside.as_ref().map(volume).transpose()?;
     let path = named.pool.place(&named.name, size.0, wanted.as_deref())?;
-    lunfs_mover::disk::Disk::named(&path)?.ensure_free()?;
+    lunfs_client::disk::Disk::named(&path)?.ensure_free()?;
     print(&named, &path, false, *json)
 }
 

@@ -10,15 +10,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::Result;
 use clap::Args;
 use lunfs_api::record;
-use lunfs_cli::error::CouldNotRun;
-use lunfs_cli::out::{self, errln, outln};
+use lunfs_client::failure::CouldNotRun;
+use lunfs_client::location::shown;
+use lunfs_client::runtime;
 use lunfs_host::array::probe::{self, Finding, Findings, Machines, Verdict};
 use lunfs_sys::{Signals, device_name};
+use lunfs_terminal::out::{self, errln, outln};
 use serde::Serialize;
 
-use crate::client::location::shown;
-use crate::client::version;
-use crate::runtime;
+use crate::version;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -96,7 +96,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 
 /// The first signal ends the tests and lets the probe clean up; the second ends the process.
 fn examine(options: &Options) -> Result<Findings> {
-    crate::logging::waits::show();
+    lunfs_client::waits::show();
     let is_interrupted = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&is_interrupted);
     runtime::on_signals(Signals::listen, move || {

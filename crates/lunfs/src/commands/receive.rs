@@ -7,15 +7,15 @@ use std::process::ExitCode;
 use anyhow::{Result, ensure};
 use clap::Args;
 use lunfs_api::reply::JobKind;
-use lunfs_cli::background::Waiting;
-use lunfs_cli::out::outln;
 use lunfs_cli::transfer::Rate;
-use lunfs_mover::disk::Disk;
+use lunfs_cli::waiting::Waiting;
+use lunfs_client::disk::Disk;
 use lunfs_mover::receive;
+use lunfs_pool::resolve;
+use lunfs_terminal::out::outln;
 use rustix::fs::{FileType, fstat};
 
 use super::transfer::{self, report};
-use crate::client::pools;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -47,7 +47,7 @@ pub struct Options {
 pub fn run(
     Options { disk, state, promote, new_source, force, rate, waiting, json }: &Options,
 ) -> Result<ExitCode> {
-    let disk = Disk::named(&pools::place(disk, 0)?)?;
+    let disk = Disk::named(&resolve::place(disk, 0)?)?;
     if *state {
         outln!("{}", receive::state(&disk)?);
         return Ok(ExitCode::SUCCESS);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use lunfs_cli::out::{self, errln, outln};
+use lunfs_client::{location, runtime};
 use lunfs_core::env::Instant;
 use lunfs_format::Superblock;
 use lunfs_host::control::describe;
@@ -14,10 +14,10 @@ use lunfs_host::lun::{Access, Source, UringLun};
 use lunfs_host::machine::{preflight, signature};
 use lunfs_host::{Duplicate, ImageFence, find_duplicate, identity};
 use lunfs_sys::text::encode;
+use lunfs_terminal::out::{self, errln, outln};
 
-use crate::client::location;
 use crate::commands::mount::COPY_WARNING;
-use crate::runtime;
+use crate::environment;
 use crate::source::sharing;
 
 /// Command-line arguments.
@@ -72,7 +72,7 @@ fn assign_identity(source: Arc<Source>, others_are_gone: bool) -> Result<(Superb
     let fence = ImageFence::for_copy(lun.source(), identity.clone(), &copied);
     let volume = runtime::block_on(async {
         let array = sharing::array_for(&lun.source(), None).await?.ok();
-        let env = runtime::env(lun, fence, array.as_ref());
+        let env = environment::env(lun, fence, array.as_ref());
         let superblock = lunfs_core::resignature(&env, &identity, others_are_gone).await?;
         // A crash before this leaves a signature that the next mount corrects.
         signature::refresh(&*env.lun, &superblock, Instant::FAR).await?;

@@ -10,18 +10,19 @@ use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_api::reply::{Job, JobKind, MountState, Restarted};
 use lunfs_api::{record, request};
-use lunfs_cli::error::CouldNotRun;
-use lunfs_cli::out::{self, errln, outln};
-use lunfs_client::control;
+use lunfs_client::failure::CouldNotRun;
+use lunfs_client::wait::poll;
+use lunfs_client::{control, location};
 use lunfs_ha::site::Site;
 use lunfs_host::daemon::seal;
+use lunfs_pool::resolve;
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
+use lunfs_terminal::out::{self, errln, outln};
 
-use crate::client::{location, version};
 use crate::commands::guard;
 use crate::commands::mount::succession::Offer;
-use crate::runtime::poll;
+use crate::version;
 
 /// How long the new daemon may take to mount.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -188,7 +189,7 @@ fn wait_for_successor(
 }
 
 fn continue_fill(disk: &str) -> Result<()> {
-    let (mount, path) = location::file_to_change(Path::new(&decode(disk)))?;
+    let (mount, path) = resolve::file_to_change(Path::new(&decode(disk)))?;
     location::call(&mount, request::StartFill { path, source: None, lifts_rate: false }).map(drop)
 }
 

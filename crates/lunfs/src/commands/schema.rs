@@ -12,8 +12,8 @@ use lunfs_api::record::Record as _;
 use lunfs_api::schema::Key;
 use lunfs_api::{record, reply};
 use lunfs_cli::backup::output as backup;
-use lunfs_cli::error::CouldNotRun;
-use lunfs_cli::out::{self, outln};
+use lunfs_client::failure::CouldNotRun;
+use lunfs_terminal::out::{self, outln};
 
 use crate::commands::{
     Arguments, attach, check, demo, df, diff, disk, export, exports, fence, format, ha, hooks,

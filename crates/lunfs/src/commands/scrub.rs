@@ -9,22 +9,21 @@ use clap::Args;
 use lunfs_api::reply::JobKind;
 use lunfs_api::scrub::Summary;
 use lunfs_api::{ErrorKind, record};
-use lunfs_cli::background::Waiting;
-use lunfs_cli::out::{self, errln, outln};
-use lunfs_cli::size::Size;
-use lunfs_cli::time;
 use lunfs_cli::transfer::Rate;
-use lunfs_client::control;
-use lunfs_core::{Kind, check};
+use lunfs_cli::waiting::Waiting;
+use lunfs_client::failure::failure_of;
+use lunfs_client::location::shown;
+use lunfs_client::{control, runtime};
+use lunfs_core::Kind;
 use lunfs_host::lun::{Access, UringLun};
-use lunfs_mover::failure::failure_of;
 use lunfs_mover::job;
 use lunfs_mover::scrub::Scrub;
 use lunfs_sys::{Mount, now_ms};
+use lunfs_terminal::out::{self, errln, outln};
+use lunfs_terminal::size::Size;
+use lunfs_terminal::time;
 
-use crate::client::location::shown;
 use crate::commands::transfer;
-use crate::runtime;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -145,7 +144,7 @@ fn metadata_errors(mount: &Mount) -> Result<Vec<String>> {
     let check = || {
         let lun = UringLun::open(&mount.source_path(), Access::ReadOnly)?;
         runtime::block_on(async {
-            match check::check(&lun, &check::Options::default()).await {
+            match lunfs_check::check(&lun, &lunfs_check::Options::default()).await {
                 Err(e) if matches!(e.kind, Kind::Io | Kind::Corrupt) => Ok(vec![(None, e.what)]),
                 report => Ok(report?.errors().map(|it| (it.at, it.to_string())).collect()),
             }

@@ -10,19 +10,19 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lunfs_api::reply::JobKind;
-use lunfs_cli::background::Waiting;
 use lunfs_cli::name::DiskAt;
-use lunfs_cli::out::errln;
 use lunfs_cli::transfer::Rate;
+use lunfs_cli::waiting::Waiting;
 use lunfs_mover::job::Summary;
 use lunfs_mover::plan::State;
 use lunfs_mover::send::{Order, send};
+use lunfs_pool::resolve;
 use lunfs_sys::text::encode;
+use lunfs_terminal::out::errln;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
 use super::transfer::{self, report};
-use crate::client::pools;
 
 /// Small changes share one write.
 const BUFFER: usize = 64 << 10;
@@ -66,7 +66,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         "the stream is binary: pipe it to `lunfs receive` or a file"
     );
     let order = Order {
-        source: &pools::disk(&source.disk)?,
+        source: &resolve::disk(&source.disk)?,
         snapshot: source.snapshot.as_deref(),
         since: since.as_deref().map(|name| name.trim_start_matches('@')),
         state: state.clone().unwrap_or_default(),

@@ -11,15 +11,16 @@ use clap::{Args, Subcommand};
 use lunfs_api::reply::{Disk, ListedDisk, ListedSnapshot, NewSnapshot, Snapshot, SnapshotSpace};
 use lunfs_api::request::{self, SnapshotName};
 use lunfs_api::{ErrorKind, record};
-use lunfs_cli::error::CouldNotRun;
 use lunfs_cli::name::SnapshotAt;
-use lunfs_cli::out::{self, errln, or_dash, outln};
-use lunfs_cli::size::Size;
+use lunfs_client::failure::{CouldNotRun, is_reply};
+use lunfs_client::location;
+use lunfs_pool::resolve;
 use lunfs_rules::limits::DISKS_AT_ONCE_MAX;
 use lunfs_sys::Mount;
 use lunfs_sys::text::decode;
+use lunfs_terminal::out::{self, errln, or_dash, outln};
+use lunfs_terminal::size::Size;
 
-use crate::client::{location, pools};
 use crate::commands::disk;
 
 /// Command-line arguments.
@@ -170,7 +171,7 @@ fn create(Several { snapshots, json }: &Several) -> Result<ExitCode> {
 fn on_one_mount(snapshots: &[SnapshotAt]) -> Result<(Mount, Vec<SnapshotName>)> {
     let (mut mount, mut all): (Option<Mount>, _) = (None, Vec::new());
     for SnapshotAt(disk, name) in snapshots {
-        let (found, path) = location::file_to_change(disk)?;
+        let (found, path) = resolve::file_to_change(disk)?;
         let first = mount.get_or_insert(found.clone());
         if first.device != found.device {
             bail!(
@@ -186,7 +187,7 @@ fn on_one_mount(snapshots: &[SnapshotAt]) -> Result<(Mount, Vec<SnapshotName>)> 
 }
 
 fn roll_back(Named { snapshot: SnapshotAt(disk, name), json }: &Named) -> Result<ExitCode> {
-    let (mount, path) = location::file_to_change(disk)?;
+    let (mount, path) = resolve::file_to_change(disk)?;
     let mut reply = location::call(&mount, request::Rollback { path, name: name.clone() })?;
     if *json {
         reply.path = location::absolute(disk);
@@ -228,7 +229,7 @@ fn delete(Several { snapshots, json }: &Several, force: bool) -> Result<ExitCode
 
 fn delete_one(SnapshotAt(disk, name): &SnapshotAt, force: bool) -> Result<Deleted> {
     let deleted = Deleted { path: location::absolute(disk), name: name.clone() };
-    let (mount, path) = location::file_to_change(disk)?;
+    let (mount, path) = resolve::file_to_change(disk)?;
     if !force {
         ensure_no_finding(&mount, disk, name)?;
     }
@@ -243,7 +244,7 @@ fn delete_one(SnapshotAt(disk, name): &SnapshotAt, force: bool) -> Result<Delete
 fn ensure_no_finding(mount: &Mount, disk: &Path, name: &str) -> Result<()> {
     match location::call(mount, request::Watch { since: None }).map(|status| status.scrub) {
         Ok(Some(scrub)) if scrub.damaged_ranges > 0 => {
-            lunfs_mover::scrub::ensure_no_finding(&pools::disk(disk)?, name)
+            lunfs_mover::scrub::ensure_no_finding(&resolve::disk(disk)?, name)
         }
         Err(error) if error.is::<CouldNotRun>() => Err(error),
         _ => Ok(()),
@@ -252,7 +253,7 @@ fn ensure_no_finding(mount: &Mount, disk: &Path, name: &str) -> Result<()> {
 
 fn print_all(List { path, json }: &List) -> Result<ExitCode> {
     let snapshots = match of_disk(path, true) {
-        Err(e) if location::is_reply(&e, &ErrorKind::NotADisk) && path.is_dir() => {
+        Err(e) if is_reply(&e, &ErrorKind::NotADisk) && path.is_dir() => {
             return print_directory(path, *json);
         }
         disk => disk?.snapshots,
@@ -315,7 +316,7 @@ fn rows(path: &str, snapshots: Vec<ListedSnapshot>) -> Vec<Row> {
 
 /// Fetches the description of a disk from its daemon. With `space`, its maps are scanned.
 pub fn of_disk(path: &Path, space: bool) -> Result<Disk> {
-    let (mount, inside) = location::file(path)?;
+    let (mount, inside) = resolve::file(path)?;
     location::call(&mount, request::Disk { path: inside, space })
 }
 

@@ -24,14 +24,14 @@ use diagnose::{Level, Problem, diagnose};
 use lunfs_api::record;
 use lunfs_api::reply::{Host, HostState, Job, UpgradeState};
 use lunfs_api::watch::Status;
-use lunfs_cli::out::{self, or_dash, outln};
-use lunfs_cli::size::Size;
-use lunfs_cli::time;
+use lunfs_client::{job, location};
 use lunfs_format::BLOCK;
+use lunfs_pool::watched;
 use lunfs_sys::text::encode;
+use lunfs_terminal::out::{self, or_dash, outln};
+use lunfs_terminal::size::Size;
+use lunfs_terminal::time;
 use observe::{Facts, Observation};
-
-use crate::client::{job, location, members};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -146,14 +146,14 @@ fn reports(dir: Option<&Path>, timeout: Duration) -> Result<Vec<Report>> {
 /// The problems of one mount, for the page.
 pub fn problems_of(point: &Path, timeout: Duration) -> Result<Vec<ProblemRow>> {
     let mut reports = reports(Some(point), timeout)?;
-    add_backups(&mut reports, crate::client::backups::lacks_mount());
+    add_backups(&mut reports, lunfs_client::backups::lacks_mount());
     Ok(reports.iter().flat_map(|it| it.to_row().problems).collect())
 }
 
 /// Gives the problem of each backup to its mount, or else to the first one if its mount point
 /// `is_wanted`.
 fn add_backups(reports: &mut [Report], is_wanted: impl Fn(&str) -> bool) {
-    use crate::client::backups::{findings, monitored};
+    use lunfs_client::backups::{findings, monitored};
 
     let examine = |it| Some((backups::examine(&it, lunfs_sys::now_ms())?, it.mountpoint));
     let found = findings().into_iter().map(|it| (backups::problem_of(&it), it.mountpoint));
@@ -196,7 +196,7 @@ impl Report {
         if let Observation::Answered(facts) = &observation {
             problems.extend(ha::examine(&facts.watch));
             let volume = facts.info.as_ref().and_then(|it| it.properties.volume.as_deref());
-            problems.extend(pools::examine(&point, volume, &members::beside(&point)));
+            problems.extend(pools::examine(&point, volume, &watched::beside(&point)));
             problems
                 .extend(facts.watch.sources.iter().filter_map(|it| sources::examine(&point, it)));
         }
@@ -264,7 +264,7 @@ fn print_facts(
     if let Some((available, total)) = info.mount.blocks_available.zip(info.mount.blocks_total) {
         line("space", format!("{} of {} available", size(available), size(total)));
     }
-    if let Some(pool) = pools::line(point, &members::beside(point)) {
+    if let Some(pool) = pools::line(point, &watched::beside(point)) {
         line("pool", pool);
     }
     for advice in super::grow::advice(point, &info.properties.source, watch) {

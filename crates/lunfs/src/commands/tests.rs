@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Arg, Command, CommandFactory as _, Parser as _};
 use lunfs_cli::help;
-use lunfs_cli::size::{Change, Size};
+use lunfs_terminal::size::{Change, Size};
 
 use super::Arguments;
 use crate::source::sharing::TimingPreset;
@@ -49,7 +49,7 @@ fn read(argument: &Arg, text: &str) -> Option<u64> {
     let alone = Arg::new("it").value_parser(argument.get_value_parser().clone());
     let found = Command::new("").arg(alone).try_get_matches_from(["", "--", text]).ok()?;
     match argument {
-        it if is::<Duration>(it) => found.get_one("it").copied().map(lunfs_cli::time::ms),
+        it if is::<Duration>(it) => found.get_one("it").copied().map(lunfs_terminal::time::ms),
         it if is::<TimingPreset>(it) => {
             Some(found.get_one::<TimingPreset>("it")?.timing().claim_ms.into())
         }

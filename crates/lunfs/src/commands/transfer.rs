@@ -4,15 +4,14 @@ use std::time::Instant;
 
 use anyhow::Result;
 use lunfs_api::record;
-use lunfs_cli::out::{self, errln, outln};
-use lunfs_cli::size::Size;
-use lunfs_cli::time::ms;
 use lunfs_cli::transfer::Rate;
+use lunfs_client::runtime;
 use lunfs_mover::job::{Options, Summary};
 use lunfs_mover::relocate::SWITCHING;
 use lunfs_sys::Signals;
-
-use crate::runtime;
+use lunfs_terminal::out::{self, errln, outln};
+use lunfs_terminal::size::Size;
+use lunfs_terminal::time::ms;
 
 record! {
     /// The output of a transfer with `--json`.

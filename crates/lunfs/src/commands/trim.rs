@@ -6,13 +6,11 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_api::request;
-use lunfs_cli::background::Waiting;
-use lunfs_cli::out::{self, errln, outln};
-use lunfs_client::control;
+use lunfs_cli::waiting::Waiting;
+use lunfs_client::location::{self, shown};
+use lunfs_client::{control, job};
 use lunfs_sys::Mount;
-
-use crate::client::job;
-use crate::client::location::{self, shown};
+use lunfs_terminal::out::{self, errln, outln};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -56,7 +54,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 }
 
 fn trim(mount: &Mount, Options { waiting, json, .. }: &Options) -> Result<()> {
-    let ended = job::run(waiting, mount, request::StartTrim, *json);
+    let ended = waiting.run(mount, request::StartTrim, *json);
     match ended.map_err(|e| job::explain_if_too_old(mount, e))? {
         Some(job) if *json => out::json(job),
         Some(job) => outln!("{}: {}", shown(&mount.point), job.result.unwrap_or_default()),

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{ArgGroup, Args};
-use lunfs_cli::out::{self, outln};
-use lunfs_cli::time;
+use lunfs_client::{location, runtime};
 use lunfs_core::{Tuning, exclude_hosts, read_superblock};
 use lunfs_format::{Locking, Superblock};
 use lunfs_host::identity;
 use lunfs_host::lun::{Access, UringLun};
 use lunfs_host::machine::preflight;
+use lunfs_terminal::out::{self, outln};
+use lunfs_terminal::time;
 
-use crate::client::location;
-use crate::runtime;
+use crate::environment;
 use crate::source::locking::{self, LockingMethod};
 use crate::source::sharing::{self, FenceMethod, MaybeArray, TimingPreset};
 
@@ -79,7 +79,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArray)> {
     let identity = identity(false)?;
     let array = sharing::array_for(&lun.source(), options.fence).await?;
-    let env = runtime::offline_env(lun, &identity, array.as_ref().ok());
+    let env = environment::offline_env(lun, &identity, array.as_ref().ok());
     let before = read_superblock(&env).await?;
     lunfs_core::ensure_may_write(&before)?;
     let uses_reservations = options.fence.map(|fence| fence == FenceMethod::Reservation);

@@ -17,16 +17,16 @@ use clap::Args;
 use lunfs_api::backup::Monitored;
 use lunfs_api::record;
 use lunfs_api::watch::{Cursor, Status};
-use lunfs_cli::error::CouldNotRun;
-use lunfs_cli::out::{self, outln};
+use lunfs_client::backups;
+use lunfs_client::failure::CouldNotRun;
+use lunfs_client::monitor::{self, Failure, Target};
+use lunfs_pool::watched::{self, Watched};
 use lunfs_sys::random_bytes;
 use lunfs_sys::text::{encode, hex, printable};
+use lunfs_terminal::out::{self, outln};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::client::backups;
-use crate::client::members::{self, Watched};
-use crate::client::monitor::{self, Failure, Target};
 use crate::commands::status;
 use crate::http::{Address, Listener, Request, Response};
 
@@ -197,7 +197,7 @@ fn state(request: &Request<'_>, targets: &[Target]) -> Value {
         mount: key(target),
         source: target.mount.as_ref().map(|mount| &*mount.source),
         backups: backups_of(&encode(&target.point)),
-        pool: members::beside(&encode(&target.point)),
+        pool: watched::beside(&encode(&target.point)),
         answer: match target.status(Some(cursor(request))) {
             Ok(status) => Answer::Status(Box::new(status)),
             Err(failure) => Answer::Failure(failure),

@@ -7,15 +7,15 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use lunfs_api::reply::Unexported;
 use lunfs_api::{record, request};
-use lunfs_cli::error::CouldNotRun;
 use lunfs_cli::name::DiskAt;
-use lunfs_cli::out::{self, outln};
-use lunfs_client::control;
+use lunfs_client::failure::CouldNotRun;
+use lunfs_client::{control, location};
 use lunfs_host::export::abort_file_export;
+use lunfs_pool::resolve;
 use lunfs_sys::text::encode;
 use lunfs_sys::{Mount, file_exports};
+use lunfs_terminal::out::{self, outln};
 
-use crate::client::location;
 use crate::commands::exports;
 
 /// Command-line arguments.
@@ -93,10 +93,10 @@ fn end_file_export(file: &Mount, force: bool) -> Result<Output> {
 fn of_file(target: &Path) -> Result<Option<(Mount, String)>> {
     let of_snapshot = || {
         let DiskAt { disk, snapshot } = target.to_str()?.parse().ok()?;
-        let (mount, path) = location::file(&disk).ok()?;
+        let (mount, path) = resolve::file(&disk).ok()?;
         Some((mount, snapshot.map_or(path.clone(), |name| format!("{path}@{name}"))))
     };
-    let found = match location::file(target) {
+    let found = match resolve::file(target) {
         Err(e) if e.is::<CouldNotRun>() => None,
         found => found.ok().or_else(of_snapshot),
     };

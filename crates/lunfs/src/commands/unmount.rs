@@ -10,16 +10,14 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_api::reply::Unmounted;
 use lunfs_api::{record, request};
-use lunfs_cli::out::{self, errln, outln};
-use lunfs_cli::time;
-use lunfs_client::control;
 use lunfs_client::force::{self, DaemonFate, ForcedUnmount};
+use lunfs_client::{control, waits};
 use lunfs_host::daemon::seal;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
+use lunfs_terminal::out::{self, errln, outln};
+use lunfs_terminal::time;
 use rustix::mount::UnmountFlags;
-
-use crate::logging::waits;
 
 /// Command-line arguments.
 #[derive(Args)]

@@ -7,11 +7,11 @@ use anyhow::{Context, Result};
 use clap::Args;
 use lunfs_api::reply::Upgraded;
 use lunfs_api::request;
-use lunfs_cli::out::{self, outln};
+use lunfs_client::location::shown;
+use lunfs_client::volume;
 use lunfs_core::upgrade_unmounted;
+use lunfs_terminal::out::{self, outln};
 
-use crate::client::location::shown;
-use crate::client::volume;
 use crate::source::unmounted;
 
 /// Command-line arguments.

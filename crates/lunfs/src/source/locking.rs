@@ -2,8 +2,8 @@
 
 use anyhow::{Result, bail};
 use clap::{Args, ValueEnum};
-use lunfs_cli::out::errln;
 use lunfs_format::Locking;
+use lunfs_terminal::out::errln;
 
 use crate::source::sharing::MaybeArray;
 

@@ -8,8 +8,7 @@ use anyhow::{Result, bail};
 use clap::ValueEnum;
 use lunfs_api::record;
 use lunfs_api::reply::{Properties, Reservation};
-use lunfs_cli::out::{errln, outln};
-use lunfs_cli::time;
+use lunfs_client::runtime;
 use lunfs_format::{Superblock, Timing};
 use lunfs_host::ImageFence;
 use lunfs_host::array::{self, Array, Support};
@@ -17,8 +16,9 @@ use lunfs_host::control::describe;
 use lunfs_host::lun::{Source, SourceKind};
 use lunfs_sys::text::encode;
 use lunfs_sys::trusted_path::PathHandle;
+use lunfs_terminal::out::{errln, outln};
+use lunfs_terminal::time;
 
-use crate::runtime;
 use crate::source::reader::{Reader, Slot};
 
 /// The reason why a volume has no array, if one was not even looked for.

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::{Result, bail};
 use lunfs_api::reply::Properties;
+use lunfs_client::{location, runtime};
 use lunfs_core::env::Env;
 use lunfs_core::{Identity, read_superblock};
 use lunfs_host::control::describe;
@@ -13,8 +14,7 @@ use lunfs_host::machine::preflight;
 use lunfs_sys::text::encode;
 
 use super::sharing;
-use crate::client::location;
-use crate::runtime;
+use crate::environment;
 
 /// Returns whether `work` has changed the volume, and its properties after that.
 pub fn change(
@@ -29,7 +29,7 @@ pub fn change(
     let (lun, identity) = (UringLun::open(&source, Access::ReadWrite)?, identity(false)?);
     runtime::block_on(async {
         let array = sharing::array_for(&lun.source(), None).await?;
-        let env = runtime::offline_env(lun, &identity, array.as_ref().ok());
+        let env = environment::offline_env(lun, &identity, array.as_ref().ok());
         let changed = work(&env, &identity).await?;
         let properties = describe::properties(encode(source.name()), &read_superblock(&env).await?);
         Ok((changed, properties))

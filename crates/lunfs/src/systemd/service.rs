@@ -12,12 +12,12 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use lunfs_cli::out::lines_to_stderr;
+use lunfs_client::wait::poll;
 use lunfs_client::{control, force};
+use lunfs_terminal::out::lines_to_stderr;
 
 use super::request::{MountRequest, REQUESTS, path};
 use super::{escape, generator, query, systemctl};
-use crate::runtime::poll;
 
 /// How long the service of the previous mount may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,5 +1,5 @@
-//! The decisions that both the daemon and its clients make: pure functions over values, without I/O,
-//! clock or randomness. The simulator and the model call them as they ship.
+//! The decisions that both the daemon and its clients make: pure functions over values, without
+//! I/O, clock or randomness. The simulator and the model call them as they ship.
 //!
 //! | module | decides |
 //! |---|---|
@@ -7,6 +7,7 @@
 //! | [`disk_state`] | which operations the state of a disk admits (R36) |
 //! | [`relocation`] | the steps that move a disk to another volume (R31, R40) |
 //! | [`ha`] | named locks, their guard, and placement (R30) |
+//! | `stored` | in which directory each type of record is kept |
 
 #![forbid(unsafe_code)]
 
@@ -17,6 +18,8 @@ mod instant;
 mod kind;
 pub mod limits;
 pub mod relocation;
+mod stored;
 
 pub use instant::Instant;
 pub use kind::Kind;
+pub use stored::Stored;

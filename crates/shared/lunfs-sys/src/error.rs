@@ -1,4 +1,4 @@
-//! The error type of the host and of its clients: a message for the operator, and the underlying I/O error.
+//! The error of both sides: a message for the operator, and the underlying I/O error.
 
 use std::io;
 

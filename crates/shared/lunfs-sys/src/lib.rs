@@ -6,7 +6,7 @@
 //! | [`text`], [`device_name`] | the names of files and block devices in JSON and messages |
 //! | [`trusted_path`], [`replace`] | path resolution for root; replacing a small file as a whole |
 //! | [`image_format`] | detection of image formats |
-//! | `clock`, `random`, [`timeout`] | the time; random bytes; calls that may hang |
+//! | `clock`, `random`, `mutex`, [`timeout`] | the time; random bytes; locks; calls that may hang |
 //! | [`process`], `child`, `signals` | other processes; the signals of children, and of this one |
 //! | `guard` | cgroups, threads and the watchdog, for the guard of named locks |
 //! | [`ofd`] | locks between the processes of one machine |
@@ -23,6 +23,7 @@ mod guard;
 pub mod image_format;
 pub mod latency;
 pub mod mount_table;
+mod mutex;
 pub mod ofd;
 pub mod process;
 mod random;
@@ -39,6 +40,7 @@ pub use clock::{boottime, now_ms};
 pub use error::{HostError, Result};
 pub use guard::{set_watchdog_timeout, start_in_cgroup, stop_thread};
 pub use mount_table::{Mount, mounts};
+pub use mutex::locked;
 pub use random::random_bytes;
 pub use run::export_names::FILE_EXPORTS;
 pub use run::moved::file_exports;

@@ -198,10 +198,7 @@ fn write_core<'a>(
         if let Some(first) = points.iter().find(|point| point.file == path) {
             find(path, text, first.id, &|id| switches.contains(&id), &mut edits)?;
         }
-        // The checker is not mutated, so its unit tests would only add build time.
-        if !path.contains("/check/") {
-            unit_tests.expose(&path[CORE.len()..], text, &mut edits)?;
-        }
+        unit_tests.expose(&path[CORE.len()..], text, &mut edits)?;
         let rewritten = edits.apply(text);
         write(path, &rewritten.text)?;
         files.insert(path, rewritten);

@@ -19,8 +19,13 @@ use super::sources::{Sources, TESTS};
 use super::{Options, hash, parallel_map, work_dir};
 
 /// Dependencies of every check, apart from the core.
-const COMMON: &[&str] =
-    &["crates/shared/lunfs-format/src/", "testing/lunfs-testkit/src/", "Cargo.lock"];
+const COMMON: &[&str] = &[
+    "crates/shared/lunfs-format/src/",
+    "crates/shared/lunfs-rules/src/",
+    "crates/daemon/lunfs-check/src/",
+    "testing/lunfs-testkit/src/",
+    "Cargo.lock",
+];
 const SHORT_WORLDS_PER_CHECK: usize = 4;
 
 #[derive(Clone)]

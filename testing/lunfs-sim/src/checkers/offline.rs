@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use lunfs_core::check::{Options, check};
+use lunfs_check::{Options, check};
 
 use crate::clock::HostClock;
 use crate::executor::Owner;

@@ -8,7 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
 use futures_util::future::join;
-use lunfs_core::check::{Options, check};
+use lunfs_check::{Options, check};
 use lunfs_core::env::{Env, Lun};
 use lunfs_core::{Counters, Volume};
 use lunfs_format::{Geometry, Heartbeat, HeartbeatState, SECTOR, SlotNo, VolumeId};

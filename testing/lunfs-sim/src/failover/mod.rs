@@ -1,6 +1,6 @@
 //! The HA agents of several machines, with a libvirt that is slow, fails, and is used by hand.
 //!
-//! The agent, the lock, the view and the rules of definitions are those of lunfs-core. The rest
+//! The agent, the lock, the view and the rules of definitions are those of lunfs-rules. The rest
 //! stands in for `lunfs-ha`: a record changes atomically, and a guard looks once in each tick. The
 //! lease is left to the model of the guard.
 //!

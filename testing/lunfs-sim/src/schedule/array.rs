@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use lunfs_core::check::repair;
+use lunfs_check::repair;
 use lunfs_core::{Tuning, tune};
 use lunfs_format::Timing;
 

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{ArgGroup, Args, Parser, Subcommand};
+use lunfs_terminal::size::Size;
+use lunfs_terminal::time;
 
-use crate::background::Waiting;
 use crate::name::DiskAt;
-use crate::size::Size;
-use crate::time;
 use crate::transfer::Rate;
+use crate::waiting::Waiting;
 
 const WHAT: [&str; 3] = ["disks", "domain", "running_domains"];
 

@@ -53,7 +53,7 @@ pub fn file_on_mount(path: &Path) -> Result<(Mount, PathBuf)> {
 /// Like [`file_on_mount`], for a file that will be modified: a user's link to another user's file
 /// is refused. The daemon follows no links, so a link created later cannot redirect the request.
 pub fn file_to_change(path: &Path) -> Result<(Mount, PathBuf)> {
-    resolved_on_mount(path, |path| Ok(trusted_path::resolve(path)?))
+    resolved_on_mount(path, trusted_path::resolve)
 }
 
 fn resolved_on_mount(

@@ -10,10 +10,10 @@ use std::time::Duration;
 use lunfs_rules::Instant;
 use lunfs_rules::ha::cause::{Cause, Kind};
 use lunfs_rules::ha::records::{Catalog, Needs, Table};
-use lunfs_sys::boottime;
+use lunfs_sys::{boottime, locked};
 
 use crate::markers;
-use crate::site::{Site, locked};
+use crate::site::Site;
 use crate::storage::Volumes;
 use crate::virsh::{self, Domain};
 

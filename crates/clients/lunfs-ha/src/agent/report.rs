@@ -64,13 +64,13 @@ impl Agent<'_, '_> {
                 .change_catalog(|it| Ok(std::mem::replace(&mut it.volume, view.volume.clone())))?;
         }
         if !is_taken {
-            self.site.shelf::<Report>()?.remove(&report_of(&alias))?;
+            self.site.records::<Report>()?.remove(&report_of(&alias))?;
             self.follow_rename()?;
         }
         // A full volume could not create it later.
         drop(
             self.site
-                .shelf::<Roster>()
+                .records::<Roster>()
                 .and_then(|it| it.update(&mount.slot.to_string(), |_| Ok(()))),
         );
         self.published.named = Some(mount);
@@ -99,7 +99,7 @@ impl Agent<'_, '_> {
                 }
                 Ok(())
             })?;
-            self.site.shelf::<Report>()?.remove(&report_of(&old))?;
+            self.site.records::<Report>()?.remove(&report_of(&old))?;
         }
         drop(fs::create_dir_all(NAMES).and_then(|()| fs::write(path, new)));
         Ok(())

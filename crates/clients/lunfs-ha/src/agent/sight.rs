@@ -126,9 +126,9 @@ impl Reader {
 
     /// Reads the table and the catalog if they have changed, and returns that.
     fn read_table(&mut self, site: &Site, view: &mut View) -> Result<bool> {
-        let shelf = site.shelf::<Table>()?;
-        let stamps = Some([shelf.stamp(TABLE)?, shelf.stamp(CATALOG)?]);
-        drop(shelf);
+        let records = site.records::<Table>()?;
+        let stamps = Some([records.stamp(TABLE)?, records.stamp(CATALOG)?]);
+        drop(records);
         if stamps == self.stamps {
             return Ok(false);
         }

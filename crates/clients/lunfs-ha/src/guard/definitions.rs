@@ -12,15 +12,15 @@ use std::time::{Duration, SystemTime};
 use anyhow::Result;
 use lunfs_rules::Instant;
 use lunfs_rules::ha::definition::{Recorder, Usage};
-use lunfs_sys::boottime;
 use lunfs_sys::run::moved::last_move;
+use lunfs_sys::{boottime, locked};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify;
 
 use super::{Guarded, Table};
 use crate::definition::Xml;
 use crate::merge::{self, Seen};
-use crate::site::{Site, locked};
+use crate::site::Site;
 use crate::snapshots;
 use crate::storage::Storage;
 use crate::table::Definition;

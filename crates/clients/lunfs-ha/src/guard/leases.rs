@@ -9,16 +9,17 @@ use std::time::Duration;
 
 use anyhow::Result;
 use lunfs_api::ha::{Hold, Lease};
+use lunfs_client::location::mounted_at;
+use lunfs_client::records::Records;
 use lunfs_rules::Instant;
 use lunfs_rules::ha::lock::{Record, hold_off};
 use lunfs_rules::ha::ward::Verdict;
-use lunfs_sys::boottime;
 use lunfs_sys::text::encode;
+use lunfs_sys::{boottime, locked};
 
 use super::roster::Publisher;
 use super::{Guarded, Table, proxmox};
-use crate::site::{Answer, ask, locked, mount_at, mount_of};
-use crate::store::Shelf;
+use crate::site::{Answer, ask, mount_of};
 use crate::ticket::{Fact, Target, Ticket};
 
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -91,14 +92,15 @@ fn observe(table: &Table, ticket: &Ticket, lease: &Lease, until: Instant) {
 
 /// Also ends the longer hold-off of a restart, and follows a change of the watchdog.
 fn regain(table: &Table, ticket: &Ticket, lease: &Lease, until: Instant) -> Result<()> {
-    let (shelf, mount) =
-        (Shelf::<Record>::find(&mount_at(&ticket.order.point())?)?, mount_of(lease));
+    let (records, mount) =
+        (Records::<Record>::find(&mounted_at(&ticket.order.point())?)?, mount_of(lease));
     let [length, delay] = [lease.length_ms, ticket.order.delay_ms].map(Duration::from_millis);
     let hold_off = hold_off(length, delay, super::watchdog_timeout()?);
     let change = |record: &mut Record| {
         Ok(record.regain(ticket.id, mount) && record.set_hold_off(ticket.id, mount, hold_off))
     };
-    let is_holder = shelf.map_or(Ok(false), |shelf| shelf.update(&ticket.order.lock, change))?;
+    let is_holder =
+        records.map_or(Ok(false), |records| records.update(&ticket.order.lock, change))?;
     if !is_holder {
         lose(table, ticket);
     }
@@ -121,12 +123,12 @@ fn release(table: &Table, ticket: &Ticket) -> Result<()> {
 
 /// Removes a ticket from its record.
 pub(crate) fn remove_entry(ticket: &Ticket) -> Result<()> {
-    let shelf = Shelf::<Record>::find(&mount_at(&ticket.order.point())?)?;
+    let records = Records::<Record>::find(&mounted_at(&ticket.order.point())?)?;
     // A full volume may have refused the record, and would refuse it again.
     let is_new =
-        |shelf: &Shelf<Record>| shelf.stamp(&ticket.order.lock).is_ok_and(|it| it.is_empty());
-    let Some(shelf) = shelf.filter(|shelf| !is_new(shelf)) else { return Ok(()) };
-    shelf.update(&ticket.order.lock, |record| {
+        |records: &Records<Record>| records.stamp(&ticket.order.lock).is_ok_and(|it| it.is_empty());
+    let Some(records) = records.filter(|records| !is_new(records)) else { return Ok(()) };
+    records.update(&ticket.order.lock, |record| {
         record.release(ticket.id);
         Ok(())
     })

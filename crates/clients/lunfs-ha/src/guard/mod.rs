@@ -37,13 +37,13 @@ use anyhow::{Context, Result, bail};
 use lunfs_rules::Instant;
 use lunfs_rules::ha::cause::Cause;
 use lunfs_rules::ha::ward::{Verdict, Ward};
-use lunfs_sys::boottime;
+use lunfs_sys::{boottime, locked};
 use rustix::process::{Pid, Signal};
 
 use self::watchdog::Watchdog;
 use crate::cgroup::Cgroup;
 use crate::process::{Families, Process};
-use crate::site::{Launch, locked};
+use crate::site::Launch;
 use crate::ticket::{self, DIRECTORY, Target, Ticket};
 
 pub(crate) use self::leases::remove_entry;

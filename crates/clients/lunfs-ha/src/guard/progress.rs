@@ -9,18 +9,19 @@ use std::time::Duration;
 use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::request;
 use lunfs_client::control;
+use lunfs_client::location::mounted_at;
 use lunfs_rules::Instant;
 use lunfs_rules::ha::cause::{Cause, Kind, Trouble};
 use lunfs_rules::ha::ward::Verdict;
 use lunfs_sys::text::{decode, encode};
-use lunfs_sys::{Mount, boottime};
+use lunfs_sys::{Mount, boottime, locked};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statfs, statx};
 use rustix::io::Errno;
 
 use super::{Guarded, Table, leases};
 use crate::definition::Xml;
 use crate::process::Process;
-use crate::site::{Answer, locked, mount_at};
+use crate::site::Answer;
 use crate::storage::{Storage, Volumes};
 use crate::ticket::Ticket;
 
@@ -167,7 +168,7 @@ impl Pass<'_> {
         let open: BTreeSet<String> = qemu.open_files().map(|(_, path)| encode(path)).collect();
         it.volumes.iter().find_map(|point| {
             let list =
-                || control::poll(&mount_at(point).ok()?, request::Exports, INTERVAL * 3).ok();
+                || control::poll(&mounted_at(point).ok()?, request::Exports, INTERVAL * 3).ok();
             let entry = self.exports.entry(point.clone());
             let (all, _) = entry.or_insert_with(|| (list().unwrap_or_default(), boottime()));
             all.iter().filter(|export| open.contains(&export.socket)).find_map(of_export)

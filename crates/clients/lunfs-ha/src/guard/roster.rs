@@ -10,10 +10,10 @@ use lunfs_api::ha::Lease;
 use lunfs_rules::Instant;
 use lunfs_rules::ha::cause::{Cause, Kind};
 use lunfs_rules::ha::records::Roster;
-use lunfs_sys::boottime;
+use lunfs_sys::{boottime, locked};
 
 use super::{Guarded, Table};
-use crate::site::{Site, locked, mount_of};
+use crate::site::{Site, mount_of};
 
 /// After a failure, as on a full volume. Readers then go by the locks.
 const RETRY: Duration = Duration::from_secs(5);

@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use lunfs_rules::Instant;
 use lunfs_rules::ha::ward::{Verdict, Ward};
-use lunfs_sys::boottime;
+use lunfs_sys::{boottime, locked};
 
 use super::{Guarded, Table, leases};
 use crate::process::Process;
-use crate::site::locked;
 use crate::ticket::{Fact, Target, Ticket};
 
 const INTERVAL: Duration = Duration::from_millis(50);

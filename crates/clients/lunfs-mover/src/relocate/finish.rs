@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::Request;
 use lunfs_api::request::{self, Protocol};
 use lunfs_api::transfer::{History, Role, RoleKind};
+use lunfs_client::failure::is_refused_by;
 use lunfs_rules::disk_state::{Condition, Operation};
 use lunfs_rules::relocation::{Outcome, Step};
 use lunfs_sys::run::export_names::create_directories;
@@ -13,7 +14,6 @@ use lunfs_sys::text::{decode, encode};
 use lunfs_sys::{FILE_EXPORTS, file_exports};
 
 use super::{Order, PREDECESSOR_XATTR, boot, link};
-use crate::failure::is_refused_by;
 use crate::mirror::{self, has_role};
 use crate::{archived, traits};
 

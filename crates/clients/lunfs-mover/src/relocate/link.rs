@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use lunfs_api::request;
+use lunfs_client::disk::Disk;
 use lunfs_format::xattr::LINKED_XATTR;
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::text::decode;
 
-use crate::disk::Disk;
 use crate::plan::digest;
 use crate::traits::set_flag;
 

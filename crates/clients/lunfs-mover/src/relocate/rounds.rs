@@ -6,11 +6,10 @@ use anyhow::{Context, Result, ensure};
 use lunfs_api::request::{self, Protocol};
 use lunfs_api::transfer::{self, History, Role, Version};
 use lunfs_api::{ErrorKind, Request};
+use lunfs_client::failure::{is_reply, is_too_old};
 use lunfs_rules::relocation::{Outcome, Step};
 
 use super::{Order, boot, prepare_commit};
-use crate::disk::is_reply;
-use crate::failure::is_too_old;
 use crate::mirror::Mirror;
 use crate::plan::TEMPORARY;
 use crate::room::Room;

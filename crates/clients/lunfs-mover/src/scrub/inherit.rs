@@ -3,13 +3,13 @@
 use anyhow::{Result, bail};
 use lunfs_api::transfer::Version;
 use lunfs_api::{ErrorKind, request};
+use lunfs_client::disk::Disk;
+use lunfs_client::failure::{failure_of, refused};
 use lunfs_format::REPAIRED;
 
 use super::store::{Snapshot, Store};
 use super::sums::{Changed, EXTENT, Sums};
 use super::verify::{Base, changes, read};
-use crate::disk::Disk;
-use crate::failure::{failure_of, refused};
 use crate::pipeline;
 use crate::reader::Reader;
 

@@ -22,6 +22,7 @@ use anyhow::{Context, Result, ensure};
 use lunfs_api::reply::JobKind;
 use lunfs_api::request;
 use lunfs_api::scrub::{Finding, Summary};
+use lunfs_client::disk::{Disk, call};
 use lunfs_format::xattr::SCRUB_XATTR;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
@@ -30,7 +31,6 @@ use rustix::io::Errno;
 use self::store::{Store, each_disk};
 use self::sums::{Sums, TAINTED, UNKNOWN};
 use self::verify::{POSITION, Pass, Position};
-use crate::disk::{Disk, call};
 use crate::job::{Disks, Job, Options};
 
 pub use self::inherit::{ensure_no_finding, ensure_sound, has_losses, is_damage, pass_on};

@@ -12,13 +12,13 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use lunfs_api::transfer::{History, Version};
 use lunfs_api::{ErrorKind, request};
+use lunfs_client::disk::{Disk, call, unique};
+use lunfs_client::failure::{failure_of, refused};
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::trusted_path::{PathHandle, is_trusted};
 
 use super::sums::{self, HEADER, Sums};
-use crate::disk::{Disk, call, unique};
-use crate::failure::{failure_of, refused};
 
 /// A snapshot of a disk.
 #[derive(Clone)]

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use lunfs_api::ErrorKind;
 use lunfs_api::transfer::{RoleKind, Step};
+use lunfs_client::failure::failure_of;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::store::{Snapshot, Store};
 use super::sums::{Changed, EXTENT, Sums, UNKNOWN, UNREADABLE, sum_of};
-use crate::failure::failure_of;
 use crate::job::Job;
 use crate::pipeline::{self, PIECE, Piece};
 use crate::plan::TEMPORARY;

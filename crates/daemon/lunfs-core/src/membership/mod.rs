@@ -66,7 +66,7 @@ use monitor::{MonitoredSlot, Unrecovered};
 pub use array::ensure_same_fence;
 pub use join::UnusableSlots;
 pub use offline::{Exclusion, exclude_hosts, exclude_hosts_without_fence, mark_slots_dead};
-pub(crate) use offline::{ensure_no_heartbeats, exclude_hosts_of};
+pub use offline::{ensure_no_heartbeats, exclude_hosts_of};
 pub use slots::Region;
 
 /// The slot number of a host that has none yet.

@@ -123,7 +123,7 @@ pub fn exclude_hosts<'a>(
 }
 
 /// Like [`exclude_hosts`], for a volume that may have lost its superblocks. Its hosts run on.
-pub(crate) fn exclude_hosts_of<'a>(
+pub fn exclude_hosts_of<'a>(
     env: &'a Env,
     identity: &'a Identity,
     others_are_gone: bool,
@@ -286,7 +286,7 @@ impl Exclusion<'_> {
 }
 
 /// Fails if a host of another machine is alive. Excludes none.
-pub(crate) async fn ensure_no_heartbeats(
+pub async fn ensure_no_heartbeats(
     env: &Env,
     superblock: &Superblock,
     identity: &Identity,

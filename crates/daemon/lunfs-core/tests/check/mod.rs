@@ -8,8 +8,8 @@ mod support;
 
 use std::cell::Cell;
 
+use lunfs_check::{Options, RepairOptions, Report, Severity, check, repair};
 use lunfs_core::Kind;
-use lunfs_core::check::{Options, RepairOptions, Report, Severity, check, repair};
 use lunfs_format::{BlockNo, SlotNo};
 use lunfs_testkit::{Fault, MemoryLun, XorShift};
 use sample::Sample;

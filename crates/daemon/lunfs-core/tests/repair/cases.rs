@@ -1,6 +1,6 @@
 //! What a repair keeps of files, in cases that each have a right answer.
 
-use lunfs_core::check::{self, Lost, Plan, RepairOptions};
+use lunfs_check::{Lost, Plan, RepairOptions};
 use lunfs_core::{Identity, Kind, SourceMode};
 use lunfs_format::{Altered, BLOCK, BlockNo, Inode, MapEntry, NodeBlock, REPAIRED};
 
@@ -133,7 +133,7 @@ fn unreadable_blocks_are_given_up_only_on_request() {
     world.lun.set_rule(move |it| (it.op == Op::Read && it.covers(at)).then_some(Fault::Fail));
     let repair = |give_up_unreadable| {
         let options = RepairOptions { give_up_unreadable, ..RepairOptions::default() };
-        block_on(&world.time, check::repair(&world.env, &Identity::default(), options))
+        block_on(&world.time, lunfs_check::repair(&world.env, &Identity::default(), options))
     };
     assert_eq!(repair(false).expect_err("may pass").kind, Kind::Io);
     assert_eq!(lost(&repair(true).expect("repair")), []);

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use lunfs_core::check::{self, Patch, Plan, RepairOptions, UndoStore};
+use lunfs_check::{Patch, Plan, RepairOptions, UndoStore};
 use lunfs_core::{Identity, Kind, Result, ensure_may_write, read_superblock};
 use lunfs_format::{BLOCK, BlockNo, SECTOR, SUPERBLOCK_COPIES};
 use lunfs_testkit::Image;
@@ -36,11 +36,15 @@ impl Store {
 
     fn repair(&self, world: &World) -> Result<()> {
         let options = RepairOptions { store: Some(self), ..RepairOptions::default() };
-        block_on(&world.time, check::repair(&world.env, &Identity::default(), options)).map(drop)
+        block_on(&world.time, lunfs_check::repair(&world.env, &Identity::default(), options))
+            .map(drop)
     }
 
     fn undo(&self, world: &World) -> Result<()> {
-        block_on(&world.time, check::undo(&world.env, &Identity::default(), false, &self.patch()))
+        block_on(
+            &world.time,
+            lunfs_check::undo(&world.env, &Identity::default(), false, &self.patch()),
+        )
     }
 }
 

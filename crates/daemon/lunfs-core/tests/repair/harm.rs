@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use lunfs_check::{Plan, RepairOptions};
 use lunfs_core::Identity;
-use lunfs_core::check::{self, Plan, RepairOptions};
 use lunfs_format::{BLOCK, BlockNo, INIT_LIMIT_LOCK, RENAME_LOCK, SlotNo, Tree, kind, peek_header};
 
 use super::sample::{Journals, Sample};
@@ -59,7 +59,8 @@ impl Sample {
     /// Repairs a copy, and verifies it. `is_evident`: something on the volume shows each harm.
     pub fn repair(&self, world: &World, is_evident: bool) -> (Plan, View) {
         let options = RepairOptions { give_up_journals: true, ..RepairOptions::default() };
-        let plan = block_on(&world.time, check::repair(&world.env, &Identity::default(), options));
+        let plan =
+            block_on(&world.time, lunfs_check::repair(&world.env, &Identity::default(), options));
         let plan = plan.expect("repair");
         let view = View::of(world);
         view.assert_nothing_foreign(&self.view);
@@ -100,7 +101,7 @@ fn each_harm(journals: Journals, blocks: fn(&Sample) -> Vec<BlockNo>, is_lossles
         }
         let header = peek_header(&sample.block(at)).expect("a structure");
         println!("{harm:?}: {header:?}");
-        let report = block_on(&world.time, check::check(&*world.lun, &Default::default()));
+        let report = block_on(&world.time, lunfs_check::check(&*world.lun, &Default::default()));
         let report = report.expect("check");
         let is_logged = journals == Journals::Recent && header.owner != BlockNo(0);
         let is_evident = harm != Harm::Stale || is_logged;

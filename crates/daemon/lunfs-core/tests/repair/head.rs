@@ -1,6 +1,6 @@
 //! Volumes whose start another system has overwritten.
 
-use lunfs_core::check::{self, Repair};
+use lunfs_check::Repair;
 use lunfs_core::{Identity, Kind, read_superblock};
 use lunfs_format::{BLOCK, BlockNo, Sizes, Superblock, Upgrade, VolumeId};
 
@@ -48,7 +48,7 @@ fn a_host_that_runs_on_without_superblocks_prevents_the_repair() {
         env.fence.release_liveness_lock(a.slot());
         lun.put(0, &vec![0; 257 * BLOCK]);
         let elsewhere = Identity { boot: [9; 16], ..Identity::default() };
-        let repair = check::repair(&env, &elsewhere, Default::default());
+        let repair = lunfs_check::repair(&env, &elsewhere, Default::default());
         assert_eq!(while_serving(a.serve(), repair).await.expect_err("is live").kind, Kind::Busy);
     });
 }

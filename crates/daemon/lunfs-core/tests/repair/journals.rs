@@ -2,11 +2,12 @@
 
 use std::rc::Rc;
 
-use crate::support::*;
-use lunfs_core::check::{self, GivenUp, RepairOptions};
+use lunfs_check::{GivenUp, RepairOptions};
 use lunfs_core::env::Env;
 use lunfs_core::{Identity, Volume};
 use lunfs_format::{BLOCK, BlockNo, JOURNAL_RING, kind_of};
+
+use crate::support::*;
 
 const FILES: u32 = 90;
 const LEN: usize = 5000;
@@ -42,7 +43,7 @@ fn contents(number: u32) -> Vec<u8> {
 
 async fn give_up(env: &Env) -> Vec<GivenUp> {
     let options = RepairOptions { give_up_journals: true, ..RepairOptions::default() };
-    check::repair(env, &Identity::default(), options).await.expect("repair").given_up
+    lunfs_check::repair(env, &Identity::default(), options).await.expect("repair").given_up
 }
 
 /// Whether a file has its synced contents. Panics if it shows another file's data.

@@ -1,13 +1,14 @@
 //! Repairs of slots, journals and groups.
 
-use crate::support::*;
-use lunfs_core::check::{self, Repair};
+use lunfs_check::Repair;
 use lunfs_core::env::Env;
 use lunfs_core::{Identity, Kind, Volume};
 use lunfs_format::{
     BlockNo, DOORBELLS, Group, Heartbeat, HeartbeatState, Holder, Incarnation, Lock, LockObject,
     Lvb, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock, kind, peek_header,
 };
+
+use crate::support::*;
 
 async fn superblock(env: &Env) -> Superblock {
     let at = SUPERBLOCK_COPIES[1];
@@ -99,8 +100,8 @@ fn a_wrong_bitmap_is_rebuilt() {
         // Mark the root inode free, and the end of an empty group used.
         edit_bitmap(&env, &lun, 0, |header| header.bitmap.set_run(2, 2, false)).await;
         edit_bitmap(&env, &lun, 40, |header| header.bitmap.set_run(1000, 24, true)).await;
-        let options = check::Options { offline: true, progress: None };
-        let report = check::check(&*env.lun, &options).await.expect("check");
+        let options = lunfs_check::Options { offline: true, progress: None };
+        let report = lunfs_check::check(&*env.lun, &options).await.expect("check");
         assert_eq!(report.errors().count(), 2, "{:#?}", report.findings);
         assert_eq!(repaired(&env).await.len(), 2);
         check_clean(&env).await;
@@ -138,7 +139,7 @@ fn a_mounted_volume_is_not_repaired() {
         let a = mount(&env, "a").await;
         let at = a.superblock().geometry().slot_offset(SlotNo(9));
         lun.put(at, &[7; 512]);
-        let refused = check::repair(&env, &Identity::default(), Default::default())
+        let refused = lunfs_check::repair(&env, &Identity::default(), Default::default())
             .await
             .expect_err("a is there");
         assert_eq!(refused.kind, Kind::Busy);
@@ -146,7 +147,8 @@ fn a_mounted_volume_is_not_repaired() {
         let elsewhere = Identity { boot: [9; 16], ..Identity::default() };
         env.fence.release_liveness_lock(a.slot());
         let refused =
-            while_serving(a.serve(), check::repair(&env, &elsewhere, Default::default())).await;
+            while_serving(a.serve(), lunfs_check::repair(&env, &elsewhere, Default::default()))
+                .await;
         let refused = refused.expect_err("alive on another machine");
         assert!(refused.what.contains("unmount it"), "{refused}");
         assert_eq!(lun.get(at, 512), [7; 512]);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lunfs_core::check::{Lost, Plan};
+use lunfs_check::{Lost, Plan};
 use lunfs_core::{FileId, FileKind, Volume};
 
 use crate::support::disks::*;
@@ -62,7 +62,7 @@ impl View {
     /// Mounts the volume and reads it. It must be clean after some more use.
     pub fn of(World { env, time, .. }: &World) -> View {
         block_on(time, async {
-            let report = lunfs_core::check::check(&*env.lun, &Default::default()).await;
+            let report = lunfs_check::check(&*env.lun, &Default::default()).await;
             let dead = report.expect("check").live_slots.len() as u64;
             let v = mount(env, "reader").await;
             let work = Box::pin(async {

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use futures_util::future::join;
-use lunfs_core::check::repair;
+use lunfs_check::repair;
 use lunfs_core::env::{Env, Instant};
 use lunfs_core::{
     FormatOptions, Identity, Result, Tuning, exclude_hosts, format_volume, read_superblock,

@@ -298,8 +298,8 @@ fn a_volume_with_unknown_features_for_writing_is_not_changed() {
         let machine = san.machine(1);
         let newer = Err("only a newer lunfs");
         assert_outcome(machine.tune(Tuning::default(), false).await, newer);
-        let repair = machine
-            .run(async |env, me| lunfs_core::check::repair(env, me, Default::default()).await);
+        let repair =
+            machine.run(async |env, me| lunfs_check::repair(env, me, Default::default()).await);
         assert_outcome(repair.await.map(drop), newer);
         assert_eq!(machine.log.take(), [""; 0]);
     });

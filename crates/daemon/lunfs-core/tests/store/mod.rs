@@ -9,9 +9,7 @@ mod reaping;
 use std::cell::Cell;
 use std::rc::Rc;
 
-use crate::support::disks::{EXTENT, MIB, bytes, disk, put, resize};
-use crate::support::*;
-use lunfs_core::check::{Options, Report, check};
+use lunfs_check::{Options, Report, check};
 use lunfs_core::env::Env;
 use lunfs_core::{Fallocate, FileId, Kind, Result, Volume, read_superblock};
 use lunfs_format::{
@@ -19,6 +17,9 @@ use lunfs_format::{
     kind_of, stored_checksum,
 };
 use lunfs_testkit::Image;
+
+use crate::support::disks::{EXTENT, MIB, bytes, disk, put, resize};
+use crate::support::*;
 
 /// A formatted LUN, with direct access to its structures.
 #[derive(Clone)]

@@ -195,15 +195,15 @@ pub async fn check_mounted(env: &Env) {
 }
 
 async fn check(env: &Env, offline: bool) {
-    let options = lunfs_core::check::Options { offline, progress: None };
-    let report = lunfs_core::check::check(&*env.lun, &options).await.expect("check");
+    let options = lunfs_check::Options { offline, progress: None };
+    let report = lunfs_check::check(&*env.lun, &options).await.expect("check");
     assert!(report.is_clean(), "{:#?}", report.findings);
 }
 
 /// Repairs an unmounted volume.
-pub async fn repaired(env: &Env) -> Vec<lunfs_core::check::Repair> {
+pub async fn repaired(env: &Env) -> Vec<lunfs_check::Repair> {
     let identity = lunfs_core::Identity::default();
-    lunfs_core::check::repair(env, &identity, Default::default()).await.expect("repair").repairs
+    lunfs_check::repair(env, &identity, Default::default()).await.expect("repair").repairs
 }
 
 /// Both headers of a host's journal.

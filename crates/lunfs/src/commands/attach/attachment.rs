@@ -11,17 +11,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
-use lunfs_cli::out::errln;
-use lunfs_ha::pool;
 use lunfs_mover::plan::digest;
+use lunfs_pool::moves::finish;
+use lunfs_pool::resolve;
 use lunfs_sys::run::export_names::change_name;
 use lunfs_sys::{FILE_EXPORTS, file_exports};
+use lunfs_terminal::out::errln;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
 
 use super::backing::{Backing, chain_of};
-use crate::client::location;
 use crate::commands::export::create_directories_of;
-use crate::pool::finish;
 
 const LOCKS: &str = "/run/lunfs/attaching";
 /// Moves of a file within its pool that one start follows.
@@ -92,7 +91,7 @@ impl Attachment {
 
     /// Makes `path` lead to the file `real`.
     fn start_at(&self, path: &Path, real: &Path) -> Result<()> {
-        location::trusted_file(real)?;
+        resolve::trusted_file(real)?;
         ensure!(real.is_file(), "{} is not a regular file", self.disk);
         let _alone = lock(path)?;
         if is_export(path)? {
@@ -135,7 +134,7 @@ impl Attachment {
     fn export_locked(&self, real: &Path) -> Result<()> {
         let (path, mut export) = (self.path()?, lunfs());
         export.args(["export", "file", "--managed", "--at"]).arg(&path);
-        export.arg(pool::tree::with_suffix(real, "@"));
+        export.arg(lunfs_pool::tree::with_suffix(real, "@"));
         export.args((self.content != Content::Other).then_some("--format=raw"));
         export.args((self.content == Content::Tpm).then_some("--tpm"));
         export.args(self.is_shared.then_some("--shared"));
@@ -148,7 +147,8 @@ impl Attachment {
     /// In a pool, the link may lead to a member that the file has left since.
     fn is_linked(&self, path: &Path) -> bool {
         let disk = Path::new(&self.disk);
-        fs::read_link(path).is_ok_and(|to| to == disk || matches!(pool::of(disk), Ok(Some(_))))
+        fs::read_link(path)
+            .is_ok_and(|to| to == disk || matches!(lunfs_pool::of(disk), Ok(Some(_))))
     }
 }
 

@@ -5,12 +5,10 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_ha::pool;
 use lunfs_mover::overlay;
+use lunfs_pool::moves::finish;
 use lunfs_sys::FILE_EXPORTS;
 use rustix::fs::OFlags;
-
-use crate::pool::finish;
 
 const DEPTH_MAX: usize = 200;
 
@@ -77,8 +75,8 @@ fn beside(image: &Path, name: &Path) -> Result<PathBuf> {
         }
     }
     // In a pool the two may be on different members, so their names there must agree.
-    if let Some(found) = pool::locate(dir)?
-        && let Some(inside) = pool::tree::beside(&found.named.name.join("image"), name)
+    if let Some(found) = lunfs_pool::locate(dir)?
+        && let Some(inside) = lunfs_pool::tree::beside(&found.named.name.join("image"), name)
     {
         let is_same = finish::usable(&found.named.root.join(inside))? == finish::usable(&path)?;
         ensure!(is_same, "{} leads out of a symbolic link", name.display());

@@ -1,10 +1,10 @@
 //! What a repair does and loses, for people, scripts and its undo file.
 
 use lunfs_api::record;
-use lunfs_cli::out::outln;
-use lunfs_cli::size::Size;
-use lunfs_core::check::{Loss, Plan};
+use lunfs_check::{Loss, Plan};
 use lunfs_sys::text::printable;
+use lunfs_terminal::out::outln;
+use lunfs_terminal::size::Size;
 
 /// Maximum length of a list in the text output, other than that of the losses.
 pub const PRINTED_MAX: usize = 100;

@@ -9,11 +9,11 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use lunfs_cli::out::errln;
-use lunfs_cli::progress::Progress;
-use lunfs_core::check::{Patch, Plan, UndoStore};
+use lunfs_check::{Patch, Plan, UndoStore};
 use lunfs_core::{Error, Kind};
 use lunfs_sys::text::encode;
+use lunfs_terminal::out::errln;
+use lunfs_terminal::progress::Progress;
 use rustix::process::geteuid;
 
 use super::Options;

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use lunfs_cli::out::outln;
+use lunfs_terminal::out::outln;
 
 use super::migration::DISK;
 use super::sandbox::{Host, REPOSITORY, Sandbox};

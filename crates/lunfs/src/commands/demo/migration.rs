@@ -6,8 +6,8 @@ use std::os::unix::fs::FileExt as _;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use lunfs_cli::out::outln;
 use lunfs_sys::ofd;
+use lunfs_terminal::out::outln;
 
 use super::sandbox::{self, Host, Sandbox};
 

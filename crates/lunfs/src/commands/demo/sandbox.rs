@@ -10,12 +10,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
 use anyhow::{Context, Result, bail};
-use lunfs_cli::out::{self, outln};
+use lunfs_client::runtime;
 use lunfs_sys::Signals;
+use lunfs_terminal::out::{self, outln};
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
-
-use crate::runtime;
 
 /// The directory of the backups.
 pub const REPOSITORY: &str = "backups";

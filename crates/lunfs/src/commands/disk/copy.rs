@@ -7,17 +7,17 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::JobKind;
-use lunfs_cli::background::Waiting;
 use lunfs_cli::name::DiskAt;
-use lunfs_cli::time;
 use lunfs_cli::transfer::Rate;
-use lunfs_mover::disk::Disk;
+use lunfs_cli::waiting::Waiting;
+use lunfs_client::disk::Disk;
 use lunfs_mover::job::{Options, Summary};
 use lunfs_mover::{copy, relocate};
+use lunfs_pool::moves::manual;
+use lunfs_pool::resolve;
+use lunfs_terminal::time;
 
-use crate::client::pools;
 use crate::commands::transfer::{self, report};
-use crate::pool::manual;
 
 const LEFT: &str = "the same command resumes the work, and with --abort removes what is left";
 
@@ -78,7 +78,7 @@ struct Destination {
 impl Destination {
     /// The path of the new disk.
     fn path_for(&self, source: &Path) -> PathBuf {
-        let is_dir = pools::real(&self.path).is_ok_and(|it| it.is_dir());
+        let is_dir = resolve::real(&self.path).is_ok_and(|it| it.is_dir());
         let name = source.file_name().filter(|_| is_dir);
         name.map_or_else(|| self.path.clone(), |name| self.path.join(name))
     }
@@ -111,8 +111,8 @@ pub fn copy(Copy { source, to, snapshots, instant }: &Copy) -> Result<ExitCode> 
         return Ok(code);
     }
     let (snapshot, with_snapshots) = (source.snapshot.as_deref(), *snapshots);
-    let from = pools::real(&source.disk)?;
-    let new = pools::place(&to.path_for(&source.disk), from.metadata().map_or(0, |it| it.len()))?;
+    let from = resolve::real(&source.disk)?;
+    let new = resolve::place(&to.path_for(&source.disk), from.metadata().map_or(0, |it| it.len()))?;
     if *instant {
         return to.run(
             [&from, &new],

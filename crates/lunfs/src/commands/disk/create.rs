@@ -13,25 +13,26 @@ use anyhow::{Context, Result, anyhow, bail};
 use clap::{Args, ValueEnum as _};
 use lunfs_api::reply::{Disk, JobKind};
 use lunfs_api::request;
-use lunfs_cli::background::{self, Waiting};
-use lunfs_cli::error::CouldNotRun;
 use lunfs_cli::name::DiskAt;
-use lunfs_cli::out::{self, errln, outln};
-use lunfs_cli::size::Size;
 use lunfs_cli::transfer::Rate;
+use lunfs_cli::waiting::Waiting;
+use lunfs_client::failure::CouldNotRun;
+use lunfs_client::{background, disk, job, location, runtime};
 use lunfs_format::SIZE_MAX;
 use lunfs_image::detect::driver_of;
-use lunfs_mover::{copy, disk};
+use lunfs_import::image::{Image, ImportOptions, Opened, Pending, advice};
+use lunfs_import::instant;
+use lunfs_import::job::{Import, ensure_room};
+use lunfs_import::partial::ensure_no_partial;
+use lunfs_mover::copy;
+use lunfs_pool::resolve;
 use lunfs_sys::{Mount, Signals};
+use lunfs_terminal::out::{self, errln, outln};
+use lunfs_terminal::size::Size;
 
-use super::import::{Image, ImportOptions, Opened, Pending, advice};
-use super::import_job::{Import, ensure_room};
 use super::provision::Provisioning;
-use super::target::ensure_no_partial;
-use super::{checked_size, instant};
-use crate::client::{job, location, pools};
+use super::{checked_size, fill};
 use crate::commands::transfer;
-use crate::runtime;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -112,8 +113,8 @@ pub fn run(options: &Create) -> Result<ExitCode> {
     {
         return Ok(code);
     }
-    let real = &pools::place(&options.path, options.size.map_or(0, |Size(size)| size))?;
-    let (mount, path) = location::name_on_mount(real)?;
+    let real = &resolve::place(&options.path, options.size.map_or(0, |Size(size)| size))?;
+    let (mount, path) = resolve::name_on_mount(real)?;
     let target = disk::Disk::named(real)?;
     target.ensure_free()?;
     options.ensure_within_limits(&target)?;
@@ -147,7 +148,8 @@ pub fn run(options: &Create) -> Result<ExitCode> {
                 provisioning: provisioning.into(),
                 offload: options.offload,
             };
-            match job::run(waiting, &mount, start, *json)
+            match waiting
+                .run(&mount, start, *json)
                 .map_err(|e| job::explain_if_too_old(&mount, e))?
             {
                 Some(_) => describe(&mount, dir, &path, size),
@@ -163,7 +165,7 @@ pub fn run(options: &Create) -> Result<ExitCode> {
         let (size, allocated) = (Size(reply.size), Size(reply.allocated));
         outln!("{} is a disk of {size}, {allocated} are allocated", location::shown(&options.path));
         if options.instant {
-            outln!("{}", instant::advice(&location::shown(&options.path)));
+            outln!("{}", fill::advice(&location::shown(&options.path)));
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -173,14 +175,16 @@ pub fn run(options: &Create) -> Result<ExitCode> {
 fn snapshot_at(from: &Path) -> Option<DiskAt> {
     let named = from.to_str().and_then(|text| text.parse::<DiskAt>().ok());
     named.filter(|it| {
-        it.snapshot.is_some() && pools::real(&it.disk).is_ok_and(|it| it.exists()) && !from.exists()
+        it.snapshot.is_some()
+            && resolve::real(&it.disk).is_ok_and(|it| it.exists())
+            && !from.exists()
     })
 }
 
 /// Copies `from` if that names a snapshot, and returns whether it does.
 fn copy_snapshot(from: &Path, to: &Path) -> Result<bool> {
     let Some(DiskAt { disk, snapshot }) = snapshot_at(from) else { return Ok(false) };
-    let (source, to) = (&pools::disk(&disk)?, &disk::Disk::named(to)?);
+    let (source, to) = (&resolve::disk(&disk)?, &disk::Disk::named(to)?);
     let order = copy::Order {
         source,
         snapshot: snapshot.as_deref(),
@@ -273,8 +277,13 @@ async fn import(mount: &Mount, target: disk::Disk, options: &Create, image: Open
         Opened::Ready(image) => image,
     };
     let size = size_of(options, &image)?;
-    let import =
-        Import { mount: mount.clone(), target, size, provisioning: options.provisioning()?, image };
+    let import = Import {
+        mount: mount.clone(),
+        target,
+        size,
+        provisioning: options.provisioning()?.into(),
+        image,
+    };
     until_signal(&mut signals, move |signalled| import.run(signalled)).await.map(|()| size)
 }
 

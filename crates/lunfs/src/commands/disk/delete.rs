@@ -7,14 +7,13 @@ use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_api::reply::DeletedDisk;
 use lunfs_api::{ErrorKind, request};
-use lunfs_cli::out::{self, outln};
+use lunfs_client::disk::Disk;
+use lunfs_client::failure::refused;
+use lunfs_client::location::{self, shown};
 use lunfs_format::xattr::NEEDED_BY_XATTR;
-use lunfs_mover::disk::Disk;
-use lunfs_mover::failure::refused;
 use lunfs_mover::{copy, reader};
-
-use crate::client::location::{self, shown};
-use crate::client::pools;
+use lunfs_pool::resolve;
+use lunfs_terminal::out::{self, outln};
 
 /// Arguments of `disk delete`.
 #[derive(Args)]
@@ -35,8 +34,8 @@ pub struct Delete {
 /// Deletes a disk with its snapshots.
 pub fn delete(Delete { disk, if_no_snapshots, force, json }: &Delete) -> Result<ExitCode> {
     // A symlink is not followed: it would be left dangling.
-    let real = &pools::entry(disk)?;
-    let (mount, path) = location::name_on_mount(real)?;
+    let real = &resolve::entry(disk)?;
+    let (mount, path) = resolve::name_on_mount(real)?;
     let shown = shown(disk);
     if let Err(e) = std::fs::symlink_metadata(real)
         && rustix::io::Errno::from_io_error(&e) != Some(rustix::io::Errno::UCLEAN)
@@ -89,7 +88,7 @@ fn with_relatives(
     match mark {
         Some(_) => disk.set_xattr(NEEDED_BY_XATTR, None)?,
         None if force => {}
-        None => crate::client::pools::ensure_no_overlay(disk)?,
+        None => lunfs_pool::resolve::ensure_no_overlay(disk)?,
     }
     let deleted = delete().inspect_err(|_| {
         mark.iter().for_each(|mark| drop(disk.set_xattr(NEEDED_BY_XATTR, Some(mark))));

@@ -9,16 +9,15 @@ use lunfs_api::reply::{DiskCondition, DiskUsage, ListedDisk};
 use lunfs_api::request;
 use lunfs_api::source::SourceState;
 use lunfs_api::transfer::RoleKind;
-use lunfs_cli::out::{self, errln, or_dash, outln};
-use lunfs_cli::size::Size;
 use lunfs_client::control;
-use lunfs_ha::pool::Named;
+use lunfs_client::location::{self, shown};
+use lunfs_pool::{Named, resolve};
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
+use lunfs_terminal::out::{self, errln, or_dash, outln};
+use lunfs_terminal::size::Size;
 
 use super::Disks;
-use crate::client::location::{self, shown};
-use crate::client::pools;
 use crate::commands::snapshot;
 
 /// Maximum directory depth of `list`. Symlinks are not followed.
@@ -144,9 +143,9 @@ pub fn list(List { dir, space, json }: &List) -> Result<ExitCode> {
 /// The disks below a directory or of all mounts, and whether none was left out. Those with an
 /// error are among them. With `space`, their maps are scanned.
 pub fn find_all(dir: Option<&Path>, space: bool) -> Result<(Vec<ListedDisk>, bool)> {
-    let (roots, mut is_complete) = match (dir, dir.map(pools::spelled).transpose()?.flatten()) {
+    let (roots, mut is_complete) = match (dir, dir.map(resolve::spelled).transpose()?.flatten()) {
         (_, Some(named)) => members(&named)?,
-        (Some(dir), _) => (vec![(std::path::absolute(dir)?, location::file(dir)?)], true),
+        (Some(dir), _) => (vec![(std::path::absolute(dir)?, resolve::file(dir)?)], true),
         (None, _) => (mounts()?, true),
     };
     let mut disks = Vec::new();
@@ -172,7 +171,7 @@ pub fn find_all(dir: Option<&Path>, space: bool) -> Result<(Vec<ListedDisk>, boo
 
 /// A directory of a pool on each member, and whether all of them are reachable.
 fn members(named: &Named) -> Result<(Vec<(PathBuf, (Mount, String))>, bool)> {
-    named.find().map_err(pools::typed)?;
+    named.find().map_err(resolve::typed)?;
     let (Named { pool, name, .. }, mut roots) = (named, Vec::new());
     for member in &pool.members {
         match member.mount() {

@@ -4,14 +4,14 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
-use lunfs_api::record;
 use lunfs_api::reply::MappedRun;
-use lunfs_api::request;
+use lunfs_api::{record, request};
 use lunfs_cli::name::DiskAt;
-use lunfs_cli::out::outln;
+use lunfs_client::location;
+use lunfs_pool::resolve;
+use lunfs_terminal::out::outln;
 
-use crate::client::location;
-use crate::client::runs::{Origin, RunList};
+use crate::runs::{Origin, RunList};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -38,7 +38,7 @@ record! {
 
 /// Prints a line per range. The text output omits ranges without data.
 pub fn run(Options { disk: DiskAt { disk, snapshot }, json }: &Options) -> Result<ExitCode> {
-    let (mount, path) = location::file(disk)?;
+    let (mount, path) = resolve::file(disk)?;
     let fetch = |from| {
         let (path, snapshot) = (path.clone(), snapshot.clone());
         location::call(&mount, request::Map { path, snapshot, from })

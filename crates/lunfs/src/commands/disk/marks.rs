@@ -6,11 +6,9 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Args;
 use lunfs_api::{record, request};
-use lunfs_cli::out::{self, outln};
-use lunfs_ha::pool::{Named, tree};
-
-use crate::client::location::{self, shown};
-use crate::client::pools;
+use lunfs_client::location::{self, shown};
+use lunfs_pool::{Named, resolve, tree};
+use lunfs_terminal::out::{self, outln};
 
 #[derive(Args)]
 pub struct Share {
@@ -58,7 +56,7 @@ record! {
 }
 
 pub fn share(Share { disk, undo, json }: &Share) -> Result<ExitCode> {
-    let (mount, path) = location::file_to_change(disk)?;
+    let (mount, path) = resolve::file_to_change(disk)?;
     location::call(&mount, request::ShareDisk { path, shared: !undo })?;
     match (json, undo) {
         (true, _) => out::json(Shared { path: location::absolute(disk), multi_writer: !undo }),
@@ -69,9 +67,9 @@ pub fn share(Share { disk, undo, json }: &Share) -> Result<ExitCode> {
 }
 
 pub fn mark(Mark { dir, undo, show, json }: &Mark) -> Result<ExitCode> {
-    let (mount, path) = if *show { location::file(dir)? } else { location::file_to_change(dir)? };
-    let named = pools::spelled(dir)?.filter(|_| !show);
-    named.iter().try_for_each(|it| it.pool.ensure_complete()).map_err(pools::typed)?;
+    let (mount, path) = if *show { resolve::file(dir)? } else { resolve::file_to_change(dir)? };
+    let named = resolve::spelled(dir)?.filter(|_| !show);
+    named.iter().try_for_each(|it| it.pool.ensure_complete()).map_err(resolve::typed)?;
     let change = (!show).then_some(!undo);
     let marked = location::call(&mount, request::MarkDirectory { path, marked: change })?;
     if let Some(Named { pool, name, .. }) = named {

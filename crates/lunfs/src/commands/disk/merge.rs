@@ -6,10 +6,10 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Args;
 use lunfs_api::request;
-use lunfs_cli::background::Waiting;
-use lunfs_cli::out::{self, outln};
-
-use crate::client::{job, location};
+use lunfs_cli::waiting::Waiting;
+use lunfs_client::{job, location};
+use lunfs_pool::resolve;
+use lunfs_terminal::out::{self, outln};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -25,8 +25,8 @@ pub struct Options {
 
 /// Starts the job, and waits for it.
 pub fn run(Options { disk, waiting, json }: &Options) -> Result<ExitCode> {
-    let (mount, path) = location::file_to_change(disk)?;
-    let merged = job::run(waiting, &mount, request::StartMerge { path }, *json);
+    let (mount, path) = resolve::file_to_change(disk)?;
+    let merged = waiting.run(&mount, request::StartMerge { path }, *json);
     match merged.map_err(|e| job::explain_if_too_old(&mount, e))? {
         Some(job) if *json => out::json(job),
         Some(_) => outln!("{} has nothing left to merge", location::shown(disk)),

@@ -6,11 +6,11 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 use lunfs_api::request;
-use lunfs_cli::background::Waiting;
-use lunfs_cli::error::CouldNotRun;
-use lunfs_cli::out::{self, outln};
-
-use crate::client::{job, location};
+use lunfs_cli::waiting::Waiting;
+use lunfs_client::failure::CouldNotRun;
+use lunfs_client::{job, location};
+use lunfs_pool::resolve;
+use lunfs_terminal::out::{self, outln};
 
 /// When the space of a disk is allocated.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -55,9 +55,9 @@ pub fn run(Options { disk, provisioning, waiting, json }: &Options) -> Result<Ex
                    space, which reads as zeroes too";
         return Err(CouldNotRun(why.into()).into());
     }
-    let (mount, path) = location::file_to_change(disk)?;
+    let (mount, path) = resolve::file_to_change(disk)?;
     let thick = *provisioning == Provisioning::Thick;
-    let ended = job::run(waiting, &mount, request::StartProvision { path, thick }, *json);
+    let ended = waiting.run(&mount, request::StartProvision { path, thick }, *json);
     match ended.map_err(|e| job::explain_if_too_old(&mount, e))? {
         Some(job) if *json => out::json(job),
         Some(_) => outln!("{} is {}", location::shown(disk), if thick { "thick" } else { "thin" }),

@@ -7,10 +7,9 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::record;
 use lunfs_cli::name::DiskAt;
-use lunfs_cli::out::{self, errln, outln};
 use lunfs_mover::{receive, traits};
-
-use crate::client::pools;
+use lunfs_pool::resolve;
+use lunfs_terminal::out::{self, errln, outln};
 
 /// The arguments of `disk promote`.
 #[derive(Args)]
@@ -51,7 +50,7 @@ record! {
 pub fn promote(
     Promote { disk: DiskAt { disk, snapshot }, force, json }: &Promote,
 ) -> Result<ExitCode> {
-    let disk = pools::disk(disk)?;
+    let disk = resolve::disk(disk)?;
     let snapshot = receive::promote(&disk, snapshot.as_deref(), *force)?.map(|it| it.name);
     if let Some(warning) = traits::allocate(&disk, false) {
         errln!("{warning}");
@@ -69,7 +68,7 @@ pub fn promote(
 
 /// Makes a disk a replica.
 pub fn demote(Demote { disk, json }: &Demote) -> Result<ExitCode> {
-    let disk = pools::disk(disk)?;
+    let disk = resolve::disk(disk)?;
     let (path, name) = (disk.shown(), receive::demote(&disk)?.name);
     match json {
         true => out::json(Output { path, snapshot: Some(name) }),

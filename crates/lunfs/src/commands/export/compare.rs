@@ -3,11 +3,11 @@
 use std::os::unix::fs::MetadataExt as _;
 
 use lunfs_api::reply::Export;
-use lunfs_client::control;
+use lunfs_client::{control, location};
+use lunfs_pool::resolve;
 use lunfs_sys::Mount;
 
 use super::Single;
-use crate::client::location;
 
 impl Single {
     /// Whether an export of `mount` serves the file of this line. Accesses a mount only if the path
@@ -26,7 +26,7 @@ impl Single {
         if written.as_ref().is_some_and(is_named) {
             return true;
         }
-        let Ok(found) = location::file(disk) else { return false };
+        let Ok(found) = resolve::file(disk) else { return false };
         let inode = std::fs::metadata(disk)
             .ok()
             .filter(|_| found.0.device == mount.device)

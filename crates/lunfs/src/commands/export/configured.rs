@@ -15,13 +15,14 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, Parser};
 use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::{ErrorKind as ApiError, record, request};
-use lunfs_cli::out::{self, errln};
-use lunfs_client::control;
+use lunfs_client::failure::is_reply;
+use lunfs_client::{control, location};
+use lunfs_pool::resolve;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
+use lunfs_terminal::out::{self, errln};
 
 use super::{Single, Started, words};
-use crate::client::location;
 
 const DIRECTORY: &str = "/etc/lunfs";
 /// For each mount, a link to another directory of lists in which a line has failed.
@@ -198,13 +199,13 @@ pub fn start_on(point: &Path) {
 /// Tries the path as written first: resolving it may wait for another mount.
 fn mount_of(export: &Single) -> Option<Mount> {
     let disk = &export.common().path.disk;
-    control::containing_mount(disk).ok()?.or_else(|| Some(location::file(disk).ok()?.0))
+    control::containing_mount(disk).ok()?.or_else(|| Some(resolve::file(disk).ok()?.0))
 }
 
 /// Returns `None` if the file is exported at this socket already, as the line says.
 fn start(line: &Single) -> Result<Option<Started>> {
     let common = line.common();
-    let (mount, path) = location::trusted_file(&common.path.disk)?;
+    let (mount, path) = resolve::trusted_file(&common.path.disk)?;
     // Directories in /run do not survive a reboot.
     let is_default = matches!(line, Single::File { at: None, .. });
     if let Some(dir) = line.address().parent().filter(|_| !is_default) {
@@ -239,7 +240,7 @@ fn start(line: &Single) -> Result<Option<Started>> {
     }
     let differs = format!("the export at {socket} differs in {}", differences.join(", "));
     let end = request::Unexport { socket: Some(socket), path: None, force: false };
-    location::call(&mount, end).map_err(|e| match location::is_reply(&e, &ApiError::Busy) {
+    location::call(&mount, end).map_err(|e| match is_reply(&e, &ApiError::Busy) {
         true => anyhow!("{differs}, and stays while it has clients: stop them first"),
         false => e.context(format!("{differs}, and cannot be replaced")),
     })?;

@@ -6,9 +6,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use lunfs_cli::out::errln;
-use lunfs_cli::size::Size;
-use lunfs_cli::time;
 use lunfs_ha::definition::{Xml, child};
 use lunfs_ha::site::Site;
 use lunfs_ha::storage::{Storage, Volumes};
@@ -19,6 +16,9 @@ use lunfs_rules::ha::lock::{Mode, Outcome};
 use lunfs_rules::ha::records::{Needs, Wanted, Workload};
 use lunfs_rules::ha::view::Availability;
 use lunfs_sys::text::{decode, encode};
+use lunfs_terminal::out::errln;
+use lunfs_terminal::size::Size;
+use lunfs_terminal::time;
 
 use super::Named;
 use crate::commands::attach::backing::chain_of;

@@ -7,13 +7,13 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use lunfs_api::ha::WorkloadState;
 use lunfs_api::record;
-use lunfs_cli::out::{self, errln, outln};
 use lunfs_ha::locks::POLL;
 use lunfs_ha::site::Site;
 use lunfs_ha::{table, view};
 use lunfs_rules::ha::placement::Move;
 use lunfs_rules::ha::records::{Report, Table};
 use lunfs_rules::ha::view::{Availability, Departure, Member};
+use lunfs_terminal::out::{self, errln, outln};
 
 use crate::commands::guard::{self, Volume};
 
@@ -134,7 +134,7 @@ pub fn forget(site: &Site, host: &str) -> Result<()> {
         is_idle && member.running.is_empty(),
         "host {host} has an agent or workloads; nothing was done"
     );
-    site.shelf::<Report>()?.remove(&table::report_of(host))?;
+    site.records::<Report>()?.remove(&table::report_of(host))?;
     site.change_table(|table| Ok(table.evacuated.remove(host)))?;
     outln!("host {host} is forgotten until an agent runs there");
     Ok(())

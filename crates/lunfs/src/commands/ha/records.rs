@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use lunfs_cli::out::{self, errln, outln};
-use lunfs_cli::time;
 use lunfs_ha::site::Site;
 use lunfs_ha::{locks, rehoming, view};
+use lunfs_terminal::out::{self, errln, outln};
+use lunfs_terminal::time;
 
 use crate::commands::guard;
 

@@ -3,12 +3,13 @@
 use anyhow::{Result, bail, ensure};
 use clap::{ArgGroup, Args, Subcommand};
 use lunfs_api::record;
-use lunfs_cli::out::{self, errln, outln};
+use lunfs_client::records;
 use lunfs_ha::site::Site;
-use lunfs_ha::{store, table, view};
+use lunfs_ha::{table, view};
 use lunfs_rules::ha::records::AGENT_VERSION;
 use lunfs_rules::ha::rules::{self, Demand, Rule};
 use lunfs_rules::ha::view::View;
+use lunfs_terminal::out::{self, errln, outln};
 
 /// The subcommands. Each prints all rules.
 #[derive(Subcommand)]
@@ -38,7 +39,7 @@ pub enum Action {
 #[command(group(ArgGroup::new("demand").required(true)))]
 pub struct Add {
     /// Name of the rule
-    #[arg(value_parser = store::name)]
+    #[arg(value_parser = records::name)]
     name: String,
     /// The workloads
     #[arg(required = true)]

@@ -4,10 +4,10 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use lunfs_api::ha::{Machine, Summary, Workload};
-use lunfs_cli::out::{self, or_dash, outln};
-use lunfs_cli::size::Size;
 use lunfs_ha::site::Site;
 use lunfs_ha::view;
+use lunfs_terminal::out::{self, or_dash, outln};
+use lunfs_terminal::size::Size;
 
 /// Prints the state. The exit code is that of `lunfs status`.
 pub fn run(site: &Site, is_json: bool) -> Result<ExitCode> {

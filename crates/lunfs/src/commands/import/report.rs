@@ -1,11 +1,10 @@
 //! The output of `lunfs import`.
 
 use lunfs_api::record;
-use lunfs_cli::out::{or_dash, outln};
-use lunfs_cli::size::Size;
-
-use crate::import::inspect::Inspected;
-use crate::import::layout::Layout;
+use lunfs_import::vm::inspect::Inspected;
+use lunfs_import::vm::layout::Layout;
+use lunfs_terminal::out::{or_dash, outln};
+use lunfs_terminal::size::Size;
 
 record! {
     /// The output of `--json` without `--to`.

@@ -12,7 +12,6 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use lunfs_ha::definition::{Layer, Xml, child, exported_file};
-use lunfs_ha::pool;
 use lunfs_ha::snapshots::Snapshots;
 use lunfs_ha::virsh::Domain;
 use lunfs_sys::FILE_EXPORTS;
@@ -68,12 +67,12 @@ fn link(file: &str, seconds: RangeInclusive<u64>) -> Result<()> {
             drop(change_name(&path, || fs::remove_file(&path)));
         }
     }
-    let located = pool::locate(Path::new(file)).ok().flatten();
+    let located = lunfs_pool::locate(Path::new(file)).ok().flatten();
     for second in seconds {
         let (path, target) = (format!("{prefix}{second}"), format!("{stem}.{second}"));
         // In a pool, the overlay goes beside its disk, unless any member has its name.
         let target = match located.as_ref().zip(Path::new(&target).file_name()) {
-            Some(_) if pool::locate(Path::new(&target)).is_ok() => continue,
+            Some(_) if lunfs_pool::locate(Path::new(&target)).is_ok() => continue,
             Some((disk, name)) => disk.path.with_file_name(name).to_string_lossy().into(),
             None => target,
         };

@@ -7,12 +7,12 @@ use lunfs_api::backup::{Code, Monitored};
 use lunfs_api::ha::{Summary, Workload, WorkloadState};
 use lunfs_api::reply::{ExportIo, HostState, JobKind, JobState, UpgradeState};
 use lunfs_api::watch::{BOUNDS_US, Damage, Export, Histogram, Host, JobCount, Status};
+use lunfs_client::backups;
+use lunfs_client::monitor::{Failure, STATES, Target};
+use lunfs_pool::watched::{self, Watched};
 use lunfs_sys::text::{encode, printable};
 
 use self::Kind::{Counter, Gauge};
-use crate::client::backups;
-use crate::client::members::{self, Watched};
-use crate::client::monitor::{Failure, STATES, Target};
 
 /// The states of a slot in use.
 const HOST_STATES: [HostState; 5] =
@@ -433,7 +433,7 @@ const OF_MEMBERS: [(&str, &str, fn(&Watched) -> usize); 4] = [
 ];
 
 fn of_pools() -> [Family; 4] {
-    let members = members::all();
+    let members = watched::all();
     OF_MEMBERS.map(|(name, help, value)| {
         let sample = |it: &Watched| {
             Sample::count(value(it) as u64).with("mountpoint", &it.point).with("pool", &it.pool)

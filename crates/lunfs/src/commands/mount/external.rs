@@ -5,13 +5,13 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use lunfs_cli::out::outln;
-use lunfs_client::{control, force};
+use lunfs_client::{control, force, location};
+use lunfs_terminal::out::outln;
 
 use super::{MountOptions, point};
-use crate::client::{location, version};
 use crate::systemd::request::MountRequest;
 use crate::systemd::service;
+use crate::version;
 
 /// The type of autofs in statfs(2).
 const AUTOFS_MAGIC: rustix::fs::FsWord = 0x0187;

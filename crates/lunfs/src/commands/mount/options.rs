@@ -5,11 +5,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request;
 use lunfs_cli::name;
+use lunfs_client::location;
 use lunfs_format::Holder;
 use lunfs_sys::Mount;
 use rustix::mount::MountFlags;
-
-use crate::client::location;
 
 /// Option name, flags set, flags cleared.
 const FLAGS: &[(&str, MountFlags, MountFlags)] = &{
@@ -124,7 +123,7 @@ impl MountOptions {
         } else if option == "offload" {
             self.offload = true;
         } else if let Some(size) = value("map-cache=") {
-            let size = size.parse::<lunfs_cli::size::Size>().ok().filter(|it| it.0 >= 1 << 20);
+            let size = size.parse::<lunfs_terminal::size::Size>().ok().filter(|it| it.0 >= 1 << 20);
             self.map_cache =
                 Some(size.with_context(|| format!("{}: it needs a size from 1M on", invalid()))?.0);
         } else if option == "copy" {
@@ -171,7 +170,7 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
     if !options.labels.is_empty() {
         bail!("labels cannot be changed while it is mounted; nothing was done");
     }
-    let info = || crate::client::location::call(mount, lunfs_api::request::Info);
+    let info = || lunfs_client::location::call(mount, lunfs_api::request::Info);
     if !options.discards && info()?.mount.unmap_unit.is_some() {
         bail!("nodiscard cannot be set while it is mounted; nothing was done");
     }
@@ -179,7 +178,7 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
         bail!("offload cannot be set while it is mounted; nothing was done");
     }
     if let Some(wanted) = options.map_cache
-        && crate::client::location::call(mount, lunfs_api::request::Watch { since: None })?
+        && lunfs_client::location::call(mount, lunfs_api::request::Watch { since: None })?
             .map_cache
             .is_some_and(|[_, now]| now != wanted)
     {

@@ -20,6 +20,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use lunfs_client::wait::poll;
 use lunfs_client::{control, force};
 use lunfs_host::daemon::seal;
 use lunfs_sys::{ignore_sighup, sighup_unmounts};
@@ -28,7 +29,6 @@ use rustix::mount::{MountFlags, UnmountFlags};
 
 use super::Options;
 use crate::logging;
-use crate::runtime::poll;
 
 /// Exit code of a daemon that has left for a restart.
 pub const RESTART: u8 = 76;

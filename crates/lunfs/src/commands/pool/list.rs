@@ -6,13 +6,12 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::record;
 use lunfs_api::watch::Rates;
-use lunfs_cli::out::{self, or_dash, outln};
-use lunfs_cli::size::Size;
-use lunfs_ha::pool::record::Record;
-use lunfs_ha::pool::{self, Member, Pool, membership};
-
-use crate::client::location::shown;
-use crate::client::monitor::Target;
+use lunfs_client::location::shown;
+use lunfs_client::monitor::Target;
+use lunfs_pool::record::Record;
+use lunfs_pool::{Member, Pool, membership};
+use lunfs_terminal::out::{self, or_dash, outln};
+use lunfs_terminal::size::Size;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -77,15 +76,16 @@ record! {
 /// Lists the pools.
 pub fn run(Options { pool, json }: &Options) -> Result<ExitCode> {
     let pools = match pool {
-        Some(name) => vec![membership::called(pool::all()?, name)?],
-        None => pool::all()?,
+        Some(name) => vec![membership::called(lunfs_pool::all()?, name)?],
+        None => lunfs_pool::all()?,
     };
     print(&pools, *json, "this machine knows no pool")
 }
 
 /// Lists a pool after a change.
 pub fn changed(record: &Record, json: bool) -> Result<ExitCode> {
-    let pools = Vec::from_iter(pool::all()?.into_iter().filter(|it| it.record.id == record.id));
+    let pools =
+        Vec::from_iter(lunfs_pool::all()?.into_iter().filter(|it| it.record.id == record.id));
     print(&pools, json, &format!("the pool {} is dissolved", record.name))
 }
 

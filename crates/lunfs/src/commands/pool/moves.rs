@@ -8,22 +8,22 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use lunfs_api::record;
-use lunfs_cli::out::{self, errln, outln};
-use lunfs_cli::size::Size;
-use lunfs_cli::time;
 use lunfs_cli::transfer::Rate;
-use lunfs_ha::pool::{self, Pool, membership};
+use lunfs_client::location::shown;
+use lunfs_ha::pools::{TENANTS, direct_files};
 use lunfs_mover::job::Options;
+use lunfs_pool::moves::plan::{MoveRow, Plan};
+use lunfs_pool::moves::queue::{Limits, Move, Queue};
+use lunfs_pool::moves::remains::Obstacle;
+use lunfs_pool::moves::worker::{Pass, Worker, note_backlog, with_rescue};
+use lunfs_pool::{Pool, membership};
 use lunfs_sys::now_ms;
 use lunfs_sys::text::decode;
+use lunfs_terminal::out::{self, errln, outln};
+use lunfs_terminal::size::Size;
+use lunfs_terminal::time;
 
-use crate::client::location::shown;
 use crate::commands::transfer;
-use crate::pool::domains::direct_files;
-use crate::pool::plan::{MoveRow, Plan};
-use crate::pool::queue::{Limits, Move, Queue};
-use crate::pool::remains::Obstacle;
-use crate::pool::worker::{Pass, Worker, note_backlog, with_rescue};
 
 const LEFT: &str = "the workers go on, unless the command is repeated with --undo";
 /// The shortest and the longest time between two passes that find work only for other machines.
@@ -184,7 +184,8 @@ impl<'a> Run<'a> {
     fn follow(&mut self) -> Result<()> {
         let (how, mut last, mut named) = (self.how, Instant::now(), BTreeSet::new());
         let report = &|row: &MoveRow| report(row, how.json);
-        let worker = Worker { options: &self.options, since_ms: self.began_ms, report };
+        let worker =
+            Worker { options: &self.options, tenants: &TENANTS, since_ms: self.began_ms, report };
         let mut awaited = Vec::from_iter(queued(&self.pool)?.into_iter().map(|it| it.1));
         while self.waits() {
             self.pool = self.pool.reload()?;
@@ -222,7 +223,7 @@ impl<'a> Run<'a> {
 }
 
 fn has_arrived(row: &MoveRow) -> bool {
-    let named = pool::named(decode(&row.name).as_ref()).ok().flatten();
+    let named = lunfs_pool::named(decode(&row.name).as_ref()).ok().flatten();
     named.and_then(|it| it.find().ok()).is_some_and(|(it, _)| Some(shown(it.point)) == row.to)
 }
 
@@ -243,7 +244,7 @@ pub fn drain(Drain { dirs, force, how }: &Drain) -> Result<ExitCode> {
     let has_all =
         |it: &Pool| points.iter().all(|point| it.members.iter().any(|it| it.point == *point));
     let listed = Vec::from_iter(points.iter().map(shown)).join(" ");
-    let pool = pool::all()?.into_iter().find(has_all);
+    let pool = lunfs_pool::all()?.into_iter().find(has_all);
     let mut run = Run::new(how, pool.with_context(|| format!("no pool has members at {listed}"))?)?;
     if !force && !how.undo {
         ensure_switched(&points)?;
@@ -265,13 +266,13 @@ pub fn drain(Drain { dirs, force, how }: &Drain) -> Result<ExitCode> {
         let (pool, before) = (run.pool.clone(), run.output.moved.len());
         let is_wanted = volumes.iter().all(|it| pool.member(it).is_none_or(|it| it.is_draining));
         ensure!(is_wanted, "another command has called the drain off");
-        let plan = Plan::drain(&pool)?;
+        let plan = Plan::drain(&pool, &TENANTS)?;
         run.execute(&plan, *force)?;
         // Only a plan without moves proves that the members are empty.
         let is_stuck = round > 0 && run.output.moved.len() == before;
         let has_failures = run.output.obstacles.len() > plan.obstacles().len();
         if is_stuck && !has_failures && run.output.pending.is_empty() {
-            run.output.pending = Plan::drain(&pool)?.rows();
+            run.output.pending = Plan::drain(&pool, &TENANTS)?.rows();
         }
         if plan.rows().is_empty() || is_stuck || !run.output.pending.is_empty() {
             break;
@@ -282,7 +283,7 @@ pub fn drain(Drain { dirs, force, how }: &Drain) -> Result<ExitCode> {
 
 /// Evens out the used space, or resumes the moves that are queued.
 pub fn balance(Balance { pool, how }: &Balance) -> Result<ExitCode> {
-    let pool = membership::called(pool::all()?, pool)?;
+    let pool = membership::called(lunfs_pool::all()?, pool)?;
     let mut run = Run::new(how, pool.clone())?;
     for member in pool.members.iter().filter(|it| how.undo && !it.is_draining) {
         Queue::change(member, |it| it.replace(Vec::new(), u64::MAX))?;
@@ -306,10 +307,13 @@ pub fn work(Work { json }: &Work) -> Result<ExitCode> {
     let options = &transfer::options(Rate::default(), "the next pass resumes")?;
     let (since_ms, report) =
         (now_ms().saturating_sub(RETRY_MS), &|row: &MoveRow| report(row, *json));
-    let (worker, mut output, mut code) =
-        (Worker { options, since_ms, report }, Output::default(), ExitCode::SUCCESS);
-    for pool in pool::all()? {
-        if let Err(why) = with_rescue(&pool, || work_on(&pool, &worker, &mut output)) {
+    let (worker, mut output, mut code) = (
+        Worker { options, tenants: &TENANTS, since_ms, report },
+        Output::default(),
+        ExitCode::SUCCESS,
+    );
+    for pool in lunfs_pool::all()? {
+        if let Err(why) = with_rescue(&pool, &TENANTS, || work_on(&pool, &worker, &mut output)) {
             errln!("the pool {}: {why:#}", pool.record.name);
             code = ExitCode::FAILURE;
         }
@@ -329,7 +333,7 @@ fn work_on(pool: &Pool, worker: &Worker<'_>, output: &mut Output) -> Result<()> 
         pool.complete_change()?;
     }
     if may_plan && pool.members.iter().any(|it| it.is_draining && Queue::of(it).is_ok_and(is_due)) {
-        Plan::drain(pool)?.store(None, worker.since_ms)?;
+        Plan::drain(pool, &TENANTS)?.store(None, worker.since_ms)?;
         pass = worker.pass(pool)?;
     }
     output.moved.extend(pass.done);

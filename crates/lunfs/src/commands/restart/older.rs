@@ -11,9 +11,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::request::{self, Protocol};
+use lunfs_client::location;
 use lunfs_sys::Mount;
-
-use crate::client::location;
 
 /// The flags of an NBD client, and the option that ends its handshake.
 const ABORT: &[u8] = b"\0\0\0\x01IHAVEOPT\0\0\0\x02\0\0\0\0";

@@ -12,19 +12,18 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use lunfs_api::reply::{ListedSnapshot, Snapshot};
 use lunfs_api::{ErrorKind, record, request};
-use lunfs_cli::error::CouldNotRun;
-use lunfs_cli::out::{self, errln, outln};
-use lunfs_cli::time;
+use lunfs_client::failure::{CouldNotRun, is_refused_by, is_reply};
+use lunfs_client::location::{self, shown};
 use lunfs_format::Timestamp;
 use lunfs_host::control::rfc3339;
-use lunfs_mover::failure::is_refused_by;
 use lunfs_mover::scrub;
+use lunfs_pool::resolve;
 use lunfs_rules::disk_state::{Condition, Operation};
 use lunfs_sys::text::decode;
+use lunfs_terminal::out::{self, errln, outln};
+use lunfs_terminal::time;
 
 use super::{by_age, of_disk, snapshots_of};
-use crate::client::location::{self, shown};
-use crate::client::pools;
 use crate::commands::disk;
 
 /// The snapshots that lunfs makes for itself begin so.
@@ -165,7 +164,7 @@ impl Pruning<'_> {
 
     fn prune_path(&mut self, path: &Path) -> Result<()> {
         match of_disk(path, false) {
-            Err(e) if location::is_reply(&e, &ErrorKind::NotADisk) && path.is_dir() => {}
+            Err(e) if is_reply(&e, &ErrorKind::NotADisk) && path.is_dir() => {}
             disk => return self.prune_disk(path, disk?.snapshots),
         }
         let (disks, is_complete) = disk::find_all(Some(path), false)?;
@@ -192,7 +191,7 @@ impl Pruning<'_> {
         let expired = self.rules.expired(&snapshots);
         if expired > 0 && !self.options.dry_run {
             // A full volume must still be pruned. The next scrub then makes new checksums.
-            let passed = pools::disk(disk).and_then(|disk| scrub::pass_on(&disk));
+            let passed = resolve::disk(disk).and_then(|disk| scrub::pass_on(&disk));
             passed.err().filter(scrub::is_damage).map_or(Ok(()), Err)?;
         }
         for (index, ListedSnapshot { snapshot, .. }) in snapshots.into_iter().enumerate() {
@@ -228,7 +227,7 @@ impl Pruning<'_> {
 
 fn check(disk: &Path, Snapshot { name, .. }: &Snapshot) -> Result<()> {
     let ((mount, path), operation) =
-        (location::file(disk)?, Operation::DeleteSnapshot.name().into());
+        (resolve::file(disk)?, Operation::DeleteSnapshot.name().into());
     // Any other disk may have a guest, which a dry run must not pause.
     if location::call(&mount, request::Disk { path: path.clone(), space: false })?.role.is_some() {
         location::call(&mount, request::Check { path, operation, snapshot: Some(name.clone()) })?;
@@ -237,13 +236,13 @@ fn check(disk: &Path, Snapshot { name, .. }: &Snapshot) -> Result<()> {
 }
 
 fn delete(disk: &Path, Snapshot { name, id, .. }: &Snapshot) -> Result<()> {
-    let (mount, path) = location::file_to_change(disk)?;
+    let (mount, path) = resolve::file_to_change(disk)?;
     super::ensure_no_finding(&mount, disk, name)?;
     let request = request::DeleteSnapshotWithId { path, name: name.clone(), id: id.clone() };
     match location::call(&mount, request) {
         // Another command has deleted it meanwhile.
-        Err(e) if location::is_reply(&e, &ErrorKind::NotFound) => Ok(()),
-        Err(e) if location::is_reply(&e, &ErrorKind::UnknownRequest) => {
+        Err(e) if is_reply(&e, &ErrorKind::NotFound) => Ok(()),
+        Err(e) if is_reply(&e, &ErrorKind::UnknownRequest) => {
             bail!("the daemon is too old; `lunfs restart {}` replaces it", shown(&mount.point))
         }
         reply => reply.map(drop),

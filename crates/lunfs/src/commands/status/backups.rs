@@ -1,7 +1,7 @@
 //! The problems of monitored backups, and of repositories. No I/O.
 
 use lunfs_api::backup::{Code, Finding, Monitored};
-use lunfs_cli::time::duration;
+use lunfs_terminal::time::duration;
 
 use super::diagnose::{Level, Problem};
 

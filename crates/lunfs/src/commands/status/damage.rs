@@ -1,7 +1,7 @@
 //! The problems of damaged metadata and data. No I/O.
 
 use lunfs_api::watch::{Damage, Status};
-use lunfs_cli::time::duration;
+use lunfs_terminal::time::duration;
 
 use super::diagnose::{Level, Problem};
 use super::observe::Observation;

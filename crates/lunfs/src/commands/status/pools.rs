@@ -1,7 +1,8 @@
 //! The problems of a mount's pool. No I/O.
 
+use lunfs_pool::watched::Watched;
+
 use super::diagnose::{Level, Problem};
-use crate::client::members::Watched;
 
 /// `volume`: the identity of the volume at `point`, if known. A member that hangs or is dead has
 /// the problems of any such mount.

@@ -12,8 +12,7 @@ use lunfs_client::{control, force};
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
 
-use crate::client::version;
-use crate::systemd;
+use crate::{systemd, version};
 
 /// How long `umount -f` waits for users.
 const FORCE_DEADLINE: Duration = Duration::from_secs(10);

@@ -29,12 +29,14 @@ const GROUP_DIRECTORY: &str = "/run/lunfs-group";
 
 /// Root's socket of the file system with this device number. The mount table shows that number even
 /// when the daemon is dead.
-pub fn control_socket((major, minor): (u32, u32)) -> PathBuf {
+pub fn control_socket(device: (u32, u32)) -> PathBuf {
+    let (major, minor) = device;
     PathBuf::from(format!("{DIRECTORY}/{major}-{minor}.sock"))
 }
 
 /// The group's socket of the file system with this device number.
-pub fn group_socket((major, minor): (u32, u32)) -> PathBuf {
+pub fn group_socket(device: (u32, u32)) -> PathBuf {
+    let (major, minor) = device;
     PathBuf::from(format!("{GROUP_DIRECTORY}/{major}-{minor}.sock"))
 }
 

@@ -15,9 +15,9 @@ use std::sync::{Arc, Weak};
 
 use lunfs_sys::mount_table::FILE_EXPORT;
 use lunfs_sys::run::export_names::change_name;
-use lunfs_sys::run::moved::{forget_server, new_server_of};
+use lunfs_sys::run::moved::forget_server;
 use lunfs_sys::trusted_path::Directory;
-use lunfs_sys::{Mount, Result, file_exports, mounts};
+use lunfs_sys::{Mount, file_exports};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, Statx, StatxFlags, openat, statx, unlinkat};
 use rustix::io::Errno;

@@ -1,0 +1,36 @@
+//! The backups that this machine is expected to make, and what is wrong in its repositories.
+
+use lunfs_api::backup::{FILE, FINDINGS, Finding, Monitored};
+use serde::de::DeserializeOwned;
+
+/// The list in a file. One that cannot be read stands for a failure.
+fn list<T: DeserializeOwned>(file: &str, failure: fn(String) -> T) -> Vec<T> {
+    let read = || anyhow::Ok(serde_json::from_slice(&std::fs::read(file)?)?);
+    match read() {
+        Err(_) if !std::fs::exists(file).unwrap_or(false) => Vec::new(),
+        all => all.unwrap_or_else(|why| vec![failure(why.to_string())]),
+    }
+}
+
+/// The expected backups.
+pub fn monitored() -> Vec<Monitored> {
+    list(FILE, |why| Monitored { name: FILE.into(), error: Some(why), ..Monitored::default() })
+}
+
+/// The findings that count now.
+pub fn findings() -> Vec<Finding> {
+    let mut all = list(FINDINGS, |why| Finding {
+        code: lunfs_api::backup::Code::Unchecked,
+        what: format!("cannot read {FINDINGS}: {why}"),
+        advice: "run `lunfs backup watch`".into(),
+        ..Finding::default()
+    });
+    all.retain(|it| it.due_ms <= lunfs_sys::now_ms());
+    all
+}
+
+/// Tells whether the mount point of a backup or finding is unknown, or has no mount now.
+pub fn lacks_mount() -> impl Fn(&str) -> bool {
+    let mounts = crate::control::lunfs_mounts().unwrap_or_default();
+    move |point| mounts.iter().all(|it| lunfs_sys::text::encode(&it.point) != point)
+}

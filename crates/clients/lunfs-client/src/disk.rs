@@ -1,0 +1,364 @@
+//! A disk of a mounted volume, and requests about it.
+//!
+//! Its directory may belong to a user, who can replace entries at any time. So the directory is
+//! held open, and no link in it is followed.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, Result, ensure};
+use lunfs_api::request::{self, SnapshotName};
+use lunfs_api::source::Needed;
+use lunfs_api::transfer::{History, Role, RoleKind, Version};
+use lunfs_api::{Call, ErrorKind};
+use lunfs_format::xattr::{ANY_FORMAT_XATTR, BOOT_XATTR, LINEAGE_XATTR, RAW_XATTR};
+use lunfs_rules::disk_state::{Condition, DiskState, Fact, Operation};
+use lunfs_sys::text::{encode, hex};
+use lunfs_sys::trusted_path::PathHandle;
+use lunfs_sys::{HostError, Mount, random_bytes};
+use rustix::fs::{self, Mode, OFlags, RenameFlags, XattrFlags};
+use rustix::io::Errno;
+
+use crate::control;
+use crate::failure::{is_too_old, refused, refused_by};
+
+/// The longest attribute, and list of attributes.
+const XATTR_MAX: usize = 64 << 10;
+
+/// A name in a directory of a volume.
+#[derive(Clone)]
+pub struct Disk {
+    /// Its mount.
+    pub mount: Mount,
+    /// Its directory, below the root of the volume.
+    inside: PathBuf,
+    dir: Arc<PathHandle>,
+    name: OsString,
+}
+
+/// Sends a request.
+pub fn call<C: Call>(mount: &Mount, request: C) -> Result<C::Reply> {
+    control::call(mount, request).map_err(|error| explain(mount, error))
+}
+
+/// Adds advice if the daemon does not know a request.
+fn explain(mount: &Mount, error: HostError) -> anyhow::Error {
+    if !error.is_reply(&ErrorKind::UnknownRequest) {
+        return error.into();
+    }
+    let why =
+        format!("the daemon of {0} is too old: run `lunfs restart {0}`", encode(&mount.point));
+    refused(ErrorKind::UnknownRequest, why)
+}
+
+/// `prefix` and a random suffix.
+pub fn unique(prefix: &str) -> String {
+    format!("{prefix}{}", hex(&random_bytes::<4>()))
+}
+
+impl Disk {
+    /// The disk that a path leads to.
+    pub fn find(path: &Path) -> Result<Disk> {
+        Disk::named(PathHandle::find(path)?.name())
+    }
+
+    /// A name that need not exist.
+    pub fn named(path: &Path) -> Result<Disk> {
+        let name = path.file_name().filter(|name| encode(path).ends_with(&encode(name)));
+        let name = name.with_context(|| format!("{} is not a file name", encode(path)))?.into();
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let (mount, inside) = control::file_to_change(dir)?;
+        ensure!(!mount.is_read_only(), "{} is mounted read-only", encode(&mount.point));
+        Ok(Disk { mount, inside, dir: Arc::new(PathHandle::find(dir)?), name })
+    }
+
+    /// Another name in its directory.
+    pub fn sibling(&self, name: impl Into<OsString>) -> Disk {
+        Disk { name: name.into(), ..self.clone() }
+    }
+
+    /// Its name while it is incomplete.
+    pub fn partial(&self) -> Disk {
+        self.sibling([&*self.name, OsStr::new(request::PARTIAL_SUFFIX)].join(OsStr::new("")))
+    }
+
+    /// Its path in requests.
+    pub fn path(&self) -> String {
+        encode(self.inside.join(&self.name)).trim_start_matches('/').into()
+    }
+
+    /// Its absolute path, for people.
+    pub fn shown(&self) -> String {
+        encode(self.dir.name().join(&self.name))
+    }
+
+    /// Its directory.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Its name in that directory, wherever the directory is now.
+    pub fn entry(&self) -> PathBuf {
+        self.dir().join(&self.name)
+    }
+
+    /// The files beside it, and itself, whose names are wanted. An unreadable directory has none.
+    pub fn siblings(&self, is_wanted: impl Fn(&[u8]) -> bool) -> Vec<Disk> {
+        let entries = std::fs::read_dir(self.dir()).into_iter().flatten().flatten();
+        let files = entries.filter(|it| it.file_type().is_ok_and(|kind| kind.is_file()));
+        let names = files.map(|it| it.file_name()).filter(|it| is_wanted(it.as_encoded_bytes()));
+        names.map(|name| self.sibling(name)).collect()
+    }
+
+    /// Sends a request to its daemon.
+    pub fn call<C: Call>(&self, request: C) -> Result<C::Reply> {
+        call(&self.mount, request)
+    }
+
+    /// Whether anything has its name.
+    pub fn exists(&self) -> Result<bool> {
+        match fs::statat(&*self.dir, &self.name, fs::AtFlags::SYMLINK_NOFOLLOW) {
+            Err(Errno::NOENT) => Ok(false),
+            found => found.map(|_| true).with_context(|| format!("cannot access {}", self.shown())),
+        }
+    }
+
+    /// Fails if anything has its name.
+    pub fn ensure_free(&self) -> Result<()> {
+        let why = format!("{} exists; nothing was done: give another name", self.shown());
+        ensure!(!self.exists()?, refused(ErrorKind::Exists, why));
+        Ok(())
+    }
+
+    /// Opens it.
+    pub fn open(&self, flags: OFlags) -> Result<File> {
+        let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = fs::openat(&*self.dir, &self.name, flags, Mode::empty()).map(File::from);
+        let file = file.with_context(|| format!("cannot open {}", self.shown()))?;
+        let found = file.metadata()?;
+        let is_here = found.is_file() && found.dev() == fs::fstat(&*self.dir)?.st_dev;
+        ensure!(is_here, "{} is no disk of its volume", self.shown());
+        Ok(file)
+    }
+
+    /// A path to its inode, for attributes.
+    pub fn handle(&self) -> Result<PathHandle> {
+        Ok(PathHandle::new(self.open(OFlags::PATH)?.into())?)
+    }
+
+    /// Gives it a free name in its directory.
+    pub fn rename(&self, to: &Disk) -> Result<()> {
+        let (dir, free) = (&*self.dir, RenameFlags::NOREPLACE);
+        let renamed = fs::renameat_with(dir, &self.name, dir, &to.name, free);
+        renamed.with_context(|| format!("cannot rename {} to {}", self.shown(), to.shown()))
+    }
+
+    /// Removes its name at once.
+    pub fn unlink(&self) -> Result<()> {
+        let removed = fs::unlinkat(&*self.dir, &self.name, fs::AtFlags::empty());
+        removed.with_context(|| format!("cannot remove {}", self.shown()))
+    }
+
+    /// Deletes it, unless it is in use.
+    pub fn delete(&self) -> Result<()> {
+        self.call(request::DeleteDisk { path: self.path() }).map(drop)
+    }
+
+    /// Its role and snapshots.
+    pub fn history(&self) -> Result<History> {
+        self.call(request::History { path: self.path() })
+    }
+
+    /// The source that it still needs.
+    pub fn source(&self) -> Result<Option<Needed>> {
+        self.call(request::SourceOf { path: self.path() })
+    }
+
+    /// Fails with the refusal that an operation would meet now.
+    pub fn check(&self, operation: Operation) -> Result<()> {
+        match self.ask(operation) {
+            Err(too_old) if is_too_old(&too_old) => {
+                let needs_new = self.history()?.role.is_some() || self.source()?.is_some();
+                self.check_stored(operation)?;
+                if needs_new && operation == Operation::Move { Err(too_old) } else { Ok(()) }
+            }
+            answer => answer,
+        }
+    }
+
+    fn ask(&self, operation: Operation) -> Result<()> {
+        let (path, operation) = (self.path(), operation.name().into());
+        self.call(request::Check { path, operation, snapshot: None }).map(drop)
+    }
+
+    /// Fails if its daemon is of 0.4.0, which runs on until the mount can be restarted. What that
+    /// version could do keeps working with it.
+    pub fn ensure_new_daemon(&self) -> Result<()> {
+        self.sibling("")
+            .ask(Operation::Read)
+            .or_else(|e| if is_too_old(&e) { Err(e) } else { Ok(()) })
+    }
+
+    /// Decides by the part of the state that such a daemon shows. It refuses for users itself.
+    fn check_stored(&self, operation: Operation) -> Result<()> {
+        let found = self.call(request::Disk { path: self.path(), space: false })?;
+        let role = found.role.map_or(Condition::Ordinary, |kind| match kind {
+            RoleKind::Replica => Condition::Replica,
+            RoleKind::Moved => Condition::Moved,
+            _ => Condition::Unfinished,
+        });
+        let all = [
+            (true, role),
+            (found.source_state.is_some(), Condition::Incomplete),
+            (found.thick == Some(true), Condition::Thick),
+            (found.writer.flatten().is_some(), Condition::WrittenHere),
+            (self.handle()?.metadata()?.nlink() > 1, Condition::HardLinks),
+        ];
+        let facts =
+            all.into_iter().filter(|it| it.0).map(|it| Fact { condition: it.1, user: None });
+        DiskState { facts: facts.collect() }
+            .admit(operation)
+            .map_err(|fact| refused_by(fact, &self.shown()))
+    }
+
+    /// The space of its volume.
+    pub fn space(&self) -> Result<fs::StatVfs> {
+        fs::fstatvfs(&*self.dir).with_context(|| format!("cannot access {}", self.shown()))
+    }
+
+    /// The same, for a caller that refuses work unless these bytes are available.
+    pub fn space_for(&self, bytes: u64) -> Result<fs::StatVfs> {
+        let space = self.space()?;
+        if bytes <= space.f_bavail.saturating_mul(space.f_frsize) {
+            return Ok(space);
+        }
+        // An older daemon has only the figure that it has just given.
+        drop(self.call(request::ConfirmSpace { bytes }));
+        self.space()
+    }
+
+    /// The MiB that its guest reads while it boots.
+    pub fn boot_trace(&self) -> Result<Vec<u32>> {
+        let value = self.xattr(BOOT_XATTR)?.unwrap_or_default();
+        Ok(value.as_chunks().0.iter().map(|piece| u32::from_le_bytes(*piece)).collect())
+    }
+
+    /// Sets that.
+    pub fn set_boot_trace(&self, trace: &[u32]) -> Result<()> {
+        let value: Vec<u8> = trace.iter().flat_map(|piece| piece.to_le_bytes()).collect();
+        self.set_xattr(BOOT_XATTR, (!value.is_empty()).then_some(&value))
+    }
+
+    /// The snapshot of this name.
+    pub fn version(&self, name: &str) -> Result<Version> {
+        let found = self.history()?.versions.into_iter().find(|version| version.name == name);
+        found.ok_or_else(|| {
+            refused(ErrorKind::NotFound, format!("{} has no snapshot {name:?}", self.shown()))
+        })
+    }
+
+    /// Sets or removes its role, durably.
+    pub fn set_role(&self, role: Option<&Role>, unchanged_since: Option<&str>) -> Result<()> {
+        let (role, unchanged_since) =
+            (role.cloned().map(Box::new), unchanged_since.map(Into::into));
+        self.call(request::SetRole { path: self.path(), role, unchanged_since }).map(drop)
+    }
+
+    /// Takes a snapshot whose name is `prefix` and a random suffix.
+    pub fn snapshot(&self, prefix: &str) -> Result<Version> {
+        self.snapshot_as(&unique(prefix))
+    }
+
+    /// Takes a snapshot.
+    pub fn snapshot_as(&self, name: &str) -> Result<Version> {
+        let all = vec![SnapshotName { path: self.path(), name: name.into() }];
+        self.call(request::CreateSnapshots { all })?;
+        self.version(name)
+    }
+
+    /// Deletes the snapshots for which `is_unwanted` holds.
+    pub fn delete_snapshots(&self, is_unwanted: impl Fn(&Version) -> bool) -> Result<()> {
+        for Version { name, .. } in self.history()?.versions.into_iter().filter(is_unwanted) {
+            match self.call(request::DiscardSnapshot { path: self.path(), name: name.clone() }) {
+                Err(e) if is_too_old(&e) => {
+                    self.call(request::DeleteSnapshot { path: self.path(), name })
+                }
+                done => done,
+            }?;
+        }
+        Ok(())
+    }
+
+    /// Its serial.
+    pub fn serial(&self) -> Result<String> {
+        Ok(self.call(request::Serial { path: self.path(), change: None })?.serial)
+    }
+
+    /// Sets its serial, and whether it is known to hold a guest's bytes.
+    pub fn set_identity(&self, serial: Option<String>, is_raw: bool) -> Result<()> {
+        self.set_xattr(ANY_FORMAT_XATTR, (!is_raw).then_some(b"1"))?;
+        self.call(request::Serial { path: self.path(), change: serial }).map(drop)
+    }
+
+    /// Whether it is known to hold a guest's bytes, whatever they resemble.
+    pub fn is_raw(&self) -> Result<bool> {
+        Ok(self.xattr(RAW_XATTR)?.is_some())
+    }
+
+    /// Its lineage, if it has one.
+    pub fn lineage(&self) -> Result<Option<String>> {
+        Ok(self.xattr(LINEAGE_XATTR)?.map(|value| String::from_utf8_lossy(&value).into()))
+    }
+
+    /// Its lineage, which is created if need be.
+    pub fn ensure_lineage(&self) -> Result<String> {
+        if let Some(lineage) = self.lineage()? {
+            return Ok(lineage);
+        }
+        let new = hex(&random_bytes::<16>());
+        match fs::setxattr(&*self.handle()?, LINEAGE_XATTR, new.as_bytes(), XattrFlags::CREATE) {
+            Ok(()) | Err(Errno::EXIST) => {
+                // Before any other disk gets it, which a crash in between would orphan.
+                self.call(request::Sync)?;
+                self.lineage()?.context("its lineage was removed")
+            }
+            Err(e) => Err(e).with_context(|| format!("cannot change {}", self.shown())),
+        }
+    }
+
+    /// The value of an attribute.
+    pub fn xattr(&self, name: &[u8]) -> Result<Option<Vec<u8>>> {
+        let mut value = vec![0; XATTR_MAX];
+        match fs::getxattr(&*self.handle()?, name, &mut value) {
+            Ok(len) => Ok(Some(value[..len].into())),
+            Err(Errno::NODATA) => Ok(None),
+            Err(e) => {
+                Err(e).with_context(|| format!("cannot read an attribute of {}", self.shown()))
+            }
+        }
+    }
+
+    /// Sets or removes an attribute.
+    pub fn set_xattr(&self, name: &[u8], value: Option<&[u8]>) -> Result<()> {
+        let changed = match value {
+            Some(value) => fs::setxattr(&*self.handle()?, name, value, XattrFlags::empty()),
+            None => fs::removexattr(&*self.handle()?, name),
+        };
+        let changed = changed.or_else(|e| if e == Errno::NODATA { Ok(()) } else { Err(e) });
+        changed.with_context(|| format!("cannot change an attribute of {}", self.shown()))
+    }
+
+    /// The names of the attributes that users have set, and of its ACL.
+    pub fn xattr_names(&self) -> Result<Vec<Vec<u8>>> {
+        let mut list = vec![0u8; XATTR_MAX];
+        let len = fs::listxattr(&*self.handle()?, &mut list)?;
+        Ok(list[..len]
+            .split(|byte| *byte == 0)
+            .filter(|it| !it.is_empty())
+            .map(Into::into)
+            .collect())
+    }
+}

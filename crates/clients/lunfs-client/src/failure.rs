@@ -1,0 +1,90 @@
+//! The kind of a command's error, for scripts, and its exit code.
+
+use std::io;
+
+use lunfs_api::{ErrorKind, Failure};
+use lunfs_rules::disk_state::{Condition, Fact};
+use lunfs_sys::HostError;
+
+/// An error with exit code 2: the command could not run and has no result.
+#[derive(Debug)]
+pub struct CouldNotRun(pub String);
+
+impl std::fmt::Display for CouldNotRun {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for CouldNotRun {}
+
+/// A refusal that a command has decided itself.
+#[derive(Debug)]
+struct Refused(Failure);
+
+impl std::fmt::Display for Refused {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0.message)
+    }
+}
+
+impl std::error::Error for Refused {}
+
+/// An error of this kind.
+pub fn refused(kind: ErrorKind, message: String) -> anyhow::Error {
+    Refused(Failure::new(kind, message)).into()
+}
+
+/// The refusal by a part of the state of the disk at `path`.
+pub fn refused_by(fact: &Fact, path: &str) -> anyhow::Error {
+    let (cause, remedy) = (fact.describe(|_| None), fact.condition.remedy(path));
+    let failure = Failure::new(ErrorKind::Failed, format!("{path}: {cause}. {remedy}"));
+    Refused(Failure { condition: Some(fact.condition.name().into()), ..failure }).into()
+}
+
+/// Whether a daemon does not know a request.
+pub fn is_too_old(error: &anyhow::Error) -> bool {
+    failure_of(error).kind == ErrorKind::UnknownRequest
+}
+
+/// The kind and condition of the first cause that has one, with the whole message.
+pub fn failure_of(error: &anyhow::Error) -> Failure {
+    let typed = error.chain().find_map(|cause| {
+        let own = cause.downcast_ref().map(|Refused(failure)| failure);
+        own.or_else(|| cause.downcast_ref::<HostError>()?.failure())
+    });
+    let of_system = || {
+        error.chain().find_map(|cause| {
+            let errno = cause.downcast_ref::<rustix::io::Errno>().map(|errno| errno.kind());
+            errno.or_else(|| Some(cause.downcast_ref::<io::Error>()?.kind()))
+        })
+    };
+    let kind = typed.map_or_else(|| kind_of(of_system()), |failure| failure.kind.clone());
+    Failure {
+        kind,
+        condition: typed.and_then(|it| it.condition.clone()),
+        message: format!("{error:#}"),
+    }
+}
+
+fn kind_of(cause: Option<io::ErrorKind>) -> ErrorKind {
+    match cause {
+        Some(io::ErrorKind::NotFound) => ErrorKind::NotFound,
+        Some(io::ErrorKind::AlreadyExists) => ErrorKind::Exists,
+        Some(io::ErrorKind::PermissionDenied) => ErrorKind::Denied,
+        Some(io::ErrorKind::ResourceBusy) => ErrorKind::Busy,
+        Some(io::ErrorKind::ReadOnlyFilesystem) => ErrorKind::ReadOnly,
+        Some(io::ErrorKind::StorageFull) => ErrorKind::NoSpace,
+        _ => ErrorKind::Failed,
+    }
+}
+
+/// Whether this condition of a disk has refused a request.
+pub fn is_refused_by(error: &anyhow::Error, condition: Condition) -> bool {
+    failure_of(error).condition.as_deref() == Some(condition.name())
+}
+
+/// Whether a daemon has answered with this kind of error.
+pub fn is_reply(error: &anyhow::Error, kind: &ErrorKind) -> bool {
+    error.downcast_ref::<HostError>().is_some_and(|error| error.is_reply(kind))
+}

@@ -1,0 +1,132 @@
+//! Asks the daemons of this machine for their state, for `lunfs metrics` and `lunfs ui`.
+//!
+//! Invariant: no mount point is accessed, and a dead or hung daemon is a result, not an error.
+
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Result;
+use lunfs_api::reply::{self, Overview};
+use lunfs_api::request;
+use lunfs_api::watch::{Cursor, Export, Host, Space, Status};
+use lunfs_format::BLOCK;
+use lunfs_sys::{HostError, Mount, now_ms};
+use serde::Serialize;
+
+use crate::control;
+
+/// A daemon that does not answer in this time counts as hung. Prometheus waits for 10 s.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The states of a mount, of which the first is the good one.
+pub const STATES: [&str; 6] = ["running", "hung", "dead", "unmounted", "denied", "unknown"];
+
+/// A mount point to watch.
+pub struct Target {
+    /// Its path.
+    pub point: PathBuf,
+    /// Its mount, if it has one.
+    pub mount: Option<Mount>,
+}
+
+/// Why there is no status.
+#[derive(Serialize)]
+pub struct Failure {
+    /// One of `STATES`.
+    pub state: &'static str,
+    /// What happened, and what to do.
+    pub why: String,
+}
+
+/// The mounts at `dirs`, or all of this machine if there are none.
+pub fn targets(dirs: &[PathBuf]) -> Result<Vec<Target>> {
+    let mounted = |mount: Mount| Target { point: mount.point.clone(), mount: Some(mount) };
+    let mut targets: Vec<Target> = match dirs {
+        [] => control::lunfs_mounts()?.into_iter().map(mounted).collect(),
+        _ => Vec::new(),
+    };
+    for dir in dirs {
+        let point = std::path::absolute(dir)?.components().collect();
+        targets.push(control::mount_at(dir)?.map_or(Target { point, mount: None }, mounted));
+    }
+    // Of mounts at one point, the last covers the others.
+    targets.reverse();
+    targets.sort_by(|a, b| a.point.cmp(&b.point));
+    targets.dedup_by(|a, b| a.point == b.point);
+    Ok(targets)
+}
+
+impl Target {
+    /// Asks its daemon.
+    pub fn status(&self, since: Option<Cursor>) -> Result<Status, Failure> {
+        let unmounted = || Failure {
+            state: "unmounted",
+            why: format!("no lunfs volume is mounted at {}", self.point.display()),
+        };
+        let mount = self.mount.as_ref().ok_or_else(unmounted)?;
+        let status = match control::poll(mount, request::Watch { since }, TIMEOUT) {
+            Err(e) if e.is_reply(&lunfs_api::ErrorKind::UnknownRequest) => of_older_daemon(mount),
+            reply => reply,
+        };
+        status.map_err(|error| match mount.is_mounted() {
+            Ok(false) => unmounted(),
+            _ => Failure { state: state_of(&error), why: error.full_message() },
+        })
+    }
+}
+
+fn state_of(error: &HostError) -> &'static str {
+    match error.kind() {
+        _ if error.is_timeout() => "hung",
+        Some(ErrorKind::PermissionDenied) => "denied",
+        Some(ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset | ErrorKind::NotFound) => {
+            "dead"
+        }
+        _ => "unknown",
+    }
+}
+
+/// A daemon from before `Request::Watch` has no latencies, paths, waits, events or disks.
+fn of_older_daemon(mount: &Mount) -> lunfs_sys::Result<Status> {
+    let Overview { properties, fence, mount: state, .. } =
+        control::poll(mount, request::Info, TIMEOUT)?;
+    let hosts = control::poll(mount, request::Hosts, TIMEOUT)?;
+    let counters = control::poll(mount, request::Counters, TIMEOUT)?;
+    let exports = control::poll(mount, request::Exports, TIMEOUT).unwrap_or_default();
+    let bytes = |blocks: u64| blocks.saturating_mul(BLOCK as u64);
+    let space = state.blocks_total.zip(state.blocks_free).map(|(total, free)| Space {
+        total: bytes(total),
+        free: bytes(free),
+        available: bytes(state.blocks_available.unwrap_or(free)),
+        fullness: state.fullness.unwrap_or_default(),
+        freeing: None,
+        lags_behind: Vec::new(),
+    });
+    Ok(Status {
+        label: properties.label,
+        name: state.name,
+        fence,
+        now_ms: now_ms(),
+        heartbeat_ms: properties.pulse_ms.into(),
+        space,
+        hosts: hosts.into_iter().map(watched).collect(),
+        counters,
+        exports: exports.into_iter().map(Export::from).collect(),
+        ..Status::default()
+    })
+}
+
+fn watched(host: reply::Host) -> Host {
+    let heartbeat = host.heartbeat.unwrap_or_default();
+    Host {
+        slot: host.slot,
+        incarnation: heartbeat.incarnation,
+        name: heartbeat.name,
+        state: host.state,
+        is_self: host.is_self == Some(true),
+        counter: heartbeat.counter,
+        silence_ms: host.monitored.and_then(|monitored| monitored.silence_ms),
+        ..Host::default()
+    }
+}

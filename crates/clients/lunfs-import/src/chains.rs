@@ -1,0 +1,171 @@
+//! Copies a chain of VMDKs to a disk, or serves it as the source of one.
+
+use std::fs::File;
+use std::ops::Range;
+
+use anyhow::{Result, ensure};
+use lunfs_api::source::VmwareDisk;
+use lunfs_format::{BLOCK, is_blank};
+use lunfs_image::sources::Location;
+use lunfs_image::vmdk::Chain;
+use lunfs_mover::instant::identity_of;
+use lunfs_mover::job::Pace;
+use lunfs_mover::pipeline::{self, PIECE, Piece};
+use lunfs_mover::room::Room;
+use lunfs_mover::supply;
+use lunfs_rules::image_locks::{NO_WRITER_BYTE, WRITE_BYTE};
+use lunfs_sys::ofd;
+
+use crate::origins::Origins;
+
+/// The advice if it has those locks.
+pub const STOP_VM: &str = "Stop the VM that uses the image, or import a copy of it";
+
+/// Locks a file as qemu-img would, and returns whether no QEMU writes it. `None`: it has no locks.
+pub fn exclude_writers(file: &File) -> Option<bool> {
+    let is_locked = ofd::try_share(file, NO_WRITER_BYTE, 1).ok()?;
+    Some(is_locked && ofd::held_elsewhere(file, WRITE_BYTE, 1).ok()?.is_none())
+}
+
+/// The same for all files of a chain.
+pub fn ensure_no_writer(chain: &Chain) -> Result<()> {
+    for file in chain.files() {
+        let is_free = file.as_file().and_then(exclude_writers) != Some(false);
+        ensure!(is_free, "another process has the \"write\" lock of {}. {STOP_VM}", file.shown());
+    }
+    Ok(())
+}
+
+/// The copy of a chain onto a disk that has its first links.
+pub struct Copy<'a> {
+    /// The chain.
+    pub chain: &'a Chain,
+    /// The number of those links. With none, the disk has zeroes.
+    pub since: usize,
+    /// The disk.
+    pub to: &'a File,
+    /// Its space, if that is limited.
+    pub room: Option<&'a Room>,
+    /// The progress, in bytes of the disk.
+    pub pace: &'a Pace,
+}
+
+impl Copy<'_> {
+    /// Copies from an offset on. `reach` learns the offset before which all is copied.
+    pub fn run(&self, mut at: u64, mut reach: impl FnMut(u64) -> Result<()>) -> Result<()> {
+        let (size, mut done) = (self.chain.size(), 0);
+        let mut next = || {
+            let start = self.chain.next_change(self.since, at)?;
+            at = size.min((start / PIECE + 1) * PIECE);
+            Ok((start < size).then_some(start - start % BLOCK as u64..at))
+        };
+        let copy = |range: Range<u64>| {
+            pipeline::with_buffer(|buffer| self.piece(&range, buffer)).map(|()| range.end)
+        };
+        pipeline::run(std::iter::from_fn(|| next().transpose()), copy, |end| {
+            self.pace.advance(end - std::mem::replace(&mut done, end), 0);
+            reach(end)
+        })?;
+        self.pace.advance(size - done, 0);
+        Ok(())
+    }
+
+    fn piece(&self, within: &Range<u64>, buffer: &mut [u8]) -> Result<()> {
+        let ranges = match self.since {
+            0 => vec![within.clone()],
+            since => in_blocks(self.chain.changes(since, within)?, within.end),
+        };
+        for Range { start, end } in ranges {
+            let bytes = &mut buffer[..usize::try_from(end - start)?];
+            self.pace.admit(end - start)?;
+            self.chain.read(start, bytes)?;
+            self.write(start, bytes)?;
+            self.pace.advance(0, end - start);
+        }
+        Ok(())
+    }
+
+    /// Each block of zeroes becomes a hole.
+    fn write(&self, mut at: u64, mut rest: &[u8]) -> Result<()> {
+        let blank = Vec::from_iter(rest.chunks(BLOCK).map(is_blank));
+        for run in blank.chunk_by(|a, b| a == b) {
+            let (bytes, after) = rest.split_at(rest.len().min(run.len() * BLOCK));
+            let piece = Piece { at, len: bytes.len() as u64, has_data: !run[0] };
+            let write = || {
+                pipeline::write(self.to, piece, &bytes[..piece.data() as usize], self.since == 0)
+            };
+            self.room.map_or_else(write, |room| room.spend(piece, write))?;
+            (at, rest) = (piece.end(), after);
+        }
+        Ok(())
+    }
+}
+
+/// Rounds ranges out to whole blocks before `limit`, and joins those that touch.
+fn in_blocks(mut ranges: Vec<Range<u64>>, limit: u64) -> Vec<Range<u64>> {
+    let block = BLOCK as u64;
+    for it in &mut ranges {
+        *it = it.start - it.start % block..it.end.next_multiple_of(block).min(limit);
+    }
+    ranges.sort_by_key(|it| it.start);
+    ranges.dedup_by(|next, last| {
+        let touches = next.start <= last.end;
+        if touches {
+            last.end = last.end.max(next.end);
+        }
+        touches
+    });
+    ranges
+}
+
+/// A chain as the source of an instant disk.
+pub struct Served {
+    /// The chain.
+    pub chain: Chain,
+    /// Bytes of the disk, which has zeroes after the chain.
+    pub size: u64,
+    /// That of the chain when it was opened.
+    pub identity: u64,
+}
+
+impl Served {
+    /// Finds the chain that an import has described.
+    pub fn open(
+        VmwareDisk { sources, source, files, size, identity }: &VmwareDisk,
+    ) -> Result<Served> {
+        let sources = Origins::find(sources)?.sources;
+        let top = Vec::from_iter(
+            files.iter().map(|path| Location { source: *source, path: path.clone() }),
+        );
+        let file = sources.open_joined(&top)?;
+        let chain = sources.chain(&top[0], file, false)?.chain;
+        let found = identity_of(&chain.version());
+        ensure!(
+            identity.is_none_or(|it| it == found),
+            "the VM has changed, or this is another snapshot of its LUN"
+        );
+        Ok(Served { identity: found, size: *size, chain })
+    }
+}
+
+impl supply::Image for Served {
+    fn size(&self) -> u64 {
+        self.size
+    }
+
+    fn identity(&self) -> Result<u64> {
+        self.chain.ensure_unchanged().map(|()| self.identity)
+    }
+
+    fn zeroes_end(&self, at: u64) -> Result<u64> {
+        let next = self.chain.next_change(0, at)?;
+        Ok(if next < self.chain.size() { next } else { self.size })
+    }
+
+    fn read(&self, at: u64, bytes: &mut [u8]) -> Result<()> {
+        let len = self.chain.size().saturating_sub(at).min(bytes.len() as u64);
+        let (inside, beyond) = bytes.split_at_mut(len as usize);
+        beyond.fill(0);
+        self.chain.read(at, inside)
+    }
+}

@@ -1,0 +1,99 @@
+//! Reads single files of the sources of an import.
+
+use std::fs::{self, File};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use lunfs_api::ErrorKind;
+use lunfs_client::disk::Disk;
+use lunfs_client::failure::refused;
+use lunfs_image::blob::Blob;
+use lunfs_mover::job::Pace;
+use lunfs_mover::pipeline::{self, PIECE};
+use lunfs_mover::room::Room;
+use lunfs_pool::resolve;
+use lunfs_pool::tree::with_suffix;
+use lunfs_sys::text::{encode, hex};
+use lunfs_terminal::progress::Progress;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
+use sha2::{Digest as _, Sha256};
+
+/// Reads a piece, and lends it to `work`.
+fn with_piece<T>(
+    file: &dyn Blob,
+    at: u64,
+    pace: &Pace,
+    work: impl FnOnce(&[u8]) -> Result<T>,
+) -> Result<T> {
+    pipeline::with_buffer(|buffer| {
+        let bytes = &mut buffer[..PIECE.min(file.size() - at) as usize];
+        pace.admit(bytes.len() as u64)?;
+        file.fill(at, bytes).and_then(|()| work(bytes))
+    })
+}
+
+/// The SHA-256 of a file, in hexadecimal.
+pub fn sha256(file: &dyn Blob, pace: &Pace) -> Result<String> {
+    let (mut sum, mut bar) = (Sha256::new(), Progress::new("reading", file.size()));
+    let read = |at| match file.data_from(at)? >= at + PIECE {
+        true => Ok((at, None)),
+        false => with_piece(file, at, pace, |bytes| Ok((at, Some(bytes.to_vec())))),
+    };
+    let hole = vec![0; PIECE as usize];
+    pipeline::run((0..file.size()).step_by(PIECE as usize).map(Ok), read, |(at, bytes)| {
+        sum.update(bytes.as_ref().unwrap_or(&hole));
+        bar.reach(at);
+        Ok(())
+    })?;
+    drop(bar);
+    file.ensure_unchanged()?;
+    Ok(hex(&sum.finalize()))
+}
+
+/// Copies a file to a new one, with its holes. Returns the encoded path of that.
+pub fn extract(file: &dyn Blob, to: &Path, pace: &Pace) -> Result<String> {
+    let to = &std::path::absolute(resolve::place(to, file.stored())?)?;
+    let (partial, shown) = (&with_suffix(to, ".partial"), encode(to));
+    let why = format!("{shown} exists; nothing was done: give the name of a new file");
+    ensure!(to.symlink_metadata().is_err(), refused(ErrorKind::Exists, why));
+    // A full volume would stall its guests.
+    if let Ok(on_volume) = Disk::named(to) {
+        Room::of(&on_volume)?.ensure(file.stored())?;
+    }
+    let copy = File::options().write(true).create_new(true).mode(0o600).open(partial);
+    let copy = copy.with_context(|| format!("cannot create {shown}.partial"))?;
+    let done = fill(file, copy, pace).and_then(|()| publish(partial, to));
+    done.inspect_err(|_| drop(fs::remove_file(partial)))
+        .with_context(|| format!("cannot write {shown}"))?;
+    Ok(shown)
+}
+
+fn fill(file: &dyn Blob, copy: File, pace: &Pace) -> Result<()> {
+    copy.set_len(file.size())?;
+    let (mut at, mut bar) = (0, Progress::new("copying", file.size()));
+    let mut next = || {
+        let start = file.data_from(at)?;
+        at = start + PIECE;
+        Ok((start < file.size()).then_some(start))
+    };
+    let work =
+        |at| with_piece(file, at, pace, |it| pipeline::write_sparse(&copy, at, it)).map(|()| at);
+    pipeline::run(std::iter::from_fn(|| next().transpose()), work, |at| {
+        bar.reach(at);
+        Ok(())
+    })?;
+    file.ensure_unchanged()?;
+    // Before it has its name, which a crash in between would give to a part of it.
+    Ok(copy.sync_all()?)
+}
+
+fn publish(partial: &Path, to: &Path) -> Result<()> {
+    match renameat_with(CWD, partial, CWD, to, RenameFlags::NOREPLACE) {
+        // NFS has no such rename.
+        Err(Errno::INVAL) => fs::hard_link(partial, to).and_then(|()| fs::remove_file(partial))?,
+        renamed => renamed?,
+    }
+    Ok(File::open(to.parent().unwrap_or(to))?.sync_all()?)
+}

@@ -1,0 +1,160 @@
+//! The files of an imported VM: their names, and the text of its configuration.
+
+use std::fs::{self, File};
+use std::io::{Read as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use lunfs_api::{ErrorKind, request};
+use lunfs_client::disk::{Disk, unique};
+use lunfs_client::failure::refused;
+use lunfs_pool::resolve;
+use lunfs_sys::text::encode;
+use lunfs_vm::{Devices, Placement, Vm, Written, libvirt, proxmox};
+use rustix::fs::OFlags;
+
+/// The most bytes of a VM's name.
+const NAME_MAX: usize = 120;
+/// Proxmox VE lists the guests of all its nodes here.
+const GUESTS: &str = "/etc/pve/.vmlist";
+
+/// What the user has chosen.
+pub struct Choices<'a> {
+    /// A directory of a volume or pool, as an absolute path.
+    pub to: PathBuf,
+    /// The new name.
+    pub name: Option<&'a str>,
+    /// The storage and the VM ID, for Proxmox VE.
+    pub proxmox: Option<(&'a str, u32)>,
+    /// Each is `BRIDGE` or `NETWORK=BRIDGE`.
+    pub bridges: &'a [String],
+    /// The virtual hardware.
+    pub devices: Devices,
+}
+
+/// The new files. Those in a pool have its paths.
+pub struct Layout {
+    to: PathBuf,
+    vmid: Option<u32>,
+    /// The disks, in the order of the VM.
+    pub disks: Vec<PathBuf>,
+    /// The configuration.
+    pub config: PathBuf,
+    /// Its text.
+    pub written: Written,
+}
+
+/// A name of a file that no shell, option parser or pool gives a meaning.
+fn file_name(name: &str) -> String {
+    let plain = name.replace(|it: char| !it.is_alphanumeric() && !"-._".contains(it), "_");
+    if plain.is_empty() || plain.starts_with(['.', '-']) { format!("vm{plain}") } else { plain }
+}
+
+fn bridges(vm: &Vm, given: &[String]) -> Result<Vec<Option<String>>> {
+    let pairs = Vec::from_iter(given.iter().filter_map(|it| it.rsplit_once('=')));
+    for (network, _) in &pairs {
+        let known = Vec::from_iter(vm.nics.iter().map(|it| &*it.network));
+        ensure!(known.contains(network), "--bridge names {network:?}, but the VM has {known:?}");
+    }
+    let other = given.iter().rfind(|it| !it.contains('='));
+    let own = |network: &str| pairs.iter().rfind(|it| it.0 == network).map(|it| it.1.to_owned());
+    Ok(vm.nics.iter().map(|nic| own(&nic.network).or(other.cloned())).collect())
+}
+
+impl Layout {
+    /// Touches no file.
+    pub fn of(vm: &Vm, choices: Choices<'_>) -> Result<Layout> {
+        let Choices { to, proxmox, devices, .. } = choices;
+        let name =
+            choices.name.unwrap_or(&vm.name).replace(|it: char| it.is_control() || it == '/', "_");
+        let name = name[..name.floor_char_boundary(NAME_MAX)].to_owned();
+        let (stem, indices) = (file_name(&name), 0..vm.disks.len());
+        let bridges = bridges(vm, choices.bridges)?;
+        let placed = |disks| Placement { name, disks, bridges, devices };
+        let (disks, config, written);
+        if let Some((storage, id)) = proxmox {
+            let names = indices.map(|index| format!("{id}/vm-{id}-disk-{index}.raw"));
+            disks = Vec::from_iter(names.clone().map(|it| to.join("images").join(it)));
+            config = to.join(format!("images/{id}/{id}.conf"));
+            written =
+                proxmox::config(vm, &placed(names.map(|it| format!("{storage}:{it}")).collect()))?;
+        } else {
+            ensure!(to.to_str().is_some(), "libvirt needs a path in UTF-8");
+            disks =
+                Vec::from_iter(indices.map(|index| to.join(format!("{stem}/{stem}-{index}.raw"))));
+            config = to.join(format!("{stem}/{stem}.xml"));
+            written = libvirt::domain(vm, &placed(disks.iter().map(encode).collect()))?;
+        }
+        Ok(Layout { to, vmid: proxmox.map(|it| it.1), disks, config, written })
+    }
+
+    /// Finds the volume for one of its files, and creates the directories below `to`.
+    pub(super) fn place(&self, path: &Path, size: u64) -> Result<Disk> {
+        if resolve::spelled(path)?.is_none() {
+            let mut dirs = Vec::from_iter(path.ancestors().skip(1).take_while(|it| *it != self.to));
+            while let Some(dir) = dirs.pop() {
+                // Fails outside a volume, such as below a mount point without its mount.
+                let new = Disk::named(dir)?;
+                let made = fs::create_dir(new.dir().join(dir.file_name().unwrap_or_default()));
+                if !new.exists()? {
+                    made.with_context(|| format!("cannot create {}", new.shown()))?;
+                }
+            }
+        }
+        Disk::named(&resolve::place(path, size)?)
+    }
+
+    /// Fails if the configuration would replace another, or the ID is another guest's.
+    pub(super) fn ensure_free(&self) -> Result<()> {
+        if let Some((id, list)) = self.vmid.zip(fs::read(GUESTS).ok()) {
+            let list: serde_json::Value = serde_json::from_slice(&list).context(GUESTS)?;
+            let why = format!("Proxmox VE has a guest {id} already: give another --vmid");
+            ensure!(list["ids"][id.to_string()].is_null(), refused(ErrorKind::Exists, why));
+        }
+        match resolve::real(&self.config) {
+            Ok(path) if path.symlink_metadata().is_ok() => self.ensure_equal(&Disk::named(&path)?),
+            _ => Ok(()),
+        }
+    }
+
+    fn ensure_equal(&self, file: &Disk) -> Result<()> {
+        let (mut old, new) = (Vec::new(), self.written.text.as_bytes());
+        file.open(OFlags::RDONLY)?.take(new.len() as u64 + 1).read_to_end(&mut old)?;
+        let why = format!(
+            "{} exists, and differs: remove it, or give another --name or --vmid",
+            file.shown()
+        );
+        ensure!(old == new, refused(ErrorKind::Exists, why));
+        Ok(())
+    }
+
+    /// Writes the configuration durably, unless an earlier run has.
+    pub(super) fn write_config(&self) -> Result<()> {
+        let (config, name) = (self.place(&self.config, 0)?, unique(".config-"));
+        if config.exists()? {
+            return self.ensure_equal(&config);
+        }
+        let path = config.dir().join(&name);
+        let write = || {
+            let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
+            file.write_all(self.written.text.as_bytes())?;
+            // Before it has its name, which a crash in between would give to a part of it.
+            file.sync_all()?;
+            config.sibling(&name).rename(&config)?;
+            config.call(request::Sync).map(drop)
+        };
+        let written = write().inspect_err(|_| drop(fs::remove_file(&path)));
+        written.with_context(|| format!("cannot write {}; repeat the command", config.shown()))
+    }
+
+    /// The command that makes the VM known.
+    pub fn next_step(&self) -> String {
+        let path = encode(resolve::real(&self.config).as_ref().unwrap_or(&self.config));
+        let path = format!("'{}'", path.replace('\'', r"'\''"));
+        match self.vmid {
+            Some(_) => format!("mv -n {path} /etc/pve/qemu-server/"),
+            None => format!("lunfs libvirt-xml <{path} | virsh define /dev/stdin"),
+        }
+    }
+}

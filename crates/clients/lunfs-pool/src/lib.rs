@@ -1,0 +1,45 @@
+//! Pools: independent volumes that share one set of names (docs/pools.md).
+//!
+//! A file's name is its path below the root of the member that has it. `/@POOL/NAME` spells it,
+//! and so does NAME below the mount point of any present or former member. There is no catalogue:
+//! each lookup asks the members.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`record`] | the list of members, its changes, and the newest of its copies. No I/O |
+//! | [`verdict`] | which member has a name. No I/O |
+//! | `pool` | a pool and its members |
+//! | `memory` | what this machine has last seen of its pools |
+//! | `survey` | reads the pools from this machine's mounts |
+//! | `lookup` | finds a name |
+//! | [`tree`] | walks and creates directories |
+//! | [`placement`] | the member for a new file |
+//! | [`membership`] | creates pools, and adds and removes members |
+//! | [`resolve`], [`series`] | the file that an argument means; the name that backups know it by |
+//! | [`watched`] | the members, for monitoring |
+//! | [`moves`] | moves files between members: drains, balances, and moves by hand |
+//!
+//! Invariant: a lookup asks a daemon before it accesses that daemon's mount, and gives up on both
+//! after a time. So a member that hangs delays the files of the others, but does not block them.
+
+#![forbid(unsafe_code)]
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
+mod lookup;
+pub mod membership;
+mod memory;
+pub mod moves;
+pub mod placement;
+mod pool;
+pub mod record;
+pub mod resolve;
+pub mod series;
+mod survey;
+pub mod tree;
+pub mod verdict;
+pub mod watched;
+
+pub use self::lookup::{Located, Named, Unfinished, locate, named, of};
+pub use self::memory::{Backlog, note_backlog, remembered, was_split};
+pub use self::pool::{Member, Pool, Unresolved, is_missing, spelled};
+pub use self::survey::all;

@@ -1,0 +1,348 @@
+//! Finds the file that a path names in a pool.
+
+use std::fs;
+use std::io::ErrorKind as IoKind;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Component, Path, PathBuf};
+
+use anyhow::{Result, bail, ensure};
+use lunfs_api::transfer::{History, RoleKind};
+use lunfs_api::{ErrorKind, request};
+use lunfs_client::control;
+use lunfs_sys::Mount;
+use lunfs_sys::text::{decode, encode};
+use lunfs_sys::trusted_path::is_trusted;
+
+use crate::survey::{TIMEOUT, access, all, ask, at_once, is_outside_pools};
+use crate::verdict::{ARRIVING, LEAVING, LEFT, SUFFIXES, Sight, Verdict, judge, settle};
+use crate::{Pool, Unresolved, is_missing, spelled, tree};
+
+const LINKS_MAX: usize = 16;
+
+/// A path as a name of a pool. The file need not exist.
+#[derive(Clone, Debug)]
+pub struct Named {
+    /// The pool.
+    pub pool: Pool,
+    /// `/@POOL`, or the mount point of a present or former member.
+    pub root: PathBuf,
+    /// The rest of the path.
+    pub name: PathBuf,
+}
+
+/// Where a file of a pool is.
+#[derive(Clone, Debug)]
+pub struct Located {
+    /// Its path on its member.
+    pub path: PathBuf,
+    /// The mount point of that member.
+    pub point: PathBuf,
+    /// The identity of that member.
+    pub volume: String,
+    /// Its name, after symbolic links within the pool.
+    pub named: Named,
+    /// The move that must end before `path` can be opened.
+    pub unfinished: Option<Unfinished>,
+}
+
+/// A move in its last steps. Its command may still run.
+#[derive(Clone, Debug)]
+pub struct Unfinished {
+    /// The identity of its source's member.
+    pub volume: String,
+    /// Otherwise it is that of a plain file.
+    pub is_disk: bool,
+}
+
+/// The pool that a path belongs to. It looks for no file, so members may be down.
+pub fn of(path: &Path) -> Result<Option<Pool>> {
+    Ok(named(path)?.map(|it| it.pool))
+}
+
+/// The same with the name there. A pool that has a member at that mount point goes before one that
+/// had.
+pub fn named(path: &Path) -> Result<Option<Named>> {
+    if is_outside_pools(path) {
+        return Ok(None);
+    }
+    let pools = all()?;
+    Ok(names_of(&pools, &through_links(&pools, path)?)?.into_iter().next())
+}
+
+/// Finds a file. `None`: the path is no name of a pool, and means what it says. Otherwise an error
+/// is an [`Unresolved`], unless the path is invalid.
+pub fn locate(path: &Path) -> Result<Option<Located>> {
+    if is_outside_pools(path) {
+        return Ok(None);
+    }
+    let pools = all()?;
+    match follow(&pools, path) {
+        // It may have moved to a member that has joined since.
+        Err(error) if is_missing(&error) => follow(&all()?, path),
+        found => found,
+    }
+}
+
+/// Follows links within pools itself, since a link and its target may be on different members.
+fn follow(pools: &[Pool], path: &Path) -> Result<Option<Located>> {
+    let (mut next, mut last, mut makers) = (through_links(pools, path)?, None, Vec::new());
+    for _ in 0..LINKS_MAX {
+        let Some((located, sight)) = find(pools, &next)? else {
+            // A move from a volume outside the pool has left a link to a member.
+            let is_trusted_link = |it: fs::Metadata| it.is_symlink() && is_trusted(it.uid());
+            if pools.is_empty() || !next.symlink_metadata().is_ok_and(is_trusted_link) {
+                return trusted(last, &makers);
+            }
+            next = next.with_file_name(fs::read_link(&next)?);
+            continue;
+        };
+        let Sight::Link { at, target, uid } = sight else { return trusted(Some(located), &makers) };
+        makers.extend((!is_trusted(uid)).then_some(uid));
+        let Named { root, name, .. } = &located.named;
+        let Some(target) = tree::beside(&at, &target) else {
+            return trusted(Some(located), &makers);
+        };
+        next = root.join(target).join(name.strip_prefix(&at)?).components().collect();
+        last = Some(located);
+    }
+    bail!("{} leads through too many symbolic links", encode(path))
+}
+
+/// As in `trusted_path`, a user's link may lead only to that user's files.
+fn trusted(found: Option<Located>, makers: &[u32]) -> Result<Option<Located>> {
+    if let Some(Located { path, .. }) = found.as_ref().filter(|_| !makers.is_empty()) {
+        let owner = fs::metadata(path)?.uid();
+        ensure!(
+            makers.iter().all(|it| *it == owner),
+            "{} is reached by a symbolic link of another user; give the path without the link",
+            encode(path)
+        );
+    }
+    Ok(found)
+}
+
+/// Replaces the links through which a path leads to a mount point, without accessing a mount.
+fn through_links(pools: &[Pool], path: &Path) -> Result<PathBuf> {
+    let mut path = std::path::absolute(path)?;
+    for _ in 0..LINKS_MAX {
+        if pools.is_empty() || !names_of(pools, &path)?.is_empty() {
+            break;
+        }
+        let starts = Vec::from_iter(path.ancestors()).into_iter().rev();
+        let mut outside = starts.take_while(|it| matches!(control::containing_mount(it), Ok(None)));
+        let Some(link) = outside.find(|it| it.is_symlink()) else { break };
+        let target = tree::beside(link, &fs::read_link(link)?);
+        let is_safe = is_trusted(link.symlink_metadata()?.uid());
+        let Some(target) = target.filter(|_| is_safe) else { break };
+        path = target.join(path.strip_prefix(link)?).components().collect();
+    }
+    Ok(path)
+}
+
+fn names_of(pools: &[Pool], path: &Path) -> Result<Vec<Named>> {
+    if let Some((pool, name)) = spelled(path)
+        && let Some(found) = by_name(pools, pool, path)?
+    {
+        ensure!(tree::is_name(name), "{} is no valid name in a pool", encode(path));
+        let root = found.path(Path::new("")).components().collect();
+        return Ok(vec![Named { pool: found.clone(), root, name: name.into() }]);
+    }
+    let mount_of = |path: &Path| control::containing_mount(path).ok().flatten().map(|it| it.id);
+    let named = |pool: &Pool| {
+        let entries = pool.record.members.iter().chain(&pool.record.former);
+        let roots = entries.map(|it| PathBuf::from(decode(&it.point)));
+        // Another file system may be mounted below the point.
+        let root =
+            roots.filter(|it| path.starts_with(it) && mount_of(it) == mount_of(path)).max()?;
+        let name = path.strip_prefix(&root).ok().filter(|it| tree::is_name(it))?.into();
+        Some(Named { pool: pool.clone(), root, name })
+    };
+    let mut all = Vec::from_iter(pools.iter().filter_map(named));
+    all.sort_by_key(Named::is_former);
+    Ok(all)
+}
+
+fn by_name<'p>(pools: &'p [Pool], name: &str, path: &Path) -> Result<Option<&'p Pool>> {
+    let twice = |what| Unresolved::Duplicate(format!("/@{name} is the name of a pool and {what}"));
+    match Vec::from_iter(pools.iter().filter(|it| it.record.name == name))[..] {
+        [] if Path::new(&format!("/@{name}")).exists() => Ok(None),
+        [] => bail!(Unresolved::Unreachable(format!(
+            "this machine reaches no member of a pool called {name}; see `lunfs pool list`"
+        ))),
+        [_] if control::containing_mount(path)?.is_some() => bail!(twice("of a mount")),
+        [only] => Ok(Some(only)),
+        _ => bail!(twice("of a second one")),
+    }
+}
+
+/// Looks in each pool that a path belongs to, and at what else is mounted there.
+fn find(pools: &[Pool], path: &Path) -> Result<Option<(Located, Sight)>> {
+    let (names, mut found, mut missing) = (names_of(pools, path)?, Vec::new(), None);
+    for named in &names {
+        match named.find() {
+            Err(error) if is_missing(&error) => missing = Some(error),
+            result => found.push(result?),
+        }
+    }
+    let has_rival =
+        !names.is_empty() && !names.iter().any(Named::is_direct) && is_taken(path, &names[0])?;
+    match (&found[..], missing) {
+        ([], Some(missing)) if !has_rival => Err(missing),
+        ([], _) => Ok(None),
+        ([(_, sight)], _) if !has_rival || *sight == Sight::Directory => Ok(found.pop()),
+        ([.., (last, _)], _) => bail!(Unresolved::Duplicate(format!(
+            "{} names two files, since the pool {} has had a member there, and has {}: rename one, \
+             or use {}",
+            encode(path),
+            last.named.pool.record.name,
+            encode(&last.path),
+            encode(last.named.pool.path(&last.named.name)),
+        ))),
+    }
+}
+
+/// Whether a path exists outside its pool.
+fn is_taken(path: &Path, named: &Named) -> Result<bool> {
+    let Some(mount) = control::containing_mount(path)? else {
+        return Ok(path.symlink_metadata().is_ok());
+    };
+    let name = mount.root.join(path.strip_prefix(&mount.point)?);
+    match look(&mount, name.strip_prefix("/")?) {
+        Err(why) if named.is_former() => bail!(Unresolved::Unreachable(format!(
+            "the volume at {} {why}, and may have {} too: mount it again, or unmount it",
+            encode(&mount.point),
+            encode(path)
+        ))),
+        // A member that is down does not keep back the files that have left it.
+        sight => Ok(sight.is_ok_and(|it| it != Sight::Absent)),
+    }
+}
+
+impl Named {
+    /// Whether its root is only the mount point of a member that was removed.
+    pub fn is_former(&self) -> bool {
+        !self.is_spelled() && self.pool.members.iter().all(|it| it.point != self.root)
+    }
+
+    /// Whether its root is `/@POOL`.
+    pub fn is_spelled(&self) -> bool {
+        self.root == self.pool.path(Path::new(""))
+    }
+
+    /// Whether nothing but the pool is at its root.
+    fn is_direct(&self) -> bool {
+        let mut members = self.pool.members.iter();
+        self.is_spelled() || members.any(|it| it.point == self.root && it.reached.is_ok())
+    }
+
+    /// An identity for its root that no move changes: that of the first member there, or that of
+    /// the pool.
+    pub fn owner(&self) -> &str {
+        let record = &self.pool.record;
+        let mut entries = record.former.iter().chain(&record.members);
+        entries.find(|it| it.point == encode(&self.root)).map_or(&record.id, |it| &it.volume)
+    }
+
+    /// Finds the file, and follows no link.
+    pub fn find(&self) -> Result<(Located, Sight)> {
+        let (pool, shown) = (&self.pool, encode(self.root.join(&self.name)));
+        let mut sights = pool.sights(&self.name)?;
+        let on = |at: usize| encode(&pool.members[at].point);
+        let (at, from) = match judge(&sights) {
+            Verdict::At(at) => (at, None),
+            Verdict::Moving { from, to } => (to, Some(from)),
+            Verdict::Missing => bail!(Unresolved::Missing(format!(
+                "cannot find {shown}: no member of the pool {} has it",
+                pool.record.name
+            ))),
+            Verdict::Unreachable(at) => {
+                let Sight::Down(why) = &sights[at] else { unreachable!("that member is down") };
+                let why = format!("{shown} is unreachable: the member {} {why}", on(at));
+                bail!(Unresolved::Unreachable(why))
+            }
+            Verdict::Duplicate(first, second) => bail!(Unresolved::Duplicate(format!(
+                "{shown} names two files, on {} and on {}: rename or delete one of them there",
+                on(first),
+                on(second)
+            ))),
+        };
+        let unfinished = from.map(|from| Unfinished {
+            volume: pool.members[from].volume.clone(),
+            is_disk: matches!(sights[from], Sight::Moved(_)),
+        });
+        let (point, volume) = (pool.members[at].point.clone(), pool.members[at].volume.clone());
+        let (path, named) = (point.join(&self.name), self.clone());
+        Ok((Located { path, point, volume, named, unfinished }, sights.swap_remove(at)))
+    }
+}
+
+impl Pool {
+    /// What each member has of a name.
+    pub fn sights(&self, name: &Path) -> Result<Vec<Sight>> {
+        self.ensure_united()?;
+        let round = || {
+            at_once(&self.members, |member| {
+                member.reached.clone().and_then(|it| sight(&it, name)).unwrap_or_else(Sight::Down)
+            })
+        };
+        let why = || format!("{} keeps changing; try again", encode(self.path(name)));
+        Ok(settle(round).ok_or_else(|| Unresolved::Unreachable(why()))?)
+    }
+}
+
+fn sight(mount: &Mount, name: &Path) -> Result<Sight, String> {
+    let fits =
+        |end: &&str| name.file_name().unwrap_or_default().len() + end.len() <= tree::NAME_MAX;
+    for suffix in SUFFIXES.into_iter().filter(fits) {
+        return Ok(match (suffix, look(mount, &tree::with_suffix(name, suffix))?) {
+            (_, Sight::Absent) => continue,
+            ("", sight) => sight,
+            (LEAVING, Sight::File) => Sight::Leaving,
+            (LEFT, Sight::File) => Sight::Left,
+            (ARRIVING, Sight::File) => Sight::Arriving,
+            (request::PARTIAL_SUFFIX, Sight::Disk(id) | Sight::Incoming(id)) => Sight::Partial(id),
+            _ => continue,
+        });
+    }
+    Ok(Sight::Absent)
+}
+
+/// What has exactly this name.
+fn look(mount: &Mount, name: &Path) -> Result<Sight, String> {
+    match ask(mount, request::History { path: encode(name) }, TIMEOUT)? {
+        Ok(History { id, role, .. }) => Ok(match role {
+            Some(it) if it.kind == RoleKind::Moved => Sight::Moved(it.peer.unwrap_or_default().id),
+            Some(it) if it.kind == RoleKind::Incoming => Sight::Incoming(id),
+            _ => Sight::Disk(id),
+        }),
+        Err(error) if error.is_reply(&ErrorKind::NotFound) => Ok(Sight::Absent),
+        Err(_) => {
+            let name = name.to_owned();
+            access(mount, move |mount| inspect(mount, &name))
+        }
+    }
+}
+
+/// The same for anything but a sound disk.
+fn inspect(mount: &Mount, name: &Path) -> Result<Sight> {
+    let (root, mut at) = (tree::root_of(mount)?, PathBuf::new());
+    for part in name.components().filter(|it| *it != Component::CurDir) {
+        at.push(part);
+        let found = match root.join(&at).symlink_metadata() {
+            Err(e) if matches!(e.kind(), IoKind::NotFound | IoKind::NotADirectory) => {
+                return Ok(Sight::Absent);
+            }
+            found => found?,
+        };
+        if found.is_symlink() {
+            return Ok(Sight::Link {
+                target: fs::read_link(root.join(&at))?,
+                at,
+                uid: found.uid(),
+            });
+        } else if !found.is_dir() && at == name {
+            return Ok(Sight::File);
+        }
+    }
+    Ok(Sight::Directory)
+}

@@ -1,0 +1,33 @@
+//! Publishes the files that this machine's domains open without libvirt's hook, and so cannot
+//! follow.
+//!
+//! libvirt would refuse a domain whose disk has moved, but silently give it new UEFI variables or a
+//! new TPM.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, bail};
+use lunfs_sys::text::{decode, encode};
+
+use super::finish::host_on;
+use super::queue::Queue;
+use crate::Member;
+
+/// Tells the workers of all machines which of them are on a member.
+pub fn publish(member: &Member, all: &BTreeMap<PathBuf, String>) -> Result<()> {
+    let names = all.keys().filter_map(|it| it.strip_prefix(&member.point).ok()).map(encode);
+    let (host, names) = (host_on(member)?, BTreeSet::from_iter(names));
+    if Queue::of(member)?.direct.remove(&host).unwrap_or_default() == names {
+        return Ok(());
+    }
+    Queue::change(member, |it| drop(it.direct.insert(host, names)))
+}
+
+/// Fails if a machine has published this name, or a directory above it.
+pub fn ensure_not_direct(member: &Member, name: &Path) -> Result<()> {
+    let mut all = Queue::of(member)?.direct.into_iter();
+    let found = all.find(|(_, names)| names.iter().any(|it| name.starts_with(decode(it))));
+    let Some((host, _)) = found else { return Ok(()) };
+    bail!("a domain of host {host} names it without an export: use `lunfs libvirt-xml`, or --force")
+}

@@ -1,0 +1,124 @@
+//! Ends a move whose command has died in its last steps, so that a VM can start.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use lunfs_api::request;
+use lunfs_client::disk::{Disk, call};
+use lunfs_client::records::Records;
+use lunfs_mover::job::Options;
+use lunfs_mover::plan::digest;
+use lunfs_mover::relocate::{Order, relocate, unfinished};
+use lunfs_sys::text::encode;
+use lunfs_terminal::out::errln;
+
+use super::plain::{self, Side};
+use crate::record::Label;
+use crate::{Located, Member, Unfinished, resolve};
+
+/// How long a running command gets for those steps.
+const GRACE: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_millis(100);
+/// Outlasts a worker that only finds that a move is for another machine.
+const PATIENCE: Duration = Duration::from_secs(2);
+const ATTEMPTS: u32 = 5;
+
+/// The lock that the mover of a name has on its source. Names share 256 of them.
+pub fn try_lock(source: &Member, name: &Path) -> Result<Option<File>> {
+    let lock = format!("move-{}", &digest(&encode(name))[..2]);
+    let (records, began) = (Records::<Label>::create(source.mount()?)?, Instant::now());
+    loop {
+        match records.try_lock(&lock, false)? {
+            None if began.elapsed() < PATIENCE => std::thread::sleep(POLL),
+            lock => return Ok(lock),
+        }
+    }
+}
+
+/// The name of this machine's host on a member.
+pub fn host_on(member: &Member) -> Result<String> {
+    Ok(call(member.mount()?, request::Lease { holds: None })?.host)
+}
+
+/// The hosts that use a disk. This reads its maps.
+pub fn users_of(disk: &Disk) -> Result<BTreeSet<String>> {
+    let found = disk.call(request::Disk { path: disk.path(), space: true })?;
+    Ok(found.conditions.into_iter().flatten().filter_map(|it| it.host).collect())
+}
+
+/// The disk of a name on a member.
+pub fn disk_on(member: &Member, name: &Path) -> Result<Disk> {
+    let disk = Disk::named(&member.point.join(name))?;
+    let is_there = disk.mount.is(member.mount()?) && disk.path() == encode(name);
+    ensure!(is_there, "{} now leads to {}", encode(member.point.join(name)), disk.shown());
+    Ok(disk)
+}
+
+/// Repeats the move of a disk that has committed.
+pub fn finish_disk(from: &Member, to: &Member, name: &Path) -> Result<()> {
+    let (source, to, host) = (&disk_on(from, name)?, &disk_on(to, name)?, host_on(from)?);
+    // Its guest waits there, and would find the new disk in other hands.
+    if let Some(other) = users_of(source)?.iter().find(|it| **it != host) {
+        bail!("host {other} still uses it: repeat the command of the move there");
+    }
+    let order = Order { source, to, pause_max: GRACE, assume_reconnect: false, keeps_name: true };
+    relocate(&order, &Options::default())?.warning.inspect(|it| errln!("{}: {it}", to.shown()));
+    Ok(())
+}
+
+/// The path at which the file of a VM can be opened now. Outside pools, that is `path`.
+pub fn usable(path: &Path) -> Result<PathBuf> {
+    let (began, mut attempts, mut last) = (Instant::now(), 0, Ok(()));
+    while let Some(Located { path: real, named, volume, unfinished, .. }) = resolve::locate(path)? {
+        let Some(Unfinished { volume: source, is_disk }) = unfinished else {
+            // A move to another name is none of the pool.
+            return finish_outside_pools(&real).map(|()| real);
+        };
+        if attempts == ATTEMPTS {
+            let what = format!("the move of {} is unfinished", encode(path));
+            last.context(what.clone())?;
+            bail!(what);
+        }
+        let [from, to] = [source, volume].map(|it| named.pool.member(&it).expect("it is a member"));
+        if last.is_err() {
+            // The locks of a dead host last until its takeover.
+            std::thread::sleep(PATIENCE);
+        }
+        let (name, is_undone) = (&named.name, from.volume == to.volume);
+        let lock = if is_undone { None } else { try_lock(from, name)? };
+        // A failure may only mean that another process was faster.
+        last = match is_disk {
+            true if lock.is_none() && began.elapsed() < GRACE => continue,
+            true => finish_disk(from, to, name),
+            false if is_undone => plain::undo(&Side::of(from, name)?),
+            false if lock.is_none() => plain::publish(&Side::of(from, name)?, &Side::of(to, name)?),
+            false => plain::conclude(&Side::of(from, name)?, &Side::of(to, name)?),
+        };
+        attempts += 1;
+    }
+    finish_outside_pools(path).map(|()| path.into())
+}
+
+fn finish_outside_pools(path: &Path) -> Result<()> {
+    // The caller explains a path that leads to no disk.
+    let (began, find) = (Instant::now(), || {
+        let ends = Disk::find(path).and_then(unfinished).ok()??;
+        let name = |disk| resolve::spot_of(disk).ok()?.map(|it| it.pool.path(&it.name));
+        let keeps_name = name(&ends[0]).is_some_and(|it| Some(it) == name(&ends[1]));
+        (!keeps_name).then_some(ends)
+    });
+    while let Some([source, to]) = &find() {
+        if began.elapsed() > GRACE / 2 {
+            let order =
+                Order { source, to, pause_max: GRACE, assume_reconnect: false, keeps_name: false };
+            let finished = relocate(&order, &Options::default()).map(drop);
+            // Another process may have been faster.
+            return if find().is_some() { finished } else { Ok(()) };
+        }
+        std::thread::sleep(GRACE / 100);
+    }
+    Ok(())
+}

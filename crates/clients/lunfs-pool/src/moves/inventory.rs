@@ -1,0 +1,274 @@
+//! The files of all members, with their space, their ties, and what keeps them in place.
+
+use std::collections::BTreeMap;
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, bail, ensure};
+use lunfs_api::request::{self, PARTIAL_SUFFIX};
+use lunfs_api::transfer::RoleKind;
+use lunfs_api::{ErrorKind, reply};
+use lunfs_client::disk::call;
+use lunfs_client::failure::{failure_of, is_reply};
+use lunfs_mover::overlay;
+use lunfs_sys::FILE_EXPORTS;
+use lunfs_sys::text::{decode, encode};
+use rustix::fs::OFlags;
+
+use super::finish::disk_on;
+use super::plain::Side;
+use super::planner::{Item, Volume};
+use crate::placement::group_of;
+use crate::verdict::{ARRIVING, LEAVING, LEFT};
+use crate::{Member, Pool, tree};
+
+/// The longest backing chain that is put in order.
+const DEPTH_MAX: usize = 200;
+
+/// What an entry of a directory is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Kind {
+    Disk,
+    #[default]
+    Plain,
+    Link,
+    /// The source of a move that is in its last steps.
+    Original,
+    /// The target of an unfinished move.
+    Copy,
+}
+
+/// An entry other than a directory.
+#[derive(Clone, Debug, Default)]
+pub struct Entry {
+    /// Its name in the pool, without the suffix of a move.
+    pub name: PathBuf,
+    /// Its absolute path.
+    pub path: PathBuf,
+    pub kind: Kind,
+    pub item: Item,
+    /// The host that writes it.
+    pub writer: Option<String>,
+    /// Why it cannot move, and the cure.
+    pub obstacle: Option<String>,
+    /// For an image that names another or is named: the entries that it names.
+    pub after: Option<Vec<usize>>,
+    /// The backing and data files in its header.
+    needed: Vec<PathBuf>,
+}
+
+/// A pool's contents.
+pub struct Inventory {
+    pub volumes: Vec<Volume>,
+    pub entries: Vec<Entry>,
+}
+
+impl Entry {
+    fn read(&mut self, member: &Member, found: &Metadata) -> Result<()> {
+        self.item.size = found.blocks() * 512;
+        for (suffix, kind) in
+            [(LEAVING, Kind::Original), (LEFT, Kind::Original), (ARRIVING, Kind::Copy)]
+        {
+            if self.strip(suffix) {
+                self.kind = kind;
+                return Ok(());
+            }
+        }
+        if found.is_symlink() {
+            self.kind = Kind::Link;
+            return Ok(());
+        }
+        ensure!(found.is_file(), "it is a device, a socket or a pipe: delete it");
+        let is_repository = |dir: &Path| {
+            ["config", "keys", "index"].iter().all(|it| member.point.join(dir).join(it).exists())
+        };
+        ensure!(
+            !self.name.ancestors().skip(1).any(is_repository),
+            "it is in a repository of backups: move that as a whole, and change its users"
+        );
+        // swtpm keeps it closed while its VM runs, and would create another.
+        ensure!(
+            !["tpm-00.permall", "tpm2-00.permall"].iter().any(|it| self.name.ends_with(it)),
+            "it is in the directory of a TPM: stop its VM, move that, and name it in the domain"
+        );
+        match call(member.mount()?, request::Disk { path: encode(&self.name), space: false }) {
+            Err(error) if is_reply(&error, &ErrorKind::NotADisk) => {
+                self.read_header(member)?;
+                Side::of(member, &self.name)?.ensure_unlocked("")?;
+            }
+            disk => self.read_disk(member, disk?)?,
+        }
+        ensure!(found.nlink() == 1, "it has several names: remove all but one");
+        Ok(())
+    }
+
+    /// Removes a suffix from its name, and returns whether it had that.
+    fn strip(&mut self, suffix: &str) -> bool {
+        let stem = encode(&self.name).strip_suffix(suffix).map(decode);
+        let stem = stem.filter(|_| self.name.file_name().is_some_and(|it| it != suffix));
+        stem.map(|it| self.name = it.into()).is_some()
+    }
+
+    fn read_disk(&mut self, member: &Member, disk: reply::Disk) -> Result<()> {
+        self.item.size = disk.allocated + disk.kept.unwrap_or(0);
+        (self.item.growth, self.writer) = (disk.shared_max.unwrap_or(0), disk.writer.flatten());
+        self.kind = match disk.role {
+            Some(RoleKind::Moved) => Kind::Original,
+            Some(RoleKind::Incoming) => {
+                self.strip(PARTIAL_SUFFIX);
+                Kind::Copy
+            }
+            Some(RoleKind::Replica) => Kind::Disk,
+            Some(_) => bail!("a copy or a restore fills it: finish that, or delete it"),
+            None if disk.size == 0 && self.strip(PARTIAL_SUFFIX) => Kind::Copy,
+            // A read would wait for its source.
+            None if disk.source_state.is_some() => Kind::Disk,
+            None => self.read_header(member).map(|()| Kind::Disk)?,
+        };
+        Ok(())
+    }
+
+    /// The header of a raw disk is its guest's.
+    fn read_header(&mut self, member: &Member) -> Result<()> {
+        if self.name.extension().is_none_or(|it| it != "raw" && it != "iso") {
+            let file = disk_on(member, &self.name)?;
+            if !file.is_raw()? {
+                self.needed = overlay::needed_by(&file.open(OFlags::RDONLY | OFlags::DIRECT)?)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether it is what users see under its name.
+    pub fn is_file(&self) -> bool {
+        !matches!(self.kind, Kind::Original | Kind::Copy)
+    }
+}
+
+fn entries_of(at: usize, member: &Member) -> Result<Vec<Entry>> {
+    let mut all = Vec::new();
+    for (name, found) in tree::walk(member.mount()?)?.into_iter().filter(|it| !it.1.is_dir()) {
+        let item = Item { member: at, group: group_of(&name), ..Item::default() };
+        let mut entry = Entry { path: member.point.join(&name), name, item, ..Entry::default() };
+        match entry.read(member, &found) {
+            Err(error) if failure_of(&error).kind == ErrorKind::NotFound => continue,
+            read => entry.obstacle = read.err().map(|why| format!("{why:#}")),
+        }
+        // A transfer makes these for a moment, and removes those that a crash has left.
+        if encode(entry.name.file_name().unwrap_or_default()).starts_with(".lunfs-reader-") {
+            entry.obstacle = Some("a transfer has left it: delete it".into());
+        }
+        all.push(entry);
+    }
+    Ok(all)
+}
+
+impl Inventory {
+    /// Reads all members.
+    pub fn take(pool: &Pool) -> Result<Inventory> {
+        pool.ensure_complete()?;
+        let mut all = Inventory { volumes: Vec::new(), entries: Vec::new() };
+        for (at, member) in pool.members.iter().enumerate() {
+            let (entries, space) = (entries_of(at, member)?, member.space()?);
+            let listed = entries.iter().map(|it| it.item.size + it.item.growth).sum();
+            // Just after a move, another host may not have freed the old disk yet.
+            let used = space.total.saturating_sub(space.available + space.freeing).min(listed);
+            let (total, room, is_draining) = (space.total, space.room(), member.is_draining);
+            all.volumes.push(Volume { total, used, room, is_draining });
+            all.entries.extend(entries);
+        }
+        all.entries.iter_mut().enumerate().for_each(|(at, it)| it.item.chain = at);
+        let names = all.match_names();
+        all.tie_images(pool, &names);
+        all.pin_chains();
+        Ok(all)
+    }
+
+    /// Finds duplicates, and the sources of copies. Returns the entry of each name.
+    fn match_names(&mut self) -> BTreeMap<PathBuf, usize> {
+        let (entries, mut names) = (&mut self.entries, BTreeMap::new());
+        for at in 0..entries.len() {
+            if entries[at].is_file()
+                && let Some(other) = names.insert(entries[at].name.clone(), at)
+                && [at, other].iter().any(|it| entries[*it].kind != Kind::Link)
+            {
+                let why = "another member has that name too: rename or delete one of them";
+                [at, other].into_iter().for_each(|it| entries[it].obstacle = Some(why.into()));
+            }
+        }
+        for at in Vec::from_iter((0..entries.len()).filter(|at| entries[*at].kind == Kind::Copy)) {
+            let Entry { name, item, .. } = entries[at].clone();
+            let is_source = |it: &&mut Entry| {
+                it.name == name && it.kind != Kind::Copy && it.item.member != item.member
+            };
+            let Some(source) = entries.iter_mut().find(is_source) else {
+                let why = "an unfinished move has left it: finish that, or see docs/pools.md";
+                entries[at].obstacle = Some(why.into());
+                continue;
+            };
+            source.item.begun = Some(item.member);
+            self.volumes[item.member].room += if source.is_file() { item.size } else { 0 };
+        }
+        names
+    }
+
+    /// An image and a file that it names by a relative path move together. One that it names by its
+    /// path on a member must stay. The path of an export is valid on any member.
+    fn tie_images(&mut self, pool: &Pool, names: &BTreeMap<PathBuf, usize>) {
+        let mut paths =
+            BTreeMap::from_iter(names.values().map(|at| (self.entries[*at].path.clone(), *at)));
+        paths.retain(|_, at| self.entries[*at].kind != Kind::Link);
+        for at in 0..self.entries.len() {
+            let Entry { name, path, needed, .. } = self.entries[at].clone();
+            for file in needed.iter().filter(|it| !it.starts_with(FILE_EXPORTS)) {
+                let direct = tree::beside(&name, file).and_then(|it| names.get(&it).copied());
+                if let Some(base) = direct.filter(|it| self.entries[*it].kind != Kind::Link) {
+                    self.tie(at, base);
+                    continue;
+                }
+                let why = format!(
+                    "{} names its backing or data file as {}: give it a relative name within {}, \
+                     without links (`qemu-img rebase -u`)",
+                    encode(&path),
+                    encode(file),
+                    encode(pool.path(Path::new("")))
+                );
+                let real = path.with_file_name("").join(file).canonicalize().ok();
+                let base = real.and_then(|it| paths.get(&it).copied());
+                for pinned in base.into_iter().chain(direct).chain(file.is_relative().then_some(at))
+                {
+                    self.entries[pinned].obstacle = Some(why.clone());
+                }
+            }
+        }
+    }
+
+    fn tie(&mut self, image: usize, base: usize) {
+        let [old, new] = [image, base].map(|at| self.entries[at].item.chain);
+        self.entries
+            .iter_mut()
+            .filter(|it| it.item.chain == old)
+            .for_each(|it| it.item.chain = new);
+        self.entries[base].after.get_or_insert_default();
+        self.entries[image].after.get_or_insert_default().push(base);
+    }
+
+    /// One image that cannot leave a member keeps the others of its chain there.
+    fn pin_chains(&mut self) {
+        let key = |it: &Entry| (it.item.chain, it.item.member);
+        let blocked = self.entries.iter().filter(|it| it.obstacle.is_some());
+        let blocked = BTreeMap::from_iter(blocked.map(|it| (key(it), encode(&it.path))));
+        for entry in &mut self.entries {
+            let shared = blocked.get(&key(entry)).map(|it| format!("it moves together with {it}"));
+            entry.obstacle = entry.obstacle.take().or(shared);
+            entry.item.is_pinned = entry.obstacle.is_some() || !entry.is_file();
+        }
+    }
+
+    /// The number of images below an entry.
+    pub fn depth(&self, at: usize) -> usize {
+        let below = |at: &usize| self.entries[*at].after.as_ref()?.first().copied();
+        std::iter::successors(below(&at), below).take(DEPTH_MAX).count()
+    }
+}

@@ -1,0 +1,71 @@
+//! What keeps a member in its pool.
+
+use std::path::Path;
+
+use anyhow::{Result, bail};
+use lunfs_api::{ErrorKind, record};
+use lunfs_client::failure::refused;
+use lunfs_sys::text::encode;
+
+use super::Tenants;
+use crate::{Member, Pool, tree};
+
+/// The directories outside the pool that may hold data, and what to do about them.
+const PRIVATE: [(&str, &str); 2] = [
+    (".lunfs/sources", "instant copies still read it: complete them with `lunfs disk fill`"),
+    ("lost+found", "a repair has left files there: move them to another directory, or delete them"),
+];
+
+record! {
+    /// Something that cannot leave a member now.
+    pub struct Obstacle {
+        /// Its absolute path on the member.
+        pub path: String,
+        /// The reason and the cure, for people.
+        pub why: String,
+    }
+}
+
+/// All that is no file of the pool.
+pub fn besides_files(pool: &Pool, member: &Member, tenants: &Tenants) -> Result<Vec<Obstacle>> {
+    let (point, mut all) = (encode(&member.point), Vec::new());
+    for (name, why) in PRIVATE {
+        if let Some(dir) = tree::directory(member.mount()?, Path::new(name))?
+            && dir.read_dir()?.next().is_some()
+        {
+            all.push(Obstacle { path: format!("{point}/{name}"), why: why.into() });
+        }
+    }
+    all.extend((tenants.obstacles)(pool, member)?);
+    Ok(all)
+}
+
+/// Copies the directories that no remaining member has to one of those.
+pub fn keep_directories(pool: &Pool, member: &Member) -> Result<()> {
+    let heirs = Vec::from_iter(
+        pool.members.iter().filter(|it| !it.is_draining && it.volume != member.volume),
+    );
+    let Some(first) = heirs.first() else { return Ok(()) };
+    for (name, _) in tree::walk(member.mount()?)?.iter().filter(|it| it.1.is_dir()) {
+        if !heirs.iter().any(|it| it.point.join(name).is_dir()) {
+            pool.create_directory(first, name, Some(member))?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a member has anything but directories, and keeps those for the pool.
+pub fn prepare_removal(pool: &Pool, member: &Member, tenants: &Tenants) -> Result<()> {
+    let (mut files, point) = (tree::walk(member.mount()?)?, encode(&member.point));
+    files.retain(|(_, it)| !it.is_dir());
+    let why = match (files.first(), besides_files(pool, member, tenants)?.first()) {
+        (Some((name, _)), _) => format!(
+            "{point} still has files ({}, such as {}): run `lunfs pool drain {point}`",
+            files.len(),
+            encode(name)
+        ),
+        (_, Some(Obstacle { path, why })) => format!("{path}: {why}"),
+        _ => return keep_directories(pool, member),
+    };
+    bail!(refused(ErrorKind::NotEmpty, format!("nothing was done: {why}")))
+}

@@ -1,0 +1,282 @@
+//! One planned move: what it needs next follows from what the members have.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use lunfs_api::{ErrorKind, request};
+use lunfs_client::disk::Disk;
+use lunfs_client::failure::failure_of;
+use lunfs_mover::job::Options;
+use lunfs_mover::relocate::{self, Order};
+use lunfs_mover::scrub;
+use lunfs_rules::disk_state::Operation;
+use lunfs_sys::text::{decode, encode};
+use lunfs_terminal::out::errln;
+
+use super::domains;
+use super::finish::{disk_on, finish_disk, users_of};
+use super::plain::{self, Side};
+use super::queue::{Limits, Move, Queue};
+use crate::verdict::{ARRIVING, LEAVING, LEFT, Sight};
+use crate::{Member, Pool, tree};
+
+/// The result of an entry.
+pub enum Outcome {
+    Moved,
+    /// Nothing is left to do.
+    Obsolete,
+    /// It is for this host, or follows another entry.
+    Waits(Option<String>),
+    Locked,
+}
+
+/// What an entry needs next.
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    Nothing,
+    /// The move to the member at this position has committed.
+    FinishDisk(usize),
+    FinishFile(usize),
+    /// It has, but its target is not to be found.
+    Stranded,
+    /// This other member has the name too.
+    Duplicate(usize),
+    /// It may move.
+    Begin,
+}
+
+fn step_for(sights: &[Sight], from: usize) -> Step {
+    use Sight::*;
+    let find = |is_it: &dyn Fn(&Sight) -> bool| {
+        (0..sights.len()).find(|at| *at != from && is_it(&sights[*at]))
+    };
+    match &sights[from] {
+        Moved(id) => {
+            find(&|it| matches!(it, Disk(own) | Incoming(own) | Partial(own) if own == id))
+                .map_or(Step::Stranded, Step::FinishDisk)
+        }
+        // A member that is down may have the copy, and a file of that name be another.
+        Left => find(&|it| *it == Arriving)
+            .or(find(&|it| matches!(it, File | Disk(_)))
+                .filter(|_| find(&|it| matches!(it, Down(_))).is_none()))
+            .map_or(Step::Stranded, Step::FinishFile),
+        own @ (File | Disk(_) | Link { .. }) => {
+            let is_twin = |it: &Sight| matches!(it, Link { .. }) && it == own;
+            find(&|it| !matches!(it, Absent | Down(_) | Partial(_) | Arriving) && !is_twin(it))
+                .map_or(Step::Begin, Step::Duplicate)
+        }
+        _ => Step::Nothing,
+    }
+}
+
+/// An entry whose name is locked.
+pub struct Task<'a> {
+    pub pool: &'a Pool,
+    pub from: &'a Member,
+    pub name: PathBuf,
+    pub entry: &'a Move,
+    pub limits: Limits,
+    pub host: String,
+    pub options: Options,
+}
+
+impl Task<'_> {
+    fn side(&self, member: &Member) -> Result<Side> {
+        Side::of(member, &self.name)
+    }
+
+    fn dir(&self) -> &Path {
+        self.name.parent().unwrap_or(&self.name)
+    }
+
+    pub fn run(&self) -> Result<Outcome> {
+        let (Task { pool, from, name, .. }, members) = (self, &self.pool.members);
+        if tree::directory(from.mount()?, self.dir())?.is_some() && self.side(from)?.has(LEAVING)? {
+            plain::undo(&self.side(from)?)?;
+        }
+        let at = members.iter().position(|it| it.volume == from.volume).context("it has left")?;
+        let sights = pool.sights(name)?;
+        let down = members.iter().zip(&sights).find(|it| matches!(it.1, Sight::Down(_)));
+        match (step_for(&sights, at), down) {
+            (Step::FinishDisk(to), _) => match self.waiting_host()? {
+                Some(host) => Ok(Outcome::Waits(Some(host))),
+                None => finish_disk(from, &members[to], name).map(|()| Outcome::Moved),
+            },
+            (Step::FinishFile(to), _) => {
+                let (old, new) = (self.side(from)?, self.side(&members[to])?);
+                plain::conclude(&old, &new).map(|()| Outcome::Moved)
+            }
+            // A machine that lacks a member must not fail the moves that others can make.
+            (_, Some(_)) => Ok(Outcome::Waits(None)),
+            (Step::Nothing, _) => {
+                let is_copy = |it: &Sight| matches!(it, Sight::Partial(_) | Sight::Arriving);
+                let is_gone = sights.iter().all(|it| *it == Sight::Absent || is_copy(it));
+                let Some(at) = sights.iter().position(is_copy).filter(|_| is_gone) else {
+                    return Ok(Outcome::Obsolete);
+                };
+                bail!("it is gone: delete its unfinished copy on {}", encode(&members[at].point))
+            }
+            (Step::Stranded, _) => bail!(
+                "its move has committed, but no member has the new file: repeat the command that \
+                 has moved it, or see docs/pools.md"
+            ),
+            (Step::Duplicate(other), _) => bail!(
+                "{} has that name too: finish its move, or rename or delete one of them",
+                encode(&members[other].point)
+            ),
+            (Step::Begin, _) => self.begin(&sights, &sights[at]),
+        }
+    }
+
+    /// The other host that has suspended the exports of a moved disk, while that is mounted.
+    fn waiting_host(&self) -> Result<Option<String>> {
+        let disk = disk_on(self.from, &self.name)?;
+        let had_exports = disk.history()?.role.is_some_and(|it| !it.exports.is_empty());
+        let mounts = disk.call(request::Lease { holds: None })?.mounts;
+        let is_there = |host: &String| had_exports && mounts.iter().any(|it| it.host == *host);
+        let mut hosts =
+            self.entry.host.clone().filter(is_there).into_iter().chain(users_of(&disk)?);
+        Ok(hosts.find(|it| *it != self.host))
+    }
+
+    /// The other host that alone uses a disk.
+    fn user(&self, disk: &Disk) -> Result<Option<String>> {
+        let writer = disk.call(request::Disk { path: disk.path(), space: false })?.writer.flatten();
+        let mut users = match writer {
+            None if disk.check(Operation::Move).is_err() => Vec::from_iter(users_of(disk)?),
+            writer => Vec::from_iter(writer),
+        };
+        let hosts = users.join(" and ");
+        ensure!(users.len() < 2, "the hosts {hosts} use it: bring its VMs to one machine");
+        Ok(users.pop().filter(|it| *it != self.host))
+    }
+
+    fn begin(&self, sights: &[Sight], own: &Sight) -> Result<Outcome> {
+        let Task { pool, from, ref name, entry, .. } = *self;
+        let to = entry.to.as_ref().and_then(|it| pool.member(it));
+        let to = to.filter(|it| !it.is_draining && (from.is_draining || !entry.is_drain));
+        // With both, the copy of an earlier move may be all that is left of another file.
+        ensure!(!self.side(from)?.has(LEFT)?, "{}{LEFT} is an older file of that name", entry.name);
+        for (member, sight) in pool.members.iter().zip(sights) {
+            match sight {
+                Sight::Arriving => self.side(member)?.remove(ARRIVING)?,
+                Sight::Partial(_) if to.is_none_or(|it| it.volume != member.volume) => {
+                    relocate::abort(&disk_on(from, name)?, &disk_on(member, name)?)?;
+                }
+                _ => {}
+            }
+        }
+        let Some(to) = to else { return Ok(Outcome::Obsolete) };
+        let disk = matches!(own, Sight::Disk(_)).then(|| disk_on(from, name)).transpose()?;
+        let user = disk.as_ref().map(|it| self.user(it)).transpose()?.flatten();
+        if user.is_some() || self.awaits_base(to)? {
+            return Ok(Outcome::Waits(user));
+        }
+        if !self.limits.is_forced {
+            domains::ensure_not_direct(from, name)?;
+        }
+        let _stays = pool.hold(to)?;
+        // Before the move: after a crash, only this tells on which machine a guest waits.
+        Queue::edit(from, &entry.name, |it| {
+            (it.host, it.failure) = (Some(self.host.clone()), None);
+            it.begun = Some(to.volume.clone());
+        })?;
+        pool.create_directory(to, self.dir(), Some(from))?;
+        self.ensure_same_access(to)?;
+        match (disk, own) {
+            (Some(disk), _) => return self.move_disk(&disk, &disk_on(to, name)?),
+            (_, Sight::Link { .. }) => plain::move_link(&self.side(from)?, &self.side(to)?)?,
+            _ => plain::move_file(&self.side(from)?, &self.side(to)?, &self.options)?,
+        }
+        Ok(Outcome::Moved)
+    }
+
+    /// The directories above a file decide who reaches it.
+    fn ensure_same_access(&self, to: &Member) -> Result<()> {
+        let access = |dir: &Path| dir.metadata().map(|it| (it.uid(), it.gid(), it.mode()));
+        for dir in self.dir().ancestors() {
+            let [old, new] = [self.from, to].map(|it| it.point.join(dir));
+            ensure!(
+                access(&old)? == access(&new)?,
+                "give {} the owner and mode of {}",
+                encode(new),
+                encode(old)
+            );
+        }
+        Ok(())
+    }
+
+    /// Whether a file that an image names has yet to reach the target.
+    fn awaits_base(&self, to: &Member) -> Result<bool> {
+        let mut bases = self.entry.after.iter().flatten();
+        let Some(base) = bases.find(|it| !to.point.join(decode(it)).exists()) else {
+            return Ok(false);
+        };
+        let queues = self.pool.members.iter().map(Queue::of).collect::<Result<Vec<_>>>()?;
+        let mut planned = queues.iter().flat_map(|it| &it.moves);
+        ensure!(
+            planned.any(|it| it.name == *base && it.failure.is_none()),
+            "it needs {base}, which has not moved to {}",
+            encode(&to.point)
+        );
+        Ok(true)
+    }
+
+    fn move_disk(&self, source: &Disk, to: &Disk) -> Result<Outcome> {
+        let Limits { pause_max_ms, assume_reconnect, .. } = self.limits;
+        let (pause_max, is_forced) =
+            (Duration::from_millis(pause_max_ms), self.entry.after.is_some());
+        if is_forced {
+            // Only the refusal to part images is to be lifted, since the others follow.
+            scrub::ensure_sound(source, &source.history()?.versions)?;
+        }
+        let order = Order { source, to, pause_max, assume_reconnect, keeps_name: true };
+        match relocate::relocate(&order, &Options { is_forced, ..self.options.clone() }) {
+            Ok(done) => drop(done.warning.inspect(|it| errln!("{}: {it}", to.shown()))),
+            // The unfinished disk would keep the target's guests at the margin.
+            Err(error) if failure_of(&error).kind == ErrorKind::NoSpace => {
+                let is_removed = relocate::abort(source, to).is_ok();
+                ensure!(!is_removed, "{}", error.root_cause());
+                return Err(error);
+            }
+            // Its VM may have started elsewhere meanwhile.
+            Err(error) => {
+                return Ok(Outcome::Waits(Some(self.user(source).ok().flatten().ok_or(error)?)));
+            }
+        }
+        Ok(Outcome::Moved)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Sight::*;
+    use super::{Sight, Step, step_for};
+
+    #[test]
+    fn an_original_is_given_up_only_for_its_own_copy() {
+        let with = |sight: fn(String) -> Sight| sight("new".into());
+        let link = |to: &str| Link { at: "l".into(), target: to.into(), uid: 0 };
+        for (sights, wanted) in [
+            (vec![Absent, Left, Arriving], Step::Nothing),
+            (vec![Arriving, File], Step::Nothing),
+            (vec![with(Moved), Absent, with(Partial)], Step::FinishDisk(2)),
+            (vec![with(Moved), with(Disk), with(Down)], Step::FinishDisk(1)),
+            (vec![with(Moved), Disk("other".into())], Step::Stranded),
+            (vec![Left, File, Arriving], Step::FinishFile(2)),
+            (vec![Left, File], Step::FinishFile(1)),
+            (vec![Left, File, with(Down)], Step::Stranded),
+            (vec![Left, Absent], Step::Stranded),
+            (vec![File, Arriving], Step::Begin),
+            (vec![File, Arriving, Left], Step::Duplicate(2)),
+            (vec![File, File], Step::Duplicate(1)),
+            (vec![with(Disk), with(Moved)], Step::Duplicate(1)),
+            (vec![link("x"), link("x")], Step::Begin),
+            (vec![link("x"), link("y")], Step::Duplicate(1)),
+        ] {
+            assert_eq!(step_for(&sights, 0), wanted, "{sights:?}");
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Turns the arguments of commands into mounts and files, and names of pools into paths on members.
+//!
+//! Only `/@POOL/NAME` is looked up here. A path on a member means that very file to a command, so
+//! that either of two duplicates can be examined and deleted.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use lunfs_api::{ErrorKind, request};
+use lunfs_client::control;
+use lunfs_client::disk::{Disk, call};
+use lunfs_client::failure::{CouldNotRun, refused};
+use lunfs_client::location::{self, below_root, file_name, look_up, shown};
+use lunfs_sys::Mount;
+use lunfs_sys::text::decode;
+
+use crate::{Located, Member, Named, Pool, Unresolved, tree};
+
+/// A name on a member, through whichever mount.
+pub struct Spot {
+    /// Its pool.
+    pub pool: Pool,
+    /// The member that has it.
+    pub member: Member,
+    /// Its path below the root of that member.
+    pub name: PathBuf,
+}
+
+/// Gives the error of a lookup its kind, for scripts.
+pub fn typed(error: anyhow::Error) -> anyhow::Error {
+    let kind = match error.downcast_ref() {
+        Some(Unresolved::Missing(_)) => ErrorKind::NotFound,
+        Some(Unresolved::Unreachable(_)) => "unreachable".into(),
+        Some(Unresolved::Duplicate(_)) => "duplicate".into(),
+        None => return error,
+    };
+    refused(kind, format!("{error:#}"))
+}
+
+/// Finds a file by any of its names.
+pub fn locate(path: &Path) -> Result<Option<Located>> {
+    crate::locate(path).map_err(typed)
+}
+
+/// The pool and the name in `/@POOL/NAME`.
+pub fn spelled(path: &Path) -> Result<Option<Named>> {
+    let named = crate::spelled(path).map(|_| crate::named(path)).transpose().map_err(typed)?;
+    Ok(named.flatten().filter(Named::is_spelled))
+}
+
+/// The path of an existing file.
+pub fn real(path: &Path) -> Result<PathBuf> {
+    let found = crate::spelled(path).map(|_| locate(path)).transpose()?;
+    Ok(found.flatten().map_or_else(|| path.into(), |it| it.path))
+}
+
+/// The same, but a link at its end is not followed.
+pub fn entry(path: &Path) -> Result<PathBuf> {
+    spelled(path)?.map_or_else(|| Ok(path.into()), |it| Ok(it.find().map_err(typed)?.0.path))
+}
+
+/// The disk that an argument leads to.
+pub fn disk(path: &Path) -> Result<Disk> {
+    Disk::find(&real(path)?)
+}
+
+fn volume_of(mount: &Mount) -> Result<String> {
+    Ok(call(mount, request::Lease { holds: None })?.volume)
+}
+
+/// Where a name is in its pool, if its volume is in one.
+pub fn spot_of(disk: &Disk) -> Result<Option<Spot>> {
+    let name = PathBuf::from(decode(&disk.path()));
+    // A volume without that directory need not wait for the other mounts.
+    let is_labelled = disk.call(request::MarkDirectory { path: tree::OWN.into(), marked: None });
+    if is_labelled.is_err() || !tree::is_name(&name) {
+        return Ok(None);
+    }
+    let volume = volume_of(&disk.mount)?;
+    let found = crate::all()?.into_iter().find_map(|it| Some((it.member(&volume)?.clone(), it)));
+    Ok(found.map(|(member, pool)| Spot { pool, member, name }))
+}
+
+/// The path for a new disk of about this size. Fails if that would duplicate a name of a pool.
+pub fn place(path: &Path, size: u64) -> Result<PathBuf> {
+    if let Some(Named { pool, name, .. }) = spelled(path)? {
+        return pool.place(&name, size, None).map_err(typed);
+    }
+    // The caller explains an invalid path, and resumes or refuses an existing one.
+    let new = Disk::named(path).ok().filter(|it| it.exists().is_ok_and(|exists| !exists));
+    if let Some(Spot { pool, member, name }) = new.map(|it| spot_of(&it)).transpose()?.flatten() {
+        pool.place(&name, size, Some(&member.volume)).map_err(typed)?;
+    }
+    Ok(path.into())
+}
+
+/// The same for a clone, which is on the volume of its source.
+pub fn place_on(path: &Path, mount: &Mount) -> Result<PathBuf> {
+    let Some(Named { pool, name, .. }) = spelled(path)? else { return place(path, 0) };
+    let member = pool.member(&volume_of(mount)?);
+    let member = member.context("its source is not in that pool; use `lunfs disk copy`")?;
+    pool.place(&name, 0, Some(&member.volume)).map_err(typed)
+}
+
+/// Fails if an image in the directory of a disk needs it, on any member of its pool.
+pub fn ensure_no_overlay(disk: &Disk) -> Result<()> {
+    let twins = spot_of(disk)?.map(|it| it.pool.twins(&it.member.point, &it.name));
+    let twins = twins.transpose().map_err(typed).context("an image may need it")?;
+    lunfs_mover::overlay::ensure_no_overlay(disk, &twins.unwrap_or_default())
+}
+
+/// Resolves a file to its mount and its path relative to the volume root.
+pub fn file(path: &Path) -> Result<(Mount, String)> {
+    resolve(path, control::file_on_mount)
+}
+
+/// Like `file`, but follows a user's symlink only to that user's own files.
+pub fn trusted_file(path: &Path) -> Result<(Mount, String)> {
+    resolve(path, control::file_to_change)
+}
+
+/// Like `trusted_file`, but refuses a path through a read-only mount. The daemon does not learn
+/// through which of its mounts a file was named.
+pub fn file_to_change(path: &Path) -> Result<(Mount, String)> {
+    let (mount, inside) = trusted_file(path)?;
+    ensure!(
+        !mount.is_read_only(),
+        "{} is mounted read-only; nothing was done",
+        shown(&mount.point)
+    );
+    Ok((mount, inside))
+}
+
+fn resolve(
+    path: &Path,
+    lookup: fn(&Path) -> lunfs_sys::Result<(Mount, PathBuf)>,
+) -> Result<(Mount, String)> {
+    let path = &real(path)?;
+    let (mount, inside) = look_up(path, lookup).or_else(|error| {
+        let may_help = path.is_relative() && !error.is::<CouldNotRun>();
+        match may_help.then(renamed_working_directory).flatten() {
+            Some(dir) => look_up(&dir.join(path), lookup),
+            None => Err(error),
+        }
+    })?;
+    Ok((mount, below_root(&inside)))
+}
+
+/// The name of the working directory, if another host has renamed it or a directory above it. The
+/// kernel keeps the old one.
+fn renamed_working_directory() -> Option<PathBuf> {
+    let old = fs::read_link("/proc/self/cwd").ok()?;
+    let mount = control::containing_mount(&old).ok()??;
+    let inode = fs::metadata(".").ok()?.ino();
+    let inside = Path::new("/")
+        .join(decode(&location::call(&mount, request::DirectoryPath { inode }).ok()?));
+    Some(mount.point.join(inside.strip_prefix(&mount.root).ok()?)).filter(|new| *new != old)
+}
+
+/// Resolves a name that need not exist, in a directory that does. The last component is not
+/// followed; the directory is resolved as by `file_to_change`.
+pub fn name_on_mount(path: &Path) -> Result<(Mount, String)> {
+    let path = &entry(path)?;
+    let name = file_name(path)?;
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let (mount, inside) = file_to_change(dir)?;
+    let inside = Path::new("/").join(decode(&inside)).join(name);
+    let here = mount.point.join(inside.strip_prefix(&mount.root)?);
+    let is_covered = control::containing_mount(&here)?.is_none_or(|it| it.id != mount.id);
+    ensure!(!is_covered, "{} is a mount point; nothing was done", shown(path));
+    Ok((mount, below_root(&inside)))
+}

@@ -1,0 +1,77 @@
+//! The disks of pools, and those for which a move has left a link. A backup knows one by the path
+//! that its user or its domain has given, which no move changes. So its series goes on, and stays
+//! one group for restic's retention.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use lunfs_client::disk::Disk;
+use lunfs_mover::relocate::old_name;
+use lunfs_sys::text::{decode, encode};
+
+use crate::{Located, Named};
+
+/// Where a file is now.
+pub fn real(path: &Path) -> Result<PathBuf> {
+    Ok(crate::locate(path)?.map_or_else(|| path.into(), |it| it.path))
+}
+
+/// The disk that a path leads to, and its path in backups.
+pub fn find(path: &Path) -> Result<(Disk, String)> {
+    let found = crate::locate(path)?;
+    let disk = Disk::find(found.as_ref().map_or(path, |it| &it.path))?;
+    let name = match found {
+        // Otherwise a link leads out of the pool.
+        Some(Located { path, named, .. }) if encode(&path) == disk.shown() => {
+            encode(named.root.join(named.name))
+        }
+        _ => disk.shown(),
+    };
+    let name = old_name(path, &disk).unwrap_or(name);
+    Ok((disk, name))
+}
+
+/// A path as a name of a pool, unless it is that of a volume which has replaced a member.
+fn named(path: &Path) -> Result<Option<Named>> {
+    let Some(named) = crate::named(path)? else { return Ok(None) };
+    let is_replaced = named.is_former() && lunfs_client::control::containing_mount(path)?.is_some();
+    let is_inside = match crate::locate(path) {
+        Err(error) if crate::is_missing(&error) => !is_replaced,
+        Err(_) => true,
+        Ok(found) => found.is_some(),
+    };
+    Ok(is_inside.then_some(named))
+}
+
+/// What stands for the volume of a path in its series, if that is in a pool.
+pub fn owner(path: &str) -> Result<Option<String>> {
+    Ok(named(decode(path).as_ref())?.map(|it| it.owner().into()))
+}
+
+/// The path for a new file. That of an active member stands; for other names, its pool chooses.
+pub fn place(path: &Path, size: u64) -> Result<PathBuf> {
+    let Some(Named { pool, root, name }) = named(path)? else { return Ok(path.into()) };
+    let wanted = pool.members.iter().find(|it| it.point == root && !it.is_draining);
+    pool.place(&name, size, wanted.map(|it| &*it.volume))
+}
+
+/// Whether two paths are equal or one name of a pool, or the first is a link to the second.
+pub fn is_same(a: &str, b: &str) -> bool {
+    let key = |path| named(decode(path).as_ref()).ok()?.map(|it| (it.pool.record.id, it.name));
+    let leads_to = |link: &str, to: &str| {
+        Path::new(&decode(link)).canonicalize().is_ok_and(|it| encode(it) == to)
+    };
+    a == b || leads_to(a, b) || key(a).is_some_and(|it| Some(it) == key(b))
+}
+
+/// The file that `/@POOL/NAME` leads to, or that directory on each member. Any other path stays.
+pub fn on_members(path: &Path) -> Result<Vec<PathBuf>> {
+    let found = crate::spelled(path).map(|_| crate::locate(path)).transpose()?.flatten();
+    let Some(Located { named: Named { pool, name, .. }, .. }) =
+        found.as_ref().filter(|it| it.path.is_dir())
+    else {
+        return Ok(vec![found.map_or_else(|| path.into(), |it| it.path)]);
+    };
+    pool.ensure_complete()?;
+    Ok(pool.members.iter().map(|it| it.point.join(name)).filter(|it| it.is_dir()).collect())
+}

@@ -1,0 +1,79 @@
+//! Writes the repairs of the structures that all hosts share into a draft.
+
+use lunfs_core::offline::{free_lock, lock_block};
+use lunfs_core::{Identity, Result};
+use lunfs_format::{
+    BLOCK, BlockNo, Doorbell, Heartbeat, HeartbeatState, JOURNAL_HEADERS, JournalHeader,
+    LockObject, Lvb, Superblock, Upgrade, Version, peek_header,
+};
+
+use super::Draft;
+use crate::plan::VERSION_GAP;
+use crate::report::Repair;
+
+/// Applies a repair that a check has proposed.
+pub(super) async fn apply(
+    draft: &Draft<'_>,
+    sb: &Superblock,
+    identity: &Identity,
+    repair: &Repair,
+) -> Result<()> {
+    let (volume, geometry, nonce) = (sb.volume, sb.geometry(), draft.env.rng.next());
+    match *repair {
+        Repair::SystemLock { at, payload } => {
+            write_lock(draft, sb, at, LockObject::System, payload).await
+        }
+        Repair::Journal { slot, at } => {
+            write_lock(draft, sb, at, LockObject::Journal, slot.0.into()).await
+        }
+        Repair::Header { at, header, .. } => write_header(draft, sb, at, header).await,
+        Repair::Heartbeat { slot, incarnation, journal, has_died, progress } => {
+            let mut heartbeat = Heartbeat::free(slot, incarnation, nonce);
+            heartbeat.journal = journal;
+            heartbeat.geometry_epoch = sb.geometry_epoch;
+            heartbeat.is_sealed = sb.upgrade() > Upgrade::Available;
+            if has_died {
+                heartbeat.state = HeartbeatState::Dead;
+                heartbeat.timing = sb.timing;
+                heartbeat.machine = identity.machine_on(volume);
+                heartbeat.boot = identity.boot;
+                heartbeat.progress = progress;
+            }
+            draft.write_sector(sb, geometry.slot_offset(slot), &heartbeat.encode(volume)[..]).await
+        }
+        Repair::Doorbell { slot, entry } => {
+            let bell = Doorbell::empty(nonce).encode(volume, slot, entry);
+            draft.write_sector(sb, geometry.doorbell_offset(slot, entry), &bell[..]).await
+        }
+        _ => unreachable!("no check of a draft proposes {repair}"),
+    }
+}
+
+/// Writes both copies. The version determines the block.
+pub(super) async fn write_header(
+    draft: &Draft<'_>,
+    sb: &Superblock,
+    group: BlockNo,
+    header: JournalHeader,
+) -> Result<()> {
+    for (count, offset) in (1..).zip(JOURNAL_HEADERS.into_iter().rev()) {
+        let (copy, at) =
+            (JournalHeader { version: Version { birth: 0, count }, ..header }, group.plus(offset));
+        draft.write(at.offset(), copy.encode(sb.volume, at).to_vec()).await?;
+    }
+    Ok(())
+}
+
+/// Writes a free lock that protects no block.
+async fn write_lock(
+    draft: &Draft<'_>,
+    sb: &Superblock,
+    at: BlockNo,
+    object: LockObject,
+    payload: u64,
+) -> Result<()> {
+    let before = peek_header(&draft.env.lun.read(at.offset(), BLOCK).await?);
+    let mut lock = free_lock(object, 0, Lvb::default(), payload, draft.env.rng.next());
+    lock.generation.count = before.map_or(0, |it| it.version.count % (1 << 62)) + VERSION_GAP;
+    draft.write(at.offset(), lock_block(sb.volume, at, &lock)).await
+}
