@@ -4,7 +4,7 @@
 //! it and its lock is free. A running copy switches its disk, and its guard stores that under each
 //! lock that it has. A machine dies, or only its mover does, at any step.
 
-use lunfs_rules::ha::rehoming::{Step, steps};
+use lunfs_rules::ha::rehoming::{RehomingStep, steps};
 use stateright::{Model, Property};
 
 use crate::cases::{Case, Expect, Protocol};
@@ -19,7 +19,7 @@ const SAFE: &str = "at most one copy runs, and it has the last disk";
 #[derive(Clone, Debug)]
 pub struct Rehoming {
     /// A step that has no effect.
-    pub without: Option<Step>,
+    pub without: Option<RehomingStep>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -29,7 +29,7 @@ struct Machine {
     /// That copy has the lock of each volume.
     holds: [bool; 2],
     /// The remaining steps of its mover, which has the old lock meanwhile.
-    steps: &'static [Step],
+    steps: &'static [RehomingStep],
 }
 
 /// Both volumes and both machines.
@@ -52,7 +52,7 @@ pub enum Action {
     /// The workload switches its disk.
     Switch,
     /// The mover begins, or takes its next step.
-    Step,
+    RehomingStep,
     /// An administrator aborts the move, or orders it again.
     Reorder,
     /// The mover is killed.
@@ -78,15 +78,17 @@ impl Rehoming {
         own.steps = rest;
         match step {
             _ if self.without == Some(*step) => {}
-            Step::Withdraw => state.is_listed[OLD] = false,
-            Step::Copy => state.stored[NEW] = state.stored[OLD],
-            Step::Guard if own.holds[NEW] || state.is_free(NEW) => own.holds[NEW] = true,
-            Step::Confirm if state.stored[NEW] == state.stored[OLD] => state.is_confirmed = true,
-            Step::Guard | Step::Confirm => own.steps = &[],
-            Step::Release => own.holds[OLD] = false,
-            Step::List => state.is_listed[NEW] = true,
-            Step::Restore => (own.holds[NEW], state.is_listed[OLD]) = (false, true),
-            Step::Forget => state.has_moved = true,
+            RehomingStep::Withdraw => state.is_listed[OLD] = false,
+            RehomingStep::Copy => state.stored[NEW] = state.stored[OLD],
+            RehomingStep::Guard if own.holds[NEW] || state.is_free(NEW) => own.holds[NEW] = true,
+            RehomingStep::Confirm if state.stored[NEW] == state.stored[OLD] => {
+                state.is_confirmed = true;
+            }
+            RehomingStep::Guard | RehomingStep::Confirm => own.steps = &[],
+            RehomingStep::Release => own.holds[OLD] = false,
+            RehomingStep::List => state.is_listed[NEW] = true,
+            RehomingStep::Restore => (own.holds[NEW], state.is_listed[OLD]) = (false, true),
+            RehomingStep::Forget => state.has_moved = true,
         }
     }
 }
@@ -101,7 +103,7 @@ impl Model for Rehoming {
 
     fn actions(&self, _: &State, actions: &mut Vec<Self::Action>) {
         use Action::*;
-        for action in [Start(OLD), Start(NEW), Switch, Step, Reorder, Interrupt, Die] {
+        for action in [Start(OLD), Start(NEW), Switch, RehomingStep, Reorder, Interrupt, Die] {
             actions.extend([(0, action), (1, action)]);
         }
     }
@@ -120,7 +122,7 @@ impl Model for Rehoming {
                 }
             }
             Action::Start(_) | Action::Switch => {}
-            Action::Step => self.step(&mut state, &mut own),
+            Action::RehomingStep => self.step(&mut state, &mut own),
             Action::Reorder => state.is_aborted ^= true,
             Action::Interrupt => own.steps = &[],
             Action::Die => own = Machine::default(),
@@ -150,7 +152,7 @@ impl Goals for Rehoming {
 
 /// The model with all steps, and without each of three.
 pub fn cases() -> Vec<Case> {
-    let case = |name, without: Option<Step>| Case {
+    let case = |name, without: Option<RehomingStep>| Case {
         name,
         protocol: Protocol::Rehoming(Rehoming { without }),
         expect: without.map_or(Expect::Holds, |_| Expect::Violates(SAFE)),
@@ -158,8 +160,8 @@ pub fn cases() -> Vec<Case> {
     };
     vec![
         case("rehoming", None),
-        case("rehoming with two tables", Some(Step::Withdraw)),
-        case("rehoming without the new lock", Some(Step::Guard)),
-        case("rehoming that copies again", Some(Step::Confirm)),
+        case("rehoming with two tables", Some(RehomingStep::Withdraw)),
+        case("rehoming without the new lock", Some(RehomingStep::Guard)),
+        case("rehoming that copies again", Some(RehomingStep::Confirm)),
     ]
 }

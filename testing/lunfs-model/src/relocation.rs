@@ -5,7 +5,7 @@
 //! returns at any time, as after its time limit. A second VM takes the target whenever it can, and
 //! an administrator may force the source back into use.
 
-use lunfs_rules::relocation::{Outcome, Stage, Step};
+use lunfs_rules::relocation::{MoveStep, Outcome, Stage};
 use stateright::{Model, Property};
 
 use crate::cases::{Case, Expect, Protocol};
@@ -49,7 +49,7 @@ pub struct State {
     is_published: bool,
     is_promoted: bool,
     /// The next step of the command, if one runs.
-    command: Option<Step>,
+    command: Option<MoveStep>,
     snapshot: u8,
     is_parked: bool,
     /// The guest's connection at the source, and at the target.
@@ -64,7 +64,7 @@ pub enum Action {
     /// The guest writes, and flushes.
     Write,
     /// The command takes its next step.
-    Step,
+    MoveStep,
     /// The command and the daemons crash.
     Crash,
     /// The time of the parking ends.
@@ -92,25 +92,25 @@ impl Relocation {
     }
 
     /// `None`: the step goes on.
-    fn execute(&self, step: Step, state: &mut State) -> Option<Outcome> {
+    fn execute(&self, step: MoveStep, state: &mut State) -> Option<Outcome> {
         match step {
-            Step::Copy | Step::CopyRest => {
+            MoveStep::Copy | MoveStep::CopyRest => {
                 (state.snapshot, state.target) = (state.source, state.source);
                 state.durable = if self.lacks(Rule::Sync) { state.durable } else { state.target };
                 state.is_published = self.lacks(Rule::Order);
             }
-            Step::Suspend | Step::Resume => state.is_parked = step == Step::Suspend,
-            Step::Commit => {
+            MoveStep::Suspend | MoveStep::Resume => state.is_parked = step == MoveStep::Suspend,
+            MoveStep::Commit => {
                 let is_unchanged = state.is_parked && state.snapshot == state.source;
                 state.is_moved = is_unchanged || self.lacks(Rule::Compare);
                 if !state.is_moved {
                     return Some(Outcome::NotYet);
                 }
             }
-            Step::Name => state.is_published |= self.lacks(Rule::Arrive),
-            Step::Pass => return self.pass(state),
-            Step::Open => state.is_published = true,
-            Step::Export | Step::Retire => {}
+            MoveStep::Name => state.is_published |= self.lacks(Rule::Arrive),
+            MoveStep::Pass => return self.pass(state),
+            MoveStep::Open => state.is_published = true,
+            MoveStep::Export | MoveStep::Retire => {}
         }
         Some(Outcome::Done)
     }
@@ -140,7 +140,7 @@ impl Model for Relocation {
     }
 
     fn actions(&self, _: &State, actions: &mut Vec<Action>) {
-        actions.extend([Action::Write, Action::Step, Action::Crash]);
+        actions.extend([Action::Write, Action::MoveStep, Action::Crash]);
         actions.extend([Action::Unpark, Action::Rival, Action::Promote]);
     }
 
@@ -155,8 +155,8 @@ impl Model for Relocation {
                 (state.writes, state.target, state.durable) = (next, next, next);
             }
             Action::Write => {}
-            Action::Step => {
-                let step = state.command.unwrap_or(Step::first(state.is_moved));
+            Action::MoveStep => {
+                let step = state.command.unwrap_or(MoveStep::first(state.is_moved));
                 state.command =
                     self.execute(step, &mut state).map_or(Some(step), |it| step.after(it));
             }

@@ -84,7 +84,7 @@ pub struct Checkers {
     intents: intents::Intents,
     /// What the kernels have cached.
     pub(crate) grants: grants::Grants,
-    order: RefCell<order::Order>,
+    order: RefCell<order::WriteOrder>,
     /// The crash point that the schedule waits for, and the process that has reached it.
     awaited: Cell<Option<CrashPoint>>,
     reached_by: Cell<Option<Owner>>,

@@ -45,7 +45,7 @@ use faults::{Latency, MILLISECOND, Rates, Request};
 use medium::{InitialContents, Medium};
 use observer::{Landing, Observer, Submission};
 use op::{Command, Completion, Op, Outcome};
-use plan::{Step, Units, Verdict};
+use plan::{RequestStep, Units, Verdict};
 use reads::Reads;
 use reply::{Wait, reply};
 
@@ -380,7 +380,7 @@ impl SharedLun {
         }
     }
 
-    fn next_step(&self, number: u64, epoch: u32) -> Option<Step> {
+    fn next_step(&self, number: u64, epoch: u32) -> Option<RequestStep> {
         let mut inner = self.inner.borrow_mut();
         let op = inner.ops.get_mut(&number).filter(|op| op.epoch == epoch)?;
         op.steps.pop().map(|(_, step)| step)
@@ -561,11 +561,11 @@ impl Due for SharedLun {
         let (number, epoch) = token;
         let Some(step) = self.next_step(number, epoch) else { return };
         match step {
-            Step::Arrive => self.arrive(number),
-            Step::Touch(units) => self.touch(number, units),
-            Step::Harden => self.harden(number),
-            Step::Complete(verdict) => self.complete(number, verdict),
-            Step::Gone => {}
+            RequestStep::Arrive => self.arrive(number),
+            RequestStep::Touch(units) => self.touch(number, units),
+            RequestStep::Harden => self.harden(number),
+            RequestStep::Complete(verdict) => self.complete(number, verdict),
+            RequestStep::Gone => {}
         }
         self.end(number);
         self.schedule(number, epoch);

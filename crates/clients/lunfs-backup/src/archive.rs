@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use lunfs_api::reply::JobKind;
 use lunfs_api::request;
-use lunfs_api::transfer::Step;
+use lunfs_api::transfer::TransferStep;
 use lunfs_cli::backup::Archive;
 use lunfs_cli::backup::output::{Archived, Examined};
 use lunfs_cli::transfer::Rate;
@@ -206,7 +206,7 @@ fn read_back(disk: &Disk, index: &Index<'_>, layout: &Layout) -> Result<()> {
     let (ids, chunk) = (BTreeSet::from_iter(layout.data().map(|(_, id)| id)), layout.chunk);
     let job = Job::start(JobKind::Backup, &Disks::Reads(disk), &Rate::default().options())?;
     job.pace.ignore_guests();
-    job.pace.begin(Step::Verifying, ids.len() as u64 * chunk);
+    job.pace.begin(TransferStep::Verifying, ids.len() as u64 * chunk);
     let read = |id| {
         job.pace.admit(chunk)?;
         index.read(BlobKind::Data, id).map(|_| job.pace.advance(chunk, 0))

@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::ops::Range;
 
 use anyhow::{Context, Result};
-use lunfs_api::transfer::Step;
+use lunfs_api::transfer::TransferStep;
 use lunfs_format::is_blank;
 use lunfs_mover::job::Pace;
 use lunfs_mover::pipeline::{self, Piece};
@@ -156,7 +156,7 @@ impl Chunks<'_> {
             .for_each(|(id, _)| *id = zero);
         let read =
             || (0..tasks.len()).filter(|at| matches!(tasks[*at], Task::Read | Task::Compare));
-        self.pace.begin(Step::Copying, read().count() as u64 * self.chunk);
+        self.pace.begin(TransferStep::Copying, read().count() as u64 * self.chunk);
         let store = |at: usize| Ok((at, self.store(at as u64 * self.chunk, zero)?));
         pipeline::run(read().map(Ok), store, |(at, id)| {
             is_as_expected &= std::mem::replace(&mut ids[at], id) == id || tasks[at] == Task::Read;

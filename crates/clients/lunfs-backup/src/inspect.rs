@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use anyhow::{Context, Result, ensure};
-use lunfs_api::transfer::Step;
+use lunfs_api::transfer::TransferStep;
 use lunfs_cli::backup::output::{ListedBackup, Listing, Verified, VerifiedBackup};
 use lunfs_cli::backup::{List, Verify};
 use lunfs_cli::transfer::Rate;
@@ -123,7 +123,7 @@ fn read_disk(contents: Contents<'_>, disk: &Stored, sound: &mut HashSet<Id>) -> 
             id => sound.extend([id?]),
         }
         done += disk.chunk;
-        display.iter().for_each(|display| display(Some((Step::Verifying, done, total))));
+        display.iter().for_each(|display| display(Some((TransferStep::Verifying, done, total))));
         Ok(())
     });
     display.iter().for_each(|display| display(None));

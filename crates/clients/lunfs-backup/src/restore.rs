@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use anyhow::{Context, Result, ensure};
 use lunfs_api::reply::JobKind;
 use lunfs_api::source::{Origin, Properties, SourceState, StoredDisk};
-use lunfs_api::transfer::{Peer, Role, RoleKind, Step, Traits, Version};
+use lunfs_api::transfer::{Peer, Role, RoleKind, Traits, TransferStep, Version};
 use lunfs_cli::backup::output::{Lost, Restored};
 use lunfs_cli::backup::{Mount, Restore as Options};
 use lunfs_cli::transfer::Rate;
@@ -374,7 +374,7 @@ impl Restore<'_> {
     ) -> Result<()> {
         let (index, chunk, pace) = (self.contents.index, layout.chunk, &target.job.pace);
         let chunks = || layout.data().filter(|(at, _)| *at >= delta.offset);
-        pace.begin(Step::Copying, chunks().count() as u64 * chunk);
+        pace.begin(TransferStep::Copying, chunks().count() as u64 * chunk);
         target.apply(delta, |to, progress| {
             let write = |(at, id): (u64, _)| {
                 pace.admit(chunk)?;

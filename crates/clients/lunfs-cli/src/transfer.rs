@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use lunfs_api::transfer::Step;
+use lunfs_api::transfer::TransferStep;
 use lunfs_client::background;
 use lunfs_mover::job::Options;
 use lunfs_terminal::progress::Progress;
@@ -30,8 +30,8 @@ fn bytes_per_second(text: &str) -> Result<u64> {
 impl Rate {
     /// The options of the mover, with a bar for each step.
     pub fn options(self) -> Options {
-        let bar = Mutex::new(None::<((Step, u64), Progress)>);
-        let display = move |progress: Option<(Step, u64, u64)>| {
+        let bar = Mutex::new(None::<((TransferStep, u64), Progress)>);
+        let display = move |progress: Option<(TransferStep, u64, u64)>| {
             let mut bar = bar.lock().unwrap_or_else(PoisonError::into_inner);
             bar.take_if(|(shown, _)| {
                 progress.is_none_or(|(step, _, total)| *shown != (step, total))

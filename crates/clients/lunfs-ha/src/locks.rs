@@ -18,7 +18,7 @@ use lunfs_sys::text::encode;
 use crate::guard;
 use crate::site::{Site, mount_of};
 use crate::table::Decision;
-use crate::ticket::{Fact, Order, Target, Ticket};
+use crate::ticket::{Fact, GuardOrder, Target, Ticket};
 
 /// Interval at which a waiter reads the record.
 pub const POLL: Duration = Duration::from_millis(200);
@@ -179,7 +179,7 @@ impl<'s> Claim<'s> {
         let (point, volume, target) = (encode(&site.point), site.lease()?.volume, target(id)?);
         let (lock, delay_ms) = (request.name.clone(), request.delay.as_millis().try_into()?);
         let uuid = request.uuid.clone();
-        let order = Order { point, volume, lock, delay_ms, target, uuid };
+        let order = GuardOrder { point, volume, lock, delay_ms, target, uuid };
         let (ticket, _owner) = Ticket::file(id, order)?;
         if let Target::Cgroup(cgroup) = &ticket.order.target {
             cgroup.create_frozen().inspect_err(|_| ticket.remove())?;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_rules::ha::lock::{Mode, Outcome, Record};
 use lunfs_rules::ha::records::{AGENT_VERSION, Report, Table, Workload};
-use lunfs_rules::ha::rehoming::{NewHome, Step, steps};
+use lunfs_rules::ha::rehoming::{NewHome, RehomingStep, steps};
 use lunfs_rules::ha::view::View;
 use lunfs_sys::boottime;
 use lunfs_sys::text::{decode, encode};
@@ -190,20 +190,21 @@ impl Move<'_> {
         }
         for step in steps(runs_here, home.confirmed.contains(name), home.is_active) {
             self.ensure_sole_holder(ticket)?;
-            let is_reached = *step == Step::Restore || self.new.lease()?.volume == home.volume;
+            let is_reached =
+                *step == RehomingStep::Restore || self.new.lease()?.volume == home.volume;
             ensure!(is_reached, "{} has another volume here", home.point);
             match step {
-                Step::Restore => self.restore(),
-                Step::Withdraw => self.withdraw(),
-                Step::Copy => self.copy(),
-                Step::Guard => self.guard(ticket),
-                Step::Confirm => self.confirm(),
-                Step::Release => {
+                RehomingStep::Restore => self.restore(),
+                RehomingStep::Withdraw => self.withdraw(),
+                RehomingStep::Copy => self.copy(),
+                RehomingStep::Guard => self.guard(ticket),
+                RehomingStep::Confirm => self.confirm(),
+                RehomingStep::Release => {
                     ticket.note(Fact::Superseded)?;
                     wait_for_guard(|| Ticket::read(ticket.id).is_none())
                 }
-                Step::List => self.list(),
-                Step::Forget => self.forget(),
+                RehomingStep::List => self.list(),
+                RehomingStep::Forget => self.forget(),
             }?;
         }
         Ok(())

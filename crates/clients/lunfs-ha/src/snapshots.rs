@@ -117,7 +117,7 @@ enum Origin {
 
 /// What is to happen to the two lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum ListAction {
     Keep,
     Store,
     /// Both have snapshots that the other one has never seen.
@@ -125,21 +125,21 @@ enum Step {
     Restore,
 }
 
-fn decide(origin: Origin, stored: &Snapshots, local: &Snapshots) -> Step {
+fn decide(origin: Origin, stored: &Snapshots, local: &Snapshots) -> ListAction {
     let is_empty = local.snapshots.is_empty();
     match origin {
         // libvirt has the only copy.
         _ if !stored.is_known => {
             if is_empty {
-                Step::Keep
+                ListAction::Keep
             } else {
-                Step::Store
+                ListAction::Store
             }
         }
-        Origin::Equal(old, own) if old == stored.sum() && own == local.sum() => Step::Keep,
-        Origin::Equal(old, _) if old == stored.sum() => Step::Store,
-        Origin::Untracked if !is_empty => Step::Unite,
-        _ => Step::Restore,
+        Origin::Equal(old, own) if old == stored.sum() && own == local.sum() => ListAction::Keep,
+        Origin::Equal(old, _) if old == stored.sum() => ListAction::Store,
+        Origin::Untracked if !is_empty => ListAction::Unite,
+        _ => ListAction::Restore,
     }
 }
 
@@ -174,12 +174,12 @@ pub(crate) fn store(site: &Site, domain: &Domain) -> Result<Outcome> {
     let (stored, local) = (site.read::<Snapshots>(&domain.name)?, Snapshots::of(domain)?);
     let mut new = Snapshots { is_known: true, ..local.clone() };
     let step = match decide(origin_of(domain), &stored, &local) {
-        Step::Keep => return Ok(Outcome::Equal),
-        Step::Unite if !domain.is_running() => return Ok(Outcome::Outdated),
-        Step::Restore => return Ok(Outcome::Outdated),
+        ListAction::Keep => return Ok(Outcome::Equal),
+        ListAction::Unite if !domain.is_running() => return Ok(Outcome::Outdated),
+        ListAction::Restore => return Ok(Outcome::Outdated),
         step => step,
     };
-    if step == Step::Unite {
+    if step == ListAction::Unite {
         new.snapshots.splice(..0, stored.without(&local).cloned());
     }
     let is_whole = new.snapshots == local.snapshots;
@@ -241,16 +241,16 @@ mod tests {
         };
         let equal = |names| Origin::Equal(list(names).sum(), list(names).sum());
         for (origin, stored, local, step) in [
-            (equal("a"), "a", "a", Step::Keep),
-            (equal("a"), "a", "", Step::Store),
-            (equal("a"), "ab", "ac", Step::Restore),
+            (equal("a"), "a", "a", ListAction::Keep),
+            (equal("a"), "a", "", ListAction::Store),
+            (equal("a"), "ab", "ac", ListAction::Restore),
             // After `ha remove` and `ha add`.
-            (equal("a"), "?", "a", Step::Store),
+            (equal("a"), "?", "a", ListAction::Store),
             // The last snapshot was deleted elsewhere, and the domain migrates back.
-            (Origin::Disowned, "", "a", Step::Restore),
+            (Origin::Disowned, "", "a", ListAction::Restore),
             // It has run here under 0.4.0.
-            (Origin::Untracked, "a", "b", Step::Unite),
-            (Origin::Untracked, "a", "", Step::Restore),
+            (Origin::Untracked, "a", "b", ListAction::Unite),
+            (Origin::Untracked, "a", "", ListAction::Restore),
         ] {
             assert_eq!(decide(origin, &list(stored), &list(local)), step, "{stored} {local}");
         }

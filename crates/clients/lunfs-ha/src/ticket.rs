@@ -40,7 +40,7 @@ pub enum Target {
 
 /// The contents of a ticket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Order {
+pub struct GuardOrder {
     /// The encoded mount point.
     pub point: String,
     /// The identity of its volume.
@@ -85,7 +85,7 @@ pub struct Ticket {
     /// The ID.
     pub id: u64,
     /// The order.
-    pub order: Order,
+    pub order: GuardOrder,
 }
 
 /// Creates the directory of the guard.
@@ -97,7 +97,7 @@ fn dir_of(id: u64) -> PathBuf {
     Path::new(DIRECTORY).join(format!("{id:016x}"))
 }
 
-impl Order {
+impl GuardOrder {
     /// The mount point.
     pub fn point(&self) -> PathBuf {
         decode(&self.point).into()
@@ -112,7 +112,7 @@ impl Order {
 
 impl Ticket {
     /// Files an order. It counts as owned until the returned file is closed.
-    pub(crate) fn file(id: u64, order: Order) -> Result<(Ticket, File)> {
+    pub(crate) fn file(id: u64, order: GuardOrder) -> Result<(Ticket, File)> {
         let new = dir_of(id).with_extension("new");
         let write = || -> io::Result<File> {
             create_directory()?;

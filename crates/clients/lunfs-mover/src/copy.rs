@@ -5,7 +5,7 @@
 
 use anyhow::Result;
 use lunfs_api::reply::JobKind;
-use lunfs_api::transfer::{History, RoleKind, Step, Version};
+use lunfs_api::transfer::{History, RoleKind, TransferStep, Version};
 use lunfs_client::disk::Disk;
 use lunfs_format::xattr::LINEAGE_XATTR;
 use lunfs_rules::disk_state::Operation;
@@ -19,7 +19,7 @@ use crate::target::{self, Target};
 use crate::traits::{self, Scope};
 
 /// What to copy.
-pub struct Order<'a> {
+pub struct CopyRequest<'a> {
     /// The disk.
     pub source: &'a Disk,
     /// Its snapshot, instead of its current state.
@@ -33,8 +33,8 @@ pub struct Order<'a> {
 }
 
 /// Makes the copy, or finishes it.
-pub fn copy(order: &Order<'_>, options: &Options) -> Result<Summary> {
-    let Order { source, snapshot, to, .. } = *order;
+pub fn copy(order: &CopyRequest<'_>, options: &Options) -> Result<Summary> {
+    let CopyRequest { source, snapshot, to, .. } = *order;
     let history = source.history()?;
     let is_complete = |it: &History| it.role.as_ref().is_some_and(|role| role.is_complete);
     if to
@@ -58,8 +58,12 @@ pub fn copy(order: &Order<'_>, options: &Options) -> Result<Summary> {
         .map_err(|error| mirror::failed(error, source, to, &RoleKind::Copying))
 }
 
-fn copy_contents(mut mirror: Mirror<'_>, order: &Order<'_>, last: Option<Version>) -> Result<()> {
-    let Order { source, to, with_snapshots, snapshot, with_traits } = *order;
+fn copy_contents(
+    mut mirror: Mirror<'_>,
+    order: &CopyRequest<'_>,
+    last: Option<Version>,
+) -> Result<()> {
+    let CopyRequest { source, to, with_snapshots, snapshot, with_traits } = *order;
     reader::sweep(source);
     let last = last.map_or_else(|| source.snapshot(&mirror.prefix), Ok)?;
     let mut traits = traits::of(source, Scope::Other)?;
@@ -67,7 +71,7 @@ fn copy_contents(mut mirror: Mirror<'_>, order: &Order<'_>, last: Option<Version
     mirror.is_thick = with_traits && traits.is_thick;
     let is_wanted =
         |it: &Version| with_snapshots && (snapshot.is_none() || it.created <= last.created);
-    mirror.reach(&last, is_wanted, Step::Copying)?;
+    mirror.reach(&last, is_wanted, TransferStep::Copying)?;
     let partial = &mirror.target.disk;
     if with_traits {
         traits::apply(&traits, partial, Scope::Other)?;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use lunfs_api::reply::{self, JobKind, JobState};
 use lunfs_api::request;
-use lunfs_api::transfer::{Ending, Load, MAKING_WAY, Step};
+use lunfs_api::transfer::{Ending, Load, MAKING_WAY, TransferStep};
 use lunfs_client::control;
 use lunfs_client::disk::{Disk, call};
 use lunfs_sys::Mount;
@@ -33,7 +33,7 @@ pub struct Options {
     /// The caller begins again after a restart of the daemon. It is set if one cancels the job.
     pub makes_way: Option<Arc<AtomicBool>>,
     /// Shows the step, its complete bytes and all of them; `None` at the end.
-    pub display: Option<Arc<dyn Fn(Option<(Step, u64, u64)>) + Send + Sync>>,
+    pub display: Option<Arc<dyn Fn(Option<(TransferStep, u64, u64)>) + Send + Sync>>,
     /// Sends the request that starts each job, and so can follow or refuse it.
     pub starter: Option<fn(&Mount, &dyn Fn() -> Result<reply::Job>) -> Result<reply::Job>>,
 }
@@ -60,7 +60,7 @@ pub struct Pace {
 }
 
 struct State {
-    progress: (Step, u64, u64),
+    progress: (TransferStep, u64, u64),
     summary: Summary,
     /// The rate that guests leave.
     allowed: Option<u64>,
@@ -92,7 +92,7 @@ impl Pace {
     }
 
     /// Begins a step of `total` bytes; 0 if they are unknown.
-    pub fn begin(&self, step: Step, total: u64) {
+    pub fn begin(&self, step: TransferStep, total: u64) {
         self.state().progress = (step, 0, total);
     }
 
@@ -145,7 +145,7 @@ impl Pace {
     pub fn follow(
         self: &Arc<Pace>,
         mut mounts: Vec<Mount>,
-        mut report: impl FnMut((Step, u64, u64)) -> bool + Send + 'static,
+        mut report: impl FnMut((TransferStep, u64, u64)) -> bool + Send + 'static,
     ) -> Follower {
         mounts.dedup_by_key(|mount| mount.device);
         let (pace, (running, ended)) = (Arc::clone(self), channel());

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail, ensure};
 use lunfs_api::reply::JobKind;
-use lunfs_api::transfer::{History, Peer, Role, RoleKind, Step, Version};
+use lunfs_api::transfer::{History, Peer, Role, RoleKind, TransferStep, Version};
 use lunfs_client::disk::Disk;
 use lunfs_format::Altered;
 use lunfs_rules::limits::OFFLOAD_MAX;
@@ -120,7 +120,7 @@ impl<'a> Mirror<'a> {
         &mut self,
         last: &Version,
         is_wanted: impl Fn(&Version) -> bool,
-        step: Step,
+        step: TransferStep,
     ) -> Result<()> {
         let (History { id, versions: mut all, .. }, own) =
             (self.source.history()?, self.target.disk.history()?);
@@ -134,7 +134,7 @@ impl<'a> Mirror<'a> {
         self.target.disk.delete_snapshots(|version| !all.contains(version))?;
         let (state, mut readers) = (self.target.state()?, Readers::default());
         let deltas = plan(&self.target.lineage, &all, &wanted, &state);
-        if step == Step::Copying {
+        if step == TransferStep::Copying {
             match scrub::ensure_sound(self.source, &wanted) {
                 Err(why) if self.target.job.options.is_forced => {
                     self.target.job.warn(Some(format!("{why:#}")));
@@ -174,10 +174,15 @@ impl<'a> Mirror<'a> {
         overlay::ensure_same_files(&needed, self.source, &self.target.disk)
     }
 
-    fn copy(&mut self, mut difference: Difference<'_>, delta: &Delta, step: Step) -> Result<()> {
+    fn copy(
+        &mut self,
+        mut difference: Difference<'_>,
+        delta: &Delta,
+        step: TransferStep,
+    ) -> Result<()> {
         let job = self.target.job;
         let (pace, unit) = (&job.pace, if job.options.offload { OFFLOAD_MAX } else { PIECE });
-        if step == Step::CatchingUp && delta.version.name.starts_with(TEMPORARY) {
+        if step == TransferStep::CatchingUp && delta.version.name.starts_with(TEMPORARY) {
             difference.gap = GAP;
         }
         pace.begin(step, difference.total()?);

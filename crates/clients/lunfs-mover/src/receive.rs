@@ -8,7 +8,7 @@ use std::io::Read;
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::JobKind;
-use lunfs_api::transfer::{Role, RoleKind, Step, Traits, Version};
+use lunfs_api::transfer::{Role, RoleKind, Traits, TransferStep, Version};
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::{is_refused_by, is_reply};
 use lunfs_format::xattr::{LINEAGE_XATTR, SHARED_XATTR, THICK_XATTR};
@@ -35,7 +35,7 @@ pub fn state(to: &Disk) -> Result<State> {
 }
 
 /// Where a stream goes.
-pub struct Order<'a> {
+pub struct ReceiveRequest<'a> {
     /// The replica.
     pub to: &'a Disk,
     /// Promote it to the stream's last version.
@@ -53,8 +53,8 @@ fn ensure_replica(disk: &Disk) -> Result<()> {
 }
 
 /// Applies a stream to a replica, which a full stream creates.
-pub fn receive(order: &Order<'_>, from: impl Read, options: &Options) -> Result<Summary> {
-    let Order { to, promotes, has_new_source } = *order;
+pub fn receive(order: &ReceiveRequest<'_>, from: impl Read, options: &Options) -> Result<Summary> {
+    let ReceiveRequest { to, promotes, has_new_source } = *order;
     let mut stream = Reader::new(from)?;
     let (first, is_new) = (stream.begin()?, !to.exists()?);
     let disk = if is_new { to.partial() } else { to.clone() };
@@ -191,7 +191,7 @@ fn apply(target: &mut Target<'_>, begin: Begin, stream: &mut Reader<impl Read>) 
         return changes.try_for_each(|change| change?.checked().map(drop));
     }
     target.ensure_room(|_| Ok(space))?;
-    pace.begin(Step::Copying, version.size);
+    pace.begin(TransferStep::Copying, version.size);
     let mut reached = 0;
     target.apply(&Delta { version, base, offset }, |to, progress| {
         let write = |change: Change| {

@@ -23,7 +23,7 @@ use lunfs_client::disk::Disk;
 use lunfs_client::failure::{is_refused_by, is_reply, refused};
 use lunfs_format::xattr::PREDECESSOR_XATTR;
 use lunfs_rules::disk_state::{Condition, Operation};
-use lunfs_rules::relocation::{Outcome, Step};
+use lunfs_rules::relocation::{MoveStep, Outcome};
 use lunfs_sys::text::decode;
 
 use self::finish::Finish;
@@ -41,7 +41,7 @@ pub use self::link::old_name;
 pub static SWITCHING: Mutex<()> = Mutex::new(());
 
 /// What to move.
-pub struct Order<'a> {
+pub struct MoveRequest<'a> {
     /// The disk.
     pub source: &'a Disk,
     /// Its new name.
@@ -54,7 +54,7 @@ pub struct Order<'a> {
     pub keeps_name: bool,
 }
 
-impl Order<'_> {
+impl MoveRequest<'_> {
     /// Ends or parks the exports for this time. With zero, checks that they could move.
     fn suspend(&self, limit: Duration, parks: bool) -> Result<Vec<Request>> {
         let (path, limit_ms) = (self.source.path(), limit.as_millis().try_into()?);
@@ -64,14 +64,14 @@ impl Order<'_> {
 }
 
 /// Moves the disk, or finishes that.
-pub fn relocate(order: &Order<'_>, options: &Options) -> Result<Summary> {
-    let Order { source, to, .. } = *order;
+pub fn relocate(order: &MoveRequest<'_>, options: &Options) -> Result<Summary> {
+    let MoveRequest { source, to, .. } = *order;
     let history = source.history()?;
     if let Some(old) = predecessor_of(source, &history)? {
         // A disk that moves back has taken the place of the link that the command names.
         let (from, shown) = (old.shown(), source.shown());
         ensure!(shown == to.shown(), "{shown} is moving from {from}: finish that first");
-        return relocate(&Order { source: &old, ..*order }, options);
+        return relocate(&MoveRequest { source: &old, ..*order }, options);
     }
     match &history.role {
         Some(role) if role.kind == RoleKind::Moved => {
@@ -154,7 +154,10 @@ fn advise(error: anyhow::Error) -> anyhow::Error {
     }
 }
 
-fn explain(error: anyhow::Error, Order { source, to, .. }: &Order<'_>) -> anyhow::Error {
+fn explain(
+    error: anyhow::Error,
+    MoveRequest { source, to, .. }: &MoveRequest<'_>,
+) -> anyhow::Error {
     let may_have_committed = match (source.history(), to.partial().history()) {
         (Ok(old), Ok(new)) => has_role(&old, &RoleKind::Moved, &new.id),
         (Ok(old), Err(_)) => old.role.is_some_and(|role| role.kind == RoleKind::Moved),
@@ -177,7 +180,7 @@ fn commit_replica(mirror: &mut Mirror<'_>, to: &Disk) -> Result<()> {
         let history = source.history()?;
         let current = target::current_of(&lineage, &history);
         let last = current.or(history.versions.last()).context("the replica has no snapshot")?;
-        mirror.reach(last, |_| true, transfer::Step::Copying)?;
+        mirror.reach(last, |_| true, transfer::TransferStep::Copying)?;
         let role = prepare_commit(mirror, to)?;
         let current = current.map(|it| id_of(&lineage, it));
         let before = history.role.clone().map(|it| Box::new(Role { current, pending: None, ..it }));
@@ -212,7 +215,7 @@ fn outlast_job(partial: &Disk, source: &str) -> Result<()> {
 }
 
 /// Executes the steps. Returns the longest time that guests have waited.
-fn run(first: Step, mut execute: impl FnMut(Step) -> Result<Outcome>) -> Result<Duration> {
+fn run(first: MoveStep, mut execute: impl FnMut(MoveStep) -> Result<Outcome>) -> Result<Duration> {
     let (mut next, mut pause, mut longest) = (Some(first), None, Duration::ZERO);
     while let Some(step) = next {
         if step.is_in_pause() {
@@ -226,20 +229,20 @@ fn run(first: Step, mut execute: impl FnMut(Step) -> Result<Outcome>) -> Result<
     Ok(longest)
 }
 
-fn move_live(mirror: &mut Mirror<'_>, order: &Order<'_>) -> Result<()> {
+fn move_live(mirror: &mut Mirror<'_>, order: &MoveRequest<'_>) -> Result<()> {
     let (job, mut finish) = (mirror.target.job, Finish::new(order, mirror.was_allocated));
     let mut rounds = Rounds::new(mirror, order);
     let execute = |step| rounds.execute(step).unwrap_or_else(|| finish.execute(step));
-    let pause = run(Step::first(false), execute)?;
+    let pause = run(MoveStep::first(false), execute)?;
     job.pace.summarise(|it| it.pause = finish.had_exports().then_some(pause));
     job.warn(finish.warning());
     Ok(())
 }
 
 /// Finishes a move that has committed. Returns a warning.
-fn finish(order: &Order<'_>, was_allocated: bool) -> Result<Option<String>> {
+fn finish(order: &MoveRequest<'_>, was_allocated: bool) -> Result<Option<String>> {
     let mut finish = Finish::new(order, was_allocated);
-    run(Step::first(true), |step| finish.execute(step))?;
+    run(MoveStep::first(true), |step| finish.execute(step))?;
     Ok(finish.warning())
 }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use lunfs_api::reply::JobKind;
-use lunfs_api::transfer::{Scratch, Step, Traits, Version};
+use lunfs_api::transfer::{Scratch, Traits, TransferStep, Version};
 use lunfs_client::disk::{Disk, unique};
 use lunfs_format::{BLOCK, is_blank};
 use lunfs_rules::disk_state::Operation;
@@ -22,7 +22,7 @@ use crate::traits::{self, Scope};
 const CURRENT: &str = "send-";
 
 /// What to send.
-pub struct Order<'a> {
+pub struct SendRequest<'a> {
     /// The disk.
     pub source: &'a Disk,
     /// Its snapshot, instead of its current state.
@@ -36,7 +36,7 @@ pub struct Order<'a> {
 }
 
 /// Writes the stream.
-pub fn send(order: &Order<'_>, to: impl Write, options: &Options) -> Result<Summary> {
+pub fn send(order: &SendRequest<'_>, to: impl Write, options: &Options) -> Result<Summary> {
     let source = order.source;
     if order.snapshot.is_none() {
         source.check(Operation::Snapshot)?;
@@ -62,7 +62,7 @@ fn with_current_state(source: &Disk, work: impl FnOnce(Version) -> Result<()>) -
     done.and(source.delete_snapshots(|it| it.name == name))
 }
 
-fn deltas(order: &Order<'_>, lineage: &str, last: &Version) -> Result<Vec<Delta>> {
+fn deltas(order: &SendRequest<'_>, lineage: &str, last: &Version) -> Result<Vec<Delta>> {
     let (mut state, mut all) = (order.state.clone(), order.source.history()?.versions);
     let since = order.since.map(|name| order.source.version(name)).transpose()?;
     state.versions.extend(since.map(|it| id_of(lineage, &it)));
@@ -84,7 +84,7 @@ fn deltas(order: &Order<'_>, lineage: &str, last: &Version) -> Result<Vec<Delta>
 }
 
 fn write(
-    order: &Order<'_>,
+    order: &SendRequest<'_>,
     last: &Version,
     stream: Result<Writer<impl Write>>,
     job: &Job,
@@ -113,7 +113,7 @@ fn write(
         // First, so that the receiver prepares meanwhile.
         stream.begin(&Begin { lineage, version, base, offset, serial, is_raw, traits, space })?;
         let difference = readers.open(source, &delta)?;
-        pace.begin(Step::Copying, difference.total()?);
+        pace.begin(TransferStep::Copying, difference.total()?);
         let read = |piece: Piece| {
             pace.admit(piece.data())?;
             let mut bytes = vec![0; usize::try_from(piece.data())?];

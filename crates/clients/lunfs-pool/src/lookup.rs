@@ -14,7 +14,7 @@ use lunfs_sys::text::{decode, encode};
 use lunfs_sys::trusted_path::is_trusted;
 
 use crate::survey::{TIMEOUT, access, all, ask, at_once, is_outside_pools};
-use crate::verdict::{ARRIVING, LEAVING, LEFT, SUFFIXES, Sight, Verdict, judge, settle};
+use crate::verdict::{ARRIVING, LEAVING, LEFT, NameState, SUFFIXES, Verdict, judge, settle};
 use crate::{Pool, Unresolved, is_missing, spelled, tree};
 
 const LINKS_MAX: usize = 16;
@@ -96,7 +96,9 @@ fn follow(pools: &[Pool], path: &Path) -> Result<Option<Located>> {
             next = next.with_file_name(fs::read_link(&next)?);
             continue;
         };
-        let Sight::Link { at, target, uid } = sight else { return trusted(Some(located), &makers) };
+        let NameState::Link { at, target, uid } = sight else {
+            return trusted(Some(located), &makers);
+        };
         makers.extend((!is_trusted(uid)).then_some(uid));
         let Named { root, name, .. } = &located.named;
         let Some(target) = tree::beside(&at, &target) else {
@@ -176,7 +178,7 @@ fn by_name<'p>(pools: &'p [Pool], name: &str, path: &Path) -> Result<Option<&'p 
 }
 
 /// Looks in each pool that a path belongs to, and at what else is mounted there.
-fn find(pools: &[Pool], path: &Path) -> Result<Option<(Located, Sight)>> {
+fn find(pools: &[Pool], path: &Path) -> Result<Option<(Located, NameState)>> {
     let (names, mut found, mut missing) = (names_of(pools, path)?, Vec::new(), None);
     for named in &names {
         match named.find() {
@@ -189,7 +191,7 @@ fn find(pools: &[Pool], path: &Path) -> Result<Option<(Located, Sight)>> {
     match (&found[..], missing) {
         ([], Some(missing)) if !has_rival => Err(missing),
         ([], _) => Ok(None),
-        ([(_, sight)], _) if !has_rival || *sight == Sight::Directory => Ok(found.pop()),
+        ([(_, sight)], _) if !has_rival || *sight == NameState::Directory => Ok(found.pop()),
         ([.., (last, _)], _) => bail!(Unresolved::Duplicate(format!(
             "{} names two files, since the pool {} has had a member there, and has {}: rename one, \
              or use {}",
@@ -214,7 +216,7 @@ fn is_taken(path: &Path, named: &Named) -> Result<bool> {
             encode(path)
         ))),
         // A member that is down does not keep back the files that have left it.
-        sight => Ok(sight.is_ok_and(|it| it != Sight::Absent)),
+        sight => Ok(sight.is_ok_and(|it| it != NameState::Absent)),
     }
 }
 
@@ -244,7 +246,7 @@ impl Named {
     }
 
     /// Finds the file, and follows no link.
-    pub fn find(&self) -> Result<(Located, Sight)> {
+    pub fn find(&self) -> Result<(Located, NameState)> {
         let (pool, shown) = (&self.pool, encode(self.root.join(&self.name)));
         let mut sights = pool.sights(&self.name)?;
         let on = |at: usize| encode(&pool.members[at].point);
@@ -256,7 +258,7 @@ impl Named {
                 pool.record.name
             ))),
             Verdict::Unreachable(at) => {
-                let Sight::Down(why) = &sights[at] else { unreachable!("that member is down") };
+                let NameState::Down(why) = &sights[at] else { unreachable!("that member is down") };
                 let why = format!("{shown} is unreachable: the member {} {why}", on(at));
                 bail!(Unresolved::Unreachable(why))
             }
@@ -268,7 +270,7 @@ impl Named {
         };
         let unfinished = from.map(|from| Unfinished {
             volume: pool.members[from].volume.clone(),
-            is_disk: matches!(sights[from], Sight::Moved(_)),
+            is_disk: matches!(sights[from], NameState::Moved(_)),
         });
         let (point, volume) = (pool.members[at].point.clone(), pool.members[at].volume.clone());
         let (path, named) = (point.join(&self.name), self.clone());
@@ -278,11 +280,15 @@ impl Named {
 
 impl Pool {
     /// What each member has of a name.
-    pub fn sights(&self, name: &Path) -> Result<Vec<Sight>> {
+    pub fn sights(&self, name: &Path) -> Result<Vec<NameState>> {
         self.ensure_united()?;
         let round = || {
             at_once(&self.members, |member| {
-                member.reached.clone().and_then(|it| sight(&it, name)).unwrap_or_else(Sight::Down)
+                member
+                    .reached
+                    .clone()
+                    .and_then(|it| sight(&it, name))
+                    .unwrap_or_else(NameState::Down)
             })
         };
         let why = || format!("{} keeps changing; try again", encode(self.path(name)));
@@ -290,32 +296,36 @@ impl Pool {
     }
 }
 
-fn sight(mount: &Mount, name: &Path) -> Result<Sight, String> {
+fn sight(mount: &Mount, name: &Path) -> Result<NameState, String> {
     let fits =
         |end: &&str| name.file_name().unwrap_or_default().len() + end.len() <= tree::NAME_MAX;
     for suffix in SUFFIXES.into_iter().filter(fits) {
         return Ok(match (suffix, look(mount, &tree::with_suffix(name, suffix))?) {
-            (_, Sight::Absent) => continue,
+            (_, NameState::Absent) => continue,
             ("", sight) => sight,
-            (LEAVING, Sight::File) => Sight::Leaving,
-            (LEFT, Sight::File) => Sight::Left,
-            (ARRIVING, Sight::File) => Sight::Arriving,
-            (request::PARTIAL_SUFFIX, Sight::Disk(id) | Sight::Incoming(id)) => Sight::Partial(id),
+            (LEAVING, NameState::File) => NameState::Leaving,
+            (LEFT, NameState::File) => NameState::Left,
+            (ARRIVING, NameState::File) => NameState::Arriving,
+            (request::PARTIAL_SUFFIX, NameState::Disk(id) | NameState::Incoming(id)) => {
+                NameState::Partial(id)
+            }
             _ => continue,
         });
     }
-    Ok(Sight::Absent)
+    Ok(NameState::Absent)
 }
 
 /// What has exactly this name.
-fn look(mount: &Mount, name: &Path) -> Result<Sight, String> {
+fn look(mount: &Mount, name: &Path) -> Result<NameState, String> {
     match ask(mount, request::History { path: encode(name) }, TIMEOUT)? {
         Ok(History { id, role, .. }) => Ok(match role {
-            Some(it) if it.kind == RoleKind::Moved => Sight::Moved(it.peer.unwrap_or_default().id),
-            Some(it) if it.kind == RoleKind::Incoming => Sight::Incoming(id),
-            _ => Sight::Disk(id),
+            Some(it) if it.kind == RoleKind::Moved => {
+                NameState::Moved(it.peer.unwrap_or_default().id)
+            }
+            Some(it) if it.kind == RoleKind::Incoming => NameState::Incoming(id),
+            _ => NameState::Disk(id),
         }),
-        Err(error) if error.is_reply(&ErrorKind::NotFound) => Ok(Sight::Absent),
+        Err(error) if error.is_reply(&ErrorKind::NotFound) => Ok(NameState::Absent),
         Err(_) => {
             let name = name.to_owned();
             access(mount, move |mount| inspect(mount, &name))
@@ -324,25 +334,25 @@ fn look(mount: &Mount, name: &Path) -> Result<Sight, String> {
 }
 
 /// The same for anything but a sound disk.
-fn inspect(mount: &Mount, name: &Path) -> Result<Sight> {
+fn inspect(mount: &Mount, name: &Path) -> Result<NameState> {
     let (root, mut at) = (tree::root_of(mount)?, PathBuf::new());
     for part in name.components().filter(|it| *it != Component::CurDir) {
         at.push(part);
         let found = match root.join(&at).symlink_metadata() {
             Err(e) if matches!(e.kind(), IoKind::NotFound | IoKind::NotADirectory) => {
-                return Ok(Sight::Absent);
+                return Ok(NameState::Absent);
             }
             found => found?,
         };
         if found.is_symlink() {
-            return Ok(Sight::Link {
+            return Ok(NameState::Link {
                 target: fs::read_link(root.join(&at))?,
                 at,
                 uid: found.uid(),
             });
         } else if !found.is_dir() && at == name {
-            return Ok(Sight::File);
+            return Ok(NameState::File);
         }
     }
-    Ok(Sight::Directory)
+    Ok(NameState::Directory)
 }

@@ -15,7 +15,7 @@ use lunfs_sys::now_ms;
 use lunfs_sys::text::{decode, encode};
 use serde::{Deserialize, Serialize};
 
-use crate::verdict::{Sight, Verdict, judge};
+use crate::verdict::{NameState, Verdict, judge};
 use crate::{Member, Pool, Unresolved, tree};
 
 const FILE: &str = "placed";
@@ -144,14 +144,14 @@ impl Pool {
         let (sights, shown) = (self.sights(name)?, encode(self.path(name)));
         let at = match judge(&sights) {
             Verdict::At(at) => Some(at),
-            Verdict::Missing => sights.iter().position(|it| *it != Sight::Absent),
+            Verdict::Missing => sights.iter().position(|it| *it != NameState::Absent),
             Verdict::Unreachable(at) => {
                 let point = encode(&self.members[at].point);
                 bail!(Unresolved::Unreachable(format!("the member {point} does not answer")))
             }
             _ => bail!(Unresolved::Duplicate(format!("{shown} exists; give another name"))),
         };
-        if let Some(Sight::Link { at, .. }) = at.map(|at| &sights[at]) {
+        if let Some(NameState::Link { at, .. }) = at.map(|at| &sights[at]) {
             ensure!(at == name, "{shown} leads through a symbolic link; give the path without it");
         }
         Ok(at.map(|at| &self.members[at]))

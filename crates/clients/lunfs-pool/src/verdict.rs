@@ -30,7 +30,7 @@ const ROUNDS_MAX: u32 = 12;
 
 /// What a member has under a name, or else under another form of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Sight {
+pub enum NameState {
     /// Nothing.
     Absent,
     /// That is unknown, for this reason.
@@ -85,10 +85,10 @@ pub enum Verdict {
 }
 
 /// Judges one round.
-pub fn judge(sights: &[Sight]) -> Verdict {
-    use Sight::*;
-    let find = |is_it: &dyn Fn(&Sight) -> bool| sights.iter().position(is_it);
-    let claim = |(at, sight): (usize, &Sight)| match sight {
+pub fn judge(sights: &[NameState]) -> Verdict {
+    use NameState::*;
+    let find = |is_it: &dyn Fn(&NameState) -> bool| sights.iter().position(is_it);
+    let claim = |(at, sight): (usize, &NameState)| match sight {
         // Several members may have these.
         Directory | Link { .. } => (!sights[..at].contains(sight)).then_some((at, Verdict::At(at))),
         File | Disk(_) => Some((at, Verdict::At(at))),
@@ -112,11 +112,11 @@ pub fn judge(sights: &[Sight]) -> Verdict {
 }
 
 /// Repeats `round` until its verdict counts. `None`: the name keeps changing.
-pub(super) fn settle(mut round: impl FnMut() -> Vec<Sight>) -> Option<Vec<Sight>> {
+pub(super) fn settle(mut round: impl FnMut() -> Vec<NameState>) -> Option<Vec<NameState>> {
     let mut before = Vec::new();
     for _ in 0..ROUNDS_MAX {
         let sights = round();
-        let is_usable = |at: usize| matches!(sights[at], Sight::File | Sight::Disk(_));
+        let is_usable = |at: usize| matches!(sights[at], NameState::File | NameState::Disk(_));
         if sights == before || matches!(judge(&sights), Verdict::At(at) if is_usable(at)) {
             return Some(sights);
         }
@@ -127,11 +127,11 @@ pub(super) fn settle(mut round: impl FnMut() -> Vec<Sight>) -> Option<Vec<Sight>
 
 #[cfg(test)]
 mod tests {
-    use super::Sight::*;
+    use super::NameState::*;
     use super::Verdict::*;
     use super::*;
 
-    fn with(sight: fn(String) -> Sight) -> Sight {
+    fn with(sight: fn(String) -> NameState) -> NameState {
         sight("new".into())
     }
 
@@ -162,7 +162,7 @@ mod tests {
     }
 
     /// What the two members have in each state of a move, and the verdict then.
-    fn moves() -> [Vec<([Sight; 2], Verdict)>; 3] {
+    fn moves() -> [Vec<([NameState; 2], Verdict)>; 3] {
         let (old, committed) = (|| Disk("old".into()), Moving { from: 0, to: 1 });
         let plain = [
             ([File, Absent], At(0)),
@@ -182,7 +182,7 @@ mod tests {
         [disk, [&plain[..], &rest].concat(), undone]
     }
 
-    fn suffix_of(sight: &Sight) -> Option<&'static str> {
+    fn suffix_of(sight: &NameState) -> Option<&'static str> {
         match sight {
             Absent => None,
             Partial(_) => Some(PARTIAL_SUFFIX),

@@ -17,7 +17,7 @@ use lunfs_client::failure::refused;
 use lunfs_image::given::Purpose;
 use lunfs_image::survey::{Found, Survey};
 use lunfs_import::origins::Origins;
-use lunfs_import::vm::Order;
+use lunfs_import::vm::VmImport;
 use lunfs_import::vm::inspect::Inspected;
 use lunfs_import::vm::layout::{Choices, Layout};
 use lunfs_mover::job::Pace;
@@ -213,7 +213,7 @@ fn import(options: &Options, vm: &Inspected<'_>, to: &Path) -> Result<ExitCode> 
     let (is_instant, with_snapshots, verifies) =
         (options.instant, options.snapshots, !options.no_verify);
     let outcome =
-        Order { vm, layout, is_instant, with_snapshots, verifies, options: mover }.run()?;
+        VmImport { vm, layout, is_instant, with_snapshots, verifies, options: mover }.run()?;
     outcome.warnings.iter().for_each(|it| errln!("{it}"));
     let mut lost = [&vm.lost[..], &layout.written.lost].concat();
     let left = vm.snapshots().into_iter().filter(|_| !with_snapshots);

@@ -63,7 +63,8 @@ pub fn run(
     }
     let mut options = transfer::options(*rate, "`lunfs send --for` resumes the stream")?;
     options.is_forced = *force;
-    let order = receive::Order { to: &disk, promotes: *promote, has_new_source: *new_source };
+    let order =
+        receive::ReceiveRequest { to: &disk, promotes: *promote, has_new_source: *new_source };
     let receive = || receive::receive(&order, io::stdin().lock(), &options);
     report(disk.shown(), "is received", *json, receive)?;
     Ok(ExitCode::SUCCESS)

@@ -15,7 +15,7 @@ use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
 use lunfs_mover::job::Summary;
 use lunfs_mover::plan::State;
-use lunfs_mover::send::{Order, send};
+use lunfs_mover::send::{SendRequest, send};
 use lunfs_pool::resolve;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::errln;
@@ -65,7 +65,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         output.is_some() || !io::stdout().is_terminal(),
         "the stream is binary: pipe it to `lunfs receive` or a file"
     );
-    let order = Order {
+    let order = SendRequest {
         source: &resolve::disk(&source.disk)?,
         snapshot: source.snapshot.as_deref(),
         since: since.as_deref().map(|name| name.trim_start_matches('@')),

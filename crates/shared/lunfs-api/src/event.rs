@@ -10,7 +10,7 @@ use crate::reply::Fullness;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// This host has reached a step in the takeover of another.
-    Takeover(Step, Takeover),
+    Takeover(TakeoverEvent, Takeover),
     /// The free space has crossed a threshold.
     Space(SpaceChange),
     /// A path to the LUN was lost or restored.
@@ -23,7 +23,7 @@ pub enum Event {
 
 /// A step of a takeover. A claim is followed by one of the others, unless the daemon dies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum TakeoverEvent {
     /// The dead host's slot is claimed.
     Claimed,
     /// The host is fenced, its journal replayed and its slot free.

@@ -461,7 +461,7 @@ requests! {
         /// The ID of the job.
         id: String,
         /// The step, its bytes that are complete, and all of them.
-        progress: (transfer::Step, u64, u64),
+        progress: (transfer::TransferStep, u64, u64),
         /// End the job, and wait for that.
         ending: Option<transfer::Ending>,
     } -> reply::Job,

@@ -169,7 +169,7 @@ pub struct Location {
 /// What the command of a transfer does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Step {
+pub enum TransferStep {
     /// No data has moved yet.
     #[default]
     Starting,
@@ -181,14 +181,14 @@ pub enum Step {
     Verifying,
 }
 
-impl Step {
+impl TransferStep {
     /// Its name for people.
     pub fn name(self) -> &'static str {
         match self {
-            Step::Starting => "starting",
-            Step::Copying => "copying",
-            Step::CatchingUp => "catching up",
-            Step::Verifying => "verifying",
+            TransferStep::Starting => "starting",
+            TransferStep::Copying => "copying",
+            TransferStep::CatchingUp => "catching up",
+            TransferStep::Verifying => "verifying",
         }
     }
 }

@@ -9,7 +9,7 @@
 ///   '------ Resume <-------' not yet
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Step {
+pub enum MoveStep {
     /// Snapshot the source, and give the target that snapshot, durably.
     Copy,
     /// Park the open file exports, and end the others. Both return by themselves after a time.
@@ -41,15 +41,15 @@ pub enum Outcome {
     NotYet,
 }
 
-impl Step {
+impl MoveStep {
     /// Where a command begins. Only the role of the source tells whether one before has committed.
-    pub fn first(has_committed: bool) -> Step {
-        if has_committed { Step::Name } else { Step::Copy }
+    pub fn first(has_committed: bool) -> MoveStep {
+        if has_committed { MoveStep::Name } else { MoveStep::Copy }
     }
 
     /// The next step; `None` at the end.
-    pub fn after(self, outcome: Outcome) -> Option<Step> {
-        use Step::*;
+    pub fn after(self, outcome: Outcome) -> Option<MoveStep> {
+        use MoveStep::*;
         Some(match (self, outcome) {
             (Copy, Outcome::NotYet) | (Resume, _) => Copy,
             (Suspend | CopyRest | Commit, Outcome::NotYet) => Resume,
@@ -72,7 +72,7 @@ impl Step {
 
     /// Whether guests wait during it.
     pub fn is_in_pause(self) -> bool {
-        !matches!(self, Step::Copy | Step::Retire)
+        !matches!(self, MoveStep::Copy | MoveStep::Retire)
     }
 }
 

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use lunfs_core::claim::{
-    ClaimEnd, EXIT_RECORD_GRACE, Evidence, Retry, STEPS, Step, StepsOutcome, Verdict, claimed,
-    decide_claim_end, decide_takeover, freed, handed_back, is_claimer_over, is_due, is_inherited,
+    ClaimEnd, EXIT_RECORD_GRACE, Evidence, RecoveryStep, Retry, STEPS, StepsOutcome, Verdict,
+    claimed, decide_claim_end, decide_takeover, freed, handed_back, is_claimer_over, is_due,
+    is_inherited,
 };
 use lunfs_core::env::Instant;
 use lunfs_core::journal::replay::{Decision, Image, decide};
@@ -99,11 +100,11 @@ impl State {
         };
         let me = self.processes[at].me;
         match STEPS[usize::from(step)] {
-            Step::Fence if !self.fence(claim.host(), model) => return None,
-            Step::Fence => {}
-            Step::Replay if left != [false; LOCKS] || self.replays(me) => return None,
-            Step::Replay => {}
-            Step::Flush => self.flush(),
+            RecoveryStep::Fence if !self.fence(claim.host(), model) => return None,
+            RecoveryStep::Fence => {}
+            RecoveryStep::Replay if left != [false; LOCKS] || self.replays(me) => return None,
+            RecoveryStep::Replay => {}
+            RecoveryStep::Flush => self.flush(),
         }
         // The fence may have changed this process's index.
         let at = self.at(me)?;
@@ -128,7 +129,7 @@ impl State {
         else {
             return None;
         };
-        if STEPS[usize::from(*step)] != Step::Replay {
+        if STEPS[usize::from(*step)] != RecoveryStep::Replay {
             return None;
         }
         if !std::mem::replace(&mut left[lock], false) {

@@ -7,7 +7,7 @@
 
 use std::collections::HashSet;
 
-use lunfs_core::claim::{STEPS, Step};
+use lunfs_core::claim::{RecoveryStep, STEPS};
 use stateright::Model;
 
 use super::merged::Granularity;
@@ -91,7 +91,7 @@ impl State {
         let is_quiet = |process: &super::Process| {
             let is_between = match process.claim_task {
                 ClaimTask::Idle => false,
-                ClaimTask::Working { step, .. } => STEPS[usize::from(step)] == Step::Flush,
+                ClaimTask::Working { step, .. } => STEPS[usize::from(step)] == RecoveryStep::Flush,
                 ClaimTask::Fencing { .. }
                 | ClaimTask::Claiming { .. }
                 | ClaimTask::Ending { .. } => true,

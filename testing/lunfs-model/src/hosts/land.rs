@@ -1,6 +1,6 @@
 //! The effects of writes, and the invariants checked when they land.
 
-use lunfs_core::claim::{STEPS, Step};
+use lunfs_core::claim::{RecoveryStep, STEPS};
 
 use super::state::{
     Author, ClaimTask, Flight, Journal, LOCKS, LockTask, Stage, State, Swap, Violation,
@@ -156,7 +156,7 @@ impl State {
         let mut replaying: Vec<(HostId, HostId)> = Vec::new();
         for process in self.processes.iter().filter(|p| p.is_running && p.is_admitted) {
             if let ClaimTask::Working { claim, step, .. } = process.claim_task
-                && STEPS[usize::from(step)] != Step::Fence
+                && STEPS[usize::from(step)] != RecoveryStep::Fence
             {
                 replaying.push((claim.host(), process.me));
             }

@@ -29,7 +29,7 @@
 //!
 //! `compare` verifies this argument by exploring small volumes at both granularities.
 
-use lunfs_core::claim::{STEPS, Step, Verdict};
+use lunfs_core::claim::{RecoveryStep, STEPS, Verdict};
 
 use super::completion::Delivery;
 use super::state::{Author, ClaimTask, Flight, LOCKS, LockTask, Op, Process, Stage, State};
@@ -222,7 +222,7 @@ impl Hosts {
         state.step(state.at(me)?, self)?;
         while let Some(at) = state.at(me)
             && let ClaimTask::Working { step, .. } = state.processes[at].claim_task
-            && STEPS[usize::from(step)] == Step::Flush
+            && STEPS[usize::from(step)] == RecoveryStep::Flush
         {
             state.step(at, self)?;
         }
@@ -333,14 +333,14 @@ impl Hosts {
                 let victim = claim.host();
                 let step = usize::from(step);
                 let is_passed = match STEPS[step] {
-                    Step::Fence => match self.fence {
+                    RecoveryStep::Fence => match self.fence {
                         Fence::LivenessLock => state.is_liveness_lock_free(victim.slot),
                         Fence::Reservation => {
                             state.at(victim).is_none() && !state.has_in_flight(victim)
                         }
                     },
-                    Step::Replay => false,
-                    Step::Flush => step + 1 < STEPS.len(),
+                    RecoveryStep::Replay => false,
+                    RecoveryStep::Flush => step + 1 < STEPS.len(),
                 };
                 if !is_passed || state.step(at, self).is_none() {
                     break;
@@ -377,7 +377,7 @@ impl State {
     fn has_replayed(&self, at: usize) -> bool {
         let process = &self.processes[at];
         matches!(process.claim_task, ClaimTask::Working { step, left, .. }
-            if STEPS[usize::from(step)] == Step::Replay && left == [false; LOCKS])
+            if STEPS[usize::from(step)] == RecoveryStep::Replay && left == [false; LOCKS])
             && !self.replays(process.me)
     }
 

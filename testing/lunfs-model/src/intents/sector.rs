@@ -6,7 +6,7 @@
 
 mod removal;
 
-use lunfs_core::intent::rules::{Step, decide_step};
+use lunfs_core::intent::rules::{IntentStep, decide_step};
 use lunfs_format::Position;
 use stateright::{Model, Property};
 
@@ -204,11 +204,11 @@ impl Sector {
         }
         let rival = rival.map(|rival| Position(rival.into()));
         host.phase = match decide_step(Position(id as u32), host.is_announced, rival) {
-            Step::Enter => Phase::Entered,
-            Step::Announce if host.is_announced => READ,
-            Step::Announce => Phase::Publishing(true),
-            Step::Withdraw if host.record().names => Phase::Publishing(false),
-            Step::Withdraw => READ,
+            IntentStep::Enter => Phase::Entered,
+            IntentStep::Announce if host.is_announced => READ,
+            IntentStep::Announce => Phase::Publishing(true),
+            IntentStep::Withdraw if host.record().names => Phase::Publishing(false),
+            IntentStep::Withdraw => READ,
         };
     }
 

@@ -26,7 +26,7 @@ use crate::image::{HostId, SlotImage, SlotState};
 /// A removal of keys in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Fence {
-    step: Step,
+    step: FenceStep,
     /// The keys that are left; the step concerns the first.
     keys: Set,
     /// They are stray keys, and the victim's is gone.
@@ -35,7 +35,7 @@ pub struct Fence {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Step {
+enum FenceStep {
     Check,
     Preempt,
     Wait,
@@ -58,18 +58,18 @@ impl Fence {
     pub fn of_predecessors(keys: Set) -> Work {
         match keys.is_empty() {
             true => Work::Join(Join::TakeSlot),
-            false => Fence::begin(Step::Check, keys, Then::TakeSlot),
+            false => Fence::begin(FenceStep::Check, keys, Then::TakeSlot),
         }
     }
 
-    fn begin(step: Step, keys: Set, then: Then) -> Work {
+    fn begin(step: FenceStep, keys: Set, then: Then) -> Work {
         Work::Fence(Fence { step, keys, are_strays: false, then })
     }
 
     /// What is left once no write under the first key can land.
     fn after_key(self, state: &mut State, id: Id) -> Fence {
         state.forget(id, STRAY);
-        let step = if self.are_strays { Step::Scan } else { Step::List };
+        let step = if self.are_strays { FenceStep::Scan } else { FenceStep::List };
         Fence { step, keys: self.keys.iter().skip(1).collect(), ..self }
     }
 }
@@ -80,11 +80,11 @@ fn host(id: Id) -> HostId {
 
 impl State {
     pub fn begin_sweep(&mut self, id: Id) {
-        self.continue_with(id, Fence::begin(Step::List, Set::default(), Then::Idle));
+        self.continue_with(id, Fence::begin(FenceStep::List, Set::default(), Then::Idle));
     }
 
     pub fn begin_early_removal(&mut self, id: Id, victim: Id) {
-        self.continue_with(id, Fence::begin(Step::Check, Set::of(&[victim]), Then::Idle));
+        self.continue_with(id, Fence::begin(FenceStep::Check, Set::of(&[victim]), Then::Idle));
     }
 
     pub fn free_claimed_slot(&mut self, id: Id, victim: Id) {
@@ -132,8 +132,8 @@ impl State {
 
     fn claim(&mut self, id: Id, victim: Id) {
         let (step, keys) = match self.slot(victim).names_key() {
-            true => (Step::Check, Set::of(&[victim])),
-            false => (Step::List, Set::default()),
+            true => (FenceStep::Check, Set::of(&[victim])),
+            false => (FenceStep::List, Set::default()),
         };
         self.set_slot(victim, Slot::Claimed(id));
         self.continue_with(id, Fence::begin(step, keys, Then::Replay(victim)));
@@ -157,7 +157,7 @@ impl Reservations {
             return state.claim(id, victim);
         }
         let then = Then::Claim(victim, state.slot(victim));
-        state.continue_with(id, Fence::begin(Step::Check, Set::of(&[victim]), then));
+        state.continue_with(id, Fence::begin(FenceStep::Check, Set::of(&[victim]), then));
     }
 
     pub(super) fn break_cycle(&self, state: &mut State, id: Id, victim: Id) {
@@ -166,7 +166,7 @@ impl Reservations {
         }
         let claimer = state.claimer_in_cycle(id, victim).expect("there is a cycle");
         let then = Then::Claim(victim, state.slot(victim));
-        state.continue_with(id, Fence::begin(Step::Check, Set::of(&[claimer]), then));
+        state.continue_with(id, Fence::begin(FenceStep::Check, Set::of(&[claimer]), then));
     }
 
     pub(super) fn claim_if_unchanged(&self, state: &mut State, id: Id, victim: Id, seen: Slot) {
@@ -182,14 +182,14 @@ impl Reservations {
 
     /// Executes the next step of a removal of keys.
     pub(super) fn fence(&self, state: &mut State, id: Id, fence: Fence) {
-        let reads_keys = matches!(fence.step, Step::Check | Step::List);
+        let reads_keys = matches!(fence.step, FenceStep::Check | FenceStep::List);
         if reads_keys && self.follows(Rule::CheckOwnRegistration) && state.need(id) != Need::Nothing
         {
             self.restart_waits(state, id);
             return state.hold(id);
         }
         let Some(next) = self.fence_step(state, id, fence) else { return };
-        if !next.keys.is_empty() || next.step == Step::List {
+        if !next.keys.is_empty() || next.step == FenceStep::List {
             return state.continue_with(id, Work::Fence(next));
         }
         match next.then {
@@ -205,32 +205,37 @@ impl Reservations {
         let go = |step, keys| Some(Fence { step, keys, ..fence });
         let Some(key) = fence.keys.first() else {
             let keys = state.array.keys().without(id).filter(|_| self.follows(Rule::RemoveStrays));
-            return Some(Fence { step: Step::Scan, keys, are_strays: true, ..fence });
+            return Some(Fence { step: FenceStep::Scan, keys, are_strays: true, ..fence });
         };
         let rest = fence.keys.without(key);
         let awaited = if fence.are_strays { STRAY } else { key };
         match fence.step {
-            Step::Check => {
+            FenceStep::Check => {
                 let finding = self.read_key(state, id, key);
                 self.note(state, id, awaited, finding);
                 match fence.then {
-                    _ if finding == Finding::Used => go(Step::Preempt, fence.keys),
-                    Then::TakeSlot | Then::Idle if !fence.are_strays => go(Step::Check, rest),
+                    _ if finding == Finding::Used => go(FenceStep::Preempt, fence.keys),
+                    Then::TakeSlot | Then::Idle if !fence.are_strays => go(FenceStep::Check, rest),
                     _ if self.is_fenced(state, id, awaited) => Some(fence.after_key(state, id)),
-                    _ => go(Step::Wait, fence.keys),
+                    _ => go(FenceStep::Wait, fence.keys),
                 }
             }
-            Step::Wait if self.is_fenced(state, id, awaited) => Some(fence.after_key(state, id)),
-            Step::Wait if state.known(id, awaited) == Known::InUse => go(Step::Check, fence.keys),
-            Step::Wait => None,
-            Step::Preempt => {
+            FenceStep::Wait if self.is_fenced(state, id, awaited) => {
+                Some(fence.after_key(state, id))
+            }
+            FenceStep::Wait if state.known(id, awaited) == Known::InUse => {
+                go(FenceStep::Check, fence.keys)
+            }
+            FenceStep::Wait => None,
+            FenceStep::Preempt => {
                 self.preempt(state, id, Some(key), ReservationType::AllRegistrants);
-                go(Step::Check, fence.keys)
+                go(FenceStep::Check, fence.keys)
             }
-            Step::Scan => {
-                go(Step::Check, fence.keys.filter(|key| !self.is_spared(state, key, fence.then)))
-            }
-            Step::List => unreachable!("it has no keys yet"),
+            FenceStep::Scan => go(
+                FenceStep::Check,
+                fence.keys.filter(|key| !self.is_spared(state, key, fence.then)),
+            ),
+            FenceStep::List => unreachable!("it has no keys yet"),
         }
     }
 

@@ -56,7 +56,7 @@ pub enum CrashPoint {
 
 /// The state of the checker.
 #[derive(Default)]
-pub(super) struct Order {
+pub(super) struct WriteOrder {
     writers: BTreeMap<Owner, Writer>,
     /// Blocks that have received durable data since they were last freed.
     initialised: BTreeSet<BlockNo>,
@@ -72,7 +72,7 @@ struct Writer {
     last_completed_flush: u64,
 }
 
-impl Order {
+impl WriteOrder {
     /// Checks a request of host `me`. `lock_of` returns the lock that covers a model file's data.
     pub fn submitted(
         &mut self,

@@ -11,7 +11,7 @@ use super::execute::Host;
 use super::fixture::{Fixture, Kind};
 use super::operation::Operation;
 use super::recorder::{Event, Recorder};
-use super::step::Step;
+use super::step::VolumeOp;
 use super::survivor::run_caught;
 use super::verdict::History;
 
@@ -42,7 +42,7 @@ pub struct Case {
     /// Their names.
     pub name: String,
     /// Their steps.
-    pub steps: Vec<Step>,
+    pub steps: Vec<VolumeOp>,
 }
 
 impl Case {
@@ -56,9 +56,9 @@ impl Case {
             }
         }
         if syncs == Syncs::Never {
-            steps.push(Step::Idle(SETTLES));
+            steps.push(VolumeOp::Idle(SETTLES));
         }
-        steps.push(Step::Unmount);
+        steps.push(VolumeOp::Unmount);
         let names: Vec<&str> = operations.iter().map(|operation| operation.name).collect();
         let synced = if syncs == Syncs::Each { ", fsync" } else { "" };
         Case { name: format!("{}{synced}", names.join(" + ")), steps }
@@ -89,7 +89,7 @@ async fn run(
     case: &Case,
     history: &History,
 ) -> Result<Image, String> {
-    let has_peer = case.steps.iter().any(Step::needs_peer);
+    let has_peer = case.steps.iter().any(VolumeOp::needs_peer);
     let join_as = async |name| mount(env, name).await.map_err(|e| format!("mount: {e}"));
     let mut start = (kind == Kind::New).then(|| recorder.record());
     let first = Host::new(join_as("first").await?);
@@ -124,12 +124,12 @@ async fn run_step(
     env: &Env,
     first: &Host,
     peer: Option<&Host>,
-    step: &Step,
+    step: &VolumeOp,
     succeeds: bool,
 ) -> Result<(), String> {
     let done = match (step, peer) {
-        (Step::Peer(_) | Step::PeerScans, Some(peer)) => peer.execute(env, step).await,
-        (Step::Unmount, Some(peer)) => {
+        (VolumeOp::Peer(_) | VolumeOp::PeerScans, Some(peer)) => peer.execute(env, step).await,
+        (VolumeOp::Unmount, Some(peer)) => {
             let left = peer.execute(env, step).await;
             first.execute(env, step).await.and(left)
         }
@@ -150,7 +150,11 @@ mod tests {
     #[test]
     fn a_failed_step_reports_its_error() {
         let fixture = Fixture::build(Kind::Usual).expect("build");
-        let steps = vec![Step::Open("k".into()), Step::Rollback("k".into(), "old"), Step::Unmount];
+        let steps = vec![
+            VolumeOp::Open("k".into()),
+            VolumeOp::Rollback("k".into(), "old"),
+            VolumeOp::Unmount,
+        ];
         let case = Case { name: "open + rollback".into(), steps };
         let history = History::new(fixture.tree.clone(), &case.steps);
         let error = record(&fixture, &case, &history).err().expect("the disk is open");

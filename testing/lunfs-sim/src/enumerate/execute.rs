@@ -13,7 +13,7 @@ use lunfs_core::{
 use lunfs_format::{LockCall, RangeMode};
 
 use super::listing::{FileState, Listing, hash, units};
-use super::step::{ACCESS_ACL, DEFAULT_ACL, Step, acl, pattern, split};
+use super::step::{ACCESS_ACL, DEFAULT_ACL, VolumeOp, acl, pattern, split};
 
 /// Device number of device nodes.
 pub const RDEV: u64 = 0x0103;
@@ -66,99 +66,99 @@ impl Host {
     }
 
     /// Executes one step.
-    pub async fn execute(&self, env: &Env, step: &Step) -> Result<()> {
+    pub async fn execute(&self, env: &Env, step: &VolumeOp) -> Result<()> {
         let v = &self.volume;
         match step {
-            Step::Create { path, kind } => {
+            VolumeOp::Create { path, kind } => {
                 let (dir, name) = split(path);
                 let dir = self.find(dir).await?;
                 v.dirs.create_buffered(dir, name.as_bytes(), new(path, *kind)).await.map(drop)
             }
-            Step::CreateUnnamed(path) => {
+            VolumeOp::CreateUnnamed(path) => {
                 let dir = self.find(split(path).0).await?;
                 let made = v.dirs.create_unnamed(dir, new(path, FileKind::File)).await?;
                 self.unnamed.borrow_mut().insert(path.clone(), made.id);
                 Ok(())
             }
-            Step::Link { from, to } => {
+            VolumeOp::Link { from, to } => {
                 let (file, (dir, name)) = (self.find(from).await?, split(to));
                 v.dirs.link(file, self.find(dir).await?, name.as_bytes()).await.map(drop)
             }
-            Step::Unlink(path) => {
+            VolumeOp::Unlink(path) => {
                 let (dir, name) = split(path);
                 v.dirs.unlink(self.find(dir).await?, name.as_bytes()).await
             }
-            Step::Rmdir(path) => {
+            VolumeOp::Rmdir(path) => {
                 let (dir, name) = split(path);
                 v.dirs.rmdir(self.find(dir).await?, name.as_bytes()).await
             }
-            Step::Rename { from, to, mode } => {
+            VolumeOp::Rename { from, to, mode } => {
                 let ((dir, name), (to_dir, to_name)) = (split(from), split(to));
                 let (dir, to_dir) = (self.find(dir).await?, self.find(to_dir).await?);
                 v.dirs.rename(dir, name.as_bytes(), to_dir, to_name.as_bytes(), *mode).await
             }
-            Step::CreateDisk(path, size) => {
+            VolumeOp::CreateDisk(path, size) => {
                 let (dir, name) = split(path);
                 let (dir, new) = (self.find(dir).await?, new(path, FileKind::File));
                 v.disks.create_disk(dir, name.as_bytes(), new, *size).await.map(drop)
             }
-            Step::ConvertToDisk(path) => {
+            VolumeOp::ConvertToDisk(path) => {
                 let (dir, name) = split(path);
                 v.disks.convert_to_disk(self.find(dir).await?, name.as_bytes()).await.map(drop)
             }
-            Step::DeleteDisk { path, if_no_snapshots } => {
+            VolumeOp::DeleteDisk { path, if_no_snapshots } => {
                 let (dir, name) = split(path);
                 let dir = self.find(dir).await?;
                 v.dirs.delete_disk(dir, name.as_bytes(), *if_no_snapshots).await.map(drop)
             }
-            Step::Snapshot(path, name) => {
+            VolumeOp::Snapshot(path, name) => {
                 v.disks.snapshot(self.find(path).await?, name.as_bytes()).await
             }
-            Step::DeleteSnapshot(path, name) => {
+            VolumeOp::DeleteSnapshot(path, name) => {
                 v.disks.delete_snapshot(self.find(path).await?, name.as_bytes()).await
             }
-            Step::SnapshotAll(paths, name) => {
+            VolumeOp::SnapshotAll(paths, name) => {
                 let mut all = Vec::new();
                 for path in paths {
                     all.push((self.find(path).await?, name.as_bytes()));
                 }
                 v.disks.snapshot_all(&all).await
             }
-            Step::ResizeDisk(path, size) => {
+            VolumeOp::ResizeDisk(path, size) => {
                 v.disks.resize_disk(self.find(path).await?, *size).await
             }
-            Step::SetRole(path, since) => {
+            VolumeOp::SetRole(path, since) => {
                 let (role, since) = (since.map(|_| super::step::ROLE.1), since.map(str::as_bytes));
                 v.disks.set_role(self.find(path).await?, role, since).await
             }
-            Step::ResetTarget(path, name, size) => {
+            VolumeOp::ResetTarget(path, name, size) => {
                 v.disks.reset_target(self.find(path).await?, Some(name.as_bytes()), *size).await
             }
-            Step::SnapshotTarget(path, name) => {
+            VolumeOp::SnapshotTarget(path, name) => {
                 let (disk, time) = (self.find(path).await?, lunfs_format::Timestamp::default());
                 v.disks.snapshot_target(disk, name.as_bytes(), time).await
             }
-            Step::Offload(path, at) => {
+            VolumeOp::Offload(path, at) => {
                 let zeroes = &lunfs_core::env::Offload::Zeroes;
                 v.data.offload(self.find(path).await?, *at, super::step::EXTENT, zeroes).await
             }
-            Step::Rollback(path, name) => {
+            VolumeOp::Rollback(path, name) => {
                 v.disks.rollback(self.find(path).await?, name.as_bytes()).await
             }
-            Step::Clone { from, snapshot, to } => {
+            VolumeOp::Clone { from, snapshot, to } => {
                 let disk = self.find(from).await?;
                 let source = DiskVersion { disk, snapshot: snapshot.map(str::as_bytes) };
                 let (dir, name) = split(to);
                 let (dir, new) = (self.find(dir).await?, new(to, FileKind::File));
                 v.disks.clone_disk(source, dir, name.as_bytes(), new).await.map(drop)
             }
-            Step::Open(path) => {
+            VolumeOp::Open(path) => {
                 let file = self.find(path).await?;
                 v.files.open(file, Access::Write).await?;
                 self.opened.borrow_mut().insert(path.clone(), file);
                 v.disks.acquire_disk(file, None).await.map(drop)
             }
-            Step::Close(path) => {
+            VolumeOp::Close(path) => {
                 // The open may have failed because the name was gone.
                 for files in [&self.opened, &self.unnamed] {
                     let file = files.borrow_mut().remove(path);
@@ -166,35 +166,35 @@ impl Host {
                 }
                 Ok(())
             }
-            Step::Sync => v.sync().await,
-            Step::Idle(ms) => {
+            VolumeOp::Sync => v.sync().await,
+            VolumeOp::Idle(ms) => {
                 lunfs_testkit::sleep(env, *ms).await;
                 Ok(())
             }
-            Step::Grow => v.grow(None).await.map(|has_grown| assert!(has_grown)),
-            Step::Unmount => v.unmount().await,
-            Step::PeerScans => scan(v).await.map(drop),
-            Step::Peer(step) => Box::pin(self.execute(env, step)).await,
+            VolumeOp::Grow => v.grow(None).await.map(|has_grown| assert!(has_grown)),
+            VolumeOp::Unmount => v.unmount().await,
+            VolumeOp::PeerScans => scan(v).await.map(drop),
+            VolumeOp::Peer(step) => Box::pin(self.execute(env, step)).await,
             of_a_file => self.act_on_file(env, of_a_file).await,
         }
     }
 
-    async fn act_on_file(&self, env: &Env, step: &Step) -> Result<()> {
+    async fn act_on_file(&self, env: &Env, step: &VolumeOp) -> Result<()> {
         let v = &self.volume;
         match step {
-            Step::SetMode(path, mode) => {
+            VolumeOp::SetMode(path, mode) => {
                 let set = SetAttr { mode: Some(*mode), ..SetAttr::default() };
                 v.files.setattr(self.find(path).await?, set).await.map(drop)
             }
-            Step::SetSize(path, size) => {
+            VolumeOp::SetSize(path, size) => {
                 let set = SetAttr { size: Some(*size), ..SetAttr::default() };
                 v.files.setattr(self.find(path).await?, set).await.map(drop)
             }
-            Step::Write { path, at, len, salt } => {
+            VolumeOp::Write { path, at, len, salt } => {
                 let file = self.find(path).await?;
                 v.data.write(file, *at, pattern(*at, *len, *salt)).await
             }
-            Step::DirectWrite { path, at, len, salt } => {
+            VolumeOp::DirectWrite { path, at, len, salt } => {
                 let (file, bytes) = (self.find(path).await?, pattern(*at, *len, *salt));
                 let Some(transfer) = v.data.map_direct_write(file, *at, bytes.len() as u64).await?
                 else {
@@ -216,29 +216,29 @@ impl Host {
                 transfer.complete_write();
                 Ok(())
             }
-            Step::Append { path, len, salt } => {
+            VolumeOp::Append { path, len, salt } => {
                 let file = self.find(path).await?;
                 let at = v.files.getattr(file).await?.size;
                 v.data.append(file, pattern(at, *len, *salt)).await.map(drop)
             }
-            Step::Fallocate { path, at, len, mode } => {
+            VolumeOp::Fallocate { path, at, len, mode } => {
                 v.data.fallocate(self.find(path).await?, *at, *len, *mode).await
             }
-            Step::SetXattr { path, name, len, salt } => {
+            VolumeOp::SetXattr { path, name, len, salt } => {
                 let (file, value) = (self.find(path).await?, pattern(0, *len, *salt));
                 v.files.set_xattr(file, name.as_bytes(), &value, XattrMode::Any).await
             }
-            Step::RemoveXattr(path, name) => {
+            VolumeOp::RemoveXattr(path, name) => {
                 v.files.remove_xattr(self.find(path).await?, name.as_bytes()).await
             }
-            Step::SetAcl(path, kind, mode) => {
+            VolumeOp::SetAcl(path, kind, mode) => {
                 let list = mode.map(acl);
                 v.files.set_acl(self.find(path).await?, *kind, list.as_deref(), true).await
             }
-            Step::ClearPrivileges(path) => {
+            VolumeOp::ClearPrivileges(path) => {
                 v.files.clear_privileges(self.find(path).await?, UNPRIVILEGED).await
             }
-            Step::LockImage(path) => {
+            VolumeOp::LockImage(path) => {
                 let using = ImageUse {
                     export: EXPORT,
                     pid: 1,
@@ -251,14 +251,14 @@ impl Host {
                     Some(lock) => Err(Error::new(Kind::Busy, format!("{lock:?} is in the way"))),
                 }
             }
-            Step::UnlockImage(path) => {
+            VolumeOp::UnlockImage(path) => {
                 // The lock step may have failed because the name was gone.
                 if let Ok(file) = self.find(path).await {
                     v.file_locks.unlock_image(file, EXPORT).await;
                 }
                 Ok(())
             }
-            Step::LockRanges(path, count) => {
+            VolumeOp::LockRanges(path, count) => {
                 let file = self.find(path).await?;
                 for byte in 0..*count {
                     v.file_locks
@@ -267,14 +267,14 @@ impl Host {
                 }
                 Ok(())
             }
-            Step::LeaveRanges(path) => {
+            VolumeOp::LeaveRanges(path) => {
                 // The lock step may have failed because the name was gone.
                 if let Ok(file) = self.find(path).await {
                     v.file_locks.unlock_on_close(file, ClosedOwner::Process(byte_lock(0).id)).await;
                 }
                 Ok(())
             }
-            Step::Fsync(path) => v.data.sync_data(self.find(path).await?).await,
+            VolumeOp::Fsync(path) => v.data.sync_data(self.find(path).await?).await,
             other => unreachable!("{other:?} is about no single file"),
         }
     }

@@ -12,7 +12,7 @@ use lunfs_testkit::{Image, Time, mount, sleep};
 use super::env::{environment, instant_lun};
 use super::execute::{FAR, Host};
 use super::model::Tree;
-use super::step::{CAPABILITY, Step};
+use super::step::{CAPABILITY, VolumeOp};
 use super::survivor::{Layout, run_caught};
 
 /// Blocks of a group: the smallest there is.
@@ -54,16 +54,16 @@ pub fn long(dir: &str, number: usize) -> String {
     format!("{dir}/{number:03}-{}", "x".repeat(200))
 }
 
-fn create(path: &str, kind: FileKind) -> Step {
-    Step::Create { path: path.into(), kind }
+fn create(path: &str, kind: FileKind) -> VolumeOp {
+    VolumeOp::Create { path: path.into(), kind }
 }
 
-fn write(path: &str, at: u64, len: usize, salt: u8) -> Step {
-    Step::Write { path: path.into(), at, len, salt }
+fn write(path: &str, at: u64, len: usize, salt: u8) -> VolumeOp {
+    VolumeOp::Write { path: path.into(), at, len, salt }
 }
 
 /// The steps that build the usual fixture.
-fn steps() -> Vec<Step> {
+fn steps() -> Vec<VolumeOp> {
     let mut steps = Vec::new();
     // This deleted data must never become visible again.
     for (number, salt) in (0..6).zip([0xE0, 0xE1, 0xE2, 0xE3, 0xE4, 0xE5]) {
@@ -71,9 +71,9 @@ fn steps() -> Vec<Step> {
         steps.push(create(&ghost, FileKind::File));
         steps.push(write(&ghost, 0, 270_000, salt));
     }
-    steps.push(Step::Sync);
-    steps.extend((0..6).map(|number| Step::Unlink(format!("ghost{number}"))));
-    steps.extend([Step::Idle(200), Step::Sync, Step::Idle(6000)]);
+    steps.push(VolumeOp::Sync);
+    steps.extend((0..6).map(|number| VolumeOp::Unlink(format!("ghost{number}"))));
+    steps.extend([VolumeOp::Idle(200), VolumeOp::Sync, VolumeOp::Idle(6000)]);
     for dir in ["d", "e", "e2", "full", "i", "m", "n"] {
         steps.push(create(dir, FileKind::Directory));
     }
@@ -83,29 +83,29 @@ fn steps() -> Vec<Step> {
     }
     steps.extend([create("d/x", FileKind::File), write("d/x", 0, 4096, 5)]);
     steps.push(create("full/y", FileKind::File));
-    steps.push(Step::Link { from: "l1".into(), to: "d/l2".into() });
+    steps.push(VolumeOp::Link { from: "l1".into(), to: "d/l2".into() });
     steps.extend([create("s", FileKind::Symlink), create(FAR, FileKind::Symlink)]);
-    steps.push(Step::SetAcl("d/x".into(), AclKind::Access, Some(0o640)));
+    steps.push(VolumeOp::SetAcl("d/x".into(), AclKind::Access, Some(0o640)));
     // A set-id executable with capabilities.
-    steps.push(Step::SetMode("l1".into(), 0o6755));
-    steps.push(Step::SetXattr { path: "l1".into(), name: CAPABILITY, len: 20, salt: 7 });
+    steps.push(VolumeOp::SetMode("l1".into(), 0o6755));
+    steps.push(VolumeOp::SetXattr { path: "l1".into(), name: CAPABILITY, len: 20, salt: 7 });
     steps.push(create("big", FileKind::File));
     steps.push(write("big", 0, 8192, 6));
     steps.push(write("big", 256 << 10, 12_000, 6));
     // A disk with a snapshot below it, and a clone of that.
-    steps.extend([Step::CreateDisk("k".into(), 600_000), write("k", 0, 20_000, 10)]);
-    steps.extend([write("k", 270_000, 9000, 11), Step::Snapshot("k".into(), "old")]);
+    steps.extend([VolumeOp::CreateDisk("k".into(), 600_000), write("k", 0, 20_000, 10)]);
+    steps.extend([write("k", 270_000, 9000, 11), VolumeOp::Snapshot("k".into(), "old")]);
     steps.extend([write("k", 5000, 6000, 12), write("k", 530_000, 5000, 13)]);
     let (from, to) = ("k".to_owned(), "kc".to_owned());
-    steps.push(Step::Clone { from, snapshot: Some("old"), to });
+    steps.push(VolumeOp::Clone { from, snapshot: Some("old"), to });
     // A disk with two snapshots and no clone; some extents are in all three layers.
-    steps.extend([Step::CreateDisk("q".into(), 600_000), write("q", 0, 40_000, 14)]);
-    steps.extend([write("q", 262_144, 16_384, 15), Step::Snapshot("q".into(), "first")]);
+    steps.extend([VolumeOp::CreateDisk("q".into(), 600_000), write("q", 0, 40_000, 14)]);
+    steps.extend([write("q", 262_144, 16_384, 15), VolumeOp::Snapshot("q".into(), "first")]);
     steps.extend([write("q", 8192, 5000, 16), write("q", 530_000, 5000, 17)]);
-    steps.extend([Step::Snapshot("q".into(), "second"), write("q", 4096, 16_384, 18)]);
+    steps.extend([VolumeOp::Snapshot("q".into(), "second"), write("q", 4096, 16_384, 18)]);
     steps.push(write("q", 270_000, 3000, 19));
     for (name, len) in [("user.small", 20), ("user.tree", 5000)] {
-        steps.push(Step::SetXattr { path: "g".into(), name, len, salt: 9 });
+        steps.push(VolumeOp::SetXattr { path: "g".into(), name, len, salt: 9 });
     }
     for (dir, count) in [("i", INLINE_FULL), ("m", LEAF_FULL), ("n", TWO_LEAVES)] {
         steps.extend((0..count).map(|number| create(&long(dir, number), FileKind::File)));
@@ -114,9 +114,9 @@ fn steps() -> Vec<Step> {
 }
 
 /// Takes all space of the groups that are initialised, one extent after the other.
-fn exhaust_groups(blocks: u64) -> Vec<Step> {
+fn exhaust_groups(blocks: u64) -> Vec<VolumeOp> {
     let keep_size = true;
-    let block = |number| Step::Fallocate {
+    let block = |number| VolumeOp::Fallocate {
         path: BALLAST.into(),
         at: number * EXTENT,
         len: 1,
@@ -146,7 +146,7 @@ impl Kind {
         }
     }
 
-    fn steps(self) -> Vec<Step> {
+    fn steps(self) -> Vec<VolumeOp> {
         match self {
             Kind::Usual => steps(),
             Kind::New => Vec::new(),
@@ -196,7 +196,7 @@ impl Fixture {
     }
 }
 
-async fn populate(env: &Env, hosts: &[Rc<Volume>], steps: &[Step]) -> Result<Tree, String> {
+async fn populate(env: &Env, hosts: &[Rc<Volume>], steps: &[VolumeOp]) -> Result<Tree, String> {
     sleep(env, 100).await;
     for other in &hosts[1..] {
         other.unmount().await.map_err(|e| format!("unmount: {e}"))?;
@@ -222,14 +222,14 @@ mod tests {
     use super::*;
 
     /// Runs steps on a fixture; returns the image and the block count of `path`.
-    fn after(fixture: &Fixture, steps: &[Step], path: &str) -> (Image, u64) {
+    fn after(fixture: &Fixture, steps: &[VolumeOp], path: &str) -> (Image, u64) {
         after_and(fixture, steps, async |host| host.blocks(path).await)
     }
 
     /// Like `after`, with any measurement.
     fn after_and(
         fixture: &Fixture,
-        steps: &[Step],
+        steps: &[VolumeOp],
         measure: impl AsyncFnOnce(&Host) -> u64,
     ) -> (Image, u64) {
         let time = Time::begin();

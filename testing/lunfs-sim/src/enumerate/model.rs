@@ -10,7 +10,7 @@ use lunfs_core::{AclKind, Fallocate, FileKind, RenameMode};
 use super::execute::{OWNER, RDEV, target};
 use super::listing::hash;
 use super::step::{
-    ACCESS_ACL, CAPABILITY, DEFAULT_ACL, EXTENT, Path, ROLE, Step, acl, pattern, split,
+    ACCESS_ACL, CAPABILITY, DEFAULT_ACL, EXTENT, Path, ROLE, VolumeOp, acl, pattern, split,
 };
 
 /// The set-uid and set-gid bits.
@@ -105,10 +105,10 @@ impl Tree {
     }
 
     /// Executes a step. Returns `false`, with no change, if the step must fail.
-    pub fn execute(&mut self, step: &Step) -> bool {
+    pub fn execute(&mut self, step: &VolumeOp) -> bool {
         match step {
-            Step::Create { path, kind } => self.create(path, *kind),
-            Step::CreateUnnamed(path) => {
+            VolumeOp::Create { path, kind } => self.create(path, *kind),
+            VolumeOp::CreateUnnamed(path) => {
                 let is_made = self.is_dir(split(path).0);
                 if is_made {
                     let file = self.add(path, FileKind::File);
@@ -116,32 +116,35 @@ impl Tree {
                 }
                 is_made
             }
-            Step::Link { from, to } => self.link(from, to),
-            Step::Unlink(path) | Step::DeleteDisk { path, if_no_snapshots: false } => {
+            VolumeOp::Link { from, to } => self.link(from, to),
+            VolumeOp::Unlink(path) | VolumeOp::DeleteDisk { path, if_no_snapshots: false } => {
                 self.find(path).is_some() && !self.is_dir(path) && self.drop(path)
             }
-            Step::DeleteDisk { path, if_no_snapshots: true } => {
+            VolumeOp::DeleteDisk { path, if_no_snapshots: true } => {
                 self.of_disk(path, |disk| disk.snapshots.is_empty()) && self.drop(path)
             }
-            Step::Rmdir(path) => {
+            VolumeOp::Rmdir(path) => {
                 self.is_dir(path) && self.below(path).is_empty() && self.drop(path)
             }
-            Step::Rename { from, to, mode } => self.rename(from, to, *mode),
-            Step::SetSize(path, size) => {
+            VolumeOp::Rename { from, to, mode } => self.rename(from, to, *mode),
+            VolumeOp::SetSize(path, size) => {
                 self.of_file(path, |content| content.resize(to_usize(*size), 0))
             }
-            Step::Write { path, at, len, salt } | Step::DirectWrite { path, at, len, salt } => {
+            VolumeOp::Write { path, at, len, salt }
+            | VolumeOp::DirectWrite { path, at, len, salt } => {
                 self.of_file(path, |content| put(content, *at, &pattern(*at, *len, *salt)))
             }
-            Step::Append { path, len, salt } => self.of_file(path, |content| {
+            VolumeOp::Append { path, len, salt } => self.of_file(path, |content| {
                 let at = content.len() as u64;
                 put(content, at, &pattern(at, *len, *salt));
             }),
-            Step::Fallocate { path, at, len, mode } => {
+            VolumeOp::Fallocate { path, at, len, mode } => {
                 self.of_file(path, |content| fallocate(content, *at, *len, *mode))
             }
-            Step::CreateDisk(path, size) => self.create_disk(path, vec![0; to_usize(*size)].into()),
-            Step::ConvertToDisk(path) => {
+            VolumeOp::CreateDisk(path, size) => {
+                self.create_disk(path, vec![0; to_usize(*size)].into())
+            }
+            VolumeOp::ConvertToDisk(path) => {
                 let links = self.find(path).map(|number| self.links(path, number));
                 let is_plain = self.kind(path) == Some(FileKind::File) && links == Some(1);
                 let mut was_disk = true;
@@ -151,38 +154,46 @@ impl Tree {
                 });
                 is_plain && !was_disk
             }
-            Step::Snapshot(path, name) => self.of_disk(path, |disk| {
+            VolumeOp::Snapshot(path, name) => self.of_disk(path, |disk| {
                 let is_new = !disk.snapshots.contains_key(*name);
                 disk.snapshots.entry((*name).to_owned()).or_insert_with(|| disk.content.clone());
                 is_new
             }),
-            Step::DeleteSnapshot(path, name) => {
+            VolumeOp::DeleteSnapshot(path, name) => {
                 self.of_disk(path, |disk| disk.snapshots.remove(*name).is_some())
             }
-            Step::SnapshotAll(paths, name) => {
+            VolumeOp::SnapshotAll(paths, name) => {
                 let before = self.clone();
                 let all =
-                    paths.iter().all(|path| self.execute(&Step::Snapshot(path.clone(), name)));
+                    paths.iter().all(|path| self.execute(&VolumeOp::Snapshot(path.clone(), name)));
                 if !all {
                     *self = before;
                 }
                 all
             }
-            Step::ResizeDisk(path, size) => self.execute(&Step::SetSize(path.clone(), *size)),
-            Step::SetRole(path, Some(_)) => self.change(path, |node| {
+            VolumeOp::ResizeDisk(path, size) => {
+                self.execute(&VolumeOp::SetSize(path.clone(), *size))
+            }
+            VolumeOp::SetRole(path, Some(_)) => self.change(path, |node| {
                 node.xattrs.insert(ROLE.0.into(), hash(ROLE.1));
             }),
-            Step::SetRole(path, None) => self.execute(&Step::RemoveXattr(path.clone(), ROLE.0)),
-            Step::ResetTarget(path, name, _) => self.execute(&Step::Rollback(path.clone(), name)),
-            Step::SnapshotTarget(path, name) => self.execute(&Step::Snapshot(path.clone(), name)),
-            Step::Offload(path, at) => {
+            VolumeOp::SetRole(path, None) => {
+                self.execute(&VolumeOp::RemoveXattr(path.clone(), ROLE.0))
+            }
+            VolumeOp::ResetTarget(path, name, _) => {
+                self.execute(&VolumeOp::Rollback(path.clone(), name))
+            }
+            VolumeOp::SnapshotTarget(path, name) => {
+                self.execute(&VolumeOp::Snapshot(path.clone(), name))
+            }
+            VolumeOp::Offload(path, at) => {
                 self.of_file(path, |content| put(content, *at, &vec![0; EXTENT as usize]))
             }
-            Step::Rollback(path, name) => self.of_disk(path, |disk| {
+            VolumeOp::Rollback(path, name) => self.of_disk(path, |disk| {
                 let content = disk.snapshots.get(*name).cloned();
                 content.map(|content| disk.content = content).is_some()
             }),
-            Step::Clone { from, snapshot, to } => {
+            VolumeOp::Clone { from, snapshot, to } => {
                 let mut content = None;
                 self.of_disk(from, |disk| {
                     content = match snapshot {
@@ -193,43 +204,43 @@ impl Tree {
                 });
                 content.is_some_and(|content| self.create_disk(to, content))
             }
-            Step::Open(path)
-            | Step::Fsync(path)
-            | Step::LockRanges(path, _)
-            | Step::LockImage(path) => self.find(path).is_some(),
-            Step::Close(path) => {
+            VolumeOp::Open(path)
+            | VolumeOp::Fsync(path)
+            | VolumeOp::LockRanges(path, _)
+            | VolumeOp::LockImage(path) => self.find(path).is_some(),
+            VolumeOp::Close(path) => {
                 self.unnamed.remove(path);
                 true
             }
-            Step::Peer(step) => self.execute(step),
-            Step::LeaveRanges(_)
-            | Step::UnlockImage(_)
-            | Step::Sync
-            | Step::Grow
-            | Step::Idle(_)
-            | Step::PeerScans
-            | Step::Unmount => true,
+            VolumeOp::Peer(step) => self.execute(step),
+            VolumeOp::LeaveRanges(_)
+            | VolumeOp::UnlockImage(_)
+            | VolumeOp::Sync
+            | VolumeOp::Grow
+            | VolumeOp::Idle(_)
+            | VolumeOp::PeerScans
+            | VolumeOp::Unmount => true,
             of_attributes => self.set_attribute(of_attributes),
         }
     }
 
-    fn set_attribute(&mut self, step: &Step) -> bool {
+    fn set_attribute(&mut self, step: &VolumeOp) -> bool {
         match step {
-            Step::SetMode(path, mode) => self.change(path, |node| {
+            VolumeOp::SetMode(path, mode) => self.change(path, |node| {
                 node.mode = *mode;
                 if let Some(list) = node.xattrs.get_mut(ACCESS_ACL) {
                     *list = hash(&acl(*mode));
                 }
             }),
-            Step::SetXattr { path, name, len, salt } => self.change(path, |node| {
+            VolumeOp::SetXattr { path, name, len, salt } => self.change(path, |node| {
                 node.xattrs.insert((*name).to_owned(), hash(&pattern(0, *len, *salt)));
             }),
-            Step::RemoveXattr(path, name) => {
+            VolumeOp::RemoveXattr(path, name) => {
                 let number = self.find(path);
                 let node = number.and_then(|number| self.nodes.get_mut(&number));
                 node.is_some_and(|node| node.xattrs.remove(*name).is_some())
             }
-            Step::SetAcl(path, kind, mode) => self.change(path, |node| {
+            VolumeOp::SetAcl(path, kind, mode) => self.change(path, |node| {
                 let name = if *kind == AclKind::Access { ACCESS_ACL } else { DEFAULT_ACL };
                 node.xattrs.remove(name);
                 if let Some(mode) = mode {
@@ -239,7 +250,7 @@ impl Tree {
                     node.mode = node.mode & 0o7000 | mode;
                 }
             }),
-            Step::ClearPrivileges(path) => self.change(path, |node| {
+            VolumeOp::ClearPrivileges(path) => self.change(path, |node| {
                 node.mode &= !SET_IDS;
                 node.xattrs.remove(CAPABILITY);
             }),
@@ -414,8 +425,8 @@ fn fallocate(content: &mut Vec<u8>, at: u64, len: u64, mode: Fallocate) {
 mod tests {
     use super::*;
 
-    fn rename(from: &str, to: &str, mode: RenameMode) -> Step {
-        Step::Rename { from: from.into(), to: to.into(), mode }
+    fn rename(from: &str, to: &str, mode: RenameMode) -> VolumeOp {
+        VolumeOp::Rename { from: from.into(), to: to.into(), mode }
     }
 
     #[test]
@@ -427,7 +438,7 @@ mod tests {
             ("e", FileKind::Directory),
             ("dx", FileKind::File),
         ] {
-            assert!(tree.execute(&Step::Create { path: path.into(), kind }));
+            assert!(tree.execute(&VolumeOp::Create { path: path.into(), kind }));
         }
         assert!(!tree.execute(&rename("d", "d/y", RenameMode::Replace)));
         assert!(!tree.execute(&rename("e", "d", RenameMode::Replace)));

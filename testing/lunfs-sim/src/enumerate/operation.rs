@@ -1,9 +1,9 @@
-//! The enumerated operations: at least one per `Step` and per code path within it.
+//! The enumerated operations: at least one per `VolumeOp` and per code path within it.
 
 use lunfs_core::{AclKind, Fallocate, FileKind, RenameMode};
 
 use super::fixture::{BALLAST, BALLAST_END, INLINE_FULL, LEAF_FULL, MERGES, long};
-use super::step::{CAPABILITY, Step};
+use super::step::{CAPABILITY, VolumeOp};
 
 /// Milliseconds until a deleted snapshot is merged.
 const MERGED: u64 = 7000;
@@ -14,59 +14,60 @@ pub struct Operation {
     /// Its name.
     pub name: &'static str,
     /// Its steps.
-    pub steps: Vec<Step>,
+    pub steps: Vec<VolumeOp>,
     /// The step that makes it durable.
-    pub sync: Step,
+    pub sync: VolumeOp,
 }
 
-fn operation(name: &'static str, sync: &str, steps: impl Into<Vec<Step>>) -> Operation {
-    Operation { name, steps: steps.into(), sync: Step::Fsync(sync.into()) }
+fn operation(name: &'static str, sync: &str, steps: impl Into<Vec<VolumeOp>>) -> Operation {
+    Operation { name, steps: steps.into(), sync: VolumeOp::Fsync(sync.into()) }
 }
 
-fn peer(step: Step) -> Step {
-    Step::Peer(Box::new(step))
+fn peer(step: VolumeOp) -> VolumeOp {
+    VolumeOp::Peer(Box::new(step))
 }
 
-fn direct_write(path: &str, at: u64, salt: u8) -> Step {
-    Step::DirectWrite { path: path.into(), at, len: 8192, salt }
+fn direct_write(path: &str, at: u64, salt: u8) -> VolumeOp {
+    VolumeOp::DirectWrite { path: path.into(), at, len: 8192, salt }
 }
 
-fn create(path: &str, kind: FileKind) -> Step {
-    Step::Create { path: path.into(), kind }
+fn create(path: &str, kind: FileKind) -> VolumeOp {
+    VolumeOp::Create { path: path.into(), kind }
 }
 
-fn rename(from: &str, to: &str, mode: RenameMode) -> Step {
-    Step::Rename { from: from.into(), to: to.into(), mode }
+fn rename(from: &str, to: &str, mode: RenameMode) -> VolumeOp {
+    VolumeOp::Rename { from: from.into(), to: to.into(), mode }
 }
 
-fn write(path: &str, at: u64, len: usize, salt: u8) -> Step {
-    Step::Write { path: path.into(), at, len, salt }
+fn write(path: &str, at: u64, len: usize, salt: u8) -> VolumeOp {
+    VolumeOp::Write { path: path.into(), at, len, salt }
 }
 
-fn fallocate(path: &str, at: u64, len: u64, mode: Fallocate) -> Step {
-    Step::Fallocate { path: path.into(), at, len, mode }
+fn fallocate(path: &str, at: u64, len: u64, mode: Fallocate) -> VolumeOp {
+    VolumeOp::Fallocate { path: path.into(), at, len, mode }
 }
 
-fn set_xattr(path: &str, name: &'static str, len: usize, salt: u8) -> Step {
-    Step::SetXattr { path: path.into(), name, len, salt }
+fn set_xattr(path: &str, name: &'static str, len: usize, salt: u8) -> VolumeOp {
+    VolumeOp::SetXattr { path: path.into(), name, len, salt }
 }
 
 /// A file that has no name, or not yet.
-fn unnamed() -> Step {
-    Step::CreateUnnamed("d/t".into())
+fn unnamed() -> VolumeOp {
+    VolumeOp::CreateUnnamed("d/t".into())
 }
 
 /// Creating and removing names.
 fn naming() -> Vec<Operation> {
-    let unlinks: Vec<Step> = (0..MERGES).map(|number| Step::Unlink(long("n", number))).collect();
+    let unlinks: Vec<VolumeOp> =
+        (0..MERGES).map(|number| VolumeOp::Unlink(long("n", number))).collect();
     vec![
         operation("create", "d/new", [create("d/new", FileKind::File)]),
         operation("mkdir", "d/dir", [create("d/dir", FileKind::Directory)]),
         operation("symlink", "d", [create("d/sym", FileKind::Symlink)]),
         operation("symlink-far", "d", [create("d/far", FileKind::Symlink)]),
-        operation("unlink-far-symlink", "", [Step::Unlink("far".into())]),
+        operation("unlink-far-symlink", "", [VolumeOp::Unlink("far".into())]),
         operation("mknod", "d", [create("d/node", FileKind::CharDevice)]),
-        operation("link", "d", [Step::Link { from: "f".into(), to: "d/lf".into() }]),
+        operation("link", "d", [VolumeOp::Link { from: "f".into(), to: "d/lf".into() }]),
         operation("unnamed", "d", [unnamed(), write("d/t", 0, 5000, 27)]),
         operation(
             "unnamed-link",
@@ -74,20 +75,24 @@ fn naming() -> Vec<Operation> {
             [
                 unnamed(),
                 write("d/t", 0, 5000, 28),
-                Step::Fsync("d/t".into()),
-                Step::Link { from: "d/t".into(), to: "d/t".into() },
-                Step::Close("d/t".into()),
+                VolumeOp::Fsync("d/t".into()),
+                VolumeOp::Link { from: "d/t".into(), to: "d/t".into() },
+                VolumeOp::Close("d/t".into()),
             ],
         ),
-        operation("unlink-last", "", [Step::Unlink("f".into())]),
-        operation("unlink-one-of-two", "d", [Step::Unlink("d/l2".into())]),
-        operation("unlink-open", "", [Step::Open("g".into()), Step::Unlink("g".into())]),
+        operation("unlink-last", "", [VolumeOp::Unlink("f".into())]),
+        operation("unlink-one-of-two", "d", [VolumeOp::Unlink("d/l2".into())]),
+        operation("unlink-open", "", [VolumeOp::Open("g".into()), VolumeOp::Unlink("g".into())]),
         operation(
             "unlink-open-close",
             "",
-            [Step::Open("big".into()), Step::Unlink("big".into()), Step::Close("big".into())],
+            [
+                VolumeOp::Open("big".into()),
+                VolumeOp::Unlink("big".into()),
+                VolumeOp::Close("big".into()),
+            ],
         ),
-        operation("rmdir", "", [Step::Rmdir("e".into())]),
+        operation("rmdir", "", [VolumeOp::Rmdir("e".into())]),
         operation("inline-grows", "i", [create(&long("i", INLINE_FULL), FileKind::File)]),
         operation("tree-splits", "m", [create(&long("m", LEAF_FULL), FileKind::File)]),
         operation("trees-merge", "n", unlinks),
@@ -118,7 +123,7 @@ fn contents() -> Vec<Operation> {
         operation("write-first", "full/y", [write("full/y", 0, 5000, 20)]),
         operation("write-inline", "small", [write("small", 100, 400, 21)]),
         operation("write-out-of-inline", "small", [write("small", 200, 3000, 22)]),
-        operation("append", "f", [Step::Append { path: "f".into(), len: 3000, salt: 23 }]),
+        operation("append", "f", [VolumeOp::Append { path: "f".into(), len: 3000, salt: 23 }]),
         operation("overwrite", "f", [write("f", 1000, 5000, 24)]),
         operation("write-hole", "big", [write("big", 100_000, 5000, 25)]),
         operation("write-beyond-end", "g", [write("g", 20_000, 3000, 26)]),
@@ -142,17 +147,17 @@ fn contents() -> Vec<Operation> {
     ]
 }
 
-fn snapshot_both() -> Step {
-    Step::SnapshotAll(vec!["q".into(), "k".into()], "both")
+fn snapshot_both() -> VolumeOp {
+    VolumeOp::SnapshotAll(vec!["q".into(), "k".into()], "both")
 }
 
 /// Disks, snapshots and clones.
 fn disks() -> Vec<Operation> {
-    let convert = |path: &str| Step::ConvertToDisk(path.into());
-    let delete = |if_no_snapshots| Step::DeleteDisk { path: "k".into(), if_no_snapshots };
-    let clone = |snapshot, to: &str| Step::Clone { from: "k".into(), snapshot, to: to.into() };
+    let convert = |path: &str| VolumeOp::ConvertToDisk(path.into());
+    let delete = |if_no_snapshots| VolumeOp::DeleteDisk { path: "k".into(), if_no_snapshots };
+    let clone = |snapshot, to: &str| VolumeOp::Clone { from: "k".into(), snapshot, to: to.into() };
     vec![
-        operation("disk-create", "d/disk", [Step::CreateDisk("d/disk".into(), 1 << 20)]),
+        operation("disk-create", "d/disk", [VolumeOp::CreateDisk("d/disk".into(), 1 << 20)]),
         operation("disk-adopt", "big", [write("big", 5000, 9000, 65), convert("big")]),
         operation("disk-adopt-inline", "small", [convert("small")]),
         operation("disk-write-in-block", "k", [write("k", 12_500, 100, 60)]),
@@ -161,12 +166,12 @@ fn disks() -> Vec<Operation> {
             "disk-direct-write",
             "k",
             [
-                Step::Open("k".into()),
+                VolumeOp::Open("k".into()),
                 write("k", 0, 100, 68),
                 direct_write("k", 8192, 69),
                 direct_write("k", 4096, 70),
                 direct_write("k", 0, 171),
-                Step::Close("k".into()),
+                VolumeOp::Close("k".into()),
             ],
         ),
         operation("disk-punch", "k", [fallocate("k", 2000, 14_000, Fallocate::PunchHole)]),
@@ -178,44 +183,52 @@ fn disks() -> Vec<Operation> {
         operation(
             "disk-truncate-and-grow",
             "k",
-            [Step::SetSize("k".into(), 275_000), Step::SetSize("k".into(), 600_000)],
+            [VolumeOp::SetSize("k".into(), 275_000), VolumeOp::SetSize("k".into(), 600_000)],
         ),
-        operation("snapshot", "k", [write("k", 1000, 3000, 62), Step::Snapshot("k".into(), "new")]),
+        operation(
+            "snapshot",
+            "k",
+            [write("k", 1000, 3000, 62), VolumeOp::Snapshot("k".into(), "new")],
+        ),
         operation(
             "snapshot-all",
             "k",
             [write("k", 1000, 3000, 66), write("q", 1000, 3000, 67), snapshot_both()],
         ),
-        operation("snapshot-delete", "k", [Step::DeleteSnapshot("k".into(), "old")]),
-        operation("rollback", "k", [write("k", 1000, 3000, 64), Step::Rollback("k".into(), "old")]),
+        operation("snapshot-delete", "k", [VolumeOp::DeleteSnapshot("k".into(), "old")]),
+        operation(
+            "rollback",
+            "k",
+            [write("k", 1000, 3000, 64), VolumeOp::Rollback("k".into(), "old")],
+        ),
         operation(
             "rollback-and-write",
             "q",
-            [Step::Rollback("q".into(), "first"), write("q", 3000, 3000, 65)],
+            [VolumeOp::Rollback("q".into(), "first"), write("q", 3000, 3000, 65)],
         ),
         operation(
             "move-commit",
             "k",
             [
                 write("k", 1000, 3000, 71),
-                Step::Snapshot("k".into(), "last"),
-                Step::SetRole("k".into(), Some("last")),
+                VolumeOp::Snapshot("k".into(), "last"),
+                VolumeOp::SetRole("k".into(), Some("last")),
             ],
         ),
         operation(
             "replica",
             "d/r",
             [
-                Step::CreateDisk("d/r".into(), 1 << 19),
-                Step::Snapshot("d/r".into(), "base"),
-                Step::SetRole("d/r".into(), Some("base")),
+                VolumeOp::CreateDisk("d/r".into(), 1 << 19),
+                VolumeOp::Snapshot("d/r".into(), "base"),
+                VolumeOp::SetRole("d/r".into(), Some("base")),
                 write("d/r", 0, 3000, 72),
-                Step::SnapshotTarget("d/r".into(), "next"),
-                Step::ResetTarget("d/r".into(), "base", 1 << 19),
-                Step::SetRole("d/r".into(), None),
+                VolumeOp::SnapshotTarget("d/r".into(), "next"),
+                VolumeOp::ResetTarget("d/r".into(), "base", 1 << 19),
+                VolumeOp::SetRole("d/r".into(), None),
             ],
         ),
-        operation("disk-offload", "kc", [Step::Offload("kc".into(), 256 << 10)]),
+        operation("disk-offload", "kc", [VolumeOp::Offload("kc".into(), 256 << 10)]),
         operation("clone-snapshot", "d/c", [clone(Some("old"), "d/c")]),
         operation("clone", "d/c", [write("k", 1000, 3000, 63), clone(None, "d/c")]),
         operation("disk-delete", "", [delete(true), delete(false)]),
@@ -223,22 +236,22 @@ fn disks() -> Vec<Operation> {
             "disk-lock",
             "q",
             [
-                Step::LockImage("q".into()),
-                Step::LockImage("k".into()),
-                Step::UnlockImage("k".into()),
+                VolumeOp::LockImage("q".into()),
+                VolumeOp::LockImage("k".into()),
+                VolumeOp::UnlockImage("k".into()),
             ],
         ),
-        operation("disk-unlink", "", [Step::Unlink("k".into())]),
-        operation("clone-unlink", "", [Step::Unlink("kc".into())]),
+        operation("disk-unlink", "", [VolumeOp::Unlink("k".into())]),
+        operation("clone-unlink", "", [VolumeOp::Unlink("kc".into())]),
     ]
 }
 
 /// Background merges of deleted snapshots.
 fn merges() -> Vec<Operation> {
-    let merge = |name, steps: Vec<Step>, snapshots: &[&'static str]| {
-        let delete = snapshots.iter().map(|name| Step::DeleteSnapshot("q".into(), name));
-        let steps: Vec<Step> =
-            steps.into_iter().chain(delete).chain([Step::Idle(MERGED)]).collect();
+    let merge = |name, steps: Vec<VolumeOp>, snapshots: &[&'static str]| {
+        let delete = snapshots.iter().map(|name| VolumeOp::DeleteSnapshot("q".into(), name));
+        let steps: Vec<VolumeOp> =
+            steps.into_iter().chain(delete).chain([VolumeOp::Idle(MERGED)]).collect();
         operation(name, "q", steps)
     };
     vec![
@@ -247,69 +260,69 @@ fn merges() -> Vec<Operation> {
         merge("merge-both", vec![write("q", 3000, 9000, 70)], &["first", "second"]),
         merge(
             "merge-truncated",
-            vec![Step::SetSize("q".into(), 275_000), Step::SetSize("q".into(), 600_000)],
+            vec![VolumeOp::SetSize("q".into(), 275_000), VolumeOp::SetSize("q".into(), 600_000)],
             &["second"],
         ),
     ]
 }
 
-fn set_acl(path: &str, mode: Option<u32>) -> Step {
-    Step::SetAcl(path.into(), AclKind::Access, mode)
+fn set_acl(path: &str, mode: Option<u32>) -> VolumeOp {
+    VolumeOp::SetAcl(path.into(), AclKind::Access, mode)
 }
 
 /// Attributes.
 fn attributes() -> Vec<Operation> {
     vec![
-        operation("chmod", "f", [Step::SetMode("f".into(), 0o600)]),
-        operation("grow", "g", [Step::SetSize("g".into(), 50_000)]),
-        operation("truncate-in-block", "f", [Step::SetSize("f".into(), 9000)]),
-        operation("truncate-blocks", "f", [Step::SetSize("f".into(), 100)]),
-        operation("truncate-extents", "big", [Step::SetSize("big".into(), 5000)]),
-        operation("truncate-to-nothing", "l1", [Step::SetSize("l1".into(), 0)]),
+        operation("chmod", "f", [VolumeOp::SetMode("f".into(), 0o600)]),
+        operation("grow", "g", [VolumeOp::SetSize("g".into(), 50_000)]),
+        operation("truncate-in-block", "f", [VolumeOp::SetSize("f".into(), 9000)]),
+        operation("truncate-blocks", "f", [VolumeOp::SetSize("f".into(), 100)]),
+        operation("truncate-extents", "big", [VolumeOp::SetSize("big".into(), 5000)]),
+        operation("truncate-to-nothing", "l1", [VolumeOp::SetSize("l1".into(), 0)]),
         operation(
             "truncate-and-grow",
             "f",
-            [Step::SetSize("f".into(), 5000), Step::SetSize("f".into(), 9500)],
+            [VolumeOp::SetSize("f".into(), 5000), VolumeOp::SetSize("f".into(), 9500)],
         ),
         operation("set-xattr", "f", [set_xattr("f", "user.new", 30, 30)]),
         operation("replace-xattr", "g", [set_xattr("g", "user.small", 40, 31)]),
-        operation("remove-xattr", "g", [Step::RemoveXattr("g".into(), "user.small")]),
+        operation("remove-xattr", "g", [VolumeOp::RemoveXattr("g".into(), "user.small")]),
         operation("xattr-grows-tree", "f", [set_xattr("f", "user.large", 9000, 32)]),
-        operation("xattr-frees-tree", "g", [Step::RemoveXattr("g".into(), "user.tree")]),
+        operation("xattr-frees-tree", "g", [VolumeOp::RemoveXattr("g".into(), "user.tree")]),
         operation("set-acl", "f", [set_acl("f", Some(0o664))]),
         operation("remove-acl", "d/x", [set_acl("d/x", None)]),
-        operation("chmod-with-acl", "d/x", [Step::SetMode("d/x".into(), 0o604)]),
+        operation("chmod-with-acl", "d/x", [VolumeOp::SetMode("d/x".into(), 0o604)]),
         operation(
             "default-acl",
             "d",
             [
-                Step::SetAcl("d".into(), AclKind::Default, Some(0o777)),
+                VolumeOp::SetAcl("d".into(), AclKind::Default, Some(0o777)),
                 create("d/new", FileKind::File),
                 create("d/dir", FileKind::Directory),
-                Step::CreateDisk("d/disk".into(), 1 << 20),
+                VolumeOp::CreateDisk("d/disk".into(), 1 << 20),
             ],
         ),
         operation(
             "clear-privileges",
             "l1",
-            [Step::ClearPrivileges("l1".into()), write("l1", 0, 5000, 33)],
+            [VolumeOp::ClearPrivileges("l1".into()), write("l1", 0, 5000, 33)],
         ),
         operation(
             "clear-changed-privileges",
             "l1",
             [
-                Step::SetMode("l1".into(), 0o755),
-                Step::RemoveXattr("l1".into(), CAPABILITY),
-                Step::ClearPrivileges("l1".into()),
+                VolumeOp::SetMode("l1".into(), 0o755),
+                VolumeOp::RemoveXattr("l1".into(), CAPABILITY),
+                VolumeOp::ClearPrivileges("l1".into()),
                 write("l1", 0, 5000, 34),
             ],
         ),
-        operation("lock-ranges", "f", [Step::LockRanges("f".into(), 3)]),
-        operation("locks-grow-tree", "f", [Step::LockRanges("f".into(), 20)]),
+        operation("lock-ranges", "f", [VolumeOp::LockRanges("f".into(), 3)]),
+        operation("locks-grow-tree", "f", [VolumeOp::LockRanges("f".into(), 20)]),
         operation(
             "locks-free-tree",
             "f",
-            [Step::LockRanges("f".into(), 20), Step::LeaveRanges("f".into())],
+            [VolumeOp::LockRanges("f".into(), 20), VolumeOp::LeaveRanges("f".into())],
         ),
     ]
 }
@@ -317,9 +330,9 @@ fn attributes() -> Vec<Operation> {
 /// Background work of the volume.
 fn services() -> Vec<Operation> {
     vec![
-        Operation { name: "sync", steps: vec![], sync: Step::Sync },
-        Operation { name: "checkpoint", steps: vec![Step::Idle(5500)], sync: Step::Sync },
-        Operation { name: "lock-transfer", steps: vec![Step::PeerScans], sync: Step::Sync },
+        Operation { name: "sync", steps: vec![], sync: VolumeOp::Sync },
+        Operation { name: "checkpoint", steps: vec![VolumeOp::Idle(5500)], sync: VolumeOp::Sync },
+        Operation { name: "lock-transfer", steps: vec![VolumeOp::PeerScans], sync: VolumeOp::Sync },
     ]
 }
 
@@ -350,7 +363,7 @@ pub fn of_two_hosts() -> Vec<Operation> {
             "peer-freezes-both",
             "k",
             [
-                Step::Open("k".into()),
+                VolumeOp::Open("k".into()),
                 write("k", 1000, 3000, 68),
                 peer(snapshot_both()),
                 write("k", 2000, 3000, 69),
@@ -360,17 +373,17 @@ pub fn of_two_hosts() -> Vec<Operation> {
             "peer-clones-and-resizes",
             "k",
             [
-                Step::Open("k".into()),
+                VolumeOp::Open("k".into()),
                 write("k", 1000, 3000, 71),
-                peer(Step::Clone { from: "k".into(), snapshot: None, to: "d/c".into() }),
-                peer(Step::ResizeDisk("k".into(), 700_000)),
+                peer(VolumeOp::Clone { from: "k".into(), snapshot: None, to: "d/c".into() }),
+                peer(VolumeOp::ResizeDisk("k".into(), 700_000)),
                 write("k", 650_000, 3000, 72),
             ],
         ),
         Operation {
             name: "peer-unlinks",
-            steps: vec![write("f", 0, 6000, 43), peer(Step::Unlink("f".into()))],
-            sync: peer(Step::Fsync(String::new())),
+            steps: vec![write("f", 0, 6000, 43), peer(VolumeOp::Unlink("f".into()))],
+            sync: peer(VolumeOp::Fsync(String::new())),
         },
         Operation {
             name: "peer-renames",
@@ -378,7 +391,7 @@ pub fn of_two_hosts() -> Vec<Operation> {
                 create("d/new", FileKind::File),
                 peer(rename("d/new", "f", RenameMode::Replace)),
             ],
-            sync: peer(Step::Fsync("d".into())),
+            sync: peer(VolumeOp::Fsync("d".into())),
         },
     ]
 }
@@ -394,8 +407,8 @@ pub fn of_a_full_volume() -> Vec<Operation> {
     let more = fallocate(BALLAST, BALLAST_END, 1, Fallocate::Allocate { keep_size });
     vec![
         operation("init-limit-moves", BALLAST, [more.clone()]),
-        operation("volume-grows", BALLAST, [Step::Grow, more.clone()]),
-        operation("peer-grows-volume", BALLAST, [peer(Step::Grow), more]),
+        operation("volume-grows", BALLAST, [VolumeOp::Grow, more.clone()]),
+        operation("peer-grows-volume", BALLAST, [peer(VolumeOp::Grow), more]),
     ]
 }
 
@@ -533,7 +546,7 @@ mod tests {
     #[test]
     fn every_step_is_tried() {
         let steps = include_str!("step.rs");
-        let (_, variants) = steps.split_once("pub enum Step {").expect("the enum");
+        let (_, variants) = steps.split_once("pub enum VolumeOp {").expect("the enum");
         let (variants, _) = variants.split_once("\n}").expect("its end");
         let all: Vec<Operation> = [operations(), of_two_hosts(), of_a_full_volume()].concat();
         let mut tried: String =

@@ -17,7 +17,7 @@ pub const EXTENT: u64 = 256 << 10;
 
 /// One operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum VolumeOp {
     /// `Directories::create_buffered`, and so `Directories::create`: a file of any kind.
     Create {
         /// The new path.
@@ -175,15 +175,15 @@ pub enum Step {
     /// Another host reads everything, which forces the release of all locks.
     PeerScans,
     /// Another host executes the step.
-    Peer(Box<Step>),
+    Peer(Box<VolumeOp>),
     /// `Volume::unmount`, of the other host first.
     Unmount,
 }
 
-impl Step {
+impl VolumeOp {
     /// Whether the step needs a second host.
     pub fn needs_peer(&self) -> bool {
-        matches!(self, Step::PeerScans | Step::Peer(_))
+        matches!(self, VolumeOp::PeerScans | VolumeOp::Peer(_))
     }
 }
 

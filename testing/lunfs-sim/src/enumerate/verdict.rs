@@ -11,7 +11,7 @@ use std::rc::Rc;
 use super::listing::{FileState, Listing, hash, unit};
 use super::model::{Node, Number, SET_IDS, Tree};
 use super::recorder::UNIT;
-use super::step::{CAPABILITY, Step};
+use super::step::{CAPABILITY, VolumeOp};
 
 /// Bytes of an extent.
 const EXTENT: u64 = 256 << 10;
@@ -31,14 +31,14 @@ pub struct Limits {
 
 /// The volume after each step; the first one is before all of them.
 pub struct History {
-    steps: Vec<Step>,
+    steps: Vec<VolumeOp>,
     trees: Vec<Tree>,
     succeeds: Vec<bool>,
 }
 
 impl History {
     /// Runs the steps on the model.
-    pub fn new(start: Tree, steps: &[Step]) -> History {
+    pub fn new(start: Tree, steps: &[VolumeOp]) -> History {
         let (mut trees, mut succeeds) = (vec![start], Vec::new());
         for step in steps {
             let mut next = trees[trees.len() - 1].clone();
@@ -62,40 +62,40 @@ impl History {
     pub fn end(&self, limits: &mut Limits, index: usize) {
         let now = &self.trees[index + 1];
         let step = match &self.steps[index] {
-            Step::Peer(step) => step,
+            VolumeOp::Peer(step) => step,
             step => step,
         };
         match step {
-            Step::Fsync(path) | Step::ResizeDisk(path, _) | Step::SetRole(path, _)
+            VolumeOp::Fsync(path) | VolumeOp::ResizeDisk(path, _) | VolumeOp::SetRole(path, _)
                 if self.succeeds[index] =>
             {
                 limits.names = index + 1;
                 limits.files.extend(now.find(path).map(|number| (number, index + 1)));
             }
-            Step::SnapshotAll(paths, _) if self.succeeds[index] => {
+            VolumeOp::SnapshotAll(paths, _) if self.succeeds[index] => {
                 limits.names = index + 1;
                 let disks = paths.iter().filter_map(|path| now.find(path));
                 limits.files.extend(disks.map(|number| (number, index + 1)));
             }
-            Step::ClearPrivileges(path) => limits.unprivileged.extend(now.find(path)),
-            Step::Sync | Step::Unmount => {
+            VolumeOp::ClearPrivileges(path) => limits.unprivileged.extend(now.find(path)),
+            VolumeOp::Sync | VolumeOp::Unmount => {
                 limits.names = index + 1;
                 limits.files.extend(now.nodes.keys().map(|number| (*number, index + 1)));
             }
             // A snapshot makes its contents durable.
-            Step::Snapshot(path, _)
-            | Step::Rollback(path, _)
-            | Step::SnapshotTarget(path, _)
-            | Step::ResetTarget(path, ..)
-            | Step::Clone { from: path, snapshot: None, .. }
+            VolumeOp::Snapshot(path, _)
+            | VolumeOp::Rollback(path, _)
+            | VolumeOp::SnapshotTarget(path, _)
+            | VolumeOp::ResetTarget(path, ..)
+            | VolumeOp::Clone { from: path, snapshot: None, .. }
                 if self.succeeds[index] =>
             {
-                let step = if matches!(step, Step::Clone { .. }) { index } else { index + 1 };
+                let step = if matches!(step, VolumeOp::Clone { .. }) { index } else { index + 1 };
                 limits.names = limits.names.max(step);
                 limits.files.extend(now.find(path).map(|number| (number, index + 1)));
             }
             // A lock is released only after its blocks are checkpointed and flushed (R6).
-            Step::PeerScans => limits.names = index + 1,
+            VolumeOp::PeerScans => limits.names = index + 1,
             _ => {}
         }
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use lunfs_core::env::Instant;
-use lunfs_rules::ha::agent::{Action, Agent, Event, Failure, Found, Job, Phase, Sight};
+use lunfs_rules::ha::agent::{Action, Agent, Event, Failure, Found, Job, Observation, Phase};
 use lunfs_rules::ha::cause::{Cause, Kind};
 use lunfs_rules::ha::definition::Origin;
 use lunfs_rules::ha::lock::Mode;
@@ -35,7 +35,7 @@ struct Pending {
 #[derive(Default)]
 pub struct Process {
     rules: Agent,
-    pub sight: Sight,
+    pub sight: Observation,
     jobs: Vec<Pending>,
     /// The tickets that it has filed for starts.
     claims: BTreeSet<String>,

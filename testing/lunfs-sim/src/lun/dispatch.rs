@@ -5,7 +5,7 @@ use std::rc::Rc;
 use lunfs_format::{kind, kind_of};
 
 use super::faults::{Execution, Fate, MILLISECOND, Request};
-use super::plan::{self, Step};
+use super::plan::{self, RequestStep};
 use super::{Inner, SharedLun, bad_blocks};
 
 impl SharedLun {
@@ -18,7 +18,7 @@ impl SharedLun {
         if self.machine_of(op.owner).is_some() {
             // The stall of one machine lies before the array, that of the whole LUN inside it.
             let sent = self.executor.now().max(stalled_until.get(&op.owner).copied().unwrap_or(0));
-            op.steps = vec![(sent + self.rng.below(MILLISECOND / 20), Step::Arrive)];
+            op.steps = vec![(sent + self.rng.below(MILLISECOND / 20), RequestStep::Arrive)];
             drop(inner);
         } else {
             drop(inner);

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use super::medium::Medium;
-use super::plan::{Step, Verdict};
+use super::plan::{RequestStep, Verdict};
 use super::reads::Reads;
 use super::{DRAIN_MAX, Inner, SharedLun, index, plan};
 use crate::executor::Owner;
@@ -98,8 +98,8 @@ impl SharedLun {
         let mut inner = self.inner.borrow_mut();
         for op in inner.ops.values_mut().filter(|op| op.may_change() && !op.touched.is_empty()) {
             for (_, step) in &mut op.steps {
-                if *step == Step::Complete(Verdict::Actual) {
-                    *step = Step::Complete(Verdict::InDoubt);
+                if *step == RequestStep::Complete(Verdict::Actual) {
+                    *step = RequestStep::Complete(Verdict::InDoubt);
                 }
             }
         }

@@ -8,7 +8,7 @@ use lunfs_testkit::Nexus;
 
 use super::faults::Request;
 use super::medium::{Bytes, CompletedAt};
-use super::plan::{Step, Steps, Units};
+use super::plan::{RequestStep, Steps, Units};
 use super::reply::Reply;
 use crate::executor::Owner;
 
@@ -96,7 +96,8 @@ impl Op {
 
     /// Whether it has reached the device and will still modify it.
     pub fn may_land(&self) -> bool {
-        self.may_change() && self.steps.iter().any(|(_, step)| matches!(step, Step::Touch(_)))
+        self.may_change()
+            && self.steps.iter().any(|(_, step)| matches!(step, RequestStep::Touch(_)))
     }
 
     /// The write's bytes, shared.

@@ -49,7 +49,7 @@ pub enum Units {
 
 /// One step of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum RequestStep {
     /// The request leaves its machine for the array.
     Arrive,
     /// These blocks are read, written or compared.
@@ -63,7 +63,7 @@ pub enum Step {
 }
 
 /// The steps of a request, with their times.
-pub type Steps = Vec<(u64, Step)>;
+pub type Steps = Vec<(u64, RequestStep)>;
 
 /// The inputs of a plan.
 #[derive(Clone, Copy, Debug)]
@@ -96,13 +96,13 @@ fn touches(steps: &mut Steps, count: u32, only: Option<&[u32]>, window: Window, 
     let when = || rng.between(window.from, window.to);
     if portions == 1 {
         let units = only.map_or(Units::All, |only| Units::Some(runs(only.iter().copied())));
-        steps.push((when(), Step::Touch(units)));
+        steps.push((when(), RequestStep::Touch(units)));
         return;
     }
     let unit_at = |index: u32| only.map_or(index, |only| only[index as usize]);
     let mut push = |runs: Runs| {
         if !runs.is_empty() {
-            steps.push((when(), Step::Touch(Units::Some(runs))));
+            steps.push((when(), RequestStep::Touch(Units::Some(runs))));
         }
     };
     if rng.percent(50) {
@@ -194,7 +194,7 @@ pub fn plan(
     }
     let landed = steps.iter().map(|&(at, _)| at).max().unwrap_or(done);
     if fua && !steps.is_empty() && fate != Fate::Unflushed {
-        steps.push((rng.between(landed, landed.max(completion)), Step::Harden));
+        steps.push((rng.between(landed, landed.max(completion)), RequestStep::Harden));
     }
     let verdict = match fate {
         Fate::Usual | Fate::Doubled | Fate::LateCompletion => Verdict::Actual,
@@ -202,7 +202,7 @@ pub fn plan(
         Fate::Failed => Verdict::Failed,
         Fate::Unflushed => Verdict::Unflushed,
     };
-    steps.push((completion, Step::Complete(verdict)));
+    steps.push((completion, RequestStep::Complete(verdict)));
     // The sort is stable, so simultaneous steps keep their order: access, harden, complete.
     steps.sort_by_key(|&(at, _)| at);
     steps
@@ -238,7 +238,7 @@ pub fn last_steps(units: &[u32], now: u64, drained: u64, rng: &SeededRng) -> Ste
     let window = Window { from: now, to: end, portions: PORTIONS_MAX };
     touches(&mut steps, 0, Some(&left), window, rng);
     steps.sort_by_key(|&(at, _)| at);
-    steps.push((end, Step::Gone));
+    steps.push((end, RequestStep::Gone));
     steps
 }
 
@@ -258,14 +258,14 @@ mod tests {
             let steps = plan(Request::Read, count, false, Fate::Usual, timing, &rng);
             let mut touched = vec![0; count as usize];
             for (at, step) in &steps {
-                let Step::Touch(units) = step else { continue };
+                let RequestStep::Touch(units) = step else { continue };
                 assert!(*at >= 5);
                 let all = 0..count;
                 let runs = if let Units::Some(runs) = units { &runs[..] } else { from_ref(&all) };
                 runs.iter().cloned().flatten().for_each(|unit| touched[unit as usize] += 1);
             }
             assert!(touched.iter().all(|&times| times == 1), "{touched:?}");
-            assert!(matches!(steps.last(), Some((_, Step::Complete(Verdict::Actual)))));
+            assert!(matches!(steps.last(), Some((_, RequestStep::Complete(Verdict::Actual)))));
         }
     }
 }

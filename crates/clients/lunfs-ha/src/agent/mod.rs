@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use lunfs_api::ha::Change;
-use lunfs_rules::ha::agent::{self, Action, Edit, Event, Job, Phase, Sight};
+use lunfs_rules::ha::agent::{self, Action, Edit, Event, Job, Observation, Phase};
 use lunfs_rules::ha::cause::{Cause, Kind};
 use lunfs_rules::ha::lock::Outcome;
 use lunfs_sys::boottime;
@@ -56,7 +56,7 @@ struct Agent<'a, 'e> {
     options: &'e Options<'e>,
     threads: &'a Scope<'a, 'e>,
     rules: agent::Agent,
-    sight: Sight,
+    sight: Observation,
     reader: Reader,
     published: Published,
     probe: Probe,
@@ -80,7 +80,7 @@ pub fn run(site: &Site, options: &Options<'_>) {
             options,
             threads,
             rules: agent::Agent::default(),
-            sight: Sight::default(),
+            sight: Observation::default(),
             reader: Reader::default(),
             published: Published::default(),
             probe: Probe::start(site.point.clone()),

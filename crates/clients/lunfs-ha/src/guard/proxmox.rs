@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use crate::process::Process;
 use crate::site::Site;
-use crate::ticket::{Order, Target, Ticket};
+use crate::ticket::{GuardOrder, Target, Ticket};
 
 /// The PID files of qemu-server.
 const RUNNING: &str = "/var/run/qemu-server";
@@ -32,7 +32,10 @@ pub fn watch(site: &Site, images: &Path, is_on: bool) -> Result<()> {
     if known.is_empty() {
         let (point, volume, lock) = (encode(&site.point), site.lease()?.volume, String::new());
         let id = u64::from_le_bytes(lunfs_sys::random_bytes());
-        Ticket::file(id, Order { point, volume, lock, delay_ms: 0, target, uuid: String::new() })?;
+        Ticket::file(
+            id,
+            GuardOrder { point, volume, lock, delay_ms: 0, target, uuid: String::new() },
+        )?;
     }
     super::ensure(site.launch).map(drop)
 }

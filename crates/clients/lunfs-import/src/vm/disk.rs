@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use anyhow::{Context, Result, ensure};
 use lunfs_api::reply::JobKind;
 use lunfs_api::source::{Origin, Properties, SourceState, VmwareDisk};
-use lunfs_api::transfer::{Peer, Role, RoleKind, Step, Version};
+use lunfs_api::transfer::{Peer, Role, RoleKind, TransferStep, Version};
 use lunfs_client::disk::Disk;
 use lunfs_format::xattr::{IMPORTED_XATTR, LINEAGE_XATTR};
 use lunfs_image::survey::VmDisk;
@@ -16,7 +16,7 @@ use lunfs_mover::plan::{TEMPORARY, digest};
 use lunfs_mover::room::Room;
 use lunfs_mover::target::{self, Target};
 
-use super::Order;
+use super::VmImport;
 use super::inspect::{self, identity, whole_identity};
 use super::stages::{Kept, Level, Stage, plan};
 use crate::chains::Copy;
@@ -24,7 +24,7 @@ use crate::partial::temporary_file;
 
 /// The import of one disk.
 pub struct Transfer<'a> {
-    order: &'a Order<'a>,
+    order: &'a VmImport<'a>,
     from: &'a inspect::Disk,
     pub to: Disk,
     /// An earlier run has given it its name.
@@ -37,7 +37,7 @@ pub struct Transfer<'a> {
 
 impl<'a> Transfer<'a> {
     /// Finds its place.
-    pub fn new(order: &'a Order<'a>, index: usize) -> Result<Transfer<'a>> {
+    pub fn new(order: &'a VmImport<'a>, index: usize) -> Result<Transfer<'a>> {
         let (found, from) = (order.vm.found, &order.vm.disks[index]);
         let to = order.layout.place(&order.layout.disks[index], from.data)?;
         let id = digest(&format!("{}/{index}", found.vm.uuid.as_ref().unwrap_or(&found.vm.name)));
@@ -118,7 +118,7 @@ impl<'a> Transfer<'a> {
         target.disk.delete_snapshots(|it| !plan.valid.contains(it))?;
         for Stage { links, delta } in &plan.stages {
             let chain = &from.chain.prefix(links.end);
-            pace.begin(Step::Copying, chain.size());
+            pace.begin(TransferStep::Copying, chain.size());
             target.apply(delta, |open, progress| {
                 let copy =
                     Copy { chain, since: links.start, to: &open.file, room: Some(open.room), pace };

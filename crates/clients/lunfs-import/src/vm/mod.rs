@@ -30,7 +30,7 @@ use self::inspect::Inspected;
 use self::layout::Layout;
 
 /// What to import, and how.
-pub struct Order<'a> {
+pub struct VmImport<'a> {
     /// The VM.
     pub vm: &'a Inspected<'a>,
     /// Its new files.
@@ -54,7 +54,7 @@ pub struct Outcome {
     pub warnings: Vec<String>,
 }
 
-impl Order<'_> {
+impl VmImport<'_> {
     /// Imports the VM, or the frozen links of a running one.
     pub fn run(&self) -> Result<Outcome> {
         let mut outcome = Outcome::default();

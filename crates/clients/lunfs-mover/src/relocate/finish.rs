@@ -8,12 +8,12 @@ use lunfs_api::request::{self, Protocol};
 use lunfs_api::transfer::{History, Role, RoleKind};
 use lunfs_client::failure::is_refused_by;
 use lunfs_rules::disk_state::{Condition, Operation};
-use lunfs_rules::relocation::{Outcome, Step};
+use lunfs_rules::relocation::{MoveStep, Outcome};
 use lunfs_sys::run::export_names::create_directories;
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::{FILE_EXPORTS, file_exports};
 
-use super::{Order, PREDECESSOR_XATTR, boot, link};
+use super::{MoveRequest, PREDECESSOR_XATTR, boot, link};
 use crate::mirror::{self, has_role};
 use crate::{archived, traits};
 
@@ -21,10 +21,10 @@ use crate::{archived, traits};
 const CHECKS_MAX: usize = 10;
 
 pub(super) struct Finish<'a> {
-    order: &'a Order<'a>,
+    order: &'a MoveRequest<'a>,
     /// The source was thick, and had all its space.
     was_allocated: bool,
-    /// That of the source, from `Step::Name` on.
+    /// That of the source, from `MoveStep::Name` on.
     role: Role,
     /// The target still had its role then.
     is_incoming: bool,
@@ -32,18 +32,18 @@ pub(super) struct Finish<'a> {
 }
 
 impl<'a> Finish<'a> {
-    pub fn new(order: &'a Order<'a>, was_allocated: bool) -> Finish<'a> {
+    pub fn new(order: &'a MoveRequest<'a>, was_allocated: bool) -> Finish<'a> {
         let (role, is_incoming, warnings) = Default::default();
         Finish { order, was_allocated, role, is_incoming, warnings }
     }
 
-    pub fn execute(&mut self, step: Step) -> Result<Outcome> {
+    pub fn execute(&mut self, step: MoveStep) -> Result<Outcome> {
         match step {
-            Step::Name => self.name(),
-            Step::Pass => self.pass(),
-            Step::Open => self.open(),
-            Step::Export => self.export(),
-            Step::Retire => self.retire(),
+            MoveStep::Name => self.name(),
+            MoveStep::Pass => self.pass(),
+            MoveStep::Open => self.open(),
+            MoveStep::Export => self.export(),
+            MoveStep::Retire => self.retire(),
             _ => unreachable!("R31: a move that has committed does not go back"),
         }?;
         Ok(Outcome::Done)
@@ -58,7 +58,7 @@ impl<'a> Finish<'a> {
     }
 
     fn name(&mut self) -> Result<()> {
-        let Order { source, to, .. } = *self.order;
+        let MoveRequest { source, to, .. } = *self.order;
         let History { id, role, .. } = source.history()?;
         let promoted = || format!("{} has just been promoted", source.shown());
         self.role = role.filter(|it| it.kind == RoleKind::Moved).with_context(promoted)?;
@@ -86,7 +86,7 @@ impl<'a> Finish<'a> {
     }
 
     fn pass(&mut self) -> Result<()> {
-        let Order { source, to, .. } = *self.order;
+        let MoveRequest { source, to, .. } = *self.order;
         if self.role.parked.is_empty() {
             return Ok(());
         }
@@ -109,7 +109,7 @@ impl<'a> Finish<'a> {
     }
 
     fn open(&self) -> Result<()> {
-        let Order { source, to, .. } = *self.order;
+        let MoveRequest { source, to, .. } = *self.order;
         // Another command may have finished this move, and have begun the next.
         if self.is_incoming && has_role(&to.history()?, &RoleKind::Incoming, &source.history()?.id)
         {
@@ -148,7 +148,7 @@ impl<'a> Finish<'a> {
     }
 
     fn retire(&mut self) -> Result<()> {
-        let Order { source, to, .. } = *self.order;
+        let MoveRequest { source, to, .. } = *self.order;
         let new = to.history()?;
         let is_published = new.role.as_ref().is_none_or(|role| role.kind == RoleKind::Replica);
         let has_moved = is_published && has_role(&source.history()?, &RoleKind::Moved, &new.id);
@@ -165,7 +165,7 @@ impl<'a> Finish<'a> {
     }
 
     fn remove_source(&mut self) -> Result<()> {
-        let Order { source, to, keeps_name, .. } = *self.order;
+        let MoveRequest { source, to, keeps_name, .. } = *self.order;
         let has_vm = !self.role.parked.is_empty();
         for _ in 0..if has_vm { CHECKS_MAX } else { 0 } {
             if !source

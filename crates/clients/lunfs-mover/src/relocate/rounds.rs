@@ -7,9 +7,9 @@ use lunfs_api::request::{self, Protocol};
 use lunfs_api::transfer::{self, History, Role, Version};
 use lunfs_api::{ErrorKind, Request};
 use lunfs_client::failure::{is_reply, is_too_old};
-use lunfs_rules::relocation::{Outcome, Step};
+use lunfs_rules::relocation::{MoveStep, Outcome};
 
-use super::{Order, boot, prepare_commit};
+use super::{MoveRequest, boot, prepare_commit};
 use crate::mirror::Mirror;
 use crate::plan::TEMPORARY;
 use crate::room::Room;
@@ -25,7 +25,7 @@ const SUSPENSION: Duration = Duration::from_secs(5);
 
 pub(super) struct Rounds<'a, 'b> {
     mirror: &'a mut Mirror<'b>,
-    order: &'a Order<'a>,
+    order: &'a MoveRequest<'a>,
     round: u32,
     commits: u32,
     /// The duration of the last round.
@@ -39,26 +39,32 @@ pub(super) struct Rounds<'a, 'b> {
 }
 
 impl<'a, 'b> Rounds<'a, 'b> {
-    pub fn new(mirror: &'a mut Mirror<'b>, order: &'a Order<'a>) -> Rounds<'a, 'b> {
+    pub fn new(mirror: &'a mut Mirror<'b>, order: &'a MoveRequest<'a>) -> Rounds<'a, 'b> {
         let (round, commits, last, role, parks) = Default::default();
         Rounds { mirror, order, round, commits, took: Duration::MAX, last, role, parks }
     }
 
     /// `None`: the step follows the commit.
-    pub fn execute(&mut self, step: Step) -> Option<Result<Outcome>> {
+    pub fn execute(&mut self, step: MoveStep) -> Option<Result<Outcome>> {
         let result = match step {
-            Step::Copy => return Some(self.copy_round()),
-            Step::Suspend => self.suspend(),
-            Step::CopyRest => self.copy(transfer::Step::CatchingUp),
-            Step::Commit => self.commit(),
-            Step::Resume => {
+            MoveStep::Copy => return Some(self.copy_round()),
+            MoveStep::Suspend => self.suspend(),
+            MoveStep::CopyRest => self.copy(transfer::TransferStep::CatchingUp),
+            MoveStep::Commit => self.commit(),
+            MoveStep::Resume => {
                 self.resume();
                 Ok(())
             }
-            Step::Name | Step::Pass | Step::Open | Step::Export | Step::Retire => return None,
+            MoveStep::Name
+            | MoveStep::Pass
+            | MoveStep::Open
+            | MoveStep::Export
+            | MoveStep::Retire => return None,
         };
         Some(match result {
-            Ok(()) if step == Step::Commit => self.mirror.target.release().map(|()| Outcome::Done),
+            Ok(()) if step == MoveStep::Commit => {
+                self.mirror.target.release().map(|()| Outcome::Done)
+            }
             Ok(()) => Ok(Outcome::Done),
             Err(e) if is_reply(&e, &ErrorKind::Busy) && self.commits < COMMITS_MAX => {
                 Ok(Outcome::NotYet)
@@ -78,8 +84,8 @@ impl<'a, 'b> Rounds<'a, 'b> {
             self.took.as_secs_f64()
         );
         let step = match self.took {
-            Duration::MAX => self.check_exports().map(|_| transfer::Step::Copying)?,
-            _ => transfer::Step::CatchingUp,
+            Duration::MAX => self.check_exports().map(|_| transfer::TransferStep::Copying)?,
+            _ => transfer::TransferStep::CatchingUp,
         };
         let (began, before) = (Instant::now(), self.took);
         let planned = self.order.source.history()?.versions;
@@ -131,9 +137,9 @@ impl<'a, 'b> Rounds<'a, 'b> {
         }
     }
 
-    fn copy(&mut self, step: transfer::Step) -> Result<()> {
+    fn copy(&mut self, step: transfer::TransferStep) -> Result<()> {
         self.last = self.order.source.snapshot(&self.mirror.prefix)?;
-        if step == transfer::Step::Copying {
+        if step == transfer::TransferStep::Copying {
             archived::seed(self.order.source, &self.mirror.target, &self.last)?;
         }
         self.mirror.reach(&self.last, |_| true, step)

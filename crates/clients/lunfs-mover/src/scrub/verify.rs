@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use lunfs_api::ErrorKind;
-use lunfs_api::transfer::{RoleKind, Step};
+use lunfs_api::transfer::{RoleKind, TransferStep};
 use lunfs_client::failure::failure_of;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -180,7 +180,7 @@ impl<'a> Pass<'a> {
             }
         }
         let pace = &self.job.pace;
-        pace.begin(Step::Verifying, own.len() as u64 * EXTENT);
+        pace.begin(TransferStep::Verifying, own.len() as u64 * EXTENT);
         let pieces = own.chunk_by(|a, b| a + 1 == *b && !(b * EXTENT).is_multiple_of(PIECE));
         let work = |extents: &[u64]| {
             let bytes = extents.len() as u64 * EXTENT;

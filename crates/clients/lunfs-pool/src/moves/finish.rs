@@ -11,7 +11,7 @@ use lunfs_client::disk::{Disk, call};
 use lunfs_client::records::Records;
 use lunfs_mover::job::Options;
 use lunfs_mover::plan::digest;
-use lunfs_mover::relocate::{Order, relocate, unfinished};
+use lunfs_mover::relocate::{MoveRequest, relocate, unfinished};
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::errln;
 
@@ -64,7 +64,8 @@ pub fn finish_disk(from: &Member, to: &Member, name: &Path) -> Result<()> {
     if let Some(other) = users_of(source)?.iter().find(|it| **it != host) {
         bail!("host {other} still uses it: repeat the command of the move there");
     }
-    let order = Order { source, to, pause_max: GRACE, assume_reconnect: false, keeps_name: true };
+    let order =
+        MoveRequest { source, to, pause_max: GRACE, assume_reconnect: false, keeps_name: true };
     relocate(&order, &Options::default())?.warning.inspect(|it| errln!("{}: {it}", to.shown()));
     Ok(())
 }
@@ -112,8 +113,13 @@ fn finish_outside_pools(path: &Path) -> Result<()> {
     });
     while let Some([source, to]) = &find() {
         if began.elapsed() > GRACE / 2 {
-            let order =
-                Order { source, to, pause_max: GRACE, assume_reconnect: false, keeps_name: false };
+            let order = MoveRequest {
+                source,
+                to,
+                pause_max: GRACE,
+                assume_reconnect: false,
+                keeps_name: false,
+            };
             let finished = relocate(&order, &Options::default()).map(drop);
             // Another process may have been faster.
             return if find().is_some() { finished } else { Ok(()) };

@@ -13,7 +13,7 @@ use lunfs_sys::text::encode;
 use super::finish;
 use crate::Named;
 use crate::resolve::{self, Spot, typed};
-use crate::verdict::Sight;
+use crate::verdict::NameState;
 
 /// The paths of the old disk and the new one. `to` is the argument, and `new` the path that it
 /// stands for. But `/@POOL/NAME` keeps its name if `to` is the mount point of a member.
@@ -21,7 +21,9 @@ pub fn ends(source: &Path, to: &Path, new: PathBuf) -> Result<[PathBuf; 2]> {
     let mut old = resolve::entry(source)?;
     if let Some(Named { pool, name, .. }) = resolve::spelled(source)? {
         // After the commit the name leads to the new disk, but the same command must finish.
-        if let Some(at) = pool.sights(&name)?.iter().position(|it| matches!(it, Sight::Moved(_))) {
+        if let Some(at) =
+            pool.sights(&name)?.iter().position(|it| matches!(it, NameState::Moved(_)))
+        {
             old = pool.members[at].point.join(&name);
         }
         let point = std::path::absolute(to)?;
@@ -53,7 +55,7 @@ pub fn admit(source: &Disk, to: &Disk) -> Result<Option<Vec<File>>> {
             "{} has that name too, or an unfinished move of it; nothing was done",
             encode(&other.point)
         );
-        let is_clear = matches!(sight, Sight::Absent | Sight::Down(_));
+        let is_clear = matches!(sight, NameState::Absent | NameState::Down(_));
         ensure!(is_party || is_clear, refused(ErrorKind::Exists, why));
     }
     Ok(Some(locks))

@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request::{self, Occasion};
-use lunfs_api::transfer::Step;
+use lunfs_api::transfer::TransferStep;
 use lunfs_client::disk::{Disk, call};
 use lunfs_format::xattr::COMPARED_XATTR;
 use lunfs_mover::import::import;
@@ -233,7 +233,7 @@ pub fn move_file(from: &Side, to: &Side, options: &Options) -> Result<()> {
 
 fn fill(original: &File, copy: &File, room: &Room, pace: &Pace) -> Result<()> {
     let found = original.metadata()?;
-    pace.begin(Step::Copying, found.len().min(found.blocks() * 512));
+    pace.begin(TransferStep::Copying, found.len().min(found.blocks() * 512));
     copy.set_len(found.len())?;
     import(original, found.len(), copy, pace, |_| room.ensure(1).map(drop))?;
     Ok(copy.sync_all()?)

@@ -9,7 +9,7 @@ use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::failure_of;
 use lunfs_mover::job::Options;
-use lunfs_mover::relocate::{self, Order};
+use lunfs_mover::relocate::{self, MoveRequest};
 use lunfs_mover::scrub;
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::text::{decode, encode};
@@ -19,7 +19,7 @@ use super::domains;
 use super::finish::{disk_on, finish_disk, users_of};
 use super::plain::{self, Side};
 use super::queue::{Limits, Move, Queue};
-use crate::verdict::{ARRIVING, LEAVING, LEFT, Sight};
+use crate::verdict::{ARRIVING, LEAVING, LEFT, NameState};
 use crate::{Member, Pool, tree};
 
 /// The result of an entry.
@@ -34,7 +34,7 @@ pub enum Outcome {
 
 /// What an entry needs next.
 #[derive(Debug, PartialEq, Eq)]
-enum Step {
+enum EntryAction {
     Nothing,
     /// The move to the member at this position has committed.
     FinishDisk(usize),
@@ -47,27 +47,27 @@ enum Step {
     Begin,
 }
 
-fn step_for(sights: &[Sight], from: usize) -> Step {
-    use Sight::*;
-    let find = |is_it: &dyn Fn(&Sight) -> bool| {
+fn step_for(sights: &[NameState], from: usize) -> EntryAction {
+    use NameState::*;
+    let find = |is_it: &dyn Fn(&NameState) -> bool| {
         (0..sights.len()).find(|at| *at != from && is_it(&sights[*at]))
     };
     match &sights[from] {
         Moved(id) => {
             find(&|it| matches!(it, Disk(own) | Incoming(own) | Partial(own) if own == id))
-                .map_or(Step::Stranded, Step::FinishDisk)
+                .map_or(EntryAction::Stranded, EntryAction::FinishDisk)
         }
         // A member that is down may have the copy, and a file of that name be another.
         Left => find(&|it| *it == Arriving)
             .or(find(&|it| matches!(it, File | Disk(_)))
                 .filter(|_| find(&|it| matches!(it, Down(_))).is_none()))
-            .map_or(Step::Stranded, Step::FinishFile),
+            .map_or(EntryAction::Stranded, EntryAction::FinishFile),
         own @ (File | Disk(_) | Link { .. }) => {
-            let is_twin = |it: &Sight| matches!(it, Link { .. }) && it == own;
+            let is_twin = |it: &NameState| matches!(it, Link { .. }) && it == own;
             find(&|it| !matches!(it, Absent | Down(_) | Partial(_) | Arriving) && !is_twin(it))
-                .map_or(Step::Begin, Step::Duplicate)
+                .map_or(EntryAction::Begin, EntryAction::Duplicate)
         }
-        _ => Step::Nothing,
+        _ => EntryAction::Nothing,
     }
 }
 
@@ -98,35 +98,36 @@ impl Task<'_> {
         }
         let at = members.iter().position(|it| it.volume == from.volume).context("it has left")?;
         let sights = pool.sights(name)?;
-        let down = members.iter().zip(&sights).find(|it| matches!(it.1, Sight::Down(_)));
+        let down = members.iter().zip(&sights).find(|it| matches!(it.1, NameState::Down(_)));
         match (step_for(&sights, at), down) {
-            (Step::FinishDisk(to), _) => match self.waiting_host()? {
+            (EntryAction::FinishDisk(to), _) => match self.waiting_host()? {
                 Some(host) => Ok(Outcome::Waits(Some(host))),
                 None => finish_disk(from, &members[to], name).map(|()| Outcome::Moved),
             },
-            (Step::FinishFile(to), _) => {
+            (EntryAction::FinishFile(to), _) => {
                 let (old, new) = (self.side(from)?, self.side(&members[to])?);
                 plain::conclude(&old, &new).map(|()| Outcome::Moved)
             }
             // A machine that lacks a member must not fail the moves that others can make.
             (_, Some(_)) => Ok(Outcome::Waits(None)),
-            (Step::Nothing, _) => {
-                let is_copy = |it: &Sight| matches!(it, Sight::Partial(_) | Sight::Arriving);
-                let is_gone = sights.iter().all(|it| *it == Sight::Absent || is_copy(it));
+            (EntryAction::Nothing, _) => {
+                let is_copy =
+                    |it: &NameState| matches!(it, NameState::Partial(_) | NameState::Arriving);
+                let is_gone = sights.iter().all(|it| *it == NameState::Absent || is_copy(it));
                 let Some(at) = sights.iter().position(is_copy).filter(|_| is_gone) else {
                     return Ok(Outcome::Obsolete);
                 };
                 bail!("it is gone: delete its unfinished copy on {}", encode(&members[at].point))
             }
-            (Step::Stranded, _) => bail!(
+            (EntryAction::Stranded, _) => bail!(
                 "its move has committed, but no member has the new file: repeat the command that \
                  has moved it, or see docs/pools.md"
             ),
-            (Step::Duplicate(other), _) => bail!(
+            (EntryAction::Duplicate(other), _) => bail!(
                 "{} has that name too: finish its move, or rename or delete one of them",
                 encode(&members[other].point)
             ),
-            (Step::Begin, _) => self.begin(&sights, &sights[at]),
+            (EntryAction::Begin, _) => self.begin(&sights, &sights[at]),
         }
     }
 
@@ -153,7 +154,7 @@ impl Task<'_> {
         Ok(users.pop().filter(|it| *it != self.host))
     }
 
-    fn begin(&self, sights: &[Sight], own: &Sight) -> Result<Outcome> {
+    fn begin(&self, sights: &[NameState], own: &NameState) -> Result<Outcome> {
         let Task { pool, from, ref name, entry, .. } = *self;
         let to = entry.to.as_ref().and_then(|it| pool.member(it));
         let to = to.filter(|it| !it.is_draining && (from.is_draining || !entry.is_drain));
@@ -161,15 +162,15 @@ impl Task<'_> {
         ensure!(!self.side(from)?.has(LEFT)?, "{}{LEFT} is an older file of that name", entry.name);
         for (member, sight) in pool.members.iter().zip(sights) {
             match sight {
-                Sight::Arriving => self.side(member)?.remove(ARRIVING)?,
-                Sight::Partial(_) if to.is_none_or(|it| it.volume != member.volume) => {
+                NameState::Arriving => self.side(member)?.remove(ARRIVING)?,
+                NameState::Partial(_) if to.is_none_or(|it| it.volume != member.volume) => {
                     relocate::abort(&disk_on(from, name)?, &disk_on(member, name)?)?;
                 }
                 _ => {}
             }
         }
         let Some(to) = to else { return Ok(Outcome::Obsolete) };
-        let disk = matches!(own, Sight::Disk(_)).then(|| disk_on(from, name)).transpose()?;
+        let disk = matches!(own, NameState::Disk(_)).then(|| disk_on(from, name)).transpose()?;
         let user = disk.as_ref().map(|it| self.user(it)).transpose()?.flatten();
         if user.is_some() || self.awaits_base(to)? {
             return Ok(Outcome::Waits(user));
@@ -187,7 +188,7 @@ impl Task<'_> {
         self.ensure_same_access(to)?;
         match (disk, own) {
             (Some(disk), _) => return self.move_disk(&disk, &disk_on(to, name)?),
-            (_, Sight::Link { .. }) => plain::move_link(&self.side(from)?, &self.side(to)?)?,
+            (_, NameState::Link { .. }) => plain::move_link(&self.side(from)?, &self.side(to)?)?,
             _ => plain::move_file(&self.side(from)?, &self.side(to)?, &self.options)?,
         }
         Ok(Outcome::Moved)
@@ -232,7 +233,7 @@ impl Task<'_> {
             // Only the refusal to part images is to be lifted, since the others follow.
             scrub::ensure_sound(source, &source.history()?.versions)?;
         }
-        let order = Order { source, to, pause_max, assume_reconnect, keeps_name: true };
+        let order = MoveRequest { source, to, pause_max, assume_reconnect, keeps_name: true };
         match relocate::relocate(&order, &Options { is_forced, ..self.options.clone() }) {
             Ok(done) => drop(done.warning.inspect(|it| errln!("{}: {it}", to.shown()))),
             // The unfinished disk would keep the target's guests at the margin.
@@ -252,29 +253,29 @@ impl Task<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::Sight::*;
-    use super::{Sight, Step, step_for};
+    use super::NameState::*;
+    use super::{EntryAction, NameState, step_for};
 
     #[test]
     fn an_original_is_given_up_only_for_its_own_copy() {
-        let with = |sight: fn(String) -> Sight| sight("new".into());
+        let with = |sight: fn(String) -> NameState| sight("new".into());
         let link = |to: &str| Link { at: "l".into(), target: to.into(), uid: 0 };
         for (sights, wanted) in [
-            (vec![Absent, Left, Arriving], Step::Nothing),
-            (vec![Arriving, File], Step::Nothing),
-            (vec![with(Moved), Absent, with(Partial)], Step::FinishDisk(2)),
-            (vec![with(Moved), with(Disk), with(Down)], Step::FinishDisk(1)),
-            (vec![with(Moved), Disk("other".into())], Step::Stranded),
-            (vec![Left, File, Arriving], Step::FinishFile(2)),
-            (vec![Left, File], Step::FinishFile(1)),
-            (vec![Left, File, with(Down)], Step::Stranded),
-            (vec![Left, Absent], Step::Stranded),
-            (vec![File, Arriving], Step::Begin),
-            (vec![File, Arriving, Left], Step::Duplicate(2)),
-            (vec![File, File], Step::Duplicate(1)),
-            (vec![with(Disk), with(Moved)], Step::Duplicate(1)),
-            (vec![link("x"), link("x")], Step::Begin),
-            (vec![link("x"), link("y")], Step::Duplicate(1)),
+            (vec![Absent, Left, Arriving], EntryAction::Nothing),
+            (vec![Arriving, File], EntryAction::Nothing),
+            (vec![with(Moved), Absent, with(Partial)], EntryAction::FinishDisk(2)),
+            (vec![with(Moved), with(Disk), with(Down)], EntryAction::FinishDisk(1)),
+            (vec![with(Moved), Disk("other".into())], EntryAction::Stranded),
+            (vec![Left, File, Arriving], EntryAction::FinishFile(2)),
+            (vec![Left, File], EntryAction::FinishFile(1)),
+            (vec![Left, File, with(Down)], EntryAction::Stranded),
+            (vec![Left, Absent], EntryAction::Stranded),
+            (vec![File, Arriving], EntryAction::Begin),
+            (vec![File, Arriving, Left], EntryAction::Duplicate(2)),
+            (vec![File, File], EntryAction::Duplicate(1)),
+            (vec![with(Disk), with(Moved)], EntryAction::Duplicate(1)),
+            (vec![link("x"), link("x")], EntryAction::Begin),
+            (vec![link("x"), link("y")], EntryAction::Duplicate(1)),
         ] {
             assert_eq!(step_for(&sights, 0), wanted, "{sights:?}");
         }

@@ -21,7 +21,7 @@ use super::queue::{FAILURE_MAX, Move, Queue};
 use super::remains::Obstacle;
 use super::task::{Outcome, Task};
 use super::{Tenants, domains};
-use crate::verdict::Sight;
+use crate::verdict::NameState;
 use crate::{Backlog, Member, Pool, tree};
 
 const RESCUE_INTERVAL: Duration = Duration::from_secs(10);
@@ -149,7 +149,7 @@ pub fn with_rescue<T>(pool: &Pool, tenants: &Tenants, work: impl FnOnce() -> T) 
 
 /// A guest may wait for such a move, so each pass tries it.
 fn has_committed(pool: &Pool, name: &Path) -> bool {
-    pool.sights(name).is_ok_and(|it| it.iter().any(|it| matches!(it, Sight::Moved(_))))
+    pool.sights(name).is_ok_and(|it| it.iter().any(|it| matches!(it, NameState::Moved(_))))
 }
 
 /// Tells this machine's monitoring what is left to do.

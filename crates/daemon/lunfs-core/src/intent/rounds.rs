@@ -10,7 +10,7 @@ use futures_util::future::select;
 use lunfs_format::INTENT_SECTORS;
 
 use super::record::Contents;
-use super::rules::{Step, decide_step};
+use super::rules::{IntentStep, decide_step};
 use super::{Intents, Request};
 use crate::env::IoError;
 use crate::reservation::{Generation, RETRY_PAUSE};
@@ -116,13 +116,13 @@ impl Intents {
             let rivals = self.rivals_for(at);
             let step =
                 decide_step(self.position(), announced.contains(&at), rivals.first().copied());
-            if step == Step::Enter && self.has_room_for(&request.change) {
+            if step == IntentStep::Enter && self.has_room_for(&request.change) {
                 self.enter(generation, request);
                 continue;
             }
             // A joining host has no heartbeats that change its record. If it kept naming the
             // sector, the next host to wait for it would take it for stalled, too.
-            request.is_withdrawn = step == Step::Withdraw || self.is_any_stalled(&rivals);
+            request.is_withdrawn = step == IntentStep::Withdraw || self.is_any_stalled(&rivals);
             blocked.extend(rivals);
             self.waiting.borrow_mut().push(request);
         }

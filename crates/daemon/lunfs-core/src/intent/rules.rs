@@ -105,7 +105,7 @@ impl Entry {
 
 /// The next step of a host that wants to change a sector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum IntentStep {
     /// No other host is changing it, or can begin to.
     Enter,
     /// Name it in our record, and read all records again.
@@ -119,12 +119,12 @@ pub enum Step {
 ///
 /// Of two hosts that write and then read, at least one sees the other. If both do, the higher one
 /// withdraws.
-pub fn decide_step(own: Position, is_announced: bool, rival: Option<Position>) -> Step {
+pub fn decide_step(own: Position, is_announced: bool, rival: Option<Position>) -> IntentStep {
     match rival {
-        None if is_announced => Step::Enter,
-        None => Step::Announce,
-        Some(rival) if is_announced && own < rival => Step::Announce,
-        Some(_) => Step::Withdraw,
+        None if is_announced => IntentStep::Enter,
+        None => IntentStep::Announce,
+        Some(rival) if is_announced && own < rival => IntentStep::Announce,
+        Some(_) => IntentStep::Withdraw,
     }
 }
 
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn a_host_enters_only_if_it_has_announced_and_sees_no_rival() {
-        use Step::{Announce, Enter, Withdraw};
+        use IntentStep::{Announce, Enter, Withdraw};
         let rivals = [None, Some(Position(0)), Some(Position(2))];
         let steps = |is_announced| rivals.map(|it| decide_step(Position(1), is_announced, it));
         assert_eq!(steps(true), [Enter, Withdraw, Announce]);

@@ -136,7 +136,7 @@ pub fn is_handed_on(claim: &Heartbeat, now: &Heartbeat) -> bool {
 
 /// A step of a takeover, performed under the claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Step {
+pub enum RecoveryStep {
     /// Ensures that no write of the victim can still land.
     Fence,
     /// Replays its journal.
@@ -147,15 +147,15 @@ pub enum Step {
 
 /// The order of a takeover. A crash anywhere in it: the slot is still claimed, and the next claimer
 /// begins again.
-pub const STEPS: [Step; 4] = [
+pub const STEPS: [RecoveryStep; 4] = [
     // After the claim, so that the victim cannot have come back in between.
-    Step::Fence,
+    RecoveryStep::Fence,
     // The last record may only be in the LUN's write cache. A power loss during replay could then
     // lose the record but keep some of its images: half a transaction.
-    Step::Flush,
-    Step::Replay,
+    RecoveryStep::Flush,
+    RecoveryStep::Replay,
     // Before the slot is freed: its locks then become stale, and the next holder reads the blocks.
-    Step::Flush,
+    RecoveryStep::Flush,
 ];
 
 /// The outcome of the takeover steps.

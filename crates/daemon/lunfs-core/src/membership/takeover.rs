@@ -17,8 +17,8 @@ use lunfs_format::{BlockNo, Heartbeat, HeartbeatState, Holder, Lock, LockObject,
 
 use super::Membership;
 use super::claim::{
-    CLAIM_DEADLINE, EXIT_RECORD_GRACE, STEPS, Step, Verdict, claimed, decide_takeover, holder_of,
-    is_inherited,
+    CLAIM_DEADLINE, EXIT_RECORD_GRACE, RecoveryStep, STEPS, Verdict, claimed, decide_takeover,
+    holder_of, is_inherited,
 };
 use super::claim_end::Failure;
 use super::monitor::POLL_INTERVAL;
@@ -367,12 +367,12 @@ impl Membership {
         let mut done = ReplayStats::default();
         for step in STEPS {
             match step {
-                Step::Fence => {
+                RecoveryStep::Fence => {
                     fenced().await.map_err(|e| Failure::Fence(e.to_string()))?;
                     self.stage.set(Stage::Reading);
                 }
-                Step::Replay => done = self.replay_claimed(claim).await?,
-                Step::Flush => self.device.flush().await.map_err(Failure::of)?,
+                RecoveryStep::Replay => done = self.replay_claimed(claim).await?,
+                RecoveryStep::Flush => self.device.flush().await.map_err(Failure::of)?,
             }
         }
         self.board.note_hosts();

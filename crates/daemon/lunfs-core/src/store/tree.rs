@@ -31,7 +31,7 @@ use lunfs_format::{BlockNo, EntryBytes, NODE_CAPACITY, Node, Tree};
 
 use crate::error::Result;
 #[cfg(test)]
-use walk::Step;
+use walk::PathNode;
 pub use walk::check_node;
 
 /// Maximum depth. Even with only six keys per inner node, it allows millions of leaves.
@@ -271,7 +271,7 @@ pub async fn blocks(store: &impl NodeStore, tree: &Tree) -> Result<Vec<BlockNo>>
     let Tree::Root(root) = tree else { return Ok(Vec::new()) };
     let visit = walk::visit_root(store, *root).await?;
     let mut found = vec![*root];
-    let mut steps = vec![Step { visit, index: 0 }];
+    let mut steps = vec![PathNode { visit, index: 0 }];
     while let Some(step) = steps.last_mut() {
         if step.visit.node.level == 0 || step.index == step.visit.node.entries.len() {
             steps.pop();
@@ -280,7 +280,7 @@ pub async fn blocks(store: &impl NodeStore, tree: &Tree) -> Result<Vec<BlockNo>>
         let visit = walk::visit_child(store, step).await?;
         step.index += 1;
         found.push(visit.at);
-        steps.push(Step { visit, index: 0 });
+        steps.push(PathNode { visit, index: 0 });
     }
     Ok(found)
 }

@@ -5,23 +5,23 @@ use std::cell::{Cell, RefCell};
 use super::*;
 
 /// Setup; the operation; data blocks read, written and then allocated; the resulting data ranges.
-type Case = (&'static [Step], Step, [u64; 3], &'static [(u64, u64)]);
+type Case = (&'static [FileOp], FileOp, [u64; 3], &'static [(u64, u64)]);
 
 const SALT: u8 = 99;
 /// Stale bytes follow EOF in the second block.
-const TAIL: &[Step] = &[Write(0, 2 * B), Resize(B + 9)];
+const TAIL: &[FileOp] = &[Write(0, 2 * B), Resize(B + 9)];
 /// A run of four blocks, of which the second and fourth are valid.
-const GAPS: &[Step] = &[Write(3 * B, 4 * B), Write(B, 2 * B)];
-const THREE: &[Step] = &[Write(0, B), Write(E, E + B), Write(2 * E, 2 * E + B)];
-const BACKED: &[Step] = &[Write(0, 4 * B), Snapshot];
+const GAPS: &[FileOp] = &[Write(3 * B, 4 * B), Write(B, 2 * B)];
+const THREE: &[FileOp] = &[Write(0, B), Write(E, E + B), Write(2 * E, 2 * E + B)];
+const BACKED: &[FileOp] = &[Write(0, 4 * B), Snapshot];
 /// The zero flag hides the backing data.
-const HIDDEN: &[Step] = &[Write(0, 4 * B), Snapshot, Punch(0, E)];
+const HIDDEN: &[FileOp] = &[Write(0, 4 * B), Snapshot, Punch(0, E)];
 /// The top overrides one backing block in each of three extents.
-const COVERED: &[Step] = &[Write(0, 3 * E), Snapshot, THREE[0], THREE[1], THREE[2]];
+const COVERED: &[FileOp] = &[Write(0, 3 * E), Snapshot, THREE[0], THREE[1], THREE[2]];
 /// Two single blocks above backing data.
-const PIECES: &[Step] = &[Write(0, E), Snapshot, Write(3 * B, 4 * B), Write(B, 2 * B)];
+const PIECES: &[FileOp] = &[Write(0, E), Snapshot, Write(3 * B, 4 * B), Write(B, 2 * B)];
 /// Seven runs of two blocks.
-const SCATTERED: &[Step] = &[
+const SCATTERED: &[FileOp] = &[
     Write(0, E),
     Snapshot,
     Write(0, 2 * B),
@@ -111,7 +111,7 @@ fn data_filter(lun: &MemoryLun, v: &Volume) -> impl Fn(&Request) -> bool + use<>
 }
 
 /// Asserts that the size lies between the old and the new one, and each block is old or new.
-fn assert_between(found: &[u8], setup: &[Step], step: Step) {
+fn assert_between(found: &[u8], setup: &[FileOp], step: FileOp) {
     let old = contents(setup);
     let new = step.applied_to(&old, SALT);
     assert!(found.len() >= old.len().min(new.len()), "{step:?} after {setup:?}: too short");
@@ -274,7 +274,7 @@ fn changes_are_committed_within_two_seconds_without_fsync() {
 
 #[test]
 fn operations_that_free_or_move_no_blocks_neither_flush_nor_commit() {
-    let cases: [(&[Step], Step); 7] = [
+    let cases: [(&[FileOp], FileOp); 7] = [
         (&[Write(0, 99)], Resize(9)),
         (THREE, Resize(4 * E)),
         (THREE, Write(B, 2 * B)),

@@ -108,7 +108,7 @@ fn a_read_only_mount_refuses_all_writes() {
 #[test]
 fn a_full_volume_fails_operations_and_keeps_the_contents() {
     on_host(32 * MIB, async |env, _, v| {
-        let cases: [(&[Step], Step); 6] = [
+        let cases: [(&[FileOp], FileOp); 6] = [
             (&[Write(0, 9), Resize(2 * E)], Write(0, 1)),
             (&[Write(0, 9), Resize(2 * E)], Punch(0, 1)),
             (&[Write(0, B)], Append(E)),

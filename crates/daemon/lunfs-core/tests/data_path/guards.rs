@@ -9,8 +9,8 @@ use super::*;
 
 #[test]
 fn direct_io_is_permitted_for_aligned_ranges_inside_a_mapped_file() {
-    let full: &[Step] = &[Write(0, E + B)];
-    let cases: [(&[Step], Range<u64>, bool, bool); 11] = [
+    let full: &[FileOp] = &[Write(0, E + B)];
+    let cases: [(&[FileOp], Range<u64>, bool, bool); 11] = [
         (&[Write(B, 2 * B), Snapshot, Write(3 * B, 4 * B)], 0..4 * B, true, false),
         (full, 0..E + B, true, true),
         (full, 512..B + 512, true, false),

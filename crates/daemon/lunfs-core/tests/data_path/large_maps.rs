@@ -9,7 +9,7 @@ fn seek_and_punch_miss_no_extent_of_either_layer() {
     let above = (5..70).step_by(20).chain(100..190);
     let block = |n: u64| (n * E, n * E + B);
     let write = |n| Write(block(n).0, block(n).1);
-    let setup: Vec<Step> =
+    let setup: Vec<FileOp> =
         below.clone().map(write).chain([Snapshot]).chain(above.clone().map(write)).collect();
     let mut expected: Vec<(u64, u64)> = below.chain(above).map(block).collect();
     expected.sort_unstable();
@@ -131,7 +131,7 @@ fn an_unreadable_map_node_fails_a_punch_without_damaging_the_map() {
 
 /// Runs `step` on a new mount while the `nth` read of a map node and all later ones fail, then
 /// repeats it if it failed. Returns whether it did, and the resulting layout.
-fn with_unreadable_nodes(image: &Image, id: FileId, step: Step, nth: u32) -> (bool, Layout) {
+fn with_unreadable_nodes(image: &Image, id: FileId, step: FileOp, nth: u32) -> (bool, Layout) {
     on_image(image.clone(), async |env, lun| {
         let found = mounted(env, async |v| {
             let (path, reads) = (lun.path(), Rc::new(std::cell::Cell::new(0)));

@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 use crate::support::disks::{BLOCK_SIZE as B, EXTENT as E, Lcg, MIB, bytes, disk, put, resize};
 use crate::support::*;
-use Step::*;
+use FileOp::*;
 use futures_util::future::{Either, join, select};
 use lunfs_core::env::Env;
 use lunfs_core::{Fallocate, FileId, Kind, Result, Seek, SetAttr, Volume, WriteBackLimits};
@@ -21,7 +21,7 @@ use lunfs_testkit::Image;
 
 /// An operation on a file. Pairs are start and end offsets.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Step {
+enum FileOp {
     Write(u64, u64),
     /// Falls back to a copying write, as an export does.
     Direct(u64, u64),
@@ -44,7 +44,7 @@ fn payload(len: u64, salt: u8) -> Vec<u8> {
     period.repeat(len as usize / 61 + 1)[..len as usize].to_vec()
 }
 
-impl Step {
+impl FileOp {
     async fn run(self, env: &Env, v: &Volume, id: FileId, salt: u8) -> Result<()> {
         let fallocate = |from, to, mode| v.data.fallocate(id, from, to - from, mode);
         match self {
@@ -131,7 +131,7 @@ fn on_host(size: u64, scenario: impl AsyncFnOnce(&Env, &Rc<MemoryLun>, &Volume))
 }
 
 /// Creates a file, or a disk if `steps` include a snapshot, and runs `steps` on it.
-async fn create(env: &Env, v: &Volume, steps: &[Step]) -> FileId {
+async fn create(env: &Env, v: &Volume, steps: &[FileOp]) -> FileId {
     let name = env.rng.next().to_string();
     let id = if steps.contains(&Snapshot) {
         disk(v, &name, 0).await
@@ -145,7 +145,7 @@ async fn create(env: &Env, v: &Volume, steps: &[Step]) -> FileId {
 }
 
 /// The expected contents after `create`.
-fn contents(steps: &[Step]) -> Vec<u8> {
+fn contents(steps: &[FileOp]) -> Vec<u8> {
     (0..).zip(steps).fold(Vec::new(), |old, (salt, step)| step.applied_to(&old, salt))
 }
 
@@ -205,7 +205,7 @@ fn boundary_range(rng: &mut Lcg, reach: u64) -> (u64, u64) {
     (a.min(b), a.max(b) + u64::from(a == b))
 }
 
-fn random_histories(setup: &[Step]) {
+fn random_histories(setup: &[FileOp]) {
     on_host(256 * MIB, async |env, lun, v| {
         let rng = &mut Lcg(1);
         for round in 0..40 {

@@ -21,7 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task;
 
 use super::error::{Outcome, respond};
-use super::jobs::{DiskNames, Fills, Jobs, Order, Transfers};
+use super::jobs::{DiskNames, Fills, Jobs, NewDisk, Transfers};
 use super::offload::Doubts;
 use super::{Reports, group, keepalive};
 use crate::array::{Array, Firmware};
@@ -419,11 +419,11 @@ impl Server {
             }
             Request::StartCreate { path, size, provisioning, offload } => {
                 respond::<request::StartCreate>(
-                    self.start_creation(Order { path, size, provisioning, offload, owner }, None),
+                    self.start_creation(NewDisk { path, size, provisioning, offload, owner }, None),
                 )
             }
             Request::StartImport { path, size, provisioning, pid } => {
-                let order = Order { path, size, provisioning, offload: false, owner };
+                let order = NewDisk { path, size, provisioning, offload: false, owner };
                 respond::<request::StartImport>(self.start_import(order, pid))
             }
             Request::ReportImport { id, report } => {

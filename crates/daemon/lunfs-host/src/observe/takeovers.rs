@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use lunfs_api::event::{Event, Step, Takeover};
+use lunfs_api::event::{Event, Takeover, TakeoverEvent};
 use lunfs_api::record::{Object, Unknown};
 use lunfs_core::env::{ReplayStats, TakeoverStep};
 use lunfs_format::{Heartbeat, HeartbeatState};
@@ -31,10 +31,11 @@ pub(super) fn has_claimed(slot: u32, incarnation: u64) -> bool {
 
 /// Hooks get the fields that the log has.
 fn event(dead: &Heartbeat, step: TakeoverStep<'_>) -> Event {
-    let (step, details): (Step, Vec<(&str, Value)>) = match step {
-        TakeoverStep::Claimed => {
-            (Step::Claimed, vec![("last_word", (dead.state == HeartbeatState::Dead).into())])
-        }
+    let (step, details): (TakeoverEvent, Vec<(&str, Value)>) = match step {
+        TakeoverStep::Claimed => (
+            TakeoverEvent::Claimed,
+            vec![("last_word", (dead.state == HeartbeatState::Dead).into())],
+        ),
         TakeoverStep::Recovered(ReplayStats { records, applied, refused, in_place, revoked }) => {
             let figures = [
                 ("records", records),
@@ -43,15 +44,17 @@ fn event(dead: &Heartbeat, step: TakeoverStep<'_>) -> Event {
                 ("in_place", in_place),
                 ("revoked", revoked),
             ];
-            (Step::Recovered, figures.map(|(key, count)| (key, count.into())).into())
+            (TakeoverEvent::Recovered, figures.map(|(key, count)| (key, count.into())).into())
         }
-        TakeoverStep::HandedBack(error) => (Step::HandedBack, vec![("error", error.into())]),
-        TakeoverStep::Kept(error) => (Step::Kept, vec![("error", error.into())]),
+        TakeoverStep::HandedBack(error) => {
+            (TakeoverEvent::HandedBack, vec![("error", error.into())])
+        }
+        TakeoverStep::Kept(error) => (TakeoverEvent::Kept, vec![("error", error.into())]),
     };
     let details: Object = details.into_iter().map(|(key, value)| (key.into(), value)).collect();
     let takeover = Takeover {
         slot: dead.slot.0,
-        incarnation: (step == Step::Claimed).then_some(dead.incarnation.0),
+        incarnation: (step == TakeoverEvent::Claimed).then_some(dead.incarnation.0),
         name: Some(dead.name.clone()),
         details: Unknown(details),
     };

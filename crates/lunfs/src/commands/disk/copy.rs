@@ -133,7 +133,7 @@ pub fn copy(Copy { source, to, snapshots, instant }: &Copy) -> Result<ExitCode> 
     }
     to.run([&from, &new], "is a copy of", copy::abort, |source, to, options| {
         copy::copy(
-            &copy::Order { source, snapshot, to, with_snapshots, with_traits: true },
+            &copy::CopyRequest { source, snapshot, to, with_snapshots, with_traits: true },
             options,
         )
     })
@@ -149,7 +149,7 @@ pub fn relocate(Move { source, to, max_pause, assume_reconnect }: &Move) -> Resu
     to.run([&from, &new], "replaces", relocate::abort, |source, to, options| {
         let within_pool = manual::admit(source, to)?;
         let keeps_name = within_pool.is_some();
-        let order = relocate::Order { source, to, pause_max, assume_reconnect, keeps_name };
+        let order = relocate::MoveRequest { source, to, pause_max, assume_reconnect, keeps_name };
         relocate::relocate(&order, options)
     })
 }

@@ -185,7 +185,7 @@ fn snapshot_at(from: &Path) -> Option<DiskAt> {
 fn copy_snapshot(from: &Path, to: &Path) -> Result<bool> {
     let Some(DiskAt { disk, snapshot }) = snapshot_at(from) else { return Ok(false) };
     let (source, to) = (&resolve::disk(&disk)?, &disk::Disk::named(to)?);
-    let order = copy::Order {
+    let order = copy::CopyRequest {
         source,
         snapshot: snapshot.as_deref(),
         to,

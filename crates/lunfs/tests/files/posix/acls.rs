@@ -42,9 +42,9 @@ const fn list<const COUNT: usize, const LEN: usize>(entries: [(u8, u8, u32); COU
     bytes
 }
 
-type Step = (&'static str, fn(&Path) -> String);
+type Probe = (&'static str, fn(&Path) -> String);
 
-const STEPS: &[Step] = &[
+const STEPS: &[Probe] = &[
     ("a list makes the mode", |d| {
         set(&d.join("file"), ACCESS, &SHARED);
         permissions_of(&d.join("file"))

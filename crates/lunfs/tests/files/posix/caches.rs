@@ -32,10 +32,10 @@ fn sizes(dir: &Path) -> [Option<(u64, u32, u64)>; 4] {
 }
 
 /// A step in a directory with the files "f" and "sub/g".
-type Step = fn(&Path) -> std::io::Result<()>;
+type Probe = fn(&Path) -> std::io::Result<()>;
 
 /// Each case is a step on the host that caches, then one on another host.
-const CASES: [(Step, Step); 11] = [
+const CASES: [(Probe, Probe); 11] = [
     (|_| Ok(()), |dir| fs::write(dir.join("g"), "new")),
     (|_| Ok(()), |dir| fs::write(dir.join("f"), "longer than before")),
     (|_| Ok(()), |dir| fs::remove_file(dir.join("f"))),

@@ -48,10 +48,10 @@ fn populate(dir: &Path) {
     drop(UnixListener::bind(dir.join("socket")).unwrap());
 }
 
-type Step = (&'static str, fn(&Path) -> String);
+type Probe = (&'static str, fn(&Path) -> String);
 
 /// Cases run as root.
-const BY_ROOT: &[Step] = &[
+const BY_ROOT: &[Probe] = &[
     // Sizes.
     ("write beyond the maximum size", |d| outcome(rw(d, "file").write_at(b"x", FAR))),
     ("write over the last offset", |d| outcome(rw(d, "file").write_at(b"xx", i64::MAX as u64))),
@@ -259,7 +259,7 @@ const BY_ROOT: &[Step] = &[
 ];
 
 /// Cases run as a user other than the owner.
-const BY_OTHERS: &[Step] = &[
+const BY_OTHERS: &[Probe] = &[
     ("open what is private", |d| opens(d, "private", OFlags::RDONLY)),
     ("open in a closed directory", |d| opens(d, "closed/file", OFlags::RDONLY)),
     ("write what may be read", |d| opens(d, "other", RW)),

@@ -10,9 +10,9 @@ use rustix::io::Result;
 
 use super::reference::{Case, case, open, outcome};
 
-type Step = (&'static str, fn(&Path) -> String);
+type Probe = (&'static str, fn(&Path) -> String);
 
-const STEPS: &[Step] = &[
+const STEPS: &[Probe] = &[
     ("a file gets its name when it is whole", |d| {
         let file = File::from(unnamed(d, OFlags::empty()).unwrap());
         file.write_all_at(b"whole", 0).unwrap();

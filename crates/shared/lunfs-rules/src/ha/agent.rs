@@ -24,7 +24,7 @@ use super::rules;
 use super::view::View;
 use crate::Instant;
 
-pub use self::actions::{Action, Edit, Event, Failure, Found, Job, Phase, Sight};
+pub use self::actions::{Action, Edit, Event, Failure, Found, Job, Observation, Phase};
 
 /// Domains that libvirt starts at once.
 const STARTS_MAX: usize = 4;
@@ -54,9 +54,9 @@ pub struct Agent {
 }
 
 /// One call of [`Agent::step`].
-struct Step<'s> {
+struct AgentTick<'s> {
     agent: &'s mut Agent,
-    sight: &'s Sight,
+    sight: &'s Observation,
     view: &'s View,
     now: Instant,
     actions: Vec<Action>,
@@ -65,9 +65,9 @@ struct Step<'s> {
 impl Agent {
     /// Decides. The caller carries out the actions in order, and stores the edits before it takes
     /// the next sight.
-    pub fn step(&mut self, sight: &Sight, event: Event) -> Vec<Action> {
+    pub fn step(&mut self, sight: &Observation, event: Event) -> Vec<Action> {
         let (view, now) = (&sight.view, sight.now);
-        let mut step = Step { agent: self, sight, view, now, actions: Vec::new() };
+        let mut step = AgentTick { agent: self, sight, view, now, actions: Vec::new() };
         match event {
             Event::Tick => step.tick(),
             Event::Claimed(name, Ok(is_granted)) => {
@@ -94,7 +94,7 @@ impl Agent {
     }
 
     /// Whether it may end without breaking a job, or leaving a command to a shutdown.
-    pub fn may_end(&self, sight: &Sight) -> bool {
+    pub fn may_end(&self, sight: &Observation) -> bool {
         let is_command =
             |name| sight.view.table.workloads.get(name).is_some_and(|it| !it.is_domain);
         let must_stop = sight.phase == Phase::Shutdown && self.local.keys().any(is_command);
@@ -117,7 +117,7 @@ impl Agent {
     }
 }
 
-impl Step<'_> {
+impl AgentTick<'_> {
     fn tick(&mut self) {
         let now = self.now;
         self.agent.setbacks.retain(|_, (_, until)| now < *until);

@@ -31,7 +31,7 @@ pub struct NewHome {
 
 /// A step for one workload. Each may be repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Step {
+pub enum RehomingStep {
     /// Note it as leaving, and remove it from the old table.
     Withdraw,
     /// Copy its definition, snapshots and needs.
@@ -51,8 +51,8 @@ pub enum Step {
 }
 
 /// What the holder of the old lock does. After a crash, the next holder begins anew.
-pub fn steps(runs_here: bool, is_confirmed: bool, is_active: bool) -> &'static [Step] {
-    use Step::*;
+pub fn steps(runs_here: bool, is_confirmed: bool, is_active: bool) -> &'static [RehomingStep] {
+    use RehomingStep::*;
     match (runs_here, is_confirmed) {
         (_, false) if !is_active => &[Restore],
         // The copy comes first, so that a full volume leaves the workload protected.

@@ -9,7 +9,7 @@ use crate::executor::Owner;
 use crate::lun::SharedLun;
 use crate::lun::faults::{MILLISECOND, Request, SECOND};
 use crate::lun::op::Op;
-use crate::lun::plan::{Step, Steps, Units, Verdict};
+use crate::lun::plan::{RequestStep, Steps, Units, Verdict};
 
 /// A write that stays inside the array for long.
 #[derive(Clone, Copy, Debug)]
@@ -27,10 +27,11 @@ pub struct StuckWrite {
 impl StuckWrite {
     /// Last first.
     fn steps(self, now: u64) -> Steps {
-        let mut steps = vec![(self.until, Step::Harden), (self.until, Step::Touch(Units::All))];
+        let mut steps =
+            vec![(self.until, RequestStep::Harden), (self.until, RequestStep::Touch(Units::All))];
         match self.fails {
-            true => steps.push((now, Step::Complete(Verdict::InDoubt))),
-            false => steps.insert(0, (self.until, Step::Complete(Verdict::Actual))),
+            true => steps.push((now, RequestStep::Complete(Verdict::InDoubt))),
+            false => steps.insert(0, (self.until, RequestStep::Complete(Verdict::Actual))),
         }
         steps
     }
@@ -59,8 +60,8 @@ impl SharedLun {
         if up.is_empty() {
             let back = paths.iter().map(|path| path.down.end).min().unwrap_or(now);
             op.steps = vec![match op.command.is_scsi {
-                true => (now + self.rng.below(2 * SECOND), Step::Complete(Verdict::InDoubt)),
-                false => (back + self.rng.below(SECOND), Step::Arrive),
+                true => (now + self.rng.below(2 * SECOND), RequestStep::Complete(Verdict::InDoubt)),
+                false => (back + self.rng.below(SECOND), RequestStep::Arrive),
             }];
             return;
         }
@@ -68,20 +69,25 @@ impl SharedLun {
         let is_read = op.command.request == Request::Read;
         if !is_read && !array.admits(path) {
             array.refusals += 1;
-            op.steps = vec![(now + self.rng.below(MILLISECOND), Step::Complete(Verdict::Refused))];
+            op.steps =
+                vec![(now + self.rng.below(MILLISECOND), RequestStep::Complete(Verdict::Refused))];
             return;
         }
         // Some writes go to pages that are allocated.
         let is_write = op.command.request == Request::Write && !op.command.is_scsi;
         if is_write && now < array.pool_full_until && self.rng.percent(70) {
-            op.steps = vec![(now + self.rng.below(MILLISECOND), Step::Complete(Verdict::PoolFull))];
+            op.steps =
+                vec![(now + self.rng.below(MILLISECOND), RequestStep::Complete(Verdict::PoolFull))];
             return;
         }
         op.nexus = Some(path.nexus);
         if op.may_change() && array.registrations.key_of(path.nexus).is_none() {
-            let harden = op.command.fua.then_some(Step::Harden);
-            let steps =
-                [Some(Step::Complete(Verdict::Actual)), harden, Some(Step::Touch(Units::All))];
+            let harden = op.command.fua.then_some(RequestStep::Harden);
+            let steps = [
+                Some(RequestStep::Complete(Verdict::Actual)),
+                harden,
+                Some(RequestStep::Touch(Units::All)),
+            ];
             op.steps = steps.into_iter().flatten().map(|step| (now, step)).collect();
             return;
         }
@@ -118,7 +124,7 @@ impl SharedLun {
             let is_repeated = !op.command.is_scsi && self.rng.percent(70);
             let verdict = if is_repeated { Verdict::Refused } else { Verdict::InDoubt };
             let at = self.executor.now() + self.rng.below(SECOND);
-            op.steps = op.reply.iter().map(|_| (at, Step::Complete(verdict))).collect();
+            op.steps = op.reply.iter().map(|_| (at, RequestStep::Complete(verdict))).collect();
             op.epoch += 1;
             aborted.push((number, op.epoch));
         }

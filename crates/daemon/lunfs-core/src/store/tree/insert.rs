@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use lunfs_format::{BlockNo, EntryBytes, NODE_CAPACITY, Node, Tree};
 
-use super::walk::{self, Step};
+use super::walk::{self, PathNode};
 use super::{DEPTH_MAX, ENTRY_MAX, Edits, Entry, NodeStoreMut, Planned, entry_len, find};
 use crate::error::{Error, Kind, Result};
 
@@ -74,7 +74,7 @@ pub(super) async fn insert_into_leaf(
 /// parent gets a new entry. Returns the new root if the root split.
 async fn put_or_split(
     edits: &mut Edits<'_, impl NodeStoreMut>,
-    mut steps: Vec<Step>,
+    mut steps: Vec<PathNode>,
     mut at: BlockNo,
     mut node: Node,
     mut index: usize,

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use lunfs_format::{BlockNo, EntryBytes, NODE_CAPACITY, Node, Tree};
 
-use super::walk::{self, Step};
+use super::walk::{self, PathNode};
 use super::{Edits, NodeStoreMut, Planned, find};
 use crate::error::Result;
 
@@ -60,7 +60,7 @@ fn plan_inline(root: &Node, key: &[u8], count: usize) -> Result<Planned> {
 async fn rebalance(
     edits: &mut Edits<'_, impl NodeStoreMut>,
     node: Node,
-    mut step: Step,
+    mut step: PathNode,
 ) -> Result<Option<Node>> {
     let index = step.index;
     let at = walk::child_address(&step.visit.node, index);
@@ -133,7 +133,7 @@ async fn collapse_root(
 }
 
 /// The node of `step` without child `index`. The range of a first child passes to the next.
-fn without_child(step: Step, index: usize) -> Node {
+fn without_child(step: PathNode, index: usize) -> Node {
     let mut node = Rc::unwrap_or_clone(step.visit.node);
     node.entries.remove(index);
     if let Some((first, _)) = node.entries.first_mut() {

@@ -28,7 +28,7 @@ pub(super) struct Visit {
 }
 
 /// A visited inner node and which of its children the path goes through.
-pub(super) struct Step {
+pub(super) struct PathNode {
     pub visit: Visit,
     pub index: usize,
 }
@@ -38,7 +38,7 @@ pub(super) async fn descend(
     store: &impl NodeStore,
     root: BlockNo,
     key: Option<&[u8]>,
-) -> Result<(Vec<Step>, Visit)> {
+) -> Result<(Vec<PathNode>, Visit)> {
     let mut steps = Vec::new();
     let root = visit_root(store, root).await?;
     let leaf = descend_from(store, &mut steps, root, key).await?;
@@ -46,7 +46,7 @@ pub(super) async fn descend(
 }
 
 /// The least key that the leaf after the one to which `steps` lead may have.
-pub(super) fn next_key(steps: &[Step]) -> Option<&[u8]> {
+pub(super) fn next_key(steps: &[PathNode]) -> Option<&[u8]> {
     let mut next = steps.iter().rev().map(|step| step.visit.node.entries.get(step.index + 1));
     next.find_map(|entry| entry).map(|(key, _)| key.as_slice())
 }
@@ -54,7 +54,7 @@ pub(super) fn next_key(steps: &[Step]) -> Option<&[u8]> {
 /// Advances `steps` to the next leaf and returns it.
 pub(super) async fn next_leaf(
     store: &impl NodeStore,
-    steps: &mut Vec<Step>,
+    steps: &mut Vec<PathNode>,
 ) -> Result<Option<Visit>> {
     while let Some(mut step) = steps.pop() {
         if step.index + 1 < step.visit.node.entries.len() {
@@ -70,7 +70,7 @@ pub(super) async fn next_leaf(
 /// Moves `steps` back to the previous leaf and returns it.
 pub(super) async fn previous_leaf(
     store: &impl NodeStore,
-    steps: &mut Vec<Step>,
+    steps: &mut Vec<PathNode>,
 ) -> Result<Option<Visit>> {
     while let Some(mut step) = steps.pop() {
         if step.index > 0 {
@@ -93,7 +93,7 @@ pub(super) async fn visit_root(store: &impl NodeStore, at: BlockNo) -> Result<Vi
 }
 
 /// Reads the child to which a step leads.
-pub(super) async fn visit_child(store: &impl NodeStore, step: &Step) -> Result<Visit> {
+pub(super) async fn visit_child(store: &impl NodeStore, step: &PathNode) -> Result<Visit> {
     let parent = &step.visit;
     let at = child_address(&parent.node, step.index);
     let node = store.node(at).await?;
@@ -112,7 +112,7 @@ pub(super) async fn visit_only_child(
     root: &Node,
 ) -> Result<Visit> {
     let visit = Visit { at, node: Rc::new(root.clone()), keys: KeyRange::default() };
-    visit_child(store, &Step { visit, index: 0 }).await
+    visit_child(store, &PathNode { visit, index: 0 }).await
 }
 
 /// The address of a child. `node` is a checked inner node.
@@ -165,7 +165,7 @@ impl KeyRange {
 /// Goes from a visited node to the leaf that holds `key`, if any does, or to its last leaf.
 async fn descend_from(
     store: &impl NodeStore,
-    steps: &mut Vec<Step>,
+    steps: &mut Vec<PathNode>,
     mut visit: Visit,
     key: Option<&[u8]>,
 ) -> Result<Visit> {
@@ -176,7 +176,7 @@ async fn descend_from(
             None => entries.len(),
         };
         // The first key is empty and thus not above any.
-        let step = Step { index: count - 1, visit };
+        let step = PathNode { index: count - 1, visit };
         visit = visit_child(store, &step).await?;
         steps.push(step);
     }

@@ -11,7 +11,7 @@
 use lunfs_format::{Content, Inode, Layer, Snapshot, Tree};
 
 use super::readers::{Exclusion, Readers};
-use super::{CHILDREN_MAX, Merge, Step, Work};
+use super::{CHILDREN_MAX, Merge, MergeProgress, Work};
 use crate::chain::snapshot_table;
 use crate::error::{Error, Result};
 use crate::inode::tree_of;
@@ -38,16 +38,17 @@ struct Removal {
 
 impl Disks {
     /// Completes a merge if the source layer is still empty.
-    pub(super) async fn end_merge(&self, merge: &mut Merge<'_>) -> Result<Step> {
+    pub(super) async fn end_merge(&self, merge: &mut Merge<'_>) -> Result<MergeProgress> {
         let ((upper, lower), (gone, stays)) = ((merge.upper, merge.lower), merge.direction());
         let Some(removal) = self.lock_removal(merge.work.readers, [upper, lower], gone).await?
         else {
-            return Ok(Step::Changed);
+            return Ok(MergeProgress::Changed);
         };
         let is_done = self.is_empty(gone) && self.sizes_match(upper, lower);
         if !self.may_merge(merge) || !is_done {
             // A guest may have written or resized meanwhile.
-            let step = if self.may_merge(merge) { Step::More } else { Step::Changed };
+            let step =
+                if self.may_merge(merge) { MergeProgress::More } else { MergeProgress::Changed };
             return self.admit(merge.work.readers, removal.exclusion).await.map(|()| step);
         }
         let was_top = !self.inodes.current_ref(gone).layer.frozen;
@@ -67,7 +68,7 @@ impl Disks {
             self.remove_lower(&mut tx, &removal);
         } else if !self.remove_upper(&mut tx, &removal, lower, owner.as_ref()).await? {
             drop(tx);
-            return self.admit(readers, removal.exclusion).await.map(|()| Step::Changed);
+            return self.admit(readers, removal.exclusion).await.map(|()| MergeProgress::Changed);
         }
         let emptied = self.finish_removal(tx, readers, &removal).await?;
         if let Some(Owner { disk, .. }) = owner.filter(|_| was_top) {
@@ -78,7 +79,7 @@ impl Disks {
         }
         let owners = removal.exclusion.chain_owners(readers);
         self.chains.update_chains(&owners, |chain| chain.replace(gone, stays));
-        self.end_removal(readers, removal, &emptied).await.map(|()| Step::Done(stays))
+        self.end_removal(readers, removal, &emptied).await.map(|()| MergeProgress::Done(stays))
     }
 
     /// Links the children of an empty fork to its backing layer. Returns `false` after a concurrent

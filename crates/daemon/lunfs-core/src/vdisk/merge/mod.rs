@@ -93,7 +93,7 @@ struct Merge<'a> {
 }
 
 /// The outcome of a merge step.
-enum Step {
+enum MergeProgress {
     /// There is more to do.
     More,
     /// This layer has replaced both.
@@ -137,9 +137,9 @@ impl Disks {
         loop {
             let began = self.begin_step(&merge.work).await?;
             match self.merge_step(&mut merge).await? {
-                Step::More => self.throttle(&merge.work, began).await,
-                Step::Changed => return Ok(None),
-                Step::Done(survivor) => {
+                MergeProgress::More => self.throttle(&merge.work, began).await,
+                MergeProgress::Changed => return Ok(None),
+                MergeProgress::Done(survivor) => {
                     self.device.count(|c| c.layers_merged += 1);
                     return Ok(Some(survivor));
                 }

@@ -16,7 +16,7 @@ use lunfs_format::{Content, Inode, MapEntry, MapRun};
 
 use super::join::{BlockCopy, JoinRules, Joined, joined};
 use super::readers::{Exclusion, Readers};
-use super::{Copies, EXTENT_BLOCKS, Merge, Step, Versions};
+use super::{Copies, EXTENT_BLOCKS, Merge, MergeProgress, Versions};
 use crate::device::policy::Origin;
 use crate::error::{Error, Result};
 use crate::inode::map::{decode_entry, lookup_entry, store_entry};
@@ -52,13 +52,13 @@ pub(super) struct Rewrite {
 
 impl Disks {
     /// Moves a batch of entries, or completes the merge if none is left.
-    pub(super) async fn merge_step(&self, merge: &mut Merge<'_>) -> Result<Step> {
+    pub(super) async fn merge_step(&self, merge: &mut Merge<'_>) -> Result<MergeProgress> {
         let (upper, lower) = (merge.upper, merge.lower);
         if !self.copy_ahead(merge).await? {
-            return Ok(Step::Changed);
+            return Ok(MergeProgress::Changed);
         }
         let Some(exclusion) = self.exclude(merge.work.readers, lower, &[upper]).await? else {
-            return Ok(Step::Changed);
+            return Ok(MergeProgress::Changed);
         };
         let step = self.move_batch(merge, &exclusion).await?;
         self.admit(merge.work.readers, exclusion).await?;
@@ -135,15 +135,15 @@ impl Disks {
         &self,
         merge: &mut Merge<'_>,
         exclusion: &Exclusion,
-    ) -> Result<Option<Step>> {
+    ) -> Result<Option<MergeProgress>> {
         if !self.may_merge(merge) {
-            return Ok(Some(Step::Changed));
+            return Ok(Some(MergeProgress::Changed));
         }
         let (from, to) = merge.direction();
         merge.report(self.inodes.current(from).blocks);
         match self.match_sizes(exclusion, merge).await {
             Ok(false) => {}
-            Ok(true) => return Ok(Some(Step::More)),
+            Ok(true) => return Ok(Some(MergeProgress::More)),
             Err(e) => {
                 // Discard pending changes: a later write-back would modify a frozen layer while
                 // other hosts read it unlocked.
@@ -171,7 +171,7 @@ impl Disks {
             // them to their old location and lose those writes.
             self.store.journal().commit(&self.device).await?;
         }
-        moved.map(|()| Some(Step::More))
+        moved.map(|()| Some(MergeProgress::More))
     }
 
     /// Plans the next batch and its copies.

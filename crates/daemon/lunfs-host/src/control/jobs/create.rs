@@ -33,7 +33,7 @@ const ZEROES: u64 = 1 << 20;
 const LOCKS: [ImagePart; 3] = [ImagePart::CREATING, ImagePart::Permissions, ImagePart::Writer];
 
 /// A disk to create.
-pub(in crate::control) struct Order {
+pub(in crate::control) struct NewDisk {
     /// Below the mount point.
     pub path: String,
     pub size: u64,
@@ -55,7 +55,7 @@ impl Server {
     /// Starts the job. With `import`, a command writes the contents.
     pub(in crate::control) fn start_creation(
         &self,
-        order: Order,
+        order: NewDisk,
         import: Option<Rc<Transfer>>,
     ) -> Outcome<Job> {
         let shown = self.display_path(&order.path);
@@ -74,8 +74,8 @@ impl Server {
         })
     }
 
-    async fn create(&self, order: &Order, import: Option<&Transfer>, progress: &Progress) -> End {
-        let Order { path, size, provisioning, owner, .. } = order;
+    async fn create(&self, order: &NewDisk, import: Option<&Transfer>, progress: &Progress) -> End {
+        let NewDisk { path, size, provisioning, owner, .. } = order;
         let done = End::Done(format!("{} is created", self.display_path(path)));
         if *provisioning == Provisioning::Thin && import.is_none() {
             return self.create_disk(path, *size, *owner).await.map_or_else(End::Failed, |_| done);
@@ -114,7 +114,7 @@ impl Server {
         }
     }
 
-    async fn create_partial(&self, Order { path, size, owner, .. }: &Order) -> Result<Partial> {
+    async fn create_partial(&self, NewDisk { path, size, owner, .. }: &NewDisk) -> Result<Partial> {
         let (dir, final_name) = self.new_name(path).await?;
         let name = [&final_name, PARTIAL_SUFFIX.as_bytes()].concat();
         let new = Self::new_disk(&dir, *owner);
@@ -135,7 +135,7 @@ impl Server {
     async fn write_contents(
         &self,
         disk: FileId,
-        order: &Order,
+        order: &NewDisk,
         import: Option<&Transfer>,
         progress: &Progress,
     ) -> Result<()> {

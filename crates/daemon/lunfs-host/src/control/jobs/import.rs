@@ -13,19 +13,19 @@ use std::rc::Rc;
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::{self, Job};
 use lunfs_api::request::ImportReport;
-use lunfs_api::transfer::Step;
+use lunfs_api::transfer::TransferStep;
 use lunfs_core::{Error, FileId, Kind, Progress, Result};
 
 use super::transfer::Transfer;
-use super::{End, Order};
+use super::{End, NewDisk};
 use crate::control::error::{Outcome, RequestError};
 use crate::control::server::Server;
 
 impl Server {
     /// Starts the job for the command with this process ID.
-    pub(in crate::control) fn start_import(&self, order: Order, pid: i32) -> Outcome<Job> {
+    pub(in crate::control) fn start_import(&self, order: NewDisk, pid: i32) -> Outcome<Job> {
         let transfer = Transfer::new(pid);
-        transfer.hear(Some((Step::Copying, 0, order.size)), None);
+        transfer.hear(Some((TransferStep::Copying, 0, order.size)), None);
         let job = self.start_creation(order, Some(Rc::clone(&transfer)))?;
         self.add_transfer(&job.id, &transfer);
         Ok(job)
@@ -44,7 +44,7 @@ impl Server {
         match report {
             ImportReport::Waiting => transfer.hear(None, None),
             ImportReport::Copying(done) => {
-                transfer.hear(Some((Step::Copying, done, job.total)), None);
+                transfer.hear(Some((TransferStep::Copying, done, job.total)), None);
             }
             ImportReport::Copied => transfer.hear(None, Some(End::Done(String::new()))),
             ImportReport::Interrupted => transfer.hear(None, Some(End::Cancelled(String::new()))),

@@ -41,7 +41,7 @@ use tokio::task::spawn_local;
 
 use super::error::{Outcome, RequestError};
 
-pub(super) use self::create::Order;
+pub(super) use self::create::NewDisk;
 pub(super) use self::fill::{Fills, decode_description};
 pub(super) use self::merge::DiskNames;
 pub(super) use self::transfer::Transfers;

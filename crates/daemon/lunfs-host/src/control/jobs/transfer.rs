@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::{Done, Job, JobKind};
-use lunfs_api::transfer::{Ending, Step, TargetChange, Version};
+use lunfs_api::transfer::{Ending, TargetChange, TransferStep, Version};
 use lunfs_core::{Error, FileId, Kind, Progress, Result, Volume};
 use lunfs_format::Timestamp;
 use lunfs_rules::disk_state::Operation;
@@ -39,7 +39,7 @@ pub(in crate::control) struct Transfer {
     pub(super) target: RefCell<Option<(FileId, Vec<u64>)>>,
     command: Option<OwnedFd>,
     copies: Copies,
-    progress: Cell<(Step, u64, u64)>,
+    progress: Cell<(TransferStep, u64, u64)>,
     heard: Cell<Instant>,
     ending: RefCell<Option<End>>,
     has_news: Notify,
@@ -61,7 +61,7 @@ impl Transfer {
     }
 
     /// Takes a report. One that has timed out may arrive after the last.
-    pub(super) fn hear(&self, progress: Option<(Step, u64, u64)>, end: Option<End>) {
+    pub(super) fn hear(&self, progress: Option<(TransferStep, u64, u64)>, end: Option<End>) {
         self.progress.set(progress.unwrap_or(self.progress.get()));
         self.heard.set(Instant::now());
         if let Some(end) = end {
@@ -168,7 +168,7 @@ impl Server {
     pub(in crate::control) async fn report_transfer(
         &self,
         id: &str,
-        progress: (Step, u64, u64),
+        progress: (TransferStep, u64, u64),
         ending: Option<Ending>,
     ) -> Outcome<Job> {
         if let Some(transfer) = self.transfer(id) {

@@ -32,7 +32,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task;
 
 use super::contexts::Context;
-use super::options::{self, Negotiated, OPTION_HEADER, Offer, PAYLOAD_MAX, Step};
+use super::options::{self, Negotiated, OPTION_HEADER, Offer, OptionReply, PAYLOAD_MAX};
 use super::reply::{Outcome, encode};
 use super::request::{Action, Code, REQUEST, Refusal, Request};
 use crate::export::counts::IoKind;
@@ -172,12 +172,12 @@ async fn negotiate(
         let offer =
             Offer { name: &file.name, size, read_only: file.refuses_writes(), since: file.since() };
         match options::respond(option, &data, &offer, &mut negotiated) {
-            Step::Continue(bytes) => writer.write_all(&bytes).await?,
-            Step::Transmit(bytes) => {
+            OptionReply::Continue(bytes) => writer.write_all(&bytes).await?,
+            OptionReply::Transmit(bytes) => {
                 writer.write_all(&bytes).await?;
                 return Ok(Some(Transmission { file, size: Cell::new(size), negotiated }));
             }
-            Step::Close(bytes) => {
+            OptionReply::Close(bytes) => {
                 writer.write_all(&bytes).await?;
                 return Ok(None);
             }

@@ -46,7 +46,7 @@ pub struct Negotiated {
 
 /// The bytes to send, and the next phase.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum OptionReply {
     /// Read the next option.
     Continue(Vec<u8>),
     /// Enter the transmission phase.
@@ -139,21 +139,26 @@ mod reply_type {
 }
 
 /// Handles one option.
-pub fn respond(option: u32, data: &[u8], offer: &Offer<'_>, negotiated: &mut Negotiated) -> Step {
+pub fn respond(
+    option: u32,
+    data: &[u8],
+    offer: &Offer<'_>,
+    negotiated: &mut Negotiated,
+) -> OptionReply {
     let mut replies = Replies { option, bytes: Vec::new() };
     let Some(decoded) = decode_option(option, data) else {
         return replies.last(reply_type::INVALID, b"malformed option");
     };
     match decoded {
         ClientOption::ExportName(name) if offer.has_name(name) => {
-            Step::Transmit(offer.export_name_reply(negotiated))
+            OptionReply::Transmit(offer.export_name_reply(negotiated))
         }
         // This option has no error reply.
-        ClientOption::ExportName(_) => Step::Close(Vec::new()),
+        ClientOption::ExportName(_) => OptionReply::Close(Vec::new()),
         ClientOption::Abort => match replies.last(reply_type::ACK, b"") {
-            Step::Continue(bytes) | Step::Transmit(bytes) | Step::Close(bytes) => {
-                Step::Close(bytes)
-            }
+            OptionReply::Continue(bytes)
+            | OptionReply::Transmit(bytes)
+            | OptionReply::Close(bytes) => OptionReply::Close(bytes),
         },
         ClientOption::List => {
             let name = offer.name.as_bytes();
@@ -172,7 +177,7 @@ pub fn respond(option: u32, data: &[u8], offer: &Offer<'_>, negotiated: &mut Neg
         ClientOption::Describe { name, wants_name, is_go } => {
             replies.export(offer, negotiated, wants_name.then_some(name));
             match replies.last(reply_type::ACK, b"") {
-                Step::Continue(bytes) if is_go => Step::Transmit(bytes),
+                OptionReply::Continue(bytes) if is_go => OptionReply::Transmit(bytes),
                 step => step,
             }
         }
@@ -211,9 +216,9 @@ impl Replies {
         self.bytes.extend(data);
     }
 
-    fn last(mut self, kind: u32, data: &[u8]) -> Step {
+    fn last(mut self, kind: u32, data: &[u8]) -> OptionReply {
         self.add(kind, &[data]);
-        Step::Continue(self.bytes)
+        OptionReply::Continue(self.bytes)
     }
 
     fn export(&mut self, offer: &Offer<'_>, negotiated: &Negotiated, name: Option<&[u8]>) {

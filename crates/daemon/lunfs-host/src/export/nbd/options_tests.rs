@@ -6,9 +6,11 @@ const OFFER: Offer<'_> = Offer { name: "vm.raw", size: 1 << 30, read_only: false
 const GO: u32 = 7;
 const SET_CONTEXT: u32 = 10;
 
-fn bytes_of(step: Step) -> Vec<u8> {
+fn bytes_of(step: OptionReply) -> Vec<u8> {
     match step {
-        Step::Continue(bytes) | Step::Transmit(bytes) | Step::Close(bytes) => bytes,
+        OptionReply::Continue(bytes) | OptionReply::Transmit(bytes) | OptionReply::Close(bytes) => {
+            bytes
+        }
     }
 }
 
@@ -27,7 +29,7 @@ fn replies(mut bytes: &[u8]) -> Vec<(u32, Vec<u8>)> {
     found
 }
 
-fn kinds(step: Step) -> Vec<u32> {
+fn kinds(step: OptionReply) -> Vec<u32> {
     replies(&bytes_of(step)).into_iter().map(|(kind, _)| kind).collect()
 }
 
@@ -61,7 +63,7 @@ fn go_describes_the_export_and_starts_transmission() {
     let mut negotiated = Negotiated { structured: true, ..Negotiated::default() };
     for name in [&b""[..], b"vm.raw"] {
         let step = respond(GO, &named(name, &[0, 1, 0, 1]), &OFFER, &mut negotiated);
-        assert!(matches!(step, Step::Transmit(_)));
+        assert!(matches!(step, OptionReply::Transmit(_)));
         let replies = replies(&bytes_of(step));
         let export = [&[0, 0][..], &(1_u64 << 30).to_be_bytes(), &[0x09, 0xed]].concat();
         assert_eq!(replies[0], (reply_type::INFO, export));
@@ -71,7 +73,7 @@ fn go_describes_the_export_and_starts_transmission() {
         assert_eq!(replies[3], (reply_type::ACK, vec![]));
     }
     let step = respond(6, &named(b"", &[0, 0]), &OFFER, &mut negotiated);
-    assert!(matches!(step, Step::Continue(_)), "INFO continues the handshake");
+    assert!(matches!(step, OptionReply::Continue(_)), "INFO continues the handshake");
     let step = respond(GO, &named(b"other", &[0, 0]), &OFFER, &mut negotiated);
     assert_eq!(kinds(step), [reply_type::UNKNOWN]);
 }
@@ -88,8 +90,11 @@ fn export_name_reply_is_padded_unless_declined() {
     assert_eq!(bytes_of(respond(1, b"vm.raw", &OFFER, &mut negotiated)).len(), 134);
     negotiated.no_zeroes = true;
     let step = respond(1, b"", &OFFER, &mut negotiated);
-    assert_eq!(step, Step::Transmit([&(1_u64 << 30).to_be_bytes()[..], &[0x09, 0x6d]].concat()));
-    assert_eq!(respond(1, b"other", &OFFER, &mut negotiated), Step::Close(vec![]));
+    assert_eq!(
+        step,
+        OptionReply::Transmit([&(1_u64 << 30).to_be_bytes()[..], &[0x09, 0x6d]].concat())
+    );
+    assert_eq!(respond(1, b"other", &OFFER, &mut negotiated), OptionReply::Close(vec![]));
 }
 
 #[test]
@@ -138,7 +143,7 @@ fn list_abort_and_unknown_options_get_their_replies() {
     let listed = replies(&bytes_of(respond(3, b"", &OFFER, &mut negotiated)));
     assert_eq!(listed[0], (reply_type::SERVER, b"\0\0\0\x06vm.raw".to_vec()));
     assert_eq!(kinds(respond(3, b"x", &OFFER, &mut negotiated)), [reply_type::INVALID]);
-    assert!(matches!(respond(2, b"x", &OFFER, &mut negotiated), Step::Close(_)));
+    assert!(matches!(respond(2, b"x", &OFFER, &mut negotiated), OptionReply::Close(_)));
     for option in [0, 4, 5, 11, u32::MAX] {
         assert_eq!(
             kinds(respond(option, b"x", &OFFER, &mut negotiated)),
@@ -182,7 +187,7 @@ fn random_options_get_well_formed_replies() {
         let data: Vec<u8> = (0..len).map(|_| (next() % 97 % 9) as u8).collect();
         let mut negotiated = Negotiated { structured: next() % 2 == 0, ..Negotiated::default() };
         let step = respond(option, &data, &OFFER, &mut negotiated);
-        let begins = matches!(step, Step::Transmit(_));
+        let begins = matches!(step, OptionReply::Transmit(_));
         // `EXPORT_NAME` has no option replies.
         if option != 1 {
             let last = replies(&bytes_of(step)).pop().map(|(kind, _)| kind);

@@ -20,6 +20,6 @@ mod session;
 mod state;
 
 pub use mount::{FileMount, MountName, abort_file_export, is_connected};
-pub use orders::{Order, Ordered};
+pub use orders::{HandleCommand, Ordered};
 pub use session::Session;
 pub use state::{FileState, SavedState};

@@ -10,7 +10,7 @@ use super::state::FileState;
 
 /// Each stands for the method of `Handles` with its name.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Order {
+pub enum HandleCommand {
     Park,
     /// Its reply says only that the clients have resumed.
     Unpark,
@@ -18,7 +18,7 @@ pub enum Order {
 }
 
 /// An order, and where its reply goes.
-pub type Ordered = (Order, oneshot::Sender<lunfs_core::Result<()>>);
+pub type Ordered = (HandleCommand, oneshot::Sender<lunfs_core::Result<()>>);
 
 /// The queue of one export. A control request adds at most two orders.
 pub struct Orders(mpsc::UnboundedSender<Ordered>, Mutex<mpsc::UnboundedReceiver<Ordered>>);
@@ -32,7 +32,7 @@ impl Default for Orders {
 
 impl Orders {
     /// The order is executed even if nothing waits for the reply.
-    pub fn send(&self, order: Order) -> oneshot::Receiver<lunfs_core::Result<()>> {
+    pub fn send(&self, order: HandleCommand) -> oneshot::Receiver<lunfs_core::Result<()>> {
         let (reply, replied) = oneshot::channel();
         drop(self.0.send((order, reply)));
         replied
@@ -52,7 +52,7 @@ impl Orders {
 
 impl FileState {
     /// Sends an order, and waits for its reply.
-    pub async fn order_within(&self, order: Order, limit: Duration) -> Result<()> {
+    pub async fn order_within(&self, order: HandleCommand, limit: Duration) -> Result<()> {
         let why = match timeout(limit, self.orders.send(order)).await {
             Ok(Ok(Ok(()))) => return Ok(()),
             Ok(Ok(Err(error))) => error.to_string(),

@@ -20,7 +20,7 @@ use tokio::task;
 
 use super::{ExportSelector, Exports};
 use crate::export::keeper::{Offer, Peer, Record};
-use crate::export::one_file::{FileState, Order, SavedState};
+use crate::export::one_file::{FileState, HandleCommand, SavedState};
 
 /// How long an export may take to leave or to arrive.
 const ORDER_MAX: Duration = Duration::from_secs(30);
@@ -55,7 +55,7 @@ impl Exports {
 
     /// Lets them serve again, unless the disk has a role.
     pub fn unpark(&self, disk: FileId) {
-        self.files_of(disk).iter().for_each(|it| drop(it.orders.send(Order::Unpark)));
+        self.files_of(disk).iter().for_each(|it| drop(it.orders.send(HandleCommand::Unpark)));
     }
 
     /// Whether a saved export resumes as a parked one. If the disk has moved without it, as while
@@ -84,7 +84,7 @@ impl Exports {
                 return Err(HostError::new(format!("name the new disk through {before} again")));
             }
             state.offered_to.replace(to.into());
-            state.order_within(Order::Leave, ORDER_MAX).await?;
+            state.order_within(HandleCommand::Leave, ORDER_MAX).await?;
         }
         let offer =
             Offer::beside(keeper).map_err(|e| HostError::io("cannot create a socket", e))?;
@@ -158,7 +158,7 @@ impl Exports {
     async fn await_arrival(&self, disk: FileId) -> Result<()> {
         let point = encode(&self.keeper_and_mount()?.1.point);
         for state in self.files_of(disk) {
-            state.order_within(Order::Unpark, ORDER_MAX).await?;
+            state.order_within(HandleCommand::Unpark, ORDER_MAX).await?;
             // After the keeper has it: the source's next daemon forgets it because of this.
             let noted = note_server(state.mount.device, &point);
             noted.map_err(|e| HostError::io("cannot write to /run", e))?;

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use super::{Export, ExportSelector, Exports};
 use crate::export::file::ExportedFile;
 use crate::export::locks::while_locked;
-use crate::export::one_file::{FileState, Order, Ordered, Session, is_connected};
+use crate::export::one_file::{FileState, HandleCommand, Ordered, Session, is_connected};
 use crate::export::sockets::remove;
 use crate::fuse_wire::channel::resend;
 
@@ -137,11 +137,11 @@ impl ServedFile {
             };
             self.state.is_parked.set(true);
             let result = match order {
-                Order::Park => session.handles.park(self.export.number).await,
-                Order::Leave => session.handles.leave().await,
-                Order::Unpark => Ok(()),
+                HandleCommand::Park => session.handles.park(self.export.number).await,
+                HandleCommand::Leave => session.handles.leave().await,
+                HandleCommand::Unpark => Ok(()),
             };
-            awaits_commit = order == Order::Park && result.is_ok();
+            awaits_commit = order == HandleCommand::Park && result.is_ok();
             drop(reply.send(result));
         }
     }
@@ -181,7 +181,7 @@ impl ServedFile {
     async fn next_interruption(&self) -> Option<Ordered> {
         loop {
             match self.next_order().await? {
-                (Order::Unpark, reply) => drop(reply.send(Ok(()))),
+                (HandleCommand::Unpark, reply) => drop(reply.send(Ok(()))),
                 other => return Some(other),
             }
         }

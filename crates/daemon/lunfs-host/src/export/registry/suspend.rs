@@ -10,7 +10,7 @@ use lunfs_sys::Result;
 use tokio::task;
 
 use super::{ExportSelector, Exports, Protocol, SavedExport, Start};
-use crate::export::one_file::Order;
+use crate::export::one_file::HandleCommand;
 
 /// How often, and for how long after its time, an export that does not start is tried again.
 const RETRY: Duration = Duration::from_millis(200);
@@ -71,7 +71,7 @@ impl Exports {
             // A VM may be about to open a managed one.
             let is_parked = parks && (export.clients.get() > 0 || export.saved.managed);
             let suspended = match export.file_state() {
-                Some(state) if is_parked => state.order_within(Order::Park, limit).await,
+                Some(state) if is_parked => state.order_within(HandleCommand::Park, limit).await,
                 file => {
                     self.end(&ExportSelector::Number(export.number), file.is_none()).await.map(drop)
                 }

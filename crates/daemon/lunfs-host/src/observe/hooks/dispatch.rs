@@ -16,7 +16,7 @@ use std::sync::mpsc::{Receiver, SyncSender, channel, sync_channel};
 use std::sync::{OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
-use lunfs_api::event::{self, Event, Step};
+use lunfs_api::event::{self, Event, TakeoverEvent};
 
 use super::{Directories, HOOKS_VARIABLE, Hook, Notice, Origin, QUEUES_VARIABLE};
 
@@ -128,7 +128,9 @@ impl Dispatcher {
         let (origin, fields) = (self.origin.clone(), event.fields());
         let notice = Notice { message, origin, fields, ..notice_of(event, &self.origin) };
         match event {
-            Event::Takeover(Step::Claimed, dead) => self.begin_takeover(hooks, dead, notice),
+            Event::Takeover(TakeoverEvent::Claimed, dead) => {
+                self.begin_takeover(hooks, dead, notice);
+            }
             Event::Takeover(step, dead) => self.end_takeover(hooks, *step, dead.slot, notice),
             Event::Space(_) | Event::Path(_) | Event::Damage(_) | Event::Ha(_) => {
                 self.enqueue(hooks, notice);
@@ -145,13 +147,21 @@ impl Dispatcher {
     }
 
     /// The held files are released only after the outcome has replaced them.
-    fn end_takeover(&mut self, hooks: &[Hook], step: Step, slot: u32, mut outcome: Notice) {
+    fn end_takeover(
+        &mut self,
+        hooks: &[Hook],
+        step: TakeoverEvent,
+        slot: u32,
+        mut outcome: Notice,
+    ) {
         let Some(takeover) = self.takeovers.remove(&slot) else {
             return self.enqueue(hooks, outcome);
         };
         let Notice { id, subject, mut fields, .. } = takeover.notice.clone();
         let incarnation = takeover.incarnation;
-        if step != Step::Recovered && self.failed.insert(slot, incarnation) == Some(incarnation) {
+        if step != TakeoverEvent::Recovered
+            && self.failed.insert(slot, incarnation) == Some(incarnation)
+        {
             return hooks.iter().for_each(|hook| drop(hook.queue.remove(&id)));
         }
         fields.append(&mut outcome.fields);
@@ -206,9 +216,9 @@ fn notice_of(event: &Event, origin: &Origin) -> Notice {
     match event {
         Event::Takeover(step, dead) => {
             let state = match step {
-                Step::Claimed => "unknown",
-                Step::Recovered => "recovered",
-                Step::HandedBack | Step::Kept => "failed",
+                TakeoverEvent::Claimed => "unknown",
+                TakeoverEvent::Recovered => "recovered",
+                TakeoverEvent::HandedBack | TakeoverEvent::Kept => "failed",
             };
             Notice::new("takeover", state, dead.name.as_deref().unwrap_or_default())
         }
@@ -303,7 +313,7 @@ mod tests {
     fn claim() -> Event {
         let (incarnation, name) = (Some(7), Some("b".into()));
         let dead = event::Takeover { slot: 3, incarnation, name, ..Default::default() };
-        Event::Takeover(Step::Claimed, dead)
+        Event::Takeover(TakeoverEvent::Claimed, dead)
     }
 
     fn path(is_up: bool) -> Event {
@@ -322,7 +332,9 @@ mod tests {
     #[test]
     fn a_takeover_that_keeps_failing_is_reported_once_and_so_is_its_success() {
         let mut bench = Bench::new("hook-failed");
-        for outcome in [Step::HandedBack, Step::HandedBack, Step::Recovered] {
+        for outcome in
+            [TakeoverEvent::HandedBack, TakeoverEvent::HandedBack, TakeoverEvent::Recovered]
+        {
             bench.report(claim());
             let dead = event::Takeover { slot: 3, ..Default::default() };
             bench.report(Event::Takeover(outcome, dead));

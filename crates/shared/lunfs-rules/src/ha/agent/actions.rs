@@ -11,7 +11,7 @@ use crate::ha::view::View;
 
 /// What an agent sees at one moment.
 #[derive(Clone, Debug, Default)]
-pub struct Sight {
+pub struct Observation {
     /// The time.
     pub now: Instant,
     /// The name of its machine in reports.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Edit, Found, Job, Phase, RETRY, Step};
+use super::{AgentTick, Edit, Found, Job, Phase, RETRY};
 use crate::Instant;
 use crate::ha::cause::{Cause, Kind, Remedy};
 use crate::ha::records::{Wanted, Workload};
@@ -42,7 +42,7 @@ impl Local {
     }
 }
 
-impl Step<'_> {
+impl AgentTick<'_> {
     /// Notes what has ended, and tends what runs.
     pub(super) fn follow_local(&mut self) {
         let (found, jobs) = (&self.sight.found, &self.agent.jobs);
