@@ -5,6 +5,7 @@ mod call;
 mod classes;
 mod macros;
 mod values;
+mod wire;
 
 use serde::{Deserialize, Serialize};
 

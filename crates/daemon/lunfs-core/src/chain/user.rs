@@ -27,7 +27,7 @@ use crate::error::{Kind, Result};
 use crate::lock::table::WriteGuard;
 use crate::store::load::HeldTree;
 use crate::store::tree;
-use crate::types::FileId;
+use crate::types::{Boxed, FileId};
 
 /// How long a host keeps the locks of another's disk, in case it needs them again.
 const BORROW_TIME: Duration = Duration::from_millis(20);
@@ -243,18 +243,20 @@ impl Chains {
         user.is_some_and(|user| user != self.members.me() && !self.members.has_ended(user))
     }
 
-    async fn release_with_tops(&self, mut guards: Vec<WriteGuard>) -> Result<()> {
-        let mut tops = Vec::new();
-        for guard in &guards {
-            let top = self.inodes.current_ref(file_of(guard)).top.map(FileId::from);
-            if let Some(entry) = top.and_then(|top| self.locks.table.find_exact(top.into())) {
-                // Do not wait for the top's guard: its holder may be waiting for the disk. Its map
-                // caches have no I/O in flight, since the disk's guard has recalled them.
-                tops.extend(entry.try_write_recalling().await);
+    fn release_with_tops(&self, mut guards: Vec<WriteGuard>) -> Boxed<'_, Result<()>> {
+        Box::pin(async move {
+            let mut tops = Vec::new();
+            for guard in &guards {
+                let top = self.inodes.current_ref(file_of(guard)).top.map(FileId::from);
+                if let Some(entry) = top.and_then(|top| self.locks.table.find_exact(top.into())) {
+                    // Do not wait for the top's guard: its holder may be waiting for the disk. Its map
+                    // caches have no I/O in flight, since the disk's guard has recalled them.
+                    tops.extend(entry.try_write_recalling().await);
+                }
             }
-        }
-        guards.splice(..0, tops);
-        if guards.is_empty() { Ok(()) } else { self.locks.release_held(guards).await }
+            guards.splice(..0, tops);
+            if guards.is_empty() { Ok(()) } else { self.locks.release_held(guards).await }
+        })
     }
 }
 

@@ -23,42 +23,44 @@ const DEATHS_MAX: u32 = 8;
 impl BlockFile {
     /// Runs before a client's first request. On success the disk has every write that a dead daemon
     /// acknowledged to this client, and no other writer has changed it since.
-    pub(super) async fn admit(&self, client: Option<Client>) -> Result<()> {
-        self.ensure_same_file(client)?;
-        let Some(log) = self.redo_log() else { return Ok(()) };
-        let _admission = log.admission.lock().await;
-        for _ in 0..DEATHS_MAX {
-            if log.is_refused(client) {
-                return Err(Error::new(Kind::Stale, "another writer has used the disk since"));
+    pub(super) fn admit(&self, client: Option<Client>) -> Boxed<'_, Result<()>> {
+        Box::pin(async move {
+            self.ensure_same_file(client)?;
+            let Some(log) = self.redo_log() else { return Ok(()) };
+            let _admission = log.admission.lock().await;
+            for _ in 0..DEATHS_MAX {
+                if log.is_refused(client) {
+                    return Err(Error::new(Kind::Stale, "another writer has used the disk since"));
+                }
+                let dead = log.lock_dead_log(client);
+                if dead.is_some() || WaitingVm::at(log.location.clone(), self.id).is_some() {
+                    list_older_log(&self.volume, self.id, &log.location).await?;
+                }
+                let dead = match dead {
+                    Some(dead) => Some(self.resume_with_log(log, client, dead).await?),
+                    None => self.acquire_without_log(log, client).await.map(|()| None)?,
+                };
+                // Direct writes are not logged, so the map entries of earlier writes must be durable.
+                // The client joins only afterwards, because a refused client never calls `leave`.
+                self.flush().await?;
+                // Another mount on this machine may have held the log during `lock_dead_log` and died
+                // since.
+                if dead.is_none() && log.dead_log_lists(client) {
+                    continue;
+                }
+                log.join(client, dead, self.volume.me());
+                // After the log has the client: a crash in between must not look like a missing log.
+                // After a failure, its first change tries again.
+                drop(self.list_clients(log, None).await);
+                if self.is_disk {
+                    self.boot_trace.arm();
+                }
+                return Ok(());
             }
-            let dead = log.lock_dead_log(client);
-            if dead.is_some() || WaitingVm::at(log.location.clone(), self.id).is_some() {
-                list_older_log(&self.volume, self.id, &log.location).await?;
-            }
-            let dead = match dead {
-                Some(dead) => Some(self.resume_with_log(log, client, dead).await?),
-                None => self.acquire_without_log(log, client).await.map(|()| None)?,
-            };
-            // Direct writes are not logged, so the map entries of earlier writes must be durable.
-            // The client joins only afterwards, because a refused client never calls `leave`.
-            self.flush().await?;
-            // Another mount on this machine may have held the log during `lock_dead_log` and died
-            // since.
-            if dead.is_none() && log.dead_log_lists(client) {
-                continue;
-            }
-            log.join(client, dead, self.volume.me());
-            // After the log has the client: a crash in between must not look like a missing log.
-            // After a failure, its first change tries again.
-            drop(self.list_clients(log, None).await);
-            if self.is_disk {
-                self.boot_trace.arm();
-            }
-            return Ok(());
-        }
-        let why = "the redo log of its dead daemon cannot be read: stop this VM and check its \
+            let why = "the redo log of its dead daemon cannot be read: stop this VM and check its \
                    file systems";
-        Err(Error::new(Kind::Io, why))
+            Err(Error::new(Kind::Io, why))
+        })
     }
 
     /// A VM whose daemon died may find another file at its socket, because its own was restored or

@@ -24,7 +24,7 @@ use super::BlockFile;
 use super::machine::Client;
 use crate::error::{Error, Kind, Result};
 use crate::range_lock::ignores_writer_lock;
-use crate::types::{FileId, XattrMode};
+use crate::types::{Boxed, FileId, XattrMode};
 use crate::volume::Volume;
 
 /// After this many attempts, a new VM is refused a disk that another host uses. If it went on
@@ -235,22 +235,30 @@ impl BlockFile {
     }
 
     /// Decides whether a guest's requests may start.
-    pub async fn start_guest(&self, guest: &Guest, rings: Rings) -> Result<Admission> {
-        let (admission, why) = match self.try_start_guest(guest, rings).await {
-            Ok(Ok(admission)) => (admission, None),
-            Ok(Err(why)) => (Admission::Refused, Some(format!("is refused: {why}: stop this VM"))),
-            Err(e) if e.kind == Kind::Stopped => return Err(e),
-            Err(e) => (Admission::Waits, Some(format!("waits: {e}"))),
-        };
-        if admission != Admission::Waits {
-            guest.waits.set(0);
-        }
-        if guest.answer.replace(Some(admission)) != Some(admission)
-            && let Some(why) = why
-        {
-            tracing::error!(event = "export", "{}: a guest {why}", self.name);
-        }
-        Ok(admission)
+    pub fn start_guest<'a>(
+        &'a self,
+        guest: &'a Guest,
+        rings: Rings,
+    ) -> Boxed<'a, Result<Admission>> {
+        Box::pin(async move {
+            let (admission, why) = match self.try_start_guest(guest, rings).await {
+                Ok(Ok(admission)) => (admission, None),
+                Ok(Err(why)) => {
+                    (Admission::Refused, Some(format!("is refused: {why}: stop this VM")))
+                }
+                Err(e) if e.kind == Kind::Stopped => return Err(e),
+                Err(e) => (Admission::Waits, Some(format!("waits: {e}"))),
+            };
+            if admission != Admission::Waits {
+                guest.waits.set(0);
+            }
+            if guest.answer.replace(Some(admission)) != Some(admission)
+                && let Some(why) = why
+            {
+                tracing::error!(event = "export", "{}: a guest {why}", self.name);
+            }
+            Ok(admission)
+        })
     }
 
     /// The inner error is the reason for a refusal.

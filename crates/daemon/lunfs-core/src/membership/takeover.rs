@@ -29,6 +29,7 @@ use crate::error::{Error, Kind, Result};
 use crate::journal::headers::JournalLocation;
 use crate::journal::replay::{self, ReplayError};
 use crate::membership::liveness::{claim_wait, interval, lease};
+use crate::types::Boxed;
 use crate::waits::waiting_for;
 
 /// Pause after a fence that was not confirmed.
@@ -232,19 +233,24 @@ impl Membership {
         self.take_over_if_unchanged(heartbeat, verdict).await
     }
 
-    pub(super) async fn take_over_if_unchanged(
-        &self,
-        heartbeat: &Heartbeat,
+    pub(super) fn take_over_if_unchanged<'a>(
+        &'a self,
+        heartbeat: &'a Heartbeat,
         verdict: Verdict,
-    ) -> Result<()> {
-        let _serialised = self.recovering.lock().await;
-        let fresh = self.region.heartbeat(&self.device, heartbeat.slot).await?;
-        // The previous holder of the mutex may have failed on this slot, and on disk a kept claim
-        // is indistinguishable from an abandoned one.
-        if fresh != *heartbeat || !self.is_due(heartbeat) || self.begin_late_writes(&fresh).await {
-            return Ok(());
-        }
-        self.take_over(&fresh, verdict).await
+    ) -> Boxed<'a, Result<()>> {
+        Box::pin(async move {
+            let _serialised = self.recovering.lock().await;
+            let fresh = self.region.heartbeat(&self.device, heartbeat.slot).await?;
+            // The previous holder of the mutex may have failed on this slot, and on disk a kept claim
+            // is indistinguishable from an abandoned one.
+            if fresh != *heartbeat
+                || !self.is_due(heartbeat)
+                || self.begin_late_writes(&fresh).await
+            {
+                return Ok(());
+            }
+            self.take_over(&fresh, verdict).await
+        })
     }
 
     /// Claims and recovers a host. The caller holds `recovering`.

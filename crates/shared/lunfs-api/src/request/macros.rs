@@ -9,7 +9,8 @@ macro_rules! requests {
     )*) => {
         /// A request to the daemon.
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-        #[serde(tag = "op", rename_all = "snake_case")]
+        // `remote` derives inherent functions, which `wire.rs` calls for JSON values alone.
+        #[serde(remote = "Self", tag = "op", rename_all = "snake_case")]
         pub enum Request {$(
             $(#[doc = $doc])*
             $name $({ $($(#[doc = $meaning])* $(#[serde($serde)])? $field: $type,)* })?,

@@ -105,27 +105,29 @@ impl Store {
     }
 
     /// Reads stale groups until none is left, or until `end` if there is a figure.
-    async fn space_by(&self, end: Instant) -> Result<Space> {
-        self.follow_board(&mut *self.figure.lock().await).await?;
-        let mut is_first = true;
-        // Concurrent queries share the work. One that is cancelled leaves its batch stale.
-        loop {
-            let mut figure = self.figure.lock().await;
-            let batch: Vec<u64> = figure.follower.stale().take(2 * PEEK_BATCH).collect();
-            figure.is_complete |= batch.is_empty();
-            let is_late = figure.is_complete && !is_first && self.device.now() >= end;
-            let Some(last) = batch.last().filter(|_| !is_late) else { break };
-            self.read_groups(&batch).await?;
-            figure.follower.note_read(last + 1);
-            is_first = false;
-        }
-        let alloc = self.alloc.borrow();
-        let totals = alloc.summary.totals();
-        Ok(Space {
-            total: alloc.geometry.group_count * u64::from(self.sb.group_blocks - 2),
-            free: totals.free,
-            available: totals.for_users,
-            available_to_root: totals.for_root,
+    fn space_by(&self, end: Instant) -> Boxed<'_, Result<Space>> {
+        Box::pin(async move {
+            self.follow_board(&mut *self.figure.lock().await).await?;
+            let mut is_first = true;
+            // Concurrent queries share the work. One that is cancelled leaves its batch stale.
+            loop {
+                let mut figure = self.figure.lock().await;
+                let batch: Vec<u64> = figure.follower.stale().take(2 * PEEK_BATCH).collect();
+                figure.is_complete |= batch.is_empty();
+                let is_late = figure.is_complete && !is_first && self.device.now() >= end;
+                let Some(last) = batch.last().filter(|_| !is_late) else { break };
+                self.read_groups(&batch).await?;
+                figure.follower.note_read(last + 1);
+                is_first = false;
+            }
+            let alloc = self.alloc.borrow();
+            let totals = alloc.summary.totals();
+            Ok(Space {
+                total: alloc.geometry.group_count * u64::from(self.sb.group_blocks - 2),
+                free: totals.free,
+                available: totals.for_users,
+                available_to_root: totals.for_root,
+            })
         })
     }
 

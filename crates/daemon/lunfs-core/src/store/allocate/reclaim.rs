@@ -14,6 +14,7 @@ use crate::env::Instant;
 use crate::error::{Kind, Result};
 use crate::lifecycle::upcall;
 use crate::store::Store;
+use crate::types::Boxed;
 
 /// How long to wait for other hosts to publish their free space, and how often to poll meanwhile.
 pub(super) const PUBLISH_WAIT: Duration = Duration::from_secs(1);
@@ -70,55 +71,57 @@ impl Store {
     /// Searches beyond this host's groups. Returns `false` if no host had space at some point
     /// during the call and no local orphan is being freed. `waits` counts the calls of one
     /// operation that found freeing in progress.
-    async fn reclaim_space(&self, waits: &mut u32) -> Result<bool> {
-        match self.extend_init_limit(true).await {
-            Ok(false) => {}
-            // The limit's holder is dead and unrecoverable; try the other sources of space.
-            Err(e) if e.kind == Kind::Busy => {
-                tracing::warn!(event = "space", error = %e, "cannot initialise more groups");
+    fn reclaim_space<'a>(&'a self, waits: &'a mut u32) -> Boxed<'a, Result<bool>> {
+        Box::pin(async move {
+            match self.extend_init_limit(true).await {
+                Ok(false) => {}
+                // The limit's holder is dead and unrecoverable; try the other sources of space.
+                Err(e) if e.kind == Kind::Busy => {
+                    tracing::warn!(event = "space", error = %e, "cannot initialise more groups");
+                }
+                extended => return extended,
             }
-            extended => return extended,
-        }
-        let freeing = self.free_orphans().await;
-        let in_progress = freeing == Freeing::InProgress;
-        *waits += u32::from(in_progress);
-        // Freeing may block on a group for longer than the operation retries, while a third host
-        // has space. So one round searches regardless.
-        if freeing == Freeing::Freed || (in_progress && *waits != REQUEST_ROUND) {
-            return Ok(true);
-        }
-        let called = self.device.now();
-        let mut last_failure = self.failed_search.lock().await;
-        if last_failure.began >= called {
-            return Ok(in_progress);
-        }
-        // Guests that wait for space retry constantly, and a search of a large volume takes
-        // seconds. All callers that arrived meanwhile share the next one.
-        self.device.sleep_until(last_failure.retry_at).await;
-        let began = self.device.now();
-        // On-disk headers date from their holders' last checkpoints. Without a refresh we would
-        // request groups that are full and miss freed space.
-        let mut to_ask = self.members.other_hosts().await?;
-        let mut reading = Duration::ZERO;
-        for poll in 1..=PUBLISH_POLLS {
-            to_ask = self.request_space(to_ask).await?;
-            self.device.sleep(PUBLISH_WAIT / PUBLISH_POLLS).await;
-            let scan_start = self.device.now();
-            if self.read_init_limit().await? > SEARCH_MAX as u64 {
-                // Only the last poll must be exhaustive.
-                match poll {
-                    PUBLISH_POLLS => self.verified_space().await?,
-                    _ => self.space().await?,
-                };
-            }
-            if self.request_groups().await? {
+            let freeing = self.free_orphans().await;
+            let in_progress = freeing == Freeing::InProgress;
+            *waits += u32::from(in_progress);
+            // Freeing may block on a group for longer than the operation retries, while a third host
+            // has space. So one round searches regardless.
+            if freeing == Freeing::Freed || (in_progress && *waits != REQUEST_ROUND) {
                 return Ok(true);
             }
-            reading = self.device.now().since(scan_start);
-        }
-        let retry_at = self.device.now() + (reading * BACKOFF_FACTOR).min(BACKOFF_MAX);
-        *last_failure = FailedSearch { began, retry_at };
-        Ok(in_progress)
+            let called = self.device.now();
+            let mut last_failure = self.failed_search.lock().await;
+            if last_failure.began >= called {
+                return Ok(in_progress);
+            }
+            // Guests that wait for space retry constantly, and a search of a large volume takes
+            // seconds. All callers that arrived meanwhile share the next one.
+            self.device.sleep_until(last_failure.retry_at).await;
+            let began = self.device.now();
+            // On-disk headers date from their holders' last checkpoints. Without a refresh we would
+            // request groups that are full and miss freed space.
+            let mut to_ask = self.members.other_hosts().await?;
+            let mut reading = Duration::ZERO;
+            for poll in 1..=PUBLISH_POLLS {
+                to_ask = self.request_space(to_ask).await?;
+                self.device.sleep(PUBLISH_WAIT / PUBLISH_POLLS).await;
+                let scan_start = self.device.now();
+                if self.read_init_limit().await? > SEARCH_MAX as u64 {
+                    // Only the last poll must be exhaustive.
+                    match poll {
+                        PUBLISH_POLLS => self.verified_space().await?,
+                        _ => self.space().await?,
+                    };
+                }
+                if self.request_groups().await? {
+                    return Ok(true);
+                }
+                reading = self.device.now().since(scan_start);
+            }
+            let retry_at = self.device.now() + (reading * BACKOFF_FACTOR).min(BACKOFF_MAX);
+            *last_failure = FailedSearch { began, retry_at };
+            Ok(in_progress)
+        })
     }
 
     /// Frees this host's orphans and waits a bounded time for that. The work runs as a task,
