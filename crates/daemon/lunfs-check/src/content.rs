@@ -201,8 +201,7 @@ pub(super) fn attributes(entries: &[Entry]) -> Faults {
 
 /// The deleted objects in the damage list, from the attributes of the root directory.
 pub(super) fn deletions(xattrs: &[Entry]) -> BTreeSet<LayerRef> {
-    let is_piece = |key: &[u8]| matches!(key.strip_prefix(Damage::XATTR), Some([0, _]));
-    let pieces = xattrs.iter().filter(|(key, _)| is_piece(key));
+    let pieces = xattrs.iter().filter(|(key, _)| is_piece(key, Damage::XATTR));
     let value: Vec<u8> = pieces.flat_map(|(_, piece)| piece.to_vec()).collect();
     Damage::decode_all(&value).iter().filter(|it| it.is_deleted).map(|it| it.object).collect()
 }
@@ -259,4 +258,8 @@ pub(super) fn orphan(key: &[u8]) -> Option<Orphan> {
         2 => Some(Orphan::Layer),
         _ => None,
     }
+}
+
+pub(crate) fn is_piece(key: &[u8], name: &[u8]) -> bool {
+    matches!(key.strip_prefix(name), Some([0, _]))
 }

@@ -53,6 +53,13 @@ pub struct Role {
     pub before: Option<Box<Role>>,
 }
 
+impl Role {
+    /// The role in the attribute of a disk. One that this version cannot read has the default.
+    pub fn decode(value: &[u8]) -> Role {
+        serde_json::from_slice(value).unwrap_or_default()
+    }
+}
+
 /// What a disk is besides its contents and its identity. Streams and backups store this too.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

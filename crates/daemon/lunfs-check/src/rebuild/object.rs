@@ -12,7 +12,7 @@ use lunfs_format::{
 };
 
 use super::ranges::Ranges;
-use crate::content::{EXTENT, PIECE};
+use crate::content::{EXTENT, PIECE, is_piece};
 use crate::loss::Lost;
 
 /// All bytes of a file.
@@ -75,10 +75,6 @@ impl Table {
             self.insert(&[name, &[0, number]].concat(), piece);
         }
     }
-}
-
-fn is_piece(key: &[u8], name: &[u8]) -> bool {
-    matches!(key.strip_prefix(name), Some([0, _]))
 }
 
 /// A decoded entry of a map.

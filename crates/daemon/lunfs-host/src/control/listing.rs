@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 
 use lunfs_api::reply::{self, Disk, DiskBatch, DiskUsage, ListedDisk, ListedSnapshot};
+use lunfs_api::transfer::Role;
 use lunfs_core::{
     Attr, DirEntry, DiskStatus, Error, Figures, FileId, FileKind, Kind, Result, SnapshotSpace,
     SnapshotStatus, SourceMode, SourceRecord,
@@ -17,7 +18,7 @@ use super::disks::{bytes, snapshot};
 use super::error::Outcome;
 use super::jobs::decode_description;
 use super::server::Server;
-use crate::observe::attributes::{decode_role, state_of};
+use crate::observe::attributes::state_of;
 
 /// Directory entries per response. Each may cost a read from the LUN.
 const ENTRIES_MAX: usize = 100;
@@ -181,7 +182,7 @@ impl Server {
             referenced: space.referenced.filter(|_| is_scanned).map(bytes),
             freeing: space.freeing.filter(|_| is_scanned).map(bytes),
             thick: Some(is_thick),
-            role: attributes[1].as_deref().map(|value| decode_role(value).kind),
+            role: attributes[1].as_deref().map(|value| Role::decode(value).kind),
             source_state: is_incomplete.then(|| state_of(mode)),
             source: source.filter(|_| is_incomplete && is_root).map(|source| source.name),
             needed_by: attributes[3]

@@ -49,7 +49,10 @@ impl Disks {
             // A guest may have written or resized meanwhile.
             let step =
                 if self.may_merge(merge) { MergeProgress::More } else { MergeProgress::Changed };
-            return self.admit(merge.work.readers, removal.exclusion).await.map(|()| step);
+            return self
+                .readmit_readers(merge.work.readers, removal.exclusion)
+                .await
+                .map(|()| step);
         }
         let was_top = !self.inodes.current_ref(gone).layer.frozen;
         if was_top {
@@ -68,7 +71,10 @@ impl Disks {
             self.remove_lower(&mut tx, &removal);
         } else if !self.remove_upper(&mut tx, &removal, lower, owner.as_ref()).await? {
             drop(tx);
-            return self.admit(readers, removal.exclusion).await.map(|()| MergeProgress::Changed);
+            return self
+                .readmit_readers(readers, removal.exclusion)
+                .await
+                .map(|()| MergeProgress::Changed);
         }
         let emptied = self.finish_removal(tx, readers, &removal).await?;
         if let Some(Owner { disk, .. }) = owner.filter(|_| was_top) {
@@ -90,7 +96,7 @@ impl Disks {
             return Ok(false);
         };
         if !self.is_empty(fork) || self.inodes.current_ref(fork).layer.names > 0 {
-            return self.admit(work.readers, removal.exclusion).await.map(|()| false);
+            return self.readmit_readers(work.readers, removal.exclusion).await.map(|()| false);
         }
         let mut tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
         self.remove_lower(&mut tx, &removal);
@@ -139,7 +145,7 @@ impl Disks {
                 layer.children < 2 && layer.only_child() != Some(gone.into())
             };
             if let Some(parent) = parent.filter(lacks_it) {
-                self.admit(readers, exclusion).await?;
+                self.readmit_readers(readers, exclusion).await?;
                 return Err(Error::damaged(
                     parent.addr.plus(1),
                     "a layer does not count its child",
@@ -147,7 +153,7 @@ impl Disks {
             }
             return Ok(Some(Removal { gone, parent, children, exclusion }));
         }
-        self.admit(readers, exclusion).await.map(|()| None)
+        self.readmit_readers(readers, exclusion).await.map(|()| None)
     }
 
     /// Links the children to the removed layer's backing layer.
@@ -260,7 +266,7 @@ impl Disks {
         emptied: &Inode,
     ) -> Result<()> {
         let changed = removal.exclusion.guards.iter().map(|it| it.entry.addr).collect();
-        self.admit(readers, removal.exclusion).await?;
+        self.readmit_readers(readers, removal.exclusion).await?;
         // Listings on other hosts must not meet a reference to the layer once it is freed.
         self.store.journal().commit(&self.device).await?;
         self.store.journal().checkpoint_locks(&self.device, &changed).await?;

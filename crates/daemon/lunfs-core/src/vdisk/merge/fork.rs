@@ -130,7 +130,7 @@ impl Disks {
             // The hiding entries and the removed names are in earlier records: a crash cannot keep
             // this change without them.
             self.rewrite(work.readers, &exclusion, [Some(fork), None], rewrites).await?;
-            self.admit(work.readers, exclusion).await?;
+            self.readmit_readers(work.readers, exclusion).await?;
             done += blocks;
             work.progress.reach(done.saturating_mul(BLOCK as u64));
             self.throttle(work, began).await;

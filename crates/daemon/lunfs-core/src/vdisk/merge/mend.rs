@@ -81,7 +81,7 @@ impl Disks {
             return Ok(None);
         };
         if FileId::from(self.target_of(patch).await?.layer) != layer {
-            return self.admit(&readers, exclusion).await.map(|()| None);
+            return self.readmit_readers(&readers, exclusion).await.map(|()| None);
         }
         for disk in &readers.disks {
             self.mark_altered(*disk, patch.at..patch.at + patch.data.len() as u64).await?;
@@ -174,7 +174,7 @@ impl Disks {
             chain.invalidate_extents(&[index]);
         });
         self.store.journal().commit(&self.device).await?;
-        self.admit(readers, exclusion).await?;
+        self.readmit_readers(readers, exclusion).await?;
         for disk in &readers.disks {
             // To the page cache, this was a write that has bypassed it.
             self.inodes.begin_uncached_writes(*disk).await;

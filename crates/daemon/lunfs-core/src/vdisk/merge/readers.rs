@@ -96,7 +96,7 @@ impl Disks {
                 let is_named = |disk: &FileId| self.inodes.current_ref(*disk).nlink > 0;
                 return Ok(readers.disks.iter().all(is_named).then_some(exclusion));
             };
-            self.admit(readers, exclusion).await?;
+            self.readmit_readers(readers, exclusion).await?;
             readers.forget();
             if outdated.is_empty() {
                 break;
@@ -131,7 +131,7 @@ impl Disks {
     }
 
     /// Ends an exclusion, and returns the locks of disks that other hosts use.
-    pub(super) async fn admit(
+    pub(super) async fn readmit_readers(
         &self,
         readers: &Readers,
         Exclusion { mut guards, .. }: Exclusion,

@@ -61,7 +61,7 @@ impl Disks {
             return Ok(MergeProgress::Changed);
         };
         let step = self.move_batch(merge, &exclusion).await?;
-        self.admit(merge.work.readers, exclusion).await?;
+        self.readmit_readers(merge.work.readers, exclusion).await?;
         match step {
             Some(step) => Ok(step),
             None => self.end_merge(merge).await,

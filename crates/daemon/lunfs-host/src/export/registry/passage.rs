@@ -30,7 +30,7 @@ impl Exports {
     pub async fn role_of(&self, disk: FileId) -> lunfs_core::Result<Option<Role>> {
         match self.volume.files.get_xattr(disk, ROLE_XATTR).await {
             Err(e) if e.kind == Kind::NoAttribute => Ok(None),
-            value => Ok(Some(serde_json::from_slice(&value?).unwrap_or_default())),
+            value => Ok(Some(Role::decode(&value?))),
         }
     }
 

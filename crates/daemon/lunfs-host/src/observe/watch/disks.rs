@@ -9,6 +9,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::rc::Rc;
 use std::time::Duration;
 
+use lunfs_api::transfer::Role;
 use lunfs_api::watch::{self, File, LockOwner, Origin, Snapshot};
 use lunfs_core::{FileId, Survey, SurveyedFile, Volume};
 use lunfs_format::{BLOCK, Holder};
@@ -16,7 +17,7 @@ use lunfs_sys::text::encode;
 use tokio::time::{Instant, sleep};
 
 use super::Viewer;
-use crate::observe::attributes::{decode_role, state_of};
+use crate::observe::attributes::state_of;
 
 /// The least pause after a survey, absolute and relative to its length.
 const PAUSE: Duration = Duration::from_secs(3);
@@ -96,7 +97,7 @@ fn row(directory: &str, file: &SurveyedFile, visible: &BTreeSet<FileId>) -> File
         user: file.user.map(holder),
         locked_by: locked_by.collect(),
         snapshots: snapshots.collect(),
-        role: file.role.as_deref().map(|it| decode_role(it).kind),
+        role: file.role.as_deref().map(|it| Role::decode(it).kind),
         source_state: file.source.map(state_of),
         origin: origin
             .map(|(disk, of)| Origin { file: id(*disk), snapshot: of.as_deref().map(name) }),
