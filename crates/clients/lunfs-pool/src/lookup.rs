@@ -1,7 +1,6 @@
 //! Finds the file that a path names in a pool.
 
 use std::fs;
-use std::io::ErrorKind as IoKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
@@ -13,7 +12,7 @@ use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::trusted_path::is_trusted;
 
-use crate::survey::{TIMEOUT, access, all, ask, at_once, is_outside_pools};
+use crate::survey::{TIMEOUT, access, all, ask, at_once, failed, is_outside_pools};
 use crate::verdict::{ARRIVING, LEAVING, LEFT, NameState, SUFFIXES, Verdict, judge, settle};
 use crate::{Pool, Unresolved, is_missing, spelled, tree};
 
@@ -88,7 +87,8 @@ fn follow(pools: &[Pool], path: &Path) -> Result<Option<Located>> {
     let (mut next, mut last, mut makers) = (through_links(pools, path)?, None, Vec::new());
     for _ in 0..LINKS_MAX {
         let Some((located, sight)) = find(pools, &next)? else {
-            // A move from a volume outside the pool has left a link to a member.
+            // A move from a volume outside the pool has left a link to a member. If the path
+            // cannot be accessed, the caller's own access reports that.
             let is_trusted_link = |it: fs::Metadata| it.is_symlink() && is_trusted(it.uid());
             if pools.is_empty() || !next.symlink_metadata().is_ok_and(is_trusted_link) {
                 return trusted(last, &makers);
@@ -149,17 +149,23 @@ fn names_of(pools: &[Pool], path: &Path) -> Result<Vec<Named>> {
         let root = found.path(Path::new("")).components().collect();
         return Ok(vec![Named { pool: found.clone(), root, name: name.into() }]);
     }
-    let mount_of = |path: &Path| control::containing_mount(path).ok().flatten().map(|it| it.id);
-    let named = |pool: &Pool| {
-        let entries = pool.record.members.iter().chain(&pool.record.former);
-        let roots = entries.map(|it| PathBuf::from(decode(&it.point)));
-        // Another file system may be mounted below the point.
-        let root =
-            roots.filter(|it| path.starts_with(it) && mount_of(it) == mount_of(path)).max()?;
-        let name = path.strip_prefix(&root).ok().filter(|it| tree::is_name(it))?.into();
-        Some(Named { pool: pool.clone(), root, name })
-    };
-    let mut all = Vec::from_iter(pools.iter().filter_map(named));
+    let mount_of = |path: &Path| anyhow::Ok(control::containing_mount(path)?.map(|mount| mount.id));
+    let mut all = Vec::new();
+    for pool in pools {
+        let mut deepest = None;
+        for entry in pool.record.members.iter().chain(&pool.record.former) {
+            let point = PathBuf::from(decode(&entry.point));
+            // Another file system may be mounted below the point.
+            if path.starts_with(&point) && mount_of(&point)? == mount_of(path)? {
+                deepest = deepest.max(Some(point));
+            }
+        }
+        let Some(root) = deepest else { continue };
+        let name = path.strip_prefix(&root)?;
+        if tree::is_name(name) {
+            all.push(Named { pool: pool.clone(), root, name: name.into() });
+        }
+    }
     all.sort_by_key(Named::is_former);
     Ok(all)
 }
@@ -206,7 +212,8 @@ fn find(pools: &[Pool], path: &Path) -> Result<Option<(Located, NameState)>> {
 /// Whether a path exists outside its pool.
 fn is_taken(path: &Path, named: &Named) -> Result<bool> {
     let Some(mount) = control::containing_mount(path)? else {
-        return Ok(path.symlink_metadata().is_ok());
+        let why = |error| Unresolved::Unreachable(format!("{} {}", encode(path), failed(error)));
+        return Ok(tree::if_found(path.symlink_metadata()).map_err(why)?.is_some());
     };
     let name = mount.root.join(path.strip_prefix(&mount.point)?);
     match look(&mount, name.strip_prefix("/")?) {
@@ -326,6 +333,8 @@ fn look(mount: &Mount, name: &Path) -> Result<NameState, String> {
             _ => NameState::Disk(id),
         }),
         Err(error) if error.is_reply(&ErrorKind::NotFound) => Ok(NameState::Absent),
+        // Also for a damaged disk, which must be found to be deleted. It counts as a file, so
+        // `moves::plain` asks again before it moves one.
         Err(_) => {
             let name = name.to_owned();
             access(mount, move |mount| inspect(mount, &name))
@@ -338,11 +347,8 @@ fn inspect(mount: &Mount, name: &Path) -> Result<NameState> {
     let (root, mut at) = (tree::root_of(mount)?, PathBuf::new());
     for part in name.components().filter(|it| *it != Component::CurDir) {
         at.push(part);
-        let found = match root.join(&at).symlink_metadata() {
-            Err(e) if matches!(e.kind(), IoKind::NotFound | IoKind::NotADirectory) => {
-                return Ok(NameState::Absent);
-            }
-            found => found?,
+        let Some(found) = tree::if_found(root.join(&at).symlink_metadata())? else {
+            return Ok(NameState::Absent);
         };
         if found.is_symlink() {
             return Ok(NameState::Link {
@@ -355,4 +361,23 @@ fn inspect(mount: &Mount, name: &Path) -> Result<NameState> {
         }
     }
     Ok(NameState::Directory)
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_harness::Scratch;
+
+    use super::*;
+    use crate::pool::tests::pool_of;
+
+    /// A VM got the pool's file, although its own might have been at that path.
+    #[test]
+    fn a_path_that_cannot_be_accessed_may_be_taken() {
+        let scratch = Scratch::dir("taken");
+        let root = scratch.path().to_owned();
+        let named = Named { pool: pool_of(Vec::new()), root: root.clone(), name: "vm/d".into() };
+        assert!(!is_taken(&root.join("vm/d"), &named).unwrap());
+        std::os::unix::fs::symlink("vm", root.join("vm")).unwrap();
+        assert!(is_taken(&root.join("vm/d"), &named).is_err());
+    }
 }

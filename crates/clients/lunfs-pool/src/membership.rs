@@ -301,6 +301,7 @@ impl Pool {
     /// Completes the writes of a killed command. Until then, losing one member may hide another.
     pub fn complete_change(&self) -> Result<()> {
         let survey = Survey::take()?;
+        // No change could write to a member that is down.
         let is_behind = |member: &Member| {
             let label = survey.at(&member.point).ok().and_then(|(_, it)| it.label.as_ref());
             label.is_some_and(|it| !it.pool.follows(&self.record))

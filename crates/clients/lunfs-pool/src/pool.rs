@@ -6,7 +6,7 @@ use anyhow::Result;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
 
-use crate::record;
+use crate::{record, tree};
 
 /// A pool as this machine sees it now.
 #[derive(Clone, Debug)]
@@ -99,10 +99,21 @@ impl Pool {
 
     /// The path of a name on each member other than that at `point` that has its directory.
     pub fn twins(&self, point: &Path, name: &Path) -> Result<Vec<PathBuf>> {
+        let Some(dir) = name.parent() else { return self.ensure_complete().map(|()| Vec::new()) };
+        let others = self.members_with(dir)?.into_iter().filter(|member| member.point != point);
+        Ok(others.map(|member| member.point.join(name)).collect())
+    }
+
+    /// The members that have a directory. Fails unless all can tell.
+    pub(crate) fn members_with(&self, dir: &Path) -> Result<Vec<&Member>> {
         self.ensure_complete()?;
-        let others =
-            self.members.iter().filter(|it| it.point != point).map(|it| it.point.join(name));
-        Ok(others.filter(|it| it.parent().is_some_and(Path::is_dir)).collect())
+        let mut found = Vec::new();
+        for member in &self.members {
+            if tree::is_directory(&member.point.join(dir))? {
+                found.push(member);
+            }
+        }
+        Ok(found)
     }
 
     pub(crate) fn ensure_united(&self) -> Result<()> {
@@ -115,5 +126,38 @@ impl Pool {
             ))
         );
         Ok(())
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use lunfs_harness::Scratch;
+
+    use super::*;
+
+    /// A member that is an ordinary directory, without a daemon.
+    pub fn member_at(point: PathBuf) -> Member {
+        fs::create_dir_all(&point).unwrap();
+        let mount = Mount { point: point.clone(), ..lunfs_sys::mounts().unwrap().remove(0) };
+        Member { volume: encode(&point), point, is_draining: false, reached: Ok(mount) }
+    }
+
+    pub fn pool_of(members: Vec<Member>) -> Pool {
+        Pool { record: record::Record::default(), members, is_split: false }
+    }
+
+    /// A disk was deleted although an image in that directory needed it.
+    #[test]
+    fn a_directory_that_cannot_be_accessed_is_not_skipped() {
+        let scratch = Scratch::dir("twins");
+        let [a, b, c] = ["a", "b", "c"].map(|name| scratch.path().join(name));
+        let pool = pool_of([&a, &b, &c].map(|point| member_at(point.clone())).into());
+        [&a, &b].iter().for_each(|point| fs::create_dir(point.join("vm")).unwrap());
+        assert_eq!(pool.twins(&a, Path::new("vm/d")).unwrap(), [b.join("vm/d")]);
+        symlink("vm", c.join("vm")).unwrap();
+        assert!(pool.twins(&a, Path::new("vm/d")).is_err());
     }
 }

@@ -4,17 +4,20 @@
 //! that either of two duplicates can be examined and deleted.
 
 use std::fs;
+use std::io::ErrorKind as IoKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use lunfs_api::transfer::History;
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::control;
 use lunfs_client::disk::{Disk, call};
-use lunfs_client::failure::{CouldNotRun, refused};
+use lunfs_client::failure::{CouldNotRun, failure_of, is_reply, refused};
 use lunfs_client::location::{self, below_root, file_name, look_up, shown};
-use lunfs_sys::Mount;
 use lunfs_sys::text::decode;
+use lunfs_sys::{HostError, Mount};
+use rustix::io::Errno;
 
 use crate::{Located, Member, Named, Pool, Unresolved, tree};
 
@@ -73,14 +76,52 @@ fn volume_of(mount: &Mount) -> Result<String> {
 /// Where a name is in its pool, if its volume is in one.
 pub fn spot_of(disk: &Disk) -> Result<Option<Spot>> {
     let name = PathBuf::from(decode(&disk.path()));
-    // A volume without that directory need not wait for the other mounts.
-    let is_labelled = disk.call(request::MarkDirectory { path: tree::OWN.into(), marked: None });
-    if is_labelled.is_err() || !tree::is_name(&name) {
+    // A volume without that directory need not wait for the other mounts. The daemon answers this
+    // request even after a long wait for the takeover of a host.
+    let probe = || location::call(&disk.mount, request::History { path: tree::OWN.into() });
+    if !tree::is_name(&name) || !has_pool_directory(probe())? {
         return Ok(None);
     }
     let volume = volume_of(&disk.mount)?;
     let found = crate::all()?.into_iter().find_map(|it| Some((it.member(&volume)?.clone(), it)));
     Ok(found.map(|(member, pool)| Spot { pool, member, name }))
+}
+
+/// Whether a volume has [`tree::OWN`], by the reply to a request for the history of that.
+fn has_pool_directory(reply: Result<History>) -> Result<bool> {
+    let Err(error) = reply else { return Ok(true) };
+    // `Invalid`: `.lunfs` is a file. A daemon that lacks the request is older than pools.
+    let absent = [ErrorKind::NotFound, ErrorKind::Invalid, ErrorKind::UnknownRequest];
+    // Only root can read pools. Other users create files as they would with `cp`.
+    let is_denied = failure_of(&error).kind == ErrorKind::Denied;
+    if is_denied || absent.iter().any(|kind| is_reply(&error, kind)) {
+        return Ok(false);
+    }
+    if is_reply(&error, &ErrorKind::NotADisk) { Ok(true) } else { Err(error) }
+}
+
+/// The result of a lookup, or `None` if the path itself is at fault: it is invalid, forbidden, or
+/// on no writable volume. A timeout or an I/O error says nothing about the path.
+fn if_valid<T>(lookup: Result<T>) -> Result<Option<T>> {
+    use IoKind::{InvalidFilename, InvalidInput, NotADirectory, NotFound, PermissionDenied};
+    let Err(error) = lookup else { return lookup.map(Some) };
+    let cause = match error.downcast_ref::<HostError>() {
+        Some(host) if host.is_timeout() => return Err(CouldNotRun(host.full_message()).into()),
+        Some(host) => host.kind(),
+        None => error.downcast_ref::<Errno>().map(|errno| errno.kind()),
+    };
+    match cause {
+        None => Ok(None),
+        Some(NotFound | NotADirectory | PermissionDenied | InvalidFilename | InvalidInput) => {
+            Ok(None)
+        }
+        Some(_) => Err(error),
+    }
+}
+
+/// A path as a name in a directory of a writable volume, if it is one. The file need not exist.
+pub fn on_volume(path: &Path) -> Result<Option<Disk>> {
+    if_valid(Disk::named(path))
 }
 
 /// The path for a new disk of about this size. Fails if that would duplicate a name of a pool.
@@ -89,8 +130,10 @@ pub fn place(path: &Path, size: u64) -> Result<PathBuf> {
         return pool.place(&name, size, None).map_err(typed);
     }
     // The caller explains an invalid path, and resumes or refuses an existing one.
-    let new = Disk::named(path).ok().filter(|it| it.exists().is_ok_and(|exists| !exists));
-    if let Some(Spot { pool, member, name }) = new.map(|it| spot_of(&it)).transpose()?.flatten() {
+    if let Some(new) = on_volume(path)?
+        && if_valid(new.exists())? == Some(false)
+        && let Some(Spot { pool, member, name }) = spot_of(&new)?
+    {
         pool.place(&name, size, Some(&member.volume)).map_err(typed)?;
     }
     Ok(path.into())
@@ -171,4 +214,43 @@ pub fn name_on_mount(path: &Path) -> Result<(Mount, String)> {
     let is_covered = control::containing_mount(&here)?.is_none_or(|it| it.id != mount.id);
     ensure!(!is_covered, "{} is a mount point; nothing was done", shown(path));
     Ok((mount, below_root(&inside)))
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_api::Failure;
+
+    use super::*;
+
+    /// Such a volume counted as one outside pools, so a name could be duplicated, or a backing file
+    /// deleted.
+    #[test]
+    fn a_volume_that_fails_to_answer_may_be_a_member() {
+        let reply = |kind| HostError::of_daemon(Failure::new(kind, String::new()));
+        for (error, wanted) in [
+            (reply(ErrorKind::NotADisk), Some(true)),
+            (reply(ErrorKind::NotFound), Some(false)),
+            (reply(ErrorKind::Invalid), Some(false)),
+            (reply(ErrorKind::UnknownRequest), Some(false)),
+            (HostError::io("socket", Errno::ACCESS), Some(false)),
+            (HostError::io("socket", Errno::NOENT), None),
+            (reply(ErrorKind::Io), None),
+            (HostError::timeout("silent"), None),
+        ] {
+            let shown = format!("{error:?}");
+            assert_eq!(has_pool_directory(Err(error.into())).ok(), wanted, "{shown}");
+        }
+    }
+
+    /// The caller's own lookup then succeeded, and it created a name that another member had.
+    #[test]
+    fn a_failed_lookup_does_not_make_a_path_invalid() {
+        let check = |error: anyhow::Error| if_valid::<()>(Err(error));
+        assert!(check(HostError::timeout("silent").into()).unwrap_err().is::<CouldNotRun>());
+        assert!(check(HostError::io("directory", Errno::IO).into()).is_err());
+        assert!(check(anyhow::Error::from(Errno::IO).context("file")).is_err());
+        assert!(check(anyhow::Error::from(Errno::NAMETOOLONG).context("file")).is_ok());
+        assert!(check(HostError::io("directory", Errno::NOENT).into()).is_ok());
+        assert!(on_volume(Path::new("/proc/new")).unwrap().is_none());
+    }
 }

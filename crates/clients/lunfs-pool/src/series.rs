@@ -9,7 +9,7 @@ use lunfs_client::disk::Disk;
 use lunfs_mover::relocate::old_name;
 use lunfs_sys::text::{decode, encode};
 
-use crate::{Located, Named};
+use crate::{Located, Named, tree};
 
 /// Where a file is now.
 pub fn real(path: &Path) -> Result<PathBuf> {
@@ -35,12 +35,18 @@ pub fn find(path: &Path) -> Result<(Disk, String)> {
 fn named(path: &Path) -> Result<Option<Named>> {
     let Some(named) = crate::named(path)? else { return Ok(None) };
     let is_replaced = named.is_former() && lunfs_client::control::containing_mount(path)?.is_some();
-    let is_inside = match crate::locate(path) {
-        Err(error) if crate::is_missing(&error) => !is_replaced,
-        Err(_) => true,
-        Ok(found) => found.is_some(),
-    };
-    Ok(is_inside.then_some(named))
+    Ok(is_in_pool(crate::locate(path), is_replaced)?.then_some(named))
+}
+
+/// Whether a path belongs to its pool, by the result of its lookup. `is_replaced`: another volume
+/// is mounted there, so the pool has the path only if it has the file.
+fn is_in_pool(lookup: Result<Option<Located>>, is_replaced: bool) -> Result<bool> {
+    match lookup {
+        Ok(found) => Ok(found.is_some()),
+        Err(_) if !is_replaced => Ok(true),
+        Err(error) if crate::is_missing(&error) => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 /// What stands for the volume of a path in its series, if that is in a pool.
@@ -56,6 +62,9 @@ pub fn place(path: &Path, size: u64) -> Result<PathBuf> {
 }
 
 /// Whether two paths are equal or one name of a pool, or the first is a link to the second.
+///
+/// A path that cannot be resolved, as that of a pool at another site, equals only itself. That is
+/// the safe side: callers then pass on no lineage, and mend no disk by its name.
 pub fn is_same(a: &str, b: &str) -> bool {
     let key = |path| named(decode(path).as_ref()).ok()?.map(|it| (it.pool.record.id, it.name));
     let leads_to = |link: &str, to: &str| {
@@ -67,11 +76,30 @@ pub fn is_same(a: &str, b: &str) -> bool {
 /// The file that `/@POOL/NAME` leads to, or that directory on each member. Any other path stays.
 pub fn on_members(path: &Path) -> Result<Vec<PathBuf>> {
     let found = crate::spelled(path).map(|_| crate::locate(path)).transpose()?.flatten();
-    let Some(Located { named: Named { pool, name, .. }, .. }) =
-        found.as_ref().filter(|it| it.path.is_dir())
-    else {
-        return Ok(vec![found.map_or_else(|| path.into(), |it| it.path)]);
+    let Some(Located { path: real, named: Named { pool, name, .. }, .. }) = found else {
+        return Ok(vec![path.into()]);
     };
-    pool.ensure_complete()?;
-    Ok(pool.members.iter().map(|it| it.point.join(name)).filter(|it| it.is_dir()).collect())
+    if !tree::is_directory(&real)? {
+        return Ok(vec![real]);
+    }
+    Ok(pool.members_with(&name)?.iter().map(|member| member.point.join(&name)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Unresolved::{Missing, Unreachable};
+
+    /// While the new volume did not answer, a restore to it went to the pool instead.
+    #[test]
+    fn a_failed_lookup_does_not_give_a_pool_the_path_of_another_volume() {
+        for (error, is_replaced, wanted) in [
+            (Missing(String::new()), false, Some(true)),
+            (Missing(String::new()), true, Some(false)),
+            (Unreachable(String::new()), false, Some(true)),
+            (Unreachable(String::new()), true, None),
+        ] {
+            assert_eq!(is_in_pool(Err(error.into()), is_replaced).ok(), wanted);
+        }
+    }
 }

@@ -4,7 +4,7 @@
 //! open, and no link is followed.
 
 use std::fs::{self, File, Metadata};
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::{Component, Path, PathBuf};
 
@@ -51,6 +51,24 @@ pub fn beside(file: &Path, target: &Path) -> Option<PathBuf> {
         }
     }
     Some(path)
+}
+
+/// The result of an access to a path, or `None` if no file has that path.
+pub(super) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// The metadata of the file that a path leads to, if there is one. Links are followed.
+pub(super) fn stat(path: &Path) -> Result<Option<Metadata>> {
+    if_found(path.metadata()).with_context(|| format!("cannot access {}", encode(path)))
+}
+
+/// Whether a path leads to a directory. Links are followed.
+pub(super) fn is_directory(path: &Path) -> Result<bool> {
+    Ok(stat(path)?.is_some_and(|found| found.is_dir()))
 }
 
 pub(super) fn root_of(mount: &Mount) -> Result<PathHandle> {

@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request;
+use lunfs_api::transfer::RoleKind;
 use lunfs_client::disk::{Disk, call};
 use lunfs_client::records::Records;
+use lunfs_client::wait::poll;
 use lunfs_mover::job::Options;
 use lunfs_mover::plan::digest;
 use lunfs_mover::relocate::{MoveRequest, relocate, unfinished};
@@ -64,10 +66,17 @@ pub fn finish_disk(from: &Member, to: &Member, name: &Path) -> Result<()> {
     if let Some(other) = users_of(source)?.iter().find(|it| **it != host) {
         bail!("host {other} still uses it: repeat the command of the move there");
     }
-    let order =
-        MoveRequest { source, to, pause_max: GRACE, assume_reconnect: false, keeps_name: true };
-    relocate(&order, &Options::default())?.warning.inspect(|it| errln!("{}: {it}", to.shown()));
+    repeat_move(source, to, true)?.inspect(|warning| errln!("{}: {warning}", to.shown()));
     Ok(())
+}
+
+/// Runs the last steps of a committed move, which delete its source. Returns a warning.
+fn repeat_move(source: &Disk, to: &Disk, keeps_name: bool) -> Result<Option<String>> {
+    // The mover would begin a new move of any other disk.
+    let has_committed = source.history()?.role.is_some_and(|role| role.kind == RoleKind::Moved);
+    ensure!(has_committed, "{} is no longer the source of a move", source.shown());
+    let request = MoveRequest { source, to, pause_max: GRACE, assume_reconnect: false, keeps_name };
+    Ok(relocate(&request, &Options::default())?.warning)
 }
 
 /// The path at which the file of a VM can be opened now. Outside pools, that is `path`.
@@ -103,28 +112,27 @@ pub fn usable(path: &Path) -> Result<PathBuf> {
     finish_outside_pools(path).map(|()| path.into())
 }
 
+/// Waits for the command of a move to another name, and then finishes that move itself.
 fn finish_outside_pools(path: &Path) -> Result<()> {
-    // The caller explains a path that leads to no disk.
-    let (began, find) = (Instant::now(), || {
-        let ends = Disk::find(path).and_then(unfinished).ok()??;
-        let name = |disk| resolve::spot_of(disk).ok()?.map(|it| it.pool.path(&it.name));
-        let keeps_name = name(&ends[0]).is_some_and(|it| Some(it) == name(&ends[1]));
-        (!keeps_name).then_some(ends)
-    });
-    while let Some([source, to]) = &find() {
-        if began.elapsed() > GRACE / 2 {
-            let order = MoveRequest {
-                source,
-                to,
-                pause_max: GRACE,
-                assume_reconnect: false,
-                keeps_name: false,
-            };
-            let finished = relocate(&order, &Options::default()).map(drop);
-            // Another process may have been faster.
-            return if find().is_some() { finished } else { Ok(()) };
-        }
-        std::thread::sleep(GRACE / 100);
+    let find = || move_to_other_name(path);
+    let has_ended = || find().map(|ends| ends.is_none().then_some(())).transpose();
+    if let Some(ended) = poll(GRACE / 2, has_ended) {
+        return ended;
     }
-    Ok(())
+    let Some([source, to]) = &find()? else { return Ok(()) };
+    let finished = repeat_move(source, to, false).map(drop);
+    // Another process may have been faster.
+    if find()?.is_some() { finished } else { Ok(()) }
+}
+
+/// The source and the target of the committed move that a path waits for, unless that is a move
+/// which keeps its name in a pool.
+fn move_to_other_name(path: &Path) -> Result<Option<[Disk; 2]>> {
+    // The caller explains a path that leads to no disk, and the roles of a move refuse it.
+    let Ok(Some([source, to])) = Disk::find(path).and_then(unfinished) else { return Ok(None) };
+    let name_of =
+        |disk| anyhow::Ok(resolve::spot_of(disk)?.map(|found| found.pool.path(&found.name)));
+    let old_name = name_of(&source)?;
+    let keeps_name = old_name.is_some() && old_name == name_of(&to)?;
+    Ok((!keeps_name).then_some([source, to]))
 }

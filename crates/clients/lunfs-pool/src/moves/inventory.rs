@@ -80,11 +80,8 @@ impl Entry {
             return Ok(());
         }
         ensure!(found.is_file(), "it is a device, a socket or a pipe: delete it");
-        let is_repository = |dir: &Path| {
-            ["config", "keys", "index"].iter().all(|it| member.point.join(dir).join(it).exists())
-        };
         ensure!(
-            !self.name.ancestors().skip(1).any(is_repository),
+            !is_in_repository(&member.point, &self.name)?,
             "it is in a repository of backups: move that as a whole, and change its users"
         );
         // swtpm keeps it closed while its VM runs, and would create another.
@@ -144,6 +141,17 @@ impl Entry {
     pub fn is_file(&self) -> bool {
         !matches!(self.kind, Kind::Original | Kind::Copy)
     }
+}
+
+/// Whether a directory above a name on the member at `point` is a repository of restic.
+fn is_in_repository(point: &Path, name: &Path) -> Result<bool> {
+    for dir in name.ancestors().skip(1) {
+        let has = |entry| anyhow::Ok(tree::stat(&point.join(dir).join(entry))?.is_some());
+        if has("config")? && has("keys")? && has("index")? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn entries_of(at: usize, member: &Member) -> Result<Vec<Entry>> {
@@ -234,8 +242,10 @@ impl Inventory {
                     encode(file),
                     encode(pool.path(Path::new("")))
                 );
-                let real = path.with_file_name("").join(file).canonicalize().ok();
-                let base = real.and_then(|it| paths.get(&it).copied());
+                // A header may name anything, so a failure here must not end the plan. The file
+                // with that very path stays all the same.
+                let given = path.with_file_name("").join(file);
+                let base = paths.get(&given.canonicalize().unwrap_or(given)).copied();
                 for pinned in base.into_iter().chain(direct).chain(file.is_relative().then_some(at))
                 {
                     self.entries[pinned].obstacle = Some(why.clone());
@@ -270,5 +280,44 @@ impl Inventory {
     pub fn depth(&self, at: usize) -> usize {
         let below = |at: &usize| self.entries[*at].after.as_ref()?.first().copied();
         std::iter::successors(below(&at), below).take(DEPTH_MAX).count()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use lunfs_harness::Scratch;
+
+    use super::*;
+    use crate::pool::tests::pool_of;
+
+    /// A drain would have spread its files over the members.
+    #[test]
+    fn a_directory_that_cannot_be_examined_may_be_a_repository() {
+        let scratch = Scratch::dir("repository");
+        let (point, name) = (scratch.path(), Path::new("data/00/pack"));
+        ["config", "keys"].iter().for_each(|entry| fs::write(point.join(entry), "").unwrap());
+        assert!(!is_in_repository(point, name).unwrap());
+        std::os::unix::fs::symlink("index", point.join("index")).unwrap();
+        assert!(is_in_repository(point, name).is_err());
+    }
+
+    /// It moved, and its image no longer found it.
+    #[test]
+    fn a_backing_file_whose_path_cannot_be_resolved_stays() {
+        let scratch = Scratch::dir("unresolved");
+        let entry = |name: &str, needed| Entry {
+            name: name.into(),
+            path: scratch.path().join(name),
+            needed,
+            ..Entry::default()
+        };
+        let base = entry("base", Vec::new());
+        let entries = vec![entry("top", vec![base.path.clone()]), base];
+        let mut inventory = Inventory { volumes: Vec::new(), entries };
+        let names = inventory.match_names();
+        inventory.tie_images(&pool_of(Vec::new()), &names);
+        assert!(inventory.entries[1].obstacle.is_some());
     }
 }

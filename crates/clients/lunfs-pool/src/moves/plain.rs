@@ -13,21 +13,23 @@
 //!   equals its durable copy.
 //! - The commit and its undoing rename the same entry, so only one of them succeeds. A VM that
 //!   starts therefore takes the file back without a lock.
-//! - The original is deleted only if it still has no writer, and has not been modified.
+//! - The original is deleted only if it still is no disk, has no writer, and has not been modified.
 //! - No rename replaces a file.
 
 use std::ffi::OsString;
-use std::fs::{self, File};
-use std::io::ErrorKind;
+use std::fs::{self, File, Metadata};
+use std::io::ErrorKind as IoKind;
 use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::{MetadataExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
+use lunfs_api::ErrorKind;
 use lunfs_api::request::{self, Occasion};
-use lunfs_api::transfer::TransferStep;
+use lunfs_api::transfer::{History, TransferStep};
 use lunfs_client::disk::{Disk, call};
+use lunfs_client::failure::is_reply;
 use lunfs_format::xattr::COMPARED_XATTR;
 use lunfs_mover::import::import;
 use lunfs_mover::job::{Options, Pace};
@@ -69,26 +71,38 @@ impl Side {
         format!("{}/{}", encode(&self.mount.point), self.in_request(suffix))
     }
 
-    /// Whether this form exists.
-    pub fn has(&self, suffix: &str) -> Result<bool> {
+    /// The metadata of a form, if that exists.
+    fn stat(&self, suffix: &str) -> Result<Option<Metadata>> {
         match self.path(suffix).symlink_metadata() {
-            Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::InvalidFilename) => {
-                Ok(false)
+            Err(e) if matches!(e.kind(), IoKind::NotFound | IoKind::InvalidFilename) => Ok(None),
+            found => {
+                found.map(Some).with_context(|| format!("cannot access {}", self.shown(suffix)))
             }
-            found => Ok(found.map(|_| true)?),
         }
     }
 
-    fn modified(&self, suffix: &str) -> Result<(i64, u32)> {
-        let found = self.path(suffix).symlink_metadata()?;
-        Ok((found.mtime(), found.mtime_nsec().try_into()?))
+    /// Whether this form exists.
+    pub fn has(&self, suffix: &str) -> Result<bool> {
+        Ok(self.stat(suffix)?.is_some())
     }
 
-    /// The time of the original, if the file with the name is the copy of one.
-    fn compared(&self) -> Result<(i64, u32)> {
+    fn is_disk(&self, suffix: &str) -> Result<bool> {
+        let reply = call(&self.mount, request::History { path: self.in_request(suffix) });
+        is_disk(reply).with_context(|| format!("{} may be a disk", self.shown(suffix)))
+    }
+
+    /// The modification time that the original had when it equalled its copy on this member.
+    /// `None`: no file here is known to be a copy.
+    fn compared(&self) -> Result<Option<(i64, u32)>> {
+        if let Some(copy) = self.stat(ARRIVING)? {
+            return modified(&copy).map(Some);
+        }
         let mut value = [0; 64];
-        let len = rustix::fs::lgetxattr(self.path(""), COMPARED_XATTR, &mut value)?;
-        Ok(serde_json::from_slice(&value[..len])?)
+        match rustix::fs::lgetxattr(self.path(""), COMPARED_XATTR, &mut value) {
+            Ok(len) => Ok(serde_json::from_slice(&value[..len]).ok()),
+            Err(Errno::NODATA | Errno::NOENT | Errno::OPNOTSUPP | Errno::RANGE) => Ok(None),
+            Err(e) => Err(e).with_context(|| format!("cannot access {}", self.shown(""))),
+        }
     }
 
     fn open(&self, suffix: &str) -> Result<File> {
@@ -127,6 +141,7 @@ impl Side {
 
     /// Removes a form durably, if it exists.
     pub fn remove(&self, suffix: &str) -> Result<()> {
+        assert!([ARRIVING, LEAVING].contains(&suffix), "only the daemon deletes an original file");
         match fs::remove_file(self.path(suffix)) {
             Err(e) if self.has(suffix)? => {
                 Err(e).with_context(|| format!("cannot remove {}", self.shown(suffix)))
@@ -158,6 +173,25 @@ impl Side {
 const IN_USE: &str = "a plain file moves only while it is unused (stop its VM, or eject it; after \
     `lunfs disk convert` it can move under a VM)";
 
+/// Whether a file is a disk, by the reply to a request for its history.
+fn is_disk(reply: Result<History>) -> Result<bool> {
+    match reply {
+        Err(error) if is_reply(&error, &ErrorKind::NotADisk) => Ok(false),
+        reply => reply.map(|_| true),
+    }
+}
+
+fn modified(file: &Metadata) -> Result<(i64, u32)> {
+    Ok((file.mtime(), file.mtime_nsec().try_into()?))
+}
+
+/// Fails unless these are two volumes. A stored queue may name any target.
+fn ensure_two_volumes(from: &Side, to: &Side) -> Result<()> {
+    assert_eq!(from.name, to.name, "a move keeps the name");
+    ensure!(from.mount.device != to.mount.device, "{} is its own target", from.shown(""));
+    Ok(())
+}
+
 /// Gives the copy of a committed move its name.
 pub fn publish(from: &Side, to: &Side) -> Result<()> {
     // The commit of a killed command may not be durable, and a crash would leave the name twice.
@@ -168,11 +202,11 @@ pub fn publish(from: &Side, to: &Side) -> Result<()> {
 
 /// The same, and deletes the original if the copy has all its writes.
 pub fn conclude(from: &Side, to: &Side) -> Result<()> {
-    let own = from.modified(LEFT)?;
-    match to.modified(ARRIVING).or_else(|_| to.compared()) {
-        Ok(compared) => conclude_as_of(from, to, compared),
-        Err(_) if is_published(from, to)? => conclude_as_of(from, to, own),
-        Err(_) => bail!(
+    let original = from.stat(LEFT)?.with_context(|| format!("{} is gone", from.shown(LEFT)))?;
+    match to.compared()? {
+        Some(compared) => conclude_as_of(from, to, compared),
+        None if is_published(from, to)? => conclude_as_of(from, to, modified(&original)?),
+        None => bail!(
             "{} is another file of that name: keep that or {}",
             to.shown(""),
             from.shown(LEFT)
@@ -182,10 +216,12 @@ pub fn conclude(from: &Side, to: &Side) -> Result<()> {
 
 /// `modified` is the time of the original when it equalled the copy.
 fn conclude_as_of(from: &Side, to: &Side, modified: (i64, u32)) -> Result<()> {
+    ensure_two_volumes(from, to)?;
     // First: after a crash in between, only the original would tell that the copy is complete.
     publish(from, to)?;
     let (copy, original) = (to.shown(""), from.shown(LEFT));
     ensure!(to.has("")?, "{copy} is gone, so {original} stays");
+    ensure!(!from.is_disk(LEFT)?, "{original} stays: it is a disk, and may have snapshots");
     from.ensure_unlocked(LEFT)?;
     let deleted =
         call(&from.mount, request::DeleteOriginal { path: from.in_request(LEFT), modified });
@@ -204,6 +240,8 @@ pub fn undo(from: &Side) -> Result<()> {
 
 /// Moves a plain file. The caller has the lock of its name, and no member has a copy of it.
 pub fn move_file(from: &Side, to: &Side, options: &Options) -> Result<()> {
+    ensure_two_volumes(from, to)?;
+    ensure!(!from.is_disk("")?, "it is a disk now; try again");
     from.ensure_unlocked("")?;
     let (original, room) =
         (from.open("")?, Room::of(&Disk::named(&to.mount.point.join(&to.name))?)?);
@@ -248,7 +286,7 @@ fn commit(from: &Side, to: &Side, inode: u64) -> Result<(i64, u32)> {
     let (original, copy) = (from.open(LEAVING)?, to.open(ARRIVING)?);
     let before = original.metadata()?;
     // A disk that has replaced it may have the same bytes, and snapshots besides.
-    let is_disk = call(&from.mount, request::History { path: from.in_request(LEAVING) }).is_ok();
+    let is_disk = from.is_disk(LEAVING)?;
     ensure!(before.ino() == inode && !is_disk && are_equal(&original, &copy)?, CHANGED);
     let serial =
         call(&from.mount, request::Serial { path: from.in_request(LEAVING), change: None })?;
@@ -257,7 +295,7 @@ fn commit(from: &Side, to: &Side, inode: u64) -> Result<(i64, u32)> {
         request::Serial { path: to.in_request(ARRIVING), change: Some(serial.serial) },
     )?;
     tree::copy_attributes(&original, &copy)?;
-    let modified = (before.mtime(), before.mtime_nsec().try_into()?);
+    let modified = modified(&before)?;
     rustix::fs::fsetxattr(
         &copy,
         COMPARED_XATTR,
@@ -294,6 +332,7 @@ fn are_equal(a: &File, b: &File) -> Result<bool> {
 
 /// Moves a symbolic link. Equal links count as one, so its name never goes away.
 pub fn move_link(from: &Side, to: &Side) -> Result<()> {
+    ensure_two_volumes(from, to)?;
     let read = |side: &Side, suffix| {
         let link =
             rustix::fs::open(side.path(suffix), OFlags::PATH | OFlags::NOFOLLOW, Mode::empty())?;
@@ -312,6 +351,44 @@ pub fn move_link(from: &Side, to: &Side) -> Result<()> {
     from.take(&from.path(""), LEAVING)?;
     match read(from, LEAVING).and_then(|own| Ok(own.0 == read(to, "")?.0)) {
         Ok(true) => from.remove(LEAVING),
+        // Reading anything but a link fails. After any failure, the original stays.
         _ => undo(from).and_then(|()| bail!("it was replaced while it moved")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_api::Failure;
+    use lunfs_harness::Scratch;
+    use lunfs_sys::HostError;
+
+    use super::*;
+    use crate::pool::tests::member_at;
+
+    /// After a timeout or an I/O error, a disk moved as a plain file, and lost its snapshots.
+    #[test]
+    fn a_file_is_plain_only_if_its_daemon_says_so() {
+        let reply = |kind| HostError::of_daemon(Failure::new(kind, String::new()));
+        assert!(!is_disk(Err(reply(ErrorKind::NotADisk).into())).unwrap());
+        for error in [HostError::timeout("silent"), reply(ErrorKind::Io), reply(ErrorKind::Corrupt)]
+        {
+            assert!(is_disk(Err(error.into())).is_err());
+        }
+    }
+
+    /// It passed for another file of that name, and the user was told to keep only one of the two.
+    #[test]
+    fn a_copy_that_cannot_be_accessed_is_not_missing() {
+        let scratch = Scratch::dir("compared");
+        let mount = member_at(scratch.path().into()).reached.unwrap();
+        let side_in = |dir: &Path| Side {
+            mount: mount.clone(),
+            name: "f".into(),
+            dir: PathHandle::find(dir).unwrap(),
+        };
+        let file = scratch.path().join("f");
+        fs::write(&file, "").unwrap();
+        assert_eq!(side_in(scratch.path()).compared().unwrap(), None);
+        assert!(side_in(&file).compared().is_err());
     }
 }

@@ -47,6 +47,7 @@ pub fn keep_directories(pool: &Pool, member: &Member) -> Result<()> {
     );
     let Some(first) = heirs.first() else { return Ok(()) };
     for (name, _) in tree::walk(member.mount()?)?.iter().filter(|it| it.1.is_dir()) {
+        // One that cannot be accessed is created as well, or that reports the error.
         if !heirs.iter().any(|it| it.point.join(name).is_dir()) {
             pool.create_directory(first, name, Some(member))?;
         }

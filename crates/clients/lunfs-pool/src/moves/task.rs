@@ -146,6 +146,7 @@ impl Task<'_> {
     fn user(&self, disk: &Disk) -> Result<Option<String>> {
         let writer = disk.call(request::Disk { path: disk.path(), space: false })?.writer.flatten();
         let mut users = match writer {
+            // Any failure leads to the costlier question, which reports its own errors.
             None if disk.check(Operation::Move).is_err() => Vec::from_iter(users_of(disk)?),
             writer => Vec::from_iter(writer),
         };
@@ -155,6 +156,10 @@ impl Task<'_> {
     }
 
     fn begin(&self, sights: &[NameState], own: &NameState) -> Result<Outcome> {
+        use NameState::{Down, File, Left, Link, Moved};
+        // Unfinished copies are deleted below, so none may be that of a committed move.
+        assert!(matches!(own, File | NameState::Disk(_) | Link { .. }), "the source has the file");
+        assert!(!sights.iter().any(|state| matches!(state, Down(_) | Left | Moved(_))));
         let Task { pool, from, ref name, entry, .. } = *self;
         let to = entry.to.as_ref().and_then(|it| pool.member(it));
         let to = to.filter(|it| !it.is_draining && (from.is_draining || !entry.is_drain));
@@ -211,6 +216,7 @@ impl Task<'_> {
 
     /// Whether a file that an image names has yet to reach the target.
     fn awaits_base(&self, to: &Member) -> Result<bool> {
+        // A base that cannot be accessed keeps the image where it is.
         let mut bases = self.entry.after.iter().flatten();
         let Some(base) = bases.find(|it| !to.point.join(decode(it)).exists()) else {
             return Ok(false);
