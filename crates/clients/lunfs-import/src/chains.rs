@@ -1,9 +1,10 @@
 //! Copies a chain of VMDKs to a disk, or serves it as the source of one.
 
 use std::fs::File;
+use std::io;
 use std::ops::Range;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use lunfs_api::source::VmwareDisk;
 use lunfs_format::{BLOCK, is_blank};
 use lunfs_image::sources::Location;
@@ -15,23 +16,39 @@ use lunfs_mover::room::Room;
 use lunfs_mover::supply;
 use lunfs_rules::image_locks::{NO_WRITER_BYTE, WRITE_BYTE};
 use lunfs_sys::ofd;
+use rustix::io::Errno;
 
 use crate::origins::Origins;
 
-/// The advice if it has those locks.
+/// The advice if a QEMU has the write lock of an image.
 pub const STOP_VM: &str = "Stop the VM that uses the image, or import a copy of it";
 
-/// Locks a file as qemu-img would, and returns whether no QEMU writes it. `None`: it has no locks.
-pub fn exclude_writers(file: &File) -> Option<bool> {
-    let is_locked = ofd::try_share(file, NO_WRITER_BYTE, 1).ok()?;
-    Some(is_locked && ofd::held_elsewhere(file, WRITE_BYTE, 1).ok()?.is_none())
+/// Locks a file as qemu-img would, and returns whether no QEMU writes it. `None`: its file system
+/// has no locks.
+pub fn exclude_writers(file: &File) -> io::Result<Option<bool>> {
+    let exclude = || -> io::Result<bool> {
+        let is_locked = ofd::try_share(file, NO_WRITER_BYTE, 1)?;
+        Ok(is_locked && ofd::held_elsewhere(file, WRITE_BYTE, 1)?.is_none())
+    };
+    let is_unsupported = |error: &io::Error| {
+        let errno = Errno::from_io_error(error);
+        matches!(errno, Some(Errno::NOLCK | Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL))
+    };
+    match exclude() {
+        Err(error) if is_unsupported(&error) => Ok(None),
+        is_free => is_free.map(Some),
+    }
 }
 
-/// The same for all files of a chain.
+/// Locks all files of a chain as qemu-img would, and fails if a QEMU writes one.
 pub fn ensure_no_writer(chain: &Chain) -> Result<()> {
-    for file in chain.files() {
-        let is_free = file.as_file().and_then(exclude_writers) != Some(false);
-        ensure!(is_free, "another process has the \"write\" lock of {}. {STOP_VM}", file.shown());
+    for blob in chain.files() {
+        let (Some(file), shown) = (blob.as_file(), blob.shown()) else { continue };
+        let is_free = exclude_writers(file).with_context(|| format!("cannot lock {shown}"))?;
+        ensure!(
+            is_free != Some(false),
+            "another process has the \"write\" lock of {shown}. {STOP_VM}"
+        );
     }
     Ok(())
 }
@@ -167,5 +184,22 @@ impl supply::Image for Served {
         let (inside, beyond) = bytes.split_at_mut(len as usize);
         beyond.fill(0);
         self.chain.read(at, inside)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_harness::Scratch;
+
+    use super::*;
+
+    /// An image was copied without asking whether a VM writes it.
+    #[test]
+    fn a_failed_lock_does_not_mean_that_there_are_no_locks() {
+        let image = Scratch::image("writers", 512);
+        assert_eq!(exclude_writers(&image.open()).unwrap(), Some(true));
+        // A shared lock needs a descriptor that can read.
+        let unreadable = File::options().write(true).open(image.path()).unwrap();
+        assert!(exclude_writers(&unreadable).is_err());
     }
 }

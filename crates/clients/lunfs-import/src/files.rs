@@ -6,7 +6,6 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::ErrorKind;
-use lunfs_client::disk::Disk;
 use lunfs_client::failure::refused;
 use lunfs_image::blob::Blob;
 use lunfs_mover::job::Pace;
@@ -57,9 +56,10 @@ pub fn extract(file: &dyn Blob, to: &Path, pace: &Pace) -> Result<String> {
     let to = &std::path::absolute(resolve::place(to, file.stored())?)?;
     let (partial, shown) = (&with_suffix(to, ".partial"), encode(to));
     let why = format!("{shown} exists; nothing was done: give the name of a new file");
+    // Only an early refusal: `publish` replaces no file.
     ensure!(to.symlink_metadata().is_err(), refused(ErrorKind::Exists, why));
     // A full volume would stall its guests.
-    if let Ok(on_volume) = Disk::named(to) {
+    if let Some(on_volume) = resolve::on_volume(to)? {
         Room::of(&on_volume)?.ensure(file.stored())?;
     }
     let copy = File::options().write(true).create_new(true).mode(0o600).open(partial);

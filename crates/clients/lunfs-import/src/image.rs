@@ -11,6 +11,7 @@
 //! Fetched and unpacked data is held in an unlinked file on the volume, freed at process exit.
 
 use std::fs::File;
+use std::io::ErrorKind;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -161,7 +162,7 @@ fn resolve(from: &Path) -> Result<PathHandle> {
 
 fn local_image(from: &Path, found: &PathHandle, declared: &ImportOptions) -> Result<Opened> {
     if declared.format.is_none() {
-        raw::ensure_finished(&found.display(), |notes| Path::new(&decode(notes)).exists())?;
+        raw::ensure_finished(&found.display(), may_exist)?;
     }
     let dirs = directories(from, found)?;
     let mut file = ImageFile::open(found, dirs.clone(), location::is_disk)?;
@@ -182,6 +183,12 @@ fn local_image(from: &Path, found: &PathHandle, declared: &ImportOptions) -> Res
     let scope = if declared.is_trusted { Scope::Trusted } else { Scope::Below(dirs) };
     let format = declared.format.or((is_raw && declared.is_attached).then_some("raw"));
     Image::of(file, format, scope, declared.is_alone).map(Opened::Ready)
+}
+
+/// Whether the file at an encoded path exists, or that cannot be ruled out.
+fn may_exist(path: &str) -> bool {
+    let exists = Path::new(&decode(path)).try_exists();
+    exists.unwrap_or_else(|error| error.kind() != ErrorKind::InvalidFilename)
 }
 
 /// Directories for resolving names in an image: that of the given path, as in QEMU, then that of
@@ -256,6 +263,8 @@ fn ensure_not_remote_part(source: &Source, piece: Piece) -> Result<()> {
         return Ok(());
     }
     let (name, query) = url.split_at(url.find(['?', '#']).unwrap_or(url.len()));
+    // Any failure counts as no such file. Servers refuse a name in many ways, and only the text of
+    // curl, which varies with its version and the protocol, tells those from a network failure.
     let probe = |other: &str| {
         let other = Source::by_protocol(Path::new(&format!("{other}{query}")))?;
         let len = remote_info(other).ok()?.1.size().ok()?;
@@ -462,21 +471,19 @@ impl Image {
         let file = memory("image")?;
         file.write_all_at(start, 0)?;
         file.write_all_at(&end, first * BLOCK)?;
-        let odd = self.exact_len().filter(|len| !len.is_multiple_of(SECTOR));
+        let odd = self.exact_len()?.filter(|len| !len.is_multiple_of(SECTOR));
         file.set_len(odd.unwrap_or_else(|| self.len_of_text(start, &end)))?;
         ImageFile::new(file, self.source.shown.clone(), Vec::new())
     }
 
     /// The length without qemu-img's padding. Not every build reports it.
-    fn exact_len(&self) -> Option<u64> {
+    fn exact_len(&self) -> Result<Option<u64>> {
         let events = LENGTHS.iter().flat_map(|event| ["-T", event]);
         let options: Vec<_> = events.chain(["info"]).chain(self.format.iter().copied()).collect();
-        let output = qemu_img::run_stderr(self.source.call(&options, None).ok()?)?;
-        let (_, trace) = LENGTHS.iter().find_map(|event| output.rsplit_once(event))?;
-        let digits = trace.trim_start_matches(|c: char| !c.is_ascii_digit());
-        let end = digits.find(|c: char| !c.is_ascii_digit()).unwrap_or(digits.len());
-        let len = digits[..end].parse().ok()?;
-        (self.size.checked_sub(len)? < SECTOR).then_some(len)
+        let output = self.source.call(&options, None).and_then(qemu_img::run_stderr);
+        let output = output.map_err(|why| with_display_names(why, &self.source))?;
+        let is_plausible = |len: &u64| self.size.checked_sub(*len).is_some_and(|pad| pad < SECTOR);
+        Ok(traced_len(&output).filter(is_plausible))
     }
 
     /// Estimates the length from the contents, since servers pad too: text ends at the zeroes.
@@ -519,9 +526,9 @@ impl Image {
                 chains::Copy { chain, since: 0, to: &to, room: None, pace }.run(0, reach)
             })
         } else {
-            // qemu-img explains a refusal.
-            let file =
-                graph.raw_file().filter(|it| chains::exclude_writers(it.reader()) == Some(true))?;
+            // qemu-img tries the lock again, and explains a refusal or a failure.
+            let is_free = |file: &File| matches!(chains::exclude_writers(file), Ok(Some(true)));
+            let file = graph.raw_file().filter(|file| is_free(file.reader()))?;
             open().and_then(|to| {
                 lunfs_mover::import::import(file.reader(), file.len, &to, pace, reach)
             })
@@ -554,6 +561,14 @@ impl Image {
         let done = done.and_then(|()| self.graph.as_ref().map_or(Ok(()), Graph::ensure_unchanged));
         done.with_context(|| format!("cannot copy {}", self.source.shown))
     }
+}
+
+/// The length in the last of the [`LENGTHS`] that qemu-img has printed.
+fn traced_len(stderr: &str) -> Option<u64> {
+    let (_, trace) = LENGTHS.iter().find_map(|event| stderr.rsplit_once(event))?;
+    let digits = trace.trim_start_matches(|c: char| !c.is_ascii_digit());
+    let end = digits.find(|c: char| !c.is_ascii_digit()).unwrap_or(digits.len());
+    digits[..end].parse().ok()
 }
 
 /// A sentence of advice for an error; empty if there is none.
@@ -591,4 +606,33 @@ fn advice_for(reason: Reason) -> &'static str {
 fn supports_target_is_zero() -> bool {
     let help = Command::new("qemu-img").args(["convert", "--help"]).output();
     help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("--target-is-zero"))
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_harness::Scratch;
+    use lunfs_sys::text::encode;
+
+    use super::*;
+
+    /// An unfinished download was imported.
+    #[test]
+    fn a_control_file_that_cannot_be_accessed_may_exist() {
+        let scratch = Scratch::dir("download");
+        let control = scratch.path().join("image.aria2");
+        assert!(!may_exist(&encode(&control)));
+        assert!(!may_exist(&encode(scratch.path().join("x".repeat(256)))));
+        std::os::unix::fs::symlink(&control, &control).unwrap();
+        assert!(may_exist(&encode(&control)));
+    }
+
+    /// The padded length was taken instead, with which a truncated image appears complete.
+    #[test]
+    fn a_failed_query_of_the_exact_length_is_an_error() {
+        let scratch = Scratch::dir("length");
+        let node = json!({ "driver": "file", "filename": scratch.path().join("gone") });
+        let source = Source::by_protocol(Path::new(&format!("json:{node}"))).unwrap();
+        let image = Image { source, graph: None, format: &[], size: SECTOR, data_max: SECTOR };
+        assert!(image.exact_len().is_err());
+    }
 }

@@ -74,6 +74,7 @@ pub fn import(from: &Path, options: &ImportOptions, to: &Disk, size: u64) -> Res
 
 /// The source of a disk of `lunfs import`, if `places` are where its VM is now.
 pub fn moved_vm(disk: &Disk, places: &[PathBuf], is_frozen: bool) -> Result<Option<Description>> {
+    // The caller opens any other place as an image, and so reports why it cannot be accessed.
     let Some(from) = places.first().filter(|place| place.exists()) else { return Ok(None) };
     let old = disk.source()?.and_then(|it| it.description).map(|it| it.origin);
     let Some(Origin::Vmware(mut vm)) = old else { return Ok(None) };

@@ -2,7 +2,7 @@
 
 use std::io::{BufReader, PipeReader, Read as _};
 use std::os::unix::process::CommandExt as _;
-use std::process::{Child, ExitStatus};
+use std::process::{Child, ExitStatus, Output};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fmt, thread};
@@ -88,21 +88,23 @@ pub fn reword(mut error: anyhow::Error, edit: impl FnOnce(&str) -> String) -> an
     error
 }
 
-/// Runs a command and parses its JSON output.
-pub fn run_json<T: DeserializeOwned>(Call { mut command, nbdkit }: Call) -> Result<T> {
+/// Runs a command that must succeed.
+fn run(Call { mut command, nbdkit }: Call) -> Result<Output> {
     let output = kill_on_parent_exit(&mut command).output().map_err(|e| missing(&command, &e))?;
     if !output.status.success() {
         bail!(Failure::of_stderr(&output.stderr, nbdkit));
     }
-    serde_json::from_slice(&output.stdout).context("qemu-img printed invalid JSON")
+    Ok(output)
 }
 
-/// Runs a command and returns its stderr if it succeeds.
-pub fn run_stderr(Call { mut command, nbdkit }: Call) -> Option<String> {
-    let output = kill_on_parent_exit(&mut command).output();
-    drop(nbdkit);
-    let output = output.ok().filter(|output| output.status.success())?;
-    Some(String::from_utf8_lossy(&output.stderr).into_owned())
+/// Runs a command and parses its JSON output.
+pub fn run_json<T: DeserializeOwned>(call: Call) -> Result<T> {
+    serde_json::from_slice(&run(call)?.stdout).context("qemu-img printed invalid JSON")
+}
+
+/// Runs a command and returns its stderr.
+pub fn run_stderr(call: Call) -> Result<String> {
+    Ok(String::from_utf8_lossy(&run(call)?.stderr).into_owned())
 }
 
 /// Verifies the reference counts. Leaks and formats without reference counts are accepted.

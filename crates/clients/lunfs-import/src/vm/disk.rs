@@ -56,12 +56,11 @@ impl<'a> Transfer<'a> {
         }
         let is_same = self.has_identity()? && self.order.vm.sign_of_life.is_none();
         let source = if is_same { to.source()? } else { None };
-        let lacks = |it: &Kept| to.version(&it.name).is_err();
         let why = if !is_same {
             "is no import of the VM as it is now"
         } else if !is_whole && !source.as_ref().is_some_and(|it| it.is_unchanged) {
             "may have been written, while another disk of the VM is gone"
-        } else if self.order.with_snapshots && self.from.snapshots.iter().any(lacks) {
+        } else if self.order.with_snapshots && self.lacks_snapshots()? {
             "lacks the snapshots"
         } else {
             let why = format!("{shown} still needs its source: `lunfs disk fill {shown}` waits");
@@ -71,6 +70,12 @@ impl<'a> Transfer<'a> {
             "{shown} exists, and {why}. Give another --name or --vmid, or delete all disks of \
              that VM if you do not need what it has written"
         )))
+    }
+
+    fn lacks_snapshots(&self) -> Result<bool> {
+        let versions = self.to.history()?.versions;
+        let lacks = |kept: &Kept| versions.iter().all(|version| version.name != kept.name);
+        Ok(self.from.snapshots.iter().any(lacks))
     }
 
     fn has_identity(&self) -> Result<bool> {
@@ -91,6 +96,7 @@ impl<'a> Transfer<'a> {
 
     /// Brings the partial disk to the last readable link, and returns the bytes that were read.
     pub fn copy(&self) -> Result<u64> {
+        assert!(self.is_copied(), "only an unnamed disk is reset, and loses snapshots");
         let (partial, lineage) = (self.to.partial(), &self.peer.id);
         let role =
             Role { kind: RoleKind::Copying, peer: Some(self.peer.clone()), ..Role::default() };

@@ -1,7 +1,7 @@
 //! The files of an imported VM: their names, and the text of its configuration.
 
 use std::fs::{self, File};
-use std::io::{Read as _, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -62,6 +62,16 @@ fn bridges(vm: &Vm, given: &[String]) -> Result<Vec<Option<String>>> {
     Ok(vm.nics.iter().map(|nic| own(&nic.network).or(other.cloned())).collect())
 }
 
+/// Whether the list of Proxmox VE has a guest with this ID. Other machines have no list.
+fn has_guest(list: &Path, id: u32) -> Result<bool> {
+    let text = match fs::read(list) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
+        text => text.with_context(|| format!("cannot read {}", encode(list)))?,
+    };
+    let guests: serde_json::Value = serde_json::from_slice(&text).context(encode(list))?;
+    Ok(!guests["ids"][id.to_string()].is_null())
+}
+
 impl Layout {
     /// Touches no file.
     pub fn of(vm: &Vm, choices: Choices<'_>) -> Result<Layout> {
@@ -107,11 +117,11 @@ impl Layout {
 
     /// Fails if the configuration would replace another, or the ID is another guest's.
     pub(super) fn ensure_free(&self) -> Result<()> {
-        if let Some((id, list)) = self.vmid.zip(fs::read(GUESTS).ok()) {
-            let list: serde_json::Value = serde_json::from_slice(&list).context(GUESTS)?;
+        if let Some(id) = self.vmid {
             let why = format!("Proxmox VE has a guest {id} already: give another --vmid");
-            ensure!(list["ids"][id.to_string()].is_null(), refused(ErrorKind::Exists, why));
+            ensure!(!has_guest(Path::new(GUESTS), id)?, refused(ErrorKind::Exists, why));
         }
+        // Only an early refusal: `write_config` looks again, and reports errors.
         match resolve::real(&self.config) {
             Ok(path) if path.symlink_metadata().is_ok() => self.ensure_equal(&Disk::named(&path)?),
             _ => Ok(()),
@@ -156,5 +166,23 @@ impl Layout {
             Some(_) => format!("mv -n {path} /etc/pve/qemu-server/"),
             None => format!("lunfs libvirt-xml <{path} | virsh define /dev/stdin"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_harness::Scratch;
+
+    use super::*;
+
+    /// The new disks got the ID of another guest, which Proxmox VE deletes together with that.
+    #[test]
+    fn a_list_of_guests_that_cannot_be_read_is_not_empty() {
+        let scratch = Scratch::dir("guests");
+        let list = scratch.path().join("list");
+        assert!(!has_guest(&list, 100).unwrap());
+        fs::write(&list, r#"{"ids": {"100": {}}}"#).unwrap();
+        assert!(has_guest(&list, 100).unwrap() && !has_guest(&list, 101).unwrap());
+        assert!(has_guest(scratch.path(), 100).is_err());
     }
 }

@@ -85,8 +85,10 @@ impl VmImport<'_> {
         self.layout.ensure_free()?;
         let all = (0..self.vm.disks.len()).map(|index| Transfer::new(self, index));
         let all = all.collect::<Result<Vec<_>>>()?;
-        let is_whole =
-            all.iter().all(|it| it.is_named || it.to.partial().exists().unwrap_or(false));
+        let mut is_whole = true;
+        for transfer in all.iter().filter(|transfer| !transfer.is_named) {
+            is_whole &= transfer.to.partial().exists()?;
+        }
         for transfer in &all {
             transfer
                 .conflict(is_whole)?
