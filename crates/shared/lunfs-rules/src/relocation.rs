@@ -14,7 +14,7 @@ pub enum MoveStep {
     Copy,
     /// Park the open file exports, and end the others. Both return by themselves after a time.
     Suspend,
-    /// Like `Copy`.
+    /// Snapshot the source again, and give the target the changes since `Copy`, durably.
     CopyRest,
     /// Give the source the role `moved`, if it has no writer and equals the last snapshot.
     Commit,

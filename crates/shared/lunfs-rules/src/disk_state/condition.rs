@@ -10,7 +10,7 @@ macro_rules! conditions {
         pub enum Condition { $(#[doc = $cause] $variant,)* }
 
         impl Condition {
-            /// All of them, in order.
+            /// All conditions, in order.
             pub const ALL: &[Condition] = &[$(Condition::$variant,)*];
 
             /// Its name for scripts, which never changes.
@@ -23,7 +23,7 @@ macro_rules! conditions {
                 match self { $(Condition::$variant => Kind::$kind,)* }
             }
 
-            /// With the placeholder `HOST` or `PROCESS`.
+            /// Its description, with the placeholder `HOST` or `PROCESS`.
             pub(super) fn cause(self) -> &'static str {
                 match self { $(Condition::$variant => $cause,)* }
             }

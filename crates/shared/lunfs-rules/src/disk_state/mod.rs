@@ -14,7 +14,7 @@ pub use self::operation::Operation;
 pub struct User {
     /// Its host.
     pub host: Holder,
-    /// That is this one.
+    /// Its host is the local one.
     pub is_local: bool,
     /// The name of that host, once it is read.
     pub name: Option<String>,
@@ -27,21 +27,21 @@ pub struct User {
 pub struct Fact {
     /// The condition.
     pub condition: Condition,
-    /// Without one, it is stored with the disk, and does not end by itself.
+    /// Its cause. A fact without a user is stored with the disk, and does not end by itself.
     pub user: Option<User>,
 }
 
 /// The state of a disk. A plain file has one too, with its names and users.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DiskState {
-    /// In any order.
+    /// The conditions that hold, in any order.
     pub facts: Vec<Fact>,
 }
 
 impl DiskState {
     /// Admits an operation, or returns the fact that refuses it.
     pub fn admit(&self, operation: Operation) -> Result<(), &Fact> {
-        let obstacles = self.facts.iter().filter(|it| operation.is_refused_by(it.condition));
+        let obstacles = self.facts.iter().filter(|fact| operation.is_refused_by(fact.condition));
         obstacles.min().map_or(Ok(()), Err)
     }
 }

@@ -22,7 +22,7 @@ macro_rules! operations {
         pub enum Operation { $(#[$doc] $variant,)* }
 
         impl Operation {
-            /// All of them.
+            /// All operations.
             pub const ALL: &[Operation] = &[$(Operation::$variant,)*];
 
             /// Its name in requests.
@@ -45,7 +45,7 @@ operations! {
     Read = "read": [ROLES];
     /// Open it for writing.
     Write = "write": [ROLES, FIXED, &[OlderVm]];
-    /// The same for a process that is no announced VM.
+    /// Open it for writing, in a process that is no announced VM.
     Join = "join": [&[VmOpen]];
     /// Announce a VM that is no migration.
     Start = "start": [
@@ -71,7 +71,7 @@ operations! {
     Snapshot = "snapshot": [UNMADE, ROLES];
     /// Delete one snapshot.
     DeleteSnapshot = "delete_snapshot": [&[LastSnapshot, SnapshotRead]];
-    /// The same, even if a replica needs it.
+    /// Delete one snapshot, even if a replica needs it.
     DiscardSnapshot = "discard_snapshot": [&[SnapshotRead]];
     /// Roll it back.
     Rollback = "rollback": [UNMADE, ROLES, FIXED, EXPORTS, VMS, ELSEWHERE, &[Locked, OpenHere]];

@@ -8,7 +8,7 @@
 //!      `--a rule is against it now--'        `--it fails: one attempt less, or a setback
 //! ```
 //!
-//! A workload has at most one job. `local` has the decisions about those that run here.
+//! A workload has at most one job. `local` decides about the workloads that run here.
 
 mod actions;
 mod local;
@@ -56,18 +56,18 @@ pub struct Agent {
 /// One call of [`Agent::step`].
 struct AgentTick<'s> {
     agent: &'s mut Agent,
-    sight: &'s Observation,
+    observation: &'s Observation,
     view: &'s View,
     now: Instant,
     actions: Vec<Action>,
 }
 
 impl Agent {
-    /// Decides. The caller carries out the actions in order, and stores the edits before it takes
-    /// the next sight.
-    pub fn step(&mut self, sight: &Observation, event: Event) -> Vec<Action> {
-        let (view, now) = (&sight.view, sight.now);
-        let mut step = AgentTick { agent: self, sight, view, now, actions: Vec::new() };
+    /// Decides. The caller carries out the actions in order, and stores the edits before it makes
+    /// the next observation.
+    pub fn step(&mut self, observation: &Observation, event: Event) -> Vec<Action> {
+        let (view, now) = (&observation.view, observation.now);
+        let mut step = AgentTick { agent: self, observation, view, now, actions: Vec::new() };
         match event {
             Event::Tick => step.tick(),
             Event::Claimed(name, Ok(is_granted)) => {
@@ -79,12 +79,13 @@ impl Agent {
         step.actions
     }
 
-    /// The locks that the next sight must have, freshly read.
+    /// The locks that the next observation must have, freshly read.
     pub fn locks_needed(&self, view: &View, found: &BTreeMap<String, Found>) -> BTreeSet<String> {
         let ended = self.local.keys().filter(|name| !found.contains_key(*name));
-        let unguarded = found.iter().filter(|(_, it)| !it.is_guarded).map(|(name, _)| name);
+        let unguarded = found.iter().filter(|(_, found)| !found.is_guarded).map(|(name, _)| name);
         let rules = view.catalog.rules.values().map(|rule| &rule.workloads);
-        let peers = rules.filter(|names| self.queue.iter().any(|it| names.contains(it))).flatten();
+        let peers =
+            rules.filter(|names| self.queue.iter().any(|name| names.contains(name))).flatten();
         ended.chain(unguarded).chain(peers).chain(self.candidacies.keys()).cloned().collect()
     }
 
@@ -94,22 +95,25 @@ impl Agent {
     }
 
     /// Whether it may end without breaking a job, or leaving a command to a shutdown.
-    pub fn may_end(&self, sight: &Observation) -> bool {
-        let is_command =
-            |name| sight.view.table.workloads.get(name).is_some_and(|it| !it.is_domain);
-        let must_stop = sight.phase == Phase::Shutdown && self.local.keys().any(is_command);
+    pub fn may_end(&self, observation: &Observation) -> bool {
+        let is_command = |name| {
+            observation.view.table.workloads.get(name).is_some_and(|workload| !workload.is_domain)
+        };
+        let must_stop = observation.phase == Phase::Shutdown && self.local.keys().any(is_command);
         self.jobs.is_empty() && self.queue.is_empty() && !must_stop
     }
 
     /// Adds its workloads and setbacks to a report.
     pub fn describe(&self, now: Instant, report: &mut Report) {
         let jobs = self.jobs.iter().filter(|(_, job)| **job == Job::Start).map(|(name, _)| name);
-        let empty = self.local.iter().filter(|(_, it)| !it.found.has_process).map(|(name, _)| name);
+        let empty =
+            self.local.iter().filter(|(_, local)| !local.found.has_process).map(|(name, _)| name);
         report.starting = jobs.chain(&self.queue).chain(empty).cloned().collect();
         report.running = self.local.keys().chain(&report.starting).cloned().collect();
         let unguarded = self.local.iter().filter(|(_, local)| local.is_unguarded(now));
         report.unguarded = unguarded.map(|(name, _)| name.clone()).collect();
-        let rejected = |(name, it): (&String, &Local)| Some((name.clone(), it.rejection.clone()?));
+        let rejected =
+            |(name, local): (&String, &Local)| Some((name.clone(), local.rejection.clone()?));
         report.rejected = self.local.iter().filter_map(rejected).collect();
         for (name, (cause, _)) in &self.setbacks {
             report.obstacles.entry(name.clone()).or_insert_with(|| cause.clone());
@@ -122,7 +126,7 @@ impl AgentTick<'_> {
         let now = self.now;
         self.agent.setbacks.retain(|_, (_, until)| now < *until);
         self.agent.next_job.retain(|_, at| now < *at);
-        if self.view.is_copy() || self.sight.phase == Phase::Shutdown {
+        if self.view.is_copy() || self.observation.phase == Phase::Shutdown {
             self.agent.candidacies.clear();
             self.actions.extend(self.agent.queue.drain(..).map(Action::Release));
         }
@@ -130,7 +134,7 @@ impl AgentTick<'_> {
             return self.agent.local.clear();
         }
         self.follow_local();
-        if self.sight.phase != Phase::Shutdown {
+        if self.observation.phase != Phase::Shutdown {
             self.start_queued();
             self.take_turns();
             self.reconcile();
@@ -139,18 +143,20 @@ impl AgentTick<'_> {
 
     /// Whether this step has changed a workload in the table, so that the view is behind.
     fn has_edited(&self, name: &str) -> bool {
-        self.actions.iter().any(|it| matches!(it, Action::Edit(edited, _) if edited == name))
+        let is_edit = |action: &Action| matches!(action, Action::Edit(of, _) if of == name);
+        self.actions.iter().any(is_edit)
     }
 
     fn is_busy(&self, name: &str) -> bool {
-        self.agent.jobs.contains_key(name) || self.agent.queue.iter().any(|it| it == name)
+        self.agent.jobs.contains_key(name) || self.agent.queue.iter().any(|queued| queued == name)
     }
 
     /// Asks for the locks of the workloads for which it is this machine's turn.
     fn take_turns(&mut self) {
         let mut old = std::mem::take(&mut self.agent.candidacies);
         for Placement { name, candidates, .. } in self.view.plan() {
-            let Some(rank) = candidates.iter().position(|it| *it == self.sight.host) else {
+            let Some(rank) = candidates.iter().position(|host| *host == self.observation.host)
+            else {
                 continue;
             };
             let is_here = self.agent.local.contains_key(&name) || self.is_busy(&name);
@@ -169,7 +175,7 @@ impl AgentTick<'_> {
 
     fn delay(&self, name: &str, rank: usize) -> Duration {
         let failures = self.view.table.workloads[name].failed_on.len();
-        let lists = |it: &Report| it.running.contains(name) && self.view.is_current(it);
+        let lists = |report: &Report| report.running.contains(name) && self.view.is_current(report);
         let grace = if self.view.reports.iter().any(lists) { GRACE } else { Duration::ZERO };
         TURN * rank as u32 + PAUSES[failures.min(PAUSES.len() - 1)] + grace
     }
@@ -182,17 +188,13 @@ impl AgentTick<'_> {
         while !self.agent.queue.is_empty()
             && self.agent.jobs.values().filter(is_start).count() < STARTS_MAX
         {
-            let (name, host) = (self.agent.queue.remove(0), &self.sight.host);
+            let name = self.agent.queue.remove(0);
+            let host = &self.observation.host;
             // A group that is told to move is apart until its last member has arrived.
-            let is_ordered = |it: &Workload| it.move_to.as_ref() == Some(host);
+            let is_ordered = |workload: &Workload| workload.move_to.as_ref() == Some(host);
             let rule = rules::forbidding(&self.view.catalog.rules, &name, host, &hosts);
-            if self
-                .view
-                .table
-                .workloads
-                .get(&name)
-                .is_some_and(|it| is_ordered(it) || rule.is_none())
-            {
+            let workload = self.view.table.workloads.get(&name);
+            if workload.is_some_and(|workload| is_ordered(workload) || rule.is_none()) {
                 hosts.insert(name.clone(), host.clone());
                 self.run(&name, Job::Start);
             } else {
@@ -204,10 +206,10 @@ impl AgentTick<'_> {
     /// Compares the definitions that have changed here with the stored ones, unless a domain runs
     /// elsewhere or is about to start. Few at a time, since an agent begins with all.
     fn reconcile(&mut self) {
-        let hosts = if self.sight.changed.is_empty() { return } else { self.view.hosts() };
-        for name in &self.sight.changed {
-            let is_here =
-                self.sight.found.get(name).is_some_and(|it| it.is_guarded && it.has_process);
+        let hosts = if self.observation.changed.is_empty() { return } else { self.view.hosts() };
+        for name in &self.observation.changed {
+            let found = self.observation.found.get(name);
+            let is_here = found.is_some_and(|found| found.is_guarded && found.has_process);
             let is_idle = !hosts.contains_key(name) && !self.agent.candidacies.contains_key(name);
             let is_claimed = self.actions.contains(&Action::Claim(name.clone()));
             let count = self.agent.jobs.values().filter(|job| **job == Job::Reconcile).count();
@@ -231,12 +233,13 @@ impl AgentTick<'_> {
     }
 
     fn end_job(&mut self, name: String, result: Result<(), Failure>) {
-        let (job, host) = (self.agent.jobs.remove(&name).expect("it has a job"), &self.sight.host);
+        let job = self.agent.jobs.remove(&name).expect("it has a job");
+        let host = &self.observation.host;
         if job != Job::Start && (job != Job::Reconcile || result.is_err()) {
             self.agent.next_job.insert(name.clone(), self.now + RETRY);
         }
         if let Some(local) = self.agent.local.get_mut(&name).filter(|_| job == Job::Reconcile) {
-            local.rejection = result.as_ref().err().map(|it| shortened(&it.to_string()));
+            local.rejection = result.as_ref().err().map(|failure| shortened(&failure.to_string()));
         }
         if job == Job::Start && result.is_err() {
             self.agent.local.remove(&name);
@@ -245,7 +248,7 @@ impl AgentTick<'_> {
             (Job::Start, Ok(())) => {
                 self.agent.local.entry(name.clone()).or_insert(Local::new(self.now)).is_own = true;
                 self.note(&name, "started", format!("{name} has started on host {host}"));
-                self.edit_if(&name, |it| it.move_to.is_some(), Edit::Started);
+                self.edit_if(&name, |workload| workload.move_to.is_some(), Edit::Started);
             }
             (_, Ok(()) | Err(Failure::Unwanted)) => {}
             (Job::Start, Err(Failure::NotReady(cause))) => self.set_back(name, cause),
@@ -267,10 +270,8 @@ impl AgentTick<'_> {
     }
 
     fn count_failure(&mut self, name: &str, why: &str, is_final: bool) {
-        let (host, Some(old)) = (self.sight.host.clone(), self.view.table.workloads.get(name))
-        else {
-            return;
-        };
+        let Some(old) = self.view.table.workloads.get(name) else { return };
+        let host = self.observation.host.clone();
         // A refusal has nothing to do with the machine that meets it.
         let why = if is_final { why.into() } else { format!("on host {host}, {why}") };
         let mut new = old.clone();

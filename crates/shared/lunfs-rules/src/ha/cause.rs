@@ -13,7 +13,8 @@ const TEXT_MAX: usize = 400;
 const ONSET: Duration = Duration::from_secs(2);
 /// Migrations, saves and snapshots pause a guest for a while.
 const BUSY_ONSET: Duration = Duration::from_secs(60);
-/// It is over after this long without it. A guest that is resumed may fail again at once.
+/// A trouble is over after this long without a sign. A guest that is resumed may fail again at
+/// once.
 const RECOVERY: Duration = Duration::from_secs(4);
 
 /// The kind of a cause.
@@ -56,7 +57,7 @@ pub enum Kind {
     DiskWaits,
     /// It is frozen until a change of its disks is stored.
     Unrecorded,
-    /// One of a later version.
+    /// A kind that a later version has added.
     #[serde(other)]
     Other,
 }
@@ -73,9 +74,9 @@ pub enum Remedy {
 /// A kind, and a clause for people.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cause {
-    /// For programs.
+    /// The class of the cause, for programs.
     pub kind: Kind,
-    /// It may name files.
+    /// The cause for people. It may name files.
     pub text: String,
 }
 
@@ -153,7 +154,8 @@ impl Trouble {
             self.seen = old;
             return;
         };
-        let first = old.filter(|(old, ..)| old.kind == cause.kind).map_or(now, |it| it.1);
+        let first =
+            old.filter(|(old, ..)| old.kind == cause.kind).map_or(now, |(_, first, _)| first);
         if now.since(first) >= if cause.kind == Kind::Busy { BUSY_ONSET } else { ONSET } {
             self.reported = Some(cause.clone());
         }

@@ -30,7 +30,7 @@ pub type Disks = BTreeMap<String, Chain>;
 pub struct Version {
     /// The checksum of its text.
     pub sum: u32,
-    /// That of all but its disks.
+    /// The checksum of all but its disks.
     pub rest: u32,
     /// Its disks.
     pub disks: Disks,
@@ -40,11 +40,11 @@ pub struct Version {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Origin {
-    /// The stored definition that it descends from.
+    /// The checksum of the stored definition that the config descends from.
     pub stored: u32,
-    /// The config when it was last merged.
+    /// The checksum of the config when it was last merged.
     pub config: u32,
-    /// The same without its disks.
+    /// The checksum of that config without its disks.
     pub rest: u32,
     /// Its disks, without the edits that wait.
     pub disks: Disks,
@@ -57,7 +57,7 @@ pub struct Origin {
 /// The definitions that one machine sees.
 #[derive(Clone, Copy, Debug)]
 pub struct Sources<'s> {
-    /// On the volume.
+    /// The definition on the volume.
     pub stored: &'s Version,
     /// `None`: the domain is transient or unknown here.
     pub config: Option<&'s Version>,
@@ -70,20 +70,20 @@ pub struct Sources<'s> {
 /// One of the three definitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// On the volume.
+    /// The definition on the volume.
     Stored,
-    /// libvirt's, for the next start.
+    /// libvirt's definition for the next start.
     Config,
-    /// Of the running domain.
+    /// The definition of the running domain.
     Live,
 }
 
 /// The next stored definition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Merge {
-    /// All but its disks.
+    /// The source of all but its disks.
     pub base: Side,
-    /// Each of its disks.
+    /// The source of each disk, by target.
     pub disks: BTreeMap<String, Side>,
     /// The next origin, once `stored` is the checksum of the result.
     pub origin: Origin,
@@ -104,7 +104,7 @@ fn agree(a: Option<&Chain>, b: Option<&Chain>) -> bool {
 }
 
 impl Origin {
-    /// Of a config that was just made from `stored`, or the other way round.
+    /// The origin of a config that was just made from `stored`, or the other way round.
     pub fn new(stored: &Version, config: &Version) -> Origin {
         let (disks, plugged) = (config.disks.clone(), stored.disks.keys().cloned().collect());
         let (stored, config, rest) = (stored.sum, config.sum, config.rest);
@@ -125,8 +125,8 @@ impl Sources<'_> {
     /// where the domain runs.
     fn descent(&self, origin: Option<&Origin>) -> Option<Origin> {
         let config = self.config.cloned().unwrap_or_default();
-        let counts = |it: &&Origin| !it.is_behind || self.live.is_some();
-        match origin.filter(|it| it.stored == self.stored.sum).filter(counts) {
+        let counts = |origin: &&Origin| !origin.is_behind || self.live.is_some();
+        match origin.filter(|origin| origin.stored == self.stored.sum).filter(counts) {
             Some(origin) => Some(origin.clone()),
             None if config.sum == self.stored.sum => Some(Origin::new(self.stored, &config)),
             None => self.live.map(|_| {
@@ -151,13 +151,14 @@ impl Sources<'_> {
     pub fn merge(&self, origin: Option<&Origin>) -> Option<Merge> {
         let old = self.descent(origin)?;
         // libvirt itself rewrites the disks of a config, also of one that is behind.
-        let (config, rest) = self.config.map_or((old.config, old.rest), |it| (it.sum, it.rest));
+        let (config, rest) =
+            self.config.map_or((old.config, old.rest), |version| (version.sum, version.rest));
         let is_edited = rest != old.rest || config != old.config && !old.is_behind;
-        let (base, mut disks) =
-            (if is_edited { Side::Config } else { Side::Stored }, BTreeMap::new());
+        let base = if is_edited { Side::Config } else { Side::Stored };
+        let mut disks = BTreeMap::new();
         let mut new =
             Origin { config, rest, is_behind: old.is_behind && !is_edited, ..old.clone() };
-        let all = [Some(&self.stored.disks), self.config.map(|it| &it.disks), self.live];
+        let all = [Some(&self.stored.disks), self.config.map(|config| &config.disks), self.live];
         let targets = all.into_iter().flatten().chain([&old.disks]).flat_map(BTreeMap::keys);
         for target in BTreeSet::from_iter(targets) {
             let [config, live] = [Side::Config, Side::Live].map(|side| self.disk(side, target));
@@ -185,11 +186,11 @@ impl Sources<'_> {
     /// Whether the config is the stored definition. It must have been merged.
     fn is_in_step(&self, origin: Option<&Origin>) -> bool {
         let idle = Sources { live: None, ..*self };
-        let (Some(config), origin) = (self.config, idle.descent(origin)) else { return true };
-        origin.is_some_and(|origin| {
+        let Some(config) = self.config else { return true };
+        idle.descent(origin).is_some_and(|origin| {
             let fits = |target: &String| {
-                let [own, merged, stored] =
-                    [&config.disks, &origin.disks, &self.stored.disks].map(|it| it.get(target));
+                let [own, merged, stored] = [&config.disks, &origin.disks, &self.stored.disks]
+                    .map(|disks| disks.get(target));
                 own != merged || agree(own, stored)
             };
             !origin.is_behind && config.disks.keys().chain(self.stored.disks.keys()).all(fits)
@@ -199,15 +200,17 @@ impl Sources<'_> {
     /// Whether the config is to be replaced. That of a running domain may have an edit that its
     /// guard has yet to merge.
     pub fn is_behind(&self, origin: Option<&Origin>, is_running: bool) -> bool {
-        let sums = (self.stored.sum, self.config.map(|it| it.sum));
-        let is_merged = origin.is_some_and(|it| (it.stored, Some(it.config)) == sums);
+        let sums = (self.stored.sum, self.config.map(|config| config.sum));
+        let is_merged = origin.is_some_and(|origin| (origin.stored, Some(origin.config)) == sums);
         !self.is_in_step(origin) && (is_merged || !is_running)
     }
 
     /// Whether libvirt may start the domain with the disks `live`. It must have been merged.
     pub fn admit(&self, origin: Option<&Origin>) -> Result<(), Refusal> {
         let targets = self.stored.disks.keys().chain(self.live.into_iter().flat_map(Disks::keys));
-        let differs = |it: &&String| !agree(self.disk(Side::Stored, it), self.disk(Side::Live, it));
+        let differs = |target: &&String| {
+            !agree(self.disk(Side::Stored, target), self.disk(Side::Live, target))
+        };
         match targets.into_iter().find(differs) {
             Some(target) => Err(Refusal::Disk(target.clone())),
             None if self.is_in_step(origin) => Ok(()),
@@ -219,7 +222,7 @@ impl Sources<'_> {
 /// The disks of a running domain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Those that it writes.
+    /// The disks that it writes.
     pub disks: Disks,
     /// The operation that may switch one at any moment.
     pub doubt: Option<String>,
@@ -236,12 +239,12 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Begins with the first sight of a domain.
+    /// Begins with the first observation of a domain.
     pub fn new(now: Instant, usage: Usage) -> Recorder {
         Recorder { seen: usage.clone(), stored: usage, last_sign: now }
     }
 
-    /// Notes a later one.
+    /// Notes a later observation.
     pub fn observe(&mut self, now: Instant, mut usage: Usage) {
         if usage.doubt.is_some() {
             self.last_sign = now;

@@ -12,7 +12,7 @@ use super::view::{Availability, Member, View};
 pub enum State {
     /// It makes progress.
     Running,
-    /// It is about to, or waits for its lock.
+    /// It is about to run, or waits for its lock.
     Starting,
     /// It changes its machine.
     Moving,
@@ -28,7 +28,7 @@ pub enum State {
     Unknown,
     /// It has a process, but makes no progress.
     Stalled,
-    /// The same, on request.
+    /// It has a process, and was paused on request.
     Paused,
     /// It belongs to the volume of which this one is a copy.
     Dormant,
@@ -50,7 +50,7 @@ pub struct Standing {
 /// Something that an administrator should know.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// For programs.
+    /// Its name for programs, one of [`CODES`].
     pub code: &'static str,
     /// A workload is down or runs twice until someone acts.
     pub is_critical: bool,
@@ -91,54 +91,56 @@ fn critical(code: &'static str, what: String, advice: impl Into<String>) -> Prob
 /// The states of all workloads, by name.
 pub fn standings(view: &View) -> Vec<Standing> {
     let (members, plan, is_copy) = (view.members(), view.plan(), view.is_copy());
-    let standing = |(name, it): (&String, &Workload)| {
-        let on = members.iter().filter(|it| !is_copy && it.running.contains(name.as_str()));
+    let standing = |(name, workload): (&String, &Workload)| {
+        let on = members.iter().filter(|member| !is_copy && member.running.contains(name.as_str()));
         let on: Vec<_> = on.collect();
         let (state, cause) = match on[..] {
             _ if is_copy => (State::Dormant, None),
-            [] => state_while_down(it, plan.iter().find(|it| it.name == *name)),
+            [] => state_while_down(workload, plan.iter().find(|placement| placement.name == *name)),
             [on] => state_on(view, name, on),
-            _ if it.wanted != Wanted::Started => (State::Stopping, None),
+            _ if workload.wanted != Wanted::Started => (State::Stopping, None),
             _ => {
-                let states = on.iter().map(|on| state_on(view, name, on));
-                let stalled = states.filter(|it| matches!(it.0, State::Stalled | State::Paused));
-                stalled.into_iter().next().unwrap_or((State::Moving, None))
+                let mut states = on.iter().map(|on| state_on(view, name, on));
+                let stalled =
+                    states.find(|(state, _)| matches!(state, State::Stalled | State::Paused));
+                stalled.unwrap_or((State::Moving, None))
             }
         };
-        Standing { name: name.clone(), state, host: on.first().map(|it| it.host.into()), cause }
+        let host = on.first().map(|member| member.host.into());
+        Standing { name: name.clone(), state, host, cause }
     };
     view.table.workloads.iter().map(standing).collect()
 }
 
-fn state_while_down(it: &Workload, placement: Option<&Placement>) -> (State, Option<Cause>) {
-    let error = it.error.as_deref().unwrap_or_default();
-    match placement.and_then(|it| it.cause.clone()) {
-        _ if it.wanted != Wanted::Started => (State::Stopped, None),
-        _ if it.has_failed() => (State::Failed, Some(Cause::new(Kind::StartFailed, error))),
+fn state_while_down(workload: &Workload, placement: Option<&Placement>) -> (State, Option<Cause>) {
+    let error = workload.error.as_deref().unwrap_or_default();
+    match placement.and_then(|placement| placement.cause.clone()) {
+        _ if workload.wanted != Wanted::Started => (State::Stopped, None),
+        _ if workload.has_failed() => (State::Failed, Some(Cause::new(Kind::StartFailed, error))),
         Some(cause) => (State::Unplaced, Some(cause)),
         None => (State::Starting, Some(Cause::new(Kind::Starting, "it waits for its start"))),
     }
 }
 
 fn state_on(view: &View, name: &str, on: &Member<'_>) -> (State, Option<Cause>) {
-    let it = &view.table.workloads[name];
+    let workload = &view.table.workloads[name];
     let guarded = view.roster(on.mount).and_then(|roster| roster.workloads.get(name));
-    let is_listed = on.report.is_some_and(|it| it.running.contains(name));
-    let is_starting = on.report.is_some_and(|it| it.starting.contains(name)) || !is_listed;
-    let due = |kind, text| (it.wanted == Wanted::Started).then(|| Cause::new(kind, text));
+    let is_listed = on.report.is_some_and(|report| report.running.contains(name));
+    let is_starting = on.report.is_some_and(|report| report.starting.contains(name)) || !is_listed;
+    let due = |kind, text| (workload.wanted == Wanted::Started).then(|| Cause::new(kind, text));
     match (on.availability, guarded.and_then(Option::clone)) {
         (Availability::Down, _) => (State::Unknown, due(Kind::HostSilent, "its machine is silent")),
-        (_, Some(cause)) if it.wanted == Wanted::Started && cause.kind != Kind::Starting => {
+        (_, Some(cause)) if workload.wanted == Wanted::Started && cause.kind != Kind::Starting => {
             (if cause.kind == Kind::Paused { State::Paused } else { State::Stalled }, Some(cause))
         }
         (Availability::NoAgent, _) => {
             (State::Unknown, due(Kind::NoAgent, "its machine has no agent"))
         }
-        _ if it.wanted != Wanted::Started => (State::Stopping, None),
+        _ if workload.wanted != Wanted::Started => (State::Stopping, None),
         (_, cause) if is_starting || cause.is_some() => {
             (State::Starting, due(Kind::Starting, "it is being started"))
         }
-        _ if it.move_to.is_some() => (State::Moving, None),
+        _ if workload.move_to.is_some() => (State::Moving, None),
         _ => (State::Running, None),
     }
 }
@@ -219,7 +221,7 @@ fn of_member(view: &View, member: &Member<'_>) -> Vec<Problem> {
         let advice = "run `systemctl start lunfs-ha` there, and check its clock";
         all.push(warning("ha_no_agent", what, advice));
     }
-    let Some(report) = member.report.filter(|it| view.is_current(it)) else { return all };
+    let Some(report) = member.report.filter(|report| view.is_current(report)) else { return all };
     for name in &report.unguarded {
         let what = format!("{name} runs on host {host} without its lock");
         let advice = "`lunfs locks` names the holder: end one of the two copies";
@@ -249,11 +251,11 @@ fn of_member(view: &View, member: &Member<'_>) -> Vec<Problem> {
 fn of_reserve(view: &View) -> impl Iterator<Item = Problem> {
     let mut machines = view.machines();
     let is_wanted = |name: &str| view.table.workloads[name].wanted == Wanted::Started;
-    machines.iter_mut().for_each(|on| on.running.retain(|it| is_wanted(&it.name)));
+    machines.iter_mut().for_each(|on| on.running.retain(|workload| is_wanted(&workload.name)));
     let busy: Vec<_> = machines.iter().filter(|on| !on.running.is_empty()).cloned().collect();
     busy.into_iter().filter_map(move |on| {
         let mut stranded = placement::after_loss(&on.name, &machines, &view.catalog.rules);
-        stranded.retain(|it| it.cause.is_some());
+        stranded.retain(|placement| placement.cause.is_some());
         let Placement { name, cause: Some(cause), .. } = stranded.first()? else { return None };
         let what = format!(
             "the loss of host {} could not be absorbed, since {} of its workloads, such as {name}, \
@@ -269,17 +271,19 @@ fn of_reserve(view: &View) -> impl Iterator<Item = Problem> {
 fn of_rules(view: &View) -> impl Iterator<Item = Problem> {
     let hosts = view.hosts();
     view.catalog.rules.iter().filter_map(move |(name, rule)| {
-        let broken = rule.broken_by(&hosts).into_iter().map(|(it, on)| format!("{it} on {on}"));
-        let broken = Some(Vec::from_iter(broken).join(", ")).filter(|it| !it.is_empty())?;
+        let describe = |(workload, host)| format!("{workload} on {host}");
+        let broken = rule.broken_by(&hosts).into_iter().map(describe);
+        let broken = Some(Vec::from_iter(broken).join(", ")).filter(|list| !list.is_empty())?;
         let advice = "`lunfs ha balance` migrates domains to mend it, if a machine has room";
         Some(warning("ha_rule_broken", format!("the rule {name} is broken by {broken}"), advice))
     })
 }
 
 fn of_devices(view: &View) -> impl Iterator<Item = Problem> {
-    let known = view.catalog.needs.iter().filter(|it| view.table.workloads.contains_key(it.0));
-    known.filter(|(_, it)| it.allows_unfenced != Some(true)).filter_map(|(name, it)| {
-        let what = format!("{name} has a device that nothing fences: {}", it.unfenced.first()?);
+    let known =
+        view.catalog.needs.iter().filter(|(name, _)| view.table.workloads.contains_key(*name));
+    known.filter(|(_, needs)| needs.allows_unfenced != Some(true)).filter_map(|(name, needs)| {
+        let what = format!("{name} has a device that nothing fences: {}", needs.unfenced.first()?);
         let advice = format!("remove it, or run `lunfs ha add {name} --unfenced-devices`");
         Some(warning("ha_unfenced", what, advice))
     })

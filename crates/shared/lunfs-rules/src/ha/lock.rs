@@ -30,7 +30,7 @@ pub fn hold_off(lease: Duration, delay: Duration, watchdog: Duration) -> Duratio
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mode {
-    /// Alone.
+    /// Without any other holder.
     #[default]
     Exclusive,
     /// Beside other shared holders.
@@ -70,7 +70,7 @@ pub enum Presence {
 /// The answer to a request for a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// With this token.
+    /// The lock is granted, with this token.
     Granted(u64),
     /// A holder or an earlier waiter is mounted.
     Held,
@@ -85,9 +85,9 @@ pub enum Outcome {
 pub struct Record {
     /// The highest token that was given.
     pub token: u64,
-    /// Oldest first.
+    /// The holders, oldest first.
     pub holders: Vec<Entry>,
-    /// In order of arrival.
+    /// The waiters, in order of arrival.
     pub waiters: Vec<Entry>,
 }
 
@@ -120,7 +120,7 @@ impl Record {
         self.waiters.retain(is_mounted);
         let obstacle = match entry.mode {
             Mode::Joining => {
-                let is_source = |it: &Entry| it.mode != Mode::Shared && is_mounted(it);
+                let is_source = |holder: &Entry| holder.mode != Mode::Shared && is_mounted(holder);
                 (!self.holders.iter().any(is_source)).then_some(Outcome::NoSource)
             }
             Mode::Exclusive | Mode::Shared => self.obstacle(entry, presence),
@@ -132,7 +132,8 @@ impl Record {
             return obstacle;
         }
         self.waiters.retain(|waiter| waiter.id != entry.id);
-        self.holders.retain(|it| it.hold_off_left(presence(it.mount)) != Some(Duration::ZERO));
+        self.holders
+            .retain(|holder| holder.hold_off_left(presence(holder.mount)) != Some(Duration::ZERO));
         self.token += 1;
         self.holders.push(Entry { token: self.token, ..entry.clone() });
         Outcome::Granted(self.token)
@@ -162,7 +163,7 @@ impl Record {
     /// Changes the hold-off of a holder, if its entry names `mount`. That must be the present mount
     /// of its machine, unless the hold-off grows.
     pub fn set_hold_off(&mut self, id: u64, mount: MountId, hold_off: Duration) -> bool {
-        let own = self.holders.iter_mut().find(|it| (it.id, it.mount) == (id, mount));
+        let own = self.holders.iter_mut().find(|holder| (holder.id, holder.mount) == (id, mount));
         let ms = hold_off.as_millis().try_into().unwrap_or(u64::MAX);
         own.map(|own| own.hold_off_ms = ms).is_some()
     }

@@ -32,7 +32,7 @@ pub struct Machine {
     pub pressure: u64,
     /// The workloads on it.
     pub running: Vec<Workload>,
-    /// It takes no further ones.
+    /// It takes no further workloads.
     pub is_closed: bool,
     /// The workloads that it cannot start.
     pub obstacles: BTreeMap<String, Cause>,
@@ -43,9 +43,9 @@ pub struct Machine {
 pub struct Workload {
     /// Its name.
     pub name: String,
-    /// Higher ones start first.
+    /// Higher priorities start first.
     pub priority: i32,
-    /// Bytes.
+    /// The bytes of memory that it needs.
     pub memory: u64,
     /// The machines on which it has recently failed.
     pub failed_on: Vec<String>,
@@ -60,9 +60,9 @@ pub struct Workload {
 pub struct Placement {
     /// The workload.
     pub name: String,
-    /// Best first.
+    /// The machines that can start it, best first.
     pub candidates: Vec<String>,
-    /// Why there are none.
+    /// Why it has no candidate.
     pub cause: Option<Cause>,
 }
 
@@ -73,7 +73,7 @@ pub struct Move {
     pub name: String,
     /// Its machine.
     pub from: String,
-    /// Its next one.
+    /// The destination.
     pub to: String,
 }
 
@@ -105,7 +105,9 @@ impl Machine {
 
 /// The hosts of the workloads that rules name.
 fn hosts_of(machines: &[Machine], rules: &Rules) -> Hosts {
-    let all = machines.iter().flat_map(|on| on.running.iter().map(move |it| (&it.name, &on.name)));
+    let all = machines
+        .iter()
+        .flat_map(|on| on.running.iter().map(move |workload| (&workload.name, &on.name)));
     let named = all.filter(|(name, _)| rules.values().any(|rule| rule.workloads.contains(*name)));
     named.map(|(name, host)| (name.clone(), host.clone())).collect()
 }
@@ -113,28 +115,33 @@ fn hosts_of(machines: &[Machine], rules: &Rules) -> Hosts {
 /// Places `waiting`, in the order in which they are to start.
 pub fn place(mut waiting: Vec<Workload>, machines: &[Machine], rules: &Rules) -> Vec<Placement> {
     let (mut hosts, mut machines) = (hosts_of(machines, rules), machines.to_vec());
-    waiting.sort_by_cached_key(|it| (Reverse(it.priority), Reverse(it.memory), it.name.clone()));
+    waiting.sort_by_cached_key(|workload| {
+        (Reverse(workload.priority), Reverse(workload.memory), workload.name.clone())
+    });
     let mut plan = Vec::new();
     for (index, workload) in waiting.iter().enumerate() {
-        let (name, together) = (&workload.name, rules::companions(rules, &workload.name));
-        let later = waiting[index..].iter().filter(|it| together.contains(it.name.as_str()));
+        let name = &workload.name;
+        let together = rules::companions(rules, name);
+        let later =
+            waiting[index..].iter().filter(|member| together.contains(member.name.as_str()));
         let group: Vec<_> = later.take(together.len()).collect();
-        let memory = group.iter().fold(0, |sum, it| it.memory.saturating_add(sum));
-        let conflicts = |it: &Workload, on: &Machine| {
-            on.fits(it).then(|| rules::conflicts(rules, &it.name, &on.name, &hosts))
+        let memory = group.iter().fold(0, |sum, member| member.memory.saturating_add(sum));
+        let conflicts = |member: &Workload, on: &Machine| {
+            on.fits(member).then(|| rules::conflicts(rules, &member.name, &on.name, &hosts))
         };
-        let admits =
-            |it: &Workload, on: &Machine| conflicts(it, on).is_some_and(|it| it.strict == 0);
+        let admits = |member: &Workload, on: &Machine| {
+            conflicts(member, on).is_some_and(|broken| broken.strict == 0)
+        };
         machines.sort_by_cached_key(|on| {
             let failures = workload.failed_on.iter().filter(|name| **name == on.name).count();
-            let takes_group = on.free >= memory && group.iter().all(|it| admits(it, on));
+            let takes_group = on.free >= memory && group.iter().all(|member| admits(member, on));
             // In steps, so that readers of slightly different reports agree.
             let load = on.load_with(memory, 0) / GAIN_MIN;
             let suits = (!admits(workload, on), failures, conflicts(workload, on), !takes_group);
             (suits, load, on.running.len(), on.name.clone())
         });
         let fitting = machines.iter().take_while(|on| admits(workload, on)).take(CANDIDATES_MAX);
-        let candidates: Vec<_> = fitting.map(|it| it.name.clone()).collect();
+        let candidates: Vec<_> = fitting.map(|machine| machine.name.clone()).collect();
         let cause = candidates.is_empty().then(|| why_not(workload, &machines, rules, &hosts));
         if let Some(first) = candidates.first() {
             hosts.insert(name.clone(), first.clone());
@@ -158,7 +165,8 @@ fn why_not(workload: &Workload, machines: &[Machine], rules: &Rules, hosts: &Hos
     let open = machines.iter().filter(|on| !on.is_closed).map(|on| (&on.name, on));
     let open: BTreeMap<_, _> = open.collect();
     let causes = open.iter().take(CANDIDATES_MAX).map(|(host, on)| (host, cause_on(on)));
-    let causes = causes.map(|(host, it)| (it.kind, format!("on host {host}, {}", it.text)));
+    let causes =
+        causes.map(|(host, cause)| (cause.kind, format!("on host {host}, {}", cause.text)));
     let (kinds, texts): (Vec<_>, Vec<_>) = causes.unzip();
     match kinds.first() {
         Some(kind) => Cause::new(*kind, texts.join("; ")),
@@ -170,26 +178,32 @@ fn why_not(workload: &Workload, machines: &[Machine], rules: &Rules, hosts: &Hos
 
 /// Where the workloads of the machine `lost` would start.
 pub fn after_loss(lost: &str, machines: &[Machine], rules: &Rules) -> Vec<Placement> {
-    let (gone, others): (Vec<_>, Vec<_>) = machines.iter().cloned().partition(|it| it.name == lost);
-    place(gone.into_iter().flat_map(|it| it.running).collect(), &others, rules)
+    let (gone, others): (Vec<_>, Vec<_>) =
+        machines.iter().cloned().partition(|machine| machine.name == lost);
+    place(gone.into_iter().flat_map(|machine| machine.running).collect(), &others, rules)
 }
 
 /// Where the movable workloads of the machine `from` can go. One that stays keeps those that must
 /// be together with it.
 pub fn evacuate(from: &str, machines: &[Machine], rules: &Rules) -> Vec<Placement> {
     let mut machines = machines.to_vec();
-    let Some(at) = machines.iter().position(|it| it.name == from) else { return Vec::new() };
+    let Some(at) = machines.iter().position(|machine| machine.name == from) else {
+        return Vec::new();
+    };
     machines[at].is_closed = true;
-    let mut leaving: Vec<_> = machines[at].running.extract_if(.., |it| it.is_movable).collect();
+    let mut leaving: Vec<_> =
+        machines[at].running.extract_if(.., |workload| workload.is_movable).collect();
     let mut staying = Vec::new();
     // Each round keeps a workload, or is the last.
     loop {
         let plan = place(leaving.clone(), &machines, rules).into_iter();
-        let (stuck, placed): (Vec<_>, Vec<_>) = plan.partition(|it| it.candidates.is_empty());
+        let (stuck, placed): (Vec<_>, Vec<_>) =
+            plan.partition(|placement| placement.candidates.is_empty());
         if stuck.is_empty() {
             return [placed, staying].concat();
         }
-        let is_stuck = |workload: &mut Workload| stuck.iter().any(|it| it.name == workload.name);
+        let is_stuck =
+            |workload: &mut Workload| stuck.iter().any(|placement| placement.name == workload.name);
         machines[at].running.extend(leaving.extract_if(.., is_stuck));
         staying.extend(stuck);
     }
@@ -201,13 +215,15 @@ pub fn evacuate(from: &str, machines: &[Machine], rules: &Rules) -> Vec<Placemen
 pub fn balance(machines: &[Machine], rules: &Rules) -> Vec<Move> {
     let (mut machines, mut moves) = (machines.to_vec(), Vec::new());
     loop {
-        machines.sort_by_cached_key(|it| (Reverse(it.load_with(0, 0)), it.name.clone()));
+        machines
+            .sort_by_cached_key(|machine| (Reverse(machine.load_with(0, 0)), machine.name.clone()));
         let hosts = hosts_of(&machines, rules);
         let choices = |from| (from, choices(&machines, from, rules, &hosts));
         let sources = (0..machines.len()).filter(|from| !machines[*from].is_closed).map(choices);
         let mend = |(from, all): (usize, Vec<Choice>)| {
-            let mending = all.into_iter().filter(|it| it.conflicts < it.before);
-            Some((from, mending.min_by_key(|it| (it.conflicts, it.load, it.memory))?))
+            let mending = all.into_iter().filter(|choice| choice.conflicts < choice.before);
+            let best = mending.min_by_key(|choice| (choice.conflicts, choice.load, choice.memory));
+            Some((from, best?))
         };
         let relief = |(from, all)| Some((from, best_relief(&machines, from, all)?));
         let mending = (!rules.is_empty()).then(|| sources.clone().find_map(mend)).flatten();
@@ -226,7 +242,7 @@ pub fn balance(machines: &[Machine], rules: &Rules) -> Vec<Move> {
 
 /// A possible move.
 struct Choice {
-    /// Of the workload on its machine.
+    /// The position of the workload on its machine.
     index: usize,
     to: usize,
     memory: u64,
@@ -240,12 +256,14 @@ struct Choice {
 fn choices(machines: &[Machine], from: usize, rules: &Rules, hosts: &Hosts) -> Vec<Choice> {
     let (source, mut all) = (&machines[from], Vec::new());
     let pressure = source.pressure_of_each();
-    for (index, workload) in source.running.iter().enumerate().filter(|(_, it)| it.is_movable) {
+    let movable = source.running.iter().enumerate().filter(|(_, workload)| workload.is_movable);
+    for (index, workload) in movable {
         let (free, less) = (source.free + workload.memory, source.pressure - pressure);
         let rest = Machine { memory: source.memory, free, pressure: less, ..Machine::default() };
         let on = |machine: &Machine| rules::conflicts(rules, &workload.name, &machine.name, hosts);
-        let (targets, memory, before) = (machines.iter().enumerate(), workload.memory, on(source));
-        for (to, target) in targets.filter(|(to, it)| *to != from && it.fits(workload)) {
+        let (memory, before) = (workload.memory, on(source));
+        let targets = machines.iter().enumerate();
+        for (to, target) in targets.filter(|(to, target)| *to != from && target.fits(workload)) {
             let load = rest.load_with(0, 0).max(target.load_with(memory, pressure));
             let conflicts = on(target);
             if conflicts < before || conflicts == Conflicts::default() && !workload.is_resting {
@@ -259,7 +277,9 @@ fn choices(machines: &[Machine], from: usize, rules: &Rules, hosts: &Hosts) -> V
 /// The move that relieves a machine most, if that is worth a migration.
 fn best_relief(machines: &[Machine], from: usize, all: Vec<Choice>) -> Option<Choice> {
     let load = machines[from].load_with(0, 0);
-    let best = all.into_iter().min_by_key(|it| (it.load, it.memory, Reverse(it.to), it.index))?;
+    let best = all
+        .into_iter()
+        .min_by_key(|choice| (choice.load, choice.memory, Reverse(choice.to), choice.index))?;
     let is_far_apart = machines[best.to].load_with(0, 0) + 4 * GAIN_MIN <= load;
     let gains = best.load + GAIN_MIN <= load || is_far_apart && best.load < load;
     (load >= LOAD_MIN && gains).then_some(best)

@@ -19,7 +19,7 @@ pub const AGENT_VERSION: u32 = 1;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Table {
-    /// By name.
+    /// The workloads, by name.
     pub workloads: BTreeMap<String, Workload>,
     /// Hosts that take no workloads.
     pub evacuated: BTreeSet<String>,
@@ -46,7 +46,7 @@ pub struct Workload {
     pub is_domain: bool,
     /// The wanted state.
     pub wanted: Wanted,
-    /// Higher ones start first.
+    /// Higher priorities start first.
     pub priority: i32,
     /// Bytes that a machine must have free.
     pub memory: u64,
@@ -77,9 +77,9 @@ pub struct Catalog {
     pub volume: String,
     /// It rises when the definition or the snapshots of a stopped domain change.
     pub revision: u64,
-    /// By workload.
+    /// The storage of each workload.
     pub needs: BTreeMap<String, Needs>,
-    /// By name.
+    /// The placement rules, by name.
     pub rules: Rules,
     /// Set by `lunfs ha move-records`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -92,7 +92,7 @@ pub struct Catalog {
 pub struct Needs {
     /// The identity of the volume at each mount point.
     pub volumes: BTreeMap<String, String>,
-    /// Those that an administrator has named. The others follow from its definition.
+    /// The mount points that an administrator has named. The others follow from its definition.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub declared: BTreeSet<String>,
     /// Its files that have exports. In a pool, any member may have them.
@@ -107,7 +107,7 @@ pub struct Needs {
     /// The devices that it writes, and that nothing fences.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub unfenced: BTreeSet<String>,
-    /// Whether it may have those; `None` if 0.4.0 has added it.
+    /// Whether it may have unfenced devices; `None` if 0.4.0 has added it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allows_unfenced: Option<bool>,
 }
@@ -128,7 +128,7 @@ pub struct Report {
     pub has_left: bool,
     /// How libvirt reaches it.
     pub uri: String,
-    /// Bytes.
+    /// Bytes of memory.
     pub memory: u64,
     /// Bytes that new workloads can get.
     pub free: u64,
@@ -136,13 +136,13 @@ pub struct Report {
     pub pressure: u64,
     /// Its workloads.
     pub running: BTreeSet<String>,
-    /// Those of them that have no process yet, or none any more.
+    /// Its workloads that have no process yet, or none any more.
     pub starting: BTreeSet<String>,
-    /// Those of them that run without their lock.
+    /// Its workloads that run without their lock.
     pub unguarded: BTreeSet<String>,
     /// Why it can start no domain.
     pub libvirt: Option<Cause>,
-    /// The workloads that it cannot start for another cause.
+    /// The workloads that it cannot start for a cause other than libvirt.
     pub obstacles: BTreeMap<String, Cause>,
     /// Its domains whose stored definition or snapshots libvirt does not take, and why.
     pub rejected: BTreeMap<String, String>,

@@ -21,11 +21,11 @@ pub struct NewHome {
     pub volume: String,
     /// The workloads of the table are to move.
     pub is_active: bool,
-    /// Those that may be in neither table.
+    /// The workloads that may be in neither table.
     pub leaving: BTreeMap<String, Workload>,
-    /// Those of them whose definition counts on the new volume.
+    /// The leaving workloads whose definition counts on the new volume.
     pub confirmed: BTreeSet<String>,
-    /// Those that a new table has got, with its mount point.
+    /// The workloads that a new table has got, with its mount point.
     pub moved: BTreeMap<String, String>,
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-/// By name.
+/// The rules of a volume, by name.
 pub type Rules = BTreeMap<String, Rule>;
 /// The host of each workload that runs.
 pub type Hosts = BTreeMap<String, String>;
@@ -26,7 +26,7 @@ pub enum Demand {
 pub struct Rule {
     /// What must hold.
     pub demand: Demand,
-    /// Of these.
+    /// The workloads that it applies to.
     pub workloads: BTreeSet<String>,
     /// A restart or an evacuation breaks it, if it finds no other machine.
     pub is_soft: bool,
@@ -35,20 +35,21 @@ pub struct Rule {
 /// How many demands a placement breaks. Fewer is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Conflicts {
-    /// Of strict rules.
+    /// The broken demands of strict rules.
     pub strict: usize,
-    /// Of soft ones.
+    /// The broken demands of soft rules.
     pub soft: usize,
 }
 
 impl Rule {
     /// How many of its demands `name` breaks on `host`.
     fn conflicts(&self, name: &str, host: &str, hosts: &Hosts) -> usize {
-        let peers = self.workloads.iter().filter(|it| *it != name).filter_map(|it| hosts.get(it));
+        let peers =
+            self.workloads.iter().filter(|peer| *peer != name).filter_map(|peer| hosts.get(peer));
         match &self.demand {
             _ if !self.workloads.contains(name) => 0,
-            Demand::Apart => peers.filter(|it| *it == host).count(),
-            Demand::Together => peers.filter(|it| *it != host).count(),
+            Demand::Apart => peers.filter(|peer_host| *peer_host == host).count(),
+            Demand::Together => peers.filter(|peer_host| *peer_host != host).count(),
             Demand::On(allowed) => usize::from(!allowed.contains(host)),
         }
     }
@@ -80,7 +81,8 @@ pub fn companions<'r>(rules: &'r Rules, name: &'r str) -> BTreeSet<&'r str> {
     let (mut all, mut new) = (BTreeSet::from([name]), vec![name]);
     while let Some(name) = new.pop() {
         let together = rules.values().filter(|rule| rule.demand == Demand::Together);
-        let peers = together.filter(|it| it.workloads.contains(name)).flat_map(|it| &it.workloads);
+        let peers =
+            together.filter(|rule| rule.workloads.contains(name)).flat_map(|rule| &rule.workloads);
         new.extend(peers.map(String::as_str).filter(|peer| all.insert(peer)));
     }
     all
@@ -93,7 +95,7 @@ pub fn contradiction(rules: &Rules) -> Option<[String; 2]> {
     strict.values().filter(|rule| rule.demand == Demand::Apart).find_map(|apart| {
         apart.workloads.iter().find_map(|name| {
             let mut group = companions(&strict, name).into_iter();
-            let peer = group.find(|it| it != name && apart.workloads.contains(*it))?;
+            let peer = group.find(|peer| peer != name && apart.workloads.contains(*peer))?;
             Some([name.clone(), peer.to_owned()])
         })
     })

@@ -19,7 +19,7 @@ const REST_MS: u64 = 3_600_000;
 /// The lock of a workload.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lock {
-    /// Those whose mounts have their slots, with the names of their hosts; oldest first.
+    /// The holders whose mounts have their slots, with the names of their hosts; oldest first.
     pub holders: Vec<(MountId, String)>,
     /// It has no holder, and no hold-off is left.
     pub is_free: bool,
@@ -36,11 +36,11 @@ pub struct View {
     pub table: Table,
     /// The catalog.
     pub catalog: Catalog,
-    /// Of the agents.
+    /// The reports of the agents.
     pub reports: Vec<Report>,
-    /// Of the guards.
+    /// The rosters of the guards.
     pub rosters: Vec<Roster>,
-    /// By workload: at least those of [`View::unconfirmed`].
+    /// The locks by workload: at least those of [`View::unconfirmed`].
     pub locks: BTreeMap<String, Lock>,
     /// The mounts that have a slot, and whether each seems alive.
     pub mounts: BTreeMap<MountId, bool>,
@@ -53,9 +53,9 @@ pub struct View {
 pub enum Availability {
     /// It takes workloads.
     Active,
-    /// An administrator keeps them away.
+    /// An administrator keeps workloads away.
     Evacuated,
-    /// It is mounted.
+    /// It is mounted, but has no agent.
     NoAgent,
     /// It is silent or unmounted.
     Down,
@@ -91,11 +91,12 @@ impl View {
     /// Whether the workloads belong to the volume of which this one is a copy.
     pub fn is_copy(&self) -> bool {
         // No mount outlives a change of identity, so a live one shows that 0.4.0 runs them here.
-        let agents = self.reports.iter().filter(|it| it.version == 0).map(|it| it.mount);
-        let holders = self.locks.values().flat_map(|lock| &lock.holders).map(|it| it.0);
+        let agents =
+            self.reports.iter().filter(|report| report.version == 0).map(|report| report.mount);
+        let holders = self.locks.values().flat_map(|lock| &lock.holders).map(|(mount, _)| *mount);
         match self.catalog.volume.as_str() {
             _ if self.table.workloads.is_empty() => false,
-            "" => self.is_resignatured && !agents.chain(holders).any(|it| self.is_alive(it)),
+            "" => self.is_resignatured && !agents.chain(holders).any(|mount| self.is_alive(mount)),
             owner => owner != self.volume,
         }
     }
@@ -119,32 +120,35 @@ impl View {
     /// The workloads of a report, unless its guard disagrees.
     fn confirmed<'v>(&'v self, report: &'v Report) -> impl Iterator<Item = &'v String> {
         let (roster, is_current) = (self.roster(report.mount), self.is_current(report));
-        let agrees = move |name: &&String| roster.is_none_or(|it| it.workloads.contains_key(*name));
+        let agrees =
+            move |name: &&String| roster.is_none_or(|roster| roster.workloads.contains_key(*name));
         report.running.iter().filter(move |_| is_current).filter(agrees)
     }
 
     /// The workloads that may be running or due, and whose locks must tell.
     pub fn unconfirmed(&self) -> BTreeSet<String> {
         let is_mounted = |mount: &MountId| self.mounts.contains_key(mount);
-        let reported = self.reports.iter().filter(|it| is_mounted(&it.mount));
-        let guarded = self.rosters.iter().filter(|it| is_mounted(&it.mount));
-        let due = self.table.workloads.iter().filter(|(_, it)| it.wanted == Wanted::Started);
+        let reported = self.reports.iter().filter(|report| is_mounted(&report.mount));
+        let guarded = self.rosters.iter().filter(|roster| is_mounted(&roster.mount));
+        let due =
+            self.table.workloads.iter().filter(|(_, workload)| workload.wanted == Wanted::Started);
         let mut names: BTreeSet<_> = due.map(|(name, _)| name).collect();
-        names.extend(reported.flat_map(|it| &it.running));
-        names.extend(guarded.flat_map(|it| it.workloads.keys()));
+        names.extend(reported.flat_map(|report| &report.running));
+        names.extend(guarded.flat_map(|roster| roster.workloads.keys()));
         for name in self.reports.iter().flat_map(|report| self.confirmed(report)) {
             names.remove(name);
         }
-        names.into_iter().filter(|it| self.table.workloads.contains_key(*it)).cloned().collect()
+        names.into_iter().filter(|name| self.table.workloads.contains_key(*name)).cloned().collect()
     }
 
     fn member<'v>(&self, host: &'v str, mount: MountId, report: Option<&'v Report>) -> Member<'v> {
-        let plain = host.rsplit_once('@').filter(|_| report.is_some_and(|it| it.has_namesake));
+        let plain =
+            host.rsplit_once('@').filter(|_| report.is_some_and(|report| report.has_namesake));
         let mut names = plain.map(|(name, _)| name).into_iter().chain([host]);
         let availability = match report {
             _ if !self.is_alive(mount) => Availability::Down,
-            _ if !report.is_some_and(|it| self.is_current(it)) => Availability::NoAgent,
-            _ if names.any(|it| self.table.evacuated.contains(it)) => Availability::Evacuated,
+            _ if !report.is_some_and(|report| self.is_current(report)) => Availability::NoAgent,
+            _ if names.any(|name| self.table.evacuated.contains(name)) => Availability::Evacuated,
             _ => Availability::Active,
         };
         Member { host, mount, report, availability, running: BTreeSet::new() }
@@ -160,17 +164,20 @@ impl View {
             let running = known.map(String::as_str).collect();
             all.push(Member { running, ..self.member(&report.host, report.mount, Some(report)) });
         }
-        for (name, lock) in self.locks.iter().filter(|it| self.table.workloads.contains_key(it.0)) {
+        let listed = self.locks.iter().filter(|(name, _)| self.table.workloads.contains_key(*name));
+        for (name, lock) in listed {
             for (mount, host) in &lock.holders {
-                if all.iter().all(|it| it.mount != *mount) {
-                    all.retain(|it| it.host != host || self.mounts.contains_key(&it.mount));
+                if all.iter().all(|member| member.mount != *mount) {
+                    all.retain(|member| {
+                        member.host != host || self.mounts.contains_key(&member.mount)
+                    });
                     all.push(self.member(host, *mount, None));
                 }
-                let holder = all.iter_mut().filter(|it| it.mount == *mount);
-                holder.for_each(|it| it.running.extend([name.as_str()]));
+                let holder = all.iter_mut().filter(|member| member.mount == *mount);
+                holder.for_each(|member| member.running.extend([name.as_str()]));
             }
         }
-        all.sort_by_key(|it| it.host);
+        all.sort_by_key(|member| member.host);
         all
     }
 
@@ -189,20 +196,22 @@ impl View {
     }
 
     fn workload(&self, name: &str) -> placement::Workload {
-        let it = &self.table.workloads[name];
-        let is_free = it.wanted == Wanted::Started && it.move_to.is_none();
+        let workload = &self.table.workloads[name];
+        let is_free = workload.wanted == Wanted::Started && workload.move_to.is_none();
         placement::Workload {
             name: name.into(),
-            priority: it.priority,
-            memory: it.memory,
-            failed_on: it.failed_on.clone(),
-            is_movable: it.is_domain && is_free,
-            is_resting: self.now_ms.abs_diff(it.moved_ms) <= REST_MS,
+            priority: workload.priority,
+            memory: workload.memory,
+            failed_on: workload.failed_on.clone(),
+            is_movable: workload.is_domain && is_free,
+            is_resting: self.now_ms.abs_diff(workload.moved_ms) <= REST_MS,
         }
     }
 
     fn obstacles(&self, report: &Report) -> BTreeMap<String, Cause> {
-        let obstacle = |(name, it)| Some((String::clone(name), report.obstacle(name, it)?.clone()));
+        let obstacle = |(name, workload)| {
+            Some((String::clone(name), report.obstacle(name, workload)?.clone()))
+        };
         match report.libvirt {
             Some(_) => self.table.workloads.iter().filter_map(obstacle).collect(),
             None => report.obstacles.clone(),
@@ -211,23 +220,25 @@ impl View {
 
     /// The machines as placement sees them.
     pub fn machines(&self) -> Vec<Machine> {
-        let machine = |it: Member<'_>| Machine {
-            name: it.host.into(),
-            memory: it.report.map_or(0, |it| it.memory),
-            free: it.report.map_or(0, |it| it.free),
-            pressure: it.report.map_or(0, |it| it.pressure),
-            running: it.running.iter().map(|name| self.workload(name)).collect(),
-            is_closed: it.availability != Availability::Active,
-            obstacles: it.report.map(|it| self.obstacles(it)).unwrap_or_default(),
+        let machine = |member: Member<'_>| Machine {
+            name: member.host.into(),
+            memory: member.report.map_or(0, |report| report.memory),
+            free: member.report.map_or(0, |report| report.free),
+            pressure: member.report.map_or(0, |report| report.pressure),
+            running: member.running.iter().map(|name| self.workload(name)).collect(),
+            is_closed: member.availability != Availability::Active,
+            obstacles: member.report.map(|report| self.obstacles(report)).unwrap_or_default(),
         };
         self.members().into_iter().map(machine).collect()
     }
 
     /// The workloads that should run and do not, in the order of their start.
     pub fn plan(&self) -> Vec<Placement> {
-        let (members, all) = (self.members(), self.table.workloads.iter());
-        let placed: BTreeSet<_> = members.iter().flat_map(|it| &it.running).collect();
-        let waiting = all.filter(|(name, it)| it.is_due() && !placed.contains(&name.as_str()));
+        let members = self.members();
+        let placed: BTreeSet<_> = members.iter().flat_map(|member| &member.running).collect();
+        let all = self.table.workloads.iter();
+        let waiting =
+            all.filter(|(name, workload)| workload.is_due() && !placed.contains(&name.as_str()));
         let waiting: Vec<_> = waiting.map(|(name, _)| self.workload(name)).collect();
         if waiting.is_empty() || self.is_copy() {
             return Vec::new();
@@ -246,42 +257,42 @@ impl View {
     pub fn can_restart(&self, name: &str) -> bool {
         let mut machines = self.machines();
         for machine in &mut machines {
-            let own = machine.running.extract_if(.., |it| it.name == name);
-            machine.free = own.fold(machine.free, |free, it| free.saturating_add(it.memory));
+            let own = machine.running.extract_if(.., |workload| workload.name == name);
+            machine.free =
+                own.fold(machine.free, |free, workload| free.saturating_add(workload.memory));
         }
-        placement::place(vec![self.workload(name)], &machines, &self.catalog.rules)[0]
-            .cause
-            .is_none()
+        let plan = placement::place(vec![self.workload(name)], &machines, &self.catalog.rules);
+        plan[0].cause.is_none()
     }
 
     /// What becomes of each workload of a host; `None` if that is unknown. `restarts`: commands
     /// move too.
     pub fn evacuation(&self, host: &str, restarts: bool) -> Option<Vec<Departure>> {
-        let member = self.members().into_iter().find(|it| it.host == host)?;
+        let member = self.members().into_iter().find(|member| member.host == host)?;
         let obstacle = |name: &str| match (&self.table.workloads[name], member.availability) {
             (_, Availability::Down) => Some("its machine is silent"),
             (_, Availability::NoAgent) => Some("its machine has no agent: start lunfs-ha there"),
-            (it, _) if it.wanted != Wanted::Started => Some("it has not stopped yet"),
-            (it, _) if !it.is_domain && !restarts => {
+            (workload, _) if workload.wanted != Wanted::Started => Some("it has not stopped yet"),
+            (workload, _) if !workload.is_domain && !restarts => {
                 Some("a command cannot migrate: add --restart")
             }
             _ => None,
         };
         let plan = |is_movable: &dyn Fn(&str) -> bool| {
             let mut machines = self.machines();
-            let all = machines.iter_mut().flat_map(|it| &mut it.running);
-            all.for_each(|it| it.is_movable = is_movable(&it.name));
+            let all = machines.iter_mut().flat_map(|machine| &mut machine.running);
+            all.for_each(|workload| workload.is_movable = is_movable(&workload.name));
             placement::evacuate(host, &machines, &self.catalog.rules).into_iter()
         };
         let departure = |Placement { name, candidates, cause }| {
-            let no_room = cause.map(|it| match it.kind {
+            let no_room = cause.map(|cause| match cause.kind {
                 Kind::NoAgent => "no other machine has room".into(),
-                _ => format!("no other machine has room: {}", it.text),
+                _ => format!("no other machine has room: {}", cause.text),
             });
             let obstacle = obstacle(&name).map(Into::into).or(no_room);
             Departure { name, to: candidates.into_iter().next(), obstacle }
         };
-        let held = plan(&|_| true).filter(|it| obstacle(&it.name).is_some());
+        let held = plan(&|_| true).filter(|placement| obstacle(&placement.name).is_some());
         Some(plan(&|name| obstacle(name).is_none()).chain(held).map(departure).collect())
     }
 

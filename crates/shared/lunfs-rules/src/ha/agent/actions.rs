@@ -31,7 +31,7 @@ pub struct Observation {
 /// Whether an agent is to end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Phase {
-    /// It is not.
+    /// It serves its mount.
     #[default]
     Serving,
     /// It is being replaced: it works on, but begins no migration, and ends when it has no job.
@@ -54,7 +54,7 @@ pub struct Found {
 /// What has happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// There is a new sight.
+    /// There is a new observation.
     Tick,
     /// The answer to [`Action::Claim`]: whether the lock was granted.
     Claimed(String, Result<bool, Cause>),
@@ -71,7 +71,7 @@ pub enum Failure {
     NotReady(Cause),
     /// No machine may start it until an administrator has acted.
     Refused(String),
-    /// All else.
+    /// Any other error.
     Error(String),
 }
 
@@ -88,7 +88,7 @@ pub enum Job {
     Kill,
     /// Lets a paused guest continue.
     Resume,
-    /// To this host.
+    /// Migrates it to this host.
     Migrate(String),
     /// Ends a ticket whose domain libvirt does not start any more.
     Examine,
@@ -104,7 +104,7 @@ pub enum Action {
     Claim(String),
     /// Give back a lock that was claimed.
     Release(String),
-    /// Answered by [`Event::Done`].
+    /// Begin a job. Answered by [`Event::Done`].
     Run(String, Job),
     /// Change the table.
     Edit(String, Edit),
@@ -114,9 +114,9 @@ pub enum Action {
     Note {
         /// The workload.
         name: String,
-        /// For programs.
+        /// The new state, for programs.
         state: &'static str,
-        /// For people.
+        /// The change, for people.
         message: String,
     },
 }
@@ -134,9 +134,9 @@ pub enum Edit {
     MoveFailed(String),
     /// A start has failed.
     Failed {
-        /// Where.
+        /// The host that tried.
         host: String,
-        /// Why.
+        /// The cause.
         why: String,
         /// It uses up all attempts.
         is_final: bool,
@@ -145,16 +145,18 @@ pub enum Edit {
 
 impl Edit {
     /// Makes the change.
-    pub fn apply(&self, it: &mut Workload) {
+    pub fn apply(&self, workload: &mut Workload) {
         match self {
-            Edit::Started => it.move_to = None,
-            Edit::Arrived(host) => drop(it.move_to.take_if(|to| to == host)),
-            Edit::Stable => (it.failed_on, it.error) = (Vec::new(), None),
-            Edit::MoveFailed(why) => (it.move_to, it.error) = (None, Some(shortened(why))),
+            Edit::Started => workload.move_to = None,
+            Edit::Arrived(host) => drop(workload.move_to.take_if(|to| to == host)),
+            Edit::Stable => (workload.failed_on, workload.error) = (Vec::new(), None),
+            Edit::MoveFailed(why) => {
+                (workload.move_to, workload.error) = (None, Some(shortened(why)));
+            }
             Edit::Failed { host, why, is_final } => {
-                let count = if *is_final { it.attempts as usize } else { 0 };
-                it.failed_on.resize(count.max(it.failed_on.len() + 1), host.clone());
-                (it.move_to, it.error) = (None, Some(shortened(why)));
+                let count = if *is_final { workload.attempts as usize } else { 0 };
+                workload.failed_on.resize(count.max(workload.failed_on.len() + 1), host.clone());
+                (workload.move_to, workload.error) = (None, Some(shortened(why)));
             }
         }
     }

@@ -20,7 +20,7 @@ pub struct Local {
     pub is_own: bool,
     /// Why its last `Reconcile` has failed.
     pub rejection: Option<String>,
-    /// As in the last sight.
+    /// Its ticket and process, as last observed.
     pub found: Found,
     stopping_since: Option<Instant>,
     /// Its trouble as last noted.
@@ -45,7 +45,7 @@ impl Local {
 impl AgentTick<'_> {
     /// Notes what has ended, and tends what runs.
     pub(super) fn follow_local(&mut self) {
-        let (found, jobs) = (&self.sight.found, &self.agent.jobs);
+        let (found, jobs) = (&self.observation.found, &self.agent.jobs);
         let is_gone = |name: &String| !found.contains_key(name) && !jobs.contains_key(name);
         let ended: Vec<_> = self.agent.local.extract_if(.., |name, _| is_gone(name)).collect();
         ended.iter().for_each(|(name, local)| self.note_end(name, local));
@@ -65,9 +65,8 @@ impl AgentTick<'_> {
     }
 
     fn note_end(&mut self, name: &str, local: &Local) {
-        let (host, Some(workload)) = (&self.sight.host, self.view.table.workloads.get(name)) else {
-            return;
-        };
+        let Some(workload) = self.view.table.workloads.get(name) else { return };
+        let host = &self.observation.host;
         let is_early = local.is_own && self.now.since(local.since) < STABLE;
         // The lock names another mount, or this one in a previous incarnation.
         let has_moved = !self.view.locks.get(name).is_some_and(|lock| lock.is_free);
@@ -82,19 +81,20 @@ impl AgentTick<'_> {
 
     /// Moves a workload that runs here towards its wanted state.
     fn tend(&mut self, name: &str, workload: &Workload, found: Found) {
-        let (host, since) = (&self.sight.host, self.local(name).since);
-        let roster = self.view.roster(self.sight.mount);
-        let trouble = roster.and_then(|it| it.workloads.get(name)?.as_ref());
+        let (host, since) = (&self.observation.host, self.local(name).since);
+        let roster = self.view.roster(self.observation.mount);
+        let trouble = roster.and_then(|roster| roster.workloads.get(name)?.as_ref());
         let is_stable = self.now.since(since) > STABLE && found.has_process && trouble.is_none();
-        self.edit_if(name, |it| is_stable && !it.failed_on.is_empty(), Edit::Stable);
+        self.edit_if(name, |workload| is_stable && !workload.failed_on.is_empty(), Edit::Stable);
         if workload.move_to.as_ref() == Some(host) {
             let members = self.view.members();
-            let is_alone = members.iter().all(|it| it.host == host || !it.running.contains(name));
-            let is_there = is_alone && trouble.is_none_or(|it| it.kind != Kind::Starting);
+            let is_alone =
+                members.iter().all(|member| member.host == host || !member.running.contains(name));
+            let is_there = is_alone && trouble.is_none_or(|cause| cause.kind != Kind::Starting);
             self.edit_if(name, |_| is_there, Edit::Arrived(host.clone()));
         }
         let leaves = workload.move_to.as_ref().filter(|to| *to != host);
-        let is_evicted = leaves.is_some() || self.sight.phase == Phase::Shutdown;
+        let is_evicted = leaves.is_some() || self.observation.phase == Phase::Shutdown;
         let must_stop = workload.wanted != Wanted::Started || is_evicted && !workload.is_domain;
         if !must_stop {
             // A stop that was revoked must not shorten the next one.
@@ -110,15 +110,15 @@ impl AgentTick<'_> {
             }
             _ if !found.has_process => {}
             _ if must_stop => self.stop(name, workload),
-            Some(to) if trouble.is_none_or(|it| it.kind.remedy().is_none()) => {
+            Some(to) if trouble.is_none_or(|cause| cause.kind.remedy().is_none()) => {
                 self.migrate(name, to);
             }
             Some(_) => {
-                let why = trouble.map(|it| it.text.clone()).unwrap_or_default();
+                let why = trouble.map(|cause| cause.text.clone()).unwrap_or_default();
                 let is_idle = !self.is_busy(name);
                 self.edit_if(name, |_| is_idle, Edit::MoveFailed(why));
             }
-            None => self.treat(name, trouble.filter(|it| it.kind != Kind::Starting)),
+            None => self.treat(name, trouble.filter(|cause| cause.kind != Kind::Starting)),
         }
     }
 
@@ -127,7 +127,7 @@ impl AgentTick<'_> {
             return;
         }
         let (now, mut limit) = (self.now, Duration::from_millis(workload.stop_ms));
-        if self.sight.phase == Phase::Shutdown {
+        if self.observation.phase == Phase::Shutdown {
             limit = limit.min(SHUTDOWN_MAX);
         }
         let is_first = self.local(name).stopping_since.is_none();
@@ -143,17 +143,18 @@ impl AgentTick<'_> {
         }
     }
 
-    /// One at a time, since migrations share the network.
+    /// Migrates one workload at a time, since migrations share the network.
     fn migrate(&mut self, name: &str, to: &str) {
         let is_busy = self.agent.jobs.values().any(|job| matches!(job, Job::Migrate(_)));
-        if !is_busy && self.sight.phase == Phase::Serving {
+        if !is_busy && self.observation.phase == Phase::Serving {
             self.run_if_due(name, Job::Migrate(to.into()));
         }
     }
 
     /// Resumes or restarts a workload that makes no progress, where that helps.
     fn treat(&mut self, name: &str, trouble: Option<&Cause>) {
-        let (host, now, kind) = (&self.sight.host, self.now, trouble.map(|it| it.kind));
+        let (host, now) = (&self.observation.host, self.now);
+        let kind = trouble.map(|cause| cause.kind);
         let is_new = std::mem::replace(&mut self.local(name).trouble, kind) != kind;
         if let Some(Cause { text, .. }) = trouble.filter(|_| is_new) {
             self.note(name, "stalled", format!("{name} makes no progress on host {host}: {text}"));

@@ -8,19 +8,17 @@ struct Machine {
 }
 
 fn disks(text: &str) -> Disks {
-    let disks = text.split(';').next().unwrap().split(',').filter_map(|it| it.split_once('='));
+    let disks = text.split(';').next().unwrap().split(',').filter_map(|disk| disk.split_once('='));
     disks
         .map(|(target, chain)| (target.into(), chain.split('/').map(Into::into).collect()))
         .collect()
 }
 
 fn version(text: &str) -> Version {
-    let sum = |text: &str| text.bytes().fold(1_u32, |sum, it| sum.wrapping_mul(31) ^ u32::from(it));
-    Version {
-        sum: sum(text),
-        rest: sum(text.split_once(';').unwrap_or_default().1),
-        disks: disks(text),
-    }
+    let sum =
+        |text: &str| text.bytes().fold(1_u32, |sum, byte| sum.wrapping_mul(31) ^ u32::from(byte));
+    let (_, rest) = text.split_once(';').unwrap_or_default();
+    Version { sum: sum(text), rest: sum(rest), disks: disks(text) }
 }
 
 impl Machine {
@@ -32,12 +30,12 @@ impl Machine {
     /// An empty config is none. A live one that ends with `.` has ended.
     fn merge(&mut self, config_text: &str, live_text: Option<&str>) -> &str {
         let (stored, config) = (version(&self.stored), version(config_text));
-        let live = live_text.map(|it| disks(it.trim_end_matches('.')));
+        let live = live_text.map(|text| disks(text.trim_end_matches('.')));
         let sources = Sources {
             stored: &stored,
             config: Some(&config).filter(|_| !config_text.is_empty()),
             live: live.as_ref(),
-            is_running: live_text.is_some_and(|it| !it.ends_with('.')),
+            is_running: live_text.is_some_and(|text| !text.ends_with('.')),
         };
         let Some(Merge { base, disks, origin }) = sources.merge(self.origin.as_ref()) else {
             return &self.stored;
@@ -62,61 +60,61 @@ impl Machine {
 
 #[test]
 fn a_disk_that_only_the_live_domain_has_switched_outlasts_edits_and_its_end() {
-    let mut it = Machine::defined("a=old");
-    assert_eq!(it.merge("a=old", Some("a=new")), "a=new");
-    assert_eq!(it.merge("a=old;memory", Some("a=new")), "a=new;memory");
-    assert_eq!(it.merge("", Some("a=new")), "a=new;memory");
-    assert_eq!(it.merge("a=old;memory", Some("a=new.")), "a=new;memory");
-    assert_eq!(it.merge("a=old;cpu", None), "a=new;cpu");
-    assert_eq!(it.admit("a=old;cpu"), Err(Refusal::Disk("a".into())));
+    let mut machine = Machine::defined("a=old");
+    assert_eq!(machine.merge("a=old", Some("a=new")), "a=new");
+    assert_eq!(machine.merge("a=old;memory", Some("a=new")), "a=new;memory");
+    assert_eq!(machine.merge("", Some("a=new")), "a=new;memory");
+    assert_eq!(machine.merge("a=old;memory", Some("a=new.")), "a=new;memory");
+    assert_eq!(machine.merge("a=old;cpu", None), "a=new;cpu");
+    assert_eq!(machine.admit("a=old;cpu"), Err(Refusal::Disk("a".into())));
 }
 
 #[test]
 fn a_config_that_follows_its_live_domain_late_is_in_step() {
-    let mut it = Machine::defined("a=base");
-    assert_eq!(it.merge("a=base", Some("a=top/base/")), "a=top/base/");
-    assert_eq!(it.merge("a=top/base", Some("a=top/base/")), "a=top/base");
-    assert_eq!(it.admit("a=top/base"), Ok(()));
-    assert_eq!(it.merge("", Some("a=top/")), "a=top/");
+    let mut machine = Machine::defined("a=base");
+    assert_eq!(machine.merge("a=base", Some("a=top/base/")), "a=top/base/");
+    assert_eq!(machine.merge("a=top/base", Some("a=top/base/")), "a=top/base");
+    assert_eq!(machine.admit("a=top/base"), Ok(()));
+    assert_eq!(machine.merge("", Some("a=top/")), "a=top/");
 }
 
 #[test]
 fn an_edit_of_a_disk_in_use_waits_for_the_end_of_the_domain() {
-    let mut it = Machine::defined("a=x,b=y");
-    assert_eq!(it.merge("a=z,c=w;memory", Some("a=x,b=y")), "a=x,b=y,c=w;memory");
-    assert_eq!(it.merge("a=z,c=w;memory", Some("a=x,b=y")), "a=x,b=y,c=w;memory");
-    assert_eq!(it.merge("a=z,c=w;memory", Some("a=x,b=y.")), "a=z,c=w;memory");
-    assert_eq!(it.admit("a=z,c=w;memory"), Ok(()));
+    let mut machine = Machine::defined("a=x,b=y");
+    assert_eq!(machine.merge("a=z,c=w;memory", Some("a=x,b=y")), "a=x,b=y,c=w;memory");
+    assert_eq!(machine.merge("a=z,c=w;memory", Some("a=x,b=y")), "a=x,b=y,c=w;memory");
+    assert_eq!(machine.merge("a=z,c=w;memory", Some("a=x,b=y.")), "a=z,c=w;memory");
+    assert_eq!(machine.admit("a=z,c=w;memory"), Ok(()));
 }
 
 #[test]
 fn hot_plug_and_unplug_are_stored_without_the_config() {
-    let mut it = Machine::defined("a=x,b=y");
-    assert_eq!(it.merge("a=x,b=y", Some("a=x,c=z")), "a=x,c=z");
-    assert_eq!(it.merge("a=x,b=y", Some("a=x,c=z.")), "a=x,c=z");
+    let mut machine = Machine::defined("a=x,b=y");
+    assert_eq!(machine.merge("a=x,b=y", Some("a=x,c=z")), "a=x,c=z");
+    assert_eq!(machine.merge("a=x,b=y", Some("a=x,c=z.")), "a=x,c=z");
 }
 
 #[test]
 fn an_outdated_config_is_not_stored_and_does_not_start() {
-    let mut it = Machine { stored: "a=new;memory".into(), ..Machine::defined("a=old") };
-    assert_eq!(it.merge("a=old;cpu", None), "a=new;memory");
-    assert_eq!(it.admit("a=old;cpu"), Err(Refusal::Disk("a".into())));
-    assert_eq!(it.admit("a=new;cpu"), Err(Refusal::Outdated));
-    assert_eq!(it.admit("a=new;memory"), Ok(()));
+    let mut machine = Machine { stored: "a=new;memory".into(), ..Machine::defined("a=old") };
+    assert_eq!(machine.merge("a=old;cpu", None), "a=new;memory");
+    assert_eq!(machine.admit("a=old;cpu"), Err(Refusal::Disk("a".into())));
+    assert_eq!(machine.admit("a=new;cpu"), Err(Refusal::Outdated));
+    assert_eq!(machine.admit("a=new;memory"), Ok(()));
     // The domain migrates here, and is edited.
-    assert_eq!(it.merge("a=old;cpu", Some("a=new")), "a=new;memory");
-    assert_eq!(it.merge("a=old;video", Some("a=new.")), "a=new;video");
+    assert_eq!(machine.merge("a=old;cpu", Some("a=new")), "a=new;memory");
+    assert_eq!(machine.merge("a=old;video", Some("a=new.")), "a=new;video");
 }
 
 /// After a migration without `--persistent`, the config of the destination may be old.
 #[test]
 fn a_pivot_that_rewrites_an_outdated_config_does_not_store_the_rest_of_it() {
-    let mut it = Machine { stored: "a=x;memory".into(), origin: None };
-    assert_eq!(it.merge("a=x", Some("a=x")), "a=x;memory");
-    assert_eq!(it.merge("a=y", Some("a=y")), "a=y;memory");
-    assert_eq!(it.admit("a=y"), Err(Refusal::Outdated));
+    let mut machine = Machine { stored: "a=x;memory".into(), origin: None };
+    assert_eq!(machine.merge("a=x", Some("a=x")), "a=x;memory");
+    assert_eq!(machine.merge("a=y", Some("a=y")), "a=y;memory");
+    assert_eq!(machine.admit("a=y"), Err(Refusal::Outdated));
     // It has left, so this edit is not of the definition that runs.
-    assert_eq!(it.merge("a=y;cpu", None), "a=y;memory");
+    assert_eq!(machine.merge("a=y;cpu", None), "a=y;memory");
 }
 
 #[test]

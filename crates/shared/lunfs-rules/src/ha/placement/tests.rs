@@ -8,7 +8,8 @@ fn vm(name: &str, priority: i32, memory: u64) -> Workload {
 }
 
 fn machine(name: &str, pressure: u64, running: &[Workload]) -> Machine {
-    let (name, free) = (name.into(), 100 - running.iter().map(|it| it.memory).sum::<u64>());
+    let (name, free) =
+        (name.into(), 100 - running.iter().map(|workload| workload.memory).sum::<u64>());
     Machine { name, memory: 100, free, pressure, running: running.into(), ..Machine::default() }
 }
 
@@ -18,9 +19,9 @@ fn rule(demand: Demand, workloads: &str, is_soft: bool) -> Rules {
 }
 
 fn lines(plan: Vec<Placement>) -> Vec<String> {
-    let line = |it: Placement| match it.cause {
-        Some(cause) => format!("{} {}", it.name, cause.kind.name()),
-        None => format!("{} {}", it.name, it.candidates.join(",")),
+    let line = |placement: Placement| match placement.cause {
+        Some(cause) => format!("{} {}", placement.name, cause.kind.name()),
+        None => format!("{} {}", placement.name, placement.candidates.join(",")),
     };
     plan.into_iter().map(line).collect()
 }
@@ -94,7 +95,7 @@ fn a_group_goes_where_all_of_it_fits_or_stays() {
 fn balance_mends_rules_and_breaks_none() {
     let pair = [vm("x", 0, 40), vm("y", 0, 40)];
     let moves = |machines: &[Machine], rules: Rules| {
-        let line = |it: Move| format!("{} {}", it.name, it.to);
+        let line = |step: Move| format!("{} {}", step.name, step.to);
         Vec::from_iter(balance(machines, &rules).into_iter().map(line))
     };
     let busy = [machine("a", 0, &pair), machine("b", 0, &[])];
@@ -102,7 +103,7 @@ fn balance_mends_rules_and_breaks_none() {
     assert_eq!(moves(&busy, rule(Demand::On(["a".into()].into()), "x", true)), ["y b"]);
     let idle = [machine("a", 0, &[vm("x", 0, 1), vm("y", 0, 2)]), machine("b", 0, &[])];
     assert_eq!(moves(&idle, rule(Demand::Apart, "x y", false)), ["x b"]);
-    let rested = pair.clone().map(|it| Workload { is_resting: true, ..it });
+    let rested = pair.clone().map(|workload| Workload { is_resting: true, ..workload });
     let resting = [machine("a", 0, &rested), machine("b", 0, &[])];
     assert!(moves(&resting, Rules::new()).is_empty());
     assert_eq!(moves(&resting, rule(Demand::Apart, "x y", false)), ["x b"]);
