@@ -29,14 +29,14 @@ fn root() -> Result<&'static Path> {
 }
 
 impl Cgroup {
-    /// One below that of this process, so that it ends with the caller's service.
+    /// A cgroup below that of this process, so that it ends with the caller's service.
     pub fn below_own(id: u64) -> Result<Cgroup> {
         let all = fs::read_to_string("/proc/self/cgroup")?;
         let own = all.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
         Ok(Cgroup(root()?.join(own).join(format!("lunfs-{id:016x}"))))
     }
 
-    /// One outside all services.
+    /// A cgroup outside all services.
     pub fn detached(name: &str) -> Result<Cgroup> {
         Ok(Cgroup(root()?.join(DETACHED).join(name)))
     }
@@ -82,7 +82,8 @@ impl Cgroup {
         own.chain(self.children().flat_map(|child| child.members())).collect()
     }
 
-    /// Their descendants in other cgroups, parents first. `families` is scanned if it is needed.
+    /// The descendants of its processes in other cgroups, parents first. `families` is scanned if
+    /// it is needed.
     pub(crate) fn strays(&self, families: &mut Option<Families>) -> Vec<Process> {
         match self.members() {
             members if members.is_empty() => Vec::new(),
@@ -96,7 +97,8 @@ impl Cgroup {
         let strays = self.strays(families);
         strays.iter().for_each(|stray| drop(stray.signal(signal)));
         if signal != Signal::KILL || strays.is_empty() {
-            for pid in self.members().into_iter().filter_map(|it| Pid::from_raw(it.cast_signed())) {
+            for pid in self.members().into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed()))
+            {
                 // It may have exited.
                 let _ = rustix::process::kill_process(pid, signal);
             }

@@ -35,7 +35,7 @@ pub struct Layer<'d> {
     pub node: Node<'d, 'd>,
     /// Its storage.
     pub place: Place<'d>,
-    /// Of a file's path, or else of the whole `source`.
+    /// The range of a file's path, or else of the whole `source`.
     range: Range<usize>,
 }
 
@@ -69,7 +69,7 @@ impl<'x> Xml<'x> {
         self.0.root_element()
     }
 
-    /// A status and a snapshot contain their domain.
+    /// The element of the domain, which a status and a snapshot contain.
     fn domain(&self) -> Node<'_, '_> {
         child(self.root(), "domain").unwrap_or(self.root())
     }
@@ -94,7 +94,7 @@ impl<'x> Xml<'x> {
         &self.0.input_text()[self.root().range()]
     }
 
-    /// Not those in `<metadata>`, which belongs to applications.
+    /// Its devices and firmware, but none in `<metadata>`, which belongs to applications.
     fn devices(&self) -> impl Iterator<Item = Node<'_, '_>> {
         let root = self.domain();
         let parents = [child(root, "os"), child(root, "devices"), Some(self.0.root())];
@@ -104,26 +104,30 @@ impl<'x> Xml<'x> {
     /// All its storage.
     pub fn layers(&self) -> impl Iterator<Item = Layer<'_>> {
         let has_storage =
-            |it: &Node<'_, '_>| matches!(it.tag_name().name(), "disk" | "nvram" | "tpm");
-        self.devices().filter(has_storage).flat_map(|it| it.descendants()).filter_map(Layer::of)
+            |device: &Node<'_, '_>| matches!(device.tag_name().name(), "disk" | "nvram" | "tpm");
+        self.devices()
+            .filter(has_storage)
+            .flat_map(|device| device.descendants())
+            .filter_map(Layer::of)
     }
 
     /// The SCSI devices of the machine that it uses directly.
     pub fn scsi_devices(&self) -> impl Iterator<Item = String> {
         let is_scsi =
-            |it: &Node<'_, '_>| matches!(it.attribute("type"), Some("scsi" | "scsi_host"));
-        let written =
-            |it: &Node<'_, '_>| it.has_tag_name("hostdev") && child(*it, "readonly").is_none();
-        self.devices().filter(written).filter(is_scsi).filter_map(|it| {
-            let parts = child(it, "source")?.descendants().flat_map(|it| it.attributes());
-            Some(Vec::from_iter(parts.map(|it| it.value())).join(":"))
+            |device: &Node<'_, '_>| matches!(device.attribute("type"), Some("scsi" | "scsi_host"));
+        let written = |device: &Node<'_, '_>| {
+            device.has_tag_name("hostdev") && child(*device, "readonly").is_none()
+        };
+        self.devices().filter(written).filter(is_scsi).filter_map(|device| {
+            let parts = child(device, "source")?.descendants().flat_map(|part| part.attributes());
+            Some(Vec::from_iter(parts.map(|attribute| attribute.value())).join(":"))
         })
     }
 
     /// Whether its guest agent is connected.
     pub fn has_agent(&self) -> bool {
-        self.devices().filter_map(|it| child(it, "target")).any(|it| {
-            (it.attribute("name"), it.attribute("state"))
+        self.devices().filter_map(|device| child(device, "target")).any(|target| {
+            (target.attribute("name"), target.attribute("state"))
                 == (Some("org.qemu.guest_agent.0"), Some("connected"))
         })
     }
@@ -142,8 +146,8 @@ impl<'d> Layer<'d> {
     pub fn of(node: Node<'d, 'd>) -> Option<Layer<'d>> {
         let Some(source) = child(node, "source") else {
             let text =
-                node.first_child().filter(|it| it.is_text() && node.has_tag_name("nvram"))?;
-            let path = text.text().map(str::trim).filter(|it| !it.is_empty())?;
+                node.first_child().filter(|first| first.is_text() && node.has_tag_name("nvram"))?;
+            let path = text.text().map(str::trim).filter(|path| !path.is_empty())?;
             return Some(Layer { node, place: Place::File(path), range: text.range() });
         };
         let name = if node.has_tag_name("backend") { "path" } else { "file" };
@@ -168,7 +172,7 @@ impl<'d> Layer<'d> {
         if let Place::File(path) = self.place { Some(path) } else { None }
     }
 
-    /// The same, but for an export that of the file on the mount.
+    /// Its path if it is a file, with that of the file on the mount in place of an export.
     pub fn file(&self) -> Option<&'d str> {
         self.path().map(|path| exported_file(path).unwrap_or(path))
     }
@@ -188,7 +192,7 @@ impl<'d> Layer<'d> {
     pub fn set_path(&self, path: &str) -> Vec<Edit> {
         let source = child(self.node, "source");
         let of_source = |name| Some(source?.attribute_node(name)?.range());
-        let kind = self.node.attribute_node("type").map(|it| it.range_value());
+        let kind = self.node.attribute_node("type").map(|kind| kind.range_value());
         let edits = match self.place {
             Place::File(_) => vec![(Some(self.range.clone()), escape(path))],
             Place::Volume(..) => vec![

@@ -68,7 +68,7 @@ pub fn claim<'s>(site: &'s Site, domain: &Domain, of: &Workload, mode: Mode) -> 
 
 /// This machine's tickets for a domain.
 pub fn tickets(site: &Site, domain: &Domain) -> Result<Vec<Ticket>> {
-    let is_meant = |it: Domain| it.name == domain.name && it.has_uuid(&domain.uuid);
+    let is_meant = |guarded: Domain| guarded.name == domain.name && guarded.has_uuid(&domain.uuid);
     let mut all = Ticket::all_of(&site.point)?;
     all.retain(|ticket| ticket.order.domain().is_some_and(is_meant));
     Ok(all)
@@ -96,7 +96,8 @@ pub fn hook(call: &Call<'_>, launch: Launch) -> Result<()> {
         // `ha remove` leaves a running domain its ticket, which the guard ends.
         return Ok(());
     };
-    let age = fs::metadata(incoming(name)).ok().and_then(|it| it.modified().ok()?.elapsed().ok());
+    let age =
+        fs::metadata(incoming(name)).ok().and_then(|file| file.modified().ok()?.elapsed().ok());
     drop(fs::remove_file(incoming(name)));
     match call.operation {
         "migrate" => Ok(ticket::create_directory().and_then(|()| fs::write(incoming(name), ""))?),
@@ -109,30 +110,33 @@ pub fn hook(call: &Call<'_>, launch: Launch) -> Result<()> {
             "{name} is under HA, and may have run elsewhere since its memory was saved; run \
              `lunfs ha start {name}`. `virsh managedsave-remove {name}` discards a managed save"
         ),
-        "release" => tickets(&site, &domain)?.iter().try_for_each(|it| release(&site, it, call)),
+        "release" => {
+            tickets(&site, &domain)?.iter().try_for_each(|ticket| release(&site, ticket, call))
+        }
         _ => Ok(()),
     }
 }
 
 /// Follows the records of a workload that have moved, until the agent here marks it anew.
 fn home_of(site: Site, name: &str) -> Site {
-    let is_listed = || site.table().is_ok_and(|it| it.workloads.contains_key(name));
-    let home = site.catalog().ok().and_then(|it| it.new_home).unwrap_or_default();
+    let is_listed = || site.table().is_ok_and(|table| table.workloads.contains_key(name));
+    let home = site.catalog().ok().and_then(|catalog| catalog.new_home).unwrap_or_default();
     match home.moved.get(name).filter(|_| !home.leaving.contains_key(name) && !is_listed()) {
         Some(point) => Site::new(decode(point).into(), site.launch),
         None => site,
     }
 }
 
-/// Neither lock would keep other machines from starting such a workload.
+/// Refuses a workload whose records are moving: neither lock would keep other machines from
+/// starting it.
 fn ensure_not_moving(site: &Site, name: &str) -> Result<()> {
     let is_listed = site.table()?.workloads.contains_key(name);
-    let home = site.catalog()?.new_home.filter(|it| !is_listed && it.knows(name));
+    let home = site.catalog()?.new_home.filter(|home| !is_listed && home.knows(name));
     let Some(NewHome { point, .. }) = home else { return Ok(()) };
     bail!("{name} is under HA, and its records are moving to {point}; see `lunfs ha status`")
 }
 
-/// After `virsh domrename`, a domain would run beside its workload.
+/// Refuses a domain after `virsh domrename`, which would run beside its workload.
 fn ensure_not_renamed(Domain { name, uuid }: &Domain) -> Result<()> {
     let Some(old) = markers::name_of(uuid).filter(|old| old != name) else { return Ok(()) };
     let Some(site) = markers::point_of(&old).map(Site::for_records) else { return Ok(()) };
@@ -154,7 +158,8 @@ fn workload_of(site: &Site, domain: &Domain, xml: &Xml<'_>) -> Result<Option<Wor
             marker.display()
         )
     })?;
-    let Some(workload) = site.table()?.workloads.remove(name).filter(|it| it.is_domain) else {
+    let Some(workload) = site.table()?.workloads.remove(name).filter(|workload| workload.is_domain)
+    else {
         return ensure_not_moving(site, name).map(|()| None);
     };
     let stored: Definition = site.read(name)?;
@@ -175,8 +180,8 @@ impl Start<'_> {
         let (site, name) = (self.site, &self.domain.name);
         let mut held = tickets(site, self.domain)?;
         held.retain(|ticket| ticket.is(Fact::Held));
-        let is_unused = |it: &&Ticket| {
-            ![Fact::Attached, Fact::Ended, Fact::Lost].iter().any(|fact| it.is(*fact))
+        let is_unused = |ticket: &&Ticket| {
+            ![Fact::Attached, Fact::Ended, Fact::Lost].iter().any(|fact| ticket.is(*fact))
         };
         // The agent has taken the lock for this start.
         if let Some(ticket) = held.iter().find(is_unused) {
@@ -184,12 +189,13 @@ impl Start<'_> {
         }
         ensure!(held.is_empty() || !self.domain.is_running(), "{name} runs on this machine");
         // Its QEMU has ended, but the guard keeps the lock.
-        let last = held.iter().find(|it| !it.is(Fact::Ended) && !it.is(Fact::Lost));
-        let is_revert = last.is_some_and(|it| merge::is_reverting(it, self.domain, Duration::ZERO));
-        if let Some(reverted) = last.filter(|it| it.is(Fact::Reverting) && !is_revert) {
+        let last = held.iter().find(|ticket| !ticket.is(Fact::Ended) && !ticket.is(Fact::Lost));
+        let is_revert =
+            last.is_some_and(|ticket| merge::is_reverting(ticket, self.domain, Duration::ZERO));
+        if let Some(reverted) = last.filter(|ticket| ticket.is(Fact::Reverting) && !is_revert) {
             merge::update_ended(site, self.domain, reverted, None)?;
         }
-        for ticket in held.iter().filter(|it| last.is_none_or(|last| last.id != it.id)) {
+        for ticket in held.iter().filter(|ticket| last.is_none_or(|last| last.id != ticket.id)) {
             guard::remove_entry(ticket).map(|()| ticket.remove())?;
         }
         ensure!(
@@ -203,7 +209,10 @@ impl Start<'_> {
             if is_revert {
                 claim.ticket.note(Fact::Reverting)?;
             }
-            last.map(|it| it.note(Fact::Ended).and(it.note(Fact::Released))).transpose().ok();
+            if let Some(last) = last {
+                // The guard may have removed it.
+                drop(last.note(Fact::Ended).and(last.note(Fact::Released)));
+            }
             claim.wait_for_guard()?;
             match (is_incoming, is_revert) {
                 (true, _) => {
@@ -216,7 +225,7 @@ impl Start<'_> {
         started().inspect_err(|_| drop(claim.ticket.note(Fact::Ended)))
     }
 
-    /// In place of the ticket of the last QEMU, if that is given.
+    /// Takes the lock, in place of the ticket of the last QEMU if that is given.
     fn take_lock(&self, last: Option<&Ticket>, is_incoming: bool) -> Result<Claim<'_>> {
         let name = &self.domain.name;
         let mode = if is_incoming { Mode::Joining } else { Mode::Exclusive };
@@ -237,7 +246,7 @@ impl Start<'_> {
         let (name, stored) = (&self.domain.name, merge::update_idle(self.site, self.domain)?);
         let mut needs = self.site.catalog()?.needs.remove(name).unwrap_or_default();
         needs.local.clear();
-        let obstacle = || Volumes::default().obstacle(None, &needs).map(|it| it.text);
+        let obstacle = || Volumes::default().obstacle(None, &needs).map(|cause| cause.text);
         if let Some(why) = refusal(name, &stored, &needs).or_else(obstacle) {
             bail!("{name} is under HA, and {why}");
         }

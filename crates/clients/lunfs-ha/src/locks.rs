@@ -40,7 +40,7 @@ pub struct Request {
 }
 
 impl Request {
-    /// For an exclusive lock, without a wait.
+    /// A request for an exclusive lock, without a wait.
     pub fn new(name: String) -> Request {
         let (mode, delay, queues, uuid) = Default::default();
         Request { name, mode, delay, queues, uuid }
@@ -94,8 +94,8 @@ fn ask(
 pub fn peek(site: &Site, name: &str) -> Result<Lock> {
     let mut record: Record = site.read(name)?;
     let known = presences(site, &record)?;
-    let mounted = record.holders.iter().filter(|it| known[&it.mount] == Presence::Mounted);
-    let holders = mounted.map(|it| (it.mount, it.host.clone())).collect();
+    let mounted = record.holders.iter().filter(|holder| known[&holder.mount] == Presence::Mounted);
+    let holders = mounted.map(|holder| (holder.mount, holder.host.clone())).collect();
     let is_free = matches!(ask(&mut record, &Entry::default(), false, &known), Outcome::Granted(_));
     Ok(Lock { holders, is_free })
 }
@@ -110,7 +110,7 @@ pub fn allow_restart(site: &Site, is_allowed: bool) -> Result<()> {
     let mut tickets = Ticket::all_of(&site.point)?;
     let began = boottime();
     loop {
-        tickets.retain(|it| it.is(Fact::Held) && !it.is(Fact::Lost));
+        tickets.retain(|ticket| ticket.is(Fact::Held) && !ticket.is(Fact::Lost));
         if tickets.is_empty() || boottime().since(began) > REGAIN_MAX {
             return Ok(());
         }
@@ -145,7 +145,7 @@ pub fn list(site: &Site) -> Result<Vec<(String, Record, BTreeMap<MountId, Presen
 /// The hosts that hold a lock, for a message.
 pub fn holders(site: &Site, name: &str) -> String {
     let record: Record = site.read(name).unwrap_or_default();
-    let describe = |it: &Entry| format!("process {} of host {}", it.pid, it.host);
+    let describe = |holder: &Entry| format!("process {} of host {}", holder.pid, holder.host);
     match record.holders.is_empty() {
         true => "an earlier waiter".into(),
         false => record.holders.iter().map(describe).collect::<Vec<_>>().join(", "),
@@ -176,7 +176,8 @@ impl<'s> Claim<'s> {
     ) -> Result<Claim<'s>> {
         ensure!(rustix::process::geteuid().is_root(), "only root may take named locks; use sudo");
         let id = u64::from_le_bytes(lunfs_sys::random_bytes());
-        let (point, volume, target) = (encode(&site.point), site.lease()?.volume, target(id)?);
+        let (point, volume) = (encode(&site.point), site.lease()?.volume);
+        let target = target(id)?;
         let (lock, delay_ms) = (request.name.clone(), request.delay.as_millis().try_into()?);
         let uuid = request.uuid.clone();
         let order = GuardOrder { point, volume, lock, delay_ms, target, uuid };
@@ -195,8 +196,8 @@ impl<'s> Claim<'s> {
 
     /// Asks once. The record is locked only if the request changes it.
     pub fn ask(&self) -> Result<Outcome> {
-        let (lease, Request { name, mode, delay, queues, .. }) =
-            (self.site.lease()?, &self.request);
+        let lease = self.site.lease()?;
+        let Request { name, mode, delay, queues, .. } = &self.request;
         let hold_off = hold_off(Duration::from_millis(lease.length_ms), *delay, self.watchdog);
         let entry = Entry {
             id: self.ticket.id,
@@ -209,7 +210,8 @@ impl<'s> Claim<'s> {
         };
         let records = self.site.records::<Record>()?;
         let seen = records.read(name)?;
-        let (known, mut trial) = (presences(self.site, &seen)?, seen.clone());
+        let known = presences(self.site, &seen)?;
+        let mut trial = seen.clone();
         let ask = |record: &mut Record| {
             self.predecessor.inspect(|id| record.release(*id));
             ask(record, &entry, *queues, &known)

@@ -18,7 +18,7 @@ use crate::table::report_of;
 pub struct Machines {
     reports: BTreeMap<String, Report>,
     rosters: BTreeMap<String, Roster>,
-    /// Some could not be read.
+    /// Some records could not be read.
     pub has_gaps: bool,
 }
 
@@ -34,7 +34,7 @@ pub fn alias_of(host: &str, slot: u32) -> String {
 
 /// Whether each change of a record, and the life of each agent, shows in a lease.
 pub fn are_changes_announced(lease: &Lease) -> bool {
-    !lease.mounts.is_empty() && lease.mounts.iter().all(|it| it.record_changes.is_some())
+    !lease.mounts.is_empty() && lease.mounts.iter().all(|peer| peer.record_changes.is_some())
 }
 
 /// Reads all records of a kind, except those that `is_current`. Returns whether it has left out
@@ -47,8 +47,8 @@ fn refresh<T: Stored>(
     let (mut all, mut count) = (BTreeMap::new(), 0);
     if let Some(records) = site.find::<T>()? {
         for name in records.names()? {
-            let kept = known.remove(&name).filter(|it| is_current(&name, it));
-            all.extend(kept.or_else(|| records.read(&name).ok()).map(|it| (name, it)));
+            let kept = known.remove(&name).filter(|record| is_current(&name, record));
+            all.extend(kept.or_else(|| records.read(&name).ok()).map(|record| (name, record)));
             count += 1;
         }
     }
@@ -64,7 +64,7 @@ impl Machines {
         Ok(())
     }
 
-    /// Reads those that these mounts may have written, and those that are missing.
+    /// Reads the records that these mounts may have written, and those that are missing.
     pub fn read_of(
         &mut self,
         site: &Site,
@@ -72,28 +72,29 @@ impl Machines {
         lease: &Lease,
     ) -> Result<()> {
         // A mount may have replaced the report of an earlier one, or of a namesake.
-        let peers = lease.mounts.iter().filter(|it| writers.contains(&mount_of_peer(it)));
-        let hosts = peers.flat_map(|it| [it.host.clone(), alias_of(&it.host, it.slot)]);
+        let peers = lease.mounts.iter().filter(|peer| writers.contains(&mount_of_peer(peer)));
+        let hosts = peers.flat_map(|peer| [peer.host.clone(), alias_of(&peer.host, peer.slot)]);
         let names: BTreeSet<_> = hosts.map(|host| report_of(&host)).collect();
         let is_current =
-            |name: &str, it: &Report| !names.contains(name) && !writers.contains(&it.mount);
+            |name: &str, report: &Report| !names.contains(name) && !writers.contains(&report.mount);
         self.has_gaps = refresh(site, &mut self.reports, is_current)?;
-        let is_written = |name: &str| writers.iter().any(|it| it.slot.to_string() == name);
+        let is_written = |name: &str| writers.iter().any(|mount| mount.slot.to_string() == name);
         self.has_gaps |= refresh(site, &mut self.rosters, |name, _| !is_written(name))?;
         Ok(())
     }
 
     /// Whether a mount's report was found.
     pub fn has_report_of(&self, mount: MountId) -> bool {
-        self.reports.values().any(|it| it.mount == mount)
+        self.reports.values().any(|report| report.mount == mount)
     }
 
-    /// Puts them into a view, with what the agents have announced since they wrote their reports.
+    /// Puts the records into a view, with what the agents have announced since their last reports.
     pub fn show(&self, view: &mut View, lease: &Lease) {
-        view.reports = self.reports.values().filter(|it| !it.host.is_empty()).cloned().collect();
+        view.reports =
+            self.reports.values().filter(|report| !report.host.is_empty()).cloned().collect();
         view.rosters = self.rosters.values().cloned().collect();
         for report in &mut view.reports {
-            let peer = lease.mounts.iter().find(|it| mount_of_peer(it) == report.mount);
+            let peer = lease.mounts.iter().find(|peer| mount_of_peer(peer) == report.mount);
             let Some(Peer { load: Some(load), silence_ms, .. }) = peer else { continue };
             if load.report_ms == report.time_ms {
                 (report.free, report.pressure) = (load.free, load.pressure.into());

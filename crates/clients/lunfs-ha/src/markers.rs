@@ -15,7 +15,7 @@ use crate::virsh::{Domain, names_in};
 
 /// A file for each domain, with its mount point.
 const NAMES: &str = "/var/lib/lunfs/ha";
-/// A file for the UUID of each, with its name.
+/// A file for the UUID of each domain, with its name.
 const UUIDS: &str = "/var/lib/lunfs/uuids";
 
 /// The file of a name.
@@ -60,15 +60,17 @@ pub fn mark(site: &Site, domain: &Domain) -> Result<()> {
         .map_or(Ok(()), |uuid| write(UUIDS, &uuid, &domain.name))
 }
 
-/// Makes it forget those of a volume that are not in its table.
+/// Makes the hook forget the domains of a volume that are not in its table.
 pub fn unmark_others(site: &Site, table: &Table) -> Result<()> {
-    let is_domain = |name: &str| table.workloads.get(name).is_some_and(|it| it.is_domain);
+    let is_domain =
+        |name: &str| table.workloads.get(name).is_some_and(|workload| workload.is_domain);
     let home = site.catalog()?.new_home.unwrap_or_default();
     let is_gone = |name: &String| {
         !is_domain(name) && !home.knows(name) && point_of(name).as_ref() == Some(&site.point)
     };
     for name in names_in(NAMES, "").into_iter().filter(is_gone) {
-        let own = names_in(UUIDS, "").into_iter().filter(|it| name_of(it).as_ref() == Some(&name));
+        let own =
+            names_in(UUIDS, "").into_iter().filter(|uuid| name_of(uuid).as_ref() == Some(&name));
         own.for_each(|uuid| drop(fs::remove_file(Path::new(UUIDS).join(uuid))));
         drop(fs::remove_file(path_of(&name)));
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use lunfs_rules::ha::definition::{Disks, Origin, Refusal, Sources, Version};
-use lunfs_rules::ha::lock::Record;
+use lunfs_rules::ha::lock::{Entry, Record};
 use lunfs_sys::replace::{Outlives, replace};
 
 use crate::definition::Xml;
@@ -16,7 +16,7 @@ use crate::snapshots;
 use crate::storage::{Storage, Volumes};
 use crate::table::{Definition, lock_of};
 use crate::ticket::{Fact, Ticket};
-use crate::virsh::{self, Alone, DEFINED, Domain};
+use crate::virsh::{self, DEFINED, Domain, DomainLock};
 
 /// A file for each domain, with the [`Origin`] of libvirt's config.
 const ORIGINS: &str = "/var/lib/lunfs/definitions";
@@ -40,7 +40,7 @@ pub(crate) struct Seen<'s> {
 struct Local<'d> {
     domain: &'d Domain,
     config: Option<String>,
-    _alone: Alone,
+    _lock: DomainLock,
 }
 
 /// The file of a domain's origin.
@@ -54,8 +54,8 @@ fn version(text: &str) -> Result<Version> {
 
 impl<'d> Local<'d> {
     fn lock(domain: &'d Domain) -> Result<Local<'d>> {
-        let _alone = Alone::with(domain)?;
-        Ok(Local { domain, config: domain.config()?, _alone })
+        let _lock = DomainLock::acquire(domain)?;
+        Ok(Local { domain, config: domain.config()?, _lock })
     }
 
     fn origin(&self, stored: &Version) -> Option<Origin> {
@@ -95,10 +95,12 @@ impl<'d> Local<'d> {
 
     /// Changes `stored`, and returns the origin that follows.
     fn merge(&self, stored: &mut Definition, seen: &Seen<'_>) -> Result<Option<Origin>> {
-        let (is_running, live) = (seen.is_running, seen.live.map(Xml::parse).transpose()?);
+        let is_running = seen.is_running;
+        let live = seen.live.map(Xml::parse).transpose()?;
         let disks = live.as_ref().map(Xml::disks);
-        let merge =
-            |it: Sources<'_>, origin: Option<&Origin>| Sources { is_running, ..it }.merge(origin);
+        let merge = |sources: Sources<'_>, origin: Option<&Origin>| {
+            Sources { is_running, ..sources }.merge(origin)
+        };
         let merge = self.decide(&stored.xml, disks.as_ref(), merge)?;
         if seen.ticket.is_some() {
             stored.doubt = seen.doubt.clone();
@@ -123,7 +125,8 @@ pub(crate) fn is_reverting(ticket: &Ticket, domain: &Domain, settle: Duration) -
     !has_ended && began.elapsed().is_ok_and(|age| age < REVERT_MAX)
 }
 
-/// For what follows a durable definition, and must not keep its guest frozen.
+/// Logs the failure of a step that follows a durable definition, and must not keep its guest
+/// frozen.
 fn warn(name: &str, result: Result<()>) {
     if let Err(error) = result {
         tracing::warn!(
@@ -138,7 +141,7 @@ fn warn(name: &str, result: Result<()>) {
 /// Whether a ticket may still speak for its domain.
 fn is_current(site: &Site, name: &str, ticket: &Ticket, is_running: bool) -> Result<bool> {
     let record: Record = site.read(&lock_of(name))?;
-    let is_own = |it: &lunfs_rules::ha::lock::Entry| it.id == ticket.id;
+    let is_own = |holder: &Entry| holder.id == ticket.id;
     Ok(match is_running {
         true => record.holders.iter().any(is_own) && !ticket.is(Fact::Released),
         // The destination of a migration knows better.
@@ -149,9 +152,11 @@ fn is_current(site: &Site, name: &str, ticket: &Ticket, is_running: bool) -> Res
 /// Stores what this machine knows. Without a ticket, the domain must not run elsewhere. Returns the
 /// stored definition, which is empty if the domain is under HA no longer.
 pub(crate) fn update(site: &Site, domain: &Domain, seen: &Seen<'_>) -> Result<Definition> {
-    let (local, name) = (Local::lock(domain)?, &domain.name);
+    let local = Local::lock(domain)?;
+    let name = &domain.name;
     let old: Definition = site.read(name)?;
-    let may = seen.ticket.map_or(Ok(true), |it| is_current(site, name, it, seen.is_running))?;
+    let may =
+        seen.ticket.map_or(Ok(true), |ticket| is_current(site, name, ticket, seen.is_running))?;
     if old.xml.is_empty() || !domain.has_uuid(&old.uuid()) || !may {
         return Ok(old);
     }
@@ -170,14 +175,14 @@ pub(crate) fn update(site: &Site, domain: &Domain, seen: &Seen<'_>) -> Result<De
     Ok(new)
 }
 
-/// While its records move, a domain has a ticket on each volume but one origin, with which only the
-/// first of them would find an edit.
+/// Copies a change to the other volume of a domain whose records move. It has a ticket on each but
+/// one origin, with which only the first of them would find an edit.
 fn mirror(ticket: &Ticket, name: &str, old: &Definition, new: &Definition) -> Result<()> {
-    let is_twin = |it: &Ticket| {
-        (&it.order.target, &it.order.uuid) == (&ticket.order.target, &ticket.order.uuid)
-            && it.order.volume != ticket.order.volume
-            && it.is(Fact::Held)
-            && !it.is(Fact::Superseded)
+    let is_twin = |other: &Ticket| {
+        (&other.order.target, &other.order.uuid) == (&ticket.order.target, &ticket.order.uuid)
+            && other.order.volume != ticket.order.volume
+            && other.is(Fact::Held)
+            && !other.is(Fact::Superseded)
     };
     for twin in Ticket::ids()?.into_iter().filter_map(Ticket::read).filter(is_twin) {
         let site = Site::for_records(twin.order.point());
@@ -188,13 +193,16 @@ fn mirror(ticket: &Ticket, name: &str, old: &Definition, new: &Definition) -> Re
     Ok(())
 }
 
-/// Unless an administrator has set another amount.
+/// Gives a workload the new memory of its domain, unless an administrator has set another amount.
 fn follow_memory(site: &Site, name: &str, old: &Definition, new: &Definition) -> Result<()> {
-    let [old, new] = [old, new].map(|it| Xml::parse(&it.xml).ok()?.memory());
+    let [old, new] = [old, new].map(|definition| Xml::parse(&definition.xml).ok()?.memory());
     let Some((old, new)) = old.zip(new).filter(|(old, new)| old != new) else { return Ok(()) };
     site.change_table(|table| {
-        let it = table.workloads.get_mut(name).filter(|it| it.memory == old);
-        it.into_iter().for_each(|it| it.memory = new);
+        if let Some(workload) = table.workloads.get_mut(name)
+            && workload.memory == old
+        {
+            workload.memory = new;
+        }
         Ok(())
     })
 }
@@ -282,7 +290,8 @@ pub(crate) fn define(domain: &Domain, stored: &Definition) -> Result<()> {
 
 /// Whether this machine's config is to be replaced.
 pub(crate) fn is_behind(domain: &Domain, stored: &Definition, is_running: bool) -> Result<bool> {
-    Local::lock(domain)?.decide(&stored.xml, None, |it, origin| it.is_behind(origin, is_running))
+    Local::lock(domain)?
+        .decide(&stored.xml, None, |sources, origin| sources.is_behind(origin, is_running))
 }
 
 /// Makes no config of this machine count as an edit, since a migration may replace it.

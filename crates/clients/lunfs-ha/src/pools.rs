@@ -21,8 +21,8 @@ pub const TENANTS: Tenants = Tenants { direct_files, obstacles };
 fn file_of(layer: Layer<'_>) -> Option<String> {
     let path = match layer.place {
         Place::File(path) => path.into(),
-        Place::Volume(pool, it) => {
-            virsh::run(&["vol-path", "--pool", pool, "--vol", it], "").ok()?
+        Place::Volume(pool, volume) => {
+            virsh::run(&["vol-path", "--pool", pool, "--vol", volume], "").ok()?
         }
         _ => return None,
     };
@@ -42,15 +42,17 @@ fn other_file(node: Node<'_, '_>) -> Option<String> {
 /// and as it is written, with the name of a domain that has it.
 pub fn direct_files() -> BTreeMap<PathBuf, String> {
     let (configs, mut all) = (fs::read_dir(virsh::DEFINED).into_iter().flatten(), BTreeMap::new());
-    let configs =
-        configs.flatten().map(|it| it.path()).filter(|it| it.extension() == Some("xml".as_ref()));
-    for text in configs.filter_map(|it| fs::read_to_string(it).ok()) {
+    let configs = configs
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|path| path.extension() == Some("xml".as_ref()));
+    for text in configs.filter_map(|path| fs::read_to_string(path).ok()) {
         let Ok(xml) = Xml::parse(&text) else { continue };
         let name = xml.text("name").unwrap_or_default();
         let others = xml.root().descendants().filter_map(other_file);
         for path in xml.layers().filter_map(file_of).chain(others).map(PathBuf::from) {
             let both = path.canonicalize().map(|real| [real, path]);
-            all.extend(both.into_iter().flatten().map(|it| (it, name.into())));
+            all.extend(both.into_iter().flatten().map(|path| (path, name.into())));
         }
     }
     all
@@ -60,18 +62,19 @@ pub fn direct_files() -> BTreeMap<PathBuf, String> {
 fn obstacles(pool: &Pool, member: &Member) -> Result<Vec<Obstacle>> {
     let (site, point) = (Site::for_records(member.point.clone()), encode(&member.point));
     let mut all = Vec::new();
-    let heir = pool.members.iter().find(|it| !it.is_draining && it.volume != member.volume);
-    let heir = heir.map_or("NEW".into(), |it| encode(&it.point));
-    let cure = format!("`lunfs ha move-records --volume {point} {heir}`");
+    let successor =
+        pool.members.iter().find(|other| !other.is_draining && other.volume != member.volume);
+    let successor = successor.map_or("NEW".into(), |other| encode(&other.point));
+    let remedy = format!("`lunfs ha move-records --volume {point} {successor}`");
     let workloads = site.table()?.workloads.into_keys();
     let leaving = site.catalog()?.new_home.unwrap_or_default().leaving;
     let workloads = Vec::from_iter(workloads.chain(leaving.into_keys()));
-    let is_listed = |lock: &String| workloads.iter().any(|it| table::lock_of(it) == *lock);
-    let held = locks::list(&site)?.into_iter().filter(|it| !it.1.holders.is_empty());
-    let held = Vec::from_iter(held.map(|it| it.0).filter(|it| !is_listed(it)));
+    let is_listed = |lock: &String| workloads.iter().any(|name| table::lock_of(name) == *lock);
+    let held = locks::list(&site)?.into_iter().filter(|(_, record, _)| !record.holders.is_empty());
+    let held = Vec::from_iter(held.map(|(lock, ..)| lock).filter(|lock| !is_listed(lock)));
     let path = format!("{point}/.lunfs");
     if !workloads.is_empty() {
-        let why = format!("HA keeps {} there: run {cure}", workloads.join(", "));
+        let why = format!("HA keeps {} there: run {remedy}", workloads.join(", "));
         all.push(Obstacle { path: path.clone(), why });
     }
     if !held.is_empty() {

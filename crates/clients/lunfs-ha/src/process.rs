@@ -37,9 +37,14 @@ impl Families {
             next += 1;
         }
         // Its ID may have been reused since the scan.
-        let is_kin =
-            |pid: &&u32| lunfs_sys::process::parent_of(**pid).is_some_and(|it| all.contains(&it));
-        all[members.len()..].iter().filter(is_kin).filter_map(|pid| Process::open(*pid)).collect()
+        let is_descendant = |pid: &&u32| {
+            lunfs_sys::process::parent_of(**pid).is_some_and(|parent| all.contains(&parent))
+        };
+        all[members.len()..]
+            .iter()
+            .filter(is_descendant)
+            .filter_map(|pid| Process::open(*pid))
+            .collect()
     }
 }
 
@@ -55,7 +60,7 @@ impl Process {
     /// file may be stale.
     pub fn of_file(file: &Path, argument: &str) -> Option<Process> {
         let process = Process::open(fs::read_to_string(file).ok()?.trim().parse().ok()?)?;
-        let is_meant = process.arguments().iter().any(|it| it.starts_with(argument));
+        let is_meant = process.arguments().iter().any(|word| word.starts_with(argument));
         (is_meant && !process.has_exited()).then_some(process)
     }
 
@@ -66,7 +71,7 @@ impl Process {
 
     /// The value of an option on its command line.
     pub fn argument_after(&self, option: &str) -> Option<String> {
-        self.arguments().into_iter().skip_while(|it| it != option).nth(1)
+        self.arguments().into_iter().skip_while(|word| word != option).nth(1)
     }
 
     /// Its ID.
@@ -76,7 +81,8 @@ impl Process {
 
     /// Whether a signal has stopped it.
     pub fn is_stopped(&self) -> bool {
-        lunfs_sys::process::status_field(self.pid, "State:").is_some_and(|it| it.starts_with('T'))
+        lunfs_sys::process::status_field(self.pid, "State:")
+            .is_some_and(|state| state.starts_with('T'))
     }
 
     /// Its descriptors in `/proc`, each with the path of its file. No file is accessed.

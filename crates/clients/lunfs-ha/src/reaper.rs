@@ -94,7 +94,7 @@ impl Reaper {
             match rustix::process::wait(WaitOptions::empty()) {
                 Ok(Some((pid, status))) if pid == child => {
                     let killed = status.terminating_signal().map(|signal| 128 + signal);
-                    code = status.exit_status().or(killed).map_or(code, |it| it as u8);
+                    code = status.exit_status().or(killed).map_or(code, |number| number as u8);
                     self.note(EXIT, code.into());
                 }
                 Ok(_) | Err(Errno::INTR) => {}

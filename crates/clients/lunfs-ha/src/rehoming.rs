@@ -7,11 +7,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use lunfs_client::wait::poll;
 use lunfs_rules::ha::lock::{Mode, Outcome, Record};
 use lunfs_rules::ha::records::{AGENT_VERSION, Report, Table, Workload};
 use lunfs_rules::ha::rehoming::{NewHome, RehomingStep, steps};
 use lunfs_rules::ha::view::View;
-use lunfs_sys::boottime;
 use lunfs_sys::text::{decode, encode};
 
 use crate::cgroup::Cgroup;
@@ -20,7 +20,7 @@ use crate::site::Site;
 use crate::snapshots::Snapshots;
 use crate::table::{Definition, lock_of};
 use crate::ticket::{self, Fact, Target, Ticket};
-use crate::virsh::{Alone, Domain};
+use crate::virsh::{Domain, DomainLock};
 use crate::{domains, markers, view};
 
 /// How long the guard may take to follow a new ticket, or to release an old one.
@@ -40,32 +40,33 @@ pub fn begin(old: &Site, new: &Site) -> Result<()> {
     ensure!(old.lease()?.volume != volume, "both are one volume; nothing was done");
     [old, new].into_iter().try_for_each(view::ensure_no_copy)?;
     ensure_machines_follow(old, new)?;
-    let (table, catalog, theirs) = (old.table()?, old.catalog()?, new.table()?);
-    if let Some(name) = table.workloads.keys().find(|it| theirs.workloads.contains_key(*it))
+    let (table, catalog) = (old.table()?, old.catalog()?);
+    let theirs = new.table()?;
+    if let Some(name) = table.workloads.keys().find(|name| theirs.workloads.contains_key(*name))
         && old.table()?.workloads.contains_key(name)
     {
         bail!("{point} has another workload {name}; nothing was done");
     }
-    new.change_catalog(|it| {
+    new.change_catalog(|target| {
         let is_leaving =
-            it.new_home.as_ref().is_some_and(|it| it.is_active || !it.leaving.is_empty());
+            target.new_home.as_ref().is_some_and(|home| home.is_active || !home.leaving.is_empty());
         ensure!(!is_leaving, "the records of {point} are moving away; nothing was done");
         for (name, rule) in catalog.rules {
-            let is_same = *it.rules.entry(name.clone()).or_insert(rule.clone()) == rule;
+            let is_same = *target.rules.entry(name.clone()).or_insert(rule.clone()) == rule;
             ensure!(is_same, "{point} has another rule {name}; nothing was done");
         }
-        it.volume.clone_from(&volume);
+        target.volume.clone_from(&volume);
         Ok(())
     })?;
     if !table.workloads.is_empty() {
-        new.change_table(|it| {
-            it.evacuated.extend(table.evacuated);
+        new.change_table(|target| {
+            target.evacuated.extend(table.evacuated);
             Ok(())
         })?;
     }
     let own = old.lease()?.volume;
     // 0.4.0 has not noted it, and a copy of this volume must not move the workloads too.
-    old.change_catalog(|it| Ok(std::mem::replace(&mut it.volume, own)))?;
+    old.change_catalog(|catalog| Ok(std::mem::replace(&mut catalog.volume, own)))?;
     // Last: after a crash in between, no workload is without its rules.
     change_home(old, |home| {
         if home.volume != volume {
@@ -77,15 +78,18 @@ pub fn begin(old: &Site, new: &Site) -> Result<()> {
     })
 }
 
-/// The hook of 0.4.0 starts a workload without a lock once that has left its table.
+/// Fails unless all machines can follow a move. The hook of 0.4.0 starts a workload without a lock
+/// once that has left its table.
 fn ensure_machines_follow(old: &Site, new: &Site) -> Result<()> {
     let (ours, theirs) = (view::read(old)?, view::read(new)?);
-    if let Some(Report { host, .. }) = ours.reports.iter().find(|it| it.version < AGENT_VERSION) {
+    if let Some(Report { host, .. }) =
+        ours.reports.iter().find(|report| report.version < AGENT_VERSION)
+    {
         bail!(
             "host {host} has an older agent: upgrade it, or `lunfs ha forget` it; nothing was done"
         );
     }
-    let agents = |view: &View| view.reports.iter().filter(|it| view.is_current(it)).count();
+    let agents = |view: &View| view.reports.iter().filter(|report| view.is_current(report)).count();
     let (before, after, point) = (agents(&ours), agents(&theirs), new.point.display());
     ensure!(
         after >= before,
@@ -104,7 +108,7 @@ pub fn give_up(old: &Site, name: &str) -> Result<()> {
     let mut home = old.catalog()?.new_home.unwrap_or_default();
     let Some(workload) = home.leaving.remove(name) else { return Ok(()) };
     let lease = Site::for_records(decode(&home.point).into()).lease();
-    let is_there = lease.is_ok_and(|it| it.volume == home.volume && it.left_ms > 0);
+    let is_there = lease.is_ok_and(|lease| lease.volume == home.volume && lease.left_ms > 0);
     ensure!(
         !is_there && !home.is_active,
         "{name} is moving to {}; nothing was done. If that is lost, abort the move first",
@@ -121,11 +125,12 @@ fn change_home<R>(old: &Site, change: impl FnOnce(&mut NewHome) -> Result<R>) ->
 /// Moves what this machine can. Returns why each other workload has not moved.
 pub fn work(old: &Site) -> Result<BTreeMap<String, String>> {
     ticket::create_directory()?;
-    let alone = File::create(Path::new(ticket::DIRECTORY).join("rehoming"))?;
-    alone.lock()?;
+    let lock = File::create(Path::new(ticket::DIRECTORY).join("rehoming"))?;
+    lock.lock()?;
     // In this order, since a workload passes from the table to the catalog.
     let (table, home) = (old.table()?, old.catalog()?.new_home.unwrap_or_default());
-    let (new, mut left) = (&Site::new(decode(&home.point).into(), old.launch), BTreeMap::new());
+    let new = &Site::new(decode(&home.point).into(), old.launch);
+    let mut left = BTreeMap::new();
     for name in home.pending(&table) {
         let uuid = old.read::<Definition>(&name).unwrap_or_default().uuid();
         let moved = Move { old, new, domain: Domain { name: name.clone(), uuid } }.run();
@@ -134,7 +139,7 @@ pub fn work(old: &Site) -> Result<BTreeMap<String, String>> {
     if left.is_empty() && home.is_active {
         old.change_table(|table| {
             if table.workloads.is_empty() {
-                old.change_catalog(|it| Ok(std::mem::take(&mut it.rules)))?;
+                old.change_catalog(|catalog| Ok(std::mem::take(&mut catalog.rules)))?;
                 abort(old)?;
                 table.evacuated.clear();
             }
@@ -145,26 +150,21 @@ pub fn work(old: &Site) -> Result<BTreeMap<String, String>> {
 }
 
 fn wait_for_guard(is_done: impl Fn() -> bool) -> Result<()> {
-    let began = boottime();
-    while !is_done() {
-        ensure!(boottime().since(began) < GUARD_MAX, "its guard or libvirt is busy with it");
-        std::thread::sleep(locks::POLL / 10);
-    }
-    Ok(())
+    poll(GUARD_MAX, || is_done().then_some(())).context("its guard or libvirt is busy with it")
 }
 
 impl Move<'_> {
     fn run(&self) -> Result<()> {
-        if let Some(ticket) = self.ticket_on(self.old)?.filter(|it| it.is(Fact::Arrived)) {
+        if let Some(ticket) = self.ticket_on(self.old)?.filter(|ticket| ticket.is(Fact::Arrived)) {
             self.take_steps(&ticket, true)?;
         }
         let lock = lock_of(&self.domain.name);
         let held = || {
-            let cure = match self.domain.uuid.is_empty() {
+            let remedy = match self.domain.uuid.is_empty() {
                 true => "a command moves only after `lunfs ha stop`",
                 false => "the agent of that machine moves it",
             };
-            format!("it runs under the lock of {}; {cure}", locks::holders(self.old, &lock))
+            format!("it runs under the lock of {}; {remedy}", locks::holders(self.old, &lock))
         };
         ensure!(locks::peek(self.old, &lock)?.is_free, held());
         let empty = |id| Ok(Target::Cgroup(Cgroup::detached(&format!("{id:016x}"))?));
@@ -177,7 +177,8 @@ impl Move<'_> {
     /// The ticket under which the domain runs here.
     fn ticket_on(&self, site: &Site) -> Result<Option<Ticket>> {
         let ends = [Fact::Released, Fact::Reverting, Fact::Ended, Fact::Lost, Fact::Superseded];
-        let is_steady = |it: &Ticket| it.is(Fact::Held) && !ends.iter().any(|fact| it.is(*fact));
+        let is_steady =
+            |ticket: &Ticket| ticket.is(Fact::Held) && !ends.iter().any(|fact| ticket.is(*fact));
         let found = domains::tickets(site, &self.domain)?.into_iter().find(is_steady);
         Ok(found.filter(|_| self.domain.is_running()))
     }
@@ -213,8 +214,8 @@ impl Move<'_> {
     /// The destination of a migration joins the lock, and is refused after `withdraw`.
     fn ensure_sole_holder(&self, ticket: &Ticket) -> Result<()> {
         let record: Record = self.old.read(&ticket.order.lock)?;
-        ensure!(record.holders.iter().any(|it| it.id == ticket.id), "its lock was lost");
-        for other in record.holders.iter().filter(|it| it.id != ticket.id) {
+        ensure!(record.holders.iter().any(|holder| holder.id == ticket.id), "its lock was lost");
+        for other in record.holders.iter().filter(|holder| holder.id != ticket.id) {
             let left = other.hold_off_left(self.old.presence(other.mount)?);
             ensure!(left == Some(Duration::ZERO), "it is migrating");
         }
@@ -236,7 +237,7 @@ impl Move<'_> {
         let (name, workload) = (&self.domain.name, self.leaving()?);
         domains::tickets(self.new, &self.domain)?
             .iter()
-            .try_for_each(|it| it.note(Fact::Superseded))?;
+            .try_for_each(|ticket| ticket.note(Fact::Superseded))?;
         self.old.change_table(|table| {
             Ok(table.workloads.entry(name.clone()).or_insert(workload).is_domain)
         })?;
@@ -251,7 +252,7 @@ impl Move<'_> {
 
     fn copy(&self) -> Result<()> {
         let (old, new, name) = (self.old, self.new, &self.domain.name);
-        let _alone = Alone::with(&self.domain)?;
+        let _lock = DomainLock::acquire(&self.domain)?;
         let needs = old.catalog()?.needs.remove(name).unwrap_or_default();
         // Under the table's lock: a machine that was paused here must not overwrite a live record.
         new.change_table(|table| {
@@ -284,7 +285,8 @@ impl Move<'_> {
     }
 
     fn confirm(&self) -> Result<()> {
-        let (name, _alone) = (&self.domain.name, Alone::with(&self.domain)?);
+        let name = &self.domain.name;
+        let _lock = DomainLock::acquire(&self.domain)?;
         let is_equal = self.old.read::<Definition>(name)? == self.new.read(name)?;
         ensure!(is_equal, "its definition is changing");
         change_home(self.old, |home| Ok(home.confirmed.insert(name.clone()))).map(drop)

@@ -18,7 +18,7 @@ use lunfs_rules::{Instant, Stored};
 use lunfs_sys::run::cause;
 use lunfs_sys::{boottime, locked};
 
-/// For a request that may read a slot.
+/// The time limit of a request that may read a slot.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts the guard of this machine.
@@ -29,11 +29,11 @@ pub struct Site {
     /// The mount point of the volume's root.
     pub point: PathBuf,
     pub(crate) launch: Launch,
-    /// A time after the last heartbeat of each.
+    /// A time after the last heartbeat of each mount that has left.
     departed: Mutex<BTreeMap<MountId, Instant>>,
-    /// Those that this machine's daemon has claimed, and so has watched.
+    /// The departed mounts that this machine's daemon has claimed, and so has watched.
     claimed: Mutex<BTreeSet<MountId>>,
-    /// The identity of the volume that they have left.
+    /// The identity of the volume that those mounts have left.
     volume: Mutex<String>,
 }
 
@@ -47,6 +47,7 @@ pub(crate) enum Answer {
     Dead,
     /// It has fenced itself, or found that it was fenced.
     Fenced,
+    /// No volume is mounted there.
     Unmounted,
 }
 
@@ -91,7 +92,7 @@ impl Site {
         Records::find(&mounted_at(&self.point)?)
     }
 
-    /// The same, for a change.
+    /// The records of one type, for a change. Creates their directory.
     pub fn records<T: Stored>(&self) -> Result<Records<T>> {
         Records::create(&mounted_at(&self.point)?)
     }
@@ -152,7 +153,11 @@ impl Site {
     /// Notes that a mount has ended, and that its last heartbeat is at least `silence` old.
     pub(crate) fn learn(&self, of: MountId, silence: Duration) {
         let silence = u64::try_from(silence.as_nanos()).unwrap_or(u64::MAX);
-        let last = Instant(boottime().0.saturating_sub(silence));
-        locked(&self.departed).entry(of).and_modify(|it| *it = last.min(*it)).or_insert(last);
+        let Instant(now) = boottime();
+        let last = Instant(now.saturating_sub(silence));
+        locked(&self.departed)
+            .entry(of)
+            .and_modify(|known| *known = last.min(*known))
+            .or_insert(last);
     }
 }

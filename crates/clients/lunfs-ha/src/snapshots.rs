@@ -16,12 +16,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::definition::{Xml, child};
 use crate::site::Site;
-use crate::virsh::{self, Alone, Domain};
+use crate::virsh::{self, Domain, DomainLock};
 
 /// A file for each domain, with its [`Origin`].
 const ORIGINS: &str = "/var/lib/lunfs/snapshots";
 const DISCARDED: &str = "/var/lib/lunfs/discarded-snapshots";
-/// What a record holds.
+/// The most bytes that a record holds.
 const SIZE_MAX: usize = 1_000_000;
 
 /// The snapshots of a domain.
@@ -36,14 +36,21 @@ pub struct Snapshots {
     is_too_long: bool,
 }
 
+/// The XML of one snapshot, and its place in the tree.
+struct Snapshot {
+    name: Option<String>,
+    parent: Option<String>,
+    text: String,
+}
+
 /// How a machine's list has compared with the stored one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// Neither has changed.
     Equal,
-    /// It has replaced that.
+    /// The machine's list has replaced the stored one.
     Stored,
-    /// It is to be replaced.
+    /// The machine's list is to be replaced.
     Outdated,
 }
 
@@ -65,12 +72,15 @@ impl Snapshots {
             let text = virsh::read(&dir.join(name + ".xml"))?.unwrap_or_default();
             rest.extend(Xml::parse(&text).ok().map(|xml| xml.without_comment().to_owned()));
         }
-        let links =
-            |text: String| (field(&text, &["name"]), field(&text, &["parent", "name"]), text);
-        let mut rest = Vec::from_iter(rest.into_iter().map(links));
+        let node = |text: String| Snapshot {
+            name: field(&text, &["name"]),
+            parent: field(&text, &["parent", "name"]),
+            text,
+        };
+        let mut rest = Vec::from_iter(rest.into_iter().map(node));
         while !rest.is_empty() {
-            let is_next = |it: &(_, _, _)| rest.iter().all(|other| other.0 != it.1);
-            snapshots.push(rest.remove(rest.iter().position(is_next).unwrap_or(0)).2);
+            let is_next = |next: &Snapshot| rest.iter().all(|other| other.name != next.parent);
+            snapshots.push(rest.remove(rest.iter().position(is_next).unwrap_or(0)).text);
         }
         Ok(Snapshots { snapshots, ..Snapshots::default() })
     }
@@ -79,14 +89,15 @@ impl Snapshots {
         crc32c::crc32c(self.snapshots.concat().as_bytes())
     }
 
-    /// Those whose names `other` lacks.
+    /// The snapshots whose names `other` lacks.
     fn without<'s>(&'s self, other: &Snapshots) -> impl Iterator<Item = &'s String> + use<'s> {
-        let names = Vec::from_iter(other.snapshots.iter().map(|it| field(it, &["name"])));
-        self.snapshots.iter().filter(move |it| !names.contains(&field(it, &["name"])))
+        let names =
+            Vec::from_iter(other.snapshots.iter().map(|snapshot| field(snapshot, &["name"])));
+        self.snapshots.iter().filter(move |snapshot| !names.contains(&field(snapshot, &["name"])))
     }
 
     fn delete(&self, domain: &Domain) -> Result<()> {
-        for name in self.snapshots.iter().rev().filter_map(|it| field(it, &["name"])) {
+        for name in self.snapshots.iter().rev().filter_map(|snapshot| field(snapshot, &["name"])) {
             domain.run("snapshot-delete", &["--metadata", "--snapshotname", &name], "")?;
         }
         Ok(())
@@ -94,7 +105,7 @@ impl Snapshots {
 
     fn define(&self, domain: &Domain) -> Result<()> {
         for snapshot in &self.snapshots {
-            let is_current = field(snapshot, &["active"]).is_some_and(|it| it == "1");
+            let is_current = field(snapshot, &["active"]).is_some_and(|active| active == "1");
             let options = ["--redefine", "--xmlfile", "/dev/stdin", "--current"];
             domain.run("snapshot-create", &options[..3 + usize::from(is_current)], snapshot)?;
         }
@@ -158,11 +169,12 @@ fn note(domain: &Domain, origin: Origin) -> Result<()> {
 
 /// Makes this machine's list count as outdated.
 pub(crate) fn disown(domain: &Domain) -> Result<()> {
-    let _alone = Alone::with(domain)?;
+    let _lock = DomainLock::acquire(domain)?;
     note(domain, Origin::Disowned)
 }
 
-/// The same, unless it is known to descend from the stored one. A domain is about to start here.
+/// Makes this machine's list count as outdated, unless it is known to descend from the stored one.
+/// A domain is about to start here.
 pub(crate) fn disown_if_untracked(domain: &Domain) -> Result<()> {
     let is_lost = domain.config()?.is_none();
     if is_lost || origin_of(domain) == Origin::Untracked { disown(domain) } else { Ok(()) }
@@ -170,7 +182,7 @@ pub(crate) fn disown_if_untracked(domain: &Domain) -> Result<()> {
 
 /// Stores this machine's list if that has changed. The domain must not run elsewhere.
 pub(crate) fn store(site: &Site, domain: &Domain) -> Result<Outcome> {
-    let _alone = Alone::with(domain)?;
+    let _lock = DomainLock::acquire(domain)?;
     let (stored, local) = (site.read::<Snapshots>(&domain.name)?, Snapshots::of(domain)?);
     let mut new = Snapshots { is_known: true, ..local.clone() };
     let step = match decide(origin_of(domain), &stored, &local) {
@@ -201,7 +213,7 @@ pub(crate) fn reconcile(site: &Site, domain: &Domain) -> Result<bool> {
         let (stored, local) = (site.read::<Snapshots>(&domain.name)?, Snapshots::of(domain)?);
         local.without(&stored).try_for_each(|snapshot| set_aside(domain, snapshot))?;
         local.delete(domain).and_then(|()| stored.define(domain))?;
-        let _alone = Alone::with(domain)?;
+        let _lock = DomainLock::acquire(domain)?;
         note(domain, Origin::Equal(stored.sum(), Snapshots::of(domain)?.sum()))?;
     }
     Ok(outcome == Outcome::Stored)

@@ -25,9 +25,9 @@ const LINKS_MAX: usize = 16;
 pub struct Storage {
     /// Files, also of exports, and whether a start fails without each.
     files: BTreeMap<String, bool>,
-    /// Those of them without which a guest cannot continue: those of its disks.
+    /// The files without which a guest cannot continue: those of its disks.
     pub(crate) disks: BTreeSet<String>,
-    /// Those that it gets through the hook, which finds them in a pool of volumes.
+    /// The files that it gets through the hook, which finds them in a pool of volumes.
     exported: BTreeSet<String>,
     /// The directories of its pools.
     pools: BTreeMap<String, String>,
@@ -46,7 +46,7 @@ fn directory_of(pool: &str) -> Result<String, bool> {
     // The state of an active pool contains its definition.
     let pool = child(xml.root(), "pool").unwrap_or(xml.root());
     let is_directory = matches!(pool.attribute("type"), Some("dir" | "fs" | "netfs"));
-    let path = child(pool, "target").and_then(|it| child(it, "path")?.text());
+    let path = child(pool, "target").and_then(|target| child(target, "path")?.text());
     path.filter(|_| is_directory).map(Into::into).ok_or(true)
 }
 
@@ -60,13 +60,13 @@ fn point_of(file: &str) -> Option<PathBuf> {
 /// The mount points of the volumes that serve this machine's exports, by the files that they name.
 fn servers() -> BTreeMap<String, PathBuf> {
     let all = file_exports().unwrap_or_default().into_iter();
-    all.filter_map(|it| {
-        Some((exported_file(it.point.to_str()?)?.into(), decode(&it.source).into()))
+    all.filter_map(|export| {
+        Some((exported_file(export.point.to_str()?)?.into(), decode(&export.source).into()))
     })
     .collect()
 }
 
-/// The same for each link that moves have left for a file, and last for the file itself.
+/// The mount point for each link that moves have left for a file, and last for the file itself.
 fn points_behind(file: &str) -> impl Iterator<Item = PathBuf> {
     let next = |link: &PathBuf| Some(link.parent()?.join(link.read_link().ok()?));
     let names = std::iter::successors(Some(file.into()), next).take(LINKS_MAX);
@@ -81,36 +81,40 @@ fn name_in_pool(file: &str, known: &Needs) -> Option<PathBuf> {
         Ok(found) => found.and(lunfs_pool::named(path).ok()?)?,
         Err(_) => lunfs_pool::named(path).ok()??,
     };
-    let volume = known.volumes.get(&encode(&named.root)).filter(|it| !it.is_empty());
-    volume.is_none_or(|it| has_joined(&named.pool.record, it)).then(|| named.pool.path(&named.name))
+    let volume = known.volumes.get(&encode(&named.root)).filter(|volume| !volume.is_empty());
+    volume
+        .is_none_or(|volume| has_joined(&named.pool.record, volume))
+        .then(|| named.pool.path(&named.name))
 }
 
 fn has_joined(pool: &Record, volume: &str) -> bool {
-    pool.members.iter().chain(&pool.former).any(|it| it.volume == volume)
+    pool.members.iter().chain(&pool.former).any(|entry| entry.volume == volume)
 }
 
 /// The pool of a path, as this machine remembers it. That costs no I/O on a volume.
 fn remembered_pool(path: &Path) -> Option<Record> {
-    lunfs_pool::remembered().into_iter().map(|(record, _)| record).find(|it| {
-        lunfs_pool::spelled(path).is_some_and(|(name, _)| name == it.name)
-            || it.members.iter().chain(&it.former).any(|it| path.starts_with(decode(&it.point)))
+    lunfs_pool::remembered().into_iter().map(|(record, _)| record).find(|pool| {
+        let mut entries = pool.members.iter().chain(&pool.former);
+        lunfs_pool::spelled(path).is_some_and(|(name, _)| name == pool.name)
+            || entries.any(|entry| path.starts_with(decode(&entry.point)))
     })
 }
 
 impl Storage {
     /// Adds what a definition names.
     pub fn add(&mut self, xml: &Xml<'_>) {
-        let is_mirrored = |it: &Layer<'_>| it.node.ancestors().any(|it| it.has_tag_name("mirror"));
+        let is_mirrored =
+            |layer: &Layer<'_>| layer.node.ancestors().any(|node| node.has_tag_name("mirror"));
         xml.layers().filter(|layer| !is_mirrored(layer)).for_each(|layer| self.add_layer(&layer));
         self.devices.extend(xml.scsi_devices().map(|name| (name, true)));
     }
 
     fn add_layer(&mut self, layer: &Layer<'_>) {
-        let disk = layer.node.ancestors().find(|it| it.has_tag_name("disk"));
-        let is_medium = !disk.and_then(Layer::of).is_some_and(|it| it.is_disk());
+        let disk = layer.node.ancestors().find(|node| node.has_tag_name("disk"));
+        let is_medium = !disk.and_then(Layer::of).is_some_and(|disk| disk.is_disk());
         let is_written = layer.is_disk() && child(layer.node, "readonly").is_none();
         let source = child(layer.node, "source");
-        let of_source = |name| source.and_then(|it| it.attribute(name));
+        let of_source = |name| source.and_then(|source| source.attribute(name));
         let file = match layer.place {
             Place::File(_) => layer.file().map(Into::into),
             Place::Volume(pool, volume) => match directory_of(pool) {
@@ -147,15 +151,17 @@ impl Storage {
     pub fn outside(&self) -> Vec<&String> {
         self.files
             .keys()
-            .filter(|it| point_of(it).is_none() && name_in_pool(it, &Needs::default()).is_none())
+            .filter(|file| {
+                point_of(file).is_none() && name_in_pool(file, &Needs::default()).is_none()
+            })
             .chain(self.devices.keys())
             .collect()
     }
 
     /// The mount points of the volumes that have its disks now.
     pub(crate) fn points(&self) -> BTreeSet<PathBuf> {
-        let (mut servers, located) =
-            (servers(), |file: &str| lunfs_pool::locate(file.as_ref()).ok()?);
+        let mut servers = servers();
+        let located = |file: &str| lunfs_pool::locate(file.as_ref()).ok()?;
         let point = |file: &String| {
             servers
                 .remove(file)
@@ -165,21 +171,23 @@ impl Storage {
         self.disks.iter().filter_map(point).collect()
     }
 
-    /// What follows `old`. A known mount point keeps its volume: another one there has other disks.
+    /// The needs that follow `old`. A known mount point keeps its volume: another one there has
+    /// other disks.
     pub fn needs(&self, old: &Needs, volumes: &mut Volumes) -> Needs {
         let declared = old.volumes.iter().filter(|(point, _)| old.declared.contains(*point));
+        let written = self.devices.iter().filter(|(_, is_written)| **is_written);
         let mut new = Needs {
             volumes: declared.map(|(point, id)| (point.clone(), id.clone())).collect(),
             files: BTreeSet::new(),
             local: BTreeSet::new(),
             pools: self.pools.clone(),
-            unfenced: self.devices.iter().filter(|it| *it.1).map(|it| it.0.clone()).collect(),
+            unfenced: written.map(|(name, _)| name.clone()).collect(),
             ..old.clone()
         };
         let mut servers = servers();
         for (file, is_required) in &self.files {
             // One that libvirt opens on the mount needs its volume, even in a pool.
-            if let Some(name) = self.exported.get(file).and_then(|it| name_in_pool(it, old)) {
+            if let Some(name) = self.exported.get(file).and_then(|file| name_in_pool(file, old)) {
                 new.files.insert(encode(name));
                 continue;
             }
@@ -191,9 +199,9 @@ impl Storage {
             };
             // Such a path lets a later pool stand in for its volume.
             let mut beside =
-                self.files.keys().filter(|it| Path::new(it).starts_with(decode(&point)));
+                self.files.keys().filter(|other| Path::new(other).starts_with(decode(&point)));
             let are_exported =
-                self.exported.contains(file) && beside.all(|it| self.exported.contains(it));
+                self.exported.contains(file) && beside.all(|other| self.exported.contains(other));
             new.files.extend(are_exported.then(|| encode(file)));
             // The export has its new volume before the link exists.
             let others = points_behind(file).chain(servers.remove(file)).map(encode);
@@ -214,14 +222,18 @@ impl Volumes {
 
     /// The identity of the volume at a mount point.
     pub fn identity(&mut self, point: &Path) -> Option<String> {
-        if let Answer::Lease(it, _) = self.answer(point) { Some(it.volume.clone()) } else { None }
+        if let Answer::Lease(lease, _) = self.answer(point) {
+            Some(lease.volume.clone())
+        } else {
+            None
+        }
     }
 
     /// What is wrong with the volume at a mount point. An empty identity is any.
     pub(crate) fn fault(&mut self, point: &Path, identity: &str) -> Option<Cause> {
         let is_read_only = || mounted_at(point).is_ok_and(|mount| mount.is_read_only());
         let what = match self.answer(point) {
-            Answer::Lease(it, _) if !identity.is_empty() && it.volume != identity => {
+            Answer::Lease(lease, _) if !identity.is_empty() && lease.volume != identity => {
                 "is not the one that it has used"
             }
             Answer::Lease(_, Instant(0)) if !is_read_only() => "has no lease",
@@ -238,15 +250,16 @@ impl Volumes {
     fn fault_of_needed(&mut self, point: &str, needs: &Needs) -> Option<Cause> {
         let (path, identity) = (PathBuf::from(decode(point)), &needs.volumes[point]);
         let fault = self.fault(&path, identity)?;
-        let Some(export) = needs.files.iter().find(|it| Path::new(it).starts_with(point)) else {
+        let Some(export) = needs.files.iter().find(|file| Path::new(file).starts_with(point))
+        else {
             return Some(fault);
         };
         let pool = || {
             remembered_pool(&path)
                 .or_else(|| Some(lunfs_pool::of(decode(export).as_ref()).ok()??.record))
         };
-        let is_pooled =
-            !needs.declared.contains(point) && pool().is_some_and(|it| has_joined(&it, identity));
+        let is_pooled = !needs.declared.contains(point)
+            && pool().is_some_and(|pool| has_joined(&pool, identity));
         (!is_pooled).then_some(fault)
     }
 
@@ -257,7 +270,7 @@ impl Volumes {
             Some(pool) => pool
                 .members
                 .iter()
-                .all(|it| self.fault(decode(&it.point).as_ref(), &it.volume).is_none()),
+                .all(|member| self.fault(decode(&member.point).as_ref(), &member.volume).is_none()),
             None => needs.volumes.keys().any(|point| path.starts_with(decode(point))),
         };
         match (!is_reached).then(|| lunfs_pool::locate(&path))? {
@@ -274,7 +287,9 @@ impl Volumes {
 
     /// Why this machine cannot start a workload.
     pub fn obstacle(&mut self, domain: Option<&Domain>, needs: &Needs) -> Option<Cause> {
-        if let Some(domain) = domain.filter(|it| !it.has_uuid(&Domain::named(&it.name).uuid)) {
+        if let Some(domain) =
+            domain.filter(|domain| !domain.has_uuid(&Domain::named(&domain.name).uuid))
+        {
             return Some(Cause::new(
                 Kind::Namesake,
                 format!("another domain is called {}", domain.name),
@@ -282,7 +297,7 @@ impl Volumes {
         }
         let fault = needs.volumes.keys().find_map(|point| self.fault_of_needed(point, needs));
         let fault =
-            fault.or_else(|| needs.files.iter().find_map(|it| self.fault_in_pool(it, needs)));
+            fault.or_else(|| needs.files.iter().find_map(|file| self.fault_in_pool(file, needs)));
         // A pool of the same name may have another file of the same name.
         let mut pools = needs.pools.iter();
         let fault = fault.or_else(|| {

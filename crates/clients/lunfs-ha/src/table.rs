@@ -102,7 +102,7 @@ impl Definition {
         Xml::parse(&self.xml).map(|xml| xml.uuid()).unwrap_or_default()
     }
 
-    /// Why it must not start, and the cure.
+    /// Why it must not start, and the remedy.
     pub fn refusal(&self, name: &str) -> Option<String> {
         Some(format!(
             "it may have switched to another disk when it last ended, in {}. If it has not, run \

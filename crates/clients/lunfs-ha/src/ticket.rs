@@ -179,7 +179,7 @@ impl Ticket {
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
-    /// Changes them.
+    /// Sets the further volumes that the guard is to watch.
     pub(crate) fn declare(&self, points: &BTreeSet<String>) -> io::Result<()> {
         match *points == self.declared() {
             true => Ok(()),

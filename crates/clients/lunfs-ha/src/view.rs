@@ -27,7 +27,7 @@ pub(crate) fn read_locks(site: &Site, view: &mut View, names: BTreeSet<String>) 
 
 /// Takes over what the daemon knows. Returns whether the mounts have changed.
 pub(crate) fn set_lease(view: &mut View, lease: &Lease) -> bool {
-    let mount = |it: &ha::Peer| (mount_of_peer(it), it.is_alive);
+    let mount = |peer: &ha::Peer| (mount_of_peer(peer), peer.is_alive);
     (view.volume, view.is_resignatured) = (lease.volume.clone(), lease.is_resignatured);
     view.now_ms = now_ms();
     let mounts = lease.mounts.iter().map(mount).collect();
@@ -65,31 +65,31 @@ pub fn ensure_no_copy(site: &Site) -> Result<()> {
 }
 
 fn workload(view: &View, Standing { name, state, host, cause }: &Standing) -> ha::Workload {
-    let it = &view.table.workloads[name];
+    let workload = &view.table.workloads[name];
     let is_shown = matches!(state, State::Unplaced | State::Stalled | State::Paused);
-    let text = cause.as_ref().filter(|_| is_shown).map(|it| it.text.clone());
+    let text = cause.as_ref().filter(|_| is_shown).map(|cause| cause.text.clone());
     ha::Workload {
         name: name.clone(),
-        kind: if it.is_domain { "domain" } else { "command" }.into(),
+        kind: if workload.is_domain { "domain" } else { "command" }.into(),
         state: WorkloadState::from(format!("{state:?}").to_lowercase().as_str()),
         host: host.clone(),
-        priority: it.priority,
-        memory: it.memory,
-        error: text.or(it.error.clone()),
-        cause: cause.as_ref().map(|it| Kind::name(it.kind).into()),
+        priority: workload.priority,
+        memory: workload.memory,
+        error: text.or(workload.error.clone()),
+        cause: cause.as_ref().map(|cause| Kind::name(cause.kind).into()),
     }
 }
 
-fn machine(it: &Member<'_>) -> ha::Machine {
-    let state = match it.availability {
+fn machine(member: &Member<'_>) -> ha::Machine {
+    let state = match member.availability {
         Availability::Active => "active",
         Availability::Evacuated => "evacuated",
         Availability::NoAgent => "no_agent",
         Availability::Down => "down",
     };
     let [memory, free, pressure] =
-        it.report.map_or([0; 3], |it| [it.memory, it.free, it.pressure / 10]);
-    let (host, state, workloads) = (it.host.into(), state.into(), it.running.len());
+        member.report.map_or([0; 3], |report| [report.memory, report.free, report.pressure / 10]);
+    let (host, state, workloads) = (member.host.into(), state.into(), member.running.len());
     ha::Machine { host, state, memory, free, pressure, workloads }
 }
 
@@ -103,7 +103,7 @@ pub fn summary(view: &View) -> Summary {
         advice,
     };
     Summary {
-        workloads: standings.iter().map(|it| workload(view, it)).collect(),
+        workloads: standings.iter().map(|standing| workload(view, standing)).collect(),
         machines: view.members().iter().filter(|_| !view.is_copy()).map(machine).collect(),
         problems: health::problems(view, &standings).into_iter().map(problem).collect(),
     }

@@ -33,17 +33,18 @@ pub struct Domain {
 
 /// Excludes the other threads and processes that compare a domain with its records. None of them
 /// waits for libvirt meanwhile.
-pub(crate) struct Alone(File);
+pub(crate) struct DomainLock(File);
 
-impl Alone {
-    pub fn with(domain: &Domain) -> Result<Alone> {
+impl DomainLock {
+    pub fn acquire(domain: &Domain) -> Result<DomainLock> {
         let open = |()| File::create(Path::new(LOCKS).join(&domain.name));
-        let file = fs::create_dir_all(LOCKS).and_then(open).and_then(|it| it.lock().map(|()| it));
-        file.map(Alone).with_context(|| format!("cannot write to {LOCKS}"))
+        let file =
+            fs::create_dir_all(LOCKS).and_then(open).and_then(|file| file.lock().map(|()| file));
+        file.map(DomainLock).with_context(|| format!("cannot write to {LOCKS}"))
     }
 }
 
-impl Drop for Alone {
+impl Drop for DomainLock {
     fn drop(&mut self) {
         // A child that is frozen before its `exec` shares the descriptor, and would keep the lock.
         drop(self.0.unlock());
@@ -73,12 +74,14 @@ pub fn run(arguments: &[&str], input: &str) -> Result<String> {
 /// The names of the files in a directory that end with `suffix`, without it.
 pub(crate) fn names_in(dir: impl AsRef<Path>, suffix: &str) -> BTreeSet<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.filter_map(|it| Some(it.file_name().to_str()?.strip_suffix(suffix)?.into())).collect()
+    entries
+        .filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(suffix)?.into()))
+        .collect()
 }
 
 /// When a file was last changed, if it exists.
 pub(crate) fn modified(path: impl AsRef<Path>) -> Option<SystemTime> {
-    fs::metadata(path).and_then(|it| it.modified()).ok()
+    fs::metadata(path).and_then(|file| file.modified()).ok()
 }
 
 /// The text of a file, if it exists.
@@ -108,7 +111,7 @@ impl Domain {
     /// The domain that has this name here, if libvirt has a file of it.
     pub fn named(name: &str) -> Domain {
         let any = Domain { name: name.into(), uuid: String::new() };
-        let text = [any.status(), any.config()].into_iter().find_map(|it| it.ok().flatten());
+        let text = [any.status(), any.config()].into_iter().find_map(|text| text.ok().flatten());
         let uuid = text.and_then(|text| Xml::parse(&text).ok().map(|xml| xml.uuid()));
         Domain { uuid: uuid.unwrap_or_default(), ..any }
     }

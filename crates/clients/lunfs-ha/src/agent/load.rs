@@ -28,5 +28,6 @@ fn pressure() -> Option<f64> {
 }
 
 fn number_after(text: &str, key: &str) -> Option<f64> {
-    text.split_once(key)?.1.split_whitespace().next()?.parse().ok()
+    let (_, rest) = text.split_once(key)?;
+    rest.split_whitespace().next()?.parse().ok()
 }

@@ -4,16 +4,16 @@
 //! | file | contents |
 //! |---|---|
 //! | `mod.rs` | the loop, and the actions |
-//! | `sight` | reading the volume, the tickets and libvirt's files |
+//! | `observation` | reading the volume, the tickets and libvirt's files |
 //! | `report` | what it tells the other machines and its daemon |
 //! | `probe` | the thread that finds out what this machine could start |
 //! | `work` | jobs, which have threads of their own |
 //! | `load` | free memory and processor pressure |
 
 mod load;
+mod observation;
 mod probe;
 mod report;
-mod sight;
 mod work;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -29,9 +29,9 @@ use lunfs_rules::ha::cause::{Cause, Kind};
 use lunfs_rules::ha::lock::Outcome;
 use lunfs_sys::boottime;
 
+use self::observation::Reader;
 use self::probe::Probe;
 use self::report::Published;
-use self::sight::Reader;
 use self::work::Work;
 use crate::locks::Claim;
 use crate::site::Site;
@@ -56,16 +56,18 @@ struct Agent<'a, 'e> {
     options: &'e Options<'e>,
     threads: &'a Scope<'a, 'e>,
     rules: agent::Agent,
-    sight: Observation,
+    observation: Observation,
     reader: Reader,
     published: Published,
     probe: Probe,
     /// The last attempt to move workloads to the records of another volume. It returns warnings.
     rehoming: Option<ScopedJoinHandle<'a, BTreeMap<String, String>>>,
-    done: (Sender<Event>, Receiver<Event>),
+    /// Where each job sends the event of its end.
+    job_sender: Sender<Event>,
+    ended_jobs: Receiver<Event>,
     /// The locks of the starts that wait for a job, with their tokens.
     claims: BTreeMap<String, (Claim<'e>, u64)>,
-    /// Those that are not stored yet, oldest first.
+    /// The edits of the table that are not stored yet, oldest first.
     edits: VecDeque<(String, Edit)>,
     events: Vec<Change>,
     /// The last warning about each workload, which is not logged again.
@@ -75,17 +77,19 @@ struct Agent<'a, 'e> {
 /// Serves a mount point until it is told to stop. It waits while there is no daemon.
 pub fn run(site: &Site, options: &Options<'_>) {
     std::thread::scope(|threads| {
+        let (job_sender, ended_jobs) = channel();
         let mut agent = Agent {
             site,
             options,
             threads,
             rules: agent::Agent::default(),
-            sight: Observation::default(),
+            observation: Observation::default(),
             reader: Reader::default(),
             published: Published::default(),
             probe: Probe::start(site.point.clone()),
             rehoming: None,
-            done: channel(),
+            job_sender,
+            ended_jobs,
             claims: BTreeMap::new(),
             edits: VecDeque::new(),
             events: Vec::new(),
@@ -101,13 +105,14 @@ impl<'e> Agent<'_, 'e> {
     fn serve(&mut self) {
         let mut last_error = None;
         loop {
-            if self.sight.phase == Phase::Serving && self.options.stop.load(Ordering::Relaxed) {
+            if self.observation.phase == Phase::Serving && self.options.stop.load(Ordering::Relaxed)
+            {
                 let is_shutdown = (self.options.is_shutdown)();
-                self.sight.phase = if is_shutdown { Phase::Shutdown } else { Phase::Leaving };
+                self.observation.phase = if is_shutdown { Phase::Shutdown } else { Phase::Leaving };
             }
             let error = self.tick().err().map(|error| format!("{error:#}"));
-            if self.sight.phase != Phase::Serving
-                && (error.is_some() || self.rules.may_end(&self.sight))
+            if self.observation.phase != Phase::Serving
+                && (error.is_some() || self.rules.may_end(&self.observation))
             {
                 return;
             }
@@ -124,14 +129,14 @@ impl<'e> Agent<'_, 'e> {
         if self.site.lease()?.is_leaving {
             return Ok(());
         }
-        self.sight.now = boottime();
-        while let Ok(event) = self.done.1.try_recv() {
+        self.observation.now = boottime();
+        while let Ok(event) = self.ended_jobs.try_recv() {
             self.reader.note(&event);
             self.step(event);
         }
         let stored = self.store_edits();
         // A new lease, which announces those edits and all that the jobs have written.
-        self.look(&self.site.lease()?)?;
+        self.observe(&self.site.lease()?)?;
         self.rehome();
         // A full volume may refuse the report, and yet allow a start.
         let published = self.publish(false);
@@ -147,9 +152,9 @@ impl<'e> Agent<'_, 'e> {
         for (name, error) in ended.and_then(|thread| thread.join().ok()).unwrap_or_default() {
             self.warn(&name, &error);
         }
-        let (view, site) = (&self.sight.view, self.site);
-        let is_due =
-            view.catalog.new_home.as_ref().is_some_and(|it| it.is_active || !it.leaving.is_empty());
+        let (view, site) = (&self.observation.view, self.site);
+        let home = view.catalog.new_home.as_ref();
+        let is_due = home.is_some_and(|home| home.is_active || !home.leaving.is_empty());
         if is_due && self.rehoming.is_none() && view.catalog.volume == view.volume {
             self.rehoming = Some(self.threads.spawn(move || {
                 let left = rehoming::work(site);
@@ -167,22 +172,25 @@ impl<'e> Agent<'_, 'e> {
 
     fn store_edits(&mut self) -> Result<()> {
         while let Some((name, edit)) = self.edits.front() {
-            self.site
-                .change_table(|table| Ok(table.workloads.get_mut(name).map(|it| edit.apply(it))))?;
+            self.site.change_table(|table| {
+                Ok(table.workloads.get_mut(name).map(|workload| edit.apply(workload)))
+            })?;
             self.edits.pop_front();
         }
         Ok(())
     }
 
     fn step(&mut self, event: Event) {
-        for action in self.rules.step(&self.sight, event) {
+        for action in self.rules.step(&self.observation, event) {
             match action {
                 Action::Claim(name) => {
                     let no_lock = |error| Cause::new(Kind::NoLock, format!("{error:#}"));
                     let result = self.claim(&name).map_err(no_lock);
                     self.step(Event::Claimed(name, result));
                 }
-                Action::Release(name) => drop(self.claims.remove(&name).map(|it| it.0.release())),
+                Action::Release(name) => {
+                    drop(self.claims.remove(&name).map(|(claim, _)| claim.release()));
+                }
                 Action::Run(name, job) => self.spawn(name, job),
                 Action::Edit(name, edit) => self.edits.push_back((name, edit)),
                 Action::Warn(name, error) => self.warn(&name, &error),
@@ -197,8 +205,8 @@ impl<'e> Agent<'_, 'e> {
     }
 
     fn work(&self, name: &str) -> Work<'e> {
-        let workload = self.sight.view.table.workloads.get(name).cloned().unwrap_or_default();
-        let (domain, host) = (self.reader.domain(name), self.sight.host.clone());
+        let workload = self.observation.view.table.workloads.get(name).cloned().unwrap_or_default();
+        let (domain, host) = (self.reader.domain(name), self.observation.host.clone());
         Work { site: self.site, domain, workload, host }
     }
 
@@ -210,11 +218,11 @@ impl<'e> Agent<'_, 'e> {
     }
 
     fn spawn(&mut self, name: String, job: Job) {
-        let (work, done) = (self.work(&name), self.done.0.clone());
+        let (work, done) = (self.work(&name), self.job_sender.clone());
         let claim = self.claims.remove(&name);
         let is_destination = |host: &String| job == Job::Migrate(host.clone());
-        let destination =
-            self.sight.view.reports.iter().find(|it| is_destination(&it.host)).cloned();
+        let reports = &self.observation.view.reports;
+        let destination = reports.iter().find(|report| is_destination(&report.host)).cloned();
         if job == Job::Reconcile {
             self.reader.begin_reconcile(&name);
         }

@@ -18,13 +18,20 @@ use crate::storage::Volumes;
 use crate::virsh::{self, Domain};
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// While libvirt answers.
+/// The interval between two calls of a libvirt that answers.
 const LIBVIRT_INTERVAL: Duration = Duration::from_secs(8);
 
-/// By workload.
+/// The domain, if it is one, and the needs of each workload.
 type Subjects = BTreeMap<String, (Option<Domain>, Needs)>;
-/// Why no domain can start, and why others cannot.
-type Findings = (Option<Cause>, BTreeMap<String, Cause>);
+
+/// What keeps workloads from this machine.
+#[derive(Clone, Default)]
+pub struct Findings {
+    /// Why no domain can start.
+    pub libvirt: Option<Cause>,
+    /// Why single workloads cannot start.
+    pub obstacles: BTreeMap<String, Cause>,
+}
 
 /// The thread ends after this is dropped.
 pub struct Probe {
@@ -45,14 +52,15 @@ pub fn obstacle(
     domain: Option<&Domain>,
     needs: &Needs,
 ) -> Option<Cause> {
-    let rival = domain.and_then(|it| markers::rival(site, &it.name));
-    let rival = rival.map(|it| format!("a workload of {} has its name", it.display()));
+    let rival = domain.and_then(|domain| markers::rival(site, &domain.name));
+    let rival = rival.map(|point| format!("a workload of {} has its name", point.display()));
     rival.map(|text| Cause::new(Kind::Namesake, text)).or_else(|| volumes.obstacle(domain, needs))
 }
 
 impl Probe {
     pub fn start(point: PathBuf) -> Probe {
-        let ((subjects, received), findings) = (channel(), Arc::<Mutex<Findings>>::default());
+        let (subjects, received) = channel();
+        let findings = Arc::<Mutex<Findings>>::default();
         let (site, found) = (Site::for_records(point), Arc::clone(&findings));
         std::thread::spawn(move || {
             let (mut all, mut next_call) = (Subjects::new(), Instant(0));
@@ -67,12 +75,12 @@ impl Probe {
                     Some((name.clone(), obstacle(&site, &mut volumes, domain.as_ref(), needs)?))
                 });
                 let obstacles = obstacles.collect();
-                locked(&found).1 = obstacles;
+                locked(&found).obstacles = obstacles;
                 if boottime() >= next_call && all.values().any(|(domain, _)| domain.is_some()) {
                     let fault = libvirt_fault();
                     next_call =
                         boottime() + if fault.is_none() { LIBVIRT_INTERVAL } else { INTERVAL };
-                    locked(&found).0 = fault;
+                    locked(&found).libvirt = fault;
                 }
             }
         });

@@ -15,12 +15,13 @@ use lunfs_rules::ha::rules::Demand;
 use lunfs_sys::text::encode;
 use lunfs_sys::{boottime, now_ms};
 
+use super::probe::Findings;
 use super::{Agent, TICK, load};
 use crate::machines::alias_of;
 use crate::table::report_of;
 use crate::{view, virsh};
 
-/// Of the load, which goes to the board. Older agents need it in the report.
+/// How often the load is measured. It goes to the board; older agents need it in the report.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(3);
 /// A file for each volume and mount point, with the name under which this machine has reported.
@@ -30,13 +31,15 @@ const NAMES: &str = "/var/lib/lunfs/hosts";
 #[derive(Default)]
 pub struct Published {
     report: Report,
-    load: (Load, Instant),
+    load: Load,
+    measured_at: Instant,
     /// The daemon has that load.
     is_load_told: bool,
     /// The report on the volume is outdated, so the others must let it expire.
     has_failed: bool,
-    summary: (Summary, Instant),
-    /// The mount for which the name in the sight was chosen.
+    summary: Summary,
+    told_at: Instant,
+    /// The mount for which the name in the observation was chosen.
     named: Option<MountId>,
     /// Another machine has the name of its host.
     taken: bool,
@@ -45,23 +48,25 @@ pub struct Published {
 impl Agent<'_, '_> {
     /// Chooses the name of this machine in reports, and does what is due once for each mount.
     pub(super) fn take_name(&mut self, lease: &Lease) -> Result<()> {
-        let (view, mount) = (&self.sight.view, self.sight.mount);
+        let (view, mount) = (&self.observation.view, self.observation.mount);
         let is_first = self.published.named != Some(mount);
-        let is_rival =
-            |it: &Report| it.mount != mount && view.is_current(it) && view.is_alive(it.mount);
+        let is_rival = |report: &Report| {
+            report.mount != mount && view.is_current(report) && view.is_alive(report.mount)
+        };
         // Only if it has replaced ours: an earlier mount of this machine seems alive for a while.
         let has_reported = !is_first && self.published.report.mount == mount;
-        let is_taken =
-            has_reported && view.reports.iter().any(|it| it.host == lease.host && is_rival(it));
+        let is_taken = has_reported
+            && view.reports.iter().any(|report| report.host == lease.host && is_rival(report));
         let has_changed = std::mem::replace(&mut self.published.taken, is_taken) != is_taken;
         let alias = alias_of(&lease.host, mount.slot);
-        self.sight.host = if is_taken { alias.clone() } else { lease.host.clone() };
+        self.observation.host = if is_taken { alias.clone() } else { lease.host.clone() };
         if view.is_copy() || !is_first && !has_changed {
             return Ok(());
         }
         if view.catalog.volume != view.volume && !view.table.workloads.is_empty() {
-            self.site
-                .change_catalog(|it| Ok(std::mem::replace(&mut it.volume, view.volume.clone())))?;
+            self.site.change_catalog(|catalog| {
+                Ok(std::mem::replace(&mut catalog.volume, view.volume.clone()))
+            })?;
         }
         if !is_taken {
             self.site.records::<Report>()?.remove(&report_of(&alias))?;
@@ -71,7 +76,7 @@ impl Agent<'_, '_> {
         drop(
             self.site
                 .records::<Roster>()
-                .and_then(|it| it.update(&mount.slot.to_string(), |_| Ok(()))),
+                .and_then(|rosters| rosters.update(&mount.slot.to_string(), |_| Ok(()))),
         );
         self.published.named = Some(mount);
         Ok(())
@@ -79,12 +84,13 @@ impl Agent<'_, '_> {
 
     /// A machine that was renamed keeps its evacuation and its rules.
     fn follow_rename(&self) -> Result<()> {
-        let (view, new) = (&self.sight.view, &self.sight.host);
+        let (view, new) = (&self.observation.view, &self.observation.host);
         let key =
             format!("{}-{:08x}", view.volume, crc32c::crc32c(encode(&self.site.point).as_bytes()));
         let path = Path::new(NAMES).join(key);
         let old = fs::read_to_string(&path).unwrap_or_default();
-        let is_gone = |it: &Report| it.host == old && !view.mounts.contains_key(&it.mount);
+        let is_gone =
+            |report: &Report| report.host == old && !view.mounts.contains_key(&report.mount);
         if old != *new && view.reports.iter().any(is_gone) {
             self.site.change_table(|table| {
                 Ok(table.evacuated.remove(&old) && table.evacuated.insert(new.clone()))
@@ -107,14 +113,14 @@ impl Agent<'_, '_> {
 
     /// Writes our report if it has changed or is due, and puts it into the view.
     pub(super) fn publish(&mut self, has_left: bool) -> Result<()> {
-        let (view, old) = (&self.sight.view, &self.published.report);
+        let (view, old) = (&self.observation.view, &self.published.report);
         if view.is_copy() || self.published.named.is_none() {
             return Ok(());
         }
-        let (libvirt, obstacles) = self.probe.findings();
+        let Findings { libvirt, obstacles } = self.probe.findings();
         let mut new = Report {
-            host: self.sight.host.clone(),
-            mount: self.sight.mount,
+            host: self.observation.host.clone(),
+            mount: self.observation.mount,
             version: AGENT_VERSION,
             has_left,
             uri: self.options.uri.into(),
@@ -127,13 +133,15 @@ impl Agent<'_, '_> {
         self.rules.describe(boottime(), &mut new);
         new.others.retain(|name| !new.running.contains(name));
         let departed = self.departed()?;
-        let has_news = departed.iter().any(|it| old.departed.iter().all(|old| old.0 != it.0));
-        let (has_changed, mut result) = (new != *old || has_news, Ok(()));
+        let is_reported = |mount: &MountId| old.departed.iter().any(|(known, _)| known == mount);
+        let has_news = departed.iter().any(|(mount, _)| !is_reported(mount));
+        let has_changed = new != *old || has_news;
+        let mut result = Ok(());
         let age = Duration::from_millis(now_ms().saturating_sub(old.time_ms));
         let is_due = self.reader.is_blind() && age > REPORT_INTERVAL;
-        if has_changed || is_due || boottime().since(self.published.load.1) > REPORT_INTERVAL {
-            let promised = new.running.iter().filter_map(|it| view.table.workloads.get(it));
-            let promised = promised.fold(0, |sum, it| it.memory.saturating_add(sum));
+        if has_changed || is_due || boottime().since(self.published.measured_at) > REPORT_INTERVAL {
+            let promised = new.running.iter().filter_map(|name| view.table.workloads.get(name));
+            let promised = promised.fold(0, |sum, workload| workload.memory.saturating_add(sum));
             load::measure(&mut new, promised)?;
             let is_lost = !self.reader.machines.has_report_of(new.mount);
             if has_changed || is_lost || self.reader.is_blind() {
@@ -143,12 +151,13 @@ impl Agent<'_, '_> {
             if result.is_ok() {
                 let (report_ms, free) = (new.time_ms, new.free);
                 let load = Load { report_ms, free, pressure: new.pressure.try_into()? };
-                (self.published.load, self.published.is_load_told) = ((load, boottime()), false);
+                (self.published.load, self.published.measured_at) = (load, boottime());
+                self.published.is_load_told = false;
                 self.published.report = new.clone();
             }
         }
         (new.time_ms, self.published.has_failed) = (now_ms(), result.is_err());
-        let reports = &mut self.sight.view.reports;
+        let reports = &mut self.observation.view.reports;
         reports.retain(|report| report.host != new.host && report.mount != new.mount);
         reports.push(new);
         result
@@ -157,7 +166,7 @@ impl Agent<'_, '_> {
     /// The silence of the mounts that this one has taken over under workloads. If each agent told
     /// what it knows, all would have to read all reports in the midst of a failover.
     fn departed(&self) -> Result<Vec<(MountId, u64)>> {
-        let (view, mut all) = (&self.sight.view, Vec::new());
+        let (view, mut all) = (&self.observation.view, Vec::new());
         let reports = view.reports.iter().filter(|report| !report.running.is_empty());
         for report in reports.filter(|report| !view.mounts.contains_key(&report.mount)) {
             if let Presence::Gone(silence) = self.site.presence(report.mount)?
@@ -171,20 +180,19 @@ impl Agent<'_, '_> {
 
     /// Gives the daemon what `status`, the metrics, the page and the hooks show.
     pub(super) fn tell_daemon(&mut self, is_running: bool) -> Result<()> {
-        let (old, told) = &self.published.summary;
         let is_urgent = !self.events.is_empty() || !is_running || !self.published.is_load_told;
-        let age = boottime().since(*told);
+        let age = boottime().since(self.published.told_at);
         if !is_urgent && age < TICK * 5 {
             return Ok(());
         }
-        let summary = view::summary(&self.sight.view);
-        if summary != *old || is_urgent || age > SUMMARY_INTERVAL {
+        let summary = view::summary(&self.observation.view);
+        if summary != self.published.summary || is_urgent || age > SUMMARY_INTERVAL {
             let (events, sent) = (self.events.clone(), summary.clone());
-            let load = Some(self.published.load.0).filter(|_| !self.published.has_failed);
+            let load = Some(self.published.load).filter(|_| !self.published.has_failed);
             self.site.call(request::ReportHa { summary: sent, events, is_running, load })?;
             self.events.clear();
             self.published.is_load_told = true;
-            self.published.summary = (summary, boottime());
+            (self.published.summary, self.published.told_at) = (summary, boottime());
         }
         Ok(())
     }

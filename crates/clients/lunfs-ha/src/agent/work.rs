@@ -85,7 +85,8 @@ impl<'s> Work<'s> {
         .map_err(failure)
     }
 
-    /// Its records may have moved since the agent has looked.
+    /// Takes the lock of a running domain, unless its records have moved since the last
+    /// observation.
     fn adopt(&self) -> Result<()> {
         let is_listed = self.site.table()?.workloads.contains_key(&self.domain.name);
         if is_listed { self.claim()?.ask().map(drop) } else { Ok(()) }
@@ -93,7 +94,9 @@ impl<'s> Work<'s> {
 
     fn tickets(&self) -> Result<Vec<Ticket>> {
         let mut all = Ticket::all_of(&self.site.point)?;
-        all.retain(|it| it.order.lock == lock_of(&self.domain.name) && it.is(Fact::Held));
+        all.retain(|ticket| {
+            ticket.order.lock == lock_of(&self.domain.name) && ticket.is(Fact::Held)
+        });
         Ok(all)
     }
 
@@ -114,8 +117,9 @@ impl<'s> Work<'s> {
         if !site.table().map_err(failure)?.workloads.get(name).is_some_and(Workload::is_due) {
             return Err(Failure::Unwanted);
         }
-        let stored =
-            domain.as_ref().map_or_else(|| site.read(name), |it| merge::update_idle(site, it));
+        let stored = domain
+            .as_ref()
+            .map_or_else(|| site.read(name), |domain| merge::update_idle(site, domain));
         let stored = stored.map_err(failure)?;
         let needs = site.catalog().map_err(failure)?.needs.remove(name).unwrap_or_default();
         if let Some(why) = domains::refusal(name, &stored, &needs) {
@@ -157,7 +161,7 @@ impl<'s> Work<'s> {
     }
 
     fn examine(&self) -> Result<()> {
-        let is_unused = |it: &Ticket| !it.is(Fact::Attached) && !it.is_owned();
+        let is_unused = |ticket: &Ticket| !ticket.is(Fact::Attached) && !ticket.is_owned();
         let unused = Vec::from_iter(self.tickets()?.into_iter().filter(is_unused));
         // A libvirt that is down starts nothing, and the next one calls the hook again.
         let is_down = |error| if virsh::has_daemon() { Err(error) } else { Ok(String::new()) };
@@ -173,7 +177,7 @@ impl<'s> Work<'s> {
         let status = domain.status()?.filter(|_| domain.is_running());
         let stored = match &status {
             Some(text) if Xml::parse(text)?.is_in_transit() => return Ok(()),
-            _ if tickets.iter().any(|it| it.is(Fact::Reverting)) => return Ok(()),
+            _ if tickets.iter().any(|ticket| ticket.is(Fact::Reverting)) => return Ok(()),
             Some(_) => site.read(&domain.name)?,
             None if domain.config()?.is_none() => return Ok(()),
             None => {

@@ -15,13 +15,13 @@ const TRANSIENT: [&str; 2] = ["privateData", "mirror"];
 fn image_of(node: Node<'_, '_>) -> String {
     let Some(source) = child(node, "source") else { return String::new() };
     let format =
-        child(node, "driver").or(child(node, "format")).and_then(|it| it.attribute("type"));
+        child(node, "driver").or(child(node, "format")).and_then(|node| node.attribute("type"));
     // A status also has the file of a pool's volume.
     let keys = [&["pool", "volume"][..], &["file", "dev", "dir", "path", "protocol", "name"]];
     let values = keys[usize::from(!source.has_attribute("pool"))].iter();
-    let socket = child(source, "host").and_then(|it| it.attribute("socket"));
+    let socket = child(source, "host").and_then(|host| host.attribute("socket"));
     let values = values.filter_map(|key| source.attribute(*key)).chain(socket);
-    let path = Vec::from_iter(values.map(|it| exported_file(it).unwrap_or(it))).join("/");
+    let path = Vec::from_iter(values.map(|value| exported_file(value).unwrap_or(value))).join("/");
     format!("{}:{path}", format.unwrap_or("raw"))
 }
 
@@ -30,7 +30,7 @@ fn target_of<'d>(device: Node<'d, 'd>) -> Option<&'d str> {
 }
 
 fn chain_of(disk: Node<'_, '_>) -> Chain {
-    std::iter::successors(Some(disk), |it| child(*it, "backingStore")).map(image_of).collect()
+    std::iter::successors(Some(disk), |layer| child(*layer, "backingStore")).map(image_of).collect()
 }
 
 impl Xml<'_> {
@@ -38,12 +38,13 @@ impl Xml<'_> {
     fn writable(&self) -> BTreeMap<&str, Node<'_, '_>> {
         let disks = self.devices().filter_map(Layer::of).filter(Layer::is_disk);
         // libvirt puts a temporary overlay on a transient disk.
-        let disks =
-            disks.filter(|it| child(it.node, "readonly").or(child(it.node, "transient")).is_none());
-        disks.filter_map(|it| Some((it.target()?, it.node))).collect()
+        let disks = disks.filter(|disk| {
+            child(disk.node, "readonly").or(child(disk.node, "transient")).is_none()
+        });
+        disks.filter_map(|disk| Some((disk.target()?, disk.node))).collect()
     }
 
-    /// The same with their images.
+    /// The images of the disks that the guest writes.
     pub fn disks(&self) -> Disks {
         self.writable().into_iter().map(|(target, disk)| (target.into(), chain_of(disk))).collect()
     }
@@ -52,13 +53,13 @@ impl Xml<'_> {
     pub fn version(&self) -> Version {
         let removed = self.writable().into_values().map(|disk| (disk.range(), String::new()));
         let rest = String::from_iter(self.edited(removed.collect()).split_whitespace());
-        let [sum, rest] = [self.0.input_text(), &rest].map(|it| crc32c::crc32c(it.as_bytes()));
+        let [sum, rest] = [self.0.input_text(), &rest].map(|text| crc32c::crc32c(text.as_bytes()));
         Version { sum, rest, disks: self.disks() }
     }
 
-    /// Of a status: its state and the reason, such as `paused` and `ioerror`.
+    /// The state in a status, and its reason, such as `paused` and `ioerror`.
     pub fn state(&self) -> (&str, &str) {
-        let [state, reason] = ["state", "reason"].map(|it| self.root().attribute(it));
+        let [state, reason] = ["state", "reason"].map(|name| self.root().attribute(name));
         (state.unwrap_or_default(), reason.unwrap_or_default())
     }
 
@@ -69,32 +70,33 @@ impl Xml<'_> {
 
     /// Whether libvirt writes its memory to a file, as after a crash.
     pub fn is_dumping(&self) -> bool {
-        child(self.root(), "job").is_some_and(|it| it.attribute("async") == Some("dump"))
+        child(self.root(), "job").is_some_and(|job| job.attribute("async") == Some("dump"))
     }
 
     /// Whether a device other than the disk `target` has this address.
     fn has_address(&self, address: Node<'_, '_>, target: &str) -> bool {
-        let others = self.devices().filter(|it| target_of(*it) != Some(target));
-        let is_same = |it: Node<'_, '_>| {
+        let others = self.devices().filter(|device| target_of(*device) != Some(target));
+        let is_same = |other: Node<'_, '_>| {
             let keys = ["type", "bus", "slot", "function"];
-            keys.iter().all(|key| it.attribute(*key) == address.attribute(*key))
+            keys.iter().all(|key| other.attribute(*key) == address.attribute(*key))
         };
         address.attribute("type") == Some("pci")
-            && others.filter_map(|it| child(it, "address")).any(is_same)
+            && others.filter_map(|device| child(device, "address")).any(is_same)
     }
 
-    /// Of a running domain. After its end, only a job that was ready can have switched a disk.
+    /// The disks of a live definition, and the job that may switch one. After the domain's end,
+    /// only a job that was ready can have done that.
     pub fn usage(&self, is_running: bool) -> Usage {
         let mirrors = self.writable().into_values().filter_map(|disk| child(disk, "mirror"));
-        let mirrors = mirrors.filter(|it| is_running || it.has_attribute("ready"));
-        let jobs = child(self.root(), "blockjobs").into_iter().flat_map(|it| it.children());
-        let created = jobs.filter(|it| is_running && it.attribute("type") == Some("create"));
+        let mirrors = mirrors.filter(|mirror| is_running || mirror.has_attribute("ready"));
+        let jobs = child(self.root(), "blockjobs").into_iter().flat_map(|jobs| jobs.children());
+        let created = jobs.filter(|job| is_running && job.attribute("type") == Some("create"));
         let describe = |(what, node): (&str, Node<'_, '_>)| {
-            let file = node.descendants().filter_map(Layer::of).find_map(|it| it.file());
+            let file = node.descendants().filter_map(Layer::of).find_map(|layer| layer.file());
             format!("{what} {}", file.unwrap_or("another image"))
         };
-        let signs = mirrors.map(|it| ("a block job to", it));
-        let doubt = signs.chain(created.map(|it| ("the creation of", it))).next().map(describe);
+        let signs = mirrors.map(|mirror| ("a block job to", mirror));
+        let doubt = signs.chain(created.map(|job| ("the creation of", job))).next().map(describe);
         Usage { disks: self.disks(), doubt }
     }
 
@@ -103,10 +105,10 @@ impl Xml<'_> {
     fn text_of(&self, target: &str, config: &Xml<'_>) -> Option<String> {
         let disk = *self.writable().get(target)?;
         let (mut text, mut at) = (String::new(), disk.range().start);
-        let address = child(disk, "address").filter(|it| config.has_address(*it, target));
-        let is_left_out = |it: &Node<'_, '_>| {
-            TRANSIENT.contains(&it.tag_name().name())
-                || address.is_some_and(|own| own.id() == it.id())
+        let address = child(disk, "address").filter(|address| config.has_address(*address, target));
+        let is_left_out = |node: &Node<'_, '_>| {
+            TRANSIENT.contains(&node.tag_name().name())
+                || address.is_some_and(|own| own.id() == node.id())
         };
         for node in disk.descendants().filter(is_left_out) {
             if node.range().start >= at {
@@ -121,19 +123,23 @@ impl Xml<'_> {
     pub fn merged(sides: [Option<&Xml<'_>>; 3], merge: &Merge) -> Result<String> {
         let of = |side: Side| sides[side as usize].context("a merge takes what exists");
         let base = of(merge.base)?;
-        let (old, mut edits) = (base.writable(), Vec::new());
+        let old = base.writable();
+        let mut edits = Vec::new();
         let removed = old.iter().filter(|(target, _)| !merge.disks.contains_key(**target));
         // libvirt starts without such a disk while its file is missing.
-        let is_optional =
-            |disk| child(disk, "source").is_some_and(|it| it.has_attribute("startupPolicy"));
+        let is_optional = |disk| {
+            child(disk, "source").is_some_and(|source| source.has_attribute("startupPolicy"))
+        };
         let removed = removed.filter(|(_, disk)| !is_optional(**disk));
         edits.extend(removed.map(|(_, disk)| (disk.range(), String::new())));
         for (target, side) in merge.disks.iter().filter(|(_, side)| **side != merge.base) {
             let text = of(*side)?.text_of(target, base).context("a merge takes what exists")?;
             // The target may have been that of a disk that is only read.
-            let same = base.devices().find(|it| target_of(*it) == Some(target));
-            let end = child(base.domain(), "devices").and_then(|it| it.last_child());
-            let range = same.map(|it| it.range()).or(end.map(|it| it.range().end..it.range().end));
+            let same = base.devices().find(|device| target_of(*device) == Some(target));
+            let end = child(base.domain(), "devices").and_then(|devices| devices.last_child());
+            let range = same
+                .map(|disk| disk.range())
+                .or(end.map(|last| last.range().end..last.range().end));
             edits.push((range.context("the domain has no devices")?, text));
         }
         Ok(base.edited(edits))

@@ -31,7 +31,8 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_secs(1);
 /// How long the lock outlasts a QEMU for libvirt's hook, or for a revert that the hook cannot tell.
 const HOOK_MAX: Duration = Duration::from_secs(5);
-/// How long it does while the last definition cannot be stored, as during a restart of the daemon.
+/// How long the lock outlasts a QEMU while its last definition cannot be stored, as during a
+/// restart of the daemon.
 const LAST_WRITE_MAX: Duration = Duration::from_secs(30);
 
 /// A write, as it was asked for.
@@ -65,14 +66,19 @@ struct Followed {
 /// Never returns.
 pub fn run(table: &Table) {
     let flags = inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK;
-    let (changes, mut all) = (inotify::init(flags).ok(), BTreeMap::<u64, Followed>::new());
+    // Without inotify, the interval alone finds the changes.
+    let changes = inotify::init(flags).ok();
+    let mut all = BTreeMap::<u64, Followed>::new();
     loop {
-        let own = |it: &Guarded| {
-            let domain = it.workload().and(it.ticket.order.domain()).filter(|_| !it.has_ended)?;
-            Some((it.ticket.clone(), domain, it.qemu.clone()))
+        let own = |guarded: &Guarded| {
+            let domain = guarded
+                .workload()
+                .and(guarded.ticket.order.domain())
+                .filter(|_| !guarded.has_ended)?;
+            Some((guarded.ticket.clone(), domain, guarded.qemu.clone()))
         };
         let domains: Vec<_> = locked(table).values().filter_map(own).collect();
-        all.retain(|id, _| domains.iter().any(|it| it.0.id == *id));
+        all.retain(|id, _| domains.iter().any(|(ticket, ..)| ticket.id == *id));
         for (ticket, domain, qemu) in domains {
             let followed = all.entry(ticket.id).or_default();
             match qemu {
@@ -83,7 +89,7 @@ pub fn run(table: &Table) {
                 _ => followed.follow_end(table, &ticket, &domain),
             }
         }
-        let is_writing = all.values().any(|it| it.writing.is_some());
+        let is_writing = all.values().any(|followed| followed.writing.is_some());
         wait(
             changes.as_ref().filter(|_| !all.is_empty()),
             if is_writing { INTERVAL / 20 } else { INTERVAL },
@@ -91,10 +97,11 @@ pub fn run(table: &Table) {
     }
 }
 
-/// Until libvirt saves a status, or `limit` has passed.
+/// Waits until libvirt saves a status, or `limit` has passed.
 fn wait(changes: Option<&OwnedFd>, limit: Duration) {
-    let watch =
-        |it: &&OwnedFd| inotify::add_watch(it, RUNNING, inotify::WatchFlags::MOVED_TO).is_ok();
+    let watch = |queue: &&OwnedFd| {
+        inotify::add_watch(queue, RUNNING, inotify::WatchFlags::MOVED_TO).is_ok()
+    };
     let Some(changes) = changes.filter(watch) else { return std::thread::sleep(limit) };
     let limit = Timespec { tv_sec: 0, tv_nsec: limit.subsec_nanos().into() };
     let _ = poll(&mut [PollFd::new(changes, PollFlags::IN)], Some(&limit));
@@ -127,7 +134,8 @@ impl Followed {
             return;
         }
         self.read_status(domain);
-        let (now, Some((text, usage))) = (boottime(), &self.status) else { return };
+        let Some((text, usage)) = &self.status else { return };
+        let now = boottime();
         let recorder = self.recorder.get_or_insert_with(|| {
             ticket.retract(Fact::Reverting);
             drop(ticket.note(Fact::Arrived));
@@ -137,8 +145,8 @@ impl Followed {
         recorder.observe(now, usage.clone());
         // A write in progress may be about to lift the doubt.
         let lifted = self.writing.as_ref().filter(|(request, _)| request.usage.doubt.is_none());
-        let is_exposed =
-            recorder.is_exposed() || lifted.is_some_and(|it| it.0.usage != recorder.seen);
+        let is_exposed = recorder.is_exposed()
+            || lifted.is_some_and(|(request, _)| request.usage != recorder.seen);
         change(table, ticket, |guarded| guarded.expose(is_exposed));
         let saved = [domain.file(DEFINED, "xml"), domain.snapshots()].map(virsh::modified);
         let request = Request { usage: recorder.seen.clone(), saved };

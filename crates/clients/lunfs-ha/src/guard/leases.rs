@@ -29,7 +29,9 @@ const ABSENCE_MAX: Duration = Duration::from_secs(300);
 
 /// Returns when the mount point has no tickets.
 pub fn run(table: &Table, point: &Path) {
-    let (encoded, mut answered, mut roster) = (encode(point), boottime(), Publisher::default());
+    let encoded = encode(point);
+    let mut answered = boottime();
+    let mut roster = Publisher::default();
     loop {
         let all = locked(table);
         let own = all.values().filter(|guarded| guarded.ticket.order.point == encoded);
@@ -57,7 +59,8 @@ pub fn run(table: &Table, point: &Path) {
 }
 
 fn serve(table: &Table, ticket: &Ticket, answer: &Answer) {
-    let is_foreign = matches!(answer, Answer::Lease(it, _) if it.volume != ticket.order.volume);
+    let is_foreign =
+        matches!(answer, Answer::Lease(lease, _) if lease.volume != ticket.order.volume);
     if let Target::Proxmox(images) = &ticket.order.target {
         if let Answer::Fenced = answer {
             proxmox::kill_users(images, &ticket.order.point);
@@ -67,7 +70,9 @@ fn serve(table: &Table, ticket: &Ticket, answer: &Answer) {
         }
         return;
     }
-    let Some(has_ended) = locked(table).get(&ticket.id).map(|it| it.has_ended) else { return };
+    let Some(has_ended) = locked(table).get(&ticket.id).map(|guarded| guarded.has_ended) else {
+        return;
+    };
     match answer {
         Answer::Silent => {}
         Answer::Lease(..) if has_ended && !is_foreign => change_record(table, ticket, release),
@@ -90,10 +95,11 @@ fn observe(table: &Table, ticket: &Ticket, lease: &Lease, until: Instant) {
     }
 }
 
-/// Also ends the longer hold-off of a restart, and follows a change of the watchdog.
+/// Writes the current mount into the entry. That also ends the longer hold-off of a restart, and
+/// follows a change of the watchdog.
 fn regain(table: &Table, ticket: &Ticket, lease: &Lease, until: Instant) -> Result<()> {
-    let (records, mount) =
-        (Records::<Record>::find(&mounted_at(&ticket.order.point())?)?, mount_of(lease));
+    let records = Records::<Record>::find(&mounted_at(&ticket.order.point())?)?;
+    let mount = mount_of(lease);
     let [length, delay] = [lease.length_ms, ticket.order.delay_ms].map(Duration::from_millis);
     let hold_off = hold_off(length, delay, super::watchdog_timeout()?);
     let change = |record: &mut Record| {
@@ -104,7 +110,8 @@ fn regain(table: &Table, ticket: &Ticket, lease: &Lease, until: Instant) -> Resu
     if !is_holder {
         lose(table, ticket);
     }
-    if let Some(ward) = locked(table).get_mut(&ticket.id).and_then(|it| it.ward.as_mut()) {
+    if let Some(ward) = locked(table).get_mut(&ticket.id).and_then(|guarded| guarded.ward.as_mut())
+    {
         ward.regained(mount, is_holder);
         ward.observe(mount, until);
     }
@@ -125,8 +132,9 @@ fn release(table: &Table, ticket: &Ticket) -> Result<()> {
 pub(crate) fn remove_entry(ticket: &Ticket) -> Result<()> {
     let records = Records::<Record>::find(&mounted_at(&ticket.order.point())?)?;
     // A full volume may have refused the record, and would refuse it again.
-    let is_new =
-        |records: &Records<Record>| records.stamp(&ticket.order.lock).is_ok_and(|it| it.is_empty());
+    let is_new = |records: &Records<Record>| {
+        records.stamp(&ticket.order.lock).is_ok_and(|stamp| stamp.is_empty())
+    };
     let Some(records) = records.filter(|records| !is_new(records)) else { return Ok(()) };
     records.update(&ticket.order.lock, |record| {
         record.release(ticket.id);
@@ -141,12 +149,14 @@ fn forget(table: &Table, ticket: &Ticket) {
 
 /// Has the workload killed.
 pub(super) fn lose(table: &Table, ticket: &Ticket) {
-    if locked(table).get(&ticket.id).is_none_or(|it| it.ward.is_none_or(|ward| ward.is_lost)) {
+    let ward = locked(table).get(&ticket.id).and_then(|guarded| guarded.ward);
+    if ward.is_none_or(|ward| ward.is_lost) {
         return;
     }
     // First, so that the owner can tell why its workload has died.
     drop(ticket.note(Fact::Lost));
-    if let Some(ward) = locked(table).get_mut(&ticket.id).and_then(|it| it.ward.as_mut()) {
+    if let Some(ward) = locked(table).get_mut(&ticket.id).and_then(|guarded| guarded.ward.as_mut())
+    {
         ward.is_lost = true;
     }
 }
@@ -180,7 +190,8 @@ fn change_record(
 impl Guarded {
     fn hold(&self) -> Option<Hold> {
         let has_no_lease = self.ward?.verdict(boottime()) == Verdict::Freeze;
-        let is_frozen = has_no_lease && self.enforced.is_some() && self.ward?.lease_until.0 > 0;
+        let is_frozen =
+            has_no_lease && self.enforced.is_some() && self.ward?.lease_until > Instant(0);
         let name = self.ticket.order.lock.clone();
         (self.ward.is_some() && !self.has_ended).then_some(Hold { name, is_frozen })
     }

@@ -153,8 +153,10 @@ pub fn run(options: &Options<'_>) -> Result<()> {
     loop {
         let has_panicked = threads.iter().any(std::thread::JoinHandle::is_finished);
         let is_leaving = options.stop.load(Ordering::Relaxed) || has_panicked;
-        let (mut all, now, mut families) = (locked(&table), boottime(), None);
-        let enforce = |it: &mut Guarded| it.enforce(now, is_leaving, &mut families).err();
+        let mut all = locked(&table);
+        let now = boottime();
+        let mut families = None;
+        let enforce = |guarded: &mut Guarded| guarded.enforce(now, is_leaving, &mut families).err();
         let failures = all.values_mut().filter_map(enforce).count();
         idle_since = if all.is_empty() { idle_since } else { now };
         drop(all);
@@ -272,13 +274,13 @@ impl Guarded {
         match verdict {
             Verdict::Kill => cgroup.signal(Signal::KILL, families),
             // Children first: `su` stops itself when it finds its child stopped.
-            Verdict::Run => strays.iter().rev().try_for_each(|it| it.signal(Signal::CONT))?,
+            Verdict::Run => strays.iter().rev().try_for_each(|stray| stray.signal(Signal::CONT))?,
             Verdict::Freeze => {
                 strays.iter().try_for_each(Process::stop)?;
                 self.stopped = strays.iter().map(Process::id).collect();
             }
         }
-        match self.stopped.iter().all(|it| before.contains(it)) {
+        match self.stopped.iter().all(|pid| before.contains(pid)) {
             true => Ok(()),
             false => Err(io::ErrorKind::Interrupted.into()),
         }

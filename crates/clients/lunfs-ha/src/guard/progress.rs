@@ -42,7 +42,7 @@ struct Subject {
 struct Pass<'p> {
     volumes: Volumes,
     mounts: Vec<Mount>,
-    /// By mount point, with the time of each list.
+    /// The exports by mount point, with the time of each list.
     exports: &'p mut BTreeMap<PathBuf, (Vec<Export>, Instant)>,
 }
 
@@ -52,7 +52,7 @@ pub fn run(table: &Table) {
     loop {
         std::thread::sleep(INTERVAL);
         let subjects: Vec<_> = locked(table).values().filter_map(Subject::of).collect();
-        troubles.retain(|id, _| subjects.iter().any(|it| it.ticket.id == *id));
+        troubles.retain(|id, _| subjects.iter().any(|subject| subject.ticket.id == *id));
         exports.retain(|_, (_, at)| boottime().since(*at) < EXPORTS_VALID);
         if subjects.is_empty() {
             continue;
@@ -60,8 +60,10 @@ pub fn run(table: &Table) {
         let mounts = lunfs_sys::mounts().unwrap_or_default();
         let mut pass = Pass { volumes: Volumes::default(), mounts, exports: &mut exports };
         for mut subject in subjects {
-            subject.volumes.extend(subject.ticket.declared().iter().map(|it| decode(it).into()));
-            if subject.volumes.iter().any(|it| matches!(pass.volumes.answer(it), Answer::Fenced)) {
+            let declared = subject.ticket.declared();
+            subject.volumes.extend(declared.iter().map(|point| decode(point).into()));
+            let is_fenced = |point: &PathBuf| matches!(pass.volumes.answer(point), Answer::Fenced);
+            if subject.volumes.iter().any(is_fenced) {
                 leases::lose(table, &subject.ticket);
             }
             let trouble = troubles.entry(subject.ticket.id).or_default();
@@ -74,13 +76,13 @@ pub fn run(table: &Table) {
 }
 
 impl Subject {
-    fn of(it: &Guarded) -> Option<Subject> {
-        it.workload().filter(|_| !it.has_ended).map(|_| Subject {
-            ticket: it.ticket.clone(),
-            qemu: it.qemu.clone().filter(|qemu| !qemu.has_exited()),
-            volumes: it.volumes.clone(),
-            is_exposed: it.is_exposed,
-            is_thawed: it.enforced == Some(Verdict::Run),
+    fn of(guarded: &Guarded) -> Option<Subject> {
+        guarded.workload().filter(|_| !guarded.has_ended).map(|_| Subject {
+            ticket: guarded.ticket.clone(),
+            qemu: guarded.qemu.clone().filter(|qemu| !qemu.has_exited()),
+            volumes: guarded.volumes.clone(),
+            is_exposed: guarded.is_exposed,
+            is_thawed: guarded.enforced == Some(Verdict::Run),
         })
     }
 }
@@ -113,11 +115,12 @@ fn of_export(export: &Export) -> Option<Cause> {
 }
 
 impl Pass<'_> {
-    fn sample(&mut self, it: &Subject) -> Option<Cause> {
+    fn sample(&mut self, subject: &Subject) -> Option<Cause> {
         // Without the volume of its lock it is frozen, which others see as a silent host.
-        let mut others = it.volumes.iter().filter(|point| **point != it.ticket.order.point());
+        let mut others =
+            subject.volumes.iter().filter(|point| **point != subject.ticket.order.point());
         let fault = others.find_map(|point| self.volumes.fault(point, ""));
-        let Some((qemu, domain)) = it.qemu.as_ref().zip(it.ticket.order.domain()) else {
+        let Some((qemu, domain)) = subject.qemu.as_ref().zip(subject.ticket.order.domain()) else {
             return fault;
         };
         let status = domain.status().ok().flatten().unwrap_or_default();
@@ -128,15 +131,15 @@ impl Pass<'_> {
             return of_state(&xml);
         }
         let held = match () {
-            () if it.is_exposed => {
+            () if subject.is_exposed => {
                 Some((Kind::Unrecorded, "a change of its disks cannot be stored"))
             }
-            () if it.is_thawed && qemu.is_stopped() => {
+            () if subject.is_thawed && qemu.is_stopped() => {
                 Some((Kind::Paused, "a signal has stopped QEMU"))
             }
             () => None,
         };
-        let of_export = fault.is_none().then(|| self.export_trouble(it, qemu)).flatten();
+        let of_export = fault.is_none().then(|| self.export_trouble(subject, qemu)).flatten();
         let storage = self.dead_disk(qemu, &xml).or(fault).or(of_export);
         storage.or(held.map(|(kind, text)| Cause::new(kind, text))).or(of_state(&xml))
     }
@@ -152,21 +155,23 @@ impl Pass<'_> {
             let found =
                 statx(CWD, &descriptor, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).ok()?;
             let device = (found.stx_dev_major, found.stx_dev_minor);
-            let is_dead = |it: &Mount| {
-                let is_volume = it.kind == "fuse.lunfs";
-                is_volume && matches!(self.volumes.answer(&it.point), Answer::Dead | Answer::Fenced)
+            let is_dead = |mount: &Mount| {
+                let is_volume = mount.kind == "fuse.lunfs";
+                is_volume
+                    && matches!(self.volumes.answer(&mount.point), Answer::Dead | Answer::Fenced)
             };
             // Only then, since a daemon that hangs would hold this call.
-            let is_suspect = self.mounts.iter().find(|it| it.device == device).is_none_or(is_dead);
+            let is_suspect =
+                self.mounts.iter().find(|mount| mount.device == device).is_none_or(is_dead);
             let text = format!("its disk {} has lost its daemon", encode(disk));
             (is_suspect && statfs(&descriptor).err() == Some(Errno::NOTCONN))
                 .then(|| Cause::new(Kind::DeadDisk, text))
         })
     }
 
-    fn export_trouble(&mut self, it: &Subject, qemu: &Process) -> Option<Cause> {
+    fn export_trouble(&mut self, subject: &Subject, qemu: &Process) -> Option<Cause> {
         let open: BTreeSet<String> = qemu.open_files().map(|(_, path)| encode(path)).collect();
-        it.volumes.iter().find_map(|point| {
+        subject.volumes.iter().find_map(|point| {
             let list =
                 || control::poll(&mounted_at(point).ok()?, request::Exports, INTERVAL * 3).ok();
             let entry = self.exports.entry(point.clone());

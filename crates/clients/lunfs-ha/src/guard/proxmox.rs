@@ -47,12 +47,12 @@ pub(super) fn kill_users(images: &Path, point: &str) {
     // An export keeps its path when its disk moves, and one in a pool names no volume.
     let is_image =
         |file: &Path| file.ancestors().nth(2).and_then(Path::file_name) == images.file_name();
-    let is_lost = |file: &Path| match exports.iter().rfind(|it| it.point == file) {
+    let is_lost = |file: &Path| match exports.iter().rfind(|export| export.point == file) {
         Some(export) => export.source == point && (file.starts_with(&named) || is_image(file)),
         None => file.starts_with(images) || file.starts_with(&named),
     };
     let files = fs::read_dir(RUNNING).into_iter().flatten().flatten().map(|entry| entry.path());
-    for file in files.filter(|file| file.extension().is_some_and(|it| it == "pid")) {
+    for file in files.filter(|file| file.extension().is_some_and(|extension| extension == "pid")) {
         let qemu = Process::of_file(&file, &file.to_string_lossy());
         if let Some(qemu) = qemu.filter(|qemu| qemu.open_files().any(|(_, file)| is_lost(&file))) {
             let name = file.file_stem().unwrap_or_default().to_string_lossy();

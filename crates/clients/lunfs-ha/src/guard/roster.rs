@@ -15,7 +15,7 @@ use lunfs_sys::{boottime, locked};
 use super::{Guarded, Table};
 use crate::site::{Site, mount_of};
 
-/// After a failure, as on a full volume. Readers then go by the locks.
+/// The pause after a failed write, as on a full volume. Readers then go by the locks.
 const RETRY: Duration = Duration::from_secs(5);
 
 /// The roster of one mount point.
@@ -43,20 +43,20 @@ impl Guarded {
 impl Publisher {
     /// Starts a write if one is due. Returns whether there is nothing left to do for now.
     pub fn publish(&mut self, table: &Table, point: &Path, lease: &Lease) -> bool {
-        match self.writing.take_if(|it| it.is_finished()).map(JoinHandle::join) {
+        match self.writing.take_if(|thread| thread.is_finished()).map(JoinHandle::join) {
             Some(Ok(Ok(roster))) => self.written = Some(roster),
             Some(_) => self.next_try = boottime() + RETRY,
             None => {}
         }
         let mut roster = Roster { mount: mount_of(lease), ..Roster::default() };
-        let is_own = |it: &&Guarded| {
-            it.ticket.order.point() == point && it.ticket.order.volume == lease.volume
+        let is_own = |guarded: &&Guarded| {
+            guarded.ticket.order.point() == point && guarded.ticket.order.volume == lease.volume
         };
         for guarded in locked(table).values().filter(is_own) {
             roster.workloads.extend(guarded.workload().map(|name| (name.into(), guarded.cause())));
         }
         let is_current =
-            self.written.as_ref().map_or(roster.workloads.is_empty(), |it| *it == roster);
+            self.written.as_ref().map_or(roster.workloads.is_empty(), |written| *written == roster);
         if self.writing.is_none() && !is_current && boottime() >= self.next_try {
             let (site, poller) = (Site::for_records(point.into()), std::thread::current());
             let write = move || {

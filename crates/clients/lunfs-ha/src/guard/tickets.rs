@@ -43,13 +43,14 @@ impl Follower {
     pub fn scan(&mut self) -> io::Result<()> {
         let ids = Ticket::ids()?;
         for id in &ids {
-            let known = locked(&self.table).get(id).map(|it| it.ticket.clone());
+            let known = locked(&self.table).get(id).map(|guarded| guarded.ticket.clone());
             if let Some(ticket) = known.or_else(|| self.add(*id)) {
                 self.follow(&ticket);
             }
         }
         // A ticket that was deleted by hand leaves its workload guarded.
-        let all: Vec<_> = locked(&self.table).values().map(|it| it.ticket.clone()).collect();
+        let all: Vec<_> =
+            locked(&self.table).values().map(|guarded| guarded.ticket.clone()).collect();
         for ticket in all.iter().filter(|ticket| !ids.contains(&ticket.id)) {
             self.follow(ticket);
             if let Target::Proxmox(_) = ticket.order.target {
@@ -69,11 +70,12 @@ impl Follower {
     /// Leaves a running domain to its other ticket, whose verdict this one may have overridden.
     fn supersede(&mut self, ticket: &Ticket) {
         let mut all = locked(&self.table);
-        let own = all.get_mut(&ticket.id).filter(|it| !it.has_ended);
-        let is_new = own.map(|it| (it.qemu, it.has_ended) = (None, true)).is_some();
-        let same =
-            all.values_mut().filter(|it| is_new && it.ticket.order.target == ticket.order.target);
-        same.for_each(|it| it.enforced = None);
+        let own = all.get_mut(&ticket.id).filter(|guarded| !guarded.has_ended);
+        let is_new = own.map(|guarded| (guarded.qemu, guarded.has_ended) = (None, true)).is_some();
+        let same = all
+            .values_mut()
+            .filter(|guarded| is_new && guarded.ticket.order.target == ticket.order.target);
+        same.for_each(|guarded| guarded.enforced = None);
         drop(all);
         self.poll(ticket.order.point(), is_new);
     }
@@ -82,7 +84,9 @@ impl Follower {
         if ticket.is(Fact::Superseded) {
             return self.supersede(ticket);
         }
-        let state = |it: &Guarded| (it.ward, it.qemu.clone(), it.enforced, it.is_recorded);
+        let state = |guarded: &Guarded| {
+            (guarded.ward, guarded.qemu.clone(), guarded.enforced, guarded.is_recorded)
+        };
         let Some((ward, known, enforced, is_recorded)) =
             locked(&self.table).get(&ticket.id).map(state)
         else {
@@ -90,7 +94,8 @@ impl Follower {
         };
         // In this order: an owner notes its facts and starts its workload before it leaves.
         let is_owned = ticket.is_owned();
-        let (is_held, is_over) = (ward.is_some() || ticket.is(Fact::Held), ticket.is(Fact::Ended));
+        let is_held = ward.is_some() || ticket.is(Fact::Held);
+        let is_over = ticket.is(Fact::Ended);
         let found = known.is_none().then(|| attach(ticket)).flatten();
         let is_gone = match (&ticket.order.target, known.as_ref().or(found.as_ref())) {
             (Target::Proxmox(_), _) => false,
@@ -101,8 +106,8 @@ impl Follower {
                 qemu.is_none_or(|qemu| qemu.has_exited()) && (is_over || is_recorded)
             }
         };
-        let (is_new, is_lost) =
-            (is_held && ward.is_none(), ward.is_none() && ticket.is(Fact::Lost));
+        let is_new = is_held && ward.is_none();
+        let is_lost = ward.is_none() && ticket.is(Fact::Lost);
         if enforced == Some(Verdict::Run) && !ticket.is(Fact::Running) {
             drop(ticket.note(Fact::Running));
         }

@@ -1,4 +1,4 @@
-//! Keeps the agent's sight current. While no host announces a change, it reads nothing.
+//! Keeps the agent's observation current. While no host announces a change, it reads nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -23,19 +23,25 @@ use crate::{markers, merge, view};
 /// While some host announces nothing, all records are read at each tick for this long after a
 /// change.
 const ALERT: Duration = Duration::from_secs(15);
-/// Otherwise at this interval, as are the locks in doubt unless a start is near.
+/// The interval at which the locks in doubt are read unless a start is near, and all records while
+/// some host announces nothing.
 const CALM_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval at which all records are read, in case an announcement was lost.
 const SLOW_INTERVAL: Duration = Duration::from_secs(120);
 
-/// When a domain's config, snapshots and origin have last changed. Unless it runs steadily here,
-/// also the revision of the catalog.
-type Stamp = ([Option<SystemTime>; 3], Option<u64>);
+/// Differs when a domain must be reconciled again.
+#[derive(Clone, Copy, PartialEq)]
+struct Stamp {
+    /// When its config, snapshots and origin have last changed.
+    times: [Option<SystemTime>; 3],
+    /// The revision of the catalog, unless the domain runs steadily here.
+    revision: Option<u64>,
+}
 
 /// What was read, and when.
 #[derive(Default)]
 pub struct Reader {
-    /// Of the table and the catalog.
+    /// The stamps of the table and the catalog.
     stamps: Option<[Vec<u8>; 2]>,
     /// When the mounts, the table or the workloads here last changed.
     changed: Instant,
@@ -44,16 +50,16 @@ pub struct Reader {
     read: Option<Instant>,
     /// What each mount had announced before they were last read.
     announced: BTreeMap<MountId, u32>,
-    /// Some host announced nothing then.
+    /// Some host announced nothing when the records were last read.
     is_blind: bool,
     pub machines: Machines,
-    /// Those of the table.
+    /// The domains of the table.
     domains: BTreeMap<String, Domain>,
-    /// They are known, and the hook and the probe know them.
+    /// `domains` is current, and the hook and the probe know it.
     is_identified: bool,
-    /// Of each domain when its last `Reconcile` began.
+    /// The stamp of each domain when its last `Reconcile` began.
     reconciled: BTreeMap<String, Stamp>,
-    /// The same now.
+    /// The current stamp of each domain.
     stamped: BTreeMap<String, Stamp>,
 }
 
@@ -64,7 +70,7 @@ impl Reader {
     }
 
     pub fn begin_reconcile(&mut self, name: &str) {
-        self.reconciled.extend(self.stamped.get(name).map(|it| (name.into(), *it)));
+        self.reconciled.extend(self.stamped.get(name).map(|stamp| (name.into(), *stamp)));
     }
 
     /// Whether the other agents need regular reports.
@@ -87,15 +93,16 @@ impl Reader {
         lease: &Lease,
         is_eager: bool,
     ) -> Result<()> {
-        let (now, has_news) = (boottime(), view::set_lease(view, lease));
-        let changes = |it: &Peer| (mount_of_peer(it), it.record_changes.unwrap_or(0));
+        let now = boottime();
+        let has_news = view::set_lease(view, lease);
+        let changes = |peer: &Peer| (mount_of_peer(peer), peer.record_changes.unwrap_or(0));
         let announced: BTreeMap<_, _> = lease.mounts.iter().map(changes).collect();
         let has_written =
             |(mount, count): &(&MountId, &u32)| self.announced.get(mount).unwrap_or(&0) != *count;
         let mut writers: BTreeSet<_> =
-            announced.iter().filter(has_written).map(|it| *it.0).collect();
+            announced.iter().filter(has_written).map(|(mount, _)| *mount).collect();
         // The last changes of a mount may not have reached the board, or been read there.
-        writers.extend(self.announced.keys().filter(|it| !announced.contains_key(it)));
+        writers.extend(self.announced.keys().filter(|mount| !announced.contains_key(mount)));
         let is_blind = !are_changes_announced(lease);
         let is_due = self.read.is_none_or(|at| now.since(at) > SLOW_INTERVAL);
         let reads_all = is_due || (self.is_blind && !is_blind);
@@ -140,8 +147,10 @@ impl Reader {
     /// Learns the UUIDs of the table's domains, and tells the hook. A definition is read again only
     /// if libvirt has another UUID for its name.
     fn identify(&mut self, site: &Site, table: &Table) -> Result<()> {
-        let is_domain = |name: &String| table.workloads.get(name).is_some_and(|it| it.is_domain);
-        self.domains.retain(|name, it| is_domain(name) && it.has_uuid(&Domain::named(name).uuid));
+        let is_domain =
+            |name: &String| table.workloads.get(name).is_some_and(|workload| workload.is_domain);
+        self.domains
+            .retain(|name, domain| is_domain(name) && domain.has_uuid(&Domain::named(name).uuid));
         for name in table.workloads.keys().filter(|name| is_domain(name)) {
             if !self.domains.contains_key(name) {
                 // The start of a damaged one says so.
@@ -157,19 +166,24 @@ impl Reader {
     fn changed(&mut self, view: &View, tickets: &[Ticket]) -> BTreeSet<String> {
         let stamp = |(name, domain): (&String, &Domain)| {
             let files = [domain.file(DEFINED, "xml"), domain.snapshots(), merge::origin_of(name)];
-            let mut own = tickets.iter().filter(|it| workload_of(&it.order.lock) == Some(name));
-            let is_steady = own.any(|it| it.is(Fact::Attached) && !it.is(Fact::Reverting));
+            let mut own =
+                tickets.iter().filter(|ticket| workload_of(&ticket.order.lock) == Some(name));
+            let is_steady =
+                own.any(|ticket| ticket.is(Fact::Attached) && !ticket.is(Fact::Reverting));
             let times = files.map(virsh::modified);
-            (times[0].is_some() || is_steady)
-                .then(|| (name.clone(), (times, (!is_steady).then_some(view.catalog.revision))))
+            let [config, ..] = times;
+            let revision = (!is_steady).then_some(view.catalog.revision);
+            (config.is_some() || is_steady).then(|| (name.clone(), Stamp { times, revision }))
         };
         self.stamped = self.domains.iter().filter_map(stamp).collect();
         // One that runs elsewhere may be changed there.
         let (hosts, stamped) = (view.hosts(), &self.stamped);
-        let is_away = |name: &String, it: &Stamp| it.1.is_some() && hosts.contains_key(name);
-        self.reconciled.retain(|name, _| stamped.get(name).is_some_and(|it| !is_away(name, it)));
+        let is_away =
+            |name: &String, stamp: &Stamp| stamp.revision.is_some() && hosts.contains_key(name);
+        self.reconciled
+            .retain(|name, _| stamped.get(name).is_some_and(|stamp| !is_away(name, stamp)));
         let changed =
-            self.stamped.iter().filter(|(name, it)| self.reconciled.get(*name) != Some(it));
+            self.stamped.iter().filter(|(name, stamp)| self.reconciled.get(*name) != Some(stamp));
         changed.map(|(name, _)| name.clone()).collect()
     }
 
@@ -182,7 +196,7 @@ impl Reader {
         let mut found = BTreeMap::new();
         for ticket in tickets {
             let name =
-                workload_of(&ticket.order.lock).filter(|it| table.workloads.contains_key(*it));
+                workload_of(&ticket.order.lock).filter(|name| table.workloads.contains_key(*name));
             let Some(name) = name else { continue };
             let (has_process, is_abandoned) = match &ticket.order.target {
                 Target::Cgroup(cgroup) => (!cgroup.is_empty(), false),
@@ -200,41 +214,41 @@ impl Reader {
 }
 
 impl Agent<'_, '_> {
-    /// Brings the sight up to date.
-    pub(super) fn look(&mut self, lease: &Lease) -> Result<()> {
+    /// Brings the observation up to date.
+    pub(super) fn observe(&mut self, lease: &Lease) -> Result<()> {
         let site = self.site;
-        if self.sight.view.volume != lease.volume {
+        if self.observation.view.volume != lease.volume {
             (self.reader, self.published) = Default::default();
         }
-        let (reader, view) = (&mut self.reader, &mut self.sight.view);
+        let (reader, view) = (&mut self.reader, &mut self.observation.view);
         reader.read_volume(site, view, lease, self.rules.is_eager())?;
         if !reader.is_identified && !view.is_copy() {
             reader.identify(site, &view.table)?;
             self.probe.update(&view.table, &view.catalog, &reader.domains);
             reader.is_identified = true;
         }
-        self.sight.mount = mount_of(lease);
+        self.observation.mount = mount_of(lease);
         self.take_name(lease)?;
-        self.look_here(lease)
+        self.observe_machine(lease)
     }
 
-    fn look_here(&mut self, lease: &Lease) -> Result<()> {
+    fn observe_machine(&mut self, lease: &Lease) -> Result<()> {
         let mut tickets = Ticket::all_of(&self.site.point)?;
         tickets.retain(|ticket| ticket.is(Fact::Held) && ticket.order.volume == lease.volume);
-        let found = self.reader.find(&self.sight.view.table, &tickets);
-        if std::mem::replace(&mut self.sight.found, found) != self.sight.found {
+        let found = self.reader.find(&self.observation.view.table, &tickets);
+        if std::mem::replace(&mut self.observation.found, found) != self.observation.found {
             self.reader.changed = boottime();
         }
-        self.sight.changed = self.reader.changed(&self.sight.view, &tickets);
+        self.observation.changed = self.reader.changed(&self.observation.view, &tickets);
         for ticket in &tickets {
             let needs = workload_of(&ticket.order.lock)
-                .and_then(|it| self.sight.view.catalog.needs.get(it));
+                .and_then(|name| self.observation.view.catalog.needs.get(name));
             // It may just have ended.
             drop(needs.map(|needs| ticket.declare(&needs.declared)));
         }
-        let needed = self.rules.locks_needed(&self.sight.view, &self.sight.found);
-        view::read_locks(self.site, &mut self.sight.view, needed)?;
-        self.sight.now = boottime();
+        let needed = self.rules.locks_needed(&self.observation.view, &self.observation.found);
+        view::read_locks(self.site, &mut self.observation.view, needed)?;
+        self.observation.now = boottime();
         Ok(())
     }
 }
