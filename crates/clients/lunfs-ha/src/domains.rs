@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_client::location::mounted_at;
 use lunfs_rules::ha::lock::{Mode, Outcome};
-use lunfs_rules::ha::records::{Needs, Wanted, Workload};
+use lunfs_rules::ha::records::{Needs, Table, Wanted, Workload};
 use lunfs_rules::ha::rehoming::NewHome;
 use lunfs_sys::text::decode;
 
@@ -91,7 +91,7 @@ pub fn hook(call: &Call<'_>, launch: Launch) -> Result<()> {
     if call.operation == "prepare" {
         ensure_not_renamed(&domain)?;
     }
-    let marked = crate::table::name(name).ok().and_then(|name| markers::point_of(&name));
+    let marked = crate::table::name(name).map_or(Ok(None), |name| markers::point_of(&name))?;
     let Some(site) = marked.map(|point| home_of(Site::new(point, launch), name)) else {
         // `ha remove` leaves a running domain its ticket, which the guard ends.
         return Ok(());
@@ -117,14 +117,24 @@ pub fn hook(call: &Call<'_>, launch: Launch) -> Result<()> {
     }
 }
 
-/// Follows the records of a workload that have moved, until the agent here marks it anew.
+/// Follows the records of a workload that have moved, until the agent here marks it anew. After an
+/// error it stays with the marked volume, whose records then admit or refuse the start.
 fn home_of(site: Site, name: &str) -> Site {
-    let is_listed = || site.table().is_ok_and(|table| table.workloads.contains_key(name));
     let home = site.catalog().ok().and_then(|catalog| catalog.new_home).unwrap_or_default();
-    match home.moved.get(name).filter(|_| !home.leaving.contains_key(name) && !is_listed()) {
+    match moved_to(&home, name, || site.table()) {
         Some(point) => Site::new(decode(point).into(), site.launch),
         None => site,
     }
+}
+
+/// The new mount point of a workload that is known not to be in the old table again.
+fn moved_to<'h>(
+    home: &'h NewHome,
+    name: &str,
+    table: impl Fn() -> Result<Table>,
+) -> Option<&'h String> {
+    let is_unlisted = || table().is_ok_and(|table| !table.workloads.contains_key(name));
+    home.moved.get(name).filter(|_| !home.leaving.contains_key(name) && is_unlisted())
 }
 
 /// Refuses a workload whose records are moving: neither lock would keep other machines from
@@ -136,10 +146,11 @@ fn ensure_not_moving(site: &Site, name: &str) -> Result<()> {
     bail!("{name} is under HA, and its records are moving to {point}; see `lunfs ha status`")
 }
 
-/// Refuses a domain after `virsh domrename`, which would run beside its workload.
+/// Refuses a domain after `virsh domrename`, which would run beside its workload. An unreadable
+/// definition refuses it too.
 fn ensure_not_renamed(Domain { name, uuid }: &Domain) -> Result<()> {
-    let Some(old) = markers::name_of(uuid).filter(|old| old != name) else { return Ok(()) };
-    let Some(site) = markers::point_of(&old).map(Site::for_records) else { return Ok(()) };
+    let Some(old) = markers::name_of(uuid)?.filter(|old| old != name) else { return Ok(()) };
+    let Some(site) = markers::point_of(&old)?.map(Site::for_records) else { return Ok(()) };
     ensure!(
         site.read::<Definition>(&old).is_ok_and(|stored| stored.uuid() != *uuid),
         "{name} is under HA as {old}, and this definition may have old disks; run `lunfs ha start \
@@ -285,4 +296,37 @@ fn release(site: &Site, ticket: &Ticket, call: &Call<'_>) -> Result<()> {
         ticket.note(Fact::Ended)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_needs::test_needs;
+
+    use super::*;
+
+    /// The hook took such a domain for one outside HA, and let it start without its lock.
+    #[test_needs(root)]
+    fn a_domain_whose_marker_cannot_be_read_does_not_start() {
+        let xml = "<domain><uuid>1</uuid></domain>";
+        let prepare = |name| {
+            let call = Call { name, operation: "prepare", reason: "-", xml };
+            hook(&call, || Err(std::io::ErrorKind::Unsupported.into()))
+        };
+        fs::create_dir_all(markers::path_of("vm")).unwrap();
+        assert!(prepare("vm").is_err());
+        prepare("other").unwrap();
+        fs::create_dir_all("/var/lib/lunfs/uuids/1").unwrap();
+        assert!(prepare("other").is_err());
+    }
+
+    /// A workload that had been added again was looked up on the volume that it had once moved to.
+    #[test]
+    fn the_hook_follows_a_move_only_if_the_old_table_lacks_the_workload() {
+        let home = NewHome { moved: [("vm".into(), "/new".into())].into(), ..NewHome::default() };
+        let listed =
+            Table { workloads: [("vm".into(), Workload::default())].into(), ..Table::default() };
+        assert_eq!(moved_to(&home, "vm", || Ok(Table::default())).unwrap(), "/new");
+        assert_eq!(moved_to(&home, "vm", || Ok(listed.clone())), None);
+        assert_eq!(moved_to(&home, "vm", || bail!("no answer")), None);
+    }
 }

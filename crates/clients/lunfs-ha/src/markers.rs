@@ -11,7 +11,7 @@ use lunfs_sys::text::{decode, encode};
 
 use crate::site::Site;
 use crate::view;
-use crate::virsh::{Domain, names_in};
+use crate::virsh::{Domain, names_in, read_note};
 
 /// A file for each domain, with its mount point.
 const NAMES: &str = "/var/lib/lunfs/ha";
@@ -23,14 +23,15 @@ pub(crate) fn path_of(name: &str) -> PathBuf {
     Path::new(NAMES).join(name)
 }
 
-/// The mount point of the workload with this name.
-pub(crate) fn point_of(name: &str) -> Option<PathBuf> {
-    Some(decode(&fs::read_to_string(path_of(name)).ok()?).into())
+/// The mount point of the workload with this name, if it is under HA.
+pub(crate) fn point_of(name: &str) -> Result<Option<PathBuf>> {
+    Ok(read_note(&path_of(name))?.map(|text| decode(&text).into()))
 }
 
 /// The name that a workload with this UUID has or had.
-pub(crate) fn name_of(uuid: &str) -> Option<String> {
-    fs::read_to_string(Path::new(UUIDS).join(lunfs_client::records::name(uuid).ok()?)).ok()
+pub(crate) fn name_of(uuid: &str) -> Result<Option<String>> {
+    let Ok(file) = lunfs_client::records::name(uuid) else { return Ok(None) };
+    read_note(&Path::new(UUIDS).join(file))
 }
 
 fn write(dir: &str, name: &str, text: &str) -> Result<()> {
@@ -43,18 +44,22 @@ fn write(dir: &str, name: &str, text: &str) -> Result<()> {
 }
 
 /// The mount point of another volume whose domain has this name on this machine.
-pub fn rival(site: &Site, name: &str) -> Option<PathBuf> {
-    let other = Site::for_records(point_of(name).filter(|point| *point != site.point)?);
-    let is_other = other.lease().ok()?.volume != site.lease().ok()?.volume;
-    let has_domain = is_other && other.table().ok()?.workloads.get(name)?.is_domain;
-    (has_domain && view::ensure_no_copy(&other).is_ok()).then_some(other.point)
+pub fn rival(site: &Site, name: &str) -> Result<Option<PathBuf>> {
+    let Some(point) = point_of(name)?.filter(|point| *point != site.point) else { return Ok(None) };
+    let other = Site::for_records(point);
+    let Some(lease) = other.lease_if_served()? else { return Ok(None) };
+    let has_domain = lease.volume != site.lease()?.volume
+        && other.table()?.workloads.get(name).is_some_and(|workload| workload.is_domain);
+    Ok((has_domain && !view::is_copy(&other)?).then_some(other.point))
 }
 
 /// Makes the hook know a domain, unless its name is taken.
 pub fn mark(site: &Site, domain: &Domain) -> Result<()> {
-    if rival(site, &domain.name).is_some() {
-        return Ok(());
-    }
+    if rival(site, &domain.name)?.is_some() { Ok(()) } else { write_marks(site, domain) }
+}
+
+/// Makes the hook know a domain that has no [`rival`].
+pub(crate) fn write_marks(site: &Site, domain: &Domain) -> Result<()> {
     write(NAMES, &domain.name, &encode(&site.point))?;
     lunfs_client::records::name(&domain.uuid)
         .map_or(Ok(()), |uuid| write(UUIDS, &uuid, &domain.name))
@@ -65,12 +70,14 @@ pub fn unmark_others(site: &Site, table: &Table) -> Result<()> {
     let is_domain =
         |name: &str| table.workloads.get(name).is_some_and(|workload| workload.is_domain);
     let home = site.catalog()?.new_home.unwrap_or_default();
+    // A marker that cannot be read or removed stays. It only makes the hook read the table.
     let is_gone = |name: &String| {
-        !is_domain(name) && !home.knows(name) && point_of(name).as_ref() == Some(&site.point)
+        let is_own = || matches!(point_of(name), Ok(Some(point)) if point == site.point);
+        !is_domain(name) && !home.knows(name) && is_own()
     };
-    for name in names_in(NAMES, "").into_iter().filter(is_gone) {
-        let own =
-            names_in(UUIDS, "").into_iter().filter(|uuid| name_of(uuid).as_ref() == Some(&name));
+    for name in names_in(NAMES, "").unwrap_or_default().into_iter().filter(is_gone) {
+        let uuids = names_in(UUIDS, "").unwrap_or_default().into_iter();
+        let own = uuids.filter(|uuid| matches!(name_of(uuid), Ok(Some(of)) if of == name));
         own.for_each(|uuid| drop(fs::remove_file(Path::new(UUIDS).join(uuid))));
         drop(fs::remove_file(path_of(&name)));
     }

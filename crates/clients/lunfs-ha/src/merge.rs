@@ -2,10 +2,11 @@
 //! The guard, the hook and the agent all come here, one at a time. Only `define` calls libvirt.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use lunfs_rules::ha::definition::{Disks, Origin, Refusal, Sources, Version};
 use lunfs_rules::ha::lock::{Entry, Record};
 use lunfs_sys::replace::{Outlives, replace};
@@ -58,11 +59,16 @@ impl<'d> Local<'d> {
         Ok(Local { domain, config: domain.config()?, _lock })
     }
 
-    fn origin(&self, stored: &Version) -> Option<Origin> {
-        let text = fs::read_to_string(origin_of(&self.domain.name)).ok()?;
+    /// `None`: nothing was noted, or a crash has torn the file.
+    fn origin(&self, stored: &Version) -> Result<Option<Origin>> {
+        let Some(text) = virsh::read_note(&origin_of(&self.domain.name))? else { return Ok(None) };
         // 0.4.0 has noted only the checksum of the stored definition.
         let is_old = text == format!("{:08x}", stored.sum);
-        if is_old { Some(Origin::new(stored, stored)) } else { serde_json::from_str(&text).ok() }
+        Ok(if is_old {
+            Some(Origin::new(stored, stored))
+        } else {
+            serde_json::from_str(&text).ok()
+        })
     }
 
     fn note(&self, origin: &Origin) -> Result<()> {
@@ -86,22 +92,31 @@ impl<'d> Local<'d> {
         &self,
         stored: &str,
         live: Option<&Disks>,
-        decide: impl FnOnce(Sources<'_>, Option<&Origin>) -> R,
+        decide: impl FnOnce(Sources<'_>, Result<Option<Origin>>) -> Result<R>,
     ) -> Result<R> {
         let (stored, config) = (version(stored)?, self.config.as_deref().map(version).transpose()?);
         let sources = Sources { stored: &stored, config: config.as_ref(), live, is_running: false };
-        Ok(decide(sources, self.origin(&stored).as_ref()))
+        decide(sources, self.origin(&stored))
     }
 
-    /// Changes `stored`, and returns the origin that follows.
+    /// Changes `stored`, and returns the origin to note.
     fn merge(&self, stored: &mut Definition, seen: &Seen<'_>) -> Result<Option<Origin>> {
         let is_running = seen.is_running;
         let live = seen.live.map(Xml::parse).transpose()?;
         let disks = live.as_ref().map(Xml::disks);
-        let merge = |sources: Sources<'_>, origin: Option<&Origin>| {
-            Sources { is_running, ..sources }.merge(origin)
-        };
-        let merge = self.decide(&stored.xml, disks.as_ref(), merge)?;
+        let (merge, is_origin_read) =
+            self.decide(&stored.xml, disks.as_ref(), |sources, origin| {
+                let sources = Sources { is_running, ..sources };
+                match origin {
+                    Ok(origin) => Ok((sources.merge(origin.as_ref()), true)),
+                    // The live disks are stored without it, since the guest is frozen until then.
+                    Err(error) if live.is_some() => {
+                        warn(&self.domain.name, Err(error));
+                        Ok((sources.merge(None), false))
+                    }
+                    Err(error) => Err(error),
+                }
+            })?;
         if seen.ticket.is_some() {
             stored.doubt = seen.doubt.clone();
         }
@@ -109,7 +124,9 @@ impl<'d> Local<'d> {
         let config = self.config.as_deref().map(Xml::parse).transpose()?;
         let old = Xml::parse(&stored.xml)?;
         stored.xml = Xml::merged([Some(&old), config.as_ref(), live.as_ref()], &merge)?;
-        Ok(Some(Origin { stored: version(&stored.xml)?.sum, ..merge.origin }))
+        let origin = Origin { stored: version(&stored.xml)?.sum, ..merge.origin };
+        // An unread origin stays, since it may tell of an edit.
+        Ok(is_origin_read.then_some(origin))
     }
 }
 
@@ -184,7 +201,7 @@ fn mirror(ticket: &Ticket, name: &str, old: &Definition, new: &Definition) -> Re
             && other.is(Fact::Held)
             && !other.is(Fact::Superseded)
     };
-    for twin in Ticket::ids()?.into_iter().filter_map(Ticket::read).filter(is_twin) {
+    for twin in Ticket::all()?.into_iter().filter(is_twin) {
         let site = Site::for_records(twin.order.point());
         if site.read::<Definition>(name)? == *old && is_current(&site, name, &twin, true)? {
             site.replace(name, new.clone())?;
@@ -273,8 +290,10 @@ pub(crate) fn update_ended(
 
 /// Replaces the stored definition by one of this machine's libvirt.
 pub fn replace_stored(site: &Site, domain: &Domain, xml: &str) -> Result<()> {
+    let name = &domain.name;
+    ensure!(domain.has_uuid(&Xml::parse(xml)?.uuid()), "that is not the definition of {name}");
     let local = Local::lock(domain)?;
-    site.replace(&domain.name, Definition { xml: xml.into(), ..Definition::default() })?;
+    site.replace(name, Definition { xml: xml.into(), ..Definition::default() })?;
     local.note_equal(xml)?;
     drop(local);
     let live = domain.status()?.filter(|_| domain.is_running());
@@ -290,21 +309,26 @@ pub(crate) fn define(domain: &Domain, stored: &Definition) -> Result<()> {
 
 /// Whether this machine's config is to be replaced.
 pub(crate) fn is_behind(domain: &Domain, stored: &Definition, is_running: bool) -> Result<bool> {
-    Local::lock(domain)?
-        .decide(&stored.xml, None, |sources, origin| sources.is_behind(origin, is_running))
+    Local::lock(domain)?.decide(&stored.xml, None, |sources, origin| {
+        Ok(sources.is_behind(origin?.as_ref(), is_running))
+    })
 }
 
 /// Makes no config of this machine count as an edit, since a migration may replace it.
 pub(crate) fn forget(domain: &Domain) -> Result<()> {
     let _local = Local::lock(domain)?;
-    drop(fs::remove_file(origin_of(&domain.name)));
-    Ok(())
+    let path = origin_of(&domain.name);
+    match fs::remove_file(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| format!("cannot remove {}", path.display())),
+    }
 }
 
 /// Fails unless `starting` is the stored definition.
 pub(crate) fn admit(domain: &Domain, stored: &Definition, starting: &Xml<'_>) -> Result<()> {
     let (name, disks) = (&domain.name, starting.disks());
-    let admit = |sources: Sources<'_>, origin: Option<&Origin>| sources.admit(origin);
+    let admit =
+        |sources: Sources<'_>, origin: Result<Option<Origin>>| Ok(sources.admit(origin?.as_ref()));
     let why = match Local::lock(domain)?.decide(&stored.xml, Some(&disks), admit)? {
         Ok(()) => return Ok(()),
         Err(Refusal::Disk(target)) => format!("has another disk as {target}"),
@@ -314,4 +338,47 @@ pub(crate) fn admit(domain: &Domain, stored: &Definition, starting: &Xml<'_>) ->
         "{name} is under HA, and its definition on this machine {why} than the stored one; start \
          that with `lunfs ha start {name}`, or replace it with `lunfs ha add --redefine {name}`"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_needs::test_needs;
+
+    use super::*;
+
+    fn xml(disk: &str, memory: u32) -> String {
+        format!(
+            "<domain><memory>{memory}</memory><devices><disk><source file='/m/{disk}'/>\
+             <target dev='vda'/></disk></devices></domain>"
+        )
+    }
+
+    /// An edited config counted as outdated, and the agent replaced it by the stored definition.
+    #[test_needs(root)]
+    fn an_unreadable_origin_discards_no_edit_and_holds_back_no_live_disk() {
+        let domain = &Domain { name: "vm".into(), ..Domain::default() };
+        let _lock = DomainLock::acquire(domain).unwrap();
+        let local = Local { domain, config: Some(xml("old", 2)), _lock };
+        let mut stored = Definition { xml: xml("old", 1), ..Definition::default() };
+        fs::create_dir_all(origin_of("vm")).unwrap();
+        assert!(local.merge(&mut stored, &Seen::default()).is_err());
+
+        let live = xml("new", 1);
+        let seen = Seen { live: Some(&live), is_running: true, ..Seen::default() };
+        assert_eq!(local.merge(&mut stored, &seen).unwrap(), None);
+        assert_eq!(stored.xml, live);
+
+        fs::remove_dir(origin_of("vm")).unwrap();
+        fs::write(origin_of("vm"), [0xff]).unwrap();
+        assert_eq!(local.merge(&mut stored, &Seen::default()).unwrap(), None);
+    }
+
+    /// The config that a migration brings would have been stored as an edit.
+    #[test_needs(root)]
+    fn an_origin_that_cannot_be_removed_refuses_a_migration() {
+        let domain = &Domain { name: "lunfs-test".into(), ..Domain::default() };
+        forget(domain).unwrap();
+        fs::create_dir_all(origin_of(&domain.name)).unwrap();
+        assert!(forget(domain).is_err());
+    }
 }

@@ -19,6 +19,16 @@ pub struct Process {
 /// The children of all processes. It reads no file that may block.
 pub struct Families(BTreeMap<u32, Vec<u32>>);
 
+/// The text of a file; empty if the file or its process is gone.
+fn read_unless_gone(path: &Path) -> io::Result<String> {
+    match fs::read(path) {
+        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::NOENT | Errno::SRCH)) => {
+            Ok(String::new())
+        }
+        bytes => Ok(String::from_utf8_lossy(&bytes?).into()),
+    }
+}
+
 impl Families {
     pub fn scan() -> Families {
         let mut children: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -40,38 +50,40 @@ impl Families {
         let is_descendant = |pid: &&u32| {
             lunfs_sys::process::parent_of(**pid).is_some_and(|parent| all.contains(&parent))
         };
-        all[members.len()..]
-            .iter()
-            .filter(is_descendant)
-            .filter_map(|pid| Process::open(*pid))
-            .collect()
+        let strays = all[members.len()..].iter().filter(is_descendant);
+        strays.filter_map(|pid| Process::open(*pid).ok().flatten()).collect()
     }
 }
 
 impl Process {
     /// The process with this ID, unless it has exited.
-    pub fn open(pid: u32) -> Option<Process> {
-        let pid = Pid::from_raw(pid.try_into().ok()?)?;
-        let process = Process { pid, handle: pidfd_open(pid, PidfdFlags::empty()).ok()? };
-        (!process.has_exited()).then_some(process)
+    pub fn open(pid: u32) -> io::Result<Option<Process>> {
+        let Some(pid) = pid.try_into().ok().and_then(Pid::from_raw) else { return Ok(None) };
+        let process = match pidfd_open(pid, PidfdFlags::empty()) {
+            // The ID is free, or a thread has it now.
+            Err(Errno::SRCH | Errno::INVAL | Errno::NOENT) => return Ok(None),
+            handle => Process { pid, handle: handle? },
+        };
+        Ok((!process.has_exited()).then_some(process))
     }
 
     /// The process of a PID file. It must have an argument that starts with `argument`, since the
     /// file may be stale.
-    pub fn of_file(file: &Path, argument: &str) -> Option<Process> {
-        let process = Process::open(fs::read_to_string(file).ok()?.trim().parse().ok()?)?;
-        let is_meant = process.arguments().iter().any(|word| word.starts_with(argument));
-        (is_meant && !process.has_exited()).then_some(process)
+    pub fn of_file(file: &Path, argument: &str) -> io::Result<Option<Process>> {
+        let Ok(pid) = read_unless_gone(file)?.trim().parse() else { return Ok(None) };
+        let Some(process) = Process::open(pid)? else { return Ok(None) };
+        let is_meant = process.arguments()?.iter().any(|word| word.starts_with(argument));
+        Ok((is_meant && !process.has_exited()).then_some(process))
     }
 
-    fn arguments(&self) -> Vec<String> {
-        let line = fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
-        String::from_utf8_lossy(&line).split('\0').map(Into::into).collect()
+    fn arguments(&self) -> io::Result<Vec<String>> {
+        let line = read_unless_gone(format!("/proc/{}/cmdline", self.pid).as_ref())?;
+        Ok(line.split('\0').map(Into::into).collect())
     }
 
     /// The value of an option on its command line.
-    pub fn argument_after(&self, option: &str) -> Option<String> {
-        self.arguments().into_iter().skip_while(|word| word != option).nth(1)
+    pub fn argument_after(&self, option: &str) -> io::Result<Option<String>> {
+        Ok(self.arguments()?.into_iter().skip_while(|word| word != option).nth(1))
     }
 
     /// Its ID.
@@ -116,5 +128,31 @@ impl Process {
             threads.into_iter().for_each(|thread| lunfs_sys::stop_thread(self.pid, thread));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_harness::Scratch;
+
+    use super::*;
+
+    /// A QEMU that could not be looked up counted as ended, and so could lose its lock.
+    #[test]
+    fn a_missing_or_stale_pid_file_names_no_process_and_an_unreadable_one_is_an_error() {
+        let dir = Scratch::dir("pid-file");
+        let file = dir.path().join("vm.pid");
+        assert!(Process::of_file(&file, "").unwrap().is_none());
+        let own = std::process::id().to_string();
+        for (text, argument, is_found) in [
+            (&*own, "", true),
+            (&own, "guest=vm,", false),
+            ("2147483647", "", false),
+            ("", "", false),
+        ] {
+            fs::write(&file, text).unwrap();
+            assert_eq!(Process::of_file(&file, argument).unwrap().is_some(), is_found, "{text}");
+        }
+        assert!(Process::of_file(dir.path(), "").is_err());
     }
 }

@@ -72,7 +72,7 @@ pub struct Reaper {
 impl Reaper {
     /// Makes this process the reaper of a ticket.
     pub fn new(id: u64) -> Result<Reaper> {
-        let ticket = Ticket::read(id).context("its ticket is gone")?;
+        let ticket = Ticket::read(id)?.context("its ticket is gone")?;
         let words: Vec<String> = serde_json::from_slice(&fs::read(ticket.attachment(COMMAND))?)?;
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         // `pkill lunfs` must not end it.

@@ -82,12 +82,16 @@ pub fn begin(old: &Site, new: &Site) -> Result<()> {
 /// once that has left its table.
 fn ensure_machines_follow(old: &Site, new: &Site) -> Result<()> {
     let (ours, theirs) = (view::read(old)?, view::read(new)?);
-    if let Some(Report { host, .. }) =
-        ours.reports.iter().find(|report| report.version < AGENT_VERSION)
-    {
-        bail!(
-            "host {host} has an older agent: upgrade it, or `lunfs ha forget` it; nothing was done"
-        );
+    // The view leaves out a report that cannot be read, which may be that of such an agent.
+    if let Some(reports) = old.find::<Report>()? {
+        for name in reports.names()? {
+            let Report { host, version, .. } = reports.read(&name)?;
+            ensure!(
+                host.is_empty() || version >= AGENT_VERSION,
+                "host {host} has an older agent: upgrade it, or `lunfs ha forget` it; nothing was \
+                 done"
+            );
+        }
     }
     let agents = |view: &View| view.reports.iter().filter(|report| view.is_current(report)).count();
     let (before, after, point) = (agents(&ours), agents(&theirs), new.point.display());
@@ -107,8 +111,8 @@ pub fn abort(old: &Site) -> Result<()> {
 pub fn give_up(old: &Site, name: &str) -> Result<()> {
     let mut home = old.catalog()?.new_home.unwrap_or_default();
     let Some(workload) = home.leaving.remove(name) else { return Ok(()) };
-    let lease = Site::for_records(decode(&home.point).into()).lease();
-    let is_there = lease.is_ok_and(|lease| lease.volume == home.volume && lease.left_ms > 0);
+    let lease = Site::for_records(decode(&home.point).into()).lease_if_served()?;
+    let is_there = lease.is_some_and(|lease| lease.volume == home.volume && lease.left_ms > 0);
     ensure!(
         !is_there && !home.is_active,
         "{name} is moving to {}; nothing was done. If that is lost, abort the move first",
@@ -132,8 +136,7 @@ pub fn work(old: &Site) -> Result<BTreeMap<String, String>> {
     let new = &Site::new(decode(&home.point).into(), old.launch);
     let mut left = BTreeMap::new();
     for name in home.pending(&table) {
-        let uuid = old.read::<Definition>(&name).unwrap_or_default().uuid();
-        let moved = Move { old, new, domain: Domain { name: name.clone(), uuid } }.run();
+        let moved = old.stored_domain(&name).and_then(|domain| Move { old, new, domain }.run());
         left.extend(moved.err().map(|why| (name, format!("{why:#}"))));
     }
     if left.is_empty() && home.is_active {
@@ -200,10 +203,7 @@ impl Move<'_> {
                 RehomingStep::Copy => self.copy(),
                 RehomingStep::Guard => self.guard(ticket),
                 RehomingStep::Confirm => self.confirm(),
-                RehomingStep::Release => {
-                    ticket.note(Fact::Superseded)?;
-                    wait_for_guard(|| Ticket::read(ticket.id).is_none())
-                }
+                RehomingStep::Release => self.release(ticket),
                 RehomingStep::List => self.list(),
                 RehomingStep::Forget => self.forget(),
             }?;
@@ -292,6 +292,13 @@ impl Move<'_> {
         change_home(self.old, |home| Ok(home.confirmed.insert(name.clone()))).map(drop)
     }
 
+    /// Has the guard release the old lock of the running domain.
+    fn release(&self, old: &Ticket) -> Result<()> {
+        ensure!(self.ticket_on(self.new)?.is_some(), "it does not run under its new lock");
+        old.note(Fact::Superseded)?;
+        wait_for_guard(|| matches!(Ticket::read(old.id), Ok(None)))
+    }
+
     fn list(&self) -> Result<()> {
         let (name, workload) = (self.domain.name.clone(), self.leaving()?);
         let add = |table: &mut Table| Ok(table.workloads.entry(name).or_insert(workload).is_domain);
@@ -302,8 +309,9 @@ impl Move<'_> {
         let name = &self.domain.name;
         self.old.change_catalog(|catalog| {
             let home = catalog.new_home.get_or_insert_default();
+            // Until then, the old definition is the one that counts.
+            ensure!(home.confirmed.remove(name), "it has just been removed");
             home.leaving.remove(name);
-            home.confirmed.remove(name);
             home.moved.insert(name.clone(), home.point.clone());
             Ok(catalog.needs.remove(name))
         })?;

@@ -17,6 +17,7 @@ use lunfs_rules::ha::lock::Presence;
 use lunfs_rules::{Instant, Stored};
 use lunfs_sys::run::cause;
 use lunfs_sys::{boottime, locked};
+use rustix::io::Errno;
 
 /// The time limit of a request that may read a slot.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,7 +42,7 @@ pub struct Site {
 pub(crate) enum Answer {
     /// A daemon runs, with a lease until then.
     Lease(Lease, Instant),
-    /// It is slow or stopped.
+    /// It is slow or stopped, or cannot be asked for now.
     Silent,
     /// It has died.
     Dead,
@@ -53,7 +54,11 @@ pub(crate) enum Answer {
 
 /// Asks the daemon of a mount point for its lease, which that has in memory.
 pub(crate) fn ask(point: &Path, holds: Option<Vec<Hold>>, timeout: Duration) -> Answer {
-    let Ok(mount) = mounted_at(point) else { return Answer::Unmounted };
+    let mount = match control::containing_mount(point) {
+        Ok(Some(mount)) if mount.point == point => mount,
+        Ok(_) => return Answer::Unmounted,
+        Err(_) => return Answer::Silent,
+    };
     let sent = boottime();
     match control::poll(&mount, request::Lease { holds }, timeout) {
         Ok(lease) if lease.is_fenced => Answer::Fenced,
@@ -68,6 +73,39 @@ pub(crate) fn ask(point: &Path, holds: Option<Vec<Hold>>, timeout: Duration) -> 
         Err(_) if cause::is_fenced(&mount) => Answer::Fenced,
         Err(_) => Answer::Dead,
     }
+}
+
+impl Answer {
+    /// The lease, or `None` if no daemon serves the mount point. Silence is an error.
+    fn into_lease(self, point: &Path) -> Result<Option<Lease>> {
+        match self {
+            Answer::Lease(lease, _) => Ok(Some(lease)),
+            Answer::Silent => bail!(
+                "the daemon of {} does not answer; `lunfs unmount --force` ends it",
+                point.display()
+            ),
+            Answer::Dead | Answer::Fenced | Answer::Unmounted => Ok(None),
+        }
+    }
+}
+
+/// Reads a record. `None`: its bytes have no valid value. A failed system call says nothing about
+/// them, and is an error.
+fn read_unless_damaged<T: Stored>(records: &Records<T>, name: &str) -> Result<Option<T>> {
+    match records.read(name) {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.chain().any(|cause| cause.is::<io::Error>() || cause.is::<Errno>()) => {
+            Err(error)
+        }
+        Err(_) => Ok(None),
+    }
+}
+
+fn replace<T: Stored>(records: &Records<T>, name: &str, value: T) -> Result<()> {
+    if read_unless_damaged(records, name)?.is_none() {
+        records.remove(name)?;
+    }
+    records.update(name, |stored| Ok(std::mem::replace(stored, value))).map(drop)
 }
 
 /// The mount that has granted a lease.
@@ -102,13 +140,15 @@ impl Site {
         self.find()?.map_or_else(|| Ok(T::default()), |records| records.read(name))
     }
 
+    /// Reads a record without its lock. A damaged one has the default, like a missing one.
+    pub(crate) fn read_or_default<T: Stored>(&self, name: &str) -> Result<T> {
+        let Some(records) = self.find()? else { return Ok(T::default()) };
+        Ok(read_unless_damaged(&records, name)?.unwrap_or_default())
+    }
+
     /// Replaces a record that has one writer, also if it is damaged.
     pub fn replace<T: Stored>(&self, name: &str, value: T) -> Result<()> {
-        let records = self.records::<T>()?;
-        if records.read(name).is_err() {
-            records.remove(name)?;
-        }
-        records.update(name, |stored| Ok(std::mem::replace(stored, value))).map(drop)
+        replace(&self.records()?, name, value)
     }
 
     /// Sends a request to the current daemon.
@@ -130,6 +170,11 @@ impl Site {
             locked(&self.claimed).clear();
         }
         Ok(lease)
+    }
+
+    /// The lease, unless the volume is unmounted, or its daemon is dead or fenced.
+    pub(crate) fn lease_if_served(&self) -> Result<Option<Lease>> {
+        ask(&self.point, None, TIMEOUT).into_lease(&self.point)
     }
 
     /// Reads the slot of a mount, unless that is known to have ended.
@@ -159,5 +204,57 @@ impl Site {
             .entry(of)
             .and_modify(|known| *known = last.min(*known))
             .or_insert(last);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::{MetadataExt as _, symlink};
+
+    use lunfs_harness::Scratch;
+    use lunfs_needs::test_needs;
+    use lunfs_rules::ha::lock::Record;
+    use lunfs_sys::Mount;
+
+    use super::*;
+
+    /// One failed read removed the only definition of a domain, before the write failed too.
+    #[test_needs(root)]
+    fn a_damaged_record_is_replaced_and_an_unreadable_one_stays() {
+        let scratch = Scratch::dir("records");
+        let dir = scratch.path().join(".lunfs/locks");
+        fs::create_dir_all(&dir).unwrap();
+        let device = dir.metadata().unwrap().dev();
+        let mount = Mount {
+            point: scratch.path().into(),
+            device: (rustix::fs::major(device), rustix::fs::minor(device)),
+            ..lunfs_sys::mounts().unwrap().remove(0)
+        };
+        let records = Records::<Record>::find(&mount).unwrap().unwrap();
+        let new = Record { token: 7, ..Record::default() };
+
+        fs::write(dir.join("damaged"), vec![1; 2 << 20]).unwrap();
+        assert!(records.read("damaged").is_err());
+        replace(&records, "damaged", new.clone()).unwrap();
+        assert_eq!(records.read("damaged").unwrap(), new);
+
+        // The first cannot be opened, and the second cannot be read.
+        symlink("nowhere", dir.join("link")).unwrap();
+        fs::create_dir(dir.join("directory")).unwrap();
+        assert!(replace(&records, "link", new).is_err() && dir.join("link").is_symlink());
+        assert!(read_unless_damaged(&records, "directory").is_err());
+    }
+
+    /// A slow daemon counted as a lost volume, whose workloads and names were then free to take.
+    #[test]
+    fn a_silent_daemon_is_not_a_lost_volume() {
+        let is_served = |answer: Answer| Some(answer.into_lease("/m".as_ref()).ok()?.is_some());
+        assert_eq!(is_served(Answer::Lease(Lease::default(), Instant(0))), Some(true));
+        assert_eq!(is_served(Answer::Silent), None);
+        assert_eq!(
+            [Answer::Dead, Answer::Fenced, Answer::Unmounted].map(is_served),
+            [Some(false); 3]
+        );
     }
 }

@@ -7,9 +7,9 @@
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use lunfs_rules::Stored;
 use lunfs_sys::replace::{Outlives, replace};
 use serde::{Deserialize, Serialize};
@@ -67,10 +67,20 @@ fn field(snapshot: &str, path: &[&str]) -> Option<String> {
 impl Snapshots {
     /// The list of this machine's libvirt.
     pub fn of(domain: &Domain) -> Result<Snapshots> {
-        let (dir, mut rest, mut snapshots) = (domain.snapshots(), Vec::new(), Vec::new());
-        for name in virsh::names_in(&dir, ".xml") {
-            let text = virsh::read(&dir.join(name + ".xml"))?.unwrap_or_default();
-            rest.extend(Xml::parse(&text).ok().map(|xml| xml.without_comment().to_owned()));
+        Snapshots::read(&domain.snapshots()).map(|(list, _)| list)
+    }
+
+    /// The list in a directory of libvirt, and a file that it leaves out as invalid, as libvirt
+    /// does.
+    fn read(dir: &Path) -> Result<(Snapshots, Option<PathBuf>)> {
+        let (mut rest, mut invalid) = (Vec::new(), None);
+        for name in virsh::names_in(dir, ".xml")? {
+            let path = dir.join(name + ".xml");
+            let Some(text) = virsh::read(&path)? else { continue };
+            match Xml::parse(&text) {
+                Ok(xml) => rest.push(xml.without_comment().to_owned()),
+                Err(_) => invalid = Some(path),
+            }
         }
         let node = |text: String| Snapshot {
             name: field(&text, &["name"]),
@@ -78,11 +88,12 @@ impl Snapshots {
             text,
         };
         let mut rest = Vec::from_iter(rest.into_iter().map(node));
+        let mut snapshots = Vec::new();
         while !rest.is_empty() {
             let is_next = |next: &Snapshot| rest.iter().all(|other| other.name != next.parent);
             snapshots.push(rest.remove(rest.iter().position(is_next).unwrap_or(0)).text);
         }
-        Ok(Snapshots { snapshots, ..Snapshots::default() })
+        Ok((Snapshots { snapshots, ..Snapshots::default() }, invalid))
     }
 
     fn sum(&self) -> u32 {
@@ -154,9 +165,9 @@ fn decide(origin: Origin, stored: &Snapshots, local: &Snapshots) -> ListAction {
     }
 }
 
-fn origin_of(domain: &Domain) -> Origin {
-    let text = fs::read_to_string(Path::new(ORIGINS).join(&domain.name)).unwrap_or_default();
-    serde_json::from_str(&text).unwrap_or_default()
+fn origin_of(domain: &Domain) -> Result<Origin> {
+    let text = virsh::read_note(&Path::new(ORIGINS).join(&domain.name))?;
+    Ok(text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default())
 }
 
 fn note(domain: &Domain, origin: Origin) -> Result<()> {
@@ -177,20 +188,25 @@ pub(crate) fn disown(domain: &Domain) -> Result<()> {
 /// A domain is about to start here.
 pub(crate) fn disown_if_untracked(domain: &Domain) -> Result<()> {
     let is_lost = domain.config()?.is_none();
-    if is_lost || origin_of(domain) == Origin::Untracked { disown(domain) } else { Ok(()) }
+    if is_lost || origin_of(domain)? == Origin::Untracked { disown(domain) } else { Ok(()) }
 }
 
 /// Stores this machine's list if that has changed. The domain must not run elsewhere.
 pub(crate) fn store(site: &Site, domain: &Domain) -> Result<Outcome> {
     let _lock = DomainLock::acquire(domain)?;
-    let (stored, local) = (site.read::<Snapshots>(&domain.name)?, Snapshots::of(domain)?);
+    let stored = site.read::<Snapshots>(&domain.name)?;
+    let (local, invalid) = Snapshots::read(&domain.snapshots())?;
     let mut new = Snapshots { is_known: true, ..local.clone() };
-    let step = match decide(origin_of(domain), &stored, &local) {
+    let step = match decide(origin_of(domain)?, &stored, &local) {
         ListAction::Keep => return Ok(Outcome::Equal),
         ListAction::Unite if !domain.is_running() => return Ok(Outcome::Outdated),
         ListAction::Restore => return Ok(Outcome::Outdated),
         step => step,
     };
+    if let Some(path) = invalid {
+        // The stored list may have the only intact copy of that snapshot.
+        bail!("{} is damaged, so the snapshots are not stored; mend or delete it", path.display());
+    }
     if step == ListAction::Unite {
         new.snapshots.splice(..0, stored.without(&local).cloned());
     }
@@ -211,6 +227,8 @@ pub(crate) fn reconcile(site: &Site, domain: &Domain) -> Result<bool> {
     if outcome == Outcome::Outdated {
         disown(domain)?;
         let (stored, local) = (site.read::<Snapshots>(&domain.name)?, Snapshots::of(domain)?);
+        // `lunfs ha remove` or a move of the records may have removed it since.
+        ensure!(stored.is_known, "its stored snapshots are gone, so those of libvirt stay");
         local.without(&stored).try_for_each(|snapshot| set_aside(domain, snapshot))?;
         local.delete(domain).and_then(|()| stored.define(domain))?;
         let _lock = DomainLock::acquire(domain)?;
@@ -234,16 +252,44 @@ fn set_aside(domain: &Domain, snapshot: &str) -> Result<()> {
 /// Takes the list from this machine's libvirt, so that the domain can migrate.
 pub(crate) fn lift(site: &Site, domain: &Domain) -> Result<()> {
     reconcile(site, domain)?;
-    let is_too_long = site.read::<Snapshots>(&domain.name)?.is_too_long;
-    ensure!(!is_too_long, "it has too many snapshots to take along; delete some");
+    let (stored, local) = (site.read::<Snapshots>(&domain.name)?, Snapshots::of(domain)?);
+    ensure!(!stored.is_too_long, "it has too many snapshots to take along; delete some");
+    ensure!(local.without(&stored).next().is_none(), "it has a snapshot that is not stored yet");
     // First: after a crash in between, the shorter list must not be stored.
     disown(domain)?;
-    Snapshots::of(domain)?.delete(domain)
+    local.delete(domain)
 }
 
 #[cfg(test)]
 mod tests {
+    use lunfs_harness::Scratch;
+    use lunfs_needs::test_needs;
+
     use super::*;
+
+    /// Such a list counted as a deletion, and replaced the stored one.
+    #[test]
+    fn a_list_that_cannot_be_read_is_not_a_shorter_one() {
+        let scratch = Scratch::dir("snapshots");
+        let dir = scratch.path();
+        assert_eq!(Snapshots::read(&dir.join("missing")).unwrap(), Default::default());
+        std::os::unix::fs::symlink("loop", dir.join("loop")).unwrap();
+        assert!(Snapshots::read(&dir.join("loop")).is_err());
+
+        fs::write(dir.join("a.xml"), "<domainsnapshot><name>a</name></domainsnapshot>").unwrap();
+        fs::write(dir.join("b.xml"), "<domainsnap").unwrap();
+        let (list, invalid) = Snapshots::read(dir).unwrap();
+        assert_eq!((list.snapshots.len(), invalid), (1, Some(dir.join("b.xml"))));
+    }
+
+    /// An outdated list was then united with the stored one, or a newer one was discarded.
+    #[test_needs(root)]
+    fn an_unreadable_origin_is_not_untracked() {
+        let domain = &Domain { name: "vm".into(), ..Domain::default() };
+        assert_eq!(origin_of(domain).unwrap(), Origin::Untracked);
+        fs::create_dir_all(Path::new(ORIGINS).join("vm")).unwrap();
+        assert!(origin_of(domain).is_err());
+    }
 
     #[test]
     fn only_a_list_that_descends_from_the_stored_one_replaces_it_and_an_only_copy_is_kept() {

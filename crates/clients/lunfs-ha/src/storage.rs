@@ -1,9 +1,11 @@
 //! The volumes, files and devices that a workload needs, and whether this machine has them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{Context, Result};
 use lunfs_client::control;
 use lunfs_client::location::mounted_at;
 use lunfs_pool::record::Record;
@@ -33,28 +35,49 @@ pub struct Storage {
     pools: BTreeMap<String, String>,
     /// Devices, servers and the volumes of other pools, and whether the guest writes each.
     devices: BTreeMap<String, bool>,
+    /// The definition of one of its pools cannot be read.
+    has_unread_pool: bool,
 }
 
 /// The answers of this machine's mounts, each asked for once.
 #[derive(Default)]
 pub struct Volumes(BTreeMap<PathBuf, Answer>);
 
-/// The path of a pool, if that is a directory. `Err`: whether the pool is known.
-fn directory_of(pool: &str) -> Result<String, bool> {
-    let text = virsh::pool(pool).ok_or(false)?;
-    let xml = Xml::parse(&text).map_err(|_| false)?;
+/// What libvirt has under the name of a storage pool.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum PoolKind {
+    /// Its volumes are the files of this directory.
+    Directory(String),
+    /// Its volumes are devices, or are on a server.
+    Other,
+    /// No domain can use its volumes here.
+    Undefined,
+}
+
+/// Reads the definition of a storage pool.
+pub(crate) fn pool_kind(name: &str) -> Result<PoolKind> {
+    let Some(text) = virsh::pool(name)? else { return Ok(PoolKind::Undefined) };
+    let xml = Xml::parse(&text).with_context(|| format!("cannot read libvirt's pool {name}"))?;
     // The state of an active pool contains its definition.
     let pool = child(xml.root(), "pool").unwrap_or(xml.root());
     let is_directory = matches!(pool.attribute("type"), Some("dir" | "fs" | "netfs"));
     let path = child(pool, "target").and_then(|target| child(target, "path")?.text());
-    path.filter(|_| is_directory).map(Into::into).ok_or(true)
+    Ok(path.filter(|_| is_directory).map_or(PoolKind::Other, |dir| PoolKind::Directory(dir.into())))
 }
 
 /// The mount point of the volume that has a file.
-fn point_of(file: &str) -> Option<PathBuf> {
-    let around = |path: &Path| control::containing_mount(path).ok().flatten();
-    let real = || Path::new(file).canonicalize().ok();
-    Some(around(Path::new(file)).or_else(|| around(&real()?))?.point)
+fn point_of(file: &str) -> Result<Option<PathBuf>> {
+    use ErrorKind::{NotADirectory, NotFound, PermissionDenied};
+    if let Some(mount) = control::containing_mount(file.as_ref())? {
+        return Ok(Some(mount.point));
+    }
+    match Path::new(file).canonicalize() {
+        // An NFS server may deny root, which a volume never does.
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory | PermissionDenied) => {
+            Ok(None)
+        }
+        real => Ok(control::containing_mount(&real?)?.map(|mount| mount.point)),
+    }
 }
 
 /// The mount points of the volumes that serve this machine's exports, by the files that they name.
@@ -70,10 +93,11 @@ fn servers() -> BTreeMap<String, PathBuf> {
 fn points_behind(file: &str) -> impl Iterator<Item = PathBuf> {
     let next = |link: &PathBuf| Some(link.parent()?.join(link.read_link().ok()?));
     let names = std::iter::successors(Some(file.into()), next).take(LINKS_MAX);
-    names.filter_map(|name| point_of(name.to_str()?))
+    names.filter_map(|name| point_of(name.to_str()?).ok()?)
 }
 
-/// The name of a file in its pool. Another volume may be mounted where a member was.
+/// The name of a file in its pool. Another volume may be mounted where a member was. After an error
+/// it has none, and so needs the volume that its path names.
 fn name_in_pool(file: &str, known: &Needs) -> Option<PathBuf> {
     let path = Path::new(file);
     let named = match lunfs_pool::locate(path) {
@@ -117,16 +141,9 @@ impl Storage {
         let of_source = |name| source.and_then(|source| source.attribute(name));
         let file = match layer.place {
             Place::File(_) => layer.file().map(Into::into),
-            Place::Volume(pool, volume) => match directory_of(pool) {
-                Ok(dir) => {
-                    self.pools.insert(pool.into(), dir.clone());
-                    Some(format!("{dir}/{volume}"))
-                }
-                Err(is_known) => {
-                    self.devices.insert(format!("{pool}/{volume}"), is_written && is_known);
-                    None
-                }
-            },
+            Place::Volume(pool, volume) => {
+                self.add_volume(pool, volume, pool_kind(pool), is_written)
+            }
             Place::Socket(_) => None,
             Place::Other => {
                 let name = ["dev", "name", "protocol", "type"].into_iter().find_map(of_source);
@@ -138,6 +155,25 @@ impl Storage {
         // libvirt creates firmware variables and the state of a TPM.
         let is_required = disk.is_some() && of_source("startupPolicy").is_none();
         file.into_iter().for_each(|file| self.add_file(file, is_required, is_medium));
+    }
+
+    /// Adds a volume of a pool of libvirt. Returns its path, if it is a file.
+    fn add_volume(
+        &mut self,
+        pool: &str,
+        volume: &str,
+        kind: Result<PoolKind>,
+        is_written: bool,
+    ) -> Option<String> {
+        if let Ok(PoolKind::Directory(dir)) = &kind {
+            self.pools.insert(pool.into(), dir.clone());
+            return Some(format!("{dir}/{volume}"));
+        }
+        // A pool that cannot be read may have devices that nothing fences.
+        let is_usable = !matches!(kind, Ok(PoolKind::Undefined));
+        self.devices.insert(format!("{pool}/{volume}"), is_written && is_usable);
+        self.has_unread_pool |= kind.is_err();
+        None
     }
 
     /// Adds one file, such as a backing file that only an image names.
@@ -152,7 +188,8 @@ impl Storage {
         self.files
             .keys()
             .filter(|file| {
-                point_of(file).is_none() && name_in_pool(file, &Needs::default()).is_none()
+                !matches!(point_of(file), Ok(Some(_)))
+                    && name_in_pool(file, &Needs::default()).is_none()
             })
             .chain(self.devices.keys())
             .collect()
@@ -172,7 +209,7 @@ impl Storage {
     }
 
     /// The needs that follow `old`. A known mount point keeps its volume: another one there has
-    /// other disks.
+    /// other disks. While a file or a pool cannot be looked up, no known volume is dropped.
     pub fn needs(&self, old: &Needs, volumes: &mut Volumes) -> Needs {
         let declared = old.volumes.iter().filter(|(point, _)| old.declared.contains(*point));
         let written = self.devices.iter().filter(|(_, is_written)| **is_written);
@@ -185,6 +222,7 @@ impl Storage {
             ..old.clone()
         };
         let mut servers = servers();
+        let mut has_gaps = self.has_unread_pool;
         for (file, is_required) in &self.files {
             // One that libvirt opens on the mount needs its volume, even in a pool.
             if let Some(name) = self.exported.get(file).and_then(|file| name_in_pool(file, old)) {
@@ -193,7 +231,8 @@ impl Storage {
             }
             let known =
                 old.volumes.keys().rfind(|point| Path::new(file).starts_with(decode(point)));
-            let Some(point) = point_of(file).map(encode).or(known.cloned()) else {
+            let found = point_of(file).inspect_err(|_| has_gaps = true).ok().flatten();
+            let Some(point) = found.map(encode).or(known.cloned()) else {
                 new.local.extend(is_required.then(|| encode(file)));
                 continue;
             };
@@ -206,10 +245,15 @@ impl Storage {
             // The export has its new volume before the link exists.
             let others = points_behind(file).chain(servers.remove(file)).map(encode);
             for point in others.chain([point]) {
-                let identity = old.volumes.get(&point).cloned();
+                // An empty identity admits any volume, so a daemon that was silent is asked again.
+                let identity = old.volumes.get(&point).filter(|known| !known.is_empty()).cloned();
                 let identity = identity.or_else(|| volumes.identity(Path::new(&decode(&point))));
                 new.volumes.insert(point, identity.unwrap_or_default());
             }
+        }
+        if has_gaps {
+            new.volumes = old.volumes.clone().into_iter().chain(new.volumes).collect();
+            new.pools = old.pools.clone().into_iter().chain(new.pools).collect();
         }
         new
     }
@@ -285,7 +329,8 @@ impl Volumes {
         }
     }
 
-    /// Why this machine cannot start a workload.
+    /// Why this machine cannot start a workload. A volume, pool or file that cannot be looked up is
+    /// an obstacle.
     pub fn obstacle(&mut self, domain: Option<&Domain>, needs: &Needs) -> Option<Cause> {
         if let Some(domain) =
             domain.filter(|domain| !domain.has_uuid(&Domain::named(&domain.name).uuid))
@@ -301,7 +346,10 @@ impl Volumes {
         // A pool of the same name may have another file of the same name.
         let mut pools = needs.pools.iter();
         let fault = fault.or_else(|| {
-            let (pool, dir) = pools.find(|(pool, dir)| directory_of(pool).as_ref() != Ok(dir))?;
+            let is_at = |pool: &str, dir: &str| {
+                pool_kind(pool).is_ok_and(|kind| kind == PoolKind::Directory(dir.into()))
+            };
+            let (pool, dir) = pools.find(|(pool, dir)| !is_at(pool, dir))?;
             Some(Cause::new(Kind::NoFile, format!("the pool {pool} is not the directory {dir}")))
         });
         // Under 0.4.0, another hook of libvirt may have provided a file.
@@ -310,5 +358,56 @@ impl Volumes {
             let file = local.find(|file| !Path::new(&decode(file)).exists())?;
             Some(Cause::new(Kind::NoFile, format!("{file} is missing")))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::anyhow;
+    use lunfs_api::ha::Lease;
+    use lunfs_harness::Scratch;
+
+    use super::*;
+
+    fn needs_with(identity: &str) -> Needs {
+        Needs { volumes: [("/absent".into(), identity.into())].into(), ..Needs::default() }
+    }
+
+    /// A link to a mount without a daemon counted as a local file, and the volume was forgotten.
+    #[test]
+    fn a_file_that_cannot_be_looked_up_keeps_the_known_volumes() {
+        let (dir, old) = (Scratch::dir("needs"), needs_with("v"));
+        std::os::unix::fs::symlink("loop", dir.path().join("loop")).unwrap();
+        let volumes = |name: &str| {
+            let mut storage = Storage::default();
+            storage.add_file(encode(dir.path().join(name)), true, false);
+            storage.needs(&old, &mut Volumes::default()).volumes
+        };
+        assert_eq!(volumes("loop"), old.volumes);
+        assert!(volumes("missing").is_empty());
+    }
+
+    #[test]
+    fn a_pool_that_cannot_be_read_is_unfenced_and_keeps_its_needs() {
+        let old = Needs { pools: [("p".into(), "/absent".into())].into(), ..needs_with("v") };
+        let needs = |kind| {
+            let mut storage = Storage::default();
+            storage.add_volume("p", "disk", kind, true);
+            storage.needs(&old, &mut Volumes::default())
+        };
+        assert_eq!(needs(Ok(PoolKind::Undefined)), Needs::default());
+        let unfenced = ["p/disk".into()].into();
+        assert_eq!(needs(Err(anyhow!("unreadable"))), Needs { unfenced, ..old.clone() });
+    }
+
+    /// After one time-out, a domain could start on any volume at that mount point for good.
+    #[test]
+    fn an_unknown_identity_is_asked_for_again_and_a_known_one_stays() {
+        let mut storage = Storage::default();
+        storage.add_file("/absent/disk".into(), true, false);
+        let lease = Lease { volume: "new".into(), ..Lease::default() };
+        let mut volumes = Volumes([("/absent".into(), Answer::Lease(lease, Instant(1)))].into());
+        assert_eq!(storage.needs(&needs_with(""), &mut volumes), needs_with("new"));
+        assert_eq!(storage.needs(&needs_with("old"), &mut volumes), needs_with("old"));
     }
 }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::definition::Xml;
 use crate::site::Site;
+use crate::virsh::Domain;
 
 /// The names of the two records in `ha`.
 pub(crate) const TABLE: &str = "table";
@@ -83,6 +84,12 @@ impl Site {
     /// Changes one workload, which must exist.
     pub fn edit(&self, name: &str, change: impl FnOnce(&mut Workload)) -> Result<()> {
         self.change_table(|table| get(table, name).map(change))
+    }
+
+    /// The domain of a workload. Only its name is known if its definition is damaged, which its
+    /// start reports.
+    pub(crate) fn stored_domain(&self, name: &str) -> Result<Domain> {
+        Ok(Domain { name: name.into(), uuid: self.read_or_default::<Definition>(name)?.uuid() })
     }
 
     /// Reads the catalog without its lock.

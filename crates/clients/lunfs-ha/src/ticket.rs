@@ -136,16 +136,22 @@ impl Ticket {
         Ok(entries.iter().filter_map(id).collect())
     }
 
-    /// Reads a ticket, unless it is gone.
-    pub(crate) fn read(id: u64) -> Option<Ticket> {
-        let order = serde_json::from_slice(&fs::read(dir_of(id).join("order")).ok()?).ok()?;
-        Some(Ticket { id, order })
+    /// Reads a ticket, unless it is gone or is not of a version that this one knows.
+    pub(crate) fn read(id: u64) -> Result<Option<Ticket>> {
+        let text = virsh::read_note(&dir_of(id).join("order"))?;
+        let order = text.and_then(|text| serde_json::from_str(&text).ok());
+        Ok(order.map(|order| Ticket { id, order }))
+    }
+
+    /// The tickets of this machine.
+    pub(crate) fn all() -> Result<Vec<Ticket>> {
+        Ticket::ids()?.into_iter().filter_map(|id| Ticket::read(id).transpose()).collect()
     }
 
     /// The tickets of a mount point.
     pub fn all_of(point: &Path) -> Result<Vec<Ticket>> {
-        let (all, point) = (Ticket::ids()?.into_iter().filter_map(Ticket::read), encode(point));
-        Ok(all.filter(|ticket| ticket.order.point == point).collect())
+        let point = encode(point);
+        Ok(Ticket::all()?.into_iter().filter(|ticket| ticket.order.point == point).collect())
     }
 
     /// Whether a fact has been noted.
@@ -207,5 +213,20 @@ impl Ticket {
 
     fn path(&self, fact: Fact) -> PathBuf {
         self.attachment(&format!("{fact:?}").to_lowercase())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_needs::test_needs;
+
+    use super::*;
+
+    /// The guard took such a ticket for released, and left its entry in the lock for good.
+    #[test_needs(root)]
+    fn an_unreadable_ticket_is_not_gone() {
+        assert!(Ticket::read(1).unwrap().is_none());
+        fs::create_dir_all(dir_of(1).join("order")).unwrap();
+        assert!(Ticket::read(1).is_err() && Ticket::all().is_err());
     }
 }

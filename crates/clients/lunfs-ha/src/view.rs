@@ -17,7 +17,8 @@ use crate::table::lock_of;
 /// Reads the locks of workloads.
 pub(crate) fn read_locks(site: &Site, view: &mut View, names: BTreeSet<String>) -> Result<()> {
     for name in names {
-        // A damaged one counts as free, so that an agent asks for it, and reports the error.
+        // One that cannot be read counts as free, so that an agent asks for it and reports the
+        // error, and goes on with the others. Only that request could start a workload.
         let damaged = |_| site.lease().map(|_| Lock { is_free: true, ..Lock::default() });
         let lock = locks::peek(site, &lock_of(&name)).or_else(damaged)?;
         view.locks.insert(name, lock);
@@ -52,11 +53,16 @@ pub fn read(site: &Site) -> Result<View> {
     read_with(site, |_| true)
 }
 
+/// Whether the workloads of this volume belong to its original.
+pub(crate) fn is_copy(site: &Site) -> Result<bool> {
+    let is_own = site.catalog()?.volume == site.lease()?.volume;
+    Ok(!is_own && read(site)?.is_copy())
+}
+
 /// Fails if the workloads of this volume belong to its original.
 pub fn ensure_no_copy(site: &Site) -> Result<()> {
-    let is_own = site.catalog()?.volume == site.lease()?.volume;
     ensure!(
-        is_own || !read(site)?.is_copy(),
+        !is_copy(site)?,
         "the volume at {} is a copy, whose workloads run on its original. If it replaces that, run \
          `lunfs ha activate`",
         site.point.display()

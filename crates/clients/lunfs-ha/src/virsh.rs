@@ -2,8 +2,8 @@
 //! truth also while libvirt is down, hangs, or runs a hook, which must not call it.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io::{ErrorKind, Write as _};
+use std::fs::{self, DirEntry, File};
+use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::SystemTime;
@@ -71,12 +71,16 @@ pub fn run(arguments: &[&str], input: &str) -> Result<String> {
     String::from_utf8(output.stdout).context("virsh printed no text")
 }
 
-/// The names of the files in a directory that end with `suffix`, without it.
-pub(crate) fn names_in(dir: impl AsRef<Path>, suffix: &str) -> BTreeSet<String> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries
-        .filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(suffix)?.into()))
-        .collect()
+/// The names of the files in a directory that end with `suffix`, without it. A missing directory
+/// has none.
+pub(crate) fn names_in(dir: impl AsRef<Path>, suffix: &str) -> Result<BTreeSet<String>> {
+    let dir = dir.as_ref();
+    let entries = match fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        entries => entries.with_context(|| format!("cannot read {}", dir.display()))?,
+    };
+    let name = |entry: &DirEntry| Some(entry.file_name().to_str()?.strip_suffix(suffix)?.into());
+    Ok(entries.iter().filter_map(name).collect())
 }
 
 /// When a file was last changed, if it exists.
@@ -92,23 +96,37 @@ pub(crate) fn read(path: &Path) -> Result<Option<String>> {
     }
 }
 
-/// Whether a daemon of libvirt has its driver for QEMU, even if it does not answer.
+/// The text of a small file of our own, if it exists. A crash may have left any bytes in it.
+pub(crate) fn read_note(path: &Path) -> Result<Option<String>> {
+    match fs::read(path) {
+        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into())),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
+    }
+}
+
+/// Whether a daemon of libvirt has its driver for QEMU, even if it does not answer. An error counts
+/// as a daemon, which may be starting a domain.
 pub(crate) fn has_daemon() -> bool {
-    Process::of_file(&Path::new(RUNNING).join("driver.pid"), "").is_some()
+    !matches!(Process::of_file(&Path::new(RUNNING).join("driver.pid"), ""), Ok(None))
 }
 
-/// The names of the domains that libvirt runs.
+/// The names of the domains that libvirt runs, for display.
 pub(crate) fn running() -> BTreeSet<String> {
-    &names_in(RUNNING, ".pid") & &names_in(RUNNING, ".xml")
+    let [processes, states] =
+        [".pid", ".xml"].map(|suffix| names_in(RUNNING, suffix).unwrap_or_default());
+    &processes & &states
 }
 
-/// The definition of a storage pool.
-pub(crate) fn pool(name: &str) -> Option<String> {
-    POOLS.iter().find_map(|dir| fs::read_to_string(format!("{dir}/{name}.xml")).ok())
+/// The definition of a storage pool, if libvirt has one.
+pub(crate) fn pool(name: &str) -> Result<Option<String>> {
+    let in_dir = |dir: &&str| read(format!("{dir}/{name}.xml").as_ref()).transpose();
+    POOLS.iter().find_map(in_dir).transpose()
 }
 
 impl Domain {
-    /// The domain that has this name here, if libvirt has a file of it.
+    /// The domain that has this name here, if libvirt has a file of it. An unreadable file leaves
+    /// the UUID unknown, and fails the comparison of definitions that precedes a start.
     pub fn named(name: &str) -> Domain {
         let any = Domain { name: name.into(), uuid: String::new() };
         let text = [any.status(), any.config()].into_iter().find_map(|text| text.ok().flatten());
@@ -127,14 +145,16 @@ impl Domain {
         run(&[&[command, "--domain", id], options].concat(), input)
     }
 
-    pub(crate) fn qemu(&self) -> Option<Process> {
-        let qemu = Process::of_file(&self.file(RUNNING, "pid"), &format!("guest={},", self.name))?;
-        self.has_uuid(&qemu.argument_after("-uuid").unwrap_or_default()).then_some(qemu)
+    /// Its QEMU, if that runs on this machine.
+    pub(crate) fn qemu(&self) -> io::Result<Option<Process>> {
+        let (file, guest) = (self.file(RUNNING, "pid"), format!("guest={},", self.name));
+        let Some(qemu) = Process::of_file(&file, &guest)? else { return Ok(None) };
+        Ok(self.has_uuid(&qemu.argument_after("-uuid")?.unwrap_or_default()).then_some(qemu))
     }
 
-    /// Whether its QEMU runs on this machine.
+    /// Whether its QEMU runs on this machine. An error counts as that, so that it keeps its lock.
     pub fn is_running(&self) -> bool {
-        self.qemu().is_some()
+        !matches!(self.qemu(), Ok(None))
     }
 
     pub(crate) fn file(&self, dir: &str, extension: &str) -> PathBuf {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
-use anyhow::Result;
+use anyhow::{Error, Result};
 use lunfs_api::ha::{Lease, Peer};
 use lunfs_rules::Instant;
 use lunfs_rules::ha::MountId;
@@ -15,7 +15,7 @@ use lunfs_sys::boottime;
 use super::Agent;
 use crate::machines::{Machines, are_changes_announced, mount_of_peer};
 use crate::site::{Site, mount_of};
-use crate::table::{CATALOG, Definition, TABLE, workload_of};
+use crate::table::{CATALOG, TABLE, workload_of};
 use crate::ticket::{Fact, Target, Ticket};
 use crate::virsh::{self, DEFINED, Domain, RUNNING};
 use crate::{markers, merge, view};
@@ -57,6 +57,8 @@ pub struct Reader {
     domains: BTreeMap<String, Domain>,
     /// `domains` is current, and the hook and the probe know it.
     is_identified: bool,
+    /// When to identify the domains again, since some have failed.
+    retry_at: Option<Instant>,
     /// The stamp of each domain when its last `Reconcile` began.
     reconciled: BTreeMap<String, Stamp>,
     /// The current stamp of each domain.
@@ -145,21 +147,29 @@ impl Reader {
     }
 
     /// Learns the UUIDs of the table's domains, and tells the hook. A definition is read again only
-    /// if libvirt has another UUID for its name.
-    fn identify(&mut self, site: &Site, table: &Table) -> Result<()> {
+    /// if libvirt has another UUID for its name. Returns the workloads that must be tried again,
+    /// with their errors: one of them must not stop the agent for all others.
+    fn identify(&mut self, site: &Site, table: &Table) -> Result<BTreeMap<String, Error>> {
         let is_domain =
             |name: &String| table.workloads.get(name).is_some_and(|workload| workload.is_domain);
         self.domains
             .retain(|name, domain| is_domain(name) && domain.has_uuid(&Domain::named(name).uuid));
+        let mut failures = BTreeMap::new();
         for name in table.workloads.keys().filter(|name| is_domain(name)) {
             if !self.domains.contains_key(name) {
-                // The start of a damaged one says so.
-                let uuid = site.read::<Definition>(name).unwrap_or_default().uuid();
-                self.domains.insert(name.clone(), Domain { name: name.clone(), uuid });
+                match site.stored_domain(name) {
+                    Ok(domain) => drop(self.domains.insert(name.clone(), domain)),
+                    // By its name alone, the agent could adopt, store or kill a namesake.
+                    Err(error) => drop(failures.insert(name.clone(), error)),
+                }
             }
-            markers::mark(site, &self.domains[name])?;
+            match markers::rival(site, name) {
+                Ok(None) => markers::write_marks(site, &self.domain(name))?,
+                Ok(Some(_)) => {}
+                Err(error) => drop(failures.insert(name.clone(), error)),
+            }
         }
-        markers::unmark_others(site, table)
+        markers::unmark_others(site, table).map(|()| failures)
     }
 
     /// The domains that libvirt has here, and that have changed since they were reconciled.
@@ -189,7 +199,8 @@ impl Reader {
 
     /// The workloads that have a ticket or a process here.
     fn find(&self, table: &Table, tickets: &[Ticket]) -> BTreeMap<String, Found> {
-        let running = virsh::names_in(RUNNING, ".pid");
+        // After an error, a domain is left alone until the next tick. Its guard keeps its lock.
+        let running = virsh::names_in(RUNNING, ".pid").unwrap_or_default();
         let is_running = |name: &str| {
             running.contains(name) && self.domains.get(name).is_some_and(Domain::is_running)
         };
@@ -222,10 +233,16 @@ impl Agent<'_, '_> {
         }
         let (reader, view) = (&mut self.reader, &mut self.observation.view);
         reader.read_volume(site, view, lease, self.rules.is_eager())?;
-        if !reader.is_identified && !view.is_copy() {
-            reader.identify(site, &view.table)?;
+        let began = boottime();
+        let is_due = !reader.is_identified || reader.retry_at.is_some_and(|at| began >= at);
+        if is_due && !view.is_copy() {
+            let failures = reader.identify(site, &view.table)?;
             self.probe.update(&view.table, &view.catalog, &reader.domains);
             reader.is_identified = true;
+            // Waits for a silent daemon must leave the agent most of its time.
+            let pause = CALM_INTERVAL.max(boottime().since(began) * 10);
+            reader.retry_at = (!failures.is_empty()).then(|| boottime() + pause);
+            failures.iter().for_each(|(name, error)| self.warn(name, &format!("{error:#}")));
         }
         self.observation.mount = mount_of(lease);
         self.take_name(lease)?;

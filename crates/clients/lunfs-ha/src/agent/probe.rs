@@ -52,9 +52,12 @@ pub fn obstacle(
     domain: Option<&Domain>,
     needs: &Needs,
 ) -> Option<Cause> {
-    let rival = domain.and_then(|domain| markers::rival(site, &domain.name));
-    let rival = rival.map(|point| format!("a workload of {} has its name", point.display()));
-    rival.map(|text| Cause::new(Kind::Namesake, text)).or_else(|| volumes.obstacle(domain, needs))
+    let text = match domain.map_or(Ok(None), |domain| markers::rival(site, &domain.name)) {
+        Ok(None) => return volumes.obstacle(domain, needs),
+        Ok(Some(point)) => format!("a workload of {} has its name", point.display()),
+        Err(error) => format!("a workload of another volume may have its name: {error:#}"),
+    };
+    Some(Cause::new(Kind::Namesake, text))
 }
 
 impl Probe {

@@ -88,7 +88,8 @@ impl Agent<'_, '_> {
         let key =
             format!("{}-{:08x}", view.volume, crc32c::crc32c(encode(&self.site.point).as_bytes()));
         let path = Path::new(NAMES).join(key);
-        let old = fs::read_to_string(&path).unwrap_or_default();
+        // An unreadable file keeps the old name for the next agent or mount.
+        let Ok(old) = virsh::read_note(&path).map(Option::unwrap_or_default) else { return Ok(()) };
         let is_gone =
             |report: &Report| report.host == old && !view.mounts.contains_key(&report.mount);
         if old != *new && view.reports.iter().any(is_gone) {

@@ -43,10 +43,7 @@ impl<'s> Work<'s> {
         // The guard could not end a ticket for a damaged lock.
         locks::peek(site, &lock_of(name))?;
         if self.workload.is_domain {
-            let domain = Domain {
-                name: name.clone(),
-                uuid: site.read::<Definition>(name).unwrap_or_default().uuid(),
-            };
+            let domain = site.stored_domain(name)?;
             return domains::claim(site, &domain, &self.workload, Mode::Exclusive);
         }
         let delay = Duration::from_millis(self.workload.delay_ms);
@@ -75,7 +72,7 @@ impl<'s> Work<'s> {
             Job::Shutdown => self.signal(Signal::TERM),
             // If libvirt is down, it finds the end later.
             Job::Kill if self.workload.is_domain => virsh("destroy")
-                .or_else(|error| Ok(self.domain.qemu().ok_or(error)?.signal(Signal::KILL)?)),
+                .or_else(|error| Ok(self.domain.qemu()?.ok_or(error)?.signal(Signal::KILL)?)),
             Job::Kill => self.signal(Signal::KILL),
             Job::Resume => virsh("resume"),
             Job::Migrate(_) => to.context("it has no agent").and_then(|to| self.migrate(&to)),

@@ -120,7 +120,7 @@ fn regain(table: &Table, ticket: &Ticket, lease: &Lease, until: Instant) -> Resu
 
 fn release(table: &Table, ticket: &Ticket) -> Result<()> {
     // Its owner may have released it, and may be about to unmount.
-    if Ticket::read(ticket.id).is_some() {
+    if Ticket::read(ticket.id)?.is_some() {
         remove_entry(ticket)?;
     }
     // A crash before this line leaves a ticket, whose release is repeated.

@@ -51,9 +51,10 @@ pub(super) fn kill_users(images: &Path, point: &str) {
         Some(export) => export.source == point && (file.starts_with(&named) || is_image(file)),
         None => file.starts_with(images) || file.starts_with(&named),
     };
+    // A VM that an error hides can write no disk any more, and the others must still end.
     let files = fs::read_dir(RUNNING).into_iter().flatten().flatten().map(|entry| entry.path());
     for file in files.filter(|file| file.extension().is_some_and(|extension| extension == "pid")) {
-        let qemu = Process::of_file(&file, &file.to_string_lossy());
+        let qemu = Process::of_file(&file, &file.to_string_lossy()).ok().flatten();
         if let Some(qemu) = qemu.filter(|qemu| qemu.open_files().any(|(_, file)| is_lost(&file))) {
             let name = file.file_stem().unwrap_or_default().to_string_lossy();
             let result = qemu.signal(Signal::KILL);

@@ -61,7 +61,8 @@ impl Follower {
     }
 
     fn add(&self, id: u64) -> Option<Ticket> {
-        let ticket = Ticket::read(id)?;
+        // After an error, the next pass tries again. This one must reach the other tickets.
+        let ticket = Ticket::read(id).ok()??;
         let quiet_until = if ticket.is(Fact::Running) { boottime() + QUIET } else { Instant(0) };
         let guarded = Guarded::new(ticket, quiet_until);
         Some(locked(&self.table).entry(id).or_insert(guarded).ticket.clone())
@@ -139,7 +140,8 @@ impl Follower {
 
 fn attach(ticket: &Ticket) -> Option<Arc<Process>> {
     let is_awaited = || ticket.is(Fact::Held) && !ticket.is(Fact::Released);
-    let qemu = ticket.order.domain().filter(|_| is_awaited())?.qemu()?;
+    // After an error, the next pass tries again, and the domain counts as running meanwhile.
+    let qemu = ticket.order.domain().filter(|_| is_awaited())?.qemu().ok()??;
     // Without the note, a later guard releases the lock only after libvirt's hook.
     drop(ticket.note(Fact::Attached));
     Some(Arc::new(qemu))
