@@ -15,7 +15,8 @@
 //! | [`tree`] | walks and creates directories |
 //! | [`placement`] | the member for a new file |
 //! | [`membership`] | creates pools, and adds and removes members |
-//! | [`resolve`], [`series`] | the file that an argument means; the name that backups know it by |
+//! | [`resolve`] | the file that an argument means |
+//! | [`series`] | the name that backups know a disk by |
 //! | [`watched`] | the members, for monitoring |
 //! | [`moves`] | moves files between members: drains, balances, and moves by hand |
 //!

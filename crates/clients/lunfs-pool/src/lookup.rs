@@ -49,17 +49,17 @@ pub struct Located {
 pub struct Unfinished {
     /// The identity of its source's member.
     pub volume: String,
-    /// Otherwise it is that of a plain file.
+    /// It moves a disk, and not a plain file.
     pub is_disk: bool,
 }
 
 /// The pool that a path belongs to. It looks for no file, so members may be down.
 pub fn of(path: &Path) -> Result<Option<Pool>> {
-    Ok(named(path)?.map(|it| it.pool))
+    Ok(named(path)?.map(|found| found.pool))
 }
 
-/// The same with the name there. A pool that has a member at that mount point goes before one that
-/// had.
+/// The pool that a path belongs to, with its name there. A pool that has a member at that mount
+/// point goes before one that had.
 pub fn named(path: &Path) -> Result<Option<Named>> {
     if is_outside_pools(path) {
         return Ok(None);
@@ -84,25 +84,28 @@ pub fn locate(path: &Path) -> Result<Option<Located>> {
 
 /// Follows links within pools itself, since a link and its target may be on different members.
 fn follow(pools: &[Pool], path: &Path) -> Result<Option<Located>> {
-    let (mut next, mut last, mut makers) = (through_links(pools, path)?, None, Vec::new());
+    let mut next = through_links(pools, path)?;
+    let mut last = None;
+    let mut link_owners = Vec::new();
     for _ in 0..LINKS_MAX {
-        let Some((located, sight)) = find(pools, &next)? else {
+        let Some((located, state)) = find(pools, &next)? else {
             // A move from a volume outside the pool has left a link to a member. If the path
             // cannot be accessed, the caller's own access reports that.
-            let is_trusted_link = |it: fs::Metadata| it.is_symlink() && is_trusted(it.uid());
+            let is_trusted_link =
+                |found: fs::Metadata| found.is_symlink() && is_trusted(found.uid());
             if pools.is_empty() || !next.symlink_metadata().is_ok_and(is_trusted_link) {
-                return trusted(last, &makers);
+                return trusted(last, &link_owners);
             }
             next = next.with_file_name(fs::read_link(&next)?);
             continue;
         };
-        let NameState::Link { at, target, uid } = sight else {
-            return trusted(Some(located), &makers);
+        let NameState::Link { at, target, uid } = state else {
+            return trusted(Some(located), &link_owners);
         };
-        makers.extend((!is_trusted(uid)).then_some(uid));
+        link_owners.extend((!is_trusted(uid)).then_some(uid));
         let Named { root, name, .. } = &located.named;
         let Some(target) = tree::beside(&at, &target) else {
-            return trusted(Some(located), &makers);
+            return trusted(Some(located), &link_owners);
         };
         next = root.join(target).join(name.strip_prefix(&at)?).components().collect();
         last = Some(located);
@@ -111,11 +114,11 @@ fn follow(pools: &[Pool], path: &Path) -> Result<Option<Located>> {
 }
 
 /// As in `trusted_path`, a user's link may lead only to that user's files.
-fn trusted(found: Option<Located>, makers: &[u32]) -> Result<Option<Located>> {
-    if let Some(Located { path, .. }) = found.as_ref().filter(|_| !makers.is_empty()) {
+fn trusted(found: Option<Located>, link_owners: &[u32]) -> Result<Option<Located>> {
+    if let Some(Located { path, .. }) = found.as_ref().filter(|_| !link_owners.is_empty()) {
         let owner = fs::metadata(path)?.uid();
         ensure!(
-            makers.iter().all(|it| *it == owner),
+            link_owners.iter().all(|uid| *uid == owner),
             "{} is reached by a symbolic link of another user; give the path without the link",
             encode(path)
         );
@@ -131,8 +134,9 @@ fn through_links(pools: &[Pool], path: &Path) -> Result<PathBuf> {
             break;
         }
         let starts = Vec::from_iter(path.ancestors()).into_iter().rev();
-        let mut outside = starts.take_while(|it| matches!(control::containing_mount(it), Ok(None)));
-        let Some(link) = outside.find(|it| it.is_symlink()) else { break };
+        let mut outside =
+            starts.take_while(|start| matches!(control::containing_mount(start), Ok(None)));
+        let Some(link) = outside.find(|start| start.is_symlink()) else { break };
         let target = tree::beside(link, &fs::read_link(link)?);
         let is_safe = is_trusted(link.symlink_metadata()?.uid());
         let Some(target) = target.filter(|_| is_safe) else { break };
@@ -172,7 +176,7 @@ fn names_of(pools: &[Pool], path: &Path) -> Result<Vec<Named>> {
 
 fn by_name<'p>(pools: &'p [Pool], name: &str, path: &Path) -> Result<Option<&'p Pool>> {
     let twice = |what| Unresolved::Duplicate(format!("/@{name} is the name of a pool and {what}"));
-    match Vec::from_iter(pools.iter().filter(|it| it.record.name == name))[..] {
+    match Vec::from_iter(pools.iter().filter(|pool| pool.record.name == name))[..] {
         [] if Path::new(&format!("/@{name}")).exists() => Ok(None),
         [] => bail!(Unresolved::Unreachable(format!(
             "this machine reaches no member of a pool called {name}; see `lunfs pool list`"
@@ -185,7 +189,8 @@ fn by_name<'p>(pools: &'p [Pool], name: &str, path: &Path) -> Result<Option<&'p 
 
 /// Looks in each pool that a path belongs to, and at what else is mounted there.
 fn find(pools: &[Pool], path: &Path) -> Result<Option<(Located, NameState)>> {
-    let (names, mut found, mut missing) = (names_of(pools, path)?, Vec::new(), None);
+    let names = names_of(pools, path)?;
+    let (mut found, mut missing) = (Vec::new(), None);
     for named in &names {
         match named.find() {
             Err(error) if is_missing(&error) => missing = Some(error),
@@ -197,7 +202,7 @@ fn find(pools: &[Pool], path: &Path) -> Result<Option<(Located, NameState)>> {
     match (&found[..], missing) {
         ([], Some(missing)) if !has_rival => Err(missing),
         ([], _) => Ok(None),
-        ([(_, sight)], _) if !has_rival || *sight == NameState::Directory => Ok(found.pop()),
+        ([(_, state)], _) if !has_rival || *state == NameState::Directory => Ok(found.pop()),
         ([.., (last, _)], _) => bail!(Unresolved::Duplicate(format!(
             "{} names two files, since the pool {} has had a member there, and has {}: rename one, \
              or use {}",
@@ -216,21 +221,21 @@ fn is_taken(path: &Path, named: &Named) -> Result<bool> {
         return Ok(tree::if_found(path.symlink_metadata()).map_err(why)?.is_some());
     };
     let name = mount.root.join(path.strip_prefix(&mount.point)?);
-    match look(&mount, name.strip_prefix("/")?) {
+    match exact_state(&mount, name.strip_prefix("/")?) {
         Err(why) if named.is_former() => bail!(Unresolved::Unreachable(format!(
             "the volume at {} {why}, and may have {} too: mount it again, or unmount it",
             encode(&mount.point),
             encode(path)
         ))),
         // A member that is down does not keep back the files that have left it.
-        sight => Ok(sight.is_ok_and(|it| it != NameState::Absent)),
+        state => Ok(state.is_ok_and(|state| state != NameState::Absent)),
     }
 }
 
 impl Named {
     /// Whether its root is only the mount point of a member that was removed.
     pub fn is_former(&self) -> bool {
-        !self.is_spelled() && self.pool.members.iter().all(|it| it.point != self.root)
+        !self.is_spelled() && self.pool.members.iter().all(|member| member.point != self.root)
     }
 
     /// Whether its root is `/@POOL`.
@@ -241,7 +246,8 @@ impl Named {
     /// Whether nothing but the pool is at its root.
     fn is_direct(&self) -> bool {
         let mut members = self.pool.members.iter();
-        self.is_spelled() || members.any(|it| it.point == self.root && it.reached.is_ok())
+        self.is_spelled()
+            || members.any(|member| member.point == self.root && member.reached.is_ok())
     }
 
     /// An identity for its root that no move changes: that of the first member there, or that of
@@ -249,15 +255,16 @@ impl Named {
     pub fn owner(&self) -> &str {
         let record = &self.pool.record;
         let mut entries = record.former.iter().chain(&record.members);
-        entries.find(|it| it.point == encode(&self.root)).map_or(&record.id, |it| &it.volume)
+        let first = entries.find(|entry| entry.point == encode(&self.root));
+        first.map_or(&record.id, |entry| &entry.volume)
     }
 
     /// Finds the file, and follows no link.
     pub fn find(&self) -> Result<(Located, NameState)> {
         let (pool, shown) = (&self.pool, encode(self.root.join(&self.name)));
-        let mut sights = pool.sights(&self.name)?;
+        let mut states = pool.states_of(&self.name)?;
         let on = |at: usize| encode(&pool.members[at].point);
-        let (at, from) = match judge(&sights) {
+        let (at, from) = match judge(&states) {
             Verdict::At(at) => (at, None),
             Verdict::Moving { from, to } => (to, Some(from)),
             Verdict::Missing => bail!(Unresolved::Missing(format!(
@@ -265,7 +272,7 @@ impl Named {
                 pool.record.name
             ))),
             Verdict::Unreachable(at) => {
-                let NameState::Down(why) = &sights[at] else { unreachable!("that member is down") };
+                let NameState::Down(why) = &states[at] else { unreachable!("that member is down") };
                 let why = format!("{shown} is unreachable: the member {} {why}", on(at));
                 bail!(Unresolved::Unreachable(why))
             }
@@ -277,25 +284,22 @@ impl Named {
         };
         let unfinished = from.map(|from| Unfinished {
             volume: pool.members[from].volume.clone(),
-            is_disk: matches!(sights[from], NameState::Moved(_)),
+            is_disk: matches!(states[from], NameState::Moved(_)),
         });
         let (point, volume) = (pool.members[at].point.clone(), pool.members[at].volume.clone());
         let (path, named) = (point.join(&self.name), self.clone());
-        Ok((Located { path, point, volume, named, unfinished }, sights.swap_remove(at)))
+        Ok((Located { path, point, volume, named, unfinished }, states.swap_remove(at)))
     }
 }
 
 impl Pool {
     /// What each member has of a name.
-    pub fn sights(&self, name: &Path) -> Result<Vec<NameState>> {
+    pub fn states_of(&self, name: &Path) -> Result<Vec<NameState>> {
         self.ensure_united()?;
         let round = || {
             at_once(&self.members, |member| {
-                member
-                    .reached
-                    .clone()
-                    .and_then(|it| sight(&it, name))
-                    .unwrap_or_else(NameState::Down)
+                let state = member.reached.clone().and_then(|mount| state_on(&mount, name));
+                state.unwrap_or_else(NameState::Down)
             })
         };
         let why = || format!("{} keeps changing; try again", encode(self.path(name)));
@@ -303,13 +307,14 @@ impl Pool {
     }
 }
 
-fn sight(mount: &Mount, name: &Path) -> Result<NameState, String> {
+/// What a member has under a name, or else under another form of it.
+fn state_on(mount: &Mount, name: &Path) -> Result<NameState, String> {
     let fits =
         |end: &&str| name.file_name().unwrap_or_default().len() + end.len() <= tree::NAME_MAX;
     for suffix in SUFFIXES.into_iter().filter(fits) {
-        return Ok(match (suffix, look(mount, &tree::with_suffix(name, suffix))?) {
+        return Ok(match (suffix, exact_state(mount, &tree::with_suffix(name, suffix))?) {
             (_, NameState::Absent) => continue,
-            ("", sight) => sight,
+            ("", state) => state,
             (LEAVING, NameState::File) => NameState::Leaving,
             (LEFT, NameState::File) => NameState::Left,
             (ARRIVING, NameState::File) => NameState::Arriving,
@@ -323,13 +328,13 @@ fn sight(mount: &Mount, name: &Path) -> Result<NameState, String> {
 }
 
 /// What has exactly this name.
-fn look(mount: &Mount, name: &Path) -> Result<NameState, String> {
+fn exact_state(mount: &Mount, name: &Path) -> Result<NameState, String> {
     match ask(mount, request::History { path: encode(name) }, TIMEOUT)? {
         Ok(History { id, role, .. }) => Ok(match role {
-            Some(it) if it.kind == RoleKind::Moved => {
-                NameState::Moved(it.peer.unwrap_or_default().id)
+            Some(role) if role.kind == RoleKind::Moved => {
+                NameState::Moved(role.peer.unwrap_or_default().id)
             }
-            Some(it) if it.kind == RoleKind::Incoming => NameState::Incoming(id),
+            Some(role) if role.kind == RoleKind::Incoming => NameState::Incoming(id),
             _ => NameState::Disk(id),
         }),
         Err(error) if error.is_reply(&ErrorKind::NotFound) => Ok(NameState::Absent),
@@ -342,10 +347,10 @@ fn look(mount: &Mount, name: &Path) -> Result<NameState, String> {
     }
 }
 
-/// The same for anything but a sound disk.
+/// What has exactly this name, if that is no sound disk.
 fn inspect(mount: &Mount, name: &Path) -> Result<NameState> {
     let (root, mut at) = (tree::root_of(mount)?, PathBuf::new());
-    for part in name.components().filter(|it| *it != Component::CurDir) {
+    for part in name.components().filter(|part| *part != Component::CurDir) {
         at.push(part);
         let Some(found) = tree::if_found(root.join(&at).symlink_metadata())? else {
             return Ok(NameState::Absent);

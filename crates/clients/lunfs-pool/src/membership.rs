@@ -10,10 +10,11 @@ use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use lunfs_client::records::Records;
+use lunfs_client::wait::poll;
 use lunfs_sys::text::{encode, hex};
 use lunfs_sys::{Mount, random_bytes};
 
@@ -26,11 +27,11 @@ const MEMBERS_MAX: usize = 64;
 const NAME_MAX: usize = 64;
 /// Outlasts the takeover of a host that has died with a lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
-const POLL: Duration = Duration::from_millis(50);
 /// How often other commands may change the members before this one has their locks.
 const ATTEMPTS: u32 = 8;
-/// The lock of a change, and the one that moves to a member share.
+/// The lock of a change.
 const CHANGE: &str = "change";
+/// The lock that the moves to a member share.
 const ARRIVALS: &str = "arrivals";
 /// Names in a message.
 const SHOWN_MAX: usize = 5;
@@ -65,30 +66,29 @@ pub fn name(text: &str) -> Result<String> {
 /// The pool that is called `NAME` or `/@NAME`.
 pub fn called(pools: Vec<Pool>, name: &str) -> Result<Pool> {
     let name = name.trim_start_matches("/@").trim_end_matches('/');
-    let mut found = pools.into_iter().filter(|it| it.record.name == name && !it.members.is_empty());
+    let mut found =
+        pools.into_iter().filter(|pool| pool.record.name == name && !pool.members.is_empty());
     let first = found.next().with_context(|| format!("this machine knows no pool {name}"))?;
     ensure!(found.next().is_none(), "two pools are called {name}: remove the members of one");
     Ok(first)
 }
 
 fn wait_for_lock(mount: &Mount, name: &str, is_shared: bool) -> Result<(Records<Label>, File)> {
-    let (records, began) = (Records::create(mount)?, Instant::now());
-    while began.elapsed() < LOCK_TIMEOUT {
-        if let Some(lock) = records.try_lock(name, is_shared)? {
-            return Ok((records, lock));
-        }
-        std::thread::sleep(POLL);
-    }
-    bail!("another command is changing the pool of {}; try again", encode(&mount.point))
+    let records = Records::create(mount)?;
+    let Some(lock) = poll(LOCK_TIMEOUT, || records.try_lock(name, is_shared).transpose()) else {
+        bail!("another command is changing the pool of {}; try again", encode(&mount.point))
+    };
+    Ok((records, lock?))
 }
 
 impl Change {
     /// The volumes that it writes, in the order of their locks.
     fn mounts(&self) -> Result<BTreeMap<String, Mount>> {
         let mut staying = self.old.clone();
-        staying.members.retain(|it| self.new.has(&it.volume));
+        staying.members.retain(|member| self.new.has(&member.volume));
         staying.ensure_complete()?;
-        let own = staying.members.into_iter().filter_map(|it| Some((it.volume, it.reached.ok()?)));
+        let members = staying.members.into_iter();
+        let own = members.filter_map(|member| Some((member.volume, member.reached.ok()?)));
         Ok(own.chain(self.others.clone()).collect())
     }
 }
@@ -100,7 +100,8 @@ fn change<G>(
     admit: impl Fn(&Change) -> Result<G>,
 ) -> Result<Record> {
     for _ in 0..ATTEMPTS {
-        let (mounts, mut held) = (decide(&Survey::take()?)?.mounts()?, BTreeMap::new());
+        let mounts = decide(&Survey::take()?)?.mounts()?;
+        let mut held = BTreeMap::new();
         for (volume, mount) in &mounts {
             held.insert(volume, wait_for_lock(mount, CHANGE, false)?);
         }
@@ -108,10 +109,12 @@ fn change<G>(
         if change.mounts()? != mounts {
             continue;
         }
-        let (_admitted, Change { old, new, others }) = (admit(&change)?, change);
-        let leaving = Vec::from_iter(others.into_keys().filter(|it| !new.has(it)));
+        let _admitted = admit(&change)?;
+        let Change { old, new, others } = change;
+        let leaving = Vec::from_iter(others.into_keys().filter(|volume| !new.has(volume)));
         for label in writes(&old.record, &new, &leaving) {
-            let written = held[&label.volume].0.update(FILE, |it| Ok(std::mem::replace(it, label)));
+            let (records, _lock) = &held[&label.volume];
+            let written = records.update(FILE, |stored| Ok(std::mem::replace(stored, label)));
             written.context("the change may be incomplete (the same command completes it)")?;
         }
         memory::note(&new);
@@ -126,16 +129,18 @@ fn volume_at<'s>(survey: &'s Survey, point: &Path) -> Result<(Mount, &'s Volume)
 
 /// Adds one volume to `old`, unless it is a member.
 fn joining(survey: &Survey, old: Pool, point: &Path) -> Result<Change> {
-    let ((mount, Volume { identity, label }), point) = (volume_at(survey, point)?, encode(point));
-    if let Some(it) = label.as_ref().filter(|it| it.is_binding() && it.pool.id != old.record.id) {
-        bail!("{point} belongs to the pool {}: `lunfs pool remove` it first", it.pool.name);
+    let (mount, Volume { identity, label }) = volume_at(survey, point)?;
+    let point = encode(point);
+    let binding = label.as_ref().filter(|label| label.is_binding());
+    if let Some(label) = binding.filter(|label| label.pool.id != old.record.id) {
+        bail!("{point} belongs to the pool {}: `lunfs pool remove` it first", label.pool.name);
     }
-    let known = old.record.members.iter().find(|it| it.volume == *identity);
-    if let Some(known) = known.filter(|it| it.point != point) {
+    let known = old.record.members.iter().find(|entry| entry.volume == *identity);
+    if let Some(known) = known.filter(|entry| entry.point != point) {
         bail!("the volume at {point} is a member already, at {}", known.point);
     }
     let entry = Entry { volume: identity.clone(), point, is_draining: false };
-    let new = old.record.next(|it| it.members.extend(known.is_none().then_some(entry)));
+    let new = old.record.next(|record| record.members.extend(known.is_none().then_some(entry)));
     ensure!(new.members.len() <= MEMBERS_MAX, "a pool has at most {MEMBERS_MAX} members");
     Ok(Change { old, new, others: [(identity.clone(), mount)].into() })
 }
@@ -145,11 +150,11 @@ pub fn create(name: &str, points: &[PathBuf]) -> Result<Record> {
     ensure!(!Path::new(&format!("/@{name}")).exists(), "/@{name} exists: choose another name");
     let record = Record { id: hex(&random_bytes::<16>()), name: name.into(), ..Record::default() };
     let pool_in = |survey: &Survey| {
-        let mut pools = survey.pools().into_iter().filter(|it| !it.members.is_empty());
-        let Some(found) = pools.find(|it| it.record.name == name) else {
+        let mut pools = survey.pools().into_iter().filter(|pool| !pool.members.is_empty());
+        let Some(found) = pools.find(|pool| pool.record.name == name) else {
             return Ok(Pool { record: record.clone(), members: Vec::new(), is_split: false });
         };
-        let is_repeated = found.members.iter().all(|it| points.contains(&it.point));
+        let is_repeated = found.members.iter().all(|member| points.contains(&member.point));
         ensure!(is_repeated, "the pool {name} exists; `lunfs pool add` gives it more members");
         Ok(found)
     };
@@ -163,7 +168,8 @@ pub fn add(pool: &str, points: &[PathBuf]) -> Result<Record> {
 
 fn join_all(pool_in: &dyn Fn(&Survey) -> Result<Pool>, points: &[PathBuf]) -> Result<Record> {
     // Each joins by a change of its own, but a refusal should come before the first.
-    let (survey, mut mounts) = (Survey::take()?, BTreeMap::new());
+    let survey = Survey::take()?;
+    let mut mounts = BTreeMap::new();
     let mut last = pool_in(&survey)?.record;
     for point in points {
         mounts.extend(joining(&survey, pool_in(&survey)?, point)?.mounts()?);
@@ -176,7 +182,8 @@ fn join_all(pool_in: &dyn Fn(&Survey) -> Result<Pool>, points: &[PathBuf]) -> Re
 }
 
 fn admit_member(change: &Change) -> Result<()> {
-    let (Change { old, others, .. }, root) = (change, Path::new(""));
+    let Change { old, others, .. } = change;
+    let root = Path::new("");
     ensure_distinct(&change.mounts()?, &old.record)?;
     let new = others.iter().find(|(volume, _)| !old.record.has(volume));
     match new.zip(old.members.first()) {
@@ -190,13 +197,15 @@ fn admit_member(change: &Change) -> Result<()> {
 /// Fails if a volume that is no member of `old` has a name that another of these has. Directories
 /// may repeat, unless a move between them would change who reaches a file.
 fn ensure_distinct(mounts: &BTreeMap<String, Mount>, old: &Record) -> Result<()> {
-    let access = |it: &Metadata| it.is_dir().then(|| (it.uid(), it.gid(), it.mode()));
+    let access =
+        |found: &Metadata| found.is_dir().then(|| (found.uid(), found.gid(), found.mode()));
     let (mut names, mut clashes) = (BTreeMap::new(), Vec::new());
-    let (members, new): (Vec<_>, Vec<_>) = mounts.iter().partition(|it| old.has(it.0));
+    let (members, new): (Vec<_>, Vec<_>) = mounts.iter().partition(|(volume, _)| old.has(volume));
     for (volume, mount) in members.into_iter().chain(new) {
         for (name, found) in tree::walk(mount)? {
             let name = encode(name);
-            let whole = SUFFIXES[1..].iter().find_map(|it| name.strip_suffix(it)).map(String::from);
+            let whole =
+                SUFFIXES[1..].iter().find_map(|suffix| name.strip_suffix(suffix)).map(String::from);
             let (first, theirs) = *names.entry(whole).or_insert((&mount.point, access(&found)));
             let is_alike = theirs.is_some() && theirs == access(&found);
             if *first != mount.point && !old.has(volume) && !is_alike {
@@ -223,10 +232,10 @@ pub fn set_draining(pool: &Pool, volumes: &[String], is_draining: bool) -> Resul
     let decide = |survey: &Survey| {
         let old = survey.pool(&pool.record.id, None).context("the pool is out of reach")?;
         let new = old.record.next(|new| {
-            let chosen = new.members.iter_mut().filter(|it| volumes.contains(&it.volume));
-            chosen.for_each(|it| it.is_draining = is_draining);
+            let chosen = new.members.iter_mut().filter(|entry| volumes.contains(&entry.volume));
+            chosen.for_each(|entry| entry.is_draining = is_draining);
         });
-        let has_target = !is_draining || new.members.iter().any(|it| !it.is_draining);
+        let has_target = !is_draining || new.members.iter().any(|entry| !entry.is_draining);
         ensure!(has_target, "no member would be left to take the files: `lunfs pool add` one");
         Ok(Change { old, new, others: BTreeMap::new() })
     };
@@ -237,28 +246,30 @@ pub fn set_draining(pool: &Pool, volumes: &[String], is_draining: bool) -> Resul
 fn pool_at(survey: &Survey, point: &Path) -> Result<Pool> {
     let (pools, shown) = (survey.pools(), encode(point));
     let with = |entries: fn(&Record) -> &Vec<Entry>| {
-        let found =
-            pools.iter().filter(|it| entries(&it.record).iter().any(|it| it.point == shown));
+        let is_at_point = |entry: &Entry| entry.point == shown;
+        let found = pools.iter().filter(|pool| entries(&pool.record).iter().any(is_at_point));
         // Of two, that is the one whose volume was replaced by the other's.
-        found.min_by_key(|it| it.ensure_complete().is_ok()).cloned()
+        found.min_by_key(|pool| pool.ensure_complete().is_ok()).cloned()
     };
-    let label =
-        survey.at(point).ok().and_then(|(_, it)| it.label.clone()).filter(Label::is_binding);
-    let found = with(|it| &it.members).or_else(|| survey.pool(&label?.pool.id, None));
-    found.or_else(|| with(|it| &it.former)).with_context(|| format!("{shown} is in no pool"))
+    let label = survey.at(point).ok().and_then(|(_, volume)| volume.label.clone());
+    let label = label.filter(Label::is_binding);
+    let found = with(|record| &record.members).or_else(|| survey.pool(&label?.pool.id, None));
+    let found = found.or_else(|| with(|record| &record.former));
+    found.with_context(|| format!("{shown} is in no pool"))
 }
 
 fn leaving(survey: &Survey, points: &[PathBuf], removal: Removal) -> Result<Change> {
-    let (mut old, mut others) = (pool_at(survey, &points[0])?, BTreeMap::new());
+    let mut old = pool_at(survey, &points[0])?;
+    let mut others = BTreeMap::new();
     for point in points {
         let id = &old.record.id;
         ensure!(pool_at(survey, point)?.record.id == *id, "these are members of different pools");
-        let is_own = |it: &Volume| match &it.label {
+        let is_own = |volume: &Volume| match &volume.label {
             Some(label) => label.pool.id == *id,
-            None => old.record.has(&it.identity),
+            None => old.record.has(&volume.identity),
         };
-        let found = survey.at(point).ok().filter(|(_, it)| is_own(it));
-        others.extend(found.map(|(mount, it)| (it.identity.clone(), mount)));
+        let found = survey.at(point).ok().filter(|(_, volume)| is_own(volume));
+        others.extend(found.map(|(mount, volume)| (volume.identity.clone(), mount)));
     }
     if removal.is_forced && old.is_split {
         let rest = survey.without(&Vec::from_iter(others.keys().cloned()));
@@ -268,14 +279,15 @@ fn leaving(survey: &Survey, points: &[PathBuf], removal: Removal) -> Result<Chan
         ensure!(old.record.generation > 0, "it may have joined a pool that is not mounted");
     }
     let mut new = old.record.next(|new| {
-        let chosen = old.members.iter().filter(|it| points.contains(&it.point));
-        chosen.for_each(|it| new.remove(&it.volume, removal.is_forced));
-        new.former
-            .retain(|it| !removal.forgets || !points.iter().any(|own| encode(own) == it.point));
+        let chosen = old.members.iter().filter(|member| points.contains(&member.point));
+        chosen.for_each(|member| new.remove(&member.volume, removal.is_forced));
+        if removal.forgets {
+            new.former.retain(|entry| points.iter().all(|point| encode(point) != entry.point));
+        }
     });
-    // That would still reserve the volume.
+    // Generation 0 would still reserve the volume.
     new.generation = new.generation.max(1);
-    ensure!(!others.keys().any(|it| new.has(it)), "name it as `lunfs pool list` does");
+    ensure!(!others.keys().any(|volume| new.has(volume)), "name it as `lunfs pool list` does");
     Ok(Change { old, new, others })
 }
 
@@ -287,7 +299,8 @@ pub fn remove(
 ) -> Result<Record> {
     let admit = |Change { old, new, .. }: &Change| {
         let mut locks = Vec::new();
-        for member in old.members.iter().filter(|it| !new.has(&it.volume) && !removal.is_forced) {
+        let leaving = old.members.iter().filter(|member| !new.has(&member.volume));
+        for member in leaving.filter(|_| !removal.is_forced) {
             let lock = Records::<Label>::create(member.mount()?)?.try_lock(ARRIVALS, false)?;
             locks.push(lock.with_context(|| format!("a file moves to {}", encode(&member.point)))?);
             ensure_unused(old, member)?;
@@ -303,8 +316,8 @@ impl Pool {
         let survey = Survey::take()?;
         // No change could write to a member that is down.
         let is_behind = |member: &Member| {
-            let label = survey.at(&member.point).ok().and_then(|(_, it)| it.label.as_ref());
-            label.is_some_and(|it| !it.pool.follows(&self.record))
+            let label = survey.at(&member.point).ok().and_then(|(_, volume)| volume.label.as_ref());
+            label.is_some_and(|label| !label.pool.follows(&self.record))
         };
         match self.members.iter().any(is_behind) {
             true => set_draining(self, &[], false).map(drop),

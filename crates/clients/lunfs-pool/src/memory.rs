@@ -21,9 +21,9 @@ const DIRECTORY: &str = "/var/lib/lunfs/pools";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Backlog {
-    /// Those whose moves are planned.
+    /// The files whose moves are planned.
     pub pending: usize,
-    /// Those that cannot move now.
+    /// The files that cannot move now.
     pub blocked: usize,
 }
 
@@ -49,8 +49,8 @@ fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
 
 /// The record of each pool, and the backlogs of its members by their identities.
 pub fn remembered() -> Vec<(Record, BTreeMap<String, Backlog>)> {
-    let paths = fs::read_dir(DIRECTORY).into_iter().flatten().flatten().map(|it| it.path());
-    let paths = paths.filter(|it| it.extension().is_some_and(|it| it == "members"));
+    let paths = fs::read_dir(DIRECTORY).into_iter().flatten().flatten().map(|entry| entry.path());
+    let paths = paths.filter(|path| path.extension().is_some_and(|kind| kind == "members"));
     let both = |path: PathBuf| {
         Some((read(&path)?, read(&path.with_extension("backlog")).unwrap_or_default()))
     };
@@ -72,7 +72,7 @@ pub(super) fn note_split(record: &Record, is_split: bool) {
     drop(if is_split { write(&file, &true) } else { fs::remove_file(file) });
 }
 
-/// Whether they had, when this machine last read the pool.
+/// Whether members of a pool had removed each other when this machine last read it.
 pub fn was_split(record: &Record) -> bool {
     file_of(&record.id, "split").exists()
 }

@@ -67,11 +67,11 @@ impl Space {
 /// their first word.
 pub fn group_of(name: &Path) -> PathBuf {
     let dir = name.parent().unwrap_or(name);
-    if !COMMON.iter().any(|it| dir.file_name().unwrap_or_default() == *it) {
+    if !COMMON.iter().any(|common| dir.file_name().unwrap_or_default() == *common) {
         return dir.into();
     }
     let file = name.file_name().unwrap_or_default().as_bytes();
-    let word = file.split(|it| b".-_".contains(it)).next().unwrap_or_default();
+    let word = file.split(|byte| b".-_".contains(byte)).next().unwrap_or_default();
     dir.join(std::ffi::OsStr::from_bytes(word))
 }
 
@@ -88,8 +88,10 @@ pub struct Candidate {
 
 /// The member for `size` bytes. A thin disk may be larger than the room of any.
 pub fn choose(candidates: impl IntoIterator<Item = Candidate>, size: u64) -> Option<Candidate> {
-    let merit = |it: &Candidate| (it.has_group && it.room >= size.max(1), it.room);
-    candidates.into_iter().min_by_key(|it| std::cmp::Reverse(merit(it)))
+    let merit = |candidate: &Candidate| {
+        (candidate.has_group && candidate.room >= size.max(1), candidate.room)
+    };
+    candidates.into_iter().min_by_key(|candidate| std::cmp::Reverse(merit(candidate)))
 }
 
 impl Member {
@@ -101,7 +103,7 @@ impl Member {
         let (total, available) =
             state.blocks_total.zip(state.blocks_available).with_context(slow)?;
         let [total, available, freeing] = [total, available, state.blocks_freeing.unwrap_or(0)]
-            .map(|it| it.saturating_mul(BLOCK));
+            .map(|blocks| blocks.saturating_mul(BLOCK));
         Ok(Space { total, available, freeing })
     }
 }
@@ -116,19 +118,22 @@ impl Pool {
         self.ensure_complete()?;
         if let Some(holder) = self.holder(name)? {
             let why = format!("{shown} exists on {}; give another name", encode(&holder.point));
-            ensure!(wanted.is_none_or(|it| it == holder.volume), Unresolved::Duplicate(why));
+            ensure!(
+                wanted.is_none_or(|volume| volume == holder.volume),
+                Unresolved::Duplicate(why)
+            );
             return Ok(holder.point.join(name));
         }
         self.complete_change()?;
         let mut chosen = None;
         let noted = Records::<Placed>::create(self.members[0].mount()?)?.update(FILE, |placed| {
-            placed.notes.retain(|it| it.time_ms.abs_diff(now_ms()) < NOTED_MS);
+            placed.notes.retain(|note| note.time_ms.abs_diff(now_ms()) < NOTED_MS);
             let member = match wanted {
                 Some(volume) => self.member(volume).context("that volume has left the pool")?,
                 None => self.best_member(name, size, &placed.notes)?,
             };
             let (name, volume) = (encode(name), member.volume.clone());
-            placed.notes.retain(|it| it.name != name);
+            placed.notes.retain(|note| note.name != name);
             placed.notes.insert(0, Note { name, volume, time_ms: now_ms() });
             placed.notes.truncate(NOTES_MAX);
             chosen = Some(member);
@@ -141,36 +146,38 @@ impl Pool {
     }
 
     fn holder(&self, name: &Path) -> Result<Option<&Member>> {
-        let (sights, shown) = (self.sights(name)?, encode(self.path(name)));
-        let at = match judge(&sights) {
+        let (states, shown) = (self.states_of(name)?, encode(self.path(name)));
+        let at = match judge(&states) {
             Verdict::At(at) => Some(at),
-            Verdict::Missing => sights.iter().position(|it| *it != NameState::Absent),
+            Verdict::Missing => states.iter().position(|state| *state != NameState::Absent),
             Verdict::Unreachable(at) => {
                 let point = encode(&self.members[at].point);
                 bail!(Unresolved::Unreachable(format!("the member {point} does not answer")))
             }
             _ => bail!(Unresolved::Duplicate(format!("{shown} exists; give another name"))),
         };
-        if let Some(NameState::Link { at, .. }) = at.map(|at| &sights[at]) {
+        if let Some(NameState::Link { at, .. }) = at.map(|at| &states[at]) {
             ensure!(at == name, "{shown} leads through a symbolic link; give the path without it");
         }
         Ok(at.map(|at| &self.members[at]))
     }
 
     fn best_member(&self, name: &Path, size: u64, notes: &[Note]) -> Result<&Member> {
-        let (group, mut candidates) = (group_of(name), Vec::new());
+        let group = group_of(name);
+        let mut candidates = Vec::new();
         for (at, member) in self.members.iter().enumerate() {
             if member.is_draining || member.mount()?.is_read_only() {
                 continue;
             }
-            let own = notes.iter().filter(|it| it.volume == member.volume);
-            let mut names = Vec::from_iter(own.map(|it| PathBuf::from(decode(&it.name))));
-            if names.iter().any(|it| it == name) {
+            let own = notes.iter().filter(|note| note.volume == member.volume);
+            let mut names = Vec::from_iter(own.map(|note| PathBuf::from(decode(&note.name))));
+            if names.iter().any(|noted| noted == name) {
                 return Ok(member);
             }
             let entries = tree::entries(member.mount()?, name.parent().unwrap_or(name))?;
-            names.extend(entries.into_iter().filter(|it| it.1.is_file()).map(|it| it.0));
-            let has_group = names.iter().any(|it| group_of(it) == group);
+            let files = entries.into_iter().filter(|(_, found)| found.is_file());
+            names.extend(files.map(|(file, _)| file));
+            let has_group = names.iter().any(|other| group_of(other) == group);
             candidates.push(Candidate { member: at, room: member.space()?.room(), has_group });
         }
         let none = || format!("each member of {} is draining or read-only", self.record.name);
@@ -195,7 +202,7 @@ mod tests {
         ] {
             let candidate = |(member, &(room, has_group))| Candidate { member, room, has_group };
             let chosen = choose(members.iter().enumerate().map(candidate), size);
-            assert_eq!(chosen.map(|it| it.member), wanted, "{members:?} {size}");
+            assert_eq!(chosen.map(|best| best.member), wanted, "{members:?} {size}");
         }
     }
 

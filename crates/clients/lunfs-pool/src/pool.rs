@@ -81,14 +81,16 @@ impl Pool {
 
     /// The member with this identity.
     pub fn member(&self, volume: &str) -> Option<&Member> {
-        self.members.iter().find(|it| it.volume == volume)
+        self.members.iter().find(|member| member.volume == volume)
     }
 
     /// Fails unless this machine reaches all members. Only then is the record the newest one, and
     /// a name that none of them has is free.
     pub fn ensure_complete(&self) -> Result<()> {
         self.ensure_united()?;
-        let Some(why) = self.members.iter().find_map(|it| it.mount().err()) else { return Ok(()) };
+        let Some(why) = self.members.iter().find_map(|member| member.mount().err()) else {
+            return Ok(());
+        };
         Err(Unresolved::Unreachable(format!(
             "this needs all members of the pool {}, and {why}; if it is lost, use `lunfs pool \
              remove --force`",

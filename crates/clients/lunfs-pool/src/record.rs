@@ -71,7 +71,7 @@ impl Label {
 impl Record {
     /// Whether a volume is a member.
     pub fn has(&self, volume: &str) -> bool {
-        self.members.iter().any(|it| it.volume == volume)
+        self.members.iter().any(|entry| entry.volume == volume)
     }
 
     /// A lost member may have changes that no other has seen, so a removal by force outranks any
@@ -95,10 +95,10 @@ impl Record {
 
     /// Removes a member, and keeps its mount point.
     pub(super) fn remove(&mut self, volume: &str, is_forced: bool) {
-        let Some(at) = self.members.iter().position(|it| it.volume == volume) else { return };
+        let Some(at) = self.members.iter().position(|entry| entry.volume == volume) else { return };
         let entry = Entry { is_draining: false, ..self.members.remove(at) };
         self.lost.extend(is_forced.then(|| volume.into()));
-        if self.former.iter().all(|it| it.point != entry.point) {
+        if self.former.iter().all(|former| former.point != entry.point) {
             self.former.push(entry);
         }
     }
@@ -106,8 +106,8 @@ impl Record {
 
 /// The newest of the copies of one pool, and whether another contradicts it.
 pub(super) fn newest<'r>(copies: &[&'r Record]) -> Option<(&'r Record, bool)> {
-    let best = *copies.iter().max_by_key(|it| it.rank())?;
-    Some((best, !copies.iter().all(|it| best.follows(it))))
+    let best = *copies.iter().max_by_key(|copy| copy.rank())?;
+    Some((best, !copies.iter().all(|copy| best.follows(copy))))
 }
 
 /// The writes that lead from `old` to `new`, in order. `leaving`: the reachable volumes that are no
@@ -116,15 +116,16 @@ pub(super) fn writes(old: &Record, new: &Record, leaving: &[String]) -> Vec<Labe
     let label =
         |volume: &String, pool: &Record| Label { volume: volume.clone(), pool: pool.clone() };
     let (staying, joining): (Vec<_>, Vec<_>) =
-        new.members.iter().map(|it| &it.volume).partition(|it| old.has(it));
+        new.members.iter().map(|entry| &entry.volume).partition(|volume| old.has(volume));
     let reserved = Record { id: new.id.clone(), name: new.name.clone(), ..Record::default() };
     // First: after a crash that follows the commit, another pool could take the new member. The
     // one write that founds a pool needs no reservation.
-    let reservations = joining.iter().filter(|_| old.generation > 0).map(|it| label(it, &reserved));
+    let reservations =
+        joining.iter().filter(|_| old.generation > 0).map(|volume| label(volume, &reserved));
     // An old member commits: after a crash, a reader of `old` would not look at a new one. A
     // leaving one comes last, since its label frees it for other pools.
     let copies = staying.into_iter().chain(joining.clone()).chain(leaving);
-    reservations.chain(copies.map(|it| label(it, new))).collect()
+    reservations.chain(copies.map(|volume| label(volume, new))).collect()
 }
 
 #[cfg(test)]
@@ -152,35 +153,42 @@ mod tests {
 
     impl World {
         fn view(&self, pool: &str, reached: &[&str]) -> Option<(Record, bool)> {
-            let labels = reached.iter().filter_map(|it| self.labels.get(*it));
-            let copies = Vec::from_iter(labels.map(|it| &it.pool).filter(|it| it.id == pool));
-            newest(&copies).map(|(it, is_split)| (it.clone(), is_split))
+            let labels = reached.iter().filter_map(|volume| self.labels.get(*volume));
+            let copies =
+                Vec::from_iter(labels.map(|label| &label.pool).filter(|copy| copy.id == pool));
+            newest(&copies).map(|(record, is_split)| (record.clone(), is_split))
         }
 
         /// As in `survey`, a member that another pool has bound is out of reach.
         fn reaches(&self, record: &Record, reached: &[&str]) -> bool {
-            let is_own = |it: &Label| it.pool.id == record.id;
+            let is_own = |label: &Label| label.pool.id == record.id;
             let mut members = record.members.iter();
-            members.all(|it| reached.contains(&&*it.volume) && is_own(&self.labels[&it.volume]))
+            members.all(|entry| {
+                reached.contains(&&*entry.volume) && is_own(&self.labels[&entry.volume])
+            })
         }
 
         /// The writes of each command that a machine with these mounts would admit.
         fn commands(&self, pool: &str, reached: &[&str]) -> Vec<Vec<Label>> {
             let founded = Record { id: pool.into(), ..Record::default() };
             let old = match self.view(pool, reached) {
-                Some((it, _)) if !it.members.is_empty() && self.reaches(&it, reached) => it,
+                Some((record, _))
+                    if !record.members.is_empty() && self.reaches(&record, reached) =>
+                {
+                    record
+                }
                 None if !self.truth.contains_key(pool) => founded,
                 _ => return Vec::new(),
             };
             assert!(old.generation == 0 || old == self.truth[pool], "{reached:?} of {self:#?}");
             let mut all = Vec::new();
             for volume in reached {
-                let bound = self.labels.get(*volume).filter(|it| it.is_binding());
-                if !old.has(volume) && bound.is_none_or(|it| it.pool.id == pool) {
-                    all.push(writes(&old, &old.next(|it| it.members.push(entry(volume))), &[]));
+                let bound = self.labels.get(*volume).filter(|label| label.is_binding());
+                if !old.has(volume) && bound.is_none_or(|label| label.pool.id == pool) {
+                    all.push(writes(&old, &old.next(|new| new.members.push(entry(volume))), &[]));
                 }
-                if bound.is_some_and(|it| it.pool.id == pool) {
-                    let new = old.next(|it| it.remove(volume, false));
+                if bound.is_some_and(|label| label.pool.id == pool) {
+                    let new = old.next(|new| new.remove(volume, false));
                     all.push(writes(&old, &new, &[(*volume).into()]));
                 }
             }
@@ -203,9 +211,10 @@ mod tests {
         /// The loss of any member leaves a record that outranks all others, whenever it returns.
         fn check_losses(&self, truth: &Record) {
             for lost in &truth.members {
-                let reached = Vec::from_iter(VOLUMES.into_iter().filter(|it| *it != lost.volume));
+                let reached =
+                    Vec::from_iter(VOLUMES.into_iter().filter(|volume| *volume != lost.volume));
                 let Some((old, _)) = self.view(&truth.id, &reached) else { continue };
-                let new = old.next(|it| it.remove(&lost.volume, true));
+                let new = old.next(|new| new.remove(&lost.volume, true));
                 if new != old && self.reaches(&new, &reached) {
                     for world in self.crashes(writes(&old, &new, &[])) {
                         assert_eq!(world.view(&truth.id, &VOLUMES), Some((new.clone(), false)));
@@ -223,13 +232,13 @@ mod tests {
         for _ in 0..6 {
             for world in std::mem::take(&mut worlds) {
                 for volume in VOLUMES {
-                    assert!(world.truth.values().filter(|it| it.has(volume)).count() < 2);
+                    assert!(world.truth.values().filter(|record| record.has(volume)).count() < 2);
                 }
-                world.truth.values().for_each(|it| world.check_losses(it));
+                world.truth.values().for_each(|record| world.check_losses(record));
                 let commands =
-                    subsets().flat_map(|it| ["p", "q"].map(|id| world.commands(id, &it)));
-                let next = commands.flatten().flat_map(|it| world.crashes(it));
-                worlds.extend(next.filter(|it| seen.insert(format!("{it:?}"))));
+                    subsets().flat_map(|reached| ["p", "q"].map(|id| world.commands(id, &reached)));
+                let next = commands.flatten().flat_map(|writes| world.crashes(writes));
+                worlds.extend(next.filter(|world| seen.insert(format!("{world:?}"))));
             }
         }
         assert!(seen.len() > 5000, "{}", seen.len());
@@ -237,9 +246,9 @@ mod tests {
 
     #[test]
     fn members_that_have_removed_each_other_by_force_are_split() {
-        let both = Record::default().next(|it| it.members = vec![entry("a"), entry("b")]);
-        let [a, b] = ["b", "a"].map(|other| both.next(|it| it.remove(other, true)));
-        let later = a.next(|it| it.members.push(entry("c")));
+        let both = Record::default().next(|new| new.members = vec![entry("a"), entry("b")]);
+        let [a, b] = ["b", "a"].map(|other| both.next(|new| new.remove(other, true)));
+        let later = a.next(|new| new.members.push(entry("c")));
         assert_eq!(newest(&[&both, &later, &a]), Some((&later, false)));
         assert_eq!(newest(&[&later, &b]), Some((&later, true)));
     }

@@ -22,7 +22,7 @@ use rustix::io::Errno;
 use crate::{Located, Member, Named, Pool, Unresolved, tree};
 
 /// A name on a member, through whichever mount.
-pub struct Spot {
+pub struct NameOnMember {
     /// Its pool.
     pub pool: Pool,
     /// The member that has it.
@@ -56,12 +56,14 @@ pub fn spelled(path: &Path) -> Result<Option<Named>> {
 /// The path of an existing file.
 pub fn real(path: &Path) -> Result<PathBuf> {
     let found = crate::spelled(path).map(|_| locate(path)).transpose()?;
-    Ok(found.flatten().map_or_else(|| path.into(), |it| it.path))
+    Ok(found.flatten().map_or_else(|| path.into(), |located| located.path))
 }
 
-/// The same, but a link at its end is not followed.
+/// The path of an existing entry of a directory. A link at its end is not followed.
 pub fn entry(path: &Path) -> Result<PathBuf> {
-    spelled(path)?.map_or_else(|| Ok(path.into()), |it| Ok(it.find().map_err(typed)?.0.path))
+    let Some(named) = spelled(path)? else { return Ok(path.into()) };
+    let (located, _) = named.find().map_err(typed)?;
+    Ok(located.path)
 }
 
 /// The disk that an argument leads to.
@@ -74,7 +76,7 @@ fn volume_of(mount: &Mount) -> Result<String> {
 }
 
 /// Where a name is in its pool, if its volume is in one.
-pub fn spot_of(disk: &Disk) -> Result<Option<Spot>> {
+pub fn name_on_member(disk: &Disk) -> Result<Option<NameOnMember>> {
     let name = PathBuf::from(decode(&disk.path()));
     // A volume without that directory need not wait for the other mounts. The daemon answers this
     // request even after a long wait for the takeover of a host.
@@ -83,8 +85,10 @@ pub fn spot_of(disk: &Disk) -> Result<Option<Spot>> {
         return Ok(None);
     }
     let volume = volume_of(&disk.mount)?;
-    let found = crate::all()?.into_iter().find_map(|it| Some((it.member(&volume)?.clone(), it)));
-    Ok(found.map(|(member, pool)| Spot { pool, member, name }))
+    Ok(crate::all()?.into_iter().find_map(|pool| {
+        let member = pool.member(&volume)?.clone();
+        Some(NameOnMember { pool, member, name: name.clone() })
+    }))
 }
 
 /// Whether a volume has [`tree::OWN`], by the reply to a request for the history of that.
@@ -132,14 +136,15 @@ pub fn place(path: &Path, size: u64) -> Result<PathBuf> {
     // The caller explains an invalid path, and resumes or refuses an existing one.
     if let Some(new) = on_volume(path)?
         && if_valid(new.exists())? == Some(false)
-        && let Some(Spot { pool, member, name }) = spot_of(&new)?
+        && let Some(NameOnMember { pool, member, name }) = name_on_member(&new)?
     {
         pool.place(&name, size, Some(&member.volume)).map_err(typed)?;
     }
     Ok(path.into())
 }
 
-/// The same for a clone, which is on the volume of its source.
+/// The path for a new clone, which is on the volume of its source. Fails if that would duplicate a
+/// name of a pool.
 pub fn place_on(path: &Path, mount: &Mount) -> Result<PathBuf> {
     let Some(Named { pool, name, .. }) = spelled(path)? else { return place(path, 0) };
     let member = pool.member(&volume_of(mount)?);
@@ -149,9 +154,13 @@ pub fn place_on(path: &Path, mount: &Mount) -> Result<PathBuf> {
 
 /// Fails if an image in the directory of a disk needs it, on any member of its pool.
 pub fn ensure_no_overlay(disk: &Disk) -> Result<()> {
-    let twins = spot_of(disk)?.map(|it| it.pool.twins(&it.member.point, &it.name));
-    let twins = twins.transpose().map_err(typed).context("an image may need it")?;
-    lunfs_mover::overlay::ensure_no_overlay(disk, &twins.unwrap_or_default())
+    let twins = match name_on_member(disk)? {
+        Some(NameOnMember { pool, member, name }) => {
+            pool.twins(&member.point, &name).map_err(typed).context("an image may need it")?
+        }
+        None => Vec::new(),
+    };
+    lunfs_mover::overlay::ensure_no_overlay(disk, &twins)
 }
 
 /// Resolves a file to its mount and its path relative to the volume root.
@@ -211,7 +220,7 @@ pub fn name_on_mount(path: &Path) -> Result<(Mount, String)> {
     let (mount, inside) = file_to_change(dir)?;
     let inside = Path::new("/").join(decode(&inside)).join(name);
     let here = mount.point.join(inside.strip_prefix(&mount.root)?);
-    let is_covered = control::containing_mount(&here)?.is_none_or(|it| it.id != mount.id);
+    let is_covered = control::containing_mount(&here)?.is_none_or(|top| top.id != mount.id);
     ensure!(!is_covered, "{} is a mount point; nothing was done", shown(path));
     Ok((mount, below_root(&inside)))
 }

@@ -1,6 +1,8 @@
-//! The disks of pools, and those for which a move has left a link. A backup knows one by the path
-//! that its user or its domain has given, which no move changes. So its series goes on, and stays
-//! one group for restic's retention.
+//! The names that backups know disks by.
+//!
+//! For a disk of a pool, or one for which a move has left a link, that is the path which its user
+//! or its domain has given. No move changes it, so its series goes on, and stays one group for
+//! restic's retention.
 
 use std::path::{Path, PathBuf};
 
@@ -13,13 +15,13 @@ use crate::{Located, Named, tree};
 
 /// Where a file is now.
 pub fn real(path: &Path) -> Result<PathBuf> {
-    Ok(crate::locate(path)?.map_or_else(|| path.into(), |it| it.path))
+    Ok(crate::locate(path)?.map_or_else(|| path.into(), |located| located.path))
 }
 
 /// The disk that a path leads to, and its path in backups.
 pub fn find(path: &Path) -> Result<(Disk, String)> {
     let found = crate::locate(path)?;
-    let disk = Disk::find(found.as_ref().map_or(path, |it| &it.path))?;
+    let disk = Disk::find(found.as_ref().map_or(path, |located| &located.path))?;
     let name = match found {
         // Otherwise a link leads out of the pool.
         Some(Located { path, named, .. }) if encode(&path) == disk.shown() => {
@@ -51,14 +53,14 @@ fn is_in_pool(lookup: Result<Option<Located>>, is_replaced: bool) -> Result<bool
 
 /// What stands for the volume of a path in its series, if that is in a pool.
 pub fn owner(path: &str) -> Result<Option<String>> {
-    Ok(named(decode(path).as_ref())?.map(|it| it.owner().into()))
+    Ok(named(decode(path).as_ref())?.map(|found| found.owner().into()))
 }
 
-/// The path for a new file. That of an active member stands; for other names, its pool chooses.
+/// The path for a new file. A path on an active member stays; otherwise its pool chooses a member.
 pub fn place(path: &Path, size: u64) -> Result<PathBuf> {
     let Some(Named { pool, root, name }) = named(path)? else { return Ok(path.into()) };
-    let wanted = pool.members.iter().find(|it| it.point == root && !it.is_draining);
-    pool.place(&name, size, wanted.map(|it| &*it.volume))
+    let wanted = pool.members.iter().find(|member| member.point == root && !member.is_draining);
+    pool.place(&name, size, wanted.map(|member| &*member.volume))
 }
 
 /// Whether two paths are equal or one name of a pool, or the first is a link to the second.
@@ -66,11 +68,12 @@ pub fn place(path: &Path, size: u64) -> Result<PathBuf> {
 /// A path that cannot be resolved, as that of a pool at another site, equals only itself. That is
 /// the safe side: callers then pass on no lineage, and mend no disk by its name.
 pub fn is_same(a: &str, b: &str) -> bool {
-    let key = |path| named(decode(path).as_ref()).ok()?.map(|it| (it.pool.record.id, it.name));
-    let leads_to = |link: &str, to: &str| {
-        Path::new(&decode(link)).canonicalize().is_ok_and(|it| encode(it) == to)
+    let key = |path| {
+        let Named { pool, name, .. } = named(decode(path).as_ref()).ok()??;
+        Some((pool.record.id, name))
     };
-    a == b || leads_to(a, b) || key(a).is_some_and(|it| Some(it) == key(b))
+    let is_link = || Path::new(&decode(a)).canonicalize().is_ok_and(|real| encode(real) == b);
+    a == b || is_link() || key(a).is_some_and(|first| Some(first) == key(b))
 }
 
 /// The file that `/@POOL/NAME` leads to, or that directory on each member. Any other path stays.

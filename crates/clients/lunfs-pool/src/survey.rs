@@ -17,11 +17,12 @@ use lunfs_sys::{HostError, Mount, locked};
 use crate::record::{self, Entry, FILE, Label, Record};
 use crate::{Member, Pool, memory};
 
-/// For a request that the daemon answers from memory, and for one that reads the volume.
-const QUICK: Duration = Duration::from_secs(3);
+/// For the query of the lease, which the daemon answers from memory.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(3);
+/// For a request or an access that reads the volume.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a mount is left alone after a timeout, so that a VM's disks wait only once for it.
-const RESPITE: Duration = Duration::from_secs(5);
+const BACKOFF: Duration = Duration::from_secs(5);
 const SILENT: &str = "does not answer";
 
 /// The devices of the mounts that have timed out, and when.
@@ -49,7 +50,7 @@ pub(super) fn ask<C: Call>(
     request: C,
     timeout: Duration,
 ) -> Result<Result<C::Reply, HostError>, String> {
-    locked(&TIMEOUTS).retain(|(_, at)| at.elapsed() < RESPITE);
+    locked(&TIMEOUTS).retain(|(_, at)| at.elapsed() < BACKOFF);
     if locked(&TIMEOUTS).iter().any(|(device, _)| *device == mount.device) {
         return Err(SILENT.into());
     }
@@ -69,7 +70,8 @@ pub(super) fn access<T: Send + 'static>(
     mount: &Mount,
     work: impl FnOnce(&Mount) -> Result<T> + Send + 'static,
 ) -> Result<T, String> {
-    let ((sender, result), own) = (channel(), mount.clone());
+    let (sender, result) = channel();
+    let own = mount.clone();
     std::thread::spawn(move || sender.send(work(&own)));
     result.recv_timeout(TIMEOUT).map_err(|_| note_timeout(mount))?.map_err(failed)
 }
@@ -77,13 +79,13 @@ pub(super) fn access<T: Send + 'static>(
 /// Runs `work` for all items at once, so that timeouts do not add up.
 pub(super) fn at_once<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
     std::thread::scope(|scope| {
-        let threads = Vec::from_iter(items.iter().map(|it| scope.spawn(|| work(it))));
-        threads.into_iter().map(|it| it.join().expect("a query does not panic")).collect()
+        let threads = Vec::from_iter(items.iter().map(|item| scope.spawn(|| work(item))));
+        threads.into_iter().map(|thread| thread.join().expect("a query does not panic")).collect()
     })
 }
 
 fn read(mount: &Mount) -> Result<Volume, String> {
-    let lease = ask(mount, request::Lease { holds: None }, QUICK)?.map_err(failed)?;
+    let lease = ask(mount, request::Lease { holds: None }, LEASE_TIMEOUT)?.map_err(failed)?;
     if lease.is_fenced {
         return Err("has fenced this host".into());
     } else if lease.left_ms == 0 && !mount.is_read_only() {
@@ -92,33 +94,36 @@ fn read(mount: &Mount) -> Result<Volume, String> {
     let found = ask(mount, request::History { path: format!(".lunfs/pool/{FILE}") }, TIMEOUT)?;
     let label = match found {
         Err(error) if error.is_reply(&ErrorKind::NotFound) => None,
-        _ => access(mount, |it| Records::<Label>::find(it)?.map(|it| it.read(FILE)).transpose())?,
+        _ => access(mount, |mount| {
+            Records::<Label>::find(mount)?.map(|records| records.read(FILE)).transpose()
+        })?,
     };
-    Ok(Volume { label: label.filter(|it| it.volume == lease.volume), identity: lease.volume })
+    Ok(Volume { label: label.filter(|label| label.volume == lease.volume), identity: lease.volume })
 }
 
 /// Whether a file is in no pool, as far as its own volume tells. A site without pools must not wait
 /// for its other mounts.
 pub(super) fn is_outside_pools(file: &Path) -> bool {
-    let mount =
-        control::containing_mount(file).ok().flatten().filter(|it| it.root == Path::new("/"));
-    let is_own = |it: &Mount| file.canonicalize().is_ok_and(|real| real.starts_with(&it.point));
-    memory::remembered().is_empty()
-        && mount.is_some_and(|it| read(&it).is_ok_and(|it| it.label.is_none()) && is_own(&it))
+    // After any failure, the caller surveys all mounts.
+    let Ok(Some(mount)) = control::containing_mount(file) else { return false };
+    mount.root == Path::new("/")
+        && memory::remembered().is_empty()
+        && read(&mount).is_ok_and(|volume| volume.label.is_none())
+        && file.canonicalize().is_ok_and(|real| real.starts_with(&mount.point))
 }
 
 /// The pools that this machine knows, by name.
 pub fn all() -> Result<Vec<Pool>> {
     let pools = Survey::take()?.pools();
-    pools.iter().for_each(|it| memory::note_split(&it.record, it.is_split));
-    pools.iter().filter(|it| !it.is_split).for_each(|it| memory::note(&it.record));
-    Ok(pools.into_iter().filter(|it| !it.members.is_empty()).collect())
+    pools.iter().for_each(|pool| memory::note_split(&pool.record, pool.is_split));
+    pools.iter().filter(|pool| !pool.is_split).for_each(|pool| memory::note(&pool.record));
+    Ok(pools.into_iter().filter(|pool| !pool.members.is_empty()).collect())
 }
 
 impl Pool {
-    /// Reads it again.
+    /// Reads the pool again.
     pub fn reload(&self) -> Result<Pool> {
-        let found = all()?.into_iter().find(|it| it.record.id == self.record.id);
+        let found = all()?.into_iter().find(|pool| pool.record.id == self.record.id);
         found.with_context(|| format!("the pool {} has been dissolved", self.record.name))
     }
 }
@@ -126,47 +131,50 @@ impl Pool {
 impl Survey {
     pub fn take() -> Result<Survey> {
         let mut mounts = control::lunfs_mounts()?;
-        mounts.retain(|it| it.root == Path::new("/"));
-        Ok(Survey(at_once(&mounts, |it| (it.clone(), read(it)))))
+        mounts.retain(|mount| mount.root == Path::new("/"));
+        Ok(Survey(at_once(&mounts, |mount| (mount.clone(), read(mount)))))
     }
 
     /// The volume whose root is mounted at a point.
     pub fn at(&self, point: &Path) -> Result<(Mount, &Volume), String> {
-        let mount = mounted_at(point).ok().filter(|it| it.root == Path::new("/"));
-        let answer =
-            self.0.iter().find(|it| Some(it.0.device) == mount.as_ref().map(|it| it.device));
+        let mount = mounted_at(point).ok().filter(|mount| mount.root == Path::new("/"));
+        let device = mount.as_ref().map(|mount| mount.device);
+        let answer = self.0.iter().find(|(surveyed, _)| Some(surveyed.device) == device);
         let (mount, (_, answer)) = mount.zip(answer).ok_or("is not mounted")?;
         Ok((mount, answer.as_ref().map_err(String::clone)?))
     }
 
-    /// The same survey, as if these volumes were not mounted.
+    /// This survey, as if these volumes were not mounted.
     pub fn without(&self, volumes: &[String]) -> Survey {
         let mut rest = self.clone();
-        rest.0.retain(|(_, it)| !it.as_ref().is_ok_and(|it| volumes.contains(&it.identity)));
+        rest.0.retain(|(_, answer)| {
+            !answer.as_ref().is_ok_and(|volume| volumes.contains(&volume.identity))
+        });
         rest
     }
 
     fn labels(&self) -> impl Iterator<Item = &Label> {
-        self.0.iter().filter_map(|(_, it)| it.as_ref().ok()?.label.as_ref())
+        self.0.iter().filter_map(|(_, answer)| answer.as_ref().ok()?.label.as_ref())
     }
 
-    /// Includes those that were dissolved. A volume that has left makes no pool known: it may have
-    /// gone to another site.
+    /// The pools, also dissolved ones. A volume that has left makes no pool known: it may have gone
+    /// to another site.
     pub fn pools(&self) -> Vec<Pool> {
-        let known = Vec::from_iter(memory::remembered().into_iter().map(|(it, _)| it));
-        let bound = self.labels().filter(|it| it.pool.has(&it.volume)).map(|it| &it.pool);
-        let ids = BTreeSet::from_iter(bound.chain(&known).map(|it| (&it.name, &it.id)));
-        let pool = |id: &String| self.pool(id, known.iter().find(|it| it.id == *id));
+        let known = Vec::from_iter(memory::remembered().into_iter().map(|(record, _)| record));
+        let bound =
+            self.labels().filter(|label| label.pool.has(&label.volume)).map(|label| &label.pool);
+        let ids = BTreeSet::from_iter(bound.chain(&known).map(|record| (&record.name, &record.id)));
+        let pool = |id: &String| self.pool(id, known.iter().find(|record| record.id == *id));
         ids.into_iter().filter_map(|(_, id)| pool(id)).collect()
     }
 
     pub fn pool(&self, id: &str, known: Option<&Record>) -> Option<Pool> {
-        let labels = Vec::from_iter(self.labels().filter(|it| it.pool.id == id));
+        let labels = Vec::from_iter(self.labels().filter(|label| label.pool.id == id));
         // Otherwise a lost member that returns before the others would pass for the pool.
-        let known = known.filter(|known| !labels.iter().any(|it| known.has(&it.volume)));
-        let copies = Vec::from_iter(labels.iter().map(|it| &it.pool).chain(known));
+        let known = known.filter(|known| !labels.iter().any(|label| known.has(&label.volume)));
+        let copies = Vec::from_iter(labels.iter().map(|label| &label.pool).chain(known));
         let (record, is_split) = record::newest(&copies)?;
-        let members = record.members.iter().map(|it| self.member(id, it)).collect();
+        let members = record.members.iter().map(|entry| self.member(id, entry)).collect();
         Some(Pool { record: record.clone(), members, is_split })
     }
 
@@ -176,7 +184,9 @@ impl Survey {
             _ if volume.identity != entry.volume => {
                 Err("is not mounted, but another volume is in its place".into())
             }
-            Some(it) if it.pool.id != pool => Err(format!("has joined the pool {}", it.pool.name)),
+            Some(label) if label.pool.id != pool => {
+                Err(format!("has joined the pool {}", label.pool.name))
+            }
             _ => Ok(mount),
         });
         Member { volume: entry.volume.clone(), point, is_draining: entry.is_draining, reached }

@@ -31,11 +31,11 @@ const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags
 
 /// Whether a path below a member's root is a name of its pool.
 pub fn is_name(name: &Path) -> bool {
-    name.components().all(|it| matches!(it, Component::Normal(_)))
-        && !PRIVATE.iter().any(|it| name.starts_with(it))
+    name.components().all(|part| matches!(part, Component::Normal(_)))
+        && !PRIVATE.iter().any(|dir| name.starts_with(dir))
 }
 
-/// Another form of a name.
+/// A path with a suffix appended to its last component.
 pub fn with_suffix(name: &Path, suffix: &str) -> PathBuf {
     [name.as_os_str(), suffix.as_ref()].join(std::ffi::OsStr::new("")).into()
 }
@@ -44,7 +44,7 @@ pub fn with_suffix(name: &Path, suffix: &str) -> PathBuf {
 /// the root, or has a `..` that may follow a link.
 pub fn beside(file: &Path, target: &Path) -> Option<PathBuf> {
     let (mut path, mut has_descended) = (file.parent()?.to_owned(), false);
-    for part in target.components().filter(|it| *it != Component::CurDir) {
+    for part in target.components().filter(|part| *part != Component::CurDir) {
         match part {
             Component::ParentDir => (!has_descended && path.pop()).then_some(())?,
             _ => (path, has_descended) = (path.join(part), true),
@@ -95,7 +95,8 @@ pub fn directory(mount: &Mount, name: &Path) -> Result<Option<PathHandle>> {
 
 /// The entries of a directory that are names of a pool.
 pub fn entries(mount: &Mount, dir: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
-    let (Some(held), mut all) = (directory(mount, dir)?, Vec::new()) else { return Ok(Vec::new()) };
+    let Some(held) = directory(mount, dir)? else { return Ok(Vec::new()) };
+    let mut all = Vec::new();
     for entry in fs::read_dir(&held)? {
         let entry = entry?;
         let name = dir.join(entry.file_name());
@@ -109,7 +110,7 @@ pub fn entries(mount: &Mount, dir: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
             }
         }
     }
-    all.sort_by(|a, b| a.0.cmp(&b.0));
+    all.sort_by(|(a, _), (b, _)| a.cmp(b));
     Ok(all)
 }
 
@@ -128,7 +129,8 @@ pub fn walk(mount: &Mount) -> Result<Vec<(PathBuf, Metadata)>> {
 
 /// Gives an open file or directory the owner, mode, attributes and times of another.
 pub fn copy_attributes(from: &File, to: &File) -> Result<()> {
-    let (found, mut value) = (from.metadata()?, vec![0; XATTR_MAX]);
+    let found = from.metadata()?;
+    let mut value = vec![0; XATTR_MAX];
     fchown(to, Some(found.uid()), Some(found.gid()))?;
     // An inherited ACL could admit other users.
     attribute_names(to)?.iter().for_each(|name| _ = sys::fremovexattr(to, &name[..]));
@@ -144,7 +146,8 @@ pub fn copy_attributes(from: &File, to: &File) -> Result<()> {
 fn attribute_names(file: &File) -> Result<Vec<Vec<u8>>> {
     let mut list = vec![0u8; XATTR_MAX];
     let len = sys::flistxattr(file, &mut list)?;
-    Ok(list[..len].split(|it| *it == 0).filter(|it| !it.is_empty()).map(Into::into).collect())
+    let names = list[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty());
+    Ok(names.map(Into::into).collect())
 }
 
 /// A free name in [`OWN`].

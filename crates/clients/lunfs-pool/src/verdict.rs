@@ -19,9 +19,9 @@ use lunfs_api::request::PARTIAL_SUFFIX;
 
 /// Ends the name of the copy of a plain file.
 pub const ARRIVING: &str = ".lunfs-arriving";
-/// Ends that of its original, while the two are compared.
+/// Ends the name of a plain file while it is compared with its copy.
 pub const LEAVING: &str = ".lunfs-leaving";
-/// The same after the commit.
+/// Ends the name of a plain file whose move has committed.
 pub const LEFT: &str = ".lunfs-left";
 /// The forms of a name, in the order in which they are looked for. Each rename leads to a later
 /// one, so none hides a file.
@@ -33,7 +33,7 @@ const ROUNDS_MAX: u32 = 12;
 pub enum NameState {
     /// Nothing.
     Absent,
-    /// That is unknown, for this reason.
+    /// The member cannot tell, for this reason.
     Down(String),
     /// A directory.
     Directory,
@@ -50,9 +50,9 @@ pub enum NameState {
     File,
     /// The disk with this ID.
     Disk(String),
-    /// The same with the role `incoming`.
+    /// The disk with this ID, which has the role `incoming`.
     Incoming(String),
-    /// The same as `NAME.partial`.
+    /// The disk with this ID, as `NAME.partial`.
     Partial(String),
     /// A disk that has moved to the one with this ID.
     Moved(String),
@@ -80,32 +80,33 @@ pub enum Verdict {
     Missing,
     /// It needs this member, or may.
     Unreachable(usize),
-    /// On both of these.
+    /// On both of these members.
     Duplicate(usize, usize),
 }
 
 /// Judges one round.
-pub fn judge(sights: &[NameState]) -> Verdict {
+pub fn judge(states: &[NameState]) -> Verdict {
     use NameState::*;
-    let find = |is_it: &dyn Fn(&NameState) -> bool| sights.iter().position(is_it);
-    let claim = |(at, sight): (usize, &NameState)| match sight {
-        // Several members may have these.
-        Directory | Link { .. } => (!sights[..at].contains(sight)).then_some((at, Verdict::At(at))),
+    let find = |is_wanted: &dyn Fn(&NameState) -> bool| states.iter().position(is_wanted);
+    let claim = |(at, state): (usize, &NameState)| match state {
+        // Several members may have a directory, or equal links.
+        Directory | Link { .. } => (!states[..at].contains(state)).then_some((at, Verdict::At(at))),
         File | Disk(_) => Some((at, Verdict::At(at))),
         Leaving => Some((at, Verdict::Moving { from: at, to: at })),
-        Arriving => Some((at, Verdict::Moving { from: find(&|it| *it == Left)?, to: at })),
+        Arriving => Some((at, Verdict::Moving { from: find(&|other| *other == Left)?, to: at })),
         Incoming(id) | Partial(id) => {
-            Some((at, Verdict::Moving { from: find(&|it| *it == Moved(id.clone()))?, to: at }))
+            let from = find(&|other| *other == Moved(id.clone()))?;
+            Some((at, Verdict::Moving { from, to: at }))
         }
         Absent | Down(_) | Moved(_) | Left => None,
     };
-    match Vec::from_iter(sights.iter().enumerate().filter_map(claim))[..] {
+    match Vec::from_iter(states.iter().enumerate().filter_map(claim))[..] {
         [(_, only)] => only,
         [(first, _), (second, _), ..] => Verdict::Duplicate(first, second),
-        [] => match find(&|it| matches!(it, Down(_))) {
+        [] => match find(&|state| matches!(state, Down(_))) {
             Some(down) => Verdict::Unreachable(down),
             // The other disk of its move is lost, or has another name. Its role refuses users.
-            None => find(&|it| matches!(it, Moved(_) | Incoming(_)))
+            None => find(&|state| matches!(state, Moved(_) | Incoming(_)))
                 .map_or(Verdict::Missing, Verdict::At),
         },
     }
@@ -115,12 +116,12 @@ pub fn judge(sights: &[NameState]) -> Verdict {
 pub(super) fn settle(mut round: impl FnMut() -> Vec<NameState>) -> Option<Vec<NameState>> {
     let mut before = Vec::new();
     for _ in 0..ROUNDS_MAX {
-        let sights = round();
-        let is_usable = |at: usize| matches!(sights[at], NameState::File | NameState::Disk(_));
-        if sights == before || matches!(judge(&sights), Verdict::At(at) if is_usable(at)) {
-            return Some(sights);
+        let states = round();
+        let is_usable = |at: usize| matches!(states[at], NameState::File | NameState::Disk(_));
+        if states == before || matches!(judge(&states), Verdict::At(at) if is_usable(at)) {
+            return Some(states);
         }
-        before = sights;
+        before = states;
     }
     None
 }
@@ -131,14 +132,14 @@ mod tests {
     use super::Verdict::*;
     use super::*;
 
-    fn with(sight: fn(String) -> NameState) -> NameState {
-        sight("new".into())
+    fn with(state: fn(String) -> NameState) -> NameState {
+        state("new".into())
     }
 
     #[test]
     fn a_name_is_missing_only_if_all_members_answer() {
         let link = |to: &str| Link { at: "l".into(), target: to.into(), uid: 0 };
-        for (sights, wanted) in [
+        for (states, wanted) in [
             (vec![Absent, Absent], Missing),
             (vec![Absent, with(Partial), Arriving], Missing),
             (vec![Absent, with(Down)], Unreachable(1)),
@@ -157,11 +158,11 @@ mod tests {
             (vec![link("x"), link("x")], At(0)),
             (vec![link("x"), link("y")], Duplicate(0, 1)),
         ] {
-            assert_eq!(judge(&sights), wanted, "{sights:?}");
+            assert_eq!(judge(&states), wanted, "{states:?}");
         }
     }
 
-    /// What the two members have in each state of a move, and the verdict then.
+    /// What the two members have at each stage of a move, and the verdict then.
     fn moves() -> [Vec<([NameState; 2], Verdict)>; 3] {
         let (old, committed) = (|| Disk("old".into()), Moving { from: 0, to: 1 });
         let plain = [
@@ -182,8 +183,8 @@ mod tests {
         [disk, [&plain[..], &rest].concat(), undone]
     }
 
-    fn suffix_of(sight: &NameState) -> Option<&'static str> {
-        match sight {
+    fn suffix_of(state: &NameState) -> Option<&'static str> {
+        match state {
             Absent => None,
             Partial(_) => Some(PARTIAL_SUFFIX),
             Leaving => Some(LEAVING),
@@ -203,28 +204,26 @@ mod tests {
 
     #[test]
     fn a_move_may_advance_between_any_two_requests_of_a_lookup() {
-        for (states, order) in moves().iter().flat_map(|it| [(it, [0, 1]), (it, [1, 0])]) {
-            for schedule in schedules(states.len() - 1) {
-                let state_at = |request| schedule.partition_point(|at| *at <= request);
+        for (stages, order) in moves().iter().flat_map(|all| [(all, [0, 1]), (all, [1, 0])]) {
+            for schedule in schedules(stages.len() - 1) {
+                let stage_at = |request| schedule.partition_point(|at| *at <= request);
                 let mut requests = 0;
                 let settled = settle(|| {
-                    let mut sights = vec![Absent; 2];
+                    let mut states = vec![Absent; 2];
                     for member in order {
                         let found = SUFFIXES.into_iter().find_map(|suffix| {
-                            let sight = &states[state_at(requests)].0[member];
+                            let (now, _) = &stages[stage_at(requests)];
                             requests += 1;
-                            (suffix_of(sight) == Some(suffix)).then(|| sight.clone())
+                            (suffix_of(&now[member]) == Some(suffix)).then(|| now[member].clone())
                         });
-                        sights[member] = found.unwrap_or(Absent);
+                        states[member] = found.unwrap_or(Absent);
                     }
-                    sights
+                    states
                 });
-                let (verdict, passed) =
-                    (judge(&settled.unwrap()), state_at(0)..=state_at(requests));
-                assert!(
-                    states[passed].iter().any(|it| it.1 == verdict),
-                    "{verdict:?} {schedule:?}"
-                );
+                let verdict = judge(&settled.unwrap());
+                let passed = &stages[stage_at(0)..=stage_at(requests)];
+                let was_true = passed.iter().any(|(_, wanted)| *wanted == verdict);
+                assert!(was_true, "{verdict:?} {schedule:?}");
             }
         }
     }

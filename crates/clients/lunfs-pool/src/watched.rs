@@ -35,7 +35,7 @@ pub struct Watched {
 
 fn mount_at(point: &str) -> Option<Mount> {
     let point = PathBuf::from(decode(point));
-    control::containing_mount(&point).ok()?.filter(|it| it.point == point)
+    control::containing_mount(&point).ok()?.filter(|mount| mount.point == point)
 }
 
 /// The members of all pools.
@@ -43,22 +43,22 @@ pub fn all() -> Vec<Watched> {
     let mut all = Vec::new();
     for (record, backlogs) in crate::remembered() {
         let is_split = crate::was_split(&record);
-        all.extend(record.members.into_iter().map(|it| Watched {
+        all.extend(record.members.into_iter().map(|entry| Watched {
             pool: record.name.clone(),
-            is_mounted: mount_at(&it.point).is_some(),
-            backlog: backlogs.get(&it.volume).copied().unwrap_or_default(),
+            is_mounted: mount_at(&entry.point).is_some(),
+            backlog: backlogs.get(&entry.volume).copied().unwrap_or_default(),
             is_split,
-            point: it.point,
-            volume: it.volume,
-            is_draining: it.is_draining,
+            point: entry.point,
+            volume: entry.volume,
+            is_draining: entry.is_draining,
         }));
     }
     all
 }
 
-/// Those of the pool that has a member at this mount point.
+/// The members of the pool that has one at this mount point.
 pub fn beside(point: &str) -> Vec<Watched> {
     let all = all();
-    let pool = all.iter().find(|it| it.point == point).map(|it| it.pool.clone());
-    all.into_iter().filter(|it| Some(&it.pool) == pool.as_ref()).collect()
+    let pool = all.iter().find(|member| member.point == point).map(|member| member.pool.clone());
+    all.into_iter().filter(|member| Some(&member.pool) == pool.as_ref()).collect()
 }

@@ -26,7 +26,7 @@ fn a_drain_takes_disks_plain_files_links_and_directories_along() {
         chown -hR 7:8 a/vm; chmod 4711 a/vm/odd; lunfs pool create p a b");
     let before = one.ok(&format!("cd a; {DESCRIBE}; lunfs disk serial vm/odd"));
     let plan = one.json("pool drain a --dry-run")["pending"].take();
-    let clone = plan.as_array().unwrap().iter().find(|it| it["name"] == "/@p/vm/clone").unwrap();
+    let clone = plan.as_array().unwrap().iter().find(|row| row["name"] == "/@p/vm/clone").unwrap();
     assert!(clone["growth"].as_u64() >= Some(4 << 20), "{plan}");
     assert_eq!(one.members() + &one.ok("ls b"), "a:active b:active");
     assert_eq!(one.json("pool drain a")["moved"].as_array().unwrap().len(), 8);
@@ -64,8 +64,9 @@ fn what_cannot_move_is_listed_and_stays_whole() {
             ("base.raw", "qemu-img rebase"),
             (".lunfs", "ha move-records"),
         ] {
-            let is_it = |line: &str| line.contains(&format!("/a/{name}: ")) && line.contains(why);
-            assert!(said.lines().any(is_it), "{name}: {said}");
+            let is_listed =
+                |line: &str| line.contains(&format!("/a/{name}: ")) && line.contains(why);
+            assert!(said.lines().any(is_listed), "{name}: {said}");
         }
     }
     assert_eq!(one.ok("files"), before);
@@ -137,7 +138,7 @@ fn a_full_member_gets_nothing_and_holds_up_no_other() {
 fn a_balance_moves_whole_vms_once() {
     let fixture = images("balance");
     let [one, two] = Machine::pair(&fixture);
-    one.ok("for it in x y; do mkdir a/$it; new a/$it/d 12; new a/$it/e 12; done");
+    one.ok("for vm in x y; do mkdir a/$vm; new a/$vm/d 12; new a/$vm/e 12; done");
     one.ok("lunfs pool create p a b; lunfs pool balance p --no-wait; lunfs pool balance p --undo");
     assert_eq!(two.ok("lunfs pool work; ls b"), "");
     one.ok("lunfs pool balance p --no-wait");
@@ -205,7 +206,7 @@ fn a_drain_spares_what_would_break_on_another_member() {
     let [one, two] = Machine::pair(&fixture);
     one.ok(
         "mkdir -p a/own a/repo/keys a/repo/index b/own; lunfs pool create p a b; chmod 700 a/own
-        for it in own/f repo/config vars byte gone; do echo >a/$it; done",
+        for name in own/f repo/config vars byte gone; do echo >a/$name; done",
     );
     two.ok(
         "mkdir upper work; mount -t overlay -o lowerdir=/etc,upperdir=upper,workdir=work etc /etc

@@ -40,8 +40,8 @@ fn a_change_of_the_members_is_completed_by_another_machine() {
 /// A VM starts on the other machine and writes, or the drain is resumed there at once.
 fn recover(two: &Machine<'_>, starts_vm: bool) {
     if starts_vm {
-        two.ok("hook prepare $PWD/a/vm/d; it=$X$PWD/a/vm/d; cmp expected $it
-            echo later 1<>$it; echo later 1<>expected; hook release $PWD/a/vm/d");
+        two.ok("hook prepare $PWD/a/vm/d; disk=$X$PWD/a/vm/d; cmp expected $disk
+            echo later 1<>$disk; echo later 1<>expected; hook release $PWD/a/vm/d");
     }
     two.ok("lunfs pool drain a; cmp expected b/vm/d; [ $(stat -c %a b/vm) = 710 ]");
 }

@@ -29,14 +29,15 @@ fn two_machines_change_the_members_at_once() {
     let fixture = images("concurrent");
     let [one, two] = Machine::pair(&fixture);
     one.ok("lunfs pool create p a");
-    let churn =
-        |it| format!("for n in 1 2 3; do lunfs pool add p {it}; lunfs pool remove {it}; done");
+    let churn = |volume| {
+        format!("for n in 1 2 3; do lunfs pool add p {volume}; lunfs pool remove {volume}; done")
+    };
     std::thread::scope(|scope| {
         scope.spawn(|| one.ok(&format!("{}; lunfs pool add p b", churn("b"))));
         two.ok(&churn("c"));
     });
     assert_eq!([one.members(), two.members()], ["a:active b:active"; 2]);
-    one.ok("for it in a b; do grep -aq '\"generation\":14,' $it/.lunfs/pool/members; done");
+    one.ok("for vol in a b; do grep -aq '\"generation\":14,' $vol/.lunfs/pool/members; done");
 }
 
 #[test_needs(fuse)]

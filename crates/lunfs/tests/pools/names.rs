@@ -9,7 +9,7 @@ fn commands_take_the_names_of_a_pool_and_duplicate_none() {
     let fixture = images("commands");
     let one = Machine::first(&fixture);
     one.ok("mkdir -m 750 a/web; chown 7:8 a/web; new a/web/d 20; lunfs pool create p a b");
-    one.ok("for it in web/e db/d; do lunfs disk create /@p/$it --size 1M; done
+    one.ok("for name in web/e db/d; do lunfs disk create /@p/$name --size 1M; done
         lunfs disk create /@p/web/large --size 1T; [ $(stat -c %a:%u:%g b/web) = 750:7:8 ]
         lunfs snapshot create /@p/web/e@s; lunfs clone /@p/web/e@s /@p/db/clone
         lunfs disk resize /@p/db/d 2M; lunfs disk copy /@p/web/e /@p/db; lunfs disk mark /@p/db
@@ -80,13 +80,13 @@ fn a_domain_finds_its_disk_by_the_path_that_it_had_before_the_pool() {
     one.ok("new a/d 1; cp a/d expected; lunfs pool create p a b; lunfs disk move a/d b");
     for step in ["", "lunfs pool remove a", "lunfs unmount a"] {
         two.ok(step);
-        two.ok("for it in $PWD/a/d /@p/d; do
-            hook prepare $it; hook prepare $it; [ ! -L $X$it ]; cmp expected $X$it
-            hook release $it; [ ! -e $X$it ]
-            [ $(lunfs attach $it --vm start) = $X$it ]; lunfs detach $it; [ ! -e $X$it ]
-            [ $(lunfs attach $it --no-export) = $PWD/b/d ]
-            domain $it | lunfs libvirt-xml | grep \"'$X$it'\"
-            domain $X$it | lunfs libvirt-xml --undo | grep \"'$PWD/b/d'\"
+        two.ok("for name in $PWD/a/d /@p/d; do
+            hook prepare $name; hook prepare $name; [ ! -L $X$name ]; cmp expected $X$name
+            hook release $name; [ ! -e $X$name ]
+            [ $(lunfs attach $name --vm start) = $X$name ]; lunfs detach $name; [ ! -e $X$name ]
+            [ $(lunfs attach $name --no-export) = $PWD/b/d ]
+            domain $name | lunfs libvirt-xml | grep \"'$X$name'\"
+            domain $X$name | lunfs libvirt-xml --undo | grep \"'$PWD/b/d'\"
         done");
     }
     two.ok("lunfs unmount c; lunfs mount c.img a --host two --log new.log; new a/own 1");

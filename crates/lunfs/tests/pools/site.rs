@@ -9,13 +9,13 @@ use serde_json::Value;
 /// and `files` those of all members. `hook OPERATION PATH [FORMAT]` is libvirt's for one disk.
 const FUNCTIONS: &str = r#"
 PATH=$(dirname "$0"):$PATH; cd "$1"; host=$2; X=/run/lunfs-disks
-up() { for it; do lunfs mount $it.img $it --host $host --log $host-$it.log >/dev/null; done; }
+up() { for vol; do lunfs mount $vol.img $vol --host $host --log $host-$vol.log >/dev/null; done; }
 daemon() { lunfs info $1 --json | sed 's/.*"pid":\([0-9]*\).*/\1/'; }
 new() {
     lunfs disk create $1 --size $2M >/dev/null
     dd if=/dev/urandom of=$1 bs=1M count=$2 iflag=fullblock conv=notrunc,fsync status=none
 }
-at() { it=$(lunfs pool locate $1); it=${it#$PWD/}; echo ${it%%/*}; }
+at() { real=$(lunfs pool locate $1); real=${real#$PWD/}; echo ${real%%/*}; }
 files() { echo $(find a b c -name .lunfs -prune -o ! -type d -print | LC_ALL=C sort); }
 domain() {
     echo "<domain><devices><disk type='file'><driver type='${2:-raw}'/><source file='$1'/></disk>"
@@ -24,8 +24,8 @@ domain() {
 hook() { domain $X$2 $3 | lunfs libvirt-hook vm $1 begin -; }"#;
 
 /// Gives a new mount namespace the state of another machine.
-const BOOT: &str = "for it in /run/lunfs /run/lunfs-disks /run/lunfs-group /var/lib/lunfs; do
-    mount -t tmpfs -o mode=755 tmpfs $it
+const BOOT: &str = "for dir in /run/lunfs /run/lunfs-disks /run/lunfs-group /var/lib/lunfs; do
+    mount -t tmpfs -o mode=755 tmpfs $dir
 done
 echo up; exec sleep 1000";
 
@@ -34,7 +34,7 @@ pub fn images(test: &str) -> Fixture {
     let fixture = Fixture::empty(&format!("pool-{test}"));
     crate::lines::ok(
         &fixture,
-        "for it in a b c; do mkdir $it; lunfs format --size 256M $it.img; done",
+        "for vol in a b c; do mkdir $vol; lunfs format --size 256M $vol.img; done",
     );
     fixture
 }
@@ -48,14 +48,14 @@ pub struct Machine<'f> {
 }
 
 impl<'f> Machine<'f> {
-    /// The test's own, called `one`.
+    /// The test's own machine, called `one`.
     pub fn first(fixture: &'f Fixture) -> Machine<'f> {
         let machine = Machine { fixture, name: "one", keeper: None };
         machine.ok("up a b c");
         machine
     }
 
-    /// That, and `two`.
+    /// The test's own machine, and a second one called `two`.
     pub fn pair(fixture: &'f Fixture) -> [Machine<'f>; 2] {
         let mut unshare = Command::new("unshare");
         unshare.args(["--mount", "--propagation=private", "sh", "-ec", BOOT]);
@@ -68,7 +68,8 @@ impl<'f> Machine<'f> {
 
     pub fn shell(&self, line: &str) -> Command {
         let mut command = Command::new(if self.keeper.is_some() { "nsenter" } else { "env" });
-        command.args(self.keeper.iter().map(|it| format!("--mount=/proc/{}/ns/mnt", it.id())));
+        command
+            .args(self.keeper.iter().map(|keeper| format!("--mount=/proc/{}/ns/mnt", keeper.id())));
         command.args(["sh", "-ec", &format!("{FUNCTIONS}\n{line}")]);
         command.arg(program()).arg(&self.fixture.0).arg(self.name).stdin(Stdio::null());
         command.env("RESTIC_REPOSITORY", "repo").env("RESTIC_PASSWORD", "test");
@@ -98,9 +99,9 @@ impl<'f> Machine<'f> {
     /// The name and the state of each member of the first pool.
     pub fn members(&self) -> String {
         let list = self.json("pool list");
-        let describe = |it: &Value| {
-            let name = it["mountpoint"].as_str().unwrap().rsplit('/').next().unwrap();
-            format!("{name}:{}", it["state"].as_str().unwrap())
+        let describe = |member: &Value| {
+            let name = member["mountpoint"].as_str().unwrap().rsplit('/').next().unwrap();
+            format!("{name}:{}", member["state"].as_str().unwrap())
         };
         let members = list["pools"][0]["members"].as_array().into_iter().flatten();
         Vec::from_iter(members.map(describe)).join(" ")
@@ -109,10 +110,10 @@ impl<'f> Machine<'f> {
 
 impl Drop for Machine<'_> {
     fn drop(&mut self) {
-        let exports = "for it in $(findmnt -ln -o TARGET | grep ^$X/); do
-            lunfs unexport --force $it || :; done";
+        let exports = "for file in $(findmnt -ln -o TARGET | grep ^$X/); do
+            lunfs unexport --force $file || :; done";
         drop(self.shell(exports).output());
-        drop(self.shell("for it in a b c; do lunfs unmount --force $it || :; done").output());
+        drop(self.shell("for vol in a b c; do lunfs unmount --force $vol || :; done").output());
         self.keeper.iter_mut().for_each(process::kill_group);
     }
 }

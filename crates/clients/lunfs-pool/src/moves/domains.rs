@@ -14,20 +14,20 @@ use super::finish::host_on;
 use super::queue::Queue;
 use crate::Member;
 
-/// Tells the workers of all machines which of them are on a member.
+/// Tells the workers of all machines which files of a member this machine's domains open directly.
 pub fn publish(member: &Member, all: &BTreeMap<PathBuf, String>) -> Result<()> {
-    let names = all.keys().filter_map(|it| it.strip_prefix(&member.point).ok()).map(encode);
+    let names = all.keys().filter_map(|path| path.strip_prefix(&member.point).ok()).map(encode);
     let (host, names) = (host_on(member)?, BTreeSet::from_iter(names));
     if Queue::of(member)?.direct.remove(&host).unwrap_or_default() == names {
         return Ok(());
     }
-    Queue::change(member, |it| drop(it.direct.insert(host, names)))
+    Queue::change(member, |queue| drop(queue.direct.insert(host, names)))
 }
 
 /// Fails if a machine has published this name, or a directory above it.
 pub fn ensure_not_direct(member: &Member, name: &Path) -> Result<()> {
     let mut all = Queue::of(member)?.direct.into_iter();
-    let found = all.find(|(_, names)| names.iter().any(|it| name.starts_with(decode(it))));
+    let found = all.find(|(_, names)| names.iter().any(|direct| name.starts_with(decode(direct))));
     let Some((host, _)) = found else { return Ok(()) };
     bail!("a domain of host {host} names it without an export: use `lunfs libvirt-xml`, or --force")
 }

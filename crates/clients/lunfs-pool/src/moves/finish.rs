@@ -21,23 +21,19 @@ use super::plain::{self, Side};
 use crate::record::Label;
 use crate::{Located, Member, Unfinished, resolve};
 
-/// How long a running command gets for those steps.
+/// How long a running command gets for the last steps of its move.
 const GRACE: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(100);
 /// Outlasts a worker that only finds that a move is for another machine.
-const PATIENCE: Duration = Duration::from_secs(2);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause after a failed attempt. The locks of a dead host last until its takeover.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
 const ATTEMPTS: u32 = 5;
 
 /// The lock that the mover of a name has on its source. Names share 256 of them.
 pub fn try_lock(source: &Member, name: &Path) -> Result<Option<File>> {
     let lock = format!("move-{}", &digest(&encode(name))[..2]);
-    let (records, began) = (Records::<Label>::create(source.mount()?)?, Instant::now());
-    loop {
-        match records.try_lock(&lock, false)? {
-            None if began.elapsed() < PATIENCE => std::thread::sleep(POLL),
-            lock => return Ok(lock),
-        }
-    }
+    let records = Records::<Label>::create(source.mount()?)?;
+    poll(LOCK_TIMEOUT, || records.try_lock(&lock, false).transpose()).transpose()
 }
 
 /// The name of this machine's host on a member.
@@ -48,7 +44,7 @@ pub fn host_on(member: &Member) -> Result<String> {
 /// The hosts that use a disk. This reads its maps.
 pub fn users_of(disk: &Disk) -> Result<BTreeSet<String>> {
     let found = disk.call(request::Disk { path: disk.path(), space: true })?;
-    Ok(found.conditions.into_iter().flatten().filter_map(|it| it.host).collect())
+    Ok(found.conditions.into_iter().flatten().filter_map(|condition| condition.host).collect())
 }
 
 /// The disk of a name on a member.
@@ -61,9 +57,10 @@ pub fn disk_on(member: &Member, name: &Path) -> Result<Disk> {
 
 /// Repeats the move of a disk that has committed.
 pub fn finish_disk(from: &Member, to: &Member, name: &Path) -> Result<()> {
-    let (source, to, host) = (&disk_on(from, name)?, &disk_on(to, name)?, host_on(from)?);
+    let (source, to) = (&disk_on(from, name)?, &disk_on(to, name)?);
+    let host = host_on(from)?;
     // Its guest waits there, and would find the new disk in other hands.
-    if let Some(other) = users_of(source)?.iter().find(|it| **it != host) {
+    if let Some(other) = users_of(source)?.iter().find(|user| **user != host) {
         bail!("host {other} still uses it: repeat the command of the move there");
     }
     repeat_move(source, to, true)?.inspect(|warning| errln!("{}: {warning}", to.shown()));
@@ -81,7 +78,8 @@ fn repeat_move(source: &Disk, to: &Disk, keeps_name: bool) -> Result<Option<Stri
 
 /// The path at which the file of a VM can be opened now. Outside pools, that is `path`.
 pub fn usable(path: &Path) -> Result<PathBuf> {
-    let (began, mut attempts, mut last) = (Instant::now(), 0, Ok(()));
+    let began = Instant::now();
+    let (mut attempts, mut last) = (0, Ok(()));
     while let Some(Located { path: real, named, volume, unfinished, .. }) = resolve::locate(path)? {
         let Some(Unfinished { volume: source, is_disk }) = unfinished else {
             // A move to another name is none of the pool.
@@ -92,12 +90,12 @@ pub fn usable(path: &Path) -> Result<PathBuf> {
             last.context(what.clone())?;
             bail!(what);
         }
-        let [from, to] = [source, volume].map(|it| named.pool.member(&it).expect("it is a member"));
+        let [from, to] = [source, volume].map(|id| named.pool.member(&id).expect("it is a member"));
         if last.is_err() {
-            // The locks of a dead host last until its takeover.
-            std::thread::sleep(PATIENCE);
+            std::thread::sleep(RETRY_PAUSE);
         }
-        let (name, is_undone) = (&named.name, from.volume == to.volume);
+        let name = &named.name;
+        let is_undone = from.volume == to.volume;
         let lock = if is_undone { None } else { try_lock(from, name)? };
         // A failure may only mean that another process was faster.
         last = match is_disk {
@@ -131,7 +129,7 @@ fn move_to_other_name(path: &Path) -> Result<Option<[Disk; 2]>> {
     // The caller explains a path that leads to no disk, and the roles of a move refuse it.
     let Ok(Some([source, to])) = Disk::find(path).and_then(unfinished) else { return Ok(None) };
     let name_of =
-        |disk| anyhow::Ok(resolve::spot_of(disk)?.map(|found| found.pool.path(&found.name)));
+        |disk| anyhow::Ok(resolve::name_on_member(disk)?.map(|found| found.pool.path(&found.name)));
     let old_name = name_of(&source)?;
     let keeps_name = old_name.is_some() && old_name == name_of(&to)?;
     Ok((!keeps_name).then_some([source, to]))

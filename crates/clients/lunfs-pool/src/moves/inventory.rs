@@ -86,7 +86,7 @@ impl Entry {
         );
         // swtpm keeps it closed while its VM runs, and would create another.
         ensure!(
-            !["tpm-00.permall", "tpm2-00.permall"].iter().any(|it| self.name.ends_with(it)),
+            !["tpm-00.permall", "tpm2-00.permall"].iter().any(|state| self.name.ends_with(state)),
             "it is in the directory of a TPM: stop its VM, move that, and name it in the domain"
         );
         match call(member.mount()?, request::Disk { path: encode(&self.name), space: false }) {
@@ -103,13 +103,14 @@ impl Entry {
     /// Removes a suffix from its name, and returns whether it had that.
     fn strip(&mut self, suffix: &str) -> bool {
         let stem = encode(&self.name).strip_suffix(suffix).map(decode);
-        let stem = stem.filter(|_| self.name.file_name().is_some_and(|it| it != suffix));
-        stem.map(|it| self.name = it.into()).is_some()
+        let stem = stem.filter(|_| self.name.file_name().is_some_and(|file| file != suffix));
+        stem.map(|stem| self.name = stem.into()).is_some()
     }
 
     fn read_disk(&mut self, member: &Member, disk: reply::Disk) -> Result<()> {
         self.item.size = disk.allocated + disk.kept.unwrap_or(0);
-        (self.item.growth, self.writer) = (disk.shared_max.unwrap_or(0), disk.writer.flatten());
+        self.item.growth = disk.shared_max.unwrap_or(0);
+        self.writer = disk.writer.flatten();
         self.kind = match disk.role {
             Some(RoleKind::Moved) => Kind::Original,
             Some(RoleKind::Incoming) => {
@@ -126,9 +127,9 @@ impl Entry {
         Ok(())
     }
 
-    /// The header of a raw disk is its guest's.
+    /// Finds the files that an image needs. The header of a raw disk is its guest's.
     fn read_header(&mut self, member: &Member) -> Result<()> {
-        if self.name.extension().is_none_or(|it| it != "raw" && it != "iso") {
+        if self.name.extension().is_none_or(|end| end != "raw" && end != "iso") {
             let file = disk_on(member, &self.name)?;
             if !file.is_raw()? {
                 self.needed = overlay::needed_by(&file.open(OFlags::RDONLY | OFlags::DIRECT)?)?;
@@ -156,7 +157,8 @@ fn is_in_repository(point: &Path, name: &Path) -> Result<bool> {
 
 fn entries_of(at: usize, member: &Member) -> Result<Vec<Entry>> {
     let mut all = Vec::new();
-    for (name, found) in tree::walk(member.mount()?)?.into_iter().filter(|it| !it.1.is_dir()) {
+    let walked = tree::walk(member.mount()?)?;
+    for (name, found) in walked.into_iter().filter(|(_, found)| !found.is_dir()) {
         let item = Item { member: at, group: group_of(&name), ..Item::default() };
         let mut entry = Entry { path: member.point.join(&name), name, item, ..Entry::default() };
         match entry.read(member, &found) {
@@ -179,14 +181,14 @@ impl Inventory {
         let mut all = Inventory { volumes: Vec::new(), entries: Vec::new() };
         for (at, member) in pool.members.iter().enumerate() {
             let (entries, space) = (entries_of(at, member)?, member.space()?);
-            let listed = entries.iter().map(|it| it.item.size + it.item.growth).sum();
+            let listed = entries.iter().map(|entry| entry.item.size + entry.item.growth).sum();
             // Just after a move, another host may not have freed the old disk yet.
             let used = space.total.saturating_sub(space.available + space.freeing).min(listed);
             let (total, room, is_draining) = (space.total, space.room(), member.is_draining);
             all.volumes.push(Volume { total, used, room, is_draining });
             all.entries.extend(entries);
         }
-        all.entries.iter_mut().enumerate().for_each(|(at, it)| it.item.chain = at);
+        all.entries.iter_mut().enumerate().for_each(|(at, entry)| entry.item.chain = at);
         let names = all.match_names();
         all.tie_images(pool, &names);
         all.pin_chains();
@@ -199,16 +201,17 @@ impl Inventory {
         for at in 0..entries.len() {
             if entries[at].is_file()
                 && let Some(other) = names.insert(entries[at].name.clone(), at)
-                && [at, other].iter().any(|it| entries[*it].kind != Kind::Link)
+                && [at, other].iter().any(|index| entries[*index].kind != Kind::Link)
             {
                 let why = "another member has that name too: rename or delete one of them";
-                [at, other].into_iter().for_each(|it| entries[it].obstacle = Some(why.into()));
+                entries[at].obstacle = Some(why.into());
+                entries[other].obstacle = Some(why.into());
             }
         }
         for at in Vec::from_iter((0..entries.len()).filter(|at| entries[*at].kind == Kind::Copy)) {
             let Entry { name, item, .. } = entries[at].clone();
-            let is_source = |it: &&mut Entry| {
-                it.name == name && it.kind != Kind::Copy && it.item.member != item.member
+            let is_source = |entry: &&mut Entry| {
+                entry.name == name && entry.kind != Kind::Copy && entry.item.member != item.member
             };
             let Some(source) = entries.iter_mut().find(is_source) else {
                 let why = "an unfinished move has left it: finish that, or see docs/pools.md";
@@ -229,9 +232,9 @@ impl Inventory {
         paths.retain(|_, at| self.entries[*at].kind != Kind::Link);
         for at in 0..self.entries.len() {
             let Entry { name, path, needed, .. } = self.entries[at].clone();
-            for file in needed.iter().filter(|it| !it.starts_with(FILE_EXPORTS)) {
-                let direct = tree::beside(&name, file).and_then(|it| names.get(&it).copied());
-                if let Some(base) = direct.filter(|it| self.entries[*it].kind != Kind::Link) {
+            for file in needed.iter().filter(|file| !file.starts_with(FILE_EXPORTS)) {
+                let direct = tree::beside(&name, file).and_then(|base| names.get(&base).copied());
+                if let Some(base) = direct.filter(|base| self.entries[*base].kind != Kind::Link) {
                     self.tie(at, base);
                     continue;
                 }
@@ -256,21 +259,21 @@ impl Inventory {
 
     fn tie(&mut self, image: usize, base: usize) {
         let [old, new] = [image, base].map(|at| self.entries[at].item.chain);
-        self.entries
-            .iter_mut()
-            .filter(|it| it.item.chain == old)
-            .for_each(|it| it.item.chain = new);
+        for entry in self.entries.iter_mut().filter(|entry| entry.item.chain == old) {
+            entry.item.chain = new;
+        }
         self.entries[base].after.get_or_insert_default();
         self.entries[image].after.get_or_insert_default().push(base);
     }
 
     /// One image that cannot leave a member keeps the others of its chain there.
     fn pin_chains(&mut self) {
-        let key = |it: &Entry| (it.item.chain, it.item.member);
-        let blocked = self.entries.iter().filter(|it| it.obstacle.is_some());
-        let blocked = BTreeMap::from_iter(blocked.map(|it| (key(it), encode(&it.path))));
+        let key = |entry: &Entry| (entry.item.chain, entry.item.member);
+        let blocked = self.entries.iter().filter(|entry| entry.obstacle.is_some());
+        let blocked = BTreeMap::from_iter(blocked.map(|entry| (key(entry), encode(&entry.path))));
         for entry in &mut self.entries {
-            let shared = blocked.get(&key(entry)).map(|it| format!("it moves together with {it}"));
+            let shared =
+                blocked.get(&key(entry)).map(|other| format!("it moves together with {other}"));
             entry.obstacle = entry.obstacle.take().or(shared);
             entry.item.is_pinned = entry.obstacle.is_some() || !entry.is_file();
         }

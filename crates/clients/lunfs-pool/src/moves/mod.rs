@@ -37,6 +37,6 @@ use crate::{Member, Pool};
 pub struct Tenants {
     /// The files that this machine's VMs would not find after a move, each with the name of one.
     pub direct_files: fn() -> BTreeMap<PathBuf, String>,
-    /// What they keep on a member besides files.
+    /// What those users keep on a member besides files.
     pub obstacles: fn(&Pool, &Member) -> Result<Vec<Obstacle>>,
 }

@@ -200,7 +200,8 @@ pub fn publish(from: &Side, to: &Side) -> Result<()> {
     to.restore(ARRIVING)
 }
 
-/// The same, and deletes the original if the copy has all its writes.
+/// Gives the copy of a committed move its name, and deletes the original if the copy has all its
+/// writes.
 pub fn conclude(from: &Side, to: &Side) -> Result<()> {
     let original = from.stat(LEFT)?.with_context(|| format!("{} is gone", from.shown(LEFT)))?;
     match to.compared()? {
@@ -214,7 +215,8 @@ pub fn conclude(from: &Side, to: &Side) -> Result<()> {
     }
 }
 
-/// `modified` is the time of the original when it equalled the copy.
+/// Publishes the copy, and deletes the original unless its time differs from `modified`, which it
+/// had when it equalled the copy.
 fn conclude_as_of(from: &Side, to: &Side, modified: (i64, u32)) -> Result<()> {
     ensure_two_volumes(from, to)?;
     // First: after a crash in between, only the original would tell that the copy is complete.
@@ -243,13 +245,14 @@ pub fn move_file(from: &Side, to: &Side, options: &Options) -> Result<()> {
     ensure_two_volumes(from, to)?;
     ensure!(!from.is_disk("")?, "it is a disk now; try again");
     from.ensure_unlocked("")?;
-    let (original, room) =
-        (from.open("")?, Room::of(&Disk::named(&to.mount.point.join(&to.name))?)?);
+    let original = from.open("")?;
+    let room = Room::of(&Disk::named(&to.mount.point.join(&to.name))?)?;
     room.ensure(original.metadata()?.blocks() * 512)?;
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::DIRECT | OFlags::CLOEXEC;
     let copy =
-        to.create(ARRIVING, |it| Ok(File::from(rustix::fs::open(it, flags, Mode::RUSR)?)))?;
-    let (pace, display) = (Arc::new(Pace::new(options.rate)), options.display.clone());
+        to.create(ARRIVING, |path| Ok(File::from(rustix::fs::open(path, flags, Mode::RUSR)?)))?;
+    let pace = Arc::new(Pace::new(options.rate));
+    let display = options.display.clone();
     let follower = pace.follow(vec![from.mount.clone(), to.mount.clone()], move |progress| {
         display.iter().for_each(|display| display(Some(progress)));
         true
@@ -277,7 +280,7 @@ fn fill(original: &File, copy: &File, room: &Room, pace: &Pace) -> Result<()> {
     Ok(copy.sync_all()?)
 }
 
-/// Returns the modification time of both files.
+/// Compares the two files, and commits the move. Returns the modification time of both.
 fn commit(from: &Side, to: &Side, inode: u64) -> Result<(i64, u32)> {
     const CHANGED: &str = "it has changed while it was copied";
     from.ensure_unlocked("")?;
@@ -288,20 +291,13 @@ fn commit(from: &Side, to: &Side, inode: u64) -> Result<(i64, u32)> {
     // A disk that has replaced it may have the same bytes, and snapshots besides.
     let is_disk = from.is_disk(LEAVING)?;
     ensure!(before.ino() == inode && !is_disk && are_equal(&original, &copy)?, CHANGED);
-    let serial =
-        call(&from.mount, request::Serial { path: from.in_request(LEAVING), change: None })?;
-    call(
-        &to.mount,
-        request::Serial { path: to.in_request(ARRIVING), change: Some(serial.serial) },
-    )?;
+    let path = from.in_request(LEAVING);
+    let serial = call(&from.mount, request::Serial { path, change: None })?.serial;
+    call(&to.mount, request::Serial { path: to.in_request(ARRIVING), change: Some(serial) })?;
     tree::copy_attributes(&original, &copy)?;
     let modified = modified(&before)?;
-    rustix::fs::fsetxattr(
-        &copy,
-        COMPARED_XATTR,
-        &serde_json::to_vec(&modified)?,
-        XattrFlags::empty(),
-    )?;
+    let compared = serde_json::to_vec(&modified)?;
+    rustix::fs::fsetxattr(&copy, COMPARED_XATTR, &compared, XattrFlags::empty())?;
     // Before the commit: after a crash from there on, the copy is the file.
     copy.sync_all()?;
     drop((original, copy));
@@ -325,31 +321,43 @@ fn are_equal(a: &File, b: &File) -> Result<bool> {
         at = next_data(a, at)?.min(next_data(b, at)?).clamp(at, len);
         let [mut ours, mut theirs] = [(); 2].map(|()| vec![0; PIECE.min(len - at) as usize]);
         pipeline::read(a, at, &mut ours).and_then(|()| pipeline::read(b, at, &mut theirs))?;
-        (is_equal, at) = (ours == theirs, at + ours.len() as u64);
+        is_equal = ours == theirs;
+        at += ours.len() as u64;
     }
     Ok(is_equal)
+}
+
+/// A symbolic link.
+struct Link {
+    target: OsString,
+    uid: u32,
+    gid: u32,
+}
+
+impl Link {
+    fn read(side: &Side, suffix: &str) -> Result<Link> {
+        let flags = OFlags::PATH | OFlags::NOFOLLOW;
+        let link = rustix::fs::open(side.path(suffix), flags, Mode::empty())?;
+        let found = rustix::fs::fstat(&link)?;
+        let target = OsString::from_vec(rustix::fs::readlinkat(&link, "", [])?.into_bytes());
+        Ok(Link { target, uid: found.st_uid, gid: found.st_gid })
+    }
 }
 
 /// Moves a symbolic link. Equal links count as one, so its name never goes away.
 pub fn move_link(from: &Side, to: &Side) -> Result<()> {
     ensure_two_volumes(from, to)?;
-    let read = |side: &Side, suffix| {
-        let link =
-            rustix::fs::open(side.path(suffix), OFlags::PATH | OFlags::NOFOLLOW, Mode::empty())?;
-        let (found, target) = (rustix::fs::fstat(&link)?, rustix::fs::readlinkat(&link, "", [])?);
-        anyhow::Ok((OsString::from_vec(target.into_bytes()), found.st_uid, found.st_gid))
-    };
-    let (target, uid, gid) = read(from, "")?;
+    let Link { target, uid, gid } = Link::read(from, "")?;
     if !to.has("")? {
-        to.create("", |it| {
-            Ok(symlink(target, it).and_then(|()| lchown(it, Some(uid), Some(gid)))?)
+        to.create("", |path| {
+            Ok(symlink(target, path).and_then(|()| lchown(path, Some(uid), Some(gid)))?)
         })?;
     }
     // Before the original goes: a crash in between leaves both.
     to.sync()?;
     // A user may have put a file in its place, which an unlink would destroy.
     from.take(&from.path(""), LEAVING)?;
-    match read(from, LEAVING).and_then(|own| Ok(own.0 == read(to, "")?.0)) {
+    match Link::read(from, LEAVING).and_then(|own| Ok(own.target == Link::read(to, "")?.target)) {
         Ok(true) => from.remove(LEAVING),
         // Reading anything but a link fails. After any failure, the original stays.
         _ => undo(from).and_then(|()| bail!("it was replaced while it moved")),

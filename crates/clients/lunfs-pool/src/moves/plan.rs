@@ -39,19 +39,20 @@ record! {
 impl MoveRow {
     /// Describes an entry of the queue of `from`.
     pub fn of(pool: &Pool, from: &Member, entry: &Move, host: Option<String>) -> MoveRow {
-        let to = entry.to.as_ref().and_then(|it| pool.member(it)).map(|it| encode(&it.point));
-        let (name, Move { size, growth, .. }) =
-            (format!("/@{}/{}", pool.record.name, entry.name), entry.clone());
+        let target = entry.to.as_ref().and_then(|volume| pool.member(volume));
+        let to = target.map(|member| encode(&member.point));
+        let name = format!("/@{}/{}", pool.record.name, entry.name);
+        let Move { size, growth, .. } = *entry;
         MoveRow { name, from: encode(&from.point), to, size, growth, host }
     }
 
-    /// The same for people.
+    /// Describes the move for people.
     pub fn text(&self) -> String {
         let MoveRow { name, from, to, size, growth, host } = self;
         let Some(to) = to else { return format!("{name}: the rest of its move from {from}") };
         let mut text = format!("{name} from {from} to {to} ({}", Size(*size));
         text.extend((*growth > 0).then(|| format!(", grows by up to {}", Size(*growth))));
-        text.extend(host.iter().map(|it| format!(", on host {it}")));
+        text.extend(host.iter().map(|host| format!(", on host {host}")));
         text + ")"
     }
 }
@@ -77,39 +78,40 @@ impl<'p> Plan<'p> {
         Plan { pool, is_drain, shares: vec![Share::default(); pool.members.len()] }
     }
 
-    /// For all draining members.
+    /// The plan that empties all draining members.
     pub fn drain(pool: &'p Pool, tenants: &Tenants) -> Result<Plan<'p>> {
         let (mut plan, mut has_files) = (Plan::empty(pool, true), false);
         pool.ensure_complete()?;
         for (member, share) in
-            pool.members.iter().zip(&mut plan.shares).filter(|it| it.0.is_draining)
+            pool.members.iter().zip(&mut plan.shares).filter(|(member, _)| member.is_draining)
         {
             share.obstacles = remains::besides_files(pool, member, tenants)?;
-            has_files |= tree::walk(member.mount()?)?.iter().any(|it| !it.1.is_dir());
+            has_files |= tree::walk(member.mount()?)?.iter().any(|(_, found)| !found.is_dir());
         }
         if has_files {
             let all = Inventory::take(pool)?;
-            let items = Vec::from_iter(all.entries.iter().map(|it| it.item.clone()));
+            let items = Vec::from_iter(all.entries.iter().map(|entry| entry.item.clone()));
             let targets = planner::drain(&all.volumes, &items);
-            let others = all
-                .entries
-                .iter()
-                .enumerate()
-                .filter(|it| !matches!(targets.get(&it.0), Some(Some(_))));
-            others.for_each(|(_, entry)| plan.add_unmoved(entry));
+            for (at, entry) in all.entries.iter().enumerate() {
+                if !matches!(targets.get(&at), Some(Some(_))) {
+                    plan.add_unmoved(entry);
+                }
+            }
             plan.add_moves(&all, targets);
         }
         Ok(plan)
     }
 
-    /// Moves only disks that are in no backing chain, and none of the `spared` paths.
+    /// The plan that evens out the members. It moves only disks that are in no backing chain, and
+    /// none of the `spared` paths.
     pub fn balance(pool: &'p Pool, spared: &BTreeSet<PathBuf>) -> Result<Plan<'p>> {
-        let (mut plan, mut all) = (Plan::empty(pool, false), Inventory::take(pool)?);
-        for it in &mut all.entries {
-            it.item.is_pinned |=
-                it.kind != Kind::Disk || it.after.is_some() || spared.contains(&it.path);
+        let mut plan = Plan::empty(pool, false);
+        let mut all = Inventory::take(pool)?;
+        for entry in &mut all.entries {
+            entry.item.is_pinned |=
+                entry.kind != Kind::Disk || entry.after.is_some() || spared.contains(&entry.path);
         }
-        let items = Vec::from_iter(all.entries.iter().map(|it| it.item.clone()));
+        let items = Vec::from_iter(all.entries.iter().map(|entry| entry.item.clone()));
         plan.add_moves(&all, planner::balance(&all.volumes, &items));
         Ok(plan)
     }
@@ -119,9 +121,8 @@ impl<'p> Plan<'p> {
         let is_draining = |at: usize| self.pool.members[at].is_draining;
         let (share, must_leave) = (&mut self.shares[item.member], is_draining(item.member));
         if item.begun.is_some_and(is_draining) || (*kind == Kind::Original && must_leave) {
-            share
-                .moves
-                .push((Move { name: encode(name), is_drain: true, ..Move::default() }, None));
+            let rest = Move { name: encode(name), is_drain: true, ..Move::default() };
+            share.moves.push((rest, None));
         }
         let no_room = format!(
             "no member has room for up to {}, and any images that it is tied to: free space, or \
@@ -139,7 +140,7 @@ impl<'p> Plan<'p> {
         for (at, to) in moves {
             let Entry { name, item, after, writer, .. } = &all.entries[at];
             let names = |below: &Vec<usize>| {
-                below.iter().map(|it| encode(&all.entries[*it].name)).collect()
+                below.iter().map(|base| encode(&all.entries[*base].name)).collect()
             };
             let entry = Move {
                 name: encode(name),
@@ -158,22 +159,22 @@ impl<'p> Plan<'p> {
     pub fn rows(&self) -> Vec<MoveRow> {
         let mut rows = Vec::new();
         for (from, share) in self.pool.members.iter().zip(&self.shares) {
-            rows.extend(
-                share.moves.iter().map(|it| MoveRow::of(self.pool, from, &it.0, it.1.clone())),
-            );
+            for (entry, writer) in &share.moves {
+                rows.push(MoveRow::of(self.pool, from, entry, writer.clone()));
+            }
         }
         rows
     }
 
     /// What it leaves on the draining members.
     pub fn obstacles(&self) -> Vec<Obstacle> {
-        self.shares.iter().flat_map(|it| it.obstacles.clone()).collect()
+        self.shares.iter().flat_map(|share| share.obstacles.clone()).collect()
     }
 
     /// Hands it to the workers. They try again what has failed before `since_ms`. A drain replaces
     /// any balance, which would take the same room.
     pub fn store(&self, limits: Option<Limits>, since_ms: u64) -> Result<()> {
-        let is_idle = self.shares.iter().all(|it| it.moves.is_empty());
+        let is_idle = self.shares.iter().all(|share| share.moves.is_empty());
         for (member, share) in self.pool.members.iter().zip(&self.shares) {
             if member.is_draining != self.is_drain && (is_idle || !self.is_drain) {
                 continue;
@@ -184,8 +185,10 @@ impl<'p> Plan<'p> {
                 continue;
             }
             Queue::change(member, |queue| {
-                queue.replace(share.moves.iter().map(|it| it.0.clone()).collect(), since_ms);
-                (queue.planned_ms, queue.obstacles) = (now_ms(), share.obstacles.len());
+                let moves = share.moves.iter().map(|(entry, _)| entry.clone());
+                queue.replace(moves.collect(), since_ms);
+                queue.planned_ms = now_ms();
+                queue.obstacles = share.obstacles.len();
                 queue.limits = limits.unwrap_or(queue.limits);
             })
             .context("cannot store the plan (a full member needs a few MiB, or `lunfs grow`)")?;

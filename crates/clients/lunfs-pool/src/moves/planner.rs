@@ -11,7 +11,7 @@ use crate::placement::{Candidate, choose};
 
 /// A balance ignores members whose used shares differ by no more than this.
 const TOLERANCE: f64 = 0.10;
-/// It makes no move that narrows that difference by less.
+/// A balance makes no move that narrows the difference of two used shares by less.
 const GAIN_MIN: f64 = 0.001;
 /// More disks than this in one group are not those of one VM.
 const VM_DISKS_MAX: usize = 8;
@@ -37,7 +37,7 @@ pub struct Item {
     pub chain: usize,
     /// The bytes that its move frees.
     pub size: u64,
-    /// The most that it takes beyond those on another member.
+    /// The most that it takes beyond `size` on another member.
     pub growth: u64,
     /// It stays where it is.
     pub is_pinned: bool,
@@ -54,28 +54,29 @@ fn needs(items: &[Item], unit: &[usize]) -> u64 {
 
 fn grouped<T, K: Ord>(all: impl Iterator<Item = T>, key: impl Fn(&T) -> K) -> BTreeMap<K, Vec<T>> {
     let mut groups = BTreeMap::<K, Vec<T>>::new();
-    all.for_each(|it| groups.entry(key(&it)).or_default().push(it));
+    all.for_each(|value| groups.entry(key(&value)).or_default().push(value));
     groups
 }
 
 /// Empties the draining members: the largest VM first, and each as a whole while that fits.
 pub fn drain(volumes: &[Volume], items: &[Item]) -> Targets {
     let is_active = |member: &usize| !volumes[*member].is_draining;
-    let staying = || items.iter().filter(|it| is_active(&it.member));
-    let (homes, kin) = (grouped(staying(), |it| &*it.group), grouped(staying(), |it| it.chain));
+    let staying = || items.iter().filter(|item| is_active(&item.member));
+    let by_group = grouped(staying(), |item| &*item.group);
+    let by_chain = grouped(staying(), |item| item.chain);
     let leaving =
         (0..items.len()).filter(|at| !is_active(&items[*at].member) && !items[*at].is_pinned);
     let chains = grouped(leaving, |at| items[*at].chain).into_values();
     let mut vms = Vec::from_iter(grouped(chains, |chain| &*items[chain[0]].group));
     vms.sort_by_cached_key(|(_, chains)| Reverse(needs(items, &chains.concat())));
-    let (mut rooms, mut targets) =
-        (Vec::from_iter(volumes.iter().map(|it| it.room)), Targets::new());
+    let mut rooms = Vec::from_iter(volumes.iter().map(|volume| volume.room));
+    let mut targets = Targets::new();
     let best = |rooms: &[u64], group: &Path, size| {
         let has_group =
-            |member| homes.get(group).is_some_and(|it| it.iter().any(|it| it.member == member));
+            |member| by_group.get(group).into_iter().flatten().any(|item| item.member == member);
         let candidate =
             |member| Candidate { member, room: rooms[member], has_group: has_group(member) };
-        choose((0..rooms.len()).filter(is_active).map(candidate), size).map(|it| it.member)
+        choose((0..rooms.len()).filter(is_active).map(candidate), size).map(|chosen| chosen.member)
     };
     let begun = |unit: &[usize]| unit.iter().find_map(|at| items[*at].begun.filter(is_active));
     for (group, mut chains) in vms {
@@ -84,12 +85,12 @@ pub fn drain(volumes: &[Volume], items: &[Item]) -> Targets {
         chains.sort_by_cached_key(|chain| Reverse(needs(items, chain)));
         for chain in chains {
             let size = needs(items, &chain);
-            let choices = match kin.get(&items[chain[0]].chain) {
+            let choices = match by_chain.get(&items[chain[0]].chain) {
                 Some(moved) => vec![Some(moved[0].member)],
                 None => vec![begun(&chain), home, best(&rooms, group, size)],
             };
-            let target = choices.into_iter().flatten().find(|it| rooms[*it] >= size);
-            target.inspect(|it| rooms[*it] -= size);
+            let target = choices.into_iter().flatten().find(|member| rooms[*member] >= size);
+            target.inspect(|member| rooms[*member] -= size);
             targets.extend(chain.into_iter().map(|at| (at, target)));
         }
     }
@@ -125,7 +126,7 @@ fn weight(volume: Volume) -> f64 {
 
 /// Both members after a move, unless that is not worth making.
 fn after(unit: &Unit, from: Volume, to: Volume) -> Option<[Volume; 2]> {
-    let share = |it: Volume| it.used as f64 / it.total as f64;
+    let share = |volume: Volume| volume.used as f64 / volume.total as f64;
     // The source gains no room: moves run in any order, and freeing takes time.
     let left = Volume { used: from.used.saturating_sub(unit.frees), ..from };
     let filled =
@@ -139,7 +140,9 @@ fn after(unit: &Unit, from: Volume, to: Volume) -> Option<[Volume; 2]> {
 
 /// Evens out the used shares, the most effective move first. No disk moves twice.
 pub fn balance(volumes: &[Volume], items: &[Item]) -> Targets {
-    let (mut volumes, mut units, mut targets) = (volumes.to_vec(), units_of(items), Targets::new());
+    let mut volumes = volumes.to_vec();
+    let mut units = units_of(items);
+    let mut targets = Targets::new();
     for _ in 0..STEPS_MAX {
         let pairs = (0..units.len()).flat_map(|at| (0..volumes.len()).map(move |to| (at, to)));
         let moves = pairs.filter_map(|(at, to)| {
@@ -147,7 +150,8 @@ pub fn balance(volumes: &[Volume], items: &[Item]) -> Targets {
             let new = after(&units[at], old[0], old[1])?;
             Some((weight(old[0]) + weight(old[1]) - weight(new[0]) - weight(new[1]), at, to, new))
         });
-        let Some((_, at, to, new)) = moves.max_by(|a, b| a.0.total_cmp(&b.0)) else { break };
+        let best = moves.max_by(|(gain, ..), (other, ..)| gain.total_cmp(other));
+        let Some((_, at, to, new)) = best else { break };
         let unit = units.remove(at);
         [volumes[unit.member], volumes[to]] = new;
         targets.extend(unit.items.into_iter().map(|at| (at, Some(to))));
@@ -170,7 +174,7 @@ mod tests {
 
     fn volumes_of(totals: &[u64], items: &[Item]) -> Vec<Volume> {
         let volume = |(at, &total): (usize, &u64)| {
-            let used = items.iter().filter(|it| it.member == at).map(|it| it.size).sum();
+            let used = items.iter().filter(|item| item.member == at).map(|item| item.size).sum();
             Volume { total, used, room: total.saturating_sub(used), is_draining: false }
         };
         totals.iter().enumerate().map(volume).collect()
@@ -178,7 +182,7 @@ mod tests {
 
     fn shown(targets: &Targets) -> String {
         let one = |(at, to): (_, &Option<usize>)| {
-            format!("{at}>{}", to.map_or("?".into(), |it| it.to_string()))
+            format!("{at}>{}", to.map_or("?".into(), |member| member.to_string()))
         };
         Vec::from_iter(targets.iter().map(one)).join(" ")
     }
@@ -189,11 +193,11 @@ mod tests {
             (&[(0, 1, 30, 0), (0, 1, 30, 0), (0, 2, 10, 0)], |_| (), "0>1 1>1 2>2"),
             (&[(0, 1, 30, 0), (2, 1, 30, 0)], |_| (), "0>2"),
             (&[(0, 1, 60, 0), (0, 1, 60, 0)], |_| (), "0>1 1>2"),
-            (&[(0, 1, 60, 0), (0, 2, 60, 0)], |it| it[1].chain = 0, "0>? 1>?"),
-            (&[(0, 1, 30, 0), (2, 2, 30, 0)], |it| it[1].chain = 0, "0>2"),
+            (&[(0, 1, 60, 0), (0, 2, 60, 0)], |items| items[1].chain = 0, "0>? 1>?"),
+            (&[(0, 1, 30, 0), (2, 2, 30, 0)], |items| items[1].chain = 0, "0>2"),
             (&[(0, 1, 1, 100)], |_| (), "0>?"),
-            (&[(0, 1, 30, 0), (0, 1, 9, 0)], |it| it[1].begun = Some(2), "0>2 1>2"),
-            (&[(0, 1, 30, 0)], |it| it[0].is_pinned = true, ""),
+            (&[(0, 1, 30, 0), (0, 1, 9, 0)], |items| items[1].begun = Some(2), "0>2 1>2"),
+            (&[(0, 1, 30, 0)], |items| items[0].is_pinned = true, ""),
         ];
         for (files, change, wanted) in cases {
             let (mut volumes, mut items) = pool(&[200, 100, 90], files);
@@ -231,12 +235,12 @@ mod tests {
             let member = below(totals.len() as u64).min(below(5)) as usize;
             (member, below(groups), below(30) * below(40), below(4) / 3 * below(500))
         };
-        let items = pool(&totals, &Vec::from_iter((0..count).map(file))).1;
+        let (_, items) = pool(&totals, &Vec::from_iter((0..count).map(file)));
         (totals, items)
     }
 
     fn apply(volumes: &[Volume], items: &mut [Item], targets: &Targets) {
-        let mut rooms = Vec::from_iter(volumes.iter().map(|it| it.room));
+        let mut rooms = Vec::from_iter(volumes.iter().map(|volume| volume.room));
         for (at, to) in targets.iter().filter_map(|(at, to)| Some((*at, (*to)?))) {
             let item = &mut items[at];
             assert!(item.member != to && !volumes[to].is_draining);
@@ -248,11 +252,12 @@ mod tests {
     #[test]
     fn repeated_balances_of_any_pool_come_to_rest() {
         for seed in 0..2000 {
-            let ((totals, mut items), mut before) = (random_pool(seed), f64::MAX);
+            let (totals, mut items) = random_pool(seed);
+            let mut before = f64::MAX;
             for round in 0.. {
                 let volumes = volumes_of(&totals, &items);
-                let (now, targets) =
-                    (volumes.iter().copied().map(weight).sum(), balance(&volumes, &items));
+                let now = volumes.iter().copied().map(weight).sum();
+                let targets = balance(&volumes, &items);
                 assert!(now < before && round < 5, "seed {seed}");
                 if targets.is_empty() {
                     break;
@@ -272,9 +277,10 @@ mod tests {
             let targets = drain(&volumes, &items);
             assert!(targets.keys().all(|at| items[*at].member == 0));
             apply(&volumes, &mut items, &targets);
-            let room = volumes_of(&totals, &items)[1..].iter().map(|it| it.room).max().unwrap();
+            let room =
+                volumes_of(&totals, &items)[1..].iter().map(|volume| volume.room).max().unwrap();
             assert!(
-                items.iter().all(|it| it.member > 0 || it.size + it.growth > room),
+                items.iter().all(|item| item.member > 0 || item.size + item.growth > room),
                 "seed {seed}"
             );
         }

@@ -31,7 +31,7 @@ pub struct Queue {
     /// By host: the files and directories of this member that its domains name without an export.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub direct: BTreeMap<String, BTreeSet<String>>,
-    /// In their order.
+    /// The entries, in their order.
     pub moves: Vec<Move>,
 }
 
@@ -68,7 +68,7 @@ pub struct Move {
     pub after: Option<Vec<String>>,
     /// The host that has last worked on it.
     pub host: Option<String>,
-    /// The target of that work, which a new plan keeps.
+    /// The target to which its move has begun, which a new plan keeps.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub begun: Option<String>,
     /// Why its last attempt has failed.
@@ -88,12 +88,13 @@ impl Default for Limits {
 }
 
 impl Queue {
-    /// Reads that of a member.
+    /// Reads the queue of a member.
     pub fn of(member: &Member) -> Result<Queue> {
-        Records::find(member.mount()?)?.map_or_else(|| Ok(Queue::default()), |it| it.read(FILE))
+        Records::find(member.mount()?)?
+            .map_or_else(|| Ok(Queue::default()), |records| records.read(FILE))
     }
 
-    /// Changes it.
+    /// Changes the queue of a member.
     pub fn change(member: &Member, change: impl FnOnce(&mut Queue)) -> Result<()> {
         Records::create(member.mount()?)?.update(FILE, |queue| {
             change(queue);
@@ -103,25 +104,27 @@ impl Queue {
 
     /// Changes the entry of a name, if it still has one.
     pub fn edit(member: &Member, name: &str, edit: impl FnMut(&mut Move)) -> Result<()> {
-        Queue::change(member, |it| it.moves.iter_mut().filter(|it| it.name == name).for_each(edit))
+        Queue::change(member, |queue| {
+            queue.moves.iter_mut().filter(|entry| entry.name == name).for_each(edit);
+        })
     }
 
     /// Takes as many entries of a new plan as fit. What has begun stays, to be tidied up. A failure
     /// since `since_ms` stays too.
     pub fn replace(&mut self, mut new: Vec<Move>, since_ms: u64) {
-        for old in self.moves.drain(..).filter(|it| it.host.is_some()) {
+        for old in self.moves.drain(..).filter(|entry| entry.host.is_some()) {
             let failure = old.failure.clone().filter(|_| old.failed_ms >= since_ms);
-            match new.iter_mut().find(|it| it.name == old.name) {
-                Some(it) => {
-                    (it.host, it.failure, it.failed_ms) = (old.host, failure, old.failed_ms);
-                    it.begun = old.begun;
+            match new.iter_mut().find(|entry| entry.name == old.name) {
+                Some(entry) => {
+                    (entry.host, entry.begun) = (old.host, old.begun);
+                    (entry.failure, entry.failed_ms) = (failure, old.failed_ms);
                 }
                 None => new.insert(0, Move { to: None, failure, ..old }),
             }
         }
         let mut bytes = 0;
-        self.moves.extend(new.into_iter().take_while(|it| {
-            bytes += serde_json::to_vec(it).map_or(0, |it| it.len()) + FAILURE_MAX;
+        self.moves.extend(new.into_iter().take_while(|entry| {
+            bytes += serde_json::to_vec(entry).map_or(0, |json| json.len()) + FAILURE_MAX;
             bytes <= BYTES_MAX
         }));
     }
@@ -134,11 +137,10 @@ mod tests {
     fn rewritten<T: Stored>(text: &str) -> T {
         let value = serde_json::from_str(text).unwrap();
         assert_eq!(serde_json::to_string_pretty(&value).unwrap(), text.trim_end());
-        for key in text.lines().filter_map(|it| it.split_once("\":")?.0.rsplit('"').next()) {
-            assert!(
-                include_str!("../../../../../docs/format.md").contains(&format!("{key}`")),
-                "{key}"
-            );
+        let format = include_str!("../../../../../docs/format.md");
+        for (start, _) in text.lines().filter_map(|line| line.split_once("\":")) {
+            let key = start.rsplit('"').next().unwrap();
+            assert!(format.contains(&format!("{key}`")), "{key}");
         }
         value
     }

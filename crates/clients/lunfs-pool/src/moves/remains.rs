@@ -26,7 +26,7 @@ record! {
     }
 }
 
-/// All that is no file of the pool.
+/// The obstacles on a member that are no files of the pool.
 pub fn besides_files(pool: &Pool, member: &Member, tenants: &Tenants) -> Result<Vec<Obstacle>> {
     let (point, mut all) = (encode(&member.point), Vec::new());
     for (name, why) in PRIVATE {
@@ -42,13 +42,13 @@ pub fn besides_files(pool: &Pool, member: &Member, tenants: &Tenants) -> Result<
 
 /// Copies the directories that no remaining member has to one of those.
 pub fn keep_directories(pool: &Pool, member: &Member) -> Result<()> {
-    let heirs = Vec::from_iter(
-        pool.members.iter().filter(|it| !it.is_draining && it.volume != member.volume),
+    let remaining = Vec::from_iter(
+        pool.members.iter().filter(|other| !other.is_draining && other.volume != member.volume),
     );
-    let Some(first) = heirs.first() else { return Ok(()) };
-    for (name, _) in tree::walk(member.mount()?)?.iter().filter(|it| it.1.is_dir()) {
-        // One that cannot be accessed is created as well, or that reports the error.
-        if !heirs.iter().any(|it| it.point.join(name).is_dir()) {
+    let Some(first) = remaining.first() else { return Ok(()) };
+    for (name, _) in tree::walk(member.mount()?)?.iter().filter(|(_, found)| found.is_dir()) {
+        // After a failed access, `create_directory` looks again and reports the error.
+        if !remaining.iter().any(|other| other.point.join(name).is_dir()) {
             pool.create_directory(first, name, Some(member))?;
         }
     }
@@ -57,8 +57,9 @@ pub fn keep_directories(pool: &Pool, member: &Member) -> Result<()> {
 
 /// Fails if a member has anything but directories, and keeps those for the pool.
 pub fn prepare_removal(pool: &Pool, member: &Member, tenants: &Tenants) -> Result<()> {
-    let (mut files, point) = (tree::walk(member.mount()?)?, encode(&member.point));
-    files.retain(|(_, it)| !it.is_dir());
+    let point = encode(&member.point);
+    let mut files = tree::walk(member.mount()?)?;
+    files.retain(|(_, found)| !found.is_dir());
     let why = match (files.first(), besides_files(pool, member, tenants)?.first()) {
         (Some((name, _)), _) => format!(
             "{point} still has files ({}, such as {}): run `lunfs pool drain {point}`",

@@ -36,36 +36,42 @@ pub enum Outcome {
 #[derive(Debug, PartialEq, Eq)]
 enum EntryAction {
     Nothing,
-    /// The move to the member at this position has committed.
+    /// The move of a disk to the member at this position has committed.
     FinishDisk(usize),
+    /// The move of a plain file to the member at this position has committed.
     FinishFile(usize),
-    /// It has, but its target is not to be found.
+    /// The move has committed, but no member has its target.
     Stranded,
     /// This other member has the name too.
     Duplicate(usize),
-    /// It may move.
+    /// The file may move.
     Begin,
 }
 
-fn step_for(sights: &[NameState], from: usize) -> EntryAction {
+fn action_for(states: &[NameState], from: usize) -> EntryAction {
     use NameState::*;
-    let find = |is_it: &dyn Fn(&NameState) -> bool| {
-        (0..sights.len()).find(|at| *at != from && is_it(&sights[*at]))
+    let find = |is_wanted: &dyn Fn(&NameState) -> bool| {
+        (0..states.len()).find(|at| *at != from && is_wanted(&states[*at]))
     };
-    match &sights[from] {
+    match &states[from] {
         Moved(id) => {
-            find(&|it| matches!(it, Disk(own) | Incoming(own) | Partial(own) if own == id))
+            find(&|state| matches!(state, Disk(own) | Incoming(own) | Partial(own) if own == id))
                 .map_or(EntryAction::Stranded, EntryAction::FinishDisk)
         }
         // A member that is down may have the copy, and a file of that name be another.
-        Left => find(&|it| *it == Arriving)
-            .or(find(&|it| matches!(it, File | Disk(_)))
-                .filter(|_| find(&|it| matches!(it, Down(_))).is_none()))
-            .map_or(EntryAction::Stranded, EntryAction::FinishFile),
+        Left => {
+            let is_any_down = find(&|state| matches!(state, Down(_))).is_some();
+            let named = find(&|state| matches!(state, File | Disk(_))).filter(|_| !is_any_down);
+            let copy = find(&|state| *state == Arriving).or(named);
+            copy.map_or(EntryAction::Stranded, EntryAction::FinishFile)
+        }
         own @ (File | Disk(_) | Link { .. }) => {
-            let is_twin = |it: &NameState| matches!(it, Link { .. }) && it == own;
-            find(&|it| !matches!(it, Absent | Down(_) | Partial(_) | Arriving) && !is_twin(it))
-                .map_or(EntryAction::Begin, EntryAction::Duplicate)
+            let is_duplicate = |state: &NameState| match state {
+                Absent | Down(_) | Partial(_) | Arriving => false,
+                Link { .. } => state != own,
+                _ => true,
+            };
+            find(&is_duplicate).map_or(EntryAction::Begin, EntryAction::Duplicate)
         }
         _ => EntryAction::Nothing,
     }
@@ -92,54 +98,59 @@ impl Task<'_> {
     }
 
     pub fn run(&self) -> Result<Outcome> {
-        let (Task { pool, from, name, .. }, members) = (self, &self.pool.members);
+        let Task { pool, from, name, .. } = self;
+        let members = &pool.members;
         if tree::directory(from.mount()?, self.dir())?.is_some() && self.side(from)?.has(LEAVING)? {
             plain::undo(&self.side(from)?)?;
         }
-        let at = members.iter().position(|it| it.volume == from.volume).context("it has left")?;
-        let sights = pool.sights(name)?;
-        let down = members.iter().zip(&sights).find(|it| matches!(it.1, NameState::Down(_)));
-        match (step_for(&sights, at), down) {
-            (EntryAction::FinishDisk(to), _) => match self.waiting_host()? {
+        let at = members.iter().position(|member| member.volume == from.volume);
+        let at = at.context("it has left")?;
+        let states = pool.states_of(name)?;
+        let is_any_down = states.iter().any(|state| matches!(state, NameState::Down(_)));
+        match action_for(&states, at) {
+            EntryAction::FinishDisk(to) => match self.waiting_host()? {
                 Some(host) => Ok(Outcome::Waits(Some(host))),
                 None => finish_disk(from, &members[to], name).map(|()| Outcome::Moved),
             },
-            (EntryAction::FinishFile(to), _) => {
+            EntryAction::FinishFile(to) => {
                 let (old, new) = (self.side(from)?, self.side(&members[to])?);
                 plain::conclude(&old, &new).map(|()| Outcome::Moved)
             }
             // A machine that lacks a member must not fail the moves that others can make.
-            (_, Some(_)) => Ok(Outcome::Waits(None)),
-            (EntryAction::Nothing, _) => {
-                let is_copy =
-                    |it: &NameState| matches!(it, NameState::Partial(_) | NameState::Arriving);
-                let is_gone = sights.iter().all(|it| *it == NameState::Absent || is_copy(it));
-                let Some(at) = sights.iter().position(is_copy).filter(|_| is_gone) else {
+            _ if is_any_down => Ok(Outcome::Waits(None)),
+            EntryAction::Nothing => {
+                let is_copy = |state: &NameState| {
+                    matches!(state, NameState::Partial(_) | NameState::Arriving)
+                };
+                let is_gone =
+                    states.iter().all(|state| *state == NameState::Absent || is_copy(state));
+                let Some(at) = states.iter().position(is_copy).filter(|_| is_gone) else {
                     return Ok(Outcome::Obsolete);
                 };
                 bail!("it is gone: delete its unfinished copy on {}", encode(&members[at].point))
             }
-            (EntryAction::Stranded, _) => bail!(
+            EntryAction::Stranded => bail!(
                 "its move has committed, but no member has the new file: repeat the command that \
                  has moved it, or see docs/pools.md"
             ),
-            (EntryAction::Duplicate(other), _) => bail!(
+            EntryAction::Duplicate(other) => bail!(
                 "{} has that name too: finish its move, or rename or delete one of them",
                 encode(&members[other].point)
             ),
-            (EntryAction::Begin, _) => self.begin(&sights, &sights[at]),
+            EntryAction::Begin => self.begin(&states, &states[at]),
         }
     }
 
     /// The other host that has suspended the exports of a moved disk, while that is mounted.
     fn waiting_host(&self) -> Result<Option<String>> {
         let disk = disk_on(self.from, &self.name)?;
-        let had_exports = disk.history()?.role.is_some_and(|it| !it.exports.is_empty());
+        let had_exports = disk.history()?.role.is_some_and(|role| !role.exports.is_empty());
         let mounts = disk.call(request::Lease { holds: None })?.mounts;
-        let is_there = |host: &String| had_exports && mounts.iter().any(|it| it.host == *host);
+        let is_there =
+            |host: &String| had_exports && mounts.iter().any(|mount| mount.host == *host);
         let mut hosts =
             self.entry.host.clone().filter(is_there).into_iter().chain(users_of(&disk)?);
-        Ok(hosts.find(|it| *it != self.host))
+        Ok(hosts.find(|host| *host != self.host))
     }
 
     /// The other host that alone uses a disk.
@@ -152,23 +163,23 @@ impl Task<'_> {
         };
         let hosts = users.join(" and ");
         ensure!(users.len() < 2, "the hosts {hosts} use it: bring its VMs to one machine");
-        Ok(users.pop().filter(|it| *it != self.host))
+        Ok(users.pop().filter(|host| *host != self.host))
     }
 
-    fn begin(&self, sights: &[NameState], own: &NameState) -> Result<Outcome> {
+    fn begin(&self, states: &[NameState], own: &NameState) -> Result<Outcome> {
         use NameState::{Down, File, Left, Link, Moved};
         // Unfinished copies are deleted below, so none may be that of a committed move.
         assert!(matches!(own, File | NameState::Disk(_) | Link { .. }), "the source has the file");
-        assert!(!sights.iter().any(|state| matches!(state, Down(_) | Left | Moved(_))));
+        assert!(!states.iter().any(|state| matches!(state, Down(_) | Left | Moved(_))));
         let Task { pool, from, ref name, entry, .. } = *self;
-        let to = entry.to.as_ref().and_then(|it| pool.member(it));
-        let to = to.filter(|it| !it.is_draining && (from.is_draining || !entry.is_drain));
+        let to = entry.to.as_ref().and_then(|volume| pool.member(volume));
+        let to = to.filter(|to| !to.is_draining && (from.is_draining || !entry.is_drain));
         // With both, the copy of an earlier move may be all that is left of another file.
         ensure!(!self.side(from)?.has(LEFT)?, "{}{LEFT} is an older file of that name", entry.name);
-        for (member, sight) in pool.members.iter().zip(sights) {
-            match sight {
+        for (member, state) in pool.members.iter().zip(states) {
+            match state {
                 NameState::Arriving => self.side(member)?.remove(ARRIVING)?,
-                NameState::Partial(_) if to.is_none_or(|it| it.volume != member.volume) => {
+                NameState::Partial(_) if to.is_none_or(|to| to.volume != member.volume) => {
                     relocate::abort(&disk_on(from, name)?, &disk_on(member, name)?)?;
                 }
                 _ => {}
@@ -176,7 +187,7 @@ impl Task<'_> {
         }
         let Some(to) = to else { return Ok(Outcome::Obsolete) };
         let disk = matches!(own, NameState::Disk(_)).then(|| disk_on(from, name)).transpose()?;
-        let user = disk.as_ref().map(|it| self.user(it)).transpose()?.flatten();
+        let user = disk.as_ref().map(|disk| self.user(disk)).transpose()?.flatten();
         if user.is_some() || self.awaits_base(to)? {
             return Ok(Outcome::Waits(user));
         }
@@ -185,9 +196,9 @@ impl Task<'_> {
         }
         let _stays = pool.hold(to)?;
         // Before the move: after a crash, only this tells on which machine a guest waits.
-        Queue::edit(from, &entry.name, |it| {
-            (it.host, it.failure) = (Some(self.host.clone()), None);
-            it.begun = Some(to.volume.clone());
+        Queue::edit(from, &entry.name, |stored| {
+            (stored.host, stored.failure) = (Some(self.host.clone()), None);
+            stored.begun = Some(to.volume.clone());
         })?;
         pool.create_directory(to, self.dir(), Some(from))?;
         self.ensure_same_access(to)?;
@@ -201,9 +212,10 @@ impl Task<'_> {
 
     /// The directories above a file decide who reaches it.
     fn ensure_same_access(&self, to: &Member) -> Result<()> {
-        let access = |dir: &Path| dir.metadata().map(|it| (it.uid(), it.gid(), it.mode()));
+        let access =
+            |dir: &Path| dir.metadata().map(|found| (found.uid(), found.gid(), found.mode()));
         for dir in self.dir().ancestors() {
-            let [old, new] = [self.from, to].map(|it| it.point.join(dir));
+            let [old, new] = [self.from, to].map(|member| member.point.join(dir));
             ensure!(
                 access(&old)? == access(&new)?,
                 "give {} the owner and mode of {}",
@@ -218,13 +230,13 @@ impl Task<'_> {
     fn awaits_base(&self, to: &Member) -> Result<bool> {
         // A base that cannot be accessed keeps the image where it is.
         let mut bases = self.entry.after.iter().flatten();
-        let Some(base) = bases.find(|it| !to.point.join(decode(it)).exists()) else {
+        let Some(base) = bases.find(|base| !to.point.join(decode(base)).exists()) else {
             return Ok(false);
         };
         let queues = self.pool.members.iter().map(Queue::of).collect::<Result<Vec<_>>>()?;
-        let mut planned = queues.iter().flat_map(|it| &it.moves);
+        let mut planned = queues.iter().flat_map(|queue| &queue.moves);
         ensure!(
-            planned.any(|it| it.name == *base && it.failure.is_none()),
+            planned.any(|other| other.name == *base && other.failure.is_none()),
             "it needs {base}, which has not moved to {}",
             encode(&to.point)
         );
@@ -233,15 +245,15 @@ impl Task<'_> {
 
     fn move_disk(&self, source: &Disk, to: &Disk) -> Result<Outcome> {
         let Limits { pause_max_ms, assume_reconnect, .. } = self.limits;
-        let (pause_max, is_forced) =
-            (Duration::from_millis(pause_max_ms), self.entry.after.is_some());
+        let pause_max = Duration::from_millis(pause_max_ms);
+        let is_forced = self.entry.after.is_some();
         if is_forced {
             // Only the refusal to part images is to be lifted, since the others follow.
             scrub::ensure_sound(source, &source.history()?.versions)?;
         }
-        let order = MoveRequest { source, to, pause_max, assume_reconnect, keeps_name: true };
-        match relocate::relocate(&order, &Options { is_forced, ..self.options.clone() }) {
-            Ok(done) => drop(done.warning.inspect(|it| errln!("{}: {it}", to.shown()))),
+        let request = MoveRequest { source, to, pause_max, assume_reconnect, keeps_name: true };
+        match relocate::relocate(&request, &Options { is_forced, ..self.options.clone() }) {
+            Ok(done) => drop(done.warning.inspect(|warning| errln!("{}: {warning}", to.shown()))),
             // The unfinished disk would keep the target's guests at the margin.
             Err(error) if failure_of(&error).kind == ErrorKind::NoSpace => {
                 let is_removed = relocate::abort(source, to).is_ok();
@@ -250,7 +262,8 @@ impl Task<'_> {
             }
             // Its VM may have started elsewhere meanwhile.
             Err(error) => {
-                return Ok(Outcome::Waits(Some(self.user(source).ok().flatten().ok_or(error)?)));
+                let Ok(Some(host)) = self.user(source) else { return Err(error) };
+                return Ok(Outcome::Waits(Some(host)));
             }
         }
         Ok(Outcome::Moved)
@@ -260,13 +273,13 @@ impl Task<'_> {
 #[cfg(test)]
 mod tests {
     use super::NameState::*;
-    use super::{EntryAction, NameState, step_for};
+    use super::{EntryAction, NameState, action_for};
 
     #[test]
     fn an_original_is_given_up_only_for_its_own_copy() {
-        let with = |sight: fn(String) -> NameState| sight("new".into());
+        let with = |state: fn(String) -> NameState| state("new".into());
         let link = |to: &str| Link { at: "l".into(), target: to.into(), uid: 0 };
-        for (sights, wanted) in [
+        for (states, wanted) in [
             (vec![Absent, Left, Arriving], EntryAction::Nothing),
             (vec![Arriving, File], EntryAction::Nothing),
             (vec![with(Moved), Absent, with(Partial)], EntryAction::FinishDisk(2)),
@@ -283,7 +296,7 @@ mod tests {
             (vec![link("x"), link("x")], EntryAction::Begin),
             (vec![link("x"), link("y")], EntryAction::Duplicate(1)),
         ] {
-            assert_eq!(step_for(&sights, 0), wanted, "{sights:?}");
+            assert_eq!(action_for(&states, 0), wanted, "{states:?}");
         }
     }
 }

@@ -43,9 +43,9 @@ pub struct Worker<'a> {
 pub struct Pass {
     /// The moves that this worker has made.
     pub done: Vec<MoveRow>,
-    /// Left to other workers.
+    /// The moves that are left to other workers.
     pub pending: Vec<MoveRow>,
-    /// Another worker is at one of those.
+    /// Another worker has the lock of a pending move.
     pub is_busy: bool,
     /// The moves that have failed.
     pub failed: Vec<Obstacle>,
@@ -54,11 +54,13 @@ pub struct Pass {
 impl Worker<'_> {
     /// Goes once through the queues of the members that this machine can write.
     pub fn pass(&self, pool: &Pool) -> Result<Pass> {
-        // Their paths may lead to a member that hangs.
-        let (mut pass, direct) =
-            (Pass::default(), pool.ensure_complete().map(|()| (self.tenants.direct_files)()));
+        let mut pass = Pass::default();
+        // Only if all members answer: the paths of domains may lead to one that hangs.
+        let direct = pool.ensure_complete().map(|()| (self.tenants.direct_files)());
         note_backlog(pool);
-        for from in pool.members.iter().filter(|it| it.mount().is_ok_and(|it| !it.is_read_only())) {
+        let is_writable =
+            |member: &&Member| member.mount().is_ok_and(|mount| !mount.is_read_only());
+        for from in pool.members.iter().filter(is_writable) {
             direct.iter().try_for_each(|all| domains::publish(from, all))?;
             for entry in Queue::of(from)?.moves {
                 let row = |host| MoveRow::of(pool, from, &entry, host);
@@ -95,8 +97,9 @@ impl Worker<'_> {
         let name = PathBuf::from(decode(&listed.name));
         ensure!(tree::is_name(&name), "the queue of {} is invalid", encode(&from.point));
         let Some(_lock) = finish::try_lock(from, &name)? else { return Ok(Ok(Outcome::Locked)) };
-        let (Queue { moves, limits, .. }, pool) = (Queue::of(from)?, &pool.reload()?);
-        let entry = moves.iter().find(|it| it.name == listed.name);
+        let Queue { moves, limits, .. } = Queue::of(from)?;
+        let pool = &pool.reload()?;
+        let entry = moves.iter().find(|entry| entry.name == listed.name);
         let Some((entry, from)) = entry.zip(pool.member(&from.volume)) else {
             return Ok(Ok(Outcome::Obsolete));
         };
@@ -111,11 +114,13 @@ impl Worker<'_> {
         // After the move: a crash in between leaves an entry with nothing to do.
         match &result {
             Ok(Outcome::Waits(_)) => Ok(()),
-            Ok(_) => Queue::change(from, |it| it.moves.retain(|it| it.name != entry.name)),
-            Err(why) => Queue::edit(from, &entry.name, |it| {
-                let start = why.char_indices().take_while(|(at, _)| *at < FAILURE_MAX);
-                (it.failure, it.failed_ms) = (Some(start.map(|it| it.1).collect()), now_ms());
-                it.host.get_or_insert_with(|| task.host.clone());
+            Ok(_) => {
+                Queue::change(from, |queue| queue.moves.retain(|other| other.name != entry.name))
+            }
+            Err(why) => Queue::edit(from, &entry.name, |stored| {
+                stored.failure = Some(why[..why.ceil_char_boundary(FAILURE_MAX)].into());
+                stored.failed_ms = now_ms();
+                stored.host.get_or_insert_with(|| task.host.clone());
             }),
         }?;
         Ok(result)
@@ -128,7 +133,7 @@ pub fn with_rescue<T>(pool: &Pool, tenants: &Tenants, work: impl FnOnce() -> T) 
     let rescue = |from: &Member| {
         let worker = Worker { options: &Options::default(), tenants, since_ms: 0, report: &|_| {} };
         let host = Some(host_on(from)?);
-        for entry in Queue::of(from)?.moves.iter().filter(|it| it.host == host) {
+        for entry in Queue::of(from)?.moves.iter().filter(|entry| entry.host == host) {
             if has_committed(pool, decode(&entry.name).as_ref()) {
                 // Its entry keeps a failure.
                 drop(worker.attempt(pool, from, entry)?);
@@ -140,23 +145,25 @@ pub fn with_rescue<T>(pool: &Pool, tenants: &Tenants, work: impl FnOnce() -> T) 
         let (_running, ended) = channel::<()>();
         threads.spawn(move || {
             while ended.recv_timeout(RESCUE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                pool.members.iter().for_each(|it| drop(rescue(it)));
+                pool.members.iter().for_each(|member| drop(rescue(member)));
             }
         });
         work()
     })
 }
 
-/// A guest may wait for such a move, so each pass tries it.
+/// Whether the move of a disk is known to have committed. A guest may wait for it then, so each
+/// pass tries it.
 fn has_committed(pool: &Pool, name: &Path) -> bool {
-    pool.sights(name).is_ok_and(|it| it.iter().any(|it| matches!(it, NameState::Moved(_))))
+    let is_moved = |state: &NameState| matches!(state, NameState::Moved(_));
+    pool.states_of(name).is_ok_and(|states| states.iter().any(is_moved))
 }
 
 /// Tells this machine's monitoring what is left to do.
 pub fn note_backlog(pool: &Pool) {
     let of = |member: &Member| {
         let Queue { moves, obstacles, .. } = Queue::of(member).ok()?;
-        let failed = moves.iter().filter(|it| it.failure.is_some()).count();
+        let failed = moves.iter().filter(|entry| entry.failure.is_some()).count();
         let blocked = failed + if member.is_draining { obstacles } else { 0 };
         Some((member.volume.clone(), Backlog { pending: moves.len() - failed, blocked }))
     };
