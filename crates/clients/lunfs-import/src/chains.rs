@@ -57,7 +57,7 @@ pub fn ensure_no_writer(chain: &Chain) -> Result<()> {
 pub struct Copy<'a> {
     /// The chain.
     pub chain: &'a Chain,
-    /// The number of those links. With none, the disk has zeroes.
+    /// The number of links that the disk has already. With none, it has zeroes.
     pub since: usize,
     /// The disk.
     pub to: &'a File,
@@ -121,10 +121,10 @@ impl Copy<'_> {
 /// Rounds ranges out to whole blocks before `limit`, and joins those that touch.
 fn in_blocks(mut ranges: Vec<Range<u64>>, limit: u64) -> Vec<Range<u64>> {
     let block = BLOCK as u64;
-    for it in &mut ranges {
-        *it = it.start - it.start % block..it.end.next_multiple_of(block).min(limit);
+    for range in &mut ranges {
+        *range = range.start - range.start % block..range.end.next_multiple_of(block).min(limit);
     }
-    ranges.sort_by_key(|it| it.start);
+    ranges.sort_by_key(|range| range.start);
     ranges.dedup_by(|next, last| {
         let touches = next.start <= last.end;
         if touches {
@@ -141,7 +141,7 @@ pub struct Served {
     pub chain: Chain,
     /// Bytes of the disk, which has zeroes after the chain.
     pub size: u64,
-    /// That of the chain when it was opened.
+    /// The identity of the chain when it was opened.
     pub identity: u64,
 }
 
@@ -158,7 +158,7 @@ impl Served {
         let chain = sources.chain(&top[0], file, false)?.chain;
         let found = identity_of(&chain.version());
         ensure!(
-            identity.is_none_or(|it| it == found),
+            identity.is_none_or(|stored| stored == found),
             "the VM has changed, or this is another snapshot of its LUN"
         );
         Ok(Served { identity: found, size: *size, chain })

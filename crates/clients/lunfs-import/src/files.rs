@@ -6,13 +6,13 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::ErrorKind;
+use lunfs_api::request::PARTIAL_SUFFIX;
 use lunfs_client::failure::refused;
 use lunfs_image::blob::Blob;
 use lunfs_mover::job::Pace;
 use lunfs_mover::pipeline::{self, PIECE};
 use lunfs_mover::room::Room;
 use lunfs_pool::resolve;
-use lunfs_pool::tree::with_suffix;
 use lunfs_sys::text::{encode, hex};
 use lunfs_terminal::progress::Progress;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -54,7 +54,9 @@ pub fn sha256(file: &dyn Blob, pace: &Pace) -> Result<String> {
 /// Copies a file to a new one, with its holes. Returns the encoded path of that.
 pub fn extract(file: &dyn Blob, to: &Path, pace: &Pace) -> Result<String> {
     let to = &std::path::absolute(resolve::place(to, file.stored())?)?;
-    let (partial, shown) = (&with_suffix(to, ".partial"), encode(to));
+    let shown = encode(to);
+    let mut partial = to.clone();
+    partial.as_mut_os_string().push(PARTIAL_SUFFIX);
     let why = format!("{shown} exists; nothing was done: give the name of a new file");
     // Only an early refusal: `publish` replaces no file.
     ensure!(to.symlink_metadata().is_err(), refused(ErrorKind::Exists, why));
@@ -62,10 +64,10 @@ pub fn extract(file: &dyn Blob, to: &Path, pace: &Pace) -> Result<String> {
     if let Some(on_volume) = resolve::on_volume(to)? {
         Room::of(&on_volume)?.ensure(file.stored())?;
     }
-    let copy = File::options().write(true).create_new(true).mode(0o600).open(partial);
+    let copy = File::options().write(true).create_new(true).mode(0o600).open(&partial);
     let copy = copy.with_context(|| format!("cannot create {shown}.partial"))?;
-    let done = fill(file, copy, pace).and_then(|()| publish(partial, to));
-    done.inspect_err(|_| drop(fs::remove_file(partial)))
+    let done = fill(file, copy, pace).and_then(|()| publish(&partial, to));
+    done.inspect_err(|_| drop(fs::remove_file(&partial)))
         .with_context(|| format!("cannot write {shown}"))?;
     Ok(shown)
 }
@@ -78,8 +80,9 @@ fn fill(file: &dyn Blob, copy: File, pace: &Pace) -> Result<()> {
         at = start + PIECE;
         Ok((start < file.size()).then_some(start))
     };
-    let work =
-        |at| with_piece(file, at, pace, |it| pipeline::write_sparse(&copy, at, it)).map(|()| at);
+    let work = |at| {
+        with_piece(file, at, pace, |bytes| pipeline::write_sparse(&copy, at, bytes)).map(|()| at)
+    };
     pipeline::run(std::iter::from_fn(|| next().transpose()), work, |at| {
         bar.reach(at);
         Ok(())

@@ -20,8 +20,8 @@ use crate::{chains, origins};
 /// An image that can be read at any offset, where it is.
 fn open(from: &Path, options: &ImportOptions) -> Result<Image> {
     let shown = location::shown(from);
-    let is_nbd =
-        ["nbd://", "nbd+unix://", "nbd+tcp://", "nbd:"].iter().any(|it| shown.starts_with(it));
+    let prefixes = ["nbd://", "nbd+unix://", "nbd+tcp://", "nbd:"];
+    let is_nbd = prefixes.iter().any(|prefix| shown.starts_with(prefix));
     ensure!(
         is_nbd || Source::by_protocol(from).is_none(),
         "only a file or a URL of NBD can be a source; nothing was done"
@@ -49,7 +49,7 @@ fn origin(from: &Path, options: &ImportOptions) -> Result<(Origin, String)> {
 pub fn open_stable(from: &Path, options: &ImportOptions, is_frozen: bool) -> Result<Image> {
     let image = open(from, options)?;
     let has_times =
-        image.graph().is_some_and(|it| it.stamps().iter().all(|(_, time)| time.is_some()));
+        image.graph().is_some_and(|graph| graph.stamps().iter().all(|(_, time)| time.is_some()));
     ensure!(
         has_times || is_frozen,
         "a change of {} would go unnoticed, and mix two states; nothing was done. If nothing \
@@ -76,7 +76,7 @@ pub fn import(from: &Path, options: &ImportOptions, to: &Disk, size: u64) -> Res
 pub fn moved_vm(disk: &Disk, places: &[PathBuf], is_frozen: bool) -> Result<Option<Description>> {
     // The caller opens any other place as an image, and so reports why it cannot be accessed.
     let Some(from) = places.first().filter(|place| place.exists()) else { return Ok(None) };
-    let old = disk.source()?.and_then(|it| it.description).map(|it| it.origin);
+    let old = disk.source()?.and_then(|needed| needed.description).map(|source| source.origin);
     let Some(Origin::Vmware(mut vm)) = old else { return Ok(None) };
     if !origins::relocate(&mut vm, places, is_frozen)? {
         return Ok(None);
@@ -151,14 +151,12 @@ pub fn supply(
                 is_alone: true,
             };
             let image = open(Path::new(&decode(location)), &declared)?;
-            if let Some((graph, chain)) = image.graph().and_then(|it| Some((it, it.vmdk_chain()?)))
+            if let Some(graph) = image.graph()
+                && let Some(chain) = graph.vmdk_chain()
             {
-                let (size, identity) = (chain.size(), identity_of(&graph.stamps()));
-                return daemon.serve(
-                    &chains::Served { chain: chain.clone(), size, identity },
-                    point,
-                    source.rate,
-                );
+                let identity = identity_of(&graph.stamps());
+                let served = chains::Served { chain: chain.clone(), size: chain.size(), identity };
+                return daemon.serve(&served, point, source.rate);
             }
             let server = nbd::Server::start(&mut image.server())?;
             daemon.serve(&Served { image, server }, point, source.rate)

@@ -23,9 +23,11 @@ use crate::image::{Image, advice};
 use crate::partial::{Partial, open_partial};
 use crate::qemu_img;
 
-/// The pause between two reports before and during the copy, and how long one may take.
+/// The pause between two reports before the copy.
 const WAIT_PAUSE: Duration = Duration::from_millis(20);
+/// The pause between two reports during the copy.
 const COPY_PAUSE: Duration = Duration::from_millis(200);
+/// How long a report may take.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The text of ENOSPC in the output of qemu-img.
@@ -127,8 +129,9 @@ impl Import {
         reporter: &mut Reporter<'_>,
         signalled: &AtomicBool,
     ) -> Result<()> {
-        let (cancelled, percent, (copying, ended)) =
-            (AtomicBool::new(false), AtomicU64::new(0), channel::<()>());
+        let cancelled = AtomicBool::new(false);
+        let percent = AtomicU64::new(0);
+        let (copying, ended) = channel::<()>();
         reporter.deliver(&ImportReport::Copying(0))?;
         std::thread::scope(|scope| {
             let copy = scope.spawn(|| {
@@ -138,6 +141,7 @@ impl Import {
             });
             while ended.recv_timeout(COPY_PAUSE) == Err(RecvTimeoutError::Timeout) {
                 let done = self.size / 100 * percent.load(Ordering::Relaxed);
+                // A failed report cancels the copy.
                 let is_running =
                     reporter.send(&ImportReport::Copying(done)).is_ok() && reporter.is_running();
                 cancelled
@@ -174,7 +178,9 @@ impl Reporter<'_> {
         let mut inode = None;
         match control::poll(self.mount, report, REPORT_TIMEOUT) {
             Ok(reply) => {
-                (self.job, self.answered, inode) = (reply.job, Instant::now(), Some(reply.inode));
+                self.job = reply.job;
+                self.answered = Instant::now();
+                inode = Some(reply.inode);
             }
             Err(e) => {
                 self.job =

@@ -31,7 +31,7 @@ fn describe(path: &Path, given: &Given) -> Result<VmwareSource> {
 impl Origins {
     /// Opens each path, with the name of the datastore that it stands for.
     pub fn open(paths: Vec<(PathBuf, Option<String>)>, purpose: Purpose) -> Result<Origins> {
-        // A split disk has a file for each 2 GiB of each link. An open reports a limit that stays.
+        // A split disk has a file for each 2 GiB of each link. If the limit stays, an open says so.
         let limit = getrlimit(Resource::Nofile);
         let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
         let (mut opened, mut given) = (Vec::new(), Vec::new());
@@ -43,7 +43,7 @@ impl Origins {
         Ok(Origins { sources: open_all(opened, purpose)?, given })
     }
 
-    /// Opens those of an instant disk, whatever its devices are called now.
+    /// Opens the sources of an instant disk, whatever its devices are called now.
     pub fn find(stored: &[VmwareSource]) -> Result<Origins> {
         let mut paths = Vec::new();
         for VmwareSource { path, datastore, device } in stored.iter().cloned() {
@@ -65,9 +65,9 @@ pub fn relocate(disk: &mut VmwareDisk, paths: &[PathBuf], is_frozen: bool) -> Re
             given => given?,
         };
         let new = describe(path, &given)?;
-        let id = |it: &VmwareSource| it.device.as_ref().map(|it| it.id.clone());
+        let id = |source: &VmwareSource| source.device.as_ref().map(|device| device.id.clone());
         let old = match new.device {
-            Some(_) => disk.sources.iter_mut().find(|it| id(it) == id(&new)),
+            Some(_) => disk.sources.iter_mut().find(|source| id(source) == id(&new)),
             None => disk.sources.get_mut(disk.source),
         };
         let old = old.with_context(|| format!("{} is no LUN of this disk's source", new.path))?;
@@ -76,7 +76,8 @@ pub fn relocate(disk: &mut VmwareDisk, paths: &[PathBuf], is_frozen: bool) -> Re
         *old = VmwareSource { datastore: old.datastore.take(), ..new };
     }
     // The maps on one extent do not fit the data on another of a different time.
-    let has_all = disk.sources.iter().flat_map(|it| &it.device).all(|it| luns.contains(&it.id));
+    let mut devices = disk.sources.iter().flat_map(|source| &source.device);
+    let has_all = devices.all(|device| luns.contains(&device.id));
     ensure!(
         luns.is_empty() || has_all && is_frozen,
         "give all LUNs of the source, as of one instant, and add --source-is-frozen"

@@ -16,7 +16,7 @@ use crate::origins::Origins;
 pub struct Disk {
     /// Its links.
     pub opened: VmDisk,
-    /// An estimate of the bytes of data in those.
+    /// An estimate of the bytes of data in its links.
     pub data: u64,
     /// The snapshots in its chain, oldest first.
     pub snapshots: Vec<Kept>,
@@ -27,7 +27,7 @@ pub(super) fn identity(disk: &VmDisk, depth: usize) -> String {
     digest(&disk.version(depth))
 }
 
-/// The same for all of it.
+/// Identifies the size and the contents of a whole disk.
 pub(super) fn whole_identity(disk: &VmDisk) -> String {
     digest(&format!("{} {}", disk.size, disk.version(disk.chain.depth())))
 }
@@ -72,9 +72,10 @@ impl<'a> Inspected<'a> {
                 vm.open(disk).map_err(|why| vm.obstacles.push(format!("{}: {why:#}", disk.node)));
             vm.disks.push(opened.unwrap_or_default());
         }
-        let orphans = vm.disks.iter().flat_map(|it| &it.opened.orphans);
-        vm.lost
-            .extend(orphans.map(|it| format!("the writes in {it}, which the VM no longer uses")));
+        let orphans = vm.disks.iter().flat_map(|disk| &disk.opened.orphans);
+        for orphan in orphans {
+            vm.lost.push(format!("the writes in {orphan}, which the VM no longer uses"));
+        }
         vm.find_snapshots();
         vm
     }
@@ -83,7 +84,7 @@ impl<'a> Inspected<'a> {
         let opened = self.found.open(&self.origins.sources, disk, self.sign_of_life.is_some())?;
         ensure!(opened.size <= SIZE_MAX, "a disk has at most {}", Size(SIZE_MAX));
         chains::ensure_no_writer(&opened.chain)?;
-        let packed = opened.packed.as_ref().map_or(0, |it| it.size());
+        let packed = opened.packed.as_ref().map_or(0, |file| file.size());
         Ok(Disk { data: opened.chain.check()? + packed, opened, snapshots: Vec::new() })
     }
 
@@ -96,7 +97,7 @@ impl<'a> Inspected<'a> {
         for (snapshot, frozen) in listed {
             let (name, mut is_found) = (snapshot_name(&snapshot.name, &names), false);
             for disk in &mut self.disks {
-                if let Some(index) = disk.frozen().iter().position(|it| frozen.contains(it)) {
+                if let Some(index) = disk.frozen().iter().position(|link| frozen.contains(link)) {
                     disk.keep(index + 1, name.clone(), snapshot.created);
                     is_found = true;
                 }
@@ -110,18 +111,18 @@ impl<'a> Inspected<'a> {
         }
         for disk in &mut self.disks {
             for depth in 1..=disk.frozen().len() {
-                if disk.snapshots.iter().all(|it| it.depth != depth) {
+                if disk.snapshots.iter().all(|kept| kept.depth != depth) {
                     disk.keep(depth, snapshot_name(&format!("link-{depth}"), &names), None);
                 }
             }
-            disk.snapshots.sort_by_key(|it| it.depth);
+            disk.snapshots.sort_by_key(|kept| kept.depth);
         }
     }
 
     /// The names of the snapshots of all its disks.
     pub fn snapshots(&self) -> Vec<String> {
         let mut names = Vec::new();
-        for Kept { name, .. } in self.disks.iter().flat_map(|it| &it.snapshots) {
+        for Kept { name, .. } in self.disks.iter().flat_map(|disk| &disk.snapshots) {
             if !names.contains(name) {
                 names.push(name.clone());
             }
@@ -134,8 +135,9 @@ impl<'a> Inspected<'a> {
     pub fn ensure_same(&self) -> Result<()> {
         const CHANGED: &str = "the VM was started or changed during the import";
         let sources = &self.origins.sources;
-        let now =
-            Found::read(sources, &self.found.at).into_iter().find(|it| it.vm == self.found.vm);
+        let now = Found::read(sources, &self.found.at)
+            .into_iter()
+            .find(|found| found.vm == self.found.vm);
         let now = now.context(CHANGED)?;
         for (disk, before) in now.vm.disks.iter().zip(&self.disks) {
             let opened = now.open(sources, disk, false).context(CHANGED)?;

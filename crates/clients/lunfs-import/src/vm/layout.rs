@@ -47,18 +47,21 @@ pub struct Layout {
 
 /// A name of a file that no shell, option parser or pool gives a meaning.
 fn file_name(name: &str) -> String {
-    let plain = name.replace(|it: char| !it.is_alphanumeric() && !"-._".contains(it), "_");
+    let plain = name.replace(|c: char| !c.is_alphanumeric() && !"-._".contains(c), "_");
     if plain.is_empty() || plain.starts_with(['.', '-']) { format!("vm{plain}") } else { plain }
 }
 
 fn bridges(vm: &Vm, given: &[String]) -> Result<Vec<Option<String>>> {
-    let pairs = Vec::from_iter(given.iter().filter_map(|it| it.rsplit_once('=')));
+    let pairs = Vec::from_iter(given.iter().filter_map(|bridge| bridge.rsplit_once('=')));
     for (network, _) in &pairs {
-        let known = Vec::from_iter(vm.nics.iter().map(|it| &*it.network));
+        let known = Vec::from_iter(vm.nics.iter().map(|nic| &*nic.network));
         ensure!(known.contains(network), "--bridge names {network:?}, but the VM has {known:?}");
     }
-    let other = given.iter().rfind(|it| !it.contains('='));
-    let own = |network: &str| pairs.iter().rfind(|it| it.0 == network).map(|it| it.1.to_owned());
+    let other = given.iter().rfind(|bridge| !bridge.contains('='));
+    let own = |wanted: &str| {
+        let (_, bridge) = pairs.iter().rfind(|(network, _)| *network == wanted)?;
+        Some((*bridge).to_owned())
+    };
     Ok(vm.nics.iter().map(|nic| own(&nic.network).or(other.cloned())).collect())
 }
 
@@ -73,11 +76,11 @@ fn has_guest(list: &Path, id: u32) -> Result<bool> {
 }
 
 impl Layout {
-    /// Touches no file.
+    /// Chooses the names, and makes the configuration. Touches no file.
     pub fn of(vm: &Vm, choices: Choices<'_>) -> Result<Layout> {
         let Choices { to, proxmox, devices, .. } = choices;
         let name =
-            choices.name.unwrap_or(&vm.name).replace(|it: char| it.is_control() || it == '/', "_");
+            choices.name.unwrap_or(&vm.name).replace(|c: char| c.is_control() || c == '/', "_");
         let name = name[..name.floor_char_boundary(NAME_MAX)].to_owned();
         let (stem, indices) = (file_name(&name), 0..vm.disks.len());
         let bridges = bridges(vm, choices.bridges)?;
@@ -85,10 +88,10 @@ impl Layout {
         let (disks, config, written);
         if let Some((storage, id)) = proxmox {
             let names = indices.map(|index| format!("{id}/vm-{id}-disk-{index}.raw"));
-            disks = Vec::from_iter(names.clone().map(|it| to.join("images").join(it)));
+            disks = Vec::from_iter(names.clone().map(|file| to.join("images").join(file)));
             config = to.join(format!("images/{id}/{id}.conf"));
-            written =
-                proxmox::config(vm, &placed(names.map(|it| format!("{storage}:{it}")).collect()))?;
+            let volumes = names.map(|file| format!("{storage}:{file}")).collect();
+            written = proxmox::config(vm, &placed(volumes))?;
         } else {
             ensure!(to.to_str().is_some(), "libvirt needs a path in UTF-8");
             disks =
@@ -96,13 +99,14 @@ impl Layout {
             config = to.join(format!("{stem}/{stem}.xml"));
             written = libvirt::domain(vm, &placed(disks.iter().map(encode).collect()))?;
         }
-        Ok(Layout { to, vmid: proxmox.map(|it| it.1), disks, config, written })
+        Ok(Layout { to, vmid: proxmox.map(|(_, id)| id), disks, config, written })
     }
 
     /// Finds the volume for one of its files, and creates the directories below `to`.
     pub(super) fn place(&self, path: &Path, size: u64) -> Result<Disk> {
         if resolve::spelled(path)?.is_none() {
-            let mut dirs = Vec::from_iter(path.ancestors().skip(1).take_while(|it| *it != self.to));
+            let mut dirs =
+                Vec::from_iter(path.ancestors().skip(1).take_while(|dir| *dir != self.to));
             while let Some(dir) = dirs.pop() {
                 // Fails outside a volume, such as below a mount point without its mount.
                 let new = Disk::named(dir)?;
@@ -141,7 +145,8 @@ impl Layout {
 
     /// Writes the configuration durably, unless an earlier run has.
     pub(super) fn write_config(&self) -> Result<()> {
-        let (config, name) = (self.place(&self.config, 0)?, unique(".config-"));
+        let config = self.place(&self.config, 0)?;
+        let name = unique(".config-");
         if config.exists()? {
             return self.ensure_equal(&config);
         }

@@ -41,7 +41,7 @@ pub struct VmImport<'a> {
     pub with_snapshots: bool,
     /// The manifest of an OVF is compared.
     pub verifies: bool,
-    /// Those of the mover.
+    /// The options of the mover.
     pub options: Options,
 }
 
@@ -59,7 +59,7 @@ impl VmImport<'_> {
     pub fn run(&self) -> Result<Outcome> {
         let mut outcome = Outcome::default();
         let all = self.prepare(&mut outcome).context("nothing was imported")?;
-        for transfer in all.iter().filter(|it| it.is_copied()) {
+        for transfer in all.iter().filter(|transfer| transfer.is_copied()) {
             outcome.bytes += transfer.copy()?;
         }
         if self.vm.sign_of_life.is_some() {
@@ -90,23 +90,24 @@ impl VmImport<'_> {
             is_whole &= transfer.to.partial().exists()?;
         }
         for transfer in &all {
-            transfer
-                .conflict(is_whole)?
-                .map_or(Ok(()), |why| Err(refused(ErrorKind::Exists, why)))?;
+            if let Some(why) = transfer.conflict(is_whole)? {
+                return Err(refused(ErrorKind::Exists, why));
+            }
         }
         let mut needed = BTreeMap::<_, u64>::new();
-        for transfer in all.iter().filter(|it| !it.is_named && !self.options.is_forced) {
+        for transfer in all.iter().filter(|transfer| !transfer.is_named && !self.options.is_forced)
+        {
             let sum = needed.entry(transfer.to.mount.device).or_default();
             *sum += transfer.space();
             Room::of(&transfer.to)?
                 .ensure(*sum)
                 .context("it may not fit (if much of it is zeroes, try --force)")?;
         }
-        let named = all.iter().filter(|it| it.is_named);
-        outcome.warnings.extend(
-            named.map(|it| format!("{} was imported before, and stays as it is", it.to.shown())),
-        );
-        if let Some(first) = all.iter().find(|it| !it.is_named && self.verifies) {
+        for transfer in all.iter().filter(|transfer| transfer.is_named) {
+            let shown = transfer.to.shown();
+            outcome.warnings.push(format!("{shown} was imported before, and stays as it is"));
+        }
+        if let Some(first) = all.iter().find(|transfer| !transfer.is_named && self.verifies) {
             outcome.warnings.extend(self.verify(first)?);
         }
         Ok(all)
@@ -115,7 +116,7 @@ impl VmImport<'_> {
     fn ensure_possible(&self) -> Result<()> {
         let Inspected { sign_of_life, disks, .. } = self.vm;
         if let Some(sign) = sign_of_life {
-            let is_frozen = |it: &inspect::Disk| it.opened.chain.depth() > 0;
+            let is_frozen = |disk: &inspect::Disk| disk.opened.chain.depth() > 0;
             let other = if self.is_instant { "omit --instant" } else { "take a snapshot of it" };
             ensure!(
                 !self.is_instant && disks.iter().any(is_frozen),
@@ -123,14 +124,14 @@ impl VmImport<'_> {
                  a crash or a copy has left that file, add --source-is-frozen"
             );
         }
-        let has_lun = self.vm.origins.given.iter().any(|it| it.device.is_some());
+        let has_lun = self.vm.origins.given.iter().any(|source| source.device.is_some());
         ensure!(
             !self.is_instant || !has_lun || self.vm.is_frozen,
             "ESXi could change or delete the VM on this LUN before all data has arrived. Unmap the \
              LUN from ESXi or use a snapshot of it, and add --source-is-frozen"
         );
         if let Some(file) =
-            disks.iter().find_map(|it| it.opened.packed.as_ref().filter(|_| self.is_instant))
+            disks.iter().find_map(|disk| disk.opened.packed.as_ref().filter(|_| self.is_instant))
         {
             bail!("{} is compressed with gzip, so omit --instant", file.shown());
         }
@@ -139,8 +140,9 @@ impl VmImport<'_> {
 
     /// Returns a warning if the manifest lacks a disk.
     fn verify(&self, first: &Transfer<'_>) -> Result<Option<String>> {
-        let (Inspected { found, origins, disks, .. }, mut bar) = (self.vm, None);
-        let disks = Vec::from_iter(disks.iter().map(|it| it.opened.clone()));
+        let Inspected { found, origins, disks, .. } = self.vm;
+        let mut bar = None;
+        let disks = Vec::from_iter(disks.iter().map(|disk| disk.opened.clone()));
         let unlisted = found.verify(&origins.sources, &disks, &mut |done, total| {
             let begin = || {
                 background::begin_fetching(&first.to.mount, &first.to.shown());

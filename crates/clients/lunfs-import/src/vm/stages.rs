@@ -25,13 +25,13 @@ pub struct Kept {
 pub fn snapshot_name(name: &str, taken: &[String]) -> String {
     // vSphere escapes the slashes of the date in its default name, even twice.
     let name = name.replace("%252f", "/").replace("%2f", "/");
-    let name = name.trim().replace(|it: char| it.is_control() || "/@".contains(it), "_");
+    let name = name.trim().replace(|c: char| c.is_control() || "/@".contains(c), "_");
     let name = &name[..name.floor_char_boundary(NAME_MAX)];
     // lunfs deletes the snapshots that are named like its own.
     let prefix = if name.is_empty() || name.starts_with("lunfs-") { "vmware-" } else { "" };
     let numbered = (2..).map(|number| format!("{prefix}{name}-{number}"));
     let mut all = std::iter::once(format!("{prefix}{name}")).chain(numbered);
-    all.find(|it| !taken.contains(it)).expect("a number is free")
+    all.find(|name| !taken.contains(name)).expect("a number is free")
 }
 
 /// The versions of one prefix of the chain.
@@ -66,16 +66,16 @@ pub fn plan(lineage: &str, levels: &[Level], state: &State) -> Plan {
     for (index, Level { depth, milestone, snapshots }) in levels.iter().enumerate() {
         let base = plan.last.as_ref().map(id);
         // Any earlier stage resets the disk.
-        let begun = state
-            .pending
-            .as_ref()
-            .filter(|it| it.version == id(milestone) && it.base == base && plan.stages.is_empty());
+        let begun = state.pending.as_ref().filter(|pending| {
+            pending.version == id(milestone) && pending.base == base && plan.stages.is_empty()
+        });
         if !has(milestone) && begun.is_none() && snapshots.is_empty() && index + 1 < levels.len() {
             continue;
         }
-        let mut offset = begun.map_or(0, |it| it.offset);
+        let mut offset = begun.map_or(0, |pending| pending.offset);
         for version in std::iter::once(milestone).chain(snapshots).cloned() {
-            let (base, offset) = (plan.last.replace(version.clone()), std::mem::take(&mut offset));
+            let base = plan.last.replace(version.clone());
+            let offset = std::mem::take(&mut offset);
             let links = std::mem::replace(&mut since, *depth)..*depth;
             match has(milestone) && has(&version) {
                 true => plan.valid.push(version),
@@ -117,11 +117,14 @@ mod tests {
                 begun.next().map(|version| Pending { version, base: begun.next(), offset: 7 });
             let plan =
                 plan("", &levels, &State { versions: has.chars().map(id).collect(), pending });
-            let shown = |it: &Stage| {
-                format!("{}:{:?}@{}", it.delta.version.name, it.links, it.delta.offset)
+            let shown = |stage: &Stage| {
+                format!("{}:{:?}@{}", stage.delta.version.name, stage.links, stage.delta.offset)
             };
             assert_eq!(Vec::from_iter(plan.stages.iter().map(shown)).join(" "), stages);
-            assert_eq!(String::from_iter(plan.valid.into_iter().map(|it| it.name)), valid);
+            assert_eq!(
+                String::from_iter(plan.valid.into_iter().map(|version| version.name)),
+                valid
+            );
         }
     }
 
