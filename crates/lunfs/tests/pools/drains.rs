@@ -176,6 +176,7 @@ fn a_drain_is_refused_while_a_domain_names_the_member_without_an_export() {
         mkdir -p /etc/libvirt/qemu; new a/d 1; lunfs pool create p a b",
     );
     one.refused("domain $PWD/a/d >/etc/libvirt/qemu/vm.xml; lunfs pool drain a", "libvirt-xml");
+    one.refused("echo '<domain>' >/etc/libvirt/qemu/vm.xml; lunfs pool drain a", "qemu/vm.xml");
     assert_eq!(one.members(), "a:active b:active");
     one.ok("domain $X$PWD/a/d >/etc/libvirt/qemu/vm.xml; lunfs pool drain a; umount -l /etc");
 }
