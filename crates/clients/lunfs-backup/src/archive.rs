@@ -13,13 +13,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::reply::JobKind;
-use lunfs_api::request;
-use lunfs_api::transfer::TransferStep;
+use lunfs_api::transfer::{TransferStep, Version};
+use lunfs_api::{ErrorKind, request};
 use lunfs_cli::backup::Archive;
 use lunfs_cli::backup::output::{Archived, Examined};
 use lunfs_cli::transfer::Rate;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::is_refused_by;
+use lunfs_client::failure::{failure_of, is_refused_by};
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::plan::id_of;
 use lunfs_mover::{instant, overlay, pipeline};
@@ -38,7 +38,7 @@ use crate::create::{self, SNAPSHOTS};
 use crate::manifest::Layout;
 use crate::pin::Pins;
 use crate::settings::Settings;
-use crate::source::shares_volume;
+use crate::source::{if_disk, is_absent, on_volume, shares_volume};
 use crate::{damage, variables, watch};
 
 /// The files below a path. Hidden names and links are left out.
@@ -67,8 +67,11 @@ fn disks(options: &Archive) -> Result<Vec<Disk>> {
             Disk::named(&path.join("any"))?;
             let mut all = Vec::new();
             files(path, &mut all)?;
-            disks
-                .extend(all.iter().flat_map(|it| Disk::find(it)).filter(|it| it.history().is_ok()));
+            for file in &all {
+                // One that may be a disk stays, so that its error is reported with the others.
+                let may_be_disk = |file: &Disk| !matches!(if_disk(file.history()), Ok(None));
+                disks.extend(on_volume(file)?.filter(may_be_disk));
+            }
         } else {
             disks.push(Disk::find(path).and_then(|disk| disk.history().map(|_| disk))?);
         }
@@ -88,18 +91,24 @@ fn examine(options: &Archive, disk: &Disk) -> Result<(Option<&'static str>, u64)
             "it has snapshots",
         ),
         (found.size == 0, "it is empty"),
-        (
-            Path::new(&decode(&disk.shown())).ancestors().any(is_repository),
-            "it is part of a repository",
-        ),
+        (is_in_repository(decode(&disk.shown()).as_ref())?, "it is part of a repository"),
     ];
     let obstacle = obstacles.into_iter().find_map(|(holds, why)| holds.then_some(why));
     let obstacle = if obstacle.is_some() { obstacle } else { refusal(disk)? };
     Ok((obstacle, space_of(disk)?))
 }
 
-fn is_repository(dir: &Path) -> bool {
-    ["config", "keys", "data", "snapshots"].iter().all(|name| dir.join(name).exists())
+fn is_in_repository(file: &Path) -> Result<bool> {
+    for dir in file.ancestors().skip(1) {
+        let parts = ["config", "keys", "data", "snapshots"].map(|name| dir.join(name).metadata());
+        if parts.iter().any(|part| part.as_ref().is_err_and(is_absent)) {
+            continue;
+        }
+        let found = parts.into_iter().try_for_each(|part| part.map(drop));
+        found.with_context(|| format!("cannot tell whether {} is a repository", dir.display()))?;
+        return Ok(true);
+    }
+    Ok(false)
 }
 
 /// Why the state of a disk does not admit it to the archive.
@@ -110,7 +119,12 @@ fn refusal(disk: &Disk) -> Result<Option<&'static str>> {
         let named = lunfs_pool::named(decode(&disk.shown()).as_ref())?;
         let twins =
             named.map(|it| it.pool.twins(&it.root, &it.name)).transpose()?.unwrap_or_default();
-        return Ok(overlay::ensure_no_overlay(disk, &twins).err().map(|_| "it is a backing file"));
+        return match overlay::ensure_no_overlay(disk, &twins) {
+            Err(why) if failure_of(&why).kind == ErrorKind::Busy => {
+                Ok(Some("it is a backing file"))
+            }
+            unneeded => unneeded.map(|()| None),
+        };
     };
     let condition = Condition::ALL.iter().find(|it| is_refused_by(&error, **it));
     Ok(Some(match condition.ok_or(error)? {
@@ -188,13 +202,17 @@ fn archive(disk: &Disk, repository: &Repository, lock: &Held<'_>, rate: Rate) ->
         all.backups.iter().find(|it| it.id == id).context("the new backup cannot be read")?;
     let contents = backup.contents(index);
     let stored = contents.manifest()?.disks.pop().context("the new backup has no disk")?;
-    let read = read_back(disk, index, &contents.layout(&stored)?);
+    let layout = contents.layout(&stored)?;
+    layout.ensure_whole()?;
+    let read = read_back(disk, index, &layout);
     damage::remember(index);
     read?;
     let lineage = disk.ensure_lineage()?;
     let read =
         disk.history()?.versions.into_iter().find(|it| id_of(&lineage, it) == stored.version);
-    let snapshot = read.context("the snapshot of its backup is gone")?.name;
+    let Version { name: snapshot, size, .. } =
+        read.context("the snapshot of its backup is gone")?;
+    ensure!(layout.node.size == size, "its backup has {} of {size} bytes", layout.node.size);
     disk.delete_snapshots(|it| it.name.starts_with(SNAPSHOTS) && it.name != snapshot)?;
     let source = pins.add(backup, &stored, disk)?;
     let request =
@@ -213,4 +231,29 @@ fn read_back(disk: &Disk, index: &Index<'_>, layout: &Layout) -> Result<()> {
     };
     let result = pipeline::run(ids.into_iter().map(Ok), read, Ok);
     job.end(result, format!("the backup of {} is intact", disk.shown())).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_repository_with_an_inaccessible_part_is_not_taken_for_a_plain_directory() {
+        let dir = std::env::temp_dir().join(format!("lunfs-backup-parts-{}", std::process::id()));
+        for name in ["keys", "data", "snapshots"] {
+            fs::create_dir_all(dir.join(name)).unwrap();
+        }
+        let is_inside = || is_in_repository(&dir.join("data/pack")).ok();
+        let without_config = is_inside();
+        std::os::unix::fs::symlink("target", dir.join("config")).unwrap();
+        fs::write(dir.join("target"), "").unwrap();
+        let complete = is_inside();
+        fs::rename(dir.join("config"), dir.join("target")).unwrap();
+        std::os::unix::fs::symlink("target", dir.join("config")).unwrap();
+        let with_loop = is_inside();
+        fs::remove_dir_all(&dir).unwrap();
+        assert_eq!([without_config, complete, with_loop], [Some(false), Some(true), None]);
+    }
 }

@@ -115,6 +115,11 @@ impl Backup {
         self.tag(ARCHIVE).is_some()
     }
 
+    /// Whether it is neither a pin nor of the archive, so that retention may rely on it.
+    pub fn is_regular(&self) -> bool {
+        !self.is_archive() && self.pin().is_none()
+    }
+
     /// Its files.
     pub fn contents<'a>(&self, index: &'a Index<'a>) -> Contents<'a> {
         Contents { index, tree: self.snapshot.tree, follows_repair: self.follows_repair }

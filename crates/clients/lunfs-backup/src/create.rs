@@ -231,21 +231,28 @@ impl Run<'_> {
         let mut making = Making { index, writer, job: &job, snapshot: &snapshot, parent, made };
         let result =
             making.store(source, next, self.lock).inspect_err(|_| drop(making.writer.list()));
-        // The snapshots of a replica are its original's.
-        let has_own = |disk: &&Disk| match disk.history() {
-            Ok(history) => history.role.is_none(),
-            Err(why) => !is_reply(&why, &ErrorKind::NotADisk),
+        let is_durable = making.made.id.is_some();
+        assert_eq!(result.is_ok(), is_durable, "only a durable backup replaces the last snapshot");
+        let is_unwanted = |version: &Version| {
+            version.name.starts_with(&prefix) && (version.name == snapshot) != is_durable
         };
-        for disk in source.disks.iter().filter(has_own) {
-            let is_unwanted =
-                |name: &str| name.starts_with(&prefix) && (name == snapshot) != result.is_ok();
-            if let Err(why) = disk.delete_snapshots(|version| is_unwanted(&version.name)) {
+        for disk in &source.disks {
+            if let Err(why) = delete_own_snapshots(disk, is_unwanted) {
                 errln!("the next backup deletes a snapshot that is left: {why:#}");
             }
         }
         made.row.read = job.end(result, format!("{} is backed up", made.row.name))?.bytes;
         Ok(())
     }
+}
+
+/// Leaves a replica alone, whose snapshots are its original's.
+fn delete_own_snapshots(disk: &Disk, is_unwanted: impl Fn(&Version) -> bool) -> Result<()> {
+    let history = match disk.history() {
+        Err(why) if is_reply(&why, &ErrorKind::NotADisk) => return Ok(()),
+        history => history?,
+    };
+    if history.role.is_none() { disk.delete_snapshots(is_unwanted) } else { Ok(()) }
 }
 
 impl Making<'_> {
@@ -393,7 +400,7 @@ impl Making<'_> {
         Ok((stored, Layout { node, ids, chunk, proof: Proof::Whole }))
     }
 
-    /// The last backup of a disk, if its snapshot is still there.
+    /// The last backup of a disk, if its snapshot is still there. After an error all is read.
     fn parent_of(&self, disk: &Disk, lineage: &str, chunk: u64) -> Option<Parent> {
         let ((backup, manifest), versions) = (self.parent.as_ref()?, disk.history().ok()?.versions);
         let stored = |version| {

@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use lunfs_api::backup::{Code, Finding};
 use lunfs_client::control;
 use lunfs_restic::id::Id;
@@ -17,6 +17,7 @@ use lunfs_terminal::out::errln;
 
 use crate::catalogue::{Backup, Catalogue};
 use crate::monitor::{self, STATE};
+use crate::source;
 
 fn directories(repository: &Repository) -> Vec<PathBuf> {
     let mounts = control::lunfs_mounts().unwrap_or_default().into_iter();
@@ -25,12 +26,40 @@ fn directories(repository: &Repository) -> Vec<PathBuf> {
     roots.map(|it| it.join("backup-damage").join(repository.config.id.to_string())).collect()
 }
 
-/// The index of a repository, which knows the damage that was found before.
+/// The file that says that a pack was found damaged.
+struct Mark {
+    pack: Id,
+    path: PathBuf,
+}
+
+fn marks_in(dir: &Path) -> Result<Vec<Mark>> {
+    let entries = match fs::read_dir(dir).and_then(Iterator::collect::<std::io::Result<Vec<_>>>) {
+        Err(why) if source::is_absent(&why) => return Ok(Vec::new()),
+        entries => entries.with_context(|| format!("cannot list {}", dir.display()))?,
+    };
+    let mark = |entry: &fs::DirEntry| {
+        Some(Mark { pack: Id::parse(entry.file_name().to_str()?)?, path: entry.path() })
+    };
+    Ok(entries.iter().filter_map(mark).collect())
+}
+
+/// The index of a repository, which knows the damage that was found before. Marks that cannot be
+/// listed must not prevent a backup or a restore.
 pub fn index(repository: &Repository) -> Result<Index<'_>> {
-    let (index, mut marks) = (Index::load(repository)?, BTreeMap::<Id, Vec<PathBuf>>::new());
-    for entry in directories(repository).iter().flat_map(fs::read_dir).flatten().flatten() {
-        if let Ok(pack) = serde_json::from_value(entry.file_name().to_string_lossy().into()) {
-            marks.entry(pack).or_default().push(entry.path());
+    index_with(repository, |dir| Ok(marks_in(dir).unwrap_or_default()))
+}
+
+/// The packs that are known to be damaged. Fails unless all marks can be listed.
+pub fn packs(repository: &Repository) -> Result<BTreeSet<Id>> {
+    Ok(index_with(repository, marks_in)?.damaged_packs())
+}
+
+fn index_with(repository: &Repository, list: fn(&Path) -> Result<Vec<Mark>>) -> Result<Index<'_>> {
+    let index = Index::load(repository)?;
+    let mut marks = BTreeMap::<Id, Vec<PathBuf>>::new();
+    for dir in directories(repository) {
+        for Mark { pack, path } in list(&dir)? {
+            marks.entry(pack).or_default().push(path);
         }
     }
     for (pack, paths) in marks {
@@ -93,7 +122,7 @@ pub fn clear(repository: &Repository, name: &str) {
     monitor::report(|it| is_about(repository, it) && it.name == name, []);
 }
 
-/// Whether a backup has no known damage.
+/// Whether a backup has no known damage. One that cannot be read now does not count as sound.
 pub fn is_sound(backup: &Backup, index: &Index<'_>) -> bool {
     let contents = backup.contents(index);
     let check = |disk| {
@@ -104,7 +133,9 @@ pub fn is_sound(backup: &Backup, index: &Index<'_>) -> bool {
 
 /// Ends it for the names that are forgotten, or of which any machine has made a sound backup since.
 pub fn review(repository: &Repository, catalogue: &Catalogue) -> Result<()> {
-    let all = Vec::from_iter(monitor::findings().into_iter().filter(|it| is_about(repository, it)));
+    // The watch must go on to the pins, and reports this error at its end.
+    let mut all = monitor::findings().unwrap_or_default();
+    all.retain(|finding| is_about(repository, finding));
     let Some(index) = &(!all.is_empty()).then(|| index(repository)).transpose()? else {
         return Ok(());
     };
@@ -116,4 +147,21 @@ pub fn review(repository: &Repository, catalogue: &Catalogue) -> Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn marks_that_cannot_be_listed_are_not_taken_for_none() {
+        let dir = std::env::temp_dir().join(format!("lunfs-backup-marks-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        fs::write(dir.join(Id::of(b"pack").to_string()), "").unwrap();
+        std::os::unix::fs::symlink("loop", dir.join("loop")).unwrap();
+        let count = |name| marks_in(&dir.join(name)).map(|marks| marks.len()).ok();
+        let counts = [".", "gone", "loop"].map(count);
+        fs::remove_dir_all(&dir).unwrap();
+        assert_eq!(counts, [Some(1), Some(0), None]);
+    }
 }

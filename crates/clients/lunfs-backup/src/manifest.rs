@@ -12,7 +12,7 @@ use lunfs_api::transfer::Traits;
 use lunfs_restic::format::{BlobKind, Node};
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
-use lunfs_restic::repository::Damage;
+use lunfs_restic::repository::{Damage, is_damage};
 use lunfs_sys::text::decode;
 use serde::{Deserialize, Serialize};
 
@@ -108,6 +108,14 @@ pub fn map_of(ids: &[Id]) -> Vec<u8> {
 /// The path of that file, by its hash.
 pub fn map_path(order: Id) -> String {
     format!("/lunfs-backup/chunks-{order}")
+}
+
+/// A part of a backup. `None`: it is missing or damaged, and not merely out of reach.
+pub fn unless_lost<T>(read: Result<T>) -> Result<Option<T>> {
+    match read {
+        Err(why) if is_damage(&why) => Ok(None),
+        read => read.map(Some),
+    }
 }
 
 /// How a tree relates to what lunfs has stored of a disk.
@@ -243,4 +251,15 @@ fn counted(layout: Layout) -> Result<Layout> {
     let is_right = layout.ids.len() as u64 == layout.node.size.div_ceil(layout.chunk);
     ensure!(is_right, Damage("it was not stored by lunfs: use restic".into()));
     Ok(layout)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_part_is_not_lost_because_its_server_fails() {
+        assert_eq!(unless_lost::<()>(Err(Damage("it is missing".into()).into())).unwrap(), None);
+        assert!(unless_lost::<()>(Err(anyhow::anyhow!("503 Busy"))).is_err());
+    }
 }

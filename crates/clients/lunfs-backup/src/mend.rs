@@ -108,6 +108,7 @@ impl Mending<'_> {
 
     /// The disk in the backup of `--from`. The ranges must lie within it and within `size`.
     fn named_layout(&self, size: u64) -> Result<Layout> {
+        assert!(self.options.from.is_some(), "only a named backup is written without a checksum");
         let layout = self.layout_in(self.backups[0])?.context(
             "the backup lacks this disk; nothing was done. If the disk in it is the right one, add \
              --force",
@@ -121,6 +122,8 @@ impl Mending<'_> {
 
     /// A range within one extent. Beyond the end of the backup it has zeroes.
     fn read(&self, layout: &Layout, range: Range<u64>) -> Result<Vec<u8>> {
+        // Otherwise zeroes could stand in for the next chunk.
+        assert!(range.end <= (range.start / EXTENT + 1) * EXTENT, "{range:?} spans two extents");
         let chunk = match layout.ids.get((range.start / layout.chunk) as usize) {
             Some(id) if *id != zeroes(layout.chunk) => self.index.read(BlobKind::Data, *id)?,
             _ => Vec::new(),

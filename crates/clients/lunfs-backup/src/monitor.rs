@@ -1,6 +1,7 @@
 //! Keeps the outcome of the timer's backups, and findings, for `lunfs status` and the metrics.
 
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -21,6 +22,18 @@ fn pending() -> MutexGuard<'static, Vec<String>> {
     PENDING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// The JSON of the list in a file. One that cannot be parsed counts as empty, so that the next
+/// change replaces it.
+fn read(file: &Path) -> Result<Vec<u8>> {
+    match fs::read(file) {
+        // A user who may not read it can neither replace it nor prune.
+        Err(why) if matches!(why.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
+            Ok("[]".into())
+        }
+        bytes => bytes.with_context(|| format!("cannot read {}", file.display())),
+    }
+}
+
 fn edit<T: Serialize + DeserializeOwned>(
     file: &str,
     change: impl FnOnce(&mut Vec<T>),
@@ -28,7 +41,7 @@ fn edit<T: Serialize + DeserializeOwned>(
     // Without a change, a user who may not write there gets no error.
     let lock = fs::create_dir_all(STATE).and_then(|()| File::open(STATE));
     let lock = lock.and_then(|dir| dir.lock().map(|()| dir));
-    let old = fs::read(file).unwrap_or_else(|_| "[]".into());
+    let old = read(Path::new(file))?;
     let mut all = serde_json::from_slice(&old).unwrap_or_default();
     change(&mut all);
     let new = serde_json::to_vec(&all)?;
@@ -68,8 +81,8 @@ pub fn finding(code: Code, name: &str, what: String, advice: &str) -> Finding {
 }
 
 /// The findings so far.
-pub fn findings() -> Vec<Finding> {
-    serde_json::from_slice(&fs::read(FINDINGS).unwrap_or_default()).unwrap_or_default()
+pub fn findings() -> Result<Vec<Finding>> {
+    Ok(serde_json::from_slice(&read(Path::new(FINDINGS))?).unwrap_or_default())
 }
 
 /// Drops the findings that are outdated, and adds new ones. A failure must not stop a restore.
@@ -84,4 +97,17 @@ pub fn report(is_outdated: impl Fn(&Finding) -> bool, new: impl IntoIterator<Ite
         }
     });
     edited.unwrap_or_else(|why| errln!("`lunfs status` will not show this: {why:#}"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The lost pin of a disk whose volume is not mounted is known only from that list.
+    #[test]
+    fn a_list_that_cannot_be_read_is_not_taken_for_empty() {
+        let dir = std::env::temp_dir();
+        assert_eq!(read(&dir.join("lunfs-backup-no-such-list")).unwrap(), b"[]");
+        assert!(read(&dir).is_err());
+    }
 }

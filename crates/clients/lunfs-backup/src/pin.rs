@@ -5,7 +5,7 @@
 //! holds no secret: each machine tries the repositories of its own settings.
 
 use std::fs::{self, DirBuilder};
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -23,7 +23,7 @@ use lunfs_restic::lock::Held;
 use lunfs_restic::repository::{Repository, is_damage};
 
 use crate::catalogue::{Backup, Catalogue, PIN, PIN_OF, place};
-use crate::manifest::{Contents, Layout, MANIFEST, Stored};
+use crate::manifest::{Contents, Layout, MANIFEST, Stored, unless_lost};
 use crate::monitor;
 use crate::variables::{Variables, advice, configured};
 
@@ -39,7 +39,7 @@ fn left(stored: &StoredDisk) -> Result<PathBuf> {
 
 /// Parses an ID in a description.
 pub fn id(text: &str) -> Result<Id> {
-    serde_json::from_value(text.into()).context("its record is damaged")
+    Id::parse(text).context("its record is damaged")
 }
 
 /// Calls `work` with each repository that may have a disk, until it succeeds.
@@ -47,7 +47,12 @@ pub fn with_repository(
     stored: &StoredDisk,
     mut work: impl FnMut(&Repository) -> Result<()>,
 ) -> Result<()> {
-    let own = fs::read(left(stored)?).ok().map(|text| Ok(serde_json::from_slice(&text)?));
+    let file = left(stored)?;
+    let own = match fs::read(&file) {
+        Err(why) if why.kind() == ErrorKind::NotFound => None,
+        text => Some(text.with_context(|| format!("cannot read {}", file.display()))),
+    };
+    let own = own.map(|text| Ok(serde_json::from_slice(&text?)?));
     let mut first = None;
     for variables in own.into_iter().chain(configured(&stored.location)) {
         match variables.and_then(|it: Variables| work(&it.open()?)) {
@@ -116,6 +121,7 @@ pub fn remove(repository: &Repository, stored: &StoredDisk) -> Result<()> {
     let left = left(stored)?;
     let catalogue = Catalogue::load(repository)?;
     let removed = pins_of(&catalogue, stored).into_iter().try_for_each(|pin| {
+        assert!(pin.pin().is_some(), "{} is a backup, not a pin", pin.id);
         repository
             .forget(pin.id)
             .inspect_err(|_| monitor::report(|_| false, [unused(repository, pin)]))
@@ -185,7 +191,7 @@ pub fn pinned(index: &Index<'_>, pin: &Backup, stored: &StoredDisk) -> Result<La
         return recorded(index, stored);
     }
     let contents = pin.contents(index);
-    let disks = contents.manifest().map(|it| it.disks).unwrap_or_default();
+    let disks = unless_lost(contents.manifest())?.unwrap_or_default().disks;
     let bare = || Stored { path: stored.path.clone(), chunk: stored.chunk, ..Stored::default() };
     contents.layout(&disks.into_iter().find(|it| it.path == stored.path).unwrap_or_else(bare))
 }

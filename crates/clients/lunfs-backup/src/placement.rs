@@ -104,6 +104,7 @@ pub fn define(
 
 /// Writes a file, or completes what an earlier run has left of it.
 fn write_new(path: &str, bytes: &[u8]) -> Result<()> {
+    // Usually no member has the name. Whatever the error, no file is overwritten.
     let real = series::real(decode(path).as_ref()).map_or_else(|_| path.into(), encode);
     ensure!(real == path, "{real} exists in its pool: move it away, and repeat the command");
     let mut options = fs::File::options();

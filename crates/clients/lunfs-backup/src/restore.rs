@@ -30,10 +30,11 @@ use lunfs_terminal::out::errln;
 
 use crate::catalogue::{Backup, Catalogue};
 use crate::manifest::{
-    Contents, DEFINITION, Layout, MANIFEST, Manifest, NVRAM, Proof, Stored, chunk_for,
+    Contents, DEFINITION, Layout, MANIFEST, Manifest, NVRAM, Proof, Stored, chunk_for, unless_lost,
 };
 use crate::pin::Pins;
 use crate::settings::Settings;
+use crate::source::if_disk;
 use crate::{damage, placement, variables};
 
 /// Offers the disks of a backup without copying them.
@@ -122,7 +123,8 @@ impl Restore<'_> {
     fn run(&self, settings: &Settings, lock: Option<&Held<'_>>, state: &SourceState) -> Result<()> {
         let (options, is_kept) = (self.options, *state == SourceState::Filling);
         let manifest = self.tolerate(MANIFEST, None, self.contents.manifest())?;
-        let (manifest, mut targets) = (manifest.unwrap_or_else(|| self.guess()), Vec::new());
+        let manifest = manifest.map_or_else(|| self.guess(), Ok)?;
+        let mut targets = Vec::new();
         for (stored, new) in placement::targets(&manifest, &options.file, options.to.as_deref())? {
             let layout = self.tolerate(&stored.path, None, self.contents.layout(stored))?;
             // A pin would not keep the chunks that restic has cut out.
@@ -195,22 +197,21 @@ impl Restore<'_> {
     }
 
     /// What the snapshot tells of a lost manifest.
-    fn guess(&self) -> Manifest {
+    fn guess(&self) -> Result<Manifest> {
         let disk = |path: &str| {
-            let chunk = self.contents.node(path).and_then(|it| chunk_for(it.size)).unwrap_or(0);
+            // `Contents::layout` refuses a disk without the size of its chunks.
+            let chunk = self.contents.node(path).and_then(|node| chunk_for(node.size)).unwrap_or(0);
             Stored { path: path.into(), named: Some(path.into()), chunk, ..Stored::default() }
         };
-        let if_there = |path| self.contents.node(path).ok().map(|_| self.backup.name.clone());
+        let if_there = |path| -> Result<Option<String>> {
+            Ok(unless_lost(self.contents.node(path))?.map(|_| self.backup.name.clone()))
+        };
         let disks = self
             .backup
             .pin()
             .map_or_else(|| self.backup.disks().map(disk).collect(), |it| vec![disk(it.0)]);
-        Manifest {
-            disks,
-            domain: if_there(DEFINITION),
-            nvram: if_there(NVRAM),
-            ..Manifest::default()
-        }
+        let (domain, nvram) = (if_there(DEFINITION)?, if_there(NVRAM)?);
+        Ok(Manifest { disks, domain, nvram, ..Manifest::default() })
     }
 
     /// Only warns, since a chunk counts as a whole, however little data it has.
@@ -240,9 +241,8 @@ impl Restore<'_> {
     ) -> Result<T> {
         let mut unnamed = Vec::new();
         for (stored, new) in targets {
-            if !new.history().is_ok_and(|it| {
-                it.role.is_some_and(|it| it.is_complete && it.peer == self.role(stored, false).peer)
-            }) {
+            // After an error, `ensure_free` refuses a disk that exists.
+            if !self.is_complete(stored, new, false).unwrap_or(false) {
                 new.ensure_free().context("nothing is overwritten")?;
                 unnamed.push((stored, new));
             }
@@ -252,6 +252,9 @@ impl Restore<'_> {
         unnamed.iter().try_for_each(|(_, new)| new.partial().rename(new))?;
         // Last: after a crash before this, the same command finds them by their roles.
         for (stored, new) in targets {
+            let is_own =
+                self.is_complete(stored, new, false)? || self.is_complete(stored, new, true)?;
+            ensure!(is_own, "{} was replaced or promoted during its restore", new.shown());
             new.delete_snapshots(|_| true)?;
             let lineage = stored.lineage_for(&new.shown()).filter(|_| self.is_exact(stored));
             new.set_xattr(LINEAGE_XATTR, lineage.map(str::as_bytes))?;
@@ -264,6 +267,12 @@ impl Restore<'_> {
         Ok(defined)
     }
 
+    /// Whether a restore of this backup has written all of a disk, which still has its role.
+    fn is_complete(&self, stored: &Stored, disk: &Disk, may_skip: bool) -> Result<bool> {
+        let peer = self.role(stored, may_skip).peer;
+        Ok(disk.history()?.role.is_some_and(|role| role.is_complete && role.peer == peer))
+    }
+
     /// The same for disks with a source. An unchanged one that an earlier run has made stays.
     fn attach_all<T>(
         &self,
@@ -274,6 +283,7 @@ impl Restore<'_> {
     ) -> Result<T> {
         let mut missing = Vec::new();
         for (stored, new) in targets {
+            // After an error, `ensure_free` refuses a disk that exists.
             let found =
                 new.source().unwrap_or_default().filter(|it| it.is_unchanged && it.state == *state);
             let tree = self.backup.snapshot.tree.to_string();
@@ -325,7 +335,9 @@ impl Restore<'_> {
     fn copy(&self, stored: &Stored, partial: &Disk) -> Result<()> {
         let (layout, may_skip) = (&self.contents.layout(stored)?, self.options.keep_going);
         let (node, role) = (&layout.node, self.role(stored, may_skip));
-        let earlier = partial.history().ok().and_then(|it| it.role?.peer);
+        // A daemon of 0.4.0 does not say of what kind its error for a missing file is.
+        let history = if partial.exists()? { if_disk(partial.history())? } else { None };
+        let earlier = history.and_then(|history| history.role?.peer);
         if [true, !may_skip].into_iter().any(|it| earlier == self.role(stored, it).peer) {
             partial.delete()?;
         }

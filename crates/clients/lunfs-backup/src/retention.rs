@@ -2,28 +2,33 @@
 //!
 //! Invariants:
 //! - restic forgets only by ID, and never a pin or the last sound backup of a series.
+//! - A series loses no backup while one of its disks here is damaged, or cannot be examined.
 //! - It prunes only after lost pins were renewed, and while no pack is known to be damaged.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::backup::Code;
+use lunfs_api::transfer::{History, Version};
 use lunfs_cli::backup::Prune;
 use lunfs_cli::backup::output::Pruned;
-use lunfs_client::background;
+use lunfs_client::{background, control};
 use lunfs_mover::scrub;
+use lunfs_pool::Unresolved;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::repository::Repository;
+use lunfs_sys::text::decode;
 use lunfs_terminal::out::{errln, outln};
 use serde::Deserialize;
 
 use crate::catalogue::{Backup, Catalogue, SERIES};
 use crate::settings::Settings;
 use crate::variables::{FILE, REPOSITORY, Variables};
-use crate::{damage, env_file, monitor, watch};
+use crate::{damage, env_file, monitor, source, watch};
 
 const KEEP: &str = "LUNFS_KEEP";
 const EXAMPLE: &str = "LUNFS_KEEP='--keep-daily 14 --keep-monthly 12'";
@@ -120,8 +125,7 @@ fn expired<'a>(
     })?;
     // Backups of 0.4.0 may be those of another volume.
     let Some(series) = &last.series else { return Ok(Vec::new()) };
-    if let Some(why) = last.disks().find_map(damage_of) {
-        // The newest ones may have that damage.
+    if let Some(why) = last.disks().find_map(reason_to_keep) {
         errln!("all backups of {} are kept: {why:#}", last.name);
         return Ok(Vec::new());
     }
@@ -133,8 +137,7 @@ fn expired<'a>(
     let named = groups.into_iter().flatten().filter_map(|it| it.remove).flatten();
     let ids = BTreeSet::from_iter(named.map(|it| it.id));
     let series = catalogue.of(&last.name, last.series.as_deref());
-    let is_regular =
-        |it: &Backup| it.series == last.series && !it.is_archive() && it.pin().is_none();
+    let is_regular = |it: &Backup| it.series == last.series && it.is_regular();
     let older =
         series.into_iter().skip_while(|it| !is_regular(it) || !damage::is_sound(it, index)).skip(1);
     // restic may prefer the twin that it has cut.
@@ -143,10 +146,52 @@ fn expired<'a>(
     Ok(older.filter(|it| it.pin().is_none() && ids.contains(&it.id)).collect())
 }
 
-/// What is known of the disk at this path, if this machine has it.
-fn damage_of(path: &str) -> Option<anyhow::Error> {
-    let (disk, _) = lunfs_pool::series::find(lunfs_sys::text::decode(path).as_ref()).ok()?;
-    scrub::ensure_sound(&disk, &disk.history().ok()?.versions).err().filter(scrub::is_damage)
+/// Why the newest backups of the disk at this path may have damaged data.
+fn reason_to_keep(path: &str) -> Option<anyhow::Error> {
+    let why = examine(decode(path).as_ref()).err()?;
+    if scrub::is_damage(&why) {
+        return Some(why);
+    }
+    // No daemon tells other users, who can only list what would be removed.
+    rustix::process::geteuid().is_root().then(|| why.context(format!("cannot examine {path}")))
+}
+
+/// Succeeds if a disk has no known damage, is gone, or is on no volume that this machine writes.
+fn examine(path: &Path) -> Result<()> {
+    let real = match lunfs_pool::series::real(path) {
+        Err(why) if lunfs_pool::is_missing(&why) => return Ok(()),
+        Err(why) if is_unreachable(&why) && lacks_only_mounts(path)? => return Ok(()),
+        real => real?,
+    };
+    let Some(disk) = source::on_volume(&real)? else { return Ok(()) };
+    examine_snapshots(disk.history(), |versions| scrub::ensure_sound(&disk, versions))
+}
+
+fn examine_snapshots(
+    history: Result<History>,
+    ensure_sound: impl FnOnce(&[Version]) -> Result<()>,
+) -> Result<()> {
+    source::if_disk(history)?.map_or(Ok(()), |history| ensure_sound(&history.versions))
+}
+
+fn is_unreachable(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(Unresolved::Unreachable(_)))
+}
+
+/// Whether members of a path's pool are not mounted on this machine, and all others answer.
+fn lacks_only_mounts(path: &Path) -> Result<bool> {
+    let members = match lunfs_pool::of(path) {
+        // This machine does not know the pool.
+        Err(why) if is_unreachable(&why) => return Ok(true),
+        pool => pool?.map(|pool| pool.members).unwrap_or_default(),
+    };
+    let down = Vec::from_iter(members.iter().filter(|member| member.reached.is_err()));
+    for member in &down {
+        if control::containing_mount(&member.point)?.is_some_and(|at| at.point == member.point) {
+            return Ok(false);
+        }
+    }
+    Ok(!down.is_empty())
 }
 
 fn list(settings: &Settings, all: &[Backup], verb: &str) {
@@ -162,11 +207,28 @@ fn named<'a>(catalogue: &'a Catalogue, key: &str) -> Result<&'a Backup> {
     catalogue.find(key)
 }
 
-fn remove(settings: &Settings, repository: &Repository, all: &[Backup]) -> Result<()> {
+/// Panics if a pin would be removed, or the last regular backup of a name.
+fn assert_removable(catalogue: &Catalogue, all: &[Backup]) {
+    let ids = BTreeSet::from_iter(all.iter().map(|backup| backup.id));
+    let kept = catalogue.backups.iter().filter(|kept| kept.is_regular() && !ids.contains(&kept.id));
+    let names = BTreeSet::from_iter(kept.map(|kept| &kept.name));
+    for backup in all {
+        assert!(backup.pin().is_none(), "{} is a pin", backup.id);
+        assert!(names.contains(&backup.name), "no backup of {} would stay", backup.name);
+    }
+}
+
+fn remove(
+    settings: &Settings,
+    repository: &Repository,
+    catalogue: &Catalogue,
+    all: &[Backup],
+) -> Result<()> {
+    assert_removable(catalogue, all);
     let ids = Vec::from_iter(all.iter().map(|it| it.id.to_string()));
     ensure!(rustix::process::geteuid().is_root(), "only root can see which backups disks need");
     ensure!(watch::one(settings, repository, false), "not all archived disks are known to be safe");
-    let packs = settings.locked(repository, |_| Ok(damage::index(repository)?.damaged_packs()))?;
+    let packs = settings.locked(repository, |_| damage::packs(repository))?;
     ensure!(packs.is_empty(), damage::advice(&packs));
     ids.chunks(IDS_MAX).try_for_each(|ids| restic(settings, &["forget"], ids).map(drop))?;
     // Some versions exit with 0 when a server refuses.
@@ -202,9 +264,9 @@ fn apply(
     if is_dry {
         list(settings, &all, "would be");
     } else {
-        let has_failed = monitor::findings().iter().any(|it| it.code == Code::RetentionFailed);
+        let has_failed = monitor::findings()?.iter().any(|it| it.code == Code::RetentionFailed);
         if has_failed || !all.is_empty() {
-            remove(settings, repository, &all)?;
+            remove(settings, repository, catalogue, &all)?;
         }
         monitor::report(|it| it.code == Code::RetentionFailed, []);
     }
@@ -252,7 +314,21 @@ pub fn run(settings: &Settings, Prune { names, dry_run }: &Prune) -> Result<()> 
 
 #[cfg(test)]
 mod tests {
-    use super::{encoded, policy};
+    use lunfs_api::{ErrorKind, Failure};
+    use lunfs_sys::HostError;
+
+    use super::{encoded, examine_snapshots, policy};
+
+    /// A timeout passed for "not damaged", and the last backups with the right data were removed.
+    #[test]
+    fn a_disk_whose_history_cannot_be_read_keeps_its_backups() {
+        let reply = |kind| HostError::of_daemon(Failure::new(kind, ""));
+        let may_prune = |error: HostError| examine_snapshots(Err(error.into()), |_| Ok(())).is_ok();
+        assert!(!may_prune(HostError::timeout("no response")));
+        assert!(!may_prune(reply(ErrorKind::Io)));
+        assert!(may_prune(reply(ErrorKind::NotADisk)));
+        assert!(may_prune(reply(ErrorKind::NotFound)));
+    }
 
     #[test]
     fn a_login_keeps_its_escapes_and_gets_the_missing_ones() {

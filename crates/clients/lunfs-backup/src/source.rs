@@ -1,18 +1,22 @@
 //! The disks of a backup, and their snapshot at one instant.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
+use lunfs_api::ErrorKind;
 use lunfs_api::request::{self, SnapshotName};
 use lunfs_client::control;
 use lunfs_client::disk::{Disk, call};
+use lunfs_client::failure::{is_reply, is_too_old};
 use lunfs_ha::definition::{Layer, Place, Xml, child, exported_file};
 use lunfs_ha::virsh;
 use lunfs_mover::supply::volume_of;
 use lunfs_pool::series;
+use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
 
@@ -68,13 +72,41 @@ pub fn absolute(path: &str) -> String {
     encode(path.ancestors().find_map(resolve).unwrap_or_default().components().as_path())
 }
 
+/// Whether an error says that no file has a path, or can have it.
+pub fn is_absent(error: &io::Error) -> bool {
+    use io::ErrorKind::{InvalidFilename, NotADirectory, NotFound};
+    matches!(error.kind(), NotFound | NotADirectory | InvalidFilename)
+}
+
+/// The file at a path. `None`: there is none, or it is on no writable mount of a volume.
+pub fn on_volume(path: &Path) -> Result<Option<Disk>> {
+    let find = || -> Result<Option<Disk>> {
+        let mount = control::containing_mount(&path.canonicalize()?)?;
+        mount.filter(|mount| !mount.is_read_only()).map(|_| Disk::find(path)).transpose()
+    };
+    match find() {
+        Err(why) if why.root_cause().downcast_ref().is_some_and(is_absent) => Ok(None),
+        found => found.with_context(|| format!("cannot access {}", encode(path))),
+    }
+}
+
+/// The reply to a request about a disk. `None`: its daemon has answered that there is no such disk.
+pub fn if_disk<T>(reply: Result<T>) -> Result<Option<T>> {
+    match reply {
+        Err(why) if is_reply(&why, &ErrorKind::NotADisk) => Ok(None),
+        Err(why) if is_reply(&why, &ErrorKind::NotFound) => Ok(None),
+        reply => reply.map(Some),
+    }
+}
+
 /// The identity of the volume on which a path is or would be.
 pub fn volume_at(path: &str) -> Option<String> {
     let path = Some(PathBuf::from(decode(path))).filter(|it| it.is_absolute())?;
     volume_of(&control::file_to_change(path.ancestors().find(|it| it.is_dir())?).ok()?.0).ok()
 }
 
-/// The identity of the volume or the domain that has a backup's name now.
+/// The identity of the volume or the domain that has a backup's name now. `None` also after an
+/// error: the user must then choose among the series of that name.
 pub fn owner_of(name: &str) -> Option<String> {
     if name.starts_with('/') {
         return series::owner(name).ok()?.or_else(|| volume_at(name));
@@ -86,34 +118,62 @@ pub fn owner_of(name: &str) -> Option<String> {
 /// The file behind a disk or the UEFI variables.
 fn file_of(layer: &Layer<'_>) -> Result<PathBuf> {
     let on_mount = |path: &str| Ok(exported_file(path).unwrap_or(path).into());
-    let socket = match layer.place {
-        Place::File(path) => return on_mount(path),
+    match layer.place {
+        Place::File(path) => on_mount(path),
         Place::Volume(pool, volume) => {
             let path = virsh::run(&["vol-path", "--pool", pool, "--vol", volume], "")?;
-            return on_mount(path.trim_end_matches('\n'));
+            on_mount(path.trim_end_matches('\n'))
         }
-        Place::Socket(socket) => socket,
+        Place::Socket(socket) => {
+            exported_at(socket)?.with_context(|| format!("no lunfs volume is exported at {socket}"))
+        }
         Place::Other => bail!("it is neither a file nor an export"),
+    }
+}
+
+/// The disk that a daemon of this machine exports at a socket.
+fn exported_at(socket: &str) -> Result<Option<PathBuf>> {
+    first_found(control::lunfs_mounts()?.iter().map(|mount| exported_by(mount, socket)))
+        .with_context(|| format!("cannot find the export at {socket}"))
+}
+
+fn exported_by(mount: &Mount, socket: &str) -> Result<Option<PathBuf>> {
+    let exports = match call(mount, request::FindExports { key: socket.into() }) {
+        Err(why) if is_too_old(&why) => return Ok(None),
+        exports => exports?,
     };
-    for mount in control::lunfs_mounts()? {
-        let found = call(&mount, request::FindExports { key: socket.into() }).unwrap_or_default();
-        if let Some((path, settings)) = found.into_iter().find_map(|it| it.path.zip(it.settings)) {
-            let file = mount.point.join(decode(&path));
-            ensure!(Disk::find(&file)?.history()?.inode == settings.inode, "its file was renamed");
-            return Ok(
-                lunfs_pool::locate(&file)?.map_or(file, |it| it.named.pool.path(&it.named.name))
-            );
+    let found = exports.into_iter().find_map(|export| export.path.zip(export.settings));
+    let Some((path, settings)) = found else { return Ok(None) };
+    let file = mount.point.join(decode(&path));
+    ensure!(Disk::find(&file)?.history()?.inode == settings.inode, "its file was renamed");
+    let located = lunfs_pool::locate(&file)?;
+    Ok(Some(located.map_or(file, |located| located.named.pool.path(&located.named.name))))
+}
+
+/// The first thing that a search has found. A failed search hides no other, but `None` means that
+/// all have succeeded.
+fn first_found<T>(searches: impl IntoIterator<Item = Result<Option<T>>>) -> Result<Option<T>> {
+    let mut nothing = Ok(None);
+    for search in searches {
+        match search {
+            Ok(Some(found)) => return Ok(Some(found)),
+            failed_or_empty => nothing = nothing.and(failed_or_empty),
         }
     }
-    bail!("no lunfs volume is exported at {socket}")
+    nothing
 }
 
 /// The disk, and how the definition names it.
 fn disk_of(layer: &Layer<'_>) -> Result<Option<(Disk, Stored)>> {
     let (disk, name) = (layer.node, layer.target().unwrap_or_default());
-    // libvirt itself gives this attribute to every disk on vhost-user.
-    let is_ours = disk.attribute("type") == Some("vhostuser") && file_of(layer).is_ok();
-    if disk.attribute("snapshot") == Some("no") && !is_ours {
+    // libvirt itself gives snapshot='no' to every disk on vhost-user.
+    let is_ours = || match layer.place {
+        Place::Socket(socket) if disk.attribute("type") == Some("vhostuser") => {
+            exported_at(socket).map(|file| file.is_some())
+        }
+        _ => Ok(false),
+    };
+    if disk.attribute("snapshot") == Some("no") && !is_ours()? {
         errln!("the disk {name} has snapshot='no', and is left out");
         return Ok(None);
     }
@@ -255,7 +315,54 @@ impl Drop for Still {
     }
 }
 
-/// Whether a repository is a directory on the volume of a disk, and would be lost with it.
+/// Whether a repository is a directory on the volume of a disk, and would be lost with it. If it
+/// is, only that volume can fail to answer, which the work on the disk then reports.
 pub fn shares_volume(location: &str, disk: &Disk) -> bool {
     volume_at(location).is_some_and(|it| volume_of(&disk.mount).is_ok_and(|own| own == it))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use lunfs_api::Failure;
+    use lunfs_sys::HostError;
+
+    use super::*;
+
+    #[test]
+    fn a_path_that_cannot_be_resolved_is_not_taken_for_absent() {
+        let dir = std::env::temp_dir().join(format!("lunfs-backup-paths-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        fs::write(dir.join("plain"), "").unwrap();
+        std::os::unix::fs::symlink("loop", dir.join("loop")).unwrap();
+        let find = |name| on_volume(&dir.join(name)).map(|disk| disk.is_some()).ok();
+        let found = ["plain", "gone", "gone/disk", "plain/disk", "loop"].map(find);
+        fs::remove_dir_all(&dir).unwrap();
+        assert_eq!(found, [Some(false), Some(false), Some(false), Some(false), None]);
+    }
+
+    #[test]
+    fn only_a_daemon_can_say_that_there_is_no_disk() {
+        let reply = |kind| HostError::of_daemon(Failure::new(kind, ""));
+        for (error, is_answer) in [
+            (reply(ErrorKind::NotADisk), true),
+            (reply(ErrorKind::NotFound), true),
+            (reply(ErrorKind::Io), false),
+            (HostError::timeout("no response"), false),
+            (HostError::io("no socket", io::ErrorKind::NotFound), false),
+        ] {
+            let shown = format!("{error:?}");
+            assert_eq!(if_disk::<()>(Err(error.into())).is_ok(), is_answer, "{shown}");
+        }
+    }
+
+    /// After a timeout, a disk on vhost-user passed for foreign, and its VM's backup lacked it.
+    #[test]
+    fn an_export_is_foreign_only_if_all_daemons_have_answered() {
+        let silent = || Err(HostError::timeout("no response").into());
+        assert_eq!(first_found([silent(), Ok(None), Ok(Some(1))]).unwrap(), Some(1));
+        assert_eq!(first_found::<u8>([Ok(None), Ok(None)]).unwrap(), None);
+        assert!(first_found([Ok(None), silent(), Ok(None)]).is_err());
+    }
 }

@@ -1,7 +1,7 @@
 //! The variables that lead to a repository, and the files in which a machine keeps them.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{LazyLock, OnceLock};
@@ -128,13 +128,17 @@ impl Variables {
         ensure!(!password.is_empty(), "the password is empty");
         let access = Access { variable: &variable, timeout, notify: |line| errln!("{line}") };
         let open = |password: &String| open(&self.0[REPOSITORY], access, password.as_bytes());
-        open(password).or_else(|why| {
-            let is_wrong = why.to_string().starts_with(WRONG_PASSWORD);
-            let former = self.0.get(FORMER).filter(|it| is_wrong && *it != password);
-            let repository = former.and_then(|it| open(it).ok()).ok_or(why)?;
-            errln!("restic would misread the password: write all of it as RESTIC_PASSWORD='...'");
-            Ok(repository)
-        })
+        let is_wrong = |why: &anyhow::Error| why.to_string().starts_with(WRONG_PASSWORD);
+        let wrong = match open(password) {
+            Err(why) if is_wrong(&why) => why,
+            opened => return opened,
+        };
+        let Some(former) = self.0.get(FORMER).filter(|former| *former != password) else {
+            return Err(wrong);
+        };
+        let repository = open(former).map_err(|why| if is_wrong(&why) { wrong } else { why })?;
+        errln!("restic would misread the password: write all of it as RESTIC_PASSWORD='...'");
+        Ok(repository)
     }
 }
 
@@ -143,23 +147,36 @@ pub fn advice() -> String {
     format!("put its variables into {FILE}, or into a file in {MORE}, on every host")
 }
 
+/// The files in a directory that need not exist, by name.
+fn files_in(dir: &Path) -> Result<Vec<PathBuf>> {
+    let list = || fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>();
+    let mut files = match list() {
+        Err(why) if why.kind() == ErrorKind::NotFound => Vec::new(),
+        files => files.with_context(|| format!("cannot list {}", dir.display()))?,
+    };
+    files.sort();
+    Ok(files)
+}
+
 /// The settings in this machine's files as a daemon reads them, first those with this location.
 pub fn configured(location: &str) -> Vec<Result<Variables>> {
-    let mut files =
-        Vec::from_iter(fs::read_dir(MORE).into_iter().flatten().flatten().map(|it| it.path()));
-    files.sort();
-    files.splice(..0, Path::new(FILE).exists().then(|| FILE.into()));
+    let (mut files, unlisted) = match files_in(Path::new(MORE)) {
+        Ok(files) => (files, None),
+        Err(why) => (Vec::new(), Some(Err(why))),
+    };
+    // After an error, reading it reports that.
+    files.splice(..0, Path::new(FILE).try_exists().unwrap_or(true).then(|| FILE.into()));
     let read = |file: &PathBuf| {
         Variables::from(parsed(file)?)
             .resolved(Path::new("/"))
             .with_context(|| file.display().to_string())
     };
-    let mut all: Vec<_> = files.iter().map(read).collect();
+    let mut all: Vec<_> = files.iter().map(read).chain(unlisted).collect();
     all.sort_by_key(|it| !it.as_ref().is_ok_and(|it| it.0[REPOSITORY] == location));
     all
 }
 
-/// Whether the files of this machine lead to a repository.
+/// Whether the files of this machine are seen to lead to a repository now.
 pub fn is_configured(repository: &Repository) -> bool {
     let mut all = configured(&repository.shown).into_iter().flatten();
     all.any(|it| it.open().is_ok_and(|it| it.config.id == repository.config.id))
@@ -175,4 +192,30 @@ pub fn elsewhere(own: &Repository, kind: BlobKind, id: Id) -> Option<Vec<u8>> {
     ALL.iter().filter(|(other, _)| other.shown != own.shown).find_map(|(other, index)| {
         index.get_or_init(|| Index::load(other).ok()).as_ref()?.read(kind, id).ok()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::bail;
+
+    use super::*;
+
+    #[test]
+    fn a_failure_with_the_former_password_is_not_taken_for_a_wrong_password() {
+        let open: Open = |_, _, password| match password {
+            b"fails" => bail!("the server fails"),
+            _ => bail!("{WRONG_PASSWORD}"),
+        };
+        for (former, expected) in [("fails", "the server fails"), ("other", WRONG_PASSWORD)] {
+            let all = [(REPOSITORY, "unused"), (PASSWORD, "new"), (FORMER, former)];
+            let variables = Variables(all.map(|(name, value)| (name.into(), value.into())).into());
+            assert_eq!(variables.connect(open, TIMEOUT).err().unwrap().to_string(), expected);
+        }
+    }
+
+    #[test]
+    fn settings_that_cannot_be_listed_are_not_taken_for_none() {
+        assert!(files_in(&env::temp_dir().join("lunfs-backup-no-settings")).unwrap().is_empty());
+        assert!(files_in(&env::current_exe().unwrap()).is_err());
+    }
 }

@@ -213,6 +213,7 @@ impl<'a> Watch<'a> {
             Ok(all)
         };
         let no_lock = self.no_lock || users.is_empty();
+        // If the repository cannot be locked, a lost pin is reported instead of renewed.
         self.settings
             .reading(repository, no_lock, |lock| Ok(work(lock)))
             .unwrap_or_else(|_| work(None))
@@ -225,7 +226,8 @@ impl<'a> Watch<'a> {
             volume.is_some_and(|it| self.volumes.contains(&it))
                 && !self.users.iter().any(|user| pin::is_of(pin, &user.stored))
         };
-        let before = monitor::findings();
+        // `conclude` reports this error.
+        let before = monitor::findings().unwrap_or_default();
         let dated = |new: Finding| {
             let seen = before.iter().find(|it| it.code == new.code && it.name == new.name);
             Finding { due_ms: seen.map_or(new.due_ms + UNUSED_MS, |it| it.due_ms), ..new }
@@ -260,7 +262,7 @@ impl<'a> Watch<'a> {
     }
 
     /// Replaces the earlier findings about one repository, or all. Returns those that count.
-    fn conclude(self, only: Option<&str>) -> Vec<Finding> {
+    fn conclude(self, only: Option<&str>) -> Result<Vec<Finding>> {
         let is_outdated = |it: &Finding| match it.code {
             Code::Damaged | Code::RetentionFailed => false,
             Code::PinRenewed => it.due_ms + DAY_MS < now_ms(),
@@ -270,13 +272,19 @@ impl<'a> Watch<'a> {
         let mut all = self.findings;
         monitor::report(is_outdated, all.clone());
         all.retain(|it| it.due_ms <= now_ms());
-        let mut unseen = monitor::findings();
+        let print = |finding: &Finding| errln!("{}; {}", finding.what, finding.advice);
+        all.iter().for_each(print);
+        let mut unseen = monitor::findings()?;
         unseen.retain(|it| {
             it.is_critical() && only.is_none_or(|id| it.repository == id) && !all.contains(it)
         });
         let advice = format!("mount its volume, or if that is gone, delete {FINDINGS}");
-        all.extend(unseen.into_iter().map(|it| Finding { advice: advice.clone(), ..it }));
-        all.into_iter().inspect(|it| errln!("{}; {}", it.what, it.advice)).collect()
+        for finding in unseen {
+            let finding = Finding { advice: advice.clone(), ..finding };
+            print(&finding);
+            all.push(finding);
+        }
+        Ok(all)
     }
 }
 
@@ -285,13 +293,13 @@ pub fn one(settings: &Settings, repository: &Repository, no_lock: bool) -> bool 
     let id = repository.config.id.to_string();
     let all = Watch::new(settings, no_lock).and_then(|mut watch| {
         let is_listed = watch.findings.iter().all(|it| it.due_ms > now_ms());
-        // This does not stand in for the timer.
-        let before = monitor::findings();
+        // This does not stand in for the timer. `conclude` reports an unreadable list.
+        let before = monitor::findings().unwrap_or_default();
         let is_known =
             |new: &Finding| before.iter().any(|it| it.code == new.code && it.name == new.name);
         watch.findings.retain(|it| !is_listed || !is_known(it));
         watch.findings.extend(watch.examine(repository, &id)?);
-        Ok(!watch.conclude(Some(&id)).iter().any(Finding::is_critical) && is_listed)
+        Ok(!watch.conclude(Some(&id))?.iter().any(Finding::is_critical) && is_listed)
     });
     all.inspect_err(|why| errln!("cannot examine the pins: {why:#}")).unwrap_or(false)
 }
@@ -317,7 +325,7 @@ pub fn run(settings: &Settings) -> Result<()> {
         }
     }
     watch.findings.extend(found);
-    let (disks, findings) = (watch.users.len(), watch.conclude(None));
+    let (disks, findings) = (watch.users.len(), watch.conclude(None)?);
     let text = format!("{disks} disks need a backup; {} findings", findings.len());
     settings.print(&Watched { disks, findings: findings.clone() }, &text);
     let is_bad = |it: &Finding| it.is_critical() || it.code == Code::Unchecked;
