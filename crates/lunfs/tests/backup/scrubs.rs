@@ -227,3 +227,19 @@ fn the_retention_keeps_all_backups_of_a_damaged_disk() {
     assert_ne!(scrub(&site), "");
     assert!(!site.ok(prune).contains("would be removed"));
 }
+
+/// A disk whose daemon did not answer passed for sound, and lost its older backups.
+#[test_needs(fuse, restic)]
+fn the_retention_keeps_the_backups_of_a_disk_that_it_cannot_examine_but_not_of_a_deleted_one() {
+    let site = Site::new("unexamined");
+    let mut b = site.fixture.mount("b");
+    site.ok("lunfs disk create b/d --size 1M; init
+        lunfs backup create b/d; lunfs backup create b/d");
+    let prune = "LUNFS_KEEP='--keep-last 1' lunfs backup prune --dry-run";
+    for change in ["mv b/d b/e", "touch b/d"] {
+        assert!(site.ok(&format!("{change}; {prune}")).contains("would be removed"), "{change}");
+    }
+    site.ok("rm b/d; mv b/e b/d");
+    b.kill();
+    assert_eq!(site.ok(prune), "all backups stay");
+}
