@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lunfs_api::request;
-use lunfs_client::control;
+use lunfs_client::{control, wait};
 
 const ANSWER_MAX: Duration = Duration::from_secs(5);
-/// How long the next daemon may take, and the interval at which it is looked for.
+/// How long the next daemon may take.
 const RETURN_MAX: Duration = Duration::from_secs(180);
-const PAUSE: Duration = Duration::from_millis(200);
 
 /// The daemons of this machine.
 pub struct Daemons {
@@ -41,19 +40,16 @@ impl Daemons {
     /// Waits while one of those that `is_used` selects is away. Returns whether the work should
     /// begin again.
     pub fn wait_for_successor(&mut self, is_used: impl Fn(&PathBuf) -> bool) -> bool {
-        let (began, is_announced) = (Instant::now(), self.makes_way.swap(false, Ordering::SeqCst));
+        let is_announced = self.makes_way.swap(false, Ordering::SeqCst);
         let mut before = self.pids.clone();
         before.retain(|point, _| is_used(point));
-        while began.elapsed() < RETURN_MAX {
+        let has_changed = wait::poll(RETURN_MAX, || {
             self.pids = pids();
             let has_changed = before.iter().any(|(point, pid)| self.pids.get(point) != Some(pid));
             let are_all_there = before.keys().all(|point| self.pids.contains_key(point));
-            if are_all_there && (has_changed || !is_announced) {
-                return has_changed;
-            }
-            std::thread::sleep(PAUSE);
-        }
+            (are_all_there && (has_changed || !is_announced)).then_some(has_changed)
+        });
         // Something else may have prevented the restart.
-        is_announced
+        has_changed.unwrap_or(is_announced)
     }
 }

@@ -117,7 +117,14 @@ fn is_about(repository: &Repository, finding: &Finding) -> bool {
     finding.code == Code::Damaged && finding.repository == repository.config.id.to_string()
 }
 
-/// Ends that for a name.
+/// Ends the findings about backups that were removed. Only the text that `report` gives a finding
+/// has the ID of its backup.
+pub fn clear_removed(backups: &[Backup]) {
+    let is_removed = |what: &str| backups.iter().any(|backup| what.contains(&backup.id.short()));
+    monitor::report(|finding| finding.code == Code::Damaged && is_removed(&finding.what), []);
+}
+
+/// Ends the finding about a damaged backup of this name.
 pub fn clear(repository: &Repository, name: &str) {
     monitor::report(|it| is_about(repository, it) && it.name == name, []);
 }

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -19,7 +19,7 @@ pub const STATE: &str = "/var/lib/lunfs";
 /// The monitored backups of this process that have no outcome yet.
 fn pending() -> MutexGuard<'static, Vec<String>> {
     static PENDING: Mutex<Vec<String>> = Mutex::new(Vec::new());
-    PENDING.lock().unwrap_or_else(PoisonError::into_inner)
+    lunfs_sys::locked(&PENDING)
 }
 
 /// The JSON of the list in a file. One that cannot be parsed counts as empty, so that the next

@@ -78,7 +78,7 @@ fn names(layer: &Layer<'_>, disk: &Stored) -> bool {
 pub fn define(
     name: &str,
     [xml, nvram]: [Option<Vec<u8>>; 2],
-    targets: &[(&Stored, Disk)],
+    targets: &[(&Stored, &Disk)],
 ) -> Result<Option<String>> {
     let beside = |end| targets[0].1.sibling(format!("{}.{end}", name.replace('/', "_"))).shown();
     nvram.iter().try_for_each(|bytes| write_new(&beside("nvram"), bytes))?;

@@ -22,7 +22,7 @@ use lunfs_mover::plan::{Delta, TEMPORARY, digest, plan};
 use lunfs_mover::room::Room;
 use lunfs_mover::target::{self, Target};
 use lunfs_mover::traits::{self, Scope};
-use lunfs_restic::format::{BlobKind, Node};
+use lunfs_restic::format::BlobKind;
 use lunfs_restic::index::Index;
 use lunfs_restic::lock::Held;
 use lunfs_restic::repository::{Damage, Repository, is_damage};
@@ -112,6 +112,13 @@ fn pins<'a>(
     Ok(Pins { repository, lock, variables, rate })
 }
 
+/// A disk of the backup, and the disk that it becomes.
+struct Destination<'m> {
+    stored: &'m Stored,
+    layout: Layout,
+    new: Disk,
+}
+
 struct Restore<'a> {
     backup: &'a Backup,
     contents: Contents<'a>,
@@ -124,16 +131,7 @@ impl Restore<'_> {
         let (options, is_kept) = (self.options, *state == SourceState::Filling);
         let manifest = self.tolerate(MANIFEST, None, self.contents.manifest())?;
         let manifest = manifest.map_or_else(|| self.guess(), Ok)?;
-        let mut targets = Vec::new();
-        for (stored, new) in placement::targets(&manifest, &options.file, options.to.as_deref())? {
-            let layout = self.tolerate(&stored.path, None, self.contents.layout(stored))?;
-            // A pin would not keep the chunks that restic has cut out.
-            if let Some(it) = layout.as_ref().filter(|it| options.instant || it.proof != Proof::Cut)
-            {
-                self.tolerate(&stored.path, None, it.ensure_whole())?;
-            }
-            targets.extend(layout.map(|_| (stored, new)));
-        }
+        let targets = self.destinations(&manifest)?;
         if is_kept {
             self.warn_of_space(&targets)?;
         }
@@ -144,9 +142,8 @@ impl Restore<'_> {
         } else {
             self.copy_all(&targets, define)?
         };
-        let disks: Vec<String> = targets.iter().map(|(_, new)| new.shown()).collect();
-        let mut text: String =
-            targets.iter().map(|(stored, new)| self.line(stored, new, is_kept)).collect();
+        let disks: Vec<String> = targets.iter().map(|target| target.new.shown()).collect();
+        let mut text: String = targets.iter().map(|target| self.line(target, is_kept)).collect();
         let (id, lost) = (self.backup.id, self.lost.take());
         text.extend(lost.iter().map(|Lost { path, range, why }| match range {
             Some([at, end]) => format!("lost: {} bytes at {at} of {path}, now zeroes\n", end - at),
@@ -159,7 +156,23 @@ impl Restore<'_> {
         Ok(())
     }
 
-    fn line(&self, stored: &Stored, new: &Disk, is_kept: bool) -> String {
+    /// The selected disks, without those of which `--keep-going` can save nothing.
+    fn destinations<'m>(&self, manifest: &'m Manifest) -> Result<Vec<Destination<'m>>> {
+        let Options { file, to, instant, .. } = self.options;
+        let mut targets = Vec::new();
+        for (stored, new) in placement::targets(manifest, file, to.as_deref())? {
+            let layout = self.tolerate(&stored.path, None, self.contents.layout(stored))?;
+            let Some(layout) = layout else { continue };
+            // A pin would not keep the chunks that restic has cut out.
+            if *instant || layout.proof != Proof::Cut {
+                self.tolerate(&stored.path, None, layout.ensure_whole())?;
+            }
+            targets.push(Destination { stored, layout, new });
+        }
+        Ok(targets)
+    }
+
+    fn line(&self, Destination { stored, new, .. }: &Destination<'_>, is_kept: bool) -> String {
         let as_of = stored.as_of.and_then(|it| jiff::Timestamp::from_second(it).ok());
         let (disk, time) = (new.shown(), format!("{:.0}", as_of.unwrap_or(self.backup.time)));
         match (is_kept, self.options.instant) {
@@ -215,10 +228,9 @@ impl Restore<'_> {
     }
 
     /// Only warns, since a chunk counts as a whole, however little data it has.
-    fn warn_of_space(&self, targets: &[(&Stored, Disk)]) -> Result<()> {
+    fn warn_of_space(&self, targets: &[Destination<'_>]) -> Result<()> {
         let mut sums = std::collections::BTreeMap::<_, u64>::new();
-        for (stored, new) in targets {
-            let layout = self.contents.layout(stored)?;
+        for Destination { stored, layout, new } in targets {
             let is_thick = stored.traits.as_ref().is_some_and(|it| it.is_thick);
             let sum = sums.entry(new.mount.device).or_default();
             *sum += if is_thick {
@@ -236,22 +248,22 @@ impl Restore<'_> {
     /// Returns the result of `define`.
     fn copy_all<T>(
         &self,
-        targets: &[(&Stored, Disk)],
+        targets: &[Destination<'_>],
         define: impl Fn() -> Result<T>,
     ) -> Result<T> {
         let mut unnamed = Vec::new();
-        for (stored, new) in targets {
+        for target @ Destination { stored, new, .. } in targets {
             // After an error, `ensure_free` refuses a disk that exists.
             if !self.is_complete(stored, new, false).unwrap_or(false) {
                 new.ensure_free().context("nothing is overwritten")?;
-                unnamed.push((stored, new));
+                unnamed.push(target);
             }
         }
-        unnamed.iter().try_for_each(|(stored, new)| self.copy(stored, &new.partial()))?;
+        unnamed.iter().try_for_each(|target| self.copy(target))?;
         let defined = define()?;
-        unnamed.iter().try_for_each(|(_, new)| new.partial().rename(new))?;
+        unnamed.iter().try_for_each(|target| target.new.partial().rename(&target.new))?;
         // Last: after a crash before this, the same command finds them by their roles.
-        for (stored, new) in targets {
+        for Destination { stored, new, .. } in targets {
             let is_own =
                 self.is_complete(stored, new, false)? || self.is_complete(stored, new, true)?;
             ensure!(is_own, "{} was replaced or promoted during its restore", new.shown());
@@ -259,10 +271,10 @@ impl Restore<'_> {
             let lineage = stored.lineage_for(&new.shown()).filter(|_| self.is_exact(stored));
             new.set_xattr(LINEAGE_XATTR, lineage.map(str::as_bytes))?;
         }
-        targets.iter().try_for_each(|(_, new)| new.set_role(None, None))?;
+        targets.iter().try_for_each(|target| target.new.set_role(None, None))?;
         targets
             .iter()
-            .filter_map(|(_, new)| traits::allocate(new, false))
+            .filter_map(|target| traits::allocate(&target.new, false))
             .for_each(|why| errln!("{why}"));
         Ok(defined)
     }
@@ -277,12 +289,12 @@ impl Restore<'_> {
     fn attach_all<T>(
         &self,
         pins: &Pins<'_>,
-        targets: &[(&Stored, Disk)],
+        targets: &[Destination<'_>],
         state: &SourceState,
         define: impl Fn() -> Result<T>,
     ) -> Result<T> {
         let mut missing = Vec::new();
-        for (stored, new) in targets {
+        for target @ Destination { stored, layout, new } in targets {
             // After an error, `ensure_free` refuses a disk that exists.
             let found =
                 new.source().unwrap_or_default().filter(|it| it.is_unchanged && it.state == *state);
@@ -291,11 +303,13 @@ impl Restore<'_> {
             let is_same = |it: &StoredDisk| it.tree == tree && it.path == stored.path;
             if !matches!(origin, Some(Origin::Backup(it)) if is_same(&it)) {
                 new.ensure_free().context("nothing is overwritten")?;
-                missing.push((stored, new, self.present(stored)?));
+                // Otherwise its guest would hang much later.
+                layout.ensure_present(self.contents.index).with_context(|| stored.path.clone())?;
+                missing.push(target);
             }
         }
         let defined = define()?;
-        for (stored, new, node) in missing {
+        for Destination { stored, layout: Layout { node, .. }, new } in missing {
             let source = pins.add(self.backup, stored, new)?;
             let is_kept = *state == SourceState::Filling;
             let lineage = stored.lineage_for(&new.shown()).filter(|_| is_kept);
@@ -316,13 +330,6 @@ impl Restore<'_> {
         Ok(defined)
     }
 
-    /// The entry of a disk whose packs all exist. Otherwise its guest would hang much later.
-    fn present(&self, stored: &Stored) -> Result<Node> {
-        let layout = self.contents.layout(stored)?;
-        layout.ensure_present(self.contents.index).with_context(|| stored.path.clone())?;
-        Ok(layout.node)
-    }
-
     /// No restore may resume after ranges that another has skipped.
     fn role(&self, stored: &Stored, may_skip: bool) -> Role {
         let (id, path) =
@@ -332,8 +339,9 @@ impl Restore<'_> {
         Role { kind: RoleKind::Copying, peer: Some(peer), ..Role::default() }
     }
 
-    fn copy(&self, stored: &Stored, partial: &Disk) -> Result<()> {
-        let (layout, may_skip) = (&self.contents.layout(stored)?, self.options.keep_going);
+    fn copy(&self, Destination { stored, layout, new }: &Destination<'_>) -> Result<()> {
+        let partial = &new.partial();
+        let may_skip = self.options.keep_going;
         let (node, role) = (&layout.node, self.role(stored, may_skip));
         // A daemon of 0.4.0 does not say of what kind its error for a missing file is.
         let history = if partial.exists()? { if_disk(partial.history())? } else { None };
@@ -408,7 +416,7 @@ impl Restore<'_> {
     }
 
     /// Restores the definition of a domain, and returns its path.
-    fn domain(&self, manifest: &Manifest, targets: &[(&Stored, Disk)]) -> Result<Option<String>> {
+    fn domain(&self, manifest: &Manifest, targets: &[Destination<'_>]) -> Result<Option<String>> {
         let Some(name) = manifest.domain.as_ref().filter(|_| !targets.is_empty()) else {
             return Ok(None);
         };
@@ -419,6 +427,7 @@ impl Restore<'_> {
         let file =
             |path| self.tolerate(path, None, self.contents.file(path, manifest.files.get(path)));
         let nvram = if manifest.nvram.is_some() { file(NVRAM)? } else { None };
-        placement::define(name, [file(DEFINITION)?, nvram], targets)
+        let disks = Vec::from_iter(targets.iter().map(|target| (target.stored, &target.new)));
+        placement::define(name, [file(DEFINITION)?, nvram], &disks)
     }
 }

@@ -236,8 +236,7 @@ fn remove(
         Catalogue::load(repository)?.backups.iter().any(|it| ids.contains(&it.id.to_string()));
     ensure!(!left, "the server refuses to delete");
     list(settings, all, "is");
-    let is_gone = |what: &str| all.iter().any(|it| what.contains(&it.id.short()));
-    monitor::report(|it| it.code == Code::Damaged && is_gone(&it.what), []);
+    damage::clear_removed(all);
     // The wait for the lock may have been long, and another `forget` may have had it.
     ensure!(watch::one(settings, repository, false), "not all archived disks are known to be safe");
     restic(settings, &["prune"], &[])

@@ -2,7 +2,7 @@
 //! that finds its pack gone fails, and the daemon's next process loads the new index.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Result, bail, ensure};
 use lunfs_api::source::{Description, Origin};
@@ -11,6 +11,7 @@ use lunfs_mover::supply::{Daemon, Image};
 use lunfs_restic::format::{BlobKind, Node};
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
+use lunfs_sys::locked;
 
 use crate::manifest::{Layout, zeroes};
 use crate::{pin, variables};
@@ -32,7 +33,7 @@ struct Chunks<'a> {
 
 impl Chunks<'_> {
     fn shared(&self, id: Id) -> Chunk {
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = locked(&self.recent);
         let known = recent.iter().find(|(other, _)| *other == id).map(|(_, it)| Arc::clone(it));
         known.unwrap_or_else(|| {
             recent.truncate(CHUNKS_MAX - 1);
@@ -61,7 +62,7 @@ impl Image for Chunks<'_> {
     fn read(&self, at: u64, bytes: &mut [u8]) -> Result<()> {
         let (id, from) = (self.ids[(at / self.chunk) as usize], at % self.chunk);
         let shared = self.shared(id);
-        let mut chunk = shared.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut chunk = locked(&shared);
         if chunk.is_empty() {
             *chunk = self.index.read(BlobKind::Data, id)?;
         }
