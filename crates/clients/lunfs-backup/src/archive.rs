@@ -3,7 +3,7 @@
 //! | | step | crash right after it |
 //! |---|---|---|
 //! | 1 | back all of the disk up | an ordinary backup |
-//! | 2 | read every chunk back, through a new index | the same |
+//! | 2 | read every chunk back, through a new index | an ordinary backup |
 //! | 3 | pin the backup | a pin that only takes space |
 //! | 4 | the daemon reads the pinned backup, and frees the disk if it is still unchanged | done |
 
@@ -47,7 +47,8 @@ fn files(path: &Path, all: &mut Vec<PathBuf>) -> Result<()> {
         std::fs::read_dir(path).with_context(|| format!("cannot list {}", path.display()))?;
     let mut entries = entries.collect::<std::io::Result<Vec<_>>>()?;
     entries.sort_by_key(std::fs::DirEntry::file_name);
-    for entry in entries.iter().filter(|it| !it.file_name().as_encoded_bytes().starts_with(b".")) {
+    entries.retain(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
+    for entry in entries {
         match entry.file_type()? {
             kind if kind.is_dir() => files(&entry.path(), all)?,
             kind => all.extend(kind.is_file().then(|| entry.path())),
@@ -87,7 +88,7 @@ fn examine(options: &Archive, disk: &Disk) -> Result<(Option<&'static str>, u64)
     let obstacles = [
         (age < options.idle.as_secs(), "it was written too recently"),
         (
-            found.snapshots.iter().any(|it| !it.snapshot.name.starts_with(SNAPSHOTS)),
+            found.snapshots.iter().any(|listed| !listed.snapshot.name.starts_with(SNAPSHOTS)),
             "it has snapshots",
         ),
         (found.size == 0, "it is empty"),
@@ -115,10 +116,13 @@ fn is_in_repository(file: &Path) -> Result<bool> {
 fn refusal(disk: &Disk) -> Result<Option<&'static str>> {
     let Err(error) = disk.check(Operation::Archive) else {
         let features = disk.call(request::Info)?.properties.features.unwrap_or_default();
-        ensure!(features.iter().any(|it| it == "subextents"), "run `lunfs upgrade` first");
+        ensure!(
+            features.iter().any(|feature| feature == "subextents"),
+            "run `lunfs upgrade` first"
+        );
         let named = lunfs_pool::named(decode(&disk.shown()).as_ref())?;
-        let twins =
-            named.map(|it| it.pool.twins(&it.root, &it.name)).transpose()?.unwrap_or_default();
+        let twins = named.map(|named| named.pool.twins(&named.root, &named.name));
+        let twins = twins.transpose()?.unwrap_or_default();
         return match overlay::ensure_no_overlay(disk, &twins) {
             Err(why) if failure_of(&why).kind == ErrorKind::Busy => {
                 Ok(Some("it is a backing file"))
@@ -126,7 +130,7 @@ fn refusal(disk: &Disk) -> Result<Option<&'static str>> {
             unneeded => unneeded.map(|()| None),
         };
     };
-    let condition = Condition::ALL.iter().find(|it| is_refused_by(&error, **it));
+    let condition = Condition::ALL.iter().find(|condition| is_refused_by(&error, **condition));
     Ok(Some(match condition.ok_or(error)? {
         Condition::Incomplete => "its data is not on the volume",
         Condition::Replica | Condition::Unfinished | Condition::Moved | Condition::Source => {
@@ -145,7 +149,8 @@ fn space_of(disk: &Disk) -> Result<u64> {
 
 /// Archives each disk, even if another one fails.
 pub fn run(settings: &Settings, options: &Archive) -> Result<()> {
-    let (disks, repository) = (disks(options)?, &settings.open()?);
+    let disks = disks(options)?;
+    let repository = &settings.open()?;
     ensure!(
         variables::is_configured(repository),
         "a recall must find {} at any time; nothing was done: {}",
@@ -169,7 +174,8 @@ pub fn run(settings: &Settings, options: &Archive) -> Result<()> {
 
 /// Archives a disk if it is idle, and prints the result.
 fn one(settings: &Settings, options: &Archive, repository: &Repository, disk: &Disk) -> Examined {
-    let (path, mut done) = (disk.shown(), Examined::default());
+    let path = disk.shown();
+    let mut done = Examined::default();
     let result = examine(options, disk).and_then(|(obstacle, space)| {
         if let Some(why) = obstacle {
             done.skipped = Some(why.into());
@@ -197,9 +203,10 @@ fn one(settings: &Settings, options: &Archive, repository: &Repository, disk: &D
 fn archive(disk: &Disk, repository: &Repository, lock: &Held<'_>, rate: Rate) -> Result<Id> {
     let pins = Pins { repository, lock: Some(lock), variables: None, rate: None };
     let id = create::whole(disk, repository, lock, rate)?;
-    let (all, index) = (Catalogue::load(repository)?, &Index::load(repository)?);
-    let backup =
-        all.backups.iter().find(|it| it.id == id).context("the new backup cannot be read")?;
+    let catalogue = Catalogue::load(repository)?;
+    let index = &Index::load(repository)?;
+    let backup = catalogue.backups.iter().find(|backup| backup.id == id);
+    let backup = backup.context("the new backup cannot be read")?;
     let contents = backup.contents(index);
     let stored = contents.manifest()?.disks.pop().context("the new backup has no disk")?;
     let layout = contents.layout(&stored)?;
@@ -208,12 +215,13 @@ fn archive(disk: &Disk, repository: &Repository, lock: &Held<'_>, rate: Rate) ->
     damage::remember(index);
     read?;
     let lineage = disk.ensure_lineage()?;
-    let read =
-        disk.history()?.versions.into_iter().find(|it| id_of(&lineage, it) == stored.version);
+    let versions = disk.history()?.versions;
+    let read = versions.into_iter().find(|version| id_of(&lineage, version) == stored.version);
     let Version { name: snapshot, size, .. } =
         read.context("the snapshot of its backup is gone")?;
     ensure!(layout.node.size == size, "its backup has {} of {size} bytes", layout.node.size);
-    disk.delete_snapshots(|it| it.name.starts_with(SNAPSHOTS) && it.name != snapshot)?;
+    let is_older = |old: &Version| old.name.starts_with(SNAPSHOTS) && old.name != snapshot;
+    disk.delete_snapshots(is_older)?;
     let source = pins.add(backup, &stored, disk)?;
     let request =
         request::ArchiveDisk { path: disk.path(), snapshot, source: Box::new(source.clone()) };

@@ -26,7 +26,7 @@ use crate::source;
 const HOST: &str = "lunfs";
 /// Precedes the name in a tag.
 pub const TAG: &str = "lunfs:";
-/// The same in a pin.
+/// Precedes the name of its backup in the tag of a pin.
 pub const PIN_OF: &str = "lunfs-pin-of:";
 /// Precedes the series in a tag.
 pub const SERIES: &str = "lunfs-series:";
@@ -48,7 +48,7 @@ pub struct Backup {
     pub id: Id,
     /// Its name.
     pub name: String,
-    /// 0.4.0 records none.
+    /// Its series. 0.4.0 records none.
     pub series: Option<String>,
     /// Its time.
     pub time: Timestamp,
@@ -66,8 +66,9 @@ pub fn series_of(name: &str, owner: &str) -> String {
 
 /// The tags that give a backup its place among those of its name.
 pub fn place(snapshot: &Snapshot) -> impl Iterator<Item = String> {
-    let is_one = |tag: &&String| [SERIES, RANK, ARCHIVE].iter().any(|it| tag.starts_with(it));
-    snapshot.tags.iter().flatten().filter(is_one).cloned()
+    let is_wanted =
+        |tag: &&String| [SERIES, RANK, ARCHIVE].iter().any(|start| tag.starts_with(start));
+    snapshot.tags.iter().flatten().filter(is_wanted).cloned()
 }
 
 impl Backup {
@@ -79,7 +80,7 @@ impl Backup {
     /// Its name is empty if `restic tag` has removed it.
     fn new(id: Id, snapshot: Snapshot) -> Option<Backup> {
         let time = snapshot.time.parse().ok()?;
-        let mut it = Backup {
+        let mut backup = Backup {
             id,
             name: String::new(),
             series: None,
@@ -88,11 +89,11 @@ impl Backup {
             follows_repair: false,
             snapshot,
         };
-        it.name = it.tag(TAG).or(it.tag(PIN_OF)).unwrap_or_default().into();
-        it.series = it.tag(SERIES).map(Into::into);
-        it.rank = it.tag(RANK).and_then(|it| it.parse().ok()).unwrap_or(time);
-        let is_ours = it.snapshot.hostname == HOST && it.snapshot.username.is_empty();
-        (is_ours || !it.name.is_empty() || it.pin().is_some()).then_some(it)
+        backup.name = backup.tag(TAG).or(backup.tag(PIN_OF)).unwrap_or_default().into();
+        backup.series = backup.tag(SERIES).map(Into::into);
+        backup.rank = backup.tag(RANK).and_then(|rank| rank.parse().ok()).unwrap_or(time);
+        let is_ours = backup.snapshot.hostname == HOST && backup.snapshot.username.is_empty();
+        (is_ours || !backup.name.is_empty() || backup.pin().is_some()).then_some(backup)
     }
 
     /// The rest of the tag that begins so.
@@ -107,7 +108,12 @@ impl Backup {
 
     /// The paths of its disks.
     pub fn disks(&self) -> impl Iterator<Item = &str> {
-        self.snapshot.paths.iter().flatten().map(String::as_str).filter(|it| !it.starts_with(GROUP))
+        self.snapshot
+            .paths
+            .iter()
+            .flatten()
+            .map(String::as_str)
+            .filter(|path| !path.starts_with(GROUP))
     }
 
     /// Whether `lunfs archive` has made it.
@@ -126,12 +132,28 @@ impl Backup {
     }
 
     fn has_own_group(&self) -> bool {
-        self.snapshot.paths.iter().flatten().any(|it| it.starts_with(GROUP))
+        self.snapshot.paths.iter().flatten().any(|path| path.starts_with(GROUP))
     }
 
     fn is_child_of(&self, other: &Backup) -> bool {
-        self.snapshot.parent.is_some_and(|it| it == other.id || Some(it) == other.snapshot.original)
+        self.snapshot
+            .parent
+            .is_some_and(|parent| parent == other.id || Some(parent) == other.snapshot.original)
     }
+}
+
+/// The name and the series of a backup that has lost its tags: those of its parent or child, or of
+/// a backup of the same paths. Otherwise its first path is its name.
+fn infer_name(backup: &Backup, all: &[Backup]) -> (String, Option<String>) {
+    let named = || all.iter().rev().filter(|other| !other.name.is_empty());
+    let related = named()
+        .find(|other| backup.is_child_of(other) || other.is_child_of(backup))
+        .or_else(|| named().find(|other| other.snapshot.paths == backup.snapshot.paths));
+    if let Some(related) = related {
+        return (related.name.clone(), related.series.clone());
+    }
+    let path = backup.pin().map(|(path, _)| path).or(backup.disks().next());
+    (path.filter(|path| !path.is_empty()).unwrap_or("/").into(), None)
 }
 
 /// What lunfs has in a repository.
@@ -149,56 +171,54 @@ impl Catalogue {
     /// A damaged snapshot must not hide the others, so it is only reported.
     pub fn load(repository: &Repository) -> Result<Catalogue> {
         let (mut all, mut unread) = (Vec::new(), 0);
-        repository.load_all(
-            Kind::Snapshot,
-            &repository.list(Kind::Snapshot)?,
-            |id, it| match it {
+        repository.load_all(Kind::Snapshot, &repository.list(Kind::Snapshot)?, |id, loaded| {
+            match loaded {
                 Ok(snapshot) => all.extend(Backup::new(id, snapshot)),
                 Err(why) => {
                     errln!("{why:#}");
                     unread += 1;
                 }
-            },
-        )?;
+            }
+        })?;
         Ok(Catalogue::new(all, unread))
     }
 
     fn new(mut all: Vec<Backup>, unread: usize) -> Catalogue {
         // An original is preferred to what restic has derived from it.
-        all.sort_by_key(|it| (it.rank, it.snapshot.original.is_none(), it.id));
-        while let Some(at) = all.iter().position(|it| it.name.is_empty()) {
-            let (it, named) = (&all[at], || all.iter().rev().filter(|it| !it.name.is_empty()));
-            let kin = named().find(|other| it.is_child_of(other) || other.is_child_of(it));
-            let kin =
-                kin.or_else(|| named().find(|other| other.snapshot.paths == it.snapshot.paths));
-            let path = it.pin().map(|it| it.0).or(it.disks().next()).filter(|it| !it.is_empty());
-            let name = kin.map_or(path.unwrap_or("/"), |it| &it.name).into();
-            (all[at].name, all[at].series) = (name, kin.and_then(|it| it.series.clone()));
+        all.sort_by_key(|backup| (backup.rank, backup.snapshot.original.is_none(), backup.id));
+        while let Some(at) = all.iter().position(|backup| backup.name.is_empty()) {
+            (all[at].name, all[at].series) = infer_name(&all[at], &all);
         }
         let mut repaired = BTreeSet::new();
-        for it in &mut all {
-            it.follows_repair = it.snapshot.parent.is_some_and(|id| repaired.contains(&id));
-            repaired.extend((it.follows_repair || it.tag("repaired").is_some()).then_some(it.id));
+        for backup in &mut all {
+            backup.follows_repair = backup.snapshot.parent.is_some_and(|id| repaired.contains(&id));
+            if backup.follows_repair || backup.tag("repaired").is_some() {
+                repaired.insert(backup.id);
+            }
         }
-        let pins = all.iter().filter(|it| it.pin().is_some()).cloned().collect();
-        let mut trees: BTreeSet<Id> =
-            all.iter().filter(|it| it.pin().is_none()).map(|it| it.snapshot.tree).collect();
-        all.retain(|it| it.pin().is_none() || trees.insert(it.snapshot.tree));
+        let pins = all.iter().filter(|backup| backup.pin().is_some()).cloned().collect();
+        let mut trees: BTreeSet<Id> = all
+            .iter()
+            .filter(|backup| backup.pin().is_none())
+            .map(|backup| backup.snapshot.tree)
+            .collect();
+        all.retain(|backup| backup.pin().is_none() || trees.insert(backup.snapshot.tree));
         Catalogue { backups: all, pins, unread }
     }
 
     /// The backups of a name that may belong to a series, or to any; newest first.
     pub fn of(&self, name: &str, series: Option<&str>) -> Vec<&Backup> {
-        let is_in = |it: &Backup| it.series.as_deref().zip(series).is_none_or(|(a, b)| a == b);
-        self.backups.iter().rev().filter(|it| it.name == name && is_in(it)).collect()
+        let is_in =
+            |backup: &Backup| backup.series.as_deref().zip(series).is_none_or(|(a, b)| a == b);
+        self.backups.iter().rev().filter(|backup| backup.name == name && is_in(backup)).collect()
     }
 
     /// The last backup of each series.
     pub fn lasts(&self) -> Vec<&Backup> {
         let (mut names, mut series) = (BTreeSet::new(), BTreeSet::new());
-        let mut all = Vec::from_iter(self.backups.iter().rev().filter(|it| {
-            let is_first = names.insert(&it.name);
-            it.series.as_ref().map_or(is_first, |it| series.insert(it))
+        let mut all = Vec::from_iter(self.backups.iter().rev().filter(|backup| {
+            let is_first = names.insert(&backup.name);
+            backup.series.as_ref().map_or(is_first, |own| series.insert(own))
         }));
         all.reverse();
         all
@@ -206,7 +226,7 @@ impl Catalogue {
 
     /// The series that use a name.
     pub fn series(&self, name: &str) -> BTreeSet<&str> {
-        self.of(name, None).into_iter().filter_map(|it| it.series.as_deref()).collect()
+        self.of(name, None).into_iter().filter_map(|backup| backup.series.as_deref()).collect()
     }
 
     /// A name as the backups have it, which for a path is absolute.
@@ -221,10 +241,11 @@ impl Catalogue {
             let here = source::owner_of(&name).map(|owner| series_of(&name, &owner));
             return self.last(&name, here.as_deref(), Timestamp::now());
         }
-        let is_it = |id: Id| key.len() >= 4 && id.to_string().starts_with(key);
-        let all = self.backups.iter().filter(|it| it.pin().is_none()).chain(&self.pins);
-        let present = Vec::from_iter(all.clone().filter(|it| is_it(it.id)));
-        let former = Vec::from_iter(all.filter(|it| it.snapshot.original.is_some_and(is_it)));
+        let has_prefix = |id: Id| key.len() >= 4 && id.to_string().starts_with(key);
+        let all = self.backups.iter().filter(|backup| backup.pin().is_none()).chain(&self.pins);
+        let present = Vec::from_iter(all.clone().filter(|backup| has_prefix(backup.id)));
+        let former =
+            Vec::from_iter(all.filter(|backup| backup.snapshot.original.is_some_and(has_prefix)));
         if let ([only], _) | ([], [only]) = (&*present, &*former) {
             return Ok(only);
         }
@@ -235,21 +256,22 @@ impl Catalogue {
     /// `here`: the series that a backup of this name would join now.
     fn last(&self, name: &str, here: Option<&str>, now: Timestamp) -> Result<&Backup> {
         let series = self.series(name);
-        let all = self.of(name, here.filter(|it| series.contains(it)));
-        let (last, is_own) = (all[0], here.is_some() && all[0].series.as_deref() == here);
+        let all = self.of(name, here.filter(|here| series.contains(here)));
+        let last = all[0];
+        let is_own = here.is_some() && last.series.as_deref() == here;
         let is_early = last.series.is_none() && last.time > now + SKEW && all.len() > 1;
-        let larger = all[1..].iter().find(|it| !it.is_archive());
-        let larger = larger.filter(|it| it.disks().count() > last.disks().count());
+        let larger = all[1..].iter().find(|backup| !backup.is_archive());
+        let larger = larger.filter(|backup| backup.disks().count() > last.disks().count());
         let doubts = [
             (self.unread > 0, "a snapshot that cannot be read may be newer"),
             (
                 series.len() + usize::from(last.series.is_none()) > 1 && !is_own,
                 "several volumes or domains may use this name",
             ),
-            (is_early || all.iter().any(|it| it.is_child_of(last)), "a clock was wrong"),
+            (is_early || all.iter().any(|backup| backup.is_child_of(last)), "a clock was wrong"),
             (last.is_archive() && larger.is_some(), "the last one has only an archived disk"),
         ];
-        if let Some((_, why)) = doubts.into_iter().find(|it| it.0) {
+        if let Some((_, why)) = doubts.into_iter().find(|(holds, _)| *holds) {
             bail!("{why}: give an ID from `lunfs backup list {name}`, such as {}", last.id.short());
         }
         if let Some(larger) = larger {
@@ -265,23 +287,26 @@ impl Catalogue {
     pub fn next(&self, name: &str, series: &str, time: &str, is_archive: bool) -> Result<Snapshot> {
         let mut tags = vec![format!("{TAG}{name}"), format!("{SERIES}{series}")];
         tags.extend(is_archive.then(|| ARCHIVE.into()));
-        let (own, now) = (self.of(name, Some(series)), time.parse::<Timestamp>()?);
-        if let Some(last) = own.first().filter(|it| it.rank >= now) {
+        let own = self.of(name, Some(series));
+        let now = time.parse::<Timestamp>()?;
+        if let Some(last) = own.first().filter(|last| last.rank >= now) {
             tags.push(format!("{RANK}{}", last.rank.checked_add(SignedDuration::from_nanos(1))?));
             if last.time > now + SKEW {
                 errln!("{name}: a clock is wrong: the last backup is of {:.0}", last.time);
             }
         }
-        let is_rival =
-            |it: &Backup| it.series.as_ref().is_some_and(|it| it != series) && it.pin().is_none();
-        let is_taken = self.of(name, None).iter().any(|it| is_rival(it) && !it.has_own_group());
-        let had_group = own.iter().any(|it| it.has_own_group());
+        let is_foreign = |backup: &Backup| {
+            backup.series.as_ref().is_some_and(|other| other != series) && backup.pin().is_none()
+        };
+        let is_taken =
+            self.of(name, None).iter().any(|other| is_foreign(other) && !other.has_own_group());
+        let had_group = own.iter().any(|backup| backup.has_own_group());
         if is_taken && !had_group {
             errln!("{name}: another volume or domain uses this name; both are kept apart");
         }
         Ok(Snapshot {
             time: time.into(),
-            parent: own.first().map(|it| it.id),
+            parent: own.first().map(|last| last.id),
             paths: Some(Vec::from_iter(
                 (is_taken || had_group).then(|| format!("{GROUP}{series}")),
             )),
@@ -309,7 +334,7 @@ mod tests {
             all.extend(Backup::new(Id([n; 32]), snapshot));
         }
         let now = "2030-01-01T00:00:00Z".parse().unwrap();
-        Catalogue::new(all, 0).last("vm", Some("a"), now).ok().map(|it| it.id.0[0])
+        Catalogue::new(all, 0).last("vm", Some("a"), now).ok().map(|backup| backup.id.0[0])
     }
 
     #[test]
@@ -317,7 +342,10 @@ mod tests {
         for years in [[2020, 2099, 2021], [2020, 2021, 1970]] {
             let made = years.map(|year| ("a", year, 1));
             assert_eq!(meant(&made, |_, _| {}), Some(2));
-            assert_eq!(meant(&made, |_, it| it.tags = Some(vec!["lunfs:vm".into()])), None);
+            assert_eq!(
+                meant(&made, |_, snapshot| snapshot.tags = Some(vec!["lunfs:vm".into()])),
+                None
+            );
         }
     }
 
@@ -330,15 +358,15 @@ mod tests {
 
     #[test]
     fn a_later_backup_of_0_4_0_may_be_another_volumes() {
-        let old = |n, it: &mut Snapshot| {
-            it.tags.iter_mut().filter(|_| n == 1).for_each(|it| it.truncate(1));
+        let old = |n, snapshot: &mut Snapshot| {
+            snapshot.tags.iter_mut().filter(|_| n == 1).for_each(|tags| tags.truncate(1));
         };
         assert_eq!(meant(&[("a", 2020, 1), ("b", 2021, 1)], old), None);
     }
 
     #[test]
     fn neither_a_tag_nor_the_archive_hides_a_backup() {
-        let retag = |n, it: &mut Snapshot| drop(it.tags.take_if(|_| n == 1));
+        let retag = |n, snapshot: &mut Snapshot| drop(snapshot.tags.take_if(|_| n == 1));
         assert_eq!(meant(&[("a", 2020, 1), ("a", 2021, 2)], retag), Some(1));
         assert_eq!(meant(&[("a", 2020, 2), ("a", 2021, 0)], |_, _| {}), None);
     }

@@ -53,9 +53,9 @@ pub struct Chunks<'a> {
     pub chunk: u64,
     /// The blobs so far.
     pub index: &'a Index<'a>,
-    /// Takes the new ones.
+    /// Stores new blobs.
     pub writer: &'a Writer<'a>,
-    /// The job's.
+    /// The pace of the job.
     pub pace: &'a Pace,
 }
 
@@ -100,7 +100,8 @@ impl Chunks<'_> {
     pub fn ensure_readable(&self, source: &Layout) -> Result<()> {
         let (index, kind, zero) = (self.index, BlobKind::Data, zeroes(source.chunk));
         for range in self.reader.absent() {
-            let all = range.map(|it| it.at / source.chunk..it.end().div_ceil(source.chunk))?;
+            let all =
+                range.map(|piece| piece.at / source.chunk..piece.end().div_ceil(source.chunk))?;
             let ids = all.filter_map(|at| source.ids.get(at as usize).copied());
             for id in ids.filter(|id| *id != zero && !index.has(kind, *id)) {
                 let read = index
@@ -114,7 +115,8 @@ impl Chunks<'_> {
 
     /// Reads what may differ from the parent. `None`: something else differs too.
     pub fn changed(&self, parent: Parent, round: u64) -> Result<Option<Vec<Id>>> {
-        let (Parent { reader, size, mut ids }, zero) = (parent, zeroes(self.chunk));
+        let Parent { reader, size, mut ids } = parent;
+        let zero = zeroes(self.chunk);
         let (count, common) = (self.size.div_ceil(self.chunk), size.min(self.size) / self.chunk);
         ids.resize(count as usize, Id::default());
         let task = |(at, id): (u64, &Id)| match at < common
@@ -127,7 +129,8 @@ impl Chunks<'_> {
         for range in self.reader.changes(Some(&reader), 0) {
             touch(&mut tasks, self.chunk, range?);
         }
-        let (part, mut has_data) = (part(round, count), vec![Task::Zero; tasks.len()]);
+        let part = part(round, count);
+        let mut has_data = vec![Task::Zero; tasks.len()];
         for range in self.reader.changes(None, part.start * self.chunk) {
             match range? {
                 range if range.at < part.end * self.chunk => {
@@ -149,7 +152,8 @@ impl Chunks<'_> {
         if let Some(last) = tasks.last_mut().filter(|_| !self.size.is_multiple_of(self.chunk)) {
             *last = Task::Read;
         }
-        let (zero, mut is_as_expected) = (zeroes(self.chunk), true);
+        let zero = zeroes(self.chunk);
+        let mut is_as_expected = true;
         ids.iter_mut()
             .zip(&tasks)
             .filter(|(_, task)| **task == Task::Zero)

@@ -63,7 +63,7 @@ struct Made {
 }
 
 /// The name of each backup, and its disks; none for a domain.
-fn orders(options: &Create) -> Vec<(String, &[PathBuf])> {
+fn requested(options: &Create) -> Vec<(String, &[PathBuf])> {
     let name = |path: &PathBuf| series::find(path).map_or_else(|_| encode(path), |(_, name)| name);
     let groups = options.disks.chunks(if options.each { 1 } else { options.disks.len().max(1) });
     let mut domains = BTreeSet::from_iter(options.domain.iter().cloned());
@@ -77,10 +77,12 @@ fn orders(options: &Create) -> Vec<(String, &[PathBuf])> {
 
 /// Makes each backup, even if another one fails.
 pub fn run(settings: &Settings, options: &Create) -> Result<()> {
-    let (mut daemons, orders) = (Daemons::now(), orders(options));
-    let names = orders.iter().map(|(name, _)| name.clone()).collect();
+    let mut daemons = Daemons::now();
+    let requested = requested(options);
+    let names = requested.iter().map(|(name, _)| name.clone()).collect();
     // The backups matter more than their record.
-    let (expected, mut made) = (options.monitor.map(|it| monitor::expect(names, it)), Vec::new());
+    let expected = options.monitor.map(|age_max| monitor::expect(names, age_max));
+    let mut made = Vec::new();
     let mover =
         job::Options { makes_way: Some(daemons.makes_way.clone()), ..options.rate.options() };
     let mut all = || {
@@ -95,16 +97,17 @@ pub fn run(settings: &Settings, options: &Create) -> Result<()> {
                 lock,
                 catalogue,
             };
-            for (name, disks) in &orders {
+            for (name, disks) in &requested {
                 made.push(run.one(name, disks, &mut daemons)?);
-                made.last().filter(|_| !settings.options.json).inspect(|it| it.print());
+                made.last().filter(|_| !settings.options.json).inspect(|last| last.print());
             }
             damage::remember(index);
             Ok(())
         })
     };
     if let Err(error) = all() {
-        return monitor::conclude(None, |it| it.error = Some(format!("{error:#}"))).and(Err(error));
+        monitor::conclude(None, |entry| entry.error = Some(format!("{error:#}")))?;
+        return Err(error);
     }
     settings.print(&Created { backups: made.iter().map(Made::to_row).collect() }, "");
     let good = Vec::from_iter(made.iter().filter_map(|made| made.id));
@@ -144,7 +147,7 @@ impl Made {
         let Some(id) = self.id else { return };
         let (name, read, stored) = (&self.row.name, Size(self.row.read), Size(self.row.stored));
         let frozen = if self.row.frozen { ", file systems frozen" } else { "" };
-        let age = self.as_of.map(|it| format!(", replicated as of {it}")).unwrap_or_default();
+        let age = self.as_of.map(|time| format!(", replicated as of {time}")).unwrap_or_default();
         outln!("{name}: backup {}, {read} read, {stored} added{frozen}{age}", id.short());
     }
 }
@@ -189,11 +192,12 @@ impl Run<'_> {
             made.row.error = Some(format!("{error:#}"));
         }
         // A replica that receives nothing must not pass for backed up.
-        let began = made.as_of.map_or(began, |it| began.min(it.as_millisecond().unsigned_abs()));
-        let noted = monitor::conclude(Some(name), |it| {
-            it.mountpoint = point.clone().unwrap_or_else(|| it.mountpoint.clone());
-            it.last_good_ms = if made.id.is_some() { began } else { it.last_good_ms };
-            it.error.clone_from(&made.row.error);
+        let began =
+            made.as_of.map_or(began, |time| began.min(time.as_millisecond().unsigned_abs()));
+        let noted = monitor::conclude(Some(name), |entry| {
+            entry.mountpoint = point.clone().unwrap_or_else(|| entry.mountpoint.clone());
+            entry.last_good_ms = if made.id.is_some() { began } else { entry.last_good_ms };
+            entry.error.clone_from(&made.row.error);
         });
         noted.unwrap_or_else(|why| errln!("{why:#}"));
         made.id.inspect(|_| damage::clear(self.index.repository, name));
@@ -203,7 +207,8 @@ impl Run<'_> {
     fn attempt(&self, name: &str, disks: &[PathBuf]) -> (Made, Result<()>) {
         let source =
             if disks.is_empty() { Source::of_domain(name) } else { Source::of_disks(disks) };
-        let points = source.iter().flat_map(|it| &it.disks).map(|disk| disk.mount.point.clone());
+        let points =
+            source.iter().flat_map(|source| &source.disks).map(|disk| disk.mount.point.clone());
         let mut made = Made { points: points.collect(), ..Made::new(name.into()) };
         let result = source.and_then(|source| self.back_up(&source, &mut made));
         (made, result)
@@ -276,8 +281,8 @@ impl Making<'_> {
         }
         if let Some(domain) = &source.domain {
             manifest.domain = Some(domain.name.clone());
-            for (it, named) in manifest.disks.iter_mut().zip(domain.files.clone()) {
-                (it.named, it.pooled) = (named.named, named.pooled);
+            for (stored, named) in manifest.disks.iter_mut().zip(domain.files.clone()) {
+                (stored.named, stored.pooled) = (named.named, named.pooled);
             }
             manifest.nvram = domain.nvram.as_ref().map(|(path, _)| path.clone());
             let nvram = domain.nvram.iter().map(|(_, bytes)| (NVRAM, &bytes[..]));
@@ -291,7 +296,7 @@ impl Making<'_> {
         next.tree = self.writer.tree(files, &next.time)?;
         next.paths
             .get_or_insert_default()
-            .splice(..0, manifest.disks.into_iter().map(|it| it.path));
+            .splice(..0, manifest.disks.into_iter().map(|stored| stored.path));
         let (id, stored) = self.writer.finish(&next, lock)?;
         (self.made.id, self.made.row.stored) = (Some(id), stored);
         Ok(())
@@ -320,26 +325,31 @@ impl Making<'_> {
     }
 
     fn disk(&mut self, disk: &Disk, version: &Version, round: u64) -> Result<(Stored, Layout)> {
-        let (serial, is_raw, mut traits) =
-            (disk.serial()?, disk.is_raw()?, traits::of(disk, Scope::Other)?);
-        let (boot_trace, lineage) = (disk.boot_trace()?, disk.ensure_lineage()?);
+        let serial = disk.serial()?;
+        let is_raw = disk.is_raw()?;
+        let mut traits = traits::of(disk, Scope::Other)?;
+        let boot_trace = disk.boot_trace()?;
+        let lineage = disk.ensure_lineage()?;
         let needed = disk.source()?;
         // The current state of a replica says nothing about its snapshot.
-        let is_unchanged =
-            version.name == self.snapshot && needed.as_ref().is_some_and(|it| it.is_unchanged);
-        let source = match needed.and_then(|it| it.description).map(|it| it.origin) {
+        let is_unchanged = version.name == self.snapshot
+            && needed.as_ref().is_some_and(|needed| needed.is_unchanged);
+        let description = needed.and_then(|needed| needed.description);
+        let source = match description.map(|description| description.origin) {
             Some(Origin::Backup(stored)) => Some(stored),
             _ => None,
         };
-        let (stored, mut layout) =
-            match source.as_ref().filter(|_| is_unchanged).and_then(|it| self.as_stored(it)) {
-                Some(same) => same,
-                None => self.read(disk, version, source, round)?,
-            };
+        let unchanged = source.as_ref().filter(|_| is_unchanged);
+        let (stored, mut layout) = match unchanged.and_then(|source| self.as_stored(source)) {
+            Some(same) => same,
+            None => self.read(disk, version, source, round)?,
+        };
         traits.modified = traits.modified.min(version.created);
-        let ((uid, gid, mode), lineage, traits) = (traits.access, Some(lineage), Some(traits));
-        let as_of = (version.name != self.snapshot).then_some(version.created.0);
-        let time = as_of.and_then(|it| Timestamp::from_second(it).ok());
+        let (uid, gid, mode) = traits.access;
+        let (lineage, traits) = (Some(lineage), Some(traits));
+        let (created_seconds, _) = version.created;
+        let as_of = (version.name != self.snapshot).then_some(created_seconds);
+        let time = as_of.and_then(|seconds| Timestamp::from_second(seconds).ok());
         self.made.as_of = self.made.as_of.into_iter().chain(time).min();
         let stored = Stored { as_of, serial, is_raw, boot_trace, lineage, traits, ..stored };
         layout.node = Node { uid, gid, mode: mode & 0o777, ..layout.node };
@@ -347,8 +357,8 @@ impl Making<'_> {
     }
 
     /// A source that is whole in this repository, so a backup of an archived disk recalls nothing.
-    fn as_stored(&self, it: &StoredDisk) -> Option<(Stored, Layout)> {
-        let layout = pin::recorded(self.index, it).ok()?;
+    fn as_stored(&self, source: &StoredDisk) -> Option<(Stored, Layout)> {
+        let layout = pin::recorded(self.index, source).ok()?;
         let is_whole =
             layout.node.content.iter().flatten().all(|id| self.index.has(BlobKind::Data, *id));
         is_whole.then_some((Stored::default(), layout))
@@ -368,19 +378,21 @@ impl Making<'_> {
             Err(why) if !scrub::is_damage(&why) => errln!("its checksums may be lost: {why:#}"),
             passed => passed?,
         }
-        let (lineage, size, reader) =
-            (disk.ensure_lineage()?, version.size, &Reader::open(disk, version)?);
+        let lineage = disk.ensure_lineage()?;
+        let (reader, size) = (&Reader::open(disk, version)?, version.size);
         ensure!(reader.needed_files()?.is_empty(), "it is an image with a backing or data file");
-        let (chunk, index, writer) = (chunk_for(size)?, self.index, &self.writer);
+        let chunk = chunk_for(size)?;
+        let (index, writer) = (self.index, &self.writer);
         let chunks = Chunks { reader, size, chunk, index, writer, pace: &self.job.pace };
-        if let Some(it) =
-            source.as_ref().filter(|it| it.repository == index.repository.config.id.to_string())
+        if let Some(source) = &source
+            && source.repository == index.repository.config.id.to_string()
         {
-            chunks.ensure_readable(&pin::layout(index, it).context("its source is damaged")?)?;
+            chunks
+                .ensure_readable(&pin::layout(index, source).context("its source is damaged")?)?;
         }
         let changed = self
             .parent_of(disk, &lineage, chunk)
-            .map(|it| chunks.changed(it, round))
+            .map(|parent| chunks.changed(parent, round))
             .transpose()?;
         if changed == Some(None) {
             errln!(
@@ -391,8 +403,8 @@ impl Making<'_> {
             self.made.row.mismatch = true;
         }
         let of_source = source
-            .filter(|it| it.chunk == chunk)
-            .and_then(|it| Some(pin::recorded(index, &it).ok()?.ids));
+            .filter(|source| source.chunk == chunk)
+            .and_then(|source| Some(pin::recorded(index, &source).ok()?.ids));
         let whole = || chunks.whole(&of_source.unwrap_or_default());
         let ids = changed.flatten().map_or_else(whole, Ok)?;
         let node = Node { size, content: Some(chunks.content(ids.clone())?), ..Node::default() };
@@ -402,22 +414,21 @@ impl Making<'_> {
 
     /// The last backup of a disk, if its snapshot is still there. After an error all is read.
     fn parent_of(&self, disk: &Disk, lineage: &str, chunk: u64) -> Option<Parent> {
-        let ((backup, manifest), versions) = (self.parent.as_ref()?, disk.history().ok()?.versions);
+        let (backup, manifest) = self.parent.as_ref()?;
+        let versions = disk.history().ok()?.versions;
         let stored = |version| {
-            let is_it = |it: &&Stored| it.version == id_of(lineage, version) && it.chunk == chunk;
+            let id = id_of(lineage, version);
+            let is_same = |stored: &&Stored| stored.version == id && stored.chunk == chunk;
+            let mut same = manifest.disks.iter().filter(is_same);
             // Two disks of one lineage may have been snapshotted at one time.
-            manifest
-                .disks
-                .iter()
-                .find(is_it)
-                .filter(|_| manifest.disks.iter().filter(is_it).count() == 1)
+            same.next().filter(|_| same.next().is_none())
         };
         let (version, stored) =
             versions.iter().find_map(|version| Some((version, stored(version)?)))?;
         // 0.4.0 may have built on a backup that restic had cut.
         let layout = backup.contents(self.index).layout(stored).ok();
         let Layout { node, ids, .. } =
-            layout.filter(|it| stored.order.is_some() && it.node.size == version.size)?;
+            layout.filter(|layout| stored.order.is_some() && layout.node.size == version.size)?;
         Some(Parent { reader: Reader::open(disk, version).ok()?, size: node.size, ids })
     }
 }

@@ -17,7 +17,7 @@ const RETURN_MAX: Duration = Duration::from_secs(180);
 pub struct Daemons {
     /// By mount point.
     pids: BTreeMap<PathBuf, u32>,
-    /// One of them has announced its restart.
+    /// A daemon has announced its restart.
     pub makes_way: Arc<AtomicBool>,
 }
 
@@ -32,12 +32,12 @@ fn pids() -> BTreeMap<PathBuf, u32> {
 }
 
 impl Daemons {
-    /// Those that answer now.
+    /// The daemons that answer now.
     pub fn now() -> Daemons {
         Daemons { pids: pids(), makes_way: Arc::default() }
     }
 
-    /// Waits while one of those that `is_used` selects is away. Returns whether the work should
+    /// Waits while a daemon that `is_used` selects is away. Returns whether the work should
     /// begin again.
     pub fn wait_for_successor(&mut self, is_used: impl Fn(&PathBuf) -> bool) -> bool {
         let is_announced = self.makes_way.swap(false, Ordering::SeqCst);

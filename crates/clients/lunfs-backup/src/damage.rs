@@ -21,9 +21,10 @@ use crate::source;
 
 fn directories(repository: &Repository) -> Vec<PathBuf> {
     let mounts = control::lunfs_mounts().unwrap_or_default().into_iter();
-    let mounts = mounts.filter(|it| !it.is_read_only() && crate::daemons::pid_of(it).is_some());
-    let roots = mounts.map(|it| it.point.join(".lunfs")).chain([STATE.into()]);
-    roots.map(|it| it.join("backup-damage").join(repository.config.id.to_string())).collect()
+    let mounts =
+        mounts.filter(|mount| !mount.is_read_only() && crate::daemons::pid_of(mount).is_some());
+    let roots = mounts.map(|mount| mount.point.join(".lunfs")).chain([STATE.into()]);
+    roots.map(|root| root.join("backup-damage").join(repository.config.id.to_string())).collect()
 }
 
 /// The file that says that a pack was found damaged.
@@ -64,7 +65,9 @@ fn index_with(repository: &Repository, list: fn(&Path) -> Result<Vec<Mark>>) -> 
     }
     for (pack, paths) in marks {
         // A mirror has the same ID, and may be sound.
-        let is_own = |it: &&PathBuf| fs::read(it).is_ok_and(|it| it == repository.shown.as_bytes());
+        let is_own = |path: &&PathBuf| {
+            fs::read(path).is_ok_and(|location| location == repository.shown.as_bytes())
+        };
         if !index.examine(pack)? {
             paths.iter().filter(is_own).for_each(|path| drop(fs::remove_file(path)));
         }
@@ -90,9 +93,10 @@ pub fn remember(index: &Index<'_>) {
     }
     errln!("{}", advice(&packs));
     for dir in directories(index.repository) {
-        let mut new = packs.iter().map(|it| dir.join(it.to_string())).filter(|it| !it.exists());
+        let mut new =
+            packs.iter().map(|pack| dir.join(pack.to_string())).filter(|path| !path.exists());
         let marked =
-            fs::create_dir_all(&dir).and_then(|()| new.try_for_each(|it| fs::write(it, shown)));
+            fs::create_dir_all(&dir).and_then(|()| new.try_for_each(|path| fs::write(path, shown)));
         if let Err(why) = marked.and_then(|()| Ok(rustix::fs::syncfs(fs::File::open(&dir)?)?)) {
             errln!("backups may not learn of that: cannot write {}: {why}", dir.display());
         }
@@ -126,30 +130,35 @@ pub fn clear_removed(backups: &[Backup]) {
 
 /// Ends the finding about a damaged backup of this name.
 pub fn clear(repository: &Repository, name: &str) {
-    monitor::report(|it| is_about(repository, it) && it.name == name, []);
+    monitor::report(|finding| is_about(repository, finding) && finding.name == name, []);
 }
 
 /// Whether a backup has no known damage. One that cannot be read now does not count as sound.
 pub fn is_sound(backup: &Backup, index: &Index<'_>) -> bool {
     let contents = backup.contents(index);
     let check = |disk| {
-        contents.layout(&disk).and_then(|it| it.ensure_whole().and(it.ensure_present(index)))
+        contents
+            .layout(&disk)
+            .and_then(|layout| layout.ensure_whole().and(layout.ensure_present(index)))
     };
-    contents.manifest().and_then(|it| it.disks.into_iter().try_for_each(check)).is_ok()
+    contents.manifest().and_then(|manifest| manifest.disks.into_iter().try_for_each(check)).is_ok()
 }
 
-/// Ends it for the names that are forgotten, or of which any machine has made a sound backup since.
+/// Ends the findings about names that are forgotten, or of which any machine has made a sound
+/// backup since.
 pub fn review(repository: &Repository, catalogue: &Catalogue) -> Result<()> {
     // The watch must go on to the pins, and reports this error at its end.
     let mut all = monitor::findings().unwrap_or_default();
     all.retain(|finding| is_about(repository, finding));
-    let Some(index) = &(!all.is_empty()).then(|| index(repository)).transpose()? else {
+    if all.is_empty() {
         return Ok(());
-    };
+    }
+    let index = &index(repository)?;
     for Finding { name, due_ms, .. } in &all {
-        let is_cure =
-            |it: &&Backup| it.time.as_millisecond().unsigned_abs() > *due_ms && is_sound(it, index);
-        if catalogue.of(name, None).first().map_or(catalogue.unread == 0, is_cure) {
+        let is_replacement = |last: &&Backup| {
+            last.time.as_millisecond().unsigned_abs() > *due_ms && is_sound(last, index)
+        };
+        if catalogue.of(name, None).first().map_or(catalogue.unread == 0, is_replacement) {
             clear(repository, name);
         }
     }

@@ -21,24 +21,24 @@ use crate::{damage, watch};
 /// Lists the backups, oldest first.
 pub fn list(settings: &Settings, List { name, pins }: &List) -> Result<()> {
     let catalogue = Catalogue::load(&settings.open()?)?;
-    let name = name.as_deref().map(|it| catalogue.name(it));
+    let name = name.as_deref().map(|key| catalogue.name(key));
     let all = if *pins { &catalogue.pins } else { &catalogue.backups };
-    let all = all.iter().filter(|it| name.as_ref().is_none_or(|name| *name == it.name));
-    let row = |it: &Backup| ListedBackup {
-        backup: it.named(),
-        time: it.time.to_string(),
-        disks: it.disks().map(Into::into).collect(),
-        series: it.series.clone(),
+    let all = all.iter().filter(|backup| name.as_ref().is_none_or(|name| *name == backup.name));
+    let row = |backup: &Backup| ListedBackup {
+        backup: backup.named(),
+        time: backup.time.to_string(),
+        disks: backup.disks().map(Into::into).collect(),
+        series: backup.series.clone(),
     };
     let listing = Listing { backups: all.clone().map(row).collect() };
     settings.print(&listing, "ID        time                  disks  name");
-    for it @ Backup { id, name, time, series, .. } in all.filter(|_| !settings.options.json) {
-        let remark = match (it.pin(), series) {
+    for backup @ Backup { id, name, time, series, .. } in all.filter(|_| !settings.options.json) {
+        let remark = match (backup.pin(), series) {
             (Some((disk, _)), _) if *pins => format!(", made for the disk that was then {disk}"),
             (_, Some(series)) if catalogue.series(name).len() > 1 => format!(" (series {series})"),
             _ => String::new(),
         };
-        outln!("{}  {time:.0}  {:5}  {name}{remark}", id.short(), it.disks().count());
+        outln!("{}  {time:.0}  {:5}  {name}{remark}", id.short(), backup.disks().count());
     }
     ensure!(catalogue.unread == 0, "the list is incomplete");
     Ok(())
@@ -49,11 +49,11 @@ fn wanted<'a>(options: &Verify, catalogue: &'a Catalogue) -> Result<Vec<&'a Back
         return options.backups.iter().map(|key| catalogue.find(key)).collect();
     }
     let needed = catalogue.lasts().into_iter().chain(&catalogue.pins);
-    let trees: HashSet<Id> = needed.map(|it| it.snapshot.tree).collect();
+    let trees: HashSet<Id> = needed.map(|backup| backup.snapshot.tree).collect();
     Ok(catalogue
         .backups
         .iter()
-        .filter(|it| options.all || trees.contains(&it.snapshot.tree))
+        .filter(|backup| options.all || trees.contains(&backup.snapshot.tree))
         .collect())
 }
 
@@ -77,11 +77,12 @@ pub fn verify(settings: &Settings, options: &Verify) -> Result<()> {
             }
             rows.push(VerifiedBackup {
                 backup: backup.named(),
-                error: error.map(|it| format!("{it:#}")),
+                error: error.map(|why| format!("{why:#}")),
             });
         }
         damage::remember(index);
-        for last in catalogue.lasts().iter().filter(|it| options.all && !failed.contains(&&it.name))
+        for last in
+            catalogue.lasts().iter().filter(|last| options.all && !failed.contains(&&last.name))
         {
             damage::clear(repository, &last.name);
         }
@@ -102,12 +103,14 @@ fn read(contents: Contents<'_>, sound: &mut HashSet<Id>) -> Result<()> {
     let manifest = contents.manifest()?;
     let small =
         [manifest.domain.as_ref().map(|_| DEFINITION), manifest.nvram.as_ref().map(|_| NVRAM)];
-    let small =
-        small.into_iter().flatten().map(|it| contents.file(it, manifest.files.get(it)).map(drop));
+    let small = small
+        .into_iter()
+        .flatten()
+        .map(|path| contents.file(path, manifest.files.get(path)).map(drop));
     let disks = manifest
         .disks
         .iter()
-        .map(|it| read_disk(contents, it, sound).with_context(|| it.path.clone()));
+        .map(|disk| read_disk(contents, disk, sound).with_context(|| disk.path.clone()));
     Vec::from_iter(disks.chain(small)).into_iter().collect()
 }
 

@@ -52,11 +52,12 @@ use crate::settings::Settings;
 
 /// Removes this process's locks before a signal ends it: they would keep restic from pruning.
 fn handle_signals() -> Result<()> {
+    // As for a mount, SIGHUP counts only with a terminal, and not under `nohup`.
     let hang_up = lunfs_sys::sighup_unmounts().then_some(SIGHUP);
     let mut signals = Signals::new([SIGTERM, SIGINT].into_iter().chain(hang_up))?;
     std::thread::spawn(move || {
         for signal in &mut signals {
-            drop(monitor::conclude(None, |it| it.error = Some("it was stopped".into())));
+            drop(monitor::conclude(None, |entry| entry.error = Some("it was stopped".into())));
             lunfs_restic::lock::release_all(Duration::from_secs(5));
             drop(signal_hook::low_level::emulate_default_handler(signal));
         }
@@ -66,9 +67,9 @@ fn handle_signals() -> Result<()> {
 
 fn start(Arguments { common, command }: Arguments) -> Result<ExitCode> {
     let detached = match &command {
-        Command::Create(it) => it.waiting.detach(JobKind::Backup, common.json)?,
-        Command::Archive(it) => it.waiting.detach(JobKind::Backup, common.json)?,
-        Command::Restore(it) => it.waiting.detach(JobKind::Restore, common.json)?,
+        Command::Create(options) => options.waiting.detach(JobKind::Backup, common.json)?,
+        Command::Archive(options) => options.waiting.detach(JobKind::Backup, common.json)?,
+        Command::Restore(options) => options.waiting.detach(JobKind::Restore, common.json)?,
         _ => None,
     };
     if let Some(code) = detached {

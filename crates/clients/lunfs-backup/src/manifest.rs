@@ -16,11 +16,11 @@ use lunfs_restic::repository::{Damage, is_damage};
 use lunfs_sys::text::decode;
 use serde::{Deserialize, Serialize};
 
-/// The files beside the disks.
+/// The path of the [`Manifest`].
 pub const MANIFEST: &str = "/lunfs-backup/manifest.json";
 /// The definition of a domain.
 pub const DEFINITION: &str = "/lunfs-backup/domain.xml";
-/// Its UEFI variables.
+/// The UEFI variables of a domain.
 pub const NVRAM: &str = "/lunfs-backup/nvram";
 /// `restic restore --sparse` leaves holes only in a file that has a blob of this many zeroes.
 pub const SPARSE: usize = 512 << 10;
@@ -32,7 +32,7 @@ const CHUNKS_MAX: u64 = 1 << 21;
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Manifest {
-    /// 1.
+    /// The version of this format: 1.
     pub version: u32,
     /// Counts the backups that build on each other.
     pub round: u64,
@@ -46,7 +46,7 @@ pub struct Manifest {
     pub disks: Vec<Stored>,
     /// The hashes of the definition and the UEFI variables, by path. 0.4.0 stores none.
     pub files: BTreeMap<String, Id>,
-    /// Likewise, the tags for a new pin.
+    /// The tags for a new pin. 0.4.0 stores none.
     pub tags: Vec<String>,
 }
 
@@ -70,11 +70,11 @@ pub struct Stored {
     pub boot_trace: Vec<u32>,
     /// Its lineage, by which its replicas accept the restored disk. 0.4.0 stores none.
     pub lineage: Option<String>,
-    /// Likewise.
+    /// The attributes that a copy keeps. 0.4.0 stores none.
     pub traits: Option<Traits>,
-    /// Likewise, its size.
+    /// Its size. 0.4.0 stores none.
     pub size: Option<u64>,
-    /// Likewise, the hash of its [`map_of`].
+    /// The hash of its [`map_of`]. 0.4.0 stores none.
     pub order: Option<Id>,
     /// The pool and the volume by which its domain names it.
     pub pooled: Option<(String, String)>,
@@ -105,7 +105,7 @@ pub fn map_of(ids: &[Id]) -> Vec<u8> {
     ids.iter().flat_map(|id| id.0).collect()
 }
 
-/// The path of that file, by its hash.
+/// The path of the file that [`map_of`] fills, by its hash.
 pub fn map_path(order: Id) -> String {
     format!("/lunfs-backup/chunks-{order}")
 }
@@ -125,9 +125,9 @@ pub enum Proof {
     Whole,
     /// restic has left chunks out, whose places are known.
     Cut,
-    /// restic may have done that.
+    /// restic may have left chunks out.
     Unknown,
-    /// The same for a backup whose chunks 0.4.0 has taken over.
+    /// 0.4.0 has taken its chunks over from a backup out of which restic may have left some.
     Inherited,
 }
 
@@ -139,7 +139,7 @@ pub struct Layout {
     pub ids: Vec<Id>,
     /// Bytes of a chunk.
     pub chunk: u64,
-    /// How far that is certain.
+    /// How far the order of the chunks is certain.
     pub proof: Proof,
 }
 
@@ -162,7 +162,7 @@ impl Layout {
 
     /// The chunks that are not zeroes, with their offsets.
     pub fn data(&self) -> impl Iterator<Item = (u64, Id)> {
-        let (zero, offsets) = (zeroes(self.chunk), (0..).map(|it| it * self.chunk));
+        let (zero, offsets) = (zeroes(self.chunk), (0..).map(|number| number * self.chunk));
         offsets.zip(self.ids.iter().copied()).filter(move |(_, id)| *id != zero)
     }
 
@@ -223,7 +223,8 @@ impl Contents<'_> {
         if (layout.node.size, Id::of(&map_of(&layout.ids))) != (size, order) {
             let map = self.file(&map_path(order), Some(&order));
             let map = map.context("restic has cut lost chunks out of it, at unknown places")?;
-            layout.ids = map.as_chunks().0.iter().copied().map(Id).collect();
+            let (hashes, _) = map.as_chunks();
+            layout.ids = hashes.iter().copied().map(Id).collect();
             (layout.node.size, layout.proof) = (size, Proof::Cut);
         }
         counted(layout)
@@ -237,7 +238,8 @@ impl Contents<'_> {
     fn listed(self, path: &str, chunk: u64) -> Result<Layout> {
         let node = self.node(path)?;
         ensure!(CHUNKS.contains(&chunk), "{path} has chunks of an unknown size");
-        let (mut ids, parts) = (node.content.clone().unwrap_or_default(), chunk as usize / SPARSE);
+        let mut ids = node.content.clone().unwrap_or_default();
+        let parts = chunk as usize / SPARSE;
         if ids.len() as u64 != node.size.div_ceil(chunk) {
             let part = zeroes(SPARSE as u64);
             let at = ids.windows(parts).position(|run| run.iter().all(|id| *id == part));

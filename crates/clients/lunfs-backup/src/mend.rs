@@ -28,11 +28,12 @@ use crate::settings::Settings;
 
 /// Mends all that it can, and fails if damage is left.
 pub fn run(settings: &Settings, options: &Mend) -> Result<()> {
-    let (disk, repository) = (&lunfs_pool::series::find(&options.disk.disk)?.0, settings.open()?);
+    let (disk, _) = &lunfs_pool::series::find(&options.disk.disk)?;
+    let repository = settings.open()?;
     let name = options.disk.snapshot.as_deref();
     name.map(|name| disk.version(name)).transpose()?;
     let mut snapshots = Snapshot::all(disk)?;
-    snapshots.retain(|it| name.is_none_or(|name| it.version.name == name));
+    snapshots.retain(|snapshot| name.is_none_or(|name| snapshot.version.name == name));
     settings.reading(&repository, options.no_lock, |_| {
         let (catalogue, index) = (Catalogue::load(&repository)?, &damage::index(&repository)?);
         let backups = match &options.from {
@@ -46,7 +47,7 @@ pub fn run(settings: &Settings, options: &Mend) -> Result<()> {
         let result = match name {
             None if !options.range.is_empty() => mending.current_state(),
             // Oldest first, since later snapshots inherit from it.
-            _ => snapshots.iter().try_for_each(|it| mending.snapshot(it)),
+            _ => snapshots.iter().try_for_each(|snapshot| mending.snapshot(snapshot)),
         };
         let ranges = mending.ranges;
         job.end(result, format!("the mend of {} has ended", disk.shown()))?;
@@ -55,11 +56,12 @@ pub fn run(settings: &Settings, options: &Mend) -> Result<()> {
 }
 
 fn report(settings: &Settings, disk: &Disk, ranges: Vec<MendedRange>) -> Result<()> {
-    for it in ranges.iter().filter(|_| !settings.options.json) {
-        let name = it.snapshot.as_ref().map(|name| format!("@{name}")).unwrap_or_default();
-        let from = it.backup.as_ref().map(|id| format!("mended from the backup {}", &id[..8]));
+    for range in ranges.iter().filter(|_| !settings.options.json) {
+        let MendedRange { snapshot, offset, length, backup } = range;
+        let name = snapshot.as_ref().map(|name| format!("@{name}")).unwrap_or_default();
+        let from = backup.as_ref().map(|id| format!("mended from the backup {}", &id[..8]));
         let outcome = from.as_deref().unwrap_or("still damaged");
-        outln!("{}{name}: the range {}+{} is {outcome}", disk.shown(), it.offset, it.length);
+        outln!("{}{name}: the range {offset}+{length} is {outcome}", disk.shown());
     }
     if has_losses(disk)? {
         errln!(
@@ -67,7 +69,7 @@ fn report(settings: &Settings, disk: &Disk, ranges: Vec<MendedRange>) -> Result<
              its report with --from, --range and --force, then run `lunfs scrub --accept`"
         );
     }
-    let is_complete = ranges.iter().all(|it| it.backup.is_some());
+    let is_complete = ranges.iter().all(|range| range.backup.is_some());
     let text = if ranges.is_empty() { "no scrub has found damage there" } else { "" };
     settings.print(&Mended { ranges }, text);
     ensure!(
@@ -82,7 +84,7 @@ struct Mending<'a> {
     options: &'a Mend,
     disk: &'a Disk,
     index: &'a Index<'a>,
-    /// Those to try, in this order.
+    /// The backups to try, in this order.
     backups: Vec<&'a Backup>,
     job: &'a Job,
     scrub: Scrub,
@@ -94,16 +96,19 @@ impl Mending<'_> {
     fn layout_in(&self, backup: &Backup) -> Result<Option<Layout>> {
         let (contents, lineage) = (backup.contents(self.index), self.disk.lineage()?);
         let all = contents.manifest()?.disks;
-        let is_kin = |it: &&Stored| it.lineage.is_some() && it.lineage == lineage;
-        let is_named = |it: &&Stored| lunfs_pool::series::is_same(&it.path, &self.disk.shown());
+        let has_lineage = |stored: &&Stored| stored.lineage.is_some() && stored.lineage == lineage;
+        let is_named =
+            |stored: &&Stored| lunfs_pool::series::is_same(&stored.path, &self.disk.shown());
         // A name may have been reused. Without --range, the checksums decide.
         let is_open = self.options.force || self.options.range.is_empty();
-        let is_stranger = |it: &&Stored| it.lineage.is_some() && lineage.is_some() && !is_open;
+        let is_other_disk =
+            |stored: &&Stored| stored.lineage.is_some() && lineage.is_some() && !is_open;
         let is_only = self.options.from.is_some() && all.len() == 1 && is_open;
-        let found =
-            all.iter().filter(|it| is_kin(it) || is_named(it) && !is_stranger(it) || is_only);
-        let found = found.max_by_key(|it| (is_kin(it), is_named(it)));
-        found.map(|it| contents.layout(it)).transpose()
+        let found = all.iter().filter(|stored| {
+            has_lineage(stored) || is_named(stored) && !is_other_disk(stored) || is_only
+        });
+        let found = found.max_by_key(|stored| (has_lineage(stored), is_named(stored)));
+        found.map(|stored| contents.layout(stored)).transpose()
     }
 
     /// The disk in the backup of `--from`. The ranges must lie within it and within `size`.
@@ -138,27 +143,28 @@ impl Mending<'_> {
         self.options
             .range
             .iter()
-            .flat_map(|it| it.start / EXTENT..it.end.div_ceil(EXTENT))
+            .flat_map(|range| range.start / EXTENT..range.end.div_ceil(EXTENT))
             .collect()
     }
 
-    /// Their parts within one extent.
+    /// The parts of the ranges of `--range` that lie within one extent.
     fn parts_in(&self, extent: u64) -> impl Iterator<Item = Range<u64>> {
         let (from, to) = (extent * EXTENT, (extent + 1) * EXTENT);
-        let parts = self.options.range.iter().map(move |it| it.start.max(from)..it.end.min(to));
+        let parts =
+            self.options.range.iter().map(move |range| range.start.max(from)..range.end.min(to));
         parts.filter(|part| !part.is_empty())
     }
 
     fn note(&mut self, snapshot: Option<&Snapshot>, ranges: &[Range<u64>], from: Option<&Backup>) {
         self.ranges.extend(ranges.iter().map(|range| MendedRange {
-            snapshot: snapshot.map(|it| it.version.name.clone()),
+            snapshot: snapshot.map(|snapshot| snapshot.version.name.clone()),
             offset: range.start,
             length: range.end - range.start,
-            backup: from.map(|it| it.id.to_string()),
+            backup: from.map(|backup| backup.id.to_string()),
         }));
     }
 
-    /// These are ordinary writes, so no VM may have the disk.
+    /// Mends the disk itself by ordinary writes, so no VM may have it.
     fn current_state(&mut self) -> Result<()> {
         self.disk.check(Operation::Rollback)?;
         let file = self.disk.open(OFlags::WRONLY)?;
@@ -204,7 +210,8 @@ impl Mending<'_> {
                 break;
             }
             let layout = self.layout_in(backup).inspect_err(|why| skip(backup, why));
-            let (Ok(Some(layout)), mut mended) = (layout, BTreeSet::new()) else { continue };
+            let Ok(Some(layout)) = layout else { continue };
+            let mut mended = BTreeSet::new();
             for (extent, sum) in left.iter().filter_map(|(extent, sum)| Some((*extent, (*sum)?))) {
                 self.job.pace.admit(0)?;
                 match self.read(&layout, extent * EXTENT..size.min((extent + 1) * EXTENT)) {
@@ -219,13 +226,14 @@ impl Mending<'_> {
             left.retain(|(extent, _)| !mended.contains(extent));
             self.note(Some(snapshot), &ranges_of(&mended, size), Some(backup));
         }
-        self.note(Some(snapshot), &ranges_of(&left.iter().map(|it| it.0).collect(), size), None);
+        let damaged = left.iter().map(|(extent, _)| *extent).collect();
+        self.note(Some(snapshot), &ranges_of(&damaged, size), None);
         Ok(())
     }
 
     fn by_ranges(&mut self, snapshot: &Snapshot) -> Result<()> {
-        let (size, mut hold) =
-            (snapshot.version.size, Hold::new(self.disk, &snapshot.version.name, None)?);
+        let size = snapshot.version.size;
+        let mut hold = Hold::new(self.disk, &snapshot.version.name, None)?;
         let layout = self.named_layout(size)?;
         for (extent, sum) in self.scrub.wanted(snapshot, Some(&self.named_extents()))? {
             self.job.pace.admit(0)?;

@@ -13,7 +13,7 @@ use lunfs_terminal::out::errln;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The directory of both files.
+/// The directory of [`FILE`] and [`FINDINGS`].
 pub const STATE: &str = "/var/lib/lunfs";
 
 /// The monitored backups of this process that have no outcome yet.
@@ -55,7 +55,7 @@ pub fn expect(names: Vec<String>, age_max: Duration) -> Result<()> {
     *pending = names;
     edit(FILE, |all: &mut Vec<Monitored>| {
         let entry = |name: &String| {
-            let found = all.iter().find(|it| it.name == *name).cloned().unwrap_or_default();
+            let found = all.iter().find(|entry| entry.name == *name).cloned().unwrap_or_default();
             Monitored { name: name.clone(), age_max_ms: lunfs_terminal::time::ms(age_max), ..found }
         };
         *all = pending.iter().map(entry).collect();
@@ -65,12 +65,13 @@ pub fn expect(names: Vec<String>, age_max: Duration) -> Result<()> {
 /// Notes the outcome of an expected backup, or of all that have none.
 pub fn conclude(name: Option<&str>, change: impl Fn(&mut Monitored)) -> Result<()> {
     let mut pending = pending();
-    let names = Vec::from_iter(pending.extract_if(.., |it| name.is_none_or(|name| it == name)));
+    let names =
+        Vec::from_iter(pending.extract_if(.., |expected| name.is_none_or(|name| expected == name)));
     if names.is_empty() {
         return Ok(());
     }
     edit(FILE, |all: &mut Vec<Monitored>| {
-        all.iter_mut().filter(|it| names.contains(&it.name)).for_each(change);
+        all.iter_mut().filter(|entry| names.contains(&entry.name)).for_each(change);
     })
 }
 
@@ -88,10 +89,10 @@ pub fn findings() -> Result<Vec<Finding>> {
 /// Drops the findings that are outdated, and adds new ones. A failure must not stop a restore.
 pub fn report(is_outdated: impl Fn(&Finding) -> bool, new: impl IntoIterator<Item = Finding>) {
     let edited = edit(FINDINGS, |all: &mut Vec<Finding>| {
-        all.retain(|it| !is_outdated(it));
+        all.retain(|old| !is_outdated(old));
         for new in new {
-            all.retain(|it| {
-                (&it.code, &it.repository, &it.name) != (&new.code, &new.repository, &new.name)
+            all.retain(|old| {
+                (&old.code, &old.repository, &old.name) != (&new.code, &new.repository, &new.name)
             });
             all.push(new);
         }

@@ -31,10 +31,10 @@ const TAG: &str = "lunfs-pin";
 /// Precedes the identity of its disk's volume in a tag.
 pub const VOLUME: &str = "lunfs-volume:";
 /// The settings that a command has left for its daemon, until the machine restarts.
-const LEFT: &str = "/run/lunfs/sources";
+const SETTINGS: &str = "/run/lunfs/sources";
 
-fn left(stored: &StoredDisk) -> Result<PathBuf> {
-    Ok(Path::new(LEFT).join(id(&stored.key)?.to_string()))
+fn settings_file(stored: &StoredDisk) -> Result<PathBuf> {
+    Ok(Path::new(SETTINGS).join(id(&stored.key)?.to_string()))
 }
 
 /// Parses an ID in a description.
@@ -47,7 +47,7 @@ pub fn with_repository(
     stored: &StoredDisk,
     mut work: impl FnMut(&Repository) -> Result<()>,
 ) -> Result<()> {
-    let file = left(stored)?;
+    let file = settings_file(stored)?;
     let own = match fs::read(&file) {
         Err(why) if why.kind() == ErrorKind::NotFound => None,
         text => Some(text.with_context(|| format!("cannot read {}", file.display()))),
@@ -55,7 +55,7 @@ pub fn with_repository(
     let own = own.map(|text| Ok(serde_json::from_slice(&text?)?));
     let mut first = None;
     for variables in own.into_iter().chain(configured(&stored.location)) {
-        match variables.and_then(|it: Variables| work(&it.open()?)) {
+        match variables.and_then(|variables: Variables| work(&variables.open()?)) {
             Ok(()) => return Ok(()),
             Err(why) => drop(first.get_or_insert(why)),
         }
@@ -97,18 +97,18 @@ impl Pins<'_> {
                 Some(save(self.repository, lock, &labelled(pin, disk, key, key)?)?.to_string());
         }
         if let Some(variables) = &self.variables {
-            DirBuilder::new().recursive(true).mode(0o700).create(LEFT)?;
+            DirBuilder::new().recursive(true).mode(0o700).create(SETTINGS)?;
             let mut file = fs::File::options()
                 .write(true)
                 .create_new(true)
                 .mode(0o600)
-                .open(left(&source)?)?;
+                .open(settings_file(&source)?)?;
             file.write_all(&serde_json::to_vec(variables)?)?;
         }
         instant::describe(disk, Origin::Backup(source), name, self.rate)
     }
 
-    /// Undoes that.
+    /// Undoes [`Pins::add`].
     pub fn remove(&self, source: &Description) -> Result<()> {
         let Origin::Backup(stored) = &source.origin else { return Ok(()) };
         remove(self.repository, stored)
@@ -118,7 +118,7 @@ impl Pins<'_> {
 /// Removes the pin of a source, and the settings that were left for it.
 pub fn remove(repository: &Repository, stored: &StoredDisk) -> Result<()> {
     ensure!(repository.config.id == id(&stored.repository)?, "its repository was not found");
-    let left = left(stored)?;
+    let settings = settings_file(stored)?;
     let catalogue = Catalogue::load(repository)?;
     let removed = pins_of(&catalogue, stored).into_iter().try_for_each(|pin| {
         assert!(pin.pin().is_some(), "{} is a backup, not a pin", pin.id);
@@ -126,13 +126,14 @@ pub fn remove(repository: &Repository, stored: &StoredDisk) -> Result<()> {
             .forget(pin.id)
             .inspect_err(|_| monitor::report(|_| false, [unused(repository, pin)]))
     });
-    drop(fs::remove_file(left));
+    drop(fs::remove_file(settings));
     removed
 }
 
 /// The finding for a pin that no disk seems to need.
 pub fn unused(repository: &Repository, pin: &Backup) -> Finding {
-    let (id, (path, _)) = (pin.id.short(), pin.pin().unwrap_or_default());
+    let id = pin.id.short();
+    let (path, _) = pin.pin().unwrap_or_default();
     let what = format!("{path} no longer needs the pin {id} in {}", repository.shown);
     let advice = format!(
         "unless that disk is on a volume that this machine lacks, run `restic forget {id}` and \
@@ -159,11 +160,11 @@ fn save(repository: &Repository, lock: &Held<'_>, pin: &Snapshot) -> Result<Id> 
 
 /// Pins the source of a disk again.
 pub fn renew(index: &Index<'_>, lock: &Held<'_>, stored: &StoredDisk, disk: &Disk) -> Result<()> {
-    let contents @ Contents { tree, .. } =
-        Contents { index, tree: id(&stored.tree)?, follows_repair: false };
+    let tree = id(&stored.tree)?;
+    let contents = Contents { index, tree, follows_repair: false };
     ensure!(index.lists_all(tree)?, "parts of its backup are gone");
     let (manifest, time) = (contents.manifest()?, contents.node(MANIFEST)?.mtime);
-    let name = manifest.domain.or(manifest.disks.into_iter().next().map(|it| it.path));
+    let name = manifest.domain.or(manifest.disks.into_iter().next().map(|first| first.path));
     let tags = name.map(|name| [manifest.tags, vec![format!("{PIN_OF}{name}")]].concat());
     let pin = Snapshot { time, tree, tags, ..Snapshot::default() };
     save(index.repository, lock, &labelled(pin, disk, id(&stored.key)?, Id(random()))?).map(drop)
@@ -171,7 +172,7 @@ pub fn renew(index: &Index<'_>, lock: &Held<'_>, stored: &StoredDisk, disk: &Dis
 
 /// Whether a pin is that of a source, whatever restic has made of its ID, tags and host.
 pub fn is_of(pin: &Backup, stored: &StoredDisk) -> bool {
-    pin.pin().is_some_and(|(_, key)| id(&stored.key).is_ok_and(|it| it.short() == key))
+    pin.pin().is_some_and(|(_, key)| id(&stored.key).is_ok_and(|own| own.short() == key))
 }
 
 /// The pins of a source.
@@ -193,14 +194,17 @@ pub fn pinned(index: &Index<'_>, pin: &Backup, stored: &StoredDisk) -> Result<La
     let contents = pin.contents(index);
     let disks = unless_lost(contents.manifest())?.unwrap_or_default().disks;
     let bare = || Stored { path: stored.path.clone(), chunk: stored.chunk, ..Stored::default() };
-    contents.layout(&disks.into_iter().find(|it| it.path == stored.path).unwrap_or_else(bare))
+    contents.layout(&disks.into_iter().find(|disk| disk.path == stored.path).unwrap_or_else(bare))
 }
 
-/// A source in either. Without a proof, the caller must compare its size, which any cut lessens.
+/// A source in the tree that its record names, or if that is damaged, in a readable pin. Without a
+/// proof, the caller must compare its size, which any cut lessens.
 pub fn layout(index: &Index<'_>, stored: &StoredDisk) -> Result<Layout> {
     recorded(index, stored).or_else(|why| {
         let catalogue = is_damage(&why).then(|| Catalogue::load(index.repository)).transpose()?;
-        let pins = catalogue.iter().flat_map(|it| pins_of(it, stored));
-        pins.flat_map(|pin| pinned(index, pin, stored)).max_by_key(|it| it.node.size).ok_or(why)
+        let pins = catalogue.iter().flat_map(|catalogue| pins_of(catalogue, stored));
+        pins.flat_map(|pin| pinned(index, pin, stored))
+            .max_by_key(|layout| layout.node.size)
+            .ok_or(why)
     })
 }

@@ -22,7 +22,7 @@ fn old(disk: &Stored) -> PathBuf {
 /// The shortest end of a path that no other has.
 fn distinct<'p>(path: &'p Path, all: &[&Stored]) -> &'p Path {
     let ends = || path.ancestors().skip(1).flat_map(|start| path.strip_prefix(start));
-    let is_unique = |end: &&Path| all.iter().filter(|it| old(it).ends_with(end)).count() == 1;
+    let is_unique = |end: &&Path| all.iter().filter(|disk| old(disk).ends_with(end)).count() == 1;
     ends().find(is_unique).or_else(|| ends().last()).unwrap_or(path)
 }
 
@@ -31,7 +31,7 @@ fn prepared(path: &Path, size: u64) -> Result<Disk> {
     let path = &series::place(path, size)?;
     let absolute = std::path::absolute(path)?;
     let dir = absolute.parent().unwrap_or(&absolute);
-    Disk::named(&dir.ancestors().find(|it| it.exists()).unwrap_or(dir).join("any"))?;
+    Disk::named(&dir.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(dir).join("any"))?;
     fs::create_dir_all(dir)?;
     Disk::named(path)
 }
@@ -43,14 +43,14 @@ pub fn targets<'m>(
     to: Option<&Path>,
 ) -> Result<Vec<(&'m Stored, Disk)>> {
     for file in files {
-        let is_there = manifest.disks.iter().any(|it| old(it).ends_with(file));
+        let is_there = manifest.disks.iter().any(|disk| old(disk).ends_with(file));
         ensure!(is_there, "the backup has no {}", encode(file));
     }
     let is_wanted =
-        |it: &&Stored| files.is_empty() || files.iter().any(|file| old(it).ends_with(file));
+        |disk: &&Stored| files.is_empty() || files.iter().any(|file| old(disk).ends_with(file));
     let wanted = Vec::from_iter(manifest.disks.iter().filter(is_wanted));
     let is_dir = |to: &Path| {
-        series::real(to).is_ok_and(|it| it.is_dir())
+        series::real(to).is_ok_and(|real| real.is_dir())
             || wanted.len() > 1
             || encode(to).ends_with('/')
     };
@@ -69,7 +69,9 @@ pub fn targets<'m>(
 fn names(layer: &Layer<'_>, disk: &Stored) -> bool {
     match layer.place {
         Place::File(_) => layer.file() == disk.named.as_deref(),
-        place => disk.pooled.as_ref().is_some_and(|(pool, it)| place == Place::Volume(pool, it)),
+        place => {
+            disk.pooled.as_ref().is_some_and(|(pool, volume)| place == Place::Volume(pool, volume))
+        }
     }
 }
 
@@ -80,24 +82,25 @@ pub fn define(
     [xml, nvram]: [Option<Vec<u8>>; 2],
     targets: &[(&Stored, &Disk)],
 ) -> Result<Option<String>> {
-    let beside = |end| targets[0].1.sibling(format!("{}.{end}", name.replace('/', "_"))).shown();
+    let (_, first) = targets[0];
+    let beside = |end| first.sibling(format!("{}.{end}", name.replace('/', "_"))).shown();
     nvram.iter().try_for_each(|bytes| write_new(&beside("nvram"), bytes))?;
     let Some(xml) = xml.map(String::from_utf8).transpose()? else { return Ok(None) };
     let (xml, mut edits) = (Xml::parse(&xml)?, Vec::new());
-    let mut point = |is_it: &dyn Fn(&Layer<'_>) -> bool, new: String| {
-        if !xml.layers().any(|it| is_it(&it)) {
+    let mut point = |is_wanted: &dyn Fn(&Layer<'_>) -> bool, new: String| {
+        if !xml.layers().any(|layer| is_wanted(&layer)) {
             errln!("the definition does not name {new}: add it, or export it at its socket");
         }
-        for layer in xml.layers().filter(is_it) {
+        for layer in xml.layers().filter(is_wanted) {
             let export = if layer.path() == layer.file() { "" } else { FILE_EXPORTS };
             edits.extend(layer.set_path(&format!("{export}{new}")));
         }
     };
     for (old, new) in targets {
-        point(&|it| names(it, old), new.shown());
+        point(&|layer| names(layer, old), new.shown());
     }
     if nvram.is_some() {
-        point(&|it| it.node.has_tag_name("nvram"), beside("nvram"));
+        point(&|layer| layer.node.has_tag_name("nvram"), beside("nvram"));
     }
     write_new(&beside("xml"), xml.edited(edits).as_bytes()).map(|()| Some(beside("xml")))
 }

@@ -69,7 +69,8 @@ fn restore(settings: &Settings, options: &Options, state: &SourceState) -> Resul
     let repository = &settings.open()?;
     settings.reading(repository, options.no_lock, |lock| {
         let catalogue = Catalogue::load(repository)?;
-        let (backup, mut index) = (catalogue.find(&options.backup)?, Index::load(repository)?);
+        let backup = catalogue.find(&options.backup)?;
+        let mut index = Index::load(repository)?;
         index.elsewhere = variables::elsewhere;
         let restore = Restore {
             backup,
@@ -128,7 +129,8 @@ struct Restore<'a> {
 
 impl Restore<'_> {
     fn run(&self, settings: &Settings, lock: Option<&Held<'_>>, state: &SourceState) -> Result<()> {
-        let (options, is_kept) = (self.options, *state == SourceState::Filling);
+        let options = self.options;
+        let is_kept = *state == SourceState::Filling;
         let manifest = self.tolerate(MANIFEST, None, self.contents.manifest())?;
         let manifest = manifest.map_or_else(|| self.guess(), Ok)?;
         let targets = self.destinations(&manifest)?;
@@ -173,7 +175,7 @@ impl Restore<'_> {
     }
 
     fn line(&self, Destination { stored, new, .. }: &Destination<'_>, is_kept: bool) -> String {
-        let as_of = stored.as_of.and_then(|it| jiff::Timestamp::from_second(it).ok());
+        let as_of = stored.as_of.and_then(|seconds| jiff::Timestamp::from_second(seconds).ok());
         let (disk, time) = (new.shown(), format!("{:.0}", as_of.unwrap_or(self.backup.time)));
         match (is_kept, self.options.instant) {
             (false, _) => format!("{disk} shows the backup of {time}, until `lunfs disk delete`\n"),
@@ -197,7 +199,8 @@ impl Restore<'_> {
             result => return result.map(Some).with_context(|| path.to_owned()),
         };
         let mut lost = self.lost.borrow_mut();
-        let last = lost.last_mut().filter(|it| it.path == path).and_then(|it| it.range.as_mut());
+        let last =
+            lost.last_mut().filter(|last| last.path == path).and_then(|last| last.range.as_mut());
         match last.zip(range) {
             Some((last, [at, end])) if last[1] == at => last[1] = end,
             _ => lost.push(Lost { path: path.into(), range, why }),
@@ -206,7 +209,7 @@ impl Restore<'_> {
     }
 
     fn is_exact(&self, stored: &Stored) -> bool {
-        self.lost.borrow().iter().all(|it| it.path != stored.path)
+        self.lost.borrow().iter().all(|lost| lost.path != stored.path)
     }
 
     /// What the snapshot tells of a lost manifest.
@@ -222,7 +225,7 @@ impl Restore<'_> {
         let disks = self
             .backup
             .pin()
-            .map_or_else(|| self.backup.disks().map(disk).collect(), |it| vec![disk(it.0)]);
+            .map_or_else(|| self.backup.disks().map(disk).collect(), |(path, _)| vec![disk(path)]);
         let (domain, nvram) = (if_there(DEFINITION)?, if_there(NVRAM)?);
         Ok(Manifest { disks, domain, nvram, ..Manifest::default() })
     }
@@ -231,7 +234,7 @@ impl Restore<'_> {
     fn warn_of_space(&self, targets: &[Destination<'_>]) -> Result<()> {
         let mut sums = std::collections::BTreeMap::<_, u64>::new();
         for Destination { stored, layout, new } in targets {
-            let is_thick = stored.traits.as_ref().is_some_and(|it| it.is_thick);
+            let is_thick = stored.traits.as_ref().is_some_and(|traits| traits.is_thick);
             let sum = sums.entry(new.mount.device).or_default();
             *sum += if is_thick {
                 layout.node.size
@@ -245,7 +248,7 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Returns the result of `define`.
+    /// Copies the disks, and returns the result of `define`.
     fn copy_all<T>(
         &self,
         targets: &[Destination<'_>],
@@ -285,7 +288,8 @@ impl Restore<'_> {
         Ok(disk.history()?.role.is_some_and(|role| role.is_complete && role.peer == peer))
     }
 
-    /// The same for disks with a source. An unchanged one that an earlier run has made stays.
+    /// Creates the disks with the backup as their source, and returns the result of `define`. An
+    /// unchanged disk that an earlier run has made stays.
     fn attach_all<T>(
         &self,
         pins: &Pins<'_>,
@@ -296,12 +300,15 @@ impl Restore<'_> {
         let mut missing = Vec::new();
         for target @ Destination { stored, layout, new } in targets {
             // After an error, `ensure_free` refuses a disk that exists.
-            let found =
-                new.source().unwrap_or_default().filter(|it| it.is_unchanged && it.state == *state);
+            let found = new
+                .source()
+                .unwrap_or_default()
+                .filter(|needed| needed.is_unchanged && needed.state == *state);
             let tree = self.backup.snapshot.tree.to_string();
-            let origin = found.and_then(|it| it.description).map(|it| it.origin);
-            let is_same = |it: &StoredDisk| it.tree == tree && it.path == stored.path;
-            if !matches!(origin, Some(Origin::Backup(it)) if is_same(&it)) {
+            let description = found.and_then(|needed| needed.description);
+            let origin = description.map(|description| description.origin);
+            let is_same = |source: &StoredDisk| source.tree == tree && source.path == stored.path;
+            if !matches!(origin, Some(Origin::Backup(source)) if is_same(&source)) {
                 new.ensure_free().context("nothing is overwritten")?;
                 // Otherwise its guest would hang much later.
                 layout.ensure_present(self.contents.index).with_context(|| stored.path.clone())?;
@@ -319,7 +326,9 @@ impl Restore<'_> {
                 serial: Some(stored.serial.clone()),
                 is_raw: stored.is_raw,
                 boot_trace: stored.boot_trace.clone(),
-                attributes: Vec::from_iter(lineage.map(|it| (LINEAGE_XATTR.into(), it.into()))),
+                attributes: Vec::from_iter(
+                    lineage.map(|lineage| (LINEAGE_XATTR.into(), lineage.into())),
+                ),
             };
             instant::create(new, &source, properties, || pins.remove(&source))?;
             if let Some(all) = stored.traits.as_ref().filter(|_| is_kept) {
@@ -346,7 +355,9 @@ impl Restore<'_> {
         // A daemon of 0.4.0 does not say of what kind its error for a missing file is.
         let history = if partial.exists()? { if_disk(partial.history())? } else { None };
         let earlier = history.and_then(|history| history.role?.peer);
-        if [true, !may_skip].into_iter().any(|it| earlier == self.role(stored, it).peer) {
+        // A restore that may skip ranges neither is resumed nor resumes another.
+        let was = |may_skip| earlier == self.role(stored, may_skip).peer;
+        if was(true) || may_skip && was(false) {
             partial.delete()?;
         }
         let lineage = role.peer.clone().unwrap_or_default().id;
@@ -372,7 +383,7 @@ impl Restore<'_> {
                 }
             }
             partial.set_identity(
-                Some(stored.serial.clone()).filter(|it| !it.is_empty()),
+                Some(stored.serial.clone()).filter(|serial| !serial.is_empty()),
                 stored.is_raw,
             )?;
             partial.set_boot_trace(&stored.boot_trace)?;

@@ -33,7 +33,7 @@ use crate::{damage, env_file, monitor, source, watch};
 const KEEP: &str = "LUNFS_KEEP";
 const EXAMPLE: &str = "LUNFS_KEEP='--keep-daily 14 --keep-monthly 12'";
 const LOCK_POLL: Duration = Duration::from_secs(10);
-/// On one command line.
+/// The most IDs on one command line.
 const IDS_MAX: usize = 1000;
 
 /// The options of a policy. Others could make restic remove something itself.
@@ -62,16 +62,17 @@ fn encoded(login: &[u8]) -> String {
 /// restic with these variables, also in the forms that its older versions need.
 fn command(Variables(all): &Variables) -> Command {
     let mut restic = Command::new("restic");
-    let others = std::env::vars_os().filter(|it| !env_file::is_known(&it.0.to_string_lossy()));
+    let others =
+        std::env::vars_os().filter(|(name, _)| !env_file::is_known(&name.to_string_lossy()));
     restic.env_clear().envs(others).envs(all);
     for (name, flag) in [("RESTIC_CACERT", "cacert"), ("RESTIC_TLS_CLIENT_CERT", "tls-client-cert")]
     {
         restic.args(all.get(name).map(|path| format!("--{flag}={path}")));
     }
     if let Some((scheme, rest)) =
-        all[REPOSITORY].split_once("://").filter(|it| it.0.starts_with("rest:"))
+        all[REPOSITORY].split_once("://").filter(|(scheme, _)| scheme.starts_with("rest:"))
     {
-        let of = |name| all.get(name).map_or(String::new(), |it| it.replace('%', "%25"));
+        let of = |name| all.get(name).map_or(String::new(), |value| value.replace('%', "%25"));
         let apart = format!("{}:{}", of("RESTIC_REST_USERNAME"), of("RESTIC_REST_PASSWORD"));
         let (login, place) = rest.rsplit_once('@').unwrap_or((&apart, rest));
         if login != ":" {
@@ -83,7 +84,7 @@ fn command(Variables(all): &Variables) -> Command {
 
 /// Returns its output. Waits while backups have the repository locked.
 fn restic(settings: &Settings, verb: &[&str], more: &[String]) -> Result<Vec<u8>> {
-    let (began, patience) = (Instant::now(), settings.options.retry_lock);
+    let began = Instant::now();
     loop {
         let mut restic = command(&settings.variables()?);
         // An orphaned restic would go on deleting, or leave its exclusive lock.
@@ -94,9 +95,12 @@ fn restic(settings: &Settings, verb: &[&str], more: &[String]) -> Result<Vec<u8>
         }
         // It may quote a location with its login.
         let said = String::from_utf8_lossy(&output.stderr);
-        let words = said.split_whitespace().map(|it| it.rsplit_once('@').map_or(it, |it| it.1));
+        let words = said
+            .split_whitespace()
+            .map(|word| word.rsplit_once('@').map_or(word, |(_, host)| host));
         let said = Vec::from_iter(words.take(80)).join(" ");
-        let waits = said.contains("already locked") && began.elapsed() < patience;
+        let waits =
+            said.contains("already locked") && began.elapsed() < settings.options.retry_lock;
         ensure!(waits, "`restic {}` has failed: {said}", verb[0]);
         (began.elapsed() < LOCK_POLL).then(|| errln!("waiting: {said}"));
         std::thread::sleep(LOCK_POLL);
@@ -119,7 +123,8 @@ fn expired<'a>(
         id: Id,
     }
 
-    let text = settings.variables()?.0.remove(KEEP);
+    let Variables(mut variables) = settings.variables()?;
+    let text = variables.remove(KEEP);
     let mut options = text.as_deref().and_then(policy).with_context(|| {
         format!("this needs a policy with counts or times, such as {EXAMPLE} in {FILE}")
     })?;
@@ -134,16 +139,18 @@ fn expired<'a>(
     let output = restic(settings, &verb, &options)?;
     let groups = serde_json::Deserializer::from_slice(&output).into_iter().next().transpose();
     let groups: Option<Vec<Group>> = groups.context("restic has printed no JSON")?.flatten();
-    let named = groups.into_iter().flatten().filter_map(|it| it.remove).flatten();
-    let ids = BTreeSet::from_iter(named.map(|it| it.id));
+    let named = groups.into_iter().flatten().filter_map(|group| group.remove).flatten();
+    let ids = BTreeSet::from_iter(named.map(|snapshot| snapshot.id));
     let series = catalogue.of(&last.name, last.series.as_deref());
-    let is_regular = |it: &Backup| it.series == last.series && it.is_regular();
-    let older =
-        series.into_iter().skip_while(|it| !is_regular(it) || !damage::is_sound(it, index)).skip(1);
+    let is_regular = |backup: &Backup| backup.series == last.series && backup.is_regular();
+    let older = series
+        .into_iter()
+        .skip_while(|backup| !is_regular(backup) || !damage::is_sound(backup, index))
+        .skip(1);
     // restic may prefer the twin that it has cut.
-    let kept = catalogue.backups.iter().filter(|it| !ids.contains(&it.id));
-    let ids = &ids - &kept.filter_map(|it| it.snapshot.original).collect();
-    Ok(older.filter(|it| it.pin().is_none() && ids.contains(&it.id)).collect())
+    let kept = catalogue.backups.iter().filter(|backup| !ids.contains(&backup.id));
+    let ids = &ids - &kept.filter_map(|backup| backup.snapshot.original).collect();
+    Ok(older.filter(|backup| backup.pin().is_none() && ids.contains(&backup.id)).collect())
 }
 
 /// Why the newest backups of the disk at this path may have damaged data.
@@ -225,16 +232,17 @@ fn remove(
     all: &[Backup],
 ) -> Result<()> {
     assert_removable(catalogue, all);
-    let ids = Vec::from_iter(all.iter().map(|it| it.id.to_string()));
+    let ids = Vec::from_iter(all.iter().map(|backup| backup.id.to_string()));
     ensure!(rustix::process::geteuid().is_root(), "only root can see which backups disks need");
     ensure!(watch::one(settings, repository, false), "not all archived disks are known to be safe");
+    // With a new index: the watch may just have found damage.
     let packs = settings.locked(repository, |_| damage::packs(repository))?;
     ensure!(packs.is_empty(), damage::advice(&packs));
     ids.chunks(IDS_MAX).try_for_each(|ids| restic(settings, &["forget"], ids).map(drop))?;
     // Some versions exit with 0 when a server refuses.
-    let left =
-        Catalogue::load(repository)?.backups.iter().any(|it| ids.contains(&it.id.to_string()));
-    ensure!(!left, "the server refuses to delete");
+    let left = Catalogue::load(repository)?.backups;
+    let is_refused = left.iter().any(|backup| ids.contains(&backup.id.to_string()));
+    ensure!(!is_refused, "the server refuses to delete");
     list(settings, all, "is");
     damage::clear_removed(all);
     // The wait for the lock may have been long, and another `forget` may have had it.
@@ -251,37 +259,40 @@ fn apply(
     is_dry: bool,
 ) -> Result<Vec<Backup>> {
     let repository = &settings.open()?;
-    let (catalogue, mut all) = (&Catalogue::load(repository)?, Vec::new());
+    let catalogue = &Catalogue::load(repository)?;
     ensure!(catalogue.unread == 0, "a snapshot cannot be read");
     let index = settings.reading(repository, is_dry, |_| damage::index(repository))?;
+    let mut all = Vec::new();
     for last in select(catalogue)? {
         all.extend(expired(settings, catalogue, &index, last)?.into_iter().cloned());
     }
     drop(index);
-    all.sort_by_key(|it| (it.time, it.id));
-    all.dedup_by_key(|it| it.id);
+    all.sort_by_key(|backup| (backup.time, backup.id));
+    all.dedup_by_key(|backup| backup.id);
     if is_dry {
         list(settings, &all, "would be");
     } else {
-        let has_failed = monitor::findings()?.iter().any(|it| it.code == Code::RetentionFailed);
+        let has_failed =
+            monitor::findings()?.iter().any(|finding| finding.code == Code::RetentionFailed);
         if has_failed || !all.is_empty() {
             remove(settings, repository, catalogue, &all)?;
         }
-        monitor::report(|it| it.code == Code::RetentionFailed, []);
+        monitor::report(|finding| finding.code == Code::RetentionFailed, []);
     }
     Ok(all)
 }
 
 /// Applies the policy, if there is one, to the series of new backups. A failure shows in `status`.
 pub fn after(settings: &Settings, new: &[Id]) -> Result<()> {
-    if !settings.variables()?.0.contains_key(KEEP) {
-        monitor::report(|it| it.code == Code::RetentionFailed, []);
+    let Variables(variables) = settings.variables()?;
+    if !variables.contains_key(KEEP) {
+        monitor::report(|finding| finding.code == Code::RetentionFailed, []);
         return Ok(());
     }
     background::ensure_not_cancelled()?;
     let applied = apply(
         settings,
-        |all| Ok(all.backups.iter().filter(|it| new.contains(&it.id)).collect()),
+        |all| Ok(all.backups.iter().filter(|backup| new.contains(&backup.id)).collect()),
         false,
     );
     applied.map(drop).context("old backups still take space").inspect_err(|why| {
@@ -301,7 +312,7 @@ pub fn run(settings: &Settings, Prune { names, dry_run }: &Prune) -> Result<()> 
             if names.is_empty() {
                 Ok(all.lasts())
             } else {
-                names.iter().map(|it| named(all, it)).collect()
+                names.iter().map(|name| named(all, name)).collect()
             }
         },
         *dry_run,
@@ -318,7 +329,7 @@ mod tests {
 
     use super::{encoded, examine_snapshots, policy};
 
-    /// A timeout passed for "not damaged", and the last backups with the right data were removed.
+    /// A timeout passed for "not damaged", so the last backups with the right data could go.
     #[test]
     fn a_disk_whose_history_cannot_be_read_keeps_its_backups() {
         let reply = |kind| HostError::of_daemon(Failure::new(kind, ""));

@@ -29,7 +29,7 @@ impl Settings {
         self.connect(Repository::create)
     }
 
-    /// Opens it.
+    /// Opens the repository.
     pub fn open(&self) -> Result<Repository> {
         self.connect(Repository::open)
     }
@@ -43,7 +43,8 @@ impl Settings {
         lock::shared(repository, self.options.retry_lock, work)
     }
 
-    /// The same for a reader, which also does without, as on a full or read-only repository.
+    /// Runs `work` under a shared lock, or with `no_lock` without one, as a full or read-only
+    /// repository requires.
     pub fn reading<T>(
         &self,
         repository: &Repository,
@@ -62,7 +63,7 @@ impl Settings {
         if let Some(known) = self.variables.get() {
             return Ok(known.clone());
         }
-        let is_public = |it: &String| !(it.contains("://") && it.contains('@'));
+        let is_public = |location: &String| !(location.contains("://") && location.contains('@'));
         ensure!(
             self.options.repo.iter().all(is_public),
             "all users can read a command line: put this location into RESTIC_REPOSITORY"
@@ -71,7 +72,7 @@ impl Settings {
             (REPOSITORY.into(), self.options.repo.clone()),
             (
                 format!("{PASSWORD}_FILE"),
-                self.options.password_file.as_ref().map(|it| it.to_string_lossy().into()),
+                self.options.password_file.as_ref().map(|path| path.to_string_lossy().into()),
             ),
         ];
         let given =

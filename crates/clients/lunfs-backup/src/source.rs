@@ -47,7 +47,7 @@ pub struct Domain {
     pub name: String,
     /// Its definition.
     pub xml: String,
-    /// How that names each disk, which may be through a link.
+    /// How the definition names each disk, which may be through a link.
     pub files: Vec<Stored>,
     /// The path and the contents of its UEFI variables.
     pub nvram: Option<(String, Vec<u8>)>,
@@ -68,7 +68,8 @@ pub fn absolute(path: &str) -> String {
     if let Some(Ok((_, name))) = path.is_symlink().then(|| series::find(&path)) {
         return name;
     }
-    let resolve = |it: &Path| Some(it.canonicalize().ok()?.join(path.strip_prefix(it).ok()?));
+    let resolve =
+        |start: &Path| Some(start.canonicalize().ok()?.join(path.strip_prefix(start).ok()?));
     encode(path.ancestors().find_map(resolve).unwrap_or_default().components().as_path())
 }
 
@@ -101,8 +102,10 @@ pub fn if_disk<T>(reply: Result<T>) -> Result<Option<T>> {
 
 /// The identity of the volume on which a path is or would be.
 pub fn volume_at(path: &str) -> Option<String> {
-    let path = Some(PathBuf::from(decode(path))).filter(|it| it.is_absolute())?;
-    volume_of(&control::file_to_change(path.ancestors().find(|it| it.is_dir())?).ok()?.0).ok()
+    let path = Some(PathBuf::from(decode(path))).filter(|path| path.is_absolute())?;
+    let dir = path.ancestors().find(|ancestor| ancestor.is_dir())?;
+    let (mount, _) = control::file_to_change(dir).ok()?;
+    volume_of(&mount).ok()
 }
 
 /// The identity of the volume or the domain that has a backup's name now. `None` also after an
@@ -182,7 +185,7 @@ fn disk_of(layer: &Layer<'_>) -> Result<Option<(Disk, Stored)>> {
         named.pooled = Some((pool.into(), volume.into()));
     }
     let find = || {
-        let backing = child(disk, "backingStore").and_then(|it| child(it, "source"));
+        let backing = child(disk, "backingStore").and_then(|store| child(store, "source"));
         ensure!(backing.is_none(), "it has a backing file");
         let (found, path) = series::find(&file_of(layer)?)?;
         found.history().map(|_| Some((found, Stored { path, ..named })))
@@ -194,7 +197,7 @@ fn disk_of(layer: &Layer<'_>) -> Result<Option<(Disk, Stored)>> {
 
 /// The path and the contents of the UEFI variables. A domain that has never run has none.
 fn nvram_of(xml: &Xml<'_>, is_running: bool) -> Result<Option<(String, Vec<u8>)>> {
-    let Some(layer) = xml.layers().find(|it| it.node.has_tag_name("nvram")) else {
+    let Some(layer) = xml.layers().find(|layer| layer.node.has_tag_name("nvram")) else {
         return Ok(None);
     };
     let file = match file_of(&layer).map(|path| (series::real(&path), path)) {
@@ -214,7 +217,7 @@ impl Source {
     /// Disks of one mount.
     pub fn of_disks(paths: &[PathBuf]) -> Result<Source> {
         let (disks, paths): (Vec<_>, _) =
-            paths.iter().map(|it| series::find(it)).collect::<Result<_>>()?;
+            paths.iter().map(|path| series::find(path)).collect::<Result<_>>()?;
         let is_together = disks.iter().all(|disk| disk.mount.device == disks[0].mount.device);
         ensure!(
             is_together,
@@ -229,15 +232,18 @@ impl Source {
         let options =
             ["dumpxml", "--inactive", "--security-info", "--migratable", "--domain", name];
         let (live, xml) = (Xml::parse(&live)?, virsh::run(&options, "")?);
-        let found = live.layers().filter(Layer::is_disk).filter_map(|it| disk_of(&it).transpose());
+        let found =
+            live.layers().filter(Layer::is_disk).filter_map(|layer| disk_of(&layer).transpose());
         let mut found: Vec<_> = found.collect::<Result<_>>()?;
-        // Those that it gets at its next start.
-        let is_new =
-            |it: &Layer<'_>| it.is_disk() && live.layers().all(|old| old.target() != it.target());
+        // The disks that the domain gets at its next start.
+        let is_new = |layer: &Layer<'_>| {
+            layer.is_disk() && live.layers().all(|old| old.target() != layer.target())
+        };
         for layer in Xml::parse(&xml)?.layers().filter(is_new) {
             let new = disk_of(&layer).inspect_err(|why| errln!("{name}: {why:#}")).ok();
-            let new =
-                new.flatten().filter(|new| found.iter().all(|it| it.0.shown() != new.0.shown()));
+            let new = new
+                .flatten()
+                .filter(|(new, _)| found.iter().all(|(old, _)| old.shown() != new.shown()));
             found.extend(new);
         }
         let (disks, files): (Vec<_>, Vec<_>) = found.into_iter().unzip();
@@ -252,13 +258,13 @@ impl Source {
             is_running,
             has_agent: live.has_agent(),
         };
-        let paths = domain.files.iter().map(|it| it.path.clone()).collect();
+        let paths = domain.files.iter().map(|file| file.path.clone()).collect();
         Ok(Source { disks, paths, domain: Some(domain) })
     }
 
     /// The identity of its domain, or else of its volume.
     pub fn owner(&self) -> Result<String> {
-        let uuid = self.domain.as_ref().and_then(|it| it.uuid.clone());
+        let uuid = self.domain.as_ref().and_then(|domain| domain.uuid.clone());
         let owner = if uuid.is_some() { uuid } else { series::owner(&self.paths[0])? };
         let owner = owner.or_else(|| volume_at(&self.paths[0]));
         owner.map_or_else(|| volume_of(&self.disks[0].mount), Ok)
@@ -269,14 +275,16 @@ impl Source {
         let mut mounts: BTreeMap<_, Vec<&Disk>> = BTreeMap::new();
         disks.iter().for_each(|disk| mounts.entry(disk.mount.device).or_default().push(disk));
         let running = self.domain.as_ref().filter(|domain| domain.is_running);
-        let frozen =
-            running.filter(|it| it.has_agent).map(|it| Still::new(it, "domfsfreeze", "domfsthaw"));
+        let frozen = running
+            .filter(|domain| domain.has_agent)
+            .map(|domain| GuestPause::new(domain, "domfsfreeze", "domfsthaw"));
         let frozen = frozen.and_then(|frozen| {
             frozen.inspect_err(|why| errln!("the backup is as after a power loss: {why:#}")).ok()
         });
         // Two volumes have no common instant, unless the guest stands still.
-        let paused =
-            running.filter(|_| mounts.len() > 1).map(|it| Still::new(it, "suspend", "resume"));
+        let paused = running
+            .filter(|_| mounts.len() > 1)
+            .map(|domain| GuestPause::new(domain, "suspend", "resume"));
         let paused = paused.transpose()?;
         for disks in mounts.values() {
             let all =
@@ -284,41 +292,46 @@ impl Source {
             disks[0].call(request::CreateSnapshots { all: all.collect() })?;
         }
         let is_frozen = frozen.is_some();
-        [paused, frozen].into_iter().flatten().try_for_each(Still::end).map(|()| is_frozen)
+        [paused, frozen].into_iter().flatten().try_for_each(GuestPause::end).map(|()| is_frozen)
     }
 }
 
 /// Keeps a guest frozen or paused until it is dropped, or this process dies.
-struct Still(Child, String);
+struct GuestPause {
+    /// Runs [`RELEASE`].
+    shell: Child,
+    /// The command that it runs then, for messages.
+    release: String,
+}
 
-impl Still {
-    fn new(domain: &Domain, begin: &str, end: &str) -> Result<Still> {
+impl GuestPause {
+    fn new(domain: &Domain, begin: &str, end: &str) -> Result<GuestPause> {
         let mut shell = Command::new("sh");
         shell.args(["-c", RELEASE, end, &domain.name]).process_group(0);
         let mut child = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         // It ignores signals by then.
         std::io::Read::read_exact(child.stdout.as_mut().context("stdout is piped")?, &mut [0])?;
-        let still = Still(child, format!("virsh {end} {}", domain.name));
-        virsh::run(&[begin, "--domain", &domain.name], "").map(|_| still)
+        let pause = GuestPause { shell: child, release: format!("virsh {end} {}", domain.name) };
+        virsh::run(&[begin, "--domain", &domain.name], "").map(|_| pause)
     }
 
     fn end(mut self) -> Result<()> {
-        ensure!(self.0.wait()?.success(), "the guest may hang: `{}` has failed", self.1);
+        ensure!(self.shell.wait()?.success(), "the guest may hang: `{}` has failed", self.release);
         Ok(())
     }
 }
 
-impl Drop for Still {
+impl Drop for GuestPause {
     fn drop(&mut self) {
         // It has printed its own errors.
-        drop(self.0.wait());
+        drop(self.shell.wait());
     }
 }
 
 /// Whether a repository is a directory on the volume of a disk, and would be lost with it. If it
 /// is, only that volume can fail to answer, which the work on the disk then reports.
 pub fn shares_volume(location: &str, disk: &Disk) -> bool {
-    volume_at(location).is_some_and(|it| volume_of(&disk.mount).is_ok_and(|own| own == it))
+    volume_at(location).is_some_and(|volume| volume_of(&disk.mount).is_ok_and(|own| own == volume))
 }
 
 #[cfg(test)]

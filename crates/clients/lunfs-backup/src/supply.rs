@@ -34,11 +34,13 @@ struct Chunks<'a> {
 impl Chunks<'_> {
     fn shared(&self, id: Id) -> Chunk {
         let mut recent = locked(&self.recent);
-        let known = recent.iter().find(|(other, _)| *other == id).map(|(_, it)| Arc::clone(it));
+        let known =
+            recent.iter().find(|(other, _)| *other == id).map(|(_, chunk)| Arc::clone(chunk));
         known.unwrap_or_else(|| {
             recent.truncate(CHUNKS_MAX - 1);
-            recent.push_front((id, Chunk::default()));
-            Arc::clone(&recent[0].1)
+            let chunk = Chunk::default();
+            recent.push_front((id, Arc::clone(&chunk)));
+            chunk
         })
     }
 }

@@ -21,13 +21,13 @@ use crate::env_file::{self, Parsed};
 
 /// Variables, for the timer and for commands.
 pub const FILE: &str = "/etc/lunfs/backup.env";
-/// Further files like that, one for each repository.
+/// Further files like [`FILE`], one for each repository.
 const MORE: &str = "/etc/lunfs/sources.d";
 /// The location.
 pub const REPOSITORY: &str = "RESTIC_REPOSITORY";
 /// The password.
 pub const PASSWORD: &str = "RESTIC_PASSWORD";
-/// What 0.4.0 has taken for it, and may have created the repository with.
+/// What 0.4.0 has taken for the password, and may have created the repository with.
 const FORMER: &str = "RESTIC_PASSWORD_FORMER";
 /// For one attempt at a request, which a guest may wait for.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,7 +49,7 @@ fn parsed(path: &Path) -> Result<Parsed> {
 
 impl From<Parsed> for Variables {
     fn from(Parsed { mut values, mut literals, .. }: Parsed) -> Variables {
-        values.extend(literals.remove(PASSWORD).map(|it| (FORMER.into(), it)));
+        values.extend(literals.remove(PASSWORD).map(|literal| (FORMER.into(), literal)));
         Variables(values)
     }
 }
@@ -78,14 +78,14 @@ impl Variables {
     }
 
     /// Any form of a setting here precedes all in `others`.
-    fn before(mut self, mut others: Variables) -> Variables {
+    fn before(mut self, Variables(mut others): Variables) -> Variables {
         for name in [REPOSITORY, PASSWORD] {
             if self.0.keys().any(|form| form.starts_with(name)) {
-                others.0.retain(|form, _| !form.starts_with(name));
+                others.retain(|form, _| !form.starts_with(name));
             }
         }
-        others.0.append(&mut self.0);
-        others
+        others.append(&mut self.0);
+        Variables(others)
     }
 
     /// Fetches location and password, and makes a directory absolute.
@@ -98,13 +98,13 @@ impl Variables {
                 let text = env_file::text(&bytes).with_context(|| format!("{path} is no text"))?;
                 all.insert(name.into(), text.trim().into());
                 let former = String::from_utf8(bytes).ok().filter(|_| name == PASSWORD);
-                all.extend(former.map(|it| (FORMER.into(), it.trim().into())));
+                all.extend(former.map(|former| (FORMER.into(), former.trim().into())));
             }
         }
         if let Some(line) = all.remove("RESTIC_PASSWORD_COMMAND") {
             let password = output_of(&line).context("RESTIC_PASSWORD_COMMAND has failed")?;
             let former = all.insert(PASSWORD.into(), password);
-            all.extend(former.map(|it| (FORMER.into(), it)));
+            all.extend(former.map(|former| (FORMER.into(), former)));
         }
         for name in [REPOSITORY, PASSWORD] {
             ensure!(all.contains_key(name), "set {name} or {name}_FILE, as in {FILE}");
@@ -122,9 +122,10 @@ impl Variables {
         self.connect(Repository::open, TIMEOUT)
     }
 
-    /// Opens or creates it.
+    /// Opens or creates the repository.
     pub fn connect(&self, open: Open, timeout: Duration) -> Result<Repository> {
-        let (variable, password) = (|name: &str| self.0.get(name).cloned(), &self.0[PASSWORD]);
+        let variable = |name: &str| self.0.get(name).cloned();
+        let password = &self.0[PASSWORD];
         ensure!(!password.is_empty(), "the password is empty");
         let access = Access { variable: &variable, timeout, notify: |line| errln!("{line}") };
         let open = |password: &String| open(&self.0[REPOSITORY], access, password.as_bytes());
@@ -172,22 +173,25 @@ pub fn configured(location: &str) -> Vec<Result<Variables>> {
             .with_context(|| file.display().to_string())
     };
     let mut all: Vec<_> = files.iter().map(read).chain(unlisted).collect();
-    all.sort_by_key(|it| !it.as_ref().is_ok_and(|it| it.0[REPOSITORY] == location));
+    let is_there = |Variables(values): &Variables| values[REPOSITORY] == location;
+    all.sort_by_key(|loaded| !loaded.as_ref().is_ok_and(is_there));
     all
 }
 
 /// Whether the files of this machine are seen to lead to a repository now.
 pub fn is_configured(repository: &Repository) -> bool {
     let mut all = configured(&repository.shown).into_iter().flatten();
-    all.any(|it| it.open().is_ok_and(|it| it.config.id == repository.config.id))
+    all.any(|variables| {
+        variables.open().is_ok_and(|opened| opened.config.id == repository.config.id)
+    })
 }
 
-/// A blob from any other repository in those files. They are opened at the first call.
+/// A blob from any other repository in this machine's files. They are opened at the first call.
 pub fn elsewhere(own: &Repository, kind: BlobKind, id: Id) -> Option<Vec<u8>> {
     type Other = (Repository, OnceLock<Option<Index<'static>>>);
     static ALL: LazyLock<Vec<Other>> = LazyLock::new(|| {
-        let open = configured("").into_iter().flat_map(|it| it?.open());
-        open.map(|it| (it, OnceLock::new())).collect()
+        let open = configured("").into_iter().flat_map(|variables| variables?.open());
+        open.map(|other| (other, OnceLock::new())).collect()
     });
     ALL.iter().filter(|(other, _)| other.shown != own.shown).find_map(|(other, index)| {
         index.get_or_init(|| Index::load(other).ok()).as_ref()?.read(kind, id).ok()

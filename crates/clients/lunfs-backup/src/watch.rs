@@ -41,7 +41,7 @@ struct User {
     path: PathBuf,
     mountpoint: String,
     stored: StoredDisk,
-    /// That of the source, if the disk still has it.
+    /// The size of the source, if the disk is unchanged.
     size: Option<u64>,
 }
 
@@ -51,7 +51,7 @@ impl User {
         let size = disk.handle()?.metadata()?.len();
         let Some(needed) = disk.source()? else { return Ok(None) };
         let size = needed.is_unchanged.then_some(size);
-        Ok(match needed.description.map(|it| it.origin) {
+        Ok(match needed.description.map(|description| description.origin) {
             Some(Origin::Backup(stored)) => Some(User {
                 path: path.into(),
                 mountpoint: encode(&disk.mount.point),
@@ -64,7 +64,7 @@ impl User {
 
     /// Whether it has been recalled since it was found. One that is gone may have been renamed.
     fn has_left(&self) -> bool {
-        User::at(&self.path).is_ok_and(|it| it.is_none())
+        User::at(&self.path).is_ok_and(|user| user.is_none())
     }
 
     fn is_whole(&self, layout: &Layout) -> bool {
@@ -88,9 +88,9 @@ impl User {
         let layout = pin::layout(index, &self.stored)?;
         ensure!(self.is_whole(&layout), "restic has cut lost chunks out of it");
         layout.ensure_present(index)?;
-        let data = Vec::from_iter(layout.data());
-        let mut samples = (0..SAMPLES.min(data.len())).map(|_| usize::from_le_bytes(random()));
-        samples.try_for_each(|at| index.read(BlobKind::Data, data[at % data.len()].1).map(drop))
+        let ids = Vec::from_iter(layout.data().map(|(_, id)| id));
+        let mut samples = (0..SAMPLES.min(ids.len())).map(|_| usize::from_le_bytes(random()));
+        samples.try_for_each(|at| index.read(BlobKind::Data, ids[at % ids.len()]).map(drop))
     }
 
     /// Renews its pin if that is lost.
@@ -102,9 +102,10 @@ impl User {
     ) -> Option<Finding> {
         let User { path, stored, .. } = self;
         // One that was made without a lock gets its pin when its backup is forgotten.
-        let is_it = |it: &Backup| it.snapshot.tree.to_string() == stored.tree;
-        let keeps = |pin| pin::pinned(index, pin, stored).is_ok_and(|it| self.is_whole(&it));
-        if stored.pin.is_none() && catalogue.backups.iter().any(is_it)
+        let has_tree = |backup: &Backup| backup.snapshot.tree.to_string() == stored.tree;
+        let keeps =
+            |pin| pin::pinned(index, pin, stored).is_ok_and(|layout| self.is_whole(&layout));
+        if stored.pin.is_none() && catalogue.backups.iter().any(has_tree)
             || pin::pins_of(catalogue, stored).into_iter().any(keeps)
             || self.has_left()
         {
@@ -132,7 +133,7 @@ struct Watch<'a> {
     users: Vec<User>,
     /// The volumes whose disks are all known.
     volumes: BTreeSet<String>,
-    /// Their mounts.
+    /// The mount points that were searched completely.
     points: BTreeSet<String>,
     findings: Vec<Finding>,
 }
@@ -143,7 +144,8 @@ impl<'a> Watch<'a> {
         let (users, volumes, points, findings) = Default::default();
         let mut watch = Watch { settings, no_lock, users, volumes, points, findings };
         // Only root learns of sources.
-        let is_searched = |it: &&Mount| !it.is_read_only() && rustix::process::geteuid().is_root();
+        let is_searched =
+            |mount: &&Mount| !mount.is_read_only() && rustix::process::geteuid().is_root();
         for mount in control::lunfs_mounts()?.iter().filter(is_searched) {
             let (point, before) = (encode(&mount.point), watch.users.len());
             let (what, delay) = match watch.search(mount) {
@@ -174,18 +176,15 @@ impl<'a> Watch<'a> {
         let (mut next, mut results) = (Some(0), Vec::new());
         while let Some(after) = next {
             let batch = call(mount, request::Disks { path: encode(dir), after, space: false })?;
-            for disk in batch
-                .disks
-                .iter()
-                .filter(|it| it.usage.as_ref().is_none_or(|it| it.source_state.is_some()))
-            {
+            for disk in &batch.disks {
+                if disk.usage.as_ref().is_some_and(|usage| usage.source_state.is_none()) {
+                    continue;
+                }
                 let path = dir.join(decode(&disk.path));
-                results.push((
-                    User::at(&mount.point.join(&path)).map(|it| self.users.extend(it)),
-                    path,
-                ));
+                let found = User::at(&mount.point.join(&path));
+                results.push((found.map(|user| self.users.extend(user)), path));
             }
-            for path in batch.directories.iter().flatten().map(|it| dir.join(decode(it))) {
+            for path in batch.directories.iter().flatten().map(|name| dir.join(decode(name))) {
                 results.push((self.walk(mount, &path), path));
             }
             next = batch.next;
@@ -196,7 +195,7 @@ impl<'a> Watch<'a> {
 
     /// Examines the pins of a repository, and the disks whose records have this ID for it.
     fn examine(&self, repository: &Repository, id: &str) -> Result<Vec<Finding>> {
-        let users = Vec::from_iter(self.users.iter().filter(|it| it.stored.repository == id));
+        let users = Vec::from_iter(self.users.iter().filter(|user| user.stored.repository == id));
         let work = |lock: Option<&Held<'_>>| {
             let catalogue = &Catalogue::load(repository)?;
             damage::review(repository, catalogue)?;
@@ -221,16 +220,16 @@ impl<'a> Watch<'a> {
 
     fn unused(&self, repository: &Repository, catalogue: &Catalogue) -> Vec<Finding> {
         let is_unused = |pin: &&Backup| {
-            let volume =
-                pin.tag(pin::VOLUME).map(Into::into).or_else(|| source::volume_at(pin.pin()?.0));
-            volume.is_some_and(|it| self.volumes.contains(&it))
+            let of_path = || pin.pin().and_then(|(path, _)| source::volume_at(path));
+            let volume = pin.tag(pin::VOLUME).map(Into::into).or_else(of_path);
+            volume.is_some_and(|volume| self.volumes.contains(&volume))
                 && !self.users.iter().any(|user| pin::is_of(pin, &user.stored))
         };
         // `conclude` reports this error.
         let before = monitor::findings().unwrap_or_default();
         let dated = |new: Finding| {
-            let seen = before.iter().find(|it| it.code == new.code && it.name == new.name);
-            Finding { due_ms: seen.map_or(new.due_ms + UNUSED_MS, |it| it.due_ms), ..new }
+            let seen = before.iter().find(|old| old.code == new.code && old.name == new.name);
+            Finding { due_ms: seen.map_or(new.due_ms + UNUSED_MS, |seen| seen.due_ms), ..new }
         };
         catalogue
             .pins
@@ -245,38 +244,38 @@ impl<'a> Watch<'a> {
         let (id, mut found) = (&stored.repository, Vec::new());
         let mut attempt = |takes_copy: bool| {
             pin::with_repository(stored, |repository| {
-                let is_it = repository.config.id.to_string() == *id;
+                let is_original = repository.config.id.to_string() == *id;
                 ensure!(
-                    is_it != takes_copy,
+                    is_original != takes_copy,
                     "this machine does not know it: {}",
                     variables::advice()
                 );
                 found = self.examine(repository, id)?;
-                ensure!(is_it || !found.iter().any(Finding::is_critical), "it is no copy");
+                ensure!(is_original || !found.iter().any(Finding::is_critical), "it is no copy");
                 Ok(())
             })
         };
         let result = attempt(false).or_else(|why| attempt(true).or(Err(why)));
-        let users = self.users.iter().filter(|it| it.stored.repository == *id);
-        result.map_or_else(|why| users.map(|it| it.unreadable(&why)).collect(), |()| found)
+        let users = self.users.iter().filter(|user| user.stored.repository == *id);
+        result.map_or_else(|why| users.map(|user| user.unreadable(&why)).collect(), |()| found)
     }
 
     /// Replaces the earlier findings about one repository, or all. Returns those that count.
     fn conclude(self, only: Option<&str>) -> Result<Vec<Finding>> {
-        let is_outdated = |it: &Finding| match it.code {
+        let is_outdated = |old: &Finding| match old.code {
             Code::Damaged | Code::RetentionFailed => false,
-            Code::PinRenewed => it.due_ms + DAY_MS < now_ms(),
-            _ if it.is_critical() && !self.points.contains(&it.mountpoint) => false,
-            _ => only.is_none_or(|id| it.repository == id),
+            Code::PinRenewed => old.due_ms + DAY_MS < now_ms(),
+            _ if old.is_critical() && !self.points.contains(&old.mountpoint) => false,
+            _ => only.is_none_or(|id| old.repository == id),
         };
         let mut all = self.findings;
         monitor::report(is_outdated, all.clone());
-        all.retain(|it| it.due_ms <= now_ms());
+        all.retain(|finding| finding.due_ms <= now_ms());
         let print = |finding: &Finding| errln!("{}; {}", finding.what, finding.advice);
         all.iter().for_each(print);
         let mut unseen = monitor::findings()?;
-        unseen.retain(|it| {
-            it.is_critical() && only.is_none_or(|id| it.repository == id) && !all.contains(it)
+        unseen.retain(|old| {
+            old.is_critical() && only.is_none_or(|id| old.repository == id) && !all.contains(old)
         });
         let advice = format!("mount its volume, or if that is gone, delete {FINDINGS}");
         for finding in unseen {
@@ -292,12 +291,12 @@ impl<'a> Watch<'a> {
 pub fn one(settings: &Settings, repository: &Repository, no_lock: bool) -> bool {
     let id = repository.config.id.to_string();
     let all = Watch::new(settings, no_lock).and_then(|mut watch| {
-        let is_listed = watch.findings.iter().all(|it| it.due_ms > now_ms());
+        let is_listed = watch.findings.iter().all(|finding| finding.due_ms > now_ms());
         // This does not stand in for the timer. `conclude` reports an unreadable list.
         let before = monitor::findings().unwrap_or_default();
         let is_known =
-            |new: &Finding| before.iter().any(|it| it.code == new.code && it.name == new.name);
-        watch.findings.retain(|it| !is_listed || !is_known(it));
+            |new: &Finding| before.iter().any(|old| old.code == new.code && old.name == new.name);
+        watch.findings.retain(|new| !is_listed || !is_known(new));
         watch.findings.extend(watch.examine(repository, &id)?);
         Ok(!watch.conclude(Some(&id))?.iter().any(Finding::is_critical) && is_listed)
     });
@@ -307,11 +306,12 @@ pub fn one(settings: &Settings, repository: &Repository, no_lock: bool) -> bool 
 /// Examines all repositories that this machine or its disks name.
 pub fn run(settings: &Settings) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "run this as root");
-    let (mut watch, mut ids) = (Watch::new(settings, false)?, BTreeSet::new());
-    let firsts = watch.users.iter().filter(|it| ids.insert(it.stored.repository.clone()));
-    let mut found = Vec::from_iter(firsts.flat_map(|it| watch.follow(&it.stored)));
+    let mut watch = Watch::new(settings, false)?;
+    let mut ids = BTreeSet::new();
+    let firsts = watch.users.iter().filter(|user| ids.insert(user.stored.repository.clone()));
+    let mut found = Vec::from_iter(firsts.flat_map(|user| watch.follow(&user.stored)));
     for variables in variables::configured("") {
-        let examined = variables.and_then(|it| it.open()).and_then(|repository| {
+        let examined = variables.and_then(|variables| variables.open()).and_then(|repository| {
             let id = repository.config.id.to_string();
             if ids.insert(id.clone()) { watch.examine(&repository, &id) } else { Ok(Vec::new()) }
         });
@@ -328,7 +328,7 @@ pub fn run(settings: &Settings) -> Result<()> {
     let (disks, findings) = (watch.users.len(), watch.conclude(None)?);
     let text = format!("{disks} disks need a backup; {} findings", findings.len());
     settings.print(&Watched { disks, findings: findings.clone() }, &text);
-    let is_bad = |it: &Finding| it.is_critical() || it.code == Code::Unchecked;
+    let is_bad = |finding: &Finding| finding.is_critical() || finding.code == Code::Unchecked;
     ensure!(!findings.iter().any(is_bad), "not all disks are known to be safe");
     Ok(())
 }
