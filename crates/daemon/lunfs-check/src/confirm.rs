@@ -25,7 +25,7 @@ pub(super) async fn confirm(
 ) -> Result<Vec<Finding>> {
     let is_error = |suspect: &&Suspect| suspect.finding.severity == Severity::Error;
     let relevant: BTreeSet<BlockNo> =
-        suspects.0.iter().filter(is_error).flat_map(Suspect::locks).copied().collect();
+        suspects.all.iter().filter(is_error).flat_map(Suspect::locks).copied().collect();
     let relevant: Vec<BlockNo> = relevant.into_iter().collect();
     let mut quiet = BTreeSet::new();
     for chunk in relevant.chunks(PARALLEL) {
@@ -37,7 +37,7 @@ pub(super) async fn confirm(
             }
         }
     }
-    Ok(suspects.0.into_iter().map(|suspect| suspect.into_finding(&quiet)).collect())
+    Ok(suspects.all.into_iter().map(|suspect| suspect.into_finding(&quiet)).collect())
 }
 
 /// Whether the protected blocks cannot have changed between the two reads of a lock.

@@ -203,7 +203,11 @@ pub(super) fn attributes(entries: &[Entry]) -> Faults {
 pub(super) fn deletions(xattrs: &[Entry]) -> BTreeSet<LayerRef> {
     let pieces = xattrs.iter().filter(|(key, _)| is_piece(key, Damage::XATTR));
     let value: Vec<u8> = pieces.flat_map(|(_, piece)| piece.to_vec()).collect();
-    Damage::decode_all(&value).iter().filter(|it| it.is_deleted).map(|it| it.object).collect()
+    Damage::decode_all(&value)
+        .iter()
+        .filter(|damage| damage.is_deleted)
+        .map(|damage| damage.object)
+        .collect()
 }
 
 /// Validates the access control lists among the extended attributes.

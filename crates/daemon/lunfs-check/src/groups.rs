@@ -113,7 +113,8 @@ impl Groups {
             let at = media.geometry.group_start(next);
             let pair = media.pair(at).await?;
             let header = Group::decode(&pair.protected, media.volume(), at.plus(1));
-            let versions = [pair.lock.map(|it| it.generation), header.map(|it| it.version)];
+            let versions =
+                [pair.lock.map(|lock| lock.generation), header.map(|header| header.version)];
             next += 1;
             if let Some(version) = versions.into_iter().flatten().max() {
                 end = next + UNINITIALISED_RUN;
@@ -332,8 +333,8 @@ impl Journal {
         let has_begun = newest.is_some() || user.is_some() || writer.is_some();
         Ok(Journal {
             slot: slot
-                .or(newest.map(|it| it.slot))
-                .or(writer.map(|it| it.slot))
+                .or(newest.map(|header| header.slot))
+                .or(writer.map(|writer| writer.slot))
                 .unwrap_or_default(),
             writer,
             start,
@@ -356,8 +357,12 @@ impl Journal {
 
     /// The last incarnation that used the journal, according to its header or records.
     pub fn incarnation(&self) -> Option<Incarnation> {
-        let header = self.newest.map(|it| Holder { slot: it.slot, incarnation: it.incarnation });
-        header.or(self.writer).filter(|it| it.slot == self.slot).map(|it| it.incarnation)
+        let header =
+            self.newest.map(|header| Holder { slot: header.slot, incarnation: header.incarnation });
+        header
+            .or(self.writer)
+            .filter(|writer| writer.slot == self.slot)
+            .map(|writer| writer.incarnation)
     }
 
     /// The lock of its orphan list.
@@ -448,8 +453,9 @@ async fn salvaged(
     headers: &Headers,
 ) -> Result<Option<JournalHeader>> {
     let bytes = whole_ring(media, start).await?;
-    let writers =
-        writers(media, start, &bytes).filter(|it| it.slot == slot).map(|it| it.incarnation);
+    let writers = writers(media, start, &bytes)
+        .filter(|writer| writer.slot == slot)
+        .map(|writer| writer.incarnation);
     let Some(incarnation) = user.or_else(|| writers.max()) else { return Ok(None) };
     let location = media.journal(start);
     let dead = Holder { slot, incarnation };

@@ -66,7 +66,10 @@ impl Layers {
 
     /// The length of each layer's backing chain.
     fn depths(&self) -> BTreeMap<BlockNo, u32> {
-        let below = |at: BlockNo| self.0.get(&at)?.stored.as_ref()?.0.below.map(|below| below.addr);
+        let below = |at: BlockNo| {
+            let (layer, _) = self.0.get(&at)?.stored.as_ref()?;
+            layer.below.map(|below| below.addr)
+        };
         let mut depths: BTreeMap<BlockNo, u32> = BTreeMap::new();
         for start in self.0.keys() {
             let mut path = vec![*start];

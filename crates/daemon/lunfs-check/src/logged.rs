@@ -161,17 +161,23 @@ impl Logged {
 
     /// Whether `value` is provably the last state of the block that `lock`, at `at`, protects.
     pub fn is_last(&self, at: BlockNo, lock: &Lock, value: Lvb) -> bool {
-        let image = self.images.get(&at.plus(1)).filter(|it| self.closed.contains(&it.series));
+        let image =
+            self.images.get(&at.plus(1)).filter(|image| self.closed.contains(&image.series));
         lock.mode == LockMode::Free && lock.lvb == value
-            || image.is_some_and(|it| (it.value, it.generation) == (value, lock.generation))
+            || image
+                .is_some_and(|image| (image.value, image.generation) == (value, lock.generation))
     }
 
     /// Whether the image of a node is the one that belongs to this state of its inode. Each change
     /// of a tree also changes its inode.
     pub fn belongs_to(&self, node: &Image, inode: Lvb) -> bool {
-        let same = |it: &Image| (it.series, it.generation) == (node.series, node.generation);
+        let same =
+            |image: &Image| (image.series, image.generation) == (node.series, node.generation);
         self.closed.contains(&node.series)
-            && self.images.get(&node.lock.plus(1)).is_some_and(|it| same(it) && it.value == inode)
+            && self
+                .images
+                .get(&node.lock.plus(1))
+                .is_some_and(|image| same(image) && image.value == inode)
     }
 }
 
@@ -183,9 +189,11 @@ impl Walk<'_, '_> {
         for batch in used.collect::<Vec<_>>().chunks(PARALLEL) {
             let reads = join_all(batch.iter().map(|(at, _)| self.media.blocks(**at, 1))).await;
             for ((at, image), bytes) in batch.iter().zip(reads) {
-                let header = peek_header(&bytes?).ok().filter(|it| it.address == at.0);
+                let header = peek_header(&bytes?).ok().filter(|header| header.address == at.0);
                 let logged = image.value.version;
-                if let Some(found) = header.map(|it| it.version).filter(|it| *it < logged) {
+                if let Some(found) =
+                    header.map(|header| header.version).filter(|found| *found < logged)
+                {
                     let name = match self.media.geometry.group_of(image.lock) {
                         Some(index) if self.groups.locks.contains_key(&image.lock) => {
                             format!("group {index}")
@@ -203,7 +211,7 @@ impl Walk<'_, '_> {
 
     fn is_in_use(&self, at: BlockNo, lock: BlockNo) -> bool {
         let group =
-            self.media.geometry.group_of(at).and_then(|it| self.groups.uses.get(it as usize));
+            self.media.geometry.group_of(at).and_then(|index| self.groups.uses.get(index as usize));
         let is_group =
             self.groups.locks.contains_key(&lock) && matches!(group, Some(GroupUse::Files(_)));
         let is_inode = self.objects.contains_key(&lock)
@@ -212,7 +220,7 @@ impl Walk<'_, '_> {
                 .get(&lock)
                 .copied()
                 .flatten()
-                .is_some_and(|it| it.mode != LockMode::Deleted);
+                .is_some_and(|lock| lock.mode != LockMode::Deleted);
         at == lock.plus(1) && (is_group || is_inode) || self.references.has_node(at, lock)
     }
 }

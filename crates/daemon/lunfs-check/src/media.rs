@@ -51,7 +51,8 @@ impl<'d> Media<'d> {
         {
             let slot = peek_header(&read(lun, device.size, HEARTBEAT_START.offset(), BLOCK).await?);
             let foreign = usize::from(!slot.is_ok_and(|slot| slot.volume == second.volume));
-            copies[foreign].1 = Err(Error::new(Kind::Corrupt, "it is that of another volume"));
+            let (_, copy) = &mut copies[foreign];
+            *copy = Err(Error::new(Kind::Corrupt, "it is that of another volume"));
         }
         let is_damaged =
             |copy: &Result<Superblock>| copy.as_ref().is_err_and(|why| why.kind == Kind::Corrupt);
@@ -181,7 +182,8 @@ fn choose(copies: Copies, suspects: &mut Suspects) -> Result<Superblock> {
              check uses the one with the higher geometry epoch",
         );
     }
-    // Both are only ever gained. The first copy wins a tie.
-    let best = valid.into_iter().rev().max_by_key(|it| (it.geometry_epoch, it.has_subextents()));
+    // A volume only ever gains epochs and subextents. The first copy wins a tie.
+    let best =
+        valid.into_iter().rev().max_by_key(|copy| (copy.geometry_epoch, copy.has_subextents()));
     Ok(best.expect("one copy is valid"))
 }

@@ -42,7 +42,8 @@ impl Walk<'_, '_> {
                 let bytes = self.media.blocks(piece[0], piece.len()).await?;
                 for (at, block) in piece.iter().zip(bytes.chunks_exact(BLOCK)) {
                     let inode = undeleted_inode(self.media, *at, block);
-                    let bare = |it| Inode { content: Content::Empty, xattrs: Tree::Empty, ..it };
+                    let bare =
+                        |inode| Inode { content: Content::Empty, xattrs: Tree::Empty, ..inode };
                     found.extend(inode.map(|inode| (*at, bare(inode))));
                 }
             }

@@ -9,7 +9,7 @@ const RUNS_MAX: usize = 256;
 
 /// The bitmap of a group, in the smaller of two forms.
 pub(super) enum Packed {
-    /// The start and length of each.
+    /// The start and length of each free run.
     FreeRuns(Box<[[u32; 2]]>),
     Bits(Bitmap),
 }

@@ -40,10 +40,12 @@ pub(super) async fn plan(slots: &Slots, walk: &Walk<'_, '_>) -> Result<Vec<Repai
     let writers = journals.iter().filter_map(|journal| {
         Some(Holder { slot: journal.slot, incarnation: journal.incarnation()? })
     });
-    let outdated = writers.filter(|it| slots.fault_of(*it).is_some()).map(|it| it.slot);
+    let outdated =
+        writers.filter(|writer| slots.fault_of(*writer).is_some()).map(|writer| writer.slot);
     let lost: BTreeSet<SlotNo> = slots.damaged().chain(outdated).collect();
     let known = journals.iter().filter(|journal| !lost.contains(&journal.slot));
-    repairs.extend(known.filter_map(|it| header(it, slots, media.geometry.ring_blocks())));
+    repairs
+        .extend(known.filter_map(|journal| header(journal, slots, media.geometry.ring_blocks())));
     repairs.extend(lost.iter().filter_map(|slot| heartbeat(*slot, walk)));
     repairs.extend(slots.in_claim_cycles().map(|heartbeat| Repair::Heartbeat {
         slot: heartbeat.slot,
@@ -78,7 +80,8 @@ async fn system_locks(slots: &Slots, walk: &Walk<'_, '_>) -> Result<Vec<Repair>>
 /// Plans a missing journal header, if the slot and the records determine it.
 fn header(journal: &Journal, slots: &Slots, ring: u64) -> Option<Repair> {
     let (slot, heartbeat) = (journal.slot, slots.heartbeat(journal.slot)?);
-    let is_wrong = journal.newest.is_some_and(|it| it.slot != slot || it.tail_position >= ring);
+    let is_wrong =
+        journal.newest.is_some_and(|header| header.slot != slot || header.tail_position >= ring);
     let is_lost = journal.has_begun && journal.lacks_header || is_wrong;
     let has_died =
         heartbeat.state != HeartbeatState::Free && heartbeat.journal == Some(journal.start);

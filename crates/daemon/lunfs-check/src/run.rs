@@ -64,10 +64,11 @@ pub fn check<'a>(lun: &'a dyn Lun, options: &'a Options<'a>) -> Boxed<'a, Result
             others.error(None, Basis::Fixed, what);
         }
         compare_space(&walk, is_idle, &mut others);
-        suspects.0.extend(walk.suspects.0.drain(..).chain(others.0));
+        suspects.all.extend(walk.suspects.all.drain(..).chain(others.all));
         let has_errors = suspects.have_errors();
-        let is_shared = |it: &&Suspect| it.basis == Basis::Fixed;
-        let shared: Vec<_> = suspects.0.iter().filter(is_shared).map(|it| it.finding.at).collect();
+        let is_shared = |suspect: &&Suspect| suspect.basis == Basis::Fixed;
+        let shared: Vec<_> =
+            suspects.all.iter().filter(is_shared).map(|suspect| suspect.finding.at).collect();
         let mut report = Report {
             files: walk.tally.files,
             directories: walk.tally.directories,
@@ -87,7 +88,7 @@ pub fn check<'a>(lun: &'a dyn Lun, options: &'a Options<'a>) -> Boxed<'a, Result
             ..Report::default()
         };
         report.findings = if is_idle {
-            suspects.0.into_iter().map(|suspect| suspect.finding).collect()
+            suspects.all.into_iter().map(|suspect| suspect.finding).collect()
         } else {
             confirm(&media, &before, &walk.locks, suspects).await?
         };

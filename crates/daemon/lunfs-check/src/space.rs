@@ -72,7 +72,7 @@ fn counted<'w>(walk: &'w Walk<'_, '_>) -> impl Iterator<Item = GroupBitmaps> + '
         for run in walk.references.within(first, end) {
             expected.set_run(offset_in(first, run.start.0), offset_in(run.start, run.end()), true);
         }
-        let stored = stored.as_ref().map(|it| it.unpack(geometry.group_blocks));
+        let stored = stored.as_ref().map(|packed| packed.unpack(geometry.group_blocks));
         Some(GroupBitmaps { group, stored, expected })
     })
 }

@@ -24,23 +24,25 @@ pub(super) struct Suspect {
 
 /// All provisional findings so far.
 #[derive(Debug, Default)]
-pub(super) struct Suspects(pub Vec<Suspect>);
+pub(super) struct Suspects {
+    pub all: Vec<Suspect>,
+}
 
 impl Suspects {
     /// Adds an error, which holds if `basis` is unchanged.
     pub fn error(&mut self, at: impl Into<Option<BlockNo>>, basis: Basis, what: impl Into<String>) {
         let finding = Finding { at: at.into(), what: what.into(), severity: Severity::Error };
-        self.0.push(Suspect { finding, basis });
+        self.all.push(Suspect { finding, basis });
     }
 
     /// Is anything damaged?
     pub fn have_errors(&self) -> bool {
-        self.0.iter().any(|suspect| suspect.finding.severity == Severity::Error)
+        self.all.iter().any(|suspect| suspect.finding.severity == Severity::Error)
     }
 
     /// Adds a note.
     pub fn note(&mut self, at: impl Into<Option<BlockNo>>, what: impl Into<String>) {
         let finding = Finding { at: at.into(), what: what.into(), severity: Severity::Note };
-        self.0.push(Suspect { finding, basis: Basis::Fixed });
+        self.all.push(Suspect { finding, basis: Basis::Fixed });
     }
 }

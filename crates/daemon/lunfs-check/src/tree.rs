@@ -87,7 +87,7 @@ impl NodeSpec {
             upper: node
                 .entries
                 .get(index + 1)
-                .map_or_else(|| self.upper.clone(), |e| Some(e.0.clone())),
+                .map_or_else(|| self.upper.clone(), |(next, _)| Some(next.clone())),
         })
     }
 }

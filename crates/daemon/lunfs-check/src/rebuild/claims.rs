@@ -53,14 +53,15 @@ impl Model<'_> {
         let leaked = self.leaked().without(self.space.orphaned.iter()).total();
         let mut outdated = self.space.overtaken.take();
         let mut witnesses: BTreeMap<u64, BTreeSet<LeafId>> = BTreeMap::new();
-        for (at, object) in self.objects.iter().filter(|(_, it)| it.trust < Trust::Outdated) {
+        for (at, object) in self.objects.iter().filter(|(_, object)| object.trust < Trust::Outdated)
+        {
             if object.lock.is_some() && self.space.free.overlaps(&pair(*at)) {
                 outdated.insert(self.group_of(at.0));
             }
             let is_counted = object.blocks() == object.inode.blocks;
             for (index, leaf) in object.map.leaves.iter().enumerate() {
                 let free: Ranges =
-                    leaf.claims().flat_map(|it| self.space.free.within(&it)).collect();
+                    leaf.claims().flat_map(|run| self.space.free.within(&run)).collect();
                 // An outdated leaf agrees with its inode only if as many other blocks have leaked.
                 let is_vouched = is_counted && leaf.at().is_some() && leaked < free.total();
                 for group in free.iter().map(|run| self.group_of(run.start)) {
@@ -83,7 +84,8 @@ impl Model<'_> {
             }
         }
         for group in outdated {
-            let [start, end] = [group, group + 1].map(|it| self.media.geometry.group_start(it).0);
+            let [start, end] =
+                [group, group + 1].map(|index| self.media.geometry.group_start(index).0);
             self.space.free.remove(&(start..end));
             self.space.untrusted.insert(group);
         }
@@ -95,10 +97,11 @@ impl Model<'_> {
 
     /// Drops the leaves that refer to free blocks.
     pub(super) async fn drop_contradicted(&mut self) -> Result<()> {
-        let (mut outdated, free) = (BTreeSet::new(), &self.space.free);
+        let free = &self.space.free;
+        let mut outdated = BTreeSet::new();
         for (at, object) in &mut self.objects {
             let leaves = object.map.leaves.iter().enumerate();
-            let leaves = leaves.filter(|(_, leaf)| leaf.claims().any(|it| free.overlaps(&it)));
+            let leaves = leaves.filter(|(_, leaf)| leaf.claims().any(|run| free.overlaps(&run)));
             outdated.extend(leaves.map(|(index, _)| (*at, index)));
             if object.nodes().any(|node| free.overlaps(&block(node))) {
                 object.table.is_partial = true;
@@ -130,7 +133,7 @@ impl Model<'_> {
         claims.sort_by_key(|claim| claim.blocks.start);
         let pairs = claims.iter().enumerate().flat_map(|(index, one)| {
             let later =
-                claims[index + 1..].iter().take_while(|it| it.blocks.start < one.blocks.end);
+                claims[index + 1..].iter().take_while(|other| other.blocks.start < one.blocks.end);
             later.map(|other| [one.clone(), other.clone()])
         });
         pairs.collect()
@@ -141,8 +144,9 @@ impl Model<'_> {
         let (run, node) = if claim.is_run { (claim, other) } else { (other, claim) };
         if let Some(index) = run.leaf.filter(|_| run.is_run && !node.is_run) {
             let entries = self.source.entries(&self.objects[&run.owner].map.leaves[index]).await?;
-            let has_data =
-                |it: Extent| it.blocks(it.entry.mask).any(|it| it.contains(&node.blocks.start));
+            let has_data = |extent: Extent| {
+                extent.blocks(extent.entry.mask).any(|data| data.contains(&node.blocks.start))
+            };
             // Later data would have overwritten the node.
             if entries.iter().filter_map(Extent::of).any(has_data) {
                 return Ok(claim.is_run);
@@ -188,7 +192,7 @@ impl Model<'_> {
     /// Takes the entries that refer to `blocks` from a leaf that may be the outdated one.
     async fn cut(&mut self, owner: BlockNo, index: usize, blocks: &Ranges) -> Result<()> {
         let entries = self.source.entries(&self.objects[&owner].map.leaves[index]).await?;
-        let is_hit = |it: Extent| it.blocks(u64::MAX).any(|run| blocks.overlaps(&run));
+        let is_hit = |extent: Extent| extent.blocks(u64::MAX).any(|run| blocks.overlaps(&run));
         let (cut, kept): (Vec<Entry>, _) =
             entries.into_iter().partition(|entry| Extent::of(entry).is_some_and(is_hit));
         let object = self.object(owner);
@@ -197,7 +201,8 @@ impl Model<'_> {
         }
         let map = &mut object.map;
         map.doubts.insert(map.leaves[index].span.clone());
-        map.lost.extend(cut.iter().filter_map(Extent::of).flat_map(|it| it.bytes(u64::MAX)));
+        map.lost
+            .extend(cut.iter().filter_map(Extent::of).flat_map(|extent| extent.bytes(u64::MAX)));
         (map.leaves[index], map.is_changed) = (Leaf::new(kept, None, Trust::Plausible), true);
         self.unproven.entry(owner).or_default().extend(cut);
         Ok(())
@@ -221,10 +226,11 @@ impl Model<'_> {
                 let Some(extent) = Extent::of(&entry) else { continue };
                 let runs: Ranges = extent.blocks(u64::MAX).collect();
                 let is_spare = runs.total() == extent.entry.blocks()
-                    && runs.iter().all(|it| spare.covers(&it));
-                if is_spare && extent.entry.mask != 0 && !kept.contains_key(&entry.0) {
+                    && runs.iter().all(|run| spare.covers(&run));
+                let (key, value) = entry;
+                if is_spare && extent.entry.mask != 0 && !kept.contains_key(&key) {
                     spare = spare.without(runs.iter());
-                    kept.insert(entry.0, entry.1);
+                    kept.insert(key, value);
                 }
             }
             if !kept.is_empty() {
@@ -232,15 +238,15 @@ impl Model<'_> {
             }
         }
         self.space.spare = spare;
-        self.space.shunned =
-            self.objects.values().flat_map(|it| it.bad.iter().copied().map(block)).collect();
+        let bad = self.objects.values().flat_map(|object| &object.bad);
+        self.space.damaged = bad.copied().map(block).collect();
     }
 
     pub(super) fn allocate(&mut self, len: u64) -> Result<BlockNo> {
         let why = "the repair needs more free blocks than the volume has; nothing was changed. \
                    Mount it and delete a file, or extend the LUN";
         let starts = || self.space.spare.iter().flat_map(|run| run.start..run.end + 1 - len);
-        let good = starts().find(|start| !self.space.shunned.overlaps(&(*start..start + len)));
+        let good = starts().find(|start| !self.space.damaged.overlaps(&(*start..start + len)));
         let start =
             good.or_else(|| starts().next()).ok_or_else(|| Error::new(Kind::NoSpace, why))?;
         self.space.spare.remove(&(start..start + len));
@@ -286,8 +292,8 @@ fn fit_size(Object { inode, map, lost, trust, .. }: &mut Object) {
     }
     if map.is_miscounted && map.lost.is_empty() {
         let proven = map.leaves.iter().filter(|leaf| leaf.trust == Trust::Proven);
-        map.doubts
-            .extend(Ranges::from_iter([WHOLE]).without(proven.map(|it| it.keys.clone())).iter());
+        let unproven = Ranges::from_iter([WHOLE]).without(proven.map(|leaf| leaf.keys.clone()));
+        map.doubts.extend(unproven.iter());
         lost.extend((*trust != Trust::Proven).then_some(Lost::Inode));
     }
 }

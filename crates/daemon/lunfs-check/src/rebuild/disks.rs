@@ -18,7 +18,7 @@ use crate::examine::SNAPSHOT_NAME_MAX;
 use crate::loss::{Loss, Lost};
 use crate::report::Repair;
 
-/// Its value for a source that an administrator has yet to name or to give up.
+/// The value of [`SOURCE_XATTR`] for a source that an administrator has yet to name or to give up.
 const UNKNOWN_SOURCE: [u8; 9] = [3, 0, 0, 0, 0, 0, 0, 0, 0];
 /// The hint of a layer that lists its ancestors.
 const ANCESTORS: &[u8] = b"below";
@@ -26,20 +26,22 @@ const ANCESTORS: &[u8] = b"below";
 /// The snapshots of a disk, by name.
 pub(super) fn snapshots(disk: &Object) -> Vec<(Vec<u8>, Snapshot)> {
     let entries = disk.table.entries.iter();
-    entries.filter_map(|(name, it)| Some((name.to_vec(), Snapshot::decode(it).ok()?))).collect()
+    entries
+        .filter_map(|(name, value)| Some((name.to_vec(), Snapshot::decode(value).ok()?)))
+        .collect()
 }
 
 impl Model<'_> {
     fn layer(&self, id: LayerRef) -> Option<&Object> {
-        self.objects.get(&id.addr).filter(|it| it.id() == id && it.is_layer())
+        self.objects.get(&id.addr).filter(|object| object.id() == id && object.is_layer())
     }
 
     fn layers(&self) -> impl Iterator<Item = &Object> {
-        self.objects.values().filter(|it| it.is_layer())
+        self.objects.values().filter(|object| object.is_layer())
     }
 
     fn disks(&self) -> Vec<LayerRef> {
-        self.objects.values().filter(|it| it.inode.top.is_some()).map(Object::id).collect()
+        self.objects.values().filter(|object| object.inode.top.is_some()).map(Object::id).collect()
     }
 
     pub(super) fn link_disks(&mut self) -> Result<()> {
@@ -48,31 +50,32 @@ impl Model<'_> {
         for disk in self.disks() {
             self.keep_snapshots(disk, &mut named);
         }
-        let backing: BTreeSet<_> = self.layers().filter_map(|it| it.inode.layer.below).collect();
-        let mut homeless: BTreeMap<LayerRef, Vec<LayerRef>> = BTreeMap::new();
+        let backing: BTreeSet<_> =
+            self.layers().filter_map(|layer| layer.inode.layer.below).collect();
+        let mut detached: BTreeMap<LayerRef, Vec<LayerRef>> = BTreeMap::new();
         for disk in self.disks() {
             let top = self.objects[&disk.addr].inode.top.and_then(|top| self.layer(top));
-            let is_own = |it: &&Object| it.inode.layer.disk.is_none_or(|of| of == disk);
-            let top = top.filter(is_own).filter(|it| is_open(it, &backing));
+            let is_own = |top: &&Object| top.inode.layer.disk.is_none_or(|of| of == disk);
+            let top = top.filter(is_own).filter(|top| is_open(top, &backing));
             if !top.is_some_and(|top| named.insert(top.id())) {
-                homeless.insert(disk, Vec::new());
+                detached.insert(disk, Vec::new());
             }
         }
-        let topless: BTreeSet<LayerRef> = homeless.keys().copied().collect();
+        let topless: BTreeSet<LayerRef> = detached.keys().copied().collect();
         let is_lossy =
-            self.deleted.is_empty() || self.layers().any(|it| it.trust >= Trust::Outdated);
-        for layer in self.layers().filter(|it| !named.contains(&it.id())) {
+            self.deleted.is_empty() || self.layers().any(|layer| layer.trust >= Trust::Outdated);
+        for layer in self.layers().filter(|layer| !named.contains(&layer.id())) {
             let Layer { names, children, disk, .. } = layer.inode.layer;
             let has_lost_children = is_lossy && children > 0 && !backing.contains(&layer.id());
             let disk = disk.unwrap_or(layer.id());
             let is_deleted = self.deleted.contains(&disk) || self.deleted.contains(&layer.id());
             if names > 0 && !is_deleted || has_lost_children {
-                homeless.entry(disk).or_default().push(layer.id());
+                detached.entry(disk).or_default().push(layer.id());
             }
         }
-        for (disk, mut layers) in homeless {
+        for (disk, mut layers) in detached {
             layers.sort_by_key(|layer| self.objects[&layer.addr].inode.btime);
-            self.house(disk, topless.contains(&disk), layers, &backing)?;
+            self.attach_layers(disk, topless.contains(&disk), layers, &backing)?;
         }
         self.recount();
         Ok(())
@@ -82,7 +85,7 @@ impl Model<'_> {
     fn link_chains(&mut self) {
         // What each layer counts beyond the children that refer to it.
         let mut missing: BTreeMap<LayerRef, Layer> =
-            self.layers().map(|it| (it.id(), it.inode.layer)).collect();
+            self.layers().map(|layer| (layer.id(), layer.inode.layer)).collect();
         let mut loose = Vec::new();
         for layer in self.layers() {
             match layer.inode.layer.below.map(|below| missing.get_mut(&below)) {
@@ -97,7 +100,8 @@ impl Model<'_> {
         missing.retain(|_, layer| layer.children > 0);
         for id in loose {
             let exact = missing.iter().find(|(_, layer)| layer.only_child() == Some(id));
-            let hinted = || self.ancestors(id).into_iter().find(|it| missing.contains_key(it));
+            let hinted =
+                || self.ancestors(id).into_iter().find(|ancestor| missing.contains_key(ancestor));
             let below = exact.map(|(below, _)| *below).or_else(hinted);
             self.set_below(id, below, !missing.is_empty());
         }
@@ -118,14 +122,15 @@ impl Model<'_> {
     fn ancestors(&self, id: LayerRef) -> Vec<LayerRef> {
         let lists = self.layers().filter_map(|layer| {
             let listed = LayerRef::decode_all(layer.xattrs.entries.get(ANCESTORS)?);
-            Some([layer.id()].into_iter().chain(listed).skip_while(move |it| *it != id).skip(1))
+            let chain = [layer.id()].into_iter().chain(listed);
+            Some(chain.skip_while(move |link| *link != id).skip(1))
         });
         lists.flatten().collect()
     }
 
     fn set_below(&mut self, id: LayerRef, below: Option<LayerRef>, may_have_had_one: bool) {
         let size = below.map_or(0, |below| self.objects[&below.addr].inode.size);
-        let is_alone = self.layers().filter(|it| it.trust >= Trust::Outdated).count() <= 1;
+        let is_alone = self.layers().filter(|layer| layer.trust >= Trust::Outdated).count() <= 1;
         let Object { inode, map, trust, .. } = self.object(id.addr);
         if may_have_had_one || inode.layer.below.is_some() || !is_alone {
             map.lost.insert(WHOLE);
@@ -141,7 +146,8 @@ impl Model<'_> {
     fn keep_snapshots(&mut self, disk: LayerRef, named: &mut BTreeSet<LayerRef>) {
         let mut kept = Vec::new();
         for (name, value) in self.objects[&disk.addr].table.list() {
-            let layer = Snapshot::decode(&value).ok().and_then(|it| self.layer(it.layer));
+            let layer =
+                Snapshot::decode(&value).ok().and_then(|snapshot| self.layer(snapshot.layer));
             let is_name = (1..=SNAPSHOT_NAME_MAX).contains(&name.len());
             if is_name && layer.is_some_and(|layer| named.insert(layer.id())) {
                 kept.push((name, value));
@@ -155,16 +161,17 @@ impl Model<'_> {
     }
 
     /// Gives a disk the layers that were created for it and have lost their names, oldest first.
-    fn house(
+    fn attach_layers(
         &mut self,
         mut disk: LayerRef,
         is_topless: bool,
         mut layers: Vec<LayerRef>,
         backing: &BTreeSet<LayerRef>,
     ) -> Result<()> {
-        let fits = |it: &Object| {
-            let is_empty = it.trust >= Trust::Outdated && it.has_map() && it.map.leaves.is_empty();
-            it.inode.top.is_some() || is_empty
+        let fits = |file: &Object| {
+            let is_empty =
+                file.trust >= Trust::Outdated && file.has_map() && file.map.leaves.is_empty();
+            file.inode.top.is_some() || is_empty
         };
         if !self.file(disk).is_some_and(fits) {
             let name = format!("#{}", disk.addr);
@@ -173,7 +180,8 @@ impl Model<'_> {
         }
         let old = self.objects[&disk.addr].inode.top;
         if is_topless || old.is_none() {
-            let open = layers.iter().rposition(|it| is_open(&self.objects[&it.addr], backing));
+            let open =
+                layers.iter().rposition(|layer| is_open(&self.objects[&layer.addr], backing));
             let top = match open {
                 Some(index) => layers.remove(index),
                 None => self.new_top(disk, &layers)?,
@@ -189,7 +197,7 @@ impl Model<'_> {
             let new = Snapshot { layer, size: inode.size, created: inode.btime, origin: layer };
             let Object { table, lost, .. } = self.object(disk.addr);
             let known = strays.iter().find(|(name, value)| {
-                Snapshot::decode(value).is_ok_and(|it| it.layer == layer)
+                Snapshot::decode(value).is_ok_and(|snapshot| snapshot.layer == layer)
                     && (1..=SNAPSHOT_NAME_MAX).contains(&name.len())
                     && !table.entries.contains_key(name)
             });
@@ -209,12 +217,12 @@ impl Model<'_> {
     /// Creates a top over the newest state that is left of a disk.
     fn new_top(&mut self, disk: LayerRef, found: &[LayerRef]) -> Result<LayerRef> {
         let object = &self.objects[&disk.addr];
-        let states = snapshots(object).into_iter().map(|(_, it)| it.layer);
+        let states = snapshots(object).into_iter().map(|(_, snapshot)| snapshot.layer);
         let old = object.inode.top.and_then(|top| self.layer(top));
-        let old = old.filter(|it| it.inode.layer.disk == Some(disk));
-        let states = states.chain(found.iter().copied()).filter_map(|it| self.layer(it)).chain(old);
-        let newest = states.max_by_key(|it| it.inode.btime);
-        let (below, size) = (newest.map(Object::id), newest.map_or(0, |it| it.inode.size));
+        let old = old.filter(|old| old.inode.layer.disk == Some(disk));
+        let states = states.chain(found.iter().copied()).filter_map(|id| self.layer(id)).chain(old);
+        let newest = states.max_by_key(|layer| layer.inode.btime);
+        let (below, size) = (newest.map(Object::id), newest.map_or(0, |layer| layer.inode.size));
         let top = self.create(FileKind::Layer)?;
         self.object(top.addr).inode.size = size;
         self.set_below(top, below, true);
@@ -228,7 +236,9 @@ impl Model<'_> {
             let object = self.object(disk.addr);
             object.inode.size = 0;
             let top = object.inode.top.map(|top| (top, None));
-            let named = snapshots(object).into_iter().map(|(_, it)| (it.layer, Some(it.size)));
+            let named = snapshots(object)
+                .into_iter()
+                .map(|(_, snapshot)| (snapshot.layer, Some(snapshot.size)));
             for (id, size) in named.chain(top) {
                 self.count_chain(id, disk, &mut found);
                 let layer = found.get_mut(&id.addr).expect("just counted");
@@ -237,7 +247,7 @@ impl Model<'_> {
                 layer.disk = Some(disk);
             }
         }
-        for at in self.layers().map(|it| it.inode.owner).collect::<Vec<_>>() {
+        for at in self.layers().map(|layer| layer.inode.owner).collect::<Vec<_>>() {
             match found.get(&at) {
                 Some(found) => self.correct(at, *found),
                 None => self.erase(at),
@@ -265,14 +275,15 @@ impl Model<'_> {
 
     fn correct(&mut self, at: BlockNo, found: Layer) {
         let stored = self.objects[&at].inode.layer;
-        let disk = stored
-            .disk
-            .filter(|it| found.names == 0 && stored.filled.is_none() || self.file(*it).is_some());
+        let disk = stored.disk.filter(|disk| {
+            found.names == 0 && stored.filled.is_none() || self.file(*disk).is_some()
+        });
         let disk = disk.filter(|_| found.frozen).or(found.disk);
         let owner = disk.and_then(|disk| self.file(disk));
         let has_source = owner.is_some_and(|disk| !disk.xattrs.attribute(SOURCE_XATTR).is_empty());
-        let has_base =
-            || self.layers().any(|it| it.inode.layer.filled.and(it.inode.layer.disk) == disk);
+        let has_base = || {
+            self.layers().any(|layer| layer.inode.layer.filled.and(layer.inode.layer.disk) == disk)
+        };
         let is_lost_base = has_source
             && self.objects[&at].trust == Trust::Lost
             && (stored.below, found.names) == (None, 0)
@@ -298,7 +309,8 @@ impl Model<'_> {
         if let Some(mark) = stored.filled.or(is_lost_base.then_some(0)) {
             // The source still has what the map has lost. Its entries never change.
             let unknown = map.lost.iter().chain(map.doubts.iter());
-            inode.layer.filled = Some(unknown.fold(mark, |mark, it| mark.min(it.start / EXTENT)));
+            inode.layer.filled =
+                Some(unknown.fold(mark, |mark, range| mark.min(range.start / EXTENT)));
             // Without its inode, nothing proves that it was the incomplete layer.
             map.doubts = is_lost_base.then_some(WHOLE).into_iter().collect();
             map.lost = Ranges::default();
@@ -309,11 +321,12 @@ impl Model<'_> {
     pub(super) fn keep_unproven(&mut self) -> Result<()> {
         for (owner, entries) in std::mem::take(&mut self.unproven) {
             let object = self.objects.get(&owner);
-            if object.is_none() && self.deleted.iter().any(|it| it.addr == owner) {
+            if object.is_none() && self.deleted.iter().any(|id| id.addr == owner) {
                 continue;
             }
-            let named = object.and_then(|it| self.file(it.inode.layer.disk.unwrap_or(it.id())));
-            let name = named.and_then(|it| it.name.as_ref()).map_or(&[][..], |(_, name)| name);
+            let named =
+                object.and_then(|object| self.file(object.inode.layer.disk.unwrap_or(object.id())));
+            let name = named.and_then(|file| file.name.as_ref()).map_or(&[][..], |(_, name)| name);
             let name: String = String::from_utf8_lossy(name).chars().take(50).collect();
             let (disk, top) = (self.create(FileKind::File)?, self.create(FileKind::Layer)?);
             self.object(disk.addr).inode.top = Some(top);

@@ -15,7 +15,7 @@ use crate::loss::{Loss, Lost};
 
 /// Notes in each listing of clients that the file was emptied, so that no waiting guest resumes.
 fn refuse_clients(mut listings: Vec<u8>) -> Vec<u8> {
-    let mut words = listings.as_chunks_mut::<8>().0;
+    let (mut words, _) = listings.as_chunks_mut::<8>();
     while let [_, _, _, _, least_size, _, processes, rest @ ..] = words {
         *least_size = [0; 8];
         let skipped = u64::from_le_bytes(*processes).saturating_mul(2);
@@ -34,19 +34,20 @@ struct Affected {
 impl Model<'_> {
     pub(super) async fn report_losses(&mut self) -> Result<()> {
         let mut affected = BTreeMap::new();
-        for start in self.objects.values().filter(|it| it.has_map()) {
-            let below = |it: &&Object| it.inode.layer.below.map(|it| &self.objects[&it.addr]);
+        for start in self.objects.values().filter(|object| object.has_map()) {
+            let below =
+                |layer: &&Object| layer.inode.layer.below.map(|below| &self.objects[&below.addr]);
             let chain = std::iter::successors(Some(start), below);
-            let chain = chain.take_while(|it| !affected.contains_key(&it.inode.owner));
+            let chain = chain.take_while(|layer| !affected.contains_key(&layer.inode.owner));
             for object in chain.collect::<Vec<_>>().into_iter().rev() {
-                let below = object.inode.layer.below.map(|it| &affected[&it.addr]);
+                let below = object.inode.layer.below.map(|below| &affected[&below.addr]);
                 affected.insert(object.inode.owner, self.affected(object, below).await?);
             }
         }
         let root = &self.objects[&self.media.superblock.root];
         let is_accepted = root.lost.is_empty() && root.xattrs.attribute(REPAIRED).is_empty();
-        let files = self.objects.values().filter(|it| self.file(it.id()).is_some());
-        for at in files.map(|it| it.inode.owner).collect::<Vec<_>>() {
+        let files = self.objects.values().filter(|object| self.file(object.id()).is_some());
+        for at in files.map(|file| file.inode.owner).collect::<Vec<_>>() {
             if is_accepted {
                 self.object(at).xattrs.set_attribute(REPAIRED, &[]);
             }
@@ -65,8 +66,9 @@ impl Model<'_> {
     async fn affected(&self, object: &Object, below: Option<&Affected>) -> Result<Affected> {
         let visible = 0..object.inode.layer.visible;
         let mut lost = object.map.lost.clone();
-        lost.extend(below.iter().flat_map(|it| it.lost.within(&visible)));
-        let mut doubts: Ranges = below.iter().flat_map(|it| it.doubts.within(&visible)).collect();
+        lost.extend(below.iter().flat_map(|below| below.lost.within(&visible)));
+        let mut doubts: Ranges =
+            below.iter().flat_map(|below| below.doubts.within(&visible)).collect();
         let overwritten = Ranges::from_iter([self.source.evidence.overwritten.clone()]);
         for leaf in &object.map.leaves {
             let is_hit = leaf.runs.iter().any(|run| overwritten.overlaps(run));
@@ -89,13 +91,16 @@ impl Model<'_> {
     fn report_file(&mut self, at: BlockNo, affected: &BTreeMap<BlockNo, Affected>) {
         let (object, path) = (&self.objects[&at], self.path(at));
         let top = object.inode.top.map_or(object, |top| &self.objects[&top.addr]);
-        let holders = [object, top].map(|it| it.lock.and_then(|lock| lock.holder));
-        let hosts = self.source.evidence.given_up.iter().filter(|it| holders.contains(&Some(**it)));
+        let holders = [object, top].map(|object| object.lock.and_then(|lock| lock.holder));
+        let hosts =
+            self.source.evidence.given_up.iter().filter(|host| holders.contains(&Some(**host)));
         self.result.locked.extend(hosts.map(|host| (*host, path.clone())));
         let parts = object.lost.union(&top.lost);
-        let mut losses: Vec<Loss> = parts.map(|it| Loss::of(path.clone(), None, *it)).collect();
+        let mut losses: Vec<Loss> = parts.map(|what| Loss::of(path.clone(), None, *what)).collect();
         let snapshots = if object.inode.top.is_some() { snapshots(object) } else { Vec::new() };
-        let states = snapshots.iter().map(|(name, it)| (Some(&name[..]), it.layer.addr, it.size));
+        let states = snapshots
+            .iter()
+            .map(|(name, snapshot)| (Some(&name[..]), snapshot.layer.addr, snapshot.size));
         for (name, layer, size) in
             [(None, top.inode.owner, top.inode.size)].into_iter().chain(states)
         {
@@ -122,7 +127,7 @@ impl Model<'_> {
         (inode.mtime, inode.ctime) = (now, now);
         let xattrs = &mut self.object(at).xattrs;
         xattrs.set_attribute(CLIENTS_XATTR, &refuse_clients(xattrs.attribute(CLIENTS_XATTR)));
-        if let Some(until) = snapshots.iter().map(|(_, it)| it.created).max() {
+        if let Some(until) = snapshots.iter().map(|(_, snapshot)| snapshot.created).max() {
             let mut altered = Altered::decode(&xattrs.attribute(Altered::NAME)).unwrap_or_default();
             altered.add(until, ranges);
             xattrs.set_attribute(Altered::NAME, &altered.encode());

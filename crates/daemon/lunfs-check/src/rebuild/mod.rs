@@ -75,13 +75,13 @@ pub(super) struct Rebuilt {
 struct Space {
     /// The allocatable blocks of all groups of files.
     all: Ranges,
-    /// Those that trusted bitmaps call free.
+    /// The blocks that trusted bitmaps call free.
     free: Ranges,
     /// Groups whose bitmap is damaged or outdated.
     untrusted: BTreeSet<u64>,
     /// The versions of the bitmaps. A block that was allocated later has a higher birth.
     versions: BTreeMap<u64, u64>,
-    /// Groups with such a block.
+    /// Groups with a block that was allocated after their bitmap was written.
     overtaken: RefCell<BTreeSet<u64>>,
     /// Groups whose bitmap is provably current.
     proven: BTreeSet<u64>,
@@ -92,7 +92,7 @@ struct Space {
     /// Blocks for new inodes and nodes, once all claims are decided.
     spare: Ranges,
     /// Damaged blocks, which are used last.
-    shunned: Ranges,
+    damaged: Ranges,
 }
 
 /// The volume in memory.

@@ -30,7 +30,7 @@ impl Model<'_> {
     pub(super) fn file(&self, id: LayerRef) -> Option<&Object> {
         self.objects
             .get(&id.addr)
-            .filter(|it| it.id() == id && !it.is_layer() && !it.is_orphan_list)
+            .filter(|object| object.id() == id && !object.is_layer() && !object.is_orphan_list)
     }
 
     pub(super) fn path(&self, at: BlockNo) -> String {
@@ -83,8 +83,9 @@ impl Model<'_> {
     /// Whether it has the checksums of scrubs, without which the next one would believe any damage.
     fn is_own_directory(&self, at: BlockNo, listings: &Listings) -> bool {
         let (root, inode) = (self.media.superblock.root, &self.objects[&at].inode);
-        let has_lock =
-            |it: &LayerRef| listings.get(&it.addr).is_some_and(|it| it.contains_key(&b"lock"[..]));
+        let has_lock = |scrub: &LayerRef| {
+            listings.get(&scrub.addr).is_some_and(|names| names.contains_key(&b"lock"[..]))
+        };
         (inode.parent, inode.uid) == (root, 0)
             && listings.get(&at).and_then(|names| names.get(&b"scrub"[..])).is_some_and(has_lock)
             && !self.objects[&root].table.entries.contains_key(&self.key(OWN)[..])
@@ -98,7 +99,7 @@ impl Model<'_> {
 
     fn listings(&mut self) -> Listings {
         let mut listings = Listings::new();
-        for (at, directory) in self.objects.iter_mut().filter(|(_, it)| it.is_directory()) {
+        for (at, directory) in self.objects.iter_mut().filter(|(_, object)| object.is_directory()) {
             let names: BTreeMap<_, _> = directory.table.list().iter().filter_map(parse).collect();
             directory.table.is_partial |= names.len() as u64 != directory.inode.size;
             listings.insert(*at, names);
@@ -106,7 +107,7 @@ impl Model<'_> {
         let mut listed = targets(&listings);
         for (at, names) in listings.iter_mut().filter(|(at, _)| self.objects[at].table.is_partial) {
             for (name, id) in self.stray_entries(*at).iter().filter_map(parse) {
-                let is_wanted = self.file(id).is_some_and(|it| it.inode.nlink > 0);
+                let is_wanted = self.file(id).is_some_and(|file| file.inode.nlink > 0);
                 if is_wanted && !names.contains_key(&name) && listed.insert(id) {
                     names.insert(name, id);
                 }
@@ -143,7 +144,9 @@ impl Model<'_> {
     fn may_name(&self, id: LayerRef, others: &Listings) -> bool {
         let Some(object) = self.file(id) else { return false };
         let has_other = || {
-            others.get(&object.inode.parent).is_some_and(|names| names.values().any(|it| *it == id))
+            others
+                .get(&object.inode.parent)
+                .is_some_and(|names| names.values().any(|named| *named == id))
         };
         !object.is_directory() || !self.is_linked(id.addr) && !has_other()
     }
@@ -152,8 +155,10 @@ impl Model<'_> {
     pub(super) fn link_found(&mut self, id: LayerRef, name: &str) -> Result<()> {
         let root = self.media.superblock.root;
         // Others must not get to files whose directories may have kept them out.
-        let is_private = |it: &Object| {
-            it.is_directory() && it.inode.uid == 0 && it.inode.mode.trailing_zeros() >= 6
+        let is_private = |object: &Object| {
+            object.is_directory()
+                && object.inode.uid == 0
+                && object.inode.mode.trailing_zeros() >= 6
         };
         let directory = match self.find_name(root, LOST_AND_FOUND, is_private) {
             (_, Some(found)) => found,
@@ -163,7 +168,8 @@ impl Model<'_> {
                 new.addr
             }
         };
-        self.link(directory, self.find_name(directory, name, |_| false).0, id);
+        let (free_name, _) = self.find_name(directory, name, |_| false);
+        self.link(directory, free_name, id);
         self.result.repairs.push(Repair::Found { path: self.path(id.addr) });
         Ok(())
     }
@@ -179,7 +185,8 @@ impl Model<'_> {
         let found = (0..=entries.len()).find_map(|number| {
             let name = if number == 0 { name.to_owned() } else { format!("{name}.{number}") };
             let value = entries.get(&self.key(name.as_bytes())[..]);
-            let target = value.and_then(|it| EntryValue::decode(it).ok()).map(|it| it.addr);
+            let target =
+                value.and_then(|bytes| EntryValue::decode(bytes).ok()).map(|entry| entry.addr);
             target.is_none_or(|at| fits(&self.objects[&at])).then(|| (name.into_bytes(), target))
         });
         found.expect("there are more names than entries")
@@ -195,7 +202,7 @@ impl Model<'_> {
     pub(super) fn count_links(&mut self) {
         let mut links: BTreeMap<BlockNo, u32> = BTreeMap::new();
         let mut parents = BTreeMap::new();
-        for (at, directory) in self.objects.iter().filter(|(_, it)| it.is_directory()) {
+        for (at, directory) in self.objects.iter().filter(|(_, object)| object.is_directory()) {
             *links.entry(*at).or_default() += 2;
             for (_, target) in directory.table.list().iter().filter_map(parse) {
                 let is_directory = self.objects[&target.addr].is_directory();

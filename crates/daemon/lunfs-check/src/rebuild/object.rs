@@ -100,7 +100,7 @@ impl Extent {
     /// The bytes of the file in the blocks of `mask`.
     pub fn bytes(&self, mask: u64) -> impl Iterator<Item = Range<u64>> + use<> {
         let (at, size) = (self.at, BLOCK as u64);
-        ranges_of(mask).map(move |it| at + it.start * size..at + it.end * size)
+        ranges_of(mask).map(move |blocks| at + blocks.start * size..at + blocks.end * size)
     }
 }
 
@@ -130,9 +130,9 @@ impl Leaf {
     pub fn new(entries: Vec<Entry>, at: Option<BlockNo>, trust: Trust) -> Leaf {
         let extents: Vec<Extent> = entries.iter().filter_map(Extent::of).collect();
         let keys = extents.first().zip(extents.last()).map_or(0..0, |(a, b)| a.at..b.at + EXTENT);
-        let data = extents.iter().flat_map(|it| it.bytes(it.entry.mask));
-        let end = data.last().map_or(0, |it| it.end);
-        let mut runs: Vec<_> = extents.iter().flat_map(|it| it.blocks(u64::MAX)).collect();
+        let data = extents.iter().flat_map(|extent| extent.bytes(extent.entry.mask));
+        let end = data.last().map_or(0, |bytes| bytes.end);
+        let mut runs: Vec<_> = extents.iter().flat_map(|extent| extent.blocks(u64::MAX)).collect();
         runs.dedup_by(|next, last| {
             let follows = last.end == next.start;
             last.end = if follows { next.end } else { last.end };

@@ -18,14 +18,14 @@ impl Ranges {
 
     /// How many numbers it has.
     pub fn total(&self) -> u64 {
-        self.iter().map(|it| it.end - it.start).sum()
+        self.iter().map(|range| range.end - range.start).sum()
     }
 
     /// Its parts within `range`.
     pub fn within(&self, range: &Range<u64>) -> impl Iterator<Item = Range<u64>> + use<'_> {
         let (from, to) = (range.start, range.end.max(range.start));
         let near = self.0.range(..from).next_back().into_iter().chain(self.0.range(from..to));
-        near.map(move |(start, end)| from.max(*start)..to.min(*end)).filter(|it| !it.is_empty())
+        near.map(move |(start, end)| from.max(*start)..to.min(*end)).filter(|part| !part.is_empty())
     }
 
     pub fn overlaps(&self, range: &Range<u64>) -> bool {
@@ -42,7 +42,8 @@ impl Ranges {
         }
         self.remove(&range);
         let end = self.0.remove(&range.end).unwrap_or(range.end);
-        let before = self.0.range(..range.start).next_back().filter(|it| *it.1 == range.start);
+        let before =
+            self.0.range(..range.start).next_back().filter(|(_, end)| **end == range.start);
         self.0.insert(before.map_or(range.start, |(start, _)| *start), end);
     }
 

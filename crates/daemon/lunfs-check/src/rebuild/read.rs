@@ -70,7 +70,8 @@ impl Model<'_> {
         header.iter().for_each(|header| self.source.note(header.version));
         let lock = self.noted(read);
         let logged = &self.source.logged;
-        let header = header.filter(|it| logged.newer(at.plus(1), Some(it.version)).is_none());
+        let header =
+            header.filter(|header| logged.newer(at.plus(1), Some(header.version)).is_none());
         let Some((header, lock)) = header.zip(lock).filter(|_| is_sound) else {
             self.space.untrusted.insert(index);
             return;
@@ -112,13 +113,15 @@ impl Model<'_> {
         let mut birth = 1;
         for at in [journal.start.plus(1), addr, addr.plus(1)] {
             let header = peek_header(&self.media.blocks(at, 1).await?).ok();
-            let version = header.filter(|it| it.address == at.0).map(|it| it.version);
+            let version =
+                header.filter(|header| header.address == at.0).map(|header| header.version);
             let version = version.unwrap_or_default();
             birth = birth.max(if at < addr { version.count + 1 } else { version.birth });
         }
         let mut list = self.read_directory(LayerRef { addr, birth }).await?;
         let mut wanted = Vec::new();
-        for orphan in content::orphans(&list.table.list()).0 {
+        let (orphans, _) = content::orphans(&list.table.list());
+        for orphan in orphans {
             match orphan {
                 Orphan::File { addr, birth } => wanted.push((LayerRef { addr, birth }, None)),
                 Orphan::Run { start, len } => {
@@ -173,17 +176,22 @@ impl Model<'_> {
             let lock = self.noted(&read).filter(|lock| lock.object == LockObject::Inode);
             let own = lock.filter(|lock| lock.generation.birth == id.birth);
             let best = self.source.inode(id.addr, own.as_ref(), &read.protected).await?;
-            let births = [lock.map(|it| it.generation), best.as_ref().map(|it| it.value.version)];
-            let is_reused = births.iter().flatten().any(|it| it.birth > id.birth);
-            let best = best.filter(|it| it.value.version.birth == id.birth);
+            let births =
+                [lock.map(|lock| lock.generation), best.as_ref().map(|best| best.value.version)];
+            let is_reused = births.iter().flatten().any(|version| version.birth > id.birth);
+            let best = best.filter(|best| best.value.version.birth == id.birth);
             if is_reused || own.is_some_and(|lock| lock.mode == LockMode::Deleted) {
                 return Ok(None);
             }
             let Some(best) = best else {
                 let kinds = [FileKind::File, FileKind::Directory, FileKind::Layer];
-                let kind = kind.filter(|it| kinds.contains(it) && id.birth < 1 << 63);
+                let kind = kind.filter(|kind| kinds.contains(kind) && id.birth < 1 << 63);
                 let lost = kind.map(|kind| self.lost_object(id, kind));
-                return Ok(lost.map(|it| Object { lock: own, is_present: own.is_some(), ..it }));
+                return Ok(lost.map(|lost| Object {
+                    lock: own,
+                    is_present: own.is_some(),
+                    ..lost
+                }));
             };
             let is_sound = |lock: Lock| {
                 let lvb = rules::lvb(&lock, best.value.version, best.value.checksum);
@@ -311,7 +319,7 @@ impl Model<'_> {
     /// Whether a map of this volume can have this entry.
     pub(super) fn is_extent(&self, entry: &Entry) -> bool {
         Extent::of(entry)
-            .is_some_and(|it| it.blocks(u64::MAX).all(|run| self.space.all.covers(&run)))
+            .is_some_and(|extent| extent.blocks(u64::MAX).all(|run| self.space.all.covers(&run)))
     }
 
     /// Visits the nodes of a tree, and the children of those for which `each` returns true.
@@ -354,9 +362,9 @@ impl Model<'_> {
                 });
             let reads = join_all(reads).await;
             for (spec, best) in batch.into_iter().zip(reads) {
-                let found = best?.and_then(|it| {
-                    let trust = self.trust_by_bitmap(spec.at, it.value.version.birth, it.trust);
-                    Some((spec.validate(it.image, owner).ok()?, trust, it.is_home))
+                let found = best?.and_then(|best| {
+                    let trust = self.trust_by_bitmap(spec.at, best.value.version.birth, best.trust);
+                    Some((spec.validate(best.image, owner).ok()?, trust, best.is_home))
                 });
                 let Some((node, trust, is_home)) = found.filter(|_| seen.insert(spec.at)) else {
                     each(lost(spec));
@@ -386,7 +394,7 @@ fn references(object: &Object) -> Vec<Wanted> {
     if object.is_directory() {
         let targets = values().filter_map(|value| EntryValue::decode(value).ok());
         return targets
-            .map(|it| (LayerRef { addr: it.addr, birth: it.birth }, Some(it.kind)))
+            .map(|target| (LayerRef { addr: target.addr, birth: target.birth }, Some(target.kind)))
             .collect();
     }
     let snapshots = values().filter_map(|value| Some(Snapshot::decode(value).ok()?.layer));
@@ -398,11 +406,13 @@ fn references(object: &Object) -> Vec<Wanted> {
 fn drop_invalid_attributes(xattrs: &mut Table) {
     let entries = xattrs.list();
     let are_one = |(a, _): &Entry, (b, _): &Entry| {
-        !RangeLock::is_key(a) && a.split_last().map(|it| it.1) == b.split_last().map(|it| it.1)
+        !RangeLock::is_key(a)
+            && a.split_last().map(|(_, name)| name) == b.split_last().map(|(_, name)| name)
     };
     let is_partial = xattrs.is_partial;
     let is_valid = |pieces: &&[Entry]| {
-        let may_be_cut = is_partial && pieces.last().is_some_and(|it| it.1.len() == content::PIECE);
+        let may_be_cut =
+            is_partial && pieces.last().is_some_and(|(_, value)| value.len() == content::PIECE);
         !may_be_cut && content::attributes(pieces).is_empty() && content::acls(pieces).is_empty()
     };
     xattrs.replace(entries.chunk_by(are_one).filter(is_valid).flatten().cloned());

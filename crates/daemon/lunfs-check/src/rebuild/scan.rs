@@ -133,17 +133,19 @@ impl Model<'_> {
     pub(super) async fn adopt_strays(&mut self) -> Result<()> {
         let leaked = self.leaked().without(self.space.orphaned.iter());
         let mut strays = std::mem::take(&mut self.strays);
-        let is_bad =
-            |it: &Stray| self.objects.get(&it.owner).is_some_and(|of| of.bad.contains(&it.at));
+        let is_bad = |stray: &Stray| {
+            self.objects.get(&stray.owner).is_some_and(|of| of.bad.contains(&stray.at))
+        };
         strays.retain(|stray| leaked.covers(&block(stray.at)) && !is_bad(stray));
         self.mark_freed(&mut strays).await?;
         let nodes: Ranges = strays.iter().map(|stray| block(stray.at)).collect();
         // Any other leaked block next to them may be part of a lost run that includes them.
         let rest = self.outside_of_runs(&strays, leaked);
         let proven =
-            rest.iter().filter(|it| nodes.covers(it) && self.is_trusted(it.start)).collect();
-        let is_live =
-            |it: &&Stray| rest.covers(&block(it.at)) || self.objects.contains_key(&it.owner);
+            rest.iter().filter(|run| nodes.covers(run) && self.is_trusted(run.start)).collect();
+        let is_live = |stray: &&Stray| {
+            rest.covers(&block(stray.at)) || self.objects.contains_key(&stray.owner)
+        };
         let mut by_owner: BTreeMap<BlockNo, Vec<&Stray>> = BTreeMap::new();
         strays
             .iter()
@@ -165,13 +167,15 @@ impl Model<'_> {
 
     /// Finds the leaves that have data where a node is: later data would have overwritten that.
     async fn mark_freed(&self, strays: &mut [Stray]) -> Result<()> {
-        let nodes: Ranges = strays.iter().filter_map(|it| it.leaf()?.at()).map(block).collect();
+        let nodes: Ranges =
+            strays.iter().filter_map(|stray| stray.leaf()?.at()).map(block).collect();
         for stray in strays {
             if let StrayContent::Map(leaf) = &mut stray.content
                 && leaf.runs.iter().any(|run| nodes.overlaps(run))
             {
-                let has_node =
-                    |it: Extent| it.blocks(it.entry.mask).any(|run| nodes.overlaps(&run));
+                let has_node = |extent: Extent| {
+                    extent.blocks(extent.entry.mask).any(|run| nodes.overlaps(&run))
+                };
                 if self.source.entries(leaf).await?.iter().filter_map(Extent::of).any(has_node) {
                     leaf.trust = Trust::Outdated;
                 }
@@ -182,11 +186,12 @@ impl Model<'_> {
 
     /// The leaked blocks that neither the runs of strays nor known damage explain.
     fn outside_of_runs(&self, strays: &[Stray], leaked: Ranges) -> Ranges {
-        let has_owner = |it: &&Stray| self.objects.get(&it.owner).is_some_and(Object::has_map);
+        let has_owner =
+            |stray: &&Stray| self.objects.get(&stray.owner).is_some_and(Object::has_map);
         let leaves = strays
             .iter()
             .filter(has_owner)
-            .filter(|it| self.is_trusted(it.at.0))
+            .filter(|stray| self.is_trusted(stray.at.0))
             .filter_map(Stray::leaf);
         let leaves = leaves.filter(|leaf| self.is_plausible(leaf));
         let bad = self.objects.values().flat_map(|object| {
@@ -207,12 +212,14 @@ impl Model<'_> {
         proven: &Ranges,
     ) -> Vec<&'s Leaf> {
         let (sure, unsure): (Vec<&Stray>, Vec<&Stray>) = strays.iter().partition(|stray| {
-            proven.covers(&block(stray.at)) && stray.leaf().is_none_or(|it| self.is_plausible(it))
+            proven.covers(&block(stray.at))
+                && stray.leaf().is_none_or(|leaf| self.is_plausible(leaf))
         });
         let allocated = strays.iter().filter(|stray| self.is_trusted(stray.at.0));
-        let allocated = allocated.filter_map(|it| it.leaf()).filter(|it| self.is_plausible(it));
+        let allocated =
+            allocated.filter_map(|stray| stray.leaf()).filter(|leaf| self.is_plausible(leaf));
         let allocated = allocated.collect();
-        let Some(object) = self.objects.get_mut(&owner).filter(|it| it.has_map()) else {
+        let Some(object) = self.objects.get_mut(&owner).filter(|object| object.has_map()) else {
             return allocated;
         };
         if object.map.gaps.is_empty() && !object.map.is_miscounted {

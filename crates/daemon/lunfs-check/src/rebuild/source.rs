@@ -42,7 +42,7 @@ impl<'a> Source<'a> {
 
     /// Notes a version that has been used.
     pub fn note(&self, version: Version) {
-        let parts = [version.birth, version.count].into_iter().filter(|it| *it < VERSION_MAX);
+        let parts = [version.birth, version.count].into_iter().filter(|part| *part < VERSION_MAX);
         self.highest.set(parts.fold(self.highest.get(), u64::max));
     }
 
@@ -70,10 +70,10 @@ impl<'a> Source<'a> {
                 is_home,
             })
         };
-        let version = |best: &Option<Best<T>>| best.as_ref().map(|it| it.value.version);
+        let version = |best: &Option<Best<T>>| best.as_ref().map(|best| best.value.version);
         let mut best = decode(home, Trust::Plausible, true);
         let pending =
-            self.evidence.images.get(&at).and_then(|it| decode(it, Trust::Plausible, false));
+            self.evidence.images.get(&at).and_then(|bytes| decode(bytes, Trust::Plausible, false));
         if version(&pending) > version(&best) {
             best = pending;
         }

@@ -49,7 +49,7 @@ impl Model<'_> {
     async fn encode_object(&mut self, at: BlockNo, rng: &dyn Rng) -> Result<()> {
         let object = &self.objects[&at];
         let mut inode = object.inode.clone();
-        inode.blocks = kept(object).skip(1).map(|it| it.end - it.start).sum();
+        inode.blocks = kept(object).skip(1).map(|run| run.end - run.start).sum();
         let xattrs = object.xattrs.is_changed.then(|| split(object.xattrs.list()));
         let content = self.new_content(object).await?;
         if xattrs.is_none() && content.is_none() && object.stored.as_ref() == Some(&inode) {
@@ -129,7 +129,8 @@ impl Model<'_> {
                     Piece::Kept(first, at) => (first, at),
                     Piece::New(entries) => {
                         *blocks += 1;
-                        (entries[0].0.clone(), self.put_node(owner, Node { level, entries })?)
+                        let (first, _) = &entries[0];
+                        (first.clone(), self.put_node(owner, Node { level, entries })?)
                     }
                 });
             }
@@ -143,10 +144,11 @@ impl Model<'_> {
 
     fn put_node(&mut self, owner: BlockNo, mut node: Node) -> Result<BlockNo> {
         if node.level > 0 {
-            node.entries[0].0 = EntryBytes::new();
+            let (first, _) = &mut node.entries[0];
+            *first = EntryBytes::new();
         }
-        let (at, version) =
-            (self.allocate(1)?, Version { birth: self.source.new_version(), count: 1 });
+        let at = self.allocate(1)?;
+        let version = Version { birth: self.source.new_version(), count: 1 };
         let bytes = NodeBlock { version, owner, node }.encode(self.media.volume(), at);
         self.result.blocks.insert(at, bytes.to_vec());
         Ok(at)
@@ -195,7 +197,7 @@ impl Model<'_> {
 
 /// The blocks that an object keeps, beginning with its own.
 fn kept(object: &Object) -> impl Iterator<Item = Range<u64>> {
-    let tables = [&object.table, &object.xattrs].into_iter().filter(|it| !it.is_changed);
+    let tables = [&object.table, &object.xattrs].into_iter().filter(|table| !table.is_changed);
     let nodes = tables.flat_map(|table| table.nodes.iter().copied());
     let inner = object.map.inner.iter().copied().filter(|_| !object.map.is_changed);
     let leaves = object.map.leaves.iter().filter_map(Leaf::at).filter(|_| !object.map.is_moved);
@@ -207,7 +209,8 @@ fn kept(object: &Object) -> impl Iterator<Item = Range<u64>> {
 fn split(entries: Vec<Entry>) -> Vec<Piece> {
     let (mut nodes, mut room): (Vec<Vec<Entry>>, _) = (Vec::new(), 0);
     for entry in entries {
-        let len = 4 + entry.0.len() + entry.1.len();
+        let (key, value) = &entry;
+        let len = 4 + key.len() + value.len();
         match nodes.last_mut().filter(|_| len <= room) {
             Some(node) => node.push(entry),
             None => {

@@ -42,7 +42,8 @@ pub(super) async fn find(env: &Env, lun: &dyn Lun) -> Result<(Superblock, bool)>
 
 async fn infer(env: &Env, lun: &dyn Lun, traces: &Traces) -> Result<Option<Superblock>> {
     let (start, device) = (HEARTBEAT_START.offset(), lun.capabilities());
-    let (mut hosts, mut units) = (Vec::new(), vec![device.logical_block, 512, 4096]);
+    let mut hosts = Vec::new();
+    let mut units = vec![device.logical_block, 512, 4096];
     for at in (start..traces.groups_start.offset()).step_by(READ_LEN) {
         let bytes = lun.read(at, READ_LEN).await?;
         for (offset, sector) in (at - start..).step_by(SECTOR).zip(bytes.chunks(SECTOR)) {
@@ -65,7 +66,11 @@ async fn infer(env: &Env, lun: &dyn Lun, traces: &Traces) -> Result<Option<Super
     let group_blocks = Some(traces.group_blocks);
     let mut sizes = units.iter().flat_map(|unit| {
         let logical_block = Some(*unit);
-        counts.iter().map(move |it| Sizes { group_blocks, slot_count: Some(*it), logical_block })
+        counts.iter().map(move |count| Sizes {
+            group_blocks,
+            slot_count: Some(*count),
+            logical_block,
+        })
     });
     let Some(sizes) = sizes.find(|sizes| {
         let geometry = Geometry::plan(device.size, device.logical_block, *sizes);
@@ -79,7 +84,7 @@ async fn infer(env: &Env, lun: &dyn Lun, traces: &Traces) -> Result<Option<Super
     };
     // A host that still runs may be silent for as long as its own timing allows.
     let usual = if env.lun.reservations().is_some() { Timing::CALM } else { Timing::FAST };
-    let claim_ms = hosts.iter().map(|it| it.timing.claim_ms).fold(usual.claim_ms, u32::max);
+    let claim_ms = hosts.iter().map(|host| host.timing.claim_ms).fold(usual.claim_ms, u32::max);
     let timing = Timing { claim_ms: claim_ms.min(3_600_000), ..usual };
     let options = FormatOptions { label: String::new(), timing, sizes, locking, subextents: true };
     let new = new_superblock(env, &options)?;

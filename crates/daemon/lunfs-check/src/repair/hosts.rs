@@ -94,7 +94,8 @@ async fn journal_of(media: &Media<'_>, host: &Heartbeat) -> Result<Option<BlockN
         return Ok(None);
     };
     let own = (LockObject::Journal, u64::from(host.slot.0));
-    Ok(media.lock(group).await?.is_ok_and(|it| (it.object, it.payload) == own).then_some(group))
+    let lock = media.lock(group).await?;
+    Ok(lock.is_ok_and(|lock| (lock.object, lock.payload) == own).then_some(group))
 }
 
 /// Empties a journal, and returns the images to replay.

@@ -48,7 +48,7 @@ pub trait UndoStore {
 /// Options of a repair.
 #[derive(Clone, Copy, Default)]
 pub struct RepairOptions<'a> {
-    /// See [`exclude_hosts`](crate::exclude_hosts).
+    /// See [`exclude_hosts_of`].
     pub others_are_gone: bool,
     /// Replay the readable parts of refused journals, and discard the rest.
     pub give_up_journals: bool,
@@ -92,7 +92,8 @@ pub fn repair<'a>(
             // The last record of a journal, or a mark, may only be in the write cache.
             env.lun.flush().await?;
             // Read again: an upgrade may have changed the superblock before the exclusion.
-            let mark = repair_mark(&superblock(env, &*readable).await?.0);
+            let (current, _) = superblock(env, &*readable).await?;
+            let mark = repair_mark(&current);
             if let Some((id, store)) = mark.zip(options.store)
                 && let Some(patch) = store.load(id)?
             {
@@ -242,9 +243,9 @@ fn readable(env: &Env, options: RepairOptions<'_>) -> Env {
 
 /// The superblock, and whether it had to be inferred.
 async fn superblock(env: &Env, lun: &dyn Lun) -> Result<(Superblock, bool)> {
-    let found = head::find(env, lun).await?;
-    ensure_may_write(&with_repair_mark(&found.0, 0))?;
-    Ok(found)
+    let (superblock, is_inferred) = head::find(env, lun).await?;
+    ensure_may_write(&with_repair_mark(&superblock, 0))?;
+    Ok((superblock, is_inferred))
 }
 
 /// A copy of a volume whose changes stay in memory.

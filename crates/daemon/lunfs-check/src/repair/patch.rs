@@ -54,7 +54,8 @@ impl Patch {
         superblock: Superblock,
         blocks: BTreeSet<BlockNo>,
     ) -> Result<Patch> {
-        let (lun, mut changes) = (Tolerant::new(&env.lun), Vec::new());
+        let lun = Tolerant::new(&env.lun);
+        let mut changes = Vec::new();
         let others = blocks.into_iter().filter(|at| !SUPERBLOCK_COPIES.contains(at));
         for at in SUPERBLOCK_COPIES.into_iter().chain(others) {
             let old = lun.read(at.offset(), BLOCK).await?;
@@ -63,7 +64,8 @@ impl Patch {
                 changes.push(Change { at, old, new });
             }
         }
-        let (id, mounts) = (env.rng.next() as u32 | 1, mounts(&*draft.lun, &superblock).await?);
+        let id = env.rng.next() as u32 | 1;
+        let mounts = mounts(&*draft.lun, &superblock).await?;
         Ok(Patch { id, mounts, changes, superblock })
     }
 
@@ -87,9 +89,11 @@ impl Patch {
     pub fn decode(bytes: &[u8]) -> Option<(Patch, &[u8])> {
         let (bytes, sum) = bytes.split_last_chunk()?;
         let mut rest = bytes.strip_prefix(Patch::MAGIC).filter(|_| checksum(bytes) == *sum)?;
-        let word = |it: &mut &[u8]| Some(u64::from_le_bytes(it.split_off(..8)?.try_into().ok()?));
+        let word =
+            |rest: &mut &[u8]| Some(u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?));
         let (id, mounts, len) = (word(&mut rest)?, word(&mut rest)?, word(&mut rest)?);
-        let (note, mut changes) = (rest.split_off(..len.try_into().ok()?)?, Vec::new());
+        let note = rest.split_off(..len.try_into().ok()?)?;
+        let mut changes = Vec::new();
         while !rest.is_empty() {
             let at = BlockNo(word(&mut rest)?);
             let (old, new) = (rest.split_off(..BLOCK)?.to_vec(), rest.split_off(..BLOCK)?.to_vec());
@@ -170,7 +174,7 @@ impl Patch {
             let marked = is_copy.then(|| self.marked(change));
             let states = [Some(&change.old), Some(&change.new), marked.as_ref()];
             let is_known = |at: usize| {
-                states.iter().flatten().any(|it| it[at..at + SECTOR] == now[at..at + SECTOR])
+                states.iter().flatten().any(|state| state[at..at + SECTOR] == now[at..at + SECTOR])
             };
             // Each exclusion of hosts rewrites the slots of dead ones.
             let is_slot = (HEARTBEAT_START..self.superblock.groups_start).contains(&change.at);

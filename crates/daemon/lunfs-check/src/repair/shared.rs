@@ -18,7 +18,8 @@ pub(super) async fn apply(
     identity: &Identity,
     repair: &Repair,
 ) -> Result<()> {
-    let (volume, geometry, nonce) = (sb.volume, sb.geometry(), draft.env.rng.next());
+    let (volume, geometry) = (sb.volume, sb.geometry());
+    let nonce = draft.env.rng.next();
     match *repair {
         Repair::SystemLock { at, payload } => {
             write_lock(draft, sb, at, LockObject::System, payload).await
@@ -57,8 +58,8 @@ pub(super) async fn write_header(
     header: JournalHeader,
 ) -> Result<()> {
     for (count, offset) in (1..).zip(JOURNAL_HEADERS.into_iter().rev()) {
-        let (copy, at) =
-            (JournalHeader { version: Version { birth: 0, count }, ..header }, group.plus(offset));
+        let copy = JournalHeader { version: Version { birth: 0, count }, ..header };
+        let at = group.plus(offset);
         draft.write(at.offset(), copy.encode(sb.volume, at).to_vec()).await?;
     }
     Ok(())
@@ -74,6 +75,7 @@ async fn write_lock(
 ) -> Result<()> {
     let before = peek_header(&draft.env.lun.read(at.offset(), BLOCK).await?);
     let mut lock = free_lock(object, 0, Lvb::default(), payload, draft.env.rng.next());
-    lock.generation.count = before.map_or(0, |it| it.version.count % (1 << 62)) + VERSION_GAP;
+    lock.generation.count =
+        before.map_or(0, |header| header.version.count % (1 << 62)) + VERSION_GAP;
     draft.write(at.offset(), lock_block(sb.volume, at, &lock)).await
 }

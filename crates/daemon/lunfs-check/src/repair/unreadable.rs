@@ -8,7 +8,7 @@ use lunfs_core::env::{Capabilities, Compared, Instant, IoError, IoFuture, Lun};
 use lunfs_core::journal::headers::UNREADABLE;
 use lunfs_format::BLOCK;
 
-/// More are a failure of the storage, which may end.
+/// More unreadable blocks are a failure of the storage, which may end.
 const BLOCKS_MAX: usize = 1024;
 const ATTEMPTS: usize = 3;
 
