@@ -36,7 +36,7 @@ fn a_refusal_reaches_the_caller_as_it_does_in_the_foreground() {
         "backup restore none",
     ] {
         let [waiting, detached] =
-            ["", "--no-wait"].map(|it| site.run(&format!("lunfs {line} --json {it}")));
+            ["", "--no-wait"].map(|option| site.run(&format!("lunfs {line} --json {option}")));
         assert_eq!((waiting.status.code(), &waiting), (Some(1), &detached), "{line}");
     }
     site.refused("echo | lunfs receive a/r --no-wait", "needs the stream in a file");

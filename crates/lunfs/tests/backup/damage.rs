@@ -21,7 +21,7 @@ fn salvage(site: &Site, id: &str) -> Option<usize> {
     };
     assert_eq!(output.status.success(), lost.is_empty());
     let (mut expected, mut sum) = (fs::read(site.fixture.0.join("a/d")).unwrap(), 0);
-    for part in lost.iter().filter(|it| it["path"].as_str().unwrap().ends_with("a/d")) {
+    for part in lost.iter().filter(|part| part["path"].as_str().unwrap().ends_with("a/d")) {
         let [at, end]: [usize; 2] = serde_json::from_value(part["range"].clone()).ok()?;
         expected[at..end].fill(0);
         sum += end - at;

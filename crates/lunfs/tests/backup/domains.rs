@@ -65,7 +65,7 @@ fn an_overlay_is_refused_and_an_export_over_vhost_user_is_not_left_out() {
     site.ok(&format!(
         "lunfs export vhost-user-blk a/d --socket /run/d.sock; echo \"{disk}\" >domain.xml"
     ));
-    assert_eq!(site.back_up("--domain vm").1, 1);
+    assert_eq!(site.read_by_backup("--domain vm"), 1);
 }
 
 #[test_needs(fuse)]
@@ -95,8 +95,8 @@ fn a_domain_is_backed_up_and_restored_after_its_files_have_moved_within_their_po
     site.ok("echo \"<domain><os><nvram>/run/lunfs-disks$PWD/a/vars</nvram></os><devices><disk>
         <source file='/run/lunfs-disks$PWD/a/d'/></disk></devices></domain>\" >domain.xml
         lunfs disk create a/d --size 40M; put a/d 0 10240");
-    assert_eq!(site.back_up("--domain vm").1, 40);
+    assert_eq!(site.read_by_backup("--domain vm"), 40);
     site.ok("lunfs pool create p a b; lunfs pool drain a; put b/d 3 1");
-    assert!(site.back_up("--domain vm").1 < 20);
+    assert!(site.read_by_backup("--domain vm") < 20);
     site.ok("lunfs backup restore vm --to /@p/new/; cmp b/d b/new/d; cmp b/vars b/new/vm.nvram");
 }

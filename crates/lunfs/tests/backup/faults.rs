@@ -60,7 +60,7 @@ fn a_change_that_no_write_has_made_is_found_within_thirty_backups() {
     site.ok(&format!(
         "printf behind-its-back | dd of=volume.img bs=1 seek={offset} conv=notrunc,fsync"
     ));
-    assert_eq!(site.back_up("a/d").1, 0);
+    assert_eq!(site.read_by_backup("a/d"), 0);
     let output = site.ok("lunfs backup create a/d --json");
     assert!(output.contains(r#""mismatch":true"#), "{output}");
     site.ok("restic dump latest $PWD/a/d | grep -ac behind-its-back");

@@ -90,5 +90,5 @@ fn an_archived_disk_is_recalled_by_its_next_vm_across_forget_and_prune() {
     site.ok(&format!(
         "restic dump {id} $PWD/a/vms/d | cmp - expected; rm -r repo; cmp expected a/vms/d"
     ));
-    assert!(problems(&site.fixture, "a").iter().all(|it| !it.starts_with("fill")));
+    assert!(problems(&site.fixture, "a").iter().all(|code| !code.starts_with("fill")));
 }

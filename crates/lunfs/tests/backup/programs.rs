@@ -10,7 +10,11 @@ fn only_the_backup_program_has_network_clients_ciphers_and_c() {
     for symbol in ["6rustls", "4ureq", "ring_core_", "ZSTD_compress", "12lunfs_restic"] {
         let search = |program| Command::new("grep").args(["-qF", symbol, program]).status();
         let programs = [env!("CARGO_BIN_EXE_lunfs-backup"), env!("CARGO_BIN_EXE_lunfs")];
-        assert_eq!(programs.map(|it| search(it).unwrap().code()), [Some(0), Some(1)], "{symbol}");
+        assert_eq!(
+            programs.map(|program| search(program).unwrap().code()),
+            [Some(0), Some(1)],
+            "{symbol}"
+        );
     }
 }
 

@@ -17,7 +17,9 @@ const STALL: Duration = Duration::from_secs(4);
 pub static ANSWERS: AtomicU64 = AtomicU64::new(0);
 
 /// A process that is killed on drop.
-pub struct Server(Child);
+pub struct Server {
+    process: Child,
+}
 
 impl Server {
     /// Starts the command that `command` makes for a free port, and waits for that.
@@ -32,17 +34,17 @@ impl Server {
 
     /// Starts a command, and waits until it listens at `port`. `None`: it has ended.
     fn at(command: &mut Command, port: u16) -> Option<Server> {
-        let mut server =
-            Server(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+        let process = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        let mut server = Server { process };
         let listens = || TcpStream::connect(("127.0.0.1", port)).is_ok();
-        wait_until("the server", || server.0.try_wait().unwrap().is_some() || listens());
-        server.0.try_wait().unwrap().is_none().then_some(server)
+        wait_until("the server", || server.process.try_wait().unwrap().is_some() || listens());
+        server.process.try_wait().unwrap().is_none().then_some(server)
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        drop((self.0.kill(), self.0.wait()));
+        drop((self.process.kill(), self.process.wait()));
     }
 }
 

@@ -35,7 +35,8 @@ fn rounds(site: &Site, spoilt: &str, sample: usize) {
         let mut killed = killed.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         std::thread::sleep(Duration::from_millis(round as u64 * 370 % 1500));
         drop((killed.kill(), killed.wait()));
-        done.push(site.back_up(&format!("a/d {backup}")).0);
+        let (id, _) = site.back_up(&format!("a/d {backup}"));
+        done.push(id);
     }
     site.ok("restic unlock --remove-all; restic check --read-data");
     run_ok(&site.fixture, &["format", "--size", "256M", "new.img"]);

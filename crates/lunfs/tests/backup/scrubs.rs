@@ -23,7 +23,8 @@ fn flip_on_lun(site: &Site, at: u64) {
 fn flip(site: &Site, version: &str, at: u64) {
     let map = json(&site.fixture, &["disk", "map", version]);
     let number = |run: &Value, key| run[key].as_u64().unwrap();
-    let run = map["map"].as_array().unwrap().iter().rfind(|it| number(it, "start") <= at).unwrap();
+    let run =
+        map["map"].as_array().unwrap().iter().rfind(|run| number(run, "start") <= at).unwrap();
     flip_on_lun(site, number(run, "offset") + at - number(run, "start"));
 }
 
@@ -34,9 +35,9 @@ fn scrub(site: &Site) -> String {
     let printed: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     let all = printed["findings"].as_array().unwrap_or_else(|| panic!("{output:?}"));
     assert_eq!(output.status.success(), all.is_empty(), "{output:?}");
-    let text = |it: &Value| {
-        let [disk, name] = ["disk", "snapshot"].map(|key| it[key].as_str().unwrap());
-        format!("{disk}@{} {}+{}", &name[..1], it["offset"], it["length"])
+    let text = |finding: &Value| {
+        let [disk, name] = ["disk", "snapshot"].map(|key| finding[key].as_str().unwrap());
+        format!("{disk}@{} {}+{}", &name[..1], finding["offset"], finding["length"])
     };
     Vec::from_iter(all.iter().map(text)).join(", ")
 }

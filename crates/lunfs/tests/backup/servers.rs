@@ -32,11 +32,12 @@ fn s3_gets_its_region_and_a_checksum_and_is_quoted() {
     std::thread::spawn(move || {
         for mut client in listener.incoming().flatten().map(BufReader::new) {
             let lines = client.by_ref().lines().map_while(Result::ok);
-            let head = Vec::from_iter(lines.take_while(|it| !it.is_empty())).join("\n");
-            let len = head.lines().find_map(|it| it.strip_prefix("content-length: ")?.parse().ok());
+            let head = Vec::from_iter(lines.take_while(|line| !line.is_empty())).join("\n");
+            let len =
+                head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
             client.read_exact(&mut vec![0; len.unwrap_or(0)]).unwrap();
             let (status, body) = match ["/far/s3/", "/config", "PUT /b/keys", "content-md5"]
-                .map(|it| head.contains(it))
+                .map(|part| head.contains(part))
             {
                 [false, ..] => {
                     (400, "<Code>AuthorizationHeaderMalformed</Code><Region>far</Region>")

@@ -25,5 +25,5 @@ fn a_repository_stays_open_to_its_group_and_is_never_archived() {
     assert_eq!(site.ok("find repo/ ! -perm -g+r"), "");
     site.refused("lunfs archive a --idle 0s", "on the volume itself");
     let said = site.ok("rm repo; lunfs backup init >&2; lunfs archive a/p --idle 0s");
-    assert!(said.lines().all(|it| it.ends_with("part of a repository")) && !said.is_empty());
+    assert!(said.lines().all(|line| line.ends_with("part of a repository")) && !said.is_empty());
 }

@@ -42,7 +42,7 @@ pub struct Site {
     _host: Host,
     pub fixture: Fixture,
     pub repository: String,
-    /// Further ones of the environment.
+    /// Further variables of the environment.
     pub variables: Vec<(&'static str, &'static str)>,
 }
 
@@ -58,7 +58,7 @@ impl Site {
         }
     }
 
-    /// The same, with a current restic instead of Debian's.
+    /// Like [`Site::new`], with a current restic instead of Debian's.
     pub fn current(test: &str) -> Site {
         let site = Site::new(test);
         site.ok(&format!("mkdir bin; ln -s '{}/restic' bin", lunfs_harness::needs::CURRENT));
@@ -68,8 +68,8 @@ impl Site {
     /// The codes of `status` that concern backups.
     pub fn codes(&self) -> String {
         let mut all = lunfs_harness::problems(&self.fixture, "a");
-        all.retain(|it| {
-            ["backup", "archive", "pin", "retention"].iter().any(|of| it.starts_with(of))
+        all.retain(|code| {
+            ["backup", "archive", "pin", "retention"].iter().any(|of| code.starts_with(of))
         });
         all.join(" ")
     }
@@ -107,6 +107,13 @@ impl Site {
         let said = stderr_of(&output);
         assert!(output.status.code() == Some(1) && said.contains(why), "{line}: {said}");
         assert!(!said.contains("hunter2"), "{said}");
+    }
+
+    /// Makes one backup, and returns the MiB that it has read.
+    #[track_caller]
+    pub fn read_by_backup(&self, what: &str) -> u64 {
+        let (_, read) = self.back_up(what);
+        read
     }
 
     /// Makes one backup, and returns its ID and the MiB that it has read.
