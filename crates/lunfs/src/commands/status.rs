@@ -1,18 +1,9 @@
 //! `lunfs status`: says whether all is well with the mounts of this machine, and what to do if not.
 //!
-//! `observe` collects facts, `diagnose` judges them, and this file prints the result. The first
+//! `observe` collects facts, `lunfs-health` judges them, and this file prints the result. The first
 //! line and the exit code follow the convention of Nagios plugins.
 
-mod backups;
-mod damage;
-mod diagnose;
-mod exports;
-mod ha;
 mod observe;
-mod pools;
-mod sources;
-#[cfg(test)]
-mod tests;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -20,18 +11,18 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
-use diagnose::{Level, Problem, diagnose};
+use lunfs_api::ha::WorkloadState;
 use lunfs_api::record;
 use lunfs_api::reply::{Host, HostState, Job, UpgradeState};
 use lunfs_api::watch::Status;
 use lunfs_client::{job, location};
 use lunfs_format::BLOCK;
-use lunfs_pool::watched;
+use lunfs_health::{Facts, Level, LunPath, Problem, ProblemRow, Report, Verdict, add_backups, ago};
+use lunfs_pool::watched::Watched;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, or_dash, outln};
 use lunfs_terminal::size::Size;
 use lunfs_terminal::time;
-use observe::{Facts, Observation};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -79,178 +70,73 @@ record! {
         #[unit(ms)]
         pub scrubbed_ms: Option<u64>,
     }
-
-    /// A problem in the output.
-    pub struct ProblemRow {
-        /// `unknown`, `warning` or `critical`.
-        pub level: String,
-        /// Mount: `not_mounted`, `dead_mount`, `daemon_hung`, `daemon_outdated`, `stopped`,
-        /// `unreachable`, `query_failed`; storage: `lease_expired`, `storage_stalled`, `waiting`,
-        /// `pool_full`, `no_queueing`, `locking_unsound`, `paths_lost`, `reservation_lost`,
-        /// `reservation_renewed`, `reservation_unknown`; hosts: `host_silent`, `host_dead`,
-        /// `late_writes`, `takeover`, `takeover_overdue`, `takeover_failed`, `takeover_stuck`,
-        /// `slot_damaged`; space:
-        /// `space_low`, `space_critical`, `space_unknown`, `space_lagging`, `exports_waiting`;
-        /// exports:
-        /// `export_moved`, `export_replaced`, `export_deleted`, `export_locked`, `export_missing`,
-        /// `export_differs`, `export_socket_lost`, `export_write_protected`,
-        /// `export_unchecked`, `guest_waits`, `guest_refused`, `export_no_keeper`,
-        /// `export_unserved`; jobs: `job_failed`; damage: `scrub_data`, `scrub_metadata`,
-        /// `repaired`, `damaged`; backups:
-        /// `backup_failed`, `backup_overdue`, `backup_damaged`, `retention_failed`,
-        /// `archive_unreadable`, `archive_unchecked`, `pin_lost`, `pin_renewed`, `pin_unused`;
-        /// pools: `member_missing`, `members_split`, `moves_blocked`;
-        /// named locks: `lock_frozen`, and the codes of `ha status`.
-        pub code: String,
-        /// What is wrong, for people.
-        pub what: String,
-        /// What to do, for people.
-        pub advice: String,
-    }
-}
-
-/// A mount and what is wrong with it.
-struct Report {
-    point: String,
-    observation: Observation,
-    /// The worst first.
-    problems: Vec<Problem>,
 }
 
 /// Exit code 0: all is well. 1: warning. 2: critical. 3: unknown.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let (reports, (level, summary)) = match reports(options.dir.as_deref(), options.timeout) {
-        Ok(mut reports) => {
-            add_backups(&mut reports, |point| options.dir.is_none() || point.is_empty());
-            let verdict = verdict(&reports);
-            (reports, verdict)
-        }
-        Err(e) => (Vec::new(), (Level::Unknown, format!("{e:#}"))),
-    };
+    let (reports, Verdict { level, summary }) =
+        match reports(options.dir.as_deref(), options.timeout) {
+            Ok(mut reports) => {
+                let is_wanted = |point: &str| options.dir.is_none() || point.is_empty();
+                add_backups(&mut reports, &observe::backups(), is_wanted);
+                let verdict = Verdict::of(&reports);
+                (reports, verdict)
+            }
+            Err(e) => (Vec::new(), Verdict { level: Level::Unknown, summary: format!("{e:#}") }),
+        };
     if options.json {
-        let mounts = reports.iter().map(Report::to_row).collect();
+        let mounts = reports.iter().map(row).collect();
         out::json(Output { status: level.name().into(), summary, mounts });
     } else {
         // Nagios takes what follows a bar for performance data.
         outln!("{}: {}", level.name().to_uppercase(), summary.replace('|', "/"));
-        reports.iter().for_each(Report::print);
+        reports.iter().for_each(print);
     }
     Ok(ExitCode::from(level.exit_code()))
 }
 
 fn reports(dir: Option<&Path>, timeout: Duration) -> Result<Vec<Report>> {
     let observed = observe::all(dir, timeout)?.into_iter();
-    Ok(observed.map(|(point, seen)| Report::new(point, seen)).collect())
+    Ok(observed.map(|(point, seen)| Report::new(encode(point), seen)).collect())
 }
 
 /// The problems of one mount, for the page.
 pub fn problems_of(point: &Path, timeout: Duration) -> Result<Vec<ProblemRow>> {
     let mut reports = reports(Some(point), timeout)?;
-    add_backups(&mut reports, lunfs_client::backups::lacks_mount());
-    Ok(reports.iter().flat_map(|it| it.to_row().problems).collect())
+    add_backups(&mut reports, &observe::backups(), lunfs_client::backups::lacks_mount());
+    Ok(reports.iter().flat_map(|report| &report.problems).map(Problem::to_row).collect())
 }
 
-/// Gives the problem of each backup to its mount, or else to the first one if its mount point
-/// `is_wanted`.
-fn add_backups(reports: &mut [Report], is_wanted: impl Fn(&str) -> bool) {
-    use lunfs_client::backups::{findings, monitored};
-
-    let examine = |it| Some((backups::examine(&it, lunfs_sys::now_ms())?, it.mountpoint));
-    let found = findings().into_iter().map(|it| (backups::problem_of(&it), it.mountpoint));
-    for (problem, point) in monitored().into_iter().filter_map(examine).chain(found) {
-        let own = reports.iter().position(|report| report.point == point);
-        if let Some(report) =
-            own.or(is_wanted(&point).then_some(0)).and_then(|at| reports.get_mut(at))
-        {
-            report.problems.push(problem);
-            report.problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
-        }
+fn row(report: &Report) -> MountRow {
+    let watch = report.facts().map(|facts| &facts.watch);
+    let waited_for = watch.into_iter().flat_map(Status::hosts_before_growth);
+    MountRow {
+        mountpoint: report.point.clone(),
+        status: report.level().name().into(),
+        problems: report.problems.iter().map(Problem::to_row).collect(),
+        jobs: watch.map(|watch| watch.jobs.clone()).unwrap_or_default(),
+        upgrade: watch.and_then(|watch| watch.upgrade.clone()),
+        room: watch.and_then(|watch| watch.room),
+        scrubbed_ms: watch.and_then(|watch| watch.scrub.as_ref()?.scrubbed_ms),
+        grow_waits_for: waited_for.map(|host| host.name.clone()).collect(),
     }
 }
 
-/// The worst level, and one line about it.
-fn verdict(reports: &[Report]) -> (Level, String) {
-    let all = reports.iter().flat_map(|report| report.problems.iter().map(move |it| (report, it)));
-    // Of equals, the last one wins.
-    let Some((report, worst)) = all.clone().rev().max_by_key(|(_, problem)| problem.level) else {
-        return match reports {
-            // A check that finds nothing to check must not pass.
-            [] => (Level::Unknown, "no lunfs volume is mounted".into()),
-            [only] => (Level::Ok, format!("all is well with {}", only.point)),
-            _ => (Level::Ok, format!("all is well with {} mounts", reports.len())),
-        };
-    };
-    let more = match all.count() - 1 {
-        0 => String::new(),
-        others => format!(" (and {others} more)"),
-    };
-    (worst.level, format!("{}: {}{more}", report.point, worst.what))
-}
-
-impl Report {
-    fn new(point: PathBuf, observation: Observation) -> Report {
-        let point = encode(point);
-        let mut problems = diagnose(&point, &observation);
-        problems.extend(exports::examine(&point, &observation));
-        problems.extend(damage::examine(&point, &observation));
-        if let Observation::Answered(facts) = &observation {
-            problems.extend(ha::examine(&facts.watch));
-            let volume = facts.info.as_ref().and_then(|it| it.properties.volume.as_deref());
-            problems.extend(pools::examine(&point, volume, &watched::beside(&point)));
-            problems
-                .extend(facts.watch.sources.iter().filter_map(|it| sources::examine(&point, it)));
-        }
-        problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
-        Report { point, observation, problems }
+fn print(report: &Report) {
+    outln!("");
+    outln!("{}: {}", report.point, report.level().name());
+    if let Some(facts) = report.facts() {
+        print_facts(&report.point, facts);
     }
-
-    fn level(&self) -> Level {
-        self.problems.first().map_or(Level::Ok, |worst| worst.level)
-    }
-
-    fn to_row(&self) -> MountRow {
-        let row = |problem: &Problem| ProblemRow {
-            level: problem.level.name().into(),
-            code: problem.code.into(),
-            what: problem.what.clone(),
-            advice: problem.advice.clone(),
-        };
-        let waited_for = self.watch().into_iter().flat_map(Status::hosts_before_growth);
-        MountRow {
-            mountpoint: self.point.clone(),
-            status: self.level().name().into(),
-            problems: self.problems.iter().map(row).collect(),
-            jobs: self.watch().map(|watch| watch.jobs.clone()).unwrap_or_default(),
-            upgrade: self.watch().and_then(|watch| watch.upgrade.clone()),
-            room: self.watch().and_then(|watch| watch.room),
-            scrubbed_ms: self.watch().and_then(|watch| watch.scrub.as_ref()?.scrubbed_ms),
-            grow_waits_for: waited_for.map(|host| host.name.clone()).collect(),
-        }
-    }
-
-    fn watch(&self) -> Option<&Status> {
-        match &self.observation {
-            Observation::Answered(facts) => Some(&facts.watch),
-            _ => None,
-        }
-    }
-
-    fn print(&self) {
-        outln!("");
-        outln!("{}: {}", self.point, self.level().name());
-        if let Observation::Answered(facts) = &self.observation {
-            print_facts(&self.point, facts);
-        }
-        for problem in &self.problems {
-            outln!("  {:10}{}", problem.level.name().to_uppercase(), problem.what);
-            outln!("  {:10}{}", "  to do", problem.advice);
-        }
+    for problem in &report.problems {
+        outln!("  {:10}{}", problem.level.name().to_uppercase(), problem.what);
+        outln!("  {:10}{}", "  to do", problem.advice);
     }
 }
 
 fn print_facts(
     point: &str,
-    Facts { info, hosts, exports, paths, watch, counters, source, .. }: &Facts,
+    Facts { info, hosts, exports, paths, watch, counters, source, pool, .. }: &Facts,
 ) {
     let line = |title: &str, text: String| outln!("  {title:10}{text}");
     let source = location::source_shown(source);
@@ -264,7 +150,7 @@ fn print_facts(
     if let Some((available, total)) = info.mount.blocks_available.zip(info.mount.blocks_total) {
         line("space", format!("{} of {} available", size(available), size(total)));
     }
-    if let Some(pool) = pools::line(point, &watched::beside(point)) {
+    if let Some(pool) = pool_line(point, pool) {
         line("pool", pool);
     }
     for advice in super::grow::advice(point, &info.properties.source, watch) {
@@ -283,7 +169,7 @@ fn print_facts(
         line("locking", watch.locking.clone());
     }
     if !paths.is_empty() {
-        let paths = paths.iter().map(|(device, state)| format!("{device} ({state})"));
+        let paths = paths.iter().map(|LunPath { device, state }| format!("{device} ({state})"));
         line("paths", paths.collect::<Vec<_>>().join(", "));
     }
     if !exports.is_empty() {
@@ -291,9 +177,9 @@ fn print_facts(
         line("exports", format!("{}, {used} in use", exports.len()));
     }
     if let Some(began) = watch.scrub.as_ref().and_then(|it| it.scrubbed_ms) {
-        line("scrubbed", damage::ago(began, watch));
+        line("scrubbed", ago(began, watch));
     }
-    if let Some(workloads) = ha::line(watch) {
+    if let Some(workloads) = workloads_line(watch) {
         line("ha", workloads);
     }
     if !watch.holds.is_empty() {
@@ -303,6 +189,26 @@ fn print_facts(
         let path = job.path.as_ref().map(|path| format!(" {path}")).unwrap_or_default();
         line("job", format!("{} {}{path}: {}", job.id, job.kind, job::state(job)));
     }
+}
+
+/// The line about a mount's pool, if it has one.
+fn pool_line(point: &str, members: &[Watched]) -> Option<String> {
+    let own = members.iter().find(|member| member.point == point)?;
+    let mut text = format!("/@{}, members: {}", own.pool, members.len());
+    text.extend(own.is_draining.then_some("; this one is draining"));
+    text.extend(
+        (own.backlog.pending > 0).then(|| format!("; files to move: {}", own.backlog.pending)),
+    );
+    Some(text)
+}
+
+/// The line about the workloads, if they are known.
+fn workloads_line(watch: &Status) -> Option<String> {
+    let all = &watch.ha.as_ref()?.current()?.workloads;
+    let running = all.iter().filter(|workload| workload.state == WorkloadState::Running);
+    let here =
+        running.clone().filter(|workload| workload.host.as_ref() == Some(&watch.name)).count();
+    Some(format!("{} of {} workloads run, {here} of them here", running.count(), all.len()))
 }
 
 fn name_and_state(host: &Host) -> String {

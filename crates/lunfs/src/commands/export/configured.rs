@@ -17,6 +17,7 @@ use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::{ErrorKind as ApiError, record, request};
 use lunfs_client::failure::is_reply;
 use lunfs_client::{control, location};
+use lunfs_health::Disagreements;
 use lunfs_pool::resolve;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
@@ -123,15 +124,6 @@ fn link_of(point: &Path) -> PathBuf {
     let mut hasher = DefaultHasher::new();
     point.hash(&mut hasher);
     Path::new(FAILED_LISTS).join(format!("{:016x}", hasher.finish()))
-}
-
-/// Where the lists and the exports of a mount disagree.
-#[derive(Default)]
-pub struct Disagreements {
-    /// The lines that have no export. One that belongs to no mount concerns all.
-    pub missing: Vec<String>,
-    /// The lines whose export has other options, with those.
-    pub differing: Vec<String>,
 }
 
 /// Compares the lists with the `exports` of the mount at `point`.

@@ -9,56 +9,21 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use lunfs_api::reply::{Counters, Export, Host, Overview};
+use lunfs_api::reply::Export;
 use lunfs_api::request;
-use lunfs_api::watch::Status;
-use lunfs_client::{control, force};
+use lunfs_client::{backups, control, force};
+use lunfs_health::{Backups, Facts, LunPath, Observation};
 use lunfs_host::array::Sysfs;
 use lunfs_host::daemon::seal;
+use lunfs_pool::watched;
 use lunfs_sys::run::cause;
-use lunfs_sys::text::decode;
-use lunfs_sys::{HostError, Mount};
+use lunfs_sys::text::{decode, encode};
+use lunfs_sys::{HostError, Mount, file_exports, now_ms};
 
-/// The state of a mount point.
-pub enum Observation {
-    /// A volume should be mounted there, but is not.
-    NotMounted,
-    /// The same, and an interrupted restart has left the directory immutable.
-    Sealed,
-    /// The kernel has lost its daemon, for this cause if it is known.
-    Dead(Option<String>),
-    /// The daemon does not even answer a request that needs no I/O.
-    Hung,
-    /// The daemon cannot be asked, for this reason.
-    Unreachable(String),
-    /// The daemon runs.
-    Answered(Box<Facts>),
-}
+use crate::commands::export::configured;
 
-/// The replies of a daemon. Those that it did not give are empty.
-#[derive(Default)]
-pub struct Facts {
-    /// The image or device, from the mount table.
-    pub source: String,
-    pub counters: Counters,
-    pub info: Option<Overview>,
-    pub watch: Status,
-    pub hosts: Vec<Host>,
-    pub exports: Vec<Export>,
-    /// The kernel's name and state of each path to the LUN.
-    pub paths: Vec<(String, String)>,
-    /// Why I/O would fail while all paths are down, and the remedy.
-    pub no_queueing: Option<String>,
-    /// Why replies are missing.
-    pub failure: Option<HostError>,
-}
-
-impl Facts {
-    /// Whether all I/O of the host waits for a heartbeat.
-    pub fn is_lease_expired(&self) -> bool {
-        self.info.as_ref().is_some_and(|info| info.mount.lease_expired)
-    }
-}
+/// How long a file export may be mounted without being listed.
+const SETTLE_TIME: Duration = Duration::from_millis(300);
 
 /// Observes the mount at `dir`, or all that exist or should. Mounts are asked concurrently, so that
 /// their timeouts do not add up.
@@ -77,17 +42,27 @@ pub fn all(dir: Option<&Path>, timeout: Duration) -> Result<Vec<(PathBuf, Observ
         },
     };
     let deadline = Instant::now() + timeout;
-    let mut observed: Vec<_> = std::thread::scope(|scope| {
+    let mut observed: Vec<(PathBuf, Observation)> = std::thread::scope(|scope| {
         let start = |mount| scope.spawn(move || observe(mount, deadline));
         let threads: Vec<_> = mounts.iter().map(start).collect();
         let results = threads.into_iter().map(|thread| thread.join().expect("it does not panic"));
         mounts.iter().map(|mount| mount.point.clone()).zip(results).collect()
     });
+    for (point, observation) in &mut observed {
+        if let Observation::Answered(facts) = observation {
+            add_local_facts(point, facts);
+        }
+    }
     observed.extend(missing.into_iter().map(|point| match seal::is_sealed(&point) {
         true => (point, Observation::Sealed),
         false => (point, Observation::NotMounted),
     }));
     Ok(observed)
+}
+
+/// Reads the state of this machine's backups.
+pub fn backups() -> Backups {
+    Backups { findings: backups::findings(), monitored: backups::monitored(), now_ms: now_ms() }
 }
 
 fn observe(mount: &Mount, deadline: Instant) -> Observation {
@@ -140,11 +115,43 @@ fn ask(facts: &mut Facts, mount: &Mount, deadline: Instant) -> lunfs_sys::Result
     Ok(())
 }
 
+/// Adds what the files and the mount table of this machine say about the mount at `point`.
+fn add_local_facts(point: &Path, facts: &mut Facts) {
+    if facts.has_checked_exports() {
+        facts.lists = configured::compare(point, &facts.exports);
+        facts.unserved = unserved(point, &facts.exports).unwrap_or_default();
+    }
+    facts.pool = watched::beside(&encode(point));
+}
+
+/// The file exports of an earlier daemon that the current one has not continued.
+fn unserved(point: &Path, exports: &[Export]) -> Option<Vec<String>> {
+    let before = Some(mounted_without(point, exports)).filter(|paths| !paths.is_empty())?;
+    // An export may just have started or ended.
+    std::thread::sleep(SETTLE_TIME);
+    let mount = control::containing_mount(point).ok()??;
+    let mut paths = mounted_without(point, &control::call(&mount, request::Exports).ok()?);
+    paths.retain(|path| before.contains(path));
+    Some(paths)
+}
+
+/// The file exports of the volume at `point` that are in the mount table, but not in `exports`.
+fn mounted_without(point: &Path, exports: &[Export]) -> Vec<String> {
+    let source = encode(point);
+    let is_served =
+        |file: &Mount| exports.iter().any(|export| decode(&export.socket) == file.point);
+    let files = file_exports().unwrap_or_default().into_iter().filter(|file| file.source == source);
+    let (served, mut others): (Vec<_>, Vec<_>) = files.partition(is_served);
+    // A bind mount has another path.
+    others.retain(|other| served.iter().all(|file| file.device != other.device));
+    others.into_iter().map(|file| encode(file.point)).collect()
+}
+
 /// The paths of a multipath map, or the disk itself. Images and virtio disks have none.
-pub fn paths_of(sysfs: &Path, source: &Path) -> Vec<(String, String)> {
+fn paths_of(sysfs: &Path, source: &Path) -> Vec<LunPath> {
     let Ok(device) = source.strip_prefix("/dev") else { return Vec::new() };
     let ports = Sysfs::at(sysfs.join(device)).ports();
-    ports.into_iter().map(|port| (port.name, port.state)).collect()
+    ports.into_iter().map(|port| LunPath { device: port.name, state: port.state }).collect()
 }
 
 fn missing_from_fstab() -> Result<Vec<PathBuf>> {
@@ -159,7 +166,7 @@ fn missing_from_fstab() -> Result<Vec<PathBuf>> {
 }
 
 /// The mount points of the volumes that an fstab mounts at boot.
-pub fn points_in(fstab: &str) -> Vec<PathBuf> {
+fn points_in(fstab: &str) -> Vec<PathBuf> {
     let point = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
         let (source, point, kind) = (fields.next()?, fields.next()?, fields.next()?);
@@ -171,4 +178,43 @@ pub fn points_in(fstab: &str) -> Vec<PathBuf> {
         is_wanted.then(|| decode(&point).into())
     };
     fstab.lines().filter_map(point).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn fstab_names_the_volumes_that_are_mounted_at_boot() {
+        let fstab = "/dev/sda / ext4 defaults 0 1\n# /x /old lunfs defaults\n#/x /old lunfs\n\n\
+                     /x /my\\040disks lunfs _netdev,nofail 0 0\n/y\t/b\tfuse.lunfs\n\
+                     /z /c lunfs ro,noauto";
+        assert_eq!(points_in(fstab), [Path::new("/my disks"), Path::new("/b")]);
+    }
+
+    #[test]
+    fn paths_are_those_of_the_map_or_the_disk_itself() {
+        let sysfs = std::env::temp_dir().join(format!("lunfs-paths-{}", std::process::id()));
+        for (file, text) in [
+            ("dm-0/dm/uuid", "mpath-36001\n"),
+            ("dm-0/dm/name", "ds1\n"),
+            ("dm-0/slaves/sdc/device/state", "transport-offline\n"),
+            ("dm-0/slaves/sdb/device/state", "running\n"),
+            ("dm-0/slaves/sdb/device/access_state", "standby\n"),
+            ("sdd/device/state", "running\n"),
+            ("sdd/device/access_state", "unavailable\n"),
+        ] {
+            fs::create_dir_all(sysfs.join(file).parent().unwrap()).unwrap();
+            fs::write(sysfs.join(file), text).unwrap();
+        }
+        let found = ["/dev/dm-0", "/dev/sdd", "/dev/vda", "/srv/sdd"].map(|source| {
+            let paths = paths_of(&sysfs, Path::new(source)).into_iter();
+            paths.map(|path| json!([path.device, path.state])).collect::<Value>()
+        });
+        fs::remove_dir_all(sysfs).unwrap();
+        let map = json!([["sdb", "running"], ["sdc", "transport-offline"]]);
+        assert_eq!(found, [map, json!([["sdd", "unavailable"]]), json!([]), json!([])]);
+    }
 }

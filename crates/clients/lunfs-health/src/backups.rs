@@ -1,9 +1,19 @@
-//! The problems of monitored backups, and of repositories. No I/O.
+//! The problems of monitored backups, and of repositories.
 
 use lunfs_api::backup::{Code, Finding, Monitored};
 use lunfs_terminal::time::duration;
 
-use super::diagnose::{Level, Problem};
+use crate::problem::{Level, Problem};
+
+/// The state of a machine's backups.
+pub struct Backups {
+    /// The backups that are expected regularly.
+    pub monitored: Vec<Monitored>,
+    /// What is wrong in the repositories.
+    pub findings: Vec<Finding>,
+    /// When both were read, since 1970.
+    pub now_ms: u64,
+}
 
 /// What is wrong with a backup at this time, if anything.
 pub fn examine(backup: &Monitored, now_ms: u64) -> Option<Problem> {

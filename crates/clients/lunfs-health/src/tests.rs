@@ -1,7 +1,4 @@
-//! The decisions of `lunfs status`, as tables.
-
-use std::fs;
-use std::path::Path;
+//! The diagnosis, as tables.
 
 use Level::{Critical, Unknown, Warning};
 use lunfs_api::record::Record as _;
@@ -9,6 +6,7 @@ use lunfs_sys::HostError;
 use serde_json::{Value, from_value, json};
 
 use super::*;
+use crate::diagnose::diagnose;
 
 /// Whether `lunfs schema status` lists the code of a problem.
 pub fn is_in_schema(code: &str) -> bool {
@@ -23,7 +21,7 @@ struct Replies {
     watch: Value,
     hosts: Vec<Value>,
     exports: Vec<Value>,
-    paths: Vec<(String, String)>,
+    paths: Vec<LunPath>,
     no_queueing: Option<String>,
     failure: Option<HostError>,
 }
@@ -47,7 +45,9 @@ fn healthy() -> Replies {
             json!({ "slot": 1, "name": "b", "state": "live", "claim_failure": "none" }),
         ],
         exports: vec![json!({ "path": "vm.raw", "socket": "/s", "waits_for_space": false })],
-        paths: ["sdb", "sdc"].map(|name| (name.into(), "running".into())).into(),
+        paths: ["sdb", "sdc"]
+            .map(|name| LunPath { device: name.into(), state: "running".into() })
+            .into(),
         no_queueing: None,
         failure: None,
     }
@@ -66,6 +66,7 @@ fn changed(change: impl FnOnce(&mut Replies)) -> Observation {
         paths: replies.paths,
         no_queueing: replies.no_queueing,
         failure: replies.failure,
+        ..Facts::default()
     }))
 }
 
@@ -97,7 +98,7 @@ fn ordinary_states_are_no_problem() {
     for observation in [
         changed(|_| {}),
         changed(|facts| (facts.info["reservation"], facts.paths) = (Value::Null, Vec::new())),
-        changed(|facts| facts.paths[0].1 = "live".into()),
+        changed(|facts| facts.paths[0].state = "live".into()),
         changed(|facts| facts.hosts[0]["silence_ms"] = 99_000.into()),
         other_host("live", 3000, "none"),
         other_host("joining", 0, "none"),
@@ -119,7 +120,7 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
         })
     };
     let offline = |count| {
-        changed(|it| it.paths.iter_mut().take(count).for_each(|path| path.1 = "offline".into()))
+        changed(|it| it.paths.iter_mut().take(count).for_each(|path| path.state = "offline".into()))
     };
     let delayed = |ms: u64| {
         changed(|it| {
@@ -217,17 +218,19 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
 fn the_first_of_the_worst_problems_is_the_verdict() {
     let verdict_of = |all: Vec<Observation>| {
         let reports = ["/a", "/b", "/c"]
-            .map(PathBuf::from)
+            .map(String::from)
             .into_iter()
             .zip(all)
             .map(|(point, seen)| Report::new(point, seen));
-        let (level, summary) = verdict(&reports.collect::<Vec<_>>());
+        let Verdict { level, summary } = Verdict::of(&reports.collect::<Vec<_>>());
         (level.exit_code(), summary)
     };
     let (well, low) = (|| changed(|_| {}), || info("/fullness", "low"));
     let denied = || Observation::Unreachable("denied".into());
-    let both =
-        changed(|it| (it.paths[0].1, it.info["fullness"]) = ("blocked".into(), "critical".into()));
+    let both = changed(|it| {
+        it.paths[0].state = "blocked".into();
+        it.info["fullness"] = "critical".into();
+    });
     for (all, code, summary) in [
         (vec![], 3, "no lunfs volume is mounted"),
         (vec![well()], 0, "all is well with /a"),
@@ -238,34 +241,4 @@ fn the_first_of_the_worst_problems_is_the_verdict() {
     ] {
         assert_eq!(verdict_of(all), (code, summary.into()));
     }
-}
-
-#[test]
-fn fstab_names_the_volumes_that_are_mounted_at_boot() {
-    let fstab = "/dev/sda / ext4 defaults 0 1\n# /x /old lunfs defaults\n#/x /old lunfs\n\n\
-                 /x /my\\040disks lunfs _netdev,nofail 0 0\n/y\t/b\tfuse.lunfs\n\
-                 /z /c lunfs ro,noauto";
-    assert_eq!(observe::points_in(fstab), [Path::new("/my disks"), Path::new("/b")]);
-}
-
-#[test]
-fn paths_are_those_of_the_map_or_the_disk_itself() {
-    let sysfs = std::env::temp_dir().join(format!("lunfs-paths-{}", std::process::id()));
-    for (file, text) in [
-        ("dm-0/dm/uuid", "mpath-36001\n"),
-        ("dm-0/dm/name", "ds1\n"),
-        ("dm-0/slaves/sdc/device/state", "transport-offline\n"),
-        ("dm-0/slaves/sdb/device/state", "running\n"),
-        ("dm-0/slaves/sdb/device/access_state", "standby\n"),
-        ("sdd/device/state", "running\n"),
-        ("sdd/device/access_state", "unavailable\n"),
-    ] {
-        fs::create_dir_all(sysfs.join(file).parent().unwrap()).unwrap();
-        fs::write(sysfs.join(file), text).unwrap();
-    }
-    let found = ["/dev/dm-0", "/dev/sdd", "/dev/vda", "/srv/sdd"]
-        .map(|source| json!(observe::paths_of(&sysfs, Path::new(source))));
-    fs::remove_dir_all(sysfs).unwrap();
-    let map = json!([["sdb", "running"], ["sdc", "transport-offline"]]);
-    assert_eq!(found, [map, json!([["sdd", "unavailable"]]), json!([]), json!([])]);
 }

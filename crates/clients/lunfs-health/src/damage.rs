@@ -1,16 +1,14 @@
-//! The problems of damaged metadata and data. No I/O.
+//! The problems of damaged metadata and data.
 
 use lunfs_api::watch::{Damage, Status};
 use lunfs_terminal::time::duration;
 
-use super::diagnose::{Level, Problem};
-use super::observe::Observation;
+use crate::problem::{Level, Problem};
 
 /// A problem for each damaged file of the mount at `point`.
-pub fn examine(point: &str, observation: &Observation) -> Vec<Problem> {
-    let Observation::Answered(facts) = observation else { return Vec::new() };
-    let met = facts.watch.damage.iter().flatten().map(|damage| problem(point, damage));
-    met.chain(of_scrub(point, &facts.watch)).chain(of_repair(point, &facts.watch)).collect()
+pub fn examine(point: &str, watch: &Status) -> Vec<Problem> {
+    let met = watch.damage.iter().flatten().map(|damage| problem(point, damage));
+    met.chain(of_scrub(point, watch)).chain(of_repair(point, watch)).collect()
 }
 
 /// How long ago a time was.

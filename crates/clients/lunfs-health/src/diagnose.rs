@@ -1,6 +1,4 @@
-//! Judges the facts about a mount. No I/O and no clock.
-//!
-//! Replies may come from an older daemon, so a missing key is never a problem by itself.
+//! The problems of a mount's daemon, its storage, the other hosts, its jobs and its space.
 
 use std::cmp::Reverse;
 
@@ -11,7 +9,8 @@ use lunfs_api::reply::{
 };
 use lunfs_api::watch::Status;
 
-use super::observe::{Facts, Observation};
+use crate::facts::{Facts, LunPath, Observation};
+use crate::problem::{Level, Problem};
 
 /// Heartbeats that a host may miss before it counts as silent.
 const MISSED_HEARTBEATS_MAX: u64 = 3;
@@ -21,59 +20,6 @@ const OVERDUE: u64 = 2;
 const LOG: &str = "the log (in the journal or /run/lunfs/log)";
 const UNKNOWN_CAUSE: &str = "its daemon has died, has fenced itself, or was taken over";
 const CHECK_STORAGE: &str = "check the storage and its network (`multipath -ll`, `dmesg`)";
-
-/// How urgent a problem is, from least to most.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
-    Ok,
-    /// Something could not be checked.
-    Unknown,
-    /// Everything works, or will again without help.
-    Warning,
-    /// I/O fails or waits, or is about to, until someone acts.
-    Critical,
-}
-
-impl Level {
-    pub fn name(self) -> &'static str {
-        match self {
-            Level::Ok => "ok",
-            Level::Unknown => "unknown",
-            Level::Warning => "warning",
-            Level::Critical => "critical",
-        }
-    }
-
-    pub fn exit_code(self) -> u8 {
-        match self {
-            Level::Ok => 0,
-            Level::Warning => 1,
-            Level::Critical => 2,
-            Level::Unknown => 3,
-        }
-    }
-}
-
-/// Something that an administrator should know.
-#[derive(Debug)]
-pub struct Problem {
-    pub level: Level,
-    /// For scripts: a released name.
-    pub code: &'static str,
-    pub what: String,
-    pub advice: String,
-}
-
-impl Level {
-    fn problem(
-        self,
-        code: &'static str,
-        what: impl Into<String>,
-        advice: impl Into<String>,
-    ) -> Problem {
-        Problem { level: self, code, what: what.into(), advice: advice.into() }
-    }
-}
 
 /// The problems of the mount at `point`, the worst first.
 pub fn diagnose(point: &str, observation: &Observation) -> Vec<Problem> {
@@ -177,8 +123,8 @@ fn of_waits(watch: &Status) -> Option<Problem> {
 }
 
 /// A clause about the cause of a stall, and where to look for it.
-fn cause_of_stall(paths: &[(String, String)]) -> (&'static str, &'static str) {
-    match !paths.is_empty() && paths.iter().all(|(_, state)| is_working(state)) {
+fn cause_of_stall(paths: &[LunPath]) -> (&'static str, &'static str) {
+    match !paths.is_empty() && paths.iter().all(LunPath::is_working) {
         true => (
             "; all paths run, so they failed only seconds ago, or the array does not answer",
             "look for a failover, an overload or a hung command in the array's log, and for \
@@ -186,11 +132,6 @@ fn cause_of_stall(paths: &[(String, String)]) -> (&'static str, &'static str) {
         ),
         false => ("", CHECK_STORAGE),
     }
-}
-
-/// SCSI calls a working path running, or quiesce during a short pause; NVMe calls it live.
-fn is_working(state: &str) -> bool {
-    matches!(state, "running" | "quiesce" | "live")
 }
 
 fn of_daemon(point: &str, Facts { info, failure, paths, watch, .. }: &Facts) -> Option<Problem> {
@@ -260,8 +201,9 @@ fn of_earlier_loss(watch: &Status) -> Option<Problem> {
 }
 
 fn of_paths(Facts { info, paths, .. }: &Facts) -> Option<Problem> {
-    let failed = paths.iter().filter(|(_, state)| !is_working(state));
-    let mut lost: Vec<String> = failed.map(|(name, state)| format!("{name} is {state}")).collect();
+    let failed = paths.iter().filter(|path| !path.is_working());
+    let mut lost: Vec<String> =
+        failed.map(|LunPath { device, state }| format!("{device} is {state}")).collect();
     let working = paths.len() - lost.len();
     let reservation = info.as_ref().and_then(|info| info.reservation.as_ref());
     let most = reservation.map_or(0, |reservation| reservation.devices_max);

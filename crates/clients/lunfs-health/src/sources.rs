@@ -1,8 +1,8 @@
-//! The problems of disks whose data has not all arrived. No I/O.
+//! The problems of disks whose data has not all arrived.
 
 use lunfs_api::source::InUse;
 
-use super::diagnose::{Level, Problem};
+use crate::problem::{Level, Problem};
 
 /// A request that has waited this long for a source is stuck, even without an error.
 const WAIT_MAX_MS: u64 = 10_000;

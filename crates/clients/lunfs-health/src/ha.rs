@@ -1,10 +1,9 @@
-//! The problems of named locks and HA. No I/O.
+//! The problems of named locks and HA.
 
-use lunfs_api::ha::WorkloadState;
 use lunfs_api::watch::Status;
 use lunfs_rules::ha::health::CODES;
 
-use super::diagnose::{Level, Problem};
+use crate::problem::{Level, Problem};
 
 /// What the guard and the agent of a mount have reported.
 pub fn examine(watch: &Status) -> Vec<Problem> {
@@ -33,12 +32,4 @@ pub fn examine(watch: &Status) -> Vec<Problem> {
         });
     }
     problems
-}
-
-/// A line about the workloads, if they are known.
-pub fn line(watch: &Status) -> Option<String> {
-    let all = &watch.ha.as_ref()?.current()?.workloads;
-    let running = all.iter().filter(|workload| workload.state == WorkloadState::Running);
-    let here = running.clone().filter(|it| it.host.as_ref() == Some(&watch.name)).count();
-    Some(format!("{} of {} workloads run, {here} of them here", running.count(), all.len()))
 }

@@ -1,54 +1,20 @@
 //! The problems of exports: their states, and lines of the lists that have no export.
 
-use std::path::Path;
-use std::time::Duration;
-
 use lunfs_api::reply::{Export, ExportState};
-use lunfs_api::request;
-use lunfs_client::control;
-use lunfs_sys::file_exports;
-use lunfs_sys::text::{decode, encode};
 
-use super::diagnose::{Level, Problem};
-use super::observe::Observation;
-use crate::commands::export::configured::{self, Disagreements};
+use crate::facts::{Disagreements, Facts};
+use crate::problem::{Level, Problem};
 
-/// How long a file export may be mounted without being listed.
-const SETTLE_TIME: Duration = Duration::from_millis(300);
-
-/// Examines the exports of the mount at `point`. Reads the lists.
-pub fn examine(point: &str, observation: &Observation) -> Vec<Problem> {
-    let Observation::Answered(facts) = observation else { return Vec::new() };
-    // The storage has its own problem, and the exports could not be checked.
-    if facts.failure.is_some() || facts.is_lease_expired() {
+/// Examines the exports of a mount.
+pub fn examine(facts: &Facts) -> Vec<Problem> {
+    if !facts.has_checked_exports() {
         return Vec::new();
     }
-    let lists = configured::compare(Path::new(&decode(point)), &facts.exports);
-    facts
-        .exports
-        .iter()
-        .filter_map(of_state)
-        .chain(of_lists(&lists))
-        .chain(unserved(point, &facts.exports))
-        .collect()
+    let states = facts.exports.iter().filter_map(of_state);
+    states.chain(of_lists(&facts.lists)).chain(of_unserved(&facts.unserved)).collect()
 }
 
-/// The file exports of an earlier daemon that the current one has not continued.
-fn unserved(point: &str, exports: &[Export]) -> Option<Problem> {
-    let missing_in = |exports: &[Export]| {
-        let ours = file_exports().unwrap_or_default().into_iter().filter(|it| it.source == point);
-        let (served, others): (Vec<_>, Vec<_>) =
-            ours.partition(|it| exports.iter().any(|export| decode(&export.socket) == it.point));
-        // A bind mount has another path.
-        let others = others.into_iter().filter(|it| served.iter().all(|of| of.device != it.device));
-        Vec::from_iter(others.map(|mount| encode(mount.point)))
-    };
-    let before = Some(missing_in(exports)).filter(|paths| !paths.is_empty())?;
-    // An export may just have started or ended.
-    std::thread::sleep(SETTLE_TIME);
-    let mount = control::containing_mount(Path::new(&decode(point))).ok()??;
-    let mut paths = missing_in(&control::call(&mount, request::Exports).ok()?);
-    paths.retain(|path| before.contains(path));
+fn of_unserved(paths: &[String]) -> Option<Problem> {
     (!paths.is_empty()).then(|| Problem {
         level: Level::Critical,
         code: "export_unserved",
@@ -156,7 +122,7 @@ fn of_lists(Disagreements { missing, differing }: &Disagreements) -> Vec<Problem
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::status::tests::is_in_schema;
+    use crate::tests::is_in_schema;
 
     #[test]
     fn every_state_but_ok_is_a_problem_that_the_schema_lists() {

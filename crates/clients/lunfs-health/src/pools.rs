@@ -1,8 +1,8 @@
-//! The problems of a mount's pool. No I/O.
+//! The problems of a mount's pool.
 
 use lunfs_pool::watched::Watched;
 
-use super::diagnose::{Level, Problem};
+use crate::problem::{Level, Problem};
 
 /// `volume`: the identity of the volume at `point`, if known. A member that hangs or is dead has
 /// the problems of any such mount.
@@ -38,15 +38,4 @@ pub fn examine(point: &str, volume: Option<&str>, members: &[Watched]) -> Vec<Pr
         }
     }
     all
-}
-
-/// The line about a mount's pool, if it has one.
-pub fn line(point: &str, members: &[Watched]) -> Option<String> {
-    let own = members.iter().find(|it| it.point == point)?;
-    let mut text = format!("/@{}, members: {}", own.pool, members.len());
-    text.extend(own.is_draining.then_some("; this one is draining"));
-    text.extend(
-        (own.backlog.pending > 0).then(|| format!("; files to move: {}", own.backlog.pending)),
-    );
-    Some(text)
 }

@@ -1,0 +1,87 @@
+//! What is known about a mount point, before it is judged.
+
+use lunfs_api::reply::{Counters, Export, Host, Overview};
+use lunfs_api::watch::Status;
+use lunfs_pool::watched::Watched;
+use lunfs_sys::HostError;
+
+/// The state of a mount point.
+pub enum Observation {
+    /// A volume should be mounted there, but is not.
+    NotMounted,
+    /// No volume is mounted there, and an interrupted restart has left the directory immutable.
+    Sealed,
+    /// The kernel has lost its daemon, for this cause if it is known.
+    Dead(Option<String>),
+    /// The daemon does not even answer a request that needs no I/O.
+    Hung,
+    /// The daemon cannot be asked, for this reason.
+    Unreachable(String),
+    /// The daemon runs.
+    Answered(Box<Facts>),
+}
+
+/// The replies of a daemon, and what its machine knows about the mount. Missing ones are empty.
+#[derive(Default)]
+pub struct Facts {
+    /// The image or device, from the mount table.
+    pub source: String,
+    /// The reply to `Counters`.
+    pub counters: Counters,
+    /// The reply to `Info`.
+    pub info: Option<Overview>,
+    /// The reply to `Watch`.
+    pub watch: Status,
+    /// The reply to `Hosts`.
+    pub hosts: Vec<Host>,
+    /// The reply to `Exports`.
+    pub exports: Vec<Export>,
+    /// Why replies are missing.
+    pub failure: Option<HostError>,
+    /// The paths to the LUN.
+    pub paths: Vec<LunPath>,
+    /// Why I/O would fail while all paths are down, and the remedy.
+    pub no_queueing: Option<String>,
+    /// Where the lists in `/etc/lunfs` differ from the exports.
+    pub lists: Disagreements,
+    /// The file exports of an earlier daemon that the current one has not continued.
+    pub unserved: Vec<String>,
+    /// The members of the mount's pool.
+    pub pool: Vec<Watched>,
+}
+
+impl Facts {
+    /// Whether all I/O of the host waits for a heartbeat.
+    pub fn is_lease_expired(&self) -> bool {
+        self.info.as_ref().is_some_and(|info| info.mount.lease_expired)
+    }
+
+    /// Whether the daemon could check its exports. If not, the storage has its own problem.
+    pub fn has_checked_exports(&self) -> bool {
+        self.failure.is_none() && !self.is_lease_expired()
+    }
+}
+
+/// A path to the LUN, as the kernel describes it.
+pub struct LunPath {
+    /// The name of its device, such as `sdb`.
+    pub device: String,
+    /// Its state, such as `running`.
+    pub state: String,
+}
+
+impl LunPath {
+    /// SCSI calls a working path running, or quiesce during a short pause; NVMe calls it live.
+    pub(crate) fn is_working(&self) -> bool {
+        matches!(self.state.as_str(), "running" | "quiesce" | "live")
+    }
+}
+
+/// Where the lists and the exports of a mount disagree.
+#[derive(Default)]
+pub struct Disagreements {
+    /// The lines that have no export. One that belongs to no mount concerns all.
+    pub missing: Vec<String>,
+    /// The lines whose export has other options, each with the names of those options.
+    pub differing: Vec<String>,
+}
