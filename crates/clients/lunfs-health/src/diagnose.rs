@@ -69,6 +69,7 @@ fn of_facts(point: &str, facts: &Facts) -> Vec<Problem> {
     if problems.is_empty() {
         problems.extend(of_waits(&facts.watch));
     }
+    problems.extend(of_unchecked(facts));
     problems.extend(facts.watch.jobs.iter().filter_map(of_job));
     problems.extend(of_settings(facts));
     problems.extend(info.and_then(|info| of_space(point, &info.mount)));
@@ -120,6 +121,19 @@ fn of_settings(Facts { watch, no_queueing, .. }: &Facts) -> impl Iterator<Item =
 fn of_waits(watch: &Status) -> Option<Problem> {
     let wait = watch.waits.first()?;
     Some(Level::Warning.problem("waiting", format!("its daemon is {wait}"), format!("read {LOG}")))
+}
+
+/// A check that could not be made must not pass. A failure of the daemon is a problem already, and
+/// has probably caused these.
+fn of_unchecked(facts: &Facts) -> impl Iterator<Item = Problem> {
+    let unexplained = facts.unchecked.iter().filter(|_| facts.failure.is_none());
+    unexplained.map(|why| {
+        Level::Unknown.problem(
+            "query_failed",
+            why,
+            format!("try again; if it stays so, read {LOG}"),
+        )
+    })
 }
 
 /// A clause about the cause of a stall, and where to look for it.

@@ -48,6 +48,8 @@ pub struct Facts {
     pub unserved: Vec<String>,
     /// The members of the mount's pool.
     pub pool: Vec<Watched>,
+    /// Why further facts are missing: one message for each check that could not be made.
+    pub unchecked: Vec<String>,
 }
 
 impl Facts {

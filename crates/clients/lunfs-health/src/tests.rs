@@ -24,6 +24,7 @@ struct Replies {
     paths: Vec<LunPath>,
     no_queueing: Option<String>,
     failure: Option<HostError>,
+    unchecked: Vec<String>,
 }
 
 /// A healthy mount on an array, with a second host and an export.
@@ -50,6 +51,7 @@ fn healthy() -> Replies {
             .into(),
         no_queueing: None,
         failure: None,
+        unchecked: Vec::new(),
     }
 }
 
@@ -66,6 +68,7 @@ fn changed(change: impl FnOnce(&mut Replies)) -> Observation {
         paths: replies.paths,
         no_queueing: replies.no_queueing,
         failure: replies.failure,
+        unchecked: replies.unchecked,
         ..Facts::default()
     }))
 }
@@ -212,6 +215,24 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
         assert!(format!("{} {}", problem.what, problem.advice).contains(words), "{problem:?}");
         assert!(is_in_schema(code), "{code}");
     }
+}
+
+#[test]
+fn a_check_that_could_not_be_made_is_reported_and_hides_no_problem() {
+    let codes = |change: fn(&mut Replies)| {
+        let observation = changed(|facts| {
+            facts.unchecked.push("too many clients".into());
+            change(facts);
+        });
+        let problems = Report::new("/m".into(), observation).problems;
+        problems.iter().map(|problem| problem.code).collect::<Vec<_>>()
+    };
+    assert_eq!(codes(|_| {}), ["query_failed"]);
+    assert_eq!(
+        codes(|facts| facts.exports[0]["state"] = "deleted".into()),
+        ["export_deleted", "query_failed"]
+    );
+    assert_eq!(codes(|facts| facts.failure = Some(HostError::timeout(""))), ["storage_stalled"]);
 }
 
 #[test]

@@ -25,7 +25,7 @@ use lunfs_host::{
     ImageFence, MountConfig, MountExit, Succession, identity, open_copy, serve_in_succession,
 };
 use lunfs_sys::text::encode;
-use lunfs_sys::waits;
+use lunfs_sys::{HostError, waits};
 use lunfs_terminal::out::errln;
 use rustix::mount::MountFlags;
 use tokio::task::spawn_local;
@@ -103,6 +103,11 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             Err(error)
         }
     }
+}
+
+/// Whether a request has failed because no daemon listens. A hung or overloaded one is not gone.
+pub fn is_gone(error: &HostError) -> bool {
+    matches!(error.kind(), Some(ErrorKind::ConnectionRefused | ErrorKind::NotFound))
 }
 
 /// Exits without running destructors: no further write is allowed.

@@ -127,9 +127,9 @@ fn link_of(point: &Path) -> PathBuf {
 }
 
 /// Compares the lists with the `exports` of the mount at `point`.
-pub fn compare(point: &Path, exports: &[Export]) -> Disagreements {
+pub fn compare(point: &Path, exports: &[Export]) -> Result<Disagreements> {
     let mut found = Disagreements::default();
-    let Ok(Some(mount)) = control::containing_mount(point) else { return found };
+    let Some(mount) = control::containing_mount(point)? else { return Ok(found) };
     let mount = location::whole_mount(&mount);
     let dirs = [PathBuf::from(DIRECTORY)].into_iter().chain(fs::read_link(link_of(&mount.point)));
     for Entry { place, export, .. } in dirs.flat_map(|dir| entries(&dir)) {
@@ -147,7 +147,7 @@ pub fn compare(point: &Path, exports: &[Export]) -> Disagreements {
             Err(e) => found.missing.push(format!("{place} ({e:#})")),
         }
     }
-    found
+    Ok(found)
 }
 
 fn is_denied(error: &std::io::Error) -> bool {

@@ -8,9 +8,10 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use lunfs_api::reply::Export;
-use lunfs_api::request;
+use lunfs_api::watch::Status;
+use lunfs_api::{ErrorKind as ApiError, request};
 use lunfs_client::{backups, control, force};
 use lunfs_health::{Backups, Facts, LunPath, Observation};
 use lunfs_host::array::Sysfs;
@@ -18,8 +19,9 @@ use lunfs_host::daemon::seal;
 use lunfs_pool::watched;
 use lunfs_sys::run::cause;
 use lunfs_sys::text::{decode, encode};
-use lunfs_sys::{HostError, Mount, file_exports, now_ms};
+use lunfs_sys::{Mount, file_exports, now_ms};
 
+use crate::commands::daemon;
 use crate::commands::export::configured;
 
 /// How long a file export may be mounted without being listed.
@@ -29,12 +31,13 @@ const SETTLE_TIME: Duration = Duration::from_millis(300);
 /// their timeouts do not add up.
 pub fn all(dir: Option<&Path>, timeout: Duration) -> Result<Vec<(PathBuf, Observation)>> {
     let (mounts, missing) = match dir {
-        None => (control::lunfs_mounts()?, missing_from_fstab()?),
+        None => (control::lunfs_mounts()?, missing_from(Path::new("/etc/fstab"))?),
         Some(dir) => match control::find_mount(dir) {
             Ok(mount) => (vec![mount], Vec::new()),
             Err(e) if e.is_timeout() || e.kind() == Some(ErrorKind::PermissionDenied) => {
                 return Err(e.into());
             }
+            // Any other failure ends as `NotMounted`, which is critical.
             Err(_) => match control::mounts_from(dir).unwrap_or_default() {
                 mounts if mounts.is_empty() => (mounts, vec![std::path::absolute(dir)?]),
                 mounts => (mounts, Vec::new()),
@@ -69,7 +72,7 @@ fn observe(mount: &Mount, deadline: Instant) -> Observation {
     let counters = match control::call_within(mount, request::Counters, time_left(deadline)) {
         Ok(counters) => counters,
         Err(e) if e.is_timeout() => return Observation::Hung,
-        Err(e) if is_gone(&e) && force::is_dead(mount) => {
+        Err(e) if daemon::is_gone(&e) && force::is_dead(mount) => {
             return Observation::Dead(cause::of(mount));
         }
         Err(e) => return Observation::Unreachable(e.full_message()),
@@ -80,21 +83,28 @@ fn observe(mount: &Mount, deadline: Instant) -> Observation {
     facts.failure = ask(&mut facts, mount, deadline).err();
     // A volume for one machine must not queue: its fence waits for the I/O of a dead host.
     if facts.watch.fence == lunfs_host::array::FENCE {
-        facts.no_queueing = queueing_warning(&source, deadline);
+        let warning = queueing_warning(&source, deadline);
+        facts.no_queueing = checked(&mut facts.unchecked, "whether I/O is queued", warning);
     }
     Observation::Answered(Box::new(facts))
 }
 
 /// Asks multipathd, which may hang, on a thread that is left behind at the deadline.
-fn queueing_warning(source: &Path, deadline: Instant) -> Option<String> {
-    let dir = Path::new("/sys/block").join(source.strip_prefix("/dev").ok()?);
+fn queueing_warning(source: &Path, deadline: Instant) -> Result<Option<String>> {
+    let Ok(device) = source.strip_prefix("/dev") else { return Ok(None) };
+    let dir = Path::new("/sys/block").join(device);
     let (sender, answer) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(Sysfs::at(dir).queueing_warning()));
-    answer.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()?
+    let warning = answer.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+    warning.ok().context("multipathd has not answered in time")
 }
 
-fn is_gone(error: &HostError) -> bool {
-    matches!(error.kind(), Some(ErrorKind::ConnectionRefused | ErrorKind::NotFound))
+/// The result of a check. If it could not be made, notes why and returns an empty one.
+fn checked<T: Default>(unchecked: &mut Vec<String>, subject: &str, result: Result<T>) -> T {
+    result.unwrap_or_else(|why| {
+        unchecked.push(format!("cannot check {subject}: {why:#}"));
+        T::default()
+    })
 }
 
 /// Never zero, which a socket takes for no timeout.
@@ -104,8 +114,10 @@ fn time_left(deadline: Instant) -> Duration {
 
 fn ask(facts: &mut Facts, mount: &Mount, deadline: Instant) -> lunfs_sys::Result<()> {
     let watch = control::call_within(mount, request::Watch { since: None }, time_left(deadline));
-    // An older daemon does not know this request.
-    facts.watch = watch.unwrap_or_default();
+    facts.watch = match watch {
+        Err(e) if e.is_reply(&ApiError::UnknownRequest) => Status::default(),
+        watch => checked(&mut facts.unchecked, "damage, jobs and HA", watch.map_err(Into::into)),
+    };
     facts.info = Some(control::call_within(mount, request::Info, time_left(deadline))?);
     // The request would wait for the storage, and keep one of the daemon's connections meanwhile.
     if !facts.is_lease_expired() {
@@ -118,33 +130,38 @@ fn ask(facts: &mut Facts, mount: &Mount, deadline: Instant) -> lunfs_sys::Result
 /// Adds what the files and the mount table of this machine say about the mount at `point`.
 fn add_local_facts(point: &Path, facts: &mut Facts) {
     if facts.has_checked_exports() {
-        facts.lists = configured::compare(point, &facts.exports);
-        facts.unserved = unserved(point, &facts.exports).unwrap_or_default();
+        let lists = configured::compare(point, &facts.exports);
+        facts.lists = checked(&mut facts.unchecked, "the listed exports", lists);
+        let files = unserved(point, &facts.exports);
+        facts.unserved = checked(&mut facts.unchecked, "the file exports", files);
     }
     facts.pool = watched::beside(&encode(point));
 }
 
 /// The file exports of an earlier daemon that the current one has not continued.
-fn unserved(point: &Path, exports: &[Export]) -> Option<Vec<String>> {
-    let before = Some(mounted_without(point, exports)).filter(|paths| !paths.is_empty())?;
+fn unserved(point: &Path, exports: &[Export]) -> Result<Vec<String>> {
+    let before = mounted_without(point, exports)?;
+    if before.is_empty() {
+        return Ok(before);
+    }
     // An export may just have started or ended.
     std::thread::sleep(SETTLE_TIME);
-    let mount = control::containing_mount(point).ok()??;
-    let mut paths = mounted_without(point, &control::call(&mount, request::Exports).ok()?);
+    let mount = control::containing_mount(point)?.context("it was just unmounted")?;
+    let mut paths = mounted_without(point, &control::call(&mount, request::Exports)?)?;
     paths.retain(|path| before.contains(path));
-    Some(paths)
+    Ok(paths)
 }
 
 /// The file exports of the volume at `point` that are in the mount table, but not in `exports`.
-fn mounted_without(point: &Path, exports: &[Export]) -> Vec<String> {
+fn mounted_without(point: &Path, exports: &[Export]) -> Result<Vec<String>> {
     let source = encode(point);
     let is_served =
         |file: &Mount| exports.iter().any(|export| decode(&export.socket) == file.point);
-    let files = file_exports().unwrap_or_default().into_iter().filter(|file| file.source == source);
+    let files = file_exports()?.into_iter().filter(|file| file.source == source);
     let (served, mut others): (Vec<_>, Vec<_>) = files.partition(is_served);
     // A bind mount has another path.
     others.retain(|other| served.iter().all(|file| file.device != other.device));
-    others.into_iter().map(|file| encode(file.point)).collect()
+    Ok(others.into_iter().map(|file| encode(file.point)).collect())
 }
 
 /// The paths of a multipath map, or the disk itself. Images and virtio disks have none.
@@ -154,8 +171,15 @@ fn paths_of(sysfs: &Path, source: &Path) -> Vec<LunPath> {
     ports.into_iter().map(|port| LunPath { device: port.name, state: port.state }).collect()
 }
 
-fn missing_from_fstab() -> Result<Vec<PathBuf>> {
-    let fstab = fs::read("/etc/fstab").unwrap_or_default();
+/// The mount points in an fstab that lack their mount.
+fn missing_from(path: &Path) -> Result<Vec<PathBuf>> {
+    let fstab = match fs::read(path) {
+        // It may hold passwords, and then a member of the group lunfs cannot read it.
+        Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
+            Vec::new()
+        }
+        read => read.with_context(|| format!("cannot read {}", path.display()))?,
+    };
     let mut missing = Vec::new();
     for point in points_in(&String::from_utf8_lossy(&fstab)) {
         if control::mount_at(&point)?.is_none() {
@@ -192,6 +216,12 @@ mod tests {
                      /x /my\\040disks lunfs _netdev,nofail 0 0\n/y\t/b\tfuse.lunfs\n\
                      /z /c lunfs ro,noauto";
         assert_eq!(points_in(fstab), [Path::new("/my disks"), Path::new("/b")]);
+    }
+
+    #[test]
+    fn an_unreadable_fstab_is_not_taken_for_an_empty_one() {
+        assert!(missing_from(Path::new("/no/such/fstab")).unwrap().is_empty());
+        assert_eq!(missing_from(Path::new("/")).unwrap_err().to_string(), "cannot read /");
     }
 
     #[test]
