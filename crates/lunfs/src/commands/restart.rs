@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use lunfs_api::reply::{Job, JobKind, MountState, Restarted};
 use lunfs_api::{record, request};
-use lunfs_client::failure::CouldNotRun;
+use lunfs_client::failure::{CouldNotRun, is_too_old};
 use lunfs_client::wait::poll;
 use lunfs_client::{control, location};
 use lunfs_ha::site::Site;
@@ -128,7 +128,12 @@ fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<Left>> {
     }
     // Its process is invisible from another PID namespace.
     let offer = Offer::of(old.pid).ok();
-    let jobs = location::call(mount, request::Jobs).unwrap_or_default();
+    let jobs = match location::call(mount, request::Jobs) {
+        Err(error) if is_too_old(&error) => Vec::new(),
+        jobs => {
+            jobs.context("cannot list the jobs that must continue; its daemon keeps running")?
+        }
+    };
     let request = request::Restart { assume_reconnect: options.assume_reconnect };
     // Without a lease the records would not answer, and the daemon refuses.
     let allow = |is_allowed| (!old.lease_expired).then(|| allow_restart(mount, is_allowed));

@@ -16,7 +16,7 @@ use lunfs_sys::text::encode;
 use lunfs_sys::{Mount, file_exports};
 use lunfs_terminal::out::{self, outln};
 
-use crate::commands::exports;
+use crate::commands::{daemon, exports};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -76,10 +76,16 @@ fn file_export_at(path: &Path) -> Result<Option<Mount>> {
 }
 
 fn end_file_export(file: &Mount, force: bool) -> Result<Output> {
-    if let Ok((mount, socket)) = at_socket(&file.point) {
+    let Search { socket, server, errors } = Search::at(&file.point)?;
+    if let Some(mount) = server {
         return end(&mount, Some(socket), None, force);
     }
     let (shown, mountpoint) = (file.point.display(), file.source.clone());
+    let is_dead = |error: &anyhow::Error| error.downcast_ref().is_some_and(daemon::is_gone);
+    // --force also cuts the clients off from a daemon that hangs.
+    if !force && let Some(error) = errors.iter().find(|error| !is_dead(error)) {
+        bail!("cannot tell whether a daemon serves {shown}; nothing was done: {error:#}");
+    }
     ensure!(
         force,
         "no daemon serves {shown}; nothing was done. Its clients continue once the volume is \
@@ -110,22 +116,39 @@ fn of_file(target: &Path) -> Result<Option<(Mount, String)>> {
 
 /// Finds the mount that exports at a socket.
 fn at_socket(path: &Path) -> Result<(Mount, String)> {
-    // Its directory may have been removed.
-    let socket = location::free_name(path).or_else(|_| std::path::absolute(path))?;
-    let socket = encode(socket);
-    let mut errors = Vec::new();
-    for mount in control::lunfs_mounts()? {
-        match exports::find(&mount, &socket) {
-            Ok(found) if found.iter().any(|it| it.export.socket == socket) => {
-                return Ok((mount, socket));
+    let Search { socket, server, errors } = Search::at(path)?;
+    let Some(mount) = server else {
+        let errors = errors.iter().map(|e| format!("; one mount could not be queried: {e:#}"));
+        let (shown, errors) = (path.display(), String::from_iter(errors));
+        bail!("{shown} is neither an export nor on a mounted lunfs volume{errors}")
+    };
+    Ok((mount, socket))
+}
+
+/// What the daemons of this machine say about a socket, or about the file of a file export.
+struct Search {
+    /// Its path, as daemons list it.
+    socket: String,
+    /// The mount that exports there.
+    server: Option<Mount>,
+    /// Why mounts could not be asked.
+    errors: Vec<anyhow::Error>,
+}
+
+impl Search {
+    fn at(path: &Path) -> Result<Search> {
+        // Its directory may have been removed.
+        let socket = encode(location::free_name(path).or_else(|_| std::path::absolute(path))?);
+        let mut errors = Vec::new();
+        for mount in control::lunfs_mounts()? {
+            match exports::find(&mount, &socket) {
+                Ok(found) if found.iter().any(|served| served.export.socket == socket) => {
+                    return Ok(Search { socket, server: Some(mount), errors });
+                }
+                Ok(_) => {}
+                Err(error) => errors.push(error),
             }
-            Ok(_) => {}
-            Err(e) => errors.push(format!("; one mount could not be queried: {e:#}")),
         }
+        Ok(Search { socket, server: None, errors })
     }
-    bail!(
-        "{} is neither an export nor on a mounted lunfs volume{}",
-        path.display(),
-        errors.concat()
-    )
 }

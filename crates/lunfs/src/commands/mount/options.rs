@@ -3,12 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_api::request;
+use lunfs_api::{ErrorKind, request};
 use lunfs_cli::name;
-use lunfs_client::location;
+use lunfs_client::{control, location};
 use lunfs_format::Holder;
 use lunfs_sys::Mount;
 use rustix::mount::MountFlags;
+
+use crate::commands::daemon;
 
 /// Option name, flags set, flags cleared.
 const FLAGS: &[(&str, MountFlags, MountFlags)] = &{
@@ -210,14 +212,10 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
 
 /// The kernel refuses a read-only remount while a process writes, but knows no exports and jobs.
 fn ensure_no_writer(mount: &Mount) -> Result<()> {
-    let exports = match lunfs_client::control::call(mount, request::Exports) {
-        Err(e) if e.is_timeout() => bail!("{e}; nothing was done, since exports may be writing"),
-        // A dead daemon has none.
-        reply => reply.unwrap_or_default(),
-    };
+    let exports = list_of(control::call(mount, request::Exports), "exports")?;
     let exports = exports.iter().filter(|export| export.clients > 0 && !export.read_only);
     let mut writers: Vec<String> = exports.map(|it| format!("a client of {}", it.socket)).collect();
-    let jobs = location::call(mount, request::Jobs).unwrap_or_default();
+    let jobs = list_of(control::call(mount, request::Jobs), "jobs")?;
     let jobs = jobs.iter().filter(|job| !job.has_ended() && !job.kind.resumes());
     writers.extend(jobs.map(ToString::to_string));
     let (point, all) = (mount.point.display(), writers.join(", "));
@@ -225,8 +223,21 @@ fn ensure_no_writer(mount: &Mount) -> Result<()> {
     Ok(())
 }
 
+/// A daemon's list of exports or jobs. It has none if it is dead, or too old to know them.
+fn list_of<T>(reply: lunfs_sys::Result<Vec<T>>, what: &str) -> Result<Vec<T>> {
+    match reply {
+        Ok(list) => Ok(list),
+        Err(e) if daemon::is_gone(&e) || e.is_reply(&ErrorKind::UnknownRequest) => Ok(Vec::new()),
+        Err(e) => bail!("{}; nothing was done, since {what} may be writing", e.full_message()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use lunfs_api::Failure;
+    use lunfs_sys::HostError;
+    use rustix::io::Errno;
+
     use super::*;
 
     fn parsed(list: &str) -> Result<MountOptions> {
@@ -260,6 +271,23 @@ mod tests {
         assert!(options.nonempty && !options.copy);
         for invalid in ["host=", "gone=1", "log=here"] {
             assert!(parsed(invalid).unwrap_err().to_string().contains("is invalid"), "{invalid}");
+        }
+    }
+
+    /// A daemon with too many clients seemed to have no exports, so the remount cut off its VMs.
+    #[test]
+    fn only_a_dead_or_older_daemon_has_no_writers_without_saying_so() {
+        let reply = |kind| HostError::of_daemon(Failure::new(kind, "refused"));
+        for (error, has_none) in [
+            (HostError::io("no listener", Errno::CONNREFUSED), true),
+            (HostError::io("no socket", Errno::NOENT), true),
+            (reply(ErrorKind::UnknownRequest), true),
+            (reply(ErrorKind::Failed), false),
+            (HostError::timeout("no response"), false),
+            (HostError::io("no descriptor", Errno::MFILE), false),
+        ] {
+            let message = error.full_message();
+            assert_eq!(list_of::<()>(Err(error), "exports").is_ok(), has_none, "{message}");
         }
     }
 
