@@ -92,12 +92,17 @@ fn extend_image(source: &Path, size: Option<u64>) -> Result<()> {
     );
     lunfs_core::ensure_may_grow(&superblock)?;
     superblock.grown(size / BLOCK as u64)?;
-    let extended = File::options().write(true).open(source).and_then(|image| {
+    lengthen(source, size).with_context(|| format!("cannot extend {}", shown(source)))
+}
+
+/// Never shortens the image: another command may have grown the volume further since the checks.
+fn lengthen(path: &Path, size: u64) -> std::io::Result<()> {
+    let image = File::options().write(true).open(path)?;
+    if image.metadata()?.len() < size {
         image.set_len(size)?;
-        // Durable before a superblock names the size.
-        image.sync_all()
-    });
-    extended.with_context(|| format!("cannot extend {}", shown(source)))
+    }
+    // Durable before a superblock names the size.
+    image.sync_all()
 }
 
 fn wait_and_grow(mount: &Mount, size: Option<u64>, timeout: Duration) -> Result<Grown> {
@@ -165,6 +170,18 @@ mod tests {
     use lunfs_api::watch::{Host, Path};
 
     use super::*;
+
+    #[test]
+    fn an_image_that_has_grown_further_meanwhile_is_not_cut() {
+        let path = std::env::temp_dir().join(format!("lunfs-grow-{}", std::process::id()));
+        fs::write(&path, []).unwrap();
+        let lengths = [8192, 4096].map(|size| {
+            lengthen(&path, size).unwrap();
+            fs::metadata(&path).unwrap().len()
+        });
+        fs::remove_file(path).unwrap();
+        assert_eq!(lengths, [8192, 8192]);
+    }
 
     #[test]
     fn status_names_each_host_that_keeps_a_volume_from_growing() {
