@@ -162,15 +162,17 @@ impl Listener {
     /// Serves until the process ends.
     pub fn serve(&self, respond: &(dyn Fn(&Request<'_>) -> Response + Sync)) -> ! {
         match self {
-            Listener::Port(listener) => serve_all(|| Ok(listener.accept()?.0), respond),
-            Listener::Socket(listener) => serve_all(|| Ok(listener.accept()?.0), respond),
+            Listener::Port(port) => serve_all(|| port.accept().map(|(stream, _)| stream), respond),
+            Listener::Socket(socket) => {
+                serve_all(|| socket.accept().map(|(stream, _)| stream), respond)
+            }
         }
     }
 }
 
 /// Replaces nothing but a socket without a listener. Owner and group may connect.
 fn bind_socket(path: &Path) -> io::Result<UnixListener> {
-    let is_socket = fs::symlink_metadata(path).is_ok_and(|it| it.file_type().is_socket());
+    let is_socket = fs::symlink_metadata(path).is_ok_and(|stats| stats.file_type().is_socket());
     let is_refused = |e: io::Error| e.kind() == ErrorKind::ConnectionRefused;
     if is_socket && UnixStream::connect(path).is_err_and(is_refused) {
         fs::remove_file(path)?;
@@ -211,10 +213,13 @@ fn serve_one(
     respond: &dyn Fn(&Request<'_>) -> Response,
 ) -> io::Result<()> {
     let response = match read_head(&mut stream)? {
-        Some(head) => Request::parse(&head).map_or_else(|refusal| refusal, |it| respond(&it)),
+        Some(head) => {
+            Request::parse(&head).map_or_else(|refusal| refusal, |request| respond(&request))
+        }
         None => Response::error("431 Request Header Fields Too Large", "the request is too long"),
     };
-    let (response, end) = (response.encode(), Instant::now() + TIMEOUT);
+    let response = response.encode();
+    let end = Instant::now() + TIMEOUT;
     let mut rest = response.as_bytes();
     while !rest.is_empty() {
         limit(&stream, Timeout::Send, end)?;
@@ -225,7 +230,8 @@ fn serve_one(
 
 /// `None`: it is too long.
 fn read_head(stream: &mut (impl Read + AsFd)) -> io::Result<Option<String>> {
-    let (mut head, end) = (String::new(), Instant::now() + TIMEOUT);
+    let mut head = String::new();
+    let end = Instant::now() + TIMEOUT;
     while head.len() <= HEAD_MAX {
         if let Some(len) = head.find("\n\r\n").or_else(|| head.find("\n\n")) {
             head.truncate(len);

@@ -17,7 +17,8 @@ pub struct Backups {
 
 /// What is wrong with a backup at this time, if anything.
 pub fn examine(backup: &Monitored, now_ms: u64) -> Option<Problem> {
-    let (name, age) = (&backup.name, now_ms.saturating_sub(backup.last_good_ms));
+    let name = &backup.name;
+    let age = now_ms.saturating_sub(backup.last_good_ms);
     let last = match backup.last_good_ms {
         0 => "there is no good one".into(),
         _ => format!("the last good one is {} old", duration(age / 1000)),
@@ -40,6 +41,6 @@ pub fn examine(backup: &Monitored, now_ms: u64) -> Option<Problem> {
 pub fn problem_of(finding: &Finding) -> Problem {
     let level = if finding.is_critical() { Level::Critical } else { Level::Warning };
     let code =
-        Code::NAMES.iter().find(|it| **it == finding.code.as_str()).unwrap_or(&"backup_failed");
+        Code::NAMES.iter().find(|name| **name == finding.code.as_str()).unwrap_or(&"backup_failed");
     Problem { level, code, what: finding.what.clone(), advice: finding.advice.clone() }
 }

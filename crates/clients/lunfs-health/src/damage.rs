@@ -5,7 +5,7 @@ use lunfs_terminal::time::duration;
 
 use crate::problem::{Level, Problem};
 
-/// A problem for each damaged file of the mount at `point`.
+/// The damage that hosts have met, that a scrub has found, and that a repair has left.
 pub fn examine(point: &str, watch: &Status) -> Vec<Problem> {
     let met = watch.damage.iter().flatten().map(|damage| problem(point, damage));
     met.chain(of_scrub(point, watch)).chain(of_repair(point, watch)).collect()
@@ -21,13 +21,13 @@ fn of_scrub(point: &str, status: &Status) -> Vec<Problem> {
     let mut all = Vec::new();
     let mut add =
         |code, what, advice| all.push(Problem { level: Level::Critical, code, what, advice });
-    for it in &scrub.findings {
+    for finding in &scrub.findings {
         let advice = format!(
             "run `lunfs backup mend {point}/{}`, or `lunfs scrub --accept {point}` to go on with \
              the damage",
-            it.disk
+            finding.disk
         );
-        add("scrub_data", it.describe(point), advice);
+        add("scrub_data", finding.describe(point), advice);
     }
     if scrub.damaged_ranges > scrub.findings.len() as u64 {
         let what = format!("a scrub has found damaged ranges, {} in all", scrub.damaged_ranges);

@@ -59,7 +59,7 @@ pub fn diagnose(point: &str, observation: &Observation) -> Vec<Problem> {
 fn of_facts(point: &str, facts: &Facts) -> Vec<Problem> {
     let info = facts.info.as_ref();
     let mut problems = Vec::new();
-    problems.extend(of_pool(&facts.watch));
+    problems.extend(of_thin_pool(&facts.watch));
     problems.extend(of_daemon(point, facts));
     problems.extend(info.and_then(of_reservation).or_else(|| of_earlier_loss(&facts.watch)));
     problems.extend(of_paths(facts));
@@ -79,7 +79,7 @@ fn of_facts(point: &str, facts: &Facts) -> Vec<Problem> {
     problems
 }
 
-fn of_pool(watch: &Status) -> Option<Problem> {
+fn of_thin_pool(watch: &Status) -> Option<Problem> {
     (watch.pool_full == Some(true)).then(|| {
         Level::Critical.problem(
             "pool_full",
@@ -187,7 +187,8 @@ fn of_daemon(point: &str, Facts { info, failure, paths, watch, .. }: &Facts) -> 
 
 fn of_reservation(info: &Overview) -> Option<Problem> {
     let reservation = info.reservation.as_ref()?;
-    let is_listed = reservation.machines.iter().any(|it| Some(&it.key) == info.mount.key.as_ref());
+    let is_listed =
+        reservation.machines.iter().any(|machine| Some(&machine.key) == info.mount.key.as_ref());
     let what = match reservation.reserved() {
         Reserved::Unknown(why) => {
             let what = format!("the array does not report its reservation: {why}");
@@ -277,7 +278,8 @@ fn of_host(host: &Host, volume: &Properties) -> Option<Problem> {
             "wait; only its files are unavailable meanwhile",
         ));
     }
-    let (seconds, claim_ms) = (silence / 1000, u64::from(volume.claim_ms));
+    let seconds = silence / 1000;
+    let claim_ms = u64::from(volume.claim_ms);
     let timeout_ms = monitored.timeout_ms.unwrap_or(0).max(claim_ms);
     let find_cause =
         "wait a few seconds; then find the cause in that host's log, and mount it again";

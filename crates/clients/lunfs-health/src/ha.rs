@@ -16,14 +16,15 @@ pub fn examine(watch: &Status) -> Vec<Problem> {
     let mut problems: Vec<Problem> = frozen.collect();
     let Some(agent) = &watch.ha else { return problems };
     let codes = || CODES.into_iter().chain(["ha_unreadable"]);
-    problems.extend(agent.current().into_iter().flat_map(|it| &it.problems).map(|it| Problem {
-        level: if it.is_critical { Level::Critical } else { Level::Warning },
-        code: codes().find(|code| *code == it.code).unwrap_or("ha"),
-        what: it.what.clone(),
-        advice: it.advice.clone(),
+    let reported = agent.current().into_iter().flat_map(|summary| &summary.problems);
+    problems.extend(reported.map(|problem| Problem {
+        level: if problem.is_critical { Level::Critical } else { Level::Warning },
+        code: codes().find(|code| *code == problem.code).unwrap_or("ha"),
+        what: problem.what.clone(),
+        advice: problem.advice.clone(),
     }));
-    let is_said = problems.iter().any(|problem| problem.code == "ha_no_agent");
-    if agent.is_missing(&watch.name) && !agent.summary.workloads.is_empty() && !is_said {
+    let is_reported = problems.iter().any(|problem| problem.code == "ha_no_agent");
+    if agent.is_missing(&watch.name) && !agent.summary.workloads.is_empty() && !is_reported {
         problems.push(Problem {
             level: Level::Warning,
             code: "ha_no_agent",

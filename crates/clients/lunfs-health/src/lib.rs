@@ -5,7 +5,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `facts`, `problem` | what is known about a mount; a problem, its level, and the list of codes |
+//! | `facts`, `problem` | what is known about a mount; a problem, its level and its code |
 //! | `diagnose` | the problems of the daemon, the storage, other hosts, jobs and space |
 //! | `exports`, `damage`, `sources` | the problems of exports, damaged files and instant disks |
 //! | `ha`, `pools`, `backups` | the problems of named locks and HA, of pools, and of backups |

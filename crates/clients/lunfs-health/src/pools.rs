@@ -8,10 +8,11 @@ use crate::problem::{Level, Problem};
 /// the problems of any such mount.
 pub fn examine(point: &str, volume: Option<&str>, members: &[Watched]) -> Vec<Problem> {
     let mut all = Vec::new();
-    for it in members {
-        let (pool, at, blocked) = (&it.pool, &it.point, it.backlog.blocked);
-        let is_replaced = at == point && volume.is_some_and(|volume| volume != it.volume);
-        if is_replaced || !it.is_mounted {
+    for member in members {
+        let Watched { pool, point: at, .. } = member;
+        let blocked = member.backlog.blocked;
+        let is_replaced = at == point && volume.is_some_and(|volume| volume != member.volume);
+        if is_replaced || !member.is_mounted {
             let how = if is_replaced { "was replaced by another volume" } else { "is not mounted" };
             all.push(Problem {
                 level: Level::Critical,
@@ -19,7 +20,7 @@ pub fn examine(point: &str, volume: Option<&str>, members: &[Watched]) -> Vec<Pr
                 what: format!("the member {at} {how}, so the pool {pool} takes no new disks"),
                 advice: format!("mount it; if it is lost, run `lunfs pool remove --force {at}`"),
             });
-        } else if at == point && it.is_split {
+        } else if at == point && member.is_split {
             all.push(Problem {
                 level: Level::Critical,
                 code: "members_split",
@@ -28,7 +29,7 @@ pub fn examine(point: &str, volume: Option<&str>, members: &[Watched]) -> Vec<Pr
             });
         } else if at == point && blocked > 0 {
             let command =
-                if it.is_draining { format!("drain {at}") } else { format!("balance {pool}") };
+                if member.is_draining { format!("drain {at}") } else { format!("balance {pool}") };
             all.push(Problem {
                 level: Level::Warning,
                 code: "moves_blocked",

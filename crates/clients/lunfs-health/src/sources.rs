@@ -12,13 +12,13 @@ pub fn examine(point: &str, source: &InUse) -> Option<Problem> {
     let disk = source
         .path
         .as_ref()
-        .map_or("a disk".into(), |it| format!("{}/{it}", point.trim_end_matches('/')));
+        .map_or("a disk".into(), |path| format!("{}/{path}", point.trim_end_matches('/')));
     let why = source
         .fault
         .as_ref()
         .filter(|why| !why.is_empty())
         .map_or(String::new(), |why| format!(": {why}"));
-    let cure = "no write is lost, and the work goes on by itself once the cause has ended; \
+    let remedy = "no write is lost, and the work goes on by itself once the cause has ended; \
                 a source that has changed needs `lunfs disk fill --from` (docs/instant.md)";
     let (level, code, what, advice) = match source {
         InUse { waited_ms: WAIT_MAX_MS.., .. }
@@ -27,13 +27,13 @@ pub fn examine(point: &str, source: &InUse) -> Option<Problem> {
                 "reads of {disk} have waited {} s for its source{why}",
                 source.waited_ms / 1000
             );
-            (Level::Critical, "source_unreachable", what, cure.into())
+            (Level::Critical, "source_unreachable", what, remedy.into())
         }
         InUse { fault: Some(_), left: Some(_), .. } => (
             Level::Warning,
             "fill_stalled",
             format!("the data of {disk} does not arrive{why}"),
-            cure.into(),
+            remedy.into(),
         ),
         InUse { is_paused: true, .. } => {
             let what = format!("the fill of {disk} is paused, so it still needs its source");

@@ -77,7 +77,7 @@ fn info(pointer: &str, value: impl Into<Value>) -> Observation {
     changed(|facts| *facts.info.pointer_mut(pointer).unwrap() = value.into())
 }
 
-/// As from an older daemon.
+/// A healthy mount whose daemon is too old to send this key.
 fn without(key: &str) -> Observation {
     changed(|facts| drop(facts.info.as_object_mut().unwrap().remove(key)))
 }
@@ -118,16 +118,19 @@ fn ordinary_states_are_no_problem() {
 fn each_fault_is_one_problem_that_the_schema_lists() {
     let failure = |error| changed(|facts| facts.failure = Some(error));
     let waiting = |path: Value| {
-        changed(|it| {
-            it.exports[0] = json!({ "path": path, "socket": "/s", "waits_for_space": true });
+        changed(|facts| {
+            facts.exports[0] = json!({ "path": path, "socket": "/s", "waits_for_space": true });
         })
     };
     let offline = |count| {
-        changed(|it| it.paths.iter_mut().take(count).for_each(|path| path.state = "offline".into()))
+        changed(|facts| {
+            facts.paths.iter_mut().take(count).for_each(|path| path.state = "offline".into());
+        })
     };
     let delayed = |ms: u64| {
-        changed(|it| {
-            (it.hosts[1]["silence_ms"], it.hosts[1]["timeout_ms"]) = (ms.into(), 75_000.into());
+        changed(|facts| {
+            (facts.hosts[1]["silence_ms"], facts.hosts[1]["timeout_ms"]) =
+                (ms.into(), 75_000.into());
         })
     };
     let wait = json!([{ "what": "a lock", "seconds": 7 }]);
@@ -135,14 +138,19 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
         (job("merge", "failed", "no_space".into()), Warning, "job_failed", "job info j1"),
         (job("create", "lost", Value::Null), Warning, "job_failed", "ended as lost"),
         (
-            changed(|it| it.watch["unsound_locking"] = "LIO".into()),
+            changed(|facts| facts.watch["unsound_locking"] = "LIO".into()),
             Warning,
             "locking_unsound",
             "--locking intents",
         ),
-        (changed(|it| it.no_queueing = Some("set it".into())), Warning, "no_queueing", "set it"),
-        (changed(|it| it.watch["pool_full"] = true.into()), Critical, "pool_full", "extend"),
-        (changed(|it| it.watch["waits"] = wait), Warning, "waiting", "(7 s) for a lock"),
+        (
+            changed(|facts| facts.no_queueing = Some("set it".into())),
+            Warning,
+            "no_queueing",
+            "set it",
+        ),
+        (changed(|facts| facts.watch["pool_full"] = true.into()), Critical, "pool_full", "extend"),
+        (changed(|facts| facts.watch["waits"] = wait), Warning, "waiting", "(7 s) for a lock"),
         (info("/lease_expired", true), Critical, "lease_expired", "all paths run"),
         (delayed(87_000), Warning, "host_silent", "only after 75 s"),
         (delayed(87_001), Critical, "takeover_overdue", "87 s"),
@@ -160,7 +168,7 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
         (info("/fullness", "low"), Warning, "space_low", "2 %"),
         (info("/fullness", "critical"), Critical, "space_critical", "disk list /m"),
         (
-            changed(|it| it.watch["space"] = json!({ "lags_behind": ["b"] })),
+            changed(|facts| facts.watch["space"] = json!({ "lags_behind": ["b"] })),
             Warning,
             "space_lagging",
             "changes: b",
@@ -171,14 +179,14 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
         (info("/key", "c3"), Critical, "reservation_lost", "refuses its writes"),
         (info("/reservation/state", "unknown: EIO"), Warning, "reservation_unknown", "EIO"),
         (
-            changed(|it| it.watch["reservation_lost_ms"] = 120_000.into()),
+            changed(|facts| facts.watch["reservation_lost_ms"] = 120_000.into()),
             Warning,
             "reservation_renewed",
             "2 min ago",
         ),
         (
-            changed(|it| {
-                (it.hosts[1]["silence_ms"], it.hosts[1]["late_writes_ms"]) =
+            changed(|facts| {
+                (facts.hosts[1]["silence_ms"], facts.hosts[1]["late_writes_ms"]) =
                     (40_000.into(), 5001.into());
             }),
             Warning,
@@ -187,8 +195,8 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
         ),
         (offline(1), Warning, "paths_lost", "1 of 2 paths to the LUN work: sdb is offline"),
         (offline(2), Critical, "paths_lost", "no path"),
-        (changed(|it| it.paths.truncate(1)), Warning, "paths_lost", "1 removed"),
-        (changed(|it| it.paths.clear()), Critical, "paths_lost", "2 removed"),
+        (changed(|facts| facts.paths.truncate(1)), Warning, "paths_lost", "1 removed"),
+        (changed(|facts| facts.paths.clear()), Critical, "paths_lost", "2 removed"),
         (other_host("live", 3001, "none"), Warning, "host_silent", "b (slot 1)"),
         (other_host("joining", 18_000, "none"), Warning, "host_silent", "for 18 s"),
         (other_host("live", 18_001, "none"), Critical, "takeover_overdue", "fence_refused"),
@@ -200,7 +208,7 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
         (other_host("dead", 0, "corrupt"), Critical, "takeover_failed", "lunfs check"),
         (other_host("corrupt", 0, "none"), Critical, "slot_damaged", "--repair"),
         (
-            changed(|it| it.counters["claims_kept"] = 1.into()),
+            changed(|facts| facts.counters["claims_kept"] = 1.into()),
             Critical,
             "takeover_stuck",
             "unmount /m",
@@ -248,9 +256,9 @@ fn the_first_of_the_worst_problems_is_the_verdict() {
     };
     let (well, low) = (|| changed(|_| {}), || info("/fullness", "low"));
     let denied = || Observation::Unreachable("denied".into());
-    let both = changed(|it| {
-        it.paths[0].state = "blocked".into();
-        it.info["fullness"] = "critical".into();
+    let both = changed(|facts| {
+        facts.paths[0].state = "blocked".into();
+        facts.info["fullness"] = "critical".into();
     });
     for (all, code, summary) in [
         (vec![], 3, "no lunfs volume is mounted"),

@@ -16,7 +16,7 @@ use lunfs_client::location::{self, Location};
 use lunfs_client::runtime;
 use lunfs_core::env::Env;
 use lunfs_core::{Identity, Kind};
-use lunfs_format::BLOCK;
+use lunfs_format::{BLOCK, BlockNo, SlotNo};
 use lunfs_host::lun::{Access, UringLun};
 use lunfs_host::machine::preflight;
 use lunfs_host::{Presence, identity};
@@ -186,7 +186,7 @@ fn execute(options: &Options) -> Result<Option<Summary>> {
             changes.print_plan();
             outln!("nothing was changed; without --dry-run, this plan is carried out");
         }
-        // A volume without superblocks has no findings.
+        // A volume without superblocks has no findings. The result is not `clean` either way.
         let report = read(&source, options.offline).unwrap_or_default();
         let can_mend = std::mem::take(&mut changes.mended);
         return Ok(Some(Summary { clean: false, can_mend, ..summary(changes, &report) }));
@@ -300,7 +300,7 @@ fn print(changes: &Changes, report: &Report) {
 fn summary(changes: Changes, report: &Report) -> Summary {
     let findings = report.findings.iter().map(|finding| FindingRow {
         severity: format!("{:?}", finding.severity).to_lowercase(),
-        block: finding.at.map(|at| at.0),
+        block: finding.at.map(|BlockNo(number)| number),
         what: finding.what.clone(),
     });
     Summary {
@@ -316,7 +316,7 @@ fn summary(changes: Changes, report: &Report) -> Summary {
         blocks_free: report.blocks_free,
         clusters: report.groups,
         orphans: report.orphans,
-        live_slots: report.live_slots.iter().map(|slot| slot.0).collect(),
-        pending_journals: report.pending_journals.iter().map(|slot| slot.0).collect(),
+        live_slots: report.live_slots.iter().map(|SlotNo(number)| *number).collect(),
+        pending_journals: report.pending_journals.iter().map(|SlotNo(number)| *number).collect(),
     }
 }

@@ -1,5 +1,5 @@
-//! `lunfs daemon`: serves a mount. The parent (mount.rs) starts it and reads two lines from its
-//! stdout: the slot, and that the mount is ready.
+//! `lunfs daemon`: serves a mount. The parent (mount/parent.rs) starts it and reads two lines from
+//! its stdout: the slot, and that the mount is ready.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -210,7 +210,8 @@ async fn serve(options: &Options) -> Result<MountExit> {
     };
     let read_only = options.read_only || options.copy;
     let fence = if array.is_some() { array::FENCE } else { env.fence.method() };
-    let (lun, mut doubt) = (Rc::clone(&env.lun), None);
+    let lun = Rc::clone(&env.lun);
+    let mut doubt = None;
     if !options.copy {
         let superblock = read_superblock(&env).await?;
         ensure_may_write(&superblock)?;

@@ -67,7 +67,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Some(dir) => vec![location::mount_around(dir)?],
         None => control::lunfs_mounts()?,
     };
-    let (mut rows, mut code) = (Vec::new(), ExitCode::SUCCESS);
+    let mut rows = Vec::new();
+    let mut code = ExitCode::SUCCESS;
     for mount in &mounts {
         match location::call(mount, request::Info) {
             Ok(info) => rows.push(row(info)),

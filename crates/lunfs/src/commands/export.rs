@@ -280,14 +280,14 @@ fn same_serial(new: &reply::Export) -> Vec<String> {
     }
     let mounts = control::lunfs_mounts().unwrap_or_default();
     let all = mounts.iter().flat_map(|mount| exports::find(mount, &new.serial).unwrap_or_default());
-    let is_twin = |it: &reply::Export| {
+    let is_twin = |other: &reply::Export| {
         // Ignore further exports of the same file. A copy of the volume differs in `storage`.
         let is_same_file =
-            it.volume == new.volume && it.file == new.file && it.storage == new.storage;
-        it.serial == new.serial && it.socket != new.socket && !is_same_file
+            other.volume == new.volume && other.file == new.file && other.storage == new.storage;
+        other.serial == new.serial && other.socket != new.socket && !is_same_file
     };
     let mut names: Vec<String> =
-        all.filter(|it| is_twin(&it.export)).filter_map(|it| it.file()).collect();
+        all.filter(|served| is_twin(&served.export)).filter_map(|served| served.file()).collect();
     names.sort();
     names.dedup();
     names

@@ -46,7 +46,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Some(dir) => vec![location::mount_around(dir)?],
         None => control::lunfs_mounts()?,
     };
-    let (mut exports, mut status) = (Vec::new(), ExitCode::SUCCESS);
+    let mut exports = Vec::new();
+    let mut status = ExitCode::SUCCESS;
     for mount in &mounts {
         match served_by(mount) {
             Ok(found) => exports.extend(found),
@@ -74,10 +75,11 @@ pub fn served_by(mount: &Mount) -> Result<Vec<Served>> {
     Ok(with_mount_point(mount, location::call(mount, request::Exports)?))
 }
 
-/// At least those with this serial or socket, without their states.
+/// A mount's exports with this serial or socket, and perhaps others. They may lack their states.
 pub fn find(mount: &Mount, key: &str) -> Result<Vec<Served>> {
     match location::call(mount, request::FindExports { key: key.into() }) {
-        // An older daemon does not know this request.
+        // An older daemon does not know this request, and the group may not send it. Any other
+        // error comes again from the second request.
         Err(error) if !error.is::<CouldNotRun>() => served_by(mount),
         found => Ok(with_mount_point(mount, found?)),
     }
@@ -95,7 +97,8 @@ fn print(served: &Served) {
     let access = if *read_only { "read-only" } else { "read-write" };
     let state = state.as_ref().filter(|state| **state != ExportState::Ok);
     let state = state.map(|state| format!(" ({})", state.as_str().replace('_', " ")));
-    let (file, state) = (served.file().unwrap_or("(hidden)".into()), state.unwrap_or_default());
+    let state = state.unwrap_or_default();
+    let file = served.file().unwrap_or("(hidden)".into());
     outln!("{protocol:14} {access:10} {clients:>7}  {socket:40} {file}{state}");
 }
 

@@ -57,7 +57,8 @@ fn only_mount() -> Result<Mount> {
     mounts.sort_by_key(|mount| mount.device);
     mounts.dedup_by_key(|mount| mount.device);
     if mounts.len() > 1 {
-        let points: Vec<String> = mounts.iter().map(|it| location::shown(&it.point)).collect();
+        let points: Vec<String> =
+            mounts.iter().map(|mount| location::shown(&mount.point)).collect();
         bail!("name the mount that is to fence the host: {}; nothing was done", points.join(", "));
     }
     match mounts.pop() {

@@ -30,7 +30,8 @@ pub fn run(options: &Options, lunfs: Command) -> Result<ExitCode> {
         fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
     // The name of a page has no space.
-    let lunfs = help::add_to(lunfs).mut_subcommand("backup", |it| it.display_name("lunfs-backup"));
+    let lunfs =
+        help::add_to(lunfs).mut_subcommand("backup", |backup| backup.display_name("lunfs-backup"));
     let mut visible = without_hidden(&lunfs);
     for shell in [Shell::Bash, Shell::Fish, Shell::Zsh] {
         clap_complete::generate_to(shell, &mut visible, "lunfs", &completions)?;

@@ -82,7 +82,7 @@ fn grow(options: &Options) -> Result<Grown> {
 /// Extends the image of a volume to `size`. Does nothing to a device.
 fn extend_image(source: &Path, size: Option<u64>) -> Result<()> {
     let is_shorter =
-        |size: &u64| fs::metadata(source).is_ok_and(|it| it.is_file() && it.len() < *size);
+        |size: &u64| fs::metadata(source).is_ok_and(|stats| stats.is_file() && stats.len() < *size);
     let Some(size) = size.filter(is_shorter) else { return Ok(()) };
     let superblock = Reader::open(source)?.superblock().clone();
     // Zeroes would hide that the image has lost its end.
@@ -106,7 +106,8 @@ fn lengthen(path: &Path, size: u64) -> std::io::Result<()> {
 }
 
 fn wait_and_grow(mount: &Mount, size: Option<u64>, timeout: Duration) -> Result<Grown> {
-    let (began, mut told) = (Instant::now(), String::new());
+    let began = Instant::now();
+    let mut told = String::new();
     loop {
         match volume::change(mount, request::Grow { size }) {
             Err(e) if is_reply(&e, &ErrorKind::Busy) => {
@@ -189,7 +190,7 @@ mod tests {
             name: name.into(),
             state,
             is_self: name == "own",
-            device_size: gibibytes.map(|it| it << 30),
+            device_size: gibibytes.map(|size| size << 30),
             ..Host::default()
         };
         let watch = Status {
@@ -200,7 +201,9 @@ mod tests {
                 host("old", HostState::Live, None),
                 host("dead", HostState::Dead, Some(1)),
             ],
-            paths: ["sdb", "sdc"].map(|it| Path { device: it.into(), ..Path::default() }).into(),
+            paths: ["sdb", "sdc"]
+                .map(|name| Path { device: name.into(), ..Path::default() })
+                .into(),
             ..Status::default()
         };
         let [room, own, old] = advice("/mnt/ds1", "/dev/mapper/ds1", &watch).try_into().unwrap();

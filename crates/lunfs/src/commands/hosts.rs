@@ -86,7 +86,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 fn with_paths(host: Host, reservation: Option<&Reservation>) -> Row {
     let key = host.heartbeat.as_ref().and_then(|heartbeat| heartbeat.key.as_ref());
     let mut machines = reservation.iter().flat_map(|reservation| &reservation.machines);
-    let paths = machines.find(|machine| Some(&machine.key) == key).map(|it| it.paths.clone());
+    let paths =
+        machines.find(|machine| Some(&machine.key) == key).map(|machine| machine.paths.clone());
     Row { paths: paths.unwrap_or_default(), host }
 }
 
@@ -126,8 +127,9 @@ fn row(slot: SlotNo, heartbeat: &Result<Heartbeat, DecodeError>, known: Option<&
 }
 
 fn print(host: &Host, claim_ms: u64) {
-    let times = host.monitored.as_ref().map(|it| (it.silence_ms, it.timeout_ms));
-    let late_writes = host.monitored.as_ref().and_then(|it| it.late_writes_ms);
+    let times =
+        host.monitored.as_ref().map(|monitored| (monitored.silence_ms, monitored.timeout_ms));
+    let late_writes = host.monitored.as_ref().and_then(|monitored| monitored.late_writes_ms);
     let silent = match times.unwrap_or_default() {
         _ if host.is_self == Some(true) => "this mount".into(),
         (Some(silence), _) if let Some(left) = late_writes => {

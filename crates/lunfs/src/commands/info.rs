@@ -161,8 +161,8 @@ fn print_space(mount: &MountState, counters: Option<&Counters>) {
     line(
         "given back",
         counters
-            .and_then(|it| it.blocks_unmapped)
-            .map(|it| format!("{} since the mount", size(it))),
+            .and_then(|counters| counters.blocks_unmapped)
+            .map(|blocks| format!("{} since the mount", size(blocks))),
     );
     if mount.offload == Some(true) {
         outln!("{:14}the storage zeroes ahead of guests that fill their disks", "offload");

@@ -217,7 +217,9 @@ impl Dump {
                 let decoded = Some(Decoded { r#type, fields: json::value(&debug) });
                 all.push(Row { title: title.into(), decoded, note: None });
             }
-            None => format!("{title}: {}", fields(&debug)).lines().for_each(|it| outln!("{it}")),
+            None => {
+                format!("{title}: {}", fields(&debug)).lines().for_each(|line| outln!("{line}"));
+            }
         }
     }
 

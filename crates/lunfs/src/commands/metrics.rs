@@ -1,12 +1,14 @@
 //! `lunfs metrics`: prints or serves the metrics of this machine's mounts. It is a process of its
 //! own, so that it can report a dead or hung daemon.
 
+mod family;
+mod mount;
 mod series;
 mod text;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
@@ -14,17 +16,21 @@ use clap::Args;
 use lunfs_api::record;
 use lunfs_client::failure::CouldNotRun;
 use lunfs_client::monitor;
+use lunfs_sys::locked;
 use lunfs_terminal::out::{self, outln};
 
-use self::series::Family;
+use self::family::{Family, Sample};
 use self::text::Format;
 use crate::http::{Address, Listener, Request, Response};
 
 /// The least time between two queries of the daemons, however many clients ask.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// When the last query began, and its result.
-type Latest = Mutex<(Instant, Result<Vec<Family>>)>;
+/// A query of all daemons.
+struct Query {
+    began: Instant,
+    result: Result<Vec<Family>>,
+}
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -73,7 +79,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let families = collect(options)?;
     match options.json {
         true => out::json(Output { metrics: Some(samples(&families)), url: None }),
-        false => text::lines(&families, Format::Prometheus).iter().for_each(|it| outln!("{it}")),
+        false => {
+            text::lines(&families, Format::Prometheus).iter().for_each(|line| outln!("{line}"));
+        }
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -90,11 +98,11 @@ fn serve(options: &Options, address: &Address) -> Result<ExitCode> {
         true => out::json(Output { metrics: None, url: Some(url) }),
         false => outln!("serving metrics at {url}"),
     }
-    let latest: Latest = Mutex::new((Instant::now(), Ok(Vec::new())));
+    let latest = Mutex::new(Query { began: Instant::now(), result: Ok(Vec::new()) });
     listener.serve(&|request| respond(request, options, &latest))
 }
 
-fn respond(request: &Request<'_>, options: &Options, latest: &Latest) -> Response {
+fn respond(request: &Request<'_>, options: &Options, latest: &Mutex<Query>) -> Response {
     let is_port = matches!(options.listen, Some(Address::Port(_)));
     if is_port && !options.allow_remote && request.has_dns_name() {
         let why = "ask for localhost or an IP address, or give `lunfs metrics` --allow-remote";
@@ -107,12 +115,12 @@ fn respond(request: &Request<'_>, options: &Options, latest: &Latest) -> Respons
     // Clients are anonymous, and must not use up the connections or the time of a daemon. Those
     // that wait here share the next query, so no result is older than its request.
     let asked = Instant::now();
-    let mut latest = latest.lock().unwrap_or_else(PoisonError::into_inner);
-    if latest.0 <= asked {
-        std::thread::sleep(INTERVAL.saturating_sub(latest.0.elapsed()));
-        *latest = (Instant::now(), collect(options));
+    let mut latest = locked(latest);
+    if latest.began <= asked {
+        std::thread::sleep(INTERVAL.saturating_sub(latest.began.elapsed()));
+        *latest = Query { began: Instant::now(), result: collect(options) };
     }
-    match &latest.1 {
+    match &latest.result {
         Ok(all) => Response::ok(format.content_type(), text::lines(all, format).join("\n") + "\n"),
         Err(error) => Response::error("500 Internal Server Error", format!("{error:#}")),
     }
@@ -122,23 +130,28 @@ fn respond(request: &Request<'_>, options: &Options, latest: &Latest) -> Respons
 fn collect(options: &Options) -> Result<Vec<Family>> {
     let targets = monitor::targets(&options.dirs)?;
     let statuses: Option<Vec<_>> = std::thread::scope(|scope| {
-        let threads: Vec<_> = targets.iter().map(|it| scope.spawn(|| it.status(None))).collect();
+        let threads: Vec<_> =
+            targets.iter().map(|target| scope.spawn(|| target.status(None))).collect();
         threads.into_iter().map(|thread| thread.join().ok()).collect()
     });
     let mut statuses = statuses.context("a query has panicked")?;
     if options.listen.is_some() {
         // Clients are anonymous, and must not learn names through a server that runs as root.
-        let damage = statuses.iter_mut().flatten().flat_map(|it| it.damage.iter_mut().flatten());
+        let damage =
+            statuses.iter_mut().flatten().flat_map(|status| status.damage.iter_mut().flatten());
         damage.for_each(|damage| damage.path = None);
     }
     Ok(series::families(&targets, &statuses))
 }
 
 fn samples(families: &[Family]) -> Vec<Row> {
-    let sample = |family: &Family, sample: &series::Sample| Row {
+    let row = |family: &Family, sample: &Sample| Row {
         name: format!("{}{}", family.name, sample.suffix),
         labels: sample.labels.iter().cloned().collect(),
         value: sample.value.into(),
     };
-    families.iter().flat_map(|family| family.samples.iter().map(|it| sample(family, it))).collect()
+    families
+        .iter()
+        .flat_map(|family| family.samples.iter().map(|sample| row(family, sample)))
+        .collect()
 }

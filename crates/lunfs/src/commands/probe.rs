@@ -106,7 +106,8 @@ fn examine(options: &Options) -> Result<Findings> {
         }
         errln!("interrupted; cleaning up after this step");
     })?;
-    let (is_shown, last) = (!options.json || std::io::stderr().is_terminal(), RefCell::default());
+    let is_shown = !options.json || std::io::stderr().is_terminal();
+    let last = RefCell::default();
     let on_step = |step: &str| {
         if is_shown && last.replace(step.to_owned()) != step {
             errln!("{step}");

@@ -26,7 +26,7 @@ use crate::version;
 
 /// How long the new daemon may take to mount.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long it may take to restore one more export after that.
+/// How long the new daemon may take for each export that it restores.
 const EXPORTS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Command-line arguments.
@@ -67,12 +67,14 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Some(dir) => vec![location::mount_around(dir)?],
         None => control::lunfs_mounts()?,
     };
-    let (mut restarted, mut status) = (Vec::new(), ExitCode::SUCCESS);
+    let mut restarted = Vec::new();
+    let mut status = ExitCode::SUCCESS;
     for mount in &mounts {
         let point = mount.point.display();
         let left = end_daemon(mount, options);
         let has_left = left.is_ok();
-        let new = left.and_then(|left| left.map(|it| wait_for_successor(mount, &it)).transpose());
+        let new =
+            left.and_then(|left| left.map(|left| wait_for_successor(mount, &left)).transpose());
         if let Ok(Some(_)) = new {
             allow_restart(mount, false);
         }
@@ -126,7 +128,8 @@ fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<Left>> {
     if old.daemon_version.as_deref().is_some_and(older::keeps_entries) {
         older::empty_redo_logs(mount)?;
     }
-    // Its process is invisible from another PID namespace.
+    // The daemon is invisible from another PID namespace. Without the offer, only the way back to
+    // the old program is lost.
     let offer = Offer::of(old.pid).ok();
     let jobs = match location::call(mount, request::Jobs) {
         Err(error) if is_too_old(&error) => Vec::new(),
@@ -182,7 +185,8 @@ fn wait_for_successor(
     for disk in fills.filter_map(|job| job.path.as_ref()) {
         continue_fill(disk).unwrap_or_else(|why| errln!("the fill of {disk} waits: {why:#}"));
     }
-    if new.program_replaced == Some(true) && offer.as_ref().is_some_and(|it| it.is_run_by(new.pid))
+    if new.program_replaced == Some(true)
+        && offer.as_ref().is_some_and(|offer| offer.is_run_by(new.pid))
     {
         bail!(
             "the new program cannot mount {}, so the old one has taken over again; its log shows \
@@ -198,11 +202,11 @@ fn continue_fill(disk: &str) -> Result<()> {
     location::call(&mount, request::StartFill { path, source: None, lifts_rate: false }).map(drop)
 }
 
-/// Waits until `missing` is empty or has not shrunk for `patience`, and returns what is left.
-fn while_shrinking(patience: Duration, mut missing: impl FnMut() -> Vec<String>) -> Vec<String> {
+/// Waits until `missing` is empty or has not shrunk for `timeout`, and returns what is left.
+fn while_shrinking(timeout: Duration, mut missing: impl FnMut() -> Vec<String>) -> Vec<String> {
     let mut left = missing();
     while !left.is_empty()
-        && let Some(fewer) = poll(patience, || Some(missing()).filter(|it| it.len() < left.len()))
+        && let Some(fewer) = poll(timeout, || Some(missing()).filter(|now| now.len() < left.len()))
     {
         left = fewer;
     }

@@ -213,7 +213,7 @@ impl Section {
 
     fn read(&mut self, name: &str) {
         let mut lines = TEXT.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-        lines.find(|line| names_in(line).any(|it| it == name)).expect(name);
+        lines.find(|line| names_in(line).any(|heading| heading == name)).expect(name);
         for line in lines.take_while(|line| !line.starts_with('[')) {
             match line.split('|').map(str::trim).collect::<Vec<_>>()[..] {
                 ["exit", code, meaning] => {
@@ -229,7 +229,8 @@ impl Section {
 }
 
 fn keys_of(record: &str) -> Vec<Key> {
-    RECORDS.iter().find(|(name, _)| *name == record).expect(record).1()
+    let (_, keys) = RECORDS.iter().find(|(name, _)| *name == record).expect(record);
+    keys()
 }
 
 fn to_row(name: &str) -> CommandRow {
@@ -298,14 +299,15 @@ mod tests {
             // A released schema has a section for it.
             found.extend((name == "backup").then(|| (name.into(), false)));
             if !command.is_subcommand_required_set() {
-                let has_json = command.get_arguments().any(|it| it.get_long() == Some("json"));
+                let has_json =
+                    command.get_arguments().any(|argument| argument.get_long() == Some("json"));
                 found.insert(name.into(), has_json);
                 // It prints the job instead of its result.
-                if command.get_arguments().any(|it| it.get_long() == Some("no-wait")) {
+                if command.get_arguments().any(|argument| argument.get_long() == Some("no-wait")) {
                     found.insert(format!("{name} --no-wait"), has_json);
                 }
             }
-            for below in command.get_subcommands().filter(|it| it.get_name() != "help") {
+            for below in command.get_subcommands().filter(|below| below.get_name() != "help") {
                 walk(below, format!("{name} {}", below.get_name()).trim_start(), found);
             }
         }
@@ -339,7 +341,8 @@ mod tests {
         let units = ["bytes", "blocks", "ms", "us", "percent", "count", "id"];
         for (name, has_json) in commands() {
             let Section { keys, exit_codes } = Section::of(&name);
-            assert_eq!((!keys.is_empty(), exit_codes[0].0), (has_json, 0), "{name}");
+            let (first_code, _) = exit_codes[0];
+            assert_eq!((!keys.is_empty(), first_code), (has_json, 0), "{name}");
             let mut known = BTreeSet::from([""]);
             for Key { path, kind, unit, meaning, .. } in &keys {
                 let (path, kind) = (path.as_str(), *kind);

@@ -176,7 +176,7 @@ fn print_facts(
         let used = exports.iter().filter(|export| export.clients != 0).count();
         line("exports", format!("{}, {used} in use", exports.len()));
     }
-    if let Some(began) = watch.scrub.as_ref().and_then(|it| it.scrubbed_ms) {
+    if let Some(began) = watch.scrub.as_ref().and_then(|scrub| scrub.scrubbed_ms) {
         line("scrubbed", ago(began, watch));
     }
     if let Some(workloads) = workloads_line(watch) {

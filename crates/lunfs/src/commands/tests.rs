@@ -14,7 +14,7 @@ use crate::source::sharing::TimingPreset;
 /// Each command that `--help` shows, with its words.
 fn commands() -> Vec<(String, Command)> {
     fn walk(command: &Command, name: &str, all: &mut Vec<(String, Command)>) {
-        for below in command.get_subcommands().filter(|it| !it.is_hide_set()) {
+        for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
             let name = format!("{name} {}", below.get_name()).trim_start().to_owned();
             walk(below, &name, all);
             all.push((name, below.clone()));
@@ -30,7 +30,9 @@ fn arguments() -> Vec<(String, Arg)> {
     let mut all = Vec::new();
     for (name, command) in commands() {
         all.extend(
-            command.get_arguments().map(|it| (format!("{name} {}", it.get_id()), it.clone())),
+            command
+                .get_arguments()
+                .map(|argument| (format!("{name} {}", argument.get_id()), argument.clone())),
         );
     }
     all
@@ -46,57 +48,65 @@ fn is_named(argument: &Arg, name: &str) -> bool {
 
 /// The value in milliseconds or bytes; `None` if it is refused.
 fn read(argument: &Arg, text: &str) -> Option<u64> {
-    let alone = Arg::new("it").value_parser(argument.get_value_parser().clone());
+    let alone = Arg::new("value").value_parser(argument.get_value_parser().clone());
     let found = Command::new("").arg(alone).try_get_matches_from(["", "--", text]).ok()?;
     match argument {
-        it if is::<Duration>(it) => found.get_one("it").copied().map(lunfs_terminal::time::ms),
-        it if is::<TimingPreset>(it) => {
-            Some(found.get_one::<TimingPreset>("it")?.timing().claim_ms.into())
+        _ if is::<Duration>(argument) => {
+            found.get_one("value").copied().map(lunfs_terminal::time::ms)
         }
-        it if is::<Size>(it) => Some(found.get_one::<Size>("it")?.0),
-        it if is::<Change>(it) => found.get_one::<Change>("it")?.of(0),
-        _ => found.get_one("it").copied(),
+        _ if is::<TimingPreset>(argument) => {
+            Some(found.get_one::<TimingPreset>("value")?.timing().claim_ms.into())
+        }
+        _ if is::<Size>(argument) => found.get_one("value").map(|Size(bytes)| *bytes),
+        _ if is::<Change>(argument) => found.get_one::<Change>("value")?.of(0),
+        _ => found.get_one("value").copied(),
     }
 }
 
 #[test]
 fn every_time_takes_the_same_spellings() {
     let mut all = arguments();
-    all.retain(|(_, it)| is::<Duration>(it) || is::<TimingPreset>(it));
+    all.retain(|(_, argument)| is::<Duration>(argument) || is::<TimingPreset>(argument));
     assert!(all.len() >= 20, "{}", all.len());
-    for (name, it) in &all {
+    for (name, argument) in &all {
         for text in ["120s", "2min", "2 minutes", "120000ms", "1m60s", "0h2m", "0w0d2min", "2.0min"]
         {
-            assert_eq!(read(it, text), Some(120_000), "{name} {text}");
+            assert_eq!(read(argument, text), Some(120_000), "{name} {text}");
         }
         for text in ["", "soon", "-2min", "2M", "2mo", "2G"] {
-            assert_eq!(read(it, text), None, "{name} {text}");
+            assert_eq!(read(argument, text), None, "{name} {text}");
         }
-        let wanted = match &**name {
+        let (value_name, ambiguous) = match &**name {
             "snapshot prune keep_within" | "archive idle" | "scrub older_than" => {
                 ("AGE", [None, None])
             }
             "backup create monitor" => ("TIME", [Some(120_000), Some(120 * 3_600_000)]),
             _ => ("TIME", [Some(120_000); 2]),
         };
-        assert!(is_named(it, wanted.0), "{name}");
-        assert_eq!([read(it, "2m"), read(it, "120")], wanted.1, "{name}");
+        assert!(is_named(argument, value_name), "{name}");
+        assert_eq!([read(argument, "2m"), read(argument, "120")], ambiguous, "{name}");
     }
 }
 
 #[test]
 fn every_size_and_rate_takes_the_same_spellings() {
     let mut all = arguments();
-    all.retain(|(_, it)| is::<Size>(it) || is::<Change>(it) || is_named(it, "RATE"));
+    all.retain(|(_, argument)| {
+        is::<Size>(argument) || is::<Change>(argument) || is_named(argument, "RATE")
+    });
     assert!(all.len() >= 12, "{}", all.len());
-    for (name, it) in &all {
+    for (name, argument) in &all {
         for text in ["1610612736", "1536M", "1536MB", "1536m", "1536Mi", "1.5G", "1.5 GiB"] {
-            assert_eq!(read(it, text), Some(1536 << 20), "{name} {text}");
+            assert_eq!(read(argument, text), Some(1536 << 20), "{name} {text}");
         }
         for text in ["", "much", "1,5G", "2min", "100Mb/s", "100Mbit"] {
-            assert_eq!(read(it, text), None, "{name} {text}");
+            assert_eq!(read(argument, text), None, "{name} {text}");
         }
-        assert_eq!(read(it, "1MB/s"), is_named(it, "RATE").then_some(1 << 20), "{name}");
+        assert_eq!(
+            read(argument, "1MB/s"),
+            is_named(argument, "RATE").then_some(1 << 20),
+            "{name}"
+        );
     }
 }
 
@@ -104,10 +114,10 @@ fn every_size_and_rate_takes_the_same_spellings() {
 #[test]
 fn plain_numbers_are_neither_times_nor_sizes() {
     let counts = "attempts keep_last logical_block mode number priority queues slot slots vmid";
-    for (name, it) in arguments().iter().filter(|(_, it)| !is_named(it, "RATE")) {
+    for (name, argument) in arguments().iter().filter(|(_, argument)| !is_named(argument, "RATE")) {
         let kinds = [is::<u16>, is::<u32>, is::<u64>, is::<usize>, is::<i32>, is::<i64>, is::<f64>];
-        let is_number = kinds.iter().any(|is| is(it));
-        assert!(!is_number || counts.split(' ').any(|id| it.get_id() == id), "{name}");
+        let is_number = kinds.iter().any(|is| is(argument));
+        assert!(!is_number || counts.split(' ').any(|id| argument.get_id() == id), "{name}");
     }
 }
 
@@ -122,12 +132,13 @@ fn every_command_is_in_one_group() {
 /// The commands that the calls of lunfs in a line of shell name.
 fn called_by(line: &str) -> Vec<String> {
     let call = |text: &str| {
-        let words = text.split(' ').skip_while(|it| *it != "lunfs").take_while(|it| *it != "<");
+        let words =
+            text.split(' ').skip_while(|word| *word != "lunfs").take_while(|word| *word != "<");
         let found = Arguments::command().try_get_matches_from(words).expect(line);
         let path = std::iter::successors(found.subcommand(), |(_, below)| below.subcommand());
         path.map(|(name, _)| format!("{name} ")).collect()
     };
-    line.split(" | ").filter(|it| it.contains("lunfs ")).map(call).collect()
+    line.split(" | ").filter(|stage| stage.contains("lunfs ")).map(call).collect()
 }
 
 #[test]
@@ -135,7 +146,10 @@ fn every_command_has_examples_that_parse_and_call_it() {
     for (name, _) in commands() {
         assert!(!help::examples(&name).is_empty(), "help.txt lacks [{name}]");
         for line in help::examples(&name) {
-            assert!(called_by(line).iter().any(|it| it.starts_with(&format!("{name} "))), "{line}");
+            assert!(
+                called_by(line).iter().any(|called| called.starts_with(&format!("{name} "))),
+                "{line}"
+            );
         }
     }
 }

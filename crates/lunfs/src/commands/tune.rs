@@ -105,7 +105,7 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
         .map(|uses| TimingPreset::default_on(array.as_ref().ok().filter(|_| uses)));
     let timing = options.timing.or(default).map(TimingPreset::timing);
     let late_writes =
-        options.late_writes.map(|it| time::whole_seconds(it).try_into()).transpose()?;
+        options.late_writes.map(|limit| time::whole_seconds(limit).try_into()).transpose()?;
     let tuning = Tuning { uses_reservations, timing, locking, late_writes };
     let after = lunfs_core::tune(&env, &identity, options.others_are_gone, tuning).await?;
     Ok((after, array))

@@ -42,7 +42,7 @@ const FILES: [(&str, &str, &str); 7] = [
 ];
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 const TOKEN_MIN: usize = 16;
-/// As for `lunfs status`.
+/// How long a daemon may take to answer: the default of `lunfs status`.
 const PROBLEMS_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// Command-line arguments.
@@ -192,7 +192,8 @@ fn is_same_secret(a: &str, b: &str) -> bool {
 
 /// The list of mounts, and the state of the chosen one.
 fn state(request: &Request<'_>, targets: &[Target]) -> Value {
-    let mounts = targets.iter().map(|it| Choice { key: key(it), point: encode(&it.point) });
+    let mounts =
+        targets.iter().map(|target| Choice { key: key(target), point: encode(&target.point) });
     let chosen = chosen(request, targets).map(|target| Chosen {
         mount: key(target),
         source: target.mount.as_ref().map(|mount| &*mount.source),
@@ -222,7 +223,7 @@ fn chosen<'t>(request: &Request<'_>, targets: &'t [Target]) -> Option<&'t Target
 
 fn backups_of(point: &str) -> Vec<Monitored> {
     let (all, lacks_mount) = (backups::monitored().into_iter(), backups::lacks_mount());
-    all.filter(|it| it.mountpoint == point || lacks_mount(&it.mountpoint)).collect()
+    all.filter(|backup| backup.mountpoint == point || lacks_mount(&backup.mountpoint)).collect()
 }
 
 fn cursor(request: &Request<'_>) -> Cursor {

@@ -27,7 +27,8 @@ impl<S: Subscriber> Layer<S> for Recorder {
         logged.record(&mut fields);
         let (event, message) = (fields.take("event"), fields.take("message"));
         let level = logged.metadata().level().as_str().to_lowercase();
-        record(LogEntry { time_ms: now_ms(), level, event, message, fields: fields.0 });
+        let Fields(fields) = fields;
+        record(LogEntry { time_ms: now_ms(), level, event, message, fields });
     }
 }
 

@@ -9,8 +9,8 @@ use tracing_subscriber::registry::LookupSpan;
 
 /// Whether systemd has connected stderr to the journal. The variable alone may be inherited.
 pub fn is_stderr() -> bool {
-    let stream =
-        rustix::fs::fstat(std::io::stderr()).map(|it| format!("{}:{}", it.st_dev, it.st_ino));
+    let stream = rustix::fs::fstat(std::io::stderr())
+        .map(|stats| format!("{}:{}", stats.st_dev, stats.st_ino));
     stream.is_ok_and(|stream| std::env::var("JOURNAL_STREAM").is_ok_and(|named| named == stream))
 }
 

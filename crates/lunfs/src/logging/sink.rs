@@ -9,6 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Instant;
 
+use lunfs_sys::locked;
 use lunfs_sys::text::printable;
 
 /// The destination of a sink.
@@ -70,13 +71,13 @@ impl Sink {
                 return;
             }
             let woken = self.changed.wait_timeout(queue, left);
-            queue = woken.unwrap_or_else(PoisonError::into_inner).0;
+            (queue, _) = woken.unwrap_or_else(PoisonError::into_inner);
         }
     }
 
     /// Ignores poisoning: the queue stays consistent, and a panic must still be logged.
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.queue)
     }
 
     fn write_to(&self, name: &str, mut to: impl Target) {

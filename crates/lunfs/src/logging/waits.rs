@@ -15,7 +15,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 /// The layer that lists the waits of the core.
 pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
-    let filter = filter_fn(|it| it.is_span() && it.name() == WAIT_SPAN);
+    let filter = filter_fn(|metadata| metadata.is_span() && metadata.name() == WAIT_SPAN);
     CoreWaits.with_filter(filter.with_max_level_hint(LevelFilter::INFO))
 }
 
@@ -32,7 +32,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for CoreWaits {
     }
 }
 
-/// Like `show`, for a command that runs the core and has no log.
+/// Shows long waits on the terminal, also the core's. For a command that has no log.
 pub fn show_with_core() {
     // An error means that the layer is there.
     drop(tracing_subscriber::registry().with(layer()).try_init());

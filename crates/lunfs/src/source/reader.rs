@@ -62,14 +62,14 @@ impl Reader {
     }
 
     /// The heartbeats of all slots that are not free; `Err` for one that cannot be decoded.
-    pub fn heartbeats(&self) -> Result<Vec<(SlotNo, Result<Heartbeat, DecodeError>)>> {
+    pub fn heartbeats(&self) -> Result<Vec<Slot>> {
         let geometry = self.geometry();
         let slot_len = geometry.slot_len();
         let region = self.bytes(geometry.slot_offset(SlotNo(0)), slot_len * slots(&geometry))?;
         let all = (0..).map(SlotNo).zip(region.chunks_exact(slot_len));
         Ok(all
             .map(|(slot, bytes)| (slot, self.decode_heartbeat(bytes, slot)))
-            .filter(|(_, heartbeat)| !matches!(heartbeat, Ok(p) if is_free(p)))
+            .filter(|(_, heartbeat)| !matches!(heartbeat, Ok(decoded) if is_free(decoded)))
             .collect())
     }
 

@@ -99,7 +99,8 @@ pub async fn array_for(source: &Arc<Source>, wanted: Option<FenceMethod>) -> Res
     let support = match wanted {
         None => Array::of_volume(source).await?.map(Support::Array),
         Some(FenceMethod::Local) if !array::has_shared_volume(source) => {
-            // An interrupted command may have left its reservation.
+            // An interrupted command may have left its reservation. An error does not count, since
+            // `local` must work on a device that is unfit as an array.
             match Array::open(source).await {
                 Ok(Support::Array(array)) if array.is_reserved().await => {
                     Some(Support::Array(array))
@@ -256,7 +257,8 @@ mod tests {
 
     #[test]
     fn a_timing_is_a_name_or_a_time() {
-        let ms = |text: &str| text.parse().ok().map(|it: TimingPreset| it.timing().claim_ms);
+        let ms =
+            |text: &str| text.parse().ok().map(|preset: TimingPreset| preset.timing().claim_ms);
         assert_eq!(
             ["calm", "6", "90s", "3600"].map(ms),
             [16_000, 6000, 90_000, 3_600_000].map(Some)

@@ -26,7 +26,8 @@ pub fn change(
     if let Some(user) = preflight::in_use(&source)? {
         bail!("it is in use: {user}; nothing was changed. Name a mount point of the volume");
     }
-    let (lun, identity) = (UringLun::open(&source, Access::ReadWrite)?, identity(false)?);
+    let lun = UringLun::open(&source, Access::ReadWrite)?;
+    let identity = identity(false)?;
     runtime::block_on(async {
         let array = sharing::array_for(&lun.source(), None).await?;
         let env = environment::offline_env(lun, &identity, array.as_ref().ok());

@@ -59,6 +59,7 @@ fn drop_ins() -> BTreeMap<String, String> {
         (escape(&request.dir), drop_in(&request.source.to_string_lossy(), stage))
     });
     let path = std::env::var_os("SYSTEMD_FSTAB").unwrap_or_else(|| "/etc/fstab".into());
+    // systemd makes no units from an unreadable fstab, and the requested mounts need their order.
     let fstab = fs::read(path).unwrap_or_default();
     requested.chain(String::from_utf8_lossy(&fstab).lines().filter_map(of_fstab_line)).collect()
 }

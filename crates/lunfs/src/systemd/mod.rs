@@ -41,7 +41,9 @@ pub fn is_stopping() -> bool {
 /// The output of one of systemd's commands, whatever its exit code. They have their own timeouts.
 fn query(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
-    output.map(|it| String::from_utf8_lossy(&it.stdout).trim().to_owned()).unwrap_or_default()
+    output
+        .map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+        .unwrap_or_default()
 }
 
 fn systemctl(arguments: &[&str]) -> Result<()> {

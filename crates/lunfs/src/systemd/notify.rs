@@ -51,7 +51,7 @@ pub fn serve_watchdog() {
     send(&format!("WATCHDOG_USEC={micros}"));
     std::thread::spawn(move || {
         loop {
-            let is_in_io = || std::fs::read_to_string(&stat).is_ok_and(|it| waits_for_io(&it));
+            let is_in_io = || std::fs::read_to_string(&stat).is_ok_and(|text| waits_for_io(&text));
             if has_run.swap(false, Ordering::Relaxed) || is_in_io() {
                 send("WATCHDOG=1");
             }

@@ -34,7 +34,8 @@ struct Stored {
 impl MountRequest {
     /// The last request for each mount point.
     pub(super) fn all() -> Vec<MountRequest> {
-        let paths = fs::read_dir(REQUESTS).into_iter().flatten().flatten().map(|it| it.path());
+        let paths =
+            fs::read_dir(REQUESTS).into_iter().flatten().flatten().map(|entry| entry.path());
         paths.filter_map(|path| MountRequest::read(&path)).collect()
     }
 

@@ -92,6 +92,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let request = MountRequest::read(&path(&options.name, "json")).context(advice)?;
     let mut parent = Command::new(std::env::current_exe()?);
     parent.args(["mount", "--foreground", "--supervised", "--options", &request.options]);
+    // Any error counts as no new request, which can only replace a dead mount.
     if fs::remove_file(path(&options.name, "new")).is_err() {
         if !control::mount_at(&request.dir)?.is_some_and(|mount| force::is_dead(&mount)) {
             bail!("there is no dead mount to replace at {}; {advice}", request.dir.display());

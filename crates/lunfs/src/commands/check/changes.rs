@@ -66,8 +66,9 @@ impl LossRow {
     fn of(loss: &Loss) -> LossRow {
         let Loss { path, snapshot, what, ranges } = loss.clone();
         let [kind, what] = what.describe().map(String::from);
-        let ranges =
-            ranges.iter().map(|it| RangeRow { offset: it.start, length: it.end - it.start });
+        let ranges = ranges
+            .iter()
+            .map(|range| RangeRow { offset: range.start, length: range.end - range.start });
         LossRow { path, snapshot, kind, what, ranges: ranges.collect() }
     }
 
@@ -78,7 +79,10 @@ impl LossRow {
             total => format!("; up to {}, at these offsets and lengths:", Size(total)),
         };
         outln!("lost: {}: {}{amount}", printable(&format!("{}{snapshot}", self.path)), self.what);
-        print_some("  ", self.ranges.iter().map(|it| format!("{}+{}", it.offset, it.length)));
+        print_some(
+            "  ",
+            self.ranges.iter().map(|range| format!("{}+{}", range.offset, range.length)),
+        );
     }
 }
 

@@ -60,9 +60,9 @@ impl UndoStore for Store<'_> {
             return Ok(None);
         }
         let path = self.path(id);
-        let found = read(&path).and_then(|found| {
-            ensure!(found.0.id() == id, "{} is that of another repair", path.display());
-            Ok(found)
+        let found = read(&path).and_then(|(patch, changes)| {
+            ensure!(patch.id() == id, "{} is that of another repair", path.display());
+            Ok((patch, changes))
         });
         let (patch, changes) = found.map_err(|why| {
             let what = format!(
@@ -87,17 +87,20 @@ fn write(path: &Path, patch: &Patch, changes: &Changes) -> Result<()> {
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
     let written = file.write_all(&patch.encode(note.as_bytes())).and_then(|()| file.sync_all());
     written.inspect_err(|_| drop(std::fs::remove_file(&path)))?;
-    // After a power loss in the repair, its file must have a name. Directories may be new too.
+    // After a power loss in the repair, its file must have a name.
     File::open(directory)?.sync_all()?;
-    directory.ancestors().skip(1).flat_map(File::open).for_each(|it| drop(it.sync_all()));
+    // Directories may be new too. Those above them may be unreadable or unable to sync, which must
+    // not prevent a repair.
+    directory.ancestors().skip(1).flat_map(File::open).for_each(|parent| drop(parent.sync_all()));
     Ok(())
 }
 
 pub fn read(path: &Path) -> Result<(Patch, Changes)> {
-    let (shown, mut bytes) = (path.display(), Vec::new());
+    let shown = path.display();
     let mut file = File::open(path).with_context(|| format!("cannot read {shown}"))?;
     let owner = file.metadata()?.uid();
     ensure!([0, geteuid().as_raw()].contains(&owner), "{shown} belongs to another user");
+    let mut bytes = Vec::new();
     // It may be a whole device that was named by mistake.
     (&file).take(Patch::MAGIC.len() as u64).read_to_end(&mut bytes)?;
     ensure!(bytes == Patch::MAGIC, "{shown} is no undo file");

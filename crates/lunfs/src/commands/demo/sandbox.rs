@@ -6,12 +6,12 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
 use anyhow::{Context, Result, bail};
 use lunfs_client::runtime;
-use lunfs_sys::Signals;
+use lunfs_sys::{Signals, locked};
 use lunfs_terminal::out::{self, outln};
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
@@ -66,12 +66,12 @@ impl Sandbox {
         let cleanup = Cleanup { dir: Some(dir.clone()), ..Cleanup::default() };
         let cleanup = Arc::new(Mutex::new(cleanup));
         let on_broken_pipe = Arc::clone(&cleanup);
-        drop(out::ON_BROKEN_PIPE.set(Box::new(move || lock(&on_broken_pipe).clear())));
+        drop(out::ON_BROKEN_PIPE.set(Box::new(move || locked(&on_broken_pipe).clear())));
         // Hosts have their own process groups, so Ctrl-C does not reach them.
         let interrupted = Arc::clone(&cleanup);
         runtime::on_signals(Signals::listen, move || {
             // Held until exit so that no new host starts.
-            let mut cleanup = lock(&interrupted);
+            let mut cleanup = locked(&interrupted);
             cleanup.clear();
             std::process::exit(INTERRUPTED)
         })?;
@@ -93,7 +93,7 @@ impl Sandbox {
             Command::new(std::env::current_exe().context("cannot find the lunfs executable")?);
         // The takeover of a demo must not alarm anybody.
         lunfs.env(lunfs_host::observe::hooks::HOOKS_VARIABLE, "/dev/null");
-        // Nor may its backup reach a real repository.
+        // The backup of a demo must not reach a real repository.
         lunfs.env_remove("RESTIC_REPOSITORY_FILE").env("RESTIC_REPOSITORY", self.path(REPOSITORY));
         lunfs.env_remove("RESTIC_PASSWORD_FILE").env("RESTIC_PASSWORD", "demo");
         Ok(lunfs)
@@ -119,7 +119,7 @@ impl Sandbox {
         fs::create_dir(&dir)?;
         outln!("   $ lunfs mount volume.img {} --host {name} --foreground &", dir.display());
         // A concurrent cleanup waits until the new host is registered.
-        let mut cleanup = lock(&self.cleanup);
+        let mut cleanup = locked(&self.cleanup);
         let mut leader = self
             .lunfs()?
             .args(["mount", "--foreground", "--host", name, "--log"])
@@ -147,7 +147,7 @@ impl Sandbox {
         let group = Pid::from_child(&host.leader);
         rustix::process::kill_process_group(group, Signal::KILL)?;
         host.leader.wait()?;
-        lock(&self.cleanup).groups.retain(|other| *other != group);
+        locked(&self.cleanup).groups.retain(|other| *other != group);
         Ok(host.leader.id())
     }
 
@@ -155,13 +155,13 @@ impl Sandbox {
     pub fn unmount(&mut self, mut host: Host) -> Result<()> {
         self.run_echoed(&["unmount"], &[&host.dir])?;
         host.leader.wait()?;
-        lock(&self.cleanup).groups.retain(|other| *other != Pid::from_child(&host.leader));
+        locked(&self.cleanup).groups.retain(|other| *other != Pid::from_child(&host.leader));
         Ok(())
     }
 
     /// Cancels the cleanup and prints how to do it by hand.
     pub fn keep(&mut self, survivor: &Host) {
-        *lock(&self.cleanup) = Cleanup::default();
+        *locked(&self.cleanup) = Cleanup::default();
         outln!("");
         outln!("   beta is still mounted: {}", survivor.dir.display());
         outln!("   to clean up: lunfs unmount {}", survivor.dir.display());
@@ -171,12 +171,8 @@ impl Sandbox {
 
 impl Drop for Sandbox {
     fn drop(&mut self) {
-        lock(&self.cleanup).clear();
+        locked(&self.cleanup).clear();
     }
-}
-
-fn lock(cleanup: &Mutex<Cleanup>) -> MutexGuard<'_, Cleanup> {
-    cleanup.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Bytes that differ from file to file.

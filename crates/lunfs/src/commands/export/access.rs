@@ -22,7 +22,7 @@ pub struct Access {
     mode: Option<u32>,
 }
 
-/// The same as numbers. `None` leaves the daemon's default.
+/// Owner, group and mode as numbers. `None` leaves the daemon's default.
 pub struct Resolved {
     pub uid: Option<u32>,
     pub gid: Option<u32>,
@@ -43,6 +43,7 @@ impl Access {
 impl Resolved {
     /// An older daemon ignores these fields of the request.
     pub fn ensure_applied(&self, socket: &Path) -> Result<()> {
+        // The daemon may be in another mount namespace. Its default admits only root.
         let Ok(found) = std::fs::symlink_metadata(socket) else { return Ok(()) };
         let pairs =
             [(self.uid, found.uid()), (self.gid, found.gid()), (self.mode, found.mode() & 0o777)];

@@ -3,6 +3,7 @@
 use std::os::unix::fs::MetadataExt as _;
 
 use lunfs_api::reply::Export;
+use lunfs_cli::name::DiskAt;
 use lunfs_client::{control, location};
 use lunfs_pool::resolve;
 use lunfs_sys::Mount;
@@ -15,25 +16,25 @@ impl Single {
     pub(super) fn is_served_by(&self, mount: &Mount, export: &Export) -> bool {
         // Other users may not see the path, or be unable to resolve it.
         let Some(served) = &export.path else { return true };
-        let (disk, snapshot) = (&self.common().path.disk, &self.common().path.snapshot);
+        let DiskAt { disk, snapshot } = &self.common().path;
         let at = snapshot.as_ref().map(|name| format!("@{name}")).unwrap_or_default();
-        let is_named = |(on, path): &(Mount, String)| {
-            on.device == mount.device && *served == format!("{path}{at}")
-        };
+        let is_named =
+            |on: &Mount, path: &str| on.device == mount.device && *served == format!("{path}{at}");
         let around = control::containing_mount(disk).ok().flatten();
         let written =
             around.and_then(|on| location::path_on(&on, disk).ok().map(|path| (on, path)));
-        if written.as_ref().is_some_and(is_named) {
+        if written.is_some_and(|(on, path)| is_named(&on, &path)) {
             return true;
         }
-        let Ok(found) = resolve::file(disk) else { return false };
-        let inode = std::fs::metadata(disk)
-            .ok()
-            .filter(|_| found.0.device == mount.device)
-            .map(|it| it.ino());
+        // A file that cannot be found counts as not exported, which is reported and ends no export.
+        let Ok((on, path)) = resolve::file(disk) else { return false };
+        let stats = std::fs::metadata(disk).ok().filter(|_| on.device == mount.device);
+        let inode = stats.map(|stats| stats.ino());
         let settings = export.settings.as_ref();
-        is_named(&found)
-            || settings.is_some_and(|it| Some(it.inode) == inode && it.snapshot == *snapshot)
+        is_named(&on, &path)
+            || settings.is_some_and(|running| {
+                Some(running.inode) == inode && running.snapshot == *snapshot
+            })
     }
 
     /// The options in which the line differs from the export of its file.
@@ -52,8 +53,9 @@ impl Single {
             ("--read-only", export.read_only != line.read_only && !(is_forced && export.read_only)),
             ("--shared", export.shared != line.shared),
         ];
-        all.push(("an unknown --owner or --group", line.access.resolve().is_err()));
-        if let (Some(running), Ok(access)) = (&export.settings, line.access.resolve()) {
+        let access = line.access.resolve();
+        all.push(("an unknown --owner or --group", access.is_err()));
+        if let (Some(running), Ok(access)) = (&export.settings, access) {
             all.extend([
                 ("--since", running.since.as_ref() != since),
                 ("--queues", running.queues != queues),

@@ -68,13 +68,14 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         let unreadable = || format!("cannot read {}; nothing was done", options.config.display());
         fs::read_dir(&options.config).with_context(unreadable)?;
     }
-    let (mut started, mut status) = (Vec::new(), ExitCode::SUCCESS);
+    let mut started = Vec::new();
+    let mut status = ExitCode::SUCCESS;
     let entries = entries(&options.config);
     let mounts: Vec<Mount> = entries
         .iter()
-        .flat_map(|it| &it.export)
+        .flat_map(|entry| &entry.export)
         .filter_map(mount_of)
-        .map(|it| location::whole_mount(&it))
+        .map(|mount| location::whole_mount(&mount))
         .collect();
     for Entry { place, export, .. } in entries {
         match export.and_then(|export| Ok((start(&export)?, export))) {
@@ -188,10 +189,13 @@ pub fn start_on(point: &Path) {
     }
 }
 
-/// Tries the path as written first: resolving it may wait for another mount.
+/// Tries the path as written first: resolving it may wait for another mount. `None` also after an
+/// error: `export all` then names it, and `status` reports the line as missing.
 fn mount_of(export: &Single) -> Option<Mount> {
     let disk = &export.common().path.disk;
-    control::containing_mount(disk).ok()?.or_else(|| Some(resolve::file(disk).ok()?.0))
+    control::containing_mount(disk)
+        .ok()?
+        .or_else(|| resolve::file(disk).ok().map(|(mount, _)| mount))
 }
 
 /// Returns `None` if the file is exported at this socket already, as the line says.
@@ -205,10 +209,12 @@ fn start(line: &Single) -> Result<Option<Started>> {
         created.with_context(|| format!("cannot create {}", dir.display()))?;
     }
     let exports = location::call(&mount, request::Exports)?;
-    let Some(found) = at_socket(line, &exports).filter(|it| line.is_served_by(&mount, it)) else {
+    let Some(found) = at_socket(line, &exports).filter(|export| line.is_served_by(&mount, export))
+    else {
         return line.start().map(Some);
     };
-    let (socket, mut differences) = (found.socket.clone(), line.differences(&mount, found));
+    let socket = found.socket.clone();
+    let mut differences = line.differences(&mount, found);
     match found.state {
         Some(ExportState::Replaced | ExportState::Deleted | ExportState::SnapshotDeleted) => bail!(
             "the export at {socket} serves what had this name before: `lunfs unexport` it first"
@@ -227,7 +233,7 @@ fn start(line: &Single) -> Result<Option<Started>> {
     common.access.resolve()?;
     if let Single::Nbd { since: Some(since), .. } = line {
         let disk = location::call(&mount, request::Disk { path, space: false })?;
-        let exists = disk.snapshots.iter().any(|it| it.snapshot.name == *since);
+        let exists = disk.snapshots.iter().any(|listed| listed.snapshot.name == *since);
         ensure!(exists, "the disk has no snapshot {since:?}; the export at {socket} stays");
     }
     let differs = format!("the export at {socket} differs in {}", differences.join(", "));
@@ -241,7 +247,7 @@ fn start(line: &Single) -> Result<Option<Started>> {
 
 fn entries(dir: &Path) -> Vec<Entry> {
     let more = dir.join("exports.d");
-    let listed = fs::read_dir(&more).and_then(|all| all.map(|it| Ok(it?.path())).collect());
+    let listed = fs::read_dir(&more).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
     let (mut files, failed): (Vec<PathBuf>, _) = match listed {
         Ok(files) => (files, None),
         Err(error) => (Vec::new(), unreadable(&more, error)),
@@ -255,9 +261,9 @@ fn entries(dir: &Path) -> Vec<Entry> {
     let mut sockets = BTreeMap::new();
     for Entry { place, words, export } in &mut all {
         let Ok(line) = export.as_ref() else { continue };
-        let (socket, this) = (line.address(), (place.clone(), words.clone()));
-        let (first, its_words) = sockets.entry(socket).or_insert(this);
-        if its_words != words {
+        let (first, first_words) =
+            sockets.entry(line.address()).or_insert((place.clone(), words.clone()));
+        if first_words != words {
             *export = Err(anyhow!("{first} has the same socket"));
         }
     }

@@ -1,6 +1,6 @@
 //! The two text formats of metrics.
 
-use super::series::{Family, Kind, Sample};
+use super::family::{Family, Kind, Sample};
 
 /// A text format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -94,7 +94,7 @@ fn is_mounted(options: &Options) -> Result<bool> {
 fn ensure_no_automount(dir: &Path) -> Result<()> {
     let is_ours = control::mount_at(dir)?.is_some();
     ensure!(
-        is_ours || !rustix::fs::statfs(dir).is_ok_and(|it| it.f_type == AUTOFS_MAGIC),
+        is_ours || !rustix::fs::statfs(dir).is_ok_and(|stats| stats.f_type == AUTOFS_MAGIC),
         "lunfs cannot be automounted; nothing was done: remove x-systemd.automount"
     );
     Ok(())

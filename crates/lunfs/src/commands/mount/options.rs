@@ -8,6 +8,7 @@ use lunfs_cli::name;
 use lunfs_client::{control, location};
 use lunfs_format::Holder;
 use lunfs_sys::Mount;
+use lunfs_terminal::size::Size;
 use rustix::mount::MountFlags;
 
 use crate::commands::daemon;
@@ -125,9 +126,9 @@ impl MountOptions {
         } else if option == "offload" {
             self.offload = true;
         } else if let Some(size) = value("map-cache=") {
-            let size = size.parse::<lunfs_terminal::size::Size>().ok().filter(|it| it.0 >= 1 << 20);
+            let size = size.parse().ok().map(|Size(bytes)| bytes).filter(|bytes| *bytes >= 1 << 20);
             self.map_cache =
-                Some(size.with_context(|| format!("{}: it needs a size from 1M on", invalid()))?.0);
+                Some(size.with_context(|| format!("{}: it needs a size from 1M on", invalid()))?);
         } else if option == "copy" {
             self.copy = true;
         } else if option == "allow-unsafe-locking" {
@@ -172,7 +173,7 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
     if !options.labels.is_empty() {
         bail!("labels cannot be changed while it is mounted; nothing was done");
     }
-    let info = || lunfs_client::location::call(mount, lunfs_api::request::Info);
+    let info = || location::call(mount, request::Info);
     if !options.discards && info()?.mount.unmap_unit.is_some() {
         bail!("nodiscard cannot be set while it is mounted; nothing was done");
     }
@@ -180,7 +181,7 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
         bail!("offload cannot be set while it is mounted; nothing was done");
     }
     if let Some(wanted) = options.map_cache
-        && lunfs_client::location::call(mount, lunfs_api::request::Watch { since: None })?
+        && location::call(mount, request::Watch { since: None })?
             .map_cache
             .is_some_and(|[_, now]| now != wanted)
     {
@@ -200,6 +201,7 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
             .with_context(|| format!("cannot remount {}; nothing was done", point.display()))
     };
     apply(flags)?;
+    // If this query fails, the flag is wrong, but a daemon with --read-only still refuses changes.
     if options.cleared.contains(MountFlags::RDONLY)
         && location::whole_mount(mount).point == point
         && location::call(mount, request::Info).is_ok_and(|info| info.mount.read_only)
@@ -214,7 +216,8 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
 fn ensure_no_writer(mount: &Mount) -> Result<()> {
     let exports = list_of(control::call(mount, request::Exports), "exports")?;
     let exports = exports.iter().filter(|export| export.clients > 0 && !export.read_only);
-    let mut writers: Vec<String> = exports.map(|it| format!("a client of {}", it.socket)).collect();
+    let mut writers: Vec<String> =
+        exports.map(|export| format!("a client of {}", export.socket)).collect();
     let jobs = list_of(control::call(mount, request::Jobs), "jobs")?;
     let jobs = jobs.iter().filter(|job| !job.has_ended() && !job.kind.resumes());
     writers.extend(jobs.map(ToString::to_string));

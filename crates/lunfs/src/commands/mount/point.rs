@@ -86,7 +86,8 @@ fn ensure_empty(point: &Path, dir: &Path) -> Result<()> {
     )
 }
 
-/// Compares volume identities, since a volume may be reachable by several paths.
+/// Compares volume identities, since a volume may be reachable by several paths. An unreadable
+/// `source` fails the mount later; the source of `mount` may be deleted or in another namespace.
 fn is_same_volume(source: &Path, mount: &Mount) -> bool {
     let other = mount.source_path();
     let volume = |path: &Path| Reader::open(path).ok().map(|reader| reader.superblock().identity);

@@ -63,7 +63,7 @@ impl Offer {
 
     /// Whether a daemon runs this program.
     pub fn is_run_by(&self, daemon: u32) -> bool {
-        let theirs = File::open(format!("/proc/{daemon}/exe")).and_then(|it| identity(&it));
+        let theirs = File::open(format!("/proc/{daemon}/exe")).and_then(|file| identity(&file));
         theirs.ok() == identity(&self.program).ok()
     }
 
@@ -75,7 +75,7 @@ impl Offer {
         let (path, offered) = text.split_once('\n')?;
         // Another process may have the command's ID by now.
         let program = File::from(open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?);
-        let own = File::open("/proc/self/exe").and_then(|it| identity(&it)).ok()?;
+        let own = File::open("/proc/self/exe").and_then(|file| identity(&file)).ok()?;
         (identity(&program).ok()? == offered && own != offered).then_some(program)
     }
 }
@@ -87,7 +87,7 @@ impl Drop for Offer {
 }
 
 fn identity(file: &File) -> io::Result<String> {
-    file.metadata().map(|it| format!("{} {} {}", it.dev(), it.ino(), it.uid()))
+    file.metadata().map(|stats| format!("{} {} {}", stats.dev(), stats.ino(), stats.uid()))
 }
 
 /// Whether a program runs at all. If not, it could not go back either.
@@ -97,8 +97,8 @@ fn starts(program: &Path) -> bool {
     let Ok(mut help) = help.stderr(Stdio::null()).spawn() else { return false };
     poll(HELP_TIMEOUT, || help.try_wait().ok().flatten());
     drop(help.kill());
-    let has_output = |it| rustix::io::ioctl_fionread(it).is_ok_and(|len| len > 0);
-    help.wait().is_ok_and(|it| it.success()) && help.stdout.as_ref().is_some_and(has_output)
+    let has_output = |pipe| rustix::io::ioctl_fionread(pipe).is_ok_and(|len| len > 0);
+    help.wait().is_ok_and(|status| status.success()) && help.stdout.as_ref().is_some_and(has_output)
 }
 
 /// Replaces this process by `program`, or by the running version if that fails.

@@ -40,7 +40,9 @@ pub fn register(source: &Path, point: &Path) {
 
 fn has_target(lines: &[u8], point: &Path) -> bool {
     let target = escape(point);
-    lines.split(u8::is_ascii_whitespace).any(|it| it.strip_prefix(b"TARGET=") == Some(&target))
+    lines
+        .split(u8::is_ascii_whitespace)
+        .any(|field| field.strip_prefix(b"TARGET=") == Some(&target))
 }
 
 fn replace_entry(table: &Path, source: &Path, point: &Path) -> io::Result<()> {

@@ -25,12 +25,12 @@ pub fn keeps_entries(version: &str) -> bool {
 
 /// Has the daemon flush each file that a client may write, if its path still leads to it.
 pub fn empty_redo_logs(mount: &Mount) -> Result<()> {
-    let is_written = |it: &Export| {
+    let is_written = |export: &Export| {
         let has_moved = matches!(
-            it.state,
+            export.state,
             Some(ExportState::Moved | ExportState::Replaced | ExportState::Deleted)
         );
-        it.clients > 0 && !it.read_only && !has_moved
+        export.clients > 0 && !export.read_only && !has_moved
     };
     let exports = location::call(mount, request::Exports)?.into_iter().filter(is_written);
     for path in BTreeSet::from_iter(exports.filter_map(|export| export.path)) {

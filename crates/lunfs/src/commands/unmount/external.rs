@@ -16,7 +16,8 @@ use crate::{systemd, version};
 
 /// How long `umount -f` waits for users.
 const FORCE_DEADLINE: Duration = Duration::from_secs(10);
-/// The same at shutdown. With the 20 s of a forced unmount, it is within systemd's 90 s.
+/// How long an unmount waits for users at shutdown. With the 20 s of a forced unmount, it is within
+/// systemd's 90 s.
 const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Unmount a lunfs volume; run by umount(8)
