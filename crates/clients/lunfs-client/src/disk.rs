@@ -5,6 +5,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use rustix::fs::{self, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 
 use crate::control;
-use crate::failure::{is_too_old, refused, refused_by};
+use crate::failure::{is_no_disk, is_too_old, refused, refused_by};
 
 /// The longest attribute, and list of attributes.
 const XATTR_MAX: usize = 64 << 10;
@@ -59,6 +60,27 @@ pub fn unique(prefix: &str) -> String {
     format!("{prefix}{}", hex(&random_bytes::<4>()))
 }
 
+/// The names of the regular files in a directory.
+fn file_names(dir: &Path) -> io::Result<Vec<OsString>> {
+    let mut names = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        match entry.file_type() {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+            kind => names.extend(kind?.is_file().then(|| entry.file_name())),
+        }
+    }
+    Ok(names)
+}
+
+/// Whether [`Disk::named`] has failed to examine a path, rather than found it missing or unfit.
+fn is_failed_lookup(error: &anyhow::Error) -> bool {
+    use io::ErrorKind::{NotADirectory, NotFound};
+    error.downcast_ref::<HostError>().is_some_and(|error| {
+        error.is_timeout() || !matches!(error.kind(), None | Some(NotFound | NotADirectory))
+    })
+}
+
 impl Disk {
     /// The disk that a path leads to.
     pub fn find(path: &Path) -> Result<Disk> {
@@ -73,6 +95,14 @@ impl Disk {
         let (mount, inside) = control::file_to_change(dir)?;
         ensure!(!mount.is_read_only(), "{} is mounted read-only", encode(&mount.point));
         Ok(Disk { mount, inside, dir: Arc::new(PathHandle::find(dir)?), name })
+    }
+
+    /// Like [`Disk::named`]. `None`: its directory is gone, or on no writable mount of a volume.
+    pub fn named_if_mounted(path: &Path) -> Result<Option<Disk>> {
+        match Disk::named(path) {
+            Err(error) if is_failed_lookup(&error) => Err(error),
+            disk => Ok(disk.ok()),
+        }
     }
 
     /// Another name in its directory.
@@ -105,12 +135,12 @@ impl Disk {
         self.dir().join(&self.name)
     }
 
-    /// The files beside it, and itself, whose names are wanted. An unreadable directory has none.
-    pub fn siblings(&self, is_wanted: impl Fn(&[u8]) -> bool) -> Vec<Disk> {
-        let entries = std::fs::read_dir(self.dir()).into_iter().flatten().flatten();
-        let files = entries.filter(|it| it.file_type().is_ok_and(|kind| kind.is_file()));
-        let names = files.map(|it| it.file_name()).filter(|it| is_wanted(it.as_encoded_bytes()));
-        names.map(|name| self.sibling(name)).collect()
+    /// The files beside it, and itself, whose names are wanted.
+    pub fn siblings(&self, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Vec<Disk>> {
+        let unreadable = || format!("cannot list {}", encode(self.dir.name()));
+        let mut names = file_names(self.dir()).with_context(unreadable)?;
+        names.retain(|name| is_wanted(name.as_encoded_bytes()));
+        Ok(names.into_iter().map(|name| self.sibling(name)).collect())
     }
 
     /// Sends a request to its daemon.
@@ -172,6 +202,14 @@ impl Disk {
         self.call(request::History { path: self.path() })
     }
 
+    /// Like [`Disk::history`]. `None`: no disk has this name.
+    pub fn find_history(&self) -> Result<Option<History>> {
+        match self.history() {
+            Err(error) if is_no_disk(&error) => Ok(None),
+            history => history.map(Some),
+        }
+    }
+
     /// The source that it still needs.
     pub fn source(&self) -> Result<Option<Needed>> {
         self.call(request::SourceOf { path: self.path() })
@@ -197,12 +235,22 @@ impl Disk {
     /// Fails if its daemon is of 0.4.0, which runs on until the mount can be restarted. What that
     /// version could do keeps working with it.
     pub fn ensure_new_daemon(&self) -> Result<()> {
-        self.sibling("")
-            .ask(Operation::Read)
-            .or_else(|e| if is_too_old(&e) { Err(e) } else { Ok(()) })
+        // A daemon that knows the request answers that the directory is no disk.
+        match self.sibling("").ask(Operation::Read) {
+            Err(error) if is_no_disk(&error) => Ok(()),
+            answer => answer,
+        }
     }
 
-    /// Decides by the part of the state that such a daemon shows. It refuses for users itself.
+    /// Whether its daemon is later than 0.4.0.
+    pub fn has_new_daemon(&self) -> Result<bool> {
+        match self.ensure_new_daemon() {
+            Err(error) if is_too_old(&error) => Ok(false),
+            answer => answer.map(|()| true),
+        }
+    }
+
+    /// Decides by the part of the state that a daemon of 0.4.0 shows. It refuses for users itself.
     fn check_stored(&self, operation: Operation) -> Result<()> {
         let found = self.call(request::Disk { path: self.path(), space: false })?;
         let role = found.role.map_or(Condition::Ordinary, |kind| match kind {
@@ -360,5 +408,35 @@ impl Disk {
             .filter(|it| !it.is_empty())
             .map(Into::into)
             .collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_harness::Scratch;
+
+    use super::*;
+
+    #[test]
+    fn a_directory_that_cannot_be_listed_is_not_empty() {
+        let scratch = Scratch::dir("siblings");
+        let file = scratch.path().join("file");
+        std::fs::write(&file, "").unwrap();
+        std::fs::create_dir(scratch.path().join("directory")).unwrap();
+        assert_eq!(file_names(scratch.path()).unwrap(), ["file"]);
+        assert!(file_names(&file).is_err());
+    }
+
+    #[test]
+    fn a_failed_lookup_does_not_show_that_a_volume_is_unmounted() {
+        for (error, expected) in [
+            (HostError::new("it is not on a mounted lunfs volume"), false),
+            (HostError::io("a deleted directory", Errno::NOENT), false),
+            (HostError::io("a bad block", Errno::IO), true),
+            (HostError::timeout("a hung mount"), true),
+        ] {
+            let error = error.into();
+            assert_eq!(is_failed_lookup(&error), expected, "{error}");
+        }
     }
 }

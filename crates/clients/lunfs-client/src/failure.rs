@@ -53,18 +53,20 @@ pub fn failure_of(error: &anyhow::Error) -> Failure {
         let own = cause.downcast_ref().map(|Refused(failure)| failure);
         own.or_else(|| cause.downcast_ref::<HostError>()?.failure())
     });
-    let of_system = || {
-        error.chain().find_map(|cause| {
-            let errno = cause.downcast_ref::<rustix::io::Errno>().map(|errno| errno.kind());
-            errno.or_else(|| Some(cause.downcast_ref::<io::Error>()?.kind()))
-        })
-    };
-    let kind = typed.map_or_else(|| kind_of(of_system()), |failure| failure.kind.clone());
+    let kind = typed.map_or_else(|| kind_of(io_kind_of(error)), |failure| failure.kind.clone());
     Failure {
         kind,
         condition: typed.and_then(|it| it.condition.clone()),
         message: format!("{error:#}"),
     }
+}
+
+/// The kind of the first I/O error among the causes.
+pub fn io_kind_of(error: &anyhow::Error) -> Option<io::ErrorKind> {
+    error.chain().find_map(|cause| {
+        let errno = cause.downcast_ref::<rustix::io::Errno>().map(|errno| errno.kind());
+        errno.or_else(|| Some(cause.downcast_ref::<io::Error>()?.kind()))
+    })
 }
 
 fn kind_of(cause: Option<io::ErrorKind>) -> ErrorKind {
@@ -87,4 +89,30 @@ pub fn is_refused_by(error: &anyhow::Error, condition: Condition) -> bool {
 /// Whether a daemon has answered with this kind of error.
 pub fn is_reply(error: &anyhow::Error, kind: &ErrorKind) -> bool {
     error.downcast_ref::<HostError>().is_some_and(|error| error.is_reply(kind))
+}
+
+/// Whether a daemon has answered that a name is free, or is not that of a disk. The kind of
+/// [`failure_of`] does not prove that: it is also `NotFound` if the daemon's socket is missing.
+pub fn is_no_disk(error: &anyhow::Error) -> bool {
+    is_reply(error, &ErrorKind::NotFound) || is_reply(error, &ErrorKind::NotADisk)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_daemon_can_tell_that_there_is_no_disk() {
+        let reply = |kind| HostError::of_daemon(Failure::new(kind, "a reply"));
+        for (error, expected) in [
+            (reply(ErrorKind::NotFound), true),
+            (reply(ErrorKind::NotADisk), true),
+            (reply(ErrorKind::Io), false),
+            (HostError::timeout("a hung daemon"), false),
+            (HostError::io("a missing socket", io::ErrorKind::NotFound), false),
+        ] {
+            let error = anyhow::Error::from(error).context("a request");
+            assert_eq!(is_no_disk(&error), expected, "{error:#}");
+        }
+    }
 }

@@ -107,9 +107,9 @@ enum Runner {
 /// Finds a job among all mounts of this machine.
 pub fn find(id: &str) -> Result<Found> {
     if let Some(directory) = Directory::of(id)
-        && let Some(saved) = directory.read()
+        && let Some(job) = job_of_worker(&directory)?
     {
-        return Ok(Found { job: saved.job, runner: Runner::Worker(directory) });
+        return Ok(Found { job, runner: Runner::Worker(directory) });
     }
     let saved = saved_job(id);
     if let Some(job) = saved.clone().filter(Job::has_ended) {
@@ -141,6 +141,12 @@ pub fn find(id: &str) -> Result<Found> {
         true => bail!(CouldNotRun(missing)),
         false => bail!(missing),
     }
+}
+
+/// A failure to read the job says nothing about its outcome.
+fn job_of_worker(directory: &Directory) -> Result<Option<Job>> {
+    let saved = directory.read().map_err(|error| CouldNotRun(format!("{error:#}")))?;
+    Ok(saved.map(|saved| saved.job))
 }
 
 impl Found {
@@ -175,8 +181,8 @@ impl Found {
             let mount = match &runner {
                 Runner::Daemon(mount) => mount,
                 Runner::Worker(directory) => {
-                    job =
-                        directory.read().with_context(|| format!("{job} is no longer known"))?.job;
+                    let now = job_of_worker(directory)?;
+                    job = now.with_context(|| format!("{job} is no longer known"))?;
                     display.show(None, &job);
                     continue;
                 }

@@ -87,7 +87,8 @@ pub fn source_shown(source: &str) -> String {
     encode(device_name::shown(Path::new(&decode(source))))
 }
 
-/// The mount of the whole volume of which `mount` may show a part.
+/// The mount of the whole volume of which `mount` may show a part. If none is found, this is
+/// `mount` itself, so a caller that needs the whole volume checks the `root` of the result.
 pub fn whole_mount(mount: &Mount) -> Mount {
     let mut all = control::lunfs_mounts().unwrap_or_default().into_iter();
     all.find(|it| it.device == mount.device).unwrap_or_else(|| mount.clone())

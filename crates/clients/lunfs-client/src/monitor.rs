@@ -93,6 +93,7 @@ fn of_older_daemon(mount: &Mount) -> lunfs_sys::Result<Status> {
         control::poll(mount, request::Info, TIMEOUT)?;
     let hosts = control::poll(mount, request::Hosts, TIMEOUT)?;
     let counters = control::poll(mount, request::Counters, TIMEOUT)?;
+    // The oldest daemons have no exports, and the other figures are of use without them.
     let exports = control::poll(mount, request::Exports, TIMEOUT).unwrap_or_default();
     let bytes = |blocks: u64| blocks.saturating_mul(BLOCK as u64);
     let space = state.blocks_total.zip(state.blocks_free).map(|(total, free)| Space {

@@ -36,10 +36,9 @@ pub struct CopyRequest<'a> {
 pub fn copy(order: &CopyRequest<'_>, options: &Options) -> Result<Summary> {
     let CopyRequest { source, snapshot, to, .. } = *order;
     let history = source.history()?;
-    let is_complete = |it: &History| it.role.as_ref().is_some_and(|role| role.is_complete);
-    if to
-        .history()
-        .is_ok_and(|it| is_complete(&it) && has_role(&it, &RoleKind::Copying, &history.id))
+    if let Some(existing) = to.find_history()?
+        && has_role(&existing, &RoleKind::Copying, &history.id)
+        && existing.role.is_some_and(|role| role.is_complete)
     {
         return finish(source, to)
             .map(|()| Summary { warning: traits::allocate(to, false), ..Summary::default() });

@@ -134,6 +134,7 @@ impl SourceClone {
         ensure!(Path::new(path).parent() == Some(Path::new(DIRECTORY)), "it is no source");
         let mut mounts = control::lunfs_mounts()?;
         mounts.sort_by_key(|mount| mount.point != point);
+        // A mount that fails must not hide the others.
         let mut all = mounts.iter().flat_map(|mount| Disk::named(&mount.point.join(decode(path))));
         let found = all.find(|disk| disk.history().is_ok_and(|history| history.id == id));
         found.with_context(|| format!("no volume that this machine has mounted holds {path}"))

@@ -54,11 +54,7 @@ pub fn prefix_for(target: &History) -> String {
 pub fn abort(source: &Disk, to: &Disk, kind: &RoleKind) -> Result<()> {
     let (partial, from) = (to.partial(), source.shown());
     reader::sweep(source);
-    let is_pending = |it: History| {
-        has_role(&source.history().unwrap_or_default(), &RoleKind::Moved, &it.id)
-            || it.role.is_some_and(|it| it.kind == *kind)
-    };
-    if !partial.exists()? && to.history().is_ok_and(is_pending) {
+    if !partial.exists()? && is_named_but_unfinished(source, to, kind)? {
         bail!("{} is complete: repeat the command without --abort", to.shown());
     }
     let (history, shown) = (partial.history()?, partial.shown());
@@ -89,6 +85,13 @@ pub fn abort(source: &Disk, to: &Disk, kind: &RoleKind) -> Result<()> {
     });
     job.end(prepared, format!("{shown} is given up"))?;
     partial.delete()
+}
+
+/// Whether a copy or move has given its target the final name, and has steps left.
+fn is_named_but_unfinished(source: &Disk, to: &Disk, kind: &RoleKind) -> Result<bool> {
+    let Some(new) = to.find_history()? else { return Ok(false) };
+    Ok(new.role.is_some_and(|role| role.kind == *kind)
+        || source.find_history()?.is_some_and(|old| has_role(&old, &RoleKind::Moved, &new.id)))
 }
 
 /// Explains a failure. A transfer that has nothing to resume is aborted.
@@ -163,6 +166,7 @@ impl<'a> Mirror<'a> {
 
     /// Deletes its own snapshots of the source, other than `kept`.
     pub fn prune(&self, kept: Option<&Version>) -> Result<()> {
+        assert!(self.prefix.starts_with(TEMPORARY), "a transfer deletes no snapshot of a user");
         self.source.delete_snapshots(|it| it.name.starts_with(&self.prefix) && Some(it) != kept)
     }
 

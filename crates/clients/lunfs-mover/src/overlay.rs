@@ -3,15 +3,16 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use lunfs_api::ErrorKind;
 use lunfs_api::source::SourceState;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::refused;
+use lunfs_client::failure::{io_kind_of, refused};
 use lunfs_sys::text::encode;
 use rustix::fs::OFlags;
 
@@ -81,52 +82,126 @@ pub fn header_of(file: &File) -> Result<Vec<u8>> {
     Ok(header)
 }
 
-fn identity(path: &Path) -> Option<(u64, u64)> {
-    path.metadata().ok().map(|found| (found.dev(), found.ino()))
+/// The device and inode number that a path leads to. An image may name anything, such as a URL.
+fn identity(path: &Path) -> Result<Option<(u64, u64)>> {
+    use io::ErrorKind::{InvalidFilename, InvalidInput, NotADirectory, NotFound};
+    match path.metadata() {
+        Ok(found) => Ok(Some((found.dev(), found.ino()))),
+        Err(e) if matches!(e.kind(), NotFound | NotADirectory | InvalidFilename | InvalidInput) => {
+            Ok(None)
+        }
+        Err(e) => Err(e.into()),
+    }
+}
+
+/// The identity of the file that an image in the directory of `disk` finds by this name.
+fn identity_beside(disk: &Disk, name: &Path) -> Result<Option<(u64, u64)>> {
+    let unknown = || format!("cannot look up {} beside {}", encode(name), disk.shown());
+    identity(&disk.dir().join(name)).with_context(unknown)
 }
 
 /// Fails if a name that `source` needs would lead to another file from the directory of `to`.
 pub fn ensure_same_files(needed: &[PathBuf], source: &Disk, to: &Disk) -> Result<()> {
-    let differs =
-        |name: &&PathBuf| identity(&source.dir().join(name)) != identity(&to.dir().join(name));
-    let Some(name) = needed.iter().find(differs) else { return Ok(()) };
-    let why = format!(
-        "{} needs the backing or data file {}, and in the new directory that name leads elsewhere: \
-         give it an absolute path (`qemu-img rebase -u`), or add --force if you bring it too",
-        source.shown(),
-        encode(name)
-    );
-    bail!(refused(ErrorKind::Invalid, why))
+    for name in needed {
+        if identity_beside(source, name)? != identity_beside(to, name)? {
+            let why = format!(
+                "{} needs the backing or data file {}, and in the new directory that name leads \
+                 elsewhere: give it an absolute path (`qemu-img rebase -u`), or add --force if you \
+                 bring it too",
+                source.shown(),
+                encode(name)
+            );
+            bail!(refused(ErrorKind::Invalid, why));
+        }
+    }
+    Ok(())
 }
 
-/// Fails if an image in the directory of a disk needs it. `twins`: its name on the other members of
-/// its pool, whose images find it there.
-pub fn ensure_no_overlay(disk: &Disk, twins: &[PathBuf]) -> Result<()> {
-    let Some(own) = disk.handle().ok().and_then(|handle| identity(&handle)) else { return Ok(()) };
-    let needs_it = |other: &Disk| -> Result<bool> {
-        // The header of a raw disk is its guest's, and a read may wait for a source.
-        let may_wait = || {
-            other.source().is_ok_and(|it| it.is_some_and(|it| it.state != SourceState::Archived))
-        };
-        if other.path() == disk.path() || other.is_raw()? || may_wait() {
-            return Ok(false);
-        }
-        let names = needed_by(&other.open(OFlags::RDONLY | OFlags::DIRECT)?)?;
-        Ok(names.iter().any(|name| identity(&disk.dir().join(name)) == Some(own)))
-    };
-    let may_be_image = |name: &[u8]| !name.ends_with(b".raw") && !name.ends_with(b".iso");
-    let mut images = disk.siblings(may_be_image);
-    for twin in twins {
-        images.extend(Disk::named(twin)?.siblings(may_be_image));
-    }
-    let Some(overlay) = images.iter().find(|it| needs_it(it).unwrap_or(false)) else {
+/// Fails if an image in the directory of a disk needs it, or if a file there cannot be examined.
+/// `on_other_members`: its paths on the other members of its pool, whose images find it there.
+pub fn ensure_no_overlay(disk: &Disk, on_other_members: &[PathBuf]) -> Result<()> {
+    const ADVICE: &str = "(`disk delete` and `disk move` take --force)";
+    let shown = disk.shown();
+    let unknown =
+        || format!("cannot tell whether an image needs {shown}; nothing was done {ADVICE}");
+    let Some(overlay) = find_overlay(disk, on_other_members).with_context(unknown)? else {
         return Ok(());
     };
     let why = format!(
-        "{} is the backing or data file of {}; nothing was done: delete or rebase that first \
-         (`disk delete` and `disk move` take --force)",
-        disk.shown(),
+        "{shown} is the backing or data file of {}; nothing was done: delete or rebase that first \
+         {ADVICE}",
         overlay.shown()
     );
     bail!(refused(ErrorKind::Busy, why))
+}
+
+fn find_overlay(disk: &Disk, on_other_members: &[PathBuf]) -> Result<Option<Disk>> {
+    // The caller's next step reports a disk that is gone.
+    let Some(own) = identity(&disk.entry())? else { return Ok(None) };
+    let may_be_image = |name: &[u8]| !name.ends_with(b".raw") && !name.ends_with(b".iso");
+    let mut images = disk.siblings(may_be_image)?;
+    for path in on_other_members {
+        images.extend(Disk::named(path)?.siblings(may_be_image)?);
+    }
+    for image in images.into_iter().filter(|image| image.path() != disk.path()) {
+        let names = match needed_by_sibling(&image) {
+            // A move may have replaced it by a link since the listing.
+            Err(error) if is_no_usable_image(&error) || image.entry().is_symlink() => continue,
+            names => names.with_context(|| image.shown())?,
+        };
+        for name in names {
+            if identity_beside(disk, &name)? == Some(own) {
+                return Ok(Some(image));
+            }
+        }
+    }
+    Ok(None)
+}
+
+fn needed_by_sibling(image: &Disk) -> Result<Vec<PathBuf>> {
+    // A plain file has no source. After any other error, too, the file is read.
+    let may_wait =
+        || matches!(image.source(), Ok(Some(source)) if source.state != SourceState::Archived);
+    // The header of a raw disk is its guest's, and a read may wait for a source.
+    if image.is_raw()? || may_wait() {
+        return Ok(Vec::new());
+    }
+    needed_by(&image.open(OFlags::RDONLY | OFlags::DIRECT)?)
+}
+
+/// Whether a file was deleted or truncated since the listing, or admits no readers because it is a
+/// replica or part of a transfer.
+fn is_no_usable_image(error: &anyhow::Error) -> bool {
+    use io::ErrorKind::{NotFound, ResourceBusy, StaleNetworkFileHandle, UnexpectedEof};
+    matches!(
+        io_kind_of(error),
+        Some(NotFound | StaleNetworkFileHandle | UnexpectedEof | ResourceBusy)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_harness::Scratch;
+    use rustix::io::Errno;
+
+    use super::*;
+
+    #[test]
+    fn a_name_that_cannot_be_looked_up_may_lead_to_any_file() {
+        let scratch = Scratch::dir("backing");
+        let look_up = |name: &str| identity(&scratch.path().join(name));
+        for name in ["missing", "nbd://server/disk", "/dev/null/disk", "a\0b", &"x".repeat(999)] {
+            assert_eq!(look_up(name).unwrap(), None, "{name}");
+        }
+        std::os::unix::fs::symlink("loop", scratch.path().join("loop")).unwrap();
+        assert!(look_up("loop").is_err());
+    }
+
+    #[test]
+    fn an_image_that_cannot_be_read_may_be_an_overlay() {
+        let is_skipped =
+            |errno: Errno| is_no_usable_image(&anyhow::Error::from(errno).context("a"));
+        assert_eq!([Errno::NOENT, Errno::STALE, Errno::BUSY].map(is_skipped), [true; 3]);
+        assert_eq!([Errno::IO, Errno::UCLEAN, Errno::NOTCONN].map(is_skipped), [false; 3]);
+    }
 }

@@ -219,6 +219,7 @@ impl Reader {
         base: Option<&'a Reader>,
         from: u64,
     ) -> Box<dyn Iterator<Item = Result<Piece>> + 'a> {
+        // After an error, the slower way by name is right in either case.
         match base.filter(|base| !matches!(base.is_altered(), Ok(false))) {
             // Only the disk itself knows those ranges, and not its clones.
             Some(base) => {
@@ -266,9 +267,10 @@ impl Reader {
 
 /// Removes the clones that a daemon's crash has left beside a disk. A live reader makes another.
 pub fn sweep(disk: &Disk) {
-    disk.siblings(|name| name.starts_with(PREFIX.as_bytes()))
-        .iter()
-        .for_each(|it| drop(it.unlink()));
+    // A clone that stays only takes space.
+    for clone in disk.siblings(|name| name.starts_with(PREFIX.as_bytes())).unwrap_or_default() {
+        drop(clone.unlink());
+    }
 }
 
 /// The open versions of a series of deltas: each is usually the base of the next.

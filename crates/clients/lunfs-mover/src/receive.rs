@@ -95,9 +95,7 @@ pub fn receive(order: &ReceiveRequest<'_>, from: impl Read, options: &Options) -
     let done = job.end(done, format!("{} is received", to.shown())).with_context(|| {
         let left = match is_new {
             false => "its snapshots are intact".into(),
-            true if state(to).is_ok_and(|it| it.is_empty()) && disk.delete().is_ok() => {
-                "nothing was done".into()
-            }
+            true if delete_if_empty(&disk).unwrap_or(false) => "nothing was done".into(),
             true => format!("resume with `lunfs send --for`, or delete {}", disk.shown()),
         };
         format!("cannot receive {} ({left})", to.shown())
@@ -111,6 +109,16 @@ pub fn receive(order: &ReceiveRequest<'_>, from: impl Read, options: &Options) -
     }
     promote(to, Some(&last), false)?;
     Ok(Summary { warning: traits::allocate(to, false), ..summary })
+}
+
+/// Deletes an unfinished first copy, unless it has data from which a stream could resume.
+fn delete_if_empty(partial: &Disk) -> Result<bool> {
+    // Not the state of its final name, which another disk may have taken.
+    let is_empty = state(partial)?.is_empty();
+    if is_empty {
+        partial.delete()?;
+    }
+    Ok(is_empty)
 }
 
 /// A move or a promotion may have come before the job's locks.

@@ -123,8 +123,13 @@ pub fn relocate(order: &MoveRequest<'_>, options: &Options) -> Result<Summary> {
 /// The source of the move that has brought a disk, if that is unfinished.
 fn predecessor_of(disk: &Disk, history: &History) -> Result<Option<Disk>> {
     let Some(path) = disk.xattr(PREDECESSOR_XATTR)? else { return Ok(None) };
-    let old = Disk::named(decode(&String::from_utf8_lossy(&path)).as_ref()).ok();
-    Ok(old.filter(|old| old.history().is_ok_and(|it| has_role(&it, &RoleKind::Moved, &history.id))))
+    let path = String::from_utf8_lossy(&path);
+    let unknown = || format!("cannot tell whether {} is still moving from {path}", disk.shown());
+    let Some(old) = Disk::named_if_mounted(decode(&path).as_ref()).with_context(unknown)? else {
+        return Ok(None);
+    };
+    let found = old.find_history().with_context(unknown)?;
+    Ok(found.is_some_and(|found| has_role(&found, &RoleKind::Moved, &history.id)).then_some(old))
 }
 
 /// The source and the target of the committed move after which this name is usable again, if any.
@@ -207,7 +212,7 @@ fn prepare_commit(mirror: &Mirror<'_>, to: &Disk) -> Result<Role> {
 
 /// Waits for the locks of a killed command, which its daemon keeps for a moment.
 fn outlast_job(partial: &Disk, source: &str) -> Result<()> {
-    if partial.history().is_ok_and(|it| has_role(&it, &RoleKind::Incoming, source)) {
+    if partial.find_history()?.is_some_and(|found| has_role(&found, &RoleKind::Incoming, source)) {
         let job = Job::start(JobKind::Move, &Disks::Writes(partial, None), &Options::default())?;
         job.end(Ok(()), format!("{} has all its data", partial.shown()))?;
     }

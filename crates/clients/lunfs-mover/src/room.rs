@@ -46,7 +46,7 @@ impl Room {
     pub fn of(disk: &Disk) -> Result<Room> {
         let features = disk.call(request::Info)?.properties.features.unwrap_or_default();
         let may_split = features.iter().any(|it| it == "subextents");
-        let blocks = if may_split && disk.ensure_new_daemon().is_ok() { 1 } else { EXTENT_BLOCKS };
+        let blocks = if may_split && disk.has_new_daemon()? { 1 } else { EXTENT_BLOCKS };
         let unit = u64::from(blocks) * BLOCK as u64;
         Ok(Room { disk: disk.clone(), unit, budget: RwLock::default() })
     }

@@ -37,7 +37,9 @@ pub fn launch(json: bool) -> Result<ExitCode> {
     let mut output = File::open(directory.output())?;
     // This waits no longer than the same command does in the foreground.
     loop {
-        let (status, saved) = (worker.try_wait()?, directory.read());
+        let status = worker.try_wait()?;
+        // While its job cannot be read, this waits for the worker, and returns its exit code.
+        let saved = directory.read().unwrap_or_default();
         drop(io::copy(&mut output, &mut io::stderr()));
         match (saved, status) {
             (Some(Saved { job, has_begun, .. }), _) if has_begun || job.state == JobState::Done => {

@@ -141,6 +141,7 @@ impl Worker {
             let part = self.poll(is_cancelled).filter(|part| !part.has_ended());
             let is_idle = part.is_none() && UNINTERRUPTED.try_lock().is_ok();
             idle_ticks = if is_cancelled && is_idle { idle_ticks + 1 } else { 0 };
+            // Also without a change: the time of the last save dates the death of a worker.
             self.update(|State { saved: Saved { job, .. }, .. }| {
                 if let Some(Job { step, done, total, .. }) = part {
                     (job.step, job.done, job.total) = (step, done, total);

@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::Request;
 use lunfs_api::request::{self, Protocol};
 use lunfs_api::transfer::{History, Role, RoleKind};
+use lunfs_client::disk::Disk;
 use lunfs_client::failure::is_refused_by;
 use lunfs_rules::disk_state::{Condition, Operation};
 use lunfs_rules::relocation::{MoveStep, Outcome};
@@ -63,10 +64,10 @@ impl<'a> Finish<'a> {
         let promoted = || format!("{} has just been promoted", source.shown());
         self.role = role.filter(|it| it.kind == RoleKind::Moved).with_context(promoted)?;
         let (peer, partial) = (self.role.peer.clone().unwrap_or_default(), to.partial());
-        if partial.history().is_ok_and(|it| it.id == peer.id) {
+        if partial.find_history()?.is_some_and(|history| history.id == peer.id) {
             link::rename(&partial, to, source)?;
         }
-        let Some(history) = to.history().ok().filter(|it| it.id == peer.id) else {
+        let Some(history) = to.find_history()?.filter(|history| history.id == peer.id) else {
             let (from, path, here) = (source.shown(), &peer.path, to.shown());
             bail!(
                 "{from} has moved to {path}, and {here} is not that disk. If it is lost, `lunfs \
@@ -150,13 +151,11 @@ impl<'a> Finish<'a> {
     fn retire(&mut self) -> Result<()> {
         let MoveRequest { source, to, .. } = *self.order;
         let new = to.history()?;
-        let is_published = new.role.as_ref().is_none_or(|role| role.kind == RoleKind::Replica);
-        let has_moved = is_published && has_role(&source.history()?, &RoleKind::Moved, &new.id);
-        ensure!(has_moved, "{} is not the old disk of {}", source.shown(), to.shown());
+        self.ensure_replaced_by(&new)?;
         let prefix = mirror::prefix_for(&new);
         to.delete_snapshots(|version| version.name.starts_with(&prefix))?;
         archived::adopt_source(source, to)?;
-        self.remove_source()?;
+        self.remove_source(&new)?;
         to.set_xattr(PREDECESSOR_XATTR, None)?;
         // Last, since it may take long, and no VM starts by the old name before the link exists.
         let short = new.role.is_none().then(|| traits::allocate(to, self.was_allocated));
@@ -164,17 +163,24 @@ impl<'a> Finish<'a> {
         Ok(())
     }
 
-    fn remove_source(&mut self) -> Result<()> {
+    /// Fails unless the source has moved to this disk, which has taken over from it.
+    fn ensure_replaced_by(&self, new: &History) -> Result<()> {
+        let MoveRequest { source, to, .. } = *self.order;
+        let is_published = new.role.as_ref().is_none_or(|role| role.kind == RoleKind::Replica);
+        let has_moved = is_published && has_role(&source.history()?, &RoleKind::Moved, &new.id);
+        ensure!(has_moved, "{} is not the old disk of {}", source.shown(), to.shown());
+        Ok(())
+    }
+
+    fn remove_source(&mut self, new: &History) -> Result<()> {
+        assert_eq!(self.role.kind, RoleKind::Moved, "R31: only a commit gives up the source");
         let MoveRequest { source, to, keeps_name, .. } = *self.order;
         let has_vm = !self.role.parked.is_empty();
-        for _ in 0..if has_vm { CHECKS_MAX } else { 0 } {
-            if !source
-                .check(Operation::Delete)
-                .is_err_and(|e| is_refused_by(&e, Condition::Receiving))
-            {
-                break;
-            }
+        if has_vm {
+            await_release(source);
         }
+        // Again: the source may have been promoted during the steps since the first check.
+        self.ensure_replaced_by(new)?;
         let is_linked = has_vm && !keeps_name || link::is_linked(source)?;
         if is_linked {
             // First: after a crash in between, the next move would leave that link dangling.
@@ -188,5 +194,15 @@ impl<'a> Finish<'a> {
         self.warnings
             .push(format!("{old} is now a link to it: keep that while a VM has the old name"));
         Ok(())
+    }
+}
+
+/// Waits while the exports that were passed on lock the old disk. The deletion reports any refusal.
+fn await_release(source: &Disk) {
+    for _ in 0..CHECKS_MAX {
+        let admitted = source.check(Operation::Delete);
+        if !admitted.is_err_and(|e| is_refused_by(&e, Condition::Receiving)) {
+            return;
+        }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, symlink};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result};
 use lunfs_api::request;
@@ -27,19 +27,25 @@ pub(super) fn note_linked(disk: &Disk) -> Result<()> {
 }
 
 /// The old name of a disk, if `path` leads to it through such a link.
-pub fn old_name(path: &Path, disk: &Disk) -> Option<String> {
-    let next = |link: &PathBuf| Some(link.with_file_name(link.read_link().ok()?));
-    let links = std::iter::successors(Some(path.into()), next).take(LINKS_MAX);
-    let mut absolute = links.filter(|it| it.read_link().is_ok_and(|to| to.is_absolute()));
-    absolute
-        .find_map(|it| Disk::named(&it).ok())
-        .filter(|_| is_linked(disk).unwrap_or(false))
-        .map(|it| it.shown())
+pub fn old_name(path: &Path, disk: &Disk) -> Result<Option<String>> {
+    let mut link = path.to_owned();
+    for _ in 0..LINKS_MAX {
+        // Any error ends the chain: a name in a pool may be spelled with a member that is down.
+        let Ok(target) = link.read_link() else { break };
+        if target.is_absolute()
+            && let Some(old) = Disk::named_if_mounted(&link)?
+        {
+            return Ok(is_linked(disk)?.then(|| old.shown()));
+        }
+        link.set_file_name(target);
+    }
+    Ok(None)
 }
 
+/// After an error, the name counts as taken, and is not replaced.
 fn leads_to(name: &Disk, disk: &Disk) -> bool {
-    let identity = |it: &Disk| it.entry().metadata().ok().map(|it| (it.dev(), it.ino()));
-    name.entry().is_symlink() && identity(name).is_some_and(|it| Some(it) == identity(disk))
+    let identity = |of: &Disk| of.entry().metadata().ok().map(|found| (found.dev(), found.ino()));
+    name.entry().is_symlink() && identity(name).is_some_and(|found| Some(found) == identity(disk))
 }
 
 /// Fails if a name is taken, other than by a link to the disk that is to return there.

@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use lunfs_api::transfer::Version;
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{failure_of, refused};
+use lunfs_client::failure::refused;
 use lunfs_format::REPAIRED;
 
 use super::store::{Snapshot, Store};
@@ -59,7 +59,8 @@ pub fn pass_on(disk: &Disk) -> Result<()> {
         bail!(refused(ErrorKind::Corrupt, why));
     }
     let saved = store.save(newest, &open.sums.derive(&changed, newest.version.size));
-    if store.has(newest) { Ok(()) } else { saved }
+    // Another process may have added the file first.
+    if matches!(store.has(newest), Ok(true)) { Ok(()) } else { saved }
 }
 
 /// Fails if one of these versions has data that a scrub has found damaged, or if the disk has
@@ -100,6 +101,7 @@ pub fn ensure_sound(disk: &Disk, versions: &[Version]) -> Result<()> {
 pub fn ensure_no_finding(disk: &Disk, name: &str) -> Result<()> {
     let Some(store) = Store::open(&disk.mount)? else { return Ok(()) };
     let found = Snapshot::all(disk)?.into_iter().find(|it| it.version.name == name);
+    // Checksums that cannot be read are a finding, too.
     if found.is_some_and(|it| !matches!(store.load_damaged(&it), Ok(None))) {
         let why = format!(
             "a scrub has found it damaged, and the disk may share that data: run `lunfs backup \
@@ -115,9 +117,4 @@ pub fn ensure_no_finding(disk: &Disk, name: &str) -> Result<()> {
 pub fn has_losses(disk: &Disk) -> Result<bool> {
     Ok(disk.xattr(REPAIRED)?.is_some()
         && disk.call(request::Watch { since: None })?.repaired_ms.is_some())
-}
-
-/// Whether an error of this module means damage, rather than a failure to look for it.
-pub fn is_damage(error: &anyhow::Error) -> bool {
-    failure_of(error).kind == ErrorKind::Corrupt
 }

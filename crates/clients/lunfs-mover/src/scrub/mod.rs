@@ -17,24 +17,26 @@ mod sums;
 mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::reply::JobKind;
 use lunfs_api::request;
 use lunfs_api::scrub::{Finding, Summary};
 use lunfs_client::disk::{Disk, call};
+use lunfs_client::failure::is_no_disk;
 use lunfs_format::xattr::SCRUB_XATTR;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
 use rustix::io::Errno;
 
-use self::store::{Store, each_disk};
+use self::store::{Store, are_lost, each_disk};
 use self::sums::{Sums, TAINTED, UNKNOWN};
 use self::verify::{POSITION, Pass, Position};
 use crate::job::{Disks, Job, Options};
 
-pub use self::inherit::{ensure_no_finding, ensure_sound, has_losses, is_damage, pass_on};
-pub use self::store::Snapshot;
+pub use self::inherit::{ensure_no_finding, ensure_sound, has_losses, pass_on};
+pub use self::store::{Snapshot, is_damage};
 pub use self::sums::{EXTENT, ranges_of, sum_of};
 
 /// The most findings in the stored summary, and its most bytes.
@@ -64,9 +66,8 @@ impl Scrub {
             Err(Errno::NODATA) => Summary::default(),
             len => serde_json::from_slice(&value[..len?]).unwrap_or_default(),
         };
-        let mut seconds = [0; 8];
-        let repaired = rustix::fs::getxattr(&mount.point, lunfs_format::REPAIRED, &mut seconds);
-        let repaired_ms = repaired.ok().map(|_| u64::from_le_bytes(seconds).saturating_mul(1000));
+        let unknown = || format!("cannot tell whether {point} was repaired");
+        let repaired_ms = repaired_ms(&mount.point).with_context(unknown)?;
         Ok(Scrub { mount: mount.clone(), store, summary, repaired_ms, mended: BTreeMap::new() })
     }
 
@@ -102,17 +103,23 @@ impl Scrub {
         }
         // Only two walks prove a snapshot deleted: one misses a disk that is being renamed.
         let published = self.publish(|_, it| Ok(_ = unused.remove(&it.key())));
-        result.and(published).map(|()| unused.iter().for_each(|key| self.store.remove(key)))
+        result.and(published).map(|()| unused.iter().for_each(|key| self.store.discard(key)))
     }
 
     /// Takes damaged data for right from now on, and ends the warning about a repair.
     pub fn accept(&mut self) -> Result<()> {
         call(&self.mount, request::AcceptRepair)?;
         self.publish(|store, snapshot| {
-            let sums = store.load_damaged(snapshot).inspect_err(|_| store.remove(&snapshot.key()));
-            let Ok(Some(mut sums)) = sums else { return Ok(()) };
-            sums.accept();
-            store.save(snapshot, &sums)
+            match store.load_damaged(snapshot) {
+                Err(error) if are_lost(&error) => store.discard(&snapshot.key()),
+                Err(error) => return Err(error),
+                Ok(None) => {}
+                Ok(Some(mut sums)) => {
+                    sums.accept();
+                    store.save(snapshot, &sums)?;
+                }
+            }
+            Ok(())
         })
     }
 
@@ -146,6 +153,7 @@ impl Scrub {
         let extents: BTreeSet<u64> = mended.values().flatten().copied().collect();
         let mut disks = Vec::new();
         each_disk(&self.mount, |all| {
+            // A disk that cannot be listed keeps its findings.
             disks.extend(all.ok().filter(|all| all.iter().any(|it| mended.contains_key(&it.id))));
             Ok(())
         })?;
@@ -172,21 +180,46 @@ impl Scrub {
 
     /// Calls `prepare` for each snapshot, collects its findings, and shows them on all hosts.
     fn publish(&mut self, mut prepare: impl FnMut(&Store, &Snapshot) -> Result<()>) -> Result<()> {
-        let mut findings = Vec::new();
+        let (mut findings, mut failure) = (Vec::new(), None);
         each_disk(&self.mount, |all| {
-            all.iter().flatten().try_for_each(|snapshot| {
-                prepare(&self.store, snapshot)?;
-                findings.extend(findings_of(snapshot, self.store.load_damaged(snapshot)));
-                Ok(())
-            })
+            match all {
+                // `status` reports damaged metadata itself, and no snapshot behind it is readable.
+                Err(error) if is_no_disk(&error) || is_damage(&error) => {}
+                Err(error) => _ = failure.get_or_insert(error),
+                Ok(all) => {
+                    for snapshot in &all {
+                        prepare(&self.store, snapshot)?;
+                        findings.extend(findings_of(snapshot, self.store.load_damaged(snapshot)));
+                    }
+                }
+            }
+            Ok(())
         })?;
-        (self.summary.damaged_ranges, self.summary.findings) = (findings.len() as u64, findings);
+        replace_findings(&mut self.summary, findings, failure.is_none());
         let mut summary = self.summary.clone();
         summary.findings.truncate(FINDINGS_MAX);
         while serde_json::to_vec(&summary)?.len() > SUMMARY_MAX {
             summary.findings.pop();
         }
-        call(&self.mount, request::RecordScrub { summary }).map(drop)
+        call(&self.mount, request::RecordScrub { summary })?;
+        failure.map_or(Ok(()), Err).context("the findings of some disks are unknown")
+    }
+}
+
+/// When a repair has lost data of the volume with this root, unless that was accepted.
+fn repaired_ms(root: &Path) -> rustix::io::Result<Option<u64>> {
+    let mut seconds = [0; 8];
+    match rustix::fs::getxattr(root, lunfs_format::REPAIRED, &mut seconds) {
+        Err(Errno::NODATA) => Ok(None),
+        len => len.map(|_| Some(u64::from_le_bytes(seconds).saturating_mul(1000))),
+    }
+}
+
+/// A walk that has missed disks never lowers the count: at 0, commands stop looking for damage.
+fn replace_findings(summary: &mut Summary, findings: Vec<Finding>, is_complete: bool) {
+    let count = findings.len() as u64;
+    if is_complete || count >= summary.damaged_ranges {
+        (summary.damaged_ranges, summary.findings) = (count, findings);
     }
 }
 
@@ -203,4 +236,23 @@ fn findings_of(
     };
     let Ok(sums) = sums else { return vec![finding(0..version.size)] };
     sums.unwrap_or_default().damaged_ranges(version.size).into_iter().map(finding).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_complete_walk_ends_a_finding() {
+        for (found, is_complete, expected) in [(0, true, 0), (0, false, 1), (2, false, 2)] {
+            let mut summary = Summary { damaged_ranges: 1, ..Summary::default() };
+            replace_findings(&mut summary, vec![Finding::default(); found], is_complete);
+            assert_eq!(summary.damaged_ranges, expected);
+        }
+    }
+
+    #[test]
+    fn a_volume_that_cannot_be_asked_may_have_been_repaired() {
+        assert_eq!(repaired_ms(Path::new("/dev/null/volume")), Err(Errno::NOTDIR));
+    }
 }

@@ -7,16 +7,17 @@ use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::transfer::{History, Version};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::{Disk, call, unique};
-use lunfs_client::failure::{failure_of, refused};
+use lunfs_client::failure::{failure_of, is_no_disk, refused};
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
-use lunfs_sys::trusted_path::{PathHandle, is_trusted};
+use lunfs_sys::trusted_path::{Directory, PathHandle, is_trusted};
+use rustix::io::Errno;
 
 use super::sums::{self, HEADER, Sums};
 
@@ -54,12 +55,19 @@ impl Snapshot {
     /// Whether it was deleted, or its disk renamed.
     pub(super) fn is_gone(&self) -> bool {
         let lacks_it = |history: History| !history.versions.contains(&self.version);
-        self.disk.history().map_or_else(|error| is_missing(&error), lacks_it)
+        self.disk.history().map_or_else(|error| is_no_disk(&error), lacks_it)
     }
 }
 
-fn is_missing(error: &anyhow::Error) -> bool {
-    matches!(failure_of(error).kind, ErrorKind::NotFound | ErrorKind::NotADisk)
+/// Whether an error of a scrub means damage, rather than a failure to look for it.
+pub fn is_damage(error: &anyhow::Error) -> bool {
+    failure_of(error).kind == ErrorKind::Corrupt
+}
+
+/// Whether checksums that have failed to load are lost, so that another attempt would fail too.
+pub(super) fn are_lost(error: &anyhow::Error) -> bool {
+    let errno = error.downcast_ref().and_then(Errno::from_io_error);
+    is_damage(error) || matches!(errno, Some(Errno::IO | Errno::UCLEAN))
 }
 
 /// Calls `visit` with the snapshots of each disk of a volume, and goes on after an error.
@@ -75,7 +83,7 @@ pub(super) fn each_disk(
         next.extend(batch.directories.iter().flatten().map(|name| (dir.join(decode(name)), 0)));
         for path in batch.disks.iter().map(|it| mount.point.join(&dir).join(decode(&it.path))) {
             match Disk::named(&path).and_then(|disk| Snapshot::all(&disk)) {
-                Err(error) if is_missing(&error) || path.try_exists().is_ok_and(|it| !it) => {}
+                Err(error) if is_no_disk(&error) || path.try_exists().is_ok_and(|it| !it) => {}
                 // It may have several names, or be hidden by another mount.
                 Ok(all)
                     if all.first().is_none_or(|it| {
@@ -86,6 +94,20 @@ pub(super) fn each_disk(
         }
     }
     Ok(())
+}
+
+/// `None`: it is missing, or a user may have planted it, which must not stop backups.
+fn trusted_directory(path: &Path) -> io::Result<Option<PathHandle>> {
+    // A link gives `NotADirectory`. An ID-mapped mount may show root's directory as a closed one.
+    use io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
+    let dir = match Directory::open(path) {
+        Err(e) if matches!(e.kind(), NotFound | NotADirectory | PermissionDenied) => {
+            return Ok(None);
+        }
+        dir => PathHandle::new(dir?.file)?,
+    };
+    let found = dir.metadata()?;
+    Ok((is_trusted(found.uid()) && found.mode() & 0o022 == 0).then_some(dir))
 }
 
 /// The directory of a volume.
@@ -100,11 +122,9 @@ impl Store {
         let mounts = lunfs_client::control::lunfs_mounts()?;
         let whole = mounts.iter().find(|it| it.device == mount.device).unwrap_or(mount);
         let point = if mount.root == whole.root { &mount.point } else { &whole.point };
-        // A directory that a user has planted must not stop backups.
-        let dir = PathHandle::find(&point.join(".lunfs/scrub")).ok().filter(|dir| {
-            let is_safe = |it: fs::Metadata| is_trusted(it.uid()) && it.mode() & 0o022 == 0;
-            dir.name() == point.join(".lunfs/scrub") && dir.metadata().is_ok_and(is_safe)
-        });
+        let path = point.join(".lunfs/scrub");
+        let dir =
+            trusted_directory(&path).with_context(|| format!("cannot open {}", encode(&path)))?;
         Ok(dir.map(|dir| Store { dir, lock: None }))
     }
 
@@ -142,8 +162,9 @@ impl Store {
         Ok(names)
     }
 
-    pub fn has(&self, snapshot: &Snapshot) -> bool {
-        self.dir.join(snapshot.key()).exists()
+    pub fn has(&self, snapshot: &Snapshot) -> Result<bool> {
+        let name = snapshot.key();
+        self.dir.join(&name).try_exists().with_context(|| self.failure("access", &name))
     }
 
     /// `None`: it has no checksums. Fails if they are damaged, since new ones would prove nothing.
@@ -199,6 +220,12 @@ impl Store {
         drop(fs::remove_file(self.dir.join(name)));
     }
 
+    /// Removes a file without knowing that its snapshot is deleted.
+    pub fn discard(&self, name: &str) {
+        assert!(self.lock.is_some(), "only a scrub gives up checksums");
+        self.remove(name);
+    }
+
     fn failure(&self, verb: &str, name: &str) -> String {
         format!("cannot {verb} {}/{name}", self.dir.display())
     }
@@ -208,5 +235,36 @@ impl Drop for Store {
     fn drop(&mut self) {
         // A close alone would unlock in the background, perhaps after the next command has begun.
         self.lock.iter().for_each(|lock| drop(lock.unlock()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_harness::Scratch;
+
+    use super::*;
+
+    #[test]
+    fn a_directory_that_cannot_be_opened_is_not_one_without_findings() {
+        let scratch = Scratch::dir("checksums");
+        let root = scratch.path().canonicalize().unwrap();
+        let is_found = |name: &str| trusted_directory(&root.join(name)).map(|dir| dir.is_some());
+        DirBuilder::new().mode(0o700).create(root.join("own")).unwrap();
+        fs::write(root.join("file"), "").unwrap();
+        std::os::unix::fs::symlink("own", root.join("link")).unwrap();
+        std::os::unix::fs::symlink("loop", root.join("loop")).unwrap();
+        assert!(is_found("own").unwrap());
+        for planted in ["missing", "file", "file/scrub", "link", "loop/scrub"] {
+            assert!(!is_found(planted).unwrap(), "{planted}");
+        }
+        assert!(is_found(&"x".repeat(999)).is_err());
+    }
+
+    #[test]
+    fn checksums_are_not_lost_because_a_read_has_failed_for_another_reason() {
+        let failed = |errno| anyhow::Error::from(io::Error::from(errno)).context("a read");
+        assert!(are_lost(&refused(ErrorKind::Corrupt, "damaged".into())));
+        assert!(are_lost(&failed(Errno::IO)));
+        assert!(!are_lost(&failed(Errno::MFILE)) && !are_lost(&failed(Errno::NOTCONN)));
     }
 }

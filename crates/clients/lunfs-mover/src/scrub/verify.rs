@@ -5,13 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use lunfs_api::ErrorKind;
 use lunfs_api::transfer::{RoleKind, TransferStep};
-use lunfs_client::failure::failure_of;
+use lunfs_client::failure::is_no_disk;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::store::{Snapshot, Store};
+use super::store::{Snapshot, Store, is_damage};
 use super::sums::{Changed, EXTENT, Sums, UNKNOWN, UNREADABLE, sum_of};
 use crate::job::Job;
 use crate::pipeline::{self, PIECE, Piece};
@@ -114,8 +113,7 @@ impl<'a> Pass<'a> {
         // A backup or a prune may replace the snapshots meanwhile, and their findings must pass on.
         for _ in 0..LISTINGS_MAX {
             all.retain(|it| !it.version.name.starts_with(TEMPORARY) && seen.insert(it.key()));
-            // A new one must follow those with checksums, whatever the clocks of hosts say.
-            all.sort_by_cached_key(|it| !self.store.has(it));
+            all = self.in_reading_order(all)?;
             let Some(inode) = all.first().map(|it| it.inode) else { break };
             for snapshot in &all {
                 match self.snapshot(snapshot, base.as_ref()) {
@@ -123,10 +121,23 @@ impl<'a> Pass<'a> {
                     next => base = next.with_context(|| snapshot.shown())?,
                 }
             }
-            all = Snapshot::all(&disk).unwrap_or_default();
+            all = match Snapshot::all(&disk) {
+                Err(error) if is_no_disk(&error) => break,
+                all => all.with_context(|| disk.shown())?,
+            };
             all.retain(|it| it.inode == inode);
         }
         Ok(())
+    }
+
+    /// New snapshots must follow those with checksums, whatever the clocks of hosts say.
+    fn in_reading_order(&self, all: Vec<Snapshot>) -> Result<Vec<Snapshot>> {
+        let (mut known, mut new) = (Vec::new(), Vec::new());
+        for snapshot in all {
+            if self.store.has(&snapshot)? { known.push(snapshot) } else { new.push(snapshot) }
+        }
+        known.append(&mut new);
+        Ok(known)
     }
 
     /// `None`: not all data of its disk is on the volume, or a copy or move has the disk.
@@ -139,7 +150,7 @@ impl<'a> Pass<'a> {
         };
         let (changed, none) = (changes(&reader, base)?, Sums::default());
         let stored = match self.store.load(snapshot) {
-            Err(why) if failure_of(&why).kind == ErrorKind::Corrupt => {
+            Err(why) if is_damage(&why) => {
                 self.job.warn(Some(format!("{why:#}")));
                 return Ok(None);
             }
