@@ -25,7 +25,7 @@ pub fn examples(name: &str) -> Vec<&'static str> {
     below.filter_map(|(_, lines)| lines.lines().next()).collect()
 }
 
-/// Adds both to the command line of either program.
+/// Adds the groups and the examples to the command line of either program.
 pub fn add_to(program: Command) -> Command {
     match program.get_name().strip_prefix("lunfs ").map(str::to_owned) {
         Some(name) => with_examples(program, &name),

@@ -1,12 +1,12 @@
 //! The options of the mover, for every command that moves data.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use lunfs_api::transfer::TransferStep;
 use lunfs_client::background;
-use lunfs_mover::job::Options;
+use lunfs_mover::job::{Options, StepProgress};
+use lunfs_sys::locked;
 use lunfs_terminal::progress::Progress;
 use lunfs_terminal::size::Size;
 
@@ -21,7 +21,7 @@ pub struct Rate {
 
 fn bytes_per_second(text: &str) -> Result<u64> {
     let per_second = text.trim().strip_suffix("/s");
-    ensure!(!per_second.is_some_and(|it| it.ends_with('b')), "a rate counts bytes, not bits");
+    ensure!(!per_second.is_some_and(|size| size.ends_with('b')), "a rate counts bytes, not bits");
     let Size(rate) = per_second.unwrap_or(text).parse()?;
     ensure!(rate > 0, "it must not be 0");
     Ok(rate)
@@ -30,15 +30,16 @@ fn bytes_per_second(text: &str) -> Result<u64> {
 impl Rate {
     /// The options of the mover, with a bar for each step.
     pub fn options(self) -> Options {
-        let bar = Mutex::new(None::<((TransferStep, u64), Progress)>);
-        let display = move |progress: Option<(TransferStep, u64, u64)>| {
-            let mut bar = bar.lock().unwrap_or_else(PoisonError::into_inner);
-            bar.take_if(|(shown, _)| {
-                progress.is_none_or(|(step, _, total)| *shown != (step, total))
+        let bar = Mutex::new(None::<(StepProgress, Progress)>);
+        let display = move |progress: Option<StepProgress>| {
+            let mut bar = locked(&bar);
+            bar.take_if(|(first, _)| {
+                progress.is_none_or(|now| now.step != first.step || now.total != first.total)
             });
-            if let Some((step, done, total @ 1..)) = progress {
-                let new = || ((step, total), Progress::new(step.name(), total));
-                bar.get_or_insert_with(new).1.reach(done);
+            if let Some(now) = progress.filter(|now| now.total > 0) {
+                let (_, bar) =
+                    bar.get_or_insert_with(|| (now, Progress::new(now.step.name(), now.total)));
+                bar.reach(now.done);
             }
         };
         Options {

@@ -29,7 +29,7 @@ pub fn findings() -> Vec<Finding> {
         advice: "run `lunfs backup watch`".into(),
         ..Finding::default()
     });
-    all.retain(|it| it.due_ms <= lunfs_sys::now_ms());
+    all.retain(|finding| finding.due_ms <= lunfs_sys::now_ms());
     all
 }
 
@@ -37,7 +37,7 @@ pub fn findings() -> Vec<Finding> {
 pub fn lacks_mount() -> impl Fn(&str) -> bool {
     // Without a mount table, each backup is shown for each mount, so none is hidden.
     let mounts = crate::control::lunfs_mounts().unwrap_or_default();
-    move |point| mounts.iter().all(|it| lunfs_sys::text::encode(&it.point) != point)
+    move |point| mounts.iter().all(|mount| lunfs_sys::text::encode(&mount.point) != point)
 }
 
 #[cfg(test)]

@@ -265,8 +265,9 @@ impl Disk {
             (found.writer.flatten().is_some(), Condition::WrittenHere),
             (self.handle()?.metadata()?.nlink() > 1, Condition::HardLinks),
         ];
-        let facts =
-            all.into_iter().filter(|it| it.0).map(|it| Fact { condition: it.1, user: None });
+        let facts = all
+            .into_iter()
+            .filter_map(|(holds, condition)| holds.then_some(Fact { condition, user: None }));
         DiskState { facts: facts.collect() }
             .admit(operation)
             .map_err(|fact| refused_by(fact, &self.shown()))
@@ -277,7 +278,7 @@ impl Disk {
         fs::fstatvfs(&*self.dir).with_context(|| format!("cannot access {}", self.shown()))
     }
 
-    /// The same, for a caller that refuses work unless these bytes are available.
+    /// The space of its volume, for a caller that refuses work unless these bytes are available.
     pub fn space_for(&self, bytes: u64) -> Result<fs::StatVfs> {
         let space = self.space()?;
         if bytes <= space.f_bavail.saturating_mul(space.f_frsize) {
@@ -294,7 +295,7 @@ impl Disk {
         Ok(value.as_chunks().0.iter().map(|piece| u32::from_le_bytes(*piece)).collect())
     }
 
-    /// Sets that.
+    /// Sets the MiB that its guest reads while it boots.
     pub fn set_boot_trace(&self, trace: &[u32]) -> Result<()> {
         let value: Vec<u8> = trace.iter().flat_map(|piece| piece.to_le_bytes()).collect();
         self.set_xattr(BOOT_XATTR, (!value.is_empty()).then_some(&value))
@@ -310,8 +311,8 @@ impl Disk {
 
     /// Sets or removes its role, durably.
     pub fn set_role(&self, role: Option<&Role>, unchanged_since: Option<&str>) -> Result<()> {
-        let (role, unchanged_since) =
-            (role.cloned().map(Box::new), unchanged_since.map(Into::into));
+        let role = role.cloned().map(Box::new);
+        let unchanged_since = unchanged_since.map(Into::into);
         self.call(request::SetRole { path: self.path(), role, unchanged_since }).map(drop)
     }
 
@@ -405,7 +406,7 @@ impl Disk {
         let len = fs::listxattr(&*self.handle()?, &mut list)?;
         Ok(list[..len]
             .split(|byte| *byte == 0)
-            .filter(|it| !it.is_empty())
+            .filter(|name| !name.is_empty())
             .map(Into::into)
             .collect())
     }

@@ -56,7 +56,7 @@ pub fn failure_of(error: &anyhow::Error) -> Failure {
     let kind = typed.map_or_else(|| kind_of(io_kind_of(error)), |failure| failure.kind.clone());
     Failure {
         kind,
-        condition: typed.and_then(|it| it.condition.clone()),
+        condition: typed.and_then(|failure| failure.condition.clone()),
         message: format!("{error:#}"),
     }
 }

@@ -19,7 +19,7 @@ use lunfs_terminal::progress::Progress;
 use crate::background::Directory;
 use crate::control::{self, SILENCE_TIMEOUT};
 use crate::failure::{CouldNotRun, is_reply};
-use crate::waits::Stall;
+use crate::long_waits::Stall;
 use crate::{location, runtime};
 
 /// The pause between two polls doubles from the first to the second.
@@ -170,7 +170,8 @@ impl Found {
     /// Shows the progress of the job until it ends, and cancels it once `is_cancelled`.
     pub fn follow(self, is_cancelled: impl Fn() -> bool, limit: Option<Duration>) -> Result<Job> {
         let Found { mut job, runner } = self;
-        let (began, mut answered, mut pause) = (Instant::now(), Instant::now(), PAUSE_MIN);
+        let (began, mut answered) = (Instant::now(), Instant::now());
+        let mut pause = PAUSE_MIN;
         let mut display = Display::default();
         while !job.has_ended() {
             if limit.is_some_and(|limit| began.elapsed() >= limit) {
@@ -229,7 +230,9 @@ pub fn after_failure(mount: &Mount, job: Job, error: &HostError, silence: Durati
 /// A bar for each step, and the daemon's waits while the job stands still.
 #[derive(Default)]
 pub struct Display {
-    seen: (String, u64, u64),
+    step: String,
+    total: u64,
+    done: u64,
     bar: Option<Progress>,
     stall: Stall,
 }
@@ -237,15 +240,15 @@ pub struct Display {
 impl Display {
     /// Shows the job as it is now.
     pub fn show(&mut self, mount: Option<&Mount>, job: &Job) {
-        let now = (job.step.clone(), job.total, job.done);
-        let before = std::mem::replace(&mut self.seen, now);
-        if (&before.0, before.1) != (&job.step, job.total) {
+        let is_new_step = self.step != job.step || self.total != job.total;
+        if is_new_step {
             self.bar = None;
         }
-        if before != self.seen {
+        if is_new_step || self.done != job.done {
             self.stall = Stall::default();
         }
-        for wait in mount.map(|it| self.stall.due(it)).unwrap_or_default() {
+        (self.step, self.total, self.done) = (job.step.clone(), job.total, job.done);
+        for wait in mount.map(|mount| self.stall.due(mount)).unwrap_or_default() {
             self.bar = None;
             errln!("{wait}");
         }

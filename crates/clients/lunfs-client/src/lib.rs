@@ -5,7 +5,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`control`], [`failure`] | mounts and their sockets; the kind of an error, for scripts |
-//! | [`runtime`], [`wait`], [`waits`] | signals; the bounded wait; saying what takes long |
+//! | [`runtime`], [`wait`], [`long_waits`] | signals; the bounded wait; saying what takes long |
 //! | [`location`], [`volume`], [`force`] | what an argument names; changing or ending a mount |
 //! | [`disk`], [`records`] | a disk, and requests about it; the records in `.lunfs` |
 //! | [`background`], [`job`] | the workers of `--no-wait`; finding and following jobs |
@@ -23,9 +23,9 @@ pub mod failure;
 pub mod force;
 pub mod job;
 pub mod location;
+pub mod long_waits;
 pub mod monitor;
 pub mod records;
 pub mod runtime;
 pub mod volume;
 pub mod wait;
-pub mod waits;

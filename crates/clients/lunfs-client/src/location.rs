@@ -14,7 +14,7 @@ use lunfs_sys::trusted_path::{self, PathHandle};
 use lunfs_sys::{HostError, Mount, device_name};
 
 use crate::failure::{CouldNotRun, is_reply};
-use crate::{control, waits};
+use crate::{control, long_waits};
 
 /// A source that may or may not be mounted, or a mount.
 pub enum Location {
@@ -29,9 +29,10 @@ impl Location {
     pub fn of(path: &Path) -> Result<Location> {
         // Consult the mount table first: `stat` blocks on a hung mount.
         let mount = control::mount_at(path).map_err(map_timeout)?;
-        if let Some(mount) =
-            mount.map_or_else(|| control::containing_mount(path), |it| Ok(Some(it)))?
-        {
+        if let Some(mount) = mount {
+            return Ok(Location::Mount(mount));
+        }
+        if let Some(mount) = control::containing_mount(path)? {
             return Ok(Location::Mount(mount));
         }
         let is_source = fs::metadata(path)
@@ -45,12 +46,12 @@ impl Location {
 
 /// Sends a request to the mount's daemon. A hung one yields exit code 2: the outcome is unknown.
 pub fn call<C: Call>(mount: &Mount, request: C) -> Result<C::Reply> {
-    waits::show_during(mount, || control::call(mount, request)).map_err(map_timeout)
+    long_waits::show_during(mount, || control::call(mount, request)).map_err(map_timeout)
 }
 
 /// Runs a lookup, which may wait for a lock of another host.
 pub fn look_up<T>(path: &Path, lookup: fn(&Path) -> lunfs_sys::Result<T>) -> Result<T> {
-    waits::show();
+    long_waits::show();
     let what = format!("the mount of {} to find it; `lunfs status` says why", shown(path));
     let _wait = lunfs_sys::waits::begin(what);
     lookup(path).map_err(map_timeout)
@@ -59,7 +60,7 @@ pub fn look_up<T>(path: &Path, lookup: fn(&Path) -> lunfs_sys::Result<T>) -> Res
 /// The state of a mount, with the keys as the array lists them now.
 pub fn current_info(mount: &Mount) -> Result<Overview> {
     // An older daemon does not know this request, and the group may not send it.
-    match waits::show_during(mount, || control::call(mount, request::ForgetKeys)) {
+    match long_waits::show_during(mount, || control::call(mount, request::ForgetKeys)) {
         Err(e) if e.is_timeout() => Err(map_timeout(e)),
         _ => call(mount, request::Info),
     }
@@ -91,7 +92,7 @@ pub fn source_shown(source: &str) -> String {
 /// `mount` itself, so a caller that needs the whole volume checks the `root` of the result.
 pub fn whole_mount(mount: &Mount) -> Mount {
     let mut all = control::lunfs_mounts().unwrap_or_default().into_iter();
-    all.find(|it| it.device == mount.device).unwrap_or_else(|| mount.clone())
+    all.find(|other| other.device == mount.device).unwrap_or_else(|| mount.clone())
 }
 
 /// Whether a file is a disk of a mounted volume.
@@ -106,7 +107,7 @@ pub fn is_disk(path: &Path) -> Result<bool> {
 /// The last component. As for open(2), `new/` and `new/.` name a directory.
 pub fn file_name(path: &Path) -> Result<&OsStr> {
     let is_last = |name: &&OsStr| {
-        path.as_os_str().as_bytes().rsplit(|it| *it == b'/').next() == Some(name.as_bytes())
+        path.as_os_str().as_bytes().rsplit(|byte| *byte == b'/').next() == Some(name.as_bytes())
     };
     let name = path.file_name().filter(is_last);
     name.with_context(|| format!("{} is not a file name; nothing was done", shown(path)))

@@ -31,8 +31,10 @@ fn source_of(disk: &Disk) -> Result<Option<Description>> {
 
 /// The archived backup that a disk equals.
 fn archive_of(disk: &Disk) -> Result<Option<Description>> {
-    let needed = disk.source()?.filter(|it| it.state == SourceState::Archived && it.is_unchanged);
-    Ok(needed.and_then(|it| it.description))
+    let needed = disk
+        .source()?
+        .filter(|needed| needed.state == SourceState::Archived && needed.is_unchanged);
+    Ok(needed.and_then(|needed| needed.description))
 }
 
 /// Creates the target of a move with its role, if the disk is archived.
@@ -51,7 +53,7 @@ pub fn create_target(old: &Disk, partial: &Disk, lineage: &str, role: &Role) -> 
     instant::create(partial, &source, properties, || Ok(())).map(drop)
 }
 
-/// Gives such a target the snapshot that was just taken, if both disks equal the source.
+/// Gives an archived target the snapshot that was just taken, if both disks equal the source.
 pub fn seed(old: &Disk, target: &Target<'_>, last: &Version) -> Result<()> {
     let Some(theirs) = archive_of(&target.disk)? else { return Ok(()) };
     if archive_of(old)?.is_some_and(|ours| ours.origin == theirs.origin) {
@@ -60,7 +62,7 @@ pub fn seed(old: &Disk, target: &Target<'_>, last: &Version) -> Result<()> {
     Ok(())
 }
 
-/// Step 2, if the target needs a source.
+/// Step 2: the old disk gives its source up, if the target needs a source.
 pub fn disown_source(old: &Disk, partial: &Disk) -> Result<()> {
     let Some(theirs) = source_of(partial)? else { return Ok(()) };
     let ours = source_of(old)?.filter(|ours| ours.origin == theirs.origin);
@@ -72,14 +74,14 @@ pub fn disown_source(old: &Disk, partial: &Disk) -> Result<()> {
     old.call(request::PassSource { path: old.path(), source: Box::new(ours) }).map(drop)
 }
 
-/// Step 4.
+/// Step 4: the new disk takes the source over.
 pub fn adopt_source(old: &Disk, new: &Disk) -> Result<()> {
-    let given = source_of(old)?.filter(|it| it.volume == MOVING);
+    let given = source_of(old)?.filter(|source| source.volume == MOVING);
     let Some(given) = given else { return Ok(()) };
     // A new disk that has all its data by now leaves the release to the old one.
-    let heir = if new.source()?.is_some() { new } else { old };
-    let source = Description { volume: volume_of(&heir.mount)?, disk: heir.path(), ..given };
+    let owner = if new.source()?.is_some() { new } else { old };
+    let source = Description { volume: volume_of(&owner.mount)?, disk: owner.path(), ..given };
     // After a failure, the source only stays.
-    drop(heir.call(request::PassSource { path: heir.path(), source: Box::new(source) }));
+    drop(owner.call(request::PassSource { path: owner.path(), source: Box::new(source) }));
     Ok(())
 }

@@ -48,7 +48,8 @@ pub fn copy(order: &CopyRequest<'_>, options: &Options) -> Result<Summary> {
     if last.is_none() {
         source.check(Operation::Snapshot)?;
     }
-    let (lineage, partial) = (source.ensure_lineage()?, to.partial());
+    let lineage = source.ensure_lineage()?;
+    let partial = to.partial();
     target::create(&partial, &lineage, &role_for(RoleKind::Copying, source, &history))?;
     let job = Job::start(JobKind::Copy, &Disks::Writes(&partial, Some(source)), options)?;
     let done = Target::new(&partial, &job, &lineage)
@@ -68,14 +69,16 @@ fn copy_contents(
     let mut traits = traits::of(source, Scope::Other)?;
     traits.modified = traits.modified.min(last.created);
     mirror.is_thick = with_traits && traits.is_thick;
-    let is_wanted =
-        |it: &Version| with_snapshots && (snapshot.is_none() || it.created <= last.created);
+    let is_wanted = |version: &Version| {
+        with_snapshots && (snapshot.is_none() || version.created <= last.created)
+    };
     mirror.reach(&last, is_wanted, TransferStep::Copying)?;
     let partial = &mirror.target.disk;
     if with_traits {
         traits::apply(&traits, partial, Scope::Other)?;
     }
-    partial.delete_snapshots(|it| it.name.starts_with(TEMPORARY) || !is_wanted(it))?;
+    partial
+        .delete_snapshots(|version| version.name.starts_with(TEMPORARY) || !is_wanted(version))?;
     partial.set_identity(None, source.is_raw()?)?;
     partial.set_boot_trace(&source.boot_trace()?)?;
     mirror.target.complete()?;
@@ -101,8 +104,10 @@ pub fn abort(source: &Disk, to: &Disk) -> Result<()> {
 
 /// Deletes the snapshots that were taken for an unfinished disk, after that was deleted.
 pub fn forget(deleted: &History) -> Result<()> {
-    let role =
-        deleted.role.clone().filter(|it| matches!(it.kind, RoleKind::Copying | RoleKind::Incoming));
+    let role = deleted
+        .role
+        .clone()
+        .filter(|role| matches!(role.kind, RoleKind::Copying | RoleKind::Incoming));
     let Some(peer) = role.and_then(|role| role.peer) else { return Ok(()) };
     let source = Disk::find(decode(&peer.path).as_ref())?;
     source.delete_snapshots(|version| version.name.starts_with(&prefix_for(deleted)))

@@ -49,7 +49,7 @@ pub fn attach<C: Call>(
         let is_refused = error.downcast_ref().is_some_and(HostError::is_refusal);
         let is_other = || -> Result<bool> {
             Ok(!disk.exists()?
-                || disk.source()?.is_none_or(|it| it.description.as_ref() != Some(source)))
+                || disk.source()?.is_none_or(|needed| needed.description.as_ref() != Some(source)))
         };
         if is_refused && is_other().unwrap_or(false) {
             // It only takes space.
@@ -77,7 +77,8 @@ pub fn create(
 pub fn copy(source: &Disk, snapshot: Option<&str>, to: &Disk, options: &Options) -> Result<()> {
     to.ensure_free()?;
     let (is_raw, boot_trace) = (source.is_raw()?, source.boot_trace()?);
-    let (traits, clone) = (traits::of(source, Scope::Other)?, clone_source(source, snapshot)?);
+    let traits = traits::of(source, Scope::Other)?;
+    let clone = clone_source(source, snapshot)?;
     let prepare = || {
         if !options.is_forced {
             let (room, file) = (Room::of(to)?, clone.open(OFlags::RDONLY)?);

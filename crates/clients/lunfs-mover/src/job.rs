@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -13,8 +13,8 @@ use lunfs_api::request;
 use lunfs_api::transfer::{Ending, Load, MAKING_WAY, TransferStep};
 use lunfs_client::control;
 use lunfs_client::disk::{Disk, call};
-use lunfs_sys::Mount;
 use lunfs_sys::run::jobs::saved_job;
+use lunfs_sys::{Mount, locked};
 
 use crate::throttle::{TICKS, Throttle};
 
@@ -32,10 +32,27 @@ pub struct Options {
     pub is_forced: bool,
     /// The caller begins again after a restart of the daemon. It is set if one cancels the job.
     pub makes_way: Option<Arc<AtomicBool>>,
-    /// Shows the step, its complete bytes and all of them; `None` at the end.
-    pub display: Option<Arc<dyn Fn(Option<(TransferStep, u64, u64)>) + Send + Sync>>,
+    /// Shows the progress; `None` at the end.
+    pub display: Option<Arc<dyn Fn(Option<StepProgress>) + Send + Sync>>,
     /// Sends the request that starts each job, and so can follow or refuse it.
     pub starter: Option<fn(&Mount, &dyn Fn() -> Result<reply::Job>) -> Result<reply::Job>>,
+}
+
+/// How far the current step of a transfer has come.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StepProgress {
+    /// The step.
+    pub step: TransferStep,
+    /// Its complete bytes.
+    pub done: u64,
+    /// All its bytes; 0 if they are unknown.
+    pub total: u64,
+}
+
+impl StepProgress {
+    fn report(self, id: String, ending: Option<Ending>) -> request::ReportTransfer {
+        request::ReportTransfer { id, progress: (self.step, self.done, self.total), ending }
+    }
 }
 
 /// What a transfer has done.
@@ -60,7 +77,7 @@ pub struct Pace {
 }
 
 struct State {
-    progress: (TransferStep, u64, u64),
+    progress: StepProgress,
     summary: Summary,
     /// The rate that guests leave.
     allowed: Option<u64>,
@@ -74,26 +91,25 @@ struct State {
 impl Pace {
     /// No work has begun.
     pub fn new(rate: Option<u64>) -> Pace {
-        let (progress, summary, next) = (Default::default(), Summary::default(), Instant::now());
         let state = State {
-            progress,
-            summary,
+            progress: StepProgress::default(),
+            summary: Summary::default(),
             allowed: None,
             heeds_guests: true,
             is_urgent: false,
             is_cancelled: false,
-            next,
+            next: Instant::now(),
         };
         Pace { rate, state: Mutex::new(state) }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 
     /// Begins a step of `total` bytes; 0 if they are unknown.
     pub fn begin(&self, step: TransferStep, total: u64) {
-        self.state().progress = (step, 0, total);
+        self.state().progress = StepProgress { step, done: 0, total };
     }
 
     /// Waits until `bytes` may be moved. Fails once the work is cancelled.
@@ -108,8 +124,8 @@ impl Pace {
                 Some(0) => TICK / 4,
                 Some(_) if state.next > now => TICK.min(state.next - now),
                 Some(rate) => {
-                    let price = Duration::from_secs_f64(bytes as f64 / rate as f64);
-                    state.next = state.next.max(now.checked_sub(TICK / 10).unwrap_or(now)) + price;
+                    let cost = Duration::from_secs_f64(bytes as f64 / rate as f64);
+                    state.next = state.next.max(now.checked_sub(TICK / 10).unwrap_or(now)) + cost;
                     return Ok(());
                 }
             };
@@ -121,7 +137,7 @@ impl Pace {
     /// Reports `done` bytes of the step, for which `moved` were read.
     pub fn advance(&self, done: u64, moved: u64) {
         let mut state = self.state();
-        state.progress.1 += done;
+        state.progress.done += done;
         state.summary.bytes += moved;
     }
 
@@ -145,20 +161,23 @@ impl Pace {
     pub fn follow(
         self: &Arc<Pace>,
         mut mounts: Vec<Mount>,
-        mut report: impl FnMut((TransferStep, u64, u64)) -> bool + Send + 'static,
+        mut report: impl FnMut(StepProgress) -> bool + Send + 'static,
     ) -> Follower {
         mounts.dedup_by_key(|mount| mount.device);
-        let (pace, (running, ended)) = (Arc::clone(self), channel());
+        let pace = Arc::clone(self);
+        let (running, ended) = channel();
         let thread = std::thread::spawn(move || {
-            let (mut throttle, mut before) = (Throttle::default(), (load_of(&mounts), 0));
+            let mut throttle = Throttle::default();
+            let (mut old_load, mut old_bytes) = (load_of(&mounts), 0);
             while ended.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
-                let now = (load_of(&mounts), pace.state().summary.bytes);
-                let ((load, bytes), (old, old_bytes)) = (now, std::mem::replace(&mut before, now));
-                let load = Load {
-                    requests: load.requests.saturating_sub(old.requests),
-                    time_us: load.time_us.saturating_sub(old.time_us),
+                let load = load_of(&mounts);
+                let bytes = pace.state().summary.bytes;
+                let in_tick = Load {
+                    requests: load.requests.saturating_sub(old_load.requests),
+                    time_us: load.time_us.saturating_sub(old_load.time_us),
                 };
-                pace.state().allowed = throttle.next(load, bytes - old_bytes);
+                pace.state().allowed = throttle.next(in_tick, bytes - old_bytes);
+                (old_load, old_bytes) = (load, bytes);
                 let progress = pace.state().progress;
                 if !report(progress) {
                     pace.state().is_cancelled = true;
@@ -182,7 +201,8 @@ impl Drop for Follower {
 }
 
 fn load_of(mounts: &[Mount]) -> Load {
-    let each = mounts.iter().flat_map(|it| control::poll(it, request::GuestLoad, REPORT_TIMEOUT));
+    let each =
+        mounts.iter().flat_map(|mount| control::poll(mount, request::GuestLoad, REPORT_TIMEOUT));
     each.fold(Load::default(), |sum, load| Load {
         requests: sum.requests + load.requests,
         time_us: sum.time_us + load.time_us,
@@ -216,25 +236,27 @@ impl Job {
             Disks::Reads(disk) => (disk, None, false),
             Disks::Writes(disk, source) => (disk, source, true),
         };
-        let (makes_way, repeats) = (options.makes_way.clone(), options.makes_way.is_some());
+        let makes_way = options.makes_way.clone();
+        let repeats = makes_way.is_some();
         let start = || {
             let (kind, path) = (kind.clone(), disk.path());
             disk.call(request::StartTransfer { kind, path, fills, repeats, pid: 0 })
         };
         let id = options.starter.map_or_else(start, |starter| starter(&disk.mount, &start))?.id;
-        let (mount, own, display) = (disk.mount.clone(), id.clone(), options.display.clone());
+        let mount = disk.mount.clone();
+        let own = id.clone();
+        let display = options.display.clone();
         let pace = Arc::new(Pace::new(options.rate));
         let shared = Arc::clone(&pace);
-        let report = move |progress| {
+        let report = move |progress: StepProgress| {
             display.iter().for_each(|display| display(Some(progress)));
-            let report = request::ReportTransfer { id: own.clone(), progress, ending: None };
-            let job = control::poll(&mount, report, REPORT_TIMEOUT);
+            let job = control::poll(&mount, progress.report(own.clone(), None), REPORT_TIMEOUT);
             // The work itself notices a daemon that has died, but not while it waits for its rate.
-            if job.is_err() && saved_job(&own).is_some_and(|it| it.has_ended()) {
+            if job.is_err() && saved_job(&own).is_some_and(|saved| saved.has_ended()) {
                 shared.set_urgent(true);
             }
             if job.as_ref().is_ok_and(|job| job.step == MAKING_WAY) {
-                makes_way.iter().for_each(|it| it.store(true, Ordering::SeqCst));
+                makes_way.iter().for_each(|flag| flag.store(true, Ordering::SeqCst));
             }
             !job.is_ok_and(|job| job.state != JobState::Running)
         };
@@ -262,7 +284,7 @@ impl Job {
             Err(why) => Ending::Failed(format!("{why:#}")),
         });
         // Otherwise it ends with this process.
-        drop(call(&self.mount, request::ReportTransfer { id: self.id, progress, ending }));
+        drop(call(&self.mount, progress.report(self.id, ending)));
         result.map(|_| self.pace.summarise(std::mem::take))
     }
 }

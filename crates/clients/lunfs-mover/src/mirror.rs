@@ -42,7 +42,7 @@ pub fn role_for(kind: RoleKind, source: &Disk, history: &History) -> Role {
 /// Whether a disk has this kind of role, towards the disk with this ID.
 pub fn has_role(history: &History, kind: &RoleKind, peer: &str) -> bool {
     let role = history.role.as_ref().filter(|role| role.kind == *kind);
-    role.and_then(|role| role.peer.as_ref()).is_some_and(|it| it.id == peer)
+    role.and_then(|role| role.peer.as_ref()).is_some_and(|other| other.id == peer)
 }
 
 /// Begins the names of the snapshots that are taken for this target.
@@ -63,7 +63,7 @@ pub fn abort(source: &Disk, to: &Disk, kind: &RoleKind) -> Result<()> {
     // The source may be gone, as after another move.
     let original = || -> Result<Option<History>> {
         let found = source.exists()?.then(|| source.history()).transpose()?;
-        Ok(found.filter(|it| it.id == peer.id))
+        Ok(found.filter(|history| history.id == peer.id))
     };
     let is_ours = peer.path == from || original()?.is_some() || is_blank(&partial, &history)?;
     ensure!(is_ours, "{shown} is not filled from {from} by this command");
@@ -96,7 +96,7 @@ fn is_named_but_unfinished(source: &Disk, to: &Disk, kind: &RoleKind) -> Result<
 
 /// Explains a failure. A transfer that has nothing to resume is aborted.
 pub fn failed(error: anyhow::Error, source: &Disk, to: &Disk, kind: &RoleKind) -> anyhow::Error {
-    let is_empty = to.partial().history().is_ok_and(|it| state_of("", &it).is_empty());
+    let is_empty = to.partial().history().is_ok_and(|history| state_of("", &history).is_empty());
     if is_empty && abort(source, to, kind).is_ok() {
         return error.context("nothing was done");
     }
@@ -125,17 +125,19 @@ impl<'a> Mirror<'a> {
         is_wanted: impl Fn(&Version) -> bool,
         step: TransferStep,
     ) -> Result<()> {
-        let (History { id, versions: mut all, .. }, own) =
-            (self.source.history()?, self.target.disk.history()?);
+        let History { id, versions: mut all, .. } = self.source.history()?;
+        let own = self.target.disk.history()?;
         let peer = own.role.and_then(|role| role.peer).unwrap_or_default();
         ensure!(peer.id == id, "another disk has taken the name {}", self.source.shown());
         // The clocks of hosts may differ.
         all.retain(|version| version != last);
-        let is_wanted = |it: &&Version| !it.name.starts_with(TEMPORARY) && is_wanted(it);
+        let is_wanted =
+            |version: &&Version| !version.name.starts_with(TEMPORARY) && is_wanted(version);
         let wanted: Vec<Version> = all.iter().filter(is_wanted).chain([last]).cloned().collect();
         all.push(last.clone());
         self.target.disk.delete_snapshots(|version| !all.contains(version))?;
-        let (state, mut readers) = (self.target.state()?, Readers::default());
+        let state = self.target.state()?;
+        let mut readers = Readers::default();
         let deltas = plan(&self.target.lineage, &all, &wanted, &state);
         if step == TransferStep::Copying {
             match scrub::ensure_sound(self.source, &wanted) {
@@ -167,7 +169,9 @@ impl<'a> Mirror<'a> {
     /// Deletes its own snapshots of the source, other than `kept`.
     pub fn prune(&self, kept: Option<&Version>) -> Result<()> {
         assert!(self.prefix.starts_with(TEMPORARY), "a transfer deletes no snapshot of a user");
-        self.source.delete_snapshots(|it| it.name.starts_with(&self.prefix) && Some(it) != kept)
+        self.source.delete_snapshots(|version| {
+            version.name.starts_with(&self.prefix) && Some(version) != kept
+        })
     }
 
     fn ensure_same_files(&self, version: &Version) -> Result<()> {
@@ -185,7 +189,8 @@ impl<'a> Mirror<'a> {
         step: TransferStep,
     ) -> Result<()> {
         let job = self.target.job;
-        let (pace, unit) = (&job.pace, if job.options.offload { OFFLOAD_MAX } else { PIECE });
+        let pace = &job.pace;
+        let unit = if job.options.offload { OFFLOAD_MAX } else { PIECE };
         if step == TransferStep::CatchingUp && delta.version.name.starts_with(TEMPORARY) {
             difference.gap = GAP;
         }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_sys::text::hex;
-use lunfs_sys::{kill_on_parent_exit, random_bytes};
+use lunfs_sys::{kill_on_parent_exit, locked, random_bytes};
 
 const CONNECTIONS: usize = 16;
 const START_POLL: Duration = Duration::from_millis(5);
@@ -45,8 +45,13 @@ impl Server {
         let child = kill_on_parent_exit(command).spawn();
         let started =
             child.context("cannot start qemu-nbd (Debian: qemu-utils)").and_then(|child| {
-                let (idle, returned, data) = Default::default();
-                let mut server = Server { child, idle, returned, data, size: 0 };
+                let mut server = Server {
+                    child,
+                    idle: Mutex::default(),
+                    returned: Condvar::new(),
+                    data: Mutex::default(),
+                    size: 0,
+                };
                 server.connect(&socket).map(|()| server)
             });
         drop(std::fs::remove_dir_all(directory));
@@ -77,15 +82,14 @@ impl Server {
 
     /// A connection that has failed is shut down, so that no later request gets its replies.
     fn with<T>(&self, work: impl FnOnce(&mut Connection) -> Result<T>) -> Result<T> {
-        let lock = || self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        let idle = self.returned.wait_while(lock(), |idle| idle.is_empty());
+        let idle = self.returned.wait_while(locked(&self.idle), |idle| idle.is_empty());
         let mut connection =
             idle.unwrap_or_else(PoisonError::into_inner).pop().expect("one is idle");
         let done = work(&mut connection);
         if done.is_err() {
-            drop(connection.0.shutdown(std::net::Shutdown::Both));
+            connection.shut_down();
         }
-        lock().push(connection);
+        locked(&self.idle).push(connection);
         self.returned.notify_one();
         done
     }
@@ -97,7 +101,7 @@ impl Server {
             let (offset, rest) = payload.split_first_chunk().context("a chunk is too short")?;
             let from = usize::try_from(u64::from_be_bytes(*offset).wrapping_sub(at))?;
             let count = if kind == DATA { rest.len() } else { word(rest, 0)? as usize };
-            let part = bytes.get_mut(from..).and_then(|it| it.get_mut(..count));
+            let part = bytes.get_mut(from..).and_then(|tail| tail.get_mut(..count));
             let part = part.context("a chunk is outside the request")?;
             if kind == DATA {
                 part.copy_from_slice(rest);
@@ -107,28 +111,29 @@ impl Server {
             covered += count;
             Ok(())
         };
-        self.with(|it| it.request(0, READ, at..at + len as u64, &mut take))?;
+        self.with(|connection| connection.request(0, READ, at..at + len as u64, &mut take))?;
         ensure!(covered == len, "the server has sent {covered} of {len} bytes");
         Ok(())
     }
 
     /// An offset up to which all from `at` on is zeroes. A hole alone need not be.
     pub fn zeroes_end(&self, at: u64) -> Result<u64> {
-        let known = || self.data.lock().unwrap_or_else(PoisonError::into_inner);
-        if known().contains(&at) {
+        if locked(&self.data).contains(&at) {
             return Ok(at);
         }
         let (asked, mut end) = (at..self.size.min(at + STATUS_MAX), at);
         let mut take = |_, payload: &[u8]| {
             let reach = asked.end.min(at + u64::from(word(payload, 1)?));
             if word(payload, 2)? & ZERO == 0 {
-                *known() = at..reach;
+                *locked(&self.data) = at..reach;
             } else {
                 end = reach;
             }
             Ok(())
         };
-        self.with(|it| it.request(ONLY_FIRST, BLOCK_STATUS, asked.clone(), &mut take))?;
+        self.with(|connection| {
+            connection.request(ONLY_FIRST, BLOCK_STATUS, asked.clone(), &mut take)
+        })?;
         Ok(end)
     }
 }
@@ -160,13 +165,18 @@ impl Connection {
     fn new(mut stream: UnixStream) -> Result<(Connection, u64)> {
         stream.read_exact(&mut [0; 18])?;
         stream.write_all(&3u32.to_be_bytes())?;
-        let (mut connection, context) = (Connection(stream), b"base:allocation");
+        let mut connection = Connection(stream);
+        let context = b"base:allocation";
         connection.option(STRUCTURED_REPLY, &[])?;
         let query = [0, 1, context.len() as u32].map(u32::to_be_bytes).concat();
         connection.option(SET_META_CONTEXT, &[&query[..], context].concat())?;
         let replies = connection.option(GO, &[0; 6])?;
-        let size = replies.iter().find_map(|it| it.strip_prefix(&[0, 0])?.first_chunk());
+        let size = replies.iter().find_map(|reply| reply.strip_prefix(&[0, 0])?.first_chunk());
         Ok((connection, u64::from_be_bytes(*size.context("the server names no size")?)))
+    }
+
+    fn shut_down(&self) {
+        drop(self.0.shutdown(std::net::Shutdown::Both));
     }
 
     /// Returns the payloads that precede the acknowledgement.

@@ -52,9 +52,9 @@ pub fn copy(piece: Piece, from: &Reader, to: &OpenTarget<'_>, job: &Job) -> Resu
         return piece.split(EXTENT).try_for_each(|part| copy(part, from, to, job));
     }
     // Not as zeroed: the array may have written there.
-    piece
-        .split(PIECE)
-        .try_for_each(|part| pipeline::copy(part, |at, it| from.read(at, it), &to.file, false))
+    piece.split(PIECE).try_for_each(|part| {
+        pipeline::copy(part, |at, bytes| from.read(at, bytes), &to.file, false)
+    })
 }
 
 fn by_array(piece: Piece, from: &Reader, to: &OpenTarget<'_>, job: &str) -> Result<bool> {

@@ -20,7 +20,7 @@ use rustix::fs::OFlags;
 pub const HEADER: usize = 64 << 10;
 /// The type of the header extension that names the data file.
 const DATA_FILE: u64 = 0x4441_5441;
-/// The same for the format of the backing file.
+/// The type of the header extension that names the format of the backing file.
 const BACKING_FORMAT: u64 = 0xe279_2aca;
 
 /// The start of a qcow2 image. What lies outside it reads as empty.
@@ -37,7 +37,7 @@ impl Header<'_> {
     }
 
     fn number(&self, at: u64, len: u64) -> u64 {
-        self.bytes(at, len).iter().fold(0, |n, it| n << 8 | u64::from(*it))
+        self.bytes(at, len).iter().fold(0, |n, byte| n << 8 | u64::from(*byte))
     }
 
     fn has_features(&self) -> bool {
@@ -70,7 +70,7 @@ pub fn needed_files(bytes: &[u8]) -> Vec<PathBuf> {
     backing_file(bytes).map(|(name, _)| name).into_iter().chain(data_file).collect()
 }
 
-/// The same for an open file.
+/// The files that an open image needs.
 pub fn needed_by(file: &File) -> Result<Vec<PathBuf>> {
     Ok(needed_files(&header_of(file)?))
 }

@@ -4,11 +4,12 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
+use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, SyncSender, channel, sync_channel};
-use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result};
 use lunfs_format::{BLOCK, is_blank};
+use lunfs_sys::locked;
 use rustix::fs::{FallocateFlags, fallocate};
 
 /// The most data in a piece: one request of FUSE.
@@ -61,7 +62,7 @@ pub fn run<T: Send, R: Send>(
 ) -> Result<()> {
     let (queue, jobs) = channel::<(T, SyncSender<Result<R>>)>();
     let jobs = Mutex::new(jobs);
-    let next = || jobs.lock().unwrap_or_else(PoisonError::into_inner).recv();
+    let next = || locked(&jobs).recv();
     let serve = || {
         while let Ok((item, reply)) = next() {
             drop(reply.send(work(item)));

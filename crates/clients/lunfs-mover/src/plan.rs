@@ -40,7 +40,7 @@ pub struct State {
 impl State {
     /// Whether there is nothing to resume.
     pub fn is_empty(&self) -> bool {
-        self.versions.is_empty() && self.pending.as_ref().is_none_or(|it| it.offset == 0)
+        self.versions.is_empty() && self.pending.as_ref().is_none_or(|pending| pending.offset == 0)
     }
 }
 
@@ -95,12 +95,14 @@ pub struct Delta {
 pub fn plan(lineage: &str, all: &[Version], wanted: &[Version], state: &State) -> Vec<Delta> {
     let ids: Vec<String> = all.iter().map(|version| id_of(lineage, version)).collect();
     let mut has: Vec<bool> = ids.iter().map(|id| state.versions.contains(id)).collect();
-    let place = |id: &String| ids.iter().position(|it| it == id);
-    let wanted: Vec<usize> = wanted.iter().filter_map(|it| place(&id_of(lineage, it))).collect();
+    let index_of = |id: &String| ids.iter().position(|other| other == id);
+    let wanted: Vec<usize> =
+        wanted.iter().filter_map(|version| index_of(&id_of(lineage, version))).collect();
     let resumed = state.pending.as_ref().and_then(|Pending { version, base, offset }| {
-        let at = place(version).filter(|at| !has[*at] && wanted.iter().any(|it| it >= at))?;
+        let at =
+            index_of(version).filter(|at| !has[*at] && wanted.iter().any(|other| other >= at))?;
         let base = match base {
-            Some(base) => Some(place(base).filter(|at| has[*at])?),
+            Some(base) => Some(index_of(base).filter(|at| has[*at])?),
             None => None,
         };
         (*offset > 0).then_some((at, base, *offset))
@@ -109,7 +111,7 @@ pub fn plan(lineage: &str, all: &[Version], wanted: &[Version], state: &State) -
     deltas.iter().for_each(|(at, ..)| has[*at] = true);
     for at in wanted {
         if !has[at] {
-            deltas.push((at, (0..at).rev().chain(at..all.len()).find(|it| has[*it]), 0));
+            deltas.push((at, (0..at).rev().chain(at..all.len()).find(|other| has[*other]), 0));
             has[at] = true;
         }
     }
@@ -130,7 +132,8 @@ mod tests {
     }
 
     fn state(names: &str, pending: Option<(&str, &str, u64)>) -> State {
-        let ids = |names| versions(names).iter().map(|it| id_of("l", it)).collect::<Vec<_>>();
+        let ids =
+            |names| versions(names).iter().map(|version| id_of("l", version)).collect::<Vec<_>>();
         let pending = pending.map(|(version, base, offset)| Pending {
             version: ids(version).remove(0),
             base: ids(base).pop(),

@@ -9,7 +9,7 @@ use std::net::Shutdown;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::reply::{ChangedRun, MappedRun, Page};
@@ -21,6 +21,7 @@ use lunfs_client::disk::{Disk, unique};
 use lunfs_client::failure::{failure_of, is_refused_by};
 use lunfs_format::Altered;
 use lunfs_rules::disk_state::Condition;
+use lunfs_sys::locked;
 use rustix::fs::OFlags;
 
 use crate::overlay;
@@ -60,8 +61,8 @@ impl Hold {
 
     /// Fills a buffer of at most one piece from the snapshot.
     pub fn read(&mut self, at: u64, bytes: &mut [u8]) -> Result<()> {
-        let (stream, mut head) =
-            (self.0.as_mut().context("the daemon is too old")?, [0; Answer::LEN]);
+        let stream = self.0.as_mut().context("the daemon is too old")?;
+        let mut head = [0; Answer::LEN];
         stream.write_all(&Ask { tag: bytes.len() as u64, at: Some(at) }.encode())?;
         stream.read_exact(&mut head).context("no data arrives; `lunfs status` says why")?;
         let Answer { has_failed, len, .. } = Answer::decode(&head);
@@ -89,7 +90,7 @@ pub struct Reader {
     version: Version,
     /// The clone, and its inode number.
     clone: Option<(File, u64)>,
-    /// Those that no thread reads through.
+    /// The holds of the snapshot through which no thread reads.
     holds: Mutex<Vec<Hold>>,
 }
 
@@ -106,7 +107,7 @@ fn open_clone(disk: &Disk, snapshot: &str) -> Result<(Option<(File, u64)>, Hold)
             (_, Err(e)) if failure_of(&e).kind == ErrorKind::NotFound => {}
             (file, unlinked) => {
                 let file = unlinked.and(file)?;
-                return Ok((Some(file.metadata().map(|it| (file, it.ino()))?), hold));
+                return Ok((Some(file.metadata().map(|found| (file, found.ino()))?), hold));
             }
         }
     }
@@ -114,7 +115,7 @@ fn open_clone(disk: &Disk, snapshot: &str) -> Result<(Option<(File, u64)>, Hold)
 }
 
 fn piece(run: Result<ChangedRun>) -> Result<Piece> {
-    run.map(|it| Piece { at: it.offset, len: it.length, has_data: it.data })
+    run.map(|run| Piece { at: run.offset, len: run.length, has_data: run.data })
 }
 
 /// The runs of all pages from an offset on.
@@ -142,12 +143,15 @@ pub(crate) fn mapped<'a>(
     is_wanted: fn(&MappedRun) -> bool,
 ) -> impl Iterator<Item = Result<Piece>> + 'a {
     let page = move |from| {
-        let name = snapshot.map(|it| it.name.clone());
+        let name = snapshot.map(|version| version.name.clone());
         let page = disk.call(request::Map { path: disk.path(), snapshot: name, from })?;
-        snapshot.iter().try_for_each(|it| ensure_same(disk, it)).map(|()| page)
+        snapshot.iter().try_for_each(|version| ensure_same(disk, version)).map(|()| page)
     };
     let runs = paged(from, page).filter(move |run| run.as_ref().map_or(true, is_wanted));
-    joined(runs.map(|run| run.map(|it| Piece { at: it.start, len: it.length, has_data: true })), 0)
+    joined(
+        runs.map(|run| run.map(|run| Piece { at: run.start, len: run.length, has_data: true })),
+        0,
+    )
 }
 
 /// Follows each request by name: another disk or snapshot may have taken that.
@@ -185,17 +189,16 @@ impl Reader {
         if let Some((file, _)) = &self.clone {
             return pipeline::read(file, at, bytes);
         }
-        let idle = || self.holds.lock().unwrap_or_else(PoisonError::into_inner);
         let another = || {
             let hold = Hold::new(&self.disk, &self.version.name, None)?;
             ensure_same(&self.disk, &self.version).map(|()| hold)
         };
-        let hold = idle().pop();
+        let hold = locked(&self.holds).pop();
         let mut hold = hold.map_or_else(another, Ok)?;
         for (at, part) in (at..).step_by(PIECE as usize).zip(bytes.chunks_mut(PIECE as usize)) {
             hold.read(at, part).with_context(|| format!("cannot read at offset {at}"))?;
         }
-        idle().push(hold);
+        locked(&self.holds).push(hold);
         Ok(())
     }
 
@@ -231,11 +234,12 @@ impl Reader {
 
     /// Whether a repair or a mend may have changed it.
     fn is_altered(&self) -> Result<bool> {
-        let covers = |it: Altered| self.version.created <= (it.until.seconds, it.until.nanos);
+        let covers =
+            |altered: Altered| self.version.created <= (altered.until.seconds, altered.until.nanos);
         Ok(self
             .disk
             .xattr(Altered::NAME)?
-            .is_some_and(|it| Altered::decode(&it).is_none_or(covers)))
+            .is_some_and(|value| Altered::decode(&value).is_none_or(covers)))
     }
 
     /// Like `changes`, but compares with `base` as it is now.
@@ -261,7 +265,10 @@ impl Reader {
         let (since, snapshot) = (base.version.name.clone(), Some(self.version.name.clone()));
         let (since_path, path) = (self.disk.path(), self.disk.path());
         let page = self.disk.call(request::Changes { since_path, since, path, snapshot, from })?;
-        [self, base].iter().try_for_each(|it| ensure_same(&it.disk, &it.version)).map(|()| page)
+        [self, base]
+            .iter()
+            .try_for_each(|reader| ensure_same(&reader.disk, &reader.version))
+            .map(|()| page)
     }
 }
 
@@ -311,12 +318,9 @@ impl Readers {
                 None => (version.clone(), Reader::open(disk, version)?),
             });
         }
-        Ok(Difference {
-            new: &self.0[0].1,
-            base: self.0.get(1).map(|it| &it.1),
-            offset: delta.offset,
-            gap: 0,
-        })
+        let mut readers = self.0.iter().map(|(_, reader)| reader);
+        let new = readers.next().expect("a delta has a version");
+        Ok(Difference { new, base: readers.next(), offset: delta.offset, gap: 0 })
     }
 }
 
@@ -331,7 +335,10 @@ impl Difference<'_> {
     /// The pieces, in ascending order.
     pub fn pieces(&self, unit: u64) -> impl Iterator<Item = Result<Piece>> {
         joined(self.new.changes(self.base, self.offset), self.gap).flat_map(move |range| {
-            let (range, error) = range.map_or_else(|e| (None, Some(Err(e))), |it| (Some(it), None));
+            let (range, error) = match range {
+                Ok(range) => (Some(range), None),
+                Err(error) => (None, Some(Err(error))),
+            };
             range.into_iter().flat_map(move |range| range.split(unit)).map(Ok).chain(error)
         })
     }

@@ -56,7 +56,8 @@ fn ensure_replica(disk: &Disk) -> Result<()> {
 pub fn receive(order: &ReceiveRequest<'_>, from: impl Read, options: &Options) -> Result<Summary> {
     let ReceiveRequest { to, promotes, has_new_source } = *order;
     let mut stream = Reader::new(from)?;
-    let (first, is_new) = (stream.begin()?, !to.exists()?);
+    let first = stream.begin()?;
+    let is_new = !to.exists()?;
     let disk = if is_new { to.partial() } else { to.clone() };
     let first = first.context("the stream is empty")?;
     if !disk.exists()? && (first.base.is_some() || first.offset > 0) {
@@ -130,9 +131,10 @@ fn locked_replica<'a>(disk: &Disk, job: &'a Job) -> Result<Target<'a>> {
 fn change_lineage(target: &mut Target<'_>, lineage: &str) -> Result<()> {
     target.disk.ensure_new_daemon()?;
     let history = target.disk.history()?;
-    let current = current_of(&target.lineage, &history).map(|it| id_of(lineage, it));
+    let current = current_of(&target.lineage, &history).map(|version| id_of(lineage, version));
     // `disk fill --give-up` changes the contents of snapshots, and with them only the lineage.
-    let inherited = history.versions.iter().map(|it| id_of(lineage, it)[..10].into()).collect();
+    let inherited =
+        history.versions.iter().map(|version| id_of(lineage, version)[..10].into()).collect();
     // First, so that a part of the old source's version is never resumed. After a crash in
     // between, a promotion must name its snapshot.
     target.set_role(&Role {
@@ -149,9 +151,9 @@ fn change_lineage(target: &mut Target<'_>, lineage: &str) -> Result<()> {
 fn delete_earlier_states(target: &Target<'_>) -> Result<()> {
     let history = target.disk.history()?;
     let current = current_of(&target.lineage, &history).context("it has no snapshot")?;
-    target
-        .disk
-        .delete_snapshots(|it| it.name.starts_with(TEMPORARY) && it.created < current.created)
+    target.disk.delete_snapshots(|version| {
+        version.name.starts_with(TEMPORARY) && version.created < current.created
+    })
 }
 
 /// The snapshot that stands for a replica, unless that is in doubt.
@@ -176,9 +178,11 @@ fn last_received(disk: &Disk) -> Result<Version> {
 
 /// An old snapshot may have been sent late, or by a name that was meant for a new one.
 fn ensure_newest(disk: &Disk, name: &str) -> Result<()> {
-    let is_users = |it: &&Version| !it.name.starts_with(DEMOTED) && !it.name.starts_with(TEMPORARY);
+    let is_users = |version: &&Version| {
+        !version.name.starts_with(DEMOTED) && !version.name.starts_with(TEMPORARY)
+    };
     let (versions, shown) = (disk.history()?.versions, disk.shown());
-    match versions.iter().skip_while(|it| it.name != name).skip(1).find(is_users) {
+    match versions.iter().skip_while(|version| version.name != name).skip(1).find(is_users) {
         Some(Version { name: newer, .. }) => bail!(
             "{shown} has received {name} last, but also has the newer {newer}: send a new one, or \
              choose with `lunfs disk promote {shown}@NAME`"
@@ -188,7 +192,8 @@ fn ensure_newest(disk: &Disk, name: &str) -> Result<()> {
 }
 
 fn apply(target: &mut Target<'_>, begin: Begin, stream: &mut Reader<impl Read>) -> Result<()> {
-    let (Begin { lineage, version, base, offset, space, .. }, pace) = (begin, &target.job.pace);
+    let Begin { lineage, version, base, offset, space, .. } = begin;
+    let pace = &target.job.pace;
     ensure!(
         lineage == target.lineage,
         "the stream is of another disk. If that has replaced the original, send all of it to \
@@ -231,7 +236,7 @@ fn take_traits(
     // Users have other numbers on some sites, so an owner that was set here stays.
     let now = traits::of(disk, Scope::Other)?.access;
     let is_untouched =
-        role.traits.as_ref().map_or(matches!(now, (0, _, 0o600)), |it| it.access == now);
+        role.traits.as_ref().map_or(matches!(now, (0, _, 0o600)), |last| last.access == now);
     if is_untouched || now == new.access {
         traits::set_access(&new, disk, Scope::Other)?;
     }
@@ -252,7 +257,9 @@ pub fn promote(disk: &Disk, snapshot: Option<&str>, force: bool) -> Result<Optio
         }
         RoleKind::Moved if force && snapshot.is_none() => {
             disk.set_role(None, None)?;
-            return disk.delete_snapshots(|it| it.name.starts_with(TEMPORARY)).map(|()| None);
+            return disk
+                .delete_snapshots(|version| version.name.starts_with(TEMPORARY))
+                .map(|()| None);
         }
         _ => disk.check(Operation::Receive)?,
     }
@@ -279,7 +286,7 @@ pub fn promote(disk: &Disk, snapshot: Option<&str>, force: bool) -> Result<Optio
             take_version(&mut target, version)?;
         }
         disk.set_role(None, None)?;
-        disk.delete_snapshots(|it| it.name.starts_with(TEMPORARY))
+        disk.delete_snapshots(|version| version.name.starts_with(TEMPORARY))
     };
     let done = promote();
     job.end(done, format!("{shown} is promoted")).map(|_| promoted)
@@ -295,21 +302,22 @@ fn take_version(target: &mut Target<'_>, version: &Version) -> Result<()> {
 /// Makes an unused disk a replica. Returns the snapshot that has its last state.
 pub fn demote(disk: &Disk) -> Result<Version> {
     disk.check(Operation::Demote)?;
-    let (history, lineage) = (disk.history()?, disk.ensure_lineage()?);
+    let history = disk.history()?;
+    let lineage = disk.ensure_lineage()?;
     let demote = |version: &Version| {
         let current = Some(id_of(&lineage, version));
         let role = Role { kind: RoleKind::Replica, current, ..Role::default() };
         disk.set_role(Some(&role), Some(&version.name)).map(|()| version.clone())
     };
     // Any other snapshot may soon be pruned.
-    let last = history.versions.last().filter(|it| it.name.starts_with(DEMOTED));
+    let last = history.versions.last().filter(|last| last.name.starts_with(DEMOTED));
     if let Some(Ok(version)) = last.map(demote) {
         return Ok(version);
     }
     let version = disk.snapshot(DEMOTED)?;
     demote(&version).inspect_err(|error| {
         if is_reply(error, &ErrorKind::Busy) {
-            drop(disk.delete_snapshots(|it| *it == version));
+            drop(disk.delete_snapshots(|other| *other == version));
         }
     })
 }

@@ -12,7 +12,7 @@ mod link;
 mod rounds;
 
 use std::fs;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -24,6 +24,7 @@ use lunfs_client::failure::{is_refused_by, is_reply, refused};
 use lunfs_format::xattr::PREDECESSOR_XATTR;
 use lunfs_rules::disk_state::{Condition, Operation};
 use lunfs_rules::relocation::{MoveStep, Outcome};
+use lunfs_sys::locked;
 use lunfs_sys::text::decode;
 
 use self::finish::Finish;
@@ -99,7 +100,8 @@ pub fn relocate(order: &MoveRequest<'_>, options: &Options) -> Result<Summary> {
     if !options.is_forced {
         overlay::ensure_no_overlay(source, &[])?;
     }
-    let (lineage, partial) = (source.ensure_lineage()?, to.partial());
+    let lineage = source.ensure_lineage()?;
+    let partial = to.partial();
     let role = role_for(RoleKind::Incoming, source, &history);
     archived::create_target(source, &partial, &lineage, &role)?;
     target::create(&partial, &lineage, &role)?;
@@ -151,7 +153,7 @@ pub fn unfinished(disk: Disk) -> Result<Option<[Disk; 2]>> {
 /// The usual remedy of these refusals is to stop the VM.
 fn advise(error: anyhow::Error) -> anyhow::Error {
     let of_vms = [Condition::VmWrites, Condition::VmOpen, Condition::ExportedElsewhere];
-    match of_vms.into_iter().any(|it| is_refused_by(&error, it)) {
+    match of_vms.into_iter().any(|condition| is_refused_by(&error, condition)) {
         true => {
             error.context("a VM can keep running if it has an export, and its machine runs this")
         }
@@ -187,8 +189,9 @@ fn commit_replica(mirror: &mut Mirror<'_>, to: &Disk) -> Result<()> {
         let last = current.or(history.versions.last()).context("the replica has no snapshot")?;
         mirror.reach(last, |_| true, transfer::TransferStep::Copying)?;
         let role = prepare_commit(mirror, to)?;
-        let current = current.map(|it| id_of(&lineage, it));
-        let before = history.role.clone().map(|it| Box::new(Role { current, pending: None, ..it }));
+        let current = current.map(|version| id_of(&lineage, version));
+        let before =
+            history.role.clone().map(|role| Box::new(Role { current, pending: None, ..role }));
         let role = Role { before, ..role };
         archived::disown_source(source, &mirror.target.disk)?;
         // The snapshots of the target are durable: after a crash from here on, it has everything.
@@ -221,11 +224,12 @@ fn outlast_job(partial: &Disk, source: &str) -> Result<()> {
 
 /// Executes the steps. Returns the longest time that guests have waited.
 fn run(first: MoveStep, mut execute: impl FnMut(MoveStep) -> Result<Outcome>) -> Result<Duration> {
-    let (mut next, mut pause, mut longest) = (Some(first), None, Duration::ZERO);
+    let mut next = Some(first);
+    let mut pause = None;
+    let mut longest = Duration::ZERO;
     while let Some(step) = next {
         if step.is_in_pause() {
-            let lock = || SWITCHING.lock().unwrap_or_else(PoisonError::into_inner);
-            pause.get_or_insert_with(|| (lock(), Instant::now()));
+            pause.get_or_insert_with(|| (locked(&SWITCHING), Instant::now()));
         } else if let Some((_switching, began)) = pause.take() {
             longest = longest.max(began.elapsed());
         }
@@ -235,11 +239,12 @@ fn run(first: MoveStep, mut execute: impl FnMut(MoveStep) -> Result<Outcome>) ->
 }
 
 fn move_live(mirror: &mut Mirror<'_>, order: &MoveRequest<'_>) -> Result<()> {
-    let (job, mut finish) = (mirror.target.job, Finish::new(order, mirror.was_allocated));
+    let job = mirror.target.job;
+    let mut finish = Finish::new(order, mirror.was_allocated);
     let mut rounds = Rounds::new(mirror, order);
     let execute = |step| rounds.execute(step).unwrap_or_else(|| finish.execute(step));
     let pause = run(MoveStep::first(false), execute)?;
-    job.pace.summarise(|it| it.pause = finish.had_exports().then_some(pause));
+    job.pace.summarise(|summary| summary.pause = finish.had_exports().then_some(pause));
     job.warn(finish.warning());
     Ok(())
 }

@@ -13,9 +13,11 @@ use rustix::fs::StatVfs;
 
 use crate::pipeline::Piece;
 
-/// The part of a volume that stays available to its users, in percent and at most in bytes.
-const MARGIN: (u64, u64) = (3, 64 << 30);
-/// The most bytes between two looks at the free space.
+/// The part of a volume that stays available to its users.
+const MARGIN_PERCENT: u64 = 3;
+/// The largest margin in bytes.
+const MARGIN_MAX: u64 = 64 << 30;
+/// The most bytes between two checks of the free space.
 const BUDGET_MAX: u64 = 1 << 30;
 
 /// The space that a transfer may take.
@@ -23,7 +25,7 @@ pub struct Room {
     disk: Disk,
     /// The volume allocates in multiples of this.
     pub unit: u64,
-    /// Bytes that may be written before the next look. Each write holds it for reading.
+    /// Bytes that may be written before the next check. Each write holds it for reading.
     budget: RwLock<AtomicU64>,
 }
 
@@ -42,10 +44,10 @@ pub fn space_of(pieces: impl Iterator<Item = Result<Piece>>, unit: u64) -> Resul
 }
 
 impl Room {
-    /// That of the volume of a name.
+    /// The space on the volume of a disk, which need not exist yet.
     pub fn of(disk: &Disk) -> Result<Room> {
         let features = disk.call(request::Info)?.properties.features.unwrap_or_default();
-        let may_split = features.iter().any(|it| it == "subextents");
+        let may_split = features.iter().any(|feature| feature == "subextents");
         let blocks = if may_split && disk.has_new_daemon()? { 1 } else { EXTENT_BLOCKS };
         let unit = u64::from(blocks) * BLOCK as u64;
         Ok(Room { disk: disk.clone(), unit, budget: RwLock::default() })
@@ -54,8 +56,8 @@ impl Room {
     /// Returns the bytes that may be taken, or fails if they are fewer than these.
     pub fn ensure(&self, bytes: u64) -> Result<u64> {
         let volume = self.disk.space()?;
-        let margin = (volume.f_blocks / 100 * MARGIN.0 * volume.f_frsize).min(MARGIN.1);
-        let spare = |it: StatVfs| (it.f_bavail * it.f_frsize).saturating_sub(margin);
+        let margin = (volume.f_blocks / 100 * MARGIN_PERCENT * volume.f_frsize).min(MARGIN_MAX);
+        let spare = |space: StatVfs| (space.f_bavail * space.f_frsize).saturating_sub(margin);
         let spare = match spare(volume) {
             enough if bytes <= enough => enough,
             _ => spare(self.disk.space_for(bytes.saturating_add(margin))?),

@@ -29,7 +29,7 @@ pub struct SendRequest<'a> {
     pub snapshot: Option<&'a str>,
     /// The receiver has this snapshot.
     pub since: Option<&'a str>,
-    /// It has these versions.
+    /// The receiver has these versions.
     pub state: State,
     /// Also the snapshots between the last one that the receiver has and this one.
     pub with_snapshots: bool,
@@ -54,24 +54,25 @@ pub fn send(order: &SendRequest<'_>, to: impl Write, options: &Options) -> Resul
 fn with_current_state(source: &Disk, work: impl FnOnce(Version) -> Result<()>) -> Result<()> {
     let prefix = format!("{TEMPORARY}{CURRENT}");
     // A daemon's crash has left these, unless another command holds them.
-    drop(source.delete_snapshots(|it| it.name.starts_with(&prefix)));
+    drop(source.delete_snapshots(|version| version.name.starts_with(&prefix)));
     let name = unique(&prefix);
     let hold = Hold::new(source, &name, Some(Scratch::Snapshot))?;
     let done = source.snapshot_as(&name).and_then(work);
     hold.discard();
-    done.and(source.delete_snapshots(|it| it.name == name))
+    done.and(source.delete_snapshots(|version| version.name == name))
 }
 
 fn deltas(order: &SendRequest<'_>, lineage: &str, last: &Version) -> Result<Vec<Delta>> {
     let (mut state, mut all) = (order.state.clone(), order.source.history()?.versions);
     let since = order.since.map(|name| order.source.version(name)).transpose()?;
-    state.versions.extend(since.map(|it| id_of(lineage, &it)));
+    state.versions.extend(since.map(|version| id_of(lineage, &version)));
     // The current state is last, whatever the clocks of hosts say.
-    all.retain(|it| !it.name.starts_with(TEMPORARY));
+    all.retain(|version| !version.name.starts_with(TEMPORARY));
     all.extend((!all.contains(last)).then(|| last.clone()));
-    let earlier = all.iter().rev().skip_while(|it| *it != last).skip(1);
-    let is_wanted =
-        |it: &&Version| order.with_snapshots && !state.versions.contains(&id_of(lineage, it));
+    let earlier = all.iter().rev().skip_while(|version| *version != last).skip(1);
+    let is_wanted = |version: &&Version| {
+        order.with_snapshots && !state.versions.contains(&id_of(lineage, version))
+    };
     let mut wanted: Vec<Version> =
         [last].into_iter().chain(earlier.take_while(is_wanted)).cloned().collect();
     wanted.reverse();
@@ -89,27 +90,31 @@ fn write(
     stream: Result<Writer<impl Write>>,
     job: &Job,
 ) -> Result<()> {
-    let (source, pace, mut stream, mut readers) =
-        (order.source, &job.pace, stream?, Readers::default());
+    let (source, pace) = (order.source, &job.pace);
+    let mut stream = stream?;
+    let mut readers = Readers::default();
     let held = Reader::open(source, last)?;
     let needs = |name: PathBuf| {
         format!("the stream lacks {}, the backing or data file of this image", name.display())
     };
     job.warn(held.needed_files()?.pop().map(needs));
-    let (lineage, serial, is_raw) = (source.ensure_lineage()?, source.serial()?, source.is_raw()?);
+    let lineage = source.ensure_lineage()?;
+    let (serial, is_raw) = (source.serial()?, source.is_raw()?);
     reader::sweep(source);
-    let (deltas, traits) = (deltas(order, &lineage, last)?, traits::of(source, Scope::Other)?);
-    let versions = Vec::from_iter(deltas.iter().map(|it| it.version.clone()));
+    let deltas = deltas(order, &lineage, last)?;
+    let traits = traits::of(source, Scope::Other)?;
+    let versions = Vec::from_iter(deltas.iter().map(|delta| delta.version.clone()));
     job.warn(scrub::ensure_sound(source, &versions).err().map(|why| format!("{why:#}")));
     // Much of an eager disk is zeroes, which take no space in a replica.
     let mut space =
         if traits.is_thick { 0 } else { readers.space(source, &deltas, BLOCK as u64)? };
     for delta in deltas {
         let modified = traits.modified.min(delta.version.created);
-        let (traits, space) =
-            (Some(Traits { modified, ..traits.clone() }), std::mem::take(&mut space));
+        let traits = Some(Traits { modified, ..traits.clone() });
+        let space = std::mem::take(&mut space);
         let Delta { version, base, offset } = delta.clone();
-        let (lineage, serial, is_zeroed) = (lineage.clone(), serial.clone(), base.is_none());
+        let (lineage, serial) = (lineage.clone(), serial.clone());
+        let is_zeroed = base.is_none();
         // First, so that the receiver prepares meanwhile.
         stream.begin(&Begin { lineage, version, base, offset, serial, is_raw, traits, space })?;
         let difference = readers.open(source, &delta)?;
@@ -125,7 +130,8 @@ fn write(
                 false => Some(Change::new(piece, bytes)),
             })
         };
-        let write = |change: Option<Change>| change.iter().try_for_each(|it| stream.change(it));
+        let write =
+            |change: Option<Change>| change.iter().try_for_each(|change| stream.change(change));
         pipeline::run(difference.pieces(PIECE), read, write)?;
         stream.commit()?;
     }

@@ -8,6 +8,7 @@
 //! only what the writer wrote, in that order.
 
 use std::io::{ErrorKind, Read, Write};
+use std::ops::Range;
 
 use anyhow::{Context, Result, bail, ensure};
 use crc32c::crc32c;
@@ -41,7 +42,7 @@ pub struct Begin {
     pub serial: String,
     /// The disk holds a guest's bytes, whatever they resemble.
     pub is_raw: bool,
-    /// Those of its disk; 0.4.0 sends none.
+    /// The traits of its disk; 0.4.0 sends none.
     #[serde(default)]
     pub traits: Option<Traits>,
     /// With the first version: the most space that all of them take, or 0 if that is unknown.
@@ -74,9 +75,14 @@ impl Change {
     }
 }
 
-/// The number of the next frame, and the checksum of the last header.
+/// What ties a frame to its predecessor.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Link(u32, u32);
+struct Link {
+    /// The number of the next frame.
+    number: u32,
+    /// The checksum of the last header.
+    previous: u32,
+}
 
 /// Writes a stream.
 pub struct Writer<W> {
@@ -121,11 +127,11 @@ impl<W: Write> Writer<W> {
     }
 
     fn frame(&mut self, kind: u32, Change { piece, bytes, checksum }: &Change) -> Result<()> {
-        let Link(number, previous) = self.link;
+        let Link { number, previous } = self.link;
         let mut header = [number, previous, kind, *checksum].map(u32::to_le_bytes).concat();
         header.extend([piece.at, piece.len].into_iter().flat_map(u64::to_le_bytes));
-        self.link = Link(number.wrapping_add(1), crc32c(&header));
-        header.extend(self.link.1.to_le_bytes());
+        self.link = Link { number: number.wrapping_add(1), previous: crc32c(&header) };
+        header.extend(self.link.previous.to_le_bytes());
         let written = self.to.write_all(&header).and_then(|()| self.to.write_all(bytes));
         written.context("cannot write the stream")
     }
@@ -138,13 +144,13 @@ pub struct Reader<R> {
     /// Bytes of the stream so far.
     position: u64,
     /// The part of the version that may still change.
-    rest: (u64, u64),
+    rest: Range<u64>,
 }
 
 impl<R: Read> Reader<R> {
     /// Checks the signature.
     pub fn new(from: R) -> Result<Reader<R>> {
-        let mut reader = Reader { from, link: Link::default(), position: 0, rest: (0, 0) };
+        let mut reader = Reader { from, link: Link::default(), position: 0, rest: 0..0 };
         let signature = reader.bytes(SIGNATURE.len() as u64)?;
         ensure!(signature[..7] == SIGNATURE[..7], "the input is no stream of `lunfs send`");
         ensure!(signature == SIGNATURE, "the stream is damaged, or needs a later version of lunfs");
@@ -163,7 +169,7 @@ impl<R: Read> Reader<R> {
         let Version { size, created: (_, nanos), .. } = begin.version;
         let is_valid = size <= SIZE_MAX && begin.offset <= size && nanos < 1_000_000_000;
         ensure!(is_valid, "the stream is invalid: a snapshot has an impossible size or time");
-        self.rest = (begin.offset, size);
+        self.rest = begin.offset..size;
         Ok(Some(begin))
     }
 
@@ -174,10 +180,12 @@ impl<R: Read> Reader<R> {
             (COMMIT, _) => return Ok(None),
             _ => bail!("the stream is invalid: a snapshot is open at byte {}", self.position),
         };
-        let (Piece { at, len, .. }, (from, size)) = (change.piece, self.rest);
-        let is_inside = at >= from && len > 0 && at.checked_add(len).is_some_and(|end| end <= size);
+        let Piece { at, len, .. } = change.piece;
+        let is_inside = at >= self.rest.start
+            && len > 0
+            && at.checked_add(len).is_some_and(|end| end <= self.rest.end);
         ensure!(is_inside, "the stream is invalid: {len} bytes at offset {at} are out of place");
-        self.rest.0 = at + len;
+        self.rest.start = at + len;
         Ok(Some(change))
     }
 
@@ -190,10 +198,10 @@ impl<R: Read> Reader<R> {
             "the stream is damaged at byte {position}"
         );
         ensure!(
-            Link(word(0), word(1)) == self.link,
+            self.link == Link { number: word(0), previous: word(1) },
             "the stream is out of order at byte {position}: a part is missing, repeated or foreign"
         );
-        self.link = Link(word(0).wrapping_add(1), word(8));
+        self.link = Link { number: word(0).wrapping_add(1), previous: word(8) };
         let piece = Piece { at: long(2), len: long(3), has_data: matches!(word(2), BEGIN | DATA) };
         ensure!(
             piece.data() <= PIECE,

@@ -5,7 +5,7 @@ use std::io::{self, Read as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::sync::mpsc::channel;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result, ensure};
 use lunfs_api::request;
@@ -14,6 +14,7 @@ use lunfs_client::control;
 use lunfs_client::disk::call;
 use lunfs_format::is_blank;
 use lunfs_rules::limits::PIECE;
+use lunfs_sys::locked;
 
 use crate::job::Pace;
 
@@ -61,7 +62,7 @@ impl Daemon {
         );
         let (head, bytes) = outcome.unwrap_or(failure);
         let head = Answer { tag, len: bytes.len() as u64, ..head }.encode();
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = locked(&self.writing);
         // If the daemon has gone, so has the next request.
         drop([&head, bytes].iter().try_for_each(|part| (&self.socket).write_all(part)));
     }
@@ -80,7 +81,7 @@ impl Daemon {
         let _follower = pace.follow(Vec::from_iter(control::mount_at(point)?), |_| true);
         let (queue, asks) = channel();
         let asks = Mutex::new(asks);
-        let next = || asks.lock().unwrap_or_else(PoisonError::into_inner).recv();
+        let next = || locked(&asks).recv();
         let work = || {
             let mut buffer = Vec::new();
             while let Ok(Ask { tag, at }) = next() {

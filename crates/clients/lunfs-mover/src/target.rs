@@ -45,7 +45,7 @@ pub fn create(disk: &Disk, lineage: &str, role: &Role) -> Result<()> {
         _ => {}
     }
     let peer = disk.history()?.role.and_then(|role| role.peer);
-    let from = peer.map(|it| format!(", from {}", it.path)).unwrap_or_default();
+    let from = peer.map(|peer| format!(", from {}", peer.path)).unwrap_or_default();
     bail!("{shown} belongs to other work{from}: finish that, or `lunfs disk delete {shown}`")
 }
 
@@ -59,8 +59,9 @@ pub(crate) fn is_blank(disk: &Disk, history: &History) -> Result<bool> {
 /// What a disk has of a lineage.
 pub fn state_of(lineage: &str, history: &History) -> State {
     let Role { pending, inherited, .. } = history.role.clone().unwrap_or_default();
-    let mut versions: Vec<_> = history.versions.iter().map(|it| id_of(lineage, it)).collect();
-    let pending = pending.filter(|it| !versions.contains(&it.version));
+    let mut versions: Vec<_> =
+        history.versions.iter().map(|version| id_of(lineage, version)).collect();
+    let pending = pending.filter(|pending| !versions.contains(&pending.version));
     versions.retain(|id| !inherited.iter().any(|start| id.starts_with(start)));
     State { pending, versions }
 }
@@ -68,8 +69,11 @@ pub fn state_of(lineage: &str, history: &History) -> State {
 /// The version that a disk with a role has completed last.
 pub fn current_of<'a>(lineage: &str, history: &'a History) -> Option<&'a Version> {
     let role = history.role.as_ref()?;
-    let find = |id: &String| history.versions.iter().find(|it| id_of(lineage, it) == *id);
-    role.pending.as_ref().and_then(|it| find(&it.version)).or_else(|| find(role.current.as_ref()?))
+    let find = |id: &String| history.versions.iter().find(|version| id_of(lineage, version) == *id);
+    role.pending
+        .as_ref()
+        .and_then(|pending| find(&pending.version))
+        .or_else(|| find(role.current.as_ref()?))
 }
 
 /// A locked disk.
@@ -158,26 +162,27 @@ impl<'a> Target<'a> {
 
     /// Returns the role, and the inode number.
     fn prepare(&mut self, Delta { version, base, offset }: &Delta) -> Result<(Role, u64)> {
-        let (history, shown, equals) =
-            (self.disk.history()?, self.disk.shown(), self.equals.take());
+        let history = self.disk.history()?;
+        let shown = self.disk.shown();
+        let equals = self.equals.take();
         let mut role =
             history.role.clone().with_context(|| format!("{shown} has been promoted"))?;
         let own = state_of(&self.lineage, &history).versions;
         if let Some(Version { name, .. }) =
-            base.as_ref().filter(|it| !own.contains(&id_of(&self.lineage, it)))
+            base.as_ref().filter(|base| !own.contains(&id_of(&self.lineage, base)))
         {
             bail!("{shown} lacks the snapshot {name:?}, on which this one builds");
         }
         let name = &version.name;
         ensure!(
-            history.versions.iter().all(|it| it.name != *name),
+            history.versions.iter().all(|other| other.name != *name),
             "{shown} has another snapshot {name:?}: delete that first, if need be with --force"
         );
         let id = |version| id_of(&self.lineage, version);
         let begun = Pending { version: id(version), base: base.as_ref().map(id), offset: 0 };
         if *offset > 0 {
-            let has = role.pending.clone().filter(|it| it.offset >= *offset);
-            let fits = has.is_some_and(|it| Pending { offset: 0, ..it } == begun);
+            let has = role.pending.clone().filter(|pending| pending.offset >= *offset);
+            let fits = has.is_some_and(|pending| Pending { offset: 0, ..pending } == begun);
             ensure!(fits, "{shown} lacks the first part of the snapshot {name:?}");
             return Ok((role, history.inode));
         }
@@ -186,9 +191,11 @@ impl<'a> Target<'a> {
         role.inherited.retain(|start| !id(version).starts_with(start));
         // Before the reset: after a crash in between, no part of another version counts as there.
         self.set_role(&role)?;
-        if equals.is_none_or(|it| Some(&it) != base.as_ref() || it.size != version.size) {
+        if equals
+            .is_none_or(|current| Some(&current) != base.as_ref() || current.size != version.size)
+        {
             self.change(TargetChange::Reset {
-                base: base.clone().map(|it| it.name),
+                base: base.clone().map(|base| base.name),
                 size: version.size,
             })?;
         }
@@ -207,7 +214,7 @@ impl<'a> Target<'a> {
             is_complete: false,
             ..role
         };
-        // Before the reset, as in `prepare`.
+        // Before the reset: after a crash in between, no part of another version counts as there.
         self.set_role(&role)?;
         self.change(TargetChange::Reset { base: Some(version.name.clone()), size: version.size })?;
         self.equals = Some(version.clone());
@@ -252,7 +259,8 @@ impl Progress<'_> {
     fn record(&mut self) -> Result<()> {
         // Taken, since a failed sync may report its error only once.
         let offset = std::mem::take(&mut self.offset);
-        if let Some(pending) = self.role.pending.as_mut().filter(|it| it.offset < offset) {
+        if let Some(pending) = self.role.pending.as_mut().filter(|pending| pending.offset < offset)
+        {
             // Before the role: after a crash in between, this part is written again.
             self.of
                 .file

@@ -23,7 +23,7 @@ const JOB_POLL: Duration = Duration::from_millis(20);
 pub enum Scope {
     /// All: the disk only changes its place.
     Same,
-    /// Not those that give privileges, or with which libvirt and SELinux track one file.
+    /// None that give privileges, or with which libvirt and SELinux track one file.
     Other,
 }
 
@@ -33,15 +33,12 @@ impl Scope {
     }
 }
 
-/// Those of a disk. A replica has those that it will be promoted with.
+/// The traits of a disk. A replica has those that it will be promoted with.
 pub fn of(disk: &Disk, scope: Scope) -> Result<Traits> {
-    let (found, mut attributes, mut bytes) = (disk.handle()?.metadata()?, Vec::new(), 0);
-    for name in disk
-        .xattr_names()?
-        .into_iter()
-        .chain([IMPORTED_XATTR.into()])
-        .filter(|name| scope.includes(name))
-    {
+    let found = disk.handle()?.metadata()?;
+    let names = disk.xattr_names()?.into_iter().chain([IMPORTED_XATTR.into()]);
+    let (mut attributes, mut bytes) = (Vec::new(), 0);
+    for name in names.filter(|name| scope.includes(name)) {
         let Some(value) = disk.xattr(&name)? else { continue };
         bytes += name.len() + value.len();
         attributes
@@ -62,7 +59,7 @@ pub fn of(disk: &Disk, scope: Scope) -> Result<Traits> {
     })
 }
 
-/// Gives them to a disk. A thick one gets its space from [`allocate`].
+/// Gives a disk these traits. A thick one gets its space from [`allocate`].
 pub fn apply(traits: &Traits, to: &Disk, scope: Scope) -> Result<()> {
     set_access(traits, to, scope)?;
     set_flag(to, SHARED_XATTR, traits.is_shared)?;
@@ -76,13 +73,14 @@ pub fn set_access(
     to: &Disk,
     scope: Scope,
 ) -> Result<()> {
-    let (file, mode) = (to.handle()?, if scope == Scope::Same { *mode } else { mode & 0o777 });
+    let file = to.handle()?;
+    let mode = if scope == Scope::Same { *mode } else { mode & 0o777 };
     std::os::unix::fs::chown(&file, Some(*uid), Some(*gid))
         .and_then(|()| fs::set_permissions(&file, Permissions::from_mode(mode)))
         .with_context(|| format!("cannot set the owner of {}", to.shown()))?;
     // An ACL that the new directory has passed on stays with another disk.
     for name in
-        to.xattr_names()?.iter().filter(|it| scope == Scope::Same || it.starts_with(b"user."))
+        to.xattr_names()?.iter().filter(|name| scope == Scope::Same || name.starts_with(b"user."))
     {
         if attributes.iter().all(|(kept, _)| kept != name) {
             to.set_xattr(name, None)?;

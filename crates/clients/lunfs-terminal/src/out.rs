@@ -90,7 +90,10 @@ pub fn json(value: impl Serialize) {
 
 /// With `--json`, prints the last line of stderr. Released scripts expect nothing on stdout.
 pub fn json_failure(Failure { kind, condition, message }: &Failure) {
-    if std::env::args_os().take_while(|it| it != "--").any(|it| it == "--json") {
+    if std::env::args_os()
+        .take_while(|argument| argument != "--")
+        .any(|argument| argument == "--json")
+    {
         let line = json!({ "error": printable(message), "kind": kind, "condition": condition });
         drop(writeln!(std::io::stderr(), "{line}"));
     }
@@ -130,7 +133,7 @@ fn with_bytes(value: Value) -> Value {
 /// The bytes of a name, or of each name in a list, if any of them is not UTF-8.
 fn in_base64(value: &Value) -> Option<Value> {
     let is_lossy = |name: &Value| name.as_str().and_then(not_utf8).is_some();
-    let encode = |name: &Value| name.as_str().map(|it| STANDARD.encode(decode(it).as_bytes()));
+    let encode = |name: &Value| name.as_str().map(|text| STANDARD.encode(decode(text).as_bytes()));
     match value {
         Value::Array(all) => all.iter().any(is_lossy).then(|| all.iter().map(encode).collect()),
         name => is_lossy(name).then(|| encode(name).into()),

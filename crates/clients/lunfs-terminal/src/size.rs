@@ -25,7 +25,8 @@ impl FromStr for Size {
     fn from_str(text: &str) -> anyhow::Result<Size> {
         let text = text.trim();
         // As in `1 GiB (1074790400 bytes)`.
-        let Some((rounded, exact)) = text.strip_suffix(" bytes)").and_then(|it| it.split_once('('))
+        let Some((rounded, exact)) =
+            text.strip_suffix(" bytes)").and_then(|rest| rest.split_once('('))
         else {
             return quantity(text).map(Size);
         };
@@ -44,7 +45,7 @@ fn quantity(text: &str) -> anyhow::Result<u64> {
     let digits = [whole, fraction].concat();
     ensure!(!digits.is_empty() && !fraction.contains('.'), SYNTAX);
     let factor = factor(unit.trim_start())?;
-    let scaled = digits.parse::<u128>().ok().and_then(|it| it.checked_mul(factor));
+    let scaled = digits.parse::<u128>().ok().and_then(|number| number.checked_mul(factor));
     let scaled = scaled.context(TOO_LARGE)?;
     let divisor = u32::try_from(fraction.len()).ok().and_then(|len| 10_u128.checked_pow(len));
     let divisor = divisor.context("the size has too many digits")?;
@@ -62,7 +63,7 @@ fn factor(unit: &str) -> anyhow::Result<u128> {
     if matches!(&*upper, "" | "B" | "BYTE" | "BYTES") {
         return Ok(1);
     }
-    if let Some(exponent) = upper.strip_prefix('E').and_then(|it| it.parse().ok()) {
+    if let Some(exponent) = upper.strip_prefix('E').and_then(|digits| digits.parse().ok()) {
         return 10_u128.checked_pow(exponent).context(TOO_LARGE);
     }
     let is_named = |name: &str| matches!(upper.strip_prefix(name), Some("" | "I" | "B" | "IB"));
@@ -126,7 +127,8 @@ impl Size {
     /// The index of the largest unit that fits, and the size in tenths of it, rounded down.
     fn rounded(self) -> Option<(usize, u128)> {
         let unit = UNITS.iter().rposition(|(_, shift)| self.0 >= 1 << shift)?;
-        Some((unit, (u128::from(self.0) * 10) >> UNITS[unit].1))
+        let (_, shift) = UNITS[unit];
+        Some((unit, (u128::from(self.0) * 10) >> shift))
     }
 }
 
@@ -155,7 +157,7 @@ mod tests {
 
     #[test]
     fn sizes_are_parsed_with_units() {
-        let read = |text: &str| text.parse::<Size>().map(|size| size.0).ok();
+        let read = |text: &str| text.parse::<Size>().map(|Size(bytes)| bytes).ok();
         assert_eq!(read("512"), Some(512));
         assert_eq!(read("512M"), Some(512 << 20));
         assert_eq!(read("1g"), Some(1 << 30));

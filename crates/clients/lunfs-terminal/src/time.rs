@@ -38,8 +38,8 @@ pub fn within(seconds: RangeInclusive<u64>) -> impl Fn(&str) -> Result<Duration>
 /// a unit, and `6m` is refused: in the retention policy of backups, restic reads it as months.
 pub fn age(text: &str) -> Result<Duration> {
     let span = span(text)?;
-    let units = || text.split(|it: char| !it.is_alphabetic());
-    if units().any(|it| it == "m") && !units().any(|it| it.starts_with(['h', 's'])) {
+    let units = || text.split(|c: char| !c.is_alphabetic());
+    if units().any(|unit| unit == "m") && !units().any(|unit| unit.starts_with(['h', 's'])) {
         let count = span.get_minutes();
         bail!("`m` could be minutes or months here: write {count}min or {}d", count * 31);
     }
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn a_number_without_a_unit_keeps_its_released_meaning() {
-        assert_eq!([parse, or_hours].map(|it| it("36").unwrap().as_secs()), [36, 129_600]);
+        assert_eq!([parse, or_hours].map(|parser| parser("36").unwrap().as_secs()), [36, 129_600]);
         assert_eq!(parse(&u64::MAX.to_string()).unwrap(), FOREVER);
     }
 

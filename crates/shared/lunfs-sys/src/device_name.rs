@@ -47,7 +47,7 @@ mod tests {
         fs::create_dir_all(sysfs.join("dm-0/dm")).unwrap();
         fs::write(sysfs.join("dm-0/dm/name"), "ds1\n").unwrap();
         let names =
-            ["/dev/dm-0", "/dev/sda", "/srv/dm-0"].map(|it| mapper_name(&sysfs, it.as_ref()));
+            ["/dev/dm-0", "/dev/sda", "/srv/dm-0"].map(|path| mapper_name(&sysfs, path.as_ref()));
         fs::remove_dir_all(sysfs).unwrap();
         assert_eq!(names, [Some("/dev/mapper/ds1".into()), None, None]);
     }

@@ -14,7 +14,7 @@ pub struct HostError {
     failure: Option<Box<Failure>>,
 }
 
-/// A result with that error.
+/// A result whose error is a [`HostError`] by default.
 pub type Result<T, E = HostError> = std::result::Result<T, E>;
 
 impl HostError {

@@ -151,7 +151,7 @@ pub fn format_by_end(tail: &[u8]) -> Option<&'static str> {
 /// VMDK descriptor needs no title: comments and the version suffice.
 pub fn may_probe_as_image(head: &[u8]) -> bool {
     let text = head.trim_ascii_start();
-    let has_version = text.get(..8).is_some_and(|it| it.eq_ignore_ascii_case(b"version="));
+    let has_version = text.get(..8).is_some_and(|start| start.eq_ignore_ascii_case(b"version="));
     content(head).is_some() || text.starts_with(b"#") || has_version
 }
 
@@ -163,8 +163,10 @@ pub fn is_skippable(head: &[u8]) -> bool {
 /// Verifies the checksum of the first member's header.
 fn is_tar(head: &[u8]) -> bool {
     let Some(header) = head.get(..512).filter(|header| header[0] != 0) else { return false };
-    let field = header[148..156].split(|byte| matches!(byte, 0 | b' ')).find(|it| !it.is_empty());
-    let stored = field.and_then(|it| u32::from_str_radix(std::str::from_utf8(it).ok()?, 8).ok());
+    let field =
+        header[148..156].split(|byte| matches!(byte, 0 | b' ')).find(|part| !part.is_empty());
+    let stored =
+        field.and_then(|octal| u32::from_str_radix(std::str::from_utf8(octal).ok()?, 8).ok());
     let sum = |bytes: &[u8]| bytes.iter().map(|byte| u32::from(*byte)).sum::<u32>();
     stored == Some(sum(header) - sum(&header[148..156]) + 8 * u32::from(b' '))
 }

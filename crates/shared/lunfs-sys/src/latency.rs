@@ -20,7 +20,7 @@ pub enum Op {
     Write,
     /// A flush of the write cache.
     Flush,
-    /// Of locks and heartbeats.
+    /// A compare-and-write, of a lock or a heartbeat.
     CompareAndWrite,
     /// A discard.
     Unmap,
@@ -60,7 +60,10 @@ impl Cells {
 }
 
 /// A request in flight.
-pub struct Timer(Op, Instant);
+pub struct Timer {
+    op: Op,
+    began: Instant,
+}
 
 fn cells(op: Op) -> &'static Cells {
     &CELLS[SHARD.with(|shard| *shard)][op as usize]
@@ -68,7 +71,7 @@ fn cells(op: Op) -> &'static Cells {
 
 impl Drop for Timer {
     fn drop(&mut self) {
-        cells(self.0).in_flight.fetch_sub(1, Relaxed);
+        cells(self.op).in_flight.fetch_sub(1, Relaxed);
     }
 }
 
@@ -76,7 +79,7 @@ impl Timer {
     /// Starts a request.
     pub fn start(op: Op) -> Timer {
         cells(op).in_flight.fetch_add(1, Relaxed);
-        Timer(op, Instant::now())
+        Timer { op, began: Instant::now() }
     }
 
     /// Starts a read or a write.
@@ -86,9 +89,9 @@ impl Timer {
 
     /// Records the request with the bytes that it moved; `None` if it failed. Returns its latency.
     pub fn finish(&self, bytes: Option<u64>) -> Duration {
-        let latency = self.1.elapsed();
+        let latency = self.began.elapsed();
         let nanos = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
-        let cells = cells(self.0);
+        let cells = cells(self.op);
         cells.buckets[bucket_of(nanos)].fetch_add(1, Relaxed);
         cells.nanos.fetch_add(nanos, Relaxed);
         match bytes {
@@ -138,7 +141,8 @@ pub fn in_flight() -> Vec<(&'static str, u64)> {
         let counts = CELLS.iter().map(|shard| shard[op].in_flight.load(Relaxed));
         counts.fold(0, u64::wrapping_add) != 0
     };
-    let completed = NAMES.into_iter().zip(histograms().into_iter().map(|it| it.count()));
+    let completed =
+        NAMES.into_iter().zip(histograms().into_iter().map(|histogram| histogram.count()));
     completed.enumerate().filter(|(op, _)| is_busy(*op)).map(|(_, kind)| kind).collect()
 }
 

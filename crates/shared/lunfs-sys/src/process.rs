@@ -29,7 +29,7 @@ pub fn parent_of(pid: u32) -> Option<u32> {
 /// Whether a process is gone, has given up its memory, or was killed.
 pub fn is_exiting(pid: i32) -> bool {
     let is_killed = |name| {
-        let pending = status_field(pid, name).and_then(|it| u128::from_str_radix(&it, 16).ok());
+        let pending = status_field(pid, name).and_then(|mask| u128::from_str_radix(&mask, 16).ok());
         pending.is_some_and(|signals| signals & 1 << (libc::SIGKILL - 1) != 0)
     };
     status_field(pid, "VmSize:").is_none() || is_killed("ShdPnd:") || is_killed("SigPnd:")

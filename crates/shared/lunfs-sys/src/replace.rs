@@ -14,8 +14,8 @@ pub enum Outlives {
     Boot,
 }
 
-/// Writes `PATH.new`, and renames that. The file has an `flock` from before it
-/// has its name until the result is dropped. One process at a time may replace a path.
+/// Writes `PATH.new`, and renames that. The file has an `flock` from before it has its name until
+/// the result is dropped. One process at a time may replace a path.
 pub fn replace(path: &Path, bytes: &[u8], outlives: Outlives) -> io::Result<File> {
     let new = path.with_added_extension("new");
     let sync = |file: &File| if outlives == Outlives::Boot { file.sync_all() } else { Ok(()) };

@@ -56,8 +56,8 @@ pub fn from_wide_units(bytes: &[u8]) -> Option<String> {
         String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
     };
     let utf32 = |unit: fn([u8; 4]) -> u32| {
-        let chars = bytes.as_chunks().0.iter().map(|it| char::from_u32(unit(*it)));
-        chars.map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
+        let chars = bytes.as_chunks().0.iter().map(|word| char::from_u32(unit(*word)));
+        chars.map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
     };
     match bytes {
         [0xff, 0xfe, 0, 0, ..] | [1..=0xff, 0, 0, 0, ..] => Some(utf32(u32::from_le_bytes)),

@@ -1,21 +1,21 @@
 //! The waits of this process, so that none is silent for longer than 5 s.
 //!
-//! Three kinds are listed: those that the core names, those that this crate names, and requests
+//! Three kinds are listed: those that the core names, those that other code begins, and requests
 //! that the storage leaves unanswered. A thread of its own reports them, since the waiting one may
 //! be blocked in the kernel.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use lunfs_api::watch::LongWait;
 
-use crate::latency;
+use crate::{latency, locked};
 
-/// A wait is reported after this time, and then at an interval.
+/// A wait is first reported after this time.
 pub const LONG: Duration = Duration::from_secs(5);
-/// See [`LONG`].
+/// The interval at which a long wait is reported again.
 pub const REPEAT: Duration = Duration::from_secs(30);
 const TICK: Duration = Duration::from_millis(500);
 /// Waits that are listed at once.
@@ -25,30 +25,26 @@ const LISTED_MAX: usize = 4;
 static WAITS: Mutex<BTreeMap<u64, (String, Instant)>> = Mutex::new(BTreeMap::new());
 static NEXT: AtomicU64 = AtomicU64::new(0);
 
-fn waits() -> MutexGuard<'static, BTreeMap<u64, (String, Instant)>> {
-    WAITS.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Ends a wait on drop.
 #[must_use]
 pub struct Wait(u64);
 
 impl Drop for Wait {
     fn drop(&mut self) {
-        waits().remove(&self.0);
+        locked(&WAITS).remove(&self.0);
     }
 }
 
 /// Begins a wait. `what` completes the sentence "waiting for".
 pub fn begin(what: impl Into<String>) -> Wait {
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
-    waits().insert(number, (what.into(), Instant::now()));
+    locked(&WAITS).insert(number, (what.into(), Instant::now()));
     Wait(number)
 }
 
 /// The long waits, oldest first.
 pub fn long() -> Vec<LongWait> {
-    long_at(waits().values(), Instant::now())
+    long_at(locked(&WAITS).values(), Instant::now())
 }
 
 fn long_at<'a>(all: impl Iterator<Item = &'a (String, Instant)>, now: Instant) -> Vec<LongWait> {
@@ -66,7 +62,7 @@ fn long_at<'a>(all: impl Iterator<Item = &'a (String, Instant)>, now: Instant) -
 pub struct Reported(BTreeMap<String, Instant>);
 
 impl Reported {
-    /// Those of `long` that are to be reported now.
+    /// The waits among `long` that are to be reported now.
     pub fn due(&mut self, mut long: Vec<LongWait>, now: Instant) -> Vec<LongWait> {
         self.0.retain(|_, at| now < *at + REPEAT);
         long.retain(|wait| !self.0.contains_key(&wait.what));
@@ -95,7 +91,8 @@ type Stalls = BTreeMap<(&'static str, u64), Wait>;
 fn find_stalls(mut before: Stalls) -> Stalls {
     let stall = |key: (&'static str, u64)| {
         let wait = before.remove(&key).unwrap_or_else(|| {
-            let kind = key.0.replace('_', "-");
+            let (kind, _) = key;
+            let kind = kind.replace('_', "-");
             begin(format!(
                 "the storage to answer a {kind}; check its paths (`multipath -ll`), and if they \
                  run, the array"
@@ -120,7 +117,8 @@ mod tests {
             [(4, ""), (5, "a 5"), (14, ""), (15, "b 5"), (34, ""), (45, "a 45, b 35")]
         {
             let due = reported.due(long_at(all.iter(), at(now)), at(now));
-            let due: Vec<_> = due.iter().map(|it| format!("{} {}", it.what, it.seconds)).collect();
+            let due: Vec<_> =
+                due.iter().map(|wait| format!("{} {}", wait.what, wait.seconds)).collect();
             assert_eq!(due.join(", "), expected, "at {now} s");
         }
     }

@@ -58,7 +58,8 @@ pub fn launch(json: bool) -> Result<ExitCode> {
 }
 
 fn spawn(directory: &Directory) -> io::Result<Child> {
-    let (mut worker, mut arguments) = (Command::new(std::env::current_exe()?), std::env::args_os());
+    let mut worker = Command::new(std::env::current_exe()?);
+    let mut arguments = std::env::args_os();
     worker.arg0(arguments.next().unwrap_or_default());
     let mut are_options = true;
     for argument in arguments {

@@ -37,7 +37,7 @@ pub struct Saved {
     pub job: Job,
     /// The IDs of its parts so far.
     pub parts: Vec<String>,
-    /// The mount points of those.
+    /// The mount points of its parts.
     pub mountpoints: Vec<String>,
     /// The worker has left the session of its caller.
     pub(super) has_begun: bool,
@@ -107,7 +107,8 @@ impl Directory {
 
     /// Creates one, and removes those of the jobs that ended first.
     pub(super) fn create() -> Result<Directory> {
-        let mut ended = Vec::from_iter(list().into_iter().map(|it| it.job).filter(Job::has_ended));
+        let mut ended =
+            Vec::from_iter(list().into_iter().map(|saved| saved.job).filter(Job::has_ended));
         ended.sort_by_key(|job| std::cmp::Reverse(job.ended_ms));
         ended.into_iter().skip(HISTORY_MAX).for_each(|job| Directory::new(job.id).remove());
         let new = Directory::new(hex(&random_bytes::<6>()));
@@ -170,7 +171,8 @@ impl Directory {
             false if has_exited => {
                 saved.job = self.ended(saved.job, Some(ErrorKind::Failed));
                 saved.job.ended_ms = Some(saved.saved_ms);
-                let said = saved.job.result.map(|it| format!(" ({it})")).unwrap_or_default();
+                let said =
+                    saved.job.result.map(|output| format!(" ({output})")).unwrap_or_default();
                 saved.job.result =
                     Some(format!("its process ended early{said}; repeat the command to finish"));
             }
@@ -198,7 +200,7 @@ impl Directory {
         if !earlier.is_empty() {
             result += &format!("; {} has {} lines more", self.output().display(), earlier.len());
         }
-        Some(result).filter(|it| !it.is_empty())
+        Some(result).filter(|result| !result.is_empty())
     }
 }
 

@@ -2,7 +2,7 @@
 //! cancellation on. In any other process, the functions here have no effect of their own.
 
 use std::fs::File;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -10,7 +10,7 @@ use lunfs_api::reply::{Job, JobKind, JobState};
 use lunfs_api::request::{self, PARTIAL_SUFFIX};
 use lunfs_api::{ErrorKind, Failure};
 use lunfs_sys::text::encode;
-use lunfs_sys::{Mount, now_ms};
+use lunfs_sys::{Mount, locked, now_ms};
 use rustix::process::{Signal, getpid, kill_process, setsid};
 
 use super::saved::{Directory, Saved};
@@ -43,8 +43,14 @@ struct State {
 pub fn become_worker(id: &str, kind: JobKind) -> Result<()> {
     let directory = Directory::of(id).context("the ID of the job is invalid")?;
     let _lock = directory.lock().context("cannot lock the job")?;
-    let (state, step) = (JobState::Running, "starting".into());
-    let job = Job { id: id.into(), kind, state, step, started_ms: now_ms(), ..Job::default() };
+    let job = Job {
+        id: id.into(),
+        kind,
+        state: JobState::Running,
+        step: "starting".into(),
+        started_ms: now_ms(),
+        ..Job::default()
+    };
     let saved = Saved { job, ..Saved::default() };
     directory.save(&saved).context("cannot save the job; nothing was done")?;
     let state = Mutex::new(State { saved, part: None, has_several_disks: false });
@@ -59,7 +65,8 @@ pub fn start_part(mount: &Mount, start: &dyn Fn() -> Result<Job>) -> Result<Job>
     ensure_not_cancelled()?;
     let part = start()?;
     worker.update(|state| {
-        let path = part.path.as_deref().map(|it| it.strip_suffix(PARTIAL_SUFFIX).unwrap_or(it));
+        let path =
+            part.path.as_deref().map(|path| path.strip_suffix(PARTIAL_SUFFIX).unwrap_or(path));
         state.begin(&part.mountpoint, path, &part.step);
         state.saved.parts.push(part.id.clone());
         state.part = Some((mount.clone(), part.id.clone()));
@@ -69,7 +76,10 @@ pub fn start_part(mount: &Mount, start: &dyn Fn() -> Result<Job>) -> Result<Job>
 
 /// Fails once the job is cancelled.
 pub fn ensure_not_cancelled() -> Result<()> {
-    ensure!(!WORKER.get().is_some_and(|it| it.directory.is_cancelled()), "the job was cancelled");
+    ensure!(
+        !WORKER.get().is_some_and(|worker| worker.directory.is_cancelled()),
+        "the job was cancelled"
+    );
     Ok(())
 }
 
@@ -89,7 +99,7 @@ pub fn begin_fetching(mount: &Mount, disk: &str) {
 /// Ends the job, after all output.
 pub fn conclude(has_succeeded: bool, failure: Option<Failure>) {
     let Some(worker) = WORKER.get() else { return };
-    let kind = failure.as_ref().map_or(ErrorKind::Failed, |it| it.kind.clone());
+    let kind = failure.as_ref().map_or(ErrorKind::Failed, |failure| failure.kind.clone());
     worker.update(|State { saved, has_several_disks, .. }| {
         saved.job.path.take_if(|_| *has_several_disks);
         saved.job = worker.directory.ended(saved.job.clone(), (!has_succeeded).then_some(kind));
@@ -109,7 +119,7 @@ impl State {
             // Until now, Ctrl-C has ended the worker together with its caller.
             let _ = setsid();
         }
-        if !mountpoints.iter().any(|it| it == mountpoint) {
+        if !mountpoints.iter().any(|known| known == mountpoint) {
             mountpoints.push(mountpoint.into());
         }
         self.has_several_disks |= job.path.is_some() && job.path.as_deref() != path;
@@ -120,7 +130,7 @@ impl State {
 
 impl Worker {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 
     /// The work matters more than its record. A job whose end cannot be saved counts as failed.

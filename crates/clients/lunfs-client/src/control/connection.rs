@@ -30,7 +30,8 @@ pub fn call<C: Call>(mount: &Mount, call: C) -> Result<C::Reply> {
 
 /// Like [`call`], for a request whose connection goes on after the response.
 pub fn call_and_stay<C: Call>(mount: &Mount, call: C) -> Result<UnixStream> {
-    let (request, mut connection) = (call.into_request(), Connection::open(mount)?);
+    let request = call.into_request();
+    let mut connection = Connection::open(mount)?;
     reply_of::<C>(connection.request(&request, timeout_for(&request))?)?;
     Ok(connection.stream.into_inner())
 }

@@ -4,24 +4,20 @@
 //! unmount --force` cannot find the process. So a connection without an answer is kept, and the
 //! next request waits for that answer before it opens another one.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use lunfs_api::Call;
-use lunfs_sys::{HostError, Mount, Result};
+use lunfs_sys::{HostError, Mount, Result, locked};
 
 use super::connection::{Connection, reply_of};
 
 /// At most as many for each mount as requests were in progress at once.
 static UNANSWERED: Mutex<Vec<(Mount, Connection)>> = Mutex::new(Vec::new());
 
-fn unanswered() -> MutexGuard<'static, Vec<(Mount, Connection)>> {
-    UNANSWERED.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Like `call_within`, for a query. Takes twice the timeout at most.
 pub fn poll<C: Call>(mount: &Mount, call: C, timeout: Duration) -> Result<C::Reply> {
-    let earlier = unanswered().extract_if(.., |(of, _)| of.is(mount)).next();
+    let earlier = locked(&UNANSWERED).extract_if(.., |(of, _)| of.is(mount)).next();
     if let Some((_, mut connection)) = earlier
         && let Err(error) = connection.receive(timeout)
         && error.is_timeout()
@@ -39,7 +35,7 @@ pub fn poll<C: Call>(mount: &Mount, call: C, timeout: Duration) -> Result<C::Rep
 }
 
 fn keep(mount: &Mount, connection: Connection) {
-    let mut unanswered = unanswered();
+    let mut unanswered = locked(&UNANSWERED);
     unanswered.retain(|(_, connection)| connection.ensure_open().is_ok());
     unanswered.push((mount.clone(), connection));
 }

@@ -25,17 +25,22 @@ pub(super) struct Finish<'a> {
     order: &'a MoveRequest<'a>,
     /// The source was thick, and had all its space.
     was_allocated: bool,
-    /// That of the source, from `MoveStep::Name` on.
+    /// The role of the source, from `MoveStep::Name` on.
     role: Role,
-    /// The target still had its role then.
+    /// The target still had its role at `MoveStep::Name`.
     is_incoming: bool,
     warnings: Vec<String>,
 }
 
 impl<'a> Finish<'a> {
     pub fn new(order: &'a MoveRequest<'a>, was_allocated: bool) -> Finish<'a> {
-        let (role, is_incoming, warnings) = Default::default();
-        Finish { order, was_allocated, role, is_incoming, warnings }
+        Finish {
+            order,
+            was_allocated,
+            role: Role::default(),
+            is_incoming: false,
+            warnings: Vec::new(),
+        }
     }
 
     pub fn execute(&mut self, step: MoveStep) -> Result<Outcome> {
@@ -62,8 +67,9 @@ impl<'a> Finish<'a> {
         let MoveRequest { source, to, .. } = *self.order;
         let History { id, role, .. } = source.history()?;
         let promoted = || format!("{} has just been promoted", source.shown());
-        self.role = role.filter(|it| it.kind == RoleKind::Moved).with_context(promoted)?;
-        let (peer, partial) = (self.role.peer.clone().unwrap_or_default(), to.partial());
+        self.role = role.filter(|role| role.kind == RoleKind::Moved).with_context(promoted)?;
+        let peer = self.role.peer.clone().unwrap_or_default();
+        let partial = to.partial();
         if partial.find_history()?.is_some_and(|history| history.id == peer.id) {
             link::rename(&partial, to, source)?;
         }

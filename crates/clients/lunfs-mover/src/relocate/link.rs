@@ -26,7 +26,7 @@ pub(super) fn note_linked(disk: &Disk) -> Result<()> {
     disk.call(request::Sync).map(drop)
 }
 
-/// The old name of a disk, if `path` leads to it through such a link.
+/// The old name of a disk, if `path` leads to it through a link that a move has left.
 pub fn old_name(path: &Path, disk: &Disk) -> Result<Option<String>> {
     let mut link = path.to_owned();
     for _ in 0..LINKS_MAX {
@@ -53,7 +53,7 @@ pub(super) fn ensure_free(to: &Disk, source: &Disk) -> Result<()> {
     if leads_to(to, source) { Ok(()) } else { to.ensure_free() }
 }
 
-/// Gives the target such a name.
+/// Gives the target its name, which is free or a link to the source.
 pub(super) fn rename(partial: &Disk, to: &Disk, source: &Disk) -> Result<()> {
     if !leads_to(to, source) {
         return partial.rename(to);

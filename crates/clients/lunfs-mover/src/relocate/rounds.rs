@@ -30,7 +30,7 @@ pub(super) struct Rounds<'a, 'b> {
     commits: u32,
     /// The duration of the last round.
     took: Duration,
-    /// The snapshot of that round.
+    /// The snapshot of the last round.
     last: Version,
     /// The role that commits.
     role: Role,
@@ -40,8 +40,16 @@ pub(super) struct Rounds<'a, 'b> {
 
 impl<'a, 'b> Rounds<'a, 'b> {
     pub fn new(mirror: &'a mut Mirror<'b>, order: &'a MoveRequest<'a>) -> Rounds<'a, 'b> {
-        let (round, commits, last, role, parks) = Default::default();
-        Rounds { mirror, order, round, commits, took: Duration::MAX, last, role, parks }
+        Rounds {
+            mirror,
+            order,
+            round: 0,
+            commits: 0,
+            took: Duration::MAX,
+            last: Version::default(),
+            role: Role::default(),
+            parks: false,
+        }
     }
 
     /// `None`: the step follows the commit.
@@ -92,7 +100,8 @@ impl<'a, 'b> Rounds<'a, 'b> {
         self.round += 1;
         if let Err(error) = self.copy(step) {
             // A backup deletes the snapshot of the one before.
-            let has_lost_one = |now: History| planned.iter().any(|it| !now.versions.contains(it));
+            let has_lost_one =
+                |now: History| planned.iter().any(|version| !now.versions.contains(version));
             let may_pass =
                 self.round < ROUNDS_MAX && self.order.source.history().is_ok_and(has_lost_one);
             return if may_pass { Ok(Outcome::NotYet) } else { Err(error) };
@@ -111,7 +120,8 @@ impl<'a, 'b> Rounds<'a, 'b> {
             let full = "the new volume has filled up, and its guest would run out of space";
             Room::of(&self.mirror.target.disk)?.ensure(1).context(full)?;
         }
-        let is_outdated = |it: &Version| it.name.starts_with(TEMPORARY) && *it != self.last;
+        let is_outdated =
+            |version: &Version| version.name.starts_with(TEMPORARY) && *version != self.last;
         self.mirror.target.disk.delete_snapshots(is_outdated)?;
         self.role = Role { boot: boot(), ..prepare_commit(self.mirror, self.order.to)? };
         self.commits += 1;
@@ -120,10 +130,11 @@ impl<'a, 'b> Rounds<'a, 'b> {
 
     /// Returns the exports, or fails if they could not follow.
     fn check_exports(&mut self) -> Result<Vec<Request>> {
-        let (exports, target) =
-            (self.order.suspend(Duration::ZERO, true)?, &self.mirror.target.disk);
-        self.parks =
-            exports.iter().any(|it| matches!(it, Request::Export { protocol: Protocol::File, .. }));
+        let exports = self.order.suspend(Duration::ZERO, true)?;
+        let target = &self.mirror.target.disk;
+        self.parks = exports
+            .iter()
+            .any(|export| matches!(export, Request::Export { protocol: Protocol::File, .. }));
         if !self.parks {
             return Ok(exports);
         }

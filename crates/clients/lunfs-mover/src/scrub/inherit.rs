@@ -28,7 +28,9 @@ fn derive(snapshot: &Snapshot, base: &Snapshot, sums: Sums) -> Result<Sums> {
 /// Their checksums cannot pass on, although the rest of their data does.
 fn first_unnoticed(Base { reader, sums }: &Base, changed: &Changed) -> Result<Option<u64>> {
     let partial = changed.iter().filter(|(_, is_whole)| !**is_whole).map(|(extent, _)| *extent);
-    let has_sum = |it: &u64| sums.extents(*it..it + 1).count() == 1 && sums.known(*it).is_some();
+    let has_sum = |extent: &u64| {
+        sums.extents(*extent..extent + 1).count() == 1 && sums.known(*extent).is_some()
+    };
     let mut first = None;
     let work =
         |extent: u64| Ok((read(reader, &[extent])? != [sums.found(extent)]).then_some(extent));
@@ -46,10 +48,13 @@ pub fn pass_on(disk: &Disk) -> Result<()> {
     let Some(store) = Store::open(&disk.mount)? else { return Ok(()) };
     // In this order, so that no file is newer than the list of snapshots.
     let (keys, all) = (store.keys()?, Snapshot::all(disk)?);
-    let Some(newest) = all.last().filter(|it| !keys.contains(&it.key())) else { return Ok(()) };
+    let Some(newest) = all.last().filter(|last| !keys.contains(&last.key())) else { return Ok(()) };
     let own = keys.iter().filter(|key| key.starts_with(&format!("{}-", newest.inode)));
-    own.filter(|key| all.iter().all(|it| it.key() != **key)).for_each(|key| store.remove(key));
-    let Some(base) = all.iter().rfind(|it| keys.contains(&it.key())) else { return Ok(()) };
+    own.filter(|key| all.iter().all(|snapshot| snapshot.key() != **key))
+        .for_each(|key| store.remove(key));
+    let Some(base) = all.iter().rfind(|snapshot| keys.contains(&snapshot.key())) else {
+        return Ok(());
+    };
     let Some(sums) = store.load(base)? else { return Ok(()) };
     let (open, changed) = compare(newest, base, sums)?;
     if let Some(extent) = first_unnoticed(&open, &changed)? {
@@ -76,7 +81,7 @@ pub fn ensure_sound(disk: &Disk, versions: &[Version]) -> Result<()> {
     }
     let Some(store) = Store::open(&disk.mount)? else { return Ok(()) };
     let all = Snapshot::all(disk)?;
-    let wanted = || all.iter().filter(|it| versions.contains(&it.version));
+    let wanted = || all.iter().filter(|snapshot| versions.contains(&snapshot.version));
     for damaged in &all {
         let Some(sums) = store.load_damaged(damaged)? else { continue };
         for snapshot in wanted() {
@@ -100,9 +105,9 @@ pub fn ensure_sound(disk: &Disk, versions: &[Version]) -> Result<()> {
 /// Fails if a snapshot has a finding, which its deletion would hide and make impossible to mend.
 pub fn ensure_no_finding(disk: &Disk, name: &str) -> Result<()> {
     let Some(store) = Store::open(&disk.mount)? else { return Ok(()) };
-    let found = Snapshot::all(disk)?.into_iter().find(|it| it.version.name == name);
+    let found = Snapshot::all(disk)?.into_iter().find(|snapshot| snapshot.version.name == name);
     // Checksums that cannot be read are a finding, too.
-    if found.is_some_and(|it| !matches!(store.load_damaged(&it), Ok(None))) {
+    if found.is_some_and(|snapshot| !matches!(store.load_damaged(&snapshot), Ok(None))) {
         let why = format!(
             "a scrub has found it damaged, and the disk may share that data: run `lunfs backup \
              mend {}` first, or `lunfs snapshot delete --force`",

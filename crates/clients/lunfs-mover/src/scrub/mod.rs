@@ -61,7 +61,8 @@ impl Scrub {
         let is_known = call(mount, request::Watch { since: None })?.scrub.is_some();
         let point = encode(&mount.point);
         ensure!(is_known, "the daemon of {point} is too old: run `lunfs restart {point}`");
-        let (store, mut value) = (Store::lock(mount)?, vec![0; SUMMARY_MAX]);
+        let store = Store::lock(mount)?;
+        let mut value = vec![0; SUMMARY_MAX];
         let summary = match rustix::fs::getxattr(&mount.point, SCRUB_XATTR, &mut value) {
             Err(Errno::NODATA) => Summary::default(),
             len => serde_json::from_slice(&value[..len?]).unwrap_or_default(),
@@ -80,7 +81,8 @@ impl Scrub {
     /// Reads all snapshots, or those that an interrupted scrub has left. A disk that fails does not
     /// stop the others.
     pub fn run(&mut self, job: &Job) -> Result<()> {
-        let (mut pass, mut unused) = (Pass::new(&self.store, job, None)?, self.store.keys()?);
+        let mut pass = Pass::new(&self.store, job, None)?;
+        let mut unused = self.store.keys()?;
         if self.repaired_ms.is_some_and(|ms| pass.position.began_ms / 1000 <= ms / 1000) {
             pass.position = Position { began_ms: lunfs_sys::now_ms(), ..Position::default() };
         }
@@ -88,7 +90,7 @@ impl Scrub {
         job.warn((!pass.position.next.is_empty()).then(|| resumed.into()));
         let mut failure = None;
         let walked = each_disk(&self.mount, |all| {
-            all.iter().flatten().for_each(|it| _ = unused.remove(&it.key()));
+            all.iter().flatten().for_each(|snapshot| _ = unused.remove(&snapshot.key()));
             let error = all.and_then(|all| pass.disk(all)).err();
             failure = failure.take().or(error);
             job.pace.admit(0)
@@ -102,7 +104,7 @@ impl Scrub {
             self.summary.scrubbed_ms = Some(pass.position.began_ms);
         }
         // Only two walks prove a snapshot deleted: one misses a disk that is being renamed.
-        let published = self.publish(|_, it| Ok(_ = unused.remove(&it.key())));
+        let published = self.publish(|_, snapshot| Ok(_ = unused.remove(&snapshot.key())));
         result.and(published).map(|()| unused.iter().for_each(|key| self.store.discard(key)))
     }
 
@@ -131,14 +133,15 @@ impl Scrub {
         given: Option<&BTreeSet<u64>>,
     ) -> Result<Vec<(u64, Option<u64>)>> {
         let sums = self.store.load(snapshot)?;
-        let damaged = sums.iter().flat_map(|it| it.damaged.keys().copied()).collect();
-        let with_sum = |extent: &u64| (*extent, sums.as_ref().and_then(|it| it.known(*extent)));
+        let damaged = sums.iter().flat_map(|sums| sums.damaged.keys().copied()).collect();
+        let with_sum = |extent: &u64| (*extent, sums.as_ref().and_then(|sums| sums.known(*extent)));
         Ok(given.unwrap_or(&damaged).iter().map(with_sum).collect())
     }
 
     /// Replaces an extent of a snapshot. `recheck` must follow.
     pub fn mend(&mut self, snapshot: &Snapshot, extent: u64, data: Vec<u8>) -> Result<()> {
-        let (Snapshot { disk, version, id, .. }, offset) = (snapshot.clone(), extent * EXTENT);
+        let Snapshot { disk, version, id, .. } = snapshot.clone();
+        let offset = extent * EXTENT;
         let request = request::Mend { path: disk.path(), snapshot: version.name, id, offset, data };
         for id in disk.call(request)? {
             self.mended.entry(id).or_default().insert(extent);
@@ -154,14 +157,16 @@ impl Scrub {
         let mut disks = Vec::new();
         each_disk(&self.mount, |all| {
             // A disk that cannot be listed keeps its findings.
-            disks.extend(all.ok().filter(|all| all.iter().any(|it| mended.contains_key(&it.id))));
+            disks.extend(
+                all.ok().filter(|all| all.iter().any(|snapshot| mended.contains_key(&snapshot.id))),
+            );
             Ok(())
         })?;
         for snapshot in disks.iter().flatten() {
             let Some(mut sums) = self.store.load(snapshot)? else { continue };
             for extent in extents.range(..snapshot.version.size.div_ceil(EXTENT)) {
                 // A checksum that agreed with the old contents may have been made of the damage.
-                let is_outdated = mended.get(&snapshot.id).is_some_and(|it| it.contains(extent))
+                let is_outdated = mended.get(&snapshot.id).is_some_and(|own| own.contains(extent))
                     && match sums.damaged.get(extent) {
                         // If it reads as before, it has a damaged copy of its own.
                         Some(found) => is_forced && *found != verify::reading(snapshot, *extent)?,

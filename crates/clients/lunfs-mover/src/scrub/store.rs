@@ -29,12 +29,12 @@ pub struct Snapshot {
     /// Its name, time and size.
     pub version: Version,
     pub(super) id: String,
-    /// That of its disk.
+    /// The inode number of its disk.
     pub(super) inode: u64,
 }
 
 impl Snapshot {
-    /// All of a disk, oldest first.
+    /// The snapshots of a disk, oldest first.
     pub fn all(disk: &Disk) -> Result<Vec<Snapshot>> {
         let History { inode, versions, ids, .. } = disk.history()?;
         let one = |(version, id)| Snapshot { disk: disk.clone(), version, id, inode };
@@ -75,19 +75,21 @@ pub(super) fn each_disk(
     mount: &Mount,
     mut visit: impl FnMut(Result<Vec<Snapshot>>) -> Result<()>,
 ) -> Result<()> {
-    let (mut seen, mut next) = (BTreeSet::new(), vec![(PathBuf::new(), 0)]);
+    let mut seen = BTreeSet::new();
+    let mut next = vec![(PathBuf::new(), 0)];
     while let Some((dir, after)) = next.pop() {
         let batch = call(mount, request::Disks { path: encode(&dir), after, space: false });
         let batch = batch.or_else(|error| visit(Err(error)).map(|()| Default::default()))?;
         next.extend(batch.next.map(|after| (dir.clone(), after)));
         next.extend(batch.directories.iter().flatten().map(|name| (dir.join(decode(name)), 0)));
-        for path in batch.disks.iter().map(|it| mount.point.join(&dir).join(decode(&it.path))) {
+        for path in batch.disks.iter().map(|disk| mount.point.join(&dir).join(decode(&disk.path))) {
             match Disk::named(&path).and_then(|disk| Snapshot::all(&disk)) {
-                Err(error) if is_no_disk(&error) || path.try_exists().is_ok_and(|it| !it) => {}
+                Err(error)
+                    if is_no_disk(&error) || path.try_exists().is_ok_and(|exists| !exists) => {}
                 // It may have several names, or be hidden by another mount.
                 Ok(all)
-                    if all.first().is_none_or(|it| {
-                        it.disk.mount.device != mount.device || !seen.insert(it.key())
+                    if all.first().is_none_or(|first| {
+                        first.disk.mount.device != mount.device || !seen.insert(first.key())
                     }) => {}
                 all => visit(all.with_context(|| encode(&path)))?,
             }
@@ -110,7 +112,7 @@ fn trusted_directory(path: &Path) -> io::Result<Option<PathHandle>> {
     Ok((is_trusted(found.uid()) && found.mode() & 0o022 == 0).then_some(dir))
 }
 
-/// The directory of a volume.
+/// The directory with the checksums of a volume.
 pub(super) struct Store {
     dir: PathHandle,
     lock: Option<File>,
@@ -120,7 +122,7 @@ impl Store {
     /// `None`: the volume was never scrubbed.
     pub fn open(mount: &Mount) -> Result<Option<Store>> {
         let mounts = lunfs_client::control::lunfs_mounts()?;
-        let whole = mounts.iter().find(|it| it.device == mount.device).unwrap_or(mount);
+        let whole = mounts.iter().find(|other| other.device == mount.device).unwrap_or(mount);
         let point = if mount.root == whole.root { &mount.point } else { &whole.point };
         let path = point.join(".lunfs/scrub");
         let dir =
@@ -188,7 +190,11 @@ impl Store {
     /// Like `load`, but only if they list damage.
     pub fn load_damaged(&self, snapshot: &Snapshot) -> Result<Option<Sums>> {
         let header = self.read(&snapshot.key(), HEADER as u64)?;
-        if header.is_none_or(|it| sums::is_sound(&it)) { Ok(None) } else { self.load(snapshot) }
+        if header.is_none_or(|header| sums::is_sound(&header)) {
+            Ok(None)
+        } else {
+            self.load(snapshot)
+        }
     }
 
     pub fn save(&self, snapshot: &Snapshot, sums: &Sums) -> Result<()> {
@@ -197,7 +203,9 @@ impl Store {
 
     pub fn read(&self, name: &str, max: u64) -> Result<Option<Vec<u8>>> {
         let mut bytes = Vec::new();
-        match File::open(self.dir.join(name)).and_then(|it| it.take(max).read_to_end(&mut bytes)) {
+        match File::open(self.dir.join(name))
+            .and_then(|file| file.take(max).read_to_end(&mut bytes))
+        {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
             read => read.map(|_| Some(bytes)).with_context(|| self.failure("read", name)),
         }

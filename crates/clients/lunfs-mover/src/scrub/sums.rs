@@ -14,7 +14,7 @@ pub const EXTENT: u64 = 256 << 10;
 const BLANK: u64 = 0;
 /// It has not been read yet.
 pub(super) const UNKNOWN: u64 = 1;
-/// The same, and a part of it comes from a damaged extent. No reading is believed.
+/// It has not been read yet, and a part of it comes from a damaged extent. No reading is believed.
 pub(super) const TAINTED: u64 = 2;
 /// Its read has failed.
 pub(super) const UNREADABLE: u64 = 3;
@@ -64,7 +64,10 @@ impl Sums {
 
     /// The extents of a range that have data, or should. One may come twice.
     pub fn extents(&self, range: Range<u64>) -> impl Iterator<Item = u64> {
-        self.expected.range(range.clone()).chain(self.damaged.range(range)).map(|it| *it.0)
+        self.expected
+            .range(range.clone())
+            .chain(self.damaged.range(range))
+            .map(|(extent, _)| *extent)
     }
 
     /// Forgets all about an extent, and expects this.

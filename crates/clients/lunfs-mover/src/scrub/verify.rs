@@ -41,12 +41,14 @@ pub(super) struct Base {
 
 /// The extents of a snapshot that may differ from a base; without one, those with data.
 pub(super) fn changes(reader: &Reader, base: Option<&Base>) -> Result<Changed> {
-    let (mut changed, none, size) = (Changed::new(), Sums::default(), reader.size());
-    let sums = base.map_or(&none, |it| &it.sums);
-    for change in reader.writes(base.map(|it| &it.reader), 0) {
+    let mut changed = Changed::new();
+    let size = reader.size();
+    let none = Sums::default();
+    let sums = base.map_or(&none, |base| &base.sums);
+    for change in reader.writes(base.map(|base| &base.reader), 0) {
         sums.note_change(&mut changed, change?, size);
     }
-    if base.is_some_and(|it| it.reader.size() > size) {
+    if base.is_some_and(|base| base.reader.size() > size) {
         // A shrinking may have cut the last extent short.
         sums.note_change(&mut changed, Piece { at: size, len: 0, has_data: false }, size);
     }
@@ -92,7 +94,7 @@ impl<'a> Pass<'a> {
     pub fn new(store: &'a Store, job: &'a Job, only: Option<&'a BTreeSet<u64>>) -> Result<Self> {
         let stored = store.read(POSITION, u64::MAX)?.filter(|_| only.is_none());
         let fresh = Position { began_ms: lunfs_sys::now_ms(), ..Position::default() };
-        let position = stored.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or(fresh);
+        let position = stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or(fresh);
         Ok(Pass { store, job, only, position, saved: Instant::now() })
     }
 
@@ -107,14 +109,16 @@ impl<'a> Pass<'a> {
 
     /// Reads the snapshots of one disk.
     pub fn disk(&mut self, mut all: Vec<Snapshot>) -> Result<()> {
-        let Some(disk) = all.first().map(|it| it.disk.clone()) else { return Ok(()) };
+        let Some(disk) = all.first().map(|first| first.disk.clone()) else { return Ok(()) };
         reader::sweep(&disk);
         let (mut base, mut seen) = (None, BTreeSet::new());
         // A backup or a prune may replace the snapshots meanwhile, and their findings must pass on.
         for _ in 0..LISTINGS_MAX {
-            all.retain(|it| !it.version.name.starts_with(TEMPORARY) && seen.insert(it.key()));
+            all.retain(|snapshot| {
+                !snapshot.version.name.starts_with(TEMPORARY) && seen.insert(snapshot.key())
+            });
             all = self.in_reading_order(all)?;
-            let Some(inode) = all.first().map(|it| it.inode) else { break };
+            let Some(inode) = all.first().map(|first| first.inode) else { break };
             for snapshot in &all {
                 match self.snapshot(snapshot, base.as_ref()) {
                     Err(_) if snapshot.is_gone() => {}
@@ -125,7 +129,7 @@ impl<'a> Pass<'a> {
                 Err(error) if is_no_disk(&error) => break,
                 all => all.with_context(|| disk.shown())?,
             };
-            all.retain(|it| it.inode == inode);
+            all.retain(|snapshot| snapshot.inode == inode);
         }
         Ok(())
     }
@@ -142,13 +146,13 @@ impl<'a> Pass<'a> {
 
     /// `None`: not all data of its disk is on the volume, or a copy or move has the disk.
     fn snapshot(&mut self, snapshot: &Snapshot, base: Option<&Base>) -> Result<Option<Base>> {
-        if snapshot.disk.history()?.role.is_some_and(|it| it.kind != RoleKind::Replica) {
+        if snapshot.disk.history()?.role.is_some_and(|role| role.kind != RoleKind::Replica) {
             return Ok(None);
         }
         let Some(reader) = Reader::open(&snapshot.disk, &snapshot.version)?.detached() else {
             return Ok(None);
         };
-        let (changed, none) = (changes(&reader, base)?, Sums::default());
+        let changed = changes(&reader, base)?;
         let stored = match self.store.load(snapshot) {
             Err(why) if is_damage(&why) => {
                 self.job.warn(Some(format!("{why:#}")));
@@ -156,7 +160,8 @@ impl<'a> Pass<'a> {
             }
             stored => stored?,
         };
-        let base = base.map_or(&none, |it| &it.sums);
+        let none = Sums::default();
+        let base = base.map_or(&none, |base| &base.sums);
         let sums = stored.clone().unwrap_or_else(|| base.derive(&changed, reader.size()));
         let mut open = Base { reader, sums };
         let compared = self.compare(snapshot, &mut open, base, &changed);

@@ -39,7 +39,8 @@ fn fence_path(device: (u32, u32)) -> PathBuf {
 }
 
 fn write(mount: &Mount, cause: String, is_fenced: bool) {
-    let (mount, (done, is_done)) = (mount.clone(), std::sync::mpsc::channel());
+    let mount = mount.clone();
+    let (done, is_done) = std::sync::mpsc::channel();
     let write = move || {
         if mount.is_mounted().unwrap_or(false) {
             drop(fs::write(path(mount.device), cause));

@@ -15,7 +15,8 @@ pub const FILE_EXPORTS: &str = "/run/lunfs-disks";
 
 /// Runs `change`, which creates or removes the name `path`.
 pub fn change_name<T>(path: &Path, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    let is_default = |dir: &&Path| dir.parent().is_some_and(|it| it.starts_with(FILE_EXPORTS));
+    let is_default =
+        |dir: &&Path| dir.parent().is_some_and(|parent| parent.starts_with(FILE_EXPORTS));
     let Some(dir) = path.parent().filter(is_default) else { return change() };
     let (_lock, dir) = (lock_names(EXPORT_LOCK)?, File::open(dir)?);
     // tmpfs has flags since Linux 6.0.

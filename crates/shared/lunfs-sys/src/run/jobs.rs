@@ -119,7 +119,7 @@ fn paths_in(dir: &Path) -> Vec<PathBuf> {
 /// Removes the oldest files beyond `max`, except those of running jobs.
 pub fn prune(paths: &mut Vec<PathBuf>, max: usize) {
     let Some(excess) = paths.len().checked_sub(max) else { return };
-    paths.sort_by_cached_key(|path| fs::metadata(path).and_then(|it| it.modified()).ok());
+    paths.sort_by_cached_key(|path| fs::metadata(path).and_then(|found| found.modified()).ok());
     for path in paths.drain(..excess) {
         if File::open(&path).is_ok_and(|file| !is_locked(&file)) {
             drop(fs::remove_file(path));
@@ -157,8 +157,9 @@ pub fn saved_job(id: &str) -> Option<Job> {
 
 /// The job with this ID among the files in `dir`.
 pub fn find_in(dir: &Path, id: &str) -> Option<Job> {
-    let path = paths_in(dir).into_iter().find(|path| path.file_stem().is_some_and(|it| it == id));
-    Some(read(&path?)?.0.job)
+    let path =
+        paths_in(dir).into_iter().find(|path| path.file_stem().is_some_and(|stem| stem == id));
+    read(&path?).map(|(saved, _)| saved.job)
 }
 
 /// The saved jobs of all daemons that have served this mount point, oldest first. Needs root.
@@ -166,7 +167,7 @@ pub fn saved_jobs(point: &Path) -> Vec<Job> {
     let (paths, point) = (paths_in(Path::new(DIRECTORY)), encode(point));
     let saved = paths
         .iter()
-        .filter(|path| path.extension().is_some_and(|it| it != "new"))
+        .filter(|path| path.extension().is_some_and(|extension| extension != "new"))
         .filter_map(|path| read(path));
     let mut jobs: Vec<Job> = saved.map(|(saved, _)| saved.job).collect();
     jobs.retain(|job| job.mountpoint == point);

@@ -25,17 +25,17 @@ pub fn note_server(device: (u32, u32), point: &str) -> io::Result<()> {
     replace(&note_of(device), point.as_bytes(), Outlives::Process).map(drop)
 }
 
-/// That mount point.
+/// The encoded mount point of the volume that has taken over the export with this device.
 pub fn new_server_of(device: (u32, u32)) -> Option<String> {
     fs::read_to_string(note_of(device)).ok()
 }
 
 /// Changes whenever a file export of this machine gets another volume.
 pub fn last_move() -> Option<SystemTime> {
-    fs::metadata(DIRECTORY).and_then(|it| it.modified()).ok()
+    fs::metadata(DIRECTORY).and_then(|found| found.modified()).ok()
 }
 
-/// The kernel reuses device numbers.
+/// Removes the note of an export, since the kernel reuses device numbers.
 pub fn forget_server(device: (u32, u32)) {
     // Most exports have never moved.
     drop(fs::remove_file(note_of(device)));

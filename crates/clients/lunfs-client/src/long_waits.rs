@@ -25,7 +25,8 @@ pub fn show() {
 
 /// Runs `call`, a request to the daemon of `mount`, and prints that daemon's long waits meanwhile.
 pub fn show_during<T>(mount: &Mount, call: impl FnOnce() -> T) -> T {
-    let (mut stall, (calling, ended)) = (Stall::default(), channel::<()>());
+    let mut stall = Stall::default();
+    let (calling, ended) = channel::<()>();
     let report = move || {
         while ended.recv_timeout(ASK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             stall.due(mount).iter().for_each(|wait| errln!("{wait}"));
