@@ -7,6 +7,7 @@ use lunfs_api::transfer::TransferStep;
 use lunfs_cli::backup::output::{ListedBackup, Listing, Verified, VerifiedBackup};
 use lunfs_cli::backup::{List, Verify};
 use lunfs_cli::transfer::Rate;
+use lunfs_mover::job::StepProgress;
 use lunfs_mover::pipeline;
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::Id;
@@ -126,7 +127,8 @@ fn read_disk(contents: Contents<'_>, disk: &Stored, sound: &mut HashSet<Id>) -> 
             id => sound.extend([id?]),
         }
         done += disk.chunk;
-        display.iter().for_each(|display| display(Some((TransferStep::Verifying, done, total))));
+        let progress = StepProgress { step: TransferStep::Verifying, done, total };
+        display.iter().for_each(|display| display(Some(progress)));
         Ok(())
     });
     display.iter().for_each(|display| display(None));

@@ -29,7 +29,7 @@ pub fn find(path: &Path) -> Result<(Disk, String)> {
         }
         _ => disk.shown(),
     };
-    let name = old_name(path, &disk).unwrap_or(name);
+    let name = old_name(path, &disk)?.unwrap_or(name);
     Ok((disk, name))
 }
 

@@ -93,7 +93,7 @@ fn with_paths(host: Host, reservation: Option<&Reservation>) -> Row {
 
 /// The hosts, and of the overview only the fence and the reservation.
 fn of_source(source: &Path) -> Result<(Vec<Host>, Overview)> {
-    lunfs_client::waits::show();
+    lunfs_client::long_waits::show();
     let reader = Reader::open(source)?;
     let heartbeats = reader.heartbeats()?;
     let known = presence(source, &heartbeats)?;

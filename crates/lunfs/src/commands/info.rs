@@ -95,7 +95,7 @@ fn of_mount(mount: &Mount) -> Result<Description> {
 
 /// The properties that can be read without mounting.
 fn of_source(source: &Path) -> Result<Description> {
-    lunfs_client::waits::show();
+    lunfs_client::long_waits::show();
     let reader = Reader::open(source)?;
     let slots = reader.heartbeats()?;
     let (fence, reservation) = sharing::fence_of(&reader, &slots);

@@ -96,7 +96,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 
 /// The first signal ends the tests and lets the probe clean up; the second ends the process.
 fn examine(options: &Options) -> Result<Findings> {
-    lunfs_client::waits::show();
+    lunfs_client::long_waits::show();
     let is_interrupted = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&is_interrupted);
     runtime::on_signals(Signals::listen, move || {

@@ -11,7 +11,7 @@ use clap::Args;
 use lunfs_api::reply::Unmounted;
 use lunfs_api::{record, request};
 use lunfs_client::force::{self, DaemonFate, ForcedUnmount};
-use lunfs_client::{control, waits};
+use lunfs_client::{control, long_waits};
 use lunfs_host::daemon::seal;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
@@ -64,7 +64,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         return force_unmount(&mount, options);
     }
     let request = request::Unmount { force: false, deadline_ms: 0 };
-    let unmount = || waits::show_during(&mount, || control::call(&mount, request));
+    let unmount = || long_waits::show_during(&mount, || control::call(&mount, request));
     match force::until_exit(&mount, unmount) {
         Ok(_) => report_unmounted(&mount, &[], options),
         // A daemon that is dying still listens for a moment.
@@ -149,7 +149,7 @@ fn report_detached(below: &[String]) {
 fn force_unmount(mount: &Mount, options: &Options) -> Result<ExitCode> {
     let point = mount.point.display();
     let below = lunfs_host::mounted_below(mount);
-    let daemon = match waits::show_during(mount, || force::unmount(mount, options.deadline))? {
+    let daemon = match long_waits::show_during(mount, || force::unmount(mount, options.deadline))? {
         ForcedUnmount::Clean(taken_from) => return report_unmounted(mount, &taken_from, options),
         ForcedUnmount::WasDead => return report_removed(mount, &below, options),
         ForcedUnmount::Unclean(why) => bail!(why),

@@ -1,6 +1,6 @@
 //! Reports the long waits of the core: in the log of a daemon, or on the terminal of a command.
 
-use lunfs_client::waits::show;
+use lunfs_client::long_waits::show;
 use lunfs_core::WAIT_SPAN;
 use lunfs_sys::waits;
 use lunfs_terminal::out::errln;

@@ -48,7 +48,7 @@ pub fn has_failed_to_mount() -> bool {
 pub fn run(options: &Options) -> Result<ExitCode> {
     // Now, while the name still refers to this version.
     let program = succession::program_name()?;
-    lunfs_client::waits::show();
+    lunfs_client::long_waits::show();
     let source = location::source(&options.source)?;
     let opened = Arc::new(Source::open(&source, Access::ReadOnly)?);
     let copied = original_in_use(&opened, options.copy)?;
