@@ -98,3 +98,15 @@ fn the_golden_stream_is_received() {
     assert!(read("a/d") == with(2 << 20, &[(0, b"first"), (1 << 20, b"second")]));
     assert_eq!(ok(&fixture, "lunfs disk serial a/d"), "golden");
 }
+
+/// The state of the other disk passed for that of the replica, which was deleted as empty.
+#[test_needs(fuse)]
+fn a_first_copy_stays_if_another_disk_takes_its_name() {
+    let fixture = Fixture::new("taken");
+    let _mounts = two_volumes(&fixture);
+    ok(&fixture, "lunfs send a/d@three >stream; lunfs disk create b/other --size 1M");
+    // The stream is larger than a pipe, so the rename comes after its start, and before its end.
+    let line = "{ head -c -36 stream; mv b/other b/d; tail -c 36 stream; } | lunfs receive b/d";
+    refused(&fixture, line, "resume with");
+    assert_eq!(snapshots(&fixture, "b/d.partial").len(), 1);
+}

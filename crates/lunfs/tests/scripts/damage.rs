@@ -80,3 +80,21 @@ fn a_damaged_disk_is_deleted_by_rm_and_by_disk_delete() {
         assert_eq!(code, Some(Some(0)));
     }
 }
+
+/// An image that could not be read counted as no overlay, and its backing file was deleted.
+#[test_needs(fuse)]
+fn a_disk_beside_a_damaged_image_is_deleted_only_by_force() {
+    let fixture = Fixture::new("damaged-overlay");
+    let a = fixture.mount("a");
+    run_ok(&fixture, &words("disk create a/base --size 1M"));
+    run_ok(&fixture, &words("disk create a/image --size 1M"));
+    let inode_block = fs::metadata(a.path("image")).unwrap().ino() + 1;
+    fixture.unmount(a);
+    overwrite_block(&fixture, inode_block);
+    let a = fixture.mount("a");
+    let message = fixture.refused(&words("disk delete a/base"));
+    assert!(message.contains("cannot tell whether an image needs"), "{message}");
+    run_ok(&fixture, &words("disk delete --force a/base"));
+    run_ok(&fixture, &words("disk delete a/image"));
+    fixture.unmount(a);
+}
