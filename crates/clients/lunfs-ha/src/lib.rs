@@ -13,6 +13,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `process`, `definition` | processes; a domain's XML |
+//! | `mount_points`, `attach` | the volumes of this machine; the exports of a VM's files |
 //! | `cgroup`, `virsh` | the processes of a command; libvirt's client and files |
 //! | `site`, `ticket` | a mount point and its daemon; an order to the guard |
 //! | `table`, `reaper` | the stored state of HA; the parent of a guarded command |
@@ -26,18 +27,25 @@
 //! | `domains` | libvirt's hook |
 //! | `rehoming` | moves workloads to the records of another volume |
 //! | `agent` | starts, stops and moves the workloads of one machine |
+//! | `guarded`, `libvirt` | a command under a named lock; the exports of a domain |
+//! | `admin` | what `lunfs ha` changes |
 
 #![forbid(unsafe_code)]
 
+pub mod admin;
 pub mod agent;
+pub mod attach;
 pub mod cgroup;
 pub mod definition;
 pub mod domains;
 pub mod guard;
+pub mod guarded;
+pub mod libvirt;
 pub mod locks;
 mod machines;
 pub mod markers;
 pub mod merge;
+pub mod mount_points;
 pub mod pools;
 mod process;
 pub mod reaper;

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
-use lunfs_client::location::{self, shown};
+use lunfs_client::location::shown;
 use lunfs_client::{control, runtime};
-use lunfs_ha::guard;
 use lunfs_ha::site::Site;
+use lunfs_ha::{guard, mount_points};
 use lunfs_sys::Signals;
 
 use crate::commands::mount::succession;
@@ -66,22 +66,13 @@ impl Volume {
         if self.volume.is_some() {
             return Ok(vec![self.site()?.point]);
         }
-        all_points()
+        mount_points::writable()
     }
-}
-
-/// The mount points of this machine that can take locks.
-pub fn all_points() -> Result<Vec<PathBuf>> {
-    let all = control::lunfs_mounts()?.into_iter();
-    let whole = all.filter(|mount| mount.root == Path::new("/") && !mount.is_read_only());
-    Ok(whole.map(|mount| mount.point).collect())
 }
 
 /// The volume that contains a path.
 pub fn site_of(dir: &Path) -> Result<Site> {
-    let mount = location::whole_mount(&location::mount_around(dir)?);
-    ensure!(mount.root == Path::new("/"), "only a part of the volume is mounted at {}", shown(dir));
-    Ok(Site::new(mount.point, launch))
+    Ok(Site::new(mount_points::containing(dir)?, launch))
 }
 
 /// Starts the guard: as its service, which restarts it, or else as a process of its own.
@@ -120,8 +111,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let default = Path::new(if guard::proxmox::is_installed() { "none" } else { "/dev/watchdog" });
-    let (watchdog, is_on_demand) =
-        (options.watchdog.as_deref().unwrap_or(default), options.on_demand);
+    let watchdog = options.watchdog.as_deref().unwrap_or(default);
+    let is_on_demand = options.on_demand;
     let stop = begin_service("guard", !is_on_demand)?;
     let is_watchdog_named = options.watchdog.is_some();
     guard::run(&guard::Options { watchdog, is_watchdog_named, is_on_demand, stop })?;

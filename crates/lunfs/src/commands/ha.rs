@@ -10,24 +10,20 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::process::ExitCode;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use lunfs_api::ha::{self, WorkloadState};
+use lunfs_ha::admin::{ensure_no_proxmox, workloads};
 use lunfs_ha::site::Site;
-use lunfs_ha::snapshots::Snapshots;
 use lunfs_ha::table::{self, Definition};
-use lunfs_ha::virsh::Domain;
-use lunfs_ha::{agent, locks, markers, merge, view};
+use lunfs_ha::{agent, view};
 use lunfs_rules::ha::records::Wanted;
 use lunfs_terminal::out::{self, errln, outln};
 
 use super::guard::{self, Volume};
 use crate::systemd;
-
-/// How long a command waits for an agent, beyond the time for a shutdown.
-const WAIT: Duration = Duration::from_secs(300);
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -156,30 +152,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Two managers would start the same VM twice.
-fn ensure_no_proxmox() -> Result<()> {
-    ensure!(
-        !lunfs_ha::guard::proxmox::is_installed(),
-        "this is Proxmox VE, whose own HA restarts VMs: use `ha-manager add`"
-    );
-    Ok(())
-}
-
-/// The workloads of a copy expect the copy where they had the original.
 fn activate(site: &Site, is_json: bool) -> Result<()> {
-    let view = view::read(site)?;
-    if view.is_copy() {
-        for (name, _) in view.table.workloads.iter().filter(|(_, it)| it.is_domain) {
-            let uuid = site.read::<Definition>(name)?.uuid();
-            add::ensure_unique(site, &Domain { name: name.clone(), uuid })?;
-        }
-        site.change_catalog(|catalog| {
-            let old = std::mem::replace(&mut catalog.volume, view.volume.clone());
-            let identities = catalog.needs.values_mut().flat_map(|it| it.volumes.values_mut());
-            identities.filter(|it| **it == old).for_each(|it| it.clone_from(&view.volume));
-            Ok(())
-        })?;
-    }
+    workloads::activate(site)?;
     match is_json {
         true => out::json(view::summary(&view::read(site)?)),
         false => outln!("the workloads belong to this volume; `lunfs ha status` shows them"),
@@ -187,7 +161,7 @@ fn activate(site: &Site, is_json: bool) -> Result<()> {
     Ok(())
 }
 
-/// Unescaped, since libvirt is to read it.
+/// Prints the XML unescaped, since libvirt is to read it.
 fn show(site: &Site, name: &str) -> Result<()> {
     table::get(&mut site.table()?, name)?;
     let Definition { xml, command, .. } = site.read(name)?;
@@ -198,32 +172,7 @@ fn show(site: &Site, name: &str) -> Result<()> {
 }
 
 fn remove(site: &Site, Named { name, json }: &Named) -> Result<()> {
-    lunfs_ha::rehoming::give_up(site, name)?;
-    let last = row(site, name)?;
-    let is_free = locks::peek(site, &table::lock_of(name))?.is_free;
-    let table = site.change_table(|table| {
-        let it = table::get(table, name)?;
-        ensure!(
-            it.is_domain || is_free && !it.is_due() || last.state == WorkloadState::Dormant,
-            "{name} is a command that may be running; run `lunfs ha stop {name}` first"
-        );
-        table.workloads.remove(name);
-        Ok(table.clone())
-    })?;
-    // The table comes first: after a crash in between, these are records that nothing reads.
-    site.change_catalog(|catalog| {
-        catalog.needs.remove(name);
-        if let Some(home) = &mut catalog.new_home {
-            home.leaving.remove(name);
-            home.confirmed.remove(name);
-            home.moved.remove(name);
-        }
-        catalog.rules.retain(|_, rule| !rule.workloads.remove(name) || !rule.workloads.is_empty());
-        Ok(())
-    })?;
-    markers::unmark_others(site, &table)?;
-    site.records::<Definition>()?.remove(name)?;
-    site.find::<Snapshots>()?.map(|records| records.remove(name)).transpose()?;
+    let last = workloads::remove(site, name)?;
     if last.kind == "domain" && last.state != WorkloadState::Dormant {
         errln!("start or add {name} only where it has run last: elsewhere it may have old disks");
     }
@@ -235,72 +184,13 @@ fn remove(site: &Site, Named { name, json }: &Named) -> Result<()> {
 }
 
 fn start(site: &Site, options: &Switch, is_forced: bool) -> Result<()> {
-    let name = &options.named.name;
-    view::ensure_no_copy(site)?;
-    if table::get(&mut site.table()?, name)?.is_domain
-        && locks::peek(site, &table::lock_of(name))?.is_free
-    {
-        // This machine may have an edit, and no agent that has stored it.
-        let domain = Domain { name: name.clone(), uuid: site.read::<Definition>(name)?.uuid() };
-        match merge::update_idle(site, &domain)?.refusal(name) {
-            Some(_) if is_forced => {
-                site.records()?
-                    .update(name, |it: &mut Definition| Ok(it.doubt.take()))
-                    .map(drop)?;
-            }
-            Some(why) => bail!("{name} is not started: {why}"),
-            None => {}
-        }
-    }
+    workloads::prepare_start(site, &options.named.name, is_forced)?;
     switch(site, options, Wanted::Started)
 }
 
 fn switch(site: &Site, Switch { named, no_wait }: &Switch, wanted: Wanted) -> Result<()> {
-    let (name, mut limit) = (&named.name, WAIT);
-    site.edit(name, |it| {
-        it.switch(wanted);
-        limit += Duration::from_millis(it.stop_ms);
-    })?;
-    let (began, mut notice) = (Instant::now(), Some(Duration::from_secs(10)));
-    loop {
-        let row = row(site, name)?;
-        let is_reached = match wanted {
-            Wanted::Started => row.state == WorkloadState::Running,
-            // It may still run during a hold-off.
-            _ => row.host.is_none() && locks::peek(site, &table::lock_of(name))?.is_free,
-        };
-        if is_reached || *no_wait {
-            print(&row, named.json);
-            return Ok(());
-        }
-        if notice.take_if(|after| began.elapsed() > *after).is_some() {
-            errln!("waiting for the agent of {name}'s machine; see `lunfs ha status`");
-        }
-        match row.state {
-            WorkloadState::Failed => bail!("{name} has failed: {}", row.error.unwrap_or_default()),
-            WorkloadState::Paused | WorkloadState::Stalled => {
-                bail!(
-                    "{name} makes no progress: {}. See `lunfs ha status`",
-                    row.error.unwrap_or_default()
-                )
-            }
-            // An agent that has just started has no report yet.
-            WorkloadState::Unplaced if began.elapsed() > Duration::from_secs(10) => bail!(
-                "no machine can start {name}: {}. It starts when one can; see `lunfs ha status`",
-                row.error.unwrap_or_default()
-            ),
-            state if began.elapsed() > limit => {
-                bail!("{name} is still {state}; the order stands. See `lunfs ha status`")
-            }
-            _ => std::thread::sleep(locks::POLL),
-        }
-    }
-}
-
-fn row(site: &Site, name: &str) -> Result<ha::Workload> {
-    let mut view = view::read_with(site, |it| it == name)?;
-    table::get(&mut view.table, name)?;
-    Ok(view::summary(&view).workloads.into_iter().find(|row| row.name == name).unwrap_or_default())
+    print(&workloads::switch(site, &named.name, wanted, !no_wait)?, named.json);
+    Ok(())
 }
 
 fn print(row: &ha::Workload, is_json: bool) {
@@ -323,7 +213,8 @@ fn serve(volume: &Volume, uri: Option<&str>) -> Result<()> {
         let mut agents = BTreeMap::new();
         while !stop.load(Ordering::Relaxed) {
             for point in points {
-                let (site, options) = (Site::new(point.clone(), guard::launch), &options);
+                let site = Site::new(point.clone(), guard::launch);
+                let options = &options;
                 agents
                     .entry(point)
                     .or_insert_with(|| threads.spawn(move || agent::run(&site, options)));
@@ -333,6 +224,7 @@ fn serve(volume: &Volume, uri: Option<&str>) -> Result<()> {
                 stop.store(true, Ordering::Relaxed);
             }
             std::thread::sleep(Duration::from_millis(500));
+            // After an error the running agents go on, and the next round finds new mounts.
             points = volume.points().unwrap_or_default();
         }
     });

@@ -1,20 +1,17 @@
 //! `lunfs ha move-records`: the workloads of a volume move to another, without a restart.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::Args;
+use lunfs_ha::admin::records;
 use lunfs_ha::site::Site;
-use lunfs_ha::{locks, rehoming, view};
-use lunfs_terminal::out::{self, errln, outln};
+use lunfs_ha::{rehoming, view};
+use lunfs_terminal::out::{self, outln};
 use lunfs_terminal::time;
 
 use crate::commands::guard;
-
-/// Agents usually take less, so only a longer wait is explained.
-const NOTICE: Duration = Duration::from_secs(5);
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -37,32 +34,11 @@ pub struct Options {
 pub fn run(old: &Site, options: &Options) -> Result<()> {
     let new = options.to.as_deref().filter(|_| !options.abort).map(guard::site_of).transpose()?;
     new.as_ref().map_or_else(|| rehoming::abort(old), |new| rehoming::begin(old, new))?;
-    wait(old, options.timeout)?;
+    records::wait(old, options.timeout)?;
     match new {
         _ if options.json => out::json(view::summary(&view::read(new.as_ref().unwrap_or(old))?)),
         Some(new) => outln!("the workloads now belong to {}", new.point.display()),
         None => outln!("the remaining workloads stay on {}", old.point.display()),
     }
     Ok(())
-}
-
-fn wait(old: &Site, limit: Duration) -> Result<()> {
-    let (mut since, mut fewest, mut shown) = (Instant::now(), usize::MAX, BTreeMap::new());
-    loop {
-        let left = rehoming::work(old)?;
-        if left.is_empty() {
-            return Ok(());
-        } else if left.len() < fewest {
-            (since, fewest) = (Instant::now(), left.len());
-        }
-        let waited = since.elapsed();
-        for (name, why) in left.iter().filter(|_| waited >= NOTICE.min(limit)) {
-            if shown.insert(name.clone(), why.clone()).as_ref() != Some(why) {
-                errln!("waiting for {name}: {why}");
-            }
-        }
-        let names = Vec::from_iter(left.into_keys()).join(", ");
-        ensure!(waited < limit, "not moved yet: {names}. The order stands until you add --abort");
-        std::thread::sleep(locks::POLL);
-    }
 }

@@ -1,15 +1,15 @@
 //! `lunfs ha rule`: keeps workloads apart, together, or on named machines.
 
-use anyhow::{Result, bail, ensure};
+use anyhow::Result;
 use clap::{ArgGroup, Args, Subcommand};
 use lunfs_api::record;
 use lunfs_client::records;
+use lunfs_ha::admin::rules;
 use lunfs_ha::site::Site;
-use lunfs_ha::{table, view};
-use lunfs_rules::ha::records::AGENT_VERSION;
-use lunfs_rules::ha::rules::{self, Demand, Rule};
+use lunfs_ha::view;
+use lunfs_rules::ha::rules::{Demand, Rule};
 use lunfs_rules::ha::view::View;
-use lunfs_terminal::out::{self, errln, outln};
+use lunfs_terminal::out::{self, outln};
 
 /// The subcommands. Each prints all rules.
 #[derive(Subcommand)]
@@ -90,12 +90,8 @@ record! {
 /// Runs the subcommand.
 pub fn run(site: &Site, action: &Action) -> Result<()> {
     let is_json = match action {
-        Action::Add(options) => add(site, options).map(|()| options.json)?,
-        Action::Remove { name, json } => site.change_catalog(|catalog| {
-            let is_known = catalog.rules.remove(name).is_some();
-            ensure!(is_known, "there is no rule {name}; `lunfs ha rule list` shows them");
-            Ok(*json)
-        })?,
+        Action::Add(add) => rules::add(site, &add.name, add.rule()).map(|()| add.json)?,
+        Action::Remove { name, json } => rules::remove(site, name).map(|()| *json)?,
         Action::List { json } => *json,
     };
     let rules = rows(&view::read(site)?);
@@ -113,39 +109,15 @@ pub fn run(site: &Site, action: &Action) -> Result<()> {
     Ok(())
 }
 
-fn add(site: &Site, options: &Add) -> Result<()> {
-    let mut view = view::read(site)?;
-    for name in &options.workloads {
-        table::get(&mut view.table, name)?;
+impl Add {
+    fn rule(&self) -> Rule {
+        let demand = match self {
+            Add { apart: true, .. } => Demand::Apart,
+            Add { together: true, .. } => Demand::Together,
+            _ => Demand::On(self.on.iter().cloned().collect()),
+        };
+        Rule { demand, workloads: self.workloads.iter().cloned().collect(), is_soft: self.soft }
     }
-    if let Some(old) =
-        view.reports.iter().find(|it| it.version < AGENT_VERSION && view.is_current(it))
-    {
-        bail!("the agent of host {} would not obey it: upgrade lunfs there first", old.host);
-    }
-    for host in options.on.iter().filter(|host| view.members().iter().all(|it| it.host != *host)) {
-        errln!("no agent has run on a host {host} yet");
-    }
-    let demand = match options {
-        Add { apart: true, .. } => Demand::Apart,
-        Add { together: true, .. } => Demand::Together,
-        _ => Demand::On(options.on.iter().cloned().collect()),
-    };
-    let rule = Rule {
-        demand,
-        workloads: options.workloads.iter().cloned().collect(),
-        is_soft: options.soft,
-    };
-    ensure!(rule.workloads.len() > 1 || !options.on.is_empty(), "this rule needs two workloads");
-    site.change_catalog(|catalog| {
-        catalog.rules.insert(options.name.clone(), rule);
-        match rules::contradiction(&catalog.rules) {
-            Some([a, b]) => {
-                bail!("{a} and {b} cannot be both together and apart; nothing was done")
-            }
-            None => Ok(()),
-        }
-    })
 }
 
 fn rows(view: &View) -> Vec<Row> {

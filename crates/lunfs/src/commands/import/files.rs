@@ -10,7 +10,6 @@ use lunfs_import::files;
 use lunfs_mover::job::Pace;
 use lunfs_terminal::out::{self, errln, or_dash, outln};
 use lunfs_terminal::size::Size;
-use sha2::Digest as _;
 
 record! {
     /// The output of `--files --json`.
@@ -48,8 +47,8 @@ record! {
 
 impl Listed {
     fn of(path: String, file: Result<&dyn Blob, &anyhow::Error>) -> Listed {
-        let (size, obstacle) =
-            (file.ok().map(Blob::size), file.err().map(|why| format!("{why:#}")));
+        let size = file.ok().map(Blob::size);
+        let obstacle = file.err().map(|why| format!("{why:#}"));
         Listed { path, size, data: file.ok().map(Blob::stored).min(size), obstacle }
     }
 }
@@ -67,7 +66,7 @@ pub fn list(sources: &Sources, json: bool) -> Result<()> {
     for Listed { path, size, data, .. } in &files {
         outln!("{:>10}  {:>10}  {path}", or_dash(size.map(Size)), or_dash(data.map(Size)));
     }
-    files.iter().filter_map(|it| it.obstacle.as_ref()).for_each(|why| errln!("{why}"));
+    files.iter().filter_map(|file| file.obstacle.as_ref()).for_each(|why| errln!("{why}"));
     Ok(())
 }
 

@@ -2,6 +2,9 @@
 //!
 //! The mount table is read before the path is accessed, which waits while the daemon of an export
 //! is dead. Only links and unused exports are ever removed.
+//!
+//! Exports are started and ended by `lunfs export` and `lunfs unexport`, as children of this
+//! program. So only `lunfs` itself may use this module.
 
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
@@ -10,17 +13,15 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use clap::ValueEnum;
 use lunfs_mover::plan::digest;
 use lunfs_pool::moves::finish;
 use lunfs_pool::resolve;
-use lunfs_sys::run::export_names::change_name;
+use lunfs_sys::run::export_names::{change_name, create_directories};
 use lunfs_sys::{FILE_EXPORTS, file_exports};
 use lunfs_terminal::out::errln;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
 
 use super::backing::{Backing, chain_of};
-use crate::commands::export::create_directories_of;
 
 const LOCKS: &str = "/run/lunfs/attaching";
 /// Moves of a file within its pool that one start follows.
@@ -29,16 +30,15 @@ const MOVES_MAX: u32 = 3;
 const START_MAX: Duration = Duration::from_secs(120);
 
 /// What a file holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// The bytes of a disk or a medium
+    /// The bytes of a disk or a medium.
     Raw,
-    /// A qcow2 image, whose backing files are attached too
+    /// A qcow2 image, whose backing files are attached too.
     Qcow2,
-    /// The state of swtpm
+    /// The state of swtpm.
     Tpm,
     /// An image of another format.
-    #[value(skip)]
     Other,
 }
 
@@ -65,7 +65,7 @@ impl Attachment {
             is_shared: false,
             is_exclusive: false,
         };
-        Ok(chain.into_iter().filter(|it| it.is_below_exports).map(attachment).collect())
+        Ok(chain.into_iter().filter(|backing| backing.is_below_exports).map(attachment).collect())
     }
 
     /// Makes the path lead to the disk. May be repeated.
@@ -93,11 +93,12 @@ impl Attachment {
     fn start_at(&self, path: &Path, real: &Path) -> Result<()> {
         resolve::trusted_file(real)?;
         ensure!(real.is_file(), "{} is not a regular file", self.disk);
-        let _alone = lock(path)?;
+        let _lock = lock(path)?;
         if is_export(path)? {
             return self.export_locked(real);
         }
-        if fs::read_link(path).is_ok_and(|it| it == real) && !self.is_exclusive && is_recent(path) {
+        let is_linked = fs::read_link(path).is_ok_and(|target| target == real);
+        if is_linked && !self.is_exclusive && is_recent(path) {
             return touch(path);
         }
         self.export_locked(real).or_else(|why| {
@@ -127,12 +128,13 @@ impl Attachment {
 
     /// Starts the export of the file `real`, in place of a link.
     pub fn export(&self, real: &Path) -> Result<()> {
-        let _alone = lock(&self.path()?)?;
+        let _lock = lock(&self.path()?)?;
         self.export_locked(real)
     }
 
     fn export_locked(&self, real: &Path) -> Result<()> {
-        let (path, mut export) = (self.path()?, lunfs());
+        let path = self.path()?;
+        let mut export = lunfs();
         export.args(["export", "file", "--managed", "--at"]).arg(&path);
         export.arg(lunfs_pool::tree::with_suffix(real, "@"));
         export.args((self.content != Content::Other).then_some("--format=raw"));
@@ -160,7 +162,7 @@ fn link(path: &Path, real: &Path) -> Result<()> {
 
 /// libvirt creates the overlay of an external snapshot beside its disk, unless it is given a path.
 fn ensure_no_image(path: &Path) -> Result<()> {
-    let is_image = fs::symlink_metadata(path).is_ok_and(|it| it.is_file() && it.len() > 0);
+    let is_image = fs::symlink_metadata(path).is_ok_and(|file| file.is_file() && file.len() > 0);
     ensure!(
         !is_image || is_export(path)?,
         "{} is a file in memory, and a reboot deletes it: move it to the volume, and name it there \
@@ -170,9 +172,9 @@ fn ensure_no_image(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether another VM may be about to open a link.
+/// Whether another VM may be about to open a link. A link of unknown age counts as recent.
 fn is_recent(link: &Path) -> bool {
-    let changed = fs::symlink_metadata(link).and_then(|it| it.modified());
+    let changed = fs::symlink_metadata(link).and_then(|metadata| metadata.modified());
     !changed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > START_MAX))
 }
 
@@ -185,7 +187,8 @@ fn touch(link: &Path) -> Result<()> {
 /// Excludes the other commands that attach a path: VMs with one ISO image start together. Each of
 /// them ends within the timeouts of its requests.
 fn lock(path: &Path) -> Result<fs::File> {
-    create_directories_of(path)?;
+    create_directories(path)
+        .with_context(|| format!("cannot create the directory of {}", path.display()))?;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(LOCKS)?;
     let file = fs::File::create(Path::new(LOCKS).join(&digest(&path.to_string_lossy())[..2]))?;
     Ok(file.lock().map(|()| file)?)

@@ -46,7 +46,7 @@ fn header_of(path: &Path) -> Result<Vec<u8>> {
 
 fn next(above: &Backing) -> Result<Option<Backing>> {
     let header = above.is_qcow2.then(|| header_of(Path::new(&above.path))).transpose()?;
-    let Some((name, format)) = header.and_then(|it| overlay::backing_file(&it)) else {
+    let Some((name, format)) = header.and_then(|header| overlay::backing_file(&header)) else {
         return Ok(None);
     };
     let (path, is_below_exports) = match name.strip_prefix(FILE_EXPORTS) {
@@ -66,7 +66,8 @@ fn next(above: &Backing) -> Result<Option<Backing>> {
 /// Resolves a relative name without symbolic links, which the directories of exports lack.
 fn beside(image: &Path, name: &Path) -> Result<PathBuf> {
     let dir = image.parent().context("it has no directory")?;
-    let (mut path, mut has_descended) = (dir.to_owned(), false);
+    let mut path = dir.to_owned();
+    let mut has_descended = false;
     for part in name.components() {
         match part {
             Component::CurDir => {}
@@ -84,7 +85,7 @@ fn beside(image: &Path, name: &Path) -> Result<PathBuf> {
     }
     let real = dir.join(name).canonicalize();
     let real = real.with_context(|| format!("cannot find {}", name.display()))?;
-    let is_same = path.canonicalize().is_ok_and(|it| it == real);
+    let is_same = path.canonicalize().is_ok_and(|resolved| resolved == real);
     ensure!(is_same, "{} leads out of a symbolic link", name.display());
     Ok(path)
 }

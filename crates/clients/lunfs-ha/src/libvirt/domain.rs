@@ -1,12 +1,12 @@
 //! Finds and switches the files in the XML of a domain or a device, without I/O.
 
 use anyhow::{Result, ensure};
-use lunfs_ha::definition::{Edit, Layer, Xml, child, escape, exported_file};
 use lunfs_sys::FILE_EXPORTS;
 use roxmltree::Node;
 
-use crate::commands::attach::attachment::{Attachment, Content};
-use crate::commands::attach::backing::Backing;
+use crate::attach::attachment::{Attachment, Content};
+use crate::attach::backing::Backing;
+use crate::definition::{Edit, Layer, Xml, child, escape, exported_file};
 
 /// With this default, libvirt creates no overlay beside the export, where it would be in memory.
 const SNAPSHOT_MODE: &str = "internal";
@@ -41,7 +41,8 @@ pub trait Files {
 
 fn content_of(layer: &Layer<'_>) -> Content {
     let declared = child(layer.node, "driver").or(child(layer.node, "format"));
-    match declared.and_then(|it| it.attribute("type")).or(layer.node.attribute("format")) {
+    match declared.and_then(|element| element.attribute("type")).or(layer.node.attribute("format"))
+    {
         _ if layer.node.has_tag_name("backend") => Content::Tpm,
         None | Some("raw") => Content::Raw,
         Some("qcow2") => Content::Qcow2,
@@ -61,16 +62,16 @@ fn source_of(layer: &Layer<'_>) -> Option<Source> {
         is_exclusive: !is_shareable && !is_read,
     };
     let below = child(node, "backingStore").map_or(Below::Header, |store| {
-        let named = Layer::of(store).and_then(|it| exported_file(it.path()?));
-        named.map_or(Below::Other, |it| Below::Export(it.into()))
+        let named = Layer::of(store).and_then(|backing| exported_file(backing.path()?));
+        named.map_or(Below::Other, |file| Below::Export(file.into()))
     });
     Some(Source { attachment, below })
 }
 
-/// The edits that switch it, or why there are none.
+/// The edits that switch a layer to its export, or why there are none.
 fn switch(layer: &Layer<'_>, path: &str, files: &dyn Files) -> Result<Vec<Edit>> {
     let (node, source) = (layer.node, child(layer.node, "source"));
-    let of_source = |name| source.and_then(|it| it.attribute(name));
+    let of_source = |name| source.and_then(|source| source.attribute(name));
     ensure!(content_of(layer) != Content::Other, "it is neither raw nor qcow2");
     ensure!(of_source("type") != Some("dir"), "only a source of type 'file' is exported");
     // The hook would refuse a missing one.
@@ -80,7 +81,7 @@ fn switch(layer: &Layer<'_>, path: &str, files: &dyn Files) -> Result<Vec<Edit>>
     let chain = files.chain_of(path, content_of(layer))?;
     let mut edits = layer.set_path(&format!("{FILE_EXPORTS}{path}"));
     edits.extend(set_snapshot_mode(node).filter(|_| node.has_tag_name("disk")));
-    if chain.iter().any(|it| it.is_below_exports != files.is_on_volume(&it.path))
+    if chain.iter().any(|backing| backing.is_below_exports != files.is_on_volume(&backing.path))
         && let Some(source) = source.filter(|_| child(node, "backingStore").is_none())
     {
         edits.push((source.range().end..source.range().end, backing_stores(&chain, files)));
@@ -95,7 +96,8 @@ pub fn sources(xml: &str) -> Result<Vec<Source>> {
 
 /// Switches the files on volumes to their exports.
 pub fn with_exports(xml: &str, files: &dyn Files) -> Result<String> {
-    let (xml, mut edits) = (Xml::parse(xml)?, Vec::new());
+    let xml = Xml::parse(xml)?;
+    let mut edits = Vec::new();
     for layer in xml.layers() {
         let path = layer.file().unwrap_or_default();
         if path.starts_with('/') && files.is_on_volume(path) {
@@ -111,8 +113,8 @@ pub fn with_exports(xml: &str, files: &dyn Files) -> Result<String> {
 fn backing_stores(chain: &[Backing], files: &dyn Files) -> String {
     chain.iter().rfold(String::new(), |below, Backing { path, is_qcow2, .. }| {
         let format = if *is_qcow2 { "qcow2" } else { "raw" };
-        let (prefix, path) =
-            (if files.is_on_volume(path) { FILE_EXPORTS } else { "" }, escape(path));
+        let prefix = if files.is_on_volume(path) { FILE_EXPORTS } else { "" };
+        let path = escape(path);
         format!(
             "<backingStore type='file'><format type='{format}'/><source file='{prefix}{path}'/>\
              {below}</backingStore>"
@@ -122,12 +124,14 @@ fn backing_stores(chain: &[Backing], files: &dyn Files) -> String {
 
 /// Switches all exports to their files on the mount.
 pub fn with_mount(xml: &str, on_mount: fn(&str) -> Result<String>) -> Result<String> {
-    let (xml, mut edits) = (Xml::parse(xml)?, Vec::new());
+    let xml = Xml::parse(xml)?;
+    let mut edits = Vec::new();
     for layer in xml.layers() {
         let Some(disk) = layer.path().and_then(exported_file) else { continue };
         edits.extend(layer.set_path(&on_mount(disk)?));
-        let mode = layer.node.attribute_node("snapshot").filter(|it| it.value() == SNAPSHOT_MODE);
-        edits.extend(mode.map(|it| (it.range().start - 1..it.range().end, String::new())));
+        let mode =
+            layer.node.attribute_node("snapshot").filter(|mode| mode.value() == SNAPSHOT_MODE);
+        edits.extend(mode.map(|mode| (mode.range().start - 1..mode.range().end, String::new())));
     }
     Ok(xml.edited(edits))
 }
@@ -174,8 +178,8 @@ mod tests {
                    <source type='file' path='/m/tpm'/></backend></tpm></devices></domain>";
         let new = switched(old);
         assert_eq!(new, old.replace("/m/", "/run/lunfs-disks/m/"));
-        assert_eq!(with_mount(&new, |it| Ok(it.into())).unwrap(), old);
-        let found = sources(&new).unwrap().into_iter().map(|it| it.attachment.content);
+        assert_eq!(with_mount(&new, |path| Ok(path.into())).unwrap(), old);
+        let found = sources(&new).unwrap().into_iter().map(|source| source.attachment.content);
         assert_eq!(Vec::from_iter(found), [Content::Raw, Content::Tpm]);
     }
 
@@ -185,7 +189,7 @@ mod tests {
         let new = "<disk snapshot='internal' type='file'>\n \
                    <source file='/run/lunfs-disks/m/\u{e9}&#38;&#39;'/></disk>";
         assert_eq!([switched(old), switched(new)], [new, new]);
-        assert_eq!(with_mount(new, |it| Ok(it.into())).unwrap(), old);
+        assert_eq!(with_mount(new, |path| Ok(path.into())).unwrap(), old);
         assert_eq!(sources(new).unwrap()[0].attachment.disk, "/m/\u{e9}&'");
     }
 
@@ -227,10 +231,10 @@ mod tests {
                 <backingStore><format type='raw'/><source file='/run/lunfs-disks/base'/>
                 </backingStore></disk>
             </devices></domain>";
-        let found = Vec::from_iter(sources(xml).unwrap().into_iter().map(|it| it.attachment));
-        let found = Vec::from_iter(
-            found.iter().map(|it| (&*it.disk, it.content == Content::Raw, it.is_exclusive)),
-        );
+        let sources = sources(xml).unwrap();
+        let found = Vec::from_iter(sources.iter().map(|Source { attachment, .. }| {
+            (&*attachment.disk, attachment.content == Content::Raw, attachment.is_exclusive)
+        }));
         assert_eq!(found, [("/iso", true, false), ("/top", false, true), ("/base", true, false)]);
     }
 }

@@ -1,0 +1,246 @@
+//! Stores a workload, after all checks that could refuse it.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use lunfs_rules::ha::lock::{Mode, Outcome};
+use lunfs_rules::ha::records::{Needs, Wanted, Workload};
+use lunfs_sys::text::{decode, encode};
+use lunfs_terminal::out::errln;
+use lunfs_terminal::time;
+
+use crate::attach::backing::chain_of;
+use crate::definition::{Xml, child};
+use crate::site::Site;
+use crate::storage::{Storage, Volumes};
+use crate::table::{self, Definition};
+use crate::virsh::Domain;
+use crate::{domains, locks, markers, merge, mount_points, view};
+
+const ATTEMPTS: u32 = 3;
+const STOP_MS: u64 = 120_000;
+
+/// A new workload, or a change of one. A setting that is `None` or empty stays as it is.
+pub struct AddRequest<'a> {
+    /// The name of the workload, and of its domain.
+    pub name: &'a str,
+    /// The words of a command. A new workload without any is a domain of this machine's libvirt.
+    pub command: &'a [OsString],
+    /// Higher ones start first.
+    pub priority: Option<i32>,
+    /// The bytes that a machine must have free.
+    pub memory: Option<u64>,
+    /// The failed starts in a row after which it stays down.
+    pub attempts: Option<u32>,
+    /// How long it may run after the lease has ended.
+    pub delay: Option<Duration>,
+    /// How long its shutdown may take.
+    pub stop_timeout: Option<Duration>,
+    /// A new workload that is not running stays down.
+    pub is_stopped: bool,
+    /// Directories on the further volumes that it needs; `none` only clears the list.
+    pub needs: &'a [PathBuf],
+    /// It may have devices that the volume's fence does not cover.
+    pub allows_unfenced: bool,
+    /// The definition in this machine's libvirt replaces the stored one.
+    pub redefines: bool,
+}
+
+impl AddRequest<'_> {
+    fn configure(&self, workload: &mut Workload) {
+        workload.priority = self.priority.unwrap_or(workload.priority);
+        workload.memory = self.memory.unwrap_or(workload.memory);
+        workload.attempts = self.attempts.unwrap_or(workload.attempts);
+        workload.delay_ms = self.delay.map_or(workload.delay_ms, time::ms);
+        workload.stop_ms = self.stop_timeout.map_or(workload.stop_ms, time::ms);
+    }
+}
+
+/// Adds a workload, or changes it.
+pub fn add(site: &Site, request: &AddRequest<'_>) -> Result<()> {
+    super::ensure_no_proxmox()?;
+    view::ensure_no_copy(site)?;
+    let name = request.name;
+    let old = site.table()?.workloads.remove(name);
+    ensure_not_moving(site, name)?;
+    let is_domain = request.command.is_empty() && old.as_ref().is_none_or(|old| old.is_domain);
+    if old.as_ref().is_some_and(|old| old.is_domain != is_domain) {
+        bail!("{name} is a domain; remove it first to make it a command");
+    }
+    let known = site.catalog()?.needs.remove(name).filter(|_| old.is_some()).unwrap_or_default();
+    let mut needs = declared(&known, request)?;
+    let mut new = old.clone().unwrap_or(Workload {
+        is_domain,
+        wanted: if request.is_stopped { Wanted::Stopped } else { Wanted::Started },
+        attempts: ATTEMPTS,
+        stop_ms: STOP_MS,
+        ..Workload::default()
+    });
+    request.configure(&mut new);
+    // The table comes last: after a crash before it, the others are records that nothing reads.
+    let domain = match is_domain {
+        true => Some(add_domain(site, request, old.is_none(), &mut new, &mut needs)?),
+        false => None,
+    };
+    if !request.command.is_empty() {
+        let command = request.command.iter().map(encode).collect();
+        site.replace(name, Definition { command, ..Definition::default() })?;
+    }
+    let volume = site.lease()?.volume;
+    locks::reserve(site, &table::lock_of(name))?;
+    site.change_catalog(|catalog| {
+        catalog.volume = volume;
+        Ok(catalog.needs.insert(name.into(), needs))
+    })?;
+    site.change_table(|table| {
+        request.configure(table.workloads.entry(name.into()).or_insert(new));
+        Ok(())
+    })?;
+    domain.map_or(Ok(()), |domain| markers::mark(site, &domain))
+}
+
+fn ensure_not_moving(site: &Site, name: &str) -> Result<()> {
+    let home = site.catalog()?.new_home.unwrap_or_default();
+    ensure!(
+        !home.leaving.contains_key(name),
+        "{name} is moving to {}; nothing was done",
+        home.point
+    );
+    Ok(())
+}
+
+/// The known needs with those of the request. Each mount point gets the volume that it has now.
+fn declared(known: &Needs, request: &AddRequest<'_>) -> Result<Needs> {
+    let mut needs = known.clone();
+    if !request.needs.is_empty() {
+        needs.volumes.retain(|point, _| !known.declared.contains(point));
+        let dirs = request.needs.iter().filter(|dir| *dir != Path::new("none"));
+        needs.declared =
+            dirs.map(|dir| Ok(encode(mount_points::containing(dir)?))).collect::<Result<_>>()?;
+        needs.volumes.extend(needs.declared.iter().map(|point| (point.clone(), String::new())));
+    }
+    let mut volumes = Volumes::default();
+    for (point, identity) in &mut needs.volumes {
+        *identity = volumes.identity(Path::new(&decode(point))).unwrap_or(identity.clone());
+    }
+    needs.allows_unfenced = request.allows_unfenced.then_some(true).or(known.allows_unfenced);
+    Ok(needs)
+}
+
+/// Fails if another workload on this machine's volumes has the name or the UUID of a domain. Both
+/// would start it.
+pub(super) fn ensure_unique(site: &Site, Domain { name, uuid }: &Domain) -> Result<()> {
+    let own = site.lease()?.volume;
+    for other in mount_points::writable()?.into_iter().map(Site::for_records) {
+        let Ok(lease) = other.lease() else { continue };
+        if view::ensure_no_copy(&other).is_err() {
+            continue;
+        }
+        let table = other.table()?;
+        ensure_not_moving(&other, name)?;
+        for (known, _) in table.workloads.iter().filter(|(_, workload)| workload.is_domain) {
+            let has_uuid =
+                || other.read::<Definition>(known).is_ok_and(|stored| stored.uuid() == *uuid);
+            let is_same =
+                if known == name { lease.volume != own } else { !uuid.is_empty() && has_uuid() };
+            ensure!(
+                !is_same,
+                "the workload {known} of {} has the name or the UUID of {name}, and both would \
+                 start it; nothing was done",
+                other.point.display()
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Checks and stores the definition of a domain, and takes its lock if it runs here.
+fn add_domain(
+    site: &Site,
+    request: &AddRequest<'_>,
+    is_new: bool,
+    workload: &mut Workload,
+    needs: &mut Needs,
+) -> Result<Domain> {
+    let name = request.name;
+    // The record may have been deleted after damage.
+    let stored = site.read::<Definition>(name).unwrap_or_default().xml;
+    let is_replaced = is_new || request.redefines || stored.is_empty();
+    let xml = if is_replaced { describe(name)? } else { stored };
+    let parsed = Xml::parse(&xml)?;
+    let domain = Domain { name: name.into(), uuid: parsed.uuid() };
+    let is_here = domain.is_running();
+    let is_locked = !domains::tickets(site, &domain)?.is_empty();
+    ensure_unique(site, &domain)?;
+    ensure!(
+        !is_replaced || is_locked || locks::peek(site, &table::lock_of(name))?.is_free,
+        "{name} runs already, under the lock of {}; nothing was done. Repeat this there",
+        locks::holders(site, &table::lock_of(name))
+    );
+    *needs = needs_of(&domain, &parsed, needs)?;
+    if is_replaced || needs.unfenced.is_empty() {
+        needs.allows_unfenced.get_or_insert(false);
+    }
+    if let Some(device) = needs.unfenced.first().filter(|_| needs.allows_unfenced == Some(false)) {
+        bail!(
+            "nothing fences {device}: after a failover, writes of the old machine may still reach \
+             it. Nothing was done; move it to a volume, or add --unfenced-devices"
+        );
+    }
+    if is_new {
+        workload.memory = request.memory.or(parsed.memory()).context("no memory")?;
+        workload.wanted = if is_here { Wanted::Started } else { workload.wanted };
+    }
+    if is_replaced {
+        merge::replace_stored(site, &domain, &xml)?;
+    }
+    // The lock comes before the table, or another machine would start a second copy.
+    if is_here && !is_locked {
+        let outcome =
+            domains::claim(site, &domain, workload, Mode::Exclusive)?.ask_through_hold_off()?;
+        if !matches!(outcome, Outcome::Granted(_)) {
+            let holders = locks::holders(site, &table::lock_of(name));
+            bail!("{name} runs here, but its lock is held by {holders}; end one of the two");
+        }
+    }
+    Ok(domain)
+}
+
+/// Reads the definition of a domain from this machine's libvirt.
+fn describe(name: &str) -> Result<String> {
+    let xml = Domain::named(name).run(
+        "dumpxml",
+        &["--inactive", "--security-info", "--migratable"],
+        "",
+    )?;
+    ensure!(Xml::parse(&xml)?.text("name") == Some(name), "{name} is not the name of its domain");
+    Ok(xml)
+}
+
+/// The volumes, files and devices of a domain. Warns of those that other machines may lack.
+fn needs_of(domain: &Domain, xml: &Xml<'_>, known: &Needs) -> Result<Needs> {
+    let mut storage = Storage::default();
+    storage.add(xml);
+    if let Some(status) = domain.status()?.filter(|_| domain.is_running()) {
+        storage.add(&Xml::parse(&status)?);
+    }
+    let is_qcow2 = |node| {
+        child(node, "driver").is_some_and(|driver| driver.attribute("type") == Some("qcow2"))
+    };
+    let images = xml
+        .layers()
+        .filter(|layer| is_qcow2(layer.node) && child(layer.node, "backingStore").is_none());
+    // An image may be missing on this machine. Without its backing files, a start only fails.
+    for backing in images.filter_map(|image| chain_of(image.file()?).ok()).flatten() {
+        storage.add_file(backing.path, true, false);
+    }
+    for file in storage.outside() {
+        errln!(
+            "{file} is on no lunfs volume: {} starts only on machines that have it",
+            domain.name
+        );
+    }
+    Ok(storage.needs(known, &mut Volumes::default()))
+}

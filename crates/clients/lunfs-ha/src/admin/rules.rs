@@ -1,0 +1,47 @@
+//! Adds and removes the rules that keep workloads apart, together, or on named machines.
+
+use anyhow::{Result, bail, ensure};
+use lunfs_rules::ha::records::{AGENT_VERSION, Report};
+use lunfs_rules::ha::rules::{self, Demand, Rule};
+use lunfs_terminal::out::errln;
+
+use crate::site::Site;
+use crate::{table, view};
+
+/// Creates or replaces a rule, unless an agent would ignore it, or it contradicts another.
+pub fn add(site: &Site, name: &str, rule: Rule) -> Result<()> {
+    let mut view = view::read(site)?;
+    for workload in &rule.workloads {
+        table::get(&mut view.table, workload)?;
+    }
+    let is_too_old = |report: &&Report| report.version < AGENT_VERSION && view.is_current(report);
+    if let Some(Report { host, .. }) = view.reports.iter().find(is_too_old) {
+        bail!("the agent of host {host} would not obey it: upgrade lunfs there first");
+    }
+    if let Demand::On(hosts) = &rule.demand {
+        let members = view.members();
+        for host in hosts.iter().filter(|host| members.iter().all(|member| member.host != *host)) {
+            errln!("no agent has run on a host {host} yet");
+        }
+    } else {
+        ensure!(rule.workloads.len() > 1, "this rule needs two workloads");
+    }
+    site.change_catalog(|catalog| {
+        catalog.rules.insert(name.into(), rule);
+        match rules::contradiction(&catalog.rules) {
+            Some([a, b]) => {
+                bail!("{a} and {b} cannot be both together and apart; nothing was done")
+            }
+            None => Ok(()),
+        }
+    })
+}
+
+/// Removes a rule, which must exist.
+pub fn remove(site: &Site, name: &str) -> Result<()> {
+    site.change_catalog(|catalog| {
+        let is_known = catalog.rules.remove(name).is_some();
+        ensure!(is_known, "there is no rule {name}; `lunfs ha rule list` shows them");
+        Ok(())
+    })
+}

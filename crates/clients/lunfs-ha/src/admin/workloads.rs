@@ -1,0 +1,148 @@
+//! Starts, stops and removes workloads, and activates those of a copy of a volume.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+use lunfs_api::ha::{self, WorkloadState};
+use lunfs_rules::ha::records::{Catalog, Wanted};
+use lunfs_terminal::out::errln;
+
+use super::add::ensure_unique;
+use crate::site::Site;
+use crate::snapshots::Snapshots;
+use crate::table::{self, Definition};
+use crate::virsh::Domain;
+use crate::{locks, markers, merge, rehoming, view};
+
+/// How long a command waits for an agent, beyond the time for a shutdown.
+const WAIT: Duration = Duration::from_secs(300);
+const NOTICE_AFTER: Duration = Duration::from_secs(10);
+/// An agent that has just started has no report for up to this long.
+const FIRST_REPORT: Duration = Duration::from_secs(10);
+
+/// The state of a workload, which must exist.
+pub fn status(site: &Site, name: &str) -> Result<ha::Workload> {
+    let mut view = view::read_with(site, |workload| workload == name)?;
+    table::get(&mut view.table, name)?;
+    Ok(view::summary(&view).workloads.into_iter().find(|row| row.name == name).unwrap_or_default())
+}
+
+fn is_lock_free(site: &Site, name: &str) -> Result<bool> {
+    Ok(locks::peek(site, &table::lock_of(name))?.is_free)
+}
+
+/// Lets the workloads of a copy run. They expect the copy where they had the original.
+pub fn activate(site: &Site) -> Result<()> {
+    let view = view::read(site)?;
+    if !view.is_copy() {
+        return Ok(());
+    }
+    for (name, _) in view.table.workloads.iter().filter(|(_, workload)| workload.is_domain) {
+        let uuid = site.read::<Definition>(name)?.uuid();
+        ensure_unique(site, &Domain { name: name.clone(), uuid })?;
+    }
+    site.change_catalog(|catalog| {
+        let original = std::mem::replace(&mut catalog.volume, view.volume.clone());
+        let identities = catalog.needs.values_mut().flat_map(|needs| needs.volumes.values_mut());
+        for identity in identities.filter(|identity| **identity == original) {
+            identity.clone_from(&view.volume);
+        }
+        Ok(())
+    })
+}
+
+/// Takes a workload out of HA, and returns its last state. A command must be stopped.
+pub fn remove(site: &Site, name: &str) -> Result<ha::Workload> {
+    rehoming::give_up(site, name)?;
+    let last = status(site, name)?;
+    let is_free = is_lock_free(site, name)?;
+    let table = site.change_table(|table| {
+        let workload = table::get(table, name)?;
+        let is_stopped = is_free && !workload.is_due();
+        ensure!(
+            workload.is_domain || is_stopped || last.state == WorkloadState::Dormant,
+            "{name} is a command that may be running; run `lunfs ha stop {name}` first"
+        );
+        table.workloads.remove(name);
+        Ok(table.clone())
+    })?;
+    // The table comes first: after a crash in between, these are records that nothing reads.
+    site.change_catalog(|catalog| {
+        remove_from_catalog(catalog, name);
+        Ok(())
+    })?;
+    markers::unmark_others(site, &table)?;
+    site.records::<Definition>()?.remove(name)?;
+    site.find::<Snapshots>()?.map(|records| records.remove(name)).transpose()?;
+    Ok(last)
+}
+
+fn remove_from_catalog(catalog: &mut Catalog, name: &str) {
+    catalog.needs.remove(name);
+    if let Some(home) = &mut catalog.new_home {
+        home.leaving.remove(name);
+        home.confirmed.remove(name);
+        home.moved.remove(name);
+    }
+    catalog.rules.retain(|_, rule| !rule.workloads.remove(name) || !rule.workloads.is_empty());
+}
+
+/// Stores this machine's edits of an idle domain, and fails if its disks are in doubt. With
+/// `is_forced`, the doubt ends instead.
+pub fn prepare_start(site: &Site, name: &str, is_forced: bool) -> Result<()> {
+    view::ensure_no_copy(site)?;
+    if !table::get(&mut site.table()?, name)?.is_domain || !is_lock_free(site, name)? {
+        return Ok(());
+    }
+    // This machine may have an edit, and no agent that has stored it.
+    let domain = Domain { name: name.into(), uuid: site.read::<Definition>(name)?.uuid() };
+    let Some(why) = merge::update_idle(site, &domain)?.refusal(name) else { return Ok(()) };
+    ensure!(is_forced, "{name} is not started: {why}");
+    site.records()?.update(name, |stored: &mut Definition| Ok(stored.doubt.take())).map(drop)
+}
+
+/// Stores the wanted state of a workload, and returns its state: with `waits`, once it is reached.
+pub fn switch(site: &Site, name: &str, wanted: Wanted, waits: bool) -> Result<ha::Workload> {
+    let mut limit = WAIT;
+    site.edit(name, |workload| {
+        workload.switch(wanted);
+        limit += Duration::from_millis(workload.stop_ms);
+    })?;
+    let began = Instant::now();
+    let mut notice = Some(NOTICE_AFTER);
+    loop {
+        let row = status(site, name)?;
+        let is_reached = match wanted {
+            Wanted::Started => row.state == WorkloadState::Running,
+            // It may still run during a hold-off.
+            _ => row.host.is_none() && is_lock_free(site, name)?,
+        };
+        if is_reached || !waits {
+            return Ok(row);
+        }
+        if notice.take_if(|after| began.elapsed() > *after).is_some() {
+            errln!("waiting for the agent of {name}'s machine; see `lunfs ha status`");
+        }
+        ensure_progress(row, began.elapsed(), limit)?;
+        std::thread::sleep(locks::POLL);
+    }
+}
+
+/// Fails unless a workload may still reach its wanted state in time.
+fn ensure_progress(row: ha::Workload, waited: Duration, limit: Duration) -> Result<()> {
+    let ha::Workload { name, state, error, .. } = row;
+    let why = error.unwrap_or_default();
+    match state {
+        WorkloadState::Failed => bail!("{name} has failed: {why}"),
+        WorkloadState::Paused | WorkloadState::Stalled => {
+            bail!("{name} makes no progress: {why}. See `lunfs ha status`")
+        }
+        WorkloadState::Unplaced if waited > FIRST_REPORT => bail!(
+            "no machine can start {name}: {why}. It starts when one can; see `lunfs ha status`"
+        ),
+        state if waited > limit => {
+            bail!("{name} is still {state}; the order stands. See `lunfs ha status`")
+        }
+        _ => Ok(()),
+    }
+}

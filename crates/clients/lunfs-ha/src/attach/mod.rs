@@ -1,0 +1,101 @@
+//! Prepares the files of a VM for its manager: announces the VM, and starts the exports.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`backing`] | the backing chain of a qcow2 image |
+//! | [`attachment`] | the export or link through which a VM opens one file |
+
+pub mod attachment;
+pub mod backing;
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use lunfs_api::ErrorKind;
+use lunfs_api::request::{self, Occasion};
+use lunfs_client::failure::is_reply;
+use lunfs_client::location;
+use lunfs_format::xattr::SHARED_XATTR;
+use lunfs_pool::moves::finish;
+use lunfs_pool::resolve;
+use lunfs_sys::FILE_EXPORTS;
+
+use self::attachment::{Attachment, Content};
+
+/// A file that a VM is about to open.
+pub struct AttachRequest<'a> {
+    /// The file on a mount, or any of its names in a pool.
+    pub path: &'a Path,
+    /// What the file holds.
+    pub content: Content,
+    /// The announcement of a VM that takes no image locks.
+    pub occasion: Option<Occasion>,
+    /// Otherwise the VM gets the file on the mount.
+    pub exports: bool,
+}
+
+/// A file that a VM may open now.
+pub struct Attached {
+    /// The path for the VM: a file export, or the file on the mount.
+    pub path: String,
+    /// Why the export has failed.
+    pub warning: Option<String>,
+    /// The daemon has taken the announcement, which one of 0.4.0 cannot.
+    pub is_announced: bool,
+}
+
+/// Announces the VM, and starts the exports. Only a refused VM is a failure.
+pub fn attach(request: &AttachRequest<'_>) -> Result<Attached> {
+    let AttachRequest { path, content, occasion, exports } = *request;
+    let real = &finish::usable(&std::path::absolute(path)?)?;
+    resolve::trusted_file(real)?;
+    let attachment = attachment_of(path, real, content)?;
+    // Before the announcement, which would take this process for the VM.
+    let backing = attachment.backing();
+    let is_tpm = content == Content::Tpm;
+    let is_announced = occasion.is_some() && announce(real, occasion, is_tpm)?;
+    let export = || {
+        let is_too_old = is_tpm && occasion.is_some() && !is_announced;
+        ensure!(!is_too_old, "the daemon is too old: run `lunfs restart`");
+        backing?.iter().try_for_each(Attachment::start)?;
+        attachment.export(real)
+    };
+    let (path, warning) = match exports.then(export) {
+        Some(Ok(())) => (format!("{FILE_EXPORTS}{}", attachment.disk), None),
+        Some(Err(why)) => {
+            let has_stayed = finish::usable(Path::new(&attachment.disk))? == *real;
+            ensure!(has_stayed, "{} has just moved; try again", attachment.disk);
+            (location::shown(real), Some(format!("{why:#}")))
+        }
+        None => (location::shown(real), None),
+    };
+    Ok(Attached { path, warning, is_announced })
+}
+
+/// Withdraws an announcement, and ends the export. That fails while the export has clients.
+pub fn detach(path: &Path) -> Result<()> {
+    // The export ends even if its name no longer leads to one file.
+    let located = resolve::locate(path).ok().flatten();
+    let real = located.as_ref().map_or(path, |located| &located.path);
+    if real.try_exists()? {
+        announce(real, None, false)?;
+    }
+    attachment_of(path, real, Content::Raw)?.end().context("`lunfs unexport` has failed")
+}
+
+fn attachment_of(path: &Path, real: &Path, content: Content) -> Result<Attachment> {
+    let disk = std::path::absolute(path)?.into_os_string().into_string();
+    let disk = disk.ok().context("the path is not UTF-8")?;
+    // After an error the export admits one writer only, which is the safe side.
+    let is_shared = rustix::fs::getxattr(real, SHARED_XATTR, &mut [0; 0]).is_ok();
+    Ok(Attachment { disk, content, is_shared, is_exclusive: true })
+}
+
+/// Returns whether the daemon knows announcements.
+fn announce(path: &Path, occasion: Option<Occasion>, tpm: bool) -> Result<bool> {
+    let (mount, path) = resolve::trusted_file(path)?;
+    match location::call(&mount, request::AnnounceVm { path, occasion, tpm }) {
+        Err(why) if is_reply(&why, &ErrorKind::UnknownRequest) => Ok(false),
+        announced => announced.map(|_| true),
+    }
+}

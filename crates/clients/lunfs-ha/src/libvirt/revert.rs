@@ -1,0 +1,109 @@
+//! Lets libvirt revert a domain on exports to an external snapshot.
+//!
+//! libvirt then creates a new overlay for each disk, which it names after the disk's path and the
+//! present second. Beside an export it cannot, and it would leave the guest on the snapshot's own
+//! image. So the names that it may choose become links to the same names on the volume.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::ops::RangeInclusive;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use lunfs_sys::FILE_EXPORTS;
+use lunfs_sys::run::export_names::change_name;
+
+use crate::definition::{Xml, child, exported_file};
+use crate::snapshots::Snapshots;
+use crate::virsh::Domain;
+
+/// Seconds between libvirt's choice of a name and the hook before or after it.
+const SPAN: u64 = 30;
+
+/// The files on volumes whose exports are the disks of a domain.
+fn exported(xml: &Xml<'_>) -> Vec<String> {
+    xml.layers()
+        .filter(|layer| layer.is_disk() && child(layer.node, "readonly").is_none())
+        .filter_map(|disk| Some(exported_file(disk.path()?)?.into()))
+        .collect()
+}
+
+fn is_external(snapshot: &Xml<'_>) -> bool {
+    snapshot
+        .root()
+        .children()
+        .filter(|part| !part.has_tag_name("domain") && !part.has_tag_name("inactiveDomain"))
+        .flat_map(|part| part.descendants())
+        .any(|element| element.attribute("snapshot") == Some("external"))
+}
+
+/// The exported disks of each external snapshot of a domain.
+fn snapshots_of(name: &str) -> Result<Vec<Vec<String>>> {
+    let domain = Domain { name: name.into(), ..Domain::default() };
+    let mut disks = Vec::new();
+    for text in Snapshots::of(&domain)?.snapshots {
+        let snapshot = Xml::parse(&text)?;
+        disks.extend(is_external(&snapshot).then(|| exported(&snapshot)));
+    }
+    Ok(disks)
+}
+
+/// Creates the links when a revert has ended QEMU. It may create the overlays without another hook.
+pub fn after_end(name: &str) -> Result<()> {
+    let now = lunfs_sys::now_ms() / 1000;
+    let files = BTreeSet::from_iter(snapshots_of(name)?.into_iter().flatten());
+    files.iter().try_for_each(|file| link(file, now..=now + SPAN))
+}
+
+/// Creates the links before a start with the disks of a snapshot, which is a revert.
+pub fn before_start(name: &str, xml: &str) -> Result<()> {
+    let now = lunfs_sys::now_ms() / 1000;
+    let files = exported(&Xml::parse(xml)?);
+    if files.is_empty() || !snapshots_of(name)?.contains(&files) {
+        return Ok(());
+    }
+    files.iter().try_for_each(|file| link(file, now.saturating_sub(SPAN)..=now))
+}
+
+/// Links the names that libvirt would give to an overlay of `file` in these seconds.
+fn link(file: &str, seconds: RangeInclusive<u64>) -> Result<()> {
+    let extension = file.rsplit_once('.').filter(|(_, end)| !end.contains('/'));
+    let stem = extension.map_or(file, |(stem, _)| stem);
+    let prefix = format!("{FILE_EXPORTS}{stem}.");
+    let Some(Ok(entries)) = Path::new(&prefix).parent().map(fs::read_dir) else { return Ok(()) };
+    remove_unused_links(entries, &prefix, *seconds.start());
+    let located = lunfs_pool::locate(Path::new(file)).ok().flatten();
+    for second in seconds {
+        let (path, target) = (format!("{prefix}{second}"), format!("{stem}.{second}"));
+        // In a pool, the overlay goes beside its disk, unless any member has its name. A member
+        // that is down must not prevent the revert, and none of its files is overwritten.
+        let target = match located.as_ref().zip(Path::new(&target).file_name()) {
+            Some(_) if lunfs_pool::locate(Path::new(&target)).is_ok() => continue,
+            Some((disk, name)) => disk.path.with_file_name(name).to_string_lossy().into(),
+            None => target,
+        };
+        link_if_free(&path, &target)?;
+    }
+    Ok(())
+}
+
+/// Removes the links that an earlier revert has not used. One that stays does no harm.
+fn remove_unused_links(entries: fs::ReadDir, prefix: &str, first_second: u64) {
+    for path in entries.flatten().map(|entry| entry.path()).filter(|path| path.is_symlink()) {
+        let second = path.to_str().and_then(|path| path.strip_prefix(prefix)?.parse::<u64>().ok());
+        let is_old = second.is_some_and(|second| second.saturating_add(4 * SPAN) < first_second);
+        if is_old && !path.exists() {
+            drop(change_name(&path, || fs::remove_file(&path)));
+        }
+    }
+}
+
+/// libvirt would overwrite a file that it has not seen.
+fn link_if_free(path: &str, target: &str) -> Result<()> {
+    if [path, target].iter().all(|name| fs::symlink_metadata(name).is_err()) {
+        let linked = change_name(Path::new(path), || symlink(target, path));
+        linked.with_context(|| format!("cannot create {path}"))?;
+    }
+    Ok(())
+}
