@@ -11,6 +11,7 @@
 //! | `inventory` | the files of all members |
 //! | [`queue`], [`plan`] | the planned moves, on their sources; a drain or a balance |
 //! | `task`, [`worker`] | carries out this machine's share |
+//! | [`run`] | the loops of a drain, a balance and a periodic worker |
 
 pub mod domains;
 pub mod finish;
@@ -21,6 +22,7 @@ pub mod plan;
 mod planner;
 pub mod queue;
 pub mod remains;
+pub mod run;
 mod task;
 pub mod worker;
 
