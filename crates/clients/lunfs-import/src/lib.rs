@@ -10,12 +10,14 @@
 //! | `chains`, [`files`] | copies a chain of VMDKs; copies single files |
 //! | [`image`] | checks, fetches, unpacks and copies one image |
 //! | [`job`], [`instant`] | its import as a job; as the source of an instant disk |
+//! | [`create`] | a new disk: its size, and its image |
 //! | [`vm`] | a VM with all its disks |
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod chains;
+pub mod create;
 pub mod files;
 pub mod image;
 pub mod instant;

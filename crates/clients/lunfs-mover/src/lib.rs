@@ -9,12 +9,14 @@
 //! |---|---|
 //! | `pipeline`, `throttle`, `plan` | parallel work in order; its rate; which versions travel |
 //! | `stream` | the format of `send` |
+//! | `prune`, `lost`, `new_file` | which snapshots expire; giving up a source; a stream's file |
 //! | `overlay`, `room` | images that need other files; the free space of a target |
 //! | `job`, `reader`, `traits` | progress and pace; a readable version; owner, time and the like |
 //! | `target`, `import`, `supply` | a disk that is being written; raw images; serving a source |
 //! | `instant`, `nbd` | giving a disk a source; images that qemu-nbd reads |
 //! | `offload`, `archived` | copies by the array; moving a disk that stays in the archive |
 //! | `scrub` | the checksums of snapshots |
+//! | `findings` | the known damage of a volume |
 //! | `mirror`, `send`, `receive` | versions from disk to disk, to a stream, and from one |
 //! | `copy` | a copy |
 //! | `relocate` | a move |
@@ -23,15 +25,19 @@
 
 mod archived;
 pub mod copy;
+pub mod findings;
 pub mod import;
 pub mod instant;
 pub mod job;
+pub mod lost;
 mod mirror;
 pub mod nbd;
+pub mod new_file;
 mod offload;
 pub mod overlay;
 pub mod pipeline;
 pub mod plan;
+pub mod prune;
 pub mod reader;
 pub mod receive;
 pub mod relocate;

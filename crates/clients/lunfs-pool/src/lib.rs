@@ -19,6 +19,7 @@
 //! | [`series`] | the name that backups know a disk by |
 //! | [`watched`] | the members, for monitoring |
 //! | [`moves`] | moves files between members: drains, balances, and moves by hand |
+//! | [`disks`] | lists, resizes and deletes disks, with the checks that span members |
 //!
 //! Invariant: a lookup asks a daemon before it accesses that daemon's mount, and gives up on both
 //! after a time. So a member that hangs delays the files of the others, but does not block them.
@@ -26,6 +27,7 @@
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
+pub mod disks;
 mod lookup;
 pub mod membership;
 mod memory;

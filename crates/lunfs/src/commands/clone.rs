@@ -7,12 +7,9 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_api::request;
 use lunfs_cli::name::DiskAt;
-use lunfs_client::disk::Disk;
-use lunfs_client::failure::CouldNotRun;
 use lunfs_client::location;
-use lunfs_mover::scrub;
+use lunfs_mover::findings;
 use lunfs_pool::resolve;
-use lunfs_sys::Mount;
 use lunfs_terminal::out::{self, outln};
 
 /// Command-line arguments.
@@ -46,7 +43,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         );
     }
     if !options.force {
-        ensure_sound(&from, &options.source)
+        findings::ensure_clonable(&from, disk, snapshot.as_deref())
             .context("nothing was done (--force clones it anyway)")?;
     }
     let request = request::CloneDisk { source, snapshot: snapshot.clone(), path };
@@ -62,20 +59,4 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         None => outln!("{path} is a clone of {disk}"),
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// A finding belongs to the snapshots of one disk, so a clone would carry the damage into backups.
-fn ensure_sound(mount: &Mount, DiskAt { disk, snapshot }: &DiskAt) -> Result<()> {
-    let status = match location::call(mount, request::Watch { since: None }) {
-        Err(error) if error.is::<CouldNotRun>() => return Err(error),
-        status => status.unwrap_or_default(),
-    };
-    if status.repaired_ms.is_none() && status.scrub.is_none_or(|it| it.damaged_ranges == 0) {
-        return Ok(());
-    }
-    let disk = Disk::find(disk)?;
-    // The current state may share data with any snapshot.
-    let mut versions = disk.history()?.versions;
-    versions.retain(|it| snapshot.as_ref().is_none_or(|name| *name == it.name));
-    scrub::ensure_sound(&disk, &versions)
 }

@@ -14,26 +14,20 @@ pub mod replica;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use lunfs_api::reply::ListedDisk;
-use lunfs_api::{ErrorKind, record, request};
-use lunfs_client::failure::is_reply;
+use lunfs_api::{record, request};
 use lunfs_client::location::{self, shown};
+use lunfs_pool::disks::resize::{self, Sizes, checked_size};
 use lunfs_pool::resolve;
-use lunfs_sys::Mount;
 use lunfs_terminal::out::{self, outln};
 use lunfs_terminal::size::{Change, Size};
 
 use crate::commands::export::ImageFormat;
 
 pub use self::delete::{Delete, delete};
-pub use self::list::{List, find_all, list};
-
-/// Each attempt at a resize fails only because another one has succeeded.
-const RESIZE_ATTEMPTS: u32 = 1000;
-/// Sector size seen by guests.
-const SECTOR: u64 = 512;
+pub use self::list::{List, list};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -191,53 +185,15 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     }
 }
 
-/// Ensures that `size` is a positive number of whole sectors.
-fn checked_size(size: u64) -> Result<u64> {
-    if size == 0 || !size.is_multiple_of(SECTOR) {
-        bail!("invalid size {size}: a disk has whole sectors of {SECTOR} bytes; nothing was done");
-    }
-    Ok(size)
-}
-
 fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
-    let (mount, path) = resolve::file_to_change(disk)?;
-    let shown = shown(disk);
-    for _ in 0..RESIZE_ATTEMPTS {
-        let now = location::call(&mount, request::Disk { path: path.clone(), space: false })?.size;
-        let size = size.of(now).with_context(|| {
-            format!("{shown} has {}: the new size is out of range; nothing was done", Size(now))
-        })?;
-        let [old, new] = Size::contrasted(now, checked_size(size)?);
-        if size < now && !shrink {
-            bail!(
-                "{shown} has {old}: data beyond {new} would be lost; nothing was done. Shrink its \
-                 file systems and partitions first, then add --shrink"
-            );
-        }
-        if size < now {
-            resolve::ensure_no_overlay(&resolve::disk(disk)?)?;
-        }
-        if resize_from(&mount, &path, now, size)? {
-            match json {
-                true => {
-                    out::json(Resized { path: location::absolute(disk), size, previous_size: now });
-                }
-                false => outln!("{shown} has {new} now, it had {old}"),
-            }
-            return Ok(ExitCode::SUCCESS);
-        }
+    let Sizes { old, new } = resize::resize(disk, *size, *shrink)?;
+    if *json {
+        out::json(Resized { path: location::absolute(disk), size: new, previous_size: old });
+        return Ok(ExitCode::SUCCESS);
     }
-    bail!("other commands keep resizing {shown}; nothing was done")
-}
-
-/// `false`: the disk no longer has the size `from`, on which the decision rests.
-fn resize_from(mount: &Mount, path: &str, from: u64, size: u64) -> Result<bool> {
-    match location::call(mount, request::ResizeDiskFrom { path: path.into(), from, size }) {
-        Err(e) if is_reply(&e, &ErrorKind::UnknownRequest) => {
-            location::call(mount, request::ResizeDisk { path: path.into(), size }).map(|_| true)
-        }
-        resized => Ok(resized?.is_some()),
-    }
+    let [old, new] = Size::contrasted(old, new);
+    outln!("{} has {new} now, it had {old}", shown(disk));
+    Ok(ExitCode::SUCCESS)
 }
 
 fn serial(Serial { disk, serial, new, json }: &Serial) -> Result<ExitCode> {

@@ -9,15 +9,14 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
-use lunfs_api::ErrorKind;
 use lunfs_api::reply::JobKind;
 use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
-use lunfs_client::failure::refused;
 use lunfs_image::given::Purpose;
 use lunfs_image::survey::{Found, Survey};
 use lunfs_import::origins::Origins;
 use lunfs_import::vm::VmImport;
+use lunfs_import::vm::choice::choose;
 use lunfs_import::vm::inspect::Inspected;
 use lunfs_import::vm::layout::{Choices, Layout};
 use lunfs_mover::job::Pace;
@@ -128,8 +127,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let plain = options.sources.iter().map(|path| (path.clone(), None));
     let all = plain.chain(options.datastore.iter().cloned().map(|(name, path)| (path, Some(name))));
     let origins = &Origins::open(all.collect(), Purpose::First)?;
-    let (open, pace) =
-        (|name| origins.sources.open_named(&encode(name)), &Pace::new(options.rate.limit));
+    let open = |name| origins.sources.open_named(&encode(name));
+    let pace = &Pace::new(options.rate.limit);
     match options {
         Options { files: true, json, .. } => files::list(&origins.sources, *json)?,
         Options { sha256: Some(name), json, .. } => files::sha256(&*open(name)?, pace, *json)?,
@@ -151,8 +150,9 @@ fn run_on_vms(options: &Options, origins: &Origins) -> Result<ExitCode> {
     match (&options.to, &chosen?[..]) {
         (Some(to), [found]) => import(options, &inspect(found), to),
         (Some(_), several) => {
-            let shown =
-                |it: &&Found| format!("{:?} ({})", it.vm.name, origins.sources.shown(&it.at));
+            let shown = |found: &&Found| {
+                format!("{:?} ({})", found.vm.name, origins.sources.shown(&found.at))
+            };
             let some = Vec::from_iter(several.iter().take(5).map(shown)).join(", ");
             bail!("{} VMs match, such as {some}: give one name or file to --vm", several.len())
         }
@@ -168,25 +168,6 @@ fn run_on_vms(options: &Options, origins: &Origins) -> Result<ExitCode> {
     }
 }
 
-/// The VMs that `--vm` may mean; at least one.
-fn choose<'a>(origins: &Origins, all: &'a [Found], wanted: Option<&str>) -> Result<Vec<&'a Found>> {
-    let none = |what: String| refused(ErrorKind::NotFound, what);
-    ensure!(
-        !all.is_empty(),
-        none("the source has no VMX or OVF; --files lists what it has".into())
-    );
-    let Some(wanted) = wanted else { return Ok(all.iter().collect()) };
-    let real = Path::new(wanted).canonicalize().map_or(wanted.into(), encode);
-    let tests: [&dyn Fn(&Found) -> bool; 3] = [
-        &|it| it.at.path == wanted || origins.sources.shown(&it.at) == real,
-        &|it| it.vm.name == wanted,
-        &|it| it.vm.name.to_lowercase() == wanted.to_lowercase(),
-    ];
-    let mut found = tests.iter().map(|test| Vec::from_iter(all.iter().filter(|it| test(it))));
-    let why = format!("the source has no VM {wanted:?}; without --vm and --to, its VMs are listed");
-    found.find(|it| !it.is_empty()).ok_or_else(|| none(why))
-}
-
 impl Options {
     fn choices(&self, to: &Path) -> Result<Choices<'_>> {
         let devices = match self.devices {
@@ -194,14 +175,15 @@ impl Options {
             Hardware::Vmware => Devices::Vmware,
             Hardware::Virtio => Devices::Virtio,
         };
-        let (name, proxmox) = (self.name.as_deref(), self.storage.as_deref().zip(self.vmid));
+        let proxmox = self.storage.as_deref().zip(self.vmid);
         let to = to.canonicalize().or_else(|_| std::path::absolute(to))?;
-        Ok(Choices { to, name, proxmox, bridges: &self.bridge, devices })
+        Ok(Choices { to, name: self.name.as_deref(), proxmox, bridges: &self.bridge, devices })
     }
 }
 
 fn import(options: &Options, vm: &Inspected<'_>, to: &Path) -> Result<ExitCode> {
-    let (began, name) = (Instant::now(), &vm.found.vm.name);
+    let began = Instant::now();
+    let name = &vm.found.vm.name;
     ensure!(
         vm.obstacles.is_empty(),
         "nothing of {name:?} was imported: {}",
@@ -210,14 +192,14 @@ fn import(options: &Options, vm: &Inspected<'_>, to: &Path) -> Result<ExitCode> 
     let layout = &Layout::of(&vm.found.vm, options.choices(to)?).context("nothing was imported")?;
     let mut mover = transfer::options(options.rate, "the same command resumes the import")?;
     mover.is_forced = options.force;
-    let (is_instant, with_snapshots, verifies) =
-        (options.instant, options.snapshots, !options.no_verify);
+    let Options { instant: is_instant, snapshots: with_snapshots, .. } = *options;
+    let verifies = !options.no_verify;
     let outcome =
         VmImport { vm, layout, is_instant, with_snapshots, verifies, options: mover }.run()?;
-    outcome.warnings.iter().for_each(|it| errln!("{it}"));
+    outcome.warnings.iter().for_each(|warning| errln!("{warning}"));
     let mut lost = [&vm.lost[..], &layout.written.lost].concat();
     let left = vm.snapshots().into_iter().filter(|_| !with_snapshots);
-    lost.extend(left.map(|it| format!("the snapshot {it:?} (see --snapshots)")));
+    lost.extend(left.map(|snapshot| format!("the snapshot {snapshot:?} (see --snapshots)")));
     let result = Imported {
         name: name.clone(),
         config: vm.sign_of_life.is_none().then(|| encode(&layout.config)),

@@ -1,26 +1,23 @@
 //! `lunfs send`: writes snapshots to a stream.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal as _};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::Args;
 use lunfs_api::reply::JobKind;
 use lunfs_cli::name::DiskAt;
 use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
-use lunfs_mover::job::Summary;
+use lunfs_mover::new_file;
 use lunfs_mover::plan::State;
 use lunfs_mover::send::{SendRequest, send};
 use lunfs_pool::resolve;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::errln;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
-use rustix::io::Errno;
 
 use super::transfer::{self, report};
 
@@ -76,7 +73,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         let options = transfer::options(*rate, "delete the file that ends in .partial")?;
         let path = std::path::absolute(path)?;
         let write = |file: &File| send(&order, BufWriter::with_capacity(BUFFER, file), &options);
-        report(encode(&path), "is written", *json, || into_new_file(&path, write))?;
+        report(encode(&path), "is written", *json, || new_file::create(&path, write))?;
         return Ok(ExitCode::SUCCESS);
     }
     let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
@@ -86,31 +83,4 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         errln!("{warning}");
     }
     Ok(ExitCode::SUCCESS)
-}
-
-fn into_new_file(path: &Path, write: impl FnOnce(&File) -> Result<Summary>) -> Result<Summary> {
-    let ensure_free = || {
-        ensure!(path.symlink_metadata().is_err(), "{} exists, and is left as it is", encode(path));
-        Ok(())
-    };
-    ensure_free()?;
-    let partial = path.with_added_extension("partial");
-    let file = File::options().write(true).create_new(true).mode(0o600).open(&partial);
-    let file = file.with_context(|| {
-        format!("cannot create {} (delete it if a killed run has left it)", encode(&partial))
-    })?;
-    let written = write(&file).and_then(|summary| {
-        // Before the rename: a crash in between must not leave a short stream under the name.
-        file.sync_all()?;
-        ensure_free()?;
-        match renameat_with(CWD, &partial, CWD, path, RenameFlags::NOREPLACE) {
-            // NFS lacks the flag.
-            Err(Errno::INVAL) => fs::rename(&partial, path)?,
-            renamed => renamed?,
-        }
-        Ok(summary)
-    });
-    let summary = written.inspect_err(|_| drop(fs::remove_file(&partial)))?;
-    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())?;
-    Ok(summary)
 }

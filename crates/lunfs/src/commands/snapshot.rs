@@ -2,26 +2,24 @@
 
 pub mod prune;
 
-use std::cmp::Ordering;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use lunfs_api::reply::{Disk, ListedDisk, ListedSnapshot, NewSnapshot, Snapshot, SnapshotSpace};
+use lunfs_api::reply::{ListedSnapshot, NewSnapshot, Snapshot, SnapshotSpace};
 use lunfs_api::request::{self, SnapshotName};
 use lunfs_api::{ErrorKind, record};
 use lunfs_cli::name::SnapshotAt;
 use lunfs_client::failure::{CouldNotRun, is_reply};
 use lunfs_client::location;
+use lunfs_mover::prune::by_age;
+use lunfs_pool::disks::{delete, list};
 use lunfs_pool::resolve;
 use lunfs_rules::limits::DISKS_AT_ONCE_MAX;
 use lunfs_sys::Mount;
-use lunfs_sys::text::decode;
 use lunfs_terminal::out::{self, errln, or_dash, outln};
 use lunfs_terminal::size::Size;
-
-use crate::commands::disk;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -169,21 +167,23 @@ fn create(Several { snapshots, json }: &Several) -> Result<ExitCode> {
 
 /// Disks of two volumes cannot be frozen together.
 fn on_one_mount(snapshots: &[SnapshotAt]) -> Result<(Mount, Vec<SnapshotName>)> {
-    let (mut mount, mut all): (Option<Mount>, _) = (None, Vec::new());
+    let mut first: Option<(Mount, &Path)> = None;
+    let mut all = Vec::new();
     for SnapshotAt(disk, name) in snapshots {
         let (found, path) = resolve::file_to_change(disk)?;
-        let first = mount.get_or_insert(found.clone());
-        if first.device != found.device {
+        let (mount, first_disk) = first.get_or_insert((found.clone(), disk));
+        if mount.device != found.device {
             bail!(
                 "{} and {} are on different mounts; nothing was done: give all disks through one \
                  mount, even if other hosts use them",
-                snapshots[0].0.display(),
+                first_disk.display(),
                 disk.display()
             );
         }
         all.push(SnapshotName { path, name: name.clone() });
     }
-    Ok((mount.context("no disk is named")?, all))
+    let (mount, _) = first.context("no disk is named")?;
+    Ok((mount, all))
 }
 
 fn roll_back(Named { snapshot: SnapshotAt(disk, name), json }: &Named) -> Result<ExitCode> {
@@ -202,9 +202,9 @@ fn roll_back(Named { snapshot: SnapshotAt(disk, name), json }: &Named) -> Result
 /// As with rm(1), a name that fails does not keep the others from being deleted.
 fn delete(Several { snapshots, json }: &Several, force: bool) -> Result<ExitCode> {
     let (mut deleted, mut stopped) = (Vec::new(), None);
-    for snapshot @ SnapshotAt(disk, name) in snapshots {
-        match delete_one(snapshot, force) {
-            Ok(one) => deleted.push(one),
+    for SnapshotAt(disk, name) in snapshots {
+        match delete::snapshot(disk, name, force) {
+            Ok(()) => deleted.push(Deleted { path: location::absolute(disk), name: name.clone() }),
             // After a timeout, each further name would wait as long.
             Err(e) if snapshots.len() == 1 || e.is::<CouldNotRun>() => {
                 stopped = Some(e);
@@ -227,32 +227,8 @@ fn delete(Several { snapshots, json }: &Several, force: bool) -> Result<ExitCode
     Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn delete_one(SnapshotAt(disk, name): &SnapshotAt, force: bool) -> Result<Deleted> {
-    let deleted = Deleted { path: location::absolute(disk), name: name.clone() };
-    let (mount, path) = resolve::file_to_change(disk)?;
-    if !force {
-        ensure_no_finding(&mount, disk, name)?;
-    }
-    match force {
-        true => location::call(&mount, request::DiscardSnapshot { path, name: name.clone() })?,
-        false => location::call(&mount, request::DeleteSnapshot { path, name: name.clone() })?,
-    };
-    Ok(deleted)
-}
-
-/// Asks the daemon first: a path below a mount that hangs has no timeout.
-fn ensure_no_finding(mount: &Mount, disk: &Path, name: &str) -> Result<()> {
-    match location::call(mount, request::Watch { since: None }).map(|status| status.scrub) {
-        Ok(Some(scrub)) if scrub.damaged_ranges > 0 => {
-            lunfs_mover::scrub::ensure_no_finding(&resolve::disk(disk)?, name)
-        }
-        Err(error) if error.is::<CouldNotRun>() => Err(error),
-        _ => Ok(()),
-    }
-}
-
 fn print_all(List { path, json }: &List) -> Result<ExitCode> {
-    let snapshots = match of_disk(path, true) {
+    let snapshots = match list::describe(path, true) {
         Err(e) if is_reply(&e, &ErrorKind::NotADisk) && path.is_dir() => {
             return print_directory(path, *json);
         }
@@ -266,10 +242,10 @@ fn print_all(List { path, json }: &List) -> Result<ExitCode> {
 }
 
 fn print_directory(dir: &Path, json: bool) -> Result<ExitCode> {
-    let (disks, mut is_complete) = disk::find_all(Some(dir), true)?;
+    let list::Listing { disks, mut is_complete } = list::find_all(Some(dir), true)?;
     let mut all = Vec::new();
     for disk in &disks {
-        match snapshots_of(disk) {
+        match list::snapshots_of(disk) {
             Ok(snapshots) => all.extend(rows(&disk.path, snapshots)),
             Err(e) if e.is::<CouldNotRun>() => return Err(e),
             // A damaged disk must not hide the others.
@@ -283,57 +259,26 @@ fn print_directory(dir: &Path, json: bool) -> Result<ExitCode> {
         out::json(Listing { snapshots: all });
     } else {
         print_head();
-        all.sort_by(|a, b| a.path.cmp(&b.path).then_with(|| by_age(&a.listed, &b.listed)));
+        all.sort_by(|a, b| {
+            a.path.cmp(&b.path).then_with(|| by_age(&a.listed.snapshot, &b.listed.snapshot))
+        });
         all.iter().for_each(|row| print_row(&format!("{}@", row.path), &row.listed));
     }
     Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
-}
-
-fn snapshots_of(disk: &ListedDisk) -> Result<Vec<ListedSnapshot>> {
-    if let Some(why) = &disk.error {
-        bail!("{why}");
-    }
-    if let Some(snapshots) = &disk.snapshot_list {
-        return Ok(snapshots.clone());
-    }
-    // The request takes the disk's locks from the host that uses it.
-    if disk.usage.as_ref().is_some_and(|usage| usage.snapshots == 0) {
-        return Ok(Vec::new());
-    }
-    let path = PathBuf::from(decode(&disk.path));
-    match of_disk(&path, false) {
-        // It was deleted after the directory was read.
-        Err(e) if !e.is::<CouldNotRun>() && matches!(path.try_exists(), Ok(false)) => {
-            Ok(Vec::new())
-        }
-        disk => Ok(disk?.snapshots),
-    }
 }
 
 fn rows(path: &str, snapshots: Vec<ListedSnapshot>) -> Vec<Row> {
     snapshots.into_iter().map(|listed| Row { path: path.into(), listed }).collect()
 }
 
-/// Fetches the description of a disk from its daemon. With `space`, its maps are scanned.
-pub fn of_disk(path: &Path, space: bool) -> Result<Disk> {
-    let (mount, inside) = resolve::file(path)?;
-    location::call(&mount, request::Disk { path: inside, space })
-}
-
 /// Prints a table of snapshots, oldest first.
 pub fn print(snapshots: &[ListedSnapshot]) {
     let mut snapshots = Vec::from_iter(snapshots);
-    snapshots.sort_by(|a, b| by_age(a, b));
+    snapshots.sort_by(|a, b| by_age(&a.snapshot, &b.snapshot));
     print_head();
     for snapshot in snapshots {
         print_row("", snapshot);
     }
-}
-
-/// Orders snapshots by their times, which sort as text, and within a millisecond by name.
-fn by_age(a: &ListedSnapshot, b: &ListedSnapshot) -> Ordering {
-    let (a, b) = (&a.snapshot, &b.snapshot);
-    (&a.created, &a.name).cmp(&(&b.created, &b.name))
 }
 
 fn print_head() {
@@ -359,6 +304,8 @@ fn print_row(prefix: &str, ListedSnapshot { snapshot, space, .. }: &ListedSnapsh
 fn freed(space: Option<&SnapshotSpace>) -> String {
     match space {
         Some(SnapshotSpace { referenced: Some(_), freed_min, .. }) => Size(*freed_min).to_string(),
-        _ => or_dash(space.and_then(|it| it.freed_max).map(|most| format!("<= {}", Size(most)))),
+        _ => or_dash(
+            space.and_then(|space| space.freed_max).map(|most| format!("<= {}", Size(most))),
+        ),
     }
 }

@@ -10,6 +10,7 @@
 //! - The configuration is written last, and replaces no file.
 //! - Each step can be repeated after a kill. The source is only read.
 
+pub mod choice;
 mod disk;
 pub mod inspect;
 pub mod layout;

@@ -1,15 +1,10 @@
 //! `lunfs disk create`: creates an empty disk or imports an image.
-//!
-//! The daemon creates, allocates and names the disk, as a job. This process reads the image of an
-//! import, because that is untrusted, and needs the caller's access to files and the network.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Result, bail};
 use clap::{Args, ValueEnum as _};
 use lunfs_api::reply::{Disk, JobKind};
 use lunfs_api::request;
@@ -17,21 +12,18 @@ use lunfs_cli::name::DiskAt;
 use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::failure::CouldNotRun;
-use lunfs_client::{background, disk, job, location, runtime};
-use lunfs_format::SIZE_MAX;
+use lunfs_client::{disk, job, location};
 use lunfs_image::detect::driver_of;
-use lunfs_import::image::{Image, ImportOptions, Opened, Pending, advice};
-use lunfs_import::instant;
-use lunfs_import::job::{Import, ensure_room};
-use lunfs_import::partial::ensure_no_partial;
+use lunfs_import::create::{NewDisk, snapshot_at};
+use lunfs_import::image::ImportOptions;
 use lunfs_mover::copy;
 use lunfs_pool::resolve;
-use lunfs_sys::{Mount, Signals};
+use lunfs_sys::Mount;
 use lunfs_terminal::out::{self, errln, outln};
 use lunfs_terminal::size::Size;
 
+use super::fill;
 use super::provision::Provisioning;
-use super::{checked_size, fill};
 use crate::commands::transfer;
 
 /// Command-line arguments.
@@ -107,51 +99,49 @@ impl Format {
 
 /// Creates, writes and syncs the disk.
 pub fn run(options: &Create) -> Result<ExitCode> {
-    let (provisioning, Create { waiting, json, .. }) = (options.provisioning()?, options);
+    let Create { waiting, json, .. } = options;
+    let provisioning = options.provisioning()?;
     if options.from.is_some()
         && let Some(code) = waiting.detach(JobKind::Import, *json)?
     {
         return Ok(code);
     }
-    let real = &resolve::place(&options.path, options.size.map_or(0, |Size(size)| size))?;
+    let size = options.size.map(|Size(bytes)| bytes);
+    let real = &resolve::place(&options.path, size.unwrap_or(0))?;
     let (mount, path) = resolve::name_on_mount(real)?;
     let target = disk::Disk::named(real)?;
-    target.ensure_free()?;
-    options.ensure_within_limits(&target)?;
-    let (dir, is_thin) = (target.dir().metadata()?.ino(), provisioning == Provisioning::Thin);
-    let mut reply = match (&options.from, options.size) {
+    let new = NewDisk { mount: mount.clone(), target, size, provisioning: provisioning.into() };
+    new.ensure_possible()?;
+    let dir = new.target.dir().metadata()?.ino();
+    let is_thin = provisioning == Provisioning::Thin;
+    let mut reply = match (&options.from, size) {
         (Some(from), _) if options.instant => {
             if snapshot_at(from).is_some() {
                 bail!("`lunfs disk copy --instant` copies a snapshot; nothing was done");
             }
-            let declared = &options.import_options()?;
-            let image = instant::open_stable(from, declared, options.source_is_frozen)?;
-            instant::import(from, declared, &target, size_of(options, &image)?)?
+            new.import_instantly(from, &options.import_options()?, options.source_is_frozen)?
         }
         (Some(from), None) if is_thin && copy_snapshot(from, real)? => {
             location::call(&mount, request::Disk { path, space: false })?
         }
         (Some(from), _) => {
-            let image = Opened::of(from, &options.import_options()?)?;
-            let size = runtime::block_on(import(&mount, target, options, image))?;
+            let size = new.import(from, options.import_options()?)?;
             describe(&mount, dir, &path, size)
         }
-        (None, Some(Size(size))) if is_thin && !waiting.no_wait => {
+        (None, Some(size)) if is_thin && !waiting.no_wait => {
             location::call(&mount, request::CreateDisk { path, size })?
         }
-        (None, Some(Size(size))) => {
+        (None, Some(size)) => {
             // Its open directory would keep the mount busy.
-            drop(target);
+            drop(new);
             let start = request::StartCreate {
                 path: path.clone(),
                 size,
                 provisioning: provisioning.into(),
                 offload: options.offload,
             };
-            match waiting
-                .run(&mount, start, *json)
-                .map_err(|e| job::explain_if_too_old(&mount, e))?
-            {
+            let ended = waiting.run(&mount, start, *json);
+            match ended.map_err(|e| job::explain_if_too_old(&mount, e))? {
                 Some(_) => describe(&mount, dir, &path, size),
                 None => return Ok(ExitCode::SUCCESS),
             }
@@ -169,16 +159,6 @@ pub fn run(options: &Create) -> Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// The snapshot that `from` names, if any.
-fn snapshot_at(from: &Path) -> Option<DiskAt> {
-    let named = from.to_str().and_then(|text| text.parse::<DiskAt>().ok());
-    named.filter(|it| {
-        it.snapshot.is_some()
-            && resolve::real(&it.disk).is_ok_and(|it| it.exists())
-            && !from.exists()
-    })
 }
 
 /// Copies `from` if that names a snapshot, and returns whether it does.
@@ -219,19 +199,6 @@ impl Create {
         }
     }
 
-    /// Refuses an impossible `--size` before a job starts, or an image is fetched or unpacked.
-    fn ensure_within_limits(&self, target: &disk::Disk) -> Result<()> {
-        let Some(Size(size)) = self.size else { return Ok(()) };
-        possible_size(size)?;
-        if self.provisioning()? != Provisioning::Thin {
-            // A leftover may have taken the room.
-            ensure_no_partial(target)?;
-            let refused = || format!("cannot create {}; nothing was done", target.shown());
-            ensure_room(size, &target.space_for(size)?).with_context(refused)?;
-        }
-        Ok(())
-    }
-
     fn import_options(&self) -> Result<ImportOptions> {
         Ok(ImportOptions {
             format: self.from_format.as_deref().map(driver_of).transpose()?,
@@ -241,82 +208,4 @@ impl Create {
             is_alone: self.from_as_is,
         })
     }
-}
-
-/// Ensures that a disk can have this size.
-fn possible_size(size: u64) -> Result<u64> {
-    if size > SIZE_MAX {
-        let [size, max] = Size::contrasted(size, SIZE_MAX);
-        bail!("invalid size {size}: a disk has at most {max}; nothing was done");
-    }
-    checked_size(size)
-}
-
-fn size_of(options: &Create, image: &Image) -> Result<u64> {
-    let (wanted, needed) = (options.size.map_or(image.size(), |Size(size)| size), image.size());
-    if wanted < needed {
-        let [needed, wanted] = Size::contrasted(needed, wanted);
-        bail!(
-            "the image has {needed}, more than {wanted}; nothing was done: omit --size, or shrink \
-             the disk afterwards"
-        );
-    }
-    possible_size(wanted)
-}
-
-/// Imports the image, and returns the size of the disk.
-async fn import(mount: &Mount, target: disk::Disk, options: &Create, image: Opened) -> Result<u64> {
-    ensure_no_partial(&target)?;
-    // From here on signals are caught, so that the command can say what is left.
-    let mut signals = Signals::listen()?;
-    let image = match image {
-        Opened::Pending(image) => {
-            background::begin_fetching(mount, &target.shown());
-            read(image, options, target.clone(), &mut signals).await?
-        }
-        Opened::Ready(image) => image,
-    };
-    let size = size_of(options, &image)?;
-    let import = Import {
-        mount: mount.clone(),
-        target,
-        size,
-        provisioning: options.provisioning()?.into(),
-        image,
-    };
-    until_signal(&mut signals, move |signalled| import.run(signalled)).await.map(|()| size)
-}
-
-/// Fetches and unpacks an image.
-async fn read(
-    image: Pending,
-    options: &Create,
-    target: disk::Disk,
-    signals: &mut Signals,
-) -> Result<Image> {
-    let shown = image.shown().to_owned();
-    let (import, size) = (options.import_options()?, options.size.map(|Size(size)| size));
-    let read =
-        until_signal(signals, move |cancelled| image.read(&import, &target, size, cancelled));
-    read.await.map_err(|why| {
-        let next = advice(&why);
-        anyhow!(
-            "cannot read {shown}: {why:#}; nothing was done, and the partial copy was deleted{next}"
-        )
-    })
-}
-
-/// Runs `work` on another thread and cancels it cleanly on a signal.
-async fn until_signal<T: Send + 'static>(
-    signals: &mut Signals,
-    work: impl FnOnce(&AtomicBool) -> Result<T> + Send + 'static,
-) -> Result<T> {
-    let cancelled = Arc::new(AtomicBool::new(false));
-    let seen = Arc::clone(&cancelled);
-    let mut work = tokio::task::spawn_blocking(move || work(&seen));
-    tokio::select! {
-        done = &mut work => return done?,
-        () = signals.recv() => cancelled.store(true, Ordering::Relaxed),
-    }
-    work.await?
 }

@@ -9,10 +9,10 @@ use lunfs_api::request;
 use lunfs_api::source::Description;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::disk::Disk;
-use lunfs_format::xattr::{IMPORTED_XATTR, LINEAGE_XATTR};
 use lunfs_image::detect::driver_of;
 use lunfs_import::image::ImportOptions;
 use lunfs_import::instant;
+use lunfs_mover::lost;
 use lunfs_mover::supply::Daemon;
 use lunfs_pool::resolve;
 use lunfs_terminal::out::{self, outln};
@@ -103,36 +103,11 @@ pub fn fill(options: &Fill) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints the absent ranges of a version, and returns their sum.
-fn list_absent(disk: &Disk, snapshot: Option<&str>) -> Result<u64> {
-    let (mut lost, mut next) = (Vec::<(u64, u64)>::new(), Some(0));
-    while let Some(from) = next {
-        let snapshot = snapshot.map(Into::into);
-        let page = disk.call(request::Map { path: disk.path(), snapshot, from })?;
-        for run in page.runs.iter().filter(|run| run.data && run.offset.is_none()) {
-            match lost.last_mut().filter(|(start, len)| start + len == run.start) {
-                Some((_, len)) => *len += run.length,
-                None => lost.push((run.start, run.length)),
-            }
-        }
-        next = page.next;
-    }
-    let of = snapshot.map_or(String::new(), |name| format!(" of the snapshot {name:?}"));
-    lost.iter().for_each(|(start, len)| outln!("lost: {len} bytes at offset {start}{of}"));
-    Ok(lost.iter().map(|(_, len)| len).sum())
-}
-
 fn give_up(disk: &Disk) -> Result<ExitCode> {
-    let total = Size(list_absent(disk, None)?);
-    for version in disk.history()?.versions {
-        list_absent(disk, Some(&version.name))?;
-    }
-    if disk.source()?.is_some() {
-        // Its snapshots change too, and must not pass for those that a backup has.
-        disk.set_xattr(LINEAGE_XATTR, None)?;
-        disk.set_xattr(IMPORTED_XATTR, None)?;
-    }
-    disk.call(request::GiveUpSource { path: disk.path() })?;
+    let total = Size(lost::give_up(disk, |snapshot, range| {
+        let of = snapshot.map_or(String::new(), |name| format!(" of the snapshot {name:?}"));
+        outln!("lost: {} bytes at offset {}{of}", range.end - range.start, range.start);
+    })?);
     outln!("{} needs no source any more; {total} of it read as zeroes now", disk.shown());
     Ok(ExitCode::SUCCESS)
 }

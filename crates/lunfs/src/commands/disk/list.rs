@@ -1,27 +1,21 @@
 //! `lunfs disk list` and `lunfs disk info`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::{DiskCondition, DiskUsage, ListedDisk};
-use lunfs_api::request;
 use lunfs_api::source::SourceState;
 use lunfs_api::transfer::RoleKind;
-use lunfs_client::control;
 use lunfs_client::location::{self, shown};
-use lunfs_pool::{Named, resolve};
-use lunfs_sys::Mount;
-use lunfs_sys::text::{decode, encode};
+use lunfs_pool::disks::list::{self, Listing};
+use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, errln, or_dash, outln};
 use lunfs_terminal::size::Size;
 
 use super::Disks;
 use crate::commands::snapshot;
-
-/// Maximum directory depth of `list`. Symlinks are not followed.
-const DEPTH_MAX: usize = 256;
 
 /// Arguments of `disk list`.
 #[derive(Args)]
@@ -46,7 +40,7 @@ pub(super) struct Describe {
 }
 
 pub(super) fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
-    let mut reply = snapshot::of_disk(disk, true)?;
+    let mut reply = list::describe(disk, true)?;
     if *json {
         reply.path = location::absolute(disk);
         out::json(reply);
@@ -105,9 +99,9 @@ pub(super) fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
 
 /// An open file is only worth a line if nothing else on its host explains it.
 fn print_users(all: &[DiskCondition]) {
-    for (at, it) in all.iter().enumerate().filter(|(_, it)| it.host.is_some()) {
-        if it.pid.is_some() || all[..at].iter().all(|earlier| earlier.host != it.host) {
-            outln!("{:14}{}", "use", it.text);
+    for (at, user) in all.iter().enumerate().filter(|(_, condition)| condition.host.is_some()) {
+        if user.pid.is_some() || all[..at].iter().all(|earlier| earlier.host != user.host) {
+            outln!("{:14}{}", "use", user.text);
         }
     }
 }
@@ -119,7 +113,7 @@ fn used(allocated: u64, kept: Option<u64>) -> Option<u64> {
 
 /// Lists the disks below a directory, or of all mounts.
 pub fn list(List { dir, space, json }: &List) -> Result<ExitCode> {
-    let (disks, mut is_complete) = find_all(dir.as_deref(), *space)?;
+    let Listing { disks, mut is_complete } = list::find_all(dir.as_deref(), *space)?;
     is_complete &= disks.iter().all(|disk| disk.error.is_none());
     if *json {
         out::json(Disks { disks });
@@ -138,108 +132,6 @@ pub fn list(List { dir, space, json }: &List) -> Result<ExitCode> {
         disks.iter().for_each(print);
     }
     Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
-}
-
-/// The disks below a directory or of all mounts, and whether none was left out. Those with an
-/// error are among them. With `space`, their maps are scanned.
-pub fn find_all(dir: Option<&Path>, space: bool) -> Result<(Vec<ListedDisk>, bool)> {
-    let (roots, mut is_complete) = match (dir, dir.map(resolve::spelled).transpose()?.flatten()) {
-        (_, Some(named)) => members(&named)?,
-        (Some(dir), _) => (vec![(std::path::absolute(dir)?, resolve::file(dir)?)], true),
-        (None, _) => (mounts()?, true),
-    };
-    let mut disks = Vec::new();
-    for (shown, (mount, path)) in roots {
-        match disks_below(&mount, path, &shown, space) {
-            Ok(Listing { found, unreadable }) => {
-                disks.extend(found);
-                is_complete &= unreadable.is_empty();
-                for dir in unreadable {
-                    errln!("cannot list {}: permission denied", encode(dir));
-                }
-            }
-            Err(e) if dir.is_some() => return Err(e),
-            // A dead or hung mount must not hide the others.
-            Err(e) => {
-                errln!("{e:#}");
-                is_complete = false;
-            }
-        }
-    }
-    Ok((disks, is_complete))
-}
-
-/// A directory of a pool on each member, and whether all of them are reachable.
-fn members(named: &Named) -> Result<(Vec<(PathBuf, (Mount, String))>, bool)> {
-    named.find().map_err(resolve::typed)?;
-    let (Named { pool, name, .. }, mut roots) = (named, Vec::new());
-    for member in &pool.members {
-        match member.mount() {
-            Ok(mount) => roots.push((member.point.join(name), (mount.clone(), encode(name)))),
-            Err(why) => errln!("{why}"),
-        }
-    }
-    Ok((roots, pool.ensure_complete().is_ok()))
-}
-
-fn mounts() -> Result<Vec<(PathBuf, (Mount, String))>> {
-    let mounts = control::lunfs_mounts()?;
-    let roots = mounts.into_iter().map(|mount| {
-        let root = location::path_on(&mount, &mount.point)?;
-        Ok((mount.point.clone(), (mount, root)))
-    });
-    roots.collect()
-}
-
-/// The disks below a directory.
-struct Listing {
-    /// Each with its path.
-    found: Vec<ListedDisk>,
-    /// Directories that the user may not read.
-    unreadable: Vec<PathBuf>,
-}
-
-fn disks_below(mount: &Mount, path: String, shown: &Path, space: bool) -> Result<Listing> {
-    let (mut disks, mut unreadable) = (Vec::new(), Vec::new());
-    let mut open = vec![Directory { path, shown: shown.to_owned(), depth: 0 }];
-    while let Some(dir) = open.pop() {
-        let mut next = Some(0);
-        while let Some(after) = next {
-            let batch =
-                location::call(mount, request::Disks { path: dir.path.clone(), after, space })?;
-            if batch.denied == Some(true) {
-                unreadable.push(dir.shown.clone());
-            }
-            disks.extend(batch.disks.into_iter().map(|disk| dir.with_full_path(disk)));
-            open.extend(batch.directories.iter().flatten().filter_map(|name| dir.child(name)));
-            next = batch.next;
-        }
-    }
-    disks.sort_by(|one, other| one.path.cmp(&other.path));
-    Ok(Listing { found: disks, unreadable })
-}
-
-/// A directory waiting to be listed.
-struct Directory {
-    /// Relative to the volume root.
-    path: String,
-    /// Path as displayed.
-    shown: PathBuf,
-    depth: usize,
-}
-
-impl Directory {
-    /// Replaces the name in a disk's entry with its full path.
-    fn with_full_path(&self, disk: ListedDisk) -> ListedDisk {
-        ListedDisk { path: encode(self.shown.join(decode(&disk.path))), ..disk }
-    }
-
-    /// A subdirectory, unless it exceeds `DEPTH_MAX`.
-    fn child(&self, name: &str) -> Option<Directory> {
-        let path = format!("{}/{name}", self.path);
-        let child = Directory { path, shown: self.shown.join(decode(name)), depth: self.depth + 1 };
-        (child.depth <= DEPTH_MAX).then_some(child)
-    }
 }
 
 fn print(ListedDisk { path, error, usage, .. }: &ListedDisk) {

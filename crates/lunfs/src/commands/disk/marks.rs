@@ -7,7 +7,7 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::{record, request};
 use lunfs_client::location::{self, shown};
-use lunfs_pool::{Named, resolve, tree};
+use lunfs_pool::{disks, resolve};
 use lunfs_terminal::out::{self, outln};
 
 #[derive(Args)]
@@ -67,19 +67,12 @@ pub fn share(Share { disk, undo, json }: &Share) -> Result<ExitCode> {
 }
 
 pub fn mark(Mark { dir, undo, show, json }: &Mark) -> Result<ExitCode> {
-    let (mount, path) = if *show { resolve::file(dir)? } else { resolve::file_to_change(dir)? };
-    let named = resolve::spelled(dir)?.filter(|_| !show);
-    named.iter().try_for_each(|it| it.pool.ensure_complete()).map_err(resolve::typed)?;
-    let change = (!show).then_some(!undo);
-    let marked = location::call(&mount, request::MarkDirectory { path, marked: change })?;
-    if let Some(Named { pool, name, .. }) = named {
-        for member in &pool.members {
-            if tree::directory(member.mount()?, &name)?.is_some() {
-                let request = request::MarkDirectory { path: shown(&name), marked: change };
-                location::call(member.mount()?, request)?;
-            }
-        }
-    }
+    let marked = if *show {
+        let (mount, path) = resolve::file(dir)?;
+        location::call(&mount, request::MarkDirectory { path, marked: None })?
+    } else {
+        disks::mark_directory(dir, !undo)?
+    };
     match json {
         true => out::json(Marked { path: location::absolute(dir), marked }),
         false if marked => outln!("new files in {} are disks", shown(dir)),
