@@ -47,7 +47,8 @@ impl<R: Run + Default + Serialize, O: Record> RunList<'_, R, O> {
             }
             false => (self.head)(),
         }
-        let (mut last, mut is_first): (Option<R>, bool) = (None, true);
+        let mut last: Option<R> = None;
+        let mut is_first = true;
         loop {
             for run in page.runs {
                 let Some(before) = last.take() else {

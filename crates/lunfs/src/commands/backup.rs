@@ -12,8 +12,8 @@ use lunfs_client::location::shown;
 
 use crate::commands::mount::succession::program_name;
 
-/// Its places from the directory of this program: in a build, and in the package.
-const PLACES: [&str; 2] = ["lunfs-backup", "../lib/lunfs/lunfs-backup"];
+/// The paths of `lunfs-backup` from the directory of this program: in a build, and in the package.
+const PATHS: [&str; 2] = ["lunfs-backup", "../lib/lunfs/lunfs-backup"];
 
 /// The arguments of `lunfs archive`.
 #[derive(Args)]
@@ -24,9 +24,9 @@ pub struct Options {
     _common: Common,
 }
 
-/// Replaces this process by `lunfs-backup`, with the same arguments.
+/// Repaths this process by `lunfs-backup`, with the same arguments.
 pub fn run() -> Result<ExitCode> {
-    let arguments = std::env::args_os().skip(1).skip_while(|it| it == "backup");
+    let arguments = std::env::args_os().skip(1).skip_while(|argument| argument == "backup");
     // restic sends SIGHUP to the holder of a lock, to see whether it lives.
     let mut command = Command::new(program()?);
     Err(lunfs_sys::ignore_sighup(&mut command).args(arguments).exec())
@@ -36,7 +36,7 @@ pub fn run() -> Result<ExitCode> {
 /// The path of `lunfs-backup`.
 pub fn program() -> Result<PathBuf> {
     let own = program_name()?;
-    let places = PLACES.map(|place| own.with_file_name(place));
-    let missing = format!("{} is missing; it is built with lunfs, copy both", shown(&places[0]));
-    Ok(places.into_iter().find(|it| it.exists()).ok_or(CouldNotRun(missing))?)
+    let paths = PATHS.map(|path| own.with_file_name(path));
+    let missing = format!("{} is missing; it is built with lunfs, copy both", shown(&paths[0]));
+    Ok(paths.into_iter().find(|path| path.exists()).ok_or(CouldNotRun(missing))?)
 }

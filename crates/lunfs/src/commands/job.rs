@@ -151,11 +151,12 @@ fn list(List { dir, json }: &List) -> Result<ExitCode> {
 fn print_table(jobs: &[Job], workers: &[Saved]) {
     outln!("{:12}  {:9}  {:19}  {:>14}  {:>10}  disk", "job", "kind", "state", "started", "time");
     for job in jobs {
-        let (Job { id, kind, .. }, state) = (job, job::state(job));
+        let Job { id, kind, .. } = job;
+        let state = job::state(job);
         let (started, time) = (started(job), or_dash(time(job)));
         let disk = job.path.clone().unwrap_or_else(|| format!("(on {})", job.mountpoint));
         let whole = workers.iter().find(|worker| worker.parts.contains(id));
-        let part = whole.map(|it| format!(" (part of {})", it.job.id)).unwrap_or_default();
+        let part = whole.map(|worker| format!(" (part of {})", worker.job.id)).unwrap_or_default();
         outln!("{id:12}  {kind:9}  {state:19}  {started:>14}  {time:>10}  {disk}{part}");
     }
 }

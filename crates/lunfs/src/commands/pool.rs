@@ -170,12 +170,15 @@ fn outside(path: &Path) -> String {
     format!("{} is in no pool", shown(path))
 }
 
-fn place(Place { file: Locate { name, json }, size, beside }: &Place) -> Result<ExitCode> {
+fn place(
+    Place { file: Locate { name, json }, size: Size(size), beside }: &Place,
+) -> Result<ExitCode> {
     let named = lunfs_pool::named(name)?.with_context(|| outside(name))?;
-    let volume =
-        |it: &PathBuf| anyhow::Ok(lunfs_pool::locate(it)?.with_context(|| outside(it))?.volume);
+    let volume = |file: &PathBuf| {
+        anyhow::Ok(lunfs_pool::locate(file)?.with_context(|| outside(file))?.volume)
+    };
     let wanted = beside.as_ref().map(volume).transpose()?;
-    let path = named.pool.place(&named.name, size.0, wanted.as_deref())?;
+    let path = named.pool.place(&named.name, *size, wanted.as_deref())?;
     lunfs_client::disk::Disk::named(&path)?.ensure_free()?;
     print(&named, &path, false, *json)
 }
@@ -186,7 +189,8 @@ fn print(
     moving: bool,
     json: bool,
 ) -> Result<ExitCode> {
-    let member = pool.members.iter().find(|it| it.point.join(name) == path).context("no member")?;
+    let member = pool.members.iter().find(|member| member.point.join(name) == path);
+    let member = member.context("no member")?;
     let (mountpoint, volume) = (shown(&member.point), member.volume.clone());
     let (name, path) = (shown(pool.path(name)), shown(path));
     match json {

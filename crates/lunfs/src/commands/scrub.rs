@@ -1,5 +1,6 @@
 //! `lunfs scrub`: rereads the metadata of a mounted volume, and the data of its snapshots.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -111,13 +112,13 @@ fn one(mut scrub: Scrub, mount: &Mount, options: &Options, mover: &job::Options)
         out::json(Output { read, summary });
         return Ok(is_sound);
     }
-    summary.findings.iter().for_each(|it| outln!("{}", it.describe(&point)));
+    summary.findings.iter().for_each(|finding| outln!("{}", finding.describe(&point)));
     let done = if options.accept { "accepted".into() } else { format!("{} read", Size(read)) };
     outln!("{point}: {done}; {}", verdict(&summary));
     Ok(is_sound)
 }
 
-/// Returns the bytes of data.
+/// Checks the metadata and reads the snapshots. Returns the bytes of data that were read.
 fn read_all(scrub: &mut Scrub, mount: &Mount, mover: &job::Options) -> Result<u64> {
     let job = scrub.start(mover)?;
     let result = metadata_errors(mount).and_then(|errors| {
@@ -146,11 +147,15 @@ fn metadata_errors(mount: &Mount) -> Result<Vec<String>> {
         runtime::block_on(async {
             match lunfs_check::check(&lun, &lunfs_check::Options::default()).await {
                 Err(e) if matches!(e.kind, Kind::Io | Kind::Corrupt) => Ok(vec![(None, e.what)]),
-                report => Ok(report?.errors().map(|it| (it.at, it.to_string())).collect()),
+                report => Ok(report?.errors().map(|error| (error.at, error.to_string())).collect()),
             }
         })
     };
-    let blocks = std::collections::BTreeSet::from_iter(check()?.into_iter().map(|it| it.0));
+    let blocks = BTreeSet::from_iter(check()?.into_iter().map(|(block, _)| block));
     let again = if blocks.is_empty() { Vec::new() } else { check()? };
-    Ok(again.into_iter().filter(|it| blocks.contains(&it.0)).map(|it| it.1).collect())
+    Ok(again
+        .into_iter()
+        .filter(|(block, _)| blocks.contains(block))
+        .map(|(_, text)| text)
+        .collect())
 }

@@ -78,7 +78,8 @@ struct Destination {
 impl Destination {
     /// The path of the new disk.
     fn path_for(&self, source: &Path) -> PathBuf {
-        let is_dir = resolve::real(&self.path).is_ok_and(|it| it.is_dir());
+        // After an error the path is taken for a new name, which is refused if it exists.
+        let is_dir = resolve::real(&self.path).is_ok_and(|real| real.is_dir());
         let name = source.file_name().filter(|_| is_dir);
         name.map_or_else(|| self.path.clone(), |name| self.path.join(name))
     }
@@ -91,8 +92,10 @@ impl Destination {
         work: impl FnOnce(&Disk, &Disk, &Options) -> Result<Summary>,
     ) -> Result<ExitCode> {
         let to = Disk::named(to)?;
+        // An abort also works with a source that is gone or damaged.
         let find = if self.abort && !source.exists() { Disk::named } else { Disk::find };
-        let (source, options) = (find(source)?, transfer::options(self.rate, LEFT)?);
+        let source = find(source)?;
+        let options = transfer::options(self.rate, LEFT)?;
         let options = Options { offload: self.offload, is_forced: self.force, ..options };
         let what = format!("{what} {}", source.shown());
         match self.abort {
@@ -112,7 +115,8 @@ pub fn copy(Copy { source, to, snapshots, instant }: &Copy) -> Result<ExitCode> 
     }
     let (snapshot, with_snapshots) = (source.snapshot.as_deref(), *snapshots);
     let from = resolve::real(&source.disk)?;
-    let new = resolve::place(&to.path_for(&source.disk), from.metadata().map_or(0, |it| it.len()))?;
+    let size = from.metadata().map_or(0, |metadata| metadata.len());
+    let new = resolve::place(&to.path_for(&source.disk), size)?;
     if *instant {
         return to.run(
             [&from, &new],
@@ -125,7 +129,7 @@ pub fn copy(Copy { source, to, snapshots, instant }: &Copy) -> Result<ExitCode> 
                 let (volume, shown) = (source.mount.point.display(), to.shown());
                 let warning = format!(
                     "keep {volume} mounted until all data has arrived; \
-                 `lunfs disk fill {shown}` waits for that"
+                     `lunfs disk fill {shown}` waits for that"
                 );
                 Ok(Summary { warning: Some(warning), ..Summary::default() })
             },

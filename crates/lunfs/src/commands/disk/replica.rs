@@ -37,7 +37,7 @@ pub struct Demote {
 }
 
 record! {
-    /// The output of both with `--json`.
+    /// The output of `disk promote` and `disk demote` with `--json`.
     pub struct Output {
         /// Absolute path of the disk.
         pub path: String,
@@ -51,7 +51,8 @@ pub fn promote(
     Promote { disk: DiskAt { disk, snapshot }, force, json }: &Promote,
 ) -> Result<ExitCode> {
     let disk = resolve::disk(disk)?;
-    let snapshot = receive::promote(&disk, snapshot.as_deref(), *force)?.map(|it| it.name);
+    let snapshot =
+        receive::promote(&disk, snapshot.as_deref(), *force)?.map(|version| version.name);
     if let Some(warning) = traits::allocate(&disk, false) {
         errln!("{warning}");
     }

@@ -103,7 +103,7 @@ record! {
 }
 
 fn rows(label: &str, all: impl IntoIterator<Item = impl std::fmt::Display>) {
-    all.into_iter().for_each(|it| outln!("  {label:10}{it}"));
+    all.into_iter().for_each(|value| outln!("  {label:10}{value}"));
 }
 
 impl Listed {
@@ -111,8 +111,8 @@ impl Listed {
         let vm = inspected.found.vm.clone();
         let disks = vm.disks.into_iter().zip(&inspected.disks).map(|(named, disk)| ListedDisk {
             node: named.node,
-            file: named.file.map(|it| it.name),
-            size: Some(disk.opened.size).filter(|it| *it > 0).or(named.capacity),
+            file: named.file.map(|file| file.name),
+            size: Some(disk.opened.size).filter(|size| *size > 0).or(named.capacity),
             data: disk.data,
         });
         Listed {
@@ -125,7 +125,11 @@ impl Listed {
             memory: vm.memory,
             firmware: vm.firmware.name().into(),
             disks: disks.collect(),
-            nics: vm.nics.into_iter().map(|it| Nic { mac: it.mac, network: it.network }).collect(),
+            nics: vm
+                .nics
+                .into_iter()
+                .map(|nic| Nic { mac: nic.mac, network: nic.network })
+                .collect(),
             snapshots: inspected.snapshots(),
             lost: inspected.lost.clone(),
             obstacles: inspected.obstacles.clone(),
@@ -141,7 +145,8 @@ impl Listed {
         };
         outln!("{name}: {state}");
         rows("file", [&self.file]);
-        let (memory, guest) = (Size(self.memory), or_dash(Some(guest).filter(|it| !it.is_empty())));
+        let memory = Size(self.memory);
+        let guest = or_dash(Some(guest).filter(|guest| !guest.is_empty()));
         rows(
             "machine",
             (*cpus > 0).then(|| format!("CPUs: {cpus}, {memory}, {firmware}, {guest}")),
@@ -153,7 +158,7 @@ impl Listed {
         }
         rows(
             "network",
-            self.nics.iter().map(|it| format!("{:?}, {}", it.network, or_dash(it.mac.as_ref()))),
+            self.nics.iter().map(|nic| format!("{:?}, {}", nic.network, or_dash(nic.mac.as_ref()))),
         );
         rows("snapshot", &self.snapshots);
         rows("not kept", &self.lost);

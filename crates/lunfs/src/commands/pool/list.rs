@@ -85,7 +85,7 @@ pub fn run(Options { pool, json }: &Options) -> Result<ExitCode> {
 /// Lists a pool after a change.
 pub fn changed(record: &Record, json: bool) -> Result<ExitCode> {
     let pools =
-        Vec::from_iter(lunfs_pool::all()?.into_iter().filter(|it| it.record.id == record.id));
+        Vec::from_iter(lunfs_pool::all()?.into_iter().filter(|pool| pool.record.id == record.id));
     print(&pools, json, &format!("the pool {} is dissolved", record.name))
 }
 
@@ -95,7 +95,7 @@ fn print(pools: &[Pool], json: bool, if_none: &str) -> Result<ExitCode> {
         id: pool.record.id.clone(),
         split: pool.is_split,
         members: pool.members.iter().map(row_of).collect(),
-        former: pool.record.former.iter().map(|it| it.point.clone()).collect(),
+        former: pool.record.former.iter().map(|member| member.point.clone()).collect(),
     };
     let pools = Vec::from_iter(pools.iter().map(row));
     match json {
@@ -108,9 +108,11 @@ fn print(pools: &[Pool], json: bool, if_none: &str) -> Result<ExitCode> {
 
 fn row_of(member: &Member) -> MemberRow {
     let target = Target { point: member.point.clone(), mount: member.reached.clone().ok() };
-    let (space, sample) = (member.space().ok(), target.status(None).ok().and_then(|it| it.io_now));
+    let space = member.space().ok();
+    let sample = target.status(None).ok().and_then(|status| status.io_now);
     let sum = |of: fn(&Rates) -> f64| Some(sample.as_ref()?.ops.values().map(of).sum::<f64>());
-    let (requests, time) = (sum(|it| it.requests), sum(|it| it.requests * it.p50_us as f64));
+    let requests = sum(|rates| rates.requests);
+    let time = sum(|rates| rates.requests * rates.p50_us as f64);
     let state = match member.reached {
         Err(_) => "unreachable",
         Ok(_) if member.is_draining => "draining",
@@ -121,13 +123,13 @@ fn row_of(member: &Member) -> MemberRow {
         volume: member.volume.clone(),
         state: state.into(),
         why: member.reached.as_ref().err().map(|why| format!("it {why}")),
-        total: space.map(|it| it.total),
-        available: space.map(|it| it.available),
+        total: space.map(|space| space.total),
+        available: space.map(|space| space.available),
         latency_us: time
-            .zip(requests.filter(|it| *it > 0.0))
+            .zip(requests.filter(|count| *count > 0.0))
             .map(|(time, all)| (time / all) as u64),
-        requests: requests.map(|it| it as u64),
-        throughput: sum(|it| it.bytes).map(|it| it as u64),
+        requests: requests.map(|count| count as u64),
+        throughput: sum(|rates| rates.bytes).map(|bytes| bytes as u64),
     }
 }
 
@@ -140,16 +142,16 @@ fn print_pool(pool: &PoolRow) {
     };
     outln!("/@{}{}", pool.name, if pool.split { " is split; see docs/pools.md" } else { "" });
     line(["state", "size", "available", "latency", "IOPS", "per second", "member"]);
-    for it in &pool.members {
+    for row in &pool.members {
         let [size, available, data] =
-            [it.total, it.available, it.throughput].map(|it| or_dash(it.map(Size)));
-        let latency = or_dash(it.latency_us.map(|us| format!("{:.2} ms", us as f64 / 1000.0)));
-        let why = it.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
-        let member = format!("{}{why}", it.mountpoint);
-        line([&it.state, &size, &available, &latency, &or_dash(it.requests), &data, &member]);
+            [row.total, row.available, row.throughput].map(|bytes| or_dash(bytes.map(Size)));
+        let latency = or_dash(row.latency_us.map(|us| format!("{:.2} ms", us as f64 / 1000.0)));
+        let why = row.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+        let member = format!("{}{why}", row.mountpoint);
+        line([&row.state, &size, &available, &latency, &or_dash(row.requests), &data, &member]);
     }
-    let is_reused = |point: &String| pool.members.iter().any(|it| it.mountpoint == *point);
-    for point in pool.former.iter().filter(|it| !is_reused(it)) {
+    let is_reused = |point: &String| pool.members.iter().any(|row| row.mountpoint == *point);
+    for point in pool.former.iter().filter(|point| !is_reused(point)) {
         line(["removed", "-", "-", "-", "-", "-", point]);
     }
 }
