@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use anyhow::Result;
-use lunfs_api::request;
+use lunfs_api::{Call, ErrorKind, request};
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::CouldNotRun;
+use lunfs_client::failure::failure_of;
 use lunfs_client::location;
 use lunfs_sys::Mount;
 
@@ -22,9 +22,19 @@ pub struct Findings {
 
 /// Asks the daemon of a mount.
 pub fn of_volume(mount: &Mount) -> Result<Findings> {
-    let status = match location::call(mount, request::Watch { since: None }) {
-        Err(error) if error.is::<CouldNotRun>() => return Err(error),
-        status => status.unwrap_or_default(),
+    of_reply(location::call(mount, request::Watch { since: None }))
+}
+
+fn of_reply(reply: Result<<request::Watch as Call>::Reply>) -> Result<Findings> {
+    let status = match reply {
+        // An older daemon knows no scrubs. A user who may not ask may not clone or delete either,
+        // and the refusal of that has the right advice.
+        Err(error)
+            if matches!(failure_of(&error).kind, ErrorKind::UnknownRequest | ErrorKind::Denied) =>
+        {
+            return Ok(Findings::default());
+        }
+        status => status?,
     };
     Ok(Findings {
         has_damaged_ranges: status.scrub.is_some_and(|scrub| scrub.damaged_ranges > 0),
@@ -43,4 +53,21 @@ pub fn ensure_clonable(mount: &Mount, disk: &Path, snapshot: Option<&str>) -> Re
     let mut versions = disk.history()?.versions;
     versions.retain(|version| snapshot.is_none_or(|name| name == version.name));
     scrub::ensure_sound(&disk, &versions)
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_api::Failure;
+    use lunfs_sys::HostError;
+
+    use super::*;
+
+    /// A daemon with too many clients made `snapshot delete` and `clone` skip their check.
+    #[test]
+    fn a_failed_request_does_not_make_a_volume_sound() {
+        let after =
+            |kind| of_reply(Err(HostError::of_daemon(Failure::new(kind, "why")).into())).ok();
+        assert_eq!(after(ErrorKind::UnknownRequest), Some(Findings::default()));
+        assert_eq!([ErrorKind::Failed, ErrorKind::Io].map(after), [None, None]);
+    }
 }

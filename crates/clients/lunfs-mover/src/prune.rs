@@ -38,13 +38,15 @@ fn is_internal(name: &str) -> bool {
 }
 
 impl Retention {
-    /// Applies the rules to all snapshots of one disk.
+    /// Applies the rules, of which there must be one, to all snapshots of one disk.
     pub fn choose(&self, mut snapshots: Vec<Snapshot>) -> Choice {
+        assert!(self.last.is_some() || self.since.is_some(), "without a rule, all would expire");
         snapshots.retain(|snapshot| self.applies_to(&snapshot.name));
         snapshots.sort_by(by_age);
         let beyond_last = snapshots.len().saturating_sub(self.last.unwrap_or(0));
         let expired = snapshots[..beyond_last].iter().take_while(|snapshot| self.is_old(snapshot));
         let kept = snapshots.split_off(expired.count());
+        assert!(snapshots.is_empty() || kept.len() >= self.last.unwrap_or(0), "too few stay");
         Choice { expired: snapshots, kept }
     }
 

@@ -6,11 +6,12 @@
 use std::io;
 use std::path::Path;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::reply::{DeletedDisk, Snapshot};
+use lunfs_api::transfer::History;
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{is_reply, refused};
+use lunfs_client::failure::{failure_of, is_reply, refused};
 use lunfs_client::location::{self, shown};
 use lunfs_format::xattr::NEEDED_BY_XATTR;
 use lunfs_mover::{copy, findings, reader, scrub};
@@ -36,12 +37,18 @@ pub fn disk(name: &Path, Deletion { if_no_snapshots, is_forced }: Deletion) -> R
     let (mount, path) = resolve::name_on_mount(real)?;
     ensure_exists(name, real)?;
     let disk = &Disk::named(real)?;
+    // The checks use `disk`, and the request uses `path`.
+    ensure!(
+        disk.mount.is(&mount) && disk.path() == path,
+        "the directory of {} was just renamed or unmounted; nothing was done",
+        shown(name)
+    );
     let delete = || match if_no_snapshots {
         true => location::call(&mount, request::DeleteDiskIfNoSnapshots { path: path.clone() }),
         false => location::call(&mount, request::DeleteDisk { path: path.clone() }),
     };
-    // A damaged disk is deleted too, and the daemon explains what is none.
-    let Ok(history) = disk.history() else { return delete() };
+    let reply = location::call(&mount, request::History { path: path.clone() });
+    let Some(history) = history_for_checks(name, reply, is_forced)? else { return delete() };
     let deleted = if is_forced {
         without_mark(disk, delete)?
     } else {
@@ -52,6 +59,28 @@ pub fn disk(name: &Path, Deletion { if_no_snapshots, is_forced }: Deletion) -> R
     // Its source may be gone, or out of reach.
     drop(copy::forget(&history));
     Ok(deleted)
+}
+
+/// `None`: the disk is deleted without checks, since it is damaged or its daemon is too old.
+fn history_for_checks(
+    name: &Path,
+    reply: Result<History>,
+    is_forced: bool,
+) -> Result<Option<History>> {
+    let error = match reply {
+        Ok(history) => return Ok(Some(history)),
+        Err(error) => error,
+    };
+    match failure_of(&error).kind {
+        _ if is_forced => Ok(None),
+        ErrorKind::Corrupt | ErrorKind::UnknownRequest => Ok(None),
+        // The deletion would fail with the same message.
+        ErrorKind::NotADisk | ErrorKind::NotFound | ErrorKind::Denied => Err(error),
+        _ => Err(error.context(format!(
+            "cannot tell whether an image needs {}; nothing was done (--force deletes it anyway)",
+            shown(name)
+        ))),
+    }
 }
 
 /// A damaged disk exists, although it has no attributes.
@@ -99,9 +128,32 @@ fn ensure_no_finding(mount: &Mount, disk: &Path, name: &str) -> Result<()> {
 
 /// Passes the checksums of a disk on to its newest snapshot, before older ones expire.
 pub fn pass_checksums_on(disk: &Path) -> Result<()> {
-    // A full volume must still be pruned. The next scrub then makes new checksums.
-    let passed = resolve::disk(disk).and_then(|disk| scrub::pass_on(&disk));
-    passed.err().filter(scrub::is_damage).map_or(Ok(()), Err)
+    let (mount, _) = resolve::file(disk)?;
+    if mount.is_read_only() {
+        // Each deletion is refused.
+        return Ok(());
+    }
+    match resolve::disk(disk).and_then(|disk| scrub::pass_on(&disk)) {
+        Err(error) if may_lose_checksums(&error) => Ok(()),
+        Err(error) if scrub::is_damage(&error) => Err(error),
+        passed => passed.context("cannot compare it with its checksums; no snapshot was deleted"),
+    }
+}
+
+/// Whether a prune goes on after this failure to pass checksums on. The next scrub makes new ones.
+fn may_lose_checksums(error: &anyhow::Error) -> bool {
+    let failure = failure_of(error);
+    match failure.kind {
+        // A full volume must still be pruned, and so must one with an older daemon.
+        ErrorKind::NoSpace | ErrorKind::UnknownRequest => true,
+        // Another command uses or has deleted a snapshot.
+        ErrorKind::Busy | ErrorKind::NotFound => true,
+        // Each deletion is refused.
+        ErrorKind::Denied => true,
+        ErrorKind::Corrupt => false,
+        // The state of the disk allows no reader.
+        _ => failure.condition.is_some(),
+    }
 }
 
 /// Deletes an expired snapshot by its ID, so that one that has taken its name meanwhile stays.
@@ -128,4 +180,42 @@ pub fn check_snapshot(disk: &Path, name: &str) -> Result<()> {
         location::call(&mount, request::Check { path, operation, snapshot: Some(name.into()) })?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_api::Failure;
+    use lunfs_sys::HostError;
+
+    use super::*;
+
+    fn reply(kind: ErrorKind) -> anyhow::Error {
+        HostError::of_daemon(Failure::new(kind, "why")).into()
+    }
+
+    fn failures_to_look() -> [anyhow::Error; 4] {
+        let timeout = HostError::timeout("no response").into();
+        [timeout, reply(ErrorKind::Io), reply(ErrorKind::Failed), Errno::IO.into()]
+    }
+
+    /// One failed request let `disk delete` remove the backing file of an image.
+    #[test]
+    fn only_a_damaged_disk_is_deleted_without_checks_or_force() {
+        let is_deleted =
+            |error, is_forced| history_for_checks("d".as_ref(), Err(error), is_forced).is_ok();
+        assert!(is_deleted(reply(ErrorKind::Corrupt), false));
+        assert!(is_deleted(reply(ErrorKind::UnknownRequest), false));
+        assert!(!is_deleted(reply(ErrorKind::NotADisk), false));
+        assert!(failures_to_look().into_iter().all(|error| !is_deleted(error, false)));
+        assert!(failures_to_look().into_iter().all(|error| is_deleted(error, true)));
+    }
+
+    /// After a time-out, `snapshot prune` deleted the only snapshot that had checksums.
+    #[test]
+    fn a_prune_gives_up_checksums_for_lack_of_space_but_not_after_a_failure() {
+        assert!(may_lose_checksums(&reply(ErrorKind::NoSpace)));
+        assert!(may_lose_checksums(&io::Error::from(Errno::NOSPC).into()));
+        assert!(!may_lose_checksums(&reply(ErrorKind::Corrupt)));
+        assert!(!failures_to_look().iter().any(may_lose_checksums));
+    }
 }
