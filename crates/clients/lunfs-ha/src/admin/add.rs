@@ -131,29 +131,48 @@ fn declared(known: &Needs, request: &AddRequest<'_>) -> Result<Needs> {
 
 /// Fails if another workload on this machine's volumes has the name or the UUID of a domain. Both
 /// would start it.
-pub(super) fn ensure_unique(site: &Site, Domain { name, uuid }: &Domain) -> Result<()> {
+pub(super) fn ensure_unique(site: &Site, domain: &Domain) -> Result<()> {
+    let name = &domain.name;
     let own = site.lease()?.volume;
     for other in mount_points::writable()?.into_iter().map(Site::for_records) {
-        let Ok(lease) = other.lease() else { continue };
-        if view::ensure_no_copy(&other).is_err() {
+        let point = other.point.display();
+        // A volume that is down must not block HA on the others, as one that is unmounted does not.
+        let Some(lease) = other.lease().ok().filter(|lease| !lease.is_fenced) else {
+            errln!("{point} is down, so its workloads are not compared with {name}");
+            continue;
+        };
+        if other.catalog()?.volume != lease.volume && view::read(&other)?.is_copy() {
             continue;
         }
         let table = other.table()?;
         ensure_not_moving(&other, name)?;
         for (known, _) in table.workloads.iter().filter(|(_, workload)| workload.is_domain) {
-            let has_uuid =
-                || other.read::<Definition>(known).is_ok_and(|stored| stored.uuid() == *uuid);
-            let is_same =
-                if known == name { lease.volume != own } else { !uuid.is_empty() && has_uuid() };
+            let is_same = match known == name {
+                true => lease.volume != own,
+                false => has_uuid(domain, || other.read(known))?,
+            };
             ensure!(
                 !is_same,
-                "the workload {known} of {} has the name or the UUID of {name}, and both would \
-                 start it; nothing was done",
-                other.point.display()
+                "the workload {known} of {point} has the name or the UUID of {name}, and both \
+                 would start it; nothing was done"
             );
         }
     }
     Ok(())
+}
+
+/// Whether the definition that `read` returns has the UUID of a domain, if that is known.
+fn has_uuid(domain: &Domain, read: impl FnOnce() -> Result<Definition>) -> Result<bool> {
+    Ok(!domain.uuid.is_empty() && read()?.uuid() == domain.uuid)
+}
+
+/// The stored XML, or `None` if that of this machine's libvirt, which may be outdated, replaces it.
+fn kept_xml(replaces: bool, read: impl FnOnce() -> Result<Definition>) -> Result<Option<String>> {
+    if replaces {
+        return Ok(None);
+    }
+    // The record may have been deleted after damage.
+    Ok(Some(read()?.xml).filter(|xml| !xml.is_empty()))
 }
 
 /// Checks and stores the definition of a domain, and takes its lock if it runs here.
@@ -165,10 +184,9 @@ fn add_domain(
     needs: &mut Needs,
 ) -> Result<Domain> {
     let name = request.name;
-    // The record may have been deleted after damage.
-    let stored = site.read::<Definition>(name).unwrap_or_default().xml;
-    let is_replaced = is_new || request.redefines || stored.is_empty();
-    let xml = if is_replaced { describe(name)? } else { stored };
+    let kept = kept_xml(is_new || request.redefines, || site.read(name))?;
+    let is_replaced = kept.is_none();
+    let xml = kept.map_or_else(|| describe(name), Ok)?;
     let parsed = Xml::parse(&xml)?;
     let domain = Domain { name: name.into(), uuid: parsed.uuid() };
     let is_here = domain.is_running();
@@ -243,4 +261,26 @@ fn needs_of(domain: &Domain, xml: &Xml<'_>, known: &Needs) -> Result<Needs> {
         );
     }
     Ok(storage.needs(known, &mut Volumes::default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn unreadable() -> Result<Definition> {
+        bail!("Input/output error")
+    }
+
+    /// After a failed read, `ha add --priority` stored this machine's outdated disks.
+    #[test]
+    fn an_unreadable_definition_is_replaced_only_on_request() {
+        kept_xml(false, unreadable).unwrap_err();
+        assert_eq!(kept_xml(true, unreadable).unwrap(), None);
+        assert_eq!(kept_xml(false, || Ok(Definition::default())).unwrap(), None);
+    }
+
+    #[test]
+    fn an_unreadable_definition_may_have_any_uuid() {
+        has_uuid(&Domain { name: "vm".into(), uuid: "1".into() }, unreadable).unwrap_err();
+    }
 }

@@ -119,7 +119,8 @@ pub fn balance(site: &Site, execution: &Execution<'_>) -> Result<Vec<Row>> {
     let row = |Move { name, from, to }| Row { name, from, to: Some(to), error: None };
     let mut rows = Vec::from_iter(view.balance().into_iter().map(row));
     let Some(first) = rows.first() else { return Ok(rows) };
-    if !execution.is_dry_run && !claim_plan(site, &view.table, &first.name) {
+    if !execution.is_dry_run && !claim_plan(site, &view.table, &first.name)? {
+        errln!("the plan is outdated");
         return Ok(Vec::new());
     }
     carry_out(site, &mut rows, execution).map(|()| rows)
@@ -127,14 +128,14 @@ pub fn balance(site: &Site, execution: &Execution<'_>) -> Result<Vec<Row>> {
 
 /// Returns whether no other command has ordered a move since `seen` was read. If so, no command
 /// that has read the same table will order one.
-fn claim_plan(site: &Site, seen: &Table, first: &str) -> bool {
+fn claim_plan(site: &Site, seen: &Table, first: &str) -> Result<bool> {
     let last_move =
         |table: &Table| table.workloads.values().map(|workload| workload.moved_ms).max();
-    let claim = |table: &mut Table| {
-        ensure!(last_move(table) == last_move(seen), "the plan is outdated");
-        table::get(table, first).map(|workload| workload.moved_ms = lunfs_sys::now_ms())
-    };
-    site.change_table(claim).inspect_err(|error| errln!("{error:#}")).is_ok()
+    site.change_table(|table| {
+        let is_current = last_move(table) == last_move(seen);
+        let workload = table.workloads.get_mut(first).filter(|_| is_current);
+        Ok(workload.map(|workload| workload.moved_ms = lunfs_sys::now_ms()).is_some())
+    })
 }
 
 /// Makes one move at a time, so that an interrupted command leaves one order at most.
