@@ -3,6 +3,7 @@
 //! The daemon creates, allocates and names the disk, as a job. This process reads the image of an
 //! import, because that is untrusted, and needs the caller's access to files and the network.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -41,7 +42,10 @@ pub fn snapshot_at(from: &Path) -> Option<DiskAt> {
     let named = from.to_str()?.parse::<DiskAt>().ok().filter(|named| named.snapshot.is_some())?;
     // After an error `from` counts as an image, whose import then fails with the cause.
     let has_disk = resolve::real(&named.disk).is_ok_and(|disk| disk.exists());
-    (has_disk && !from.exists()).then_some(named)
+    let is_missing = |error: io::Error| {
+        matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidFilename)
+    };
+    (has_disk && from.metadata().is_err_and(is_missing)).then_some(named)
 }
 
 impl NewDisk {
@@ -145,4 +149,23 @@ async fn until_signal<T: Send + 'static>(
         () = signals.recv() => cancelled.store(true, Ordering::Relaxed),
     }
     work.await?
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn an_image_that_cannot_be_looked_up_is_not_taken_for_a_snapshot() {
+        let dir = std::env::temp_dir().join(format!("lunfs-import-at-{}", std::process::id()));
+        fs::create_dir(&dir).unwrap();
+        fs::write(dir.join("d"), "").unwrap();
+        std::os::unix::fs::symlink("d@loop", dir.join("d@loop")).unwrap();
+        let long = format!("d@{}", "s".repeat(255));
+        let found = ["d@s", &long, "d@loop"].map(|name| snapshot_at(&dir.join(name)).is_some());
+        fs::remove_dir_all(dir).unwrap();
+        assert_eq!(found, [true, true, false]);
+    }
 }

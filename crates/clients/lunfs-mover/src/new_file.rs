@@ -1,10 +1,11 @@
 //! A new file on any file system, which gets its name only when it is complete and durable.
 
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail};
 use lunfs_sys::text::encode;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
@@ -33,7 +34,22 @@ pub fn create<T>(path: &Path, write: impl FnOnce(&File) -> Result<T>) -> Result<
     Ok(result)
 }
 
+/// On NFS, only this check keeps the rename from replacing a file.
 fn ensure_free(path: &Path) -> Result<()> {
-    ensure!(path.symlink_metadata().is_err(), "{} exists, and is left as it is", encode(path));
-    Ok(())
+    match path.symlink_metadata() {
+        Ok(_) => bail!("{} exists, and is left as it is", encode(path)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error).with_context(|| format!("cannot create {}", encode(path))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_that_cannot_be_looked_up_is_not_free() {
+        let is_free = |path: &str| ensure_free(Path::new(path)).is_ok();
+        assert_eq!(["/proc/missing", "/proc", "/dev/null/x"].map(is_free), [true, false, false]);
+    }
 }

@@ -199,6 +199,7 @@ fn is_export(path: &Path) -> Result<bool> {
 }
 
 fn remove_link(path: &Path) -> Result<()> {
+    assert!(path.starts_with(FILE_EXPORTS), "{} is no name of an export", path.display());
     change_name(path, || fs::remove_file(path))
         .with_context(|| format!("cannot remove {}", path.display()))
 }

@@ -14,7 +14,9 @@ mod revert;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use lunfs_api::ErrorKind;
 use lunfs_client::control;
+use lunfs_client::failure::failure_of;
 use lunfs_pool::moves::finish;
 use lunfs_pool::resolve;
 use lunfs_terminal::out::errln;
@@ -103,10 +105,9 @@ pub fn start_exports(xml: &str) -> Result<()> {
 /// libvirt prefers the XML to the header, so an image that was replaced or rebased since
 /// `libvirt-xml` would show another file's data.
 fn ensure_backing_file(image: &str, named: &str) -> Result<()> {
-    let real = |path: &str| finish::usable(Path::new(path)).ok()?.canonicalize().ok();
     let own = chain_of(image)?.into_iter().next().map(|backing| backing.path);
     ensure!(
-        own.as_deref().is_some_and(|own| real(own) == real(named)),
+        own.as_deref().map(|own| is_same_file(own, named)).transpose()? == Some(true),
         "the domain gives {image} the backing file {named}, but the image names {}: remove its \
          <backingStore>, and run `lunfs libvirt-xml` again",
         own.as_deref().unwrap_or("none")
@@ -114,9 +115,32 @@ fn ensure_backing_file(image: &str, named: &str) -> Result<()> {
     Ok(())
 }
 
+/// Two missing files count as the same, since the start of that export then names the cause.
+fn is_same_file(one: &str, other: &str) -> Result<bool> {
+    let real = |path: &str| match finish::usable(Path::new(path))
+        .and_then(|usable| Ok(usable.canonicalize()?))
+    {
+        Err(error) if failure_of(&error).kind == ErrorKind::NotFound => Ok(None),
+        real => real.map(Some).with_context(|| format!("cannot find {path}")),
+    };
+    Ok(real(one)? == real(other)?)
+}
+
 fn end_exports(xml: &str) -> Result<()> {
     for Source { attachment, .. } in domain::sources(xml)? {
         attachment.end().unwrap_or_else(|e| errln!("{e:#}"));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backing_files_that_cannot_be_looked_up_are_not_the_same() {
+        assert!(is_same_file("/dev/null", "/dev/./null").unwrap());
+        assert!(!is_same_file("/dev/null", "/proc/missing").unwrap());
+        is_same_file("/dev/null/one", "/dev/null/other").unwrap_err();
+    }
 }
