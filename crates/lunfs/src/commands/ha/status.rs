@@ -20,13 +20,8 @@ pub fn run(site: &Site, is_json: bool) -> Result<ExitCode> {
     Ok(ExitCode::from(code))
 }
 
-/// Rounded down, since the exact figure changes all the time.
 fn size(bytes: u64) -> String {
-    match bytes {
-        0 => "-".into(),
-        1..0x4000_0000 => Size(bytes >> 20 << 20).to_string(),
-        _ => format!("{:.1} GiB", (bytes >> 20) as f64 / 1024.0),
-    }
+    or_dash((bytes > 0).then_some(Size(bytes)))
 }
 
 fn print(Summary { workloads, machines, problems }: &Summary) {
