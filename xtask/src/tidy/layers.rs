@@ -61,7 +61,7 @@ const HOST: Layers = &[
 
 const CLIENT: Layers = &[
     &["control", "failure"],
-    &["runtime", "wait", "waits"],
+    &["runtime", "wait", "long_waits"],
     &["location", "volume", "force"],
     &["disk", "records"],
     &["background", "job"],
@@ -75,6 +75,7 @@ const IMPORT: Layers = &[
     &["chains", "files"],
     &["image"],
     &["job", "instant"],
+    &["create"],
     &["vm"],
     &["lib"],
 ];
@@ -82,12 +83,14 @@ const IMPORT: Layers = &[
 const MOVER: Layers = &[
     &["pipeline", "throttle", "plan"],
     &["stream"],
+    &["prune", "lost", "new_file"],
     &["overlay", "room"],
     &["job", "reader", "traits"],
     &["target", "import", "supply"],
     &["instant", "nbd"],
     &["offload", "archived"],
     &["scrub"],
+    &["findings"],
     &["mirror", "send", "receive"],
     &["copy"],
     &["relocate"],
@@ -120,6 +123,7 @@ const BACKUP: Layers = &[
 
 const HA: Layers = &[
     &["process", "definition"],
+    &["mount_points", "attach"],
     &["cgroup", "virsh"],
     &["site", "ticket"],
     &["table", "reaper"],
@@ -131,6 +135,8 @@ const HA: Layers = &[
     &["pools", "domains"],
     &["rehoming"],
     &["agent"],
+    &["guarded", "libvirt"],
+    &["admin"],
     &["lib"],
 ];
 

@@ -101,8 +101,6 @@ pub struct DiskFile {
     pub len: Option<u64>,
     /// `ovf:chunkSize`; never zero.
     pub chunk: Option<u64>,
-    /// Whether the file is compressed as a whole.
-    pub is_gzip: bool,
 }
 
 impl DiskFile {

@@ -254,7 +254,7 @@ impl Single {
 }
 
 /// Creates the directories of a default path.
-pub fn create_directories_of(file: &Path) -> Result<()> {
+fn create_directories_of(file: &Path) -> Result<()> {
     let is_plain = file.components().all(|part| part != Component::ParentDir);
     ensure!(is_plain, "a path with `..` needs --at; nothing was done");
     create_directories(file)

@@ -35,7 +35,7 @@ struct Pending {
 #[derive(Default)]
 pub struct Process {
     rules: Agent,
-    pub sight: Observation,
+    pub observation: Observation,
     jobs: Vec<Pending>,
     /// The tickets that it has filed for starts.
     claims: BTreeSet<String>,
@@ -68,7 +68,7 @@ impl World {
         let Some(mut agent) = self.machines[at].agent.take_if(|_| has_daemon) else {
             return Ok(());
         };
-        agent.sight.now = self.now;
+        agent.observation.now = self.now;
         for done in Vec::from_iter(agent.jobs.extract_if(.., |it| it.due <= self.now)) {
             let result = done.result.clone().map_or_else(|| self.finish(at, &done), Ok)?;
             agent.claims.remove(&done.name);
@@ -85,7 +85,8 @@ impl World {
         self.look(at, &mut agent);
         self.publish(at, &mut agent, false);
         self.step(at, &mut agent, Event::Tick)?;
-        let has_left = agent.sight.phase != Phase::Serving && agent.rules.may_end(&agent.sight);
+        let has_left =
+            agent.observation.phase != Phase::Serving && agent.rules.may_end(&agent.observation);
         self.publish(at, &mut agent, has_left);
         self.machines[at].agent = (!has_left).then_some(agent);
         Ok(())
@@ -107,26 +108,26 @@ impl World {
                 Found { is_guarded: true, has_process: it.guest.is_some(), is_abandoned },
             )
         });
-        let (found, sight) = (found.collect(), &mut agent.sight);
-        if self.volume.read_table(&mut sight.view, now)
-            | (std::mem::replace(&mut sight.found, found) != sight.found)
+        let (found, observation) = (found.collect(), &mut agent.observation);
+        if self.volume.read_table(&mut observation.view, now)
+            | (std::mem::replace(&mut observation.found, found) != observation.found)
         {
             agent.changed = now;
         }
         let is_alert = now.since(agent.changed) < ALERT || agent.rules.is_eager();
         if is_alert || now.since(agent.machines_read) > CALM_INTERVAL {
-            self.volume.read_machines(&mut sight.view, now);
+            self.volume.read_machines(&mut observation.view, now);
             agent.machines_read = now;
         }
         let is_changed = |it: &&String| agent.reconciled.get(*it) != Some(&self.stamp(at, it));
-        sight.changed = on.files.configs.keys().filter(is_changed).cloned().collect();
-        (sight.host, sight.mount) = (on.name.clone(), on.mount);
-        let needed = agent.rules.locks_needed(&sight.view, &sight.found);
-        self.volume.read_locks(&mut sight.view, needed, now);
+        observation.changed = on.files.configs.keys().filter(is_changed).cloned().collect();
+        (observation.host, observation.mount) = (on.name.clone(), on.mount);
+        let needed = agent.rules.locks_needed(&observation.view, &observation.found);
+        self.volume.read_locks(&mut observation.view, needed, now);
     }
 
     fn publish(&mut self, at: usize, agent: &mut Process, has_left: bool) {
-        let (on, view) = (&self.machines[at], &mut agent.sight.view);
+        let (on, view) = (&self.machines[at], &mut agent.observation.view);
         let obstacle = |name: &String| Some((name.clone(), on.obstacle(name)?));
         let mut report = Report {
             host: on.name.clone(),
@@ -148,7 +149,7 @@ impl World {
     }
 
     fn step(&mut self, at: usize, agent: &mut Process, event: Event) -> Checked {
-        for action in agent.rules.step(&agent.sight, event) {
+        for action in agent.rules.step(&agent.observation, event) {
             match action {
                 Action::Claim(name) => {
                     let is_granted = self.claim(at, &name, Mode::Exclusive);

@@ -53,7 +53,7 @@ impl World {
                 "agent killed"
             }
             3 => {
-                on.agent.iter_mut().for_each(|it| it.sight.phase = Phase::Leaving);
+                on.agent.iter_mut().for_each(|it| it.observation.phase = Phase::Leaving);
                 "agent stopped"
             }
             4 if on.has_daemon() => {

@@ -103,9 +103,11 @@ impl Machine {
 
     /// What its agent tells its daemon.
     pub fn current_view(&self) -> Option<&View> {
-        let agent =
-            self.agent.as_ref().filter(|it| self.has_daemon() && it.sight.mount == self.mount)?;
-        Some(&agent.sight.view)
+        let agent = self
+            .agent
+            .as_ref()
+            .filter(|it| self.has_daemon() && it.observation.mount == self.mount)?;
+        Some(&agent.observation.view)
     }
 }
 

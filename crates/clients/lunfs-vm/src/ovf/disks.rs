@@ -109,14 +109,14 @@ impl<'a> Storage<'a> {
         let number = |name| value::number::<i64>(name, attribute(element, name));
         // Exporters write 0 or -1 for an unknown size.
         let known = |size: i64| u64::try_from(size).ok().filter(|size| *size > 0);
+        // The reader of the file recognises gzip by its first bytes.
+        match attribute(element, "compression").to_ascii_lowercase().as_str() {
+            "" | "identity" | "gzip" => {}
+            other => bail!("unknown compression {}; export the VM without it", shown(other)),
+        }
         Ok(DiskFile {
             len: number("size")?.and_then(known),
             chunk: number("chunkSize")?.and_then(known),
-            is_gzip: match attribute(element, "compression").to_ascii_lowercase().as_str() {
-                "" | "identity" => false,
-                "gzip" => true,
-                other => bail!("unknown compression {}; export the VM without it", shown(other)),
-            },
             ..DiskFile::new(attribute(element, "href"))?
         })
     }

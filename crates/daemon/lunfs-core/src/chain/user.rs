@@ -249,8 +249,8 @@ impl Chains {
             for guard in &guards {
                 let top = self.inodes.current_ref(file_of(guard)).top.map(FileId::from);
                 if let Some(entry) = top.and_then(|top| self.locks.table.find_exact(top.into())) {
-                    // Do not wait for the top's guard: its holder may be waiting for the disk. Its map
-                    // caches have no I/O in flight, since the disk's guard has recalled them.
+                    // Do not wait for the top's guard: its holder may be waiting for the disk. Its
+                    // map caches have no I/O in flight, since the disk's guard has recalled them.
                     tops.extend(entry.try_write_recalling().await);
                 }
             }

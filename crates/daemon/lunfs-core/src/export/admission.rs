@@ -40,17 +40,18 @@ impl BlockFile {
                     Some(dead) => Some(self.resume_with_log(log, client, dead).await?),
                     None => self.acquire_without_log(log, client).await.map(|()| None)?,
                 };
-                // Direct writes are not logged, so the map entries of earlier writes must be durable.
-                // The client joins only afterwards, because a refused client never calls `leave`.
+                // Direct writes are not logged, so the map entries of earlier writes must be
+                // durable. The client joins only afterwards, because a refused client never calls
+                // `leave`.
                 self.flush().await?;
-                // Another mount on this machine may have held the log during `lock_dead_log` and died
-                // since.
+                // Another mount on this machine may have held the log during `lock_dead_log` and
+                // died since.
                 if dead.is_none() && log.dead_log_lists(client) {
                     continue;
                 }
                 log.join(client, dead, self.volume.me());
-                // After the log has the client: a crash in between must not look like a missing log.
-                // After a failure, its first change tries again.
+                // After the log has the client: a crash in between must not look like a missing
+                // log. After a failure, its first change tries again.
                 drop(self.list_clients(log, None).await);
                 if self.is_disk {
                     self.boot_trace.arm();

@@ -241,8 +241,8 @@ impl Membership {
         Box::pin(async move {
             let _serialised = self.recovering.lock().await;
             let fresh = self.region.heartbeat(&self.device, heartbeat.slot).await?;
-            // The previous holder of the mutex may have failed on this slot, and on disk a kept claim
-            // is indistinguishable from an abandoned one.
+            // The previous holder of the mutex may have failed on this slot, and on disk a kept
+            // claim is indistinguishable from an abandoned one.
             if fresh != *heartbeat
                 || !self.is_due(heartbeat)
                 || self.begin_late_writes(&fresh).await

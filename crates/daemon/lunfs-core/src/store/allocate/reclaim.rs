@@ -84,8 +84,8 @@ impl Store {
             let freeing = self.free_orphans().await;
             let in_progress = freeing == Freeing::InProgress;
             *waits += u32::from(in_progress);
-            // Freeing may block on a group for longer than the operation retries, while a third host
-            // has space. So one round searches regardless.
+            // Freeing may block on a group for longer than the operation retries, while a third
+            // host has space. So one round searches regardless.
             if freeing == Freeing::Freed || (in_progress && *waits != REQUEST_ROUND) {
                 return Ok(true);
             }
