@@ -279,10 +279,10 @@ fn write(source: &PathHandle, options: &Options) -> Result<Formatted> {
             _ => exclude_hosts,
         };
         let exclusion = exclude(&guard_env, &identity, options.others_are_gone).await?;
-        // A failed self-test must not end the reservation that fences the old volume's hosts.
-        let is_fencing = array.is_ok() && array::has_shared_volume(&opened);
-        let wanted = options.fence.or(is_fencing.then_some(FenceMethod::Reservation));
         let tested = async {
+            // A failed self-test must not end the reservation that fences the old volume's hosts.
+            let is_fencing = array.is_ok() && array::has_shared_volume(&opened)?;
+            let wanted = options.fence.or(is_fencing.then_some(FenceMethod::Reservation));
             let array = sharing::self_test(array, wanted).await?;
             let locking = locking::choose(&array, options.locking, options.flag).await?;
             let block = opened.capabilities().logical_block;

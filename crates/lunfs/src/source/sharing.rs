@@ -98,9 +98,10 @@ impl TimingPreset {
 pub async fn array_for(source: &Arc<Source>, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
     let support = match wanted {
         None => Array::of_volume(source).await?.map(Support::Array),
-        Some(FenceMethod::Local) if !array::has_shared_volume(source) => {
+        Some(FenceMethod::Local) if !array::has_shared_volume(source).unwrap_or(false) => {
             // An interrupted command may have left its reservation. An error does not count, since
-            // `local` must work on a device that is unfit as an array.
+            // `local` must work on a device that is unfit as an array. The exclusion of hosts reads
+            // the superblock again.
             match Array::open(source).await {
                 Ok(Support::Array(array)) if array.is_reserved().await => {
                     Some(Support::Array(array))

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lunfs_core::env::{IoError, Reservations as _};
-use lunfs_format::Locking;
+use lunfs_format::{BLOCK, Locking};
 use lunfs_sys::{HostError, Result, boottime, waits};
 
 use super::path::Path;
@@ -16,7 +16,7 @@ use super::protocol::{Firmware, Probed, Properties, Unfit};
 use super::topology::{Sysfs, Topology};
 use super::{Array, multipath, nvme, scsi};
 use crate::lun::{Source, SourceKind};
-use crate::machine::heartbeats::superblock;
+use crate::machine::heartbeats::find_superblock;
 
 /// Attempts to reach the LUN.
 const ATTEMPTS: u32 = 3;
@@ -73,7 +73,8 @@ impl Array {
     /// The array that fences the volume on `source`. `None`: the volume is for one machine, or on
     /// an image file, which no other machine can reach.
     pub async fn of_volume(source: &Arc<Source>) -> Result<Option<Array>> {
-        if source.kind() == SourceKind::Image || !has_shared_volume(source) {
+        // The caller reads the superblock again, and reports or repairs an unreadable one.
+        if source.kind() == SourceKind::Image || !has_shared_volume(source).unwrap_or(false) {
             return Ok(None);
         }
         match Array::open(source).await? {
@@ -200,8 +201,11 @@ impl Array {
 }
 
 /// Whether the source holds a volume that is fenced by reservations.
-pub fn has_shared_volume(source: &Source) -> bool {
-    superblock(source).is_some_and(|superblock| superblock.device_identity.is_some())
+pub fn has_shared_volume(source: &Source) -> Result<bool> {
+    let found = find_superblock(|at| source.read_blocking(at, BLOCK)).map_err(|e| {
+        HostError::io(format!("cannot read the superblock of {}", source.path().display()), e)
+    })?;
+    Ok(found.is_some_and(|superblock| superblock.device_identity.is_some()))
 }
 
 impl Properties {

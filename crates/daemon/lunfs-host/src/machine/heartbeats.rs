@@ -1,5 +1,6 @@
 //! Read-only, lockless access to the heartbeat region, for processes that have not joined.
 
+use std::io;
 use std::sync::Arc;
 
 use lunfs_format::{
@@ -95,10 +96,41 @@ impl Heartbeats {
     }
 }
 
-/// The first copy of the superblock that is valid.
+/// The first copy of the superblock that can be read, and is valid.
 pub(crate) fn superblock(source: &Source) -> Option<Superblock> {
-    SUPERBLOCK_COPIES.into_iter().find_map(|at| {
-        let bytes = source.read_blocking(at.offset(), BLOCK).ok()?;
-        Superblock::decode(&bytes, at).ok()
-    })
+    find_superblock(|at| source.read_blocking(at, BLOCK)).ok()?
+}
+
+/// The first copy of the superblock that is valid. If there is none, an unreadable one is an error.
+pub(crate) fn find_superblock(
+    read: impl Fn(u64) -> io::Result<Vec<u8>>,
+) -> io::Result<Option<Superblock>> {
+    let mut result = Ok(None);
+    for at in SUPERBLOCK_COPIES {
+        match read(at.offset()).map(|bytes| Superblock::decode(&bytes, at)) {
+            Ok(Ok(superblock)) => return Ok(Some(superblock)),
+            Ok(Err(_invalid)) => {}
+            Err(error) => result = Err(error),
+        }
+    }
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// After two failed reads, `format` took a shared volume for none. If the array's self-test
+    /// then failed too, it ended the reservation that kept the old volume's hosts from writing.
+    #[test]
+    fn an_unreadable_superblock_is_not_a_missing_one() {
+        let failing_at = |bad: u64| {
+            find_superblock(|at| match at == bad {
+                true => Err(rustix::io::Errno::IO.into()),
+                false => Ok(vec![0; BLOCK]),
+            })
+        };
+        assert!(SUPERBLOCK_COPIES.iter().all(|copy| failing_at(copy.offset()).is_err()));
+        assert!(failing_at(u64::MAX).unwrap().is_none());
+    }
 }
