@@ -7,9 +7,9 @@
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use lunfs_rules::Stored;
 use lunfs_sys::replace::{Outlives, replace};
 use serde::{Deserialize, Serialize};
@@ -67,19 +67,21 @@ fn field(snapshot: &str, path: &[&str]) -> Option<String> {
 impl Snapshots {
     /// The list of this machine's libvirt.
     pub fn of(domain: &Domain) -> Result<Snapshots> {
-        Snapshots::read(&domain.snapshots()).map(|(list, _)| list)
+        Snapshots::read(&domain.snapshots(), &Snapshots::default())
     }
 
-    /// The list in a directory of libvirt, and a file that it leaves out as invalid, as libvirt
-    /// does.
-    fn read(dir: &Path) -> Result<(Snapshots, Option<PathBuf>)> {
-        let (mut rest, mut invalid) = (Vec::new(), None);
+    /// The list in a directory of libvirt. An invalid file is no deletion: the snapshot of its name
+    /// is taken from `stored`, which may have the only intact copy.
+    fn read(dir: &Path, stored: &Snapshots) -> Result<Snapshots> {
+        let mut rest = Vec::new();
         for name in virsh::names_in(dir, ".xml")? {
-            let path = dir.join(name + ".xml");
-            let Some(text) = virsh::read(&path)? else { continue };
+            let Some(text) = virsh::read(&dir.join(format!("{name}.xml")))? else { continue };
             match Xml::parse(&text) {
                 Ok(xml) => rest.push(xml.without_comment().to_owned()),
-                Err(_) => invalid = Some(path),
+                Err(_) => {
+                    let has_name = |text: &&String| field(text, &["name"]).as_ref() == Some(&name);
+                    rest.extend(stored.snapshots.iter().find(has_name).cloned());
+                }
             }
         }
         let node = |text: String| Snapshot {
@@ -93,7 +95,7 @@ impl Snapshots {
             let is_next = |next: &Snapshot| rest.iter().all(|other| other.name != next.parent);
             snapshots.push(rest.remove(rest.iter().position(is_next).unwrap_or(0)).text);
         }
-        Ok((Snapshots { snapshots, ..Snapshots::default() }, invalid))
+        Ok(Snapshots { snapshots, ..Snapshots::default() })
     }
 
     fn sum(&self) -> u32 {
@@ -195,7 +197,7 @@ pub(crate) fn disown_if_untracked(domain: &Domain) -> Result<()> {
 pub(crate) fn store(site: &Site, domain: &Domain) -> Result<Outcome> {
     let _lock = DomainLock::acquire(domain)?;
     let stored = site.read::<Snapshots>(&domain.name)?;
-    let (local, invalid) = Snapshots::read(&domain.snapshots())?;
+    let local = Snapshots::read(&domain.snapshots(), &stored)?;
     let mut new = Snapshots { is_known: true, ..local.clone() };
     let step = match decide(origin_of(domain)?, &stored, &local) {
         ListAction::Keep => return Ok(Outcome::Equal),
@@ -203,10 +205,6 @@ pub(crate) fn store(site: &Site, domain: &Domain) -> Result<Outcome> {
         ListAction::Restore => return Ok(Outcome::Outdated),
         step => step,
     };
-    if let Some(path) = invalid {
-        // The stored list may have the only intact copy of that snapshot.
-        bail!("{} is damaged, so the snapshots are not stored; mend or delete it", path.display());
-    }
     if step == ListAction::Unite {
         new.snapshots.splice(..0, stored.without(&local).cloned());
     }
@@ -272,14 +270,17 @@ mod tests {
     fn a_list_that_cannot_be_read_is_not_a_shorter_one() {
         let scratch = Scratch::dir("snapshots");
         let dir = scratch.path();
-        assert_eq!(Snapshots::read(&dir.join("missing")).unwrap(), Default::default());
+        let xml = |name: &str| format!("<domainsnapshot><name>{name}</name></domainsnapshot>");
+        let stored =
+            Snapshots { snapshots: vec![xml("b"), xml("deleted")], ..Snapshots::default() };
+        assert_eq!(Snapshots::read(&dir.join("missing"), &stored).unwrap(), Snapshots::default());
         std::os::unix::fs::symlink("loop", dir.join("loop")).unwrap();
-        assert!(Snapshots::read(&dir.join("loop")).is_err());
+        assert!(Snapshots::read(&dir.join("loop"), &stored).is_err());
 
-        fs::write(dir.join("a.xml"), "<domainsnapshot><name>a</name></domainsnapshot>").unwrap();
+        fs::write(dir.join("a.xml"), xml("a")).unwrap();
         fs::write(dir.join("b.xml"), "<domainsnap").unwrap();
-        let (list, invalid) = Snapshots::read(dir).unwrap();
-        assert_eq!((list.snapshots.len(), invalid), (1, Some(dir.join("b.xml"))));
+        fs::write(dir.join("never-stored.xml"), "").unwrap();
+        assert_eq!(Snapshots::read(dir, &stored).unwrap().snapshots, [xml("a"), xml("b")]);
     }
 
     /// An outdated list was then united with the stored one, or a newer one was discarded.

@@ -28,7 +28,9 @@ const DATA: [&str; 6] =
 pub(crate) struct Descriptors(BTreeMap<String, Descriptor>);
 
 fn unreadable(name: &str, role: &str) -> String {
-    format!("{name} may {role} of the disk; make it readable, or move it away")
+    format!(
+        "{name} may {role} of the disk; make it readable, or give the disk a directory of its own"
+    )
 }
 
 fn is_same_name(path: &str, name: &str) -> bool {

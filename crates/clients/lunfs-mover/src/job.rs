@@ -30,6 +30,8 @@ pub struct Options {
     pub offload: bool,
     /// Begin although the data may not fit or is damaged, or an image would lose a file.
     pub is_forced: bool,
+    /// Move a disk although a file beside it, which may need it, cannot be read.
+    pub ignores_unreadable_images: bool,
     /// The caller begins again after a restart of the daemon. It is set if one cancels the job.
     pub makes_way: Option<Arc<AtomicBool>>,
     /// Shows the progress; `None` at the end.

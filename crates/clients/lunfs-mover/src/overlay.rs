@@ -117,25 +117,40 @@ pub fn ensure_same_files(needed: &[PathBuf], source: &Disk, to: &Disk) -> Result
     Ok(())
 }
 
+/// Fails if an image in the directory of a disk needs it. Files that cannot be read are skipped.
+pub(crate) fn ensure_no_readable_overlay(disk: &Disk) -> Result<()> {
+    refuse_for(disk, find_overlay(disk, &[], true)?)
+}
+
 /// Fails if an image in the directory of a disk needs it, or if a file there cannot be examined.
 /// `on_other_members`: its paths on the other members of its pool, whose images find it there.
 pub fn ensure_no_overlay(disk: &Disk, on_other_members: &[PathBuf]) -> Result<()> {
-    const ADVICE: &str = "(`disk delete` and `disk move` take --force)";
     let shown = disk.shown();
-    let unknown =
-        || format!("cannot tell whether an image needs {shown}; nothing was done {ADVICE}");
-    let Some(overlay) = find_overlay(disk, on_other_members).with_context(unknown)? else {
-        return Ok(());
+    let unknown = || {
+        format!(
+            "cannot tell whether an image needs {shown}; nothing was done (`disk delete`, `disk \
+             move` and `pool drain` take --force)"
+        )
     };
+    refuse_for(disk, find_overlay(disk, on_other_members, false).with_context(unknown)?)
+}
+
+fn refuse_for(disk: &Disk, overlay: Option<Disk>) -> Result<()> {
+    let Some(overlay) = overlay else { return Ok(()) };
+    let shown = disk.shown();
     let why = format!(
         "{shown} is the backing or data file of {}; nothing was done: delete or rebase that first \
-         {ADVICE}",
+         (`disk delete` and `disk move` take --force)",
         overlay.shown()
     );
     bail!(refused(ErrorKind::Busy, why))
 }
 
-fn find_overlay(disk: &Disk, on_other_members: &[PathBuf]) -> Result<Option<Disk>> {
+fn find_overlay(
+    disk: &Disk,
+    on_other_members: &[PathBuf],
+    skips_unreadable: bool,
+) -> Result<Option<Disk>> {
     // The caller's next step reports a disk that is gone.
     let Some(own) = identity(&disk.entry())? else { return Ok(None) };
     let may_be_image = |name: &[u8]| !name.ends_with(b".raw") && !name.ends_with(b".iso");
@@ -147,6 +162,7 @@ fn find_overlay(disk: &Disk, on_other_members: &[PathBuf]) -> Result<Option<Disk
         let names = match needed_by_sibling(&image) {
             // A move may have replaced it by a link since the listing.
             Err(error) if is_no_usable_image(&error) || image.entry().is_symlink() => continue,
+            Err(_) if skips_unreadable => continue,
             names => names.with_context(|| image.shown())?,
         };
         for name in names {

@@ -97,7 +97,9 @@ pub fn relocate(order: &MoveRequest<'_>, options: &Options) -> Result<Summary> {
     if history.role.is_some() || source.source()?.is_some() {
         to.ensure_new_daemon()?;
     }
-    if !options.is_forced {
+    if options.ignores_unreadable_images && !options.is_forced {
+        overlay::ensure_no_readable_overlay(source)?;
+    } else if !options.is_forced {
         overlay::ensure_no_overlay(source, &[])?;
     }
     let lineage = source.ensure_lineage()?;

@@ -48,7 +48,9 @@ impl Room {
     pub fn of(disk: &Disk) -> Result<Room> {
         let features = disk.call(request::Info)?.properties.features.unwrap_or_default();
         let may_split = features.iter().any(|feature| feature == "subextents");
-        let blocks = if may_split && disk.has_new_daemon()? { 1 } else { EXTENT_BLOCKS };
+        // Users other than root may not ask. The larger unit only overestimates.
+        let splits = may_split && matches!(disk.has_new_daemon(), Ok(true));
+        let blocks = if splits { 1 } else { EXTENT_BLOCKS };
         let unit = u64::from(blocks) * BLOCK as u64;
         Ok(Room { disk: disk.clone(), unit, budget: RwLock::default() })
     }

@@ -149,7 +149,7 @@ pub(super) fn ensure_unique(site: &Site, domain: &Domain) -> Result<()> {
         for (known, _) in table.workloads.iter().filter(|(_, workload)| workload.is_domain) {
             let is_same = match known == name {
                 true => lease.volume != own,
-                false => has_uuid(domain, || other.read(known))?,
+                false => has_uuid(domain, || other.read_or_default(known))?,
             };
             ensure!(
                 !is_same,

@@ -11,12 +11,12 @@ use lunfs_api::reply::{DeletedDisk, Snapshot};
 use lunfs_api::transfer::History;
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{failure_of, is_reply, refused};
+use lunfs_client::failure::{CouldNotRun, failure_of, is_reply, refused};
 use lunfs_client::location::{self, shown};
 use lunfs_format::xattr::NEEDED_BY_XATTR;
 use lunfs_mover::{copy, findings, reader, scrub};
 use lunfs_rules::disk_state::Operation;
-use lunfs_sys::Mount;
+use lunfs_sys::{HostError, Mount};
 use rustix::io::Errno;
 
 use crate::resolve;
@@ -136,6 +136,9 @@ pub fn pass_checksums_on(disk: &Path) -> Result<()> {
     match resolve::disk(disk).and_then(|disk| scrub::pass_on(&disk)) {
         Err(error) if may_lose_checksums(&error) => Ok(()),
         Err(error) if scrub::is_damage(&error) => Err(error),
+        Err(error) if error.downcast_ref().is_some_and(HostError::is_timeout) => {
+            Err(CouldNotRun(format!("{error:#}")).into())
+        }
         passed => passed.context("cannot compare it with its checksums; no snapshot was deleted"),
     }
 }
@@ -146,6 +149,12 @@ fn may_lose_checksums(error: &anyhow::Error) -> bool {
     match failure.kind {
         // A full volume must still be pruned, and so must one with an older daemon.
         ErrorKind::NoSpace | ErrorKind::UnknownRequest => true,
+        // The daemon's socket is missing.
+        ErrorKind::NotFound
+            if error.downcast_ref().is_some_and(|cause: &HostError| !cause.is_refusal()) =>
+        {
+            false
+        }
         // Another command uses or has deleted a snapshot.
         ErrorKind::Busy | ErrorKind::NotFound => true,
         // Each deletion is refused.
@@ -185,7 +194,6 @@ pub fn check_snapshot(disk: &Path, name: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use lunfs_api::Failure;
-    use lunfs_sys::HostError;
 
     use super::*;
 
@@ -216,6 +224,8 @@ mod tests {
         assert!(may_lose_checksums(&reply(ErrorKind::NoSpace)));
         assert!(may_lose_checksums(&io::Error::from(Errno::NOSPC).into()));
         assert!(!may_lose_checksums(&reply(ErrorKind::Corrupt)));
+        assert!(may_lose_checksums(&reply(ErrorKind::NotFound)));
+        assert!(!may_lose_checksums(&HostError::io("no socket", Errno::NOENT).into()));
         assert!(!failures_to_look().iter().any(may_lose_checksums));
     }
 }

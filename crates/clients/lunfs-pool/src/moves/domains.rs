@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use lunfs_sys::text::{decode, encode};
 
 use super::finish::host_on;
@@ -28,6 +28,12 @@ pub fn publish(member: &Member, all: &BTreeMap<PathBuf, String>) -> Result<()> {
 pub fn ensure_not_direct(member: &Member, name: &Path) -> Result<()> {
     let mut all = Queue::of(member)?.direct.into_iter();
     let found = all.find(|(_, names)| names.iter().any(|direct| name.starts_with(decode(direct))));
-    let Some((host, _)) = found else { return Ok(()) };
+    let Some((host, names)) = found else { return Ok(()) };
+    // The root of the member stands for a definition that may name any file.
+    ensure!(
+        !names.contains(""),
+        "host {host} cannot read the definition of a domain, which may need it; `lunfs pool \
+         drain --dry-run` there names the file"
+    );
     bail!("a domain of host {host} names it without an export: use `lunfs libvirt-xml`, or --force")
 }

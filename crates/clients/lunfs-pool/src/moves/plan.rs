@@ -108,8 +108,8 @@ impl<'p> Plan<'p> {
         let mut plan = Plan::empty(pool, false);
         let mut all = Inventory::take(pool)?;
         for entry in &mut all.entries {
-            entry.item.is_pinned |=
-                entry.kind != Kind::Disk || entry.after.is_some() || spared.contains(&entry.path);
+            let is_spared = entry.path.ancestors().any(|path| spared.contains(path));
+            entry.item.is_pinned |= entry.kind != Kind::Disk || entry.after.is_some() || is_spared;
         }
         let items = Vec::from_iter(all.entries.iter().map(|entry| entry.item.clone()));
         plan.add_moves(&all, planner::balance(&all.volumes, &items));

@@ -252,7 +252,9 @@ impl Task<'_> {
             scrub::ensure_sound(source, &source.history()?.versions)?;
         }
         let request = MoveRequest { source, to, pause_max, assume_reconnect, keeps_name: true };
-        match relocate::relocate(&request, &Options { is_forced, ..self.options.clone() }) {
+        let ignores_unreadable_images = self.limits.is_forced;
+        let options = Options { is_forced, ignores_unreadable_images, ..self.options.clone() };
+        match relocate::relocate(&request, &options) {
             Ok(done) => drop(done.warning.inspect(|warning| errln!("{}: {warning}", to.shown()))),
             // The unfinished disk would keep the target's guests at the margin.
             Err(error) if failure_of(&error).kind == ErrorKind::NoSpace => {

@@ -33,7 +33,8 @@ pub struct Drain {
     /// Mount points of the members
     #[arg(required = true)]
     dirs: Vec<PathBuf>,
-    /// Even if a domain names a file there without an export
+    /// Even if a domain names a file there without an export, or an image that may need a disk
+    /// cannot be read
     #[arg(long)]
     force: bool,
     #[command(flatten)]
