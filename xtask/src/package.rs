@@ -145,7 +145,9 @@ impl Tree {
                 Some((_, destination)) => self.copy(&path, destination)?,
                 None if name == "debian" => {}
                 None if name == "proxmox" => {
-                    for (name, path) in entries(&path)?.iter().filter(|it| it.0.ends_with(".pm")) {
+                    for (name, path) in
+                        entries(&path)?.iter().filter(|(name, _)| name.ends_with(".pm"))
+                    {
                         self.copy(path, format!("{PERL_MODULES}/{name}"))?;
                     }
                 }

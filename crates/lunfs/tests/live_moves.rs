@@ -345,9 +345,10 @@ fn move_beside(fixture: &Fixture, words: &str, meanwhile: &str) -> bool {
     let (mut gate, mut command) = (Gate::new(), start(fixture, "disk move a/d b/d"));
     let mut meanwhile = Some(meanwhile);
     gate.run_until(&mut command, |line| {
-        meanwhile.take_if(|_| line.contains(words)).map(|it| ok(fixture, it));
+        meanwhile.take_if(|_| line.contains(words)).map(|script| ok(fixture, script));
         false
     });
+    assert!(meanwhile.is_none(), "no request has {words}");
     command.wait().unwrap().success()
 }
 

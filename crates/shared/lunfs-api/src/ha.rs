@@ -214,7 +214,8 @@ impl Agent {
 
     /// Whether the host has had an agent, and has none.
     pub fn is_missing(&self, host: &str) -> bool {
-        let is_known = !self.is_read || self.summary.machines.iter().any(|it| it.host == host);
+        let is_known =
+            !self.is_read || self.summary.machines.iter().any(|machine| machine.host == host);
         !self.is_running && is_known
     }
 }

@@ -9,7 +9,7 @@ macro_rules! requests {
     )*) => {
         /// A request to the daemon.
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-        // `remote` derives inherent functions, which `wire.rs` calls for JSON values alone.
+        // `remote` derives inherent functions, with which `wire.rs` implements the traits.
         #[serde(remote = "Self", tag = "op", rename_all = "snake_case")]
         pub enum Request {$(
             $(#[doc = $doc])*

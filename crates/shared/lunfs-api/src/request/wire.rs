@@ -1,10 +1,9 @@
-//! Encodes and decodes requests by way of JSON values.
+//! Decodes requests by way of JSON values.
 //!
-//! The derived code is generic, and half a megabyte each time that it is compiled. Roles contain
+//! The derived parser is generic, and half a megabyte each time that it is compiled. Roles contain
 //! requests, so each crate that reads a role would compile it again.
 
 use serde::de::Error as _;
-use serde::ser::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Result, Value};
 
@@ -15,11 +14,6 @@ fn from_value(value: Value) -> Result<Request> {
     Request::deserialize(value)
 }
 
-#[inline(never)]
-fn to_value(request: &Request) -> Result<Value> {
-    Request::serialize(request, serde_json::value::Serializer)
-}
-
 impl<'de> Deserialize<'de> for Request {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
         from_value(Value::deserialize(deserializer)?).map_err(D::Error::custom)
@@ -28,6 +22,7 @@ impl<'de> Deserialize<'de> for Request {
 
 impl Serialize for Request {
     fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
-        to_value(self).map_err(S::Error::custom)?.serialize(serializer)
+        // The derived function. A JSON value would sort the keys.
+        Request::serialize(self, serializer)
     }
 }
