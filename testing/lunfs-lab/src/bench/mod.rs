@@ -73,11 +73,13 @@ impl Binary {
 
 /// Refuses a debug build, whose figures say nothing about the product.
 ///
-/// `lunfs --version` does not tell, but only a debug build has the standard library's checks of
-/// unsafe calls, and so their message.
+/// `lunfs --version` does not tell, but only a debug build checks the alignment of pointers, and so
+/// has that message. The messages of the standard library's own checks prove nothing: a release has
+/// some, from a dependency that is not optimised.
 fn ensure_optimised(program: &Path) -> Result<()> {
     let mut grep = shell::command("grep", ["--quiet", "--text", "--extended-regexp"]);
-    match grep.arg(r"unsafe precondition\(s\) violated").arg(program).status()?.code() {
+    // The brackets keep this program from containing the message itself.
+    match grep.arg("misaligned pointer dereferenc[e]").arg(program).status()?.code() {
         Some(1) => Ok(()),
         Some(0) => bail!(
             "{} is a debug build: leave out --lunfs, or build with --profile {OPTIMISED}",
