@@ -29,7 +29,9 @@ impl Site {
     /// Formats both volumes without holes, and makes the disk from `mib` of files.
     pub fn new(binary: &Binary, name: &str, mib: u64) -> Result<Site> {
         let mut worlds = [binary.world(name)?, binary.world(&format!("{name}-other"))?];
-        worlds.iter_mut().try_for_each(|it| it.format_written_image(&format!("{}M", mib * 3)))?;
+        // Whatever its size, a benchmark measures memory with a further disk of 1 GiB.
+        let size = format!("{}M", (mib * 3).max(mib * 2 + 1024));
+        worlds.iter_mut().try_for_each(|world| world.format_written_image(&size))?;
         let hosts = [worlds[0].mount("a")?, worlds[1].mount("b")?];
         let mut site = Site { worlds, hosts, bytes: 0 };
         site.run(&format!("mib={mib}; {POPULATE}"))?;
