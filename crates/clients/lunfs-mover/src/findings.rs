@@ -44,7 +44,7 @@ fn of_reply(reply: Result<<request::Watch as Call>::Reply>) -> Result<Findings> 
 
 /// Fails if a disk or its snapshot is damaged. A finding belongs to the snapshots of one disk, so a
 /// clone would carry the damage into backups.
-pub fn ensure_clonable(mount: &Mount, disk: &Path, snapshot: Option<&str>) -> Result<()> {
+pub fn ensure_cloneable(mount: &Mount, disk: &Path, snapshot: Option<&str>) -> Result<()> {
     if of_volume(mount)? == Findings::default() {
         return Ok(());
     }

@@ -43,7 +43,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         );
     }
     if !options.force {
-        findings::ensure_clonable(&from, disk, snapshot.as_deref())
+        findings::ensure_cloneable(&from, disk, snapshot.as_deref())
             .context("nothing was done (--force clones it anyway)")?;
     }
     let request = request::CloneDisk { source, snapshot: snapshot.clone(), path };

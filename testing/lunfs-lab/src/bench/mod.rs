@@ -79,7 +79,7 @@ impl Binary {
 fn ensure_optimised(program: &Path) -> Result<()> {
     let mut grep = shell::command("grep", ["--quiet", "--text", "--extended-regexp"]);
     // The brackets keep this program from containing the message itself.
-    match grep.arg("misaligned pointer dereferenc[e]").arg(program).status()?.code() {
+    match grep.arg("misaligned pointer[ ]dereference").arg(program).status()?.code() {
         Some(1) => Ok(()),
         Some(0) => bail!(
             "{} is a debug build: leave out --lunfs, or build with --profile {OPTIMISED}",
