@@ -1,4 +1,5 @@
-//! The `lunfs` command: arguments and output. All rules live in the other crates.
+//! The `lunfs` command: arguments, output, and the processes of a mount. Rules live in other
+//! crates.
 //!
 //! Each module imports only from earlier rows, which `cargo xtask tidy` enforces.
 //!
