@@ -158,7 +158,7 @@ pub fn run(settings: &Settings, options: &Archive) -> Result<()> {
         variables::advice()
     );
     ensure!(
-        !disks.iter().any(|disk| shares_volume(&repository.shown, disk)),
+        !shares_volume(&repository.shown, &disks)?,
         "{} is on the volume itself, so nothing would be freed; nothing was done",
         repository.shown
     );

@@ -218,7 +218,8 @@ impl Run<'_> {
         let user = digest(&format!("{}/{}", self.index.repository.config.id, made.row.name));
         let prefix = format!("{SNAPSHOTS}{}-", &user[..8]);
         let snapshot = format!("{prefix}{}", Id(random()).short());
-        if source.disks.iter().any(|disk| shares_volume(&self.index.repository.shown, disk)) {
+        // An error costs only the warning.
+        if shares_volume(&self.index.repository.shown, &source.disks).unwrap_or(false) {
             errln!("{}: the repository is on its volume, and would be lost too", made.row.name);
         }
         let series = series_of(&made.row.name, &source.owner()?);

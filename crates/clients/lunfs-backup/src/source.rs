@@ -16,8 +16,8 @@ use lunfs_ha::definition::{Layer, Place, Xml, child, exported_file};
 use lunfs_ha::virsh;
 use lunfs_mover::supply::volume_of;
 use lunfs_pool::series;
-use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
+use lunfs_sys::{HostError, Mount};
 use lunfs_terminal::out::errln;
 
 use crate::manifest::Stored;
@@ -101,18 +101,29 @@ pub fn if_disk<T>(reply: Result<T>) -> Result<Option<T>> {
 }
 
 /// The identity of the volume on which a path is or would be.
-pub fn volume_at(path: &str) -> Option<String> {
-    let path = Some(PathBuf::from(decode(path))).filter(|path| path.is_absolute())?;
-    let dir = path.ancestors().find(|ancestor| ancestor.is_dir())?;
-    let (mount, _) = control::file_to_change(dir).ok()?;
-    volume_of(&mount).ok()
+pub fn volume_at(path: &str) -> Result<Option<String>> {
+    let path = PathBuf::from(decode(path));
+    let dir = path.ancestors().find(|ancestor| path.is_absolute() && ancestor.is_dir());
+    let Some(dir) = dir else { return Ok(None) };
+    if_mounted(control::file_to_change(dir))?.map(|(mount, _)| volume_of(&mount)).transpose()
+}
+
+/// The result of a lookup. `None`: it has found that its path leads to no volume.
+fn if_mounted<T>(lookup: lunfs_sys::Result<T>) -> Result<Option<T>> {
+    let is_answer = |why: &HostError| {
+        !why.is_timeout() && why.kind().is_none_or(|kind| is_absent(&kind.into()))
+    };
+    match lookup {
+        Err(why) if is_answer(&why) => Ok(None),
+        found => Ok(Some(found?)),
+    }
 }
 
 /// The identity of the volume or the domain that has a backup's name now. `None` also after an
 /// error: the user must then choose among the series of that name.
 pub fn owner_of(name: &str) -> Option<String> {
     if name.starts_with('/') {
-        return series::owner(name).ok()?.or_else(|| volume_at(name));
+        return series::owner(name).ok()?.or_else(|| volume_at(name).ok()?);
     }
     let xml = virsh::run(&["dumpxml", "--domain", name], "").ok()?;
     Xml::parse(&xml).ok()?.text("uuid").map(Into::into)
@@ -266,7 +277,7 @@ impl Source {
     pub fn owner(&self) -> Result<String> {
         let uuid = self.domain.as_ref().and_then(|domain| domain.uuid.clone());
         let owner = if uuid.is_some() { uuid } else { series::owner(&self.paths[0])? };
-        let owner = owner.or_else(|| volume_at(&self.paths[0]));
+        let owner = if owner.is_some() { owner } else { volume_at(&self.paths[0])? };
         owner.map_or_else(|| volume_of(&self.disks[0].mount), Ok)
     }
 
@@ -328,10 +339,16 @@ impl Drop for GuestPause {
     }
 }
 
-/// Whether a repository is a directory on the volume of a disk, and would be lost with it. If it
-/// is, only that volume can fail to answer, which the work on the disk then reports.
-pub fn shares_volume(location: &str, disk: &Disk) -> bool {
-    volume_at(location).is_some_and(|volume| volume_of(&disk.mount).is_ok_and(|own| own == volume))
+/// Whether a repository is a directory on the volume of one of these disks, and would be lost with
+/// it.
+pub fn shares_volume(location: &str, disks: &[Disk]) -> Result<bool> {
+    let Some(volume) = volume_at(location)? else { return Ok(false) };
+    for disk in disks {
+        if volume_of(&disk.mount)? == volume {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 #[cfg(test)]
@@ -339,9 +356,19 @@ mod tests {
     use std::fs;
 
     use lunfs_api::Failure;
-    use lunfs_sys::HostError;
 
     use super::*;
+
+    /// After a time-out, `archive` accepted a repository on the disk's own volume, and the backup
+    /// of a moved disk joined another series, so that a restore gave the one before.
+    #[test]
+    fn a_failed_lookup_does_not_mean_that_a_path_is_on_no_volume() {
+        let is_answer = |why| if_mounted::<()>(Err(why)).is_ok();
+        assert!(is_answer(HostError::new("it is not on a mounted lunfs volume")));
+        assert!(is_answer(HostError::io("it was removed", io::ErrorKind::NotFound)));
+        assert!(!is_answer(HostError::timeout("its mount has not responded")));
+        assert!(!is_answer(HostError::io("it is unreadable", rustix::io::Errno::IO)));
+    }
 
     #[test]
     fn a_path_that_cannot_be_resolved_is_not_taken_for_absent() {

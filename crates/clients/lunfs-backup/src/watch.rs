@@ -220,7 +220,7 @@ impl<'a> Watch<'a> {
 
     fn unused(&self, repository: &Repository, catalogue: &Catalogue) -> Vec<Finding> {
         let is_unused = |pin: &&Backup| {
-            let of_path = || pin.pin().and_then(|(path, _)| source::volume_at(path));
+            let of_path = || pin.pin().and_then(|(path, _)| source::volume_at(path).ok()?);
             let volume = pin.tag(pin::VOLUME).map(Into::into).or_else(of_path);
             volume.is_some_and(|volume| self.volumes.contains(&volume))
                 && !self.users.iter().any(|user| pin::is_of(pin, &user.stored))
