@@ -7,11 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_api::ErrorKind;
 use lunfs_api::request::{self, SnapshotName};
 use lunfs_client::control;
 use lunfs_client::disk::{Disk, call};
-use lunfs_client::failure::{is_reply, is_too_old};
+use lunfs_client::failure::{is_no_disk, is_too_old};
 use lunfs_ha::definition::{Layer, Place, Xml, child, exported_file};
 use lunfs_ha::virsh;
 use lunfs_mover::supply::volume_of;
@@ -94,8 +93,7 @@ pub fn on_volume(path: &Path) -> Result<Option<Disk>> {
 /// The reply to a request about a disk. `None`: its daemon has answered that there is no such disk.
 pub fn if_disk<T>(reply: Result<T>) -> Result<Option<T>> {
     match reply {
-        Err(why) if is_reply(&why, &ErrorKind::NotADisk) => Ok(None),
-        Err(why) if is_reply(&why, &ErrorKind::NotFound) => Ok(None),
+        Err(why) if is_no_disk(&why) => Ok(None),
         reply => reply.map(Some),
     }
 }
@@ -355,7 +353,7 @@ pub fn shares_volume(location: &str, disks: &[Disk]) -> Result<bool> {
 mod tests {
     use std::fs;
 
-    use lunfs_api::Failure;
+    use lunfs_api::{ErrorKind, Failure};
 
     use super::*;
 

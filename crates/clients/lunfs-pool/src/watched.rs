@@ -2,10 +2,7 @@
 //!
 //! Invariant: it asks no daemon and accesses no mount.
 
-use std::path::PathBuf;
-
-use lunfs_client::control;
-use lunfs_sys::Mount;
+use lunfs_client::location::mounted_at;
 use lunfs_sys::text::decode;
 use serde::Serialize;
 
@@ -33,11 +30,6 @@ pub struct Watched {
     pub backlog: Backlog,
 }
 
-fn mount_at(point: &str) -> Option<Mount> {
-    let point = PathBuf::from(decode(point));
-    control::containing_mount(&point).ok()?.filter(|mount| mount.point == point)
-}
-
 /// The members of all pools.
 pub fn all() -> Vec<Watched> {
     let mut all = Vec::new();
@@ -45,7 +37,7 @@ pub fn all() -> Vec<Watched> {
         let is_split = crate::was_split(&record);
         all.extend(record.members.into_iter().map(|entry| Watched {
             pool: record.name.clone(),
-            is_mounted: mount_at(&entry.point).is_some(),
+            is_mounted: mounted_at(decode(&entry.point).as_ref()).is_ok(),
             backlog: backlogs.get(&entry.volume).copied().unwrap_or_default(),
             is_split,
             point: entry.point,
