@@ -136,7 +136,10 @@ my sub mount_of {
     open(my $table, '<', '/proc/self/mountinfo') or die "cannot read the mount table: $!\n";
     my ($longest, $type) = ('', '');
     while (my $line = <$table>) {
-        my ($point, $found) = $line =~ /^(?:\S+ ){4}(\S+) .*? - (\S+)/ or next;
+        my ($point, $found, $options) = $line =~ /^(?:[^ ]+ ){4}([^ ]+) .*? - ([^ ]+) [^ ]* (.*)/
+            or next;
+        # Any user can make a FUSE mount with any subtype.
+        $found =~ s/^fuse\..*/fuse/ if ",$options," !~ /,user_id=0,/;
         $point =~ s/\\([0-7]{3})/chr(oct($1))/ge;
         $point =~ s!/?$!/!;
         next if index("$path/", $point) != 0 || length($point) < length($longest);

@@ -25,6 +25,7 @@ mod image_formats;
 mod images;
 mod images_of_users;
 mod imports;
+mod impostors;
 mod instant;
 mod jobs;
 mod libvirt;

@@ -25,6 +25,14 @@ subtest 'a mounted storage is active' => sub {
     is($plugin->get_identity($cfg->{ids}{n2}, 'n2'), $info->{volume}, 'identity');
 };
 
+subtest 'the FUSE mount of a user is no volume' => sub {
+    my $options = 'fd=3,rootmode=40000,user_id=65534,group_id=0';
+    is(system("mount -i -t fuse.lunfs -o $options none $empty 3<>/dev/fuse"), 0, 'mounted');
+    eval { $plugin->alloc_image('unmounted', $cfg->{ids}{unmounted}, 100, 'qcow2', undef, 1024) };
+    like($@, qr/no lunfs volume is mounted/, 'refused');
+    is(system('umount', '-ic', $empty), 0, 'unmounted');
+};
+
 subtest 'an unmounted storage is not touched' => sub {
     my ($volid, $why) = ('unmounted:100/vm-100-disk-0.raw', qr/no lunfs volume is mounted/);
     is(scalar($plugin->status('unmounted', $cfg->{ids}{unmounted}, {})), undef, 'inactive');

@@ -8,7 +8,6 @@ use anyhow::{Context, Result};
 use lunfs_pool::moves::Tenants;
 use lunfs_pool::moves::remains::Obstacle;
 use lunfs_pool::{Member, Pool};
-use lunfs_sys::mount_table::FILE_SYSTEM;
 use lunfs_sys::text::encode;
 use roxmltree::Node;
 
@@ -67,7 +66,7 @@ fn real_path(path: &Path) -> Option<PathBuf> {
 pub fn direct_files() -> BTreeMap<PathBuf, String> {
     let points = || {
         let mounts = lunfs_sys::mounts().unwrap_or_default().into_iter();
-        mounts.filter(|mount| mount.kind == FILE_SYSTEM).map(|mount| mount.point).collect()
+        mounts.filter(lunfs_sys::Mount::is_volume).map(|mount| mount.point).collect()
     };
     direct_files_in(virsh::DEFINED.as_ref(), points)
 }

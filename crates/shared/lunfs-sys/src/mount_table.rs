@@ -1,5 +1,8 @@
 //! Parses the kernel's mount table. This also works for a mount whose daemon is dead, where any
 //! access to the mount point fails or hangs.
+//!
+//! Any user can make a FUSE mount with any subtype and source. So only [`Mount::is_volume`] and
+//! [`Mount::is_file_export`] tell whether a mount is one of lunfs.
 
 use std::ffi::OsString;
 use std::fs;
@@ -41,6 +44,22 @@ impl Mount {
     pub fn is(&self, later: &Mount) -> bool {
         (self.id, self.device) == (later.id, later.device)
             && (&self.root, &self.point, &self.source) == (&later.root, &later.point, &later.source)
+    }
+
+    /// Whether it is the mount of a volume.
+    pub fn is_volume(&self) -> bool {
+        self.kind == FILE_SYSTEM && self.is_made_by_root()
+    }
+
+    /// Whether it is a file export.
+    pub fn is_file_export(&self) -> bool {
+        self.kind == FILE_EXPORT && self.is_made_by_root()
+    }
+
+    /// `fusermount` sets `user_id` to its caller. The root of a user namespace has 0 too, but its
+    /// mounts do not propagate to ours.
+    fn is_made_by_root(&self) -> bool {
+        self.options.iter().filter_map(|option| option.strip_prefix("user_id=")).eq(["0"])
     }
 
     /// Whether the mount or its file system is read-only.
@@ -123,7 +142,7 @@ fn parse(line: &[u8]) -> Option<Mount> {
         shared = shared.or(group("shared:"));
         master = master.or(group("master:"));
     }
-    let kind = ascii(fields.next()?)?.to_owned();
+    let kind = encode(unescape(fields.next()?));
     let source = encode(unescape(fields.next()?));
     let of_system = fields.next().and_then(ascii).unwrap_or_default();
     let options = of_mount.split(',').chain(of_system.split(',')).map(str::to_owned).collect();
@@ -184,6 +203,22 @@ mod tests {
         let plain = parse(b"27 1 254:0 / / rw - ext4 /dev/vda rw").expect("no tags at all");
         assert_eq!((plain.kind.as_str(), plain.shared, plain.master), ("ext4", None, None));
         assert_eq!(parse(b"36 35 nonsense"), None);
+    }
+
+    #[test]
+    fn only_mounts_of_root_are_volumes_and_exports() {
+        for (end, expected) in [
+            (&b"fuse.lunfs /lun rw,user_id=0,group_id=0"[..], (true, false)),
+            (b"fuse.lunfs-file /mnt rw,user_id=0,group_id=0", (false, true)),
+            (b"fuse.lunfs /lun rw,user_id=1000,group_id=0", (false, false)),
+            (b"fuse.lunfs-file /mnt rw,user_id=1000,group_id=0", (false, false)),
+            (b"fuse.lunfs a\\040rw,user_id=0 rw,user_id=1000", (false, false)),
+            (b"fuse.lunfs /lun rw", (false, false)),
+            (b"fuse.\xff /lun rw,user_id=0", (false, false)),
+        ] {
+            let mount = parse(&[b"36 35 0:98 / /a rw - ", end].concat()).expect("a mount");
+            assert_eq!((mount.is_volume(), mount.is_file_export()), expected, "{mount:?}");
+        }
     }
 
     /// A forced unmount killed the daemon of another mount, which had reused the ids meanwhile.

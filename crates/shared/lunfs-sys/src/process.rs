@@ -26,6 +26,13 @@ pub fn parent_of(pid: u32) -> Option<u32> {
     status_field(pid, "PPid:")?.parse().ok()
 }
 
+/// Whether root or this process's user has started a process. The name, arguments and locks of any
+/// other prove nothing. The real user counts, since a setuid program has those from its caller.
+pub fn is_trusted_process(pid: u32) -> bool {
+    let real = status_field(pid, "Uid:").and_then(|ids| ids.split('\t').next()?.parse().ok());
+    real.is_some_and(|user: u32| user == 0 || user == rustix::process::getuid().as_raw())
+}
+
 /// Whether a process is gone, has given up its memory, or was killed.
 pub fn is_exiting(pid: i32) -> bool {
     let is_killed = |name| {

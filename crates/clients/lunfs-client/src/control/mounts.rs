@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use lunfs_sys::mount_table::{FILE_SYSTEM, mount_of, mounted_at};
+use lunfs_sys::mount_table::{mount_of, mounted_at};
 use lunfs_sys::{HostError, Mount, Result, mounts, timeout, trusted_path};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -21,7 +21,7 @@ pub fn find_mount(path: &Path) -> Result<Mount> {
             return Ok(mount);
         }
         let (name, shown) = (canonical(path)?, path.display());
-        if let Some(mount) = mount_of(&name)?.filter(|mount| mount.kind == FILE_SYSTEM) {
+        if let Some(mount) = mount_of(&name)?.filter(Mount::is_volume) {
             return Ok(mount);
         }
         Err(HostError::new(match mount_points_of(&name)? {
@@ -41,7 +41,7 @@ pub fn containing_mount(path: &Path) -> Result<Option<Mount>> {
     if name.components().any(|part| part == Component::ParentDir) {
         return Ok(None);
     }
-    Ok(mount_of(&name)?.filter(|mount| mount.kind == FILE_SYSTEM))
+    Ok(mount_of(&name)?.filter(Mount::is_volume))
 }
 
 /// The mount that contains a file, and the file's path from the root of the volume. Symbolic links
@@ -96,7 +96,7 @@ fn resolved_on_mount(
 pub fn lunfs_mounts() -> Result<Vec<Mount>> {
     let mut found: Vec<Mount> = Vec::new();
     let is_whole = |mount: &Mount| mount.root == Path::new("/");
-    for mount in mounts()?.into_iter().filter(|mount| mount.kind == FILE_SYSTEM) {
+    for mount in mounts()?.into_iter().filter(Mount::is_volume) {
         match found.iter_mut().find(|other| other.device == mount.device) {
             Some(other) if is_whole(&mount) && !is_whole(other) => *other = mount,
             Some(_) => {}
@@ -113,7 +113,7 @@ pub fn mounts_from(path: &Path) -> Result<Vec<Mount>> {
 
 fn mounts_with_source(source: &Path) -> Result<Vec<Mount>> {
     let mut mounts = mounts()?;
-    mounts.retain(|mount| mount.kind == FILE_SYSTEM && mount.source_path() == source);
+    mounts.retain(|mount| mount.is_volume() && mount.source_path() == source);
     Ok(mounts)
 }
 
@@ -158,7 +158,7 @@ fn mount_at_blocking(path: &Path) -> Result<Option<Mount>> {
         }
         let names = [Some(name.clone()), with_resolved_parent(&name)];
         for name in names.iter().flatten() {
-            if let Some(mount) = mounted_at(name)?.filter(|mount| mount.kind == FILE_SYSTEM) {
+            if let Some(mount) = mounted_at(name)?.filter(Mount::is_volume) {
                 return Ok(Some(mount));
             }
         }
@@ -172,7 +172,7 @@ fn mount_at_blocking(path: &Path) -> Result<Option<Mount>> {
 /// The lunfs mounts at or above `point`, which must be absolute and free of links.
 pub fn enclosing_mounts(point: &Path) -> Result<Vec<Mount>> {
     let mut mounts = mounts()?;
-    mounts.retain(|mount| mount.kind == FILE_SYSTEM && point.starts_with(&mount.point));
+    mounts.retain(|mount| mount.is_volume() && point.starts_with(&mount.point));
     Ok(mounts)
 }
 

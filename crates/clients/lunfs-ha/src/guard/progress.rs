@@ -156,8 +156,7 @@ impl Pass<'_> {
                 statx(CWD, &descriptor, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).ok()?;
             let device = (found.stx_dev_major, found.stx_dev_minor);
             let is_dead = |mount: &Mount| {
-                let is_volume = mount.kind == "fuse.lunfs";
-                is_volume
+                mount.is_volume()
                     && matches!(self.volumes.answer(&mount.point), Answer::Dead | Answer::Fenced)
             };
             // Only then, since a daemon that hangs would hold this call.

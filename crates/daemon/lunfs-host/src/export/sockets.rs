@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lunfs_sys::mount_table::{FILE_SYSTEM, mount_of};
+use lunfs_sys::mount_table::mount_of;
 use lunfs_sys::{HostError, Result};
 use rustix::net::{RecvFlags, recv};
 use tokio::io::Interest;
@@ -120,7 +120,7 @@ fn ensure_not_on_lunfs(path: &Path) -> Result<()> {
         return Err(HostError::new(format!("{label} is not an absolute path")));
     }
     match mount_of(path)? {
-        Some(mount) if mount.kind == FILE_SYSTEM => Err(HostError::new(format!(
+        Some(mount) if mount.is_volume() => Err(HostError::new(format!(
             "{label} lies on a lunfs mount, which cannot hold export sockets: use a path such as \
              /run"
         ))),

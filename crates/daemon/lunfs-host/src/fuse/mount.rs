@@ -92,7 +92,7 @@ fn free_mount_point(wanted: &Path) -> Result<PathBuf> {
         HostError::io(format!("cannot mount at {shown}{hint}"), e)
     })?;
     // The mount table comes first: a dead mount answers `stat` for a second, and then fails it.
-    if let Some(mount) = mount_table::mounted_at(&point)?.filter(|it| it.kind == FILE_SYSTEM) {
+    if let Some(mount) = mount_table::mounted_at(&point)?.filter(Mount::is_volume) {
         return Err(HostError::new(format!(
             "{} is mounted at {shown} already; if that mount is dead, `lunfs unmount {shown}` \
              removes it",
@@ -109,7 +109,7 @@ fn mount(point: &Path, options: &FuseOptions) -> Result<File> {
     let device = OpenOptions::new().read(true).write(true).open("/dev/fuse").map_err(|e| {
         HostError::io("cannot open /dev/fuse; is the kernel module `fuse` loaded?", e)
     })?;
-    // user_id and group_id have no effect with allow_other.
+    // With allow_other, user_id restricts no access. It tells this mount from those of users.
     let mut data = format!(
         "fd={},rootmode=40000,user_id=0,group_id=0,default_permissions,allow_other",
         device.as_raw_fd()

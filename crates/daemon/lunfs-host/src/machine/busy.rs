@@ -4,6 +4,7 @@
 //! (propagation.rs), whose users would lose the daemon. So we scan before unmounting.
 
 use std::fmt;
+use std::path::Path;
 
 use lunfs_sys::Mount;
 
@@ -51,11 +52,10 @@ pub enum UnmountMode {
 }
 
 impl Busy {
-    /// Scans all processes and namespaces without accessing the mount itself.
+    /// Scans all processes and namespaces without depending on an answer of the mount.
     pub fn scan(mount: &Mount) -> Busy {
         let all = all_mounts();
-        let mut loops = loop_devices();
-        loops.retain(|device| is_backed_by(mount, device, &all));
+        let loops = loop_devices_on(mount, &all);
         Busy {
             users: users_of(mount),
             mounted: mounted_on(mount, &loops, &all),
@@ -118,18 +118,25 @@ impl Busy {
     }
 }
 
-/// Whether the backing file of a loop device is on `mount`. The kernel shows the path relative to
-/// an unspecified namespace, so if a container has its root on the mount, every path matches. In
-/// that case the device is queried, which may call into the backing file system. If the query
-/// fails, the device counts as ours.
-fn is_backed_by(mount: &Mount, device: &LoopDevice, all: &[VisibleMount]) -> bool {
-    let is_below = |visible: &&VisibleMount| {
-        visible.mount.device == mount.device && device.backing.starts_with(&visible.mount.point)
+/// The loop devices whose backing files are on `mount`. One that does not tell counts if its path
+/// leads there in any namespace.
+fn loop_devices_on(mount: &Mount, all: &[VisibleMount]) -> Vec<LoopDevice> {
+    let leads_into = |device: &LoopDevice, is_meant: &dyn Fn(&VisibleMount) -> bool| {
+        let mut meant = all.iter().filter(|visible| is_meant(visible));
+        meant.any(|visible| device.backing.starts_with(&visible.mount.point))
     };
-    let below: Vec<&VisibleMount> = all.iter().filter(is_below).collect();
-    let is_here = below.iter().any(|visible| visible.by.is_none());
-    let is_elsewhere = || device.backing_device().is_ok_and(|found| found != mount.device);
-    is_here || (!below.is_empty() && !is_elsewhere())
+    let is_ours = |visible: &VisibleMount| visible.mount.device == mount.device;
+    // A thread that waits for another FUSE daemon would keep this one from exiting.
+    let is_fuse = |VisibleMount { mount, .. }: &VisibleMount| {
+        mount.kind.starts_with("fuse") && mount.point != Path::new("/")
+    };
+    let mut devices =
+        loop_devices(|device| leads_into(device, &is_ours) || !leads_into(device, &is_fuse));
+    devices.retain(|device| match device.backing_id {
+        Some(id) => id.is_on(mount),
+        None => leads_into(device, &is_ours),
+    });
+    devices
 }
 
 /// File systems below `mount` or on its loop devices, in any namespace.

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_format::{Heartbeat, HeartbeatState, SLOT_COUNT_MAX, SlotNo, VolumeId};
-use lunfs_sys::process::processes;
+use lunfs_sys::process::{is_trusted_process, processes};
 use lunfs_sys::timeout::with_timeout;
 use lunfs_sys::{Result, boottime, ofd};
 
@@ -198,12 +198,13 @@ struct LunInUse {
     slot: SlotNo,
 }
 
-/// The LUNs in use by visible processes, other than `except`.
+/// The LUNs in use by visible processes, other than `except`. Any user can lock a file that claims
+/// the identity of a volume.
 fn luns_in_use(except: FileKey) -> Vec<LunInUse> {
     let is_other = |lun: &LunInUse| {
         fs::metadata(&lun.link).is_ok_and(|info| FileKey::of(info.dev(), info.ino()) != except)
     };
-    processes().flat_map(luns_of).filter(is_other).collect()
+    processes().filter(|pid| is_trusted_process(*pid)).flat_map(luns_of).filter(is_other).collect()
 }
 
 fn luns_of(pid: u32) -> Vec<LunInUse> {

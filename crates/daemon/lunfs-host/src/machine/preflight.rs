@@ -10,6 +10,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
 use crate::lun::{Access, Source, SourceKind};
-use crate::sys::loop_devices::loop_devices;
+use crate::sys::loop_devices::{BackingId, LoopDevice, loop_devices};
 use crate::sys::sysfs::multipath_name;
 
 /// Bytes read at each end of a source. They are searched for signatures, and must be zero.
@@ -84,7 +85,8 @@ fn host_on(source: &Source) -> Result<Option<u64>> {
 pub fn foreign_user_of(source: &Source) -> Result<Option<String>> {
     let path = source.path();
     if source.kind() == SourceKind::Image {
-        let device = backed_loop_device(path);
+        let device = backed_loop_device(source)
+            .map_err(|e| HostError::io(format!("cannot stat {}", path.display()), e))?;
         return Ok(device.map(|device| format!("the image behind the loop device {device}")));
     }
     let stat = rustix::fs::fstat(source)
@@ -98,15 +100,17 @@ pub fn foreign_user_of(source: &Source) -> Result<Option<String>> {
 /// Finds hosts on the backing image of a loop device, or on its other loop devices. Their locks are
 /// independent of ours, so the hosts would not see each other.
 fn hosts_on_backing_file(number: u64) -> Result<Option<String>> {
-    let (major, minor) = (libc::major(number), libc::minor(number));
-    let sysfs = format!("/sys/dev/block/{major}:{minor}/loop/backing_file");
-    let Ok(image) = fs::read_to_string(sysfs) else { return Ok(None) };
-    let image = Path::new(image.trim_end_matches('\n'));
-    let siblings = loop_devices_of(image).into_iter().map(|name| Path::new("/dev").join(name));
-    for name in siblings.chain([image.to_owned()]) {
-        if fs::metadata(&name).is_ok_and(|metadata| metadata.rdev() == number) {
-            continue;
-        }
+    let number = (libc::major(number), libc::minor(number));
+    let Some(own) = loop_devices(|device| device.numbers.last() == Some(&number)).pop() else {
+        return Ok(None);
+    };
+    let is_image = |file: &fs::Metadata| own.is_backed_by(&own.backing, Some(BackingId::of(file)));
+    // An image of another namespace cannot be opened. `duplicates.rs` finds the hosts on it.
+    let image = fs::metadata(&own.backing).ok().filter(is_image);
+    let has_one_name = image.as_ref().is_some_and(|image| image.nlink() == 1);
+    let all = loop_devices_of(&own.backing, own.backing_id, has_one_name);
+    let siblings = all.iter().filter(|device| device.name != own.name).map(LoopDevice::node);
+    for name in siblings.chain(image.map(|_| own.backing.clone())) {
         let Ok(source) = Source::open(&name, Access::ReadOnly) else { continue };
         if let Some(slot) = host_on(&source)? {
             let name = name.display();
@@ -156,14 +160,19 @@ fn first_name(dir: &Path) -> Option<String> {
 }
 
 /// A loop device backed by this image, if any.
-fn backed_loop_device(path: &Path) -> Option<String> {
-    loop_devices_of(&fs::canonicalize(path).ok()?).into_iter().next()
+fn backed_loop_device(image: &Source) -> io::Result<Option<String>> {
+    let link = format!("/proc/self/fd/{}", image.as_fd().as_raw_fd());
+    let (path, file) = (fs::read_link(&link)?, fs::metadata(&link)?);
+    let mut devices = loop_devices_of(&path, Some(BackingId::of(&file)), file.nlink() == 1);
+    Ok(devices.pop().map(|device| device.name))
 }
 
-/// All loop devices backed by this image.
-fn loop_devices_of(image: &Path) -> Vec<String> {
-    let devices = loop_devices().into_iter();
-    devices.filter(|device| device.backing == image).map(|device| device.name).collect()
+/// All loop devices backed by this image. Namespaces agree on the last component of its path.
+fn loop_devices_of(image: &Path, id: Option<BackingId>, has_one_name: bool) -> Vec<LoopDevice> {
+    let mut devices =
+        loop_devices(|device| !has_one_name || device.backing.file_name() == image.file_name());
+    devices.retain(|device| device.is_backed_by(image, id));
+    devices
 }
 
 // ---- data ------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
 use lunfs_sys::Mount;
-use lunfs_sys::process::{process_name, processes};
+use lunfs_sys::process::{is_trusted_process, process_name, processes};
 use lunfs_sys::text::encode;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
@@ -40,6 +40,9 @@ pub fn name_of(pid: u32) -> String {
 
 /// The first argument of a process, if that is one of our programs.
 pub fn subcommand_of(pid: u32) -> Option<String> {
+    if !is_trusted_process(pid) {
+        return None;
+    }
     let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
     let mut words = line.split('\0');
     let is_ours = matches!(words.next()?.rsplit('/').next(), Some("lunfs" | "lunfs-backup"));

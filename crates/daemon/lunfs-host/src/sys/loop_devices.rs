@@ -1,53 +1,125 @@
 //! Lists loop devices. The kernel holds their backing files, so no process appears as the user.
+//!
+//! The path that sysfs shows is that of the namespace which attached the device, and lacks its
+//! beginning once that mount is gone. So a backing file is identified by its numbers. The kernel
+//! asks the file system for those, which may hang: callers ask only devices that may matter, and
+//! the path stands in for a missing answer.
 
-use std::fs::{self, File};
+use std::ffi::OsStr;
+use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::AsRawFd as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use lunfs_sys::Mount;
+use lunfs_sys::timeout::with_timeout;
+
+/// `LOOP_GET_STATUS64` from `linux/loop.h`.
+const GET_STATUS: libc::Ioctl = 0x4c05;
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A loop device and its backing file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoopDevice {
     /// As in `/dev`: `loop3`.
     pub name: String,
-    /// The backing file, with the suffix ` (deleted)` if it was unlinked.
+    /// The path of the backing file in some namespace, with the suffix ` (deleted)` if it was
+    /// unlinked. Empty if the kernel cannot show it.
     pub backing: PathBuf,
-    /// The numbers of the device and of its partitions.
+    /// The identity of that file; `None` if the device has not told it.
+    pub backing_id: Option<BackingId>,
+    /// The numbers of its partitions, and last its own.
     pub numbers: Vec<(u32, u32)>,
 }
 
-/// `LOOP_GET_STATUS64` from `linux/loop.h`, and the size of `struct loop_info64`, whose first field
-/// is the device of the backing file.
-const GET_STATUS: libc::Ioctl = 0x4c05;
-const STATUS_LEN: usize = 232;
+/// The identity of a backing file, which is the same in all namespaces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BackingId {
+    file_system: u64,
+    inode: u64,
+    /// The device of which the file is a node, or 0.
+    device: u64,
+}
+
+/// `struct loop_info64`.
+#[derive(Default)]
+#[repr(C)]
+struct LoopStatus {
+    device: u64,
+    inode: u64,
+    rdevice: u64,
+    rest: [u64; 26],
+}
+
+impl BackingId {
+    pub fn of(file: &Metadata) -> BackingId {
+        BackingId { file_system: file.dev(), inode: file.ino(), device: file.rdev() }
+    }
+
+    /// Whether the file is on the file system of this mount.
+    pub fn is_on(self, mount: &Mount) -> bool {
+        let (major, minor) = mount.device;
+        self.file_system == libc::makedev(major, minor)
+    }
+
+    fn has_same_bytes(self, other: BackingId) -> bool {
+        self == other || (self.device != 0 && self.device == other.device)
+    }
+}
 
 impl LoopDevice {
-    /// The device number of the backing file system. The kernel may call into that file system.
-    pub fn backing_device(&self) -> io::Result<(u32, u32)> {
-        let node = File::open(Path::new("/dev").join(&self.name))?;
-        let mut status = [0_u64; STATUS_LEN / 8];
-        // SAFETY: the kernel writes `STATUS_LEN` bytes, and `status` has that size.
-        let result = unsafe { libc::ioctl(node.as_raw_fd(), GET_STATUS, status.as_mut_ptr()) };
-        match result {
-            0 => Ok((libc::major(status[0]), libc::minor(status[0]))),
-            _ => Err(io::Error::last_os_error()),
+    pub fn node(&self) -> PathBuf {
+        Path::new("/dev").join(&self.name)
+    }
+
+    /// Whether its backing file is the one with this path and identity.
+    pub fn is_backed_by(&self, path: &Path, id: Option<BackingId>) -> bool {
+        match self.backing_id.zip(id) {
+            Some((own, id)) => own.has_same_bytes(id),
+            None => self.backing == path,
         }
     }
 }
 
-/// All attached loop devices.
-pub fn loop_devices() -> Vec<LoopDevice> {
-    let devices = fs::read_dir("/sys/block").into_iter().flatten().filter_map(Result::ok);
-    devices.filter_map(|entry| loop_device(&entry.path())).collect()
+/// The attached loop devices that `may_matter` selects, each with the identity of its file. None is
+/// asked after a timeout, which leaves a thread waiting.
+pub fn loop_devices(may_matter: impl Fn(&LoopDevice) -> bool) -> Vec<LoopDevice> {
+    let entries = fs::read_dir("/sys/block").into_iter().flatten().filter_map(Result::ok);
+    let attached = entries.filter_map(|entry| loop_device(&entry.path()));
+    let mut devices = Vec::from_iter(attached.filter(may_matter));
+    for device in &mut devices {
+        let node = device.node();
+        let Some(answer) = with_timeout(STATUS_TIMEOUT, move || Some(backing_id(&node))) else {
+            break;
+        };
+        device.backing_id = answer.ok();
+    }
+    devices
+}
+
+fn backing_id(node: &Path) -> io::Result<BackingId> {
+    let (node, mut info) = (File::open(node)?, LoopStatus::default());
+    // SAFETY: the kernel writes a `loop_info64`, whose size and alignment `info` has.
+    match unsafe { libc::ioctl(node.as_raw_fd(), GET_STATUS, &raw mut info) } {
+        0 => Ok(BackingId { file_system: info.device, inode: info.inode, device: info.rdevice }),
+        _ => Err(io::Error::last_os_error()),
+    }
 }
 
 fn loop_device(dir: &Path) -> Option<LoopDevice> {
-    let backing = fs::read_to_string(dir.join("loop/backing_file")).ok()?;
+    let line = match fs::read(dir.join("loop/backing_file")) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return None,
+        line => line.unwrap_or_default(),
+    };
     let partitions = fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok);
     let dirs = partitions.map(|entry| entry.path()).chain([dir.to_owned()]);
     Some(LoopDevice {
         name: dir.file_name()?.to_string_lossy().into_owned(),
-        backing: backing.trim_end_matches('\n').into(),
+        backing: OsStr::from_bytes(line.strip_suffix(b"\n").unwrap_or(&line)).into(),
+        backing_id: None,
         numbers: dirs.filter_map(|dir| number_in(&dir.join("dev"))).collect(),
     })
 }

@@ -7,7 +7,6 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use crate::mount_table::FILE_EXPORT;
 use crate::replace::{Outlives, replace};
 use crate::{Mount, Result, mounts};
 
@@ -47,5 +46,5 @@ pub fn file_exports() -> Result<Vec<Mount>> {
         source: new_server_of(mount.device).unwrap_or(mount.source),
         ..mount
     };
-    Ok(mounts()?.into_iter().filter(|mount| mount.kind == FILE_EXPORT).map(current).collect())
+    Ok(mounts()?.into_iter().filter(Mount::is_file_export).map(current).collect())
 }
