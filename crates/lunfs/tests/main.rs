@@ -16,6 +16,7 @@ mod files;
 mod fullness;
 mod gate;
 mod growth;
+mod guest_headers;
 mod guests;
 mod ha;
 mod ha_domains;

@@ -3,7 +3,7 @@
 //! A raw disk can contain anything, so every other match must be certain. Unknown content is raw.
 
 use anyhow::{Context, Result};
-use lunfs_sys::image_format::{Content, content};
+use lunfs_sys::image_format::{Content, content, may_probe_as_image};
 
 use crate::tables::Number;
 use crate::vmdk::TITLE;
@@ -11,10 +11,6 @@ pub use lunfs_sys::image_format::{CompressionFormat, is_skippable};
 
 /// Leading bytes examined. The btrfs superblock lies after the first 64 KiB.
 pub const HEAD: usize = 128 << 10;
-
-/// Maximum white space before a VMDK descriptor. Exports use the same bound to detect a guest write
-/// that makes a disk resemble one.
-const INDENT_MAX: usize = 256;
 
 /// Common format names and their QEMU drivers.
 const DRIVERS: &[(&str, &str)] = &[
@@ -202,14 +198,14 @@ fn start_of(text: &[u8]) -> String {
 
 /// As in QEMU, a descriptor without a title must start with its version.
 fn is_descriptor(text: &[u8]) -> bool {
-    let is_indented = text.len() - text.trim_ascii_start().len() > INDENT_MAX;
     let start = start_of(text);
     let mut lines = start.lines().map(str::trim);
     let first = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
     let has_version = first.is_some_and(|line| line.starts_with("version="));
     let is_known = start.starts_with(&TITLE.to_ascii_lowercase())
         || has_version && start.contains("createtype");
-    is_known && !is_indented
+    // Exports flag a raw file by the same test, so no guest's descriptor passes here unflagged.
+    is_known && may_probe_as_image(text)
 }
 
 fn known_text(start: &str) -> Option<(&'static str, &'static str)> {

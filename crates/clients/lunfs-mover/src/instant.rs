@@ -76,10 +76,12 @@ pub fn create(
 /// Makes a copy of a disk or its snapshot that is usable at once.
 pub fn copy(source: &Disk, snapshot: Option<&str>, to: &Disk, options: &Options) -> Result<()> {
     to.ensure_free()?;
-    let (is_raw, boot_trace) = (source.is_raw()?, source.boot_trace()?);
+    let boot_trace = source.boot_trace()?;
     let traits = traits::of(source, Scope::Other)?;
     let clone = clone_source(source, snapshot)?;
     let prepare = || {
+        // After the cloning, up to which a guest may have written a header.
+        let is_raw = source.is_raw()?;
         if !options.is_forced {
             let (room, file) = (Room::of(to)?, clone.open(OFlags::RDONLY)?);
             let data = space_of(reader::mapped(&clone, None, 0, |run| run.data), room.unit)?;
@@ -92,8 +94,9 @@ pub fn copy(source: &Disk, snapshot: Option<&str>, to: &Disk, options: &Options)
         let origin = Origin::Disk { path: clone.path(), id: clone.history()?.id };
         let at = snapshot.map(|name| format!("@{name}")).unwrap_or_default();
         describe(to, origin, source.shown() + &at, options.rate)
+            .map(|described| (described, is_raw))
     };
-    let description = prepare().inspect_err(|_| drop(release(&clone)))?;
+    let (description, is_raw) = prepare().inspect_err(|_| drop(release(&clone)))?;
     let properties =
         Properties { state: SourceState::Filling, is_raw, boot_trace, ..Properties::default() };
     create(to, &description, properties, || release(&clone))?;

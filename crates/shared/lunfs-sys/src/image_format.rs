@@ -150,7 +150,7 @@ pub fn format_by_end(tail: &[u8]) -> Option<&'static str> {
 /// Whether `disk create --from` or QEMU could probe a raw disk with this start as another format. A
 /// VMDK descriptor needs no title: comments and the version suffice.
 pub fn may_probe_as_image(head: &[u8]) -> bool {
-    let text = head.trim_ascii_start();
+    let text = head[..head.len().min(HEAD)].trim_ascii_start();
     let has_version = text.get(..8).is_some_and(|start| start.eq_ignore_ascii_case(b"version="));
     content(head).is_some() || text.starts_with(b"#") || has_version
 }

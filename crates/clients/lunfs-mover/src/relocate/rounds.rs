@@ -164,6 +164,10 @@ impl<'a, 'b> Rounds<'a, 'b> {
 
     fn commit(&self) -> Result<()> {
         let (source, target) = (self.order.source, &self.mirror.target.disk);
+        // The guest may have written a header since `prepare_commit`.
+        if source.is_raw()? && !target.is_raw()? {
+            target.set_identity(Some(source.serial()?), true)?;
+        }
         traits::set_modified(target, traits::modified(source)?)?;
         archived::disown_source(source, target)?;
         source.set_role(Some(&self.role), Some(&self.last.name))

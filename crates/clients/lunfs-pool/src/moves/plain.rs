@@ -30,7 +30,7 @@ use lunfs_api::request::{self, Occasion};
 use lunfs_api::transfer::{History, TransferStep};
 use lunfs_client::disk::{Disk, call};
 use lunfs_client::failure::is_reply;
-use lunfs_format::xattr::COMPARED_XATTR;
+use lunfs_format::xattr::{COMPARED_XATTR, RAW_XATTR};
 use lunfs_mover::import::import;
 use lunfs_mover::job::{Options, Pace};
 use lunfs_mover::pipeline::{self, PIECE};
@@ -181,6 +181,16 @@ fn is_disk(reply: Result<History>) -> Result<bool> {
     }
 }
 
+/// The flag is not among the listed attributes. Without it, a guest's header would be believed.
+fn copy_raw_flag(from: &File, to: &File) -> rustix::io::Result<()> {
+    match rustix::fs::fgetxattr(from, RAW_XATTR, &mut [0; 0]) {
+        Err(Errno::NODATA) => Ok(()),
+        found => {
+            found.and_then(|_| rustix::fs::fsetxattr(to, RAW_XATTR, b"1", XattrFlags::empty()))
+        }
+    }
+}
+
 fn modified(file: &Metadata) -> Result<(i64, u32)> {
     Ok((file.mtime(), file.mtime_nsec().try_into()?))
 }
@@ -295,6 +305,7 @@ fn commit(from: &Side, to: &Side, inode: u64) -> Result<(i64, u32)> {
     let serial = call(&from.mount, request::Serial { path, change: None })?.serial;
     call(&to.mount, request::Serial { path: to.in_request(ARRIVING), change: Some(serial) })?;
     tree::copy_attributes(&original, &copy)?;
+    copy_raw_flag(&original, &copy)?;
     let modified = modified(&before)?;
     let compared = serde_json::to_vec(&modified)?;
     rustix::fs::fsetxattr(&copy, COMPARED_XATTR, &compared, XattrFlags::empty())?;

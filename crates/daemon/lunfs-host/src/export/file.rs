@@ -15,10 +15,12 @@ use std::sync::Arc;
 use lunfs_core::export::{Admission, BlockFile};
 use lunfs_core::range_lock::ImagePart;
 use lunfs_core::{DiskVersion, Error, FileId, Kind, Result, Seek, SnapshotStatus, Volume};
+use lunfs_sys::image_format::HEAD;
 use tokio::sync::watch;
 
 use super::connections::Connections;
 use super::counts::IoCounts;
+use super::raw::holds_image;
 use crate::lun::{Buffer, Source, UringLun};
 
 /// Bytes per read or write of the volume, as with FUSE.
@@ -56,6 +58,9 @@ pub struct ExportedFile {
     pub guest: Cell<Option<Admission>>,
     /// Makes guests clear their map caches.
     pub caches_outdated: watch::Sender<()>,
+    /// It was exported whatever its format.
+    pub may_hold_image: bool,
+    is_header_read: Cell<bool>,
     last_size: Cell<u64>,
 }
 
@@ -90,6 +95,8 @@ impl ExportedFile {
             locked: Cell::new(None),
             guest: Cell::new(None),
             caches_outdated: watch::Sender::new(()),
+            may_hold_image: false,
+            is_header_read: Cell::new(false),
             last_size: Cell::new(0),
         })
     }
@@ -151,11 +158,33 @@ impl ExportedFile {
         let mut are_overwrites = true;
         for piece in pieces {
             let len = piece.len() as u64;
+            self.end_probe_of_image(at, len).await?;
             are_overwrites &=
                 self.block.write(self.direct.as_ref().filter(|_| !is_declined), at, piece).await?;
             at += len;
         }
         Ok(are_overwrites)
+    }
+
+    /// Keeps a write from flagging a real image as raw. The header is read at the first write, when
+    /// this host has the file, and at each probed one, since an image may replace the contents.
+    async fn end_probe_of_image(&self, at: u64, len: u64) -> Result<()> {
+        let last_sector = self.last_size.get().saturating_sub(HEAD as u64);
+        let is_due = !self.is_header_read.get() || at < HEAD as u64 || at + len > last_sector;
+        if self.may_hold_image && self.probe.get().is_some() && is_due {
+            if Box::pin(holds_image(&self.volume, self.id)).await? {
+                self.expect_image();
+            }
+            self.is_header_read.set(true);
+        }
+        Ok(())
+    }
+
+    /// Notes that the header is a program's and no guest's, if the export admits images.
+    pub fn expect_image(&self) {
+        if self.may_hold_image {
+            self.probe.set(None);
+        }
     }
 
     /// Reads a whole range, in pieces.

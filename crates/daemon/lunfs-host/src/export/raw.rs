@@ -8,6 +8,8 @@
 //! - A disk is raw, unless a program created it like a plain file. So is a file with
 //!   `RAW_XATTR`, whatever it contains.
 //! - The attribute is durable before a client's write makes a file resemble an image.
+//! - A real image never gets it: its backups would lack its backing file, and nothing would keep
+//!   that from being deleted. `--format raw` proves nothing, since it also exports qcow2 for QEMU.
 
 use lunfs_core::{Error, FileId, Kind, Result, Volume};
 use lunfs_format::xattr::RAW_XATTR;
@@ -59,7 +61,12 @@ async fn ensure_flagged_raw(volume: &Volume, file: FileId, format: &str) -> Resu
     }
 }
 
-/// The probe of a raw plain file that clients write.
+/// Whether the header of a file without `RAW_XATTR` belongs to a program such as QEMU.
+pub async fn holds_image(volume: &Volume, file: FileId) -> Result<bool> {
+    Ok(image_format(&volume.data.read(file, 0, HEAD).await?).is_some())
+}
+
+/// The probe of a raw file that clients write.
 pub fn resembles_image(head: &[u8], tail: &[u8]) -> bool {
     may_probe_as_image(head) || format_by_end(tail).is_some()
 }

@@ -176,6 +176,10 @@ impl<'a> Session<'a> {
         if self.current_size().await? < size_min
             && let Some(handle) = writer
         {
+            // A new image starts this way. No guest can write to an empty disk.
+            if self.size.get() == 0 {
+                self.file.expect_image();
+            }
             let is_beyond = size_min > self.size.get().next_multiple_of(512);
             let step = if is_beyond && self.is_managed_qcow2().await? { GROWTH } else { 1 };
             let size = size_min.checked_next_multiple_of(step).unwrap_or(size_min);

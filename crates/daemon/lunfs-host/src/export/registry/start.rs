@@ -260,14 +260,14 @@ impl Exports {
             let client = Writer { keeps_set_ids: false, gid: u32::MAX };
             self.volume.files.clear_privileges(id, client).await?;
         }
-        if !options.raw {
-            // Its guest may have made the old disk resemble an image just before the commit.
-            if !is_parked {
-                ensure_raw(&self.volume, id).await?;
-            }
-            if !file.is_read_only() && !self.volume.files.is_raw(id).await? {
-                file.probe.set(Some(resembles_image));
-            }
+        // The guest of a parked export may have made the old disk resemble an image just before
+        // the commit.
+        if !options.raw && !is_parked {
+            ensure_raw(&self.volume, id).await?;
+        }
+        file.may_hold_image = options.raw;
+        if !file.is_read_only() && !self.volume.files.is_raw(id).await? {
+            file.probe.set(Some(resembles_image));
         }
         file.serial = self.serials.of_export(&file).await?;
         if let (_, Some(lun)) = &self.luns {
