@@ -35,6 +35,8 @@ pub struct Config {
     pub admission: Admission,
     /// Reports asymmetric access (ALUA). Odd portals belong to controller 1, even ones to 2.
     pub alua: bool,
+    /// Makes the two controllers gateways: they share the store, but no key and no reservation.
+    pub gateways: Option<Gateways>,
     /// How much later the other controller learns of a preemption. Until then it lists the
     /// victim's key, admits its writes and aborts nothing.
     pub late_preempt: Option<Duration>,
@@ -67,6 +69,16 @@ pub enum Persistence {
     Unsupported,
     /// APTPL is accepted and reported as active, but nothing survives.
     Forgotten,
+}
+
+/// The state in which two gateways start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Gateways {
+    /// Both serve I/O.
+    Active,
+    /// The second is in standby, which needs [`Config::alua`].
+    Standby,
 }
 
 /// To whom a registration gives access under a reservation that admits registrants.
@@ -131,6 +143,7 @@ impl Default for Config {
             abort_limit: None,
             admission: Admission::Nexus,
             alua: false,
+            gateways: None,
             late_preempt: None,
             scst_deadlock: None,
             thin_pool: None,
@@ -166,6 +179,10 @@ impl Config {
             "the product must be at most 16 ASCII characters"
         } else if self.naa().is_none() {
             "the NAA prefix must be at most 16 hexadecimal digits"
+        } else if self.gateways == Some(Gateways::Standby) && !self.alua {
+            "a standby gateway needs --alua"
+        } else if self.gateways.is_some() && self.late_preempt.is_some() {
+            "a gateway never learns of the other's preemptions: omit --late-preempt"
         } else {
             return Ok(());
         };

@@ -42,6 +42,7 @@ pub enum Request {
     EndFailover,
     SetAccess { controller: u8, state: AccessState },
     SyncControllers,
+    SplitIntoGateways,
     SetPoolFree(u64),
     LimitRegistrations(usize),
     UnmapLun(Paths),
@@ -102,6 +103,7 @@ fn apply(request: Request, target: &Target) -> io::Result<Value> {
         Request::EndFailover => unit.end_failover(),
         Request::SetAccess { controller, state } => unit.set_access(controller, state)?,
         Request::SyncControllers => unit.sync_controllers(),
+        Request::SplitIntoGateways => unit.split_into_gateways()?,
         Request::SetPoolFree(bytes) => unit.set_pool_free(bytes)?,
         Request::LimitRegistrations(count) => unit.limit_registrations(count),
         Request::UnmapLun(paths) => unit.unmap_lun(paths),
@@ -222,6 +224,11 @@ impl Client {
     /// See [`crate::Unit::sync_controllers`].
     pub fn sync_controllers(&self) -> io::Result<()> {
         self.call(&Request::SyncControllers)
+    }
+
+    /// See [`crate::Unit::split_into_gateways`].
+    pub fn split_into_gateways(&self) -> io::Result<()> {
+        self.call(&Request::SplitIntoGateways)
     }
 
     /// See [`crate::Unit::set_pool_free`].

@@ -21,7 +21,7 @@ mod scsi;
 mod server;
 mod unit;
 
-pub use config::{Admission, Config, Lie, Persistence};
+pub use config::{Admission, Config, Gateways, Lie, Persistence};
 pub use iscsi::{Portal, Target, TargetConfig};
 pub use scsi::{Completion, Nexus, Operation, Paths, Sense, Status};
 pub use server::{

@@ -38,6 +38,8 @@ serve: serves IMAGE as LUN 0 on 127.0.0.1 until it is killed. When it is ready, 
                                whose writes a registration admits; the last two are LIO's, with
                                one portal group and with one for each portal (nexus)
   --alua                       two controllers: 1 has the odd portals, 2 the even ones
+  --gateways active|standby    the controllers share the store, but no key and no reservation; the
+                               second starts in this state (standby needs --alua)
   --late-preempt MS            the other controller learns of a preemption this much later
   --scst-deadlock MS           PERSISTENT RESERVE IN takes this long and parks READs; a COMPARE AND
                                WRITE that overlaps a parked READ hangs its blocks until power_loss
@@ -55,7 +57,7 @@ serve: serves IMAGE as LUN 0 on 127.0.0.1 until it is killed. When it is ready, 
 
 control: sends one request and prints the response. Examples of REQUEST:
 
-  state  sessions  clear_faults  release_held  power_loss  forget_reservations
+  state  sessions  clear_faults  release_held  power_loss  forget_reservations  split_into_gateways
   {"log_since":0}  {"cut":{"portal":1}}  {"restore":{}}  {"disconnect":{"initiator":"NAME"}}
   {"failover":{"to":2,"milliseconds":10000,"initiators":{"NAME":45000},"silent":true}}
   end_failover  {"set_access":{"controller":2,"state":"standby"}}  sync_controllers
@@ -180,6 +182,7 @@ impl Options {
             "--product" => self.unit.product = value()?.into(),
             "--naa" => self.unit.naa_prefix = value()?.into(),
             "--alua" => self.unit.alua = true,
+            "--gateways" => self.unit.gateways = serde_json::from_value(json!(value()?))?,
             "--late-preempt" => self.unit.late_preempt = Some(milliseconds(value()?)?),
             "--scst-deadlock" => self.unit.scst_deadlock = Some(milliseconds(value()?)?),
             "--thin-pool" => self.unit.thin_pool = Some(size(value()?)?),

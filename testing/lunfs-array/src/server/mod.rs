@@ -12,6 +12,7 @@ mod medium;
 mod pages;
 mod pool;
 mod reservations;
+mod table;
 
 use std::borrow::Cow;
 use std::fs::File;
@@ -22,8 +23,7 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use crate::scsi::{Command, Completion, Nexus, Operation, Paths, Sense, Status};
-use crate::{Config, Lie, Persistence};
-use admission::Flags;
+use crate::{Config, Gateways, Lie};
 use attention::Attentions;
 pub(crate) use controllers::PORTALS_MAX;
 pub use controllers::{AccessState, Failover};
@@ -34,6 +34,7 @@ pub use pool::PoolUsage;
 pub(crate) use reservations::ReserveOut;
 use reservations::{Effects, Reservations, StateFile};
 pub use reservations::{Registration, Reservation, ReservationType};
+use table::Table;
 
 /// MAXIMUM TRANSFER LENGTH, in bytes.
 pub(crate) const TRANSFER_BYTES_MAX: u32 = 16 << 20;
@@ -56,7 +57,8 @@ pub struct Statistics {
 
 pub(crate) struct DeviceServer {
     pub config: Config,
-    pub reservations: Reservations,
+    /// The second stays empty unless the controllers are gateways.
+    pub tables: [Table; 2],
     pub attentions: Attentions,
     pub medium: Medium,
     pub pool: Option<Pool>,
@@ -66,8 +68,6 @@ pub(crate) struct DeviceServer {
     pub statistics: Statistics,
     /// A COMPARE AND WRITE has met a conflict or a unit attention since the power on.
     has_refused: bool,
-    flags: Flags,
-    state_file: StateFile,
 }
 
 /// The result of a command.
@@ -80,7 +80,7 @@ pub(crate) struct Executed {
 impl DeviceServer {
     /// Creates or replaces an image of zeros without reservations.
     pub fn create_image(image: &Path, bytes: u64) -> io::Result<()> {
-        StateFile::beside(image).remove()?;
+        StateFile::pair_beside(image).iter().try_for_each(StateFile::remove)?;
         File::create(image)?.set_len(bytes)
     }
 
@@ -94,12 +94,15 @@ impl DeviceServer {
             statistics: Statistics::default(),
             has_refused: false,
             medium: Medium::new(file, &config)?,
-            flags: Flags::new(config.admission, &Reservations::default()),
+            tables: Table::pair(image, &config),
             config,
-            reservations: Reservations::default(),
             attentions: Attentions::default(),
-            state_file: StateFile::beside(image),
         };
+        match server.config.gateways {
+            None => server.tables[1].forget(&server.config)?,
+            Some(Gateways::Active) => {}
+            Some(Gateways::Standby) => server.controllers.set_access(2, AccessState::Standby),
+        }
         server.power_on()?;
         Ok(server)
     }
@@ -110,20 +113,32 @@ impl DeviceServer {
         self.controllers.stale.clear();
         self.has_refused = false;
         self.attentions = Attentions::default();
-        if !self.config.reservations || self.config.persistence != Persistence::Kept {
-            return self.forget_reservations();
-        }
-        self.reservations = self.state_file.load()?;
-        self.flags = Flags::new(self.config.admission, &self.reservations);
-        Ok(())
+        self.tables.iter_mut().try_for_each(|table| table.power_on(&self.config))
     }
 
     pub fn forget_reservations(&mut self) -> io::Result<()> {
-        self.state_file.remove()?;
         self.controllers.stale.clear();
-        self.reservations = Reservations::default();
-        self.flags = Flags::new(self.config.admission, &self.reservations);
+        self.tables.iter_mut().try_for_each(|table| table.forget(&self.config))
+    }
+
+    pub fn split_into_gateways(&mut self) -> io::Result<()> {
+        let shared = self.tables[0].reservations.clone();
+        self.config.gateways = Some(Gateways::Active);
+        for (controller, table) in (1..).zip(&mut self.tables) {
+            // From empty, since a removal would clear the flag of an initiator that stays.
+            table.forget(&self.config)?;
+            table.replace(shared.part_of(controller), &self.config)?;
+        }
         Ok(())
+    }
+
+    /// The reservations that the commands of `nexus` reach.
+    pub fn reservations(&self, nexus: &Nexus) -> &Reservations {
+        &self.tables[self.table_index(nexus)].reservations
+    }
+
+    fn table_index(&self, nexus: &Nexus) -> usize {
+        usize::from(self.config.gateways.is_some() && nexus.controller() == 2)
     }
 
     /// Checks a command in the order of status precedence (SAM-5). Clears the unit attention that
@@ -162,13 +177,13 @@ impl DeviceServer {
             Operation::Unmap => self.config.tells(Lie::UnregisteredUnmap),
             _ => false,
         };
-        is_unchecked
-            || self.seen_by(nexus).allows(nexus, operation.access(), self.flags.admit(nexus))
+        let flag = self.tables[self.table_index(nexus)].flags.admit(nexus);
+        is_unchecked || self.seen_by(nexus).allows(nexus, operation.access(), flag)
     }
 
     /// The reservations as the controller of `nexus` knows them.
     fn seen_by(&self, nexus: &Nexus) -> Cow<'_, Reservations> {
-        let mut seen = Cow::Borrowed(&self.reservations);
+        let mut seen = Cow::Borrowed(self.reservations(nexus));
         for Stale { registration, controller, .. } in &self.controllers.stale {
             if *controller == nexus.controller() && seen.key_of(&registration.nexus).is_none() {
                 seen.to_mut().registrations.push(registration.clone());
@@ -247,8 +262,10 @@ impl DeviceServer {
             }
             Operation::Unmap => self.unmap(command, data_out),
             Operation::ReadKeys => Ok(self.seen_by(nexus).read_keys()),
-            Operation::ReadReservation => Ok(self.reservations.read_reservation()),
-            Operation::ReportCapabilities => Ok(self.reservations.capabilities(config.persistence)),
+            Operation::ReadReservation => Ok(self.reservations(nexus).read_reservation()),
+            Operation::ReportCapabilities => {
+                Ok(self.reservations(nexus).capabilities(config.persistence))
+            }
             Operation::ReadFullStatus => Ok(self.seen_by(nexus).full_status()),
             other => unreachable!("{other:?} is refused or executed earlier"),
         }
@@ -270,9 +287,10 @@ impl DeviceServer {
     ) -> Result<Vec<Nexus>, Completion> {
         let request = ReserveOut::decode(command, data_out)?;
         request.check_options(self.config.persistence)?;
-        let mut next = self.reservations.clone();
+        let table = &mut self.tables[self.table_index(nexus)];
+        let mut next = table.reservations.clone();
         let mut effects = next.apply(nexus, &request)?;
-        let (count, before) = (next.registrations.len(), self.reservations.registrations.len());
+        let (count, before) = (next.registrations.len(), table.reservations.registrations.len());
         if count > before.max(self.config.registrations_max) {
             return Err(Sense::INSUFFICIENT_REGISTRATION_RESOURCES.into());
         }
@@ -280,16 +298,11 @@ impl DeviceServer {
             return Ok(Vec::new());
         }
         next.aptpl &= !self.config.tells(Lie::PersistenceInactive);
-        // The file changes first: a crash after GOOD must not bring a preempted key back.
-        let persists = next.aptpl || self.reservations.aptpl;
-        if persists && self.config.persistence == Persistence::Kept {
-            self.state_file.save(&next).map_err(|_| Sense::INTERNAL_TARGET_FAILURE)?;
-        }
+        let previous =
+            table.replace(next, &self.config).map_err(|_| Sense::INTERNAL_TARGET_FAILURE)?;
         let aborts = command.operation == Operation::PreemptAndAbort
             && !self.config.tells(Lie::PreemptDoesNotAbort);
-        self.delay_preemption(nexus, aborts, &mut effects);
-        self.flags.follow(&self.reservations, &next);
-        self.reservations = next;
+        self.delay_preemption(nexus, aborts, &previous, &mut effects);
         for (nexus, sense) in &effects.attentions {
             self.attentions.establish(nexus, *sense);
         }
@@ -298,10 +311,16 @@ impl DeviceServer {
 
     /// Keeps a preemption from the other controller for a while, and takes that controller's
     /// nexuses out of `effects`.
-    fn delay_preemption(&mut self, sender: &Nexus, aborts: bool, effects: &mut Effects) {
+    fn delay_preemption(
+        &mut self,
+        sender: &Nexus,
+        aborts: bool,
+        previous: &Reservations,
+        effects: &mut Effects,
+    ) {
         let Some(delay) = self.config.late_preempt else { return };
         let (controller, until) = (3 - sender.controller(), self.controllers.now + delay);
-        let registered = self.reservations.registrations.iter();
+        let registered = previous.registrations.iter();
         for registration in registered.filter(|it| effects.preempted.contains(&it.nexus)).cloned() {
             let aborted_by = aborts.then(|| sender.clone());
             self.controllers.stale.push(Stale { registration, controller, until, aborted_by });

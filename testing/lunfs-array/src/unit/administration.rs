@@ -40,6 +40,16 @@ impl Unit {
         self.change(|tasks| tasks.learn_preemptions(true));
     }
 
+    /// Makes the controllers gateways, without a unit attention. Each keeps the registrations of
+    /// its own portals, and the reservation if one of those holds it.
+    pub fn split_into_gateways(&self) -> io::Result<()> {
+        let server = &mut self.lock().server;
+        if server.config.gateways.is_some() || server.config.late_preempt.is_some() {
+            return Err(invalid("this needs an array without gateways and --late-preempt"));
+        }
+        server.split_into_gateways()
+    }
+
     /// Fills or extends the thin pool, so that `bytes` are free.
     pub fn set_pool_free(&self, bytes: u64) -> io::Result<()> {
         let mut tasks = self.lock();

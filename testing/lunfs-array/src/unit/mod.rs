@@ -38,14 +38,15 @@ pub enum Lost {
     Aborted,
 }
 
-/// A snapshot of the logical unit.
+/// A snapshot of the logical unit. The generation, APTPL and the reservation of a second gateway
+/// are not in it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct State {
     /// PRgeneration.
     pub generation: u32,
     /// Whether persist through power loss is activated.
     pub aptpl: bool,
-    /// The registrations, oldest first.
+    /// The registrations, oldest first. Those of a second gateway follow.
     pub registrations: Vec<Registration>,
     /// The reservation.
     pub reservation: Option<Reservation>,
@@ -190,12 +191,13 @@ impl Unit {
     /// The reservations, faults and counters at this moment.
     pub fn state(&self) -> State {
         let tasks = self.lock();
-        let reservations = tasks.server.reservations.clone();
+        let [first, second] =
+            tasks.server.tables.each_ref().map(|table| table.reservations.clone());
         State {
-            generation: reservations.generation,
-            aptpl: reservations.aptpl,
-            registrations: reservations.registrations,
-            reservation: reservations.reservation,
+            generation: first.generation,
+            aptpl: first.aptpl,
+            registrations: [first.registrations, second.registrations].concat(),
+            reservation: first.reservation,
             rules: tasks.rules.clone(),
             held: tasks.select(|entry| entry.is_held).len(),
             dirty_blocks: tasks.server.medium.dirty_blocks(),

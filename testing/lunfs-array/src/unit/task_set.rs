@@ -303,7 +303,7 @@ impl TaskSet {
             key: request.as_ref().map(|request| request.key),
             service_action_key: request.as_ref().map(|request| request.service_action_key),
             reservation_type: request.and_then(|request| request.kind().ok()),
-            registered_key: self.server.reservations.key_of(&entry.nexus),
+            registered_key: self.server.reservations(&entry.nexus).key_of(&entry.nexus),
             status: Status::Good,
             sense: None,
             fault: entry.fault,

@@ -11,6 +11,7 @@ mod controllers;
 mod deadlock;
 mod faults;
 mod fixture;
+mod gateways;
 mod identity;
 mod initiator;
 mod iscsi;

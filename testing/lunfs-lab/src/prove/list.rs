@@ -377,6 +377,13 @@ pub const SCENARIOS: &[Scenario] = &[
         run: san::refusals::run,
     },
     Scenario {
+        name: "san-gateways",
+        about: "probe, format and mount refuse gateways with separate reservations",
+        plan: Plan::takes(5),
+        needs: SAN,
+        run: san::gateways::run,
+    },
+    Scenario {
         name: "san-admin",
         about: "fence, repair and tune by hand; new sessions and a cleared reservation",
         plan: Plan::takes(8),

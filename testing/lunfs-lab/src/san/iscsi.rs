@@ -40,6 +40,13 @@ const DISGUISE: &str = "echo -n TrueNAS > $store/wwn/vendor_id
     echo -n 'iSCSI Disk' > $store/wwn/product_id
     echo 0x589cfc > $store/wwn/company_id";
 
+/// [`MULTIPATH_CONF`] with a group of paths for each access state. It needs the backports' kernel.
+pub fn multipath_conf_for_alua() -> String {
+    MULTIPATH_CONF
+        .replace("hardware_handler 0", "hardware_handler \"1 alua\"\n        prio alua")
+        .replace("multibus", "group_by_prio\n        failback immediate")
+}
+
 /// The iSCSI name of machine `number`.
 pub fn initiator(number: u8) -> String {
     format!("iqn.2026-01.test.lunfs:m{number}")
@@ -112,6 +119,15 @@ pub fn log_in_again(portals: &[String]) -> String {
         until [ -b {LUN} ]; do sleep 0.2; done
         {WAIT_FOR_PATHS}",
         portals.join(" ")
+    )
+}
+
+/// Ends the session through `portal`, and waits until the map has only its other path.
+pub fn log_out(portal: &str) -> String {
+    format!(
+        "iscsiadm -m node -T {TARGET} -p {portal} --logout
+        until dmsetup deps mpatha | grep -q '^1 dep'; do sleep 0.2; done
+        udevadm settle"
     )
 }
 

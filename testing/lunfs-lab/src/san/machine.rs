@@ -88,14 +88,19 @@ impl<'a> Machine<'a> {
 
     /// Replaces the iSCSI sessions of `paths` by new ones. Returns when both paths work.
     pub fn log_in_again(self, paths: &[u8]) -> Result<()> {
-        let (layout, ports) = (self.bed.layout, self.bed.portal_ports()?);
+        let portals = paths.iter().map(|path| self.iscsi_portal(*path));
+        self.shell().check(&iscsi::log_in_again(&portals.collect::<Result<Vec<_>>>()?)).map(drop)
+    }
+
+    /// Ends the iSCSI session of one of its two paths. Returns when the map has lost that path.
+    pub fn log_out(self, path: u8) -> Result<()> {
+        self.shell().check(&iscsi::log_out(&self.iscsi_portal(path)?)).map(drop)
+    }
+
+    fn iscsi_portal(self, path: u8) -> Result<String> {
+        let (layout, port) = (self.bed.layout, self.bed.portal_ports()?[usize::from(path - 1)]);
         ensure!(!layout.is_solo() && !layout.is_nvme(), "this layout has no multipathd");
-        let portal = |path: &u8| {
-            let port = ports[usize::from(path - 1)];
-            format!("{}:{port}", setup::portal(layout, self.number, *path))
-        };
-        let portals: Vec<_> = paths.iter().map(portal).collect();
-        self.shell().check(&iscsi::log_in_again(&portals)).map(drop)
+        Ok(format!("{}:{port}", setup::portal(layout, self.number, path)))
     }
 
     /// Waits until both paths work again.

@@ -29,7 +29,7 @@ use clap::ValueEnum;
 use serde_json::{Value, json};
 use xtask::tools;
 
-pub use iscsi::MULTIPATH_CONF;
+pub use iscsi::{MULTIPATH_CONF, multipath_conf_for_alua};
 pub use job::{Job, Output};
 pub use layout::Layout;
 pub use machine::Machine;

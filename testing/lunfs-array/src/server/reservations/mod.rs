@@ -63,6 +63,15 @@ impl Reservations {
         self.registrations.iter().find(|entry| entry.nexus == *nexus).map(|entry| entry.key)
     }
 
+    /// The registrations of one controller's portals, with the reservation if they hold it.
+    pub fn part_of(&self, controller: u8) -> Reservations {
+        let mut part = self.clone();
+        let is_foreign = |nexus: &Nexus| nexus.controller() != controller;
+        part.reservation.take_if(|held| held.holder.as_ref().is_some_and(is_foreign));
+        part.remove(|entry| is_foreign(&entry.nexus));
+        part
+    }
+
     fn is_holder(&self, nexus: &Nexus) -> bool {
         match &self.reservation {
             None => false,

@@ -13,8 +13,10 @@ pub struct StateFile {
 }
 
 impl StateFile {
-    pub fn beside(image: &Path) -> Self {
-        Self { path: image.with_added_extension("reservations") }
+    /// The file of the array or its first gateway, and that of the second gateway.
+    pub fn pair_beside(image: &Path) -> [Self; 2] {
+        ["reservations", "reservations2"]
+            .map(|name| Self { path: image.with_added_extension(name) })
     }
 
     pub fn load(&self) -> io::Result<Reservations> {

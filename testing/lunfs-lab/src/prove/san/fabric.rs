@@ -12,7 +12,7 @@ use super::cluster::{self, Cluster};
 use super::{guest, median_and_maximum};
 use crate::prove::writer::Rng;
 use crate::prove::{Measurement, Params};
-use crate::san::{MULTIPATH_CONF, PATHS, Settings};
+use crate::san::{PATHS, Settings, multipath_conf_for_alua};
 use crate::vm::kernel::Release;
 
 const DISK_MB: u64 = 32;
@@ -32,9 +32,7 @@ pub fn failover(params: &Params) -> Result<Measurement> {
     let settings = cluster::own_settings(&params.san, &["--alua"])?;
     let settings = Settings { kernel: Release::Backports, ..settings };
     let cluster = Cluster::formatted("san-failover", &params.san, &settings)?;
-    let conf = MULTIPATH_CONF
-        .replace("hardware_handler 0", "hardware_handler \"1 alua\"\n        prio alua")
-        .replace("multibus", "group_by_prio\n        failback immediate");
+    let conf = multipath_conf_for_alua();
     cluster.bed.on_all(|machine| machine.set_multipath_conf(Some(&conf)))?;
     cluster.bed.machines().try_for_each(cluster::mount)?;
     let (array, mut rng) = (cluster.array()?, Rng(params.seed | 1));

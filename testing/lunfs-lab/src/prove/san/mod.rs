@@ -10,6 +10,7 @@ mod cluster;
 mod contention;
 pub mod disk;
 pub mod fabric;
+pub mod gateways;
 mod guest;
 pub mod ha;
 pub mod held_write;
