@@ -103,8 +103,7 @@ impl Site {
             Crash => served(&[&volume], work).await,
             Restart => then_unmount(&volume, work).await,
         };
-        self.env.fence.release_liveness_lock(volume.slot());
-        sleep(&self.env, 10_000).await;
+        self.await_recovery(&volume).await;
         result
     }
 
@@ -116,6 +115,11 @@ impl Site {
             then(export).await;
         };
         self.daemon(is_shared, end, work).await;
+    }
+
+    async fn await_recovery(&self, ended: &Volume) {
+        self.env.fence.release_liveness_lock(ended.slot());
+        sleep(&self.env, 10_000).await;
     }
 
     async fn guest_resumes(&self, is_shared: bool) -> bool {
@@ -205,6 +209,85 @@ fn a_change_while_a_guest_waits_stays_and_the_guest_is_refused() {
             assert_eq!(found, (false, newer), "{subject:?} {way:?}");
         });
     }
+}
+
+/// Until its recovery, another machine cannot tell a dead daemon from one whose guest is idle.
+#[test]
+fn a_second_client_of_a_plain_file_refuses_the_guest_only_after_the_recovery_of_its_daemon() {
+    for is_recovered in [false, true] {
+        with_site(PlainFile, async |site| {
+            let volume = mount(&site.env, "a").await;
+            let until_death = Box::pin(async {
+                let export = Export::new(&volume, &site.machine, site.id, false).await;
+                assert!(export.admits(GUEST).await);
+                export.write(0, &[1; 3 * BLOCK]).await;
+                site.change(&site.other, Way::Write).await;
+                (export, Export::new(&site.other, &machine(2), site.id, false).await)
+            });
+            let (dead, second) = served(&[&volume], until_death).await;
+            if is_recovered {
+                site.await_recovery(&volume).await;
+            }
+            assert!(second.admits(2).await);
+            second.write(2 * BLOCK as u64, &[3; BLOCK]).await;
+            second.exit(2).await;
+            drop(dead);
+            site.await_recovery(&volume).await;
+            let found = (site.guest_resumes(false).await, site.blocks().await);
+            assert_eq!(found, (!is_recovered, [1, 2, 3]));
+        });
+    }
+}
+
+/// That host had seen the daemon alive, and did not look again while it kept the lock.
+#[test]
+fn a_new_writer_refuses_the_guest_although_its_host_has_written_beside_it_before() {
+    for subject in [PlainFile, SharedDisk] {
+        with_site(subject, async |site| {
+            let beside = async |_: &Export| {
+                site.change(&site.other, Way::Zero).await;
+                site.other.files.open(site.id, Access::Write).await.expect("open");
+            };
+            site.guest_writes(false, Crash, beside).await;
+            site.change(&site.other, Way::Write).await;
+            assert_eq!((site.guest_resumes(false).await, site.blocks().await), (false, [1, 2]));
+        });
+    }
+}
+
+/// The daemon died before it marked the entry as failed. The file grew, and the replay wrote there.
+#[test]
+fn a_write_beyond_the_end_is_never_replayed() {
+    for subject in [PlainFile, Disk] {
+        with_site(subject, async |site| {
+            let shrink = async |export: &Export| {
+                resize(&export.file.volume, site.id, BLOCK as u64).await;
+                export.write(0, &[3; BLOCK]).await;
+                export.write_until_logged(BLOCK as u64, &[3; BLOCK]);
+            };
+            site.guest_writes(false, Crash, shrink).await;
+            match subject {
+                PlainFile => resize(&site.other, site.id, SIZE).await,
+                _ => site.other.disks.resize_disk(site.id, SIZE).await.expect("resize_disk"),
+            }
+            assert_eq!((site.guest_resumes(false).await, site.blocks().await), (true, [3, 0]));
+        });
+    }
+}
+
+/// A rollback counts as a cut to nothing, which was not noted if the disk was empty already.
+#[test]
+fn no_guest_resumes_on_an_empty_disk_that_was_rolled_back() {
+    with_site(SharedDisk, async |site| {
+        site.other.disks.snapshot(site.id, b"s").await.expect("snapshot");
+        let empty = async |export: &Export| {
+            resize(&export.file.volume, site.id, 0).await;
+            export.file.volume.sync().await.expect("sync");
+        };
+        site.guest_writes(false, Crash, empty).await;
+        site.other.disks.rollback(site.id, b"s").await.expect("rollback");
+        assert!(!site.guest_resumes(false).await);
+    });
 }
 
 #[test]
@@ -395,6 +478,34 @@ fn a_failed_flush_is_reported_until_a_connection_outlasts_the_error() {
         site.daemon(false, Restart, twice).await;
         assert_eq!(site.daemon(false, Restart, reconnect).await, [Ok(()); 2]);
     });
+}
+
+/// It was told that its redo log was missing, which sent the administrator to look for that.
+#[test]
+fn a_guest_that_left_right_after_a_failed_flush_is_refused_for_that_reason() {
+    for (is_shared, end) in [(false, Crash), (false, Restart), (true, Crash)] {
+        for has_left in [true, false] {
+            with_site(PlainFile, async |site| {
+                site.guest_writes(is_shared, Crash, async |_| site.machine.failed_flushes.set(1))
+                    .await;
+                let fail = async |export: &Export| {
+                    assert!(export.admits(GUEST).await);
+                    assert!(export.file.flush_for_client().await.is_err());
+                    if has_left {
+                        export.exit(GUEST).await;
+                    }
+                };
+                site.daemon(is_shared, end, fail).await;
+                // The next mount removes a log without clients. Any other is lost.
+                site.machine.remove(Path::new(LOG));
+                let why = site
+                    .daemon(is_shared, Restart, async |export| export.refusal(GUEST).await)
+                    .await;
+                let expected = if has_left { Refusal::FlushFailed } else { Refusal::LogMissing };
+                assert!(why.contains(&expected.to_string()), "{is_shared} {end:?}: {why}");
+            });
+        }
+    }
 }
 
 /// Otherwise each of them would be flushed.

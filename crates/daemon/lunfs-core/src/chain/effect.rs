@@ -86,9 +86,10 @@ impl Chains {
         }
         let is_noted = match effect {
             Effect::None => true,
+            // A rollback replaces the contents of an empty disk too.
+            Effect::Cut(0) | Effect::Replay(..) => false,
             Effect::Cut(size) => size >= self.inodes.current_ref(data.entry.file()).size,
             Effect::Write | Effect::ClientWrite => self.are_writes_noted(id).await?,
-            Effect::Replay(..) => false,
         };
         if is_noted {
             return Ok(());
@@ -107,7 +108,8 @@ impl Chains {
         }
     }
 
-    /// A daemon that dies while this host holds the lock leaves no entries, so one look suffices.
+    /// A daemon that dies while this host holds the lock leaves no entries, so one look suffices
+    /// for the writers that have run beside it. Each new writer causes another.
     async fn are_writes_noted(&self, file: FileId) -> Result<bool> {
         let state = self.inodes.state(file);
         if !state.are_writes_noted.get() {

@@ -142,12 +142,15 @@ impl BlockFile {
         let changes = listings.iter().map(|listing| listing.changes).reduce(Changes::and);
         // A daemon before 0.5.0 kept its entries while the other clients wrote.
         let unseen = Changes { is_written: is_older && self.is_shared(), cut_to: None };
+        let is_uninformed = listings.iter().any(|listing| listing.has_uninformed);
+        let is_logged = !is_uninformed && listings.iter().any(|listing| listing.has_log);
         Ok(Resumption {
             // The first client that returns decides for all of its daemon.
             is_shared: self.is_shared() && (is_older || listings.iter().all(|it| !it.is_exclusive)),
-            is_log_missing: log.is_none() && listings.iter().any(|listing| listing.has_log),
+            is_log_missing: log.is_none() && is_logged,
             is_restored: log.is_some_and(|log| is_restored(volume, ctime, log.durable_ctime)),
-            has_unreported_loss: log.is_none() && self.has_flush_failed_since(listings),
+            has_unreported_loss: log.is_none()
+                && (is_uninformed || self.has_flush_failed_since(listings)),
             replay_end: 0,
             changes: changes.map(|changes| changes.and(unseen)),
             is_last_user: volume.disks.is_last_user(self.id, daemons).await?,

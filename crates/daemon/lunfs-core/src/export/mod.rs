@@ -13,7 +13,7 @@
 //! - R24: an entry is dropped only by a flush that began after its change had completed. A failed
 //!   flush reaches a client, even through the next daemon.
 //! - R25: a client resumes only after the replay of its log, and only if the file is as new as its
-//!   last flush and, unless its export is shared, nothing else has written it since.
+//!   last flush and, unless its export is shared, no new writer has changed it since.
 //! - R26: unless the file is shared on purpose, a guest writes only under the writer lock, and
 //!   migrates only with all its writes durable.
 //! - R34: a replay changes no byte that anything has changed since (`chain/effect.rs`).

@@ -74,7 +74,9 @@ impl fmt::Display for Refusal {
                 "other machines can write a shared disk unnoticed, and a plain file while a host \
                  is older than 0.5.0, and its export is not --shared"
             }
-            Refusal::FlushFailed => "the storage failed to flush",
+            Refusal::FlushFailed => {
+                "the storage failed to flush, and it may have missed that error"
+            }
         })
     }
 }

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A client is listed before its first change, and until its writes are durable.
 //! - A listing says that the redo log has a process only while it does. So if only the listing has
-//!   it, the log was removed or hidden.
+//!   it, the log was removed or hidden. The exception is marked: `Listing::has_uninformed`.
 //! - The listing changes under the log's `admission` lock.
 
 use std::hash::Hasher as _;
@@ -63,7 +63,8 @@ impl BlockFile {
         let sees_all_writers =
             !self.is_disk && self.volume.members.has_older_machines().await == Ok(false);
         let (has_log, is_exclusive) = (log.owns_file(), !self.is_shared());
-        let own = Listing { has_log, is_exclusive, sees_all_writers, ..new };
+        let has_uninformed = log.has_uninformed_absentee(leaving);
+        let own = Listing { has_log, is_exclusive, sees_all_writers, has_uninformed, ..new };
         edit_listings(&self.volume, self.id, async |all| self.merge(all, own.clone()).await)
             .await?;
         log.set_listed();

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | direct | overwrites of committed blocks that the redo log does not name | the LUN has it |
 //! | logged | every other change | the next daemon replays its entry |
-//! | flushed | the same, of a shared export or without a log | it is durable |
+//! | flushed | the same, of a shared export, without a log, or beyond the end | it is durable |
 //!
 //! The entry is written while the LUN executes the change. A crash between the two leaves one
 //! without the other, which is harmless: the client has no acknowledgement, and resubmits.
@@ -241,6 +241,11 @@ impl BlockFile {
             if (self.is_shared() || !log.is_armed()) && !Box::pin(self.prepare_log()).await? {
                 return Ok(None);
             }
+            // After a crash before it fails, the file could grow unnoted, and the replay succeed.
+            if log.is_beyond_end(change) {
+                log.note_changed();
+                return Ok(None);
+            }
             match log.begin(change) {
                 Ok(Some(sequence)) => return Ok(Some(sequence)),
                 Ok(None) if log.has_unflushed() => self.flush().await?,
@@ -283,7 +288,7 @@ impl BlockFile {
         // Before the first entry: after a crash, it could lie beyond the size of the file.
         volume.store.journal().commit_for_data(&volume.device, &[held.id.addr]).await?;
         volume.inodes.register_redo_log(self.id, Rc::<RedoLog>::downgrade(log));
-        log.arm();
+        log.arm(volume.inodes.current_ref(held.id).size);
         Ok(())
     }
 

@@ -29,6 +29,8 @@ pub(crate) struct Listing {
     pub is_exclusive: bool,
     /// A plain file: when it was written, all other machines noted their changes.
     pub sees_all_writers: bool,
+    /// A process has left the log, and is listed only because it may have missed a failed flush.
+    pub has_uninformed: bool,
     /// The flushes of the LUN that had failed on its machine before it started.
     pub failed_flushes: u64,
     /// Since it ended.
@@ -43,7 +45,8 @@ impl Listing {
         let flags = u64::from(self.has_log)
             | u64::from(self.is_exclusive) << 1
             | u64::from(changes.is_written) << 2
-            | u64::from(self.sees_all_writers) << 3;
+            | u64::from(self.sees_all_writers) << 3
+            | u64::from(self.has_uninformed) << 4;
         let (cut_to, count) = (changes.cut_to.unwrap_or(u64::MAX), self.processes.len() as u64);
         [host.slot.0.into(), host.incarnation.0, key, flags, cut_to, failed_flushes, count]
             .into_iter()
@@ -62,6 +65,7 @@ impl Listing {
             has_log: flags & 1 != 0,
             is_exclusive: flags & 2 != 0,
             sees_all_writers: flags & 8 != 0,
+            has_uninformed: flags & 16 != 0,
             failed_flushes,
             changes: Changes {
                 is_written: flags & 4 != 0,
@@ -145,13 +149,14 @@ mod tests {
             has_log: true,
             is_exclusive: false,
             sees_all_writers: true,
+            has_uninformed: true,
             failed_flushes: 2,
             changes: Changes { is_written: true, cut_to: Some(512) },
             processes: vec![[10, 11]],
         };
         let all = [listing, Listing { is_exclusive: true, ..Listing::default() }];
         let value = encode(&all);
-        assert_eq!(numbers(&value), [3, 4, 77, 13, 512, 2, 1, 10, 11, 0, 0, 0, 2, u64::MAX, 0, 0]);
+        assert_eq!(numbers(&value), [3, 4, 77, 29, 512, 2, 1, 10, 11, 0, 0, 0, 2, u64::MAX, 0, 0]);
         assert_eq!(decode(&value), all);
         assert_eq!(
             [&value[..71], &value[..127], &[0xff; 99]].map(|it| decode(it).len()),

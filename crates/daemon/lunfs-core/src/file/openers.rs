@@ -168,6 +168,8 @@ impl Files {
         handles.ensure_linked(&inode)?;
         let own = openers.iter().find(|opener| opener.host == self.members.me());
         handles.recorded.set(own.map(|own| own.access));
+        // R25: a daemon that lived at this host's last write may have ended since.
+        state.are_writes_noted.set(false);
         // Still under the guard: the lock must not be released before the writer is counted.
         handles.writing.set(handles.writing.get() + 1);
         Ok(openers)

@@ -71,7 +71,7 @@ pub struct InodeState {
     pub top: Cell<Option<FileId>>,
     /// For a disk that is not written here yet: its previous user, an ended incarnation.
     pub previous_user: Cell<Option<Holder>>,
-    /// Until its lock is released, no listing of a dead daemon needs to learn of a write.
+    /// No listing needs to learn of a write, until the lock is released or a new writer arrives.
     pub are_writes_noted: Cell<bool>,
     /// For a disk that another host uses: a task will release its locks.
     pub is_release_due: Cell<bool>,

@@ -114,8 +114,21 @@ impl Export {
         }
     }
 
+    /// The message with which a process is refused.
+    pub async fn refusal(&self, pid: u64) -> String {
+        self.file.enter(client(pid), Attachment::Client).await.expect_err("admitted").to_string()
+    }
+
     pub async fn exit(&self, pid: u64) {
         self.file.exit(client(pid)).await;
+    }
+
+    /// Begins a write under an armed log, and abandons it once its entry, if any, is appended.
+    pub fn write_until_logged(&self, at: u64, data: &[u8]) {
+        drop(self.file.write(None::<&NoLun>, at, data.to_vec()).now_or_never());
+        while !self.tasks.waiting.borrow().is_empty() {
+            self.tasks.step();
+        }
     }
 
     /// Writes without a flush.

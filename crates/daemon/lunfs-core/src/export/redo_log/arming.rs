@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::RedoLog;
+use super::{Change, RedoLog};
 use crate::error::{Error, Kind, Result};
 use crate::inode::redo::Redo;
 
@@ -27,10 +27,16 @@ impl RedoLog {
         state.is_armed && state.is_listed
     }
 
+    /// Whether a change reaches beyond the end of the file. The log is armed.
+    pub(in crate::export) fn is_beyond_end(&self, change: &Change) -> bool {
+        let (at, len) = change.range();
+        at.saturating_add(len) > self.state.borrow().armed_size
+    }
+
     /// The caller holds the write guards of the file's data, whose changes are all committed.
-    pub(in crate::export) fn arm(&self) {
+    pub(in crate::export) fn arm(&self, file_size: u64) {
         let mut state = self.state.borrow_mut();
-        state.is_armed = state.file.is_some();
+        (state.is_armed, state.armed_size) = (state.file.is_some(), file_size);
     }
 }
 

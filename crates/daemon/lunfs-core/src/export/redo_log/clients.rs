@@ -100,12 +100,24 @@ impl RedoLog {
     /// The clients that belong into this daemon's listing once one connection has left. One that
     /// may have missed a failed flush stays, so that the next daemon refuses it.
     pub(in crate::export) fn clients_without(&self, leaving: Option<Client>) -> Vec<Client> {
-        let state = self.state.borrow();
-        let mut all = state.header.clients.clone();
+        let mut all = self.connections_without(leaving);
+        all.extend(self.state.borrow().uninformed.iter().map(|(client, _)| *client));
+        all
+    }
+
+    /// Whether a running process is among those clients for that reason alone.
+    pub(in crate::export) fn has_uninformed_absentee(&self, leaving: Option<Client>) -> bool {
+        let connected = self.connections_without(leaving);
+        self.state.borrow().uninformed.iter().any(|(client, _)| {
+            !connected.contains(client) && self.location.machine.is_alive(client)
+        })
+    }
+
+    fn connections_without(&self, leaving: Option<Client>) -> Vec<Client> {
+        let mut all = self.state.borrow().header.clients.clone();
         if let Some(at) = all.iter().position(|it| Some(*it) == leaving) {
             all.remove(at);
         }
-        all.extend(state.uninformed.iter().map(|(client, _)| *client));
         all
     }
 

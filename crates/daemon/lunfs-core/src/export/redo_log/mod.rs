@@ -14,6 +14,7 @@
 //! - A change is logged before it is acknowledged, or flushed if its entry cannot be written. A
 //!   half is reused once all its entries are durable.
 //! - A failed change was never acknowledged and is not replayed.
+//! - No entry reaches beyond the end that the file had when the entry was made.
 //! - Sequence numbers are sealed with the boot ID, so logs of another boot are invalid and guest
 //!   data cannot pass for an entry.
 //! - Direct writes are not logged, since the LUN has them. They are refused for logged ranges,
@@ -122,6 +123,8 @@ struct State {
     is_listed: bool,
     /// Changes may get entries.
     is_armed: bool,
+    /// The size of the file when the log was armed. Any change of it disarms the log.
+    armed_size: u64,
     /// The changes before this one were in flight when the log was disarmed, or had ended.
     disarmed_at: u64,
     /// The entries before this one are not replayed, although their changes may be in flight.
