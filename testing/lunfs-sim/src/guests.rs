@@ -9,12 +9,14 @@
 //! Findings:
 //! - R23: a guest reads anything but its last acknowledged write, or a new guest anything older
 //!   than the last flush. Breaches of R24, and early migrations, end this way too.
-//! - R25: a guest resumes although another has written, or is refused without a reason.
+//! - R25: a guest resumes although another has written, or is refused without a reason. A writer
+//!   that could also have run beside it does not count (`Export::is_beside`).
 //! - R26: a guest is admitted beside a writer, or refused after a clean migration; the end of a
 //!   migration that was left behind is admitted after the other end has written.
 //! - R34: a read finds an older write in place of one that anything else has flushed. It is
 //!   reported as R23, from which it cannot be told.
 
+mod aims;
 mod connection;
 mod contents;
 mod daemon;
@@ -38,6 +40,7 @@ use crate::lun::faults::MILLISECOND;
 use crate::rng::{SeededRng, mix};
 use crate::workload::new_file;
 use crate::world::World;
+use aims::Aim;
 use contents::{Contents, DISK_SIZE, Read, windows};
 pub use daemon::export;
 
@@ -62,13 +65,14 @@ pub struct GuestOptions {
     failed_appends: u32,
     /// Mean pause between the other changes that a host makes to a file, if it makes any.
     neighbours: Option<u64>,
+    aim: Option<Aim>,
 }
 
 impl GuestOptions {
     /// Draws the guests of a seed.
     pub fn draw(seed: u64) -> GuestOptions {
         let rng = SeededRng::stream(seed, "guests");
-        GuestOptions {
+        let drawn = GuestOptions {
             files: *rng.pick(&[1, 1, 2]),
             half_len: *rng.pick(&[20 << 10, 64 << 10, 1 << 20]),
             depth: *rng.pick(&[1, 2, 4]),
@@ -78,7 +82,25 @@ impl GuestOptions {
             deaths: *rng.pick(&[10_000, 30_000]),
             failed_appends: *rng.pick(&[0, 0, 100_000]),
             neighbours: rng.pick(&[None, Some(20), Some(200)]).map(|pause| pause * MILLISECOND),
-        }
+            aim: match rng.below(100) {
+                0..8 => Some(Aim::EarlyRival),
+                8..14 => Some(Aim::LateWriter),
+                14..20 => Some(Aim::WriteBeyondEnd),
+                _ => None,
+            },
+        };
+        let (rivals, neighbours) = match drawn.aim {
+            Some(Aim::EarlyRival) => (600_000, Some(20 * MILLISECOND)),
+            Some(Aim::LateWriter) => (0, Some(100 * MILLISECOND)),
+            Some(Aim::WriteBeyondEnd) => (0, None),
+            None => return drawn,
+        };
+        GuestOptions { rivals, neighbours, deaths: drawn.deaths / 10, ..drawn }
+    }
+
+    /// Whether the run aims at a plain file that several machines write.
+    pub fn needs_machines(&self) -> bool {
+        matches!(self.aim, Some(Aim::EarlyRival | Aim::LateWriter))
     }
 }
 
@@ -117,6 +139,8 @@ struct Disk {
     writer: Cell<Option<(Owner, u64)>>,
     /// Another daemon, at which a guest tries to start meanwhile.
     contested_by: Cell<Option<Owner>>,
+    /// The daemon whose guest pauses, so that another host keeps the lock of the file.
+    idle_at: Cell<Option<Owner>>,
 }
 
 /// The process of a guest.
@@ -139,16 +163,24 @@ struct Vm {
     is_logged: Cell<bool>,
     /// The file lists it too, so the loss of that log must be noticed.
     is_listed: Cell<bool>,
+    /// It has written since its last admission, which may have failed to list it.
+    has_written: Cell<bool>,
     /// Since its last admission, another guest has tried to connect.
     has_rival: Cell<bool>,
-    /// That guest has an acknowledged write.
+    /// That guest has an acknowledged write, or a process that opened the file after the recovery.
     is_stale: Cell<bool>,
+    /// A guest that was admitted beside it has written. It may resume, and must not read then.
+    has_second_writer: Cell<bool>,
+    /// The daemons that may list it: that of its last admission, and those that it has tried since.
+    listed_by: RefCell<Vec<Owner>>,
     /// The daemon that has last admitted it, until that restarts.
     daemon: Cell<Option<Owner>>,
     /// That daemon has restarted, after it found that the guest would resume.
     is_restarted: Cell<bool>,
-    /// Something else may have changed its file while it had no daemon, or its flush has failed.
+    /// Something else may have changed its file while it had no daemon.
     is_disturbed: Cell<bool>,
+    /// It has got an I/O error for a flush. A daemon cannot know that this answer has arrived.
+    has_failed_flush: Cell<bool>,
 }
 
 impl Vm {
@@ -204,11 +236,15 @@ impl Disk {
             is_handed_over: Cell::new(false),
             is_logged: Cell::new(false),
             is_listed: Cell::new(false),
+            has_written: Cell::new(false),
             has_rival: Cell::new(false),
             is_stale: Cell::new(false),
+            has_second_writer: Cell::new(false),
+            listed_by: RefCell::default(),
             daemon: Cell::new(None),
             is_restarted: Cell::new(false),
             is_disturbed: Cell::new(false),
+            has_failed_flush: Cell::new(false),
         });
         match &self.sharers {
             Some(sharers) => drop(sharers.borrow_mut().insert(host, Rc::clone(&vm))),
@@ -224,9 +260,11 @@ impl Disk {
 
 /// Creates the exported files; most are disks.
 pub async fn set_up(world: &World, volume: &Volume) -> Result<()> {
-    for number in 0..world.guests.options.get().map_or(0, |options| options.files) {
+    let Some(options) = world.guests.options.get() else { return Ok(()) };
+    let disk_share = if options.needs_machines() { 10 } else { 75 };
+    for number in 0..options.files {
         let (root, name, new) = (volume.root(), format!("vm{number}"), new_file(FileKind::File));
-        let (is_disk, has_sharers) = (world.rng.percent(75), world.rng.percent(20));
+        let (is_disk, has_sharers) = (world.rng.percent(disk_share), world.rng.percent(20));
         let id = if is_disk {
             volume.disks.create_disk(root, name.as_bytes(), new, DISK_SIZE).await?.id
         } else {
@@ -257,6 +295,7 @@ pub async fn set_up(world: &World, volume: &Volume) -> Result<()> {
             served_by,
             writer,
             contested_by,
+            idle_at: Cell::new(None),
         }));
     }
     Ok(())

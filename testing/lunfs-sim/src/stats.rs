@@ -155,6 +155,8 @@ stats! {
     guests_refused,
     /// Guests that found the writer lock taken.
     guests_kept_out,
+    /// Guests that resumed after another had written before the recovery of their daemon.
+    guests_resumed_beside_writers,
     /// Guests on a file export that continued with another daemon.
     file_guests_resumed,
     /// Guests on a file export that continued after a migration.

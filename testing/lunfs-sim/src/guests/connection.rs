@@ -7,10 +7,12 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use lunfs_core::env::Clock as _;
+use lunfs_core::export::machine::Client;
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{Attachment, BlockFile};
 use lunfs_core::{CacheMiss, DirectPermit, Error, Kind, MapCache, Result, Route, is_whole_blocks};
 
+use super::aims::Aim;
 use super::contents::{EXTENT, Read, ZEROES, bytes, windows};
 use super::daemon::Export;
 use super::{Disk, Vm};
@@ -26,14 +28,20 @@ pub(super) struct Connection<'a> {
     cache: Arc<MapCache>,
     /// Requests until it disconnects.
     left: Cell<u64>,
+    /// The waiting guests that it was admitted beside.
+    beside: Vec<Client>,
 }
 
 impl<'a> Connection<'a> {
     pub fn new(export: &'a Export, file: &'a BlockFile, log: &'a RedoLog, vm: &'a Vm) -> Self {
         let Export { world, owner, rng, .. } = export;
         let lun = HostLun::new(&world.lun, *owner, world.clock(vm.host));
-        let (cache, left) = (Arc::default(), Cell::new(rng.around(80)));
-        Connection { export, file, log, vm, lun, cache, left }
+        let requests = if export.options.needs_machines() { 15 } else { 80 };
+        let (cache, left) = (Arc::default(), Cell::new(rng.around(requests)));
+        let others = export.disk.others(vm).into_iter();
+        let beside =
+            others.filter(|other| export.is_beside(vm, other)).map(|other| other.client).collect();
+        Connection { export, file, log, vm, lun, cache, left, beside }
     }
 
     /// Returns when the guest disconnects, or the daemon is about to unmount.
@@ -52,12 +60,16 @@ impl<'a> Connection<'a> {
             }
         };
         join_all((0..options.depth).map(|_| queue())).await;
+        self.export.maybe_idle().await;
     }
 
     async fn request(&self) {
         let (rng, range) = (&self.export.rng, self.export.draw_range());
         if rng.percent(self.export.options.flushes) {
             return self.flush().await;
+        }
+        if self.export.aims_at(Aim::WriteBeyondEnd) && rng.percent(3) {
+            return self.write_beyond_end().await;
         }
         if rng.percent(2) && self.file.is_disk {
             return self.toggle_snapshot().await;
@@ -86,6 +98,17 @@ impl<'a> Connection<'a> {
         }
     }
 
+    /// The file shrinks under a write, whose daemon dies if it logs that write.
+    async fn write_beyond_end(&self) {
+        let (export, volume) = (self.export, &self.file.volume);
+        let (size, range) = (3 * EXTENT, 3 * EXTENT + (20 << 10)..3 * EXTENT + (24 << 10));
+        export.disturb("a cut", export.cut(volume, size)).await;
+        if let Some(_busy) = export.occupy(&range) {
+            export.die_after_append(self.change(&range, export.world.model.tick())).await;
+        }
+        export.disturb("a resize", export.cut_and_grow(volume)).await;
+    }
+
     async fn change(&self, range: &Range<u64>, value: u64) {
         let (Export { world, owner, disk, rng, .. }, guest) = (self.export, self.vm.guest);
         world.log(*owner, || format!("guest {guest} submits write {value} to {range:?}"));
@@ -101,9 +124,15 @@ impl<'a> Connection<'a> {
         if self.export.attempt("a guest's write", changing).await.is_some() {
             world.log(*owner, || format!("guest {guest} has written {value} to {range:?}"));
             disk.contents.acknowledge(range, world.model.tick());
-            disk.others(self.vm).iter().for_each(|other| other.is_stale.set(true));
+            for other in disk.others(self.vm) {
+                match self.beside.contains(&other.client) {
+                    true => other.has_second_writer.set(true),
+                    false => other.is_stale.set(true),
+                }
+            }
             let left_behind = disk.left_behind.borrow();
             left_behind.iter().filter(|it| it.guest == guest).for_each(|it| it.is_stale.set(true));
+            self.vm.has_written.set(true);
             self.vm.is_logged.set(self.log.owns_file());
             self.vm.is_listed.set(self.log.owns_file());
         }
@@ -179,9 +208,8 @@ impl<'a> Connection<'a> {
         let tick = world.model.tick();
         let flushing = async {
             let flushed = self.file.flush_for_client().await;
-            // It may miss this answer if it leaves, so the next daemon is right to refuse it.
             let has_failed = flushed.as_ref().is_err_and(|error| error.kind == Kind::Io);
-            self.vm.is_disturbed.set(self.vm.is_disturbed.get() || has_failed);
+            self.vm.has_failed_flush.set(self.vm.has_failed_flush.get() || has_failed);
             flushed
         };
         if self.export.attempt("a guest's flush", flushing).await.is_some() {

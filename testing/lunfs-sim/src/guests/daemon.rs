@@ -7,7 +7,7 @@ use std::rc::{Rc, Weak};
 use futures_util::future::join;
 use lunfs_core::env::IoFuture;
 use lunfs_core::export::redo_log::{LogLocation, RedoLog, WaitingVm, sweep};
-use lunfs_core::export::{Admission, Attachment, BlockFile, Guest, Origin, Writable};
+use lunfs_core::export::{Admission, Attachment, BlockFile, Guest, Origin, Refusal, Writable};
 use lunfs_core::{Error, Kind, Volume};
 use lunfs_testkit::Daemon;
 
@@ -24,6 +24,10 @@ struct LogFaults {
     world: Weak<World>,
     owner: Owner,
     options: GuestOptions,
+    /// The current rate of `GuestOptions::deaths`.
+    deaths: Cell<u32>,
+    /// The change that follows its next append kills it.
+    dies_after_append: Cell<bool>,
     /// It has died within its current poll. Nothing that it does from then on takes effect.
     is_dying: Cell<bool>,
 }
@@ -34,7 +38,7 @@ impl LogFaults {
     }
 
     fn maybe_die(&self) -> bool {
-        let Some(world) = self.hits(self.options.deaths) else { return false };
+        let Some(world) = self.hits(self.deaths.get()) else { return false };
         self.is_dying.set(true);
         let (now, owner, executor) = (world.executor.now(), self.owner, Rc::clone(&world.executor));
         // The LUN holds back the requests of a paused process, and drops them at its death.
@@ -68,6 +72,9 @@ impl Daemon for LogFaults {
 
     fn appended_len(&self, len: u64) -> u64 {
         let is_torn = self.maybe_die() || self.hits(self.options.failed_appends).is_some();
+        if self.dies_after_append.get() {
+            self.deaths.set(1_000_000);
+        }
         self.world.upgrade().filter(|_| is_torn).map_or(len, |world| world.rng.below(len))
     }
 }
@@ -87,12 +94,20 @@ pub(super) struct Export {
 pub async fn export(world: Rc<World>, owner: Owner, volume: Rc<Volume>, index: usize) {
     let (process, disk) = (world.host_process(owner), world.guests.disks.borrow()[index].clone());
     let options = world.guests.options.get().expect("the run has guests");
-    let is_dying = Cell::new(false);
-    let faults = Rc::new(LogFaults { world: Rc::downgrade(&world), owner, options, is_dying });
+    let (deaths, [dies_after_append, is_dying]) = (Cell::new(options.deaths), Default::default());
+    let faults = Rc::new(LogFaults {
+        world: Rc::downgrade(&world),
+        owner,
+        options,
+        deaths,
+        dies_after_append,
+        is_dying,
+    });
     let machine = world.guests.machine(process.boot).seen_by(Rc::<LogFaults>::clone(&faults));
     let location = LogLocation { machine, path: format!("log{index}").into() };
     let rng = world.rng.fork();
     let export = Export { world, owner, disk, rng, options, process, faults, location };
+    export.precede_export(&volume).await;
     sweep(&export.location.machine);
     if let Some(vm) = WaitingVm::at(export.location.clone(), export.disk.id) {
         vm.refuse_if_restored(&volume).await;
@@ -174,6 +189,32 @@ impl Export {
         daemon.is_some_and(|by| world.is_alive(by) && !world.is_recovered(&world.host_process(by)))
     }
 
+    /// The world sees a recovery only on an array.
+    fn may_have_slot(&self, daemon: Owner) -> bool {
+        let process = self.world.host_process(daemon);
+        !self.world.is_recovered(&process) && process.death.get() != Some(Death::Unmounted)
+    }
+
+    /// Whether a guest is listed, and only by daemons that have ended. A new writer must refuse it.
+    pub fn is_orphaned(&self, vm: &Vm) -> bool {
+        vm.is_listed.get()
+            && vm.has_written.get()
+            && !vm.listed_by.borrow().iter().any(|daemon| self.may_have_slot(*daemon))
+    }
+
+    /// Whether a guest that is admitted now would also get in if the daemon of `waiting` lived,
+    /// and this machine cannot know that it does not.
+    pub fn is_beside(&self, admitted: &Vm, waiting: &Vm) -> bool {
+        let need_writer_lock =
+            [admitted, waiting].iter().all(|vm| vm.attachment == Attachment::Guest);
+        let tolerates_writer = |daemon: &Owner| {
+            let is_remote = self.world.host_process(*daemon).boot != self.process.boot;
+            let excludes_it = need_writer_lock && waiting.daemon.get() == Some(*daemon);
+            self.may_have_slot(*daemon) && is_remote && !excludes_it
+        };
+        !self.disk.is_disk && waiting.listed_by.borrow().iter().any(tolerates_writer)
+    }
+
     /// Starts a guest here while another daemon's guest writes, which must keep it out.
     async fn contest(&self, file: &BlockFile) {
         let (world, disk, writer) = (&self.world, &self.disk, self.disk.writer.get());
@@ -202,6 +243,7 @@ impl Export {
     /// The guest's process is about to connect to this daemon.
     fn announce(&self, vm: &Vm) {
         vm.boot.set(Some(self.process.boot));
+        vm.listed_by.borrow_mut().push(self.owner);
         self.world.guests.machine(self.process.boot).processes.borrow_mut().insert(vm.client.pid);
         self.disk.others(vm).iter().for_each(|other| other.has_rival.set(true));
     }
@@ -219,6 +261,9 @@ impl Export {
             if has_rebooted || is_unprotected || self.rng.percent(3) {
                 world.guests.kill(disk, &vm);
             }
+        }
+        if let Some(vm) = self.awaited_guest() {
+            return (vm.host == *host).then_some(vm);
         }
         let all = disk.vms.borrow().clone();
         let is_migrating = all.iter().any(|vm| vm.origin.get() == Origin::Migration);
@@ -265,7 +310,9 @@ impl Export {
         vm.is_listed.set(log.owns_file());
         vm.origin.set(Origin::SameProcess);
         vm.has_rival.set(false);
+        vm.has_written.set(false);
         vm.daemon.set(Some(self.owner));
+        vm.listed_by.replace(vec![self.owner]);
         vm.is_restarted.set(false);
         vm.is_disturbed.set(false);
         let has_lock = file.is_disk || vm.attachment == Attachment::Guest;
@@ -297,6 +344,13 @@ impl Export {
         world.log(self.owner, || format!("guest {} enters: {entered:?}", vm.guest));
         match entered {
             Ok(()) if vm.is_stale.get() => self.report(25, vm, "resumes after another writer"),
+            Ok(()) if vm.has_second_writer.get() => {
+                // Its reads have no defined result. Those of later guests check its replay.
+                world.count(|stats| stats.guests_resumed_beside_writers += 1);
+                world.guests.kill(&self.disk, vm);
+                file.exit(Some(vm.client)).await;
+                self.confirm_alive().await;
+            }
             Ok(()) => {
                 world.count(|stats| stats.guests_resumed += u64::from(vm.is_logged.get()));
                 return true;
@@ -313,8 +367,12 @@ impl Export {
         let is_protected =
             disk.sharers.is_some() || vm.is_logged.get() && (vm.is_restarted.get() || !has_no_user);
         let has_reason = vm.has_rival.get() || vm.is_disturbed.get() || disk.disturbances.get() > 0;
-        if is_protected && !has_reason {
+        let names = |refusal: Refusal| error.to_string().contains(&refusal.to_string());
+        let is_for_flush = vm.has_failed_flush.get() && names(Refusal::FlushFailed);
+        if is_protected && !has_reason && !is_for_flush {
             self.report(25, vm, &format!("is refused without a reason: {error}"));
+        } else if names(Refusal::LogMissing) && !vm.has_rival.get() {
+            self.report(25, vm, &format!("is refused for a wrong reason: {error}"));
         }
         self.world.count(|stats| stats.guests_refused += 1);
         self.world.guests.kill(&self.disk, vm);
@@ -360,6 +418,14 @@ impl Export {
             self.check_error(what, error).await;
         }
         result.ok()
+    }
+
+    /// Runs a request, in which the daemon dies once its log has a further entry.
+    pub async fn die_after_append(&self, request: impl Future<Output = ()>) {
+        self.faults.dies_after_append.set(true);
+        request.await;
+        self.faults.dies_after_append.set(false);
+        self.faults.deaths.set(self.options.deaths);
     }
 
     /// The daemon may die here, and then this never returns.

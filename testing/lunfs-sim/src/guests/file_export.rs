@@ -86,6 +86,8 @@ impl Export {
             self.refused(vm, &Kind::Stale.into());
         } else if vm.is_stale.get() {
             self.report(25, vm, "resumes after another writer");
+        } else if vm.has_second_writer.get() {
+            self.world.count(|stats| stats.guests_resumed_beside_writers += 1);
         } else {
             self.world.count(|stats| stats.file_guests_resumed += u64::from(vm.is_logged.get()));
             while self.run_on_file(&handles, log, vm).await {}

@@ -14,6 +14,7 @@ use lunfs_core::{
 };
 use lunfs_format::xattr::THICK_XATTR;
 
+use super::aims::Aim;
 use super::contents::{DISK_SIZE, EXTENT, NO_GUEST, ZEROES, bytes};
 use super::daemon::Export;
 use crate::lun::HostLun;
@@ -48,16 +49,20 @@ impl Export {
         let cache = Arc::default();
         while let Some(pause) = self.options.neighbours.filter(|_| !self.is_ending()) {
             self.world.executor.sleep(self.rng.below(2 * pause)).await;
-            let _disturbance = self.disk.sharers.is_none().then(|| Disturbance::begin(self));
+            if self.must_neighbour_wait() {
+                continue;
+            }
             let step = async {
-                match self.rng.below(100) {
+                // A client would make its host look for ended daemons.
+                match self.rng.below(if self.aims_at(Aim::LateWriter) { 55 } else { 100 }) {
                     0..55 => self.change_on_mount(volume, &cache).await,
                     55..75 => self.change_as_client(volume, log).await,
                     75..85 => self.cut_and_grow(volume).await,
                     _ => self.reconfigure(volume).await,
                 }
             };
-            self.attempt_beside_roles("a neighbour", step).await;
+            self.disturb("a neighbour", step).await;
+            self.maybe_kill_serving_daemon();
         }
         self.stop_working().await;
     }
@@ -80,6 +85,16 @@ impl Export {
         };
         self.attempt_beside_roles("a replacement", self.track(0..DISK_SIZE, ZEROES, replacing))
             .await;
+    }
+
+    /// Runs a change for which a waiting guest may be refused, unless its export is shared.
+    pub(super) async fn disturb(
+        &self,
+        what: &'static str,
+        change: impl Future<Output = Result<()>>,
+    ) {
+        let _disturbance = self.disk.sharers.is_none().then(|| Disturbance::begin(self));
+        self.attempt_beside_roles(what, change).await;
     }
 
     async fn attempt_beside_roles(
@@ -127,6 +142,9 @@ impl Export {
     }
 
     async fn change_on_mount(&self, volume: &Volume, cache: &Arc<MapCache>) -> Result<()> {
+        let waiting = self.disk.vms.borrow().clone().into_iter().filter(|vm| self.is_orphaned(vm));
+        let orphans =
+            Vec::from_iter(waiting.map(|vm| (vm.listed_by.borrow().clone(), Rc::clone(&vm))));
         volume.files.open(self.disk.id, Access::Write).await?;
         let mut changed = Ok(());
         for _ in 0..self.rng.between(1, 4) {
@@ -134,6 +152,11 @@ impl Export {
             let value = if self.rng.percent(25) { ZEROES } else { self.world.model.tick() };
             let change = async {
                 self.write_on_mount(volume, cache, &range, value).await?;
+                self.confirm_alive().await;
+                for (daemons, vm) in &orphans {
+                    let still_waits = *vm.listed_by.borrow() == *daemons;
+                    vm.is_stale.set(vm.is_stale.get() || still_waits);
+                }
                 Ok(self.maybe_sync(volume).await)
             };
             changed = changed.and(self.track(range.clone(), value, change).await);
@@ -189,16 +212,19 @@ impl Export {
         changed
     }
 
-    async fn cut_and_grow(&self, volume: &Volume) -> Result<()> {
-        let (size, size_min) =
-            (3 * EXTENT + 512 * self.rng.below(48), &self.disk.contents.size_min);
+    pub(super) async fn cut_and_grow(&self, volume: &Volume) -> Result<()> {
+        self.cut(volume, 3 * EXTENT + 512 * self.rng.below(48)).await?;
+        self.resize(volume, DISK_SIZE).await
+    }
+
+    pub(super) async fn cut(&self, volume: &Volume, size: u64) -> Result<()> {
+        let size_min = &self.disk.contents.size_min;
         size_min.set(size.min(size_min.get()));
         let cut = async {
             self.resize(volume, size).await?;
             Ok(self.maybe_sync(volume).await)
         };
-        self.track(size..DISK_SIZE, ZEROES, cut).await?;
-        self.resize(volume, DISK_SIZE).await
+        self.track(size..DISK_SIZE, ZEROES, cut).await
     }
 
     async fn resize(&self, volume: &Volume, size: u64) -> Result<()> {

@@ -5,7 +5,7 @@
 
 use lunfs_format::Timing;
 
-use super::parameters::{Event, GROUP, Mode, Parameters, Tempo};
+use super::parameters::{Event, Fault, GROUP, Mode, Parameters, Tempo};
 use crate::guests::GuestOptions;
 use crate::lun::faults::{Latency, MILLISECOND, Rates, SECOND};
 use crate::rng::SeededRng;
@@ -82,6 +82,18 @@ impl Parameters {
     /// redo log.
     pub(super) fn with_guests(self) -> Parameters {
         let pace = Pace { think: self.pace.think.max(200 * MILLISECOND), ..self.pace };
-        Parameters { guests: Some(GuestOptions::draw(self.world.seed)), pace, ..self }
+        let guests = GuestOptions::draw(self.world.seed);
+        let drawn = Parameters { guests: Some(guests), pace, ..self };
+        if guests.needs_machines() { drawn.on_calm_array() } else { drawn }
+    }
+
+    /// The same on an array, where guests outlast a recovery: other deaths would take them along,
+    /// and the workers would use up the run's operations.
+    fn on_calm_array(self) -> Parameters {
+        let mut calm = self.on_array();
+        for fault in [Fault::Crashes, Fault::PowerLosses, Fault::ArrayEvents] {
+            calm.remove(fault);
+        }
+        Parameters { pace: Pace { think: 3 * SECOND, ..calm.pace }, duration: 60 * SECOND, ..calm }
     }
 }
