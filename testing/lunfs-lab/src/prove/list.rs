@@ -11,7 +11,7 @@ use super::{
 };
 use crate::released::{FIRST, LAST, V0_4};
 
-/// An entry of [`SCENARIOS`].
+/// An entry of [`scenarios`].
 pub struct Scenario {
     /// Its name on the command line.
     pub name: &'static str,
@@ -25,15 +25,17 @@ pub struct Scenario {
     pub run: fn(&Params) -> Result<Measurement>,
 }
 
-const SAN: &[Prerequisite] = &[Prerequisite::San];
-const SAN_QEMU: &[Prerequisite] = &[Prerequisite::San, Prerequisite::Qemu];
 const GUESTS: &[Prerequisite] =
     &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Qemu, Prerequisite::Guest];
 const MIGRATIONS: &[Prerequisite] =
     &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Qemu10, Prerequisite::Guest];
 
 /// All scenarios, in the order of `--list`.
-pub const SCENARIOS: &[Scenario] = &[
+pub fn scenarios() -> impl Iterator<Item = &'static Scenario> {
+    ON_ONE_MACHINE.iter().chain(san::list::SCENARIOS)
+}
+
+const ON_ONE_MACHINE: &[Scenario] = &[
     Scenario {
         name: "readme-commands",
         about: "a clean clone builds; the demo and the examples of README and the manual run",
@@ -305,195 +307,6 @@ pub const SCENARIOS: &[Scenario] = &[
         plan: Plan::takes(2).rounds(watch::page::ROUNDS),
         needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Chromium],
         run: watch::page::run,
-    },
-    Scenario {
-        name: "san-kill",
-        about: "a machine on a LUN is killed; the other has all that it synced and writes on",
-        plan: Plan::takes(10).tree_mb(san::kill::TREE_MB),
-        needs: SAN,
-        run: san::kill::run,
-    },
-    Scenario {
-        name: "san-wake",
-        about: "a machine is paused, taken over and woken; it writes nothing and self-fences",
-        plan: Plan::takes(8).rounds(san::wake::ROUNDS),
-        needs: SAN,
-        run: san::wake::stop,
-    },
-    Scenario {
-        name: "san-cut",
-        about: "the same with its paths cut for 30 s",
-        plan: Plan::takes(12).rounds(san::wake::ROUNDS),
-        needs: SAN,
-        run: san::wake::cut,
-    },
-    Scenario {
-        name: "san-power-cut",
-        about: "three machines die while they append to one file, boot together, and all mount",
-        plan: Plan::takes(12).rounds(san::power_cut::ROUNDS),
-        needs: SAN,
-        run: san::power_cut::run,
-    },
-    Scenario {
-        name: "san-return",
-        about: "on LIO, a paused or cut machine that returns before its claim continues",
-        plan: Plan::takes(4),
-        needs: SAN_QEMU,
-        run: san::returns::run,
-    },
-    Scenario {
-        name: "san-held-write",
-        about: "a dead machine's write, held below the target, replaces no newer data",
-        plan: Plan::takes(5),
-        needs: SAN,
-        run: san::held_write::run,
-    },
-    Scenario {
-        name: "san-relogin",
-        about: "paths log out of LIO and in again; no machine is refused or fenced",
-        plan: Plan::takes(10),
-        needs: SAN,
-        run: san::relogin::run,
-    },
-    Scenario {
-        name: "san-lost-answers",
-        about: "lost answers to compare-and-writes cause no fence and no second owner",
-        plan: Plan::takes(10).rounds(san::lost_answers::COMPARE_AND_WRITES),
-        needs: SAN,
-        run: san::lost_answers::run,
-    },
-    Scenario {
-        name: "san-claimers",
-        about: "of two machines that wait for a dead one, exactly one recovers it",
-        plan: Plan::takes(10).rounds(san::claimers::ROUNDS),
-        needs: SAN,
-        run: san::claimers::run,
-    },
-    Scenario {
-        name: "san-refusals",
-        about: "mounts whose fence would not work are refused with reason and remedy",
-        plan: Plan::takes(5),
-        needs: SAN,
-        run: san::refusals::run,
-    },
-    Scenario {
-        name: "san-gateways",
-        about: "probe, format and mount refuse gateways with separate reservations",
-        plan: Plan::takes(5),
-        needs: SAN,
-        run: san::gateways::run,
-    },
-    Scenario {
-        name: "san-admin",
-        about: "fence, repair and tune by hand; new sessions and a cleared reservation",
-        plan: Plan::takes(8),
-        needs: SAN,
-        run: san::admin::run,
-    },
-    Scenario {
-        name: "san-paths",
-        about: "a lost path and its return reach the metrics and the hooks",
-        plan: Plan::takes(4),
-        needs: SAN,
-        run: san::paths::run,
-    },
-    Scenario {
-        name: "san-locks",
-        about: "locks exclude on a LIO whose compare-and-write has lost its atomicity",
-        plan: Plan::takes(10).rounds(san::locks::LOCK_CHANGES),
-        needs: SAN,
-        run: san::locks::run,
-    },
-    Scenario {
-        name: "san-disk",
-        about: "a machine is killed under QEMU; the other has every flushed write",
-        plan: Plan::takes(8).rounds(san::disk::ROUNDS),
-        needs: SAN_QEMU,
-        run: san::disk::run,
-    },
-    Scenario {
-        name: "san-migration",
-        about: "a small guest migrates between two machines and back, on each attachment",
-        plan: Plan::takes(8).rounds(san::migration::ROUNDS),
-        needs: &[Prerequisite::San, Prerequisite::Qemu10],
-        run: san::migration::run,
-    },
-    Scenario {
-        name: "san-steady",
-        about: "idle and busy machines send nothing that forms the deadlock of SCST",
-        plan: Plan::takes(13).minutes(san::steady::MINUTES),
-        needs: SAN_QEMU,
-        run: san::steady::run,
-    },
-    Scenario {
-        name: "san-failover",
-        about: "controller failovers of 10 to 60 s fence no machine and fail no guest",
-        plan: Plan::takes(12).rounds(san::fabric::FAILOVERS),
-        needs: SAN_QEMU,
-        run: san::fabric::failover,
-    },
-    Scenario {
-        name: "san-flap",
-        about: "the same for a path that is pulled and returned",
-        plan: Plan::takes(10).rounds(san::fabric::FLAPS),
-        needs: SAN_QEMU,
-        run: san::fabric::flap,
-    },
-    Scenario {
-        name: "san-outage",
-        about: "the same for ten minutes without any path",
-        plan: Plan::takes(13).rounds(1).minutes(san::fabric::OUTAGE_MINUTES),
-        needs: SAN_QEMU,
-        run: san::fabric::outage,
-    },
-    Scenario {
-        name: "san-ha",
-        about: "workloads outlast an outage of the array, and leave a machine that dies",
-        plan: Plan::takes(6).minutes(san::ha::OUTAGE_MINUTES),
-        needs: SAN,
-        run: san::ha::run,
-    },
-    Scenario {
-        name: "san-watchdog",
-        about: "a hung guard resets its machine before its workload starts on the other",
-        plan: Plan::takes(4),
-        needs: SAN,
-        run: san::ha::watchdog,
-    },
-    Scenario {
-        name: "san-offload",
-        about: "LIO copies and zeroes disks by itself",
-        plan: Plan::takes(5),
-        needs: SAN,
-        run: san::offload::run,
-    },
-    Scenario {
-        name: "san-thin",
-        about: "a full thin pool pauses only the guest that needs space, until it is extended",
-        plan: Plan::takes(5),
-        needs: SAN_QEMU,
-        run: san::thin::run,
-    },
-    Scenario {
-        name: "san-probe",
-        about: "`lunfs probe` names LIO under another vendor's name, and the faults of tgt",
-        plan: Plan::takes(4),
-        needs: SAN,
-        run: san::probe::run,
-    },
-    Scenario {
-        name: "san-price",
-        about: "lock changes per second and commands per operation, for both locking methods",
-        plan: Plan::takes(8),
-        needs: SAN,
-        run: san::price::run,
-    },
-    Scenario {
-        name: "san-solo",
-        about: "three machines in one guest share files and survive a kill and a pause",
-        plan: Plan::takes(4),
-        needs: SAN,
-        run: san::solo::run,
     },
     Scenario {
         name: "simulator",

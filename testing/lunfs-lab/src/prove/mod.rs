@@ -48,7 +48,7 @@ pub mod world;
 pub mod writer;
 
 pub use disk_sizes::median;
-use list::SCENARIOS;
+use list::scenarios;
 use plan::Length;
 
 use std::time::{Duration, Instant};
@@ -176,7 +176,7 @@ pub fn run(options: &Options) -> Result<TaskResult> {
         print_list();
         return Ok(TaskResult::Passed);
     };
-    let Some(scenario) = SCENARIOS.iter().find(|scenario| scenario.name == name) else {
+    let Some(scenario) = scenarios().find(|scenario| scenario.name == name) else {
         bail!("no scenario {name}; `cargo xtask prove --list` names them");
     };
     let what = format!("prove {name}");
@@ -213,7 +213,7 @@ impl Options {
 
 fn print_list() {
     println!("{:16} {:>7}  {:24} shows", "scenario", "planned", "length");
-    for scenario in SCENARIOS {
+    for scenario in scenarios() {
         let (planned, options) = scenario.plan.columns();
         println!("{:16} {planned:>7}  {options:24} {}", scenario.name, scenario.about);
     }
@@ -262,7 +262,7 @@ pub fn install_for(mut slices: impl Iterator<Item = &'static Slice>) -> Result<(
 /// Installs the tools of the scenario `name`.
 fn install(name: &str) -> Result<()> {
     use Prerequisite::{Fuse, Loop, Root};
-    let scenario = SCENARIOS.iter().find(|it| it.name == name).context("no such scenario")?;
+    let scenario = scenarios().find(|it| it.name == name).context("no such scenario")?;
     let mut tools = scenario.needs.iter().filter(|need| !matches!(need, Root | Fuse | Loop));
     tools.find_map(|tool| provide(*tool)).map_or(Ok(()), |why| bail!("{name}: {why}"))
 }

@@ -16,6 +16,7 @@ pub mod ha;
 pub mod held_write;
 pub mod kill;
 mod lio;
+pub mod list;
 pub mod locks;
 pub mod lost_answers;
 pub mod migration;
