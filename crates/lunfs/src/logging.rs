@@ -46,14 +46,18 @@ fn make_log_dir() -> std::io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(LOG_DIR)
 }
 
-/// Starts logging. The file is created but its directory is not, so a mistyped path is an error.
-pub fn start(path: &Path, keep: Keep, to_stderr: bool) -> Result<()> {
+/// Opens a log. The file is created but its directory is not, so a mistyped path is an error.
+pub fn open(path: &Path, keep: Keep) -> Result<LogFile> {
     let what = || format!("cannot log to {}; give another path with --log", path.display());
     if let Some(dir) = path.parent().filter(|dir| !dir.is_dir()) {
         bail!("{}: there is no directory {}", what(), dir.display());
     }
-    let file = LogFile::open(path, keep).with_context(what)?;
-    let file = Sink::start("the log", file)?;
+    LogFile::open(path, keep).with_context(what)
+}
+
+/// Starts logging.
+pub fn start(path: &Path, keep: Keep, to_stderr: bool) -> Result<()> {
+    let file = Sink::start("the log", open(path, keep)?)?;
     let stderr = to_stderr.then(|| Sink::start("stderr", std::io::stderr())).transpose()?;
     let sinks = [Some(&file), stderr.as_ref()].into_iter().flatten().map(Arc::clone).collect();
     let json = fmt::layer().json().with_writer(file).with_filter(filter());

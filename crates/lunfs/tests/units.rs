@@ -15,6 +15,8 @@ use rustix::fs::{
     AtFlags, CWD, IFlags, StatxFlags, ioctl_getflags, ioctl_setflags, makedev, statx,
 };
 
+use crate::lines::ok;
+
 const LUNFS: &str = env!("CARGO_BIN_EXE_lunfs");
 /// The pages of the manual whose examples are tested.
 const MANUAL: &str = concat!(
@@ -192,6 +194,29 @@ fn restart_is_refused_while_it_would_take_a_disk_away() {
     guest.execute(WRITE, 0, &bytes(512), 0).expect("it still has its disk");
 }
 
+/// Regression: only the next daemon noticed, after the old one had left, and the mount was dead.
+#[test_needs(fuse)]
+fn restart_is_refused_if_the_next_daemon_could_not_mount() {
+    let fixture = Fixture::new("checked");
+    let a = fixture.mount("a");
+    let old = daemon_of(&fixture, &a);
+    let superblocks = "for at in 0 256; do dd bs=4k count=1 conv=notrunc,fsync skip=$at seek=$at";
+    let copy = |from: &str, to: &str| format!("{superblocks} if={from} of={to}; done");
+    ok(&fixture, &copy("volume.img", "saved"));
+    for (fault, why, remedy) in [
+        (&*copy("/dev/zero", "volume.img"), "superblock", &*copy("saved", "volume.img")),
+        ("mv volume.img moved", "volume.img", "mv moved volume.img"),
+        ("rm a.log; mkdir a.log", "cannot log", "rmdir a.log"),
+    ] {
+        ok(&fixture, fault);
+        let message = fixture.refused(&RESTART);
+        assert!(message.contains(why) && message.contains("keeps running"), "{message}");
+        ok(&fixture, remedy);
+        assert_eq!(daemon_of(&fixture, &a), old);
+    }
+    run_ok(&fixture, &RESTART);
+}
+
 /// Regression: a file that was created between an unmount and the next mount landed in the
 /// directory below, and vanished.
 #[test_needs(fuse)]
@@ -298,7 +323,8 @@ fn guest_is_refused_if_another_host_writes_during_a_restart() {
 
     fs::remove_file(&program).expect("it is replaced");
     let script = format!(
-        "#!/bin/sh\ntouch a/lost\necho other | dd of=b/vm.raw conv=notrunc,fsync\n\
+        "#!/bin/sh\n[ $1 = daemon ] && exit\ntouch a/lost\n\
+         echo other | dd of=b/vm.raw conv=notrunc,fsync\n\
          exec {LUNFS} \"$@\"\n"
     );
     fs::write(&program, script).expect("a script");

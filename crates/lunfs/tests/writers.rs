@@ -170,7 +170,7 @@ fn a_guest_resumes_after_a_reader_has_locked_its_disk_during_a_restart() {
 
     let reader = "head -c 1 b/vm; touch locked; while [ -e locked ]; do sleep .1; done";
     let script = format!(
-        "#!/bin/sh\nflock -s b/vm sh -c '{reader}' >/dev/null &\n\
+        "#!/bin/sh\n[ $1 = daemon ] && exit\nflock -s b/vm sh -c '{reader}' >/dev/null &\n\
          until [ -e locked ]; do sleep .1; done\nexec {lunfs} \"$@\"\n"
     );
     fs::remove_file(&program).and_then(|()| fs::write(&program, script)).expect("a script");

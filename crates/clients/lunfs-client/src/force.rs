@@ -92,6 +92,15 @@ pub fn has_listener(mount: &Mount) -> bool {
     }
 }
 
+/// The directory of a mount's daemon in `/proc`. It never refers to a later process with that ID.
+pub fn daemon_directory(mount: &Mount) -> Result<std::fs::File> {
+    let daemon = ConnectedDaemon::of(mount)?;
+    let path = format!("/proc/{}", daemon.pid.as_raw_nonzero());
+    let directory =
+        std::fs::File::open(&path).map_err(|e| HostError::io(format!("cannot open {path}"), e))?;
+    daemon.connection.ensure_open().map(|()| directory)
+}
+
 /// The socket exists without a listener: the daemon is dead or exiting.
 fn is_refused(error: &HostError) -> bool {
     error.kind() == Some(ErrorKind::ConnectionRefused)

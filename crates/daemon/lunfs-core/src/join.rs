@@ -18,7 +18,7 @@ use std::rc::Rc;
 
 use futures_util::future::{Either, select};
 use lunfs_format::{
-    BLOCK, BlockNo, Group, Heartbeat, HeartbeatState, JOURNAL_ORPHANS, JOURNAL_RING,
+    BLOCK, BlockNo, Group, Heartbeat, HeartbeatState, JOURNAL_ORPHANS, JOURNAL_RING, Superblock,
 };
 
 use crate::device::{Device, HANG_MAX, Settled};
@@ -36,6 +36,14 @@ use crate::volume::Volume;
 
 /// How often a mount starts again after it has lost its position to another joining host.
 const RACES_MAX: u32 = 10;
+
+/// Reads the superblock, and fails if this LUN cannot fence or lock as the volume needs.
+pub async fn read_mountable_superblock(env: &Env) -> Result<Superblock> {
+    let sb = read_superblock(env).await?;
+    ensure_same_fence(env, &sb)?;
+    ensure_locking_fits(env, &sb)?;
+    Ok(sb)
+}
 
 impl Volume {
     /// Mounts the volume as a new host. The caller must poll `serve` from now on.
@@ -71,9 +79,7 @@ impl Volume {
 
     /// A host without a slot.
     async fn open(env: Env, options: MountOptions) -> Result<Rc<Volume>> {
-        let sb = read_superblock(&env).await?;
-        ensure_same_fence(&env, &sb)?;
-        ensure_locking_fits(&env, &sb)?;
+        let sb = read_mountable_superblock(&env).await?;
         let device = Device::new(env, sb.logical_block);
         // There is no lease without a slot; the only write until then acquires the slot.
         device.set_lease(Instant::FAR);

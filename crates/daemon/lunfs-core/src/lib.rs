@@ -101,6 +101,7 @@ pub use inode::Inodes;
 pub use inode::page_cache::{CHANGING, PageCache};
 pub use inode::state::WriteBackLimits;
 pub use interrupt::{Interrupt, Progress};
+pub use join::read_mountable_superblock;
 pub use lifecycle::yield_now;
 pub use lock::grant::{CACHE_TIME, KernelCache, Revocation};
 pub use lunfs_format::Access;

@@ -40,7 +40,7 @@ mod sys;
 pub use config::MountConfig;
 pub use daemon::session::{MountExit, Succession, serve_in_succession, serve_mount};
 pub use machine::busy::mounted_below;
-pub use machine::copy::{OpenCopy, open_copy};
+pub use machine::copy::{CopiedHeartbeats, OpenCopy, open_copy};
 pub use machine::duplicates::{Duplicate, find_duplicate};
 pub use machine::fence::ImageFence;
 pub use machine::presence::{Presence, presences};

@@ -1,11 +1,12 @@
 //! `lunfs daemon`: serves a mount. The parent (mount/parent.rs) starts it and reads two lines from
 //! its stdout: the slot, and that the mount is ready.
 
+mod prepare;
+
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -13,29 +14,27 @@ use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_cli::name;
 use lunfs_client::runtime;
-use lunfs_core::{Kind, MountOptions, Volume, ensure_may_write, read_superblock};
-use lunfs_format::{Holder, Locking, Superblock};
+use lunfs_core::{Kind, MountOptions, Volume};
+use lunfs_format::Holder;
 use lunfs_host::array::{self, Array};
 use lunfs_host::daemon::parent::{Announcement, announce};
 use lunfs_host::daemon::seal::Seal;
 use lunfs_host::fuse::FuseOptions;
-use lunfs_host::lun::{Access, FileKey, Source, UringLun};
+use lunfs_host::lun::FileKey;
 use lunfs_host::machine::signature;
-use lunfs_host::{
-    ImageFence, MountConfig, MountExit, Succession, identity, open_copy, serve_in_succession,
-};
+use lunfs_host::{MountConfig, MountExit, Succession, identity, serve_in_succession};
 use lunfs_sys::text::encode;
 use lunfs_sys::{HostError, waits};
-use lunfs_terminal::out::errln;
 use rustix::mount::MountFlags;
 use tokio::task::spawn_local;
 
+use self::prepare::{Prepared, prepare};
 use crate::commands::keeper;
 use crate::commands::mount::{self, succession};
 use crate::logging::{self, Keep};
 use crate::source::{locking, sharing};
 use crate::systemd::notify;
-use crate::{environment, version};
+use crate::version;
 
 /// Time allowed for reporting a panic before the process aborts.
 const PANIC_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -79,10 +78,16 @@ pub struct Options {
     resume: bool,
     #[arg(long)]
     supervised: bool,
+    /// Only check whether this daemon could replace the running one; write nothing
+    #[arg(long)]
+    check: bool,
 }
 
 /// Serves the mount until it ends. Exit code 0 reports a clean unmount to the parent.
 pub fn run(options: &Options) -> Result<ExitCode> {
+    if options.check {
+        return check(options).map(|()| ExitCode::SUCCESS);
+    }
     logging::start(&options.log, Keep::Open, !options.detached)?;
     logging::waits::log(options.detached);
     runtime::on_reload(logging::reopen)?;
@@ -103,6 +108,13 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             Err(error)
         }
     }
+}
+
+/// Runs the checks of a new parent and its daemon, for `lunfs restart`.
+fn check(options: &Options) -> Result<()> {
+    logging::open(&options.log, Keep::Closed)?;
+    mount::examine_source(&options.source, options.copy)?;
+    runtime::block_on(async { prepare(options, &identity(true)?).await.map(drop) })
 }
 
 /// Whether a request has failed because no daemon listens. A hung or overloaded one is not gone.
@@ -151,78 +163,20 @@ fn watch_parent() {
     });
 }
 
-/// Refuses an array that cannot change the volume's locks, and warns of weak settings.
-fn examine_array(array: &Array, superblock: &Superblock, is_log_hidden: bool) -> Result<()> {
-    if superblock.locking() == Locking::CompareAndWrite && !array.has_compare_and_write() {
-        bail!(
-            "the volume locks by compare-and-write, which this LUN lacks; nothing was changed. \
-             Enable it on the array, or run `lunfs tune --locking intents`"
-        );
-    }
-    let show = |warning: &str| {
-        if is_log_hidden {
-            errln!("{warning}");
-        }
-    };
-    if let Some(warning) = array.queueing_warning() {
-        tracing::warn!(event = "no_queueing", "{warning}");
-        show(&warning);
-    }
-    if array.is_unsound(superblock.locking())
-        && let Some(why) = array.doubt_about_compare_and_write()
-    {
-        let warning = format!(
-            "the volume locks by compare-and-write, but {why}: upgrade all machines, unmount \
-             everywhere and run `lunfs tune --locking intents`"
-        );
-        tracing::warn!(event = "locking_unsound", "{warning}");
-        show(&warning);
-    }
-    let least = array.least_silence().as_millis();
-    if least > superblock.timing.claim_ms.into() {
-        let warning = format!(
-            "one lost NVMe controller can get this machine fenced: unmount everywhere and run \
-             `lunfs tune --timing {}`",
-            least.div_ceil(1000)
-        );
-        tracing::warn!(event = "short_timing", "{warning}");
-        show(&warning);
-    }
-    Ok(())
-}
-
 async fn serve(options: &Options) -> Result<MountExit> {
     let identity = identity(true)?;
     lunfs_host::keep_freed_buffers();
-    let mut direct = None;
-    let (env, opened, engine, copied, array) = if options.copy {
-        let copy = open_copy(open(options, Access::ReadOnly)?, &identity).await?;
-        (copy.env, copy.source, copy.engine, Some(copy.heartbeats), None)
-    } else {
-        let lun = UringLun::start(Arc::new(open(options, Access::ReadWrite)?))?;
-        direct.insert(lun.clone()).drive_on_this_thread();
-        let (opened, engine) = (lun.source(), lun.engine());
-        let array = Array::of_volume(&opened).await?;
-        array.iter().try_for_each(Array::ensure_sole_key_manager)?;
-        let fence = ImageFence::for_mount(lun.source(), identity.clone(), options.gone.clone());
-        fence.wait_for_exited_hosts().await;
-        (environment::env(lun, fence, array.as_ref()), opened, engine, None, array)
-    };
+    let Prepared { env, opened, direct, engine, copied, array, superblock, kernel } =
+        prepare(options, &identity).await?;
     let read_only = options.read_only || options.copy;
     let fence = if array.is_some() { array::FENCE } else { env.fence.method() };
     let lun = Rc::clone(&env.lun);
-    let mut doubt = None;
-    if !options.copy {
-        let superblock = read_superblock(&env).await?;
-        ensure_may_write(&superblock)?;
-        if array.is_some() && !options.detached {
-            // A join may wait for the late writes of a dead host, and then for those of its record.
-            notify::extend_start(JOIN_TIME + 2 * superblock.late_writes());
-        }
-        array.iter().try_for_each(|array| examine_array(array, &superblock, options.detached))?;
-        let faulty = array.as_ref().filter(|array| array.is_unsound(superblock.locking()));
-        doubt = faulty.and_then(Array::doubt_about_compare_and_write);
+    if array.is_some() && !options.detached {
+        // A join may wait for the late writes of a dead host, and then for those of its record.
+        notify::extend_start(JOIN_TIME + 2 * superblock.late_writes());
     }
+    let faulty = array.as_ref().filter(|array| array.is_unsound(superblock.locking()));
+    let doubt = faulty.and_then(Array::doubt_about_compare_and_write);
     let machines = match doubt.is_some() && !options.flag.allow_unsafe_locking {
         false => lunfs_core::Machines::Several,
         // A restart adds no machine, and its VMs wait for it.
@@ -257,7 +211,6 @@ async fn serve(options: &Options) -> Result<MountExit> {
         drop(spawn_local(signature::refresh_after_mount(lun, volume.superblock().clone())));
     }
     let source = encode(&options.source);
-    let kernel = mount::MountOptions::parse(&options.options)?;
     if !kernel.discards {
         volume.store.unmap_only_on_request();
     }
@@ -314,28 +267,6 @@ fn succession_of(options: &Options, seal: Option<Seal>) -> Succession {
         obstacle,
         keeper: keeper::command,
     }
-}
-
-fn open(options: &Options, access: Access) -> Result<Source> {
-    let opened = match options.file {
-        Some(file) => Source::open_same(&options.source, file, access),
-        None => Source::open(&options.source, access),
-    };
-    opened.map_err(|error| {
-        let is_refused = matches!(
-            error.kind(),
-            Some(ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied)
-        );
-        let error = anyhow::Error::from(error);
-        if is_refused {
-            return error.context(
-                "the storage must be writable, with --read-only too: a host writes its heartbeat, \
-                 its locks and its journal; nothing was done. A copy or snapshot that is not in \
-                 use can be mounted with --copy; `lunfs check` and `lunfs inspect` only read",
-            );
-        }
-        error
-    })
 }
 
 fn announcement(volume: &Rc<Volume>, run: [u8; 16]) -> Announcement {

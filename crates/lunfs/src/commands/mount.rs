@@ -38,6 +38,7 @@ use rustix::process::{PidfdFlags, getpid, pidfd_open};
 use crate::source::locking;
 
 pub use options::MountOptions;
+pub use parent::examine_source;
 
 /// The line that the daemon prints when the mount is ready.
 pub const READY: &str = "ready";

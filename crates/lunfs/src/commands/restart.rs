@@ -1,5 +1,6 @@
 //! `lunfs restart`: replaces the daemon of a mount under running VMs, as after an upgrade.
 
+mod check;
 mod older;
 
 use std::path::{Path, PathBuf};
@@ -125,6 +126,8 @@ fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<Left>> {
     if old.daemon_version.is_none() {
         bail!("its daemon is too old to be restarted; nothing was done. Unmount and mount again");
     }
+    check::ensure_successor_can_mount(mount)
+        .context("cannot restart, so the old daemon keeps running")?;
     if old.daemon_version.as_deref().is_some_and(older::keeps_entries) {
         older::empty_redo_logs(mount)?;
     }

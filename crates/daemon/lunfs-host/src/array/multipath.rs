@@ -1,17 +1,19 @@
 //! Checks the settings of a multipath map: who manages its keys, and whether it queues I/O.
 //!
 //! With `reservation_key`, multipathd registers a path when it returns. It does not wait for queued
-//! writes or look at the slot, so it could readmit a fenced machine.
+//! writes or look at the slot, so it could readmit a fenced machine. With the value `file`, it does
+//! so only for the maps in its file of keys.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
+use std::{fs, io};
 
 use lunfs_sys::timeout::with_timeout;
 
 const CONFIG: &str = "/etc/multipath.conf";
 const CONFIG_DIR: &str = "/etc/multipath/conf.d";
+const KEY_FILE: &str = "/etc/multipath/prkeys";
 const DAEMON: [&str; 2] = ["/usr/sbin/multipathd", "/sbin/multipathd"];
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -19,43 +21,84 @@ const DAEMON_TIMEOUT: Duration = Duration::from_secs(10);
 pub fn objection(name: &str, wwid: &str) -> Option<String> {
     let more = fs::read_dir(CONFIG_DIR).into_iter().flatten().flatten().map(|entry| entry.path());
     let more = more.filter(|file| file.extension().is_some_and(|suffix| suffix == "conf"));
-    let sets_key =
-        |file: &PathBuf| fs::read_to_string(file).is_ok_and(|text| has_key(&text, [name, wwid]));
-    let place = match more.chain([CONFIG.into()]).find(sets_key) {
-        Some(file) => file.display().to_string(),
-        None => daemon_has_key(name).then(|| "the running multipathd".to_owned())?,
+    let place = match file_with_key(more.chain([CONFIG.into()]), name, wwid) {
+        Ok(Some(file)) => file.display().to_string(),
+        Ok(None) => daemon_has_key(name).then(|| "the running multipathd".to_owned())?,
+        Err(why) => return Some(format!("the map {name} may have a `reservation_key`: {why}")),
     };
     Some(format!(
         "`reservation_key` is set for the map {name} in {place}, so multipathd could register a \
          fenced machine again; lunfs manages the keys itself. Set it only in the `multipath` \
-         sections of other maps, and run `multipathd reconfigure`"
+         sections of other maps, or to `file` without a key for this map, and run `multipathd \
+         reconfigure`"
     ))
 }
 
-/// Whether a configuration sets a key in `defaults`, or in a section with one of these names.
-fn has_key(config: &str, names: [&str; 2]) -> bool {
+/// The configuration file, or the file of keys, that gives this map a key.
+fn file_with_key(
+    configs: impl Iterator<Item = PathBuf>,
+    name: &str,
+    wwid: &str,
+) -> Result<Option<PathBuf>, String> {
+    let (mut uses_key_file, mut key_files) = (false, vec![PathBuf::from(KEY_FILE)]);
+    for config in configs {
+        let text = read_if_present(&config)?;
+        let values = settings(&text, "reservation_key", [name, wwid]);
+        if values.iter().any(|value| *value != "file") {
+            return Ok(Some(config));
+        }
+        uses_key_file |= !values.is_empty();
+        // Newer versions of multipathd ignore this setting, so the default counts too.
+        key_files.extend(settings(&text, "prkeys_file", [name, wwid]).iter().map(PathBuf::from));
+    }
+    for file in key_files.into_iter().filter(|_| uses_key_file) {
+        if lists_key(&read_if_present(&file)?, wwid) {
+            return Ok(Some(file));
+        }
+    }
+    Ok(None)
+}
+
+fn read_if_present(file: &Path) -> Result<String, String> {
+    match fs::read(file) {
+        Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        Err(error) => Err(format!("cannot read {}: {error}", file.display())),
+    }
+}
+
+/// Finds a map among lines of key and WWID. multipathd turns a removed key into a comment.
+fn lists_key(keys: &str, wwid: &str) -> bool {
+    let mut entries = keys.lines().filter_map(|line| line.trim().split_once([' ', '\t']));
+    entries.any(|(key, map)| !key.starts_with('#') && map.trim() == wwid)
+}
+
+/// The values of a setting in `defaults`, and in the sections with one of these names.
+fn settings<'c>(config: &'c str, setting: &str, names: [&str; 2]) -> Vec<&'c str> {
     let mut sections: Vec<&str> = Vec::new();
-    let (mut is_ours, mut is_set) = (false, false);
+    let (mut is_ours, mut of_section, mut values) = (false, Vec::new(), Vec::new());
     for line in config.lines() {
         let line = line.split(['#', '!']).next().unwrap_or_default();
         let mut words = line.split([' ', '\t', '"', '{']).filter(|word| !word.is_empty());
         match (words.next(), sections.last().copied()) {
             (Some(section), _) if line.contains('{') => {
                 sections.push(section);
-                (is_ours, is_set) = (section == "defaults", false);
+                (is_ours, of_section) = (section == "defaults", Vec::new());
             }
             (Some("}"), _) => drop(sections.pop()),
-            (Some("reservation_key"), Some("defaults" | "multipath")) => is_set = true,
+            (Some(word), Some("defaults" | "multipath")) if word == setting => {
+                of_section.push(words.next().unwrap_or_default())
+            }
             (Some("wwid" | "alias"), Some("multipath")) => {
                 is_ours |= words.next().is_some_and(|value| names.contains(&value));
             }
             _ => {}
         }
-        if is_ours && is_set {
-            return true;
+        if is_ours {
+            values.append(&mut of_section);
         }
     }
-    false
+    values
 }
 
 /// The daemon may still use settings that the files no longer have.
@@ -107,8 +150,30 @@ mod tests {
             (map("wwid 3600"), false),
             (format!("defaults {{\n}}\n{other}"), false),
         ] {
-            assert_eq!(has_key(&config, ["ds1", "3600"]), is_set, "{config}");
+            let values = settings(&config, "reservation_key", ["ds1", "3600"]);
+            assert_eq!(!values.is_empty(), is_set, "{config}");
         }
+    }
+
+    /// lvmpersist needs `reservation_key file` for another LUN, and every map was refused.
+    #[test]
+    fn a_file_of_keys_counts_only_if_it_lists_this_map() {
+        let scratch = lunfs_harness::Scratch::dir("prkeys");
+        let [config, keys] = ["multipath.conf", "prkeys"].map(|name| scratch.path().join(name));
+        let find = |setting: &str| {
+            let text = format!("defaults {{\n{setting}\nprkeys_file {}\n}}\n", keys.display());
+            fs::write(&config, text).unwrap();
+            file_with_key([config.clone()].into_iter(), "ds1", "3600")
+        };
+        assert_eq!(find("reservation_key file"), Ok(None));
+        assert_eq!(find("reservation_key 0x1"), Ok(Some(config.clone())));
+        for (line, has_key) in [("0x01 36001", false), ("#x01 3600", false), ("0X01 3600", true)] {
+            fs::write(&keys, format!("# prkey wwid\n{line}\n")).unwrap();
+            assert_eq!(find("reservation_key \"file\""), Ok(has_key.then(|| keys.clone())));
+        }
+        assert_eq!(find(""), Ok(None));
+        fs::remove_file(&keys).and_then(|()| fs::create_dir(&keys)).unwrap();
+        assert!(find("reservation_key file").is_err());
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ExitCode, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -49,9 +49,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     // Now, while the name still refers to this version.
     let program = succession::program_name()?;
     lunfs_client::long_waits::show();
-    let source = location::source(&options.source)?;
-    let opened = Arc::new(Source::open(&source, Access::ReadOnly)?);
-    let copied = original_in_use(&opened, options.copy)?;
+    let Examined { source, opened, copied } = examine_source(&options.source, options.copy)?;
     let is_copy = options.copy || !copied.is_empty();
     let file = opened.file_key()?;
     let host = match &options.host {
@@ -181,6 +179,22 @@ fn status_line(options: &Options, Resolved { source, host, log, is_copy }: Resol
         }
     };
     printable(&line) + "\n"
+}
+
+/// A source that a daemon may open.
+pub struct Examined {
+    /// Its canonical path.
+    source: PathBuf,
+    opened: Arc<Source>,
+    /// The local hosts of the volume that it is a copy of.
+    copied: Vec<Heartbeat>,
+}
+
+/// The parent's checks of a source. `lunfs restart` runs them beside the old daemon.
+pub fn examine_source(source: &Path, copy: bool) -> Result<Examined> {
+    let source = location::source(source)?;
+    let opened = Arc::new(Source::open(&source, Access::ReadOnly)?);
+    Ok(Examined { copied: original_in_use(&opened, copy)?, source, opened })
 }
 
 /// Refuses a source that other local mounts use in a way that liveness locks do not reveal. If the

@@ -134,8 +134,13 @@ fn execute(file: &Path, program: &Path, options: &Options) {
 /// The path of the program file, even if another file has replaced it.
 pub fn program_name() -> Result<PathBuf> {
     let name = std::env::current_exe().context("cannot find the lunfs executable")?;
-    let replaced = name.as_os_str().as_bytes().strip_suffix(b" (deleted)");
-    Ok(replaced.map_or_else(|| name.clone(), |name| OsStr::from_bytes(name).into()))
+    Ok(installed_path(&name).into())
+}
+
+/// The path in a link `/proc/PID/exe`, without the kernel's note that the file was replaced.
+pub fn installed_path(link: &Path) -> &Path {
+    let replaced = link.as_os_str().as_bytes().strip_suffix(b" (deleted)");
+    replaced.map_or(link, |name| OsStr::from_bytes(name).as_ref())
 }
 
 /// A command for this version of the program, even if its file has been replaced.
