@@ -17,7 +17,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.mountpoint }} on {{ $labels.instance }} is {{ $labels.state }}"
-          description: "Its virtual machines wait or fail. Synced data is safe. Read the log, unmount, and mount again."
+          description: "Its virtual machines wait or fail. Synced data is safe. `lunfs status` says whether it mounts again by itself."
 
       - alert: LunfsMountUnreadable
         expr: lunfs_mount_state{state=~"denied|unknown"} == 1

@@ -50,6 +50,7 @@ mod proxmox;
 mod races;
 mod read_only;
 mod refusals;
+mod rejoins;
 mod released_interface;
 mod released_schema;
 mod released_volumes;

@@ -9,6 +9,7 @@ use crate::hosts::{self, Granularity, Hosts};
 use crate::intents::{self, Positions, Sector, Succession};
 use crate::redo::{self, Redo};
 use crate::rehoming::{self, Rehoming};
+use crate::rejoin::{self, Rejoin};
 use crate::relocation::{self, Relocation};
 use crate::reservations::{self, Reservations};
 use crate::timing::{self, Timing};
@@ -42,6 +43,8 @@ pub enum Protocol {
     Guarded(Guarded),
     /// The move of the records of HA.
     Rehoming(Rehoming),
+    /// The return of a fenced host.
+    Rejoin(Rejoin),
     /// The move of a disk.
     Relocation(Relocation),
     /// The hand-over between VMs without image locks.
@@ -77,6 +80,7 @@ impl Case {
             Protocol::Succession(model) => safety_and_goals(model),
             Protocol::Guarded(model) => safety_and_goals(model),
             Protocol::Tokens(model) => safety_and_goals(model),
+            Protocol::Rejoin(model) => safety_and_goals(model),
             Protocol::Rehoming(model) => safety_and_goals(model),
             Protocol::Relocation(model) => safety_and_goals(model),
             Protocol::Redo(model) => safety_and_goals(model),
@@ -160,6 +164,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(relocation::cases());
     cases.extend(tokens::cases());
     cases.extend(redo::cases());
+    cases.extend(rejoin::cases());
     cases
 }
 

@@ -12,6 +12,7 @@
 //! | `guard` | named locks, their guard and the hold-off |
 //! | `relocation`, `rehoming` | the move of a disk, and of the records of HA, to another volume |
 //! | `redo` | the replay of a redo log beside other writers |
+//! | `rejoin` | a fenced host that mounts again by itself, and orders that keep it out |
 //! | `tokens` | the hand-over between VMs without image locks |
 //! | `cases` | the configurations and their expected results |
 //!
@@ -28,6 +29,7 @@ pub mod image;
 pub mod intents;
 pub mod redo;
 pub mod rehoming;
+pub mod rejoin;
 pub mod relocation;
 pub mod reservations;
 pub mod timing;

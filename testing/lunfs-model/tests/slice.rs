@@ -96,3 +96,8 @@ fn a_replay_undoes_no_later_write_and_each_of_its_rules_is_necessary() {
 fn tokens_order_the_writers_of_a_disk_and_each_of_their_rules_is_necessary() {
     explore(|case| matches!(case.protocol, Protocol::Tokens(_)));
 }
+
+#[test]
+fn a_fenced_host_rejoins_safely_and_each_of_its_rules_is_necessary() {
+    explore(|case| matches!(case.protocol, Protocol::Rejoin(_)));
+}

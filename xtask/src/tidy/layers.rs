@@ -39,7 +39,7 @@ const CORE: Layers = &[
     &["range_lock"],
     &["vdisk"],
     &["volume", "upcalls", "tasks", "join", "leave", "survey", "superblocks"],
-    &["upgrade", "grow"],
+    &["upgrade", "grow", "fence_order"],
     &["damage"],
     &["export"],
     &["lib"],

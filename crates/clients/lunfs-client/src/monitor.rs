@@ -11,6 +11,7 @@ use lunfs_api::reply::{self, Overview};
 use lunfs_api::request;
 use lunfs_api::watch::{Cursor, Export, Host, Space, Status};
 use lunfs_format::BLOCK;
+use lunfs_sys::run::rejoin::Rejoin;
 use lunfs_sys::{HostError, Mount, now_ms};
 use serde::Serialize;
 
@@ -58,6 +59,11 @@ pub fn targets(dirs: &[PathBuf]) -> Result<Vec<Target>> {
 }
 
 impl Target {
+    /// How its rejoin stands, if it was fenced.
+    pub fn rejoin(&self) -> Option<Rejoin> {
+        self.mount.as_ref().and_then(Rejoin::of)
+    }
+
     /// Asks its daemon.
     pub fn status(&self, since: Option<Cursor>) -> Result<Status, Failure> {
         let unmounted = || Failure {
@@ -71,7 +77,13 @@ impl Target {
         };
         status.map_err(|error| match mount.is_mounted() {
             Ok(false) => unmounted(),
-            _ => Failure { state: state_of(&error), why: error.full_message() },
+            _ => {
+                let why = match self.rejoin() {
+                    Some(Rejoin::Done { .. }) | None => error.full_message(),
+                    Some(rejoin) => format!("This host was fenced; {rejoin}."),
+                };
+                Failure { state: state_of(&error), why }
+            }
         })
     }
 }

@@ -8,6 +8,8 @@ use lunfs_api::reply::{
     Properties, Reserved,
 };
 use lunfs_api::watch::Status;
+use lunfs_rules::rejoin::STABLE;
+use lunfs_sys::run::rejoin::Rejoin;
 
 use crate::facts::{Facts, LunPath, Observation};
 use crate::problem::{Level, Problem};
@@ -36,11 +38,7 @@ pub fn diagnose(point: &str, observation: &Observation) -> Vec<Problem> {
              immutable",
             format!("mount it, which ends that; or run `chattr -i {point}`"),
         ),
-        Observation::Dead(cause) => Level::Critical.problem(
-            "dead_mount",
-            format!("{}; synced data is safe", cause.as_deref().unwrap_or(UNKNOWN_CAUSE)),
-            format!("read {LOG}, run `lunfs unmount {point}`, then mount and export again"),
-        ),
+        Observation::Dead(cause, rejoin) => of_dead_mount(point, cause.as_deref(), rejoin.as_ref()),
         Observation::Hung => Level::Critical.problem(
             "daemon_hung",
             "its daemon does not respond; other hosts will take it over",
@@ -54,6 +52,30 @@ pub fn diagnose(point: &str, observation: &Observation) -> Vec<Problem> {
         }
     };
     vec![problem]
+}
+
+fn of_dead_mount(point: &str, cause: Option<&str>, rejoin: Option<&Rejoin>) -> Problem {
+    let what = format!("{}; synced data is safe", cause.unwrap_or(UNKNOWN_CAUSE));
+    let what = match rejoin {
+        Some(Rejoin::Done { .. }) | None => what,
+        Some(rejoin) => format!("{what}; {rejoin}"),
+    };
+    let advice = match rejoin {
+        Some(Rejoin::Waiting(_)) => {
+            format!("wait, or {CHECK_STORAGE}; `lunfs unmount {point}` ends the wait")
+        }
+        _ => format!("read {LOG}, run `lunfs unmount {point}`, then mount and export again"),
+    };
+    Level::Critical.problem("dead_mount", what, advice)
+}
+
+fn of_rejoin(facts: &Facts) -> Option<Problem> {
+    let minutes = facts.rejoined.filter(|ago| *ago < STABLE)?.as_secs() / 60;
+    Some(Level::Warning.problem(
+        "rejoined",
+        format!("this host was fenced, and has rejoined by itself {minutes} min ago"),
+        format!("find the cause in {LOG}, and restart the programs that had files open"),
+    ))
 }
 
 fn of_facts(point: &str, facts: &Facts) -> Vec<Problem> {
@@ -70,6 +92,7 @@ fn of_facts(point: &str, facts: &Facts) -> Vec<Problem> {
         problems.extend(of_waits(&facts.watch));
     }
     problems.extend(of_unchecked(facts));
+    problems.extend(of_rejoin(facts));
     problems.extend(facts.watch.jobs.iter().filter_map(of_job));
     problems.extend(of_settings(facts));
     problems.extend(info.and_then(|info| of_space(point, &info.mount)));

@@ -4,6 +4,7 @@ use lunfs_api::reply::{Counters, Export, Host, Overview};
 use lunfs_api::watch::Status;
 use lunfs_pool::watched::Watched;
 use lunfs_sys::HostError;
+use lunfs_sys::run::rejoin::Rejoin;
 
 /// The state of a mount point.
 pub enum Observation {
@@ -11,8 +12,8 @@ pub enum Observation {
     NotMounted,
     /// No volume is mounted there, and an interrupted restart has left the directory immutable.
     Sealed,
-    /// The kernel has lost its daemon, for this cause if it is known.
-    Dead(Option<String>),
+    /// The kernel has lost its daemon, for this cause if it is known. Its parent may rejoin.
+    Dead(Option<String>, Option<Rejoin>),
     /// The daemon does not even answer a request that needs no I/O.
     Hung,
     /// The daemon cannot be asked, for this reason.
@@ -24,6 +25,8 @@ pub enum Observation {
 /// The replies of a daemon, and what its machine knows about the mount. Missing ones are empty.
 #[derive(Default)]
 pub struct Facts {
+    /// How long ago this host has rejoined after a fence.
+    pub rejoined: Option<std::time::Duration>,
     /// The image or device, from the mount table.
     pub source: String,
     /// The reply to `Counters`.

@@ -77,7 +77,8 @@ record! {
         /// `unknown`, `warning` or `critical`.
         pub level: String,
         /// Mount: `not_mounted`, `dead_mount`, `daemon_hung`, `daemon_outdated`, `stopped`,
-        /// `unreachable`, `query_failed`; storage: `lease_expired`, `storage_stalled`, `waiting`,
+        /// `rejoined`, `unreachable`, `query_failed`;
+        /// storage: `lease_expired`, `storage_stalled`, `waiting`,
         /// `pool_full`, `no_queueing`, `locking_unsound`, `paths_lost`, `reservation_lost`,
         /// `reservation_renewed`, `reservation_unknown`; hosts: `host_silent`, `host_dead`,
         /// `late_writes`, `takeover`, `takeover_overdue`, `takeover_failed`, `takeover_stuck`,

@@ -78,7 +78,7 @@ impl Volume {
     }
 
     /// A host without a slot.
-    async fn open(env: Env, options: MountOptions) -> Result<Rc<Volume>> {
+    pub(crate) async fn open(env: Env, options: MountOptions) -> Result<Rc<Volume>> {
         let sb = read_mountable_superblock(&env).await?;
         let device = Device::new(env, sb.logical_block);
         // There is no lease without a slot; the only write until then acquires the slot.

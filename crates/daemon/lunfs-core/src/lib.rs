@@ -26,6 +26,7 @@
 //! | `vdisk` | snapshots, clones, merging |
 //! | `volume`, `join`, `leave`, `tasks`, `upcalls` | one mount, which connects the layers |
 //! | `upgrade` | giving a volume a new feature (R27) |
+//! | `fence_order` | the record that keeps a host out after `lunfs fence` |
 //! | `survey` | hosts and disks for display, read without locks |
 //! | `damage` | the damage that a host shows, and upkeep of the damage list |
 //! | `export` | the redo log, flush and admission of exports (R23..R26) |
@@ -48,6 +49,7 @@ mod directory;
 pub mod env;
 mod error;
 pub mod export;
+pub mod fence_order;
 mod file;
 mod format;
 mod grow;

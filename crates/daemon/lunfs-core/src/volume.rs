@@ -13,6 +13,7 @@ use futures_util::future::{Either, select};
 use lunfs_format::{
     AgentState, Heartbeat, HeartbeatState, Holder, ReservationKey, SlotNo, Superblock,
 };
+use lunfs_rules::rejoin::Refusal;
 use tokio::sync::Mutex;
 
 use crate::base::Base;
@@ -278,6 +279,11 @@ impl Volume {
             let _operation = self.lifecycle.operation()?;
             self.members.fence_host(name).await
         })
+    }
+
+    /// Why this host must not mount again by itself, if its self-fence has shown that.
+    pub fn rejoin_refusal(&self) -> Option<Refusal> {
+        self.members.rejoin_refusal.get()
     }
 
     /// The locks this host holds.

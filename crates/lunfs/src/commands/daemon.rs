@@ -2,6 +2,7 @@
 //! its stdout: the slot, and that the mount is ready.
 
 mod prepare;
+mod unattended;
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -14,10 +15,11 @@ use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_cli::name;
 use lunfs_client::runtime;
-use lunfs_core::{Kind, MountOptions, Volume};
+use lunfs_core::{Kind, MountOptions, Volume, fence_order};
 use lunfs_format::Holder;
 use lunfs_host::array::{self, Array};
 use lunfs_host::daemon::parent::{Announcement, announce};
+use lunfs_host::daemon::rejoin::fingerprint;
 use lunfs_host::daemon::seal::Seal;
 use lunfs_host::fuse::FuseOptions;
 use lunfs_host::lun::FileKey;
@@ -30,7 +32,7 @@ use tokio::task::spawn_local;
 
 use self::prepare::{Prepared, prepare};
 use crate::commands::keeper;
-use crate::commands::mount::{self, succession};
+use crate::commands::mount::{self, rejoin, succession};
 use crate::logging::{self, Keep};
 use crate::source::{locking, sharing};
 use crate::systemd::notify;
@@ -78,6 +80,12 @@ pub struct Options {
     resume: bool,
     #[arg(long)]
     supervised: bool,
+    /// No administrator has asked for this daemon, so it obeys an order of `lunfs fence`
+    #[arg(long)]
+    unattended: bool,
+    /// It follows a fenced daemon of the volume with this fingerprint
+    #[arg(long, value_name = "FINGERPRINT", requires = "unattended")]
+    rejoin: Option<String>,
     /// Only check whether this daemon could replace the running one; write nothing
     #[arg(long)]
     check: bool,
@@ -102,10 +110,10 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             tracing::error!(event = "unwritten", why, "unmounted, but some data was not written");
             Ok(ExitCode::FAILURE)
         }
-        Ok(MountExit::Stopped(why)) => exit_now(&why, "other hosts take over"),
+        Ok(MountExit::Stopped(why)) => exit_now(&why, "other hosts take over", 1),
         Err(error) => {
             tracing::error!(event = "failed", why = format!("{error:#}"), "the daemon exits");
-            Err(error)
+            error.downcast().map(|refusal| rejoin::exit_code(refusal).into())
         }
     }
 }
@@ -123,10 +131,10 @@ pub fn is_gone(error: &HostError) -> bool {
 }
 
 /// Exits without running destructors: no further write is allowed.
-fn exit_now(why: &str, advice: &str) -> ! {
+fn exit_now(why: &str, advice: &str, code: u8) -> ! {
     tracing::error!(event = "stopped", why, "this mount is dead; {advice}");
     logging::finish();
-    std::process::exit(1)
+    std::process::exit(code.into())
 }
 
 /// A panic may leave inconsistent state in memory, so it aborts the process. The parent writes the
@@ -185,6 +193,9 @@ async fn serve(options: &Options) -> Result<MountExit> {
     };
     let name = options.host.clone();
     let mount_options = MountOptions { name, read_only, machines, identity: identity.clone() };
+    if options.unattended {
+        unattended::before_join(options, &env, &superblock, &mount_options).await?;
+    }
     let wait = waits::begin(JOINING);
     let joined = Volume::mount(env, mount_options).await;
     drop(wait);
@@ -202,6 +213,13 @@ async fn serve(options: &Options) -> Result<MountExit> {
         ),
         Err(error) => return Err(error.into()),
     };
+    if options.unattended {
+        if let Err(refusal) = unattended::after_join(options, &volume).await {
+            return leave(&volume).await.and(Err(refusal));
+        }
+    } else if !options.copy {
+        fence_order::lift(&volume);
+    }
     announce(std::io::stdout(), &announcement(&volume, identity.run))?;
     let (previous_flags, seal) = match options.resume {
         true => Some(remove_dead_mount(&volume, &options.dir).await?).unzip(),
@@ -230,10 +248,19 @@ async fn serve(options: &Options) -> Result<MountExit> {
     let ready = |mount: &lunfs_sys::Mount| report_ready(options, &mount.point);
     if let Some(heartbeats) = copied {
         drop(spawn_local(async move {
-            exit_now(&heartbeats.changed().await, "unmount it, and mount the volume without --copy")
+            exit_now(
+                &heartbeats.changed().await,
+                "unmount it, and mount the volume without --copy",
+                1,
+            )
         }));
     }
-    Ok(serve_in_succession(volume, &fuse, config, succession_of(options, seal), ready).await?)
+    let succession = succession_of(options, seal);
+    let exit = serve_in_succession(Rc::clone(&volume), &fuse, config, succession, ready).await?;
+    if let (MountExit::Stopped(why), Some(refusal)) = (&exit, volume.rejoin_refusal()) {
+        exit_now(why, "other hosts take over", rejoin::exit_code(refusal));
+    }
+    Ok(exit)
 }
 
 /// Removes the dead mount that this one replaces, and returns its flags. Until now it has covered
@@ -248,10 +275,15 @@ async fn remove_dead_mount(volume: &Rc<Volume>, dir: &Path) -> Result<(MountFlag
     if let Some(removed) = removing.await?? {
         return Ok(removed);
     }
+    leave(volume).await?;
+    bail!("{} was unmounted while its daemon was being replaced", dir.display())
+}
+
+/// Frees the slot of a host that has served nothing.
+async fn leave(volume: &Rc<Volume>) -> Result<()> {
     let serving = Rc::clone(volume);
     drop(spawn_local(async move { serving.serve().await }));
-    volume.unmount().await?;
-    bail!("{} was unmounted while its daemon was being replaced", dir.display())
+    Ok(volume.unmount().await?)
 }
 
 fn succession_of(options: &Options, seal: Option<Seal>) -> Succession {
@@ -273,6 +305,7 @@ fn announcement(volume: &Rc<Volume>, run: [u8; 16]) -> Announcement {
     let me = volume.me();
     Announcement {
         volume: volume.superblock().volume.0,
+        fingerprint: fingerprint(volume.superblock()),
         slot: me.slot.0,
         incarnation: me.incarnation.0,
         run,

@@ -20,6 +20,9 @@ pub struct Options {
     host: String,
     /// A mount of the volume on this machine [default: the only lunfs mount]
     dir: Option<PathBuf>,
+    /// Also accept a host that was taken over already, and keep it from rejoining
+    #[arg(long)]
+    absent: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -42,7 +45,10 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Some(dir) => location::mount_around(dir)?,
         None => only_mount()?,
     };
-    let reply = location::call(&mount, request::Fence { host: options.host.clone() })?;
+    let reply = location::call(
+        &mount,
+        request::Fence { host: options.host.clone(), absent: options.absent },
+    )?;
     if options.json {
         out::json(Output { host: options.host.clone(), reply });
     } else {

@@ -16,6 +16,7 @@ pub mod external;
 mod options;
 mod parent;
 mod point;
+pub mod rejoin;
 pub mod succession;
 mod utab;
 
@@ -58,7 +59,8 @@ pub struct Options {
     /// Options as in mount(8): nosuid, nodev, noexec, ro, ...; `remount` changes an existing mount.
     /// Also host=NAME, log=FILE, gone=SLOT/INCARNATION, nonempty, copy and allow-unsafe-locking,
     /// for the flags below; nodiscard, with which only `lunfs trim` gives space back;
-    /// map-cache=SIZE, the memory for the maps of disks (256M); and offload, with which the storage
+    /// map-cache=SIZE, the memory for the maps of disks (256M); rejoin=N, how often a fenced host
+    /// tries to mount again under systemd (5); and offload, with which the storage
     /// zeroes ahead of guests that fill their disks
     #[arg(short, long, value_name = "LIST")]
     options: Vec<String>,
@@ -97,9 +99,13 @@ pub struct Options {
     /// Replace the dead mount at DIR, and restore its exports
     #[arg(long, hide = true)]
     resume: bool,
-    /// A service manager runs this again with --resume if the daemon crashes
+    /// A service manager runs this again with --resume if the daemon crashes. After a fence, the
+    /// parent rejoins
     #[arg(long, hide = true, requires = "foreground")]
     supervised: bool,
+    /// No administrator has asked for this mount, so it obeys an order of `lunfs fence`
+    #[arg(long, hide = true, requires = "resume")]
+    unattended: bool,
 }
 
 record! {

@@ -21,6 +21,11 @@ pub fn ready(status: &str) {
     send(&format!("READY=1\nSTATUS={status}"));
 }
 
+/// Sets the line that `systemctl status` shows.
+pub fn status(status: &str) {
+    send(&format!("STATUS={status}"));
+}
+
 /// Lets the start of the service take so much longer.
 pub fn extend_start(by: Duration) {
     send(&format!("EXTEND_TIMEOUT_USEC={}", by.as_micros()));

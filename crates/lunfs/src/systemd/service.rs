@@ -14,6 +14,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use lunfs_client::wait::poll;
 use lunfs_client::{control, force};
+use lunfs_sys::run::rejoin::Rejoin;
 use lunfs_terminal::out::lines_to_stderr;
 
 use super::request::{MountRequest, REQUESTS, path};
@@ -94,10 +95,14 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     parent.args(["mount", "--foreground", "--supervised", "--options", &request.options]);
     // Any error counts as no new request, which can only replace a dead mount.
     if fs::remove_file(path(&options.name, "new")).is_err() {
-        if !control::mount_at(&request.dir)?.is_some_and(|mount| force::is_dead(&mount)) {
+        let Some(dead) = control::mount_at(&request.dir)?.filter(force::is_dead) else {
             bail!("there is no dead mount to replace at {}; {advice}", request.dir.display());
+        };
+        // A parent that was killed while it waited to rejoin has taken its evidence with it.
+        if let Some(state @ (Rejoin::Waiting(_) | Rejoin::StaysOut(_))) = Rejoin::of(&dead) {
+            bail!("{} was fenced, and {state}; unmount and mount", request.dir.display());
         }
-        parent.arg("--resume");
+        parent.args(["--resume", "--unattended"]);
     }
     Err(parent.arg("--").args([request.source, request.dir]).exec().into())
 }

@@ -26,6 +26,9 @@ requests! {
     Fence {
         /// Its name.
         host: String,
+        /// Keep it from rejoining even if it has no slot.
+        #[serde(default)]
+        absent: bool,
     } -> reply::Fenced,
     /// Give the volume the features of this version.
     Upgrade -> reply::Upgraded,

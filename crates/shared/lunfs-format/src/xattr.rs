@@ -33,6 +33,8 @@ pub const TOKENS_XATTR: &[u8] = b"trusted.lunfs-tokens";
 pub const SERVED_XATTR: &[u8] = b"trusted.lunfs-served";
 /// On the root directory: the result of scrubs.
 pub const SCRUB_XATTR: &[u8] = b"trusted.lunfs-scrub";
+/// On the root directory, followed by a name: `lunfs fence` keeps that host from rejoining.
+pub const FENCED_XATTR: &[u8] = b"trusted.lunfs-fenced.";
 /// The serial that guests see.
 pub const SERIAL_XATTR: &[u8] = b"trusted.lunfs-serial";
 /// A random ID that a disk shares with its copies and replicas.

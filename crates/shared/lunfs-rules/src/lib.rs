@@ -7,6 +7,7 @@
 //! | [`disk_state`] | which operations the state of a disk admits (R36) |
 //! | [`relocation`] | the steps that move a disk to another volume (R31, R40) |
 //! | [`ha`] | named locks, their guard, and placement (R30) |
+//! | [`rejoin`] | whether and when a fenced host mounts again by itself |
 //! | `stored` | in which directory each type of record is kept |
 
 #![forbid(unsafe_code)]
@@ -17,6 +18,7 @@ pub mod image_locks;
 mod instant;
 mod kind;
 pub mod limits;
+pub mod rejoin;
 pub mod relocation;
 mod stored;
 

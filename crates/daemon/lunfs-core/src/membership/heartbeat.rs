@@ -8,6 +8,7 @@ use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
 use lunfs_format::{Heartbeat, SECTOR, SlotNo, Tag};
+use lunfs_rules::rejoin::Refusal;
 
 use crate::device::settle::{Completion, classify_completion};
 use crate::device::{Service, lease_is_open};
@@ -186,11 +187,15 @@ impl Membership {
             }
             Found::Unchanged => {}
             Found::Overtaken => self.heartbeat_now.notify_one(),
-            Found::Foreign(why) => drop(self.device.self_fence(why)),
-            Found::BackInTime => drop(self.device.self_fence(
-                "the device shows an older heartbeat of this host than one it had confirmed: it \
-                 went back in time; nothing more is written, check the array before mounting again",
-            )),
+            Found::Foreign(_) => drop(self.self_fence_on_lost_slot(&seen)),
+            Found::BackInTime => {
+                self.rejoin_refusal.set(Some(Refusal::RolledBack));
+                self.device.self_fence(
+                    "the device shows an older heartbeat of this host than one it had confirmed: \
+                     it went back in time; nothing more is written, check the array before \
+                     mounting again",
+                );
+            }
         }
     }
 

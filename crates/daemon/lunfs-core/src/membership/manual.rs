@@ -4,10 +4,12 @@
 use std::time::Duration;
 
 use lunfs_format::{Heartbeat, HeartbeatState, Holder, SlotNo};
+use lunfs_rules::rejoin::Refusal;
 
 use super::Membership;
 use super::claim::{Verdict, holder_of};
 use super::join::heartbeats;
+use super::liveness::{claim_wait, foreign, lease};
 use super::monitor::POLL_INTERVAL;
 use super::slots::is_running;
 use crate::error::{Error, Kind, Result};
@@ -18,6 +20,15 @@ pub(super) const LONG_PAUSE: Duration = Duration::from_secs(60);
 impl Membership {
     /// Fences and recovers every other host of this name, alive or not, and returns them.
     pub(crate) async fn fence_host(&self, name: &str) -> Result<Vec<Holder>> {
+        let hosts = self.hosts_named(name).await?;
+        for host in &hosts {
+            self.fence_now(*host).await?;
+        }
+        Ok(hosts)
+    }
+
+    /// The other hosts of this name. `NotFound`: there is none.
+    pub(crate) async fn hosts_named(&self, name: &str) -> Result<Vec<Holder>> {
         let seen = self.region.scan(&self.device).await?;
         let named = heartbeats(&seen).filter(|host| host.state != HeartbeatState::Free);
         let named = named.filter(|host| host.name == name && host.slot != self.slot());
@@ -25,14 +36,31 @@ impl Membership {
         if hosts.is_empty() {
             let why = match name == self.options.name {
                 true => format!("{name:?} is this host; unmount it, or fence it from another one"),
-                false => format!("no host is named {name:?}; `lunfs hosts` lists them"),
+                false => format!(
+                    "no host is named {name:?}; `lunfs hosts` lists them. If it was taken \
+                     over, --absent keeps it from rejoining"
+                ),
             };
             return Err(Error::new(Kind::NotFound, why));
         }
-        for host in &hosts {
-            self.fence_now(*host).await?;
-        }
         Ok(hosts)
+    }
+
+    /// Self-fences because our slot holds `seen`, which is not ours, and notes if that forbids a
+    /// rejoin. Versions up to 0.5.0 store no fence order, so only their early claim shows one.
+    pub(super) fn self_fence_on_lost_slot(&self, seen: &Heartbeat) -> Error {
+        let (timing, own) = (self.sb.timing, self.me().incarnation);
+        // The last heartbeat has landed at most one lease before it completed.
+        let silence = self.device.now().since(self.last_heartbeat.get()) + lease(timing);
+        let refusal = match seen.state {
+            _ if seen.incarnation > own => None,
+            _ if seen.incarnation < own => Some(Refusal::RolledBack),
+            HeartbeatState::Free => Some(Refusal::RolledBack),
+            HeartbeatState::Claimed if silence < claim_wait(timing) => Some(Refusal::Ordered),
+            _ => None,
+        };
+        self.rejoin_refusal.set(self.rejoin_refusal.get().or(refusal));
+        self.device.self_fence(foreign(seen))
     }
 
     async fn fence_now(&self, host: Holder) -> Result<()> {

@@ -52,6 +52,7 @@ use std::rc::{Rc, Weak};
 use lunfs_format::{
     BlockNo, HeartbeatState, Holder, Incarnation, ReservationKey, SlotNo, Superblock,
 };
+use lunfs_rules::rejoin::Refusal;
 use tokio::sync::{Mutex, Notify};
 
 use crate::board::Board;
@@ -115,6 +116,8 @@ pub struct Membership {
     /// Held by the heartbeat loop.
     heartbeat_running: Mutex<()>,
     was_open: Cell<bool>,
+    /// Set with a self-fence after which this host must not mount again by itself.
+    pub(crate) rejoin_refusal: Cell<Option<Refusal>>,
     /// Progress counter, published in heartbeats.
     pub progress: Cell<u64>,
     /// This host has a journal of its own.
@@ -170,6 +173,7 @@ impl Membership {
             last_heartbeat: Cell::new(Instant::FAR),
             heartbeat_running: Mutex::new(()),
             was_open: Cell::new(true),
+            rejoin_refusal: Cell::new(None),
             progress: Cell::new(0),
             has_journal: Cell::new(false),
             known: RefCell::default(),

@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use futures_util::future::join;
 use lunfs_format::{ClaimFailure, Timing};
+use lunfs_rules::rejoin;
 
 use lunfs_core::export::Refusal;
 
@@ -285,6 +286,22 @@ fn a_host_that_is_fenced_by_order_is_recovered_after_its_lease() {
         b.stops(0..10, "claimed by").await;
         assert_eq!((san.get(1).state, san.listed(b.key())), (Free, 0));
     });
+}
+
+/// Up to version 0.5.0, `lunfs fence` stores no order.
+#[test]
+fn only_a_claim_before_the_silence_timeout_forbids_a_rejoin() {
+    for (silence_ms, refusal) in [(0, Some(rejoin::Refusal::Ordered)), (12_000, None)] {
+        with_san(async move |san| {
+            let victim = san.host(1).await;
+            victim.is_paused.set(true);
+            san.sleep(silence_ms).await;
+            san.edit(0, |slot| claim_by(slot, 2));
+            victim.is_paused.set(false);
+            victim.stops(0..3000, "claimed by").await;
+            assert_eq!(victim.rejoin_refusal(), refusal);
+        });
+    }
 }
 
 /// A host claimed a live one by order and died. The next claimer took the victim for dead and freed

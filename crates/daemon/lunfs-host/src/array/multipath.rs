@@ -87,7 +87,7 @@ fn settings<'c>(config: &'c str, setting: &str, names: [&str; 2]) -> Vec<&'c str
             }
             (Some("}"), _) => drop(sections.pop()),
             (Some(word), Some("defaults" | "multipath")) if word == setting => {
-                of_section.push(words.next().unwrap_or_default())
+                of_section.push(words.next().unwrap_or_default());
             }
             (Some("wwid" | "alias"), Some("multipath")) => {
                 is_ours |= words.next().is_some_and(|value| names.contains(&value));

@@ -267,7 +267,9 @@ impl Server {
             Request::Info => respond::<request::Info>(self.info().await),
             Request::ForgetKeys => Response::ok::<request::ForgetKeys>(&self.forget_keys()),
             Request::Hosts => respond::<request::Hosts>(self.hosts().await),
-            Request::Fence { host } => respond::<request::Fence>(self.fence(&host).await),
+            Request::Fence { host, absent } => {
+                respond::<request::Fence>(self.fence(&host, absent).await)
+            }
             Request::Grow { size } => respond::<request::Grow>(self.grow(size).await),
             Request::StartTrim => respond::<request::StartTrim>(self.start_trim()),
             Request::Upgrade => respond::<request::Upgrade>(self.upgrade().await),

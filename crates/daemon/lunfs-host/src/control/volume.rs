@@ -6,7 +6,7 @@ use std::time::Duration;
 use lunfs_api::reply::{
     Done, Fenced, Grown, Host, Lock, MountState, Overview, RangeLock, Reservation, Upgraded,
 };
-use lunfs_core::{LockStatus, StopReason};
+use lunfs_core::{LockStatus, StopReason, fence_order};
 use lunfs_format::{BLOCK, BlockNo};
 use lunfs_sys::text::encode;
 
@@ -81,8 +81,8 @@ impl Server {
         Some(array.report(&slots, superblock.locking(), superblock.late_writes()).await)
     }
 
-    pub(super) async fn fence(&self, host: &str) -> Outcome<Fenced> {
-        let fenced = self.volume.fence_host(host).await?;
+    pub(super) async fn fence(&self, host: &str, absent: bool) -> Outcome<Fenced> {
+        let fenced = fence_order::issue(&self.volume, host, absent).await?;
         Ok(Fenced { fenced: fenced.iter().map(ToString::to_string).collect() })
     }
 

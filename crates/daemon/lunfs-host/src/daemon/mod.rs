@@ -4,10 +4,12 @@
 //! |---|---|
 //! | `session` | the life cycle of a mount, with restarts |
 //! | `parent` | the process that outlives the daemon and writes its exit record |
+//! | `rejoin` | what that process reads from the LUN before it replaces a fenced daemon |
 //! | `seal` | keeps files out of the directory below a mount that is being replaced |
 //! | `cause` | why the daemon of a dead mount has ended |
 //! | `force` | forced unmount of an unresponsive daemon |
 
 pub mod parent;
+pub mod rejoin;
 pub mod seal;
 pub(crate) mod session;

@@ -51,6 +51,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 pub struct Announcement {
     /// The volume.
     pub volume: [u8; 16],
+    /// Its [`fingerprint`](super::rejoin::fingerprint).
+    pub fingerprint: String,
     /// Its slot there.
     pub slot: u32,
     /// The incarnation of that slot.

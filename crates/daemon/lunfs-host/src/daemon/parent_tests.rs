@@ -13,7 +13,13 @@ const SLOT: SlotNo = SlotNo(3);
 const RUN: [u8; 16] = [9; 16];
 
 fn announcement() -> Announcement {
-    Announcement { volume: VOLUME.0, slot: SLOT.0, incarnation: 4, run: RUN }
+    Announcement {
+        volume: VOLUME.0,
+        fingerprint: String::new(),
+        slot: SLOT.0,
+        incarnation: 4,
+        run: RUN,
+    }
 }
 
 fn live() -> Heartbeat {

@@ -6,6 +6,9 @@ use lunfs_api::watch::Status;
 use lunfs_client::backups;
 use lunfs_client::monitor::{Failure, STATES, Target};
 use lunfs_pool::watched::{self, Watched};
+use lunfs_rules::rejoin::STABLE;
+use lunfs_sys::now_ms;
+use lunfs_sys::run::rejoin::Rejoin;
 use lunfs_sys::text::encode;
 
 use super::family::Kind::{Counter, Gauge};
@@ -60,6 +63,7 @@ pub fn families(targets: &[Target], statuses: &[Result<Status, Failure>]) -> Vec
         ),
     ]);
     families.extend(of_pools());
+    families.push(of_rejoins(targets));
     families.extend(DEFINITIONS.iter().map(|&(name, kind, help, of)| {
         let running = mounts().filter_map(|(point, status)| Some((point, status.as_ref().ok()?)));
         let samples = running.flat_map(|(point, status)| {
@@ -73,6 +77,27 @@ pub fn families(targets: &[Target], statuses: &[Result<Status, Failure>]) -> Vec
         Family { name, kind, help, samples: samples.collect() }
     }));
     families
+}
+
+fn of_rejoins(targets: &[Target]) -> Family {
+    let of_mount = |target: &Target| {
+        let is_recent = |time_ms| u128::from(now_ms().saturating_sub(time_ms)) < STABLE.as_millis();
+        let now = target.rejoin().and_then(|rejoin| match rejoin {
+            Rejoin::Waiting(_) => Some("waiting"),
+            Rejoin::StaysOut(_) => Some("stays_out"),
+            Rejoin::Done { time_ms, .. } => is_recent(time_ms).then_some("rejoined"),
+        });
+        let point = encode(&target.point);
+        ["waiting", "stays_out", "rejoined"].map(|state| {
+            Sample::of(now == Some(state)).with("mountpoint", &point).with("state", state)
+        })
+    };
+    Family {
+        name: "lunfs_rejoin_state",
+        kind: Gauge,
+        help: "1 for the state of a fenced host; rejoined lasts for an hour.",
+        samples: targets.iter().flat_map(of_mount).collect(),
+    }
 }
 
 /// The gauges of each member of a pool.

@@ -7,6 +7,7 @@ use lunfs_api::{ErrorKind, request};
 use lunfs_cli::name;
 use lunfs_client::{control, location};
 use lunfs_format::Holder;
+use lunfs_rules::rejoin::ATTEMPTS_DEFAULT;
 use lunfs_sys::Mount;
 use lunfs_terminal::size::Size;
 use rustix::mount::MountFlags;
@@ -84,6 +85,8 @@ pub struct MountOptions {
     pub offload: bool,
     /// Bytes for cached maps.
     pub map_cache: Option<u64>,
+    /// How often a fenced host tries to mount again.
+    pub rejoin: u32,
 }
 
 impl MountOptions {
@@ -104,6 +107,7 @@ impl MountOptions {
             discards: true,
             offload: false,
             map_cache: None,
+            rejoin: ATTEMPTS_DEFAULT,
         };
         for option in lists.into_iter().flat_map(|list| split(list)) {
             options.add(option)?;
@@ -129,6 +133,8 @@ impl MountOptions {
             let size = size.parse().ok().map(|Size(bytes)| bytes).filter(|bytes| *bytes >= 1 << 20);
             self.map_cache =
                 Some(size.with_context(|| format!("{}: it needs a size from 1M on", invalid()))?);
+        } else if let Some(attempts) = value("rejoin=") {
+            self.rejoin = attempts.parse().with_context(invalid)?;
         } else if option == "copy" {
             self.copy = true;
         } else if option == "allow-unsafe-locking" {
@@ -151,7 +157,7 @@ impl MountOptions {
             bail!(
                 "the mount option {option:?} is not known; nothing was done. Known options: \
                  host=, log=, gone=, nonempty, copy, allow-unsafe-locking, nodiscard, \
-                 offload, map-cache=, remount, {}",
+                 offload, map-cache=, rejoin=, remount, {}",
                 known.join(", ")
             );
         }

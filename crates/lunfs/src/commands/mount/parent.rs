@@ -1,31 +1,35 @@
 //! The parent of a daemon: starts it, reports the mount, and writes the exit record if it dies.
 
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::os::fd::AsFd as _;
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ExitCode, ExitStatus, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, bail};
 use lunfs_cli::name;
 use lunfs_client::{control, location, runtime};
 use lunfs_format::Heartbeat;
 use lunfs_host::daemon::parent::{self, DaemonExit};
+use lunfs_host::daemon::rejoin::Predecessor;
 use lunfs_host::lun::{Access, FileKey, Source};
 use lunfs_host::machine::preflight;
 use lunfs_host::{Duplicate, find_duplicate};
 use lunfs_sys::run::cause;
 use lunfs_sys::text::{encode, printable};
-use lunfs_sys::{Signals, ignore_sighup, sighup_unmounts};
+use lunfs_sys::{Signals, ignore_sighup, locked, sighup_unmounts};
 use lunfs_terminal::out::{self, errln, outln};
 use rustix::process::{
     Pid, PidfdFlags, Resource, Rlimit, Signal, getrlimit, pidfd_open, pidfd_send_signal, setrlimit,
 };
 
+use super::rejoin::Rejoining;
 use super::{
-    COPY_WARNING, NewHost, Options, Output, READY, detach_output, point, succession, utab,
+    COPY_WARNING, MountOptions, NewHost, Options, Output, READY, detach_output, point, succession,
+    utab,
 };
 use crate::commands::export;
 use crate::logging::{self, Keep};
@@ -44,14 +48,16 @@ pub fn has_failed_to_mount() -> bool {
     !WAS_MOUNTED.load(Ordering::SeqCst) && !IS_TERMINATING.load(Ordering::SeqCst)
 }
 
-/// Starts the daemon, reports when the mount is ready, and waits for the daemon to exit.
+/// The current daemon. Its PID may be reused after its exit.
+static DAEMON: Mutex<Option<OwnedFd>> = Mutex::new(None);
+
+/// Starts the daemon, reports when the mount is ready, and waits for the daemon to exit. Under a
+/// service manager, it replaces a daemon that was fenced.
 pub fn run(options: &Options) -> Result<ExitCode> {
     // Now, while the name still refers to this version.
     let program = succession::program_name()?;
     lunfs_client::long_waits::show();
-    let Examined { source, opened, copied } = examine_source(&options.source, options.copy)?;
-    let is_copy = options.copy || !copied.is_empty();
-    let file = opened.file_key()?;
+    let examined = examine_source(&options.source, options.copy)?;
     let host = match &options.host {
         Some(name) => name.clone(),
         None => hostname()?,
@@ -68,41 +74,98 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     logging::start(&log, Keep::Closed, options.foreground)?;
     succession::lift_seal(&point);
     raise_limits();
-    let resolved = Resolved { source: &source, host: &host, log: &log, is_copy };
-    let mut daemon = start_daemon(options, resolved, file)?;
-    // The parent outlives the daemon, whose PID may then be reused.
-    let process = pidfd_open(Pid::from_child(&daemon), PidfdFlags::empty())?;
     // Forward termination signals: the daemon unmounts, and then the parent exits.
-    let pidfd = process.try_clone()?;
-    runtime::on_signals(Signals::listen_for_mount, move || {
+    runtime::on_signals(Signals::listen_for_mount, || {
         IS_TERMINATING.store(true, Ordering::SeqCst);
-        // The daemon may already have exited.
-        let _ = pidfd_send_signal(&pidfd, Signal::TERM);
+        signal_daemon(Signal::TERM);
     })?;
-    let pidfd = process.try_clone()?;
-    runtime::on_reload(move || {
-        let _ = pidfd_send_signal(&pidfd, Signal::HUP);
-    })?;
-    // The daemon detects the parent's death by EOF on this pipe (daemon.rs).
-    let alive = daemon.stdin.take().context("stdin is piped")?;
-
-    let mut output = BufReader::new(daemon.stdout.take().context("stdout is piped")?);
-    let (mut slot, mut ready) = (String::new(), String::new());
-    output.read_line(&mut slot)?;
-    // The daemon now has the same file open, even if the name has been reused.
-    drop(opened);
-    output.read_line(&mut ready)?;
-    let was_mounted = ready.trim() == READY;
-    WAS_MOUNTED.store(was_mounted, Ordering::SeqCst);
-    let mount = was_mounted.then(|| control::mount_at(&point).ok().flatten()).flatten();
-    if was_mounted {
-        let pipe = alive.as_fd().try_clone_to_owned()?;
-        if let Err(error) = parent::abort_fuse_on_exit(pipe, &point) {
-            tracing::warn!(event = "fuse", %error, "a dead daemon may leave processes blocked");
+    runtime::on_reload(|| signal_daemon(Signal::HUP))?;
+    let rejoining = Rejoining::new(&point, MountOptions::parse(&options.options)?.rejoin);
+    let mut parent = Parent { options: options.clone(), program, host, log, point, rejoining };
+    let mut next = parent.run_daemon(examined)?;
+    // `Rejoining` bounds the attempts.
+    loop {
+        match next {
+            Break(code) => return Ok(code),
+            Continue(()) => next = parent.rejoin()?,
         }
-        utab::register(&source, &point);
+    }
+}
+
+fn signal_daemon(signal: Signal) {
+    if let Some(daemon) = &*locked(&DAEMON) {
+        // It may already have exited.
+        let _ = pidfd_send_signal(daemon, signal);
+    }
+}
+
+/// What stays the same from one daemon to the next.
+struct Parent {
+    options: Options,
+    program: PathBuf,
+    host: String,
+    log: PathBuf,
+    point: PathBuf,
+    rejoining: Rejoining,
+}
+
+/// A daemon that has exited.
+struct Exited {
+    daemon: Child,
+    status: ExitStatus,
+    source: PathBuf,
+    file: FileKey,
+    /// The line in which it has announced its slot.
+    slot: String,
+    was_mounted: bool,
+    is_copy: bool,
+}
+
+impl Parent {
+    /// Runs one daemon to its end. `Continue`: it is to be replaced by a rejoin.
+    fn run_daemon(
+        &mut self,
+        Examined { source, opened, copied }: Examined,
+    ) -> Result<ControlFlow<ExitCode>> {
+        let (is_copy, file) = (self.options.copy || !copied.is_empty(), opened.file_key()?);
+        let resolved = Resolved { source: &source, host: &self.host, log: &self.log, is_copy };
+        let mut daemon = start_daemon(&self.options, resolved, file, self.rejoining.fingerprint())?;
+        *locked(&DAEMON) = Some(pidfd_open(Pid::from_child(&daemon), PidfdFlags::empty())?);
+        if IS_TERMINATING.load(Ordering::SeqCst) {
+            signal_daemon(Signal::TERM);
+        }
+        // The daemon detects the parent's death by EOF on this pipe (daemon.rs).
+        let alive = daemon.stdin.take().context("stdin is piped")?;
+
+        let mut output = BufReader::new(daemon.stdout.take().context("stdout is piped")?);
+        let (mut slot, mut ready) = (String::new(), String::new());
+        output.read_line(&mut slot)?;
+        // The daemon now has the same file open, even if the name has been reused.
+        drop(opened);
+        output.read_line(&mut ready)?;
+        let was_mounted = ready.trim() == READY;
+        WAS_MOUNTED.fetch_or(was_mounted, Ordering::SeqCst);
+        let mount = was_mounted.then(|| control::mount_at(&self.point).ok().flatten()).flatten();
+        if was_mounted {
+            let pipe = alive.as_fd().try_clone_to_owned()?;
+            if let Err(error) = parent::abort_fuse_on_exit(pipe, &self.point) {
+                tracing::warn!(event = "fuse", %error, "a dead daemon may leave processes blocked");
+            }
+            self.report_mount(resolved, copied.first())?;
+            self.rejoining.note_mounted(mount.as_ref());
+        }
+        let status = daemon.wait().context("cannot wait for the daemon")?;
+        if let Some((mount, signal)) = mount.zip(status.signal()) {
+            cause::store(&mount, format!("its daemon was killed by signal {signal}"));
+        }
+        self.after_exit(Exited { daemon, status, source, file, slot, was_mounted, is_copy })
+    }
+
+    fn report_mount(&self, resolved: Resolved<'_>, original: Option<&Heartbeat>) -> Result<()> {
+        let options = &self.options;
+        utab::register(resolved.source, &self.point);
         if !options.resume {
-            export::configured::start_on(&point);
+            export::configured::start_on(&self.point);
         }
         let status_line = status_line(options, resolved);
         if options.foreground {
@@ -114,45 +177,88 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             && let Err(error) = std::io::stdout().write_all(status_line.as_bytes())
         {
             tracing::warn!(event = "unmount", %error, "the mount command is gone; unmounting");
-            pidfd_send_signal(&process, Signal::TERM)?;
+            signal_daemon(Signal::TERM);
         }
-        if is_copy {
-            warn_of_copy(&options.source, copied.first());
+        if resolved.is_copy {
+            warn_of_copy(&options.source, original);
         }
         if options.detached {
             detach_output()?;
         }
+        Ok(())
     }
-    let status = daemon.wait().context("cannot wait for the daemon")?;
-    if let Some((mount, signal)) = mount.zip(status.signal()) {
-        cause::store(&mount, format!("its daemon was killed by signal {signal}"));
-    }
-    if !status.success() {
-        succession::lift_seal(&point);
-    }
-    if options.foreground {
-        notify::daemon_ended();
-    }
-    if status.code() == Some(succession::RESTART.into()) {
-        if IS_TERMINATING.load(Ordering::SeqCst) {
-            return succession::remove_dead_mount(&point).map(|_| ExitCode::SUCCESS);
+
+    fn after_exit(&mut self, exited: Exited) -> Result<ControlFlow<ExitCode>> {
+        let Exited { mut daemon, status, source, file, slot, was_mounted, is_copy } = exited;
+        if !status.success() {
+            succession::lift_seal(&self.point);
         }
-        let (dir, host, log) = (Some(point), Some(host), Some(log));
-        let again = Options { source, dir, host, log, gone: Vec::new(), ..options.clone() };
-        return Ok(succession::execute_again(&program, &again));
+        if self.options.foreground {
+            notify::daemon_ended();
+        }
+        if status.code() == Some(succession::RESTART.into()) {
+            return self.restart(source).map(Break);
+        }
+        if is_copy {
+            // The slot exists only in memory, so no host waits for an exit record.
+            return Ok(Break(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE }));
+        }
+        let announced = serde_json::from_str(&slot).ok();
+        let joined =
+            announced.map(|announced| Predecessor { source: source.clone(), file, announced });
+        let has_crashed = self.options.supervised && status.signal().is_some();
+        let is_attempt = !was_mounted && self.rejoining.fingerprint().is_some();
+        // Before the exit record, which may wait for the storage.
+        let rejoins = self.options.supervised && self.rejoining.note_exit(status, joined);
+        let ended = parent::supervise(&mut daemon, &source, file, slot.as_bytes());
+        let is_fenced = matches!(ended, Ok(DaemonExit::Fenced));
+        let must_wait = rejoins && (is_attempt || ended.is_err());
+        if has_crashed && !is_fenced && !must_wait {
+            tracing::warn!(event = "restart", ?ended, "the service manager starts another daemon");
+            return Ok(Break(ExitCode::from(succession::CRASHED)));
+        }
+        if !rejoins {
+            return report_exit(&ended?, status, was_mounted, &self.host).map(Break);
+        }
+        if let Err(error) = ended {
+            tracing::warn!(event = "no_last_word", why = error.full_message(), "no exit record");
+        }
+        Ok(Continue(()))
     }
-    if is_copy {
-        // The slot exists only in memory, so no host waits for an exit record.
-        return Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+
+    fn restart(&self, source: PathBuf) -> Result<ExitCode> {
+        if IS_TERMINATING.load(Ordering::SeqCst) {
+            return succession::remove_dead_mount(&self.point).map(|_| ExitCode::SUCCESS);
+        }
+        // A link under /dev finds a device again that returns under another number.
+        let given = &self.options.source;
+        let is_link =
+            given.starts_with("/dev") && given.canonicalize().is_ok_and(|now| now == source);
+        let source = if is_link { given.clone() } else { source };
+        Ok(succession::execute_again(&self.program, &Options { source, ..self.next_options() }))
     }
-    let ended = parent::supervise(&mut daemon, &source, file, slot.as_bytes());
-    drop(alive);
-    let is_fenced = matches!(ended, Ok(DaemonExit::Fenced));
-    if options.supervised && status.signal().is_some() && !is_fenced {
-        tracing::warn!(event = "restart", ?ended, "the service manager starts another daemon");
-        return Ok(ExitCode::from(succession::CRASHED));
+
+    /// Waits until this host may rejoin, and then runs its next daemon.
+    fn rejoin(&mut self) -> Result<ControlFlow<ExitCode>> {
+        if self.rejoining.wait(&self.options.source, &IS_TERMINATING)?.is_break() {
+            return Ok(Break(ExitCode::SUCCESS));
+        }
+        self.options = Options { unattended: true, ..self.next_options() };
+        let why = match examine_source(&self.options.source, false) {
+            Ok(examined) if examined.copied.is_empty() => return self.run_daemon(examined),
+            Ok(_) => "the source is a copy of a volume that is mounted here".into(),
+            Err(error) => format!("{error:#}"),
+        };
+        tracing::error!(event = "rejoin", why, "cannot start a daemon");
+        Ok(Continue(()))
     }
-    report_exit(&ended?, status, was_mounted, &host)
+
+    /// The options of a daemon that replaces the last one.
+    fn next_options(&self) -> Options {
+        let (dir, host, log) =
+            (Some(self.point.clone()), Some(self.host.clone()), Some(self.log.clone()));
+        Options { dir, host, log, gone: Vec::new(), resume: true, ..self.options.clone() }
+    }
 }
 
 /// What the options of a mount come to, with their defaults.
@@ -249,6 +355,7 @@ fn start_daemon(
     options: &Options,
     Resolved { source, host, log, is_copy }: Resolved<'_>,
     file: FileKey,
+    rejoined_volume: Option<&str>,
 ) -> Result<Child> {
     let mut daemon = succession::own_program()?;
     daemon.arg("daemon").arg(source).arg(options.dir()).args(["--host", host]);
@@ -266,6 +373,8 @@ fn start_daemon(
     daemon.args(options.flag.allow_unsafe_locking.then_some("--allow-unsafe-locking"));
     daemon.args(options.resume.then_some("--resume"));
     daemon.args(options.supervised.then_some("--supervised"));
+    daemon.args(options.unattended.then_some("--unattended"));
+    daemon.args(rejoined_volume.map(|fingerprint| format!("--rejoin={fingerprint}")));
     if options.detached {
         daemon.arg("--detached");
     }

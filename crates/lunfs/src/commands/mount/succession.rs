@@ -33,7 +33,7 @@ use crate::logging;
 /// Exit code of a daemon that has left for a restart.
 pub const RESTART: u8 = 76;
 /// Exit code of a supervised parent whose daemon was killed by a signal. A self-fence is no crash:
-/// the administrator or another host may have fenced this one on purpose.
+/// the parent stays, and decides whether to rejoin (rejoin.rs).
 pub const CRASHED: u8 = 75;
 
 /// Has a note for each parent whose daemon a command is restarting.

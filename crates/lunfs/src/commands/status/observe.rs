@@ -18,6 +18,7 @@ use lunfs_host::array::Sysfs;
 use lunfs_host::daemon::seal;
 use lunfs_pool::watched;
 use lunfs_sys::run::cause;
+use lunfs_sys::run::rejoin::Rejoin;
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::{Mount, file_exports, now_ms};
 
@@ -73,13 +74,16 @@ fn observe(mount: &Mount, deadline: Instant) -> Observation {
         Ok(counters) => counters,
         Err(e) if e.is_timeout() => return Observation::Hung,
         Err(e) if daemon::is_gone(&e) && force::is_dead(mount) => {
-            return Observation::Dead(cause::of(mount));
+            return Observation::Dead(cause::of(mount), Rejoin::of(mount));
         }
         Err(e) => return Observation::Unreachable(e.full_message()),
     };
     let source = mount.source_path();
     let paths = paths_of(Path::new("/sys/block"), &source);
     let mut facts = Facts { source: mount.source.clone(), counters, paths, ..Facts::default() };
+    if let Some(Rejoin::Done { time_ms, .. }) = Rejoin::of(mount) {
+        facts.rejoined = Some(Duration::from_millis(now_ms().saturating_sub(time_ms)));
+    }
     facts.failure = ask(&mut facts, mount, deadline).err();
     // A volume for one machine must not queue: its fence waits for the I/O of a dead host.
     if facts.watch.fence == lunfs_host::array::FENCE {

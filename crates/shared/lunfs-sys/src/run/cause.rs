@@ -62,4 +62,5 @@ pub fn of(mount: &Mount) -> Option<String> {
 pub fn forget(mount: &Mount) {
     drop(fs::remove_file(path(mount.device)));
     drop(fs::remove_file(fence_path(mount.device)));
+    drop(fs::remove_file(super::rejoin::path(mount)));
 }

@@ -3,6 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`cause`] | why a daemon has ended |
+//! | [`rejoin`] | whether its parent starts another one |
 //! | [`jobs`] | the results of its jobs |
 //! | [`export_names`], [`moved`] | the paths of file exports, and the volumes that serve them |
 
@@ -10,6 +11,7 @@ pub mod cause;
 pub mod export_names;
 pub mod jobs;
 pub mod moved;
+pub mod rejoin;
 
 use std::fs::{self, File, Permissions};
 use std::io;

@@ -152,6 +152,17 @@ pub fn try_mount(machine: Machine) -> Result<Output> {
     machine.shell().run(&command, COMMAND_LIMIT)
 }
 
+/// Mounts through the command of the systemd unit, which the machines lack. Returns the parent.
+pub fn mount_as_service(machine: Machine) -> Result<Job> {
+    let options = format!("host={},log={LOG},allow-unsafe-locking", machine.name());
+    let request = serde_json::json!({ "source": machine.lun(), "dir": DIR, "options": options });
+    let parent = machine.shell().spawn(&format!(
+        "mkdir -p {DIR} /run/lunfs/mounts; cd /run/lunfs/mounts; echo '{request}' >san.json
+        touch san.new; exec lunfs service san 2>/var/log/service"
+    ));
+    parent.and_then(|mut parent| parent.wait_for("mounted", COMMAND_LIMIT).map(|_| parent))
+}
+
 /// Unmounts a live or dead mount.
 pub fn unmount(machine: Machine) -> Result<()> {
     machine.shell().check(&format!("lunfs unmount {DIR}")).map(drop)

@@ -19,12 +19,12 @@ const AFTERMATH: Duration = Duration::from_secs(80);
 const LEASE_OVER: Duration = Duration::from_millis(5500);
 
 /// Waits until the workload `name` runs on `machine`, and returns its token.
-fn token(machine: Machine, name: &str) -> Result<String> {
+pub(super) fn token(machine: Machine, name: &str) -> Result<String> {
     let wait = format!("rm -f /tmp/{name}; until [ -s /tmp/{name} ]; do sleep 0.1; done");
     machine.shell().check(&format!("{wait}; head -n 1 /tmp/{name}"))
 }
 
-fn start_agent(machine: Machine) -> Result<Job> {
+pub(super) fn start_agent(machine: Machine) -> Result<Job> {
     let shell = machine.shell();
     shell.check(
         "mkdir -p /tmp; grep -q cgroup2 /proc/mounts || mount -t cgroup2 x /sys/fs/cgroup",
@@ -35,7 +35,7 @@ fn start_agent(machine: Machine) -> Result<Job> {
 }
 
 /// Adds a workload, which must start on `machine`.
-fn add(machine: Machine, name: &str) -> Result<()> {
+pub(super) fn add(machine: Machine, name: &str) -> Result<()> {
     let script = format!("while :; do echo $LUNFS_TOKEN >>/tmp/{name}; sleep 0.3; done");
     machine.shell().check(&format!("lunfs ha add {name} -- sh -c '{script}'"))?;
     ensure!(token(machine, name)?.trim() == "1", "{name} was started twice");

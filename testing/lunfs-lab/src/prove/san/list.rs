@@ -31,6 +31,13 @@ pub const SCENARIOS: &[Scenario] = &[
         run: san::wake::cut,
     },
     Scenario {
+        name: "san-rejoin",
+        about: "a machine that was cut off and taken over mounts again, unless fenced by order",
+        plan: Plan::takes(8),
+        needs: SAN,
+        run: san::rejoin::run,
+    },
+    Scenario {
         name: "san-power-cut",
         about: "three machines die while they append to one file, boot together, and all mount",
         plan: Plan::takes(12).rounds(san::power_cut::ROUNDS),

@@ -28,6 +28,7 @@ pub mod price;
 pub mod probe;
 mod qemu_io;
 pub mod refusals;
+pub mod rejoin;
 pub mod relogin;
 pub mod returns;
 pub mod solo;

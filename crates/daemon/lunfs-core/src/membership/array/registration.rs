@@ -23,7 +23,7 @@ use crate::error::{Error, Kind, Result};
 use crate::lifecycle::Phase;
 use crate::membership::Membership;
 use crate::membership::claim::holder_of;
-use crate::membership::liveness::{foreign, lease};
+use crate::membership::liveness::lease;
 use crate::membership::slots::is_running;
 use crate::reservation::rules::{Need, describe, registrations};
 use crate::reservation::{PathKeys, RETRY_PAUSE, keys_of};
@@ -289,7 +289,7 @@ impl Membership {
             registration.zip(admitted?).inspect(|(it, generation)| it.confirm(*generation));
             return Ok(());
         }
-        Err(self.device.self_fence(foreign(&seen)))
+        Err(self.self_fence_on_lost_slot(&seen))
     }
 
     /// Removes our key after our slot was freed, unless no other host has one. The last key holds

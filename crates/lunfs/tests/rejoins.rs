@@ -1,0 +1,221 @@
+//! A fenced host under `lunfs service`, the command of its systemd unit.
+//!
+//! A damaged slot stands in for a lost link: the host fences itself, and nothing can be decided
+//! until the sector is back. `cargo xtask prove san-rejoin` cuts real paths.
+
+#![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
+
+use std::fs;
+use std::os::unix::fs::FileExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Stdio};
+
+use lunfs_harness::guest::{FLUSH, Guest, READ, WRITE, create_disk};
+use lunfs_harness::{Fixture, Host, daemon_of, json, open, problems, slot_of, wait_until};
+use lunfs_needs::test_needs;
+use rustix::process::{Signal, kill_process};
+
+use crate::ha::{Agent, wait_for_state};
+use crate::lines::{ok, refused, run};
+use crate::named_locks::{STAND_IN, tokens, wait_for_token};
+
+/// The heartbeat of slot 0 (docs/format.md).
+const SLOT: u64 = 1024 * 4096;
+
+fn volume() -> Fixture {
+    let fixture = Fixture::empty("rejoin");
+    ok(&fixture, "lunfs format --size 256M --timing quick volume.img; mkdir a");
+    fixture
+}
+
+fn start_service(fixture: &Fixture) -> Child {
+    let mut service = fixture.command(&["service", "a"]);
+    service.process_group(0).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+}
+
+/// Mounts host `a` as `mount.lunfs` does under systemd.
+fn mount(fixture: &Fixture, options: &str) -> Host {
+    let [source, dir, log] = ["volume.img", "a", "a.log"].map(|name| fixture.0.join(name));
+    let options = format!("host=a,log={},{options}", log.display());
+    let request = serde_json::json!({ "source": source, "dir": dir, "options": options });
+    ok(fixture, "mkdir -p /run/lunfs/mounts; touch /run/lunfs/mounts/a.new");
+    fs::write("/run/lunfs/mounts/a.json", request.to_string()).unwrap();
+    let host = Host::of(dir, start_service(fixture));
+    wait_until_served(fixture);
+    host
+}
+
+fn wait_until_served(fixture: &Fixture) {
+    wait_until("the mount", || fixture.lunfs(&["exports", "a"]).status.success());
+}
+
+fn read_slot(fixture: &Fixture, at: u64) -> [u8; 512] {
+    let mut sector = [0; 512];
+    open(fixture, "volume.img").read_exact_at(&mut sector, at).unwrap();
+    sector
+}
+
+/// Keeps `sector` in a slot until host `a` has fenced itself. A heartbeat may replace it.
+fn impose(fixture: &Fixture, at: u64, sector: &[u8]) {
+    wait_until("the self-fence", || {
+        open(fixture, "volume.img").write_all_at(sector, at).unwrap();
+        std::thread::sleep(std::time::Duration::from_millis(200));
+        problems(fixture, "a") == ["dead_mount"]
+    });
+}
+
+/// Has host `a` fence itself. The result ends the outage.
+fn cut_off(fixture: &Fixture) -> impl Fn() {
+    let at = SLOT + 4096 * slot_of(fixture, "a");
+    let sector = read_slot(fixture, at);
+    impose(fixture, at, &[0x5a; 512]);
+    move || open(fixture, "volume.img").write_all_at(&sector, at).unwrap()
+}
+
+/// Cuts `a` off until `b` has taken it over and `work` is done.
+fn while_taken_over(fixture: &Fixture, a: &Host, work: impl FnOnce()) {
+    let reconnect = cut_off(fixture);
+    expect(fixture, "waiting", "slot of this host is unreadable");
+    kill_process(a.parent(), Signal::STOP).unwrap();
+    reconnect();
+    fixture.wait_for_log("b", |line| line.contains("\"recovered\""));
+    work();
+    kill_process(a.parent(), Signal::CONT).unwrap();
+}
+
+/// Waits for a message in the log. `status` must repeat it, and the metrics must have this state.
+#[track_caller]
+fn expect(fixture: &Fixture, state: &str, message: &str) {
+    fixture.wait_for_log("a", |line| line.contains(message) && line.contains("by itself"));
+    let status = run(fixture, "lunfs status a");
+    let text = String::from_utf8_lossy(&status.stdout);
+    assert!(!status.status.success() && text.contains(message), "{text}");
+    let metric = ok(fixture, "lunfs metrics a | grep '^lunfs_rejoin_state.* 1$'");
+    assert!(metric.contains(&format!("state=\"{state}\"")), "{metric}");
+}
+
+#[track_caller]
+fn expect_to_stay_out(fixture: &Fixture, a: &mut Host, why: &str) {
+    assert_eq!(a.wait_for_exit().code(), Some(1));
+    expect(fixture, "stays_out", why);
+    let page =
+        lunfs_client::monitor::targets(std::slice::from_ref(&a.point)).unwrap()[0].status(None);
+    assert!(page.is_err_and(|failure| failure.state == "dead" && failure.why.contains(why)));
+    refused(fixture, "lunfs service a", why);
+}
+
+#[test_needs(fuse)]
+fn a_host_rejoins_and_only_the_guest_with_an_untouched_disk_resumes() {
+    let fixture = volume();
+    let (a, _b) = (mount(&fixture, "nosuid"), fixture.mount("b"));
+    let socket = |name: &str| fixture.0.join(format!("{name}.sock"));
+    let [mut same, mut written, _replaced] = ["same", "written", "replaced"].map(|name| {
+        create_disk(&fixture, &format!("a/{name}"));
+        ok(&fixture, &format!("lunfs export vhost-user-blk a/{name} --socket {name}.sock"));
+        let mut guest = Guest::connect(&socket(name));
+        guest.execute(WRITE, 0, &[1; 4096], 0).unwrap();
+        guest
+    });
+    while_taken_over(&fixture, &a, || {
+        ok(&fixture, "printf other | dd of=b/written conv=notrunc,fsync; rm b/replaced");
+        create_disk(&fixture, "b/replaced");
+    });
+    expect(&fixture, "rejoined", "has rejoined");
+    same.reconnect(&socket("same"));
+    assert!(same.execute(READ, 0, b"", 4096) == Ok(vec![1; 4096]));
+    same.execute(FLUSH, 0, b"", 0).unwrap();
+    written.assert_refused(&socket("written"));
+    assert!(!ok(&fixture, "lunfs exports a").contains("replaced"));
+    assert_eq!(ok(&fixture, "head -c 5 a/written"), "other");
+    ok(&fixture, "findmnt a | grep nosuid");
+}
+
+#[test_needs(fuse, cgroups)]
+fn a_lone_host_runs_its_workload_again_and_stays_out_after_its_last_attempt() {
+    let fixture = volume();
+    let mut a = mount(&fixture, "rejoin=1");
+    let _agent = Agent::start(&fixture, "a");
+    ok(&fixture, &format!("lunfs ha add --volume a w -- sh -c '{STAND_IN}' \"$PWD\""));
+    wait_for_token(&fixture, 1);
+    cut_off(&fixture)();
+    wait_for_token(&fixture, 2);
+    wait_for_state(&fixture, "a", "running", Some("a"));
+    assert!(tokens(&fixture).is_sorted());
+    cut_off(&fixture)();
+    expect_to_stay_out(&fixture, &mut a, "keeps failing");
+}
+
+#[test_needs(fuse)]
+fn an_order_keeps_out_a_host_whose_slot_was_reused_meanwhile() {
+    let fixture = volume();
+    let (mut a, _b, mut c) = (mount(&fixture, ""), fixture.mount("b"), None);
+    while_taken_over(&fixture, &a, || {
+        c = Some(fixture.mount("c"));
+        assert_eq!(slot_of(&fixture, "c"), 0);
+        refused(&fixture, "lunfs fence a b", "--absent");
+        ok(&fixture, "lunfs fence a b --absent");
+    });
+    expect_to_stay_out(&fixture, &mut a, "an administrator has fenced");
+    assert_eq!(ok(&fixture, "grep -c '\"joining\"' a.log"), "1");
+}
+
+/// Regression: a local fence kills the daemon, so systemd mounted again as after a crash.
+#[test_needs(fuse)]
+fn an_order_holds_until_an_administrator_mounts() {
+    let fixture = volume();
+    let mut a = mount(&fixture, "");
+    ok(&fixture, "mkdir b; lunfs mount --read-only --host b --log b.log volume.img b");
+    // It hangs with the lock that the order needs.
+    ok(&fixture, "touch a/file");
+    kill_process(daemon_of(&fixture, &a), Signal::STOP).unwrap();
+    ok(&fixture, "lunfs fence a b; lunfs unmount b");
+    assert_eq!(a.wait_for_exit().code(), Some(75));
+    a.leader = start_service(&fixture);
+    expect_to_stay_out(&fixture, &mut a, "an administrator has fenced");
+
+    drop(a);
+    let mut a = mount(&fixture, "");
+    let order = || rustix::fs::getxattr(&a.point, "trusted.lunfs-fenced.a", &mut [0; 1]);
+    wait_until("the order is lifted", || order() == Err(rustix::io::Errno::NODATA));
+    ok(&fixture, "lunfs restart a");
+    kill_process(daemon_of(&fixture, &a), Signal::KILL).unwrap();
+    assert_eq!(a.wait_for_exit().code(), Some(75));
+    a.leader = start_service(&fixture);
+    wait_until_served(&fixture);
+}
+
+#[test_needs(fuse)]
+fn a_host_leaves_an_unmounted_volume_to_offline_commands_and_joins_no_new_one() {
+    let fixture = volume();
+    let (mut a, b) = (mount(&fixture, ""), fixture.mount("b"));
+    while_taken_over(&fixture, &a, || fixture.unmount(b));
+    expect(&fixture, "waiting", "once another host has mounted");
+    ok(&fixture, "lunfs check --offline volume.img; lunfs format --force volume.img");
+    expect_to_stay_out(&fixture, &mut a, "the volume was replaced");
+    assert_eq!(json(&fixture, &["info", "volume.img"])["slots_in_use"], 0);
+}
+
+#[test_needs(fuse)]
+fn a_host_stays_out_of_a_lun_that_has_lost_writes() {
+    let fixture = volume();
+    let mut a = mount(&fixture, "");
+    let old = read_slot(&fixture, SLOT);
+    wait_until("a heartbeat", || read_slot(&fixture, SLOT) != old);
+    impose(&fixture, SLOT, &old);
+    expect_to_stay_out(&fixture, &mut a, "gone back to an older state");
+}
+
+#[test_needs(fuse)]
+fn a_rejoin_waits_for_the_old_io_until_an_unmount_ends_it() {
+    let fixture = volume();
+    let mut a = mount(&fixture, "");
+    let reconnect = cut_off(&fixture);
+    expect(&fixture, "waiting", "slot of this host is unreadable");
+    // A request in the kernel would keep the liveness lock of slot 0 in the same way.
+    let request = open(&fixture, "volume.img");
+    assert!(lunfs_sys::ofd::try_lock(&request, lunfs_sys::ofd::LIVENESS_BASE).unwrap());
+    reconnect();
+    expect(&fixture, "waiting", "the I/O of its old daemon");
+    ok(&fixture, "lunfs unmount a");
+    assert!(a.wait_for_exit().success() && !a.is_mounted());
+}
