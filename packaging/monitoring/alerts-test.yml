@@ -117,6 +117,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="LunfsReservationLost"}', value: 1}
 
+  - name: a gateway has a reservation of its own
+    interval: 1m
+    input_series:
+      - {series: 'lunfs_separate_reservations{mountpoint="/m",volume="v"}', values: 0 1}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 0m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="LunfsSeparateReservations"}', value: 1}
+
   - name: a block is damaged
     interval: 1m
     input_series:

@@ -48,6 +48,13 @@ groups:
           summary: "The array of {{ $labels.volume }} has lost its reservation in the last hour"
           description: "If a fenced machine was still running, power it off and run lunfs check."
 
+      - alert: LunfsSeparateReservations
+        expr: lunfs_separate_reservations == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The machines of {{ $labels.volume }} cannot fence each other"
+          description: "A path or a host has a reservation of its own. Unmount on all machines but one, and run lunfs status."
+
       - alert: LunfsDamaged
         expr: lunfs_damaged_blocks > 0
         labels: {severity: critical}

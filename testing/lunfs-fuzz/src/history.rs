@@ -162,6 +162,7 @@ fn structures(last: &Image) -> Vec<Region> {
 
 async fn scenario(world: &World) -> (Superblock, Vec<Image>) {
     let options = FormatOptions {
+        trust: lunfs_format::Trust::default(),
         locking: lunfs_format::Locking::CompareAndWrite,
         subextents: true,
         label: "fuzz".into(),

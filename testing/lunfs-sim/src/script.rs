@@ -15,6 +15,7 @@ use crate::checkers::offline::check_offline;
 use crate::executor::Owner;
 use crate::host::{mount, session};
 use crate::lun::LunModel;
+use crate::lun::array::Aborts;
 use crate::lun::faults::{Latency, Rates, Request, SECOND};
 use crate::lun::medium::InitialContents;
 use crate::rng::mix;
@@ -52,6 +53,18 @@ impl Sim {
 
     /// A world with an empty volume, from a seed.
     pub fn with_seed(name: &str, seed: u64) -> Sim {
+        Sim::prepared(name, seed, |_| ())
+    }
+
+    /// The same on an array that aborts nothing, with a machine of two paths for each host.
+    pub fn on_array(name: &str, seed: u64) -> Sim {
+        Sim::prepared(name, seed, |world| {
+            world.use_array(&[2; HOSTS_MAX], false);
+            world.lun.set_aborts(Aborts::Never);
+        })
+    }
+
+    fn prepared(name: &str, seed: u64, prepare: fn(&Rc<World>)) -> Sim {
         let lun = LunModel {
             unit: if seed.is_multiple_of(3) { 4096 } else { 512 },
             size: 256 << 20,
@@ -61,6 +74,7 @@ impl Sim {
         };
         let verbose = std::env::var_os("LUNFS_VERBOSE").is_some();
         let world = World::new(WorldOptions { seed, hosts: HOSTS_MAX, workers: 1, lun, verbose });
+        prepare(&world);
         let sim = Sim { name: name.to_owned(), seed, world };
         format(&sim.world, Timing::FAST, SLOTS);
         sim.assert_sound();

@@ -1,5 +1,7 @@
 //! A crash delays the other hosts and has no other effect on them.
 
+use lunfs_format::{BOARD_START, INTENTS_START};
+use lunfs_sim::lun::array::StuckWrite;
 use lunfs_sim::lun::faults::SECOND;
 use lunfs_sim::script::Sim;
 
@@ -53,4 +55,32 @@ fn a_death_during_fsync_leaves_the_old_or_the_new() {
         assert!(found[5000..].iter().all(|&byte| byte == 2), "the appended data is intact");
         sim.check();
     }
+}
+
+/// A failed hint does not end its host, so its path can lose the key unnoticed. The checkers took
+/// it for a write that the recovery must wait for.
+#[test]
+fn a_hint_that_lands_after_the_recovery_of_its_host_harms_nothing() {
+    let sim = Sim::on_array("a_hint_that_lands_after_the_recovery_of_its_host_harms_nothing", 1);
+    let [writer, other, third] = sim.hosts();
+    let file = sim.create(writer, "disk");
+    sim.write(writer, file, 0, &[1; 8192]);
+    sim.sync(writer, file);
+    let owner = sim.world.running(writer.0).expect("it runs");
+    let aim = Some((BOARD_START.offset(), INTENTS_START.offset()));
+    let until = sim.now() + 45 * SECOND;
+    sim.world.lun.stick_write(owner, StuckWrite { until, fails: true, takes_path_down: true, aim });
+    // It announces that this host is overdue.
+    sim.pause(third, 4 * SECOND);
+    sim.run_for(5 * SECOND);
+    sim.pause(writer, 16 * SECOND);
+    sim.run_for(22 * SECOND);
+    sim.crash(writer);
+    sim.begin(writer);
+    assert_eq!(sim.read(writer, file, 0..8192), [1; 8192]);
+    assert!(!sim.world.lun.writes_in_array(owner).is_empty(), "the recovery has not waited");
+    sim.write(writer, file, 0, &[2; 8192]);
+    sim.run_for(30 * SECOND);
+    assert_eq!(sim.read(other, file, 0..8192), [2; 8192]);
+    sim.check();
 }

@@ -82,6 +82,7 @@ fn of_facts(point: &str, facts: &Facts) -> Vec<Problem> {
     let info = facts.info.as_ref();
     let mut problems = Vec::new();
     problems.extend(of_thin_pool(&facts.watch));
+    problems.extend(of_separate_reservations(&facts.watch));
     problems.extend(of_daemon(point, facts));
     problems.extend(info.and_then(of_reservation).or_else(|| of_earlier_loss(&facts.watch)));
     problems.extend(of_paths(facts));
@@ -226,6 +227,15 @@ fn of_reservation(info: &Overview) -> Option<Problem> {
          machines, and find what cleared the reservation"
     );
     Some(Level::Critical.problem("reservation_lost", what, advice))
+}
+
+fn of_separate_reservations(watch: &Status) -> Option<Problem> {
+    Some(Level::Critical.problem(
+        "separate_reservations",
+        watch.separate_reservations.as_ref()?,
+        "a takeover could corrupt the volume: unmount it on all machines but one. Then connect all \
+         to the same gateway or site only, or make the array share its reservations",
+    ))
 }
 
 fn of_earlier_loss(watch: &Status) -> Option<Problem> {

@@ -80,7 +80,8 @@ record! {
         /// `rejoined`, `unreachable`, `query_failed`;
         /// storage: `lease_expired`, `storage_stalled`, `waiting`,
         /// `pool_full`, `no_queueing`, `locking_unsound`, `paths_lost`, `reservation_lost`,
-        /// `reservation_renewed`, `reservation_unknown`; hosts: `host_silent`, `host_dead`,
+        /// `reservation_renewed`, `reservation_unknown`, `separate_reservations`;
+        /// hosts: `host_silent`, `host_dead`,
         /// `late_writes`, `takeover`, `takeover_overdue`, `takeover_failed`, `takeover_stuck`,
         /// `slot_damaged`; space:
         /// `space_low`, `space_critical`, `space_unknown`, `space_lagging`, `exports_waiting`;

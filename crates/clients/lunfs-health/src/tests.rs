@@ -138,6 +138,12 @@ fn each_fault_is_one_problem_that_the_schema_lists() {
         (job("merge", "failed", "no_space".into()), Warning, "job_failed", "job info j1"),
         (job("create", "lost", Value::Null), Warning, "job_failed", "ended as lost"),
         (
+            changed(|facts| facts.watch["separate_reservations"] = "two gateways".into()),
+            Critical,
+            "separate_reservations",
+            "all machines but one",
+        ),
+        (
             changed(|facts| facts.watch["unsound_locking"] = "LIO".into()),
             Warning,
             "locking_unsound",

@@ -227,7 +227,8 @@ pub struct Fabric {
 /// What the answers of an array prove. Where they prove nothing, the core waits for late writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Assurances {
-    /// A preemption succeeds only once the victim's commands have ended.
+    /// A preemption is meant to succeed only once the victim's commands have ended. The core
+    /// believes that only if the volume says so, too.
     pub awaits_aborts: bool,
     /// A path answers only once the commands of the machine's earlier boots have ended there.
     pub awaits_old_sessions: bool,
@@ -240,6 +241,15 @@ impl Assurances {
     /// Those of the SCSI standards.
     pub const ALL: Assurances =
         Assurances { awaits_aborts: true, awaits_old_sessions: true, linger: Duration::ZERO };
+}
+
+/// Whose keys the slots name.
+#[derive(Clone, Debug, Default)]
+pub struct KeyHints {
+    /// Those of earlier hosts of this machine.
+    pub local: Vec<ReservationKey>,
+    /// Those of all other hosts.
+    pub foreign: Vec<ReservationKey>,
 }
 
 /// The reservations of a SCSI LUN or an NVMe namespace. Every command ends within a bounded time; a
@@ -279,6 +289,8 @@ pub trait Reservations {
     fn fabric(&self) -> Fabric;
     /// The key under which a path is registered.
     fn registered_key(&self, path: PathId) -> IoFuture<Result<Option<ReservationKey>, IoError>>;
+    /// Tells `registered_key` which keys to try first and last, if it has to guess.
+    fn hint_keys(&self, _hints: KeyHints) {}
     /// The keys of all sessions of this machine, past ones too, if the array admits writes by the
     /// name of the initiator instead of by path. Otherwise none.
     fn keys_of_initiator(&self) -> IoFuture<Result<Vec<ReservationKey>, IoError>>;

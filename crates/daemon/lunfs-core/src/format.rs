@@ -4,7 +4,7 @@ use lunfs_format::{
     BLOCK, Block, BlockNo, COMPAT_SERIALS, Content, DOORBELLS, Doorbell, FileKind, Geometry, Group,
     HEARTBEAT_START, Heartbeat, INIT_LIMIT_LOCK, INTENTS_START, Incarnation, Inode, LayerRef, Lock,
     LockMode, LockObject, Locking, Lvb, RENAME_LOCK, SECTOR, SUPERBLOCK_COPIES, Sizes, SlotNo,
-    Superblock, Timestamp, Timing, Tree, Version, VolumeId, stored_checksum,
+    Superblock, Timestamp, Timing, Tree, Trust, Version, VolumeId, stored_checksum,
 };
 
 use crate::env::{Env, Instant};
@@ -27,6 +27,8 @@ pub struct FormatOptions {
     pub locking: Locking,
     /// Whether the volume has the feature `subextents`, with which version 0.3.0 refuses it.
     pub subextents: bool,
+    /// What may be assumed of the array, if the LUN has reservations.
+    pub trust: Trust,
 }
 
 /// A lock in its first generation.
@@ -151,7 +153,7 @@ pub fn new_superblock(env: &Env, options: &FormatOptions) -> Result<Superblock> 
     };
     let lun = env.lun.reservations().map(|array| array.device_identity());
     let superblock = superblock.with_device_identity(lun).with_locking(options.locking);
-    let superblock = superblock.with_subextents(options.subextents);
+    let superblock = superblock.with_subextents(options.subextents).with_trust(options.trust);
     ensure_locking_fits(env, &superblock)?;
     Ok(superblock)
 }

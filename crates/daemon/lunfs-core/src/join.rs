@@ -71,7 +71,14 @@ impl Volume {
                         races += 1;
                         volume.device.sleep_with_jitter(RETRY_PAUSE * races).await;
                     }
-                    Err(e) => return Err(e),
+                    Err(e) => {
+                        // The key in a slot that was not freed stays, for its takeover.
+                        if !volume.members.has_slot() {
+                            volume.device.close();
+                            volume.members.unregister().await;
+                        }
+                        return Err(e);
+                    }
                 }
             }
         })
@@ -196,6 +203,8 @@ impl Volume {
         for heartbeat in seen.iter().filter_map(|s| s.heartbeat.as_ref()) {
             self.members.observe(heartbeat, self.device.now());
         }
+        // With a slot: of two hosts that join at once, at least one sees the other (R42).
+        self.members.ensure_one_reservation(&|_| true).await?;
         let dead = self.members.dead_foreign_hosts(&seen);
         let group = match journal_before {
             Some(group) if self.members.is_journal_of(group, self.members.slot()).await? => group,

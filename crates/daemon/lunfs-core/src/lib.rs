@@ -116,6 +116,7 @@ pub use overlay::Overlay;
 pub use range_lock::FileLocks;
 pub use range_lock::RangeRequest;
 pub use range_lock::owners::LockWaiter;
+pub use reservation::Agreement;
 pub use resignature::{Tuning, resignature, tune};
 pub use store::Store;
 pub use survey::locate::{DamagedPath, Notes};

@@ -19,7 +19,9 @@
 //! any of these states. With reservations `exclude_hosts` marks the slots first; `device_identity`
 //! then identifies the copy.
 
-use lunfs_format::{BLOCK, BlockNo, Locking, SUPERBLOCK_COPIES, Superblock, Timing, VolumeId};
+use lunfs_format::{
+    BLOCK, BlockNo, Locking, SUPERBLOCK_COPIES, Superblock, Timing, Trust, VolumeId,
+};
 
 use crate::env::{Env, Instant};
 use crate::error::{Error, Kind, Result};
@@ -69,6 +71,8 @@ pub struct Tuning {
     pub locking: Option<Locking>,
     /// The bound on late writes in seconds; zero is the default.
     pub late_writes: Option<u16>,
+    /// What may be assumed of the array.
+    pub trust: Option<Trust>,
 }
 
 /// Changes the settings of an unmounted volume. Arguments and errors: as for [`resignature`].
@@ -98,6 +102,7 @@ pub fn tune<'a>(
             let after =
                 Superblock { timing, ..before.with_device_identity(lun).with_locking(locking) };
             let after = tuning.late_writes.map_or(after.clone(), |it| after.with_late_writes(it));
+            let after = after.with_trust(tuning.trust.unwrap_or(after.trust()));
             ensure_locking_fits(env, &after)?;
             // First, so that after a crash no slot needs a fence that the volume no longer has.
             // Equivalent mutation (before the statement above): that writes nothing.

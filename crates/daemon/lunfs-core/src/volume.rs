@@ -273,6 +273,16 @@ impl Volume {
         self.members.reservation_lost()
     }
 
+    /// Why this host does not share one reservation with all its paths and all other hosts.
+    pub fn separate_reservations(&self) -> Option<String> {
+        self.members.separate_reservations()
+    }
+
+    /// Fails if a live host writes under another reservation, as a new mount would.
+    pub fn ensure_one_reservation(&self) -> Boxed<'_, Result<()>> {
+        Box::pin(self.members.ensure_one_reservation(&|_| true))
+    }
+
     /// Fences and recovers the other hosts of this name, even if they are alive, and returns them.
     pub fn fence_host<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Vec<Holder>>> {
         Box::pin(async move {

@@ -256,7 +256,12 @@ async fn serve(options: &Options) -> Result<MountExit> {
         }));
     }
     let succession = succession_of(options, seal);
+    let array = config.array.clone();
+    array.iter().for_each(Array::begin_watching);
     let exit = serve_in_succession(Rc::clone(&volume), &fuse, config, succession, ready).await?;
+    if let (MountExit::Stopped(_), Some(array)) = (&exit, array) {
+        array.abandon_cache();
+    }
     if let (MountExit::Stopped(why), Some(refusal)) = (&exit, volume.rejoin_refusal()) {
         exit_now(why, "other hosts take over", rejoin::exit_code(refusal));
     }

@@ -15,7 +15,7 @@ use lunfs_client::location::shown;
 use lunfs_client::runtime;
 use lunfs_core::env::{Env, Instant};
 use lunfs_core::{FormatOptions, exclude_hosts, exclude_hosts_without_fence, format_volume};
-use lunfs_format::{Geometry, Locking, POSITIONS, PlanError, Sizes, Superblock};
+use lunfs_format::{Geometry, Locking, POSITIONS, PlanError, Sizes, Superblock, Trust};
 use lunfs_host::array::{self, Array};
 use lunfs_host::identity;
 use lunfs_host::lun::{Access, Source, UringLun};
@@ -29,6 +29,7 @@ use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, openat, unlinkat};
 use crate::environment::offline_env;
 use crate::source::locking::{self, LockingMethod};
 use crate::source::sharing::{self, FenceMethod, MaybeArray, TimingPreset};
+use crate::source::trust::TrustOptions;
 
 record! {
     /// The output of `--json`.
@@ -72,6 +73,8 @@ pub struct Options {
     locking: Option<LockingMethod>,
     #[command(flatten)]
     flag: locking::Override,
+    #[command(flatten)]
+    trust: TrustOptions,
     /// The silence after which a host is taken over: from 6s to 1h, or one of quick (6s), fast
     /// (12s) and calm (16s) [default: quick on SCSI arrays, by the keep-alive on NVMe, else fast]
     #[arg(long, value_name = "TIME")]
@@ -272,6 +275,9 @@ fn write(source: &PathHandle, options: &Options) -> Result<Formatted> {
             None => sharing::usable(Array::open(&opened).await?)?,
             fence => sharing::array_for(&opened, fence).await?,
         };
+        let is_local = options.fence == Some(FenceMethod::Local);
+        options.trust.ensure_applicable(array.as_ref().ok().filter(|_| !is_local))?;
+        let mut trust = options.trust.applied_to(Trust::default());
         // Held from the first write to the last: a concurrent mount finds no slot.
         let guard_env = offline_env(lun.clone(), &identity, array.as_ref().ok());
         let exclude = match options.fence {
@@ -283,7 +289,7 @@ fn write(source: &PathHandle, options: &Options) -> Result<Formatted> {
             // A failed self-test must not end the reservation that fences the old volume's hosts.
             let is_fencing = array.is_ok() && array::has_shared_volume(&opened)?;
             let wanted = options.fence.or(is_fencing.then_some(FenceMethod::Reservation));
-            let array = sharing::self_test(array, wanted).await?;
+            let array = sharing::self_test(array, wanted, options.trust, &mut trust).await?;
             let locking = locking::choose(&array, options.locking, options.flag).await?;
             let block = opened.capabilities().logical_block;
             if locking == Locking::Intents && sizes(&opened, options).logical_block < Some(block) {
@@ -302,6 +308,7 @@ fn write(source: &PathHandle, options: &Options) -> Result<Formatted> {
             lun = UringLun::start(Arc::new(opened.with_current_size()?))?;
         }
         let format = FormatOptions {
+            trust,
             locking,
             subextents: !matches!(options.compat, Some(Release::V0_3)),
             label: options.label.clone(),

@@ -13,7 +13,7 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::ha::WorkloadState;
 use lunfs_api::record;
-use lunfs_api::reply::{Host, HostState, Job, UpgradeState};
+use lunfs_api::reply::{Assumptions, Host, HostState, Job, UpgradeState};
 use lunfs_api::watch::Status;
 use lunfs_client::{job, location};
 use lunfs_format::BLOCK;
@@ -69,6 +69,8 @@ record! {
         /// When the last complete scrub began, since 1970; null if there was none.
         #[unit(ms)]
         pub scrubbed_ms: Option<u64>,
+        /// What the volume assumes of its array; null without one, or if unknown.
+        pub assumptions: Option<Assumptions>,
     }
 }
 
@@ -116,6 +118,7 @@ fn row(report: &Report) -> MountRow {
         problems: report.problems.iter().map(Problem::to_row).collect(),
         jobs: watch.map(|watch| watch.jobs.clone()).unwrap_or_default(),
         upgrade: watch.and_then(|watch| watch.upgrade.clone()),
+        assumptions: watch.and_then(|watch| watch.assumptions.clone()),
         room: watch.and_then(|watch| watch.room),
         scrubbed_ms: watch.and_then(|watch| watch.scrub.as_ref()?.scrubbed_ms),
         grow_waits_for: waited_for.map(|host| host.name.clone()).collect(),
@@ -167,6 +170,10 @@ fn print_facts(
     }
     if watch.fence == lunfs_host::array::FENCE && !watch.locking.is_empty() {
         line("locking", watch.locking.clone());
+    }
+    if let Some(assumptions) = &watch.assumptions {
+        line("fence", format!("rests on {}", assumptions.rests_on));
+        line("cache", crate::source::trust::describe_cache(assumptions).into());
     }
     if !paths.is_empty() {
         let paths = paths.iter().map(|LunPath { device, state }| format!("{device} ({state})"));

@@ -1,4 +1,4 @@
-//! `lunfs tune`: changes the fence, the locking or the times of an unmounted volume.
+//! `lunfs tune`: changes the fence, the locking, the times or the trust of an unmounted volume.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -7,19 +7,21 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use clap::{ArgGroup, Args};
 use lunfs_client::{location, runtime};
+use lunfs_core::env::Reservations;
 use lunfs_core::{Tuning, exclude_hosts, read_superblock};
-use lunfs_format::{Locking, Superblock};
+use lunfs_format::{Abort, Locking, Superblock, Trust};
 use lunfs_host::identity;
 use lunfs_host::lun::{Access, UringLun};
 use lunfs_host::machine::preflight;
-use lunfs_terminal::out::{self, outln};
+use lunfs_terminal::out::{self, errln, outln};
 use lunfs_terminal::time;
 
 use crate::environment;
 use crate::source::locking::{self, LockingMethod};
 use crate::source::sharing::{self, FenceMethod, MaybeArray, TimingPreset};
+use crate::source::trust::{AbortChoice, TrustOptions};
 
-const SETTINGS: [&str; 4] = ["fence", "locking", "timing", "late_writes"];
+const SETTINGS: [&str; 6] = ["fence", "locking", "timing", "late_writes", "abort", "write_cache"];
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -37,6 +39,8 @@ pub struct Options {
     locking: Option<LockingMethod>,
     #[command(flatten)]
     flag: locking::Override,
+    #[command(flatten)]
+    trust: TrustOptions,
     /// The silence after which a host is taken over: from 6s to 1h, or one of quick (6s), fast
     /// (12s) and calm (16s) [default: unchanged; with --fence, a default timing becomes that of the
     /// new fence]
@@ -88,15 +92,39 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
     }
     let keeps_intents = before.locking() == Locking::Intents;
     let wanted = options.locking.or(keeps_intents.then_some(LockingMethod::Intents));
-    let mut locking = None;
-    if uses_reservations.unwrap_or(options.locking.is_some()) {
+    let fencing = array.as_ref().ok().filter(|_| uses_reservations != Some(false));
+    options.trust.ensure_applicable(fencing)?;
+    let is_moved = fencing.map(Reservations::device_identity) != before.device_identity;
+    let sets_trust = options.trust.abort.is_some() || options.trust.write_cache.is_some();
+    if is_moved && sets_trust && uses_reservations.is_none() {
+        bail!(
+            "the volume belongs to another LUN; nothing was changed. If it was moved here, add \
+             `--fence reservation`; if it is a copy, run `lunfs resignature` first"
+        );
+    }
+    let recorded = fencing.map(|array| array.trust(&before)).unwrap_or_default();
+    let (mut trust, mut locking) = (options.trust.applied_to(recorded), None);
+    let apply =
+        async |tuning| lunfs_core::tune(&env, &identity, options.others_are_gone, tuning).await;
+    let sets_locking = uses_reservations.unwrap_or(options.locking.is_some());
+    if sets_locking || options.trust.abort == Some(AbortChoice::Test) {
         // Before the superblock changes: a failed test or a crash leaves the fence as it was.
         let exclusion = exclude_hosts(&env, &identity, options.others_are_gone).await?;
         let tested = async {
-            let array = sharing::self_test(array.clone(), options.fence).await?;
-            locking::choose(&array, wanted, options.flag).await
+            let fence = fencing.map(|_| FenceMethod::Reservation);
+            let array = sharing::self_test(array.clone(), fence, options.trust, &mut trust).await?;
+            if sets_locking {
+                locking = Some(locking::choose(&array, wanted, options.flag).await?);
+            }
+            anyhow::Ok(())
         };
-        locking = Some(exclusion.end(Ok(tested.await)).await??);
+        let tested = exclusion.end(Ok(tested.await)).await?;
+        if tested.is_err() && !is_moved && trust.abort == Abort::Distrusted {
+            let trust = Some(Trust { abort: Abort::Distrusted, ..recorded });
+            apply(Tuning { trust, ..Tuning::default() }).await?;
+            errln!("the volume now distrusts the array's abort, so its fence rests on time");
+        }
+        tested?;
     }
     let is_default =
         before.timing == TimingPreset::default_for(before.device_identity.is_some()).timing();
@@ -106,7 +134,8 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
     let timing = options.timing.or(default).map(TimingPreset::timing);
     let late_writes =
         options.late_writes.map(|limit| time::whole_seconds(limit).try_into()).transpose()?;
-    let tuning = Tuning { uses_reservations, timing, locking, late_writes };
-    let after = lunfs_core::tune(&env, &identity, options.others_are_gone, tuning).await?;
+    let after =
+        apply(Tuning { uses_reservations, timing, locking, late_writes, trust: Some(trust) })
+            .await?;
     Ok((after, array))
 }

@@ -3,4 +3,5 @@
 pub mod locking;
 pub mod reader;
 pub mod sharing;
+pub mod trust;
 pub mod unmounted;

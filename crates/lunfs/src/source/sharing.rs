@@ -7,9 +7,9 @@ use std::sync::Arc;
 use anyhow::{Result, bail};
 use clap::ValueEnum;
 use lunfs_api::record;
-use lunfs_api::reply::{Properties, Reservation};
+use lunfs_api::reply::{Assumptions, Properties, Reservation};
 use lunfs_client::runtime;
-use lunfs_format::{Superblock, Timing};
+use lunfs_format::{Superblock, Timing, Trust};
 use lunfs_host::ImageFence;
 use lunfs_host::array::{self, Array, Support};
 use lunfs_host::control::describe;
@@ -20,6 +20,7 @@ use lunfs_terminal::out::{errln, outln};
 use lunfs_terminal::time;
 
 use crate::source::reader::{Reader, Slot};
+use crate::source::trust::{TrustOptions, describe_cache};
 
 /// The reason why a volume has no array, if one was not even looked for.
 const LOCAL: &str = "its fence is set to `local`";
@@ -123,15 +124,24 @@ pub fn usable(support: Support) -> Result<MaybeArray> {
     })
 }
 
-/// The array that is to fence the volume, once it has passed its self-test. All hosts are excluded.
-pub async fn self_test(array: MaybeArray, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
+/// The array that is to fence the volume, once it has passed its self-test, whose result goes
+/// into `trust`. All hosts are excluded.
+pub async fn self_test(
+    array: MaybeArray,
+    wanted: Option<FenceMethod>,
+    options: TrustOptions,
+    trust: &mut Trust,
+) -> Result<MaybeArray> {
     let _wait = lunfs_sys::waits::begin("the array to pass the test of its reservations");
     let array = match array {
         Ok(_) if wanted == Some(FenceMethod::Local) => Err(LOCAL.into()),
-        Ok(array) => match array.test_preempt().await? {
-            None => array.test_abort().await?.map_or(Ok(array), Err),
-            Some(why) => Err(why),
-        },
+        Ok(array) => {
+            array.agreement().await.ensure_not_separate()?;
+            match array.test_preempt().await? {
+                None => options.test_abort(&array, trust).await?.map_or(Ok(array), Err),
+                Some(why) => Err(why),
+            }
+        }
         lacking => lacking,
     };
     required(array, wanted)
@@ -175,7 +185,9 @@ pub fn print_fence(superblock: &Superblock, array: &MaybeArray) {
     if let (Some(_), Ok(array)) = (&superblock.device_identity, array) {
         let locking = superblock.locking();
         outln!("locking: {}; {}", locking.name(), array.why_locking(locking));
-        outln!("the fence rests on {}", array.fence_rests_on(superblock.late_writes()));
+        let assumptions = array.assumptions(superblock);
+        outln!("the fence rests on {}", assumptions.rests_on);
+        outln!("write cache: {}", describe_cache(&assumptions));
     }
     unproven(superblock, array).iter().for_each(|caveat| errln!("not proven: {caveat}"));
 }
@@ -199,6 +211,8 @@ record! {
         pub why_not_shared: Option<String>,
         /// Why no write of a fenced machine lands after its takeover; null for one machine.
         pub rests_on: Option<String>,
+        /// What the volume assumes of its array; null for one machine.
+        pub assumptions: Option<Assumptions>,
         /// What safety depends on, but lunfs cannot verify about the array.
         #[each("a sentence")]
         pub unproven: Vec<String>,
@@ -208,11 +222,13 @@ record! {
 /// Collects the settings.
 pub fn settings(source: &PathHandle, superblock: &Superblock, array: &MaybeArray) -> Settings {
     let fencing = array.as_ref().ok().filter(|_| superblock.device_identity.is_some());
+    let assumptions = fencing.map(|array| array.assumptions(superblock));
     Settings {
         properties: describe::properties(encode(source.name()), superblock),
         shared: superblock.device_identity.is_some(),
         why_not_shared: array.clone().err(),
-        rests_on: fencing.map(|array| array.fence_rests_on(superblock.late_writes())),
+        rests_on: assumptions.as_ref().map(|assumed| assumed.rests_on.clone()),
+        assumptions,
         unproven: unproven(superblock, array),
     }
 }
@@ -227,7 +243,9 @@ pub fn fence_of(reader: &Reader, slots: &[Slot]) -> (&'static str, Option<Reserv
     let (locking, late_writes) = (reader.superblock().locking(), reader.superblock().late_writes());
     let report = runtime::block_on(async {
         match Array::open(source).await? {
-            Support::Array(array) => Ok(array.report(&hosts, locking, late_writes).await),
+            Support::Array(array) => Ok(array
+                .report(&hosts, locking, late_writes, array.trust(reader.superblock()))
+                .await),
             Support::Lacking(why) => bail!(why),
         }
     });

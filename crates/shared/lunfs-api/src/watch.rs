@@ -30,6 +30,10 @@ pub struct Status {
     pub locking: String,
     /// Why the volume should lock by intent records, if it does not.
     pub unsound_locking: Option<String>,
+    /// What the volume assumes of its array; `None` without one, or if the daemon is too old.
+    pub assumptions: Option<reply::Assumptions>,
+    /// Why this host does not share one reservation with all its paths and all other hosts.
+    pub separate_reservations: Option<String>,
     /// How far the volume has been upgraded; `None` if the daemon is too old.
     pub upgrade: Option<reply::UpgradeState>,
     /// The bytes by which the volume could grow, on the machine that sees the largest device;

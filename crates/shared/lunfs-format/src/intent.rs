@@ -123,13 +123,18 @@ pub struct IntentRecord {
     pub key: ReservationKey,
     /// Rises with each write at this position, also from one host to the next.
     pub sequence: u64,
-    /// Byte offsets, ascending.
+    /// Byte offsets, ascending. An opening has its nonce instead.
     pub sectors: Vec<u64>,
     /// `None` in the last record of a host, and in all of versions up to 0.4.0.
     pub mark: Option<Mark>,
 }
 
 impl IntentRecord {
+    /// The nonce of an opening, in the form of a sector beyond any LUN.
+    pub fn nonce(random: u64) -> u64 {
+        1 << 62 | (random >> 11) << 9
+    }
+
     /// Decodes one copy of the record at `position`.
     pub fn decode(
         bytes: &[u8],

@@ -39,6 +39,7 @@ mod space_summary;
 mod superblock;
 #[cfg(test)]
 mod testing;
+mod trust;
 mod units;
 pub mod xattr;
 
@@ -77,6 +78,7 @@ pub use superblock::{
     COMPAT_SERIALS, DEVICE_IDENTITY_MAX, LATE_WRITES_DEFAULT, Locking, SUPERBLOCK_COPIES,
     Superblock, Timing, Upgrade,
 };
+pub use trust::{Abort, Trust};
 pub use units::{
     BLOCK, Block, BlockNo, Holder, Incarnation, ReservationKey, SECTOR, SIZE_MAX, Sector, SlotNo,
     Timestamp, Version, VolumeId,

@@ -31,6 +31,21 @@ fn a_superblock_is_golden() {
 }
 
 #[test]
+fn the_trust_in_an_array_is_golden_and_holds_only_for_its_lun() {
+    let before = samples::superblock().with_device_identity(Some("naa.1".into()));
+    assert_eq!(before.trust(), Trust::default());
+    for abort in [Abort::Untested, Abort::Tested, Abort::Trusted, Abort::Distrusted] {
+        let trust = Trust { abort, has_protected_cache: abort != Abort::Trusted };
+        let after = before.with_trust(trust);
+        assert_eq!(after.with_late_writes(u16::MAX).trust(), trust);
+        assert_eq!(after.with_trust(Trust::default()), before);
+        assert_eq!(after.with_device_identity(Some("naa.2".into())).trust(), Trust::default());
+    }
+    let tested = before.with_trust(Trust { abort: Abort::Tested, has_protected_cache: true });
+    assert_golden("superblock_trust", tested.encode(BlockNo(0)).as_slice());
+}
+
+#[test]
 fn a_heartbeat_is_golden() {
     assert_golden("pulse", samples::heartbeat().encode(VOLUME).as_slice());
     let free = Heartbeat::free(SlotNo(7), Incarnation(3), 42);

@@ -107,7 +107,9 @@ fn record_landed(
     let decode = |bytes: &[u8]| decode(landing.at, bytes, layout);
     let record = decode(landing.after).ok_or(format!("{position:?} gets no valid record"))?;
     match (record.mark == Some(Mark::Opening), copy, record.sequence) {
-        (true, 0, 1) if record.sectors.is_empty() => return Ok(()),
+        (true, 0, 1) if record.sectors.iter().all(|at| *at >= IntentRecord::nonce(0)) => {
+            return Ok(());
+        }
         (false, 1.., 2..) => {}
         _ => return Err(format!("R35: an opening at {position:?} could hide another record")),
     }

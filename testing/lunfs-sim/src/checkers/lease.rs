@@ -150,8 +150,8 @@ impl Leases {
 }
 
 /// R4: no write may land after its incarnation has ended. After a clean unmount, a
-/// compare-and-write of a doorbell or of a dead host's slot may, and the write of a hint
-/// (docs/protocol.md#unmount).
+/// compare-and-write of a doorbell or of a dead host's slot may (docs/protocol.md#unmount). The
+/// write of a hint may land at any time (docs/protocol.md#the-board).
 pub(super) fn landed(
     landing: &Landing<'_>,
     me: Option<Holder>,
@@ -163,13 +163,9 @@ pub(super) fn landed(
         Region::Heartbeat(slot) if slot == me.slot => return Ok(()),
         // The `intents` checker covers these.
         Region::Intents => return Ok(()),
-        Region::Hints if has_left => return Ok(()),
+        Region::Hints => return Ok(()),
         Region::Doorbell(_) | Region::Heartbeat(_) if has_left => return Ok(()),
-        Region::Heartbeat(_)
-        | Region::Doorbell(_)
-        | Region::Block(_)
-        | Region::Hints
-        | Region::Outside => {}
+        Region::Heartbeat(_) | Region::Doorbell(_) | Region::Block(_) | Region::Outside => {}
     }
     if view.is_stale(me) {
         return Err(format!(

@@ -66,11 +66,14 @@ struct Incarnation {
 }
 
 impl Incarnation {
-    /// Whether its recovery must wait for a write of its process. An opening is harmless, and a
-    /// position that the process had under an earlier key stays open (R35).
+    /// Whether its recovery must wait for a write of its process. An opening or a hint is harmless,
+    /// and a position that the process had under an earlier key stays open (R35).
     fn answers_for(&self, at: u64, layout: &Layout) -> bool {
         let is_own = |(position, copy)| copy > 0 && self.key.map(Position::of) == Some(position);
-        layout.region(at) != Region::Intents || is_own(locate(at, layout))
+        match layout.region(at) {
+            Region::Intents => is_own(locate(at, layout)),
+            region => region != Region::Hints,
+        }
     }
 }
 

@@ -164,6 +164,7 @@ impl Fixture {
         let env = environment(lun.clone(), &time, 1);
         let (tree, superblock) = run_caught(&time, async {
             let options = FormatOptions {
+                trust: lunfs_format::Trust::default(),
                 locking: lunfs_format::Locking::CompareAndWrite,
                 subextents: true,
                 label: "enumerated".into(),

@@ -3,11 +3,12 @@
 use std::rc::Rc;
 
 use lunfs_core::{FormatOptions, exclude_hosts, format_volume};
-use lunfs_format::{Locking, Sizes, Timing};
+use lunfs_format::{Abort, Locking, Sizes, Timing, Trust};
 
 use super::QUIET_BOUND;
 use super::quiet::grace;
 use crate::host::{identity, session};
+use crate::lun::array::Aborts;
 use crate::lun::faults::SECOND;
 use crate::world::{Death, World};
 
@@ -16,7 +17,10 @@ pub fn format(world: &Rc<World>, timing: Timing, slots: u32) -> bool {
     let (owner, process) = world.new_process(0);
     let (env, identity) = (world.env(owner), identity(&process, owner, false));
     let sizes = Sizes { group_blocks: Some(1024), slot_count: Some(slots), ..Sizes::default() };
+    let aborts = world.lun.is_array() && world.lun.abort_kind() != Aborts::Never;
+    let abort = if aborts { Abort::Tested } else { Abort::Untested };
     let options = FormatOptions {
+        trust: Trust { abort, ..Trust::default() },
         locking: if world.uses_intents.get() { Locking::Intents } else { Locking::CompareAndWrite },
         subextents: !world.upgrades.starts_old.get(),
         label: "simulated".to_owned(),

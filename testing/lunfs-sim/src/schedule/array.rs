@@ -370,7 +370,7 @@ fn disturb_registration(
 }
 
 /// An offline tool relies on its reservation, so it is spared.
-fn disturb_keys(world: &World, event: ArrayEvent, victim: Owner) {
+pub(super) fn disturb_keys(world: &World, event: ArrayEvent, victim: Owner) {
     let has_tool = world.alive().iter().any(|owner| world.host_process(*owner).is_tool.get());
     if has_tool || world.lun.exclusive_machine().is_some() {
         return;

@@ -3,16 +3,17 @@
 
 use std::rc::Rc;
 
-use lunfs_format::{INTENTS_START, SlotNo};
+use clap::ValueEnum as _;
+use lunfs_format::{BOARD_START, INTENTS_START, SlotNo};
 
-use super::array::{ArrayEvent, countdown};
-use super::parameters::{GROUP, Parameters};
+use super::array::{ArrayEvent, countdown, disturb_keys};
+use super::parameters::{Fault, GROUP, Parameters};
 use super::{Run, crash};
 use crate::checkers::progress::BOUND;
 use crate::executor::Owner;
 use crate::host::Supervision;
-use crate::lun::array::{Aborts, PATHS_MAX};
-use crate::lun::faults::{MILLISECOND, Rates, Request, SECOND};
+use crate::lun::array::{Aborts, PATHS_MAX, ReservationCommand};
+use crate::lun::faults::{Fate, MILLISECOND, Rates, Request, SECOND};
 use crate::rng::SeededRng;
 
 /// The least number of machines.
@@ -31,12 +32,19 @@ pub enum JoinEvent {
     ToolOverClaim,
     /// A write of a tool stays in the array, and the next tool is killed while it waits.
     ToolAfterTool,
+    /// A hint stays in the array, its path loses the key, and its process dies.
+    StuckHint,
+    /// Two hosts begin to fence a third, and the one that wins the claim is paused in its replay.
+    RivalClaimers,
 }
 
 impl Parameters {
     /// The same short run on an array, with little work and many changes of hosts.
     pub(super) fn with_joins(mut self) -> Parameters {
-        use JoinEvent::{BootTogether, StuckJoin, StuckLeave, ToolAfterTool, ToolOverClaim};
+        use JoinEvent::{
+            BootTogether, RivalClaimers, StuckHint, StuckJoin, StuckLeave, ToolAfterTool,
+            ToolOverClaim,
+        };
         let rng = SeededRng::stream(self.world.seed, "joins");
         let array = self.array.as_mut().expect("the run is on an array");
         while self.world.hosts < HOSTS {
@@ -50,8 +58,25 @@ impl Parameters {
         for event in [StuckJoin, StuckLeave, BootTogether, ToolOverClaim, ToolAfterTool] {
             array.events.extend(vec![ArrayEvent::Aimed(event); *rng.pick(&[0, 5, 20])]);
         }
+        match rng.below(10) {
+            0 => self.aim_only_at(StuckHint, Aborts::Never),
+            1 | 2 => self.aim_only_at(RivalClaimers, Aborts::Instant),
+            _ => {}
+        }
         self.pace.think = self.pace.think.max(SECOND / 2);
         Parameters { event_every: 15, operations_max: self.operations_max.min(300), ..self }
+    }
+
+    /// Leaves out other faults and hosts, which would disturb the long sequence of this event. Exit
+    /// records let its claims follow at once.
+    fn aim_only_at(&mut self, event: JoinEvent, aborts: Aborts) {
+        let is_other = |fault: &&Fault| !matches!(fault, Fault::ArrayEvents | Fault::Parents);
+        Fault::value_variants().iter().filter(is_other).for_each(|fault| self.remove(*fault));
+        (self.parents, self.restart_max) = (100, 100 * MILLISECOND);
+        let array = self.array.as_mut().expect("the run is on an array");
+        (array.aborts, array.uses_intents) = (aborts, false);
+        array.events = vec![ArrayEvent::Aimed(event)];
+        (self.world.hosts, array.paths) = (2, vec![2; 2]);
     }
 }
 
@@ -70,6 +95,8 @@ impl Run<'_> {
                 self.run_for(rng.below(2 * SECOND), || false);
                 self.world.host_process(victim).leave.raise();
             }
+            JoinEvent::StuckHint => self.stick_hint(victim),
+            JoinEvent::RivalClaimers => self.pause_winning_claimer(victim, rng),
             JoinEvent::BootTogether => self.boot_together(rng),
             JoinEvent::ToolOverClaim => self.run_tool_over_claim(victim, rng, supervision),
             JoinEvent::ToolAfterTool => self.run_tool_after_tool(victim, rng, supervision),
@@ -90,12 +117,61 @@ impl Run<'_> {
         self.world.lun.arm(victim, countdown(rng, 3), Some(Request::Compare), stick);
     }
 
-    fn stick_join(&self, victim: Owner, rng: &SeededRng) {
-        let (world, process) = (&self.world, self.world.host_process(victim));
-        process.leave.raise();
-        let next = || world.lun.user_of(process.host).filter(|user| *user != victim);
+    /// Waits for the next process on the machine of `owner`.
+    fn successor(&self, owner: Owner) -> Option<Owner> {
+        let machine = self.world.host_process(owner).host;
+        let next = || self.world.lun.user_of(machine).filter(|user| *user != owner);
         self.run_for(5 * SECOND, || next().is_some());
-        let Some(next) = next() else { return };
+        next()
+    }
+
+    /// Waits for the next claim.
+    fn next_claimer(&self) -> Option<Owner> {
+        self.last_claimer.take();
+        self.run_for(60 * SECOND, || self.last_claimer.get().is_some());
+        self.last_claimer.get().filter(|claimer| self.world.is_alive(*claimer))
+    }
+
+    fn stick_hint(&self, victim: Owner) {
+        let world = &self.world;
+        world.host_process(victim).leave.raise();
+        let Some(next) = self.successor(victim) else { return };
+        let board = (BOARD_START.offset(), INTENTS_START.offset());
+        world.stick_write_within(Some(board), next, 50 * SECOND);
+        self.run_for(4 * SECOND, || false);
+        if world.is_alive(next) {
+            world.pause(next, 9 * SECOND);
+            self.run_for(14 * SECOND, || false);
+            crash(world, next);
+        }
+    }
+
+    /// A wait for late writes keeps the first claimer from its monitor. It then finds a second dead
+    /// host, and has not seen any other alive beside that.
+    fn pause_winning_claimer(&self, victim: Owner, rng: &SeededRng) {
+        let world = &self.world;
+        self.run_for(4 * SECOND + rng.below(SECOND), || false);
+        crash(world, victim);
+        let Some(first) = self.next_claimer() else { return };
+        disturb_keys(world, ArrayEvent::ReservationsLost, first);
+        let Some(brief) = self.successor(victim).filter(|next| *next != first) else { return };
+        self.run_for(3 * SECOND, || world.host_process(brief).volume.borrow().is_some());
+        crash(world, brief);
+        let Some(next) = self.successor(brief) else { return };
+        // A path that does not name its key leaves the successor without proof.
+        let is_query = |command| matches!(command, ReservationCommand::ReadKey(_));
+        world.lun.arm_command(next, is_query, 1, || Some(Fate::Failed));
+        let Some(second) = self.next_claimer() else { return };
+        let inside = Rc::clone(world);
+        let pause = move || inside.pause(second, 20 * SECOND);
+        world.lun.arm(second, 1, Some(Request::Write), pause);
+        self.run_for(10 * SECOND, || false);
+    }
+
+    fn stick_join(&self, victim: Owner, rng: &SeededRng) {
+        let world = &self.world;
+        world.host_process(victim).leave.raise();
+        let Some(next) = self.successor(victim) else { return };
         self.stick_soon(next, rng);
         if rng.percent(40) {
             self.run_for(rng.below(3 * SECOND), || false);

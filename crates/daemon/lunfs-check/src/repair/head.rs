@@ -86,7 +86,14 @@ async fn infer(env: &Env, lun: &dyn Lun, traces: &Traces) -> Result<Option<Super
     let usual = if env.lun.reservations().is_some() { Timing::CALM } else { Timing::FAST };
     let claim_ms = hosts.iter().map(|host| host.timing.claim_ms).fold(usual.claim_ms, u32::max);
     let timing = Timing { claim_ms: claim_ms.min(3_600_000), ..usual };
-    let options = FormatOptions { label: String::new(), timing, sizes, locking, subextents: true };
+    let options = FormatOptions {
+        trust: lunfs_format::Trust::default(),
+        label: String::new(),
+        timing,
+        sizes,
+        locking,
+        subextents: true,
+    };
     let new = new_superblock(env, &options)?;
     let has_grown = hosts.iter().any(|host| host.geometry_epoch > 1);
     let geometry_epoch = if has_grown { new.volume_blocks } else { 1 };

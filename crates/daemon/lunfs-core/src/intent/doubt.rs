@@ -25,8 +25,6 @@ pub(super) enum Subject {
 #[must_use]
 pub(super) struct Pending {
     path: PathId,
-    generation: Generation,
-    submitted: Instant,
 }
 
 /// A write that has failed, and may still land.
@@ -34,8 +32,8 @@ pub(super) struct Doubt {
     write: Pending,
     subject: Subject,
     since: Instant,
-    /// When its path was seen without a key, and whether the array confirmed the abort.
-    aborted: Option<(Instant, bool)>,
+    /// When its path was seen without a key.
+    aborted: Option<Instant>,
 }
 
 impl Intents {
@@ -47,10 +45,9 @@ impl Intents {
         data: Vec<u8>,
         until: Instant,
     ) -> Result<(Pending, IoFuture<Result<(), IoError>>), IoError> {
-        let submitted = self.now();
         let (path, write) = self.registration.write_once(generation, at, data, until)?;
         self.pending.set(self.pending.get() + 1);
-        Ok((Pending { path, generation, submitted }, write))
+        Ok((Pending { path }, write))
     }
 
     /// Returns once a completed write can no longer land.
@@ -67,10 +64,11 @@ impl Intents {
         self.count(|c| c.intent_writes_in_doubt += 1);
         let is_aborted = async || {
             let aborted = self.doubts.borrow()[&number].aborted;
-            let Some((at, is_confirmed)) = aborted else { return false };
+            let Some(at) = aborted else { return false };
             let is_due = at + self.registration.late_writes() <= self.now();
-            // As for the key of another host (R16).
-            is_confirmed || (is_due && self.registration.outlast_removal(at).await.is_ok())
+            // Even an array that aborts proves nothing here: a third host may have removed the key
+            // of that path unseen, and our preemption has then missed it (R16).
+            is_due && self.registration.outlast_removal(at).await.is_ok()
         };
         let mut pause = RETRY_PAUSE;
         while !is_aborted().await && !self.registration.answers(path).await {
@@ -104,14 +102,11 @@ impl Intents {
         // would succeed without reaching the path.
         self.mark_partial().await?;
         let (earlier, known, spare) = (self.number(), self.known_keys(), self.spare_key());
-        let (generation, lost_at) = (self.registration.generation(), self.registration.restarted());
         let is_foreign = |key| !known.contains(&key);
-        let is_confirmed = self.registration.abort_own_commands(&paths, spare, is_foreign).await?;
+        self.registration.abort_own_commands(&paths, spare, is_foreign).await?;
         tracing::warn!(event = "writes_aborted", "a path with a write in doubt was unregistered");
         for (_, doubt) in self.doubts.borrow_mut().range_mut(..earlier) {
-            // An abort reaches only the paths that still had the key.
-            let had_key = doubt.write.generation == generation && doubt.write.submitted > lost_at;
-            doubt.aborted.get_or_insert((self.now(), is_confirmed && had_key));
+            doubt.aborted.get_or_insert(self.now());
         }
         Ok(())
     }

@@ -150,8 +150,14 @@ impl Intents {
         key: ReservationKey,
     ) -> Result<(), IoError> {
         let ((copy, sequence), mark) = (OPENING, Some(Mark::Opening));
-        let opening = IntentRecord { key, sequence, sectors: Vec::new(), mark };
-        self.write_over_any_path(|| self.write_copy(generation, copy, &opening).map(Some)).await?;
+        let start = || {
+            // New for each attempt. One that lands late must not bring back the image for whose
+            // late writes another host is waiting: that would hide a later registration.
+            let sectors = vec![IntentRecord::nonce(self.env.rng.next())];
+            let opening = IntentRecord { key, sequence, sectors, mark };
+            self.write_copy(generation, copy, &opening).map(Some)
+        };
+        self.write_over_any_path(start).await?;
         self.own.opened.set(Some(generation));
         self.own.lacks_opening.set(false);
         Ok(())

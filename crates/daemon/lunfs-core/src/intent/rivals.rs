@@ -78,7 +78,7 @@ impl Intents {
     /// Notices if the host of a key that is gone had registered again since its record was read.
     pub async fn reread(&self, key: ReservationKey) -> Result<(), IoError> {
         let (area, position) = (self.survey().await?, Position::of(key));
-        let signs = |entry: &Entry| (entry.opener, entry.is_partial());
+        let signs = |entry: &Entry| (entry.opener, entry.nonce, entry.is_partial());
         let known = self.rivals.borrow().get(&position).map(|rival| signs(&rival.entry));
         if area.get(position.0 as usize).map(signs) != known {
             self.observe(area);

@@ -17,6 +17,8 @@ pub struct Entry {
     pub record: Option<IntentRecord>,
     /// The key in the opening.
     pub opener: Option<ReservationKey>,
+    /// What tells that opening from all others. Versions up to 0.5.0 write none.
+    pub nonce: Option<u64>,
     /// The bytes of the copies that are neither valid nor zero. One may be the newest.
     pub damage: Vec<u8>,
 }
@@ -38,7 +40,7 @@ impl Entry {
     /// Takes a valid copy into account.
     pub fn add(&mut self, copy: IntentRecord) {
         if copy.mark == Some(Mark::Opening) {
-            self.opener = Some(copy.key);
+            (self.opener, self.nonce) = (Some(copy.key), copy.sectors.first().copied());
         } else if copy.sequence > self.sequence() {
             self.record = Some(copy);
         }
@@ -195,7 +197,12 @@ mod tests {
 
     fn entry(mark: Option<Mark>, sectors: &[u64], opener: Option<u64>) -> Entry {
         let record = Some(IntentRecord { mark, ..record(2, sectors) });
-        Entry { record, opener: opener.map(|key| Position(1).key(key)), damage: Vec::new() }
+        Entry {
+            nonce: None,
+            record,
+            opener: opener.map(|key| Position(1).key(key)),
+            damage: Vec::new(),
+        }
     }
 
     #[test]

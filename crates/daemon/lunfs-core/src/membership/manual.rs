@@ -21,6 +21,8 @@ impl Membership {
     /// Fences and recovers every other host of this name, alive or not, and returns them.
     pub(crate) async fn fence_host(&self, name: &str) -> Result<Vec<Holder>> {
         let hosts = self.hosts_named(name).await?;
+        self.scan_used().await?;
+        self.ensure_one_reservation(&|host| hosts.contains(&host)).await?;
         for host in &hosts {
             self.fence_now(*host).await?;
         }

@@ -181,6 +181,14 @@ impl Membership {
         of(host).zip(of(other)).is_some_and(|(host, other)| host.images[first].0 > other.joined)
     }
 
+    /// The other hosts that were running at the last read, unless they are silent or gone.
+    pub(super) fn live_hosts(&self) -> Vec<Heartbeat> {
+        let monitored = self.monitored.borrow();
+        let heard = monitored.values().filter(|peer| !peer.observation.is_silent());
+        let seen = heard.map(|peer| peer.observation.seen());
+        seen.filter(|host| is_running(host) && !self.is_proven_gone(host)).cloned().collect()
+    }
+
     /// The host whose slot named `key` at the last read.
     pub(super) fn owner_of(&self, key: ReservationKey) -> Option<Heartbeat> {
         let monitored = self.monitored.borrow();

@@ -15,8 +15,8 @@
 //! reservation.
 
 use lunfs_format::{
-    BLOCK, ClaimFailure, Heartbeat, HeartbeatState, Holder, LATE_WRITES_DEFAULT, Locking,
-    SLOT_COUNT_MAX, SUPERBLOCK_COPIES, SlotNo, Superblock, Timing,
+    BLOCK, ClaimFailure, Heartbeat, HeartbeatState, Holder, Locking, SLOT_COUNT_MAX,
+    SUPERBLOCK_COPIES, SlotNo, Superblock, Timing,
 };
 
 use super::array::exclusive::ExclusiveReservation;
@@ -207,8 +207,7 @@ async fn fence_hosts(
     // An exit record says nothing about a failed write.
     let may_write = |host: &&Heartbeat| is_in_use(host) || host.fence_key.is_some();
     let hosts: Vec<&Heartbeat> = heartbeats(seen).filter(may_write).collect();
-    let bound = superblock.map_or(LATE_WRITES_DEFAULT, Superblock::late_writes);
-    reservation.acquire(&hosts, bound, may_release).await?;
+    reservation.acquire(&hosts, superblock, may_release).await?;
     let since = env.clock.now();
     let area = match superblock.filter(|superblock| superblock.locking() == Locking::Intents) {
         Some(superblock) => read_all(env, superblock).await,

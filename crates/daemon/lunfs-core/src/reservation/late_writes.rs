@@ -16,10 +16,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lunfs_format::{LATE_WRITES_DEFAULT, ReservationKey};
+use lunfs_format::{LATE_WRITES_DEFAULT, ReservationKey, Superblock};
 
 use super::{ATTEMPTS, RETRY_PAUSE, Registration};
-use crate::env::{Instant, IoError, ReservationStatus};
+use crate::env::{Assurances, Instant, IoError, ReservationStatus};
 use crate::error::{Error, Kind, Result};
 use crate::waits::waiting_for;
 
@@ -72,6 +72,8 @@ impl Writes {
 /// The keys of other processes.
 pub(super) struct LateWrites {
     bound: Cell<Duration>,
+    /// The volume takes a successful abort for proof.
+    trusts_abort: Cell<bool>,
     keys: RefCell<BTreeMap<ReservationKey, Writes>>,
     /// When each of them was last in use, and when the reservation was last in question. Answers
     /// to earlier commands say nothing about later writes.
@@ -81,8 +83,8 @@ pub(super) struct LateWrites {
 
 impl Default for LateWrites {
     fn default() -> LateWrites {
-        let (keys, used, restarted) = Default::default();
-        LateWrites { bound: Cell::new(LATE_WRITES_DEFAULT), keys, used, restarted }
+        let (trusts_abort, keys, used, restarted) = Default::default();
+        LateWrites { bound: Cell::new(LATE_WRITES_DEFAULT), trusts_abort, keys, used, restarted }
     }
 }
 
@@ -92,9 +94,20 @@ impl Registration {
         self.late.bound.get()
     }
 
-    /// Takes that bound from the volume.
-    pub fn set_late_writes(&self, bound: Duration) {
-        self.late.bound.set(bound);
+    /// Takes that bound from the volume, and its trust in the abort if that is about this LUN.
+    pub fn adopt_settings(&self, volume: &Superblock) {
+        self.late.bound.set(volume.late_writes());
+        let is_its_lun = volume.device_identity == Some(self.array.device_identity());
+        self.late.trusts_abort.set(is_its_lun && volume.trust().abort.is_proof());
+    }
+
+    /// What the answers of the array prove.
+    pub fn assurances(&self) -> Assurances {
+        let claimed = self.array.assurances();
+        Assurances {
+            awaits_aborts: claimed.awaits_aborts && self.late.trusts_abort.get(),
+            ..claimed
+        }
     }
 
     /// What is known of the writes under `key`.

@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `rules` | the meaning of keys and reservation: pure decisions |
 //! | `enforcement` | test writes: a path without a key is refused, and one with ours is not |
+//! | `agreement` | all paths lead to one reservation (R42) |
 //! | `removal` | preempting keys, also our own (R16) |
 //! | `late_writes` | for which keys no write can land any more (R16) |
 //! | `reach` | whether the removal of a key reaches all writes of its process (R16) |
@@ -19,6 +20,7 @@
 //!
 //! The rules: docs/protocol.md#reservations.
 
+mod agreement;
 mod alone;
 mod enforcement;
 mod late_writes;
@@ -38,11 +40,12 @@ use futures_util::future::join_all;
 use lunfs_format::ReservationKey;
 
 use crate::env::{
-    Assurances, Clock, Env, Fabric, Instant, IoError, PathId, Reservation, ReservationStatus,
+    Clock, Env, Fabric, Instant, IoError, KeyHints, PathId, Reservation, ReservationStatus,
     ReservationType, Reservations,
 };
 use crate::error::{Error, Kind, Result};
 use crate::waits::waiting_for;
+pub use agreement::{Agreement, USE_ONE_GATEWAY};
 use late_writes::LateWrites;
 pub use late_writes::{Finding, Writes};
 use rules::{Need, decide_need, describe, registrations};
@@ -65,6 +68,8 @@ pub struct Registration {
     key: Cell<ReservationKey>,
     /// Paths that are known to be registered under `key`.
     registered: RefCell<BTreeSet<PathId>>,
+    /// All keys that this process has tried to register.
+    own_keys: RefCell<BTreeSet<ReservationKey>>,
     /// Paths with an unanswered REGISTER.
     in_doubt: RefCell<BTreeSet<PathId>>,
     /// How often the array listed `key` when the registration was last completed.
@@ -91,6 +96,7 @@ impl Registration {
                 NonZeroU64::new(env.rng.next()).unwrap_or(NonZeroU64::MAX),
             )),
             registered: RefCell::default(),
+            own_keys: RefCell::default(),
             in_doubt: RefCell::default(),
             listed: Cell::new(0),
             late: LateWrites::default(),
@@ -121,9 +127,9 @@ impl Registration {
         self.listed.get()
     }
 
-    /// What the answers of the array prove.
-    pub fn assurances(&self) -> Assurances {
-        self.array.assurances()
+    /// Passes on whose keys the slots name.
+    pub fn hint_keys(&self, hints: KeyHints) {
+        self.array.hint_keys(hints);
     }
 
     /// Whether this process has found the LUN without a reservation, and tried to create one,
@@ -293,11 +299,20 @@ impl Registration {
         let (present, missing): (Vec<_>, Vec<_>) = paths.iter().partition(has_key);
         let present: BTreeSet<PathId> = present.into_iter().map(|(path, _)| path).collect();
         let is_gain = !missing.is_empty() || !present.is_subset(&self.registered.borrow());
+        let mut is_compared = !present.is_empty();
+        if is_compared && !missing.is_empty() {
+            // Before the change of keys, which holds up heartbeats.
+            self.ensure_shared(paths).await?;
+        }
         let _change = is_gain.then(|| self.begin_key_change());
         self.registered.replace(present);
         let mut result = Ok(());
         // One at a time: arrays serialise these commands, and some reject concurrent ones.
         for (path, _) in missing {
+            if !is_compared && !self.registered.borrow().is_empty() {
+                self.ensure_shared(paths).await?;
+                is_compared = true;
+            }
             match self.register_path(path, self.key()).await {
                 Ok(()) => drop(self.registered.borrow_mut().insert(path)),
                 failed => result = result.and(failed),
@@ -316,11 +331,40 @@ impl Registration {
 
     async fn register_path(&self, path: PathId, key: ReservationKey) -> Result<()> {
         self.in_doubt.borrow_mut().insert(path);
+        self.own_keys.borrow_mut().insert(key);
         let registered = self.array.register(path, key).await;
         if !matches!(registered, Err(IoError::InDoubt(_))) {
             self.in_doubt.borrow_mut().remove(&path);
         }
         Ok(registered?)
+    }
+
+    /// Whether this process may have left a key.
+    pub fn has_registered(&self) -> bool {
+        !self.own_keys.borrow().is_empty()
+    }
+
+    /// Whether this process has registered `key`, also as a spare one or in an earlier attempt.
+    pub fn is_own(&self, key: ReservationKey) -> bool {
+        self.own_keys.borrow().contains(&key)
+    }
+
+    /// Takes over the keys of an earlier attempt to join, for `withdraw`.
+    pub fn inherit_keys(&self, earlier: &Registration) {
+        self.own_keys.swap(&earlier.own_keys);
+    }
+
+    /// Removes the keys of this process, and with the last key the reservation. A key that is also
+    /// on a path that is down stays on all: the next mount of this machine must find it (R16).
+    pub async fn withdraw(&self) -> Result<()> {
+        let (status, paths) = (self.status().await?, self.path_keys().await?);
+        let mut result = Ok(());
+        for (path, key) in paths.iter().filter_map(|(path, key)| Some((*path, (*key)?))) {
+            if self.is_own(key) && !is_elsewhere(&status, &paths, key) {
+                result = result.and(self.array.unregister(path, key).await);
+            }
+        }
+        Ok(result?)
     }
 
     /// Removes our registrations, and with the last key the reservation. Tries every path.
@@ -343,10 +387,13 @@ pub fn ensure_known(paths: &PathKeys, local: &[ReservationKey]) -> Result<()> {
 /// The keys that the array lists, and only for paths that have answered. No command under them is
 /// left on a path that is down.
 pub fn covered_keys(status: &ReservationStatus, paths: &PathKeys) -> Vec<ReservationKey> {
-    let answered = |key| paths.iter().filter(|(_, found)| *found == Some(key)).count();
-    let is_covered =
-        |key: &ReservationKey| (1..=answered(*key)).contains(&registrations(status, *key));
+    let is_covered = |key: &_| status.keys.contains(key) && !is_elsewhere(status, paths, *key);
     keys_of(paths).into_iter().filter(is_covered).collect()
+}
+
+/// Whether the array lists `key` for more paths than have answered with it.
+fn is_elsewhere(status: &ReservationStatus, paths: &PathKeys, key: ReservationKey) -> bool {
+    registrations(status, key) > paths.iter().filter(|(_, found)| *found == Some(key)).count()
 }
 
 /// The distinct keys on these paths.

@@ -135,29 +135,25 @@ impl Registration {
 
     /// Aborts the commands of this process on all paths, and registers those in `paths` again. One
     /// of them has the key `spare` meanwhile, so the reservation stays. The caller may register
-    /// (R15). `is_foreign`: other keys that may be on our paths. Returns whether the array has
-    /// confirmed the end of the commands.
+    /// (R15). `is_foreign`: other keys that may be on our paths.
     pub async fn abort_own_commands(
         &self,
         paths: &PathKeys,
         spare: ReservationKey,
         is_foreign: impl Fn(ReservationKey) -> bool,
-    ) -> Result<bool> {
+    ) -> Result<()> {
         let Some((first, _)) = paths.iter().find(|(_, key)| *key == Some(self.key())) else {
             return Err(Error::new(Kind::Io, "no registered path answers"));
         };
-        let removed = {
+        {
             let _change = self.begin_key_change();
             self.registered.take();
             self.register_path(*first, spare).await?;
             let answering: Vec<_> = paths.iter().map(|(path, _)| *path).collect();
             self.remove_keys_as(spare, &answering, |key| key == self.key() || is_foreign(key))
-                .await?
-        };
-        self.register(&paths.iter().map(|(path, _)| (*path, None)).collect()).await?;
-        let is_confirmed =
-            removed.listed.contains(&self.key()) && removed.listed == removed.preempted;
-        Ok(is_confirmed && self.assurances().awaits_aborts)
+                .await?;
+        }
+        self.register(&paths.iter().map(|(path, _)| (*path, None)).collect()).await
     }
 }
 

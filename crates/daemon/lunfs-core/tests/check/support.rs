@@ -16,6 +16,7 @@ pub fn formatted(logical_block: u32) -> (Rc<MemoryLun>, Superblock) {
     let start = if logical_block == 512 { 2048 } else { 9216 };
     let lun = Rc::new(blank(start + 4 * 1024).with_logical_block(logical_block));
     let options = FormatOptions {
+        trust: lunfs_format::Trust::default(),
         locking: lunfs_format::Locking::CompareAndWrite,
         subextents: true,
         label: "sample".into(),

@@ -196,6 +196,7 @@ fn a_mount_notices_that_the_fence_was_changed_while_it_joined() {
             timing: None,
             locking: None,
             late_writes: None,
+            trust: None,
         };
         let (mounted, tuned) = join(machine.mount(), other.tune(local, false)).await;
         assert_outcome(tuned, Ok(()));
@@ -344,4 +345,28 @@ fn a_restart_is_refused_only_beside_a_machine_that_took_itself_for_the_only_one(
             assert_outcome(san.machine(1).mount().await, expected);
         });
     }
+}
+
+/// Its keys filled the table. A running host then found no room for a new path, and fenced itself.
+#[test]
+fn a_mount_that_fails_leaves_no_key() {
+    with_san(async |san| {
+        let first = san.host(1).await;
+        san.keys_max.set(Some(3));
+        assert_outcome(san.machine(2).mount().await, Err("the table is full"));
+        assert_eq!(san.status().keys, [first.key(); 2]);
+    });
+}
+
+/// When the path came back, it carried writes under that key. A third host swept the key, and the
+/// fence of the writer then waited for nothing.
+#[test]
+fn no_host_writes_while_a_dead_path_has_the_key_of_one_that_has_left() {
+    with_san(async |san| {
+        let (_other, first) = (san.host(2).await, san.host(1).await);
+        first.machine.down.set(Some(Nexus(11)));
+        first.leave().await;
+        first.machine.mount().await.expect("mount");
+        assert_eq!(san.listed(first.key()), 0);
+    });
 }

@@ -43,6 +43,7 @@ fn a_journal_is_not_replayed_while_one_controller_still_lists_the_key() {
 fn a_controller_that_does_not_answer_is_asked_twice_and_delays_a_takeover_by_a_second() {
     with_san(async |san| {
         let (survivor, _victim) = survivor_and_victim(san).await;
+        survivor.machine.log.take();
         survivor.machine.always("status on", Mishap::Fail);
         survivor.recovers(1, 6000..9000).await;
         assert_eq!(survivor.machine.sent("status on"), 4);
@@ -153,6 +154,8 @@ fn fence_beside_claims_of(claimer: u32, ms: std::ops::Range<u64>) {
         let (peer, ended) = (san.host(3).await, san.host(4).await);
         san.sleep(25_000).await;
         [&victim, &peer, &ended].iter().for_each(|host| host.kill());
+        // Its own takeover must not follow at once.
+        san.edit(2, |slot| slot.timing = Timing::CALM);
         san.register(Nexus(22), key(6));
         [3, 40, 48].into_iter().for_each(|slot| san.crashed(slot, |slot| claim_by(slot, claimer)));
         san.edit(48, |slot| slot.fence_key = Some(key(6)));

@@ -15,7 +15,7 @@ use lunfs_core::env::{
 };
 use lunfs_core::{FileId, Identity, MountOptions, StopReason, Tuning, Volume, tune};
 pub use lunfs_format::HeartbeatState::{Claimed, Dead, Free, Live};
-use lunfs_format::{ReservationKey, Timing};
+use lunfs_format::{Abort, ReservationKey, Timing, Trust};
 pub use lunfs_testkit::Nexus;
 use lunfs_testkit::Registrations;
 use process::Process;
@@ -28,6 +28,9 @@ type Result<T, E = lunfs_core::Error> = std::result::Result<T, E>;
 
 /// A path of a machine that does not run lunfs.
 pub const FOREIGN: Nexus = Nexus(99);
+
+/// The trust of the fixture's volume.
+pub const TESTED: Trust = Trust { abort: Abort::Tested, has_protected_cache: false };
 
 pub fn key(number: u64) -> ReservationKey {
     ReservationKey::new(number).expect("not zero")
@@ -68,8 +71,13 @@ pub struct San {
     hosts: RefCell<Vec<Rc<Host>>>,
     /// Single-path writes that have failed, and are still in the array.
     pub late: RefCell<Vec<(Nexus, u64, Vec<u8>)>>,
-    /// A path whose controller has missed all changes since this status.
+    /// A path whose controller has missed all removals since this status.
     pub lagging: RefCell<Option<(Nexus, ReservationStatus)>>,
+    /// The keys of a second gateway, and the paths that lead to it.
+    pub gateway: RefCell<Registrations>,
+    pub behind_gateway: RefCell<Vec<Nexus>>,
+    /// The size of the table of registrations.
+    pub keys_max: Cell<Option<usize>>,
 }
 
 impl Deref for San {
@@ -91,13 +99,25 @@ pub fn with_san_of(slots: u32, scenario: impl AsyncFnOnce(&Rc<San>) + 'static) {
 /// Not generic, so that it is compiled once.
 fn run(slots: u32, scenario: Box<dyn FnOnce(Rc<San>) -> LocalBoxFuture<'static, ()>>) {
     with_slots(slots, async |rig| {
-        let (array, machines, hosts, late, lagging) = Default::default();
+        let (array, machines, hosts, late, lagging, gateway, behind_gateway, keys_max) =
+            Default::default();
         let assurances = Cell::new(Assurances::ALL);
-        let san =
-            Rc::new(San { rig: rig.clone(), array, assurances, machines, hosts, late, lagging });
+        let san = Rc::new(San {
+            rig: rig.clone(),
+            array,
+            assurances,
+            machines,
+            hosts,
+            late,
+            lagging,
+            gateway,
+            behind_gateway,
+            keys_max,
+        });
         let tuning = Tuning {
             uses_reservations: Some(true),
             timing: Some(Timing::QUICK),
+            trust: Some(TESTED),
             ..Tuning::default()
         };
         san.machine(8).tune(tuning, false).await.expect("tune");
@@ -136,6 +156,11 @@ impl San {
             log: RefCell::default(),
             noticed: RefCell::default(),
         })
+    }
+
+    /// The keys that decide about a path.
+    fn keys_at(&self, nexus: Nexus) -> &RefCell<Registrations> {
+        if self.behind_gateway.borrow().contains(&nexus) { &self.gateway } else { &self.array }
     }
 
     /// Mounts on a new machine.

@@ -170,7 +170,7 @@ fn a_lock_in_doubt_stays_out_of_reach_until_its_path_answers() {
 fn a_host_aborts_its_own_write_on_a_path_that_stays_down() {
     with_intents(async |san| {
         let (id, a, b) = lock_in_doubt(san).await;
-        san.takes(20_000..35_000, write(&b, id, 3)).await;
+        san.takes(60_000..75_000, write(&b, id, 3)).await;
         assert!(san.late.borrow().is_empty(), "it would land over the lock of the other host");
         assert_eq!((san.listed(a.key()), a.stopped()), (1, None));
         assert_eq!(first_byte(&a, id).await, 3);

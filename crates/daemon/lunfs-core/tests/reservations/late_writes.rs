@@ -122,6 +122,13 @@ fn a_host_without_proof_leaves_the_claim_to_one_that_has_it() {
     with_intents(async |san| {
         let (id, a, b) = lock_in_doubt(san).await;
         let other = san.host(4).await;
+        // Both would race for the key of the file's creator, which one of them then waits for.
+        let hosts = [a.key(), b.key(), other.key()];
+        san.status()
+            .keys
+            .into_iter()
+            .filter(|key| !hosts.contains(key))
+            .for_each(|key| san.remove(key));
         a.kill();
         write(&b, id, 3).await;
         b.recovers(1, 0..20_000).await;
@@ -189,5 +196,36 @@ fn a_host_that_has_registered_again_writes_only_after_a_heartbeat() {
             host.machine.set_rule(|_| None);
         };
         join(san.takes(1500..3000, write(&host, file, 2)), heartbeats).await;
+    });
+}
+
+#[test]
+fn an_abort_is_proof_only_if_it_was_tested_or_is_trusted() {
+    use lunfs_format::Abort::{Distrusted, Tested, Trusted, Untested};
+    for (abort, wait) in [(Untested, 40_000), (Tested, 0), (Trusted, 0), (Distrusted, 40_000)] {
+        with_san(async move |san| {
+            let trust = Some(lunfs_format::Trust { abort, ..TESTED });
+            san.machine(1).tune(Tuning { trust, ..Tuning::default() }, false).await.expect("tune");
+            let (survivor, victim) = (san.host(1).await, san.host(2).await);
+            victim.kill();
+            survivor.recovers(1, wait + 5000..wait + 10_000).await;
+        });
+    }
+}
+
+/// The loser had not seen the winner alive beside the victim, and preempted it in its replay.
+#[test]
+fn a_host_that_loses_a_claim_leaves_the_key_of_the_winner_alone() {
+    with_san(async |san| {
+        let (_loser, winner, victim) = (san.host(1).await, san.host(2).await, san.host(3).await);
+        winner.is_paused.set(true);
+        san.edit(1, |slot| slot.timing.claim_ms = 60_000);
+        victim.kill();
+        san.remove(victim.key());
+        san.edit(2, |slot| slot.state = Dead);
+        san.sleep(2500).await;
+        san.edit(2, |slot| (slot.state, slot.claimer) = (Claimed, Some(winner.me())));
+        san.sleep(10_000).await;
+        assert_eq!(san.listed(winner.key()), 2);
     });
 }

@@ -3,6 +3,7 @@
 mod admission;
 mod fencing;
 mod fixture;
+mod gateways;
 mod initiators;
 mod intents;
 mod late_writes;

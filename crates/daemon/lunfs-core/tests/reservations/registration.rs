@@ -429,3 +429,18 @@ fn a_key_that_cannot_be_unregistered_is_removed_by_another_host() {
         san.until(6000..25_000, &|| san.status().keys == [a.key(); 2]).await;
     });
 }
+
+/// A mount that is killed while it registers changes no slot, so no host had reason to sweep.
+#[test]
+fn a_host_makes_room_for_a_new_path_by_removing_stray_keys() {
+    with_san(async |san| {
+        let (host, other) = (san.host(1).await, san.host(2).await);
+        san.sleep(20_000).await;
+        san.register(FOREIGN, key(99));
+        san.keys_max.set(Some(5));
+        host.machine.paths.borrow_mut().insert(0, Nexus(12));
+        san.until(6000..20_000, &|| san.listed(host.key()) == 3).await;
+        host.create().await;
+        assert_eq!(other.counters().registrations_restored, 0);
+    });
+}

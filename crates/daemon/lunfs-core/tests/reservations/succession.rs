@@ -7,7 +7,7 @@ use std::rc::Rc;
 use futures_util::future::{join, join_all, select};
 use lunfs_core::Tuning;
 use lunfs_core::env::Assurances;
-use lunfs_format::{INTENT_COPIES, INTENTS_START, IntentRecord, Position};
+use lunfs_format::{INTENT_COPIES, INTENTS_START, IntentRecord, Mark, Position};
 
 use super::fixture::*;
 use super::intents::{first_byte, lock_in_doubt, with_intents, write};
@@ -32,7 +32,9 @@ async fn mount_beside_late_record(san: &Rc<San>) {
     let log = san.lun.take_log();
     let records = log.iter().map(|event| &event.request);
     let records = records.filter_map(|it| Some((it.at, record_at(san, it.at, &it.data)?)));
-    let announcements: Vec<_> = records.filter(|(_, it)| !it.sectors.is_empty()).collect();
+    let announcements: Vec<_> = records
+        .filter(|(_, record)| record.mark != Some(Mark::Opening) && !record.sectors.is_empty())
+        .collect();
     assert!(announcements.len() > INTENT_COPIES as usize);
     for (to, record) in announcements {
         let is_beside = Position::of(record.key) == Position::of(late.key);
@@ -470,5 +472,56 @@ fn a_host_recovers_its_crashed_predecessor_before_it_leaves() {
         san.takes(0..5000, brief.leave()).await;
         let next = san.takes(0..2000, san.host(2)).await;
         assert_eq!(san.takes(0..1000, first_byte(&next, id)).await, 2);
+    });
+}
+
+/// The first stuck write was an opening, which was repeated. It landed over the opening of the next
+/// registration, so the survivor did not wait for the second: a record under that registration.
+#[test]
+fn a_late_opening_does_not_hide_that_the_key_was_back() {
+    with_intents(async |san| {
+        san.assurances.set(LIO);
+        let (survivor, machine) = (san.host(1).await, san.machine(2));
+        machine.once("record", || Some(Mishap::TimeOut));
+        let victim = machine.mount().await.expect("mount");
+        let (_, at, opening) = san.late.borrow()[0].clone();
+        san.sleep(2500).await;
+        victim.is_paused.set(true);
+        san.sleep(30_000).await;
+        assert_eq!(san.listed(victim.key()), 0);
+        survivor.is_paused.set(true);
+        let records = Rc::new(Cell::new(0));
+        let count = records.clone();
+        machine.set_rule(move |name| {
+            (name == "record" && count.replace(count.get() + 1) > 0).then_some(Mishap::Wait(60_000))
+        });
+        victim.is_paused.set(false);
+        san.until(0..1000, &|| records.get() > 1).await;
+        victim.kill();
+        san.lun.put(at, &opening);
+        let keys = san.status().keys.into_iter();
+        keys.filter(|key| *key != survivor.key()).for_each(|key| san.remove(key));
+        survivor.is_paused.set(false);
+        survivor.recovers(1, 40_000..50_000).await;
+    });
+}
+
+/// The path lost its key after the host had last counted them. Its preemption succeeded on another.
+#[test]
+fn a_host_does_not_believe_its_own_abort_after_an_unseen_removal() {
+    with_intents(async |san| {
+        let creator = san.host(3).await;
+        let (id, machine) = (creator.create().await, san.machine(1));
+        creator.leave().await;
+        let dead = machine.add_path();
+        let (a, b) = (machine.mount().await.expect("mount"), san.host(2).await);
+        machine.once("sector", || Some(Mishap::TimeOut));
+        select(Box::pin(write(&a, id, 2)), pin!(san.sleep(500))).await;
+        let (inside, key) = (san.clone(), a.key());
+        machine.once("register", move || {
+            inside.array.borrow_mut().unregister(dead, key);
+            None
+        });
+        san.takes(60_000..75_000, write(&b, id, 3)).await;
     });
 }

@@ -156,6 +156,7 @@ pub async fn mkfs_with(env: &Env, sizes: Sizes) {
 
 async fn format(env: &Env, sizes: Sizes, subextents: bool) {
     let options = FormatOptions {
+        trust: lunfs_format::Trust::default(),
         locking: lunfs_format::Locking::CompareAndWrite,
         subextents,
         label: "t".into(),

@@ -1,16 +1,16 @@
 //! Notices that a restart of the array has lost writes in its volatile cache (R11).
 //!
-//! The next flush succeeds all the same, and the kernel hides the unit attention. So after any sign
-//! of a break, a flush counts only once the array's keys show that it has not restarted. A mere
-//! loss of all connections loses nothing, and is waited out.
+//! The next flush succeeds all the same, and the kernel hides the unit attention. No command shows
+//! that an array has not restarted: it may keep its keys, and other hosts raise their generation
+//! again. So after any sign of a break, a flush counts only once a connection answers that has
+//! lasted.
 
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lunfs_core::env::{Fabric, Instant, IoError, Lun, Reservations as _};
-use lunfs_format::ReservationKey;
+use lunfs_core::env::{Fabric, Instant, IoError, Lun, PathId, Reservations as _};
 use lunfs_sys::boottime;
 use tokio::sync::Mutex;
 
@@ -29,8 +29,8 @@ pub(super) struct Cache {
     last: Cell<Option<Check>>,
     /// The source's count of cached writes before the last flush that has counted.
     flushed: Cell<u64>,
-    /// The key that this process has registered.
-    pub key: Cell<Option<ReservationKey>>,
+    /// An administrator has declared that it survives a restart.
+    pub is_protected: Cell<bool>,
 }
 
 /// When the array is asked.
@@ -46,23 +46,16 @@ pub(super) enum Asked {
 struct Check {
     at: Instant,
     fabric: Fabric,
+    path: PathId,
     generation: u32,
-    has_our_key: bool,
-}
-
-impl Check {
-    /// Whether the array may have restarted since `before`. Other hosts can raise its generation
-    /// again before we look, but only an array that forgets keys gives them much cause.
-    fn shows_restart(self, before: Check, has_lost_all_paths: bool) -> bool {
-        let has_fallen = self.generation.wrapping_sub(before.generation).cast_signed() < 0;
-        // After a restart that has kept the keys, the next one leaves no trace in either.
-        let cannot_fall = before.generation == 0;
-        has_fallen
-            || (has_lost_all_paths && before.has_our_key && (!self.has_our_key || cannot_fall))
-    }
 }
 
 impl Array {
+    /// Whether a restart of the array can lose completed writes.
+    pub(super) fn has_volatile_cache(&self) -> bool {
+        self.properties.has_cache && !self.cache.is_protected.get()
+    }
+
     /// Flushes through `data`, and fails if earlier writes may have been lost.
     pub(super) async fn flush_cache(&self, data: &impl Lun) -> Result<(), IoError> {
         let (written, mut why) = (self.source.cached_writes(), String::new());
@@ -83,66 +76,88 @@ impl Array {
         self.source.latch_flush(Err(IoError::Unflushed(why)))
     }
 
-    /// Fails all later flushes and heartbeats if the array has restarted over unflushed writes. An
-    /// error means that it does not answer.
+    /// Fails all later flushes and heartbeats if the array may have restarted over unflushed
+    /// writes. An error means that it does not answer.
     pub(super) async fn check_cache(&self, asked: Asked) -> Result<(), IoError> {
         let _checking = self.cache.checking.lock().await;
-        let (at, fabric, properties) = (boottime(), self.fabric(), Arc::clone(&self.properties));
+        // The time follows the reading of the paths, whose losses this check settles.
+        let (fabric, at, properties) = (self.fabric(), boottime(), Arc::clone(&self.properties));
         if asked == Asked::AfterBreak && self.cache.last.get().is_some_and(|it| it.fabric == fabric)
         {
             return Ok(());
         }
-        let ours = self.cache.key.get();
         let ask = move |path: &Path| {
-            let (generation, keys) = properties.protocol.generation(path)?;
-            let has_our_key = ours.is_some_and(|key| keys.contains(&key));
-            Ok(Check { at, fabric, generation, has_our_key })
+            let (generation, _) = properties.protocol.generation(path)?;
+            Ok(Check { at, fabric, path: path.id, generation })
         };
         let mut found = self.query(ask.clone()).await?;
-        let shows_restart = |found: &Check| {
-            let before = self.cache.last.get();
-            before.is_some_and(|it| found.shows_restart(it, self.has_lost_all_paths(it.at)))
-        };
-        if shows_restart(&found) {
-            // One controller may only lag behind another.
-            let all = self.paths().into_iter().map(|path| self.query_on(path, ask.clone()));
-            let all = join_all(all).await;
-            found = all.into_iter().flatten().find(|it| !shows_restart(it)).unwrap_or(found);
-        }
-        if shows_restart(&found) && self.cache.flushed.get() < self.source.cached_writes() {
-            let why = "the array seems to have restarted, which empties its volatile write cache";
-            drop(self.source.latch_flush(Err(IoError::Unflushed(why.into()))));
+        if self.has_unflushed_writes() && !self.rules_out_restart(&found) {
+            // Another connection may have lasted, and one controller may only lag behind another.
+            let lasting = self.lasting_paths().into_iter();
+            let answers = join_all(lasting.map(|path| self.query_on(path, ask.clone()))).await;
+            match answers.iter().flatten().find(|on| self.rules_out_restart(on)) {
+                Some(proof) => found = *proof,
+                None => {
+                    // A path that is busy may still give the proof.
+                    answers.into_iter().try_for_each(|answer| answer.map(drop))?;
+                    self.fail_unflushed_writes();
+                }
+            }
         }
         self.cache.last.set(Some(found));
         Ok(())
     }
 
-    fn has_lost_all_paths(&self, since: Instant) -> bool {
-        self.paths.refresh().iter().all(|path| path.health().has_lost_all_ports(since))
+    /// Draws the conclusion of the next check at once, if no connection is left that could pass it.
+    /// This daemon may be taken over before that check, and the next would resume its guests.
+    pub(super) fn note_lost_paths(&self) {
+        let Some(before) = self.cache.last.get() else { return };
+        if self.lasting_paths().is_empty() {
+            self.fail_unflushed_writes();
+            // This loss cannot concern later writes.
+            self.cache.last.set(Some(Check { at: boottime(), ..before }));
+        }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+    /// The paths with a connection that is as old as the last check.
+    fn lasting_paths(&self) -> Vec<PathId> {
+        let since = self.cache.last.get().map_or(Instant::FAR, |before| before.at);
+        let lasting = self.paths.filter(|path| !path.health().has_lost_all_ports(since));
+        lasting.iter().map(|path| path.id).collect()
+    }
 
-    #[test]
-    fn a_restart_shows_in_the_generation_or_in_a_key_that_went_with_all_paths() {
-        let check = |generation, has_our_key| Check {
-            at: Instant(0),
-            fabric: Fabric::default(),
-            generation,
-            has_our_key,
-        };
-        for (before, after, expected) in [
-            (check(9, true), check(9, true), [false, false]),
-            (check(9, true), check(8, true), [true, true]),
-            (check(9, true), check(10, false), [false, true]),
-            (check(9, false), check(10, false), [false, false]),
-            (check(0, true), check(0, true), [false, true]),
-            (check(u32::MAX, true), check(1, true), [false, false]),
-        ] {
-            assert_eq!([false, true].map(|is_lost| after.shows_restart(before, is_lost)), expected);
+    /// Notes that the volume is mounted, and its host looks at the paths with each heartbeat.
+    pub fn begin_watching(&self) {
+        self.paths.refresh();
+        self.paths.is_watched.set(true);
+    }
+
+    /// Tells the next daemon that this one ends with unflushed writes. No process watches the array
+    /// until then, so the guests that resume get a failed flush.
+    pub fn abandon_cache(&self) {
+        if self.has_volatile_cache() {
+            self.fail_unflushed_writes();
+        }
+    }
+
+    /// Whether an answer came over a connection that is as old as the last check, from an array
+    /// that still has its generation of keys.
+    fn rules_out_restart(&self, found: &Check) -> bool {
+        let Some(before) = self.cache.last.get() else { return true };
+        let has_fallen = found.generation.wrapping_sub(before.generation).cast_signed() < 0;
+        self.paths.refresh();
+        !has_fallen && self.lasting_paths().contains(&found.path)
+    }
+
+    fn has_unflushed_writes(&self) -> bool {
+        self.cache.flushed.get() < self.source.cached_writes()
+    }
+
+    fn fail_unflushed_writes(&self) {
+        let why = "the array may have restarted, which empties its volatile write cache. If that \
+                   cache survives a restart, declare so with `lunfs tune --write-cache protected`";
+        if self.has_unflushed_writes() {
+            drop(self.source.latch_flush(Err(IoError::Unflushed(why.into()))));
         }
     }
 }

@@ -17,6 +17,12 @@ pub const OVERDUE: Duration = Duration::from_millis(300);
 pub const STALLED: Duration = Duration::from_secs(2);
 /// The unit attention of a failover: asymmetric access state changed.
 const ACCESS_CHANGED: [u8; 2] = [0x2a, 0x06];
+/// Those that a restart may cause: power on or reset, power on, internal reset, loss of the nexus.
+const RESTARTED: [[u8; 2]; 4] = [[0x29, 0x00], [0x29, 0x01], [0x29, 0x04], [0x29, 0x07]];
+/// A gap between two looks at sysfs in which a connection may have been lost and made again.
+const UNWATCHED: Duration = Duration::from_secs(5);
+/// Writes from before such a gap may be seen to complete this long after it.
+const REAPING: Duration = Duration::from_secs(1);
 
 /// The meaning of an observation for other hosts and for the keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,8 +48,11 @@ pub struct Health {
     /// When a command last ended in doubt, or a connection was found lost.
     pub last_doubt: Option<Instant>,
     ports: Vec<Port>,
-    /// When each of them was new, or last seen down.
+    /// When each of them was new, or may last have been down.
     lost: BTreeMap<String, Instant>,
+    observed_at: Instant,
+    /// A gap between two looks means that the process was stopped.
+    pub is_watched: bool,
     /// Our commands that did not succeed, and the kernel's count of all others.
     own_errors: i64,
     other_errors: Option<i64>,
@@ -119,7 +128,12 @@ impl Health {
             self.last_use = now;
         }
         match outcome {
-            Outcome::Attention(code) => Signs { outage: *code == ACCESS_CHANGED, attention: true },
+            Outcome::Attention(code) => {
+                if RESTARTED.contains(code) {
+                    self.lost.values_mut().for_each(|at| *at = now);
+                }
+                Signs { outage: *code == ACCESS_CHANGED, attention: true }
+            }
             Outcome::Again(_) => Signs::default(),
             Outcome::Rejected(_)
             | Outcome::Gone(_)
@@ -149,6 +163,13 @@ impl Health {
     /// Records the ports as sysfs shows them now.
     pub fn observe(&mut self, ports: Vec<Port>, now: Instant) -> Signs {
         let mut signs = Signs { outage: false, attention: self.has_new_errors(&ports) };
+        let has_gap = now.since(std::mem::replace(&mut self.observed_at, now)) > UNWATCHED;
+        // A new session need leave no trace. For a tool, which looks rarely, only errors count.
+        if has_gap && (signs.attention || self.is_watched) {
+            let until = if self.is_watched { now + REAPING } else { now };
+            self.lost.values_mut().for_each(|at| *at = until);
+            signs.attention = true;
+        }
         let old = std::mem::replace(&mut self.ports, ports);
         for Port { name, .. } in old.iter().chain(&self.ports) {
             let access = |all: &[Port]| all.iter().find(|it| it.name == *name).map(|it| it.access);
@@ -279,6 +300,23 @@ mod tests {
                 |(name, access): (&str, _)| Port { name: name.into(), ..port(access, 0).remove(0) };
             health.observe(["a", "b"].into_iter().zip(accesses).map(named).collect(), at(second));
             assert_eq!(health.has_lost_all_ports(at(second)), expected, "{second}");
+        }
+    }
+
+    #[test]
+    fn a_connection_counts_as_lost_if_a_restart_may_have_passed_unseen() {
+        for (second, errors, is_watched, is_lost) in
+            [(2, 1, true, false), (9, 0, true, true), (9, 0, false, false), (9, 1, false, true)]
+        {
+            let mut health = Health { is_watched, ..answered(Optimized, 0) };
+            health.observe(port(Optimized, errors), at(second));
+            assert_eq!(health.has_lost_all_ports(at(1)), is_lost, "{second} s, {errors} errors");
+        }
+        // Any machine can reset the logical unit, which loses nothing.
+        for (code, is_lost) in [([0x29, 0x01], true), ([0x29, 0x03], false)] {
+            let mut health = answered(Optimized, 0);
+            health.record(&Outcome::Attention(code), true, at(2));
+            assert_eq!(health.has_lost_all_ports(at(1)), is_lost, "{code:x?}");
         }
     }
 

@@ -62,7 +62,7 @@ impl Lun for ArrayLun {
     }
 
     fn flush(&self) -> IoFuture<Result<(), IoError>> {
-        if !self.array.properties.has_cache {
+        if !self.array.has_volatile_cache() {
             return self.data.flush();
         }
         let (array, data) = (self.array.clone(), self.data.clone());

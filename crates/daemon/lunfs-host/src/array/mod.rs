@@ -48,8 +48,11 @@ mod tests;
 mod topology;
 mod write;
 
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
+
+use lunfs_core::env::KeyHints;
 
 pub use lun::ArrayLun;
 pub use open::{Support, has_shared_volume};
@@ -71,6 +74,7 @@ pub struct Array {
     device: Option<Sysfs>,
     seen: Rc<report::Seen>,
     cache: Rc<cache::Cache>,
+    hints: Rc<RefCell<KeyHints>>,
 }
 
 impl std::fmt::Debug for Array {

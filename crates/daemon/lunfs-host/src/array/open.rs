@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use lunfs_core::Agreement;
 use lunfs_core::env::{IoError, Reservations as _};
-use lunfs_format::{BLOCK, Locking};
+use lunfs_format::{BLOCK, Locking, Superblock, Trust};
 use lunfs_sys::{HostError, Result, boottime, waits};
 
 use super::path::Path;
@@ -17,6 +18,7 @@ use super::topology::{Sysfs, Topology};
 use super::{Array, multipath, nvme, scsi};
 use crate::lun::{Source, SourceKind};
 use crate::machine::heartbeats::find_superblock;
+use crate::sys::clock::HostClock;
 
 /// Attempts to reach the LUN.
 const ATTEMPTS: u32 = 3;
@@ -74,11 +76,15 @@ impl Array {
     /// an image file, which no other machine can reach.
     pub async fn of_volume(source: &Arc<Source>) -> Result<Option<Array>> {
         // The caller reads the superblock again, and reports or repairs an unreadable one.
-        if source.kind() == SourceKind::Image || !has_shared_volume(source).unwrap_or(false) {
+        let (SourceKind::BlockDevice, Ok(Some(volume))) = (source.kind(), shared_volume(source))
+        else {
             return Ok(None);
-        }
+        };
         match Array::open(source).await? {
-            Support::Array(array) => Ok(Some(array)),
+            Support::Array(array) => {
+                array.cache.is_protected.set(array.trust(&volume).has_protected_cache);
+                Ok(Some(array))
+            }
             Support::Lacking(why) => Err(HostError::new(format!(
                 "the volume on {} is fenced by persistent reservations, but {why}; nothing was \
                  changed. Name the LUN itself. If the volume was copied or moved here, `lunfs tune \
@@ -119,7 +125,8 @@ impl Array {
                 }
             }
             if let Some(properties) = found.map(Arc::new) {
-                let (source, (device, seen, cache)) = (Arc::clone(source), Default::default());
+                let (source, (device, seen, cache, hints)) =
+                    (Arc::clone(source), Default::default());
                 return Ok(Support::Array(Array {
                     paths,
                     properties,
@@ -127,6 +134,7 @@ impl Array {
                     device,
                     seen,
                     cache,
+                    hints,
                 }));
             }
             if let Some(why) = lacking {
@@ -134,6 +142,16 @@ impl Array {
             }
         }
         Err(HostError::new(format!("{shown} does not answer: {error}")))
+    }
+
+    /// What a volume may assume of this LUN: nothing if it belongs to another.
+    pub fn trust(&self, volume: &Superblock) -> Trust {
+        volume.with_device_identity(Some(self.device_identity())).trust()
+    }
+
+    /// Compares the keys and the reservation on all paths. Changes nothing.
+    pub async fn agreement(&self) -> Agreement {
+        Agreement::of(self, &HostClock).await
     }
 
     /// Vendor and product.
@@ -202,10 +220,14 @@ impl Array {
 
 /// Whether the source holds a volume that is fenced by reservations.
 pub fn has_shared_volume(source: &Source) -> Result<bool> {
+    Ok(shared_volume(source)?.is_some())
+}
+
+fn shared_volume(source: &Source) -> Result<Option<Superblock>> {
     let found = find_superblock(|at| source.read_blocking(at, BLOCK)).map_err(|e| {
         HostError::io(format!("cannot read the superblock of {}", source.path().display()), e)
     })?;
-    Ok(found.is_some_and(|superblock| superblock.device_identity.is_some()))
+    Ok(found.filter(|superblock| superblock.device_identity.is_some()))
 }
 
 impl Properties {

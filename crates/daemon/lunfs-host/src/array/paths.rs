@@ -34,6 +34,8 @@ pub struct Paths {
     open: RefCell<Vec<Arc<Path>>>,
     /// The most ports that were present at once.
     pub count_max: Cell<usize>,
+    /// A mounted daemon refreshes them every second, so a gap means that it was stopped.
+    pub is_watched: Cell<bool>,
     next_id: Cell<u32>,
     /// The verdict of the last paths, which outlasts their removal.
     is_gone: Cell<bool>,
@@ -52,8 +54,8 @@ pub struct Needs<F> {
 
 impl Paths {
     pub fn new(topology: Box<dyn Topology>) -> Paths {
-        let (open, count_max, next_id, is_gone, shared) = Default::default();
-        Paths { topology, open, count_max, next_id, is_gone, shared }
+        let (open, count_max, is_watched, next_id, is_gone, shared) = Default::default();
+        Paths { topology, open, count_max, is_watched, next_id, is_gone, shared }
     }
 
     /// Adds new paths, drops removed ones, reads the state of all, and returns them.
@@ -76,6 +78,7 @@ impl Paths {
             let (ports, now) = (self.topology.ports(&path.name), boottime());
             count += ports.len();
             let mut health = path.health();
+            health.is_watched = self.is_watched.get();
             self.shared.count(health.observe(ports, now));
             self.shared.count(health.check_jobs(now));
         }

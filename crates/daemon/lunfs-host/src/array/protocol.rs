@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lunfs_core::env::{Assurances, IoError, ReservationStatus, ReservationType};
+use lunfs_core::env::{Assurances, IoError, KeyHints, ReservationStatus, ReservationType};
 use lunfs_format::ReservationKey;
 
 use super::outcome::Outcome;
@@ -119,12 +119,8 @@ pub trait Protocol: Send + Sync {
     /// The array's count of changes to its keys, which a restart sets to zero, and those keys.
     fn generation(&self, path: &Path) -> Result<(u32, Vec<ReservationKey>), IoError>;
     fn registrants(&self, path: &Path) -> Result<Vec<Registrant>, IoError>;
-    /// The key of a path. `likely`: keys that this machine is known to have.
-    fn find_key(
-        &self,
-        path: &Path,
-        likely: &[ReservationKey],
-    ) -> Result<Option<ReservationKey>, IoError>;
+    /// The key of a path.
+    fn find_key(&self, path: &Path, hints: &KeyHints) -> Result<Option<ReservationKey>, IoError>;
     /// Sets the key of a path, whatever it had.
     fn register(&self, path: &Path, key: ReservationKey) -> Result<(), IoError>;
     /// Gets a conflict unless the path has this key.
@@ -157,11 +153,10 @@ pub enum Firmware {
 }
 
 impl Firmware {
-    /// What the answers of such an array prove. Only one that is known to await its aborts is
-    /// believed: no test can hold a write inside it.
+    /// What the answers of such an array are meant to prove.
     pub fn assurances(self) -> Assurances {
         Assurances {
-            awaits_aborts: matches!(self, Firmware::Scst | Firmware::Known | Firmware::Nvme),
+            awaits_aborts: self != Firmware::Lio,
             // A new NVMe controller knows nothing of the commands of an old one.
             awaits_old_sessions: self != Firmware::Nvme,
             linger: Duration::ZERO,

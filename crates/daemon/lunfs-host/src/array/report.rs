@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lunfs_api::reply::{Machine, Reservation};
+use lunfs_api::reply::{Assumptions, Machine, Reservation};
 use lunfs_core::env::{IoError, ReservationStatus, ReservationType, Reservations as _};
-use lunfs_format::{Heartbeat, HeartbeatState, Locking, ReservationKey};
+use lunfs_format::{Abort, Heartbeat, HeartbeatState, Locking, ReservationKey, Superblock, Trust};
 
 use super::Array;
 use super::protocol::{Firmware, Registrant};
@@ -48,6 +48,7 @@ impl Array {
         slots: &[Option<Heartbeat>],
         locking: Locking,
         late_writes: Duration,
+        trust: Trust,
     ) -> Reservation {
         let has_unread_slots = slots.contains(&None);
         let hosts = slots.iter().flatten().filter(|host| host.state != HeartbeatState::Free);
@@ -79,7 +80,7 @@ impl Array {
             state,
             locking: locking.name().into(),
             why_locking: self.why_locking(locking),
-            rests_on: Some(self.fence_rests_on(late_writes)),
+            rests_on: Some(self.fence_rests_on(late_writes, trust.abort)),
             machines,
             has_unread_slots,
             unproven: self.unproven(locking),
@@ -115,24 +116,57 @@ impl Array {
         self.seen.registrants.borrow().1.clone()
     }
 
-    /// Why no write of a fenced machine lands after its takeover, given the bound on late writes.
-    pub fn fence_rests_on(&self, late_writes: Duration) -> String {
-        let seconds = late_writes.as_secs();
-        let why = match self.firmware() {
-            _ if self.assurances().awaits_aborts => {
-                return format!(
-                    "the array's abort of running writes; where that does not complete, on a wait \
-                     of {seconds} s"
-                );
-            }
-            Firmware::Lio => "LIO does not abort the writes of a fenced machine",
+    /// Why this array gets no abort, whatever a volume says.
+    pub fn why_no_abort(&self) -> Option<&'static str> {
+        (!self.assurances().awaits_aborts).then(|| match self.firmware() {
             Firmware::Nvme => "an abort can crash Linux's NVMe target",
-            _ => "this array is not known to await the writes of a fenced machine",
+            _ => "LIO does not abort the writes of a fenced machine",
+        })
+    }
+
+    /// Why no write of a fenced machine lands after its takeover, given the bound on late writes.
+    pub fn fence_rests_on(&self, late_writes: Duration, abort: Abort) -> String {
+        const RAISE: &str = "If the array's disks can hold a write for longer, raise that with \
+                             `lunfs tune --late-writes`";
+        let seconds = late_writes.as_secs();
+        let on_time = |why: &str, advice: &str| {
+            format!("time: {why}, so a takeover waits {seconds} s for late writes. {advice}")
         };
-        format!(
-            "time: {why}, so a takeover waits {seconds} s for them. If the array's disks can hold \
-             a write for longer, raise that with `lunfs tune --late-writes`"
-        )
+        let on_abort = |which: &str| {
+            format!(
+                "the array's abort of running writes, {which}; where that does not complete, on a \
+                 wait of {seconds} s"
+            )
+        };
+        let shorten = match self.firmware() {
+            Firmware::Nvme => {
+                "One machine cannot test it on NVMe. If the vendor vouches for it, unmount \
+                 everywhere and run `lunfs tune --abort trust`"
+            }
+            _ => "To test it, unmount everywhere and run `lunfs tune --abort test`",
+        };
+        match (self.why_no_abort(), abort) {
+            (Some(why), _) => on_time(why, RAISE),
+            (None, Abort::Tested) => on_abort("which has passed a test"),
+            (None, Abort::Trusted) => on_abort("which is untested, but trusted by `--abort trust`"),
+            (None, Abort::Untested) => on_time("the abort of this array is untested", shorten),
+            (None, Abort::Distrusted) => on_time("the abort of this array is distrusted", RAISE),
+        }
+    }
+
+    /// What a mount of this volume assumes of the array.
+    pub fn assumptions(&self, volume: &Superblock) -> Assumptions {
+        let Trust { abort, has_protected_cache } = self.trust(volume);
+        let write_cache = match self.properties.has_cache {
+            false => "none",
+            true if has_protected_cache => "protected",
+            true => "volatile",
+        };
+        Assumptions {
+            abort: self.why_no_abort().map_or(abort.name(), |_| "none").into(),
+            rests_on: self.fence_rests_on(volume.late_writes(), abort),
+            write_cache: write_cache.into(),
+        }
     }
 
     /// The reason for a method on this array, as a clause.

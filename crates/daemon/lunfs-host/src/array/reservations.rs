@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lunfs_core::env::{
-    Assurances, Fabric, FenceError, Instant, IoError, IoFuture, PathId, ReservationStatus,
-    ReservationType, Reservations,
+    Assurances, Fabric, FenceError, Instant, IoError, IoFuture, KeyHints, PathId,
+    ReservationStatus, ReservationType, Reservations,
 };
 use lunfs_format::ReservationKey;
 use lunfs_sys::{boottime, ofd, waits};
@@ -120,7 +120,7 @@ impl Reservations for Array {
     fn status(&self) -> IoFuture<Result<ReservationStatus, IoError>> {
         let (array, properties) = (self.clone(), Arc::clone(&self.properties));
         Box::pin(async move {
-            if array.properties.has_cache {
+            if array.has_volatile_cache() {
                 // Before the caller registers again, which would hide a restart.
                 array.check_cache(Asked::Always).await?;
             }
@@ -166,18 +166,25 @@ impl Reservations for Array {
     }
 
     fn fabric(&self) -> Fabric {
-        self.paths.fabric()
+        let fabric = self.paths.fabric();
+        self.note_lost_paths();
+        fabric
     }
 
     fn registered_key(&self, path: PathId) -> IoFuture<Result<Option<ReservationKey>, IoError>> {
-        let likely: Vec<_> = self.paths.filter(|_| true).iter().filter_map(|it| it.key()).collect();
+        let mut hints = self.hints.borrow().clone();
+        hints.local.extend(self.paths.filter(|_| true).iter().filter_map(|path| path.key()));
         let found = self.after_earlier(path, KEY_TIMEOUT, move |path, properties| {
             properties.verify(path)?;
-            let key = properties.protocol.find_key(path, &likely)?;
+            let key = properties.protocol.find_key(path, &hints)?;
             path.set_key(key);
             Ok(key)
         });
         Box::pin(async { found.await.map_err(without_effect) })
+    }
+
+    fn hint_keys(&self, hints: KeyHints) {
+        self.hints.replace(hints);
     }
 
     fn keys_of_initiator(&self) -> IoFuture<Result<Vec<ReservationKey>, IoError>> {
@@ -195,7 +202,6 @@ impl Reservations for Array {
 
     fn register(&self, path: PathId, key: ReservationKey) -> IoFuture<Result<(), IoError>> {
         self.forget_keys();
-        self.cache.key.set(Some(key));
         self.after_earlier(path, TIMEOUT, move |path, properties| {
             properties.protocol.register(path, key)?;
             path.set_key(Some(key));

@@ -78,7 +78,8 @@ impl Server {
             Ok(Err(_)) | Err(_) => vec![None],
         };
         let superblock = self.volume.superblock();
-        Some(array.report(&slots, superblock.locking(), superblock.late_writes()).await)
+        let (locking, late_writes) = (superblock.locking(), superblock.late_writes());
+        Some(array.report(&slots, locking, late_writes, array.trust(superblock)).await)
     }
 
     pub(super) async fn fence(&self, host: &str, absent: bool) -> Outcome<Fenced> {

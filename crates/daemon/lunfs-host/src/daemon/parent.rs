@@ -22,10 +22,11 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use lunfs_core::env::{Compared, Instant, IoError};
+use lunfs_core::env::{Compared, Instant, IoError, KeyHints, Reservations as _};
 use lunfs_core::exit_record::{ExitRecord, ExitStep, SkipReason};
 use lunfs_format::{
-    Heartbeat, Incarnation, Locking, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock, VolumeId,
+    Heartbeat, Incarnation, Locking, ReservationKey, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock,
+    VolumeId,
 };
 use lunfs_sys::fusectl::FuseConnection;
 use lunfs_sys::mount_table::mounted_at;
@@ -39,6 +40,8 @@ use crate::machine::fence::liveness_byte;
 
 /// How long the I/O of a dead daemon may take to land.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// A flush that takes longer may have waited for a restart of the array.
+const PROMPT_FLUSH: Duration = Duration::from_secs(5);
 /// Interval for polling the liveness lock.
 const POLL: Duration = Duration::from_millis(5);
 /// Attempts to write the exit record; each may miscompare or fail.
@@ -110,8 +113,11 @@ pub fn supervise(
     };
     tracing::error!(event = "daemon_died", %status, pid, slot, incarnation, "{what}");
     // The path may now refer to a restored copy, whose slot names the same run.
-    let source = Source::open_same(source, file, Access::ReadWrite)?;
-    let ended = write_exit_record(&Arc::new(source), &announcement)?;
+    let source = Arc::new(Source::open_same(source, file, Access::ReadWrite)?);
+    if status.code().is_none() && source.kind() == SourceKind::BlockDevice {
+        flush_after_crash(&source, VolumeId(announcement.volume));
+    }
+    let ended = write_exit_record(&source, &announcement)?;
     let skipped = match &ended {
         DaemonExit::SlotLost(why) => Some(why.to_string()),
         DaemonExit::Fenced => Some("this machine has no key".into()),
@@ -123,6 +129,21 @@ pub fn supervise(
         None => tracing::info!(event = "last_word", slot, "exit record written"),
     }
     Ok(ended)
+}
+
+/// Makes the acknowledged writes of a killed daemon durable: no process would notice a restart of
+/// the array before the next mount. If one may have come first, guests get a failed flush (R11).
+fn flush_after_crash(source: &Source, volume: VolumeId) {
+    let began = boottime();
+    let is_exempt =
+        |volume: Superblock| volume.device_identity.is_none() || volume.trust().has_protected_cache;
+    if !source.has_write_cache() || read_superblock(source, volume).is_ok_and(is_exempt) {
+        return;
+    }
+    // An error of either call is counted for the next daemon.
+    if source.flush_blocking().is_ok() && boottime().since(began) > PROMPT_FLUSH {
+        drop(source.latch_flush(Err(IoError::Unflushed("the array may have restarted".into()))));
+    }
 }
 
 /// Aborts the FUSE connection when the daemon dies. The kernel does that itself unless a thread of
@@ -171,7 +192,9 @@ pub fn write_exit_record(source: &Arc<Source>, of: &Announcement) -> Result<Daem
         };
         let exchange = sector.exchange(image, &exit_record);
         let written = match superblock.device_identity {
-            Some(_) if source.kind() == SourceKind::BlockDevice => on_array(source, exchange),
+            Some(_) if source.kind() == SourceKind::BlockDevice => {
+                on_array(source, exchange, exit_record.fence_key)
+            }
             _ => compare_and_write_blocking(source, &exchange),
         };
         match written {
@@ -192,13 +215,18 @@ pub fn write_exit_record(source: &Arc<Source>, of: &Announcement) -> Result<Daem
 
 /// Uses the daemon's registration if that is left. The parent never registers: it cannot drain the
 /// writes of a later daemon.
-fn on_array(source: &Arc<Source>, exchange: Exchange) -> std::result::Result<Compared, IoError> {
+fn on_array(
+    source: &Arc<Source>,
+    exchange: Exchange,
+    key: Option<ReservationKey>,
+) -> std::result::Result<Compared, IoError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let runtime = runtime.map_err(|e| IoError::Failed(e.to_string()))?;
     let written = runtime.block_on(async {
         let array =
             Array::of_volume(source).await.map_err(|e| IoError::Failed(e.full_message()))?;
         let array = array.ok_or(IoError::Failed("the superblock has changed".into()))?;
+        array.hint_keys(KeyHints { local: key.into_iter().collect(), foreign: Vec::new() });
         array.find_keys().await?;
         array.compare_and_write(exchange.at, exchange.expect, exchange.new, exchange.until).await
     });

@@ -19,6 +19,8 @@ const DIRECTORY: &str = "/run/lunfs/failed-flushes";
 #[derive(Debug)]
 pub(super) struct FlushErrors {
     counter: PathBuf,
+    /// A copy of the count, which a device finds again when it returns under another number.
+    copy: Option<PathBuf>,
     /// Open from the first flush on: a lookup of its path would slow each one down.
     file: OnceLock<Option<File>>,
     /// The count when it was opened.
@@ -33,9 +35,18 @@ impl FlushErrors {
         FlushErrors {
             earlier: count(&counter),
             counter,
+            copy: None,
             file: OnceLock::new(),
             first: OnceLock::new(),
         }
+    }
+
+    /// Keeps the count under the LUN's lasting name too, if it has one.
+    pub fn also_as(self, name: Option<String>) -> FlushErrors {
+        let Some(name) = name else { return self };
+        let name: String = name.chars().filter(char::is_ascii_alphanumeric).take(200).collect();
+        let copy = Path::new(DIRECTORY).join(format!("lun-{name}"));
+        FlushErrors { earlier: self.earlier.max(count(&copy)), copy: Some(copy), ..self }
     }
 
     /// Notes the result of a flush that has completed.
@@ -63,22 +74,39 @@ impl FlushErrors {
     }
 
     fn current_count(&self) -> u64 {
-        let file = self.file.get_or_init(|| self.open().ok()).as_ref();
+        let file = self.file.get_or_init(|| open(&self.counter).ok()).as_ref();
         let linked = file.and_then(|file| file.metadata().ok()).filter(|it| it.nlink() > 0);
         linked.map_or_else(|| count(&self.counter), |metadata| metadata.len())
     }
 
-    fn open(&self) -> io::Result<File> {
-        DirBuilder::new().recursive(true).mode(0o700).create(DIRECTORY)?;
-        File::options().create(true).append(true).open(&self.counter)
-    }
-
     fn publish(&self) -> io::Result<()> {
-        let file = self.open()?;
-        file.set_len(self.earlier.max(file.metadata()?.len()) + 1)
+        let raised = self.earlier.max(count(&self.counter)) + 1;
+        let mut counters = std::iter::once(&self.counter).chain(&self.copy);
+        counters.try_for_each(|counter| open(counter)?.set_len(raised))
     }
+}
+
+fn open(counter: &Path) -> io::Result<File> {
+    DirBuilder::new().recursive(true).mode(0o700).create(DIRECTORY)?;
+    File::options().create(true).append(true).open(counter)
 }
 
 fn count(counter: &Path) -> u64 {
     fs::metadata(counter).map_or(0, |metadata| metadata.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_needs::test_needs;
+
+    use super::*;
+
+    /// The guests of its last daemon resumed without the error.
+    #[test_needs(root)]
+    fn a_device_that_returns_under_another_number_keeps_its_failed_flushes() {
+        let open = |number: &str| FlushErrors::of(number).also_as(Some("naa./1".into()));
+        let first = open("first");
+        first.note(Err(IoError::Unflushed("lost".into())));
+        assert_eq!(open("second").earlier, first.earlier + 1);
+    }
 }

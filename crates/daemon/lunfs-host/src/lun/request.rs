@@ -10,6 +10,7 @@
 //! Invariant: the deadline is checked before each submission, also of a remainder (R1).
 
 use lunfs_core::env::IoError;
+use lunfs_format::{INTENTS_START, SUMMARY_START};
 use lunfs_sys::boottime;
 use tokio::sync::oneshot;
 
@@ -53,7 +54,9 @@ impl Request {
 
     /// Sends the reply.
     pub fn complete(self, source: &Source, outcome: Result<(), IoError>) {
-        if let (Op::Write { fua: false, .. }, Ok(())) = (self.op, &outcome) {
+        // Hints may be lost, and no flush follows them. An idle host would have them outstanding.
+        let is_hint = (SUMMARY_START.offset()..INTENTS_START.offset()).contains(&self.at);
+        if let (Op::Write { fua: false, .. }, Ok(()), false) = (self.op, &outcome, is_hint) {
             source.count_cached_write();
         }
         let outcome = match self.op {

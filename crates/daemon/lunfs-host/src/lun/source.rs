@@ -16,6 +16,7 @@ use super::buffer::AlignedBuffer;
 use super::errno::explain;
 use super::flush_errors::FlushErrors;
 use super::unit::{self, Units, Window};
+use crate::sys::sysfs;
 
 /// The access mode of a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -215,7 +216,7 @@ impl Source {
     }
 
     /// Flushes synchronously.
-    pub(super) fn flush_blocking(&self) -> FlushResult {
+    pub(crate) fn flush_blocking(&self) -> FlushResult {
         let result = rustix::io::retry_on_intr(|| rustix::fs::fdatasync(&self.file));
         self.latch_flush(result.map_err(|e| IoError::Unflushed(explain(&e.into()))))
     }
@@ -225,6 +226,13 @@ impl Source {
     pub(crate) fn latch_flush(&self, result: FlushResult) -> FlushResult {
         self.flush_errors.note(result);
         self.ensure_no_flush_error()
+    }
+
+    /// Whether a block device may have a volatile write cache, as the kernel sees it.
+    pub(crate) fn has_write_cache(&self) -> bool {
+        let Ok(metadata) = self.file.metadata() else { return true };
+        let mode = sysfs::attribute(&sysfs::device_dir(metadata.rdev()), "queue/write_cache");
+        mode.as_deref() != Some("write through")
     }
 
     /// Counts a write without FUA, before its caller learns that it has completed.
@@ -373,7 +381,7 @@ fn open_device(path: &Path, number: u64, access: Access) -> Result<Source> {
         units,
         limits: super::Limits::NONE,
         size: size.into(),
-        flush_errors: FlushErrors::of(number),
+        flush_errors: FlushErrors::of(number).also_as(sysfs::lun_name(&sysfs::device_dir(number))),
         cached_writes: AtomicU64::new(0),
     };
     source.limits = super::Limits::of_device(&source);

@@ -1,7 +1,7 @@
 //! Attributes of block devices in sysfs.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The text of a file in sysfs.
 pub fn attribute(dir: &Path, name: &str) -> Option<String> {
@@ -17,4 +17,14 @@ pub fn wwid(dir: &Path) -> Option<String> {
 pub fn multipath_name(dir: &Path) -> Option<String> {
     wwid(dir)?;
     attribute(dir, "dm/name")
+}
+
+/// The directory of the block device with this number.
+pub fn device_dir(number: u64) -> PathBuf {
+    format!("/sys/dev/block/{}:{}", libc::major(number), libc::minor(number)).into()
+}
+
+/// A name that a multipath map, an NVMe namespace or a SCSI disk keeps under another number.
+pub fn lun_name(dir: &Path) -> Option<String> {
+    wwid(dir).or_else(|| attribute(dir, "wwid")).or_else(|| attribute(dir, "device/wwid"))
 }

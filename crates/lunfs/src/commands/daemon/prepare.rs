@@ -58,6 +58,7 @@ pub(super) async fn prepare(options: &Options, identity: &Identity) -> Result<Pr
     ensure_may_write(&superblock)?;
     if let Some(array) = &array {
         examine_array(array, &superblock, options.detached && !options.check)?;
+        array.agreement().await.ensure_not_separate()?;
     }
     Ok(Prepared { env, opened, direct, engine, copied: None, array, superblock, kernel })
 }

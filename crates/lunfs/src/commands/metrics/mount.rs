@@ -37,6 +37,19 @@ pub const DEFINITIONS: &[Definition] = &[
         "1 for an hour after the array lost the reservation.",
         |status| vec![Sample::of(status.reservation_lost_ms.is_some())],
     ),
+    (
+        "lunfs_separate_reservations",
+        Gauge,
+        "1 if a path or another host has a reservation of its own.",
+        |status| {
+            let is_separate = status.separate_reservations.is_some();
+            status.assumptions.iter().map(|_| Sample::of(is_separate)).collect()
+        },
+    ),
+    ("lunfs_array_info", Gauge, "What the volume assumes of its array; always 1.", |status| {
+        let Some(assumed) = &status.assumptions else { return Vec::new() };
+        vec![Sample::of(1).with("abort", &assumed.abort).with("write_cache", &assumed.write_cache)]
+    }),
     ("lunfs_growth_bytes", Gauge, "What `lunfs grow` would add.", |status| {
         status.room.iter().map(|room| Sample::of(*room as f64)).collect()
     }),

@@ -64,7 +64,7 @@ function render() {
   show("health", tone, () => [pill(tone, health)]);
   show("notices", notices.map((notice) => notice.textContent), () => notices);
   show("mounts", [model.mounts, model.mount], mounts);
-  show("volume", [status?.label, status?.fence, model.source, model.point], views.volume);
+  show("volume", [status?.label, status?.fence, status?.assumptions, model.source, model.point], views.volume);
   main.hidden = !status;
   main.classList.toggle("stale", Boolean(failure));
   if (!status) return;

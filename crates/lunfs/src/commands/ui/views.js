@@ -68,7 +68,7 @@ export function problems({ status, failure, diagnosed }) {
 }
 
 export function volume({ status, source, point }) {
-  const parts = [point, source, status && `fence: ${status.fence}`, status?.locking && `locking: ${status.locking}`, status?.scrub?.scrubbed_ms && `scrubbed: ${date(status.scrub.scrubbed_ms)}`].filter(Boolean);
+  const parts = [point, source, status && `fence: ${status.fence}`, status?.locking && `locking: ${status.locking}`, status?.assumptions && `abort: ${status.assumptions.abort}`, status?.assumptions && `write cache: ${status.assumptions.write_cache}`, status?.scrub?.scrubbed_ms && `scrubbed: ${date(status.scrub.scrubbed_ms)}`].filter(Boolean);
   return [el("h1", "", name(status?.label || "lunfs")), el("div", "dim", parts.flatMap((part) => [" \u00b7 ", name(part)]).slice(1))];
 }
 

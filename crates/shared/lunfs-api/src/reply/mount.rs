@@ -203,6 +203,17 @@ record! {
         pub unknown: Unknown,
     }
 
+    /// What a volume assumes of its array.
+    pub struct Assumptions {
+        /// `tested` or `trusted`: a takeover relies on the array's abort. `untested`, `distrusted`
+        /// or `none`: it waits for late writes.
+        pub abort: String,
+        /// The same for people, with what to do about it.
+        pub rests_on: String,
+        /// `none`, `volatile`, or `protected` by the word of an administrator.
+        pub write_cache: String,
+    }
+
     /// A registered key.
     pub struct Machine {
         /// Reservation key, in hexadecimal.

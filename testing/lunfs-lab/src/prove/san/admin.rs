@@ -14,19 +14,20 @@ use crate::san::{COMMAND_LIMIT, Machine, PATHS};
 /// One step, which begins and ends with both machines mounted.
 type AdminStep = fn([Machine; 2], u64) -> Result<()>;
 
-const STEPS: [(&str, AdminStep); 6] = [
+const STEPS: [(&str, AdminStep); 7] = [
     ("hosts and info", show),
     ("fence by order", fence),
     ("new sessions", log_in_again),
     ("cleared reservation", clear),
     ("repair beside a paused host", repair),
     ("tune to one machine and back", tune),
+    ("trust in the abort", trust),
 ];
 
 /// Runs all steps.
 pub fn run(params: &Params) -> Result<Measurement> {
     let timing = params.san.timing.clone().or(Some("calm".into()));
-    let options = Options { timing, ..params.san.clone() };
+    let options = Options { timing, ..params.san.with_protected_cache() };
     let count = u32::try_from(STEPS.len())?;
     let hangs = lio::rounds("san-admin", &options, 2, count, |bed, number| {
         let (name, step) = STEPS[number as usize - 1];
@@ -120,4 +121,23 @@ fn tune([a, b]: [Machine; 2], seed: u64) -> Result<()> {
     a.shell().check(&format!("lunfs tune --fence reservation {}", a.lun()))?;
     [b, a].into_iter().try_for_each(cluster::mount)?;
     cluster::tree(a, "verify", seed, 1)
+}
+
+fn trust([a, b]: [Machine; 2], _: u64) -> Result<()> {
+    [a, b].into_iter().try_for_each(cluster::unmount)?;
+    let tune = |options: &str| json(a, &format!("tune {options} {}", a.lun()));
+    // LIO gets no abort.
+    if tune("--timing calm")?["assumptions"]["abort"] != "none" {
+        for (options, expected) in [
+            ("--timing calm", "tested"),
+            ("--abort distrust", "distrusted"),
+            ("--fence reservation", "distrusted"),
+            ("--abort trust", "trusted"),
+            ("--abort test", "tested"),
+        ] {
+            let tuned = tune(options)?;
+            ensure!(tuned["assumptions"]["abort"] == expected, "{options}: {tuned}");
+        }
+    }
+    [a, b].into_iter().try_for_each(cluster::mount)
 }

@@ -98,6 +98,7 @@ impl Cluster {
         format.extend(
             options.locking.iter().map(|it| format!(" --locking {} {UNSAFE}", san::name(it))),
         );
+        format.extend(options.has_protected_cache.then_some(" --write-cache protected"));
         print!("{}", first.shell().check(&format)?);
         Ok(())
     }

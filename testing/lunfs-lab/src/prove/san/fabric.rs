@@ -70,7 +70,7 @@ pub fn flap(params: &Params) -> Result<Measurement> {
 /// Cuts all paths of all machines.
 pub fn outage(params: &Params) -> Result<Measurement> {
     let minutes = params.minutes.unwrap_or(OUTAGE_MINUTES);
-    let cluster = Cluster::mounted("san-outage", &params.san, 2)?;
+    let cluster = Cluster::mounted("san-outage", &params.san.with_protected_cache(), 2)?;
     endure(cluster, params.rounds.unwrap_or(1), |cluster, _| {
         cluster.bed.on_all(|machine| machine.cut(&PATHS))?;
         std::thread::sleep(Duration::from_secs(60) * minutes);

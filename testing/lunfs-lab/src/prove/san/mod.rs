@@ -71,9 +71,17 @@ pub struct Options {
     /// Size of the tree of `san-kill` in MB
     #[arg(long)]
     pub tree_mb: Option<u64>,
+    /// The volume takes the array's write cache for protected.
+    #[arg(skip)]
+    has_protected_cache: bool,
 }
 
 impl Options {
+    /// For a scenario in which a host that writes has to outlast the loss of all its paths.
+    fn with_protected_cache(&self) -> Options {
+        Options { has_protected_cache: true, ..self.clone() }
+    }
+
     /// How long a takeover waits for late writes. Only LIO's preemption proves nothing.
     fn takeover_wait(&self) -> Duration {
         let seconds = LATE_WRITES_DEFAULT;

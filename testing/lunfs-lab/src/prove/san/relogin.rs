@@ -34,7 +34,8 @@ const STEPS: [(&str, ReloginStep); 5] = [
 /// Runs all steps.
 pub fn run(params: &Params) -> Result<Measurement> {
     let settings = Settings { layout: Layout::Lio, ..cluster::settings(&params.san, 2) };
-    let cluster = Cluster::mounted_on("san-relogin", &params.san, &settings)?;
+    let cluster =
+        Cluster::mounted_on("san-relogin", &params.san.with_protected_cache(), &settings)?;
     let pair = [cluster.bed.machine(1), cluster.bed.machine(2)];
     for (name, step) in STEPS {
         let started = Instant::now();

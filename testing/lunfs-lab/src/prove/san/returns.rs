@@ -19,7 +19,7 @@ const DISK_MB: u64 = 32;
 /// Pauses one machine, then cuts the other off.
 pub fn run(params: &Params) -> Result<Measurement> {
     let settings = Settings { layout: Layout::Lio, ..cluster::settings(&params.san, 2) };
-    let cluster = Cluster::mounted_on("san-return", &params.san, &settings)?;
+    let cluster = Cluster::mounted_on("san-return", &params.san.with_protected_cache(), &settings)?;
     let [a, b] = [1, 2].map(|number| cluster.bed.machine(number));
     let mut guests = guest::start_all(&cluster.bed, DISK_MB)?;
     for (outage, pair) in [(Outage::Stop, [b, a]), (Outage::Cut, [a, b])] {

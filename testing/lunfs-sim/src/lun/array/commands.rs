@@ -10,7 +10,7 @@ use lunfs_core::env::{
 use lunfs_format::ReservationKey;
 use lunfs_testkit::Nexus;
 
-use super::{Aborts, PATH_CHECK, PROMPT};
+use super::{PATH_CHECK, PROMPT};
 use crate::clock::HostClock;
 use crate::executor::Owner;
 use crate::lun::faults::{Execution, Fate, MILLISECOND, SECOND};
@@ -176,9 +176,9 @@ impl Reservations for HostReservations {
         "naa.simulated".into()
     }
 
+    /// Every array claims to abort. The volume says whether this one does.
     fn assurances(&self) -> Assurances {
-        let awaits_aborts = self.lun.array().abort_kind != Aborts::Never;
-        Assurances { awaits_aborts, ..Assurances::ALL }
+        Assurances::ALL
     }
 
     fn keys_of_initiator(&self) -> IoFuture<Result<Vec<ReservationKey>, IoError>> {

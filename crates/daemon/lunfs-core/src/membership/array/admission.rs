@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use lunfs_format::{Heartbeat, HeartbeatState, ReservationKey, SlotNo};
 
 use super::ArrayFence;
+use crate::env::KeyHints;
 use crate::error::{Error, Kind, Result};
 use crate::format::ensure_same_locking;
 use crate::membership::Membership;
@@ -84,12 +85,26 @@ impl Membership {
         array: &ArrayFence,
     ) -> Result<Vec<SlotReading>> {
         array.registration.lock_paths()?;
+        array.registration.hint_keys(self.key_hints().await?);
         for _ in 0..WAITS_MAX {
             if let Some(seen) = self.try_to_admit(array).await? {
                 return Ok(seen);
             }
         }
         Err(refuse("other hosts keep dying while they change locks; try again"))
+    }
+
+    /// A machine without a hardware ID is recognised by the name of its host. A wrong guess only
+    /// costs commands.
+    async fn key_hints(&self) -> Result<KeyHints> {
+        let mut hints = KeyHints::default();
+        for host in heartbeats(&self.scan_used().await?) {
+            match self.relation(host, &[]).is_of_this_machine || host.name == self.options.name {
+                true => hints.local.extend(host.fence_key),
+                false => hints.foreign.extend(host.fence_key),
+            }
+        }
+        Ok(hints)
     }
 
     /// `None`: it has waited for late writes, so long that all must be examined again.
@@ -127,13 +142,20 @@ impl Membership {
             position = Some((intents, entry));
         }
         self.establish(array, async |paths| ensure_known(paths, &local)).await?;
-        for key in covered.into_iter().filter(|key| *key != registration.key()) {
+        for key in covered.iter().copied().filter(|key| *key != registration.key()) {
             registration.note_replaced(key, earlier.contains(&(key, true)));
         }
         for (key, _) in earlier {
             // Before our first write. If a path returned with an earlier key, and this host hung,
             // its writes would pass there after our own key was preempted.
             self.remove_key(array, key).await?;
+        }
+        // The key of a host that has freed its slot may be on a path that is down, too. A third
+        // host would sweep it with a write of ours under it, and our fence would wait for none.
+        for key in local.iter().filter(|key| !covered.contains(key) && self.is_stray(**key)) {
+            self.remove_key(array, *key).await?;
+            // On LIO, each removal ends the admission of the whole machine.
+            self.establish(array, async |paths| ensure_known(paths, &[])).await?;
         }
         // After registering, before the first write: a later `lunfs tune` preempts us.
         ensure_same_locking(&self.device.env, &self.sb).await?;

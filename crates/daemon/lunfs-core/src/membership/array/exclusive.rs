@@ -7,12 +7,10 @@
 //! No host opens its gate under a reservation of the second type. After a crash it stays, and with
 //! it the proof that the work is unfinished, until this machine mounts or the command is repeated.
 
-use std::time::Duration;
-
-use lunfs_format::{Heartbeat, ReservationKey};
+use lunfs_format::{Heartbeat, ReservationKey, Superblock};
 
 use crate::env::{Env, Instant, ReservationStatus, ReservationType};
-use crate::error::Result;
+use crate::error::{Kind, Result};
 use crate::reservation::rules::{describe, obstacle};
 use crate::reservation::{Finding, Registration, covered_keys, keys_of};
 
@@ -60,18 +58,23 @@ impl ExclusiveReservation {
         self.before.keys.iter().copied().filter(|key| !self.local.contains(key))
     }
 
-    /// Takes the reservation from the `hosts` of a volume, and removes all other keys. `bound`:
-    /// that on late writes. `may_release`: no machine relies on being kept out.
+    /// Takes the reservation from the `hosts` of a `volume`, and removes all other keys.
+    /// `may_release`: no machine relies on being kept out.
     pub async fn acquire(
         &self,
         hosts: &[&Heartbeat],
-        bound: Duration,
+        volume: Option<&Superblock>,
         may_release: bool,
     ) -> Result<()> {
-        self.registration.set_late_writes(bound);
+        volume.inspect(|volume| self.registration.adopt_settings(volume));
         self.registration.may_release.set(may_release);
         hosts.iter().for_each(|host| self.registration.note_registrations(host));
-        self.registration.establish_alone(self.before.reservation, &self.local).await
+        let result = self.registration.establish_alone(self.before.reservation, &self.local).await;
+        let is_refused = result.as_ref().is_err_and(|error| error.kind == Kind::Unsupported);
+        if is_refused && self.before.reservation.is_none() {
+            self.registration.withdraw().await?;
+        }
+        result
     }
 
     /// Whether the reservation was that of an interrupted tool.

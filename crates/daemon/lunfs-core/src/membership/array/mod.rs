@@ -12,13 +12,16 @@
 //! - R22: a position in the intent area has one writer.
 //! - R35: a position or the reservation of a tool passes on at once only if the LUN shows it
 //!   closed. A key is in at most one slot.
+//! - R42: a host joins, and fences another, only if both write under one reservation.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `admission` | who may join, and the first registration (R17) |
 //! | `position` | a joining host's position in the intent area (R22) |
 //! | `registration` | checking, restoring and ending our registration (R15, R17) |
-//! | `preempt` | the fence, and the removal of stray keys (R16) |
+//! | `preempt` | the fence (R16) |
+//! | `sweep` | the removal of keys that belong to no host |
+//! | `unity` | all hosts and paths share one reservation (R42) |
 //! | `postpone` | waiting for late writes before the claim |
 //! | `exclusive` | the reservation of format and repair |
 
@@ -28,6 +31,8 @@ mod position;
 mod postpone;
 mod preempt;
 mod registration;
+mod sweep;
+mod unity;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,8 +59,9 @@ pub(super) struct ArrayFence {
     intents_task: RefCell<Option<IoFuture<()>>>,
     /// The state of the paths when keys and reservation were last found in place.
     checked: Cell<Option<Fabric>>,
-    /// That state and the incarnation epoch when no stray key was last found.
-    swept: Cell<Option<(Fabric, u64)>>,
+    /// The state of paths and hosts when keys and hosts were last found to match.
+    swept: Cell<Option<sweep::Occasion>>,
+    unity: unity::Unity,
     /// Until when a host that we have fenced is expected to leave a key behind.
     sweep_until: Cell<Instant>,
     /// Earlier hosts of this machine whose processes have ended.
@@ -77,7 +83,7 @@ impl ArrayFence {
     /// `None`: the LUN is used without reservations.
     pub fn new(device: &Device, sb: &Superblock) -> Option<ArrayFence> {
         let registration = Rc::new(Registration::new(&device.env)?);
-        registration.set_late_writes(sb.late_writes());
+        registration.adopt_settings(sb);
         let intents_task = (sb.locking() == Locking::Intents).then(|| {
             let (intents, task) = Intents::new(&device.env, sb, &registration, &device.counters);
             device.intents.get_or_init(|| intents);
@@ -89,6 +95,7 @@ impl ArrayFence {
             published: Cell::new(0),
             checked: Cell::new(None),
             swept: Cell::new(None),
+            unity: unity::Unity::default(),
             sweep_until: Cell::default(),
             predecessors: RefCell::default(),
             failing: RefCell::default(),
@@ -104,11 +111,11 @@ impl ArrayFence {
 impl Membership {
     /// Continues the waits for late writes that an earlier attempt to join has begun.
     pub(crate) async fn inherit(&self, earlier: &Membership) {
+        let (Some(array), Some(before)) = (&self.array, &earlier.array) else { return };
+        array.registration.inherit_keys(&before.registration);
         let intents = self.device.intents.get().zip(earlier.device.intents.get());
         // Without them, nothing would show that a key has been in use since.
-        if let (Some((own, old)), Some(array), Some(before)) =
-            (intents, &self.array, &earlier.array)
-        {
+        if let Some((own, old)) = intents {
             array.registration.inherit(&before.registration);
             own.inherit(old).await;
         }

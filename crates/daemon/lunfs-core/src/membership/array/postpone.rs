@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use lunfs_format::{Heartbeat, HeartbeatState};
 
+use super::preempt::Removal;
 use crate::membership::Membership;
 use crate::membership::claim::holder_of;
 use crate::reservation::Writes;
@@ -40,7 +41,7 @@ impl Membership {
             Writes::Drained(_) => false,
         };
         if must_wait {
-            let _ = self.remove_keys_of(array, victim).await;
+            let _ = self.remove_keys_of(array, victim, Removal::Early).await;
         }
         self.postpone_claim(victim)
     }

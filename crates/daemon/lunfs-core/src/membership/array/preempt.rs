@@ -1,4 +1,4 @@
-//! Fences a host by preempting its key, and removes keys that belong to no host (R16).
+//! Fences a host by preempting its key (R16).
 //!
 //! The array fences paths, not processes. A path of the victim may have another key: one that other
 //! software has put there, or that of an earlier host of its machine, on a path that was down when
@@ -16,12 +16,21 @@ use crate::error::{Error, Kind, Result};
 use crate::membership::Membership;
 use crate::membership::claim::holder_of;
 use crate::membership::join::heartbeats;
-use crate::membership::liveness::{claim_wait, lease};
+use crate::membership::liveness::lease;
 use crate::membership::slots::{SlotReading, is_running};
 use crate::reservation::{ATTEMPTS, Finding, RETRY_PAUSE, Writes};
 
 /// A fenced host may still register, before it reads its slot. The array reports that to no host.
 const SWEEP_AFTER_FENCE: Duration = Duration::from_secs(120);
+
+/// Why the keys of a host are removed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Removal {
+    /// Its fence depends on that.
+    Fence,
+    /// To begin the wait for its late writes before a claim, which another host may win.
+    Early,
+}
 
 impl Membership {
     /// Makes sure that no write of `victim` can land any more. Its slot is claimed or marked dead.
@@ -31,7 +40,8 @@ impl Membership {
         victim: &Heartbeat,
     ) -> Result<()> {
         assert!(!is_running(victim), "R15: without a claim it would register again");
-        self.remove_keys_of(array, victim).await?;
+        array.unity.ensure_fenceable(holder_of(victim))?;
+        self.remove_keys_of(array, victim, Removal::Fence).await?;
         if let Some((intents, key)) = self.device.intents.get().zip(victim.fence_key) {
             intents.reread(key).await?;
         }
@@ -51,6 +61,7 @@ impl Membership {
         &self,
         array: &ArrayFence,
         victim: &Heartbeat,
+        removal: Removal,
     ) -> Result<()> {
         array.sweep_until.set(self.device.now() + SWEEP_AFTER_FENCE);
         if victim.fence_key == self.key() {
@@ -59,7 +70,7 @@ impl Membership {
         if let Some(key) = victim.fence_key {
             self.remove_key(array, key).await?;
         }
-        self.remove_other_keys(array, victim).await
+        self.remove_other_keys(array, victim, removal).await
     }
 
     /// Preempts `key` until it is absent under an intact reservation, on every path that answers.
@@ -123,7 +134,12 @@ impl Membership {
     /// Removes every key that may be on a path of `victim`. A host that is joining or has just
     /// joined gets one lease to show that it is alive; if it is slower, it has to register again.
     /// The takeover of a host by a third one gets two leases to end.
-    async fn remove_other_keys(&self, array: &ArrayFence, victim: &Heartbeat) -> Result<()> {
+    async fn remove_other_keys(
+        &self,
+        array: &ArrayFence,
+        victim: &Heartbeat,
+        removal: Removal,
+    ) -> Result<()> {
         let end = self.device.now() + lease(self.sb.timing);
         // A later key could reach a path of the victim only by a fault after this fence.
         let mut keys = distinct(&self.intact_status(array).await?);
@@ -132,6 +148,11 @@ impl Membership {
             let seen = self.scan_used().await?;
             if self.has_ended(holder_of(victim)) {
                 // Another host has broken the same cycle of claims, and confirmed this fence.
+                break;
+            }
+            let claimer = self.last_seen(victim.slot).and_then(|now| now.claimer);
+            if removal == Removal::Early && claimer.is_some() && claimer != victim.claimer {
+                // The fence is that host's now, and must not cost it its own key.
                 break;
             }
             for key in keys.clone() {
@@ -168,50 +189,8 @@ impl Membership {
         let others = heartbeats(seen).filter(|it| it.slot != self.slot() && it.slot != victim.slot);
         others.filter(|it| is_running(it)).any(|it| host.claimer == Some(holder_of(it)))
     }
-
-    /// Removes keys that no slot has named for the silence timeout: those of the last host to
-    /// leave, of format and repair, and of hosts that died while joining or leaving. The keys are
-    /// read only after a change: that stalls the LUN on some arrays, and can hang it on SCST.
-    pub(crate) async fn sweep_keys(&self) -> Result<()> {
-        let Some(array) = &self.array else { return Ok(()) };
-        let state = Some((array.registration.fabric(), self.incarnation_epoch.get()));
-        if array.swept.get() == state && self.device.now() >= array.sweep_until.get() {
-            return Ok(());
-        }
-        let mut keys = distinct(&self.intact_status(array).await?);
-        let is_stray = |key: &ReservationKey| self.is_stray(*key);
-        // Equivalent mutation (with true): one more scan.
-        if keys.iter().any(is_stray) {
-            // Equivalent mutation (ignore the error): a host that loses its key registers again.
-            self.scan_used().await?;
-        }
-        // Equivalent mutation (before the statement above): the next round drops such a key.
-        keys.retain(is_stray);
-        array.strays.borrow_mut().retain(|key, _| keys.contains(key));
-        array.swept.set(state.filter(|_| keys.is_empty()));
-        for key in keys {
-            let since = *array.strays.borrow_mut().entry(key).or_insert(self.device.now());
-            // Equivalent mutation (>= with >): one nanosecond.
-            if self.device.now().since(since) >= claim_wait(self.sb.timing) {
-                // Equivalent mutation (ignore the error): the next round tries again.
-                self.remove_stray(array, key).await?;
-            }
-        }
-        Ok(())
-    }
-
-    fn is_stray(&self, key: ReservationKey) -> bool {
-        Some(key) != self.key() && self.owner_of(key).is_none()
-    }
-
-    async fn remove_stray(&self, array: &ArrayFence, key: ReservationKey) -> Result<()> {
-        tracing::info!(event = "stray_key", %key, "removing a key that belongs to no live host");
-        self.remove_key(array, key).await?;
-        array.registration.note_stray(key);
-        Ok(())
-    }
 }
 
-fn distinct(status: &ReservationStatus) -> BTreeSet<ReservationKey> {
+pub(super) fn distinct(status: &ReservationStatus) -> BTreeSet<ReservationKey> {
     status.keys.iter().copied().collect()
 }

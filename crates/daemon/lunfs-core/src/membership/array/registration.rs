@@ -13,7 +13,7 @@ use std::future::pending;
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::{Either, join, select};
+use futures_util::future::{Either, join3, select};
 use lunfs_format::{Heartbeat, HeartbeatState, ReservationKey};
 
 use super::ArrayFence;
@@ -61,7 +61,7 @@ impl Membership {
                 }
             }
         };
-        join(reservation, paths).await;
+        join3(reservation, paths, self.compare_paths_loop(array)).await;
     }
 
     /// Reads keys and reservation, if the paths have shown a sign that they may have changed.
@@ -168,6 +168,9 @@ impl Membership {
             // Equivalent mutation (> with >=): one nanosecond.
             if e.kind == Kind::Stopped || self.device.now().since(since) > RESTORE_MAX {
                 self.device.self_fence(format!("this host cannot register with the array: {e}"));
+            } else if e.kind == Kind::Io {
+                // After an error, the next failed attempt sweeps again.
+                let _ = self.sweep_behind_gate(array).await;
             }
         } else {
             array.failing_since.set(None);
@@ -292,22 +295,45 @@ impl Membership {
         Err(self.self_fence_on_lost_slot(&seen))
     }
 
-    /// Removes our key after our slot was freed, unless no other host has one. The last key holds
-    /// the reservation, without which a machine that was fenced long ago could write again. Of
-    /// hosts that leave together, the last to free its slot finds no other one in use.
+    /// Removes our keys after our slot was freed or none was taken, unless they keep the
+    /// reservation.
     pub(crate) async fn unregister(&self) {
-        let Some(ArrayFence { registration, .. }) = &self.array else { return };
+        let Some(array) = self.array.as_ref().filter(|array| array.registration.has_registered())
+        else {
+            return;
+        };
         assert!(self.device.stop_reason().is_some(), "the gate is closed for good first");
-        let Ok(status) = registration.status().await else { return };
+        let result = match self.may_unregister(array).await {
+            Ok(true) => array.registration.withdraw().await,
+            kept => kept.map(drop),
+        };
+        if let Err(error) = result {
+            tracing::warn!(event = "stray_key", %error, "another host will remove our key");
+        }
+    }
+
+    /// The last key holds the reservation, without which a machine that was fenced long ago could
+    /// write again. Of hosts that leave together, the last to free its slot finds no other in use.
+    async fn may_unregister(&self, array: &ArrayFence) -> Result<bool> {
+        let status = array.registration.status().await?;
+        // We have made this reservation, at a gateway that the hosts of the volume do not use.
+        let is_second = array.lost_at.get().is_some() && array.unity.separate_host().is_some();
+        match status.reservation {
+            None if !self.has_slot() => return Ok(true),
+            Some(_) if is_second && self.progress.get() == 0 => return Ok(true),
+            // That of an interrupted tool must outlast its successor (R35).
+            Some(held) if held.holder.is_some_and(|key| array.registration.is_own(key)) => {
+                return Ok(false);
+            }
+            _ => {}
+        }
         for host in status.keys.iter().filter_map(|key| self.owner_of(*key)) {
-            let Ok(Some(now)) = self.read_back_slot(host.slot).await else { return };
+            let Some(now) = self.read_back_slot(host.slot).await? else { continue };
             // A joining slot may be a first heartbeat that landed after its process had gone on.
             if now.state == HeartbeatState::Live && now.fence_key == host.fence_key {
-                if let Err(error) = registration.unregister().await {
-                    tracing::warn!(event = "stray_key", %error, "another host will remove our key");
-                }
-                return;
+                return Ok(true);
             }
         }
+        Ok(false)
     }
 }

@@ -21,7 +21,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use lunfs_core::env::ReservationType::{AllRegistrants, RegistrantsOnly};
-use lunfs_core::env::{Assurances, IoError, Reservation, ReservationStatus, ReservationType};
+use lunfs_core::env::{
+    Assurances, IoError, KeyHints, Reservation, ReservationStatus, ReservationType,
+};
 use lunfs_format::ReservationKey;
 
 use super::path::Path;
@@ -165,11 +167,7 @@ impl Protocol for Nvme {
         Ok(self.report(path)?.hosts.into_iter().map(registrant).collect())
     }
 
-    fn find_key(
-        &self,
-        path: &Path,
-        _likely: &[ReservationKey],
-    ) -> Result<Option<ReservationKey>, IoError> {
+    fn find_key(&self, path: &Path, _hints: &KeyHints) -> Result<Option<ReservationKey>, IoError> {
         let Connection { dir, host_id, keep_alive, .. } = &self.connection;
         sysfs::ensure_keep_alive(dir, *keep_alive).map_err(IoError::Failed)?;
         sysfs::ensure_host_id(dir, *host_id).map_err(IoError::Failed)?;

@@ -245,7 +245,14 @@ async fn env_of(array: &Array) -> Env {
     let env = Env { lun, fence, clock, rng, on_takeover: None };
     let sizes = Sizes { group_blocks: Some(1024), slot_count: Some(64), ..Sizes::default() };
     let (label, timing, locking) = ("t".into(), Timing::QUICK, Locking::Intents);
-    let options = FormatOptions { label, timing, sizes, locking, subextents: true };
+    let options = FormatOptions {
+        trust: lunfs_format::Trust::default(),
+        label,
+        timing,
+        sizes,
+        locking,
+        subextents: true,
+    };
     let superblock = format_volume(&env, &options).await.unwrap().with_late_writes(1);
     let first = superblock.encode(SUPERBLOCK_COPIES[0]).to_vec();
     env.lun.write(0, first, true, Instant::FAR).await.unwrap();
@@ -326,7 +333,9 @@ fn the_target_of_linux_gets_no_abort_and_its_fence_rests_on_time() {
                 (subsystem.target().aborts == 1, a.assurances().awaits_aborts),
                 (aborts, aborts)
             );
-            assert_eq!(a.fence_rests_on(Duration::from_secs(40)).starts_with("time"), !aborts);
+            let is_on_time = |abort| a.fence_rests_on(Duration::ZERO, abort).starts_with("time");
+            let settings = [lunfs_format::Abort::Untested, lunfs_format::Abort::Trusted];
+            assert_eq!(settings.map(is_on_time), [true, !aborts]);
         });
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
-use lunfs_core::env::{ReservationType, Reservations as _};
+use lunfs_core::env::{IoError, ReservationType, Reservations as _};
 use lunfs_format::ReservationKey;
 use lunfs_sys::boottime;
 
@@ -14,7 +14,7 @@ use super::scratch::send;
 use super::trial::Result;
 use super::{Findings, usage};
 use crate::array::path::Path;
-use crate::array::{Array, Outcome};
+use crate::array::{Array, Firmware, Outcome};
 
 /// How long all paths get to learn of a preemption, and how often they are asked.
 const CONFIRM_TIME: Duration = Duration::from_secs(5);
@@ -24,20 +24,45 @@ pub const ABORT_ROUNDS: u32 = 5;
 const WRITERS: usize = 8;
 const HEAD_START: Duration = Duration::from_millis(30);
 
+const ONE_REGISTRATION: &str = "all paths of a machine share one registration";
 pub const LATE_WRITE: &str = "a write of the victim landed after PREEMPT AND ABORT had completed";
 
+/// The result of the test of an array's abort.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AbortTest {
+    /// No write has landed after a preemption.
+    Passed,
+    /// This has happened.
+    Failed(&'static str),
+    /// It did not run, for this reason.
+    Skipped(&'static str),
+}
+
 impl Array {
-    /// Why the array cannot fence, if its abort would be believed and lets a write land. This
-    /// machine must hold the reservation of the offline tools.
-    pub async fn test_abort(&self) -> Result<Option<String>> {
+    /// Tests the abort. `is_requested`: an administrator has asked for that, and accepts a stall.
+    /// This machine must hold the reservation of the offline tools.
+    pub async fn test_abort(&self, is_requested: bool) -> Result<AbortTest> {
+        if let Some(why) = self.why_no_abort() {
+            return Ok(AbortTest::Skipped(why));
+        }
+        if self.firmware() == Firmware::Nvme {
+            return Ok(AbortTest::Skipped(ONE_REGISTRATION));
+        }
         let paths = self.paths_with_data().await?;
         let ([holder, .., victim], Some(own)) = (&paths[..], paths[0].key()) else {
-            return Ok(None);
+            return Ok(AbortTest::Skipped("the test needs two paths that carry data"));
         };
-        if !self.assurances().awaits_aborts
-            || !self.read_announcements(&paths, &mut Findings::default()).await.answers_aborts
-        {
-            return Ok(None);
+        let announced = self.read_announcements(&paths, &mut Findings::default()).await;
+        if !is_requested && !announced.answers_aborts {
+            return Ok(AbortTest::Skipped(
+                "the array does not answer aborted commands, so the test can stall all its LUNs on \
+                 this machine for minutes",
+            ));
+        }
+        if !is_requested && self.firmware() == Firmware::Unknown {
+            return Ok(AbortTest::Skipped(
+                "the array is unknown, and a test can miss a late write",
+            ));
         }
         let (keys, kind) = ([own, usage::keys()[1]], ReservationType::RegistrantsOnly);
         let preemptor = Preemptor { array: self, paths: &paths, keys, kind };
@@ -53,7 +78,11 @@ impl Array {
         self.register(victim.id, own).await?;
         self.find_keys().await?;
         self.restore_scratch(holder, contents).await?;
-        Ok(is_late?.then(|| format!("in a test, {LATE_WRITE}")))
+        Ok(match is_late? {
+            _ if shares_key => AbortTest::Skipped(ONE_REGISTRATION),
+            true => AbortTest::Failed(LATE_WRITE),
+            false => AbortTest::Passed,
+        })
     }
 }
 
@@ -89,19 +118,24 @@ impl Preemptor<'_> {
 
     /// Whether the scratch block changes after the victim's preemption is confirmed.
     pub async fn has_late_write(&self, victim: &Arc<Path>) -> Result<bool> {
-        let (array, is_over) = (self.array, Cell::new(false));
+        let (array, is_over, writing) = (self.array, Cell::new(false), Cell::new(WRITERS));
         array.register(victim.id, self.keys[1]).await?;
         let writer = async |_| {
             while !is_over.get() {
                 let write = array.scratch_write(array.stamp(), false);
                 if !matches!(send(victim, write).await, Outcome::Good(_)) {
+                    writing.set(writing.get() - 1);
                     break;
                 }
             }
         };
         let fence = async {
             tokio::time::sleep(HEAD_START).await;
+            let has_writers = writing.get() > 0;
+            let void = |why| Err(IoError::Failed(format!("the abort cannot be tested: {why}")));
             let seen = match self.preempt(victim).await {
+                Ok(None) => void("a path still lists the key that was preempted"),
+                Ok(_) if !has_writers => void("the writes over the second path fail"),
                 Ok(_) => array.read_scratch(&self.paths[0]).await,
                 Err(e) => Err(e),
             };

@@ -35,6 +35,7 @@ use super::{Array, Support};
 use crate::lun::{Access, Source};
 use crate::machine::preflight;
 
+pub use abort::AbortTest;
 pub use findings::{Finding, Findings, Grade, Machines, Subject, Verdict};
 
 /// How to probe.
@@ -86,6 +87,9 @@ impl Array {
                 user => user,
             };
             if findings.in_use.is_some() {
+                if let Some(why) = self.agreement().await.objection() {
+                    findings.set(Subject::Reservations, Grade::Failed, why);
+                }
                 return Ok(());
             }
             let keys = usage::keys();

@@ -77,6 +77,11 @@ impl Trial<'_> {
         let (array, key) = (self.array, self.keys[0]);
         array.register(self.holder().id, key).await?;
         array.reserve(key, RegistrantsOnly).await?;
+        // Standby paths, too: they carry the data after a failover.
+        if let Some(why) = array.agreement().await.objection() {
+            self.findings.set(Subject::Reservations, Grade::Failed, why);
+            return Ok(false);
+        }
         let ours = Reservation { kind: RegistrantsOnly, holder: Some(key) };
         let status = array.status().await?;
         if !status.keys.contains(&key) || status.reservation != Some(ours) {

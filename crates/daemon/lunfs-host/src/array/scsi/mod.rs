@@ -14,7 +14,7 @@ pub mod sg;
 
 use std::time::Duration;
 
-use lunfs_core::env::{IoError, ReservationStatus, ReservationType};
+use lunfs_core::env::{IoError, KeyHints, ReservationStatus, ReservationType};
 use lunfs_format::ReservationKey;
 
 use super::outcome::Outcome;
@@ -137,20 +137,17 @@ impl Protocol for Scsi {
     /// No command returns the key of its own path on every transport. But replacing a key by itself
     /// succeeds only if the path has that key, and changes nothing. Most arrays treat having none
     /// alike; the others refuse every key.
-    fn find_key(
-        &self,
-        path: &Path,
-        likely: &[ReservationKey],
-    ) -> Result<Option<ReservationKey>, IoError> {
+    fn find_key(&self, path: &Path, hints: &KeyHints) -> Result<Option<ReservationKey>, IoError> {
         let has = |key| path.is_accepted(&command::register([key, key], self.can_persist));
-        for key in path.key().map(Some).into_iter().chain([None]) {
+        let likely = path.key().or(hints.local.first().copied());
+        for key in likely.map(Some).into_iter().chain([None]) {
             if has(key)? {
                 return Ok(key);
             }
         }
         let before = self.generation(path)?;
         let mut keys = before.1.clone();
-        keys.sort_by_key(|key| (!likely.contains(key), *key));
+        keys.sort_by_key(|key| (!hints.local.contains(key), hints.foreign.contains(key), *key));
         keys.dedup();
         for key in keys {
             if has(Some(key))? {

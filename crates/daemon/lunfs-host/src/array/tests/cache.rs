@@ -10,24 +10,29 @@ enum Event {
     RestartAndRenewal,
     /// Other hosts raise the generation before this one has new sessions.
     RestartAndLateReturn,
+    /// Looks like a restart that has kept the keys, whose generation others have raised again.
     NewSessions,
+    OneNewSession,
     Preemption,
 }
 
 /// Whether a flush succeeds after the event.
-fn flushes(write_cache: bool, is_dirty: bool, event: Event) -> bool {
-    let san = San::new(Config { write_cache, ..Config::default() });
+fn flushes(cache: &str, is_dirty: bool, event: Event) -> bool {
+    let san = San::new(Config { write_cache: cache != "none", ..Config::default() });
     block_on(async {
         let cables = san.cables("a");
         let a = join(array(san.probe(&cables).await.unwrap()), 1).await;
+        a.cache.is_protected.set(cache == "protected");
         a.status().await.unwrap();
         let lun = ArrayLun::new(UringLun::start(Arc::clone(&a.source)).unwrap(), a.clone());
         lun.write(AT, vec![1; 4096], false, Instant::FAR).await.unwrap();
         if !is_dirty {
             lun.flush().await.unwrap();
+            let board = lunfs_format::BOARD_START.offset();
+            lun.write(board, vec![1; 4096], false, Instant::FAR).await.unwrap();
         }
         match event {
-            Event::NewSessions => {}
+            Event::NewSessions | Event::OneNewSession => {}
             Event::Preemption => {
                 let b = san.host("b", 2).await;
                 b.preempt(key(2), Some(key(1)), AllRegistrants).await.unwrap();
@@ -42,6 +47,7 @@ fn flushes(write_cache: bool, is_dirty: bool, event: Event) -> bool {
             Event::NewSessions | Event::RestartAndLateReturn => {
                 cables.0.borrow_mut().iter_mut().for_each(|cable| cable.1.isid += 1);
             }
+            Event::OneNewSession => cables.0.borrow_mut()[0].1.isid += 1,
             Event::RestartAndRenewal => {
                 a.status().await.unwrap();
                 join(a.clone(), 1).await;
@@ -58,13 +64,50 @@ fn flushes(write_cache: bool, is_dirty: bool, event: Event) -> bool {
 
 /// A guest's next flush succeeded, although a crash of the target had lost its writes.
 #[test]
-fn a_flush_fails_only_if_a_restart_has_lost_writes_in_the_cache() {
-    for event in [Event::Restart, Event::RestartAndRenewal, Event::RestartAndLateReturn] {
-        let found = [(true, true), (true, false), (false, true)];
-        let found = found.map(|(has_cache, is_dirty)| flushes(has_cache, is_dirty, event));
-        assert_eq!(found, [false, true, true], "{event:?}");
+fn a_flush_fails_if_a_restart_may_have_lost_writes_in_the_cache() {
+    for event in
+        [Event::Restart, Event::RestartAndRenewal, Event::RestartAndLateReturn, Event::NewSessions]
+    {
+        let found = [("volatile", true), ("volatile", false), ("none", true), ("protected", true)];
+        let found = found.map(|(cache, is_dirty)| flushes(cache, is_dirty, event));
+        assert_eq!(found, [false, true, true, true], "{event:?}");
     }
-    for event in [Event::NewSessions, Event::Preemption] {
-        assert!(flushes(true, true, event), "{event:?}");
+    for event in [Event::OneNewSession, Event::Preemption] {
+        assert!(flushes("volatile", true, event), "{event:?}");
     }
+}
+
+/// A daemon that was taken over during the restart never flushed, and left no sign for the next.
+#[test]
+fn the_loss_of_all_paths_is_recorded_before_any_flush() {
+    let san = San::new(Config { write_cache: true, ..Config::default() });
+    block_on(async {
+        let cables = san.cables("a");
+        let a = join(array(san.probe(&cables).await.unwrap()), 1).await;
+        a.status().await.unwrap();
+        a.source.count_cached_write();
+        for is_last in [false, true] {
+            cables.0.borrow_mut().pop();
+            a.fabric();
+            assert_eq!(a.source.ensure_no_flush_error().is_err(), is_last);
+        }
+    });
+}
+
+#[test]
+fn a_write_after_an_outage_is_in_doubt_only_if_its_daemon_ends_without_a_flush() {
+    let san = San::new(Config { write_cache: true, ..Config::default() });
+    block_on(async {
+        let cables = san.cables("a");
+        let a = join(array(san.probe(&cables).await.unwrap()), 1).await;
+        a.status().await.unwrap();
+        cables.0.borrow_mut().iter_mut().for_each(|cable| cable.1.isid += 1);
+        a.fabric();
+        a.abandon_cache();
+        a.source.count_cached_write();
+        a.fabric();
+        assert_eq!(a.source.ensure_no_flush_error(), Ok(()));
+        a.abandon_cache();
+        assert!(a.source.ensure_no_flush_error().is_err());
+    });
 }

@@ -207,7 +207,8 @@ fn a_report_reads_the_keys_only_after_a_sign_of_change() {
     block_on(async {
         let a = san.host("a", 1).await;
         let report = async |slots: &[_]| {
-            let (report, log) = san.log(a.report(slots, Locking::Intents, PATIENCE)).await;
+            let (report, log) =
+                san.log(a.report(slots, Locking::Intents, PATIENCE, Default::default())).await;
             (report.machines.len(), !log.is_empty())
         };
         assert_eq!(report(&[slot(1)]).await, (1, true));
@@ -231,7 +232,7 @@ fn an_unreadable_slot_leaves_its_key_the_name() {
         for (slot, host, has_unread_slots) in
             [(None, None, true), (slot(1), Some("host1"), false), (None, Some("host1"), true)]
         {
-            let report = a.report(&[slot], Locking::Intents, PATIENCE).await;
+            let report = a.report(&[slot], Locking::Intents, PATIENCE, Default::default()).await;
             assert_eq!(report.machines[0].host.as_deref(), host);
             assert_eq!(report.has_unread_slots, has_unread_slots);
         }

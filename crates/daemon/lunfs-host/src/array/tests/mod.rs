@@ -1,5 +1,6 @@
 //! The array against the logical unit of `lunfs-array`, without a kernel in between.
 
+mod boot;
 mod cache;
 mod fabric;
 mod probe;
@@ -388,8 +389,11 @@ fn more_keys_than_the_usual_buffer_holds_are_all_read() {
         for number in 1..=130 {
             san.host(&format!("m{number}"), number).await;
         }
-        let report =
-            san.machine("a").await.report(&[], Locking::CompareAndWrite, Duration::ZERO).await;
+        let report = san
+            .machine("a")
+            .await
+            .report(&[], Locking::CompareAndWrite, Duration::ZERO, Default::default())
+            .await;
         assert_eq!(report.machines.len(), 130);
         assert_eq!(report.state, "write exclusive, all registrants");
         let paths = &report.machines[0].paths;
@@ -441,21 +445,23 @@ fn the_self_test_finds_a_command_that_the_array_only_announces() {
     }
 }
 
+fn process_on(array: Array) -> (Env, lunfs_core::Identity) {
+    let (source, identity) = (Arc::clone(&array.source), identity(false).unwrap());
+    let fence = ImageFence::new(Arc::clone(&source), identity.clone(), Vec::new());
+    let lun = Rc::new(ArrayLun::new(UringLun::start(source).unwrap(), array));
+    let (clock, rng) = (Rc::new(HostClock), Rc::new(HostRng::default()));
+    (Env { lun, fence: Rc::new(fence), clock, rng, on_takeover: None }, identity)
+}
+
 #[test]
 fn the_core_formats_and_mounts_under_a_reservation_that_outlives_the_mount() {
     let san = San::new(Config::default());
-    let process = async || {
-        let (array, identity) = (san.machine("a").await, identity(false).unwrap());
-        let source = Arc::clone(&array.source);
-        let fence = ImageFence::new(Arc::clone(&source), identity.clone(), Vec::new());
-        let lun = Rc::new(ArrayLun::new(UringLun::start(source).unwrap(), array));
-        let (clock, rng) = (Rc::new(HostClock), Rc::new(HostRng::default()));
-        (Env { lun, fence: Rc::new(fence), clock, rng, on_takeover: None }, identity)
-    };
+    let process = async || process_on(san.machine("a").await);
     block_on(async {
         let (env, identity) = process().await;
         let exclusion = exclude_hosts(&env, &identity, false).await.unwrap();
         let options = FormatOptions {
+            trust: lunfs_format::Trust::default(),
             locking: lunfs_format::Locking::CompareAndWrite,
             subextents: true,
             label: "".into(),

@@ -6,7 +6,7 @@ use lunfs_array::Lie;
 use lunfs_format::Locking;
 
 use super::*;
-use crate::array::probe::{Findings, Grade, Machines, Options, Subject};
+use crate::array::probe::{AbortTest, Findings, Grade, Machines, Options, Subject};
 
 const SCRATCH: u64 = 4096;
 
@@ -118,7 +118,10 @@ fn the_self_test_of_a_tool_finds_that_write_too_and_keeps_the_reservation() {
             }
             array.reserve(own, lunfs_core::env::ReservationType::RegistrantsOnly).await.unwrap();
             let before = array.status().await;
-            assert_eq!(array.test_abort().await.unwrap().is_none(), lies.is_empty());
+            match array.test_abort(false).await.unwrap() {
+                AbortTest::Skipped(why) => panic!("{why}"),
+                result => assert_eq!(result == AbortTest::Passed, lies.is_empty()),
+            }
             assert_eq!((array.status().await, san.byte(SCRATCH)), (before, 0));
         });
     }
@@ -197,6 +200,7 @@ fn a_volume_is_tested_without_unmap_unless_a_host_has_a_slot() {
         };
         let sizes = Sizes { group_blocks: None, slot_count: Some(64), logical_block: None };
         let format = FormatOptions {
+            trust: lunfs_format::Trust::default(),
             locking: Locking::CompareAndWrite,
             subextents: true,
             label: String::new(),
@@ -279,4 +283,38 @@ fn the_race_of_format_finds_a_racy_array_and_restores_its_block() {
         let fault = block_on(async { san.host("a", 1).await.race_compare_and_write().await });
         assert_eq!((fault.unwrap().is_some(), san.byte(SCRATCH)), (!lies.is_empty(), 9));
     }
+}
+
+/// A skipped test counted as passed.
+#[test]
+fn an_abort_that_is_not_tested_does_not_pass() {
+    let silent = Config { task_aborted_status: false, ..Config::default() };
+    let unknown = Config { vendor: "ACME".into(), ..Config::default() };
+    for (config, paths, reason) in
+        [(silent, 2, "does not answer"), (unknown, 2, "unknown"), (thin(&[]), 1, "two paths")]
+    {
+        let san = San::new(config);
+        let cables = san.cables("a");
+        cables.0.borrow_mut().truncate(paths);
+        block_on(async {
+            let array = join(array(san.probe(&cables).await.unwrap()), 7).await;
+            let result = array.test_abort(false).await.unwrap();
+            assert!(
+                matches!(result, AbortTest::Skipped(why) if why.contains(reason)),
+                "{result:?}"
+            );
+        });
+    }
+}
+
+#[test]
+fn gateways_with_separate_reservations_serve_one_machine_only() {
+    let san = San::new(Config {
+        alua: true,
+        gateways: Some(lunfs_array::Gateways::Standby),
+        ..Config::default()
+    });
+    let verdict = findings_of(&san, false).verdict();
+    assert_eq!(verdict.machines, Machines::One);
+    assert!(verdict.text.contains("separate reservations"), "{}", verdict.text);
 }

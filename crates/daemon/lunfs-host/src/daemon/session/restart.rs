@@ -138,6 +138,11 @@ impl Session {
             return Err(why.to_owned());
         }
         self.sync().await?;
+        // The new program has checked all that it can without a slot.
+        match timeout(SYNC_TIMEOUT, self.volume.ensure_one_reservation()).await {
+            Ok(checked) => checked.map_err(|e| e.to_string())?,
+            Err(_) => return Err("the array does not list the keys of all hosts".to_owned()),
+        }
         let started = Instant::now();
         let mut end = started + TRANSIENT_WAIT;
         loop {

@@ -37,6 +37,7 @@ const NAMELESS: &[&str] = &[
     "registered",
     "reservation_lost",
     "resumed",
+    "separate_reservations",
     "short_timing",
     "space",
     "suspended",
