@@ -84,7 +84,9 @@ fn a_disk_stays_raw_if_its_guest_writes_a_header_in_the_last_round_of_a_move() {
     let _mounts = two_volumes(&fixture);
     ok(&fixture, &format!("{HEADER}; lunfs disk mark a; truncate -s 1M a/vm.img"));
     ok(&fixture, "lunfs export nbd a/vm.img --socket s");
-    let (mut gate, mut command) = (Gate::new(), start(&fixture, "disk move a/vm.img b/vm.img"));
+    // The daemon may still count the guest as a client when the held request arrives.
+    let line = "disk move a/vm.img b/vm.img --assume-reconnect --max-pause 60s";
+    let (mut gate, mut command) = (Gate::new(), start(&fixture, line));
     gate.run_until(&mut command, |line| {
         if line.contains("suspend_exports") && !line.contains("ms\":0") {
             ok(&fixture, &format!("{FORGE} nbd:unix:s"));

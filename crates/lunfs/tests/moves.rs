@@ -78,7 +78,7 @@ fn a_copy_equals_its_source_with_or_without_snapshots() {
 
 pub fn start(fixture: &Fixture, line: &str) -> Child {
     let mut command = fixture.command(&line.split(' ').collect::<Vec<_>>());
-    command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+    command.stdout(Stdio::null()).spawn().unwrap()
 }
 
 fn running_job(fixture: &Fixture) -> Option<serde_json::Value> {
