@@ -178,7 +178,11 @@ fn lock_all(root: &Path, lines: &BTreeSet<String>) {
         lines.iter().filter_map(|line| Some(line.strip_prefix('\'')?.split_once("' 0o100")?.0));
     for name in files.filter(|name| !name.starts_with("last/") && !name.contains("deep/")) {
         match File::open(root.join(name)) {
-            Ok(file) => file.try_lock().unwrap_or_else(|e| panic!("{name}: {e}")),
+            Ok(file) => {
+                file.try_lock().unwrap_or_else(|e| panic!("{name}: {e}"));
+                // A child of another thread may have inherited it, and a hard link may follow.
+                file.unlock().expect("it was locked");
+            }
             Err(e) => assert_eq!(e.kind(), ErrorKind::NotFound, "{name}: {e}"),
         }
     }

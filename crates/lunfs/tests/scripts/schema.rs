@@ -18,11 +18,14 @@ use super::namespace::with_group;
 use super::server::Server;
 use super::{Detached, hooks, kill_with_damaged_journal, overwrite_block, words};
 
-/// Keys that an image file cannot show: command, key, and why.
+/// Keys that an image file cannot show: command, key, and why. A final dot means all keys inside.
 const NOT_SHOWN: &[(&str, &str, &str)] = &[
     ("export file", "not_yet", "image locks tell that to its clients"),
     ("format", "unproven[]", "needs an array"),
     ("tune", "unproven[]", "needs an array"),
+    ("format", "assumptions.", "needs an array"),
+    ("tune", "assumptions.", "needs an array"),
+    ("status", "mounts[].assumptions.", "needs an array"),
     ("info", "unmap_refusal", "an image takes space back"),
     ("status", "mounts[].grow_waits_for[]", "all hosts see the same image"),
     ("hosts", "fence", "needs an array"),
@@ -46,6 +49,11 @@ type Keys<'s> = BTreeMap<&'s str, &'s Value>;
 fn keys_of(command: &Value) -> Keys<'_> {
     let keys = command["keys"].as_array().unwrap().iter();
     keys.map(|entry| (entry["key"].as_str().unwrap(), entry)).collect()
+}
+
+fn is_not_shown(command: &str, key: &str) -> bool {
+    let covers = |listed: &str| listed == key || listed.ends_with('.') && key.starts_with(listed);
+    NOT_SHOWN.iter().any(|(name, listed, _)| *name == command && covers(listed))
 }
 
 fn type_of(value: &Value) -> &'static str {
@@ -167,7 +175,7 @@ impl Comparison<'_> {
             }
             for key in keys_of(command).into_keys() {
                 let is_seen = self.seen.iter().any(|seen| is_alike(&seen.0) && seen.1 == key);
-                match (is_seen, NOT_SHOWN.iter().any(|it| (it.0, it.1) == (name, key))) {
+                match (is_seen, is_not_shown(name, key)) {
                     (false, false) => {
                         self.mismatches.insert(format!("{name}: {key} is never printed"))
                     }

@@ -480,6 +480,7 @@ mod tests {
         "seek",
         "seek_before",
         "serve",
+        "ensure_one_reservation",
         "fence_host",
         "probe_sharing",
         "snapshots",

@@ -317,12 +317,14 @@ fn each_command_of_a_long_write_has_its_own_completion() {
     let scratch = Scratch::image("parts", SIZE);
     let device = LoopDevice::attach(scratch.path(), 512);
     for lun in ENGINES.map(|open| open(device.path())) {
-        let len = lun.source.limits.len_at(0) as usize;
+        // Beyond the hints, whose writes are not counted.
+        let at = SIZE / 2;
+        let len = lun.source.limits.len_at(at) as usize;
         assert!(len <= 1 << 20);
         let data = pattern(lun.engine() as u64, 3 * len + 4096);
-        block_on(lun.write(0, data.clone(), false, Instant::FAR)).unwrap();
+        block_on(lun.write(at, data.clone(), false, Instant::FAR)).unwrap();
         assert_eq!(lun.source.cached_writes(), 4);
-        assert!(block_on(lun.read(0, data.len())).unwrap() == data);
+        assert!(block_on(lun.read(at, data.len())).unwrap() == data);
     }
 }
 
