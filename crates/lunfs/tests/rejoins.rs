@@ -153,7 +153,7 @@ fn an_order_keeps_out_a_host_whose_slot_was_reused_meanwhile() {
         c = Some(fixture.mount("c"));
         assert_eq!(slot_of(&fixture, "c"), 0);
         refused(&fixture, "lunfs fence a b", "--absent");
-        ok(&fixture, "lunfs fence a b --absent");
+        assert!(ok(&fixture, "lunfs fence a b --absent").contains("none was fenced"));
     });
     expect_to_stay_out(&fixture, &mut a, "an administrator has fenced");
     assert_eq!(ok(&fixture, "grep -c '\"joining\"' a.log"), "1");

@@ -51,6 +51,12 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     )?;
     if options.json {
         out::json(Output { host: options.host.clone(), reply });
+    } else if reply.fenced.is_empty() {
+        outln!(
+            "no mounted host is called {}, so none was fenced; a host of that name will not \
+             rejoin. `lunfs hosts` lists the mounted ones",
+            options.host
+        );
     } else {
         outln!("{} is fenced and recovered; to rejoin, it must unmount and mount", options.host);
     }

@@ -106,6 +106,10 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
     let (mut trust, mut locking) = (options.trust.applied_to(recorded), None);
     let apply =
         async |tuning| lunfs_core::tune(&env, &identity, options.others_are_gone, tuning).await;
+    if options.trust.abort == Some(AbortChoice::Test) {
+        trust.abort = Abort::Untested;
+    }
+    let was_distrusted = trust.abort == Abort::Distrusted;
     let sets_locking = uses_reservations.unwrap_or(options.locking.is_some());
     if sets_locking || options.trust.abort == Some(AbortChoice::Test) {
         // Before the superblock changes: a failed test or a crash leaves the fence as it was.
@@ -119,10 +123,14 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
             anyhow::Ok(())
         };
         let tested = exclusion.end(Ok(tested.await)).await?;
-        if tested.is_err() && !is_moved && trust.abort == Abort::Distrusted {
+        if !is_moved && !was_distrusted && trust.abort == Abort::Distrusted {
             let trust = Some(Trust { abort: Abort::Distrusted, ..recorded });
             apply(Tuning { trust, ..Tuning::default() }).await?;
-            errln!("the volume now distrusts the array's abort, so its fence rests on time");
+            bail!(
+                "the array's abort has failed its test: it does not stop the running writes of a \
+                 fenced machine. The volume now distrusts it, and can be used with a fence that \
+                 rests on time; no other setting was changed"
+            );
         }
         tested?;
     }
@@ -137,5 +145,11 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
     let after =
         apply(Tuning { uses_reservations, timing, locking, late_writes, trust: Some(trust) })
             .await?;
+    if uses_reservations == Some(false) && before.trust().abort == Abort::Distrusted {
+        errln!(
+            "the volume no longer records that the array's abort is distrusted: if you return to \
+             `--fence reservation`, add `--abort distrust`"
+        );
+    }
     Ok((after, array))
 }

@@ -81,7 +81,10 @@ impl TrustOptions {
             AbortTest::Passed => trust.abort = Abort::Tested,
             AbortTest::Failed(what) => {
                 trust.abort = Abort::Distrusted;
-                return Ok(Some(format!("in a test, {what}")));
+                return Ok(Some(format!(
+                    "in a test, {what} (`--abort distrust` admits this array, with a fence that \
+                     rests on time)"
+                )));
             }
             AbortTest::Skipped(why) if is_requested => bail!(
                 "the abort cannot be tested: {why}; no data was changed. If the vendor vouches for \

@@ -148,7 +148,7 @@ impl Array {
         match (self.why_no_abort(), abort) {
             (Some(why), _) => on_time(why, RAISE),
             (None, Abort::Tested) => on_abort("which has passed a test"),
-            (None, Abort::Trusted) => on_abort("which is untested, but trusted by `--abort trust`"),
+            (None, Abort::Trusted) => on_abort("which `--abort trust` vouches for"),
             (None, Abort::Untested) => on_time("the abort of this array is untested", shorten),
             (None, Abort::Distrusted) => on_time("the abort of this array is distrusted", RAISE),
         }

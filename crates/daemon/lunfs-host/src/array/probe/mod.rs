@@ -82,14 +82,17 @@ impl Array {
             let paths = self.paths_with_data().await?;
             let provisioning = self.read_announcements(&paths, &mut findings).await;
             (options.on_step)("checking that the LUN is unused");
+            // First, since one gateway would not show the keys of another.
+            if let Some(why) = self.agreement().await.objection() {
+                findings.set(Subject::Reservations, Grade::Failed, why);
+                findings.in_use = user.or(Some("a key is registered".into()));
+                return Ok(());
+            }
             findings.in_use = match user {
                 None => self.claim_for_probe(&paths[0]).await?,
                 user => user,
             };
             if findings.in_use.is_some() {
-                if let Some(why) = self.agreement().await.objection() {
-                    findings.set(Subject::Reservations, Grade::Failed, why);
-                }
                 return Ok(());
             }
             let keys = usage::keys();

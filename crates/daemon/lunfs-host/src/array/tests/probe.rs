@@ -318,3 +318,20 @@ fn gateways_with_separate_reservations_serve_one_machine_only() {
     assert_eq!(verdict.machines, Machines::One);
     assert!(verdict.text.contains("separate reservations"), "{}", verdict.text);
 }
+
+/// The probe asked one gateway whether the LUN was unused, and then tried to reserve it.
+#[test]
+fn a_key_on_either_gateway_keeps_the_probe_from_testing() {
+    for gateway in 0..2 {
+        let gateways = Some(lunfs_array::Gateways::Active);
+        let san = San::new(Config { gateways, ..Config::default() });
+        block_on(async {
+            let other = array(san.probe(&san.cables("b")).await.unwrap());
+            other.register(other.paths()[gateway], key(7)).await.unwrap();
+            let array = array(san.probe(&san.cables("a")).await.unwrap());
+            let findings = array.probe(None, &Options { provoke: false, on_step: &|_| true }).await;
+            let verdict = findings.verdict().text;
+            assert!(findings.in_use.is_some() && verdict.contains("separate"), "{verdict}");
+        });
+    }
+}
