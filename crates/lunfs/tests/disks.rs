@@ -14,7 +14,8 @@ const MIB: u64 = 1 << 20;
 
 /// A pattern without zeroes that depends on `seed`.
 fn bytes(len: u64, seed: u8) -> Vec<u8> {
-    (0..len).map(|at| u8::try_from(at % 241).expect("small") + seed).collect()
+    let len = usize::try_from(len).expect("small");
+    Vec::from_iter(seed..=seed + 240).repeat(len.div_ceil(241))[..len].to_vec()
 }
 
 fn read(fixture: &Fixture, path: &str) -> Vec<u8> {

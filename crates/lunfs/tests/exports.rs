@@ -5,6 +5,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
+use lunfs_harness::guest::{bytes, listed};
 use lunfs_harness::nbd::{
     BLOCK_STATUS, Client, DISCONNECT, FLUSH, FUA, READ, TRIM, WRITE, WRITE_ZEROES,
 };
@@ -25,17 +26,6 @@ fn export(fixture: &Fixture, host: &Host, size: u64, more: &[&str]) -> PathBuf {
     let output = fixture.lunfs(&arguments);
     assert!(output.status.success(), "{}", stderr_of(&output));
     fixture.0.join("vm.sock")
-}
-
-fn listed(fixture: &Fixture) -> String {
-    let output = fixture.lunfs(&["exports", "a", "--json"]);
-    assert!(output.status.success(), "{}", stderr_of(&output));
-    String::from_utf8(output.stdout).expect("UTF-8")
-}
-
-/// A pattern without zeroes.
-fn bytes(len: usize) -> Vec<u8> {
-    (0..len).map(|at| u8::try_from(at % 251).expect("small") + 1).collect()
 }
 
 #[test_needs(fuse)]

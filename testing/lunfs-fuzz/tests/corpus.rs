@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use lunfs_fuzz::{TARGETS, Target, generated};
 
-/// Generated inputs per decoder target, per volume target and per import target.
-const INPUTS: (u64, u64, u64) = (20_000, 60, 1000);
+/// Generated inputs per decoder target, per volume target and per import target. The soak has more.
+const INPUTS: (u64, u64, u64) = (5000, 15, 250);
 
 fn inputs(target: &Target) -> u64 {
     match target.name {

@@ -409,7 +409,7 @@ pub fn disk(host: &Host, name: &str, size: u64) -> File {
 
 /// A pattern without zeroes.
 pub fn bytes(len: usize) -> Vec<u8> {
-    (0..len).map(|at| u8::try_from(at % 251).expect("small") + 1).collect()
+    Vec::from_iter(1..=251).repeat(len.div_ceil(251))[..len].to_vec()
 }
 
 /// The output of `lunfs exports --json`.

@@ -2,7 +2,6 @@
 
 use lunfs_model::aborts::Aborts;
 use lunfs_model::cases::{Case, Expect, Protocol, cases};
-use lunfs_model::explore::safety;
 use lunfs_model::reservations::Reservations;
 
 fn explore(is_selected: impl Fn(&Case) -> bool) {
@@ -20,18 +19,6 @@ fn explore(is_selected: impl Fn(&Case) -> bool) {
 fn every_order_of_events_keeps_the_rules() {
     let names = ["locks", "deaths", "completions", "three hosts", "three hosts with a reservation"];
     explore(|case| names.contains(&case.name));
-}
-
-/// Safety only; `cargo xtask prove model --whole` also checks the goals.
-#[test]
-fn a_kept_claim_excludes_other_replays() {
-    let mut selected = cases().into_iter().filter(|case| case.name == "kept claims");
-    let Some(Protocol::Hosts(model)) = selected.next().map(|case| case.protocol) else {
-        panic!("it is a case of hosts");
-    };
-    if let Some(finding) = safety(model).finding {
-        panic!("{}\n    {}", finding.what, finding.path.join("\n    "));
-    }
 }
 
 #[test]

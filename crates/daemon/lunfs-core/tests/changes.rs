@@ -244,11 +244,10 @@ fn assert_exact(found: &[Change], old: &Image, new: &Image, touched: Option<&BTr
         .collect();
     for at in 0..(new.bytes.len() as u64).div_ceil(BLOCK_SIZE) {
         let (before, now) = (block(old, at), block(new, at));
-        let is_zero = now.iter().all(|byte| *byte == 0);
         match reported.get(&at) {
             // Bytes beyond the new size are not reported.
             None => assert!(before.starts_with(&now), "changed block {at} is not reported"),
-            Some(has_data) => assert!(*has_data || is_zero, "block {at} has data"),
+            Some(has_data) => assert!(*has_data || is_all_zero(&now), "block {at} has data"),
         }
         if let Some(touched) = touched {
             let is_justified = touched.contains(&at) || !reported.contains_key(&at);
@@ -267,7 +266,7 @@ async fn assert_mapped(v: &Volume, lun: &MemoryLun, moment: DiskVersion<'_>, ima
             at += run.len;
             let bytes = &image.bytes[run.at as usize..at as usize];
             let Some(place) = run.source.and_then(|said| said.offset) else {
-                assert!(bytes.iter().all(|byte| *byte == 0), "no data from {} on", run.at);
+                assert!(is_all_zero(bytes), "no data from {} on", run.at);
                 continue;
             };
             let found = lun.get(place, bytes.len().next_multiple_of(512));

@@ -530,9 +530,8 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut BTreeMap<String, Model>
         _ => {
             let at = rng.below(size + 1);
             let data = v.data.seek(id, at, Seek::Data).await.ok();
-            let is_hole = |from: u64, to: u64| {
-                model.bytes[from as usize..to as usize].iter().all(|byte| *byte == 0)
-            };
+            let is_hole =
+                |from: u64, to: u64| is_all_zero(&model.bytes[from as usize..to as usize]);
             assert!(is_hole(at, data.unwrap_or(size)), "data in a hole at {at}");
         }
     }
@@ -558,7 +557,7 @@ fn a_random_history_matches_the_model() {
                     let (name, model) = disks.iter().nth(at).expect("nth");
                     let other = if rng.below(2) == 0 { a } else { b };
                     let found = self::bytes(other, model.id).await;
-                    let wrong = found.iter().zip(&model.bytes).position(|(a, b)| a != b);
+                    let wrong = first_difference(&found, &model.bytes);
                     assert_eq!(wrong, None, "seed {seed}, step {n}: first wrong byte of {name}");
                     assert_eq!(found.len(), model.bytes.len(), "seed {seed}, step {n}: {name}");
                 }

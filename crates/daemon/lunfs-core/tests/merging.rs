@@ -149,7 +149,7 @@ async fn check_all<'d>(
 ) {
     for (name, model) in disks {
         let found = bytes(v, model.id).await;
-        let wrong = found.iter().zip(&model.bytes).position(|(a, b)| a != b);
+        let wrong = first_difference(&found, &model.bytes);
         assert_eq!(wrong, None, "{when}: first wrong byte of {name}");
         assert_eq!(found.len(), model.bytes.len(), "{when}: {name}");
         for (snapshot, bytes) in &model.snapshots {

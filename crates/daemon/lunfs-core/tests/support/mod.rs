@@ -136,7 +136,22 @@ pub fn directory() -> NewFile {
 
 /// Test data that depends on the offset and `salt`.
 pub fn pattern(len: usize, salt: u8) -> Vec<u8> {
-    (0..len).map(|i| (i as u8).wrapping_mul(31).wrapping_add((i >> 8) as u8) ^ salt).collect()
+    const PERIOD: usize = 1 << 16;
+    let byte = |at: usize| (at as u8).wrapping_mul(31).wrapping_add((at >> 8) as u8) ^ salt;
+    let mut all = Vec::from_iter((0..len.min(PERIOD)).map(byte)).repeat(len.div_ceil(PERIOD));
+    all.truncate(len);
+    all
+}
+
+/// The first offset at which both have a byte, and differ. Only a failure needs the loop over
+/// bytes, which is slow in these unoptimised tests.
+pub fn first_difference(found: &[u8], expected: &[u8]) -> Option<usize> {
+    (found != expected).then(|| found.iter().zip(expected).position(|(a, b)| a != b))?
+}
+
+/// Whether all bytes are zero.
+pub fn is_all_zero(bytes: &[u8]) -> bool {
+    bytes == vec![0; bytes.len()]
 }
 
 /// Formats with small groups, so that a test uses several.
