@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use lunfs_core::env::Env;
 use lunfs_core::{FileId, FileKind, Result, Volume};
-use lunfs_format::Timing;
+use lunfs_format::{Locking, Timing};
 
 use crate::checkers::offline::check_offline;
 use crate::executor::Owner;
@@ -57,14 +57,14 @@ impl Sim {
     }
 
     /// The same on an array that aborts nothing, with a machine of two paths for each host.
-    pub fn on_array(name: &str, seed: u64) -> Sim {
+    pub fn on_array(name: &str, seed: u64, locking: Locking) -> Sim {
         Sim::prepared(name, seed, |world| {
-            world.use_array(&[2; HOSTS_MAX], false);
+            world.use_array(&[2; HOSTS_MAX], locking == Locking::Intents);
             world.lun.set_aborts(Aborts::Never);
         })
     }
 
-    fn prepared(name: &str, seed: u64, prepare: fn(&Rc<World>)) -> Sim {
+    fn prepared(name: &str, seed: u64, prepare: impl FnOnce(&Rc<World>)) -> Sim {
         let lun = LunModel {
             unit: if seed.is_multiple_of(3) { 4096 } else { 512 },
             size: 256 << 20,

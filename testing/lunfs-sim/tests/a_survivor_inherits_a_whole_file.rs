@@ -1,6 +1,6 @@
 //! A crash delays the other hosts and has no other effect on them.
 
-use lunfs_format::{BOARD_START, INTENTS_START};
+use lunfs_format::{BOARD_START, HEARTBEAT_START, INTENTS_START, Locking};
 use lunfs_sim::lun::array::StuckWrite;
 use lunfs_sim::lun::faults::SECOND;
 use lunfs_sim::script::Sim;
@@ -61,7 +61,8 @@ fn a_death_during_fsync_leaves_the_old_or_the_new() {
 /// it for a write that the recovery must wait for.
 #[test]
 fn a_hint_that_lands_after_the_recovery_of_its_host_harms_nothing() {
-    let sim = Sim::on_array("a_hint_that_lands_after_the_recovery_of_its_host_harms_nothing", 1);
+    let name = "a_hint_that_lands_after_the_recovery_of_its_host_harms_nothing";
+    let sim = Sim::on_array(name, 1, Locking::CompareAndWrite);
     let [writer, other, third] = sim.hosts();
     let file = sim.create(writer, "disk");
     sim.write(writer, file, 0, &[1; 8192]);
@@ -82,5 +83,29 @@ fn a_hint_that_lands_after_the_recovery_of_its_host_harms_nothing() {
     sim.write(writer, file, 0, &[2; 8192]);
     sim.run_for(30 * SECOND);
     assert_eq!(sim.read(other, file, 0..8192), [2; 8192]);
+    sim.check();
+}
+
+/// The victim must not write its slot while that claim may land. The checkers took it for healthy.
+#[test]
+fn a_claim_that_a_dead_host_has_announced_is_completed_by_another() {
+    let name = "a_claim_that_a_dead_host_has_announced_is_completed_by_another";
+    let sim = Sim::on_array(name, 1, Locking::Intents);
+    let [victim, claimer, third] = sim.hosts();
+    let file = sim.create(victim, "disk");
+    sim.write(victim, file, 0, &[1; 8192]);
+    sim.sync(victim, file);
+    sim.run_for(SECOND / 4);
+    let owner = sim.world.running(claimer.0).expect("it runs");
+    let aim = Some((INTENTS_START.offset(), HEARTBEAT_START.offset()));
+    let until = sim.now() + 20 * SECOND;
+    let stuck = StuckWrite { until, fails: false, takes_path_down: false, aim };
+    sim.world.lun.stick_write(owner, stuck);
+    sim.start(claimer, async |volume| volume.fence_host("host0").await);
+    sim.run_for(SECOND / 4);
+    sim.crash(claimer);
+    sim.run_for(180 * SECOND);
+    assert!(!sim.is_alive(victim), "the record has not named its slot");
+    assert_eq!(sim.read(third, file, 0..8192), [1; 8192]);
     sim.check();
 }

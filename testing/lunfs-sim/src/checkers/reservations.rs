@@ -8,7 +8,7 @@
 //! | REGISTER | no write is in the kernel of that machine |
 //! | any write | no REGISTER may still execute, and the slot was read after the last one |
 //! | heartbeat without a lease | slot and keys were read within the last lease period |
-//! | claim of a running host | it has had a fault, or an administrator has ordered it |
+//! | claim of a running host | it has had a fault, an order names it, or a claimer has blocked it |
 //! | PREEMPT AND ABORT | the key is not that of a host which has long run without a stall |
 //! | replay, slot freed or marked | the victim cannot write, and its lease has expired |
 //! | a write lands | the recovery of its incarnation has not begun |
@@ -27,7 +27,7 @@ use lunfs_format::{
     Heartbeat, HeartbeatState, Holder, JOURNAL_HEADERS, Position, ReservationKey, SECTOR, SlotNo,
 };
 
-use super::intents::locate;
+use super::intents::{self, locate};
 use super::{Layout, Region};
 use crate::executor::Owner;
 use crate::lun::array::{Aborts, CommandEvent, ReservationCommand};
@@ -63,6 +63,8 @@ struct Incarnation {
     /// The time of the first claim.
     claimed_at: Option<u64>,
     is_in_recovery: bool,
+    /// When the intent record of each other process has last named its slot.
+    announced_claims: BTreeMap<Owner, u64>,
 }
 
 impl Incarnation {
@@ -74,6 +76,14 @@ impl Incarnation {
             Region::Intents => is_own(locate(at, layout)),
             region => region != Region::Hints,
         }
+    }
+
+    /// Whether its heartbeats have ended behind the record of an earlier claimer, which has failed.
+    fn is_blocked_by_claim(&self, world: &World, claimer: Owner) -> bool {
+        self.announced_claims.iter().any(|(by, at)| {
+            let is_recent = at + SECOND >= self.heartbeat_at;
+            *by != claimer && is_recent && !is_healthy(world, *by, self.heartbeat_at)
+        })
     }
 }
 
@@ -212,11 +222,23 @@ impl Fencing {
         }
         match layout.region(landing.at) {
             Region::Heartbeat(slot) => self.slot_changed(&world, landing, slot, layout),
-            Region::Doorbell(_)
-            | Region::Block(_)
-            | Region::Intents
-            | Region::Hints
-            | Region::Outside => Ok(()),
+            Region::Intents => {
+                self.note_announced_claims(landing, layout);
+                Ok(())
+            }
+            Region::Doorbell(_) | Region::Block(_) | Region::Hints | Region::Outside => Ok(()),
+        }
+    }
+
+    fn note_announced_claims(&self, landing: &Landing<'_>, layout: &Layout) {
+        let Some(record) = intents::decode(landing.at, landing.after, layout) else { return };
+        for (host, incarnation) in self.incarnations.borrow_mut().iter_mut() {
+            if incarnation.is_running
+                && incarnation.owner != landing.owner
+                && record.sectors.contains(&layout.geometry.slot_offset(host.slot))
+            {
+                incarnation.announced_claims.insert(landing.owner, landing.time);
+            }
         }
     }
 
@@ -262,6 +284,7 @@ impl Fencing {
             is_running: true,
             claimed_at: None,
             is_in_recovery: false,
+            announced_claims: BTreeMap::new(),
         });
         let is_running = matches!(after.state, HeartbeatState::Joining | HeartbeatState::Live);
         it.registrations = after.tag().registrations;
@@ -275,7 +298,8 @@ impl Fencing {
                 let is_ordered = world.host_process(landing.owner).gives_orders.get();
                 // Not a first heartbeat that landed after its process had taken another slot.
                 let is_used = was_running && world.checkers.leases.holder(it.owner) == Some(holder);
-                if is_used && !is_ordered && is_healthy(world, it.owner, it.heartbeat_at) {
+                let is_due = is_ordered || it.is_blocked_by_claim(world, landing.owner);
+                if is_used && !is_due && is_healthy(world, it.owner, it.heartbeat_at) {
                     return Err(format!("R3: the healthy host {holder} is claimed"));
                 }
             }
