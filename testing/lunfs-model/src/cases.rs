@@ -6,7 +6,7 @@ use crate::explore::{Finding, Goals, Report, goals, safety};
 use crate::guard::{self, Guarded};
 use crate::hosts::Fence::{LivenessLock, Reservation};
 use crate::hosts::{self, Granularity, Hosts};
-use crate::intents::{self, Positions, Sector, Succession};
+use crate::intents::{self, Exemptions, Positions, Sector, Succession};
 use crate::redo::{self, Redo};
 use crate::rehoming::{self, Rehoming};
 use crate::rejoin::{self, Rejoin};
@@ -37,6 +37,8 @@ pub enum Protocol {
     Sector(Sector),
     /// The choice of positions in the intent area.
     Positions(Positions),
+    /// The records that a slot's own host ignores.
+    Exemptions(Exemptions),
     /// A position that changes hands.
     Succession(Succession),
     /// Named locks and their guard.
@@ -77,6 +79,7 @@ impl Case {
             Protocol::Reservations(model) => safety_and_goals(model),
             Protocol::Sector(model) => safety_and_goals(model),
             Protocol::Positions(model) => safety_and_goals(model),
+            Protocol::Exemptions(model) => safety_and_goals(model),
             Protocol::Succession(model) => safety_and_goals(model),
             Protocol::Guarded(model) => safety_and_goals(model),
             Protocol::Tokens(model) => safety_and_goals(model),

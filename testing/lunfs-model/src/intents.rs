@@ -3,6 +3,7 @@
 //! | module | property | in lunfs-core |
 //! |---|---|---|
 //! | `sector` | a write lands only on the image that it compared | `intent/` |
+//! | `exemption` | an outdated change does not block a slot's host | `intent/rules.rs` |
 //! | `position` | a position in the intent area has one writer | `membership/array/position.rs` |
 //! | `succession` | no late record lands under the next host (R35) | `intent/tenure.rs` |
 //!
@@ -13,10 +14,12 @@
 //! The assumptions are those of `reservations`, which also covers lost reservations and the
 //! registration of several paths. Heartbeats that overtake each other are left to the simulator.
 
+mod exemption;
 mod position;
 mod sector;
 mod succession;
 
+pub use exemption::Exemptions;
 pub use position::Positions;
 pub use sector::Sector;
 pub use succession::Succession;
@@ -56,11 +59,33 @@ pub enum Rule {
     ConfirmSlot,
     /// A joining host takes no position behind a blank one.
     NoGap,
+    /// A record exempts the incarnations of a slot that its change cannot meet.
+    Exempt,
+    /// A claim does not exempt its victim.
+    ExemptOnlyLater,
+    /// Only the slot's own host uses an exemption.
+    ExemptOnlyOwner,
 }
 
 /// The configurations that hold, and one for each rule that fails without it.
 pub fn cases() -> Vec<Case> {
-    [instant_aborts(), slow_aborts(), succession::cases()].concat()
+    [instant_aborts(), slow_aborts(), exemptions(), succession::cases()].concat()
+}
+
+fn exemptions() -> Vec<Case> {
+    let case = |name, without, expect| Case {
+        name,
+        protocol: Protocol::Exemptions(Exemptions { without }),
+        expect,
+        is_slice: true,
+    };
+    let fails = |name, rule, property| case(name, Some(rule), Expect::Violates(property));
+    vec![
+        case("intents: exemptions", None, Expect::Holds),
+        fails("intents without exemptions", Rule::Exempt, exemption::UNBLOCKED),
+        fails("intents that exempt a claim's victim", Rule::ExemptOnlyLater, sector::ATOMIC),
+        fails("intents that exempt joining hosts", Rule::ExemptOnlyOwner, sector::ATOMIC),
+    ]
 }
 
 fn sector(hosts: u8, changes: u8, faults: u8) -> Sector {

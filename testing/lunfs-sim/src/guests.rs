@@ -179,7 +179,7 @@ struct Vm {
     is_restarted: Cell<bool>,
     /// Something else may have changed its file while it had no daemon.
     is_disturbed: Cell<bool>,
-    /// It has got an I/O error for a flush. A daemon cannot know that this answer has arrived.
+    /// A flush has failed at one of its daemons, and none can know that it has got that error.
     has_failed_flush: Cell<bool>,
 }
 
@@ -191,6 +191,15 @@ impl Vm {
 }
 
 impl Guests {
+    /// Records that a daemon has ended after a failed flush, of which its guests must learn.
+    pub fn note_failed_flush(&self, daemon: Owner) {
+        for vm in self.disks.borrow().iter().flat_map(|disk| disk.all_vms()) {
+            if vm.listed_by.borrow().contains(&daemon) {
+                vm.has_failed_flush.set(true);
+            }
+        }
+    }
+
     /// The number of exported files.
     pub fn files(&self) -> usize {
         self.disks.borrow().len()
@@ -216,6 +225,13 @@ impl Guests {
 }
 
 impl Disk {
+    fn all_vms(&self) -> Vec<Rc<Vm>> {
+        match &self.sharers {
+            Some(sharers) => sharers.borrow().values().cloned().collect(),
+            None => self.vms.borrow().clone(),
+        }
+    }
+
     /// Starts a process on a host: a new guest, or the destination of `source`.
     fn start_vm(&self, world: &World, host: usize, source: Option<&Vm>) -> Rc<Vm> {
         let pid = world.model.tick();

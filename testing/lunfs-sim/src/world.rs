@@ -390,6 +390,9 @@ impl World {
             let mut sum = self.counters.get();
             sum.add(&volume.counters());
             self.counters.set(sum);
+            if volume.has_lost_writes() {
+                self.guests.note_failed_flush(owner);
+            }
         }
         self.executor.kill(owner);
         self.clock(process.host).thaw();

@@ -484,13 +484,13 @@ fn a_failed_flush_is_reported_until_a_connection_outlasts_the_error() {
 #[test]
 fn a_guest_that_left_right_after_a_failed_flush_is_refused_for_that_reason() {
     for (is_shared, end) in [(false, Crash), (false, Restart), (true, Crash)] {
-        for has_left in [true, false] {
+        for (has_flushed, has_left) in [(true, true), (true, false), (false, true)] {
             with_site(PlainFile, async |site| {
                 site.guest_writes(is_shared, Crash, async |_| site.machine.failed_flushes.set(1))
                     .await;
                 let fail = async |export: &Export| {
                     assert!(export.admits(GUEST).await);
-                    assert!(export.file.flush_for_client().await.is_err());
+                    assert!(!has_flushed || export.file.flush_for_client().await.is_err());
                     if has_left {
                         export.exit(GUEST).await;
                     }

@@ -172,6 +172,13 @@ impl Geometry {
         HEARTBEAT_START.offset() + u64::from(slot.0) * self.slot_len() as u64
     }
 
+    /// The slot whose heartbeat is at this byte offset.
+    pub fn slot_at(&self, offset: u64) -> Option<SlotNo> {
+        let index = offset.checked_sub(HEARTBEAT_START.offset())? / self.slot_len() as u64;
+        let slot = SlotNo(u32::try_from(index).ok().filter(|index| *index < self.slot_count)?);
+        (self.slot_offset(slot) == offset).then_some(slot)
+    }
+
     /// Byte offset of a doorbell entry.
     ///
     /// # Panics

@@ -123,7 +123,7 @@ pub struct IntentRecord {
     pub key: ReservationKey,
     /// Rises with each write at this position, also from one host to the next.
     pub sequence: u64,
-    /// Byte offsets, ascending. An opening has its nonce instead.
+    /// Byte offsets, ascending. Exemptions follow them. An opening has its nonce instead.
     pub sectors: Vec<u64>,
     /// `None` in the last record of a host, and in all of versions up to 0.4.0.
     pub mark: Option<Mark>,
@@ -133,6 +133,21 @@ impl IntentRecord {
     /// The nonce of an opening, in the form of a sector beyond any LUN.
     pub fn nonce(random: u64) -> u64 {
         1 << 62 | (random >> 11) << 9
+    }
+
+    /// The promise to leave a slot alone once `first`, or a later incarnation, has taken it, in the
+    /// form of a sector beyond any LUN. `None`: the incarnation is too high for the format.
+    pub fn exemption(first: Holder) -> Option<u64> {
+        let Holder { slot, incarnation } = first;
+        (incarnation.0 < Mark::INCARNATION_MAX)
+            .then(|| 1 << 61 | u64::from(slot.0) << 51 | incarnation.0 << 9)
+    }
+
+    /// Whether the record promises to leave the slot of this host alone.
+    pub fn exempts(&self, host: Holder) -> bool {
+        let lowest = IntentRecord::exemption(Holder { incarnation: Incarnation(0), ..host });
+        let covering = lowest..=IntentRecord::exemption(host);
+        self.sectors.iter().any(|field| covering.contains(&Some(*field)))
     }
 
     /// Decodes one copy of the record at `position`.
@@ -237,6 +252,19 @@ mod tests {
             let bytes = record.encode(VOLUME, 2);
             assert_eq!((bytes[72], &bytes[104..112]), (4, &bits.to_le_bytes()[..]));
             assert_eq!(decode(&bytes[..]), Ok(record));
+        }
+    }
+
+    #[test]
+    fn an_exemption_holds_for_one_slot_from_its_incarnation_on() {
+        let host = |slot, number| Holder { slot: SlotNo(slot), incarnation: Incarnation(number) };
+        assert_eq!(IntentRecord::exemption(host(1, 3)), Some(0x2008_0000_0000_0600));
+        let mut record = samples::intent_record();
+        record.sectors.extend(IntentRecord::exemption(host(1, 3)));
+        assert_eq!(decode(&record.encode(VOLUME, 2)[..]).as_ref(), Ok(&record));
+        assert!(record.exempts(host(1, 3)) && record.exempts(host(1, 4)));
+        for other in [host(1, 2), host(0, 3), host(2, 3), host(0, (1 << 42) + 3)] {
+            assert!(!record.exempts(other), "{other}");
         }
     }
 

@@ -24,8 +24,7 @@ use std::time::Duration;
 
 use lunfs_core::env::{Clock, Instant};
 use lunfs_format::{
-    Heartbeat, HeartbeatState, Holder, JOURNAL_HEADERS, Mark, Position, ReservationKey, SECTOR,
-    SlotNo,
+    Heartbeat, HeartbeatState, Holder, JOURNAL_HEADERS, Position, ReservationKey, SECTOR, SlotNo,
 };
 
 use super::intents::{self, locate};
@@ -64,7 +63,7 @@ struct Incarnation {
     /// The time of the first claim.
     claimed_at: Option<u64>,
     is_in_recovery: bool,
-    /// When the intent record of each other member has last named its slot.
+    /// When the intent record of each other process has last announced a claim of it.
     announced_claims: BTreeMap<Owner, u64>,
 }
 
@@ -233,14 +232,11 @@ impl Fencing {
 
     fn note_announced_claims(&self, landing: &Landing<'_>, layout: &Layout) {
         let Some(record) = intents::decode(landing.at, landing.after, layout) else { return };
-        // A joining host may only have wanted the slot while it was free.
-        if !matches!(record.mark, Some(Mark::Member { .. })) {
-            return;
-        }
         for (host, incarnation) in self.incarnations.borrow_mut().iter_mut() {
             if incarnation.is_running
                 && incarnation.owner != landing.owner
                 && record.sectors.contains(&layout.geometry.slot_offset(host.slot))
+                && !record.exempts(*host)
             {
                 incarnation.announced_claims.insert(landing.owner, landing.time);
             }

@@ -9,7 +9,8 @@
 //!
 //! Invariants:
 //! - R20: a sector is written only while our record names it, after a read that found no other
-//!   record naming it. Our record names it until that write can no longer land.
+//!   record naming it. Our record names it until that write can no longer land. A slot's own host
+//!   ignores a record that exempts it.
 //! - R21: another record is ignored only if its host's key was removed after the record was read,
 //!   and the writes under that key have ended. A host that registers again announces and reads
 //!   anew, so the two never both write.
@@ -45,7 +46,10 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{Either, join, select};
 use futures_util::stream::FuturesUnordered;
-use lunfs_format::{Heartbeat, Position, ReservationKey, SlotNo, Superblock, VolumeId};
+use lunfs_format::{
+    Geometry, Heartbeat, Holder, Incarnation, Position, ReservationKey, SECTOR, SlotNo, Superblock,
+    VolumeId,
+};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::counters::Counters;
@@ -77,9 +81,19 @@ pub struct Change {
     pub heartbeat: Option<Heartbeat>,
 }
 
+/// Whom the change of a slot concerns. It is empty for other sectors.
+#[derive(Clone, Copy, Default)]
+struct Reach {
+    /// The first incarnation that it cannot meet.
+    first_exempt: Option<Holder>,
+    /// This host, if the slot is its own.
+    owner: Option<Holder>,
+}
+
 /// A change and its caller.
 struct Request {
     change: Change,
+    reach: Reach,
     reply: oneshot::Sender<Result<Compared, IoError>>,
     is_submitted: Rc<Cell<bool>>,
     /// It has given way to another host, and is left out of our record.
@@ -90,7 +104,7 @@ struct Request {
 pub struct Intents {
     env: Env,
     volume: VolumeId,
-    logical_block: u32,
+    geometry: Geometry,
     lease: Duration,
     registration: Rc<Registration>,
     counters: Rc<Cell<Counters>>,
@@ -130,7 +144,7 @@ impl Intents {
         let intents = Rc::new(Intents {
             env: env.clone(),
             volume: sb.volume,
-            logical_block: sb.logical_block,
+            geometry: sb.geometry(),
             lease: Duration::from_millis(sb.timing.lease_ms.into()),
             registration: registration.clone(),
             counters: counters.clone(),
@@ -159,8 +173,14 @@ impl Intents {
         assert_ne!(self.standing.get(), Standing::Outside, "a change needs a position");
         let (at, is_submitted) = (change.at, Rc::new(Cell::new(false)));
         let (reply, replied) = oneshot::channel();
-        let request =
-            Request { change, reply, is_submitted: is_submitted.clone(), is_withdrawn: false };
+        let reach = self.reach_of(&change);
+        let request = Request {
+            change,
+            reach,
+            reply,
+            is_submitted: is_submitted.clone(),
+            is_withdrawn: false,
+        };
         self.waiting.borrow_mut().push(request);
         self.has_new_request.set(true);
         self.changed.notify_waiters();
@@ -169,6 +189,21 @@ impl Intents {
             _ if is_submitted.get() => Err(IoError::InDoubt(format!("byte {at} is being written"))),
             // No write follows once the reply is dropped.
             _ => Err(IoError::Failed(format!("byte {at} is busy, or the LUN does not answer"))),
+        }
+    }
+
+    fn reach_of(&self, change: &Change) -> Reach {
+        use lunfs_format::HeartbeatState::{Joining, Live};
+        let Some(slot) = self.geometry.slot_at(change.at) else { return Reach::default() };
+        let host = |incarnation| Holder { slot, incarnation };
+        let Ok(expected) = Heartbeat::decode(&change.expect[..SECTOR], self.volume, slot) else {
+            return Reach { first_exempt: Some(host(Incarnation(u64::MAX))), owner: None };
+        };
+        let is_ours = matches!(expected.state, Joining | Live)
+            && expected.fence_key == Some(self.registration.key());
+        Reach {
+            first_exempt: Some(host(rules::first_exempt(expected.state, expected.incarnation))),
+            owner: is_ours.then(|| host(expected.incarnation)),
         }
     }
 

@@ -4,7 +4,7 @@
 //! sequence number than its successors in the other copies, so it can hide none of them.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,13 +13,14 @@ use futures_util::StreamExt;
 use futures_util::future::{Either, select, try_join_all};
 use futures_util::stream::FuturesUnordered;
 use lunfs_format::{
-    INTENT_COPIES, IntentRecord, Mark, POSITIONS, Position, ReservationKey, Superblock,
+    Holder, INTENT_COPIES, INTENT_SECTORS, Incarnation, IntentRecord, Mark, POSITIONS, Position,
+    ReservationKey, SlotNo, Superblock,
 };
 use tokio::sync::oneshot;
 
-use super::Intents;
 use super::doubt::Subject;
 use super::rules::{Entry, OPENING};
+use super::{Intents, Reach, Request};
 use crate::env::{Env, Instant, IoError};
 use crate::reservation::Generation;
 
@@ -34,7 +35,33 @@ type Written = oneshot::Receiver<Result<(), IoError>>;
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Contents {
     pub sectors: BTreeSet<u64>,
+    /// For each slot among them, the first incarnation that none of our changes can meet.
+    pub exempt: BTreeMap<SlotNo, Incarnation>,
     pub mark: Option<Mark>,
+}
+
+impl Contents {
+    pub fn add(&mut self, at: u64, reach: Reach) {
+        self.sectors.insert(at);
+        if let Some(Holder { slot, incarnation }) = reach.first_exempt {
+            let first = self.exempt.entry(slot).or_insert(incarnation);
+            *first = incarnation.max(*first);
+        }
+    }
+
+    /// Whether it keeps all other hosts from the change of this request.
+    pub fn announces(&self, request: &Request) -> bool {
+        let covers = |host: Holder| self.exempt.get(&host.slot) >= Some(&host.incarnation);
+        self.sectors.contains(&request.change.at) && request.reach.first_exempt.is_none_or(covers)
+    }
+
+    /// The sectors, and the exemptions that find room beside them and the mark.
+    fn fields(&self) -> Vec<u64> {
+        let exempt = self.exempt.iter().map(|(&slot, &incarnation)| Holder { slot, incarnation });
+        let room = INTENT_SECTORS - 1 - self.sectors.len();
+        let exemptions = exempt.filter_map(IntentRecord::exemption).take(room);
+        self.sectors.iter().copied().chain(exemptions).collect()
+    }
 }
 
 /// The state of our record.
@@ -172,7 +199,7 @@ impl Intents {
         for _ in 0..INTENT_COPIES {
             writes.extend(start()?);
             // The read finds a path that answers, which the next write then takes.
-            let find_path = || self.read(self.offset(0), self.logical_block as usize);
+            let find_path = || self.read(self.offset(0), self.geometry.logical_block as usize);
             let repeat = async {
                 self.env.clock.sleep(REPEAT_AFTER).await;
                 find_path().await
@@ -197,14 +224,14 @@ impl Intents {
     pub(super) fn write_record(
         self: &Rc<Self>,
         generation: Generation,
-        Contents { sectors, mark }: &Contents,
+        contents: &Contents,
     ) -> Result<Option<Written>, IoError> {
         let Some(copy) = self.own.take_copy() else { return Ok(None) };
         self.own.sequence.set(self.own.sequence.get() + 1);
         let (key, sequence) = (self.registration.key(), self.own.sequence.get());
         assert!(self.own.opened.get().is_some() && sequence > OPENING.1, "an opening comes first");
-        let sectors = sectors.iter().copied().collect();
-        let record = IntentRecord { key, sequence, sectors, mark: *mark };
+        let record =
+            IntentRecord { key, sequence, sectors: contents.fields(), mark: contents.mark };
         self.write_copy(generation, copy, &record).map(Some)
     }
 
@@ -215,7 +242,7 @@ impl Intents {
         record: &IntentRecord,
     ) -> Result<Written, IoError> {
         let mut bytes = record.encode(self.volume, copy).to_vec();
-        bytes.resize(self.logical_block as usize, 0);
+        bytes.resize(self.geometry.logical_block as usize, 0);
         // No lease is needed: the position is ours for as long as our key is registered.
         let write = self.submit(generation, self.offset(copy), bytes, Instant::FAR);
         let (pending, write) = write.inspect_err(|_| self.own.release_copy(copy))?;
@@ -236,11 +263,12 @@ impl Intents {
     /// Reads the positions up to the first blank one. A host takes a position only after it has
     /// read a record at the one before, so a host behind the blank one will see our record.
     pub(super) async fn read_area(&self) -> Result<Vec<Entry>, IoError> {
-        let len = (INTENT_COPIES * self.logical_block) as usize;
+        let len = (INTENT_COPIES * self.geometry.logical_block) as usize;
         let mut count = self.own.extent.get().max(2);
         // Terminates because `count` rises.
         loop {
-            let (start, total) = (Position(0).offset(0, self.logical_block), count as usize * len);
+            let (start, total) =
+                (Position(0).offset(0, self.geometry.logical_block), count as usize * len);
             let reads = (0..total).step_by(READ_MAX);
             let reads =
                 reads.map(|from| self.read(start + from as u64, READ_MAX.min(total - from)));
@@ -279,7 +307,7 @@ impl Intents {
     }
 
     fn offset(&self, copy: u32) -> u64 {
-        self.position().offset(copy, self.logical_block)
+        self.position().offset(copy, self.geometry.logical_block)
     }
 }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use lunfs_format::{Position, ReservationKey};
 
-use super::Intents;
 use super::rules::Entry;
+use super::{Intents, Request};
 use crate::env::{Instant, IoError};
 use crate::error::Error;
 use crate::reservation::{ATTEMPTS, Finding, RETRY_PAUSE, Writes};
@@ -107,12 +107,14 @@ impl Intents {
         positions.iter().filter_map(|at| rivals.get(at)).any(|it| it.blocked >= self.lease / 4)
     }
 
-    /// The other positions that may be changing a sector, lowest first.
-    pub(super) fn rivals_for(&self, at: u64) -> Vec<Position> {
-        let rivals = self.rivals.borrow();
+    /// The other positions that may be changing the sector of a request, lowest first.
+    pub(super) fn rivals_for(&self, request: &Request) -> Vec<Position> {
+        let (rivals, at) = (self.rivals.borrow(), request.change.at);
         let others = rivals.iter().filter(|(position, _)| **position != self.position());
         let is_void = |rival: &Rival| {
-            rival.is_void || rival.entry.member().is_some_and(|host| self.has_ended(host))
+            rival.is_void
+                || rival.entry.member().is_some_and(|host| self.has_ended(host))
+                || request.reach.owner.is_some_and(|host| rival.entry.exempts(host))
         };
         let naming = others.filter(|(_, rival)| rival.entry.may_change(at) && !is_void(rival));
         naming.map(|(position, _)| *position).collect()

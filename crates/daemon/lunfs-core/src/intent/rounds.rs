@@ -60,7 +60,7 @@ impl Intents {
         let stays_partial = self.is_partial.get() && self.pending.get() > 0;
         // A late REGISTER would bring the key back after a preemption.
         self.is_partial.set(stays_partial || self.registration.is_in_doubt());
-        let contents = Contents { sectors: self.sectors_to_name(), mark: Some(self.mark()) };
+        let contents = self.next_contents();
         let sectors = &contents.sectors;
         let is_waiting = !self.waiting.borrow().is_empty();
         if !is_waiting && self.own.may_stay(&contents) {
@@ -93,29 +93,35 @@ impl Intents {
             return Ok(Next::Now);
         }
         assert!(self.own.is_published(generation, &contents), "R20: announced before the read");
-        Ok(self.admit(generation, sectors))
+        Ok(self.admit(generation, &contents))
     }
 
-    /// Those that are being changed, then those that wait. The mark and heartbeats find room.
-    fn sectors_to_name(&self) -> BTreeSet<u64> {
-        let mut sectors: BTreeSet<u64> = self.sections_sectors();
-        for Request { change, is_withdrawn, .. } in self.waiting.borrow().iter() {
+    /// The sectors being changed, then those that wait. The mark and heartbeats find room.
+    fn next_contents(&self) -> Contents {
+        let mut contents = Contents { mark: Some(self.mark()), ..Contents::default() };
+        for section in self.sections.borrow().values() {
+            contents.add(section.at, section.reach);
+        }
+        for Request { change, reach, is_withdrawn, .. } in self.waiting.borrow().iter() {
             let room = INTENT_SECTORS - 1 - usize::from(change.heartbeat.is_none());
-            if !is_withdrawn && sectors.len() < room {
-                sectors.insert(change.at);
+            let fits = contents.sectors.len() < room || contents.sectors.contains(&change.at);
+            if !is_withdrawn && fits {
+                contents.add(change.at, *reach);
             }
         }
-        sectors
+        contents
     }
 
-    /// Decides about each waiting change. Our record has named `announced` since before the read.
-    fn admit(self: &Rc<Self>, generation: Generation, announced: &BTreeSet<u64>) -> Next {
+    /// Decides about each waiting change. Our record has said `announced` since before the read.
+    fn admit(self: &Rc<Self>, generation: Generation, announced: &Contents) -> Next {
         let (mut next, mut blocked) = (Next::Now, BTreeSet::new());
         for mut request in self.waiting.take() {
-            let at = request.change.at;
-            let rivals = self.rivals_for(at);
-            let step =
-                decide_step(self.position(), announced.contains(&at), rivals.first().copied());
+            let rivals = self.rivals_for(&request);
+            let step = decide_step(
+                self.position(),
+                announced.announces(&request),
+                rivals.first().copied(),
+            );
             if step == IntentStep::Enter && self.has_room_for(&request.change) {
                 self.enter(generation, request);
                 continue;
@@ -128,7 +134,7 @@ impl Intents {
         }
         // A withdrawal must reach the LUN before the pause.
         if let Some(pause) = self.wait_for(&blocked)
-            && self.sectors_to_name() == *announced
+            && self.next_contents() == *announced
         {
             next = Next::After(pause);
         }

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use lunfs_format::{Holder, INTENT_COPIES, IntentRecord, Mark, Position, ReservationKey, VolumeId};
+use lunfs_format::{
+    HeartbeatState, Holder, INTENT_COPIES, Incarnation, IntentRecord, Mark, Position,
+    ReservationKey, VolumeId,
+};
 
 /// The copy and the sequence number of every opening. No announcement has either, so an opening
 /// hides nothing, however late it lands.
@@ -61,6 +64,11 @@ impl Entry {
         !self.damage.is_empty() || self.record.as_ref().is_some_and(|it| it.sectors.contains(&at))
     }
 
+    /// Whether its host leaves the slot of this one alone, although it may name that.
+    pub fn exempts(&self, host: Holder) -> bool {
+        self.intact().is_some_and(|record| record.exempts(host))
+    }
+
     /// Whether its host may be changing any sector.
     pub fn is_busy(&self) -> bool {
         !self.damage.is_empty() || self.record.as_ref().is_some_and(|it| !it.sectors.is_empty())
@@ -103,6 +111,12 @@ impl Entry {
     fn intact(&self) -> Option<&IntentRecord> {
         self.record.as_ref().filter(|_| self.damage.is_empty())
     }
+}
+
+/// The first incarnation of a slot that a change cannot meet, if it expects this image. Once that
+/// one has taken the slot, the comparison fails for good.
+pub fn first_exempt(state: HeartbeatState, expected: Incarnation) -> Incarnation {
+    Incarnation(expected.0.saturating_add(u64::from(state != HeartbeatState::Free)))
 }
 
 /// The next step of a host that wants to change a sector.

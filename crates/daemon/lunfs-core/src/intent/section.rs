@@ -1,12 +1,11 @@
 //! Reads, compares and writes one sector, while our record keeps other hosts away from it (R20).
 
-use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use lunfs_format::Heartbeat;
 
 use super::doubt::{Pending, Subject};
-use super::{Change, Intents, Request, Standing};
+use super::{Change, Intents, Reach, Request, Standing};
 use crate::env::{Compared, IoError};
 use crate::reservation::Generation;
 
@@ -15,15 +14,12 @@ pub const OVERLAP_MAX: usize = 2;
 
 /// A change that has been admitted, and whose write may still land.
 pub(super) struct Section {
-    at: u64,
+    pub at: u64,
+    pub reach: Reach,
     heartbeat: Option<Heartbeat>,
 }
 
 impl Intents {
-    pub(super) fn sections_sectors(&self) -> BTreeSet<u64> {
-        self.sections.borrow().values().map(|section| section.at).collect()
-    }
-
     /// Whether this host's earlier changes of the sector admit one more.
     pub(super) fn has_room_for(&self, change: &Change) -> bool {
         let sections = self.sections.borrow();
@@ -38,9 +34,9 @@ impl Intents {
     }
 
     pub(super) fn enter(self: &Rc<Self>, generation: Generation, request: Request) {
-        assert!(self.rivals_for(request.change.at).is_empty(), "R20: another record names it");
+        assert!(self.rivals_for(&request).is_empty(), "R20: another record names it");
         let (number, Change { at, heartbeat, .. }) = (self.number(), &request.change);
-        let section = Section { at: *at, heartbeat: heartbeat.clone() };
+        let section = Section { at: *at, reach: request.reach, heartbeat: heartbeat.clone() };
         self.sections.borrow_mut().insert(number, section);
         let this = self.clone();
         self.spawn(async move {

@@ -1,6 +1,7 @@
 //! Locking by intent records (R20 to R22). A write that times out takes its path down, and stays in
 //! the array until the test lands it.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
@@ -11,6 +12,7 @@ use lunfs_format::{INTENTS_START, IntentRecord, Locking, Position};
 
 use super::fixture::*;
 use super::late_writes::LIO;
+use super::succession::die_while_joining;
 
 fn locking(locking: Locking) -> Tuning {
     Tuning { locking: Some(locking), ..Tuning::default() }
@@ -296,5 +298,29 @@ fn a_machine_joins_only_after_the_array_has_refused_its_write() {
             assert_outcome(second.mount().await.map(drop), Err(why));
         }
         assert_eq!(second.sent("register"), 0);
+    });
+}
+
+/// Its record blocked the heartbeats of the host that got the slot, which a third host then fenced.
+#[test]
+fn the_late_record_of_a_dead_joiner_does_not_block_the_host_of_its_slot() {
+    with_intents(async |san| {
+        san.assurances.set(LIO);
+        let (third, joiner) = (san.host(1).await, san.machine(2));
+        // The first record is the opening.
+        let records = Cell::new(0);
+        joiner.set_rule(move |name| {
+            (name == "record" && records.replace(records.get() + 1) > 0).then_some(Mishap::TimeOut)
+        });
+        die_while_joining(san, &joiner).await;
+        let (_, at, bytes) = san.late.take().remove(0);
+        let owner = san.host(3).await;
+        let record = IntentRecord::decode(&bytes, san.sb.volume, Position(1), 1).expect("a record");
+        assert!(record.sectors.contains(&san.offset(owner.me().slot.0)));
+        san.lun.write(at, bytes, true, Instant::FAR).await.expect("write");
+        san.sleep(20_000).await;
+        assert_eq!((owner.stopped(), third.counters().intents_preempted), (None, 0));
+        san.takes(0..1000, owner.create()).await;
+        san.takes(0..2000, owner.leave()).await;
     });
 }

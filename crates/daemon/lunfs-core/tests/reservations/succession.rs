@@ -44,7 +44,7 @@ async fn mount_beside_late_record(san: &Rc<San>) {
 }
 
 /// Kills a mount as soon as one of its writes is late.
-async fn die_while_joining(san: &San, machine: &Rc<Machine>) {
+pub async fn die_while_joining(san: &San, machine: &Rc<Machine>) {
     let is_late = || !san.late.borrow().is_empty();
     select(machine.mount(), san.until(0..10_000, &is_late)).await;
     machine.user.set(None);
