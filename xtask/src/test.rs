@@ -57,29 +57,31 @@ const FAST_PARTS: &[Part] = &[
     Part { name: "fast tests", planned: 250, run: || Tier::Fast.run() },
 ];
 
-/// The parts that `--deep` runs before the slices. Downloads come first, so that no test waits for
-/// a mirror or runs beside the build of a tool.
+/// The parts that `--deep` runs before the slices. Downloads come early, so that no test waits for
+/// a mirror or runs beside the build of a tool. They begin during the first part, which needs none.
 const DEEP_PARTS: &[Part] = &[
+    Part { name: "lint clippy", planned: 200, run: lints::clippy },
     INSTALL,
     Part {
         name: "install for lints",
         planned: 20,
         run: || tools::with_retries(tools::install_for_lints),
     },
-    Part { name: "install for slices", planned: 150, run: install_for_slices },
+    Part { name: "install for slices", planned: 60, run: install_for_slices },
     Part { name: "lint fmt", planned: 10, run: lints::fmt },
     Part { name: "lint tidy", planned: 5, run: lints::tidy },
     Part { name: "lint typos", planned: 3, run: lints::typos },
     Part { name: "lint shellcheck", planned: 2, run: lints::shellcheck },
     Part { name: "lint deny", planned: 10, run: || deny::check().map(|()| String::new()) },
-    Part { name: "lint clippy", planned: 200, run: lints::clippy },
-    Part { name: "lint doc", planned: 70, run: lints::doc },
     Part { name: "build all tests", planned: 520, run: || Tier::All.build() },
     Part { name: "all tests", planned: 900, run: || Tier::All.run() },
 ];
 
 /// Runs only by its name: `--deep` has these tests in one queue with the fast ones.
 const SLOW_PART: Part = Part { name: "slow tests", planned: 700, run: || Tier::Slow.run() };
+
+/// Runs only by its name or with `lint`: it compiles all crates once more, to find broken links.
+const DOC_PART: Part = Part { name: "lint doc", planned: 70, run: lints::doc };
 
 /// Runs before any slice. With `--deep`, the installation for the slices has done its work.
 const BUILD_LAB: Part =
@@ -89,11 +91,9 @@ const BUILD_LAB: Part =
 const SLICES: &[Slice] = &[
     Slice { scenario: "torture", rounds: None, planned: 120 },
     Slice { scenario: "readme-commands", rounds: None, planned: 90 },
-    Slice { scenario: "lifecycle", rounds: Some(150), planned: 90 },
+    Slice { scenario: "lifecycle", rounds: Some(50), planned: 50 },
     Slice { scenario: "kill-group", rounds: Some(3), planned: 50 },
     Slice { scenario: "stop", rounds: None, planned: 40 },
-    Slice { scenario: "posix", rounds: None, planned: 40 },
-    Slice { scenario: "fsx", rounds: None, planned: 30 },
     Slice { scenario: "reports", rounds: None, planned: 30 },
     Slice { scenario: "callers", rounds: None, planned: 20 },
     Slice { scenario: "demo", rounds: None, planned: 20 },
@@ -104,15 +104,18 @@ const SLICES: &[Slice] = &[
 /// Runs after the others and alone: its emulated guests take all processors.
 const LAST_SLICE: Slice = Slice { scenario: "file-export", rounds: Some(2), planned: 40 };
 
-/// Too long for `--deep`. They run in a soak.
+/// Too long for `--deep`, with the build of their tools. They run in a soak.
 const LONG_SLICES: &[Slice] = &[
+    Slice { scenario: "posix", rounds: None, planned: 40 },
+    Slice { scenario: "fsx", rounds: None, planned: 30 },
+    Slice { scenario: "lifecycle", rounds: Some(300), planned: 180 },
     Slice { scenario: "tools", rounds: None, planned: 180 },
     Slice { scenario: "copy-tree", rounds: None, planned: 60 },
     Slice { scenario: "san-solo", rounds: None, planned: 240 },
 ];
 
 /// The time planned for all slices together, in seconds.
-const SLICES_PLANNED: u64 = 200;
+const SLICES_PLANNED: u64 = 150;
 
 /// The summary printed at the end.
 struct Summary {
@@ -131,8 +134,12 @@ pub fn run(options: &Options) -> Result<TaskResult> {
     let for_lab = if slices.is_empty() { 0 } else { BUILD_LAB.planned };
     let planned = parts.iter().map(|part| part.planned).sum::<u64>() + for_lab + for_slices;
     let mut summary = Summary::begin("test", planned);
+    // The parts that install repeat and report what fails here.
+    let download = || drop(tools::install_for_tests().and(tools::install_for_lints()));
+    let mut downloads = options.deep.then(|| std::thread::spawn(download));
     for part in parts {
         summary.run(part.name, part.planned, part.run);
+        drop(downloads.take().map(std::thread::JoinHandle::join));
     }
     // After a failed build, the slices would run in an old lab.
     if slices.is_empty() || !summary.run(BUILD_LAB.name, BUILD_LAB.planned, BUILD_LAB.run) {
@@ -159,7 +166,7 @@ fn select(options: &Options) -> Result<(Vec<&'static Part>, Vec<&'static Slice>)
             (FAST_PARTS.iter().collect(), Vec::new())
         });
     };
-    let all = || DEEP_PARTS.iter().chain(&FAST_PARTS[1..]).chain([&SLOW_PART]);
+    let all = || DEEP_PARTS.iter().chain(&FAST_PARTS[1..]).chain([&DOC_PART, &SLOW_PART]);
     let parts: Vec<_> = all().filter(|part| part.name.contains(only)).collect();
     let slices: Vec<_> = deep_slices().filter(|slice| slice.name().contains(only)).collect();
     if parts.is_empty() && slices.is_empty() {

@@ -158,13 +158,13 @@ fn unescape(field: &[u8]) -> OsString {
     let mut plain = Vec::with_capacity(field.len());
     let mut rest = field;
     while let Some((&first, after)) = rest.split_first() {
-        let octal = after.get(..3).and_then(ascii).and_then(|o| u8::from_str_radix(o, 8).ok());
-        match octal {
-            Some(byte) if first == b'\\' => {
+        let digits = if first == b'\\' { after.get(..3).and_then(ascii) } else { None };
+        match digits.and_then(|octal| u8::from_str_radix(octal, 8).ok()) {
+            Some(byte) => {
                 plain.push(byte);
                 rest = &after[3..];
             }
-            _ => {
+            None => {
                 plain.push(first);
                 rest = after;
             }
