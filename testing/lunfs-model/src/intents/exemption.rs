@@ -109,7 +109,7 @@ impl Model for Exemptions {
             Phase::Compare if last.slot == host.expected => host.phase = Phase::Land,
             Phase::ReadRecords | Phase::Compare => host.phase = Phase::Withdraw,
             Phase::Land => {
-                (state.slot, host.phase) = (host.expected.changed_by(id), Phase::Withdraw)
+                (state.slot, host.phase) = (host.expected.changed_by(id), Phase::Withdraw);
             }
             Phase::Withdraw => *host = Host::default(),
         }
