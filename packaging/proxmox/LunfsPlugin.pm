@@ -1285,6 +1285,11 @@ sub volume_export {
         my $last = $snap ? snapshot_argument($disk, $snap) : "$disk\@";
         return lunfs_on_stream($stream, 'output', 'send', '--snapshots', $last);
     }
+    # The daemon refuses the export of a damaged snapshot, but no read of the disk itself.
+    for my $condition ($snap ? () : @{ lunfs_json('disk', 'info', $disk)->{conditions} // [] }) {
+        die "cannot export '$storeid:$volname': $condition->{text}; see `lunfs status`\n"
+            if $condition->{name} =~ /^(?:damaged|repaired)$/;
+    }
     $class->activate_volume($storeid, $scfg, $volname, $snap);
     my $path = $class->filesystem_path($scfg, $volname, $snap);
     eval {

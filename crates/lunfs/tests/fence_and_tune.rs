@@ -24,7 +24,7 @@ fn fence_ends_a_live_host_and_keeps_its_synced_data() {
 }
 
 #[test_needs(fuse)]
-fn tune_changes_the_timing_of_an_unmounted_volume_only() {
+fn tune_changes_the_timing_and_label_of_an_unmounted_volume_only() {
     let fixture = Fixture::new("tune");
     let mut a = fixture.mount("a");
     fixture.refused(&["tune", "--timing", "quick", "volume.img"]);
@@ -33,6 +33,8 @@ fn tune_changes_the_timing_of_an_unmounted_volume_only() {
 
     let printed = run_ok(&fixture, &["tune", "--timing", "quick", "volume.img"]);
     assert!(printed.contains("taken over after 6000 ms"), "{printed}");
+    run_ok(&fixture, &["tune", "--label", "ds2", "volume.img"]);
+    assert_eq!(json(&fixture, &["info", "volume.img"])["label"], "ds2");
     let message = fixture.refused(&["tune", "--fence", "reservation", "volume.img"]);
     assert!(message.contains("SCSI"), "{message}");
     run_ok(&fixture, &["check", "--offline", "volume.img"]);

@@ -108,7 +108,7 @@ fn qemu_keeps_its_file_its_locks_and_its_name() {
         qemu.run(&[&format!("read -q -P {round} 1M 64k"), "write -q -P 9 0 4k"]);
         refused(&fixture, &format!("lunfs disk delete {to}/d"), "which writes it");
         assert_eq!([from, to].map(|it| problems(&fixture, it)).concat(), [""; 0]);
-        assert_eq!(ok(&fixture, &format!("test -L {from}/d; ls -A {from}")), "d");
+        assert_eq!(ok(&fixture, &format!("test -L {from}/d; ls -A -I .lunfs {from}")), "d");
     }
     ok(&fixture, "lunfs restart a; lunfs restart b");
     qemu.run(&["write -q -P 8 4k 4k"]);

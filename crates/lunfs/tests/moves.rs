@@ -66,7 +66,7 @@ fn a_copy_equals_its_source_with_or_without_snapshots() {
         "lunfs disk create b/two --from a/d@two; lunfs clone a/d@two a/two; cmp a/two b/two",
     );
     ok(&fixture, "[ $(lunfs disk serial a/d) != $(lunfs disk serial b/d) ]; echo 1<>b/d");
-    assert_eq!(ok(&fixture, "echo $(ls -A a b)"), "a: d flat two b: d two");
+    assert_eq!(ok(&fixture, "echo $(ls -A -I .lunfs a b)"), "a: d flat two b: d two");
     refused(&fixture, "lunfs disk copy a/d b/two", "exists");
     refused(&fixture, "lunfs disk copy a/d@none b/x", "has no snapshot");
     refused(&fixture, "lunfs clone a/d@one b/x", "lunfs disk copy");
@@ -128,7 +128,10 @@ fn an_unfinished_copy_admits_nobody_and_is_resumed_or_aborted() {
     ok(&fixture, "lunfs disk copy a/d b/dropped --abort");
     assert_eq!(everything(&fixture, "a/d").1, before.1);
     ok(&fixture, "echo changed 1<>a/d; lunfs disk copy a/d b/kept; cmp a/d b/kept");
-    assert_eq!((snapshots(&fixture, "a/d"), ok(&fixture, "ls -A b")), (before.0, "kept".into()));
+    assert_eq!(
+        (snapshots(&fixture, "a/d"), ok(&fixture, "ls -A -I .lunfs b")),
+        (before.0, "kept".into())
+    );
 }
 
 /// Kills the command, and with `daemon` that mount, before each change that a move asks for.
@@ -251,7 +254,7 @@ fn a_move_keeps_snapshots_attributes_and_the_clients_that_reconnect() {
         &fixture,
         "qemu-io -f raw -c 'write -P 1 0 4k' -c 'write -P 2 4k 4k' expected; cmp expected b/d",
     );
-    assert_eq!((attributes("b/d"), ok(&fixture, "ls -A a")), (before, String::new()));
+    assert_eq!((attributes("b/d"), ok(&fixture, "ls -A -I .lunfs a")), (before, String::new()));
 }
 
 #[test_needs(fuse)]
@@ -261,7 +264,10 @@ fn a_disk_that_is_open_for_writing_does_not_move() {
     let (_other, before) = (Mount::new(&fixture, "volume.img", "c"), everything(&fixture, "a/d"));
     refused(&fixture, "exec 3<>c/d; lunfs disk move a/d b", "a process on host \"c\"");
     refused(&fixture, "exec 3<>a/d; lunfs disk demote a/d", "open for writing on this host");
-    assert_eq!((everything(&fixture, "a/d"), ok(&fixture, "ls -A b")), (before, String::new()));
+    assert_eq!(
+        (everything(&fixture, "a/d"), ok(&fixture, "ls -A -I .lunfs b")),
+        (before, String::new())
+    );
 }
 
 #[test_needs(fuse, loop_device)]

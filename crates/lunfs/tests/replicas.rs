@@ -56,7 +56,8 @@ fn a_bad_stream_is_refused_with_its_cause_and_changes_no_snapshot() {
     ok(&fixture, "dd if=/dev/urandom bs=1M count=5 1<>a/d; lunfs snapshot create a/d@four");
     ok(&fixture, "lunfs send -i three a/d@four >good; lunfs send a/d@three | lunfs receive b/d");
     let (good, before) = (fs::read(fixture.0.join("good")).unwrap(), snapshots(&fixture, "b/d"));
-    let (frame, first) = ((1 << 20) + 36, good.len() - 72 - 5 * ((1 << 20) + 36));
+    let begin_len = usize::from_le_bytes(good[8 + 24..][..8].try_into().unwrap());
+    let (frame, first) = ((1 << 20) + 36, 8 + 36 + begin_len);
     let flipped = |at: usize| [&good[..at], &[!good[at]], &good[at + 1..]].concat();
     let part = |number: usize| &good[first + number * frame..][..frame];
     for (bytes, why) in [
@@ -66,7 +67,7 @@ fn a_bad_stream_is_refused_with_its_cause_and_changes_no_snapshot() {
         (flipped(first + 20), "damaged at byte"),
         (flipped(first + frame + 999), "damaged in the data for offset 1048576"),
         ([&good[..first], part(1), part(0), &good[first + 2 * frame..]].concat(), "out of order"),
-        (good[..good.len() - 72].to_vec(), "truncated"),
+        (good[..first + 5 * frame].to_vec(), "truncated"),
         (good[..first + 3 * frame + 9].to_vec(), "truncated"),
     ] {
         fs::write(fixture.0.join("bad"), bytes).unwrap();

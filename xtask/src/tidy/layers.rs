@@ -86,11 +86,10 @@ const MOVER: Layers = &[
     &["prune", "lost", "new_file"],
     &["overlay", "room"],
     &["job", "reader", "traits"],
+    &["scrub"],
     &["target", "import", "supply"],
     &["instant", "nbd"],
     &["offload", "archived"],
-    &["scrub"],
-    &["findings"],
     &["mirror", "send", "receive"],
     &["copy"],
     &["relocate"],
@@ -167,6 +166,7 @@ const CHECKER_MAY_USE: &[&str] = &[
     "Kind",
     "Overlay",
     "Result",
+    "TracedVolume",
     "Traces",
 ];
 

@@ -22,6 +22,7 @@ use lunfs_client::disk::Disk;
 use lunfs_client::failure::{failure_of, is_refused_by};
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::plan::id_of;
+use lunfs_mover::scrub::is_damage;
 use lunfs_mover::{instant, overlay, pipeline};
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::Id;
@@ -131,7 +132,8 @@ fn refusal(disk: &Disk) -> Result<Option<&'static str>> {
         };
     };
     let condition = Condition::ALL.iter().find(|condition| is_refused_by(&error, **condition));
-    Ok(Some(match condition.ok_or(error)? {
+    // Damage is a failure, and no reason to skip a disk quietly.
+    Ok(Some(match condition.filter(|_| !is_damage(&error)).ok_or(error)? {
         Condition::Incomplete => "its data is not on the volume",
         Condition::Replica | Condition::Unfinished | Condition::Moved | Condition::Source => {
             "it is a replica, or part of a copy"

@@ -12,6 +12,7 @@ use lunfs_format::is_blank;
 use lunfs_mover::job::Pace;
 use lunfs_mover::pipeline::{self, Piece};
 use lunfs_mover::reader::Reader;
+use lunfs_mover::scrub::Verified;
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
@@ -46,7 +47,7 @@ enum Task {
 /// A version of a disk, and where its chunks go.
 pub struct Chunks<'a> {
     /// The version.
-    pub reader: &'a Reader,
+    pub from: &'a Verified,
     /// Its size.
     pub size: u64,
     /// The size of a chunk.
@@ -78,12 +79,14 @@ impl Chunks<'_> {
     /// is a backup with these chunks.
     pub fn whole(&self, of_source: &[Id]) -> Result<Vec<Id>> {
         let mut tasks = vec![Task::Zero; self.size.div_ceil(self.chunk) as usize];
-        for range in self.reader.changes(None, 0) {
+        for range in self.from.reader.changes(None, 0) {
             touch(&mut tasks, self.chunk, range?);
         }
         let mut ids = vec![Id::default(); tasks.len()];
         let zero = zeroes(self.chunk);
-        for range in self.reader.absent().take(if of_source.is_empty() { 0 } else { usize::MAX }) {
+        for range in
+            self.from.reader.absent().take(if of_source.is_empty() { 0 } else { usize::MAX })
+        {
             let range = range?;
             // A shrinking may have cut its last block short.
             for at in range.at.div_ceil(self.chunk)..(range.end() - 1) / self.chunk {
@@ -99,7 +102,7 @@ impl Chunks<'_> {
     /// Fails if the disk lacks a chunk that its source has lost. A read of it would never end.
     pub fn ensure_readable(&self, source: &Layout) -> Result<()> {
         let (index, kind, zero) = (self.index, BlobKind::Data, zeroes(source.chunk));
-        for range in self.reader.absent() {
+        for range in self.from.reader.absent() {
             let all =
                 range.map(|piece| piece.at / source.chunk..piece.end().div_ceil(source.chunk))?;
             let ids = all.filter_map(|at| source.ids.get(at as usize).copied());
@@ -126,12 +129,12 @@ impl Chunks<'_> {
             false => Task::Read,
         };
         let mut tasks: Vec<Task> = (0..).zip(&ids).map(task).collect();
-        for range in self.reader.changes(Some(&reader), 0) {
+        for range in self.from.reader.changes(Some(&reader), 0) {
             touch(&mut tasks, self.chunk, range?);
         }
         let part = part(round, count);
         let mut has_data = vec![Task::Zero; tasks.len()];
-        for range in self.reader.changes(None, part.start * self.chunk) {
+        for range in self.from.reader.changes(None, part.start * self.chunk) {
             match range? {
                 range if range.at < part.end * self.chunk => {
                     touch(&mut has_data, self.chunk, range);
@@ -175,7 +178,7 @@ impl Chunks<'_> {
         self.pace.admit(len)?;
         BUFFER.with_borrow_mut(|bytes| {
             bytes.resize(len as usize, 0);
-            self.reader.read(at, bytes)?;
+            self.from.read(at, bytes)?;
             self.pace.advance(self.chunk, len);
             if len == self.chunk && is_blank(bytes) {
                 Ok(zero)

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
@@ -20,9 +21,9 @@ use lunfs_client::disk::Disk;
 use lunfs_client::failure::is_reply;
 use lunfs_mover::job::{self, Disks, Job};
 use lunfs_mover::plan::{digest, id_of};
-use lunfs_mover::reader::{self, Hold, Reader};
+use lunfs_mover::reader::{self, Damage, Hold, Reader};
 use lunfs_mover::receive::latest;
-use lunfs_mover::scrub;
+use lunfs_mover::scrub::Verified;
 use lunfs_mover::traits::{self, Scope};
 use lunfs_pool::series;
 use lunfs_restic::format::{BlobKind, Node, Snapshot};
@@ -313,7 +314,7 @@ impl Making<'_> {
                 None => (self.snapshot.into(), Some(Scratch::Snapshot)),
             };
             live.extend(scratch.is_some().then_some(disk));
-            held.push((name.clone(), Hold::new(disk, &name, scratch)?));
+            held.push((name.clone(), Hold::new(disk, &name, scratch, Damage::Refused)?));
         }
         self.made.row.frozen = source.snapshot(&live, self.snapshot)?;
         Ok(held)
@@ -374,17 +375,25 @@ impl Making<'_> {
     ) -> Result<(Stored, Layout)> {
         reader::sweep(disk);
         // Otherwise the retention would in time remove every backup with the right data.
-        scrub::ensure_sound(disk, std::slice::from_ref(version))?;
-        match scrub::pass_on(disk) {
-            Err(why) if !scrub::is_damage(&why) => errln!("its checksums may be lost: {why:#}"),
-            passed => passed?,
-        }
-        let lineage = disk.ensure_lineage()?;
-        let (reader, size) = (&Reader::open(disk, version)?, version.size);
+        let from = Verified::open(&Arc::new(Reader::open(disk, version, Damage::Refused)?))?;
+        let (read, warning) = from.conclude(self.read_from(&from, version, source, round))?;
+        warning.inspect(|warning| errln!("{}: {warning}", disk.shown()));
+        Ok(read)
+    }
+
+    fn read_from(
+        &mut self,
+        from: &Verified,
+        version: &Version,
+        source: Option<StoredDisk>,
+        round: u64,
+    ) -> Result<(Stored, Layout)> {
+        let (reader, size) = (&from.reader, version.size);
+        let (disk, lineage) = (&reader.disk, reader.disk.ensure_lineage()?);
         ensure!(reader.needed_files()?.is_empty(), "it is an image with a backing or data file");
         let chunk = chunk_for(size)?;
         let (index, writer) = (self.index, &self.writer);
-        let chunks = Chunks { reader, size, chunk, index, writer, pace: &self.job.pace };
+        let chunks = Chunks { from, size, chunk, index, writer, pace: &self.job.pace };
         if let Some(source) = &source
             && source.repository == index.repository.config.id.to_string()
         {
@@ -398,7 +407,7 @@ impl Making<'_> {
         if changed == Some(None) {
             errln!(
                 "{} differs from its last backup where it was not written, so all of it is read. \
-                 Earlier backups may be wrong, or the storage has changed data: run `lunfs check`",
+                 Earlier backups may be wrong, or the storage has changed data: run `lunfs scrub`",
                 disk.shown()
             );
             self.made.row.mismatch = true;
@@ -430,6 +439,7 @@ impl Making<'_> {
         let layout = backup.contents(self.index).layout(stored).ok();
         let Layout { node, ids, .. } =
             layout.filter(|layout| stored.order.is_some() && layout.node.size == version.size)?;
-        Some(Parent { reader: Reader::open(disk, version).ok()?, size: node.size, ids })
+        let reader = Reader::open(disk, version, Damage::Accepted).ok()?;
+        Some(Parent { reader, size: node.size, ids })
     }
 }

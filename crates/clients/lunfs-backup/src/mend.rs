@@ -13,7 +13,7 @@ use lunfs_cli::backup::Mend;
 use lunfs_cli::backup::output::{Mended, MendedRange};
 use lunfs_client::disk::Disk;
 use lunfs_mover::job::{Disks, Job};
-use lunfs_mover::reader::Hold;
+use lunfs_mover::reader::{Damage, Hold};
 use lunfs_mover::scrub::{EXTENT, Scrub, Snapshot, has_losses, ranges_of, sum_of};
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::index::Index;
@@ -233,7 +233,7 @@ impl Mending<'_> {
 
     fn by_ranges(&mut self, snapshot: &Snapshot) -> Result<()> {
         let size = snapshot.version.size;
-        let mut hold = Hold::new(self.disk, &snapshot.version.name, None)?;
+        let mut hold = Hold::new(self.disk, &snapshot.version.name, None, Damage::Accepted)?;
         let layout = self.named_layout(size)?;
         for (extent, sum) in self.scrub.wanted(snapshot, Some(&self.named_extents()))? {
             self.job.pace.admit(0)?;

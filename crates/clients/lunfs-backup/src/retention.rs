@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::backup::Code;
-use lunfs_api::transfer::{History, Version};
+use lunfs_api::transfer::History;
 use lunfs_cli::backup::Prune;
 use lunfs_cli::backup::output::Pruned;
 use lunfs_client::{background, control};
@@ -21,6 +21,7 @@ use lunfs_pool::Unresolved;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::repository::Repository;
+use lunfs_rules::disk_state::Operation;
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::{errln, outln};
 use serde::Deserialize;
@@ -171,14 +172,14 @@ fn examine(path: &Path) -> Result<()> {
         real => real?,
     };
     let Some(disk) = source::on_volume(&real)? else { return Ok(()) };
-    examine_snapshots(disk.history(), |versions| scrub::ensure_sound(&disk, versions))
+    examine_snapshots(disk.history(), || disk.check_data(Operation::ReadSnapshot, None))
 }
 
 fn examine_snapshots(
     history: Result<History>,
-    ensure_sound: impl FnOnce(&[Version]) -> Result<()>,
+    ensure_sound: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    source::if_disk(history)?.map_or(Ok(()), |history| ensure_sound(&history.versions))
+    source::if_disk(history)?.map_or(Ok(()), |_| ensure_sound())
 }
 
 fn is_unreachable(error: &anyhow::Error) -> bool {
@@ -333,7 +334,7 @@ mod tests {
     #[test]
     fn a_disk_whose_history_cannot_be_read_keeps_its_backups() {
         let reply = |kind| HostError::of_daemon(Failure::new(kind, ""));
-        let may_prune = |error: HostError| examine_snapshots(Err(error.into()), |_| Ok(())).is_ok();
+        let may_prune = |error: HostError| examine_snapshots(Err(error.into()), || Ok(())).is_ok();
         assert!(!may_prune(HostError::timeout("no response")));
         assert!(!may_prune(reply(ErrorKind::Io)));
         assert!(may_prune(reply(ErrorKind::NotADisk)));

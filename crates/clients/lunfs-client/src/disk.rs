@@ -23,8 +23,8 @@ use lunfs_sys::{HostError, Mount, random_bytes};
 use rustix::fs::{self, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 
-use crate::control;
-use crate::failure::{is_no_disk, is_too_old, refused, refused_by};
+use crate::failure::{failure_of, is_no_disk, is_too_old, refused, refused_by};
+use crate::{control, location};
 
 /// The longest attribute, and list of attributes.
 const XATTR_MAX: usize = 64 << 10;
@@ -53,6 +53,27 @@ fn explain(mount: &Mount, error: HostError) -> anyhow::Error {
     let why =
         format!("the daemon of {0} is too old: run `lunfs restart {0}`", encode(&mount.point));
     refused(ErrorKind::UnknownRequest, why)
+}
+
+/// Fails if a volume has known damage, and its daemon is of 0.5.0, which refuses nothing for that.
+pub fn ensure_guarded(mount: &Mount) -> Result<()> {
+    let status = match location::call(mount, request::Watch { since: None }) {
+        // The request that follows gets a better answer.
+        Err(e) if is_too_old(&e) || failure_of(&e).kind == ErrorKind::Denied => return Ok(()),
+        status => status?,
+    };
+    if status.repaired_ms.is_none() && status.scrub.is_none_or(|all| all.damaged_ranges == 0) {
+        return Ok(());
+    }
+    // A daemon that knows the request answers that the root is no disk.
+    let (path, snapshot, origin) = Default::default();
+    match call(mount, request::Ancestors { path, snapshot, origin }) {
+        Err(error) if is_no_disk(&error) => Ok(()),
+        Err(error) if is_too_old(&error) => {
+            Err(refused(ErrorKind::Corrupt, format!("its volume has damage, and {error}")))
+        }
+        answer => answer.map(drop),
+    }
 }
 
 /// `prefix` and a random suffix.
@@ -227,6 +248,15 @@ impl Disk {
         }
     }
 
+    /// Like [`Disk::check`], for an operation that only damage refuses.
+    pub fn check_data(&self, operation: Operation, snapshot: Option<&str>) -> Result<()> {
+        let (operation, snapshot) = (operation.name().into(), snapshot.map(Into::into));
+        match self.call(request::Check { path: self.path(), operation, snapshot }) {
+            Err(too_old) if is_too_old(&too_old) => ensure_guarded(&self.mount),
+            answer => answer.map(drop),
+        }
+    }
+
     fn ask(&self, operation: Operation) -> Result<()> {
         let (path, operation) = (self.path(), operation.name().into());
         self.call(request::Check { path, operation, snapshot: None }).map(drop)
@@ -313,7 +343,9 @@ impl Disk {
     pub fn set_role(&self, role: Option<&Role>, unchanged_since: Option<&str>) -> Result<()> {
         let role = role.cloned().map(Box::new);
         let unchanged_since = unchanged_since.map(Into::into);
-        self.call(request::SetRole { path: self.path(), role, unchanged_since }).map(drop)
+        let (path, promotes, accepts_damage) = (self.path(), None, false);
+        self.call(request::SetRole { path, role, unchanged_since, promotes, accepts_damage })
+            .map(drop)
     }
 
     /// Takes a snapshot whose name is `prefix` and a random suffix.

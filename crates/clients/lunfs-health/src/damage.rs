@@ -23,8 +23,8 @@ fn of_scrub(point: &str, status: &Status) -> Vec<Problem> {
         |code, what, advice| all.push(Problem { level: Level::Critical, code, what, advice });
     for finding in &scrub.findings {
         let advice = format!(
-            "run `lunfs backup mend {point}/{}`, or `lunfs scrub --accept {point}` to go on with \
-             the damage",
+            "run `lunfs backup mend {point}/{}`, or send a replica its next stream. `lunfs scrub \
+             --accept {point}` keeps the damage for good",
             finding.disk
         );
         add("scrub_data", finding.describe(point), advice);

@@ -14,9 +14,9 @@ use lunfs_sys::text::decode;
 use crate::job::{Disks, Job, Options, Summary};
 use crate::mirror::{self, Mirror, has_role, prefix_for, role_for};
 use crate::plan::TEMPORARY;
-use crate::reader;
 use crate::target::{self, Target};
 use crate::traits::{self, Scope};
+use crate::{reader, scrub};
 
 /// What to copy.
 pub struct CopyRequest<'a> {
@@ -85,6 +85,9 @@ fn copy_contents(
     mirror.target.release()?;
     partial.rename(to)?;
     finish(source, to)?;
+    if mirror.target.job.options.accepts_damage {
+        mirror.target.job.warn(scrub::publish_damage(&to.mount));
+    }
     mirror.target.job.warn(traits::allocate(to, mirror.was_allocated));
     Ok(())
 }

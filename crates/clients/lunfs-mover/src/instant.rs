@@ -1,18 +1,20 @@
 //! Gives a disk a source, and is the source of an instant copy.
 //!
 //! That source is a clone below `.lunfs/sources` of the original's volume. So the original may be
-//! written, rolled back, renamed and deleted meanwhile.
+//! written, rolled back, renamed and deleted meanwhile. If the original has checksums, the clone
+//! has a snapshot that keeps them.
 
 use std::fs::{DirBuilder, File, Permissions};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::source::{Description, Origin, Properties, SourceState};
 use lunfs_api::{Call, request};
 use lunfs_client::control;
 use lunfs_client::disk::Disk;
-use lunfs_format::xattr::NEEDED_BY_XATTR;
+use lunfs_format::xattr::{LINEAGE_XATTR, NEEDED_BY_XATTR};
 use lunfs_sys::text::{decode, hex};
 use lunfs_sys::{HostError, random_bytes};
 use rustix::fs::OFlags;
@@ -20,10 +22,12 @@ use rustix::fs::OFlags;
 use crate::import::data_from;
 use crate::job::Options;
 use crate::plan::digest;
+use crate::reader::Reader;
 use crate::room::{Room, space_of};
+use crate::scrub::Verified;
 use crate::supply::{Image, volume_of};
 use crate::traits::{self, Scope};
-use crate::{overlay, pipeline, reader};
+use crate::{overlay, pipeline, reader, scrub};
 
 const DIRECTORY: &str = ".lunfs/sources";
 
@@ -78,7 +82,7 @@ pub fn copy(source: &Disk, snapshot: Option<&str>, to: &Disk, options: &Options)
     to.ensure_free()?;
     let boot_trace = source.boot_trace()?;
     let traits = traits::of(source, Scope::Other)?;
-    let clone = clone_source(source, snapshot)?;
+    let clone = clone_source(source, snapshot, options.accepts_damage)?;
     let prepare = || {
         // After the cloning, up to which a guest may have written a header.
         let is_raw = source.is_raw()?;
@@ -88,6 +92,11 @@ pub fn copy(source: &Disk, snapshot: Option<&str>, to: &Disk, options: &Options)
             room.ensure(if traits.is_thick { file.metadata()?.len() } else { data })?;
             let needed = if is_raw { Vec::new() } else { overlay::needed_by(&file)? };
             overlay::ensure_same_files(&needed, source, to)?;
+        }
+        if !options.accepts_damage {
+            scrub::inherit(source, &clone)?;
+            // By this, `backup mend` finds the backups of the original for the clone.
+            clone.set_xattr(LINEAGE_XATTR, source.lineage()?.as_ref().map(String::as_bytes))?;
         }
         // Before the copy exists: after a crash in between, a clone is kept for nothing.
         mark(&clone, &to.shown())?;
@@ -112,16 +121,17 @@ fn mark(clone: &Disk, copy: &str) -> Result<()> {
 
 fn release(clone: &Disk) -> Result<()> {
     clone.set_xattr(NEEDED_BY_XATTR, None)?;
-    clone.unlink()
+    let history = clone.history()?;
+    clone.unlink().map(|()| scrub::forget(&clone.mount, &history))
 }
 
-fn clone_source(source: &Disk, snapshot: Option<&str>) -> Result<Disk> {
+fn clone_source(source: &Disk, snapshot: Option<&str>, accepts_damage: bool) -> Result<Disk> {
     let dir = source.mount.point.join(DIRECTORY);
     let made = DirBuilder::new().recursive(true).mode(0o755).create(&dir);
     made.with_context(|| format!("cannot create {}", dir.display()))?;
     let clone = Disk::named(&dir.join(hex(&random_bytes::<8>())))?;
-    let snapshot = snapshot.map(Into::into);
-    source.call(request::CloneDisk { source: source.path(), snapshot, path: clone.path() })?;
+    let (snapshot, path) = (snapshot.map(Into::into), clone.path());
+    source.call(request::CloneDisk { source: source.path(), snapshot, path, accepts_damage })?;
     std::fs::set_permissions(clone.handle()?, Permissions::from_mode(0o400))?;
     Ok(clone)
 }
@@ -130,6 +140,7 @@ fn clone_source(source: &Disk, snapshot: Option<&str>) -> Result<Disk> {
 pub struct SourceClone {
     file: File,
     size: u64,
+    verified: Option<Verified>,
 }
 
 impl SourceClone {
@@ -152,7 +163,12 @@ impl SourceClone {
             drop(mark(&clone, &format!("a disk on {}", point.display())));
         }
         let file = clone.open(OFlags::RDONLY | OFlags::DIRECT)?;
-        Ok(SourceClone { size: file.metadata()?.len(), file })
+        let verify = |version| {
+            let reader = Reader::through(file.try_clone()?, clone.clone(), version)?;
+            Verified::with_sums_of(&clone, &Arc::new(reader))
+        };
+        let verified = clone.history()?.versions.into_iter().next().map(verify).transpose()?;
+        Ok(SourceClone { size: file.metadata()?.len(), file, verified })
     }
 
     /// Deletes it.
@@ -176,7 +192,8 @@ impl Image for SourceClone {
     }
 
     fn read(&self, at: u64, bytes: &mut [u8]) -> Result<()> {
-        pipeline::read(&self.file, at, bytes)
+        let Some(verified) = &self.verified else { return pipeline::read(&self.file, at, bytes) };
+        verified.read(at, bytes).or_else(|error| verified.conclude::<()>(Err(error)).map(drop))
     }
 }
 

@@ -28,8 +28,10 @@ pub struct Options {
     pub rate: Option<u64>,
     /// Let the array copy.
     pub offload: bool,
-    /// Begin although the data may not fit or is damaged, or an image would lose a file.
+    /// Begin although the data may not fit, or an image would lose a file.
     pub is_forced: bool,
+    /// Read damaged data as it is. Its findings travel with the snapshots.
+    pub accepts_damage: bool,
     /// Move a disk although a file beside it, which may need it, cannot be read.
     pub ignores_unreadable_images: bool,
     /// The caller begins again after a restart of the daemon. It is set if one cancels the job.
@@ -146,6 +148,13 @@ impl Pace {
     /// Reads or changes the summary.
     pub fn summarise<T>(&self, change: impl FnOnce(&mut Summary) -> T) -> T {
         change(&mut self.state().summary)
+    }
+
+    /// Adds a warning to the summary, once.
+    pub fn warn(&self, warning: Option<String>) {
+        let all = &mut self.state().summary.warning;
+        let new = warning.filter(|new| all.as_ref().is_none_or(|all| !all.contains(new)));
+        *all = all.take().into_iter().chain(new).reduce(|first, new| format!("{first}. {new}"));
     }
 
     /// Leaves only the limit of the options.
@@ -269,10 +278,7 @@ impl Job {
 
     /// Adds a warning to its summary.
     pub fn warn(&self, warning: Option<String>) {
-        self.pace.summarise(|summary| {
-            let both = summary.warning.take().into_iter().chain(warning);
-            summary.warning = both.reduce(|first, second| format!("{first}. {second}"));
-        });
+        self.pace.warn(warning);
     }
 
     /// Ends the job with the result of its work. `done` describes a success.

@@ -12,11 +12,10 @@
 //! | `prune`, `lost`, `new_file` | which snapshots expire; giving up a source; a stream's file |
 //! | `overlay`, `room` | images that need other files; the free space of a target |
 //! | `job`, `reader`, `traits` | progress and pace; a readable version; owner, time and the like |
+//! | `scrub` | the checksums of snapshots, and the reader that verifies them |
 //! | `target`, `import`, `supply` | a disk that is being written; raw images; serving a source |
 //! | `instant`, `nbd` | giving a disk a source; images that qemu-nbd reads |
 //! | `offload`, `archived` | copies by the array; moving a disk that stays in the archive |
-//! | `scrub` | the checksums of snapshots |
-//! | `findings` | the known damage of a volume |
 //! | `mirror`, `send`, `receive` | versions from disk to disk, to a stream, and from one |
 //! | `copy` | a copy |
 //! | `relocate` | a move |
@@ -25,7 +24,6 @@
 
 mod archived;
 pub mod copy;
-pub mod findings;
 pub mod import;
 pub mod instant;
 pub mod job;

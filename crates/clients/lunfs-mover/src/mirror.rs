@@ -1,16 +1,18 @@
 //! Brings versions from one disk to another, for a copy or a move.
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{History, Peer, Role, RoleKind, TransferStep, Version};
 use lunfs_client::disk::Disk;
 use lunfs_format::Altered;
+use lunfs_rules::disk_state::Operation;
 use lunfs_rules::limits::OFFLOAD_MAX;
 
 use crate::job::{Disks, Job, Options};
 use crate::pipeline::{self, PIECE, Piece};
 use crate::plan::{Delta, TEMPORARY, digest, plan};
-use crate::reader::{self, Difference, Reader, Readers};
+use crate::reader::{self, Damage, Difference, Reader, Readers};
+use crate::scrub::Verified;
 use crate::target::{Target, is_blank, state_of};
 use crate::{offload, overlay, scrub, traits};
 
@@ -31,6 +33,12 @@ pub struct Mirror<'a> {
     pub is_thick: bool,
     /// The source was thick and had all its space, before this took a snapshot.
     pub was_allocated: bool,
+    /// The source's record of its mends, as the target has it.
+    altered: Option<Vec<u8>>,
+}
+
+fn is_temporary(version: &Version) -> bool {
+    version.name.starts_with(TEMPORARY)
 }
 
 /// The role of a disk that is filled from `source`.
@@ -84,7 +92,7 @@ pub fn abort(source: &Disk, to: &Disk, kind: &RoleKind) -> Result<()> {
         source.delete_snapshots(|version| version.name.starts_with(&prefix_for(&history)))
     });
     job.end(prepared, format!("{shown} is given up"))?;
-    partial.delete()
+    partial.delete().map(|()| scrub::forget(&partial.mount, &history))
 }
 
 /// Whether a copy or move has given its target the final name, and has steps left.
@@ -107,13 +115,30 @@ pub fn failed(error: anyhow::Error, source: &Disk, to: &Disk, kind: &RoleKind) -
 }
 
 impl<'a> Mirror<'a> {
-    pub fn new(source: &'a Disk, target: Target<'a>) -> Result<Mirror<'a>> {
+    pub fn new(source: &'a Disk, mut target: Target<'a>) -> Result<Mirror<'a>> {
+        let altered = source.xattr(Altered::NAME)?;
+        if altered != target.disk.xattr(Altered::NAME)? {
+            let role = source.history()?.role;
+            ensure!(role.is_none_or(|role| role.kind != RoleKind::Moved), "it has just moved");
+            // A mend or a repair has changed what may have been copied. After a crash before the
+            // attribute is set, the next attempt starts over too.
+            if !target.state()?.is_empty() {
+                source.check_data(Operation::ReadSnapshot, None).with_context(|| {
+                    let shown = target.disk.shown();
+                    format!("the snapshots of {shown} may be sound: clone them before you abort")
+                })?;
+                target.start_over()?;
+            }
+            // The replicas and backups of a moved disk go on from its old snapshots.
+            target.disk.set_xattr(Altered::NAME, altered.as_deref())?;
+        }
         let prefix = prefix_for(&target.disk.history()?);
         Ok(Mirror {
             source,
             target,
             prefix,
             is_thick: false,
+            altered,
             was_allocated: traits::is_allocated(source)?,
         })
     }
@@ -137,15 +162,9 @@ impl<'a> Mirror<'a> {
         all.push(last.clone());
         self.target.disk.delete_snapshots(|version| !all.contains(version))?;
         let state = self.target.state()?;
-        let mut readers = Readers::default();
+        let mut readers = Readers::new(self.target.job.options.accepts_damage);
         let deltas = plan(&self.target.lineage, &all, &wanted, &state);
         if step == TransferStep::Copying {
-            match scrub::ensure_sound(self.source, &wanted) {
-                Err(why) if self.target.job.options.is_forced => {
-                    self.target.job.warn(Some(format!("{why:#}")));
-                }
-                sound => sound?,
-            }
             self.ensure_same_files(last)?;
             self.target.ensure_room(|unit| {
                 let data = readers.space(self.source, &deltas, unit)?;
@@ -156,13 +175,19 @@ impl<'a> Mirror<'a> {
                 })
             })?;
         }
-        for delta in deltas {
-            self.copy(readers.open(self.source, &delta)?, &delta, step)?;
+        let carry = |to: &Disk, versions: &[Version]| {
+            scrub::carry(self.source, to, &Vec::from_iter(versions.iter().filter(is_wanted)))
+        };
+        if step == TransferStep::Copying && !state.is_empty() {
+            // An earlier attempt may have ended between a snapshot and its checksums.
+            carry(&self.target.disk, &wanted)?;
         }
-        if let Some(altered) = self.source.xattr(Altered::NAME)? {
-            // The replicas and backups of a moved disk go on from its old snapshots.
-            self.target.disk.set_xattr(Altered::NAME, Some(&altered))?;
+        for delta in &deltas {
+            self.copy(readers.open(self.source, delta)?, delta, step)?;
+            carry(&self.target.disk, std::slice::from_ref(&delta.version))?;
         }
+        let is_unaltered = self.source.xattr(Altered::NAME)? == self.altered;
+        ensure!(is_unaltered, "{} was mended meanwhile", self.source.shown());
         self.target.reset_to(last)
     }
 
@@ -178,7 +203,7 @@ impl<'a> Mirror<'a> {
         if self.target.job.options.is_forced || self.source.is_raw()? {
             return Ok(());
         }
-        let needed = Reader::open(self.source, version)?.needed_files()?;
+        let needed = Reader::open(self.source, version, Damage::Accepted)?.needed_files()?;
         overlay::ensure_same_files(&needed, self.source, &self.target.disk)
     }
 
@@ -191,7 +216,14 @@ impl<'a> Mirror<'a> {
         let job = self.target.job;
         let pace = &job.pace;
         let unit = if job.options.offload { OFFLOAD_MAX } else { PIECE };
-        if step == TransferStep::CatchingUp && delta.version.name.starts_with(TEMPORARY) {
+        let follows_guest = step == TransferStep::CatchingUp
+            && [&delta.version].into_iter().chain(&delta.base).all(is_temporary);
+        let mut from = match follows_guest && delta.base.is_some() {
+            true => Verified::without_sums(difference.new),
+            false => Verified::open(difference.new)?,
+        };
+        from.reads_all = delta.base.is_none();
+        if step == TransferStep::CatchingUp && is_temporary(&delta.version) {
             difference.gap = GAP;
         }
         pace.begin(step, difference.total()?);
@@ -201,15 +233,16 @@ impl<'a> Mirror<'a> {
             }
             let copy = |piece: Piece| {
                 pace.admit(piece.data())?;
-                let read = |at, bytes: &mut [u8]| difference.new.read(at, bytes);
+                let read = |at, bytes: &mut [u8]| from.read(at, bytes);
                 to.room.spend(piece, || match job.options.offload {
-                    true => offload::copy(piece, difference.new, to, job),
+                    true => offload::copy(piece, &from, to, job),
                     false => pipeline::copy(piece, read, &to.file, to.is_zeroed),
                 })?;
                 pace.advance(piece.data(), piece.data());
                 Ok(piece.end())
             };
-            pipeline::run(difference.pieces(unit), copy, |end| progress.reach(end))
+            let copied = pipeline::run(difference.pieces(unit), copy, |end| progress.reach(end));
+            from.conclude(copied).map(|((), warning)| job.warn(warning))
         })
     }
 }

@@ -14,6 +14,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use crate::job::Job;
 use crate::pipeline::{self, PIECE, Piece};
 use crate::reader::Reader;
+use crate::scrub::Verified;
 use crate::target::OpenTarget;
 
 const EXTENT: u64 = EXTENT_BLOCKS as u64 * BLOCK as u64;
@@ -31,11 +32,12 @@ pub fn allocate(ranges: impl Iterator<Item = Result<Piece>>, to: &OpenTarget<'_>
 }
 
 /// Copies a piece of at most `OFFLOAD_MAX` bytes of data.
-pub fn copy(piece: Piece, from: &Reader, to: &OpenTarget<'_>, job: &Job) -> Result<()> {
+pub fn copy(piece: Piece, from: &Verified, to: &OpenTarget<'_>, job: &Job) -> Result<()> {
     let is_whole = piece.at.is_multiple_of(EXTENT) && piece.len.is_multiple_of(EXTENT);
     let may_try = piece.has_data && job.pace.summarise(|summary| summary.warning.is_none());
     if may_try && is_whole {
-        match by_array(piece, from, to, &job.id) {
+        from.verify(piece)?;
+        match by_array(piece, &from.reader, to, &job.id) {
             Ok(true) => {
                 job.pace.summarise(|summary| summary.offloaded += piece.len);
                 return Ok(());

@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::hash::Hasher as _;
+use std::ops::Range;
 use std::str::FromStr;
 
 use anyhow::{Context, Result};
@@ -35,6 +36,8 @@ pub struct State {
     pub versions: Vec<String>,
     /// A version that it has in part.
     pub pending: Option<Pending>,
+    /// The ranges that are damaged in any of its versions, ascending.
+    pub damaged: Vec<Range<u64>>,
 }
 
 impl State {
@@ -44,14 +47,17 @@ impl State {
     }
 }
 
-/// One word for a command line: `1:VERSION,BASE,OFFSET:ID,ID`.
+/// One word for a command line: `1:VERSION,BASE,OFFSET:ID,ID,START-END`. Senders before 0.6.0 take
+/// a range for the ID of a version that they lack.
 impl fmt::Display for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let pending = self.pending.as_ref().map(|Pending { version, base, offset }| {
             format!("{version},{},{offset}", base.as_deref().unwrap_or_default())
         });
         let newest = &self.versions[self.versions.len().saturating_sub(NAMED_MAX)..];
-        write!(f, "1:{}:{}", pending.unwrap_or_default(), newest.join(","))
+        let damaged = self.damaged.iter().map(|Range { start, end }| format!("{start}-{end}"));
+        let items = Vec::from_iter(newest.iter().cloned().chain(damaged));
+        write!(f, "1:{}:{}", pending.unwrap_or_default(), items.join(","))
     }
 }
 
@@ -60,7 +66,7 @@ impl FromStr for State {
 
     fn from_str(text: &str) -> Result<State> {
         let parse = || {
-            let (pending, versions) = text.trim().strip_prefix("1:")?.split_once(':')?;
+            let (pending, items) = text.trim().strip_prefix("1:")?.split_once(':')?;
             let pending = match *pending.split(',').collect::<Vec<_>>() {
                 [""] => None,
                 [version, base, offset] => Some(Pending {
@@ -70,10 +76,16 @@ impl FromStr for State {
                 }),
                 _ => return None,
             };
-            Some(State {
-                versions: versions.split_terminator(',').map(Into::into).collect(),
-                pending,
-            })
+            let mut state = State { pending, ..State::default() };
+            for item in items.split_terminator(',') {
+                match item.split_once('-') {
+                    Some((start, end)) => {
+                        state.damaged.push(start.parse().ok()?..end.parse().ok()?);
+                    }
+                    None => state.versions.push(item.into()),
+                }
+            }
+            Some(state)
         };
         parse().context("not the output of `lunfs receive --state`")
     }
@@ -139,7 +151,7 @@ mod tests {
             base: ids(base).pop(),
             offset,
         });
-        State { versions: ids(names), pending }
+        State { versions: ids(names), pending, damaged: vec![0..4, 8..9] }
     }
 
     #[test]

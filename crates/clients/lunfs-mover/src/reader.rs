@@ -9,7 +9,7 @@ use std::net::Shutdown;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::reply::{ChangedRun, MappedRun, Page};
@@ -34,20 +34,47 @@ const PREFIX: &str = ".lunfs-reader-";
 /// Clones that other commands may sweep away before one is open.
 const CLONES_MAX: u32 = 16;
 
+/// Whether the daemon refuses a snapshot that is known to be damaged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Damage {
+    /// It does.
+    Refused,
+    /// The data goes nowhere, or the user has accepted its damage.
+    Accepted,
+}
+
+impl Damage {
+    pub(crate) fn accepted_if(is_accepted: bool) -> Damage {
+        if is_accepted { Damage::Accepted } else { Damage::Refused }
+    }
+}
+
 /// Keeps a snapshot until it is dropped, unless the daemon is of 0.4.0.
 pub struct Hold(Option<UnixStream>);
 
 impl Hold {
     /// The daemon removes `scratch` if this process dies first.
-    pub fn new(disk: &Disk, snapshot: &str, scratch: Option<Scratch>) -> Result<Hold> {
+    pub fn new(
+        disk: &Disk,
+        snapshot: &str,
+        scratch: Option<Scratch>,
+        damage: Damage,
+    ) -> Result<Hold> {
+        let accepts_damage = damage == Damage::Accepted;
         let (path, snapshot) = (disk.path(), snapshot.to_owned());
-        let request = request::Hold { path, snapshot: snapshot.clone(), scratch: scratch.clone() };
+        let request = request::Hold {
+            path,
+            snapshot: snapshot.clone(),
+            scratch: scratch.clone(),
+            accepts_damage,
+        };
         match control::call_and_stay(&disk.mount, request) {
             Err(e) if e.is_reply(&ErrorKind::UnknownRequest) => {}
             stream => return Ok(Hold(Some(stream?))),
         }
         if let Some(Scratch::Clone(path)) = scratch {
-            disk.call(request::CloneDisk { source: disk.path(), snapshot: Some(snapshot), path })?;
+            let (source, snapshot) = (disk.path(), Some(snapshot));
+            disk.call(request::CloneDisk { source, snapshot, path, accepts_damage })?;
         }
         Ok(Hold(None))
     }
@@ -83,23 +110,24 @@ impl Drop for Hold {
     }
 }
 
-/// An open version.
+/// An open version. Its data leaves the disk only through [`crate::scrub::Verified`].
 pub struct Reader {
     /// Its disk.
     pub disk: Disk,
-    version: Version,
+    pub(crate) version: Version,
+    pub(crate) damage: Damage,
     /// The clone, and its inode number.
     clone: Option<(File, u64)>,
     /// The holds of the snapshot through which no thread reads.
     holds: Mutex<Vec<Hold>>,
 }
 
-fn open_clone(disk: &Disk, snapshot: &str) -> Result<(Option<(File, u64)>, Hold)> {
+fn open_clone(disk: &Disk, snapshot: &str, damage: Damage) -> Result<(Option<(File, u64)>, Hold)> {
     for _ in 0..CLONES_MAX {
         let clone = disk.sibling(unique(&unique(PREFIX)));
-        let hold = match Hold::new(disk, snapshot, Some(Scratch::Clone(clone.path()))) {
+        let hold = match Hold::new(disk, snapshot, Some(Scratch::Clone(clone.path())), damage) {
             Err(e) if is_refused_by(&e, Condition::Incomplete) => {
-                return Ok((None, Hold::new(disk, snapshot, None)?));
+                return Ok((None, Hold::new(disk, snapshot, None, damage)?));
             }
             hold => hold?,
         };
@@ -163,10 +191,17 @@ fn ensure_same(disk: &Disk, version: &Version) -> Result<()> {
 
 impl Reader {
     /// Opens a snapshot.
-    pub fn open(disk: &Disk, version: &Version) -> Result<Reader> {
-        let (clone, hold) = open_clone(disk, &version.name)?;
+    pub fn open(disk: &Disk, version: &Version, damage: Damage) -> Result<Reader> {
+        let (clone, hold) = open_clone(disk, &version.name, damage)?;
         ensure_same(disk, version)?;
-        Ok(Reader { disk: disk.clone(), version: version.clone(), clone, holds: vec![hold].into() })
+        let (disk, version) = (disk.clone(), version.clone());
+        Ok(Reader { disk, version, damage, clone, holds: vec![hold].into() })
+    }
+
+    /// Reads a version through an open disk that has its contents, and that nothing writes.
+    pub(crate) fn through(file: File, disk: Disk, version: Version) -> Result<Reader> {
+        let clone = Some(file.metadata().map(|found| (file, found.ino()))?);
+        Ok(Reader { disk, version, damage: Damage::Refused, clone, holds: Mutex::default() })
     }
 
     /// Keeps only the clone, so that the snapshot and its disk may be deleted meanwhile. `None`:
@@ -184,13 +219,13 @@ impl Reader {
         self.clone.as_ref().map(|(_, inode)| *inode)
     }
 
-    /// Fills a buffer.
-    pub fn read(&self, at: u64, bytes: &mut [u8]) -> Result<()> {
+    /// Fills a buffer, without verifying it.
+    pub(crate) fn read(&self, at: u64, bytes: &mut [u8]) -> Result<()> {
         if let Some((file, _)) = &self.clone {
             return pipeline::read(file, at, bytes);
         }
         let another = || {
-            let hold = Hold::new(&self.disk, &self.version.name, None)?;
+            let hold = Hold::new(&self.disk, &self.version.name, None, self.damage)?;
             ensure_same(&self.disk, &self.version).map(|()| hold)
         };
         let hold = locked(&self.holds).pop();
@@ -281,19 +316,25 @@ pub fn sweep(disk: &Disk) {
 }
 
 /// The open versions of a series of deltas: each is usually the base of the next.
-#[derive(Default)]
-pub(crate) struct Readers(Vec<(Version, Reader)>);
+pub(crate) struct Readers {
+    open: Vec<Arc<Reader>>,
+    damage: Damage,
+}
 
 /// The two open versions of a delta.
 pub(crate) struct Difference<'a> {
-    pub new: &'a Reader,
-    base: Option<&'a Reader>,
+    pub new: &'a Arc<Reader>,
+    pub base: Option<&'a Reader>,
     offset: u64,
     /// Ranges of data that are at most this far apart are copied as one.
     pub gap: u64,
 }
 
 impl Readers {
+    pub fn new(accepts_damage: bool) -> Readers {
+        Readers { open: Vec::new(), damage: Damage::accepted_if(accepts_damage) }
+    }
+
     /// The most space that deltas take on a volume with this unit. That of data in a source is
     /// unknown, so a disk with one counts as empty.
     pub fn space(&mut self, disk: &Disk, deltas: &[Delta], unit: u64) -> Result<u64> {
@@ -310,17 +351,15 @@ impl Readers {
 
     /// Opens the versions of a delta, and closes all others.
     pub fn open(&mut self, disk: &Disk, delta: &Delta) -> Result<Difference<'_>> {
-        let wanted: Vec<&Version> = [&delta.version].into_iter().chain(&delta.base).collect();
-        let mut before = std::mem::take(&mut self.0);
-        for version in wanted {
-            self.0.push(match before.iter().position(|(open, _)| open == version) {
-                Some(at) => before.swap_remove(at),
-                None => (version.clone(), Reader::open(disk, version)?),
+        let before = std::mem::take(&mut self.open);
+        for version in [&delta.version].into_iter().chain(&delta.base) {
+            self.open.push(match before.iter().find(|reader| reader.version == *version) {
+                Some(reader) => Arc::clone(reader),
+                None => Arc::new(Reader::open(disk, version, self.damage)?),
             });
         }
-        let mut readers = self.0.iter().map(|(_, reader)| reader);
-        let new = readers.next().expect("a delta has a version");
-        Ok(Difference { new, base: readers.next(), offset: delta.offset, gap: 0 })
+        let base = self.open.get(1).map(Arc::as_ref);
+        Ok(Difference { new: &self.open[0], base, offset: delta.offset, gap: 0 })
     }
 }
 

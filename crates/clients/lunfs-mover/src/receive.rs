@@ -6,9 +6,9 @@
 use std::io::Read;
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_api::ErrorKind;
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{Role, RoleKind, Traits, TransferStep, Version};
+use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::{is_refused_by, is_reply};
 use lunfs_format::xattr::{LINEAGE_XATTR, SHARED_XATTR, THICK_XATTR};
@@ -17,6 +17,7 @@ use lunfs_rules::disk_state::{Condition, Operation};
 use crate::job::{Disks, Job, Options, Summary};
 use crate::pipeline;
 use crate::plan::{Delta, State, TEMPORARY, id_of};
+use crate::scrub::{self, Scrub, is_damage, patches};
 use crate::stream::{Begin, Change, Reader};
 use crate::target::{self, Target, current_of, state_of};
 use crate::traits::{self, Scope};
@@ -31,7 +32,8 @@ pub fn state(to: &Disk) -> Result<State> {
         return Ok(State::default());
     }
     let history = disk.history()?;
-    Ok(disk.lineage()?.map(|lineage| state_of(&lineage, &history)).unwrap_or_default())
+    let state = disk.lineage()?.map(|lineage| state_of(&lineage, &history)).unwrap_or_default();
+    Ok(State { damaged: patches::wanted(&disk)?, ..state })
 }
 
 /// Where a stream goes.
@@ -86,11 +88,13 @@ pub fn receive(order: &ReceiveRequest<'_>, from: impl Read, options: &Options) -
         while let Some(begin) = next.take() {
             last.clone_from(&begin.version.name);
             apply(&mut target, begin.clone(), &mut stream)?;
-            take_traits(&target, begin)?;
-            next = stream.begin()?;
+            take_traits(&target, begin.clone())?;
+            next = take_checksums(&target, &begin.version, &mut stream)?;
         }
         drop(delete_earlier_states(&target));
-        target.release().and_then(|()| if is_new { disk.rename(to) } else { Ok(()) })
+        target.release().and_then(|()| if is_new { disk.rename(to) } else { Ok(()) })?;
+        warn_of_damage(to, &job);
+        Ok(())
     };
     let done = all();
     let done = job.end(done, format!("{} is received", to.shown())).with_context(|| {
@@ -109,7 +113,44 @@ pub fn receive(order: &ReceiveRequest<'_>, from: impl Read, options: &Options) -
         return Ok(summary);
     }
     promote(to, Some(&last), false)?;
-    Ok(Summary { warning: traits::allocate(to, false), ..summary })
+    Ok(Summary { warning: traits::allocate(to, false).or(summary.warning), ..summary })
+}
+
+/// The stream is applied, so a failure to ask is no reason to fail.
+fn warn_of_damage(replica: &Disk, job: &Job) {
+    if replica.check_data(Operation::Promote, None).is_err_and(|why| is_damage(&why)) {
+        job.warn(scrub::publish_damage(&replica.mount));
+        job.warn(Some(format!(
+            "{} has known damage (`lunfs status`). `send --for` brings those ranges again, as far \
+             as the original has them. After a repair, then run `lunfs scrub --accept`",
+            replica.shown()
+        )));
+    }
+}
+
+/// Stores the checksums that follow a version. Returns what begins after them.
+fn take_checksums(
+    Target { disk, job, .. }: &Target<'_>,
+    version: &Version,
+    stream: &mut Reader<impl Read>,
+) -> Result<Option<Begin>> {
+    let (mut checksums, mut next) = (Vec::new(), stream.begin()?);
+    while let Some(part) =
+        next.take_if(|next| next.version == *version && !next.checksums.is_empty())
+    {
+        checksums.extend(part.checksums);
+        let fit = checksums.len() as u64 <= version.size.div_ceil(scrub::EXTENT);
+        ensure!(fit && stream.change()?.is_none(), "the stream is invalid in its checksums");
+        next = stream.begin()?;
+    }
+    if !checksums.is_empty() {
+        match scrub::adopt(disk, version, &checksums) {
+            // It is a finding now, which the next stream mends.
+            Err(why) if is_damage(&why) => {}
+            adopted => job.warn(adopted.err().map(|why| format!("it has no checksums: {why:#}"))),
+        }
+    }
+    Ok(next)
 }
 
 /// Deletes an unfinished first copy, unless it has data from which a stream could resume.
@@ -192,6 +233,7 @@ fn ensure_newest(disk: &Disk, name: &str) -> Result<()> {
 }
 
 fn apply(target: &mut Target<'_>, begin: Begin, stream: &mut Reader<impl Read>) -> Result<()> {
+    let is_patch = begin.is_supplement();
     let Begin { lineage, version, base, offset, space, .. } = begin;
     let pace = &target.job.pace;
     ensure!(
@@ -201,6 +243,13 @@ fn apply(target: &mut Target<'_>, begin: Begin, stream: &mut Reader<impl Read>) 
     );
     let mut changes = std::iter::from_fn(|| stream.change().transpose());
     if target.state()?.versions.contains(&id_of(&lineage, &version)) {
+        match is_patch.then(|| Scrub::open(&target.disk.mount)) {
+            Some(Ok(scrub)) => {
+                return patches::apply(scrub, &target.disk, &version, changes, target.job);
+            }
+            Some(Err(why)) => target.job.warn(Some(format!("it was not mended: {why:#}"))),
+            None => {}
+        }
         return changes.try_for_each(|change| change?.checked().map(drop));
     }
     target.ensure_room(|_| Ok(space))?;
@@ -246,7 +295,7 @@ fn take_traits(
 
 /// Makes a replica an ordinary disk, with the contents of this snapshot or of the one that it has
 /// received last. `force` does so with either disk of an unfinished move, and with a replica that
-/// has lost its snapshots.
+/// has lost its snapshots or is damaged.
 pub fn promote(disk: &Disk, snapshot: Option<&str>, force: bool) -> Result<Option<Version>> {
     let (history, shown) = (disk.history()?, disk.shown());
     let role = history.role.clone().unwrap_or_default();
@@ -281,11 +330,17 @@ pub fn promote(disk: &Disk, snapshot: Option<&str>, force: bool) -> Result<Optio
             None if force => Some(last_received(disk)?),
             None => Some(latest(disk)?),
         };
+        let promotes = promoted.as_ref().map(|version| version.name.clone());
+        if !force {
+            // So that a refusal changes nothing.
+            disk.check_data(Operation::Promote, promotes.as_deref())?;
+        }
         if let Some(version) = &promoted {
             // Before the role ends: after a crash in between it is still a replica.
             take_version(&mut target, version)?;
         }
-        disk.set_role(None, None)?;
+        let (path, role, unchanged_since, accepts_damage) = (disk.path(), None, None, force);
+        disk.call(request::SetRole { path, role, unchanged_since, promotes, accepts_damage })?;
         disk.delete_snapshots(|version| version.name.starts_with(TEMPORARY))
     };
     let done = promote();

@@ -34,7 +34,7 @@ use crate::mirror::{self, Mirror, has_role, role_for};
 use crate::plan::id_of;
 use crate::target::{self, Target};
 use crate::traits::{self, Scope};
-use crate::{archived, overlay, reader};
+use crate::{archived, overlay, reader, scrub};
 
 pub use self::link::old_name;
 
@@ -120,6 +120,9 @@ pub fn relocate(order: &MoveRequest<'_>, options: &Options) -> Result<Summary> {
             None => move_live(&mut mirror, order),
         }
     });
+    for disk in [source, to].into_iter().filter(|_| options.accepts_damage) {
+        job.warn(scrub::publish_damage(&disk.mount));
+    }
     let ended = job.end(done, format!("{} has moved to {}", source.shown(), to.shown()));
     ended.map_err(|error| explain(error, order))
 }

@@ -1,6 +1,7 @@
 //! Writes versions of a disk to a stream.
 
 use std::io::Write;
+use std::ops::Range;
 use std::path::PathBuf;
 
 use anyhow::Result;
@@ -13,13 +14,15 @@ use lunfs_rules::disk_state::Operation;
 use crate::job::{Disks, Job, Options, Summary};
 use crate::pipeline::{self, PIECE, Piece};
 use crate::plan::{Delta, State, TEMPORARY, id_of, plan};
-use crate::reader::{self, Hold, Reader, Readers};
-use crate::scrub;
+use crate::reader::{self, Damage, Hold, Reader, Readers};
+use crate::scrub::{Verified, patches};
 use crate::stream::{Begin, Change, Writer};
 use crate::traits::{self, Scope};
 
 /// Follows [`TEMPORARY`] in the name of a snapshot that stands for the current state.
 const CURRENT: &str = "send-";
+/// How many of its newest snapshots a damaged replica gets its ranges of.
+const PATCHED_MAX: usize = 2;
 
 /// What to send.
 pub struct SendRequest<'a> {
@@ -56,7 +59,7 @@ fn with_current_state(source: &Disk, work: impl FnOnce(Version) -> Result<()>) -
     // A daemon's crash has left these, unless another command holds them.
     drop(source.delete_snapshots(|version| version.name.starts_with(&prefix)));
     let name = unique(&prefix);
-    let hold = Hold::new(source, &name, Some(Scratch::Snapshot))?;
+    let hold = Hold::new(source, &name, Some(Scratch::Snapshot), Damage::Accepted)?;
     let done = source.snapshot_as(&name).and_then(work);
     hold.discard();
     done.and(source.delete_snapshots(|version| version.name == name))
@@ -90,10 +93,9 @@ fn write(
     stream: Result<Writer<impl Write>>,
     job: &Job,
 ) -> Result<()> {
-    let (source, pace) = (order.source, &job.pace);
-    let mut stream = stream?;
-    let mut readers = Readers::default();
-    let held = Reader::open(source, last)?;
+    let (source, accepts_damage) = (order.source, job.options.accepts_damage);
+    let mut sender = Sender { stream: stream?, readers: Readers::new(accepts_damage), source, job };
+    let held = Reader::open(source, last, Damage::accepted_if(accepts_damage))?;
     let needs = |name: PathBuf| {
         format!("the stream lacks {}, the backing or data file of this image", name.display())
     };
@@ -103,27 +105,59 @@ fn write(
     reader::sweep(source);
     let deltas = deltas(order, &lineage, last)?;
     let traits = traits::of(source, Scope::Other)?;
-    let versions = Vec::from_iter(deltas.iter().map(|delta| delta.version.clone()));
-    job.warn(scrub::ensure_sound(source, &versions).err().map(|why| format!("{why:#}")));
     // Much of an eager disk is zeroes, which take no space in a replica.
     let mut space =
-        if traits.is_thick { 0 } else { readers.space(source, &deltas, BLOCK as u64)? };
+        if traits.is_thick { 0 } else { sender.readers.space(source, &deltas, BLOCK as u64)? };
+    let disk = Begin { lineage, serial, is_raw, ..Begin::default() };
+    if !order.state.damaged.is_empty() && !accepts_damage {
+        let mut common = source.history()?.versions;
+        common.retain(|version| order.state.versions.contains(&id_of(&disk.lineage, version)));
+        for version in &common[common.len().saturating_sub(PATCHED_MAX)..] {
+            sender.patch(&supplement(&disk, version), &order.state.damaged)?;
+        }
+    }
     for delta in deltas {
         let modified = traits.modified.min(delta.version.created);
         let traits = Some(Traits { modified, ..traits.clone() });
         let space = std::mem::take(&mut space);
         let Delta { version, base, offset } = delta.clone();
-        let (lineage, serial) = (lineage.clone(), serial.clone());
-        let is_zeroed = base.is_none();
         // First, so that the receiver prepares meanwhile.
-        stream.begin(&Begin { lineage, version, base, offset, serial, is_raw, traits, space })?;
-        let difference = readers.open(source, &delta)?;
-        pace.begin(TransferStep::Copying, difference.total()?);
+        sender.stream.begin(&Begin { version, base, offset, traits, space, ..disk.clone() })?;
+        sender.delta(&delta, &supplement(&disk, &delta.version))?;
+    }
+    sender.stream.end()
+}
+
+fn supplement(disk: &Begin, version: &Version) -> Begin {
+    Begin { version: version.clone(), base: Some(version.clone()), ..disk.clone() }
+}
+
+/// A stream that is being written.
+struct Sender<'a, W> {
+    stream: Writer<W>,
+    readers: Readers,
+    source: &'a Disk,
+    job: &'a Job,
+}
+
+fn read(from: &Verified, piece: Piece, job: &Job) -> Result<Vec<u8>> {
+    job.pace.admit(piece.data())?;
+    let mut bytes = vec![0; usize::try_from(piece.data())?];
+    from.read(piece.at, &mut bytes)?;
+    job.pace.advance(piece.data(), piece.data());
+    Ok(bytes)
+}
+
+impl<W: Write> Sender<'_, W> {
+    /// Writes the ranges of a version that has begun, and then its checksums.
+    fn delta(&mut self, delta: &Delta, supplement: &Begin) -> Result<()> {
+        let Sender { stream, readers, source, job } = self;
+        let (difference, is_zeroed) = (readers.open(source, delta)?, delta.base.is_none());
+        let mut from = Verified::open(difference.new)?;
+        from.reads_all = is_zeroed;
+        job.pace.begin(TransferStep::Copying, difference.total()?);
         let read = |piece: Piece| {
-            pace.admit(piece.data())?;
-            let mut bytes = vec![0; usize::try_from(piece.data())?];
-            difference.new.read(piece.at, &mut bytes)?;
-            pace.advance(piece.data(), piece.data());
+            let bytes = read(&from, piece, job)?;
             Ok(match is_blank(&bytes) {
                 true if is_zeroed => None,
                 true => Some(Change::new(Piece { has_data: false, ..piece }, Vec::new())),
@@ -132,8 +166,28 @@ fn write(
         };
         let write =
             |change: Option<Change>| change.iter().try_for_each(|change| stream.change(change));
-        pipeline::run(difference.pieces(PIECE), read, write)?;
+        let ((), warning) = from.conclude(pipeline::run(difference.pieces(PIECE), read, write))?;
+        job.warn(warning);
+        let has_none =
+            delta.version.name.starts_with(TEMPORARY) || delta.offset == delta.version.size;
+        let checksums = if has_none { Vec::new() } else { from.checksums_since(difference.base)? };
         stream.commit()?;
+        for part in checksums.chunks(Begin::CHECKSUMS_MAX) {
+            stream.begin(&Begin { checksums: part.into(), ..supplement.clone() })?;
+            stream.commit()?;
+        }
+        Ok(())
     }
-    stream.end()
+
+    /// Writes these ranges of a version that the receiver has.
+    fn patch(&mut self, supplement: &Begin, ranges: &[Range<u64>]) -> Result<()> {
+        let Sender { stream, readers, source, job } = self;
+        let whole = Delta { version: supplement.version.clone(), base: None, offset: 0 };
+        let from = Verified::open(readers.open(source, &whole)?.new)?;
+        stream.begin(supplement)?;
+        let pieces = patches::pieces(ranges, whole.version.size).map(Ok);
+        let read = |piece| Ok(Change::new(piece, read(&from, piece, job)?));
+        from.conclude(pipeline::run(pieces, read, |change| stream.change(&change)))?;
+        stream.commit()
+    }
 }

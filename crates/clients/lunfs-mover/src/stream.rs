@@ -4,6 +4,9 @@
 //! stream = signature { Begin { Data | Zero } Commit } End
 //! ```
 //!
+//! A version that is its own base is a *supplement* to one that the receiver has: its checksums, or
+//! extents to mend it with. Receivers before 0.6.0 skip it.
+//!
 //! Invariant: each header names its number and its predecessor's checksum, so the reader returns
 //! only what the writer wrote, in that order.
 
@@ -48,6 +51,31 @@ pub struct Begin {
     /// With the first version: the most space that all of them take, or 0 if that is unknown.
     #[serde(default)]
     pub space: u64,
+    /// In a supplement: checksums of the version, which has just been sent.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub checksums: Vec<Checksum>,
+}
+
+impl Begin {
+    /// The most checksums that fit a frame.
+    pub const CHECKSUMS_MAX: usize = 8192;
+
+    /// Whether it adds to a version that the receiver has.
+    pub fn is_supplement(&self) -> bool {
+        self.base.as_ref() == Some(&self.version)
+    }
+}
+
+/// The checksum of an extent (docs/format.md#checksums).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checksum {
+    /// The number of the extent.
+    pub extent: u64,
+    /// That of its right contents.
+    pub sum: u64,
+    /// That of the damaged contents that were sent instead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub found: Option<u64>,
 }
 
 /// A range with its bytes, which are empty for zeroes.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request;
-use lunfs_api::transfer::{History, Pending, Role, TargetChange, Version};
+use lunfs_api::transfer::{History, Pending, Role, RoleKind, TargetChange, Version};
 use lunfs_client::disk::Disk;
 use lunfs_format::xattr::LINEAGE_XATTR;
 use rustix::fs::OFlags;
@@ -63,7 +63,7 @@ pub fn state_of(lineage: &str, history: &History) -> State {
         history.versions.iter().map(|version| id_of(lineage, version)).collect();
     let pending = pending.filter(|pending| !versions.contains(&pending.version));
     versions.retain(|id| !inherited.iter().any(|start| id.starts_with(start)));
-    State { pending, versions }
+    State { pending, versions, damaged: Vec::new() }
 }
 
 /// The version that a disk with a role has completed last.
@@ -219,6 +219,16 @@ impl<'a> Target<'a> {
         self.change(TargetChange::Reset { base: Some(version.name.clone()), size: version.size })?;
         self.equals = Some(version.clone());
         Ok(())
+    }
+
+    /// Discards all that an unfinished copy or move has written.
+    pub(crate) fn start_over(&mut self) -> Result<()> {
+        let role = self.disk.history()?.role.context("the disk has been promoted")?;
+        let is_unfinished = matches!(role.kind, RoleKind::Copying | RoleKind::Incoming);
+        ensure!(is_unfinished, "{} is no unfinished copy", self.disk.shown());
+        self.equals = None;
+        self.set_role(&Role { current: None, pending: None, is_complete: false, ..role })?;
+        self.disk.delete_snapshots(|_| true)
     }
 
     /// Notes that the disk lacks only its name, whichever it has later.

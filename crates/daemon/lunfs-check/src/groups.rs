@@ -70,6 +70,8 @@ pub(super) struct Groups {
     pub journals: Vec<Journal>,
     /// The groups that heartbeats name as their journals.
     named: BTreeSet<BlockNo>,
+    /// Those of them whose hosts have begun them and not left, with their slots.
+    in_use: BTreeMap<BlockNo, SlotNo>,
     /// Locks as first read.
     pub locks: BTreeMap<BlockNo, Option<Lock>>,
 }
@@ -77,7 +79,10 @@ pub(super) struct Groups {
 impl Groups {
     /// Reads the system locks and all groups that were ever initialised.
     pub async fn read(media: &Media<'_>, slots: &Slots, suspects: &mut Suspects) -> Result<Groups> {
-        let mut groups = Groups { named: slots.journals().collect(), ..Groups::default() };
+        let hosts = slots.live().filter_map(|slot| slots.heartbeat(slot));
+        let begun = hosts.filter(|host| host.progress > 0);
+        let in_use = begun.filter_map(|host| Some((host.journal?, host.slot))).collect();
+        let mut groups = Groups { named: slots.journals().collect(), in_use, ..Groups::default() };
         let init_limit =
             groups.system_lock(media, INIT_LIMIT_LOCK, "initialised limit", suspects).await?;
         groups.system_lock(media, RENAME_LOCK, "rename", suspects).await?;
@@ -228,7 +233,11 @@ impl Groups {
         if header.is_ok_and(|header| !header.is_empty()) {
             return Ok(GroupUse::Files(None));
         }
-        let journal = Journal::read(media, start, None).await?;
+        let mut journal = Journal::read(media, start, None).await?;
+        if let Some(slot) = self.in_use.get(&start).filter(|_| !journal.has_begun) {
+            // Nothing is left of it but its name in the heartbeat.
+            (journal.slot, journal.has_begun) = (*slot, true);
+        }
         if !journal.has_begun || journal.slot.0 >= media.geometry.slot_count {
             return Ok(GroupUse::Files(None));
         }

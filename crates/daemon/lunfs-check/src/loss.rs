@@ -23,6 +23,8 @@ pub enum Lost {
     Data,
     /// The ranges may lack their last writes.
     Writes,
+    /// The ranges lie beside or between overwritten metadata, and may hold anything.
+    Doubtful,
 }
 
 impl Lost {
@@ -43,6 +45,7 @@ impl Lost {
             ],
             Lost::Data => ["data", "data is lost, and reads as zeroes or as in an older snapshot"],
             Lost::Writes => ["writes", "data may be outdated"],
+            Lost::Doubtful => ["doubtful", "data may be overwritten, as the metadata beside it is"],
         }
     }
 }
@@ -56,7 +59,7 @@ pub struct Loss {
     pub snapshot: Option<String>,
     /// What is lost.
     pub what: Lost,
-    /// The bytes that `Data` and `Writes` can affect.
+    /// The bytes that `Data`, `Writes` and `Doubtful` can affect.
     pub ranges: Vec<Range<u64>>,
 }
 

@@ -9,6 +9,7 @@ use lunfs_format::{
 
 use crate::env::{Env, Instant};
 use crate::error::{Error, Kind, Result};
+use crate::traces::Traces;
 use crate::types::Boxed;
 
 /// Groups initialised at format time; the rest are initialised on demand.
@@ -201,9 +202,7 @@ pub fn format_volume<'a>(
     options: &'a FormatOptions,
 ) -> Boxed<'a, Result<Superblock>> {
     Box::pin(async move {
-        if options.label.len() > 64 {
-            return Err(Error::new(Kind::TooLong, "a label has at most 64 bytes"));
-        }
+        ensure_label_fits(&options.label)?;
         let sb = new_superblock(env, options)?;
         let write =
             |at: BlockNo, data: Vec<u8>| env.lun.write(at.offset(), data, false, Instant::FAR);
@@ -243,6 +242,13 @@ pub fn format_volume<'a>(
     })
 }
 
+pub(crate) fn ensure_label_fits(label: &str) -> Result<()> {
+    if label.len() > 64 {
+        return Err(Error::new(Kind::TooLong, "a label has at most 64 bytes"));
+    }
+    Ok(())
+}
+
 fn empty_slots(env: &Env, sb: &Superblock) -> Vec<u8> {
     let geometry = sb.geometry();
     let step = geometry.logical_block as usize;
@@ -264,12 +270,22 @@ fn empty_slots(env: &Env, sb: &Superblock) -> Vec<u8> {
 pub fn read_superblock(env: &Env) -> Boxed<'_, Result<Superblock>> {
     Box::pin(async move {
         let mut kind = Kind::Corrupt;
+        let mut is_first_invalid = false;
         let mut whys = Vec::new();
         for at in SUPERBLOCK_COPIES {
             match env.lun.read(at.offset(), BLOCK).await {
                 Ok(bytes) => match Superblock::decode(&bytes, at) {
-                    Ok(sb) => return ensure_fits_lun(env, sb),
-                    Err(e) => whys.push(format!("block {at}: {e}")),
+                    Ok(sb) => {
+                        // mkfs can leave the second copy, and any write would harm its file system.
+                        if is_first_invalid {
+                            Box::pin(Traces::ensure_alone(&*env.lun, sb.volume)).await?;
+                        }
+                        return ensure_fits_lun(env, sb);
+                    }
+                    Err(e) => {
+                        is_first_invalid = true;
+                        whys.push(format!("block {at}: {e}"));
+                    }
                 },
                 Err(e) => {
                     // An unreadable copy may still be valid.

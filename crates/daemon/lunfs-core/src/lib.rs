@@ -121,7 +121,7 @@ pub use resignature::{Tuning, resignature, tune};
 pub use store::Store;
 pub use survey::locate::{DamagedPath, Notes};
 pub use survey::{ImageHolder, Survey, SurveyedDirectory, SurveyedFile, SurveyedSnapshot};
-pub use traces::Traces;
+pub use traces::{TracedVolume, Traces};
 pub use types::{
     AclKind, Attr, Boxed, DirEntry, Fallocate, FileId, FileKind, HostStatus, Identity, LockStatus,
     Machines, MountOptions, NewFile, RenameMode, Seek, SetAttr, Space, StopReason, XattrMode,

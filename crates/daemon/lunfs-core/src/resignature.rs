@@ -26,7 +26,8 @@ use lunfs_format::{
 use crate::env::{Env, Instant};
 use crate::error::{Error, Kind, Result};
 use crate::format::{
-    ensure_locking_fits, ensure_may_write, erase_intents, random16, read_superblock,
+    ensure_label_fits, ensure_locking_fits, ensure_may_write, erase_intents, random16,
+    read_superblock,
 };
 use crate::membership::{exclude_hosts, exclude_hosts_without_fence, mark_slots_dead};
 use crate::types::{Boxed, Identity};
@@ -62,7 +63,9 @@ pub fn resignature<'a>(
 
 /// Settings of a volume to change; `None` keeps one.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Tuning {
+pub struct Tuning<'a> {
+    /// The label.
+    pub label: Option<&'a str>,
     /// Whether the array fences the hosts, so that several machines may join.
     pub uses_reservations: Option<bool>,
     /// The timing of heartbeats.
@@ -80,9 +83,10 @@ pub fn tune<'a>(
     env: &'a Env,
     identity: &'a Identity,
     others_are_gone: bool,
-    tuning: Tuning,
+    tuning: Tuning<'a>,
 ) -> Boxed<'a, Result<Superblock>> {
     Box::pin(async move {
+        tuning.label.map_or(Ok(()), ensure_label_fits)?;
         if tuning.uses_reservations == Some(true) && env.lun.reservations().is_none() {
             return Err(Error::new(Kind::Unsupported, "the LUN has no persistent reservations"));
         }
@@ -99,8 +103,12 @@ pub fn tune<'a>(
             };
             let timing = tuning.timing.unwrap_or(before.timing);
             let locking = tuning.locking.unwrap_or(before.locking());
-            let after =
-                Superblock { timing, ..before.with_device_identity(lun).with_locking(locking) };
+            let label = tuning.label.unwrap_or(&before.label).into();
+            let after = Superblock {
+                timing,
+                label,
+                ..before.with_device_identity(lun).with_locking(locking)
+            };
             let after = tuning.late_writes.map_or(after.clone(), |it| after.with_late_writes(it));
             let after = after.with_trust(tuning.trust.unwrap_or(after.trust()));
             ensure_locking_fits(env, &after)?;

@@ -98,6 +98,7 @@ async fn enter(
         VmReads => lock(100).await.and(lock(201).await)?,
         Locked => lock(5).await?,
         OpenHere => a.files.open(d, Access::Read).await.map(drop)?,
+        Repaired | Damaged => unreachable!("the daemon adds these"),
         OlderVm => unreachable!("this version takes no such locks"),
     }
     Ok(&[Ordinary])
@@ -134,9 +135,8 @@ async fn attempt(operation: Operation, v: &Volume, d: FileId, remote: &Remote) -
         Demote => disks.set_role(d, Some(b"role"), Some(b"s")).await,
         Extend => disks.snapshot_target(d, b"new", Default::default()).await,
         Reset => disks.reset_target(d, Some(b"s"), SIZE).await,
-        Start | UnlinkOne | Convert | Export | Provision | Use | BackUp | Move | Receive => {
-            disks.check(d, operation).await
-        }
+        Start | UnlinkOne | Convert | Export | Provision | Use | BackUp | Move | Receive
+        | ReadSnapshot | Promote => disks.check(d, operation).await,
     }
 }
 
@@ -183,7 +183,7 @@ fn try_pair(condition: Condition, operation: Operation) {
 /// disk of a running VM.
 #[test]
 fn every_state_admits_the_operations_that_the_manual_says() {
-    for condition in Condition::ALL.iter().filter(|it| **it != OlderVm) {
+    for condition in Condition::ALL.iter().filter(|it| ![OlderVm, Repaired, Damaged].contains(it)) {
         Operation::ALL.iter().for_each(|operation| try_pair(*condition, *operation));
     }
 }

@@ -244,7 +244,7 @@ fn recovering_a_joiner_does_not_adopt_a_live_hosts_orphans() {
             a.sync().await.expect("sync");
             // Forge the slot of the dead joiner.
             env.fence.release_liveness_lock(b.slot());
-            let mut joining = heartbeat_of(&b);
+            let mut joining = Heartbeat { progress: 0, ..heartbeat_of(&b) };
             (joining.state, joining.journal) = (HeartbeatState::Joining, heartbeat_of(&a).journal);
             let at = HEARTBEAT_START.plus(b.slot().0.into()).offset();
             lun.put(at, &joining.encode(b.superblock().volume)[..]);

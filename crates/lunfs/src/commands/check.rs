@@ -66,6 +66,10 @@ pub struct Options {
     /// that the dead host synced may be lost
     #[arg(long, requires = "repair")]
     give_up_journals: bool,
+    /// Bring back the volume with this ID, although the device has traces of another volume or
+    /// file system, which that destroys
+    #[arg(long, value_name = "ID", requires = "repair")]
+    volume: Option<String>,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -253,6 +257,7 @@ fn repair(options: &Options) -> Result<Changes> {
         others_are_gone,
         give_up_journals,
         give_up_unreadable,
+        volume: options.volume.as_deref(),
         store: Some(&store),
         progress: Some(&progress),
     };

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use clap::Args;
 use lunfs_api::request;
 use lunfs_cli::name::DiskAt;
+use lunfs_client::disk::ensure_guarded;
 use lunfs_client::location;
-use lunfs_mover::findings;
 use lunfs_pool::resolve;
 use lunfs_terminal::out::{self, outln};
 
@@ -42,11 +42,11 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             options.path.display()
         );
     }
-    if !options.force {
-        findings::ensure_cloneable(&from, disk, snapshot.as_deref())
-            .context("nothing was done (--force clones it anyway)")?;
+    let accepts_damage = options.force;
+    if !accepts_damage {
+        ensure_guarded(&from)?;
     }
-    let request = request::CloneDisk { source, snapshot: snapshot.clone(), path };
+    let request = request::CloneDisk { source, snapshot: snapshot.clone(), path, accepts_damage };
     let mut reply = location::call(&mount, request)?;
     if options.json {
         reply.path = location::absolute(&options.path);

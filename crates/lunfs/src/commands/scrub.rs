@@ -18,7 +18,7 @@ use lunfs_client::{control, runtime};
 use lunfs_core::Kind;
 use lunfs_host::lun::{Access, UringLun};
 use lunfs_mover::job;
-use lunfs_mover::scrub::Scrub;
+use lunfs_mover::scrub::{Coverage, Scrub};
 use lunfs_sys::{Mount, now_ms};
 use lunfs_terminal::out::{self, errln, outln};
 use lunfs_terminal::size::Size;
@@ -57,6 +57,12 @@ record! {
         /// The data that this run has read.
         #[unit(bytes)]
         pub read: u64,
+        /// The part of it that was compared with checksums.
+        #[unit(bytes)]
+        pub compared: u64,
+        /// The part of it that had none, and in which damage would go unnoticed.
+        #[unit(bytes)]
+        pub first_read: u64,
         /// The result.
         #[key(flatten)]
         pub summary: Summary,
@@ -99,36 +105,47 @@ fn all(options: &Options, mover: &job::Options) -> Result<bool> {
 
 /// Returns whether the volume is sound.
 fn one(mut scrub: Scrub, mount: &Mount, options: &Options, mover: &job::Options) -> Result<bool> {
-    let read = match options.accept {
-        true => scrub.accept().map(|()| 0)?,
+    let Coverage { compared, first_read, unverified } = match options.accept {
+        true => scrub.accept().map(|()| Coverage::default())?,
         false => read_all(&mut scrub, mount, mover)?,
     };
     if scrub.repaired_ms.is_some() && !options.accept {
         errln!("a repair has lost data, and only its report names the ranges without checksums");
+        unverified.iter().for_each(|name| errln!("{name} had data without checksums"));
     }
+    let read = compared + first_read;
     let (summary, point) = (scrub.summary, shown(&mount.point));
     let is_sound = summary.metadata_errors == 0 && summary.damaged_ranges == 0;
     if options.json {
-        out::json(Output { read, summary });
+        out::json(Output { read, compared, first_read, summary });
         return Ok(is_sound);
     }
     summary.findings.iter().for_each(|finding| outln!("{}", finding.describe(&point)));
-    let done = if options.accept { "accepted".into() } else { format!("{} read", Size(read)) };
+    let [read, compared, first_read] = [read, compared, first_read].map(Size);
+    if options.accept && is_sound {
+        outln!("{point}: accepted; any damaged data counts as right from now on");
+        return Ok(true);
+    }
+    let done = match options.accept {
+        true => "accepted".into(),
+        false => format!("{read} read: {compared} compared, {first_read} for the first time"),
+    };
     outln!("{point}: {done}; {}", verdict(&summary));
     Ok(is_sound)
 }
 
-/// Checks the metadata and reads the snapshots. Returns the bytes of data that were read.
-fn read_all(scrub: &mut Scrub, mount: &Mount, mover: &job::Options) -> Result<u64> {
+/// Checks the metadata and reads the snapshots.
+fn read_all(scrub: &mut Scrub, mount: &Mount, mover: &job::Options) -> Result<Coverage> {
+    let mut coverage = Coverage::default();
     let job = scrub.start(mover)?;
     let result = metadata_errors(mount).and_then(|errors| {
         errors.iter().for_each(|error| errln!("{error}"));
         scrub.summary.metadata_errors = errors.len() as u64;
-        scrub.run(&job)
+        scrub.run(&job).map(|read| coverage = read)
     });
     let done = job.end(result, verdict(&scrub.summary))?;
     done.warning.inspect(|warning| errln!("{warning}"));
-    Ok(done.bytes)
+    Ok(coverage)
 }
 
 fn verdict(summary: &Summary) -> String {

@@ -12,9 +12,9 @@ use lunfs_api::reply::JobKind;
 use lunfs_cli::name::DiskAt;
 use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
-use lunfs_mover::new_file;
 use lunfs_mover::plan::State;
 use lunfs_mover::send::{SendRequest, send};
+use lunfs_mover::{job, new_file};
 use lunfs_pool::resolve;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::errln;
@@ -43,6 +43,9 @@ pub struct Options {
     /// Write a new file instead of stdout. It is called FILE.partial until it is complete
     #[arg(short, long, value_name = "FILE", required_if_eq("no_wait", "true"))]
     output: Option<PathBuf>,
+    /// Send damaged data too. The replica gets the findings of the snapshots
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     rate: Rate,
     #[command(flatten)]
@@ -54,7 +57,7 @@ pub struct Options {
 
 /// Writes the stream to stdout or a file.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let Options { source, state, since, snapshots, output, rate, waiting, json } = options;
+    let Options { source, state, since, snapshots, output, force, rate, waiting, json } = options;
     if let Some(code) = waiting.detach(JobKind::Send, *json)? {
         return Ok(code);
     }
@@ -69,15 +72,19 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         state: state.clone().unwrap_or_default(),
         with_snapshots: *snapshots,
     };
+    let mover = |advice| {
+        transfer::options(*rate, advice)
+            .map(|usual| job::Options { accepts_damage: *force, ..usual })
+    };
     if let Some(path) = output {
-        let options = transfer::options(*rate, "delete the file that ends in .partial")?;
+        let options = mover("delete the file that ends in .partial")?;
         let path = std::path::absolute(path)?;
         let write = |file: &File| send(&order, BufWriter::with_capacity(BUFFER, file), &options);
         report(encode(&path), "is written", *json, || new_file::create(&path, write))?;
         return Ok(ExitCode::SUCCESS);
     }
     let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-    let options = transfer::options(*rate, "--for resumes the stream")?;
+    let options = mover("--for resumes the stream")?;
     if let Some(warning) = send(&order, BufWriter::with_capacity(BUFFER, stdout), &options)?.warning
     {
         errln!("{warning}");

@@ -1,4 +1,4 @@
-//! `lunfs tune`: changes the fence, the locking, the times or the trust of an unmounted volume.
+//! `lunfs tune`: changes the label, fence, locking, times or trust of an unmounted volume.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{ArgGroup, Args};
+use lunfs_cli::name;
 use lunfs_client::{location, runtime};
-use lunfs_core::env::Reservations;
+use lunfs_core::env::{Instant, Reservations};
 use lunfs_core::{Tuning, exclude_hosts, read_superblock};
 use lunfs_format::{Abort, Locking, Superblock, Trust};
 use lunfs_host::identity;
 use lunfs_host::lun::{Access, UringLun};
-use lunfs_host::machine::preflight;
+use lunfs_host::machine::{preflight, signature};
 use lunfs_terminal::out::{self, errln, outln};
 use lunfs_terminal::time;
 
@@ -21,7 +22,8 @@ use crate::source::locking::{self, LockingMethod};
 use crate::source::sharing::{self, FenceMethod, MaybeArray, TimingPreset};
 use crate::source::trust::{AbortChoice, TrustOptions};
 
-const SETTINGS: [&str; 6] = ["fence", "locking", "timing", "late_writes", "abort", "write_cache"];
+const SETTINGS: [&str; 7] =
+    ["label", "fence", "locking", "timing", "late_writes", "abort", "write_cache"];
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -29,6 +31,9 @@ const SETTINGS: [&str; 6] = ["fence", "locking", "timing", "late_writes", "abort
 pub struct Options {
     /// Image file or block device with a volume that is unmounted everywhere
     source: PathBuf,
+    /// The name that `lunfs info` and blkid show; empty for none
+    #[arg(long, value_parser = name::label)]
+    label: Option<String>,
     /// How hosts are fenced. Versions without this option cannot open a volume with `reservation`.
     /// Before `local`, power off machines that were fenced: it ends the reservation
     #[arg(long, value_enum)]
@@ -74,6 +79,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     if options.json {
         out::json(sharing::settings(&source, &superblock, &array));
         return Ok(ExitCode::SUCCESS);
+    }
+    if options.label.is_some() {
+        outln!("the label is {:?}", superblock.label);
     }
     sharing::print_fence(&superblock, &array);
     outln!("a silent host is taken over after {} ms", superblock.timing.claim_ms);
@@ -142,9 +150,13 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
     let timing = options.timing.or(default).map(TimingPreset::timing);
     let late_writes =
         options.late_writes.map(|limit| time::whole_seconds(limit).try_into()).transpose()?;
+    let (label, trust) = (options.label.as_deref(), Some(trust));
     let after =
-        apply(Tuning { uses_reservations, timing, locking, late_writes, trust: Some(trust) })
-            .await?;
+        apply(Tuning { label, uses_reservations, timing, locking, late_writes, trust }).await?;
+    if label.is_some() {
+        // A crash before this leaves a signature that the next mount corrects.
+        signature::refresh(&*env.lun, &after, Instant::FAR).await?;
+    }
     if uses_reservations == Some(false) && before.trust().abort == Abort::Distrusted {
         errln!(
             "the volume no longer records that the array's abort is distrusted: if you return to \

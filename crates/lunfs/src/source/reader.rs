@@ -98,8 +98,8 @@ fn superblock(source: &Source) -> Result<Superblock> {
             Err(why) => refusals.push(format!("block {copy}: {why:#}")),
         }
     }
-    let block = |at: BlockNo| read(source, at.offset(), BLOCK).ok();
-    if let Some(traces) = lunfs_core::Traces::find_blocking(source.capabilities().size, block) {
+    let bytes = |at, len| read(source, at, len).ok();
+    if let Some(traces) = lunfs_core::Traces::find_blocking(source.capabilities().size, bytes) {
         bail!("{}: {}", source.path().display(), traces.advice());
     }
     bail!("{} holds no lunfs volume ({})", source.path().display(), refusals.join("; "))

@@ -60,6 +60,8 @@ fn a_change_that_no_write_has_made_is_found_within_thirty_backups() {
     site.ok(&format!(
         "printf behind-its-back | dd of=volume.img bs=1 seek={offset} conv=notrunc,fsync"
     ));
+    // As after a backup by 0.5.0. With checksums, the change would be damage.
+    site.ok("rm a/.lunfs/scrub/*");
     assert_eq!(site.read_by_backup("a/d"), 0);
     let output = site.ok("lunfs backup create a/d --json");
     assert!(output.contains(r#""mismatch":true"#), "{output}");

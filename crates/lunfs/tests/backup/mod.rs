@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
 mod background;
+mod checksums;
 mod damage;
 mod domains;
 mod faults;

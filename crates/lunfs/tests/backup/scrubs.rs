@@ -9,28 +9,30 @@ use serde_json::Value;
 
 use super::site::Site;
 
-const DISK: &str = "lunfs disk create a/d --size 3M; put a/d 0 512; lunfs snapshot create a/d@s";
-const MIB: u64 = 1 << 20;
+pub const DISK: &str =
+    "lunfs disk create a/d --size 3M; put a/d 0 512; lunfs snapshot create a/d@s";
+pub const MIB: u64 = 1 << 20;
 
-fn flip_on_lun(site: &Site, at: u64) {
-    let (image, mut byte) = (open(&site.fixture, "volume.img"), [0]);
+fn flip_on_lun(site: &Site, image: &str, at: u64) {
+    let (image, mut byte) = (open(&site.fixture, image), [0]);
     image.read_exact_at(&mut byte, at).unwrap();
     image.write_all_at(&[byte[0] ^ 1], at).unwrap();
     image.sync_all().unwrap();
 }
 
-/// Flips a bit of a disk that is not being merged.
-fn flip(site: &Site, version: &str, at: u64) {
+/// Flips a bit of a disk that is not being merged. The volume at `other` is in `other.img`.
+pub fn flip(site: &Site, version: &str, at: u64) {
     let map = json(&site.fixture, &["disk", "map", version]);
     let number = |run: &Value, key| run[key].as_u64().unwrap();
     let run =
         map["map"].as_array().unwrap().iter().rfind(|run| number(run, "start") <= at).unwrap();
-    flip_on_lun(site, number(run, "offset") + at - number(run, "start"));
+    let image = if version.starts_with("other/") { "other.img" } else { "volume.img" };
+    flip_on_lun(site, image, number(run, "offset") + at - number(run, "start"));
 }
 
 /// The findings of a scrub, with the first letter of each snapshot.
 #[track_caller]
-fn scrub(site: &Site) -> String {
+pub fn scrub(site: &Site) -> String {
     let output = site.run("lunfs scrub a --json");
     let printed: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     let all = printed["findings"].as_array().unwrap_or_else(|| panic!("{output:?}"));
@@ -42,7 +44,7 @@ fn scrub(site: &Site) -> String {
     Vec::from_iter(all.iter().map(text)).join(", ")
 }
 
-fn wait_for_code(site: &Site, mount: &str, code: &str, is_shown: bool) {
+pub fn wait_for_code(site: &Site, mount: &str, code: &str, is_shown: bool) {
     wait_until(code, || problems(&site.fixture, mount).contains(&code.into()) == is_shown);
 }
 
@@ -54,23 +56,20 @@ fn a_flipped_bit_is_found_named_and_mended_from_a_backup() {
     assert_eq!(json(&site.fixture, &["scrub", "b"])["read"], 2 * MIB, "shared data is read once");
     flip(&site, "a/d@s", MIB + 5000);
     site.ok("put a/d 1 1; dd if=a/d of=right bs=4k skip=256 seek=256 count=1 conv=notrunc");
-    site.ok("lunfs snapshot create a/d@t; lunfs send a/d@t | lunfs receive a/replica");
+    site.ok("lunfs snapshot create a/d@t");
     assert_eq!(scrub(&site), "d@s 1048576+262144, d@l 1048576+262144, d@t 1048576+262144");
     wait_for_code(&site, "b", "scrub_data", true);
-    site.refused("lunfs backup create a/d", "damaged in the range 1048576+262144");
+    site.refused("lunfs backup create a/d", "is damaged");
     site.refused("lunfs disk copy a/d@t a/copy", "lunfs backup mend");
     site.refused("cmp a/d right >&2", "differ");
     // A clone has no finding, and was backed up with the damage.
-    site.refused("lunfs clone b/d@t b/clone", "damaged in the range 1048576+262144");
+    site.refused("lunfs clone b/d@t b/clone", "is damaged");
     site.refused("lunfs clone b/d b/clone", "--force");
 
     assert!(site.ok("lunfs backup mend a/d").contains("d@s: the range 1048576+262144 is mended"));
     site.ok("cmp a/d right; cmp b/d right");
     wait_for_code(&site, "b", "scrub_data", false);
     assert_eq!(scrub(&site), "");
-    site.ok("lunfs snapshot create a/d@u
-        lunfs send a/d@u --for $(lunfs receive --state a/replica) | lunfs receive a/replica
-        lunfs clone a/replica@u a/received; cmp a/received right");
 }
 
 #[test_needs(fuse)]
@@ -87,11 +86,15 @@ fn damage_from_before_the_checksums_is_mended_from_a_named_backup() {
     let site = Site::new("ranges");
     site.ok(&format!("{DISK}; cp a/d right; init; lunfs backup create a/d"));
     flip(&site, "a/d@s", 5000);
+    site.ok("rm a/.lunfs/scrub/*; lunfs send a/d@s | lunfs receive a/replica");
     site.ok("lunfs clone a/d@s a/c; lunfs snapshot create a/c@s; lunfs scrub a; put a/d 1 1");
     site.refused("lunfs backup mend a/d@s --from a/d --range 4096+4K", "add --force");
     site.ok("lunfs backup mend a/d@s --from a/d --range 4096+4K --force; cmp a/c right");
     site.ok("lunfs backup mend a/d --from a/d --range 1M+4K; cmp a/d right");
     assert_eq!(scrub(&site), "");
+    site.ok("lunfs snapshot create a/d@u
+        lunfs send a/d@u --for $(lunfs receive --state a/replica) | lunfs receive a/replica
+        lunfs clone a/replica@u a/received; cmp a/received right");
 }
 
 #[test_needs(fuse)]
@@ -107,10 +110,10 @@ fn damage_and_the_losses_of_a_repair_show_until_they_are_accepted() {
     wait_for_code(&site, "a", "repaired", false);
     assert_eq!(scrub(&site), "");
 
-    flip_on_lun(&site, SUPERBLOCK_COPIES[1].offset() + 100);
+    flip_on_lun(&site, "volume.img", SUPERBLOCK_COPIES[1].offset() + 100);
     site.refused("lunfs scrub a", "superblock");
     wait_for_code(&site, "a", "scrub_metadata", true);
-    flip_on_lun(&site, SUPERBLOCK_COPIES[1].offset() + 100);
+    flip_on_lun(&site, "volume.img", SUPERBLOCK_COPIES[1].offset() + 100);
 }
 
 #[test_needs(fuse)]

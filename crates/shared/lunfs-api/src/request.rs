@@ -42,13 +42,11 @@ requests! {
     /// Locks this host holds.
     Locks {
         /// Only those of this file, a path below the mount point.
-        #[serde(default)]
         path: Option<String>,
     } -> Vec<reply::Lock>,
     /// The `fcntl` and `flock` locks of this host.
     RangeLocks {
         /// List those of all hosts on this file instead, a path below the mount point.
-        #[serde(default)]
         path: Option<String>,
     } -> Vec<reply::RangeLock>,
     /// Unmount and exit.
@@ -78,13 +76,10 @@ requests! {
         #[serde(default)]
         read_only: bool,
         /// Export this snapshot instead of the current state.
-        #[serde(default)]
         snapshot: Option<String>,
         /// Offer clients the ranges changed since this snapshot.
-        #[serde(default)]
         since: Option<String>,
         /// Maximum number of virtqueues.
-        #[serde(default)]
         queues: Option<u16>,
         /// Allow concurrent users of the file.
         #[serde(default)]
@@ -93,17 +88,13 @@ requests! {
         #[serde(default)]
         raw: bool,
         /// Owner of the socket, instead of the caller.
-        #[serde(default)]
         uid: Option<u32>,
         /// Its group, instead of the caller's.
-        #[serde(default)]
         gid: Option<u32>,
         /// Its permission bits, instead of 0600.
-        #[serde(default)]
         mode: Option<u32>,
         /// The ID of the mount through which the file was named. While that is read-only, so is the
         /// export.
-        #[serde(default)]
         mount_id: Option<u64>,
         /// The first NBD client is the destination of a migration: it may connect while the source
         /// has the disk.
@@ -141,10 +132,8 @@ requests! {
     /// Remove the export at a socket, or all exports of a file.
     Unexport {
         /// The socket, as listed by `Exports`.
-        #[serde(default)]
         socket: Option<String>,
         /// The file, a path below the mount point.
-        #[serde(default)]
         path: Option<String>,
         /// Even if it has clients.
         #[serde(default)]
@@ -194,7 +183,6 @@ requests! {
         /// The file or disk.
         path: String,
         /// The new serial. An empty string generates a unique one.
-        #[serde(default)]
         change: Option<String>,
     } -> reply::Serial,
     /// Let several hosts write a disk, or end that.
@@ -209,7 +197,6 @@ requests! {
         /// The directory.
         path: String,
         /// The new state; absent to ask for it.
-        #[serde(default)]
         marked: Option<bool>,
     } -> bool,
     /// Grow or shrink a disk.
@@ -251,10 +238,12 @@ requests! {
         /// The disk to clone.
         source: String,
         /// Its snapshot, or `None` for its current state.
-        #[serde(default)]
         snapshot: Option<String>,
         /// The path of the clone below the mount point.
         path: String,
+        /// Even if the data is known to be damaged.
+        #[serde(default)]
+        accepts_damage: bool,
     } -> reply::Disk,
     /// Create several snapshots atomically.
     CreateSnapshots {
@@ -301,7 +290,6 @@ requests! {
         /// The disk that is compared with it.
         path: String,
         /// Its snapshot, or `None` for its current state.
-        #[serde(default)]
         snapshot: Option<String>,
         /// Start offset: `next` of the previous response.
         #[serde(default)]
@@ -312,7 +300,6 @@ requests! {
         /// The disk.
         path: String,
         /// Its snapshot, or `None` for its current state.
-        #[serde(default)]
         snapshot: Option<String>,
         /// Start offset: `next` of the previous response.
         #[serde(default)]
@@ -323,13 +310,11 @@ requests! {
     /// The state for monitoring, from memory.
     Watch {
         /// Also events, latencies and disks, as far as they are newer than this.
-        #[serde(default)]
         since: Option<Cursor>,
     } -> Status,
     /// The lease of this mount, from memory.
     Lease {
         /// From the guard: its locks, which keep the mount busy.
-        #[serde(default)]
         holds: Option<Vec<ha::Hold>>,
     } -> ha::Lease,
     /// Null while a mount has its slot; afterwards the least age of its last heartbeat, in ms.
@@ -348,7 +333,6 @@ requests! {
         /// Further reports will follow.
         is_running: bool,
         /// For the other hosts. Without it, they poll the records and go by their times.
-        #[serde(default)]
         load: Option<ha::Load>,
     } -> reply::Done,
     /// Tell the other hosts that a record of HA has changed.
@@ -409,7 +393,7 @@ requests! {
         path: String,
         /// The name of the operation (docs/states.md).
         operation: String,
-        /// For `delete_snapshot`.
+        /// The snapshot, if the operation is about one.
         snapshot: Option<String>,
     } -> reply::Done,
     /// Keep a snapshot and its disk until the connection ends. After the reply, a `source::Ask`
@@ -421,6 +405,9 @@ requests! {
         snapshot: String,
         /// What belongs to the caller.
         scratch: Option<transfer::Scratch>,
+        /// Even if the data is known to be damaged.
+        #[serde(default)]
+        accepts_damage: bool,
     } -> reply::Done,
     /// The role and the snapshots of a disk.
     History {
@@ -435,6 +422,11 @@ requests! {
         role: Option<Box<transfer::Role>>,
         /// Only if this is its last snapshot, and it has not changed since.
         unchanged_since: Option<String>,
+        /// The snapshot to which a replica is promoted. Without one, all must be sound.
+        promotes: Option<String>,
+        /// Even if the data is known to be damaged.
+        #[serde(default)]
+        accepts_damage: bool,
     } -> reply::Done,
     /// List the ranges of a disk that is open on this host, even if it has no name.
     Extents {
@@ -565,6 +557,16 @@ requests! {
     } -> reply::Done,
     /// End the warning about the losses of a repair.
     AcceptRepair -> reply::Done,
+    /// The IDs of the snapshots on which a snapshot builds, nearest first, and with its own. One
+    /// that is being merged may be missing.
+    Ancestors {
+        /// The disk.
+        path: String,
+        /// The snapshot.
+        snapshot: String,
+        /// The disk whose snapshots count: the same, or the original of a clone.
+        origin: String,
+    } -> Vec<String>,
     /// Replace an extent of a snapshot. The reply has the IDs of all that may have changed.
     Mend {
         /// The disk.

@@ -41,3 +41,15 @@ impl Finding {
         format!("{point}/{disk}@{snapshot} is damaged in the range {offset}+{length}")
     }
 }
+
+/// The directory with the checksums of snapshots, below the root of a volume.
+pub const DIRECTORY: [&str; 2] = [".lunfs", "scrub"];
+/// The start of a file of checksums that lists no damage.
+pub const SOUND_HEADER: &[u8; 16] = b"lunfsum1\0\0\0\0\0\0\0\0";
+
+/// The name of the file with the checksums of a snapshot. 0.4.0 may give a snapshot the ID of a
+/// deleted one, so the name has its time too.
+pub fn file_name(inode: u64, id: &str, created: (i64, u32)) -> String {
+    let (seconds, nanos) = created;
+    format!("{inode}-{id}-{seconds}.{nanos:09}")
+}

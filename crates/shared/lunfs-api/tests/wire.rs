@@ -85,7 +85,12 @@ fn requests_are_plain_json() {
         ),
         (
             r#"{"op":"clone_disk","source":"a/b","path":"c"}"#,
-            Request::CloneDisk { source: "a/b".into(), snapshot: None, path: "c".into() },
+            Request::CloneDisk {
+                source: "a/b".into(),
+                snapshot: None,
+                path: "c".into(),
+                accepts_damage: false,
+            },
         ),
         (
             r#"{"op":"create_snapshots","all":[{"path":"a/b","name":"n"}]}"#,

@@ -26,6 +26,18 @@ impl Altered {
     /// The name of the attribute.
     pub const NAME: &[u8] = b"trusted.lunfs-altered";
 
+    /// Adds ranges that have just changed. The value always changes with them, which tells an
+    /// unfinished copy that it is outdated.
+    pub fn record(&mut self, until: Timestamp, ranges: impl IntoIterator<Item = Range<u64>>) {
+        let later = match self.until {
+            Timestamp { seconds, nanos: 999_999_999.. } => {
+                Timestamp { seconds: seconds.saturating_add(1), nanos: 0 }
+            }
+            Timestamp { seconds, nanos } => Timestamp { seconds, nanos: nanos + 1 },
+        };
+        self.add(until.max(later), ranges);
+    }
+
     /// Adds ranges. If there are too many, the smallest gaps are added too.
     pub fn add(&mut self, until: Timestamp, ranges: impl IntoIterator<Item = Range<u64>>) {
         self.until = self.until.max(until);
@@ -66,6 +78,15 @@ impl Altered {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_second_change_of_the_same_ranges_shows() {
+        let (mut altered, until) = (Altered::default(), Timestamp { seconds: 7, nanos: 9 });
+        altered.record(until, [0..4, 8..9]);
+        let first = altered.clone();
+        altered.record(until, first.ranges.clone());
+        assert!(first.until == until && altered.until > until && altered.ranges == first.ranges);
+    }
 
     #[test]
     fn many_ranges_are_covered_by_few() {

@@ -17,6 +17,7 @@ mod damage;
 mod doorbell;
 mod entry_bytes;
 mod error;
+pub mod foreign;
 mod geometry;
 mod group;
 mod header;

@@ -48,3 +48,5 @@ pub const LINKED_XATTR: &[u8] = b"trusted.lunfs-linked";
 /// On the copy of a plain file in a pool: the modification time of its original when both
 /// were equal.
 pub const COMPARED_XATTR: &[u8] = b"trusted.lunfs-compared";
+/// On a file of checksums: its name, by which it returns from `lost+found`.
+pub const CHECKSUMS_XATTR: &[u8] = b"trusted.lunfs-checksums";

@@ -425,6 +425,7 @@ mod tests {
     const OTHERS: &[&str] = &[
         "archive",
         "mend",
+        "layers_under",
         "create_from_source",
         "announce_vm",
         "open_for_process",

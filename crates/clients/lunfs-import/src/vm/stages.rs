@@ -115,8 +115,11 @@ mod tests {
             let mut begun = begun.chars().map(id);
             let pending =
                 begun.next().map(|version| Pending { version, base: begun.next(), offset: 7 });
-            let plan =
-                plan("", &levels, &State { versions: has.chars().map(id).collect(), pending });
+            let plan = plan(
+                "",
+                &levels,
+                &State { damaged: Vec::new(), versions: has.chars().map(id).collect(), pending },
+            );
             let shown = |stage: &Stage| {
                 format!("{}:{:?}@{}", stage.delta.version.name, stage.links, stage.delta.offset)
             };

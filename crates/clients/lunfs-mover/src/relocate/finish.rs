@@ -16,7 +16,7 @@ use lunfs_sys::{FILE_EXPORTS, file_exports};
 
 use super::{MoveRequest, PREDECESSOR_XATTR, boot, link};
 use crate::mirror::{self, has_role};
-use crate::{archived, traits};
+use crate::{archived, scrub, traits};
 
 /// Checks of a second each, while the exports that were passed on release the old disk.
 const CHECKS_MAX: usize = 10;
@@ -161,7 +161,9 @@ impl<'a> Finish<'a> {
         let prefix = mirror::prefix_for(&new);
         to.delete_snapshots(|version| version.name.starts_with(&prefix))?;
         archived::adopt_source(source, to)?;
+        let old = source.history()?;
         self.remove_source(&new)?;
+        scrub::forget(&source.mount, &old);
         to.set_xattr(PREDECESSOR_XATTR, None)?;
         // Last, since it may take long, and no VM starts by the old name before the link exists.
         let short = new.role.is_none().then(|| traits::allocate(to, self.was_allocated));

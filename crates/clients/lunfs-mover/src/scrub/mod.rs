@@ -5,19 +5,24 @@
 //! | `sums` | the checksums of a snapshot, and what a reading means |
 //! | `store` | their files on the volume |
 //! | `verify` | reading the snapshots of a disk |
-//! | `inherit` | snapshots that no scrub has read |
+//! | `ancestors` | the snapshots that vouch for inherited data |
+//! | `verified` | the reader through which data leaves a disk |
+//! | `carry` | checksums that pass to another snapshot or volume |
+//! | `patches` | mending a replica from its original |
 //!
 //! Invariants:
 //! - Checksums describe contents, not blocks, so merges and rollbacks do not concern them.
 //! - A checksum changes only by a mend, or when its damage is accepted.
 
-mod inherit;
+mod ancestors;
+mod carry;
+pub(crate) mod patches;
 mod store;
 mod sums;
+mod verified;
 mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::reply::JobKind;
@@ -30,14 +35,17 @@ use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
 use rustix::io::Errno;
 
-use self::store::{Store, are_lost, each_disk};
+use self::store::{Store, are_lost, each_disk, repaired_ms};
 use self::sums::{Sums, TAINTED, UNKNOWN};
-use self::verify::{POSITION, Pass, Position};
-use crate::job::{Disks, Job, Options};
+use self::verify::{POSITION, Pass, Position, examine, reading};
+use crate::job::{Disks, Job, Options, Pace};
 
-pub use self::inherit::{ensure_no_finding, ensure_sound, has_losses, pass_on};
+pub(crate) use self::carry::{adopt, carry, inherit, publish_damage};
+pub use self::carry::{forget, has_losses, pass_on};
 pub use self::store::{Snapshot, is_damage};
 pub use self::sums::{EXTENT, ranges_of, sum_of};
+pub use self::verified::Verified;
+pub use self::verify::Coverage;
 
 /// The most findings in the stored summary, and its most bytes.
 const FINDINGS_MAX: usize = 16;
@@ -45,7 +53,6 @@ const SUMMARY_MAX: usize = 16 << 10;
 
 /// The checksums of a volume, locked against other scrubs and mends.
 pub struct Scrub {
-    mount: Mount,
     store: Store,
     /// As stored; after a change, with all findings.
     pub summary: Summary,
@@ -61,7 +68,11 @@ impl Scrub {
         let is_known = call(mount, request::Watch { since: None })?.scrub.is_some();
         let point = encode(&mount.point);
         ensure!(is_known, "the daemon of {point} is too old: run `lunfs restart {point}`");
-        let store = Store::lock(mount)?;
+        Scrub::of(Store::lock(mount)?)
+    }
+
+    fn of(store: Store) -> Result<Scrub> {
+        let (mount, point) = (&store.mount, encode(&store.mount.point));
         let mut value = vec![0; SUMMARY_MAX];
         let summary = match rustix::fs::getxattr(&mount.point, SCRUB_XATTR, &mut value) {
             Err(Errno::NODATA) => Summary::default(),
@@ -69,19 +80,27 @@ impl Scrub {
         };
         let unknown = || format!("cannot tell whether {point} was repaired");
         let repaired_ms = repaired_ms(&mount.point).with_context(unknown)?;
-        Ok(Scrub { mount: mount.clone(), store, summary, repaired_ms, mended: BTreeMap::new() })
+        Ok(Scrub { store, summary, repaired_ms, mended: BTreeMap::new() })
+    }
+
+    /// Reads these extents in all snapshots of a disk, and shows the findings on all hosts. It does
+    /// not wait for a running scrub. If that overwrites a finding, the next reader repeats it.
+    fn investigate(disk: &Disk, extents: &BTreeSet<u64>) -> Result<()> {
+        let mut scrub = Scrub::of(Store::create(&disk.mount)?)?;
+        Pass::new(&scrub.store, &Pace::new(None), Some(extents))?.disk(Snapshot::all(disk)?)?;
+        scrub.publish(|_, _| Ok(()))
     }
 
     /// Lists this process as the job of a scrub.
     pub fn start(&self, options: &Options) -> Result<Job> {
-        let root = Disk::named(&self.mount.point.join("any"))?.sibling("");
+        let root = Disk::named(&self.store.mount.point.join("any"))?.sibling("");
         Job::start(JobKind::Scrub, &Disks::Reads(&root), options)
     }
 
     /// Reads all snapshots, or those that an interrupted scrub has left. A disk that fails does not
     /// stop the others.
-    pub fn run(&mut self, job: &Job) -> Result<()> {
-        let mut pass = Pass::new(&self.store, job, None)?;
+    pub fn run(&mut self, job: &Job) -> Result<Coverage> {
+        let mut pass = Pass::new(&self.store, &job.pace, None)?;
         let mut unused = self.store.keys()?;
         if self.repaired_ms.is_some_and(|ms| pass.position.began_ms / 1000 <= ms / 1000) {
             pass.position = Position { began_ms: lunfs_sys::now_ms(), ..Position::default() };
@@ -89,7 +108,7 @@ impl Scrub {
         let resumed = "this has completed an interrupted scrub: to reread its part, scrub again";
         job.warn((!pass.position.next.is_empty()).then(|| resumed.into()));
         let mut failure = None;
-        let walked = each_disk(&self.mount, |all| {
+        let walked = each_disk(&self.store.mount, |all| {
             all.iter().flatten().for_each(|snapshot| _ = unused.remove(&snapshot.key()));
             let error = all.and_then(|all| pass.disk(all)).err();
             failure = failure.take().or(error);
@@ -103,14 +122,17 @@ impl Scrub {
         if result.is_ok() {
             self.summary.scrubbed_ms = Some(pass.position.began_ms);
         }
+        let coverage = pass.coverage;
         // Only two walks prove a snapshot deleted: one misses a disk that is being renamed.
         let published = self.publish(|_, snapshot| Ok(_ = unused.remove(&snapshot.key())));
-        result.and(published).map(|()| unused.iter().for_each(|key| self.store.discard(key)))
+        result.and(published)?;
+        unused.iter().for_each(|key| self.store.discard(key));
+        Ok(coverage)
     }
 
     /// Takes damaged data for right from now on, and ends the warning about a repair.
     pub fn accept(&mut self) -> Result<()> {
-        call(&self.mount, request::AcceptRepair)?;
+        call(&self.store.mount, request::AcceptRepair)?;
         self.publish(|store, snapshot| {
             match store.load_damaged(snapshot) {
                 Err(error) if are_lost(&error) => store.discard(&snapshot.key()),
@@ -149,13 +171,17 @@ impl Scrub {
         Ok(())
     }
 
+    fn is_mended(&self, snapshot: &Snapshot, extent: u64) -> bool {
+        self.mended.get(&snapshot.id).is_some_and(|extents| extents.contains(&extent))
+    }
+
     /// Reads the mended extents again, on each disk that may have changed. With `is_forced`, even
     /// a checksum that has shown damage gives way to the new contents.
     pub fn recheck(&mut self, job: &Job, is_forced: bool) -> Result<()> {
         let mended = std::mem::take(&mut self.mended);
         let extents: BTreeSet<u64> = mended.values().flatten().copied().collect();
         let mut disks = Vec::new();
-        each_disk(&self.mount, |all| {
+        each_disk(&self.store.mount, |all| {
             // A disk that cannot be listed keeps its findings.
             disks.extend(
                 all.ok().filter(|all| all.iter().any(|snapshot| mended.contains_key(&snapshot.id))),
@@ -163,13 +189,15 @@ impl Scrub {
             Ok(())
         })?;
         for snapshot in disks.iter().flatten() {
-            let Some(mut sums) = self.store.load(snapshot)? else { continue };
+            let Some(mut sums) = patches::unless_lost(self.store.load(snapshot))? else { continue };
             for extent in extents.range(..snapshot.version.size.div_ceil(EXTENT)) {
                 // A checksum that agreed with the old contents may have been made of the damage.
                 let is_outdated = mended.get(&snapshot.id).is_some_and(|own| own.contains(extent))
                     && match sums.damaged.get(extent) {
                         // If it reads as before, it has a damaged copy of its own.
-                        Some(found) => is_forced && *found != verify::reading(snapshot, *extent)?,
+                        Some(found) => {
+                            is_forced && *found != reading(&examine(snapshot)?, *extent)?
+                        }
                         None => true,
                     };
                 if is_outdated || sums.expected(*extent) == TAINTED {
@@ -178,7 +206,7 @@ impl Scrub {
             }
             self.store.save(snapshot, &sums)?;
         }
-        let mut pass = Pass::new(&self.store, job, Some(&extents))?;
+        let mut pass = Pass::new(&self.store, &job.pace, Some(&extents))?;
         disks.into_iter().try_for_each(|all| pass.disk(all))?;
         self.publish(|_, _| Ok(()))
     }
@@ -186,7 +214,7 @@ impl Scrub {
     /// Calls `prepare` for each snapshot, collects its findings, and shows them on all hosts.
     fn publish(&mut self, mut prepare: impl FnMut(&Store, &Snapshot) -> Result<()>) -> Result<()> {
         let (mut findings, mut failure) = (Vec::new(), None);
-        each_disk(&self.mount, |all| {
+        each_disk(&self.store.mount, |all| {
             match all {
                 // `status` reports damaged metadata itself, and no snapshot behind it is readable.
                 Err(error) if is_no_disk(&error) || is_damage(&error) => {}
@@ -206,21 +234,12 @@ impl Scrub {
         while serde_json::to_vec(&summary)?.len() > SUMMARY_MAX {
             summary.findings.pop();
         }
-        call(&self.mount, request::RecordScrub { summary })?;
+        call(&self.store.mount, request::RecordScrub { summary })?;
         failure.map_or(Ok(()), Err).context("the findings of some disks are unknown")
     }
 }
 
-/// When a repair has lost data of the volume with this root, unless that was accepted.
-fn repaired_ms(root: &Path) -> rustix::io::Result<Option<u64>> {
-    let mut seconds = [0; 8];
-    match rustix::fs::getxattr(root, lunfs_format::REPAIRED, &mut seconds) {
-        Err(Errno::NODATA) => Ok(None),
-        len => len.map(|_| Some(u64::from_le_bytes(seconds).saturating_mul(1000))),
-    }
-}
-
-/// A walk that has missed disks never lowers the count: at 0, commands stop looking for damage.
+/// A walk that has missed disks never lowers the count: at 0, `status` says that all is well.
 fn replace_findings(summary: &mut Summary, findings: Vec<Finding>, is_complete: bool) {
     let count = findings.len() as u64;
     if is_complete || count >= summary.damaged_ranges {
@@ -258,6 +277,6 @@ mod tests {
 
     #[test]
     fn a_volume_that_cannot_be_asked_may_have_been_repaired() {
-        assert_eq!(repaired_ms(Path::new("/dev/null/volume")), Err(Errno::NOTDIR));
+        assert_eq!(repaired_ms("/dev/null/volume".as_ref()), Err(Errno::NOTDIR));
     }
 }

@@ -1,7 +1,8 @@
 //! The files in `.lunfs/scrub`, and the snapshots that they belong to.
 //!
-//! Invariant: a file is replaced as a whole, and only under the lock. Without that, a process only
-//! adds the file of a snapshot that has none, or removes that of a deleted one.
+//! Invariant: a file is replaced as a whole. Without the lock, a process replaces one only to add a
+//! finding, or while its job locks the disk. Otherwise it only adds the file of a snapshot that has
+//! none, or removes that of a deleted one.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -10,16 +11,19 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use lunfs_api::scrub::{DIRECTORY, SOUND_HEADER, file_name};
 use lunfs_api::transfer::{History, Version};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::{Disk, call, unique};
-use lunfs_client::failure::{failure_of, is_no_disk, refused};
+use lunfs_client::failure::{failure_of, is_no_disk, is_too_old, refused};
+use lunfs_format::xattr::CHECKSUMS_XATTR;
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::trusted_path::{Directory, PathHandle, is_trusted};
+use rustix::fs::{CWD, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 
-use super::sums::{self, HEADER, Sums};
+use super::sums::Sums;
 
 /// A snapshot of a disk.
 #[derive(Clone)]
@@ -41,10 +45,9 @@ impl Snapshot {
         Ok(versions.into_iter().zip(ids).map(one).collect())
     }
 
-    /// The name of its file. 0.4.0 may give a snapshot the ID of a deleted one.
+    /// The name of its file.
     pub(super) fn key(&self) -> String {
-        let (seconds, nanos) = self.version.created;
-        format!("{}-{}-{seconds}.{nanos:09}", self.inode, self.id)
+        file_name(self.inode, &self.id, self.version.created)
     }
 
     /// `DISK@NAME`.
@@ -57,6 +60,22 @@ impl Snapshot {
         let lacks_it = |history: History| !history.versions.contains(&self.version);
         self.disk.history().map_or_else(|error| is_no_disk(&error), lacks_it)
     }
+}
+
+/// Those of one disk's snapshots on which a version of `disk` builds, nearest first.
+pub(super) fn ancestors_among(
+    all: &[Snapshot],
+    disk: &Disk,
+    version: &Version,
+) -> Result<Vec<Snapshot>> {
+    let Some(first) = all.first() else { return Ok(Vec::new()) };
+    let (path, snapshot, origin) = (disk.path(), version.name.clone(), first.disk.path());
+    let ids = match disk.call(request::Ancestors { path, snapshot, origin }) {
+        Err(error) if is_too_old(&error) => Vec::new(),
+        ids => ids?,
+    };
+    let find = |id| all.iter().find(|other| other.id == id).cloned();
+    Ok(ids.into_iter().filter_map(find).collect())
 }
 
 /// Whether an error of a scrub means damage, rather than a failure to look for it.
@@ -112,38 +131,102 @@ fn trusted_directory(path: &Path) -> io::Result<Option<PathHandle>> {
     Ok((is_trusted(found.uid()) && found.mode() & 0o022 == 0).then_some(dir))
 }
 
+/// When a repair has lost data of the volume with this root, unless that was accepted.
+pub(super) fn repaired_ms(root: &Path) -> rustix::io::Result<Option<u64>> {
+    let mut seconds = [0; 8];
+    match rustix::fs::getxattr(root, lunfs_format::REPAIRED, &mut seconds) {
+        Err(Errno::NODATA) => Ok(None),
+        len => len.map(|_| Some(u64::from_le_bytes(seconds).saturating_mul(1000))),
+    }
+}
+
+/// A mount of the same daemon that shows all of the volume, if there is one.
+fn whole(mount: &Mount) -> Result<Mount> {
+    if mount.root.parent().is_none() {
+        return Ok(mount.clone());
+    }
+    let mut mounts = lunfs_client::control::lunfs_mounts()?.into_iter();
+    Ok(mounts.find(|other| other.device == mount.device).unwrap_or_else(|| mount.clone()))
+}
+
+/// The files of checksums in a directory and `depth` levels below it, with their former names.
+fn lost_files(dir: &Path, depth: u32) -> Result<Vec<(PathBuf, String)>> {
+    let mut found = Vec::new();
+    if trusted_directory(dir)?.is_none() {
+        return Ok(found);
+    }
+    for entry in fs::read_dir(dir)? {
+        let (path, mut name) = (entry?.path(), [0; 255]);
+        match rustix::fs::lgetxattr(&path, CHECKSUMS_XATTR, &mut name) {
+            Ok(len) => found.push((path, String::from_utf8_lossy(&name[..len]).replace('/', ""))),
+            Err(Errno::NODATA) if depth > 0 => found.extend(lost_files(&path, depth - 1)?),
+            Err(Errno::NODATA | Errno::NOENT) => {}
+            Err(error) => return Err(error).with_context(|| encode(&path)),
+        }
+    }
+    Ok(found)
+}
+
 /// The directory with the checksums of a volume.
 pub(super) struct Store {
+    /// A mount of the whole volume.
+    pub mount: Mount,
     dir: PathHandle,
     lock: Option<File>,
 }
 
 impl Store {
-    /// `None`: the volume was never scrubbed.
+    /// `None`: the volume has no checksums.
     pub fn open(mount: &Mount) -> Result<Option<Store>> {
-        let mounts = lunfs_client::control::lunfs_mounts()?;
-        let whole = mounts.iter().find(|other| other.device == mount.device).unwrap_or(mount);
-        let point = if mount.root == whole.root { &mount.point } else { &whole.point };
-        let path = point.join(".lunfs/scrub");
-        let dir =
-            trusted_directory(&path).with_context(|| format!("cannot open {}", encode(&path)))?;
-        Ok(dir.map(|dir| Store { dir, lock: None }))
+        let mount = whole(mount)?;
+        let lost = match repaired_ms(&mount.point)? {
+            Some(_) => lost_files(&mount.point.join("lost+found"), DIRECTORY.len() as u32)?,
+            None => Vec::new(),
+        };
+        if lost.is_empty() {
+            return Store::find(mount);
+        }
+        let store = Store::make(mount)?;
+        for (path, name) in lost {
+            let home = store.dir.join(&name);
+            match rustix::fs::renameat_with(CWD, &path, CWD, home, RenameFlags::NOREPLACE) {
+                Ok(()) | Err(Errno::EXIST | Errno::NOENT) => {}
+                Err(error) => return Err(error).with_context(|| store.failure("restore", &name)),
+            }
+        }
+        Ok(Some(store))
     }
 
-    /// Creates it if need be, and keeps the scrubs and mends of all hosts out.
-    pub fn lock(mount: &Mount) -> Result<Store> {
+    /// Creates it if need be.
+    pub fn create(mount: &Mount) -> Result<Store> {
+        Store::open(mount)?.map_or_else(|| Store::make(whole(mount)?), Ok)
+    }
+
+    fn find(mount: Mount) -> Result<Option<Store>> {
+        let path = mount.point.join(DIRECTORY.join("/"));
+        let dir =
+            trusted_directory(&path).with_context(|| format!("cannot open {}", encode(&path)))?;
+        Ok(dir.map(|dir| Store { mount, dir, lock: None }))
+    }
+
+    fn make(mount: Mount) -> Result<Store> {
         let (mut path, shown) = (mount.point.clone(), encode(&mount.point));
         ensure!(mount.root.parent().is_none(), "{shown} shows only a part of its volume");
-        for name in [".lunfs", "scrub"] {
+        for (name, mode) in DIRECTORY.into_iter().zip([0o755, 0o700]) {
             let parent = PathHandle::find(&path)?;
             path.push(name);
-            match DirBuilder::new().mode(0o700).create(parent.join(name)) {
+            match DirBuilder::new().mode(mode).create(parent.join(name)) {
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
                 made => made.with_context(|| format!("cannot create {}", encode(&path)))?,
             }
         }
         let unsafe_path = || format!("{} is a link, or others can change it", encode(&path));
-        let mut store = Store::open(mount)?.with_context(unsafe_path)?;
+        Store::find(mount)?.with_context(unsafe_path)
+    }
+
+    /// Creates it if need be, and keeps the scrubs and mends of all hosts out.
+    pub fn lock(mount: &Mount) -> Result<Store> {
+        let (mut store, shown) = (Store::create(mount)?, encode(&mount.point));
         let lock = File::options().append(true).create(true).open(store.dir.join("lock"))?;
         match lock.try_lock() {
             Err(TryLockError::WouldBlock) => {
@@ -169,13 +252,36 @@ impl Store {
         self.dir.join(&name).try_exists().with_context(|| self.failure("access", &name))
     }
 
+    /// The snapshots of `origin` that have checksums and on which a version of `disk` builds,
+    /// nearest first. If there is none, the nearest in time stands in.
+    pub fn ancestors(
+        &self,
+        origin: &Disk,
+        disk: &Disk,
+        version: &Version,
+    ) -> Result<Vec<Snapshot>> {
+        let mut all = Vec::new();
+        for other in Snapshot::all(origin)?.into_iter().filter(|other| other.version != *version) {
+            all.extend(self.has(&other)?.then_some(other));
+        }
+        if all.len() < 2 {
+            return Ok(all);
+        }
+        let mut found = ancestors_among(&all, disk, version)?;
+        if found.is_empty() {
+            let earlier = all.iter().rfind(|other| other.version.created <= version.created);
+            found.extend(earlier.or(all.first()).cloned());
+        }
+        Ok(found)
+    }
+
     /// `None`: it has no checksums. Fails if they are damaged, since new ones would prove nothing.
     pub fn load(&self, snapshot: &Snapshot) -> Result<Option<Sums>> {
         let Some(bytes) = self.read(&snapshot.key(), u64::MAX)? else { return Ok(None) };
         if let Some(sums) = Sums::decode(&bytes) {
             return Ok(Some(sums));
         }
-        if self.lock.is_some() {
+        if !bytes.is_empty() {
             // So that its header shows it.
             self.write(&snapshot.key(), &[])?;
         }
@@ -189,8 +295,8 @@ impl Store {
 
     /// Like `load`, but only if they list damage.
     pub fn load_damaged(&self, snapshot: &Snapshot) -> Result<Option<Sums>> {
-        let header = self.read(&snapshot.key(), HEADER as u64)?;
-        if header.is_none_or(|header| sums::is_sound(&header)) {
+        let header = self.read(&snapshot.key(), SOUND_HEADER.len() as u64)?;
+        if header.is_none_or(|header| header == SOUND_HEADER) {
             Ok(None)
         } else {
             self.load(snapshot)
@@ -199,6 +305,22 @@ impl Store {
 
     pub fn save(&self, snapshot: &Snapshot, sums: &Sums) -> Result<()> {
         self.write(&snapshot.key(), &sums.encode())
+    }
+
+    /// Saves the first checksums of a snapshot, unless another process has, and removes those of
+    /// the disk's deleted snapshots.
+    pub fn add(&self, snapshot: &Snapshot, sums: &Sums) -> Result<()> {
+        // In this order, so that no file is newer than the list of snapshots.
+        let (mut unused, all) = (self.keys()?, Snapshot::all(&snapshot.disk)?);
+        let Some(first) = all.first() else { return Ok(()) };
+        unused.retain(|key| key.starts_with(&format!("{}-", first.inode)));
+        all.iter().for_each(|snapshot| _ = unused.remove(&snapshot.key()));
+        unused.iter().for_each(|key| self.remove(key));
+        let link = |new: &Path, path| match fs::hard_link(new, path) {
+            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            linked => linked,
+        };
+        self.write_by(link, &snapshot.key(), &sums.encode())
     }
 
     pub fn read(&self, name: &str, max: u64) -> Result<Option<Vec<u8>>> {
@@ -212,12 +334,24 @@ impl Store {
     }
 
     pub fn write(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        self.write_by(|new, path| fs::rename(new, path), name, bytes)
+    }
+
+    fn write_by(
+        &self,
+        give_name: impl Fn(&Path, PathBuf) -> io::Result<()>,
+        name: &str,
+        bytes: &[u8],
+    ) -> Result<()> {
         let (new, path) = (self.dir.join(unique("new-")), self.dir.join(name));
         let written = File::create_new(&new).and_then(|mut file| {
             file.write_all(bytes)?;
+            rustix::fs::fsetxattr(&file, CHECKSUMS_XATTR, name.as_bytes(), XattrFlags::empty())?;
             // Before it has its name: a crash in between must not lose the old checksums.
             file.sync_all()?;
-            if self.lock.is_some() { fs::rename(&new, path) } else { fs::hard_link(&new, path) }
+            give_name(&new, path)?;
+            // Before a move commits: after a crash in between, neither volume would have them.
+            File::open(&*self.dir)?.sync_all()
         });
         drop(fs::remove_file(new));
         written.with_context(|| self.failure("write", name))

@@ -7,11 +7,12 @@ use lunfs_format::is_blank;
 use twox_hash::XxHash64;
 
 use crate::pipeline::Piece;
+use crate::stream::Checksum;
 
 /// The bytes of one checksum.
 pub const EXTENT: u64 = 256 << 10;
 /// The extent has only zeroes. This value is not stored.
-const BLANK: u64 = 0;
+pub(super) const BLANK: u64 = 0;
 /// It has not been read yet.
 pub(super) const UNKNOWN: u64 = 1;
 /// It has not been read yet, and a part of it comes from a damaged extent. No reading is believed.
@@ -19,8 +20,6 @@ pub(super) const TAINTED: u64 = 2;
 /// Its read has failed.
 pub(super) const UNREADABLE: u64 = 3;
 const MAGIC: u64 = u64::from_le_bytes(*b"lunfsum1");
-/// The bytes that [`is_sound`] needs.
-pub(super) const HEADER: usize = 16;
 
 /// The checksum of an extent. A short one counts as padded, so growth does not change it.
 pub fn sum_of(bytes: &[u8]) -> u64 {
@@ -29,11 +28,6 @@ pub fn sum_of(bytes: &[u8]) -> u64 {
         0 => XxHash64::oneshot(0, bytes).max(UNREADABLE + 1),
         missing => sum_of(&[bytes, &vec![0; missing]].concat()),
     }
-}
-
-/// Whether this is the start of encoded checksums that list no damage.
-pub(super) fn is_sound(header: &[u8]) -> bool {
-    header == [MAGIC, 0].map(u64::to_le_bytes).as_flattened()
 }
 
 /// The extents in which a snapshot may differ from its base, and whether all their bytes may.
@@ -55,6 +49,11 @@ impl Sums {
     /// The checksum of the right contents, if those were ever read.
     pub fn known(&self, extent: u64) -> Option<u64> {
         Some(self.expected(extent)).filter(|sum| !(UNKNOWN..=UNREADABLE).contains(sum))
+    }
+
+    /// The extents that have not been read yet.
+    pub fn unknown(&self) -> impl Iterator<Item = u64> {
+        self.expected.iter().filter(|(_, sum)| **sum == UNKNOWN).map(|(extent, _)| *extent)
     }
 
     /// The last reading.
@@ -118,6 +117,19 @@ impl Sums {
         let expected = known.into_iter().find(|sum| *sum != UNKNOWN).unwrap_or(first);
         self.reset(extent, expected);
         self.damaged.extend((found != expected).then_some((extent, found)));
+    }
+
+    /// All that is known about an extent, if anything is.
+    pub fn entry(&self, extent: u64) -> Option<Checksum> {
+        let (sum, found) = (self.expected(extent), self.damaged.get(&extent).copied());
+        (sum != UNKNOWN || found.is_some()).then_some(Checksum { extent, sum, found })
+    }
+
+    /// Takes the entry of another copy. Damage that this copy has inherited stays.
+    pub fn adopt(&mut self, Checksum { extent, sum, found }: Checksum) {
+        let found = found.or(self.damaged.get(&extent).copied());
+        self.reset(extent, sum);
+        self.damaged.extend(found.map(|found| (extent, found)));
     }
 
     /// Expects what was read last.
@@ -197,6 +209,8 @@ mod tests {
     #[test]
     fn damaged_checksums_are_not_believed() {
         let bytes = one(GOOD, BAD).encode();
+        let is_sound = |bytes: &[u8]| bytes.starts_with(lunfs_api::scrub::SOUND_HEADER);
+        assert!(!is_sound(&bytes) && is_sound(&one(GOOD, GOOD).encode()));
         assert_eq!(Sums::decode(&bytes), Some(one(GOOD, BAD)));
         for at in 0..bytes.len() {
             let mut flipped = bytes.clone();

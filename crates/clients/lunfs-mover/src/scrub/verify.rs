@@ -1,4 +1,4 @@
-//! Reads the snapshots of a disk. Each has the one before as its *base*, and takes the readings of
+//! Reads the snapshots of a disk. Each has its parent as its *base*, and takes the readings of
 //! all extents that they share from that.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use super::store::{Snapshot, Store, is_damage};
 use super::sums::{Changed, EXTENT, Sums, UNKNOWN, UNREADABLE, sum_of};
-use crate::job::Job;
+use crate::job::Pace;
 use crate::pipeline::{self, PIECE, Piece};
 use crate::plan::TEMPORARY;
-use crate::reader::{self, Reader};
+use crate::reader::{self, Damage, Reader};
 
 /// The file with the [`Position`].
 pub(super) const POSITION: &str = "position";
@@ -39,6 +39,17 @@ pub(super) struct Base {
     pub sums: Sums,
 }
 
+impl Base {
+    /// `None`: it has no checksums, or is gone.
+    pub fn open(store: &Store, snapshot: &Snapshot) -> Result<Option<Base>> {
+        let reader = match examine(snapshot) {
+            Err(_) if snapshot.is_gone() => None,
+            reader => reader?.detached(),
+        };
+        Ok(reader.zip(store.load(snapshot)?).map(|(reader, sums)| Base { reader, sums }))
+    }
+}
+
 /// The extents of a snapshot that may differ from a base; without one, those with data.
 pub(super) fn changes(reader: &Reader, base: Option<&Base>) -> Result<Changed> {
     let mut changed = Changed::new();
@@ -55,47 +66,68 @@ pub(super) fn changes(reader: &Reader, base: Option<&Base>) -> Result<Changed> {
     Ok(changed)
 }
 
+pub(super) fn is_bad_block(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref().and_then(Errno::from_io_error), Some(Errno::IO))
+}
+
+/// Opens a snapshot whose data is only compared.
+pub(super) fn examine(snapshot: &Snapshot) -> Result<Reader> {
+    Reader::open(&snapshot.disk, &snapshot.version, Damage::Accepted)
+}
+
 /// The readings of adjacent extents.
-pub(super) fn read(reader: &Reader, extents: &[u64]) -> Result<Vec<u64>> {
+pub(super) fn read(reader: &Reader, extents: &[u64], buffer: &mut [u8]) -> Result<Vec<u64>> {
     let at = extents[0] * EXTENT;
     let len = (reader.size() - at).min(extents.len() as u64 * EXTENT) as usize;
-    let sums = pipeline::with_buffer(|buffer| {
-        reader.read(at, &mut buffer[..len])?;
-        Ok(buffer[..len].chunks(EXTENT as usize).map(sum_of).collect())
-    });
-    let is_bad_block = |error: &anyhow::Error| {
-        matches!(error.downcast_ref().and_then(Errno::from_io_error), Some(Errno::IO))
-    };
-    match sums {
+    match reader.read(at, &mut buffer[..len]) {
         Err(error) if is_bad_block(&error) && extents.len() == 1 => Ok(vec![UNREADABLE]),
         Err(error) if is_bad_block(&error) => {
-            extents.chunks(1).map(|one| Ok(read(reader, one)?[0])).collect()
+            extents.chunks(1).map(|one| Ok(read(reader, one, buffer)?[0])).collect()
         }
-        sums => sums,
+        done => done.map(|()| buffer[..len].chunks(EXTENT as usize).map(sum_of).collect()),
     }
 }
 
 /// The reading of one extent.
-pub(super) fn reading(snapshot: &Snapshot, extent: u64) -> Result<u64> {
-    Ok(read(&Reader::open(&snapshot.disk, &snapshot.version)?, &[extent])?[0])
+pub(super) fn reading(reader: &Reader, extent: u64) -> Result<u64> {
+    Ok(read(reader, &[extent], &mut vec![0; EXTENT as usize])?[0])
+}
+
+/// How much a scrub could verify.
+#[derive(Default)]
+pub struct Coverage {
+    /// The bytes that it has compared with their checksums.
+    pub compared: u64,
+    /// The bytes that had none.
+    pub first_read: u64,
+    /// The snapshots that have those.
+    pub unverified: BTreeSet<String>,
 }
 
 /// One reading of some disks.
 pub(super) struct Pass<'a> {
     store: &'a Store,
-    job: &'a Job,
+    pace: &'a Pace,
     /// It reads only these extents, and does not resume.
     only: Option<&'a BTreeSet<u64>>,
     pub position: Position,
+    pub coverage: Coverage,
     saved: Instant,
 }
 
 impl<'a> Pass<'a> {
-    pub fn new(store: &'a Store, job: &'a Job, only: Option<&'a BTreeSet<u64>>) -> Result<Self> {
+    pub fn new(store: &'a Store, pace: &'a Pace, only: Option<&'a BTreeSet<u64>>) -> Result<Self> {
         let stored = store.read(POSITION, u64::MAX)?.filter(|_| only.is_none());
         let fresh = Position { began_ms: lunfs_sys::now_ms(), ..Position::default() };
         let position = stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or(fresh);
-        Ok(Pass { store, job, only, position, saved: Instant::now() })
+        Ok(Pass {
+            store,
+            pace,
+            only,
+            position,
+            coverage: Coverage::default(),
+            saved: Instant::now(),
+        })
     }
 
     /// Saves the position. The checksums up to there are saved already.
@@ -120,7 +152,10 @@ impl<'a> Pass<'a> {
             all = self.in_reading_order(all)?;
             let Some(inode) = all.first().map(|first| first.inode) else { break };
             for snapshot in &all {
-                match self.snapshot(snapshot, base.as_ref()) {
+                let next = self.parent(snapshot, base.as_ref());
+                match next
+                    .and_then(|parent| self.snapshot(snapshot, parent.as_ref().or(base.as_ref())))
+                {
                     Err(_) if snapshot.is_gone() => {}
                     next => base = next.with_context(|| snapshot.shown())?,
                 }
@@ -132,6 +167,21 @@ impl<'a> Pass<'a> {
             all.retain(|snapshot| snapshot.inode == inode);
         }
         Ok(())
+    }
+
+    /// The nearest ancestor with checksums, unless that is the `last` one read, as it is not after
+    /// a rollback.
+    fn parent(&self, snapshot: &Snapshot, last: Option<&Base>) -> Result<Option<Base>> {
+        let Some(last) = last else { return Ok(None) };
+        let Snapshot { disk, version, .. } = snapshot;
+        let parent = self.store.ancestors(disk, disk, version)?.into_iter().next();
+        let is_other = |parent: &Snapshot| {
+            parent.version != last.reader.version && parent.version.created < version.created
+        };
+        match parent.filter(is_other).map(|parent| Base::open(self.store, &parent)) {
+            Some(Err(why)) if is_damage(&why) => Ok(None),
+            opened => opened.unwrap_or(Ok(None)),
+        }
     }
 
     /// New snapshots must follow those with checksums, whatever the clocks of hosts say.
@@ -149,13 +199,13 @@ impl<'a> Pass<'a> {
         if snapshot.disk.history()?.role.is_some_and(|role| role.kind != RoleKind::Replica) {
             return Ok(None);
         }
-        let Some(reader) = Reader::open(&snapshot.disk, &snapshot.version)?.detached() else {
+        let Some(reader) = examine(snapshot)?.detached() else {
             return Ok(None);
         };
         let changed = changes(&reader, base)?;
         let stored = match self.store.load(snapshot) {
             Err(why) if is_damage(&why) => {
-                self.job.warn(Some(format!("{why:#}")));
+                self.pace.warn(Some(format!("{why:#}")));
                 return Ok(None);
             }
             stored => stored?,
@@ -195,18 +245,24 @@ impl<'a> Pass<'a> {
                 _ => {}
             }
         }
-        let pace = &self.job.pace;
+        let pace = self.pace;
         pace.begin(TransferStep::Verifying, own.len() as u64 * EXTENT);
         let pieces = own.chunk_by(|a, b| a + 1 == *b && !(b * EXTENT).is_multiple_of(PIECE));
         let work = |extents: &[u64]| {
             let bytes = extents.len() as u64 * EXTENT;
             pace.admit(bytes)?;
-            let found = read(reader, extents)?;
+            let found = pipeline::with_buffer(|buffer| read(reader, extents, buffer))?;
             pace.advance(bytes, bytes);
             Ok((extents[0]..).zip(found))
         };
         pipeline::run(pieces.map(Ok), work, |readings| {
             for (extent, found) in readings {
+                if sums.known(extent).is_some() {
+                    self.coverage.compared += EXTENT;
+                } else {
+                    self.coverage.first_read += EXTENT;
+                    self.coverage.unverified.insert(snapshot.shown());
+                }
                 sums.judge(extent, found, base, changed);
                 self.position.next.insert(key.clone(), next.max(extent + 1));
             }

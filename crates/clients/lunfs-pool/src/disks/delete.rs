@@ -10,13 +10,13 @@ use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::reply::{DeletedDisk, Snapshot};
 use lunfs_api::transfer::History;
 use lunfs_api::{ErrorKind, request};
-use lunfs_client::disk::Disk;
+use lunfs_client::disk::{Disk, ensure_guarded};
 use lunfs_client::failure::{CouldNotRun, failure_of, is_reply, refused};
 use lunfs_client::location::{self, shown};
 use lunfs_format::xattr::NEEDED_BY_XATTR;
-use lunfs_mover::{copy, findings, reader, scrub};
+use lunfs_mover::{copy, reader, scrub};
 use lunfs_rules::disk_state::Operation;
-use lunfs_sys::{HostError, Mount};
+use lunfs_sys::HostError;
 use rustix::io::Errno;
 
 use crate::resolve;
@@ -56,6 +56,9 @@ pub fn disk(name: &Path, Deletion { if_no_snapshots, is_forced }: Deletion) -> R
         delete()?
     };
     reader::sweep(disk);
+    if deleted.names_left == 0 {
+        scrub::forget(&mount, &history);
+    }
     // Its source may be gone, or out of reach.
     drop(copy::forget(&history));
     Ok(deleted)
@@ -114,16 +117,8 @@ pub fn snapshot(disk: &Path, name: &str, is_forced: bool) -> Result<()> {
         return location::call(&mount, request::DiscardSnapshot { path, name: name.into() })
             .map(drop);
     }
-    ensure_no_finding(&mount, disk, name)?;
+    ensure_guarded(&mount)?;
     location::call(&mount, request::DeleteSnapshot { path, name: name.into() }).map(drop)
-}
-
-/// Asks the daemon first: a path below a mount that hangs has no timeout.
-fn ensure_no_finding(mount: &Mount, disk: &Path, name: &str) -> Result<()> {
-    if findings::of_volume(mount)?.has_damaged_ranges {
-        scrub::ensure_no_finding(&resolve::disk(disk)?, name)?;
-    }
-    Ok(())
 }
 
 /// Passes the checksums of a disk on to its newest snapshot, before older ones expire.
@@ -168,7 +163,7 @@ fn may_lose_checksums(error: &anyhow::Error) -> bool {
 /// Deletes an expired snapshot by its ID, so that one that has taken its name meanwhile stays.
 pub fn expired_snapshot(disk: &Path, Snapshot { name, id, .. }: &Snapshot) -> Result<()> {
     let (mount, path) = resolve::file_to_change(disk)?;
-    ensure_no_finding(&mount, disk, name)?;
+    ensure_guarded(&mount)?;
     let request = request::DeleteSnapshotWithId { path, name: name.clone(), id: id.clone() };
     match location::call(&mount, request) {
         // Another command has deleted it meanwhile.

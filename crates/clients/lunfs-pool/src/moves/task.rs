@@ -10,7 +10,6 @@ use lunfs_client::disk::Disk;
 use lunfs_client::failure::failure_of;
 use lunfs_mover::job::Options;
 use lunfs_mover::relocate::{self, MoveRequest};
-use lunfs_mover::scrub;
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
@@ -246,11 +245,8 @@ impl Task<'_> {
     fn move_disk(&self, source: &Disk, to: &Disk) -> Result<Outcome> {
         let Limits { pause_max_ms, assume_reconnect, .. } = self.limits;
         let pause_max = Duration::from_millis(pause_max_ms);
+        // Images may be parted for a while, since the others follow.
         let is_forced = self.entry.after.is_some();
-        if is_forced {
-            // Only the refusal to part images is to be lifted, since the others follow.
-            scrub::ensure_sound(source, &source.history()?.versions)?;
-        }
         let request = MoveRequest { source, to, pause_max, assume_reconnect, keeps_name: true };
         let ignores_unreadable_images = self.limits.is_forced;
         let options = Options { is_forced, ignores_unreadable_images, ..self.options.clone() };

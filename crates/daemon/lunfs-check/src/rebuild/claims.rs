@@ -95,8 +95,34 @@ impl Model<'_> {
         self.objects.get_mut(&at).expect("the object was read")
     }
 
+    /// A lost journal explains why a leaf has blocks that are free in the groups of its host. Those
+    /// may also have been freed and reused, so the leaf loses them, but nothing else.
+    async fn cut_unlogged(&mut self) -> Result<()> {
+        let mut unlogged = Vec::new();
+        for (at, object) in &self.objects {
+            let is_abandoned =
+                object.lock.is_some_and(|lock| self.source.evidence.is_abandoned(&lock));
+            let is_explained = |run: Range<u64>| {
+                is_abandoned || self.space.abandoned.contains(&self.group_of(run.start))
+            };
+            for (index, leaf) in object.map.leaves.iter().enumerate() {
+                let free: Ranges =
+                    leaf.runs.iter().flat_map(|run| self.space.free.within(run)).collect();
+                let is_freed = leaf.at().is_some_and(|at| self.space.free.overlaps(&block(at)));
+                if !free.is_empty() && !is_freed && free.iter().all(is_explained) {
+                    unlogged.push((*at, index, free));
+                }
+            }
+        }
+        for (owner, index, free) in unlogged {
+            self.cut(owner, index, &free).await?;
+        }
+        Ok(())
+    }
+
     /// Drops the leaves that refer to free blocks.
     pub(super) async fn drop_contradicted(&mut self) -> Result<()> {
+        self.cut_unlogged().await?;
         let free = &self.space.free;
         let mut outdated = BTreeSet::new();
         for (at, object) in &mut self.objects {

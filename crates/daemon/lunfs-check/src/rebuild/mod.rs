@@ -9,6 +9,7 @@
 //! | `claims` | decides who owns each block |
 //! | `names` | one tree of directories, with `lost+found` |
 //! | `disks` | tops, snapshots and backing chains |
+//! | `wipes` | the data beside and between overwritten metadata |
 //! | `losses` | what each file and snapshot has lost |
 //! | `write` | encodes what has changed |
 //!
@@ -27,6 +28,7 @@ mod ranges;
 mod read;
 mod scan;
 mod source;
+mod wipes;
 mod write;
 
 use std::cell::RefCell;
@@ -35,7 +37,7 @@ use std::ops::Range;
 
 use lunfs_core::Result;
 use lunfs_core::env::Env;
-use lunfs_format::{BlockNo, Entry, Holder, LayerRef, Timestamp};
+use lunfs_format::{BlockNo, Entry, Holder, LayerRef, Lock, SlotNo, Timestamp};
 
 use self::object::Object;
 use self::ranges::Ranges;
@@ -49,6 +51,8 @@ use super::report::Repair;
 use super::slots::Slots;
 use super::suspects::Suspects;
 
+pub(super) use self::wipes::Wipes;
+
 /// What earlier steps of a repair know.
 #[derive(Default)]
 pub(super) struct Evidence {
@@ -58,6 +62,19 @@ pub(super) struct Evidence {
     pub images: BTreeMap<BlockNo, Vec<u8>>,
     /// Blocks that another system may have written.
     pub overwritten: Range<u64>,
+    /// Slots that were rebuilt, and of which no journal is left.
+    pub lost_slots: Vec<SlotNo>,
+    /// Blocks that only this repair's replay may have written.
+    pub unwritten: BTreeSet<BlockNo>,
+}
+
+impl Evidence {
+    /// Whether the last changes under a lock may have been lost with a journal.
+    fn is_abandoned(&self, lock: &Lock) -> bool {
+        let is_lost =
+            |host: Holder| self.given_up.contains(&host) || self.lost_slots.contains(&host.slot);
+        lock.holder.is_some_and(is_lost)
+    }
 }
 
 /// The result.
@@ -87,6 +104,10 @@ struct Space {
     proven: BTreeSet<u64>,
     /// Groups that need a new version, even with the same bitmap.
     touched: BTreeSet<u64>,
+    /// Groups whose last allocations may have been lost with a journal.
+    abandoned: BTreeSet<u64>,
+    /// Blocks beside or between overwritten metadata.
+    doubtful: Ranges,
     /// Runs on orphan lists.
     orphaned: Ranges,
     /// Blocks for new inodes and nodes, once all claims are decided.
@@ -119,6 +140,7 @@ struct Model<'a> {
 pub(super) async fn rebuild(
     env: &Env,
     evidence: &Evidence,
+    wipes: &Wipes<'_>,
     progress: &dyn Fn(u64, u64),
 ) -> Result<Rebuilt> {
     let media = &Media::open(&*env.lun, &mut Suspects::default()).await?;
@@ -144,6 +166,7 @@ pub(super) async fn rebuild(
     model.drop_contradicted().await?;
     model.adopt_strays().await?;
     model.settle_claims().await?;
+    model.space.doubtful = wipes.doubtful(model.damaged_metadata()).await?;
     model.link_names()?;
     model.link_disks()?;
     model.keep_unproven()?;

@@ -79,6 +79,7 @@ impl Model<'_> {
         let value = Lvb { version: header.version, checksum: stored_checksum(&read.protected) };
         self.space.proven.extend(logged.is_last(at, &lock, value).then_some(index));
         self.space.touched.extend((!self.may_stay(&lock)).then_some(index));
+        self.space.abandoned.extend(self.source.evidence.is_abandoned(&lock).then_some(index));
         self.space.versions.insert(index, header.version.count);
         let mut end = 0;
         while let Some(start) = header.bitmap.find_run(1, end) {
@@ -96,8 +97,7 @@ impl Model<'_> {
 
     /// A record that was given up may have used the next version of the protected block.
     fn may_stay(&self, lock: &Lock) -> bool {
-        let is_given_up = |holder| self.source.evidence.given_up.contains(&holder);
-        rules::holder(lock, &self.slots).is_none() && !lock.holder.is_some_and(is_given_up)
+        rules::holder(lock, &self.slots).is_none() && !self.source.evidence.is_abandoned(lock)
     }
 
     /// Reads a directory that must exist.

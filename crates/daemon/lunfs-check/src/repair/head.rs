@@ -5,7 +5,7 @@
 
 use lunfs_core::env::{Env, Lun};
 use lunfs_core::offline::{erase_intents, new_superblock, repair_mark, with_repair_mark};
-use lunfs_core::{FormatOptions, Kind, Result, Traces};
+use lunfs_core::{Error, FormatOptions, Kind, Result, TracedVolume, Traces};
 use lunfs_format::{
     BLOCK, BlockNo, DecodeError, Geometry, Group, HEARTBEAT_START, Heartbeat, Locking, SECTOR,
     SIGNATURE, SLOT_COUNT_MAX, SUPERBLOCK_COPIES, Sizes, SlotNo, Superblock, Timing, is_blank,
@@ -23,13 +23,27 @@ const READ_LEN: usize = 1 << 20;
 /// Bytes of the entries that precede the backup header of a GPT.
 const GPT_ENTRIES: usize = 16384;
 
-/// The superblock with any mark, and whether it had to be inferred. `env` tells the fence.
-pub(super) async fn find(env: &Env, lun: &dyn Lun) -> Result<(Superblock, bool)> {
+/// The superblock with any mark, and whether it had to be inferred. `env` tells the fence. `chosen`
+/// is the ID that the administrator has named.
+pub(super) async fn find(
+    env: &Env,
+    lun: &dyn Lun,
+    chosen: Option<&str>,
+) -> Result<(Superblock, bool)> {
     let error = match Media::open(lun, &mut Suspects::default()).await {
         Ok(media) => {
             // The first copy gets a mark first and loses it last, and decides for a mount.
             let first = media.blocks(SUPERBLOCK_COPIES[0], 1).await.unwrap_or_default();
             let first = Superblock::decode(&first, SUPERBLOCK_COPIES[0]);
+            let id = media.volume();
+            match chosen {
+                Some(chosen) if chosen != id.to_string() => {
+                    let why = format!("this is the volume {id}, not {chosen}; nothing was changed");
+                    return Err(Error::new(Kind::Invalid, why));
+                }
+                None if first.is_err() => Traces::ensure_alone(lun, id).await?,
+                Some(_) | None => {}
+            }
             let mark = repair_mark(first.as_ref().unwrap_or(&media.superblock));
             return Ok((with_repair_mark(&media.superblock, mark.unwrap_or(0)), false));
         }
@@ -37,10 +51,10 @@ pub(super) async fn find(env: &Env, lun: &dyn Lun) -> Result<(Superblock, bool)>
         Err(error) => return Err(error),
     };
     let Some(traces) = Traces::find(lun).await? else { return Err(error) };
-    Ok((infer(env, lun, &traces).await?.ok_or(error)?, true))
+    Ok((infer(env, lun, &traces.choose(chosen)?).await?.ok_or(error)?, true))
 }
 
-async fn infer(env: &Env, lun: &dyn Lun, traces: &Traces) -> Result<Option<Superblock>> {
+async fn infer(env: &Env, lun: &dyn Lun, traces: &TracedVolume) -> Result<Option<Superblock>> {
     let (start, device) = (HEARTBEAT_START.offset(), lun.capabilities());
     let mut hosts = Vec::new();
     let mut units = vec![device.logical_block, 512, 4096];
@@ -49,11 +63,11 @@ async fn infer(env: &Env, lun: &dyn Lun, traces: &Traces) -> Result<Option<Super
         for (offset, sector) in (at - start..).step_by(SECTOR).zip(bytes.chunks(SECTOR)) {
             let Ok(header) = peek_header(sector) else { continue };
             let fits = |unit: &u32| header.address.checked_mul((*unit).into()) == Some(offset);
-            let is_own = (header.volume, header.kind) == (traces.volume, kind::HEARTBEAT);
+            let is_own = (header.volume, header.kind) == (traces.id, kind::HEARTBEAT);
             if is_own && units.iter().any(fits) {
                 units.retain(fits);
                 let slot = SlotNo((header.address / 8) as u32);
-                hosts.extend(Heartbeat::decode(sector, traces.volume, slot));
+                hosts.extend(Heartbeat::decode(sector, traces.id, slot));
             }
         }
     }
@@ -97,7 +111,7 @@ async fn infer(env: &Env, lun: &dyn Lun, traces: &Traces) -> Result<Option<Super
     let new = new_superblock(env, &options)?;
     let has_grown = hosts.iter().any(|host| host.geometry_epoch > 1);
     let geometry_epoch = if has_grown { new.volume_blocks } else { 1 };
-    Ok(Some(Superblock { volume: traces.volume, identity: traces.volume, geometry_epoch, ..new }))
+    Ok(Some(Superblock { volume: traces.id, identity: traces.id, geometry_epoch, ..new }))
 }
 
 /// Writes the copies that are not `superblock`. If the first was lost, removes what would make

@@ -5,13 +5,13 @@
 
 use std::cell::Cell;
 
-use lunfs_core::Result;
 use lunfs_core::claim::freed;
 use lunfs_core::env::Instant;
 use lunfs_core::journal::headers::{Headers, UNREADABLE};
 use lunfs_core::journal::replay::{Decision, ReplayError, ReplaySet, apply, decide};
 use lunfs_core::journal::salvage::Ring;
 use lunfs_core::offline::Device;
+use lunfs_core::{Error, Result};
 use lunfs_format::{
     BLOCK, BlockNo, Heartbeat, Holder, JOURNAL_RING, LockObject, SlotNo, kind, kind_of,
 };
@@ -21,7 +21,7 @@ use super::shared::write_header;
 use crate::groups::whole_ring;
 use crate::media::Media;
 use crate::plan::empty_header;
-use crate::rebuild::Evidence;
+use crate::rebuild::{Evidence, Wipes};
 use crate::slots::Slots;
 use crate::suspects::Suspects;
 use crate::unreplayed::records;
@@ -42,6 +42,7 @@ pub struct GivenUp {
 /// Replays all journals and frees all slots. `None`: a journal is refused, and not given up.
 pub(super) async fn recover(
     draft: &Draft<'_>,
+    wipes: &Wipes<'_>,
     evidence: &mut Evidence,
 ) -> Result<Option<Vec<GivenUp>>> {
     let media = &Media::open(&*draft.env.lun, &mut Suspects::default()).await?;
@@ -55,22 +56,37 @@ pub(super) async fn recover(
     let mut given_up = Vec::new();
     for host in slots.live().filter_map(|slot| slots.heartbeat(slot)) {
         let dead = Holder { slot: host.slot, incarnation: host.incarnation };
-        if let Some(group) = journal_of(media, host).await? {
-            let images = match records(media, host, group).await {
-                Ok(images) => images.unwrap_or_default(),
-                Err(_) if !draft.options.give_up_journals => return Ok(None),
-                Err(why) => {
-                    let (slot, host, why) = (host.slot, host.name.clone(), why.cause().into());
-                    given_up.push(GivenUp { slot, host, why, in_doubt: Vec::new() });
-                    give_up(draft, media, dead, group, evidence).await?
+        let group = journal_of(media, host).await?;
+        let read = match (group, host.journal) {
+            // Overwritten records look like the end of the journal.
+            (Some(group), _) if wipes.reach_back_into(group).await? => {
+                Err(Error::damaged(group, "the end of this journal was overwritten"))
+            }
+            (Some(group), _) => records(media, host, group).await,
+            (None, Some(named)) if host.progress > 0 => {
+                Err(Error::damaged(named, "it is no longer the lock of this host's journal"))
+            }
+            (None, _) => Ok(None),
+        };
+        let images = match read {
+            Ok(images) => images.unwrap_or_default(),
+            Err(_) if !draft.options.give_up_journals => return Ok(None),
+            Err(why) => {
+                let (slot, host, why) = (host.slot, host.name.clone(), why.cause().into());
+                given_up.push(GivenUp { slot, host, why, in_doubt: Vec::new() });
+                evidence.given_up.push(dead);
+                match group {
+                    Some(group) => give_up(draft, media, dead, group, evidence).await?,
+                    None => ReplaySet::default(),
                 }
-            };
-            keep_lockless(media, &images, evidence).await?;
-            let done = apply(&device, media.volume(), dead, &images, &Cell::new(0)).await;
-            done.map_err(|why| match why {
-                ReplayError::Read(e) | ReplayError::Write(e) | ReplayError::BadBlock(e) => e,
-            })?;
-        }
+            }
+        };
+        evidence.unwritten.extend(images.images.keys());
+        keep_lockless(media, &images, evidence).await?;
+        let done = apply(&device, media.volume(), dead, &images, &Cell::new(0)).await;
+        done.map_err(|why| match why {
+            ReplayError::Read(e) | ReplayError::Write(e) | ReplayError::BadBlock(e) => e,
+        })?;
         let free = freed(host, draft.env.rng.next()).encode(media.volume());
         let at = media.geometry.slot_offset(host.slot);
         draft.write_sector(&media.superblock, at, &free[..]).await?;
@@ -121,7 +137,6 @@ async fn give_up(
         }
     }
     write_header(draft, &media.superblock, group, empty_header(dead, left.last + 1)).await?;
-    evidence.given_up.push(dead);
     for (at, image) in std::mem::take(&mut left.replay_set.images) {
         let lock = media.lock(image.lock).await?.ok();
         if kind_of(&image.bytes) != Some(kind::NODE) {

@@ -27,7 +27,7 @@ use lunfs_format::{BLOCK, SUMMARY_START, Superblock, kind, kind_of};
 
 use self::unreadable::Tolerant;
 use super::loss::Loss;
-use super::rebuild::{Evidence, rebuild};
+use super::rebuild::{Evidence, Wipes, rebuild};
 use super::report::{Options, Repair, Report};
 use super::run::check;
 
@@ -54,6 +54,8 @@ pub struct RepairOptions<'a> {
     pub give_up_journals: bool,
     /// Take unreadable blocks for damaged ones.
     pub give_up_unreadable: bool,
+    /// The ID of the volume to bring back, whatever else the LUN holds.
+    pub volume: Option<&'a str>,
     /// Without one, an interrupted repair can lose more than it has reported.
     pub store: Option<&'a dyn UndoStore>,
     /// Called periodically with the blocks done and all blocks of the current pass.
@@ -86,13 +88,13 @@ pub fn repair<'a>(
 ) -> Boxed<'a, Result<Plan>> {
     Box::pin(async move {
         let readable = readable(env, options).lun;
-        let (assumed, _) = superblock(env, &*readable).await?;
+        let (assumed, _) = superblock(env, &*readable, options.volume).await?;
         let exclusion = exclude_hosts_of(env, identity, options.others_are_gone, &assumed).await?;
         let work = async {
             // The last record of a journal, or a mark, may only be in the write cache.
             env.lun.flush().await?;
             // Read again: an upgrade may have changed the superblock before the exclusion.
-            let (current, _) = superblock(env, &*readable).await?;
+            let (current, _) = superblock(env, &*readable, options.volume).await?;
             let mark = repair_mark(&current);
             if let Some((id, store)) = mark.zip(options.store)
                 && let Some(patch) = store.load(id)?
@@ -139,7 +141,7 @@ pub fn dry_run<'a>(
     options: RepairOptions<'a>,
 ) -> Boxed<'a, Result<Plan>> {
     Box::pin(async move {
-        let (superblock, _) = superblock(env, &*readable(env, options).lun).await?;
+        let (superblock, _) = superblock(env, &*readable(env, options).lun, options.volume).await?;
         ensure_may_write(&superblock)?;
         ensure_no_heartbeats(env, &superblock, identity).await?;
         plan_repair(env, identity, options).await
@@ -152,8 +154,9 @@ fn plan_repair<'a>(
     options: RepairOptions<'a>,
 ) -> Boxed<'a, Result<Plan>> {
     Box::pin(async move {
-        let shared = Draft::over(&readable(env, options), options);
-        let (superblock, is_new) = superblock(env, &*shared.env.lun).await?;
+        let before = readable(env, options);
+        let shared = Draft::over(&before, options);
+        let (superblock, is_new) = superblock(env, &*shared.env.lun, options.volume).await?;
         let superblock = with_repair_mark(&superblock, 0);
         let (mut plan, mut evidence) = (Plan::default(), Evidence::default());
         plan.repairs = head::restore(&shared, &superblock, is_new, &mut evidence).await?;
@@ -169,10 +172,16 @@ fn plan_repair<'a>(
             plan.repairs.extend(report.repairs);
             report = shared.check().await?;
         }
+        let wipes = Wipes::of(&*before.lun, &superblock, report.groups).await?;
+        let lacks_journal = |repair: &Repair| match repair {
+            Repair::Heartbeat { slot, has_died: false, .. } => Some(*slot),
+            _ => None,
+        };
+        evidence.lost_slots = plan.repairs.iter().filter_map(lacks_journal).collect();
         let whole = Draft::over(&shared.env, options);
         let mut blocks = shared.overlay.blocks();
         let mut result = &shared;
-        if repair_files(&whole, report, evidence, &mut plan).await? {
+        if repair_files(&whole, report, evidence, &wipes, &mut plan).await? {
             blocks.extend(whole.overlay.blocks());
             result = &whole;
         }
@@ -194,13 +203,15 @@ async fn repair_files(
     draft: &Draft<'_>,
     mut report: Report,
     mut evidence: Evidence,
+    wipes: &Wipes<'_>,
     plan: &mut Plan,
 ) -> Result<bool> {
-    let Some(mut given_up) = hosts::recover(draft, &mut evidence).await? else {
-        // A new superblock is useless without the directories for its hash.
-        if plan.repairs.contains(&Repair::Head) {
-            let why = "both superblocks are lost, and a journal cannot be replayed; nothing was \
-                       changed. Add --give-up-journals";
+    let Some(mut given_up) = hosts::recover(draft, wipes, &mut evidence).await? else {
+        // A new superblock is useless without the directories for its hash, and a new lock would
+        // hide from the next repair what was overwritten.
+        if plan.repairs.contains(&Repair::Head) || !wipes.is_empty() {
+            let why = "a part of the volume was overwritten, and the journal of a dead host cannot \
+                       be replayed; nothing was changed. Add --give-up-journals";
             return Err(Error::new(Kind::Corrupt, why));
         }
         return Ok(false);
@@ -209,11 +220,15 @@ async fn repair_files(
     if !dead.is_empty() {
         report = draft.check().await?;
     }
-    if report.is_clean() && given_up.is_empty() && evidence.overwritten.is_empty() {
+    let is_sound = report.is_clean() && given_up.is_empty() && evidence.overwritten.is_empty();
+    if is_sound && wipes.is_empty() && evidence.lost_slots.is_empty() {
         return Ok(false);
     }
     let progress = draft.options.progress.unwrap_or(&|_, _| {});
-    let rebuilt = Box::pin(rebuild(&draft.env, &evidence, progress)).await?;
+    let rebuilt = Box::pin(rebuild(&draft.env, &evidence, wipes, progress)).await?;
+    if is_sound && rebuilt.losses.is_empty() {
+        return Ok(false);
+    }
     for (at, bytes) in rebuilt.blocks {
         draft.write(at.offset(), bytes).await?;
     }
@@ -242,8 +257,8 @@ fn readable(env: &Env, options: RepairOptions<'_>) -> Env {
 }
 
 /// The superblock, and whether it had to be inferred.
-async fn superblock(env: &Env, lun: &dyn Lun) -> Result<(Superblock, bool)> {
-    let (superblock, is_inferred) = head::find(env, lun).await?;
+async fn superblock(env: &Env, lun: &dyn Lun, chosen: Option<&str>) -> Result<(Superblock, bool)> {
+    let (superblock, is_inferred) = head::find(env, lun, chosen).await?;
     ensure_may_write(&with_repair_mark(&superblock, 0))?;
     Ok((superblock, is_inferred))
 }

@@ -395,15 +395,16 @@ impl Membership {
         if self.geometry().group_of(group).is_none() {
             self.adopt_all_sizes().await.map_err(Failure::of)?;
         }
+        // A joiner has made no progress yet, and may have died before its journal's lock or header.
+        let began = claim.progress > 0;
         if !self.is_journal_of(group, claim.slot).await.map_err(Failure::of)? {
-            return nothing;
+            let lost = || Error::damaged(group, "it is no longer the lock of this host's journal");
+            return if began { Err(Failure::of(lost())) } else { nothing };
         }
         // It may have died before it announced its new journal.
         self.board.note_blocks([group.plus(1)].into_iter());
         let location = self.journal_location(group);
         let dead = holder_of(claim);
-        // A joiner has made no progress yet, and may have died before its journal's first header.
-        let began = claim.progress > 0;
         let source = |at, count| self.device.read(at, count).boxed_local();
         let replay_set = replay::read(&source, &location, dead, began, &self.replay_progress).await;
         let Some(replay_set) = replay_set.map_err(Failure::of)? else { return nothing };

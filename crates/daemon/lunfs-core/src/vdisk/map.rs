@@ -9,7 +9,7 @@ use super::version::{Cursor, DiskVersion, LockedVersion, Page, Run, Runs};
 use crate::chain::lookup::Collector;
 use crate::error::Result;
 use crate::inode::map::{BLOCK_SIZE, EXTENT};
-use crate::types::Boxed;
+use crate::types::{Boxed, FileId};
 
 const EXTENT_BLOCKS: usize = 64;
 
@@ -121,6 +121,14 @@ impl Disks {
                 })
                 .await
         })
+    }
+
+    /// The layers that a version reads, from the uppermost on. A merge may replace any of them.
+    pub fn layers_under<'a>(&'a self, version: DiskVersion<'a>) -> Boxed<'a, Result<Vec<FileId>>> {
+        Box::pin(self.store.with_space(async move || {
+            let (_guards, locked, _) = self.lock_version(version, None).await?;
+            Ok(locked.chain.layers().iter().map(|layer| layer.id).collect())
+        }))
     }
 
     /// Adds the mappings of a region. Returns whether it is entirely unmapped.

@@ -143,6 +143,7 @@ fn a_claim_is_handed_back_with_its_cause_and_retried_with_bounded_backoff() {
     }
 }
 
+/// After any progress the host had a journal, so its lock was lost, and its records are needed.
 #[test]
 fn a_group_that_never_became_the_journal_of_the_dead_host_is_not_replayed() {
     let rows: [fn(&Rig) -> Option<BlockNo>; 3] = [
@@ -150,15 +151,19 @@ fn a_group_that_never_became_the_journal_of_the_dead_host_is_not_replayed() {
         |rig| Some(rig.sb.geometry().group_start(2)),
         |rig| rig.get(1).journal,
     ];
-    for group in rows {
+    for (group, progress) in rows.into_iter().flat_map(|group| [(group, 0), (group, 1)]) {
         with_rig(async |rig| {
             // Slot 0 matches the zero payload of an ordinary group's lock.
-            rig.crashed(0, |h| (h.progress, h.incarnation.0) = (1, 5));
+            rig.crashed(0, |h| (h.progress, h.incarnation.0) = (progress, 5));
             let mut a = rig.host().await;
             rig.edit(0, |h| h.journal = group(rig));
             let ring = group(rig).expect("a group").plus(lunfs_format::JOURNAL_RING);
             rig.inject(Op::Read, ring.offset(), Fault::Fail);
-            rig.serve_until(&mut a, 0..2000, || rig.get(0).state == Free).await;
+            let has_ended = || match progress {
+                0 => rig.get(0).state == Free,
+                _ => rig.get(0).claim_failure == ClaimFailure::Corrupt,
+            };
+            rig.serve_until(&mut a, 0..2000, has_ended).await;
         });
     }
 }

@@ -1,6 +1,7 @@
 //! Each kind of structure against each kind of damage, alone and in random combinations.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use lunfs_check::{Plan, RepairOptions};
 use lunfs_core::Identity;
@@ -127,11 +128,16 @@ fn damage_to_old_files_is_found_and_repaired() {
     each_harm(Journals::Overwritten, Sample::of_files, false);
 }
 
+/// The seeds in `LUNFS_DAMAGED`, or else the usual ones.
+pub fn seeds(usual: Range<u64>) -> Range<u64> {
+    let Ok(seeds) = std::env::var("LUNFS_DAMAGED") else { return usual };
+    let (first, end) = seeds.split_once("..").expect("a range");
+    first.parse().expect("a number")..end.parse().expect("a number")
+}
+
 /// `LUNFS_DAMAGED=0..2000` runs other seeds.
 #[test]
 fn randomly_damaged_volumes_end_clean() {
-    let seeds = std::env::var("LUNFS_DAMAGED").unwrap_or("0..60".into());
-    let seeds: Vec<u64> = seeds.split("..").map(|it| it.parse().expect("a number")).collect();
     let kinds = [Journals::Recent, Journals::Overwritten, Journals::Pending];
     let samples = kinds.map(Sample::new);
     let blocks = samples.each_ref().map(Sample::blocks);
@@ -161,5 +167,5 @@ fn randomly_damaged_volumes_end_clean() {
         let repair = std::panic::AssertUnwindSafe(|| drop(sample.repair(&world, is_evident)));
         std::panic::catch_unwind(repair).is_ok()
     };
-    assert_eq!((seeds[0]..seeds[1]).filter(|seed| !passes(seed)).collect::<Vec<_>>(), [0; 0]);
+    assert_eq!(seeds(0..60).filter(|seed| !passes(seed)).collect::<Vec<_>>(), [0; 0]);
 }

@@ -8,3 +8,4 @@ mod journals;
 mod sample;
 mod shared;
 mod view;
+mod wipes;

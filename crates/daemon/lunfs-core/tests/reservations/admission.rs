@@ -191,13 +191,7 @@ fn a_mount_notices_that_the_fence_was_changed_while_it_joined() {
     with_san(async |san| {
         let (machine, other) = (san.machine(1), san.machine(2));
         machine.once("key", || Some(Mishap::Wait(1000)));
-        let local = Tuning {
-            uses_reservations: Some(false),
-            timing: None,
-            locking: None,
-            late_writes: None,
-            trust: None,
-        };
+        let local = Tuning { uses_reservations: Some(false), ..Tuning::default() };
         let (mounted, tuned) = join(machine.mount(), other.tune(local, false)).await;
         assert_outcome(tuned, Ok(()));
         assert_outcome(mounted, Err("was just changed"));

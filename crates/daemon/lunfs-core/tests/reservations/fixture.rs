@@ -341,7 +341,7 @@ impl Machine {
 
     pub fn tune<'a>(
         self: &'a Rc<Self>,
-        tuning: Tuning,
+        tuning: Tuning<'static>,
         is_forced: bool,
     ) -> LocalBoxFuture<'a, Result<()>> {
         Box::pin(self.run(async move |env, me| tune(env, me, is_forced, tuning).await.map(drop)))

@@ -14,7 +14,7 @@ use super::fixture::*;
 use super::late_writes::LIO;
 use super::succession::die_while_joining;
 
-fn locking(locking: Locking) -> Tuning {
+fn locking(locking: Locking) -> Tuning<'static> {
     Tuning { locking: Some(locking), ..Tuning::default() }
 }
 

@@ -15,22 +15,16 @@ use lunfs_testkit::Stage;
 
 use super::fixture::*;
 
-const LOCAL: Tuning = Tuning {
-    uses_reservations: Some(false),
+const LOCAL: Tuning<'_> = Tuning { uses_reservations: Some(false), ..NOTHING };
+const SHARED: Tuning<'_> = Tuning { uses_reservations: Some(true), ..NOTHING };
+const NOTHING: Tuning<'_> = Tuning {
+    label: None,
+    uses_reservations: None,
     timing: None,
     locking: None,
     late_writes: None,
     trust: None,
 };
-const SHARED: Tuning = Tuning {
-    uses_reservations: Some(true),
-    timing: None,
-    locking: None,
-    late_writes: None,
-    trust: None,
-};
-const NOTHING: Tuning =
-    Tuning { uses_reservations: None, timing: None, locking: None, late_writes: None, trust: None };
 
 async fn format(env: &Env, me: &Identity, others_are_gone: bool) -> Result<()> {
     let sizes = Sizes { group_blocks: Some(1024), slot_count: Some(64), ..Sizes::default() };

@@ -45,8 +45,13 @@ impl Server {
         snapshot: Option<&str>,
         path: &str,
         owner: Owner,
+        accepts_damage: bool,
     ) -> Outcome<Disk> {
         let disk = self.find_disk(source).await?.id;
+        if !accepts_damage {
+            let operation = snapshot.map_or(Operation::Clone, |_| Operation::CloneSnapshot);
+            self.admit_data(source, disk, operation, snapshot).await?;
+        }
         let (dir, name) = self.new_name(path).await?;
         let new = Self::new_disk(&dir, owner);
         let from = DiskVersion { disk, snapshot: snapshot.map(str::as_bytes) };
@@ -255,6 +260,7 @@ impl Server {
     ) -> Outcome<Done> {
         let disk = self.find_disk(path).await?.id;
         self.disk_names.remember(disk, path);
+        self.admit_data(path, disk, operation, Some(name)).await?;
         let (disks, origin) = (&self.volume.disks, id.map(origin_of).transpose()?);
         let deleted = disks.delete_snapshot_from(disk, name.as_bytes(), origin, operation).await;
         deleted.map_err(|e| self.with_context(path, e))?;
@@ -276,19 +282,20 @@ impl Server {
         snapshot: Option<String>,
     ) -> Outcome<Done> {
         let disk = self.find_disk(path).await?.id;
-        match (Operation::ALL.iter().find(|it| it.name() == name), snapshot) {
-            (Some(Operation::DeleteSnapshot), Some(snapshot)) => {
+        let Some(&operation) = Operation::ALL.iter().find(|known| known.name() == name) else {
+            let why = format!("no operation {name:?}");
+            return Err(RequestError::new(ErrorKind::UnknownRequest, why));
+        };
+        match (operation, &snapshot) {
+            (Operation::DeleteSnapshot, Some(snapshot)) => {
                 let admitted = self.volume.disks.check_snapshot(disk, snapshot.as_bytes()).await;
                 admitted.map_err(|e| self.with_context(path, e))?;
             }
-            (Some(operation), _) => self.admit(path, disk, *operation).await?,
-            (None, _) => {
-                return Err(RequestError::new(
-                    ErrorKind::UnknownRequest,
-                    format!("no operation {name:?}"),
-                ));
-            }
+            // Only damage refuses these, so the disk's lock stays with its guest.
+            (Operation::ReadSnapshot | Operation::Promote, _) => {}
+            _ => self.admit(path, disk, operation).await?,
         }
+        self.admit_data(path, disk, operation, snapshot.as_deref()).await?;
         Ok(Done)
     }
 

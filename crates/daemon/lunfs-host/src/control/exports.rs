@@ -17,8 +17,9 @@ use crate::export::{ExportOptions, ExportSelector, holders};
 impl Server {
     pub(super) async fn export(&self, order: ExportOptions) -> Outcome<NewExport> {
         let file = self.find_regular(&order.path).await?;
-        if order.snapshot.is_none() {
-            self.admit(&order.path, file, Operation::Export).await?;
+        match order.snapshot.as_deref() {
+            None => self.admit(&order.path, file, Operation::Export).await?,
+            name => self.admit_data(&order.path, file, Operation::ReadSnapshot, name).await?,
         }
         if order.incoming && (order.snapshot.is_some() || order.read_only) {
             return Err(RequestError::new(

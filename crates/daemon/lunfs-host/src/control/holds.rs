@@ -10,6 +10,7 @@ use lunfs_api::source::{Answer, Ask};
 use lunfs_api::transfer::Scratch;
 use lunfs_core::range_lock::{ImagePart, ImageUse};
 use lunfs_core::{DiskVersion, FileId, Interrupt, Kind, Result};
+use lunfs_rules::disk_state::Operation;
 use lunfs_rules::limits::PIECE;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
@@ -40,9 +41,13 @@ impl Server {
         path: &str,
         snapshot: String,
         scratch: Option<Scratch>,
+        accepts_damage: bool,
         pid: u32,
     ) -> Outcome<Hold> {
         let (disk, number) = (self.find_disk(path).await?.id, next_number());
+        if !accepts_damage {
+            self.admit_data(path, disk, Operation::ReadSnapshot, Some(&snapshot)).await?;
+        }
         let part = ImagePart::snapshot(snapshot.as_bytes());
         let using = ImageUse { part, pid, ..image_use(number, false, false) };
         let is_temporary = scratch == Some(Scratch::Snapshot);

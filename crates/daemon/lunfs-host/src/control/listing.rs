@@ -16,6 +16,7 @@ use lunfs_sys::text::encode;
 
 use super::disks::{bytes, snapshot};
 use super::error::Outcome;
+use super::findings::Part;
 use super::jobs::decode_description;
 use super::server::Server;
 use crate::observe::attributes::state_of;
@@ -46,7 +47,10 @@ impl Server {
     ) -> Outcome<Disk> {
         let disk = self.ensure_disk(path, file)?.id;
         let gone = || Error::new(Kind::Stale, "the disk was deleted");
-        let (usage, snapshots, state) = self.usage(disk, detail).await?.ok_or_else(gone)?;
+        let (usage, snapshots, mut state) = self.usage(disk, detail).await?.ok_or_else(gone)?;
+        if detail == Detail::Root(Figures::All) {
+            state.facts.extend(Box::pin(self.known_damage(disk, Part::Whole)).await?.facts);
+        }
         let DiskUsage {
             size,
             allocated,

@@ -10,6 +10,7 @@ pub mod describe;
 mod disks;
 mod error;
 mod exports;
+mod findings;
 mod group;
 mod guarded;
 mod holds;

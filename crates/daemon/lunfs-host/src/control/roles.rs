@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lunfs_api::reply::Done;
-use lunfs_api::transfer::{History, Load, Role, Version};
+use lunfs_api::transfer::{History, Load, Role, RoleKind, Version};
 use lunfs_api::{ErrorKind, Request, request};
 use lunfs_core::{FileId, SnapshotStatus};
 use lunfs_rules::disk_state::Operation;
@@ -36,13 +36,15 @@ impl Server {
         })
     }
 
-    pub(super) async fn set_role(
-        &self,
-        path: &str,
-        role: Option<Box<Role>>,
-        unchanged_since: Option<String>,
-    ) -> Outcome<Done> {
+    pub(super) async fn set_role(&self, asked: request::SetRole) -> Outcome<Done> {
+        let request::SetRole { ref path, role, unchanged_since, promotes, accepts_damage } = asked;
         let disk = self.find_disk(path).await?.id;
+        if role.is_none()
+            && !accepts_damage
+            && self.exports.role_of(disk).await?.is_some_and(|old| old.kind == RoleKind::Replica)
+        {
+            self.admit_data(path, disk, Operation::Promote, promotes.as_deref()).await?;
+        }
         if self.exports.has_left(disk) {
             let why = format!(
                 "the guest of {} can only go on with the new disk: finish the move, or stop its VM",

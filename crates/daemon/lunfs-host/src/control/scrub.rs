@@ -2,7 +2,7 @@
 
 use lunfs_api::reply::Done;
 use lunfs_api::scrub::Summary;
-use lunfs_core::Patch;
+use lunfs_core::{DiskVersion, Patch};
 use lunfs_format::REPAIRED;
 use lunfs_format::xattr::SCRUB_XATTR;
 
@@ -20,6 +20,19 @@ impl Server {
     pub(super) async fn accept_repair(&self) -> Outcome<Done> {
         self.watch.damage.set_note(REPAIRED, None).await?;
         Ok(Done)
+    }
+
+    pub(super) async fn ancestors(
+        &self,
+        path: &str,
+        snapshot: &str,
+        origin: &str,
+    ) -> Outcome<Vec<String>> {
+        let version = DiskVersion::snapshot(self.find_disk(path).await?.id, snapshot.as_bytes());
+        let layers = self.volume.disks.layers_under(version).await?;
+        let all = self.volume.disks.snapshots(self.find_disk(origin).await?.id).await?;
+        let of_layer = |layer| all.iter().filter(move |snapshot| snapshot.layer == layer);
+        Ok(layers.into_iter().flat_map(of_layer).map(|snapshot| id(snapshot.origin)).collect())
     }
 
     pub(super) async fn mend(

@@ -202,9 +202,9 @@ async fn serve_connection(mut stream: UnixStream, server: &Server) -> io::Result
     let owner = Owner { uid: caller.uid(), gid: caller.gid() };
     let (request, dialect) = read_request(&mut stream).await?;
     let (response, _sent) = match request {
-        Ok(Request::Hold { path, snapshot, scratch }) if !server.is_read_only() => {
-            let work =
-                server.hold(&path, snapshot, scratch, caller.pid().unwrap_or(0).unsigned_abs());
+        Ok(Request::Hold { path, snapshot, scratch, accepts_damage }) if !server.is_read_only() => {
+            let pid = caller.pid().unwrap_or(0).unsigned_abs();
+            let work = server.hold(&path, snapshot, scratch, accepts_damage, pid);
             match keepalive::during(&stream, dialect, || server.heartbeats(), work).await {
                 Ok(hold) => {
                     let (server, done) = (server.shared(), Response::ok::<request::Hold>(&Done));
@@ -348,8 +348,10 @@ impl Server {
             Request::DeleteDiskIfNoSnapshots { path } => {
                 respond::<request::DeleteDiskIfNoSnapshots>(self.delete_disk(&path, true).await)
             }
-            Request::CloneDisk { source, snapshot, path } => respond::<request::CloneDisk>(
-                self.clone_disk(&source, snapshot.as_deref(), &path, owner).await,
+            Request::CloneDisk { source, snapshot, path, accepts_damage } => respond::<
+                request::CloneDisk,
+            >(
+                self.clone_disk(&source, snapshot.as_deref(), &path, owner, accepts_damage).await,
             ),
             Request::CreateSnapshots { all } => {
                 respond::<request::CreateSnapshots>(self.create_snapshots(&all).await)
@@ -432,8 +434,13 @@ impl Server {
                 respond::<request::ReportImport>(self.report_import(&id, report))
             }
             Request::History { path } => respond::<request::History>(self.history(&path).await),
-            Request::SetRole { path, role, unchanged_since } => {
-                respond::<request::SetRole>(self.set_role(&path, role, unchanged_since).await)
+            Request::SetRole { path, role, unchanged_since, promotes, accepts_damage } => {
+                let asked =
+                    request::SetRole { path, role, unchanged_since, promotes, accepts_damage };
+                respond::<request::SetRole>(self.set_role(asked).await)
+            }
+            Request::Ancestors { path, snapshot, origin } => {
+                respond::<request::Ancestors>(self.ancestors(&path, &snapshot, &origin).await)
             }
             Request::Extents { inode, since, from } => {
                 respond::<request::Extents>(self.extents(inode, since, from).await)

@@ -15,6 +15,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::time::Duration;
 
+use lunfs_format::foreign;
 use lunfs_format::{BLOCK, BlockNo, SLOT_COUNT_MAX, SUPERBLOCK_COPIES, Superblock, kind, kind_of};
 use lunfs_sys::{HostError, Result, mount_table, ofd};
 use rustix::fs::SeekFrom;
@@ -185,11 +186,11 @@ fn data_in_image(image: &File) -> io::Result<Option<String>> {
     let (mut head, mut tail) = (vec![0; part], vec![0; part]);
     image.read_exact_at(&mut head, 0)?;
     image.read_exact_at(&mut tail, size - part as u64)?;
-    let block = |at: BlockNo| {
-        let mut bytes = vec![0; BLOCK];
-        image.read_exact_at(&mut bytes, at.offset()).ok().map(|()| bytes)
+    let read = |at, len| {
+        let mut bytes = vec![0; len];
+        image.read_exact_at(&mut bytes, at).ok().map(|()| bytes)
     };
-    match headless(size, block).or_else(|| identify(&head, &tail)) {
+    match headless(size, read).or_else(|| identify(&head, &tail)) {
         Some(known) => Ok(Some(known)),
         None => scan_allocated(image, size),
     }
@@ -252,8 +253,8 @@ pub(crate) fn data_on_device(source: &Source) -> io::Result<Option<String>> {
     let part = usize::try_from(size.min(END)).unwrap_or_default();
     let (head, tail) =
         (source.read_blocking(0, part)?, source.read_blocking(size - part as u64, part)?);
-    let block = |at: BlockNo| source.read_blocking(at.offset(), BLOCK).ok();
-    if let Some(known) = headless(size, block).or_else(|| identify(&head, &tail)) {
+    let read = |at, len| source.read_blocking(at, len).ok();
+    if let Some(known) = headless(size, read).or_else(|| identify(&head, &tail)) {
         return Ok(Some(known));
     }
     let ends = unknown_in(&head, 0).or_else(|| unknown_in(&tail, size - part as u64));
@@ -277,11 +278,8 @@ fn sample_offsets(size: u64) -> impl Iterator<Item = u64> {
 }
 
 /// Comes before other signatures, since those have caused it.
-fn headless(size: u64, read: impl Fn(BlockNo) -> Option<Vec<u8>>) -> Option<String> {
-    let volume = lunfs_core::Traces::find_blocking(size, read)?.volume;
-    Some(format!(
-        "the overwritten lunfs volume {volume}, which `lunfs check --repair` can bring back"
-    ))
+fn headless(size: u64, read: impl Fn(u64, usize) -> Option<Vec<u8>>) -> Option<String> {
+    lunfs_core::Traces::find_blocking(size, read).map(|traces| traces.describe())
 }
 
 /// Identifies the contents of a source from its first and last bytes.
@@ -289,7 +287,7 @@ fn identify(head: &[u8], tail: &[u8]) -> Option<String> {
     if let Some(volume) = lunfs_volume(head) {
         return Some(volume);
     }
-    if let Some(known) = SIGNATURES.iter().find(|s| s.is_in(head)) {
+    if let Some(known) = foreign::identify(head) {
         return Some(known.name.to_owned());
     }
     backup_in(&tail[tail.len().saturating_sub(TAIL)..]).map(str::to_owned)
@@ -316,72 +314,6 @@ fn block_at(head: &[u8], at: BlockNo) -> Option<&[u8]> {
     let start = usize::try_from(at.offset()).ok()?;
     head.get(start..start + BLOCK)
 }
-
-struct Signature {
-    name: &'static str,
-    offsets: &'static [usize],
-    bytes: &'static [u8],
-}
-
-impl Signature {
-    fn is_in(&self, head: &[u8]) -> bool {
-        self.offsets
-            .iter()
-            .any(|at| head.get(*at..).is_some_and(|rest| rest.starts_with(self.bytes)))
-    }
-}
-
-const fn sign(name: &'static str, offsets: &'static [usize], bytes: &'static [u8]) -> Signature {
-    Signature { name, offsets, bytes }
-}
-
-/// Most specific first: a file system may also carry a partition table signature.
-const SIGNATURES: &[Signature] = &[
-    sign("a LUKS encrypted device", &[0], b"LUKS\xba\xbe"),
-    sign("a qcow2 image", &[0], b"QFI\xfb"),
-    sign("a VMDK image", &[0], b"KDMV"),
-    sign("a VHDX image", &[0], b"vhdxfile"),
-    sign("an LVM physical volume", &[0, 512, 1024, 1536], b"LABELONE"),
-    sign("a Linux RAID member", &[0, 4096], b"\xfc\x4e\x2b\xa9"),
-    sign("a VMFS file system", &[1 << 20], b"\x0d\xd0\x01\xc0"),
-    sign("a VMFS file system", &[2 << 20], b"\x5e\xf1\xab\x2f"),
-    sign("an XFS file system", &[0], b"XFSB"),
-    sign("a btrfs file system", &[65600], b"_BHRfS_M"),
-    sign("an ext2, ext3 or ext4 file system", &[1080], b"\x53\xef"),
-    sign("an F2FS file system", &[1024], b"\x10\x20\xf5\xf2"),
-    sign("an OCFS2 file system", &[1024, 2048, 4096, 8192], b"OCFSV2"),
-    sign("a GFS2 file system", &[65536], b"\x01\x16\x19\x70"),
-    sign("a bcachefs or bcache device", &[4120], BCACHE),
-    sign("a ReiserFS file system", &[65588], b"ReIs"),
-    sign("a JFS file system", &[32768], b"JFS1"),
-    sign("a SquashFS file system", &[0], b"hsqs"),
-    sign("an NTFS file system", &[3], b"NTFS    "),
-    sign("an exFAT file system", &[3], b"EXFAT   "),
-    sign("a FAT file system", &[54], b"FAT1"),
-    sign("a FAT file system", &[82], b"FAT32"),
-    sign("swap space", &[4086, 65526], b"SWAPSPACE2"),
-    sign("swap space", &[4086, 65526], b"SWAP-SPACE"),
-    sign("an ISO 9660 file system", &[32769], b"CD001"),
-    sign("a UDF file system", &[32769, 34817], b"BEA01"),
-    sign("a ZFS pool member", ZFS_OFFSETS, b"\x0c\xb1\xba\x00\x00\x00\x00\x00"),
-    sign("a ZFS pool member", ZFS_OFFSETS, b"\x00\x00\x00\x00\x00\xba\xb1\x0c"),
-    sign("a GPT partition table", &[512, 4096], b"EFI PART"),
-    sign("an MBR partition table or boot sector", &[510], b"\x55\xaa"),
-];
-
-const BCACHE: &[u8] = b"\xc6\x85\x73\xf6\x4e\x1a\x45\xca\x82\x65\xf5\x7f\x48\xba\x6d\x81";
-
-/// The uberblocks of the first two labels, at every 1024 bytes of their arrays.
-const ZFS_OFFSETS: &[usize] = &{
-    let mut offsets = [0; 256];
-    let mut index = 0;
-    while index < 256 {
-        let label = (index / 128) * (256 << 10);
-        offsets[index] = label + (128 << 10) + (index % 128) * 1024;
-        index += 1;
-    }
-    offsets
-};
 
 /// Detects formats that keep their only or backup header at the end.
 fn backup_in(tail: &[u8]) -> Option<&'static str> {

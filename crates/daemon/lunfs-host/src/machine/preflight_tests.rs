@@ -93,7 +93,7 @@ fn samples_of_small_devices() -> usize {
 
 #[test]
 fn signatures_are_recognised_at_their_offsets() {
-    for signature in SIGNATURES {
+    for signature in foreign::SIGNATURES {
         for at in [signature.offsets[0], *signature.offsets.last().unwrap()] {
             assert_eq!(with_bytes(at, signature.bytes).as_deref(), Some(signature.name));
         }

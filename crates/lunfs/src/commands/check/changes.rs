@@ -29,11 +29,12 @@ record! {
         pub path: String,
         /// Null for the current state.
         pub snapshot: Option<String>,
-        /// `data`, `writes`, `inode`, `attributes`, `links`, `names`, `snapshots`, `source`, `all`.
+        /// `data`, `writes`, `doubtful`, `inode`, `attributes`, `links`, `names`, `snapshots`,
+        /// `source`, `all`.
         pub kind: String,
         /// For people.
         pub what: String,
-        /// The parts that `data` and `writes` can affect.
+        /// The parts that `data`, `writes` and `doubtful` can affect.
         pub ranges: Vec<RangeRow>,
     }
 
@@ -120,7 +121,7 @@ impl Changes {
     pub fn print_result(&self) {
         let Some(file) = &self.undo_file else { return };
         outln!("mended: all of the above");
-        if !self.lost.is_empty() {
+        if !self.lost.is_empty() || !self.given_up.is_empty() {
             outln!(
                 "not everything could be kept: before VMs or backups start, look into lost+found, \
                  run `lunfs scrub`, and `lunfs backup mend` or restore the disks above"

@@ -96,7 +96,8 @@ impl Destination {
         let find = if self.abort && !source.exists() { Disk::named } else { Disk::find };
         let source = find(source)?;
         let options = transfer::options(self.rate, LEFT)?;
-        let options = Options { offload: self.offload, is_forced: self.force, ..options };
+        let (is_forced, accepts_damage) = (self.force, self.force);
+        let options = Options { offload: self.offload, is_forced, accepts_damage, ..options };
         let what = format!("{what} {}", source.shown());
         match self.abort {
             true => report(to.partial().shown(), "is removed", self.json, || {

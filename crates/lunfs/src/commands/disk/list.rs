@@ -89,7 +89,12 @@ pub(super) fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
     if let Some(copy) = &reply.needed_by {
         outln!("{:14}the instant copy {copy}", "needed by");
     }
-    print_users(&reply.conditions.unwrap_or_default());
+    let conditions = reply.conditions.unwrap_or_default();
+    for damage in conditions.iter().filter(|found| ["damaged", "repaired"].contains(&&*found.name))
+    {
+        outln!("{:14}{}", "damage", damage.text);
+    }
+    print_users(&conditions);
     outln!("{:14}{}", "snapshots", reply.snapshots.len());
     if !reply.snapshots.is_empty() {
         snapshot::print(&reply.snapshots);

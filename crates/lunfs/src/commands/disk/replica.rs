@@ -18,7 +18,8 @@ pub struct Promote {
     #[arg(value_name = "DISK[@NAME]")]
     disk: DiskAt,
     /// Use either disk of an unfinished move whose other disk is lost, which may lack later
-    /// writes; or a replica without snapshots, which may hold half of an interrupted stream
+    /// writes; a replica without snapshots, which may hold half of an interrupted stream; or a
+    /// damaged one
     #[arg(long)]
     force: bool,
     /// Print JSON

@@ -113,7 +113,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     } else {
         let count =
             |outcome: Outcome| rows.iter().filter(|row| row.outcome == outcome.name()).count();
-        if options.prefix.is_some() && rows.is_empty() {
+        if options.prefix.is_some() && rows.is_empty() && is_complete {
             errln!("no snapshot has that prefix");
         }
         let (kept, deleted) = (count(Outcome::Kept), count(Outcome::Deleted));

@@ -78,6 +78,7 @@ impl Request {
             | Request::StartFill { .. }
             | Request::GiveUpSource { .. }
             | Request::Extents { .. }
+            | Request::Ancestors { .. }
             | Request::ReportTransfer { .. }
             | Request::GuestLoad
             | Request::Locate { .. }
@@ -114,6 +115,7 @@ impl Request {
                     | Request::Check { .. }
                     | Request::SourceOf { .. }
                     | Request::Extents { .. }
+                    | Request::Ancestors { .. }
                     | Request::Locate { .. }
                     | Request::Disks { .. }
             )
@@ -188,6 +190,7 @@ impl Request {
             | Request::SourceOf { .. }
             | Request::History { .. }
             | Request::Extents { .. }
+            | Request::Ancestors { .. }
             | Request::ReportTransfer { .. }
             | Request::GuestLoad
             | Request::Locate { .. }

@@ -68,6 +68,13 @@ conditions! {
     Incomplete = "incomplete", Absent,
         "not all of its data is on the volume",
         "Run `lunfs disk fill DISK` first";
+    Repaired = "repaired", Corrupt,
+        "the disk has lost data or metadata in a repair",
+        "Mend or restore what its report names, then run `lunfs scrub --accept`";
+    Damaged = "damaged", Corrupt,
+        "a snapshot of the disk is damaged",
+        "`lunfs status` shows where. Run `lunfs backup mend DISK`, or send a replica its next \
+         stream. Otherwise `lunfs snapshot delete --force` or `lunfs scrub --accept` gives it up";
     Source = "source", Busy,
         "the disk is the source of an instant copy",
         "It goes when the copy that `lunfs disk info DISK` names is complete. If that is lost, \

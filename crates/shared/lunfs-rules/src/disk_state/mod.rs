@@ -1,5 +1,6 @@
 //! The state of a disk as one value, and the decision whether it admits an operation (R36). In the
-//! core, `file/state.rs` reads the state, and `file/admission.rs` acts on the decision.
+//! core, `file/state.rs` reads the state, and `file/admission.rs` acts on the decision. The
+//! daemon's `control/findings.rs` does both for known damage.
 
 mod condition;
 mod operation;

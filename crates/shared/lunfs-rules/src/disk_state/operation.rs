@@ -14,6 +14,8 @@ const VMS: &[Condition] = &[VmWrites, VmOpen, VmReads, OpenElsewhere];
 const ELSEWHERE: &[Condition] = &[WrittenElsewhere, SharedElsewhere];
 /// Its blocks must not be freed.
 const NEEDED: &[Condition] = &[Creating, ArrayCopy, Source, SnapshotRead];
+/// Its data must not spread.
+const DAMAGE: &[Condition] = &[Repaired, Damaged];
 
 macro_rules! operations {
     ($(#[$doc:meta] $variant:ident = $name:literal: [$($obstacles:expr),*];)*) => {
@@ -69,16 +71,18 @@ operations! {
     Export = "export": [UNMADE, ROLES];
     /// Snapshot, copy or send its current state.
     Snapshot = "snapshot": [UNMADE, ROLES];
+    /// Read a snapshot for a copy, move, stream, backup or export.
+    ReadSnapshot = "read_snapshot": [DAMAGE];
     /// Delete one snapshot.
-    DeleteSnapshot = "delete_snapshot": [&[LastSnapshot, SnapshotRead]];
-    /// Delete one snapshot, even if a replica needs it.
+    DeleteSnapshot = "delete_snapshot": [&[Damaged, LastSnapshot, SnapshotRead]];
+    /// Delete one snapshot, even if it is damaged or a replica needs it.
     DiscardSnapshot = "discard_snapshot": [&[SnapshotRead]];
     /// Roll it back.
     Rollback = "rollback": [UNMADE, ROLES, FIXED, EXPORTS, VMS, ELSEWHERE, &[Locked, OpenHere]];
     /// Clone its current state.
-    Clone = "clone": [UNMADE, ROLES, &[Incomplete]];
+    Clone = "clone": [UNMADE, ROLES, DAMAGE, &[Incomplete]];
     /// Clone a snapshot.
-    CloneSnapshot = "clone_snapshot": [&[Incomplete]];
+    CloneSnapshot = "clone_snapshot": [DAMAGE, &[Incomplete]];
     /// Grow it by a command.
     Grow = "grow": [UNMADE, ROLES, FIXED];
     /// Shrink it by a command.
@@ -90,10 +94,11 @@ operations! {
     /// Write, merge or fill it, or list its current ranges.
     Use = "use": [&[WrittenElsewhere]];
     /// Back it up.
-    BackUp = "back_up": [UNMADE, &[Unfinished, Moved]];
+    BackUp = "back_up": [UNMADE, DAMAGE, &[Unfinished, Moved]];
     /// Replace its data by a backup.
     Archive = "archive": [
-        UNMADE, ROLES, VMS, ELSEWHERE, NEEDED, &[Incomplete, Thick, GuestWaits, WrittenHere]
+        UNMADE, ROLES, VMS, ELSEWHERE, NEEDED, DAMAGE,
+        &[Incomplete, Thick, GuestWaits, WrittenHere]
     ];
     /// Move it to another volume, with the exports of this host.
     Move = "move": [
@@ -104,6 +109,8 @@ operations! {
     Demote = "demote": [UNMADE, ROLES, FIXED, EXPORTS, VMS, ELSEWHERE, &[Locked, OpenForWriting]];
     /// Receive into it, or promote it.
     Receive = "receive": [&[Deleted, Ordinary, Unfinished, Moved]];
+    /// Make a snapshot of a replica its current state for good.
+    Promote = "promote": [DAMAGE];
     /// Its job resizes or snapshots it, or changes its role.
     Extend = "extend": [&[Deleted, Ordinary]];
     /// Its job rolls it back, or begins to write it.

@@ -4,6 +4,7 @@
 //! disk of that step, and now and then all. A new feature adds its steps to `CHOICES`.
 
 mod changes;
+mod damage;
 mod model;
 mod pools;
 mod site;
@@ -20,7 +21,7 @@ use super::{Measurement, Params};
 /// The default number of steps.
 pub const STEPS: u32 = 5000;
 const SWEEP_EVERY: u32 = 100;
-/// Nothing is damaged, so each finding of a scrub is a false alarm.
+/// Each step mends what it damages, so each finding of a scrub is a false alarm.
 const SCRUB_EVERY: u32 = 25;
 const DISKS: std::ops::Range<usize> = 2..8;
 
@@ -54,6 +55,7 @@ const CHOICES: &[(u64, DiskOperation)] = &[
     (2, Lives::restore),
     (2, Lives::archive),
     (3, Lives::replace_daemon),
+    (6, Lives::flip_bit),
 ];
 
 /// Runs the scenario.

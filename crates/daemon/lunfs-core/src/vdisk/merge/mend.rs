@@ -130,7 +130,7 @@ impl Disks {
         let newest = self.held_snapshots(disk).await?.iter().map(|it| it.created).max();
         let Some(until) = newest else { return Ok(()) };
         let mut altered = self.altered(disk).await?;
-        altered.add(until, [range]);
+        altered.record(until, [range]);
         self.files.replace_xattr_held(disk, Altered::NAME, Some(&altered.encode())).await
     }
 

@@ -160,6 +160,7 @@ impl Server {
         source: &Description,
     ) -> Outcome<Done> {
         let (disk, description) = (self.find_disk(path).await?.id, encode(source));
+        self.admit_data(path, disk, Operation::Archive, None).await?;
         let archive =
             self.volume.disks.archive(disk, snapshot.as_bytes(), &description, &*self.fills);
         archive.await?;

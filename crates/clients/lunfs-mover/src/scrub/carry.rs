@@ -1,0 +1,116 @@
+//! Passes checksums and findings on: to a newer snapshot, a clone, or a copy on another volume.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use lunfs_api::request;
+use lunfs_api::scrub::file_name;
+use lunfs_api::transfer::{History, Version};
+use lunfs_client::disk::Disk;
+use lunfs_format::REPAIRED;
+use lunfs_sys::Mount;
+
+use super::store::{Snapshot, Store};
+use super::{Scrub, Verified};
+use crate::plan::TEMPORARY;
+use crate::reader::{Damage, Reader};
+use crate::stream::Checksum;
+
+/// The snapshot that keeps the checksums of a clone.
+const KEEPER: &str = "source";
+
+/// The newest snapshot of a disk that has checksums.
+fn last_with_checksums(disk: &Disk) -> Result<Option<Version>> {
+    let Some(store) = Store::open(&disk.mount)? else { return Ok(None) };
+    for snapshot in Snapshot::all(disk)?.into_iter().rev() {
+        if store.has(&snapshot)? {
+            return Ok(Some(snapshot.version));
+        }
+    }
+    Ok(None)
+}
+
+/// Gives a snapshot the checksums that it shares with those of `origin`, and these others. Known
+/// damage passes on as a finding, and any other is an error.
+fn derive(origin: &Disk, disk: &Disk, version: &Version, others: &[Checksum]) -> Result<()> {
+    let mut reader = Reader::open(disk, version, Damage::Accepted)?;
+    reader.damage = Damage::Refused;
+    let verified = Verified::with_sums_of(origin, &Arc::new(reader))?;
+    verified.adopt(others);
+    verified.record_findings(Ok(()))?;
+    verified.save()
+}
+
+/// Gives the newest snapshot of a disk the checksums of the data that it shares with the last one
+/// that has any. Otherwise a disk whose snapshots are all replaced between two scrubs would never
+/// be compared. Fails with `Corrupt` if that last one must stay.
+pub fn pass_on(disk: &Disk) -> Result<()> {
+    let Some(last) = last_with_checksums(disk)? else { return Ok(()) };
+    let versions = disk.history()?.versions;
+    let newest = versions.iter().rfind(|version| !version.name.starts_with(TEMPORARY));
+    newest.filter(|newest| **newest != last).map_or(Ok(()), |new| derive(disk, disk, new, &[]))
+}
+
+/// Gives a new clone of a disk or its snapshot a snapshot with their checksums, if they have any.
+pub fn inherit(origin: &Disk, clone: &Disk) -> Result<()> {
+    if last_with_checksums(origin)?.is_none() {
+        return Ok(());
+    }
+    let keeper = clone.snapshot_as(KEEPER)?;
+    derive(origin, clone, &keeper, &[])
+}
+
+/// Gives a received snapshot the checksums of its stream.
+pub fn adopt(disk: &Disk, version: &Version, checksums: &[Checksum]) -> Result<()> {
+    derive(disk, disk, version, checksums)
+}
+
+/// Gives the copies of these snapshots the checksums and findings of their originals. The caller's
+/// job locks `to`.
+pub fn carry(source: &Disk, to: &Disk, versions: &[&Version]) -> Result<()> {
+    if versions.is_empty() {
+        return Ok(());
+    }
+    let Some(store) = Store::open(&source.mount)? else { return Ok(()) };
+    let copies = Snapshot::all(to)?;
+    for original in Snapshot::all(source)? {
+        if let Some(copy) = copies.iter().find(|copy| copy.version == original.version)
+            && versions.contains(&&copy.version)
+            && let Some(bytes) = store.read(&original.key(), u64::MAX)?
+        {
+            // The original may have been damaged since an earlier attempt has copied it.
+            let target = Store::create(&to.mount)?;
+            if !target.has(copy)? {
+                target.write(&copy.key(), &bytes)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Brings the findings in `status` up to date, after a damaged disk has come or gone. Returns a
+/// warning.
+pub fn publish_damage(mount: &Mount) -> Option<String> {
+    let publish = || match Store::open(mount)? {
+        Some(store) => Scrub::of(store)?.publish(|_, _| Ok(())),
+        None => Ok(()),
+    };
+    publish().err().map(|why| format!("`status` is outdated until the next scrub: {why:#}"))
+}
+
+/// Removes the checksums of a disk that was deleted. After an error, the next scrub does.
+pub fn forget(mount: &Mount, History { inode, ids, versions, .. }: &History) {
+    if !versions.is_empty()
+        && let Ok(Some(store)) = Store::open(mount)
+    {
+        for (id, version) in ids.iter().zip(versions) {
+            store.remove(&file_name(*inode, id, version.created));
+        }
+    }
+}
+
+/// Whether a repair has reported losses of this disk, which are not accepted yet.
+pub fn has_losses(disk: &Disk) -> Result<bool> {
+    Ok(disk.xattr(REPAIRED)?.is_some()
+        && disk.call(request::Watch { since: None })?.repaired_ms.is_some())
+}
