@@ -54,7 +54,8 @@ impl Lives {
     }
 
     fn try_exits(&mut self, disk: &Disk, path: &str, snapshot: &str) -> Result<()> {
-        let to = format!("{}0/{}", if disk.volume == "a" { "b" } else { "a" }, disk.name);
+        // A pool has each name only once.
+        let to = format!("{}0/{}-copy", if disk.volume == "a" { "b" } else { "a" }, disk.name);
         let readers = [
             format!("disk copy {snapshot} {to}"),
             format!("disk copy {path} {to}"),
