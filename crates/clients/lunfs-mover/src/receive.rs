@@ -18,7 +18,7 @@ use crate::job::{Disks, Job, Options, Summary};
 use crate::pipeline;
 use crate::plan::{Delta, State, TEMPORARY, id_of};
 use crate::scrub::{self, Scrub, is_damage, patches};
-use crate::stream::{Begin, Change, Reader};
+use crate::stream::{Begin, Change, Checksum, Reader, Trailer};
 use crate::target::{self, Target, current_of, state_of};
 use crate::traits::{self, Scope};
 
@@ -87,9 +87,10 @@ pub fn receive(order: &ReceiveRequest<'_>, from: impl Read, options: &Options) -
         let mut next = Some(first);
         while let Some(begin) = next.take() {
             last.clone_from(&begin.version.name);
-            apply(&mut target, begin.clone(), &mut stream)?;
-            take_traits(&target, begin.clone())?;
-            next = take_checksums(&target, &begin.version, &mut stream)?;
+            let trailer = apply(&mut target, begin.clone(), &mut stream)?;
+            take_checksums(&target, &begin.version, &trailer.checksums);
+            take_traits(&target, begin)?;
+            next = trailer.next;
         }
         drop(delete_earlier_states(&target));
         target.release().and_then(|()| if is_new { disk.rename(to) } else { Ok(()) })?;
@@ -128,29 +129,15 @@ fn warn_of_damage(replica: &Disk, job: &Job) {
     }
 }
 
-/// Stores the checksums that follow a version. Returns what begins after them.
-fn take_checksums(
-    Target { disk, job, .. }: &Target<'_>,
-    version: &Version,
-    stream: &mut Reader<impl Read>,
-) -> Result<Option<Begin>> {
-    let (mut checksums, mut next) = (Vec::new(), stream.begin()?);
-    while let Some(part) =
-        next.take_if(|next| next.version == *version && !next.checksums.is_empty())
-    {
-        checksums.extend(part.checksums);
-        let fit = checksums.len() as u64 <= version.size.div_ceil(scrub::EXTENT);
-        ensure!(fit && stream.change()?.is_none(), "the stream is invalid in its checksums");
-        next = stream.begin()?;
+fn take_checksums(Target { disk, job, .. }: &Target<'_>, version: &Version, all: &[Checksum]) {
+    if all.is_empty() {
+        return;
     }
-    if !checksums.is_empty() {
-        match scrub::adopt(disk, version, &checksums) {
-            // It is a finding now, which the next stream mends.
-            Err(why) if is_damage(&why) => {}
-            adopted => job.warn(adopted.err().map(|why| format!("it has no checksums: {why:#}"))),
-        }
+    match scrub::adopt(disk, version, all) {
+        // It is a finding now, which the next stream mends.
+        Err(why) if is_damage(&why) => {}
+        adopted => job.warn(adopted.err().map(|why| format!("it has no checksums: {why:#}"))),
     }
-    Ok(next)
 }
 
 /// Deletes an unfinished first copy, unless it has data from which a stream could resume.
@@ -232,7 +219,7 @@ fn ensure_newest(disk: &Disk, name: &str) -> Result<()> {
     }
 }
 
-fn apply(target: &mut Target<'_>, begin: Begin, stream: &mut Reader<impl Read>) -> Result<()> {
+fn apply(target: &mut Target<'_>, begin: Begin, stream: &mut Reader<impl Read>) -> Result<Trailer> {
     let is_patch = begin.is_supplement();
     let Begin { lineage, version, base, offset, space, .. } = begin;
     let pace = &target.job.pace;
@@ -241,32 +228,38 @@ fn apply(target: &mut Target<'_>, begin: Begin, stream: &mut Reader<impl Read>) 
         "the stream is of another disk. If that has replaced the original, send all of it to \
          `lunfs receive --new-source`, which keeps the replica's snapshots"
     );
-    let mut changes = std::iter::from_fn(|| stream.change().transpose());
     if target.state()?.versions.contains(&id_of(&lineage, &version)) {
         match is_patch.then(|| Scrub::open(&target.disk.mount)) {
             Some(Ok(scrub)) => {
-                return patches::apply(scrub, &target.disk, &version, changes, target.job);
+                patches::apply(scrub, &target.disk, &version, stream.changes(), target.job)?;
+                return stream.trailer(&version);
             }
             Some(Err(why)) => target.job.warn(Some(format!("it was not mended: {why:#}"))),
             None => {}
         }
-        return changes.try_for_each(|change| change?.checked().map(drop));
+        stream.changes().try_for_each(|change| change?.checked().map(drop))?;
+        return stream.trailer(&version);
     }
     target.ensure_room(|_| Ok(space))?;
     pace.begin(TransferStep::Copying, version.size);
-    let mut reached = 0;
-    target.apply(&Delta { version, base, offset }, |to, progress| {
+    let (mut reached, mut trailer) = (0, Trailer::default());
+    target.apply(&Delta { version: version.clone(), base, offset }, |to, progress| {
         let write = |change: Change| {
             pace.admit(change.piece.data())?;
             let write = || pipeline::write(&to.file, change.piece, change.checked()?, to.is_zeroed);
             to.room.spend(change.piece, write)?;
             Ok(change.piece)
         };
-        pipeline::run(changes, write, |piece| {
+        pipeline::run(stream.changes(), write, |piece| {
             pace.advance(piece.end() - std::mem::replace(&mut reached, piece.end()), piece.data());
             progress.reach(piece.end())
-        })
-    })
+        })?;
+        // Before the snapshot: if the stream broke in between, no later one would bring its
+        // checksums and findings.
+        trailer = stream.trailer(&version)?;
+        Ok(())
+    })?;
+    Ok(trailer)
 }
 
 /// Gives a replica what came with its last version. It stays thin until its promotion.

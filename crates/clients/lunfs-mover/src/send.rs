@@ -123,7 +123,10 @@ fn write(
         let Delta { version, base, offset } = delta.clone();
         // First, so that the receiver prepares meanwhile.
         sender.stream.begin(&Begin { version, base, offset, traits, space, ..disk.clone() })?;
-        sender.delta(&delta, &supplement(&disk, &delta.version))?;
+        let is_there = order.state.versions.contains(&id_of(&disk.lineage, &delta.version))
+            || order.since == Some(&delta.version.name);
+        let needs_checksums = !is_there && !delta.version.name.starts_with(TEMPORARY);
+        sender.delta(&delta, needs_checksums.then(|| supplement(&disk, &delta.version)))?;
     }
     sender.stream.end()
 }
@@ -149,8 +152,8 @@ fn read(from: &Verified, piece: Piece, job: &Job) -> Result<Vec<u8>> {
 }
 
 impl<W: Write> Sender<'_, W> {
-    /// Writes the ranges of a version that has begun, and then its checksums.
-    fn delta(&mut self, delta: &Delta, supplement: &Begin) -> Result<()> {
+    /// Writes the ranges of a version that has begun, and then its checksums in `supplement`.
+    fn delta(&mut self, delta: &Delta, supplement: Option<Begin>) -> Result<()> {
         let Sender { stream, readers, source, job } = self;
         let (difference, is_zeroed) = (readers.open(source, delta)?, delta.base.is_none());
         let mut from = Verified::open(difference.new)?;
@@ -168,9 +171,8 @@ impl<W: Write> Sender<'_, W> {
             |change: Option<Change>| change.iter().try_for_each(|change| stream.change(change));
         let ((), warning) = from.conclude(pipeline::run(difference.pieces(PIECE), read, write))?;
         job.warn(warning);
-        let has_none =
-            delta.version.name.starts_with(TEMPORARY) || delta.offset == delta.version.size;
-        let checksums = if has_none { Vec::new() } else { from.checksums_since(difference.base)? };
+        let Some(supplement) = supplement else { return stream.commit() };
+        let checksums = from.checksums_since(difference.base)?;
         stream.commit()?;
         for part in checksums.chunks(Begin::CHECKSUMS_MAX) {
             stream.begin(&Begin { checksums: part.into(), ..supplement.clone() })?;

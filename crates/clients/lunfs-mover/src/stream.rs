@@ -78,6 +78,20 @@ pub struct Checksum {
     pub found: Option<u64>,
 }
 
+impl Checksum {
+    /// The bytes of one checksum.
+    pub const EXTENT: u64 = 256 << 10;
+}
+
+/// What follows the ranges of a version.
+#[derive(Default)]
+pub struct Trailer {
+    /// Its checksums.
+    pub checksums: Vec<Checksum>,
+    /// The next version; `None` at the end of the stream.
+    pub next: Option<Begin>,
+}
+
 /// A range with its bytes, which are empty for zeroes.
 pub struct Change {
     /// The range.
@@ -215,6 +229,25 @@ impl<R: Read> Reader<R> {
         ensure!(is_inside, "the stream is invalid: {len} bytes at offset {at} are out of place");
         self.rest.start = at + len;
         Ok(Some(change))
+    }
+
+    /// The remaining ranges of the version.
+    pub fn changes(&mut self) -> impl Iterator<Item = Result<Change>> {
+        std::iter::from_fn(|| self.change().transpose())
+    }
+
+    /// Reads what follows the ranges of a version.
+    pub fn trailer(&mut self, version: &Version) -> Result<Trailer> {
+        let (mut checksums, mut next) = (Vec::new(), self.begin()?);
+        while let Some(part) =
+            next.take_if(|next| next.version == *version && !next.checksums.is_empty())
+        {
+            checksums.extend(part.checksums);
+            let fit = checksums.len() as u64 <= version.size.div_ceil(Checksum::EXTENT);
+            ensure!(fit && self.change()?.is_none(), "the stream is invalid in its checksums");
+            next = self.begin()?;
+        }
+        Ok(Trailer { checksums, next })
     }
 
     fn frame(&mut self) -> Result<(u32, Change)> {

@@ -118,7 +118,8 @@ fn the_fill_of_an_instant_copy_waits_for_the_mend_of_its_source() {
     flip(&site, "a/d@s", MIB);
     site.ok("lunfs disk copy --instant a/d a/copy");
     wait_for_code(&site, "a", "scrub_data", true);
-    site.ok("lunfs scrub a || lunfs backup mend a/d; cmp a/copy right");
+    site.refused("lunfs clone a/d a/clone", "is damaged");
+    site.ok("lunfs backup mend a/d; cmp a/copy right");
 }
 
 /// The scrub that the repair recommends made new ones of the damage.
@@ -173,5 +174,80 @@ fn a_clone_is_not_read_while_it_shares_the_known_damage_of_its_original() {
     flip(&site, "a/d@s", 0);
     assert_eq!(scrub(&site), "d@s 0+262144");
     site.refused("lunfs disk copy a/vm a/copy", "d@s, which is damaged");
+    site.refused("lunfs disk copy --instant a/vm a/copy", "d@s, which is damaged");
     site.ok("put a/vm 0 64; lunfs disk copy a/vm a/copy");
+}
+
+/// A move took the damage of the template along, and a scrub then found only the template damaged.
+#[test_needs(fuse)]
+fn a_clone_is_compared_with_the_checksums_of_its_original() {
+    let site = Site::new("linked");
+    let _other = Detached(&site.fixture, "other");
+    site.ok(&format!(
+        "{DISK}; {OTHER}; init; lunfs backup create a/d;
+        lunfs clone a/d@s a/child; put a/child 1 1; lunfs clone a/child a/vm; cp a/vm right"
+    ));
+    for at in [5000, MIB + 5000] {
+        flip(&site, "a/d@s", at);
+        site.refused("lunfs disk move a/vm other/vm", "is damaged at");
+        site.refused("lunfs clone a/d a/clone", "a snapshot of the disk is damaged");
+        site.ok("lunfs backup mend a/d");
+    }
+    site.ok("lunfs disk move a/vm other/vm; cmp other/vm right");
+}
+
+/// The disk was left without checksums, and the next reader believed its damage.
+#[test_needs(fuse)]
+fn a_deleted_snapshot_passes_its_checksums_on() {
+    for (name, history) in [
+        ("newer", "lunfs scrub a; lunfs snapshot create a/d@t; lunfs snapshot delete a/d@s"),
+        (
+            "older",
+            "lunfs snapshot create a/d@t; lunfs snapshot create a/d@u; lunfs send a/d@u >stream
+            lunfs snapshot delete a/d@u a/d@s",
+        ),
+    ] {
+        let site = Site::new(name);
+        site.ok(&format!("{DISK}; {history}; lunfs disk merge a/d"));
+        flip(&site, "a/d@t", 9000);
+        site.refused("lunfs send a/d@t >stream", "is damaged at 0");
+    }
+}
+
+/// The replica had the snapshot without its finding, and was promoted without a word.
+#[test_needs(fuse)]
+fn a_stream_that_breaks_before_its_checksums_brings_them_when_it_resumes() {
+    let site = Site::new("trailer");
+    site.ok(&format!("{DISK}; lunfs disk resize a/d --shrink 2M; lunfs snapshot create a/d@t"));
+    site.ok("lunfs scrub a");
+    flip(&site, "a/d@t", 9000);
+    site.refused("lunfs send --force a/d@t | head -c -100 | lunfs receive a/r", "truncated");
+    site.ok("lunfs send --force --for $(lunfs receive --state a/r) a/d@t | lunfs receive a/r");
+    site.refused("lunfs disk promote a/r", "is damaged");
+}
+
+/// Its template still had the finding, but no longer the snapshot from which it was cloned.
+#[test_needs(fuse)]
+fn a_clone_is_compared_with_a_later_snapshot_of_its_original() {
+    let site = Site::new("relative");
+    site.ok(&format!(
+        "{DISK}; lunfs scrub a; lunfs clone a/d@s a/vm; put a/d 0 1; lunfs snapshot create a/d@t
+        lunfs snapshot delete a/d@s; lunfs disk merge a/d"
+    ));
+    flip(&site, "a/vm", MIB + 5000);
+    site.refused("lunfs disk copy a/vm a/copy", "is damaged at 1048576");
+    site.refused("lunfs send a/vm >stream", "d@t, which is damaged");
+}
+
+/// The scrub made the clone's checksums of the damage, and the finding ended with the template.
+#[test_needs(fuse)]
+fn a_scrub_does_not_believe_the_damage_that_a_clone_has_inherited() {
+    let site = Site::new("heir");
+    site.ok(&format!(
+        "{DISK}; lunfs scrub a; lunfs clone a/d@s a/vm; lunfs snapshot create a/vm@t"
+    ));
+    flip(&site, "a/d@s", 5000);
+    site.refused("lunfs scrub a >&2", "d@s is damaged");
+    site.ok("lunfs disk delete a/d");
+    assert_eq!(scrub(&site), "vm@t 0+262144");
 }

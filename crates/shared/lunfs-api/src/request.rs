@@ -557,8 +557,7 @@ requests! {
     } -> reply::Done,
     /// End the warning about the losses of a repair.
     AcceptRepair -> reply::Done,
-    /// The IDs of the snapshots on which a snapshot builds, nearest first, and with its own. One
-    /// that is being merged may be missing.
+    /// The snapshots with which a snapshot shares data.
     Ancestors {
         /// The disk.
         path: String,
@@ -566,7 +565,7 @@ requests! {
         snapshot: String,
         /// The disk whose snapshots count: the same, or the original of a clone.
         origin: String,
-    } -> Vec<String>,
+    } -> scrub::Ancestry,
     /// Replace an extent of a snapshot. The reply has the IDs of all that may have changed.
     Mend {
         /// The disk.

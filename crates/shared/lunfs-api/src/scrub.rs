@@ -53,3 +53,15 @@ pub fn file_name(inode: u64, id: &str, created: (i64, u32)) -> String {
     let (seconds, nanos) = created;
     format!("{inode}-{id}-{seconds}.{nanos:09}")
 }
+
+/// How a snapshot is related to those of some disk, by their IDs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Ancestry {
+    /// Those on which it builds, nearest first, and with its own. One that is being merged may be
+    /// missing.
+    pub ancestors: Vec<String>,
+    /// If the disk is not its own: the others, if they build on its lowest layer.
+    pub relatives: Vec<String>,
+    /// Its lowest layer is none of those snapshots, as with a clone.
+    pub has_other_base: bool,
+}

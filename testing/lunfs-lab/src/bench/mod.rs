@@ -44,7 +44,7 @@ enum Benchmark {
     Mover(mover::Options),
     /// Backups, beside restic and borg (Debian: restic, borgbackup)
     Backup(backup::Options),
-    /// A scrub beside dd on the image, and a guest beside a scrub
+    /// A scrub beside dd on the image, a guest beside a scrub, and the cost of verifying a copy
     Scrub(mover::Options),
     /// The import of a VM of VMware beside qemu-img
     Import(mover::Options),

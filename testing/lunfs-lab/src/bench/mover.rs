@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result};
 use clap::Args;
+use xtask::tools;
 
 use super::Binary;
 use super::site::Site;
@@ -78,6 +79,7 @@ pub fn run(Options { binary, mib, rounds }: &Options) -> Result<()> {
 
 /// The part of its IOPS that a guest keeps while a line is repeated.
 pub(super) fn guest_beside(site: &Site, rounds: u32, work: &str) -> Result<f64> {
+    tools::install_fio()?;
     site.run(
         "lunfs disk create $a/guest --size 64M --format eager; lunfs export nbd $a/guest \
          --socket guest.sock",

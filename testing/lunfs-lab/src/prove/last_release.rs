@@ -88,6 +88,13 @@ holds "$there/copied" 3 1
 lunfs snapshot create copied@1
 lunfs send copied@1 | "$own" receive --promote received
 holds "$there/received" 3 1
+lunfs send copied@1 | "$own" receive replica
+io -c 'write -P 7 1M 1M' copied
+for number in 2 3; do lunfs snapshot create "copied@$number"; done
+lunfs send --snapshots --for "$("$own" receive --state replica)" copied@3 | "$own" receive replica
+"$own" disk promote replica
+holds "$there/replica" 3 7
+lunfs snapshot rollback copied@1
 lunfs disk demote received
 lunfs send copied | lunfs receive --promote received
 holds "$there/received" 3 1

@@ -2,8 +2,10 @@
 //!
 //! The checksum of an extent cannot pass on after a write has changed a part of it, although the
 //! rest of its data does. That rest is verified in the nearest ancestor that has a checksum.
+//! For a clone, its originals follow the snapshots of its own disk.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use anyhow::Result;
@@ -14,7 +16,7 @@ use lunfs_sys::locked;
 
 use super::Scrub;
 use super::patches::unless_lost;
-use super::store::{Snapshot, Store, ancestors_among, each_disk};
+use super::store::{Snapshot, Store};
 use super::sums::{BLANK, Changed, Sums};
 use super::verify::{Base, changes, reading};
 use crate::reader::Reader;
@@ -24,6 +26,8 @@ pub(super) struct Ancestors {
     store: Store,
     /// Farthest first.
     unopened: Mutex<Vec<Snapshot>>,
+    /// Those of other disks are searched only when they are needed.
+    has_originals: AtomicBool,
     /// Nearest first.
     open: Mutex<Vec<Arc<Ancestor>>>,
 }
@@ -44,8 +48,16 @@ enum Heritage {
 }
 
 impl Ancestor {
-    fn new(Base { reader, sums }: Base, changed: &Changed, own: &Sums) -> Arc<Ancestor> {
+    fn new(
+        Base { reader, sums }: Base,
+        changed: &Changed,
+        own: &Sums,
+        of: &Reader,
+    ) -> Arc<Ancestor> {
+        let is_original = reader.disk.path() != of.disk.path();
         let heritage = |extent| match (changed.get(&extent), sums.known(extent)) {
+            // A relative may still share it.
+            (Some(true), _) if is_original => None,
             (Some(true), _) | (_, Some(BLANK)) => Some((extent, Heritage::Nothing)),
             (_, sum) => Some((extent, Heritage::Data(sum?, OnceLock::new()))),
         };
@@ -60,20 +72,30 @@ impl Ancestors {
     pub fn of(store: Store, origin: &Disk, reader: &Reader) -> Result<Ancestors> {
         let mut unopened = store.ancestors(origin, &reader.disk, &reader.version)?;
         unopened.reverse();
-        Ok(Ancestors { store, unopened: unopened.into(), open: Mutex::default() })
+        Ok(Ancestors {
+            store,
+            unopened: unopened.into(),
+            has_originals: false.into(),
+            open: Mutex::default(),
+        })
     }
 
     /// The checksums of the version, as far as the nearest ancestor tells them.
     pub fn derive(&self, reader: &Reader) -> Result<Option<Sums>> {
         let Some((base, changed)) = self.next(reader)? else { return Ok(None) };
         let own = base.sums.derive(&changed, reader.size());
-        locked(&self.open).push(Ancestor::new(base, &changed, &own));
+        locked(&self.open).push(Ancestor::new(base, &changed, &own, reader));
         Ok(Some(own))
     }
 
     fn next(&self, of: &Reader) -> Result<Option<(Base, Changed)>> {
         let mut unopened = locked(&self.unopened);
-        while let Some(snapshot) = unopened.last() {
+        loop {
+            if unopened.is_empty() && !self.has_originals.load(Ordering::Relaxed) {
+                unopened.extend(self.store.originals(&of.disk, &of.version)?.into_iter().rev());
+                self.has_originals.store(true, Ordering::Relaxed);
+            }
+            let Some(snapshot) = unopened.last() else { return Ok(None) };
             let base = Base::open(&self.store, snapshot)?;
             let changed = base.as_ref().map(|base| changes(of, Some(base))).transpose()?;
             // Only now, so that no other thread passes over one that has failed.
@@ -82,7 +104,6 @@ impl Ancestors {
                 return Ok(base.zip(changed));
             }
         }
-        Ok(None)
     }
 
     /// The extents that only the nearest open ancestor can verify.
@@ -101,7 +122,7 @@ impl Ancestors {
                 break Arc::clone(found);
             }
             let Some((base, changed)) = self.next(of)? else { return Ok(true) };
-            open.push(Ancestor::new(base, &changed, &locked(own)));
+            open.push(Ancestor::new(base, &changed, &locked(own), of));
         };
         drop(open);
         let (Heritage::Data(sum, is_sound), Some(reader)) =
@@ -124,22 +145,15 @@ pub(super) fn ensure_sound_originals(reader: &Reader) -> Result<()> {
     let scrub = Store::open(&disk.mount)?.map(Scrub::of).transpose()?;
     let is_due = |scrub: &Scrub| scrub.summary.damaged_ranges > 0 && reader.inode().is_some();
     let Some(Scrub { store, .. }) = scrub.filter(is_due) else { return Ok(()) };
-    let own = disk.history()?.inode;
-    each_disk(&store.mount, |all| {
-        let mut damaged = Vec::new();
-        // A disk that cannot be listed must not stop the backups of all others.
-        for other in all.into_iter().flatten().filter(|other| other.inode != own) {
-            damaged.extend(unless_lost(store.load_damaged(&other))?.map(|_| other));
+    let is_damaged =
+        |store: &Store, other: &Snapshot| Ok(unless_lost(store.load_damaged(other))?.is_some());
+    for original in store.originals_where(disk, version, is_damaged)? {
+        let Some(base) = Base::open(&store, &original)? else { continue };
+        if !base.sums.derive(&changes(reader, Some(&base))?, version.size).damaged.is_empty() {
+            let (clone, original) = (disk.shown(), original.shown());
+            let why = format!("{clone} shares data with {original}, which is damaged: mend that");
+            return Err(refused(ErrorKind::Corrupt, why));
         }
-        for original in ancestors_among(&damaged, disk, version)? {
-            let Some(base) = Base::open(&store, &original)? else { continue };
-            if !base.sums.derive(&changes(reader, Some(&base))?, version.size).damaged.is_empty() {
-                let (clone, original) = (disk.shown(), original.shown());
-                let why =
-                    format!("{clone} shares data with {original}, which is damaged: mend that");
-                return Err(refused(ErrorKind::Corrupt, why));
-            }
-        }
-        Ok(())
-    })
+    }
+    Ok(())
 }

@@ -10,6 +10,7 @@ use lunfs_client::disk::Disk;
 use lunfs_format::REPAIRED;
 use lunfs_sys::Mount;
 
+use super::ancestors::ensure_sound_originals;
 use super::store::{Snapshot, Store};
 use super::{Scrub, Verified};
 use crate::plan::TEMPORARY;
@@ -19,15 +20,8 @@ use crate::stream::Checksum;
 /// The snapshot that keeps the checksums of a clone.
 const KEEPER: &str = "source";
 
-/// The newest snapshot of a disk that has checksums.
-fn last_with_checksums(disk: &Disk) -> Result<Option<Version>> {
-    let Some(store) = Store::open(&disk.mount)? else { return Ok(None) };
-    for snapshot in Snapshot::all(disk)?.into_iter().rev() {
-        if store.has(&snapshot)? {
-            return Ok(Some(snapshot.version));
-        }
-    }
-    Ok(None)
+fn has_any_checksums(store: &Store, snapshots: &[Snapshot]) -> Result<bool> {
+    snapshots.iter().try_fold(false, |has_any, snapshot| Ok(has_any || store.has(snapshot)?))
 }
 
 /// Gives a snapshot the checksums that it shares with those of `origin`, and these others. Known
@@ -41,23 +35,35 @@ fn derive(origin: &Disk, disk: &Disk, version: &Version, others: &[Checksum]) ->
     verified.save()
 }
 
-/// Gives the newest snapshot of a disk the checksums of the data that it shares with the last one
-/// that has any. Otherwise a disk whose snapshots are all replaced between two scrubs would never
-/// be compared. Fails with `Corrupt` if that last one must stay.
-pub fn pass_on(disk: &Disk) -> Result<()> {
-    let Some(last) = last_with_checksums(disk)? else { return Ok(()) };
-    let versions = disk.history()?.versions;
-    let newest = versions.iter().rfind(|version| !version.name.starts_with(TEMPORARY));
-    newest.filter(|newest| **newest != last).map_or(Ok(()), |new| derive(disk, disk, new, &[]))
+/// Before some snapshots are deleted, gives the newest other one the checksums of the data that it
+/// shares with them. Otherwise a disk whose snapshots are all replaced between two scrubs would
+/// never be compared. Fails with `Corrupt` if they must stay.
+pub fn pass_on(disk: &Disk, is_leaving: impl Fn(&Version) -> bool) -> Result<()> {
+    let Some(store) = Store::open(&disk.mount)? else { return Ok(()) };
+    let (leaving, kept): (Vec<_>, Vec<_>) =
+        Snapshot::all(disk)?.into_iter().partition(|snapshot| is_leaving(&snapshot.version));
+    match kept.iter().rfind(|snapshot| !snapshot.version.name.starts_with(TEMPORARY)) {
+        Some(heir) if has_any_checksums(&store, &leaving)? && !store.has(heir)? => {
+            derive(disk, disk, &heir.version, &[])
+        }
+        _ => Ok(()),
+    }
 }
 
-/// Gives a new clone of a disk or its snapshot a snapshot with their checksums, if they have any.
+/// Gives a new clone of a disk or its snapshot a snapshot with their checksums, or with those of
+/// their originals, if there are any.
 pub fn inherit(origin: &Disk, clone: &Disk) -> Result<()> {
-    if last_with_checksums(origin)?.is_none() {
-        return Ok(());
-    }
+    let Some(store) = Store::open(&origin.mount)? else { return Ok(()) };
     let keeper = clone.snapshot_as(KEEPER)?;
-    derive(origin, clone, &keeper, &[])
+    let reader = Reader::open(clone, &keeper, Damage::Accepted)?;
+    ensure_sound_originals(&reader)?;
+    let has_any = has_any_checksums(&store, &Snapshot::all(origin)?)?
+        || !store.originals(clone, &keeper)?.is_empty();
+    drop(reader);
+    match has_any {
+        true => derive(origin, clone, &keeper, &[]),
+        false => clone.delete_snapshots(|version| *version == keeper),
+    }
 }
 
 /// Gives a received snapshot the checksums of its stream.

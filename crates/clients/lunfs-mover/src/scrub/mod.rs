@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `sums` | the checksums of a snapshot, and what a reading means |
 //! | `store` | their files on the volume |
+//! | `originals` | the snapshots of other disks with which a clone shares data |
 //! | `verify` | reading the snapshots of a disk |
 //! | `ancestors` | the snapshots that vouch for inherited data |
 //! | `verified` | the reader through which data leaves a disk |
@@ -16,6 +17,7 @@
 
 mod ancestors;
 mod carry;
+mod originals;
 pub(crate) mod patches;
 mod store;
 mod sums;
@@ -39,6 +41,7 @@ use self::store::{Store, are_lost, each_disk, repaired_ms};
 use self::sums::{Sums, TAINTED, UNKNOWN};
 use self::verify::{POSITION, Pass, Position, examine, reading};
 use crate::job::{Disks, Job, Options, Pace};
+use crate::reader::Reader;
 
 pub(crate) use self::carry::{adopt, carry, inherit, publish_damage};
 pub use self::carry::{forget, has_losses, pass_on};
@@ -83,11 +86,19 @@ impl Scrub {
         Ok(Scrub { store, summary, repaired_ms, mended: BTreeMap::new() })
     }
 
-    /// Reads these extents in all snapshots of a disk, and shows the findings on all hosts. It does
-    /// not wait for a running scrub. If that overwrites a finding, the next reader repeats it.
-    fn investigate(disk: &Disk, extents: &BTreeSet<u64>) -> Result<()> {
-        let mut scrub = Scrub::of(Store::create(&disk.mount)?)?;
-        Pass::new(&scrub.store, &Pace::new(None), Some(extents))?.disk(Snapshot::all(disk)?)?;
+    /// Reads these extents in all snapshots of `origin` and of the originals of a version, and shows
+    /// the findings on all hosts. It does not wait for a running scrub. If that overwrites a
+    /// finding, the next reader repeats it.
+    fn investigate(origin: &Disk, reader: &Reader, extents: &BTreeSet<u64>) -> Result<()> {
+        let mut scrub = Scrub::of(Store::create(&origin.mount)?)?;
+        let mut originals = scrub.store.originals(&reader.disk, &reader.version)?;
+        originals.sort_by_key(|original| original.inode);
+        originals.dedup_by_key(|original| original.inode);
+        let pace = Pace::new(None);
+        let mut pass = Pass::new(&scrub.store, &pace, Some(extents))?;
+        for disk in originals.iter().map(|original| &original.disk).chain([origin]) {
+            pass.disk(Snapshot::all(disk)?)?;
+        }
         scrub.publish(|_, _| Ok(()))
     }
 

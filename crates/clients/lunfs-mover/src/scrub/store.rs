@@ -11,7 +11,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use lunfs_api::scrub::{DIRECTORY, SOUND_HEADER, file_name};
+use lunfs_api::scrub::{Ancestry, DIRECTORY, SOUND_HEADER, file_name};
 use lunfs_api::transfer::{History, Version};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::{Disk, call, unique};
@@ -62,20 +62,18 @@ impl Snapshot {
     }
 }
 
-/// Those of one disk's snapshots on which a version of `disk` builds, nearest first.
-pub(super) fn ancestors_among(
-    all: &[Snapshot],
-    disk: &Disk,
-    version: &Version,
-) -> Result<Vec<Snapshot>> {
-    let Some(first) = all.first() else { return Ok(Vec::new()) };
-    let (path, snapshot, origin) = (disk.path(), version.name.clone(), first.disk.path());
-    let ids = match disk.call(request::Ancestors { path, snapshot, origin }) {
-        Err(error) if is_too_old(&error) => Vec::new(),
-        ids => ids?,
-    };
-    let find = |id| all.iter().find(|other| other.id == id).cloned();
-    Ok(ids.into_iter().filter_map(find).collect())
+/// How a version of `disk` is related to the snapshots of `origin`.
+pub(super) fn ancestry(origin: &Disk, disk: &Disk, version: &Version) -> Result<Ancestry> {
+    let (path, snapshot, origin) = (disk.path(), version.name.clone(), origin.path());
+    match disk.call(request::Ancestors { path, snapshot, origin }) {
+        Err(error) if is_too_old(&error) => Ok(Ancestry::default()),
+        ancestry => ancestry,
+    }
+}
+
+/// The snapshots with these IDs, in their order.
+pub(super) fn with_ids(all: &[Snapshot], ids: &[String]) -> Vec<Snapshot> {
+    ids.iter().filter_map(|id| all.iter().find(|snapshot| snapshot.id == *id)).cloned().collect()
 }
 
 /// Whether an error of a scrub means damage, rather than a failure to look for it.
@@ -267,7 +265,7 @@ impl Store {
         if all.len() < 2 {
             return Ok(all);
         }
-        let mut found = ancestors_among(&all, disk, version)?;
+        let mut found = with_ids(&all, &ancestry(origin, disk, version)?.ancestors);
         if found.is_empty() {
             let earlier = all.iter().rfind(|other| other.version.created <= version.created);
             found.extend(earlier.or(all.first()).cloned());

@@ -10,7 +10,7 @@ use crate::pipeline::Piece;
 use crate::stream::Checksum;
 
 /// The bytes of one checksum.
-pub const EXTENT: u64 = 256 << 10;
+pub const EXTENT: u64 = Checksum::EXTENT;
 /// The extent has only zeroes. This value is not stored.
 pub(super) const BLANK: u64 = 0;
 /// It has not been read yet.

@@ -97,7 +97,7 @@ impl Verified {
         if reader.inode().is_some() {
             // Damaged checksums are a finding, too.
             let report = |why: &anyhow::Error| {
-                drop(is_damage(why).then(|| Scrub::investigate(origin, &BTreeSet::new())));
+                drop(is_damage(why).then(|| Scrub::investigate(origin, reader, &BTreeSet::new())));
             };
             verified.load().inspect_err(report)?;
         }
@@ -256,7 +256,8 @@ impl Verified {
         let Some(first) = suspects.first().copied() else { return Ok((result?, None)) };
         // The investigation gives it checksums too.
         suspects.extend(&self.inherited);
-        match (result, Scrub::investigate(&self.origin, &suspects).and_then(|()| self.reload())) {
+        let investigated = Scrub::investigate(&self.origin, &self.reader, &suspects);
+        match (result, investigated.and_then(|()| self.reload())) {
             (Err(error), Err(why)) => Err(error.context(format!("`status` lacks this ({why:#})"))),
             (result, recorded) => {
                 recorded.and(result).map(|value| (value, Some(self.describe(first))))

@@ -170,10 +170,14 @@ impl<'a> Pass<'a> {
     }
 
     /// The nearest ancestor with checksums, unless that is the `last` one read, as it is not after
-    /// a rollback.
+    /// a rollback. A clone that has no checksums yet begins with its nearest original.
     fn parent(&self, snapshot: &Snapshot, last: Option<&Base>) -> Result<Option<Base>> {
-        let Some(last) = last else { return Ok(None) };
         let Snapshot { disk, version, .. } = snapshot;
+        let Some(last) = last else {
+            let is_new = !self.store.has(snapshot)? && disk.history()?.role.is_none();
+            let originals = if is_new { self.store.originals(disk, version)? } else { Vec::new() };
+            return originals.first().map_or(Ok(None), |nearest| Base::open(self.store, nearest));
+        };
         let parent = self.store.ancestors(disk, disk, version)?.into_iter().next();
         let is_other = |parent: &Snapshot| {
             parent.version != last.reader.version && parent.version.created < version.created

@@ -118,17 +118,19 @@ pub fn snapshot(disk: &Path, name: &str, is_forced: bool) -> Result<()> {
             .map(drop);
     }
     ensure_guarded(&mount)?;
+    pass_checksums_on(disk, |leaving| leaving == name)?;
     location::call(&mount, request::DeleteSnapshot { path, name: name.into() }).map(drop)
 }
 
-/// Passes the checksums of a disk on to its newest snapshot, before older ones expire.
-pub fn pass_checksums_on(disk: &Path) -> Result<()> {
+/// Passes the checksums of a disk on, before the snapshots with these names are deleted.
+pub fn pass_checksums_on(disk: &Path, is_leaving: impl Fn(&str) -> bool) -> Result<()> {
     let (mount, _) = resolve::file(disk)?;
     if mount.is_read_only() {
         // Each deletion is refused.
         return Ok(());
     }
-    match resolve::disk(disk).and_then(|disk| scrub::pass_on(&disk)) {
+    let pass_on = |disk| scrub::pass_on(&disk, |version| is_leaving(&version.name));
+    match resolve::disk(disk).and_then(pass_on) {
         Err(error) if may_lose_checksums(&error) => Ok(()),
         Err(error) if scrub::is_damage(&error) => Err(error),
         Err(error) if error.downcast_ref().is_some_and(HostError::is_timeout) => {
@@ -138,7 +140,7 @@ pub fn pass_checksums_on(disk: &Path) -> Result<()> {
     }
 }
 
-/// Whether a prune goes on after this failure to pass checksums on. The next scrub makes new ones.
+/// Whether a deletion goes on after this failure to pass checksums on. The next scrub makes new ones.
 fn may_lose_checksums(error: &anyhow::Error) -> bool {
     let failure = failure_of(error);
     match failure.kind {
@@ -153,7 +155,7 @@ fn may_lose_checksums(error: &anyhow::Error) -> bool {
         // Another command uses or has deleted a snapshot.
         ErrorKind::Busy | ErrorKind::NotFound => true,
         // Each deletion is refused.
-        ErrorKind::Denied => true,
+        ErrorKind::Denied | ErrorKind::NotADisk => true,
         ErrorKind::Corrupt => false,
         // The state of the disk allows no reader.
         _ => failure.condition.is_some(),

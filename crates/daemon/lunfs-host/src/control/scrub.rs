@@ -1,7 +1,7 @@
 //! Control requests of `lunfs scrub` and `lunfs backup mend`.
 
 use lunfs_api::reply::Done;
-use lunfs_api::scrub::Summary;
+use lunfs_api::scrub::{Ancestry, Summary};
 use lunfs_core::{DiskVersion, Patch};
 use lunfs_format::REPAIRED;
 use lunfs_format::xattr::SCRUB_XATTR;
@@ -27,12 +27,25 @@ impl Server {
         path: &str,
         snapshot: &str,
         origin: &str,
-    ) -> Outcome<Vec<String>> {
-        let version = DiskVersion::snapshot(self.find_disk(path).await?.id, snapshot.as_bytes());
-        let layers = self.volume.disks.layers_under(version).await?;
-        let all = self.volume.disks.snapshots(self.find_disk(origin).await?.id).await?;
+    ) -> Outcome<Ancestry> {
+        let (disk, origin) = (self.find_disk(path).await?.id, self.find_disk(origin).await?.id);
+        let disks = &self.volume.disks;
+        let layers = disks.layers_under(DiskVersion::snapshot(disk, snapshot.as_bytes())).await?;
+        let all = disks.snapshots(origin).await?;
+        let mut others = Vec::from_iter(all.iter().filter(|other| !layers.contains(&other.layer)));
+        if let Some(first) = others.first() {
+            let first = DiskVersion::snapshot(origin, &first.name);
+            if disk == origin || disks.layers_under(first).await?.last() != layers.last() {
+                others.clear();
+            }
+        }
         let of_layer = |layer| all.iter().filter(move |snapshot| snapshot.layer == layer);
-        Ok(layers.into_iter().flat_map(of_layer).map(|snapshot| id(snapshot.origin)).collect())
+        let ancestors = layers.iter().copied().flat_map(of_layer);
+        Ok(Ancestry {
+            ancestors: ancestors.map(|snapshot| id(snapshot.origin)).collect(),
+            relatives: others.into_iter().map(|snapshot| id(snapshot.origin)).collect(),
+            has_other_base: all.iter().all(|snapshot| layers.last() != Some(&snapshot.layer)),
+        })
     }
 
     pub(super) async fn mend(

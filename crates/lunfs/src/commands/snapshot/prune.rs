@@ -161,7 +161,7 @@ impl Pruning<'_> {
         let snapshots = listed.into_iter().map(|listed| listed.snapshot).collect();
         let Choice { expired, kept } = self.retention.choose(snapshots);
         if !expired.is_empty() && !self.options.dry_run {
-            delete::pass_checksums_on(disk)?;
+            delete::pass_checksums_on(disk, |name| expired.iter().any(|old| old.name == name))?;
         }
         let row = |snapshot, outcome: Outcome| Row {
             path: path.clone(),
