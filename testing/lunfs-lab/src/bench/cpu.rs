@@ -17,15 +17,3 @@ pub fn of_process(process: Option<Pid>) -> Result<Duration> {
     ensure!(is_read, "process {process} has ended");
     Ok(Duration::new(time.tv_sec.try_into()?, time.tv_nsec.try_into()?))
 }
-
-/// Of the children that this process has waited for.
-pub fn of_children() -> Duration {
-    // SAFETY: the structure consists of numbers, and the call writes nothing else.
-    let usage = unsafe {
-        let mut usage = std::mem::zeroed();
-        libc::getrusage(libc::RUSAGE_CHILDREN, &raw mut usage);
-        usage
-    };
-    let micros = |it: libc::timeval| (it.tv_sec * 1_000_000 + it.tv_usec).cast_unsigned();
-    Duration::from_micros(micros(usage.ru_utime) + micros(usage.ru_stime))
-}

@@ -38,7 +38,8 @@ enum Benchmark {
     Files(files::Options),
     /// Disk I/O by each protocol, beside a bare file and qemu-storage-daemon
     Disks(disks::Options),
-    /// A file export beside a raw device and a qcow2 chain, through QEMU's block layer
+    /// A database, a file server and single kinds of requests: on a file export, a raw device and
+    /// a qcow2 chain, through QEMU's block layer
     Qemu(qemu::Options),
     /// Copies and sends between two volumes, beside qemu-img, nbdcopy and dd
     Mover(mover::Options),

@@ -89,6 +89,58 @@ impl BlkioClient {
         })
     }
 
+    /// Queues a request with an index that no other in flight has.
+    pub fn submit_as(&mut self, index: usize, request: Request) {
+        self.begin(index);
+        let flags = ReqFlags::empty();
+        match request {
+            Request::Read { at, len } => {
+                self.queue.read(at, self.read_buffer(index, len), len, index, flags);
+            }
+            Request::Write { at, len } => {
+                self.queue.write(at, self.write_buffer(index, len), len, index, flags);
+            }
+            Request::Flush => self.queue.flush(index, flags),
+        }
+    }
+
+    /// Like `submit_as`, for a trim.
+    pub fn trim_as(&mut self, index: usize, at: u64, len: u64) {
+        self.begin(index);
+        self.queue.discard(at, len, index, ReqFlags::empty());
+    }
+
+    fn begin(&mut self, index: usize) {
+        assert!(index < DEPTH_MAX, "too many requests in flight");
+        self.busy |= 1 << index;
+        self.began[index] = Instant::now();
+    }
+
+    /// Sends queued requests, and passes on the index and latency of those that complete first.
+    pub fn wait_at_most(
+        &mut self,
+        mut timeout: Duration,
+        mut note: impl FnMut(usize, Duration),
+    ) -> Result<()> {
+        if self.busy == 0 {
+            std::thread::sleep(timeout);
+            return Ok(());
+        }
+        let mut completions = [const { MaybeUninit::<Completion>::uninit() }; DEPTH_MAX];
+        let count = match self.queue.do_io(&mut completions, 1, Some(&mut timeout), None) {
+            Err(error) if error.errno().raw_os_error() == libc::ETIME => 0,
+            count => count?,
+        };
+        for completion in &completions[..count] {
+            // SAFETY: `do_io` initialised the first `count` completions.
+            let Completion { user_data, ret, .. } = unsafe { completion.assume_init_ref() };
+            ensure!(*ret == 0, "a request failed: {}", std::io::Error::from_raw_os_error(-ret));
+            self.busy &= !(1 << user_data);
+            note(*user_data, self.began[*user_data].elapsed());
+        }
+        Ok(())
+    }
+
     fn write_buffer(&self, index: usize, len: usize) -> *mut u8 {
         assert!((index + 1) * len <= BYTES_MAX, "too many bytes in flight");
         (self.buffers + index * len) as *mut u8
@@ -101,32 +153,13 @@ impl BlkioClient {
 
 impl Client for BlkioClient {
     fn submit(&mut self, request: Request) {
-        let (index, flags) = (self.busy.trailing_ones() as usize, ReqFlags::empty());
-        assert!(index < DEPTH_MAX, "too many requests in flight");
-        self.busy |= 1 << index;
-        self.began[index] = Instant::now();
-        match request {
-            Request::Read { at, len } => {
-                self.queue.read(at, self.read_buffer(index, len), len, index, flags);
-            }
-            Request::Write { at, len } => {
-                self.queue.write(at, self.write_buffer(index, len), len, index, flags);
-            }
-            Request::Flush => self.queue.flush(index, flags),
-        }
+        self.submit_as(self.busy.trailing_ones() as usize, request);
     }
 
     fn wait(&mut self, latencies: &mut Vec<Duration>) -> Result<()> {
-        let mut completions = [const { MaybeUninit::<Completion>::uninit() }; DEPTH_MAX];
-        let mut timeout = TIMEOUT;
-        let count = self.queue.do_io(&mut completions, 1, Some(&mut timeout), None)?;
-        for completion in &completions[..count] {
-            // SAFETY: `do_io` initialised the first `count` completions.
-            let Completion { user_data, ret, .. } = unsafe { completion.assume_init_ref() };
-            ensure!(*ret == 0, "a request failed: {}", std::io::Error::from_raw_os_error(-ret));
-            self.busy &= !(1 << user_data);
-            latencies.push(self.began[*user_data].elapsed());
-        }
+        let before = latencies.len();
+        self.wait_at_most(TIMEOUT, |_, latency| latencies.push(latency))?;
+        ensure!(latencies.len() > before, "no request has completed in {TIMEOUT:?}");
         Ok(())
     }
 }

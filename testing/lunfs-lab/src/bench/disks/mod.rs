@@ -19,6 +19,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use xtask::{shell, tools};
 
+pub use self::client::{BlkioClient, Client, Request};
 use self::report::Report;
 pub use self::target::{Export, Protocol};
 use self::target::{Side, Target};

@@ -111,19 +111,15 @@ impl Target {
 
     /// Exports a raw file with a new qemu-storage-daemon.
     pub fn of_qemu(file: &Path, protocol: Protocol, has_iothread: bool) -> Result<Target> {
-        let (address, pid_file) =
-            (file.with_extension(protocol.name()), file.with_extension("pid"));
+        let address = file.with_extension(protocol.name());
         if protocol.is_fuse() {
             fs::File::create(&address)?;
         }
-        let mut command = qemu_command(file, protocol, &address, has_iothread);
-        let daemon = command.arg("--pidfile").arg(&pid_file).stdin(Stdio::null()).spawn();
-        let daemon = daemon.with_context(|| format!("cannot start {QEMU}"))?;
-        let process = Some(Pid::from_child(&daemon));
-        let mut export = Export::Qemu(daemon);
-        wait_until(QEMU, || export.ensure_running().map(|()| pid_file.exists()))?;
+        let node = "driver=file,node-name=disk,cache.direct=on,aio=io_uring,filename=";
+        let node = format!("{node}{}", file.display());
+        let (process, export) = Export::of_qemu(&node, protocol, &address, has_iothread)?;
         let load = protocol.connect(&address)?;
-        Ok(Target { side: Side::Qemu, load, process, _export: Some(export) })
+        Ok(Target { side: Side::Qemu, load, process: Some(process), _export: Some(export) })
     }
 
     /// Exports a disk of `host`, or opens it on the mount.
@@ -172,11 +168,10 @@ fn socket_of(world: &World, disk: &Path) -> PathBuf {
     world.path(&disk.file_name().unwrap_or_default().to_string_lossy()).with_extension("sock")
 }
 
-fn qemu_command(file: &Path, protocol: Protocol, address: &Path, has_iothread: bool) -> Command {
-    let (file, address) = (file.display(), address.display());
-    let node = format!("driver=file,node-name=disk,cache.direct=on,aio=io_uring,filename={file}");
+fn qemu_command(node: &str, protocol: Protocol, address: &Path, has_iothread: bool) -> Command {
+    let address = address.display();
     let socket = format!("addr.type=unix,addr.path={address}");
-    let mut command = shell::command(QEMU, ["--blockdev", &node]);
+    let mut command = shell::command(QEMU, ["--blockdev", node]);
     let mut export = match protocol {
         Protocol::VhostUserBlk => format!("type=vhost-user-blk,{socket}"),
         Protocol::Nbd => {
@@ -219,6 +214,22 @@ impl Export {
         let mut unexport = world.lunfs(["unexport"]);
         unexport.arg(&socket);
         Ok((socket, Some(Export::Lunfs(Box::new(unexport)))))
+    }
+
+    /// Starts a qemu-storage-daemon for a block node with the name `disk`.
+    pub fn of_qemu(
+        node: &str,
+        protocol: Protocol,
+        address: &Path,
+        has_iothread: bool,
+    ) -> Result<(Pid, Export)> {
+        let (mut command, pid_file) =
+            (qemu_command(node, protocol, address, has_iothread), address.with_extension("pid"));
+        let daemon = command.arg("--pidfile").arg(&pid_file).stdin(Stdio::null()).spawn();
+        let daemon = daemon.with_context(|| format!("cannot start {QEMU}"))?;
+        let (process, mut export) = (Pid::from_child(&daemon), Export::Qemu(daemon));
+        wait_until(QEMU, || export.ensure_running().map(|()| pid_file.exists()))?;
+        Ok((process, export))
     }
 
     fn ensure_running(&mut self) -> Result<()> {

@@ -42,14 +42,23 @@ const HEAD: usize = 80;
 /// How many nanoseconds the replies of some devices are held back.
 pub type Delay = Arc<AtomicU64>;
 
+/// How many reads, writes and flushes some devices have got.
+pub type Commands = Arc<AtomicU64>;
+
 /// Makes a device with these bytes. Its thread ends when it is detached.
-pub fn attach(point: &Path, bytes: Vec<u8>, delay: &Delay) -> Result<LoopDevice> {
+pub fn attach(
+    point: &Path,
+    bytes: Vec<u8>,
+    delay: &Delay,
+    commands: &Commands,
+) -> Result<LoopDevice> {
     File::create_new(point)?;
     let fuse = File::options().read(true).write(true).open("/dev/fuse")?;
     rustix::io::ioctl_fionbio(&fuse, true)?;
     let options = format!("fd={},rootmode=100000,user_id=0,group_id=0", fuse.as_raw_fd());
     rustix::mount::mount("lun", point, "fuse", MountFlags::NOATIME, &*CString::new(options)?)?;
-    let server = Server { fuse, bytes, delay: Arc::clone(delay), held: VecDeque::new() };
+    let (delay, commands) = (Arc::clone(delay), Arc::clone(commands));
+    let server = Server { fuse, bytes, delay, commands, held: VecDeque::new() };
     std::thread::Builder::new().name("slow-lun".into()).spawn(|| server.run())?;
     let device = LoopDevice::over(point);
     rustix::mount::unmount(point, UnmountFlags::DETACH)?;
@@ -66,6 +75,7 @@ struct Server {
     fuse: File,
     bytes: Vec<u8>,
     delay: Delay,
+    commands: Commands,
     /// Replies, each with its time and the ID of its request.
     held: VecDeque<(Instant, [u8; 8], Reply)>,
 }
@@ -105,7 +115,10 @@ impl Server {
         let len = u32::from_le_bytes(field(request, 56));
         let at = u64::from_le_bytes(field(request, 48)) as usize;
         let range = at..at.saturating_add(len as usize);
-        let reply = match u32::from_le_bytes(field(request, 4)) {
+        let opcode = u32::from_le_bytes(field(request, 4));
+        self.commands
+            .fetch_add(u64::from([READ, WRITE, FSYNC].contains(&opcode)), Ordering::Relaxed);
+        let reply = match opcode {
             READ => Reply::Data(range),
             WRITE => {
                 self.bytes[range].copy_from_slice(&request[HEAD..][..len as usize]);
@@ -163,14 +176,15 @@ mod tests {
     #[test_needs(fuse, loop_device)]
     fn it_keeps_its_bytes_and_never_answers_early() {
         let point = std::env::temp_dir().join(format!("lunfs-slow-lun-{}", std::process::id()));
-        let delay = Delay::default();
-        let device = attach(&point, vec![1; 1 << 20], &delay).unwrap();
+        let (delay, commands) = Default::default();
+        let device = attach(&point, vec![1; 1 << 20], &delay, &commands).unwrap();
         std::fs::remove_file(point).unwrap();
         let file = File::options().read(true).write(true).open(device.path()).unwrap();
         delay.store(50_000_000, Ordering::Relaxed);
         let began = Instant::now();
         file.write_all_at(&[2; 4096], 8192).and_then(|()| file.sync_all()).unwrap();
         assert!(began.elapsed() >= Duration::from_millis(100), "a write, and then a flush");
+        assert!(commands.load(Ordering::Relaxed) >= 2);
         fadvise(&file, 0, None, Advice::DontNeed).unwrap();
         let mut found = [0; 2];
         file.read_exact_at(&mut found, 8191).unwrap();

@@ -1,63 +1,74 @@
-//! The storage of all sides: files on this machine's disk, or devices with an array's latency.
+//! The storage of all sides: devices with an array's latency, with or without a write cache.
 
-use std::fs::File;
-use std::path::PathBuf;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use lunfs_harness::LoopDevice;
 
-use super::job::{Image, Job, Operation};
-use super::slow_lun::{self, Delay};
-use crate::prove::world::{World, rewrite_blocks};
+use super::slow_lun::{self, Commands, Delay};
+use crate::bench::disks::{BlkioClient, Client as _, Request};
+use crate::prove::world::World;
 
 const CALIBRATIONS: u32 = 6;
+const CALIBRATION_READS: u32 = 1000;
 
 pub struct Storage {
     directory: PathBuf,
-    /// In microseconds. `None`: the volumes are files.
-    latency: Option<u32>,
     delay: Delay,
     devices: Vec<LoopDevice>,
 }
 
 impl Storage {
-    pub fn new(world: &World, latency: Option<u32>) -> Storage {
-        Storage { directory: world.path(""), latency, delay: Delay::default(), devices: Vec::new() }
+    pub fn new(world: &World) -> Storage {
+        Storage { directory: world.path(""), delay: Delay::default(), devices: Vec::new() }
     }
 
-    /// Adds a file or device. If it `is_thick`, no later write has to allocate its space.
-    pub fn add(&mut self, name: &str, size: u64, is_thick: bool) -> Result<PathBuf> {
-        let path = self.directory.join(name);
-        if self.latency.is_none() {
-            File::create_new(&path)?.set_len(size)?;
-            return if is_thick { rewrite_blocks(&path).map(|()| path) } else { Ok(path) };
-        }
+    /// Adds a device. If it `is_thick`, no later write has to allocate its memory.
+    pub fn add(&mut self, size: u64, is_thick: bool, commands: &Commands) -> Result<PathBuf> {
+        let point = self.directory.join(format!("lun-{}", self.devices.len()));
         // The kernel provides pages of zeroes only when they are written.
-        let device = slow_lun::attach(&path, vec![is_thick.into(); size as usize], &self.delay)?;
+        let bytes = vec![is_thick.into(); size as usize];
+        let device = slow_lun::attach(&point, bytes, &self.delay, commands)?;
         let path = device.path().into();
         self.devices.push(device);
         Ok(path)
     }
 
-    /// Makes the world's volume on thick storage.
-    pub fn format(&mut self, world: &mut World, size: u64) -> Result<()> {
-        match self.latency {
-            Some(_) => world.format_device(self.add("volume", size, true)?),
-            None => world.format_written_image(&format!("{}M", size >> 20)),
+    /// Without a cache, the kernel sends no flushes. With one, it emulates FUA by a flush.
+    pub fn set_write_cache(&self, has_cache: bool) -> Result<()> {
+        for device in &self.devices {
+            let name = device.path().file_name().context("a device has no name")?;
+            let setting = Path::new("/sys/block").join(name).join("queue/write_cache");
+            fs::write(setting, if has_cache { "write back" } else { "write through" })?;
         }
+        Ok(())
     }
 
-    /// Delays all devices so that QEMU sees the latency when it reads a raw one.
-    pub fn calibrate(&self, raw: &Image, aio: &str) -> Result<()> {
-        let Some(latency) = self.latency else { return Ok(()) };
+    /// Delays all devices, so that a direct read takes this long.
+    pub fn calibrate(&self, latency: Duration) -> Result<()> {
+        let mut client = BlkioClient::open(self.devices.first().context("no device")?.path())?;
         for _ in 0..CALIBRATIONS {
-            let found = Job::scattered(Operation::Read, 1, 2000).run(raw, aio)?.elapsed;
-            let missing = ((f64::from(latency) - found) * 1e3) as i64;
+            let mut latencies = Vec::new();
+            for _ in 0..CALIBRATION_READS {
+                client.submit(Request::Read { at: 0, len: 4096 });
+                client.wait(&mut latencies)?;
+            }
+            let found = latencies.iter().sum::<Duration>() / CALIBRATION_READS;
+            let missing = latency.as_nanos() as i64 - found.as_nanos() as i64;
             // Only half, so that one disturbed run does not decide.
             let delay = self.delay.load(Ordering::Relaxed).saturating_add_signed(missing / 2);
             self.delay.store(delay, Ordering::Relaxed);
         }
         Ok(())
+    }
+}
+
+impl Drop for Storage {
+    fn drop(&mut self) {
+        // The next user of a loop device would inherit the setting.
+        drop(self.set_write_cache(true));
     }
 }
