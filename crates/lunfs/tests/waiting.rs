@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use lunfs_harness::guest::{
     FLUSH, Guest, READ, WRITE, bytes, create_disk, disk, export, kill_daemon, listed,
@@ -437,6 +437,18 @@ fn a_guest_resumes_after_a_forced_unmount_only_on_an_unchanged_disk() {
     }
 }
 
+/// The latest change time that any redo log has in its header.
+fn last_durable_change() -> SystemTime {
+    const DURABLE_CTIME_OFFSET: u64 = 1040;
+    let nanoseconds = |log: std::io::Result<fs::DirEntry>| {
+        let (log, mut field) = (File::open(log.expect("a log").path()).expect("a log"), [0; 8]);
+        log.read_exact_at(&mut field, DURABLE_CTIME_OFFSET).expect("a header");
+        u64::from_le_bytes(field)
+    };
+    let logs = fs::read_dir("/run/lunfs/unflushed").expect("the logs");
+    UNIX_EPOCH + Duration::from_nanos(logs.map(nanoseconds).max().unwrap_or(0))
+}
+
 /// Regression: the image was restored while a guest waited. It resumed with memory newer than its
 /// disk, and its next flush succeeded.
 #[test_needs(fuse)]
@@ -451,8 +463,10 @@ fn reconnect_to_a_restored_volume_is_refused() {
         let socket = fixture.0.join(socket);
         let mut guest = Guest::connect(&socket);
         for state in [1, 2] {
+            let began = SystemTime::now();
             guest.execute(WRITE, 0, &[state; 4096], 0).expect("a write");
             guest.execute(FLUSH, 0, b"", 0).expect("a flush");
+            wait_until("the change time follows the flush", || last_durable_change() >= began);
             if state == 1 {
                 copy(&fixture, "volume.img", "backup.img");
             }

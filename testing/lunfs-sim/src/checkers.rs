@@ -211,6 +211,25 @@ impl Checkers {
         self.report_order(owner, result.map(|()| Some(CrashPoint::Synced)));
     }
 
+    /// Records that the permit for a cached read of these segments begins or ends.
+    pub fn set_cached_read(
+        &self,
+        owner: Owner,
+        segments: &[lunfs_core::Segment],
+        is_permitted: bool,
+    ) {
+        for (at, len) in segments.iter().filter_map(|segment| Some((segment.at?, segment.len))) {
+            let block = lunfs_format::BLOCK as u64;
+            let blocks = BlockNo(at / block)..BlockNo((at + len).div_ceil(block));
+            self.order.borrow_mut().set_cached_read(owner, blocks, is_permitted);
+        }
+    }
+
+    /// Whether a journal record of a process is in flight.
+    pub fn has_volatile_record(&self, owner: Owner) -> bool {
+        self.order.borrow().has_volatile_record(owner)
+    }
+
     /// Starts watching for a process to reach `point`.
     pub fn await_point(&self, point: CrashPoint) {
         self.awaited.set(Some(point));

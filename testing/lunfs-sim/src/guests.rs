@@ -86,6 +86,7 @@ impl GuestOptions {
                 0..8 => Some(Aim::EarlyRival),
                 8..14 => Some(Aim::LateWriter),
                 14..20 => Some(Aim::WriteBeyondEnd),
+                20..32 => Some(Aim::FlushBesideRecord),
                 _ => None,
             },
         };
@@ -93,6 +94,10 @@ impl GuestOptions {
             Some(Aim::EarlyRival) => (600_000, Some(20 * MILLISECOND)),
             Some(Aim::LateWriter) => (0, Some(100 * MILLISECOND)),
             Some(Aim::WriteBeyondEnd) => (0, None),
+            Some(Aim::FlushBesideRecord) => {
+                let (think, deaths) = (MILLISECOND / 2, drawn.deaths / 10);
+                return GuestOptions { depth: 4, think, flushes: 50, rivals: 0, deaths, ..drawn };
+            }
             None => return drawn,
         };
         GuestOptions { rivals, neighbours, deaths: drawn.deaths / 10, ..drawn }

@@ -139,6 +139,8 @@ stats! {
     revocations,
     /// Writes of guests that went straight to the LUN.
     guest_overwrites,
+    /// Flushes of guests that did.
+    guest_flushes_direct,
     /// Writes of guests that went through the volume.
     guest_writes_logged,
     /// Daemons killed at a change of a redo log.

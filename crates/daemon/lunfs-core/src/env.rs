@@ -127,6 +127,10 @@ pub trait Lun {
     /// Makes all previously completed writes durable. Fails with `Unflushed` if this or any earlier
     /// flush failed, including one within a FUA write or a compare-and-write.
     fn flush(&self) -> IoFuture<Result<(), IoError>>;
+    /// Whether any thread's flush of the device does all that `flush` does.
+    fn has_plain_flush(&self) -> bool {
+        false
+    }
     /// Atomically replaces a logical block of the volume if it equals `expect`. Durable on
     /// completion; a flush that this requires may fail with `Unflushed`.
     fn compare_and_write(

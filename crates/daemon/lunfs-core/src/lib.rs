@@ -107,7 +107,7 @@ pub use join::read_mountable_superblock;
 pub use lifecycle::yield_now;
 pub use lock::grant::{CACHE_TIME, KernelCache, Revocation};
 pub use lunfs_format::Access;
-pub use map_cache::{CacheMiss, CachedIo, MapCache, Route, Segment};
+pub use map_cache::{CacheMiss, CachedIo, MapCache, Recall, Route, Segment};
 pub use membership::{
     Exclusion, claim, exclude_hosts, exclude_hosts_without_fence, exit_record, liveness,
     mark_slots_dead,

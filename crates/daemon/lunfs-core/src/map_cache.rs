@@ -12,18 +12,21 @@
 //! | event | recalled | the map |
 //! |---|---|---|
 //! | a write guard of the file or its top; unmount | all I/O | dropped |
-//! | the write guard for a write-back | all I/O | kept |
+//! | a write-back for `fsync`, or one that frees blocks | all I/O | kept |
 //! | an exclusive extent guard | writes to the extent | the extent is dropped |
 //! | a copied write completes | nothing | the extent is dropped |
 //! | the gate closes | no I/O begins; a registration waits for the writes | kept |
+//!
+//! While the file is *clean*, a flush of the LUN makes all its acknowledged changes durable, so the
+//! other thread may send that too (R43). Each of these events ends that.
 //!
 //! The mutex is held only for lookups, never while guest memory is touched.
 
 use std::cell::RefCell;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::time::Duration;
 
-use lunfs_format::BLOCK;
 use tokio::sync::Notify;
 
 use crate::budget::{Budget, Cache};
@@ -37,6 +40,10 @@ const REGION: u64 = 16 << 20;
 const STREAK_MIN: u32 = 8;
 /// Odd, so that a sequential overwrite gets a lookup at the start of a chunk that is not logged.
 const LOOKUP_INTERVAL: u32 = 7;
+/// After this time without a write, a write-back ends the writes from a cache.
+const WRITER_IDLE: Duration = Duration::from_millis(300);
+/// The change time of a file is committed this long after a client's flush.
+pub(crate) const TIMES_DELAY: Duration = Duration::from_millis(100);
 
 /// A contiguous part of a direct I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,6 +144,12 @@ pub struct MapCache {
 struct State {
     /// The lease deadlines for reads and for writes; zero while they are suspended.
     until: [Instant; 2],
+    /// The lease deadline for flushes. `None`: the file may not be clean.
+    clean_until: Option<Instant>,
+    /// The flushes before this time are followed by a commit of the file's times.
+    times_due: Instant,
+    /// When the last write began, or was permitted.
+    last_write: Instant,
     /// The logical block size of the LUN.
     unit: u64,
     /// The lookups of writes that were declined since the last flush or successful one.
@@ -187,21 +200,61 @@ impl MapCache {
         self.state.lock().expect("no thread panics while it holds the cache")
     }
 
-    /// Decides how a request begins, on any thread. A write consists of whole blocks.
+    /// Decides how a request begins, on any thread.
     pub fn route(self: &Arc<Self>, range: Range<u64>, is_write: bool, now: Instant) -> Route {
         let mut state = self.lock();
         let Some(segments) = self.lookup(&range, is_write) else {
             return state.route_unknown(is_write);
         };
         let until = state.until[usize::from(is_write)];
-        let unit = if is_write { BLOCK as u64 } else { state.unit };
-        if now >= until || !are_aligned(&segments, unit) {
+        if now >= until || !are_aligned(&segments, state.unit) {
             return Route::LookUp;
         }
-        state.written += if is_write { range.end - range.start } else { 0 };
+        if is_write {
+            (state.written, state.last_write) = (state.written + range.end - range.start, now);
+        }
         state.in_flight.push((range.clone(), is_write));
         let cache = Arc::clone(self);
         Route::Cached(CachedIo { segments, until, access: (range, is_write), cache })
+    }
+
+    /// Begins a read that the core has looked up.
+    pub(crate) fn begin_mapped_read(
+        self: &Arc<Self>,
+        range: Range<u64>,
+        segments: Vec<Segment>,
+        until: Instant,
+    ) -> CachedIo {
+        self.lock().in_flight.push((range.clone(), false));
+        CachedIo { segments, until, access: (range, false), cache: Arc::clone(self) }
+    }
+
+    /// Whether a flush of the LUN that begins now is all that a client's flush needs.
+    pub fn is_clean(&self, now: Instant) -> bool {
+        self.lock().clean_until.is_some_and(|until| now < until)
+    }
+
+    /// Notes a client's flush. Returns whether `BlockFile::commit_times_later` must follow.
+    pub fn note_flush(&self, now: Instant) -> bool {
+        let mut state = self.lock();
+        let is_first = now >= state.times_due;
+        if is_first {
+            state.times_due = now + TIMES_DELAY;
+        }
+        is_first
+    }
+
+    pub(crate) fn set_clean(&self, until: Instant) {
+        self.lock().clean_until = Some(until);
+    }
+
+    /// Accepts no more writes if there has been none for a while. Returns whether any may complete.
+    fn close_if_idle(&self, now: Instant) -> bool {
+        let mut state = self.lock();
+        if now >= state.last_write + WRITER_IDLE {
+            state.until[1] = Instant(0);
+        }
+        state.until[1] != Instant(0) || state.in_flight.iter().any(|(_, is_write)| *is_write)
     }
 
     /// Begins a read or an overwrite. `None`: the caller must ask the core.
@@ -261,12 +314,13 @@ impl MapCache {
         });
     }
 
-    /// Lets reads begin before `until`, and with `accepts_writes` also writes.
-    pub(crate) fn open(&self, until: Instant, unit: u64, accepts_writes: bool) {
+    /// Lets reads begin before `until`, and after a write at the time `written` also writes.
+    pub(crate) fn open(&self, until: Instant, unit: u64, written: Option<Instant>) {
         let mut state = self.lock();
         (state.until[0], state.unit) = (until, unit);
-        if accepts_writes {
-            state.until[1] = until;
+        state.clean_until = state.clean_until.map(|_| until);
+        if let Some(at) = written {
+            (state.until[1], state.last_write) = (until, at);
         }
     }
 
@@ -303,18 +357,21 @@ impl MapCache {
 
     fn forget(&self, extent: &Range<u64>) {
         // An I/O that has found the old runs is listed before this returns.
-        let _state = self.lock();
+        let mut state = self.lock();
+        state.clean_until = None;
         self.runs.with(extent.start / REGION, |runs| drop(runs.drain(within(runs, extent))));
     }
 }
 
-/// What a recall does to the cached map.
+/// What a recall does to the cached map and its I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Recall {
+pub enum Recall {
     /// The map may change.
     DropMap,
-    /// Every block stays where it is.
+    /// Every visible block stays where it is.
     KeepMap,
+    /// The I/O continues, since no block is freed either.
+    Nothing,
 }
 
 /// The caches that depend on a guard or on the gate.
@@ -338,11 +395,22 @@ impl MapCaches {
 
     /// No I/O begins until the next load.
     pub fn suspend(&self) {
-        self.all().iter().for_each(|cache| cache.lock().until = [Instant(0); 2]);
+        for cache in self.all() {
+            let mut state = cache.lock();
+            (state.until, state.clean_until) = ([Instant(0); 2], None);
+        }
+    }
+
+    /// Ends the writes of idle caches. Returns whether any write may still complete.
+    pub fn close_idle(&self, now: Instant) -> bool {
+        self.all().iter().fold(false, |is_open, cache| cache.close_if_idle(now) | is_open)
     }
 
     /// Suspends all I/O and waits for it. The caller excludes loads.
     pub async fn recall(&self, recall: Recall) {
+        if recall == Recall::Nothing {
+            return;
+        }
         self.suspend();
         for cache in self.all() {
             cache.drain(|_, _| true).await;

@@ -15,6 +15,7 @@ use crate::error::{Kind, Result};
 use crate::lifecycle::{Phase, Task};
 use crate::membership::claim::EXIT_RECORD_GRACE;
 use crate::membership::liveness::interval;
+use crate::store::journal::RECORDS_MAX;
 use crate::types::{Boxed, StopReason};
 use crate::volume::Volume;
 
@@ -63,8 +64,9 @@ impl Volume {
             tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.doorbell_loop().await)));
             // Equivalent mutation (before the statement above): likewise.
             tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.monitor_loop().await)));
-            // Equivalent mutation (before the statement above): likewise.
-            tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.commit_loop().await)));
+            for _ in 0..RECORDS_MAX {
+                tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.commit_loop().await)));
+            }
             // Equivalent mutation (before the statement above): likewise.
             tasks.push(Box::pin(run_or_self_fence(v(), async |v| v.reuse_loop().await)));
             // Equivalent mutation (before the statement above): likewise.
@@ -285,12 +287,13 @@ impl Volume {
         }
     }
 
+    /// One of these runs for each record that may be in flight.
     async fn commit_loop(&self) -> Result<()> {
         loop {
             let journal = self.store.journal();
-            if !journal.has_running() {
+            let turn = journal.take_turn().await;
+            while !journal.has_running() {
                 journal.wait_for_work().await;
-                continue;
             }
             if !journal.needs_commit() {
                 let wanted = async {
@@ -300,9 +303,15 @@ impl Volume {
                 };
                 select(std::pin::pin!(wanted), self.device.sleep(COMMIT_AGE)).await;
             }
-            self.device.begin_work(Service::Commit);
-            journal.write_record(&self.device, &self.store.cache).await?;
+            // The watchdog follows the oldest record.
+            if !journal.has_records_in_flight() {
+                self.device.begin_work(Service::Commit);
+            }
+            journal.write_record(turn, &self.device, &self.store.cache).await?;
             self.members.end_work(Service::Commit);
+            if journal.has_records_in_flight() {
+                self.device.begin_work(Service::Commit);
+            }
         }
     }
 

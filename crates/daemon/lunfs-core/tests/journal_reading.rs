@@ -270,7 +270,8 @@ fn a_broken_record_ends_the_journal_only_if_it_was_never_durable() {
     let unchained = journal.with_head(8, |head| head.previous += 1);
     assert_eq!((unchained.records(), unchained.salvaged()), (Ok(2), None));
     let concurrent = journal.with_head(8, |h| h.durable = 1).with_head(9, |h| h.durable = 1);
-    assert_eq!(concurrent.with(|j| j.put(7, &DAMAGED)).records(), Ok(1));
+    let overtaken = concurrent.with(|j| j.put(7, &image(VOLUME, 500, 0)));
+    assert_eq!([overtaken.records(), overtaken.with_headers(7).records()], [Ok(1); 2]);
     let own_witness = journal.with_head(8, |head| head.durable = 3);
     assert_eq!(own_witness.with(|j| j.put(11, &DAMAGED)).records(), Ok(2));
 }

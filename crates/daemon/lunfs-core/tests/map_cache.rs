@@ -112,7 +112,7 @@ fn a_fill_covers_its_window_and_only_own_blocks_are_writable() {
         guest.load(19 * EXTENT, true).await;
         assert!(guest.hits(20 * EXTENT - B, false) && !guest.hits(20 * EXTENT, false));
         assert!(guest.hits(B, true) && !guest.hits(2 * B, true));
-        assert!(guest.begin(0..512, true).is_none(), "not whole blocks");
+        assert!(guest.begin(512..1024, true).is_some() && guest.begin(0..100, true).is_none());
         guest.overwrite(B, 3).await;
         assert_eq!(guest.read(B..2 * B).await, pattern(4096, 3));
         guest.cache.clear();
@@ -149,11 +149,29 @@ fn whatever_moves_blocks_or_the_lock_waits_for_cached_io_and_drops_the_map() {
 }
 
 #[test]
-fn a_write_back_waits_for_cached_io_and_keeps_the_map() {
+fn an_fsync_waits_for_cached_io_and_keeps_the_map() {
     with_guest(async |guest, _| {
         guest.assert_recalls(true, guest.host.data.fsync(guest.disk)).await.expect("fsync");
         guest.load(19 * EXTENT, false).await;
         assert!(guest.hits(0, false) && !guest.hits(0, true), "the file is clean");
+    });
+}
+
+#[test]
+fn the_periodic_write_back_leaves_the_file_dirty_until_its_cached_writes_have_ended() {
+    with_guest(async |guest, _| {
+        let (host, disk) = (&guest.host, guest.disk);
+        let mtime = async || host.files.getattr(disk).await.expect("getattr").mtime;
+        guest.load(0, true).await;
+        let write = guest.begin(0..B, true).expect("cached");
+        sleep(&guest.env, 1000).await;
+        assert!(guest.hits(B, false) && !guest.hits(B, true));
+        let before = mtime().await;
+        drop(write);
+        sleep(&guest.env, 1000).await;
+        let after = mtime().await;
+        sleep(&guest.env, 1000).await;
+        assert!(before < after && mtime().await == after);
     });
 }
 

@@ -480,6 +480,27 @@ fn a_failed_flush_is_reported_until_a_connection_outlasts_the_error() {
     });
 }
 
+/// R43.
+#[test]
+fn no_flush_bypasses_the_core_until_the_failure_of_an_earlier_one_is_delivered() {
+    with_site(Disk, async |site| {
+        site.guest_writes(false, Crash, async |_| site.machine.failed_flushes.set(1)).await;
+        let work = async |export: &Export| {
+            assert!(export.admits(GUEST).await);
+            let (cache, mut are_clean) = (std::sync::Arc::<MapCache>::default(), Vec::new());
+            for pause in [0, 0, 5_000] {
+                sleep(&site.env, pause).await;
+                export.write(0, &[1; BLOCK]).await;
+                drop(export.file.flush_for_client().await);
+                export.file.permit_flushes(&cache);
+                are_clean.push(cache.is_clean(site.env.clock.now()));
+            }
+            are_clean
+        };
+        assert_eq!(site.daemon(false, Restart, work).await, [false, false, true]);
+    });
+}
+
 /// It was told that its redo log was missing, which sent the administrator to look for that.
 #[test]
 fn a_guest_that_left_right_after_a_failed_flush_is_refused_for_that_reason() {
@@ -513,7 +534,7 @@ fn a_guest_that_left_right_after_a_failed_flush_is_refused_for_that_reason() {
 fn overwrites_of_a_shared_disk_are_direct() {
     with_site(SharedDisk, async |site| {
         let overwrite = async |export: &Export| {
-            let cache = MapCache::default();
+            let cache = std::sync::Arc::<MapCache>::default();
             assert!(export.file.map_direct(&cache, 0..4096, true).await.expect("map").is_some());
         };
         site.guest_writes(true, Restart, overwrite).await;

@@ -10,7 +10,8 @@
 //! |---|---|
 //! | any write | no conflicting write to the block is in flight |
 //! | data, new lock | the block holds no live metadata; the record that freed it is durable |
-//! | journal record | its locks are held; they, its data and all earlier records are durable |
+//! | journal record | its locks are held; they, its data and what its head says are durable |
+//! | the same | it frees no block that a guest thread may still read (R19) |
 //! | checkpoint write | the image is in a durable record, and the block has not been reused |
 //! | journal tail | all images before it are checkpointed and durable |
 //! | lock release | its images are checkpointed; they and its acknowledged data are durable |
@@ -23,6 +24,7 @@ mod journal;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use lunfs_format::{BlockNo, Heartbeat, HeartbeatState, Holder, Lock, SECTOR, SlotNo};
 
@@ -67,6 +69,8 @@ pub(super) struct WriteOrder {
 struct Writer {
     volatile: Vec<Write>,
     journal: Journal,
+    /// The blocks of the reads that map caches have permitted.
+    cached_reads: Vec<Range<BlockNo>>,
     last_request: u64,
     last_claim: u64,
     last_completed_flush: u64,
@@ -176,6 +180,22 @@ impl WriteOrder {
         Ok(())
     }
 
+    /// Records that the permit for a cached read of these blocks begins or ends.
+    pub fn set_cached_read(&mut self, owner: Owner, blocks: Range<BlockNo>, is_permitted: bool) {
+        let Some(Writer { cached_reads, .. }) = self.writers.get_mut(&owner) else { return };
+        if is_permitted {
+            cached_reads.push(blocks);
+        } else if let Some(index) = cached_reads.iter().position(|read| *read == blocks) {
+            cached_reads.swap_remove(index);
+        }
+    }
+
+    /// Whether a journal record of a process is in flight.
+    pub fn has_volatile_record(&self, owner: Owner) -> bool {
+        let writer = self.writers.get(&owner);
+        writer.is_some_and(|writer| writer.writes(Purpose::Record).next().is_some())
+    }
+
     /// Drops the state of a process that has exited.
     pub fn exited(&mut self, owner: Owner) {
         self.writers.remove(&owner);
@@ -198,10 +218,9 @@ impl Writer {
             }
         }
         // A record that wraps around the ring takes two writes.
-        if self.writes(Purpose::Record).next().is_none() {
-            for freed in self.journal.committed() {
-                initialised.remove(&freed);
-            }
+        let records = self.volatile.iter().filter(|write| write.purpose == Purpose::Record);
+        for freed in self.journal.committed(records.map(|write| write.at)) {
+            initialised.remove(&freed);
         }
     }
 
@@ -224,7 +243,12 @@ impl Writer {
                 let data = self.writes(Purpose::Data).flat_map(Write::blocks).map(|(at, _)| at);
                 let locks = self.writes(Purpose::NewLock).flat_map(Write::blocks).map(|(at, _)| at);
                 let volatile = data.filter(|at| !initialised.contains(at)).chain(locks).collect();
-                self.journal.check_record(write, &volatile, me, view)
+                self.journal.check_record(write, &volatile, me, view)?;
+                match self.cached_reads.iter().find(|read| self.journal.frees_any((*read).clone()))
+                {
+                    Some(read) => Err(format!("R19: a record frees {read:?} under a cached read")),
+                    None => Ok(()),
+                }
             }
             Purpose::Checkpoint(version) => self.journal.check_checkpoint(write.at, version),
             Purpose::Tail(sequence) => self.journal.check_tail(sequence),

@@ -23,6 +23,8 @@ pub enum Aim {
     LateWriter,
     /// A daemon dies in a write beyond the end of its file, which is resized before the replay.
     WriteBeyondEnd,
+    /// A daemon and its guest die after a flush of the guest's thread, while a record is in flight.
+    FlushBesideRecord,
 }
 
 impl Export {
@@ -57,6 +59,18 @@ impl Export {
             self.world
                 .executor
                 .at(world.executor.now(), move || world.kill(daemon, Death::Crashed));
+        }
+    }
+
+    /// Follows a flush that has bypassed the core. No redo log helps the next guest then.
+    pub(super) async fn maybe_die_with_guest(&self, vm: &Vm) {
+        let (world, daemon) = (Rc::clone(&self.world), self.owner);
+        if self.aims_at(Aim::FlushBesideRecord) && world.checkers.has_volatile_record(daemon) {
+            world.guests.kill(&self.disk, vm);
+            self.world
+                .executor
+                .at(world.executor.now(), move || world.kill(daemon, Death::Crashed));
+            std::future::pending::<()>().await;
         }
     }
 

@@ -6,11 +6,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use lunfs_core::env::Clock as _;
+use lunfs_core::env::{Clock as _, Lun as _};
 use lunfs_core::export::machine::Client;
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{Attachment, BlockFile};
-use lunfs_core::{CacheMiss, DirectPermit, Error, Kind, MapCache, Result, Route, is_whole_blocks};
+use lunfs_core::{CacheMiss, CachedIo, DirectPermit, Error, Kind, MapCache, Result, Route};
 
 use super::aims::Aim;
 use super::contents::{EXTENT, Read, ZEROES, bytes, windows};
@@ -18,6 +18,7 @@ use super::daemon::Export;
 use super::{Disk, Vm};
 use crate::executor::Owner;
 use crate::lun::HostLun;
+use crate::lun::faults::MILLISECOND;
 
 pub(super) struct Connection<'a> {
     export: &'a Export,
@@ -65,6 +66,10 @@ impl<'a> Connection<'a> {
 
     async fn request(&self) {
         let (rng, range) = (&self.export.rng, self.export.draw_range());
+        if self.has_thread() && rng.percent(30) {
+            // As at the end of another request's flush, which may come at any time.
+            self.file.permit_flushes(&self.cache);
+        }
         if rng.percent(self.export.options.flushes) {
             return self.flush().await;
         }
@@ -73,6 +78,9 @@ impl<'a> Connection<'a> {
         }
         if rng.percent(2) && self.file.is_disk {
             return self.toggle_snapshot().await;
+        }
+        if rng.percent(1) && self.file.is_disk {
+            return self.scatter().await;
         }
         if rng.percent(2) {
             // The disk is too small for a stream.
@@ -95,6 +103,14 @@ impl<'a> Connection<'a> {
             0..7 => self.change(&range, ZEROES).await,
             7..25 => self.read(range.clone()).await,
             _ => self.change(&range, self.export.world.model.tick()).await,
+        }
+    }
+
+    /// Above a snapshot, so many runs make an extent move. They lie outside the windows.
+    async fn scatter(&self) {
+        for at in (8..40).step_by(2).map(|block| EXTENT + block * 4096) {
+            let Some(_busy) = self.export.occupy(&(at..at + 4096)) else { return };
+            self.change(&(at..at + 4096), self.export.world.model.tick()).await;
         }
     }
 
@@ -165,8 +181,11 @@ impl<'a> Connection<'a> {
 
     /// Whether a guest thread tries direct I/O.
     fn qualifies(&self, range: &Range<u64>) -> bool {
-        let is_nbd = self.vm.attachment == Attachment::Client && self.vm.handles.is_none();
-        !is_nbd && is_whole_blocks(range)
+        self.has_thread() && self.file.volume.data.is_whole_sectors(range)
+    }
+
+    fn has_thread(&self) -> bool {
+        self.vm.attachment != Attachment::Client || self.vm.handles.is_some()
     }
 
     /// The permit of a guest thread. `None`: the core thread executes the request.
@@ -178,9 +197,7 @@ impl<'a> Connection<'a> {
         Ok(match cache.route(range.clone(), is_write, now) {
             Route::Cached(cached) => Some(DirectPermit::Cached(cached)),
             Route::Logged => None,
-            Route::LookUp => {
-                self.file.map_direct(cache, range.clone(), is_write).await?.map(DirectPermit::from)
-            }
+            Route::LookUp => self.file.map_direct(cache, range.clone(), is_write).await?,
         })
     }
 
@@ -188,6 +205,7 @@ impl<'a> Connection<'a> {
         let (Export { world, owner, disk, .. }, data) = (self.export, &self.file.volume.data);
         let reading = async {
             let pieces = match self.permit(&range, false).await? {
+                Some(DirectPermit::Cached(permit)) => self.read_cached(permit).await?,
                 Some(permit) => data.read_direct(&self.lun, permit).await?,
                 None => self.file.read_direct(&self.lun, range.clone()).await?,
             };
@@ -203,11 +221,30 @@ impl<'a> Connection<'a> {
         }
     }
 
+    /// A thread may be slow to submit it, and its blocks must stay until then.
+    async fn read_cached(&self, permit: CachedIo) -> Result<Option<Vec<Vec<u8>>>> {
+        let (Export { world, owner, rng, .. }, segments) = (self.export, permit.segments.clone());
+        world.checkers.set_cached_read(*owner, &segments, true);
+        if rng.percent(20) {
+            world.executor.sleep(rng.below(50 * MILLISECOND)).await;
+        }
+        let read = self.file.volume.data.read_direct(&self.lun, DirectPermit::Cached(permit)).await;
+        world.checkers.set_cached_read(*owner, &segments, false);
+        read
+    }
+
     async fn flush(&self) {
         let (Export { world, owner, disk, .. }, guest) = (self.export, self.vm.guest);
-        let tick = world.model.tick();
+        let (tick, mut was_direct) = (world.model.tick(), false);
         let flushing = async {
+            was_direct = self.flush_beside_core().await;
+            if was_direct {
+                return Ok(());
+            }
             let flushed = self.file.flush_for_client().await;
+            if flushed.is_ok() && self.has_thread() {
+                self.file.permit_flushes(&self.cache);
+            }
             let has_failed = flushed.as_ref().is_err_and(|error| error.kind == Kind::Io);
             self.vm.has_failed_flush.set(self.vm.has_failed_flush.get() || has_failed);
             flushed
@@ -215,7 +252,25 @@ impl<'a> Connection<'a> {
         if self.export.attempt("a guest's flush", flushing).await.is_some() {
             world.log(*owner, || format!("guest {guest} has flushed up to {tick}"));
             disk.contents.flushed(guest, tick);
+            if was_direct {
+                self.export.maybe_die_with_guest(self.vm).await;
+            }
         }
+    }
+
+    /// The flush of a guest thread. `false`: the core must flush.
+    async fn flush_beside_core(&self) -> bool {
+        let (world, volume) = (&self.export.world, &self.file.volume);
+        let now = world.clock(self.vm.host).now();
+        if !self.cache.is_clean(now) {
+            return false;
+        }
+        if self.cache.note_flush(now) {
+            self.file.commit_times_later();
+        }
+        world.count(|stats| stats.guest_flushes_direct += 1);
+        // A real LUN latches the failure of any flush.
+        self.lun.flush().await.is_ok() && !volume.has_lost_writes()
     }
 
     /// After a snapshot every write is a first one again, and its deletion starts a merge.

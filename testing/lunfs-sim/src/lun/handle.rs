@@ -135,6 +135,10 @@ impl Lun for HostLun {
         self.submit(self.command(Request::Flush, 0, 0, Instant::FAR), done)
     }
 
+    fn has_plain_flush(&self) -> bool {
+        true
+    }
+
     fn compare_and_write(
         &self,
         at: u64,

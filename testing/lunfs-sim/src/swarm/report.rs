@@ -124,6 +124,7 @@ impl Totals {
             ("diffs checked", stats.diffs_checked),
             ("direct writes", stats.direct_writes),
             ("direct writes of guests", stats.guest_overwrites),
+            ("direct flushes of guests", stats.guest_flushes_direct),
             ("logged writes of guests", stats.guest_writes_logged),
             ("deaths at a change of a redo log", stats.deaths_at_redo_log),
             ("guests resumed", stats.guests_resumed),

@@ -1,7 +1,7 @@
 //! Operations on the bytes of a worker's own files.
 
 use futures_util::future::{join, join_all};
-use lunfs_core::{Fallocate, FileId, Seek, SetAttr};
+use lunfs_core::{Fallocate, FileId, Recall, Seek, SetAttr};
 
 use super::{Next, SIZE_MAX, Worker};
 use crate::model::content::{BLOCK, tagged_bytes};
@@ -228,7 +228,7 @@ impl Worker {
         let data = &self.volume.data;
         let synced = match (self.rng.percent(50), tick.is_multiple_of(2)) {
             (true, true) => data.fsync(id).await,
-            (true, false) => data.sync_data_and_try_times(id).await.map(drop),
+            (true, false) => data.sync_data_and_try_times(id, Recall::Nothing).await.map(drop),
             (false, _) => data.sync_data(id).await,
         };
         match synced {

@@ -320,6 +320,10 @@ impl Lun for MemoryLun {
         self.submit(request(Op::Flush, 0, 0), Vec::new(), drop)
     }
 
+    fn has_plain_flush(&self) -> bool {
+        true
+    }
+
     fn compare_and_write(
         &self,
         at: u64,

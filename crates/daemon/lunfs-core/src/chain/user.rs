@@ -25,6 +25,7 @@ use super::absent::Demand;
 use super::effect::Effect;
 use crate::error::{Kind, Result};
 use crate::lock::table::WriteGuard;
+use crate::map_cache::Recall;
 use crate::store::load::HeldTree;
 use crate::store::tree;
 use crate::types::{Boxed, FileId};
@@ -170,7 +171,7 @@ impl Chains {
         let top = self.inodes.current_ref(disk).top.map(FileId::from);
         let both = || [disk].into_iter().chain(top);
         for id in both() {
-            self.inodes.write_back_earlier(id).await?;
+            self.inodes.write_back_earlier(id, Recall::KeepMap).await?;
         }
         let journal = self.store.journal();
         journal.commit(&self.device).await?;

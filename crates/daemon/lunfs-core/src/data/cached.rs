@@ -4,8 +4,9 @@
 //! - An extent enters the cache under the file's shared guards, without a wait between the last
 //!   look at its entry and the insertion.
 //! - A cache accepts writes only while the file is dirty. So a write-back precedes every release
-//!   and snapshot, recalls the cache, and accounts for its writes.
+//!   and snapshot, and accounts for its writes.
 //! - Only committed blocks of the top layer are writable.
+//! - R43: a cache becomes clean under the file's shared guards, so any later change recalls it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use lunfs_format::Access;
 
 use super::direct::{add_visible, has_map};
 use super::{DataPath, ensure_mutable};
+use crate::chain::SharedContents;
 use crate::chain::effect::Effect;
 use crate::chain::lookup::Chain;
 use crate::chain::runs::Visible;
@@ -69,10 +71,7 @@ impl DataPath {
                 return Ok(());
             }
             let (state, chain) = (self.inodes.state(id), self.chains.chain(id).await?);
-            let guards = [&contents.guard].into_iter().chain(&contents.disk);
-            guards.for_each(|guard| guard.entry.map_caches.add(cache));
-            state.extent_guards.map_caches.add(cache);
-            self.device.map_caches.add(cache);
+            self.register(cache, &contents);
             let load = Load { cache, state: &state, chain: &chain, size: inode.size, may_write };
             self.cache_window(&load, range).await?;
             let until = self.device.wait_for_lease().await?;
@@ -83,9 +82,44 @@ impl DataPath {
                 state.has_cached_writes.set(true);
                 self.note_written(&state, id, 0);
             }
-            cache.open(until, self.device.env.lun.capabilities().logical_block.into(), is_write);
+            let unit = self.device.env.lun.capabilities().logical_block.into();
+            cache.open(until, unit, is_write.then(|| self.device.now()));
             Ok(())
         })
+    }
+
+    /// Has a cache recalled by whatever these guards, the file's extents or the gate would exclude.
+    pub(super) fn register(&self, cache: &Arc<MapCache>, contents: &SharedContents) {
+        let guards = [&contents.guard].into_iter().chain(&contents.disk);
+        guards.for_each(|guard| guard.entry.map_caches.add(cache));
+        self.inodes.state(contents.id).extent_guards.map_caches.add(cache);
+        self.device.map_caches.add(cache);
+    }
+
+    /// Marks a cache as clean if the file's data depends on no record that is not durable (R43).
+    pub(crate) fn mark_if_clean(&self, file: FileId, cache: &Arc<MapCache>) {
+        let Some(disk) = self.locks.try_shared_if_held(file.into()) else { return };
+        let id = self.inodes.current_ref(file).top.map_or(file, FileId::from);
+        let Some(guard) = self.locks.try_shared_if_held(id.into()) else { return };
+        let is_clean = self.inodes.has_only_new_times_guarded(&self.inodes.state(id))
+            && (id == file || !self.inodes.state(file).is_dirty())
+            && self.store.journal().has_committed_data(&[file.addr, id.addr]);
+        if is_clean && self.device.has_lease() && self.device.env.lun.has_plain_flush() {
+            self.register(cache, &SharedContents { id, guard, disk: Some(disk) });
+            cache.set_clean(self.device.lease_until());
+        }
+    }
+
+    /// Sets the times of a file whose map caches accept writes. Returns whether any does.
+    pub(crate) async fn note_cached_writes(&self, file: FileId) -> bool {
+        let contents = self.chains.try_lock_contents_shared(file, Access::Read).await;
+        let Some(state) = contents.as_ref().map(|contents| self.inodes.state(contents.id)) else {
+            return false;
+        };
+        if state.has_cached_writes.get() {
+            self.note_written(&state, state.id, 0);
+        }
+        state.has_cached_writes.get()
     }
 
     /// Renews the extents of a range, and adds the missing ones around them.

@@ -15,12 +15,14 @@
 //! - R1: the caller submits nothing at or after `until`, and delivers read data only once it knows
 //!   that the lease was valid after the read.
 
+use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use lunfs_format::{Access, Content, Inode, MapEntry};
 
 use super::DataPath;
-use super::transfer::{DirectEnd, is_whole_blocks};
+use super::transfer::DirectEnd;
 use crate::chain::SharedContents;
 use crate::chain::effect::Effect;
 use crate::chain::lookup::Chain;
@@ -32,7 +34,7 @@ use crate::inode::extent_guards::ExtentGuard;
 use crate::inode::map::{BLOCK_SIZE, ExtentRange, block_range, extent_ranges, mask_of};
 use crate::inode::state::InodeState;
 use crate::lifecycle::Operation;
-use crate::map_cache::{Segment, add_segment, are_aligned};
+use crate::map_cache::{CachedIo, MapCache, Segment, add_segment, are_aligned};
 use crate::types::{Boxed, FileId};
 
 /// Permission to read or overwrite a range of a file directly on the LUN.
@@ -84,6 +86,14 @@ impl DirectIo {
         }
     }
 
+    /// Exchanges the guards of a read of this range for a place in a cache. A write-back then need
+    /// not wait for it.
+    pub(crate) fn into_cached_read(self, cache: &Arc<MapCache>, range: Range<u64>) -> CachedIo {
+        assert!(self.writes.is_none(), "a cache accounts only for the writes that began in it");
+        self.data.register(cache, &self.contents);
+        cache.begin_mapped_read(range, self.segments, self.until)
+    }
+
     /// Waits for a valid lease after a read (R1): a host that was fenced meanwhile must not deliver
     /// the data.
     pub async fn confirm_read(self) -> Result<()> {
@@ -128,7 +138,13 @@ impl DataPath {
         })
     }
 
-    /// Maps a range of whole, valid blocks for a direct overwrite. `None`: the caller must use
+    /// Whether a range consists of the LUN's logical blocks.
+    pub fn is_whole_sectors(&self, range: &Range<u64>) -> bool {
+        let unit = self.device.env.lun.capabilities().logical_block.into();
+        !range.is_empty() && range.start.is_multiple_of(unit) && range.end.is_multiple_of(unit)
+    }
+
+    /// Maps whole sectors of valid blocks for a direct overwrite. `None`: the caller must use
     /// `write`.
     pub fn map_direct_write(
         &self,
@@ -148,7 +164,7 @@ impl DataPath {
     ) -> Boxed<'_, Result<Option<DirectIo>>> {
         Box::pin(async move {
             self.options.ensure_writable()?;
-            let end = at.checked_add(len).filter(|end| is_whole_blocks(&(at..*end)));
+            let end = at.checked_add(len).filter(|end| self.is_whole_sectors(&(at..*end)));
             let Some(end) = end else { return Ok(None) };
             // `share_for_writing` may write pending extents back, which needs space.
             self.store
@@ -166,10 +182,8 @@ impl DataPath {
                         if blocks & !entry.mask != 0 {
                             return Ok(None);
                         }
-                        for run in entry.parts(blocks) {
-                            let (at, len) = (run.start.offset(), run.len * BLOCK_SIZE);
-                            add_segment(&mut segments, Some(at), len);
-                        }
+                        let runs = BlockRun::valid_in(&entry, blocks, u64::MAX).collect();
+                        add_visible(&mut segments, runs, &part);
                     }
                     let is_committed = extent_ranges(at, len)
                         .all(|part| self.inodes.is_committed(&state, part.index, end));

@@ -2,6 +2,7 @@
 
 use super::DataPath;
 use crate::error::Result;
+use crate::map_cache::Recall;
 use crate::store::cache::Meta;
 use crate::types::{Boxed, FileId};
 
@@ -11,44 +12,50 @@ enum Times {
     Always,
     UnlessPoolIsFull,
     Optional,
+    /// They are left to a later commit, as are the changes of all other files.
+    Later,
 }
 
 impl DataPath {
     /// Makes all acknowledged changes to the file durable.
     pub fn fsync(&self, file: FileId) -> Boxed<'_, Result<()>> {
-        Box::pin(async move { self.sync(file, Times::Always).await.map(drop) })
+        Box::pin(async move { self.sync(file, Times::Always, Recall::KeepMap).await.map(drop) })
     }
 
     /// Like `fsync`, but may omit the times. After overwrites that spares a journal record.
     pub fn sync_data(&self, file: FileId) -> Boxed<'_, Result<()>> {
-        Box::pin(async move { self.sync(file, Times::Optional).await.map(drop) })
+        Box::pin(async move { self.sync(file, Times::Optional, Recall::KeepMap).await.map(drop) })
+    }
+
+    /// Like `sync_data`, but waits neither for cached I/O nor for the records of other files.
+    pub(crate) async fn sync_own_data(&self, file: FileId) -> Result<()> {
+        self.sync(file, Times::Later, Recall::Nothing).await.map(drop)
     }
 
     /// Like `fsync`, but omits the times rather than wait for space in the array's pool. Returns
     /// whether they are durable.
-    pub fn sync_data_and_try_times(&self, file: FileId) -> Boxed<'_, Result<bool>> {
-        Box::pin(async move {
-            match self.device.is_metadata_held() {
-                true => self.sync(file, Times::Optional).await.map(|_| false),
-                false => self.sync(file, Times::UnlessPoolIsFull).await,
-            }
-        })
+    pub async fn sync_data_and_try_times(&self, file: FileId, recall: Recall) -> Result<bool> {
+        match self.device.is_metadata_held() {
+            true => self.sync(file, Times::Optional, recall).await.map(|_| false),
+            false => self.sync(file, Times::UnlessPoolIsFull, recall).await,
+        }
     }
 
     /// Returns whether all that was logged is durable.
-    async fn sync(&self, file: FileId, times: Times) -> Result<bool> {
+    async fn sync(&self, file: FileId, times: Times, recall: Recall) -> Result<bool> {
         // Write-back may need a map block from a group that another host holds.
-        self.store.with_space(async || self.sync_once(file, times).await).await
+        self.store.with_space(async || self.sync_once(file, times, recall).await).await
     }
 
-    async fn sync_once(&self, file: FileId, times: Times) -> Result<bool> {
+    async fn sync_once(&self, file: FileId, times: Times, recall: Recall) -> Result<bool> {
         // A disk's state remembers its top for as long as the top has unsynced changes.
         let top = self.inodes.states.borrow().get(&file).and_then(|state| state.top.get());
         for id in [Some(file), top].into_iter().flatten() {
             // First, so that it does not count the writes that complete during the write-back.
             let written = self.inodes.last_write_epoch(id);
-            if times != Times::Optional || !self.inodes.has_only_new_times(id) {
-                self.inodes.write_back_earlier(id).await?;
+            let needs_times = matches!(times, Times::Always | Times::UnlessPoolIsFull);
+            if needs_times || !self.inodes.has_only_new_times(id) {
+                self.inodes.write_back_earlier(id, recall).await?;
             }
             if let Some(flush_epoch) = written {
                 self.inodes.flush_data(flush_epoch).await?;
@@ -58,7 +65,10 @@ impl DataPath {
         match self.logged_top(file).filter(|_| times != Times::Always) {
             Some(logged) => {
                 let locks = [file, top.unwrap_or(file), logged].map(|id| id.addr);
-                journal.commit_for_data(&self.device, &locks).await
+                match times {
+                    Times::Later => journal.commit_data(&self.device, &locks).await.map(|()| false),
+                    _ => journal.commit_for_data(&self.device, &locks).await,
+                }
             }
             None => journal.commit(&self.device).await.map(|()| true),
         }

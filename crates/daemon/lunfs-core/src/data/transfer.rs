@@ -87,7 +87,7 @@ impl DirectEnd {
     }
 }
 
-/// Whether a range qualifies for direct I/O through a `DirectLun`.
+/// Whether a range consists of the volume's blocks.
 pub fn is_whole_blocks(range: &Range<u64>) -> bool {
     !range.is_empty() && [range.start, range.end].iter().all(|n| n.is_multiple_of(BLOCK_SIZE))
 }

@@ -15,7 +15,6 @@ use super::boot_trace::BootTrace;
 use super::machine::{Client, Machine};
 use super::redo_log::RedoLog;
 use super::standby::Incoming;
-use crate::env::Instant;
 use crate::error::Result;
 use crate::map_cache::MapCache;
 use crate::types::{Boxed, FileId, XattrMode};
@@ -54,8 +53,6 @@ pub struct BlockFile {
     pub(super) cache: Arc<MapCache>,
     /// The size last reported to clients.
     end: Cell<u64>,
-    /// The start of the current period of flushes, and its full ones.
-    pub(super) full_flushes: Cell<Option<(Instant, u32)>>,
     pub(super) streams: RefCell<Streams>,
     /// Held while holes are prepared for them.
     pub(super) preparing: tokio::sync::Mutex<()>,
@@ -95,7 +92,6 @@ impl BlockFile {
             writable: None,
             cache: Arc::default(),
             end: Cell::new(0),
-            full_flushes: Cell::new(None),
             streams: RefCell::default(),
             preparing: tokio::sync::Mutex::default(),
             admitted: RefCell::default(),

@@ -1,30 +1,20 @@
 //! The flush of an exported file (R24).
 //!
-//! A full flush also commits the file's change time, by which the next daemon recognises a restored
-//! volume. That costs a journal record, so a client that flushes often gets only some full ones.
+//! The next daemon recognises a restored volume by the file's change time. Committing that takes a
+//! journal record, for which no client waits: it follows `TIMES_DELAY` after a client's flush.
 
-use std::cell::Cell;
-use std::time::Duration;
+use std::rc::Rc;
+use std::sync::Arc;
 
 use super::BlockFile;
-use super::redo_log::nanoseconds;
-use crate::env::Instant;
+use super::redo_log::{RedoLog, nanoseconds};
 use crate::error::{Error, Kind, Result};
-use crate::types::Boxed;
+use crate::map_cache::{MapCache, Recall, TIMES_DELAY};
+use crate::types::{Boxed, FileId};
+use crate::volume::Volume;
 
-/// Full flushes in each period.
-const FULL_MAX: u32 = 4;
-const PERIOD: Duration = Duration::from_millis(100);
 /// How far behind the clock of another machine that writes the same file may be, in nanoseconds.
 const SKEW_MAX: u64 = 10_000_000_000;
-
-/// Counts a flush that begins now, and returns whether it is a full one.
-fn count_flush(period: &Cell<Option<(Instant, u32)>>, now: Instant) -> bool {
-    let current = period.get().filter(|(start, _)| now < *start + PERIOD);
-    let (start, count) = current.unwrap_or((now, 0));
-    period.set(Some((start, FULL_MAX.min(count + 1))));
-    count < FULL_MAX
-}
 
 impl BlockFile {
     /// A client's flush: makes all writes durable that any connection or mount of this host has
@@ -32,12 +22,11 @@ impl BlockFile {
     pub fn flush_for_client(&self) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
             self.cache.end_streak();
-            self.save_trace_if_due();
             let arrived = self.volume.device.now();
-            let flushed = match count_flush(&self.full_flushes, arrived) {
-                true => self.flush().await,
-                false => self.flush_without_times().await,
-            };
+            if self.cache.note_flush(arrived) {
+                self.commit_times_later();
+            }
+            let flushed = self.flush_without_times().await;
             let Some(log) = self.redo_log() else { return flushed };
             if self.volume.has_lost_writes() {
                 // Without an error the guest would resubmit to the next daemon, whose flush may
@@ -55,44 +44,68 @@ impl BlockFile {
         })
     }
 
-    /// A full flush.
+    /// Lets the thread with this cache flush the LUN itself, if that is all the file needs (R43).
+    pub fn permit_flushes(&self, cache: &Arc<MapCache>) {
+        if self.redo_log().is_some_and(|log| !log.has_uninformed()) {
+            self.volume.data.mark_if_clean(self.id, cache);
+        }
+    }
+
+    /// Follows a client's flush for which `MapCache::note_flush` asks.
+    pub fn commit_times_later(&self) {
+        self.save_trace_if_due();
+        let Some(log) = self.redo_log().map(Rc::downgrade) else { return };
+        let (id, skew) = (self.id, self.skew());
+        self.volume.lifecycle.spawn(&self.volume.weak, |volume| async move {
+            volume.device.sleep(TIMES_DELAY).await;
+            if let Some(log) = log.upgrade().filter(|log| log.has_clients()) {
+                // A client's next flush reports any failure that concerns it.
+                let _ = flush_with_times(&volume, id, &log, skew, Recall::Nothing).await;
+            }
+        });
+    }
+
+    /// Also commits the change time, and notes it in the log.
     pub(super) fn flush(&self) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
-            let sync = || self.volume.data.sync_data_and_try_times(self.id);
-            let Some(log) = self.redo_log() else { return sync().await.map(drop) };
-            let (flush, is_changed) =
-                (log.start_flush(self.volume.device.now()), log.take_changed());
-            // Read before the flush, so that no crash can leave the file with an older change time.
-            let attr =
-                if is_changed { self.volume.files.getattr(self.id).await.ok() } else { None };
-            let has_times = sync().await?;
-            if !has_times && is_changed {
-                log.note_changed();
+            let (volume, recall) = (&self.volume, Recall::KeepMap);
+            match self.redo_log() {
+                Some(log) => flush_with_times(volume, self.id, log, self.skew(), recall).await,
+                None => volume.data.sync_data_and_try_times(self.id, recall).await.map(drop),
             }
-            let skew = if self.is_shared() && self.volume.key().is_some() { SKEW_MAX } else { 0 };
-            let ctime = attr.filter(|_| has_times).map(|attr| nanoseconds(attr.ctime));
-            log.flushed(flush, ctime.map(|ctime| ctime.saturating_sub(skew)));
-            Ok(())
         })
     }
 
     async fn flush_without_times(&self) -> Result<()> {
         let flush = self.redo_log().map(|log| (log, log.start_flush(self.volume.device.now())));
-        self.volume.data.sync_data(self.id).await?;
+        self.volume.data.sync_own_data(self.id).await?;
         flush.into_iter().for_each(|(log, flush)| log.flushed(flush, None));
         Ok(())
     }
+
+    fn skew(&self) -> u64 {
+        if self.is_shared() && self.volume.key().is_some() { SKEW_MAX } else { 0 }
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_first_flushes_of_each_period_are_full() {
-        let period = Cell::default();
-        let full = [0, 1, 2, 3, 4, 99, 100, 101].map(Duration::from_millis);
-        let full = full.map(|after| count_flush(&period, Instant(0) + after));
-        assert_eq!(full, [true, true, true, true, false, false, true, true]);
+async fn flush_with_times(
+    volume: &Volume,
+    id: FileId,
+    log: &RedoLog,
+    skew: u64,
+    recall: Recall,
+) -> Result<()> {
+    let (flush, is_changed) = (log.start_flush(volume.device.now()), log.take_changed());
+    if volume.data.note_cached_writes(id).await {
+        // Those writes may go on, and the log does not learn of them.
+        log.note_changed();
     }
+    // Read before the flush, so that no crash can leave the file with an older change time.
+    let attr = if is_changed { volume.files.getattr(id).await.ok() } else { None };
+    let has_times = volume.data.sync_data_and_try_times(id, recall).await;
+    if is_changed && !matches!(has_times, Ok(true)) {
+        log.note_changed();
+    }
+    let ctime = attr.filter(|_| matches!(has_times, Ok(true))).map(|attr| nanoseconds(attr.ctime));
+    has_times.map(|_| log.flushed(flush, ctime.map(|ctime| ctime.saturating_sub(skew))))
 }

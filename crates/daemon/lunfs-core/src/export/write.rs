@@ -38,7 +38,7 @@ impl BlockFile {
             self.take_over().await?;
         }
         let range = at..at.saturating_add(data.as_ref().len() as u64);
-        if let Some(lun) = lun.filter(|_| is_whole_blocks(&range))
+        if let Some(lun) = lun.filter(|_| self.volume.data.is_whole_sectors(&range))
             && let Some(permit) = self.permit_overwrite(&range).await?
         {
             // Boxed, since it would bloat the future of every first write.
@@ -76,9 +76,9 @@ impl BlockFile {
         if let Some(cached) = self.cache.begin(range.clone(), false, self.volume.device.now()) {
             return data.read_direct(lun, DirectPermit::Cached(cached)).await;
         }
-        let direct = self.map_direct(&self.cache, range.clone(), false).await?;
-        let Some(direct) = direct else { return Ok(None) };
-        let read = data.read_direct(lun, direct.into()).await?;
+        let permit = self.map_direct(&self.cache, range.clone(), false).await?;
+        let Some(permit) = permit else { return Ok(None) };
+        let read = data.read_direct(lun, permit).await?;
         self.load_cache(&self.cache, CacheMiss { range, is_write: false }).await;
         Ok(read)
     }
@@ -95,7 +95,7 @@ impl BlockFile {
             // Dropped before the lookup, which may wait for its recall.
             other => drop(other),
         }
-        Ok(self.map_direct(&self.cache, range.clone(), true).await?.map(DirectPermit::from))
+        self.map_direct(&self.cache, range.clone(), true).await
     }
 
     /// Returns the data if it must be logged after all.
@@ -117,18 +117,22 @@ impl BlockFile {
     /// Maps a range that has missed `cache` for direct I/O. `None`: the caller must copy it.
     pub fn map_direct<'a>(
         &'a self,
-        cache: &'a MapCache,
+        cache: &'a Arc<MapCache>,
         range: Range<u64>,
         is_write: bool,
-    ) -> Boxed<'a, Result<Option<DirectIo>>> {
+    ) -> Boxed<'a, Result<Option<DirectPermit>>> {
         Box::pin(async move {
-            let direct = self.look_up(range, is_write).await?;
+            let direct = self.look_up(range.clone(), is_write).await?;
             match direct {
                 Some(_) if is_write => cache.end_streak(),
                 None if is_write => cache.extend_streak(),
                 Some(_) | None => {}
             }
-            Ok(direct)
+            // A read-only export has no commit that could wait for its reads.
+            Ok(direct.map(|direct| match is_write || self.is_read_only() {
+                true => direct.into(),
+                false => DirectPermit::Cached(direct.into_cached_read(cache, range)),
+            }))
         })
     }
 

@@ -58,7 +58,7 @@ impl Inodes {
     }
 
     /// The same for a caller that has a guard of the file.
-    pub(super) fn has_only_new_times_guarded(&self, state: &InodeState) -> bool {
+    pub(crate) fn has_only_new_times_guarded(&self, state: &InodeState) -> bool {
         let at = state.id.addr;
         let version = self.store.cache.borrow().get(at.plus(1)).map(|cached| cached.version);
         let held = self.locks.table.get(at).and_then(|entry| entry.held());
@@ -75,9 +75,15 @@ impl Inodes {
         pending.as_ref().is_none_or(|p| Inode { mtime, ctime, ..Inode::clone(&p.inode) } == *logged)
     }
 
-    /// Accounts for the writes from map caches. The write guard has recalled them.
+    /// Accounts for the writes from map caches, under the write guard. The file stays dirty while
+    /// they go on.
     pub(crate) fn collect_cached_writes(&self, state: &InodeState) {
-        if state.has_cached_writes.take() {
+        if state.has_cached_writes.get() {
+            let go_on = state.extent_guards.map_caches.close_idle(self.device.now());
+            state.has_cached_writes.set(go_on);
+            if go_on {
+                self.wake_write_back();
+            }
             state.written.set(Some(self.device.flushes_begun()));
             let now = self.device.wall();
             state.change(

@@ -89,8 +89,8 @@ pub struct InodeState {
     pub streams: RefCell<Streams>,
     /// Direct writes in flight, possibly already acknowledged to the guest.
     pub direct_writes: Cell<u32>,
-    /// A map cache has accepted writes since the last write-back, so any moment since may have been
-    /// that of the last write.
+    /// A map cache accepts writes, or has since the last write-back, so any moment since may have
+    /// been that of the last write.
     pub has_cached_writes: Cell<bool>,
     /// The record that changes an extent's entry, or a size within it. Kept until it is durable.
     pub logged: RefCell<BTreeMap<u64, u64>>,
@@ -122,6 +122,12 @@ impl InodeState {
         let pending = self.pending.borrow();
         let extent = pending.as_ref().and_then(|p| p.extents.get(&index));
         extent.is_some_and(|extent| !extent.replaced.is_empty())
+    }
+
+    /// Whether a write-back would free runs or give up reservations.
+    pub fn frees_runs(&self) -> bool {
+        let has_left = |extent: &PendingExtent| extent.replaced.len() + extent.outgrown.len() > 0;
+        self.pending.borrow().as_ref().is_some_and(|p| p.extents.values().any(has_left))
     }
 
     /// The number of pending extents.

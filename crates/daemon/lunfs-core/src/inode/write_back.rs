@@ -5,7 +5,8 @@
 //!
 //! `write_back` leaves nothing pending, and flushes under the file's write guard. For `fsync` and
 //! in the background, `write_back_earlier` flushes first and takes the guard only to log, so that a
-//! guest's I/O continues during both the flush and the record.
+//! guest's I/O continues during both the flush and the record. With `Recall::Nothing`, I/O from map
+//! caches continues throughout, unless blocks are freed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -36,15 +37,16 @@ impl Inodes {
 
     /// Writes back the pending changes of a file.
     pub(crate) async fn write_back_id(&self, id: FileId) -> Result<()> {
-        match self.lock_if_dirty(id).await? {
+        match self.lock_if_dirty(id, Recall::KeepMap).await? {
             Some(guard) => self.write_back(&guard).await,
             None => Ok(()),
         }
     }
 
-    /// Writes back the changes of a file that are pending now. Later writes may stay pending.
-    pub(crate) async fn write_back_earlier(&self, id: FileId) -> Result<()> {
-        match self.flush_and_lock(id).await? {
+    /// Writes back the changes of a file that are pending now. Later writes may stay pending. Unless
+    /// its map caches are recalled, the file may stay dirty, and its times change once more.
+    pub(crate) async fn write_back_earlier(&self, id: FileId, recall: Recall) -> Result<()> {
+        match self.flush_and_lock(id, recall).await? {
             Some(guard) => self.write_back_flushed(&guard).await,
             None => Ok(()),
         }
@@ -64,18 +66,23 @@ impl Inodes {
         let state = Rc::clone(state);
         self.lifecycle.spawn(&self.weak, |inodes| async move {
             // The periodic write-back, or the write that reaches the limit, reports any failure.
-            let _ = inodes.write_back_earlier(state.id).await;
+            let _ = inodes.write_back_earlier(state.id, Recall::Nothing).await;
             state.has_background_write_back.set(false);
         });
     }
 
     /// Flushes the data of a file's pending extents, then locks it if it has pending changes.
-    async fn flush_and_lock(&self, id: FileId) -> Result<Option<WriteGuard>> {
+    async fn flush_and_lock(&self, id: FileId, recall: Recall) -> Result<Option<WriteGuard>> {
         let mapped = self.states.borrow().get(&id).and_then(|state| state.mapped.get());
         if let Some(flush_epoch) = mapped.filter(|epoch| !self.device.is_flushed_after(*epoch)) {
             self.flush_data(flush_epoch).await?;
         }
-        self.lock_if_dirty(id).await
+        let guard = self.lock_if_dirty(id, recall).await?;
+        if let Some(guard) = guard.as_ref().filter(|_| self.state(id).frees_runs()) {
+            // R19: a read in flight may still use the runs that an extent has left.
+            guard.entry.map_caches.recall(Recall::KeepMap).await;
+        }
+        Ok(guard)
     }
 
     /// Logs what the last flush covers. If later changes cannot stay behind, it flushes them too.
@@ -95,11 +102,11 @@ impl Inodes {
     }
 
     /// Locks a file if it has pending changes.
-    async fn lock_if_dirty(&self, id: FileId) -> Result<Option<WriteGuard>> {
+    async fn lock_if_dirty(&self, id: FileId, recall: Recall) -> Result<Option<WriteGuard>> {
         if !self.states.borrow().get(&id).is_some_and(|i| i.is_dirty()) {
             return Ok(None);
         }
-        self.locks.acquire_recalling(LockId::from(id), Recall::KeepMap).await.map(Some)
+        self.locks.acquire_recalling(LockId::from(id), recall).await.map(Some)
     }
 
     /// Flushes a file's data, then logs its pending changes in one or more transactions.
@@ -286,7 +293,7 @@ impl Inodes {
 
     /// Writes back a file unless it was deleted, which discarded its pending changes.
     async fn write_back_unless_deleted(&self, id: FileId) -> Result<()> {
-        match self.flush_and_lock(id).await {
+        match self.flush_and_lock(id, Recall::Nothing).await {
             // Only `Stale` from the file's own lock means deleted; from any other lock it is a
             // failure.
             Err(e) if e.kind == Kind::Stale => Ok(()),

@@ -4,8 +4,8 @@
 //! - R7: an image is written only if the dead incarnation still holds its lock on disk, at exactly
 //!   the logged generation, and the home block is invalid, of another kind or of a lower version.
 //! - A revoke cancels every earlier image of its block.
-//! - R8: replay is idempotent. A torn last record ends the journal; a broken record that a later
-//!   one reports as durable is corruption.
+//! - R8: replay is idempotent. A torn record ends the journal, unless a later one reports it as
+//!   durable: that is corruption.
 //!
 //! The whole journal is read before the first write, and `decide` is pure, so another host can
 //! restart the replay at any point with the same result.

@@ -138,12 +138,14 @@ impl Ring<'_> {
             return Some(self.header_at(1, 0, 0));
         }
         let first_heads = self.first_heads();
-        // The last one may be torn; the one before it was durable when it was written.
-        let mut last =
-            first_heads.iter().rev().take(2).filter_map(|(sequence, (position, head))| {
-                Some((*sequence, *position, self.intact(*position, head)?.end))
-            });
-        let (last, position, end) = last.next()?;
+        let intact = |sequence: u64| {
+            let (position, head) = first_heads.get(&sequence)?;
+            Some((sequence, *position, self.intact(*position, head)?.end))
+        };
+        // Any record that no head calls durable may be torn, and none after it counts (R44).
+        let durable = first_heads.values().map(|(_, head)| head.durable).max()?;
+        let later = (durable.checked_add(1)?..=u64::MAX).map_while(intact);
+        let (last, position, end) = later.last().or_else(|| intact(durable))?;
         let (mut sequence, mut position) = (last, position);
         while let Some((before, head)) = sequence.checked_sub(1).and_then(|s| first_heads.get(&s))
             && let Some(intact) = self.intact(*before, head)
@@ -161,7 +163,7 @@ impl Ring<'_> {
     }
 
     /// Whether the gap between the last and the first record holds only the remainder of an
-    /// overwritten record. It may also hold a torn successor of `last`.
+    /// overwritten record. It may also hold successors of `last`, the first of which is torn.
     fn is_overwritten(&self, end: u64, first: u64, last: u64) -> bool {
         let gap = (first + self.len() - end) % self.len();
         (end..end + gap).all(|position| {

@@ -1,4 +1,4 @@
-//! Writes this host's journal: commits one record at a time, checkpoints, and advances the tail.
+//! Writes this host's journal: commits records, checkpoints, and advances the tail.
 //!
 //! ```text
 //!  transactions --finish--> running transaction --close--> record in flight --durable--> dirty
@@ -9,6 +9,8 @@
 //! Invariants:
 //! - R9: a block is checkpointed only after its record and all earlier ones are durable. The tail
 //!   advances only after the checkpoint writes and a flush.
+//! - R44: several records may be in flight. Each counts as durable only after all earlier ones, and
+//!   its head names the last that was durable when it was closed.
 //! - A record with a new inode is written after that inode's lock is durable.
 //! - Images are taken when the running transaction closes; it contains only whole transactions.
 //! - Checkpoints are serialised, so an older image never overwrites a newer one. A freed block is
@@ -16,28 +18,27 @@
 
 mod data_commit;
 mod new_locks;
+mod record;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use futures_util::future::join_all;
-use lunfs_format::{
-    BLOCK, Block, BlockNo, ENTRIES_PER_HEAD, Holder, JournalHeader, RecordEntry, RecordHead,
-    Version, VolumeId, chain, stored_checksum,
-};
+use lunfs_format::{Block, BlockNo, Holder, JournalHeader, Version, VolumeId};
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
 use self::data_commit::NeededRecords;
 use self::new_locks::NewLocks;
 use super::allocate::Freed;
-use super::cache::Cache;
 use crate::board::Board;
 use crate::device::{Device, Service};
 use crate::error::Result;
 
 /// Images that one record holds at most.
 const RECORD_IMAGES_MAX: usize = 256;
+/// Records in flight.
+pub const RECORDS_MAX: usize = 4;
 /// Maximum checkpoint writes in flight.
 const CHECKPOINT_BATCH: usize = 32;
 
@@ -66,18 +67,31 @@ struct Dirty {
     lock: BlockNo,
 }
 
-/// A record with its images, ready to be written.
-struct ClosedRecord {
-    heads: Vec<RecordHead>,
-    images: Vec<(BlockNo, BlockNo, Rc<Block>)>,
-    revokes: BTreeSet<BlockNo>,
-    freed: Vec<Freed>,
+/// Where a record begins.
+#[derive(Clone, Copy)]
+struct RecordStart {
+    sequence: u64,
+    position: u64,
+    /// The chained checksum of the record before it.
+    previous: u64,
+}
+
+/// A closed record that does not count as durable yet.
+struct RecordInFlight {
+    /// The blocks that have an image in it.
+    blocks: BTreeSet<BlockNo>,
+    len: u64,
+    successor: RecordStart,
+}
+
+/// The exclusive right to close the next record.
+pub struct CommitTurn<'j> {
+    _guard: MutexGuard<'j, ()>,
 }
 
 struct Ring {
-    sequence: u64,
-    position: u64,
-    previous: u64,
+    /// The first record that is not durable.
+    end: RecordStart,
     used: u64,
     header_version: u64,
 }
@@ -91,10 +105,9 @@ pub struct Journal {
     ring_blocks: u64,
     running: RefCell<RunningTransaction>,
     admitted: Cell<u64>,
-    /// Length in blocks of the record in flight.
-    in_flight_len: Cell<u64>,
-    /// The blocks that have an image in that record.
-    in_flight: RefCell<BTreeSet<BlockNo>>,
+    /// Oldest first.
+    in_flight: RefCell<VecDeque<RecordInFlight>>,
+    closing: Mutex<()>,
     ring: RefCell<Ring>,
     dirty: RefCell<BTreeMap<BlockNo, Dirty>>,
     /// Sequence number of the last closed record; the running transaction has the next.
@@ -159,12 +172,10 @@ impl Journal {
             ring_blocks: group_blocks - JOURNAL_RING,
             running: RefCell::default(),
             admitted: Cell::new(0),
-            in_flight_len: Cell::new(0),
             in_flight: RefCell::default(),
+            closing: Mutex::new(()),
             ring: RefCell::new(Ring {
-                sequence: 1,
-                position: 0,
-                previous: 0,
+                end: RecordStart { sequence: 1, position: 0, previous: 0 },
                 used: 0,
                 header_version,
             }),
@@ -205,7 +216,7 @@ impl Journal {
                 let running = self.running.borrow();
                 (running.blocks.len() as u64, running.revokes.len() as u64)
             };
-            let used = self.ring.borrow().used + self.in_flight_len.get();
+            let used = self.used_with_in_flight();
             // A head holds 62 entries. Budget one per 16, plus 8, because the revokes of unfinished
             // transactions are not known yet.
             let reserved = running + self.admitted.get() + blocks;
@@ -220,6 +231,11 @@ impl Journal {
             either(progress, device.until_stopped()).await;
             device.wait_for_lease().await?;
         }
+    }
+
+    fn used_with_in_flight(&self) -> u64 {
+        let in_flight: u64 = self.in_flight.borrow().iter().map(|record| record.len).sum();
+        self.ring.borrow().used + in_flight
     }
 
     /// Adds a finished transaction to the running one. Never waits, so it cannot be split across
@@ -275,13 +291,18 @@ impl Journal {
 
     /// Whether a task awaits a commit, or enough images have accumulated for one.
     pub fn needs_commit(&self) -> bool {
-        self.wanted.get() > self.durable.get()
+        self.wanted.get() > self.closed.get()
             || self.running.borrow().blocks.len() >= RECORD_IMAGES_MAX / 2
     }
 
     /// Whether the running transaction has any changes.
     pub fn has_running(&self) -> bool {
         !self.running.borrow().is_empty()
+    }
+
+    /// Whether a closed record is not durable yet.
+    pub fn has_records_in_flight(&self) -> bool {
+        !self.in_flight.borrow().is_empty()
     }
 
     /// Whether a checkpoint is due: over a third of the ring is used, or a task waits for space.
@@ -292,7 +313,7 @@ impl Journal {
     /// Whether the newest image of this block is checkpointed.
     pub fn is_checkpointed(&self, at: BlockNo) -> bool {
         let is_newer = self.running.borrow().blocks.contains_key(&at)
-            || self.in_flight.borrow().contains(&at)
+            || self.in_flight.borrow().iter().any(|record| record.blocks.contains(&at))
             || self.dirty.borrow().contains_key(&at);
         !is_newer
     }
@@ -315,125 +336,6 @@ impl Journal {
         self.work.notified().await;
     }
 
-    /// Closes the running transaction: raises the versions and encodes the images.
-    fn close(&self, cache: &RefCell<Cache>) -> Option<ClosedRecord> {
-        let running = self.running.take();
-        if running.is_empty() {
-            return None;
-        }
-        self.closed.set(self.closed.get() + 1);
-        let mut cache = cache.borrow_mut();
-        let mut entries = Vec::new();
-        let mut images = Vec::new();
-        for (&at, &(lock, generation)) in &running.blocks {
-            let cached = cache.next_version(at).expect("a block in the transaction is cached");
-            let image: Rc<Block> = Rc::from(cached.encode(self.volume, at));
-            entries.push(RecordEntry::Image {
-                block: at,
-                lock,
-                lock_generation: generation,
-                version: cached.version,
-                checksum: stored_checksum(&image[..]),
-            });
-            images.push((at, lock, image));
-        }
-        entries.extend(running.revokes.iter().map(|&block| RecordEntry::Revoke { block }));
-        let heads = self.heads(&entries, u32::try_from(images.len()).expect("few images"));
-        Some(ClosedRecord { heads, images, revokes: running.revokes, freed: running.freed })
-    }
-
-    fn heads(&self, entries: &[RecordEntry], image_count: u32) -> Vec<RecordHead> {
-        let ring = self.ring.borrow();
-        let chunks: Vec<Vec<RecordEntry>> = if entries.is_empty() {
-            vec![Vec::new()]
-        } else {
-            entries.chunks(ENTRIES_PER_HEAD).map(<[RecordEntry]>::to_vec).collect()
-        };
-        let head_count = u16::try_from(chunks.len()).expect("few heads");
-        (0u16..)
-            .zip(chunks)
-            .map(|(head_index, entries)| RecordHead {
-                slot: self.owner.slot,
-                incarnation: self.owner.incarnation,
-                sequence: ring.sequence,
-                head_index,
-                head_count,
-                image_count,
-                previous: ring.previous,
-                // One record is in flight at a time: all earlier ones are durable.
-                durable: ring.sequence - 1,
-                entries,
-            })
-            .collect()
-    }
-
-    /// Commits the running transaction as one record, unless it is empty.
-    pub async fn write_record(&self, device: &Device, cache: &RefCell<Cache>) -> Result<()> {
-        assert_eq!(self.durable.get(), self.closed.get(), "one record is in flight at a time");
-        let Some(closed) = self.close(cache) else { return Ok(()) };
-        assert!(self.in_flight.borrow().is_empty(), "the last record has left no image behind");
-        *self.in_flight.borrow_mut() = closed.images.iter().map(|(at, ..)| *at).collect();
-        let sequence = self.closed.get();
-        let position = self.ring.borrow().position;
-        assert_eq!(self.ring.borrow().sequence, sequence, "replay needs gapless numbers (R8)");
-        let mut bytes = Vec::new();
-        let mut checksums = Vec::new();
-        for (i, head) in closed.heads.iter().enumerate() {
-            let at = self.ring_block(position + i as u64);
-            let block = head.encode(self.volume, at);
-            checksums.push(stored_checksum(&block[..]));
-            bytes.extend_from_slice(&block[..]);
-        }
-        for (_, _, image) in &closed.images {
-            bytes.extend_from_slice(&image[..]);
-        }
-        let blocks = (bytes.len() / BLOCK) as u64;
-        self.in_flight_len.set(blocks);
-        assert!(
-            self.ring.borrow().used + blocks <= self.ring_blocks,
-            "admission keeps room for every record"
-        );
-        // A crash after the record finds the locks of all inodes that it makes reachable.
-        self.write_new_locks(device).await?;
-        if let Some(begun) = self.lock_written.take() {
-            // Equivalent mutation (ignore the error): the host has self-fenced; no write follows.
-            device.flush_after(begun).await?;
-        }
-        // A crash during this write loses the whole record: its checksums fail, and it is the torn
-        // end of the journal (R8). Afterwards replay finds all of it.
-        self.write_ring(device, position, bytes).await?;
-        device.count(|c| {
-            c.commits += 1;
-            c.images_logged += closed.images.len() as u64;
-        });
-        {
-            let mut ring = self.ring.borrow_mut();
-            ring.previous = chain(ring.sequence, &checksums);
-            ring.sequence += 1;
-            ring.position = (ring.position + blocks) % self.ring_blocks;
-            ring.used += blocks;
-            self.in_flight_len.set(0);
-        }
-        {
-            let mut dirty = self.dirty.borrow_mut();
-            for at in &closed.revokes {
-                dirty.remove(at);
-            }
-            for (at, lock, image) in closed.images {
-                dirty.insert(at, Dirty { image, lock });
-            }
-            self.in_flight.take();
-        }
-        self.durable.set(sequence);
-        self.needed.forget_up_to(sequence);
-        if !closed.freed.is_empty() {
-            self.freed.borrow_mut().extend(closed.freed);
-            self.has_freed.notify_one();
-        }
-        self.progress.notify_waiters();
-        Ok(())
-    }
-
     /// Waits until a durable record has freed space.
     pub async fn wait_for_freed(&self) {
         self.has_freed.notified().await;
@@ -444,25 +346,6 @@ impl Journal {
     pub async fn take_freed(&self) -> Vec<Freed> {
         let _guard = self.checkpointing.lock().await;
         self.freed.take()
-    }
-
-    fn ring_block(&self, position: u64) -> BlockNo {
-        self.ring_start.plus(position % self.ring_blocks)
-    }
-
-    async fn write_ring(&self, device: &Device, position: u64, mut bytes: Vec<u8>) -> Result<()> {
-        let start = position % self.ring_blocks;
-        let until_end = usize::try_from((self.ring_blocks - start) * BLOCK as u64).expect("fits");
-        if bytes.len() <= until_end {
-            return device.write(self.ring_block(start), bytes, true).await;
-        }
-        let rest = bytes.split_off(until_end);
-        let (a, b) = futures_util::future::join(
-            device.write(self.ring_block(start), bytes, true),
-            device.write(self.ring_start, rest, true),
-        )
-        .await;
-        a.and(b)
     }
 
     /// Checkpoints the blocks under `locks` and flushes, so that the next holder can read them
@@ -505,9 +388,9 @@ impl Journal {
     /// Checkpoints all durable records, flushes, and advances the tail past them.
     pub async fn checkpoint(&self, device: &Device) -> Result<()> {
         let checkpointing = self.begin_checkpoint(device).await;
-        let (sequence, position, previous, used) = {
+        let (RecordStart { sequence, position, previous }, used) = {
             let ring = self.ring.borrow();
-            (ring.sequence, ring.position, ring.previous, ring.used)
+            (ring.end, ring.used)
         };
         assert_eq!(sequence, self.durable.get() + 1, "every record in the ring is durable");
         self.starved.set(false);

@@ -26,6 +26,7 @@ use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
 use crate::file::attributes::read_value;
 use crate::file::state::Subject;
+use crate::map_cache::Recall;
 use crate::types::{Boxed, FileId};
 
 /// How the attempts read: the tree may change under each.
@@ -127,7 +128,7 @@ impl Disks {
         let top = self.inodes.states.borrow().get(&disk).and_then(|state| state.top.get());
         if let Some(top) = top.filter(|_| figures != Figures::OfLayers) {
             // Without space for it, the pending extents are only missing from the overlaps.
-            drop(self.inodes.write_back_earlier(top).await);
+            drop(self.inodes.write_back_earlier(top, Recall::Nothing).await);
         }
         let mut family = self.family_of(disk, ask).await?;
         family.fault.take().map_or(Ok(()), Err)?;

@@ -13,8 +13,8 @@ fn direct_io_is_permitted_for_aligned_ranges_inside_a_mapped_file() {
     let cases: [(&[FileOp], Range<u64>, bool, bool); 11] = [
         (&[Write(B, 2 * B), Snapshot, Write(3 * B, 4 * B)], 0..4 * B, true, false),
         (full, 0..E + B, true, true),
-        (full, 512..B + 512, true, false),
-        (full, 0..512, true, false),
+        (full, 512..B + 512, true, true),
+        (full, 0..512, true, true),
         (full, 1..513, false, false),
         (full, B..B, true, false),
         (&[Write(0, B - 1)], 0..B, false, false),

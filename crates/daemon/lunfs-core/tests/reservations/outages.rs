@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use lunfs_core::env::Fabric;
-use lunfs_core::{Kind, Tuning};
+use lunfs_core::{Kind, Recall, Tuning};
 use lunfs_format::{BLOCK, SUPERBLOCK_COPIES, Superblock};
 
 use super::fixture::*;
@@ -184,7 +184,8 @@ fn overwrites_are_synced_while_the_pool_holds_up_commits_or_checkpoints() {
                     let work = async {
                         let data = vec![round as u8; 4096];
                         host.data.write(old, 0, data).await.expect("overwrite");
-                        let has_times = host.data.sync_data_and_try_times(old).await;
+                        let has_times =
+                            host.data.sync_data_and_try_times(old, Recall::Nothing).await;
                         without_times += u32::from(!has_times.expect("sync"));
                         host.data.sync_data(old).await.expect("sync_data");
                     };

@@ -69,6 +69,10 @@ impl Lun for ArrayLun {
         Box::pin(async move { array.flush_cache(&data).await })
     }
 
+    fn has_plain_flush(&self) -> bool {
+        !self.array.has_volatile_cache()
+    }
+
     fn compare_and_write(
         &self,
         at: u64,

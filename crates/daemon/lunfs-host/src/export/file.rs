@@ -27,7 +27,7 @@ use crate::lun::{Buffer, Source, UringLun};
 const PIECE: u64 = 1 << 20;
 /// Bytes per direct I/O, slightly more than guests usually request at most.
 pub const DIRECT_MAX: u32 = 2 << 20;
-/// The volume's block size. Smaller writes need a read-modify-write.
+/// The volume's block size. Smaller first writes need a read-modify-write.
 pub const BLOCK: u64 = 4096;
 
 /// A range of bytes with the same block status.

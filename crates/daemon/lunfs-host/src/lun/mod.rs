@@ -31,6 +31,7 @@ mod exclusive;
 mod flush_errors;
 mod inline;
 mod limits;
+mod overlaps;
 mod request;
 mod ring;
 mod source;

@@ -9,12 +9,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fmt, io};
 
 use lunfs_core::env::{Capabilities, IoError};
+use lunfs_sys::latency::{Op, Timer};
 use lunfs_sys::{HostError, Result, device_name, mount_table, ofd, waits};
 use rustix::io::Errno;
 
 use super::buffer::AlignedBuffer;
 use super::errno::explain;
 use super::flush_errors::FlushErrors;
+use super::overlaps::{Overlaps, Runner};
 use super::unit::{self, Units, Window};
 use crate::sys::sysfs;
 
@@ -85,6 +87,7 @@ pub struct Source {
     /// As last measured.
     size: AtomicU64,
     flush_errors: FlushErrors,
+    pub(super) overlaps: Overlaps,
     /// Completed writes that may have gone only to the cache of the storage.
     cached_writes: AtomicU64,
 }
@@ -217,8 +220,24 @@ impl Source {
 
     /// Flushes synchronously.
     pub(crate) fn flush_blocking(&self) -> FlushResult {
+        let _listed = self.overlaps.begin(Runner::BlockingThread);
         let result = rustix::io::retry_on_intr(|| rustix::fs::fdatasync(&self.file));
-        self.latch_flush(result.map_err(|e| IoError::Unflushed(explain(&e.into()))))
+        self.latch_flush(result.map_err(unflushed))
+    }
+
+    /// Flushes synchronously for a guest. `false`: the core must flush, and reports any failure.
+    /// With a cache, it also waits for the flushes that overlap it.
+    pub(crate) fn flush_beside_core(&self, has_cache: bool) -> bool {
+        let (listed, timer) =
+            (self.overlaps.begin(Runner::BlockingThread), Timer::start(Op::Flush));
+        let result = rustix::io::retry_on_intr(|| rustix::fs::fdatasync(&self.file));
+        timer.finish(result.is_ok().then_some(0));
+        // A refused flush was not executed, and has lost nothing.
+        if result == Err(Errno::BADE) || self.latch_flush(result.map_err(unflushed)).is_err() {
+            return false;
+        }
+        drop(listed);
+        (!has_cache || self.overlaps.block_for_all()) && self.ensure_no_flush_error().is_ok()
     }
 
     /// Latches a flush error and returns the result to report. The kernel reports an error only
@@ -276,6 +295,10 @@ impl AsFd for Source {
     }
 }
 
+fn unflushed(errno: Errno) -> IoError {
+    IoError::Unflushed(explain(&errno.into()))
+}
+
 /// The name of a path in messages; that of its target for one in `/proc/self/fd`.
 fn name_of(path: &Path) -> PathBuf {
     let name = path.starts_with("/proc/self/fd").then(|| fs::read_link(path).ok()).flatten();
@@ -328,6 +351,7 @@ fn image(file: File, path: &Path) -> Result<Source> {
         limits: super::Limits::NONE,
         size: size.into(),
         flush_errors: FlushErrors::of(FileKey::of(metadata.dev(), metadata.ino())),
+        overlaps: Overlaps::default(),
         cached_writes: AtomicU64::new(0),
     })
 }
@@ -382,6 +406,7 @@ fn open_device(path: &Path, number: u64, access: Access) -> Result<Source> {
         limits: super::Limits::NONE,
         size: size.into(),
         flush_errors: FlushErrors::of(number).also_as(sysfs::lun_name(&sysfs::device_dir(number))),
+        overlaps: Overlaps::default(),
         cached_writes: AtomicU64::new(0),
     };
     source.limits = super::Limits::of_device(&source);
@@ -465,6 +490,21 @@ mod tests {
             first.latch_flush(Err(IoError::Unflushed("lost".into()))).unwrap_err();
             assert!(matches!(second.flush_blocking(), Err(IoError::Unflushed(_))));
             assert_eq!(elsewhere.flush_blocking(), Ok(()));
+        }
+    }
+
+    #[test_needs(root)]
+    fn the_flush_of_a_guest_gets_the_failure_of_one_that_overlaps_it() {
+        for runner in [Runner::Ring, Runner::BlockingThread] {
+            let image = Scratch::image("beside", 1 << 20);
+            let source = Source::open(image.path(), Access::ReadWrite).unwrap();
+            assert!(source.flush_beside_core(true));
+            let failing = source.overlaps.begin(runner);
+            assert!(source.flush_beside_core(false), "without a cache nothing can be lost");
+            assert!(!source.flush_beside_core(true), "the other has no result yet");
+            source.latch_flush(Err(IoError::Unflushed("lost".into()))).unwrap_err();
+            drop(failing);
+            assert!(!source.flush_beside_core(true) && !source.flush_beside_core(false));
         }
     }
 

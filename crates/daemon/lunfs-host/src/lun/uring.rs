@@ -18,6 +18,7 @@ use super::buffer::Buffer;
 use super::caw::{self, Exchange};
 use super::driver::Driver;
 use super::inline::InlineRing;
+use super::overlaps::Runner;
 use super::request::{Completion, Request};
 use super::source::{Access, Source};
 use super::threads::{self, spawn};
@@ -221,6 +222,8 @@ impl UringLun {
             errno::Op::Write { .. } => Op::Write,
             errno::Op::Flush => Op::Flush,
         });
+        let may_flush = matches!(op, errno::Op::Flush | errno::Op::Write { fua: true, .. });
+        let _listed = may_flush.then(|| self.source.overlaps.begin(Runner::Ring));
         let completion = match op {
             errno::Op::Write { .. } if len > self.source.limits.len_at(at) => {
                 Box::pin(self.write_in_parts(op, at, buffer)).await
@@ -361,7 +364,16 @@ impl Lun for UringLun {
 
     fn flush(&self) -> IoFuture<Result<(), IoError>> {
         let lun = self.clone();
-        Box::pin(async move { lun.transfer(errno::Op::Flush, 0, Vec::new().into()).await.1 })
+        Box::pin(async move {
+            let (_, flushed) = lun.transfer(errno::Op::Flush, 0, Vec::new().into()).await;
+            flushed?;
+            lun.source.overlaps.wait_for_threads().await;
+            lun.source.ensure_no_flush_error()
+        })
+    }
+
+    fn has_plain_flush(&self) -> bool {
+        true
     }
 
     fn compare_and_write(

@@ -244,6 +244,23 @@ fn a_failed_fua_write_fails_all_later_flushes() {
     }
 }
 
+/// R11.
+#[test_needs(root)]
+fn a_flush_gets_the_failure_of_one_that_overlaps_it_on_another_thread() {
+    let scratch = Scratch::image("overlap", SIZE);
+    block_on(async {
+        let lun = open(scratch.path());
+        let source = lun.source();
+        let failing = source.overlaps.begin(Runner::BlockingThread);
+        let (flushed, ()) = tokio::join!(lun.flush(), async {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            source.latch_flush(Err(IoError::Unflushed("lost".into()))).unwrap_err();
+            drop(failing);
+        });
+        assert!(matches!(flushed, Err(IoError::Unflushed(_))), "{flushed:?}");
+    });
+}
+
 /// Adds one to the number in the block at `at` `count` times, by compare-and-write.
 async fn count_up(lun: &UringLun, at: u64, block: usize, count: u32) {
     let mut done = 0;

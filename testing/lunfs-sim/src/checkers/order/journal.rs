@@ -1,6 +1,7 @@
 //! The journal of one process, reconstructed from the records that it submits.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use lunfs_format::{
     BLOCK, BlockNo, Content, Group, Holder, Inode, MapEntry, MapRun, Node, NodeBlock, RecordEntry,
@@ -36,8 +37,8 @@ pub struct Journal {
     logged: BTreeMap<BlockNo, Logged>,
     /// The last logged header of each group, by lock.
     groups: BTreeMap<BlockNo, Group>,
-    /// Blocks freed by the record in flight.
-    freeing: BTreeSet<BlockNo>,
+    /// Blocks that are freed, each with the sequence number of a record that is not durable.
+    freeing: BTreeMap<BlockNo, u64>,
 }
 
 impl Journal {
@@ -128,20 +129,28 @@ impl Journal {
             && old.bitmap.union(&new.bitmap) != new.bitmap
         {
             let freed = (0..new.blocks).filter(|&bit| old.bitmap.get(bit) && !new.bitmap.get(bit));
-            self.freeing.extend(freed.map(|bit| new.owner.plus(bit.into())));
+            self.freeing.extend(freed.map(|bit| (new.owner.plus(bit.into()), self.submitted)));
         }
         self.groups.insert(new.owner, new);
     }
 
-    /// Marks all submitted records durable. Returns the blocks that become free.
-    pub fn committed(&mut self) -> BTreeSet<BlockNo> {
-        self.durable = self.submitted;
-        std::mem::take(&mut self.freeing)
+    /// Marks the submitted records durable, up to the first with a volatile write at one of these
+    /// blocks of the ring. Returns the blocks that become free.
+    pub fn committed(&mut self, volatile: impl Iterator<Item = BlockNo>) -> Vec<BlockNo> {
+        let first = volatile.filter_map(|at| self.ring.get(&at)).min();
+        self.durable = first.map_or(self.submitted, |sequence| sequence - 1);
+        let freed = self.freeing.extract_if(.., |_, sequence| *sequence <= self.durable);
+        freed.map(|(at, _)| at).collect()
+    }
+
+    /// Whether a record that is not durable frees any of these blocks.
+    pub fn frees_any(&self, blocks: Range<BlockNo>) -> bool {
+        self.freeing.range(blocks).next().is_some()
     }
 
     /// Checks that a block may receive data or a new lock, and forgets its images.
     pub fn check_reuse(&mut self, at: BlockNo) -> Result<(), String> {
-        if self.freeing.contains(&at) {
+        if self.freeing.contains_key(&at) {
             return Err(format!("freed space is reused before the commit: block {at}"));
         }
         match self.logged.remove(&at) {

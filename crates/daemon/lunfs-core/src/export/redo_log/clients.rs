@@ -121,6 +121,11 @@ impl RedoLog {
         all
     }
 
+    /// Whether this daemon keeps the log for any client.
+    pub(in crate::export) fn has_clients(&self) -> bool {
+        self.owns_file() && !self.state.borrow().header.clients.is_empty()
+    }
+
     /// Whether this daemon owns the log file.
     pub fn owns_file(&self) -> bool {
         self.state.borrow().file.is_some()

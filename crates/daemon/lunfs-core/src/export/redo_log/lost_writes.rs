@@ -41,6 +41,11 @@ impl RedoLog {
         is_due
     }
 
+    /// Whether any client may still have to learn of a failed flush.
+    pub(in crate::export) fn has_uninformed(&self) -> bool {
+        !self.state.borrow().uninformed.is_empty()
+    }
+
     /// Notes that all replies to a client have arrived. Returns whether it knows of every failure.
     pub(in crate::export) fn confirm_delivery(&self, client: Option<Client>) -> bool {
         self.forget_informed(|it, _| it.is(client));

@@ -207,7 +207,7 @@ impl RedoLog {
         needs_log
     }
 
-    /// Makes the next full flush store the change time, as after writes from a map cache.
+    /// Makes the next flush with times store the change time, as after writes from a map cache.
     pub(super) fn note_changed(&self) {
         self.state.borrow_mut().is_changed = true;
     }

@@ -1,8 +1,7 @@
 //! The commit that ends a data sync.
 //!
-//! It normally covers all finished transactions. While metadata waits for space in the array's
-//! pool, it covers only those that the file's data depends on, so that a guest that overwrites
-//! allocated blocks continues.
+//! A guest's flush covers only the transactions that its file's data depends on. Any other sync
+//! covers all that are finished, unless metadata waits for space in the array's pool.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -30,14 +29,25 @@ impl Journal {
         self.needed.0.borrow_mut().extend(locks.into_iter().map(|lock| (lock, running)));
     }
 
-    /// Waits until all that data under `locks` depends on is durable, and, unless the pool holds
-    /// up metadata, everything finished so far. Returns whether the latter is durable.
+    fn last_needed(&self, locks: &[BlockNo]) -> u64 {
+        let records = self.needed.0.borrow();
+        locks.iter().filter_map(|lock| records.get(lock)).copied().max().unwrap_or(0)
+    }
+
+    /// Whether all that data under `locks` depends on is durable.
+    pub fn has_committed_data(&self, locks: &[BlockNo]) -> bool {
+        self.is_durable(self.last_needed(locks))
+    }
+
+    /// Waits until all that data under `locks` depends on is durable.
+    pub async fn commit_data(&self, device: &Device, locks: &[BlockNo]) -> Result<()> {
+        self.commit_to(device, self.last_needed(locks)).await
+    }
+
+    /// Like `commit_data`. Unless the pool holds up metadata, it also waits for everything finished
+    /// so far. Returns whether that is durable.
     pub async fn commit_for_data(&self, device: &Device, locks: &[BlockNo]) -> Result<bool> {
-        let all = self.last_sequence();
-        let needed = {
-            let records = self.needed.0.borrow();
-            locks.iter().filter_map(|lock| records.get(lock)).copied().max().unwrap_or(0)
-        };
+        let (all, needed) = (self.last_sequence(), self.last_needed(locks));
         if !self.is_durable(all) {
             either(self.commit_to(device, all), device.until_metadata_is_held()).await;
             // The commit above may also have ended in a self-fence.

@@ -2,12 +2,12 @@
 
 use std::ops::Range;
 
-use lunfs_format::{JOURNAL_HEADERS, JOURNAL_RING, peek_header};
+use lunfs_format::{JOURNAL_HEADERS, JOURNAL_RING, RecordEntry, RecordHead, peek_header};
 
 use super::*;
 use crate::device::HANG_MAX;
 use crate::device::tests::manual::{DONE, FAILED, ManualEnv, Op, Task, leased_device};
-use crate::store::cache::{Cached, Meta};
+use crate::store::cache::{Cache, Cached, Meta};
 
 const VOLUME: VolumeId = VolumeId([1; 16]);
 const RING: u64 = 150;
@@ -50,7 +50,7 @@ impl Fixture {
     }
 
     async fn record(&self) -> Result<()> {
-        self.journal.write_record(&self.device, &self.cache).await
+        self.journal.write_record(self.journal.take_turn().await, &self.device, &self.cache).await
     }
 
     async fn checkpoint(&self) -> Result<()> {
@@ -146,6 +146,23 @@ fn a_change_during_a_commit_waits_for_the_next_record_and_its_own_flush() {
     assert!(f.journal.needs_commit() && second.is_waiting());
     assert_eq!(f.run(f.record()), [Op::Flush, ring_write(2, 2)]);
     assert!(second.finish().is_ok() && !f.journal.needs_commit());
+}
+
+/// R44.
+#[test]
+fn a_record_is_written_beside_an_earlier_one_and_is_durable_only_after_it() {
+    let f = fixture();
+    f.change(0..1);
+    let first = Task::start(f.record());
+    f.change(1..2);
+    let mut second = Task::start(f.record());
+    assert_eq!(f.env.in_flight(), [ring_write(0, 2), ring_write(2, 2)]);
+    f.env.complete(1, DONE);
+    assert!(second.is_waiting() && !f.journal.is_durable(1));
+    assert!(!f.journal.is_checkpointed(BlockNo(HOME + 1)));
+    f.env.complete(0, DONE);
+    assert!(first.finish().is_ok() && second.finish().is_ok() && f.journal.is_durable(2));
+    assert_eq!(f.log(2..3), [ring_write(4, 2)]);
 }
 
 #[test]

@@ -18,6 +18,7 @@ use lunfs_core::{CacheMiss, DirectIo, DirectPermit, Error, Interrupt, Kind, MapC
 use tokio::sync::{mpsc, oneshot};
 
 use super::direct::Permit;
+use super::flush::Flusher;
 use super::frontend::{Frontend, Served};
 use super::mailbox::{Command, Failure, Mailbox, Op, Reply};
 use super::pipeline::{GuestRequest, Pipeline};
@@ -35,7 +36,7 @@ const BATCH_MAX: usize = 8;
 #[derive(Clone, Copy)]
 struct Context<'a> {
     file: &'a ExportedFile,
-    cache: &'a MapCache,
+    cache: &'a Arc<MapCache>,
     permits: &'a Permits,
     /// Raised when the connection has ended.
     gone: &'a Rc<Interrupt>,
@@ -53,7 +54,8 @@ pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
     let (commands, mut received) = mpsc::unbounded_channel();
     let (exit, mut exited) = oneshot::channel();
     let uring = GuestUring::new(Arc::clone(&file.lun)).map_err(warn_no_uring).ok();
-    let frontend = frontend(Pipeline::new(Arc::clone(mailbox), commands, uring));
+    let pipeline = Pipeline::new(Arc::clone(mailbox), commands, uring);
+    let frontend = frontend(pipeline.with_flusher(Flusher::new(Arc::clone(&file.lun))));
     POOL.least_loaded()?.push(Box::new(Served { frontend, result: None, exit }));
 
     let (permits, gone) = (Permits::default(), Rc::new(Interrupt::of_sources()));
@@ -83,7 +85,7 @@ pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
             count @ 1.. = received.recv_many(&mut batch, BATCH_MAX) => {
                 has_full_batch = count == BATCH_MAX;
                 let commands = batch.drain(..).filter_map(|it| permits.end_or_pass(file, it));
-                let cache = &*mailbox.cache;
+                let cache = &mailbox.cache;
                 let context = Context { file, cache, permits: &permits, gone: &gone };
                 pending.extend(commands.map(|it| execute(context, &answer, it)));
             }
@@ -97,6 +99,7 @@ pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
     gone.raise();
     // Pending operations may wait for permits and for loads, and may create new permits.
     permits.clear();
+    drop(mailbox.take());
     let finishing = async {
         while pending.next().await.is_some() {
             permits.clear();
@@ -129,19 +132,23 @@ async fn execute<R: GuestRequest>(
             }
         }
         Command::Io(tag, op) => {
-            match file.volume.interruptible(gone, execute_forwarded(file, op, &mut missed)).await {
+            let forwarded = execute_forwarded(file, cache, op, &mut missed);
+            match file.volume.interruptible(gone, forwarded).await {
                 Ok(read) => Reply::Done(tag, Ok(read)),
                 Err(error) => failure(file, tag, &error),
             }
         }
         Command::Message(it) => Box::pin(answer(it)).await.map_or(Reply::Stopped, Reply::Answer),
-        Command::EndDirect(..) | Command::EndCached(..) => unreachable!("handled on arrival"),
+        Command::EndDirect(..) | Command::EndCached(..) | Command::CommitTimes => {
+            unreachable!("handled on arrival")
+        }
     };
     (reply, missed)
 }
 
 async fn execute_forwarded(
     file: &ExportedFile,
+    cache: &Arc<MapCache>,
     op: Op,
     missed: &mut Option<CacheMiss>,
 ) -> lunfs_core::Result<Vec<Buffer>> {
@@ -164,6 +171,7 @@ async fn execute_forwarded(
     };
     if is_durable {
         file.flush_for_client().await?;
+        file.permit_flushes(cache);
     }
     Ok(Vec::new())
 }
@@ -189,13 +197,17 @@ struct Permits(RefCell<BTreeMap<usize, DirectIo>>);
 
 impl Permits {
     /// Permits direct I/O until a command ends it.
-    fn begin(&self, tag: usize, direct: DirectIo) -> Permit {
+    fn begin(&self, tag: usize, permit: DirectPermit) -> Permit {
+        let direct = match permit {
+            DirectPermit::Mapped(direct) => *direct,
+            DirectPermit::Cached(cached) => return Permit::FromCache(cached),
+        };
         let (segments, until) = (direct.segments.clone(), direct.until);
         self.0.borrow_mut().insert(tag, direct);
         Permit::FromCore { segments, until }
     }
 
-    /// Executes a command that ends a direct I/O, and returns any other.
+    /// Executes a command that has no reply, and returns any other.
     fn end_or_pass<R: GuestRequest>(
         &self,
         file: &ExportedFile,
@@ -209,6 +221,7 @@ impl Permits {
             Command::EndCached(write, end) => {
                 file.volume.data.end_direct(DirectPermit::Cached(write), &end);
             }
+            Command::CommitTimes => file.commit_times_later(),
             _ => return Some(command),
         }
         None

@@ -13,10 +13,10 @@ use lunfs_core::env::{Instant, IoError};
 use lunfs_core::{CachedIo, DirectEnd, Route, Segment};
 use lunfs_sys::boottime;
 
-use super::mailbox::{Command, Op};
+use super::mailbox::Command;
 use super::pipeline::{Action, GuestRequest, Pipeline};
 use super::uring::{GuestUring, RUN_MAX, Run};
-use crate::export::file::{BLOCK, DIRECT_MAX};
+use crate::export::file::DIRECT_MAX;
 use crate::lun::Limits;
 
 /// Permission for direct I/O.
@@ -46,7 +46,7 @@ impl<R: GuestRequest> Pipeline<R> {
         let (Some((at, len, is_write)), Some(uring)) = (io_range(action), &self.uring) else {
             return false;
         };
-        let is_whole = [at, len.into()].iter().all(|n| n.is_multiple_of(BLOCK));
+        let is_whole = [at, len.into()].iter().all(|n| n.is_multiple_of(uring.unit() as u64));
         len <= DIRECT_MAX
             && (is_whole || !is_write)
             && request.is_direct(is_write, len as usize, uring.unit())
@@ -103,7 +103,7 @@ impl<R: GuestRequest> Pipeline<R> {
             DirectEnd::InDoubt(_) => Err(io::ErrorKind::ConnectionAborted.into()),
             DirectEnd::Repeat => self.fall_back_to_copying(tag),
             DirectEnd::Complete if is_write && self.in_flight.get(tag).is_durable => {
-                self.send(Command::Io(tag, Op::Flush));
+                self.flush(tag);
                 Ok(())
             }
             DirectEnd::Complete => {

@@ -28,6 +28,8 @@ pub enum Command<R: GuestRequest> {
     EndDirect(usize, DirectEnd),
     /// Ends a cached write that failed and may still land. There is no reply.
     EndCached(CachedIo, DirectEnd),
+    /// A flush has bypassed the core, and the file's times must follow it. There is no reply.
+    CommitTimes,
     Message(R::Message),
 }
 
@@ -52,11 +54,13 @@ pub enum Failure {
     Io,
 }
 
-/// A message from the core thread.
+/// A message to the guest thread.
 pub enum Reply<R: GuestRequest> {
     Done(usize, Outcome),
     /// The reply to `Command::Map`. `None`: the request must take the copying path.
     Permit(usize, Option<Permit>),
+    /// From the thread that has flushed the LUN for a request: whether that counts.
+    Flushed(usize, bool),
     Answer(R::Answer),
     /// This host has self-fenced or is unmounting. The next daemon may succeed.
     Stopped,

@@ -21,6 +21,7 @@ use lunfs_sys::boottime;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::direct::io_range;
+use super::flush::Flusher;
 use super::in_flight::{ActiveRequest, COPIED_MAX, InFlight};
 use super::mailbox::{Command, Failure, Mailbox, Op, Outcome, Reply};
 use super::uring::{GuestUring, Vector};
@@ -84,6 +85,8 @@ pub struct Pipeline<R: GuestRequest> {
     commands: UnboundedSender<Command<R>>,
     /// `None` if direct I/O is unavailable. Dropped before the memory and permits in `in_flight`.
     pub(super) uring: Option<GuestUring>,
+    /// `None`: the core executes all flushes.
+    pub(super) flusher: Option<Flusher>,
     pub(super) in_flight: InFlight<R>,
     finished: VecDeque<Finished<R>>,
 }
@@ -95,7 +98,11 @@ impl<R: GuestRequest> Pipeline<R> {
         uring: Option<GuestUring>,
     ) -> Pipeline<R> {
         let (in_flight, finished) = Default::default();
-        Pipeline { mailbox, commands, uring, in_flight, finished }
+        Pipeline { mailbox, commands, uring, flusher: None, in_flight, finished }
+    }
+
+    pub(super) fn with_flusher(self, flusher: Flusher) -> Pipeline<R> {
+        Pipeline { flusher: Some(flusher), ..self }
     }
 
     /// Whether another request may start.
@@ -164,13 +171,15 @@ impl<R: GuestRequest> Pipeline<R> {
         Ok(())
     }
 
-    /// The copying path: hands the whole request to the core thread. Flushes and zeroing always
-    /// take it.
+    /// The copying path: hands the whole request to the core thread. Zeroing always takes it.
     fn forward_to_core(&mut self, tag: usize) -> io::Result<()> {
         let active = self.in_flight.get_mut(tag);
         let is_durable = active.is_durable;
         let (op, bytes) = match active.action {
-            Action::Flush => (Op::Flush, 0),
+            Action::Flush => {
+                self.flush(tag);
+                return Ok(());
+            }
             Action::Read { at, len } => (Op::Read { at, len }, len),
             Action::Write { at, len } => {
                 let pieces = active.request.take_data(at, len)?;
@@ -208,6 +217,7 @@ impl<R: GuestRequest> Pipeline<R> {
             match reply {
                 Reply::Done(tag, outcome) => self.finish(tag, outcome),
                 Reply::Permit(tag, permit) => self.queue_direct(tag, permit)?,
+                Reply::Flushed(tag, has_counted) => self.end_flush(tag, has_counted),
                 Reply::Answer(answer) => answers.push(answer),
                 // An I/O error would be final, whereas the next daemon gets the request again.
                 Reply::Stopped => return Err(io::ErrorKind::ConnectionAborted.into()),
