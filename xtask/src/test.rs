@@ -77,7 +77,8 @@ const DEEP_PARTS: &[Part] = &[
     Part { name: "all tests", planned: 900, run: || Tier::All.run() },
 ];
 
-/// Runs only by its name: `--deep` has these tests in one queue with the fast ones.
+/// Runs only by its name: `--deep` has these tests, but for the model's, in one queue with the fast
+/// ones.
 const SLOW_PART: Part = Part { name: "slow tests", planned: 700, run: || Tier::Slow.run() };
 
 /// Runs only by its name or with `lint`: it compiles all crates once more, to find broken links.
@@ -89,9 +90,9 @@ const BUILD_LAB: Part =
 
 /// These run in parallel, longest first.
 const SLICES: &[Slice] = &[
-    Slice { scenario: "torture", rounds: None, planned: 120 },
     Slice { scenario: "readme-commands", rounds: None, planned: 90 },
-    Slice { scenario: "lifecycle", rounds: Some(50), planned: 50 },
+    Slice { scenario: "torture", rounds: None, planned: 60 },
+    Slice { scenario: "lifecycle", rounds: Some(25), planned: 50 },
     Slice { scenario: "kill-group", rounds: Some(3), planned: 50 },
     Slice { scenario: "stop", rounds: None, planned: 40 },
     Slice { scenario: "reports", rounds: None, planned: 30 },

@@ -21,6 +21,8 @@ const TOOLS: [&str; 9] = [
     "lunfs-testkit",
     "xtask",
 ];
+/// CI only lints it: its tests are samples of the searches that the soak runs.
+const MODEL: &str = "lunfs-model";
 const SLOWEST_SHOWN: usize = 10;
 
 /// A set of tests.
@@ -30,7 +32,7 @@ pub enum Tier {
     Fast,
     /// All others.
     Slow,
-    /// Both from one queue, as in CI.
+    /// Both from one queue, without the model, as in CI.
     All,
     /// The tests that have a longer form, in that form.
     Exhaustive,
@@ -54,7 +56,11 @@ impl Tier {
     }
 
     fn packages(self) -> Vec<String> {
-        let excluded = if matches!(self, Tier::Slow | Tier::All) { &[][..] } else { &TOOLS };
+        let excluded: &[&str] = match self {
+            Tier::Slow => &[],
+            Tier::All => &[MODEL],
+            Tier::Fast | Tier::Exhaustive => &TOOLS,
+        };
         let excluded = excluded.iter().map(|package| format!("--exclude={package}"));
         ["--workspace".into()].into_iter().chain(excluded).collect()
     }

@@ -31,7 +31,7 @@ use stats::Stats;
 
 /// The default of `--minutes`.
 pub const MINUTES: u32 = 5;
-const SLICE: Duration = Duration::from_secs(60);
+const SLICE: Duration = Duration::from_secs(20);
 /// Rounds after which a run ends although nothing was replayed.
 const ROUNDS_FOR_REPLAY: u32 = 20;
 const LOOP_BYTES: u64 = 2 << 30;
