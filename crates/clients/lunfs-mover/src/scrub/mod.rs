@@ -86,8 +86,8 @@ impl Scrub {
         Ok(Scrub { store, summary, repaired_ms, mended: BTreeMap::new() })
     }
 
-    /// Reads these extents in all snapshots of `origin` and of the originals of a version, and shows
-    /// the findings on all hosts. It does not wait for a running scrub. If that overwrites a
+    /// Reads these extents in all snapshots of `origin` and of the originals of a version, and
+    /// shows the findings on all hosts. It does not wait for a running scrub. If that overwrites a
     /// finding, the next reader repeats it.
     fn investigate(origin: &Disk, reader: &Reader, extents: &BTreeSet<u64>) -> Result<()> {
         let mut scrub = Scrub::of(Store::create(&origin.mount)?)?;

@@ -140,7 +140,7 @@ pub fn pass_checksums_on(disk: &Path, is_leaving: impl Fn(&str) -> bool) -> Resu
     }
 }
 
-/// Whether a deletion goes on after this failure to pass checksums on. The next scrub makes new ones.
+/// Whether a deletion goes on after this failure to pass checksums on. A scrub makes new ones.
 fn may_lose_checksums(error: &anyhow::Error) -> bool {
     let failure = failure_of(error);
     match failure.kind {

@@ -43,8 +43,8 @@ impl Inodes {
         }
     }
 
-    /// Writes back the changes of a file that are pending now. Later writes may stay pending. Unless
-    /// its map caches are recalled, the file may stay dirty, and its times change once more.
+    /// Writes back the changes of a file that are pending now. Later writes may stay pending.
+    /// Unless its map caches are recalled, the file may stay dirty, and its times change once more.
     pub(crate) async fn write_back_earlier(&self, id: FileId, recall: Recall) -> Result<()> {
         match self.flush_and_lock(id, recall).await? {
             Some(guard) => self.write_back_flushed(&guard).await,

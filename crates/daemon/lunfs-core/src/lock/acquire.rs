@@ -45,7 +45,7 @@ impl Locks {
         self.acquire_recalling(lock_id.into(), Recall::DropMap).await
     }
 
-    /// Like `acquire`. Unless the map is dropped, the caller neither moves nor frees visible blocks.
+    /// Like `acquire`. Only with `Recall::DropMap` may the caller move or free visible blocks.
     pub(crate) async fn acquire_recalling(
         &self,
         lock_id: LockId,

@@ -1,7 +1,7 @@
 //! Makes a flush count only after those that overlap it on other threads (R11).
 //!
-//! The storage reports a lost cache once. The flush that has got that report may still be on its way
-//! to the latch when another one succeeds. So each is listed until its result is latched, and a
+//! The storage reports a lost cache once. The flush that has got that report may still be on its
+//! way to the latch when another one succeeds. So each is listed until its result is latched, and a
 //! success waits for all that were listed when it arrived. A ring reaps its own requests in order.
 
 use std::collections::BTreeMap;

@@ -13,7 +13,7 @@ use crate::prove::TIMEOUT;
 use crate::prove::writer::Rng;
 
 const BLOCK: u64 = 4096;
-/// From one scattered request to the next. It is a prime, so all places are used before any repeats.
+/// From one scattered request to the next. It is a prime, so no place repeats before all are used.
 const STEP: u64 = 40_009;
 
 pub struct Guest {

@@ -21,7 +21,8 @@ use super::{Binary, select};
 use crate::prove::median;
 use crate::prove::world::keep_redo_logs_in_memory;
 
-const HEAD: &str = "| | raw, per second | lunfs / raw | lunfs / qcow2 | 99 %, µs | commands | CPU, µs |\n\
+const HEAD: &str = "| | raw, per second | lunfs / raw | lunfs / qcow2 \
+    | 99 %, us | commands | CPU, us |\n\
     |---|--:|--:|--:|--:|--:|--:|";
 
 /// Options of `bench qemu`. It needs 10 GiB of memory.
@@ -141,7 +142,8 @@ mod tests {
         let round = |lunfs| vec![sample(5000.0), sample(2000.0), sample(lunfs)];
         assert_eq!(
             row(WORKLOADS[0], &[100.0, 4000.0, 4100.0].map(round)),
-            "| 4 KiB read at depth 1 | 5000 | 0.80 | 2.00 | 9; 9; 9 | 1.50; 1.50; 1.50 | 10; 10; 10 |"
+            "| 4 KiB read at depth 1 | 5000 | 0.80 | 2.00 | 9; 9; 9 | 1.50; 1.50; 1.50 \
+             | 10; 10; 10 |"
         );
     }
 }
