@@ -4,7 +4,7 @@
 use std::rc::Rc;
 
 use clap::ValueEnum as _;
-use lunfs_format::{BOARD_START, INTENTS_START, SlotNo};
+use lunfs_format::{BOARD_START, INTENTS_START, LATE_WRITES_DEFAULT, SlotNo};
 
 use super::array::{ArrayEvent, countdown, disturb_keys};
 use super::parameters::{Fault, GROUP, Parameters};
@@ -198,7 +198,10 @@ impl Run<'_> {
         let is_mounting = |owner: &&Owner| {
             world.is_alive(**owner) && world.host_process(**owner).volume.borrow().is_none()
         };
-        self.run_for(BOUND, || !mounts.iter().any(|owner| is_mounting(&owner)));
+        // The mount waits for the late writes of a dead tool, and then for those of other keys.
+        let waits = if world.lun.exclusive_machine().is_some() { 2 } else { 0 };
+        let bound = BOUND + waits * LATE_WRITES_DEFAULT.as_secs() * SECOND;
+        self.run_for(bound, || !mounts.iter().any(|owner| is_mounting(&owner)));
         if let Some(owner) = mounts.iter().find(is_mounting).filter(|_| !self.is_over()) {
             world.findings.add(*owner, "R14: a mount after a power loss does not end");
         }

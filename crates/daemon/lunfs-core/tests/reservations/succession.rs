@@ -203,6 +203,16 @@ fn other_keys_are_removed_only_once_the_writes_of_an_interrupted_tool_have_ended
     });
 }
 
+/// With the takeover of a dead host after them, these two waits exceeded the simulator's bound.
+#[test]
+fn a_mount_waits_for_an_interrupted_tool_and_then_for_the_keys_beside_it() {
+    with_san(async |san| {
+        let machine = interrupt_tool(san).await;
+        san.register(FOREIGN, key(99));
+        san.takes(80_000..82_000, machine.mount()).await.expect("mount");
+    });
+}
+
 /// A preemption had given up on the path of the write. The host's own then succeeded on its other
 /// path, and the write later took the lock back to an older generation.
 #[test]
