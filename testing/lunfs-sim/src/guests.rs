@@ -15,6 +15,7 @@
 //!   migration that was left behind is admitted after the other end has written.
 //! - R34: a read finds an older write in place of one that anything else has flushed. It is
 //!   reported as R23, from which it cannot be told.
+//! - R43: a flush bypasses the core while a client has yet to learn of a failed one.
 
 mod aims;
 mod connection;
@@ -203,6 +204,16 @@ impl Guests {
                 vm.has_failed_flush.set(true);
             }
         }
+    }
+
+    /// Counts a failed flush on a machine, which concerns all its guests.
+    fn count_failed_flush(&self, boot: [u8; 16]) {
+        let count = &self.machine(boot).failed_flushes;
+        count.set(count.get() + 1);
+        let all = Vec::from_iter(self.disks.borrow().iter().flat_map(|disk| disk.all_vms()));
+        all.iter()
+            .filter(|vm| vm.boot.get() == Some(boot))
+            .for_each(|vm| vm.has_failed_flush.set(true));
     }
 
     /// The number of exported files.

@@ -23,7 +23,7 @@ pub enum Aim {
     LateWriter,
     /// A daemon dies in a write beyond the end of its file, which is resized before the replay.
     WriteBeyondEnd,
-    /// A daemon and its guest die after a flush of the guest's thread, while a record is in flight.
+    /// A daemon dies after a flush of a guest's thread, while a record is in flight.
     FlushBesideRecord,
 }
 
@@ -62,11 +62,15 @@ impl Export {
         }
     }
 
-    /// Follows a flush that has bypassed the core. No redo log helps the next guest then.
-    pub(super) async fn maybe_die_with_guest(&self, vm: &Vm) {
+    /// Follows a flush that has bypassed the core. Without the guest, no redo log helps the next
+    /// one. Otherwise the daemon's parent counts a failed flush, of which the guest must learn.
+    pub(super) async fn maybe_die_after_flush(&self, vm: &Vm) {
         let (world, daemon) = (Rc::clone(&self.world), self.owner);
         if self.aims_at(Aim::FlushBesideRecord) && world.checkers.has_volatile_record(daemon) {
-            world.guests.kill(&self.disk, vm);
+            match self.rng.percent(70) {
+                true => world.guests.kill(&self.disk, vm),
+                false => world.guests.count_failed_flush(self.process.boot),
+            }
             self.world
                 .executor
                 .at(world.executor.now(), move || world.kill(daemon, Death::Crashed));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use lunfs_core::env::{Clock as _, Lun as _};
-use lunfs_core::export::machine::Client;
+use lunfs_core::export::machine::{Client, Open};
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{Attachment, BlockFile};
 use lunfs_core::{CacheMiss, CachedIo, DirectPermit, Error, Kind, MapCache, Result, Route};
@@ -253,7 +253,7 @@ impl<'a> Connection<'a> {
             world.log(*owner, || format!("guest {guest} has flushed up to {tick}"));
             disk.contents.flushed(guest, tick);
             if was_direct {
-                self.export.maybe_die_with_guest(self.vm).await;
+                self.export.maybe_die_after_flush(self.vm).await;
             }
         }
     }
@@ -265,12 +265,24 @@ impl<'a> Connection<'a> {
         if !self.cache.is_clean(now) {
             return false;
         }
+        if self.has_undelivered_failure() {
+            self.export.report(43, self.vm, "flushes directly while its log has a failed flush");
+        }
         if self.cache.note_flush(now) {
             self.file.commit_times_later();
         }
         world.count(|stats| stats.guest_flushes_direct += 1);
         // A real LUN latches the failure of any flush.
         self.lun.flush().await.is_ok() && !volume.has_lost_writes()
+    }
+
+    /// Whether the next daemon would report a failed flush, which only the core can deliver.
+    fn has_undelivered_failure(&self) -> bool {
+        let location = &self.export.location;
+        let file =
+            location.machine.open_log(&location.path, Open::Unlocked).expect("it is in memory");
+        let header = file.and_then(|file| location.header_of(&*file).expect("it is in memory"));
+        self.log.owns_file() && header.is_some_and(|header| header.has_lost_writes)
     }
 
     /// After a snapshot every write is a first one again, and its deletion starts a merge.
