@@ -7,6 +7,7 @@ use crate::guard::{self, Guarded};
 use crate::hosts::Fence::{LivenessLock, Reservation};
 use crate::hosts::{self, Granularity, Hosts};
 use crate::intents::{self, Exemptions, Positions, Sector, Succession};
+use crate::lending::{self, Lending};
 use crate::redo::{self, Redo};
 use crate::rehoming::{self, Rehoming};
 use crate::rejoin::{self, Rejoin};
@@ -53,6 +54,8 @@ pub enum Protocol {
     Tokens(HandOver),
     /// The replay of a redo log.
     Redo(Redo),
+    /// First writes to lent blocks.
+    Lending(Lending),
     /// Checks that single and merged steps reach the same states.
     Merging(Hosts),
 }
@@ -87,6 +90,7 @@ impl Case {
             Protocol::Rehoming(model) => safety_and_goals(model),
             Protocol::Relocation(model) => safety_and_goals(model),
             Protocol::Redo(model) => safety_and_goals(model),
+            Protocol::Lending(model) => safety_and_goals(model),
             Protocol::Merging(model) => (merging(model), None),
         }
     }
@@ -167,6 +171,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(relocation::cases());
     cases.extend(tokens::cases());
     cases.extend(redo::cases());
+    cases.extend(lending::cases());
     cases.extend(rejoin::cases());
     cases
 }

@@ -11,6 +11,7 @@
 //! | `intents` | locking by intent records, late writes of live hosts, positions; untimed |
 //! | `guard` | named locks, their guard and the hold-off |
 //! | `relocation`, `rehoming` | the move of a disk, and of the records of HA, to another volume |
+//! | `lending` | first writes on a guest thread, beside the core |
 //! | `redo` | the replay of a redo log beside other writers |
 //! | `rejoin` | a fenced host that mounts again by itself, and orders that keep it out |
 //! | `tokens` | the hand-over between VMs without image locks |
@@ -27,6 +28,7 @@ pub mod guard;
 pub mod hosts;
 pub mod image;
 pub mod intents;
+pub mod lending;
 pub mod redo;
 pub mod rehoming;
 pub mod rejoin;
